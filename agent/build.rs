@@ -1,8 +1,10 @@
-//! Adds the git commit and the target platform to the version string of `discod`, and of `disco`, which has this build script too.
+//! Adds the git commit and the target platform to the version string of `discod`, and of `disco`,
+//! which has this build script too.
 //!
-//! The version string does not depend on when or in which folder the program is built, so a commit always builds to the same bytes. The
-//! commit comes from `DISCO_COMMIT` (the scripts set it), otherwise from git, otherwise from commit.txt, which `git archive` writes. A test
-//! build does not include the commit, because Cargo would otherwise rebuild the program after every commit.
+//! The version string does not depend on when or in which folder the program is built, so a commit
+//! always builds to the same bytes. The commit comes from `DISCO_COMMIT` (the scripts set it),
+//! otherwise from git, otherwise from commit.txt, which `git archive` writes. A test build does not
+//! include the commit, because Cargo would otherwise rebuild the program after every commit.
 
 use std::{
     env, fs,
@@ -24,17 +26,21 @@ fn main() {
         _ => Some("built for tests".to_owned()),
     };
     let commit = commit.unwrap_or_else(|| "unknown commit".to_owned());
-    println!("cargo::rustc-env=DISCO_VERSION={} ({commit}, {target})", env::var("CARGO_PKG_VERSION").expect("cargo sets it"));
+    println!(
+        "cargo::rustc-env=DISCO_VERSION={} ({commit}, {target})",
+        env::var("CARGO_PKG_VERSION").expect("cargo sets it")
+    );
 }
 
 fn from_git() -> Option<String> {
-    // A source archive of Disco may have been unpacked inside another project's git repository. Do not use that project's commit.
+    // A source archive of Disco may have been unpacked inside another project's git repository. Do
+    // not use that project's commit.
     let top = fs::canonicalize("..").ok()?;
     if Path::new(&git(&["rev-parse", "--show-toplevel"])?) != top {
         return None;
     }
-    // Watch `logs/HEAD`, because git adds a line to it for each commit. Watching `HEAD` is not enough: a commit does not change that file,
-    // which contains only the name of the branch.
+    // Watch `logs/HEAD`, because git adds a line to it for each commit. Watching `HEAD` is not
+    // enough: a commit does not change that file, which contains only the name of the branch.
     if let Some(log) = git(&["rev-parse", "--git-path", "logs/HEAD"]) {
         let log = PathBuf::from(log);
         println!("cargo::rerun-if-changed={}", log.display());
@@ -43,7 +49,8 @@ fn from_git() -> Option<String> {
 }
 
 fn git(args: &[&str]) -> Option<String> {
-    let output = Command::new("git").args(args).output().ok().filter(|output| output.status.success())?;
+    let output =
+        Command::new("git").args(args).output().ok().filter(|output| output.status.success())?;
     Some(String::from_utf8(output.stdout).ok()?.trim().to_owned())
 }
 
@@ -51,7 +58,11 @@ fn from_archive() -> Option<String> {
     println!("cargo::rerun-if-changed=../agent/commit.txt");
     let text = fs::read_to_string(Path::new("../agent/commit.txt")).ok()?;
     let digits = text.trim();
-    // `git archive` replaces the placeholder in commit.txt (gitattributes(5), export-subst). Outside of an archive, the file still contains
-    // the placeholder.
-    digits.bytes().all(|byte| byte.is_ascii_hexdigit()).then(|| digits.get(..DIGITS).map(str::to_owned)).flatten()
+    // `git archive` replaces the placeholder in commit.txt (gitattributes(5), export-subst).
+    // Outside of an archive, the file still contains the placeholder.
+    digits
+        .bytes()
+        .all(|byte| byte.is_ascii_hexdigit())
+        .then(|| digits.get(..DIGITS).map(str::to_owned))
+        .flatten()
 }

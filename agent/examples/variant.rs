@@ -1,7 +1,7 @@
 //! Variants of `discod` for upgrade tests, such as a variant that crashes.
 //!
-//! A test copies this executable and appends [`MARK`] and the name of a variant to the file. This gives each copy its own digest, so a node
-//! treats it as a different program.
+//! A test copies this executable and appends [`MARK`] and the name of a variant to the file. This
+//! gives each copy its own digest, so a node treats it as a different program.
 
 use disco_core::logic::{
     replica::BuildFeatures,
@@ -27,7 +27,11 @@ fn main() -> ExitCode {
         "hangs" if !is_checked => loop {
             std::thread::park_timeout(Duration::from_secs(1));
         },
-        "forwards-nothing" if std::env::args().nth(1).is_some_and(|role| role == "links" || role == "ingress") => abort(),
+        "forwards-nothing"
+            if std::env::args().nth(1).is_some_and(|role| role == "links" || role == "ingress") =>
+        {
+            abort()
+        }
         "differs" => BuildFeatures { apply: apply_otherwise, ..BuildFeatures::default() },
         "crashes" | "hangs" | "forwards-nothing" => BuildFeatures::default(),
         other => panic!("there is no variant `{other}`"),
@@ -38,13 +42,20 @@ fn main() -> ExitCode {
 fn variant() -> String {
     let mut end = Vec::new();
     let mut file = File::open("/proc/self/exe").expect("/proc/self/exe is readable");
-    file.seek(SeekFrom::End(-64)).and_then(|_| file.read_to_end(&mut end)).expect("the file has at least 64 bytes");
+    file.seek(SeekFrom::End(-64))
+        .and_then(|_| file.read_to_end(&mut end))
+        .expect("the file has at least 64 bytes");
     let end = String::from_utf8_lossy(&end).into_owned();
     end.rsplit_once(MARK).expect("a test put a mark at the end").1.trim_end().to_owned()
 }
 
 /// Applies each command like `discod`, but makes each written value one byte longer.
-fn apply_otherwise(state: &mut State, index: u64, term: u64, mut proposal: Proposal) -> (u64, CommandOutcome) {
+fn apply_otherwise(
+    state: &mut State,
+    index: u64,
+    term: u64,
+    mut proposal: Proposal,
+) -> (u64, CommandOutcome) {
     if let Command::KvSet { value, .. } = &mut proposal.command {
         value.push(b'!');
     }

@@ -1,7 +1,8 @@
 //! `discod`: one node of a Disco cluster.
 //!
-//! The daemon works in one loop: `Input → Replica (pure) → Effect → drivers → Input`. `model` holds the shared types,
-//! `logic` decides, `drivers` carry out the decisions, and `daemon` connects them.
+//! The daemon works in one loop: `Input → Replica (pure) → Effect → drivers → Input`. `model` holds
+//! the shared types, `logic` decides, `drivers` carry out the decisions, and `daemon` connects
+//! them.
 
 #![warn(unreachable_pub)]
 

@@ -1,9 +1,10 @@
 //! `disco`: the command-line tool for managing a cluster.
 //!
-//! A command goes through these folders: `args` parses the command line into a `Command`, `folder` finds out which cluster is meant,
-//! `cluster` sends the requests, and `render` shows the answer. `disco` stores its state between commands in the project folder's
-//! `.disco/`. `bootstrap` and `destroy` also run the folder's client.js in a child process (`script`), and so does `plan` before the first
-//! bootstrap.
+//! A command goes through these folders: `args` parses the command line into a `Command`, `folder`
+//! finds out which cluster is meant, `cluster` sends the requests, and `render` shows the answer.
+//! `disco` stores its state between commands in the project folder's `.disco/`. `bootstrap` and
+//! `destroy` also run the folder's client.js in a child process (`script`), and so does `plan`
+//! before the first bootstrap.
 
 mod args;
 mod cluster;
@@ -32,13 +33,15 @@ fn main() -> ExitCode {
     }
     // For a command line that cannot be parsed.
     let mut json = std::env::args_os().take_while(|word| word != "--").any(|word| word == "--json");
-    let outcome = args::parse(&mut arguments).map_err(|failure| failure.coded(ErrorCode::own("usage"))).and_then(|invocation| {
-        json = invocation.global.json;
-        // One thread is enough: a command mostly waits for answers.
-        let executor = Arc::new(smol::Executor::new());
-        let spawner = proto::Spawner(executor.clone());
-        smol::block_on(executor.run(commands::run(invocation, &spawner)))
-    });
+    let outcome = args::parse(&mut arguments)
+        .map_err(|failure| failure.coded(ErrorCode::own("usage")))
+        .and_then(|invocation| {
+            json = invocation.global.json;
+            // One thread is enough: a command mostly waits for answers.
+            let executor = Arc::new(smol::Executor::new());
+            let spawner = proto::Spawner(executor.clone());
+            smol::block_on(executor.run(commands::run(invocation, &spawner)))
+        });
     let exit = outcome.unwrap_or_else(|failure: Failure| {
         terminal::out::Out::new(json).complain(&failure);
         failure.exit()

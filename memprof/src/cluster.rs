@@ -1,8 +1,10 @@
-//! Runs a real three-node cluster in a temporary folder, with the `disco` and `discod` executables that are being measured.
+//! Runs a real three-node cluster in a temporary folder, with the `disco` and `discod` executables
+//! that are being measured.
 //!
-//! Each cluster gets its own copies of the executables. The reason is how memory is measured: PSS (proportional set size, see `sampler`)
-//! divides each page among all processes that map it. If a second cluster on this machine ran the same files, both clusters would look
-//! smaller than they are.
+//! Each cluster gets its own copies of the executables. The reason is how memory is measured: PSS
+//! (proportional set size, see `sampler`) divides each page among all processes that map it. If a
+//! second cluster on this machine ran the same files, both clusters would look smaller than they
+//! are.
 
 use crate::watch::{addresses, instances, tasks_of};
 use rustix::process::{Pid, Signal, kill_process};
@@ -139,12 +141,16 @@ impl Status {
     /// Whether there are three ready managers, one of them the leader.
     pub fn has_three_ready_managers(&self) -> bool {
         let ready = |node: &&Node| node.state == "ready" && node.role == "manager";
-        self.nodes.len() == 3 && self.nodes.iter().filter(ready).count() == 3 && self.leader_node().is_some()
+        self.nodes.len() == 3
+            && self.nodes.iter().filter(ready).count() == 3
+            && self.leader_node().is_some()
     }
 
     /// Whether there are exactly this many nodes, all ready, and a leader.
     pub fn has_ready(&self, nodes: usize) -> bool {
-        self.nodes.len() == nodes && self.nodes.iter().all(|node| node.state == "ready") && self.leader_node().is_some()
+        self.nodes.len() == nodes
+            && self.nodes.iter().all(|node| node.state == "ready")
+            && self.leader_node().is_some()
     }
 
     /// The leader's entry.
@@ -159,19 +165,24 @@ pub struct Cluster {
 }
 
 impl Cluster {
-    /// Makes a folder, copies `disco` and `discod` into it from `bin_dir`, and runs `disco init` there.
+    /// Makes a folder, copies `disco` and `discod` into it from `bin_dir`, and runs `disco init`
+    /// there.
     pub fn init(bin_dir: &Path) -> Result<Cluster, ClusterError> {
         let folder = tempfile::Builder::new().prefix("disco-memprof-").tempdir();
-        let folder = folder.map_err(|source| file_error("make a folder in", &std::env::temp_dir(), source))?;
+        let folder = folder
+            .map_err(|source| file_error("make a folder in", &std::env::temp_dir(), source))?;
         let cluster = Cluster { folder };
-        fs::create_dir(cluster.bin()).map_err(|source| file_error("make", &cluster.bin(), source))?;
-        fs::create_dir(cluster.dir()).map_err(|source| file_error("make", &cluster.dir(), source))?;
+        fs::create_dir(cluster.bin())
+            .map_err(|source| file_error("make", &cluster.bin(), source))?;
+        fs::create_dir(cluster.dir())
+            .map_err(|source| file_error("make", &cluster.dir(), source))?;
         for name in ["disco", "discod"] {
             copy_program(&bin_dir.join(name), &cluster.bin().join(name))
                 .map_err(|source| file_error("copy", &bin_dir.join(name), source))?;
         }
         cluster.disco(&["init", "--provider", "local"])?;
-        // The cluster.js that `disco init` writes declares an example service. Replace it: each scenario declares its own services.
+        // The cluster.js that `disco init` writes declares an example service. Replace it: each
+        // scenario declares its own services.
         cluster.write_script("")?;
         Ok(cluster)
     }
@@ -199,18 +210,25 @@ impl Cluster {
 
     /// Copies a file into the project folder.
     pub fn add_file(&self, from: &Path, name: &str) -> Result<(), ClusterError> {
-        fs::copy(from, self.dir().join(name)).map(drop).map_err(|source| file_error("copy", from, source))
+        fs::copy(from, self.dir().join(name))
+            .map(drop)
+            .map_err(|source| file_error("copy", from, source))
     }
 
-    /// Writes a cluster.js and applies it. Returns when all services that the script declares are running.
+    /// Writes a cluster.js and applies it. Returns when all services that the script declares are
+    /// running.
     pub fn apply(&self, functions: &str) -> Result<(), ClusterError> {
         self.write_script(functions)?;
         self.disco(&["apply", "--yes"]).map(drop)
     }
 
-    /// Writes and applies a cluster.js that declares nothing and sets these options of the cluster (`name: value`).
+    /// Writes and applies a cluster.js that declares nothing and sets these options of the cluster
+    /// (`name: value`).
     pub fn configure(&self, settings: &str) -> Result<(), ClusterError> {
-        self.write_file("cluster.js", &INIT_JS.replace("provider });", &format!("provider, {settings} }});")))?;
+        self.write_file(
+            "cluster.js",
+            &INIT_JS.replace("provider });", &format!("provider, {settings} }});")),
+        )?;
         self.disco(&["apply", "--yes"]).map(drop)
     }
 
@@ -238,13 +256,20 @@ impl Cluster {
     }
 
     fn output(&self, args: &[&str]) -> Result<Output, ClusterError> {
-        self.command(args).stdin(Stdio::null()).output().map_err(|source| file_error("run", &self.bin().join("disco"), source))
+        self.command(args)
+            .stdin(Stdio::null())
+            .output()
+            .map_err(|source| file_error("run", &self.bin().join("disco"), source))
     }
 
     /// Builds a `disco` command with these arguments, but does not start it.
     pub fn command(&self, args: &[&str]) -> Command {
         let mut command = Command::new(self.bin().join("disco"));
-        command.args(args).current_dir(self.dir()).env_remove("DISCO_DIR").env_remove("DISCO_DISCOD");
+        command
+            .args(args)
+            .current_dir(self.dir())
+            .env_remove("DISCO_DIR")
+            .env_remove("DISCO_DISCOD");
         // The nodes stand for servers, which get copies of mounted files.
         command.env("DISCO_UPLOAD", "1");
         command
@@ -252,8 +277,8 @@ impl Cluster {
 
     /// The cluster's current status, read linearizably.
     pub fn status(&self) -> Result<Status, ClusterError> {
-        // `disco status` also exits with an error if the cluster is unhealthy, so ignore the exit code and check whether it printed a
-        // status.
+        // `disco status` also exits with an error if the cluster is unhealthy, so ignore the exit
+        // code and check whether it printed a status.
         let args = ["status", "--json"];
         let output = self.output(&args)?;
         if output.stdout.is_empty() {
@@ -263,10 +288,15 @@ impl Cluster {
     }
 
     /// Reads the status repeatedly until `wanted` returns true, for at most ten minutes.
-    pub fn wait_for(&self, what: &'static str, wanted: impl Fn(&Status) -> bool) -> Result<Status, ClusterError> {
+    pub fn wait_for(
+        &self,
+        what: &'static str,
+        wanted: impl Fn(&Status) -> bool,
+    ) -> Result<Status, ClusterError> {
         let began = Instant::now();
         loop {
-            // During an election, the cluster may not answer for a moment. This is not a failure, so ask again.
+            // During an election, the cluster may not answer for a moment. This is not a failure,
+            // so ask again.
             let seen = match self.status() {
                 Ok(status) if wanted(&status) => return Ok(status),
                 Ok(status) => format!("{status:?}"),
@@ -288,7 +318,9 @@ impl Cluster {
     pub fn process_of(&self, node: &Node) -> Result<u32, ClusterError> {
         let instance = node.instance.clone().unwrap_or_default();
         let found = self.processes().into_iter().find(|(name, _)| *name == instance);
-        found.map(|(_, pid)| pid).ok_or_else(|| ClusterError::NoProcess(format!("{} ({instance})", node.id)))
+        found
+            .map(|(_, pid)| pid)
+            .ok_or_else(|| ClusterError::NoProcess(format!("{} ({instance})", node.id)))
     }
 
     /// A node's log.
@@ -297,7 +329,8 @@ impl Cluster {
         fs::read_to_string(&path).map_err(|source| file_error("read", &path, source))
     }
 
-    /// Sends SIGKILL to a process if it runs a program from this cluster's folder; ignores all others.
+    /// Sends SIGKILL to a process if it runs a program from this cluster's folder; ignores all
+    /// others.
     pub fn kill_if_owned(&self, pid: u32) {
         if self.owns(pid)
             && let Some(pid) = Pid::from_raw(pid.cast_signed())
@@ -326,9 +359,11 @@ impl Cluster {
         Ok([read("ca.crt")?, read("admin.crt")?, read("admin.key")?])
     }
 
-    /// A pid file can outlive its process, so only processes that run from this folder may be killed.
+    /// A pid file can outlive its process, so only processes that run from this folder may be
+    /// killed.
     fn owns(&self, pid: u32) -> bool {
-        fs::read_link(format!("/proc/{pid}/exe")).is_ok_and(|exe| exe.starts_with(self.folder.path()))
+        fs::read_link(format!("/proc/{pid}/exe"))
+            .is_ok_and(|exe| exe.starts_with(self.folder.path()))
     }
 }
 
@@ -337,9 +372,11 @@ impl Drop for Cluster {
         let addresses = addresses(&self.dir());
         // If the cluster does not answer, the code below ends its processes.
         let _ = self.disco(&["destroy", "--yes"]);
-        // List the tasks only after `destroy`. An earlier list would contain the ids of tasks that have ended since, and other programs may
-        // have reused those ids.
-        for pid in tasks_of(&addresses).into_iter().filter_map(|pid| Pid::from_raw(pid.cast_signed())) {
+        // List the tasks only after `destroy`. An earlier list would contain the ids of tasks that
+        // have ended since, and other programs may have reused those ids.
+        for pid in
+            tasks_of(&addresses).into_iter().filter_map(|pid| Pid::from_raw(pid.cast_signed()))
+        {
             let _ = kill_process(pid, Signal::KILL);
         }
         // End all processes that still run from this folder.
@@ -350,9 +387,9 @@ impl Drop for Cluster {
     }
 }
 
-/// Copies a program in small writes, as a node copies its own program. The page cache stores each write as one block of pages (a folio),
-/// and the kernel maps a whole folio when a process touches any part of it. Larger writes would therefore make a running process look
-/// larger.
+/// Copies a program in small writes, as a node copies its own program. The page cache stores each
+/// write as one block of pages (a folio), and the kernel maps a whole folio when a process touches
+/// any part of it. Larger writes would therefore make a running process look larger.
 pub(crate) fn copy_program(from: &Path, to: &Path) -> io::Result<()> {
     let mut target = File::create_new(to)?;
     for block in fs::read(from)?.chunks(COPY_BYTES) {

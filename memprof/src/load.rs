@@ -1,11 +1,16 @@
-//! Sends requests to a leader over mutual TLS. A [`Plan`] sets the number of connections, the requests per second and the share of writes.
+//! Sends requests to a leader over mutual TLS. A [`Plan`] sets the number of connections, the
+//! requests per second and the share of writes.
 //!
-//! Requests are due at fixed times and spread evenly over the connections. A connection that falls behind schedule sends its next request
-//! at once. The load therefore has the planned rate unless the leader is too slow. In that case, the report shows a lower rate.
+//! Requests are due at fixed times and spread evenly over the connections. A connection that falls
+//! behind schedule sends its next request at once. The load therefore has the planned rate unless
+//! the leader is too slow. In that case, the report shows a lower rate.
 
 use proto::{
     Channel, ChannelLimits, Spawner,
-    v1::{KvGet, KvSet, ReadRequest, WriteRequest, disco_client::DiscoClient, read_request::Query, write_request::Op},
+    v1::{
+        KvGet, KvSet, ReadRequest, WriteRequest, disco_client::DiscoClient, read_request::Query,
+        write_request::Op,
+    },
 };
 use rustls::{
     RootCertStore,
@@ -21,10 +26,12 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// Number of different keys that are written. It is small, so that the load measures requests and not a growing state.
+/// Number of different keys that are written. It is small, so that the load measures requests and
+/// not a growing state.
 const KEYS: u64 = 64;
-/// The number of lanes of each connection. A lane is an async task that sends one request at a time. With several lanes, a slow answer does
-/// not delay the connection's other requests. The number is limited so that open requests do not pile up if the leader is too slow.
+/// The number of lanes of each connection. A lane is an async task that sends one request at a
+/// time. With several lanes, a slow answer does not delay the connection's other requests. The
+/// number is limited so that open requests do not pile up if the leader is too slow.
 const LANES: u32 = 4;
 
 /// The PEM files of the administrator who sends the requests.
@@ -84,7 +91,10 @@ impl fmt::Display for Report {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let [median, percentile_99, longest] = self.latency_ms;
         write!(f, "{} answered ({:.0}/s), {} refused, ", self.answered, self.rate(), self.refused)?;
-        write!(f, "{median:.1} ms median, {percentile_99:.1} ms for 99 %, {longest:.1} ms at most")?;
+        write!(
+            f,
+            "{median:.1} ms median, {percentile_99:.1} ms for 99 %, {longest:.1} ms at most"
+        )?;
         if let Some(error) = &self.error {
             write!(f, "; {error}")?;
         }
@@ -106,14 +116,20 @@ pub enum LoadError {
 /// Sends the planned requests to `address` and returns after the last answer.
 ///
 /// # Errors
-/// The certificate or key cannot be used. A refused request is not an error here: it is counted in the report.
+/// The certificate or key cannot be used. A refused request is not an error here: it is counted in
+/// the report.
 pub fn run(address: &str, identity: &Identity, plan: &Plan) -> Result<Report, LoadError> {
     let tls = tls(identity)?;
     let executor = Arc::new(smol::Executor::new());
     let began = Instant::now();
     let mut tasks = Vec::new();
     for connection in 0..plan.connections {
-        let channel = Channel::tcp(Spawner(executor.clone()), address.to_owned(), tls.clone(), ChannelLimits::default());
+        let channel = Channel::tcp(
+            Spawner(executor.clone()),
+            address.to_owned(),
+            tls.clone(),
+            ChannelLimits::default(),
+        );
         for lane in 0..LANES {
             let turns = Turns::new(plan, connection + lane * plan.connections, began);
             tasks.push(executor.spawn(ask(channel.clone(), turns)));
@@ -135,9 +151,15 @@ pub fn run(address: &str, identity: &Identity, plan: &Plan) -> Result<Report, Lo
 /// The certificate or key cannot be used, or the write was refused.
 pub(crate) fn write(address: &str, identity: &Identity, op: Op) -> Result<(), LoadError> {
     let executor = Arc::new(smol::Executor::new());
-    let channel = Channel::tcp(Spawner(executor.clone()), address.to_owned(), tls(identity)?, ChannelLimits::default());
+    let channel = Channel::tcp(
+        Spawner(executor.clone()),
+        address.to_owned(),
+        tls(identity)?,
+        ChannelLimits::default(),
+    );
     let request = WriteRequest { client: new_client(), sequence: 1, op: Some(op) };
-    let answer = smol::block_on(executor.run(async { DiscoClient::new(channel).write(request).await }));
+    let answer =
+        smol::block_on(executor.run(async { DiscoClient::new(channel).write(request).await }));
     answer.map(drop).map_err(|status| LoadError::Refused(status.message().to_owned()))
 }
 
@@ -152,8 +174,12 @@ pub fn tls(identity: &Identity) -> Result<Arc<rustls::ClientConfig>, LoadError> 
         roots.add(ca.map_err(|error| wrong(&error))?).map_err(|error| wrong(&error))?;
     }
     let provider = Arc::new(rustls::crypto::ring::default_provider());
-    let servers = WebPkiServerVerifier::builder_with_provider(Arc::new(roots), provider).build().map_err(|error| wrong(&error))?;
-    let chain = CertificateDer::pem_slice_iter(&identity.certificate).collect::<Result<_, _>>().map_err(|error| wrong(&error))?;
+    let servers = WebPkiServerVerifier::builder_with_provider(Arc::new(roots), provider)
+        .build()
+        .map_err(|error| wrong(&error))?;
+    let chain = CertificateDer::pem_slice_iter(&identity.certificate)
+        .collect::<Result<_, _>>()
+        .map_err(|error| wrong(&error))?;
     let key = PrivateKeyDer::from_pem_slice(&identity.key).map_err(|error| wrong(&error))?;
     proto::client_config(Some((chain, key)), servers).map_err(|error| wrong(&error))
 }
@@ -196,8 +222,8 @@ impl Iterator for Turns {
     }
 }
 
-/// A new client id. The cluster recognizes a repeated write by its client id and sequence number, so each client here needs an id of its
-/// own.
+/// A new client id. The cluster recognizes a repeated write by its client id and sequence number,
+/// so each client here needs an id of its own.
 pub(crate) fn new_client() -> u64 {
     static NEXT: AtomicU32 = AtomicU32::new(0);
     u64::from(std::process::id()) << 32 | u64::from(NEXT.fetch_add(1, Ordering::Relaxed))
@@ -214,7 +240,10 @@ async fn ask(channel: Channel, turns: Turns) -> Tally {
         let key = format!("load/{}", number % KEYS);
         let answer = if writes {
             let op = Op::KvSet(KvSet { key, value: vec![b'x'; value_bytes] });
-            client.write(WriteRequest { client: who, sequence: number + 1, op: Some(op) }).await.map(drop)
+            client
+                .write(WriteRequest { client: who, sequence: number + 1, op: Some(op) })
+                .await
+                .map(drop)
         } else {
             let query = Query::KvGet(KvGet { key });
             client.read(ReadRequest { stale: false, query: Some(query) }).await.map(drop)
@@ -252,9 +281,19 @@ impl Tally {
     pub(crate) fn report(mut self, took: Duration) -> Report {
         self.latencies.sort_unstable();
         let count = self.latencies.len();
-        let at = |index: usize| self.latencies.get(index.min(count.saturating_sub(1))).map_or(0.0, |span| span.as_secs_f64() * 1e3);
+        let at = |index: usize| {
+            self.latencies
+                .get(index.min(count.saturating_sub(1)))
+                .map_or(0.0, |span| span.as_secs_f64() * 1e3)
+        };
         let latency_ms = [at(count / 2), at(count * 99 / 100), at(count)];
-        Report { answered: count as u64, refused: self.refused, took, latency_ms, error: self.error }
+        Report {
+            answered: count as u64,
+            refused: self.refused,
+            took,
+            latency_ms,
+            error: self.error,
+        }
     }
 }
 
@@ -264,9 +303,16 @@ mod tests {
 
     #[test]
     fn the_lanes_share_the_requests_evenly_and_one_in_ten_is_a_write() {
-        let plan = Plan { connections: 32, requests_per_second: 1_000, one_write_in: 10, value_bytes: 64, seconds: 2 };
+        let plan = Plan {
+            connections: 32,
+            requests_per_second: 1_000,
+            one_write_in: 10,
+            value_bytes: 64,
+            seconds: 2,
+        };
         let began = Instant::now();
-        let mut all: Vec<_> = (0..32 * LANES).flat_map(|index| Turns::new(&plan, index, began)).collect();
+        let mut all: Vec<_> =
+            (0..32 * LANES).flat_map(|index| Turns::new(&plan, index, began)).collect();
         all.sort_by_key(|(_, number, _)| *number);
         assert_eq!(all.len() as u64, plan.planned());
         assert_eq!(all.iter().filter(|(_, _, writes)| *writes).count(), 200);

@@ -1,4 +1,5 @@
-//! `memprof`: runs a real cluster in the situations that `budgets.toml` lists, and compares the memory of its processes with the budgets.
+//! `memprof`: runs a real cluster in the situations that `budgets.toml` lists, and compares the
+//! memory of its processes with the budgets.
 
 use lexopt::prelude::*;
 use memprof::{
@@ -124,7 +125,10 @@ fn parse() -> Result<Command, Box<dyn Error>> {
             Short('h') | Long("help") => return Ok(Command::Help),
             Value(word) if word == "touch" => return Ok(Command::Touch(parser.value()?.parse()?)),
             Value(word) if word == "streams" => {
-                return Ok(Command::Streams { action: parser.value()?.string()?, address: parser.value()?.string()? });
+                return Ok(Command::Streams {
+                    action: parser.value()?.string()?,
+                    address: parser.value()?.string()?,
+                });
             }
             Value(word) if word == "scenarios" => return Ok(Command::Scenarios),
             Value(word) if word == "starts" => only_starts = true,
@@ -172,7 +176,12 @@ fn scenario(name: &str) -> Result<&'static Scenario, String> {
 fn starts(bin_dir: &Path, image: Option<&Path>, count: usize) -> Result<bool, Box<dyn Error>> {
     let took = memprof::starts::measure(bin_dir, image, count)?;
     let at = |share: f64| took[((took.len() - 1) as f64 * share).round() as usize];
-    println!("{count} starts, request to running: {:.1} ms median, {:.1} ms for 90 %, {:.1} ms at most", at(0.5), at(0.9), at(1.0));
+    println!(
+        "{count} starts, request to running: {:.1} ms median, {:.1} ms for 90 %, {:.1} ms at most",
+        at(0.5),
+        at(0.9),
+        at(1.0)
+    );
     Ok(true)
 }
 
@@ -180,7 +189,11 @@ fn puts(address: &str, admin: Option<&Path>) -> Result<bool, Box<dyn Error>> {
     let report = match admin {
         Some(dir) => {
             let read = |name| fs::read(dir.join(name));
-            let identity = Identity { ca: read("ca.crt")?, certificate: read("admin.crt")?, key: read("admin.key")? };
+            let identity = Identity {
+                ca: read("ca.crt")?,
+                certificate: read("admin.crt")?,
+                key: read("admin.key")?,
+            };
             memprof::puts::disco(address, &identity, PUTS_DURATION)?
         }
         None => memprof::puts::etcd(address, PUTS_DURATION),
@@ -219,7 +232,8 @@ fn run(options: &Options) -> Result<bool, Box<dyn Error>> {
         match scenario.run(&options.bin_dir) {
             Ok(outcomes) => {
                 for outcome in &outcomes {
-                    let breaches = budgets.of(outcome.phase)?.breaches(outcome.phase, &outcome.measured);
+                    let breaches =
+                        budgets.of(outcome.phase)?.breaches(outcome.phase, &outcome.measured);
                     show(outcome, breaches.is_empty());
                     for breach in &breaches {
                         eprintln!("error: {} ({breach})", outcome.who);
@@ -262,7 +276,8 @@ fn budget_notes(budgets: &Budgets, outcomes: &[Outcome]) -> Result<Vec<String>, 
 fn show(outcome: &Outcome, within_budget: bool) {
     let measured = &outcome.measured;
     eprintln!(
-        "{} {:22} {:6} footprint {} (median {}), RSS {}, anonymous {} (median {}), peak {}, {} threads, {:.2} % CPU, {:.0} wake-ups/s, {} samples{}{}{}",
+        "{} {:22} {:6} footprint {} (median {}), RSS {}, anonymous {} (median {}), peak {}, {} \
+         threads, {:.2} % CPU, {:.0} wake-ups/s, {} samples{}{}{}",
         if within_budget { "ok  " } else { "FAIL" },
         outcome.phase,
         outcome.who,
@@ -276,7 +291,11 @@ fn show(outcome: &Outcome, within_budget: bool) {
         measured.cpu_percent,
         measured.wakeups_per_second,
         measured.samples,
-        if measured.growth > 0 { format!(", grown by {}", megabytes(measured.growth)) } else { String::new() },
+        if measured.growth > 0 {
+            format!(", grown by {}", megabytes(measured.growth))
+        } else {
+            String::new()
+        },
         if outcome.note.is_empty() { "" } else { "; " },
         outcome.note,
     );
@@ -287,7 +306,11 @@ fn discod_version(bin_dir: &Path) -> Result<String, Box<dyn Error>> {
     let output = process::Command::new(bin_dir.join("discod")).arg("--version").output()?;
     let output = String::from_utf8(output.stdout)?;
     let version = output.trim().strip_prefix("discod ");
-    Ok(version.ok_or_else(|| format!("`discod --version` printed `{}`, expected `discod VERSION`", output.trim()))?.to_owned())
+    Ok(version
+        .ok_or_else(|| {
+            format!("`discod --version` printed `{}`, expected `discod VERSION`", output.trim())
+        })?
+        .to_owned())
 }
 
 fn draw(file: &Path, svg: Option<&Path>) -> Result<bool, Box<dyn Error>> {

@@ -1,6 +1,7 @@
 //! Finds the processes that belong to a node.
 //!
-//! These are the daemon, its helper processes like script executors, and processes that outlive the daemon. Tasks are not included.
+//! These are the daemon, its helper processes like script executors, and processes that outlive the
+//! daemon. Tasks are not included.
 
 use std::{
     collections::BTreeMap,
@@ -13,19 +14,23 @@ use std::{
 /// The name of a node's program.
 const DAEMON: &str = "discod";
 
-/// A node has few processes. If a tree has more processes than this, it is a fork bomb, and the search stops.
+/// A node has few processes. If a tree has more processes than this, it is a fork bomb, and the
+/// search stops.
 const TREE_MAX: usize = 64;
 
-/// Finds a node's processes in two ways. Each call walks the descendants of the daemon (`root`), which is cheap. Once a second, it also
-/// searches for other processes that run the same executable, which is expensive.
+/// Finds a node's processes in two ways. Each call walks the descendants of the daemon (`root`),
+/// which is cheap. Once a second, it also searches for other processes that run the same
+/// executable, which is expensive.
 pub(crate) struct Node {
     root: u32,
-    /// Processes that run the root's program but are not its descendants: they outlived the daemon that started them.
+    /// Processes that run the root's program but are not its descendants: they outlived the daemon
+    /// that started them.
     detached: Vec<u32>,
     searched: Option<Instant>,
 }
 
-/// How often to search for processes that run the same executable. Each search looks at every process of the machine.
+/// How often to search for processes that run the same executable. Each search looks at every
+/// process of the machine.
 const SEARCH_INTERVAL: Duration = Duration::from_secs(1);
 
 impl Node {
@@ -56,14 +61,21 @@ impl Node {
     }
 }
 
-/// Other processes that run the same program as `root`. Each node has its own copy of the program, so these processes belong to the same
-/// node as `root`.
+/// Other processes that run the same program as `root`. Each node has its own copy of the program,
+/// so these processes belong to the same node as `root`.
 fn same_program(root: u32) -> Vec<u32> {
     // Search only if `root` is a daemon: no other program leaves processes behind.
-    let Some(program) = Program::of(root).filter(|program| program.path.ends_with(DAEMON)) else { return Vec::new() };
+    let Some(program) = Program::of(root).filter(|program| program.path.ends_with(DAEMON)) else {
+        return Vec::new();
+    };
     let running = fs::read_dir("/proc").into_iter().flatten().flatten();
     let pids = running.filter_map(|entry| entry.file_name().to_str()?.parse().ok());
-    pids.filter(|pid| *pid != root && is_part(*pid) && Program::of(*pid).is_some_and(|other| other.is_same(&program))).collect()
+    pids.filter(|pid| {
+        *pid != root
+            && is_part(*pid)
+            && Program::of(*pid).is_some_and(|other| other.is_same(&program))
+    })
+    .collect()
 }
 
 /// The executable that a process runs.
@@ -77,28 +89,42 @@ impl Program {
     fn of(pid: u32) -> Option<Program> {
         let file = fs::metadata(format!("/proc/{pid}/exe")).ok()?;
         let path = fs::read_link(format!("/proc/{pid}/exe")).ok()?;
-        // The kernel adds the suffix ` (deleted)` to the path of a file that was replaced, for example by an upgrade.
-        let path = path.to_str().and_then(|path| path.strip_suffix(" (deleted)")).map_or(path.clone(), PathBuf::from);
-        Some(Program { file: (file.dev(), file.ino()), path, mounts: fs::read_link(format!("/proc/{pid}/ns/mnt")).ok()? })
+        // The kernel adds the suffix ` (deleted)` to the path of a file that was replaced, for
+        // example by an upgrade.
+        let path = path
+            .to_str()
+            .and_then(|path| path.strip_suffix(" (deleted)"))
+            .map_or(path.clone(), PathBuf::from);
+        Some(Program {
+            file: (file.dev(), file.ino()),
+            path,
+            mounts: fs::read_link(format!("/proc/{pid}/ns/mnt")).ok()?,
+        })
     }
 
-    /// Whether both executables are the same file or have the same path. An upgrade replaces the file, but keeps the path. Paths are
-    /// compared only between processes in the same mount namespace.
+    /// Whether both executables are the same file or have the same path. An upgrade replaces the
+    /// file, but keeps the path. Paths are compared only between processes in the same mount
+    /// namespace.
     fn is_same(&self, other: &Program) -> bool {
         self.file == other.file || (&self.path, &self.mounts) == (&other.path, &other.mounts)
     }
 }
 
-/// Whether the command line is that of a helper process and not of a daemon. A helper has a subcommand, like `discod runner`. A daemon has
-/// only options, like `discod --data-dir D`.
+/// Whether the command line is that of a helper process and not of a daemon. A helper has a
+/// subcommand, like `discod runner`. A daemon has only options, like `discod --data-dir D`.
 fn is_part(pid: u32) -> bool {
     let command = fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
-    command.split(|byte| *byte == 0).nth(1).is_some_and(|word| !word.is_empty() && !word.starts_with(b"-"))
+    command
+        .split(|byte| *byte == 0)
+        .nth(1)
+        .is_some_and(|word| !word.is_empty() && !word.starts_with(b"-"))
 }
 
-/// Descendants of `root` that belong to the node: those in its session, and script executors in any session.
+/// Descendants of `root` that belong to the node: those in its session, and script executors in any
+/// session.
 ///
-/// Any other process with its own session is a launched instance or a task. Its memory is not part of this node's memory.
+/// Any other process with its own session is a launched instance or a task. Its memory is not part
+/// of this node's memory.
 fn helpers(root: u32) -> Vec<u32> {
     let Ok(root_stat) = Stat::read(root) else { return Vec::new() };
     let children = Children::new();
@@ -107,7 +133,9 @@ fn helpers(root: u32) -> Vec<u32> {
     while let Some(parent) = open.pop() {
         for pid in children.of(parent) {
             let session = Stat::read(pid).map(|stat| stat.session);
-            let belongs = session.is_ok_and(|session| session == root_stat.session && !is_other_node(root, pid)) || is_executor(pid);
+            let belongs = session
+                .is_ok_and(|session| session == root_stat.session && !is_other_node(root, pid))
+                || is_executor(pid);
             if belongs && found.len() < TREE_MAX {
                 found.push(pid);
                 open.push(pid);
@@ -121,8 +149,8 @@ fn helpers(root: u32) -> Vec<u32> {
 enum Children {
     /// The kernel lists them for each thread (CONFIG_PROC_CHILDREN, which Debian's kernel has).
     Listed,
-    /// All processes of the machine, grouped by parent. This is the fallback for kernels that do not list children. It makes each sample
-    /// much slower.
+    /// All processes of the machine, grouped by parent. This is the fallback for kernels that do
+    /// not list children. It makes each sample much slower.
     Found(BTreeMap<u32, Vec<u32>>),
 }
 
@@ -135,7 +163,9 @@ impl Children {
     fn find() -> Children {
         let mut found: BTreeMap<u32, Vec<u32>> = BTreeMap::new();
         for entry in fs::read_dir("/proc").into_iter().flatten().flatten() {
-            let Some(pid) = entry.file_name().to_str().and_then(|name| name.parse().ok()) else { continue };
+            let Some(pid) = entry.file_name().to_str().and_then(|name| name.parse().ok()) else {
+                continue;
+            };
             if let Ok(stat) = Stat::read(pid) {
                 found.entry(stat.parent).or_default().push(pid);
             }
@@ -147,16 +177,25 @@ impl Children {
         match self {
             Children::Found(found) => found.get(&parent).cloned().unwrap_or_default(),
             Children::Listed => {
-                let threads = fs::read_dir(format!("/proc/{parent}/task")).into_iter().flatten().flatten();
-                let lists = threads.filter_map(|thread| fs::read_to_string(thread.path().join("children")).ok());
-                lists.flat_map(|list| list.split_ascii_whitespace().filter_map(|pid| pid.parse().ok()).collect::<Vec<u32>>()).collect()
+                let threads =
+                    fs::read_dir(format!("/proc/{parent}/task")).into_iter().flatten().flatten();
+                let lists = threads
+                    .filter_map(|thread| fs::read_to_string(thread.path().join("children")).ok());
+                lists
+                    .flat_map(|list| {
+                        list.split_ascii_whitespace()
+                            .filter_map(|pid| pid.parse().ok())
+                            .collect::<Vec<u32>>()
+                    })
+                    .collect()
             }
         }
     }
 }
 
-/// Whether the process runs a different `discod` file than the root does. Such a process is a new instance that this node is starting. It
-/// has no session of its own yet, but is measured by its own sampler.
+/// Whether the process runs a different `discod` file than the root does. Such a process is a new
+/// instance that this node is starting. It has no session of its own yet, but is measured by its
+/// own sampler.
 fn is_other_node(root: u32, pid: u32) -> bool {
     let program = |pid: u32| fs::read_link(format!("/proc/{pid}/exe")).ok();
     program(pid).is_some_and(|exe| exe.ends_with(DAEMON) && Some(&exe) != program(root).as_ref())
@@ -184,10 +223,12 @@ impl Stat {
     fn parse(text: &str) -> Stat {
         /// The kernel's flag for a process that is ending (PF_EXITING).
         const EXITING: u64 = 4;
-        // The second field is the program's name in brackets, which may itself contain spaces and brackets.
+        // The second field is the program's name in brackets, which may itself contain spaces and
+        // brackets.
         let after_name = text.rfind(')').map(|at| &text[at + 1..]).unwrap_or_default();
         let fields: Vec<&str> = after_name.split_ascii_whitespace().collect();
-        let number = |index: usize| fields.get(index).and_then(|text| text.parse::<u64>().ok()).unwrap_or(0);
+        let number =
+            |index: usize| fields.get(index).and_then(|text| text.parse::<u64>().ok()).unwrap_or(0);
         // Counted from the third field: state 0, ppid 1, pgrp 2, session 3, … flags 6.
         let ending = matches!(fields.first(), Some(&("Z" | "X"))) || number(6) & EXITING != 0;
         Stat { parent: number(1) as u32, session: number(3) as u32, ending }
@@ -207,7 +248,9 @@ mod tests {
 
     impl Sleeper {
         fn start(program: &Path) -> Sleeper {
-            Sleeper(Command::new(program).arg("600").spawn().expect("the program is a copy of sleep"))
+            Sleeper(
+                Command::new(program).arg("600").spawn().expect("the program is a copy of sleep"),
+            )
         }
     }
 
@@ -223,7 +266,10 @@ mod tests {
         let own = std::process::id();
         let looked = Children::new().of(own);
         let found = Children::find().of(own);
-        assert!(looked.contains(&child.0.id()) && found.contains(&child.0.id()), "{looked:?} {found:?}");
+        assert!(
+            looked.contains(&child.0.id()) && found.contains(&child.0.id()),
+            "{looked:?} {found:?}"
+        );
     }
 
     #[test]
@@ -231,23 +277,33 @@ mod tests {
         let folders = [(); 2].map(|()| tempfile::tempdir().expect("a temporary folder"));
         let programs = folders.each_ref().map(|folder| folder.path().join(DAEMON));
         // Find the `sleep` program that a shell would run.
-        let sleep = Command::new("sh").args(["-c", "command -v sleep"]).output().expect("there is a shell");
-        // Copy the program with `cp`, and not in this process. Linux refuses to execute a file that is open for writing (ETXTBSY,
-        // execve(2)), and a child that another test forks could inherit our open file.
-        let copy = |to: &Path| Command::new("cp").arg(String::from_utf8_lossy(&sleep.stdout).trim()).arg(to).status();
+        let sleep =
+            Command::new("sh").args(["-c", "command -v sleep"]).output().expect("there is a shell");
+        // Copy the program with `cp`, and not in this process. Linux refuses to execute a file that
+        // is open for writing (ETXTBSY, execve(2)), and a child that another test forks could
+        // inherit our open file.
+        let copy = |to: &Path| {
+            Command::new("cp").arg(String::from_utf8_lossy(&sleep.stdout).trim()).arg(to).status()
+        };
         assert!(programs.iter().all(|program| copy(program).is_ok_and(|status| status.success())));
         // `runner` and `other` are not children of `daemon`: all three are children of this test.
-        let [daemon, runner, other] = [&programs[0], &programs[0], &programs[1]].map(|program| Sleeper::start(program));
+        let [daemon, runner, other] =
+            [&programs[0], &programs[0], &programs[1]].map(|program| Sleeper::start(program));
         assert_eq!(Node::of(daemon.0.id()).others(), [runner.0.id()], "not {}", other.0.id());
         fs::remove_file(&programs[0]).expect("this test made the folder");
         assert!(copy(&programs[0]).is_ok_and(|status| status.success()));
         let upgraded = Sleeper::start(&programs[0]);
-        assert!(Node::of(upgraded.0.id()).others().contains(&runner.0.id()), "the runner must be found after its executable was replaced");
+        assert!(
+            Node::of(upgraded.0.id()).others().contains(&runner.0.id()),
+            "the runner must be found after its executable was replaced"
+        );
     }
 
     #[test]
     fn an_ending_process_is_recognized() {
-        let line = |state: char, flags: u32| format!("7 (a ) b) {state} 1 7 7 0 -1 {flags} 0 0 0 0 30 12 0 0 20 0 3 0");
+        let line = |state: char, flags: u32| {
+            format!("7 (a ) b) {state} 1 7 7 0 -1 {flags} 0 0 0 0 30 12 0 0 20 0 3 0")
+        };
         let living = Stat { parent: 1, session: 7, ending: false };
         assert_eq!(Stat::parse(&line('S', 4_194_560)), living);
         for (state, flags) in [('R', 4_194_564), ('Z', 4_194_560)] {

@@ -1,10 +1,12 @@
 //! Measures the memory and CPU time of a node as the kernel counts them.
 //!
-//! The kernel updates VmRSS in batches per thread, and counts a shared page once per process. VmRSS is therefore inexact, and the sum is
-//! too high when a daemon and its script executor run the same program. This module reads `/proc/PID/smaps_rollup` instead, which the
-//! kernel produces by walking the page tables. That file reports the PSS (proportional set size), in which each process gets only its share
-//! of a shared page. So the sum of PSS over a process tree is the memory that the tree really takes. That sum is the *footprint*. No
-//! privileges are needed: users may read these files for their own processes.
+//! The kernel updates VmRSS in batches per thread, and counts a shared page once per process. VmRSS
+//! is therefore inexact, and the sum is too high when a daemon and its script executor run the same
+//! program. This module reads `/proc/PID/smaps_rollup` instead, which the kernel produces by
+//! walking the page tables. That file reports the PSS (proportional set size), in which each
+//! process gets only its share of a shared page. So the sum of PSS over a process tree is the
+//! memory that the tree really takes. That sum is the *footprint*. No privileges are needed: users
+//! may read these files for their own processes.
 
 use crate::node::{Node, Stat, is_executor};
 use nix::{time::ClockId, unistd::Pid};
@@ -18,7 +20,8 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// The time between two samples. Sampling can miss peaks that are shorter than this, so the budgets for peaks depend on this value.
+/// The time between two samples. Sampling can miss peaks that are shorter than this, so the budgets
+/// for peaks depend on this value.
 pub const INTERVAL: Duration = Duration::from_millis(100);
 
 /// One process at one moment. Sizes are in bytes.
@@ -46,7 +49,8 @@ impl Process {
         let rollup = fs::read_to_string(format!("/proc/{pid}/smaps_rollup"))?;
         let status = fs::read_to_string(format!("/proc/{pid}/status"))?;
         let stat = Stat::read(pid)?;
-        // Check this last: if the process has not begun to end by now, it still had all its memory when the values above were read.
+        // Check this last: if the process has not begun to end by now, it still had all its memory
+        // when the values above were read.
         if stat.ending || is_killed(&status) {
             return Err(io::Error::other(format!("process {pid} is ending")));
         }
@@ -57,7 +61,9 @@ impl Process {
             sleeps += field(&text, "voluntary_ctxt_switches:").unwrap_or(0);
         }
         let bytes = |text: &str, name: &str| {
-            field(text, name).map(|kib| kib * 1024).ok_or_else(|| io::Error::other(format!("/proc/{pid} has no {name}")))
+            field(text, name)
+                .map(|kib| kib * 1024)
+                .ok_or_else(|| io::Error::other(format!("/proc/{pid} has no {name}")))
         };
         Ok(Process {
             pss: bytes(&rollup, "Pss:")?,
@@ -71,18 +77,20 @@ impl Process {
     }
 }
 
-/// Reads the process's CPU clock, which counts nanoseconds (clock_getcpuclockid(3)). /proc/PID/stat would be too coarse: it rounds both
-/// `utime` and `stime` down to hundredths of a second. Over ten seconds, that is an error of up to 0.2 % of a core.
+/// Reads the process's CPU clock, which counts nanoseconds (clock_getcpuclockid(3)). /proc/PID/stat
+/// would be too coarse: it rounds both `utime` and `stime` down to hundredths of a second. Over ten
+/// seconds, that is an error of up to 0.2 % of a core.
 fn cpu_time(pid: u32) -> io::Result<Duration> {
     let pid = i32::try_from(pid).map_err(io::Error::other)?;
     let clock = ClockId::pid_cpu_clock_id(Pid::from_raw(pid))?;
     Ok(clock.now()?.into())
 }
 
-/// Resets a process's VmHWM, so that the kernel measures the peak from now on (proc(5), clear_refs).
+/// Resets a process's VmHWM, so that the kernel measures the peak from now on (proc(5),
+/// clear_refs).
 pub fn forget_peak(pid: u32) {
-    // Ignore errors. If the kernel cannot reset the peak, it keeps the peak since the process started. That value is never lower, so the
-    // check can only become stricter.
+    // Ignore errors. If the kernel cannot reset the peak, it keeps the peak since the process
+    // started. That value is never lower, so the check can only become stricter.
     let _ = fs::write(format!("/proc/{pid}/clear_refs"), "5");
 }
 
@@ -107,11 +115,19 @@ impl Sample {
     /// Takes a sample. An error means that the root is gone.
     fn take(node: &mut Node, at: Duration) -> io::Result<Sample> {
         let own = Process::read(node.root())?;
-        let mut sample = Sample { at, footprint: own.pss, anonymous: own.anonymous, root: own, processes: 1, scripts: 0 };
+        let mut sample = Sample {
+            at,
+            footprint: own.pss,
+            anonymous: own.anonymous,
+            root: own,
+            processes: 1,
+            scripts: 0,
+        };
         for pid in node.others() {
             // A helper that has ended in the meantime is not included.
             let read = Process::read(pid);
-            // Check again: a process that was found as a helper may have become a separate instance since then.
+            // Check again: a process that was found as a helper may have become a separate instance
+            // since then.
             if let Ok(process) = read
                 && !node.is_other(pid)
             {
@@ -160,7 +176,8 @@ pub struct Measured {
     pub rss: u64,
     /// Largest sum of anonymous pages, in bytes.
     pub anonymous: u64,
-    /// Median sum of anonymous pages, in bytes. This figure varies least, so it shows even a small leak.
+    /// Median sum of anonymous pages, in bytes. This figure varies least, so it shows even a small
+    /// leak.
     pub anonymous_median: u64,
     /// VmHWM of the root, in bytes: its peak since it started, including peaks between two samples.
     pub peak: u64,
@@ -177,7 +194,9 @@ pub struct Measured {
 impl Measured {
     /// Summarizes samples, which must be in the order in which they were taken.
     pub fn of(samples: &[Sample]) -> Measured {
-        let (Some(first), Some(last)) = (samples.first(), samples.last()) else { return Measured::default() };
+        let (Some(first), Some(last)) = (samples.first(), samples.last()) else {
+            return Measured::default();
+        };
         let seconds = (last.at - first.at).as_secs_f64();
         let per_second = |count: f64| if seconds > 0.0 { count / seconds } else { 0.0 };
         let most = |of: fn(&Sample) -> u64| samples.iter().map(of).max().unwrap_or(0);
@@ -208,7 +227,8 @@ fn median(samples: &[Sample], of: fn(&Sample) -> u64) -> u64 {
     values.get(values.len() / 2).copied().unwrap_or_default()
 }
 
-/// Samples one process tree from a background thread, until the sampler is stopped or the tree is gone.
+/// Samples one process tree from a background thread, until the sampler is stopped or the tree is
+/// gone.
 pub struct Sampler {
     pid: u32,
     shared: Arc<Shared>,
@@ -224,7 +244,11 @@ struct Shared {
 impl Sampler {
     /// Starts to sample at once.
     pub fn start(pid: u32) -> Sampler {
-        let shared = Arc::new(Shared { stop: AtomicBool::new(false), samples: Mutex::new(Vec::new()), grown: Condvar::new() });
+        let shared = Arc::new(Shared {
+            stop: AtomicBool::new(false),
+            samples: Mutex::new(Vec::new()),
+            grown: Condvar::new(),
+        });
         let thread = thread::spawn({
             let shared = shared.clone();
             move || sample_until_stopped(pid, &shared)
@@ -242,9 +266,13 @@ impl Sampler {
         self.thread.as_ref().is_some_and(|thread| !thread.is_finished())
     }
 
-    /// Waits for a sample that satisfies `wanted`, and returns the sample and the time that was spent waiting. Returns `None` if `limit`
-    /// has passed or the root process has ended.
-    pub fn wait_for(&self, limit: Duration, wanted: impl Fn(&Sample) -> bool) -> Option<(Sample, Duration)> {
+    /// Waits for a sample that satisfies `wanted`, and returns the sample and the time that was
+    /// spent waiting. Returns `None` if `limit` has passed or the root process has ended.
+    pub fn wait_for(
+        &self,
+        limit: Duration,
+        wanted: impl Fn(&Sample) -> bool,
+    ) -> Option<(Sample, Duration)> {
         let began = Instant::now();
         let mut samples = self.shared.samples.lock().expect("the sampling thread does not panic");
         let mut seen = samples.len();
@@ -259,14 +287,21 @@ impl Sampler {
                 return None;
             }
             let slice = left.min(2 * INTERVAL);
-            samples = self.shared.grown.wait_timeout(samples, slice).expect("the sampling thread does not panic").0;
+            samples = self
+                .shared
+                .grown
+                .wait_timeout(samples, slice)
+                .expect("the sampling thread does not panic")
+                .0;
         }
     }
 
     /// Stops sampling, and returns all samples.
     pub fn finish(mut self) -> Vec<Sample> {
         self.stop();
-        std::mem::take(&mut *self.shared.samples.lock().expect("the sampling thread does not panic"))
+        std::mem::take(
+            &mut *self.shared.samples.lock().expect("the sampling thread does not panic"),
+        )
     }
 
     fn stop(&mut self) {
@@ -315,11 +350,14 @@ mod tests {
     fn cpu_time_is_counted_finer_than_the_kernels_ticks_and_outlives_its_thread() {
         let before = cpu_time(std::process::id()).expect("a process may read its own clock");
         let worked = thread::spawn(|| {
-            let began = nix::time::clock_gettime(ClockId::CLOCK_THREAD_CPUTIME_ID).expect("each thread has a clock");
+            let began = nix::time::clock_gettime(ClockId::CLOCK_THREAD_CPUTIME_ID)
+                .expect("each thread has a clock");
             let mut sum = 0_u64;
             loop {
                 sum = std::hint::black_box(sum.wrapping_add(1));
-                let worked = nix::time::clock_gettime(ClockId::CLOCK_THREAD_CPUTIME_ID).expect("each thread has a clock") - began;
+                let worked = nix::time::clock_gettime(ClockId::CLOCK_THREAD_CPUTIME_ID)
+                    .expect("each thread has a clock")
+                    - began;
                 let worked = Duration::from(worked);
                 if worked > Duration::from_millis(3) {
                     return worked;
@@ -327,7 +365,10 @@ mod tests {
             }
         });
         let worked = worked.join().expect("the thread only counts");
-        assert!(cpu_time(std::process::id()).expect("a process may read its own clock") - before >= worked);
+        assert!(
+            cpu_time(std::process::id()).expect("a process may read its own clock") - before
+                >= worked
+        );
     }
 
     #[test]
@@ -340,7 +381,9 @@ mod tests {
     #[test]
     fn a_process_that_was_killed_is_not_measured() {
         assert!(is_killed("SigPnd:\t0000000000000000\nShdPnd:\t0000000000000100\n"));
-        assert!(!is_killed("SigPnd:\t0000000000004000\nShdPnd:\t0000000000000000\nSigBlk:\t0000000000000100\n"));
+        assert!(!is_killed(
+            "SigPnd:\t0000000000004000\nShdPnd:\t0000000000000000\nSigBlk:\t0000000000000100\n"
+        ));
     }
 
     #[test]
@@ -351,8 +394,15 @@ mod tests {
             root: Process { cpu: Duration::from_millis(cpu_ms), sleeps, ..Process::default() },
             ..Sample::default()
         };
-        let measured = Measured::of(&[sample(0, 5, 1000, 10), sample(1000, 9, 1010, 30), sample(2000, 7, 1040, 50)]);
-        assert_eq!((measured.footprint, measured.footprint_median, measured.footprint_last), (9, 7, 7));
+        let measured = Measured::of(&[
+            sample(0, 5, 1000, 10),
+            sample(1000, 9, 1010, 30),
+            sample(2000, 7, 1040, 50),
+        ]);
+        assert_eq!(
+            (measured.footprint, measured.footprint_median, measured.footprint_last),
+            (9, 7, 7)
+        );
         assert_eq!((measured.cpu_percent, measured.wakeups_per_second), (2.0, 20.0));
     }
 }

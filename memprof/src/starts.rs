@@ -1,8 +1,10 @@
-//! Measures how long an idle cluster takes to start a task: from the request until the task's program runs.
+//! Measures how long an idle cluster takes to start a task: from the request until the task's
+//! program runs.
 //!
-//! The request is sent over a connection that is already open, and the task's program prints the time at which it began. The result
-//! therefore includes every step in between: three nodes replicate the write, the leader plans the task and sends it to a node, and that
-//! node records the task on disk, forks and executes the program.
+//! The request is sent over a connection that is already open, and the task's program prints the
+//! time at which it began. The result therefore includes every step in between: three nodes
+//! replicate the write, the leader plans the task and sends it to a node, and that node records the
+//! task on disk, forks and executes the program.
 
 use crate::{
     cluster::{Cluster, ClusterError},
@@ -53,23 +55,35 @@ pub enum StartsError {
     Failed(String),
 }
 
-/// Starts a task `count` times. Returns the sorted times from the request until the task runs, in milliseconds. If `image` names the
-/// archive of an image, each task is a container of that image. The image needs a `date` program that supports `%N`. With an image, one
-/// extra start comes first and is not counted, because it also unpacks the image.
+/// Starts a task `count` times. Returns the sorted times from the request until the task runs, in
+/// milliseconds. If `image` names the archive of an image, each task is a container of that image.
+/// The image needs a `date` program that supports `%N`. With an image, one extra start comes first
+/// and is not counted, because it also unpacks the image.
 ///
 /// # Errors
 /// The cluster cannot be made, or a task does not start within 30 s.
-pub fn measure(bin_dir: &Path, image: Option<&Path>, count: usize) -> Result<Vec<f64>, StartsError> {
+pub fn measure(
+    bin_dir: &Path,
+    image: Option<&Path>,
+    count: usize,
+) -> Result<Vec<f64>, StartsError> {
     let cluster = Cluster::bootstrap(bin_dir)?;
     match image {
-        Some(image) => cluster.add_file(image, "image.tar").and_then(|()| cluster.apply(STAMP_IN_IMAGE_JS))?,
+        Some(image) => {
+            cluster.add_file(image, "image.tar").and_then(|()| cluster.apply(STAMP_IN_IMAGE_JS))?
+        }
         None => cluster.apply(STAMP_JS)?,
     }
     let leader = cluster.leader()?;
     let [ca, certificate, key] = cluster.admin_files()?;
     let tls = load::tls(&Identity { ca, certificate, key })?;
     let executor = Arc::new(smol::Executor::new());
-    let channel = Channel::tcp(Spawner(executor.clone()), leader.address.clone(), tls, ChannelLimits::default());
+    let channel = Channel::tcp(
+        Spawner(executor.clone()),
+        leader.address.clone(),
+        tls,
+        ChannelLimits::default(),
+    );
     let mut client = DiscoClient::new(channel);
     let mut sequence = 0;
     let mut scale = |replicas: u32| {
@@ -77,7 +91,9 @@ pub fn measure(bin_dir: &Path, image: Option<&Path>, count: usize) -> Result<Vec
         let op = Some(Op::ServiceScale(ServiceScale { name: "stamp".into(), replicas }));
         let request = WriteRequest { client: u64::from(std::process::id()), sequence, op };
         let asked = smol::block_on(executor.run(client.write(request)));
-        asked.map(drop).map_err(|status| StartsError::Failed(format!("the cluster refuses to scale: {status}")))
+        asked.map(drop).map_err(|status| {
+            StartsError::Failed(format!("the cluster refuses to scale: {status}"))
+        })
     };
     let mut took = Vec::new();
     let unpacks = usize::from(image.is_some());
@@ -85,33 +101,46 @@ pub fn measure(bin_dir: &Path, image: Option<&Path>, count: usize) -> Result<Vec
         thread::sleep(PAUSE);
         let asked_at = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         scale(1)?;
-        let began_at = wait_for("the task did not begin", || stamps(&cluster).into_iter().find(|at| *at > asked_at))?;
+        let began_at = wait_for("the task did not begin", || {
+            stamps(&cluster).into_iter().find(|at| *at > asked_at)
+        })?;
         if start >= unpacks {
             took.push((began_at - asked_at).as_secs_f64() * 1000.0);
         }
         scale(0)?;
-        wait_for("the nodes did not forget the ended task", || recorded(&cluster).is_empty().then_some(()))?;
+        wait_for("the nodes did not forget the ended task", || {
+            recorded(&cluster).is_empty().then_some(())
+        })?;
     }
     took.sort_by(f64::total_cmp);
     Ok(took)
 }
 
-/// The timestamps that tasks wrote to their logs. Each is the time since 1970 on the clock of the task's machine.
+/// The timestamps that tasks wrote to their logs. Each is the time since 1970 on the clock of the
+/// task's machine.
 fn stamps(cluster: &Cluster) -> Vec<Duration> {
-    let stamp = |log: PathBuf| fs::read_to_string(log.join("log")).ok()?.trim().parse().ok().map(Duration::from_nanos);
+    let stamp = |log: PathBuf| {
+        fs::read_to_string(log.join("log")).ok()?.trim().parse().ok().map(Duration::from_nanos)
+    };
     inside(cluster, "data/logs").into_iter().filter_map(stamp).collect()
 }
 
 /// The folders of the tasks that the nodes have recorded on disk.
 fn recorded(cluster: &Cluster) -> Vec<PathBuf> {
-    let is_number = |path: &PathBuf| path.file_name().is_some_and(|name| name.to_string_lossy().parse::<u64>().is_ok());
+    let is_number = |path: &PathBuf| {
+        path.file_name().is_some_and(|name| name.to_string_lossy().parse::<u64>().is_ok())
+    };
     inside(cluster, "data/tasks").into_iter().filter(is_number).collect()
 }
 
 /// Lists the entries of `folder`, a path relative to an instance's folder, for all instances.
 fn inside(cluster: &Cluster, folder: &str) -> Vec<PathBuf> {
-    let entries = |path: PathBuf| fs::read_dir(path).into_iter().flatten().flatten().map(|entry| entry.path());
-    entries(cluster.dir().join(".disco/instances")).flat_map(|instance| entries(instance.join(folder))).collect()
+    let entries = |path: PathBuf| {
+        fs::read_dir(path).into_iter().flatten().flatten().map(|entry| entry.path())
+    };
+    entries(cluster.dir().join(".disco/instances"))
+        .flat_map(|instance| entries(instance.join(folder)))
+        .collect()
 }
 
 fn wait_for<T>(failure: &str, mut wanted: impl FnMut() -> Option<T>) -> Result<T, StartsError> {

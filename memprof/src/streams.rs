@@ -1,8 +1,8 @@
-//! Plain TCP connections for `scripts/bench proxy`: one server and three kinds of clients. A client sends as much data as it can, opens
-//! many connections in a row, or holds idle connections.
+//! Plain TCP connections for `scripts/bench proxy`: one server and three kinds of clients. A client
+//! sends as much data as it can, opens many connections in a row, or holds idle connections.
 //!
-//! The benchmark uses this server and these clients to measure both Disco's links (its connections between services) and HAProxy, so that
-//! the results can be compared.
+//! The benchmark uses this server and these clients to measure both Disco's links (its connections
+//! between services) and HAProxy, so that the results can be compared.
 
 use std::{
     io::{self, ErrorKind, Read, Write},
@@ -14,8 +14,8 @@ use std::{
 /// The number of connections that a client uses at the same time.
 const CLIENTS: usize = 4;
 const PIECE: usize = 256 * 1024;
-/// The first byte of a connection says what the server does: with `COUNT` it counts the bytes that it receives, and with `ECHO` it sends
-/// them back.
+/// The first byte of a connection says what the server does: with `COUNT` it counts the bytes that
+/// it receives, and with `ECHO` it sends them back.
 const COUNT: u8 = b'c';
 const ECHO: u8 = b'e';
 
@@ -70,7 +70,11 @@ pub fn flood(address: &str, lasting: Duration) -> io::Result<u64> {
         stream.shutdown(Shutdown::Write)?;
         let mut counted = [0; 8];
         stream.read_exact(&mut counted)?;
-        if u64::from_le_bytes(counted) == sent { Ok(sent) } else { Err(io::Error::new(ErrorKind::InvalidData, "bytes are missing")) }
+        if u64::from_le_bytes(counted) == sent {
+            Ok(sent)
+        } else {
+            Err(io::Error::new(ErrorKind::InvalidData, "bytes are missing"))
+        }
     };
     total(|| {
         let stream = connect(address)?;
@@ -78,7 +82,8 @@ pub fn flood(address: &str, lasting: Duration) -> io::Result<u64> {
     })
 }
 
-/// Opens one connection after the other, with a small request on each. Returns the number of connections.
+/// Opens one connection after the other, with a small request on each. Returns the number of
+/// connections.
 ///
 /// # Errors
 /// A connection is refused or broken.
@@ -130,7 +135,10 @@ mod tests {
 
     #[test]
     fn the_server_counts_and_echoes() {
-        let address = TcpListener::bind("127.0.0.1:0").and_then(|socket| socket.local_addr()).expect("a free port").to_string();
+        let address = TcpListener::bind("127.0.0.1:0")
+            .and_then(|socket| socket.local_addr())
+            .expect("a free port")
+            .to_string();
         let served = address.clone();
         thread::spawn(move || serve(&served));
         let brief = Duration::from_millis(20);

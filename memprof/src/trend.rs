@@ -1,7 +1,8 @@
-//! Records the measurements of each run as one JSON line, and draws their history in the terminal or as an SVG.
+//! Records the measurements of each run as one JSON line, and draws their history in the terminal
+//! or as an SVG.
 //!
-//! The limits in `budgets.toml` catch a node that takes too much memory, but not memory use that creeps up from week to week. The history
-//! makes such slow growth visible.
+//! The limits in `budgets.toml` catch a node that takes too much memory, but not memory use that
+//! creeps up from week to week. The history makes such slow growth visible.
 
 use crate::scenarios::Outcome;
 use serde::{Deserialize, Serialize};
@@ -50,7 +51,8 @@ impl Run {
             largest.anonymous = largest.anonymous.max(measured.anonymous);
             largest.threads = largest.threads.max(measured.threads);
             largest.cpu_percent = largest.cpu_percent.max(round(measured.cpu_percent));
-            largest.wakeups_per_second = largest.wakeups_per_second.max(round(measured.wakeups_per_second));
+            largest.wakeups_per_second =
+                largest.wakeups_per_second.max(round(measured.wakeups_per_second));
         }
         Run { build: build.to_owned(), phases }
     }
@@ -92,7 +94,8 @@ impl Series<'_> {
     }
 }
 
-/// Extracts the target triple from a version string like `0.1.0 (commit, target)`. Figures of different targets cannot be compared.
+/// Extracts the target triple from a version string like `0.1.0 (commit, target)`. Figures of
+/// different targets cannot be compared.
 fn target(build: &str) -> &str {
     build.rsplit_once(", ").map_or("unknown", |(_, rest)| rest.trim_end_matches(')'))
 }
@@ -101,10 +104,14 @@ fn series(runs: &[Run]) -> Vec<Series<'_>> {
     let mut rows: BTreeMap<(&str, &str), Vec<f64>> = BTreeMap::new();
     for run in runs {
         for (phase, figures) in &run.phases {
-            rows.entry((target(&run.build), phase)).or_default().push(figures.footprint as f64 / 1e6);
+            rows.entry((target(&run.build), phase))
+                .or_default()
+                .push(figures.footprint as f64 / 1e6);
         }
     }
-    rows.into_iter().map(|((target, phase), megabytes)| Series { target, phase, megabytes }).collect()
+    rows.into_iter()
+        .map(|((target, phase), megabytes)| Series { target, phase, megabytes })
+        .collect()
 }
 
 /// One line for each state: its name, a bar for each run, and the first and last footprint.
@@ -117,11 +124,13 @@ pub fn terminal(runs: &[Run]) -> String {
             let _ = writeln!(out, "{}, footprint in MB", row.target);
             before = row.target;
         }
-        // The scale begins at zero, but zero is drawn as the smallest bar, which is one eighth high. So the bar for a doubled value is less
-        // than twice as high.
+        // The scale begins at zero, but zero is drawn as the smallest bar, which is one eighth
+        // high. So the bar for a doubled value is less than twice as high.
         let most = row.megabytes.iter().copied().fold(f64::MIN_POSITIVE, f64::max);
-        let bars: String = row.megabytes.iter().map(|mb| BARS[((mb / most) * 7.0).round() as usize]).collect();
-        let _ = writeln!(out, "  {:22} {bars} {:.2} → {:.2}", row.phase, row.megabytes[0], row.last());
+        let bars: String =
+            row.megabytes.iter().map(|mb| BARS[((mb / most) * 7.0).round() as usize]).collect();
+        let _ =
+            writeln!(out, "  {:22} {bars} {:.2} → {:.2}", row.phase, row.megabytes[0], row.last());
     }
     out
 }
@@ -131,7 +140,8 @@ pub fn svg(runs: &[Run]) -> String {
     const WIDTH: f64 = 720.0;
     const PLOT: (f64, f64) = (60.0, 500.0);
     const HEIGHT: f64 = 160.0;
-    const COLOURS: [&str; 8] = ["#1f77b4", "#d62728", "#2ca02c", "#9467bd", "#ff7f0e", "#17becf", "#8c564b", "#7f7f7f"];
+    const COLOURS: [&str; 8] =
+        ["#1f77b4", "#d62728", "#2ca02c", "#9467bd", "#ff7f0e", "#17becf", "#8c564b", "#7f7f7f"];
     let rows = series(runs);
     let mut targets: Vec<&str> = rows.iter().map(|row| row.target).collect();
     targets.dedup();
@@ -145,27 +155,65 @@ pub fn svg(runs: &[Run]) -> String {
     for (place, wanted) in targets.iter().enumerate() {
         let top = 40.0 + (HEIGHT + 70.0) * place as f64;
         let of_target: Vec<&Series> = rows.iter().filter(|row| row.target == *wanted).collect();
-        let most = of_target.iter().flat_map(|row| row.megabytes.iter().copied()).fold(10.0, f64::max);
+        let most =
+            of_target.iter().flat_map(|row| row.megabytes.iter().copied()).fold(10.0, f64::max);
         let y = |mb: f64| top + HEIGHT * (1.0 - mb / most);
-        let _ = writeln!(out, r#"<text x="{}" y="{}" font-weight="bold">footprint of a node, MB: {wanted}</text>"#, PLOT.0, top - 16.0);
+        let _ = writeln!(
+            out,
+            r#"<text x="{}" y="{}" font-weight="bold">footprint of a node, MB: {wanted}</text>"#,
+            PLOT.0,
+            top - 16.0
+        );
         for mark in [0.0, 5.0, 10.0] {
             let dash = if mark == 10.0 { "" } else { r#" stroke-dasharray="2 4""# };
             let left = PLOT.0;
             let right = PLOT.1;
             let at = y(mark);
-            let _ = writeln!(out, r##"<line x1="{left}" x2="{right}" y1="{at:.1}" y2="{at:.1}" stroke="#999"{dash}/>"##);
-            let _ = writeln!(out, r#"<text x="{}" y="{:.1}" text-anchor="end">{mark:.0}</text>"#, left - 8.0, at + 4.0);
+            let _ = writeln!(
+                out,
+                r##"<line x1="{left}" x2="{right}" y1="{at:.1}" y2="{at:.1}" stroke="#999"{dash}/>"##
+            );
+            let _ = writeln!(
+                out,
+                r#"<text x="{}" y="{:.1}" text-anchor="end">{mark:.0}</text>"#,
+                left - 8.0,
+                at + 4.0
+            );
         }
         let longest = of_target.iter().map(|row| row.megabytes.len()).max().unwrap_or(1).max(2);
         for (number, row) in of_target.iter().enumerate() {
             let colour = COLOURS[number % COLOURS.len()];
             // The newest run of every state is at the right edge.
-            let x = |at: usize| PLOT.1 - (PLOT.1 - PLOT.0) * (row.megabytes.len() - 1 - at) as f64 / (longest - 1) as f64;
-            let points: Vec<String> = row.megabytes.iter().enumerate().map(|(at, mb)| format!("{:.1},{:.1}", x(at), y(*mb))).collect();
-            let _ = writeln!(out, r#"<polyline points="{}" fill="none" stroke="{colour}" stroke-width="2"/>"#, points.join(" "));
-            let _ = writeln!(out, r#"<circle cx="{}" cy="{:.1}" r="3" fill="{colour}"/>"#, PLOT.1, y(row.last()));
+            let x = |at: usize| {
+                PLOT.1
+                    - (PLOT.1 - PLOT.0) * (row.megabytes.len() - 1 - at) as f64
+                        / (longest - 1) as f64
+            };
+            let points: Vec<String> = row
+                .megabytes
+                .iter()
+                .enumerate()
+                .map(|(at, mb)| format!("{:.1},{:.1}", x(at), y(*mb)))
+                .collect();
+            let _ = writeln!(
+                out,
+                r#"<polyline points="{}" fill="none" stroke="{colour}" stroke-width="2"/>"#,
+                points.join(" ")
+            );
+            let _ = writeln!(
+                out,
+                r#"<circle cx="{}" cy="{:.1}" r="3" fill="{colour}"/>"#,
+                PLOT.1,
+                y(row.last())
+            );
             let label = top + 14.0 * number as f64 + 4.0;
-            let _ = writeln!(out, r#"<text x="{}" y="{label:.1}" fill="{colour}">{} {:.2}</text>"#, PLOT.1 + 12.0, row.phase, row.last());
+            let _ = writeln!(
+                out,
+                r#"<text x="{}" y="{label:.1}" fill="{colour}">{} {:.2}</text>"#,
+                PLOT.1 + 12.0,
+                row.phase,
+                row.last()
+            );
         }
     }
     out.push_str("</svg>\n");
@@ -178,7 +226,10 @@ mod tests {
 
     fn run(commit: &str, footprint: u64) -> Run {
         let figures = Figures { footprint, ..Figures::default() };
-        Run { build: format!("0.1.0 ({commit}, x86_64-unknown-linux-musl)"), phases: BTreeMap::from([("idle-leader".into(), figures)]) }
+        Run {
+            build: format!("0.1.0 ({commit}, x86_64-unknown-linux-musl)"),
+            phases: BTreeMap::from([("idle-leader".into(), figures)]),
+        }
     }
 
     #[test]
@@ -189,14 +240,20 @@ mod tests {
         for run in &runs {
             run.append(&path).expect("this test made the folder");
         }
-        assert_eq!(parse(&std::fs::read_to_string(&path).expect("just written")).expect("well formed"), runs);
+        assert_eq!(
+            parse(&std::fs::read_to_string(&path).expect("just written")).expect("well formed"),
+            runs
+        );
         assert!(parse("{}\n").is_err());
     }
 
     #[test]
     fn the_drawing_names_the_state_and_its_first_and_last_footprint() {
         let drawn = terminal(&[run("aaaa", 3_500_000), run("bbbb", 7_000_000)]);
-        assert!(drawn.contains("x86_64-unknown-linux-musl") && drawn.contains("idle-leader"), "{drawn}");
+        assert!(
+            drawn.contains("x86_64-unknown-linux-musl") && drawn.contains("idle-leader"),
+            "{drawn}"
+        );
         assert!(drawn.contains("▅█ 3.50 → 7.00"), "{drawn}");
         assert_eq!(terminal(&[]), "");
     }

@@ -1,8 +1,9 @@
-//! Compares a measurement with its budget. There are two limits: how much memory a node takes, and how much this memory grows when work is
-//! repeated.
+//! Compares a measurement with its budget. There are two limits: how much memory a node takes, and
+//! how much this memory grows when work is repeated.
 //!
-//! The limits are in `budgets.toml` and not in code, so that any change to them is easy to spot. Other programs on the machine affect
-//! times, CPU shares and medians, but have little effect on memory. So only memory can make a test fail.
+//! The limits are in `budgets.toml` and not in code, so that any change to them is easy to spot.
+//! Other programs on the machine affect times, CPU shares and medians, but have little effect on
+//! memory. So only memory can make a test fail.
 
 use crate::sampler::Measured;
 use serde::Deserialize;
@@ -12,15 +13,17 @@ use std::{collections::BTreeMap, fmt};
 const STATE_MAX: u64 = 10_000_000;
 /// The highest budget allowed for a short peak, in bytes.
 const PEAK_MAX: u64 = 18_000_000;
-/// The only peaks that may exceed `PEAK_MAX`, each with the highest budget allowed for it. The process that copies a volume keeps the index
-/// of the repository in memory.
+/// The only peaks that may exceed `PEAK_MAX`, each with the highest budget allowed for it. The
+/// process that copies a volume keeps the index of the repository in memory.
 const LARGER_PEAKS: [(&str, u64); 1] = [("node-that-copies", 24_000_000)];
-/// A peak fails only above this multiple of its budget. What a sample finds depends on which processes happen to overlap at that moment.
+/// A peak fails only above this multiple of its budget. What a sample finds depends on which
+/// processes happen to overlap at that moment.
 const PEAK_FAILS_AT: u64 = 2;
-/// The maximum growth of anonymous memory when work is repeated, in bytes. More growth than this is treated as a leak.
+/// The maximum growth of anonymous memory when work is repeated, in bytes. More growth than this is
+/// treated as a leak.
 const GROWTH_MAX: u64 = 262_144;
-/// A budget should be about a megabyte above the measured value. If the difference is larger than this constant, `memprof` suggests
-/// lowering the budget.
+/// A budget should be about a megabyte above the measured value. If the difference is larger than
+/// this constant, `memprof` suggests lowering the budget.
 const LOOSE: u64 = 2_000_000;
 
 /// The limit of one state.
@@ -28,8 +31,8 @@ const LOOSE: u64 = 2_000_000;
 pub struct Budget {
     /// The most that the node's processes may take together, in bytes.
     pub footprint_max: u64,
-    /// Whether the budget is for a short peak. If so, the daemon's peak RSS is checked too, because that figure also covers the time
-    /// between samples.
+    /// Whether the budget is for a short peak. If so, the daemon's peak RSS is checked too, because
+    /// that figure also covers the time between samples.
     pub is_peak: bool,
 }
 
@@ -48,16 +51,26 @@ pub struct Breach {
 
 impl fmt::Display for Breach {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}: {} is {}, the budget is {}", self.phase, self.what, self.measured, self.allowed)
+        write!(
+            f,
+            "{}: {} is {}, the budget is {}",
+            self.phase, self.what, self.measured, self.allowed
+        )
     }
 }
 
 impl Budget {
     /// The limits that `measured` exceeded; empty if it stayed within the budget.
     ///
-    /// A measurement without samples counts as a breach: otherwise a process that has died would pass as a small one.
+    /// A measurement without samples counts as a breach: otherwise a process that has died would
+    /// pass as a small one.
     pub fn breaches(&self, phase: &str, measured: &Measured) -> Vec<Breach> {
-        let breach = |what, measured: String, allowed: String| Breach { phase: phase.to_owned(), what, measured, allowed };
+        let breach = |what, measured: String, allowed: String| Breach {
+            phase: phase.to_owned(),
+            what,
+            measured,
+            allowed,
+        };
         if measured.samples == 0 {
             return vec![breach("number of samples", "0".to_owned(), "at least 1".to_owned())];
         }
@@ -71,14 +84,20 @@ impl Budget {
         exceeded.map(|(what, is, max)| breach(what, megabytes(is), megabytes(max))).collect()
     }
 
-    /// Reports a peak above its budget, and a budget far above `largest`, the highest value measured in this phase.
+    /// Reports a peak above its budget, and a budget far above `largest`, the highest value
+    /// measured in this phase.
     pub fn note(&self, phase: &str, largest: u64) -> Option<String> {
         let most = megabytes(largest);
         let budget = megabytes(self.footprint_max);
         if self.is_peak && largest > self.footprint_max {
             return Some(format!("{phase} reached {most}, which is above its budget of {budget}"));
         }
-        let note = || format!("{phase} used at most {most}, but its budget is {budget}; lower the budget in budgets.toml");
+        let note = || {
+            format!(
+                "{phase} used at most {most}, but its budget is {budget}; lower the budget in \
+                 budgets.toml"
+            )
+        };
         (largest + LOOSE < self.footprint_max).then(note)
     }
 
@@ -111,7 +130,8 @@ pub enum BudgetError {
     /// The file cannot be parsed.
     #[error("cannot parse the budgets")]
     Parse(#[from] toml::de::Error),
-    /// There is no budget for this state. This must be an error, because otherwise the state would always pass.
+    /// There is no budget for this state. This must be an error, because otherwise the state would
+    /// always pass.
     #[error("budgets.toml has no budget for `{0}`")]
     Missing(String),
     /// A budget is above the promised maximum.
@@ -135,15 +155,25 @@ impl Budgets {
     /// Reads the text of a budget file.
     ///
     /// # Errors
-    /// The text has an unknown field, a value of the wrong type, or a budget above the promised maximum. In the first two cases, the error
-    /// says what is wrong and on which line.
+    /// The text has an unknown field, a value of the wrong type, or a budget above the promised
+    /// maximum. In the first two cases, the error says what is wrong and on which line.
     pub fn parse(text: &str) -> Result<Budgets, BudgetError> {
         let budgets: Budgets = toml::from_str(text)?;
         for (architecture, lines) in &budgets.0 {
             for (all, max) in [(&lines.states, STATE_MAX), (&lines.peaks, PEAK_MAX)] {
-                let max_of = |name: &str| LARGER_PEAKS.iter().find(|peak| peak.0 == name && max == PEAK_MAX).map_or(max, |peak| peak.1);
-                if let Some((name, bytes)) = all.iter().find(|(name, bytes)| **bytes > max_of(name)) {
-                    return Err(BudgetError::TooMuch { state: format!("{architecture}.{name}"), bytes: *bytes, max: max_of(name) });
+                let max_of = |name: &str| {
+                    LARGER_PEAKS
+                        .iter()
+                        .find(|peak| peak.0 == name && max == PEAK_MAX)
+                        .map_or(max, |peak| peak.1)
+                };
+                if let Some((name, bytes)) = all.iter().find(|(name, bytes)| **bytes > max_of(name))
+                {
+                    return Err(BudgetError::TooMuch {
+                        state: format!("{architecture}.{name}"),
+                        bytes: *bytes,
+                        max: max_of(name),
+                    });
                 }
             }
         }
@@ -165,8 +195,10 @@ impl Budgets {
     pub fn on(&self, architecture: &str, phase: &str) -> Result<Budget, BudgetError> {
         let missing = || BudgetError::Missing(format!("{architecture}.{phase}"));
         let lines = self.0.get(architecture).ok_or_else(missing)?;
-        let state = lines.states.get(phase).map(|bytes| Budget { footprint_max: *bytes, is_peak: false });
-        let peak = || lines.peaks.get(phase).map(|bytes| Budget { footprint_max: *bytes, is_peak: true });
+        let state =
+            lines.states.get(phase).map(|bytes| Budget { footprint_max: *bytes, is_peak: false });
+        let peak =
+            || lines.peaks.get(phase).map(|bytes| Budget { footprint_max: *bytes, is_peak: true });
         state.or_else(peak).ok_or_else(missing)
     }
 }
@@ -184,30 +216,51 @@ mod tests {
     #[test]
     fn an_exceeded_budget_is_reported_with_both_numbers() {
         let breaches = STATE.breaches("idle-leader", &measured(11_262_000));
-        assert_eq!(breaches[0].to_string(), "idle-leader: footprint is 11.262 MB, the budget is 10.000 MB");
+        assert_eq!(
+            breaches[0].to_string(),
+            "idle-leader: footprint is 11.262 MB, the budget is 10.000 MB"
+        );
         assert!(STATE.breaches("idle-leader", &measured(10_000_000)).is_empty());
     }
 
     #[test]
     fn memory_used_between_two_samples_counts_only_for_peaks() {
         let peak = Budget { is_peak: true, ..STATE };
-        assert_eq!((STATE.counted(&measured(9_000_000)), peak.counted(&measured(9_000_000))), (9_000_000, 10_500_000));
+        assert_eq!(
+            (STATE.counted(&measured(9_000_000)), peak.counted(&measured(9_000_000))),
+            (9_000_000, 10_500_000)
+        );
     }
 
     #[test]
     fn a_peak_above_its_budget_is_reported_and_fails_at_twice_the_budget() {
         let peak = Budget { is_peak: true, ..STATE };
         assert_eq!(peak.breaches("p", &measured(20_000_000)), []);
-        assert_eq!(peak.note("p", 20_000_000).as_deref(), Some("p reached 20.000 MB, which is above its budget of 10.000 MB"));
-        assert_eq!(peak.breaches("p", &measured(20_100_000))[0].to_string(), "p: half of the peak is 10.050 MB, the budget is 10.000 MB");
-        assert_eq!(peak.breaches("p", &Measured { growth: GROWTH_MAX + 1, ..measured(1) })[0].what, "growth");
+        assert_eq!(
+            peak.note("p", 20_000_000).as_deref(),
+            Some("p reached 20.000 MB, which is above its budget of 10.000 MB")
+        );
+        assert_eq!(
+            peak.breaches("p", &measured(20_100_000))[0].to_string(),
+            "p: half of the peak is 10.050 MB, the budget is 10.000 MB"
+        );
+        assert_eq!(
+            peak.breaches("p", &Measured { growth: GROWTH_MAX + 1, ..measured(1) })[0].what,
+            "growth"
+        );
     }
 
     #[test]
     fn growth_is_a_failure_but_slowness_is_not() {
         let grown = Measured { growth: GROWTH_MAX + 1, ..measured(1) };
         assert_eq!(STATE.breaches("deploys", &grown)[0].what, "growth");
-        let slow = Measured { seconds: 1e6, threads: 1_000, cpu_percent: 100.0, wakeups_per_second: 1e6, ..measured(1) };
+        let slow = Measured {
+            seconds: 1e6,
+            threads: 1_000,
+            cpu_percent: 100.0,
+            wakeups_per_second: 1e6,
+            ..measured(1)
+        };
         assert_eq!(STATE.breaches("idle-leader", &slow), []);
     }
 
@@ -228,14 +281,25 @@ mod tests {
         let budgets = Budgets::shipped();
         for architecture in ["x86_64", "aarch64"] {
             for phase in crate::scenarios::PHASES {
-                assert!(budgets.on(architecture, phase).is_ok(), "{phase} has no budget on {architecture}");
+                assert!(
+                    budgets.on(architecture, phase).is_ok(),
+                    "{phase} has no budget on {architecture}"
+                );
             }
         }
         assert!(matches!(budgets.of("nowhere"), Err(BudgetError::Missing(_))));
-        let file = |states: &str, peaks: &str| Budgets::parse(&format!("[x.states]\n{states}\n[x.peaks]\n{peaks}\n"));
+        let file = |states: &str, peaks: &str| {
+            Budgets::parse(&format!("[x.states]\n{states}\n[x.peaks]\n{peaks}\n"))
+        };
         assert!(file("a = 10_000_000", "b = 18_000_000").is_ok());
-        assert!(matches!(file("a = 10_000_001", ""), Err(BudgetError::TooMuch { max: STATE_MAX, .. })));
-        assert!(matches!(file("", "b = 18_000_001"), Err(BudgetError::TooMuch { max: PEAK_MAX, .. })));
+        assert!(matches!(
+            file("a = 10_000_001", ""),
+            Err(BudgetError::TooMuch { max: STATE_MAX, .. })
+        ));
+        assert!(matches!(
+            file("", "b = 18_000_001"),
+            Err(BudgetError::TooMuch { max: PEAK_MAX, .. })
+        ));
         assert!(matches!(file("a = \"much\"", ""), Err(BudgetError::Parse(_))));
     }
 }

@@ -1,7 +1,8 @@
 //! Measures every real process that a test starts.
 //!
-//! Programs that are built for tests are large, so the memory limit is high, and a [`Watch`] detects only leaks. A watch also prints one
-//! line of measurements, which a developer can compare with the line from an earlier run.
+//! Programs that are built for tests are large, so the memory limit is high, and a [`Watch`]
+//! detects only leaks. A watch also prints one line of measurements, which a developer can compare
+//! with the line from an earlier run.
 
 use crate::{
     sampler::{self, INTERVAL, Measured, Sampler},
@@ -15,11 +16,12 @@ use std::{
     thread,
 };
 
-/// The budget of a node that was built for tests, without optimization and with debug information. A node exceeds it only if it leaks.
+/// The budget of a node that was built for tests, without optimization and with debug information.
+/// A node exceeds it only if it leaks.
 const BUDGET: Budget = Budget { footprint_max: 96_000_000, is_peak: false };
 
-/// Samples processes in the background. When dropped, it prints a summary line. If a node exceeded its memory limit and the test has not
-/// failed yet, it also panics.
+/// Samples processes in the background. When dropped, it prints a summary line. If a node exceeded
+/// its memory limit and the test has not failed yet, it also panics.
 pub struct Watch {
     name: String,
     stop: Option<mpsc::Sender<()>>,
@@ -28,7 +30,8 @@ pub struct Watch {
 
 enum Subject {
     Process(u32),
-    /// The processes of a project folder's instances, found through their `pid` files. This includes instances that start later.
+    /// The processes of a project folder's instances, found through their `pid` files. This
+    /// includes instances that start later.
     Project(PathBuf),
 }
 
@@ -38,13 +41,14 @@ impl Watch {
         Watch::start(name, Subject::Process(pid))
     }
 
-    /// Watches each `local` instance of a project folder (`DIR/.disco/instances/*/pid`), including instances that start later.
+    /// Watches each `local` instance of a project folder (`DIR/.disco/instances/*/pid`), including
+    /// instances that start later.
     pub fn project(name: &str, dir: &Path) -> Watch {
         Watch::start(name, Subject::Project(dir.to_owned()))
     }
 
-    /// Ends the watch, prints its summary line, and returns the limits that were exceeded. Processes that ended before their first sample
-    /// do not count.
+    /// Ends the watch, prints its summary line, and returns the limits that were exceeded.
+    /// Processes that ended before their first sample do not count.
     pub fn finish(mut self) -> Vec<Breach> {
         self.end()
     }
@@ -58,11 +62,14 @@ impl Watch {
     fn end(&mut self) -> Vec<Breach> {
         drop(self.stop.take());
         let seen = self.thread.take().and_then(|thread| thread.join().ok()).unwrap_or_default();
-        let Some(largest) = seen.iter().map(|(_, _, measured)| measured).max_by_key(|measured| measured.footprint) else {
+        let Some(largest) =
+            seen.iter().map(|(_, _, measured)| measured).max_by_key(|measured| measured.footprint)
+        else {
             return Vec::new();
         };
         println!(
-            "memprof: {}: {} processes; largest: footprint {}, RSS {}, peak {}, {} threads, {:.1} % CPU",
+            "memprof: {}: {} processes; largest: footprint {}, RSS {}, peak {}, {} threads, {:.1} \
+             % CPU",
             self.name,
             seen.len(),
             megabytes(largest.footprint),
@@ -71,7 +78,11 @@ impl Watch {
             largest.threads,
             largest.cpu_percent,
         );
-        seen.iter().flat_map(|(who, _, measured)| BUDGET.breaches(&format!("{} ({who})", self.name), measured)).collect()
+        seen.iter()
+            .flat_map(|(who, _, measured)| {
+                BUDGET.breaches(&format!("{} ({who})", self.name), measured)
+            })
+            .collect()
     }
 }
 
@@ -85,11 +96,16 @@ impl Drop for Watch {
     }
 }
 
-/// Runs `work`, and meanwhile samples each instance of a project folder, including instances that `work` starts. Returns the result of
-/// `work`, and the name, process id and measurements of each instance.
+/// Runs `work`, and meanwhile samples each instance of a project folder, including instances that
+/// `work` starts. Returns the result of `work`, and the name, process id and measurements of each
+/// instance.
 ///
-/// For a process that was already running, `peak` covers only the time since this function was called.
-pub(crate) fn during<T>(project: &Path, work: impl FnOnce() -> T) -> (T, Vec<(String, u32, Measured)>) {
+/// For a process that was already running, `peak` covers only the time since this function was
+/// called.
+pub(crate) fn during<T>(
+    project: &Path,
+    work: impl FnOnce() -> T,
+) -> (T, Vec<(String, u32, Measured)>) {
     for (_, pid) in instances(project) {
         sampler::forget_peak(pid);
     }
@@ -115,25 +131,37 @@ fn follow(subject: &Subject, stopped: &mpsc::Receiver<()>) -> Vec<(String, u32, 
             break;
         }
     }
-    let measured = samplers.into_iter().map(|(pid, (who, sampler))| (who, pid, Measured::of(&sampler.finish())));
+    let measured = samplers
+        .into_iter()
+        .map(|(pid, (who, sampler))| (who, pid, Measured::of(&sampler.finish())));
     measured.filter(|(_, _, measured)| measured.samples > 0).collect()
 }
 
 /// The addresses of a project folder's `local` instances, without ports.
 pub fn addresses(project: &Path) -> Vec<String> {
     let address_of = |folder: fs::DirEntry| {
-        let record: serde_json::Value = serde_json::from_slice(&fs::read(folder.path().join("instance.json")).ok()?).ok()?;
+        let record: serde_json::Value =
+            serde_json::from_slice(&fs::read(folder.path().join("instance.json")).ok()?).ok()?;
         Some(record["address"].as_str()?.split(':').next()?.to_owned())
     };
-    fs::read_dir(project.join(".disco/instances")).into_iter().flatten().flatten().filter_map(address_of).collect()
+    fs::read_dir(project.join(".disco/instances"))
+        .into_iter()
+        .flatten()
+        .flatten()
+        .filter_map(address_of)
+        .collect()
 }
 
-/// The processes of the tasks on these nodes, found by a variable in their environment. This also finds tasks that no node tracks any more.
+/// The processes of the tasks on these nodes, found by a variable in their environment. This also
+/// finds tasks that no node tracks any more.
 pub fn tasks_of(addresses: &[String]) -> Vec<u32> {
-    let marks: Vec<Vec<u8>> = addresses.iter().map(|a| format!("DISCO_ADDRESS={a}").into_bytes()).collect();
+    let marks: Vec<Vec<u8>> =
+        addresses.iter().map(|a| format!("DISCO_ADDRESS={a}").into_bytes()).collect();
     let is_one = |pid: &u32| {
         let environment = fs::read(format!("/proc/{pid}/environ")).unwrap_or_default();
-        environment.split(|byte| *byte == 0).any(|variable| marks.iter().any(|mark| mark == variable))
+        environment
+            .split(|byte| *byte == 0)
+            .any(|variable| marks.iter().any(|mark| mark == variable))
     };
     let running = fs::read_dir("/proc").into_iter().flatten().flatten();
     running.filter_map(|entry| entry.file_name().to_str()?.parse().ok()).filter(is_one).collect()

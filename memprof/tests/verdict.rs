@@ -1,4 +1,5 @@
-//! Tests memprof itself: memprof measures programs of a known size, and must find out which of them exceed a budget.
+//! Tests memprof itself: memprof measures programs of a known size, and must find out which of them
+//! exceed a budget.
 
 use memprof::{Budget, Measured, Sampler, verdict::Breach};
 use std::{
@@ -13,7 +14,11 @@ struct Program(Child);
 impl Program {
     fn touching(bytes: u64) -> Program {
         let mut command = Command::new(env!("CARGO_BIN_EXE_memprof"));
-        let child = command.args(["touch", &bytes.to_string()]).stdin(Stdio::piped()).stdout(Stdio::piped()).spawn();
+        let child = command
+            .args(["touch", &bytes.to_string()])
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .spawn();
         let mut program = Program(child.expect("memprof was built beside this test"));
         let mut line = String::new();
         let output = program.0.stdout.as_mut().expect("piped above");
@@ -45,7 +50,8 @@ fn eleven_megabytes_exceed_the_budget_and_the_message_names_both_figures() {
     let measured = Program::touching(11_000_000).measured();
     assert!(measured.footprint > 11_000_000, "{measured:?}");
     let breaches = verdict(&measured);
-    let footprint = breaches.iter().find(|breach| breach.what == "footprint").expect("11 MB is over 10 MB");
+    let footprint =
+        breaches.iter().find(|breach| breach.what == "footprint").expect("11 MB is over 10 MB");
     assert!(footprint.to_string().ends_with("the budget is 10.000 MB"), "{footprint}");
     assert!(footprint.measured.starts_with("1"), "{footprint}");
 }
@@ -56,7 +62,10 @@ fn the_measurement_distinguishes_one_megabyte_from_eleven() {
     let large = Program::touching(11_000_000).measured();
     assert!(verdict(&small).is_empty(), "{:?}", verdict(&small));
     let more = large.anonymous - small.anonymous;
-    assert!((9_900_000..=10_100_000).contains(&more), "expected a difference of ten million bytes, but measured {more}");
+    assert!(
+        (9_900_000..=10_100_000).contains(&more),
+        "expected a difference of ten million bytes, but measured {more}"
+    );
 }
 
 #[test]

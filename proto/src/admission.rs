@@ -1,5 +1,7 @@
-//! Keeps track of one listening socket's connections, and closes the connections that `eviction` selects.
-//! A connection passes through several stages (see `ConnectionStage`). Each stage has a limited number of slots, which this file calls places.
+//! Keeps track of one listening socket's connections, and closes the connections that `eviction`
+//! selects.
+//! A connection passes through several stages (see `ConnectionStage`). Each stage has a limited
+//! number of slots, which this file calls places.
 
 use std::{
     fmt,
@@ -15,12 +17,14 @@ use crate::{
     source::SourceNetwork,
 };
 
-/// While memory is short, the number of places at each stage except `ConnectionStage::Known` is divided by this constant.
+/// While memory is short, the number of places at each stage except `ConnectionStage::Known` is
+/// divided by this constant.
 const SHORT_SHARE: usize = 4;
 
 pub(crate) struct Admission {
     limits: ServerLimits,
-    /// Holds a channel sender for each connection. Dropping the sender tells the connection to close.
+    /// Holds a channel sender for each connection. Dropping the sender tells the connection to
+    /// close.
     table: Mutex<Table<Sender<()>>>,
 }
 
@@ -37,9 +41,15 @@ impl Admission {
         let limits = &self.limits;
         let is_short = (limits.free_memory.0)() != FreeMemory::Enough;
         let share = if is_short { SHORT_SHARE } else { 1 };
-        let known = if is_short { limits.connections_when_short.min(limits.connections_max) } else { limits.connections_max };
+        let known = if is_short {
+            limits.connections_when_short.min(limits.connections_max)
+        } else {
+            limits.connections_max
+        };
         // A node that cannot report counts as lost, so it has a place even while memory is short.
-        let known = known + (limits.peers.0)() * if is_short { 1 } else { disco_model::base::limits::CONNECTIONS_PER_NODE };
+        let known = known
+            + (limits.peers.0)()
+                * if is_short { 1 } else { disco_model::base::limits::CONNECTIONS_PER_NODE };
         let reduced = |places: usize| places.div_ceil(share);
         let capacity = Capacity {
             awaiting_client_hello: reduced(limits.awaiting_client_hello_max),
@@ -50,18 +60,24 @@ impl Admission {
         (capacity, is_short)
     }
 
-    /// Gives a new connection a place. If all places are taken, this may close other connections. Returns `None` if there is no place. A
-    /// connection through a Unix domain socket has no `source`, and its `party` is the local user.
-    pub(crate) fn accept(self: &Arc<Admission>, source: Option<SourceNetwork>, party: ConnectionGroup) -> Option<ConnectionSlot> {
+    /// Gives a new connection a place. If all places are taken, this may close other connections.
+    /// Returns `None` if there is no place. A connection through a Unix domain socket has no
+    /// `source`, and its `party` is the local user.
+    pub(crate) fn accept(
+        self: &Arc<Admission>,
+        source: Option<SourceNetwork>,
+        party: ConnectionGroup,
+    ) -> Option<ConnectionSlot> {
         let (capacity, is_short) = self.capacity();
         let mut table = self.table();
-        // A TLS handshake takes memory too. While memory is short, therefore, refuse new connections once all places for known callers are
-        // taken.
+        // A TLS handshake takes memory too. While memory is short, therefore, refuse new
+        // connections once all places for known callers are taken.
         if is_short && table.count(ConnectionStage::Known) >= capacity.known {
             return None;
         }
         let (close_signal, closed) = bounded(1);
-        let (id, _closed) = table.accept(source, party, capacity, Instant::now(), close_signal).ok()?;
+        let (id, _closed) =
+            table.accept(source, party, capacity, Instant::now(), close_signal).ok()?;
         Some(ConnectionSlot { id, closed, admission: Arc::clone(self) })
     }
 }
@@ -95,19 +111,27 @@ impl ConnectionSlot {
     fn advance(&self, stage: ConnectionStage, caller: Option<u64>) -> bool {
         let (capacity, _) = self.admission.capacity();
         let mut table = self.admission.table();
-        let party = caller.map(ConnectionGroup::Caller).or_else(|| table.source(self.id).map(ConnectionGroup::Source));
-        party.is_some_and(|party| table.advance(self.id, stage, party, capacity, Instant::now()).is_ok())
+        let party = caller
+            .map(ConnectionGroup::Caller)
+            .or_else(|| table.source(self.id).map(ConnectionGroup::Source));
+        party.is_some_and(|party| {
+            table.advance(self.id, stage, party, capacity, Instant::now()).is_ok()
+        })
     }
 
-    /// Call this once the whole ClientHello has arrived. Returns `false` if there is no place for the handshake.
+    /// Call this once the whole ClientHello has arrived. Returns `false` if there is no place for
+    /// the handshake.
     pub(crate) fn begin_handshake(&self) -> bool {
         self.advance(ConnectionStage::Handshake, None)
     }
 
-    /// Call this once the handshake is over. `caller` is the caller's id if the service knows the caller, and `None` otherwise. Returns
-    /// `false` if there is no place.
+    /// Call this once the handshake is over. `caller` is the caller's id if the service knows the
+    /// caller, and `None` otherwise. Returns `false` if there is no place.
     pub(crate) fn begin_serving(&self, caller: Option<u64>) -> bool {
-        self.advance(if caller.is_some() { ConnectionStage::Known } else { ConnectionStage::Unknown }, caller)
+        self.advance(
+            if caller.is_some() { ConnectionStage::Known } else { ConnectionStage::Unknown },
+            caller,
+        )
     }
 
     /// Returns a handle that lets a service report whether it knows the caller.
@@ -125,11 +149,17 @@ impl ConnectionSlot {
         OpenRequest(Arc::clone(self))
     }
 
-    /// Waits until the connection has been idle (without an open request) for longer than its limit.
+    /// Waits until the connection has been idle (without an open request) for longer than its
+    /// limit.
     pub(crate) async fn idle_too_long(&self) {
         let limits = &self.admission.limits;
         loop {
-            let until = self.admission.table().idle_deadline(self.id, limits.first_request_timeout, limits.idle_timeout, Instant::now());
+            let until = self.admission.table().idle_deadline(
+                self.id,
+                limits.first_request_timeout,
+                limits.idle_timeout,
+                Instant::now(),
+            );
             match until {
                 Some(until) if until > Instant::now() => async_io::Timer::at(until).await,
                 _ => return,
@@ -138,8 +168,9 @@ impl ConnectionSlot {
     }
 }
 
-/// Lets a service report whether a caller still belongs to the cluster. The server cannot find that out by itself, because TLS only checks
-/// the certificate. Every request carries a `CallerStatusHandle` in its extensions.
+/// Lets a service report whether a caller still belongs to the cluster. The server cannot find that
+/// out by itself, because TLS only checks the certificate. Every request carries a
+/// `CallerStatusHandle` in its extensions.
 #[derive(Clone, Debug)]
 pub struct CallerStatusHandle(Weak<ConnectionSlot>);
 
@@ -148,15 +179,19 @@ impl CallerStatusHandle {
     pub fn set(&self, known: bool) {
         let Some(place) = self.0.upgrade() else { return };
         match known {
-            // If the connection gets no place among the known callers, it stays among the unknown ones.
-            true if !place.admission.table().is_known(place.id) => drop(place.advance(ConnectionStage::Known, None)),
+            // If the connection gets no place among the known callers, it stays among the unknown
+            // ones.
+            true if !place.admission.table().is_known(place.id) => {
+                drop(place.advance(ConnectionStage::Known, None))
+            }
             true => {}
             false => place.admission.table().mark_unknown(place.id),
         }
     }
 }
 
-/// An open request. A request counts as open until its whole reply (which may be a stream) has been sent, or until the caller is gone.
+/// An open request. A request counts as open until its whole reply (which may be a stream) has been
+/// sent, or until the caller is gone.
 pub(crate) struct OpenRequest(Arc<ConnectionSlot>);
 
 impl Drop for OpenRequest {
@@ -175,8 +210,15 @@ mod tests {
     fn while_memory_is_short_few_connections_are_accepted_and_known_callers_stay_connected() {
         let short = Arc::new(AtomicBool::new(false));
         let asked = Arc::clone(&short);
-        let room = CheckFreeMemory(Arc::new(move || if asked.load(Ordering::Relaxed) { FreeMemory::Short } else { FreeMemory::Enough }));
-        let limits = ServerLimits { connections_max: 8, connections_when_short: 2, free_memory: room, ..ServerLimits::default() };
+        let room = CheckFreeMemory(Arc::new(move || {
+            if asked.load(Ordering::Relaxed) { FreeMemory::Short } else { FreeMemory::Enough }
+        }));
+        let limits = ServerLimits {
+            connections_max: 8,
+            connections_when_short: 2,
+            free_memory: room,
+            ..ServerLimits::default()
+        };
         let admission = Admission::new(limits);
         let source = SourceNetwork::of([10, 0, 0, 1].into());
         let accept = || admission.accept(Some(source), ConnectionGroup::Source(source));
@@ -197,21 +239,35 @@ mod tests {
 
     #[test]
     fn each_peer_adds_places() {
-        for (memory, peers, expected) in [(FreeMemory::Enough, 0, 64), (FreeMemory::Enough, 249, 562), (FreeMemory::Short, 249, 265)] {
+        for (memory, peers, expected) in [
+            (FreeMemory::Enough, 0, 64),
+            (FreeMemory::Enough, 249, 562),
+            (FreeMemory::Short, 249, 265),
+        ] {
             let free_memory = CheckFreeMemory(Arc::new(move || memory));
             let peers = crate::CountPeers(Arc::new(move || peers));
-            let admission = Admission::new(ServerLimits { free_memory, peers, ..ServerLimits::default() });
-            let places: Vec<_> = (0..1000).map_while(|caller| admission.accept(None, ConnectionGroup::Caller(caller))).collect();
+            let admission =
+                Admission::new(ServerLimits { free_memory, peers, ..ServerLimits::default() });
+            let places: Vec<_> = (0..1000)
+                .map_while(|caller| admission.accept(None, ConnectionGroup::Caller(caller)))
+                .collect();
             assert_eq!(places.len(), expected);
         }
     }
 
     #[test]
     fn an_evicted_connection_is_notified() {
-        let admission = Admission::new(ServerLimits { awaiting_client_hello_max: 1, ..ServerLimits::default() });
+        let admission = Admission::new(ServerLimits {
+            awaiting_client_hello_max: 1,
+            ..ServerLimits::default()
+        });
         let source = SourceNetwork::of([10, 0, 0, 1].into());
-        let first = admission.accept(Some(source), ConnectionGroup::Source(source)).expect("there is a free place");
-        let second = admission.accept(Some(source), ConnectionGroup::Source(source)).expect("the second connection replaces the first one");
+        let first = admission
+            .accept(Some(source), ConnectionGroup::Source(source))
+            .expect("there is a free place");
+        let second = admission
+            .accept(Some(source), ConnectionGroup::Source(source))
+            .expect("the second connection replaces the first one");
         smol::block_on(first.evicted());
         assert!(!first.begin_handshake() && second.begin_handshake());
     }

@@ -1,8 +1,9 @@
-//! The client side: one connection to one address. The first call opens the connection. If the connection breaks, the next call opens a new
-//! one.
+//! The client side: one connection to one address. The first call opens the connection. If the
+//! connection breaks, the next call opens a new one.
 //!
-//! tonic's generated clients send their calls through a [`Channel`]. If there is no open connection, the first call starts a connection
-//! attempt, and later calls wait for it. If the attempt fails, all waiting calls fail. An error names the address and the cause.
+//! tonic's generated clients send their calls through a [`Channel`]. If there is no open
+//! connection, the first call starts a connection attempt, and later calls wait for it. If the
+//! attempt fails, all waiting calls fail. An error names the address and the cause.
 
 use std::{
     future::Future,
@@ -38,8 +39,8 @@ use disco_os::socket_path::SocketPath;
 
 const WINDOW_BYTES: u32 = 64 * 1024;
 const SEND_BUFFER_BYTES: usize = 64 * 1024;
-/// How long a failed call waits to see whether its connection ends too. If so, the connection's error describes the cause better than the
-/// call's own error.
+/// How long a failed call waits to see whether its connection ends too. If so, the connection's
+/// error describes the cause better than the call's own error.
 const CAUSE_WAIT: Duration = Duration::from_millis(100);
 
 /// Limits of one channel.
@@ -47,7 +48,8 @@ const CAUSE_WAIT: Duration = Duration::from_millis(100);
 pub struct ChannelLimits {
     /// The time limit for name lookup, TCP and TLS together.
     pub connect_timeout: Duration,
-    /// The time limit for a call that does not stream, including the time to connect. A call may set its own limit.
+    /// The time limit for a call that does not stream, including the time to connect. A call may
+    /// set its own limit.
     pub request_timeout: Duration,
     /// While calls are open, ping the peer after this long without a frame.
     pub ping_interval: Duration,
@@ -69,8 +71,8 @@ impl Default for ChannelLimits {
     }
 }
 
-/// A connection to one address. Clones are cheap and share the connection. The connection closes once the last clone has been dropped and
-/// no call is open.
+/// A connection to one address. Clones are cheap and share the connection. The connection closes
+/// once the last clone has been dropped and no call is open.
 #[derive(Clone)]
 pub struct Channel {
     shared: Arc<ChannelState>,
@@ -81,15 +83,17 @@ struct ChannelState {
     address: Arc<str>,
     target: Target,
     limits: ChannelLimits,
-    /// How many attempts to connect have failed so far. A call reads this number before and after it waits for the lock on `state`. If the
-    /// number has changed, another call's attempt has just failed.
+    /// How many attempts to connect have failed so far. A call reads this number before and after
+    /// it waits for the lock on `state`. If the number has changed, another call's attempt has just
+    /// failed.
     failures: AtomicU64,
     state: Mutex<State>,
 }
 
 enum Target {
     Tcp(Arc<ClientConfig>),
-    /// Sending an id through the `Sender` asks the other node to call back, that is, to open the connection.
+    /// Sending an id through the `Sender` asks the other node to call back, that is, to open the
+    /// connection.
     Callback(Arc<ClientConfig>, Callbacks, Sender<CallbackId>),
     Unix(PathBuf),
 }
@@ -111,18 +115,25 @@ struct Connection {
 
 struct ConnectionEnd {
     cause: OnceLock<ConnectionFailure>,
-    /// Nothing is ever sent on this channel. It closes when `cause` is set, which wakes the receivers.
+    /// Nothing is ever sent on this channel. It closes when `cause` is set, which wakes the
+    /// receivers.
     end_receiver: smol::channel::Receiver<()>,
 }
 
 impl Channel {
     /// A channel to a node's port (`host:port`). It connects on the first call.
-    pub fn tcp(spawner: Spawner, address: String, tls: Arc<ClientConfig>, limits: ChannelLimits) -> Channel {
+    pub fn tcp(
+        spawner: Spawner,
+        address: String,
+        tls: Arc<ClientConfig>,
+        limits: ChannelLimits,
+    ) -> Channel {
         Channel::new(spawner, address.into(), Target::Tcp(tls), limits)
     }
 
-    /// A channel to a node that cannot accept connections at `address`. Each callback id sent to `requests` must be delivered to that node,
-    /// which then runs [`Callbacks::call_back`]. `callbacks` belongs to this process's own port.
+    /// A channel to a node that cannot accept connections at `address`. Each callback id sent to
+    /// `requests` must be delivered to that node, which then runs [`Callbacks::call_back`].
+    /// `callbacks` belongs to this process's own port.
     pub fn by_callback(
         spawner: Spawner,
         address: String,
@@ -130,7 +141,12 @@ impl Channel {
         callbacks: Callbacks,
         requests: Sender<CallbackId>,
     ) -> Channel {
-        Channel::new(spawner, address.into(), Target::Callback(tls, callbacks, requests), ChannelLimits::default())
+        Channel::new(
+            spawner,
+            address.into(),
+            Target::Callback(tls, callbacks, requests),
+            ChannelLimits::default(),
+        )
     }
 
     /// A channel to a node's `control.sock`.
@@ -139,37 +155,53 @@ impl Channel {
     }
 
     fn new(spawner: Spawner, address: Arc<str>, target: Target, limits: ChannelLimits) -> Channel {
-        let shared = ChannelState { spawner, address, target, limits, failures: AtomicU64::new(0), state: Mutex::default() };
+        let shared = ChannelState {
+            spawner,
+            address,
+            target,
+            limits,
+            failures: AtomicU64::new(0),
+            state: Mutex::default(),
+        };
         Channel { shared: Arc::new(shared) }
     }
 
     /// The client for administrators, with limits on message size.
     pub fn admin_client(&self) -> DiscoClient<Channel> {
         let bytes = self.shared.limits.message_bytes_max;
-        DiscoClient::new(self.clone()).max_decoding_message_size(bytes).max_encoding_message_size(bytes)
+        DiscoClient::new(self.clone())
+            .max_decoding_message_size(bytes)
+            .max_encoding_message_size(bytes)
     }
 
     /// The client for nodes that want to join, with limits on message size.
     pub fn join_client(&self) -> JoinClient<Channel> {
         let bytes = self.shared.limits.message_bytes_max;
-        JoinClient::new(self.clone()).max_decoding_message_size(bytes).max_encoding_message_size(bytes)
+        JoinClient::new(self.clone())
+            .max_decoding_message_size(bytes)
+            .max_encoding_message_size(bytes)
     }
 
     /// The client for calls between nodes, with limits on message size.
     pub fn peer_client(&self) -> PeerClient<Channel> {
         let bytes = self.shared.limits.message_bytes_max;
-        PeerClient::new(self.clone()).max_decoding_message_size(bytes).max_encoding_message_size(bytes)
+        PeerClient::new(self.clone())
+            .max_decoding_message_size(bytes)
+            .max_encoding_message_size(bytes)
     }
 
-    /// Returns the value that identifies this TLS connection, and connects first if necessary. A signature that covers this value is valid
-    /// only on this connection.
+    /// Returns the value that identifies this TLS connection, and connects first if necessary. A
+    /// signature that covers this value is valid only on this connection.
     ///
     /// # Errors
     /// The address cannot be reached, or the channel uses a Unix domain socket.
     pub async fn session(&self) -> Result<Session, Status> {
-        // Box this future, as `call` does. It is large, and would otherwise inflate the caller's future.
+        // Box this future, as `call` does. It is large, and would otherwise inflate the caller's
+        // future.
         let connection = Box::pin(self.shared.open_connection()).await?;
-        connection.session.ok_or_else(|| Status::failed_precondition("a Unix domain socket has no TLS session"))
+        connection
+            .session
+            .ok_or_else(|| Status::failed_precondition("a Unix domain socket has no TLS session"))
     }
 
     /// The address that this channel connects to.
@@ -190,15 +222,21 @@ impl tower_service::Service<http::Request<Body>> for Channel {
     fn call(&mut self, request: http::Request<Body>) -> Self::Future {
         let shared = Arc::clone(&self.shared);
         Box::pin(async move {
-            let asked = request.headers().get("grpc-timeout").and_then(|text| parse_timeout(text.to_str().ok()?));
-            let limit = asked.or((!is_streaming(request.uri().path())).then_some(shared.limits.request_timeout));
-            let deadline = limit.map(|limit| Deadline { limit, timer: async_io::Timer::after(limit) });
+            let asked = request
+                .headers()
+                .get("grpc-timeout")
+                .and_then(|text| parse_timeout(text.to_str().ok()?));
+            let limit = asked
+                .or((!is_streaming(request.uri().path())).then_some(shared.limits.request_timeout));
+            let deadline =
+                limit.map(|limit| Deadline { limit, timer: async_io::Timer::after(limit) });
             let Some(mut deadline) = deadline else { return shared.send(request).await };
             let deadline_passed = async {
                 (&mut deadline.timer).await;
                 None
             };
-            let Some(sent) = or(async { Some(shared.send(request).await) }, deadline_passed).await else {
+            let Some(sent) = or(async { Some(shared.send(request).await) }, deadline_passed).await
+            else {
                 return Err(deadline.error(&shared.address));
             };
             let mut response = sent?;
@@ -209,9 +247,17 @@ impl tower_service::Service<http::Request<Body>> for Channel {
 }
 
 impl ChannelState {
-    async fn send(&self, mut request: http::Request<Body>) -> Result<http::Response<ResponseBody>, Status> {
-        // The authority is the node's TLS name: tonic's clients leave it empty, but HTTP/2 requires one (RFC 9113, 8.3.1).
-        let path = request.uri().path_and_query().cloned().unwrap_or(http::uri::PathAndQuery::from_static("/"));
+    async fn send(
+        &self,
+        mut request: http::Request<Body>,
+    ) -> Result<http::Response<ResponseBody>, Status> {
+        // The authority is the node's TLS name: tonic's clients leave it empty, but HTTP/2 requires
+        // one (RFC 9113, 8.3.1).
+        let path = request
+            .uri()
+            .path_and_query()
+            .cloned()
+            .unwrap_or(http::uri::PathAndQuery::from_static("/"));
         *request.uri_mut() = http::Uri::builder()
             .scheme(if matches!(self.target, Target::Unix(_)) { "http" } else { "https" })
             .authority(SERVER_NAME)
@@ -220,19 +266,25 @@ impl ChannelState {
             .map_err(|error| Status::internal(error.to_string()))?;
         let mut may_retry = true;
         let body_error = Arc::new(OnceLock::new());
-        let mut request = request.map(|body| RequestBody { body, body_error: Arc::clone(&body_error) });
+        let mut request =
+            request.map(|body| RequestBody { body, body_error: Arc::clone(&body_error) });
         loop {
             let mut connection = self.open_connection().await?;
             let mut error = match connection.sender.try_send_request(request).await {
                 Ok(response) => {
                     let address = Arc::clone(&self.address);
-                    return Ok(response.map(|body| ResponseBody { body, address, ended: connection.ended, deadline: None }));
+                    return Ok(response.map(|body| ResponseBody {
+                        body,
+                        address,
+                        ended: connection.ended,
+                        deadline: None,
+                    }));
                 }
                 Err(error) => error,
             };
             match error.take_message() {
-                // The connection ended before the request was sent. The peer has not received it, so send the request again on a new
-                // connection.
+                // The connection ended before the request was sent. The peer has not received it,
+                // so send the request again on a new connection.
                 Some(unsent) if may_retry => {
                     may_retry = false;
                     request = unsent;
@@ -254,15 +306,24 @@ impl ChannelState {
     async fn open_connection(&self) -> Result<Connection, Status> {
         let failures_before = self.failures.load(Ordering::Acquire);
         let mut state = self.state.lock().await;
-        if let Some(connection) = state.connection.as_ref().filter(|connection| !connection.sender.is_closed()) {
+        if let Some(connection) =
+            state.connection.as_ref().filter(|connection| !connection.sender.is_closed())
+        {
             return Ok(connection.clone());
         }
-        // Another call tried to connect and failed while this one was waiting for the lock. Return the same error instead of trying again.
-        if let Some(cause) = state.last_failure.as_ref().filter(|_| self.failures.load(Ordering::Acquire) != failures_before) {
+        // Another call tried to connect and failed while this one was waiting for the lock. Return
+        // the same error instead of trying again.
+        if let Some(cause) = state
+            .last_failure
+            .as_ref()
+            .filter(|_| self.failures.load(Ordering::Acquire) != failures_before)
+        {
             return Err(self.unreachable(cause.clone()));
         }
         let connected = with_timeout(self.limits.connect_timeout, self.connect()).await;
-        match connected.unwrap_or_else(|| Err(format!("no answer within {} s", self.limits.connect_timeout.as_secs_f32()).into())) {
+        match connected.unwrap_or_else(|| {
+            Err(format!("no answer within {} s", self.limits.connect_timeout.as_secs_f32()).into())
+        }) {
             Ok(connection) => {
                 state.connection = Some(connection.clone());
                 Ok(connection)
@@ -277,12 +338,17 @@ impl ChannelState {
     }
 
     fn unreachable(&self, cause: ConnectionFailure) -> Status {
-        TransportError { is_unsent: true, cause }.into_status(format_args!("cannot reach {}", self.address))
+        TransportError { is_unsent: true, cause }
+            .into_status(format_args!("cannot reach {}", self.address))
     }
 
     async fn forget(&self, connection: &Connection) {
         let mut state = self.state.lock().await;
-        if state.connection.as_ref().is_some_and(|current| Arc::ptr_eq(&current.ended, &connection.ended)) {
+        if state
+            .connection
+            .as_ref()
+            .is_some_and(|current| Arc::ptr_eq(&current.ended, &connection.ended))
+        {
             state.connection = None;
         }
     }
@@ -298,22 +364,34 @@ impl ChannelState {
             Target::Tcp(tls) => (tls, dial(&self.address).await?),
             Target::Callback(tls, callbacks, requests) => {
                 let mut id = CallbackId::default();
-                tls.crypto_provider().secure_random.fill(&mut id).map_err(|_| "cannot get random numbers from the kernel".to_owned())?;
+                tls.crypto_provider()
+                    .secure_random
+                    .fill(&mut id)
+                    .map_err(|_| "cannot get random numbers from the kernel".to_owned())?;
                 (tls, callbacks.request(requests, id).await?)
             }
             Target::Unix(path) => {
                 let path = SocketPath::of(path).map_err(|error| explain(&error))?;
-                let socket = Async::<UnixStream>::connect(path.as_path()).await.map_err(|error| explain(&error))?;
+                let socket = Async::<UnixStream>::connect(path.as_path())
+                    .await
+                    .map_err(|error| explain(&error))?;
                 return self.start_http2(socket, None).await;
             }
         };
         let name = ServerName::try_from(SERVER_NAME).expect("node.disco is a DNS name");
-        let stream = TlsConnector::from(Arc::clone(tls)).connect(name, socket).await.map_err(|error| explain(&error))?;
+        let stream = TlsConnector::from(Arc::clone(tls))
+            .connect(name, socket)
+            .await
+            .map_err(|error| explain(&error))?;
         let session = session_of(stream.get_ref().1);
         self.start_http2(stream, Some(session)).await
     }
 
-    async fn start_http2<IO>(&self, io: IO, session: Option<Session>) -> Result<Connection, ConnectionFailure>
+    async fn start_http2<IO>(
+        &self,
+        io: IO,
+        session: Option<Session>,
+    ) -> Result<Connection, ConnectionFailure>
     where
         IO: AsyncRead + AsyncWrite + Unpin + Send + 'static,
     {
@@ -347,14 +425,16 @@ impl ChannelState {
 }
 
 impl Connection {
-    /// Returns why a call failed. If the connection has ended, this is the error that ended it. Otherwise it is the call's own error.
+    /// Returns why a call failed. If the connection has ended, this is the error that ended it.
+    /// Otherwise it is the call's own error.
     async fn cause(&self, error: &hyper::Error) -> ConnectionFailure {
         let _ = with_timeout(CAUSE_WAIT, self.ended.end_receiver.recv()).await;
         self.ended.cause.get().cloned().unwrap_or_else(|| explain(error))
     }
 }
 
-/// Builds the error for a failed call. The message says whether the connection was lost or only this call failed.
+/// Builds the error for a failed call. The message says whether the connection was lost or only
+/// this call failed.
 fn call_failed(address: &str, end: &ConnectionEnd, cause: ConnectionFailure) -> Status {
     let error = TransportError { is_unsent: false, cause };
     match end.cause.get() {
@@ -370,7 +450,10 @@ struct Deadline {
 
 impl Deadline {
     fn error(&self, address: &str) -> Status {
-        Status::deadline_exceeded(format!("{address} did not answer within {} s", self.limit.as_secs_f32()))
+        Status::deadline_exceeded(format!(
+            "{address} did not answer within {} s",
+            self.limit.as_secs_f32()
+        ))
     }
 }
 
@@ -389,8 +472,9 @@ fn parse_timeout(text: &str) -> Option<Duration> {
     })
 }
 
-/// The body of a request. If producing the body fails, for example because a message exceeds the size limit, this wrapper stores the error
-/// for the caller. hyper itself would report only that the stream was reset.
+/// The body of a request. If producing the body fails, for example because a message exceeds the
+/// size limit, this wrapper stores the error for the caller. hyper itself would report only that
+/// the stream was reset.
 struct RequestBody {
     body: Body,
     body_error: Arc<OnceLock<Status>>,
@@ -400,7 +484,10 @@ impl http_body::Body for RequestBody {
     type Data = bytes::Bytes;
     type Error = Status;
 
-    fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<http_body::Frame<bytes::Bytes>, Status>>> {
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<http_body::Frame<bytes::Bytes>, Status>>> {
         let frame = ready!(Pin::new(&mut self.body).poll_frame(cx));
         if let Some(Err(status)) = &frame {
             let _ = self.body_error.set(status.clone());
@@ -429,7 +516,10 @@ impl http_body::Body for ResponseBody {
     type Data = bytes::Bytes;
     type Error = Status;
 
-    fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<http_body::Frame<bytes::Bytes>, Status>>> {
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<http_body::Frame<bytes::Bytes>, Status>>> {
         let this = &mut *self;
         match Pin::new(&mut this.body).poll_frame(cx) {
             Poll::Ready(Some(Err(error))) => {

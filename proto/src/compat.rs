@@ -1,5 +1,6 @@
-//! Reads the sentences of nodes that send no codes: those of the releases 69c97c8 and f15b0fb3. No other code may decide on a message's
-//! text. These releases do not change any more, so neither do the texts here.
+//! Reads the sentences of nodes that send no codes: those of the releases 69c97c8 and f15b0fb3. No
+//! other code may decide on a message's text. These releases do not change any more, so neither do
+//! the texts here.
 
 use crate::v1;
 use disco_model::base::ids::NodeId;

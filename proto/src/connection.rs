@@ -1,6 +1,8 @@
-//! One HTTP/2 connection of the server: passes requests from hyper to the service, passes the replies back, and counts the open requests.
+//! One HTTP/2 connection of the server: passes requests from hyper to the service, passes the
+//! replies back, and counts the open requests.
 //!
-//! A request is open until the last byte of its reply is sent or the caller is gone, so a connection with an open stream is never idle.
+//! A request is open until the last byte of its reply is sent or the caller is gone, so a
+//! connection with an open stream is never idle.
 
 use std::{
     convert::Infallible,
@@ -26,24 +28,28 @@ use crate::{
 
 /// Limits on the memory that HTTP/2 may use for one connection.
 struct Http2Limits {
-    /// The flow-control window of each stream and of the connection: the most bytes that the peer may have sent but this process has not
-    /// yet read.
+    /// The flow-control window of each stream and of the connection: the most bytes that the peer
+    /// may have sent but this process has not yet read.
     window_bytes: u32,
     send_buffer_bytes: usize,
     header_bytes_max: u32,
     streams_max: u32,
 }
 
-const ANONYMOUS_LIMITS: Http2Limits =
-    Http2Limits { window_bytes: 16 * 1024, send_buffer_bytes: 16 * 1024, header_bytes_max: 4 * 1024, streams_max: 8 };
-/// The maximum number of open requests on a connection without a certificate; further requests are refused. A joining node sends one
-/// request at a time.
+const ANONYMOUS_LIMITS: Http2Limits = Http2Limits {
+    window_bytes: 16 * 1024,
+    send_buffer_bytes: 16 * 1024,
+    header_bytes_max: 4 * 1024,
+    streams_max: 8,
+};
+/// The maximum number of open requests on a connection without a certificate; further requests are
+/// refused. A joining node sends one request at a time.
 const ANONYMOUS_REQUESTS_MAX: u32 = 4;
 /// The time limit for the graceful shutdown of a connection that has been idle for too long.
 const SHUTDOWN_MAX: Duration = Duration::from_secs(1);
 
-/// Serves requests until the peer closes the connection, the connection is idle for too long, or the server evicts it to make room for
-/// another connection.
+/// Serves requests until the peer closes the connection, the connection is idle for too long, or
+/// the server evicts it to make room for another connection.
 pub(crate) async fn serve_connection<IO, S>(
     spawner: Spawner,
     io: IO,
@@ -53,7 +59,10 @@ pub(crate) async fn serve_connection<IO, S>(
     limits: ServerLimits,
 ) where
     IO: AsyncRead + AsyncWrite + Unpin + Send + 'static,
-    S: Service<http::Request<Body>, Response = http::Response<Body>, Error = Infallible> + Clone + Send + 'static,
+    S: Service<http::Request<Body>, Response = http::Response<Body>, Error = Infallible>
+        + Clone
+        + Send
+        + 'static,
     S::Future: Send + Unpin + 'static,
 {
     let address = caller.address.clone();
@@ -137,19 +146,27 @@ where
         }
         let timer = match is_streaming(request.uri().path()) {
             true => None,
-            false if takes_long(request.uri().path()) => Some(async_io::Timer::after(self.script_timeout)),
+            false if takes_long(request.uri().path()) => {
+                Some(async_io::Timer::after(self.script_timeout))
+            }
             false => Some(async_io::Timer::after(self.request_timeout)),
         };
-        let mut request = request.map(|body| Body::new(body.map_err(|_| Status::cancelled("the caller closed the connection"))));
+        let mut request = request.map(|body| {
+            Body::new(body.map_err(|_| Status::cancelled("the caller closed the connection")))
+        });
         request.extensions_mut().insert(self.caller.clone());
         request.extensions_mut().insert(self.place.caller_status());
-        Answering { reply: Reply::Coming(self.service.clone().call(request)), timer, open: Some(open) }
+        Answering {
+            reply: Reply::Coming(self.service.clone().call(request)),
+            timer,
+            open: Some(open),
+        }
     }
 }
 
 impl<S> Answerer<S> {
-    /// Returns the reason to refuse this request, or `None` to accept it. The server checks this before it reads the body, because the body
-    /// is what takes memory.
+    /// Returns the reason to refuse this request, or `None` to accept it. The server checks this
+    /// before it reads the body, because the body is what takes memory.
     /// Requests between nodes are accepted even if no memory is left.
     fn refusal(&self, path: &str) -> Option<Refusal> {
         let is_anonymous = is_anonymous(&self.caller);
@@ -159,7 +176,8 @@ impl<S> Answerer<S> {
         if is_anonymous && self.place.requests_open() > ANONYMOUS_REQUESTS_MAX {
             return Some(Refusal::TooMany);
         }
-        (!is_between_nodes(path) && (self.free_memory.0)() == FreeMemory::None).then_some(Refusal::NoMemory)
+        (!is_between_nodes(path) && (self.free_memory.0)() == FreeMemory::None)
+            .then_some(Refusal::NoMemory)
     }
 }
 
@@ -176,13 +194,26 @@ enum Refusal {
 }
 
 impl Refusal {
-    /// Builds the gRPC status. The metadata field `disco-code` holds a machine-readable error code. A client that gets the code `busy`
-    /// tries again or asks another node.
+    /// Builds the gRPC status. The metadata field `disco-code` holds a machine-readable error code.
+    /// A client that gets the code `busy` tries again or asks another node.
     fn status(self) -> Status {
         let (mut status, code) = match self {
-            Refusal::NoMemory => (Status::resource_exhausted("this node has too little memory to accept requests now"), "busy"),
-            Refusal::NoCertificate => (Status::unauthenticated("this request needs a certificate of this cluster"), "unauthenticated"),
-            Refusal::TooMany => (Status::resource_exhausted("too many requests at once from a caller without a certificate"), "busy"),
+            Refusal::NoMemory => (
+                Status::resource_exhausted(
+                    "this node has too little memory to accept requests now",
+                ),
+                "busy",
+            ),
+            Refusal::NoCertificate => (
+                Status::unauthenticated("this request needs a certificate of this cluster"),
+                "unauthenticated",
+            ),
+            Refusal::TooMany => (
+                Status::resource_exhausted(
+                    "too many requests at once from a caller without a certificate",
+                ),
+                "busy",
+            ),
         };
         status.metadata_mut().insert("disco-code", MetadataValue::from_static(code));
         status
@@ -211,7 +242,9 @@ where
         let response = match reply {
             Poll::Ready(Ok(response)) => response,
             Poll::Pending => match this.timer.as_mut().map(|timer| Pin::new(timer).poll(cx)) {
-                Some(Poll::Ready(_)) => Status::deadline_exceeded("the request took too long").into_http(),
+                Some(Poll::Ready(_)) => {
+                    Status::deadline_exceeded("the request took too long").into_http()
+                }
                 _ => return Poll::Pending,
             },
         };
@@ -230,7 +263,10 @@ impl http_body::Body for ReplyBody {
     type Data = bytes::Bytes;
     type Error = Status;
 
-    fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<http_body::Frame<bytes::Bytes>, Status>>> {
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<http_body::Frame<bytes::Bytes>, Status>>> {
         Pin::new(&mut self.body).poll_frame(cx)
     }
 

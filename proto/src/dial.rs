@@ -11,11 +11,12 @@ use smol::{Async, Timer};
 
 use crate::explain::{ConnectionFailure, explain};
 
-/// A firewall may drop the packets of one family, so the next address is tried meanwhile (RFC 8305, 5).
+/// A firewall may drop the packets of one family, so the next address is tried meanwhile (RFC 8305,
+/// 5).
 const NEXT_AFTER: Duration = Duration::from_millis(250);
 
-/// Tries each address of the host. The error says why the last attempt failed. This function has no timeout, so the caller must
-/// apply one.
+/// Tries each address of the host. The error says why the last attempt failed. This function has no
+/// timeout, so the caller must apply one.
 pub(crate) async fn dial(address: &str) -> Result<Async<TcpStream>, ConnectionFailure> {
     let attempt = |(place, address): (u32, SocketAddr)| {
         Box::pin(async move {
@@ -42,8 +43,8 @@ pub(crate) async fn dial(address: &str) -> Result<Async<TcpStream>, ConnectionFa
 }
 
 async fn resolve(address: &str) -> Result<Vec<SocketAddr>, ConnectionFailure> {
-    // First try to parse the text as an IP address. Most targets are IP addresses, and this avoids the extra thread that a name lookup
-    // needs.
+    // First try to parse the text as an IP address. Most targets are IP addresses, and this avoids
+    // the extra thread that a name lookup needs.
     if let Ok(address) = address.parse() {
         return Ok(vec![address]);
     }

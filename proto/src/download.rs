@@ -1,8 +1,8 @@
 //! Sends a file as an ordinary HTTP response, for callers that do not speak gRPC.
 //!
-//! A new machine fetches `discod` with `curl`, because it has no gRPC client yet. The response has a Content-Length header, so
-//! that `curl` notices if the connection breaks before the file is complete. The file is streamed in chunks, so a large file is never fully
-//! in memory.
+//! A new machine fetches `discod` with `curl`, because it has no gRPC client yet. The response has
+//! a Content-Length header, so that `curl` notices if the connection breaks before the file is
+//! complete. The file is streamed in chunks, so a large file is never fully in memory.
 
 use std::{
     pin::Pin,
@@ -15,9 +15,15 @@ use http_body::{Frame, SizeHint};
 use tonic::{Status, body::Body};
 
 /// A reply with a body of `length` bytes from `chunks`.
-pub fn download(length: u64, chunks: impl Stream<Item = std::io::Result<Bytes>> + Send + Unpin + 'static) -> http::Response<Body> {
-    let reply = http::Response::builder().header(http::header::CONTENT_TYPE, "application/octet-stream");
-    let reply = reply.header(http::header::CONTENT_LENGTH, length).body(Body::new(Download { left: length, chunks }));
+pub fn download(
+    length: u64,
+    chunks: impl Stream<Item = std::io::Result<Bytes>> + Send + Unpin + 'static,
+) -> http::Response<Body> {
+    let reply =
+        http::Response::builder().header(http::header::CONTENT_TYPE, "application/octet-stream");
+    let reply = reply
+        .header(http::header::CONTENT_LENGTH, length)
+        .body(Body::new(Download { left: length, chunks }));
     reply.expect("both headers are valid")
 }
 
@@ -38,7 +44,10 @@ impl<S: Stream<Item = std::io::Result<Bytes>> + Send + Unpin> http_body::Body fo
     type Data = Bytes;
     type Error = Status;
 
-    fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
         if self.left == 0 {
             return Poll::Ready(None);
         }

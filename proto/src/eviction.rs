@@ -1,8 +1,9 @@
-//! Decides which connections of a port are closed when there are too many. This module does no I/O: the current time is an argument, and
-//! `admission` closes the connections.
-//! Each [`ConnectionStage`] of a connection has a limited number of slots, called places. A source is the network address that a caller connects
-//! from. A party is a group of connections that are counted together. A party's load is its number of connections at one stage. When a
-//! stage is full, the party with the highest load loses a connection first.
+//! Decides which connections of a port are closed when there are too many. This module does no I/O:
+//! the current time is an argument, and `admission` closes the connections.
+//! Each [`ConnectionStage`] of a connection has a limited number of slots, called places. A source
+//! is the network address that a caller connects from. A party is a group of connections that are
+//! counted together. A party's load is its number of connections at one stage. When a stage is
+//! full, the party with the highest load loses a connection first.
 
 use std::{
     cmp::Reverse,
@@ -12,15 +13,18 @@ use std::{
 
 use crate::source::SourceNetwork;
 
-/// A connection is protected from eviction for this long after its handshake begins. If the caller is unknown, the protection starts again
-/// when the handshake ends.
+/// A connection is protected from eviction for this long after its handshake begins. If the caller
+/// is unknown, the protection starts again when the handshake ends.
 const NEW_FOR: Duration = Duration::from_secs(1);
-/// The connection of a member or an administrator counts as idle after this long without an open request.
+/// The connection of a member or an administrator counts as idle after this long without an open
+/// request.
 const IDLE: Duration = Duration::from_secs(5);
-/// The maximum number of remembered sources. A source is remembered when a member or an administrator connects from it.
+/// The maximum number of remembered sources. A source is remembered when a member or an
+/// administrator connects from it.
 const REMEMBERED_SOURCES_MAX: usize = disco_model::base::limits::NODES_MAX + 32;
-/// Subtracted from the load of a remembered source, so that its connections are evicted later than others. This lets members
-/// reconnect even if unknown callers from many different sources fill the port.
+/// Subtracted from the load of a remembered source, so that its connections are evicted later than
+/// others. This lets members reconnect even if unknown callers from many different sources fill the
+/// port.
 const REMEMBERED_SOURCE_CREDIT: i32 = 4;
 
 /// The stages of a connection, in order.
@@ -86,19 +90,22 @@ struct Connection<T> {
     close_signal: T,
 }
 
-/// How well a connection is protected from eviction. The party with the highest load loses a connection first. Within that party,
-/// unprotected connections are closed first. `connection_to_evict` defines the load.
+/// How well a connection is protected from eviction. The party with the highest load loses a
+/// connection first. Within that party, unprotected connections are closed first.
+/// `connection_to_evict` defines the load.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Protection {
     None,
-    /// A new connection may evict this connection only if both belong to the same party, or if the load of the newcomer's party is lower by
-    /// at least 2.
+    /// A new connection may evict this connection only if both belong to the same party, or if the
+    /// load of the newcomer's party is lower by at least 2.
     New,
-    /// A new connection may evict this connection only if the load of the newcomer's party is lower by at least 2.
+    /// A new connection may evict this connection only if the load of the newcomer's party is lower
+    /// by at least 2.
     Busy,
 }
 
-/// There is no place for this connection: either it is not allowed to evict any other connection, or it has been evicted itself.
+/// There is no place for this connection: either it is not allowed to evict any other connection,
+/// or it has been evicted itself.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Full;
 
@@ -107,7 +114,11 @@ impl<T> Connection<T> {
         let is_idle = self.requests_open == 0 && now.duration_since(self.idle_since) >= IDLE;
         match self.stage {
             ConnectionStage::Known if !is_idle => Protection::Busy,
-            ConnectionStage::Handshake | ConnectionStage::Unknown if now.duration_since(self.since) < NEW_FOR => Protection::New,
+            ConnectionStage::Handshake | ConnectionStage::Unknown
+                if now.duration_since(self.since) < NEW_FOR =>
+            {
+                Protection::New
+            }
             _ => Protection::None,
         }
     }
@@ -118,7 +129,8 @@ impl<T> Table<T> {
         Table { next: 0, open: BTreeMap::new(), remembered_sources: VecDeque::new() }
     }
 
-    /// Adds a connection. `source` is `None` for a Unix domain socket. Returns the new connection's id, and the connections to close.
+    /// Adds a connection. `source` is `None` for a Unix domain socket. Returns the new connection's
+    /// id, and the connections to close.
     pub(crate) fn accept(
         &mut self,
         source: Option<SourceNetwork>,
@@ -127,12 +139,24 @@ impl<T> Table<T> {
         now: Instant,
         close_signal: T,
     ) -> Result<(u64, Vec<T>), Full> {
-        let stage = if source.is_some() { ConnectionStage::AwaitingClientHello } else { ConnectionStage::Known };
+        let stage = if source.is_some() {
+            ConnectionStage::AwaitingClientHello
+        } else {
+            ConnectionStage::Known
+        };
         let closed = self.make_room(stage, party, capacity, now)?;
         let id = self.next;
         self.next += 1;
-        let connection =
-            Connection { stage, party, source, since: now, has_sent_request: false, requests_open: 0, idle_since: now, close_signal };
+        let connection = Connection {
+            stage,
+            party,
+            source,
+            since: now,
+            has_sent_request: false,
+            requests_open: 0,
+            idle_since: now,
+            close_signal,
+        };
         self.open.insert(id, connection);
         Ok((id, closed))
     }
@@ -162,13 +186,14 @@ impl<T> Table<T> {
         Ok(closed)
     }
 
-    /// Call this when the service no longer knows the caller. The connection stays open, so that the service can tell the caller why. But
-    /// from now on, other unknown callers can evict it.
+    /// Call this when the service no longer knows the caller. The connection stays open, so that
+    /// the service can tell the caller why. But from now on, other unknown callers can evict it.
     pub(crate) fn mark_unknown(&mut self, id: u64) {
         if let Some(connection) = self.open.get_mut(&id)
             && let (ConnectionStage::Known, Some(source)) = (connection.stage, connection.source)
         {
-            (connection.stage, connection.party) = (ConnectionStage::Unknown, ConnectionGroup::Source(source));
+            (connection.stage, connection.party) =
+                (ConnectionStage::Unknown, ConnectionGroup::Source(source));
             self.remembered_sources.retain(|known| *known != source);
         }
     }
@@ -207,16 +232,32 @@ impl<T> Table<T> {
         self.open.get(&id).map_or(0, |connection| connection.requests_open)
     }
 
-    /// Returns the time at which the connection will have been idle for too long. The limit is `idle` for a known caller that has sent a
-    /// request, and `first` for all other callers.
-    pub(crate) fn idle_deadline(&self, id: u64, first: Duration, idle: Duration, now: Instant) -> Option<Instant> {
+    /// Returns the time at which the connection will have been idle for too long. The limit is
+    /// `idle` for a known caller that has sent a request, and `first` for all other callers.
+    pub(crate) fn idle_deadline(
+        &self,
+        id: u64,
+        first: Duration,
+        idle: Duration,
+        now: Instant,
+    ) -> Option<Instant> {
         let connection = self.open.get(&id)?;
-        let limit = if connection.has_sent_request && connection.stage == ConnectionStage::Known { idle } else { first };
+        let limit = if connection.has_sent_request && connection.stage == ConnectionStage::Known {
+            idle
+        } else {
+            first
+        };
         // A connection with an open request is not idle: check again later.
         Some(if connection.requests_open > 0 { now } else { connection.idle_since } + limit)
     }
 
-    fn make_room(&mut self, stage: ConnectionStage, newcomer: ConnectionGroup, capacity: Capacity, now: Instant) -> Result<Vec<T>, Full> {
+    fn make_room(
+        &mut self,
+        stage: ConnectionStage,
+        newcomer: ConnectionGroup,
+        capacity: Capacity,
+        now: Instant,
+    ) -> Result<Vec<T>, Full> {
         let too_many = (self.count(stage) + 1).saturating_sub(capacity.of(stage));
         // Known callers keep their places when the number of places shrinks.
         if stage == ConnectionStage::Known && too_many > 1 {
@@ -230,10 +271,17 @@ impl<T> Table<T> {
         Ok(closed)
     }
 
-    /// The connection to close so that a new one fits. A party's load is the number of its connections at this stage, minus its credit.
-    fn connection_to_evict(&self, stage: ConnectionStage, newcomer: ConnectionGroup, now: Instant) -> Option<u64> {
+    /// The connection to close so that a new one fits. A party's load is the number of its
+    /// connections at this stage, minus its credit.
+    fn connection_to_evict(
+        &self,
+        stage: ConnectionStage,
+        newcomer: ConnectionGroup,
+        now: Instant,
+    ) -> Option<u64> {
         let at_stage = || self.open.iter().filter(|(_, connection)| connection.stage == stage);
-        let mut loads: BTreeMap<ConnectionGroup, i32> = BTreeMap::from([(newcomer, -self.credit(newcomer))]);
+        let mut loads: BTreeMap<ConnectionGroup, i32> =
+            BTreeMap::from([(newcomer, -self.credit(newcomer))]);
         for (_, connection) in at_stage() {
             *loads.entry(connection.party).or_insert_with(|| -self.credit(connection.party)) += 1;
         }
@@ -247,14 +295,22 @@ impl<T> Table<T> {
                 1 => protection == Protection::None,
                 _ => false,
             };
-            may_take.then_some((Reverse(load), protection, connection.requests_open > 0, connection.since, *id))
+            may_take.then_some((
+                Reverse(load),
+                protection,
+                connection.requests_open > 0,
+                connection.since,
+                *id,
+            ))
         };
         at_stage().filter_map(may_evict).min().map(|(.., id)| id)
     }
 
     fn credit(&self, party: ConnectionGroup) -> i32 {
         match party {
-            ConnectionGroup::Source(source) if self.remembered_sources.contains(&source) => REMEMBERED_SOURCE_CREDIT,
+            ConnectionGroup::Source(source) if self.remembered_sources.contains(&source) => {
+                REMEMBERED_SOURCE_CREDIT
+            }
             _ => 0,
         }
     }

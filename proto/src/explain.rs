@@ -1,7 +1,8 @@
 //! Turns a connection error into its cause: a few words for people, and what callers decide on.
 //!
-//! An error is a chain of wrapped errors (hyper → h2 → io → rustls), and each layer repeats the error below it in debug form. The innermost
-//! error is the cause, so this module reports only that one.
+//! An error is a chain of wrapped errors (hyper → h2 → io → rustls), and each layer repeats the
+//! error below it in debug form. The innermost error is the cause, so this module reports only that
+//! one.
 
 use std::{error::Error, fmt, io, sync::Arc};
 
@@ -20,7 +21,8 @@ pub struct ConnectionFailure {
 pub enum RejectedSide {
     /// The peer has rejected our certificate.
     Ours,
-    /// We have rejected the peer's certificate for a reason other than expiry. The value is the error of our own verifier.
+    /// We have rejected the peer's certificate for a reason other than expiry. The value is the
+    /// error of our own verifier.
     Theirs(Option<Arc<dyn Error + Send + Sync>>),
 }
 
@@ -38,7 +40,8 @@ impl fmt::Display for ConnectionFailure {
     }
 }
 
-/// A call has failed on this side of the network. A [`crate::Channel`] makes it the source of the call's status.
+/// A call has failed on this side of the network. A [`crate::Channel`] makes it the source of the
+/// call's status.
 #[derive(Clone, Debug, thiserror::Error)]
 #[error("{cause}")]
 pub struct TransportError {
@@ -80,12 +83,19 @@ pub(crate) fn explain(error: &(dyn Error + 'static)) -> ConnectionFailure {
         if let Some(tls) = cause.downcast_ref::<TlsError>() {
             return explain_tls(tls);
         }
-        // When a peer is killed, it sends no `close_notify` alert, and rustls reports that with a long message. Use only the error's kind.
-        if let Some(io) = cause.downcast_ref::<io::Error>().filter(|io| io.kind() == io::ErrorKind::UnexpectedEof) {
+        // When a peer is killed, it sends no `close_notify` alert, and rustls reports that with a
+        // long message. Use only the error's kind.
+        if let Some(io) =
+            cause.downcast_ref::<io::Error>().filter(|io| io.kind() == io::ErrorKind::UnexpectedEof)
+        {
             return explain_io(io).into();
         }
-        // An io::Error can wrap another error, but its `source()` skips the wrapped error. So get the wrapped error with `get_ref`.
-        let inner = cause.downcast_ref::<io::Error>().and_then(|e| e.get_ref()).map(|e| e as &(dyn Error + 'static));
+        // An io::Error can wrap another error, but its `source()` skips the wrapped error. So get
+        // the wrapped error with `get_ref`.
+        let inner = cause
+            .downcast_ref::<io::Error>()
+            .and_then(|e| e.get_ref())
+            .map(|e| e as &(dyn Error + 'static));
         match inner.or_else(|| cause.source()) {
             Some(next) => cause = next,
             None => break,
@@ -100,9 +110,9 @@ pub(crate) fn explain(error: &(dyn Error + 'static)) -> ConnectionFailure {
 fn explain_io(error: &io::Error) -> String {
     match error.kind() {
         io::ErrorKind::ConnectionRefused => "connection refused (nothing listens there)".into(),
-        io::ErrorKind::ConnectionReset | io::ErrorKind::UnexpectedEof | io::ErrorKind::BrokenPipe => {
-            "the other side closed the connection".into()
-        }
+        io::ErrorKind::ConnectionReset
+        | io::ErrorKind::UnexpectedEof
+        | io::ErrorKind::BrokenPipe => "the other side closed the connection".into(),
         io::ErrorKind::NotFound => "no such file".into(),
         io::ErrorKind::PermissionDenied => "permission denied".into(),
         _ => error.to_string(),
@@ -114,7 +124,10 @@ fn explain_tls(error: &TlsError) -> ConnectionFailure {
         words: format!("its certificate is refused: {why}"),
         rejected: Some(RejectedSide::Theirs(verdict)),
     };
-    let ours = |why: &str| ConnectionFailure { words: format!("it refuses our certificate{why}"), rejected: Some(RejectedSide::Ours) };
+    let ours = |why: &str| ConnectionFailure {
+        words: format!("it refuses our certificate{why}"),
+        rejected: Some(RejectedSide::Ours),
+    };
     match error {
         TlsError::InvalidCertificate(CertificateError::Other(other)) => theirs(other, Some(other.0.clone())),
         TlsError::InvalidCertificate(CertificateError::Expired) => "its certificate has expired".to_owned().into(),

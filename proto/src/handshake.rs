@@ -1,8 +1,10 @@
 //! The server's side of a TLS handshake, with limits on the memory that an unknown client can use.
 //!
-//! The first byte of a connection must be the start of a TLS record, or else `LINK_GREETING` or `CALLBACK_GREETING`. If a client sends
-//! plain HTTP or random bytes, the server closes the connection before it allocates anything for TLS. The expensive part of the handshake
-//! begins only when the whole ClientHello has arrived, and only if the connection gets one of the limited slots (places) for handshakes.
+//! The first byte of a connection must be the start of a TLS record, or else `LINK_GREETING` or
+//! `CALLBACK_GREETING`. If a client sends plain HTTP or random bytes, the server closes the
+//! connection before it allocates anything for TLS. The expensive part of the handshake begins only
+//! when the whole ClientHello has arrived, and only if the connection gets one of the limited slots
+//! (places) for handshakes.
 
 use std::{
     io,
@@ -22,11 +24,12 @@ use crate::{admission::ConnectionSlot, callback::CALLBACK_GREETING};
 
 /// RFC 8446, 5.1: content type of the record that begins a handshake.
 const TLS_HANDSHAKE: u8 = 22;
-/// The first byte of a connection that carries links between services. A TLS handshake follows this byte, but the daemon does not perform
-/// it: it passes the connection to another process. No TLS record begins with this byte.
+/// The first byte of a connection that carries links between services. A TLS handshake follows this
+/// byte, but the daemon does not perform it: it passes the connection to another process. No TLS
+/// record begins with this byte.
 pub const LINK_GREETING: u8 = b'L';
-/// How much a client may send during its handshake. A ClientHello takes 230 bytes, or 2 KiB with post-quantum keys; the
-/// certificate and signature of a node or an administrator take 1 KiB.
+/// How much a client may send during its handshake. A ClientHello takes 230 bytes, or 2 KiB with
+/// post-quantum keys; the certificate and signature of a node or an administrator take 1 KiB.
 const HANDSHAKE_BYTES_MAX: usize = 6 * 1024;
 /// How much is read and discarded after a failed handshake.
 const DRAIN_BYTES_MAX: usize = 64 * 1024;
@@ -37,7 +40,8 @@ pub(crate) struct Bounded<S> {
     left: usize,
 }
 
-/// Runs `work` until `deadline`, or until this connection loses its place to another connection (see `admission`).
+/// Runs `work` until `deadline`, or until this connection loses its place to another connection
+/// (see `admission`).
 pub(crate) fn until_evicted<T>(
     place: &ConnectionSlot,
     deadline: Instant,
@@ -79,7 +83,11 @@ pub(crate) async fn finish_handshake(
     tls: Arc<ServerConfig>,
     place: &ConnectionSlot,
 ) -> io::Result<TlsStream<Bounded<Async<TcpStream>>>> {
-    let client_hello = LazyConfigAcceptor::new(Acceptor::default(), Bounded { inner: socket, left: HANDSHAKE_BYTES_MAX }).await?;
+    let client_hello = LazyConfigAcceptor::new(
+        Acceptor::default(),
+        Bounded { inner: socket, left: HANDSHAKE_BYTES_MAX },
+    )
+    .await?;
     if !place.begin_handshake() {
         return Err(io::Error::other("too many TLS handshakes at once"));
     }
@@ -95,8 +103,9 @@ pub(crate) async fn finish_handshake(
     }
 }
 
-/// Reads and discards what the client still sends. Closing a socket with unread bytes resets the connection, and the client could then lose
-/// the TLS alert that says why it was refused. The handshake's deadline also applies to this function.
+/// Reads and discards what the client still sends. Closing a socket with unread bytes resets the
+/// connection, and the client could then lose the TLS alert that says why it was refused. The
+/// handshake's deadline also applies to this function.
 async fn drain(mut socket: Async<TcpStream>) {
     let _ = socket.close().await;
     let mut rest = [0; 512];
@@ -110,9 +119,16 @@ async fn drain(mut socket: Async<TcpStream>) {
 }
 
 impl<S: AsyncRead + Unpin> AsyncRead for Bounded<S> {
-    fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut [u8]) -> Poll<io::Result<usize>> {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buf: &mut [u8],
+    ) -> Poll<io::Result<usize>> {
         if self.left == 0 {
-            return Poll::Ready(Err(io::Error::new(io::ErrorKind::InvalidData, "the client sent too many bytes during the TLS handshake")));
+            return Poll::Ready(Err(io::Error::new(
+                io::ErrorKind::InvalidData,
+                "the client sent too many bytes during the TLS handshake",
+            )));
         }
         let wanted = buf.len().min(self.left);
         let count = ready!(Pin::new(&mut self.inner).poll_read(cx, &mut buf[..wanted]))?;
@@ -124,11 +140,19 @@ impl<S: AsyncRead + Unpin> AsyncRead for Bounded<S> {
 }
 
 impl<S: AsyncWrite + Unpin> AsyncWrite for Bounded<S> {
-    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buf: &[u8],
+    ) -> Poll<io::Result<usize>> {
         Pin::new(&mut self.inner).poll_write(cx, buf)
     }
 
-    fn poll_write_vectored(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bufs: &[io::IoSlice<'_>]) -> Poll<io::Result<usize>> {
+    fn poll_write_vectored(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bufs: &[io::IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
         Pin::new(&mut self.inner).poll_write_vectored(cx, bufs)
     }
 

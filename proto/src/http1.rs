@@ -19,19 +19,31 @@ const HEAD_BYTES_MAX: usize = 8192;
 pub type Chunks = Pin<Box<dyn Stream<Item = Bytes> + Send>>;
 
 /// For requests without a body, whose answers may go on until the caller leaves.
-pub async fn serve_streams<F: Future<Output = Response<Chunks>>>(stream: Async<UnixStream>, answer: impl Fn(Parts) -> F) {
+pub async fn serve_streams<F: Future<Output = Response<Chunks>>>(
+    stream: Async<UnixStream>,
+    answer: impl Fn(Parts) -> F,
+) {
     let answer = &answer;
     let service = service_fn(move |request: http::Request<Incoming>| async move {
-        let frames = |chunks: Chunks| StreamBody::new(chunks.map(|chunk| Ok::<_, Infallible>(Frame::data(chunk))));
+        let frames = |chunks: Chunks| {
+            StreamBody::new(chunks.map(|chunk| Ok::<_, Infallible>(Frame::data(chunk))))
+        };
         Ok::<_, Infallible>(answer(request.into_parts().0).await.map(frames))
     });
     // An error concerns only this caller.
-    let _ = Builder::new().max_buf_size(HEAD_BYTES_MAX).serve_connection(HyperIo(stream), service).await;
+    let _ = Builder::new()
+        .max_buf_size(HEAD_BYTES_MAX)
+        .serve_connection(HyperIo(stream), service)
+        .await;
 }
 
-/// For one small request. `answer` gets `None` for a body that is too long. It is not called for a request that breaks off.
-pub async fn serve<F>(stream: Async<UnixStream>, body_bytes_max: usize, answer: impl Fn(Parts, Option<Bytes>) -> F)
-where
+/// For one small request. `answer` gets `None` for a body that is too long. It is not called for a
+/// request that breaks off.
+pub async fn serve<F>(
+    stream: Async<UnixStream>,
+    body_bytes_max: usize,
+    answer: impl Fn(Parts, Option<Bytes>) -> F,
+) where
     F: Future<Output = Response<Bytes>>,
 {
     let answer = &answer;
@@ -45,5 +57,10 @@ where
         Ok(answer(head, body).await.map(Full::new))
     });
     // An error concerns only this caller.
-    let _ = Builder::new().keep_alive(false).half_close(true).max_buf_size(HEAD_BYTES_MAX).serve_connection(HyperIo(stream), service).await;
+    let _ = Builder::new()
+        .keep_alive(false)
+        .half_close(true)
+        .max_buf_size(HEAD_BYTES_MAX)
+        .serve_connection(HyperIo(stream), service)
+        .await;
 }

@@ -1,10 +1,12 @@
 //! Connects smol's sockets, timers and executor to hyper.
 //!
-//! For a read, hyper passes a buffer that may be uninitialised, but `futures::AsyncRead` needs an initialised buffer.
-//! Existing adapters fill hyper's buffer with zeros on each poll, which costs a memset of kilobytes per frame. This adapter reads into an
-//! initialised buffer of its own instead, and copies the received bytes to hyper's buffer. A separate buffer for each connection would take
-//! memory for as long as the connection lives. Since the buffer is needed only during a poll, all connections on a thread share a single
-//! one.
+//! For a read, hyper passes a buffer that may be uninitialised, but `futures::AsyncRead` needs an
+//! initialised buffer.
+//! Existing adapters fill hyper's buffer with zeros on each poll, which costs a memset of kilobytes
+//! per frame. This adapter reads into an initialised buffer of its own instead, and copies the
+//! received bytes to hyper's buffer. A separate buffer for each connection would take memory for as
+//! long as the connection lives. Since the buffer is needed only during a poll, all connections on
+//! a thread share a single one.
 
 use std::{
     cell::Cell,
@@ -51,8 +53,9 @@ pub fn poll_read_scratch<S: AsyncRead + Unpin + ?Sized>(
     wanted: usize,
     take: impl FnOnce(&[u8]),
 ) -> Poll<io::Result<usize>> {
-    // Move the buffer out of the cell instead of borrowing it. The stream's `poll_read` may call this function again, and a second borrow
-    // would panic. With the buffer moved out, the inner call just gets a new buffer.
+    // Move the buffer out of the cell instead of borrowing it. The stream's `poll_read` may call
+    // this function again, and a second borrow would panic. With the buffer moved out, the inner
+    // call just gets a new buffer.
     let mut scratch = SCRATCH.take();
     scratch.resize(SCRATCH_BYTES, 0);
     let read = Pin::new(stream).poll_read(cx, &mut scratch[..wanted.min(SCRATCH_BYTES)]);
@@ -67,15 +70,24 @@ pub fn poll_read_scratch<S: AsyncRead + Unpin + ?Sized>(
 pub struct HyperIo<S>(pub S);
 
 impl<S: AsyncRead + Unpin> hyper::rt::Read for HyperIo<S> {
-    fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, mut buf: hyper::rt::ReadBufCursor<'_>) -> Poll<io::Result<()>> {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        mut buf: hyper::rt::ReadBufCursor<'_>,
+    ) -> Poll<io::Result<()>> {
         let wanted = buf.remaining();
-        ready!(poll_read_scratch(&mut self.0, cx, wanted, |bytes| buf.put_slice(bytes))).map_err(readable_error)?;
+        ready!(poll_read_scratch(&mut self.0, cx, wanted, |bytes| buf.put_slice(bytes)))
+            .map_err(readable_error)?;
         Poll::Ready(Ok(()))
     }
 }
 
 impl<S: AsyncWrite + Unpin> hyper::rt::Write for HyperIo<S> {
-    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buf: &[u8],
+    ) -> Poll<io::Result<usize>> {
         Pin::new(&mut self.0).poll_write(cx, buf)
     }
 

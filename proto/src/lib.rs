@@ -1,10 +1,12 @@
 //! The network protocol: gRPC over HTTP/2 over mutual TLS 1.3, on smol.
 //!
-//! tonic generates the clients and servers, hyper speaks HTTP/2, and rustls (with ring) speaks TLS. tonic's own transport would
-//! need tokio's runtime and its memory, so this crate has its own transport. `io` connects smol to hyper. `server` accepts connections, and
-//! `eviction` decides which connections to close when there are too many. `channel` connects and reconnects. `routes` finds the service for
-//! a request. `tls` has the TLS settings. This crate does not decide who may connect: the code that uses it provides the certificate
-//! verifiers, and gets the caller's certificate with each request.
+//! tonic generates the clients and servers, hyper speaks HTTP/2, and rustls (with ring) speaks TLS.
+//! tonic's own transport would need tokio's runtime and its memory, so this crate has its own
+//! transport. `io` connects smol to hyper. `server` accepts connections, and `eviction` decides
+//! which connections to close when there are too many. `channel` connects and reconnects. `routes`
+//! finds the service for a request. `tls` has the TLS settings. This crate does not decide who may
+//! connect: the code that uses it provides the certificate verifiers, and gets the caller's
+//! certificate with each request.
 
 #![warn(unreachable_pub)]
 
@@ -34,12 +36,16 @@ pub use channel::{Channel, ChannelLimits};
 pub use explain::{ConnectionFailure, RejectedSide, TransportError};
 pub use handshake::LINK_GREETING;
 pub use io::{HyperIo, SmolTimer, Spawner, poll_read_scratch, with_timeout};
-pub use limits::{Caller, CheckFreeMemory, CountPeers, FreeMemory, IdentifyCaller, ServerLimits, TakeLink};
+pub use limits::{
+    Caller, CheckFreeMemory, CountPeers, FreeMemory, IdentifyCaller, ServerLimits, TakeLink,
+};
 pub use prost::Message;
 pub use routes::Routes;
 pub use server::{Listener, serve};
 pub use source::SourceNetwork;
-pub use tls::{MANAGER_NAME, SERVER_NAME, Session, client_config, client_config_with, server_config};
+pub use tls::{
+    MANAGER_NAME, SERVER_NAME, Session, client_config, client_config_with, server_config,
+};
 
 /// Generated from `proto/disco.proto`: messages, clients and servers.
 #[allow(missing_docs, clippy::all)]
@@ -61,8 +67,9 @@ fn is_between_nodes(path: &str) -> bool {
     path.starts_with("/disco.v1.Peer/")
 }
 
-/// Whether this path may be called without a certificate. That is true for the methods of `Join`, and for paths outside `disco.v1`. The
-/// server checks this before it reads the body, so that a caller without a certificate cannot fill the memory with a large message.
+/// Whether this path may be called without a certificate. That is true for the methods of `Join`,
+/// and for paths outside `disco.v1`. The server checks this before it reads the body, so that a
+/// caller without a certificate cannot fill the memory with a large message.
 fn needs_no_certificate(path: &str) -> bool {
     !path.starts_with("/disco.v1.") || path.starts_with("/disco.v1.Join/")
 }
@@ -72,9 +79,15 @@ fn is_streaming(path: &str) -> bool {
     STREAMING.contains(&path)
 }
 
-/// Whether the method at this path may take minutes: it runs a script on the leader, forwards a request to do so, or sends a `discod`
-/// executable to another node.
+/// Whether the method at this path may take minutes: it runs a script on the leader, forwards a
+/// request to do so, or sends a `discod` executable to another node.
 fn takes_long(path: &str) -> bool {
-    ["/disco.v1.Disco/Plan", "/disco.v1.Disco/Eval", "/disco.v1.Peer/Forward", "/disco.v1.Disco/Program", "/disco.v1.Peer/Program"]
-        .contains(&path)
+    [
+        "/disco.v1.Disco/Plan",
+        "/disco.v1.Disco/Eval",
+        "/disco.v1.Peer/Forward",
+        "/disco.v1.Disco/Program",
+        "/disco.v1.Peer/Program",
+    ]
+    .contains(&path)
 }

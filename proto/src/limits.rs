@@ -1,4 +1,5 @@
-//! Types that the server shares with the services: the limits of a listening socket, and the identity of a caller.
+//! Types that the server shares with the services: the limits of a listening socket, and the
+//! identity of a caller.
 
 use std::{fmt, net::TcpStream, sync::Arc, time::Duration};
 
@@ -21,38 +22,43 @@ pub struct ServerLimits {
     pub identify_caller: IdentifyCaller,
     /// Takes the connections that begin with `LINK_GREETING`.
     pub take_link: TakeLink,
-    /// Used to request callbacks and to answer such requests. A callback is the way to reach a node that cannot accept incoming
-    /// connections.
+    /// Used to request callbacks and to answer such requests. A callback is the way to reach a node
+    /// that cannot accept incoming connections.
     pub callbacks: Callbacks,
     /// The time limit from accept(2) to the end of the TLS handshake.
     pub handshake_timeout: Duration,
-    /// The maximum number of open requests on one connection. A lower, fixed limit applies to callers without a certificate.
+    /// The maximum number of open requests on one connection. A lower, fixed limit applies to
+    /// callers without a certificate.
     pub streams_per_connection_max: u32,
     /// The largest gRPC message, in either direction.
     pub message_bytes_max: usize,
-    /// The idle timeout for connections that have never sent a request, and for connections of unknown callers. A connection is idle while
-    /// it has no open request.
+    /// The idle timeout for connections that have never sent a request, and for connections of
+    /// unknown callers. A connection is idle while it has no open request.
     pub first_request_timeout: Duration,
     /// Like `first_request_timeout`, for known callers that have sent a request.
     pub idle_timeout: Duration,
-    /// The time limit for a non-streaming request. When it passes, the server answers with DEADLINE_EXCEEDED.
+    /// The time limit for a non-streaming request. When it passes, the server answers with
+    /// DEADLINE_EXCEEDED.
     pub request_timeout: Duration,
-    /// Like `request_timeout`, for requests that may take minutes, for example because they run a script.
+    /// Like `request_timeout`, for requests that may take minutes, for example because they run a
+    /// script.
     pub script_timeout: Duration,
     /// Ping the peer after this long without a frame.
     pub ping_interval: Duration,
     /// Close the connection if a ping is not answered within this time.
     pub ping_timeout: Duration,
-    /// Says how much memory is free. The less there is, the fewer connections and requests the server accepts.
+    /// Says how much memory is free. The less there is, the fewer connections and requests the
+    /// server accepts.
     pub free_memory: CheckFreeMemory,
-    /// Replaces `connections_max` while memory is short. `awaiting_client_hello_max`, `handshakes_max` and `unknown_callers_max` are then
-    /// reduced to a quarter.
+    /// Replaces `connections_max` while memory is short. `awaiting_client_hello_max`,
+    /// `handshakes_max` and `unknown_callers_max` are then reduced to a quarter.
     pub connections_when_short: usize,
 }
 
 type Number = dyn Fn(&Caller) -> Option<u64> + Send + Sync;
 
-/// Says whether the service knows a caller, and gives each known caller a number. Called once per TLS connection, after the handshake.
+/// Says whether the service knows a caller, and gives each known caller a number. Called once per
+/// TLS connection, after the handshake.
 #[derive(Clone)]
 pub struct IdentifyCaller(pub Arc<Number>);
 
@@ -69,8 +75,8 @@ impl Default for IdentifyCaller {
     }
 }
 
-/// Takes over a connection that carries links (traffic between services) rather than requests. The byte `LINK_GREETING` has not been read
-/// from the socket yet.
+/// Takes over a connection that carries links (traffic between services) rather than requests. The
+/// byte `LINK_GREETING` has not been read from the socket yet.
 #[derive(Clone)]
 pub struct TakeLink(pub Arc<dyn Fn(TcpStream) + Send + Sync>);
 
@@ -153,13 +159,14 @@ impl Default for ServerLimits {
 /// Who sent a request. Every request has a `Caller` in its extensions.
 #[derive(Clone, Debug)]
 pub struct Caller {
-    /// The caller's certificate (DER). The caller has proved that it has the private key. `None`: the caller showed no certificate, or used
-    /// a Unix domain socket.
+    /// The caller's certificate (DER). The caller has proved that it has the private key. `None`:
+    /// the caller showed no certificate, or used a Unix domain socket.
     pub certificate: Option<Arc<[u8]>>,
     /// `host:port`, or `control.sock`.
     pub address: String,
     /// The user at the other end of a Unix domain socket.
     pub uid: Option<u32>,
-    /// Identifies the connection of a caller without a certificate. Such a caller signs this value to prove its identity.
+    /// Identifies the connection of a caller without a certificate. Such a caller signs this value
+    /// to prove its identity.
     pub session: Option<Session>,
 }

@@ -1,4 +1,5 @@
-//! `Debug` for messages that contain secrets in plain text: it leaves the secrets out, so that they cannot get into a log.
+//! `Debug` for messages that contain secrets in plain text: it leaves the secrets out, so that they
+//! cannot get into a log.
 
 use crate::v1;
 use std::fmt;
@@ -12,7 +13,10 @@ impl fmt::Debug for v1::SecretSet {
 /// The field `orders` tells a node which tasks to run, and contains the secrets of these tasks.
 impl fmt::Debug for v1::ReportReply {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("ReportReply").field("leader", &self.leader).field("managers", &self.managers).finish_non_exhaustive()
+        f.debug_struct("ReportReply")
+            .field("leader", &self.leader)
+            .field("managers", &self.managers)
+            .finish_non_exhaustive()
     }
 }
 

@@ -1,7 +1,7 @@
 //! Routes each request to the service named in its path.
 //!
-//! A gRPC path is `/package.Service/Method`. The methods below also set each service's limits on message size, so that users of this crate
-//! cannot forget to set them.
+//! A gRPC path is `/package.Service/Method`. The methods below also set each service's limits on
+//! message size, so that users of this crate cannot forget to set them.
 
 use std::{
     convert::Infallible,
@@ -29,7 +29,8 @@ const CARRY_VERSIONS: [&str; 3] = ["Write", "Plan", "Forward"];
 type Reply = Pin<Box<dyn Future<Output = Result<http::Response<Body>, Infallible>> + Send>>;
 type Handler = Arc<dyn Fn(http::Request<Body>) -> Reply + Send + Sync>;
 
-/// Several gRPC services behind one port. A request whose path names no known service gets the reply UNIMPLEMENTED.
+/// Several gRPC services behind one port. A request whose path names no known service gets the
+/// reply UNIMPLEMENTED.
 #[derive(Clone)]
 pub struct Routes {
     message_bytes_max: usize,
@@ -40,13 +41,21 @@ pub struct Routes {
 impl Routes {
     /// Creates routes without any services. `limits` sets the maximum message size.
     pub fn new(limits: &ServerLimits) -> Routes {
-        Routes { message_bytes_max: limits.message_bytes_max, may_apply: Arc::new(|_| false), handlers: Arc::new(Vec::new()) }
+        Routes {
+            message_bytes_max: limits.message_bytes_max,
+            may_apply: Arc::new(|_| false),
+            handlers: Arc::new(Vec::new()),
+        }
     }
 
-    /// Lets the callers for whom `may_apply` is true send whole versions to the services that are added after this call. A request is in
-    /// memory before its service sees who has sent it, so other callers keep the smaller limit.
+    /// Lets the callers for whom `may_apply` is true send whole versions to the services that are
+    /// added after this call. A request is in memory before its service sees who has sent it, so
+    /// other callers keep the smaller limit.
     #[must_use]
-    pub fn versions_from(self, may_apply: impl Fn(&http::Extensions) -> bool + Send + Sync + 'static) -> Routes {
+    pub fn versions_from(
+        self,
+        may_apply: impl Fn(&http::Extensions) -> bool + Send + Sync + 'static,
+    ) -> Routes {
         Routes { may_apply: Arc::new(may_apply), ..self }
     }
 
@@ -56,15 +65,24 @@ impl Routes {
         let bytes = self.message_bytes_max;
         let server = disco_server::DiscoServer::from_arc(service);
         let server = server.max_encoding_message_size(LARGE_MESSAGE_BYTES_MAX);
-        self.add(server.clone().max_decoding_message_size(bytes), Some(server.max_decoding_message_size(LARGE_MESSAGE_BYTES_MAX)))
+        self.add(
+            server.clone().max_decoding_message_size(bytes),
+            Some(server.max_decoding_message_size(LARGE_MESSAGE_BYTES_MAX)),
+        )
     }
 
-    /// Adds the service for joining. It accepts callers without a certificate, so its messages must be small.
+    /// Adds the service for joining. It accepts callers without a certificate, so its messages must
+    /// be small.
     #[must_use]
     pub fn join<T: join_server::Join>(self, service: Arc<T>) -> Routes {
         let bytes = self.message_bytes_max;
         let server = join_server::JoinServer::from_arc(service);
-        self.add(server.max_decoding_message_size(JOIN_BYTES_MAX.min(bytes)).max_encoding_message_size(bytes), None)
+        self.add(
+            server
+                .max_decoding_message_size(JOIN_BYTES_MAX.min(bytes))
+                .max_encoding_message_size(bytes),
+            None,
+        )
     }
 
     /// Adds the service that nodes use to call each other.
@@ -73,7 +91,10 @@ impl Routes {
         let bytes = self.message_bytes_max;
         let server = peer_server::PeerServer::from_arc(service);
         let server = server.max_encoding_message_size(LARGE_MESSAGE_BYTES_MAX);
-        self.add(server.clone().max_decoding_message_size(bytes), Some(server.max_decoding_message_size(LARGE_MESSAGE_BYTES_MAX)))
+        self.add(
+            server.clone().max_decoding_message_size(bytes),
+            Some(server.max_decoding_message_size(LARGE_MESSAGE_BYTES_MAX)),
+        )
     }
 
     /// Adds `grpc.health.v1`.
@@ -83,9 +104,14 @@ impl Routes {
         self.add(health_server::HealthServer::new(service).max_decoding_message_size(bytes), None)
     }
 
-    /// Adds a service that is not gRPC. It gets all requests whose path begins with `/name/`, and must enforce its own limits.
+    /// Adds a service that is not gRPC. It gets all requests whose path begins with `/name/`, and
+    /// must enforce its own limits.
     #[must_use]
-    pub fn plain<F>(mut self, name: &'static str, answer: impl Fn(http::Request<Body>) -> F + Send + Sync + 'static) -> Routes
+    pub fn plain<F>(
+        mut self,
+        name: &'static str,
+        answer: impl Fn(http::Request<Body>) -> F + Send + Sync + 'static,
+    ) -> Routes
     where
         F: Future<Output = http::Response<Body>> + Send + 'static,
     {
@@ -100,14 +126,26 @@ impl Routes {
     /// `for_versions`: the same service with a higher limit.
     fn add<S>(mut self, service: S, for_versions: Option<S>) -> Routes
     where
-        S: Service<http::Request<Body>, Response = http::Response<Body>, Error = Infallible> + NamedService + Clone + Send + Sync + 'static,
+        S: Service<http::Request<Body>, Response = http::Response<Body>, Error = Infallible>
+            + NamedService
+            + Clone
+            + Send
+            + Sync
+            + 'static,
         S::Future: Send + 'static,
     {
         let may_apply = self.may_apply.clone();
         let handler: Handler = Arc::new(move |request| {
             let method = request.uri().path().rsplit('/').next().unwrap_or_default();
             let is_large = CARRY_VERSIONS.contains(&method) && may_apply(request.extensions());
-            Box::pin(for_versions.as_ref().filter(|_| is_large).unwrap_or(&service).clone().call(request))
+            Box::pin(
+                for_versions
+                    .as_ref()
+                    .filter(|_| is_large)
+                    .unwrap_or(&service)
+                    .clone()
+                    .call(request),
+            )
         });
         Arc::make_mut(&mut self.handlers).push((S::NAME, handler));
         self

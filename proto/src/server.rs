@@ -1,7 +1,9 @@
-//! The server side: accepts connections, checks that callers speak TLS, and limits the memory that they can use.
+//! The server side: accepts connections, checks that callers speak TLS, and limits the memory that
+//! they can use.
 //!
-//! A caller sends its ClientHello, finishes the TLS handshake, and then sends requests. `eviction` decides which connections stay open at
-//! each of these stages. Each request carries its [`Caller`], so that the services can decide what this caller may do.
+//! A caller sends its ClientHello, finishes the TLS handshake, and then sends requests. `eviction`
+//! decides which connections stay open at each of these stages. Each request carries its
+//! [`Caller`], so that the services can decide what this caller may do.
 
 use std::{
     convert::Infallible,
@@ -35,8 +37,8 @@ use crate::{
 };
 use disco_os::socket_path::SocketPath;
 
-/// How long to pause after accept(2) fails. Without the pause, the loop would use all processor time while there are no free file
-/// descriptors.
+/// How long to pause after accept(2) fails. Without the pause, the loop would use all processor
+/// time while there are no free file descriptors.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 
 /// How many connections to accept before yielding to the executor's other tasks.
@@ -54,13 +56,15 @@ impl Listener {
     /// Listens on `address`.
     ///
     /// # Errors
-    /// The address is already in use or belongs to another machine, or permission to bind it is denied.
+    /// The address is already in use or belongs to another machine, or permission to bind it is
+    /// denied.
     pub fn tcp(address: SocketAddr, tls: Arc<ServerConfig>) -> io::Result<Listener> {
         Ok(Listener::Tcp(Async::<TcpListener>::bind(address)?, tls))
     }
 
-    /// Listens on a socket file that only its owner may use. This deletes any socket file that an earlier process has left behind. The
-    /// caller must therefore hold the folder's lock, which proves that the earlier process has ended.
+    /// Listens on a socket file that only its owner may use. This deletes any socket file that an
+    /// earlier process has left behind. The caller must therefore hold the folder's lock, which
+    /// proves that the earlier process has ended.
     ///
     /// # Errors
     /// The file cannot be created.
@@ -74,7 +78,8 @@ impl Listener {
         Ok(Listener::Unix(listener))
     }
 
-    /// The address of a TCP listener. If the caller asked for port 0, the address has the port that the system chose.
+    /// The address of a TCP listener. If the caller asked for port 0, the address has the port that
+    /// the system chose.
     pub fn address(&self) -> Option<SocketAddr> {
         match self {
             Listener::Tcp(listener, _) => listener.get_ref().local_addr().ok(),
@@ -83,13 +88,22 @@ impl Listener {
     }
 }
 
-/// Accepts connections until the future is dropped. Open connections run on `spawner`, and outlive the future.
+/// Accepts connections until the future is dropped. Open connections run on `spawner`, and outlive
+/// the future.
 ///
 /// # Errors
 /// The listening socket itself is broken.
-pub async fn serve<S>(spawner: Spawner, listener: Listener, service: S, limits: ServerLimits) -> io::Result<()>
+pub async fn serve<S>(
+    spawner: Spawner,
+    listener: Listener,
+    service: S,
+    limits: ServerLimits,
+) -> io::Result<()>
 where
-    S: Service<http::Request<Body>, Response = http::Response<Body>, Error = Infallible> + Clone + Send + 'static,
+    S: Service<http::Request<Body>, Response = http::Response<Body>, Error = Infallible>
+        + Clone
+        + Send
+        + 'static,
     S::Future: Send + Unpin + 'static,
 {
     let admission = Admission::new(limits.clone());
@@ -103,8 +117,8 @@ where
                     Err(error) => accept_failed(error).await?,
                 }
             }
-            // Yield explicitly, so that other tasks can run. During a flood of connections, accept(2) never has to wait, so this loop would
-            // never yield by itself.
+            // Yield explicitly, so that other tasks can run. During a flood of connections,
+            // accept(2) never has to wait, so this loop would never yield by itself.
             yield_now().await;
         },
         Listener::Unix(listener) => loop {
@@ -116,8 +130,8 @@ where
     }
 }
 
-/// Waits for the next callback: a connection that this process has opened because a caller asked for it (see `callback`). Returns the
-/// connection and the caller's address.
+/// Waits for the next callback: a connection that this process has opened because a caller asked
+/// for it (see `callback`). Returns the connection and the caller's address.
 async fn next_callback(limits: &ServerLimits) -> io::Result<(Async<TcpStream>, SocketAddr)> {
     loop {
         let socket = limits.callbacks.next_made().await;
@@ -128,9 +142,9 @@ async fn next_callback(limits: &ServerLimits) -> io::Result<(Async<TcpStream>, S
     }
 }
 
-/// Handles an error from accept(2). Returns the error only if the listening socket itself is broken. Other errors concern only the new
-/// connection, or mean that there are no free file descriptors, as during an attack. After these errors, the server pauses and continues to
-/// listen.
+/// Handles an error from accept(2). Returns the error only if the listening socket itself is
+/// broken. Other errors concern only the new connection, or mean that there are no free file
+/// descriptors, as during an attack. After these errors, the server pauses and continues to listen.
 async fn accept_failed(error: io::Error) -> io::Result<()> {
     if matches!(error.kind(), io::ErrorKind::InvalidInput | io::ErrorKind::NotConnected) {
         return Err(error);
@@ -149,12 +163,16 @@ struct Acceptor<S> {
 
 impl<S> Acceptor<S>
 where
-    S: Service<http::Request<Body>, Response = http::Response<Body>, Error = Infallible> + Clone + Send + 'static,
+    S: Service<http::Request<Body>, Response = http::Response<Body>, Error = Infallible>
+        + Clone
+        + Send
+        + 'static,
     S::Future: Send + Unpin + 'static,
 {
     fn admit_tcp(&self, socket: Async<TcpStream>, address: SocketAddr, tls: Arc<ServerConfig>) {
         let source = SourceNetwork::of(address.ip());
-        let Some(place) = self.admission.accept(Some(source), ConnectionGroup::Source(source)) else {
+        let Some(place) = self.admission.accept(Some(source), ConnectionGroup::Source(source))
+        else {
             return log::debug!("{address}: closed: too many connections");
         };
         // Both sides send small frames. Waiting to fill packets (Nagle) would only add latency.
@@ -164,8 +182,9 @@ where
         let limits = self.limits.clone();
         let deadline = Instant::now() + limits.handshake_timeout;
         let serving = async move {
-            // A future takes as much memory as its largest state. During an attack, most connections never get past this first step.
-            // So the later steps are boxed, and take memory only when they begin.
+            // A future takes as much memory as its largest state. During an attack, most
+            // connections never get past this first step. So the later steps are boxed, and take
+            // memory only when they begin.
             match until_evicted(&place, deadline, purpose_of(&socket)).await {
                 Ok(ConnectionPurpose::Requests) => {}
                 Ok(ConnectionPurpose::Link) => {
@@ -175,8 +194,11 @@ where
                     return;
                 }
                 Ok(ConnectionPurpose::Callback) => {
-                    let accepted = Box::pin(until_evicted(&place, deadline, limits.callbacks.accept(socket))).await;
-                    return accepted.unwrap_or_else(|error| log::debug!("{address}: {}", explain(&error)));
+                    let accepted =
+                        Box::pin(until_evicted(&place, deadline, limits.callbacks.accept(socket)))
+                            .await;
+                    return accepted
+                        .unwrap_or_else(|error| log::debug!("{address}: {}", explain(&error)));
                 }
                 Err(error) => return log::debug!("{address}: {}", explain(&error)),
             }
@@ -190,9 +212,23 @@ where
             Ok(uid) => uid,
             Err(error) => return log::debug!("control.sock: cannot identify the caller: {error}"),
         };
-        let Some(place) = self.admission.accept(None, ConnectionGroup::Caller(uid.into())) else { return };
-        let caller = Caller { certificate: None, address: "control.sock".into(), uid: Some(uid), session: None };
-        let serving = serve_connection(self.spawner.clone(), socket, self.service.clone(), caller, Arc::new(place), self.limits.clone());
+        let Some(place) = self.admission.accept(None, ConnectionGroup::Caller(uid.into())) else {
+            return;
+        };
+        let caller = Caller {
+            certificate: None,
+            address: "control.sock".into(),
+            uid: Some(uid),
+            session: None,
+        };
+        let serving = serve_connection(
+            self.spawner.clone(),
+            socket,
+            self.service.clone(),
+            caller,
+            Arc::new(place),
+            self.limits.clone(),
+        );
         self.spawner.0.spawn(serving).detach();
     }
 }
@@ -206,16 +242,31 @@ async fn serve_tls<S>(
     deadline: Instant,
     limits: ServerLimits,
 ) where
-    S: Service<http::Request<Body>, Response = http::Response<Body>, Error = Infallible> + Clone + Send + 'static,
+    S: Service<http::Request<Body>, Response = http::Response<Body>, Error = Infallible>
+        + Clone
+        + Send
+        + 'static,
     S::Future: Send + Unpin + 'static,
 {
-    let address = socket.get_ref().peer_addr().map_or_else(|_| "a caller that has disconnected".to_owned(), |address| address.to_string());
-    let stream = match Box::pin(until_evicted(&place, deadline, finish_handshake(socket, tls, &place))).await {
+    let address = socket.get_ref().peer_addr().map_or_else(
+        |_| "a caller that has disconnected".to_owned(),
+        |address| address.to_string(),
+    );
+    let stream = match Box::pin(until_evicted(
+        &place,
+        deadline,
+        finish_handshake(socket, tls, &place),
+    ))
+    .await
+    {
         Ok(stream) => stream,
         Err(error) => return log::debug!("{address}: {}", explain(&error)),
     };
     let connection = stream.get_ref().1;
-    let certificate = connection.peer_certificates().and_then(|chain| chain.first()).map(|leaf| Arc::from(leaf.as_ref()));
+    let certificate = connection
+        .peer_certificates()
+        .and_then(|chain| chain.first())
+        .map(|leaf| Arc::from(leaf.as_ref()));
     let session = certificate.is_none().then(|| session_of(connection));
     let caller = Caller { certificate, address, uid: None, session };
     if !place.begin_serving((limits.identify_caller.0)(&caller)) {

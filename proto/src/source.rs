@@ -2,8 +2,9 @@
 
 use std::net::IpAddr;
 
-/// Where a connection comes from: an IPv4 address, or the /64 network of an IPv6 address. A whole /64 is one source because a single host
-/// can usually use every address in that network (RFC 6177).
+/// Where a connection comes from: an IPv4 address, or the /64 network of an IPv6 address. A whole
+/// /64 is one source because a single host can usually use every address in that network (RFC
+/// 6177).
 /// An IPv4 address written as IPv6 (`::ffff:10.0.0.1`) counts as the IPv4 address.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct SourceNetwork(u128);
@@ -13,8 +14,8 @@ impl SourceNetwork {
     pub fn of(address: IpAddr) -> SourceNetwork {
         SourceNetwork(match address.to_canonical() {
             IpAddr::V4(address) => address.to_ipv6_mapped().to_bits(),
-            // The lower 64 bits of an IPv6 source are zero, but the lower 64 bits of a mapped IPv4 address are never all zero. So the two
-            // kinds cannot collide.
+            // The lower 64 bits of an IPv6 source are zero, but the lower 64 bits of a mapped IPv4
+            // address are never all zero. So the two kinds cannot collide.
             IpAddr::V6(address) => address.to_bits() >> 64 << 64,
         })
     }

@@ -1,8 +1,9 @@
-//! The TLS settings: version 1.3 and HTTP/2 only, no resumption. Both sides present a certificate, except for a joining node, which has
-//! none yet.
+//! The TLS settings: version 1.3 and HTTP/2 only, no resumption. Both sides present a certificate,
+//! except for a joining node, which has none yet.
 //!
-//! Resumption would keep tickets and session caches in memory, and would let a revoked node return without showing its
-//! certificate. Users of this crate pass in the verifiers that decide who may connect.
+//! Resumption would keep tickets and session caches in memory, and would let a revoked node return
+//! without showing its certificate. Users of this crate pass in the verifiers that decide who may
+//! connect.
 
 use std::sync::Arc;
 
@@ -16,28 +17,36 @@ use rustls::{
     version::TLS13,
 };
 
-/// The DNS name in every node's certificate. A URI name in the same certificate identifies the individual node.
+/// The DNS name in every node's certificate. A URI name in the same certificate identifies the
+/// individual node.
 pub const SERVER_NAME: &str = "node.disco";
 /// A second DNS name, which appears only in the server certificates of managers.
 pub const MANAGER_NAME: &str = "manager.disco";
 
-/// The label used to derive a [`Session`], a value that only the two ends of a connection know (RFC 8446, 7.5).
+/// The label used to derive a [`Session`], a value that only the two ends of a connection know (RFC
+/// 8446, 7.5).
 const SESSION_LABEL: &[u8] = b"EXPORTER-disco-join";
 
-/// A value that identifies one TLS connection, and that only its two ends know. A signature over this value is not valid on any other
-/// connection.
+/// A value that identifies one TLS connection, and that only its two ends know. A signature over
+/// this value is not valid on any other connection.
 pub type Session = [u8; 32];
 
 pub(crate) fn session_of<Data>(connection: &ConnectionCommon<Data>) -> Session {
-    connection.export_keying_material([0; 32], SESSION_LABEL, None).expect("the handshake is complete, and TLS allows 32 bytes")
+    connection
+        .export_keying_material([0; 32], SESSION_LABEL, None)
+        .expect("the handshake is complete, and TLS allows 32 bytes")
 }
 
 fn provider() -> Arc<CryptoProvider> {
     Arc::new(rustls::crypto::ring::default_provider())
 }
 
-/// Server settings. `cert` provides the certificate for each handshake, and `clients` checks the callers.
-pub fn server_config(cert: Arc<dyn ResolvesServerCert>, clients: Arc<dyn ClientCertVerifier>) -> Arc<ServerConfig> {
+/// Server settings. `cert` provides the certificate for each handshake, and `clients` checks the
+/// callers.
+pub fn server_config(
+    cert: Arc<dyn ResolvesServerCert>,
+    clients: Arc<dyn ClientCertVerifier>,
+) -> Arc<ServerConfig> {
     let mut config = ServerConfig::builder_with_provider(provider())
         .with_protocol_versions(&[&TLS13])
         .expect("ring's provider has TLS 1.3 suites")
@@ -49,10 +58,12 @@ pub fn server_config(cert: Arc<dyn ResolvesServerCert>, clients: Arc<dyn ClientC
     Arc::new(config)
 }
 
-/// Client settings. `identity` is the certificate to show; a joining node has none. `servers` checks the server's certificate.
+/// Client settings. `identity` is the certificate to show; a joining node has none. `servers`
+/// checks the server's certificate.
 ///
 /// # Errors
-/// The `ring` crate cannot sign with this kind of key, or the key does not belong to the certificate.
+/// The `ring` crate cannot sign with this kind of key, or the key does not belong to the
+/// certificate.
 pub fn client_config(
     identity: Option<(Vec<CertificateDer<'static>>, PrivateKeyDer<'static>)>,
     servers: Arc<dyn ServerCertVerifier>,
@@ -64,8 +75,12 @@ pub fn client_config(
     Ok(client_config_with(Arc::new(SingleCertAndKey::from(certified)), servers))
 }
 
-/// Like [`client_config`], but looks up the certificate for each handshake, so that a renewed certificate needs no new settings.
-pub fn client_config_with(identity: Arc<dyn ResolvesClientCert>, servers: Arc<dyn ServerCertVerifier>) -> Arc<ClientConfig> {
+/// Like [`client_config`], but looks up the certificate for each handshake, so that a renewed
+/// certificate needs no new settings.
+pub fn client_config_with(
+    identity: Arc<dyn ResolvesClientCert>,
+    servers: Arc<dyn ServerCertVerifier>,
+) -> Arc<ClientConfig> {
     let mut config = ClientConfig::builder_with_provider(provider())
         .with_protocol_versions(&[&TLS13])
         .expect("ring's provider has TLS 1.3 suites")
@@ -81,7 +96,11 @@ pub fn client_config_with(identity: Arc<dyn ResolvesClientCert>, servers: Arc<dy
 struct NoIdentity;
 
 impl ResolvesClientCert for NoIdentity {
-    fn resolve(&self, _hints: &[&[u8]], _schemes: &[rustls::SignatureScheme]) -> Option<Arc<CertifiedKey>> {
+    fn resolve(
+        &self,
+        _hints: &[&[u8]],
+        _schemes: &[rustls::SignatureScheme],
+    ) -> Option<Arc<CertifiedKey>> {
         None
     }
 

@@ -1,4 +1,5 @@
-//! Tests the gRPC client and server with real sockets and TLS, for normal callers and for attackers.
+//! Tests the gRPC client and server with real sockets and TLS, for normal callers and for
+//! attackers.
 
 mod stage;
 
@@ -22,7 +23,8 @@ use stage::{Stage, limits};
 use tonic::{Code, Status, body::Body};
 use tower_service::Service;
 
-/// The time limit for anything that is expected to finish on its own. It is long enough for a slow machine.
+/// The time limit for anything that is expected to finish on its own. It is long enough for a slow
+/// machine.
 const LONG: Duration = Duration::from_secs(100);
 
 fn question(key: &str) -> ReadRequest {
@@ -33,25 +35,51 @@ fn question(key: &str) -> ReadRequest {
 fn the_server_answers_a_call_and_knows_whether_the_caller_has_a_certificate() {
     stage::run(async |stage: Stage| {
         let address = stage.listen(limits());
-        let reply = stage.channel(address).admin_client().read(question("hello")).await.expect("answered").into_inner();
+        let reply = stage
+            .channel(address)
+            .admin_client()
+            .read(question("hello"))
+            .await
+            .expect("answered")
+            .into_inner();
         assert_eq!(stage::text(&reply), "hello, with certificate");
-        let refused = stage.stranger(address).admin_client().read(question("hello")).await.expect_err("it shows no certificate");
+        let refused = stage
+            .stranger(address)
+            .admin_client()
+            .read(question("hello"))
+            .await
+            .expect_err("it shows no certificate");
         assert_eq!(refused.code(), Code::Unauthenticated, "{refused}");
     });
 }
 
 type Asked = Pin<Box<dyn Future<Output = Option<String>>>>;
 
-/// Sends a request whose message is shorter than its length prefix says. Returns the gRPC status of the reply.
+/// Sends a request whose message is shorter than its length prefix says. Returns the gRPC status of
+/// the reply.
 fn half_a_request(channel: &mut Channel, path: &str) -> Asked {
     let begin = Bytes::from(vec![0, 0, 0, 4, 0, 10]);
     let frames = stream::once(Ok::<_, Status>(Frame::data(begin))).chain(stream::pending());
-    let request = http::Request::post(path).header("content-type", "application/grpc").body(Body::new(StreamBody::new(frames)));
+    let request = http::Request::post(path)
+        .header("content-type", "application/grpc")
+        .body(Body::new(StreamBody::new(frames)));
     let reply = channel.call(request.expect("a good path"));
-    Box::pin(async { Some(reply.await.expect("the connection is still open").headers().get("grpc-status")?.to_str().ok()?.to_owned()) })
+    Box::pin(async {
+        Some(
+            reply
+                .await
+                .expect("the connection is still open")
+                .headers()
+                .get("grpc-status")?
+                .to_str()
+                .ok()?
+                .to_owned(),
+        )
+    })
 }
 
-/// The status of the reply, if it comes within half a second. `None` if the server is still waiting for the rest of the message.
+/// The status of the reply, if it comes within half a second. `None` if the server is still waiting
+/// for the rest of the message.
 async fn status_soon(asked: &mut Asked) -> Option<String> {
     or(asked, async {
         smol::Timer::after(Duration::from_millis(500)).await;
@@ -69,15 +97,36 @@ fn a_caller_without_a_certificate_is_refused_before_its_message_is_read() {
     stage::run(async |stage: Stage| {
         let address = stage.listen(limits());
         let mut stranger = stage.stranger(address);
-        for path in ["/disco.v1.Disco/Recover", "/disco.v1.Disco/Watch", "/disco.v1.Peer/Raft", "/disco.v1.Peer/Report"] {
-            assert_eq!(half_a_request(&mut stranger, path).await, number(Code::Unauthenticated), "{path}");
+        for path in [
+            "/disco.v1.Disco/Recover",
+            "/disco.v1.Disco/Watch",
+            "/disco.v1.Peer/Raft",
+            "/disco.v1.Peer/Report",
+        ] {
+            assert_eq!(
+                half_a_request(&mut stranger, path).await,
+                number(Code::Unauthenticated),
+                "{path}"
+            );
         }
-        assert_eq!(status_soon(&mut half_a_request(&mut stage.channel(address), "/disco.v1.Disco/Recover")).await, None);
+        assert_eq!(
+            status_soon(&mut half_a_request(
+                &mut stage.channel(address),
+                "/disco.v1.Disco/Recover"
+            ))
+            .await,
+            None
+        );
 
-        // A caller without a certificate may send requests to join, but the server limits the size of these requests and the number that
-        // are open at once.
+        // A caller without a certificate may send requests to join, but the server limits the size
+        // of these requests and the number that are open at once.
         let join = proto::v1::JoinRequest { name: "x".repeat(20 * 1024), ..Default::default() };
-        let refused = stage.stranger(address).join_client().join(join).await.expect_err("20 KiB is too large for a join request");
+        let refused = stage
+            .stranger(address)
+            .join_client()
+            .join(join)
+            .await
+            .expect_err("20 KiB is too large for a join request");
         assert_eq!(refused.code(), Code::OutOfRange, "{refused}");
         let mut open = Vec::new();
         for _ in 0..4 {
@@ -85,7 +134,10 @@ fn a_caller_without_a_certificate_is_refused_before_its_message_is_read() {
             assert_eq!(status_soon(&mut asked).await, None);
             open.push(asked);
         }
-        assert_eq!(half_a_request(&mut stranger, "/disco.v1.Join/Join").await, number(Code::ResourceExhausted));
+        assert_eq!(
+            half_a_request(&mut stranger, "/disco.v1.Join/Join").await,
+            number(Code::ResourceExhausted)
+        );
         drop(open);
     });
 }
@@ -95,13 +147,25 @@ fn streams_run_both_ways() {
     stage::run(async |stage: Stage| {
         let address = stage.listen(limits());
         let channel = stage.channel(address);
-        let mut replies = channel.admin_client().watch(question("tick")).await.expect("stream").into_inner();
+        let mut replies =
+            channel.admin_client().watch(question("tick")).await.expect("stream").into_inner();
         for index in 0..5 {
-            assert_eq!(replies.message().await.expect("the stream continues").expect("the server sends five replies").index, index);
+            assert_eq!(
+                replies
+                    .message()
+                    .await
+                    .expect("the stream continues")
+                    .expect("the server sends five replies")
+                    .index,
+                index
+            );
         }
         assert!(replies.message().await.expect("the stream ends cleanly").is_none());
-        let batches =
-            futures_lite::stream::iter(0..100).map(|n| RaftBatch { messages: vec![vec![0; 1000]], to_member: n, ..Default::default() });
+        let batches = futures_lite::stream::iter(0..100).map(|n| RaftBatch {
+            messages: vec![vec![0; 1000]],
+            to_member: n,
+            ..Default::default()
+        });
         channel.peer_client().raft(batches).await.expect("the server accepts all hundred messages");
     });
 }
@@ -110,11 +174,13 @@ fn streams_run_both_ways() {
 fn a_stream_outlives_the_deadline_of_a_call() {
     stage::run(async |stage: Stage| {
         let address = stage.listen(limits());
-        let channel = stage.channel_with(address, |limits| limits.request_timeout = Duration::from_millis(100));
+        let channel = stage
+            .channel_with(address, |limits| limits.request_timeout = Duration::from_millis(100));
         let error = channel.admin_client().read(question("sleep")).await.expect_err("too slow");
         assert_eq!(error.code(), Code::DeadlineExceeded);
         assert!(error.message().contains(&address.to_string()), "{}", error.message());
-        let mut replies = channel.admin_client().watch(question("slow")).await.expect("stream").into_inner();
+        let mut replies =
+            channel.admin_client().watch(question("slow")).await.expect("stream").into_inner();
         for _ in 0..3 {
             assert!(replies.message().await.expect("alive").is_some());
         }
@@ -126,7 +192,10 @@ fn an_unknown_service_is_unimplemented() {
     stage::run(async |stage: Stage| {
         let address = stage.listen(limits());
         for mut caller in [stage.channel(address), stage.stranger(address)] {
-            assert_eq!(half_a_request(&mut caller, "/disco.v2.Disco/Read").await, number(Code::Unimplemented));
+            assert_eq!(
+                half_a_request(&mut caller, "/disco.v2.Disco/Read").await,
+                number(Code::Unimplemented)
+            );
         }
     });
 }
@@ -137,11 +206,17 @@ fn an_oversize_message_is_refused_and_the_next_one_served() {
         let address = stage.listen(limits());
         let channel = stage.channel_with(address, |limits| limits.message_bytes_max = 8 << 20);
         let huge = "x".repeat(600 * 1024);
-        let error = channel.admin_client().read(question(&huge)).await.expect_err("larger than 512 KiB");
+        let error =
+            channel.admin_client().read(question(&huge)).await.expect_err("larger than 512 KiB");
         assert_eq!(error.code(), Code::OutOfRange, "{error}");
         channel.admin_client().read(question("hello")).await.expect("the server still answers");
         let request = ForwardRequest { principal: huge, request: None };
-        let error = stage.channel(address).peer_client().forward(request).await.expect_err("larger than the default limit");
+        let error = stage
+            .channel(address)
+            .peer_client()
+            .forward(request)
+            .await
+            .expect_err("larger than the default limit");
         assert_eq!(error.code(), Code::OutOfRange, "{error}");
     });
 }
@@ -160,32 +235,47 @@ fn a_connection_without_tls_is_closed_at_once() {
             smol::unblock(move || {
                 let mut socket = TcpStream::connect(address).expect("listening");
                 socket.set_read_timeout(Some(LONG)).expect("valid");
-                // The server may close the connection before the client has written everything. This test expects that, so ignore the
-                // error.
+                // The server may close the connection before the client has written everything.
+                // This test expects that, so ignore the error.
                 let _ = socket.write_all(&bytes);
                 let _ = socket.shutdown(std::net::Shutdown::Write);
                 let mut answer = Vec::new();
                 let end = socket.read_to_end(&mut answer);
                 assert!(answer.len() < 64, "the server must send nothing but a TLS alert");
-                assert!(!end.is_err_and(|error| error.kind() == std::io::ErrorKind::WouldBlock), "the server must close the connection");
+                assert!(
+                    !end.is_err_and(|error| error.kind() == std::io::ErrorKind::WouldBlock),
+                    "the server must close the connection"
+                );
             })
             .await;
         }
-        stage.channel(address).admin_client().read(question("hello")).await.expect("the server still answers");
+        stage
+            .channel(address)
+            .admin_client()
+            .read(question("hello"))
+            .await
+            .expect("the server still answers");
     });
 }
 
 #[test]
 fn a_handshake_that_stops_half_way_times_out() {
     stage::run(async |stage: Stage| {
-        let address = stage.listen(proto::ServerLimits { handshake_timeout: Duration::from_millis(300), ..limits() });
+        let address = stage.listen(proto::ServerLimits {
+            handshake_timeout: Duration::from_millis(300),
+            ..limits()
+        });
         smol::unblock(move || {
             let mut socket = TcpStream::connect(address).expect("listening");
             socket.set_read_timeout(Some(LONG)).expect("valid");
-            // The header of a TLS record that announces 512 bytes of ClientHello. None of them follow.
+            // The header of a TLS record that announces 512 bytes of ClientHello. None of them
+            // follow.
             socket.write_all(&[22, 3, 1, 2, 0]).expect("accepted");
             let read = socket.read(&mut [0; 16]);
-            assert!(matches!(read, Ok(0)) || read.is_err_and(|e| e.kind() == std::io::ErrorKind::ConnectionReset));
+            assert!(
+                matches!(read, Ok(0))
+                    || read.is_err_and(|e| e.kind() == std::io::ErrorKind::ConnectionReset)
+            );
         })
         .await;
     });
@@ -197,8 +287,10 @@ fn two_hundred_idle_connections_do_not_block_new_callers() {
         let address = stage.listen(limits());
         let old = stage.channel(address);
         old.admin_client().read(question("hello")).await.expect("answered");
-        let mut watching = old.admin_client().watch(question("slow")).await.expect("stream").into_inner();
-        // Some connections send nothing, some only begin a TLS handshake, and some finish the handshake but send no request.
+        let mut watching =
+            old.admin_client().watch(question("slow")).await.expect("stream").into_inner();
+        // Some connections send nothing, some only begin a TLS handshake, and some finish the
+        // handshake but send no request.
         let crowd = smol::unblock(move || {
             let open = |n: usize| {
                 let mut socket = TcpStream::connect(address).expect("listening");
@@ -211,7 +303,12 @@ fn two_hundred_idle_connections_do_not_block_new_callers() {
         })
         .await;
         let strangers = stage.idle_tls(address, 20).await;
-        stage.channel(address).admin_client().read(question("hello")).await.expect("a new client gets an answer");
+        stage
+            .channel(address)
+            .admin_client()
+            .read(question("hello"))
+            .await
+            .expect("a new client gets an answer");
         assert!(watching.message().await.expect("the old stream continues").is_some());
         old.admin_client().read(question("hello")).await.expect("the old connection still works");
         drop((crowd, strangers));
@@ -221,10 +318,14 @@ fn two_hundred_idle_connections_do_not_block_new_callers() {
 #[test]
 fn a_connection_without_requests_is_closed() {
     stage::run(async |stage: Stage| {
-        let address = stage.listen(proto::ServerLimits { first_request_timeout: Duration::from_millis(200), ..limits() });
+        let address = stage.listen(proto::ServerLimits {
+            first_request_timeout: Duration::from_millis(200),
+            ..limits()
+        });
         let mut idle = stage.idle_tls(address, 1).await;
         let mut rest = Vec::new();
-        // The read may end with or without an error. The server first announces the shutdown over HTTP/2, but this client does not answer.
+        // The read may end with or without an error. The server first announces the shutdown over
+        // HTTP/2, but this client does not answer.
         let end = futures_lite::AsyncReadExt::read_to_end(&mut idle[0], &mut rest);
         let closed = futures_lite::future::or(async { end.await.map_or(true, |_| true) }, async {
             smol::Timer::after(LONG).await;
@@ -244,12 +345,20 @@ fn the_error_names_the_address_of_a_dead_server_and_the_channel_reconnects() {
         });
         channel.admin_client().read(question("hello")).await.expect("answered");
         stage.close().await;
-        let error = channel.admin_client().read(question("hello")).await.expect_err("the server is closed");
+        let error =
+            channel.admin_client().read(question("hello")).await.expect_err("the server is closed");
         assert_eq!(error.code(), Code::Unavailable, "{error}");
         assert!(error.message().contains(&address.to_string()), "{}", error.message());
-        let error = channel.admin_client().read(question("hello")).await.expect_err("the server is closed");
-        assert_eq!(error.message(), format!("cannot reach {address}: connection refused (nothing listens there)"));
-        assert!(proto::TransportError::of(&error).is_some_and(|error| error.is_unsent), "{error:?}");
+        let error =
+            channel.admin_client().read(question("hello")).await.expect_err("the server is closed");
+        assert_eq!(
+            error.message(),
+            format!("cannot reach {address}: connection refused (nothing listens there)")
+        );
+        assert!(
+            proto::TransportError::of(&error).is_some_and(|error| error.is_unsent),
+            "{error:?}"
+        );
         stage.listen_at(address, limits());
         channel.admin_client().read(question("hello")).await.expect("connects again");
     });
@@ -264,7 +373,8 @@ fn a_silent_peer_is_noticed_while_a_stream_is_open() {
             limits.ping_interval = Duration::from_millis(100);
             limits.ping_timeout = Duration::from_secs(2);
         });
-        let mut replies = channel.admin_client().watch(question("hang")).await.expect("stream").into_inner();
+        let mut replies =
+            channel.admin_client().watch(question("hang")).await.expect("stream").into_inner();
         relay.freeze();
         let error = replies.message().await.expect_err("the peer is silent");
         assert_eq!(error.code(), Code::Unavailable, "{error}");
@@ -276,10 +386,23 @@ fn a_silent_peer_is_noticed_while_a_stream_is_open() {
 fn certificates_of_other_clusters_are_refused_with_the_reason() {
     stage::run(async |stage: Stage| {
         let address = stage.listen(limits());
-        let error = stage.with_certificate_of_other_ca(address).admin_client().read(question("hello")).await.expect_err("the CAs differ");
+        let error = stage
+            .with_certificate_of_other_ca(address)
+            .admin_client()
+            .read(question("hello"))
+            .await
+            .expect_err("the CAs differ");
         assert_eq!(error.code(), Code::Unavailable);
-        assert_eq!(error.message(), format!("lost the connection to {address}: it refuses our certificate"));
-        let error = stage.trusting_other_ca(address).admin_client().read(question("hello")).await.expect_err("the CAs differ");
+        assert_eq!(
+            error.message(),
+            format!("lost the connection to {address}: it refuses our certificate")
+        );
+        let error = stage
+            .trusting_other_ca(address)
+            .admin_client()
+            .read(question("hello"))
+            .await
+            .expect_err("the CAs differ");
         assert!(error.message().contains("its certificate is refused"), "{}", error.message());
     });
 }
@@ -289,9 +412,16 @@ fn a_unix_socket_tells_the_server_which_user_calls() {
     stage::run(async |stage: Stage| {
         let path = std::env::temp_dir().join(format!("disco-wire-{}.sock", std::process::id()));
         stage.listen_unix(&path);
-        let channel = proto::Channel::unix(stage.spawner.clone(), path.clone(), proto::ChannelLimits::default());
-        let reply = channel.admin_client().read(question("hello")).await.expect("answered").into_inner();
-        let mode = std::os::unix::fs::PermissionsExt::mode(&std::fs::metadata(&path).expect("exists").permissions());
+        let channel = proto::Channel::unix(
+            stage.spawner.clone(),
+            path.clone(),
+            proto::ChannelLimits::default(),
+        );
+        let reply =
+            channel.admin_client().read(question("hello")).await.expect("answered").into_inner();
+        let mode = std::os::unix::fs::PermissionsExt::mode(
+            &std::fs::metadata(&path).expect("exists").permissions(),
+        );
         std::fs::remove_file(&path).expect("exists");
         assert!(stage::text(&reply).starts_with("hello, uid "), "{}", stage::text(&reply));
         assert_eq!(mode & 0o777, 0o600);

@@ -1,6 +1,7 @@
 //! A small `ec2` command that shows how to use the crate.
 //!
-//! Credentials and region come from the places where Amazon's own tools look: the environment, `~/.aws`, the machine's role.
+//! Credentials and region come from the places where Amazon's own tools look: the environment,
+//! `~/.aws`, the machine's role.
 //!
 //! ```text
 //! ec2 ls [KEY=VALUE ...]              instances with these tags
@@ -30,12 +31,15 @@ fn main() -> ExitCode {
 }
 
 fn run(words: &[String]) -> Result<(), Box<dyn std::error::Error>> {
-    let region = Chain::new(Environment::of_process(), None, Arc::new(SystemClock::new())).region()?;
+    let region =
+        Chain::new(Environment::of_process(), None, Arc::new(SystemClock::new())).region()?;
     let client = Client::builder(region.ok_or("no region: set AWS_REGION")?).build()?;
     match words {
         [verb, tags @ ..] if verb == "ls" => list(&client, tags)?,
         [verb, architecture] if verb == "image" => {
-            let image = client.newest_ubuntu_lts(&Architecture::parse(architecture))?.ok_or("there is none")?;
+            let image = client
+                .newest_ubuntu_lts(&Architecture::parse(architecture))?
+                .ok_or("there is none")?;
             println!("{} {}", image.id, image.name);
         }
         [verb, types @ ..] if verb == "price" => {
@@ -45,7 +49,9 @@ fn run(words: &[String]) -> Result<(), Box<dyn std::error::Error>> {
         }
         [verb, image, kind, token, tags @ ..] if verb == "launch" => {
             let tags = pairs(tags)?.into_iter().collect();
-            for instance in client.run_instances(&RunInstances { tags, ..RunInstances::new(image, kind, token) })? {
+            for instance in client
+                .run_instances(&RunInstances { tags, ..RunInstances::new(image, kind, token) })?
+            {
                 println!("{} {}", instance.id, instance.state);
             }
         }
@@ -55,27 +61,36 @@ fn run(words: &[String]) -> Result<(), Box<dyn std::error::Error>> {
             }
         }
         _ => {
-            return Err(
-                "usage: ec2 ls [KEY=VALUE ...] | image ARCHITECTURE | price TYPE ... | launch IMAGE TYPE TOKEN | terminate ID ...".into()
-            );
+            return Err("usage: ec2 ls [KEY=VALUE ...] | image ARCHITECTURE | price TYPE ... | \
+                        launch IMAGE TYPE TOKEN | terminate ID ..."
+                .into());
         }
     }
     Ok(())
 }
 
 fn list(client: &Client, tags: &[String]) -> Result<(), Box<dyn std::error::Error>> {
-    let filters: Vec<Filter> = pairs(tags)?.iter().map(|(key, value)| Filter::tag(key, value)).collect();
+    let filters: Vec<Filter> =
+        pairs(tags)?.iter().map(|(key, value)| Filter::tag(key, value)).collect();
     for instance in client.describe_instances(&[], &filters)? {
-        let address = instance.public_address.or(instance.private_address).map(|address| address.to_string());
+        let address =
+            instance.public_address.or(instance.private_address).map(|address| address.to_string());
         let name = instance.tags.get("Name").map_or("-", String::as_str);
-        println!("{} {} {} {} {name}", instance.id, instance.state, instance.instance_type, address.as_deref().unwrap_or("-"));
+        println!(
+            "{} {} {} {} {name}",
+            instance.id,
+            instance.state,
+            instance.instance_type,
+            address.as_deref().unwrap_or("-")
+        );
     }
     Ok(())
 }
 
 fn pairs(words: &[String]) -> Result<Vec<(String, String)>, String> {
     let pair = |word: &String| {
-        let (key, value) = word.split_once('=').ok_or_else(|| format!("`{word}` is not KEY=VALUE"))?;
+        let (key, value) =
+            word.split_once('=').ok_or_else(|| format!("`{word}` is not KEY=VALUE"))?;
         Ok((key.to_owned(), value.to_owned()))
     };
     words.iter().map(pair).collect()

@@ -1,10 +1,11 @@
 //! The client: signs requests, sends them, repeats them if necessary, and reads the answers.
 //!
-//! All calls are blocking, and the client starts no threads. It stores the services' addresses, the last credentials and one idle
-//! connection. Clones share this data.
+//! All calls are blocking, and the client starts no threads. It stores the services' addresses, the
+//! last credentials and one idle connection. Clones share this data.
 
 use crate::{
-    Chain, Clock, Credentials, CredentialsError, Environment, Error, ErrorCode, S3, Source, SystemClock,
+    Chain, Clock, Credentials, CredentialsError, Environment, Error, ErrorCode, S3, Source,
+    SystemClock,
     endpoint::{self, Endpoint},
     error,
     form::Form,
@@ -27,13 +28,15 @@ const EC2_VERSION: &str = "2016-11-15";
 const IAM_VERSION: &str = "2010-05-08";
 /// Credentials are renewed this long before they expire.
 const RENEW_BEFORE: Duration = Duration::from_secs(5 * 60);
-/// EC2 refuses a request if the client's clock is wrong by more than five minutes. If the two clocks differ by less than this constant, the
-/// client assumes that a refusal has another reason.
+/// EC2 refuses a request if the client's clock is wrong by more than five minutes. If the two
+/// clocks differ by less than this constant, the client assumes that a refusal has another reason.
 const SKEW_MIN_SECS: i64 = 4 * 60;
-/// The maximum number of pages that the client reads for one listing. These pages hold ten thousand items.
+/// The maximum number of pages that the client reads for one listing. These pages hold ten thousand
+/// items.
 const PAGES_MAX: u32 = 100;
 
-/// A client for EC2 and IAM in one region. Calls block. A call starts no new attempt after [`Client::CALL_TIME_MAX`].
+/// A client for EC2 and IAM in one region. Calls block. A call starts no new attempt after
+/// [`Client::CALL_TIME_MAX`].
 #[derive(Clone)]
 pub struct Client {
     shared: Arc<ClientState>,
@@ -73,8 +76,8 @@ pub struct Builder {
 }
 
 impl Builder {
-    /// Uses this address instead of Amazon's, for example `http://127.0.0.1:5000`. It applies to EC2, and also to IAM unless
-    /// [`Builder::iam_endpoint`] is set.
+    /// Uses this address instead of Amazon's, for example `http://127.0.0.1:5000`. It applies to
+    /// EC2, and also to IAM unless [`Builder::iam_endpoint`] is set.
     pub fn endpoint(mut self, url: impl Into<String>) -> Builder {
         self.ec2 = Some(url.into());
         self
@@ -86,7 +89,8 @@ impl Builder {
         self
     }
 
-    /// Takes credentials from this source instead of a [`Chain`]. A [`Credentials`] is itself a source.
+    /// Takes credentials from this source instead of a [`Chain`]. A [`Credentials`] is itself a
+    /// source.
     pub fn credentials(mut self, source: impl Source + 'static) -> Builder {
         self.source = Some(Box::new(source));
         self
@@ -98,13 +102,15 @@ impl Builder {
         self
     }
 
-    /// Reads custom addresses, credentials and trusted roots from these variables instead of the process's environment.
+    /// Reads custom addresses, credentials and trusted roots from these variables instead of the
+    /// process's environment.
     pub fn environment(mut self, environment: Environment) -> Builder {
         self.environment = environment;
         self
     }
 
-    /// Sets the time limit for one call with all its attempts, instead of [`Client::CALL_TIME_MAX`]. The limit is at least a second.
+    /// Sets the time limit for one call with all its attempts, instead of
+    /// [`Client::CALL_TIME_MAX`]. The limit is at least a second.
     pub fn time_limit(mut self, time_limit: Duration) -> Builder {
         self.time_limit = time_limit.max(Duration::from_secs(1));
         self
@@ -128,7 +134,10 @@ impl Builder {
     /// [`Error::Setting`] for a malformed region, address or certificate.
     pub fn build(self) -> Result<Client, Error> {
         if !endpoint::is_region(&self.region) {
-            return Err(setting(format!("region `{}`", self.region), "a region looks like `eu-central-1`"));
+            return Err(setting(
+                format!("region `{}`", self.region),
+                "a region looks like `eu-central-1`",
+            ));
         }
         let variable = |service| self.environment.endpoint(service).map(str::to_owned);
         let iam = self.iam.or_else(|| self.ec2.clone()).or_else(|| variable("IAM"));
@@ -139,7 +148,10 @@ impl Builder {
         for url in [&ec2, &iam, &instance_connect, &route53].into_iter().flatten() {
             let host = url.strip_prefix("http://").or_else(|| url.strip_prefix("https://"));
             if !host.is_some_and(|host| !host.is_empty() && !host.starts_with('/')) {
-                return Err(setting(format!("endpoint `{url}`"), "it must begin with http:// or https:// and name a host"));
+                return Err(setting(
+                    format!("endpoint `{url}`"),
+                    "it must begin with http:// or https:// and name a host",
+                ));
             }
         }
         let ecr = endpoint::ecr(&self.region, self.environment.endpoint("ECR"));
@@ -150,8 +162,10 @@ impl Builder {
             }
             (roots, _) => ("the trusted roots".to_owned(), roots),
         };
-        let agent = http::agent(roots.as_deref(), self.time_limit).map_err(|source| setting(named, source))?;
-        let chain = || Box::new(Chain::new(self.environment, self.profile, Arc::clone(&self.clock)));
+        let agent = http::agent(roots.as_deref(), self.time_limit)
+            .map_err(|source| setting(named, source))?;
+        let chain =
+            || Box::new(Chain::new(self.environment, self.profile, Arc::clone(&self.clock)));
         let source = self.source.unwrap_or_else(|| chain());
         let shared = ClientState {
             agent,
@@ -171,7 +185,10 @@ impl Builder {
     }
 }
 
-pub(crate) fn setting(setting: String, source: impl Into<Box<dyn std::error::Error + Send + Sync>>) -> Error {
+pub(crate) fn setting(
+    setting: String,
+    source: impl Into<Box<dyn std::error::Error + Send + Sync>>,
+) -> Error {
     Error::Setting { setting, source: source.into() }
 }
 
@@ -188,10 +205,12 @@ impl From<Error> for Failed {
 }
 
 impl Client {
-    /// The time limit for one call with all its attempts, unless [`Builder::time_limit`] sets another limit.
+    /// The time limit for one call with all its attempts, unless [`Builder::time_limit`] sets
+    /// another limit.
     pub const CALL_TIME_MAX: Duration = CALL_TIME_MAX;
 
-    /// Returns a builder for a client in this region. Settings that the caller leaves unset come from the environment: see [`Environment`].
+    /// Returns a builder for a client in this region. Settings that the caller leaves unset come
+    /// from the environment: see [`Environment`].
     pub fn builder(region: impl Into<String>) -> Builder {
         Builder {
             region: region.into(),
@@ -221,8 +240,8 @@ impl Client {
         &self.shared.ec2.url
     }
 
-    /// A copy of this client whose EC2 calls change nothing. Each call returns an error; [`Error::is_dry_run_passed`] tells whether the
-    /// real call would have been allowed.
+    /// A copy of this client whose EC2 calls change nothing. Each call returns an error;
+    /// [`Error::is_dry_run_passed`] tells whether the real call would have been allowed.
     pub fn dry_run(&self) -> Client {
         Client { dry_run: true, ..self.clone() }
     }
@@ -232,10 +251,14 @@ impl Client {
         Client { time_limit, ..self.clone() }
     }
 
-    /// The address of another service in this region. A custom address of EC2 applies to it too, so that credentials for that address
-    /// never go to Amazon.
+    /// The address of another service in this region. A custom address of EC2 applies to it too, so
+    /// that credentials for that address never go to Amazon.
     pub(crate) fn regional(&self, service: &'static str) -> Endpoint {
-        endpoint::regional(service, &self.shared.region, self.shared.is_custom.then_some(&self.shared.ec2.url))
+        endpoint::regional(
+            service,
+            &self.shared.region,
+            self.shared.is_custom.then_some(&self.shared.ec2.url),
+        )
     }
 
     /// A client for the objects of a bucket in any region, with the credentials of this client.
@@ -244,9 +267,14 @@ impl Client {
     /// [`Error::Setting`] for a malformed region.
     pub fn objects(&self, region: &str, bucket: &str) -> Result<S3, Error> {
         if !endpoint::is_region(region) {
-            return Err(setting(format!("region `{region}`"), "a region looks like `eu-central-1`"));
+            return Err(setting(
+                format!("region `{region}`"),
+                "a region looks like `eu-central-1`",
+            ));
         }
-        let url = endpoint::regional("s3", region, self.shared.is_custom.then_some(&self.shared.ec2.url)).url;
+        let url =
+            endpoint::regional("s3", region, self.shared.is_custom.then_some(&self.shared.ec2.url))
+                .url;
         Ok(S3::new(url.trim_end_matches('/'), region, bucket, self.clone()))
     }
 
@@ -292,7 +320,8 @@ impl Client {
         repeat: Idempotency,
         read: impl FnOnce(Element<'_, '_>) -> Result<V, Error>,
     ) -> Result<V, Error> {
-        let text = self.call(&self.shared.ec2, &Message::form(&self.shared.ec2, form), repeat, deadline)?;
+        let text =
+            self.call(&self.shared.ec2, &Message::form(&self.shared.ec2, form), repeat, deadline)?;
         read(Element::root(form.action(), &reply::parse(form.action(), &text)?))
     }
 
@@ -301,7 +330,8 @@ impl Client {
         self.ask(form, repeat, |_| Ok(()))
     }
 
-    /// Sends a request to IAM and reads what is inside `<ActionResult>`, or the whole answer if that element is missing.
+    /// Sends a request to IAM and reads what is inside `<ActionResult>`, or the whole answer if
+    /// that element is missing.
     pub(crate) fn ask_iam<V>(
         &self,
         form: &Form,
@@ -309,21 +339,39 @@ impl Client {
         read: impl FnOnce(Element<'_, '_>) -> Result<V, Error>,
     ) -> Result<V, Error> {
         let action = form.action();
-        let text = self.call(&self.shared.iam, &Message::form(&self.shared.iam, form), repeat, self.deadline())?;
+        let text = self.call(
+            &self.shared.iam,
+            &Message::form(&self.shared.iam, form),
+            repeat,
+            self.deadline(),
+        )?;
         let document = reply::parse(action, &text)?;
         let root = Element::root(action, &document);
         read(root.child(&format!("{action}Result")).unwrap_or(root))
     }
 
     /// Sends a request to EC2 Instance Connect and ignores the content of the answer. `body`: JSON.
-    pub(crate) fn tell_instance_connect(&self, action: &'static str, body: &str) -> Result<(), Error> {
+    pub(crate) fn tell_instance_connect(
+        &self,
+        action: &'static str,
+        body: &str,
+    ) -> Result<(), Error> {
         if self.dry_run {
-            return Err(Error::Parameter { action, reason: "EC2 Instance Connect has no dry run".to_owned() });
+            return Err(Error::Parameter {
+                action,
+                reason: "EC2 Instance Connect has no dry run".to_owned(),
+            });
         }
         let endpoint = &self.shared.instance_connect;
         let target = format!("AWSEC2InstanceConnectService.{action}");
         let headers = [("content-type", "application/x-amz-json-1.1"), ("x-amz-target", &target)];
-        let message = Message { action, method: "POST", url: &endpoint.url, headers: &headers, body: body.as_bytes() };
+        let message = Message {
+            action,
+            method: "POST",
+            url: &endpoint.url,
+            headers: &headers,
+            body: body.as_bytes(),
+        };
         self.call(endpoint, &message, Idempotency::Idempotent, self.deadline()).map(drop)
     }
 
@@ -332,11 +380,13 @@ impl Client {
         let endpoint = &self.shared.ecr;
         let target = format!("AmazonEC2ContainerRegistry_V20150921.{action}");
         let headers = [("content-type", "application/x-amz-json-1.1"), ("x-amz-target", &target)];
-        let message = Message { action, method: "POST", url: &endpoint.url, headers: &headers, body: b"{}" };
+        let message =
+            Message { action, method: "POST", url: &endpoint.url, headers: &headers, body: b"{}" };
         self.call(endpoint, &message, Idempotency::Idempotent, self.deadline())
     }
 
-    /// Sends a request to Route 53 and reads the answer. `path`: what follows the service's address. `body`: XML.
+    /// Sends a request to Route 53 and reads the answer. `path`: what follows the service's
+    /// address. `body`: XML.
     pub(crate) fn ask_xml<V>(
         &self,
         action: &'static str,
@@ -351,15 +401,23 @@ impl Client {
         }
         let endpoint = &self.shared.route53;
         let url = format!("{}/{path}", endpoint.url.trim_end_matches('/'));
-        let message = Message { action, method, url: &url, headers: &[("content-type", "text/xml")], body: body.as_bytes() };
+        let message = Message {
+            action,
+            method,
+            url: &url,
+            headers: &[("content-type", "text/xml")],
+            body: body.as_bytes(),
+        };
         let text = self.call(endpoint, &message, repeat, self.deadline())?;
         read(Element::root(action, &reply::parse(action, &text)?))
     }
 
-    /// Requests all pages from EC2 and passes each to `read`. `size` is the page size, for actions that have one.
+    /// Requests all pages from EC2 and passes each to `read`. `size` is the page size, for actions
+    /// that have one.
     ///
-    /// A request with filters gets no page size. EC2 cuts a list into pages before it applies the filters, so a search among the thousands
-    /// of images of one publisher would read hundreds of empty pages. Without a page size, EC2 answers with all matches at once.
+    /// A request with filters gets no page size. EC2 cuts a list into pages before it applies the
+    /// filters, so a search among the thousands of images of one publisher would read hundreds of
+    /// empty pages. Without a page size, EC2 answers with all matches at once.
     pub(crate) fn pages(
         &self,
         form: &Form,
@@ -407,7 +465,10 @@ impl Client {
                 Err(failed) => failed,
             };
             let code = error.code();
-            if !clock_set && code.is_some_and(ErrorCode::may_be_clock) && date.is_some_and(|date| self.set_clock(date)) {
+            if !clock_set
+                && code.is_some_and(ErrorCode::may_be_clock)
+                && date.is_some_and(|date| self.set_clock(date))
+            {
                 clock_set = true;
                 continue;
             }
@@ -417,7 +478,9 @@ impl Client {
                 continue;
             }
             let left = deadline.saturating_sub(clock.since_start());
-            let Some(pause) = retry::pause(&error, repeat, attempt, clock.random(), left) else { return Err(error) };
+            let Some(pause) = retry::pause(&error, repeat, attempt, clock.random(), left) else {
+                return Err(error);
+            };
             clock.sleep(pause);
             attempt += 1;
         }
@@ -426,10 +489,12 @@ impl Client {
     fn attempt(&self, endpoint: &Endpoint, message: &Message<'_>) -> Result<String, Failed> {
         let Message { action, method, url, headers, body } = *message;
         let at = self.now();
-        let credentials = self.credentials_at(at).map_err(|source| Error::Credentials { action, source })?;
+        let credentials =
+            self.credentials_at(at).map_err(|source| Error::Credentials { action, source })?;
         let request = Request { method, url, headers, body };
         let scope = Scope { region: &endpoint.region, service: endpoint.service, at };
-        let signed = sign(&request, &credentials, &scope, Style::default()).map_err(|source| Error::Sign { action, source })?;
+        let signed = sign(&request, &credentials, &scope, Style::default())
+            .map_err(|source| Error::Sign { action, source })?;
         let answer = http::send(&self.shared.agent, message, &signed)?;
         if (200..300).contains(&answer.status) {
             return Ok(answer.text);
@@ -442,7 +507,8 @@ impl Client {
         time::rfc3339(self.now())
     }
 
-    /// The service's time. This equals this machine's time until the client learns that the two clocks differ.
+    /// The service's time. This equals this machine's time until the client learns that the two
+    /// clocks differ.
     fn now(&self) -> SystemTime {
         let skew = self.shared.skew_secs.load(Ordering::Relaxed);
         let by = Duration::from_secs(skew.unsigned_abs());
@@ -451,26 +517,32 @@ impl Client {
         shifted.unwrap_or(now)
     }
 
-    /// Adopts the service's time if the client's clock is off by enough to explain a refusal. Returns whether the time was adopted.
+    /// Adopts the service's time if the client's clock is off by enough to explain a refusal.
+    /// Returns whether the time was adopted.
     fn set_clock(&self, service_time: SystemTime) -> bool {
         if secs_between(self.now(), service_time).abs() < SKEW_MIN_SECS {
             return false;
         }
-        self.shared.skew_secs.store(secs_between(self.shared.clock.now(), service_time), Ordering::Relaxed);
+        self.shared
+            .skew_secs
+            .store(secs_between(self.shared.clock.now(), service_time), Ordering::Relaxed);
         true
     }
 
     fn credentials_at(&self, now: SystemTime) -> Result<Credentials, CredentialsError> {
-        // Hold the lock while the source provides credentials, so that other calls wait for the result instead of asking the source too.
+        // Hold the lock while the source provides credentials, so that other calls wait for the
+        // result instead of asking the source too.
         let mut cached = self.shared.cached.lock().unwrap_or_else(PoisonError::into_inner);
-        let is_valid_at = |known: &Credentials, at: SystemTime| known.expires.is_none_or(|expires| expires > at);
+        let is_valid_at =
+            |known: &Credentials, at: SystemTime| known.expires.is_none_or(|expires| expires > at);
         match &*cached {
             Some(known) if is_valid_at(known, now + RENEW_BEFORE) => return Ok(known.clone()),
             _ => {}
         }
         match self.shared.source.credentials() {
             Ok(fresh) => Ok(cached.insert(fresh).clone()),
-            // Renewal has failed. Use the old credentials if they have not expired yet. The next call tries to renew them again.
+            // Renewal has failed. Use the old credentials if they have not expired yet. The next
+            // call tries to renew them again.
             Err(error) => cached.clone().filter(|known| is_valid_at(known, now)).ok_or(error),
         }
     }
@@ -487,28 +559,37 @@ fn secs_between(from: SystemTime, to: SystemTime) -> i64 {
     to.duration_since(from).map_or_else(|error| -secs(error.duration()), secs)
 }
 
-/// Builds the error for a refused request. Reads the code from `<Errors><Error><Code>` (EC2) or `<Error><Code>` (IAM, S3). For any
-/// other answer, the error contains the HTTP status. Route 53 puts its reasons for refusing a change into `<Messages>`. EC2 Instance Connect
-/// answers in JSON, with the code in `__type`.
+/// Builds the error for a refused request. Reads the code from `<Errors><Error><Code>` (EC2) or
+/// `<Error><Code>` (IAM, S3). For any other answer, the error contains the HTTP status. Route 53
+/// puts its reasons for refusing a change into `<Messages>`. EC2 Instance Connect answers in JSON,
+/// with the code in `__type`.
 fn refusal(action: &'static str, answer: &Answer, credentials: &Credentials) -> Error {
     let document = reply::parse(action, &answer.text).ok();
     let root = document.as_ref().map(|document| Element::root(action, document));
-    let error = root.map(|root| root.at(&["Errors", "Error"]).or_else(|| root.child("Error")).unwrap_or(root));
+    let error = root
+        .map(|root| root.at(&["Errors", "Error"]).or_else(|| root.child("Error")).unwrap_or(root));
     let text = |name| error.and_then(|error| error.text(name));
     let json: serde_json::Value = serde_json::from_str(&answer.text).unwrap_or_default();
     let code = text("Code").or_else(|| json["__type"].as_str()?.rsplit('#').next());
-    let code = code.map_or_else(|| ErrorCode::Other(format!("HTTP {}", answer.status)), ErrorCode::parse);
+    let code =
+        code.map_or_else(|| ErrorCode::Other(format!("HTTP {}", answer.status)), ErrorCode::parse);
     let reason = || root?.at(&["Messages", "Message"])?.own_text();
-    let message = text("Message").or_else(reason).or(json["Message"].as_str()).or(json["message"].as_str());
+    let message =
+        text("Message").or_else(reason).or(json["Message"].as_str()).or(json["message"].as_str());
     let message = error::shortened(credentials.hide_in(message.unwrap_or_default()));
-    let request_id = root.and_then(|root| root.string("RequestID").or_else(|| root.string("RequestId"))).map(error::shortened);
+    let request_id = root
+        .and_then(|root| root.string("RequestID").or_else(|| root.string("RequestId")))
+        .map(error::shortened);
     Error::Api { action, status: answer.status, code, message, request_id }
 }
 
 impl fmt::Debug for Client {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let mut shown = f.debug_struct("Client");
-        shown.field("region", &self.shared.region).field("endpoint", &self.shared.ec2.url).field("source", &self.shared.source);
+        shown
+            .field("region", &self.shared.region)
+            .field("endpoint", &self.shared.ec2.url)
+            .field("source", &self.shared.source);
         shown.field("dry_run", &self.dry_run).finish()
     }
 }

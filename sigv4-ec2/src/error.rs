@@ -7,7 +7,8 @@ use std::{fmt, time::Duration};
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
-    /// The service refused the request. Nothing was changed, unless [`Error::is_ambiguous`] is true.
+    /// The service refused the request. Nothing was changed, unless [`Error::is_ambiguous`] is
+    /// true.
     #[error("{action} was refused: {code}{}{}", if message.is_empty() { "" } else { ": " }, message)]
     Api {
         /// The API's name of the operation.
@@ -16,7 +17,8 @@ pub enum Error {
         status: u16,
         /// The kind of error.
         code: ErrorCode,
-        /// The human-readable message. It has at most 2 KiB and never contains the client's secrets.
+        /// The human-readable message. It has at most 2 KiB and never contains the client's
+        /// secrets.
         message: String,
         /// The id that Amazon's support asks for.
         request_id: Option<String>,
@@ -94,7 +96,8 @@ pub enum Error {
 /// How much of an error's text is kept, in bytes.
 const TEXT_BYTES_MAX: usize = 2048;
 
-/// Keeps only the beginning of a text from the service, because errors may stay in memory for a long time.
+/// Keeps only the beginning of a text from the service, because errors may stay in memory for a
+/// long time.
 pub(crate) fn shortened(mut text: String) -> String {
     text.truncate(text.floor_char_boundary(TEXT_BYTES_MAX));
     text.shrink_to_fit();
@@ -141,8 +144,9 @@ impl Error {
     }
 }
 
-/// Whether the service itself failed. The HTTP status alone does not show this: the service also answers 500 when it has no machines left,
-/// and 503 when it gets too many requests. In these two cases, the service changed nothing, and the error code says so.
+/// Whether the service itself failed. The HTTP status alone does not show this: the service also
+/// answers 500 when it has no machines left, and 503 when it gets too many requests. In these two
+/// cases, the service changed nothing, and the error code says so.
 pub(crate) fn is_broken(status: u16, code: &ErrorCode) -> bool {
     (status >= 500 || code.is_server_fault()) && !code.is_throttling() && !code.is_capacity()
 }
@@ -234,7 +238,8 @@ codes! {
     MaxSpotInstanceCountExceeded = "MaxSpotInstanceCountExceeded",
     /// The spot price is above the offered maximum.
     SpotMaxPriceTooLow = "SpotMaxPriceTooLow",
-    /// The account has never had a spot instance, and the caller may not create the role that EC2 needs for them.
+    /// The account has never had a spot instance, and the caller may not create the role that EC2
+    /// needs for them.
     SpotRoleMissing = "AuthFailure.ServiceLinkedRoleCreationNotPermitted",
     /// The account has reached its limit of addresses.
     AddressLimitExceeded = "AddressLimitExceeded",
@@ -314,8 +319,13 @@ codes! {
 impl ErrorCode {
     /// There were too many requests. Nothing was done; try again later.
     pub fn is_throttling(&self) -> bool {
-        use ErrorCode::{Ec2ThrottledException, RequestLimitExceeded, Throttling, ThrottlingException};
-        matches!(self, RequestLimitExceeded | Throttling | ThrottlingException | Ec2ThrottledException)
+        use ErrorCode::{
+            Ec2ThrottledException, RequestLimitExceeded, Throttling, ThrottlingException,
+        };
+        matches!(
+            self,
+            RequestLimitExceeded | Throttling | ThrottlingException | Ec2ThrottledException
+        )
     }
 
     /// The service failed, and may have done what was asked.
@@ -326,33 +336,64 @@ impl ErrorCode {
 
     /// The requested resource does not exist, or is not yet visible everywhere in AWS.
     pub fn is_not_found(&self) -> bool {
-        self.as_str().ends_with(".NotFound") || matches!(self, ErrorCode::NoSuchEntity | ErrorCode::NoSuchBucket)
+        self.as_str().ends_with(".NotFound")
+            || matches!(self, ErrorCode::NoSuchEntity | ErrorCode::NoSuchBucket)
     }
 
     /// The resource to be created exists already.
     pub fn is_duplicate(&self) -> bool {
-        self.as_str().ends_with(".Duplicate") || matches!(self, ErrorCode::EntityAlreadyExists | ErrorCode::BucketAlreadyOwnedByYou)
+        self.as_str().ends_with(".Duplicate")
+            || matches!(self, ErrorCode::EntityAlreadyExists | ErrorCode::BucketAlreadyOwnedByYou)
     }
 
-    /// No machine is available, the spot price is too high, or the account has reached a limit. Another type, zone or market may work.
+    /// No machine is available, the spot price is too high, or the account has reached a limit.
+    /// Another type, zone or market may work.
     pub fn is_capacity(&self) -> bool {
-        use ErrorCode::{InstanceLimitExceeded, InsufficientInstanceCapacity, MaxSpotInstanceCountExceeded, SpotMaxPriceTooLow};
-        let known =
-            matches!(self, InsufficientInstanceCapacity | MaxSpotInstanceCountExceeded | SpotMaxPriceTooLow | InstanceLimitExceeded);
+        use ErrorCode::{
+            InstanceLimitExceeded, InsufficientInstanceCapacity, MaxSpotInstanceCountExceeded,
+            SpotMaxPriceTooLow,
+        };
+        let known = matches!(
+            self,
+            InsufficientInstanceCapacity
+                | MaxSpotInstanceCountExceeded
+                | SpotMaxPriceTooLow
+                | InstanceLimitExceeded
+        );
         known || *self == ErrorCode::VcpuLimitExceeded
     }
 
     /// The credentials are invalid, or the account does not allow them to do this.
     pub fn is_denied(&self) -> bool {
-        use ErrorCode::{AccessDenied, AuthFailure, InvalidClientTokenId, OptInRequired, SignatureDoesNotMatch, UnauthorizedOperation};
-        let known = matches!(self, AuthFailure | InvalidClientTokenId | SignatureDoesNotMatch | UnauthorizedOperation | AccessDenied);
+        use ErrorCode::{
+            AccessDenied, AuthFailure, InvalidClientTokenId, OptInRequired, SignatureDoesNotMatch,
+            UnauthorizedOperation,
+        };
+        let known = matches!(
+            self,
+            AuthFailure
+                | InvalidClientTokenId
+                | SignatureDoesNotMatch
+                | UnauthorizedOperation
+                | AccessDenied
+        );
         known || matches!(self, OptInRequired | ErrorCode::AccessDeniedException)
     }
 
     /// The credentials are unknown, wrong or expired.
     pub fn is_bad_credentials(&self) -> bool {
-        use ErrorCode::{AuthFailure, ExpiredToken, ExpiredTokenException, InvalidClientTokenId, SignatureDoesNotMatch};
-        matches!(self, AuthFailure | InvalidClientTokenId | SignatureDoesNotMatch | ExpiredToken | ExpiredTokenException)
+        use ErrorCode::{
+            AuthFailure, ExpiredToken, ExpiredTokenException, InvalidClientTokenId,
+            SignatureDoesNotMatch,
+        };
+        matches!(
+            self,
+            AuthFailure
+                | InvalidClientTokenId
+                | SignatureDoesNotMatch
+                | ExpiredToken
+                | ExpiredTokenException
+        )
     }
 
     /// Whether a wrong clock may be the cause. There are also other possible causes.
@@ -363,7 +404,10 @@ impl ErrorCode {
 
     /// Whether an expired session may be the cause.
     pub(crate) fn may_be_expired(&self) -> bool {
-        matches!(self, ErrorCode::ExpiredToken | ErrorCode::ExpiredTokenException | ErrorCode::RequestExpired)
+        matches!(
+            self,
+            ErrorCode::ExpiredToken | ErrorCode::ExpiredTokenException | ErrorCode::RequestExpired
+        )
     }
 }
 
@@ -379,10 +423,19 @@ mod tests {
 
     #[test]
     fn every_code_keeps_its_text_even_an_unknown_one() {
-        for text in ["AuthFailure", "InvalidInstanceID.NotFound", "EC2ThrottledException", "SomethingNew", ""] {
+        for text in [
+            "AuthFailure",
+            "InvalidInstanceID.NotFound",
+            "EC2ThrottledException",
+            "SomethingNew",
+            "",
+        ] {
             assert_eq!(ErrorCode::parse(text).as_str(), text);
         }
-        assert_eq!(ErrorCode::parse("InvalidVolume.NotFound"), ErrorCode::Other("InvalidVolume.NotFound".to_owned()));
+        assert_eq!(
+            ErrorCode::parse("InvalidVolume.NotFound"),
+            ErrorCode::Other("InvalidVolume.NotFound".to_owned())
+        );
         assert!(ErrorCode::parse("InvalidVolume.NotFound").is_not_found());
     }
 }

@@ -5,7 +5,8 @@ use std::collections::BTreeMap;
 /// Keys and values; a resource has at most 50.
 pub type Tags = BTreeMap<String, String>;
 
-/// A condition for a listing: the attribute must have one of the values. EC2 allows `*` and `?` as wildcards in the values.
+/// A condition for a listing: the attribute must have one of the values. EC2 allows `*` and `?` as
+/// wildcards in the values.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Filter {
     pub(crate) name: String,
@@ -13,8 +14,12 @@ pub struct Filter {
 }
 
 impl Filter {
-    /// `name` is a filter name from the API reference of the action, for example `instance-state-name`.
-    pub fn new<V: Into<String>>(name: impl Into<String>, values: impl IntoIterator<Item = V>) -> Filter {
+    /// `name` is a filter name from the API reference of the action, for example
+    /// `instance-state-name`.
+    pub fn new<V: Into<String>>(
+        name: impl Into<String>,
+        values: impl IntoIterator<Item = V>,
+    ) -> Filter {
         Filter { name: name.into(), values: values.into_iter().map(Into::into).collect() }
     }
 

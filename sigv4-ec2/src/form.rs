@@ -1,11 +1,14 @@
-//! The body of a Query API request: a form of `Key.1.Part=value` pairs (EC2 API Reference, "Making API requests").
+//! The body of a Query API request: a form of `Key.1.Part=value` pairs (EC2 API Reference, "Making
+//! API requests").
 //!
-//! The form is percent-encoded only once, and then sent unchanged, because the signature covers the encoded text.
+//! The form is percent-encoded only once, and then sent unchanged, because the signature covers the
+//! encoded text.
 
 use crate::{Filter, Tags};
 use std::fmt::Write as _;
 
-/// Builds the body of a request. Options without a value are left out, because EC2 does not treat an empty value as missing.
+/// Builds the body of a request. Options without a value are left out, because EC2 does not treat
+/// an empty value as missing.
 #[derive(Clone)]
 pub(crate) struct Form {
     action: &'static str,
@@ -89,12 +92,15 @@ impl Form {
     }
 }
 
-/// Encodes a form value (WHATWG URL, "application/x-www-form-urlencoded"): RFC 3986's unreserved characters stay, a space becomes `+`,
-/// and each other byte becomes `%` and two upper-case hex digits. AWS accepts `%20` for a space as well, but its own clients send `+`.
+/// Encodes a form value (WHATWG URL, "application/x-www-form-urlencoded"): RFC 3986's unreserved
+/// characters stay, a space becomes `+`, and each other byte becomes `%` and two upper-case hex
+/// digits. AWS accepts `%20` for a space as well, but its own clients send `+`.
 pub(crate) fn encode(value: &str, into: &mut String) {
     for byte in value.bytes() {
         match byte {
-            b'A'..=b'Z' | b'a'..=b'z' | b'0'..=b'9' | b'-' | b'_' | b'.' | b'~' => into.push(char::from(byte)),
+            b'A'..=b'Z' | b'a'..=b'z' | b'0'..=b'9' | b'-' | b'_' | b'.' | b'~' => {
+                into.push(char::from(byte))
+            }
             b' ' => into.push('+'),
             _ => write!(into, "%{byte:02X}").expect("writing to a String cannot fail"),
         }
@@ -112,9 +118,10 @@ mod tests {
         form.filters(&[Filter::new("tag:a b", ["x", "y+z"])]);
         form.tag_specifications(&["instance"], &[("Name".to_owned(), "ü&=".to_owned())].into());
         form.put_some("Nothing", None);
-        let expected = "Action=RunInstances&Version=2016-11-15&SecurityGroupId.1=sg-1&SecurityGroupId.2=sg-2\
-            &Filter.1.Name=tag%3Aa+b&Filter.1.Value.1=x&Filter.1.Value.2=y%2Bz\
-            &TagSpecification.1.ResourceType=instance&TagSpecification.1.Tag.1.Key=Name&TagSpecification.1.Tag.1.Value=%C3%BC%26%3D";
+        let expected = "Action=RunInstances&Version=2016-11-15&SecurityGroupId.1=sg-1&\
+                        SecurityGroupId.2=sg-2&Filter.1.Name=tag%3Aa+b&Filter.1.Value.1=x&Filter.\
+                        1.Value.2=y%2Bz&TagSpecification.1.ResourceType=instance&TagSpecification.\
+                        1.Tag.1.Key=Name&TagSpecification.1.Tag.1.Value=%C3%BC%26%3D";
         assert_eq!(std::str::from_utf8(form.as_bytes()), Ok(expected));
     }
 }

@@ -1,9 +1,12 @@
 //! Sends one request and reads its answer as text, up to a size limit.
 //!
-//! Every wait has a limit. Redirects are not followed, because a signature is valid for one address only. Buffers are small,
-//! because a caller may have only a few megabytes of memory.
+//! Every wait has a limit. Redirects are not followed, because a signature is valid for one address
+//! only. Buffers are small, because a caller may have only a few megabytes of memory.
 
-use crate::{Error, endpoint::Endpoint, form::Form, sign::FORM, sign::Signed, time::parse_http_date, unreachable::is_unreachable};
+use crate::{
+    Error, endpoint::Endpoint, form::Form, sign::FORM, sign::Signed, time::parse_http_date,
+    unreachable::is_unreachable,
+};
 use std::time::{Duration, SystemTime};
 use ureq::{
     Agent, Timeout,
@@ -14,7 +17,8 @@ use ureq::{
 /// The longest answer that is read. A page of a listing is well below one MiB.
 const REPLY_BYTES_MAX: u64 = 8 << 20;
 const CONNECT_MAX: Duration = Duration::from_secs(5);
-/// The limit for one attempt, from the name lookup to the last byte of the answer. RunInstances seldom takes ten seconds.
+/// The limit for one attempt, from the name lookup to the last byte of the answer. RunInstances
+/// seldom takes ten seconds.
 const ATTEMPT_MAX: Duration = Duration::from_secs(20);
 
 /// A request before it is signed.
@@ -33,7 +37,13 @@ pub(crate) struct Message<'a> {
 impl<'a> Message<'a> {
     /// Builds a POST request with `form` as its body.
     pub(crate) fn form(endpoint: &'a Endpoint, form: &'a Form) -> Message<'a> {
-        Message { action: form.action(), method: "POST", url: &endpoint.url, headers: &[("content-type", FORM)], body: form.as_bytes() }
+        Message {
+            action: form.action(),
+            method: "POST",
+            url: &endpoint.url,
+            headers: &[("content-type", FORM)],
+            body: form.as_bytes(),
+        }
     }
 }
 
@@ -46,12 +56,16 @@ pub(crate) struct Answer {
     pub(crate) text: String,
 }
 
-/// Makes the HTTP agent. `roots` are the trusted CA certificates in PEM; `None` means Mozilla's list. `time_limit` is the time limit
-/// for a call with all its attempts, so it also limits each attempt.
+/// Makes the HTTP agent. `roots` are the trusted CA certificates in PEM; `None` means Mozilla's
+/// list. `time_limit` is the time limit for a call with all its attempts, so it also limits each
+/// attempt.
 ///
-/// The time limits are set on the agent and not on each request. If a request had its own settings, ureq would not reuse the agent's TLS
-/// state, and would read all CA certificates again.
-pub(crate) fn agent(roots: Option<&[u8]>, time_limit: Duration) -> Result<Agent, Box<dyn std::error::Error + Send + Sync>> {
+/// The time limits are set on the agent and not on each request. If a request had its own settings,
+/// ureq would not reuse the agent's TLS state, and would read all CA certificates again.
+pub(crate) fn agent(
+    roots: Option<&[u8]>,
+    time_limit: Duration,
+) -> Result<Agent, Box<dyn std::error::Error + Send + Sync>> {
     let mut tls = TlsConfig::builder();
     if let Some(pem) = roots {
         let mut found: Vec<Certificate<'static>> = Vec::new();
@@ -91,8 +105,15 @@ pub(crate) fn agent_with(tls: TlsConfig, attempt_max: Duration) -> Agent {
 pub(crate) fn send(agent: &Agent, message: &Message<'_>, signed: &Signed) -> Result<Answer, Error> {
     let Message { action, method, url, headers, body } = *message;
     let to_error = |source: ureq::Error| match source {
-        ureq::Error::BodyExceedsLimit(limit) => Error::reply(action, format!("it is longer than {limit} bytes")),
-        source => Error::Transport { action, endpoint: url.to_owned(), unsent: is_unsent(&source), source: Box::new(source) },
+        ureq::Error::BodyExceedsLimit(limit) => {
+            Error::reply(action, format!("it is longer than {limit} bytes"))
+        }
+        source => Error::Transport {
+            action,
+            endpoint: url.to_owned(),
+            unsent: is_unsent(&source),
+            source: Box::new(source),
+        },
     };
     let mut request = Request::builder().method(method).uri(url);
     for (name, value) in headers {
@@ -103,16 +124,25 @@ pub(crate) fn send(agent: &Agent, message: &Message<'_>, signed: &Signed) -> Res
     }
     let sent = request.body(body).map_err(ureq::Error::Http).and_then(|request| agent.run(request));
     let mut response = sent.map_err(to_error)?;
-    let date = response.headers().get("date").and_then(|value| parse_http_date(value.to_str().ok()?));
+    let date =
+        response.headers().get("date").and_then(|value| parse_http_date(value.to_str().ok()?));
     let status = response.status().as_u16();
-    let text = response.body_mut().with_config().limit(REPLY_BYTES_MAX).read_to_string().map_err(to_error)?;
+    let text = response
+        .body_mut()
+        .with_config()
+        .limit(REPLY_BYTES_MAX)
+        .read_to_string()
+        .map_err(to_error)?;
     Ok(Answer { status, date, text })
 }
 
 /// Whether the error happened before the first byte of the request was sent.
 fn is_unsent(error: &ureq::Error) -> bool {
     match error {
-        ureq::Error::HostNotFound | ureq::Error::BadUri(_) | ureq::Error::Tls(_) | ureq::Error::Timeout(Timeout::Resolve) => true,
+        ureq::Error::HostNotFound
+        | ureq::Error::BadUri(_)
+        | ureq::Error::Tls(_)
+        | ureq::Error::Timeout(Timeout::Resolve) => true,
         error => is_unreachable(error),
     }
 }

@@ -1,9 +1,10 @@
 //! A very small EC2 client: only the parts of Amazon's API that Disco needs.
 //!
-//! Amazon's own client pulls in an asynchronous runtime and tens of megabytes of code for hundreds of operations. A Disco node takes only
-//! a few megabytes and needs about ten of these operations. These operations use EC2's Query API: the client posts a form, signed with
-//! Signature Version 4, and the answer is XML. This crate signs with Amazon's own `aws-sigv4`, and tests the signatures against Amazon's
-//! published vectors. The client's calls block, so the caller provides the thread.
+//! Amazon's own client pulls in an asynchronous runtime and tens of megabytes of code for hundreds
+//! of operations. A Disco node takes only a few megabytes and needs about ten of these operations.
+//! These operations use EC2's Query API: the client posts a form, signed with Signature Version 4,
+//! and the answer is XML. This crate signs with Amazon's own `aws-sigv4`, and tests the signatures
+//! against Amazon's published vectors. The client's calls block, so the caller provides the thread.
 //!
 //! ```no_run
 //! use sigv4_ec2::{Architecture, Client, Filter, RootDisk, RunInstances};
@@ -27,15 +28,18 @@
 //!
 //! # What every call does
 //!
-//! - A call starts no new attempt after [`Client::CALL_TIME_MAX`]. Each attempt has 5 s to connect, and 20 s in total.
-//! - If AWS throttles the request, the call retries with randomized, increasing pauses. If an answer is lost,
-//!   the call repeats the request, because a second delivery changes nothing. The exceptions are [`Client::allocate_address`],
-//!   [`Client::attach_volume`] and [`Client::detach_volume`]. A repeated launch has the same client token.
+//! - A call starts no new attempt after [`Client::CALL_TIME_MAX`]. Each attempt has 5 s to connect,
+//!   and 20 s in total.
+//! - If AWS throttles the request, the call retries with randomized, increasing pauses. If an
+//!   answer is lost, the call repeats the request, because a second delivery changes nothing. The
+//!   exceptions are [`Client::allocate_address`], [`Client::attach_volume`] and
+//!   [`Client::detach_volume`]. A repeated launch has the same client token.
 //! - If this machine's clock is wrong by more than EC2 accepts, the client uses the service's time.
-//! - There are limits on the size of answers and error messages, and on the number of pages. No error, `Debug` output or log contains a
-//!   secret.
-//! - [`ErrorCode`] keeps the service's own error code. These methods classify errors: [`Error::is_not_found`],
-//!   [`Error::is_duplicate`], [`ErrorCode::is_capacity`], [`Error::is_ambiguous`].
+//! - There are limits on the size of answers and error messages, and on the number of pages. No
+//!   error, `Debug` output or log contains a secret.
+//! - [`ErrorCode`] keeps the service's own error code. These methods classify errors:
+//!   [`Error::is_not_found`], [`Error::is_duplicate`], [`ErrorCode::is_capacity`],
+//!   [`Error::is_ambiguous`].
 //!
 //! ```
 //! use sigv4_ec2::{Client, Credentials, ErrorCode, RunInstances};

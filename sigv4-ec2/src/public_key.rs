@@ -1,8 +1,9 @@
 //! Public keys, and the fingerprints that EC2 shows for them.
 //!
-//! EC2 has two formats for fingerprints ("Verify the fingerprint of your key pair", EC2 User Guide). For an imported RSA key, the
-//! fingerprint is the MD5 of the key's DER encoding, in colon-separated hex. For an ED25519 key, it is the SHA-256 in base64. Before a
-//! launch, the caller can use this module to check that a key pair in EC2 still contains the caller's own key.
+//! EC2 has two formats for fingerprints ("Verify the fingerprint of your key pair", EC2 User
+//! Guide). For an imported RSA key, the fingerprint is the MD5 of the key's DER encoding, in
+//! colon-separated hex. For an ED25519 key, it is the SHA-256 in base64. Before a launch, the
+//! caller can use this module to check that a key pair in EC2 still contains the caller's own key.
 
 use base64::{
     Engine as _,
@@ -52,10 +53,17 @@ impl PublicKey {
             "ssh-rsa" => Kind::Rsa,
             "ssh-ed25519" => Kind::Ed25519,
             other => {
-                return Err(PublicKeyError { reason: format!("its type is `{}`, not `ssh-rsa` or `ssh-ed25519`", other.escape_default()) });
+                return Err(PublicKeyError {
+                    reason: format!(
+                        "its type is `{}`, not `ssh-rsa` or `ssh-ed25519`",
+                        other.escape_default()
+                    ),
+                });
             }
         };
-        let blob = BASE64.decode(words.next().unwrap_or_default()).map_err(|_| invalid("the part after the type is not base64"))?;
+        let blob = BASE64
+            .decode(words.next().unwrap_or_default())
+            .map_err(|_| invalid("the part after the type is not base64"))?;
         let key = PublicKey { line: line.to_owned(), kind, blob };
         key.parts().ok_or_else(|| invalid("the key data does not match the type"))?;
         Ok(key)
@@ -66,14 +74,18 @@ impl PublicKey {
         &self.line
     }
 
-    /// The fingerprint that EC2 shows for this key after the import. For ED25519, EC2 adds a trailing `=`, which this function omits. To
-    /// check a fingerprint from EC2, use [`PublicKey::has_fingerprint`] instead of comparing the strings.
+    /// The fingerprint that EC2 shows for this key after the import. For ED25519, EC2 adds a
+    /// trailing `=`, which this function omits. To check a fingerprint from EC2, use
+    /// [`PublicKey::has_fingerprint`] instead of comparing the strings.
     pub fn fingerprint(&self) -> String {
         match self.kind {
             Kind::Ed25519 => BASE64_BARE.encode(Sha256::digest(&self.blob)),
             Kind::Rsa => {
                 let parts = self.parts().expect("`parse` has checked the parts");
-                md5::compute(rsa_der(parts[1], parts[0])).0.map(|byte| format!("{byte:02x}")).join(":")
+                md5::compute(rsa_der(parts[1], parts[0]))
+                    .0
+                    .map(|byte| format!("{byte:02x}"))
+                    .join(":")
             }
         }
     }
@@ -96,7 +108,9 @@ impl PublicKey {
             rest = after;
         }
         let fits = match (self.kind, &parts[..]) {
-            (Kind::Rsa, [name, exponent, modulus]) => *name == b"ssh-rsa" && !exponent.is_empty() && !modulus.is_empty(),
+            (Kind::Rsa, [name, exponent, modulus]) => {
+                *name == b"ssh-rsa" && !exponent.is_empty() && !modulus.is_empty()
+            }
             (Kind::Ed25519, [name, key]) => *name == b"ssh-ed25519" && key.len() == 32,
             _ => false,
         };
@@ -110,11 +124,14 @@ impl fmt::Debug for PublicKey {
     }
 }
 
-/// Encodes an RSA key in DER: a SubjectPublicKeyInfo (RFC 5280) that contains an RSAPublicKey (RFC 8017).
+/// Encodes an RSA key in DER: a SubjectPublicKeyInfo (RFC 5280) that contains an RSAPublicKey (RFC
+/// 8017).
 fn rsa_der(modulus: &[u8], exponent: &[u8]) -> Vec<u8> {
     // SEQUENCE { OID rsaEncryption (1.2.840.113549.1.1.1), NULL }
-    const ALGORITHM: [u8; 15] = [0x30, 0x0d, 0x06, 0x09, 0x2a, 0x86, 0x48, 0x86, 0xf7, 0x0d, 0x01, 0x01, 0x01, 0x05, 0x00];
-    // SSH's mpint has the same form as the content of a DER INTEGER: big-endian, two's complement, no unneeded bytes.
+    const ALGORITHM: [u8; 15] =
+        [0x30, 0x0d, 0x06, 0x09, 0x2a, 0x86, 0x48, 0x86, 0xf7, 0x0d, 0x01, 0x01, 0x01, 0x05, 0x00];
+    // SSH's mpint has the same form as the content of a DER INTEGER: big-endian, two's complement,
+    // no unneeded bytes.
     let key = der(0x30, &[der(0x02, modulus), der(0x02, exponent)].concat());
     let bits = der(0x03, &[&[0][..], &key].concat());
     der(0x30, &[&ALGORITHM[..], &bits].concat())
@@ -141,7 +158,8 @@ mod tests {
 
     #[test]
     fn a_fingerprint_is_the_one_that_ssh_keygen_and_openssl_give() {
-        // The output of `ssh-keygen -lf KEY`, and of `ssh-keygen -ef KEY -m PKCS8 | openssl pkey -pubin -outform DER | openssl md5 -c`.
+        // The output of `ssh-keygen -lf KEY`, and of `ssh-keygen -ef KEY -m PKCS8 | openssl pkey
+        // -pubin -outform DER | openssl md5 -c`.
         let table = [ED25519, RSA];
         for (line, fingerprint) in table {
             let key = PublicKey::parse(line).expect("a valid key");
@@ -149,14 +167,25 @@ mod tests {
             assert!(key.has_fingerprint(fingerprint) && !key.has_fingerprint("00:11"));
         }
         let key = PublicKey::parse(ED25519.0).expect("a valid key");
-        assert!(key.has_fingerprint(&format!("{}=", ED25519.1)) && key.has_fingerprint(&format!("SHA256:{}", ED25519.1)));
+        assert!(
+            key.has_fingerprint(&format!("{}=", ED25519.1))
+                && key.has_fingerprint(&format!("SHA256:{}", ED25519.1))
+        );
     }
 
     #[test]
     fn an_invalid_key_is_refused() {
         let cut = &ED25519.0[..50];
         let relabelled = ED25519.0.replacen("ssh-ed25519", "ssh-rsa", 1);
-        for wrong in ["", "ssh-ed25519", "ssh-dss AAAA", "ssh-rsa !!!", cut, &relabelled, "ssh-rsa AAAA\nssh-rsa AAAA"] {
+        for wrong in [
+            "",
+            "ssh-ed25519",
+            "ssh-dss AAAA",
+            "ssh-rsa !!!",
+            cut,
+            &relabelled,
+            "ssh-rsa AAAA\nssh-rsa AAAA",
+        ] {
             assert!(PublicKey::parse(wrong).is_err(), "{wrong}");
         }
     }

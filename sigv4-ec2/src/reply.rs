@@ -1,7 +1,8 @@
 //! Extracts values from the Query API's XML answers.
 //!
-//! The XML tree stays in memory only while an operation reads it. Unknown elements are skipped, because AWS adds new ones every month. If a
-//! required element is missing, the error names that element.
+//! The XML tree stays in memory only while an operation reads it. Unknown elements are skipped,
+//! because AWS adds new ones every month. If a required element is missing, the error names that
+//! element.
 
 use crate::{Error, Tags};
 use roxmltree::{Document, Node, ParsingOptions};
@@ -12,10 +13,12 @@ const NODES_MAX: u32 = 400_000;
 /// Reads `text` as XML.
 pub(crate) fn parse<'t>(action: &'static str, text: &'t str) -> Result<Document<'t>, Error> {
     let options = ParsingOptions { nodes_limit: NODES_MAX, ..ParsingOptions::default() };
-    Document::parse_with_options(text, options).map_err(|error| Error::reply(action, format!("it is not XML: {error}")))
+    Document::parse_with_options(text, options)
+        .map_err(|error| Error::reply(action, format!("it is not XML: {error}")))
 }
 
-/// An element whose children are read by name. Namespaces differ by service and version, and are ignored.
+/// An element whose children are read by name. Namespaces differ by service and version, and are
+/// ignored.
 #[derive(Clone, Copy)]
 pub(crate) struct Element<'a, 't> {
     action: &'static str,
@@ -28,7 +31,9 @@ impl<'a, 't> Element<'a, 't> {
     }
 
     fn named(self, name: &str) -> impl Iterator<Item = Node<'a, 't>> {
-        self.node.children().filter(move |child| child.is_element() && child.tag_name().name() == name)
+        self.node
+            .children()
+            .filter(move |child| child.is_element() && child.tag_name().name() == name)
     }
 
     pub(crate) fn child(self, name: &str) -> Option<Element<'a, 't>> {
@@ -89,11 +94,18 @@ impl<'a, 't> Element<'a, 't> {
     pub(crate) fn items(self, list: &str) -> impl Iterator<Item = Element<'a, 't>> {
         let action = self.action;
         let lists = self.named(list);
-        lists.flat_map(|list| list.children()).filter(|node| node.is_element()).map(move |node| Element { action, node })
+        lists
+            .flat_map(|list| list.children())
+            .filter(|node| node.is_element())
+            .map(move |node| Element { action, node })
     }
 
     /// Reads every member of a list.
-    pub(crate) fn each<V>(self, list: &str, read: impl Fn(Element<'a, 't>) -> Result<V, Error>) -> Result<Vec<V>, Error> {
+    pub(crate) fn each<V>(
+        self,
+        list: &str,
+        read: impl Fn(Element<'a, 't>) -> Result<V, Error>,
+    ) -> Result<Vec<V>, Error> {
         self.items(list).map(read).collect()
     }
 
@@ -103,7 +115,9 @@ impl<'a, 't> Element<'a, 't> {
     }
 
     pub(crate) fn tags(self) -> Tags {
-        let tag = |tag: Element<'_, '_>| Some((tag.string("key")?, tag.string("value").unwrap_or_default()));
+        let tag = |tag: Element<'_, '_>| {
+            Some((tag.string("key")?, tag.string("value").unwrap_or_default()))
+        };
         self.items("tagSet").filter_map(tag).collect()
     }
 }
@@ -114,13 +128,19 @@ mod tests {
 
     #[test]
     fn an_error_names_the_missing_or_malformed_element() {
-        let document = parse("DescribeInstances", "<Reply xmlns='urn:x'><port>many</port><items/></Reply>").expect("the text is XML");
+        let document =
+            parse("DescribeInstances", "<Reply xmlns='urn:x'><port>many</port><items/></Reply>")
+                .expect("the text is XML");
         let root = Element::root("DescribeInstances", &document);
         let missing = root.need("instanceId").expect_err("the element is missing").to_string();
         assert!(missing.contains("<Reply> has no <instanceId>"), "{missing}");
-        let malformed = root.parsed::<u16>("port").expect_err("the text is not a number").to_string();
+        let malformed =
+            root.parsed::<u16>("port").expect_err("the text is not a number").to_string();
         assert!(malformed.contains("<port> is `many`"), "{malformed}");
-        assert!(root.need_parsed::<u16>("gone").is_err_and(|error| error.to_string().contains("<Reply> has no <gone>")));
+        assert!(
+            root.need_parsed::<u16>("gone")
+                .is_err_and(|error| error.to_string().contains("<Reply> has no <gone>"))
+        );
         assert_eq!(root.items("items").count(), 0);
     }
 
@@ -152,7 +172,11 @@ mod tests {
             root.parsed::<u16>("port").expect_err("the text is not a number"),
             root.need("instanceId").expect_err("the element is missing"),
         ] {
-            assert!(matches!(&error, Error::Reply { reason, .. } if reason.len() == 2048), "{} bytes", error.to_string().len());
+            assert!(
+                matches!(&error, Error::Reply { reason, .. } if reason.len() == 2048),
+                "{} bytes",
+                error.to_string().len()
+            );
         }
     }
 }

@@ -1,9 +1,11 @@
 //! Decides whether to retry a request, and how long to wait first.
 //!
-//! The client repeats a request only if the repetition does no harm. A throttled request is always safe to repeat. After a lost answer, the
-//! client repeats the request only if a second delivery changes nothing. This is true for reading, deleting and setting. It is also true
-//! for launching, because a launch has a client token. The pauses grow, and each has a random length ("full jitter").
-//! Otherwise a hundred clients that were refused at the same time would also try again at the same time.
+//! The client repeats a request only if the repetition does no harm. A throttled request is always
+//! safe to repeat. After a lost answer, the client repeats the request only if a second delivery
+//! changes nothing. This is true for reading, deleting and setting. It is also true for launching,
+//! because a launch has a client token. The pauses grow, and each has a random length ("full
+//! jitter"). Otherwise a hundred clients that were refused at the same time would also try again at
+//! the same time.
 
 use crate::{Error, error::is_broken};
 use std::time::Duration;
@@ -20,17 +22,27 @@ const SHORTEST: Duration = Duration::from_millis(50);
 pub(crate) enum Idempotency {
     /// Two deliveries have the same effect as one.
     Idempotent,
-    /// The service does the work twice. So the client repeats a request only if it is certain that the first one was not carried out.
+    /// The service does the work twice. So the client repeats a request only if it is certain that
+    /// the first one was not carried out.
     NotIdempotent,
 }
 
-/// The pause before the next attempt, or `None` if there must be no further attempt. `attempt` counts from 0, and `left` is the time that
-/// the call may still take.
-pub(crate) fn pause(error: &Error, repeat: Idempotency, attempt: u32, random: u64, left: Duration) -> Option<Duration> {
+/// The pause before the next attempt, or `None` if there must be no further attempt. `attempt`
+/// counts from 0, and `left` is the time that the call may still take.
+pub(crate) fn pause(
+    error: &Error,
+    repeat: Idempotency,
+    attempt: u32,
+    random: u64,
+    left: Duration,
+) -> Option<Duration> {
     let transient = match error {
-        Error::Api { status, code, .. } => code.is_throttling() || (repeat == Idempotency::Idempotent && is_broken(*status, code)),
+        Error::Api { status, code, .. } => {
+            code.is_throttling() || (repeat == Idempotency::Idempotent && is_broken(*status, code))
+        }
         Error::Transport { unsent, .. } => *unsent || repeat == Idempotency::Idempotent,
-        // The answer may be incomplete, for example because a proxy or the server failed while sending it.
+        // The answer may be incomplete, for example because a proxy or the server failed while
+        // sending it.
         Error::Reply { .. } => repeat == Idempotency::Idempotent && attempt < 2,
         _ => false,
     };
@@ -45,12 +57,23 @@ mod tests {
     use crate::ErrorCode;
 
     fn refused(status: u16, code: ErrorCode) -> Error {
-        Error::Api { action: "RunInstances", status, code, message: String::new(), request_id: None }
+        Error::Api {
+            action: "RunInstances",
+            status,
+            code,
+            message: String::new(),
+            request_id: None,
+        }
     }
 
     fn lost(unsent: bool) -> Error {
         let source = Box::new(ureq::Error::ConnectionFailed);
-        Error::Transport { action: "RunInstances", endpoint: "http://127.0.0.1/".to_owned(), unsent, source }
+        Error::Transport {
+            action: "RunInstances",
+            endpoint: "http://127.0.0.1/".to_owned(),
+            unsent,
+            source,
+        }
     }
 
     #[test]
@@ -68,7 +91,11 @@ mod tests {
         ];
         for (error, harmless, again) in table {
             let paused = |repeat| pause(&error, repeat, 0, u64::MAX, CALL_TIME_MAX).is_some();
-            assert_eq!((paused(Idempotency::Idempotent), paused(Idempotency::NotIdempotent)), (harmless, again), "{error}");
+            assert_eq!(
+                (paused(Idempotency::Idempotent), paused(Idempotency::NotIdempotent)),
+                (harmless, again),
+                "{error}"
+            );
         }
     }
 
@@ -76,11 +103,16 @@ mod tests {
     fn pauses_grow_up_to_a_maximum_and_end_at_the_time_limit() {
         let error = refused(503, ErrorCode::RequestLimitExceeded);
         let longest: Vec<u128> = (0..8)
-            .filter_map(|attempt| pause(&error, Idempotency::Idempotent, attempt, u64::MAX, CALL_TIME_MAX))
+            .filter_map(|attempt| {
+                pause(&error, Idempotency::Idempotent, attempt, u64::MAX, CALL_TIME_MAX)
+            })
             .map(|pause| pause.as_millis())
             .collect();
         assert_eq!(longest, [200, 400, 800, 1600, 3200, 5000, 5000, 5000]);
         assert_eq!(pause(&error, Idempotency::Idempotent, 5, 0, CALL_TIME_MAX), Some(SHORTEST));
-        assert_eq!(pause(&error, Idempotency::Idempotent, 60, u64::MAX, Duration::from_secs(4)), None);
+        assert_eq!(
+            pause(&error, Idempotency::Idempotent, 60, u64::MAX, Duration::from_secs(4)),
+            None
+        );
     }
 }

@@ -1,7 +1,8 @@
-//! The four S3 calls that are needed to store files: PutObject, GetObject, ListObjectsV2 and DeleteObject (Amazon S3 API Reference).
+//! The four S3 calls that are needed to store files: PutObject, GetObject, ListObjectsV2 and
+//! DeleteObject (Amazon S3 API Reference).
 //!
-//! The bucket's name is part of the URL's path, because other S3-compatible services understand that form too. All four calls can be
-//! repeated without harm.
+//! The bucket's name is part of the URL's path, because other S3-compatible services understand
+//! that form too. All four calls can be repeated without harm.
 
 use crate::{
     Request, Scope, Source, Style, http,
@@ -17,12 +18,18 @@ use std::{
 };
 use ureq::{Agent, tls::TlsConfig};
 
-const STYLE: Style = Style { encode_path_twice: false, normalize_path: false, body_digest_header: true, sign_session_token: true };
+const STYLE: Style = Style {
+    encode_path_twice: false,
+    normalize_path: false,
+    body_digest_header: true,
+    sign_session_token: true,
+};
 /// The time limit for one attempt. It is enough to transfer 16 MiB at 30 kB a second.
 const ATTEMPT_MAX: Duration = Duration::from_secs(600);
 /// The pauses before the second, third and fourth attempts, in seconds.
 const WAITS: [u64; 3] = [1, 3, 9];
-/// The number of objects in one page of a list. `TEXT_BYTES_MAX` limits the size of such a page, and of an error response.
+/// The number of objects in one page of a list. `TEXT_BYTES_MAX` limits the size of such a page,
+/// and of an error response.
 const PAGE: u32 = 200;
 const TEXT_BYTES_MAX: u64 = 1 << 20;
 
@@ -56,15 +63,27 @@ struct Call<'a> {
 struct Body<'a> {
     file: &'a File,
     sha256: &'a str,
-    /// In base64. A bucket with Object Lock refuses an upload without it (Amazon S3 API Reference, PutObject).
+    /// In base64. A bucket with Object Lock refuses an upload without it (Amazon S3 API Reference,
+    /// PutObject).
     md5: &'a str,
 }
 
 impl S3 {
-    /// `endpoint`: like `https://s3.eu-central-1.amazonaws.com`. Each request asks `credentials`; a [`crate::Client`] renews them in time.
-    pub fn new(endpoint: &str, region: &str, bucket: &str, credentials: impl Source + 'static) -> S3 {
+    /// `endpoint`: like `https://s3.eu-central-1.amazonaws.com`. Each request asks `credentials`; a
+    /// [`crate::Client`] renews them in time.
+    pub fn new(
+        endpoint: &str,
+        region: &str,
+        bucket: &str,
+        credentials: impl Source + 'static,
+    ) -> S3 {
         let agent = http::agent_with(TlsConfig::default(), ATTEMPT_MAX);
-        S3 { agent, url: format!("{endpoint}/{}", encoded(bucket, b"")), region: region.to_owned(), credentials: Box::new(credentials) }
+        S3 {
+            agent,
+            url: format!("{endpoint}/{}", encoded(bucket, b"")),
+            region: region.to_owned(),
+            credentials: Box::new(credentials),
+        }
     }
 
     /// Stores the whole file. `sha256`: its digest in hexadecimal digits.
@@ -76,10 +95,12 @@ impl S3 {
         file.rewind()?;
         io::copy(&mut file, &mut md5)?;
         let md5 = &BASE64_STANDARD.encode(md5.finalize().0);
-        self.call(&Call { body: Some(Body { file, sha256, md5 }), ..self.about("PUT", key) }).map(drop)
+        self.call(&Call { body: Some(Body { file, sha256, md5 }), ..self.about("PUT", key) })
+            .map(drop)
     }
 
-    /// Reads `length` bytes at offset `from`, or fewer if the object ends earlier. `length` must not be 0.
+    /// Reads `length` bytes at offset `from`, or fewer if the object ends earlier. `length` must
+    /// not be 0.
     ///
     /// # Errors
     /// As for `put`; `NotFound` if the bucket has no such object.
@@ -98,27 +119,46 @@ impl S3 {
         }
     }
 
-    /// Lists objects whose keys begin with `prefix`. `page`: [`Objects::next`] of the previous page.
+    /// Lists objects whose keys begin with `prefix`. `page`: [`Objects::next`] of the previous
+    /// page.
     ///
     /// # Errors
     /// As for `put`, or the answer is not a list.
     pub fn list(&self, prefix: &str, page: Option<&str>) -> io::Result<Objects> {
         const ACTION: &str = "ListObjectsV2";
-        let page = page.map(|token| format!("continuation-token={}&", encoded(token, b""))).unwrap_or_default();
-        let url = format!("{}?{page}list-type=2&max-keys={PAGE}&prefix={}", self.url, encoded(prefix, b""));
-        let text = String::from_utf8(self.call(&Call { method: "GET", url, range: None, body: None })?).map_err(io::Error::other)?;
+        let page = page
+            .map(|token| format!("continuation-token={}&", encoded(token, b"")))
+            .unwrap_or_default();
+        let url = format!(
+            "{}?{page}list-type=2&max-keys={PAGE}&prefix={}",
+            self.url,
+            encoded(prefix, b"")
+        );
+        let text =
+            String::from_utf8(self.call(&Call { method: "GET", url, range: None, body: None })?)
+                .map_err(io::Error::other)?;
         let read = || -> Result<Objects, crate::Error> {
             let document = reply::parse(ACTION, &text)?;
             let list = Element::root(ACTION, &document);
-            let objects = list.children("Contents").map(|object| Ok((object.need("Key")?, object.need_parsed("Size")?)));
-            let next = list.need_parsed::<bool>("IsTruncated")?.then(|| list.need("NextContinuationToken")).transpose()?;
+            let objects = list
+                .children("Contents")
+                .map(|object| Ok((object.need("Key")?, object.need_parsed("Size")?)));
+            let next = list
+                .need_parsed::<bool>("IsTruncated")?
+                .then(|| list.need("NextContinuationToken"))
+                .transpose()?;
             Ok(Objects { objects: objects.collect::<Result<_, crate::Error>>()?, next })
         };
         read().map_err(io::Error::other)
     }
 
     fn about(&self, method: &'static str, key: &str) -> Call<'static> {
-        Call { method, url: format!("{}/{}", self.url, encoded(key, b"/")), range: None, body: None }
+        Call {
+            method,
+            url: format!("{}/{}", self.url, encoded(key, b"/")),
+            range: None,
+            body: None,
+        }
     }
 
     fn call(&self, call: &Call<'_>) -> io::Result<Vec<u8>> {
@@ -126,13 +166,23 @@ impl S3 {
         loop {
             let error = match self.attempt(call) {
                 Ok((200, _)) if call.range.is_some_and(|(from, _)| from > 0) => {
-                    return Err(io::Error::other(format!("{} cannot send a part of an object", self.url)));
+                    return Err(io::Error::other(format!(
+                        "{} cannot send a part of an object",
+                        self.url
+                    )));
                 }
                 Ok((200..300, bytes)) => return Ok(bytes),
                 Ok((416, _)) if call.range.is_some() => return Ok(Vec::new()),
                 Ok((status @ (408 | 429 | 500..), text)) => self.refusal(status, &text),
                 // A role gets a new permission only after some seconds.
-                Ok((403, text)) if self.credentials.credentials().is_ok_and(|given| given.expires.is_some()) => self.refusal(403, &text),
+                Ok((403, text))
+                    if self
+                        .credentials
+                        .credentials()
+                        .is_ok_and(|given| given.expires.is_some()) =>
+                {
+                    self.refusal(403, &text)
+                }
                 Ok((status, text)) => return Err(self.refusal(status, &text)),
                 Err(error) => io::Error::other(format!("cannot reach {}: {error}", self.url)),
             };
@@ -142,13 +192,23 @@ impl S3 {
 
     /// Returns the status and the body of the answer.
     fn attempt(&self, call: &Call<'_>) -> Result<(u16, Vec<u8>), Box<dyn std::error::Error>> {
-        let body = call.body.map_or(SignableBody::Bytes(&[]), |body| SignableBody::Precomputed(body.sha256.to_owned()));
+        let body = call.body.map_or(SignableBody::Bytes(&[]), |body| {
+            SignableBody::Precomputed(body.sha256.to_owned())
+        });
         // Ceph refuses a Content-Type that the signature does not cover.
-        let headers = call.body.map(|body| [("content-md5", body.md5), ("content-type", "application/octet-stream")]);
+        let headers = call
+            .body
+            .map(|body| [("content-md5", body.md5), ("content-type", "application/octet-stream")]);
         let headers = headers.as_slice().as_flattened();
         let credentials = self.credentials.credentials()?;
         let scope = Scope { region: &self.region, service: "s3", at: SystemTime::now() };
-        let signed = sign_body(&Request { method: call.method, url: &call.url, headers, body: &[] }, body, &credentials, &scope, STYLE)?;
+        let signed = sign_body(
+            &Request { method: call.method, url: &call.url, headers, body: &[] },
+            body,
+            &credentials,
+            &scope,
+            STYLE,
+        )?;
         let mut request = ureq::http::Request::builder().method(call.method).uri(&call.url);
         for (name, value) in headers {
             request = request.header(*name, *value);
@@ -157,7 +217,10 @@ impl S3 {
             request = request.header(name, value);
         }
         if let Some((from, length)) = call.range {
-            request = request.header("range", format!("bytes={from}-{}", from.saturating_add(length).saturating_sub(1)));
+            request = request.header(
+                "range",
+                format!("bytes={from}-{}", from.saturating_add(length).saturating_sub(1)),
+            );
         }
         let mut response = match call.body {
             Some(Body { mut file, .. }) => {
@@ -166,9 +229,14 @@ impl S3 {
             }
             None => self.agent.run(request.body(())?)?,
         };
-        let max = call.range.filter(|_| response.status().is_success()).map_or(TEXT_BYTES_MAX, |(_, length)| length);
-        let mut bytes = Vec::with_capacity(response.body().content_length().unwrap_or(0).min(max) as usize);
-        // Try to read one extra byte, so that the reader sees the end of the answer. Only then can the connection be reused.
+        let max = call
+            .range
+            .filter(|_| response.status().is_success())
+            .map_or(TEXT_BYTES_MAX, |(_, length)| length);
+        let mut bytes =
+            Vec::with_capacity(response.body().content_length().unwrap_or(0).min(max) as usize);
+        // Try to read one extra byte, so that the reader sees the end of the answer. Only then can
+        // the connection be reused.
         response.body_mut().as_reader().take(max.saturating_add(1)).read_to_end(&mut bytes)?;
         bytes.truncate(max as usize);
         if !response.status().is_success() && credentials.token.is_some() {
@@ -180,15 +248,25 @@ impl S3 {
     fn refusal(&self, status: u16, text: &[u8]) -> io::Error {
         let text = String::from_utf8_lossy(text);
         let document = reply::parse("S3", &text).ok();
-        let [code, message] = ["Code", "Message"].map(|name| Element::root("S3", document.as_ref()?).string(name));
-        let kind = if code.as_deref() == Some("NoSuchKey") { ErrorKind::NotFound } else { ErrorKind::Other };
-        let why: String = [code, message].into_iter().flatten().map(|part| format!(": {part}")).collect();
+        let [code, message] =
+            ["Code", "Message"].map(|name| Element::root("S3", document.as_ref()?).string(name));
+        let kind = if code.as_deref() == Some("NoSuchKey") {
+            ErrorKind::NotFound
+        } else {
+            ErrorKind::Other
+        };
+        let why: String =
+            [code, message].into_iter().flatten().map(|part| format!(": {part}")).collect();
         io::Error::new(kind, format!("{} answers {status}{why}", self.url))
     }
 }
 
-/// Percent-encodes `text` as required by Signature Version 4. `also` lists further bytes that are left unencoded.
+/// Percent-encodes `text` as required by Signature Version 4. `also` lists further bytes that are
+/// left unencoded.
 fn encoded(text: &str, also: &[u8]) -> String {
-    let stays = |byte: u8| byte.is_ascii_alphanumeric() || b"-._~".contains(&byte) || also.contains(&byte);
-    text.bytes().map(|byte| if stays(byte) { char::from(byte).to_string() } else { format!("%{byte:02X}") }).collect()
+    let stays =
+        |byte: u8| byte.is_ascii_alphanumeric() || b"-._~".contains(&byte) || also.contains(&byte);
+    text.bytes()
+        .map(|byte| if stays(byte) { char::from(byte).to_string() } else { format!("%{byte:02X}") })
+        .collect()
 }

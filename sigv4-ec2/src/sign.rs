@@ -1,14 +1,15 @@
 //! Signature Version 4 (AWS General Reference, "Signing AWS API requests"), in headers.
 //!
-//! This crate lets Amazon's own code (`aws-sigv4`) compute the signature, because a mistake could go unnoticed. AWS refuses a wrong
-//! signature, but it would accept a valid signature over the wrong data, and that would be a security hole.
+//! This crate lets Amazon's own code (`aws-sigv4`) compute the signature, because a mistake could
+//! go unnoticed. AWS refuses a wrong signature, but it would accept a valid signature over the
+//! wrong data, and that would be a security hole.
 
 use crate::Credentials;
 use aws_credential_types::Credentials as AwsCredentials;
 use aws_sigv4::{
     http_request::{
-        PayloadChecksumKind, PercentEncodingMode, SessionTokenMode, SignableBody, SignableRequest, SigningSettings,
-        UriPathNormalizationMode, sign as aws_sign,
+        PayloadChecksumKind, PercentEncodingMode, SessionTokenMode, SignableBody, SignableRequest,
+        SigningSettings, UriPathNormalizationMode, sign as aws_sign,
     },
     sign::v4::SigningParams,
 };
@@ -56,7 +57,12 @@ pub struct Style {
 
 impl Default for Style {
     fn default() -> Style {
-        Style { encode_path_twice: true, normalize_path: true, body_digest_header: false, sign_session_token: true }
+        Style {
+            encode_path_twice: true,
+            normalize_path: true,
+            body_digest_header: false,
+            sign_session_token: true,
+        }
     }
 }
 
@@ -89,11 +95,18 @@ pub enum SignError {
     },
 }
 
-/// Signs an EC2 Query API request. `form` is posted to `url` with the content type [`FORM`], which is signed too.
+/// Signs an EC2 Query API request. `form` is posted to `url` with the content type [`FORM`], which
+/// is signed too.
 ///
 /// # Errors
 /// [`SignError::Request`] if `url` is not a valid address.
-pub fn sign_query(url: &str, form: &[u8], credentials: &Credentials, region: &str, at: SystemTime) -> Result<Signed, SignError> {
+pub fn sign_query(
+    url: &str,
+    form: &[u8],
+    credentials: &Credentials,
+    region: &str,
+    at: SystemTime,
+) -> Result<Signed, SignError> {
     let request = Request { method: "POST", url, headers: &[("content-type", FORM)], body: form };
     sign(&request, credentials, &Scope { region, service: "ec2", at }, Style::default())
 }
@@ -102,7 +115,12 @@ pub fn sign_query(url: &str, form: &[u8], credentials: &Credentials, region: &st
 ///
 /// # Errors
 /// [`SignError::Request`] if the address or a header is malformed.
-pub fn sign(request: &Request<'_>, credentials: &Credentials, scope: &Scope<'_>, style: Style) -> Result<Signed, SignError> {
+pub fn sign(
+    request: &Request<'_>,
+    credentials: &Credentials,
+    scope: &Scope<'_>,
+    style: Style,
+) -> Result<Signed, SignError> {
     sign_body(request, SignableBody::Bytes(request.body), credentials, scope, style)
 }
 
@@ -115,7 +133,14 @@ pub(crate) fn sign_body(
     style: Style,
 ) -> Result<Signed, SignError> {
     let refused = |source| SignError::Request { url: request.url.to_owned(), source };
-    let identity = AwsCredentials::new(&credentials.key, &credentials.secret, credentials.token.clone(), None, "sigv4-ec2").into();
+    let identity = AwsCredentials::new(
+        &credentials.key,
+        &credentials.secret,
+        credentials.token.clone(),
+        None,
+        "sigv4-ec2",
+    )
+    .into();
     let params = SigningParams::builder()
         .identity(&identity)
         .region(scope.region)
@@ -125,9 +150,12 @@ pub(crate) fn sign_body(
         .build()
         .map_err(|source| SignError::Scope { region: scope.region.to_owned(), source })?
         .into();
-    let signable = SignableRequest::new(request.method, request.url, request.headers.iter().copied(), body).map_err(refused)?;
+    let signable =
+        SignableRequest::new(request.method, request.url, request.headers.iter().copied(), body)
+            .map_err(refused)?;
     let (instructions, signature) = aws_sign(signable, &params).map_err(refused)?.into_parts();
-    let headers = instructions.headers().map(|(name, value)| (name.to_owned(), value.to_owned())).collect();
+    let headers =
+        instructions.headers().map(|(name, value)| (name.to_owned(), value.to_owned())).collect();
     Ok(Signed { headers, signature })
 }
 
@@ -156,10 +184,24 @@ mod tests {
     fn a_query_is_signed_over_its_form_its_time_and_its_region() {
         let credentials = Credentials::new("AKIDEXAMPLE", "secret", Some("session".to_owned()));
         let sign = |form: &[u8], region, at| {
-            let signed = sign_query("https://ec2.amazonaws.com/", form, &credentials, region, at).expect("the address is valid");
-            assert!(signed.headers.iter().any(|(name, value)| name == "x-amz-security-token" && value == "session"));
-            let authorization = signed.headers.iter().find(|(name, _)| name == "authorization").expect("always there");
-            assert!(authorization.1.contains("content-type;host;x-amz-date"), "{}", authorization.1);
+            let signed = sign_query("https://ec2.amazonaws.com/", form, &credentials, region, at)
+                .expect("the address is valid");
+            assert!(
+                signed
+                    .headers
+                    .iter()
+                    .any(|(name, value)| name == "x-amz-security-token" && value == "session")
+            );
+            let authorization = signed
+                .headers
+                .iter()
+                .find(|(name, _)| name == "authorization")
+                .expect("always there");
+            assert!(
+                authorization.1.contains("content-type;host;x-amz-date"),
+                "{}",
+                authorization.1
+            );
             signed.signature
         };
         let at = SystemTime::UNIX_EPOCH;
@@ -176,8 +218,9 @@ mod tests {
     #[test]
     fn the_error_for_an_invalid_address_names_it() {
         let credentials = Credentials::new("AKIDEXAMPLE", "secret", None);
-        let error =
-            sign_query("https://exa mple/", b"", &credentials, "a", SystemTime::UNIX_EPOCH).err().expect("a host cannot contain a space");
+        let error = sign_query("https://exa mple/", b"", &credentials, "a", SystemTime::UNIX_EPOCH)
+            .err()
+            .expect("a host cannot contain a space");
         assert!(error.to_string().contains("https://exa mple/"));
     }
 }

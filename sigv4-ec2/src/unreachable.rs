@@ -7,7 +7,9 @@ pub(crate) fn is_unreachable(error: &ureq::Error) -> bool {
     use std::io::ErrorKind::{ConnectionRefused, HostUnreachable, NetworkUnreachable};
     match error {
         ureq::Error::ConnectionFailed | ureq::Error::Timeout(Timeout::Connect) => true,
-        ureq::Error::Io(source) => matches!(source.kind(), ConnectionRefused | HostUnreachable | NetworkUnreachable),
+        ureq::Error::Io(source) => {
+            matches!(source.kind(), ConnectionRefused | HostUnreachable | NetworkUnreachable)
+        }
         _ => false,
     }
 }

@@ -1,4 +1,5 @@
-//! Cuts files into chunks at positions that depend on the content, so that an insertion does not change the chunks that follow it.
+//! Cuts files into chunks at positions that depend on the content, so that an insertion does not
+//! change the chunks that follow it.
 
 use crate::{
     Error,
@@ -8,15 +9,17 @@ use crate::{
 use fastcdc::v2020::{Normalization, cut_gear, get_gear_with_seed, select_masks};
 use std::{borrow::Cow, fs::File, io, ops::Range, os::unix::fs::FileExt};
 
-/// Average lengths of chunks. Databases need short chunks: if 1% of a database's pages change, and these pages are scattered, three
-/// quarters of all large chunks change.
+/// Average lengths of chunks. Databases need short chunks: if 1% of a database's pages change, and
+/// these pages are scattered, three quarters of all large chunks change.
 const LARGE: usize = 1 << 20;
 const MEDIUM: usize = 256 << 10;
 const SMALL: usize = 64 << 10;
-/// If the repository has more chunks than this, databases get chunks of medium length. If it has twice as many, they get large chunks.
+/// If the repository has more chunks than this, databases get chunks of medium length. If it has
+/// twice as many, they get large chunks.
 const SMALL_CHUNKS_MAX: usize = 200_000;
-/// A file that would have more chunks than this gets longer chunks, because each chunk needs memory. An existing file is cut into longer
-/// chunks only once it has grown to twice this number of chunks.
+/// A file that would have more chunks than this gets longer chunks, because each chunk needs
+/// memory. An existing file is cut into longer chunks only once it has grown to twice this number
+/// of chunks.
 const FILE_CHUNKS: u64 = 100_000;
 
 pub(crate) struct Chunker {
@@ -28,15 +31,26 @@ pub(crate) struct Chunker {
 
 impl Chunker {
     pub(crate) fn new(seed: u64) -> Chunker {
-        Chunker { gear: get_gear_with_seed(seed), buffer: vec![0; 4 * LARGE], fingerprints: Fingerprints::new() }
+        Chunker {
+            gear: get_gear_with_seed(seed),
+            buffer: vec![0; 4 * LARGE],
+            fingerprints: Fingerprints::new(),
+        }
     }
 
-    /// Chooses the average chunk length for a file. `old` is the file's content in the last copy. `is_changed` says whether the content has
-    /// changed since that copy. `chunks` is the number of chunks in the repository.
-    pub(crate) fn average(file: &File, old: Option<&[FilePiece]>, is_changed: bool, chunks: usize) -> io::Result<usize> {
+    /// Chooses the average chunk length for a file. `old` is the file's content in the last copy.
+    /// `is_changed` says whether the content has changed since that copy. `chunks` is the number of
+    /// chunks in the repository.
+    pub(crate) fn average(
+        file: &File,
+        old: Option<&[FilePiece]>,
+        is_changed: bool,
+        chunks: usize,
+    ) -> io::Result<usize> {
         let bytes = file.metadata()?.len();
         if let Some(average) = old.and_then(Chunker::old_average)
-            // Keep the old chunk length, because with a different length the whole file would be stored again.
+            // Keep the old chunk length, because with a different length the whole file would be
+            // stored again.
             && (average == LARGE && !is_changed || average < LARGE && bytes / average as u64 <= 2 * FILE_CHUNKS)
         {
             return Ok(average);
@@ -52,18 +66,22 @@ impl Chunker {
         })
     }
 
-    /// Estimates which average chunk length was used for this file in the last copy. Returns `None` if the file is too short for an
-    /// estimate.
+    /// Estimates which average chunk length was used for this file in the last copy. Returns `None`
+    /// if the file is too short for an estimate.
     fn old_average(old: &[FilePiece]) -> Option<usize> {
         let chunks = old.iter().filter(|piece| matches!(piece, FilePiece::Chunk { .. }));
         let data: u64 = chunks.clone().map(FilePiece::length).sum();
         let length = data.checked_div(chunks.count() as u64)?;
         // No chunk is shorter than half of the average, except the last one.
-        let nearest = [SMALL, MEDIUM].into_iter().find(|average| length < 2 * *average as u64).unwrap_or(LARGE);
+        let nearest = [SMALL, MEDIUM]
+            .into_iter()
+            .find(|average| length < 2 * *average as u64)
+            .unwrap_or(LARGE);
         (data > LARGE as u64).then_some(nearest)
     }
 
-    /// Reads the unread pieces from `file`, and passes each of their chunks to `store`. Returns the pieces with these chunks in their place.
+    /// Reads the unread pieces from `file`, and passes each of their chunks to `store`. Returns the
+    /// pieces with these chunks in their place.
     pub(crate) fn read(
         &mut self,
         file: &File,
@@ -102,7 +120,8 @@ impl Chunker {
         let mut is_whole = true;
         loop {
             while held < buffer.len() && position < end && is_whole {
-                let wanted = (buffer.len() - held).min(usize::try_from(end - position).unwrap_or(usize::MAX));
+                let wanted = (buffer.len() - held)
+                    .min(usize::try_from(end - position).unwrap_or(usize::MAX));
                 match file.read_at(&mut buffer[held..held + wanted], position) {
                     Ok(0) => is_whole = false,
                     Ok(length) => (held, position) = (held + length, position + length as u64),
@@ -115,9 +134,24 @@ impl Chunker {
             while held - start >= longest || (is_end && start < held) {
                 let rest = &mut buffer[start..held];
                 let (gear, gear_ls) = &self.gear;
-                let (_, length) = cut_gear(rest, average / 2, average, longest, mask_s, mask_l, mask_s << 1, mask_l << 1, gear, gear_ls);
+                let (_, length) = cut_gear(
+                    rest,
+                    average / 2,
+                    average,
+                    longest,
+                    mask_s,
+                    mask_l,
+                    mask_s << 1,
+                    mask_l << 1,
+                    gear,
+                    gear_ls,
+                );
                 let Id(id) = store(&rest[..length])?;
-                content.push(FilePiece::Chunk { id, length: length as u32, fingerprint: Some(self.fingerprints.of(&mut rest[..length])) });
+                content.push(FilePiece::Chunk {
+                    id,
+                    length: length as u32,
+                    fingerprint: Some(self.fingerprints.of(&mut rest[..length])),
+                });
                 start += length;
             }
             if is_end {
@@ -129,10 +163,12 @@ impl Chunker {
     }
 }
 
-/// Whether the first bytes of a file identify it as a database file. Databases change their files in place.
+/// Whether the first bytes of a file identify it as a database file. Databases change their files
+/// in place.
 fn is_database(start: &[u8]) -> bool {
     let has = |offset: usize, bytes: &[u8]| start.get(offset..offset + bytes.len()) == Some(bytes);
-    // The second test finds PostgreSQL (pages of 8 KiB, layout version 4). The third finds InnoDB (page 0, which describes the file).
+    // The second test finds PostgreSQL (pages of 8 KiB, layout version 4). The third finds InnoDB
+    // (page 0, which describes the file).
     has(0, b"SQLite format 3\0") || has(18, &[4, 0x20]) || (has(4, &[0; 4]) && has(24, &[0, 8]))
 }
 
@@ -159,8 +195,13 @@ mod tests {
         let failed = |source| Error::Pause { action: "test", source };
         let mut chunker = Chunker::new(5);
         let size = file.metadata().expect("a file").len();
-        let unread = chunker.fingerprints.compare(file, size, &[], &mut || ()).expect("the file can be read");
-        let pieces = chunker.read(file, average, &unread, &mut store, &failed).expect("the file can be read");
+        let unread = chunker
+            .fingerprints
+            .compare(file, size, &[], &mut || ())
+            .expect("the file can be read");
+        let pieces = chunker
+            .read(file, average, &unread, &mut store, &failed)
+            .expect("the file can be read");
         let bytes = |piece: &FilePiece| match piece {
             FilePiece::Chunk { id, .. } => stored[&Id(*id)].clone(),
             _ => vec![0; piece.length() as usize],
@@ -202,7 +243,8 @@ mod tests {
         file.write_all_at(b"SQLite format 3\0", 0).expect("room");
         let average = |gib: u64, old: Option<(u64, u64)>, is_changed, chunks| {
             file.set_len(gib << 30).expect("a sparse file");
-            // `old` describes the file in the last copy: its length in GiB, and the number of its chunks.
+            // `old` describes the file in the last copy: its length in GiB, and the number of its
+            // chunks.
             let old = old.map(|(gib, chunks)| content(gib << 30, chunks));
             Chunker::average(&file, old.as_deref(), is_changed, chunks).expect("it can be read")
         };
@@ -221,7 +263,10 @@ mod tests {
     }
 
     fn content(size: u64, chunks: u64) -> Vec<FilePiece> {
-        vec![FilePiece::Chunk { id: [1; 32], length: (size / chunks) as u32, fingerprint: None }; chunks as usize]
+        vec![
+            FilePiece::Chunk { id: [1; 32], length: (size / chunks) as u32, fingerprint: None };
+            chunks as usize
+        ]
     }
 
     #[test]

@@ -1,4 +1,5 @@
-//! Makes a copy. Most of the data is read while the services run, and the rest is held while they are paused.
+//! Makes a copy. Most of the data is read while the services run, and the rest is held while they
+//! are paused.
 
 use crate::{
     CopyOptions, CopySummary, Error, RepositorySecret, RepositoryStorage,
@@ -24,22 +25,25 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// The maximum number of passes that read the folders while the services run. The duration of the last such pass predicts the length of the
-/// pause.
+/// The maximum number of passes that read the folders while the services run. The duration of the
+/// last such pass predicts the length of the pause.
 const PASSES_MAX: u32 = 3;
-/// Before files are cloned, dirty pages are flushed until that is this quick, but at most `FLUSHES_MAX` times.
+/// Before files are cloned, dirty pages are flushed until that is this quick, but at most
+/// `FLUSHES_MAX` times.
 const QUICK_FLUSH: Duration = Duration::from_millis(50);
 const FLUSHES_MAX: u32 = 5;
 
-/// Copies folders into one new snapshot. Each item of `folders` has a name and a path. [`restore`](crate::restore) later selects a folder
-/// by that name.
+/// Copies folders into one new snapshot. Each item of `folders` has a name and a path.
+/// [`restore`](crate::restore) later selects a folder by that name.
 ///
-/// Copies most of the data while the services run. Then calls `pause(true)`, holds whatever has changed in the meantime, and calls
-/// `pause(false)`, even after an error. Between these two calls, the function never waits for `place`. The parent process must resume the
-/// services itself if this process is killed, or if the pause lasts longer than allowed.
+/// Copies most of the data while the services run. Then calls `pause(true)`, holds whatever has
+/// changed in the meantime, and calls `pause(false)`, even after an error. Between these two calls,
+/// the function never waits for `place`. The parent process must resume the services itself if this
+/// process is killed, or if the pause lasts longer than allowed.
 ///
 /// # Errors
-/// No snapshot is left after an error. If the services could not be resumed in time, that is the error that is returned.
+/// No snapshot is left after an error. If the services could not be resumed in time, that is the
+/// error that is returned.
 pub fn copy(
     place: &mut dyn RepositoryStorage,
     secret: &RepositorySecret,
@@ -47,7 +51,8 @@ pub fn copy(
     options: &CopyOptions,
     pause: &mut dyn FnMut(bool) -> io::Result<()>,
 ) -> Result<CopySummary, Error> {
-    let mut tops = folders.iter().map(|(name, path)| top(name, path)).collect::<Result<Vec<_>, _>>()?;
+    let mut tops =
+        folders.iter().map(|(name, path)| top(name, path)).collect::<Result<Vec<_>, _>>()?;
     tops.sort_unstable_by_key(|top| top.name);
     let paths: Vec<String> = tops.iter().map(|top| format!("/{}", top.name)).collect();
 
@@ -62,7 +67,8 @@ pub fn copy(
     let mut since = Time::default();
     if let Some((_, parent)) = &parent {
         parent::import(&mut repository, &parent.tree, 0, &mut draft)?;
-        // Inodes and timestamps of other folders, or from another clock, say nothing about these files.
+        // Inodes and timestamps of other folders, or from another clock, say nothing about these
+        // files.
         if parent.origins == origins && parent.time <= now() {
             since = parent.time;
         }
@@ -70,9 +76,11 @@ pub fn copy(
     let packs = Packs::new(spool, secret.key())?;
     let chunker = Chunker::new(secret.chunk_seed());
     let held = HeldChanges::new(spool, tops.iter().map(|top| top.folder.as_fd()))?;
-    let mut copy = Copy { repository, packs, chunker, held, options, tops, draft: draft.finish()?, since };
+    let mut copy =
+        Copy { repository, packs, chunker, held, options, tops, draft: draft.finish()?, since };
     copy.read_running()?;
-    let paused = if options.pause_max.is_zero() { Duration::ZERO } else { copy.read_paused(pause)? };
+    let paused =
+        if options.pause_max.is_zero() { Duration::ZERO } else { copy.read_paused(pause)? };
 
     let Copy { mut repository, mut packs, chunker, held, draft, since, .. } = copy;
     let is_cloned = held.is_cloned;
@@ -92,17 +100,40 @@ pub fn copy(
     packs.flush(&mut repository)?;
     let hostname = options.host.clone();
     let tags = options.tags.clone();
-    let snapshot = SnapshotFile { time: since, parent: parent.map(|(id, _)| id), tree, paths, hostname, tags, origins };
+    let snapshot = SnapshotFile {
+        time: since,
+        parent: parent.map(|(id, _)| id),
+        tree,
+        paths,
+        hostname,
+        tags,
+        origins,
+    };
     let snapshot = packs.write(repository.place, "snapshots", &snapshot)?.to_string();
-    Ok(CopySummary { snapshot, files, bytes, new_bytes: packs.new_bytes, skipped, paused, is_cloned })
+    Ok(CopySummary {
+        snapshot,
+        files,
+        bytes,
+        new_bytes: packs.new_bytes,
+        skipped,
+        paused,
+        is_cloned,
+    })
 }
 
 fn top<'a>(name: &'a str, path: &'a Path) -> Result<SourceFolder<'a>, Error> {
     let failed = |source| Error::File { action: "copy", path: path.to_owned(), source };
-    if name.is_empty() || name.starts_with('.') || name.contains(|letter: char| matches!(letter, '/' | '\\' | '"') || letter.is_control()) {
-        return Err(failed(io::Error::new(io::ErrorKind::InvalidInput, format!("`{name}` is not a valid name for a folder in a backup"))));
+    if name.is_empty()
+        || name.starts_with('.')
+        || name.contains(|letter: char| matches!(letter, '/' | '\\' | '"') || letter.is_control())
+    {
+        return Err(failed(io::Error::new(
+            io::ErrorKind::InvalidInput,
+            format!("`{name}` is not a valid name for a folder in a backup"),
+        )));
     }
-    let folder = open(path, OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty()).map_err(|error| failed(error.into()))?;
+    let folder = open(path, OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty())
+        .map_err(|error| failed(error.into()))?;
     Ok(SourceFolder { name, path, folder })
 }
 
@@ -120,14 +151,14 @@ struct Copy<'a> {
 }
 
 impl<'a> Copy<'a> {
-    /// Repeats passes over the folders while the services run. Stops once a pass is quick enough that the next one should fit into the
-    /// pause, or after `PASSES_MAX` passes.
+    /// Repeats passes over the folders while the services run. Stops once a pass is quick enough
+    /// that the next one should fit into the pause, or after `PASSES_MAX` passes.
     fn read_running(&mut self) -> Result<(), Error> {
         for pass in 1..=PASSES_MAX {
             let begin = now();
             let started = Instant::now();
-            // Flush all memory-mapped pages to the disk, so that later writes are noticed. A write to a mapped page updates the file's
-            // timestamps only if the page was clean.
+            // Flush all memory-mapped pages to the disk, so that later writes are noticed. A write
+            // to a mapped page updates the file's timestamps only if the page was clean.
             self.flush()?;
             self.draft = self.pass(pass == 1, None)?.finish()?;
             self.since = begin;
@@ -138,9 +169,11 @@ impl<'a> Copy<'a> {
         Ok(())
     }
 
-    /// Pauses the services and holds what has changed since the last pass. Does not use the network.
+    /// Pauses the services and holds what has changed since the last pass. Does not use the
+    /// network.
     fn read_paused(&mut self, switch: PauseControl<'a>) -> Result<Duration, Error> {
-        // A clone waits until the file's dirty pages are on the disk, so write most of them while the services still run.
+        // A clone waits until the file's dirty pages are on the disk, so write most of them while
+        // the services still run.
         for _ in 0..FLUSHES_MAX {
             if !self.held.is_cloned || self.flush()? < QUICK_FLUSH {
                 break;
@@ -156,24 +189,45 @@ impl<'a> Copy<'a> {
     /// Returns how long it took.
     fn flush(&self) -> Result<Duration, Error> {
         let started = Instant::now();
-        self.tops.iter().try_for_each(|top| syncfs(&top.folder).map_err(|error| top.failed(b"", error.into())))?;
+        self.tops.iter().try_for_each(|top| {
+            syncfs(&top.folder).map_err(|error| top.failed(b"", error.into()))
+        })?;
         Ok(started.elapsed())
     }
 
-    fn pass(&mut self, is_first: bool, mut pause: Option<&mut Pause<'a>>) -> Result<DraftWriter<'a>, Error> {
+    fn pass(
+        &mut self,
+        is_first: bool,
+        mut pause: Option<&mut Pause<'a>>,
+    ) -> Result<DraftWriter<'a>, Error> {
         let Copy { repository, packs, chunker, held, options, tops, draft: old, since } = self;
         let mut new = DraftWriter::new(Spool::new(options))?;
         for top in tops {
             let skip = &options.skip;
             let since = *since;
             let pause = pause.as_deref_mut();
-            Walk { repository, packs, chunker, held, skip, old, new: &mut new, since, is_first, pause, top, path: Vec::new() }.run()?;
+            Walk {
+                repository,
+                packs,
+                chunker,
+                held,
+                skip,
+                old,
+                new: &mut new,
+                since,
+                is_first,
+                pause,
+                top,
+                path: Vec::new(),
+            }
+            .run()?;
         }
         Ok(new)
     }
 }
 
-/// Reads the clock that the kernel uses for file times. It can be a few milliseconds behind the normal clock.
+/// Reads the clock that the kernel uses for file times. It can be a few milliseconds behind the
+/// normal clock.
 pub(crate) fn now() -> Time {
     let now = clock_gettime(ClockId::RealtimeCoarse);
     Time::new(now.tv_sec, now.tv_nsec)

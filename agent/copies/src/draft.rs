@@ -1,7 +1,9 @@
-//! A draft lists all files that one pass over the folders has found, so that the next pass reads only those that have changed.
+//! A draft lists all files that one pass over the folders has found, so that the next pass reads
+//! only those that have changed.
 //!
-//! It is a local file, written and read from start to end: each folder is followed by its entries, sorted by name. So a pass needs no
-//! network, and holds one entry at a time. Restic's trees cost far more to write and to parse, so they are made once, after the pause.
+//! It is a local file, written and read from start to end: each folder is followed by its entries,
+//! sorted by name. So a pass needs no network, and holds one entry at a time. Restic's trees cost
+//! far more to write and to parse, so they are made once, after the pause.
 
 use crate::{
     Error,
@@ -16,7 +18,8 @@ use std::{
 
 const BUFFER_BYTES: usize = 64 << 10;
 /// In the order of their declaration.
-const KINDS: [NodeKind; 5] = [NodeKind::File, NodeKind::Dir, NodeKind::Symlink, NodeKind::Fifo, NodeKind::Other];
+const KINDS: [NodeKind; 5] =
+    [NodeKind::File, NodeKind::Dir, NodeKind::Symlink, NodeKind::Fifo, NodeKind::Other];
 
 /// A file, a folder or a link.
 pub(crate) struct DraftEntry {
@@ -52,7 +55,16 @@ pub(crate) struct FileMetadata {
 
 impl DraftEntry {
     pub(crate) fn new(depth: usize, name: Vec<u8>, about: FileMetadata) -> DraftEntry {
-        DraftEntry { depth, name, about, target: Vec::new(), attributes: Vec::new(), average: 0, is_cloned: false, pieces: Vec::new() }
+        DraftEntry {
+            depth,
+            name,
+            about,
+            target: Vec::new(),
+            attributes: Vec::new(),
+            average: 0,
+            is_cloned: false,
+            pieces: Vec::new(),
+        }
     }
 }
 
@@ -74,17 +86,35 @@ impl<'a> DraftWriter<'a> {
         let DraftWriter { spool, file } = self;
         let mut file = file.into_inner().map_err(|error| spool.failed(error.into()))?;
         file.rewind().map_err(|error| spool.failed(error))?;
-        let mut draft = Draft { spool, file: BufReader::with_capacity(BUFFER_BYTES, file), next: None };
+        let mut draft =
+            Draft { spool, file: BufReader::with_capacity(BUFFER_BYTES, file), next: None };
         draft.advance()?;
         Ok(draft)
     }
 
     fn entry(&mut self, entry: &DraftEntry) -> io::Result<()> {
-        let FileMetadata { kind, mode, uid, gid, mtime, ctime, inode, device, links, size } = entry.about;
-        self.numbers([kind as u64, mode.into(), uid.into(), gid.into(), inode, device, links, size])?;
+        let FileMetadata { kind, mode, uid, gid, mtime, ctime, inode, device, links, size } =
+            entry.about;
+        self.numbers([
+            kind as u64,
+            mode.into(),
+            uid.into(),
+            gid.into(),
+            inode,
+            device,
+            links,
+            size,
+        ])?;
         self.file.write_all([mtime, ctime].map(i128::to_le_bytes).as_flattened())?;
-        self.numbers([entry.depth, entry.average, entry.is_cloned.into(), entry.pieces.len()].map(|number| number as u64))?;
-        let attributes = if entry.attributes.is_empty() { Vec::new() } else { serde_json::to_vec(&entry.attributes)? };
+        self.numbers(
+            [entry.depth, entry.average, entry.is_cloned.into(), entry.pieces.len()]
+                .map(|number| number as u64),
+        )?;
+        let attributes = if entry.attributes.is_empty() {
+            Vec::new()
+        } else {
+            serde_json::to_vec(&entry.attributes)?
+        };
         for bytes in [&entry.name, &entry.target, &attributes] {
             self.numbers([bytes.len() as u64])?;
             self.file.write_all(bytes)?;
@@ -112,20 +142,34 @@ pub(crate) struct Draft<'a> {
 }
 
 impl Draft<'_> {
-    /// Returns the next entry of the current folder, whose entries have this depth. Skips what is left of its subfolders.
+    /// Returns the next entry of the current folder, whose entries have this depth. Skips what is
+    /// left of its subfolders.
     pub(crate) fn next(&mut self, depth: usize) -> Result<Option<DraftEntry>, Error> {
         while self.next.as_ref().is_some_and(|next| next.depth > depth) {
             self.advance()?;
         }
-        if self.next.as_ref().is_some_and(|next| next.depth == depth) { self.advance() } else { Ok(None) }
+        if self.next.as_ref().is_some_and(|next| next.depth == depth) {
+            self.advance()
+        } else {
+            Ok(None)
+        }
     }
 
-    /// Returns the entry of the current folder that has this name. The caller must ask for names in sorted order.
+    /// Returns the entry of the current folder that has this name. The caller must ask for names in
+    /// sorted order.
     pub(crate) fn find(&mut self, depth: usize, name: &[u8]) -> Result<Option<DraftEntry>, Error> {
-        while self.next.as_ref().is_some_and(|next| next.depth > depth || next.depth == depth && *next.name < *name) {
+        while self
+            .next
+            .as_ref()
+            .is_some_and(|next| next.depth > depth || next.depth == depth && *next.name < *name)
+        {
             self.advance()?;
         }
-        if self.next.as_ref().is_some_and(|next| next.depth == depth && next.name == name) { self.advance() } else { Ok(None) }
+        if self.next.as_ref().is_some_and(|next| next.depth == depth && next.name == name) {
+            self.advance()
+        } else {
+            Ok(None)
+        }
     }
 
     fn advance(&mut self) -> Result<Option<DraftEntry>, Error> {
@@ -144,17 +188,33 @@ impl Draft<'_> {
         let about = FileMetadata { kind, mode, uid, gid, mtime, ctime, inode, device, links, size };
         let [depth, average, is_cloned, pieces] = self.numbers()?.map(|number| number as usize);
         let [name, target, attributes] = [self.bytes()?, self.bytes()?, self.bytes()?];
-        let attributes = if attributes.is_empty() { Vec::new() } else { serde_json::from_slice(&attributes)? };
+        let attributes =
+            if attributes.is_empty() { Vec::new() } else { serde_json::from_slice(&attributes)? };
         let pieces = (0..pieces).map(|_| self.piece()).collect::<io::Result<_>>()?;
-        Ok(Some(DraftEntry { depth, name, about, target, attributes, average, is_cloned: is_cloned == 1, pieces }))
+        Ok(Some(DraftEntry {
+            depth,
+            name,
+            about,
+            target,
+            attributes,
+            average,
+            is_cloned: is_cloned == 1,
+            pieces,
+        }))
     }
 
     fn piece(&mut self) -> io::Result<FilePiece> {
         Ok(match self.numbers()? {
             [0, count, _] => FilePiece::Zeros(count),
             [1, from, to] => FilePiece::Unread { from, to },
-            [_, length, 0] => FilePiece::Chunk { id: self.array()?, length: length as u32, fingerprint: None },
-            [_, length, _] => FilePiece::Chunk { id: self.array()?, length: length as u32, fingerprint: Some(self.array()?) },
+            [_, length, 0] => {
+                FilePiece::Chunk { id: self.array()?, length: length as u32, fingerprint: None }
+            }
+            [_, length, _] => FilePiece::Chunk {
+                id: self.array()?,
+                length: length as u32,
+                fingerprint: Some(self.array()?),
+            },
         })
     }
 

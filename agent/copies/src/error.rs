@@ -16,8 +16,8 @@ pub enum Error {
         /// The cause.
         source: io::Error,
     },
-    /// A file of the repository is missing or was changed, or the secret belongs to a different repository. The caller should create a new
-    /// repository.
+    /// A file of the repository is missing or was changed, or the secret belongs to a different
+    /// repository. The caller should create a new repository.
     #[error("{name} of the repository is damaged: {why}")]
     Damaged {
         /// The file in the repository.
@@ -62,7 +62,8 @@ pub enum Error {
         /// The cause.
         source: io::Error,
     },
-    /// So much data had changed that it could not be read within the maximum pause. The services have been resumed.
+    /// So much data had changed that it could not be read within the maximum pause. The services
+    /// have been resumed.
     #[error("the changed files need a pause of about {} s, but `backup.pause` allows {} s", needed.as_secs() + 1, limit.as_secs_f32())]
     PauseTooShort {
         /// The maximum length of a pause.

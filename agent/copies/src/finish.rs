@@ -1,4 +1,5 @@
-//! The work after the pause: stores the data that was held, and turns the last draft into restic's trees.
+//! The work after the pause: stores the data that was held, and turns the last draft into restic's
+//! trees.
 
 use crate::{
     Error,
@@ -32,7 +33,8 @@ pub(crate) struct FileCounts {
 }
 
 impl SnapshotFinisher<'_, '_> {
-    /// Stores the folder whose entries come next in the draft. `path`: its path in the snapshot, for error messages.
+    /// Stores the folder whose entries come next in the draft. `path`: its path in the snapshot,
+    /// for error messages.
     pub(crate) fn tree(&mut self, depth: usize, path: &Path) -> Result<Id, Error> {
         let failed = |source| Error::File { action: "copy", path: path.to_owned(), source };
         let mut tree = TreeBuilder::new();
@@ -65,10 +67,15 @@ impl SnapshotFinisher<'_, '_> {
         let mut pieces = entry.pieces;
         if entry.is_cloned {
             let clone = self.held.clones.pop_front().expect("each cloned entry has its clone");
-            pieces = self.chunker.fingerprints.compare(&clone, entry.about.size, &pieces, &mut || ()).map_err(failed)?;
+            pieces = self
+                .chunker
+                .fingerprints
+                .compare(&clone, entry.about.size, &pieces, &mut || ())
+                .map_err(failed)?;
             pieces = self.chunker.read(&clone, entry.average, &pieces, &mut store, &failed)?;
         } else if pieces.iter().any(|piece| matches!(piece, FilePiece::Unread { .. })) {
-            pieces = self.chunker.read(&self.held.aside, entry.average, &pieces, &mut store, &failed)?;
+            pieces =
+                self.chunker.read(&self.held.aside, entry.average, &pieces, &mut store, &failed)?;
         }
         let content = node.content.insert(Vec::new());
         for piece in pieces {
@@ -95,7 +102,8 @@ fn node(entry: &DraftEntry) -> Node {
         kind,
         mode: go_mode(kind, mode),
         mtime: Time(mtime),
-        // The real access time is not stored, because reading the file for a copy changes that time.
+        // The real access time is not stored, because reading the file for a copy changes that
+        // time.
         atime: Time(mtime),
         ctime: Time(ctime),
         uid,
@@ -105,7 +113,9 @@ fn node(entry: &DraftEntry) -> Node {
         size: 0,
         links: if has_links { links } else { 0 },
         linktarget: String::from_utf8_lossy(&entry.target).into_owned(),
-        linktarget_raw: str::from_utf8(&entry.target).is_err().then(|| Base64(entry.target.clone())),
+        linktarget_raw: str::from_utf8(&entry.target)
+            .is_err()
+            .then(|| Base64(entry.target.clone())),
         extended_attributes: entry.attributes.clone(),
         content: None,
         subtree: None,

@@ -1,4 +1,5 @@
-//! The JSON structures in a repository: indexes, trees (the content of one folder) and snapshots. The field names are those of restic.
+//! The JSON structures in a repository: indexes, trees (the content of one folder) and snapshots.
+//! The field names are those of restic.
 
 use base64::{Engine, prelude::BASE64_STANDARD};
 use serde::{Deserialize, Serialize};
@@ -58,15 +59,18 @@ impl Time {
     }
 
     pub fn system(self) -> SystemTime {
-        SystemTime::from(OffsetDateTime::from_unix_timestamp_nanos(self.0).unwrap_or(OffsetDateTime::UNIX_EPOCH))
+        SystemTime::from(
+            OffsetDateTime::from_unix_timestamp_nanos(self.0).unwrap_or(OffsetDateTime::UNIX_EPOCH),
+        )
     }
 }
 
 impl From<Time> for String {
     fn from(time: Time) -> String {
-        // Go, in which restic is written, refuses times outside of the years 0 to 9999. But a file may have any timestamp, so a time
-        // outside of that range is written as 1970.
-        let text = |time| OffsetDateTime::from_unix_timestamp_nanos(time).ok()?.format(&Rfc3339).ok();
+        // Go, in which restic is written, refuses times outside of the years 0 to 9999. But a file
+        // may have any timestamp, so a time outside of that range is written as 1970.
+        let text =
+            |time| OffsetDateTime::from_unix_timestamp_nanos(time).ok()?.format(&Rfc3339).ok();
         text(time.0).unwrap_or_else(|| "1970-01-01T00:00:00Z".to_owned())
     }
 }
@@ -149,7 +153,8 @@ pub(crate) enum NodeKind {
     Other,
 }
 
-/// An entry of a folder, such as a file, a subfolder or a link. Restic calls it a node; it is not a node of the cluster.
+/// An entry of a folder, such as a file, a subfolder or a link. Restic calls it a node; it is not a
+/// node of the cluster.
 #[derive(Clone, Serialize, Deserialize)]
 pub(crate) struct Node {
     /// The name, escaped by [`quote`].
@@ -231,16 +236,20 @@ pub(crate) fn go_mode(kind: NodeKind, unix: u32) -> u32 {
         NodeKind::Fifo => 1 << 25,
         NodeKind::File | NodeKind::Other => 0,
     };
-    MODE_BITS.iter().filter(|(from, _)| unix & from != 0).fold(unix & 0o777 | of_kind, |mode, (_, to)| mode | to)
+    MODE_BITS
+        .iter()
+        .filter(|(from, _)| unix & from != 0)
+        .fold(unix & 0o777 | of_kind, |mode, (_, to)| mode | to)
 }
 
-/// Extracts the Unix permissions from a Go mode, including the set-user-id, set-group-id and sticky bits.
+/// Extracts the Unix permissions from a Go mode, including the set-user-id, set-group-id and sticky
+/// bits.
 pub(crate) fn unix_mode(go: u32) -> u32 {
     MODE_BITS.iter().filter(|(_, from)| go & from != 0).fold(go & 0o777, |mode, (to, _)| mode | to)
 }
 
-/// Escapes a file name, which may contain any bytes. Restic's format escapes names like Go's `strconv.Quote`, but omits the surrounding
-/// quotes.
+/// Escapes a file name, which may contain any bytes. Restic's format escapes names like Go's
+/// `strconv.Quote`, but omits the surrounding quotes.
 pub(crate) fn quote(name: &[u8]) -> String {
     let mut quoted = String::with_capacity(name.len());
     for part in name.utf8_chunks() {
@@ -256,8 +265,8 @@ pub(crate) fn quote(name: &[u8]) -> String {
     quoted
 }
 
-/// The inverse of [`quote`]. Returns `None` if the result is not a valid file name: it is empty, `.` or `..`, or contains a slash or a zero
-/// byte.
+/// The inverse of [`quote`]. Returns `None` if the result is not a valid file name: it is empty,
+/// `.` or `..`, or contains a slash or a zero byte.
 pub(crate) fn unquote(quoted: &str) -> Option<Vec<u8>> {
     let mut name = Vec::with_capacity(quoted.len());
     let mut rest = quoted;
@@ -276,17 +285,31 @@ pub(crate) fn unquote(quoted: &str) -> Option<Vec<u8>> {
             rest = &rest[digits..];
             match sign {
                 b'x' => name.push(u8::try_from(number).ok()?),
-                _ => name.extend_from_slice(char::from_u32(number)?.encode_utf8(&mut [0; 4]).as_bytes()),
+                _ => name
+                    .extend_from_slice(char::from_u32(number)?.encode_utf8(&mut [0; 4]).as_bytes()),
             }
             continue;
         }
-        let (_, byte) = [(b'a', 7), (b'b', 8), (b'f', 12), (b'n', 10), (b'r', 13), (b't', 9), (b'v', 11), (b'\\', b'\\'), (b'"', b'"')]
-            .into_iter()
-            .find(|(from, _)| *from == sign)?;
+        let (_, byte) = [
+            (b'a', 7),
+            (b'b', 8),
+            (b'f', 12),
+            (b'n', 10),
+            (b'r', 13),
+            (b't', 9),
+            (b'v', 11),
+            (b'\\', b'\\'),
+            (b'"', b'"'),
+        ]
+        .into_iter()
+        .find(|(from, _)| *from == sign)?;
         name.push(byte);
     }
     name.extend_from_slice(rest.as_bytes());
-    let is_name = !name.is_empty() && name != b"." && name != b".." && !name.iter().any(|byte| matches!(byte, 0 | b'/'));
+    let is_name = !name.is_empty()
+        && name != b"."
+        && name != b".."
+        && !name.iter().any(|byte| matches!(byte, 0 | b'/'));
     is_name.then_some(name)
 }
 
@@ -296,18 +319,44 @@ mod tests {
 
     #[test]
     fn every_name_of_a_file_survives_quoting() {
-        let names: [&[u8]; 8] =
-            [b"a", b"a b", "Käse 🧀".as_bytes(), b"\xff\xfe", b"a\"b\\c", b"tab\tline\n", b"\x7f\x01", "\u{85}\u{feff}".as_bytes()];
+        let names: [&[u8]; 8] = [
+            b"a",
+            b"a b",
+            "Käse 🧀".as_bytes(),
+            b"\xff\xfe",
+            b"a\"b\\c",
+            b"tab\tline\n",
+            b"\x7f\x01",
+            "\u{85}\u{feff}".as_bytes(),
+        ];
         for name in names {
             assert_eq!(unquote(&quote(name)).as_deref(), Some(name), "{}", quote(name));
         }
         // Escape sequences that Go writes.
-        assert_eq!(unquote(r"\a\t\x7f\u0085\U0001f9c0\xff").as_deref(), Some(&b"\x07\t\x7f\xc2\x85\xf0\x9f\xa7\x80\xff"[..]));
+        assert_eq!(
+            unquote(r"\a\t\x7f\u0085\U0001f9c0\xff").as_deref(),
+            Some(&b"\x07\t\x7f\xc2\x85\xf0\x9f\xa7\x80\xff"[..])
+        );
     }
 
     #[test]
     fn what_is_no_name_of_a_file_is_refused() {
-        for quoted in ["", ".", "..", "a/b", "/", r"\x2e\x2e", r"\x00", r"a\u002fb", r"\", r"\x1", r"\xzz", r"\ud800", r"\q", r"\xé"] {
+        for quoted in [
+            "",
+            ".",
+            "..",
+            "a/b",
+            "/",
+            r"\x2e\x2e",
+            r"\x00",
+            r"a\u002fb",
+            r"\",
+            r"\x1",
+            r"\xzz",
+            r"\ud800",
+            r"\q",
+            r"\xé",
+        ] {
             assert_eq!(unquote(quoted), None, "{quoted}");
         }
     }
@@ -315,10 +364,14 @@ mod tests {
     #[test]
     fn times_and_modes_survive() {
         for time in [Time::new(0, 0), Time::new(-5, 7), Time::new(1_700_000_000, 123_456_789)] {
-            assert_eq!(Time::try_from(String::from(time)).expect("a formatted time should parse"), time);
+            assert_eq!(
+                Time::try_from(String::from(time)).expect("a formatted time should parse"),
+                time
+            );
             assert_eq!(Time::new(time.seconds(), time.nanoseconds()), time);
         }
-        let zone = Time::try_from("2022-08-25T22:12:01.5+02:00".to_owned()).expect("restic writes local time");
+        let zone = Time::try_from("2022-08-25T22:12:01.5+02:00".to_owned())
+            .expect("restic writes local time");
         assert_eq!(String::from(zone), "2022-08-25T20:12:01.5Z");
         assert_eq!(String::from(Time::new(i64::MAX, 0)), "1970-01-01T00:00:00Z");
         for mode in [0o755, 0o4755, 0o2770, 0o1777, 0] {

@@ -1,4 +1,5 @@
-//! The index lists the chunks in the repository and their locations. At 32 bytes per chunk, it is the crate's largest consumer of memory.
+//! The index lists the chunks in the repository and their locations. At 32 bytes per chunk, it is
+//! the crate's largest consumer of memory.
 
 use crate::{
     format::{Id, IndexPack},
@@ -9,10 +10,12 @@ use std::collections::BTreeSet;
 /// New entries stay in `fresh` until there are this many. Then they move to `sorted`.
 const FRESH_MAX: usize = 16_384;
 
-/// The first half of an id. These 128 bits are enough: the chance that two given chunks share them is only 1 in 2^128.
+/// The first half of an id. These 128 bits are enough: the chance that two given chunks share them
+/// is only 1 in 2^128.
 type Half = [u8; 16];
 
-/// The location of a blob (a chunk or a tree) in its pack. A pack is a file of the repository that contains many blobs.
+/// The location of a blob (a chunk or a tree) in its pack. A pack is a file of the repository that
+/// contains many blobs.
 #[derive(Clone, Copy)]
 pub(crate) struct Blob {
     half: Half,
@@ -26,7 +29,11 @@ pub(crate) struct Blob {
 impl Blob {
     /// The length of the chunk or tree itself.
     pub(crate) fn plain_length(&self) -> u64 {
-        if self.plain > 0 { self.plain.into() } else { u64::from(self.length).saturating_sub((NONCE_BYTES + TAG_BYTES) as u64) }
+        if self.plain > 0 {
+            self.plain.into()
+        } else {
+            u64::from(self.length).saturating_sub((NONCE_BYTES + TAG_BYTES) as u64)
+        }
     }
 
     /// Whether `digest` matches the id of this blob.
@@ -65,8 +72,9 @@ impl Index {
         self.sorted.dedup_by_key(|blob| blob.half);
     }
 
-    /// Records a new chunk or tree, so that it is not stored twice. Its location is not kept in memory, because the process that makes a
-    /// copy never reads the blobs that it has written. Only the index file records the location.
+    /// Records a new chunk or tree, so that it is not stored twice. Its location is not kept in
+    /// memory, because the process that makes a copy never reads the blobs that it has written.
+    /// Only the index file records the location.
     pub(crate) fn add(&mut self, id: &Id) {
         self.fresh.insert(half(id));
         if self.fresh.len() < FRESH_MAX {
@@ -94,8 +102,8 @@ impl Index {
         self.sorted.binary_search_by_key(&half, |blob| blob.half).ok()
     }
 
-    /// Returns the pack that contains the blob at this position of the index, and the blob's location in that pack. Returns `None` if this
-    /// process wrote the blob.
+    /// Returns the pack that contains the blob at this position of the index, and the blob's
+    /// location in that pack. Returns `None` if this process wrote the blob.
     pub(crate) fn at(&self, position: usize) -> Option<(Id, Blob)> {
         let blob = self.sorted[position];
         Some((*self.packs.get(blob.pack as usize)?, blob))
@@ -145,7 +153,11 @@ mod tests {
         let mut index = Index::default();
         let id = |number: u32| Id(sha256(&number.to_le_bytes()));
         (0..1_050_000).for_each(|number| index.add(&id(number)));
-        assert!(index.len() == 1_050_000 && index.sorted.is_sorted_by(|one, next| one.half < next.half));
-        assert!((0..1_100_000).step_by(97).all(|number| index.has(&id(number)) == (number < 1_050_000)));
+        assert!(
+            index.len() == 1_050_000 && index.sorted.is_sorted_by(|one, next| one.half < next.half)
+        );
+        assert!(
+            (0..1_100_000).step_by(97).all(|number| index.has(&id(number)) == (number < 1_050_000))
+        );
     }
 }

@@ -1,16 +1,18 @@
 //! Copies the data of volumes into a restic-format repository, and restores the data from there.
 //!
-//! A copy must be readable without Disco, because Disco itself may be broken when the copy is needed. So the repository has the format of
-//! [restic](https://restic.readthedocs.io/en/stable/100_references.html) (version 2), and `restic` can list, check and restore it with the
-//! password [`RepositorySecret::password`]. Disco does not run restic itself, because restic needs ten times as much memory as this crate and cannot
-//! pause services.
+//! A copy must be readable without Disco, because Disco itself may be broken when the copy is
+//! needed. So the repository has the format of
+//! [restic](https://restic.readthedocs.io/en/stable/100_references.html) (version 2), and `restic`
+//! can list, check and restore it with the password [`RepositorySecret::password`]. Disco does not
+//! run restic itself, because restic needs ten times as much memory as this crate and cannot pause
+//! services.
 //!
-//! A repository holds the copies of one volume, or of several volumes that are copied together. The caller must ensure that only one
-//! process writes to a repository at a time. A process that is killed leaves a valid repository. At worst, the repository contains data
-//! that no snapshot uses.
+//! A repository holds the copies of one volume, or of several volumes that are copied together. The
+//! caller must ensure that only one process writes to a repository at a time. A process that is
+//! killed leaves a valid repository. At worst, the repository contains data that no snapshot uses.
 //!
-//! All calls block. Disco runs them in a separate, short-lived process, because they need up to 24 MB of memory, and more for very
-//! large volumes (docs/figures.md).
+//! All calls block. Disco runs them in a separate, short-lived process, because they need up to 24
+//! MB of memory, and more for very large volumes (docs/figures.md).
 
 #![warn(unreachable_pub)]
 #![forbid(unsafe_code)]
@@ -58,30 +60,34 @@ pub use restore::{UnfinishedRestore, restore};
 /// The maximum number of bytes that [`RepositoryStorage::get`] returns.
 pub const GET_BYTES_MAX: u64 = 32 << 20;
 
-/// The secret of a repository: 32 random bytes. It gives read and write access to all copies in the repository.
+/// The secret of a repository: 32 random bytes. It gives read and write access to all copies in the
+/// repository.
 #[derive(Clone)]
 pub struct RepositorySecret(pub [u8; 32]);
 
 /// How to make a copy.
 #[derive(Clone, Debug)]
 pub struct CopyOptions {
-    /// A folder on a local disk for data that is waiting to be uploaded. The files in it have no names, so nothing remains after a crash.
+    /// A folder on a local disk for data that is waiting to be uploaded. The files in it have no
+    /// names, so nothing remains after a crash.
     pub spool: PathBuf,
-    /// The maximum number of bytes that may wait in `spool` as they were read. As many again may wait compressed. If it is below 32 MiB,
-    /// memory is used instead.
+    /// The maximum number of bytes that may wait in `spool` as they were read. As many again may
+    /// wait compressed. If it is below 32 MiB, memory is used instead.
     pub spool_bytes_max: u64,
     /// The name of the machine, which `restic snapshots` shows.
     pub host: String,
     /// Tags of the snapshot. `restic snapshots --tag` filters snapshots by tag.
     pub tags: Vec<String>,
-    /// Patterns for files and folders that are not copied. The wildcards `*` and `?` never match a `/`. A pattern that contains `/` is a
-    /// path from the top of the volume. A pattern without `/` matches a name in any folder.
+    /// Patterns for files and folders that are not copied. The wildcards `*` and `?` never match a
+    /// `/`. A pattern that contains `/` is a path from the top of the volume. A pattern without `/`
+    /// matches a name in any folder.
     pub skip: Vec<String>,
-    /// How long the services may be paused. If reading the changed files takes longer, the copy fails. If the value is zero, the files are
-    /// read once, without a pause.
+    /// How long the services may be paused. If reading the changed files takes longer, the copy
+    /// fails. If the value is zero, the files are read once, without a pause.
     pub pause_max: Duration,
-    /// The id of the previous snapshot in this repository, or its first digits. If that snapshot is gone, the repository is damaged. With
-    /// `None`, the copy looks for a parent, which takes more requests.
+    /// The id of the previous snapshot in this repository, or its first digits. If that snapshot is
+    /// gone, the repository is damaged. With `None`, the copy looks for a parent, which takes more
+    /// requests.
     pub parent: Option<String>,
 }
 
@@ -111,7 +117,8 @@ pub struct RestoreSummary {
     pub files: u64,
     /// Their total size. A file with several hard links counts once for each link.
     pub bytes: u64,
-    /// Number of files and folders whose owner or extended attributes could not be set, because this process lacks permission.
+    /// Number of files and folders whose owner or extended attributes could not be set, because
+    /// this process lacks permission.
     pub without_owner: u64,
 }
 
@@ -142,7 +149,8 @@ pub struct Snapshot {
 /// Creates the repository. If it already exists, only replaces a lost key file or `config`.
 ///
 /// # Errors
-/// An operation on `place` failed, or `place` already holds a repository that is damaged or has a different secret.
+/// An operation on `place` failed, or `place` already holds a repository that is damaged or has a
+/// different secret.
 pub fn create(place: &mut dyn RepositoryStorage, secret: &RepositorySecret) -> Result<(), Error> {
     let exists = match place.get("config", 0, 0) {
         Ok(_) => true,
@@ -152,7 +160,9 @@ pub fn create(place: &mut dyn RepositoryStorage, secret: &RepositorySecret) -> R
     if exists && Repository::open(place, secret)?.has_key_file()? {
         return Ok(());
     }
-    let mut put = |name: &str, bytes: &[u8]| place.put(name, bytes.len() as u64, &mut &*bytes).map_err(place_error("write", name));
+    let mut put = |name: &str, bytes: &[u8]| {
+        place.put(name, bytes.len() as u64, &mut &*bytes).map_err(place_error("write", name))
+    };
     let key = secret.key_file(copy::now().into());
     put(&format!("keys/{}", Id(sha256(&key))), &key)?;
     if exists {
@@ -160,17 +170,24 @@ pub fn create(place: &mut dyn RepositoryStorage, secret: &RepositorySecret) -> R
     }
     let mut id = [0; 32];
     seal::random(&mut id);
-    // Restic uses this polynomial to cut its own chunks. The polynomial must be irreducible. This value comes from restic's tests.
+    // Restic uses this polynomial to cut its own chunks. The polynomial must be irreducible. This
+    // value comes from restic's tests.
     let config = Config { version: 2, id: Id(id), chunker_polynomial: "3DA3358B4DC173".to_owned() };
     // The file `config` is written last, because the repository exists as soon as this file does.
-    put("config", &secret.key().seal(&serde_json::to_vec(&config).expect("all fields are text and numbers")))
+    put(
+        "config",
+        &secret.key().seal(&serde_json::to_vec(&config).expect("all fields are text and numbers")),
+    )
 }
 
 /// Finds the snapshots in the repository, the oldest first.
 ///
 /// # Errors
 /// An operation on `place` failed, or a file is damaged.
-pub fn snapshots(place: &mut dyn RepositoryStorage, secret: &RepositorySecret) -> Result<Vec<Snapshot>, Error> {
+pub fn snapshots(
+    place: &mut dyn RepositoryStorage,
+    secret: &RepositorySecret,
+) -> Result<Vec<Snapshot>, Error> {
     let snapshots = Repository::open(place, secret)?.snapshots()?;
     let public = |(id, file): (Id, format::SnapshotFile)| Snapshot {
         id: id.to_string(),

@@ -1,8 +1,10 @@
-//! Merges small index files, so that the number of files that a copy or a restore reads does not grow with the number of copies.
+//! Merges small index files, so that the number of files that a copy or a restore reads does not
+//! grow with the number of copies.
 //!
-//! A node may add files to a repository, but never delete one. So the small files stay until the next pruning, and the merged file names them in `supersedes`.
-//! Readers begin with the longest files, and skip those that are superseded. So a merge is one write, which neither a crash nor a reader
-//! can see in part, and the small files stand in if the merged one is lost.
+//! A node may add files to a repository, but never delete one. So the small files stay until the
+//! next pruning, and the merged file names them in `supersedes`. Readers begin with the longest
+//! files, and skip those that are superseded. So a merge is one write, which neither a crash nor a
+//! reader can see in part, and the small files stand in if the merged one is lost.
 
 use crate::{
     Error,
@@ -11,25 +13,36 @@ use crate::{
 };
 use std::ops::Range;
 
-/// Only files of similar length are merged, so that an entry is written only a few times. Longer files than these are never merged.
+/// Only files of similar length are merged, so that an entry is written only a few times. Longer
+/// files than these are never merged.
 const CLASSES: [Range<u64>; 3] = [0..4 << 10, 4 << 10..32 << 10, 32 << 10..256 << 10];
 /// A class is merged when it has this many files.
 const FILES_MIN: usize = 8;
 /// The total length of the files that are merged into one. It limits the memory for a merge.
 const BYTES_MAX: u64 = 2 << 20;
 
-/// The groups of files that should each become one file. `files`: those that are not superseded, with their lengths.
+/// The groups of files that should each become one file. `files`: those that are not superseded,
+/// with their lengths.
 pub(crate) fn due(files: &[(Id, u64)]) -> Vec<Vec<Id>> {
     let mut groups = Vec::new();
     for class in CLASSES {
-        let ids: Vec<Id> = files.iter().filter(|(_, length)| class.contains(length)).map(|(id, _)| *id).collect();
-        groups.extend(ids.chunks((BYTES_MAX / class.end) as usize).filter(|group| group.len() >= FILES_MIN).map(<[Id]>::to_vec));
+        let ids: Vec<Id> =
+            files.iter().filter(|(_, length)| class.contains(length)).map(|(id, _)| *id).collect();
+        groups.extend(
+            ids.chunks((BYTES_MAX / class.end) as usize)
+                .filter(|group| group.len() >= FILES_MIN)
+                .map(<[Id]>::to_vec),
+        );
     }
     groups
 }
 
 /// Adds the content of these index files to `merged`.
-pub(crate) fn absorb(repository: &mut Repository<'_>, group: &[Id], merged: &mut IndexFile) -> Result<(), Error> {
+pub(crate) fn absorb(
+    repository: &mut Repository<'_>,
+    group: &[Id],
+    merged: &mut IndexFile,
+) -> Result<(), Error> {
     for id in group {
         let file: IndexFile = repository.file(&format!("index/{id}"))?;
         merged.packs.extend(file.packs);

@@ -1,7 +1,9 @@
-//! Collects blobs (chunks and trees) in larger files, called packs, and uploads the packs to the repository.
+//! Collects blobs (chunks and trees) in larger files, called packs, and uploads the packs to the
+//! repository.
 //!
-//! A pack is first built in a local file. It cannot be uploaded before it is complete, because its name is the digest of its whole content.
-//! While services are paused, finished packs stay on this machine, because a slow upload would prolong the pause.
+//! A pack is first built in a local file. It cannot be uploaded before it is complete, because its
+//! name is the digest of its whole content. While services are paused, finished packs stay on this
+//! machine, because a slow upload would prolong the pause.
 
 use crate::{
     Error, RepositoryStorage,
@@ -23,8 +25,9 @@ use zstd::bulk::Compressor;
 
 /// A pack is finished when it reaches this size, or has `INDEX_BLOBS` blobs.
 const PACK_BYTES: u64 = 16 << 20;
-/// A new index file is written once this many blobs (or `INDEX_PACKS` packs) have been uploaded since the last one. After a crash, the next
-/// copy reuses all data that is listed in an index file.
+/// A new index file is written once this many blobs (or `INDEX_PACKS` packs) have been uploaded
+/// since the last one. After a crash, the next copy reuses all data that is listed in an index
+/// file.
 const INDEX_BLOBS: usize = 16_384;
 const INDEX_PACKS: usize = 32;
 
@@ -34,7 +37,8 @@ pub(crate) struct Packs<'a> {
     compressor: Compressor<'static>,
     /// Holds one encrypted blob. The buffer is reused, so that memory does not become fragmented.
     buffer: Vec<u8>,
-    /// The open packs. Chunks and trees go into separate packs, because restic reads them differently.
+    /// The open packs. Chunks and trees go into separate packs, because restic reads them
+    /// differently.
     open: [Option<Pack>; 2],
     /// Finished packs that are not in the repository yet.
     waiting: Vec<(File, u64, IndexPack)>,
@@ -57,16 +61,34 @@ impl<'a> Packs<'a> {
         let buffer = Vec::new();
         let open = [None, None];
         let waiting = Vec::new();
-        Ok(Packs { spool, key, compressor, buffer, open, waiting, unlisted: IndexFile::default(), new_bytes: 0 })
+        Ok(Packs {
+            spool,
+            key,
+            compressor,
+            buffer,
+            open,
+            waiting,
+            unlisted: IndexFile::default(),
+            new_bytes: 0,
+        })
     }
 
     /// Like [`Packs::add`], but uploads a finished pack at once.
-    pub(crate) fn store(&mut self, repository: &mut Repository<'_>, kind: BlobKind, bytes: &[u8]) -> Result<Id, Error> {
+    pub(crate) fn store(
+        &mut self,
+        repository: &mut Repository<'_>,
+        kind: BlobKind,
+        bytes: &[u8],
+    ) -> Result<Id, Error> {
         let id = self.add(&mut repository.index, kind, bytes)?;
         self.upload(repository.place).map(|()| id)
     }
 
-    pub(crate) fn store_tree(&mut self, repository: &mut Repository<'_>, tree: BuiltTree) -> Result<Id, Error> {
+    pub(crate) fn store_tree(
+        &mut self,
+        repository: &mut Repository<'_>,
+        tree: BuiltTree,
+    ) -> Result<Id, Error> {
         match tree {
             BuiltTree::Plain(json) => self.store(repository, BlobKind::Tree, &json),
             BuiltTree::Compressed { id, .. } if repository.index.has(&id) => Ok(id),
@@ -82,7 +104,12 @@ impl<'a> Packs<'a> {
     }
 
     /// Adds a chunk or a tree, unless the repository already has it. Does not use the network.
-    pub(crate) fn add(&mut self, index: &mut Index, kind: BlobKind, bytes: &[u8]) -> Result<Id, Error> {
+    pub(crate) fn add(
+        &mut self,
+        index: &mut Index,
+        kind: BlobKind,
+        bytes: &[u8],
+    ) -> Result<Id, Error> {
         let id = Id(sha256(bytes));
         if index.has(&id) {
             return Ok(id);
@@ -97,14 +124,24 @@ impl<'a> Packs<'a> {
     }
 
     /// Stores a blob whose present pack is to be deleted.
-    pub(crate) fn store_again(&mut self, place: &mut dyn RepositoryStorage, kind: BlobKind, id: Id, bytes: &[u8]) -> Result<(), Error> {
+    pub(crate) fn store_again(
+        &mut self,
+        place: &mut dyn RepositoryStorage,
+        kind: BlobKind,
+        id: Id,
+        bytes: &[u8],
+    ) -> Result<(), Error> {
         let plain = self.fill_buffer(bytes).map_err(self.spool_error())?;
         self.append(kind, id, plain)?;
         self.upload(place)
     }
 
     /// Uploads all remaining packs, and lists them in an index file together with `others`.
-    pub(crate) fn flush_with(&mut self, place: &mut dyn RepositoryStorage, others: Vec<IndexPack>) -> Result<(), Error> {
+    pub(crate) fn flush_with(
+        &mut self,
+        place: &mut dyn RepositoryStorage,
+        others: Vec<IndexPack>,
+    ) -> Result<(), Error> {
         self.finish(false)?;
         self.finish(true)?;
         self.upload(place)?;
@@ -118,13 +155,23 @@ impl<'a> Packs<'a> {
         let is_tree = kind == BlobKind::Tree;
         if self.open[usize::from(is_tree)].is_none() {
             let file = self.spool.file()?;
-            self.open[usize::from(is_tree)] =
-                Some(Pack { file, digest: digest::Context::new(&digest::SHA256), length: 0, blobs: Vec::new() });
+            self.open[usize::from(is_tree)] = Some(Pack {
+                file,
+                digest: digest::Context::new(&digest::SHA256),
+                length: 0,
+                blobs: Vec::new(),
+            });
         }
         let pack = self.open[usize::from(is_tree)].as_mut().expect("it was just opened");
         let offset = pack.length.try_into().expect("a pack is far below 4 GiB");
         let result = pack.append(&self.buffer);
-        pack.blobs.push(IndexBlob { id, kind, offset, length: self.buffer.len() as u32, uncompressed_length: plain });
+        pack.blobs.push(IndexBlob {
+            id,
+            kind,
+            offset,
+            length: self.buffer.len() as u32,
+            uncompressed_length: plain,
+        });
         let is_full = pack.length >= PACK_BYTES || pack.blobs.len() >= INDEX_BLOBS;
         result.map_err(self.spool_error())?;
         self.new_bytes += self.buffer.len() as u64;
@@ -145,10 +192,16 @@ impl<'a> Packs<'a> {
             header.extend(blob.id.0);
         }
         let sealed = self.key.seal(&header);
-        let written =
-            pack.append(&sealed).and_then(|()| pack.append(&(sealed.len() as u32).to_le_bytes())).and_then(|()| pack.file.rewind());
+        let written = pack
+            .append(&sealed)
+            .and_then(|()| pack.append(&(sealed.len() as u32).to_le_bytes()))
+            .and_then(|()| pack.file.rewind());
         written.map_err(self.spool_error())?;
-        self.waiting.push((pack.file, pack.length, IndexPack { id: pack.digest.into(), blobs: pack.blobs }));
+        self.waiting.push((
+            pack.file,
+            pack.length,
+            IndexPack { id: pack.digest.into(), blobs: pack.blobs },
+        ));
         Ok(())
     }
 
@@ -160,10 +213,15 @@ impl<'a> Packs<'a> {
             self.unlisted.packs.push(pack);
         }
         let blobs: usize = self.unlisted.packs.iter().map(|pack| pack.blobs.len()).sum();
-        if blobs >= INDEX_BLOBS || self.unlisted.packs.len() >= INDEX_PACKS { self.list(place) } else { Ok(()) }
+        if blobs >= INDEX_BLOBS || self.unlisted.packs.len() >= INDEX_PACKS {
+            self.list(place)
+        } else {
+            Ok(())
+        }
     }
 
-    /// Uploads all remaining packs and lists them in an index file, so that a snapshot may refer to their blobs.
+    /// Uploads all remaining packs and lists them in an index file, so that a snapshot may refer to
+    /// their blobs.
     pub(crate) fn flush(&mut self, repository: &mut Repository<'_>) -> Result<(), Error> {
         self.finish(false)?;
         self.finish(true)?;
@@ -181,10 +239,16 @@ impl<'a> Packs<'a> {
     }
 
     /// Writes a file that is not a pack: an index or a snapshot.
-    pub(crate) fn write(&mut self, place: &mut dyn RepositoryStorage, folder: &str, content: &impl Serialize) -> Result<Id, Error> {
+    pub(crate) fn write(
+        &mut self,
+        place: &mut dyn RepositoryStorage,
+        folder: &str,
+        content: &impl Serialize,
+    ) -> Result<Id, Error> {
         let compress = || {
             // A first byte of 2 means that the rest is compressed.
-            let mut json = BufWriter::new(zstd::Encoder::new([&[0; NONCE_BYTES][..], &[2]].concat(), 1)?);
+            let mut json =
+                BufWriter::new(zstd::Encoder::new([&[0; NONCE_BYTES][..], &[2]].concat(), 1)?);
             serde_json::to_writer(&mut json, content)?;
             json.into_inner()?.finish()
         };
@@ -192,7 +256,9 @@ impl<'a> Packs<'a> {
         self.key.seal_in_place(&mut sealed);
         let id = Id(sha256(&sealed));
         let name = format!("{folder}/{id}");
-        place.put(&name, sealed.len() as u64, &mut &*sealed).map_err(place_error("write", &name))?;
+        place
+            .put(&name, sealed.len() as u64, &mut &*sealed)
+            .map_err(place_error("write", &name))?;
         self.new_bytes += sealed.len() as u64;
         Ok(id)
     }
@@ -202,8 +268,8 @@ impl<'a> Packs<'a> {
         move |source| spool.failed(source)
     }
 
-    /// Compresses `bytes` into `buffer`, leaving room for the nonce at the start. Returns the uncompressed length, or 0 if the bytes are
-    /// stored without compression.
+    /// Compresses `bytes` into `buffer`, leaving room for the nonce at the start. Returns the
+    /// uncompressed length, or 0 if the bytes are stored without compression.
     fn fill_buffer(&mut self, bytes: &[u8]) -> io::Result<u32> {
         self.buffer.clear();
         self.buffer.resize(NONCE_BYTES + zstd::zstd_safe::compress_bound(bytes.len()), 0);

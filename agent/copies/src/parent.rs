@@ -1,4 +1,5 @@
-//! Finds the previous copy, and turns its trees into a draft, so that the first pass reads only the files that have changed since.
+//! Finds the previous copy, and turns its trees into a draft, so that the first pass reads only the
+//! files that have changed since.
 
 use crate::{
     Error,
@@ -12,27 +13,42 @@ use crate::{
 use rustix::fs::{AtFlags, StatxFlags, statx};
 use std::sync::LazyLock;
 
-/// If the caller names no parent, it is the newest of at most this many snapshots. An older parent only means that more files are read.
+/// If the caller names no parent, it is the newest of at most this many snapshots. An older parent
+/// only means that more files are read.
 const CANDIDATES_MAX: usize = 32;
 
 static ZEROS_ID: LazyLock<Id> = LazyLock::new(|| Id(sha256(&vec![0; ZEROS as usize])));
 
 /// `named`: see [`Options::parent`](crate::Options::parent).
-pub(crate) fn find(repository: &mut Repository<'_>, named: Option<&str>, paths: &[String]) -> Result<Option<(Id, SnapshotFile)>, Error> {
+pub(crate) fn find(
+    repository: &mut Repository<'_>,
+    named: Option<&str>,
+    paths: &[String],
+) -> Result<Option<(Id, SnapshotFile)>, Error> {
     let prefix = named.unwrap_or_default();
     let ids = match Id::try_from(prefix.to_owned()) {
         Ok(id) => vec![id],
-        Err(_) => repository.list("snapshots")?.into_iter().map(|(id, _)| id).filter(|id| id.to_string().starts_with(prefix)).collect(),
+        Err(_) => repository
+            .list("snapshots")?
+            .into_iter()
+            .map(|(id, _)| id)
+            .filter(|id| id.to_string().starts_with(prefix))
+            .collect(),
     };
     if named.is_some() && ids.is_empty() {
         return Err(damaged(&format!("snapshots/{prefix}"), "it is missing"));
     }
     let read = |id| Ok((id, repository.file(&format!("snapshots/{id}"))?));
-    let snapshots: Vec<(Id, SnapshotFile)> = ids.into_iter().take(CANDIDATES_MAX).map(read).collect::<Result<_, Error>>()?;
-    Ok(snapshots.into_iter().filter(|(_, snapshot)| snapshot.paths == paths).max_by_key(|(_, snapshot)| snapshot.time))
+    let snapshots: Vec<(Id, SnapshotFile)> =
+        ids.into_iter().take(CANDIDATES_MAX).map(read).collect::<Result<_, Error>>()?;
+    Ok(snapshots
+        .into_iter()
+        .filter(|(_, snapshot)| snapshot.paths == paths)
+        .max_by_key(|(_, snapshot)| snapshot.time))
 }
 
-/// Tells a folder from others that take its place, for example after a restore: its inode, and when that was created.
+/// Tells a folder from others that take its place, for example after a restore: its inode, and when
+/// that was created.
 pub(crate) fn origin(top: &SourceFolder<'_>) -> Result<String, Error> {
     let about = statx(&top.folder, "", AtFlags::EMPTY_PATH, StatxFlags::INO | StatxFlags::BTIME);
     let about = about.map_err(|error| top.failed(b"", error.into()))?;
@@ -40,15 +56,38 @@ pub(crate) fn origin(top: &SourceFolder<'_>) -> Result<String, Error> {
 }
 
 /// Adds the nodes of a tree, and all below them, to the draft.
-pub(crate) fn import(repository: &mut Repository<'_>, tree: &Id, depth: usize, draft: &mut DraftWriter<'_>) -> Result<(), Error> {
+pub(crate) fn import(
+    repository: &mut Repository<'_>,
+    tree: &Id,
+    depth: usize,
+    draft: &mut DraftWriter<'_>,
+) -> Result<(), Error> {
     for node in repository.nodes(tree)? {
         let node = node?;
-        let name = unquote(&node.name).ok_or_else(|| damaged(&format!("tree {tree}"), "it contains an invalid file name"))?;
+        let name = unquote(&node.name)
+            .ok_or_else(|| damaged(&format!("tree {tree}"), "it contains an invalid file name"))?;
         // If an index file was lost, the files that it has listed count as new.
         let Some(pieces) = pieces(repository, &node) else { continue };
-        let Node { kind, mode, uid, gid, mtime, ctime, inode, device_id: device, links, size, .. } = node;
-        let about = FileMetadata { kind, mode: unix_mode(mode), uid, gid, mtime: mtime.0, ctime: ctime.0, inode, device, links, size };
-        draft.add(&DraftEntry { attributes: node.extended_attributes, pieces, ..DraftEntry::new(depth, name, about) })?;
+        let Node {
+            kind, mode, uid, gid, mtime, ctime, inode, device_id: device, links, size, ..
+        } = node;
+        let about = FileMetadata {
+            kind,
+            mode: unix_mode(mode),
+            uid,
+            gid,
+            mtime: mtime.0,
+            ctime: ctime.0,
+            inode,
+            device,
+            links,
+            size,
+        };
+        draft.add(&DraftEntry {
+            attributes: node.extended_attributes,
+            pieces,
+            ..DraftEntry::new(depth, name, about)
+        })?;
         if let Some(tree) = node.subtree.filter(|_| depth <= DEPTH_MAX) {
             import(repository, &tree, depth + 1, draft)?;
         }
@@ -64,7 +103,11 @@ fn pieces(repository: &Repository<'_>, node: &Node) -> Option<Vec<FilePiece>> {
             (true, _) => pieces.push(FilePiece::Zeros(1)),
             (false, _) => {
                 let (_, blob) = repository.index.at(repository.index.position(id)?)?;
-                pieces.push(FilePiece::Chunk { id: id.0, length: blob.plain_length() as u32, fingerprint: None });
+                pieces.push(FilePiece::Chunk {
+                    id: id.0,
+                    length: blob.plain_length() as u32,
+                    fingerprint: None,
+                });
             }
         }
     }

@@ -1,10 +1,12 @@
-//! Keeps the pause of the services short. In the pause, changed data is only held. It is cut, hashed and compressed afterwards.
+//! Keeps the pause of the services short. In the pause, changed data is only held. It is cut,
+//! hashed and compressed afterwards.
 //!
-//! Where the file system can, a changed file is cloned (ioctl_ficlone(2)), which reads none of its data. Elsewhere the file is compared
-//! with its earlier chunks, and the parts that differ are set aside in the spool.
+//! Where the file system can, a changed file is cloned (ioctl_ficlone(2)), which reads none of its
+//! data. Elsewhere the file is compared with its earlier chunks, and the parts that differ are set
+//! aside in the spool.
 //!
-//! A clone takes time for each extent of the file, and what the services overwrite while a clone exists becomes new extents. So each clone
-//! is closed as soon as it is read.
+//! A clone takes time for each extent of the file, and what the services overwrite while a clone
+//! exists becomes new extents. So each clone is closed as soon as it is read.
 
 use crate::{Error, pieces::FilePiece, spool::Spool};
 use rustix::{
@@ -20,9 +22,11 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// A smaller file is read sooner than it is cloned, because a clone waits until the file's dirty pages are on the disk.
+/// A smaller file is read sooner than it is cloned, because a clone waits until the file's dirty
+/// pages are on the disk.
 const CLONE_BYTES_MIN: u64 = 256 << 10;
-/// While a clone exists, the services need new space for all that they overwrite. So a quarter of the clones' size must be free, or this.
+/// While a clone exists, the services need new space for all that they overwrite. So a quarter of
+/// the clones' size must be free, or this.
 const ROOM_ENOUGH: u64 = 4 << 30;
 /// Each clone needs a descriptor. This many are left for folders and packs.
 const OTHER_DESCRIPTORS: u64 = 512;
@@ -49,11 +53,13 @@ impl<'a> Pause<'a> {
         Ok(Pause { switch, began, limit, is_late: false })
     }
 
-    /// Resumes the services if the time is up. The pass still goes on, to find out how long a pause it needs.
+    /// Resumes the services if the time is up. The pass still goes on, to find out how long a pause
+    /// it needs.
     pub(crate) fn tick(&mut self) {
         if !self.is_late && self.began.elapsed() > self.limit {
             self.is_late = true;
-            // This fails if the parent process, which also watches the time, has resumed them already.
+            // This fails if the parent process, which also watches the time, has resumed them
+            // already.
             let _ = (self.switch)(false);
         }
     }
@@ -83,10 +89,23 @@ pub(crate) struct HeldChanges<'a> {
 }
 
 impl<'a> HeldChanges<'a> {
-    pub(crate) fn new<'f>(spool: Spool<'a>, mut folders: impl Iterator<Item = BorrowedFd<'f>>) -> Result<HeldChanges<'a>, Error> {
-        let is_cloned = folders.all(|folder| nameless(folder).and_then(|empty| clone(folder, &empty)).is_ok());
-        let clones_max = if is_cloned { raise_descriptors().saturating_sub(OTHER_DESCRIPTORS) } else { 0 };
-        Ok(HeldChanges { spool, aside: spool.file()?, aside_bytes: 0, clones: VecDeque::new(), clones_max, cloned_bytes: 0, is_cloned })
+    pub(crate) fn new<'f>(
+        spool: Spool<'a>,
+        mut folders: impl Iterator<Item = BorrowedFd<'f>>,
+    ) -> Result<HeldChanges<'a>, Error> {
+        let is_cloned =
+            folders.all(|folder| nameless(folder).and_then(|empty| clone(folder, &empty)).is_ok());
+        let clones_max =
+            if is_cloned { raise_descriptors().saturating_sub(OTHER_DESCRIPTORS) } else { 0 };
+        Ok(HeldChanges {
+            spool,
+            aside: spool.file()?,
+            aside_bytes: 0,
+            clones: VecDeque::new(),
+            clones_max,
+            cloned_bytes: 0,
+            is_cloned,
+        })
     }
 
     /// Clones a file that is in `folder`. Returns false if the file must be read instead.
@@ -96,7 +115,9 @@ impl<'a> HeldChanges<'a> {
         }
         let bytes = self.cloned_bytes.saturating_add(size);
         if (self.clones.len() as u64) < self.clones_max
-            && fstatvfs(file).is_ok_and(|disk| disk.f_bavail.saturating_mul(disk.f_frsize) >= ROOM_ENOUGH.min(bytes / 4))
+            && fstatvfs(file).is_ok_and(|disk| {
+                disk.f_bavail.saturating_mul(disk.f_frsize) >= ROOM_ENOUGH.min(bytes / 4)
+            })
             && let Ok(clone) = clone(folder, file)
         {
             self.clones.push_back(clone);
@@ -107,7 +128,8 @@ impl<'a> HeldChanges<'a> {
         false
     }
 
-    /// Copies the unread pieces of a file to `aside`, and makes them refer to that. Returns false if they do not fit.
+    /// Copies the unread pieces of a file to `aside`, and makes them refer to that. Returns false
+    /// if they do not fit.
     pub(crate) fn try_set_aside(
         &mut self,
         file: &File,
@@ -115,7 +137,11 @@ impl<'a> HeldChanges<'a> {
         pause: &mut Pause<'_>,
         failed: &dyn Fn(io::Error) -> Error,
     ) -> Result<bool, Error> {
-        let bytes: u64 = pieces.iter().filter(|piece| matches!(piece, FilePiece::Unread { .. })).map(FilePiece::length).sum();
+        let bytes: u64 = pieces
+            .iter()
+            .filter(|piece| matches!(piece, FilePiece::Unread { .. }))
+            .map(FilePiece::length)
+            .sum();
         if self.aside_bytes + bytes > self.spool.bytes_max() {
             return Ok(false);
         }
@@ -125,11 +151,15 @@ impl<'a> HeldChanges<'a> {
             let start = self.aside_bytes;
             while from < to {
                 pause.tick();
-                let length = file.read_at(&mut buffer[..(to - from).min(BUFFER_BYTES) as usize], from).map_err(failed)?;
+                let length = file
+                    .read_at(&mut buffer[..(to - from).min(BUFFER_BYTES) as usize], from)
+                    .map_err(failed)?;
                 if length == 0 {
                     break;
                 }
-                self.aside.write_all_at(&buffer[..length], self.aside_bytes).map_err(|error| self.spool.failed(error))?;
+                self.aside
+                    .write_all_at(&buffer[..length], self.aside_bytes)
+                    .map_err(|error| self.spool.failed(error))?;
                 from += length as u64;
                 self.aside_bytes += length as u64;
             }
@@ -139,7 +169,8 @@ impl<'a> HeldChanges<'a> {
     }
 }
 
-/// The clone is made in the file's own folder: it must be on the same mount, and on btrfs it must inherit the same flags.
+/// The clone is made in the file's own folder: it must be on the same mount, and on btrfs it must
+/// inherit the same flags.
 fn clone(folder: BorrowedFd<'_>, file: &File) -> io::Result<File> {
     let clone = nameless(folder)?;
     ioctl_ficlone(&clone, file)?;
@@ -148,11 +179,19 @@ fn clone(folder: BorrowedFd<'_>, file: &File) -> io::Result<File> {
 
 /// Makes a file that the services cannot see. The folder's timestamps do not change.
 fn nameless(folder: BorrowedFd<'_>) -> io::Result<File> {
-    Ok(openat(folder, ".", OFlags::TMPFILE | OFlags::EXCL | OFlags::RDWR | OFlags::CLOEXEC, Mode::RUSR | Mode::WUSR)?.into())
+    Ok(openat(
+        folder,
+        ".",
+        OFlags::TMPFILE | OFlags::EXCL | OFlags::RDWR | OFlags::CLOEXEC,
+        Mode::RUSR | Mode::WUSR,
+    )?
+    .into())
 }
 
 /// Lets this process open as many files as it may, and returns that number.
 fn raise_descriptors() -> u64 {
     let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
-    setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum }).map_or(current, |()| maximum).unwrap_or(u64::MAX)
+    setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum })
+        .map_or(current, |()| maximum)
+        .unwrap_or(u64::MAX)
 }

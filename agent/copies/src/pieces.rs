@@ -8,7 +8,8 @@ use rustix::{
 };
 use std::{fs::File, io, ops::Range, os::unix::fs::FileExt};
 
-/// Holes in sparse files become chunks of this length. The holes are not read, and the chunk of zeros is stored only once.
+/// Holes in sparse files become chunks of this length. The holes are not read, and the chunk of
+/// zeros is stored only once.
 pub(crate) const ZEROS: u64 = 1 << 20;
 
 #[derive(Clone, Copy)]
@@ -17,7 +18,8 @@ pub(crate) enum FilePiece {
     Chunk { id: [u8; 32], length: u32, fingerprint: Option<[u8; 16]> },
     /// This many chunks of zeros.
     Zeros(u64),
-    /// Data that is not stored yet. In a draft, the offsets refer to the data that was set aside in the pause.
+    /// Data that is not stored yet. In a draft, the offsets refer to the data that was set aside in
+    /// the pause.
     Unread { from: u64, to: u64 },
 }
 
@@ -31,8 +33,9 @@ impl FilePiece {
     }
 }
 
-/// Recognizes chunks several times faster than SHA-256. A fingerprint is the tag of an authenticated cipher. Neither the key nor any tag
-/// leaves this process, so one nonce is enough, and nobody can construct two chunks with the same fingerprint.
+/// Recognizes chunks several times faster than SHA-256. A fingerprint is the tag of an
+/// authenticated cipher. Neither the key nor any tag leaves this process, so one nonce is enough,
+/// and nobody can construct two chunks with the same fingerprint.
 pub(crate) struct Fingerprints(LessSafeKey);
 
 impl Fingerprints {
@@ -45,25 +48,41 @@ impl Fingerprints {
         let cipher = if has_aes { &aead::AES_128_GCM } else { &aead::CHACHA20_POLY1305 };
         let mut key = vec![0; cipher.key_len()];
         random(&mut key);
-        Fingerprints(LessSafeKey::new(UnboundKey::new(cipher, &key).expect("the key has the cipher's length")))
+        Fingerprints(LessSafeKey::new(
+            UnboundKey::new(cipher, &key).expect("the key has the cipher's length"),
+        ))
     }
 
     /// Overwrites `chunk`.
     pub(crate) fn of(&self, chunk: &mut [u8]) -> [u8; 16] {
-        let tag = self.0.seal_in_place_separate_tag(Nonce::assume_unique_for_key([0; 12]), Aad::empty(), chunk);
-        tag.expect("a chunk is far below the cipher's limit").as_ref().try_into().expect("a tag has 16 bytes")
+        let tag = self.0.seal_in_place_separate_tag(
+            Nonce::assume_unique_for_key([0; 12]),
+            Aad::empty(),
+            chunk,
+        );
+        tag.expect("a chunk is far below the cipher's limit")
+            .as_ref()
+            .try_into()
+            .expect("a tag has 16 bytes")
     }
 
-    /// Describes the first `size` bytes of a file. The chunks of `old` that are still in their places are kept. The rest is zeros or
-    /// unread. Calls `tick` for each piece that it compares.
-    pub(crate) fn compare(&self, file: &File, size: u64, old: &[FilePiece], tick: &mut dyn FnMut()) -> io::Result<Vec<FilePiece>> {
+    /// Describes the first `size` bytes of a file. The chunks of `old` that are still in their
+    /// places are kept. The rest is zeros or unread. Calls `tick` for each piece that it compares.
+    pub(crate) fn compare(
+        &self,
+        file: &File,
+        size: u64,
+        old: &[FilePiece],
+        tick: &mut dyn FnMut(),
+    ) -> io::Result<Vec<FilePiece>> {
         let mut pieces = Vec::new();
         let mut buffer = Vec::new();
         let (mut described, mut end) = (0, 0);
         for (number, piece) in old.iter().enumerate() {
             let start = end;
             end += piece.length();
-            // The last chunk of a file that has grown is cut again, because it ended only where the file did.
+            // The last chunk of a file that has grown is cut again, because it ended only where the
+            // file did.
             if end > size || end < size && number + 1 == old.len() {
                 break;
             }
@@ -91,7 +110,11 @@ impl Fingerprints {
 }
 
 /// Describes a part of a file as zeros and unread data.
-fn add_unread(file: &File, Range { start: mut from, end }: Range<u64>, pieces: &mut Vec<FilePiece>) -> io::Result<()> {
+fn add_unread(
+    file: &File,
+    Range { start: mut from, end }: Range<u64>,
+    pieces: &mut Vec<FilePiece>,
+) -> io::Result<()> {
     while from < end {
         let mut to = if end - from < ZEROS { end } else { next_data(file, from, end)? };
         let zeros = (to - from) / ZEROS;
@@ -116,7 +139,8 @@ fn add_unread(file: &File, Range { start: mut from, end }: Range<u64>, pieces: &
     Ok(())
 }
 
-/// Returns the offset of the first data at or after `from`, or `end` if the rest of the file is a hole.
+/// Returns the offset of the first data at or after `from`, or `end` if the rest of the file is a
+/// hole.
 fn next_data(file: &File, from: u64, end: u64) -> io::Result<u64> {
     match seek(file, SeekFrom::Data(from)) {
         Ok(position) => Ok(position.clamp(from, end)),

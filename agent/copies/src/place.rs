@@ -1,4 +1,5 @@
-//! The trait `RepositoryStorage`, which stores the files of a repository, and its simplest implementation, a local folder.
+//! The trait `RepositoryStorage`, which stores the files of a repository, and its simplest
+//! implementation, a local folder.
 
 use std::{
     fs::{self, File},
@@ -6,24 +7,26 @@ use std::{
     path::{Component, Path, PathBuf},
 };
 
-/// The storage that holds a repository's files: a folder, another node, or S3. [`is_name`] defines the valid file names.
+/// The storage that holds a repository's files: a folder, another node, or S3. [`is_name`] defines
+/// the valid file names.
 pub trait RepositoryStorage {
-    /// Stores a file atomically. `content` has exactly `length` bytes. If a file of this name already exists, the implementation can assume
-    /// that it has the same content.
+    /// Stores a file atomically. `content` has exactly `length` bytes. If a file of this name
+    /// already exists, the implementation can assume that it has the same content.
     ///
     /// # Errors
     /// The place failed, or cannot be reached.
     fn put(&mut self, name: &str, length: u64, content: &mut dyn Read) -> io::Result<()>;
 
-    /// Reads `length` bytes that begin at `from`, or fewer if the file ends earlier. If `length` is 0, reads up to the end. Callers ask for
-    /// at most [`GET_BYTES_MAX`](crate::GET_BYTES_MAX).
+    /// Reads `length` bytes that begin at `from`, or fewer if the file ends earlier. If `length` is
+    /// 0, reads up to the end. Callers ask for at most [`GET_BYTES_MAX`](crate::GET_BYTES_MAX).
     ///
     /// # Errors
     /// `NotFound` if there is no such file.
     fn get(&mut self, name: &str, from: u64, length: u64) -> io::Result<Vec<u8>>;
 
-    /// Lists the files in `index`, `keys`, `snapshots` or `data/XX`, each with its full name (like `index/…`) and its length. A folder that
-    /// does not exist is treated as empty. For `data`, lists the files of all its subfolders, or none if the place cannot do that.
+    /// Lists the files in `index`, `keys`, `snapshots` or `data/XX`, each with its full name (like
+    /// `index/…`) and its length. A folder that does not exist is treated as empty. For `data`,
+    /// lists the files of all its subfolders, or none if the place cannot do that.
     ///
     /// # Errors
     /// The place failed, or cannot be reached.
@@ -35,18 +38,23 @@ pub trait RepositoryStorage {
     /// The place failed, or cannot be reached.
     fn delete(&mut self, name: &str) -> io::Result<()>;
 
-    /// For a progress bar: there is this much more work. A copy does not know its size beforehand, and does not call this.
+    /// For a progress bar: there is this much more work. A copy does not know its size beforehand,
+    /// and does not call this.
     fn will_process(&mut self, _bytes: u64) {}
 
-    /// This much more work is done. Like the other methods, it is not called while services are paused.
+    /// This much more work is done. Like the other methods, it is not called while services are
+    /// paused.
     fn has_processed(&mut self, _bytes: u64) {}
 }
 
-/// Whether `name` is a valid name for a file of a repository. The valid names are `config`, `index/DIGEST`, `keys/DIGEST`, `locks/DIGEST`,
-/// `snapshots/DIGEST` and `data/XX/DIGEST`. `DIGEST` is a SHA-256 digest in hexadecimal, and `XX` is its first two digits. A place that
-/// receives names from another machine must refuse every name that fails this test.
+/// Whether `name` is a valid name for a file of a repository. The valid names are `config`,
+/// `index/DIGEST`, `keys/DIGEST`, `locks/DIGEST`, `snapshots/DIGEST` and `data/XX/DIGEST`. `DIGEST`
+/// is a SHA-256 digest in hexadecimal, and `XX` is its first two digits. A place that receives
+/// names from another machine must refuse every name that fails this test.
 pub fn is_name(name: &str) -> bool {
-    let is_digest = |text: &str| text.len() == 64 && text.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'));
+    let is_digest = |text: &str| {
+        text.len() == 64 && text.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'))
+    };
     match *name.split('/').collect::<Vec<_>>() {
         ["config"] => true,
         ["index" | "keys" | "locks" | "snapshots", digest] => is_digest(digest),
@@ -62,12 +70,15 @@ const UNFINISHED: &str = ".new-";
 pub struct FolderStorage(pub PathBuf);
 
 impl FolderStorage {
-    /// Deletes the files that a killed [`RepositoryStorage::put`] has left. No other one may be under way.
+    /// Deletes the files that a killed [`RepositoryStorage::put`] has left. No other one may be
+    /// under way.
     ///
     /// # Errors
     /// The disk fails.
     pub fn delete_unfinished(&self) -> io::Result<()> {
-        let mut left = fs::read_dir(&self.0)?.flatten().filter(|entry| entry.file_name().to_string_lossy().starts_with(UNFINISHED));
+        let mut left = fs::read_dir(&self.0)?
+            .flatten()
+            .filter(|entry| entry.file_name().to_string_lossy().starts_with(UNFINISHED));
         left.try_for_each(|entry| fs::remove_file(entry.path()))
     }
 
@@ -75,7 +86,10 @@ impl FolderStorage {
         if is_name(name) {
             Ok(self.0.join(name))
         } else {
-            Err(io::Error::new(ErrorKind::InvalidInput, format!("`{name}` is not a file of a repository")))
+            Err(io::Error::new(
+                ErrorKind::InvalidInput,
+                format!("`{name}` is not a file of a repository"),
+            ))
         }
     }
 }
@@ -85,11 +99,15 @@ impl RepositoryStorage for FolderStorage {
         let path = self.path(name)?;
         let folder = path.parent().expect("the path of a file has a folder");
         fs::create_dir_all(folder)?;
-        // Write to a temporary name first, so that a crash cannot leave half a file under the real name.
+        // Write to a temporary name first, so that a crash cannot leave half a file under the real
+        // name.
         let mut file = tempfile::Builder::new().prefix(UNFINISHED).tempfile_in(&self.0)?;
         let written = io::copy(&mut content.take(length), &mut file)?;
         if written != length {
-            return Err(io::Error::new(ErrorKind::UnexpectedEof, format!("got {written} of {length} bytes")));
+            return Err(io::Error::new(
+                ErrorKind::UnexpectedEof,
+                format!("got {written} of {length} bytes"),
+            ));
         }
         file.flush()?;
         file.as_file().sync_all()?;
@@ -111,7 +129,10 @@ impl RepositoryStorage for FolderStorage {
     fn list(&mut self, folder: &str) -> io::Result<Vec<(String, u64)>> {
         // The name may come from another machine, so it must not lead out of the repository.
         if !Path::new(folder).components().all(|part| matches!(part, Component::Normal(_))) {
-            return Err(io::Error::new(ErrorKind::InvalidInput, format!("`{folder}` is not a folder of a repository")));
+            return Err(io::Error::new(
+                ErrorKind::InvalidInput,
+                format!("`{folder}` is not a folder of a repository"),
+            ));
         }
         let entries = match fs::read_dir(self.0.join(folder)) {
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Vec::new()),

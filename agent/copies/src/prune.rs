@@ -1,7 +1,8 @@
 //! Deletes snapshots, and the data that no other snapshot needs.
 //!
-//! The order keeps the repository valid wherever the process is killed: a snapshot goes before its data, a new pack exists before an index
-//! file lists it, and no index file lists a pack when it goes. What is left over goes the next time.
+//! The order keeps the repository valid wherever the process is killed: a snapshot goes before its
+//! data, a new pack exists before an index file lists it, and no index file lists a pack when it
+//! goes. What is left over goes the next time.
 
 use crate::{
     Error, RepositorySecret, RepositoryStorage,
@@ -14,10 +15,12 @@ use crate::{
 };
 use std::collections::BTreeMap;
 
-/// A pack is written anew if at least this part of it is unused. So at most a fifth of the repository is.
+/// A pack is written anew if at least this part of it is unused. So at most a fifth of the
+/// repository is.
 const UNUSED_PART: u64 = 5;
 
-/// Which snapshots go: `up_to` and all older ones, unless they are `kept` or not newer than `held`. Each is an id, or its first digits.
+/// Which snapshots go: `up_to` and all older ones, unless they are `kept` or not newer than `held`.
+/// Each is an id, or its first digits.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct ExpiredSnapshots<'a> {
     /// `None`, or a snapshot that is gone: none goes.
@@ -28,10 +31,12 @@ pub struct ExpiredSnapshots<'a> {
     pub kept: &'a [String],
 }
 
-/// Nothing else may use the repository meanwhile. `room` says how many bytes `place` can take now. Returns the bytes that it has freed.
+/// Nothing else may use the repository meanwhile. `room` says how many bytes `place` can take now.
+/// Returns the bytes that it has freed.
 ///
 /// # Errors
-/// An operation on `place` failed, or something that a remaining snapshot needs is damaged. No data of such a snapshot was deleted.
+/// An operation on `place` failed, or something that a remaining snapshot needs is damaged. No data
+/// of such a snapshot was deleted.
 pub fn prune<P: RepositoryStorage>(
     place: &mut P,
     secret: &RepositorySecret,
@@ -53,10 +58,16 @@ pub fn prune<P: RepositoryStorage>(
 }
 
 /// Deletes the expired snapshots, and returns the trees of the others.
-fn forget(repository: &mut Repository<'_>, expired: ExpiredSnapshots<'_>) -> Result<Vec<Id>, Error> {
+fn forget(
+    repository: &mut Repository<'_>,
+    expired: ExpiredSnapshots<'_>,
+) -> Result<Vec<Id>, Error> {
     let snapshots = repository.snapshots()?;
-    let find = |digits: &str| snapshots.iter().position(|(id, _)| id.to_string().starts_with(digits));
-    let needed = |digits: &str| find(digits).ok_or_else(|| damaged(&format!("snapshots/{digits}"), "it is missing"));
+    let find =
+        |digits: &str| snapshots.iter().position(|(id, _)| id.to_string().starts_with(digits));
+    let needed = |digits: &str| {
+        find(digits).ok_or_else(|| damaged(&format!("snapshots/{digits}"), "it is missing"))
+    };
     let kept = expired.kept.iter().map(|digits| needed(digits)).collect::<Result<Vec<_>, _>>()?;
     let held = expired.held.map(needed).transpose()?;
     let up_to = expired.up_to.and_then(find);
@@ -90,14 +101,24 @@ struct Done {
     has_more: bool,
 }
 
-fn pass(place: &mut dyn RepositoryStorage, secret: &RepositorySecret, trees: &[Id], budget: u64) -> Result<Done, Error> {
+fn pass(
+    place: &mut dyn RepositoryStorage,
+    secret: &RepositorySecret,
+    trees: &[Id],
+    budget: u64,
+) -> Result<Done, Error> {
     let mut repository = Repository::open(place, secret)?;
     repository.load_index(false)?;
     repository.check_packs()?;
     let used = vec![None; repository.index.len()];
-    let mut pass = PrunePass { repository, used, listings: BTreeMap::new(), budget, done: Done::default() };
+    let mut pass =
+        PrunePass { repository, used, listings: BTreeMap::new(), budget, done: Done::default() };
     trees.iter().try_for_each(|tree| pass.mark(tree, 0))?;
-    pass.repository.index.listed_packs().iter().for_each(|pack| *pass.listings.entry(*pack).or_default() += 1);
+    pass.repository
+        .index
+        .listed_packs()
+        .iter()
+        .for_each(|pack| *pass.listings.entry(*pack).or_default() += 1);
     pass.delete_leftovers()?;
     for (id, _) in pass.repository.index_files.clone() {
         pass.rewrite(&id, secret)?;
@@ -110,7 +131,8 @@ impl PrunePass<'_> {
         if depth > DEPTH_MAX + 1 {
             return Err(damaged(&format!("tree {id}"), "its folders are too deep"));
         }
-        if self.used[self.repository.position(id)?].replace(BlobKind::Tree) == Some(BlobKind::Tree) {
+        if self.used[self.repository.position(id)?].replace(BlobKind::Tree) == Some(BlobKind::Tree)
+        {
             return Ok(());
         }
         for node in self.repository.nodes(id)? {
@@ -151,7 +173,8 @@ impl PrunePass<'_> {
         Ok(positions)
     }
 
-    /// Replaces an index file with one that lacks its unused packs, and has new ones for those that are partly used.
+    /// Replaces an index file with one that lacks its unused packs, and has new ones for those that
+    /// are partly used.
     fn rewrite(&mut self, id: &Id, secret: &RepositorySecret) -> Result<(), Error> {
         let name = format!("index/{id}");
         let file: IndexFile = self.repository.file(&name)?;
@@ -162,12 +185,17 @@ impl PrunePass<'_> {
         for pack in file.packs {
             let used = self.used_in(&pack)?;
             let bytes: u64 = pack.blobs.iter().map(|blob| u64::from(blob.length)).sum();
-            let used_bytes = used.iter().map(|at| Ok(u64::from(self.repository.locate(*at)?.1.length))).sum::<Result<u64, Error>>()?;
+            let used_bytes = used
+                .iter()
+                .map(|at| Ok(u64::from(self.repository.locate(*at)?.1.length)))
+                .sum::<Result<u64, Error>>()?;
             let is_wasteful = bytes.saturating_sub(used_bytes) >= bytes / UNUSED_PART;
             // A pack that two files list is moved once, with the last of them.
             let is_last = self.listings[&pack.id] == 1;
             self.done.has_more |= is_wasteful && is_last && used_bytes > budget;
-            if is_last && (!is_wasteful || used_bytes > budget || !self.repository.fits_in_memory(&used)) {
+            if is_last
+                && (!is_wasteful || used_bytes > budget || !self.repository.fits_in_memory(&used))
+            {
                 kept.push(pack);
                 continue;
             }

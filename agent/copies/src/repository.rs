@@ -1,5 +1,5 @@
-//! Reads a repository. Blobs (chunks and trees) are stored together in large files, called packs. The configuration, indexes and snapshots
-//! are separate files.
+//! Reads a repository. Blobs (chunks and trees) are stored together in large files, called packs.
+//! The configuration, indexes and snapshots are separate files.
 
 use crate::{
     Error, GET_BYTES_MAX, RepositorySecret, RepositoryStorage,
@@ -18,13 +18,16 @@ use std::{
 
 /// The maximum size of a blob that is unpacked into memory as a whole.
 const BLOB_BYTES_MAX: u64 = 64 << 20;
-/// A longer blob is fetched in parts of this length, and a longer tree is unpacked while it is read.
+/// A longer blob is fetched in parts of this length, and a longer tree is unpacked while it is
+/// read.
 const PART_BYTES: u64 = 4 << 20;
-/// With more packs than this, they are listed one subfolder at a time, because the node that answers holds a list in memory.
+/// With more packs than this, they are listed one subfolder at a time, because the node that
+/// answers holds a list in memory.
 const LISTED_PACKS_MAX: usize = 20_000;
 /// The maximum size of an index or snapshot after decompression.
 const FILE_BYTES_MAX: u64 = 128 << 20;
-/// How many extra bytes are read before and after a tree. The trees of neighbouring folders are stored there.
+/// How many extra bytes are read before and after a tree. The trees of neighbouring folders are
+/// stored there.
 const NEAR: u64 = 256 << 10;
 
 pub(crate) struct Repository<'a> {
@@ -45,22 +48,38 @@ struct Window {
 
 impl<'a> Repository<'a> {
     /// Opens a repository without loading its index, because some operations do not need the index.
-    pub(crate) fn open(place: &'a mut dyn RepositoryStorage, secret: &RepositorySecret) -> Result<Repository<'a>, Error> {
+    pub(crate) fn open(
+        place: &'a mut dyn RepositoryStorage,
+        secret: &RepositorySecret,
+    ) -> Result<Repository<'a>, Error> {
         let mut repository = Repository::without_config(place, secret);
         let config: Config = repository.file("config")?;
         if config.version == 2 {
             Ok(repository)
         } else {
-            Err(damaged("config", &format!("it has version {} of the format, not 2", config.version)))
+            Err(damaged(
+                "config",
+                &format!("it has version {} of the format, not 2", config.version),
+            ))
         }
     }
 
     /// For a restore, which must not fail because the file `config` is damaged.
-    pub(crate) fn without_config(place: &'a mut dyn RepositoryStorage, secret: &RepositorySecret) -> Repository<'a> {
-        Repository { place, key: secret.key(), index: Index::default(), index_files: Vec::new(), windows: [None, None] }
+    pub(crate) fn without_config(
+        place: &'a mut dyn RepositoryStorage,
+        secret: &RepositorySecret,
+    ) -> Repository<'a> {
+        Repository {
+            place,
+            key: secret.key(),
+            index: Index::default(),
+            index_files: Vec::new(),
+            windows: [None, None],
+        }
     }
 
-    /// `skips_damage`: leave out the index files that are damaged. Their blobs then count as missing.
+    /// `skips_damage`: leave out the index files that are damaged. Their blobs then count as
+    /// missing.
     pub(crate) fn load_index(&mut self, skips_damage: bool) -> Result<(), Error> {
         let mut files = self.list("index")?;
         let mut superseded = BTreeSet::new();
@@ -82,11 +101,17 @@ impl<'a> Repository<'a> {
         Ok(())
     }
 
-    /// Checks that each pack of the index exists and is long enough. Does not read the packs' content.
+    /// Checks that each pack of the index exists and is long enough. Does not read the packs'
+    /// content.
     pub(crate) fn check_packs(&mut self) -> Result<(), Error> {
         let packs = self.index.packs();
-        // A node with an older release answers with an empty list. If the place has failed, the lists below fail too.
-        let mut listed = if (1..=LISTED_PACKS_MAX).contains(&packs.len()) { self.list("data").unwrap_or_default() } else { Vec::new() };
+        // A node with an older release answers with an empty list. If the place has failed, the
+        // lists below fail too.
+        let mut listed = if (1..=LISTED_PACKS_MAX).contains(&packs.len()) {
+            self.list("data").unwrap_or_default()
+        } else {
+            Vec::new()
+        };
         let has_all = !listed.is_empty();
         for packs in packs.chunk_by(|one, other| one.0.0[0] == other.0.0[0]) {
             if !has_all {
@@ -97,7 +122,9 @@ impl<'a> Repository<'a> {
                 let is_whole = match listed.binary_search_by_key(pack, |(id, _)| *id).ok() {
                     Some(at) => listed[at].1 >= *end,
                     // A node with an older release lists no packs, so ask for the pack itself.
-                    None => !self.place.get(&name, end - 1, 1).map_err(read_error(&name))?.is_empty(),
+                    None => {
+                        !self.place.get(&name, end - 1, 1).map_err(read_error(&name))?.is_empty()
+                    }
                 };
                 if !is_whole {
                     return Err(damaged(&name, "it is too short"));
@@ -121,16 +148,26 @@ impl<'a> Repository<'a> {
         let name = format!("snapshots/{id}");
         match crate::is_name(&name).then(|| self.place.get(&name, 0, 0)) {
             Some(Ok(sealed)) => self.parse(&name, sealed),
-            Some(Err(error)) if error.kind() != ErrorKind::NotFound => Err(place_error("read", &name)(error)),
+            Some(Err(error)) if error.kind() != ErrorKind::NotFound => {
+                Err(place_error("read", &name)(error))
+            }
             _ => Err(Error::Missing(format!("snapshot {id}"))),
         }
     }
 
     /// The files in a folder with their lengths, sorted by id.
     pub(crate) fn list(&mut self, folder: &str) -> Result<Vec<(Id, u64)>, Error> {
-        let files = self.place.list(folder).map_err(place_error("list", folder))?.into_iter().filter(|(name, _)| crate::is_name(name));
-        let mut files: Vec<_> =
-            files.filter_map(|(name, length)| Some((name.rsplit('/').next()?.to_owned().try_into().ok()?, length))).collect();
+        let files = self
+            .place
+            .list(folder)
+            .map_err(place_error("list", folder))?
+            .into_iter()
+            .filter(|(name, _)| crate::is_name(name));
+        let mut files: Vec<_> = files
+            .filter_map(|(name, length)| {
+                Some((name.rsplit('/').next()?.to_owned().try_into().ok()?, length))
+            })
+            .collect();
         files.sort_unstable();
         Ok(files)
     }
@@ -160,12 +197,17 @@ impl<'a> Repository<'a> {
         if name.split_once('/').is_some_and(|(_, digest)| hex::encode(sha256(&sealed)) != digest) {
             return Err(damaged(name, "its content does not match its name"));
         }
-        let text = self.key.open(&mut sealed).ok_or_else(|| damaged(name, "it was encrypted with another key, or changed"))?;
+        let text = self
+            .key
+            .open(&mut sealed)
+            .ok_or_else(|| damaged(name, "it was encrypted with another key, or changed"))?;
         let read = match text.split_first() {
             // A first byte of 2 means that the rest is compressed.
-            Some((2, compressed)) => zstd::Decoder::new(compressed)
-                .map_err(serde_json::Error::io)
-                .and_then(|decoder| serde_json::from_reader(BufReader::new(decoder.take(FILE_BYTES_MAX)))),
+            Some((2, compressed)) => {
+                zstd::Decoder::new(compressed).map_err(serde_json::Error::io).and_then(|decoder| {
+                    serde_json::from_reader(BufReader::new(decoder.take(FILE_BYTES_MAX)))
+                })
+            }
             _ => serde_json::from_slice(text),
         };
         read.map_err(|error| damaged(name, &error.to_string()))
@@ -176,15 +218,23 @@ impl<'a> Repository<'a> {
         let position = self.position(id)?;
         let (pack, blob) = self.locate(position)?;
         if u64::from(blob.plain) <= PART_BYTES {
-            return TreeNodes::new(*id, Box::new(Cursor::new(self.blob(position, BlobKind::Tree)?)));
+            return TreeNodes::new(
+                *id,
+                Box::new(Cursor::new(self.blob(position, BlobKind::Tree)?)),
+            );
         }
         let json = zstd::Decoder::with_buffer(Cursor::new(self.compressed(pack, &blob)?));
-        TreeNodes::new(*id, Box::new(json.map_err(|error| damaged(&pack_name(&pack), &error.to_string()))?))
+        TreeNodes::new(
+            *id,
+            Box::new(json.map_err(|error| damaged(&pack_name(&pack), &error.to_string()))?),
+        )
     }
 
     /// Where a chunk or a tree is in the index.
     pub(crate) fn position(&self, id: &Id) -> Result<usize, Error> {
-        self.index.position(id).ok_or_else(|| damaged(&format!("blob {id}"), "it is not listed in any index"))
+        self.index
+            .position(id)
+            .ok_or_else(|| damaged(&format!("blob {id}"), "it is not listed in any index"))
     }
 
     /// Reads a chunk or a tree, and checks it against its digest.
@@ -197,14 +247,21 @@ impl<'a> Repository<'a> {
         let text = self.decrypted(pack, &name, &blob, kind)?;
         let plain = match blob.plain {
             0 => text,
-            length => zstd::bulk::decompress(&text, length as usize).map_err(|error| damaged(&name, &error.to_string()))?,
+            length => zstd::bulk::decompress(&text, length as usize)
+                .map_err(|error| damaged(&name, &error.to_string()))?,
         };
-        if blob.is(&sha256(&plain)) { Ok(plain) } else { Err(damaged(&name, "a blob in it does not match its digest")) }
+        if blob.is(&sha256(&plain)) {
+            Ok(plain)
+        } else {
+            Err(damaged(&name, "a blob in it does not match its digest"))
+        }
     }
 
     /// Whether [`Repository::blob`] can read these blobs.
     pub(crate) fn fits_in_memory(&self, positions: &[usize]) -> bool {
-        positions.iter().all(|position| self.index.at(*position).is_some_and(|(_, blob)| blob.plain_length() <= BLOB_BYTES_MAX))
+        positions.iter().all(|position| {
+            self.index.at(*position).is_some_and(|(_, blob)| blob.plain_length() <= BLOB_BYTES_MAX)
+        })
     }
 
     pub(crate) fn locate(&self, position: usize) -> Result<(Id, Blob), Error> {
@@ -215,13 +272,32 @@ impl<'a> Repository<'a> {
     fn compressed(&mut self, pack: Id, blob: &Blob) -> Result<Vec<u8>, Error> {
         let name = pack_name(&pack);
         let text = self.decrypted(pack, &name, blob, BlobKind::Tree)?;
-        let id = unpacked_id(&text, blob.plain).map_err(|error| damaged(&name, &error.to_string()))?;
-        if blob.is(&id.0) { Ok(text) } else { Err(damaged(&name, "a blob in it does not match its digest")) }
+        let id =
+            unpacked_id(&text, blob.plain).map_err(|error| damaged(&name, &error.to_string()))?;
+        if blob.is(&id.0) {
+            Ok(text)
+        } else {
+            Err(damaged(&name, "a blob in it does not match its digest"))
+        }
     }
 
-    fn decrypted(&mut self, pack: Id, name: &str, blob: &Blob, kind: BlobKind) -> Result<Vec<u8>, Error> {
-        let mut bytes = if u64::from(blob.length) <= PART_BYTES { self.window(pack, name, blob, kind)? } else { self.parts(name, blob)? };
-        let length = self.key.open(&mut bytes).ok_or_else(|| damaged(name, "a blob in it was changed"))?.len();
+    fn decrypted(
+        &mut self,
+        pack: Id,
+        name: &str,
+        blob: &Blob,
+        kind: BlobKind,
+    ) -> Result<Vec<u8>, Error> {
+        let mut bytes = if u64::from(blob.length) <= PART_BYTES {
+            self.window(pack, name, blob, kind)?
+        } else {
+            self.parts(name, blob)?
+        };
+        let length = self
+            .key
+            .open(&mut bytes)
+            .ok_or_else(|| damaged(name, "a blob in it was changed"))?
+            .len();
         bytes.drain(..NONCE_BYTES);
         bytes.truncate(length);
         Ok(bytes)
@@ -241,16 +317,27 @@ impl<'a> Repository<'a> {
         Ok(bytes)
     }
 
-    /// Reads the stored bytes of a blob from its pack. The same request also fetches the neighbouring blobs if they are probably needed
-    /// next, because each request takes time.
-    fn window(&mut self, pack: Id, name: &str, blob: &Blob, kind: BlobKind) -> Result<Vec<u8>, Error> {
+    /// Reads the stored bytes of a blob from its pack. The same request also fetches the
+    /// neighbouring blobs if they are probably needed next, because each request takes time.
+    fn window(
+        &mut self,
+        pack: Id,
+        name: &str,
+        blob: &Blob,
+        kind: BlobKind,
+    ) -> Result<Vec<u8>, Error> {
         let window = &mut self.windows[usize::from(kind == BlobKind::Tree)];
         let start = u64::from(blob.offset);
         let end = u64::from(blob.offset) + u64::from(blob.length);
-        let last_end = window.as_ref().filter(|last| last.pack == pack).map(|last| last.from + last.bytes.len() as u64);
-        let is_there = window.as_ref().is_some_and(|last| last.from <= start) && last_end.is_some_and(|last| end <= last);
+        let last_end = window
+            .as_ref()
+            .filter(|last| last.pack == pack)
+            .map(|last| last.from + last.bytes.len() as u64);
+        let is_there = window.as_ref().is_some_and(|last| last.from <= start)
+            && last_end.is_some_and(|last| end <= last);
         if !is_there {
-            let is_next = last_end.is_some_and(|last| (start..=end).contains(&last)) && end - start < NEAR / 2;
+            let is_next = last_end.is_some_and(|last| (start..=end).contains(&last))
+                && end - start < NEAR / 2;
             let (before, after) = match kind {
                 BlobKind::Tree => (NEAR, NEAR),
                 BlobKind::Data => (0, if is_next { 4 * NEAR } else { 0 }),
@@ -272,7 +359,8 @@ impl<'a> Repository<'a> {
 
 fn unpacked_id(compressed: &[u8], length: u32) -> io::Result<Id> {
     // One more byte, so that a blob that is too long has another digest.
-    let mut plain = BufReader::new(zstd::Decoder::with_buffer(compressed)?.take(u64::from(length) + 1));
+    let mut plain =
+        BufReader::new(zstd::Decoder::with_buffer(compressed)?.take(u64::from(length) + 1));
     let mut digest = digest::Context::new(&digest::SHA256);
     while !plain.fill_buf()?.is_empty() {
         digest.update(plain.buffer());
@@ -281,14 +369,24 @@ fn unpacked_id(compressed: &[u8], length: u32) -> io::Result<Id> {
     Ok(digest.into())
 }
 
-/// Returns a function that wraps an I/O error of a `RepositoryStorage`, adding the action and the name of the file.
-pub(crate) fn place_error(action: &'static str, name: &str) -> impl FnOnce(std::io::Error) -> Error {
+/// Returns a function that wraps an I/O error of a `RepositoryStorage`, adding the action and the
+/// name of the file.
+pub(crate) fn place_error(
+    action: &'static str,
+    name: &str,
+) -> impl FnOnce(std::io::Error) -> Error {
     move |source| Error::Place { action, name: name.to_owned(), source }
 }
 
 /// Like [`place_error`], for a file that must exist: its absence is damage.
 pub(crate) fn read_error(name: &str) -> impl FnOnce(std::io::Error) -> Error {
-    move |source| if source.kind() == ErrorKind::NotFound { damaged(name, "it is missing") } else { place_error("read", name)(source) }
+    move |source| {
+        if source.kind() == ErrorKind::NotFound {
+            damaged(name, "it is missing")
+        } else {
+            place_error("read", name)(source)
+        }
+    }
 }
 
 pub(crate) fn pack_name(pack: &Id) -> String {

@@ -1,7 +1,9 @@
-//! The encryption of a repository: AES-256 in counter mode, and Poly1305-AES over the result, as specified in restic's design document.
+//! The encryption of a repository: AES-256 in counter mode, and Poly1305-AES over the result, as
+//! specified in restic's design document.
 //!
-//! The crate `aes256ctr_poly1305aes` implements this combination, but is not used here. It depends on older versions of the cipher crates,
-//! so using it would put two versions of those crates into the program.
+//! The crate `aes256ctr_poly1305aes` implements this combination, but is not used here. It depends
+//! on older versions of the cipher crates, so using it would put two versions of those crates into
+//! the program.
 
 use crate::RepositorySecret;
 use aes::{
@@ -21,8 +23,9 @@ use serde::Serialize;
 pub(crate) const NONCE_BYTES: usize = 16;
 /// The length of the authentication tag, which is stored after the ciphertext.
 pub(crate) const TAG_BYTES: usize = 16;
-/// The logarithm of scrypt's parameter N. A password that a person chose needs slow key derivation. But the password of a repository has
-/// 128 random bits, so fast derivation is just as secure. With restic's usual parameters, scrypt would need 32 MB.
+/// The logarithm of scrypt's parameter N. A password that a person chose needs slow key derivation.
+/// But the password of a repository has 128 random bits, so fast derivation is just as secure. With
+/// restic's usual parameters, scrypt would need 32 MB.
 const SCRYPT_LOG_N: u8 = 10;
 
 /// The key with which all files of a repository are encrypted.
@@ -45,26 +48,34 @@ impl RepositorySecret {
         Key::new(&encrypt, &mac)
     }
 
-    /// Returns the seed that determines where files are cut into chunks. It differs between repositories. If all repositories cut files at
-    /// the same positions, the chunk lengths would reveal which known files a repository contains.
+    /// Returns the seed that determines where files are cut into chunks. It differs between
+    /// repositories. If all repositories cut files at the same positions, the chunk lengths would
+    /// reveal which known files a repository contains.
     pub(crate) fn chunk_seed(&self) -> u64 {
         u64::from_le_bytes(*self.derive("chunks").first_chunk().expect("32 bytes are more than 8"))
     }
 
-    /// Builds a key file in restic's format. It holds the repository's key, encrypted with the password.
+    /// Builds a key file in restic's format. It holds the repository's key, encrypted with the
+    /// password.
     pub(crate) fn key_file(&self, created: String) -> Vec<u8> {
         let mut salt = [0; 64];
         random(&mut salt);
         let params = scrypt::Params::new(SCRYPT_LOG_N, 8, 1).expect("these parameters are valid");
         let mut derived = [0; 64];
-        scrypt::scrypt(self.password().as_bytes(), &salt, &params, &mut derived).expect("scrypt makes keys of 64 bytes");
+        scrypt::scrypt(self.password().as_bytes(), &salt, &params, &mut derived)
+            .expect("scrypt makes keys of 64 bytes");
         let (encrypt, mac) = derived.split_at(32);
-        let wrapping =
-            Key::new(encrypt.try_into().expect("the first half has 32 bytes"), mac.try_into().expect("the second half has 32 bytes"));
+        let wrapping = Key::new(
+            encrypt.try_into().expect("the first half has 32 bytes"),
+            mac.try_into().expect("the second half has 32 bytes"),
+        );
 
         let key = self.key();
         let parts = KeyParts {
-            mac: MacParts { k: BASE64_STANDARD.encode(key.mac), r: BASE64_STANDARD.encode(key.mac_r) },
+            mac: MacParts {
+                k: BASE64_STANDARD.encode(key.mac),
+                r: BASE64_STANDARD.encode(key.mac_r),
+            },
             encrypt: BASE64_STANDARD.encode(key.encrypt),
         };
         let data = wrapping.seal(&serde_json::to_vec(&parts).expect("the key is text"));
@@ -83,7 +94,10 @@ impl RepositorySecret {
     }
 
     fn derive(&self, purpose: &str) -> [u8; 32] {
-        let tag = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, &self.0), format!("disco copies: {purpose}").as_bytes());
+        let tag = hmac::sign(
+            &hmac::Key::new(hmac::HMAC_SHA256, &self.0),
+            format!("disco copies: {purpose}").as_bytes(),
+        );
         tag.as_ref().try_into().expect("SHA-256 has 32 bytes")
     }
 }
@@ -130,21 +144,26 @@ impl Key {
         sealed
     }
 
-    /// Encrypts the buffer in place. Overwrites the first [`NONCE_BYTES`] with a random nonce, encrypts the rest, and appends the tag.
+    /// Encrypts the buffer in place. Overwrites the first [`NONCE_BYTES`] with a random nonce,
+    /// encrypts the rest, and appends the tag.
     pub(crate) fn seal_in_place(&self, buffer: &mut Vec<u8>) {
-        let (nonce, text) = buffer.split_first_chunk_mut().expect("the caller leaves room for the nonce");
+        let (nonce, text) =
+            buffer.split_first_chunk_mut().expect("the caller leaves room for the nonce");
         random(nonce);
         self.apply(nonce, text);
         let tag = self.tag(nonce, text);
         buffer.extend_from_slice(&tag);
     }
 
-    /// Decrypts in place. Returns `None` unless `sealed` is an unchanged result of [`Key::seal`] with the same key.
+    /// Decrypts in place. Returns `None` unless `sealed` is an unchanged result of [`Key::seal`]
+    /// with the same key.
     pub(crate) fn open<'a>(&self, sealed: &'a mut [u8]) -> Option<&'a mut [u8]> {
         let (nonce, rest) = sealed.split_first_chunk_mut::<NONCE_BYTES>()?;
         let (text, tag) = rest.split_last_chunk_mut::<TAG_BYTES>()?;
-        // Compare all bytes, so that the duration of the comparison does not reveal how many bytes match.
-        let difference = self.tag(nonce, text).iter().zip(&*tag).fold(0, |all, (a, b)| all | (a ^ b));
+        // Compare all bytes, so that the duration of the comparison does not reveal how many bytes
+        // match.
+        let difference =
+            self.tag(nonce, text).iter().zip(&*tag).fold(0, |all, (a, b)| all | (a ^ b));
         (difference == 0).then(|| self.apply(nonce, text))?;
         Some(text)
     }

@@ -1,6 +1,7 @@
 //! Patterns of files that are not copied.
 
-/// Whether any of the patterns matches `path`. The path is relative to the top of the volume and has no leading slash.
+/// Whether any of the patterns matches `path`. The path is relative to the top of the volume and
+/// has no leading slash.
 pub(crate) fn is_skipped(patterns: &[String], path: &[u8]) -> bool {
     let name = path.rsplit(|byte| *byte == b'/').next().unwrap_or(path);
     patterns.iter().any(|pattern| match pattern.strip_prefix('/').unwrap_or(pattern) {
@@ -9,10 +10,11 @@ pub(crate) fn is_skipped(patterns: &[String], path: &[u8]) -> bool {
     })
 }
 
-/// Matches `text` against a pattern. `*` matches any number of characters and `?` matches one character, but neither matches `/`.
+/// Matches `text` against a pattern. `*` matches any number of characters and `?` matches one
+/// character, but neither matches `/`.
 fn matches(pattern: &[u8], text: &[u8]) -> bool {
-    // `star` says where to resume after a mismatch: the position after the last `*` in the pattern, and the first position in the text that
-    // this `*` has not matched yet.
+    // `star` says where to resume after a mismatch: the position after the last `*` in the pattern,
+    // and the first position in the text that this `*` has not matched yet.
     let mut star = None;
     let mut p = 0;
     let mut t = 0;
@@ -50,14 +52,22 @@ mod tests {
             ("*.tmp", &["a.tmp", "x/y/.tmp"][..], &["a.tmp/b", "a.tmpx"][..]),
             ("cache", &["cache", "a/cache"], &["caches", "cache/a"]),
             ("/cache", &["cache"], &["a/cache"]),
-            ("var/*/log?", &["var/a/log1"], &["var/log1", "var/a/b/log1", "x/var/a/log1", "var/a/log"]),
+            (
+                "var/*/log?",
+                &["var/a/log1"],
+                &["var/log1", "var/a/b/log1", "x/var/a/log1", "var/a/log"],
+            ),
             ("a*b*c", &["abc", "aXbXbYc"], &["abcd", "ac"]),
             ("K?se", &["Käse", "Kase"], &["Kse", "Kaese"]),
             ("*", &["a", "a/b"], &[]),
         ] {
             let patterns = [pattern.to_owned()];
-            matching.iter().for_each(|path| assert!(is_skipped(&patterns, path.as_bytes()), "{pattern} {path}"));
-            other.iter().for_each(|path| assert!(!is_skipped(&patterns, path.as_bytes()), "{pattern} {path}"));
+            matching.iter().for_each(|path| {
+                assert!(is_skipped(&patterns, path.as_bytes()), "{pattern} {path}")
+            });
+            other.iter().for_each(|path| {
+                assert!(!is_skipped(&patterns, path.as_bytes()), "{pattern} {path}")
+            });
         }
         assert!(!is_skipped(&[], b"a"));
     }

@@ -1,10 +1,12 @@
-//! Makes the temporary files of a copy. They have no names, so nothing remains of them after a crash.
+//! Makes the temporary files of a copy. They have no names, so nothing remains of them after a
+//! crash.
 
 use crate::{CopyOptions, Error};
 use rustix::fs::{MemfdFlags, memfd_create};
 use std::{fs::File, io, path::Path};
 
-/// With less room than this, the files are kept in memory: a volume on a full disk needs its copy more than ever.
+/// With less room than this, the files are kept in memory: a volume on a full disk needs its copy
+/// more than ever.
 const BYTES_MIN: u64 = 32 << 20;
 
 #[derive(Clone, Copy)]
@@ -24,7 +26,8 @@ impl Spool<'_> {
 
     pub(crate) fn file(self) -> Result<File, Error> {
         let in_memory = || Ok(memfd_create("spool", MemfdFlags::CLOEXEC)?.into());
-        if self.room < BYTES_MIN { in_memory() } else { tempfile::tempfile_in(self.folder) }.map_err(|error| self.failed(error))
+        if self.room < BYTES_MIN { in_memory() } else { tempfile::tempfile_in(self.folder) }
+            .map_err(|error| self.failed(error))
     }
 
     pub(crate) fn bytes_max(self) -> u64 {
@@ -37,7 +40,11 @@ impl Spool<'_> {
 
     pub(crate) fn overflow(self) -> Error {
         let cause = if self.room < BYTES_MIN { "is nearly full" } else { "must hold it" };
-        let limit = format!("{} MiB, because the disk of {} {cause}", self.bytes_max() >> 20, self.folder.display());
+        let limit = format!(
+            "{} MiB, because the disk of {} {cause}",
+            self.bytes_max() >> 20,
+            self.folder.display()
+        );
         Error::TooMuch { what: "the data that changed during the backup".to_owned(), limit }
     }
 }

@@ -1,7 +1,7 @@
 //! Reads and writes a tree, which lists the entries of one folder, one node at a time.
 //!
-//! In restic's format a tree is one blob, however large the folder is. A million files are 300 MB of JSON, so a large tree is in memory
-//! only in compressed form.
+//! In restic's format a tree is one blob, however large the folder is. A million files are 300 MB
+//! of JSON, so a large tree is in memory only in compressed form.
 
 use crate::{
     Error,
@@ -54,7 +54,8 @@ impl TreeNodes {
                 Some(Err(error)) => error.into(),
                 None => ErrorKind::UnexpectedEof.into(),
             };
-            // The node may be incomplete. Double the buffer, so that the node of a huge file is parsed only a few times.
+            // The node may be incomplete. Double the buffer, so that the node of a huge file is
+            // parsed only a few times.
             self.buffer.drain(..std::mem::take(&mut self.parsed));
             let more = self.buffer.len().max(READ_BYTES) as u64;
             if self.json.by_ref().take(more).read_to_end(&mut self.buffer)? == 0 {
@@ -96,7 +97,14 @@ struct Json {
 
 impl TreeBuilder {
     pub(crate) fn new() -> TreeBuilder {
-        TreeBuilder { json: BufWriter::new(Json { plain: START.to_vec(), compressed: None, length: START.len() as u64 }), is_empty: true }
+        TreeBuilder {
+            json: BufWriter::new(Json {
+                plain: START.to_vec(),
+                compressed: None,
+                length: START.len() as u64,
+            }),
+            is_empty: true,
+        }
     }
 
     pub(crate) fn push(&mut self, node: &Node) -> io::Result<()> {
@@ -110,7 +118,11 @@ impl TreeBuilder {
         self.json.write_all(b"]}\n")?;
         let Json { plain, compressed, length } = self.json.into_inner()?;
         let Some((digest, encoder)) = compressed else { return Ok(BuiltTree::Plain(plain)) };
-        Ok(BuiltTree::Compressed { id: digest.into(), plain_length: length as u32, bytes: encoder.finish()? })
+        Ok(BuiltTree::Compressed {
+            id: digest.into(),
+            plain_length: length as u32,
+            bytes: encoder.finish()?,
+        })
     }
 }
 
@@ -122,7 +134,8 @@ impl Write for Json {
         }
         self.plain.extend_from_slice(bytes);
         if self.compressed.is_none() && self.plain.len() > PLAIN_BYTES_MAX {
-            self.compressed = Some((digest::Context::new(&digest::SHA256), zstd::Encoder::new(Vec::new(), 1)?));
+            self.compressed =
+                Some((digest::Context::new(&digest::SHA256), zstd::Encoder::new(Vec::new(), 1)?));
         }
         if let Some((digest, encoder)) = &mut self.compressed {
             digest.update(&self.plain);
@@ -142,7 +155,8 @@ fn invalid(tree: Id, why: &str) -> Error {
 }
 
 pub(crate) fn too_long() -> io::Error {
-    let why = "restic's format allows about 12 million files or 60 TiB directly in one folder: use subfolders, or `backup.skip`";
+    let why = "restic's format allows about 12 million files or 60 TiB directly in one folder: \
+               use subfolders, or `backup.skip`";
     io::Error::new(ErrorKind::FileTooLarge, why)
 }
 
@@ -153,12 +167,19 @@ mod tests {
     #[test]
     fn the_buffer_may_end_at_any_byte_of_a_node() {
         let node = |name: &str| {
-            format!(r#"{{"name":"{name}","type":"file","mode":420,"mtime":"2020-01-01T00:00:00Z","other":[-1.5,true],"content":null}}"#)
+            format!(
+                r#"{{"name":"{name}","type":"file","mode":420,"mtime":"2020-01-01T00:00:00Z","other":[-1.5,true],"content":null}}"#
+            )
         };
         for length in READ_BYTES - 300..READ_BYTES {
-            let json = format!(r#"{{"nodes":[{},{}]}}"#, node(&"a".repeat(length)), node(r"ä\u00e4\\"));
-            let nodes = TreeNodes::new(Id([0; 32]), Box::new(io::Cursor::new(json))).expect("a tree");
-            assert_eq!(nodes.map(|node| node.expect("a node").name.len()).collect::<Vec<_>>(), [length, 5]);
+            let json =
+                format!(r#"{{"nodes":[{},{}]}}"#, node(&"a".repeat(length)), node(r"ä\u00e4\\"));
+            let nodes =
+                TreeNodes::new(Id([0; 32]), Box::new(io::Cursor::new(json))).expect("a tree");
+            assert_eq!(
+                nodes.map(|node| node.expect("a node").name.len()).collect::<Vec<_>>(),
+                [length, 5]
+            );
         }
     }
 }

@@ -1,8 +1,9 @@
-//! One pass over the folders that are being backed up. It reads only what has changed since an earlier pass.
+//! One pass over the folders that are being backed up. It reads only what has changed since an
+//! earlier pass.
 //!
-//! The services that use the folders may be hostile, and they can be running during the pass. So all files are opened relative to their
-//! folder, and symbolic links are never followed. Otherwise a service could use a link to get any file of this machine into the copy of its
-//! volume.
+//! The services that use the folders may be hostile, and they can be running during the pass. So
+//! all files are opened relative to their folder, and symbolic links are never followed. Otherwise
+//! a service could use a link to get any file of this machine into the copy of its volume.
 
 use crate::{
     Error,
@@ -17,14 +18,18 @@ use crate::{
 };
 use rustix::{
     fd::{AsFd, BorrowedFd, OwnedFd},
-    fs::{AtFlags, Dir, FileType, Mode, OFlags, Stat, fgetxattr, flistxattr, fstat, openat, readlinkat, statat},
+    fs::{
+        AtFlags, Dir, FileType, Mode, OFlags, Stat, fgetxattr, flistxattr, fstat, openat,
+        readlinkat, statat,
+    },
     io::Errno,
 };
 use std::{ffi::OsStr, fs::File, io, ops::Range, os::unix::ffi::OsStrExt, path::Path};
 
 /// How deeply folders may be nested. Each level keeps a file open.
 pub(crate) const DEPTH_MAX: usize = 256;
-/// The kernel's size limit for extended attributes. It applies to a file's list of attribute names, and to each value.
+/// The kernel's size limit for extended attributes. It applies to a file's list of attribute names,
+/// and to each value.
 const ATTRIBUTE_BYTES_MAX: usize = 64 << 10;
 
 pub(crate) struct Walk<'r, 'p> {
@@ -36,9 +41,10 @@ pub(crate) struct Walk<'r, 'p> {
     /// What the earlier pass has found.
     pub old: &'r mut Draft<'p>,
     pub new: &'r mut DraftWriter<'p>,
-    /// When the earlier pass began. A file that changed after this time is read again, even if its timestamps are the same as in that pass.
-    /// Timestamps can miss writes to a memory-mapped page: after the first write, further writes do not update them until the page has been
-    /// flushed to disk.
+    /// When the earlier pass began. A file that changed after this time is read again, even if its
+    /// timestamps are the same as in that pass. Timestamps can miss writes to a memory-mapped page:
+    /// after the first write, further writes do not update them until the page has been flushed to
+    /// disk.
     pub since: Time,
     /// Whether this is the first pass, for which the earlier one is the previous copy.
     pub is_first: bool,
@@ -64,15 +70,29 @@ impl Walk<'_, '_> {
         self.folder(folder, 0, name.to_vec(), old)
     }
 
-    fn folder(&mut self, folder: BorrowedFd<'_>, depth: usize, name: Vec<u8>, old: Option<DraftEntry>) -> Result<(), Error> {
+    fn folder(
+        &mut self,
+        folder: BorrowedFd<'_>,
+        depth: usize,
+        name: Vec<u8>,
+        old: Option<DraftEntry>,
+    ) -> Result<(), Error> {
         if depth > DEPTH_MAX {
-            let what = format!("the depth of folders at {}", self.top.path.join(OsStr::from_bytes(&self.path)).display());
+            let what = format!(
+                "the depth of folders at {}",
+                self.top.path.join(OsStr::from_bytes(&self.path)).display()
+            );
             return Err(Error::TooMuch { what, limit: DEPTH_MAX.to_string() });
         }
-        let mut entry = DraftEntry::new(depth, name, describe(&fstat(folder).map_err(|error| self.failed(error))?));
+        let mut entry = DraftEntry::new(
+            depth,
+            name,
+            describe(&fstat(folder).map_err(|error| self.failed(error))?),
+        );
         entry.attributes = attributes(folder).map_err(|error| self.failed(error))?;
         self.new.add(&entry)?;
-        // An unchanged folder has the same names as before. But the previous copy may have skipped other names than this one does.
+        // An unchanged folder has the same names as before. But the previous copy may have skipped
+        // other names than this one does.
         if !self.is_first && old.is_some_and(|old| self.is_unchanged(&old.about, &entry.about)) {
             while let Some(mut old) = self.old.next(depth + 1)? {
                 self.visit(folder, depth + 1, std::mem::take(&mut old.name), Some(old))?;
@@ -87,7 +107,13 @@ impl Walk<'_, '_> {
         Ok(())
     }
 
-    fn visit(&mut self, folder: BorrowedFd<'_>, depth: usize, name: Vec<u8>, old: Option<DraftEntry>) -> Result<(), Error> {
+    fn visit(
+        &mut self,
+        folder: BorrowedFd<'_>,
+        depth: usize,
+        name: Vec<u8>,
+        old: Option<DraftEntry>,
+    ) -> Result<(), Error> {
         if let Some(pause) = &mut self.pause {
             pause.tick();
         }
@@ -96,7 +122,9 @@ impl Walk<'_, '_> {
         self.path.extend(&name);
         if !is_skipped(self.skip, &self.path) {
             match statat(folder, &*name, AtFlags::SYMLINK_NOFOLLOW) {
-                Ok(stat) => self.entry(folder, DraftEntry::new(depth, name, describe(&stat)), old)?,
+                Ok(stat) => {
+                    self.entry(folder, DraftEntry::new(depth, name, describe(&stat)), old)?
+                }
                 Err(Errno::NOENT) => {}
                 Err(error) => return Err(self.failed(error)),
             }
@@ -106,11 +134,19 @@ impl Walk<'_, '_> {
     }
 
     /// Adds an entry to the draft, unless it was deleted or replaced meanwhile.
-    fn entry(&mut self, folder: BorrowedFd<'_>, mut entry: DraftEntry, old: Option<DraftEntry>) -> Result<(), Error> {
+    fn entry(
+        &mut self,
+        folder: BorrowedFd<'_>,
+        mut entry: DraftEntry,
+        old: Option<DraftEntry>,
+    ) -> Result<(), Error> {
         match (entry.about.kind, old) {
             (NodeKind::Dir, old) => {
-                let child = open(folder, &entry.name, OFlags::DIRECTORY).map_err(|error| self.failed(error))?;
-                return child.map_or(Ok(()), |child| self.folder(child.as_fd(), entry.depth, entry.name, old));
+                let child = open(folder, &entry.name, OFlags::DIRECTORY)
+                    .map_err(|error| self.failed(error))?;
+                return child.map_or(Ok(()), |child| {
+                    self.folder(child.as_fd(), entry.depth, entry.name, old)
+                });
             }
             (NodeKind::File, Some(old)) if self.is_unchanged(&old.about, &entry.about) => {
                 (entry.attributes, entry.pieces) = (old.attributes, old.pieces);
@@ -119,9 +155,14 @@ impl Walk<'_, '_> {
                 }
             }
             (NodeKind::File, old) => {
-                let Some(file) = open(folder, &entry.name, OFlags::NONBLOCK).map_err(|error| self.failed(error))? else { return Ok(()) };
-                // Record the file's timestamps before reading its content. If the file changes during the read, the next pass sees
-                // different timestamps and reads the file again.
+                let Some(file) = open(folder, &entry.name, OFlags::NONBLOCK)
+                    .map_err(|error| self.failed(error))?
+                else {
+                    return Ok(());
+                };
+                // Record the file's timestamps before reading its content. If the file changes
+                // during the read, the next pass sees different timestamps and reads the file
+                // again.
                 entry.about = describe(&fstat(&file).map_err(|error| self.failed(error))?);
                 if entry.about.kind != NodeKind::File {
                     return Ok(());
@@ -149,15 +190,22 @@ impl Walk<'_, '_> {
     ) -> Result<Vec<FilePiece>, Error> {
         let Walk { repository, packs, chunker, held, top, path, .. } = self;
         let failed = |source| top.failed(path, source);
-        // After a restore, every file is new to the previous copy. Only a file that was changed in place looks like a database.
-        let is_changed =
-            self.is_first && self.since > Time::default() && old.as_ref().is_some_and(|old| old.about.inode == entry.about.inode);
+        // After a restore, every file is new to the previous copy. Only a file that was changed in
+        // place looks like a database.
+        let is_changed = self.is_first
+            && self.since > Time::default()
+            && old.as_ref().is_some_and(|old| old.about.inode == entry.about.inode);
         let old = old.map(|old| old.pieces);
-        entry.average = Chunker::average(file, old.as_deref(), is_changed, repository.index.len()).map_err(failed)?;
-        // The first pass cuts the whole file again. If chunks kept their places for ever, they would be split into ever shorter ones.
+        entry.average = Chunker::average(file, old.as_deref(), is_changed, repository.index.len())
+            .map_err(failed)?;
+        // The first pass cuts the whole file again. If chunks kept their places for ever, they
+        // would be split into ever shorter ones.
         let old = old.filter(|_| !self.is_first).unwrap_or_default();
         let Some(pause) = &mut self.pause else {
-            let pieces = chunker.fingerprints.compare(file, entry.about.size, &old, &mut || ()).map_err(failed)?;
+            let pieces = chunker
+                .fingerprints
+                .compare(file, entry.about.size, &old, &mut || ())
+                .map_err(failed)?;
             let mut store = |chunk: &[u8]| {
                 repository.place.has_processed(chunk.len() as u64);
                 packs.store(repository, BlobKind::Data, chunk)
@@ -168,11 +216,15 @@ impl Walk<'_, '_> {
         if entry.is_cloned {
             return Ok(old);
         }
-        let mut pieces = chunker.fingerprints.compare(file, entry.about.size, &old, &mut || pause.tick()).map_err(failed)?;
+        let mut pieces = chunker
+            .fingerprints
+            .compare(file, entry.about.size, &old, &mut || pause.tick())
+            .map_err(failed)?;
         if held.try_set_aside(file, &mut pieces, pause, &failed)? {
             return Ok(pieces);
         }
-        // This is slower, but needs less room: it compresses, and it finds data that has only moved.
+        // This is slower, but needs less room: it compresses, and it finds data that has only
+        // moved.
         let mut add = |chunk: &[u8]| {
             pause.tick();
             packs.add(&mut repository.index, BlobKind::Data, chunk)
@@ -181,7 +233,8 @@ impl Walk<'_, '_> {
     }
 
     fn is_unchanged(&self, old: &FileMetadata, new: &FileMetadata) -> bool {
-        let marks = |about: &FileMetadata| (about.kind, about.inode, about.size, about.mtime, about.ctime);
+        let marks =
+            |about: &FileMetadata| (about.kind, about.inode, about.size, about.mtime, about.ctime);
         marks(old) == marks(new) && new.ctime < self.since.0
     }
 
@@ -223,9 +276,15 @@ fn names(folder: BorrowedFd<'_>) -> Result<(Vec<u8>, Vec<Range<usize>>), Errno> 
     Ok((letters, names))
 }
 
-/// Opens the entry `name` in `folder`. Returns `None` if it was deleted, or replaced by something else.
+/// Opens the entry `name` in `folder`. Returns `None` if it was deleted, or replaced by something
+/// else.
 fn open(folder: BorrowedFd<'_>, name: &[u8], flags: OFlags) -> Result<Option<OwnedFd>, Errno> {
-    match openat(folder, name, flags | OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::NOCTTY | OFlags::CLOEXEC, Mode::empty()) {
+    match openat(
+        folder,
+        name,
+        flags | OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::NOCTTY | OFlags::CLOEXEC,
+        Mode::empty(),
+    ) {
         Ok(file) => Ok(Some(file)),
         // NXIO means that a socket has replaced the file.
         Err(Errno::NOENT | Errno::LOOP | Errno::NOTDIR | Errno::NXIO) => Ok(None),
@@ -277,7 +336,10 @@ fn attributes(file: BorrowedFd<'_>) -> Result<Vec<Attribute>, Errno> {
             Ok(length) => {
                 value.truncate(length);
                 value.shrink_to_fit();
-                attributes.push(Attribute { name: String::from_utf8_lossy(name).into_owned(), value: Some(Base64(value)) });
+                attributes.push(Attribute {
+                    name: String::from_utf8_lossy(name).into_owned(),
+                    value: Some(Base64(value)),
+                });
             }
             // The attribute was removed meanwhile, or this process may not read it.
             Err(Errno::NODATA | Errno::PERM | Errno::ACCESS | Errno::OPNOTSUPP) => {}

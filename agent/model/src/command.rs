@@ -1,8 +1,9 @@
 //! The commands in the log. Only `logic/state/apply.rs` applies them.
 //!
-//! A kind is a generation of commands. Everything that one release adds, whether a new command or a new field of an old one, gets the same
-//! new kind, and that release raises `KINDS_KNOWN`. A command may enter the log only once the replicated limit (`State::kinds_allowed`)
-//! permits its kind. `tests/commands` records the bytes and the kind of every command.
+//! A kind is a generation of commands. Everything that one release adds, whether a new command or a
+//! new field of an old one, gets the same new kind, and that release raises `KINDS_KNOWN`. A
+//! command may enter the log only once the replicated limit (`State::kinds_allowed`) permits its
+//! kind. `tests/commands` records the bytes and the kind of every command.
 
 use super::{
     base::{
@@ -58,15 +59,16 @@ pub struct Proposal {
     pub request: Option<RequestId>,
     #[n(3)]
     pub command: Command,
-    /// Set on a script's command. Such a command is *fenced*: `apply` refuses it unless the entry has this term.
+    /// Set on a script's command. Such a command is *fenced*: `apply` refuses it unless the entry
+    /// has this term.
     #[n(4)]
     pub fence: Option<u64>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub enum Command {
-    // Number 0 is not used: no command creates a cluster, because its first state is its first snapshot (`State::genesis`).
-    // ---- what users ask for
+    // Number 0 is not used: no command creates a cluster, because its first state is its first
+    // snapshot (`State::genesis`). ---- what users ask for
     #[n(1)]
     Scale(#[n(0)] u32),
     #[n(2)]
@@ -101,8 +103,8 @@ pub enum Command {
     },
     #[n(6)]
     TokenRevoke(#[n(0)] String),
-    /// An administrator or the plan removes a node. From this entry on, the node is revoked. If it has an instance, the instance will be
-    /// terminated.
+    /// An administrator or the plan removes a node. From this entry on, the node is revoked. If it
+    /// has an instance, the instance will be terminated.
     #[n(7)]
     NodeRemove(#[n(0)] NodeId),
     /// Desired state of an instance, by the provider's id.
@@ -113,7 +115,8 @@ pub enum Command {
         #[n(1)]
         desired: InstanceDesired,
     },
-    /// From this entry on, no instance is launched or repaired, and all instances must be terminated.
+    /// From this entry on, no instance is launched or repaired, and all instances must be
+    /// terminated.
     #[n(9)]
     Destroy,
     // ---- what nodes cause
@@ -154,7 +157,8 @@ pub enum Command {
     /// The node has left the Raft group and deleted its Raft data (or the node is gone).
     #[n(22)]
     MemberClear(#[n(0)] NodeId),
-    /// Launches one instance. `apply` refuses it if it would exceed the launch limits. The operation id contains this entry's index.
+    /// Launches one instance. `apply` refuses it if it would exceed the launch limits. The
+    /// operation id contains this entry's index.
     #[n(23)]
     Launch {
         #[n(0)]
@@ -187,8 +191,8 @@ pub enum Command {
     /// Rolls the modules back to the version before the active one.
     #[n(31)]
     ModulesRollback,
-    /// What the script's `configure` hook declared in this version of the modules (fenced, see `Proposal::fence`). If it equals the last
-    /// declaration, nothing changes.
+    /// What the script's `configure` hook declared in this version of the modules (fenced, see
+    /// `Proposal::fence`). If it equals the last declaration, nothing changes.
     #[n(32)]
     Declare {
         #[n(0)]
@@ -231,7 +235,8 @@ pub enum Command {
         #[n(1)]
         drain: bool,
     },
-    /// The plan places one task, and `apply` gives it a number. Refused if the version is no longer current.
+    /// The plan places one task, and `apply` gives it a number. Refused if the version is no longer
+    /// current.
     #[n(41)]
     TaskPlace {
         #[n(0)]
@@ -264,8 +269,8 @@ pub enum Command {
         roll: Rollout,
     },
     // ---- membership by hand (kind 3)
-    /// An administrator promotes or demotes this node. The plan carries this out as soon as it finds another node that can swap roles with
-    /// this one.
+    /// An administrator promotes or demotes this node. The plan carries this out as soon as it
+    /// finds another node that can swap roles with this one.
     #[n(46)]
     NodePrefer {
         #[n(0)]
@@ -283,10 +288,12 @@ pub enum Command {
         live: u32,
     },
     // ---- replacing the CA (kind 5)
-    /// This CA (certificate, DER) will replace the active CA. Every member of the group already has its key.
+    /// This CA (certificate, DER) will replace the active CA. Every member of the group already has
+    /// its key.
     #[n(48)]
     CaIntroduce(#[cbor(n(0), with = "minicbor::bytes")] Vec<u8>),
-    /// Ends this stage of the replacement. Refused while a node is not ready for the next stage, unless `force` is set.
+    /// Ends this stage of the replacement. Refused while a node is not ready for the next stage,
+    /// unless `force` is set.
     #[n(49)]
     CaAdvance {
         #[n(0)]
@@ -303,14 +310,16 @@ pub enum Command {
         certificate_status: CertificateStatus,
     },
     // ---- upgrades (kind 6)
-    /// Raises the ceiling (the newest kind that the log may hold). From this entry on, no older build can read the log.
+    /// Raises the ceiling (the newest kind that the log may hold). From this entry on, no older
+    /// build can read the log.
     #[n(51)]
     KindsAllow(#[n(0)] u32),
-    /// Changes nothing. Each member records the digest of its state at this entry, so that members can be compared.
+    /// Changes nothing. Each member records the digest of its state at this entry, so that members
+    /// can be compared.
     #[n(52)]
     StateCheck,
-    /// The plan terminates a machine. Refused if the reason no longer holds, for example because a user has asked for more nodes, or the
-    /// node has returned, since the command was proposed.
+    /// The plan terminates a machine. Refused if the reason no longer holds, for example because a
+    /// user has asked for more nodes, or the node has returned, since the command was proposed.
     #[n(55)]
     InstanceEnd {
         #[n(0)]
@@ -322,15 +331,16 @@ pub enum Command {
     /// Sets the cluster's time back to this earlier time, on which most voters' clocks agree.
     #[n(60)]
     ClockSetBack(#[n(0)] u64),
-    /// Makes room for new clients by forgetting the clients whose newest answer is at or before this log index. No client retries a request
-    /// that old.
+    /// Makes room for new clients by forgetting the clients whose newest answer is at or before
+    /// this log index. No client retries a request that old.
     #[n(61)]
     ClientsForget(#[n(0)] u64),
     // ---- volumes (kind 7)
     #[n(90)]
     Volume(#[n(0)] VolumeChange),
     // ---- pushed images (kind 7)
-    /// From now on, `name` refers to the image with this digest. All managers already have the image.
+    /// From now on, `name` refers to the image with this digest. All managers already have the
+    /// image.
     #[n(95)]
     ImageSet {
         /// As `image::full_name` returns it.
@@ -366,7 +376,8 @@ pub enum Command {
     /// Removes a pushed image by its full name.
     #[n(96)]
     ImageRemove(#[n(0)] String),
-    /// A user updates the image of one service. Refused if the service has since switched to an image with another name.
+    /// A user updates the image of one service. Refused if the service has since switched to an
+    /// image with another name.
     #[n(97)]
     ServiceImage {
         #[n(0)]
@@ -375,8 +386,8 @@ pub enum Command {
         image: Image,
     },
     // ---- schedules (kind 7)
-    /// The plan starts or skips a scheduled run that is due, and sets the time of the next run. Refused if `due_ms` is no longer
-    /// the stored next time, so that no run starts twice.
+    /// The plan starts or skips a scheduled run that is due, and sets the time of the next run.
+    /// Refused if `due_ms` is no longer the stored next time, so that no run starts twice.
     #[n(98)]
     ServiceDue {
         #[n(0)]
@@ -392,7 +403,8 @@ pub enum Command {
     },
     #[n(100)]
     Certificate(#[n(0)] CertificateChange),
-    /// Records that the cluster now manages the DNS records of this public name (`is_set`), or that it has removed them (kind 7).
+    /// Records that the cluster now manages the DNS records of this public name (`is_set`), or that
+    /// it has removed them (kind 7).
     #[n(101)]
     DnsName {
         #[n(0)]
@@ -410,14 +422,17 @@ pub enum Command {
         #[n(2)]
         labels: BTreeMap<String, String>,
     },
-    /// The leader has posted a notice. The value is the new list of the problems that were posted and have not ended (kind 7).
+    /// The leader has posted a notice. The value is the new list of the problems that were posted
+    /// and have not ended (kind 7).
     #[n(111)]
     Noticed(#[n(0)] PostedProblems),
-    /// Creates a single-task service with the same environment as the named service. `disco run` then runs a program in that task (kind 7).
+    /// Creates a single-task service with the same environment as the named service. `disco run`
+    /// then runs a program in that task (kind 7).
     #[n(99)]
     ServiceRun(#[n(0)] String),
-    /// A part of the encoding of a command that is too large for one log entry (kind 8). The parts follow each other in the log, and the
-    /// command takes effect with the last one. If the leader is lost before that, the next entry discards them.
+    /// A part of the encoding of a command that is too large for one log entry (kind 8). The parts
+    /// follow each other in the log, and the command takes effect with the last one. If the leader
+    /// is lost before that, the next entry discards them.
     #[n(120)]
     Piece {
         /// The number of bytes in the parts before this one.
@@ -450,7 +465,8 @@ pub enum Command {
         #[n(1)]
         trouble: VisitorProblem,
     },
-    /// The state of this manager differs from the majority's, so it must set its data aside (kind 8).
+    /// The state of this manager differs from the majority's, so it must set its data aside (kind
+    /// 8).
     #[n(135)]
     NodeDiffered {
         #[n(0)]
@@ -468,7 +484,8 @@ pub enum Command {
         change: ProjectChange,
     },
     // ---- administrators (kind 6)
-    /// A certificate for this key will be signed. The first such command adds the key to the list; later ones record a renewed certificate.
+    /// A certificate for this key will be signed. The first such command adds the key to the list;
+    /// later ones record a renewed certificate.
     #[n(70)]
     AdminIssue {
         /// The name of a new administrator; if empty, the name comes from the key.
@@ -482,7 +499,8 @@ pub enum Command {
         #[n(3)]
         scope: Option<super::cluster::admin::AdminScope>,
     },
-    /// Revokes either a listed administrator (by name) or a certificate that was never listed (by id).
+    /// Revokes either a listed administrator (by name) or a certificate that was never listed (by
+    /// id).
     #[n(71)]
     AdminRevoke {
         #[n(0)]
@@ -509,8 +527,8 @@ pub enum Command {
 }
 
 impl Command {
-    /// The command's topic, which decides who may request the command. The `match` has no catch-all arm, so the code fails to compile until
-    /// a new command gets a topic here.
+    /// The command's topic, which decides who may request the command. The `match` has no catch-all
+    /// arm, so the code fails to compile until a new command gets a topic here.
     pub fn topic(&self) -> CommandTopic {
         use self::Command::*;
         match self {
@@ -519,31 +537,68 @@ impl Command {
             ModulesPut(_) | ModulesRollback => CommandTopic::Modules(project::ProjectName::FIRST),
             Declare { .. } => CommandTopic::Declaration(project::ProjectName::FIRST),
             ServiceSet { name, .. } => CommandTopic::Service(owner(name)),
-            ServiceScale { name, .. } | ServiceRestart(name) | ServiceRollback(name) | ServiceRemove(name) => {
+            ServiceScale { name, .. }
+            | ServiceRestart(name)
+            | ServiceRollback(name)
+            | ServiceRemove(name) => CommandTopic::Copies(owner(name)),
+            ServiceImage { service: name, .. } | ServiceRun(name) => {
                 CommandTopic::Copies(owner(name))
             }
-            ServiceImage { service: name, .. } | ServiceRun(name) => CommandTopic::Copies(owner(name)),
             Scale(_) => CommandTopic::Size,
             BuildStart(_) => CommandTopic::Cluster,
-            NodeArchitecture { .. } | NodeOffer { .. } | NodeDocker { .. } | NodeRoom { .. } | NodePortInUse { .. } | Load(_) => {
-                CommandTopic::Leader
-            }
-            Configure(_) | TokenRevoke(_) | InstanceSet { .. } | Destroy | CaAdvance { .. } | StateCheck => CommandTopic::Cluster,
+            NodeArchitecture { .. }
+            | NodeOffer { .. }
+            | NodeDocker { .. }
+            | NodeRoom { .. }
+            | NodePortInUse { .. }
+            | Load(_) => CommandTopic::Leader,
+            Configure(_)
+            | TokenRevoke(_)
+            | InstanceSet { .. }
+            | Destroy
+            | CaAdvance { .. }
+            | StateCheck => CommandTopic::Cluster,
             Volume(change) => change.topic(),
-            InstanceEnd { .. } | Piece { .. } | NodeDiffered { .. } | NodeVisitors { .. } | ServiceMigrate(_) => CommandTopic::Leader,
-            AdminIssue { .. } | AdminRevoke { .. } | ImageSet { .. } | ImageRemove(_) => CommandTopic::Cluster,
-            // Clients cannot request these commands directly. They send another `Op`, from which the leader makes the command.
-            TokenCreate { .. } | NodeRemove(_) | NodeDrain { .. } | NodePrefer { .. } | CaIntroduce(_) | KindsAllow(_) => {
-                CommandTopic::Leader
+            InstanceEnd { .. }
+            | Piece { .. }
+            | NodeDiffered { .. }
+            | NodeVisitors { .. }
+            | ServiceMigrate(_) => CommandTopic::Leader,
+            AdminIssue { .. } | AdminRevoke { .. } | ImageSet { .. } | ImageRemove(_) => {
+                CommandTopic::Cluster
             }
-            Join { .. } | NodeUpdate { .. } | NodeState { .. } | MemberAssign(_) | MemberClear(_) | Launch { .. } => CommandTopic::Leader,
-            InstanceSeen { .. } | Leading(_) | ScriptError(_) | ScriptLed(_) | TaskPlace { .. } | TaskStop(_) => CommandTopic::Leader,
-            ServiceDue { .. } | NodeDescribe { .. } | Noticed(_) | Certificate(_) | ClockSetBack(_) | ClientsForget(_) => {
-                CommandTopic::Leader
-            }
-            TaskForget(_) | TaskSeen { .. } | RolloutEnded { .. } | MinNodes { .. } | NodeCertificateStatus { .. } | DnsName { .. } => {
-                CommandTopic::Leader
-            }
+            // Clients cannot request these commands directly. They send another `Op`, from which
+            // the leader makes the command.
+            TokenCreate { .. }
+            | NodeRemove(_)
+            | NodeDrain { .. }
+            | NodePrefer { .. }
+            | CaIntroduce(_)
+            | KindsAllow(_) => CommandTopic::Leader,
+            Join { .. }
+            | NodeUpdate { .. }
+            | NodeState { .. }
+            | MemberAssign(_)
+            | MemberClear(_)
+            | Launch { .. } => CommandTopic::Leader,
+            InstanceSeen { .. }
+            | Leading(_)
+            | ScriptError(_)
+            | ScriptLed(_)
+            | TaskPlace { .. }
+            | TaskStop(_) => CommandTopic::Leader,
+            ServiceDue { .. }
+            | NodeDescribe { .. }
+            | Noticed(_)
+            | Certificate(_)
+            | ClockSetBack(_)
+            | ClientsForget(_) => CommandTopic::Leader,
+            TaskForget(_)
+            | TaskSeen { .. }
+            | RolloutEnded { .. }
+            | MinNodes { .. }
+            | NodeCertificateStatus { .. }
+            | DnsName { .. } => CommandTopic::Leader,
         }
     }
 
@@ -564,50 +619,128 @@ impl Command {
             // The leader has checked the whole command.
             Piece { .. } => false,
             NodeDiffered { .. } | NodeVisitors { .. } | ServiceMigrate(_) => false,
-            Scale(_) | KvDelete(_) | TokenCreate { .. } | TokenRevoke(_) | NodeRemove(_) | InstanceSet { .. } | Destroy => false,
-            Join { .. } | NodeUpdate { .. } | NodeState { .. } | MemberAssign(_) | MemberClear(_) | Launch { .. } => false,
-            InstanceSeen { .. } | Leading(_) | ModulesRollback | ScriptError(_) | ScriptLed(_) | ServiceScale { .. } => false,
-            ServiceRestart(_) | ServiceRollback(_) | ServiceRemove(_) | NodeDrain { .. } | TaskPlace { .. } | TaskStop(_) => false,
-            TaskForget(_) | TaskSeen { .. } | RolloutEnded { .. } | NodePrefer { .. } | MinNodes { .. } | CaIntroduce(_) => false,
-            CaAdvance { .. } | NodeCertificateStatus { .. } | KindsAllow(_) | StateCheck | ClockSetBack(_) | ClientsForget(_) => false,
-            InstanceEnd { .. } | AdminIssue { .. } | AdminRevoke { .. } | Volume(_) | Noticed(_) | Certificate(_) | DnsName { .. } => false,
-            ImageSet { .. } | ImageRemove(_) | ServiceImage { .. } | ServiceDue { .. } | ServiceRun(_) | NodeDescribe { .. } => false,
+            Scale(_)
+            | KvDelete(_)
+            | TokenCreate { .. }
+            | TokenRevoke(_)
+            | NodeRemove(_)
+            | InstanceSet { .. }
+            | Destroy => false,
+            Join { .. }
+            | NodeUpdate { .. }
+            | NodeState { .. }
+            | MemberAssign(_)
+            | MemberClear(_)
+            | Launch { .. } => false,
+            InstanceSeen { .. }
+            | Leading(_)
+            | ModulesRollback
+            | ScriptError(_)
+            | ScriptLed(_)
+            | ServiceScale { .. } => false,
+            ServiceRestart(_)
+            | ServiceRollback(_)
+            | ServiceRemove(_)
+            | NodeDrain { .. }
+            | TaskPlace { .. }
+            | TaskStop(_) => false,
+            TaskForget(_)
+            | TaskSeen { .. }
+            | RolloutEnded { .. }
+            | NodePrefer { .. }
+            | MinNodes { .. }
+            | CaIntroduce(_) => false,
+            CaAdvance { .. }
+            | NodeCertificateStatus { .. }
+            | KindsAllow(_)
+            | StateCheck
+            | ClockSetBack(_)
+            | ClientsForget(_) => false,
+            InstanceEnd { .. }
+            | AdminIssue { .. }
+            | AdminRevoke { .. }
+            | Volume(_)
+            | Noticed(_)
+            | Certificate(_)
+            | DnsName { .. } => false,
+            ImageSet { .. }
+            | ImageRemove(_)
+            | ServiceImage { .. }
+            | ServiceDue { .. }
+            | ServiceRun(_)
+            | NodeDescribe { .. } => false,
         }
     }
 
-    /// The kind that a build must know to apply the command. There is no catch-all, so a command without a kind does not compile.
+    /// The kind that a build must know to apply the command. There is no catch-all, so a command
+    /// without a kind does not compile.
     pub fn kind(&self) -> u32 {
         use self::Command::*;
         match self {
             Configure(change) => change.kind(),
-            BuildStart(_) | NodeArchitecture { .. } | NodeOffer { .. } | NodeDocker { .. } | ImageSet { architectures: Some(_), .. } => 8,
+            BuildStart(_)
+            | NodeArchitecture { .. }
+            | NodeOffer { .. }
+            | NodeDocker { .. }
+            | ImageSet { architectures: Some(_), .. } => 8,
             Launch { parameters, .. } if !parameters.is_empty() => 4,
             AdminIssue { scope: Some(_), .. } => super::cluster::admin::AdminScope::KIND,
-            TokenCreate { labels: Some(_), .. } | TokenCreate { key: Some(_), .. } | AdminIssue { .. } => 6,
-            Scale(_) | KvSet { .. } | KvDelete(_) | TokenCreate { .. } | TokenRevoke(_) | NodeRemove(_) => 1,
-            InstanceSet { .. } | Destroy | Join { .. } | NodeUpdate { .. } | NodeState { .. } | MemberAssign(_) => 1,
+            TokenCreate { labels: Some(_), .. }
+            | TokenCreate { key: Some(_), .. }
+            | AdminIssue { .. } => 6,
+            Scale(_)
+            | KvSet { .. }
+            | KvDelete(_)
+            | TokenCreate { .. }
+            | TokenRevoke(_)
+            | NodeRemove(_) => 1,
+            InstanceSet { .. }
+            | Destroy
+            | Join { .. }
+            | NodeUpdate { .. }
+            | NodeState { .. }
+            | MemberAssign(_) => 1,
             MemberClear(_) | Launch { .. } | InstanceSeen { .. } | Leading(_) => 1,
             Declare { declaration, .. } => declaration.kind(),
             ServiceSet { spec, .. } => spec.kind(),
             Project { change, .. } => change.kind(),
             ModulesPut(_) | ModulesRollback | ScriptError(_) | ScriptLed(_) => 2,
-            ServiceScale { .. } | ServiceRestart(_) | ServiceRollback(_) | ServiceRemove(_) | NodeDrain { .. } => 2,
+            ServiceScale { .. }
+            | ServiceRestart(_)
+            | ServiceRollback(_)
+            | ServiceRemove(_)
+            | NodeDrain { .. } => 2,
             TaskSeen { tasks, .. }
-                if tasks.iter().any(|task| task.held_files.is_some() || task.note.is_some() || task.attachment.is_some()) =>
+                if tasks.iter().any(|task| {
+                    task.held_files.is_some() || task.note.is_some() || task.attachment.is_some()
+                }) =>
             {
                 8
             }
             TaskSeen { tasks, .. } if tasks.iter().any(|task| task.has_new_fields()) => 7,
-            TaskPlace { .. } | TaskStop(_) | TaskForget(_) | TaskSeen { .. } | RolloutEnded { .. } => 2,
+            TaskPlace { .. }
+            | TaskStop(_)
+            | TaskForget(_)
+            | TaskSeen { .. }
+            | RolloutEnded { .. } => 2,
             Piece { .. } => 8,
             NodeRoom { .. } | NodePortInUse { .. } => 9,
             Volume(change) => change.kind(),
             ImageSet { .. } | ImageRemove(_) | ServiceImage { .. } | ServiceRun(_) => 7,
-            ServiceDue { .. } | NodeDescribe { .. } | Noticed(_) | Certificate(_) | DnsName { .. } => 7,
+            ServiceDue { .. }
+            | NodeDescribe { .. }
+            | Noticed(_)
+            | Certificate(_)
+            | DnsName { .. } => 7,
             NodeDiffered { .. } | NodeVisitors { .. } | ServiceMigrate(_) | Load(_) => 8,
             NodePrefer { .. } | MinNodes { .. } => 3,
             CaIntroduce(_) | CaAdvance { .. } | NodeCertificateStatus { .. } => 5,
-            KindsAllow(_) | StateCheck | ClockSetBack(_) | ClientsForget(_) | InstanceEnd { .. } | AdminRevoke { .. } => 6,
+            KindsAllow(_)
+            | StateCheck
+            | ClockSetBack(_)
+            | ClientsForget(_)
+            | InstanceEnd { .. }
+            | AdminRevoke { .. } => 6,
         }
     }
 }

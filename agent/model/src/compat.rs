@@ -1,4 +1,5 @@
-//! What exists only for release 69c97c8, which knows one project and has a command for each change to it.
+//! What exists only for release 69c97c8, which knows one project and has a command for each change
+//! to it.
 
 use super::{
     command::Command,
@@ -6,8 +7,9 @@ use super::{
 };
 
 impl Command {
-    /// Returns the log command for a change within a project. Older builds know only the first project, and use dedicated commands for most
-    /// changes to it. So for the first project, this returns the older command if there is one.
+    /// Returns the log command for a change within a project. Older builds know only the first
+    /// project, and use dedicated commands for most changes to it. So for the first project, this
+    /// returns the older command if there is one.
     pub fn within(project: ProjectName, change: ProjectChange) -> Command {
         if !project.is_first() {
             return Command::Project { project, change };
@@ -17,7 +19,9 @@ impl Command {
             ProjectChange::KvDelete(key) => Command::KvDelete(key),
             ProjectChange::ModulesPut(files) => Command::ModulesPut(files),
             ProjectChange::ModulesRollback => Command::ModulesRollback,
-            ProjectChange::Declare { version, declaration } => Command::Declare { version, declaration },
+            ProjectChange::Declare { version, declaration } => {
+                Command::Declare { version, declaration }
+            }
             ProjectChange::ScriptError(error) => Command::ScriptError(error),
             ProjectChange::ScriptLed(term) => Command::ScriptLed(term),
             ProjectChange::ServiceSet { name, spec } => Command::ServiceSet { name, spec },

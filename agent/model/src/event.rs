@@ -5,22 +5,17 @@ use alloc::string::String;
 use minicbor::{Decode, Encode};
 
 /// The names of all events, with a space between them.
-pub const NAMES: &str = "leader follower \
-    node.joined node.lost node.back node.left node.leaving node.draining node.preferred node.differed node.room \
-    instance.started instance.stopped instance.ending instance.terminated instance.failed \
-    service.updated service.deployed service.removed service.degraded service.healthy \
-    volume.created volume.removed volume.restored volume.deleted volume.moved volume.not_moved volume.not_copied volume.not_restored \
-    volume.renamed volume.copies_deleted \
-    task.started task.exited \
-    managers.changed \
-    image.pushed image.removed \
-    cluster.scaled cluster.below_min cluster.recovered cluster.at_min cluster.destroyed cluster.clock cluster.upgraded \
-    script.reloaded script.failed version.failed \
-    commit deploy.done deploy.failed \
-    ca.introduced ca.certifying ca.showing ca.replaced \
-    ingress.full ingress.restarted \
-    certificate.ready certificate.failing \
-    admin.issued admin.renewed admin.revoked";
+pub const NAMES: &str = "leader follower node.joined node.lost node.back node.left node.leaving node.draining \
+     node.preferred node.differed node.room instance.started instance.stopped instance.ending \
+     instance.terminated instance.failed service.updated service.deployed service.removed \
+     service.degraded service.healthy volume.created volume.removed volume.restored \
+     volume.deleted volume.moved volume.not_moved volume.not_copied volume.not_restored \
+     volume.renamed volume.copies_deleted task.started task.exited managers.changed image.pushed \
+     image.removed cluster.scaled cluster.below_min cluster.recovered cluster.at_min \
+     cluster.destroyed cluster.clock cluster.upgraded script.reloaded script.failed \
+     version.failed commit deploy.done deploy.failed ca.introduced ca.certifying ca.showing \
+     ca.replaced ingress.full ingress.restarted certificate.ready certificate.failing \
+     admin.issued admin.renewed admin.revoked";
 
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Event {
@@ -45,13 +40,15 @@ impl Event {
         wanted == self.name || wanted == "*"
     }
 
-    /// The project whose service, task or script the event is about; `None` if it is about something else.
+    /// The project whose service, task or script the event is about; `None` if it is about
+    /// something else.
     pub fn project(&self) -> Option<ProjectName> {
         project_of(&self.name, &self.subject)
     }
 }
 
-/// Whether the first project also gets the events with this name that are about another project. It declares the deploys.
+/// Whether the first project also gets the events with this name that are about another project. It
+/// declares the deploys.
 pub fn is_also_for_first(name: &str) -> bool {
     matches!(name.split('.').next(), Some("commit" | "deploy"))
 }

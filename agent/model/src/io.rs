@@ -1,7 +1,8 @@
 //! The contract between logic and drivers: what happened (`Input`), and what to do (`Effect`).
 //!
-//! Each effect that takes time has an id and gets exactly one input as its answer (done, failed, timed out). A Raft message that
-//! depends on durable data is emitted only after the `Persisted` input for that data.
+//! Each effect that takes time has an id and gets exactly one input as its answer (done, failed,
+//! timed out). A Raft message that depends on durable data is emitted only after the `Persisted`
+//! input for that data.
 
 use super::{
     base::ids::{MemberId, NodeId, OperationId, RequestTicket},
@@ -26,7 +27,10 @@ use super::{
         project::ProjectName,
         script::{ScriptCall, ScriptReport},
     },
-    query::{Answer, LaunchRequest, LogFacts, ManagerAddress, ManagerContact, NodeReport, Principal, Request},
+    query::{
+        Answer, LaunchRequest, LogFacts, ManagerAddress, ManagerContact, NodeReport, Principal,
+        Request,
+    },
     services::{
         container::Image,
         docker::DockerObservation,
@@ -47,8 +51,8 @@ use alloc::{boxed::Box, collections::BTreeMap, string::String, sync::Arc, vec::V
 use core::net::IpAddr;
 use minicbor::{Decode, Encode};
 
-/// What a node's clocks show when it sends a message. 0 means that the value is unknown, or that the sender is an older build that omits
-/// it.
+/// What a node's clocks show when it sends a message. 0 means that the value is unknown, or that
+/// the sender is an older build that omits it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ClockReadings {
     /// The node's wall clock.
@@ -86,7 +90,8 @@ pub enum Input {
     },
     /// The result of this node's test of itself. Sent after the start, and after each change.
     Conditions(Vec<NodeCondition>),
-    /// The store failed. The node must stop, because otherwise it would confirm data that is not durable.
+    /// The store failed. The node must stop, because otherwise it would confirm data that is not
+    /// durable.
     StoreFailed {
         why: String,
     },
@@ -123,14 +128,16 @@ pub enum Input {
     Cancelled {
         ticket: RequestTicket,
     },
-    /// The leader orders this node to take this Raft seat and to keep this keyring. `Reply` (Written) answers it once both are durable.
+    /// The leader orders this node to take this Raft seat and to keep this keyring. `Reply`
+    /// (Written) answers it once both are durable.
     AddMember {
         ticket: RequestTicket,
         from: NodeId,
         member: MemberId,
         keyring: Keyring,
     },
-    /// The leader orders this node to leave its seat and to delete the keyring. `Reply` (Written) answers it once both are durable.
+    /// The leader orders this node to leave its seat and to delete the keyring. `Reply` (Written)
+    /// answers it once both are durable.
     RemoveMember {
         ticket: RequestTicket,
         from: NodeId,
@@ -173,7 +180,8 @@ pub enum Input {
         round: u64,
         outcome: Result<(), PruneError>,
     },
-    /// Answer to `Effect::LookAtPaths`: those that exist and are no empty folder. `None`: the node has not answered.
+    /// Answer to `Effect::LookAtPaths`: those that exist and are no empty folder. `None`: the node
+    /// has not answered.
     PathsSeen {
         node: NodeId,
         asked: Vec<String>,
@@ -223,12 +231,13 @@ pub enum Input {
         /// This node's Raft seat has left the group, so the node must give it up.
         leave_seat: Option<MemberId>,
     },
-    /// A member that knows no leader has answered this node's report with a list of all members, and the facts of its log.
+    /// A member that knows no leader has answered this node's report with a list of all members,
+    /// and the facts of its log.
     MembersNamed(Vec<ManagerContact>, LogFacts),
     /// A member has answered this node's report. This input comes before `ReportAnswered`.
     LogSeen(NodeId, LogFacts),
-    /// The given node has refused this node's report with the code `DOUBLED`. `None`: a seed with an unknown id refused it. This input
-    /// comes before `ReportAnswered`.
+    /// The given node has refused this node's report with the code `DOUBLED`. `None`: a seed with
+    /// an unknown id refused it. This input comes before `ReportAnswered`.
     Doubled(Option<NodeId>),
     /// A node with a certificate of the cluster claims that it leads, at this address.
     Invited {
@@ -237,7 +246,8 @@ pub enum Input {
     },
     /// The status of this node's certificates. Sent when the process starts, and after each change.
     CertificateStatus(CertificateStatus),
-    /// The processes of this node that run another program than this one. Sent soon after the start, and after each change.
+    /// The processes of this node that run another program than this one. Sent soon after the
+    /// start, and after each change.
     OldProcesses(Vec<OldProcess>),
     /// All limits at which this node refuses connections now. Sent after each change.
     NetworkLimits(Vec<NetworkLimit>),
@@ -255,33 +265,38 @@ pub enum Input {
     Demand(WakeDemand),
     /// The answer to a report said that this node was permanently removed from the cluster.
     Removed,
-    /// The runtime reports what happened to a task's process. When the daemon starts, the runtime sends one `Up { ready: true }` or `Ended`
-    /// for each task found on disk, then `TasksFound`.
+    /// The runtime reports what happened to a task's process. When the daemon starts, the runtime
+    /// sends one `Up { ready: true }` or `Ended` for each task found on disk, then `TasksFound`.
     Task {
         number: TaskNumber,
         event: TaskEvent,
     },
-    /// The runtime has reported all tasks on disk. `orders` are those that the tasks were started with.
+    /// The runtime has reported all tasks on disk. `orders` are those that the tasks were started
+    /// with.
     TasksFound {
         orders: Vec<TaskOrder>,
     },
-    /// Answer to `Effect::Script`. An error in it comes from the script itself, and names the file and the line.
+    /// Answer to `Effect::Script`. An error in it comes from the script itself, and names the file
+    /// and the line.
     Scripted {
         id: u64,
         outcome: Result<ScriptReport, String>,
     },
-    /// Answer to `Effect::Notify`. The error is a message for the user, without the secret parts of the URL.
+    /// Answer to `Effect::Notify`. The error is a message for the user, without the secret parts of
+    /// the URL.
     Notified {
         id: u64,
         outcome: Result<(), String>,
     },
     /// SIGHUP: run the script's `configure` again.
     ReloadScript,
-    /// Whether other managers still need pushed images that only this node has. A departing node stays for them.
+    /// Whether other managers still need pushed images that only this node has. A departing node
+    /// stays for them.
     ImagesAwaited(bool),
     /// SIGTERM: transfer leadership, then `Effect::Stop`.
     Shutdown,
-    /// Like `Shutdown`, but this process then executes another version of the program. The tasks always keep running in this case.
+    /// Like `Shutdown`, but this process then executes another version of the program. The tasks
+    /// always keep running in this case.
     Restart,
     /// The program that ran on trial was confirmed (`agent/model/src/cluster/program.rs`).
     Confirmed,
@@ -311,12 +326,14 @@ pub enum ProviderResult {
 /// Something that a driver must do for the logic.
 #[derive(Clone, Debug)]
 pub enum Effect {
-    /// Make this durable in one transaction, then send `Persisted { number }`. Batches come in order, one at a time.
+    /// Make this durable in one transaction, then send `Persisted { number }`. Batches come in
+    /// order, one at a time.
     Persist {
         number: u64,
         batch: StorageBatch,
     },
-    /// Send Raft messages to a member, over the connection to its node. The driver may drop them, and should then send `Unreachable`.
+    /// Send Raft messages to a member, over the connection to its node. The driver may drop them,
+    /// and should then send `Unreachable`.
     Send {
         node: NodeId,
         address: String,
@@ -363,7 +380,8 @@ pub enum Effect {
         address: String,
         to: String,
     },
-    /// Tell a node to delete the data of a removed volume, or a repository with copies; answered by `VolumeDeleted`.
+    /// Tell a node to delete the data of a removed volume, or a repository with copies; answered by
+    /// `VolumeDeleted`.
     DeleteVolume {
         node: NodeId,
         address: String,
@@ -371,13 +389,15 @@ pub enum Effect {
         name: Option<String>,
         number: u64,
     },
-    /// Copy a volume into its repository, or restore the volume from there; answered by `VolumeCopied`.
+    /// Copy a volume into its repository, or restore the volume from there; answered by
+    /// `VolumeCopied`.
     CopyVolume(Box<CopyOrder>),
     /// Delete old copies from a repository; answered by `Pruned`.
     Prune(Box<PruneOrder>),
     /// Interrupt `Prune`, which then has no answer.
     StopPruning,
-    /// This node no longer leads, so it must stop pruning and writing to buckets, which have no lock. There are no answers.
+    /// This node no longer leads, so it must stop pruning and writing to buckets, which have no
+    /// lock. There are no answers.
     LeaveRepositories,
     /// Ask a node what it has at these paths; answered by `PathsSeen`.
     LookAtPaths {
@@ -387,19 +407,22 @@ pub enum Effect {
     },
     /// Delete this repository, given by its number, from its bucket; answered by `VolumeDeleted`.
     DeleteFromBucket(u64, Box<BucketAccess>),
-    /// Encrypt the cluster's own backup, and store it in this folder of a bucket; answered by `BackupUploaded { id }`.
+    /// Encrypt the cluster's own backup, and store it in this folder of a bucket; answered by
+    /// `BackupUploaded { id }`.
     UploadBackup {
         id: u64,
         backup: Box<(BucketAccess, PlainBackup)>,
     },
-    /// Provider calls; each is answered by one `ProviderResult { id }`. They are never emitted for replayed entries.
+    /// Provider calls; each is answered by one `ProviderResult { id }`. They are never emitted for
+    /// replayed entries.
     Provide {
         id: u64,
         call: ProviderCall,
         /// The value of `secret::PROVIDER`.
         script: Option<super::projects::secret::SecretValue>,
     },
-    /// Tell the node with this id and address to open or close a disk; answered by one `ProviderResult { id }`.
+    /// Tell the node with this id and address to open or close a disk; answered by one
+    /// `ProviderResult { id }`.
     OrderDisk {
         id: u64,
         to: (NodeId, String),
@@ -415,22 +438,26 @@ pub enum Effect {
         id: u64,
         call: DnsCall,
     },
-    /// Report to the leader that this node is alive. If the leader is unknown, send the report to the addresses in `try_in_order`, one
-    /// after the other, until one answers.
+    /// Report to the leader that this node is alive. If the leader is unknown, send the report to
+    /// the addresses in `try_in_order`, one after the other, until one answers.
     Report {
         report: NodeReport,
         try_in_order: Vec<ManagerAddress>,
-        /// Nodes that may have become managers. Try them last, and only if they prove that they are managers.
+        /// Nodes that may have become managers. Try them last, and only if they prove that they are
+        /// managers.
         others: Vec<ManagerAddress>,
     },
-    /// The replicated state changed up to `index`: wake its watchers, and use the new access list if there is one.
+    /// The replicated state changed up to `index`: wake its watchers, and use the new access list
+    /// if there is one.
     Changed {
         index: u64,
         access: Option<Arc<AllowedCallers>>,
     },
-    /// Save the keyring file, or delete it (`None`). This must finish before the answer to `AddMember` or `RemoveMember` is sent.
+    /// Save the keyring file, or delete it (`None`). This must finish before the answer to
+    /// `AddMember` or `RemoveMember` is sent.
     Keyring(Option<Keyring>),
-    /// Save this node's orders. Finish this before the next effect, because that effect may carry out the orders.
+    /// Save this node's orders. Finish this before the next effect, because that effect may carry
+    /// out the orders.
     Assignment(NodeOrders),
     /// A call for the runtime.
     Task(TaskCall),
@@ -452,14 +479,16 @@ pub enum Effect {
         id: u64,
         notice: Notice,
     },
-    /// Run a hook of a project's script; answered by `Scripted { id }`. Each project runs one hook at a time. One interactive call, for
-    /// which a user is waiting, may run alongside it: `disco eval`, or the `configure` of `disco plan`.
+    /// Run a hook of a project's script; answered by `Scripted { id }`. Each project runs one hook
+    /// at a time. One interactive call, for which a user is waiting, may run alongside it:
+    /// `disco eval`, or the `configure` of `disco plan`.
     Script {
         id: u64,
         call: ScriptCall,
     },
-    /// End the executors of running script calls, because their answers are no longer needed. If `project` is set, only that project's
-    /// calls end, because its modules changed. If it is `None`, all calls end, because this node no longer leads.
+    /// End the executors of running script calls, because their answers are no longer needed. If
+    /// `project` is set, only that project's calls end, because its modules changed. If it is
+    /// `None`, all calls end, because this node no longer leads.
     ScriptEnd {
         project: Option<ProjectName>,
     },
@@ -478,8 +507,8 @@ pub enum Effect {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ProviderCall {
     Launch(LaunchRequest),
-    /// Lists all machines. `silent` names the machines whose nodes have been silent for a long time. If such a machine runs but its process
-    /// does not answer, the machine counts as stopped.
+    /// Lists all machines. `silent` names the machines whose nodes have been silent for a long
+    /// time. If such a machine runs but its process does not answer, the machine counts as stopped.
     Describe {
         silent: Vec<String>,
     },
@@ -492,7 +521,8 @@ pub enum ProviderCall {
     Terminate {
         id: String,
     },
-    /// Moves the cluster's public address to the first of these instances, unless one of them already has the address.
+    /// Moves the cluster's public address to the first of these instances, unless one of them
+    /// already has the address.
     Attach {
         ids: Vec<String>,
         address: String,
@@ -512,11 +542,13 @@ pub enum LogLevel {
 pub struct StorageBatch {
     /// Before the transaction, make a durable copy of the store in the folder `SET_ASIDE`.
     pub sets_aside: bool,
-    /// Take a new Raft seat (this deletes all Raft data of an earlier seat), or leave the current one.
+    /// Take a new Raft seat (this deletes all Raft data of an earlier seat), or leave the current
+    /// one.
     pub seat: Option<RaftSeat>,
     /// Replaces the snapshot and drops all entries up to its index (all entries, if `reset_log`).
     pub snapshot: Option<SnapshotRecord>,
-    /// Entries to write, ascending and without gaps. Stored entries at or after the first one's index are dropped first.
+    /// Entries to write, ascending and without gaps. Stored entries at or after the first one's
+    /// index are dropped first.
     pub entries: Vec<LogRecord>,
     /// Opaque to the store: `logic/raft/codec.rs` encodes it, with a version.
     pub hard_state: Option<Vec<u8>>,
@@ -535,7 +567,8 @@ pub struct SnapshotRecord {
     /// Opaque metadata (term, ConfState).
     pub meta: Vec<u8>,
     pub data: Arc<Vec<u8>>,
-    /// True if the snapshot came from a leader. All stored entries are then invalid, whatever their index.
+    /// True if the snapshot came from a leader. All stored entries are then invalid, whatever their
+    /// index.
     pub reset_log: bool,
 }
 
@@ -555,8 +588,8 @@ pub struct StoredState {
     pub hard_state: Option<Vec<u8>>,
 }
 
-/// The cluster's private keys, which only voters and learners have. The keys are stored in a file with mode 0600. They never appear in a
-/// log or snapshot, and are never printed.
+/// The cluster's private keys, which only voters and learners have. The keys are stored in a file
+/// with mode 0600. They never appear in a log or snapshot, and are never printed.
 #[derive(Clone, PartialEq, Eq, Encode, Decode)]
 pub struct Keyring {
     /// PKCS#8 DER of the CA's key.
@@ -581,11 +614,13 @@ impl core::fmt::Debug for Keyring {
     }
 }
 
-/// The nodes and administrators that may connect to this node. Drivers check certificates against this list.
+/// The nodes and administrators that may connect to this node. Drivers check certificates against
+/// this list.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct AllowedCallers {
-    /// Each node's id, its raw ed25519 public key, and whether it is a manager now (voter or learner). A node without Raft data knows only
-    /// the managers, from the last answer to its report.
+    /// Each node's id, its raw ed25519 public key, and whether it is a manager now (voter or
+    /// learner). A node without Raft data knows only the managers, from the last answer to its
+    /// report.
     pub nodes: Vec<(NodeId, Vec<u8>, bool)>,
     pub removed: Vec<NodeId>,
     /// The leader, to which a follower forwards requests.

@@ -1,4 +1,5 @@
-//! The ways in which a cluster differs from its desired state, as `disco status` lists them. Nodes are given by their names.
+//! The ways in which a cluster differs from its desired state, as `disco status` lists them. Nodes
+//! are given by their names.
 
 use super::{
     base::{
@@ -14,7 +15,8 @@ coded! {
     #[derive(Clone, Debug, PartialEq, Eq)]
     pub enum Problem {
         NoLeader = "no_leader" { why: String },
-        /// `copied_volume` is on the node, and has a copy elsewhere. `kept_because`: why its machine is not replaced.
+        /// `copied_volume` is on the node, and has a copy elsewhere. `kept_because`: why its
+        /// machine is not replaced.
         NodeLost = "node_lost" { node: String, why: String, copied_volume: Option<String>, copy_age_ms: Option<u64>, kept_because: Option<String> },
         NodeUnreachable = "node_unreachable" { node: String, leader: String, address: String },
         NodeAddressWrong = "node_address_wrong" { node: String, leader: String, address: String },
@@ -70,9 +72,11 @@ coded! {
         CaRotating = "ca_rotating" { stage: String, waits_for: Vec<String> },
         UpdateStopped = "update_stopped" { service: String, version: u64, why: String },
         UpdateWentBack = "update_went_back" { service: String, why: String },
-        /// `version` and `in_force` are numbers of `disco history`. `is_whole`: no service has stayed on its new image.
+        /// `version` and `in_force` are numbers of `disco history`. `is_whole`: no service has
+        /// stayed on its new image.
         VersionFailed = "version_failed" { project: String, version: u32, in_force: u32, why: String, is_whole: bool },
-        /// `snapshots`: the copy from before the update for each of `volumes`, if all have one. `version`: the one to return to.
+        /// `snapshots`: the copy from before the update for each of `volumes`, if all have one.
+        /// `version`: the one to return to.
         RollbackWaits = "rollback_waits" { service: String, volumes: Vec<String>, snapshots: Vec<String>, version: Option<u32> },
         UpdateWaits = "update_waits" { service: String, version: u64, why: String },
         /// `is_final`: a task has failed, and is not started again.
@@ -94,7 +98,8 @@ coded! {
         CopyOverdue = "copy_overdue" { volume: String, age_ms: Option<u64>, why: Option<String> },
         /// `snapshot` is the last copy that has the data.
         VolumeShrunk = "volume_shrunk" { volume: String, bytes: u64, had_bytes: u64, snapshot: String },
-        /// `on_loss` has replaced the volume with a copy. `newer`: the given-up volume with the later writes, while its node is a member.
+        /// `on_loss` has replaced the volume with a copy. `newer`: the given-up volume with the
+        /// later writes, while its node is a member.
         VolumeWritesDropped = "volume_writes_dropped" { volume: String, copy_age_ms: u64, newer: Option<String> },
         BucketKeyMissing = "bucket_key_missing" { bucket: String, why: String },
         BackupFails = "backup_fails" { bucket: String, why: String },
@@ -111,16 +116,23 @@ coded! {
 
 use Problem::*;
 
-const GIVE_UP: &str = "`disco volume move` takes a volume to another node, and `disco volume rm` puts it into the trash";
+const GIVE_UP: &str = "`disco volume move` takes a volume to another node, and `disco volume rm` \
+                       puts it into the trash";
 
 /// The way out for a node whose store or keys are damaged.
-pub const JOIN_AGAIN: &str = "move the data dir aside and keep it, because it may have volumes. Then remove this node with `disco node rm`, \
-                              and let it join again with an empty data dir. If it was the only manager, the cluster needs `disco restore`";
+pub const JOIN_AGAIN: &str = "move the data dir aside and keep it, because it may have volumes. \
+                              Then remove this node with `disco node rm`, and let it join again \
+                              with an empty data dir. If it was the only manager, the cluster \
+                              needs `disco restore`";
 
 impl Problem {
     pub fn set_aside(node: String, had_writes: bool) -> Problem {
         let folder = super::cluster::state_comparison::SET_ASIDE.into();
-        if had_writes { Problem::WritesSetAside { node, folder } } else { Problem::StateSetAside { node, folder } }
+        if had_writes {
+            Problem::WritesSetAside { node, folder }
+        } else {
+            Problem::StateSetAside { node, folder }
+        }
     }
 
     /// The volume whose disk cannot be used. A given-up or arriving volume is `NAME.NUMBER`.
@@ -137,8 +149,8 @@ impl Problem {
         }
     }
 
-    /// The subject, like `node n2 lost`. It stays the same until the problem ends. The replicated state remembers posted problems by it,
-    /// so it must not change.
+    /// The subject, like `node n2 lost`. It stays the same until the problem ends. The replicated
+    /// state remembers posted problems by it, so it must not change.
     pub fn about(&self) -> String {
         match self {
             NoLeader { .. } => "leader".into(),
@@ -172,30 +184,46 @@ impl Problem {
             ProxyFull { node, .. } => format!("proxy of {node}"),
             LogsNotSent { node, service, .. } => format!("logs of {service} on {node}"),
             LogsDropped { node, service, .. } => format!("dropped logs of {service} on {node}"),
-            LinkFull { node, service, target, .. } => format!("link {} to {target} on {node}", service.as_deref().unwrap_or("of visitors")),
+            LinkFull { node, service, target, .. } => format!(
+                "link {} to {target} on {node}",
+                service.as_deref().unwrap_or("of visitors")
+            ),
             VisitorMemoryFull { node } => format!("memory for visitors of {node}"),
             VisitorFilesFull { node } => format!("files for visitors of {node}"),
             VisitorShareFull { node, service } => format!("visitors of {service} on {node}"),
             VisitorAddressFull { node, .. } => format!("visitors from one address on {node}"),
             NodeInNetworkRange { node, .. } => format!("address of {node}"),
             NetworkRangeFull { .. } => "network range".into(),
-            PortAddressMissing { service, port, address } => format!("port {port} of {service} at {address}"),
+            PortAddressMissing { service, port, address } => {
+                format!("port {port} of {service} at {address}")
+            }
             WritesLost { .. } => "lost writes".into(),
             StateDiffers { node, .. } => format!("state of {node}"),
-            StateSetAside { node, .. } | WritesSetAside { node, .. } => format!("former state of {node}"),
+            StateSetAside { node, .. } | WritesSetAside { node, .. } => {
+                format!("former state of {node}")
+            }
             SecondLeader { node } => format!("second leader {node}"),
             TooFewNodes { .. } => "min_nodes".into(),
             InstancesFail { why, .. } => format!("instances: {why}"),
-            MachinesKeepData { .. } | MachinesKeepZones { .. } | LaunchHeldBack { .. } | LaunchRefused { .. } => "machines".into(),
+            MachinesKeepData { .. }
+            | MachinesKeepZones { .. }
+            | LaunchHeldBack { .. }
+            | LaunchRefused { .. } => "machines".into(),
             NodesAtMax { .. } => "nodes at max".into(),
             ReplicasAtMax { service, .. } => format!("service {service} at max"),
             LoadUnknown { service, .. } => format!("service {service} load"),
             PublicAddressFails { .. } => "public address".into(),
             CaRotating { .. } => "ca".into(),
-            UpdateStopped { service, .. } | UpdateWentBack { service, .. } => format!("service {service} update"),
-            VersionFailed { project, version, .. } => format!("version {version}{}", of_project(project)),
+            UpdateStopped { service, .. } | UpdateWentBack { service, .. } => {
+                format!("service {service} update")
+            }
+            VersionFailed { project, version, .. } => {
+                format!("version {version}{}", of_project(project))
+            }
             RollbackWaits { service, .. } => format!("service {service} rollback"),
-            UpdateWaits { service, .. } | RunWaits { service, .. } => format!("service {service} waits"),
+            UpdateWaits { service, .. } | RunWaits { service, .. } => {
+                format!("service {service} waits")
+            }
             TasksMissing { service, .. } => format!("service {service} tasks"),
             ServiceWaitsForVolume { service, .. } => format!("service {service} data"),
             FilesHeldBack { service, .. } => format!("service {service} files"),
@@ -231,10 +259,20 @@ impl fmt::Display for Problem {
         if let Some(volume) = self.volume_of_disk() {
             write!(f, "the disk of volume {volume} ")?;
         }
-        let because = |why: &Option<String>| why.as_ref().map(|why| format!(": {why}")).unwrap_or_default();
-        let after = |ms: &u64, why: &Option<String>| format!("after {}: {}", rough(*ms), why.as_deref().unwrap_or("no answer yet"));
-        let terminate = |node: &str| format!("`disco node rm {node}` terminates the machine, which frees the disk");
-        let restore = |volume: &str| format!("`disco volume restore {volume} --to NODE` restores the newest backup in another zone");
+        let because =
+            |why: &Option<String>| why.as_ref().map(|why| format!(": {why}")).unwrap_or_default();
+        let after = |ms: &u64, why: &Option<String>| {
+            format!("after {}: {}", rough(*ms), why.as_deref().unwrap_or("no answer yet"))
+        };
+        let terminate = |node: &str| {
+            format!("`disco node rm {node}` terminates the machine, which frees the disk")
+        };
+        let restore = |volume: &str| {
+            format!(
+                "`disco volume restore {volume} --to NODE` restores the newest backup in another \
+                 zone"
+            )
+        };
         match self {
             NoLeader { why } => f.write_str(why),
             NodeLost { node, why, copied_volume, copy_age_ms, kept_because } => {
@@ -242,167 +280,277 @@ impl fmt::Display for Problem {
                 if let Some((name, age)) = copied_volume.as_ref().zip(copy_age_ms.map(rough)) {
                     write!(
                         f,
-                        "; its services may still run and write there. Only if its machine is off and will not return, `disco volume \
-                         restore {name}` continues with the newest backup of volume {name}, which is {age} old"
+                        "; its services may still run and write there. Only if its machine is off \
+                         and will not return, `disco volume restore {name}` continues with the \
+                         newest backup of volume {name}, which is {age} old"
                     )?;
                 }
-                kept_because.iter().try_for_each(|why| write!(f, "; its machine is not replaced, because {why}"))
+                kept_because
+                    .iter()
+                    .try_for_each(|why| write!(f, "; its machine is not replaced, because {why}"))
             }
-            NodeUnreachable { node: to, leader: from, address } | LeaderUnreachable { node: from, leader: to, address } => {
-                write!(f, "{from} cannot reach {to} at {address}: is the port open, and is that the address of {to}?")?;
+            NodeUnreachable { node: to, leader: from, address }
+            | LeaderUnreachable { node: from, leader: to, address } => {
+                write!(
+                    f,
+                    "{from} cannot reach {to} at {address}: is the port open, and is that the \
+                     address of {to}?"
+                )?;
                 let is_node = matches!(self, NodeUnreachable { .. });
-                if is_node { write!(f, " Behind a router, `disco node demote {to}` makes it a worker for good") } else { Ok(()) }
+                if is_node {
+                    write!(
+                        f,
+                        " Behind a router, `disco node demote {to}` makes it a worker for good"
+                    )
+                } else {
+                    Ok(())
+                }
             }
             NodeAddressWrong { node, leader, address } => {
                 write!(
                     f,
-                    "{leader} cannot reach {node} at {address}: something else answers there; set `advertise` in the disco.toml of {node}"
+                    "{leader} cannot reach {node} at {address}: something else answers there; set \
+                     `advertise` in the disco.toml of {node}"
                 )
             }
             NodeLosesLargePackets { node, leader, address } => write!(
                 f,
-                "large packets do not get through from {leader} to {node} at {address}, but small ones do: lower the MTU of the network \
-                 interfaces, or let the firewall pass ICMP"
+                "large packets do not get through from {leader} to {node} at {address}, but small \
+                 ones do: lower the MTU of the network interfaces, or let the firewall pass ICMP"
             ),
             NodeOutdated { node } => {
-                write!(f, "node {node} runs an older program than the cluster, so it cannot be a manager: run `disco upgrade`")
+                write!(
+                    f,
+                    "node {node} runs an older program than the cluster, so it cannot be a \
+                     manager: run `disco upgrade`"
+                )
             }
             NodeRunsTwice { node, addresses } => write!(
                 f,
-                "node {node} runs twice, at {}, because its data folder was copied: stop the copy, delete its data folder, and let it \
-                 join with a token",
+                "node {node} runs twice, at {}, because its data folder was copied: stop the \
+                 copy, delete its data folder, and let it join with a token",
                 addresses.join(" and at ")
             ),
             NodeHasOldData { node } => {
-                write!(f, "node {node} came back with an old copy of its data folder: wait until the leader has sent it the log")
-            }
-            NodeLabelsRefused { node, why } => write!(f, "node {node} keeps its former labels: {why}"),
-            NodeShareFull { node, disk } => {
-                let remedy = "raise `disk` in its disco.toml, or remove services or volumes from it";
                 write!(
                     f,
-                    "node {node} runs no tasks, because its files take more than its share of {}: {remedy}",
+                    "node {node} came back with an old copy of its data folder: wait until the \
+                     leader has sent it the log"
+                )
+            }
+            NodeLabelsRefused { node, why } => {
+                write!(f, "node {node} keeps its former labels: {why}")
+            }
+            NodeShareFull { node, disk } => {
+                let remedy =
+                    "raise `disk` in its disco.toml, or remove services or volumes from it";
+                write!(
+                    f,
+                    "node {node} runs no tasks, because its files take more than its share of {}: \
+                     {remedy}",
                     crate::base::units::size(*disk)
                 )
             }
             NodeClockWrong { node, ahead_ms } => {
                 let wrong = rough(ahead_ms.unsigned_abs());
                 let direction = if *ahead_ms > 0 { "ahead" } else { "behind" };
-                write!(f, "the clock of node {node} is {wrong} {direction}: correct it, or let the machine use a time server")
+                write!(
+                    f,
+                    "the clock of node {node} is {wrong} {direction}: correct it, or let the \
+                     machine use a time server"
+                )
             }
             NodeDiskFull { node, free, disk: Some(volume) } if !volume.starts_with('/') => {
                 write!(
                     f,
-                    "volume {volume} on node {node} is almost full ({} free): raise its size, or let its service delete data",
+                    "volume {volume} on node {node} is almost full ({} free): raise its size, or \
+                     let its service delete data",
                     size(*free)
                 )
             }
             NodeDiskFull { node, free, disk } => {
                 let with = disk.as_ref().map(|path| format!(" with {path}")).unwrap_or_default();
                 let free = size(*free);
-                write!(f, "the disk of node {node}{with} is almost full ({free} free): `disco node df {node}` shows what takes the space")
+                write!(
+                    f,
+                    "the disk of node {node}{with} is almost full ({free} free): `disco node df \
+                     {node}` shows what takes the space"
+                )
             }
             NodeInodesFull { node, disk } => {
-                write!(f, "the disk of node {node} with {disk} has almost no inodes left: `disco node df {node}` shows what has many files")
+                write!(
+                    f,
+                    "the disk of node {node} with {disk} has almost no inodes left: `disco node \
+                     df {node}` shows what has many files"
+                )
             }
             NodeDiskFails { node, disk, why } => write!(
                 f,
-                "node {node} cannot write to the disk with {disk}: {why}; `dmesg` there has the cause. Repair the file system, and reboot"
+                "node {node} cannot write to the disk with {disk}: {why}; `dmesg` there has the \
+                 cause. Repair the file system, and reboot"
             ),
             NodeProcessFails { node, process, why } => {
-                write!(f, "`discod {process}` on node {node} {why}: if this lasts, see `journalctl -u disco -u disco-runner` there")
+                write!(
+                    f,
+                    "`discod {process}` on node {node} {why}: if this lasts, see `journalctl -u \
+                     disco -u disco-runner` there"
+                )
             }
-            NodePortClosed { node, why } => write!(f, "node {node} {why}: free the port there, and the node opens it by itself"),
+            NodePortClosed { node, why } => {
+                write!(f, "node {node} {why}: free the port there, and the node opens it by itself")
+            }
             PortInUse { node, service, port, udp, only_ipv6, holder, has_task } => {
                 let udp = if *udp { "/udp" } else { "" };
                 let family = if *only_ipv6 { " for IPv6" } else { "" };
-                let or_host = if *has_task { "" } else { "; `mode: \"host\"` opens it only on the service's nodes" };
+                let or_host = if *has_task {
+                    ""
+                } else {
+                    "; `mode: \"host\"` opens it only on the service's nodes"
+                };
                 write!(
                     f,
-                    "node {node} leaves port {port}{udp} of {service} closed{family}, because {holder} uses it: choose another port, or free \
-                     it and run `disco apply`{or_host}"
+                    "node {node} leaves port {port}{udp} of {service} closed{family}, because \
+                     {holder} uses it: choose another port, or free it and run `disco \
+                     apply`{or_host}"
                 )
             }
             NodeStoreDamaged { node, why } => {
-                write!(f, "node {node} only keeps its tasks running, because {why}. Do not use an older copy of the store: {JOIN_AGAIN}")
+                write!(
+                    f,
+                    "node {node} only keeps its tasks running, because {why}. Do not use an older \
+                     copy of the store: {JOIN_AGAIN}"
+                )
             }
             StartFails { node, service, why } => {
-                write!(f, "node {node} cannot start service {service}: {why}; its tasks prefer other nodes for ten minutes")
+                write!(
+                    f,
+                    "node {node} cannot start service {service}: {why}; its tasks prefer other \
+                     nodes for ten minutes"
+                )
             }
             NodeDiskSlow { node, took_ms, max_ms } => {
                 let [took, max] = [took_ms, max_ms].map(|ms| *ms as f64 / 1000.0);
-                write!(f, "the disk of node {node} takes {took:.1} s for a write; elections need less than {max:.1} s")
+                write!(
+                    f,
+                    "the disk of node {node} takes {took:.1} s for a write; elections need less \
+                     than {max:.1} s"
+                )
             }
-            NodeNetworkFails { node, why } => write!(f, "node {node} cannot set up the network of its containers: {why}"),
-            DockerSilent { node, socket, why } => write!(f, "node {node} gets no list of containers from Docker at {socket}: {why}"),
+            NodeNetworkFails { node, why } => {
+                write!(f, "node {node} cannot set up the network of its containers: {why}")
+            }
+            DockerSilent { node, socket, why } => {
+                write!(f, "node {node} gets no list of containers from Docker at {socket}: {why}")
+            }
             DockerContainerUnreachable { service, container, why } => {
                 write!(f, "service {service} does not reach Docker's container {container}: {why}")
             }
             ConnectionTableFull { node, max } => write!(
                 f,
-                "node {node} drops new connections, because its kernel tracks at most {max}: raise the sysctl \
-                 net.netfilter.nf_conntrack_max there, or let programs reuse their connections"
+                "node {node} drops new connections, because its kernel tracks at most {max}: \
+                 raise the sysctl net.netfilter.nf_conntrack_max there, or let programs reuse \
+                 their connections"
             ),
             VisitorMemoryFull { node } => {
-                write!(f, "node {node} refuses clients, because they take half of its memory: give it more, or add nodes")
+                write!(
+                    f,
+                    "node {node} refuses clients, because they take half of its memory: give it \
+                     more, or add nodes"
+                )
             }
             VisitorFilesFull { node } => {
-                write!(f, "node {node} refuses clients, because it may open no more files: raise `LimitNOFILE` or `ulimit -Hn` there")
+                write!(
+                    f,
+                    "node {node} refuses clients, because it may open no more files: raise \
+                     `LimitNOFILE` or `ulimit -Hn` there"
+                )
             }
             VisitorShareFull { node, service } => {
-                write!(f, "node {node} refuses clients of {service}, to keep room for other services: give it more memory, or add nodes")
+                write!(
+                    f,
+                    "node {node} refuses clients of {service}, to keep room for other services: \
+                     give it more memory, or add nodes"
+                )
             }
             VisitorAddressFull { node, address } => {
-                write!(f, "node {node} refuses further connections from {address}: if that is your proxy, add it to `trusted_proxies`")
+                write!(
+                    f,
+                    "node {node} refuses further connections from {address}: if that is your \
+                     proxy, add it to `trusted_proxies`"
+                )
             }
             ProxyFull { node, max } => {
-                write!(f, "node {node} refuses connections, because its proxy carries at most {max}: `disco link ls` shows who has them")
+                write!(
+                    f,
+                    "node {node} refuses connections, because its proxy carries at most {max}: \
+                     `disco link ls` shows who has them"
+                )
             }
-            LogsNotSent { node, service, why } => write!(f, "node {node} cannot send the output of {service} to its `logs.to`: {why}"),
+            LogsNotSent { node, service, why } => {
+                write!(f, "node {node} cannot send the output of {service} to its `logs.to`: {why}")
+            }
             LogsDropped { node, service, bytes } => {
-                write!(f, "node {node} has dropped {bytes} bytes of the output of {service}, which its `logs.to` did not take")
+                write!(
+                    f,
+                    "node {node} has dropped {bytes} bytes of the output of {service}, which its \
+                     `logs.to` did not take"
+                )
             }
             LinkFull { node, service, target, max } => write!(
                 f,
-                "node {node} refuses connections from {} to {target}, because its proxy carries at most {max} for one link: close idle \
-                 connections, or spread the callers over more nodes",
+                "node {node} refuses connections from {} to {target}, because its proxy carries \
+                 at most {max} for one link: close idle connections, or spread the callers over \
+                 more nodes",
                 service.as_deref().unwrap_or("visitors")
             ),
             NodeInNetworkRange { node, address, range } => write!(
                 f,
-                "node {node} is at {address}, inside the cluster's own range {range}, so containers cannot reach the machines of its \
-                 network: set another `network_range` in cluster.js, which restarts the containers"
+                "node {node} is at {address}, inside the cluster's own range {range}, so \
+                 containers cannot reach the machines of its network: set another `network_range` \
+                 in cluster.js, which restarts the containers"
             ),
             NetworkRangeFull { range } => {
-                write!(f, "no address is free in {range}: remove services, or lost nodes (`disco node rm`), whose tasks keep theirs")
+                write!(
+                    f,
+                    "no address is free in {range}: remove services, or lost nodes (`disco node \
+                     rm`), whose tasks keep theirs"
+                )
             }
             PortAddressMissing { service, port, address } => {
-                write!(f, "port {port} of {service} is open nowhere, because no node has the address {address}: name another one, or none")
+                write!(
+                    f,
+                    "port {port} of {service} is open nowhere, because no node has the address \
+                     {address}: name another one, or none"
+                )
             }
             WritesLost { node, index } => write!(
                 f,
-                "writes are lost: node {node} has seen log entry {index}, but the managers came back with older data. Remove other \
-                 managers that have newer data with `disco node rm`, restart discod on the workers, and apply your changes again"
+                "writes are lost: node {node} has seen log entry {index}, but the managers came \
+                 back with older data. Remove other managers that have newer data with `disco \
+                 node rm`, restart discod on the workers, and apply your changes again"
             ),
             StateDiffers { node, leader } => write!(
                 f,
-                "the state of node {node} differs from that of the leader {leader}, and the majority's will count. If this lasts, start the \
-                 other managers; if they are gone, stop the one with the wrong data, and run `disco recover`"
+                "the state of node {node} differs from that of the leader {leader}, and the \
+                 majority's will count. If this lasts, start the other managers; if they are \
+                 gone, stop the one with the wrong data, and run `disco recover`"
             ),
             StateSetAside { node, folder } => write!(
                 f,
-                "node {node} had another state than the other managers. Its former data is in `{folder}` in its data folder. If this \
-                 happens again, replace the machine"
+                "node {node} had another state than the other managers. Its former data is in \
+                 `{folder}` in its data folder. If this happens again, replace the machine"
             ),
             WritesSetAside { node, folder } => write!(
                 f,
-                "node {node} had writes that the cluster lost when managers came back with old data. Its former data is in `{folder}` in \
-                 its data folder. Apply your last changes again"
+                "node {node} had writes that the cluster lost when managers came back with old \
+                 data. Its former data is in `{folder}` in its data folder. Apply your last \
+                 changes again"
             ),
             SecondLeader { node } => write!(
                 f,
-                "node {node} leads a second cluster with the same name, because managers came back with old data: stop the managers of \
-                 one of the two, and remove them from the other with `disco node rm`"
+                "node {node} leads a second cluster with the same name, because managers came \
+                 back with old data: stop the managers of one of the two, and remove them from \
+                 the other with `disco node rm`"
             ),
             TooFewNodes { alive, min_nodes, below_min } => {
                 let nodes = if *alive == 1 { "node is" } else { "nodes are" };
@@ -413,101 +561,204 @@ impl fmt::Display for Problem {
                     _ => f.write_str("services keep running"),
                 }
             }
-            InstancesFail { instances, why } => write!(f, "instance {}: {why}", instances.join(", ")),
-            MachinesKeepData { wanted, reasons } => {
-                write!(f, "{} machines stay, although {wanted} are wanted: {}; {GIVE_UP}", reasons.len(), reasons.join("; "))
+            InstancesFail { instances, why } => {
+                write!(f, "instance {}: {why}", instances.join(", "))
             }
-            NodesAtMax { service, max } => write!(f, "tasks of {service} need a further machine, but `nodes.max` is {max}"),
-            ReplicasAtMax { service, max } => write!(f, "the load of service {service} needs more tasks, but `replicas.max` is {max}"),
-            LoadUnknown { service, node } => write!(f, "service {service} cannot follow its load: node {node} does not report it"),
+            MachinesKeepData { wanted, reasons } => {
+                write!(
+                    f,
+                    "{} machines stay, although {wanted} are wanted: {}; {GIVE_UP}",
+                    reasons.len(),
+                    reasons.join("; ")
+                )
+            }
+            NodesAtMax { service, max } => {
+                write!(f, "tasks of {service} need a further machine, but `nodes.max` is {max}")
+            }
+            ReplicasAtMax { service, max } => write!(
+                f,
+                "the load of service {service} needs more tasks, but `replicas.max` is {max}"
+            ),
+            LoadUnknown { service, node } => write!(
+                f,
+                "service {service} cannot follow its load: node {node} does not report it"
+            ),
             MachinesKeepZones { wanted } => write!(
                 f,
-                "more than {wanted} machines stay, because each zone with a disk needs one; `disco volume restore NAME --to NODE` makes \
-                 a disk in another zone"
+                "more than {wanted} machines stay, because each zone with a disk needs one; \
+                 `disco volume restore NAME --to NODE` makes a disk in another zone"
             ),
             LaunchHeldBack { missing, wanted, why } => {
-                write!(f, "{missing} of {wanted} nodes are missing, and no machine is launched for them: {why}")
+                write!(
+                    f,
+                    "{missing} of {wanted} nodes are missing, and no machine is launched for \
+                     them: {why}"
+                )
             }
             LaunchRefused { missing, wanted, why } => {
-                write!(f, "{missing} of {wanted} nodes are missing, and the provider refuses to launch machines: {why}")
+                write!(
+                    f,
+                    "{missing} of {wanted} nodes are missing, and the provider refuses to launch \
+                     machines: {why}"
+                )
             }
-            PublicAddressFails { why } => write!(f, "the cluster's public address might not lead to a node: {why}"),
+            PublicAddressFails { why } => {
+                write!(f, "the cluster's public address might not lead to a node: {why}")
+            }
             CaRotating { stage, waits_for } if waits_for.is_empty() => {
                 write!(f, "the CA is being replaced ({stage}): run `disco ca rotate` to continue")
             }
-            CaRotating { stage, waits_for } => write!(f, "the CA is being replaced ({stage}): waiting for {}", waits_for.join(", ")),
-            UpdateStopped { service, why, .. } => write!(f, "service {service}: the update stopped: {why}"),
-            UpdateWaits { service, why, .. } => write!(f, "service {service} is not updated yet: {why}"),
+            CaRotating { stage, waits_for } => write!(
+                f,
+                "the CA is being replaced ({stage}): waiting for {}",
+                waits_for.join(", ")
+            ),
+            UpdateStopped { service, why, .. } => {
+                write!(f, "service {service}: the update stopped: {why}")
+            }
+            UpdateWaits { service, why, .. } => {
+                write!(f, "service {service} is not updated yet: {why}")
+            }
             UpdateWentBack { service, why } => {
-                write!(f, "service {service} went back: {why}; correct it, or accept this with `disco service restart {service}`")
+                write!(
+                    f,
+                    "service {service} went back: {why}; correct it, or accept this with `disco \
+                     service restart {service}`"
+                )
             }
             VersionFailed { project, version, in_force, why, is_whole } => {
                 let of = of_project(project);
                 write!(
                     f,
-                    "version {version}{of} failed, so the cluster went back to version {in_force}: {why}; correct it and run `disco apply`"
+                    "version {version}{of} failed, so the cluster went back to version \
+                     {in_force}: {why}; correct it and run `disco apply`"
                 )?;
-                if *is_whole { write!(f, ", or accept this with {}", rollback_command(project, *in_force)) } else { Ok(()) }
+                if *is_whole {
+                    write!(f, ", or accept this with {}", rollback_command(project, *in_force))
+                } else {
+                    Ok(())
+                }
             }
             RollbackWaits { service, volumes, snapshots, version } => {
                 write!(
                     f,
-                    "service {service} does not go back, because its new image may have changed the data in {}. ",
+                    "service {service} does not go back, because its new image may have changed \
+                     the data in {}. ",
                     volumes.join(", ")
                 )?;
-                let restores: Vec<String> = volumes.iter().zip(snapshots).map(|(volume, copy)| restore_command(volume, copy)).collect();
+                let restores: Vec<String> = volumes
+                    .iter()
+                    .zip(snapshots)
+                    .map(|(volume, copy)| restore_command(volume, copy))
+                    .collect();
                 if restores.is_empty() {
                     f.write_str("There is no backup from before the update. ")?;
                 } else {
-                    write!(f, "{} goes back with the backup from before the update, without later writes. ", restores.join(" and "))?;
+                    write!(
+                        f,
+                        "{} goes back with the backup from before the update, without later \
+                         writes. ",
+                        restores.join(" and ")
+                    )?;
                 }
                 let project = service.split_once('/').map_or("/", |(project, _)| project);
-                let command = version.map_or(format!("`disco service rollback {service}`"), |number| rollback_command(project, number));
-                write!(f, "{command} goes back on the data as it is, and `disco apply` goes forward")
+                let command = version
+                    .map_or(format!("`disco service rollback {service}`"), |number| {
+                        rollback_command(project, number)
+                    });
+                write!(
+                    f,
+                    "{command} goes back on the data as it is, and `disco apply` goes forward"
+                )
             }
             TasksMissing { service, up, desired, why, is_final } => {
-                let stays = if *is_final { "; it is not started again, because `restart` is \"never\"" } else { "" };
+                let stays = if *is_final {
+                    "; it is not started again, because `restart` is \"never\""
+                } else {
+                    ""
+                };
                 write!(f, "service {service}: {up} of {desired} tasks run{}{stays}", because(why))
             }
             ServiceWaitsForVolume { service, why } => write!(f, "service {service} waits: {why}"),
             FilesHeldBack { service, path, files } => {
-                write!(f, "service {service} lacks the changes in {path}: they would replace {files}; `disco apply` asks")
+                write!(
+                    f,
+                    "service {service} lacks the changes in {path}: they would replace {files}; \
+                     `disco apply` asks"
+                )
             }
             TaskTroubled { task, why, .. } => write!(f, "task {task}: {why}"),
-            RunWaits { service, due_ms, why } => write!(f, "service {service}: the run of {} waits: {why}", utc(*due_ms)),
+            RunWaits { service, due_ms, why } => {
+                write!(f, "service {service}: the run of {} waits: {why}", utc(*due_ms))
+            }
             RunFailed { service, why } => write!(f, "service {service}: {why}"),
             DiskOnLostNode { node, .. } => {
-                write!(f, "stays on {node}, which is lost, until AWS reports its machine as stopped or terminated; {}", terminate(node))
+                write!(
+                    f,
+                    "stays on {node}, which is lost, until AWS reports its machine as stopped or \
+                     terminated; {}",
+                    terminate(node)
+                )
             }
             DisksInTwoZones { volume, volumes, zones } => {
-                let places: Vec<String> = volumes.iter().zip(zones).map(|(volume, zone)| format!("{volume} in zone {zone}")).collect();
-                write!(f, "has no node to go to: its services use {}; {}", places.join(" together with "), restore(volume))
+                let places: Vec<String> = volumes
+                    .iter()
+                    .zip(zones)
+                    .map(|(volume, zone)| format!("{volume} in zone {zone}"))
+                    .collect();
+                write!(
+                    f,
+                    "has no node to go to: its services use {}; {}",
+                    places.join(" together with "),
+                    restore(volume)
+                )
             }
             DiskHasNoNode { volume, why, nodes } => {
-                write!(f, "has no node to go to: {why}; `disco scale {}` adds a machine, and {}", nodes.saturating_add(1), restore(volume))
+                write!(
+                    f,
+                    "has no node to go to: {why}; `disco scale {}` adds a machine, and {}",
+                    nodes.saturating_add(1),
+                    restore(volume)
+                )
             }
             DiskNotDeleted { why, .. } => write!(f, "cannot be deleted: {why}"),
-            DiskNotCreated { took_ms, why, .. } => write!(f, "is not created {}; the cluster keeps trying", after(took_ms, why)),
+            DiskNotCreated { took_ms, why, .. } => {
+                write!(f, "is not created {}; the cluster keeps trying", after(took_ms, why))
+            }
             DiskNotAttached { name, node, took_ms, why, .. } => {
-                write!(f, "is not attached to {node} {}; `disco volume move {name} NODE` tries another node", after(took_ms, why))
+                write!(
+                    f,
+                    "is not attached to {node} {}; `disco volume move {name} NODE` tries another \
+                     node",
+                    after(took_ms, why)
+                )
             }
             DiskNotDetached { node, took_ms, why, is_off, .. } => {
-                let way_out = if *is_off { "the cluster keeps trying".into() } else { terminate(node) };
+                let way_out =
+                    if *is_off { "the cluster keeps trying".into() } else { terminate(node) };
                 write!(f, "is not detached from {node} {}; {way_out}", after(took_ms, why))
             }
             DiskStray { disk } => write!(
                 f,
-                "disk {disk} costs money, but belongs to no volume: if you need none of its data, `aws ec2 delete-volume --volume-id \
-                 {disk}` deletes it"
+                "disk {disk} costs money, but belongs to no volume: if you need none of its data, \
+                 `aws ec2 delete-volume --volume-id {disk}` deletes it"
             ),
             CopyOverdue { volume, age_ms: Some(ms), why } => {
-                write!(f, "the newest backup of volume {volume} is {} old{}", rough(*ms), because(why))
+                write!(
+                    f,
+                    "the newest backup of volume {volume} is {} old{}",
+                    rough(*ms),
+                    because(why)
+                )
             }
-            CopyOverdue { volume, age_ms: None, why } => write!(f, "volume {volume} has no backup{}", because(why)),
+            CopyOverdue { volume, age_ms: None, why } => {
+                write!(f, "volume {volume} has no backup{}", because(why))
+            }
             VolumeShrunk { volume, bytes, had_bytes, snapshot } => write!(
                 f,
-                "volume {volume} has lost most of its data or files (its backup has {}, and had {}), so the older backups stay: {} brings \
-                 the data back, and `disco volume backup {volume} --accept` says that it is meant",
+                "volume {volume} has lost most of its data or files (its backup has {}, and had \
+                 {}), so the older backups stay: {} brings the data back, and `disco volume \
+                 backup {volume} --accept` says that it is meant",
                 size(*bytes),
                 size(*had_bytes),
                 restore_command(volume, snapshot)
@@ -515,7 +766,8 @@ impl fmt::Display for Problem {
             VolumeWritesDropped { volume, copy_age_ms, newer } => {
                 write!(
                     f,
-                    "volume {volume} lacks acknowledged writes: `on_loss` has restored a backup that was {} old",
+                    "volume {volume} lacks acknowledged writes: `on_loss` has restored a backup \
+                     that was {} old",
                     rough(*copy_age_ms)
                 )?;
                 if let Some(newer) = newer {
@@ -523,21 +775,39 @@ impl fmt::Display for Problem {
                 }
                 write!(f, "; `disco volume accept {volume}` says that you have seen this")
             }
-            BucketKeyMissing { bucket, why } => write!(f, "backups to s3://{bucket} need a key: {why}"),
-            BackupFails { bucket, why } => write!(f, "cannot store the cluster's backup in s3://{bucket}: {why}"),
+            BucketKeyMissing { bucket, why } => {
+                write!(f, "backups to s3://{bucket} need a key: {why}")
+            }
+            BackupFails { bucket, why } => {
+                write!(f, "cannot store the cluster's backup in s3://{bucket}: {why}")
+            }
             CertificateFails { name, why } => write!(f, "no new certificate for {name}: {why}"),
-            DnsFails { name, why } if name.contains(':') => write!(f, "cannot publish the managers at {name}: {why}"),
+            DnsFails { name, why } if name.contains(':') => {
+                write!(f, "cannot publish the managers at {name}: {why}")
+            }
             DnsFails { name, why } => write!(f, "cannot set the DNS records of {name}: {why}"),
             DnsNeedsAddress { node } => write!(
                 f,
-                "the cluster sets no DNS records for node {node}: other nodes know it by a name, and a DNS record needs an IP address"
+                "the cluster sets no DNS records for node {node}: other nodes know it by a name, \
+                 and a DNS record needs an IP address"
             ),
-            ScriptFailed { project, why } => write!(f, "the script{} failed: {why}", of_project(project)),
-            GitFails { project, git, why } => write!(f, "project `{project}` gets no commits from {git}: {why}"),
-            DeployFailed { project, commit, why } => {
-                write!(f, "commit {commit:.12} of project `{project}` failed: {why}; see `disco logs --build --project {project}`")
+            ScriptFailed { project, why } => {
+                write!(f, "the script{} failed: {why}", of_project(project))
             }
-            NoticesFail { url, why } => write!(f, "cannot post problems to {url}: {why}; the URL is set by `notify` in cluster.js"),
+            GitFails { project, git, why } => {
+                write!(f, "project `{project}` gets no commits from {git}: {why}")
+            }
+            DeployFailed { project, commit, why } => {
+                write!(
+                    f,
+                    "commit {commit:.12} of project `{project}` failed: {why}; see `disco logs \
+                     --build --project {project}`"
+                )
+            }
+            NoticesFail { url, why } => write!(
+                f,
+                "cannot post problems to {url}: {why}; the URL is set by `notify` in cluster.js"
+            ),
         }
     }
 }

@@ -64,7 +64,8 @@ pub enum Principal {
     Reader,
     /// A node that asks for one of its tasks (`model::projects::key_socket`).
     Task(NodeId, TaskNumber),
-    /// A project's script on the leader of this term: the script's writes take effect only in that term.
+    /// A project's script on the leader of this term: the script's writes take effect only in that
+    /// term.
     Script {
         term: u64,
         project: ProjectName,
@@ -87,18 +88,21 @@ pub enum Request {
         token: PresentedToken,
         node: super::command::JoiningNode,
     },
-    /// Whether a `Join` by this node with this token would succeed. Changes nothing and is never forwarded.
+    /// Whether a `Join` by this node with this token would succeed. Changes nothing and is never
+    /// forwarded.
     Invited {
         token: PresentedToken,
         node: NodeId,
     },
-    /// Whether the holder of this token may fetch a program. Never forwarded, and does not use up the token.
+    /// Whether the holder of this token may fetch a program. Never forwarded, and does not use up
+    /// the token.
     Fetch {
         token: PresentedToken,
     },
     /// A node's report about itself.
     Report(NodeReport),
-    /// What would change in a project with another version. The leader runs `configure` and records its calls without carrying them out.
+    /// What would change in a project with another version. The leader runs `configure` and records
+    /// its calls without carrying them out.
     Plan {
         project: ProjectName,
         of: PlanSubject,
@@ -108,13 +112,14 @@ pub enum Request {
         project: ProjectName,
         expression: String,
     },
-    /// Recover the cluster on this node, without the managers in `lost`, which are gone for good. If the list is empty, the answer only
-    /// names the managers that this node cannot reach. Never forwarded.
+    /// Recover the cluster on this node, without the managers in `lost`, which are gone for good.
+    /// If the list is empty, the answer only names the managers that this node cannot reach. Never
+    /// forwarded.
     Recover {
         lost: Vec<NodeId>,
     },
-    /// Asks for the cluster's own backup, made from this manager's copy of the state. That copy must include the log entry `index`. Never
-    /// forwarded.
+    /// Asks for the cluster's own backup, made from this manager's copy of the state. That copy
+    /// must include the log entry `index`. Never forwarded.
     Backup {
         index: u64,
     },
@@ -123,10 +128,11 @@ pub enum Request {
         content: SecretValue,
         nodes: u32,
     },
-    /// The secrets used by one of this node's tasks. Only the daemon itself may ask; no network request is translated into this variant.
+    /// The secrets used by one of this node's tasks. Only the daemon itself may ask; no network
+    /// request is translated into this variant.
     TaskSecrets(TaskNumber),
-    /// The login that a project uses for a registry (`Image::registry`), from this manager's copy of the state. Only the daemon itself may
-    /// ask.
+    /// The login that a project uses for a registry (`Image::registry`), from this manager's copy
+    /// of the state. Only the daemon itself may ask.
     RegistryLogin {
         project: ProjectName,
         host: String,
@@ -135,15 +141,16 @@ pub enum Request {
     ScriptSecret(String),
     /// The secret of the repository with this number. Only the daemon itself may ask.
     CopiesSecret(u64),
-    /// The nodes from which this node can fetch the image with this digest. Only the daemon itself may ask.
+    /// The nodes from which this node can fetch the image with this digest. Only the daemon itself
+    /// may ask.
     ImageSources(Digest),
 }
 
 /// A change that a client asks for.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum WriteOp {
-    /// A command that enters the log unchanged. `Command::topic` decides which clients may request it. Most commands may be proposed only
-    /// by the leader.
+    /// A command that enters the log unchanged. `Command::topic` decides which clients may request
+    /// it. Most commands may be proposed only by the leader.
     Command(Command),
     /// Creates a join token. The leader generates it.
     TokenCreate {
@@ -165,11 +172,11 @@ pub enum WriteOp {
         node: String,
         role: Role,
     },
-    /// Replace the active CA with a new one. The value holds the new CA's keys, which were made for this request. The leader first sends
-    /// the keys to all managers.
+    /// Replace the active CA with a new one. The value holds the new CA's keys, which were made for
+    /// this request. The leader first sends the keys to all managers.
     CaRotate(Box<NextCaKeys>),
-    /// The programs from before the upgrade are no longer needed, so newer commands may enter the log. The leader decides which kinds to
-    /// allow.
+    /// The programs from before the upgrade are no longer needed, so newer commands may enter the
+    /// log. The leader decides which kinds to allow.
     UpgradeFinish,
     /// Sets a secret. The leader encrypts the value.
     SecretSet {
@@ -199,9 +206,10 @@ impl WriteOp {
         match self {
             WriteOp::Command(command) => command.topic(),
             WriteOp::Apply { project, .. } => CommandTopic::Modules(project.clone()),
-            WriteOp::TokenCreate { .. } | WriteOp::NodeRemove(_) | WriteOp::NodeDrain { .. } | WriteOp::NodePrefer { .. } => {
-                CommandTopic::Cluster
-            }
+            WriteOp::TokenCreate { .. }
+            | WriteOp::NodeRemove(_)
+            | WriteOp::NodeDrain { .. }
+            | WriteOp::NodePrefer { .. } => CommandTopic::Cluster,
             WriteOp::CaRotate(_)
             | WriteOp::UpgradeFinish
             | WriteOp::SecretSet { .. }
@@ -214,7 +222,8 @@ impl WriteOp {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Query {
     Status,
-    /// The status without `problems`, `notes` and `unplaced`, which the leader can compute only by making a plan.
+    /// The status without `problems`, `notes` and `unplaced`, which the leader can compute only by
+    /// making a plan.
     Facts,
     KvGet(String),
     KvList {
@@ -229,7 +238,8 @@ pub enum Query {
     },
     /// This node's own Raft status; never forwarded, always stale.
     Member,
-    /// `ProjectKey` and `ProjectKeys` read the keys of any project. `KvGet` and `KvList` read only the keys of the first project.
+    /// `ProjectKey` and `ProjectKeys` read the keys of any project. `KvGet` and `KvList` read only
+    /// the keys of the first project.
     ProjectKey {
         project: ProjectName,
         key: String,
@@ -262,13 +272,14 @@ pub enum Answer {
         index: u64,
         view: QueryResult,
     },
-    /// The client must send its request to `leader`. `leader` may be the node that sent this answer, if it has only just begun to lead. The
-    /// client must then ask it again.
+    /// The client must send its request to `leader`. `leader` may be the node that sent this
+    /// answer, if it has only just begun to lead. The client must then ask it again.
     AskLeader {
         leader: NodeId,
         address: String,
     },
-    /// The node was admitted: sign a certificate for its key, using the time stamp in the `JoinAdmission`.
+    /// The node was admitted: sign a certificate for its key, using the time stamp in the
+    /// `JoinAdmission`.
     Joined(JoinAdmission),
     Reported {
         leader: NodeId,
@@ -278,15 +289,17 @@ pub enum Answer {
         /// The tasks that the reporting node must run or stop.
         orders: Box<NodeOrders>,
         authorities: TrustedCas,
-        /// The Raft seat that the node reported, if that seat is no longer in the group. The node must then give the seat up.
+        /// The Raft seat that the node reported, if that seat is no longer in the group. The node
+        /// must then give the seat up.
         leave_seat: Option<MemberId>,
-        /// The leader cannot connect to the node. The node must therefore connect to the managers, which then send their requests over
-        /// these connections.
+        /// The leader cannot connect to the node. The node must therefore connect to the managers,
+        /// which then send their requests over these connections.
         calls_back: bool,
         log: LogFacts,
     },
-    /// A member that knows no leader sends this in reply to a node's report. It contains the newest known address of each member. If the
-    /// reporting node is itself a leader, it always gets this answer, but without addresses.
+    /// A member that knows no leader sends this in reply to a node's report. It contains the newest
+    /// known address of each member. If the reporting node is itself a leader, it always gets this
+    /// answer, but without addresses.
     Leaderless {
         members: Vec<ManagerContact>,
         log: LogFacts,
@@ -309,12 +322,14 @@ pub enum Answer {
     ImageSources(ImageSources),
     /// Queues are full; nothing was changed. Try again.
     Busy,
-    /// There is no leader or no quorum now; `why` names the missing members, as far as they are known.
+    /// There is no leader or no quorum now; `why` names the missing members, as far as they are
+    /// known.
     /// For a write, the outcome may be unknown; retrying with the same request id is safe.
     Unavailable {
         why: String,
     },
-    /// The request was refused; nothing was changed. `code` is stable (`not_found`, `invalid`, `denied`, `limit`, `token_expired` …).
+    /// The request was refused; nothing was changed. `code` is stable (`not_found`, `invalid`,
+    /// `denied`, `limit`, `token_expired` …).
     Refused {
         code: &'static str,
         why: String,
@@ -324,7 +339,11 @@ pub enum Answer {
 
 impl From<RefusalReason> for Answer {
     fn from(reason: RefusalReason) -> Answer {
-        Answer::Refused { code: reason.refusal_code(), why: alloc::format!("{reason}"), reason: Some(Box::new(reason)) }
+        Answer::Refused {
+            code: reason.refusal_code(),
+            why: alloc::format!("{reason}"),
+            reason: Some(Box::new(reason)),
+        }
     }
 }
 
@@ -351,9 +370,11 @@ pub struct ApplyPlan {
     /// `nodes.max` after the change.
     pub nodes_max: Option<u32>,
     pub disks: WantedDisks,
-    /// The images for `VersionDraft::images`. `None`: the upgrade is not finished, so the cluster takes no `WriteOp::Apply`.
+    /// The images for `VersionDraft::images`. `None`: the upgrade is not finished, so the cluster
+    /// takes no `WriteOp::Apply`.
     pub images: Option<BTreeMap<String, Digest>>,
-    /// The services of `Scope::only`, by their full names. `None`: the upgrade is not finished, so a `Scope` has no effect.
+    /// The services of `Scope::only`, by their full names. `None`: the upgrade is not finished, so
+    /// a `Scope` has no effect.
     pub chosen: Option<BTreeMap<String, super::services::service::ServiceSpec>>,
 }
 
@@ -362,7 +383,8 @@ pub struct ApplyPlan {
 pub struct ImageSources {
     /// Other nodes that may have the image, with their addresses.
     pub nodes: Vec<(NodeId, String)>,
-    /// Whether `nodes` lists all nodes that have the image. If not, it lists only managers, which can name further nodes.
+    /// Whether `nodes` lists all nodes that have the image. If not, it lists only managers, which
+    /// can name further nodes.
     pub is_complete: bool,
     /// A user has pushed the image, so no registry has it. Only managers know this.
     pub is_pushed: bool,
@@ -396,7 +418,8 @@ pub enum WriteResult {
         token: String,
     },
     Existed(bool),
-    /// The driver must now sign the administrator's certificate, using `stamp_ms` as the time of issue.
+    /// The driver must now sign the administrator's certificate, using `stamp_ms` as the time of
+    /// issue.
     AdminIssued {
         name: String,
         stamp_ms: u64,
@@ -409,8 +432,8 @@ pub struct JoinAdmission {
     pub cluster: ClusterId,
     pub cluster_name: String,
     pub public_key: Vec<u8>,
-    /// The time stamp of the log entry that admitted the node. The certificate's times come from this stamp, so a repeated request gets an
-    /// identical certificate.
+    /// The time stamp of the log entry that admitted the node. The certificate's times come from
+    /// this stamp, so a repeated request gets an identical certificate.
     pub stamp_ms: u64,
     pub ca: Vec<u8>,
     pub managers: Vec<ManagerContact>,
@@ -430,7 +453,8 @@ pub enum QueryResult {
     Tokens(Vec<TokenRecord>),
     Events(Vec<Event>),
     Member(MemberView),
-    /// `None`: the cluster keeps no list of administrators yet, because its upgrade is not finished.
+    /// `None`: the cluster keeps no list of administrators yet, because its upgrade is not
+    /// finished.
     Admins(Option<Admins>),
     Secrets(Vec<SecretView>),
     History(Vec<VersionView>),
@@ -484,7 +508,8 @@ pub struct StatusView {
     pub wrong_clocks: Vec<WrongClock>,
     /// For each node, the Unix users that its tasks run as, as far as this leader knows.
     pub task_users: BTreeMap<NodeId, TaskUsers>,
-    /// The processes that run another program than their node's daemon, as far as this leader knows.
+    /// The processes that run another program than their node's daemon, as far as this leader
+    /// knows.
     pub old_processes: BTreeMap<NodeId, Vec<OldProcess>>,
     /// The live nodes that this leader cannot connect to, each with the reason.
     pub unreachable: BTreeMap<NodeId, String>,
@@ -524,7 +549,8 @@ pub struct RotationView {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ProjectView {
     pub project: ProjectName,
-    /// The version of the active modules. `applied` is the version whose `configure` was last applied. In both fields, 0 means none.
+    /// The version of the active modules. `applied` is the version whose `configure` was last
+    /// applied. In both fields, 0 means none.
     pub version: u64,
     pub applied: u64,
     /// Why the script's newest run failed; empty if it did not.
@@ -541,22 +567,24 @@ pub struct ServiceView {
     pub record: ServiceRecord,
     /// The version of its project that it follows, as `disco history` counts.
     pub project_version: Option<u32>,
-    /// The number of copies wanted now. A number set by hand overrides the one in the spec. For `every-node`, this is the number of
-    /// eligible nodes.
+    /// The number of copies wanted now. A number set by hand overrides the one in the spec. For
+    /// `every-node`, this is the number of eligible nodes.
     pub desired: u32,
     pub tasks: Vec<TaskRecord>,
     /// Why copies are missing, one sentence each.
     pub unplaced: Vec<String>,
 }
 
-/// A service whose tasks will run as another Unix user after a later step: the end of an upgrade, or the replacement of a machine.
+/// A service whose tasks will run as another Unix user after a later step: the end of an upgrade,
+/// or the replacement of a machine.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct UserChange {
     /// Without the project.
     pub service: String,
     /// What changes, and after which step, as text for the user.
     pub detail: String,
-    /// The files mentioned in the service's declaration. The new Unix user may be unable to access them.
+    /// The files mentioned in the service's declaration. The new Unix user may be unable to access
+    /// them.
     pub paths: Vec<String>,
 }
 
@@ -570,13 +598,15 @@ pub struct MemberView {
     /// leader | follower | candidate | learner | none
     pub role: &'static str,
     pub leader_member: u64,
-    /// The newest state check that this member applied: its log index, and the state's digest there.
+    /// The newest state check that this member applied: its log index, and the state's digest
+    /// there.
     pub checked: Option<(u64, u64)>,
     /// See `State::kinds_allowed`.
     pub kinds_allowed: u32,
 }
 
-/// Asks the provider driver to launch a machine. For the same operation the request is always the same, whichever leader repeats it.
+/// Asks the provider driver to launch a machine. For the same operation the request is always the
+/// same, whichever leader repeats it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LaunchRequest {
     pub operation: OperationId,
@@ -584,7 +614,8 @@ pub struct LaunchRequest {
     pub cluster_name: String,
     /// The CA's certificate, DER: the new node trusts this CA.
     pub ca: Vec<u8>,
-    /// The launch token `DISCO1-…`. It is derived from the keyring, valid for one join, and never logged.
+    /// The launch token `DISCO1-…`. It is derived from the keyring, valid for one join, and never
+    /// logged.
     pub token: String,
     /// Addresses of managers that the new node can contact to join.
     pub seeds: Vec<String>,

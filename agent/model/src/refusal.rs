@@ -1,6 +1,7 @@
 //! Why the cluster refuses a request.
 //!
-//! Each refusal has one of the [`CODES`]. If a caller can act on names or limits, it has a [`RefusalReason`] too.
+//! Each refusal has one of the [`CODES`]. If a caller can act on names or limits, it has a
+//! [`RefusalReason`] too.
 
 use super::base::codes::coded;
 use alloc::string::String;
@@ -86,10 +87,16 @@ impl RefusalReason {
             | NoLink { .. }
             | NoProject { .. }
             | NoVersion { .. } => "not_found",
-            NoVolume { .. } | NoGivenUpVolume { .. } | NoToken { .. } | NoAdmin { .. } => "not_found",
+            NoVolume { .. } | NoGivenUpVolume { .. } | NoToken { .. } | NoAdmin { .. } => {
+                "not_found"
+            }
             VolumeExists { .. } => "taken",
             VolumeInUse { .. } => "in_use",
-            AboveMaxNodes { .. } | TooManyNodes { .. } | TooManyAdmins { .. } | TooManyTokens { .. } | TooManyProjects { .. } => "limit",
+            AboveMaxNodes { .. }
+            | TooManyNodes { .. }
+            | TooManyAdmins { .. }
+            | TooManyTokens { .. }
+            | TooManyProjects { .. } => "limit",
             TooManyServices { .. } | TooManyTasks { .. } | TooManyKeys { .. } => "limit",
             KeysTooLarge { .. } | ValueTooLarge { .. } | RequestTooLarge { .. } => "limit",
             BadField { .. } | HasLeader { .. } => "invalid",
@@ -104,30 +111,66 @@ impl fmt::Display for RefusalReason {
             NoNode { node } => write!(f, "no node `{node}`"),
             NoInstance { instance } => write!(f, "no instance `{instance}`"),
             NoService { service } => write!(f, "no service `{service}`"),
-            NoVersion { version } => write!(f, "there is no version {version}; `disco history` lists those that the cluster has"),
-            NoEarlierVersion { service } => write!(f, "service `{service}` has no earlier version to go back to"),
+            NoVersion { version } => write!(
+                f,
+                "there is no version {version}; `disco history` lists those that the cluster has"
+            ),
+            NoEarlierVersion { service } => {
+                write!(f, "service `{service}` has no earlier version to go back to")
+            }
             NoLink { service, link } => write!(f, "service `{service}` has no link `{link}`"),
             NoProject { project } => write!(f, "there is no project `{project}`"),
             NoVolume { volume } => write!(f, "no volume `{volume}`"),
-            NoGivenUpVolume { number } => write!(f, "no volume in the trash has the number {number}"),
+            NoGivenUpVolume { number } => {
+                write!(f, "no volume in the trash has the number {number}")
+            }
             NoToken { token } => write!(f, "no token `{token}`"),
-            NoAdmin { admin } => write!(f, "there is no administrator `{admin}`; `disco ca ls` lists them"),
-            VolumeExists { volume } => write!(f, "there is a volume {volume} already; `disco volume rm` puts it into the trash"),
+            NoAdmin { admin } => {
+                write!(f, "there is no administrator `{admin}`; `disco ca ls` lists them")
+            }
+            VolumeExists { volume } => write!(
+                f,
+                "there is a volume {volume} already; `disco volume rm` puts it into the trash"
+            ),
             VolumeInUse { volume, services } => write!(f, "volume {volume} is used by {services}"),
-            AboveMaxNodes { nodes, max } => write!(f, "{nodes} nodes are more than max_nodes ({max})"),
-            TooManyNodes { max } => write!(f, "the cluster has {max} nodes already, the most it takes"),
-            TooManyAdmins { max } => write!(f, "there are {max} administrators already; `disco ca revoke` takes one out"),
+            AboveMaxNodes { nodes, max } => {
+                write!(f, "{nodes} nodes are more than max_nodes ({max})")
+            }
+            TooManyNodes { max } => {
+                write!(f, "the cluster has {max} nodes already, the most it takes")
+            }
+            TooManyAdmins { max } => {
+                write!(f, "there are {max} administrators already; `disco ca revoke` takes one out")
+            }
             TooManyTokens { max } => write!(f, "there are {max} live tokens already; revoke one"),
-            TooManyProjects { max } => write!(f, "there are {max} projects already, the most a cluster keeps"),
-            TooManyServices { max } => write!(f, "there are {max} services already, the most a cluster keeps"),
-            TooManyTasks { tasks, max } => write!(f, "a cluster runs at most {max} tasks, not {tasks}"),
-            TooManyKeys { max } => write!(f, "there are {max} keys already, the most a cluster keeps"),
-            KeysTooLarge { bytes, max } => write!(f, "keys and values would take {bytes} bytes, the most is {max}"),
-            ValueTooLarge { bytes, max } => write!(f, "a value has at most {max} bytes, this one {bytes}"),
-            RequestTooLarge { bytes, max } => write!(f, "the request has {bytes} bytes, but at most {max} are allowed"),
+            TooManyProjects { max } => {
+                write!(f, "there are {max} projects already, the most a cluster keeps")
+            }
+            TooManyServices { max } => {
+                write!(f, "there are {max} services already, the most a cluster keeps")
+            }
+            TooManyTasks { tasks, max } => {
+                write!(f, "a cluster runs at most {max} tasks, not {tasks}")
+            }
+            TooManyKeys { max } => {
+                write!(f, "there are {max} keys already, the most a cluster keeps")
+            }
+            KeysTooLarge { bytes, max } => {
+                write!(f, "keys and values would take {bytes} bytes, the most is {max}")
+            }
+            ValueTooLarge { bytes, max } => {
+                write!(f, "a value has at most {max} bytes, this one {bytes}")
+            }
+            RequestTooLarge { bytes, max } => {
+                write!(f, "the request has {bytes} bytes, but at most {max} are allowed")
+            }
             BadField { field, value } => write!(f, "`{field}` cannot be `{value}`"),
             HasLeader { leader, address } => {
-                write!(f, "the cluster has a leader, node {leader} at {address}: there is nothing to recover from")
+                write!(
+                    f,
+                    "the cluster has a leader, node {leader} at {address}: there is nothing to \
+                     recover from"
+                )
             }
             Unformed { node } => write!(f, "node {node} belongs to no cluster yet"),
         }

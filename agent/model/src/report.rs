@@ -1,5 +1,5 @@
-//! The report that a node sends to the leader about itself and its tasks. Also defines the addresses to which the report goes, and what the
-//! answers say about the Raft log.
+//! The report that a node sends to the leader about itself and its tasks. Also defines the
+//! addresses to which the report goes, and what the answers say about the Raft log.
 
 use super::{
     base::ids::{MemberId, NodeId},
@@ -29,25 +29,30 @@ pub struct NodeReport {
     pub member: Option<MemberId>,
     /// Every task on the node, in its current state.
     pub tasks: Vec<TaskReport>,
-    /// A moving average of how long the node waited for its reports to be answered, in milliseconds; `None` before the first answer.
+    /// A moving average of how long the node waited for its reports to be answered, in
+    /// milliseconds; `None` before the first answer.
     pub round_trip_ms: Option<u32>,
     pub certificate_status: CertificateStatus,
-    /// What the node's wall clock shows. Older builds do not send this field, in which case it is 0.
+    /// What the node's wall clock shows. Older builds do not send this field, in which case it
+    /// is 0.
     pub wall_ms: u64,
     pub task_users: TaskUsers,
     /// The rule of the machine's time zone (see `ZoneRules::parse`). An empty string means UTC.
     pub time_zone: String,
     /// Empty: an earlier release does not say.
     pub architecture: String,
-    /// The name in the node's configuration. Older builds do not send this field, in which case it is empty.
+    /// The name in the node's configuration. Older builds do not send this field, in which case it
+    /// is empty.
     pub name: String,
     pub labels: BTreeMap<String, String>,
-    /// Addresses of managers to which the node has just failed to send this report. The driver fills this in.
+    /// Addresses of managers to which the node has just failed to send this report. The driver
+    /// fills this in.
     pub unreached: Vec<String>,
-    /// The highest log index that the node has applied, or for which it has received orders. Older builds do not send this field, in which
-    /// case it is 0.
+    /// The highest log index that the node has applied, or for which it has received orders. Older
+    /// builds do not send this field, in which case it is 0.
     pub applied: u64,
-    /// True if the sender is a leader. It sends the report only to find out whether the cluster has continued without it.
+    /// True if the sender is a leader. It sends the report only to find out whether the cluster has
+    /// continued without it.
     pub leads: bool,
     /// The node is about to stop, and asks to be relieved of its vote.
     pub departs: bool,
@@ -70,7 +75,8 @@ pub struct NodeReport {
 /// A report is refused with this code if a second process may be running with the same node id.
 pub const DOUBLED: &str = "doubled";
 
-/// What a member says about its log when it answers a report. An older build sends nothing, in which case the default is used.
+/// What a member says about its log when it answers a report. An older build sends nothing, in
+/// which case the default is used.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct LogFacts {
     /// How many times the cluster has been recovered after losing a majority of its managers.
@@ -84,17 +90,20 @@ pub struct LogFacts {
     pub committed: LogPosition,
     #[n(4)]
     pub leads: bool,
-    /// The reported seat has left the group, and its log has entries that the cluster lacks. The node must set its data aside.
+    /// The reported seat has left the group, and its log has entries that the cluster lacks. The
+    /// node must set its data aside.
     #[n(5)]
     pub forked_seat: Option<MemberId>,
-    /// The member has stepped down because most voters have another state, so a leader need not have its entries.
+    /// The member has stepped down because most voters have another state, so a leader need not
+    /// have its entries.
     #[n(6)]
     #[cbor(default)]
     pub is_outvoted: bool,
 }
 
-/// The address of a manager, and the id of that node if it is known. Every node has a certificate from the cluster's CA, so a certificate
-/// alone does not prove that a node is the intended manager. The node that answers at the address is trusted only if it has this id.
+/// The address of a manager, and the id of that node if it is known. Every node has a certificate
+/// from the cluster's CA, so a certificate alone does not prove that a node is the intended
+/// manager. The node that answers at the address is trusted only if it has this id.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ManagerAddress {
     pub node: Option<NodeId>,

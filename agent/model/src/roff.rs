@@ -1,4 +1,5 @@
-//! Writes manual pages, in the few macros of man(7) that `scripts/references` also turns into Markdown.
+//! Writes manual pages, in the few macros of man(7) that `scripts/references` also turns into
+//! Markdown.
 
 use alloc::{format, string::String};
 
@@ -6,7 +7,10 @@ pub struct ManualPage(String);
 
 impl ManualPage {
     pub fn new(name: &str, section: u8, summary: &str) -> ManualPage {
-        ManualPage(format!(".TH {} {section} \"\" Disco\n.nh\n.ad l\n.SH NAME\n{name} \\- {summary}\n", name.to_uppercase()))
+        ManualPage(format!(
+            ".TH {} {section} \"\" Disco\n.nh\n.ad l\n.SH NAME\n{name} \\- {summary}\n",
+            name.to_uppercase()
+        ))
     }
 
     pub fn section(&mut self, title: &str) {

@@ -1,18 +1,20 @@
-//! The topic of a command. It decides which clients may request the command, and what the leader does once the command is applied.
+//! The topic of a command. It decides which clients may request the command, and what the leader
+//! does once the command is applied.
 
 use super::projects::project::ProjectName;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum CommandTopic {
-    /// A project's keys in the key-value store. Administrators and the project's script may change them. The leader's plan does not depend
-    /// on these keys.
+    /// A project's keys in the key-value store. Administrators and the project's script may change
+    /// them. The leader's plan does not depend on these keys.
     Keys(ProjectName),
-    /// The JavaScript modules of a project. Administrators may change them, and so may clients with a deploy certificate for the project.
+    /// The JavaScript modules of a project. Administrators may change them, and so may clients with
+    /// a deploy certificate for the project.
     Modules(ProjectName),
     /// The declaration of a service. Only the project's script may change it.
     Service(ProjectName),
-    /// Operations on a declared service, like scaling, restarting and rolling back. Administrators and the project's script may request
-    /// them.
+    /// Operations on a declared service, like scaling, restarting and rolling back. Administrators
+    /// and the project's script may request them.
     Copies(ProjectName),
     /// The number of nodes. Administrators and the first project's script may change it.
     Size,
@@ -20,6 +22,7 @@ pub enum CommandTopic {
     Cluster,
     /// The declaration that a project's `configure()` has returned. Only the leader proposes it.
     Declaration(ProjectName),
-    /// Commands that only the leader may propose. A client's request with such a command is refused.
+    /// Commands that only the leader may propose. A client's request with such a command is
+    /// refused.
     Leader,
 }

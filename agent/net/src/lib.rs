@@ -1,4 +1,5 @@
-//! The two processes that carry the traffic of services, `discod links` and `discod ingress`, and the daemon's handles to them.
+//! The two processes that carry the traffic of services, `discod links` and `discod ingress`, and
+//! the daemon's handles to them.
 
 #![warn(unreachable_pub)]
 

@@ -3,14 +3,17 @@
 use rustix::process::{Resource, getrlimit};
 use std::{fs, path::Path};
 
-/// Whether a user that has `own` gets more of what is `free`. Each gets seven eighths of what the others leave.
+/// Whether a user that has `own` gets more of what is `free`. Each gets seven eighths of what the
+/// others leave.
 pub(crate) fn is_within_share(own: usize, free: usize) -> bool {
     own < free.saturating_mul(7)
 }
 
 /// The machine's memory, or the lowest limit of this process.
 pub(crate) fn memory_bytes() -> u64 {
-    let caps = [Resource::Data, Resource::As].into_iter().filter_map(|resource| getrlimit(resource).current);
+    let caps = [Resource::Data, Resource::As]
+        .into_iter()
+        .filter_map(|resource| getrlimit(resource).current);
     caps.chain(memory_of_group()).fold(disco_os::machine::memory(), u64::min)
 }
 
@@ -22,6 +25,12 @@ pub(crate) fn files() -> u64 {
 fn memory_of_group() -> Option<u64> {
     let groups = fs::read_to_string("/proc/self/cgroup").ok()?;
     let own = Path::new(groups.lines().find_map(|line| line.strip_prefix("0::/"))?);
-    let max = |group| fs::read_to_string(Path::new("/sys/fs/cgroup").join(group).join("memory.max")).ok()?.trim().parse().ok();
+    let max = |group| {
+        fs::read_to_string(Path::new("/sys/fs/cgroup").join(group).join("memory.max"))
+            .ok()?
+            .trim()
+            .parse()
+            .ok()
+    };
     own.ancestors().filter_map(max).min()
 }

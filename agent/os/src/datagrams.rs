@@ -19,8 +19,9 @@ const DATAGRAM_BYTES_MAX: usize = 64 * 1024;
 /// For each sender, the socket that forwards its datagrams.
 type Senders = Rc<RefCell<BTreeMap<SocketAddr, Rc<Async<UdpSocket>>>>>;
 
-/// Runs for ever. `target` says where the datagrams of a sender go, if anywhere. `senders_max`: how many senders can wait for answers at
-/// once. Datagrams from further ones are dropped, which UDP allows.
+/// Runs for ever. `target` says where the datagrams of a sender go, if anywhere. `senders_max`: how
+/// many senders can wait for answers at once. Datagrams from further ones are dropped, which UDP
+/// allows.
 pub async fn pass_on(
     socket: Rc<Async<UdpSocket>>,
     target: impl Fn(SocketAddr) -> Option<SocketAddr>,
@@ -43,7 +44,9 @@ pub async fn pass_on(
             None => {
                 let Some(Ok(way)) = target(sender).map(connect) else { continue };
                 senders.borrow_mut().insert(sender, way.clone());
-                executor.spawn(answer(way.clone(), Rc::downgrade(&socket), sender, senders.clone())).detach();
+                executor
+                    .spawn(answer(way.clone(), Rc::downgrade(&socket), sender, senders.clone()))
+                    .detach();
                 way
             }
         };
@@ -54,14 +57,20 @@ pub async fn pass_on(
 /// # Errors
 /// As bind(2) and connect(2).
 pub fn connect(to: SocketAddr) -> io::Result<Rc<Async<UdpSocket>>> {
-    let any = if to.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
+    let any =
+        if to.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
     let socket = UdpSocket::bind(SocketAddr::new(any, 0))?;
     socket.connect(to)?;
     Ok(Rc::new(Async::new(socket)?))
 }
 
 /// Sends the answers back until none has come for a while.
-async fn answer(way: Rc<Async<UdpSocket>>, back: Weak<Async<UdpSocket>>, sender: SocketAddr, senders: Senders) {
+async fn answer(
+    way: Rc<Async<UdpSocket>>,
+    back: Weak<Async<UdpSocket>>,
+    sender: SocketAddr,
+    senders: Senders,
+) {
     let late = async || {
         Timer::after(ANSWERS_WITHIN).await;
         Err(ErrorKind::TimedOut.into())

@@ -1,7 +1,8 @@
 //! Passes an open file descriptor to another process of this node: SCM_RIGHTS in unix(7).
 
 use rustix::net::{
-    RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer, SendAncillaryMessage, SendFlags, recvmsg, sendmsg,
+    RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer,
+    SendAncillaryMessage, SendFlags, recvmsg, sendmsg,
 };
 use smol::Async;
 use std::{
@@ -21,18 +22,27 @@ pub async fn send(through: &Async<UnixStream>, descriptor: impl AsFd) -> io::Res
     send_with(through, descriptor, &[]).await
 }
 
-/// Like `send`, but also sends `bytes` after the first byte. Everything is sent in one system call, so several callers can share the
-/// connection.
+/// Like `send`, but also sends `bytes` after the first byte. Everything is sent in one system call,
+/// so several callers can share the connection.
 ///
 /// # Errors
 /// The other process is gone, or is not reading from the socket.
-pub async fn send_with(through: &Async<UnixStream>, descriptor: impl AsFd, bytes: &[u8]) -> io::Result<()> {
+pub async fn send_with(
+    through: &Async<UnixStream>,
+    descriptor: impl AsFd,
+    bytes: &[u8],
+) -> io::Result<()> {
     let send = |stream: &UnixStream| {
         let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
         let mut control = SendAncillaryBuffer::new(&mut space);
         let descriptors = [descriptor.as_fd()];
         control.push(SendAncillaryMessage::ScmRights(&descriptors));
-        Ok(sendmsg(stream, &[IoSlice::new(&[1]), IoSlice::new(bytes)], &mut control, SendFlags::NOSIGNAL)?)
+        Ok(sendmsg(
+            stream,
+            &[IoSlice::new(&[1]), IoSlice::new(bytes)],
+            &mut control,
+            SendFlags::NOSIGNAL,
+        )?)
     };
     // The kernel sends a short message either completely or not at all.
     match through.write_with(send).await? {

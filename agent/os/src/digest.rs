@@ -17,7 +17,8 @@ pub struct Digest(String);
 
 impl Digest {
     pub fn parse(text: &str) -> Option<Digest> {
-        let plain = text.len() == 64 && text.bytes().all(|b| b.is_ascii_digit() || (b'a'..=b'f').contains(&b));
+        let plain = text.len() == 64
+            && text.bytes().all(|b| b.is_ascii_digit() || (b'a'..=b'f').contains(&b));
         plain.then(|| Digest(text.to_owned()))
     }
 

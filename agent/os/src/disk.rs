@@ -12,7 +12,8 @@ use std::{
     path::Path,
 };
 
-/// Tests the file system of `folder`. `file` is one on it that this process may write to. Nothing is written, so no flash memory wears.
+/// Tests the file system of `folder`. `file` is one on it that this process may write to. Nothing
+/// is written, so no flash memory wears.
 ///
 /// # Errors
 /// The folder does not exist, or is out of this process's reach.
@@ -25,8 +26,10 @@ pub fn test(disk: NodeDisk, folder: &Path, file: Option<&Path>) -> io::Result<Di
     };
     let inodes_percent = percent(about.f_files, about.f_ffree, about.f_favail);
     // After an error, a file system may refuse writers although it does not call itself read-only.
-    let opened = file.map_or_else(|| File::open(folder), |file| OpenOptions::new().write(true).open(file));
-    let error = opened.err().filter(|error| matches!(error.raw_os_error(), Some(libc::EROFS | libc::EIO)));
+    let opened =
+        file.map_or_else(|| File::open(folder), |file| OpenOptions::new().write(true).open(file));
+    let error =
+        opened.err().filter(|error| matches!(error.raw_os_error(), Some(libc::EROFS | libc::EIO)));
     let is_read_only = about.f_flag.contains(StatVfsMountFlags::RDONLY);
     let bytes_percent = percent(about.f_blocks, about.f_bfree, about.f_bavail);
     Ok(DiskState {
@@ -35,7 +38,9 @@ pub fn test(disk: NodeDisk, folder: &Path, file: Option<&Path>) -> io::Result<Di
         free: about.f_bavail.saturating_mul(about.f_frsize),
         used_percent: bytes_percent.max(inodes_percent),
         lacks_inodes: inodes_percent > bytes_percent,
-        failure: error.or_else(|| is_read_only.then(|| io::Error::from_raw_os_error(libc::EROFS))).map(|error| error.to_string()),
+        failure: error
+            .or_else(|| is_read_only.then(|| io::Error::from_raw_os_error(libc::EROFS)))
+            .map(|error| error.to_string()),
     })
 }
 
@@ -47,7 +52,11 @@ pub fn is_filled(path: &Path) -> io::Result<bool> {
     match fs::metadata(path) {
         Ok(about) if about.is_dir() => Ok(fs::read_dir(path)?.next().is_some()),
         Ok(_) => Ok(true),
-        Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory) => Ok(false),
+        Err(error)
+            if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory) =>
+        {
+            Ok(false)
+        }
         Err(error) => Err(error),
     }
 }
@@ -71,7 +80,9 @@ fn count(top: &Path) -> (u64, u64) {
         for entry in fs::read_dir(folder).into_iter().flatten().flatten() {
             files += 1;
             match entry.metadata() {
-                Ok(about) if !about.is_dir() => bytes += about.blocks() * 512 / about.nlink().max(1),
+                Ok(about) if !about.is_dir() => {
+                    bytes += about.blocks() * 512 / about.nlink().max(1)
+                }
                 Ok(about) if about.dev() == first.dev() => {
                     bytes += about.blocks() * 512;
                     folders.push(entry.path());

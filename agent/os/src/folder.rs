@@ -9,7 +9,8 @@ use std::{
     path::Path,
 };
 
-/// Deletes a folder, even if it has read-only subfolders, or files that belong to other users of the image.
+/// Deletes a folder, even if it has read-only subfolders, or files that belong to other users of
+/// the image.
 ///
 /// # Errors
 /// As `std::fs::remove_dir_all`.

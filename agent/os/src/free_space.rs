@@ -9,7 +9,8 @@ use std::{io, os::fd::AsFd, path::Path};
 /// As fstatvfs(3).
 pub fn left(on: impl AsFd) -> io::Result<u64> {
     let disk = rustix::fs::fstatvfs(on)?;
-    let [all, free] = [disk.f_blocks, disk.f_bavail].map(|blocks| blocks.saturating_mul(disk.f_frsize));
+    let [all, free] =
+        [disk.f_blocks, disk.f_bavail].map(|blocks| blocks.saturating_mul(disk.f_frsize));
     Ok(of(all, free))
 }
 
@@ -33,9 +34,13 @@ mod tests {
     #[test]
     fn a_twentieth_of_the_disk_stays_free_within_bounds() {
         const MIB: u64 = 1 << 20;
-        for (all, free, expected) in
-            [(500, 400, 336), (500, 30, 0), (20_000, 20_000, 19_000), (20_000, 1_100, 100), (4_000_000, 10_000, 10_000 - 2_048)]
-        {
+        for (all, free, expected) in [
+            (500, 400, 336),
+            (500, 30, 0),
+            (20_000, 20_000, 19_000),
+            (20_000, 1_100, 100),
+            (4_000_000, 10_000, 10_000 - 2_048),
+        ] {
             assert_eq!(of(all * MIB, free * MIB), expected * MIB, "{free} of {all}");
         }
     }

@@ -1,7 +1,9 @@
-//! Runs blocking work (starting processes, listing folders) on helper threads. The threads end when there is no more work.
+//! Runs blocking work (starting processes, listing folders) on helper threads. The threads end when
+//! there is no more work.
 //!
-//! We do not use `smol::unblock`: it keeps its threads for ever, and each thread wakes up twice a second to check for work. These wake-ups
-//! alone would use half of the wake-up budget of an idle Raft follower.
+//! We do not use `smol::unblock`: it keeps its threads for ever, and each thread wakes up twice a
+//! second to check for work. These wake-ups alone would use half of the wake-up budget of an idle
+//! Raft follower.
 
 use futures_lite::FutureExt;
 use std::{
@@ -28,12 +30,15 @@ struct Pool {
 
 static POOL: Mutex<Pool> = Mutex::new(Pool { queue: VecDeque::new(), threads: 0 });
 
-/// Runs `work` on a helper thread, even if the future is never polled. The work is delayed only if all threads are busy or no thread can be
-/// started. It never runs on the calling thread, because that would block everything else there.
+/// Runs `work` on a helper thread, even if the future is never polled. The work is delayed only if
+/// all threads are busy or no thread can be started. It never runs on the calling thread, because
+/// that would block everything else there.
 ///
 /// # Panics
 /// If `work` panics.
-pub fn unblock<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> impl Future<Output = T> + Send {
+pub fn unblock<T: Send + 'static>(
+    work: impl FnOnce() -> T + Send + 'static,
+) -> impl Future<Output = T> + Send {
     let (done, outcome) = async_channel::bounded(1);
     let job = Box::new(move || {
         // This fails if the caller has dropped the future: then the result is not needed.
@@ -72,12 +77,14 @@ fn retry_start() -> bool {
 fn start(mut pool: MutexGuard<'static, Pool>) -> bool {
     pool.threads += 1;
     drop(pool);
-    let started = thread::Builder::new().name("helper".into()).stack_size(STACK_BYTES).spawn(run_jobs);
+    let started =
+        thread::Builder::new().name("helper".into()).stack_size(STACK_BYTES).spawn(run_jobs);
     if let Err(error) = started {
         log::warn!("cannot start a thread, so its work is delayed: {error}");
         let mut pool = self::pool();
         pool.threads -= 1;
-        // A thread that is still running will take the job, because threads end only when the queue is empty.
+        // A thread that is still running will take the job, because threads end only when the queue
+        // is empty.
         return pool.threads > 0;
     }
     true
@@ -121,7 +128,10 @@ mod tests {
     #[test]
     fn a_panic_in_a_job_reaches_only_the_caller_that_waits_for_it() {
         let waiting = thread::spawn(|| block_on(unblock(|| panic!("the job's own words"))));
-        assert_eq!(waiting.join().expect_err("the caller gets the panic").downcast_ref(), Some(&"the job's own words"));
+        assert_eq!(
+            waiting.join().expect_err("the caller gets the panic").downcast_ref(),
+            Some(&"the job's own words")
+        );
         assert_eq!(block_on(unblock(|| 7)), 7);
     }
 }

@@ -1,6 +1,8 @@
-//! What all processes of a node need from Linux: system calls, files, processes, and the messages between processes.
+//! What all processes of a node need from Linux: system calls, files, processes, and the messages
+//! between processes.
 //!
-//! This is the only crate with `unsafe` code, and all of that is in `syscall`. The parts that `disco` uses also build for macOS.
+//! This is the only crate with `unsafe` code, and all of that is in `syscall`. The parts that
+//! `disco` uses also build for macOS.
 
 #![warn(unreachable_pub)]
 

@@ -1,6 +1,8 @@
-//! Lock files. Only one process at a time can lock such a file, and the file tells other processes the id of the holder.
+//! Lock files. Only one process at a time can lock such a file, and the file tells other processes
+//! the id of the holder.
 //!
-//! The kernel releases the lock when the process ends, even if it crashes. The process id in the file is used only in an error message.
+//! The kernel releases the lock when the process ends, even if it crashes. The process id in the
+//! file is used only in an error message.
 
 use std::{
     fs::{File, OpenOptions, TryLockError},
@@ -11,7 +13,8 @@ use std::{
 
 #[derive(Debug, thiserror::Error)]
 pub enum LockError {
-    /// Another process holds the lock. Until that process calls [`write_pid`], `pid` is empty or is the id of an earlier holder.
+    /// Another process holds the lock. Until that process calls [`write_pid`], `pid` is empty or is
+    /// the id of an earlier holder.
     #[error("process {pid} holds it")]
     Held { pid: String },
     #[error(transparent)]
@@ -23,7 +26,13 @@ pub enum LockError {
 /// # Errors
 /// Another process holds the lock, or the file cannot be opened.
 pub fn lock(path: &Path) -> Result<File, LockError> {
-    let mut file = OpenOptions::new().read(true).write(true).create(true).truncate(false).mode(0o600).open(path)?;
+    let mut file = OpenOptions::new()
+        .read(true)
+        .write(true)
+        .create(true)
+        .truncate(false)
+        .mode(0o600)
+        .open(path)?;
     match file.try_lock() {
         Ok(()) => Ok(file),
         Err(TryLockError::WouldBlock) => {

@@ -9,7 +9,8 @@ const TICK_US: u64 = 10_000;
 /// The machine's host name.
 pub fn name() -> String {
     let name = rustix::system::uname().nodename().to_string_lossy().into_owned();
-    let name: String = name.trim().chars().filter(char::is_ascii_graphic).take(NAME_BYTES_MAX).collect();
+    let name: String =
+        name.trim().chars().filter(char::is_ascii_graphic).take(NAME_BYTES_MAX).collect();
     if name.is_empty() { "node".into() } else { name }
 }
 
@@ -33,7 +34,8 @@ pub fn kernel() -> String {
     rustix::system::uname().release().to_string_lossy().into_owned()
 }
 
-/// The controllers of control groups, like `cpu io memory`. `None`: the machine does not use cgroup v2, or not only.
+/// The controllers of control groups, like `cpu io memory`. `None`: the machine does not use cgroup
+/// v2, or not only.
 pub fn controllers() -> Option<String> {
     fs::read_to_string("/sys/fs/cgroup/cgroup.controllers").ok()
 }
@@ -49,7 +51,8 @@ fn memory_field(name: &str) -> u64 {
 /// The processor time that this machine has used since it booted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct CpuTimes {
-    /// The number of processors in the machine. This process may be allowed to use fewer: see [`cpus`].
+    /// The number of processors in the machine. This process may be allowed to use fewer: see
+    /// [`cpus`].
     pub cpus: u32,
     /// The busy time, summed over all processors, in microseconds.
     pub busy_us: u64,
@@ -60,9 +63,19 @@ pub fn busy() -> CpuTimes {
     let stat = fs::read_to_string("/proc/stat").unwrap_or_default();
     let cpus = stat.lines().filter(|line| line.starts_with("cpu")).count().saturating_sub(1);
     // The columns are: user, nice, system, idle, iowait, irq, softirq, steal.
-    let ticks: Vec<u64> = stat.lines().next().unwrap_or_default().split_whitespace().filter_map(|word| word.parse().ok()).take(8).collect();
+    let ticks: Vec<u64> = stat
+        .lines()
+        .next()
+        .unwrap_or_default()
+        .split_whitespace()
+        .filter_map(|word| word.parse().ok())
+        .take(8)
+        .collect();
     let idle = [3, 4].iter().filter_map(|index| ticks.get(*index)).sum::<u64>();
-    CpuTimes { cpus: cpus as u32, busy_us: ticks.iter().sum::<u64>().saturating_sub(idle) * TICK_US }
+    CpuTimes {
+        cpus: cpus as u32,
+        busy_us: ticks.iter().sum::<u64>().saturating_sub(idle) * TICK_US,
+    }
 }
 
 #[cfg(test)]

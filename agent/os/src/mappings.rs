@@ -1,7 +1,7 @@
 //! The address ranges of this program's own file and of its stack.
 //!
-//! The process may return these pages to the kernel at any time. Code and constants are in the page cache and can be mapped again, and the
-//! unused part of the stack holds no data.
+//! The process may return these pages to the kernel at any time. Code and constants are in the page
+//! cache and can be mapped again, and the unused part of the stack holds no data.
 
 use std::{
     fs::{self, File},
@@ -10,14 +10,15 @@ use std::{
     sync::OnceLock,
 };
 
-/// The address ranges of our binary's code and constants: readable, not writable, and without pages that differ from the file. Ranges with
-/// relocated pointers are excluded. They are read-only after startup, but the loader has modified them.
+/// The address ranges of our binary's code and constants: readable, not writable, and without pages
+/// that differ from the file. Ranges with relocated pointers are excluded. They are read-only after
+/// startup, but the loader has modified them.
 ///
 /// # Errors
 /// `/proc/self` cannot be read.
 pub(super) fn of_own_binary() -> io::Result<&'static [Range<usize>]> {
-    // The ranges never change. Look them up only once, because `release_code_pages` splits them, which makes the kernel's list of mappings
-    // long.
+    // The ranges never change. Look them up only once, because `release_code_pages` splits them,
+    // which makes the kernel's list of mappings long.
     static KNOWN: OnceLock<Vec<Range<usize>>> = OnceLock::new();
     match KNOWN.get() {
         Some(known) => Ok(known),
@@ -29,7 +30,8 @@ fn read_ranges() -> io::Result<Vec<Range<usize>>> {
     let binary = fs::read_link("/proc/self/exe")?;
     let mut ranges = Vec::new();
     let mut mapping = None;
-    // proc_pid_smaps(5): one line with start-end, permissions, offset, device, inode and path, then lines with details.
+    // proc_pid_smaps(5): one line with start-end, permissions, offset, device, inode and path, then
+    // lines with details.
     for line in BufReader::new(File::open("/proc/self/smaps")?).lines() {
         let line = line?;
         let (first, rest) = line.split_once(' ').unwrap_or((&line, ""));

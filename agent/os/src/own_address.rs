@@ -1,26 +1,37 @@
-//! Finds a node's address on its own machine. Other nodes may know it by a name, or by an address that a router translates.
+//! Finds a node's address on its own machine. Other nodes may know it by a name, or by an address
+//! that a router translates.
 
 use std::net::{IpAddr, Ipv4Addr, ToSocketAddrs, UdpSocket};
 
-/// The address at which to open ports. `host` is the name or address at which other nodes reach this node. The result is 0.0.0.0 if no
-/// interface has that address. This may ask a name server.
+/// The address at which to open ports. `host` is the name or address at which other nodes reach
+/// this node. The result is 0.0.0.0 if no interface has that address. This may ask a name server.
 pub fn own_address(host: &str) -> IpAddr {
     let found: Vec<IpAddr> = match host.trim_matches(['[', ']']).parse() {
         Ok(ip) => vec![ip],
         Err(_) => {
-            let found = (host, 0).to_socket_addrs().into_iter().flatten().map(|address| address.ip());
+            let found =
+                (host, 0).to_socket_addrs().into_iter().flatten().map(|address| address.ip());
             // Debian and cloud-init give the machine's own name the address 127.0.1.1.
-            found.filter(|ip| !ip.is_loopback() || host == "localhost" || host.ends_with(".localhost")).collect()
+            found
+                .filter(|ip| {
+                    !ip.is_loopback() || host == "localhost" || host.ends_with(".localhost")
+                })
+                .collect()
         }
     };
-    found.into_iter().filter(|ip| is_own(*ip)).min_by_key(IpAddr::is_ipv6).unwrap_or(Ipv4Addr::UNSPECIFIED.into())
+    found
+        .into_iter()
+        .filter(|ip| is_own(*ip))
+        .min_by_key(IpAddr::is_ipv6)
+        .unwrap_or(Ipv4Addr::UNSPECIFIED.into())
 }
 
 pub fn is_own(ip: IpAddr) -> bool {
     UdpSocket::bind((ip, 0)).is_ok()
 }
 
-/// `ip` if this machine has it, and otherwise the address from which it would call `ip`. No packet is sent.
+/// `ip` if this machine has it, and otherwise the address from which it would call `ip`. No packet
+/// is sent.
 pub fn nearest_own(ip: IpAddr) -> Option<IpAddr> {
     if is_own(ip) {
         return Some(ip);
@@ -34,9 +45,18 @@ pub fn nearest_own(ip: IpAddr) -> Option<IpAddr> {
 /// # Errors
 /// As socket(2).
 #[cfg(target_os = "linux")]
-pub fn unbound(address: std::net::SocketAddr, kind: rustix::net::SocketType, only_ipv6: bool) -> std::io::Result<std::os::fd::OwnedFd> {
+pub fn unbound(
+    address: std::net::SocketAddr,
+    kind: rustix::net::SocketType,
+    only_ipv6: bool,
+) -> std::io::Result<std::os::fd::OwnedFd> {
     use rustix::net::{AddressFamily, SocketFlags, socket_with, sockopt};
-    let socket = socket_with(if address.is_ipv4() { AddressFamily::INET } else { AddressFamily::INET6 }, kind, SocketFlags::CLOEXEC, None)?;
+    let socket = socket_with(
+        if address.is_ipv4() { AddressFamily::INET } else { AddressFamily::INET6 },
+        kind,
+        SocketFlags::CLOEXEC,
+        None,
+    )?;
     if only_ipv6 {
         sockopt::set_ipv6_v6only(&socket, true)?;
     }

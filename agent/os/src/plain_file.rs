@@ -1,7 +1,8 @@
 //! Opens files in folders that tasks can write to.
 //!
-//! A task may have replaced a file with something else. If that is a FIFO, a normal open(2) would wait for its other end, possibly for
-//! ever. So these functions open files without blocking, and refuse everything that is not a regular file.
+//! A task may have replaced a file with something else. If that is a FIFO, a normal open(2) would
+//! wait for its other end, possibly for ever. So these functions open files without blocking, and
+//! refuse everything that is not a regular file.
 
 use super::syscall::O_NONBLOCK;
 use std::{
@@ -39,7 +40,10 @@ pub fn read(path: &Path, bytes_max: u64) -> io::Result<Vec<u8>> {
     let mut bytes = Vec::new();
     open(path)?.take(bytes_max + 1).read_to_end(&mut bytes)?;
     match bytes.len() as u64 > bytes_max {
-        true => Err(io::Error::new(ErrorKind::InvalidData, format!("it has more than {bytes_max} bytes"))),
+        true => Err(io::Error::new(
+            ErrorKind::InvalidData,
+            format!("it has more than {bytes_max} bytes"),
+        )),
         false => Ok(bytes),
     }
 }
@@ -52,13 +56,29 @@ mod tests {
     fn special_files_and_large_files_are_refused_without_waiting() {
         let folder = tempfile::tempdir().expect("a temporary folder");
         let path = |name: &str| folder.path().join(name);
-        assert!(std::process::Command::new("mkfifo").arg(path("fifo")).status().expect("mkfifo runs").success());
-        for (what, options) in [("fifo", OpenOptions::new().read(true)), ("fifo", OpenOptions::new().append(true))] {
+        assert!(
+            std::process::Command::new("mkfifo")
+                .arg(path("fifo"))
+                .status()
+                .expect("mkfifo runs")
+                .success()
+        );
+        for (what, options) in
+            [("fifo", OpenOptions::new().read(true)), ("fifo", OpenOptions::new().append(true))]
+        {
             open_with(options, &path(what)).expect_err("a pipe is refused");
         }
-        assert_eq!(open(folder.path()).expect_err("a folder is refused").kind(), ErrorKind::InvalidInput);
-        File::create(path("sparse")).and_then(|file| file.set_len(1 << 43)).expect("the disk supports sparse files");
-        assert_eq!(read(&path("sparse"), 100).expect_err("a large file is refused").kind(), ErrorKind::InvalidData);
+        assert_eq!(
+            open(folder.path()).expect_err("a folder is refused").kind(),
+            ErrorKind::InvalidInput
+        );
+        File::create(path("sparse"))
+            .and_then(|file| file.set_len(1 << 43))
+            .expect("the disk supports sparse files");
+        assert_eq!(
+            read(&path("sparse"), 100).expect_err("a large file is refused").kind(),
+            ErrorKind::InvalidData
+        );
         std::fs::write(path("file"), "x".repeat(100)).expect("the disk works");
         assert_eq!(read(&path("file"), 100).expect("the file is small enough").len(), 100);
     }

@@ -24,10 +24,13 @@ impl Socket {
         let [_, local, _, state, _, _, _, _, _, inode, ..] = fields[..] else { return None };
         let (ip, port) = local.split_once(':')?;
         // The kernel prints each four bytes of an address as one number.
-        let word = |at: usize| u32::from_str_radix(ip.get(at..at + 8)?, 16).ok().map(u32::to_ne_bytes);
+        let word =
+            |at: usize| u32::from_str_radix(ip.get(at..at + 8)?, 16).ok().map(u32::to_ne_bytes);
         let ip = match ip.len() {
             8 => IpAddr::from(word(0)?),
-            _ => IpAddr::from(<[u8; 16]>::try_from([word(0)?, word(8)?, word(16)?, word(24)?].concat()).ok()?),
+            _ => IpAddr::from(
+                <[u8; 16]>::try_from([word(0)?, word(8)?, word(16)?, word(24)?].concat()).ok()?,
+            ),
         };
         let address = SocketAddr::new(ip.to_canonical(), u16::from_str_radix(port, 16).ok()?);
         Some(Socket { address, listens: state == LISTEN, inode: inode.parse().ok()? })
@@ -36,15 +39,20 @@ impl Socket {
     pub fn overlaps(&self, other: SocketAddr) -> bool {
         let own = self.address.ip();
         let ip = other.ip();
-        self.address.port() == other.port() && (own.is_unspecified() || ip.is_unspecified() || own == ip)
+        self.address.port() == other.port()
+            && (own.is_unspecified() || ip.is_unspecified() || own == ip)
     }
 }
 
-/// The sockets of this process's network. A busy machine has megabytes of them, so they are read one by one.
+/// The sockets of this process's network. A busy machine has megabytes of them, so they are read
+/// one by one.
 pub fn sockets(udp: bool) -> impl Iterator<Item = Socket> {
     let names = if udp { ["udp", "udp6"] } else { ["tcp", "tcp6"] };
-    let tables = names.into_iter().filter_map(|name| File::open(format!("/proc/self/net/{name}")).ok());
-    tables.flat_map(|table| BufReader::new(table).lines().map_while(Result::ok)).filter_map(|line| Socket::parse(&line))
+    let tables =
+        names.into_iter().filter_map(|name| File::open(format!("/proc/self/net/{name}")).ok());
+    tables
+        .flat_map(|table| BufReader::new(table).lines().map_while(Result::ok))
+        .filter_map(|line| Socket::parse(&line))
 }
 
 /// A program that listens on a port.
@@ -57,20 +65,31 @@ pub enum PortHolder {
 }
 
 impl PortHolder {
-    /// `None`: nothing listens there. Of several programs, Disco counts last, because it may have the port for the other family.
+    /// `None`: nothing listens there. Of several programs, Disco counts last, because it may have
+    /// the port for the other family.
     pub fn of(address: SocketAddr, udp: bool) -> Option<PortHolder> {
         let fits = |own: IpAddr| address.is_ipv6() || own.is_ipv4() || own.is_unspecified();
-        let listening = sockets(udp).filter(|socket| socket.overlaps(address) && fits(socket.address.ip()) && (udp || socket.listens));
+        let listening = sockets(udp).filter(|socket| {
+            socket.overlaps(address) && fits(socket.address.ip()) && (udp || socket.listens)
+        });
         let inodes: Vec<u64> = listening.map(|socket| socket.inode).collect();
-        inodes.into_iter().filter_map(|inode| PortHolder::of_socket(inode, udp)).min_by_key(|holder| matches!(holder, PortHolder::Disco(_)))
+        inodes
+            .into_iter()
+            .filter_map(|inode| PortHolder::of_socket(inode, udp))
+            .min_by_key(|holder| matches!(holder, PortHolder::Disco(_)))
     }
 
     fn of_socket(inode: u64, udp: bool) -> Option<PortHolder> {
         let name = format!("socket:[{inode}]");
-        let mut processes = fs::read_dir("/proc").ok()?.flatten().filter_map(|entry| entry.file_name().to_str()?.parse::<u32>().ok());
+        let mut processes = fs::read_dir("/proc")
+            .ok()?
+            .flatten()
+            .filter_map(|entry| entry.file_name().to_str()?.parse::<u32>().ok());
         let has_socket = |pid: &u32| {
             let files = fs::read_dir(format!("/proc/{pid}/fd")).into_iter().flatten().flatten();
-            files.filter_map(|file| fs::read_link(file.path()).ok()).any(|target| target == Path::new(&name))
+            files
+                .filter_map(|file| fs::read_link(file.path()).ok())
+                .any(|target| target == Path::new(&name))
         };
         let Some(pid) = processes.find(has_socket) else {
             // It may have closed the socket meanwhile.
@@ -78,8 +97,13 @@ impl PortHolder {
         };
         let name = fs::read_to_string(format!("/proc/{pid}/comm")).ok()?;
         let words = fs::read(format!("/proc/{pid}/cmdline")).ok()?;
-        let is_disco = name.trim() == "disco-relay" || words.split(|byte| *byte == 0).next().is_some_and(|word| word.ends_with(b"discod"));
-        Some(if is_disco { PortHolder::Disco(pid) } else { PortHolder::Other(pid, name.trim().into()) })
+        let is_disco = name.trim() == "disco-relay"
+            || words.split(|byte| *byte == 0).next().is_some_and(|word| word.ends_with(b"discod"));
+        Some(if is_disco {
+            PortHolder::Disco(pid)
+        } else {
+            PortHolder::Other(pid, name.trim().into())
+        })
     }
 }
 
@@ -94,11 +118,13 @@ impl fmt::Display for PortHolder {
     }
 }
 
-/// If bind(2) of a TCP socket failed because the port is in use, returns an error that names the program using it.
+/// If bind(2) of a TCP socket failed because the port is in use, returns an error that names the
+/// program using it.
 pub fn explain(error: io::Error, port: u16) -> io::Error {
     match error.kind() {
         ErrorKind::AddrInUse => {
-            let holder = PortHolder::of(([0_u16; 8], port).into(), false).unwrap_or(PortHolder::Unknown);
+            let holder =
+                PortHolder::of(([0_u16; 8], port).into(), false).unwrap_or(PortHolder::Unknown);
             io::Error::new(ErrorKind::AddrInUse, format!("{holder} uses it"))
         }
         _ => error,
@@ -116,7 +142,13 @@ mod tests {
         let address = socket.local_addr().expect("it is bound");
         let error = TcpListener::bind(address).expect_err("the port is in use");
         let explained = explain(error, address.port()).to_string();
-        assert!(explained.ends_with(&format!("(process {}) uses it", std::process::id())), "{explained}");
-        assert_eq!(explain(ErrorKind::PermissionDenied.into(), 80).kind(), ErrorKind::PermissionDenied);
+        assert!(
+            explained.ends_with(&format!("(process {}) uses it", std::process::id())),
+            "{explained}"
+        );
+        assert_eq!(
+            explain(ErrorKind::PermissionDenied.into(), 80).kind(),
+            ErrorKind::PermissionDenied
+        );
     }
 }

@@ -1,4 +1,5 @@
-//! Runs programs that were just written to the disk, and finds out whether they work on this machine.
+//! Runs programs that were just written to the disk, and finds out whether they work on this
+//! machine.
 
 use super::process::ProcessRecord;
 use std::{
@@ -21,20 +22,33 @@ pub fn spawn_new(command: &mut Command) -> io::Result<Child> {
     let began = Instant::now();
     loop {
         match command.spawn() {
-            // Retry on ETXTBSY. Another thread may have forked a child while the file was open for writing. That child inherits the
-            // descriptor, and the file cannot be executed until the child closes it by calling execve(2).
-            Err(error) if error.kind() == ErrorKind::ExecutableFileBusy && began.elapsed() < ANSWERS_WITHIN => thread::sleep(BUSY_PAUSE),
+            // Retry on ETXTBSY. Another thread may have forked a child while the file was open for
+            // writing. That child inherits the descriptor, and the file cannot be executed until
+            // the child closes it by calling execve(2).
+            Err(error)
+                if error.kind() == ErrorKind::ExecutableFileBusy
+                    && began.elapsed() < ANSWERS_WITHIN =>
+            {
+                thread::sleep(BUSY_PAUSE)
+            }
             started => return started,
         }
     }
 }
 
-/// Runs a program with these arguments and returns its standard output. Kills the program if it does not end within `ANSWERS_WITHIN`.
+/// Runs a program with these arguments and returns its standard output. Kills the program if it
+/// does not end within `ANSWERS_WITHIN`.
 ///
 /// # Errors
-/// `InvalidInput`: the program does not run on this machine, does not know the arguments, or hangs. The error's text is meant for the user.
+/// `InvalidInput`: the program does not run on this machine, does not know the arguments, or hangs.
+/// The error's text is meant for the user.
 pub fn answer_of(path: &Path, arguments: &[&str]) -> io::Result<String> {
-    let unfit = |why: String| Error::new(ErrorKind::InvalidInput, format!("the program does not run on this machine: {why}"));
+    let unfit = |why: String| {
+        Error::new(
+            ErrorKind::InvalidInput,
+            format!("the program does not run on this machine: {why}"),
+        )
+    };
     let mut command = Command::new(path);
     command.args(arguments).stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
     let mut child = spawn_new(&mut command).map_err(|error| unfit(error.to_string()))?;
@@ -45,7 +59,8 @@ pub fn answer_of(path: &Path, arguments: &[&str]) -> io::Result<String> {
         return Err(unfit(format!("it does not answer within {} s", ANSWERS_WITHIN.as_secs())));
     }
     let status = child.wait()?;
-    // We read both outputs only after the program has ended. They are short, so the pipes can hold them.
+    // We read both outputs only after the program has ended. They are short, so the pipes can hold
+    // them.
     let out = child.stdout.take().expect("the stream is a pipe");
     let err = child.stderr.take().expect("the stream is a pipe");
     let mut said = String::new();

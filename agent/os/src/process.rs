@@ -1,7 +1,8 @@
-//! Identifies a process, even one that is not our child, by a record in a file. Also replaces files atomically.
+//! Identifies a process, even one that is not our child, by a record in a file. Also replaces files
+//! atomically.
 //!
-//! A pid alone does not identify a process for long, because the kernel reuses it. The combination of the pid, the process's start time and
-//! the boot id is never reused.
+//! A pid alone does not identify a process for long, because the kernel reuses it. The combination
+//! of the pid, the process's start time and the boot id is never reused.
 
 use super::syscall::{self, ProcessHandle, SIGKILL, SIGTERM};
 use rustix::process::Pid;
@@ -67,9 +68,11 @@ impl ProcessRecord {
         replace(path, self.to_string().as_bytes(), 0o644)
     }
 
-    /// Whether this record describes the current process. The pid alone is not enough: another process may have had it before.
+    /// Whether this record describes the current process. The pid alone is not enough: another
+    /// process may have had it before.
     pub fn is_ours(&self) -> bool {
-        self.pid == std::process::id() && ProcessRecord::of(self.pid).is_ok_and(|ours| ours.as_ref() == Some(self))
+        self.pid == std::process::id()
+            && ProcessRecord::of(self.pid).is_ok_and(|ours| ours.as_ref() == Some(self))
     }
 
     /// Whether the process still runs.
@@ -80,9 +83,11 @@ impl ProcessRecord {
         Ok(self.hold()?.is_some())
     }
 
-    /// Whether this is a child of the current process. This is also true for a child that has exited but has not been reaped yet.
+    /// Whether this is a child of the current process. This is also true for a child that has
+    /// exited but has not been reaped yet.
     pub fn is_child(&self) -> bool {
-        let is_ours = parent_of(self.pid) == Some(std::process::id()) && stat_field(self.pid, 19) == Some(self.started);
+        let is_ours = parent_of(self.pid) == Some(std::process::id())
+            && stat_field(self.pid, 19) == Some(self.started);
         is_ours && boot().is_ok_and(|boot| boot == self.boot)
     }
 
@@ -107,7 +112,10 @@ impl ProcessRecord {
         if process.wait(Duration::from_secs(5))? {
             Ok(Ended::Killed)
         } else {
-            Err(io::Error::new(ErrorKind::TimedOut, format!("process {} still runs after SIGKILL", self.pid)))
+            Err(io::Error::new(
+                ErrorKind::TimedOut,
+                format!("process {} still runs after SIGKILL", self.pid),
+            ))
         }
     }
 
@@ -120,7 +128,8 @@ impl ProcessRecord {
     }
 }
 
-/// Lists the running processes with their start times. Leaves out processes that have ended but are not reaped yet.
+/// Lists the running processes with their start times. Leaves out processes that have ended but are
+/// not reaped yet.
 ///
 /// # Errors
 /// /proc cannot be listed.
@@ -128,15 +137,18 @@ pub fn all() -> io::Result<impl Iterator<Item = (u32, u64)>> {
     Ok(syscall::process_ids()?.filter_map(|pid| Some((pid, syscall::process_started(pid)?))))
 }
 
-/// Replaces this process with another program (execve(2)). The kernel ends the program after `within_s` seconds, unless the program calls
-/// `syscall::end_after(0)` first. If `within_s` is 0, there is no limit. Returns only if the program cannot be executed, in which case this
-/// process can continue.
+/// Replaces this process with another program (execve(2)). The kernel ends the program after
+/// `within_s` seconds, unless the program calls `syscall::end_after(0)` first. If `within_s` is 0,
+/// there is no limit. Returns only if the program cannot be executed, in which case this process
+/// can continue.
 pub fn execute(command: &mut Command, within_s: u32) -> io::Error {
-    // Call this even if `within_s` is 0. It then cancels any earlier alarm, which would otherwise end a working program.
+    // Call this even if `within_s` is 0. It then cancels any earlier alarm, which would otherwise
+    // end a working program.
     syscall::end_after(within_s);
     let error = command.exec();
     syscall::end_after(0);
-    // Ignore SIGPIPE again. Before the failed execve(2), `Command::exec` reset this signal to its default action for the new program.
+    // Ignore SIGPIPE again. Before the failed execve(2), `Command::exec` reset this signal to its
+    // default action for the new program.
     syscall::ignore_broken_pipes();
     error
 }
@@ -162,7 +174,12 @@ pub fn group_of(pid: u32) -> Option<u32> {
 /// The session of a process; `None` if there is no such process.
 pub fn session_of(pid: u32) -> Option<u32> {
     if cfg!(target_os = "macos") {
-        return Some(rustix::process::getsid(Some(Pid::from_raw(pid.cast_signed())?)).ok()?.as_raw_pid().cast_unsigned());
+        return Some(
+            rustix::process::getsid(Some(Pid::from_raw(pid.cast_signed())?))
+                .ok()?
+                .as_raw_pid()
+                .cast_unsigned(),
+        );
     }
     stat_field(pid, 3)
 }
@@ -173,13 +190,15 @@ fn stat_field<T: FromStr>(pid: u32, field: usize) -> Option<T> {
     stat.get(stat.rfind(')')? + 2..)?.split(' ').nth(field)?.parse().ok()
 }
 
-/// Kills all processes of a session except `leader` itself. Processes that have started their own session are not affected. `leader` must
-/// be this process or a child that is not reaped yet; otherwise its id could belong to another session.
+/// Kills all processes of a session except `leader` itself. Processes that have started their own
+/// session are not affected. `leader` must be this process or a child that is not reaped yet;
+/// otherwise its id could belong to another session.
 pub fn end_session(leader: u32) {
     // Repeat the search, because a process may fork while we search.
     for _ in 0..SEARCHES_MAX {
         let Ok(running) = all() else { return };
-        let left: Vec<(u32, u64)> = running.filter(|(pid, _)| *pid != leader && session_of(*pid) == Some(leader)).collect();
+        let left: Vec<(u32, u64)> =
+            running.filter(|(pid, _)| *pid != leader && session_of(*pid) == Some(leader)).collect();
         if left.is_empty() {
             return;
         }
@@ -211,11 +230,16 @@ impl FromStr for ProcessRecord {
     fn from_str(text: &str) -> Result<ProcessRecord, ()> {
         let mut words = text.split_whitespace();
         let mut word = || words.next().ok_or(());
-        Ok(ProcessRecord { pid: word()?.parse().map_err(|_| ())?, started: word()?.parse().map_err(|_| ())?, boot: word()?.to_owned() })
+        Ok(ProcessRecord {
+            pid: word()?.parse().map_err(|_| ())?,
+            started: word()?.parse().map_err(|_| ())?,
+            boot: word()?.to_owned(),
+        })
     }
 }
 
-/// Writes a new file beside `path` and renames it. A reader sees either the old or the new file, even after a power cut.
+/// Writes a new file beside `path` and renames it. A reader sees either the old or the new file,
+/// even after a power cut.
 ///
 /// # Errors
 /// The file cannot be written, synced or renamed.
@@ -223,8 +247,8 @@ pub fn replace(path: &Path, bytes: &[u8], mode: u32) -> io::Result<()> {
     replace_through(&path.with_extension("unfinished"), path, bytes, mode)
 }
 
-/// Like `replace`, but the caller chooses the temporary path, `unfinished`. Processes that may replace a file at the same time need
-/// different temporary paths.
+/// Like `replace`, but the caller chooses the temporary path, `unfinished`. Processes that may
+/// replace a file at the same time need different temporary paths.
 ///
 /// # Errors
 /// As `replace`. The unfinished file may be left behind.
@@ -233,8 +257,9 @@ pub fn replace_through(unfinished: &Path, path: &Path, bytes: &[u8], mode: u32) 
     fs::rename(unfinished, path)
 }
 
-/// Like `replace`, but does not wait for the disk: a reader sees either the old or the new file, but after a power cut both versions may be
-/// lost. Use this function on threads that must not block, and only for data whose loss is acceptable.
+/// Like `replace`, but does not wait for the disk: a reader sees either the old or the new file,
+/// but after a power cut both versions may be lost. Use this function on threads that must not
+/// block, and only for data whose loss is acceptable.
 ///
 /// # Errors
 /// The file cannot be written or renamed.
@@ -244,13 +269,14 @@ pub fn replace_unsynced(path: &Path, bytes: &[u8], mode: u32) -> io::Result<()> 
     fs::rename(&unfinished, path)
 }
 
-/// Syncs the folder that contains `path`, so that the file's directory entry is on the disk. Without this call, the file may be missing
-/// after a power cut.
+/// Syncs the folder that contains `path`, so that the file's directory entry is on the disk.
+/// Without this call, the file may be missing after a power cut.
 ///
 /// # Errors
 /// As open(2) and fsync(2).
 pub fn sync_folder_of(path: &Path) -> io::Result<()> {
-    let folder = path.parent().filter(|folder| !folder.as_os_str().is_empty()).unwrap_or(Path::new("."));
+    let folder =
+        path.parent().filter(|folder| !folder.as_os_str().is_empty()).unwrap_or(Path::new("."));
     File::open(folder)?.sync_all()
 }
 

@@ -1,7 +1,8 @@
-//! Provides short paths for socket files in deeply nested folders. A socket path is limited to 107 bytes (unix(7), `sun_path`), although an
-//! ordinary path may be 4095 bytes long.
+//! Provides short paths for socket files in deeply nested folders. A socket path is limited to 107
+//! bytes (unix(7), `sun_path`), although an ordinary path may be 4095 bytes long.
 //!
-//! On Linux, an open folder can be reached through the path of its file descriptor (in `/proc`), which is short.
+//! On Linux, an open folder can be reached through the path of its file descriptor (in `/proc`),
+//! which is short.
 
 use std::{
     fs::File,
@@ -13,8 +14,8 @@ use std::{
 /// The size of `sun_path` without its final zero.
 const SUN_PATH_BYTES_MAX: usize = 107;
 
-/// A short path to a socket file. The path may lead through a folder that this value keeps open, so it is valid only as long as the
-/// value exists.
+/// A short path to a socket file. The path may lead through a folder that this value keeps open, so
+/// it is valid only as long as the value exists.
 pub struct SocketPath {
     path: PathBuf,
     _folder: Option<File>,
@@ -50,11 +51,16 @@ mod tests {
         let folder = top.join("d".repeat(120));
         std::fs::create_dir_all(&folder).expect("a folder");
         let path = folder.join("control.sock");
-        let listener = UnixListener::bind(SocketPath::of(&path).expect("it opens").as_path()).expect("it listens");
-        UnixStream::connect(SocketPath::of(&path).expect("it opens").as_path()).expect("it connects");
+        let listener = UnixListener::bind(SocketPath::of(&path).expect("it opens").as_path())
+            .expect("it listens");
+        UnixStream::connect(SocketPath::of(&path).expect("it opens").as_path())
+            .expect("it connects");
         assert!(path.exists());
         drop(listener);
         std::fs::remove_dir_all(top).expect("this test made it");
-        assert_eq!(SocketPath::of(Path::new("a/b.sock")).expect("short").as_path(), Path::new("a/b.sock"));
+        assert_eq!(
+            SocketPath::of(Path::new("a/b.sock")).expect("short").as_path(),
+            Path::new("a/b.sock")
+        );
     }
 }

@@ -1,4 +1,5 @@
-//! Finds users by name in /etc/passwd and /etc/group. The released binary is linked statically, so it cannot use other sources of users.
+//! Finds users by name in /etc/passwd and /etc/group. The released binary is linked statically, so
+//! it cannot use other sources of users.
 
 use crate::{syscall, syscall::Identity};
 use disco_model::services::{
@@ -10,9 +11,11 @@ use std::{fs, io, ops::RangeInclusive};
 /// Which users a node's tasks run as.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Users {
-    /// Tasks run as the user of this process. If that user is root, a service can choose another user with `user` in its declaration.
+    /// Tasks run as the user of this process. If that user is root, a service can choose another
+    /// user with `user` in its declaration.
     Ours,
-    /// Each service has its own user, so that its tasks can neither interfere with the daemon or other services, nor read their data.
+    /// Each service has its own user, so that its tasks can neither interfere with the daemon or
+    /// other services, nor read their data.
     OnePerService {
         /// The daemon's user. Tasks never run as this user.
         daemon: User,
@@ -23,21 +26,29 @@ impl Users {
     /// Returns the user that the task must run as. `None` means the user of this process.
     ///
     /// # Errors
-    /// The service names an account that does not exist, or that the task is not allowed to run as. The message is meant for the user.
+    /// The service names an account that does not exist, or that the task is not allowed to run as.
+    /// The message is meant for the user.
     pub fn user_of(&self, order: &TaskOrder) -> Result<Option<User>, UserError> {
         let named = order.spec.user.as_deref().map(find).transpose()?;
         let Users::OnePerService { daemon } = self else { return Ok(named) };
         match named {
             Some(user) if user.identity.uid == 0 => Err(UserError::Root),
-            Some(user) if user.identity.uid == daemon.identity.uid => Err(UserError::RunsTheNode(user.name)),
-            Some(user) if PEOPLE.contains(&user.identity.uid) => Err(UserError::LoginAccount(user.name)),
+            Some(user) if user.identity.uid == daemon.identity.uid => {
+                Err(UserError::RunsTheNode(user.name))
+            }
+            Some(user) if PEOPLE.contains(&user.identity.uid) => {
+                Err(UserError::LoginAccount(user.name))
+            }
             Some(user) => match user.power() {
-                Some(group) => Err(UserError::PowerfulGroup { user: user.name.clone(), group: group.to_owned() }),
+                Some(group) => Err(UserError::PowerfulGroup {
+                    user: user.name.clone(),
+                    group: group.to_owned(),
+                }),
                 None => Ok(Some(user)),
             },
             None => match order.user {
-                // The daemon chose this user id. Check the range, so that the daemon cannot make a task run as root or as the daemon's own
-                // user.
+                // The daemon chose this user id. Check the range, so that the daemon cannot make a
+                // task run as root or as the daemon's own user.
                 Some(number) if !USER_NUMBERS.contains(&number) => Err(UserError::Number(number)),
                 Some(number) => Ok(Some(numbered(number))),
                 None => Ok(Some(numbered(USER_SHARED))),
@@ -51,9 +62,14 @@ impl Users {
 pub enum UserError {
     #[error("tasks may not run as root on this node: choose another user")]
     Root,
-    #[error("user `{0}` runs the node itself, and may read the cluster's keys: choose another user")]
+    #[error(
+        "user `{0}` runs the node itself, and may read the cluster's keys: choose another user"
+    )]
     RunsTheNode(String),
-    #[error("user `{0}` is a login account, which may be allowed to become root: choose a system account")]
+    #[error(
+        "user `{0}` is a login account, which may be allowed to become root: choose a system \
+         account"
+    )]
     LoginAccount(String),
     #[error("user `{user}` is in group `{group}` and can become root: choose another user")]
     PowerfulGroup { user: String, group: String },
@@ -75,8 +91,21 @@ impl From<UserError> for String {
 
 /// The user ids of login accounts, as opposed to system accounts (login.defs(5)).
 const PEOPLE: RangeInclusive<u32> = 1_000..=59_999;
-/// Groups whose members can become root without a password, or can access data that is reserved for root.
-const POWERFUL: [&str; 11] = ["root", "sudo", "wheel", "admin", "docker", "podman", "lxd", "incus-admin", "disk", "shadow", "kmem"];
+/// Groups whose members can become root without a password, or can access data that is reserved for
+/// root.
+const POWERFUL: [&str; 11] = [
+    "root",
+    "sudo",
+    "wheel",
+    "admin",
+    "docker",
+    "podman",
+    "lxd",
+    "incus-admin",
+    "disk",
+    "shadow",
+    "kmem",
+];
 
 /// A user that is not in /etc/passwd. Its name is its user id.
 fn numbered(number: u32) -> User {
@@ -104,10 +133,11 @@ impl User {
         self.groups.iter().map(String::as_str).find(|group| POWERFUL.contains(group))
     }
 
-    /// Returns the identity to which a child process must switch. `own_uid` is the effective uid of this process. Only root can switch to
-    /// another user. Without root, tasks run only as our own user ([`find`] refuses others), and each child inherits that user. In that
-    /// case this function returns `None`, and the child must not try to switch. The attempt would fail, because setgroups(2) needs
-    /// CAP_SETGID even to set the same groups again.
+    /// Returns the identity to which a child process must switch. `own_uid` is the effective uid of
+    /// this process. Only root can switch to another user. Without root, tasks run only as our own
+    /// user ([`find`] refuses others), and each child inherits that user. In that case this
+    /// function returns `None`, and the child must not try to switch. The attempt would fail,
+    /// because setgroups(2) needs CAP_SETGID even to set the same groups again.
     pub fn to_become(&self, own_uid: u32) -> Option<Identity> {
         (own_uid == 0).then(|| self.identity.clone())
     }
@@ -116,12 +146,16 @@ impl User {
 /// Finds a user by name or uid.
 ///
 /// # Errors
-/// There is no such account, or this process is not allowed to switch to it. The message is meant for the user.
+/// There is no such account, or this process is not allowed to switch to it. The message is meant
+/// for the user.
 pub fn find(wanted: &str) -> Result<User, UserError> {
-    let unread = |path: &'static str| move |error: io::Error| UserError::Unreadable { path, why: error.to_string() };
+    let unread = |path: &'static str| {
+        move |error: io::Error| UserError::Unreadable { path, why: error.to_string() }
+    };
     let users = fs::read_to_string("/etc/passwd").map_err(unread("/etc/passwd"))?;
     let groups = fs::read_to_string("/etc/group").map_err(unread("/etc/group"))?;
-    let user = look_up(wanted, &users, &groups).ok_or_else(|| UserError::Unknown(wanted.to_owned()))?;
+    let user =
+        look_up(wanted, &users, &groups).ok_or_else(|| UserError::Unknown(wanted.to_owned()))?;
     let own_uid = syscall::effective_uid();
     if own_uid != 0 && own_uid != user.identity.uid {
         return Err(UserError::NeedsRoot(wanted.to_owned()));
@@ -132,12 +166,18 @@ pub fn find(wanted: &str) -> Result<User, UserError> {
 fn look_up(wanted: &str, users: &str, groups: &str) -> Option<User> {
     // name:password:uid:gid:comment:home:shell (passwd(5))
     let fields = users.lines().map(|line| line.split(':').collect::<Vec<_>>());
-    let fields = fields.into_iter().find(|user| user.len() >= 7 && (user[0] == wanted || user[2] == wanted))?;
+    let fields = fields
+        .into_iter()
+        .find(|user| user.len() >= 7 && (user[0] == wanted || user[2] == wanted))?;
     let gid = fields[3].parse().ok()?;
     // name:password:gid:members (group(5))
     let mut belongs = vec![gid];
     let mut names = Vec::new();
-    for group in groups.lines().map(|line| line.split(':').collect::<Vec<_>>()).filter(|group| group.len() >= 4) {
+    for group in groups
+        .lines()
+        .map(|line| line.split(':').collect::<Vec<_>>())
+        .filter(|group| group.len() >= 4)
+    {
         let Ok(number) = group[2].parse() else { continue };
         if number == gid || group[3].split(',').any(|member| member == fields[0]) {
             belongs.push(number);
@@ -161,7 +201,8 @@ mod tests {
         let web = look_up("web", users, groups).expect("it is listed");
         assert_eq!(web.identity, Identity { uid: 33, gid: 33, groups: vec![33, 50] });
         assert_eq!((web.home.as_str(), web.power()), ("/var/www", None));
-        let mighty = look_up("web", users, &format!("{groups}docker:x:51:web\n")).expect("it is listed");
+        let mighty =
+            look_up("web", users, &format!("{groups}docker:x:51:web\n")).expect("it is listed");
         assert_eq!(mighty.power(), Some("docker"));
         assert_eq!(look_up("33", users, groups), Some(web));
         assert_eq!(look_up("nobody", users, groups), None);
@@ -171,12 +212,24 @@ mod tests {
     fn a_service_has_its_own_user_and_never_that_of_the_daemon_or_root() {
         let order = |name: Option<&str>, user| {
             let spec = ServiceSpec { user: name.map(str::to_owned), ..ServiceSpec::default() };
-            TaskOrder { number: TaskNumber(1), service: "web".into(), version: 1, wanted: true, spec, user, ..TaskOrder::default() }
+            TaskOrder {
+                number: TaskNumber(1),
+                service: "web".into(),
+                version: 1,
+                wanted: true,
+                spec,
+                user,
+                ..TaskOrder::default()
+            }
         };
         let daemon = find("daemon").unwrap_or_else(|_| numbered(1));
         let users = Users::OnePerService { daemon: daemon.clone() };
         assert_eq!(users.user_of(&order(None, Some(70_001))), Ok(Some(numbered(70_001))));
-        assert_eq!(users.user_of(&order(None, None)), Ok(Some(numbered(USER_SHARED))), "tasks should share a user during an upgrade");
+        assert_eq!(
+            users.user_of(&order(None, None)),
+            Ok(Some(numbered(USER_SHARED))),
+            "tasks should share a user during an upgrade"
+        );
         for number in [0, daemon.identity.uid, USER_SHARED, 100_000] {
             assert!(users.user_of(&order(None, Some(number))).is_err(), "{number}");
         }
@@ -190,7 +243,12 @@ mod tests {
     #[test]
     fn only_root_has_to_change_its_user() {
         let identity = Identity { uid: 33, gid: 33, groups: vec![33, 50] };
-        let web = User { name: "web".into(), home: "/var/www".into(), identity: identity.clone(), groups: Vec::new() };
+        let web = User {
+            name: "web".into(),
+            home: "/var/www".into(),
+            identity: identity.clone(),
+            groups: Vec::new(),
+        };
         assert_eq!(web.to_become(0), Some(identity));
         assert_eq!(web.to_become(33), None, "the process already runs as `web`");
     }

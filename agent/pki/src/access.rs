@@ -1,9 +1,10 @@
 //! Authenticates the caller of a request, and returns its identity as a `Principal`.
 //!
-//! At the start of the connection, TLS has checked that the caller holds its certificate's key, and that the cluster's CA signed the
-//! certificate. This file then checks the caller against local copies of the replicated lists of nodes and administrators. So once a node
-//! or administrator has been removed from the lists, even its open connections are refused. An administrator whose CA is no longer trusted
-//! is also refused on an open connection.
+//! At the start of the connection, TLS has checked that the caller holds its certificate's key, and
+//! that the cluster's CA signed the certificate. This file then checks the caller against local
+//! copies of the replicated lists of nodes and administrators. So once a node or administrator has
+//! been removed from the lists, even its open connections are refused. An administrator whose CA is
+//! no longer trusted is also refused on an open connection.
 
 use super::{
     admin_id,
@@ -55,8 +56,12 @@ pub enum Refusal {
     Expired,
     #[error("this administrator's certificate was revoked")]
     Revoked,
-    /// This node's list does not contain the administrator. Other nodes may have a newer list that does.
-    #[error("this node does not know the administrator of this certificate: the certificate was revoked long ago, or issued a moment ago")]
+    /// This node's list does not contain the administrator. Other nodes may have a newer list that
+    /// does.
+    #[error(
+        "this node does not know the administrator of this certificate: the certificate was \
+         revoked long ago, or issued a moment ago"
+    )]
     Unlisted,
     /// The certificate cannot be read, or this build does not know its kind.
     #[error(transparent)]
@@ -67,8 +72,8 @@ pub enum Refusal {
 }
 
 impl CallerVerifier {
-    /// The node list is empty until the first call of `update`. Until then, the only accepted callers are administrators, joining nodes
-    /// and, on `control.sock`, root and `own_uid`.
+    /// The node list is empty until the first call of `update`. Until then, the only accepted
+    /// callers are administrators, joining nodes and, on `control.sock`, root and `own_uid`.
     pub fn new(cluster: ClusterId, trust: Arc<TlsTrust>, own_uid: u32) -> CallerVerifier {
         CallerVerifier { cluster, trust, own_uid }
     }
@@ -99,7 +104,11 @@ impl CallerVerifier {
         };
         let identity = Identity::read(certificate)?;
         if identity.cluster != self.cluster {
-            return Err(super::PkiError::OtherCluster { found: identity.cluster, expected: self.cluster }.into());
+            return Err(super::PkiError::OtherCluster {
+                found: identity.cluster,
+                expected: self.cluster,
+            }
+            .into());
         }
         let is_valid = identity.is_valid_at(wall_ms());
         let (id, principal) = match identity.subject {
@@ -113,11 +122,21 @@ impl CallerVerifier {
         self.check_admin(&id, &identity.public_key, principal)
     }
 
-    /// Checks a key against the list of administrators. The list covers both full administrators and those whose certificate only allows
-    /// deploying a project, or reading.
-    fn check_admin(&self, id: &str, key: &[u8], principal: Principal) -> Result<AdmittedCaller, Refusal> {
+    /// Checks a key against the list of administrators. The list covers both full administrators
+    /// and those whose certificate only allows deploying a project, or reading.
+    fn check_admin(
+        &self,
+        id: &str,
+        key: &[u8],
+        principal: Principal,
+    ) -> Result<AdmittedCaller, Refusal> {
         let ids = [id.parse().unwrap_or_default(), admin_id(key)];
-        let admitted = self.access().authorities.admins.as_ref().map_or(Ok(()), |admins| admins.admit(key, ids));
+        let admitted = self
+            .access()
+            .authorities
+            .admins
+            .as_ref()
+            .map_or(Ok(()), |admins| admins.admit(key, ids));
         admitted.map_err(|why| match why {
             NotAdmitted::Revoked => Refusal::Revoked,
             NotAdmitted::Unlisted => Refusal::Unlisted,
@@ -128,7 +147,9 @@ impl CallerVerifier {
     fn check_node(&self, node: NodeId, key: &[u8]) -> Result<AdmittedCaller, Refusal> {
         let access = self.access();
         match access.nodes.iter().find(|(known, _, _)| *known == node) {
-            Some((_, known, manager)) if known == key => Ok(AdmittedCaller { principal: Principal::Node(node), manager: *manager }),
+            Some((_, known, manager)) if known == key => {
+                Ok(AdmittedCaller { principal: Principal::Node(node), manager: *manager })
+            }
             Some(_) => Err(Refusal::OtherKey(node)),
             None if access.removed.contains(&node) => Err(Refusal::Removed(node)),
             None => Err(Refusal::Unknown(node)),
@@ -151,7 +172,12 @@ mod tests {
     const CLUSTER: ClusterId = ClusterId(1);
 
     fn caller(certificate: Option<Vec<u8>>, uid: Option<u32>) -> Caller {
-        Caller { certificate: certificate.map(Arc::from), address: "127.0.0.1:1".into(), uid, session: None }
+        Caller {
+            certificate: certificate.map(Arc::from),
+            address: "127.0.0.1:1".into(),
+            uid,
+            session: None,
+        }
     }
 
     #[test]
@@ -162,10 +188,15 @@ mod tests {
         let other_key = public_key(&new_key()).expect("a valid key");
         let trust = TlsTrust::new();
         let secret = new_key();
-        let shown = authority.sign_node(NodeId(9), &public_key(&secret).expect("a valid key"), 1).expect("32 bytes");
-        trust.install(&shown, &secret, authority.certificate()).expect("the key belongs to the certificate");
+        let shown = authority
+            .sign_node(NodeId(9), &public_key(&secret).expect("a valid key"), 1)
+            .expect("32 bytes");
+        trust
+            .install(&shown, &secret, authority.certificate())
+            .expect("the key belongs to the certificate");
         let verifier = CallerVerifier::new(CLUSTER, trust, 1000);
-        let node = |id: u64, key: &[u8]| Some(authority.sign_node(NodeId(id), key, 1).expect("32 bytes"));
+        let node =
+            |id: u64, key: &[u8]| Some(authority.sign_node(NodeId(id), key, 1).expect("32 bytes"));
         let admin = |now_ms| Some(authority.sign_admin(&key, now_ms).expect("32 bytes"));
         verifier.update(Arc::new(AllowedCallers {
             nodes: vec![(NodeId(1), key.clone(), true), (NodeId(2), key.clone(), false)],
@@ -175,32 +206,59 @@ mod tests {
         }));
         let admitted = |principal, manager| Ok(AdmittedCaller { principal, manager });
         let deploys = |rights| {
-            let certificate = authority.sign_deploy(&key, &ProjectName::FIRST, rights, wall_ms()).expect("32 bytes");
-            (caller(Some(certificate), None), admitted(Principal::Deploy(ProjectName::FIRST, rights), false))
+            let certificate = authority
+                .sign_deploy(&key, &ProjectName::FIRST, rights, wall_ms())
+                .expect("32 bytes");
+            (
+                caller(Some(certificate), None),
+                admitted(Principal::Deploy(ProjectName::FIRST, rights), false),
+            )
         };
         let table = [
             deploys(None),
             deploys(Permissions::parse("")),
             deploys(Permissions::parse("run,node")),
-            (caller(authority.sign_reader(&key, wall_ms()).ok(), None), admitted(Principal::Reader, false)),
+            (
+                caller(authority.sign_reader(&key, wall_ms()).ok(), None),
+                admitted(Principal::Reader, false),
+            ),
             (caller(None, None), admitted(Principal::Joiner, false)),
             (caller(None, Some(0)), admitted(Principal::Admin, false)),
             (caller(None, Some(1000)), admitted(Principal::Admin, false)),
-            (caller(None, Some(1001)), Err("user 1001 may not administer this node; only root and the node's own user may")),
+            (
+                caller(None, Some(1001)),
+                Err(
+                    "user 1001 may not administer this node; only root and the node's own user may",
+                ),
+            ),
             (caller(node(1, &key), None), admitted(Principal::Node(NodeId(1)), true)),
             (caller(node(2, &key), None), admitted(Principal::Node(NodeId(2)), false)),
-            (caller(node(2, &other_key), None), Err("node 0000000000000002 presents a different key than the one in the cluster's list")),
-            (caller(node(3, &key), None), Err("node 0000000000000003 was removed from the cluster")),
-            (caller(node(4, &key), None), Err("node 0000000000000004 is not a node of this cluster")),
+            (
+                caller(node(2, &other_key), None),
+                Err("node 0000000000000002 presents a different key than the one in the \
+                     cluster's list"),
+            ),
+            (
+                caller(node(3, &key), None),
+                Err("node 0000000000000003 was removed from the cluster"),
+            ),
+            (
+                caller(node(4, &key), None),
+                Err("node 0000000000000004 is not a node of this cluster"),
+            ),
             (caller(admin(wall_ms()), None), admitted(Principal::Admin, false)),
             (caller(admin(1), None), Err("the certificate has expired")),
             (
                 caller(Some(other.sign_admin(&key, wall_ms()).expect("32 bytes")), None),
-                Err("the certificate belongs to cluster 0000000000000002, but this is cluster 0000000000000001"),
+                Err("the certificate belongs to cluster 0000000000000002, but this is cluster \
+                     0000000000000001"),
             ),
         ];
         for (caller, expected) in table {
-            assert_eq!(verifier.check(&caller).map_err(|refusal| refusal.to_string()), expected.map_err(str::to_owned));
+            assert_eq!(
+                verifier.check(&caller).map_err(|refusal| refusal.to_string()),
+                expected.map_err(str::to_owned)
+            );
         }
     }
 
@@ -211,7 +269,9 @@ mod tests {
         let key = public_key(&secret).expect("a valid key");
         let trust = TlsTrust::new();
         let shown = authority.sign_node(NodeId(9), &key, 1).expect("32 bytes");
-        trust.install(&shown, &secret, authority.certificate()).expect("the key belongs to the certificate");
+        trust
+            .install(&shown, &secret, authority.certificate())
+            .expect("the key belongs to the certificate");
         let verifier = CallerVerifier::new(CLUSTER, trust, 1000);
         let admin = caller(Some(authority.sign_admin(&key, wall_ms()).expect("32 bytes")), None);
         let listed = PublicKey(key.clone());
@@ -238,20 +298,33 @@ mod tests {
         let secret = new_key();
         let key = public_key(&secret).expect("a valid key");
         let by = |authority: &Authority| authority.sign_node(NodeId(9), &key, 1).expect("32 bytes");
-        let trusted = |some: &[&Authority]| some.iter().map(|ca| CaCertificate(ca.certificate().to_vec())).collect();
+        let trusted = |some: &[&Authority]| {
+            some.iter().map(|ca| CaCertificate(ca.certificate().to_vec())).collect()
+        };
         let trust = TlsTrust::new();
-        let both = TrustedCas { version: 1, trusted: trusted(&[&old, &new]), ..TrustedCas::default() };
-        trust.install_all(&[by(&old), by(&new)], &secret, both).expect("the key belongs to both certificates");
+        let both =
+            TrustedCas { version: 1, trusted: trusted(&[&old, &new]), ..TrustedCas::default() };
+        trust
+            .install_all(&[by(&old), by(&new)], &secret, both)
+            .expect("the key belongs to both certificates");
         let verifier = CallerVerifier::new(CLUSTER, Arc::clone(&trust), 1000);
-        let admin = |authority: &Authority| caller(Some(authority.sign_admin(&key, wall_ms()).expect("32 bytes")), None);
+        let admin = |authority: &Authority| {
+            caller(Some(authority.sign_admin(&key, wall_ms()).expect("32 bytes")), None)
+        };
         let yesterdays = admin(&old);
         let todays = admin(&new);
         for _ in 0..2 {
-            assert_eq!([&yesterdays, &todays].map(|admin| verifier.check(admin).is_ok()), [true; 2]);
+            assert_eq!(
+                [&yesterdays, &todays].map(|admin| verifier.check(admin).is_ok()),
+                [true; 2]
+            );
         }
         trust
             .learn(&TrustedCas { version: 2, trusted: trusted(&[&new]), ..TrustedCas::default() })
             .expect("the node has a certificate of the new authority");
-        assert_eq!([&yesterdays, &todays].map(|admin| verifier.check(admin).is_ok()), [false, true]);
+        assert_eq!(
+            [&yesterdays, &todays].map(|admin| verifier.check(admin).is_ok()),
+            [false, true]
+        );
     }
 }

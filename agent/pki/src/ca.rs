@@ -1,10 +1,12 @@
-//! The cluster's certificate authority (CA). The first node or `disco init --image` creates it. Every Raft member, voting or not, holds the
-//! CA's private key in its keyring (the file with the cluster's secret keys).
+//! The cluster's certificate authority (CA). The first node or `disco init --image` creates it.
+//! Every Raft member, voting or not, holds the CA's private key in its keyring (the file with the
+//! cluster's secret keys).
 //!
-//! A node's certificate is deterministic. It depends only on the CA, the node, the node's key and the time stamp of the log entry that
-//! admitted the node. This works because ed25519 signatures have no randomness (RFC 8032, 5.1.6), and because the serial number and the
-//! validity period are computed from these inputs. So if the reply to a join request is lost, any other manager can issue exactly the same
-//! certificate again.
+//! A node's certificate is deterministic. It depends only on the CA, the node, the node's key and
+//! the time stamp of the log entry that admitted the node. This works because ed25519 signatures
+//! have no randomness (RFC 8032, 5.1.6), and because the serial number and the validity period are
+//! computed from these inputs. So if the reply to a join request is lost, any other manager can
+//! issue exactly the same certificate again.
 
 use super::{PkiError, ca_digest, identity::Subject};
 use disco_model::{
@@ -15,8 +17,9 @@ use disco_model::{
     projects::{permissions::Permissions, project::ProjectName},
 };
 use rcgen::{
-    BasicConstraints, CertificateParams, CertifiedIssuer, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
-    KeyUsagePurpose, PKCS_ED25519, PublicKeyData, SanType, SerialNumber, SignatureAlgorithm, date_time_ymd,
+    BasicConstraints, CertificateParams, CertifiedIssuer, DistinguishedName, DnType,
+    ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair, KeyUsagePurpose, PKCS_ED25519, PublicKeyData,
+    SanType, SerialNumber, SignatureAlgorithm, date_time_ymd,
 };
 use rustls::pki_types::{CertificateDer, PrivatePkcs8KeyDer};
 use std::time::Duration;
@@ -29,19 +32,23 @@ pub struct Authority {
 }
 
 impl Authority {
-    /// Creates the CA of a new cluster. Its certificate is valid from a day before `now_ms` and never expires (RFC 5280,
-    /// 4.1.2.5: 99991231235959Z).
+    /// Creates the CA of a new cluster. Its certificate is valid from a day before `now_ms` and
+    /// never expires (RFC 5280, 4.1.2.5: 99991231235959Z).
     pub fn create(cluster: ClusterId, now_ms: u64) -> Authority {
-        let key = KeyPair::generate_for(&PKCS_ED25519).expect("the kernel has random bytes once it has booted");
+        let key = KeyPair::generate_for(&PKCS_ED25519)
+            .expect("the kernel has random bytes once it has booted");
         let mut params = CertificateParams::default();
         params.distinguished_name = common_name(ca_name(cluster));
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::DigitalSignature];
-        params.not_before = date_time_ymd(1970, 1, 1) + seconds(now_ms.saturating_sub(CERTIFICATE_BACKDATE_MS));
+        params.not_before =
+            date_time_ymd(1970, 1, 1) + seconds(now_ms.saturating_sub(CERTIFICATE_BACKDATE_MS));
         params.not_after = date_time_ymd(9999, 12, 31) + Duration::from_secs(24 * 3600 - 1);
-        let issuer = CertifiedIssuer::self_signed(params, key).expect("rcgen accepts these names and times");
+        let issuer =
+            CertifiedIssuer::self_signed(params, key).expect("rcgen accepts these names and times");
         let certificate = issuer.der().to_vec();
-        Authority::open(issuer.key().serialized_der(), &certificate).expect("the key and certificate were just created")
+        Authority::open(issuer.key().serialized_der(), &certificate)
+            .expect("the key and certificate were just created")
     }
 
     /// Opens a CA from its private key (as stored in a keyring) and its certificate.
@@ -49,14 +56,17 @@ impl Authority {
     /// # Errors
     /// The key or the certificate is damaged, or they are not a pair.
     pub fn open(key: &[u8], certificate: &[u8]) -> Result<Authority, PkiError> {
-        let key = KeyPair::from_pkcs8_der_and_sign_algo(&PrivatePkcs8KeyDer::from(key), &PKCS_ED25519)
-            .map_err(|error| PkiError::Damaged { what: "CA key", why: error.to_string() })?;
+        let key =
+            KeyPair::from_pkcs8_der_and_sign_algo(&PrivatePkcs8KeyDer::from(key), &PKCS_ED25519)
+                .map_err(|error| PkiError::Damaged { what: "CA key", why: error.to_string() })?;
         let cluster = ca_cluster(certificate)?;
         if super::identity::raw_public_key(certificate, "CA certificate")? != key.public_key_raw() {
             return Err(PkiError::KeyDiffers("CA key"));
         }
-        let issuer = Issuer::from_ca_cert_der(&CertificateDer::from(certificate), key)
-            .map_err(|error| PkiError::Damaged { what: "CA certificate", why: error.to_string() })?;
+        let issuer =
+            Issuer::from_ca_cert_der(&CertificateDer::from(certificate), key).map_err(|error| {
+                PkiError::Damaged { what: "CA certificate", why: error.to_string() }
+            })?;
         Ok(Authority { issuer, certificate: certificate.to_vec(), cluster })
     }
 
@@ -79,33 +89,60 @@ impl Authority {
     ///
     /// # Errors
     /// The key is not 32 bytes long.
-    pub fn sign_node(&self, node: NodeId, public_key: &[u8], stamp_ms: u64) -> Result<Vec<u8>, PkiError> {
+    pub fn sign_node(
+        &self,
+        node: NodeId,
+        public_key: &[u8],
+        stamp_ms: u64,
+    ) -> Result<Vec<u8>, PkiError> {
         let serial = [&node.0.to_be_bytes()[..], &stamp_ms.to_be_bytes()[..]].concat();
-        self.sign(Subject::Node(node), &[proto::SERVER_NAME], public_key, &serial, stamp_ms, CERTIFICATE_TTL_MS)
+        self.sign(
+            Subject::Node(node),
+            &[proto::SERVER_NAME],
+            public_key,
+            &serial,
+            stamp_ms,
+            CERTIFICATE_TTL_MS,
+        )
     }
 
-    /// Signs the certificate (DER) that a manager's server presents. The certificate has the additional DNS name `proto::MANAGER_NAME`,
-    /// which clients take as proof that the owner holds this CA's key. So a manager must sign such a certificate only for itself.
+    /// Signs the certificate (DER) that a manager's server presents. The certificate has the
+    /// additional DNS name `proto::MANAGER_NAME`, which clients take as proof that the owner holds
+    /// this CA's key. So a manager must sign such a certificate only for itself.
     ///
     /// # Errors
     /// The key is not 32 bytes long.
-    pub fn sign_manager(&self, node: NodeId, public_key: &[u8], now_ms: u64) -> Result<Vec<u8>, PkiError> {
+    pub fn sign_manager(
+        &self,
+        node: NodeId,
+        public_key: &[u8],
+        now_ms: u64,
+    ) -> Result<Vec<u8>, PkiError> {
         let serial = [b"manager", &node.0.to_be_bytes()[..], &now_ms.to_be_bytes()[..]].concat();
         let names = [proto::SERVER_NAME, proto::MANAGER_NAME];
         self.sign(Subject::Node(node), &names, public_key, &serial, now_ms, CERTIFICATE_TTL_MS)
     }
 
-    /// An administrator's certificate (DER), named after its key; valid for a year. The same arguments give the same bytes.
+    /// An administrator's certificate (DER), named after its key; valid for a year. The same
+    /// arguments give the same bytes.
     ///
     /// # Errors
     /// The key is not 32 bytes long.
     pub fn sign_admin(&self, public_key: &[u8], stamp_ms: u64) -> Result<Vec<u8>, PkiError> {
         let id = super::admin_id(public_key);
         let serial = [&id.0.to_be_bytes()[..], &stamp_ms.to_be_bytes()[..]].concat();
-        self.sign(Subject::Admin(id.to_string()), &[proto::SERVER_NAME], public_key, &serial, stamp_ms, ADMIN_CERTIFICATE_TTL_MS)
+        self.sign(
+            Subject::Admin(id.to_string()),
+            &[proto::SERVER_NAME],
+            public_key,
+            &serial,
+            stamp_ms,
+            ADMIN_CERTIFICATE_TTL_MS,
+        )
     }
 
-    /// A certificate (DER) that allows its owner to apply one project and nothing else; valid for a year.
+    /// A certificate (DER) that allows its owner to apply one project and nothing else; valid for a
+    /// year.
     ///
     /// # Errors
     /// The key is not 32 bytes long.
@@ -117,19 +154,39 @@ impl Authority {
         stamp_ms: u64,
     ) -> Result<Vec<u8>, PkiError> {
         let id = super::admin_id(public_key);
-        let serial = [&id.0.to_be_bytes()[..], &stamp_ms.to_be_bytes()[..], project.name().as_bytes()].concat();
+        let serial =
+            [&id.0.to_be_bytes()[..], &stamp_ms.to_be_bytes()[..], project.name().as_bytes()]
+                .concat();
         let subject = Subject::Deploy(id.to_string(), project.clone(), rights);
-        self.sign(subject, &[proto::SERVER_NAME], public_key, &serial, stamp_ms, ADMIN_CERTIFICATE_TTL_MS)
+        self.sign(
+            subject,
+            &[proto::SERVER_NAME],
+            public_key,
+            &serial,
+            stamp_ms,
+            ADMIN_CERTIFICATE_TTL_MS,
+        )
     }
 
     /// A certificate (DER) for monitoring; valid for a year.
     ///
     /// # Errors
     /// The key is not 32 bytes long.
-    pub(crate) fn sign_reader(&self, public_key: &[u8], stamp_ms: u64) -> Result<Vec<u8>, PkiError> {
+    pub(crate) fn sign_reader(
+        &self,
+        public_key: &[u8],
+        stamp_ms: u64,
+    ) -> Result<Vec<u8>, PkiError> {
         let id = super::admin_id(public_key);
         let serial = [b"read", &id.0.to_be_bytes()[..], &stamp_ms.to_be_bytes()[..]].concat();
-        self.sign(Subject::Read(id.to_string()), &[proto::SERVER_NAME], public_key, &serial, stamp_ms, ADMIN_CERTIFICATE_TTL_MS)
+        self.sign(
+            Subject::Read(id.to_string()),
+            &[proto::SERVER_NAME],
+            public_key,
+            &serial,
+            stamp_ms,
+            ADMIN_CERTIFICATE_TTL_MS,
+        )
     }
 
     fn sign(
@@ -148,17 +205,21 @@ impl Authority {
             params.distinguished_name.push(DnType::OrganizationalUnitName, unit);
         }
         let uri = subject.uri(self.cluster).try_into().expect("a URI of ours is ASCII");
-        let dns = dns_names.iter().map(|name| SanType::DnsName((*name).try_into().expect("our DNS names are ASCII")));
+        let dns = dns_names
+            .iter()
+            .map(|name| SanType::DnsName((*name).try_into().expect("our DNS names are ASCII")));
         params.subject_alt_names = std::iter::once(SanType::URI(uri)).chain(dns).collect();
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
-        params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
+        params.extended_key_usages =
+            vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
         params.serial_number = Some(serial_number(serial));
-        params.not_before = date_time_ymd(1970, 1, 1) + seconds(from_ms.saturating_sub(CERTIFICATE_BACKDATE_MS));
+        params.not_before =
+            date_time_ymd(1970, 1, 1) + seconds(from_ms.saturating_sub(CERTIFICATE_BACKDATE_MS));
         params.not_after = date_time_ymd(1970, 1, 1) + seconds(from_ms.saturating_add(ttl_ms));
         params.use_authority_key_identifier_extension = true;
-        let certificate = params
-            .signed_by(&key, &self.issuer)
-            .map_err(|error| PkiError::Damaged { what: "certificate to sign", why: error.to_string() })?;
+        let certificate = params.signed_by(&key, &self.issuer).map_err(|error| {
+            PkiError::Damaged { what: "certificate to sign", why: error.to_string() }
+        })?;
         Ok(certificate.der().to_vec())
     }
 }
@@ -169,9 +230,12 @@ impl Authority {
 /// The certificate is damaged, or is not a disco cluster's CA.
 pub(crate) fn ca_cluster(certificate: &[u8]) -> Result<ClusterId, PkiError> {
     let damaged = |why: &str| PkiError::Damaged { what: "CA certificate", why: why.to_owned() };
-    let (_, parsed) = x509_parser::parse_x509_certificate(certificate).map_err(|error| damaged(&error.to_string()))?;
+    let (_, parsed) = x509_parser::parse_x509_certificate(certificate)
+        .map_err(|error| damaged(&error.to_string()))?;
     let name = parsed.subject().iter_common_name().next().and_then(|name| name.as_str().ok());
-    let id = name.and_then(|name| name.strip_prefix("disco ")).ok_or_else(|| damaged("it names no cluster"))?;
+    let id = name
+        .and_then(|name| name.strip_prefix("disco "))
+        .ok_or_else(|| damaged("it names no cluster"))?;
     id.parse().map_err(|_| damaged("it names no cluster"))
 }
 
@@ -185,15 +249,17 @@ fn common_name(name: String) -> DistinguishedName {
     names
 }
 
-/// Derives a serial number from `seed`. It is the first 16 bytes of the seed's digest, with the first bit cleared and the second set. So
-/// the number is positive and always has the same length (RFC 5280, 4.1.2.2).
+/// Derives a serial number from `seed`. It is the first 16 bytes of the seed's digest, with the
+/// first bit cleared and the second set. So the number is positive and always has the same length
+/// (RFC 5280, 4.1.2.2).
 fn serial_number(seed: &[u8]) -> SerialNumber {
     let mut bytes = ca_digest(seed)[..16].to_vec();
     bytes[0] = bytes[0] & 0x3f | 0x40;
     SerialNumber::from(bytes)
 }
 
-/// The time since 1970-01-01. Certificates store whole seconds. Times after the year 9000 are clamped to that year.
+/// The time since 1970-01-01. Certificates store whole seconds. Times after the year 9000 are
+/// clamped to that year.
 fn seconds(ms: u64) -> Duration {
     const YEAR_9000_SECS: u64 = 221_845_392_000;
     Duration::from_secs((ms / 1000).min(YEAR_9000_SECS))

@@ -1,4 +1,5 @@
-//! Checks one certificate: who signed it, and for which cluster and usage. The validity period does not matter for nodes' certificates.
+//! Checks one certificate: who signed it, and for which cluster and usage. The validity period does
+//! not matter for nodes' certificates.
 
 use super::{
     PkiError,
@@ -14,8 +15,10 @@ use std::time::Duration;
 use webpki::{EndEntityCert, KeyUsage, anchor_from_trusted_cert, ring::ED25519};
 
 /// ed25519 is the only accepted signature algorithm.
-pub(super) static ALGORITHMS: WebPkiSupportedAlgorithms =
-    WebPkiSupportedAlgorithms { all: &[ED25519], mapping: &[(SignatureScheme::ED25519, &[ED25519])] };
+pub(super) static ALGORITHMS: WebPkiSupportedAlgorithms = WebPkiSupportedAlgorithms {
+    all: &[ED25519],
+    mapping: &[(SignatureScheme::ED25519, &[ED25519])],
+};
 
 /// Whether this CA signed the certificate.
 pub(super) fn is_signed_by(certificate: &CertificateDer<'_>, ca: &CertificateDer<'_>) -> bool {
@@ -23,8 +26,8 @@ pub(super) fn is_signed_by(certificate: &CertificateDer<'_>, ca: &CertificateDer
     cluster.is_ok_and(|cluster| signed(certificate, ca, cluster, KeyUsage::client_auth()).is_ok())
 }
 
-/// Checks a certificate: one of the CAs signed it, it allows this usage, and it names the cluster. Administrator certificates and deploy
-/// certificates must also be valid now.
+/// Checks a certificate: one of the CAs signed it, it allows this usage, and it names the cluster.
+/// Administrator certificates and deploy certificates must also be valid now.
 pub(super) fn check(
     certificate: &CertificateDer<'_>,
     authorities: &[CertificateDer<'_>],
@@ -44,16 +47,23 @@ pub(super) fn check(
     Ok(identity)
 }
 
-fn signed(certificate: &CertificateDer<'_>, ca: &CertificateDer<'_>, cluster: ClusterId, usage: KeyUsage) -> Result<Identity, PkiError> {
+fn signed(
+    certificate: &CertificateDer<'_>,
+    ca: &CertificateDer<'_>,
+    cluster: ClusterId,
+    usage: KeyUsage,
+) -> Result<Identity, PkiError> {
     let identity = Identity::read(certificate)?;
     if identity.cluster != cluster {
         return Err(PkiError::OtherCluster { found: identity.cluster, expected: cluster });
     }
     let not_signed = |error: webpki::Error| PkiError::NotSigned(error.to_string());
     let anchor = anchor_from_trusted_cert(ca).map_err(not_signed)?;
-    // webpki always checks the validity period. To skip this check, pass the certificate's own start time, at which it is always valid.
+    // webpki always checks the validity period. To skip this check, pass the certificate's own
+    // start time, at which it is always valid.
     let in_time = UnixTime::since_unix_epoch(Duration::from_millis(identity.not_before_ms));
     let leaf = EndEntityCert::try_from(certificate).map_err(not_signed)?;
-    leaf.verify_for_usage(ALGORITHMS.all, &[anchor], &[], in_time, usage, None, None).map_err(not_signed)?;
+    leaf.verify_for_usage(ALGORITHMS.all, &[anchor], &[], in_time, usage, None, None)
+        .map_err(not_signed)?;
     Ok(identity)
 }

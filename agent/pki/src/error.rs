@@ -44,7 +44,8 @@ pub enum PkiError {
     NotSigned(String),
     /// The cluster has replaced its CA while this node was not connected to it.
     #[error(
-        "the cluster's CA was replaced while this node was away, so its certificate is no longer valid; remove the node with `disco node rm`, and let it join again"
+        "the cluster's CA was replaced while this node was away, so its certificate is no longer \
+         valid; remove the node with `disco node rm`, and let it join again"
     )]
     LeftBehind,
     /// It belongs to another cluster.
@@ -66,10 +67,12 @@ pub enum PkiError {
         /// The expected node.
         expected: NodeId,
     },
-    /// The node's key differs from its key in the node list, or from its key in an earlier handshake.
+    /// The node's key differs from its key in the node list, or from its key in an earlier
+    /// handshake.
     #[error("node {0} presents a different key than before")]
     OtherKey(NodeId),
-    /// The caller requires a manager, but the server is a worker, a removed node, or a manager of an earlier release.
+    /// The caller requires a manager, but the server is a worker, a removed node, or a manager of
+    /// an earlier release.
     #[error("node {0} does not prove that it is a manager")]
     NotAManager(NodeId),
     /// The user's `.disco` folder does not list this manager.

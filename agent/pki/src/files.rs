@@ -1,8 +1,9 @@
 //! A node's keys and certificates on disk.
 //!
-//! `node.key` is written first and never changes, so that a node that joins again with the same key gets the same certificate. Each file is
-//! replaced atomically, so after a crash it has either the old or the new content. If a file is damaged or missing, the error names the
-//! file. The code never silently generates a replacement for a lost file.
+//! `node.key` is written first and never changes, so that a node that joins again with the same key
+//! gets the same certificate. Each file is replaced atomically, so after a crash it has either the
+//! old or the new content. If a file is damaged or missing, the error names the file. The code
+//! never silently generates a replacement for a lost file.
 
 use super::{PkiError, new_key, pem};
 use disco_model::{
@@ -19,7 +20,8 @@ use std::{
 const KEY: &str = "node.key";
 const CERTIFICATE: &str = "node.crt";
 const CA: &str = "ca.crt";
-/// The prefix of the first line of `ca.crt`. The rest of the line is the version number of the file's CA list.
+/// The prefix of the first line of `ca.crt`. The rest of the line is the version number of the
+/// file's CA list.
 const VERSION: &str = "# version ";
 const KEYRING: &str = "keyring";
 const CA_KEY: &str = "ca.key";
@@ -53,7 +55,8 @@ pub enum FilesError {
     },
 }
 
-/// The files in one folder. In a data dir, only the process that holds the data dir's lock may write these files.
+/// The files in one folder. In a data dir, only the process that holds the data dir's lock may
+/// write these files.
 #[derive(Clone, Debug)]
 pub struct KeyFiles {
     folder: PathBuf,
@@ -65,7 +68,8 @@ impl KeyFiles {
         KeyFiles { folder: folder.to_owned() }
     }
 
-    /// The node's key (PKCS#8 DER). Creates and saves a key if there is none, so call this only for a node without an identity.
+    /// The node's key (PKCS#8 DER). Creates and saves a key if there is none, so call this only for
+    /// a node without an identity.
     ///
     /// # Errors
     /// The key is damaged, or the file cannot be read or written.
@@ -103,17 +107,27 @@ impl KeyFiles {
     pub fn all_certificates(&self) -> Result<(Vec<Vec<u8>>, TrustedCas), FilesError> {
         let (_, _) = self.certificates()?;
         let text = self.required(CA)?;
-        let all =
-            |name: &'static str, text: &[u8]| pem::certificates_from_pem(text, "certificate").map_err(|error| self.damaged(name, error));
+        let all = |name: &'static str, text: &[u8]| {
+            pem::certificates_from_pem(text, "certificate")
+                .map_err(|error| self.damaged(name, error))
+        };
         let trusted = all(CA, &text)?.into_iter().map(CaCertificate).collect();
-        let version = text.strip_prefix(VERSION.as_bytes()).and_then(|rest| rest.split(|byte| *byte == b'\n').next());
-        let version = version.and_then(|digits| std::str::from_utf8(digits).ok()?.parse().ok()).unwrap_or(0);
-        Ok((all(CERTIFICATE, &self.required(CERTIFICATE)?)?, TrustedCas { trusted, version, ..TrustedCas::default() }))
+        let version = text
+            .strip_prefix(VERSION.as_bytes())
+            .and_then(|rest| rest.split(|byte| *byte == b'\n').next());
+        let version =
+            version.and_then(|digits| std::str::from_utf8(digits).ok()?.parse().ok()).unwrap_or(0);
+        Ok((
+            all(CERTIFICATE, &self.required(CERTIFICATE)?)?,
+            TrustedCas { trusted, version, ..TrustedCas::default() },
+        ))
     }
 
-    /// Saves the CAs that the node trusts. They are all in one file, so after a crash the file has either the old or the new list.
+    /// Saves the CAs that the node trusts. They are all in one file, so after a crash the file has
+    /// either the old or the new list.
     pub fn save_authorities(&self, known: &TrustedCas) -> Result<(), FilesError> {
-        let certificates: String = known.trusted.iter().map(|ca| pem::certificate_to_pem(&ca.0)).collect();
+        let certificates: String =
+            known.trusted.iter().map(|ca| pem::certificate_to_pem(&ca.0)).collect();
         self.write(CA, format!("{VERSION}{}\n{certificates}", known.version).as_bytes(), 0o644)
     }
 
@@ -125,7 +139,8 @@ impl KeyFiles {
 
     /// Saves renewed certificates (DER), the newest last.
     pub fn save_own(&self, certificates: &[Vec<u8>]) -> Result<(), FilesError> {
-        let text: String = certificates.iter().map(|certificate| pem::certificate_to_pem(certificate)).collect();
+        let text: String =
+            certificates.iter().map(|certificate| pem::certificate_to_pem(certificate)).collect();
         self.write(CERTIFICATE, text.as_bytes(), 0o644)
     }
 
@@ -150,7 +165,9 @@ impl KeyFiles {
             None => {
                 let path = self.folder.join(KEYRING);
                 match fs::remove_file(&path) {
-                    Err(error) if error.kind() != io::ErrorKind::NotFound => Err(failed("delete", path)(error)),
+                    Err(error) if error.kind() != io::ErrorKind::NotFound => {
+                        Err(failed("delete", path)(error))
+                    }
                     _ => self.sync().map_err(failed("delete", path)),
                 }
             }
@@ -158,13 +175,15 @@ impl KeyFiles {
     }
 
     fn key_in(&self, text: &[u8]) -> Result<Vec<u8>, FilesError> {
-        let key = pem::key_from_pem(text, "key").and_then(|key| super::public_key(&key).map(|_| key));
+        let key =
+            pem::key_from_pem(text, "key").and_then(|key| super::public_key(&key).map(|_| key));
         key.map_err(|error| self.damaged(KEY, error))
     }
 
     fn certificate_in(&self, name: &'static str) -> Result<Vec<u8>, FilesError> {
         let damaged = |error: PkiError| self.damaged(name, error);
-        let certificate = pem::certificate_from_pem(&self.required(name)?, "certificate").map_err(damaged)?;
+        let certificate =
+            pem::certificate_from_pem(&self.required(name)?, "certificate").map_err(damaged)?;
         match name {
             CA => super::ca_cluster(&certificate).map(drop),
             _ => super::Identity::read(&certificate).map(drop),
@@ -181,7 +200,8 @@ impl KeyFiles {
         use io::Read;
         let path = self.folder.join(name);
         let mut bytes = Vec::new();
-        let read = plain_file::open(&path).and_then(|file| file.take(FILE_BYTES_MAX).read_to_end(&mut bytes));
+        let read = plain_file::open(&path)
+            .and_then(|file| file.take(FILE_BYTES_MAX).read_to_end(&mut bytes));
         match read {
             Ok(_) => Ok(Some(bytes)),
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
@@ -191,15 +211,22 @@ impl KeyFiles {
 
     fn write(&self, name: &str, bytes: &[u8], mode: u32) -> Result<(), FilesError> {
         let path = self.folder.join(name);
-        process::replace(&path, bytes, mode).and_then(|()| self.sync()).map_err(failed("write", path))
+        process::replace(&path, bytes, mode)
+            .and_then(|()| self.sync())
+            .map_err(failed("write", path))
     }
 
-    /// Syncs the folder. A new file name survives a power cut only after its folder is synced (fsync(2)).
+    /// Syncs the folder. A new file name survives a power cut only after its folder is synced
+    /// (fsync(2)).
     fn sync(&self) -> io::Result<()> {
         fs::File::open(&self.folder)?.sync_all()
     }
 
-    fn damaged(&self, name: &str, error: impl std::error::Error + Send + Sync + 'static) -> FilesError {
+    fn damaged(
+        &self,
+        name: &str,
+        error: impl std::error::Error + Send + Sync + 'static,
+    ) -> FilesError {
         FilesError::Damaged { path: self.folder.join(name), source: Box::new(error) }
     }
 }
@@ -219,9 +246,11 @@ impl ImageFiles {
     /// # Errors
     /// A file is missing, damaged or unreadable.
     pub fn read(&self) -> Result<(Vec<u8>, Vec<u8>, String), FilesError> {
-        let key = pem::key_from_pem(&self.files.required(CA_KEY)?, "CA key").map_err(|error| self.files.damaged(CA_KEY, error))?;
+        let key = pem::key_from_pem(&self.files.required(CA_KEY)?, "CA key")
+            .map_err(|error| self.files.damaged(CA_KEY, error))?;
         let certificate = self.files.certificate_in(CA)?;
-        let token = String::from_utf8(self.files.required(TOKEN)?).map_err(|error| self.files.damaged(TOKEN, error))?;
+        let token = String::from_utf8(self.files.required(TOKEN)?)
+            .map_err(|error| self.files.damaged(TOKEN, error))?;
         Ok((key, certificate, token.trim().to_owned()))
     }
 
@@ -244,7 +273,13 @@ mod tests {
     use std::os::unix::fs::PermissionsExt;
 
     fn ring() -> Keyring {
-        Keyring { ca_key: vec![1], join_key: vec![2; 32], secrets_key: vec![3; 32], epoch: 4, next: None }
+        Keyring {
+            ca_key: vec![1],
+            join_key: vec![2; 32],
+            secrets_key: vec![3; 32],
+            epoch: 4,
+            next: None,
+        }
     }
 
     #[test]
@@ -255,14 +290,22 @@ mod tests {
         assert_eq!(files.key_or_new().expect("the file exists"), key);
         assert_eq!(files.key().expect("the file exists"), key);
         let authority = Authority::create(ClusterId(1), 0);
-        let certificate = authority.sign_node(NodeId(1), &public_key(&key).expect("a valid key"), 0).expect("32 bytes");
+        let certificate = authority
+            .sign_node(NodeId(1), &public_key(&key).expect("a valid key"), 0)
+            .expect("32 bytes");
         files.save_certificates(&certificate, authority.certificate()).expect("the disk works");
-        assert_eq!(files.certificates().expect("the file exists"), (certificate, authority.certificate().to_vec()));
+        assert_eq!(
+            files.certificates().expect("the file exists"),
+            (certificate, authority.certificate().to_vec())
+        );
         assert_eq!(files.keyring().expect("a missing keyring is not an error"), None);
         files.save_keyring(Some(&ring())).expect("the disk works");
         assert_eq!(files.keyring().expect("the file exists"), Some(ring()));
         for secret in [KEY, KEYRING] {
-            let mode = fs::metadata(folder.path().join(secret)).expect("the file exists").permissions().mode();
+            let mode = fs::metadata(folder.path().join(secret))
+                .expect("the file exists")
+                .permissions()
+                .mode();
             assert_eq!(mode & 0o777, 0o600, "{secret}");
         }
         files.save_keyring(None).expect("the disk works");
@@ -283,7 +326,10 @@ mod tests {
         );
         assert!(files.certificates().is_err());
         for (name, load) in [
-            (KEY, (|files| files.key_or_new().map(drop)) as fn(&KeyFiles) -> Result<(), FilesError>),
+            (
+                KEY,
+                (|files| files.key_or_new().map(drop)) as fn(&KeyFiles) -> Result<(), FilesError>,
+            ),
             (CERTIFICATE, |files| files.certificates().map(drop)),
             (KEYRING, |files| files.keyring().map(drop)),
         ] {

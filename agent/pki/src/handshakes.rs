@@ -1,8 +1,8 @@
 //! Tests with complete TLS handshakes in memory: which caller can connect to which server.
 
 use super::{
-    Authority, ExpectedServer, JoinToken, KnownManagers, PkiError, Subject, TlsTrust, ca_digest, check_csr, joiner_tls, new_csr, new_key,
-    public_key, wall_ms,
+    Authority, ExpectedServer, JoinToken, KnownManagers, PkiError, Subject, TlsTrust, ca_digest,
+    check_csr, joiner_tls, new_csr, new_key, public_key, wall_ms,
 };
 use disco_model::{
     base::{
@@ -25,7 +25,9 @@ const CLUSTER: ClusterId = ClusterId(0xc1);
 
 fn node(authority: &Authority, id: u64, stamp_ms: u64) -> Arc<TlsTrust> {
     let key = new_key();
-    let certificate = authority.sign_node(NodeId(id), &public_key(&key).expect("a valid key"), stamp_ms).expect("32 bytes");
+    let certificate = authority
+        .sign_node(NodeId(id), &public_key(&key).expect("a valid key"), stamp_ms)
+        .expect("32 bytes");
     installed(authority, &certificate, &key)
 }
 
@@ -37,13 +39,16 @@ fn manager(authority: &Authority, id: u64, stamp_ms: u64) -> Arc<TlsTrust> {
 
 fn admin(authority: &Authority, now_ms: u64) -> Arc<TlsTrust> {
     let key = new_key();
-    let certificate = authority.sign_admin(&public_key(&key).expect("a valid key"), now_ms).expect("32 bytes");
+    let certificate =
+        authority.sign_admin(&public_key(&key).expect("a valid key"), now_ms).expect("32 bytes");
     installed(authority, &certificate, &key)
 }
 
 fn installed(authority: &Authority, certificate: &[u8], key: &[u8]) -> Arc<TlsTrust> {
     let trust = TlsTrust::new();
-    trust.install(certificate, key, authority.certificate()).expect("the keys belong to the certificate");
+    trust
+        .install(certificate, key, authority.certificate())
+        .expect("the keys belong to the certificate");
     trust
 }
 
@@ -56,10 +61,18 @@ fn itself(server: &TlsTrust) -> ExpectedServer {
 }
 
 /// The client's certificate as the server saw it, or which side refused the handshake and why.
-fn handshake(client: Arc<ClientConfig>, server: Arc<ServerConfig>) -> Result<Option<Vec<u8>>, String> {
-    let mut client = ClientConnection::new(client, "node.disco".try_into().expect("a valid name")).expect("the settings are complete");
+fn handshake(
+    client: Arc<ClientConfig>,
+    server: Arc<ServerConfig>,
+) -> Result<Option<Vec<u8>>, String> {
+    let mut client = ClientConnection::new(client, "node.disco".try_into().expect("a valid name"))
+        .expect("the settings are complete");
     let mut server = ServerConnection::new(server).expect("the settings are complete");
-    while client.is_handshaking() || server.is_handshaking() || client.wants_write() || server.wants_write() {
+    while client.is_handshaking()
+        || server.is_handshaking()
+        || client.wants_write()
+        || server.wants_write()
+    {
         let mut wire = Vec::new();
         while client.wants_write() {
             client.write_tls(&mut wire).expect("a write to memory succeeds");
@@ -100,7 +113,8 @@ fn only_nodes_and_administrators_of_the_cluster_can_connect() {
     let long_ago = now - 2 * CERTIFICATE_TTL_MS;
     let with = |caller: Arc<TlsTrust>| caller.client_tls(ExpectedServer::Node(NodeId(1)));
     let sees_ours = |stranger: &Arc<TlsTrust>| {
-        // This client trusts our CA but presents a foreign certificate, so only the server's check can fail.
+        // This client trusts our CA but presents a foreign certificate, so only the server's check
+        // can fail.
         let shown = Arc::clone(&with(Arc::clone(stranger)).client_auth_cert_resolver);
         let mut tls = (*with(Arc::clone(&server))).clone();
         tls.client_auth_cert_resolver = shown;
@@ -109,7 +123,11 @@ fn only_nodes_and_administrators_of_the_cluster_can_connect() {
     let table: Vec<(&str, Arc<ClientConfig>, Result<bool, &str>)> = vec![
         ("a node", with(node(&ours, 2, now)), Ok(true)),
         ("a node whose certificate expired", with(node(&ours, 2, long_ago)), Ok(true)),
-        ("a node whose clock is ahead", with(node(&ours, 2, now + 3 * CERTIFICATE_TTL_MS)), Ok(true)),
+        (
+            "a node whose clock is ahead",
+            with(node(&ours, 2, now + 3 * CERTIFICATE_TTL_MS)),
+            Ok(true),
+        ),
         ("an administrator", with(admin(&ours, now)), Ok(true)),
         (
             "an administrator of long ago",
@@ -124,12 +142,14 @@ fn only_nodes_and_administrators_of_the_cluster_can_connect() {
         (
             "a caller of another cluster",
             with(node(&theirs, 1, now)),
-            Err("client: the certificate belongs to cluster 00000000000000c1, but this is cluster 00000000000000c2"),
+            Err("client: the certificate belongs to cluster 00000000000000c1, but this is \
+                 cluster 00000000000000c2"),
         ),
         (
             "a certificate of another cluster",
             sees_ours(&node(&theirs, 1, now)),
-            Err("server: the certificate belongs to cluster 00000000000000c2, but this is cluster 00000000000000c1"),
+            Err("server: the certificate belongs to cluster 00000000000000c2, but this is \
+                 cluster 00000000000000c1"),
         ),
         ("a joiner with our token", joiner_tls(ca_digest(ours.certificate())), Ok(false)),
         (
@@ -139,12 +159,18 @@ fn only_nodes_and_administrators_of_the_cluster_can_connect() {
         ),
     ];
     for (who, client, expected) in table {
-        let outcome = handshake(client, server.server_tls()).map(|certificate| certificate.is_some());
+        let outcome =
+            handshake(client, server.server_tls()).map(|certificate| certificate.is_some());
         assert_eq!(outcome, expected.map_err(str::to_owned), "{who}");
     }
-    let forgery = handshake(sees_ours(&node(&forged, 2, now)), server.server_tls()).expect_err("not signed by us");
-    assert!(forgery.starts_with("server: the certificate was not signed by this cluster's CA"), "{forgery}");
-    let impostor = handshake(with(admin(&ours, now)), admin(&ours, now).server_tls()).expect_err("an administrator cannot act as a server");
+    let forgery = handshake(sees_ours(&node(&forged, 2, now)), server.server_tls())
+        .expect_err("not signed by us");
+    assert!(
+        forgery.starts_with("server: the certificate was not signed by this cluster's CA"),
+        "{forgery}"
+    );
+    let impostor = handshake(with(admin(&ours, now)), admin(&ours, now).server_tls())
+        .expect_err("an administrator cannot act as a server");
     assert_eq!(impostor, "client: the certificate is not a node's");
 }
 
@@ -155,7 +181,9 @@ fn each_caller_accepts_only_the_expected_server_and_a_worker_cannot_pose_as_a_ma
     let caller = node(&ours, 7, now);
     let boss = manager(&ours, 1, now);
     let worker = node(&ours, 2, now);
-    let listed = |ids: &[u64]| ExpectedServer::Listed(KnownManagers::new(ids.iter().copied().map(NodeId).collect()));
+    let listed = |ids: &[u64]| {
+        ExpectedServer::Listed(KnownManagers::new(ids.iter().copied().map(NodeId).collect()))
+    };
     let no_manager = Err("client: node 0000000000000002 does not prove that it is a manager");
     let table = [
         ("a manager", ExpectedServer::Manager(None), &boss, Ok(())),
@@ -170,7 +198,12 @@ fn each_caller_accepts_only_the_expected_server_and_a_worker_cannot_pose_as_a_ma
         ),
         ("a worker as itself", ExpectedServer::Node(NodeId(2)), &worker, Ok(())),
         ("a worker as a manager", ExpectedServer::Manager(None), &worker, no_manager),
-        ("a worker as the manager that it says it is", ExpectedServer::Manager(Some(NodeId(2))), &worker, no_manager),
+        (
+            "a worker as the manager that it says it is",
+            ExpectedServer::Manager(Some(NodeId(2))),
+            &worker,
+            no_manager,
+        ),
         ("a worker that was a manager", listed(&[1, 2]), &worker, no_manager),
         ("a worker before there is a list", listed(&[]), &worker, no_manager),
         ("a worker towards a joiner", ExpectedServer::Manager(None), &worker, no_manager),
@@ -179,12 +212,15 @@ fn each_caller_accepts_only_the_expected_server_and_a_worker_cannot_pose_as_a_ma
         let found = handshake(caller.client_tls(expected), server.server_tls()).map(drop);
         assert_eq!(found, outcome.map_err(str::to_owned), "{who}");
     }
-    let joiner = handshake(joiner_tls(ca_digest(ours.certificate())), worker.server_tls()).expect_err("a worker's certificate is refused");
+    let joiner = handshake(joiner_tls(ca_digest(ours.certificate())), worker.server_tls())
+        .expect_err("a worker's certificate is refused");
     assert_eq!(Err(joiner.as_str()), no_manager);
 
     // The node list overrides the certificate.
     let boss_key = boss.identity().expect("a certificate is installed").public_key;
-    let lists = |nodes, removed| caller.know_nodes(Arc::new(AllowedCallers { nodes, removed, ..AllowedCallers::default() }));
+    let lists = |nodes, removed| {
+        caller.know_nodes(Arc::new(AllowedCallers { nodes, removed, ..AllowedCallers::default() }))
+    };
     let reached = |expected| handshake(caller.client_tls(expected), boss.server_tls()).is_ok();
     lists(vec![(NodeId(1), boss_key, true)], vec![]);
     assert!(reached(ExpectedServer::Node(NodeId(1))) && reached(ExpectedServer::Manager(None)));
@@ -196,7 +232,8 @@ fn each_caller_accepts_only_the_expected_server_and_a_worker_cannot_pose_as_a_ma
     lists(vec![], vec![NodeId(1)]);
     assert!(!reached(ExpectedServer::Manager(None)), "a removed node must be refused");
 
-    // When it expects a manager of an earlier release, the client pins the key of the first server that answers.
+    // When it expects a manager of an earlier release, the client pins the key of the first server
+    // that answers.
     let first = ExpectedServer::Unproven(KnownManagers::new(vec![NodeId(2)]), Arc::default());
     assert!(handshake(caller.client_tls(first.clone()), worker.server_tls()).is_ok());
     assert!(
@@ -211,18 +248,25 @@ fn each_caller_accepts_only_the_expected_server_and_a_worker_cannot_pose_as_a_ma
 
 #[test]
 fn a_server_with_our_ca_but_a_foreign_certificate_is_refused() {
-    // A man in the middle presents our CA's certificate, but its own certificate is signed by a different CA.
+    // A man in the middle presents our CA's certificate, but its own certificate is signed by a
+    // different CA.
     let now = wall_ms();
     let ours = Authority::create(CLUSTER, now);
     let forged = Authority::create(CLUSTER, now);
     let key = new_key();
-    let leaf = forged.sign_node(NodeId(1), &public_key(&key).expect("a valid key"), now).expect("32 bytes");
+    let leaf = forged
+        .sign_node(NodeId(1), &public_key(&key).expect("a valid key"), now)
+        .expect("32 bytes");
     let chain = [leaf, ours.certificate().to_vec()].map(CertificateDer::from).to_vec();
     let signing = any_eddsa_type(&PrivatePkcs8KeyDer::from(key)).expect("a valid key");
     let mut between = (*node(&ours, 1, now).server_tls()).clone();
     between.cert_resolver = Arc::new(SingleCertAndKey::from(CertifiedKey::new(chain, signing)));
-    let error = handshake(joiner_tls(ca_digest(ours.certificate())), Arc::new(between)).expect_err("the leaf is forged");
-    assert!(error.starts_with("client: the certificate was not signed by this cluster's CA"), "{error}");
+    let error = handshake(joiner_tls(ca_digest(ours.certificate())), Arc::new(between))
+        .expect_err("the leaf is forged");
+    assert!(
+        error.starts_with("client: the certificate was not signed by this cluster's CA"),
+        "{error}"
+    );
 }
 
 #[test]
@@ -241,17 +285,26 @@ fn a_renewed_certificate_is_shown_through_the_same_settings() {
     let manager = server;
     manager.set_keyring(Some(&keyring(&authority))).expect("the keys belong to the certificate");
     let own_key = client.identity().expect("a certificate is installed").public_key;
-    let renewed = manager.renew(NodeId(2), &own_key, &csr).expect("the request is for the same key");
+    let renewed =
+        manager.renew(NodeId(2), &own_key, &csr).expect("the request is for the same key");
     let other_csr = new_csr(&new_key()).expect("a valid key");
     assert_eq!(manager.renew(NodeId(2), &own_key, &other_csr), Err(PkiError::RequestForOtherKey));
     client.install_renewed(&renewed).expect("the certificate is for the same key");
-    let after = handshake(client_tls, server_tls).expect("the handshake succeeds").expect("the caller shows a certificate");
+    let after = handshake(client_tls, server_tls)
+        .expect("the handshake succeeds")
+        .expect("the caller shows a certificate");
     assert!(before != after && after == renewed);
     assert_eq!(client.renewal(), None);
 }
 
 fn keyring(authority: &Authority) -> Keyring {
-    Keyring { ca_key: authority.key(), join_key: vec![0; 32], secrets_key: vec![0; 32], epoch: 0, next: None }
+    Keyring {
+        ca_key: authority.key(),
+        join_key: vec![0; 32],
+        secrets_key: vec![0; 32],
+        epoch: 0,
+        next: None,
+    }
 }
 
 #[test]
@@ -259,7 +312,9 @@ fn both_cas_are_trusted_during_a_replacement_and_only_the_new_one_afterwards() {
     let now = wall_ms();
     let old = Authority::create(CLUSTER, now);
     let new = Authority::create(CLUSTER, now);
-    let trusted = |authorities: &[&Authority]| authorities.iter().map(|a| CaCertificate(a.certificate().to_vec())).collect();
+    let trusted = |authorities: &[&Authority]| {
+        authorities.iter().map(|a| CaCertificate(a.certificate().to_vec())).collect()
+    };
     let list_of = |authorities: &[&Authority], certify, version| TrustedCas {
         trusted: trusted(authorities),
         certify,
@@ -267,16 +322,26 @@ fn both_cas_are_trusted_during_a_replacement_and_only_the_new_one_afterwards() {
         show_newest: version == 3,
         admins: None,
     };
-    let gets_through = |from: &Arc<TlsTrust>, to: &Arc<TlsTrust>| handshake(from.client_tls(itself(to)), to.server_tls()).is_ok();
+    let gets_through = |from: &Arc<TlsTrust>, to: &Arc<TlsTrust>| {
+        handshake(from.client_tls(itself(to)), to.server_tls()).is_ok()
+    };
     let manager = node(&old, 1, now);
     let peer = node(&old, 2, now);
     let behind = node(&old, 3, now);
     let mut keys = keyring(&old);
-    keys.next = Some(NextCaKeys { ca: new.certificate().to_vec(), ca_key: new.key(), join_key: vec![1; 32], term: 1 });
+    keys.next = Some(NextCaKeys {
+        ca: new.certificate().to_vec(),
+        ca_key: new.key(),
+        join_key: vec![1; 32],
+        term: 1,
+    });
 
     for trust in [&manager, &peer] {
         assert_eq!(trust.learn(&list_of(&[&old, &new], false, 1)), Ok(true));
-        assert_eq!((trust.learn(&list_of(&[&old, &new], false, 1)), trust.renewal()), (Ok(false), None));
+        assert_eq!(
+            (trust.learn(&list_of(&[&old, &new], false, 1)), trust.renewal()),
+            (Ok(false), None)
+        );
     }
     manager.set_keyring(Some(&keys)).expect("both authorities are known");
     for trust in [&manager, &peer] {
@@ -285,50 +350,89 @@ fn both_cas_are_trusted_during_a_replacement_and_only_the_new_one_afterwards() {
         let super::Subject::Node(id) = own.subject else { panic!("expected a node's certificate") };
         let csr = trust.renewal().expect("a new CA must sign the certificate");
         trust
-            .install_renewed(&manager.renew(id, &own.public_key, &csr).expect("the manager has the authority's key"))
+            .install_renewed(
+                &manager
+                    .renew(id, &own.public_key, &csr)
+                    .expect("the manager has the authority's key"),
+            )
             .expect("the certificate is for the same key");
         assert_eq!(trust.renewal(), None);
-        assert_eq!(trust.certificate_status().newest_trusted_ca, trust.certificate_status().newest_signing_ca);
-        assert_eq!(trust.learn(&list_of(&[&old], false, 0)), Ok(false), "an older list must be ignored");
+        assert_eq!(
+            trust.certificate_status().newest_trusted_ca,
+            trust.certificate_status().newest_signing_ca
+        );
+        assert_eq!(
+            trust.learn(&list_of(&[&old], false, 0)),
+            Ok(false),
+            "an older list must be ignored"
+        );
     }
-    // A node that does not know the new CA yet can call the nodes that know it, and these nodes can call each other.
-    assert!(gets_through(&behind, &manager) && gets_through(&peer, &manager) && gets_through(&manager, &peer));
+    // A node that does not know the new CA yet can call the nodes that know it, and these nodes can
+    // call each other.
+    assert!(
+        gets_through(&behind, &manager)
+            && gets_through(&peer, &manager)
+            && gets_through(&manager, &peer)
+    );
     assert!(!gets_through(&peer, &behind), "`behind` does not know the new CA");
 
-    // Some nodes present a certificate from the new CA, and others still present one from the old CA. They reach each other if they trust
-    // both CAs.
-    manager.learn(&list_of(&[&old, &new], true, 3)).expect("the node has a certificate of the new authority");
+    // Some nodes present a certificate from the new CA, and others still present one from the old
+    // CA. They reach each other if they trust both CAs.
+    manager
+        .learn(&list_of(&[&old, &new], true, 3))
+        .expect("the node has a certificate of the new authority");
     assert_eq!(
         (manager.ca(), manager.certificate_status().server_ca),
         (new.certificate().to_vec(), manager.certificate_status().newest_signing_ca)
     );
-    assert!(gets_through(&peer, &manager) && gets_through(&manager, &peer) && !gets_through(&behind, &manager));
-    peer.learn(&list_of(&[&old, &new], true, 3)).expect("the node has a certificate of the new authority");
+    assert!(
+        gets_through(&peer, &manager)
+            && gets_through(&manager, &peer)
+            && !gets_through(&behind, &manager)
+    );
+    peer.learn(&list_of(&[&old, &new], true, 3))
+        .expect("the node has a certificate of the new authority");
     // The order in which nodes drop the old CA does not matter.
-    manager.learn(&list_of(&[&new], false, 4)).expect("the node has a certificate of the new authority");
+    manager
+        .learn(&list_of(&[&new], false, 4))
+        .expect("the node has a certificate of the new authority");
     assert!(gets_through(&peer, &manager) && gets_through(&manager, &peer));
-    peer.learn(&list_of(&[&new], false, 4)).expect("the node has a certificate of the new authority");
-    assert!(gets_through(&peer, &manager) && !gets_through(&behind, &manager) && !gets_through(&manager, &behind));
+    peer.learn(&list_of(&[&new], false, 4))
+        .expect("the node has a certificate of the new authority");
+    assert!(
+        gets_through(&peer, &manager)
+            && !gets_through(&behind, &manager)
+            && !gets_through(&manager, &behind)
+    );
     assert_eq!(behind.learn(&list_of(&[&new], false, 4)), Err(PkiError::LeftBehind));
     // A manager whose log is behind still holds the old keyring, and must be able to start with it.
     manager.set_keyring(Some(&keys)).expect("the keyring has the new CA's keys");
     let key = new_key();
     let csr = new_csr(&key).expect("a valid key");
-    let signed =
-        manager.renew(NodeId(4), &public_key(&key).expect("a valid key"), &csr).expect("the manager has the key of a trusted authority");
+    let signed = manager
+        .renew(NodeId(4), &public_key(&key).expect("a valid key"), &csr)
+        .expect("the manager has the key of a trusted authority");
     installed(&new, &signed, &key);
-    assert!(manager.set_keyring(Some(&keyring(&old))).is_err(), "a keyring for an untrusted CA must be refused");
+    assert!(
+        manager.set_keyring(Some(&keyring(&old))).is_err(),
+        "a keyring for an untrusted CA must be refused"
+    );
     let after = keyring(&new);
     manager.set_keyring(Some(&after)).expect("the keyring has the key of the trusted CA");
-    // The dropped CA can no longer renew a certificate. A certificate of that CA that is still on disk is ignored.
+    // The dropped CA can no longer renew a certificate. A certificate of that CA that is still on
+    // disk is ignored.
     let own = manager.identity().expect("a certificate is installed");
     let late = old.sign_node(NodeId(1), &own.public_key, now).expect("32 bytes");
     assert!(matches!(manager.install_renewed(&late), Err(PkiError::NotSigned(_))));
     let key = new_key();
     let known = list_of(&[&new], false, 4);
-    let of = |ca: &Authority| ca.sign_node(NodeId(9), &public_key(&key).expect("a valid key"), now).expect("32 bytes");
+    let of = |ca: &Authority| {
+        ca.sign_node(NodeId(9), &public_key(&key).expect("a valid key"), now).expect("32 bytes")
+    };
     let restarted = TlsTrust::new();
-    restarted.install_all(&[of(&old), of(&new)], &key, known.clone()).expect("one of the certificates is valid");
+    restarted
+        .install_all(&[of(&old), of(&new)], &key, known.clone())
+        .expect("one of the certificates is valid");
     assert_eq!(restarted.certificates(), Some((known, vec![of(&new)])));
 }
 
@@ -349,7 +453,9 @@ fn an_admission_gives_the_same_bytes_from_every_manager() {
     let two = node(&authority, 2, wall_ms());
     assert_eq!(one.certify(&admission), Err(PkiError::NoKeyring));
     for manager in [&one, &two] {
-        manager.set_keyring(Some(&keyring(&authority))).expect("the keys belong to the certificate");
+        manager
+            .set_keyring(Some(&keyring(&authority)))
+            .expect("the keys belong to the certificate");
     }
     let certificate = one.certify(&admission).expect("the manager can sign");
     assert_eq!(two.certify(&admission), Ok(certificate.clone()));
@@ -368,20 +474,31 @@ fn files_that_do_not_belong_together_are_refused_and_change_nothing() {
     let ours = Authority::create(CLUSTER, now);
     let theirs = Authority::create(ClusterId(0xc2), now);
     let key = new_key();
-    let certificate = ours.sign_node(NodeId(1), &public_key(&key).expect("a valid key"), now).expect("32 bytes");
+    let certificate =
+        ours.sign_node(NodeId(1), &public_key(&key).expect("a valid key"), now).expect("32 bytes");
     let trust = TlsTrust::new();
     assert!(trust.install(&certificate, &new_key(), ours.certificate()).is_err());
     assert!(trust.install(&certificate, &key, theirs.certificate()).is_err());
     // A different CA with the same name did not sign the certificate, so this pair must be refused.
     let forged = Authority::create(CLUSTER, now);
-    assert!(matches!(trust.install(&certificate, &key, forged.certificate()), Err(PkiError::NotSigned(_))));
+    assert!(matches!(
+        trust.install(&certificate, &key, forged.certificate()),
+        Err(PkiError::NotSigned(_))
+    ));
     assert!(trust.install(&certificate[1..], &key, ours.certificate()).is_err());
     assert!(trust.install(&certificate, &key[1..], ours.certificate()).is_err());
     assert!(trust.set_keyring(Some(&keyring(&theirs))).is_err());
     assert_eq!(trust.identity(), None);
     assert!(Authority::open(&theirs.key(), ours.certificate()).is_err());
     assert!(Authority::open(&ours.key(), &certificate).is_err());
-    assert!(handshake(node(&ours, 1, now).client_tls(ExpectedServer::Node(NodeId(1))), trust.server_tls()).is_err(), "no certificate yet");
+    assert!(
+        handshake(
+            node(&ours, 1, now).client_tls(ExpectedServer::Node(NodeId(1))),
+            trust.server_tls()
+        )
+        .is_err(),
+        "no certificate yet"
+    );
 }
 
 #[test]
@@ -389,5 +506,6 @@ fn a_token_carries_the_digest_that_the_joiner_checks() {
     let authority = Authority::create(CLUSTER, wall_ms());
     let token = JoinToken::new(ca_digest(authority.certificate()), "s".into());
     let read: JoinToken = token.to_string().parse().expect("the text is valid");
-    handshake(joiner_tls(read.ca_digest), manager(&authority, 1, 0).server_tls()).expect("the manager belongs to this cluster");
+    handshake(joiner_tls(read.ca_digest), manager(&authority, 1, 0).server_tls())
+        .expect("the manager belongs to this cluster");
 }

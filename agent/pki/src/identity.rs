@@ -1,11 +1,14 @@
 //! The content of a certificate: its owner, the cluster, the key and the validity period.
 //!
-//! The owner's name is a URI in the subject's alternative names. It begins with `disco://<cluster id>/` and ends with `node/<node id>`,
-//! `admin/<hex>`, `read/<hex>` or `deploy/<hex>/<project>`. Reading a certificate does not prove that it is genuine; `check.rs` does that.
+//! The owner's name is a URI in the subject's alternative names. It begins with
+//! `disco://<cluster id>/` and ends with `node/<node id>`, `admin/<hex>`, `read/<hex>` or
+//! `deploy/<hex>/<project>`. Reading a certificate does not prove that it is genuine; `check.rs`
+//! does that.
 //!
-//! The rights of a deploy certificate are the subject's organizational unit, like `allow:run,node`. They are not in the URI, so that a
-//! `disco` of release f15b0fb3 can still use the certificate. Nodes of that release would overlook them, so a cluster issues such
-//! certificates only after its upgrade is finished.
+//! The rights of a deploy certificate are the subject's organizational unit, like `allow:run,node`.
+//! They are not in the URI, so that a `disco` of release f15b0fb3 can still use the certificate.
+//! Nodes of that release would overlook them, so a cluster issues such certificates only after its
+//! upgrade is finished.
 
 use super::PkiError;
 use disco_model::{
@@ -24,8 +27,9 @@ pub enum Subject {
     Node(NodeId),
     /// An administrator. The text is the id in the certificate.
     Admin(String),
-    /// The owner of a deploy certificate, who may apply this project and do nothing else. The text is the id in the certificate. Older
-    /// releases do not know this form of name and refuse the certificate.
+    /// The owner of a deploy certificate, who may apply this project and do nothing else. The text
+    /// is the id in the certificate. Older releases do not know this form of name and refuse the
+    /// certificate.
     Deploy(String, ProjectName, Option<Permissions>),
     /// The owner of a certificate for monitoring. The text is the id in the certificate.
     Read(String),
@@ -36,13 +40,19 @@ impl Subject {
         match self {
             Subject::Node(node) => format!("disco://{cluster}/node/{node}"),
             Subject::Admin(name) => format!("disco://{cluster}/admin/{name}"),
-            Subject::Deploy(name, project, _) => format!("disco://{cluster}/deploy/{name}/{}", project.name()),
+            Subject::Deploy(name, project, _) => {
+                format!("disco://{cluster}/deploy/{name}/{}", project.name())
+            }
             Subject::Read(name) => format!("disco://{cluster}/read/{name}"),
         }
     }
 
     pub(super) fn unit(&self) -> Option<String> {
-        if let Subject::Deploy(_, _, Some(rights)) = self { Some(format!("{ALLOW}{rights}")) } else { None }
+        if let Subject::Deploy(_, _, Some(rights)) = self {
+            Some(format!("{ALLOW}{rights}"))
+        } else {
+            None
+        }
     }
 }
 
@@ -66,7 +76,8 @@ pub struct Identity {
     pub subject: Subject,
     /// Raw ed25519 key, 32 bytes.
     pub public_key: Vec<u8>,
-    /// Whether it is a manager's server certificate. It then contains `proto::MANAGER_NAME`, which proves that the owner has the CA's key.
+    /// Whether it is a manager's server certificate. It then contains `proto::MANAGER_NAME`, which
+    /// proves that the owner has the CA's key.
     pub manager: bool,
     /// Milliseconds since 1970.
     pub not_before_ms: u64,
@@ -93,7 +104,8 @@ impl Identity {
         })
     }
 
-    /// Whether the certificate should be renewed, which is the case after two thirds of its validity period.
+    /// Whether the certificate should be renewed, which is the case after two thirds of its
+    /// validity period.
     pub fn is_due(&self, now_ms: u64) -> bool {
         let life = self.not_after_ms.saturating_sub(self.not_before_ms);
         now_ms > self.not_before_ms.saturating_add(life / 3 * 2)
@@ -111,7 +123,8 @@ pub(super) fn raw_public_key(certificate: &[u8], what: &'static str) -> Result<V
 
 fn parse<'a>(certificate: &'a [u8], what: &'static str) -> Result<X509Certificate<'a>, PkiError> {
     let damaged = |why: String| PkiError::Damaged { what, why };
-    let (rest, parsed) = x509_parser::parse_x509_certificate(certificate).map_err(|error| damaged(error.to_string()))?;
+    let (rest, parsed) = x509_parser::parse_x509_certificate(certificate)
+        .map_err(|error| damaged(error.to_string()))?;
     if !rest.is_empty() {
         return Err(damaged(format!("{} bytes too many", rest.len())));
     }
@@ -141,7 +154,9 @@ fn cluster_and_subject(parsed: &X509Certificate<'_>) -> Option<(ClusterId, Subje
     let subject = match (parts.next()?, parts.next()?) {
         ("node", node) => Subject::Node(node.parse().ok()?),
         ("admin", name) if is_id(name) => Subject::Admin(name.to_owned()),
-        ("deploy", name) if is_id(name) => Subject::Deploy(name.to_owned(), ProjectName::parse(parts.next()?)?, rights(parsed)),
+        ("deploy", name) if is_id(name) => {
+            Subject::Deploy(name.to_owned(), ProjectName::parse(parts.next()?)?, rights(parsed))
+        }
         ("read", name) if is_id(name) => Subject::Read(name.to_owned()),
         _ => return None,
     };
@@ -151,7 +166,8 @@ fn cluster_and_subject(parsed: &X509Certificate<'_>) -> Option<(ClusterId, Subje
 /// A permission that only a later release knows allows nothing here.
 fn rights(parsed: &X509Certificate<'_>) -> Option<Permissions> {
     let unit = parsed.subject().iter_organizational_unit().next()?;
-    let words = unit.as_str().ok().and_then(|unit| unit.strip_prefix(ALLOW)).unwrap_or_default().split(',');
+    let words =
+        unit.as_str().ok().and_then(|unit| unit.strip_prefix(ALLOW)).unwrap_or_default().split(',');
     let known: Vec<&str> = words.filter(|word| Permissions::parse(word).is_some()).collect();
     Some(Permissions::parse(&known.join(",")).unwrap_or_default())
 }
@@ -162,7 +178,8 @@ fn is_id(name: &str) -> bool {
 
 fn names_a_manager(parsed: &X509Certificate<'_>) -> bool {
     let names = parsed.subject_alternative_name().ok().flatten();
-    let is_manager_name = |name: &GeneralName<'_>| matches!(name, GeneralName::DNSName(proto::MANAGER_NAME));
+    let is_manager_name =
+        |name: &GeneralName<'_>| matches!(name, GeneralName::DNSName(proto::MANAGER_NAME));
     names.is_some_and(|names| names.value.general_names.iter().any(is_manager_name))
 }
 

@@ -1,13 +1,15 @@
 //! Certificates, and which callers and servers this process accepts.
 //!
-//! Each cluster has its own certificate authority (CA); every join token contains the digest of the CA's certificate. Each
-//! node has an ed25519 key. Its certificate names the node and the cluster. Nodes accept each other based on the replicated node list, and
-//! ignore the certificates' validity periods. So a node with an expired certificate still works, and a removed node is refused even if its
-//! certificate is still valid.
+//! Each cluster has its own certificate authority (CA); every join token contains the digest of the
+//! CA's certificate. Each node has an ed25519 key. Its certificate names the node and the cluster.
+//! Nodes accept each other based on the replicated node list, and ignore the certificates' validity
+//! periods. So a node with an expired certificate still works, and a removed node is refused even
+//! if its certificate is still valid.
 //!
-//! The module `trust` holds the certificates that TLS presents and accepts, and can change them while the sockets stay open. `expected`
-//! defines which server may answer each connection. `access` turns a caller into a `Principal`. The other modules are building blocks: the
-//! CA, certificate requests, reading and checking certificates, files, tokens.
+//! The module `trust` holds the certificates that TLS presents and accepts, and can change them
+//! while the sockets stay open. `expected` defines which server may answer each connection.
+//! `access` turns a caller into a `Principal`. The other modules are building blocks: the CA,
+//! certificate requests, reading and checking certificates, files, tokens.
 
 #![warn(unreachable_pub)]
 
@@ -57,7 +59,8 @@ pub fn sha256(bytes: &[u8]) -> [u8; 32] {
     digest(&SHA256, bytes).as_ref().try_into().expect("SHA-256 has 32 bytes")
 }
 
-/// The id of the node that holds this key. It is derived from the key, so a node that joins again with the same key gets the same id.
+/// The id of the node that holds this key. It is derived from the key, so a node that joins again
+/// with the same key gets the same id.
 pub fn node_of(public_key: &[u8]) -> NodeId {
     let digest = ca_digest(public_key);
     NodeId(u64::from_be_bytes(digest[..8].try_into().expect("8 bytes were taken")))
@@ -75,7 +78,8 @@ pub fn random_bytes<const N: usize>() -> [u8; N] {
     bytes
 }
 
-/// A uniformly distributed random number from 0 to 1, for delays that an attacker must not be able to predict.
+/// A uniformly distributed random number from 0 to 1, for delays that an attacker must not be able
+/// to predict.
 pub fn random_fraction() -> f32 {
     f32::from(u16::from_be_bytes(random_bytes())) / f32::from(u16::MAX)
 }

@@ -1,10 +1,13 @@
-//! Defines which server a caller accepts on an outgoing TLS connection. The caller states its expectation before it connects. If another
-//! server answers, the handshake fails, so that server never receives a request.
+//! Defines which server a caller accepts on an outgoing TLS connection. The caller states its
+//! expectation before it connects. If another server answers, the handshake fails, so that server
+//! never receives a request.
 //!
-//! It is not enough that the server has a certificate of the cluster, because every worker has one. Two things distinguish the nodes:
+//! It is not enough that the server has a certificate of the cluster, because every worker has one.
+//! Two things distinguish the nodes:
 //! - The node's key, which is in the replicated node list.
-//! - The CA's key, which only managers hold. With this key, a manager signs its own server certificate, which has the additional DNS
-//!   name `manager.disco`. A manager signs such certificates only for itself, so a worker cannot get one.
+//! - The CA's key, which only managers hold. With this key, a manager signs its own server
+//!   certificate, which has the additional DNS name `manager.disco`. A manager signs such
+//!   certificates only for itself, so a worker cannot get one.
 //!
 //! Every place that opens a TLS connection:
 //!
@@ -29,19 +32,22 @@ use std::sync::{Arc, OnceLock, PoisonError, RwLock};
 /// Which server a caller accepts.
 #[derive(Clone, Debug)]
 pub enum ExpectedServer {
-    /// Only the given node. If the caller's node list has a key for that node, the server must present that key.
+    /// Only the given node. If the caller's node list has a key for that node, the server must
+    /// present that key.
     Node(NodeId),
     /// Any manager, or only the given one. The caller need not know the manager's key.
     Manager(Option<NodeId>),
     /// One of the managers listed in the user's `.disco` folder.
     Listed(KnownManagers),
-    /// Like `Listed`, but for managers of release 69c97c8, whose certificates do not say that they are managers. The caller must check
-    /// that the server is a manager before it sends any other request. To keep that check valid, every later handshake must show the same
-    /// key as the first one.
+    /// Like `Listed`, but for managers of release 69c97c8, whose certificates do not say that they
+    /// are managers. The caller must check that the server is a manager before it sends any other
+    /// request. To keep that check valid, every later handshake must show the same key as the first
+    /// one.
     Unproven(KnownManagers, Arc<OnceLock<Vec<u8>>>),
 }
 
-/// The managers listed in the user's `.disco` folder. While the list is empty, any manager is accepted.
+/// The managers listed in the user's `.disco` folder. While the list is empty, any manager is
+/// accepted.
 /// Clones share the list, so connections see its changes.
 #[derive(Clone, Debug, Default)]
 pub struct KnownManagers(Arc<RwLock<Vec<NodeId>>>);
@@ -59,17 +65,23 @@ impl KnownManagers {
 
     fn check(&self, node: NodeId) -> Result<(), PkiError> {
         let known = self.0.read().unwrap_or_else(PoisonError::into_inner);
-        if known.is_empty() || known.contains(&node) { Ok(()) } else { Err(PkiError::UnknownManager(node)) }
+        if known.is_empty() || known.contains(&node) {
+            Ok(())
+        } else {
+            Err(PkiError::UnknownManager(node))
+        }
     }
 }
 
 impl ExpectedServer {
-    /// Checks the server's certificate, which TLS has already verified. `known` is the cluster's node list, or empty if the caller has
-    /// none.
+    /// Checks the server's certificate, which TLS has already verified. `known` is the cluster's
+    /// node list, or empty if the caller has none.
     pub(super) fn check(&self, found: &Identity, known: &AllowedCallers) -> Result<(), PkiError> {
         let Subject::Node(node) = found.subject else { return Err(PkiError::NotANode) };
         let must_be_manager = match self {
-            ExpectedServer::Node(expected) | ExpectedServer::Manager(Some(expected)) if *expected != node => {
+            ExpectedServer::Node(expected) | ExpectedServer::Manager(Some(expected))
+                if *expected != node =>
+            {
                 return Err(PkiError::OtherNode { found: node, expected: *expected });
             }
             ExpectedServer::Node(_) => false,
@@ -89,6 +101,10 @@ impl ExpectedServer {
         if known.nodes.iter().any(|(listed, key, _)| *listed == node && *key != found.public_key) {
             return Err(PkiError::OtherKey(node));
         }
-        if must_be_manager && (!found.manager || known.removed.contains(&node)) { Err(PkiError::NotAManager(node)) } else { Ok(()) }
+        if must_be_manager && (!found.manager || known.removed.contains(&node)) {
+            Err(PkiError::NotAManager(node))
+        } else {
+            Ok(())
+        }
     }
 }

@@ -1,11 +1,14 @@
-//! Join tokens as text, `DISCO1-<CA digest>-<secret>`, and the signatures that prove the possession of a token.
+//! Join tokens as text, `DISCO1-<CA digest>-<secret>`, and the signatures that prove the possession
+//! of a token.
 //!
-//! With the CA digest, a joining node can check that the server belongs to the cluster before it sends anything. The secret
-//! itself is never sent: its SHA-256 is the seed of an ed25519 key pair, and the node signs its request with that key. The signature is
-//! valid for one connection only. So a fake server learns nothing that it could use elsewhere.
+//! With the CA digest, a joining node can check that the server belongs to the cluster before it
+//! sends anything. The secret itself is never sent: its SHA-256 is the seed of an ed25519 key pair,
+//! and the node signs its request with that key. The signature is valid for one connection only. So
+//! a fake server learns nothing that it could use elsewhere.
 //!
-//! A machine without the disco program downloads it with a [`FetchToken`]. The pass is another signature made with the token's key. It is
-//! plain text, so a shell script can send it in an HTTP header. It allows only the download of programs.
+//! A machine without the disco program downloads it with a [`FetchToken`]. The pass is another
+//! signature made with the token's key. It is plain text, so a shell script can send it in an HTTP
+//! header. It allows only the download of programs.
 
 use super::sha256;
 use disco_model::cluster::{
@@ -27,8 +30,8 @@ pub struct JoinToken {
     secret: String,
 }
 
-/// The text does not have the form `DISCO1-<64 hex digits>-<secret>`. The error does not contain the text, because the text may be a
-/// mistyped secret.
+/// The text does not have the form `DISCO1-<64 hex digits>-<secret>`. The error does not contain
+/// the text, because the text may be a mistyped secret.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("not a join token (DISCO1-<64 hex digits>-<secret>)")]
 pub struct BadToken;
@@ -40,7 +43,8 @@ pub struct TokenProof {
     pub signature: Vec<u8>,
 }
 
-/// What a signature allows. The signature covers the CA's digest, so it is invalid in another cluster.
+/// What a signature allows. The signature covers the CA's digest, so it is invalid in another
+/// cluster.
 #[derive(Clone, Copy)]
 pub enum SignaturePurpose<'a> {
     /// This join request, on this connection.
@@ -52,7 +56,9 @@ pub enum SignaturePurpose<'a> {
 impl SignaturePurpose<'_> {
     fn message(self, ca_digest: &[u8; 32]) -> Vec<u8> {
         match self {
-            SignaturePurpose::Join { session, request } => [b"disco join 1\0", &ca_digest[..], session, request].concat(),
+            SignaturePurpose::Join { session, request } => {
+                [b"disco join 1\0", &ca_digest[..], session, request].concat()
+            }
             SignaturePurpose::Fetch => [b"disco fetch 1\0", &ca_digest[..]].concat(),
         }
     }
@@ -80,21 +86,30 @@ impl JoinToken {
         FetchToken(self.sign(SignaturePurpose::Fetch))
     }
 
-    /// Returns the token with its `sent` flag set. The flag means that the request contained the secret itself. See [`crate::sent_token`].
+    /// Returns the token with its `sent` flag set. The flag means that the request contained the
+    /// secret itself. See [`crate::sent_token`].
     pub fn sent(&self) -> PresentedToken {
         PresentedToken { sent: true, ..PresentedToken::new(&self.secret, self.key()) }
     }
 
     fn pair(&self) -> Ed25519KeyPair {
-        Ed25519KeyPair::from_seed_unchecked(&sha256(self.secret.as_bytes())).expect("SHA-256 has 32 bytes, as many as a seed")
+        Ed25519KeyPair::from_seed_unchecked(&sha256(self.secret.as_bytes()))
+            .expect("SHA-256 has 32 bytes, as many as a seed")
     }
 }
 
 impl TokenProof {
-    /// Returns the token if the signature is valid for the token's key, this purpose and one of these CAs.
-    pub fn check(self, authorities: &[CaCertificate], purpose: SignaturePurpose<'_>) -> Option<PresentedToken> {
+    /// Returns the token if the signature is valid for the token's key, this purpose and one of
+    /// these CAs.
+    pub fn check(
+        self,
+        authorities: &[CaCertificate],
+        purpose: SignaturePurpose<'_>,
+    ) -> Option<PresentedToken> {
         let key = UnparsedPublicKey::new(&ED25519, &self.shown.key.0);
-        let is_for = |ca: &CaCertificate| key.verify(&purpose.message(&sha256(&ca.0)), &self.signature).is_ok();
+        let is_for = |ca: &CaCertificate| {
+            key.verify(&purpose.message(&sha256(&ca.0)), &self.signature).is_ok()
+        };
         authorities.iter().any(is_for).then_some(self.shown)
     }
 }
@@ -106,7 +121,13 @@ pub struct FetchToken(pub TokenProof);
 impl fmt::Display for FetchToken {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let TokenProof { shown, signature } = &self.0;
-        write!(f, "DISCOFETCH1-{}-{}-{}", shown.launch, hex::encode(&shown.key.0), hex::encode(signature))
+        write!(
+            f,
+            "DISCOFETCH1-{}-{}-{}",
+            shown.launch,
+            hex::encode(&shown.key.0),
+            hex::encode(signature)
+        )
     }
 }
 
@@ -119,7 +140,8 @@ impl FromStr for FetchToken {
         let launch = next()?;
         let key = bytes::<32>(next()?)?;
         let signature = bytes::<64>(next()?)?;
-        let shown = PresentedToken { key: TokenKey(key.to_vec()), launch: launch.to_owned(), sent: false };
+        let shown =
+            PresentedToken { key: TokenKey(key.to_vec()), launch: launch.to_owned(), sent: false };
         Ok(FetchToken(TokenProof { shown, signature: signature.to_vec() }))
     }
 }
@@ -130,7 +152,9 @@ impl FromStr for JoinToken {
     fn from_str(text: &str) -> Result<JoinToken, BadToken> {
         let rest = text.trim().strip_prefix("DISCO1-").ok_or(BadToken)?;
         let (digest, secret) = rest.split_once('-').ok_or(BadToken)?;
-        let plain = !secret.is_empty() && secret.len() <= SECRET_BYTES_MAX && secret.bytes().all(|b| b.is_ascii_graphic());
+        let plain = !secret.is_empty()
+            && secret.len() <= SECRET_BYTES_MAX
+            && secret.bytes().all(|b| b.is_ascii_graphic());
         if !plain {
             return Err(BadToken);
         }
@@ -142,7 +166,11 @@ impl FromStr for JoinToken {
 fn bytes<const N: usize>(text: &str) -> Result<[u8; N], BadToken> {
     let mut all = [0; N];
     let is_lower = !text.bytes().any(|digit| digit.is_ascii_uppercase());
-    is_lower.then(|| hex::decode_to_slice(text, &mut all).ok()).flatten().map(|()| all).ok_or(BadToken)
+    is_lower
+        .then(|| hex::decode_to_slice(text, &mut all).ok())
+        .flatten()
+        .map(|()| all)
+        .ok_or(BadToken)
 }
 
 impl fmt::Display for JoinToken {
@@ -164,10 +192,16 @@ mod tests {
 
     #[test]
     fn a_token_is_read_as_it_was_written() {
-        let token = JoinToken::new(std::array::from_fn(|i| u8::try_from(i * 7).expect("the value fits into a byte")), "l1.2a.ff-00".into());
+        let token = JoinToken::new(
+            std::array::from_fn(|i| u8::try_from(i * 7).expect("the value fits into a byte")),
+            "l1.2a.ff-00".into(),
+        );
         assert_eq!(token.to_string().parse(), Ok(token.clone()));
         assert_eq!(format!("  {token}\n").parse(), Ok(token.clone()));
-        assert!(!format!("{token:?}").contains(&token.secret), "the debug output must not contain the secret");
+        assert!(
+            !format!("{token:?}").contains(&token.secret),
+            "the debug output must not contain the secret"
+        );
     }
 
     #[test]
@@ -197,21 +231,45 @@ mod tests {
         let token = JoinToken::new(sha256(&ours.0), secret.into());
         let join = |session, request| SignaturePurpose::Join { session, request };
         let proof = token.sign(join(&[1; 32], b"let me in"));
-        let holds = |ca: &CaCertificate, purpose| proof.clone().check(std::slice::from_ref(ca), purpose).is_some();
+        let holds = |ca: &CaCertificate, purpose| {
+            proof.clone().check(std::slice::from_ref(ca), purpose).is_some()
+        };
         assert!(holds(&ours, join(&[1; 32], b"let me in")));
-        assert!(!holds(&theirs, join(&[1; 32], b"let me in")), "a proof must be invalid in another cluster");
-        assert!(!holds(&ours, join(&[2; 32], b"let me in")), "a proof must be invalid on another connection");
-        assert!(!holds(&ours, join(&[1; 32], b"let her in")), "a proof must be invalid for another request");
+        assert!(
+            !holds(&theirs, join(&[1; 32], b"let me in")),
+            "a proof must be invalid in another cluster"
+        );
+        assert!(
+            !holds(&ours, join(&[2; 32], b"let me in")),
+            "a proof must be invalid on another connection"
+        );
+        assert!(
+            !holds(&ours, join(&[1; 32], b"let her in")),
+            "a proof must be invalid for another request"
+        );
         assert!(!holds(&ours, SignaturePurpose::Fetch));
         // Two CAs are trusted while one replaces the other.
-        assert_eq!(proof.check(&[theirs, ours.clone()], join(&[1; 32], b"let me in")), Some(PresentedToken::new(secret, key_of(secret))));
+        assert_eq!(
+            proof.check(&[theirs, ours.clone()], join(&[1; 32], b"let me in")),
+            Some(PresentedToken::new(secret, key_of(secret)))
+        );
 
         let pass = token.fetch_pass();
         let read: FetchToken = pass.to_string().parse().expect("the text is valid");
         assert_eq!(read, pass);
         assert!(!pass.to_string().contains("0123456789"));
-        assert_eq!(read.0.clone().check(std::slice::from_ref(&ours), join(&[0; 32], b"")), None, "a pass must not allow joining");
-        assert_eq!(read.0.check(&[ours], SignaturePurpose::Fetch).map(|shown| shown.launch).as_deref(), Some("l1.2a"));
-        assert_eq!(crate::sent_token(secret), PresentedToken { sent: true, ..PresentedToken::new(secret, key_of(secret)) });
+        assert_eq!(
+            read.0.clone().check(std::slice::from_ref(&ours), join(&[0; 32], b"")),
+            None,
+            "a pass must not allow joining"
+        );
+        assert_eq!(
+            read.0.check(&[ours], SignaturePurpose::Fetch).map(|shown| shown.launch).as_deref(),
+            Some("l1.2a")
+        );
+        assert_eq!(
+            crate::sent_token(secret),
+            PresentedToken { sent: true, ..PresentedToken::new(secret, key_of(secret)) }
+        );
     }
 }

@@ -1,8 +1,10 @@
-//! The certificates that this process presents ("shows") in TLS, and the CAs that it accepts. Both can change while the sockets stay open.
+//! The certificates that this process presents ("shows") in TLS, and the CAs that it accepts. Both
+//! can change while the sockets stay open.
 //!
-//! A node keeps listening while its certificate is renewed. It also keeps listening while it becomes a manager and receives the CA's keys,
-//! or stops being a manager and deletes them. So the TLS settings made here look up the current values at each handshake. While the cluster
-//! replaces its CA, a node trusts both CAs and may have a certificate from each.
+//! A node keeps listening while its certificate is renewed. It also keeps listening while it
+//! becomes a manager and receives the CA's keys, or stops being a manager and deletes them. So the
+//! TLS settings made here look up the current values at each handshake. While the cluster replaces
+//! its CA, a node trusts both CAs and may have a certificate from each.
 
 use super::{
     Authority, PkiError, Subject, ca_cluster, ca_digest,
@@ -35,7 +37,8 @@ use std::{
 };
 use webpki::KeyUsage;
 
-/// This node's certificates and key, the cluster's CAs, and (with a keyring) the CA keys to sign with.
+/// This node's certificates and key, the cluster's CAs, and (with a keyring) the CA keys to sign
+/// with.
 #[derive(Default)]
 pub struct TlsTrust {
     shown: RwLock<Option<Arc<PresentedCertificate>>>,
@@ -58,8 +61,8 @@ struct PresentedCertificate {
     leaves: Vec<(usize, Vec<u8>)>,
     /// Index of the CA that signed the server's certificate.
     shows: usize,
-    /// The certificates of the server and of its CA. The latter is included so that a joining node can check the CA's digest. A manager's
-    /// certificate has the extra name that proves its role.
+    /// The certificates of the server and of its CA. The latter is included so that a joining node
+    /// can check the CA's digest. A manager's certificate has the extra name that proves its role.
     as_server: Arc<CertifiedKey>,
     /// The newest certificate, for outgoing connections.
     as_client: Arc<CertifiedKey>,
@@ -79,7 +82,8 @@ impl TlsTrust {
         Arc::default()
     }
 
-    /// From now on, callers must not use `Expected::Unproven`, because the cluster has finished its upgrade from release 69c97c8.
+    /// From now on, callers must not use `Expected::Unproven`, because the cluster has finished its
+    /// upgrade from release 69c97c8.
     pub fn refuse_unproven(&self) {
         self.refuses_unproven.store(true, Ordering::Relaxed);
     }
@@ -91,25 +95,36 @@ impl TlsTrust {
     /// Shows this certificate (DER) and trusts this CA (DER) from now on. The key is PKCS#8 DER.
     ///
     /// # Errors
-    /// One of them is damaged, the key is not the certificate's, or the CA did not sign the certificate. Then nothing has changed.
+    /// One of them is damaged, the key is not the certificate's, or the CA did not sign the
+    /// certificate. Then nothing has changed.
     pub fn install(&self, certificate: &[u8], key: &[u8], ca: &[u8]) -> Result<(), PkiError> {
-        let known = TrustedCas { trusted: vec![CaCertificate(ca.to_vec())], ..TrustedCas::default() };
+        let known =
+            TrustedCas { trusted: vec![CaCertificate(ca.to_vec())], ..TrustedCas::default() };
         self.install_all(&[certificate.to_vec()], key, known)
     }
 
-    /// Like `install`, with several certificates and CAs, at least one of each. Ignores a certificate that none of the CAs signed, as long
-    /// as a valid one remains. A certificate without a CA can be left on disk if the process stopped after removing a CA, but before
+    /// Like `install`, with several certificates and CAs, at least one of each. Ignores a
+    /// certificate that none of the CAs signed, as long as a valid one remains. A certificate
+    /// without a CA can be left on disk if the process stopped after removing a CA, but before
     /// removing the certificate that the CA had issued to this node.
     ///
     /// # Errors
     /// As [`TlsTrust::install`].
-    pub fn install_all(&self, certificates: &[Vec<u8>], key: &[u8], known: TrustedCas) -> Result<(), PkiError> {
+    pub fn install_all(
+        &self,
+        certificates: &[Vec<u8>],
+        key: &[u8],
+        known: TrustedCas,
+    ) -> Result<(), PkiError> {
         let none = |what: &'static str| PkiError::Damaged { what, why: "there is none".into() };
         let cluster = ca_cluster(&known.trusted.first().ok_or(none("CA certificate"))?.0)?;
-        if let Some(other) = known.trusted.iter().map(|ca| ca_cluster(&ca.0)).find(|found| *found != Ok(cluster)) {
+        if let Some(other) =
+            known.trusted.iter().map(|ca| ca_cluster(&ca.0)).find(|found| *found != Ok(cluster))
+        {
             return Err(PkiError::OtherCluster { found: other?, expected: cluster });
         }
-        let anchors: Vec<CertificateDer<'static>> = known.trusted.iter().map(|ca| CertificateDer::from(ca.0.clone())).collect();
+        let anchors: Vec<CertificateDer<'static>> =
+            known.trusted.iter().map(|ca| CertificateDer::from(ca.0.clone())).collect();
         let mut leaves: Vec<(usize, Vec<u8>)> = Vec::new();
         for certificate in certificates {
             let identity = Identity::read(certificate)?;
@@ -127,17 +142,19 @@ impl TlsTrust {
         if leaves.is_empty() && !certificates.is_empty() {
             return Err(not_signed());
         }
-        let signing =
-            any_eddsa_type(&PrivatePkcs8KeyDer::from(key)).map_err(|error| PkiError::Damaged { what: "key", why: error.to_string() })?;
+        let signing = any_eddsa_type(&PrivatePkcs8KeyDer::from(key))
+            .map_err(|error| PkiError::Damaged { what: "key", why: error.to_string() })?;
         let (oldest, newest) = leaves.first().zip(leaves.last()).ok_or(none("certificate"))?;
         let (place, leaf) = if known.show_newest { newest } else { oldest };
         let shows = *place;
         let last = &newest.1;
         let identity = Identity::read(last)?;
-        let leaf = self.sign_for_own_server(&identity, &anchors[shows]).unwrap_or_else(|| leaf.clone());
+        let leaf =
+            self.sign_for_own_server(&identity, &anchors[shows]).unwrap_or_else(|| leaf.clone());
         let chain = vec![CertificateDer::from(leaf), anchors[shows].clone()];
         let as_server = Arc::new(CertifiedKey::new(chain, signing.clone()));
-        let as_client = Arc::new(CertifiedKey::new(vec![CertificateDer::from(last.clone())], signing));
+        let as_client =
+            Arc::new(CertifiedKey::new(vec![CertificateDer::from(last.clone())], signing));
         let shown = PresentedCertificate {
             identity,
             cluster,
@@ -157,7 +174,8 @@ impl TlsTrust {
     /// Adds a renewed certificate for the same key. Returns all certificates that are now in use.
     ///
     /// # Errors
-    /// The certificate is damaged, has another key or cluster, or its CA is not trusted here. Then nothing has changed.
+    /// The certificate is damaged, has another key or cluster, or its CA is not trusted here. Then
+    /// nothing has changed.
     pub fn install_renewed(&self, certificate: &[u8]) -> Result<Vec<Vec<u8>>, PkiError> {
         let shown = self.shown()?;
         signed_by(certificate, &shown.anchors).ok_or_else(not_signed)?;
@@ -167,20 +185,30 @@ impl TlsTrust {
         Ok(self.shown()?.certificates())
     }
 
-    /// Adopts the cluster's list of trusted CAs. Returns whether the list was new. This node must have a certificate
-    /// from one of the CAs that stay trusted.
+    /// Adopts the cluster's list of trusted CAs. Returns whether the list was new. This node must
+    /// have a certificate from one of the CAs that stay trusted.
     ///
     /// # Errors
-    /// A CA is damaged or belongs to another cluster, or none of the CAs signed a certificate of this node. Then nothing has changed.
+    /// A CA is damaged or belongs to another cluster, or none of the CAs signed a certificate of
+    /// this node. Then nothing has changed.
     pub fn learn(&self, authorities: &TrustedCas) -> Result<bool, PkiError> {
         let shown = self.shown()?;
-        // Leave out the list of administrators. `CallerVerifier` uses that list, but no certificate of this node depends on it.
+        // Leave out the list of administrators. `CallerVerifier` uses that list, but no certificate
+        // of this node depends on it.
         let authorities = &TrustedCas { admins: None, ..authorities.clone() };
-        if authorities.trusted.is_empty() || authorities.version < shown.known.version || *authorities == shown.known {
+        if authorities.trusted.is_empty()
+            || authorities.version < shown.known.version
+            || *authorities == shown.known
+        {
             return Ok(false);
         }
         let is_trusted = |ca: &usize| authorities.trusted.contains(&shown.known.trusted[*ca]);
-        let kept: Vec<Vec<u8>> = shown.leaves.iter().filter(|(ca, _)| is_trusted(ca)).map(|(_, leaf)| leaf.clone()).collect();
+        let kept: Vec<Vec<u8>> = shown
+            .leaves
+            .iter()
+            .filter(|(ca, _)| is_trusted(ca))
+            .map(|(_, leaf)| leaf.clone())
+            .collect();
         if kept.is_empty() {
             return Err(PkiError::LeftBehind);
         }
@@ -205,7 +233,11 @@ impl TlsTrust {
             digest.first_chunk().map_or(0, |first| u64::from_be_bytes(*first))
         };
         let newest_signing_ca = shown.leaves.last().map_or(0, |(place, _)| mark(*place));
-        CertificateStatus { newest_trusted_ca: mark(shown.anchors.len() - 1), newest_signing_ca, server_ca: mark(shown.shows) }
+        CertificateStatus {
+            newest_trusted_ca: mark(shown.anchors.len() - 1),
+            newest_signing_ca,
+            server_ca: mark(shown.shows),
+        }
     }
 
     /// Installs the CA keys, so that this node can sign certificates. `None` removes them.
@@ -216,19 +248,26 @@ impl TlsTrust {
         let mut signers = Vec::new();
         if let Some(keyring) = keyring {
             let known = self.shown()?.known.clone();
-            // The keyring and the list of CAs are stored in two files, so during a replacement of the CA, one file can be a step ahead of
-            // the other. The keyring is ahead if the process stopped between writing the two files. The keyring is behind if the answer to
-            // a report has told this node that the replacement has finished, but the node has not applied the corresponding log entry yet.
-            // In that case, the keyring still has the keys of both the new CA and the dropped CA.
+            // The keyring and the list of CAs are stored in two files, so during a replacement of
+            // the CA, one file can be a step ahead of the other. The keyring is ahead if the
+            // process stopped between writing the two files. The keyring is behind if the answer to
+            // a report has told this node that the replacement has finished, but the node has not
+            // applied the corresponding log entry yet. In that case, the keyring still has the keys
+            // of both the new CA and the dropped CA.
             let mut opened = Err(PkiError::NoCluster);
             for ca in &known.trusted {
                 opened = opened.or_else(|_| Authority::open(&keyring.ca_key, &ca.0));
             }
-            let next = keyring.next.as_ref().map(|next| Authority::open(&next.ca_key, &next.ca).map(|signer| (signer, &next.ca)));
+            let next = keyring.next.as_ref().map(|next| {
+                Authority::open(&next.ca_key, &next.ca).map(|signer| (signer, &next.ca))
+            });
             let next = next.transpose()?;
             match opened {
                 Ok(signer) => signers.push(Arc::new(signer)),
-                Err(_) if next.as_ref().is_some_and(|(_, ca)| known.trusted.iter().any(|known| known.0 == **ca)) => {}
+                Err(_)
+                    if next.as_ref().is_some_and(|(_, ca)| {
+                        known.trusted.iter().any(|known| known.0 == **ca)
+                    }) => {}
                 Err(error) => return Err(error),
             }
             signers.extend(next.map(|(signer, _)| Arc::new(signer)));
@@ -241,8 +280,9 @@ impl TlsTrust {
         }
     }
 
-    /// Signs a manager's certificate for this node's own server, if this node has the key of `ca`. The certificate is never
-    /// written to disk, so a node that stops being a manager cannot show it any more.
+    /// Signs a manager's certificate for this node's own server, if this node has the key of `ca`.
+    /// The certificate is never written to disk, so a node that stops being a manager cannot show
+    /// it any more.
     fn sign_for_own_server(&self, own: &Identity, ca: &[u8]) -> Option<Vec<u8>> {
         let Subject::Node(node) = own.subject else { return None };
         let signers = self.signers.read().unwrap_or_else(PoisonError::into_inner);
@@ -267,10 +307,16 @@ impl TlsTrust {
     pub fn new_keys(&self) -> Result<NextCaKeys, PkiError> {
         let authority = Authority::create(self.shown()?.cluster, wall_ms());
         let join_key = super::random_bytes::<32>().to_vec();
-        Ok(NextCaKeys { ca: authority.certificate().to_vec(), ca_key: authority.key(), join_key, term: 0 })
+        Ok(NextCaKeys {
+            ca: authority.certificate().to_vec(),
+            ca_key: authority.key(),
+            join_key,
+            term: 0,
+        })
     }
 
-    /// The certificate (DER) of the active CA (see `PresentedCertificate::in_force`); empty if there is none yet.
+    /// The certificate (DER) of the active CA (see `PresentedCertificate::in_force`); empty if
+    /// there is none yet.
     pub fn ca(&self) -> Vec<u8> {
         self.shown().map(|shown| shown.anchors[shown.in_force()].to_vec()).unwrap_or_default()
     }
@@ -280,16 +326,22 @@ impl TlsTrust {
         self.shown().ok().map(|shown| shown.identity.clone())
     }
 
-    /// A certificate request (DER) to renew this node's certificate. Returns `None` if no renewal is due. A renewal is due after two thirds
-    /// of the certificate's life, or when this node needs a certificate from a new CA.
+    /// A certificate request (DER) to renew this node's certificate. Returns `None` if no renewal
+    /// is due. A renewal is due after two thirds of the certificate's life, or when this node needs
+    /// a certificate from a new CA.
     pub fn renewal(&self) -> Option<Vec<u8>> {
-        let newest = |shown: &PresentedCertificate| shown.leaves.iter().any(|(place, _)| place + 1 == shown.anchors.len());
-        let due = |shown: &Arc<PresentedCertificate>| shown.identity.is_due(wall_ms()) || shown.known.certify && !newest(shown);
+        let newest = |shown: &PresentedCertificate| {
+            shown.leaves.iter().any(|(place, _)| place + 1 == shown.anchors.len())
+        };
+        let due = |shown: &Arc<PresentedCertificate>| {
+            shown.identity.is_due(wall_ms()) || shown.known.certify && !newest(shown)
+        };
         let shown = self.shown().ok().filter(due)?;
         super::new_csr(&shown.key).ok()
     }
 
-    /// The certificate (DER) of a node that the cluster has admitted. The same admission always gives the same bytes.
+    /// The certificate (DER) of a node that the cluster has admitted. The same admission always
+    /// gives the same bytes.
     ///
     /// # Errors
     /// This node holds no keyring.
@@ -308,7 +360,8 @@ impl TlsTrust {
         self.signer(true)?.sign_node(node, public_key, wall_ms())
     }
 
-    /// Checks an administrator's certificate request and returns its key. Fails early if this node is unable to sign certificates.
+    /// Checks an administrator's certificate request and returns its key. Fails early if this node
+    /// is unable to sign certificates.
     ///
     /// # Errors
     /// The request is invalid, or this node holds no keyring.
@@ -347,12 +400,16 @@ impl TlsTrust {
         self.signer(true)?.sign_reader(public_key, stamp_ms)
     }
 
-    /// Checks an administrator's certificate again: a connection may outlive the CA that signed its certificate. The last
-    /// accepted certificate is cached until the CAs change.
+    /// Checks an administrator's certificate again: a connection may outlive the CA that signed its
+    /// certificate. The last accepted certificate is cached until the CAs change.
     ///
     /// # Errors
     /// The certificate has expired, or no trusted CA signed it.
-    pub(super) fn check_admin_again(&self, certificate: &Arc<[u8]>, now_ms: u64) -> Result<(), PkiError> {
+    pub(super) fn check_admin_again(
+        &self,
+        certificate: &Arc<[u8]>,
+        now_ms: u64,
+    ) -> Result<(), PkiError> {
         let shown = self.shown()?;
         let mut checked_admin = shown.checked_admin.lock().unwrap_or_else(PoisonError::into_inner);
         if checked_admin.as_ref().is_none_or(|known| known != certificate) {
@@ -364,7 +421,9 @@ impl TlsTrust {
         Ok(())
     }
 
-    pub(super) fn authorities_to_check(&self) -> Result<(Vec<CertificateDer<'static>>, ClusterId), PkiError> {
+    pub(super) fn authorities_to_check(
+        &self,
+    ) -> Result<(Vec<CertificateDer<'static>>, ClusterId), PkiError> {
         let shown = self.shown()?;
         Ok((shown.anchors.clone(), shown.cluster))
     }
@@ -373,20 +432,22 @@ impl TlsTrust {
         self.shown.read().unwrap_or_else(PoisonError::into_inner).clone().ok_or(PkiError::NoCluster)
     }
 
-    /// Chooses the CA to sign with. Normally this is the active CA. If `newest` is set and the cluster has begun to issue certificates from
-    /// a new CA (`certify`), it is the new CA. Set `newest` if the certificate's recipient already belongs to the cluster.
+    /// Chooses the CA to sign with. Normally this is the active CA. If `newest` is set and the
+    /// cluster has begun to issue certificates from a new CA (`certify`), it is the new CA. Set
+    /// `newest` if the certificate's recipient already belongs to the cluster.
     fn signer(&self, newest: bool) -> Result<Arc<Authority>, PkiError> {
         let signers = self.signers.read().unwrap_or_else(PoisonError::into_inner).clone();
         let shown = self.shown()?;
-        let place = if newest && shown.known.certify { shown.anchors.len() - 1 } else { shown.in_force() };
+        let place =
+            if newest && shown.known.certify { shown.anchors.len() - 1 } else { shown.in_force() };
         let wanted = signers.iter().find(|signer| signer.certificate() == &*shown.anchors[place]);
         wanted.or(signers.first()).cloned().ok_or(PkiError::NoKeyring)
     }
 }
 
 impl PresentedCertificate {
-    /// Returns the index of the active CA. During a replacement, the old CA stays active until the cluster tells servers to present
-    /// certificates of the new CA (`show_newest`).
+    /// Returns the index of the active CA. During a replacement, the old CA stays active until the
+    /// cluster tells servers to present certificates of the new CA (`show_newest`).
     fn in_force(&self) -> usize {
         if self.known.show_newest { self.anchors.len() - 1 } else { 0 }
     }

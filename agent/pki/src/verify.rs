@@ -1,9 +1,10 @@
 //! Decides which certificates TLS accepts.
 //!
-//! The cluster's CA must have signed the certificate, and the certificate must name the cluster. Administrator certificates and deploy
-//! certificates must be valid now. An expired node certificate is accepted, because nodes authenticate each other by the keys in the node
-//! list, and their clocks may be wrong. TLS also accepts callers without a certificate, because a joining node has none. The gRPC services
-//! let such callers do nothing but join.
+//! The cluster's CA must have signed the certificate, and the certificate must name the cluster.
+//! Administrator certificates and deploy certificates must be valid now. An expired node
+//! certificate is accepted, because nodes authenticate each other by the keys in the node list, and
+//! their clocks may be wrong. TLS also accepts callers without a certificate, because a joining
+//! node has none. The gRPC services let such callers do nothing but join.
 
 use super::{
     ExpectedServer, PkiError, ca_cluster, ca_digest,
@@ -12,7 +13,8 @@ use super::{
 };
 use disco_model::io::AllowedCallers;
 use rustls::{
-    CertificateError, ClientConfig, DigitallySignedStruct, DistinguishedName, Error, OtherError, ServerConfig, SignatureScheme,
+    CertificateError, ClientConfig, DigitallySignedStruct, DistinguishedName, Error, OtherError,
+    ServerConfig, SignatureScheme,
     client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier},
     crypto::verify_tls13_signature,
     pki_types::{CertificateDer, ServerName, UnixTime},
@@ -24,16 +26,21 @@ use webpki::KeyUsage;
 /// SHA-256 of a CA certificate, from a join token.
 pub type CaDigest = [u8; 32];
 
-/// TLS settings for a joining node, which knows only the CA digest in its token. Before the node sends anything, the server
-/// must present two certificates: the CA certificate that has this digest, and a manager's certificate signed by this CA.
+/// TLS settings for a joining node, which knows only the CA digest in its token. Before the node
+/// sends anything, the server must present two certificates: the CA certificate that has this
+/// digest, and a manager's certificate signed by this CA.
 pub fn joiner_tls(ca: CaDigest) -> Arc<ClientConfig> {
-    proto::client_config(None, Arc::new(ByDigest(ca))).expect("this can only fail if a client key is given")
+    proto::client_config(None, Arc::new(ByDigest(ca)))
+        .expect("this can only fail if a client key is given")
 }
 
 impl TlsTrust {
     /// TLS settings for the listening sockets.
     pub fn server_tls(self: &Arc<TlsTrust>) -> Arc<ServerConfig> {
-        proto::server_config(Arc::new(CurrentCertificate(Arc::clone(self))), Arc::new(Clients(Arc::clone(self))))
+        proto::server_config(
+            Arc::new(CurrentCertificate(Arc::clone(self))),
+            Arc::new(Clients(Arc::clone(self))),
+        )
     }
 
     /// TLS settings for connections to a node of the cluster.
@@ -117,9 +124,20 @@ impl Servers {
 struct ByDigest(CaDigest);
 
 impl ByDigest {
-    fn check(&self, certificate: &CertificateDer<'_>, chain: &[CertificateDer<'_>], now: UnixTime) -> Result<(), PkiError> {
+    fn check(
+        &self,
+        certificate: &CertificateDer<'_>,
+        chain: &[CertificateDer<'_>],
+        now: UnixTime,
+    ) -> Result<(), PkiError> {
         let ca = chain.iter().find(|shown| ca_digest(shown) == self.0).ok_or(PkiError::OtherCa)?;
-        let found = check(certificate, std::slice::from_ref(ca), ca_cluster(ca)?, KeyUsage::server_auth(), now)?;
+        let found = check(
+            certificate,
+            std::slice::from_ref(ca),
+            ca_cluster(ca)?,
+            KeyUsage::server_auth(),
+            now,
+        )?;
         ExpectedServer::Manager(None).check(&found, &AllowedCallers::default())
     }
 }

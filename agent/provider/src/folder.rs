@@ -1,6 +1,6 @@
-//! Manages the folder of each instance of the provider `local`. When an instance is terminated, its folder is replaced by a tombstone, a
-//! small file that prevents the same launch from being repeated. An instance's ordinal is its number, and its operation is the unique id of
-//! its launch.
+//! Manages the folder of each instance of the provider `local`. When an instance is terminated, its
+//! folder is replaced by a tombstone, a small file that prevents the same launch from being
+//! repeated. An instance's ordinal is its number, and its operation is the unique id of its launch.
 //!
 //! ```text
 //! instances/i-2/instance.json   which launch made it; written first
@@ -13,8 +13,9 @@
 //! instances/.i-2.new, .i-2.old  half created, half removed: nothing reads them
 //! ```
 //!
-//! A folder is created under a temporary name and renamed when it is complete. To remove a folder, we first rename it and then delete its
-//! content. So a folder with a regular name is always complete.
+//! A folder is created under a temporary name and renamed when it is complete. To remove a folder,
+//! we first rename it and then delete its content. So a folder with a regular name is always
+//! complete.
 
 use super::{ProviderError, file};
 use disco_model::base::ids::{ClusterId, OperationId};
@@ -29,7 +30,8 @@ use std::{
 
 /// How many tombstones are kept. Those with the lowest ordinals are removed first.
 const TOMBSTONES_KEPT: usize = disco_model::base::limits::NODES_MAX;
-/// If a log is larger than this when its instance starts, only its last `LOG_BYTES_MAX / 2` bytes are kept.
+/// If a log is larger than this when its instance starts, only its last `LOG_BYTES_MAX / 2` bytes
+/// are kept.
 const LOG_BYTES_MAX: u64 = 1024 * 1024;
 /// Size of one write when a program is copied.
 const COPY_BYTES: usize = 16 * 1024;
@@ -63,7 +65,8 @@ pub(crate) struct InstanceFolders {
     path: PathBuf,
 }
 
-/// One instance's folder. This value holds a lock on the folder, so that starts, stops and terminations happen one after the other.
+/// One instance's folder. This value holds a lock on the folder, so that starts, stops and
+/// terminations happen one after the other.
 #[derive(Debug)]
 pub(crate) struct InstanceFolder {
     pub id: String,
@@ -87,14 +90,20 @@ impl InstanceFolders {
         InstanceFolders { path: root.join("instances") }
     }
 
-    /// Creates the folder of an instance if it does not exist. If it exists, checks that it belongs to the operation in `contents`.
+    /// Creates the folder of an instance if it does not exist. If it exists, checks that it belongs
+    /// to the operation in `contents`.
     pub(crate) fn make(&self, contents: &FolderContents) -> Result<(), ProviderError> {
-        fs::DirBuilder::new().recursive(true).mode(0o700).create(&self.path).map_err(file("create", &self.path))?;
+        fs::DirBuilder::new()
+            .recursive(true)
+            .mode(0o700)
+            .create(&self.path)
+            .map_err(file("create", &self.path))?;
         let _lock = lock(&self.path)?;
         let instance_file = &contents.instance_file;
         let id = id_of(instance_file.ordinal);
         if let Some(operation) = self.tombstone(&id)? {
-            // An ordinal is never used for a second launch, and the instance with this ordinal was terminated. So refuse the launch.
+            // An ordinal is never used for a second launch, and the instance with this ordinal was
+            // terminated. So refuse the launch.
             return Err(ProviderError::Terminated { operation });
         }
         let path = self.path.join(&id);
@@ -107,9 +116,16 @@ impl InstanceFolders {
         }
         let unfinished = self.path.join(format!(".{id}.new"));
         remove_all(&unfinished)?;
-        fs::DirBuilder::new().mode(0o700).create(&unfinished).map_err(file("create", &unfinished))?;
-        let json = serde_json::to_vec_pretty(instance_file).expect("strings and a number can always be serialized");
-        for (name, bytes, mode) in [("instance.json", json.as_slice(), 0o644), ("disco.toml", contents.config.as_bytes(), 0o600)] {
+        fs::DirBuilder::new()
+            .mode(0o700)
+            .create(&unfinished)
+            .map_err(file("create", &unfinished))?;
+        let json = serde_json::to_vec_pretty(instance_file)
+            .expect("strings and a number can always be serialized");
+        for (name, bytes, mode) in [
+            ("instance.json", json.as_slice(), 0o644),
+            ("disco.toml", contents.config.as_bytes(), 0o600),
+        ] {
             let path = unfinished.join(name);
             process::replace(&path, bytes, mode).map_err(file("write", &path))?;
         }
@@ -162,7 +178,9 @@ impl InstanceFolders {
         loop {
             let locked = match lock(&path) {
                 Ok(locked) => locked,
-                Err(ProviderError::File { source, .. }) if source.kind() == ErrorKind::NotFound => return Ok(None),
+                Err(ProviderError::File { source, .. }) if source.kind() == ErrorKind::NotFound => {
+                    return Ok(None);
+                }
                 Err(e) => return Err(e),
             };
             let held_inode = locked.metadata().map_err(file("look at", &path))?.ino();
@@ -172,15 +190,24 @@ impl InstanceFolders {
                 Err(e) if e.kind() == ErrorKind::NotFound => return Ok(None),
                 Err(e) => return Err(file("look at", &path)(e)),
                 Ok(_) => {
-                    let instance_file = read_about(&path)?
-                        .ok_or_else(|| ProviderError::Damaged { path: path.clone(), what: "it has no instance.json".into() })?;
-                    return Ok(Some(InstanceFolder { id: id.into(), path, instance_file, _lock: locked }));
+                    let instance_file =
+                        read_about(&path)?.ok_or_else(|| ProviderError::Damaged {
+                            path: path.clone(),
+                            what: "it has no instance.json".into(),
+                        })?;
+                    return Ok(Some(InstanceFolder {
+                        id: id.into(),
+                        path,
+                        instance_file,
+                        _lock: locked,
+                    }));
                 }
             }
         }
     }
 
-    /// Reads the tombstone of an instance. Returns the instance's operation if the instance was terminated.
+    /// Reads the tombstone of an instance. Returns the instance's operation if the instance was
+    /// terminated.
     pub(crate) fn tombstone(&self, id: &str) -> Result<Option<String>, ProviderError> {
         let path = self.path.join(format!("{id}.terminated"));
         match fs::read_to_string(&path) {
@@ -193,7 +220,8 @@ impl InstanceFolders {
     /// Writes the tombstone: from now on the folder's operation is not launched again.
     pub(crate) fn mark_terminated(&self, folder: &InstanceFolder) -> Result<(), ProviderError> {
         let path = self.path.join(format!("{}.terminated", folder.id));
-        process::replace(&path, folder.instance_file.operation.as_bytes(), 0o644).map_err(file("write", &path))?;
+        process::replace(&path, folder.instance_file.operation.as_bytes(), 0o644)
+            .map_err(file("write", &path))?;
         sync(&self.path)?;
         let buried = self.ordinals(".terminated")?;
         for ordinal in buried.iter().take(buried.len().saturating_sub(TOMBSTONES_KEPT)) {
@@ -272,7 +300,9 @@ fn newest_half(path: &Path) -> io::Result<Vec<u8>> {
 fn read_about(folder: &Path) -> Result<Option<InstanceFile>, ProviderError> {
     let path = folder.join("instance.json");
     match fs::read(&path) {
-        Ok(bytes) => serde_json::from_slice(&bytes).map(Some).map_err(|e| ProviderError::Damaged { path, what: e.to_string() }),
+        Ok(bytes) => serde_json::from_slice(&bytes)
+            .map(Some)
+            .map_err(|e| ProviderError::Damaged { path, what: e.to_string() }),
         Err(e) if e.kind() == ErrorKind::NotFound => Ok(None),
         Err(e) => Err(file("read", path)(e)),
     }
@@ -293,16 +323,18 @@ fn remove_all(folder: &Path) -> Result<(), ProviderError> {
     folder::delete(folder).map_err(file("remove", folder))
 }
 
-/// Whether the instance belongs to this cluster. Normally it does, but two clusters may share a folder by mistake.
+/// Whether the instance belongs to this cluster. Normally it does, but two clusters may share a
+/// folder by mistake.
 pub(crate) fn is_of(instance_file: &InstanceFile, cluster: ClusterId) -> bool {
     instance_file.cluster == cluster.to_string()
 }
 
 /// Copies an executable in small writes.
 ///
-/// The kernel caches the data of one write in one block of memory (a folio), which can be up to 2 MiB on ext4 since Linux 6.16. A process
-/// that touches one byte of such a block maps the whole block. So large writes increase the program's resident memory: an idle daemon used
-/// 0.6 MB more when its file was copied with `fs::copy`.
+/// The kernel caches the data of one write in one block of memory (a folio), which can be up to 2
+/// MiB on ext4 since Linux 6.16. A process that touches one byte of such a block maps the whole
+/// block. So large writes increase the program's resident memory: an idle daemon used 0.6 MB more
+/// when its file was copied with `fs::copy`.
 fn copy_program(from: &Path, to: &Path) -> io::Result<()> {
     let mut source = File::open(from)?;
     let mut target = File::create_new(to)?;

@@ -1,5 +1,6 @@
-//! The `hosts` provider: machines that exist already. Only `disco` uses this provider, because nodes are installed over SSH and cannot log
-//! in to each other. The provider cannot launch, start or end machines. It only knows where they are, and whether a node answers there.
+//! The `hosts` provider: machines that exist already. Only `disco` uses this provider, because
+//! nodes are installed over SSH and cannot log in to each other. The provider cannot launch, start
+//! or end machines. It only knows where they are, and whether a node answers there.
 
 use super::{Capabilities, Drift, FirstLaunch, LaunchedInstance, Provider, ProviderError};
 use disco_model::{
@@ -14,7 +15,8 @@ use std::{
 };
 
 const KIND: &str = "hosts";
-/// How long to wait for a node to accept a connection. After this time, its machine counts as stopped.
+/// How long to wait for a node to accept a connection. After this time, its machine counts as
+/// stopped.
 const PROBE_MAX: Duration = Duration::from_millis(500);
 
 /// The listed machines, by ordinal.
@@ -37,7 +39,10 @@ impl HostsProvider {
     }
 
     fn host(&self, id: &str) -> Result<&Host, ProviderError> {
-        self.hosts.iter().find(|host| host.id == id).ok_or_else(|| ProviderError::Unknown { id: id.into() })
+        self.hosts
+            .iter()
+            .find(|host| host.id == id)
+            .ok_or_else(|| ProviderError::Unknown { id: id.into() })
     }
 }
 
@@ -65,7 +70,8 @@ impl Provider for HostsProvider {
     /// A machine whose node does not listen counts as stopped.
     fn describe(&self) -> Result<Vec<InstanceObservation>, ProviderError> {
         let states: Vec<InstanceState> = thread::scope(|scope| {
-            let probes: Vec<_> = self.hosts.iter().map(|host| scope.spawn(|| probe(&host.address))).collect();
+            let probes: Vec<_> =
+                self.hosts.iter().map(|host| scope.spawn(|| probe(&host.address))).collect();
             probes.into_iter().map(|probe| probe.join().unwrap_or(InstanceState::Stopped)).collect()
         });
         let seen = self.hosts.iter().zip(states).map(|(host, state)| InstanceObservation {
@@ -106,7 +112,8 @@ impl Provider for HostsProvider {
 
 fn probe(address: &str) -> InstanceState {
     let addresses = address.to_socket_addrs().into_iter().flatten();
-    let answers = addresses.take(4).any(|address| TcpStream::connect_timeout(&address, PROBE_MAX).is_ok());
+    let answers =
+        addresses.take(4).any(|address| TcpStream::connect_timeout(&address, PROBE_MAX).is_ok());
     if answers { InstanceState::Running } else { InstanceState::Stopped }
 }
 
@@ -119,14 +126,27 @@ mod tests {
     fn a_host_counts_as_running_if_its_node_listens_and_cannot_be_started_or_stopped() {
         let node = TcpListener::bind("127.0.0.1:0").expect("a port is free");
         let silent = TcpListener::bind("127.0.0.1:0").expect("a port is free");
-        let address_of = |listener: &TcpListener| listener.local_addr().expect("the socket is bound").to_string();
-        let hosts = [("i-1", address_of(&node)), ("i-2", address_of(&silent))].map(|(id, address)| Host { id: id.into(), address });
+        let address_of = |listener: &TcpListener| {
+            listener.local_addr().expect("the socket is bound").to_string()
+        };
+        let hosts = [("i-1", address_of(&node)), ("i-2", address_of(&silent))]
+            .map(|(id, address)| Host { id: id.into(), address });
         drop(silent);
         let provider = HostsProvider::new(hosts.to_vec());
-        let states: Vec<_> = provider.describe().expect("the provider lists the machines").into_iter().map(|seen| seen.state).collect();
+        let states: Vec<_> = provider
+            .describe()
+            .expect("the provider lists the machines")
+            .into_iter()
+            .map(|seen| seen.state)
+            .collect();
         assert_eq!(states, [InstanceState::Running, InstanceState::Stopped]);
         assert!(matches!(provider.start("i-1"), Err(ProviderError::Unsupported { .. })));
         assert!(matches!(provider.start("i-3"), Err(ProviderError::Unknown { .. })));
-        assert!(provider.launch_first(&FirstLaunch::default()).expect_err("the provider cannot create machines").is_final());
+        assert!(
+            provider
+                .launch_first(&FirstLaunch::default())
+                .expect_err("the provider cannot create machines")
+                .is_final()
+        );
     }
 }

@@ -1,11 +1,13 @@
-//! Where a cluster's machines come from: processes on this machine (`local`), EC2 (`aws`), any cloud for which there is a script
-//! (`script`), or machines that exist already (`hosts`).
+//! Where a cluster's machines come from: processes on this machine (`local`), EC2 (`aws`), any
+//! cloud for which there is a script (`script`), or machines that exist already (`hosts`).
 //!
-//! Every provider follows these rules, so that the leader can repeat a call without its effect happening twice. Each launch has a unique
-//! id, called its operation, and creates at most one instance. After that instance is terminated, a repeated launch with the same operation
-//! fails. A script's cloud may promise less: then a late or simultaneous repetition makes another machine, which the leader ends.
-//! Starting, stopping or terminating an instance that is already in that state succeeds. `tests/providers` checks each provider.
-//! [`Capabilities`] says what a provider cannot do at all.
+//! Every provider follows these rules, so that the leader can repeat a call without its effect
+//! happening twice. Each launch has a unique id, called its operation, and creates at most one
+//! instance. After that instance is terminated, a repeated launch with the same operation fails. A
+//! script's cloud may promise less: then a late or simultaneous repetition makes another machine,
+//! which the leader ends. Starting, stopping or terminating an instance that is already in that
+//! state succeeds. `tests/providers` checks each provider. [`Capabilities`] says what a provider
+//! cannot do at all.
 
 #![warn(unreachable_pub)]
 
@@ -33,37 +35,44 @@ use disco_model::{
 };
 use std::{collections::BTreeMap, io, path::PathBuf};
 
-/// Creates, starts and ends the instances of one cluster. All calls block: they start processes or wait for an answer.
+/// Creates, starts and ends the instances of one cluster. All calls block: they start processes or
+/// wait for an answer.
 pub trait Provider: Send + Sync {
     /// `local`, `aws`, `script` or `hosts`.
     fn kind(&self) -> &'static str;
 
     fn capabilities(&self) -> Capabilities;
 
-    /// Launches the instance that originates the cluster: ordinal 1, operation 0 of epoch 0. Only `disco` calls this.
+    /// Launches the instance that originates the cluster: ordinal 1, operation 0 of epoch 0. Only
+    /// `disco` calls this.
     ///
     /// # Errors
     /// As [`Provider::launch`].
     fn launch_first(&self, first: &FirstLaunch) -> Result<LaunchedInstance, ProviderError>;
 
-    /// Creates and starts an instance, once per operation. A repeated call continues where the last one stopped, or has nothing left to do.
+    /// Creates and starts an instance, once per operation. A repeated call continues where the last
+    /// one stopped, or has nothing left to do.
     ///
     /// # Errors
-    /// The operation's instance was terminated, another launch has this ordinal, or the provider fails.
+    /// The operation's instance was terminated, another launch has this ordinal, or the provider
+    /// fails.
     fn launch(&self, request: &LaunchRequest) -> Result<LaunchedInstance, ProviderError>;
 
-    /// All instances of this cluster, by ordinal, running or not. A new instance may be missing for a while.
+    /// All instances of this cluster, by ordinal, running or not. A new instance may be missing for
+    /// a while.
     ///
     /// # Errors
     /// The provider does not answer.
     fn describe(&self) -> Result<Vec<InstanceObservation>, ProviderError>;
 
-    /// Whether an instance's daemon accepts connections but does not answer. The check takes some seconds.
+    /// Whether an instance's daemon accepts connections but does not answer. The check takes some
+    /// seconds.
     fn hangs(&self, _id: &str) -> bool {
         false
     }
 
-    /// Whether an instance that is not listed is known to have ended. Some clouds leave no trace of it in their lists.
+    /// Whether an instance that is not listed is known to have ended. Some clouds leave no trace of
+    /// it in their lists.
     fn is_gone(&self, _id: &str) -> bool {
         false
     }
@@ -86,13 +95,15 @@ pub trait Provider: Send + Sync {
     /// The instance does not end.
     fn terminate(&self, id: &str) -> Result<(), ProviderError>;
 
-    /// Moves the cluster's public address to the first of these instances, unless one of them already has the address.
+    /// Moves the cluster's public address to the first of these instances, unless one of them
+    /// already has the address.
     ///
     /// # Errors
     /// There is no such address or instance, or the provider cannot move addresses.
     fn attach(&self, ids: &[String], address: &str) -> Result<AddressLocation, ProviderError>;
 
-    /// Carries out one step for the disk of a volume, as far as that is possible without waiting. A call may be repeated.
+    /// Carries out one step for the disk of a volume, as far as that is possible without waiting. A
+    /// call may be repeated.
     ///
     /// # Errors
     /// The provider has no disks, refuses the change, or does not answer.
@@ -100,14 +111,16 @@ pub trait Provider: Send + Sync {
         Err(ProviderError::Unsupported { kind: self.kind(), what: "create disks" })
     }
 
-    /// Lists the changes that were made outside of Disco to the resources that the launch `parameters` name.
+    /// Lists the changes that were made outside of Disco to the resources that the launch
+    /// `parameters` name.
     ///
     /// # Errors
     /// The provider does not answer.
     fn drift(&self, parameters: &BTreeMap<String, String>) -> Result<Vec<Drift>, ProviderError>;
 }
 
-/// The operations that a provider supports. Everything else fails with [`ProviderError::Unsupported`].
+/// The operations that a provider supports. Everything else fails with
+/// [`ProviderError::Unsupported`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Capabilities {
     /// It can create machines, and end them for good.
@@ -145,7 +158,8 @@ pub struct Drift {
     pub detail: String,
 }
 
-/// The operation (launch id) of the first instance. It differs from every other operation, because no log entry has index 0.
+/// The operation (launch id) of the first instance. It differs from every other operation, because
+/// no log entry has index 0.
 pub fn first_operation(cluster: ClusterId) -> OperationId {
     OperationId { cluster, epoch: 0, index: 0 }
 }
@@ -154,15 +168,19 @@ pub fn first_operation(cluster: ClusterId) -> OperationId {
 pub fn carry_out(provider: &dyn Provider, call: &ProviderCall) -> ProviderResult {
     let done = |result: Result<(), ProviderError>| result.map(|()| ProviderResult::Done);
     let outcome = match call {
-        ProviderCall::Launch(request) => {
-            provider.launch(request).map(|l| ProviderResult::Launched { operation: l.operation, id: l.id, address: l.address })
-        }
+        ProviderCall::Launch(request) => provider.launch(request).map(|l| {
+            ProviderResult::Launched { operation: l.operation, id: l.id, address: l.address }
+        }),
         ProviderCall::Describe { silent } => provider.describe().map(|mut seen| {
             let hangs = |seen: &&mut InstanceObservation| {
-                seen.state == InstanceState::Running && silent.contains(&seen.id) && provider.hangs(&seen.id)
+                seen.state == InstanceState::Running
+                    && silent.contains(&seen.id)
+                    && provider.hangs(&seen.id)
             };
             seen.iter_mut().filter(hangs).for_each(|seen| seen.state = InstanceState::Stopped);
-            let gone = silent.iter().filter(|id| !seen.iter().any(|seen| seen.id == **id) && provider.is_gone(id));
+            let gone = silent
+                .iter()
+                .filter(|id| !seen.iter().any(|seen| seen.id == **id) && provider.is_gone(id));
             let ended = |id: &String| InstanceObservation {
                 id: id.clone(),
                 operation: None,
@@ -178,10 +196,15 @@ pub fn carry_out(provider: &dyn Provider, call: &ProviderCall) -> ProviderResult
         ProviderCall::Start { id } => done(provider.start(id)),
         ProviderCall::Stop { id } => done(provider.stop(id)),
         ProviderCall::Terminate { id } => done(provider.terminate(id)),
-        ProviderCall::Attach { ids, address } => provider.attach(ids, address).map(ProviderResult::Attached),
+        ProviderCall::Attach { ids, address } => {
+            provider.attach(ids, address).map(ProviderResult::Attached)
+        }
         ProviderCall::Disk(call) => provider.disk(call).map(ProviderResult::Disk),
     };
-    outcome.unwrap_or_else(|e| ProviderResult::Failed { final_: e.is_final(), why: e.remedy().unwrap_or_else(|| with_causes(&e)) })
+    outcome.unwrap_or_else(|e| ProviderResult::Failed {
+        final_: e.is_final(),
+        why: e.remedy().unwrap_or_else(|| with_causes(&e)),
+    })
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -218,13 +241,21 @@ pub enum ProviderError {
 }
 
 impl ProviderError {
-    /// Returns one sentence of advice for the user, for errors whose original message gives no advice.
+    /// Returns one sentence of advice for the user, for errors whose original message gives no
+    /// advice.
     fn remedy(&self) -> Option<String> {
         match self {
-            ProviderError::Cloud { what, source, .. } if aws::is_launch(what) => aws::remedy(source),
-            ProviderError::Cloud { what, .. } if aws::is_about_disks(what) && aws::is_denied(self) => Some(format!(
-                "the nodes' role may not {what}: run `disco apply` in the folder with client.js; if that names a role, see docs/aws.md"
-            )),
+            ProviderError::Cloud { what, source, .. } if aws::is_launch(what) => {
+                aws::remedy(source)
+            }
+            ProviderError::Cloud { what, .. }
+                if aws::is_about_disks(what) && aws::is_denied(self) =>
+            {
+                Some(format!(
+                    "the nodes' role may not {what}: run `disco apply` in the folder with \
+                     client.js; if that names a role, see docs/aws.md"
+                ))
+            }
             _ => None,
         }
     }
@@ -247,7 +278,10 @@ impl ProviderError {
 }
 
 /// For `map_err`: the operation that failed, and on which path.
-fn file(operation: &'static str, path: impl Into<PathBuf>) -> impl FnOnce(io::Error) -> ProviderError {
+fn file(
+    operation: &'static str,
+    path: impl Into<PathBuf>,
+) -> impl FnOnce(io::Error) -> ProviderError {
     let path = path.into();
     move |source| ProviderError::File { operation, path, source }
 }

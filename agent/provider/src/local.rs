@@ -1,11 +1,14 @@
 //! The `local` provider: an instance is a detached `discod` on a loopback address of its own.
 //!
-//! The instance outlives the process that started it. To start it, we run `discod --detach --await-record --config F`: that command forks,
-//! prints the child's pid and exits. The child waits for one byte, which we send after we have written its `pid` file. If we die before
-//! that, the child reads EOF instead, and exits. So no instance ever runs without a `pid` file.
+//! The instance outlives the process that started it. To start it, we run
+//! `discod --detach --await-record --config F`: that command forks, prints the child's pid and
+//! exits. The child waits for one byte, which we send after we have written its `pid` file. If we
+//! die before that, the child reads EOF instead, and exits. So no instance ever runs without a
+//! `pid` file.
 
 use super::{
-    Capabilities, Drift, FirstLaunch, LaunchedInstance, Provider, ProviderError, file, first_operation,
+    Capabilities, Drift, FirstLaunch, LaunchedInstance, Provider, ProviderError, file,
+    first_operation,
     folder::{self, FolderContents, InstanceFile, InstanceFolder, InstanceFolders},
 };
 use disco_model::{
@@ -35,12 +38,14 @@ use std::{
 
 /// The time between SIGTERM and SIGKILL.
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long to wait for a daemon's first bytes on a new connection. This is enough for a working daemon, even on a busy machine.
+/// How long to wait for a daemon's first bytes on a new connection. This is enough for a working
+/// daemon, even on a busy machine.
 const ANSWERS_WITHIN: Duration = Duration::from_secs(5);
 /// How many addresses share their first three octets.
 const PER_NET: u32 = 250;
 
-/// Creates, starts and ends the instances of one project folder. All calls block: they start processes and wait for them.
+/// Creates, starts and ends the instances of one project folder. All calls block: they start
+/// processes and wait for them.
 #[derive(Debug, Clone)]
 pub struct LocalProvider {
     root: PathBuf,
@@ -52,8 +57,8 @@ pub struct LocalProvider {
     newest: PathBuf,
 }
 
-/// The address of an instance, of the form `127.a.b.c`. The octets `a` (64 to 254) and `b` depend on the cluster's id, so that several
-/// clusters can run side by side.
+/// The address of an instance, of the form `127.a.b.c`. The octets `a` (64 to 254) and `b` depend
+/// on the cluster's id, so that several clusters can run side by side.
 pub fn address_of(cluster: ClusterId, ordinal: u32) -> String {
     // Cluster ids are random, so a simple remainder is evenly distributed.
     let a = 64 + cluster.0 % 191;
@@ -64,19 +69,39 @@ pub fn address_of(cluster: ClusterId, ordinal: u32) -> String {
 
 impl LocalProvider {
     /// `root` is the project's `.disco` folder. New instances get a copy of `program`, a `discod`.
-    pub fn new(root: PathBuf, cluster: ClusterId, cluster_name: String, program: PathBuf) -> LocalProvider {
-        // Instances run in `/`, so the path must be absolute. Also resolve `..`, because an instance's configuration gives the root as
-        // `../..` from the instance's folder. Otherwise the path would grow each time one instance starts another.
-        let root = std::fs::canonicalize(&root).or_else(|_| std::path::absolute(&root)).unwrap_or(root);
-        LocalProvider { instances: InstanceFolders::in_project(&root), root, cluster, cluster_name, newest: program.clone(), program }
+    pub fn new(
+        root: PathBuf,
+        cluster: ClusterId,
+        cluster_name: String,
+        program: PathBuf,
+    ) -> LocalProvider {
+        // Instances run in `/`, so the path must be absolute. Also resolve `..`, because an
+        // instance's configuration gives the root as `../..` from the instance's folder. Otherwise
+        // the path would grow each time one instance starts another.
+        let root =
+            std::fs::canonicalize(&root).or_else(|_| std::path::absolute(&root)).unwrap_or(root);
+        LocalProvider {
+            instances: InstanceFolders::in_project(&root),
+            root,
+            cluster,
+            cluster_name,
+            newest: program.clone(),
+            program,
+        }
     }
 
-    /// For a provider inside `discod`, which may run a newer program than the one that it gives to new instances.
+    /// For a provider inside `discod`, which may run a newer program than the one that it gives to
+    /// new instances.
     pub fn in_daemon(self) -> LocalProvider {
         LocalProvider { newest: "/proc/self/exe".into(), ..self }
     }
 
-    fn launch_as(&self, operation: OperationId, ordinal: u32, mut config: toml::Table) -> Result<LaunchedInstance, ProviderError> {
+    fn launch_as(
+        &self,
+        operation: OperationId,
+        ordinal: u32,
+        mut config: toml::Table,
+    ) -> Result<LaunchedInstance, ProviderError> {
         let id = folder::id_of(ordinal);
         let address = address_of(self.cluster, ordinal);
         for (key, value) in [
@@ -92,11 +117,24 @@ impl LocalProvider {
             config.insert(key.into(), value.into());
         }
         let provider = [("kind", "local"), ("root", "../.."), ("binary", "discod")];
-        config.insert("provider".into(), toml::Value::Table(provider.map(|(k, v)| (k.to_owned(), v.into())).into_iter().collect()));
+        config.insert(
+            "provider".into(),
+            toml::Value::Table(
+                provider.map(|(k, v)| (k.to_owned(), v.into())).into_iter().collect(),
+            ),
+        );
 
-        let instance_file =
-            InstanceFile { operation: operation.to_string(), ordinal, address: address.clone(), cluster: self.cluster.to_string() };
-        self.instances.make(&FolderContents { instance_file, program: &self.program, config: config.to_string() })?;
+        let instance_file = InstanceFile {
+            operation: operation.to_string(),
+            ordinal,
+            address: address.clone(),
+            cluster: self.cluster.to_string(),
+        };
+        self.instances.make(&FolderContents {
+            instance_file,
+            program: &self.program,
+            config: config.to_string(),
+        })?;
         self.start(&id)?;
         Ok(LaunchedInstance { operation, id, address })
     }
@@ -105,45 +143,65 @@ impl LocalProvider {
         ProcessRecord::read(&folder.pid()).map_err(file("read", folder.pid()))
     }
 
-    /// Ends the instance's process and its tasks, because stopping a real machine would also end both.
+    /// Ends the instance's process and its tasks, because stopping a real machine would also end
+    /// both.
     fn end(&self, folder: &InstanceFolder) -> Result<(), ProviderError> {
         let process = self.process_of(folder)?;
         let own = process.as_ref().filter(|process| process.is_ours());
-        // End the daemon first, so that it cannot start a task while we end the tasks. If we are that daemon, we end ourselves last.
+        // End the daemon first, so that it cannot start a task while we end the tasks. If we are
+        // that daemon, we end ourselves last.
         if let (Some(process), None) = (&process, own) {
-            process.end(STOP_TIMEOUT).map_err(|source| ProviderError::End { id: folder.id.clone(), pid: process.pid, source })?;
+            process.end(STOP_TIMEOUT).map_err(|source| ProviderError::End {
+                id: folder.id.clone(),
+                pid: process.pid,
+                source,
+            })?;
         }
         let tasks = folder.tasks();
         if tasks.exists() {
             self.ask_runner(folder, "--end", &tasks).map_err(file("end the tasks of", tasks))?;
         }
         match own {
-            Some(process) => process.ask_to_end().map_err(|source| ProviderError::End { id: folder.id.clone(), pid: process.pid, source }),
+            Some(process) => process.ask_to_end().map_err(|source| ProviderError::End {
+                id: folder.id.clone(),
+                pid: process.pid,
+                source,
+            }),
             None => Ok(()),
         }
     }
 
-    /// Empties and unmounts the device of the instance's volumes, if it has one, and removes the instance's folder.
+    /// Empties and unmounts the device of the instance's volumes, if it has one, and removes the
+    /// instance's folder.
     fn remove(&self, folder: &InstanceFolder) -> Result<(), ProviderError> {
         let volumes = folder.tasks().join(VOLUMES);
         if disco_os::folder::is_mount_point(&volumes).map_err(file("look at", &volumes))? {
-            self.ask_runner(folder, "--release", &volumes).map_err(file("empty and unmount", volumes))?;
+            self.ask_runner(folder, "--release", &volumes)
+                .map_err(file("empty and unmount", volumes))?;
         }
         self.instances.remove(folder)
     }
 
-    /// Runs `discod runner FLAG PATH`. Only the runner knows the records of tasks and what they hold on the machine.
+    /// Runs `discod runner FLAG PATH`. Only the runner knows the records of tasks and what they
+    /// hold on the machine.
     fn ask_runner(&self, folder: &InstanceFolder, flag: &str, path: &Path) -> io::Result<()> {
-        // The instance's own copy may be older than its records, because an upgrade does not replace that file.
+        // The instance's own copy may be older than its records, because an upgrade does not
+        // replace that file.
         let program = if self.newest.is_file() { self.newest.clone() } else { folder.program() };
         let mut command = Command::new(program);
-        command.args(["runner", flag]).arg(path).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::piped());
+        command
+            .args(["runner", flag])
+            .arg(path)
+            .stdin(Stdio::null())
+            .stdout(Stdio::null())
+            .stderr(Stdio::piped());
         let ended = probe::spawn_new(&mut command)?.wait_with_output()?;
         if ended.status.success() {
             return Ok(());
         }
         Err(io::Error::other(format!(
-            "`discod runner {flag}` ended with {}: {}; it needs the `discod` of this release, beside `disco` or named by --discod",
+            "`discod runner {flag}` ended with {}: {}; it needs the `discod` of this release, \
+             beside `disco` or named by --discod",
             ended.status,
             String::from_utf8_lossy(&ended.stderr).trim()
         )))
@@ -189,7 +247,11 @@ impl Provider for LocalProvider {
             let pid = self.instances.path_of(&id).join("pid");
             let state = match ProcessRecord::read(&pid).map_err(file("read", &pid))? {
                 None => InstanceState::Pending,
-                Some(process) if process.alive().map_err(file("look for the process of", &pid))? => InstanceState::Running,
+                Some(process)
+                    if process.alive().map_err(file("look for the process of", &pid))? =>
+                {
+                    InstanceState::Running
+                }
                 Some(_) => InstanceState::Stopped,
             };
             // All instances share this machine's memory, so there is no size to report for each.
@@ -211,27 +273,39 @@ impl Provider for LocalProvider {
     }
 
     fn start(&self, id: &str) -> Result<(), ProviderError> {
-        let folder = self.instances.open(id)?.ok_or_else(|| ProviderError::Unknown { id: id.into() })?;
+        let folder =
+            self.instances.open(id)?.ok_or_else(|| ProviderError::Unknown { id: id.into() })?;
         if let Some(operation) = self.instances.tombstone(id)? {
             return Err(ProviderError::Terminated { operation });
         }
         if let Some(process) = self.process_of(&folder)?
-            && let Some(running) = process.hold().map_err(file("look for the process of", folder.pid()))?
+            && let Some(running) =
+                process.hold().map_err(file("look for the process of", folder.pid()))?
         {
             if !self.hangs(id) {
                 return Ok(());
             }
-            // A process that hangs does not handle SIGTERM. Its tasks continue, and the new process finds them.
-            log::warn!("process {} of {id} does not answer: killing it and starting it again", process.pid);
+            // A process that hangs does not handle SIGTERM. Its tasks continue, and the new process
+            // finds them.
+            log::warn!(
+                "process {} of {id} does not answer: killing it and starting it again",
+                process.pid
+            );
             let killed = running.signal(SIGKILL).and_then(|_| running.wait(STOP_TIMEOUT));
-            killed.map_err(|source| ProviderError::End { id: id.into(), pid: process.pid, source })?;
+            killed.map_err(|source| ProviderError::End {
+                id: id.into(),
+                pid: process.pid,
+                source,
+            })?;
         }
         let log = folder.log()?;
-        spawn(&folder, log).map_err(|source| ProviderError::Start { path: folder.program(), source })
+        spawn(&folder, log)
+            .map_err(|source| ProviderError::Start { path: folder.program(), source })
     }
 
     fn stop(&self, id: &str) -> Result<(), ProviderError> {
-        let folder = self.instances.open(id)?.ok_or_else(|| ProviderError::Unknown { id: id.into() })?;
+        let folder =
+            self.instances.open(id)?.ok_or_else(|| ProviderError::Unknown { id: id.into() })?;
         self.end(&folder)
     }
 
@@ -240,8 +314,8 @@ impl Provider for LocalProvider {
         // Write the tombstone first: from now on a repeated launch is refused, even if we die now.
         self.instances.mark_terminated(&folder)?;
         if self.process_of(&folder)?.is_some_and(|process| process.is_ours()) {
-            // A daemon cannot wait for its own exit, so it only sends itself SIGTERM. The next leader repeats this call from another
-            // process, and then removes the folder.
+            // A daemon cannot wait for its own exit, so it only sends itself SIGTERM. The next
+            // leader repeats this call from another process, and then removes the folder.
             return self.end(&folder);
         }
         self.end(&folder)?;
@@ -259,13 +333,15 @@ impl Provider for LocalProvider {
     }
 }
 
-/// Whether a daemon's socket accepts connections but then sends nothing. An HTTP/2 server sends its settings without waiting for a request
-/// (RFC 9113, 3.4), so we need not send a request.
+/// Whether a daemon's socket accepts connections but then sends nothing. An HTTP/2 server sends its
+/// settings without waiting for a request (RFC 9113, 3.4), so we need not send a request.
 fn hangs(socket: &Path) -> bool {
     // If nothing listens, the daemon is still starting, or already ending.
     let Ok(path) = SocketPath::of(socket) else { return false };
     block_on(async {
-        let Ok(mut stream) = Async::<UnixStream>::connect(path.as_path()).await else { return false };
+        let Ok(mut stream) = Async::<UnixStream>::connect(path.as_path()).await else {
+            return false;
+        };
         let answers = async {
             let _ = stream.read(&mut [0]).await;
             false
@@ -278,18 +354,25 @@ fn hangs(socket: &Path) -> bool {
     })
 }
 
-/// Starts the folder's program, as described at the top of this file. On return, the process is recorded and running.
+/// Starts the folder's program, as described at the top of this file. On return, the process is
+/// recorded and running.
 fn spawn(folder: &InstanceFolder, log: std::fs::File) -> io::Result<()> {
     let mut command = Command::new(folder.program());
-    // Environment variables override the configuration file, so this process's `DISCO_` variables would configure the new instance. Remove
-    // them, except the one with the log filter.
-    for (name, _) in std::env::vars_os().filter(|(name, _)| name.as_encoded_bytes().starts_with(b"DISCO_") && name != "DISCO_LOG") {
+    // Environment variables override the configuration file, so this process's `DISCO_` variables
+    // would configure the new instance. Remove them, except the one with the log filter.
+    for (name, _) in std::env::vars_os()
+        .filter(|(name, _)| name.as_encoded_bytes().starts_with(b"DISCO_") && name != "DISCO_LOG")
+    {
         command.env_remove(name);
     }
-    // glibc caches the stacks of finished threads and small freed blocks, which costs up to 1 MB on a node with many tasks. This variable
-    // turns the caches off, and the node's other processes inherit it. Release builds use musl, which has no such caches.
+    // glibc caches the stacks of finished threads and small freed blocks, which costs up to 1 MB on
+    // a node with many tasks. This variable turns the caches off, and the node's other processes
+    // inherit it. Release builds use musl, which has no such caches.
     if std::env::var_os("GLIBC_TUNABLES").is_none() {
-        command.env("GLIBC_TUNABLES", "glibc.pthread.stack_cache_size=0:glibc.malloc.tcache_count=0:glibc.malloc.mxfast=0");
+        command.env(
+            "GLIBC_TUNABLES",
+            "glibc.pthread.stack_cache_size=0:glibc.malloc.tcache_count=0:glibc.malloc.mxfast=0",
+        );
     }
     command.args(["--detach", "--await-record", "--config"]).arg(folder.config()).current_dir("/");
     command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(log);
@@ -297,7 +380,8 @@ fn spawn(folder: &InstanceFolder, log: std::fs::File) -> io::Result<()> {
     let go = starter.stdin.take();
     let said = starter.stdout.take();
     let mut line = String::new();
-    // The child keeps this pipe open for a moment, so read one line instead of waiting for EOF. The limit of 32 bytes is enough for a pid.
+    // The child keeps this pipe open for a moment, so read one line instead of waiting for EOF. The
+    // limit of 32 bytes is enough for a pid.
     let read = BufReader::new(said.expect("the stream is a pipe").take(32)).read_line(&mut line);
     let status = starter.wait()?;
     read?;
@@ -305,8 +389,10 @@ fn spawn(folder: &InstanceFolder, log: std::fs::File) -> io::Result<()> {
     if !status.success() {
         return Err(failed(format!("it ended with {status}")));
     }
-    let pid: u32 = line.trim().parse().map_err(|_| failed(format!("it printed {line:?}, not a pid")))?;
-    let process = ProcessRecord::of(pid)?.ok_or_else(|| failed(format!("process {pid} ended at once")))?;
+    let pid: u32 =
+        line.trim().parse().map_err(|_| failed(format!("it printed {line:?}, not a pid")))?;
+    let process =
+        ProcessRecord::of(pid)?.ok_or_else(|| failed(format!("process {pid} ended at once")))?;
     process.write(&folder.pid())?;
     go.expect("the stream is a pipe").write_all(b"\n")
 }

@@ -1,9 +1,13 @@
 //! Machines of any cloud, through the functions of a script (docs/clouds.md).
 //!
-//! A script only translates calls into requests. This module does what every script would otherwise have to get right: it looks for a
-//! machine before it launches one, checks each list, and makes repeated calls harmless.
+//! A script only translates calls into requests. This module does what every script would otherwise
+//! have to get right: it looks for a machine before it launches one, checks each list, and makes
+//! repeated calls harmless.
 
-use super::{Capabilities, Drift, FirstLaunch, LaunchedInstance, Provider, ProviderError, aws, first_operation};
+use super::{
+    Capabilities, Drift, FirstLaunch, LaunchedInstance, Provider, ProviderError, aws,
+    first_operation,
+};
 use disco_model::{
     base::{
         ids::{ClusterId, OperationId},
@@ -22,8 +26,10 @@ use std::{
 /// The launch parameter with the JSON that the script's `check` and `set_up` have returned.
 pub const SETTINGS: &str = "settings";
 
-/// Calls a function of the script with these arguments, and blocks. `None`: the script does not export it.
-pub type ScriptCaller = Box<dyn Fn(&str, Vec<Value>) -> Result<Option<Value>, FunctionError> + Send + Sync>;
+/// Calls a function of the script with these arguments, and blocks. `None`: the script does not
+/// export it.
+pub type ScriptCaller =
+    Box<dyn Fn(&str, Vec<Value>) -> Result<Option<Value>, FunctionError> + Send + Sync>;
 
 /// The error of whatever runs the script, which this crate does not know.
 pub type FunctionError = Box<dyn std::error::Error + Send + Sync>;
@@ -42,16 +48,26 @@ pub fn section() -> toml::Table {
 }
 
 impl ScriptProvider {
-    pub fn new(functions: ScriptCaller, cluster: ClusterId, own_address: Option<String>) -> ScriptProvider {
+    pub fn new(
+        functions: ScriptCaller,
+        cluster: ClusterId,
+        own_address: Option<String>,
+    ) -> ScriptProvider {
         ScriptProvider { functions, cluster, own_address }
     }
 
     fn optional(&self, function: &str, args: Vec<Value>) -> Result<Option<Value>, ProviderError> {
-        (self.functions)(function, args).map_err(|error| ProviderError::Answer { what: error.to_string() })
+        (self.functions)(function, args)
+            .map_err(|error| ProviderError::Answer { what: error.to_string() })
     }
 
     /// `what`: what the provider cannot do without this function.
-    fn call(&self, function: &str, args: Vec<Value>, what: &'static str) -> Result<Value, ProviderError> {
+    fn call(
+        &self,
+        function: &str,
+        args: Vec<Value>,
+        what: &'static str,
+    ) -> Result<Value, ProviderError> {
         self.optional(function, args)?.ok_or(ProviderError::Unsupported { kind: self.kind(), what })
     }
 
@@ -61,12 +77,15 @@ impl ScriptProvider {
         parameters: &BTreeMap<String, String>,
         user_data: impl FnOnce() -> Result<String, ProviderError>,
     ) -> Result<LaunchedInstance, ProviderError> {
-        let is_it = |seen: &InstanceObservation| seen.operation == Some(operation) && seen.state != InstanceState::Terminated;
+        let is_it = |seen: &InstanceObservation| {
+            seen.operation == Some(operation) && seen.state != InstanceState::Terminated
+        };
         if let Some(seen) = self.describe()?.into_iter().find(is_it) {
             return Ok(LaunchedInstance { operation, id: seen.id, address: seen.address });
         }
         let text = parameters.get(SETTINGS).cloned().unwrap_or_default();
-        let settings: Value = serde_json::from_str(&text).map_err(|_| ProviderError::Parameter { name: SETTINGS, value: text })?;
+        let settings: Value = serde_json::from_str(&text)
+            .map_err(|_| ProviderError::Parameter { name: SETTINGS, value: text })?;
         let launch = json!({ "operation": operation.to_string(), "user_data": user_data()?, "settings": settings });
         let answer = self.call("launch", vec![launch], "launch machines")?;
         if let Some(why) = answer["refused"].as_str() {
@@ -80,29 +99,43 @@ impl ScriptProvider {
     }
 
     /// Calls `start` or `stop`, unless the machine is in one of the states `reached`.
-    fn switch(&self, id: &str, function: &str, what: &'static str, reached: [InstanceState; 2]) -> Result<(), ProviderError> {
+    fn switch(
+        &self,
+        id: &str,
+        function: &str,
+        what: &'static str,
+        reached: [InstanceState; 2],
+    ) -> Result<(), ProviderError> {
         match self.describe()?.into_iter().find(|seen| seen.id == id) {
             None => Err(ProviderError::Unknown { id: id.to_owned() }),
-            Some(seen) if seen.state == InstanceState::Terminated => Err(ProviderError::Ended { id: seen.id }),
+            Some(seen) if seen.state == InstanceState::Terminated => {
+                Err(ProviderError::Ended { id: seen.id })
+            }
             Some(seen) if reached.contains(&seen.state) => Ok(()),
             Some(_) => self.call(function, vec![id.into()], what).map(drop),
         }
     }
 
-    /// Shell code that sets the variables of the user data. The cluster knows the instance of a node from its launch.
+    /// Shell code that sets the variables of the user data. The cluster knows the instance of a
+    /// node from its launch.
     fn identify(&self, request: &LaunchRequest) -> Result<String, ProviderError> {
         let command = match self.optional("address_command", Vec::new())? {
             Some(Value::String(command)) => command,
             Some(_) => return Err(wrong("address_command", "it is not a string".into())),
             None => {
-                let seed = request.parameters.get(SEEDS).and_then(|seeds| seeds.split(',').next()?.parse::<SocketAddr>().ok());
-                let seed = seed.ok_or(ProviderError::Parameter { name: SEEDS, value: String::new() })?;
+                let seed = request
+                    .parameters
+                    .get(SEEDS)
+                    .and_then(|seeds| seeds.split(',').next()?.parse::<SocketAddr>().ok());
+                let seed =
+                    seed.ok_or(ProviderError::Parameter { name: SEEDS, value: String::new() })?;
                 format!("ip -o route get {} | sed -n 's/.* src \\([^ ]*\\).*/\\1/p'", seed.ip())
             }
         };
         Ok(format!(
-            "own_address() (\n{command}\n)\nuntil address=$(own_address) && [ -n \"$address\" ]; do say 'no address yet'; sleep 2; done\n\
-             case $address in *:*) address=[$address] ;; esac\naddress=$address:{PORT}\ninstance=\nzone="
+            "own_address() (\n{command}\n)\nuntil address=$(own_address) && [ -n \"$address\" ]; \
+             do say 'no address yet'; sleep 2; done\ncase $address in *:*) address=[$address] ;; \
+             esac\naddress=$address:{PORT}\ninstance=\nzone="
         ))
     }
 }
@@ -118,25 +151,41 @@ impl Provider for ScriptProvider {
     }
 
     fn launch_first(&self, first: &FirstLaunch) -> Result<LaunchedInstance, ProviderError> {
-        self.find_or_launch(first_operation(self.cluster), &first.parameters, || Ok(first.user_data.clone()))
+        self.find_or_launch(first_operation(self.cluster), &first.parameters, || {
+            Ok(first.user_data.clone())
+        })
     }
 
     fn launch(&self, request: &LaunchRequest) -> Result<LaunchedInstance, ProviderError> {
-        let user_data = || aws::of_any_cloud(self.cluster, request, section(), &self.identify(request)?);
+        let user_data =
+            || aws::of_any_cloud(self.cluster, request, section(), &self.identify(request)?);
         self.find_or_launch(request.operation, &request.parameters, user_data)
     }
 
     fn describe(&self) -> Result<Vec<InstanceObservation>, ProviderError> {
         let answer = self.call("list", Vec::new(), "list machines")?;
         let listed = answer.as_array().ok_or_else(|| wrong("list", "it is not an array".into()))?;
-        let mut seen = listed.iter().map(machine).collect::<Result<Vec<_>, _>>().map_err(|why| wrong("list", why))?;
-        // `disco destroy` ends whatever is listed, so a script with a wrong filter must not put another cluster in danger.
-        seen.retain(|seen| seen.operation.is_some_and(|operation| operation.cluster == self.cluster));
+        let mut seen = listed
+            .iter()
+            .map(machine)
+            .collect::<Result<Vec<_>, _>>()
+            .map_err(|why| wrong("list", why))?;
+        // `disco destroy` ends whatever is listed, so a script with a wrong filter must not put
+        // another cluster in danger.
+        seen.retain(|seen| {
+            seen.operation.is_some_and(|operation| operation.cluster == self.cluster)
+        });
         seen.sort_by_key(|seen| (seen.operation, seen.id.clone()));
         // Pages overlap if a machine is added between two requests.
         seen.dedup_by(|a, b| a.id == b.id);
-        match self.own_address.as_ref().filter(|own| !seen.iter().any(|seen| seen.address == **own)) {
-            Some(own) => Err(wrong("list", format!("it lacks the leader's own machine ({own}); is the token of another project?"))),
+        match self.own_address.as_ref().filter(|own| !seen.iter().any(|seen| seen.address == **own))
+        {
+            Some(own) => Err(wrong(
+                "list",
+                format!(
+                    "it lacks the leader's own machine ({own}); is the token of another project?"
+                ),
+            )),
             None => Ok(seen),
         }
     }
@@ -147,20 +196,33 @@ impl Provider for ScriptProvider {
     }
 
     fn start(&self, id: &str) -> Result<(), ProviderError> {
-        self.switch(id, "start", "start machines without a function `start`", [InstanceState::Pending, InstanceState::Running])
+        self.switch(
+            id,
+            "start",
+            "start machines without a function `start`",
+            [InstanceState::Pending, InstanceState::Running],
+        )
     }
 
     fn stop(&self, id: &str) -> Result<(), ProviderError> {
-        self.switch(id, "stop", "stop machines without a function `stop`", [InstanceState::Stopping, InstanceState::Stopped])
+        self.switch(
+            id,
+            "stop",
+            "stop machines without a function `stop`",
+            [InstanceState::Stopping, InstanceState::Stopped],
+        )
     }
 
     fn terminate(&self, id: &str) -> Result<(), ProviderError> {
-        // With the token of another project every machine seems to have ended. The list shows whether the token is the right one.
+        // With the token of another project every machine seems to have ended. The list shows
+        // whether the token is the right one.
         if self.own_address.is_some() {
             self.describe()?;
         }
         // Not `Unsupported`: after a final error, the leader takes the machine for ended.
-        let missing = || ProviderError::Answer { what: "the provider's script has no function `terminate`".into() };
+        let missing = || ProviderError::Answer {
+            what: "the provider's script has no function `terminate`".into(),
+        };
         self.optional("terminate", vec![id.into()])?.map(drop).ok_or_else(missing)
     }
 
@@ -174,31 +236,48 @@ impl Provider for ScriptProvider {
 }
 
 fn wrong(function: &str, why: String) -> ProviderError {
-    ProviderError::Answer { what: format!("the result of {function}() in the provider's script is wrong: {why}") }
+    ProviderError::Answer {
+        what: format!("the result of {function}() in the provider's script is wrong: {why}"),
+    }
 }
 
 /// Reads a machine as a script describes it.
 fn machine(value: &Value) -> Result<InstanceObservation, String> {
-    let is_id =
-        |id: &&str| (1..=NAME_BYTES_MAX).contains(&id.len()) && id.bytes().all(|b| b.is_ascii_alphanumeric() || b"._-".contains(&b));
-    let id = value["id"].as_str().filter(is_id).ok_or("a machine needs an `id`, a string of 1 to 64 of A-Z a-z 0-9 . _ -")?;
+    let is_id = |id: &&str| {
+        (1..=NAME_BYTES_MAX).contains(&id.len())
+            && id.bytes().all(|b| b.is_ascii_alphanumeric() || b"._-".contains(&b))
+    };
+    let id = value["id"]
+        .as_str()
+        .filter(is_id)
+        .ok_or("a machine needs an `id`, a string of 1 to 64 of A-Z a-z 0-9 . _ -")?;
     let needs = |what: &str| format!("machine {id} needs {what}");
-    let operation = value["operation"].as_str().and_then(|text| text.parse().ok()).ok_or_else(|| needs("the `operation` of its launch"))?;
-    let states =
-        [InstanceState::Pending, InstanceState::Running, InstanceState::Stopping, InstanceState::Stopped, InstanceState::Terminated];
+    let operation = value["operation"]
+        .as_str()
+        .and_then(|text| text.parse().ok())
+        .ok_or_else(|| needs("the `operation` of its launch"))?;
+    let states = [
+        InstanceState::Pending,
+        InstanceState::Running,
+        InstanceState::Stopping,
+        InstanceState::Stopped,
+        InstanceState::Terminated,
+    ];
     let state = states.into_iter().find(|state| value["state"] == state.as_str());
     let address = |field: &str| match &value[field] {
         Value::Null => Ok(String::new()),
         given => {
             let ip = given.as_str().and_then(|text| text.parse::<IpAddr>().ok());
-            ip.map(|ip| SocketAddr::new(ip, PORT).to_string()).ok_or_else(|| needs(&format!("an IP address as `{field}`, or none")))
+            ip.map(|ip| SocketAddr::new(ip, PORT).to_string())
+                .ok_or_else(|| needs(&format!("an IP address as `{field}`, or none")))
         }
     };
     Ok(InstanceObservation {
         id: id.to_owned(),
         operation: Some(operation),
         address: address("address")?,
-        state: state.ok_or_else(|| needs("a `state`: pending, running, stopping, stopped or terminated"))?,
+        state: state
+            .ok_or_else(|| needs("a `state`: pending, running, stopping, stopped or terminated"))?,
         public_address: address("public_address")?,
         memory: value["memory"].as_u64(),
         zone: None,
@@ -210,20 +289,42 @@ mod tests {
     use super::*;
 
     fn listing(machines: Value, own_address: Option<&str>) -> Result<Vec<String>, String> {
-        let provider = ScriptProvider::new(Box::new(move |_, _| Ok(Some(machines.clone()))), ClusterId(7), own_address.map(str::to_owned));
-        provider.describe().map(|seen| seen.into_iter().map(|seen| seen.id).collect()).map_err(|error| error.to_string())
+        let provider = ScriptProvider::new(
+            Box::new(move |_, _| Ok(Some(machines.clone()))),
+            ClusterId(7),
+            own_address.map(str::to_owned),
+        );
+        provider
+            .describe()
+            .map(|seen| seen.into_iter().map(|seen| seen.id).collect())
+            .map_err(|error| error.to_string())
     }
 
     #[test]
     fn a_list_has_only_machines_of_the_cluster_and_is_refused_if_one_is_unclear() {
         let of = |id: &str, cluster| json!({ "id": id, "operation": first_operation(ClusterId(cluster)).to_string(), "state": "running", "address": "10.0.0.2" });
-        assert_eq!(listing(json!([of("a", 7), of("b", 8), of("a", 7)]), Some("10.0.0.2:5080")), Ok(vec!["a".to_owned()]));
-        assert!(listing(json!([of("b", 8)]), Some("10.0.0.2:5080")).is_err_and(|why| why.contains("the leader's own machine")));
+        assert_eq!(
+            listing(json!([of("a", 7), of("b", 8), of("a", 7)]), Some("10.0.0.2:5080")),
+            Ok(vec!["a".to_owned()])
+        );
+        assert!(
+            listing(json!([of("b", 8)]), Some("10.0.0.2:5080"))
+                .is_err_and(|why| why.contains("the leader's own machine"))
+        );
         assert!(listing(json!({}), None).is_err_and(|why| why.contains("not an array")));
-        for (field, value) in [("id", json!(3)), ("operation", Value::Null), ("state", json!("off")), ("address", json!("a.example"))] {
+        for (field, value) in [
+            ("id", json!(3)),
+            ("operation", Value::Null),
+            ("state", json!("off")),
+            ("address", json!("a.example")),
+        ] {
             let mut machine = of("a", 7);
             machine[field] = value;
-            assert!(listing(json!([machine]), None).is_err_and(|why| why.contains(&format!("`{field}`"))), "{field}");
+            assert!(
+                listing(json!([machine]), None)
+                    .is_err_and(|why| why.contains(&format!("`{field}`"))),
+                "{field}"
+            );
         }
     }
 }

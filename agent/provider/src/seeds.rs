@@ -1,8 +1,9 @@
-//! Resolves seeds, at which a node or `disco` looks for the managers. A seed is an IP address, a host name, or the `file` or
-//! `https` URL of a list of further seeds.
+//! Resolves seeds, at which a node or `disco` looks for the managers. A seed is an IP address, a
+//! host name, or the `file` or `https` URL of a list of further seeds.
 //!
-//! A list has one seed per line; `#` starts a comment. A node that wants to join reads the list again each time it contacts the seeds, so
-//! it picks up changes to the list. An unreadable list is not an error: the other seeds may be enough.
+//! A list has one seed per line; `#` starts a comment. A node that wants to join reads the list
+//! again each time it contacts the seeds, so it picks up changes to the list. An unreadable list is
+//! not an error: the other seeds may be enough.
 
 use disco_model::{
     base::limits::{SEED_LIST_BYTES_MAX, SEEDS_MAX},
@@ -19,23 +20,36 @@ use ureq::tls::TlsConfig;
 
 const FETCH_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Like `addresses`, but with all IP addresses of each name: the first one that accepts a connection may be no manager. A name without
-/// an address stays, so that the attempt to connect says why.
+/// Like `addresses`, but with all IP addresses of each name: the first one that accepts a
+/// connection may be no manager. A name without an address stays, so that the attempt to connect
+/// says why.
 pub async fn resolve(seeds: &[String]) -> Vec<String> {
     let mut all: Vec<String> = Vec::new();
     for address in addresses(seeds).await {
-        let look_up = |name: String| name.to_socket_addrs().map_or(vec![name.clone()], |all| all.map(|one| one.to_string()).collect());
-        let found = if address.parse::<SocketAddr>().is_ok() { vec![address] } else { helpers::unblock(move || look_up(address)).await };
+        let look_up = |name: String| {
+            name.to_socket_addrs()
+                .map_or(vec![name.clone()], |all| all.map(|one| one.to_string()).collect())
+        };
+        let found = if address.parse::<SocketAddr>().is_ok() {
+            vec![address]
+        } else {
+            helpers::unblock(move || look_up(address)).await
+        };
         add(&mut all, found);
     }
     all
 }
 
-/// Whether any seed can be looked up, if only to learn that it does not exist. Otherwise a cluster may hide behind them.
+/// Whether any seed can be looked up, if only to learn that it does not exist. Otherwise a cluster
+/// may hide behind them.
 pub async fn any_answers(seeds: &[String]) -> bool {
     let answers = |seed: &String| match is_list(seed) {
-        true => fetch(seed, TlsConfig::default()).is_ok_and(|text| parse(&text.unwrap_or_default()).is_ok()),
-        false => seed.parse::<SocketAddr>().is_ok() || seed.rsplit_once(':').is_some_and(|(host, _)| syscall::is_lookup_answered(host)),
+        true => fetch(seed, TlsConfig::default())
+            .is_ok_and(|text| parse(&text.unwrap_or_default()).is_ok()),
+        false => {
+            seed.parse::<SocketAddr>().is_ok()
+                || seed.rsplit_once(':').is_some_and(|(host, _)| syscall::is_lookup_answered(host))
+        }
     };
     let seeds = seeds.to_vec();
     helpers::unblock(move || seeds.iter().any(answers)).await
@@ -72,19 +86,33 @@ async fn read(url: &str) -> io::Result<Vec<String>> {
 }
 
 fn parse(text: &str) -> Result<Vec<String>, String> {
-    let lines = text.lines().map(|line| line.split('#').next().unwrap_or_default().trim()).filter(|line| !line.is_empty());
-    let lines = lines.map(|line| line.parse::<Ipv6Addr>().map_or(line.to_owned(), |ip| format!("[{ip}]")));
-    lines.map(|line| seed_address(&line).ok_or_else(|| format!("`{:.80}` is not host:port", line.escape_debug()))).collect()
+    let lines = text
+        .lines()
+        .map(|line| line.split('#').next().unwrap_or_default().trim())
+        .filter(|line| !line.is_empty());
+    let lines =
+        lines.map(|line| line.parse::<Ipv6Addr>().map_or(line.to_owned(), |ip| format!("[{ip}]")));
+    lines
+        .map(|line| {
+            seed_address(&line)
+                .ok_or_else(|| format!("`{:.80}` is not host:port", line.escape_debug()))
+        })
+        .collect()
 }
 
-/// `tls`: which certificates to trust for an https URL; by default those that browsers trust. `None`: there is no such list.
+/// `tls`: which certificates to trust for an https URL; by default those that browsers trust.
+/// `None`: there is no such list.
 fn fetch(url: &str, tls: TlsConfig) -> io::Result<Option<String>> {
     let mut text = String::new();
     let most = SEED_LIST_BYTES_MAX as u64 + 1;
     if let Some(path) = url.strip_prefix("file://") {
-        plain_file::open(Path::new(path)).and_then(|file| file.take(most).read_to_string(&mut text))?;
+        plain_file::open(Path::new(path))
+            .and_then(|file| file.take(most).read_to_string(&mut text))?;
     } else {
-        let config = ureq::Agent::config_builder().https_only(true).timeout_global(Some(FETCH_TIMEOUT)).user_agent("disco");
+        let config = ureq::Agent::config_builder()
+            .https_only(true)
+            .timeout_global(Some(FETCH_TIMEOUT))
+            .user_agent("disco");
         let mut answer = match config.tls_config(tls).build().new_agent().get(url).call() {
             Err(ureq::Error::StatusCode(404)) => return Ok(None),
             answer => answer.map_err(io::Error::other)?,
@@ -108,43 +136,62 @@ mod tests {
     use std::{io::Write, net::TcpListener, sync::Arc, thread};
     use ureq::tls::{Certificate, RootCerts};
 
-    /// Starts a web server on loopback that answers each caller with the next of `pages`. Returns its URL, client settings that trust its
-    /// certificate, and its thread.
+    /// Starts a web server on loopback that answers each caller with the next of `pages`. Returns
+    /// its URL, client settings that trust its certificate, and its thread.
     fn https(pages: Vec<String>) -> (String, TlsConfig, thread::JoinHandle<()>) {
-        let CertifiedKey { cert, signing_key } = generate_simple_self_signed(["127.0.0.1".to_owned()]).expect("a valid name");
+        let CertifiedKey { cert, signing_key } =
+            generate_simple_self_signed(["127.0.0.1".to_owned()]).expect("a valid name");
         let key = PrivateKeyDer::from(PrivatePkcs8KeyDer::from(signing_key.serialize_der()));
         let provider = Arc::new(rustls::crypto::ring::default_provider());
-        let config =
-            ServerConfig::builder_with_provider(provider).with_safe_default_protocol_versions().expect("ring supports these versions");
+        let config = ServerConfig::builder_with_provider(provider)
+            .with_safe_default_protocol_versions()
+            .expect("ring supports these versions");
         let config = Arc::new(
-            config.with_no_client_auth().with_single_cert(vec![cert.der().clone()], key).expect("the key belongs to the certificate"),
+            config
+                .with_no_client_auth()
+                .with_single_cert(vec![cert.der().clone()], key)
+                .expect("the key belongs to the certificate"),
         );
         let listener = TcpListener::bind("127.0.0.1:0").expect("a port is free");
         let url = format!("https://{}/seeds", listener.local_addr().expect("the socket is bound"));
         let server = thread::spawn(move || {
             for page in pages {
                 let (tcp, _) = listener.accept().expect("a client connects");
-                let mut tls = StreamOwned::new(ServerConnection::new(config.clone()).expect("the settings are complete"), tcp);
+                let mut tls = StreamOwned::new(
+                    ServerConnection::new(config.clone()).expect("the settings are complete"),
+                    tcp,
+                );
                 let mut request = [0; 1024];
                 // A client that does not trust our certificate makes this read fail.
                 if tls.read(&mut request).is_ok() {
-                    let head = format!("HTTP/1.1 200 OK\r\ncontent-length: {}\r\nconnection: close\r\n\r\n", page.len());
+                    let head = format!(
+                        "HTTP/1.1 200 OK\r\ncontent-length: {}\r\nconnection: close\r\n\r\n",
+                        page.len()
+                    );
                     let _ = tls.write_all((head + &page).as_bytes());
                     tls.conn.send_close_notify();
                     let _ = tls.flush();
                 }
             }
         });
-        let roots = RootCerts::Specific(Arc::new(vec![Certificate::from_der(cert.der()).to_owned()]));
+        let roots =
+            RootCerts::Specific(Arc::new(vec![Certificate::from_der(cert.der()).to_owned()]));
         (url, TlsConfig::builder().root_certs(roots).build(), server)
     }
 
     #[test]
     fn a_list_over_https_is_read_completely_or_refused_and_needs_a_trusted_server() {
-        let (url, trusting, server) =
-            https(vec!["# two\n10.0.0.1\n10.0.0.2:99\n".into(), "x".repeat(SEED_LIST_BYTES_MAX + 1), "10.0.0.3".into()]);
-        assert_eq!(fetch(&url, trusting.clone()).expect("the server answers").as_deref(), Some("# two\n10.0.0.1\n10.0.0.2:99\n"));
-        let too_long = fetch(&url, trusting.clone()).expect_err("a long answer is refused").to_string();
+        let (url, trusting, server) = https(vec![
+            "# two\n10.0.0.1\n10.0.0.2:99\n".into(),
+            "x".repeat(SEED_LIST_BYTES_MAX + 1),
+            "10.0.0.3".into(),
+        ]);
+        assert_eq!(
+            fetch(&url, trusting.clone()).expect("the server answers").as_deref(),
+            Some("# two\n10.0.0.1\n10.0.0.2:99\n")
+        );
+        let too_long =
+            fetch(&url, trusting.clone()).expect_err("a long answer is refused").to_string();
         assert!(too_long.contains("longer than"), "{too_long}");
         fetch(&url, TlsConfig::default()).expect_err("the server's certificate is not trusted");
         server.join().expect("the server has answered all requests");
@@ -155,15 +202,26 @@ mod tests {
     fn a_list_is_read_line_by_line_and_an_unreadable_list_is_skipped() {
         let folder = tempfile::tempdir().expect("a temporary folder");
         let list = folder.path().join("seeds");
-        std::fs::write(&list, "# ours\n10.0.0.1\nnode.example:99 # the second\n\n10.0.0.1:5080\n").expect("the disk works");
+        std::fs::write(&list, "# ours\n10.0.0.1\nnode.example:99 # the second\n\n10.0.0.1:5080\n")
+            .expect("the disk works");
         let url = format!("file://{}", list.display());
         let seeds = ["10.0.0.9:5080".to_owned(), url, "file:///does/not/exist".into()];
-        assert_eq!(smol::block_on(addresses(&seeds)), ["10.0.0.9:5080", "10.0.0.1:5080", "node.example:99"]);
+        assert_eq!(
+            smol::block_on(addresses(&seeds)),
+            ["10.0.0.9:5080", "10.0.0.1:5080", "node.example:99"]
+        );
         std::fs::write(&list, "not an address\n").expect("the disk works");
-        assert_eq!(smol::block_on(addresses(&seeds)), ["10.0.0.9:5080"], "a list with a mistake is skipped as a whole");
+        assert_eq!(
+            smol::block_on(addresses(&seeds)),
+            ["10.0.0.9:5080"],
+            "a list with a mistake is skipped as a whole"
+        );
         assert!(smol::block_on(any_answers(&seeds)) && !smol::block_on(any_answers(&seeds[1..])));
         std::fs::write(&list, "").expect("the disk works");
-        assert!(smol::block_on(any_answers(&seeds[1..])), "an empty list says that there is no cluster");
+        assert!(
+            smol::block_on(any_answers(&seeds[1..])),
+            "an empty list says that there is no cluster"
+        );
         assert!(smol::block_on(any_answers(&["localhost:5080".into()])));
     }
 }

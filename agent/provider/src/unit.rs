@@ -1,12 +1,15 @@
-//! Everything that is installed to turn a machine into a node: a user, folders, a configuration and two systemd units.
+//! Everything that is installed to turn a machine into a node: a user, folders, a configuration and
+//! two systemd units.
 //!
-//! `disco` uses these scripts over SSH, and the startup script (user data) of a launched cloud machine contains them. The installer puts
-//! the program at [`PROGRAM_NEW`] and the configuration at [`CONFIG_NEW`] (owned by root, mode 0600), and runs [`setup`] as root. That
-//! script checks which steps are already done, so it is safe to interrupt it anywhere and run it again.
+//! `disco` uses these scripts over SSH, and the startup script (user data) of a launched cloud
+//! machine contains them. The installer puts the program at [`PROGRAM_NEW`] and the configuration
+//! at [`CONFIG_NEW`] (owned by root, mode 0600), and runs [`setup`] as root. That script checks
+//! which steps are already done, so it is safe to interrupt it anywhere and run it again.
 //!
-//! **Root never works below [`DATA_DIR`].** That folder belongs to the user that runs the daemon. This user can
-//! put links there, and root would follow them, for example into /etc. Work in that folder is done as this user, with
-//! [`AS_NODE`]. Root's own files are in folders that only root can write to.
+//! **Root never works below [`DATA_DIR`].** That folder belongs to the user that runs the daemon.
+//! This user can put links there, and root would follow them, for example into /etc. Work in that
+//! folder is done as this user, with [`AS_NODE`]. Root's own files are in folders that only root
+//! can write to.
 
 use disco_model::base::ids::ClusterId;
 use disco_os::digest::Digest;
@@ -30,11 +33,13 @@ pub const RUNNER_UNIT: &str = "disco-runner.service";
 /// The folder in which a new program for the runner is placed before the runner switches to it.
 pub const RUNNER_NEW: &str = "/usr/local/lib/disco/new";
 
-/// A prefix for commands in root's shell. It makes the command run as the node's user (setpriv(1), util-linux).
+/// A prefix for commands in root's shell. It makes the command run as the node's user (setpriv(1),
+/// util-linux).
 pub const AS_NODE: &str = "setpriv --reuid=disco --regid=disco --init-groups";
 
-/// Stores a program for machines of another architecture. This is a script for `sh -c`. Run it with the prefix [`AS_NODE`], with the
-/// program's SHA-256 as `$1` and the program on stdin. The script contains no single quotes, so it can be wrapped in single quotes.
+/// Stores a program for machines of another architecture. This is a script for `sh -c`. Run it with
+/// the prefix [`AS_NODE`], with the program's SHA-256 as `$1` and the program on stdin. The script
+/// contains no single quotes, so it can be wrapped in single quotes.
 pub const KEEP_PROGRAM: &str = r#"set -eu
 umask 077
 cd /var/lib/disco
@@ -49,10 +54,12 @@ mv -fT $new artifacts/$1
 
 /// `/etc/systemd/system/disco.service`.
 ///
-/// The daemon has no privileges beyond access to its own files. The runner, which has a unit of its own, starts the tasks.
+/// The daemon has no privileges beyond access to its own files. The runner, which has a unit of its
+/// own, starts the tasks.
 ///
-/// If the daemon hangs, systemd kills it after `WatchdogSec` and starts it again; its tasks continue. Systemd uses SIGKILL,
-/// because the usual SIGABRT would leave a core dump with the cluster's keys in it.
+/// If the daemon hangs, systemd kills it after `WatchdogSec` and starts it again; its tasks
+/// continue. Systemd uses SIGKILL, because the usual SIGABRT would leave a core dump with the
+/// cluster's keys in it.
 pub(crate) const UNIT_TEXT: &str = "\
 [Unit]
 Description=Disco node
@@ -100,15 +107,17 @@ WantedBy=multi-user.target
 
 /// `/etc/systemd/system/disco-runner.service`.
 ///
-/// Tasks inherit the settings of this unit. So it has no settings that restrict processes, like `ProtectSystem` or `NoNewPrivileges`. When
-/// systemd restarts the runner, the tasks keep running (`KillMode`). At a shutdown, the runner stops them while the network is still
-/// there (`After`), and each has the time that it has declared (`TimeoutStopSec`). The unit must not name their scope: systemd would keep
-/// a scope that has ended, and refuse the next one.
+/// Tasks inherit the settings of this unit. So it has no settings that restrict processes, like
+/// `ProtectSystem` or `NoNewPrivileges`. When systemd restarts the runner, the tasks keep running
+/// (`KillMode`). At a shutdown, the runner stops them while the network is still there (`After`),
+/// and each has the time that it has declared (`TimeoutStopSec`). The unit must not name their
+/// scope: systemd would keep a scope that has ended, and refuse the next one.
 ///
-/// `ExecStartPre` adds routing rules that prevent the services' Unix
-/// users from reaching the cloud's metadata service, which hands out the machine's credentials. The unit starts even if this line fails,
-/// for example because the program `ip` is missing. Outside a cloud, such a failure does no harm. The rules are marked `protocol kernel`,
-/// because systemd-networkd deletes foreign rules unless they have this mark. Port 53 is exempt: at Google and Oracle, the machine's
+/// `ExecStartPre` adds routing rules that prevent the services' Unix users from reaching the
+/// cloud's metadata service, which hands out the machine's credentials. The unit starts even if
+/// this line fails, for example because the program `ip` is missing. Outside a cloud, such a
+/// failure does no harm. The rules are marked `protocol kernel`, because systemd-networkd deletes
+/// foreign rules unless they have this mark. Port 53 is exempt: at Google and Oracle, the machine's
 /// name server has the metadata service's address.
 pub(crate) const RUNNER_UNIT_TEXT: &str = "\
 [Unit]
@@ -134,7 +143,8 @@ UMask=0077
 WantedBy=multi-user.target
 ";
 
-/// The setup script, for a POSIX shell. Its output is meant for the user, and its exit code says whether the setup succeeded.
+/// The setup script, for a POSIX shell. Its output is meant for the user, and its exit code says
+/// whether the setup succeeded.
 pub fn setup() -> String {
     SETUP.replace("@UNIT@", UNIT_TEXT).replace("@RUNNER_UNIT@", RUNNER_UNIT_TEXT)
 }
@@ -207,10 +217,14 @@ if [ -n "$changed" ]; then systemctl --no-block restart disco-runner.service; el
 if [ -n "$changed" ]; then systemctl --no-block restart disco.service; else systemctl --no-block start disco.service; fi
 "#;
 
-/// Wraps the user's script (the option `setup`) for root's shell, so that it succeeds only once on a machine. Its output goes to a file,
-/// because a process that it leaves behind would keep an SSH session open.
+/// Wraps the user's script (the option `setup`) for root's shell, so that it succeeds only once on
+/// a machine. Its output goes to a file, because a process that it leaves behind would keep an SSH
+/// session open.
 pub fn once(script: &str) -> String {
-    let end = (0..=script.len()).map(|number| format!("END_OF_SETUP_{number}")).find(|end| !script.contains(end)).unwrap_or_default();
+    let end = (0..=script.len())
+        .map(|number| format!("END_OF_SETUP_{number}"))
+        .find(|end| !script.contains(end))
+        .unwrap_or_default();
     format!(
         r#"if [ ! -e /etc/disco/setup.done ]; then
 mkdir -p -m 750 /etc/disco /var/log
@@ -231,7 +245,10 @@ fi
 ///
 /// # Errors
 /// The text is no TOML.
-pub fn labelled<'a>(text: &str, labels: impl Iterator<Item = (&'a str, Option<&'a str>)>) -> Result<String, toml::de::Error> {
+pub fn labelled<'a>(
+    text: &str,
+    labels: impl Iterator<Item = (&'a str, Option<&'a str>)>,
+) -> Result<String, toml::de::Error> {
     let mut table: toml::Table = text.parse()?;
     let mut own = table.get("labels").and_then(toml::Value::as_table).cloned().unwrap_or_default();
     for (key, value) in labels {
@@ -244,12 +261,12 @@ pub fn labelled<'a>(text: &str, labels: impl Iterator<Item = (&'a str, Option<&'
     Ok(table.to_string())
 }
 
-/// Returns a script for root that switches the runner to this program while the tasks keep running. If root has no copy of the program, the
-/// script changes nothing and prints [`MISSING`]. In that case, put the program into [`RUNNER_NEW`], named `discod`, and run the script
-/// again.
+/// Returns a script for root that switches the runner to this program while the tasks keep running.
+/// If root has no copy of the program, the script changes nothing and prints [`MISSING`]. In that
+/// case, put the program into [`RUNNER_NEW`], named `discod`, and run the script again.
 ///
-/// If root has no copy of the program yet, the digest must come from the administrator and not from a node. Otherwise a compromised node
-/// could make root run any program.
+/// If root has no copy of the program yet, the digest must come from the administrator and not from
+/// a node. Otherwise a compromised node could make root run any program.
 pub fn renewal(program: &Digest) -> String {
     RENEWAL.replace("@SHA256@", program.as_str())
 }
@@ -277,8 +294,9 @@ mv -f $from/discod discod
 mv -f .old before/discod
 "#;
 
-/// A script for root that removes the node with its tasks, its data, the units and the Unix user `disco`. If that user's home folder is not
-/// ours, Disco did not create the user, so the script leaves the user and its processes alone.
+/// A script for root that removes the node with its tasks, its data, the units and the Unix user
+/// `disco`. If that user's home folder is not ours, Disco did not create the user, so the script
+/// leaves the user and its processes alone.
 pub const REMOVAL: &str = r#"PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin
 systemctl disable disco.service >/dev/null 2>&1
 systemctl stop disco.service >/dev/null 2>&1
@@ -359,7 +377,8 @@ impl NodeConfig<'_> {
         if !self.instance.is_empty() {
             table.insert("instance".into(), self.instance.into());
         }
-        // Machines with loopback addresses share one network, so each must listen on its own address.
+        // Machines with loopback addresses share one network, so each must listen on its own
+        // address.
         if is_loopback(self.address) {
             table.insert("listen".into(), self.address.into());
         }
@@ -379,16 +398,17 @@ impl NodeConfig<'_> {
     }
 }
 
-/// Changes a node's configuration after its machine's address has changed. `seeds` says where to look for the other managers if they have
-/// moved too. If `seeds` is empty, the node keeps its current seeds.
+/// Changes a node's configuration after its machine's address has changed. `seeds` says where to
+/// look for the other managers if they have moved too. If `seeds` is empty, the node keeps its
+/// current seeds.
 ///
 /// # Errors
 /// `text` is not TOML.
 pub fn moved(text: &str, address: &str, seeds: &[String]) -> Result<String, toml::de::Error> {
     let mut table: toml::Table = text.parse()?;
     let former = table.insert("advertise".into(), address.into());
-    // A node that listened only at its former address must listen at the new one. But if `address` is a host name, the machine's own
-    // address may be the same as before, so `listen` stays.
+    // A node that listened only at its former address must listen at the new one. But if `address`
+    // is a host name, the machine's own address may be the same as before, so `listen` stays.
     let is_name = host(address).parse::<IpAddr>().is_err();
     if !is_name && former.is_some() && table.get("listen") == former.as_ref() {
         table.remove("listen");
@@ -415,7 +435,8 @@ fn host(address: &str) -> &str {
 mod tests {
     use super::*;
 
-    /// The folder with the runner's program. Only root may write there, because root runs this program.
+    /// The folder with the runner's program. Only root may write there, because root runs this
+    /// program.
     const RUNNER_PROGRAMS: &str = "/usr/local/lib/disco";
     use disco_model::services::service::{USER_INGRESS, USER_SHARED};
 
@@ -425,7 +446,15 @@ mod tests {
 
     fn config<'a>(address: &'a str, beginning: JoinMethod<'a>) -> toml::Table {
         let provider = [("kind".to_owned(), "hosts".into())].into_iter().collect();
-        let config = NodeConfig { name: "n1", instance: "i-1", address, cluster: ClusterId(7), cluster_name: "lab", beginning, provider };
+        let config = NodeConfig {
+            name: "n1",
+            instance: "i-1",
+            address,
+            cluster: ClusterId(7),
+            cluster_name: "lab",
+            beginning,
+            provider,
+        };
         config.text().parse().expect("the config is TOML")
     }
 
@@ -437,26 +466,50 @@ mod tests {
         assert_eq!(first["cluster_id"].as_str(), Some("0000000000000007"));
         assert!(!first.contains_key("listen") && !first.contains_key("token"), "{first}");
         let seeds = ["10.0.0.1:5080".to_owned()];
-        let second = config("127.9.0.2:5080", JoinMethod::Join { seeds: &seeds, token: "DISCO1-a-b" });
+        let second =
+            config("127.9.0.2:5080", JoinMethod::Join { seeds: &seeds, token: "DISCO1-a-b" });
         assert_eq!(second["listen"].as_str(), Some("127.9.0.2:5080"));
         assert_eq!(second["seeds"].as_array().map(Vec::len), Some(1));
-        assert!(second["token"].as_str() == Some("DISCO1-a-b") && !second.contains_key("originate"), "{second}");
+        assert!(
+            second["token"].as_str() == Some("DISCO1-a-b") && !second.contains_key("originate"),
+            "{second}"
+        );
         assert_eq!(second["provider"]["kind"].as_str(), Some("hosts"));
     }
 
     #[test]
     fn a_moved_node_has_its_new_address_and_keeps_its_other_settings() {
         let changed = |text: &str, address: &str, seeds: &[String]| -> toml::Table {
-            moved(text, address, seeds).expect("the text is TOML").parse().expect("the result is TOML")
+            moved(text, address, seeds)
+                .expect("the text is TOML")
+                .parse()
+                .expect("the result is TOML")
         };
-        let text = "name = \"n1\"\nadvertise = \"127.9.0.2:5080\"\nlisten = \"127.9.0.2:5080\"\n[provider]\nkind = \"hosts\"";
+        let text = "name = \"n1\"\nadvertise = \"127.9.0.2:5080\"\nlisten = \
+                    \"127.9.0.2:5080\"\n[provider]\nkind = \"hosts\"";
         let here = changed(text, "127.9.0.3:5080", &[]);
-        assert_eq!((here["advertise"].as_str(), here["listen"].as_str()), (Some("127.9.0.3:5080"), Some("127.9.0.3:5080")));
-        assert!(here["provider"]["kind"].as_str() == Some("hosts") && !here.contains_key("seeds"), "{here}");
+        assert_eq!(
+            (here["advertise"].as_str(), here["listen"].as_str()),
+            (Some("127.9.0.3:5080"), Some("127.9.0.3:5080"))
+        );
+        assert!(
+            here["provider"]["kind"].as_str() == Some("hosts") && !here.contains_key("seeds"),
+            "{here}"
+        );
         let there = changed(text, "[fd00::3]:5080", &["[fd00::4]:5080".into()]);
-        assert!(!there.contains_key("listen") && there["seeds"].as_array().map(Vec::len) == Some(1), "{there}");
-        assert_eq!(changed(text, "pi.example:5080", &[])["listen"].as_str(), Some("127.9.0.2:5080"));
-        let everywhere = changed("advertise = \"10.0.0.1:5080\"\nlisten = \"0.0.0.0:5080\"", "10.0.0.2:5080", &[]);
+        assert!(
+            !there.contains_key("listen") && there["seeds"].as_array().map(Vec::len) == Some(1),
+            "{there}"
+        );
+        assert_eq!(
+            changed(text, "pi.example:5080", &[])["listen"].as_str(),
+            Some("127.9.0.2:5080")
+        );
+        let everywhere = changed(
+            "advertise = \"10.0.0.1:5080\"\nlisten = \"0.0.0.0:5080\"",
+            "10.0.0.2:5080",
+            &[],
+        );
         assert_eq!(everywhere["listen"].as_str(), Some("0.0.0.0:5080"));
         assert!(moved("name = ", "10.0.0.2:5080", &[]).is_err());
     }
@@ -464,7 +517,18 @@ mod tests {
     #[test]
     fn the_script_and_the_unit_name_the_same_places() {
         let script = setup();
-        for place in [USER, DATA_DIR, PROGRAM, PROGRAM_NEW, CONFIG, CONFIG_NEW, UNIT, UNIT_TEXT, RUNNER_UNIT, RUNNER_UNIT_TEXT] {
+        for place in [
+            USER,
+            DATA_DIR,
+            PROGRAM,
+            PROGRAM_NEW,
+            CONFIG,
+            CONFIG_NEW,
+            UNIT,
+            UNIT_TEXT,
+            RUNNER_UNIT,
+            RUNNER_UNIT_TEXT,
+        ] {
             assert!(script.contains(place), "{place}");
         }
         for place in [PROGRAM, CONFIG, DATA_DIR] {
@@ -485,10 +549,16 @@ mod tests {
     fn a_shell_understands_the_scripts() {
         assert!(!KEEP_PROGRAM.contains('\''), "the script must be safe to put in single quotes");
         for script in [setup(), renewal(&digest()), REMOVAL.to_owned(), KEEP_PROGRAM.to_owned()] {
-            let shell = std::process::Command::new("sh").arg("-n").stdin(std::process::Stdio::piped()).spawn();
+            let shell = std::process::Command::new("sh")
+                .arg("-n")
+                .stdin(std::process::Stdio::piped())
+                .spawn();
             let mut shell = shell.expect("sh starts");
-            std::io::Write::write_all(&mut shell.stdin.take().expect("the stream is a pipe"), script.as_bytes())
-                .expect("the process reads its input");
+            std::io::Write::write_all(
+                &mut shell.stdin.take().expect("the stream is a pipe"),
+                script.as_bytes(),
+            )
+            .expect("the process reads its input");
             assert!(shell.wait().expect("the shell exits").success());
         }
     }

@@ -1,4 +1,5 @@
-//! Sends a fixed set of GET requests to Docker. Its socket means root, so a daemon with fewer rights than the runner gets only the answers.
+//! Sends a fixed set of GET requests to Docker. Its socket means root, so a daemon with fewer
+//! rights than the runner gets only the answers.
 
 use disco_model::services::{docker::DockerQuery, runner::LinkAnswer};
 use disco_os::{frame, resident};
@@ -8,21 +9,32 @@ use std::{io, os::unix::net::UnixStream, path::Path};
 
 const HEAD_BYTES_MAX: usize = 8192;
 /// The events that change the list. Health checks cause a steady flow of others.
-const EVENTS: [&str; 9] = ["create", "start", "die", "destroy", "rename", "pause", "unpause", "connect", "disconnect"];
+const EVENTS: [&str; 9] =
+    ["create", "start", "die", "destroy", "rename", "pause", "unpause", "connect", "disconnect"];
 
-/// Returns the connection at the beginning of the answer's body, which ends with the connection. There is no time limit.
+/// Returns the connection at the beginning of the answer's body, which ends with the connection.
+/// There is no time limit.
 ///
 /// # Errors
 /// No Docker is at the socket, or it refuses.
 pub async fn ask(socket: &Path, query: DockerQuery) -> io::Result<Async<UnixStream>> {
     // Docker drops old versions of its API, so use its own.
     let (head, _) = get(socket, "/_ping").await?;
-    let version = head.lines().filter_map(|line| line.split_once(':')).find(|(name, _)| name.eq_ignore_ascii_case("api-version"));
-    let version = version.map(|(_, value)| value.trim()).filter(|value| value.chars().all(|c| c.is_ascii_digit() || c == '.'));
-    let version = version.ok_or_else(|| io::Error::other("the program at this socket is no Docker"))?;
+    let version = head
+        .lines()
+        .filter_map(|line| line.split_once(':'))
+        .find(|(name, _)| name.eq_ignore_ascii_case("api-version"));
+    let version = version
+        .map(|(_, value)| value.trim())
+        .filter(|value| value.chars().all(|c| c.is_ascii_digit() || c == '.'));
+    let version =
+        version.ok_or_else(|| io::Error::other("the program at this socket is no Docker"))?;
     let path = match query {
         DockerQuery::Containers => format!("/v{version}/containers/json?all=1"),
-        DockerQuery::Events => format!("/v{version}/events?filters=%7B%22event%22:%5B%22{}%22%5D%7D", EVENTS.join("%22,%22")),
+        DockerQuery::Events => format!(
+            "/v{version}/events?filters=%7B%22event%22:%5B%22{}%22%5D%7D",
+            EVENTS.join("%22,%22")
+        ),
     };
     Ok(get(socket, &path).await?.1)
 }
@@ -40,14 +52,19 @@ async fn get(socket: &Path, path: &str) -> io::Result<(String, Async<UnixStream>
         head.extend(byte);
     }
     let head = String::from_utf8_lossy(&head).into_owned();
-    match head.split_whitespace().nth(1).and_then(|status| status.parse::<u16>().ok()).unwrap_or(0) {
+    match head.split_whitespace().nth(1).and_then(|status| status.parse::<u16>().ok()).unwrap_or(0)
+    {
         200 => Ok((head, stream)),
         status => Err(io::Error::other(format!("it answers with the HTTP status {status}"))),
     }
 }
 
 /// Passes the answer on, until Docker or the daemon closes its connection.
-pub(super) async fn serve(daemon: &Async<UnixStream>, socket: &Path, query: DockerQuery) -> io::Result<()> {
+pub(super) async fn serve(
+    daemon: &Async<UnixStream>,
+    socket: &Path,
+    query: DockerQuery,
+) -> io::Result<()> {
     let pass = async {
         match ask(socket, query).await {
             Ok(body) => {

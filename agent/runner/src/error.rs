@@ -1,10 +1,12 @@
-//! The error of the runner's work for a task: starting it, building its container, running a program beside it, copying its volume.
+//! The error of the runner's work for a task: starting it, building its container, running a
+//! program beside it, copying its volume.
 
 use disco_model::base::error_chain::with_causes;
 use disco_os::{user::UserError, user_namespace::IdsError};
 use std::{fmt::Display, io};
 
-/// Says which step has failed. `String::from` gives the whole message with its causes, for an event, a record or another process.
+/// Says which step has failed. `String::from` gives the whole message with its causes, for an
+/// event, a record or another process.
 #[derive(Debug, thiserror::Error)]
 pub enum RunnerError {
     #[error("cannot {what}")]

@@ -1,7 +1,8 @@
-//! The unpacked layers of images: the folder `layers/HEX` has the files of the layer with this digest.
+//! The unpacked layers of images: the folder `layers/HEX` has the files of the layer with this
+//! digest.
 //!
-//! The runner itself does not read archives. It passes the connection on which a layer arrives to a short-lived child
-//! (`drivers::images::unpack`).
+//! The runner itself does not read archives. It passes the connection on which a layer arrives to a
+//! short-lived child (`drivers::images::unpack`).
 
 use disco_model::{base::digest::Digest, services::runner::LayerAnswer};
 use disco_os::{
@@ -25,19 +26,21 @@ use std::{
 
 /// The name of the layers' folder in the runner's folder.
 pub const FOLDER: &str = "layers";
-/// Extension of the folder of an incomplete layer. The process that fills such a folder holds a lock on it.
+/// Extension of the folder of an incomplete layer. The process that fills such a folder holds a
+/// lock on it.
 pub const NEW: &str = "new";
 /// Extension of folders that are being deleted.
 const OLD: &str = "old";
-/// Extension of the marker files (notes) for layers that might not be synced to the disk yet. Such a note is named
-/// `HEX.<boot id>.unsynced`.
+/// Extension of the marker files (notes) for layers that might not be synced to the disk yet. Such
+/// a note is named `HEX.<boot id>.unsynced`.
 const UNSYNCED: &str = "unsynced";
 
 /// Extension of notes about layers for which the disk had too little room.
 const TOO_LITTLE: &str = "too-little";
 
-/// A note that the disk was too full for a layer. It records the free space at that time. The note prevents useless retries. The daemon
-/// keeps asking for an image that a task needs, and without the note, each attempt would fill the disk again.
+/// A note that the disk was too full for a layer. It records the free space at that time. The note
+/// prevents useless retries. The daemon keeps asking for an image that a task needs, and without
+/// the note, each attempt would fill the disk again.
 pub struct NotEnoughSpace(PathBuf);
 
 impl NotEnoughSpace {
@@ -45,8 +48,8 @@ impl NotEnoughSpace {
         NotEnoughSpace(path(folder, digest).with_extension(TOO_LITTLE))
     }
 
-    /// Whether an earlier try failed with at least as much free space as `room`. A small difference does not count: the free space of a
-    /// disk always changes a little.
+    /// Whether an earlier try failed with at least as much free space as `room`. A small difference
+    /// does not count: the free space of a disk always changes a little.
     pub fn was(&self, room: u64) -> bool {
         let noted = fs::read_to_string(&self.0).ok().and_then(|text| text.parse::<u64>().ok());
         noted.is_some_and(|noted| room <= noted.saturating_add(noted / 8))
@@ -64,8 +67,9 @@ impl NotEnoughSpace {
     }
 }
 
-/// A note that a layer might not be synced to the disk yet. All its information is in the file name, because a power cut may lose the
-/// content of a new file, whereas file systems keep changes to names in order.
+/// A note that a layer might not be synced to the disk yet. All its information is in the file
+/// name, because a power cut may lose the content of a new file, whereas file systems keep changes
+/// to names in order.
 #[derive(Debug)]
 pub struct UnsyncedMarker(PathBuf);
 
@@ -85,22 +89,36 @@ impl UnsyncedMarker {
     /// # Errors
     /// As syncfs(2).
     pub fn sync(self) -> io::Result<()> {
-        let synced = File::open(&self.0).and_then(|note| Ok(rustix::fs::syncfs(note)?)).and_then(|()| fs::remove_file(self.0));
+        let synced = File::open(&self.0)
+            .and_then(|note| Ok(rustix::fs::syncfs(note)?))
+            .and_then(|()| fs::remove_file(self.0));
         // The layer may have been deleted meanwhile.
-        if synced.as_ref().is_err_and(|error| error.kind() == ErrorKind::NotFound) { Ok(()) } else { synced }
+        if synced.as_ref().is_err_and(|error| error.kind() == ErrorKind::NotFound) {
+            Ok(())
+        } else {
+            synced
+        }
     }
 }
 
-/// Deletes the layers that had not been synced to the disk when the machine stopped. Call this before anything uses layers.
+/// Deletes the layers that had not been synced to the disk when the machine stopped. Call this
+/// before anything uses layers.
 ///
 /// # Errors
 /// The folder cannot be listed, or a layer cannot be deleted.
 pub fn delete_damaged(folder: &Path) -> io::Result<()> {
     let boot = process::boot()?;
     for path in list(folder)? {
-        let Some(note) = path.to_str().and_then(|path| path.strip_suffix(UNSYNCED)?.strip_suffix('.')) else { continue };
+        let Some(note) =
+            path.to_str().and_then(|path| path.strip_suffix(UNSYNCED)?.strip_suffix('.'))
+        else {
+            continue;
+        };
         if let Some((layer, noted)) = note.rsplit_once('.').filter(|(_, noted)| *noted != boot) {
-            log::info!("a layer had not been synced to disk when the machine stopped (boot {noted}), and will be unpacked again");
+            log::info!(
+                "a layer had not been synced to disk when the machine stopped (boot {noted}), and \
+                 will be unpacked again"
+            );
             remove(Path::new(layer))?;
             fs::remove_file(&path)?;
         }
@@ -142,7 +160,8 @@ fn list(folder: &Path) -> io::Result<Vec<PathBuf>> {
     }
 }
 
-/// Deletes a layer. Renames it first, so that a half-deleted layer never remains under the final name.
+/// Deletes a layer. Renames it first, so that a half-deleted layer never remains under the final
+/// name.
 fn remove(path: &Path) -> io::Result<()> {
     let old = path.with_extension(OLD);
     if old != path {
@@ -156,16 +175,25 @@ fn remove(path: &Path) -> io::Result<()> {
 }
 
 fn is_being_unpacked(path: &Path) -> bool {
-    path.extension().is_some_and(|extension| extension == NEW) && File::open(path).is_ok_and(|folder| folder.try_lock().is_err())
+    path.extension().is_some_and(|extension| extension == NEW)
+        && File::open(path).is_ok_and(|folder| folder.try_lock().is_err())
 }
 
 /// Starts a process that unpacks the layer arriving on this connection, and waits for it to exit.
 ///
 /// # Errors
 /// The connection broke, or the process cannot be started.
-pub async fn unpack(folder: &Path, stream: &Async<UnixStream>, bytes: u64, digest: Digest, below: &[Digest]) -> io::Result<()> {
-    let digests = [digest].into_iter().chain(below.iter().copied()).map(|digest| digest.to_string());
-    let arguments = [folder.into(), bytes.to_string().into()].into_iter().chain(digests.map(OsString::from));
+pub async fn unpack(
+    folder: &Path,
+    stream: &Async<UnixStream>,
+    bytes: u64,
+    digest: Digest,
+    below: &[Digest],
+) -> io::Result<()> {
+    let digests =
+        [digest].into_iter().chain(below.iter().copied()).map(|digest| digest.to_string());
+    let arguments =
+        [folder.into(), bytes.to_string().into()].into_iter().chain(digests.map(OsString::from));
     match hand_over(stream, "__unpack", arguments, None).await? {
         None => Ok(()),
         Some(status) => {
@@ -175,8 +203,9 @@ pub async fn unpack(folder: &Path, stream: &Async<UnixStream>, bytes: u64, diges
     }
 }
 
-/// Lets a short-lived child serve this connection. The child runs this program with the subcommand `command`. Returns the child's exit
-/// status if it failed, and `None` on success. `descriptor_3`: an additional descriptor for the child.
+/// Lets a short-lived child serve this connection. The child runs this program with the subcommand
+/// `command`. Returns the child's exit status if it failed, and `None` on success. `descriptor_3`:
+/// an additional descriptor for the child.
 ///
 /// # Errors
 /// The process cannot be started.
@@ -187,7 +216,8 @@ pub async fn hand_over(
     descriptor_3: Option<OwnedFd>,
 ) -> io::Result<Option<syscall::ChildStatus>> {
     let theirs = stream.get_ref().try_clone()?;
-    // The child reads with blocking calls. Until it has ended, this process does not use the connection.
+    // The child reads with blocking calls. Until it has ended, this process does not use the
+    // connection.
     theirs.set_nonblocking(false)?;
     let word = command;
     let mut command = Command::new("/proc/self/exe");

@@ -1,10 +1,11 @@
-//! Kills tasks whose lease has expired, even if the daemon hangs or is gone. A lease (`model::volumes::lease`) is a time-limited permission to run,
-//! which the node renews by reaching the leader. A task needs a lease if the cluster may restore its volumes on another node, because two
-//! copies of such a task must never run at once.
+//! Kills tasks whose lease has expired, even if the daemon hangs or is gone. A lease
+//! (`model::volumes::lease`) is a time-limited permission to run, which the node renews by reaching
+//! the leader. A task needs a lease if the cluster may restore its volumes on another node, because
+//! two copies of such a task must never run at once.
 //!
-//! The file `lease` stores the boot id and the start time of the lease, so that a restarted runner can continue to enforce the lease. Times
-//! use the clock CLOCK_BOOTTIME, because it is the same for all processes, cannot be set, and keeps counting while the machine is
-//! suspended.
+//! The file `lease` stores the boot id and the start time of the lease, so that a restarted runner
+//! can continue to enforce the lease. Times use the clock CLOCK_BOOTTIME, because it is the same
+//! for all processes, cannot be set, and keeps counting while the machine is suspended.
 
 use super::record::TaskFile;
 use async_io::Timer;
@@ -24,11 +25,11 @@ use std::{
     time::Duration,
 };
 
-/// How often to check the lease. Timers stop while the machine is suspended, so after a resume, a task may outlive its lease by up to this
-/// time.
+/// How often to check the lease. Timers stop while the machine is suspended, so after a resume, a
+/// task may outlive its lease by up to this time.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
-/// How long the task's watcher gets to kill the task before this module kills it directly. The watcher goes first because it records the
-/// reason, but it may have to wait for the disk.
+/// How long the task's watcher gets to kill the task before this module kills it directly. The
+/// watcher goes first because it records the reason, but it may have to wait for the disk.
 const WATCHER_FIRST: Duration = Duration::from_millis(200);
 
 /// Milliseconds on the clock CLOCK_BOOTTIME.
@@ -45,17 +46,31 @@ pub struct NodeLease {
 }
 
 impl NodeLease {
-    /// `folder`: the runner's folder. If the file is unreadable or was written before the last reboot, the node has no lease.
+    /// `folder`: the runner's folder. If the file is unreadable or was written before the last
+    /// reboot, the node has no lease.
     pub(super) fn read(folder: &Path) -> Arc<NodeLease> {
         let path = folder.join("lease");
-        let read = || fs::read_to_string(&path).ok()?.strip_prefix(&process::boot().ok()?)?.trim().parse().ok();
+        let read = || {
+            fs::read_to_string(&path)
+                .ok()?
+                .strip_prefix(&process::boot().ok()?)?
+                .trim()
+                .parse()
+                .ok()
+        };
         Arc::new(NodeLease { since_ms: AtomicU64::new(read().unwrap_or(0)), path })
     }
 
     pub(super) async fn renew(&self, since_ms: u64) {
         self.since_ms.store(since_ms, Ordering::Relaxed);
         let path = self.path.clone();
-        let write = move || process::replace_unsynced(&path, format!("{} {since_ms}\n", process::boot()?).as_bytes(), 0o600);
+        let write = move || {
+            process::replace_unsynced(
+                &path,
+                format!("{} {since_ms}\n", process::boot()?).as_bytes(),
+                0o600,
+            )
+        };
         if let Err(error) = helpers::unblock(write).await {
             log::warn!("cannot record the lease, so the next runner may end tasks early: {error}");
         }
@@ -64,19 +79,29 @@ impl NodeLease {
     fn left(&self, lease: Lease) -> Duration {
         match self.since_ms.load(Ordering::Relaxed) {
             0 => Duration::ZERO,
-            since_ms => Duration::from_millis(since_ms.saturating_add(lease.killed_after_ms()).saturating_sub(boot_ms())),
+            since_ms => Duration::from_millis(
+                since_ms.saturating_add(lease.killed_after_ms()).saturating_sub(boot_ms()),
+            ),
         }
     }
 
     /// # Errors
     /// The task needs a lease, and has none.
     pub(super) fn check(&self, spec: &ServiceSpec) -> Result<(), String> {
-        if Lease::of(spec).is_some_and(|lease| self.left(lease).is_zero()) { Err(LAPSED.into()) } else { Ok(()) }
+        if Lease::of(spec).is_some_and(|lease| self.left(lease).is_zero()) {
+            Err(LAPSED.into())
+        } else {
+            Ok(())
+        }
     }
 
-    /// Kills the task when its lease expires. The returned future never completes. The callback `stop` asks the task's watcher to kill the
-    /// task, and receives the reason.
-    pub(super) fn enforce<F: Fn(String)>(self: &Arc<Self>, task: &TaskFile, stop: F) -> impl Future<Output = ()> + use<F> {
+    /// Kills the task when its lease expires. The returned future never completes. The callback
+    /// `stop` asks the task's watcher to kill the task, and receives the reason.
+    pub(super) fn enforce<F: Fn(String)>(
+        self: &Arc<Self>,
+        task: &TaskFile,
+        stop: F,
+    ) -> impl Future<Output = ()> + use<F> {
         let leased = Lease::of(&task.order.spec).map(|lease| (lease, self.clone(), task.process()));
         async move {
             if let Some((lease, held, process)) = leased {
@@ -86,8 +111,15 @@ impl NodeLease {
                 loop {
                     stop(LAPSED.into());
                     Timer::after(WATCHER_FIRST).await;
-                    // Try again after an error. It may be temporary, for example if no file descriptor is free.
-                    if process.hold().and_then(|first| first.map_or(Ok(()), |first| first.signal(SIGKILL).map(drop))).is_ok() {
+                    // Try again after an error. It may be temporary, for example if no file
+                    // descriptor is free.
+                    if process
+                        .hold()
+                        .and_then(|first| {
+                            first.map_or(Ok(()), |first| first.signal(SIGKILL).map(drop))
+                        })
+                        .is_ok()
+                    {
                         break;
                     }
                 }

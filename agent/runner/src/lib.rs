@@ -1,11 +1,14 @@
-//! The runner: one small process per node that starts, stops and reaps all tasks, and moves their output to their logs.
+//! The runner: one small process per node that starts, stops and reaps all tasks, and moves their
+//! output to their logs.
 //!
-//! The runner keeps running while the daemon restarts. So the tasks keep their parent process, the runner still learns their exit codes,
-//! and their output still reaches their logs. The only connections that the runner itself opens are to its tasks, to check their health.
-//! The daemon connects to the runner's Unix socket, which only root and the daemon's user may use. The runner's child, the mover, does
-//! everything that may have to wait for a disk.
+//! The runner keeps running while the daemon restarts. So the tasks keep their parent process, the
+//! runner still learns their exit codes, and their output still reaches their logs. The only
+//! connections that the runner itself opens are to its tasks, to check their health. The daemon
+//! connects to the runner's Unix socket, which only root and the daemon's user may use. The
+//! runner's child, the mover, does everything that may have to wait for a disk.
 //!
-//! `daemon::runner` implements the command that starts the runner. `drivers::runtime` is the daemon's side of the connection.
+//! `daemon::runner` implements the command that starts the runner. `drivers::runtime` is the
+//! daemon's side of the connection.
 
 #![warn(unreachable_pub)]
 
@@ -94,11 +97,11 @@ pub struct RunnerSettings {
 /// Who has started the runner.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Starter {
-    /// The daemon of this node started the runner, so the runner has the same rights as the daemon. The runner ends when it has nothing to
-    /// do.
+    /// The daemon of this node started the runner, so the runner has the same rights as the daemon.
+    /// The runner ends when it has nothing to do.
     Daemon(NodeId),
-    /// The service manager started the runner as root. `daemon` is the daemon's Unix user, and `socket` is the path at which the daemon
-    /// connects to the runner.
+    /// The service manager started the runner as root. `daemon` is the daemon's Unix user, and
+    /// `socket` is the path at which the daemon connects to the runner.
     ServiceManager { socket: PathBuf, daemon: User },
 }
 
@@ -111,15 +114,16 @@ impl RunnerSettings {
     }
 }
 
-/// A runner whose socket exists, but which serves no connection yet. It has started no threads, so this process may still fork.
+/// A runner whose socket exists, but which serves no connection yet. It has started no threads, so
+/// this process may still fork.
 #[derive(Debug)]
 pub struct PreparedRunner {
     setting: RunnerSettings,
     listener: UnixListener,
     /// As long as this process keeps the lock, no other runner works with the folder.
     lock: File,
-    /// The connection to the process that requested a renewal. It is set only after a renewal, in which the runner replaces its program
-    /// through execve(2) and keeps its pid.
+    /// The connection to the process that requested a renewal. It is set only after a renewal, in
+    /// which the runner replaces its program through execve(2) and keeps its pid.
     asker: Option<UnixStream>,
     /// The descriptors that the previous program used to move the tasks' output.
     former_output: Vec<OwnedFd>,
@@ -147,22 +151,43 @@ impl PreparedRunner {
         }
         let owner = match &setting.starter {
             Starter::Daemon(_) => None,
-            Starter::ServiceManager { daemon, .. } => Some((daemon.identity.uid, daemon.identity.gid)),
+            Starter::ServiceManager { daemon, .. } => {
+                Some((daemon.identity.uid, daemon.identity.gid))
+            }
         };
         let listener = resident::listen(&path, owner)?;
-        Ok(Some(PreparedRunner { setting, listener, lock, asker: None, former_output: Vec::new(), children: Vec::new() }))
+        Ok(Some(PreparedRunner {
+            setting,
+            listener,
+            lock,
+            asker: None,
+            former_output: Vec::new(),
+            children: Vec::new(),
+        }))
     }
 
     /// Takes over from the program that this process ran before.
     ///
     /// # Errors
     /// The folder cannot be used.
-    pub fn renewed(setting: RunnerSettings, inherited: InheritedDescriptors) -> io::Result<PreparedRunner> {
+    pub fn renewed(
+        setting: RunnerSettings,
+        inherited: InheritedDescriptors,
+    ) -> io::Result<PreparedRunner> {
         let InheritedDescriptors { lock, listener, asker, output } = inherited;
         // Find these children now, before this program starts processes of its own.
-        let tasks: Vec<u32> = record::all_in(&setting.folder)?.iter().map(|task| task.pid).collect();
-        let children = process::children()?.into_iter().filter(|pid| !tasks.contains(pid)).collect();
-        Ok(PreparedRunner { setting, listener, lock, asker: Some(asker), former_output: output, children })
+        let tasks: Vec<u32> =
+            record::all_in(&setting.folder)?.iter().map(|task| task.pid).collect();
+        let children =
+            process::children()?.into_iter().filter(|pid| !tasks.contains(pid)).collect();
+        Ok(PreparedRunner {
+            setting,
+            listener,
+            lock,
+            asker: Some(asker),
+            former_output: output,
+            children,
+        })
     }
 
     /// Runs until the runner is not needed any more.
@@ -170,8 +195,19 @@ impl PreparedRunner {
     /// # Errors
     /// The socket fails.
     pub async fn run(self, spawner: Arc<Executor<'static>>) -> io::Result<()> {
-        let own = container::own_folders(&self.setting.folder, &self.setting.logs, &self.setting.socket());
-        let PreparedRunner { setting: RunnerSettings { folder, logs, starter }, listener, lock, asker, former_output, children } = self;
+        let own = container::own_folders(
+            &self.setting.folder,
+            &self.setting.logs,
+            &self.setting.socket(),
+        );
+        let PreparedRunner {
+            setting: RunnerSettings { folder, logs, starter },
+            listener,
+            lock,
+            asker,
+            former_output,
+            children,
+        } = self;
         if !children.is_empty() {
             let reap = move || {
                 for pid in children {
@@ -188,7 +224,9 @@ impl PreparedRunner {
         };
         let (node, users, scope) = match starter {
             Starter::Daemon(node) => (Some(node), Users::Ours, None),
-            Starter::ServiceManager { daemon, .. } => (None, Users::OnePerService { daemon }, SystemdScope::find()),
+            Starter::ServiceManager { daemon, .. } => {
+                (None, Users::OnePerService { daemon }, SystemdScope::find())
+            }
         };
         let daemon = match &users {
             Users::Ours => syscall::effective_uid(),
@@ -212,20 +250,36 @@ impl PreparedRunner {
         let lease = lease::NodeLease::read(&folder);
         let switch = SharedSwitch::find(folder.clone());
         let tasks = TaskRecords::open(folder.clone(), node)?;
-        let _signal = spawner.spawn(shutdown::watch(tasks.clone(), node.is_none(), messages.clone()));
+        let _signal =
+            spawner.spawn(shutdown::watch(tasks.clone(), node.is_none(), messages.clone()));
         let _watchdog = spawner.spawn(syscall::Watchdog::keep_fed());
-        let means =
-            RunnerContext { tasks, cgroups: cgroups.map(Arc::new), users: Arc::new(users), own: Arc::new(own), daemon: data_dir, lease };
-        let mut supervisor = Supervisor::new(node, means, switch.clone(), output.clone(), spawner.clone(), messages.clone());
+        let means = RunnerContext {
+            tasks,
+            cgroups: cgroups.map(Arc::new),
+            users: Arc::new(users),
+            own: Arc::new(own),
+            daemon: data_dir,
+            lease,
+        };
+        let mut supervisor = Supervisor::new(
+            node,
+            means,
+            switch.clone(),
+            output.clone(),
+            spawner.clone(),
+            messages.clone(),
+        );
         supervisor.adopt().await;
         // This ends at once on a node without root or nftables, which has no switch either.
         let _watching = spawner.spawn(network::switch::watch_firewall(switch.clone(), folder));
-        // `adopt` has reopened the tasks' pipes, so the inherited descriptors can be closed. Closing them also makes the old mover exit.
+        // `adopt` has reopened the tasks' pipes, so the inherited descriptors can be closed.
+        // Closing them also makes the old mover exit.
         drop(former_output);
         asker.into_iter().for_each(renewal::report_done);
         listener.set_nonblocking(true)?;
         let listener = Async::new_nonblocking(listener)?;
-        let mut accepting = pin!(accept(&listener, daemon, layers, switch.clone(), spawner, messages));
+        let mut accepting =
+            pin!(accept(&listener, daemon, layers, switch.clone(), spawner, messages));
         loop {
             let never = async { match accepting.as_mut().await {} };
             match futures_lite::future::or(supervisor.run(&received), never).await {
@@ -257,7 +311,8 @@ async fn accept(
         connection += 1;
         let stream = match listener.accept().await {
             Ok((stream, _)) => stream,
-            // This can happen if no file descriptor is free. Such an error must not end the runner, because the tasks depend on it.
+            // This can happen if no file descriptor is free. Such an error must not end the runner,
+            // because the tasks depend on it.
             Err(error) => {
                 log::warn!("cannot accept a connection from the daemon: {error}");
                 async_io::Timer::after(ACCEPT_AGAIN).await;
@@ -265,15 +320,26 @@ async fn accept(
             }
         };
         if is_allowed(&stream, daemon) {
-            spawner.spawn(serve(connection, stream, daemon, layers.clone(), switch.clone(), spawner.clone(), messages.clone())).detach();
+            spawner
+                .spawn(serve(
+                    connection,
+                    stream,
+                    daemon,
+                    layers.clone(),
+                    switch.clone(),
+                    spawner.clone(),
+                    messages.clone(),
+                ))
+                .detach();
         }
     }
 }
 
-/// Only root and the daemon's user may use the runner. The socket's mode keeps others out already, but the mode could be changed by
-/// mistake.
+/// Only root and the daemon's user may use the runner. The socket's mode keeps others out already,
+/// but the mode could be changed by mistake.
 fn is_allowed(stream: &Async<UnixStream>, daemon: u32) -> bool {
-    rustix::net::sockopt::socket_peercred(stream).is_ok_and(|peer| [0, daemon].contains(&peer.uid.as_raw()))
+    rustix::net::sockopt::socket_peercred(stream)
+        .is_ok_and(|peer| [0, daemon].contains(&peer.uid.as_raw()))
 }
 
 /// Serves one connection. The first request determines what the connection is used for.
@@ -290,21 +356,33 @@ async fn serve(
     let served = match disco_os::frame::receive::<Request>(&mut &*stream).await {
         Ok(Some(Request::Hello(node))) => attend(connection, node, stream, spawner, messages).await,
         Ok(Some(Request::Exec(order))) => serve_exec(&stream, order, None, &messages).await,
-        Ok(Some(Request::ExecAs { order, user })) => serve_exec(&stream, order, Some(user), &messages).await,
-        Ok(Some(Request::Usage)) => answer(&stream, running(&messages).await, tasks::usage::of_tasks).await,
+        Ok(Some(Request::ExecAs { order, user })) => {
+            serve_exec(&stream, order, Some(user), &messages).await
+        }
+        Ok(Some(Request::Usage)) => {
+            answer(&stream, running(&messages).await, tasks::usage::of_tasks).await
+        }
         Ok(Some(Request::Disks)) => {
             let (asked, written) = async_channel::bounded(1);
             let _ = messages.send(Message::Written { answer: asked }).await;
-            let served =
-                answer(&stream, written.recv().await.unwrap_or_default(), move |tasks| storage::disk_report::test(top(&layers), &tasks))
-                    .await;
+            let served = answer(&stream, written.recv().await.unwrap_or_default(), move |tasks| {
+                storage::disk_report::test(top(&layers), &tasks)
+            })
+            .await;
             // An idle node asks this all the time.
             let _ = syscall::release_code_pages();
             served
         }
-        Ok(Some(Request::NetworkTrouble)) => disco_os::frame::send(&mut &*stream, &switch.trouble()).await,
-        Ok(Some(Request::DiskUse)) => answer(&stream, layers, |layers| storage::disk_report::usage(top(&layers))).await,
-        Ok(Some(Request::IsFilled(path))) => answer(&stream, path, |path| disco_os::disk::is_filled(path.as_ref()).unwrap_or(true)).await,
+        Ok(Some(Request::NetworkTrouble)) => {
+            disco_os::frame::send(&mut &*stream, &switch.trouble()).await
+        }
+        Ok(Some(Request::DiskUse)) => {
+            answer(&stream, layers, |layers| storage::disk_report::usage(top(&layers))).await
+        }
+        Ok(Some(Request::IsFilled(path))) => {
+            answer(&stream, path, |path| disco_os::disk::is_filled(path.as_ref()).unwrap_or(true))
+                .await
+        }
         Ok(Some(Request::Layer { digest, bytes, below })) => {
             let _ = messages.send(Message::Unpacking).await;
             let served = layers::unpack(&layers, &stream, bytes, digest, &below).await;
@@ -312,7 +390,9 @@ async fn serve(
             served
         }
         // The daemon's test whether this process answers.
-        Ok(Some(Request::Layers { wanted, keep: None })) if wanted.is_empty() => disco_os::frame::send(&mut &*stream, &wanted).await,
+        Ok(Some(Request::Layers { wanted, keep: None })) if wanted.is_empty() => {
+            disco_os::frame::send(&mut &*stream, &wanted).await
+        }
         Ok(Some(Request::Layers { wanted, keep })) => {
             let keep = match keep {
                 Some(keep) => Some(with_used(keep, &messages).await),
@@ -326,33 +406,50 @@ async fn serve(
             });
             disco_os::frame::send(&mut &*stream, &missing.await).await
         }
-        Ok(Some(Request::Link(request))) => network::links::serve(&stream, request, daemon, &switch, &messages).await,
-        Ok(Some(Request::Docker { socket, query })) => Box::pin(docker::serve(&stream, Path::new(&socket), query)).await,
+        Ok(Some(Request::Link(request))) => {
+            network::links::serve(&stream, request, daemon, &switch, &messages).await
+        }
+        Ok(Some(Request::Docker { socket, query })) => {
+            Box::pin(docker::serve(&stream, Path::new(&socket), query)).await
+        }
         Ok(Some(Request::Volume { cluster, name, number, work, size, device })) => {
             let _ = messages.send(Message::Unpacking).await;
-            let served = volume_data::serve(top(&layers), &stream, (cluster, device), (&name, number), (work, size), &messages).await;
+            let served = volume_data::serve(
+                top(&layers),
+                &stream,
+                (cluster, device),
+                (&name, number),
+                (work, size),
+                &messages,
+            )
+            .await;
             let _ = messages.send(Message::ExecOver).await;
             served
         }
         Ok(Some(Request::Program)) => {
-            let digest = helpers::unblock(resident::own_program).await.map(disco_os::digest::Digest::as_str);
+            let digest =
+                helpers::unblock(resident::own_program).await.map(disco_os::digest::Digest::as_str);
             match digest {
                 Ok(digest) => disco_os::frame::send(&mut &*stream, &digest).await,
                 Err(error) => Err(error),
             }
         }
-        Ok(Some(Request::Renew { program })) => match RenewRequest::new(stream.clone(), program.into()).await {
-            Ok(wish) => {
-                let _ = messages.send(Message::Renew(wish)).await;
-                Ok(())
+        Ok(Some(Request::Renew { program })) => {
+            match RenewRequest::new(stream.clone(), program.into()).await {
+                Ok(wish) => {
+                    let _ = messages.send(Message::Renew(wish)).await;
+                    Ok(())
+                }
+                Err(error) => {
+                    disco_os::frame::send(&mut &*stream, &RenewResult::Refused(error.into())).await
+                }
             }
-            Err(error) => disco_os::frame::send(&mut &*stream, &RenewResult::Refused(error.into())).await,
-        },
+        }
         Ok(Some(Request::Call { .. }) | None) => Ok(()),
         Err(error) => Err(error),
     };
-    // A program of `disco exec` often ends before the runner has read all input that the daemon sent for it. The kernel then resets the
-    // connection, which is not an error.
+    // A program of `disco exec` often ends before the runner has read all input that the daemon
+    // sent for it. The kernel then resets the connection, which is not an error.
     if let Err(error) = served
         && error.kind() != ErrorKind::ConnectionReset
     {
@@ -422,7 +519,9 @@ async fn attend(
             break Ok(());
         }
         message = match disco_os::frame::receive::<Request>(&mut &*stream).await {
-            Ok(Some(Request::Call { id, call, image })) => Message::Call { connection, id, call, image },
+            Ok(Some(Request::Call { id, call, image })) => {
+                Message::Call { connection, id, call, image }
+            }
             Ok(_) => break Ok(()),
             Err(error) => break Err(error),
         };
@@ -432,7 +531,8 @@ async fn attend(
     ended
 }
 
-/// Sends the supervisor's replies to the daemon. Closes the connection when the supervisor has dropped its end of the channel.
+/// Sends the supervisor's replies to the daemon. Closes the connection when the supervisor has
+/// dropped its end of the channel.
 async fn write(stream: Arc<Async<UnixStream>>, replies: Receiver<Reply>) {
     let mut writer = &*stream;
     while let Ok(reply) = replies.recv().await {

@@ -1,6 +1,10 @@
-//! The messages to the supervisor, the runner's main loop. They come from the daemon's connection and from the runner's own async tasks.
+//! The messages to the supervisor, the runner's main loop. They come from the daemon's connection
+//! and from the runner's own async tasks.
 
-use super::{cgroups::groups::Cgroups, record::TaskFile, renewal::RenewRequest, task_logs::packets::LostOutput, tasks::exec::ExecTarget};
+use super::{
+    cgroups::groups::Cgroups, record::TaskFile, renewal::RenewRequest,
+    task_logs::packets::LostOutput, tasks::exec::ExecTarget,
+};
 use async_channel::{Receiver, Sender};
 use disco_model::services::{
     container::ImageConfig,
@@ -27,21 +31,23 @@ pub(crate) enum Message {
     Left {
         connection: u64,
     },
-    /// The runner is unpacking an image layer or working on a volume, and must not exit meanwhile. `ExecOver` follows.
+    /// The runner is unpacking an image layer or working on a volume, and must not exit meanwhile.
+    /// `ExecOver` follows.
     Unpacking,
     /// A program of `disco exec` has ended, or the work on a layer or volume is done.
     ExecOver,
     /// Asks the runner to replace itself with another version of `discod`.
     Renew(RenewRequest),
-    /// Whether the node's files take more than its share, as counted for the daemon on this connection.
+    /// Whether the node's files take more than its share, as counted for the daemon on this
+    /// connection.
     Counted {
         connection: u64,
         is_full: bool,
     },
     /// Sent some seconds after `Renew`.
     RenewalLate,
-    /// The build of a container has ended. Either its program is now running, or `built` says why not. `call`: the id of the daemon's call
-    /// that started the container.
+    /// The build of a container has ended. Either its program is now running, or `built` says why
+    /// not. `call`: the id of the daemon's call that started the container.
     Built {
         number: TaskNumber,
         call: u64,
@@ -54,8 +60,8 @@ pub(crate) enum Message {
     Running {
         answer: Sender<Vec<TaskFile>>,
     },
-    /// Pauses or resumes the tasks that use this volume, so that it can be copied. The answer is whether all of the tasks
-    /// were paused.
+    /// Pauses or resumes the tasks that use this volume, so that it can be copied. The answer is
+    /// whether all of the tasks were paused.
     Hold {
         volume: u64,
         on: bool,
@@ -70,8 +76,8 @@ pub(crate) enum Message {
         task: TaskNumber,
         answer: Sender<Result<ExecTarget, String>>,
     },
-    /// This `disco run` task must end, because its program has ended. If `if_unused` is set, the task must end only if no program was ever
-    /// requested in it.
+    /// This `disco run` task must end, because its program has ended. If `if_unused` is set, the
+    /// task must end only if no program was ever requested in it.
     Unneeded {
         task: TaskNumber,
         if_unused: bool,
@@ -91,12 +97,13 @@ pub(crate) enum Message {
     SwitchHeld(bool),
     /// Sent a few seconds after a container or a `discod links` has left the switch.
     SwitchLeft,
-    /// The result of a health check of this task: the reason for a failure, or `None` if the check passed.
+    /// The result of a health check of this task: the reason for a failure, or `None` if the check
+    /// passed.
     Checked(TaskNumber, Option<String>),
     /// How much of this task's output is missing from its log, in total.
     Lost(TaskNumber, LostOutput),
-    /// Sent a few seconds after the runner became idle. If the number of starts has changed since, the runner has had new work
-    /// and ignores the message.
+    /// Sent a few seconds after the runner became idle. If the number of starts has changed since,
+    /// the runner has had new work and ignores the message.
     Idle {
         starts: u64,
     },
@@ -106,8 +113,9 @@ pub(crate) enum Message {
 pub(crate) enum StopCause {
     /// The runner is not needed any more.
     Idle,
-    /// The runner must replace itself with another version of `discod`. At this point, no task is being started, and no program runs in the
-    /// environment of a task. If the other version cannot be executed, the supervisor can continue.
+    /// The runner must replace itself with another version of `discod`. At this point, no task is
+    /// being started, and no program runs in the environment of a task. If the other version cannot
+    /// be executed, the supervisor can continue.
     Renew(RenewRequest),
 }
 

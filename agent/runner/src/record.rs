@@ -1,9 +1,10 @@
-//! The files that the runner keeps for each task. `<number>/task` is the task's record. `<number>/out` is the pipe to which the task writes
-//! its output. `<number>/healthy` exists once a health check has passed. A container's own files are in the same folder, and so stay as
-//! long as the record.
+//! The files that the runner keeps for each task. `<number>/task` is the task's record.
+//! `<number>/out` is the pipe to which the task writes its output. `<number>/healthy` exists once a
+//! health check has passed. A container's own files are in the same folder, and so stay as long as
+//! the record.
 //!
-//! The runner writes the record before the program runs, and again when the task has ended. So after a crash, there is a record for every
-//! task that might still be running.
+//! The runner writes the record before the program runs, and again when the task has ended. So
+//! after a crash, there is a record for every task that might still be running.
 
 use disco_model::{
     base::{codec, ids::NodeId, limits},
@@ -30,18 +31,21 @@ const RECORD_BYTES_MAX: u64 = 4 * limits::SERVICE_SPEC_BYTES_MAX as u64;
 
 /// The name of the file that exists once a health check has passed.
 const PASSED: &str = "healthy";
-/// The name of the file that exists while the task's end is in doubt (`shutdown.rs`). It is empty, so a full disk can take it.
+/// The name of the file that exists while the task's end is in doubt (`shutdown.rs`). It is empty,
+/// so a full disk can take it.
 const IN_DOUBT: &str = "in-doubt";
 /// The name of the file with the `HeldFiles` of a container's last start.
 pub(crate) const HELD: &str = "held";
-/// The name of a file that exists while a container takes files over. A runner that finds it knows that the program has not started.
+/// The name of a file that exists while a container takes files over. A runner that finds it knows
+/// that the program has not started.
 pub(crate) const TAKES_OVER: &str = "takes-over";
 
 /// The file `task`.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct TaskFile {
-    /// The node that wrote this record. If a data dir is copied, a second node can find these records. This field lets the second node
-    /// recognize that the tasks are not its own, so that it does not end them.
+    /// The node that wrote this record. If a data dir is copied, a second node can find these
+    /// records. This field lets the second node recognize that the tasks are not its own, so that
+    /// it does not end them.
     #[n(0)]
     pub node: NodeId,
     #[n(1)]
@@ -64,7 +68,8 @@ pub struct TaskFile {
     /// How the task ended. `None` as long as any of its processes is running.
     #[n(8)]
     pub exit: Option<ProcessExit>,
-    /// The id of the call that started the task. If the daemon repeats the call, the runner recognizes the id and starts no second process.
+    /// The id of the call that started the task. If the daemon repeats the call, the runner
+    /// recognizes the id and starts no second process.
     #[n(9)]
     pub call: Option<u64>,
     /// Why the task failed, if its exit code does not show the reason.
@@ -76,8 +81,8 @@ pub struct TaskFile {
     /// Set for a container without an address, which is connected straight to its machine.
     #[n(12)]
     pub network: Option<TaskNetwork>,
-    /// Set if the task was asked to stop. If the runner restarts, it must not send the stop signal again, but must still kill the task at
-    /// the deadline.
+    /// Set if the task was asked to stop. If the runner restarts, it must not send the stop signal
+    /// again, but must still kill the task at the deadline.
     #[n(13)]
     pub stopping: Option<StopRecord>,
     /// Set for a container in the switch, and for one that shares the network of such a container.
@@ -112,7 +117,8 @@ pub struct TaskNetwork {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct StopRecord {
-    /// The signal that was sent to the task. 0: no signal was sent yet, because the task still has open connections from clients.
+    /// The signal that was sent to the task. 0: no signal was sent yet, because the task still has
+    /// open connections from clients.
     #[n(0)]
     pub signal: i32,
     /// When to kill what is left of the task, in milliseconds on the clock CLOCK_MONOTONIC.
@@ -121,7 +127,8 @@ pub struct StopRecord {
 }
 
 impl TaskFile {
-    /// A program of `disco run` does not, because its caller is gone, and a migration must not run twice.
+    /// A program of `disco run` does not, because its caller is gone, and a migration must not run
+    /// twice.
     pub(crate) fn returns_after_shutdown(&self) -> bool {
         single_of(&self.order.service).is_none()
     }
@@ -129,7 +136,8 @@ impl TaskFile {
     /// Whether the restart policy alone might not bring the task back after a shutdown.
     pub(crate) fn may_end_for_good(&self) -> bool {
         let restart = self.order.spec.restart;
-        self.returns_after_shutdown() && (restart.policy != RestartPolicy::Always || restart.max.is_some())
+        self.returns_after_shutdown()
+            && (restart.policy != RestartPolicy::Always || restart.max.is_some())
     }
 
     pub fn number(&self) -> TaskNumber {
@@ -149,10 +157,16 @@ impl TaskFile {
         }
     }
 
-    /// Whether the task is a container with its own network on a node without root. The node cannot reach that network directly. Instead, a
-    /// relay forwards connections from ports of the node to the container.
+    /// Whether the task is a container with its own network on a node without root. The node cannot
+    /// reach that network directly. Instead, a relay forwards connections from ports of the node to
+    /// the container.
     pub(crate) fn is_relayed(&self) -> bool {
-        let has_mode = self.order.spec.container.as_ref().is_some_and(|container| container.network_mode().is_some());
+        let has_mode = self
+            .order
+            .spec
+            .container
+            .as_ref()
+            .is_some_and(|container| container.network_mode().is_some());
         self.has_own_network() && self.network.is_none() && self.switched.is_none() && !has_mode
     }
 
@@ -162,11 +176,13 @@ impl TaskFile {
     }
 
     pub(crate) fn attachment(&self) -> Option<NetworkAttachment> {
-        let relayed = (self.is_relayed() && self.order.address.is_some()).then_some(NetworkAttachment::Proxied);
+        let relayed = (self.is_relayed() && self.order.address.is_some())
+            .then_some(NetworkAttachment::Proxied);
         self.switched.as_ref().map(|switched| switched.attachment).or(relayed)
     }
 
-    /// The first pause between two looks at the ports or the health of the starting task. A visitor waits for one that wakes.
+    /// The first pause between two looks at the ports or the health of the starting task. A visitor
+    /// waits for one that wakes.
     pub(crate) fn first_pause(&self) -> Duration {
         Duration::from_millis(if self.order.spec.sleep_ms.is_some() { 10 } else { 100 })
     }
@@ -194,7 +210,8 @@ pub struct FoundRecord {
 #[derive(Clone, Debug)]
 pub struct TaskRecords {
     path: PathBuf,
-    /// The node whose records are expected here. Records of other nodes are moved aside. `None`: accept the records of any node.
+    /// The node whose records are expected here. Records of other nodes are moved aside. `None`:
+    /// accept the records of any node.
     node: Option<NodeId>,
 }
 
@@ -223,9 +240,10 @@ impl TaskRecords {
         }
     }
 
-    /// Writes a task's record. This function syncs the record's content to the disk, but not the two directory entries that lead to the
-    /// file. Skipping those two syncs saves time, because waiting for the disk is the slowest part of starting a task. It is safe, because
-    /// only a power cut can lose the entries, and a power cut also ends the task.
+    /// Writes a task's record. This function syncs the record's content to the disk, but not the
+    /// two directory entries that lead to the file. Skipping those two syncs saves time, because
+    /// waiting for the disk is the slowest part of starting a task. It is safe, because only a
+    /// power cut can lose the entries, and a power cut also ends the task.
     pub fn write(&self, task: &TaskFile) -> io::Result<()> {
         DiskReserve::of(&self.path).make_way();
         process::replace(&self.folder(task.number()).join("task"), &codec::encode(task), 0o600)
@@ -239,8 +257,9 @@ impl TaskRecords {
         read(&self.folder(number).join("task"))
     }
 
-    /// Returns the records of all tasks, ordered by task number. Skips records that cannot be read at the moment. If a record is damaged or
-    /// belongs to another task or node, renames its folder to `<number>.odd`.
+    /// Returns the records of all tasks, ordered by task number. Skips records that cannot be read
+    /// at the moment. If a record is damaged or belongs to another task or node, renames its folder
+    /// to `<number>.odd`.
     ///
     /// # Errors
     /// The folder cannot be listed.
@@ -249,21 +268,29 @@ impl TaskRecords {
         for number in self.numbers()? {
             let number = TaskNumber(number);
             match self.read(number) {
-                Ok(Some(task)) if task.number() != number => found.odd.push(self.set_aside(number, "belongs to another task")),
+                Ok(Some(task)) if task.number() != number => {
+                    found.odd.push(self.set_aside(number, "belongs to another task"))
+                }
                 Ok(Some(task)) if self.node.is_some_and(|node| node != task.node) => {
                     found.odd.push(self.set_aside(number, "belongs to another node"))
                 }
                 Ok(Some(task)) => found.tasks.push(task),
-                // There is no record, so the task's start was interrupted before anything ran or was taken over.
+                // There is no record, so the task's start was interrupted before anything ran or
+                // was taken over.
                 Ok(None) => {
                     let _ = folder::delete(&self.folder(number));
                 }
-                Err(error) if matches!(error.kind(), ErrorKind::InvalidData | ErrorKind::InvalidInput) => {
+                Err(error)
+                    if matches!(error.kind(), ErrorKind::InvalidData | ErrorKind::InvalidInput) =>
+                {
                     found.odd.push(self.set_aside(number, &format!("cannot be read: {error}")))
                 }
-                // This error may be temporary, for example if no file descriptor is free. Keep the record, because the task may still be
-                // running. Without the record, the next runner would start a second copy with the same volumes.
-                Err(error) => found.odd.push(format!("the record of task {} cannot be read now: {error}", number.0)),
+                // This error may be temporary, for example if no file descriptor is free. Keep the
+                // record, because the task may still be running. Without the record, the next
+                // runner would start a second copy with the same volumes.
+                Err(error) => found
+                    .odd
+                    .push(format!("the record of task {} cannot be read now: {error}", number.0)),
             }
         }
         Ok(found)
@@ -280,9 +307,10 @@ impl TaskRecords {
         format!("the record of task {} {why}; its folder {moved}", number.0)
     }
 
-    /// Records whether a health check has passed since the task started, so that the next runner can report the task as healthy without
-    /// waiting for a check. The flag is a separate file and not a field of the record, because the code that watches the task may write the
-    /// record at the same time.
+    /// Records whether a health check has passed since the task started, so that the next runner
+    /// can report the task as healthy without waiting for a check. The flag is a separate file and
+    /// not a field of the record, because the code that watches the task may write the record at
+    /// the same time.
     pub(crate) fn set_passed(&self, number: TaskNumber, passed: bool) -> io::Result<()> {
         let file = self.folder(number).join(PASSED);
         match if passed { fs::write(file, []) } else { fs::remove_file(file) } {
@@ -294,7 +322,8 @@ impl TaskRecords {
     /// Waits for the disk. If that fails, the task's end counts as it did before.
     pub(crate) fn set_doubt(&self, number: TaskNumber, is_in_doubt: bool) {
         let file = self.folder(number).join(IN_DOUBT);
-        let _ = if is_in_doubt { fs::write(&file, []) } else { fs::remove_file(&file) }.and_then(|()| process::sync_folder_of(&file));
+        let _ = if is_in_doubt { fs::write(&file, []) } else { fs::remove_file(&file) }
+            .and_then(|()| process::sync_folder_of(&file));
     }
 
     pub(crate) fn is_in_doubt(&self, number: TaskNumber) -> bool {
@@ -305,13 +334,15 @@ impl TaskRecords {
         self.folder(number).join(PASSED).exists()
     }
 
-    /// The event about the changed files that the container has started without. `None`: it gets no such files.
+    /// The event about the changed files that the container has started without. `None`: it gets no
+    /// such files.
     pub fn held_files(&self, number: TaskNumber) -> Option<TaskEvent> {
         let bytes = plain_file::read(&self.folder(number).join(HELD), RECORD_BYTES_MAX).ok()?;
         codec::decode(&bytes).ok().map(TaskEvent::HeldFiles)
     }
 
-    /// Deletes a task's folder, with the container's own files. The task's log is in another folder and stays.
+    /// Deletes a task's folder, with the container's own files. The task's log is in another folder
+    /// and stays.
     pub fn forget(&self, number: TaskNumber) -> io::Result<()> {
         let folder = self.folder(number);
         // A successor holds this lock while it copies the files into a volume.
@@ -329,7 +360,8 @@ impl TaskRecords {
     }
 }
 
-/// Returns the readable records of all tasks in `folder`. The list is empty if the folder does not exist.
+/// Returns the readable records of all tasks in `folder`. The list is empty if the folder does not
+/// exist.
 ///
 /// # Errors
 /// The folder cannot be listed.
@@ -350,7 +382,9 @@ fn read(path: &Path) -> io::Result<Option<TaskFile>> {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
         read => read?,
     };
-    codec::decode(&bytes).map(Some).map_err(|error| io::Error::new(ErrorKind::InvalidData, error.to_string()))
+    codec::decode(&bytes)
+        .map(Some)
+        .map_err(|error| io::Error::new(ErrorKind::InvalidData, error.to_string()))
 }
 
 /// Whether this folder holds the record of at least one task.
@@ -360,7 +394,9 @@ fn read(path: &Path) -> io::Result<Option<TaskFile>> {
 pub fn has_records(tasks: &Path) -> io::Result<bool> {
     match fs::read_dir(tasks) {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(false),
-        entries => Ok(entries?.flatten().any(|entry| entry.file_name().to_string_lossy().parse::<u64>().is_ok())),
+        entries => Ok(entries?
+            .flatten()
+            .any(|entry| entry.file_name().to_string_lossy().parse::<u64>().is_ok())),
     }
 }
 
@@ -372,9 +408,11 @@ mod tests {
     fn only_a_damaged_record_is_set_aside() {
         let folder = tempfile::tempdir().expect("a temporary folder");
         let tasks = TaskRecords::open(folder.path().to_owned(), None).expect("the disk works");
-        let record = |number| tasks.make_folder(TaskNumber(number)).expect("the disk works").join("task");
+        let record =
+            |number| tasks.make_folder(TaskNumber(number)).expect("the disk works").join("task");
         fs::write(record(1), "damaged").expect("the disk works");
-        // Opening a symlink that points to itself fails, but this kind of error does not show that the record is damaged.
+        // Opening a symlink that points to itself fails, but this kind of error does not show that
+        // the record is damaged.
         std::os::unix::fs::symlink("task", record(2)).expect("the disk works");
         let found = tasks.list().expect("it can be listed");
         assert_eq!((found.tasks.len(), found.odd.len()), (0, 2), "{:?}", found.odd);

@@ -1,15 +1,19 @@
-//! Replaces the runner's program with execve(2) while the tasks keep running. This is called a renewal.
+//! Replaces the runner's program with execve(2) while the tasks keep running. This is called a
+//! renewal.
 //!
-//! The process keeps its id, so it stays the parent of its tasks and still gets their exit codes. The new program finds the tasks through
-//! their records, as it would after a crash, and starts a new mover. It inherits the runner's lock file, the socket to which daemons
-//! connect, and the connection of the process that requested the renewal. It also inherits the tasks' output pipes. Otherwise the unread
-//! output in a pipe would be lost if its task ended during the renewal. Finally, it inherits the old mover's socket, which keeps the old
-//! mover running until the new program has found the tasks. The new program then answers the process that requested the renewal. If the new
-//! program does not answer in time, an alarm signal kills the runner. The service manager or the daemon then starts a new runner, with the
-//! program that it normally uses.
+//! The process keeps its id, so it stays the parent of its tasks and still gets their exit codes.
+//! The new program finds the tasks through their records, as it would after a crash, and starts a
+//! new mover. It inherits the runner's lock file, the socket to which daemons connect, and the
+//! connection of the process that requested the renewal. It also inherits the tasks' output pipes.
+//! Otherwise the unread output in a pipe would be lost if its task ended during the renewal.
+//! Finally, it inherits the old mover's socket, which keeps the old mover running until the new
+//! program has found the tasks. The new program then answers the process that requested the
+//! renewal. If the new program does not answer in time, an alarm signal kills the runner. The
+//! service manager or the daemon then starts a new runner, with the program that it normally uses.
 //!
-//! The new program gets all privileges of the runner. So only a process that already has these privileges may request a renewal. On a
-//! machine where Disco is installed as a system service, the runner runs as root, so root may request a renewal but the daemon may not.
+//! The new program gets all privileges of the runner. So only a process that already has these
+//! privileges may request a renewal. On a machine where Disco is installed as a system service, the
+//! runner runs as root, so root may request a renewal but the daemon may not.
 
 use super::{task_logs::output::LogWriterHandle, tasks::watch};
 use crate::error::RunnerError;
@@ -35,14 +39,16 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// The output of `discod runner --check`. It names the version of the renewal protocol. A program that prints anything else uses another
-/// version of the protocol, or does not support renewal.
+/// The output of `discod runner --check`. It names the version of the renewal protocol. A program
+/// that prints anything else uses another version of the protocol, or does not support renewal.
 pub const FORM: &str = "renewal 1\n";
-/// The command-line option that the new program gets. Its value lists the numbers of the inherited file descriptors.
+/// The command-line option that the new program gets. Its value lists the numbers of the inherited
+/// file descriptors.
 pub(crate) const ARGUMENT: &str = "--renewed";
 /// How long the new program may take to find all tasks.
 const ANSWERS_WITHIN_S: u32 = 20;
-/// How long to wait for a task that is still ending, and for a mover that is still starting. No task starts or stops during this wait.
+/// How long to wait for a task that is still ending, and for a mover that is still starting. No
+/// task starts or stops during this wait.
 const SETTLED_WITHIN: Duration = Duration::from_secs(2);
 const LOOK_AGAIN: Duration = Duration::from_millis(10);
 
@@ -56,15 +62,22 @@ pub struct RenewRequest {
 
 impl RenewRequest {
     /// # Errors
-    /// The caller is not allowed to choose the runner's program, or the program does not run on this machine. The message is meant for the
-    /// user.
-    pub async fn new(asker: Arc<Async<UnixStream>>, program: PathBuf) -> Result<RenewRequest, RunnerError> {
-        let caller = rustix::net::sockopt::socket_peercred(&*asker).map_err(io::Error::from)?.uid.as_raw();
+    /// The caller is not allowed to choose the runner's program, or the program does not run on
+    /// this machine. The message is meant for the user.
+    pub async fn new(
+        asker: Arc<Async<UnixStream>>,
+        program: PathBuf,
+    ) -> Result<RenewRequest, RunnerError> {
+        let caller =
+            rustix::net::sockopt::socket_peercred(&*asker).map_err(io::Error::from)?.uid.as_raw();
         if ![0, syscall::effective_uid()].contains(&caller) {
-            return Err(format!("user {caller} may not choose the program that runs the tasks").into());
+            return Err(
+                format!("user {caller} may not choose the program that runs the tasks").into()
+            );
         }
         let path = program.clone();
-        let said = helpers::unblock(move || probe::answer_of(&path, &["runner", "--check"])).await?;
+        let said =
+            helpers::unblock(move || probe::answer_of(&path, &["runner", "--check"])).await?;
         if said == FORM {
             Ok(RenewRequest { program, asker, asked: Instant::now() })
         } else {
@@ -78,8 +91,14 @@ impl RenewRequest {
         frame::send(&mut &*self.asker, &RenewResult::Refused(why.to_string())).await
     }
 
-    /// Executes the new program in this process. Returns only if that fails, in which case nothing has changed.
-    pub async fn carry_out(&self, lock: &File, listener: &Async<UnixListener>, output: &LogWriterHandle) -> io::Error {
+    /// Executes the new program in this process. Returns only if that fails, in which case nothing
+    /// has changed.
+    pub async fn carry_out(
+        &self,
+        lock: &File,
+        listener: &Async<UnixListener>,
+        output: &LogWriterHandle,
+    ) -> io::Error {
         let settled = async {
             let pause = watch::pause_reaping().await;
             while !output.is_settled() {
@@ -92,19 +111,30 @@ impl RenewRequest {
             None
         };
         let Some(_pause) = settled.or(late).await else {
-            let why = "a task is taking too long to end, or the output of tasks cannot be written to the disk; try again later";
+            let why = "a task is taking too long to end, or the output of tasks cannot be written \
+                       to the disk; try again later";
             return io::Error::new(ErrorKind::TimedOut, why);
         };
         self.execute(lock, listener, &output.descriptors()).unwrap_or_else(|error| error)
     }
 
-    /// Returns only on failure. `Ok` contains the error of execve(2), and `Err` means that a descriptor could not be duplicated.
-    fn execute(&self, lock: &File, listener: &Async<UnixListener>, output: &[OwnedFd]) -> io::Result<io::Error> {
+    /// Returns only on failure. `Ok` contains the error of execve(2), and `Err` means that a
+    /// descriptor could not be duplicated.
+    fn execute(
+        &self,
+        lock: &File,
+        listener: &Async<UnixListener>,
+        output: &[OwnedFd],
+    ) -> io::Result<io::Error> {
         let first = [lock.as_fd(), listener.as_fd(), self.asker.as_fd()];
         // Unlike the originals, the duplicates stay open across execve(2).
         let kept = first.into_iter().chain(output.iter().map(AsFd::as_fd)).map(rustix::io::dup);
         let kept: Vec<OwnedFd> = kept.collect::<Result<_, _>>()?;
-        let numbers = kept.iter().map(|descriptor| descriptor.as_raw_fd().to_string()).collect::<Vec<_>>().join(",");
+        let numbers = kept
+            .iter()
+            .map(|descriptor| descriptor.as_raw_fd().to_string())
+            .collect::<Vec<_>>()
+            .join(",");
         log::info!("the runner continues with the program {}", self.program.display());
         log::logger().flush();
         let mut command = Command::new(&self.program);
@@ -128,16 +158,19 @@ pub struct InheritedDescriptors {
     pub(super) lock: File,
     pub(super) listener: UnixListener,
     pub(super) asker: UnixStream,
-    /// The tasks' pipes and the old mover's socket (see [`LogWriterHandle::descriptors`]). Keep them open until this program has opened the pipes
-    /// and started a mover.
+    /// The tasks' pipes and the old mover's socket (see [`LogWriterHandle::descriptors`]). Keep
+    /// them open until this program has opened the pipes and started a mover.
     pub(super) output: Vec<OwnedFd>,
 }
 
 impl InheritedDescriptors {
-    /// Takes ownership of the inherited descriptors, so call this function only once. `numbers` is the value of the option `ARGUMENT`.
-    /// Returns `None` if it is not a valid list of open descriptors.
+    /// Takes ownership of the inherited descriptors, so call this function only once. `numbers` is
+    /// the value of the option `ARGUMENT`. Returns `None` if it is not a valid list of open
+    /// descriptors.
     pub fn take(numbers: &str) -> Option<InheritedDescriptors> {
-        let take = |number: &str| syscall::take_descriptor(number.parse().ok().filter(|number| *number > 2)?);
+        let take = |number: &str| {
+            syscall::take_descriptor(number.parse().ok().filter(|number| *number > 2)?)
+        };
         let mut taken = numbers.split(',').map(take).collect::<Option<Vec<OwnedFd>>>()?.into_iter();
         let lock = taken.next()?.into();
         let listener = taken.next()?.into();

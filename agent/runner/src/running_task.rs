@@ -1,6 +1,9 @@
 //! What the runner knows about a running task.
 
-use super::{cgroups::pause, health::check::Checks, record::TaskFile, setup::ports::ReservedPorts, tasks::watch::StopRequest};
+use super::{
+    cgroups::pause, health::check::Checks, record::TaskFile, setup::ports::ReservedPorts,
+    tasks::watch::StopRequest,
+};
 use async_channel::Sender;
 use disco_model::{
     network::table::NetworkAttachment,
@@ -14,12 +17,13 @@ pub(super) struct RunningTask {
     /// The TCP ports on which the task listens in its own network, once they are known.
     pub listening: Option<Vec<u16>>,
     pub pid: u32,
-    /// Kept here, because reading the records at each test of the disks would take much more memory.
+    /// Kept here, because reading the records at each test of the disks would take much more
+    /// memory.
     pub written: Option<crate::storage::disk_report::WrittenMounts>,
     pub cgroup: Option<String>,
     pub stop: Sender<StopRequest>,
-    /// A message on this channel reports that the task's links (its connections to other services) are open. The task's program waits for
-    /// that message before it starts.
+    /// A message on this channel reports that the task's links (its connections to other services)
+    /// are open. The task's program waits for that message before it starts.
     pub linked: Sender<()>,
     /// `None`: the task has no health check.
     pub checks: Option<Checks>,
@@ -34,7 +38,8 @@ pub(super) struct RunningTask {
     is_copied: bool,
     /// Whether `disco exec` or `disco run` has asked to run a program in the task's environment.
     pub used: bool,
-    /// The task's program has started. Until then, a container still has the node's root file system.
+    /// The task's program has started. Until then, a container still has the node's root file
+    /// system.
     pub has_begun: bool,
     /// See `TaskOrder::takes_over`.
     takes_over: bool,
@@ -63,7 +68,11 @@ impl RunningTask {
         };
         RunningTask {
             attachment: task.attachment(),
-            joins: task.order.joins.filter(|_| task.stopping.is_none()).map(|owner| (owner, with_owner())),
+            joins: task
+                .order
+                .joins
+                .filter(|_| task.stopping.is_none())
+                .map(|owner| (owner, with_owner())),
             ports,
             listening: None,
             written: crate::storage::disk_report::WrittenMounts::of(task),
@@ -84,8 +93,8 @@ impl RunningTask {
         }
     }
 
-    /// Builds the event that reports the task as up. If the task has no health check, `ready` decides whether the event marks the task as
-    /// ready.
+    /// Builds the event that reports the task as up. If the task has no health check, `ready`
+    /// decides whether the event marks the task as ready.
     pub(crate) fn up(&self, ready: bool) -> TaskEvent {
         if self.takes_over && !self.has_begun {
             return TaskEvent::Building;
@@ -104,17 +113,19 @@ impl RunningTask {
         self.checks.iter_mut().for_each(Checks::go_on);
     }
 
-    /// Asks the task to stop. If the channel is full, the request is dropped, because several stop requests are already waiting.
+    /// Asks the task to stop. If the channel is full, the request is dropped, because several stop
+    /// requests are already waiting.
     pub(crate) fn stop(&mut self, wish: StopRequest) {
         (self.joins, self.is_stopping) = (None, true);
         self.checks.iter_mut().for_each(Checks::rest);
         let _ = self.stop.try_send(wish);
-        // The task may still be waiting for its links to open. The stop request is handled only after the program has started, so let the
-        // program start now.
+        // The task may still be waiting for its links to open. The stop request is handled only
+        // after the program has started, so let the program start now.
         self.let_run();
     }
 
-    /// Stops the task if it shares the network of `ended`, because the next run of that task gets a new network.
+    /// Stops the task if it shares the network of `ended`, because the next run of that task gets a
+    /// new network.
     pub(crate) fn end_with(&mut self, ended: TaskNumber) {
         if let Some((_, wish)) = self.joins.take_if(|(owner, _)| *owner == ended) {
             self.stop(wish);
@@ -127,8 +138,8 @@ impl RunningTask {
         let _ = self.linked.try_send(());
     }
 
-    /// Pauses (`on`) or resumes the task at the daemon's request. While one of the task's volumes is being copied, the task stays paused
-    /// until the copy no longer needs the pause.
+    /// Pauses (`on`) or resumes the task at the daemon's request. While one of the task's volumes
+    /// is being copied, the task stays paused until the copy no longer needs the pause.
     pub(crate) async fn pause(&mut self, number: TaskNumber, on: bool) {
         self.is_paused = on;
         if !self.is_copied {
@@ -143,8 +154,8 @@ impl RunningTask {
         }
     }
 
-    /// Pauses or resumes the task's processes on a helper thread. This can be slow, because the kernel must visit every process of the
-    /// task, and a task may have very many.
+    /// Pauses or resumes the task's processes on a helper thread. This can be slow, because the
+    /// kernel must visit every process of the task, and a task may have very many.
     async fn freeze(&mut self, number: TaskNumber, on: bool) -> bool {
         // Suspend the health checks, because a paused task cannot answer them.
         if on {
@@ -152,7 +163,8 @@ impl RunningTask {
         }
         let pid = self.pid;
         let cgroup = self.cgroup.clone();
-        let paused = helpers::unblock(move || pause::pause(pid, cgroup.as_deref().map(Path::new), on)).await;
+        let paused =
+            helpers::unblock(move || pause::pause(pid, cgroup.as_deref().map(Path::new), on)).await;
         if let Err(error) = &paused {
             log::warn!("cannot {} task {}: {error}", if on { "pause" } else { "resume" }, number.0);
         }
@@ -163,9 +175,14 @@ impl RunningTask {
     }
 }
 
-/// Pauses (`on`) or resumes the tasks that use this volume, so that the volume can be copied. Returns whether all of them were paused. On
-/// resuming, the result is false if a task started after the pause began, because that task was never paused.
-pub(super) async fn hold(tasks: &mut BTreeMap<TaskNumber, RunningTask>, volume: u64, on: bool) -> bool {
+/// Pauses (`on`) or resumes the tasks that use this volume, so that the volume can be copied.
+/// Returns whether all of them were paused. On resuming, the result is false if a task started
+/// after the pause began, because that task was never paused.
+pub(super) async fn hold(
+    tasks: &mut BTreeMap<TaskNumber, RunningTask>,
+    volume: u64,
+    on: bool,
+) -> bool {
     let mut all_paused = true;
     for (number, task) in tasks.iter_mut().filter(|(_, task)| task.volumes.contains(&volume)) {
         let was_copied = std::mem::replace(&mut task.is_copied, on);

@@ -1,4 +1,5 @@
-//! Counts the files of a node that has only a share of its disk. Most file systems have no quota for a folder.
+//! Counts the files of a node that has only a share of its disk. Most file systems have no quota
+//! for a folder.
 
 use super::message::Message;
 use async_channel::Sender;
@@ -14,13 +15,20 @@ const PAUSE_MIN: Duration = Duration::from_secs(2);
 const PAUSE_FACTOR: u32 = 50;
 
 /// `runner`: the runner's folder, which may be inside the daemon's.
-pub(crate) async fn watch(runner: PathBuf, logs: PathBuf, max: u64, connection: u64, messages: Sender<Message>) {
+pub(crate) async fn watch(
+    runner: PathBuf,
+    logs: PathBuf,
+    max: u64,
+    connection: u64,
+    messages: Sender<Message>,
+) {
     let daemon = logs.parent().unwrap_or(&logs).to_owned();
     let folders = if runner.starts_with(&daemon) { vec![daemon] } else { vec![daemon, runner] };
     loop {
         let began = Instant::now();
         let folders = folders.clone();
-        let bytes: u64 = helpers::unblock(move || folders.iter().map(|folder| bytes_in(folder)).sum()).await;
+        let bytes: u64 =
+            helpers::unblock(move || folders.iter().map(|folder| bytes_in(folder)).sum()).await;
         let _ = messages.try_send(Message::Counted { connection, is_full: bytes > max });
         async_io::Timer::after(PAUSE_MIN.max(began.elapsed() * PAUSE_FACTOR)).await;
     }

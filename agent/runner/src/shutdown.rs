@@ -1,8 +1,10 @@
-//! Tells the end that a shutdown brings to a task from the program's own, so that the task returns whatever its restart policy.
+//! Tells the end that a shutdown brings to a task from the program's own, so that the task returns
+//! whatever its restart policy.
 //!
-//! With today's units, systemd stops the runner before the tasks, and the runner stops them as `disco stop` does. But an init system may
-//! also signal all processes at once, and a server then exits with 0 like a finished job. So each end that could be final is *in doubt*
-//! until the daemon has outlived it. What is still in doubt at the next boot counts as interrupted.
+//! With today's units, systemd stops the runner before the tasks, and the runner stops them as
+//! `disco stop` does. But an init system may also signal all processes at once, and a server then
+//! exits with 0 like a finished job. So each end that could be final is *in doubt* until the daemon
+//! has outlived it. What is still in doubt at the next boot counts as interrupted.
 
 use super::{
     message::{Message, Shutdown},
@@ -20,13 +22,20 @@ use std::{
 
 /// How long the report of a doubtful end waits for the signal that the daemon may be about to get.
 pub(crate) const SIGNALS_APART: Duration = Duration::from_millis(300);
-/// An end stays in doubt if the daemon has left at most this long before it. So long does systemd wait for a process by default.
+/// An end stays in doubt if the daemon has left at most this long before it. So long does systemd
+/// wait for a process by default.
 pub(crate) const LASTS: Duration = Duration::from_secs(90);
 const ANSWERS_WITHIN: Duration = Duration::from_secs(5);
 
 /// Whether systemd is shutting the machine down.
 pub(crate) async fn has_begun() -> bool {
-    let ask = helpers::unblock(|| Command::new("systemctl").arg("is-system-running").stdin(Stdio::null()).stderr(Stdio::null()).output());
+    let ask = helpers::unblock(|| {
+        Command::new("systemctl")
+            .arg("is-system-running")
+            .stdin(Stdio::null())
+            .stderr(Stdio::null())
+            .output()
+    });
     let late = async {
         Timer::after(ANSWERS_WITHIN).await;
         false
@@ -48,7 +57,10 @@ pub(crate) async fn watch(tasks: TaskRecords, is_service: bool, messages: Sender
             .for_each(|task| tasks.set_doubt(task.number(), true));
     });
     doubt.or(async { _ = Timer::after(ANSWERS_WITHIN).await }).await;
-    if !(is_service && has_begun().await && messages.send(Message::ShutDown(Shutdown::Stopping)).await.is_ok()) {
+    if !(is_service
+        && has_begun().await
+        && messages.send(Message::ShutDown(Shutdown::Stopping)).await.is_ok())
+    {
         std::process::exit(0);
     }
 }
@@ -61,15 +73,23 @@ pub(crate) fn settle_last_boot(tasks: &TaskRecords) {
             task.failure.get_or_insert_with(|| SHUT_DOWN.into());
             match tasks.write(&task) {
                 Ok(()) => tasks.set_doubt(task.number(), false),
-                Err(error) => log::warn!("cannot record that a shutdown has ended task {}: {error}", task.id()),
+                Err(error) => log::warn!(
+                    "cannot record that a shutdown has ended task {}: {error}",
+                    task.id()
+                ),
             }
         }
     }
 }
 
-/// Those of the running tasks whose turn it is to stop: no other one comes `after` them. In a circle, it is the turn of all.
+/// Those of the running tasks whose turn it is to stop: no other one comes `after` them. In a
+/// circle, it is the turn of all.
 pub(crate) fn due(running: &[TaskFile]) -> Vec<&TaskFile> {
-    let is_needed = |task: &TaskFile| running.iter().any(|other| other.order.spec.awaited().any(|name| name == task.order.service));
+    let is_needed = |task: &TaskFile| {
+        running
+            .iter()
+            .any(|other| other.order.spec.awaited().any(|name| name == task.order.service))
+    };
     let free: Vec<&TaskFile> = running.iter().filter(|task| !is_needed(task)).collect();
     if free.is_empty() { running.iter().collect() } else { free }
 }

@@ -1,8 +1,8 @@
 //! Carries out the daemon's calls, one after the other, and reports the state of its tasks.
 //!
-//! Each running task has its own small future, which sleeps until the kernel reports the end of the process (pidfd) or until the task is
-//! asked to stop. This works even while no daemon is connected. A daemon that connects later gets the state of every task from the
-//! records.
+//! Each running task has its own small future, which sleeps until the kernel reports the end of the
+//! process (pidfd) or until the task is asked to stop. This works even while no daemon is
+//! connected. A daemon that connects later gets the state of every task from the records.
 
 use super::{
     container,
@@ -54,15 +54,15 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// If the daemon started this runner, the runner exits after this long without tasks, or at once if the daemon is gone too. The daemon
-/// starts a new runner for the next task.
+/// If the daemon started this runner, the runner exits after this long without tasks, or at once if
+/// the daemon is gone too. The daemon starts a new runner for the next task.
 const IDLE: Duration = Duration::from_secs(10);
-/// `disco run` first creates a task and then starts the user's program in it. If no program is started within this time, the task is
-/// killed.
+/// `disco run` first creates a task and then starts the user's program in it. If no program is
+/// started within this time, the task is killed.
 const UNUSED_MAX: Duration = Duration::from_secs(60);
 
-/// A request to replace the runner's program has to wait while image layers are being unpacked or containers are being built. After waiting
-/// this long, the request is refused.
+/// A request to replace the runner's program has to wait while image layers are being unpacked or
+/// containers are being built. After waiting this long, the request is refused.
 const RENEWS_WITHIN: Duration = Duration::from_secs(10);
 
 /// The daemon that is connected.
@@ -81,16 +81,17 @@ pub(crate) struct Supervisor {
     messages: Sender<Message>,
     daemon: Option<Daemon>,
     running: BTreeMap<TaskNumber, RunningTask>,
-    /// The number of background jobs in progress. A job is a program of `disco exec`, the unpacking of a layer, or the building of a
-    /// container.
+    /// The number of background jobs in progress. A job is a program of `disco exec`, the unpacking
+    /// of a layer, or the building of a container.
     beside: usize,
-    /// All programs of `disco exec` end when this channel is closed. The supervisor closes it by replacing it with a new channel.
+    /// All programs of `disco exec` end when this channel is closed. The supervisor closes it by
+    /// replacing it with a new channel.
     beside_over: (Sender<()>, Receiver<()>),
     renewal: Option<RenewRequest>,
     /// Whether the runner ends when it has nothing to do.
     ends_idle: bool,
-    /// Set if a daemon has connected whose node id differs from that of this runner's tasks. The runner then ends as soon as its tasks have
-    /// ended, and the daemon starts a new runner.
+    /// Set if a daemon has connected whose node id differs from that of this runner's tasks. The
+    /// runner then ends as soon as its tasks have ended, and the daemon starts a new runner.
     replaced: bool,
     starts: u64,
     switch: SharedSwitch,
@@ -145,13 +146,16 @@ impl Supervisor {
     pub(crate) async fn run(&mut self, messages: &Receiver<Message>) -> StopCause {
         while let Some(message) = message::next(messages).await {
             match message {
-                Message::Joined { connection, node, replies } => self.join(Daemon { connection, node: Arc::new(node), replies }).await,
+                Message::Joined { connection, node, replies } => {
+                    self.join(Daemon { connection, node: Arc::new(node), replies }).await
+                }
                 Message::Call { connection, id, call, image } if self.is_of(connection) => {
                     if self.carry_out(id, call, image).await {
                         self.reply(Reply::Done(id));
                     }
                 }
-                // The call comes from an earlier connection, which a newer one has replaced: ignore it.
+                // The call comes from an earlier connection, which a newer one has replaced: ignore
+                // it.
                 Message::Call { .. } => {}
                 Message::Left { connection } => {
                     if self.is_of(connection) {
@@ -162,10 +166,19 @@ impl Supervisor {
                     }
                 }
                 Message::Written { answer } => {
-                    let _ = answer.try_send(self.running.values().filter_map(|running| running.written.clone()).collect());
+                    let _ = answer.try_send(
+                        self.running
+                            .values()
+                            .filter_map(|running| running.written.clone())
+                            .collect(),
+                    );
                 }
                 Message::Running { answer } => {
-                    let running = self.recorded().await.into_iter().filter(|task| self.running.contains_key(&task.number()));
+                    let running = self
+                        .recorded()
+                        .await
+                        .into_iter()
+                        .filter(|task| self.running.contains_key(&task.number()));
                     let _ = answer.try_send(running.collect());
                 }
                 Message::Unneeded { task, if_unused } => {
@@ -173,7 +186,9 @@ impl Supervisor {
                         self.stop(task, StopRequest::KILL).await;
                     }
                 }
-                Message::Hold { volume, on, answer } => drop(answer.try_send(running_task::hold(&mut self.running, volume, on).await)),
+                Message::Hold { volume, on, answer } => {
+                    drop(answer.try_send(running_task::hold(&mut self.running, volume, on).await))
+                }
                 Message::Cgroups(answer) => drop(answer.try_send(self.means.cgroups.clone())),
                 Message::OwnFolders(answer) => drop(answer.try_send(self.means.own.to_vec())),
                 Message::Exec { task, answer } => {
@@ -181,7 +196,11 @@ impl Supervisor {
                     self.running.entry(task).and_modify(|running| running.used = true);
                     let _ = answer.try_send(self.beside(task).await);
                 }
-                Message::Counted { connection, is_full } if self.daemon.is_none() || self.is_of(connection) => self.set_full(is_full).await,
+                Message::Counted { connection, is_full }
+                    if self.daemon.is_none() || self.is_of(connection) =>
+                {
+                    self.set_full(is_full).await
+                }
                 Message::Counted { .. } => {}
                 Message::Unpacking => self.beside += 1,
                 Message::ExecOver => {
@@ -190,21 +209,28 @@ impl Supervisor {
                 }
                 Message::Renew(wish) => {
                     self.renewal = Some(wish);
-                    // This ends the programs of `disco exec`: once the runner's program is replaced, it can no longer forward their input
-                    // and output.
+                    // This ends the programs of `disco exec`: once the runner's program is
+                    // replaced, it can no longer forward their input and output.
                     self.beside_over = async_channel::bounded(1);
                     self.send_later(RENEWS_WITHIN, Message::RenewalLate);
                 }
                 Message::RenewalLate => {
-                    if let Some(wish) = self.renewal.take_if(|wish| wish.asked.elapsed() >= RENEWS_WITHIN) {
-                        let why = "this node is unpacking an image, starting a container or backing up a volume: try again later";
+                    if let Some(wish) =
+                        self.renewal.take_if(|wish| wish.asked.elapsed() >= RENEWS_WITHIN)
+                    {
+                        let why = "this node is unpacking an image, starting a container or \
+                                   backing up a volume: try again later";
                         // If this fails, the process that asked is gone.
                         let _ = wish.refuse(&io::Error::new(ErrorKind::TimedOut, why)).await;
                     }
                 }
                 Message::Built { number, call, built } => {
                     self.beside -= 1;
-                    self.means.tasks.held_files(number).into_iter().for_each(|event| self.tell(number, event));
+                    self.means
+                        .tasks
+                        .held_files(number)
+                        .into_iter()
+                        .for_each(|event| self.tell(number, event));
                     match (built, self.running.get_mut(&number)) {
                         (Ok(()), Some(running)) => {
                             running.has_begun = true;
@@ -234,9 +260,14 @@ impl Supervisor {
                         self.tell(number, TaskEvent::Listening(ports));
                     }
                 }
-                Message::Linked(number) => self.running.get(&number).iter().for_each(|running| running.let_run()),
+                Message::Linked(number) => {
+                    self.running.get(&number).iter().for_each(|running| running.let_run())
+                }
                 Message::Seated(tasks) => {
-                    tasks.iter().filter_map(|task| self.running.get(task)).for_each(RunningTask::let_run);
+                    tasks
+                        .iter()
+                        .filter_map(|task| self.running.get(task))
+                        .for_each(RunningTask::let_run);
                     self.seated = tasks;
                 }
                 Message::SwitchHeld(true) => self.holders += 1,
@@ -245,22 +276,32 @@ impl Supervisor {
                     self.send_later(IDLE, Message::SwitchLeft);
                     self.when_idle();
                 }
-                Message::SwitchLeft if self.holders == 0 => self.switch.with(Switch::remove_if_empty).await,
+                Message::SwitchLeft if self.holders == 0 => {
+                    self.switch.with(Switch::remove_if_empty).await
+                }
                 Message::SwitchLeft => {}
                 Message::Checked(number, failure) => {
-                    if let Some(checks) = self.running.get_mut(&number).and_then(|running| running.checks.as_mut()) {
+                    if let Some(checks) =
+                        self.running.get_mut(&number).and_then(|running| running.checks.as_mut())
+                    {
                         checks.note(number, failure.is_none(), &self.means.tasks).await;
                         self.tell(number, TaskEvent::Checked { failure });
                     }
                 }
-                Message::Lost(number, LostOutput { lines, bytes }) => self.tell(number, TaskEvent::OutputLost { lines, bytes }),
-                Message::Idle { starts } if self.starts == starts && self.is_idle() => return StopCause::Idle,
+                Message::Lost(number, LostOutput { lines, bytes }) => {
+                    self.tell(number, TaskEvent::OutputLost { lines, bytes })
+                }
+                Message::Idle { starts } if self.starts == starts && self.is_idle() => {
+                    return StopCause::Idle;
+                }
                 Message::Idle { .. } => {}
             }
             if self.shutdown == Some(Shutdown::Stopping) {
                 self.stop_for_shutdown().await;
             }
-            if self.replaced && self.is_idle() || self.shutdown == Some(Shutdown::Stopping) && self.running.is_empty() {
+            if self.replaced && self.is_idle()
+                || self.shutdown == Some(Shutdown::Stopping) && self.running.is_empty()
+            {
                 return StopCause::Idle;
             }
             if self.beside == 0
@@ -277,7 +318,11 @@ impl Supervisor {
         let mut tasks = self.recorded().await;
         tasks.retain(|task| self.running.contains_key(&task.number()));
         for task in shutdown::due(&tasks) {
-            let Some(running) = self.running.get_mut(&task.number()).filter(|running| !running.is_stopping) else { continue };
+            let Some(running) =
+                self.running.get_mut(&task.number()).filter(|running| !running.is_stopping)
+            else {
+                continue;
+            };
             let signal = task.order.spec.stop_signal;
             let timeout_ms = task.order.spec.stop_timeout_ms;
             running.resume(task.number()).await;
@@ -295,7 +340,8 @@ impl Supervisor {
         if self.shutdown.is_some() {
             return TaskEvent::Failed { exit: ProcessExit::Unknown, why: SHUT_DOWN.into() };
         }
-        if self.daemon.is_some() || self.daemon_left.is_none_or(|at| at.elapsed() > shutdown::LASTS) {
+        if self.daemon.is_some() || self.daemon_left.is_none_or(|at| at.elapsed() > shutdown::LASTS)
+        {
             let tasks = self.means.tasks.clone();
             helpers::unblock(move || tasks.set_doubt(number, false)).await;
         }
@@ -306,7 +352,8 @@ impl Supervisor {
     async fn remove(&mut self, number: TaskNumber, event: TaskEvent) {
         let forget = self.running.remove(&number).is_some_and(|running| running.forget);
         self.running.values_mut().for_each(|other| other.end_with(number));
-        match self.switch.with(move |switch| switch.unplug(number).map(|()| switch.exists())).await {
+        match self.switch.with(move |switch| switch.unplug(number).map(|()| switch.exists())).await
+        {
             Ok(true) if self.holders == 0 => self.send_later(IDLE, Message::SwitchLeft),
             Ok(_) => {}
             Err(error) => log::warn!("cannot close the ports of task {}: {error}", number.0),
@@ -324,7 +371,10 @@ impl Supervisor {
     fn is_idle(&self) -> bool {
         // The daemon must learn when there is room again.
         let awaits_room = self.trouble.is_full && self.daemon.is_some();
-        !awaits_room && self.running.is_empty() && self.beside == 0 && (self.holders == 0 || self.replaced)
+        !awaits_room
+            && self.running.is_empty()
+            && self.beside == 0
+            && (self.holders == 0 || self.replaced)
     }
 
     fn when_idle(&self) {
@@ -343,7 +393,8 @@ impl Supervisor {
         self.spawner.spawn(later).detach();
     }
 
-    /// Finds the tasks that were started by another runner, or by this process before its program was replaced.
+    /// Finds the tasks that were started by another runner, or by this process before its program
+    /// was replaced.
     pub(crate) async fn adopt(&mut self) {
         let tasks = self.means.tasks.clone();
         helpers::unblock(move || shutdown::settle_last_boot(&tasks)).await;
@@ -355,7 +406,9 @@ impl Supervisor {
             if process.is_some() {
                 log::info!("task {} still runs as process {}", task.id(), task.pid);
                 let adopted = task.clone();
-                if let Err(error) = self.switch.with(move |switch| container::adopt(switch, &adopted)).await {
+                if let Err(error) =
+                    self.switch.with(move |switch| container::adopt(switch, &adopted)).await
+                {
                     log::error!("cannot connect the network of task {}: {error}", task.id());
                 }
             }
@@ -364,10 +417,17 @@ impl Supervisor {
             let reserved = container::reserve(&task);
             let number = task.number();
             let is_stopping = task.stopping.is_some();
-            let checks = Checks::of(&task, None, self.means.tasks.has_passed(number), &self.messages, &self.spawner);
+            let checks = Checks::of(
+                &task,
+                None,
+                self.means.tasks.has_passed(number),
+                &self.messages,
+                &self.spawner,
+            );
             self.attend(task, process, output, reserved, is_child, None);
             if let Some(running) = self.running.get_mut(&number) {
-                (running.checks, running.has_begun) = (checks, !self.means.tasks.folder(number).join(TAKES_OVER).exists());
+                (running.checks, running.has_begun) =
+                    (checks, !self.means.tasks.folder(number).join(TAKES_OVER).exists());
                 // Do not resume the health checks of a task that is being stopped.
                 if !is_stopping {
                     running.go_on_checking();
@@ -387,8 +447,8 @@ impl Supervisor {
         found.tasks
     }
 
-    /// Opens the pipe of a task that an earlier runner started. `None`: an older release started the task, so the task writes to its log
-    /// directly.
+    /// Opens the pipe of a task that an earlier runner started. `None`: an older release started
+    /// the task, so the task writes to its log directly.
     fn reopen(&self, task: &TaskFile) -> Option<TaskOutput> {
         let reader = pipe::open(&self.means.tasks.folder(task.number()).join(pipe::NAME)).ok()?;
         Some(self.output.attend(&task.order, reader))
@@ -400,13 +460,14 @@ impl Supervisor {
         let node = self.node.or(known.first().map(|task| task.node));
         self.node = node.or(Some(daemon.node.node));
         if self.node != Some(daemon.node.node) {
-            // This machine used to be a node of another cluster. In the new cluster, the same task numbers belong to other tasks.
+            // This machine used to be a node of another cluster. In the new cluster, the same task
+            // numbers belong to other tasks.
             self.replaced = true;
             for task in known {
                 self.forget(task.number()).await;
             }
-            // Dropping `daemon` ends the connection. The daemon keeps reconnecting until this runner has ended and a new one can
-            // start.
+            // Dropping `daemon` ends the connection. The daemon keeps reconnecting until this
+            // runner has ended and a new one can start.
             return;
         }
         let share = daemon.node.share;
@@ -416,7 +477,10 @@ impl Supervisor {
         if self.shutdown.is_none() {
             let tasks = self.means.tasks.clone();
             let numbers = Vec::from_iter(known.iter().map(TaskFile::number));
-            helpers::unblock(move || numbers.into_iter().for_each(|number| tasks.set_doubt(number, false))).await;
+            helpers::unblock(move || {
+                numbers.into_iter().for_each(|number| tasks.set_doubt(number, false))
+            })
+            .await;
         }
         for task in known {
             let event = match self.running.get(&task.number()) {
@@ -427,7 +491,10 @@ impl Supervisor {
         }
         self.reply(Reply::AllFound { has_leases: true, keeps_files: true });
         for (number, running) in &self.running {
-            running.listening.iter().for_each(|ports| self.tell(*number, TaskEvent::Listening(ports.clone())));
+            running
+                .listening
+                .iter()
+                .for_each(|ports| self.tell(*number, TaskEvent::Listening(ports.clone())));
             running
                 .checks
                 .iter()
@@ -460,17 +527,34 @@ impl Supervisor {
             if is_full && self.running.contains_key(&task.number()) {
                 let signal = task.order.spec.stop_signal;
                 let timeout_ms = task.order.spec.stop_timeout_ms;
-                self.stop(task.number(), StopRequest { signal, timeout_ms, failure: Some(share::FULL.into()), drains: false }).await;
+                self.stop(
+                    task.number(),
+                    StopRequest {
+                        signal,
+                        timeout_ms,
+                        failure: Some(share::FULL.into()),
+                        drains: false,
+                    },
+                )
+                .await;
             }
         }
         self.when_idle();
     }
 
-    /// Carries out a call, and returns whether the call is complete. If it is not, `Message::Built` later reports its completion.
-    async fn carry_out(&mut self, id: u64, call: TaskCall, image: Option<Box<ImageConfig>>) -> bool {
+    /// Carries out a call, and returns whether the call is complete. If it is not, `Message::Built`
+    /// later reports its completion.
+    async fn carry_out(
+        &mut self,
+        id: u64,
+        call: TaskCall,
+        image: Option<Box<ImageConfig>>,
+    ) -> bool {
         match call {
             TaskCall::Start { order, restarts, secrets } => {
-                return self.start(StartRequest { order: *order, restarts, secrets, call: id, image }).await;
+                return self
+                    .start(StartRequest { order: *order, restarts, secrets, call: id, image })
+                    .await;
             }
             TaskCall::Stop { number, signal, timeout_ms, failure, drains } => {
                 self.stop(number, StopRequest { signal, timeout_ms, failure, drains }).await
@@ -481,7 +565,9 @@ impl Supervisor {
                 }
             }
             TaskCall::Secrets { number, secrets } => {
-                if let Some(checks) = self.running.get_mut(&number).and_then(|running| running.checks.as_mut()) {
+                if let Some(checks) =
+                    self.running.get_mut(&number).and_then(|running| running.checks.as_mut())
+                {
                     checks.take_secrets(secrets);
                     checks.go_on();
                 }
@@ -494,8 +580,9 @@ impl Supervisor {
         true
     }
 
-    /// Starts a task. Returns `true` if the outcome is already known (success or failure), and `false` if the task's container is still
-    /// being built. The build continues in the background, so that it does not delay other calls.
+    /// Starts a task. Returns `true` if the outcome is already known (success or failure), and
+    /// `false` if the task's container is still being built. The build continues in the background,
+    /// so that it does not delay other calls.
     async fn start(&mut self, request: StartRequest) -> bool {
         let number = request.order.number;
         if let Some(running) = self.running.get(&number) {
@@ -506,21 +593,28 @@ impl Supervisor {
         if let Some(task) = self.record_of(number).await
             && task.call == Some(request.call)
         {
-            // The daemon repeats this call because it did not get the answer. The task has already run and ended.
+            // The daemon repeats this call because it did not get the answer. The task has already
+            // run and ended.
             self.tell(number, task.end());
             return true;
         }
-        let Some(node) = self.daemon.as_ref().map(|daemon| daemon.node.clone()) else { return true };
-        if let Some(why) = self.shutdown.map(|_| SHUT_DOWN).or(self.trouble.is_full.then_some(share::FULL)) {
+        let Some(node) = self.daemon.as_ref().map(|daemon| daemon.node.clone()) else {
+            return true;
+        };
+        if let Some(why) =
+            self.shutdown.map(|_| SHUT_DOWN).or(self.trouble.is_full.then_some(share::FULL))
+        {
             self.tell(number, TaskEvent::NotStarted { why: why.into() });
             return true;
         }
-        let taken: BTreeSet<u16> = self.running.values().flat_map(|running| running.ports.values().copied()).collect();
+        let taken: BTreeSet<u16> =
+            self.running.values().flat_map(|running| running.ports.values().copied()).collect();
         let means = self.means.clone();
         let switch = self.switch.clone();
         self.starts += 1;
         let secrets = request.secrets.clone();
-        let started = helpers::unblock(move || start::start(&node, &means, &switch, request, &taken)).await;
+        let started =
+            helpers::unblock(move || start::start(&node, &means, &switch, request, &taken)).await;
         match started {
             Ok((StartedTask { task, process, output, reserved }, building)) => {
                 let output = self.output.attend(&task.order, output);
@@ -553,10 +647,24 @@ impl Supervisor {
         if self.renewal.is_some() {
             return Err("the program that runs the tasks is being replaced: try again".into());
         }
-        let found = self.running.get(&number).map(|running| running.has_begun).zip(self.record_of(number).await);
+        let found = self
+            .running
+            .get(&number)
+            .map(|running| running.has_begun)
+            .zip(self.record_of(number).await);
         let (has_begun, task) = found.ok_or_else(|| format!("task {} does not run", number.0))?;
-        let node = self.daemon.as_ref().map(|daemon| daemon.node.clone()).ok_or("no daemon is connected")?;
-        Ok(ExecTarget { node, task, has_begun, means: self.means.clone(), over: self.beside_over.1.clone() })
+        let node = self
+            .daemon
+            .as_ref()
+            .map(|daemon| daemon.node.clone())
+            .ok_or("no daemon is connected")?;
+        Ok(ExecTarget {
+            node,
+            task,
+            has_begun,
+            means: self.means.clone(),
+            over: self.beside_over.1.clone(),
+        })
     }
 
     async fn record_of(&self, number: TaskNumber) -> Option<TaskFile> {
@@ -578,14 +686,17 @@ impl Supervisor {
         let (linked, opened) = async_channel::bounded(1);
         let number = task.number();
         let kill = stop.clone();
-        let lapse =
-            self.means.lease.enforce(&task, move |why| drop(kill.try_send(StopRequest { failure: Some(why), ..StopRequest::KILL })));
-        self.running.insert(number, RunningTask::new(&task, stop, linked, reserved, building.is_none()));
+        let lapse = self.means.lease.enforce(&task, move |why| {
+            drop(kill.try_send(StopRequest { failure: Some(why), ..StopRequest::KILL }))
+        });
+        self.running
+            .insert(number, RunningTask::new(&task, stop, linked, reserved, building.is_none()));
         if awaits_program(&task.order.service) {
             self.send_later(UNUSED_MAX, Message::Unneeded { task: number, if_unused: true });
         }
-        // Tasks of older releases write to their logs directly, so the runner must keep these logs short. But a runner that runs as root
-        // leaves these logs alone, because root must not change files in a folder that another user controls.
+        // Tasks of older releases write to their logs directly, so the runner must keep these logs
+        // short. But a runner that runs as root leaves these logs alone, because root must not
+        // change files in a folder that another user controls.
         let direct = if output.is_none() && *self.means.users == Users::Ours {
             Some(self.output.logs.join(task_logs::folder_name(&task.order)))
         } else {
@@ -595,12 +706,22 @@ impl Supervisor {
         let pid = task.pid;
         let looks = task.has_own_network().then(|| self.messages.clone());
         let first_pause = task.first_pause();
-        let watched = WatchedTask { task, tasks: self.means.tasks.clone(), cgroups: self.means.cgroups.clone(), wishes, is_child, output };
+        let watched = WatchedTask {
+            task,
+            tasks: self.means.tasks.clone(),
+            cgroups: self.means.cgroups.clone(),
+            wishes,
+            is_child,
+            output,
+        };
         let messages = self.messages.clone();
         let is_service = !self.ends_idle;
         let watch = async move {
             if let Some(building) = building {
-                let built = building.finish(opened, || !watched.wishes.is_empty()).await.map_err(String::from);
+                let built = building
+                    .finish(opened, || !watched.wishes.is_empty())
+                    .await
+                    .map_err(String::from);
                 let failed = built.is_err();
                 let _ = messages.send(Message::Built { number, call, built }).await;
                 if failed {
@@ -615,7 +736,10 @@ impl Supervisor {
             };
             let look = async {
                 if let Some(messages) = looks {
-                    open_ports::watch(pid, first_pause, |ports| drop(messages.try_send(Message::Listening(number, ports)))).await;
+                    open_ports::watch(pid, first_pause, |ports| {
+                        drop(messages.try_send(Message::Listening(number, ports)))
+                    })
+                    .await;
                 }
                 std::future::pending().await
             };
@@ -630,7 +754,13 @@ impl Supervisor {
                     let _ = messages.send(Message::ShutDown(Shutdown::Noticed)).await;
                 }
             }
-            let _ = messages.send(if is_in_doubt { Message::OverInDoubt(number, event) } else { Message::Over(number, event) }).await;
+            let _ = messages
+                .send(if is_in_doubt {
+                    Message::OverInDoubt(number, event)
+                } else {
+                    Message::Over(number, event)
+                })
+                .await;
         };
         self.spawner.spawn(watch.or(lapse)).detach();
     }
@@ -640,7 +770,10 @@ impl Supervisor {
             Some(running) => running.stop(wish),
             None => {
                 let task = self.record_of(number).await;
-                self.tell(number, task.map_or(TaskEvent::Ended(ProcessExit::Unknown), |task| task.end()));
+                self.tell(
+                    number,
+                    task.map_or(TaskEvent::Ended(ProcessExit::Unknown), |task| task.end()),
+                );
             }
         }
     }
@@ -660,7 +793,8 @@ impl Supervisor {
         self.reply(Reply::Task { number, event });
     }
 
-    /// If no daemon is connected, the reply can be dropped: the next daemon to connect gets the state of every task.
+    /// If no daemon is connected, the reply can be dropped: the next daemon to connect gets the
+    /// state of every task.
     fn reply(&self, reply: Reply) {
         if let Some(daemon) = &self.daemon {
             let _ = daemon.replies.try_send(reply);

@@ -20,11 +20,12 @@ use std::{
     path::Path,
 };
 
-/// The copy of a folder of the node has its lock and its spool where a volume of this name would. The number keeps them apart.
+/// The copy of a folder of the node has its lock and its spool where a volume of this name would.
+/// The number keeps them apart.
 const NODE_FOLDER: &str = "node-folder";
 
-/// Carries out one request and answers it. `runner`: the runner's folder. `name`: the volume's full name. `size`: the size of the new
-/// volume, for `VolumeWork::Fill`.
+/// Carries out one request and answers it. `runner`: the runner's folder. `name`: the volume's full
+/// name. `size`: the size of the new volume, for `VolumeWork::Fill`.
 ///
 /// # Errors
 /// The connection broke, or the process that fills a volume cannot be started.
@@ -43,12 +44,14 @@ pub(super) async fn serve(
     let name = if of_node.is_some() { NODE_FOLDER } else { name };
     let path = match provided.and_then(|()| Ok(folders::path_of(runner, cluster, name, number)?)) {
         Ok(path) => path,
-        Err(error) => return frame::send(&mut &*stream, &VolumeAnswer::Refused(error.into())).await,
+        Err(error) => {
+            return frame::send(&mut &*stream, &VolumeAnswer::Refused(error.into())).await;
+        }
     };
     let answer = match work {
-        VolumeWork::Look => {
-            helpers::unblock(move || look(&path)).await.map_or_else(|error| VolumeAnswer::Refused(error.to_string()), VolumeAnswer::Data)
-        }
+        VolumeWork::Look => helpers::unblock(move || look(&path))
+            .await
+            .map_or_else(|error| VolumeAnswer::Refused(error.to_string()), VolumeAnswer::Data),
         VolumeWork::Delete => match helpers::unblock(move || delete(&path)).await {
             Ok(()) => VolumeAnswer::Data(VolumeData::default()),
             Err(error) => VolumeAnswer::Refused(error.to_string()),
@@ -56,15 +59,20 @@ pub(super) async fn serve(
         VolumeWork::Disk => {
             let order = frame::receive(&mut &*stream).await?.ok_or(io::ErrorKind::UnexpectedEof)?;
             let done = helpers::unblock(move || disk::carry_out(&path, &order)).await;
-            done.map_or_else(|error| VolumeAnswer::Refused(error.to_string()), |()| VolumeAnswer::Data(VolumeData::default()))
+            done.map_or_else(
+                |error| VolumeAnswer::Refused(error.to_string()),
+                |()| VolumeAnswer::Data(VolumeData::default()),
+            )
         }
         VolumeWork::Copy => {
             if let Some(around) = path.parent() {
                 fs::DirBuilder::new().recursive(true).mode(0o700).create(around)?;
             }
-            let status = process::copy(runner, stream, path.into_os_string(), of_node, number, messages).await?;
-            // `status` is set only if the copy process failed. The daemon needs no error reply, because it notices that the connection ends
-            // early.
+            let status =
+                process::copy(runner, stream, path.into_os_string(), of_node, number, messages)
+                    .await?;
+            // `status` is set only if the copy process failed. The daemon needs no error reply,
+            // because it notices that the connection ends early.
             if let Some(status) = status {
                 log::warn!("the process that backs up volumes has failed ({status:?})");
             }
@@ -74,7 +82,9 @@ pub(super) async fn serve(
             if let Some(around) = path.parent() {
                 fs::DirBuilder::new().recursive(true).mode(0o700).create(around)?;
             }
-            let arguments = [path.into_os_string()].into_iter().chain(size.map(|bytes| bytes.to_string().into()));
+            let arguments = [path.into_os_string()]
+                .into_iter()
+                .chain(size.map(|bytes| bytes.to_string().into()));
             let status = layers::hand_over(stream, "__fill", arguments, None).await?;
             let Some(status) = status else { return Ok(()) };
             VolumeAnswer::Refused(format!("the process that fills volumes has failed ({status:?})"))

@@ -21,8 +21,8 @@ impl fmt::Display for ScriptLocation {
     }
 }
 
-/// Why a script has no result. After every error except `Failed`, the executor (the child process that runs the script) has ended, and the
-/// next call starts a new one.
+/// Why a script has no result. After every error except `Failed`, the executor (the child process
+/// that runs the script) has ended, and the next call starts a new one.
 #[derive(Debug, Error)]
 pub enum ScriptError {
     #[error("cannot start the script executor {exe}")]
@@ -45,20 +45,28 @@ pub enum ScriptError {
     Killed { place: ScriptLocation, signal: i32 },
     #[error("{place}: the script executor ended unexpectedly ({status}): {words}")]
     Crashed { place: ScriptLocation, status: ExitStatus, words: String },
-    /// The executor sent invalid frames, its socket is broken, or it ended twice before it read the request.
+    /// The executor sent invalid frames, its socket is broken, or it ended twice before it read the
+    /// request.
     #[error("{place}: cannot communicate with the script executor")]
     Talk { place: ScriptLocation, source: io::Error },
 }
 
 impl ScriptError {
-    /// Formats the error and its cause as one text. For a mistake in the script, the text starts with the location, as in `cluster.js:12:5:
-    /// in configure(): …`, and the rest of the stack follows.
+    /// Formats the error and its cause as one text. For a mistake in the script, the text starts
+    /// with the location, as in `cluster.js:12:5: in configure(): …`, and the rest of the stack
+    /// follows.
     pub fn in_words(&self) -> String {
         let text = match self {
             ScriptError::Failed { place, message, stack } if !stack.is_empty() => {
                 let (first, rest) = stack.split_once('\n').unwrap_or((stack, ""));
-                let at = first.rsplit_once('(').map_or(first, |(_, at)| at).trim().trim_start_matches("at ").trim_end_matches(')');
-                let within = place.hook.as_ref().map(|hook| format!("in {hook}: ")).unwrap_or_default();
+                let at = first
+                    .rsplit_once('(')
+                    .map_or(first, |(_, at)| at)
+                    .trim()
+                    .trim_start_matches("at ")
+                    .trim_end_matches(')');
+                let within =
+                    place.hook.as_ref().map(|hook| format!("in {hook}: ")).unwrap_or_default();
                 format!("{at}: {within}{message}\n{rest}").trim_end().to_owned()
             }
             other => other.to_string(),
@@ -75,5 +83,9 @@ pub(crate) fn seconds(time: Duration) -> String {
     if time.as_millis() > 60_000 && time.as_millis().is_multiple_of(60_000) {
         return format!("{} min", time.as_secs() / 60);
     }
-    if time.subsec_millis() == 0 { format!("{} s", time.as_secs()) } else { format!("{} ms", time.as_millis()) }
+    if time.subsec_millis() == 0 {
+        format!("{} s", time.as_secs())
+    } else {
+        format!("{} ms", time.as_millis())
+    }
 }

@@ -1,8 +1,9 @@
-//! The messages between the child process that runs a script and its parent process, the host. On the socket, each message is one frame: a
-//! length (u32, little endian) followed by JSON.
+//! The messages between the child process that runs a script and its parent process, the host. On
+//! the socket, each message is one frame: a length (u32, little endian) followed by JSON.
 //!
-//! We use JSON because JavaScript values convert to it directly, and because the frames are readable when debugging. The
-//! size of a frame is limited, so a script cannot make its host buffer more than [`SCRIPT_FRAME_BYTES_MAX`].
+//! We use JSON because JavaScript values convert to it directly, and because the frames are
+//! readable when debugging. The size of a frame is limited, so a script cannot make its host buffer
+//! more than [`SCRIPT_FRAME_BYTES_MAX`].
 
 use std::{
     collections::BTreeMap,
@@ -47,8 +48,8 @@ pub struct ProjectContext {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum Arg {
     Json(Value),
-    /// A placeholder for the cluster object that `init()` returned. That object exists only in the child, which replaces the placeholder
-    /// with it.
+    /// A placeholder for the cluster object that `init()` returned. That object exists only in the
+    /// child, which replaces the placeholder with it.
     Handle,
 }
 
@@ -58,7 +59,8 @@ pub enum Arg {
 pub(crate) enum ScriptMode {
     /// client.js: the script may call the bootstrap functions.
     Client,
-    /// cluster.js while it loads, in `init()` and in `configure()`: its declarations are collected, and nothing changes yet.
+    /// cluster.js while it loads, in `init()` and in `configure()`: its declarations are collected,
+    /// and nothing changes yet.
     Recording,
     /// cluster.js after `configure()`: its calls take effect at once.
     Live,
@@ -69,20 +71,24 @@ pub(crate) enum ScriptMode {
 pub(crate) enum CallTarget {
     /// An exported function. In `Live` mode it may be missing, and its return value is ignored.
     Hook(String),
-    /// `configure(cluster)`, if the script exports it. The answer contains everything declared since the module started to load.
+    /// `configure(cluster)`, if the script exports it. The answer contains everything declared
+    /// since the module started to load.
     Configure,
-    /// A function that the script registered, for example with `every` or `on`. The functions are numbered in the order of registration.
+    /// A function that the script registered, for example with `every` or `on`. The functions are
+    /// numbered in the order of registration.
     Registered(u32),
-    /// An expression, or statements, with the module's exports in scope. The answer is the printed value. Without a module,
-    /// the expression sees a cluster that is named by the field `cluster` and has no options.
+    /// An expression, or statements, with the module's exports in scope. The answer is the printed
+    /// value. Without a module, the expression sees a cluster that is named by the field `cluster`
+    /// and has no options.
     Expression { text: String, cluster: String },
 }
 
 /// From the host to the child.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum ToChild {
-    /// The first frame: the modules, and the limits that the child itself enforces. If `rehearsal` is set, the child refuses the script's
-    /// calls of `run` and `fetch`. For `confined`, see `ScriptOptions`.
+    /// The first frame: the modules, and the limits that the child itself enforces. If `rehearsal`
+    /// is set, the child refuses the script's calls of `run` and `fetch`. For `confined`, see
+    /// `ScriptOptions`.
     Start {
         modules: Modules,
         home: Option<ProjectContext>,
@@ -107,7 +113,8 @@ pub(crate) enum ToHost {
     Ready,
     /// The script has resumed running.
     Busy,
-    /// The script cannot continue until a timer fires, one of its own requests completes, or the host answers.
+    /// The script cannot continue until a timer fires, one of its own requests completes, or the
+    /// host answers.
     Waiting,
     Console {
         level: String,
@@ -140,7 +147,10 @@ pub(crate) fn encode(frame: &impl Serialize, bytes_max: usize) -> io::Result<Vec
     serde_json::to_writer(&mut bytes, frame).map_err(io::Error::other)?;
     let size = bytes.len() - 4;
     if size > bytes_max {
-        return Err(io::Error::new(io::ErrorKind::InvalidData, format!("a message may have at most {bytes_max} bytes, not {size}")));
+        return Err(io::Error::new(
+            io::ErrorKind::InvalidData,
+            format!("a message may have at most {bytes_max} bytes, not {size}"),
+        ));
     }
     bytes[..4].copy_from_slice(&frame::head(size)?);
     Ok(bytes)
@@ -151,10 +161,14 @@ pub(crate) fn encode(frame: &impl Serialize, bytes_max: usize) -> io::Result<Vec
 /// # Errors
 /// An error of the socket; `InvalidData` if the frame is too long or its text is not valid.
 pub(crate) fn read<F: DeserializeOwned>(mut from: impl Read) -> io::Result<Option<F>> {
-    frame::blocking::receive_bytes(&mut from, SCRIPT_INPUT_BYTES_MAX)?.as_deref().map(decode).transpose()
+    frame::blocking::receive_bytes(&mut from, SCRIPT_INPUT_BYTES_MAX)?
+        .as_deref()
+        .map(decode)
+        .transpose()
 }
 
-/// Collects bytes as they arrive, and decodes each complete frame. So a reader may be interrupted after any byte without losing data.
+/// Collects bytes as they arrive, and decodes each complete frame. So a reader may be interrupted
+/// after any byte without losing data.
 #[derive(Debug, Default)]
 pub(crate) struct Decoder {
     buffer: Vec<u8>,
@@ -191,14 +205,23 @@ mod tests {
 
     #[test]
     fn frames_arrive_whole_however_the_bytes_are_cut() {
-        let frames = [ToHost::Ready, ToHost::Console { level: "log".into(), text: "é\n".repeat(50) }, ToHost::Done { value: Value::Null }];
-        let bytes: Vec<u8> = frames.iter().flat_map(|f| encode(f, SCRIPT_FRAME_BYTES_MAX).expect("the frame is small enough")).collect();
+        let frames = [
+            ToHost::Ready,
+            ToHost::Console { level: "log".into(), text: "é\n".repeat(50) },
+            ToHost::Done { value: Value::Null },
+        ];
+        let bytes: Vec<u8> = frames
+            .iter()
+            .flat_map(|f| encode(f, SCRIPT_FRAME_BYTES_MAX).expect("the frame is small enough"))
+            .collect();
         for cut in [1, 3, 7, bytes.len()] {
             let mut decoder = Decoder::default();
             let mut seen = Vec::new();
             for piece in bytes.chunks(cut) {
                 decoder.handle_bytes(piece);
-                while let Some(frame) = decoder.poll_frame::<ToHost>().expect("the frames are complete") {
+                while let Some(frame) =
+                    decoder.poll_frame::<ToHost>().expect("the frames are complete")
+                {
                     seen.push(format!("{frame:?}"));
                 }
             }
@@ -208,9 +231,13 @@ mod tests {
 
     #[test]
     fn a_frame_that_is_too_long_is_refused_on_both_sides() {
-        let long = ToHost::Console { level: "log".into(), text: "x".repeat(SCRIPT_FRAME_BYTES_MAX) };
+        let long =
+            ToHost::Console { level: "log".into(), text: "x".repeat(SCRIPT_FRAME_BYTES_MAX) };
         assert!(
-            encode(&long, SCRIPT_FRAME_BYTES_MAX).expect_err("a long value is refused").to_string().contains("a message may have at most")
+            encode(&long, SCRIPT_FRAME_BYTES_MAX)
+                .expect_err("a long value is refused")
+                .to_string()
+                .contains("a message may have at most")
         );
         let mut decoder = Decoder::default();
         decoder.handle_bytes(&[0xff; 8]);

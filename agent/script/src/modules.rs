@@ -1,9 +1,11 @@
-//! Which modules a script may import: files in its own folder by relative name, and Disco's own modules.
+//! Which modules a script may import: files in its own folder by relative name, and Disco's own
+//! modules.
 //!
-//! Everything that a script needs must be in its folder, because users share scripts, and because `disco` sends a script to the leader
-//! together with the files that it imports. An import that leaves the folder, by `..` or by a link, is an error that names the path.
-//! Disco's classes can be imported from `"disco"` or from the three `@disco/` modules; either way, a script gets the same objects that it
-//! also has as globals.
+//! Everything that a script needs must be in its folder, because users share scripts, and because
+//! `disco` sends a script to the leader together with the files that it imports. An import that
+//! leaves the folder, by `..` or by a link, is an error that names the path. Disco's classes can be
+//! imported from `"disco"` or from the three `@disco/` modules; either way, a script gets the same
+//! objects that it also has as globals.
 
 use std::{
     fs,
@@ -13,15 +15,16 @@ use std::{
 
 use disco_model::base::limits::SCRIPT_SOURCE_BYTES_MAX;
 
-/// The module that exports the environment variables of the `disco apply` process: `import { TAG } from "disco/env"`. `disco` generates
-/// this module and sends it with the others.
+/// The module that exports the environment variables of the `disco apply` process:
+/// `import { TAG } from "disco/env"`. `disco` generates this module and sends it with the others.
 pub const CALLERS_ENV: &str = "disco/env";
 
 /// Why a module cannot be imported.
 #[derive(Debug, thiserror::Error)]
 pub enum ModuleError {
     #[error(
-        "{importer} cannot import \"{specifier}\": a module is \"disco\", \"@disco/provider\", \"@disco/storage\", \"@disco/cluster\" or a file by its relative name (\"./{specifier}\")"
+        "{importer} cannot import \"{specifier}\": a module is \"disco\", \"@disco/provider\", \
+         \"@disco/storage\", \"@disco/cluster\" or a file by its relative name (\"./{specifier}\")"
     )]
     NotRelative { importer: String, specifier: String },
     #[error("{importer} cannot import \"{specifier}\": it is outside the script's folder")]
@@ -45,10 +48,12 @@ pub fn is_built_in(specifier: &str) -> bool {
     matches!(specifier, "disco" | "@disco/provider" | "@disco/storage" | "@disco/cluster")
 }
 
-/// Resolves an import: returns the name of the module to which `specifier` refers. `from` is the importing module.
+/// Resolves an import: returns the name of the module to which `specifier` refers. `from` is the
+/// importing module.
 ///
 /// # Errors
-/// The specifier is not a relative name, or it leaves the folder. The message is meant for the user.
+/// The specifier is not a relative name, or it leaves the folder. The message is meant for the
+/// user.
 pub fn resolve(specifier: &str, from: Option<&Path>) -> Result<String, ModuleError> {
     if is_built_in(specifier) || specifier == CALLERS_ENV {
         return Ok(specifier.to_owned());
@@ -57,7 +62,8 @@ pub fn resolve(specifier: &str, from: Option<&Path>) -> Result<String, ModuleErr
     if !(specifier.starts_with("./") || specifier.starts_with("../")) {
         return Err(ModuleError::NotRelative { importer, specifier: specifier.to_owned() });
     }
-    let leaves = || ModuleError::Outside { importer: importer.clone(), specifier: specifier.to_owned() };
+    let leaves =
+        || ModuleError::Outside { importer: importer.clone(), specifier: specifier.to_owned() };
     let mut name = from.and_then(Path::parent).map(Path::to_path_buf).unwrap_or_default();
     for part in Path::new(specifier).components() {
         match part {
@@ -74,10 +80,12 @@ pub fn resolve(specifier: &str, from: Option<&Path>) -> Result<String, ModuleErr
     name.into_os_string().into_string().map_err(|_| leaves())
 }
 
-/// Reads the module `name` from a folder. Stops one byte after `SCRIPT_SOURCE_BYTES_MAX`, the limit for all modules of a script together.
+/// Reads the module `name` from a folder. Stops one byte after `SCRIPT_SOURCE_BYTES_MAX`, the limit
+/// for all modules of a script together.
 ///
 /// # Errors
-/// The file is not readable UTF-8 text, or it is a link that leaves the folder. The message is meant for the user.
+/// The file is not readable UTF-8 text, or it is a link that leaves the folder. The message is
+/// meant for the user.
 pub fn read_file(folder: &Path, name: &str) -> Result<String, ModuleError> {
     let cannot = |error| ModuleError::Unreadable { name: name.to_owned(), error };
     // Resolve links first, so that we check the same path that we read.
@@ -86,13 +94,16 @@ pub fn read_file(folder: &Path, name: &str) -> Result<String, ModuleError> {
     if !path.starts_with(&root) {
         return Err(ModuleError::LinkLeaves(name.to_owned()));
     }
-    // Accept only regular files. Reading a FIFO could block for ever, and a device could return endless data.
+    // Accept only regular files. Reading a FIFO could block for ever, and a device could return
+    // endless data.
     if !fs::metadata(&path).map_err(cannot)?.is_file() {
         return Err(ModuleError::NotAFile(name.to_owned()));
     }
     let mut text = String::new();
     // Read one byte more than allowed, so that the caller can detect a file that is too large.
-    fs::File::open(&path).and_then(|file| file.take(SCRIPT_SOURCE_BYTES_MAX as u64 + 1).read_to_string(&mut text)).map_err(cannot)?;
+    fs::File::open(&path)
+        .and_then(|file| file.take(SCRIPT_SOURCE_BYTES_MAX as u64 + 1).read_to_string(&mut text))
+        .map_err(cannot)?;
     Ok(text)
 }
 

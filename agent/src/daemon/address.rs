@@ -1,7 +1,8 @@
 //! Watches for changes to this machine's IP address while the node runs.
 //!
-//! When the daemon starts, it passes this address to the runner, to the links between services and to the environment of new tasks. When
-//! the address changes, the daemon therefore restarts itself in the same process, as it does after an upgrade. Tasks keep running.
+//! When the daemon starts, it passes this address to the runner, to the links between services and
+//! to the environment of new tasks. When the address changes, the daemon therefore restarts itself
+//! in the same process, as it does after an upgrade. Tasks keep running.
 
 use super::config::Config;
 use crate::drivers::{inbox::ReplicaHandle, programs::ProgramStore};
@@ -11,10 +12,17 @@ use std::{net::SocketAddr, time::Duration};
 
 const LOOK_EVERY: Duration = Duration::from_secs(10);
 
-/// Restarts the daemon when no network interface has the advertised address any more, and the machine has another usable address. Does
-/// nothing if the configuration sets a fixed address with `advertise` or `listen`.
-pub(super) async fn follow(config: Config, advertised: String, handle: ReplicaHandle, programs: ProgramStore) {
-    let is_found = config.advertise.is_none() && (config.bind_interface.is_some() || config.listen.ip().is_unspecified());
+/// Restarts the daemon when no network interface has the advertised address any more, and the
+/// machine has another usable address. Does nothing if the configuration sets a fixed address with
+/// `advertise` or `listen`.
+pub(super) async fn follow(
+    config: Config,
+    advertised: String,
+    handle: ReplicaHandle,
+    programs: ProgramStore,
+) {
+    let is_found = config.advertise.is_none()
+        && (config.bind_interface.is_some() || config.listen.ip().is_unspecified());
     let Some(present) = advertised.parse::<SocketAddr>().ok().filter(|_| is_found) else { return };
     loop {
         async_io::Timer::after(LOOK_EVERY).await;
@@ -22,9 +30,13 @@ pub(super) async fn follow(config: Config, advertised: String, handle: ReplicaHa
         if addresses.iter().any(|(_, ip)| *ip == present.ip()) || programs.trial().is_some() {
             continue;
         }
-        // While the network is down, the machine has no usable address. Then this call fails, and the daemon does not restart.
+        // While the network is down, the machine has no usable address. Then this call fails, and
+        // the daemon does not restart.
         if let Ok(new) = config.advertised(config.listen) {
-            log::info!("the address of this machine has changed from {advertised} to {new}, so the daemon starts again");
+            log::info!(
+                "the address of this machine has changed from {advertised} to {new}, so the \
+                 daemon starts again"
+            );
             programs.start_again();
             return handle.report(Input::Restart);
         }

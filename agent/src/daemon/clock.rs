@@ -1,4 +1,5 @@
-//! Reads the monotonic clock and the wall clock. Code in `logic/` never reads a clock, but gets the time as an argument.
+//! Reads the monotonic clock and the wall clock. Code in `logic/` never reads a clock, but gets the
+//! time as an argument.
 
 use disco_model::base::ids::Now;
 use disco_os::wall_clock::wall_ms;
@@ -16,14 +17,15 @@ impl Clock {
     }
 
     pub(super) fn now(&self) -> Now {
-        let mono = u64::try_from(self.start.elapsed().as_millis()).expect("a process does not run for 500 million years");
+        let mono = u64::try_from(self.start.elapsed().as_millis())
+            .expect("a process does not run for 500 million years");
         Now { mono, wall: wall_ms() }
     }
 
     /// The `Instant` at which `mono` milliseconds have passed.
     pub(crate) fn instant(&self, mono: u64) -> Instant {
-        // A deadline that means "never" may be too large for the platform's clock. We therefore limit the wait to one day. The caller then
-        // wakes up and computes its deadline again.
+        // A deadline that means "never" may be too large for the platform's clock. We therefore
+        // limit the wait to one day. The caller then wakes up and computes its deadline again.
         const DAY_MS: u64 = 24 * 3_600_000;
         let now = self.now().mono;
         self.start + Duration::from_millis(mono.min(now + DAY_MS))

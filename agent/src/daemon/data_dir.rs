@@ -1,7 +1,9 @@
-//! The node's data dir: its identity, its keys and its store. Only one process may use it at a time.
+//! The node's data dir: its identity, its keys and its store. Only one process may use it at a
+//! time.
 //!
-//! When a node joins or originates a cluster, it writes `identity.toml` last. If this file exists, the node's key, its certificates and the
-//! store must exist too. If it is missing, the node joins or originates a cluster, and reuses its old key if it has one.
+//! When a node joins or originates a cluster, it writes `identity.toml` last. If this file exists,
+//! the node's key, its certificates and the store must exist too. If it is missing, the node joins
+//! or originates a cluster, and reuses its old key if it has one.
 
 use disco_core::logic::seal::SecretCipher;
 use disco_model::{
@@ -24,8 +26,8 @@ use std::{
     path::{Path, PathBuf},
 };
 
-/// The size limit for all files except the store. The largest of these files is `assignment`, which holds the node's orders from the leader
-/// (`limits::LARGE_MESSAGE_BYTES_MAX`).
+/// The size limit for all files except the store. The largest of these files is `assignment`, which
+/// holds the node's orders from the leader (`limits::LARGE_MESSAGE_BYTES_MAX`).
 const FILE_BYTES_MAX: u64 = 2 * disco_model::base::limits::LARGE_MESSAGE_BYTES_MAX as u64;
 
 #[derive(Debug, thiserror::Error)]
@@ -45,30 +47,35 @@ pub(super) struct Identity {
     pub cluster: ClusterId,
     pub cluster_name: String,
     pub name: String,
-    /// True while the node is originating its own cluster and the cluster's first state is not in the store yet.
+    /// True while the node is originating its own cluster and the cluster's first state is not in
+    /// the store yet.
     pub originating: bool,
 }
 
 const ASSIGNMENT: &str = "assignment";
-/// The name under which [`SecretCipher`] encrypts the ingress table in the file `assignment`. The secrets in that file are encrypted under a
-/// different name. Decryption needs the same name, so neither encrypted part can be passed off as the other.
+/// The name under which [`SecretCipher`] encrypts the ingress table in the file `assignment`. The
+/// secrets in that file are encrypted under a different name. Decryption needs the same name, so
+/// neither encrypted part can be passed off as the other.
 const INGRESS: &[u8] = b"assignment/ingress";
 
-/// The content of the file `assignment`: [`NodeOrders`] with encrypted secrets and an encrypted ingress table. The unencrypted fields have the
-/// same CBOR field numbers as in `NodeOrders`, so that an earlier release can read them.
+/// The content of the file `assignment`: [`NodeOrders`] with encrypted secrets and an encrypted
+/// ingress table. The unencrypted fields have the same CBOR field numbers as in `NodeOrders`, so
+/// that an earlier release can read them.
 #[derive(Encode, Decode)]
 struct Assignment {
     #[n(0)]
     index: u64,
     #[n(1)]
     tasks: Vec<TaskOrder>,
-    // Do not use the field numbers 2 and 4. In `NodeOrders`, 2 is the unencrypted `secrets`, and 4 is `next_images`.
+    // Do not use the field numbers 2 and 4. In `NodeOrders`, 2 is the unencrypted `secrets`, and 4
+    // is `next_images`.
     #[cbor(n(3), with = "minicbor::bytes")]
     sealed: Option<Vec<u8>>,
     #[n(5)]
     #[cbor(default)]
     links: Box<LinkTable>,
-    /// `NodeOrders::ingress`, encrypted. Do not use the field number 6, because `NodeOrders` uses it for the unencrypted `ingress`.
+    /// `NodeOrders::ingress`, encrypted. Do not use the field number 6, because `NodeOrders` uses
+    /// it for the unencrypted `ingress`.
     #[cbor(n(7), with = "minicbor::bytes")]
     ingress: Option<Vec<u8>>,
 }
@@ -110,8 +117,9 @@ impl DataDir {
         Ok(data_dir)
     }
 
-    /// Writes this process's pid into the lock file. If a second daemon finds the folder locked, it shows this pid in its error message.
-    /// After a fork, the child process must call this function again.
+    /// Writes this process's pid into the lock file. If a second daemon finds the folder locked, it
+    /// shows this pid in its error message. After a fork, the child process must call this function
+    /// again.
     pub(crate) fn write_pid(&mut self) -> Result<(), DataDirError> {
         lock_file::write_pid(&mut self.lock).map_err(failed("write", &self.file("lock")))
     }
@@ -133,7 +141,8 @@ impl DataDir {
         let path = self.file("identity.toml");
         let Some(text) = read(&path)? else { return Ok(None) };
         let damaged = |what: String| DataDirError::Damaged { path: path.clone(), what };
-        let file: IdentityFile = toml::from_str(&text).map_err(|error| damaged(error.message().to_owned()))?;
+        let file: IdentityFile =
+            toml::from_str(&text).map_err(|error| damaged(error.message().to_owned()))?;
         Ok(Some(Identity {
             node: file.node.parse().map_err(|bad| damaged(format!("node: {bad}")))?,
             cluster: file.cluster.parse().map_err(|bad| damaged(format!("cluster: {bad}")))?,
@@ -143,7 +152,8 @@ impl DataDir {
         }))
     }
 
-    /// Saves the identity durably: both the file and its folder are synced before this function returns.
+    /// Saves the identity durably: both the file and its folder are synced before this function
+    /// returns.
     pub(crate) fn save_identity(&self, identity: &Identity) -> Result<(), DataDirError> {
         let file = IdentityFile {
             node: identity.node.to_string(),
@@ -152,14 +162,18 @@ impl DataDir {
             name: identity.name.clone(),
             originating: identity.originating,
         };
-        let text = toml::to_string(&file).expect("five plain fields always serialize as a TOML table");
+        let text =
+            toml::to_string(&file).expect("five plain fields always serialize as a TOML table");
         self.save("identity.toml", text.as_bytes())?;
-        // A new file name survives a power cut only if its folder is synced too (fsync(2)). Otherwise the store could
-        // survive without the identity that it belongs to.
-        File::open(&self.path).and_then(|folder| folder.sync_all()).map_err(failed("sync", &self.path))
+        // A new file name survives a power cut only if its folder is synced too (fsync(2)).
+        // Otherwise the store could survive without the identity that it belongs to.
+        File::open(&self.path)
+            .and_then(|folder| folder.sync_all())
+            .map_err(failed("sync", &self.path))
     }
 
-    /// The managers that this node knew before it stopped. After a restart, the node finds its cluster through them.
+    /// The managers that this node knew before it stopped. After a restart, the node finds its
+    /// cluster through them.
     ///
     /// # Errors
     /// The file exists, but it cannot be read or parsed.
@@ -171,7 +185,9 @@ impl DataDir {
             None => Ok(ManagerAddress::unknown(line.to_owned())),
             Some((address, node)) => match node.parse() {
                 Ok(node) => Ok(ManagerAddress::to(node, address.to_owned())),
-                Err(bad) => Err(DataDirError::Damaged { path: path.clone(), what: format!("{bad}") }),
+                Err(bad) => {
+                    Err(DataDirError::Damaged { path: path.clone(), what: format!("{bad}") })
+                }
             },
         };
         text.lines().map(parse_line).collect()
@@ -185,23 +201,36 @@ impl DataDir {
         self.save("managers", managers.iter().map(line).collect::<String>().as_bytes())
     }
 
-    /// Reads the most recently saved orders, which say what this node must run. Parts that `sealer` cannot decrypt are left out.
+    /// Reads the most recently saved orders, which say what this node must run. Parts that `sealer`
+    /// cannot decrypt are left out.
     ///
     /// # Errors
     /// The file exists, but it cannot be read or parsed.
-    pub(crate) fn assignment(&self, sealer: &SecretCipher) -> Result<Option<NodeOrders>, DataDirError> {
+    pub(crate) fn assignment(
+        &self,
+        sealer: &SecretCipher,
+    ) -> Result<Option<NodeOrders>, DataDirError> {
         let path = self.file(ASSIGNMENT);
         let bytes = match plain_file::read(&path, FILE_BYTES_MAX) {
             Ok(bytes) => bytes,
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
             Err(source) => return Err(failed("read", &path)(source)),
         };
-        let damaged = |error: DecodeError| DataDirError::Damaged { path: path.clone(), what: error.to_string() };
-        let Assignment { index, tasks, sealed, links, ingress } = codec::decode(&bytes).map_err(damaged)?;
+        let damaged = |error: DecodeError| DataDirError::Damaged {
+            path: path.clone(),
+            what: error.to_string(),
+        };
+        let Assignment { index, tasks, sealed, links, ingress } =
+            codec::decode(&bytes).map_err(damaged)?;
         let ingress = ingress.and_then(|sealed| sealer.open(INGRESS, &sealed));
-        let ingress = ingress.map(|ingress| codec::decode(&ingress)).transpose().map_err(damaged)?.unwrap_or_default();
+        let ingress = ingress
+            .map(|ingress| codec::decode(&ingress))
+            .transpose()
+            .map_err(damaged)?
+            .unwrap_or_default();
         let secrets = sealed.and_then(|sealed| sealer.open(ASSIGNMENT.as_bytes(), &sealed));
-        let secrets = secrets.map(|secrets| codec::decode(&secrets)).transpose().map_err(damaged)?;
+        let secrets =
+            secrets.map(|secrets| codec::decode(&secrets)).transpose().map_err(damaged)?;
         Ok(Some(NodeOrders {
             index,
             tasks,
@@ -214,26 +243,45 @@ impl DataDir {
         }))
     }
 
-    /// Saves the node's orders. If they cannot be written, the old file is deleted, because following outdated orders is worse than having
-    /// none.
-    pub(crate) fn save_assignment(&self, orders: NodeOrders, sealer: &SecretCipher) -> Result<(), DataDirError> {
-        // Do not save `next_images`: only updates need them, and no update continues without a leader.
-        let NodeOrders { index, tasks, secrets, next_images: _, links, ingress, lease: _, tables: _ } = orders;
-        let ingress = (!ingress.routes.is_empty()).then(|| sealer.seal(INGRESS, &codec::encode(&ingress)));
-        let sealed = (!secrets.is_empty()).then(|| sealer.seal(ASSIGNMENT.as_bytes(), &codec::encode(&secrets)));
-        self.save(ASSIGNMENT, &codec::encode(&Assignment { index, tasks, sealed, links, ingress })).inspect_err(|_| {
-            // Report the write error, even if this clean-up fails too.
-            let _ = fs::remove_file(self.file(ASSIGNMENT));
-        })?;
-        // The orders are all that a node with a damaged store has. This thread must not wait for the disk again (see `save`).
+    /// Saves the node's orders. If they cannot be written, the old file is deleted, because
+    /// following outdated orders is worse than having none.
+    pub(crate) fn save_assignment(
+        &self,
+        orders: NodeOrders,
+        sealer: &SecretCipher,
+    ) -> Result<(), DataDirError> {
+        // Do not save `next_images`: only updates need them, and no update continues without a
+        // leader.
+        let NodeOrders {
+            index,
+            tasks,
+            secrets,
+            next_images: _,
+            links,
+            ingress,
+            lease: _,
+            tables: _,
+        } = orders;
+        let ingress =
+            (!ingress.routes.is_empty()).then(|| sealer.seal(INGRESS, &codec::encode(&ingress)));
+        let sealed = (!secrets.is_empty())
+            .then(|| sealer.seal(ASSIGNMENT.as_bytes(), &codec::encode(&secrets)));
+        self.save(ASSIGNMENT, &codec::encode(&Assignment { index, tasks, sealed, links, ingress }))
+            .inspect_err(|_| {
+                // Report the write error, even if this clean-up fails too.
+                let _ = fs::remove_file(self.file(ASSIGNMENT));
+            })?;
+        // The orders are all that a node with a damaged store has. This thread must not wait for
+        // the disk again (see `save`).
         let path = self.file(ASSIGNMENT);
         drop(disco_os::helpers::unblock(move || process::sync_folder_of(&path)));
         Ok(())
     }
 
-    /// Writes a file without syncing its folder. After a power cut, the file may therefore revert to its previous content. We accept this
-    /// risk because the thread that writes the assignment also sends the heartbeats. Syncing the folder would make that thread wait for the
-    /// disk a second time.
+    /// Writes a file without syncing its folder. After a power cut, the file may therefore revert
+    /// to its previous content. We accept this risk because the thread that writes the assignment
+    /// also sends the heartbeats. Syncing the folder would make that thread wait for the disk a
+    /// second time.
     fn save(&self, name: &str, bytes: &[u8]) -> Result<(), DataDirError> {
         let path = self.file(name);
         process::replace(&path, bytes, 0o600).map_err(failed("write", &path))
@@ -241,14 +289,16 @@ impl DataDir {
 }
 
 fn read(path: &Path) -> Result<Option<String>, DataDirError> {
-    let text = plain_file::read(path, FILE_BYTES_MAX)
-        .and_then(|bytes| String::from_utf8(bytes).map_err(|error| io::Error::new(ErrorKind::InvalidData, error)));
+    let text = plain_file::read(path, FILE_BYTES_MAX).and_then(|bytes| {
+        String::from_utf8(bytes).map_err(|error| io::Error::new(ErrorKind::InvalidData, error))
+    });
     match text {
         Ok(text) => Ok(Some(text)),
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
-        Err(error) if error.kind() == ErrorKind::InvalidData => {
-            Err(DataDirError::Damaged { path: path.to_owned(), what: "it is not UTF-8 text".into() })
-        }
+        Err(error) if error.kind() == ErrorKind::InvalidData => Err(DataDirError::Damaged {
+            path: path.to_owned(),
+            what: "it is not UTF-8 text".into(),
+        }),
         Err(source) => Err(failed("read", path)(source)),
     }
 }
@@ -270,9 +320,16 @@ mod tests {
     fn two_daemons_do_not_share_a_data_dir() {
         let folder = tempfile::tempdir().expect("a temporary folder");
         let first = DataDir::open(folder.path()).expect("no other daemon uses the folder");
-        let error = DataDir::open(folder.path()).expect_err("a second daemon is refused").to_string();
-        assert!(error.contains(&std::process::id().to_string()), "the error must name the process: {error}");
-        assert!(error.contains(&*first.path().to_string_lossy()), "the error must name the folder: {error}");
+        let error =
+            DataDir::open(folder.path()).expect_err("a second daemon is refused").to_string();
+        assert!(
+            error.contains(&std::process::id().to_string()),
+            "the error must name the process: {error}"
+        );
+        assert!(
+            error.contains(&*first.path().to_string_lossy()),
+            "the error must name the folder: {error}"
+        );
         drop(first);
         DataDir::open(folder.path()).expect("the folder is free again");
     }
@@ -282,12 +339,19 @@ mod tests {
         let folder = tempfile::tempdir().expect("a temporary folder");
         let dir = DataDir::open(folder.path()).expect("no other daemon uses the folder");
         assert_eq!(dir.managers().expect("a missing file is no error"), []);
-        let managers = [ManagerAddress::to(NodeId(7), "127.0.0.1:5080".into()), ManagerAddress::unknown("n2.example:5080".into())];
+        let managers = [
+            ManagerAddress::to(NodeId(7), "127.0.0.1:5080".into()),
+            ManagerAddress::unknown("n2.example:5080".into()),
+        ];
         dir.save_managers(&managers).expect("the disk works");
         assert_eq!(dir.managers().expect("the file is complete"), managers);
-        fs::write(dir.file("managers"), "127.0.0.1:5080\n127.0.0.2:5080\n").expect("the disk works");
+        fs::write(dir.file("managers"), "127.0.0.1:5080\n127.0.0.2:5080\n")
+            .expect("the disk works");
         let unknown = |address: &str| ManagerAddress::unknown(address.into());
-        assert_eq!(dir.managers().expect("the file is complete"), [unknown("127.0.0.1:5080"), unknown("127.0.0.2:5080")]);
+        assert_eq!(
+            dir.managers().expect("the file is complete"),
+            [unknown("127.0.0.1:5080"), unknown("127.0.0.2:5080")]
+        );
         fs::write(dir.file("managers"), "127.0.0.1:5080 me\n").expect("the disk works");
         assert!(matches!(dir.managers(), Err(DataDirError::Damaged { .. })));
     }
@@ -306,7 +370,8 @@ mod tests {
         let dir = DataDir::open(folder.path()).expect("no other daemon uses the folder");
         let sealer = SecretCipher::new(&[1; 32]);
         let other = SecretCipher::new(&[2; 32]);
-        let secret = (SecretName::new(ProjectName::FIRST, "db"), SecretValue::new(b"hunter2".to_vec()));
+        let secret =
+            (SecretName::new(ProjectName::FIRST, "db"), SecretValue::new(b"hunter2".to_vec()));
         let orders = NodeOrders { index: 7, secrets: [secret].into(), ..NodeOrders::default() };
         dir.save_assignment(orders.clone(), &sealer).expect("the disk works");
         let file = fs::read(dir.file(ASSIGNMENT)).expect("the file was written");
@@ -315,7 +380,8 @@ mod tests {
         let without = NodeOrders { secrets: Default::default(), ..orders };
         assert_eq!(dir.assignment(&other).expect("the file is complete"), Some(without.clone()));
         // An earlier release knows only the first two fields.
-        let earlier = codec::decode::<Earlier>(&file).expect("an earlier release can read the file");
+        let earlier =
+            codec::decode::<Earlier>(&file).expect("an earlier release can read the file");
         assert_eq!((earlier.index, earlier.tasks), (without.index, without.tasks.clone()));
         fs::write(dir.file(ASSIGNMENT), codec::encode(&without)).expect("the disk works");
         assert_eq!(dir.assignment(&sealer).expect("the file is complete"), Some(without));
@@ -326,8 +392,13 @@ mod tests {
         let folder = tempfile::tempdir().expect("a temporary folder");
         let dir = DataDir::open(folder.path()).expect("no other daemon uses the folder");
         assert_eq!(dir.identity().expect("a missing file is no error"), None);
-        let identity =
-            Identity { node: NodeId(1), cluster: ClusterId(2), cluster_name: "home".into(), name: "n\"1".into(), originating: true };
+        let identity = Identity {
+            node: NodeId(1),
+            cluster: ClusterId(2),
+            cluster_name: "home".into(),
+            name: "n\"1".into(),
+            originating: true,
+        };
         dir.save_identity(&identity).expect("the disk works");
         assert_eq!(dir.identity().expect("the file is complete"), Some(identity));
         fs::write(dir.file("identity.toml"), "node = \"12\"\n").expect("the disk works");

@@ -1,5 +1,6 @@
-//! `discod links` and `discod ingress`: the processes that forward the connections of services and visitors. The daemon or the runner starts
-//! them (`disco_os::resident`), so users need not run these commands.
+//! `discod links` and `discod ingress`: the processes that forward the connections of services and
+//! visitors. The daemon or the runner starts them (`disco_os::resident`), so users need not run
+//! these commands.
 
 use super::process::{
     detach::{Detached, detach},
@@ -21,10 +22,16 @@ struct Arguments {
 /// `arguments`: those after the name of the role.
 pub(super) fn main(role: ResidentProcess, arguments: impl Iterator<Item = OsString>) -> ExitCode {
     syscall::tune_memory();
-    let Err(error) = parse(arguments).map_err(io::Error::other).and_then(|arguments| live(role, arguments)) else {
+    let Err(error) =
+        parse(arguments).map_err(io::Error::other).and_then(|arguments| live(role, arguments))
+    else {
         return ExitCode::SUCCESS;
     };
-    let what = if role == ResidentProcess::Ingress { "serve public names" } else { "forward connections between services" };
+    let what = if role == ResidentProcess::Ingress {
+        "serve public names"
+    } else {
+        "forward connections between services"
+    };
     eprintln!("error: cannot {what}\n  caused by: {error}");
     ExitCode::from(2)
 }
@@ -53,5 +60,9 @@ fn live(role: ResidentProcess, Arguments { program, folder, runner }: Arguments)
     }
     telemetry::start(telemetry::LogFilter::from_environment());
     syscall::give_back_memory();
-    if role == ResidentProcess::Ingress { ingress::process::run(life) } else { links::process::run(life, &folder, runner) }
+    if role == ResidentProcess::Ingress {
+        ingress::process::run(life)
+    } else {
+        links::process::run(life, &folder, runner)
+    }
 }

@@ -1,6 +1,8 @@
-//! Load shedding: a node that comes near its memory limit accepts less work, so that the kernel does not kill it.
+//! Load shedding: a node that comes near its memory limit accepts less work, so that the kernel
+//! does not kill it.
 //!
-//! The node checks its memory use when new work arrives. It needs no timer for this, because the memory use of an idle node does not grow.
+//! The node checks its memory use when new work arrives. It needs no timer for this, because the
+//! memory use of an idle node does not grow.
 
 use super::script::ScriptHandle;
 use crate::drivers::memory_limit::MemoryLimits;
@@ -11,7 +13,8 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// The minimum time between two checks. A check is not free: it takes about 50 microseconds for each cgroup whose files it reads.
+/// The minimum time between two checks. A check is not free: it takes about 50 microseconds for
+/// each cgroup whose files it reads.
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 struct MemorySample {
@@ -19,8 +22,9 @@ struct MemorySample {
     at: Option<Instant>,
 }
 
-/// Returns the function that the server calls before it accepts new work. If no memory limit is set, the function always reports enough
-/// memory. Each check reads the limit again, because the limit can change.
+/// Returns the function that the server calls before it accepts new work. If no memory limit is
+/// set, the function always reports enough memory. Each check reads the limit again, because the
+/// limit can change.
 pub(super) fn room(script: ScriptHandle) -> CheckFreeMemory {
     let Some(caps) = MemoryLimits::find() else { return CheckFreeMemory::default() };
     let seen = Mutex::new(MemorySample { pressure: MemoryPressure::Low, at: None });
@@ -48,7 +52,10 @@ fn check(seen: &mut MemorySample, caps: &MemoryLimits, script: &ScriptHandle) {
         script.shed();
     }
     if pressure != seen.pressure {
-        log::warn!("{used} of {max} bytes of memory are in use: this node {}", description(pressure));
+        log::warn!(
+            "{used} of {max} bytes of memory are in use: this node {}",
+            description(pressure)
+        );
         seen.pressure = pressure;
     }
 }

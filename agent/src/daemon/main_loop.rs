@@ -1,14 +1,19 @@
-//! The main loop: it passes inputs to the replica, and passes the replica's effects to the drivers that carry them out.
+//! The main loop: it passes inputs to the replica, and passes the replica's effects to the drivers
+//! that carry them out.
 //!
-//! The loop never waits for an effect. An effect that takes time reports its result later, as an input.
+//! The loop never waits for an effect. An effect that takes time reports its result later, as an
+//! input.
 
 use super::{
-    clock::Clock, dns::evaluate, keys::Keys, process::service_manager::ServiceManager, provider_calls::Provider, saved_state::SavedState,
-    script::ScriptHandle,
+    clock::Clock, dns::evaluate, keys::Keys, process::service_manager::ServiceManager,
+    provider_calls::Provider, saved_state::SavedState, script::ScriptHandle,
 };
 use crate::drivers::{
     acme,
-    api::{Api, KeySockets, activity::ActivityKind, backup, copies, disk_use, pruning, tasks::load, volumes},
+    api::{
+        Api, KeySockets, activity::ActivityKind, backup, copies, disk_use, pruning, tasks::load,
+        volumes,
+    },
     dns,
     drains::Drains,
     inbox::{Inbox, ReplicaHandle},
@@ -31,8 +36,8 @@ use disco_os::helpers;
 use disco_runner::lease;
 use std::{sync::Arc, time::Instant};
 
-/// The maximum number of inputs that are handled before their effects are carried out. A whole batch needs only one transaction in the
-/// store.
+/// The maximum number of inputs that are handled before their effects are carried out. A whole
+/// batch needs only one transaction in the store.
 const BATCH: usize = 64;
 
 /// Why the loop ended.
@@ -64,11 +69,13 @@ pub(crate) struct MainLoop {
     pub drains: Drains,
     pub script: ScriptHandle,
     pub api: Arc<Api>,
-    /// Gets each input before the replica does, and writes to the data dir whatever must survive a restart.
+    /// Gets each input before the replica does, and writes to the data dir whatever must survive a
+    /// restart.
     pub saved: SavedState,
     pub keys: Keys,
     pub key_sockets: KeySockets,
-    /// The main loop sends the watchdog messages itself, so that the service manager notices if the loop hangs.
+    /// The main loop sends the watchdog messages itself, so that the service manager notices if the
+    /// loop hangs.
     pub service_manager: Option<ServiceManager>,
 }
 
@@ -86,10 +93,15 @@ impl MainLoop {
                     return ended;
                 }
             }
-            // Each message postpones the deadline, but setting the timer is expensive, because it wakes the reactor's thread. We therefore
-            // set the timer only if the new deadline is earlier than the old one. As a result, the timer sometimes fires too early, which
+            // Each message postpones the deadline, but setting the timer is expensive, because it
+            // wakes the reactor's thread. We therefore set the timer only if the new deadline is
+            // earlier than the old one. As a result, the timer sometimes fires too early, which
             // does no harm.
-            let beat = self.service_manager.as_ref().and_then(ServiceManager::deadline).unwrap_or(u64::MAX);
+            let beat = self
+                .service_manager
+                .as_ref()
+                .and_then(ServiceManager::deadline)
+                .unwrap_or(u64::MAX);
             let deadline = self.clock.instant(self.replica.poll_deadline().min(beat));
             if set_for.is_none_or(|early| deadline < early) {
                 alarm.set_at(deadline);
@@ -99,7 +111,8 @@ impl MainLoop {
                 (&mut alarm).await;
                 Some(Input::Tick)
             };
-            // Poll the timer first. Otherwise the replica would get no `Tick` during a flood of inputs.
+            // Poll the timer first. Otherwise the replica would get no `Tick` during a flood of
+            // inputs.
             let Some(first) = futures_lite::future::or(tick, self.inbox.next()).await else {
                 return LoopExit { failed: true, why: "all drivers have stopped".into() };
             };
@@ -119,7 +132,8 @@ impl MainLoop {
 
     fn take_in(&mut self, input: Input) {
         self.saved.note(&input);
-        if matches!(&input, Input::ReportAnswered { leader: Some(_), managers, .. } if !managers.is_empty()) {
+        if matches!(&input, Input::ReportAnswered { leader: Some(_), managers, .. } if !managers.is_empty())
+        {
             self.api.last_orders.note();
         }
         if let Input::TasksFound { orders } = &input {
@@ -141,18 +155,32 @@ impl MainLoop {
                 Some(store) => store.persist(number, batch),
                 None => return Some(LoopExit { failed: true, why: "the store is damaged".into() }),
             },
-            Effect::Send { node, address, to, messages, clocks } => self.peers.send(node, &address, to, messages, clocks),
-            Effect::SendSnapshot { node, address, to, message, data } => self.peers.send_snapshot(node, &address, to, message, data),
+            Effect::Send { node, address, to, messages, clocks } => {
+                self.peers.send(node, &address, to, messages, clocks)
+            }
+            Effect::SendSnapshot { node, address, to, message, data } => {
+                self.peers.send_snapshot(node, &address, to, message, data)
+            }
             Effect::Reply { ticket, answer } => self.handle.answer(ticket, answer),
-            Effect::AddMember { node, address, member, keyring } => self.peers.add_member(node, &address, member, &keyring),
-            Effect::RemoveMember { node, address, member } => self.peers.remove_member(node, &address, member),
+            Effect::AddMember { node, address, member, keyring } => {
+                self.peers.add_member(node, &address, member, &keyring)
+            }
+            Effect::RemoveMember { node, address, member } => {
+                self.peers.remove_member(node, &address, member)
+            }
             Effect::Invite { node, address, to } => self.peers.invite(node, &address, to),
             Effect::Test { node, address } => self.peers.test(node, address),
             Effect::Measure { id, nodes } => load::measure(&self.api, id, nodes),
-            Effect::DeleteVolume { node, address, name, number } => volumes::delete(&self.api, node, address, name, number),
+            Effect::DeleteVolume { node, address, name, number } => {
+                volumes::delete(&self.api, node, address, name, number)
+            }
             Effect::OrderDisk { id, to, order } => volumes::order_disk(&self.api, id, to, *order),
-            Effect::DeleteFromBucket(number, access) => copies::delete_from_bucket(&self.api, number, *access),
-            Effect::CopyVolume(order) if matches!(order.keeper, RepositoryAccess::Node(_)) => copies::carry_out(&self.api, *order).detach(),
+            Effect::DeleteFromBucket(number, access) => {
+                copies::delete_from_bucket(&self.api, number, *access)
+            }
+            Effect::CopyVolume(order) if matches!(order.keeper, RepositoryAccess::Node(_)) => {
+                copies::carry_out(&self.api, *order).detach()
+            }
             Effect::CopyVolume(order) => {
                 self.bucket_copies.retain(|copy| !copy.is_finished());
                 self.bucket_copies.push(copies::carry_out(&self.api, *order));
@@ -160,7 +188,9 @@ impl MainLoop {
             Effect::Prune(order) => self.pruning = Some(pruning::carry_out(&self.api, *order)),
             Effect::StopPruning => self.pruning = None,
             Effect::LeaveRepositories => (self.bucket_copies, self.pruning) = Default::default(),
-            Effect::LookAtPaths { node, address, paths } => disk_use::look_at(&self.api, node, address, paths),
+            Effect::LookAtPaths { node, address, paths } => {
+                disk_use::look_at(&self.api, node, address, paths)
+            }
             Effect::UploadBackup { id, backup } => backup::upload(&self.api, id, *backup),
             Effect::Provide { id, call, script } => match &self.provider {
                 Some(provider) => {
@@ -175,24 +205,38 @@ impl MainLoop {
             Effect::Certify { id, call } => drop(helpers::unblock({
                 let handle = self.handle.clone();
                 move || {
-                    let (name, outcome) = acme::carry_out(&call, &|expression| evaluate(&handle, expression));
+                    let (name, outcome) =
+                        acme::carry_out(&call, &|expression| evaluate(&handle, expression));
                     handle.report(Input::Certified { id, name, outcome });
                 }
             })),
             Effect::SetDns { id, call } => drop(helpers::unblock({
                 let handle = self.handle.clone();
                 move || {
-                    let outcome = dns::carry_out(&call, &|expression| evaluate(&handle, expression)).map_err(String::from);
-                    handle.report(Input::DnsSet { id, name: call.name, addresses: call.addresses, outcome });
+                    let outcome =
+                        dns::carry_out(&call, &|expression| evaluate(&handle, expression))
+                            .map_err(String::from);
+                    handle.report(Input::DnsSet {
+                        id,
+                        name: call.name,
+                        addresses: call.addresses,
+                        outcome,
+                    });
                 }
             })),
-            Effect::Report { report, try_in_order, others } => self.peers.report(report, try_in_order, others),
+            Effect::Report { report, try_in_order, others } => {
+                self.peers.report(report, try_in_order, others)
+            }
             Effect::Changed { index: _, access } => {
                 if let Some(access) = access {
                     match self.keys.learn(&access.authorities) {
-                        Ok(true) => self.handle.report(Input::CertificateStatus(self.keys.trust.certificate_status())),
+                        Ok(true) => self
+                            .handle
+                            .report(Input::CertificateStatus(self.keys.trust.certificate_status())),
                         Ok(false) => {}
-                        Err(error) => return Some(LoopExit { failed: true, why: error.to_string() }),
+                        Err(error) => {
+                            return Some(LoopExit { failed: true, why: error.to_string() });
+                        }
                     }
                     self.peers.keep_only(&access);
                     self.api.authorizer.learn(access);
@@ -200,7 +244,8 @@ impl MainLoop {
                 self.api.activity.note(ActivityKind::Routine);
                 self.api.changes.notify();
             }
-            // Write the keyring synchronously, because the next effect may be a reply confirming that it has been stored.
+            // Write the keyring synchronously, because the next effect may be a reply confirming
+            // that it has been stored.
             Effect::Keyring(keyring) => {
                 if let Err(error) = self.keys.set_keyring(keyring.as_ref()) {
                     return Some(LoopExit { failed: true, why: error.to_string() });
@@ -208,10 +253,12 @@ impl MainLoop {
             }
             Effect::Assignment(orders) => self.saved.assign(orders),
             Effect::Task(TaskCall::Lease { since_ms }) => {
-                // Read the clocks in this order, so that a delay between the two readings can only make the lease shorter.
+                // Read the clocks in this order, so that a delay between the two readings can only
+                // make the lease shorter.
                 let boot_ms = lease::boot_ms();
                 let age_ms = self.clock.now().mono.saturating_sub(since_ms);
-                self.runtime.carry_out(TaskCall::Lease { since_ms: boot_ms.saturating_sub(age_ms) });
+                self.runtime
+                    .carry_out(TaskCall::Lease { since_ms: boot_ms.saturating_sub(age_ms) });
             }
             Effect::Task(call) => {
                 self.api.activity.note(ActivityKind::Asked);
@@ -236,7 +283,9 @@ impl MainLoop {
             Effect::Images(images) => self.runtime.images.have(images),
             Effect::Notify { id, notice } => {
                 let replica = self.handle.clone();
-                let posted = async move { replica.report(Input::Notified { id, outcome: notify::post(notice).await }) };
+                let posted = async move {
+                    replica.report(Input::Notified { id, outcome: notify::post(notice).await })
+                };
                 self.peers.spawner().0.spawn(posted).detach();
             }
             Effect::Script { id, call } => self.script.call(id, call),

@@ -32,7 +32,8 @@ use disco_runner::{
 };
 use std::process::ExitCode;
 
-/// Entry point of the binary: runs a node, or one of the helper processes that a node starts from its own binary.
+/// Entry point of the binary: runs a node, or one of the helper processes that a node starts from
+/// its own binary.
 pub fn main(build: BuildFeatures) -> ExitCode {
     let mut arguments = std::env::args_os().skip(1);
     match arguments.next() {
@@ -46,7 +47,9 @@ pub fn main(build: BuildFeatures) -> ExitCode {
         Some(argument) if argument == "__prune" => drivers::copies::pruning::main(),
         Some(argument) if argument == "runner" => runner::main(arguments),
         Some(argument) if argument == "links" => forwarder::main(ResidentProcess::Links, arguments),
-        Some(argument) if argument == "ingress" => forwarder::main(ResidentProcess::Ingress, arguments),
+        Some(argument) if argument == "ingress" => {
+            forwarder::main(ResidentProcess::Ingress, arguments)
+        }
         Some(argument) if argument == "__door" => relay::main(arguments.next()),
         _ => run::main(build),
     }

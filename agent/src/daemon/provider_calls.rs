@@ -1,5 +1,5 @@
-//! Runs calls to the provider, which launches and terminates machines. A call blocks while it waits for a process or for the cloud's
-//! answer, so each call runs on a helper thread.
+//! Runs calls to the provider, which launches and terminates machines. A call blocks while it waits
+//! for a process or for the cloud's answer, so each call runs on a helper thread.
 
 use super::config::ProviderConfig;
 use crate::drivers::{inbox::ReplicaHandle, provider_script};
@@ -9,7 +9,9 @@ use disco_model::{
     projects::secret::SecretValue,
 };
 use disco_os::helpers;
-use disco_provider::{AwsConfig, AwsProvider, LocalProvider, ProviderError, script::ScriptProvider};
+use disco_provider::{
+    AwsConfig, AwsProvider, LocalProvider, ProviderError, script::ScriptProvider,
+};
 use proto::Spawner;
 use smol::lock::Semaphore;
 use std::sync::Arc;
@@ -41,7 +43,11 @@ impl Machines {
             Machines::Script { cluster, own_address } => (*cluster, own_address.clone()),
         };
         let outcome = provider_script::with(script, cluster, |script| {
-            let provider = ScriptProvider::new(Box::new(move |function, args| Ok(script.call(function, args)?)), cluster, own_address);
+            let provider = ScriptProvider::new(
+                Box::new(move |function, args| Ok(script.call(function, args)?)),
+                cluster,
+                own_address,
+            );
             disco_provider::carry_out(&provider, call)
         });
         outcome.unwrap_or_else(|why| ProviderResult::Failed { why, final_: false })
@@ -61,16 +67,25 @@ impl Provider {
         replica: ReplicaHandle,
     ) -> Result<Provider, ProviderError> {
         let machines = match kind.clone() {
-            ProviderConfig::Local { root, binary } => {
-                Machines::BuiltIn(Box::new(LocalProvider::new(root, cluster, name, binary).in_daemon()))
-            }
+            ProviderConfig::Local { root, binary } => Machines::BuiltIn(Box::new(
+                LocalProvider::new(root, cluster, name, binary).in_daemon(),
+            )),
             ProviderConfig::Script { own_address } => Machines::Script { cluster, own_address },
             ProviderConfig::Aws { region, endpoint } => {
-                let aws = AwsProvider::new(&AwsConfig { region, endpoint, credentials_profile: None }, cluster, name)?;
+                let aws = AwsProvider::new(
+                    &AwsConfig { region, endpoint, credentials_profile: None },
+                    cluster,
+                    name,
+                )?;
                 Machines::BuiltIn(Box::new(aws.with_memory_sizes()))
             }
         };
-        Ok(Provider { machines: Arc::new(machines), spawner, replica, turns: Arc::new(Semaphore::new(CALLS_MAX)) })
+        Ok(Provider {
+            machines: Arc::new(machines),
+            spawner,
+            replica,
+            turns: Arc::new(Semaphore::new(CALLS_MAX)),
+        })
     }
 
     /// Reports `Input::Provided { id }` when the call has ended.
@@ -80,7 +95,8 @@ impl Provider {
         let turns = self.turns.clone();
         let carried_out = async move {
             let _turn = turns.acquire().await;
-            let outcome = helpers::unblock(move || machines.carry_out(&call, script.as_ref())).await;
+            let outcome =
+                helpers::unblock(move || machines.carry_out(&call, script.as_ref())).await;
             replica.report(Input::Provided { id, outcome });
         };
         self.spawner.0.spawn(carried_out).detach();
@@ -88,6 +104,9 @@ impl Provider {
 
     /// The result that every provider call gets if this node has no provider configured.
     pub(crate) fn absent() -> ProviderResult {
-        ProviderResult::Failed { why: "this node's configuration names no provider".into(), final_: false }
+        ProviderResult::Failed {
+            why: "this node's configuration names no provider".into(),
+            final_: false,
+        }
     }
 }

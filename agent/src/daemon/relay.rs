@@ -1,8 +1,10 @@
-//! `discod __door SOCKET`: copies stdin to a node's control socket, and the node's answers to stdout.
+//! `discod __door SOCKET`: copies stdin to a node's control socket, and the node's answers to
+//! stdout.
 //!
-//! This is how `disco` reaches a node over SSH. The control socket admits only root and the daemon's user. SSH's own socket forwarding does
-//! not work here, because sshd connects to the socket as the user who logged in. Do not rename `__door`, because other releases of `disco`
-//! call this command by that name.
+//! This is how `disco` reaches a node over SSH. The control socket admits only root and the
+//! daemon's user. SSH's own socket forwarding does not work here, because sshd connects to the
+//! socket as the user who logged in. Do not rename `__door`, because other releases of `disco` call
+//! this command by that name.
 
 use std::{
     ffi::OsString,
@@ -17,7 +19,10 @@ const CHUNK: usize = 16 * 1024;
 
 pub fn main(socket: Option<OsString>) -> ExitCode {
     let Some(path) = socket else {
-        eprintln!("error: `discod __door` is an internal command: `disco` runs it over SSH to reach this node");
+        eprintln!(
+            "error: `discod __door` is an internal command: `disco` runs it over SSH to reach \
+             this node"
+        );
         return ExitCode::from(2);
     };
     match UnixStream::connect(&path).and_then(relay) {

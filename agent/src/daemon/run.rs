@@ -1,8 +1,8 @@
 //! The life cycle of `discod`, from parsing its command line to returning its exit code.
 //!
-//! The order of the steps matters. Lock the data dir before reading anything in it. Block signals and detach the process
-//! before the first thread starts. Load or create the node's identity before listening. Listen on all sockets before the replica sends
-//! anything.
+//! The order of the steps matters. Lock the data dir before reading anything in it. Block signals
+//! and detach the process before the first thread starts. Load or create the node's identity before
+//! listening. Listen on all sockets before the replica sends anything.
 
 use super::{
     address,
@@ -93,7 +93,8 @@ enum RunError {
     #[error(transparent)]
     DataDir(#[from] DataDirError),
     #[error(
-        "this node belongs to no cluster yet (there is no identity in {0}), and its configuration neither starts one nor says how to join one"
+        "this node belongs to no cluster yet (there is no identity in {0}), and its configuration \
+         neither starts one nor says how to join one"
     )]
     NoCluster(String),
     #[error("cannot join the cluster")]
@@ -108,7 +109,10 @@ enum RunError {
     Files(#[from] FilesError),
     #[error("node.key, node.crt and ca.crt in {0} cannot be used together")]
     Certificate(String, #[source] PkiError),
-    #[error("node.crt is for {shown} of cluster {in_cluster}, but identity.toml says node {node} of cluster {cluster}")]
+    #[error(
+        "node.crt is for {shown} of cluster {in_cluster}, but identity.toml says node {node} of \
+         cluster {cluster}"
+    )]
     Mixed { shown: disco_pki::Subject, in_cluster: ClusterId, node: NodeId, cluster: ClusterId },
     #[error(transparent)]
     Keys(#[from] KeysError),
@@ -132,8 +136,12 @@ impl RunError {
     fn hint(&self) -> Option<String> {
         match self {
             RunError::Config(error) => error.hint(),
-            RunError::DataDir(DataDirError::InUse { .. }) => Some("stop it first, or use a different --data-dir".into()),
-            RunError::NoCluster(_) => Some("set `originate = true`, or `seeds` and `token` (from `disco token create`)".into()),
+            RunError::DataDir(DataDirError::InUse { .. }) => {
+                Some("stop it first, or use a different --data-dir".into())
+            }
+            RunError::NoCluster(_) => Some(
+                "set `originate = true`, or `seeds` and `token` (from `disco token create`)".into(),
+            ),
             RunError::Origin(CreateClusterError::Store(StoreError::Unexpected { .. }))
             | RunError::Join(JoinError::Store(StoreError::Unexpected { .. })) => {
                 Some(format!("put this node's identity.toml back. Or {JOIN_AGAIN}"))
@@ -141,22 +149,27 @@ impl RunError {
             RunError::Join(JoinError::Refused { .. } | JoinError::OtherCluster { .. }) => {
                 Some("make a new token with `disco token create` and set it as `token`".into())
             }
-            RunError::Store(error) if error.is_damage() => {
-                Some(format!("do not use an older copy of the store: the cluster could lose writes. Instead, {JOIN_AGAIN}"))
-            }
+            RunError::Store(error) if error.is_damage() => Some(format!(
+                "do not use an older copy of the store: the cluster could lose writes. Instead, \
+                 {JOIN_AGAIN}"
+            )),
             RunError::Files(FilesError::Missing(_) | FilesError::Damaged { .. })
             | RunError::DataDir(DataDirError::Damaged { .. })
             | RunError::Certificate(..)
-            | RunError::Mixed { .. } => Some(format!("restore only this file from a copy. Or {JOIN_AGAIN}")),
+            | RunError::Mixed { .. } => {
+                Some(format!("restore only this file from a copy. Or {JOIN_AGAIN}"))
+            }
             _ => None,
         }
     }
 }
 
-/// Runs the process from start to end. `build`: which commands this program understands, and how it applies them.
+/// Runs the process from start to end. `build`: which commands this program understands, and how it
+/// applies them.
 pub fn main(build: BuildFeatures) -> ExitCode {
     syscall::tune_memory();
-    // A core dump would contain the cluster's keys and the tasks' secrets. A process may always lower its own limit.
+    // A core dump would contain the cluster's keys and the tasks' secrets. A process may always
+    // lower its own limit.
     let _ = syscall::set_soft_limit(Resource::Core, Some(0));
     let config = match Config::parse(std::env::args_os().skip(1), |name| std::env::var_os(name)) {
         Ok(Invocation::Run(config)) => *config,
@@ -173,7 +186,11 @@ pub fn main(build: BuildFeatures) -> ExitCode {
             return ExitCode::from(STOPPED);
         }
         Ok(Invocation::Check) => {
-            print!("{}", ProgramInfo { version: crate::VERSION.into(), commands_known: build.kinds_known }.text());
+            print!(
+                "{}",
+                ProgramInfo { version: crate::VERSION.into(), commands_known: build.kinds_known }
+                    .text()
+            );
             return ExitCode::from(STOPPED);
         }
         Err(error) => return print_error(&error.into()),
@@ -192,38 +209,51 @@ fn print_error(error: &RunError) -> ExitCode {
 fn live(config: Config, build: BuildFeatures) -> Result<(), RunError> {
     // The first process of a container must reap orphans, such as a runner that has ended.
     if std::process::id() == 1
-        && let syscall::Fork::Parent { child } = syscall::fork().map_err(|error| RunError::System("fork", error))?
+        && let syscall::Fork::Parent { child } =
+            syscall::fork().map_err(|error| RunError::System("fork", error))?
     {
         return Err(RunError::System("become the container's init", syscall::become_init(child)));
     }
-    // Lock the data dir before the fork. If another daemon holds the lock, the foreground process can still report the error to its
-    // caller. The child inherits the lock.
+    // Lock the data dir before the fork. If another daemon holds the lock, the foreground process
+    // can still report the error to its caller. The child inherits the lock.
     let mut data_dir = DataDir::open(&config.data_dir)?;
     if config.detach {
-        match detach(config.await_record).map_err(|error| RunError::System("continue in the background", error))? {
+        match detach(config.await_record)
+            .map_err(|error| RunError::System("continue in the background", error))?
+        {
             Detached::Background => {}
             Detached::Done | Detached::StarterGone => return Ok(()),
         }
     }
-    // Split the memory mapping of our binary into small parts, so that each page fault maps fewer pages. Call it early,
-    // before most of the code has run.
+    // Split the memory mapping of our binary into small parts, so that each page fault maps fewer
+    // pages. Call it early, before most of the code has run.
     if let Err(error) = syscall::split_code_finely() {
         log::debug!("cannot split the mapping of the code: {error}");
     }
     syscall::give_back_memory();
     data_dir.write_pid()?;
     telemetry::start(config.log.clone());
-    let programs = ProgramStore::open(data_dir.path(), build.kinds_known).map_err(RunError::Programs)?;
+    let programs =
+        ProgramStore::open(data_dir.path(), build.kinds_known).map_err(RunError::Programs)?;
     upgrade::become_chosen(&programs).map_err(RunError::Programs)?;
     let tried = Store::try_in_child(&data_dir.file(STORE));
-    let signals_fd = signals::block_signals().map_err(|error| RunError::System("block signals", error))?;
+    let signals_fd =
+        signals::block_signals().map_err(|error| RunError::System("block signals", error))?;
     let executor = Arc::new(smol::Executor::new());
     let spawner = Spawner(executor.clone());
-    // Do not use `smol::block_on`. It makes this thread compete with the reactor's thread for polling the kernel, which wakes the reactor's
-    // thread ten times per event. With the `block_on` of `futures_lite`, an event wakes each of the two threads only once.
-    let ended = block_on(executor.run(node(config, (data_dir, tried), signals_fd, spawner, Program { store: programs.clone(), build })))?;
+    // Do not use `smol::block_on`. It makes this thread compete with the reactor's thread for
+    // polling the kernel, which wakes the reactor's thread ten times per event. With the `block_on`
+    // of `futures_lite`, an event wakes each of the two threads only once.
+    let ended = block_on(executor.run(node(
+        config,
+        (data_dir, tried),
+        signals_fd,
+        spawner,
+        Program { store: programs.clone(), build },
+    )))?;
     if !ended.failed {
-        upgrade::become_next(&programs).map_err(|error| RunError::System("start the next program", error))?;
+        upgrade::become_next(&programs)
+            .map_err(|error| RunError::System("start the next program", error))?;
     }
     if ended.failed { Err(RunError::Ended(ended.why)) } else { Ok(()) }
 }
@@ -238,23 +268,34 @@ async fn node(
 ) -> Result<LoopExit, RunError> {
     // A node that joins would open the store too.
     let tried = if data_dir.identity()?.is_some() { tried } else { Ok(tried?) };
-    let signals = Signals::new(signals_fd).map_err(|error| RunError::System("read signals", error))?;
+    let signals =
+        Signals::new(signals_fd).map_err(|error| RunError::System("read signals", error))?;
     let advertised = config.advertised(config.listen)?;
     // Boxed to save stack memory: see `RunningNode`.
-    let becoming: Pin<Box<dyn Future<Output = _>>> =
-        Box::pin(async { identity_or_new(&data_dir, &config, advertised.clone(), spawner.clone()).await.map(Some) });
+    let becoming: Pin<Box<dyn Future<Output = _>>> = Box::pin(async {
+        identity_or_new(&data_dir, &config, advertised.clone(), spawner.clone()).await.map(Some)
+    });
     let stop = async {
         signals.stop().await;
         Ok(None)
     };
     match or(becoming, stop).await? {
-        Some(identity) => Ok(begin(config, (data_dir, tried), identity, advertised, signals, spawner, program)?.live().await),
+        Some(identity) => {
+            Ok(begin(config, (data_dir, tried), identity, advertised, signals, spawner, program)?
+                .live()
+                .await)
+        }
         None => Ok(LoopExit { failed: false, why: "asked to stop".into() }),
     }
 }
 
 /// Reads the identity from disk. If there is no identity yet, joins or originates a cluster.
-async fn identity_or_new(data_dir: &DataDir, config: &Config, advertised: String, spawner: Spawner) -> Result<Identity, RunError> {
+async fn identity_or_new(
+    data_dir: &DataDir,
+    config: &Config,
+    advertised: String,
+    spawner: Spawner,
+) -> Result<Identity, RunError> {
     if let Some(identity) = data_dir.identity()? {
         return Ok(identity);
     }
@@ -263,26 +304,32 @@ async fn identity_or_new(data_dir: &DataDir, config: &Config, advertised: String
     if config.originate && config.seeds.is_empty() {
         return Ok(first_node::originate(data_dir, config, image.as_ref(), name)?);
     }
-    let token = config.join_token()?.map(|token| token.expose().parse().expect("the config checked it"));
-    let token: Option<JoinToken> = token.or_else(|| image.as_ref().map(|image| image.token.clone()));
+    let token =
+        config.join_token()?.map(|token| token.expose().parse().expect("the config checked it"));
+    let token: Option<JoinToken> =
+        token.or_else(|| image.as_ref().map(|image| image.token.clone()));
     if config.seeds.is_empty() || token.is_none() && !config.originate {
         return Err(RunError::NoCluster(data_dir.path().display().to_string()));
     }
-    let applicant = JoinApplicant::new(data_dir, config, token, name.clone(), advertised, spawner.clone())?;
+    let applicant =
+        JoinApplicant::new(data_dir, config, token, name.clone(), advertised, spawner.clone())?;
     if !config.originate {
         return Ok(join::join(applicant, &config.seeds).await?);
     }
     match formation::look_around(applicant, config, image.as_ref(), spawner).await? {
         FormationResult::Joined(identity) => Ok(*identity),
-        FormationResult::Originate => Ok(first_node::originate(data_dir, config, image.as_ref(), name)?),
+        FormationResult::Originate => {
+            Ok(first_node::originate(data_dir, config, image.as_ref(), name)?)
+        }
     }
 }
 
 /// A node that belongs to a cluster. It runs until the process ends.
 ///
-/// To save stack memory, the parts are boxed and are created in a separate function (`begin`). Each poll of a future reserves stack space
-/// for all its locals, even for those that it needs only at its start, and touches every page of that space. This used to cost 0.3 MB that
-/// was never returned to the kernel.
+/// To save stack memory, the parts are boxed and are created in a separate function (`begin`). Each
+/// poll of a future reserves stack space for all its locals, even for those that it needs only at
+/// its start, and touches every page of that space. This used to cost 0.3 MB that was never
+/// returned to the kernel.
 struct RunningNode {
     ended: BoxedLocal<LoopExit>,
     background: [smol::Task<()>; 5],
@@ -317,20 +364,25 @@ fn begin(
     let unusable = |error| RunError::Certificate(data_dir.path().display().to_string(), error);
     keys.trust.install_all(&certificates, &key, known).map_err(unusable)?;
     check_certificate(&keys.trust, &identity)?;
-    // Opening the store writes to it, so we read the key and the certificates first. If they are damaged, the store stays untouched.
+    // Opening the store writes to it, so we read the key and the certificates first. If they are
+    // damaged, the store stays untouched.
     let store_path = data_dir.file(STORE);
-    let has_tasks =
-        || data_dir.assignment(&SecretCipher::new(&key)).is_ok_and(|orders| orders.is_some_and(|orders| !orders.tasks.is_empty()));
-    let (mut store, damage) = match tried.and_then(|()| Store::open(&store_path, OpenMode::Existing)) {
-        Ok(store) => (Some(store), None),
-        // Its tasks need no store, so the node goes on like a worker.
-        Err(error) if error.is_damage() && !identity.originating && has_tasks() => {
-            let damage = NodeCondition::StoreDamaged(error.to_string());
-            print_error(&error.into());
-            (None, Some(damage))
-        }
-        Err(error) => return Err(error.into()),
+    let has_tasks = || {
+        data_dir
+            .assignment(&SecretCipher::new(&key))
+            .is_ok_and(|orders| orders.is_some_and(|orders| !orders.tasks.is_empty()))
     };
+    let (mut store, damage) =
+        match tried.and_then(|()| Store::open(&store_path, OpenMode::Existing)) {
+            Ok(store) => (Some(store), None),
+            // Its tasks need no store, so the node goes on like a worker.
+            Err(error) if error.is_damage() && !identity.originating && has_tasks() => {
+                let damage = NodeCondition::StoreDamaged(error.to_string());
+                print_error(&error.into());
+                (None, Some(damage))
+            }
+            Err(error) => return Err(error.into()),
+        };
     let restored = store.as_mut().map(Store::load).unwrap_or_default();
     if identity.originating && restored.member.is_some() {
         identity.originating = false;
@@ -339,7 +391,8 @@ fn begin(
     let keyring = if store.is_some() {
         keyring_of(&keys, &restored, identity.originating)?
     } else {
-        // The keyring may be the only one, so it stays. With it, `disco` believes this node when it says what is wrong.
+        // The keyring may be the only one, so it stays. With it, `disco` believes this node when it
+        // says what is wrong.
         keys.trust.set_keyring(keys.files.keyring()?.as_ref()).map_err(KeysError::Keyring)?;
         None
     };
@@ -347,8 +400,13 @@ fn begin(
     let (handle, inbox) = inbox::open();
     damage.iter().for_each(|damage| handle.report(Input::Conditions(vec![damage.clone()])));
     let trust = keys.trust.clone();
-    let peers = Peers::new(spawner.clone(), handle.clone(), Box::new(move |expected| trust.client_tls(expected)));
-    let callers = CallerVerifier::new(identity.cluster, keys.trust.clone(), syscall::effective_uid());
+    let peers = Peers::new(
+        spawner.clone(),
+        handle.clone(),
+        Box::new(move |expected| trust.client_tls(expected)),
+    );
+    let callers =
+        CallerVerifier::new(identity.cluster, keys.trust.clone(), syscall::effective_uid());
     let mirrors = config.registry_mirrors.clone();
     let setting = images::ImageSettings {
         folder: data_dir.file("images"),
@@ -358,8 +416,10 @@ fn begin(
         mirrors,
     };
     let neighbours = images::Neighbours { replica: handle.clone(), peers: peers.clone() };
-    let images = Images::among(setting, Some(neighbours)).map_err(|error| RunError::System("make the folder for images", error))?;
-    let runtime = runtime(&data_dir, &identity, &advertised, &config, images.clone(), &spawner, &handle)?;
+    let images = Images::among(setting, Some(neighbours))
+        .map_err(|error| RunError::System("make the folder for images", error))?;
+    let runtime =
+        runtime(&data_dir, &identity, &advertised, &config, images.clone(), &spawner, &handle)?;
     let place = links::ProcessSetup {
         node: identity.node,
         host: host_of(&advertised),
@@ -369,7 +429,9 @@ fn begin(
     };
     let links = Links::new(place, &spawner);
     let ingress = Ingress::new(links.clone(), &spawner);
-    let docker = config.docker.clone().map(|socket| DockerWatch::new(socket, config.runner.clone(), links.clone(), handle.clone()));
+    let docker = config.docker.clone().map(|socket| {
+        DockerWatch::new(socket, config.runner.clone(), links.clone(), handle.clone())
+    });
     match &docker {
         Some(docker) => spawner.0.spawn(docker.clone().run()).detach(),
         None => handle.report(Input::Docker(Box::default())),
@@ -411,7 +473,14 @@ fn begin(
         },
     };
     let (script, scripted) = script::open(handle.clone(), setting);
-    let server = Server::listen(&config, &data_dir, &keys.trust, &api, load_shedding::room(script.clone()), links.clone())?;
+    let server = Server::listen(
+        &config,
+        &data_dir,
+        &keys.trust,
+        &api,
+        load_shedding::room(script.clone()),
+        links.clone(),
+    )?;
 
     if damage.is_some() {
         runtime.fetches.keep_all();
@@ -433,8 +502,8 @@ fn begin(
     let setup = replica_config(&config, &saved, &keys.trust, advertised, keyring, &program)?;
     let clock = Clock::start();
     let seed = u64::from_be_bytes(disco_pki::random_bytes());
-    let replica =
-        Replica::new(setup, restored, seed, clock.now()).map_err(|error| RunError::Replica(store_path.display().to_string(), error))?;
+    let replica = Replica::new(setup, restored, seed, clock.now())
+        .map_err(|error| RunError::Replica(store_path.display().to_string(), error))?;
 
     let identity = saved.identity();
     let provider = match &config.provider {
@@ -449,31 +518,73 @@ fn begin(
     };
     let replica_handle = handle.clone();
     let completion = move |result: Result<u64, store::StoreError>| {
-        replica_handle
-            .report(result.map_or_else(|error| Input::StoreFailed { why: with_causes(&error) }, |number| Input::Persisted { number }));
+        replica_handle.report(result.map_or_else(
+            |error| Input::StoreFailed { why: with_causes(&error) },
+            |number| Input::Persisted { number },
+        ));
     };
     let store = store.map(|store| store::spawn(store, Box::new(completion))).transpose();
     let store = store.map_err(|error| RunError::System("start the store's thread", error))?;
 
-    // An administrator may have replaced the program while the node was not running, or an earlier daemon may have left a renewal undone.
+    // An administrator may have replaced the program while the node was not running, or an earlier
+    // daemon may have left a renewal undone.
     let replica_handle = handle.clone();
     let report = move |old| replica_handle.report(Input::OldProcesses(old));
-    spawner.0.spawn(api.renewals.clone().run(runtime.runner.clone(), program.store.clone(), report)).detach();
+    spawner
+        .0
+        .spawn(api.renewals.clone().run(runtime.runner.clone(), program.store.clone(), report))
+        .detach();
     let replica_handle = handle.clone();
-    spawner.0.spawn(links.clone().watch_limits(move |limits| replica_handle.report(Input::NetworkLimits(limits)))).detach();
+    spawner
+        .0
+        .spawn(
+            links
+                .clone()
+                .watch_limits(move |limits| replica_handle.report(Input::NetworkLimits(limits))),
+        )
+        .detach();
     let replica_handle = handle.clone();
-    spawner.0.spawn(ingress.clone().watch_troubles(move |list| replica_handle.report(Input::VisitorTroubles(list)))).detach();
+    spawner
+        .0
+        .spawn(
+            ingress
+                .clone()
+                .watch_troubles(move |list| replica_handle.report(Input::VisitorTroubles(list))),
+        )
+        .detach();
     handle.report(Input::CertificateStatus(keys.trust.certificate_status()));
     let background = [
-        spawner.0.spawn(address::follow(config.clone(), own_address, handle.clone(), program.store.clone())),
+        spawner.0.spawn(address::follow(
+            config.clone(),
+            own_address,
+            handle.clone(),
+            program.store.clone(),
+        )),
         spawner.0.spawn(keys.clone().renew_when_due(api.clone())),
         spawner.0.spawn(self_test.run()),
         spawner.0.spawn(memory::give_back(api.activity.clone())),
-        spawner.0.spawn(handle_signals(signals, handle.clone(), config.clone(), program.store.clone(), images.clone())),
+        spawner.0.spawn(handle_signals(
+            signals,
+            handle.clone(),
+            config.clone(),
+            program.store.clone(),
+            images.clone(),
+        )),
     ];
-    log::info!("node {} ({}) of cluster {} listens on {}", identity.node, identity.name, identity.cluster, config.listen);
-    let applied =
-        first_apply::run(identity.node, config.image.clone(), config.data_dir.join("control.sock"), spawner.clone()).boxed_local();
+    log::info!(
+        "node {} ({}) of cluster {} listens on {}",
+        identity.node,
+        identity.name,
+        identity.cluster,
+        config.listen
+    );
+    let applied = first_apply::run(
+        identity.node,
+        config.image.clone(),
+        config.data_dir.join("control.sock"),
+        spawner.clone(),
+    )
+    .boxed_local();
     let applied = async {
         applied.await;
         std::future::pending().await
@@ -485,7 +596,11 @@ fn begin(
         replica,
         clock,
         inbox,
-        drains: crate::drivers::drains::Drains::new(api.logs.clone(), ingress.clone(), handle.clone()),
+        drains: crate::drivers::drains::Drains::new(
+            api.logs.clone(),
+            ingress.clone(),
+            handle.clone(),
+        ),
         handle,
         peers,
         store,
@@ -504,12 +619,16 @@ fn begin(
         service_manager,
     };
     let pumped = pump.run();
-    // These futures hold values that must stay on one thread, so we combine them instead of spawning them on the executor.
-    let ended = or(or(pumped.boxed_local(), served.boxed_local()), or(scripted.boxed_local(), applied)).boxed_local();
+    // These futures hold values that must stay on one thread, so we combine them instead of
+    // spawning them on the executor.
+    let ended =
+        or(or(pumped.boxed_local(), served.boxed_local()), or(scripted.boxed_local(), applied))
+            .boxed_local();
     Ok(RunningNode { ended, background })
 }
 
-/// Starts the connection to the runner. The returned runtime reports the tasks that this node already has, and accepts new ones.
+/// Starts the connection to the runner. The returned runtime reports the tasks that this node
+/// already has, and accepts new ones.
 fn runtime(
     data_dir: &DataDir,
     identity: &Identity,
@@ -522,9 +641,16 @@ fn runtime(
     let folder = data_dir.file("tasks");
     let name = identity.name.clone();
     let volumes_device = config.volumes_device.as_ref().map(|path| path.display().to_string());
-    let node_info =
-        NodeInfo { node: identity.node, name, host: host_of(advertised), cluster: identity.cluster, volumes_device, share: config.share };
-    // Use /proc/self/exe, not the program's path: another program may have replaced the file before the first task starts.
+    let node_info = NodeInfo {
+        node: identity.node,
+        name,
+        host: host_of(advertised),
+        cluster: identity.cluster,
+        volumes_device,
+        share: config.share,
+    };
+    // Use /proc/self/exe, not the program's path: another program may have replaced the file before
+    // the first task starts.
     let place = RunnerLocation {
         tasks: folder.clone(),
         logs: data_dir.file("logs"),
@@ -533,7 +659,8 @@ fn runtime(
     };
     let replica_handle = handle.clone();
     let report = Arc::new(move |input| replica_handle.report(input));
-    TaskRuntime::start(place, node_info, images, spawner, report).map_err(|error| RunError::Tasks(folder.display().to_string(), error))
+    TaskRuntime::start(place, node_info, images, spawner, report)
+        .map_err(|error| RunError::Tasks(folder.display().to_string(), error))
 }
 
 /// Returns the host of an address that has the form `host:port`.
@@ -541,9 +668,14 @@ fn host_of(advertised: &str) -> String {
     advertised.rsplit_once(':').map_or(advertised, |(host, _)| host).to_owned()
 }
 
-/// Loads the keyring. Only a member of the Raft group may have one. If this node has a keyring but is not a member, a crash has interrupted
-/// a change of its membership. The keyring is then deleted, because the leader sends it again if necessary.
-fn keyring_of(keys: &Keys, restored: &StoredState, originating: bool) -> Result<Option<Keyring>, RunError> {
+/// Loads the keyring. Only a member of the Raft group may have one. If this node has a keyring but
+/// is not a member, a crash has interrupted a change of its membership. The keyring is then
+/// deleted, because the leader sends it again if necessary.
+fn keyring_of(
+    keys: &Keys,
+    restored: &StoredState,
+    originating: bool,
+) -> Result<Option<Keyring>, RunError> {
     let keyring = keys.files.keyring()?;
     let entitled = restored.member.is_some() || originating;
     if keyring.is_some() && !entitled {
@@ -557,19 +689,33 @@ fn keyring_of(keys: &Keys, restored: &StoredState, originating: bool) -> Result<
     Ok(keyring)
 }
 
-/// Checks that the certificate and `identity.toml` belong to the same node. Otherwise this node would have one identity in TLS and another
-/// identity in the cluster's state.
+/// Checks that the certificate and `identity.toml` belong to the same node. Otherwise this node
+/// would have one identity in TLS and another identity in the cluster's state.
 fn check_certificate(trust: &TlsTrust, identity: &Identity) -> Result<(), RunError> {
     let shown = trust.identity().expect("the certificate was just installed");
-    if (shown.cluster, &shown.subject) == (identity.cluster, &disco_pki::Subject::Node(identity.node)) {
+    if (shown.cluster, &shown.subject)
+        == (identity.cluster, &disco_pki::Subject::Node(identity.node))
+    {
         return Ok(());
     }
-    Err(RunError::Mixed { shown: shown.subject, in_cluster: shown.cluster, node: identity.node, cluster: identity.cluster })
+    Err(RunError::Mixed {
+        shown: shown.subject,
+        in_cluster: shown.cluster,
+        node: identity.node,
+        cluster: identity.cluster,
+    })
 }
 
-/// SIGTERM and SIGINT ask the replica to hand over leadership and stop. A second such signal ends the process at once.
+/// SIGTERM and SIGINT ask the replica to hand over leadership and stop. A second such signal ends
+/// the process at once.
 /// SIGHUP reloads the log filter and runs the script again.
-async fn handle_signals(signals: Signals, handle: ReplicaHandle, config: Config, programs: ProgramStore, images: Arc<Images>) {
+async fn handle_signals(
+    signals: Signals,
+    handle: ReplicaHandle,
+    config: Config,
+    programs: ProgramStore,
+    images: Arc<Images>,
+) {
     let mut asked = false;
     loop {
         match signals.next().await {
@@ -584,8 +730,8 @@ async fn handle_signals(signals: Signals, handle: ReplicaHandle, config: Config,
             }
             Ok(Signal::Reload) => {
                 let config = config.clone();
-                // Read the configuration file on a helper thread. The path comes from the user and may be a FIFO or an endless file.
-                // Reading such a file must not block the daemon.
+                // Read the configuration file on a helper thread. The path comes from the user and
+                // may be a FIFO or an endless file. Reading such a file must not block the daemon.
                 drop(helpers::unblock(move || reload(&config)));
                 handle.report(Input::ReloadScript);
             }
@@ -599,7 +745,10 @@ fn reload(before: &Config) {
         Ok(Invocation::Run(config)) => {
             telemetry::set_filter(config.log.clone());
             let same = Config { log: before.log.clone(), ..*config } == *before;
-            log::info!("the log filter was reloaded{}", if same { "" } else { "; other changes take effect at the next start" });
+            log::info!(
+                "the log filter was reloaded{}",
+                if same { "" } else { "; other changes take effect at the next start" }
+            );
         }
         Ok(_) => {}
         Err(error) => log::error!("the log filter was not reloaded: {error}"),

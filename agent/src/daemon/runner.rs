@@ -1,11 +1,13 @@
-//! `discod runner`: the process that runs a node's tasks. It is started by the service manager or the daemon, not by users.
+//! `discod runner`: the process that runs a node's tasks. It is started by the service manager or
+//! the daemon, not by users.
 //!
-//! `discod runner --end FOLDER` ends all tasks that are recorded in FOLDER, and `--kill` does so without waiting for them.
-//! `discod runner --release FOLDER` empties and unmounts the device of the volumes at FOLDER.
+//! `discod runner --end FOLDER` ends all tasks that are recorded in FOLDER, and `--kill` does so
+//! without waiting for them. `discod runner --release FOLDER` empties and unmounts the device of
+//! the volumes at FOLDER.
 //!
-//! `discod runner --renew SOCKET` makes the runner that listens at
-//! SOCKET switch to this executable, while its tasks keep running. Only a user who has the same privileges as the runner may request this
-//! switch.
+//! `discod runner --renew SOCKET` makes the runner that listens at SOCKET switch to this
+//! executable, while its tasks keep running. Only a user who has the same privileges as the runner
+//! may request this switch.
 
 use super::process::{
     detach::{Detached, detach},
@@ -14,7 +16,9 @@ use super::process::{
 use crate::drivers::runtime::renew::{RenewOutcome, renew};
 use disco_model::services::runner::RUNNER_PID;
 use disco_os::{digest::Digest, process::ProcessRecord, syscall, user};
-use disco_runner::{PreparedRunner, RunnerSettings, Starter, end_recorded, renewal, renewal::InheritedDescriptors};
+use disco_runner::{
+    PreparedRunner, RunnerSettings, Starter, end_recorded, renewal, renewal::InheritedDescriptors,
+};
 use lexopt::{Arg, Parser, ValueExt};
 use std::{
     ffi::OsString,
@@ -28,15 +32,17 @@ use std::{
 /// How long tasks are given to exit before they are killed.
 const END_PATIENCE: Duration = Duration::from_secs(10);
 
-/// `arguments`: the arguments after the word `runner`. If the daemon starts the runner, the runner goes to the background as soon as its
-/// socket exists.
+/// `arguments`: the arguments after the word `runner`. If the daemon starts the runner, the runner
+/// goes to the background as soon as its socket exists.
 pub(super) fn main(arguments: impl Iterator<Item = OsString>) -> ExitCode {
     syscall::tune_memory();
     let arguments: Vec<OsString> = arguments.collect();
     let done = match &arguments[..] {
         [end, folder] if end == "--end" => end_recorded(Path::new(folder), END_PATIENCE),
         [kill, folder] if kill == "--kill" => end_recorded(Path::new(folder), Duration::ZERO),
-        [release, folder] if release == "--release" => disco_runner::storage::device::release(Path::new(folder)),
+        [release, folder] if release == "--release" => {
+            disco_runner::storage::device::release(Path::new(folder))
+        }
         [renew, socket] if renew == "--renew" => return replace(Path::new(socket)),
         [check] if check == "--check" => {
             print!("{}", renewal::FORM);
@@ -54,26 +60,34 @@ pub(super) fn main(arguments: impl Iterator<Item = OsString>) -> ExitCode {
 }
 
 fn replace(socket: &Path) -> ExitCode {
-    match futures_lite::future::block_on(renew(socket, || Digest::of_file(Path::new("/proc/self/exe")))) {
+    match futures_lite::future::block_on(renew(socket, || {
+        Digest::of_file(Path::new("/proc/self/exe"))
+    })) {
         Ok(renewed) => {
             println!(
                 "{}",
                 match renewed {
                     RenewOutcome::Now => "the process that runs the tasks has this program now",
-                    RenewOutcome::Before => "the process that runs the tasks has this program already",
+                    RenewOutcome::Before =>
+                        "the process that runs the tasks has this program already",
                     RenewOutcome::NoRunner => "no process runs tasks here",
                 }
             );
             ExitCode::SUCCESS
         }
         Err(error) => {
-            eprintln!("error: cannot switch the process that runs the tasks to this program\n  caused by: {error}");
+            eprintln!(
+                "error: cannot switch the process that runs the tasks to this program\n  caused \
+                 by: {error}"
+            );
             ExitCode::from(2)
         }
     }
 }
 
-fn parse(arguments: impl Iterator<Item = OsString>) -> Result<(RunnerSettings, Option<InheritedDescriptors>), lexopt::Error> {
+fn parse(
+    arguments: impl Iterator<Item = OsString>,
+) -> Result<(RunnerSettings, Option<InheritedDescriptors>), lexopt::Error> {
     let mut parser = Parser::from_args(arguments);
     let mut folder = None;
     let mut logs = None;
@@ -90,8 +104,10 @@ fn parse(arguments: impl Iterator<Item = OsString>) -> Result<(RunnerSettings, O
             Arg::Long("socket") => socket = Some(PathBuf::from(parser.value()?)),
             Arg::Long("renewed") if inherited.is_none() => {
                 let numbers = parser.value()?.string()?;
-                inherited =
-                    Some(InheritedDescriptors::take(&numbers).ok_or_else(|| format!("{numbers} are not the descriptors of a runner"))?);
+                inherited = Some(
+                    InheritedDescriptors::take(&numbers)
+                        .ok_or_else(|| format!("{numbers} are not the descriptors of a runner"))?,
+                );
             }
             other => return Err(other.unexpected()),
         }
@@ -99,16 +115,22 @@ fn parse(arguments: impl Iterator<Item = OsString>) -> Result<(RunnerSettings, O
     let missing = |name: &str| lexopt::Error::from(format!("`--{name}` is missing"));
     let starter = match (node, user) {
         (Some(node), None) => Starter::Daemon(node),
-        (None, Some(user)) => {
-            Starter::ServiceManager { socket: socket.ok_or_else(|| missing("socket"))?, daemon: user::find(&user).map_err(String::from)? }
-        }
+        (None, Some(user)) => Starter::ServiceManager {
+            socket: socket.ok_or_else(|| missing("socket"))?,
+            daemon: user::find(&user).map_err(String::from)?,
+        },
         _ => return Err("either `--node` or `--user` is needed".into()),
     };
-    let setting = RunnerSettings { folder: folder.ok_or_else(|| missing("folder"))?, logs: logs.ok_or_else(|| missing("logs"))?, starter };
+    let setting = RunnerSettings {
+        folder: folder.ok_or_else(|| missing("folder"))?,
+        logs: logs.ok_or_else(|| missing("logs"))?,
+        starter,
+    };
     Ok((setting, inherited))
 }
 
-/// Runs the runner until it is not needed any more. If the runner forks into the background, the foreground process returns at once.
+/// Runs the runner until it is not needed any more. If the runner forks into the background, the
+/// foreground process returns at once.
 fn live((setting, inherited): (RunnerSettings, Option<InheritedDescriptors>)) -> io::Result<()> {
     match inherited {
         Some(inherited) => run(PreparedRunner::renewed(setting, inherited)?),
@@ -116,14 +138,16 @@ fn live((setting, inherited): (RunnerSettings, Option<InheritedDescriptors>)) ->
     }
 }
 
-/// Creates the socket and, if the daemon started this process, forks into the background. `None`: this process must exit, because another
-/// process does the work.
+/// Creates the socket and, if the daemon started this process, forks into the background. `None`:
+/// this process must exit, because another process does the work.
 fn begin(setting: RunnerSettings) -> io::Result<Option<PreparedRunner>> {
-    // The runner runs for a long time, so it must close the file descriptors that it inherited from its parent.
+    // The runner runs for a long time, so it must close the file descriptors that it inherited from
+    // its parent.
     syscall::close_descriptors_from(3)?;
     let record = setting.folder.join(RUNNER_PID);
     let is_service = matches!(setting.starter, Starter::ServiceManager { .. });
-    // Create the socket before the fork. That way, the daemon can connect as soon as the foreground process exits.
+    // Create the socket before the fork. That way, the daemon can connect as soon as the foreground
+    // process exits.
     let Some(prepared) = PreparedRunner::new(setting)? else { return Ok(None) };
     if !is_service && detach(false)? != Detached::Background {
         return Ok(None);

@@ -1,5 +1,6 @@
-//! Saves data that must survive a restart: the node's identity, the addresses of the managers, and the last orders for this node's tasks.
-//! (The keys and the store are saved elsewhere.) If saving fails, the node logs the error and continues.
+//! Saves data that must survive a restart: the node's identity, the addresses of the managers, and
+//! the last orders for this node's tasks. (The keys and the store are saved elsewhere.) If saving
+//! fails, the node logs the error and continues.
 
 use super::data_dir::{DataDir, DataDirError, Identity};
 use disco_core::logic::seal::SecretCipher;
@@ -18,7 +19,11 @@ impl SavedState {
     ///
     /// # Errors
     /// The list of managers cannot be read.
-    pub(super) fn open(data_dir: DataDir, identity: Identity, key: &[u8]) -> Result<SavedState, DataDirError> {
+    pub(super) fn open(
+        data_dir: DataDir,
+        identity: Identity,
+        key: &[u8],
+    ) -> Result<SavedState, DataDirError> {
         let managers = data_dir.managers()?;
         Ok(SavedState { data_dir, identity, managers, sealer: SecretCipher::new(key) })
     }
@@ -32,8 +37,8 @@ impl SavedState {
         &self.managers
     }
 
-    /// Reads the node's last orders, which the node follows if no manager answers after a restart. If the orders cannot be read, the node
-    /// starts no tasks until a manager answers.
+    /// Reads the node's last orders, which the node follows if no manager answers after a restart.
+    /// If the orders cannot be read, the node starts no tasks until a manager answers.
     pub(crate) fn assignment(&self) -> Option<NodeOrders> {
         self.data_dir.assignment(&self.sealer).unwrap_or_else(|error| {
             log::warn!("{error}; this node starts no tasks until a manager answers");
@@ -46,8 +51,10 @@ impl SavedState {
         match input {
             Input::Persisted { .. } if self.identity.originating => self.originated(),
             Input::ReportAnswered { managers, .. } if !managers.is_empty() => {
-                let mut known: Vec<ManagerAddress> =
-                    managers.iter().map(|peer| ManagerAddress::to(peer.node, peer.address.clone())).collect();
+                let mut known: Vec<ManagerAddress> = managers
+                    .iter()
+                    .map(|peer| ManagerAddress::to(peer.node, peer.address.clone()))
+                    .collect();
                 known.sort_by_key(|way| way.node);
                 self.remember(known);
             }
@@ -58,18 +65,21 @@ impl SavedState {
     /// Saves new orders, which say what this node must run from now on.
     pub(crate) fn assign(&self, orders: NodeOrders) {
         if let Err(error) = self.data_dir.save_assignment(orders, &self.sealer) {
-            // This error is not fatal, because the node needs the saved orders only if no manager answers after a restart. In that case the
-            // node starts no tasks, because `save_assignment` has deleted the old orders.
+            // This error is not fatal, because the node needs the saved orders only if no manager
+            // answers after a restart. In that case the node starts no tasks, because
+            // `save_assignment` has deleted the old orders.
             log::error!("{error}");
         }
     }
 
-    /// Records that the new cluster's first state is durable. From now on, a store without a member id means that this node has left the
-    /// Raft group. Until now, it meant that the node still had to create the cluster.
+    /// Records that the new cluster's first state is durable. From now on, a store without a member
+    /// id means that this node has left the Raft group. Until now, it meant that the node still had
+    /// to create the cluster.
     fn originated(&mut self) {
         self.identity.originating = false;
         if let Err(error) = self.data_dir.save_identity(&self.identity) {
-            // Not fatal: the store contains the member id. At its next start, the node finds the id there and writes the identity again.
+            // Not fatal: the store contains the member id. At its next start, the node finds the id
+            // there and writes the identity again.
             log::error!("{error}");
         }
     }

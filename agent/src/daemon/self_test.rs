@@ -1,4 +1,5 @@
-//! Tests this node's disks and processes again and again, and tells the replica what is wrong. Deletes unused images when room is short.
+//! Tests this node's disks and processes again and again, and tells the replica what is wrong.
+//! Deletes unused images when room is short.
 
 use crate::drivers::{
     disk_space::SpaceRequests,
@@ -7,7 +8,9 @@ use crate::drivers::{
 };
 use async_io::Timer;
 use disco_model::{
-    base::limits::{CONDITIONS_MAX, DISK_AMPLE_BYTES, DISK_FULL_PERCENT, DISK_SHORT_PERCENT, SELF_TEST_EVERY_MS},
+    base::limits::{
+        CONDITIONS_MAX, DISK_AMPLE_BYTES, DISK_FULL_PERCENT, DISK_SHORT_PERCENT, SELF_TEST_EVERY_MS,
+    },
     cluster::condition::{DiskState, NodeCondition, NodeDisk},
     io::Input,
     services::runner::ResidentProcess,
@@ -64,7 +67,11 @@ struct DiskTest {
 }
 
 impl DiskTest {
-    async fn results(&mut self, begin: impl FnOnce() -> smol::Task<Vec<DiskState>>, what: &str) -> Vec<DiskState> {
+    async fn results(
+        &mut self,
+        begin: impl FnOnce() -> smol::Task<Vec<DiskState>>,
+        what: &str,
+    ) -> Vec<DiskState> {
         let (task, since) = self.running.get_or_insert_with(|| (begin(), Instant::now()));
         let hangs = since.elapsed() > DISK_HANGS_AFTER;
         if let Some(found) = with_timeout(ANSWERS_WITHIN, task).await {
@@ -72,7 +79,14 @@ impl DiskTest {
         } else if hangs {
             let disk = NodeDisk { name: what.into(), is_system: false };
             let failure = Some("it does not answer".into());
-            return vec![DiskState { disk, device: 0, free: u64::MAX, used_percent: 0, failure, lacks_inodes: false }];
+            return vec![DiskState {
+                disk,
+                device: 0,
+                free: u64::MAX,
+                used_percent: 0,
+                failure,
+                lacks_inodes: false,
+            }];
         }
         self.last.clone()
     }
@@ -96,33 +110,54 @@ impl SelfTest {
                 tested_at = Some(Instant::now());
                 // A process that is just being replaced fails one test.
                 let found = self.test_processes().await;
-                of_processes = found.iter().filter(|one| suspected.iter().any(|before| is_alike(before, one))).cloned().collect();
+                of_processes = found
+                    .iter()
+                    .filter(|one| suspected.iter().any(|before| is_alike(before, one)))
+                    .cloned()
+                    .collect();
                 suspected = found;
             }
-            let mut disks = own.results(|| self.test_data_dir(), &self.data_dir.display().to_string()).await;
+            let mut disks =
+                own.results(|| self.test_data_dir(), &self.data_dir.display().to_string()).await;
             let mut wants_room = None;
             let is_short = |disk: &DiskState| {
-                disk.disk.is_system && disk.used_percent >= DISK_SHORT_PERCENT && (disk.lacks_inodes || disk.free < DISK_AMPLE_BYTES)
+                disk.disk.is_system
+                    && disk.used_percent >= DISK_SHORT_PERCENT
+                    && (disk.lacks_inodes || disk.free < DISK_AMPLE_BYTES)
             };
             // At first the replica may not have applied the entries that name pushed images.
-            if began.elapsed() >= SETTLED_AFTER && (self.missing().is_some() || disks.iter().chain(&of_tasks.last).any(is_short)) {
+            if began.elapsed() >= SETTLED_AFTER
+                && (self.missing().is_some() || disks.iter().chain(&of_tasks.last).any(is_short))
+            {
                 let before = self.free();
                 self.fetches.make_room().await;
                 let bytes = self.free().saturating_sub(before);
                 freed = (bytes >= STEP_BYTES).then(|| (bytes, Instant::now())).or(freed);
-                disks = own.results(|| self.test_data_dir(), &self.data_dir.display().to_string()).await;
+                disks = own
+                    .results(|| self.test_data_dir(), &self.data_dir.display().to_string())
+                    .await;
                 wants_room = self.wants_room(disks.first().is_some_and(is_short)).await;
             }
             let free = disks.first().map_or(0, |disk| disk.free);
-            for other in of_tasks.results(|| self.test_runners_disks(), "a folder that tasks mount").await {
+            for other in
+                of_tasks.results(|| self.test_runners_disks(), "a folder that tasks mount").await
+            {
                 // The runner may see a failure that the daemon does not.
-                if disks.iter().all(|known| known.device != other.device || known.failure.is_none() && other.failure.is_some()) {
+                if disks.iter().all(|known| {
+                    known.device != other.device
+                        || known.failure.is_none() && other.failure.is_some()
+                }) {
                     disks.push(other);
                 }
             }
-            let mut list: Vec<NodeCondition> = self.lasting.iter().chain(&of_processes).cloned().collect();
+            let mut list: Vec<NodeCondition> =
+                self.lasting.iter().chain(&of_processes).cloned().collect();
             list.extend(wants_room.map(|_| NodeCondition::RoomWanted(round)));
-            list.extend(freed.filter(|(_, at)| at.elapsed() < EVERY).map(|(bytes, _)| NodeCondition::RoomFreed(bytes)));
+            list.extend(
+                freed
+                    .filter(|(_, at)| at.elapsed() < EVERY)
+                    .map(|(bytes, _)| NodeCondition::RoomFreed(bytes)),
+            );
             list.extend(disks.into_iter().filter_map(|disk| judge(disk, &told)));
             list.truncate(CONDITIONS_MAX);
             // A leader may still have the list of the daemon before this one.
@@ -130,11 +165,14 @@ impl SelfTest {
                 self.replica.report(Input::Conditions(list.clone()));
             }
             let is_urgent = self.missing().is_some() && began.elapsed() < SETTLED_AFTER
-                || wants_room.is_some_and(|want| want == Want::Awaited || free > free_before + STEP_BYTES);
+                || wants_room
+                    .is_some_and(|want| want == Want::Awaited || free > free_before + STEP_BYTES);
             (told, free_before) = (list, free);
             // The code of this test need not stay in memory until the next one.
             let _ = syscall::release_code_pages();
-            async { _ = Timer::after(if is_urgent { SOON } else { EVERY }).await }.or(self.room.news()).await;
+            async { _ = Timer::after(if is_urgent { SOON } else { EVERY }).await }
+                .or(self.room.news())
+                .await;
         }
     }
 
@@ -150,11 +188,16 @@ impl SelfTest {
     /// No version and no copy is deleted if all of them together would not be enough.
     async fn wants_room(&self, is_short: bool) -> Option<Want> {
         let (all, free) = free_space::size(&self.data_dir).ok()?;
-        let short_of = (all / 100 * u64::from(100 - DISK_SHORT_PERCENT)).checked_sub(free).filter(|_| is_short && free < DISK_AMPLE_BYTES);
+        let short_of = (all / 100 * u64::from(100 - DISK_SHORT_PERCENT))
+            .checked_sub(free)
+            .filter(|_| is_short && free < DISK_AMPLE_BYTES);
         let wants = [(self.missing(), Want::Awaited), (short_of, Want::Short)];
         wants.iter().find_map(|(bytes, _)| *bytes)?;
         let folder = self.data_dir.clone();
-        let most = helpers::unblock(move || disk::bytes_in(&folder.join("images")) + disk::bytes_in(&folder.join("copies"))).await;
+        let most = helpers::unblock(move || {
+            disk::bytes_in(&folder.join("images")) + disk::bytes_in(&folder.join("copies"))
+        })
+        .await;
         wants.into_iter().find_map(|(bytes, want)| (bytes? <= most).then_some(want))
     }
 
@@ -169,23 +212,31 @@ impl SelfTest {
     }
 
     async fn test_processes(&self) -> Vec<NodeCondition> {
-        let test = async |role, answer: &mut (dyn Future<Output = io::Result<()>> + Unpin + Send)| {
-            let why = match with_timeout(ANSWERS_WITHIN, answer).await {
-                Some(answer) => format!("does not run: {}", answer.err()?),
-                None => "does not answer".into(),
+        let test =
+            async |role, answer: &mut (dyn Future<Output = io::Result<()>> + Unpin + Send)| {
+                let why = match with_timeout(ANSWERS_WITHIN, answer).await {
+                    Some(answer) => format!("does not run: {}", answer.err()?),
+                    None => "does not answer".into(),
+                };
+                Some(NodeCondition::ProcessFails { role, why })
             };
-            Some(NodeCondition::ProcessFails { role, why })
-        };
         let mut runner = Box::pin(self.runner.ping());
         let mut links = Box::pin(self.links.ping());
         let mut ingress = Box::pin(self.ingress.ping());
         let (runner, (links, ingress)) = zip(
             test(ResidentProcess::Runner, &mut runner),
-            zip(test(ResidentProcess::Links, &mut links), test(ResidentProcess::Ingress, &mut ingress)),
+            zip(
+                test(ResidentProcess::Links, &mut links),
+                test(ResidentProcess::Ingress, &mut ingress),
+            ),
         )
         .await;
-        let ingress = ingress.or_else(|| self.ingress.facts().problem.map(NodeCondition::PortClosed));
-        let network = with_timeout(ANSWERS_WITHIN, self.runner.network_trouble()).await.flatten().map(NodeCondition::NetworkBlocked);
+        let ingress =
+            ingress.or_else(|| self.ingress.facts().problem.map(NodeCondition::PortClosed));
+        let network = with_timeout(ANSWERS_WITHIN, self.runner.network_trouble())
+            .await
+            .flatten()
+            .map(NodeCondition::NetworkBlocked);
         [runner, links, ingress, network].into_iter().flatten().collect()
     }
 }
@@ -205,17 +256,25 @@ fn test_data_dir(folder: &Path) -> DiskState {
 
 fn is_alike(one: &NodeCondition, other: &NodeCondition) -> bool {
     match (one, other) {
-        (NodeCondition::ProcessFails { role, .. }, NodeCondition::ProcessFails { role: other, .. }) => role == other,
+        (
+            NodeCondition::ProcessFails { role, .. },
+            NodeCondition::ProcessFails { role: other, .. },
+        ) => role == other,
         _ => discriminant(one) == discriminant(other),
     }
 }
 
 /// A full disk stays full until it is no longer short, so that its problem does not come and go.
-fn judge(DiskState { disk, free, used_percent, failure, lacks_inodes, .. }: DiskState, before: &[NodeCondition]) -> Option<NodeCondition> {
+fn judge(
+    DiskState { disk, free, used_percent, failure, lacks_inodes, .. }: DiskState,
+    before: &[NodeCondition],
+) -> Option<NodeCondition> {
     if let Some(why) = failure {
         return Some(NodeCondition::DiskFails { disk, why });
     }
-    let was_full = before.iter().any(|one| matches!(one, NodeCondition::DiskFull { disk: other, .. } if *other == disk));
+    let was_full = before
+        .iter()
+        .any(|one| matches!(one, NodeCondition::DiskFull { disk: other, .. } if *other == disk));
     let is_full = used_percent >= if was_full { DISK_SHORT_PERCENT } else { DISK_FULL_PERCENT };
     (is_full && (lacks_inodes || free < DISK_AMPLE_BYTES)).then_some(NodeCondition::DiskFull {
         disk,
@@ -233,10 +292,23 @@ mod tests {
         let mut told = Vec::new();
         let mut is_full = |used_percent, free| {
             let disk = NodeDisk { name: "/var/lib/disco".into(), is_system: true };
-            told = Vec::from_iter(judge(DiskState { disk, device: 1, free, used_percent, failure: None, lacks_inodes: false }, &told));
+            told = Vec::from_iter(judge(
+                DiskState {
+                    disk,
+                    device: 1,
+                    free,
+                    used_percent,
+                    failure: None,
+                    lacks_inodes: false,
+                },
+                &told,
+            ));
             !told.is_empty()
         };
-        assert_eq!([89, 90, 88, 87, 89].map(|percent| is_full(percent, 1 << 30)), [false, true, true, false, false]);
+        assert_eq!(
+            [89, 90, 88, 87, 89].map(|percent| is_full(percent, 1 << 30)),
+            [false, true, true, false, false]
+        );
         assert!(!is_full(95, 200 << 30), "a large disk still has room then");
     }
 }

@@ -1,4 +1,5 @@
-//! The sockets on which a node answers: its port, and `control.sock` for callers on the same machine.
+//! The sockets on which a node answers: its port, and `control.sock` for callers on the same
+//! machine.
 
 use super::{config::Config, data_dir::DataDir, main_loop::LoopExit};
 use crate::drivers::api::{Api, NodeHealth};
@@ -6,7 +7,9 @@ use disco_model::base::limits;
 use disco_net::links::Links;
 use disco_pki::TlsTrust;
 use futures_lite::future::or;
-use proto::{CheckFreeMemory, CountPeers, IdentifyCaller, Listener, Routes, ServerLimits, Spawner, TakeLink};
+use proto::{
+    CheckFreeMemory, CountPeers, IdentifyCaller, Listener, Routes, ServerLimits, Spawner, TakeLink,
+};
 use std::{io, sync::Arc, time::Duration};
 
 #[derive(Debug, thiserror::Error)]
@@ -22,8 +25,8 @@ pub(super) struct Server {
 }
 
 impl Server {
-    /// Listens on both sockets. Callers can then connect, but get no answer until `serve` runs. The server calls `free_memory` to check
-    /// whether the node has enough memory to accept more work.
+    /// Listens on both sockets. Callers can then connect, but get no answer until `serve` runs. The
+    /// server calls `free_memory` to check whether the node has enough memory to accept more work.
     ///
     /// # Errors
     /// The port is in use, or the socket's file cannot be created.
@@ -36,15 +39,31 @@ impl Server {
         links: Links,
     ) -> Result<Server, ListenError> {
         let asked = api.clone();
-        let identify_caller = IdentifyCaller(Arc::new(move |caller| asked.authorizer.knows(caller)));
+        let identify_caller =
+            IdentifyCaller(Arc::new(move |caller| asked.authorizer.knows(caller)));
         let asked = api.clone();
         let peers = CountPeers(Arc::new(move || asked.authorizer.peers()));
         let take_link = TakeLink(Arc::new(move |connection| links.take(connection)));
-        let limits = ServerLimits { free_memory, peers, identify_caller, take_link, callbacks: api.peers.callbacks(), ..server_limits() };
-        let port = Listener::tcp(config.listen, trust.server_tls()).map_err(|error| ListenError(config.listen.to_string(), error))?;
+        let limits = ServerLimits {
+            free_memory,
+            peers,
+            identify_caller,
+            take_link,
+            callbacks: api.peers.callbacks(),
+            ..server_limits()
+        };
+        let port = Listener::tcp(config.listen, trust.server_tls())
+            .map_err(|error| ListenError(config.listen.to_string(), error))?;
         let path = data_dir.file("control.sock");
-        let socket = Listener::unix(&path).map_err(|error| ListenError(path.display().to_string(), error))?;
-        Ok(Server { port, socket, routes: api.routes(&limits), health: NodeHealth(api.clone()), limits })
+        let socket = Listener::unix(&path)
+            .map_err(|error| ListenError(path.display().to_string(), error))?;
+        Ok(Server {
+            port,
+            socket,
+            routes: api.routes(&limits),
+            health: NodeHealth(api.clone()),
+            limits,
+        })
     }
 
     /// Answers callers until a socket fails.
@@ -53,8 +72,13 @@ impl Server {
         let port_limits = limits.clone();
         let port_routes = routes.clone();
         let routes = routes.health(health);
-        let both = or(proto::serve(spawner.clone(), port, port_routes, port_limits), proto::serve(spawner, socket, routes, limits));
-        let why = both.await.map_or_else(|error| error.to_string(), |()| "it was closed unexpectedly".to_owned());
+        let both = or(
+            proto::serve(spawner.clone(), port, port_routes, port_limits),
+            proto::serve(spawner, socket, routes, limits),
+        );
+        let why = both
+            .await
+            .map_or_else(|error| error.to_string(), |()| "it was closed unexpectedly".to_owned());
         LoopExit { failed: true, why: format!("a listening socket failed: {why}") }
     }
 }
@@ -68,7 +92,9 @@ fn server_limits() -> ServerLimits {
         handshake_timeout: Duration::from_millis(limits::HANDSHAKE_TIMEOUT_MS),
         streams_per_connection_max: limits::STREAMS_PER_CONNECTION_MAX,
         message_bytes_max: limits::WIRE_MESSAGE_BYTES_MAX,
-        script_timeout: Duration::from_millis(limits::SCRIPT_HOOK_MS_MAX + limits::REQUEST_TIMEOUT_MS),
+        script_timeout: Duration::from_millis(
+            limits::SCRIPT_HOOK_MS_MAX + limits::REQUEST_TIMEOUT_MS,
+        ),
         ..ServerLimits::default()
     }
 }

@@ -12,9 +12,10 @@ pub(super) struct Program {
     pub build: BuildFeatures,
 }
 
-/// The service manager always starts the installed program, but a later upgrade may have chosen another program. In that case, this
-/// function replaces the process with the chosen program (execve(2)). It returns only if this process is already running the chosen
-/// program, or if that program cannot be started.
+/// The service manager always starts the installed program, but a later upgrade may have chosen
+/// another program. In that case, this function replaces the process with the chosen program
+/// (execve(2)). It returns only if this process is already running the chosen program, or if that
+/// program cannot be started.
 ///
 /// # Errors
 /// The record of the programs cannot be read or written.
@@ -30,8 +31,9 @@ pub(crate) fn become_chosen(programs: &ProgramStore) -> io::Result<()> {
     Ok(())
 }
 
-/// Called after the node has stopped its work. If an upgrade has chosen another program, this function replaces the process with that
-/// program (execve(2)). If the node only has to restart, it re-executes the current program. Otherwise it returns.
+/// Called after the node has stopped its work. If an upgrade has chosen another program, this
+/// function replaces the process with that program (execve(2)). If the node only has to restart, it
+/// re-executes the current program. Otherwise it returns.
 ///
 /// # Errors
 /// A program that has worked before cannot be started, or this program cannot start again.
@@ -50,16 +52,21 @@ pub(crate) fn become_next(programs: &ProgramStore) -> io::Result<()> {
     Ok(())
 }
 
-/// The arguments of this process, without `--detach` and `--await-record`, because the process already runs in the background.
+/// The arguments of this process, without `--detach` and `--await-record`, because the process
+/// already runs in the background.
 fn arguments() -> impl Iterator<Item = OsString> {
-    std::env::args_os().skip(1).filter(|argument| argument != "--detach" && argument != "--await-record")
+    std::env::args_os()
+        .skip(1)
+        .filter(|argument| argument != "--detach" && argument != "--await-record")
 }
 
-/// Changes the configuration of the `local` provider so that new instances get a copy of the running program. After an upgrade, the running
-/// program may differ from the configured one.
+/// Changes the configuration of the `local` provider so that new instances get a copy of the
+/// running program. After an upgrade, the running program may differ from the configured one.
 pub(crate) fn with_own_program(kind: &ProviderConfig, programs: &ProgramStore) -> ProviderConfig {
     match (kind, programs.running()) {
-        (ProviderConfig::Local { root, .. }, Some(binary)) => ProviderConfig::Local { root: root.clone(), binary },
+        (ProviderConfig::Local { root, .. }, Some(binary)) => {
+            ProviderConfig::Local { root: root.clone(), binary }
+        }
         _ => kind.clone(),
     }
 }

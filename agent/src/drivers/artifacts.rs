@@ -1,9 +1,11 @@
-//! The `discod` binaries that a node offers to new machines for download. These are the running program, the programs stored for upgrades
-//! (in `programs/` in the data dir), and the programs for other architectures (in `artifacts/` in the data dir).
+//! The `discod` binaries that a node offers to new machines for download. These are the running
+//! program, the programs stored for upgrades (in `programs/` in the data dir), and the programs for
+//! other architectures (in `artifacts/` in the data dir).
 //!
-//! A program's name is its SHA-256, so it does not matter which of these places the file comes from. The installer gives a program its
-//! final name only once the file is complete and its digest is correct. The running program is read from `/proc/self/exe`, which still
-//! refers to that program even if the file on disk is replaced.
+//! A program's name is its SHA-256, so it does not matter which of these places the file comes
+//! from. The installer gives a program its final name only once the file is complete and its digest
+//! is correct. The running program is read from `/proc/self/exe`, which still refers to that
+//! program even if the file on disk is replaced.
 
 use async_channel::Receiver;
 use bytes::Bytes;
@@ -45,7 +47,9 @@ impl Artifacts {
     }
 
     fn find(&self, wanted: &Digest) -> io::Result<Option<File>> {
-        for path in [self.folder.join(wanted.as_str()), self.programs.join(wanted.as_str()).join("discod")] {
+        for path in
+            [self.folder.join(wanted.as_str()), self.programs.join(wanted.as_str()).join("discod")]
+        {
             match plain_file::open(&path) {
                 Ok(file) => return Ok(Some(file)),
                 Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
@@ -61,12 +65,15 @@ impl Artifacts {
     /// A file cannot be opened or read.
     pub(crate) async fn send(&self, wanted: Digest) -> io::Result<Option<OutgoingArtifact>> {
         let artifacts = self.clone();
-        let Some(file) = helpers::unblock(move || artifacts.find(&wanted)).await? else { return Ok(None) };
+        let Some(file) = helpers::unblock(move || artifacts.find(&wanted)).await? else {
+            return Ok(None);
+        };
         Ok(Some(OutgoingArtifact { length: file.metadata()?.len(), chunks: chunks(file) }))
     }
 }
 
-/// Reads a file on a helper thread, a little ahead of the receiver, until the file ends or the receiver is dropped.
+/// Reads a file on a helper thread, a little ahead of the receiver, until the file ends or the
+/// receiver is dropped.
 pub(crate) fn chunks(mut file: File) -> Receiver<io::Result<Bytes>> {
     let (sender, chunks) = async_channel::bounded(1);
     drop(helpers::unblock(move || {
@@ -123,7 +130,8 @@ mod tests {
         let name = digest(&program);
         assert_eq!(sent(&artifacts, &name), None);
         fs::create_dir(folder.path().join("artifacts")).expect("this test made the folder");
-        fs::write(folder.path().join("artifacts").join(name.as_str()), &program).expect("this test made the folder");
+        fs::write(folder.path().join("artifacts").join(name.as_str()), &program)
+            .expect("this test made the folder");
         assert_eq!(sent(&artifacts, &name), Some(program));
     }
 
@@ -140,7 +148,9 @@ mod tests {
     fn only_64_lower_case_digits_are_a_digest() {
         let good = "0123456789abcdef".repeat(4);
         assert_eq!(Digest::parse(&good).map(|d| d.as_str().to_owned()), Some(good.clone()));
-        for bad in [&good[1..], &good.to_uppercase(), "../../../etc/passwd", "", &format!("{good}0")] {
+        for bad in
+            [&good[1..], &good.to_uppercase(), "../../../etc/passwd", "", &format!("{good}0")]
+        {
             assert_eq!(Digest::parse(bad), None, "{bad}");
         }
     }

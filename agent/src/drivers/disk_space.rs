@@ -1,4 +1,5 @@
-//! Lets a push, a pull or a copy that does not fit ask the node for room. `daemon/self_test.rs` makes it.
+//! Lets a push, a pull or a copy that does not fit ask the node for room. `daemon/self_test.rs`
+//! makes it.
 
 use async_channel::{Receiver, Sender};
 use std::{

@@ -17,11 +17,13 @@ const SEARCH: u32 = 0o001;
 const WRITE: u32 = 0o002;
 const READ: u32 = 0o004;
 
-/// Finds the files in `paths` that this process can read or write but an unrelated Unix user cannot. Returns a human-readable message that
-/// lists them. The message is empty if there are no such files, if the disk does not answer in time, or if another call of this function is
-/// still running. Access control lists are not considered.
+/// Finds the files in `paths` that this process can read or write but an unrelated Unix user
+/// cannot. Returns a human-readable message that lists them. The message is empty if there are no
+/// such files, if the disk does not answer in time, or if another call of this function is still
+/// running. Access control lists are not considered.
 pub(crate) async fn lost(paths: Vec<String>) -> String {
-    // Run only one check at a time. If the disk hangs, further checks would block all helper threads, which other work needs.
+    // Run only one check at a time. If the disk hangs, further checks would block all helper
+    // threads, which other work needs.
     static LOOKS: AtomicBool = AtomicBool::new(false);
     if LOOKS.swap(true, Ordering::Relaxed) {
         return String::new();
@@ -40,20 +42,30 @@ pub(crate) async fn lost(paths: Vec<String>) -> String {
 
 fn lost_to_others(paths: &[String]) -> String {
     let lost = |right, permission| {
-        let is_lost = |path: &&String| access(path.as_str(), right).is_ok() && !is_open(Path::new(path), permission);
+        let is_lost = |path: &&String| {
+            access(path.as_str(), right).is_ok() && !is_open(Path::new(path), permission)
+        };
         paths.iter().filter(is_lost).cloned().collect::<Vec<_>>()
     };
     let read = lost(Access::READ_OK, READ);
     let mut write = lost(Access::WRITE_OK, WRITE);
     write.retain(|path| !read.contains(path));
-    let part = |what: &str, paths: &[String]| if paths.is_empty() { None } else { Some(format!("{what} {}", paths.join(", "))) };
-    [part("read", &read), part("write to", &write)].into_iter().flatten().collect::<Vec<_>>().join(", or ")
+    let part = |what: &str, paths: &[String]| {
+        if paths.is_empty() { None } else { Some(format!("{what} {}", paths.join(", "))) }
+    };
+    [part("read", &read), part("write to", &write)]
+        .into_iter()
+        .flatten()
+        .collect::<Vec<_>>()
+        .join(", or ")
 }
 
 /// Whether all users have this permission for the file and can enter all of its parent folders.
 fn is_open(path: &Path, permission: u32) -> bool {
     let Ok(path) = fs::canonicalize(path) else { return false };
-    let has = |path: &Path, permission| fs::metadata(path).is_ok_and(|about| about.permissions().mode() & permission != 0);
+    let has = |path: &Path, permission| {
+        fs::metadata(path).is_ok_and(|about| about.permissions().mode() & permission != 0)
+    };
     has(&path, permission) && path.ancestors().skip(1).all(|folder| has(folder, SEARCH))
 }
 
@@ -68,15 +80,24 @@ mod tests {
         let folder = tempfile::tempdir_in("/tmp").expect("a temporary folder");
         let place = |name: &str, mode| {
             let path = folder.path().join(name);
-            fs::write(&path, "text").and_then(|()| fs::set_permissions(&path, Permissions::from_mode(mode))).expect("the disk works");
+            fs::write(&path, "text")
+                .and_then(|()| fs::set_permissions(&path, Permissions::from_mode(mode)))
+                .expect("the disk works");
             path.to_string_lossy().into_owned()
         };
-        let [open, private, shown] = [("open", 0o666), ("private", 0o600), ("shown", 0o644)].map(|(name, mode)| place(name, mode));
+        let [open, private, shown] = [("open", 0o666), ("private", 0o600), ("shown", 0o644)]
+            .map(|(name, mode)| place(name, mode));
         let all = [open.clone(), private.clone(), shown.clone(), "/no/such/file".into()];
-        fs::set_permissions(folder.path(), Permissions::from_mode(0o755)).expect("this test made it");
+        fs::set_permissions(folder.path(), Permissions::from_mode(0o755))
+            .expect("this test made it");
         assert_eq!(lost_to_others(&all), format!("read {private}, or write to {shown}"));
         assert_eq!(lost_to_others(std::slice::from_ref(&open)), "");
-        fs::set_permissions(folder.path(), Permissions::from_mode(0o700)).expect("this test made it");
-        assert_eq!(lost_to_others(std::slice::from_ref(&open)), format!("read {open}"), "a private folder should hide its files");
+        fs::set_permissions(folder.path(), Permissions::from_mode(0o700))
+            .expect("this test made it");
+        assert_eq!(
+            lost_to_others(std::slice::from_ref(&open)),
+            format!("read {open}"),
+            "a private folder should hide its files"
+        );
     }
 }

@@ -1,12 +1,16 @@
-//! The queues through which all outside events reach the replica, each as an `Input`. The replica is this node's cluster logic, a state
-//! machine without I/O. An event loop (the pump) takes inputs from the queues and passes them to the replica. The replica responds with
-//! effects, which are I/O actions for the drivers to perform.
+//! The queues through which all outside events reach the replica, each as an `Input`. The replica
+//! is this node's cluster logic, a state machine without I/O. An event loop (the pump) takes inputs
+//! from the queues and passes them to the replica. The replica responds with effects, which are I/O
+//! actions for the drivers to perform.
 //!
 //! There are three queues, because overload is handled differently for each kind of input:
-//! - `results`: reports from this node's drivers, mostly results of effects (persisted, launched, unreachable …). An effect has at most one
-//!   result, so the queue needs no bound. The queue must never drop a report, because the replica might then wait for that report for ever.
-//! - `peers`: Raft messages. The queue is short. When it is full, the incoming stream waits, and so does its sender.
-//! - `requests`: requests from users and nodes. When the queue is full, the caller gets `Busy` at once.
+//! - `results`: reports from this node's drivers, mostly results of effects (persisted, launched,
+//!   unreachable …). An effect has at most one result, so the queue needs no bound. The queue must
+//!   never drop a report, because the replica might then wait for that report for ever.
+//! - `peers`: Raft messages. The queue is short. When it is full, the incoming stream waits, and so
+//!   does its sender.
+//! - `requests`: requests from users and nodes. When the queue is full, the caller gets `Busy` at
+//!   once.
 
 use async_channel::{Receiver, Sender, TrySendError};
 use disco_model::{
@@ -34,7 +38,8 @@ pub fn open() -> (ReplicaHandle, Inbox) {
     let (results, sure_out) = async_channel::unbounded();
     let (peers, peers_out) = async_channel::bounded(PEERS_LANE);
     let (requests, requests_out) = async_channel::bounded(REQUESTS_LANE);
-    let handle = ReplicaHandle(Arc::new(InboxState { results, peers, requests, waiting: Mutex::default() }));
+    let handle =
+        ReplicaHandle(Arc::new(InboxState { results, peers, requests, waiting: Mutex::default() }));
     (handle, Inbox { results: sure_out, peers: peers_out, requests: requests_out })
 }
 
@@ -56,7 +61,11 @@ impl Inbox {
 
     /// The next input, if one is waiting.
     pub fn try_next(&self) -> Option<Input> {
-        self.results.try_recv().or_else(|_| self.peers.try_recv()).or_else(|_| self.requests.try_recv()).ok()
+        self.results
+            .try_recv()
+            .or_else(|_| self.peers.try_recv())
+            .or_else(|_| self.requests.try_recv())
+            .ok()
     }
 }
 
@@ -78,8 +87,8 @@ struct Waiting {
 }
 
 impl ReplicaHandle {
-    /// Sends a request and waits for its answer. Dropping the future cancels the request. The answer is `Busy` when the
-    /// queue is full, and `Unavailable` when the node is stopping.
+    /// Sends a request and waits for its answer. Dropping the future cancels the request. The
+    /// answer is `Busy` when the queue is full, and `Unavailable` when the node is stopping.
     pub async fn ask(&self, principal: Principal, request: Request) -> Answer {
         self.put(|ticket| Input::Request { ticket, principal, request }).await
     }
@@ -95,12 +104,16 @@ impl ReplicaHandle {
         }
     }
 
-    /// Returns the login that a project uses for a registry (`Image::registry`), if the project has one. Call this only on a manager. See
-    /// `SecretValue::as_login`.
+    /// Returns the login that a project uses for a registry (`Image::registry`), if the project has
+    /// one. Call this only on a manager. See `SecretValue::as_login`.
     ///
     /// # Errors
     /// The replica cannot answer now.
-    pub(crate) async fn registry_login(&self, project: &ProjectName, host: &str) -> Result<Option<SecretValue>, Answer> {
+    pub(crate) async fn registry_login(
+        &self,
+        project: &ProjectName,
+        host: &str,
+    ) -> Result<Option<SecretValue>, Answer> {
         let request = Request::RegistryLogin { project: project.clone(), host: host.to_owned() };
         match self.ask(Principal::Admin, request).await {
             Answer::RegistryLogin(login) => Ok(login),
@@ -123,10 +136,11 @@ impl ReplicaHandle {
     pub async fn put(&self, input: impl FnOnce(RequestTicket) -> Input) -> Answer {
         let Some((asking, reply)) = self.ticket() else { return Answer::Busy };
         let sent = match self.0.requests.try_send(input(asking.ticket)) {
-            // A large cluster has more nodes than the queue has places, and all may report at once. The tickets limit how many wait.
-            Err(TrySendError::Full(report @ Input::Request { request: Request::Report(_), .. })) => {
-                Box::pin(self.0.requests.send(report)).await.map_err(|_| stopping())
-            }
+            // A large cluster has more nodes than the queue has places, and all may report at once.
+            // The tickets limit how many wait.
+            Err(TrySendError::Full(
+                report @ Input::Request { request: Request::Report(_), .. },
+            )) => Box::pin(self.0.requests.send(report)).await.map_err(|_| stopping()),
             sent => sent.map_err(|error| if error.is_full() { Answer::Busy } else { stopping() }),
         };
         match sent {
@@ -208,7 +222,9 @@ mod tests {
         let (handle, inbox) = open();
         block_on(async {
             let replica = async {
-                let Some(Input::Request { ticket, .. }) = inbox.next().await else { panic!("expected a request") };
+                let Some(Input::Request { ticket, .. }) = inbox.next().await else {
+                    panic!("expected a request")
+                };
                 handle.answer(ticket, Answer::Busy);
             };
             let (answer, ()) = zip(handle.ask(Principal::Admin, read()), replica).await;
@@ -241,9 +257,15 @@ mod tests {
             for number in 0..1000 {
                 handle.report(Input::Persisted { number });
             }
-            assert!(matches!(inbox.try_next(), Some(Input::Persisted { number: 0 })), "reports should come before requests");
+            assert!(
+                matches!(inbox.try_next(), Some(Input::Persisted { number: 0 })),
+                "reports should come before requests"
+            );
             drop(inbox);
-            assert!(matches!(handle.ask(Principal::Admin, read()).await, Answer::Unavailable { .. }));
+            assert!(matches!(
+                handle.ask(Principal::Admin, read()).await,
+                Answer::Unavailable { .. }
+            ));
         });
     }
 }

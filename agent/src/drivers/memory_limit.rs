@@ -1,7 +1,9 @@
-//! Reads memory limits and current memory usage from the control groups (cgroup v2) of this process.
+//! Reads memory limits and current memory usage from the control groups (cgroup v2) of this
+//! process.
 //!
-//! See the section "Memory" in the kernel's Documentation/admin-guide/cgroup-v2.rst. Every group up to the root imposes its own
-//! `memory.max`, which may change at any time. `memory.current` includes the page cache, which the kernel frees before it kills a process.
+//! See the section "Memory" in the kernel's Documentation/admin-guide/cgroup-v2.rst. Every group up
+//! to the root imposes its own `memory.max`, which may change at any time. `memory.current`
+//! includes the page cache, which the kernel frees before it kills a process.
 
 use disco_runner::cgroups::groups;
 use std::{
@@ -9,7 +11,8 @@ use std::{
     path::{Path, PathBuf},
 };
 
-/// The control groups that contain this process. Other processes in these groups count against the same limits.
+/// The control groups that contain this process. Other processes in these groups count against the
+/// same limits.
 #[derive(Clone, Debug)]
 pub(crate) struct MemoryLimits(Vec<PathBuf>);
 
@@ -17,24 +20,31 @@ impl MemoryLimits {
     /// `None`: there is no v2 hierarchy with the memory controller, so the limits are unknown.
     pub(crate) fn find() -> Option<MemoryLimits> {
         let own = groups::own()?;
-        let groups: Vec<PathBuf> = own.ancestors().filter(|group| group.join("memory.max").exists()).map(Path::to_owned).collect();
+        let groups: Vec<PathBuf> = own
+            .ancestors()
+            .filter(|group| group.join("memory.max").exists())
+            .map(Path::to_owned)
+            .collect();
         (!groups.is_empty()).then_some(MemoryLimits(groups))
     }
 
-    /// Finds the group that is closest to its limit. Returns the group's usage and its limit, in bytes. The usage excludes memory that the
-    /// kernel can reclaim. Returns `None` if no group has a limit.
+    /// Finds the group that is closest to its limit. Returns the group's usage and its limit, in
+    /// bytes. The usage excludes memory that the kernel can reclaim. Returns `None` if no group has
+    /// a limit.
     pub(crate) fn nearest(&self) -> Option<(u64, u64)> {
         let usage = |group: &PathBuf| {
             let max = number(group, "memory.max")?;
             let stat = fs::read_to_string(group.join("memory.stat")).ok()?;
             Some((number(group, "memory.current")?.saturating_sub(reclaimable(&stat)), max))
         };
-        let used_ppm = |(used, max): &(u64, u64)| u128::from(*used) * 1_000_000 / u128::from((*max).max(1));
+        let used_ppm =
+            |(used, max): &(u64, u64)| u128::from(*used) * 1_000_000 / u128::from((*max).max(1));
         self.0.iter().filter_map(usage).max_by_key(used_ppm)
     }
 }
 
-/// Reads a number from a group's file. Returns `None` if the file contains `max`, which means no limit.
+/// Reads a number from a group's file. Returns `None` if the file contains `max`, which means no
+/// limit.
 fn number(group: &Path, file: &str) -> Option<u64> {
     fs::read_to_string(group.join(file)).ok()?.trim().parse().ok()
 }
@@ -51,7 +61,8 @@ mod tests {
 
     #[test]
     fn the_page_cache_does_not_count_as_used() {
-        let stat = "anon 5000000\nfile 3000000\ninactive_file 2000000\nactive_file 900000\nslab_reclaimable 70\nslab 100\n";
+        let stat = "anon 5000000\nfile 3000000\ninactive_file 2000000\nactive_file \
+                    900000\nslab_reclaimable 70\nslab 100\n";
         assert_eq!(reclaimable(stat), 2_900_070);
         assert_eq!(reclaimable("nonsense\nactive_file x\n"), 0);
     }
@@ -62,7 +73,9 @@ mod tests {
         let group = |name: &str, max: &str, current: &str, stat: &str| {
             let group = top.path().join(name);
             fs::create_dir(&group).expect("this test made it");
-            for (file, text) in [("memory.max", max), ("memory.current", current), ("memory.stat", stat)] {
+            for (file, text) in
+                [("memory.max", max), ("memory.current", current), ("memory.stat", stat)]
+            {
                 fs::write(group.join(file), text).expect("this test made it");
             }
             group

@@ -1,5 +1,6 @@
-//! Drivers do the daemon's I/O. The cluster logic decides on actions, called effects. The drivers perform these effects and report the
-//! results. Drivers make no decisions, and depend only on `model`.
+//! Drivers do the daemon's I/O. The cluster logic decides on actions, called effects. The drivers
+//! perform these effects and report the results. Drivers make no decisions, and depend only on
+//! `model`.
 
 pub mod acme;
 pub mod api;

@@ -1,7 +1,8 @@
 //! Posts notices about problems to an address outside the cluster.
 //!
-//! The same JSON object works for several kinds of webhook receiver. Slack, Mattermost and others read `text`, and Discord reads `content`.
-//! Programs read the other fields. `docs/json.md` describes all of them.
+//! The same JSON object works for several kinds of webhook receiver. Slack, Mattermost and others
+//! read `text`, and Discord reads `content`. Programs read the other fields. `docs/json.md`
+//! describes all of them.
 
 use disco_model::cluster::notice::{Notice, NoticeLine, shown};
 use disco_os::helpers;
@@ -13,22 +14,35 @@ const ANSWER_WITHIN: Duration = Duration::from_secs(15);
 const TEXT_CHARS_MAX: usize = 1900;
 
 /// # Errors
-/// The receiver cannot be reached, or does not accept the notice. The error message omits the secret parts of the URL.
+/// The receiver cannot be reached, or does not accept the notice. The error message omits the
+/// secret parts of the URL.
 pub async fn post(notice: Notice) -> Result<(), String> {
     helpers::unblock(move || send(&notice.url, &body(&notice))).await
 }
 
 fn send(url: &str, body: &Value) -> Result<(), String> {
     // Follow no redirects, because a redirect would turn the POST into a GET without the notice.
-    let config = ureq::Agent::config_builder().timeout_global(Some(ANSWER_WITHIN)).max_redirects(0).http_status_as_error(false);
-    let request = config.user_agent("disco").build().new_agent().post(url).content_type("application/json");
-    let answer = request.send(body.to_string()).map_err(|error| error.to_string().replace(url, &shown(url)))?;
-    if answer.status().is_success() { Ok(()) } else { Err(format!("it answers {}", answer.status())) }
+    let config = ureq::Agent::config_builder()
+        .timeout_global(Some(ANSWER_WITHIN))
+        .max_redirects(0)
+        .http_status_as_error(false);
+    let request =
+        config.user_agent("disco").build().new_agent().post(url).content_type("application/json");
+    let answer = request
+        .send(body.to_string())
+        .map_err(|error| error.to_string().replace(url, &shown(url)))?;
+    if answer.status().is_success() {
+        Ok(())
+    } else {
+        Err(format!("it answers {}", answer.status()))
+    }
 }
 
 fn body(notice: &Notice) -> Value {
     let text = text(notice);
-    let list = |problems: &[NoticeLine]| problems.iter().map(|p| json!({ "about": p.about, "text": p.text })).collect::<Vec<_>>();
+    let list = |problems: &[NoticeLine]| {
+        problems.iter().map(|p| json!({ "about": p.about, "text": p.text })).collect::<Vec<_>>()
+    };
     json!({
         "text": for_slack(&text),
         "content": text,
@@ -49,9 +63,12 @@ fn text(notice: &Notice) -> String {
     }
     lines.extend(notice.begun.iter().map(|problem| format!("🔴 {cluster}: {}", problem.text)));
     if notice.more > 0 {
-        lines.push(format!("🔴 {cluster}: {} more problems; `disco status` shows all", notice.more));
+        lines
+            .push(format!("🔴 {cluster}: {} more problems; `disco status` shows all", notice.more));
     }
-    lines.extend(notice.ended.iter().map(|problem| format!("🟢 {cluster}: solved: {}", problem.text)));
+    lines.extend(
+        notice.ended.iter().map(|problem| format!("🟢 {cluster}: solved: {}", problem.text)),
+    );
     let text = lines.join("\n");
     match text.char_indices().nth(TEXT_CHARS_MAX) {
         Some((end, _)) => format!("{}…\n`disco status` shows all", &text[..end]),
@@ -59,8 +76,8 @@ fn text(notice: &Notice) -> String {
     }
 }
 
-/// Slack reads `<!channel>` and similar texts as commands, unless these three characters are escaped
-/// (<https://docs.slack.dev/messaging/formatting-message-text>).
+/// Slack reads `<!channel>` and similar texts as commands, unless these three characters are
+/// escaped (<https://docs.slack.dev/messaging/formatting-message-text>).
 fn for_slack(text: &str) -> String {
     text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;")
 }
@@ -89,11 +106,17 @@ mod tests {
     #[test]
     fn one_message_serves_people_and_programs() {
         let body = body(&notice());
-        let text = "🔴 lab: the script failed: <!channel> & @everyone\n🔴 lab: 2 more problems; `disco status` shows all\n\
-                    🟢 lab: solved: node n2 is lost: silent for 5 s";
+        let text = "🔴 lab: the script failed: <!channel> & @everyone\n🔴 lab: 2 more problems; \
+                    `disco status` shows all\n🟢 lab: solved: node n2 is lost: silent for 5 s";
         assert_eq!(body["content"], text);
-        assert_eq!(body["text"], text.replace('&', "&amp;").replace("<!channel>", "&lt;!channel&gt;"));
-        assert_eq!(body["ended"], json!([{ "about": "node n2 lost", "text": "node n2 is lost: silent for 5 s" }]));
+        assert_eq!(
+            body["text"],
+            text.replace('&', "&amp;").replace("<!channel>", "&lt;!channel&gt;")
+        );
+        assert_eq!(
+            body["ended"],
+            json!([{ "about": "node n2 lost", "text": "node n2 is lost: silent for 5 s" }])
+        );
         let long = Notice { begun: vec![NoticeLine::new("a", "ä".repeat(3_000))], ..notice() };
         assert!(super::text(&long).chars().count() < 2_000);
     }
@@ -107,7 +130,11 @@ mod tests {
                 let (mut client, _) = server.accept().expect("a client connects");
                 let mut received = [0; 4096];
                 assert_ne!(client.read(&mut received).expect("it sends a request"), 0);
-                write!(client, "HTTP/1.1 {status}\r\ncontent-length: 0\r\nconnection: close\r\n\r\n").expect("the client reads");
+                write!(
+                    client,
+                    "HTTP/1.1 {status}\r\ncontent-length: 0\r\nconnection: close\r\n\r\n"
+                )
+                .expect("the client reads");
             }
         });
         let post = |url: &str| block_on(post(Notice { url: url.into(), ..notice() }));

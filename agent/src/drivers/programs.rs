@@ -1,10 +1,13 @@
-//! Stores the `discod` binaries ("programs") that upgrades send to this node, and chooses which program runs.
+//! Stores the `discod` binaries ("programs") that upgrades send to this node, and chooses which
+//! program runs.
 //!
-//! In the data dir, `programs/SHA256/discod` is a program, and `programs/record` says which one runs (`model::cluster::program`). The machine's
-//! service manager always starts the originally installed program. That program then replaces itself with the chosen program through
-//! execve(2), so the process keeps its pid and the tasks keep running. A new program first runs on trial. If the upgrade does not confirm
-//! it within the trial time, an alarm signal kills the process, and the node returns to the previous program. The kernel keeps the alarm
-//! across execve(2), so the alarm also kills a program that hangs at its first instruction.
+//! In the data dir, `programs/SHA256/discod` is a program, and `programs/record` says which one
+//! runs (`model::cluster::program`). The machine's service manager always starts the originally
+//! installed program. That program then replaces itself with the chosen program through execve(2),
+//! so the process keeps its pid and the tasks keep running. A new program first runs on trial. If
+//! the upgrade does not confirm it within the trial time, an alarm signal kills the process, and
+//! the node returns to the previous program. The kernel keeps the alarm across execve(2), so the
+//! alarm also kills a program that hangs at its first instruction.
 
 use super::artifacts::Artifacts;
 use async_channel::Receiver;
@@ -37,9 +40,11 @@ const NAME: &str = "discod";
 /// The prefix of a program's file name while the file is being written.
 const UNFINISHED: &str = ".new-";
 const RECORD_BYTES_MAX: u64 = 64 * 1024;
-/// How many programs stay on disk. The oldest ones are deleted first, except those that the node may still have to start.
+/// How many programs stay on disk. The oldest ones are deleted first, except those that the node
+/// may still have to start.
 const PROGRAMS_KEPT: usize = 8;
-/// This many bytes must still be free after a program has been received, because the node needs disk space for its own data.
+/// This many bytes must still be free after a program has been received, because the node needs
+/// disk space for its own data.
 const DISK_RESERVE: u64 = 32 * 1024 * 1024;
 
 /// The programs in `programs/`. Clones share their state.
@@ -90,7 +95,8 @@ impl ProgramStore {
                 Err(error) => {
                     let aside = folder.join("record.damaged");
                     log::error!(
-                        "the record of programs is damaged ({error}); it was moved to {}, and the installed program runs",
+                        "the record of programs is damaged ({error}); it was moved to {}, and the \
+                         installed program runs",
                         aside.display()
                     );
                     fs::rename(folder.join("record"), &aside)?;
@@ -110,7 +116,15 @@ impl ProgramStore {
         let restarts = AtomicBool::new(false);
         let writes = AtomicU32::new(0);
         let starts_again = AtomicBool::new(false);
-        Ok(ProgramStore(Arc::new(ProgramStoreState { folder, artifacts, record, restarts, starts_again, commands_known, writes })))
+        Ok(ProgramStore(Arc::new(ProgramStoreState {
+            folder,
+            artifacts,
+            record,
+            restarts,
+            starts_again,
+            commands_known,
+            writes,
+        })))
     }
 
     /// The folder with all data of this node.
@@ -146,8 +160,8 @@ impl ProgramStore {
         self.own().is_ok_and(|own| own.as_str() == trial.program).then_some(trial)
     }
 
-    /// Called at startup. If the running program is the installed program but another program is chosen, returns that other program.
-    /// Returns `None` if the running program should continue.
+    /// Called at startup. If the running program is the installed program but another program is
+    /// chosen, returns that other program. Returns `None` if the running program should continue.
     ///
     /// # Errors
     /// The running program cannot be read, or the record cannot be written.
@@ -162,19 +176,26 @@ impl ProgramStore {
             record.next_start()
         })?;
         if let Some(tried) = tried.filter(|tried| tried.begun) {
-            log::warn!("program {} ended before it was confirmed: this node returns to {}", short(&tried.program), short(&start.program));
+            log::warn!(
+                "program {} ended before it was confirmed: this node returns to {}",
+                short(&tried.program),
+                short(&start.program)
+            );
         }
         Ok(Some(start).filter(|start| start.program != own.as_str()))
     }
 
-    /// Must be called when this process is asked to end. After the call, no other program starts in this process. The call also cancels a
-    /// trial that has not begun yet. Otherwise the trial would begin at the next start, when the administrator who requested it may no
-    /// longer be available to confirm it.
+    /// Must be called when this process is asked to end. After the call, no other program starts in
+    /// this process. The call also cancels a trial that has not begun yet. Otherwise the trial
+    /// would begin at the next start, when the administrator who requested it may no longer be
+    /// available to confirm it.
     pub fn stay(&self) {
         self.0.restarts.store(false, Ordering::Relaxed);
         self.0.starts_again.store(false, Ordering::Relaxed);
         let ended = self.change(|record| match &record.trial {
-            Some(trial) if !trial.begun => record.give_up("the node was stopped before it tried the program"),
+            Some(trial) if !trial.begun => {
+                record.give_up("the node was stopped before it tried the program")
+            }
             _ => {}
         });
         if let Err(error) = ended {
@@ -182,7 +203,8 @@ impl ProgramStore {
         }
     }
 
-    /// Requests a restart of the running program once it has stopped its work. The process keeps its id.
+    /// Requests a restart of the running program once it has stopped its work. The process keeps
+    /// its id.
     pub(crate) fn start_again(&self) {
         self.0.starts_again.store(true, Ordering::Relaxed);
     }
@@ -191,19 +213,30 @@ impl ProgramStore {
         self.0.starts_again.load(Ordering::Relaxed)
     }
 
-    /// The program to run after this process has stopped its work. `None`: the process was not stopped to start another program.
+    /// The program to run after this process has stopped its work. `None`: the process was not
+    /// stopped to start another program.
     pub(crate) fn after_stop(&self) -> Option<StartupProgram> {
         if !self.0.restarts.load(Ordering::Relaxed) {
             return None;
         }
-        self.change(InstalledPrograms::next_start).inspect_err(|error| log::error!("cannot start another program: {error}")).ok()
+        self.change(InstalledPrograms::next_start)
+            .inspect_err(|error| log::error!("cannot start another program: {error}"))
+            .ok()
     }
 
-    /// Replaces this process with another program. Returns only if that fails. If the program was on trial, the trial is then recorded as
-    /// failed.
-    pub fn start(&self, start: &StartupProgram, arguments: impl IntoIterator<Item = impl AsRef<OsStr>>) -> Error {
+    /// Replaces this process with another program. Returns only if that fails. If the program was
+    /// on trial, the trial is then recorded as failed.
+    pub fn start(
+        &self,
+        start: &StartupProgram,
+        arguments: impl IntoIterator<Item = impl AsRef<OsStr>>,
+    ) -> Error {
         let path = self.path(&start.program);
-        log::info!("starting program {}{}", short(&start.program), if start.within_s.is_some() { ", on trial" } else { "" });
+        log::info!(
+            "starting program {}{}",
+            short(&start.program),
+            if start.within_s.is_some() { ", on trial" } else { "" }
+        );
         log::logger().flush();
         let error = if self.is_whole(&start.program) {
             process::execute(Command::new(&path).args(arguments), start.within_s.unwrap_or(0))
@@ -219,16 +252,24 @@ impl ProgramStore {
         error
     }
 
-    /// Chooses a program to try the next time this node starts. The program is first run once as a check, which takes a moment.
+    /// Chooses a program to try the next time this node starts. The program is first run once as a
+    /// check, which takes a moment.
     ///
     /// # Errors
-    /// `NotFound`: this node does not have the program. `InvalidInput`: it does not run on this machine, or cannot read the
-    /// log. Other errors: a file cannot be read or written.
-    pub fn try_next(&self, wanted: &Digest, within_s: u32, commands_needed: u32, returns: bool) -> io::Result<ProgramInfo> {
+    /// `NotFound`: this node does not have the program. `InvalidInput`: it does not run on this
+    /// machine, or cannot read the log. Other errors: a file cannot be read or written.
+    pub fn try_next(
+        &self,
+        wanted: &Digest,
+        within_s: u32,
+        commands_needed: u32,
+        returns: bool,
+    ) -> io::Result<ProgramInfo> {
         if std::process::id() == 1 {
-            // Process 1 receives only signals for which it has a handler (signal(7), pid_namespaces(7)), so the trial's alarm could not
-            // kill it.
-            let why = "discod is process 1 of a container, so the kernel could not end a program that hangs: replace the container's image";
+            // Process 1 receives only signals for which it has a handler (signal(7),
+            // pid_namespaces(7)), so the trial's alarm could not kill it.
+            let why = "discod is process 1 of a container, so the kernel could not end a program \
+                       that hangs: replace the container's image";
             return Err(Error::new(ErrorKind::InvalidInput, why));
         }
         let own = self.own()?;
@@ -238,7 +279,11 @@ impl ProgramStore {
         }
         let about = check(&self.path(wanted.as_str()))?;
         if about.commands_known < commands_needed {
-            let why = format!("{} cannot read this cluster's log any more: the upgrade from that version is finished", about.version);
+            let why = format!(
+                "{} cannot read this cluster's log any more: the upgrade from that version is \
+                 finished",
+                about.version
+            );
             return Err(Error::new(ErrorKind::InvalidInput, why));
         }
         let is_installed = self.running().is_none();
@@ -262,7 +307,8 @@ impl ProgramStore {
         Ok(())
     }
 
-    /// Marks the trial of the running program as failed. The previous program starts when this process has stopped its work.
+    /// Marks the trial of the running program as failed. The previous program starts when this
+    /// process has stopped its work.
     ///
     /// # Errors
     /// The record cannot be written.
@@ -272,7 +318,8 @@ impl ProgramStore {
         Ok(())
     }
 
-    /// Whether this node has a program. Reads the whole program, and deletes it if it is damaged, so that the node can receive it again.
+    /// Whether this node has a program. Reads the whole program, and deletes it if it is damaged,
+    /// so that the node can receive it again.
     pub fn has(&self, wanted: &Digest) -> bool {
         let path = self.path(wanted.as_str());
         let is_whole = self.is_whole(wanted.as_str());
@@ -288,12 +335,12 @@ impl ProgramStore {
         Digest::of_file(&self.path(program)).is_ok_and(|found| found.as_str() == program)
     }
 
-    /// Receives a program of `length` bytes. The file gets its final name only if it is complete. The caller must not receive several
-    /// programs at the same time.
+    /// Receives a program of `length` bytes. The file gets its final name only if it is complete.
+    /// The caller must not receive several programs at the same time.
     ///
     /// # Errors
-    /// `InvalidData`: the received data is not the announced program. `StorageFull`: too little disk space would remain. Other errors: a
-    /// file cannot be written.
+    /// `InvalidData`: the received data is not the announced program. `StorageFull`: too little
+    /// disk space would remain. Other errors: a file cannot be written.
     pub fn take(&self, wanted: &Digest, length: u64, pieces: &Receiver<Vec<u8>>) -> io::Result<()> {
         let (unfinished, mut file) = self.unfinished(length)?;
         let mut hasher = Hasher::default();
@@ -302,13 +349,16 @@ impl ProgramStore {
             file.write_all(&piece)?;
         }
         if hasher.finish() != *wanted {
-            return Err(Error::new(ErrorKind::InvalidData, "the received data is not the announced program"));
+            return Err(Error::new(
+                ErrorKind::InvalidData,
+                "the received data is not the announced program",
+            ));
         }
         self.finish(file, &unfinished, wanted)
     }
 
-    /// Stores a copy of the running program, so that the node can return to it if the next program fails. The installed file is not enough,
-    /// because it may have changed by then.
+    /// Stores a copy of the running program, so that the node can return to it if the next program
+    /// fails. The installed file is not enough, because it may have changed by then.
     fn keep_own(&self, own: &Digest) -> io::Result<()> {
         if self.has(own) {
             return Ok(());
@@ -324,11 +374,18 @@ impl ProgramStore {
         let free = syscall::free_bytes(&self.0.folder)?;
         let needed = length + DISK_RESERVE;
         if free < needed {
-            let why = format!("a program of {length} bytes needs {needed} free bytes on the node's disk, which has {free}");
+            let why = format!(
+                "a program of {length} bytes needs {needed} free bytes on the node's disk, which \
+                 has {free}"
+            );
             return Err(Error::new(ErrorKind::StorageFull, why));
         }
-        let path = self.0.folder.join(format!("{UNFINISHED}{}", self.0.writes.fetch_add(1, Ordering::Relaxed)));
-        let file = OpenOptions::new().write(true).create(true).truncate(true).mode(0o700).open(&path)?;
+        let path = self
+            .0
+            .folder
+            .join(format!("{UNFINISHED}{}", self.0.writes.fetch_add(1, Ordering::Relaxed)));
+        let file =
+            OpenOptions::new().write(true).create(true).truncate(true).mode(0o700).open(&path)?;
         Ok((Unfinished(path), file))
     }
 
@@ -343,7 +400,8 @@ impl ProgramStore {
         self.delete_unneeded(digest)
     }
 
-    /// If there are too many programs, deletes the oldest ones. Keeps those that the node may still have to start.
+    /// If there are too many programs, deletes the oldest ones. Keeps those that the node may still
+    /// have to start.
     fn delete_unneeded(&self, newest: &Digest) -> io::Result<()> {
         let mut kept: Vec<(SystemTime, PathBuf)> = Vec::new();
         for entry in fs::read_dir(&self.0.folder)?.flatten().filter(|entry| entry.path().is_dir()) {
@@ -352,8 +410,11 @@ impl ProgramStore {
         kept.sort();
         let record = self.record();
         let too_many = kept.len().saturating_sub(PROGRAMS_KEPT);
-        let is_needed =
-            |path: &Path| path.file_name().and_then(OsStr::to_str).is_none_or(|name| record.needs(name) || name == newest.as_str());
+        let is_needed = |path: &Path| {
+            path.file_name()
+                .and_then(OsStr::to_str)
+                .is_none_or(|name| record.needs(name) || name == newest.as_str())
+        };
         for (_, path) in kept.iter().filter(|(_, path)| !is_needed(path)).take(too_many) {
             fs::remove_dir_all(path)?;
         }
@@ -369,13 +430,15 @@ impl ProgramStore {
         let mut record = self.lock();
         let mut changed = record.clone();
         let done = act(&mut changed);
-        // Write nothing if nothing has changed: a node must be able to start even if its disk is full.
+        // Write nothing if nothing has changed: a node must be able to start even if its disk is
+        // full.
         if changed == *record {
             return Ok(done);
         }
         fs::create_dir_all(&self.0.folder)?;
         process::replace(&self.0.folder.join("record"), &codec::encode(&changed), 0o600)?;
-        // Sync the folder, too. Otherwise, a trial that crashes the whole machine could begin again after the crash.
+        // Sync the folder, too. Otherwise, a trial that crashes the whole machine could begin again
+        // after the crash.
         File::open(&self.0.folder)?.sync_all()?;
         *record = changed;
         Ok(done)
@@ -386,7 +449,8 @@ impl ProgramStore {
     }
 }
 
-/// A file that is being written. Dropping this value deletes the file, unless it has been given its final name.
+/// A file that is being written. Dropping this value deletes the file, unless it has been given its
+/// final name.
 struct Unfinished(PathBuf);
 
 impl Drop for Unfinished {
@@ -403,7 +467,9 @@ pub fn short(program: &str) -> &str {
 /// Runs a program with `--check`. This also shows that the program runs on this machine.
 fn check(path: &Path) -> io::Result<ProgramInfo> {
     let output = answer_of(path, &["--check"])?;
-    ProgramInfo::parse(&output).ok_or_else(|| Error::new(ErrorKind::InvalidInput, "the program does not report its version"))
+    ProgramInfo::parse(&output).ok_or_else(|| {
+        Error::new(ErrorKind::InvalidInput, "the program does not report its version")
+    })
 }
 
 #[cfg(test)]
@@ -420,7 +486,9 @@ mod tests {
         let mut hasher = Hasher::default();
         hasher.update(text.as_bytes());
         let (sender, pieces) = async_channel::unbounded();
-        text.as_bytes().chunks(7).for_each(|piece| sender.try_send(piece.to_vec()).expect("the channel is unbounded"));
+        text.as_bytes()
+            .chunks(7)
+            .for_each(|piece| sender.try_send(piece.to_vec()).expect("the channel is unbounded"));
         (hasher.finish(), pieces)
     }
 
@@ -436,7 +504,10 @@ mod tests {
         assert_eq!(ProgramInfo::parse(&about.text()), Some(about));
         let (other, _) = program("something else");
         let (_, pieces) = program("something els");
-        assert_eq!(store.take(&other, 64, &pieces).expect_err("an incomplete program is refused").kind(), ErrorKind::InvalidData);
+        assert_eq!(
+            store.take(&other, 64, &pieces).expect_err("an incomplete program is refused").kind(),
+            ErrorKind::InvalidData
+        );
         assert!(!store.has(&other));
     }
 
@@ -446,11 +517,17 @@ mod tests {
         let refused = |text: &str, needed: u32| {
             let (digest, pieces) = program(text);
             store.take(&digest, 64, &pieces).expect("the disk works");
-            store.try_next(&digest, 90, needed, false).expect_err("an unsuitable program is refused").to_string()
+            store
+                .try_next(&digest, 90, needed, false)
+                .expect_err("an unsuitable program is refused")
+                .to_string()
         };
         assert!(refused("\x7fELF no program", 5).contains("does not run on this machine"));
         assert!(refused("#!/bin/sh\necho no such flag >&2; exit 2\n", 5).contains("no such flag"));
-        assert!(refused("#!/bin/sh\nprintf 'discod 1\\ncommands 5\\n'\n", 6).contains("cannot read this cluster's log"));
+        assert!(
+            refused("#!/bin/sh\nprintf 'discod 1\\ncommands 5\\n'\n", 6)
+                .contains("cannot read this cluster's log")
+        );
         assert_eq!(store.record().trial, None);
         assert_eq!(store.after_stop(), None);
     }
@@ -460,7 +537,8 @@ mod tests {
         let (_folder, store) = store();
         let own = store.own().expect("this process has a program");
         for number in 0..PROGRAMS_KEPT + 3 {
-            let (digest, pieces) = program(&format!("#!/bin/sh\n# {number}\nprintf 'discod 1\\ncommands 9\\n'\n"));
+            let (digest, pieces) =
+                program(&format!("#!/bin/sh\n# {number}\nprintf 'discod 1\\ncommands 9\\n'\n"));
             store.take(&digest, 64, &pieces).expect("the disk works");
             if number == 0 {
                 store.try_next(&digest, 90, 5, false).expect("the program is suitable");
@@ -468,9 +546,16 @@ mod tests {
         }
         let record = store.record();
         let tried = record.trial.expect("the program is on trial").program;
-        assert!(store.path(&tried).is_file() && store.has(&own), "both the program on trial and the running one must be kept");
+        assert!(
+            store.path(&tried).is_file() && store.has(&own),
+            "both the program on trial and the running one must be kept"
+        );
         assert_eq!(
-            fs::read_dir(&store.0.folder).expect("the folder exists").flatten().filter(|e| e.path().is_dir()).count(),
+            fs::read_dir(&store.0.folder)
+                .expect("the folder exists")
+                .flatten()
+                .filter(|e| e.path().is_dir())
+                .count(),
             PROGRAMS_KEPT
         );
     }

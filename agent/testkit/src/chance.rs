@@ -5,7 +5,8 @@ pub fn rounds(in_ci: usize) -> usize {
     std::env::var("DISCO_ROUNDS").ok().and_then(|n| n.parse().ok()).unwrap_or(in_ci)
 }
 
-/// Random numbers for tests that choose random moments. The seed is printed, so that a run can be repeated.
+/// Random numbers for tests that choose random moments. The seed is printed, so that a run can be
+/// repeated.
 pub struct Chance(u64);
 
 impl Default for Chance {
@@ -16,7 +17,9 @@ impl Default for Chance {
 
 impl Chance {
     pub fn new() -> Chance {
-        let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).map_or(1, |d| d.as_nanos() as u64);
+        let now = std::time::SystemTime::now()
+            .duration_since(std::time::UNIX_EPOCH)
+            .map_or(1, |d| d.as_nanos() as u64);
         let seed = std::env::var("DISCO_SEED").ok().and_then(|s| s.parse().ok()).unwrap_or(now);
         println!("DISCO_SEED={seed}");
         Chance(seed | 1)

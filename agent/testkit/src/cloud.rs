@@ -1,4 +1,5 @@
-//! Starts the test cloud of `scripts/cloud/up`: moto behind a proxy that can delay, lose and refuse requests.
+//! Starts the test cloud of `scripts/cloud/up`: moto behind a proxy that can delay, lose and refuse
+//! requests.
 //!
 //! Every crate that uses EC2 includes this file in its tests.
 
@@ -11,7 +12,8 @@ use std::{
 
 const UP: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../scripts/cloud/up");
 
-/// The test cloud. It ends when its standard input closes, so it also ends if this process is killed.
+/// The test cloud. It ends when its standard input closes, so it also ends if this process is
+/// killed.
 pub struct Running {
     child: Child,
     input: Option<ChildStdin>,
@@ -33,13 +35,17 @@ impl Running {
     fn of(up: &str, options: &[&str]) -> Running {
         let mut command = Command::new(up);
         command.args(options).stdin(Stdio::piped()).stdout(Stdio::piped());
-        let mut child = command.spawn().unwrap_or_else(|error| panic!("cannot run {up}, which makes the test cloud: {error}"));
+        let mut child = command
+            .spawn()
+            .unwrap_or_else(|error| panic!("cannot run {up}, which makes the test cloud: {error}"));
         let lines = BufReader::new(child.stdout.take().expect("the output is piped")).lines();
         let mut running = Running { input: child.stdin.take(), child, variables: BTreeMap::new() };
         for line in lines {
             let line = line.expect("the output is text");
             match line.split_once('=') {
-                Some((name, value)) => drop(running.variables.insert(name.to_owned(), value.to_owned())),
+                Some((name, value)) => {
+                    drop(running.variables.insert(name.to_owned(), value.to_owned()))
+                }
                 None if line == "ready" => return running,
                 None => {}
             }
@@ -52,9 +58,10 @@ impl Running {
         self.variables.get(name).unwrap_or_else(|| panic!("the test cloud did not print {name}"))
     }
 
-    /// The keys of a user. `AWS` has the rights that a cluster needs (scripts/cloud/policy.json), `ADMIN` has all rights, and `NOBODY` has
-    /// none.
-    /// `PASSER` has the rights for a cluster whose IAM role was created by an administrator, and not by `disco`.
+    /// The keys of a user. `AWS` has the rights that a cluster needs (scripts/cloud/policy.json),
+    /// `ADMIN` has all rights, and `NOBODY` has none.
+    /// `PASSER` has the rights for a cluster whose IAM role was created by an administrator, and
+    /// not by `disco`.
     pub fn credentials(&self, user: &str) -> Credentials {
         let variable = |name: &str| self.variable(&format!("{user}_{name}"));
         Credentials::new(variable("ACCESS_KEY_ID"), variable("SECRET_ACCESS_KEY"), None)

@@ -1,4 +1,5 @@
-//! Real daemons for tests. Each has a temporary folder and its own loopback address, and ends when it is dropped.
+//! Real daemons for tests. Each has a temporary folder and its own loopback address, and ends when
+//! it is dropped.
 
 use crate::{
     programs,
@@ -25,7 +26,8 @@ use std::{
 };
 use tonic::Status;
 
-/// A loopback address that no other test uses. Each test process has its own /24 subnet, and each call returns another host in that subnet.
+/// A loopback address that no other test uses. Each test process has its own /24 subnet, and each
+/// call returns another host in that subnet.
 pub fn address() -> String {
     static NEXT: AtomicU32 = AtomicU32::new(0);
     let pid = std::process::id();
@@ -39,13 +41,15 @@ pub fn address() -> String {
     }
 }
 
-/// Runs a future to completion, on an executor that also drives the connections that the future opens.
+/// Runs a future to completion, on an executor that also drives the connections that the future
+/// opens.
 pub fn block_on<T>(work: impl AsyncFnOnce(Spawner) -> T) -> T {
     let executor = Arc::new(smol::Executor::new());
     smol::block_on(executor.run(async {
         let done = work(Spawner(executor.clone())).await;
-        // The executor owns the open connections, and each connection holds a reference to the executor. So wait until all connections are
-        // closed. Otherwise they would stay open for ever, and a daemon serves only a limited number of connections.
+        // The executor owns the open connections, and each connection holds a reference to the
+        // executor. So wait until all connections are closed. Otherwise they would stay open for
+        // ever, and a daemon serves only a limited number of connections.
         let closed = async {
             while !executor.is_empty() {
                 async_io::Timer::after(Duration::from_millis(1)).await;
@@ -61,16 +65,26 @@ pub fn block_on<T>(work: impl AsyncFnOnce(Spawner) -> T) -> T {
 
 /// Limits for a test's channel to a node's port. The usual ones are too short for a busy machine.
 pub(crate) fn patient() -> ChannelLimits {
-    ChannelLimits { connect_timeout: BOUND, request_timeout: BOUND, ping_timeout: BOUND, ..ChannelLimits::default() }
+    ChannelLimits {
+        connect_timeout: BOUND,
+        request_timeout: BOUND,
+        ping_timeout: BOUND,
+        ..ChannelLimits::default()
+    }
 }
 
 /// Sends a request over a node's control socket.
 pub fn ask<T>(
     socket: &Path,
-    question: impl AsyncFnOnce(v1::disco_client::DiscoClient<Channel>) -> Result<tonic::Response<T>, Status>,
+    question: impl AsyncFnOnce(
+        v1::disco_client::DiscoClient<Channel>,
+    ) -> Result<tonic::Response<T>, Status>,
 ) -> Result<T, Status> {
-    block_on(async |spawner| question(Channel::unix(spawner, socket.to_owned(), ChannelLimits::default()).admin_client()).await)
-        .map(tonic::Response::into_inner)
+    block_on(async |spawner| {
+        question(Channel::unix(spawner, socket.to_owned(), ChannelLimits::default()).admin_client())
+            .await
+    })
+    .map(tonic::Response::into_inner)
 }
 
 /// One `discod` and its folder.
@@ -94,22 +108,31 @@ impl Daemon {
 
     /// A node that joins with a token.
     pub fn join(name: &str, token: &str, seeds: &[&str]) -> Daemon {
-        let mut daemon = Daemon::new(&format!("name = \"{name}\"\ntoken = \"{token}\"\nseeds = {seeds:?}\n"));
+        let mut daemon =
+            Daemon::new(&format!("name = \"{name}\"\ntoken = \"{token}\"\nseeds = {seeds:?}\n"));
         daemon.start();
         daemon
     }
 
-    /// Writes the config of a daemon, but does not start it. Adds `listen`, `advertise` and `data_dir`.
+    /// Writes the config of a daemon, but does not start it. Adds `listen`, `advertise` and
+    /// `data_dir`.
     pub fn new(config: &str) -> Daemon {
         let address = address();
         Daemon::placed(&address, &address, None, config)
     }
 
-    /// Like [`Daemon::new`], for a daemon that listens at `address` and that other nodes reach at `advertised`. `namespace` is the path of
-    /// the network namespace in which the daemon runs.
-    pub fn placed(address: &str, advertised: &str, namespace: Option<PathBuf>, config: &str) -> Daemon {
+    /// Like [`Daemon::new`], for a daemon that listens at `address` and that other nodes reach at
+    /// `advertised`. `namespace` is the path of the network namespace in which the daemon runs.
+    pub fn placed(
+        address: &str,
+        advertised: &str,
+        namespace: Option<PathBuf>,
+        config: &str,
+    ) -> Daemon {
         let folder = tempfile::tempdir().expect("a temporary folder");
-        let config = format!("listen = \"{address}\"\nadvertise = \"{advertised}\"\ndata_dir = \"data\"\n{config}");
+        let config = format!(
+            "listen = \"{address}\"\nadvertise = \"{advertised}\"\ndata_dir = \"data\"\n{config}"
+        );
         fs::write(folder.path().join("disco.toml"), config).expect("the disk works");
         Daemon { folder, address: address.to_owned(), child: None, adopted: None, namespace }
     }
@@ -133,14 +156,19 @@ impl Daemon {
     pub fn start(&mut self) {
         assert!(self.child.is_none(), "the daemon is already running");
         let log = self.log_file();
-        let child =
-            self.command().stdout(log.try_clone().expect("the descriptor can be copied")).stderr(log).spawn().expect("discod starts");
+        let child = self
+            .command()
+            .stdout(log.try_clone().expect("the descriptor can be copied"))
+            .stderr(log)
+            .spawn()
+            .expect("discod starts");
         self.child = Some(child);
     }
 
     /// Records the pid of a daemon that has detached itself, so that the test can end it later.
     pub fn adopt(&mut self, pid: u32) {
-        self.adopted = Some(ProcessRecord::of(pid).expect("/proc exists").expect("the process runs"));
+        self.adopted =
+            Some(ProcessRecord::of(pid).expect("/proc exists").expect("the process runs"));
     }
 
     /// Ends the adopted process with SIGTERM, or with SIGKILL if it does not end.
@@ -160,7 +188,11 @@ impl Daemon {
 
     /// `discod.log`, opened for appending.
     pub fn log_file(&self) -> fs::File {
-        fs::OpenOptions::new().append(true).create(true).open(self.log_path()).expect("the disk works")
+        fs::OpenOptions::new()
+            .append(true)
+            .create(true)
+            .open(self.log_path())
+            .expect("the disk works")
     }
 
     fn log_path(&self) -> PathBuf {
@@ -176,7 +208,9 @@ impl Daemon {
     }
 
     pub fn is_running(&mut self) -> bool {
-        self.child.as_mut().is_some_and(|child| child.try_wait().expect("the process is a child of this process").is_none())
+        self.child.as_mut().is_some_and(|child| {
+            child.try_wait().expect("the process is a child of this process").is_none()
+        })
     }
 
     /// `kill -9`.
@@ -195,7 +229,8 @@ impl Daemon {
 
     /// Sends SIGTERM and does not wait.
     pub fn ask_to_end(&self) {
-        let process = ProcessRecord::of(self.pid()).expect("/proc exists").expect("the process runs");
+        let process =
+            ProcessRecord::of(self.pid()).expect("/proc exists").expect("the process runs");
         process.ask_to_end().expect("the process is a child of this process");
     }
 
@@ -204,7 +239,8 @@ impl Daemon {
         let mut child = self.child.take().expect("the daemon was started");
         let deadline = Instant::now() + BOUND;
         loop {
-            if let Some(status) = child.try_wait().expect("the process is a child of this process") {
+            if let Some(status) = child.try_wait().expect("the process is a child of this process")
+            {
                 return status;
             }
             if Instant::now() > deadline {
@@ -216,7 +252,11 @@ impl Daemon {
     }
 
     /// Reads over the control socket.
-    pub fn read(&self, stale: bool, query: v1::read_request::Query) -> Result<v1::ReadReply, Status> {
+    pub fn read(
+        &self,
+        stale: bool,
+        query: v1::read_request::Query,
+    ) -> Result<v1::ReadReply, Status> {
         let path = self.data().join("control.sock");
         block_on(async |spawner| {
             let mut disco = Channel::unix(spawner, path, ChannelLimits::default()).admin_client();
@@ -247,7 +287,8 @@ impl Daemon {
         }
     }
 
-    /// Gets an administrator's certificate over the control socket. Returns the certificate and its key (PKCS#8), both as DER.
+    /// Gets an administrator's certificate over the control socket. Returns the certificate and its
+    /// key (PKCS#8), both as DER.
     pub fn admin(&self) -> (Vec<u8>, Vec<u8>) {
         self.admin_called("")
     }
@@ -256,12 +297,16 @@ impl Daemon {
     pub fn admin_called(&self, name: &str) -> (Vec<u8>, Vec<u8>) {
         let path = self.data().join("control.sock");
         let key = disco_pki::new_key();
-        let request =
-            v1::IssueAdminRequest { csr: disco_pki::new_csr(&key).expect("a valid key"), name: name.into(), ..Default::default() };
+        let request = v1::IssueAdminRequest {
+            csr: disco_pki::new_csr(&key).expect("a valid key"),
+            name: name.into(),
+            ..Default::default()
+        };
         // A node that has just become a manager may not know the leader yet.
         let issued = until("an administrator's certificate", BOUND, || {
             let reply = block_on(async |spawner| {
-                let mut disco = Channel::unix(spawner, path.clone(), ChannelLimits::default()).admin_client();
+                let mut disco =
+                    Channel::unix(spawner, path.clone(), ChannelLimits::default()).admin_client();
                 disco.issue_admin(request.clone()).await
             });
             match reply {
@@ -274,29 +319,43 @@ impl Daemon {
 
     pub fn admins(&self) -> Vec<v1::Admin> {
         use v1::{read_reply::Result as Reply, read_request::Query};
-        match self.read(false, Query::Admins(v1::AdminList {})).expect("the node knows the leader").result {
+        match self
+            .read(false, Query::Admins(v1::AdminList {}))
+            .expect("the node knows the leader")
+            .result
+        {
             Some(Reply::Admins(admins)) => admins.listed,
             other => panic!("asked for the administrators, got {other:?}"),
         }
     }
 
     pub fn revoke(&self, name: &str) -> Result<v1::WriteReply, Status> {
-        self.write(v1::write_request::Op::AdminRevoke(v1::AdminRevoke { name: name.into(), last: false }))
+        self.write(v1::write_request::Op::AdminRevoke(v1::AdminRevoke {
+            name: name.into(),
+            last: false,
+        }))
     }
 
     /// This node's certificate and key, from its data directory.
     pub fn node_certificate(&self) -> (Vec<u8>, Vec<u8>) {
         let files = KeyFiles::new(&self.data());
-        (files.certificates().expect("the node has joined").0, files.key().expect("the node has joined"))
+        (
+            files.certificates().expect("the node has joined").0,
+            files.key().expect("the node has joined"),
+        )
     }
 
-    /// Opens a channel to the node's port, with the client certificate `shown` if there is one. The channel accepts every server, because
-    /// the tests are about what the server accepts.
+    /// Opens a channel to the node's port, with the client certificate `shown` if there is one. The
+    /// channel accepts every server, because the tests are about what the server accepts.
     pub fn channel(&self, spawner: Spawner, shown: Option<&(Vec<u8>, Vec<u8>)>) -> Channel {
         let identity = shown.map(|(certificate, key)| {
-            (vec![CertificateDer::from(certificate.clone())], PrivateKeyDer::from(PrivatePkcs8KeyDer::from(key.clone())))
+            (
+                vec![CertificateDer::from(certificate.clone())],
+                PrivateKeyDer::from(PrivatePkcs8KeyDer::from(key.clone())),
+            )
         });
-        let tls = proto::client_config(identity, Arc::new(AnyServer)).expect("the key belongs to the certificate");
+        let tls = proto::client_config(identity, Arc::new(AnyServer))
+            .expect("the key belongs to the certificate");
         Channel::tcp(spawner, self.address.clone(), tls, patient())
     }
 
@@ -309,31 +368,48 @@ impl Daemon {
                 Ok(status) => format!("{status:#?}"),
                 Err(status) => status.to_string(),
             };
-            assert!(Instant::now() < deadline, "timed out after {BOUND:?} waiting for: {what}; last seen: {last}\nlog:\n{}", self.log());
+            assert!(
+                Instant::now() < deadline,
+                "timed out after {BOUND:?} waiting for: {what}; last seen: {last}\nlog:\n{}",
+                self.log()
+            );
             std::thread::park_timeout(Duration::from_millis(50));
         }
     }
 
-    /// Returns a text dump of everything that an attack could change: nodes, instances, members, tokens and keys. Tests compare the dumps
-    /// from before and after an attack. The dump leaves out values that also change without an attack.
+    /// Returns a text dump of everything that an attack could change: nodes, instances, members,
+    /// tokens and keys. Tests compare the dumps from before and after an attack. The dump leaves
+    /// out values that also change without an attack.
     pub fn picture(&self) -> String {
         use v1::{read_reply::Result as Reply, read_request::Query};
         let status = self.status().expect("the node knows the leader");
-        let Some(Reply::Tokens(tokens)) = self.read(false, Query::Tokens(v1::TokenList {})).expect("the node knows the leader").result
+        let Some(Reply::Tokens(tokens)) = self
+            .read(false, Query::Tokens(v1::TokenList {}))
+            .expect("the node knows the leader")
+            .result
         else {
             panic!("asked for the tokens")
         };
         let page = v1::KvList { limit: 1000, ..Default::default() };
-        let Some(Reply::KvPage(keys)) = self.read(false, Query::KvList(page)).expect("the node knows the leader").result else {
+        let Some(Reply::KvPage(keys)) =
+            self.read(false, Query::KvList(page)).expect("the node knows the leader").result
+        else {
             panic!("asked for the keys")
         };
-        format!("{:?}\n{:?}\n{:?}\n{:?}\n{tokens:?}\n{keys:?}", status.nodes, status.instances, status.voters, status.learners)
+        format!(
+            "{:?}\n{:?}\n{:?}\n{:?}\n{tokens:?}\n{keys:?}",
+            status.nodes, status.instances, status.voters, status.learners
+        )
     }
 
     /// This node's own position in the Raft log.
     pub fn member(&self) -> v1::Member {
         use v1::{read_reply::Result as Reply, read_request::Query};
-        match self.read(true, Query::Member(v1::MemberQuery {})).expect("a node reports its own position").result {
+        match self
+            .read(true, Query::Member(v1::MemberQuery {}))
+            .expect("a node reports its own position")
+            .result
+        {
             Some(Reply::Member(member)) => member,
             other => panic!("asked for the member, got {other:?}"),
         }
@@ -341,7 +417,9 @@ impl Daemon {
 
     /// Waits until the node's log contains these words.
     pub fn until_it_says(&self, words: &str) {
-        until(&format!("`{words}` in the log of {}:\n{}", self.address, self.log()), BOUND, || self.log().contains(words).then_some(()));
+        until(&format!("`{words}` in the log of {}:\n{}", self.address, self.log()), BOUND, || {
+            self.log().contains(words).then_some(())
+        });
     }
 
     pub fn set(&self, key: &str, value: &str) -> Result<v1::WriteReply, Status> {
@@ -351,7 +429,9 @@ impl Daemon {
     pub fn value(&self, key: &str) -> Result<Option<String>, Status> {
         use v1::{read_reply::Result as Reply, read_request::Query};
         match self.read(false, Query::KvGet(v1::KvGet { key: key.into() }))?.result {
-            Some(Reply::KvValue(kv)) => Ok(kv.value.map(|bytes| String::from_utf8(bytes).expect("tests write text"))),
+            Some(Reply::KvValue(kv)) => {
+                Ok(kv.value.map(|bytes| String::from_utf8(bytes).expect("tests write text")))
+            }
             other => panic!("asked for a key, got {other:?}"),
         }
     }
@@ -365,7 +445,12 @@ impl Daemon {
     pub fn token_for(&self, role: &str, life: Duration) -> String {
         use v1::{write_reply::Result as Reply, write_request::Op};
         let ttl_ms = u64::try_from(life.as_millis()).expect("the lifetime fits");
-        let op = Op::TokenCreate(v1::TokenCreate { role: role.into(), ttl_ms, uses: 1, ..Default::default() });
+        let op = Op::TokenCreate(v1::TokenCreate {
+            role: role.into(),
+            ttl_ms,
+            uses: 1,
+            ..Default::default()
+        });
         match self.write(op).expect("the leader creates tokens").result {
             Some(Reply::TokenCreated(created)) => created.token,
             other => panic!("asked for a token, got {other:?}"),

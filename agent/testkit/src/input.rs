@@ -7,10 +7,15 @@ use std::{
 
 pub const PASSPHRASE: &str = "correct horse battery";
 
-/// Runs the command with `line` as its standard input. Returns the command's standard error, in `Ok` if the command succeeded and in `Err`
-/// otherwise.
+/// Runs the command with `line` as its standard input. Returns the command's standard error, in
+/// `Ok` if the command succeeded and in `Err` otherwise.
 pub fn with_line(mut command: Command, line: &str) -> Result<String, String> {
-    let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().expect("the command starts");
+    let mut child = command
+        .stdin(Stdio::piped())
+        .stdout(Stdio::piped())
+        .stderr(Stdio::piped())
+        .spawn()
+        .expect("the command starts");
     // The command may fail before it reads.
     let _ = writeln!(child.stdin.take().expect("it is piped"), "{line}");
     let output = child.wait_with_output().expect("it is a child of this process");

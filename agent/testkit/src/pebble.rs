@@ -1,8 +1,10 @@
-//! Runs pebble (Let's Encrypt's certificate authority for tests) in separate network and mount namespaces.
+//! Runs pebble (Let's Encrypt's certificate authority for tests) in separate network and mount
+//! namespaces.
 //!
-//! To check who owns a name, a certificate authority sends a request to port 80 of the name's address. Inside the namespaces, that port is
-//! free, and `/etc/hosts` maps the names used in the tests to 127.0.0.1. Pebble uses a DNS server of its own, `pebble-challtestsrv`, in
-//! which tests can set records. The namespaces have no other network, so no test can ask a real resolver.
+//! To check who owns a name, a certificate authority sends a request to port 80 of the name's
+//! address. Inside the namespaces, that port is free, and `/etc/hosts` maps the names used in the
+//! tests to 127.0.0.1. Pebble uses a DNS server of its own, `pebble-challtestsrv`, in which tests
+//! can set records. The namespaces have no other network, so no test can ask a real resolver.
 
 use rcgen::{CertifiedKey, generate_simple_self_signed};
 use std::{
@@ -20,22 +22,33 @@ pub const RECORDS: &str = "127.0.0.1:8055";
 /// A certificate lifetime so long that no renewal becomes due during a test.
 pub const LONG_SECS: u64 = 90 * 24 * 3_600;
 
-/// Returns `true` if this process is inside the namespaces. Otherwise runs the test named `test` in a child process inside new namespaces,
-/// and returns `false`. Panics if that test fails.
+/// Returns `true` if this process is inside the namespaces. Otherwise runs the test named `test` in
+/// a child process inside new namespaces, and returns `false`. Panics if that test fails.
 pub fn inside(test: &str, names: &[String]) -> bool {
     if std::env::var_os(INSIDE).is_some() {
         return true;
     }
     let folder = tempfile::tempdir().expect("a temporary folder");
     let hosts = folder.path().join("hosts");
-    fs::write(&hosts, format!("127.0.0.1 localhost {}\n", names.join(" "))).expect("the disk works");
+    fs::write(&hosts, format!("127.0.0.1 localhost {}\n", names.join(" ")))
+        .expect("the disk works");
     let root = Command::new("id").arg("-u").output().is_ok_and(|output| output.stdout == b"0\n");
     let mut command = Command::new("unshare");
-    command.args(["--net", "--mount", "--pid", "--fork", "--kill-child", "--mount-proc"]).args((!root).then_some("--map-root-user"));
-    // The first process of a pid namespace ignores Ctrl-C, so make a shell the first process, and run the test as its child.
-    command.args(["sh", "-ec", "ip link set lo up; mount --bind \"$0\" /etc/hosts; \"$@\"; exit $?"]).arg(&hosts);
-    command.arg(std::env::current_exe().expect("Linux knows the path of this program")).args([test, "--exact", "--nocapture"]);
-    let status = command.env(INSIDE, "1").status().expect("this test needs the programs `unshare` and `ip`");
+    command
+        .args(["--net", "--mount", "--pid", "--fork", "--kill-child", "--mount-proc"])
+        .args((!root).then_some("--map-root-user"));
+    // The first process of a pid namespace ignores Ctrl-C, so make a shell the first process, and
+    // run the test as its child.
+    command
+        .args(["sh", "-ec", "ip link set lo up; mount --bind \"$0\" /etc/hosts; \"$@\"; exit $?"])
+        .arg(&hosts);
+    command.arg(std::env::current_exe().expect("Linux knows the path of this program")).args([
+        test,
+        "--exact",
+        "--nocapture",
+    ]);
+    let status =
+        command.env(INSIDE, "1").status().expect("this test needs the programs `unshare` and `ip`");
     assert!(status.success(), "{test} failed inside its namespaces: {status}");
     false
 }
@@ -57,7 +70,8 @@ impl Pebble {
     pub fn for_customer(life_secs: u64, customer: Option<(&str, &str)>) -> Pebble {
         let folder = tempfile::tempdir().expect("a temporary folder");
         let path = |name: &str| folder.path().join(name).display().to_string();
-        let CertifiedKey { cert, signing_key } = generate_simple_self_signed(["127.0.0.1".to_owned()]).expect("a valid name");
+        let CertifiedKey { cert, signing_key } =
+            generate_simple_self_signed(["127.0.0.1".to_owned()]).expect("a valid name");
         let config = serde_json::json!({ "pebble": {
             "listenAddress": DIRECTORY, "managementListenAddress": MANAGEMENT, "certificate": path("cert.pem"), "privateKey": path("key.pem"),
             "httpPort": 80, "tlsPort": 443, "ocspResponderURL": "", "externalAccountBindingRequired": customer.is_some(),
@@ -69,7 +83,20 @@ impl Pebble {
         fs::write(path("config.json"), config.to_string()).expect("the disk works");
         let log = fs::File::create(path("log")).expect("the disk works");
         let dns = Command::new("pebble-challtestsrv")
-            .args(["-dns01", DNS, "-management", RECORDS, "-defaultIPv6", "", "-http01", "", "-https01", "", "-tlsalpn01", ""])
+            .args([
+                "-dns01",
+                DNS,
+                "-management",
+                RECORDS,
+                "-defaultIPv6",
+                "",
+                "-http01",
+                "",
+                "-https01",
+                "",
+                "-tlsalpn01",
+                "",
+            ])
             .stdin(Stdio::null())
             .stdout(log.try_clone().expect("the descriptor can be copied"))
             .stderr(log.try_clone().expect("the descriptor can be copied"))
@@ -93,12 +120,19 @@ impl Pebble {
         format!("https://{DIRECTORY}/dir")
     }
 
-    /// Returns the root certificate (PEM) of the certificates that pebble issues. `None`: pebble does not answer yet.
+    /// Returns the root certificate (PEM) of the certificates that pebble issues. `None`: pebble
+    /// does not answer yet.
     pub fn issuer(&self) -> Option<String> {
         let root = Certificate::from_pem(self.root.as_bytes()).expect("the certificate is valid");
         let tls = TlsConfig::builder().root_certs(RootCerts::new_with_certs(&[root])).build();
         let agent = ureq::Agent::config_builder().tls_config(tls).proxy(None).build().new_agent();
-        agent.get(format!("https://{MANAGEMENT}/roots/0")).call().ok()?.body_mut().read_to_string().ok()
+        agent
+            .get(format!("https://{MANAGEMENT}/roots/0"))
+            .call()
+            .ok()?
+            .body_mut()
+            .read_to_string()
+            .ok()
     }
 
     /// How many certificates it has issued.

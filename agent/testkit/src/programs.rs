@@ -12,16 +12,29 @@ use std::{
 /// Cargo has not built that file.
 pub fn built(name: &str) -> PathBuf {
     let test = env::current_exe().expect("Linux knows the path of this program");
-    let path = test.ancestors().nth(2).expect("a test program lies in the folder `deps` of its profile").join(name);
-    assert!(path.is_file(), "{} is missing: run `cargo build --workspace --bins --examples`", path.display());
+    let path = test
+        .ancestors()
+        .nth(2)
+        .expect("a test program lies in the folder `deps` of its profile")
+        .join(name);
+    assert!(
+        path.is_file(),
+        "{} is missing: run `cargo build --workspace --bins --examples`",
+        path.display()
+    );
     path
 }
 
-/// A program in the folder `DISCO_BIN`, or else the one that was built with the test. A relative path begins at the repository's top.
+/// A program in the folder `DISCO_BIN`, or else the one that was built with the test. A relative
+/// path begins at the repository's top.
 fn tested(name: &str) -> PathBuf {
     let top = Path::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../.."));
     match env::var_os("DISCO_BIN").filter(|folder| !folder.is_empty()) {
-        Some(folder) => top.join(folder).join(name).canonicalize().expect("DISCO_BIN names a folder with the programs"),
+        Some(folder) => top
+            .join(folder)
+            .join(name)
+            .canonicalize()
+            .expect("DISCO_BIN names a folder with the programs"),
         None => built(name),
     }
 }
@@ -34,10 +47,16 @@ pub fn discod() -> PathBuf {
     tested("discod")
 }
 
-/// Kills the tasks and the runner of a node whose daemon has ended. Returns whether all of them have ended.
+/// Kills the tasks and the runner of a node whose daemon has ended. Returns whether all of them
+/// have ended.
 pub fn kill_tasks(data_dir: &Path) -> bool {
     let tasks = data_dir.join("tasks");
-    !tasks.exists() || Command::new(discod()).args(["runner", "--kill"]).arg(tasks).status().is_ok_and(|status| status.success())
+    !tasks.exists()
+        || Command::new(discod())
+            .args(["runner", "--kill"])
+            .arg(tasks)
+            .status()
+            .is_ok_and(|status| status.success())
 }
 
 /// The full name of the test `$name` of the module in which this stands.
@@ -46,6 +65,9 @@ macro_rules! test_name {
     ($name:ident) => {{
         // A wrong name would run no test and succeed, so let the compiler check it.
         let _: fn() = $name;
-        concat!(module_path!(), "::", stringify!($name)).split_once("::").expect("the path begins with the program").1
+        concat!(module_path!(), "::", stringify!($name))
+            .split_once("::")
+            .expect("the path begins with the program")
+            .1
     }};
 }

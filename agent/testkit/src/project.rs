@@ -1,5 +1,5 @@
-//! Provides `Project`, a project folder with a real cluster. Tests are free to damage this cluster. Dropping a `Project` ends all processes
-//! of its cluster.
+//! Provides `Project`, a project folder with a real cluster. Tests are free to damage this cluster.
+//! Dropping a `Project` ends all processes of its cluster.
 
 use std::{
     fs::{self, OpenOptions},
@@ -24,11 +24,13 @@ const CLIENT_JS: &str = include_str!("../../../scripts/examples/local/client.js"
 const CLUSTER_JS: &str = include_str!("../../../scripts/examples/local/cluster.js");
 const SERVER_JS: &str = include_str!("../../../scripts/examples/local/server.js");
 
-/// Makes a `discod` that differs from the normal one. `agent/examples/variant.rs` describes the variants.
+/// Makes a `discod` that differs from the normal one. `agent/examples/variant.rs` describes the
+/// variants.
 pub fn variant(folder: &Path, name: &str) -> PathBuf {
     let built = programs::built("examples/variant");
     let path = folder.join(format!("discod-{name}"));
-    // Stripping the debug information shrinks the program to a quarter of its size. That saves time, because every node gets a copy.
+    // Stripping the debug information shrinks the program to a quarter of its size. That saves
+    // time, because every node gets a copy.
     let stripped = Command::new("strip").arg("-o").arg(&path).arg(&built).status();
     if !stripped.is_ok_and(|status| status.success()) {
         fs::copy(&built, &path).expect("the disk works");
@@ -68,7 +70,13 @@ impl Project {
     pub fn command(&self, args: &[&str]) -> Command {
         let mut command = Command::new(programs::disco());
         // The local nodes stand for servers, which get copies of mounted files.
-        command.arg("--dir").arg(self.path()).args(args).env("NO_COLOR", "1").env("DISCO_UPLOAD", "1").stdin(Stdio::null());
+        command
+            .arg("--dir")
+            .arg(self.path())
+            .args(args)
+            .env("NO_COLOR", "1")
+            .env("DISCO_UPLOAD", "1")
+            .stdin(Stdio::null());
         command
     }
 
@@ -79,11 +87,19 @@ impl Project {
     /// Runs a command that must succeed. Returns its standard output.
     pub fn ok(&self, args: &[&str]) -> String {
         let output = self.disco(args);
-        assert!(output.status.success(), "disco {}: {}\n{}{}", args.join(" "), output.status, text(&output.stdout), self.explain(&output));
+        assert!(
+            output.status.success(),
+            "disco {}: {}\n{}{}",
+            args.join(" "),
+            output.status,
+            text(&output.stdout),
+            self.explain(&output)
+        );
         text(&output.stdout)
     }
 
-    /// The cluster's status and the last log lines of its daemons, for the message of a failed test.
+    /// The cluster's status and the last log lines of its daemons, for the message of a failed
+    /// test.
     pub fn tell(&self) -> String {
         let output = self.disco(&["status"]);
         format!("{}{}", text(&output.stdout), self.explain(&output))
@@ -94,7 +110,11 @@ impl Project {
         for log in self.logs() {
             let whole = fs::read_to_string(&log).unwrap_or_default();
             let tail: Vec<&str> = whole.lines().rev().take(15).collect();
-            all.push_str(&format!("--- {}\n{}\n", log.display(), tail.into_iter().rev().collect::<Vec<_>>().join("\n")));
+            all.push_str(&format!(
+                "--- {}\n{}\n",
+                log.display(),
+                tail.into_iter().rev().collect::<Vec<_>>().join("\n")
+            ));
         }
         all
     }
@@ -104,7 +124,11 @@ impl Project {
     }
 
     pub fn spawn(&self, args: &[&str]) -> Child {
-        self.command(args).stdout(Stdio::null()).stderr(Stdio::null()).spawn().expect("disco starts")
+        self.command(args)
+            .stdout(Stdio::null())
+            .stderr(Stdio::null())
+            .spawn()
+            .expect("disco starts")
     }
 
     pub fn status(&self) -> Option<serde_json::Value> {
@@ -114,8 +138,10 @@ impl Project {
 
     /// Folders of the instances that exist.
     pub fn instances(&self) -> Vec<PathBuf> {
-        let entries = fs::read_dir(self.path().join(".disco/instances")).into_iter().flatten().flatten();
-        let mut folders: Vec<PathBuf> = entries.map(|e| e.path()).filter(|p| p.is_dir() && !name(p).starts_with('.')).collect();
+        let entries =
+            fs::read_dir(self.path().join(".disco/instances")).into_iter().flatten().flatten();
+        let mut folders: Vec<PathBuf> =
+            entries.map(|e| e.path()).filter(|p| p.is_dir() && !name(p).starts_with('.')).collect();
         folders.sort();
         folders
     }
@@ -125,29 +151,40 @@ impl Project {
         memprof::addresses(self.path())
     }
 
-    /// All processes of the node at this address: its daemon, the processes that the daemon has started, and its tasks.
+    /// All processes of the node at this address: its daemon, the processes that the daemon has
+    /// started, and its tasks.
     pub fn processes_of(&self, address: &str) -> Vec<u32> {
         let own = self.instance_at(address).display().to_string();
         let is_own = |pid: &u32| {
             let program = fs::read_link(format!("/proc/{pid}/exe")).unwrap_or_default();
             let arguments = fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
-            program.starts_with(&own) || text(&arguments).split('\0').any(|argument| argument.starts_with(&own))
+            program.starts_with(&own)
+                || text(&arguments).split('\0').any(|argument| argument.starts_with(&own))
         };
         let all = fs::read_dir("/proc").into_iter().flatten().flatten();
-        let own: Vec<u32> = all.filter_map(|entry| entry.file_name().to_str()?.parse().ok()).filter(is_own).collect();
+        let own: Vec<u32> = all
+            .filter_map(|entry| entry.file_name().to_str()?.parse().ok())
+            .filter(is_own)
+            .collect();
         own.into_iter().chain(memprof::tasks_of(&[address.to_owned()])).collect()
     }
 
     /// The folder of the instance with this address.
     pub fn instance_at(&self, address: &str) -> PathBuf {
-        let record = |folder: &PathBuf| fs::read_to_string(folder.join("instance.json")).unwrap_or_default();
-        let found = self.instances().into_iter().find(|folder| record(folder).contains(&format!("\"{address}:")));
+        let record =
+            |folder: &PathBuf| fs::read_to_string(folder.join("instance.json")).unwrap_or_default();
+        let found = self
+            .instances()
+            .into_iter()
+            .find(|folder| record(folder).contains(&format!("\"{address}:")));
         found.expect("an instance has this address")
     }
 
     /// The process id of an instance's daemon, if it runs.
     pub fn pid(&self, instance: &str) -> Option<u32> {
-        let record = fs::read_to_string(self.path().join(".disco/instances").join(instance).join("pid")).ok()?;
+        let record =
+            fs::read_to_string(self.path().join(".disco/instances").join(instance).join("pid"))
+                .ok()?;
         let pid: u32 = record.split_whitespace().next()?.parse().ok()?;
         is_running(pid).then_some(pid)
     }
@@ -170,11 +207,16 @@ impl Project {
         status["nodes"].as_array().map_or(0, |nodes| nodes.iter().filter(good).count())
     }
 
-    /// Number of nodes that answer a linearizable read over their own control socket. Such a read needs a leader and a majority.
+    /// Number of nodes that answer a linearizable read over their own control socket. Such a read
+    /// needs a leader and a majority.
     pub fn answering(&self) -> usize {
         let answers = |folder: &PathBuf| {
             let socket = folder.join("data/control.sock");
-            let output = Command::new(programs::disco()).args(["status", "--json", "--socket"]).arg(socket).stdin(Stdio::null()).output();
+            let output = Command::new(programs::disco())
+                .args(["status", "--json", "--socket"])
+                .arg(socket)
+                .stdin(Stdio::null())
+                .output();
             output.is_ok_and(|o| o.status.success())
         };
         self.instances().iter().filter(|f| answers(f)).count()
@@ -183,10 +225,13 @@ impl Project {
     pub fn wait_for_managers(&self, count: usize, within: Duration) -> Duration {
         let began = Instant::now();
         let exact = || {
-            let total = self.status().and_then(|s| s["nodes"].as_array().map(Vec::len)).unwrap_or(0);
+            let total =
+                self.status().and_then(|s| s["nodes"].as_array().map(Vec::len)).unwrap_or(0);
             self.ready_managers() == count && total == count && self.answering() == count
         };
-        wait_until(within, &format!("{count} ready managers and no other node"), exact, || self.tell());
+        wait_until(within, &format!("{count} ready managers and no other node"), exact, || {
+            self.tell()
+        });
         began.elapsed()
     }
 }
@@ -195,17 +240,27 @@ impl Project {
     /// Checks that all acknowledged writes of [`Writing`] still exist.
     pub fn has_all(&self, acknowledged: &[String]) {
         assert!(!acknowledged.is_empty(), "no write was acknowledged");
-        let listed: Vec<serde_json::Value> = serde_json::from_str(&self.ok(&["kv", "ls", "w", "--json"])).expect("the output is JSON");
+        let listed: Vec<serde_json::Value> =
+            serde_json::from_str(&self.ok(&["kv", "ls", "w", "--json"]))
+                .expect("the output is JSON");
         for key in acknowledged {
-            let value = listed.iter().find(|entry| entry["key"] == **key).and_then(|entry| entry["value"].as_str());
-            assert_eq!(value, Some(&*format!("v{}", key[1..].parse::<u32>().expect("a number"))), "{key}");
+            let value = listed
+                .iter()
+                .find(|entry| entry["key"] == **key)
+                .and_then(|entry| entry["value"].as_str());
+            assert_eq!(
+                value,
+                Some(&*format!("v{}", key[1..].parse::<u32>().expect("a number"))),
+                "{key}"
+            );
         }
     }
 }
 
-/// A clock that counts sleeps of 10 ms. On an idle machine, this clock shows real time. On a busy machine, each sleep ends late, so the
-/// clock runs slow. The load delays the timers of the daemons by the same amount. So a duration measured with this clock does not depend on
-/// the machine's load.
+/// A clock that counts sleeps of 10 ms. On an idle machine, this clock shows real time. On a busy
+/// machine, each sleep ends late, so the clock runs slow. The load delays the timers of the daemons
+/// by the same amount. So a duration measured with this clock does not depend on the machine's
+/// load.
 struct Beat {
     count: Arc<AtomicU64>,
     stop: Arc<AtomicBool>,
@@ -241,9 +296,10 @@ impl Drop for Beat {
     }
 }
 
-/// A client that writes one key after the other and notes which writes were acknowledged. The client stops when this value is dropped, even
-/// if the test fails. Stopping matters because the client's thread holds a reference to the project, and the daemons run until the project
-/// is dropped.
+/// A client that writes one key after the other and notes which writes were acknowledged. The
+/// client stops when this value is dropped, even if the test fails. Stopping matters because the
+/// client's thread holds a reference to the project, and the daemons run until the project is
+/// dropped.
 pub struct Writing {
     stop: Arc<AtomicBool>,
     thread: Option<JoinHandle<(Vec<String>, Duration)>>,
@@ -268,7 +324,8 @@ impl Writing {
                     last = beat.now();
                     acknowledged.push(key);
                 }
-                // Each write starts a process. Without a pause, this client would take a whole core.
+                // Each write starts a process. Without a pause, this client would take a whole
+                // core.
                 std::thread::park_timeout(5 * BEAT);
             }
             (acknowledged, longest)
@@ -276,10 +333,15 @@ impl Writing {
         Writing { stop, thread: Some(thread) }
     }
 
-    /// Stops the client. Returns the acknowledged keys, and the longest time between two acknowledgements as `Beat` measures it.
+    /// Stops the client. Returns the acknowledged keys, and the longest time between two
+    /// acknowledgements as `Beat` measures it.
     pub fn end(mut self) -> (Vec<String>, Duration) {
         self.stop.store(true, Ordering::Relaxed);
-        self.thread.take().expect("the writer is stopped once").join().expect("the writer does not panic")
+        self.thread
+            .take()
+            .expect("the writer is stopped once")
+            .join()
+            .expect("the writer does not panic")
     }
 }
 
@@ -291,8 +353,8 @@ impl Drop for Writing {
 
 impl Drop for Project {
     fn drop(&mut self) {
-        // The test may leave the cluster in any state, so kill each daemon by its recorded process id. Do this three times, because a
-        // leader restarts nodes that have ended.
+        // The test may leave the cluster in any state, so kill each daemon by its recorded process
+        // id. Do this three times, because a leader restarts nodes that have ended.
         let addresses = self.addresses();
         for _ in 0..3 {
             for (_, pid) in self.running() {
@@ -315,10 +377,14 @@ pub fn kill(pid: u32) {
     kill_together(&[pid]);
 }
 
-/// Kills these processes all at once. If they were killed one by one, the surviving nodes could restart the first before the last is
-/// killed.
+/// Kills these processes all at once. If they were killed one by one, the surviving nodes could
+/// restart the first before the last is killed.
 pub fn kill_together(pids: &[u32]) {
-    let _ = Command::new("kill").arg("-9").args(pids.iter().map(u32::to_string)).stderr(Stdio::null()).status();
+    let _ = Command::new("kill")
+        .arg("-9")
+        .args(pids.iter().map(u32::to_string))
+        .stderr(Stdio::null())
+        .status();
 }
 
 pub fn is_running(pid: u32) -> bool {

@@ -1,7 +1,8 @@
 //! A TCP relay that can delay data and connect from a chosen source address.
 //!
-//! The tests need this relay because they run on kernels without netem (Linux's network delay emulator). A relay delays both directions of
-//! the connections that others make to a node. Connections that the node makes itself are not delayed. So Raft messages are slow in one
+//! The tests need this relay because they run on kernels without netem (Linux's network delay
+//! emulator). A relay delays both directions of the connections that others make to a node.
+//! Connections that the node makes itself are not delayed. So Raft messages are slow in one
 //! direction only, which is harder for the cluster than equal delays in both directions.
 
 use rustix::net::{AddressFamily, SocketType, bind, connect, socket};
@@ -20,8 +21,8 @@ use futures_lite::{AsyncReadExt, AsyncWriteExt, future};
 use smol::net::{TcpListener, TcpStream};
 
 const CHUNK_BYTES: usize = 16 * 1024;
-/// How many delayed chunks the relay buffers for each direction of a connection. When the buffer is full, the relay stops reading from the
-/// sender.
+/// How many delayed chunks the relay buffers for each direction of a connection. When the buffer is
+/// full, the relay stops reading from the sender.
 const CHUNKS_MAX: usize = 64;
 
 /// A relay. It keeps listening for as long as the test runs.
@@ -37,7 +38,8 @@ impl Relay {
         Relay::start_with(from, to, None)
     }
 
-    /// Starts a relay that forwards connections to `to`. The server at `to` sees them as coming from the loopback address `source`.
+    /// Starts a relay that forwards connections to `to`. The server at `to` sees them as coming
+    /// from the loopback address `source`.
     pub fn coming_from(source: IpAddr, to: &str) -> Relay {
         Relay::start_with(&format!("{source}:0"), to, Some(source))
     }
@@ -46,13 +48,15 @@ impl Relay {
         let delay_ms = Arc::new(AtomicU64::new(0));
         let listener = std::net::TcpListener::bind(from).expect("the address is free");
         let address = listener.local_addr().expect("the socket is bound").to_string();
-        let listener = TcpListener::from(Async::new(listener).expect("the socket accepts connections"));
+        let listener =
+            TcpListener::from(Async::new(listener).expect("the socket accepts connections"));
         let to = to.parse().expect("a valid address");
         let delay = delay_ms.clone();
         std::thread::spawn(move || {
             let executor = smol::LocalExecutor::new();
             future::block_on(executor.run(async {
-                // This loop ends only if the process has no free file descriptors. In that case the test fails too.
+                // This loop ends only if the process has no free file descriptors. In that case the
+                // test fails too.
                 while let Ok((near, _)) = listener.accept().await {
                     executor.spawn(pass(near, source, to, delay.clone())).detach();
                 }
@@ -67,8 +71,8 @@ impl Relay {
     }
 }
 
-/// Connects to `to` from the source address `source`. std has no function that sets the source address. This call blocks the thread, but on
-/// the loopback interface only for microseconds.
+/// Connects to `to` from the source address `source`. std has no function that sets the source
+/// address. This call blocks the thread, but on the loopback interface only for microseconds.
 ///
 /// # Errors
 /// Nothing listens at `to`.
@@ -85,7 +89,8 @@ async fn pass(near: TcpStream, source: Option<IpAddr>, to: SocketAddr, delay: Ar
         Some(source) => connect_from(source, to).and_then(Async::new).map(TcpStream::from),
         None => TcpStream::connect(to).await,
     };
-    // If nothing listens at the target address, close the caller's connection, as would happen without the relay.
+    // If nothing listens at the target address, close the caller's connection, as would happen
+    // without the relay.
     let Ok(far) = connected else { return };
     let (_, _) = (near.set_nodelay(true), far.set_nodelay(true));
     // When one side closes its connection, close the other one too.

@@ -42,7 +42,11 @@ impl Project {
     pub fn tasks(&self, service: &str) -> Vec<Task> {
         let status = self.status().unwrap_or_default();
         let services = status["services"].as_array().cloned().unwrap_or_default();
-        let tasks = services.iter().find(|s| s["name"] == service).and_then(|s| s["tasks"].as_array().cloned()).unwrap_or_default();
+        let tasks = services
+            .iter()
+            .find(|s| s["name"] == service)
+            .and_then(|s| s["tasks"].as_array().cloned())
+            .unwrap_or_default();
         let word = |value: &serde_json::Value| value.as_str().unwrap_or_default().to_owned();
         let one = |task: &serde_json::Value| Task {
             id: word(&task["id"]),
@@ -50,16 +54,24 @@ impl Project {
             state: word(&task["state"]),
             pid: task["pid"].as_u64().unwrap_or(0) as u32,
             address: word(&task["address"]),
-            port: task["ports"].as_object().and_then(|ports| ports.values().next()?.as_u64()).unwrap_or(0) as u16,
+            port: task["ports"]
+                .as_object()
+                .and_then(|ports| ports.values().next()?.as_u64())
+                .unwrap_or(0) as u16,
         };
-        tasks.iter().map(one).filter(|task| !matches!(task.state.as_str(), "stopping" | "exited" | "failed")).collect()
+        tasks
+            .iter()
+            .map(one)
+            .filter(|task| !matches!(task.state.as_str(), "stopping" | "exited" | "failed"))
+            .collect()
     }
 
     pub fn answering_tasks(&self, service: &str) -> Vec<Task> {
         self.tasks(service).into_iter().filter(Task::answers).collect()
     }
 
-    /// Waits until the service has exactly `count` tasks that should run, and all of them answer. Returns how long that took.
+    /// Waits until the service has exactly `count` tasks that should run, and all of them answer.
+    /// Returns how long that took.
     pub fn wait_for_tasks(&self, service: &str, count: usize, within: Duration) -> Duration {
         let began = Instant::now();
         let all = || {

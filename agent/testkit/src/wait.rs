@@ -2,11 +2,13 @@
 
 use std::time::{Duration, Instant};
 
-/// Time limit for one step of a healthy cluster. It is long enough even if load makes the machine ten times slower.
+/// Time limit for one step of a healthy cluster. It is long enough even if load makes the machine
+/// ten times slower.
 pub const BOUND: Duration = Duration::from_secs(200);
 
-/// Most conditions of [`wait_until`] run `disco`, some of them several times. The pause grows with the time that a look took, so that a
-/// waiting test leaves the cores to the others, above all on a busy machine.
+/// Most conditions of [`wait_until`] run `disco`, some of them several times. The pause grows with
+/// the time that a look took, so that a waiting test leaves the cores to the others, above all on a
+/// busy machine.
 fn pause_after(look: Duration) -> Duration {
     (4 * look).clamp(Duration::from_millis(100), Duration::from_secs(1))
 }
@@ -26,13 +28,19 @@ pub fn until<T>(what: &str, bound: Duration, mut look: impl FnMut() -> Option<T>
     }
 }
 
-/// How many times slower than an idle machine the test machine is allowed to be. Tests state how long a step takes on an idle machine, and
-/// [`wait_until`] multiplies that time by this factor. Tests print the durations that they measure, but make no assertions about them.
+/// How many times slower than an idle machine the test machine is allowed to be. Tests state how
+/// long a step takes on an idle machine, and [`wait_until`] multiplies that time by this factor.
+/// Tests print the durations that they measure, but make no assertions about them.
 pub const SLOWER: u32 = 10;
 
-/// Waits until the condition is true, for at most `within` times [`SLOWER`]. After that, it panics with a message that contains `what` and
-/// `explain()`.
-pub fn wait_until(within: Duration, what: &str, mut condition: impl FnMut() -> bool, explain: impl Fn() -> String) {
+/// Waits until the condition is true, for at most `within` times [`SLOWER`]. After that, it panics
+/// with a message that contains `what` and `explain()`.
+pub fn wait_until(
+    within: Duration,
+    what: &str,
+    mut condition: impl FnMut() -> bool,
+    explain: impl Fn() -> String,
+) {
     let within = within * SLOWER;
     let until = Instant::now() + within;
     loop {

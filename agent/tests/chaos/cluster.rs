@@ -1,4 +1,5 @@
-//! Starts the five daemons of the chaos test, injects faults, and detects when the cluster is healthy again.
+//! Starts the five daemons of the chaos test, injects faults, and detects when the cluster is
+//! healthy again.
 
 use crate::{
     NODES,
@@ -14,9 +15,11 @@ use std::{
 };
 use testkit::{daemon::Daemon, wait::until};
 
-/// Time limit for the cluster to be healthy after the last repair: ten times what docs/figures.md reports for an idle machine.
+/// Time limit for the cluster to be healthy after the last repair: ten times what docs/figures.md
+/// reports for an idle machine.
 pub const HEALTHY_WITHIN: Duration = Duration::from_secs(100);
-/// Time limit for one request to one node. A healthy node on a quiet machine answers in milliseconds.
+/// Time limit for one request to one node. A healthy node on a quiet machine answers in
+/// milliseconds.
 const PATIENCE: Duration = Duration::from_secs(2);
 /// Nodes that have their own small disk, which the test can fill.
 pub const SMALL_DISKS: [usize; 2] = [1, 2];
@@ -24,18 +27,17 @@ const FILLER: &str = "filler";
 /// Number of copies of the service `some`. The other service runs on every node.
 const SOME: usize = 3;
 
-/// Declares two services that only sleep. The argument of `sleep` contains our process id, so that the test can find their processes.
+/// Declares two services that only sleep. The argument of `sleep` contains our process id, so that
+/// the test can find their processes.
 fn cluster_js(managers: usize) -> String {
     let marker = marker();
-    format!(
-        "export async function init() {{
+    format!("export async function init() {{
             return new Cluster({{ name: 'chaos', provider: await LocalProvider.init({{ name: 'l' }}), managers: {managers} }});
         }}
         export function configure(cluster) {{
             cluster.service('everywhere', {{ command: ['sleep', '{marker}1'], replicas: 'every-node' }});
             cluster.service('some', {{ command: ['sleep', '{marker}2'], replicas: {SOME} }});
-        }}"
-    )
+        }}")
 }
 
 fn marker() -> String {
@@ -48,7 +50,9 @@ fn processes(argument: &str) -> BTreeSet<u32> {
     let pids = entries.filter_map(|entry| entry.file_name().to_str()?.parse::<u32>().ok());
     let has = |pid: &u32| {
         let line = std::fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
-        line.split(|byte| *byte == 0).nth(1).is_some_and(|word| word.starts_with(argument.as_bytes()))
+        line.split(|byte| *byte == 0)
+            .nth(1)
+            .is_some_and(|word| word.starts_with(argument.as_bytes()))
     };
     pids.filter(has).collect()
 }
@@ -65,23 +69,37 @@ pub struct Cluster {
 impl Cluster {
     /// Starts five nodes, `managers` of which are managers, and waits until all tasks run.
     pub fn form(ground: Ground, managers: usize) -> Cluster {
-        let mut cluster = Cluster { ground, managers, nodes: Vec::new(), stopped: vec![false; NODES], mounted: Vec::new() };
+        let mut cluster = Cluster {
+            ground,
+            managers,
+            nodes: Vec::new(),
+            stopped: vec![false; NODES],
+            mounted: Vec::new(),
+        };
         cluster.add("originate = true\ncluster_name = \"chaos\"\n");
         cluster.nodes[0].until("the node leads", |status| status.leader.is_some());
         let seats = v1::ConfigureRequest { managers: Some(managers as u32), ..Default::default() };
-        cluster.nodes[0].write(v1::write_request::Op::Configure(seats)).expect("the leader answers");
+        cluster.nodes[0]
+            .write(v1::write_request::Op::Configure(seats))
+            .expect("the leader answers");
         for _ in 1..NODES {
             let token = cluster.nodes[0].token("manager");
             let seed = cluster.ground.advertised(0);
             cluster.add(&format!("token = \"{token}\"\nseeds = [\"{seed}\"]\n"));
         }
-        let whole = |status: &v1::Status| status.nodes.iter().filter(|n| n.state == "ready").count() == NODES;
-        cluster.nodes[0]
-            .until("all managers vote", |status| whole(status) && status.voters.len() == managers && status.learners.is_empty());
+        let whole = |status: &v1::Status| {
+            status.nodes.iter().filter(|n| n.state == "ready").count() == NODES
+        };
+        cluster.nodes[0].until("all managers vote", |status| {
+            whole(status) && status.voters.len() == managers && status.learners.is_empty()
+        });
         let files = [("cluster.js".to_owned(), cluster_js(managers))].into();
-        cluster.nodes[0].write(v1::write_request::Op::ModulesPut(v1::ModulesPut { files })).expect("the leader answers");
         cluster.nodes[0]
-            .until("the tasks run", |status| status.services.len() == 2 && status.services.iter().all(|s| s.running == s.desired));
+            .write(v1::write_request::Op::ModulesPut(v1::ModulesPut { files }))
+            .expect("the leader answers");
+        cluster.nodes[0].until("the tasks run", |status| {
+            status.services.len() == 2 && status.services.iter().all(|s| s.running == s.desired)
+        });
         cluster
     }
 
@@ -104,7 +122,8 @@ impl Cluster {
             }
             if began.elapsed() > HEALTHY_WITHIN {
                 return Err(format!(
-                    "{HEALTHY_WITHIN:?} after the cluster became healthy, {everywhere} of {NODES} and {some} of {SOME} tasks are running"
+                    "{HEALTHY_WITHIN:?} after the cluster became healthy, {everywhere} of {NODES} \
+                     and {some} of {SOME} tasks are running"
                 ));
             }
             std::thread::park_timeout(Duration::from_millis(20));
@@ -116,7 +135,8 @@ impl Cluster {
         let address = self.ground.address(node);
         let advertised = self.ground.advertised(node);
         let config = format!("name = \"{}\"\n{config}", Cluster::name(node));
-        let mut daemon = Daemon::placed(&address, &advertised, Some(self.ground.namespace(node)), &config);
+        let mut daemon =
+            Daemon::placed(&address, &advertised, Some(self.ground.namespace(node)), &config);
         if SMALL_DISKS.contains(&node) {
             std::fs::create_dir(daemon.data()).expect("the folder is new");
             self.ground.mount_disk(&daemon.data());
@@ -134,7 +154,8 @@ impl Cluster {
         format!("n{}", node + 1)
     }
 
-    /// The path of the node's control socket. This socket works during a network partition too, because it does not use the network.
+    /// The path of the node's control socket. This socket works during a network partition too,
+    /// because it does not use the network.
     pub fn door(&self, node: usize) -> PathBuf {
         self.nodes[node].data().join("control.sock")
     }
@@ -166,7 +187,12 @@ impl Cluster {
     /// Sends SIGTERM and waits until the process has ended.
     pub fn ask_to_end(&mut self, node: usize) {
         let status = self.nodes[node].stop();
-        assert!(status.success(), "{} did not stop cleanly ({status}):\n{}", Cluster::name(node), self.log(node));
+        assert!(
+            status.success(),
+            "{} did not stop cleanly ({status}):\n{}",
+            Cluster::name(node),
+            self.log(node)
+        );
     }
 
     pub fn is_running(&mut self, node: usize) -> bool {
@@ -186,14 +212,18 @@ impl Cluster {
     }
 
     fn signal(&self, node: usize, signal: &str) {
-        let status = Command::new("kill").args([signal, &self.nodes[node].pid().to_string()]).status().expect("kill(1) exists");
+        let status = Command::new("kill")
+            .args([signal, &self.nodes[node].pid().to_string()])
+            .status()
+            .expect("kill(1) exists");
         assert!(status.success(), "`kill {signal}` failed");
     }
 
     /// Fills the node's disk to the last byte.
     pub fn fill_disk(&self, node: usize) {
         use std::io::Write;
-        let mut filler = std::fs::File::create(self.nodes[node].data().join(FILLER)).expect("a file name needs no space on a tmpfs");
+        let mut filler = std::fs::File::create(self.nodes[node].data().join(FILLER))
+            .expect("a file name needs no space on a tmpfs");
         for block in [64 * 1024, 512, 1] {
             while filler.write_all(&vec![7; block]).is_ok() {}
         }
@@ -212,7 +242,8 @@ impl Cluster {
         }
     }
 
-    /// Repairs all faults. The time that the cluster takes to become healthy is measured from the end of this call.
+    /// Repairs all faults. The time that the cluster takes to become healthy is measured from the
+    /// end of this call.
     pub fn heal(&mut self) {
         self.ground.cut(&Cuts::new());
         for node in self.ground.relayed() {
@@ -225,8 +256,9 @@ impl Cluster {
         }
     }
 
-    /// Waits until the cluster is healthy and returns how long that took. Healthy means that every manager reaches a majority, all nodes
-    /// are ready, all managers vote, and there are no problems.
+    /// Waits until the cluster is healthy and returns how long that took. Healthy means that every
+    /// manager reaches a majority, all nodes are ready, all managers vote, and there are no
+    /// problems.
     ///
     /// # Errors
     /// The cluster is not healthy within [`HEALTHY_WITHIN`].
@@ -234,10 +266,14 @@ impl Cluster {
         let began = Instant::now();
         for node in 0..NODES {
             while let Err(why) = self.is_well(node) {
-                // A node whose disk was full may have begun to stop before the repair, and may end only now. Start it again.
+                // A node whose disk was full may have begun to stop before the repair, and may end
+                // only now. Start it again.
                 (0..NODES).for_each(|ended| self.start(ended));
                 if began.elapsed() > HEALTHY_WITHIN {
-                    return Err(format!("not healthy {HEALTHY_WITHIN:?} after the last repair: {} says {why}", Cluster::name(node)));
+                    return Err(format!(
+                        "not healthy {HEALTHY_WITHIN:?} after the last repair: {} says {why}",
+                        Cluster::name(node)
+                    ));
                 }
                 std::thread::park_timeout(Duration::from_millis(20));
             }
@@ -248,26 +284,45 @@ impl Cluster {
     fn is_well(&self, node: usize) -> Result<(), String> {
         let status = match wire::status(&self.door(node), PATIENCE) {
             Ok(status) => status,
-            // This refusal shows that the worker runs and knows the leader. Whether the worker is ready is checked in the managers' status.
-            Err(refused) if self.managers < NODES && refused.message().contains("this node is a worker; ask the leader") => return Ok(()),
+            // This refusal shows that the worker runs and knows the leader. Whether the worker is
+            // ready is checked in the managers' status.
+            Err(refused)
+                if self.managers < NODES
+                    && refused.message().contains("this node is a worker; ask the leader") =>
+            {
+                return Ok(());
+            }
             Err(refused) => return Err(refused.to_string()),
         };
-        let unready: Vec<String> =
-            status.nodes.iter().filter(|n| n.state != "ready").map(|n| format!("{} is {}", n.name, n.state)).collect();
+        let unready: Vec<String> = status
+            .nodes
+            .iter()
+            .filter(|n| n.state != "ready")
+            .map(|n| format!("{} is {}", n.name, n.state))
+            .collect();
         if status.leader.is_none() || !unready.is_empty() || !status.problems.is_empty() {
             return Err(format!("leader {:?}, {unready:?}, {:?}", status.leader, status.problems));
         }
-        if status.nodes.len() != NODES || status.voters.len() != self.managers || !status.learners.is_empty() {
-            return Err(format!("{} nodes, {} voters, {} learners", status.nodes.len(), status.voters.len(), status.learners.len()));
+        if status.nodes.len() != NODES
+            || status.voters.len() != self.managers
+            || !status.learners.is_empty()
+        {
+            return Err(format!(
+                "{} nodes, {} voters, {} learners",
+                status.nodes.len(),
+                status.voters.len(),
+                status.learners.len()
+            ));
         }
         Ok(())
     }
 
-    /// Waits until all managers have applied the same entries, and compares their states. The caller must ensure that no client writes
-    /// during the call.
+    /// Waits until all managers have applied the same entries, and compares their states. The
+    /// caller must ensure that no client writes during the call.
     ///
     /// # Errors
-    /// Two managers have different states at the same index, or the managers do not all reach the same index within [`HEALTHY_WITHIN`].
+    /// Two managers have different states at the same index, or the managers do not all reach the
+    /// same index within [`HEALTHY_WITHIN`].
     pub fn agree(&self) -> Result<(), String> {
         let began = Instant::now();
         loop {
@@ -278,10 +333,15 @@ impl Cluster {
             let at = |m: &v1::Member| (m.applied, m.digest);
             for (this, that) in members.iter().zip(members.iter().skip(1)) {
                 if this.applied == that.applied && this.digest != that.digest {
-                    return Err(format!("the managers' states differ at index {}: {members:?}", this.applied));
+                    return Err(format!(
+                        "the managers' states differ at index {}: {members:?}",
+                        this.applied
+                    ));
                 }
             }
-            if members.len() == self.managers && members.iter().all(|member| at(member) == at(&members[0])) {
+            if members.len() == self.managers
+                && members.iter().all(|member| at(member) == at(&members[0]))
+            {
                 return Ok(());
             }
             if began.elapsed() > HEALTHY_WITHIN {

@@ -1,5 +1,5 @@
-//! Chooses random faults from a seed. A `Plan` holds the faults of one round. The plan identifies the target nodes by role (leader or
-//! follower), because different runs elect different leaders.
+//! Chooses random faults from a seed. A `Plan` holds the faults of one round. The plan identifies
+//! the target nodes by role (leader or follower), because different runs elect different leaders.
 
 use crate::{
     NODES,
@@ -9,8 +9,8 @@ use crate::{
 };
 use std::{fmt, time::Duration};
 
-/// If a node is silent for less than this time, the cluster does not move its tasks. The cluster counts a node as lost after 5 s and moves
-/// its tasks 5 s later. One second is left as a margin.
+/// If a node is silent for less than this time, the cluster does not move its tasks. The cluster
+/// counts a node as lost after 5 s and moves its tasks 5 s later. One second is left as a margin.
 const TASKS_STAY: Duration = Duration::from_secs(9);
 
 /// The target of a fault.
@@ -25,7 +25,10 @@ impl Whom {
     fn node(self, leader: usize) -> usize {
         match self {
             Whom::Leader => leader,
-            Whom::Follower(place) => (0..NODES).filter(|node| *node != leader).nth(place).expect("four nodes are not the leader"),
+            Whom::Follower(place) => (0..NODES)
+                .filter(|node| *node != leader)
+                .nth(place)
+                .expect("four nodes are not the leader"),
         }
     }
 }
@@ -129,15 +132,17 @@ impl Plan {
         let next = rng.below(5) as usize;
         let delay_ms = 20 + rng.below(480);
         let mut strikes = vec![Strike { kind, whom, other, delay_ms }];
-        // Sometimes add a second fault, but only if the first one affects a single node. That way, at least three nodes stay unaffected.
+        // Sometimes add a second fault, but only if the first one affects a single node. That way,
+        // at least three nodes stay unaffected.
         let next = [Kind::Kill, Kind::Term, Kind::Stop, Kind::Slow, Kind::FillDisk][next];
         if twice && kind.strikes_one() && next != kind {
             strikes.push(Strike { kind: next, whom: other, other: whom, delay_ms });
         }
-        // A silent node counts as lost after 5 s, and its tasks move after 10 s. Choose durations on both sides of 5 s, and sometimes above
-        // 10 s.
+        // A silent node counts as lost after 5 s, and its tasks move after 10 s. Choose durations
+        // on both sides of 5 s, and sometimes above 10 s.
         let long = match rng.below(24) {
-            // A lost voter keeps its seat for half a minute. Then a worker takes the seat, if there is one.
+            // A lost voter keeps its seat for half a minute. Then a worker takes the seat, if there
+            // is one.
             0 if managers < NODES => 32_000,
             8 | 16 | 0 => 4_000,
             _ => 0,
@@ -162,7 +167,8 @@ impl Plan {
 
     /// Injects the faults. Returns the names of the affected nodes.
     pub fn strike(&self, cluster: &mut Cluster, leader: usize) -> String {
-        let told: Vec<String> = self.strikes.iter().map(|strike| strike.strike(cluster, leader)).collect();
+        let told: Vec<String> =
+            self.strikes.iter().map(|strike| strike.strike(cluster, leader)).collect();
         told.join(" and ")
     }
 }
@@ -178,17 +184,22 @@ impl Strike {
             Kind::KillAll => (0..NODES).for_each(|node| cluster.kill(node)),
             Kind::Term => cluster.ask_to_end(node),
             Kind::Stop => cluster.stop(node),
-            Kind::Isolate => cluster.ground.cut(&rest(node).flat_map(|other| [(node, other), (other, node)]).collect()),
+            Kind::Isolate => cluster
+                .ground
+                .cut(&rest(node).flat_map(|other| [(node, other), (other, node)]).collect()),
             Kind::Deafen => cluster.ground.cut(&rest(node).map(|other| (other, node)).collect()),
             Kind::Mute => cluster.ground.cut(&rest(node).map(|other| (node, other)).collect()),
             Kind::Split => {
                 let side = |n: usize| n == node || n == other;
                 let pairs = (0..NODES).flat_map(|from| (0..NODES).map(move |to| (from, to)));
-                cluster.ground.cut(&pairs.filter(|(from, to)| side(*from) != side(*to)).collect::<Cuts>());
+                cluster
+                    .ground
+                    .cut(&pairs.filter(|(from, to)| side(*from) != side(*to)).collect::<Cuts>());
             }
             Kind::Part => cluster.ground.cut(&Cuts::from([(node, other), (other, node)])),
             Kind::Slow => {
-                let slow = cluster.ground.relayed().nth(node % 2).expect("two nodes are behind a relay");
+                let slow =
+                    cluster.ground.relayed().nth(node % 2).expect("two nodes are behind a relay");
                 cluster.ground.delay(slow, self.delay_ms);
                 return tell(slow, leader);
             }
@@ -200,7 +211,9 @@ impl Strike {
         }
         match self.kind {
             Kind::KillAll => "all".to_owned(),
-            Kind::KillTwo | Kind::Split | Kind::Part => format!("{} and {}", tell(node, leader), tell(other, leader)),
+            Kind::KillTwo | Kind::Split | Kind::Part => {
+                format!("{} and {}", tell(node, leader), tell(other, leader))
+            }
             _ => tell(node, leader),
         }
     }

@@ -1,10 +1,13 @@
-//! The chaos test: five real daemons are cut off, stopped, killed and slowed down, and their disks are filled.
+//! The chaos test: five real daemons are cut off, stopped, killed and slowed down, and their disks
+//! are filled.
 //!
-//! `cargo test --test chaos -- [--rounds N] [--minutes M] [--seed N] [--managers 3|5] [--play WORDS]`
-//! With three managers, the other two nodes are workers, and one of these workers is promoted when a manager is lost. With five
-//! managers, which is the default, the test first runs fixed scenarios, called plays (`plays.rs`). In both cases it then runs rounds of
-//! random faults, which are chosen from the seed. After each round, every acknowledged write must exist, the managers' states must be
-//! equal, and the cluster must be healthy in time. The same seed gives the same order of faults, but not the same timing.
+//! `cargo test --test chaos -- [--rounds N] [--minutes M] [--seed N] [--managers 3|5] [--play
+//! WORDS]` With three managers, the other two nodes are workers, and one of these workers is
+//! promoted when a manager is lost. With five managers, which is the default, the test first runs
+//! fixed scenarios, called plays (`plays.rs`). In both cases it then runs rounds of random faults,
+//! which are chosen from the seed. After each round, every acknowledged write must exist, the
+//! managers' states must be equal, and the cluster must be healthy in time. The same seed gives the
+//! same order of faults, but not the same timing.
 
 mod cluster;
 mod faults;
@@ -49,23 +52,36 @@ fn main() -> ExitCode {
     if let Some(code) = ground::enter() {
         return code;
     }
-    let seed = args.seed.unwrap_or_else(|| SystemTime::now().duration_since(UNIX_EPOCH).map_or(1, |since| since.as_secs()));
+    let seed = args.seed.unwrap_or_else(|| {
+        SystemTime::now().duration_since(UNIX_EPOCH).map_or(1, |since| since.as_secs())
+    });
     println!("seed {seed}");
     let managers = args.managers.map_or(NODES, |managers| managers as usize);
     let mut cluster = Cluster::form(Ground::prepare(), managers);
     let writers = Writers::start(&cluster);
-    let played = if managers == NODES { plays::run(&mut cluster, &writers, args.play.as_deref()) } else { Ok(()) };
+    let played = if managers == NODES {
+        plays::run(&mut cluster, &writers, args.play.as_deref())
+    } else {
+        Ok(())
+    };
     match played.and_then(|()| random(&args, seed, &mut cluster, &writers)) {
         Ok(()) => ExitCode::SUCCESS,
         Err(why) => {
             for node in 0..NODES {
                 let log = cluster.log(node);
                 let lines: Vec<&str> = log.lines().collect();
-                eprintln!("---- the end of the log of {}:\n{}", Cluster::name(node), lines[lines.len().saturating_sub(20)..].join("\n"));
+                eprintln!(
+                    "---- the end of the log of {}:\n{}",
+                    Cluster::name(node),
+                    lines[lines.len().saturating_sub(20)..].join("\n")
+                );
             }
             eprintln!("error: {why}");
             let length = args.rounds.map_or(String::new(), |rounds| format!(" --rounds {rounds}"));
-            eprintln!("seed {seed}: cargo test --workspace --test chaos -- --seed {seed} --managers {managers}{length}");
+            eprintln!(
+                "seed {seed}: cargo test --workspace --test chaos -- --seed {seed} --managers \
+                 {managers}{length}"
+            );
             ExitCode::FAILURE
         }
     }
@@ -92,7 +108,8 @@ fn random(args: &Args, seed: u64, cluster: &mut Cluster, writers: &Writers) -> R
             break;
         }
         let plan = Plan::draw(&mut rng, cluster.managers());
-        let (whom, seen) = rounds::play(&plan, cluster, writers).map_err(|why| format!("round {round}, {plan}: {why}"))?;
+        let (whom, seen) = rounds::play(&plan, cluster, writers)
+            .map_err(|why| format!("round {round}, {plan}: {why}"))?;
         println!(
             "round {round}: {plan}: {whom}; {} writes, longest pause {:.2?}, healthy after {:.2?}",
             seen.told.acknowledged, seen.told.pause, seen.healthy_after
@@ -109,7 +126,8 @@ fn parse(mut words: impl Iterator<Item = String>) -> Result<Args, String> {
     let mut args = Args::default();
     while let Some(word) = words.next() {
         let mut value = || words.next().ok_or_else(|| format!("{word} needs a value"));
-        let number = |text: String| text.parse::<u64>().map_err(|_| format!("`{text}` is not a number"));
+        let number =
+            |text: String| text.parse::<u64>().map_err(|_| format!("`{text}` is not a number"));
         match word.as_str() {
             "--rounds" => args.rounds = Some(number(value()?)?),
             "--minutes" => args.minutes = Some(number(value()?)?),

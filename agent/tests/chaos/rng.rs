@@ -1,4 +1,5 @@
-//! A pseudo-random number generator, which returns the same numbers for the same seed: SplitMix64 (Steele, Lea, Flood, 2014).
+//! A pseudo-random number generator, which returns the same numbers for the same seed: SplitMix64
+//! (Steele, Lea, Flood, 2014).
 
 pub struct Rng(pub u64);
 

@@ -1,5 +1,5 @@
-//! Runs one round of the chaos test: injects faults while clients write, repairs the faults, and checks the cluster. This file also adds up
-//! the results of all rounds.
+//! Runs one round of the chaos test: injects faults while clients write, repairs the faults, and
+//! checks the cluster. This file also adds up the results of all rounds.
 
 use crate::{
     cluster::Cluster,
@@ -17,11 +17,16 @@ pub struct Seen {
     pub healthy_after: Duration,
 }
 
-/// Injects the plan's faults, waits, repairs them, and checks the cluster. Returns the affected nodes and the measurements.
+/// Injects the plan's faults, waits, repairs them, and checks the cluster. Returns the affected
+/// nodes and the measurements.
 ///
 /// # Errors
 /// The first check that fails.
-pub fn play(plan: &Plan, cluster: &mut Cluster, writers: &Writers) -> Result<(String, Seen), String> {
+pub fn play(
+    plan: &Plan,
+    cluster: &mut Cluster,
+    writers: &Writers,
+) -> Result<(String, Seen), String> {
     let leader = cluster.leader();
     let before = cluster.copies();
     writers.resume();
@@ -32,9 +37,12 @@ pub fn play(plan: &Plan, cluster: &mut Cluster, writers: &Writers) -> Result<(St
     let healed = struck.elapsed();
     let seen = look(cluster, writers)?;
     let after = cluster.copies();
-    // Use the measured duration, not the planned one, because on a busy machine the test repairs the faults later than planned.
+    // Use the measured duration, not the planned one, because on a busy machine the test repairs
+    // the faults later than planned.
     if Plan::leaves_tasks(healed + seen.healthy_after) && after != before {
-        return Err(format!("tasks were restarted or moved: processes {before:?} became {after:?}"));
+        return Err(format!(
+            "tasks were restarted or moved: processes {before:?} became {after:?}"
+        ));
     }
     Ok((whom, seen))
 }
@@ -47,8 +55,8 @@ pub fn outlast(time: Duration) {
     }
 }
 
-/// After the repair, checks that the cluster becomes healthy in time, has lost no write, has the same state on all managers, and runs each
-/// task once.
+/// After the repair, checks that the cluster becomes healthy in time, has lost no write, has the
+/// same state on all managers, and runs each task once.
 ///
 /// # Errors
 /// The first check that fails.
@@ -57,7 +65,8 @@ pub fn look(cluster: &mut Cluster, writers: &Writers) -> Result<Seen, String> {
     let told = writers.rest()?;
     cluster.agree()?;
     cluster.until_each_task_runs_once()?;
-    // Reading from one node is enough, because `agree` has shown that all managers have the same state.
+    // Reading from one node is enough, because `agree` has shown that all managers have the same
+    // state.
     writers.compare(cluster.leader())?;
     Ok(Seen { told, healthy_after })
 }
@@ -67,14 +76,21 @@ pub struct Summary {
     began: Instant,
     kinds: BTreeMap<&'static str, u64>,
     acknowledged: u64,
-    /// Each round's longest pause between two acknowledged writes. Only rounds in which a majority stayed connected are included.
+    /// Each round's longest pause between two acknowledged writes. Only rounds in which a majority
+    /// stayed connected are included.
     pauses: Vec<Duration>,
     healthy: Vec<Duration>,
 }
 
 impl Summary {
     pub fn new() -> Summary {
-        Summary { began: Instant::now(), kinds: BTreeMap::new(), acknowledged: 0, pauses: Vec::new(), healthy: Vec::new() }
+        Summary {
+            began: Instant::now(),
+            kinds: BTreeMap::new(),
+            acknowledged: 0,
+            pauses: Vec::new(),
+            healthy: Vec::new(),
+        }
     }
 
     pub fn add(&mut self, plan: &Plan, managers: usize, seen: &Seen) {
@@ -93,9 +109,14 @@ impl Summary {
     }
 
     pub fn print(&self) {
-        let kinds: Vec<String> = self.kinds.iter().map(|(kind, count)| format!("{kind} {count}")).collect();
+        let kinds: Vec<String> =
+            self.kinds.iter().map(|(kind, count)| format!("{kind} {count}")).collect();
         println!();
-        println!("rounds           {} in {:.0} s", self.rounds(), self.began.elapsed().as_secs_f64());
+        println!(
+            "rounds           {} in {:.0} s",
+            self.rounds(),
+            self.began.elapsed().as_secs_f64()
+        );
         println!("kinds            {}", kinds.join(", "));
         println!("writes           {} acknowledged, 0 lost", self.acknowledged);
         println!("longest pause    {} (while there was a majority)", tell(&self.pauses));
@@ -106,6 +127,16 @@ impl Summary {
 fn tell(times: &[Duration]) -> String {
     let mut sorted = times.to_vec();
     sorted.sort();
-    let at = |part: usize| sorted.get((sorted.len() * part / 100).min(sorted.len().saturating_sub(1))).copied().unwrap_or_default();
-    format!("p50 {:.2} s, p90 {:.2} s, max {:.2} s", at(50).as_secs_f64(), at(90).as_secs_f64(), at(100).as_secs_f64())
+    let at = |part: usize| {
+        sorted
+            .get((sorted.len() * part / 100).min(sorted.len().saturating_sub(1)))
+            .copied()
+            .unwrap_or_default()
+    };
+    format!(
+        "p50 {:.2} s, p90 {:.2} s, max {:.2} s",
+        at(50).as_secs_f64(),
+        at(90).as_secs_f64(),
+        at(100).as_secs_f64()
+    )
 }

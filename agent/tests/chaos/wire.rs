@@ -52,13 +52,18 @@ pub fn value(door: &Path, key: &str, within: Duration) -> Result<Option<Vec<u8>>
     }
 }
 
-/// All keys with this prefix, confirmed by a majority. The keys are read page by page, so the caller must ensure that no client writes
-/// during the call.
+/// All keys with this prefix, confirmed by a majority. The keys are read page by page, so the
+/// caller must ensure that no client writes during the call.
 pub fn keys(door: &Path, prefix: &str, within: Duration) -> Result<Vec<(String, Vec<u8>)>, Status> {
     let mut found: Vec<(String, Vec<u8>)> = Vec::new();
     loop {
         let after = found.last().map_or_else(String::new, |(key, _)| key.clone());
-        match read(door, false, Query::KvList(v1::KvList { prefix: prefix.into(), after, limit: 500 }), within)? {
+        match read(
+            door,
+            false,
+            Query::KvList(v1::KvList { prefix: prefix.into(), after, limit: 500 }),
+            within,
+        )? {
             Reply::KvPage(page) => {
                 found.extend(page.entries.into_iter().map(|entry| (entry.key, entry.value)));
                 if !page.more {

@@ -1,7 +1,8 @@
 //! Clients that write continuously, one for each node, and a ledger of all acknowledged writes.
 //!
-//! A writer repeats a write under the same request id until it is acknowledged. So when the writers have paused, no write has an unknown
-//! outcome, and the key-value store must hold exactly the keys in the ledger.
+//! A writer repeats a write under the same request id until it is acknowledged. So when the writers
+//! have paused, no write has an unknown outcome, and the key-value store must hold exactly the keys
+//! in the ledger.
 
 use crate::{
     NODES,
@@ -27,16 +28,18 @@ use testkit::{daemon::block_on, wait::until};
 
 /// Pause between two writes of one writer, so that the disk has time for other work.
 const PACE: Duration = Duration::from_millis(40);
-/// How long a writer waits for an answer before it repeats the write. This is longer than a node's own time limit for a request.
+/// How long a writer waits for an answer before it repeats the write. This is longer than a node's
+/// own time limit for a request.
 const REPEAT_AFTER: Duration = Duration::from_secs(13);
 /// Like `REPEAT_AFTER`, but for a writer that can try another node next.
 const KNOCK_ELSEWHERE_AFTER: Duration = Duration::from_secs(3);
 const REFUSED_PAUSE: Duration = Duration::from_millis(20);
-/// Number of keys that a writer keeps in the store. If there are more, the writer deletes its oldest key after each write.
+/// Number of keys that a writer keeps in the store. If there are more, the writer deletes its
+/// oldest key after each write.
 const KEYS_KEPT: u64 = 500;
 
-/// Records the keys that must be in the store (their write was acknowledged, and they have not been deleted since). Also records the timing
-/// of the acknowledgements.
+/// Records the keys that must be in the store (their write was acknowledged, and they have not been
+/// deleted since). Also records the timing of the acknowledgements.
 pub struct Ledger {
     keys: BTreeMap<String, Vec<u8>>,
     acknowledged: u64,
@@ -73,7 +76,12 @@ pub struct Writers {
 impl Writers {
     /// Starts the writers. They stay paused until [`Writers::resume`] is called.
     pub fn start(cluster: &Cluster) -> Writers {
-        let ledger = Ledger { keys: BTreeMap::new(), acknowledged: 0, last: Instant::now(), longest: Duration::ZERO };
+        let ledger = Ledger {
+            keys: BTreeMap::new(),
+            acknowledged: 0,
+            last: Instant::now(),
+            longest: Duration::ZERO,
+        };
         let doors: Vec<PathBuf> = (0..NODES).map(|node| cluster.door(node)).collect();
         let mut writers = Writers {
             ledger: Arc::new(Mutex::new(ledger)),
@@ -123,7 +131,10 @@ impl Writers {
         let asked = Instant::now();
         while self.busy.load(Ordering::SeqCst) > 0 {
             if asked.elapsed() > HEALTHY_WITHIN {
-                return Err(format!("the cluster is healthy, but did not acknowledge a write within {HEALTHY_WITHIN:?}"));
+                return Err(format!(
+                    "the cluster is healthy, but did not acknowledge a write within \
+                     {HEALTHY_WITHIN:?}"
+                ));
             }
             std::thread::park_timeout(Duration::from_millis(5));
         }
@@ -134,19 +145,31 @@ impl Writers {
     /// Reads the key-value store through `node`, and compares it with the ledger.
     ///
     /// # Errors
-    /// The error lists the first few keys that were lost or changed, and the first few deleted keys that have reappeared.
+    /// The error lists the first few keys that were lost or changed, and the first few deleted keys
+    /// that have reappeared.
     pub fn compare(&self, node: usize) -> Result<(), String> {
-        let found =
-            wire::keys(&self.doors[node], "chaos/", HEALTHY_WITHIN).map_err(|status| format!("the keys cannot be read: {status}"))?;
+        let found = wire::keys(&self.doors[node], "chaos/", HEALTHY_WITHIN)
+            .map_err(|status| format!("the keys cannot be read: {status}"))?;
         let found: BTreeMap<String, Vec<u8>> = found.into_iter().collect();
         let ledger = self.ledger.lock().expect("no writer panics");
-        let lost: Vec<&String> = ledger.keys.iter().filter(|(key, value)| found.get(*key) != Some(value)).map(|(key, _)| key).collect();
-        let surplus: Vec<&String> = found.keys().filter(|key| !ledger.keys.contains_key(*key)).collect();
+        let lost: Vec<&String> = ledger
+            .keys
+            .iter()
+            .filter(|(key, value)| found.get(*key) != Some(value))
+            .map(|(key, _)| key)
+            .collect();
+        let surplus: Vec<&String> =
+            found.keys().filter(|key| !ledger.keys.contains_key(*key)).collect();
         if lost.is_empty() && surplus.is_empty() {
             return Ok(());
         }
-        let some = |keys: &[&String]| format!("{} ({:?} …)", keys.len(), &keys[..keys.len().min(5)]);
-        Err(format!("acknowledged writes lost: {}; deleted keys that are back: {}", some(&lost), some(&surplus)))
+        let some =
+            |keys: &[&String]| format!("{} ({:?} …)", keys.len(), &keys[..keys.len().min(5)]);
+        Err(format!(
+            "acknowledged writes lost: {}; deleted keys that are back: {}",
+            some(&lost),
+            some(&surplus)
+        ))
     }
 }
 
@@ -163,7 +186,8 @@ impl Drop for Writers {
 struct Writer {
     node: usize,
     doors: Vec<PathBuf>,
-    /// Whether the writer uses only its own node. Otherwise it tries the next node after a failure, as `disco` does.
+    /// Whether the writer uses only its own node. Otherwise it tries the next node after a failure,
+    /// as `disco` does.
     pinned: bool,
     ledger: Arc<Mutex<Ledger>>,
     resting: Arc<AtomicBool>,
@@ -174,12 +198,15 @@ struct Writer {
 impl Writer {
     fn work(&self) {
         block_on(async |spawner| {
-            let open = |door: &PathBuf| Channel::unix(spawner.clone(), door.clone(), wire::limits(self.patience()));
+            let open = |door: &PathBuf| {
+                Channel::unix(spawner.clone(), door.clone(), wire::limits(self.patience()))
+            };
             let channels: Vec<Channel> = self.doors.iter().map(open).collect();
             let mut sequence = 0;
             let mut turn = 0u64;
             while !self.ended.load(Ordering::SeqCst) {
-                // Count this writer as busy before reading `resting`. Otherwise `rest` could see no busy writer while a write begins.
+                // Count this writer as busy before reading `resting`. Otherwise `rest` could see no
+                // busy writer while a write begins.
                 self.busy.fetch_add(1, Ordering::SeqCst);
                 if self.resting.load(Ordering::SeqCst) {
                     self.busy.fetch_sub(1, Ordering::SeqCst);
@@ -190,12 +217,20 @@ impl Writer {
                 let value = format!("{turn} by {}", Cluster::name(self.node)).into_bytes();
                 let set = Op::KvSet(v1::KvSet { key: key.clone(), value: value.clone() });
                 if self.until_acknowledged(&channels, &mut sequence, set).await {
-                    self.ledger.lock().expect("no thread panics with this lock").keys.insert(key, value);
+                    self.ledger
+                        .lock()
+                        .expect("no thread panics with this lock")
+                        .keys
+                        .insert(key, value);
                 }
                 if let Some(oldest) = turn.checked_sub(KEYS_KEPT).map(|turn| self.key(turn)) {
                     let delete = Op::KvDelete(v1::KvDelete { key: oldest.clone() });
                     if self.until_acknowledged(&channels, &mut sequence, delete).await {
-                        self.ledger.lock().expect("no thread panics with this lock").keys.remove(&oldest);
+                        self.ledger
+                            .lock()
+                            .expect("no thread panics with this lock")
+                            .keys
+                            .remove(&oldest);
                     }
                 }
                 self.busy.fetch_sub(1, Ordering::SeqCst);

@@ -1,4 +1,5 @@
-//! Tests with real daemons: administrators get a certificate, are listed, renew it, and are revoked.
+//! Tests with real daemons: administrators get a certificate, are listed, renew it, and are
+//! revoked.
 
 use futures_lite::future::or;
 use proto::{Channel, Spawner, v1};
@@ -10,7 +11,8 @@ use testkit::{
 };
 use tonic::{Code, Status};
 
-/// Time limit after a revocation: by then, every node that can reach a majority must refuse the revoked administrator.
+/// Time limit after a revocation: by then, every node that can reach a majority must refuse the
+/// revoked administrator.
 const REVOKED_WITHIN: Duration = Duration::from_secs(5);
 
 fn code(status: &Status) -> &str {
@@ -24,7 +26,8 @@ fn cluster() -> [Daemon; 3] {
     let manager = Daemon::join("manager", &first.token("manager"), &[&first.address]);
     let worker = Daemon::join("worker", &first.token("worker"), &[&first.address]);
     first.until("a voter, a learner and a worker", |status| {
-        status.nodes.iter().filter(|node| node.state == "ready").count() == 3 && status.learners.len() == 1
+        status.nodes.iter().filter(|node| node.state == "ready").count() == 3
+            && status.learners.len() == 1
     });
     [first, manager, worker]
 }
@@ -34,7 +37,8 @@ fn look() -> v1::ReadRequest {
     v1::ReadRequest { stale: true, query: Some(query) }
 }
 
-/// Repeats a read until the node answers with this error code. If `wanted` is empty, repeats the read until it succeeds.
+/// Repeats a read until the node answers with this error code. If `wanted` is empty, repeats the
+/// read until it succeeds.
 async fn until_told(channel: &Channel, wanted: &str) {
     let asked = async {
         loop {
@@ -45,7 +49,9 @@ async fn until_told(channel: &Channel, wanted: &str) {
             async_io::Timer::after(Duration::from_millis(20)).await;
         }
     };
-    or(asked, late()).await.unwrap_or_else(|_| panic!("{} never answered `{wanted}`", channel.address()));
+    or(asked, late())
+        .await
+        .unwrap_or_else(|_| panic!("{} never answered `{wanted}`", channel.address()));
 }
 
 async fn late<T>() -> Result<T, Status> {
@@ -63,8 +69,12 @@ fn a_revoked_administrator_is_refused_by_every_node_within_seconds_also_on_open_
     let keeps = nodes[0].admin_called("keeps");
     let lost = nodes[1].admin_called("lost");
     let listed = nodes[0].admins();
-    let listed: Vec<(&str, &str)> = listed.iter().map(|admin| (admin.name.as_str(), admin.issued_by.as_str())).collect();
-    assert_eq!(listed, [("keeps", "bootstrap, control.sock of n1"), ("lost", "control.sock of manager")]);
+    let listed: Vec<(&str, &str)> =
+        listed.iter().map(|admin| (admin.name.as_str(), admin.issued_by.as_str())).collect();
+    assert_eq!(
+        listed,
+        [("keeps", "bootstrap, control.sock of n1"), ("lost", "control.sock of manager")]
+    );
     let [keeps, lost] = [keeps, lost].map(|(certificate, key)| Intruder::showing(certificate, key));
     testkit::daemon::block_on(async |spawner| {
         let good = channels(&keeps, &spawner, &nodes);
@@ -74,7 +84,12 @@ fn a_revoked_administrator_is_refused_by_every_node_within_seconds_also_on_open_
         }
         let mut watching = Vec::new();
         for channel in &bad {
-            let mut stream = channel.admin_client().watch(look()).await.expect("an administrator may watch").into_inner();
+            let mut stream = channel
+                .admin_client()
+                .watch(look())
+                .await
+                .expect("an administrator may watch")
+                .into_inner();
             stream.message().await.expect("an administrator may watch").expect("the first view");
             watching.push(stream);
         }
@@ -125,22 +140,35 @@ fn a_renewal_over_the_port_keeps_the_entry_and_the_last_administrator_stays() {
     let csr = disco_pki::new_csr(&key).expect("a valid key");
     let ask = |shown: &(Vec<u8>, Vec<u8>), csr: Vec<u8>, name: &str| {
         testkit::daemon::block_on(async |spawner| {
-            let request = v1::IssueAdminRequest { csr, name: name.into(), client: 7, sequence: 1, ..Default::default() };
+            let request = v1::IssueAdminRequest {
+                csr,
+                name: name.into(),
+                client: 7,
+                sequence: 1,
+                ..Default::default()
+            };
             let mut disco = node.channel(spawner, Some(shown)).admin_client();
             let first = disco.issue_admin(request.clone()).await?.into_inner();
-            // Repeat the request, as a client would if the answer got lost. The client must get the same certificate again.
+            // Repeat the request, as a client would if the answer got lost. The client must get the
+            // same certificate again.
             let again = disco.issue_admin(request).await?.into_inner();
             assert_eq!((&first.name, &first.certificate), (&again.name, &again.certificate));
             Ok::<_, Status>(first)
         })
     };
-    let renewed = ask(&(certificate.clone(), key.clone()), csr, "other").expect("an administrator renews");
+    let renewed =
+        ask(&(certificate.clone(), key.clone()), csr, "other").expect("an administrator renews");
     assert_ne!(renewed.certificate, certificate);
     let after = node.admins();
     assert_eq!((after.len(), after[0].name.as_str(), &after[0].key), (1, "b", &before[0].key));
-    assert!(after[0].renewed_ms > before[0].renewed_ms && after[0].expires_ms > before[0].expires_ms, "{after:?}");
+    assert!(
+        after[0].renewed_ms > before[0].renewed_ms && after[0].expires_ms > before[0].expires_ms,
+        "{after:?}"
+    );
     let events = node.status().expect("the leader answers").events;
-    let named = |name: &str| events.iter().filter(|event| event.name == name && event.subject == "b").count();
+    let named = |name: &str| {
+        events.iter().filter(|event| event.name == name && event.subject == "b").count()
+    };
     assert_eq!((named("admin.issued"), named("admin.renewed")), (1, 1));
     let refused = node.revoke("b").expect_err("the last administrator cannot be revoked");
     assert!(refused.message().contains("`b` is the last administrator"), "{refused}");

@@ -1,4 +1,5 @@
-//! Tests downloading `discod` from a manager with curl, as the user-data script of a newly launched machine does.
+//! Tests downloading `discod` from a manager with curl, as the user-data script of a newly launched
+//! machine does.
 
 use disco_os::digest::Digest;
 use disco_pki::{JoinToken, pem};
@@ -20,7 +21,9 @@ impl Machine {
     fn for_cluster_of(node: &Daemon) -> Machine {
         let folder = tempfile::tempdir().expect("a temporary folder");
         let ca = folder.path().join("ca.crt");
-        let certificates = disco_pki::KeyFiles::new(&node.data()).certificates().expect("this node created the cluster");
+        let certificates = disco_pki::KeyFiles::new(&node.data())
+            .certificates()
+            .expect("this node created the cluster");
         fs::write(&ca, pem::certificate_to_pem(&certificates.1)).expect("the disk works");
         Machine { folder, ca }
     }
@@ -29,15 +32,31 @@ impl Machine {
         self.folder.path().join("discod")
     }
 
-    /// Returns the HTTP status, or curl's error message. The answer's body is in the file [`Machine::got`].
+    /// Returns the HTTP status, or curl's error message. The answer's body is in the file
+    /// [`Machine::got`].
     fn fetch(&self, from: &str, path: &str, pass: Option<&str>) -> Result<u16, String> {
         let header = self.folder.path().join("header");
         let shown = pass.map_or(String::new(), |pass| format!("Authorization: Bearer {pass}\n"));
         fs::write(&header, shown).expect("the disk works");
         let asked = Command::new("curl")
-            .args(["--http2", "--silent", "--show-error", "--noproxy", "*", "--max-time", "200", "--cacert"])
+            .args([
+                "--http2",
+                "--silent",
+                "--show-error",
+                "--noproxy",
+                "*",
+                "--max-time",
+                "200",
+                "--cacert",
+            ])
             .arg(&self.ca)
-            .args(["--connect-to", &format!("manager.disco:443:{from}"), "-w", "%{http_code}", "-H"])
+            .args([
+                "--connect-to",
+                &format!("manager.disco:443:{from}"),
+                "-w",
+                "%{http_code}",
+                "-H",
+            ])
             .arg(format!("@{}", header.display()))
             .arg("-o")
             .arg(self.got())
@@ -65,12 +84,15 @@ fn program() -> &'static Path {
 /// Peak resident memory of the process, in bytes (`VmHWM` in proc_pid_status(5)).
 fn peak(pid: u32) -> u64 {
     let status = fs::read_to_string(format!("/proc/{pid}/status")).expect("the process runs");
-    let line = status.lines().find_map(|line| line.strip_prefix("VmHWM:")).expect("the kernel reports VmHWM");
+    let line = status
+        .lines()
+        .find_map(|line| line.strip_prefix("VmHWM:"))
+        .expect("the kernel reports VmHWM");
     line.trim().trim_end_matches(" kB").parse::<u64>().expect("a number") * 1024
 }
 
-/// Derives the download pass from a join token. The pass is a credential that only allows downloads. A launched machine gets both the token
-/// and the pass.
+/// Derives the download pass from a join token. The pass is a credential that only allows
+/// downloads. A launched machine gets both the token and the pass.
 fn pass(token: &str) -> String {
     token.parse::<JoinToken>().expect("a valid token").fetch_pass().to_string()
 }
@@ -87,10 +109,14 @@ fn a_machine_downloads_the_program_with_a_pass_without_using_up_the_token() {
         assert_eq!(Digest::of_file(&machine.got()).expect("curl wrote the program"), digest);
     }
     let second = Daemon::join("second", &token, &[&first.address]);
-    first
-        .until("the second node has joined with the token", |status| status.nodes.iter().filter(|node| node.state == "ready").count() == 2);
-    // The second node is a worker. Its certificate is not valid for `manager.disco`, so curl sends it no request.
-    let error_text = machine.fetch(&second.address, &path, Some(&pass(&token))).expect_err("a worker serves no downloads");
+    first.until("the second node has joined with the token", |status| {
+        status.nodes.iter().filter(|node| node.state == "ready").count() == 2
+    });
+    // The second node is a worker. Its certificate is not valid for `manager.disco`, so curl sends
+    // it no request.
+    let error_text = machine
+        .fetch(&second.address, &path, Some(&pass(&token)))
+        .expect_err("a worker serves no downloads");
     assert!(error_text.contains("manager.disco"), "{error_text}");
 }
 
@@ -101,7 +127,11 @@ fn callers_without_a_pass_are_refused_with_the_reason() {
     let digest = Digest::of_file(program()).expect("discod was built");
     let path = format!("/artifact/{}", digest.as_str());
     let token = first.token("worker");
-    let guess = format!("{}-{}", token.rsplit_once('-').expect("a token has three parts").0, "t".to_owned() + &"0".repeat(40));
+    let guess = format!(
+        "{}-{}",
+        token.rsplit_once('-').expect("a token has three parts").0,
+        "t".to_owned() + &"0".repeat(40)
+    );
     let good = pass(&token);
     let guess = pass(&guess);
     let late = pass(&first.token_for("worker", Duration::from_millis(1)));
@@ -121,12 +151,18 @@ fn callers_without_a_pass_are_refused_with_the_reason() {
     ];
     for (path, shown, status, words) in table {
         let path = path.replace("..", "%2e%2e");
-        assert_eq!(machine.fetch(&first.address, &path, shown), Ok(status), "{path} with {shown:?}");
+        assert_eq!(
+            machine.fetch(&first.address, &path, shown),
+            Ok(status),
+            "{path} with {shown:?}"
+        );
         let said = fs::read_to_string(machine.got()).expect("a refusal is text");
         assert!(said.contains(words), "{path} with {shown:?}: {said}");
     }
     let stranger = leader();
-    let error_text = machine.fetch(&stranger.address, &path, Some(&good)).expect_err("the server's CA is not trusted");
+    let error_text = machine
+        .fetch(&stranger.address, &path, Some(&good))
+        .expect_err("the server's CA is not trusted");
     assert!(error_text.contains("certificate"), "{error_text}");
 }
 
@@ -137,11 +173,15 @@ fn many_parallel_downloads_use_little_memory() {
     let path = format!("/artifact/{}", digest.as_str());
     let machines: Vec<Machine> = (0..4).map(|_| Machine::for_cluster_of(&first)).collect();
     let pass = pass(&first.token("worker"));
-    // The first download makes the node load its certificate and code into memory. So measure only the growth after this download.
+    // The first download makes the node load its certificate and code into memory. So measure only
+    // the growth after this download.
     assert_eq!(machines[0].fetch(&first.address, &path, Some(&pass)), Ok(200));
     let before = peak(first.pid());
     let fetched: Vec<_> = std::thread::scope(|scope| {
-        let fetches: Vec<_> = machines.iter().map(|machine| scope.spawn(|| machine.fetch(&first.address, &path, Some(&pass)))).collect();
+        let fetches: Vec<_> = machines
+            .iter()
+            .map(|machine| scope.spawn(|| machine.fetch(&first.address, &path, Some(&pass))))
+            .collect();
         fetches.into_iter().map(|fetch| fetch.join().expect("curl has ended")).collect()
     });
     assert_eq!(fetched, [Ok(200), Ok(200), Ok(200), Ok(200)]);

@@ -18,7 +18,10 @@ fn certificates(node: &Daemon) -> usize {
 }
 
 fn ready(count: usize) -> impl Fn(&v1::Status) -> bool {
-    move |status| status.nodes.iter().filter(|n| n.state == "ready").count() == count && status.leader.is_some()
+    move |status| {
+        status.nodes.iter().filter(|n| n.state == "ready").count() == count
+            && status.leader.is_some()
+    }
 }
 
 fn advance(from: &str) -> Op {
@@ -32,7 +35,9 @@ fn cluster() -> Vec<Daemon> {
     let join = |name: &str, role: &str| Daemon::join(name, &first.token(role), &[&first.address]);
     let others = [join("n2", "manager"), join("n3", "manager"), join("n4", "worker")];
     let nodes: Vec<Daemon> = std::iter::once(first).chain(others).collect();
-    nodes[0].until("three managers and a worker", |status| ready(4)(status) && status.voters.len() == 3);
+    nodes[0].until("three managers and a worker", |status| {
+        ready(4)(status) && status.voters.len() == 3
+    });
     nodes
 }
 
@@ -43,14 +48,17 @@ fn a_new_authority_takes_over_while_nodes_write_restart_and_join() {
     let admin = nodes[0].admin();
     nodes[0].write(Op::CaRotate(v1::CaRotate {})).expect("all managers answer");
     nodes[0].write(Op::CaRotate(v1::CaRotate {})).expect("a repeated request changes nothing");
-    let waits = |status: &v1::Status| status.ca.as_ref().map(|ca| (ca.stage.clone(), ca.waits_for.len()));
-    nodes[0].until("all nodes trust the new CA", |status| waits(status) == Some(("introduced".into(), 0)));
+    let waits =
+        |status: &v1::Status| status.ca.as_ref().map(|ca| (ca.stage.clone(), ca.waits_for.len()));
+    nodes[0].until("all nodes trust the new CA", |status| {
+        waits(status) == Some(("introduced".into(), 0))
+    });
     let new = trusted(&nodes[3]).pop().expect("there are two authorities");
     assert!(nodes.iter().all(|node| trusted(node) == [old[0].clone(), new.clone()]));
     assert_ne!(new, old[0]);
 
-    // The replacement of the authority cannot advance while a node is down. A node that joins in the meantime also gets a certificate from
-    // the new authority.
+    // The replacement of the authority cannot advance while a node is down. A node that joins in
+    // the meantime also gets a certificate from the new authority.
     nodes[3].kill();
     let token = nodes[1].token("manager");
     nodes[0].write(advance("introduced")).expect("every node trusts the new authority");
@@ -59,24 +67,40 @@ fn a_new_authority_takes_over_while_nodes_write_restart_and_join() {
         status.ca.as_ref().is_some_and(|ca| ca.stage == "certifying" && ca.waits_for == ["n4"])
     });
     let refused = nodes[0].write(advance("certifying")).expect_err("one node is down");
-    assert_eq!((refused.code(), refused.message().contains("n4")), (Code::FailedPrecondition, true), "{}", refused.message());
+    assert_eq!(
+        (refused.code(), refused.message().contains("n4")),
+        (Code::FailedPrecondition, true),
+        "{}",
+        refused.message()
+    );
     nodes[1].kill();
     nodes[1].start();
     nodes[3].start();
-    nodes[0].until("all nodes have new certificates", |status| ready(5)(status) && waits(status) == Some(("certifying".into(), 0)));
+    nodes[0].until("all nodes have new certificates", |status| {
+        ready(5)(status) && waits(status) == Some(("certifying".into(), 0))
+    });
     assert!(nodes.iter().all(|node| certificates(node) == 2));
     nodes[2].set("k", "v").expect("the cluster still accepts writes");
 
     nodes[0].write(advance("certifying")).expect("every node is ready for the next stage");
-    nodes[0].until("all nodes show their new certificates", |status| waits(status) == Some(("showing".into(), 0)));
+    nodes[0].until("all nodes show their new certificates", |status| {
+        waits(status) == Some(("showing".into(), 0))
+    });
     nodes[0].write(advance("showing")).expect("every node is ready for the next stage");
-    until("nodes trust only the new CA", BOUND, || nodes.iter().all(|node| trusted(node) == [new.clone()]).then_some(()));
-    until("each node has only its new certificate", BOUND, || nodes.iter().all(|node| certificates(node) == 1).then_some(()));
-    let keyring = KeyFiles::new(&nodes[1].data()).keyring().expect("the disk works").expect("a manager has a keyring");
+    until("nodes trust only the new CA", BOUND, || {
+        nodes.iter().all(|node| trusted(node) == [new.clone()]).then_some(())
+    });
+    until("each node has only its new certificate", BOUND, || {
+        nodes.iter().all(|node| certificates(node) == 1).then_some(())
+    });
+    let keyring = KeyFiles::new(&nodes[1].data())
+        .keyring()
+        .expect("the disk works")
+        .expect("a manager has a keyring");
     assert!(keyring.next.is_none(), "the new keys must have replaced the old ones in the keyring");
 
-    // Restart every node from the files on its disk. Then check that new tokens name the new authority, and that the administrator's old
-    // certificate is refused.
+    // Restart every node from the files on its disk. Then check that new tokens name the new
+    // authority, and that the administrator's old certificate is refused.
     for node in &mut nodes {
         node.kill();
     }
@@ -110,30 +134,46 @@ fn a_rotation_begins_only_with_all_managers_and_continues_under_a_new_leader() {
     assert!(refused.message().contains("manager n3 is lost"), "{}", refused.message());
     nodes[2].start();
     nodes[0].until("four nodes are ready again", ready(4));
-    let caught_up = |nodes: &[Daemon]| (nodes[2].member().applied >= nodes[0].member().applied).then_some(());
+    let caught_up =
+        |nodes: &[Daemon]| (nodes[2].member().applied >= nodes[0].member().applied).then_some(());
     until("n3 has caught up with n1", BOUND, || caught_up(&nodes));
     // On a busy machine, an election may come between.
     let leader = until("the rotation has begun", BOUND, || {
         let _ = nodes[0].write(Op::CaRotate(v1::CaRotate {}));
-        nodes[0].status().ok().filter(|status| status.ca.as_ref().is_some_and(|ca| ca.stage == "introduced"))?.leader
+        nodes[0]
+            .status()
+            .ok()
+            .filter(|status| status.ca.as_ref().is_some_and(|ca| ca.stage == "introduced"))?
+            .leader
     });
     let place = |nodes: &[Daemon], id: &str| {
         let status = nodes[0].status().expect("the node answers");
-        let address = status.nodes.iter().find(|n| n.id == id).expect("the node is listed").address.clone();
+        let address =
+            status.nodes.iter().find(|n| n.id == id).expect("the node is listed").address.clone();
         nodes.iter().position(|node| node.address == address).expect("one of these nodes leads")
     };
     let led = place(&nodes, &leader);
     nodes[led].kill();
     let other = (led + 1) % 3;
-    nodes[other].until("another node leads", |status| status.leader.as_ref().is_some_and(|now| *now != leader));
+    nodes[other].until("another node leads", |status| {
+        status.leader.as_ref().is_some_and(|now| *now != leader)
+    });
     nodes[led].start();
     for stage in ["introduced", "certifying", "showing"] {
-        let wanted = |status: &v1::Status| status.ca.as_ref().is_some_and(|ca| ca.stage == stage && ca.waits_for.is_empty());
+        let wanted = |status: &v1::Status| {
+            status.ca.as_ref().is_some_and(|ca| ca.stage == stage && ca.waits_for.is_empty())
+        };
         nodes[other].until(stage, wanted);
         // On a busy machine, an election may come between.
-        until("every node is ready for the next stage", BOUND, || nodes[other].write(advance(stage)).ok());
+        until("every node is ready for the next stage", BOUND, || {
+            nodes[other].write(advance(stage)).ok()
+        });
     }
-    until("nodes trust only the new CA", BOUND, || nodes.iter().all(|node| trusted(node).len() == 1).then_some(()));
-    nodes[other].until("four nodes are ready, and there is no problem", |status| ready(4)(status) && status.problems.is_empty());
+    until("nodes trust only the new CA", BOUND, || {
+        nodes.iter().all(|node| trusted(node).len() == 1).then_some(())
+    });
+    nodes[other].until("four nodes are ready, and there is no problem", |status| {
+        ready(4)(status) && status.problems.is_empty()
+    });
     nodes[led].set("k", "v").expect("the cluster still accepts writes");
 }

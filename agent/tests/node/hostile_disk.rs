@@ -1,5 +1,6 @@
-//! Tests full disks, and data directories with damaged, missing or foreign files. The daemon must name the file and say what is wrong with
-//! it. The daemon must change nothing, and must never continue with an empty store.
+//! Tests full disks, and data directories with damaged, missing or foreign files. The daemon must
+//! name the file and say what is wrong with it. The daemon must change nothing, and must never
+//! continue with an empty store.
 
 use disco_pki::{KeyFiles, pem, random_bytes};
 use std::{
@@ -14,9 +15,12 @@ use testkit::{
     wait::until,
 };
 
-/// Names and contents of all files, except the lock file. That file changes at each start, because it holds the daemon's process id.
+/// Names and contents of all files, except the lock file. That file changes at each start, because
+/// it holds the daemon's process id.
 fn files(folder: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
-    let entries = fs::read_dir(folder).expect("the data directory exists").map(|entry| entry.expect("readable").path());
+    let entries = fs::read_dir(folder)
+        .expect("the data directory exists")
+        .map(|entry| entry.expect("readable").path());
     let plain = entries.filter(|path| path.is_file() && !path.ends_with("lock"));
     plain.map(|path| (path.clone(), fs::read(&path).expect("readable"))).collect()
 }
@@ -78,7 +82,9 @@ fn a_damaged_or_missing_file_is_reported_and_not_replaced() {
     let own_key = KeyFiles::new(&node.data()).key().expect("the identity is complete");
     let other_key = disco_pki::new_key();
     let own_public = disco_pki::public_key(&own_key).expect("the identity is complete");
-    let misnamed = stolen_authority(&node).sign_node(disco_pki::node_of(b"another"), &own_public, now_ms()).expect("32 bytes");
+    let misnamed = stolen_authority(&node)
+        .sign_node(disco_pki::node_of(b"another"), &own_public, now_ms())
+        .expect("32 bytes");
     let misnamed = pem::certificate_to_pem(&misnamed).into_bytes();
     let other_key = pem::key_to_pem(&other_key).into_bytes();
     let table: Vec<(&str, Harm, &str)> = vec![
@@ -106,14 +112,16 @@ fn a_damaged_or_missing_file_is_reported_and_not_replaced() {
         ("identity.toml", Harm::Empty, "is damaged"),
         ("identity.toml", Harm::Cut(30), "is damaged"),
         ("identity.toml", Harm::Random(300), "identity.toml"),
-        // The store holds this node's votes in Raft elections. The daemon must not use it under a new identity.
+        // The store holds this node's votes in Raft elections. The daemon must not use it under a
+        // new identity.
         ("identity.toml", Harm::Remove, "contains data, but this node has no identity.toml"),
     ];
     for (number, (name, harm, words)) in table.iter().enumerate() {
         let path = node.data().join(name);
         harm.hurt(&path);
-        // If the keyring is damaged, allow the store to change. The daemon has to open the store to learn whether there should be a
-        // keyring, and the database library redb writes to every file that it opens.
+        // If the keyring is damaged, allow the store to change. The daemon has to open the store to
+        // learn whether there should be a keyring, and the database library redb writes to every
+        // file that it opens.
         let opened = *name == "keyring";
         let untouched = || {
             let mut files = files(&node.data());
@@ -121,7 +129,12 @@ fn a_damaged_or_missing_file_is_reported_and_not_replaced() {
             files
         };
         let hurt = untouched();
-        let output = node.command().stdout(Stdio::piped()).stderr(Stdio::piped()).output().expect("discod starts");
+        let output = node
+            .command()
+            .stdout(Stdio::piped())
+            .stderr(Stdio::piped())
+            .output()
+            .expect("discod starts");
         let said = String::from_utf8_lossy(&output.stderr).into_owned();
         assert_eq!(output.status.code(), Some(2), "row {number}, {name}: {said}");
         assert!(
@@ -132,8 +145,14 @@ fn a_damaged_or_missing_file_is_reported_and_not_replaced() {
             "row {number}, {name}: `{words}` is not in: {said}"
         );
         let is_store = *name == "store.redb" && said.contains("hint: ");
-        assert!(!is_store || said.contains("hint: do not use an older copy"), "row {number}: the hint lacks the warning: {said}");
-        assert!(!said.contains("panicked") && said.chars().all(|c| c == '\n' || !c.is_control()), "row {number}: {said:?}");
+        assert!(
+            !is_store || said.contains("hint: do not use an older copy"),
+            "row {number}: the hint lacks the warning: {said}"
+        );
+        assert!(
+            !said.contains("panicked") && said.chars().all(|c| c == '\n' || !c.is_control()),
+            "row {number}: {said:?}"
+        );
         assert!(untouched() == hurt, "row {number}, {name}: a file was changed or created");
         if matches!(harm, Harm::Folder) {
             fs::remove_dir(&path).expect("the folder is empty");
@@ -159,7 +178,8 @@ fn a_flipped_byte_in_the_store_is_detected_or_has_no_effect() {
     let length = whole[&path].len();
     for turn in 0..12 {
         let mut bytes = whole[&path].clone();
-        let at = usize::try_from(u64::from_be_bytes(random_bytes()) % length as u64).expect("the position is within the file");
+        let at = usize::try_from(u64::from_be_bytes(random_bytes()) % length as u64)
+            .expect("the position is within the file");
         bytes[at] ^= 1 << (turn % 8);
         fs::write(&path, &bytes).expect("this test made the file");
         node.start();
@@ -189,11 +209,18 @@ fn a_node_with_a_full_disk_stops_and_restarts_when_there_is_space() {
     let first = Daemon::originate();
     first.until("the node leads", |status| status.leader.is_some());
     let second = Daemon::join("m2", &first.token("manager"), &[&first.address]);
-    let mut poor = Daemon::new(&format!("name = \"poor\"\ntoken = \"{}\"\nseeds = [\"{}\"]\n", first.token("manager"), first.address));
+    let mut poor = Daemon::new(&format!(
+        "name = \"poor\"\ntoken = \"{}\"\nseeds = [\"{}\"]\n",
+        first.token("manager"),
+        first.address
+    ));
     let disk = Disk::make(&poor.data());
     poor.start();
-    first.until("three voters", |status| status.voters.len() == 3 && status.nodes.iter().all(|node| node.state == "ready"));
-    // Write large values, so that the node soon needs more disk space. Each value is stored in the log and again in snapshots.
+    first.until("three voters", |status| {
+        status.voters.len() == 3 && status.nodes.iter().all(|node| node.state == "ready")
+    });
+    // Write large values, so that the node soon needs more disk space. Each value is stored in the
+    // log and again in snapshots.
     let value = "x".repeat(60_000);
     let hog = disk.fill();
     until("the node with the full disk to stop", testkit::wait::BOUND * 2, || {
@@ -202,11 +229,17 @@ fn a_node_with_a_full_disk_stops_and_restarts_when_there_is_space() {
     });
     assert_eq!(poor.ended().code(), Some(2));
     let said = poor.log();
-    let last = said.lines().rfind(|line| line.starts_with("error: ")).unwrap_or_default().to_owned();
-    assert!(last.contains("store.redb") && (last.contains("No space left") || last.contains("too large")), "{said}");
+    let last =
+        said.lines().rfind(|line| line.starts_with("error: ")).unwrap_or_default().to_owned();
+    assert!(
+        last.contains("store.redb")
+            && (last.contains("No space left") || last.contains("too large")),
+        "{said}"
+    );
     first.set("after", "1").expect("two of three managers are a majority");
-    first
-        .until("the node with the full disk is lost", |status| status.nodes.iter().any(|node| node.name == "poor" && node.state == "lost"));
+    first.until("the node with the full disk is lost", |status| {
+        status.nodes.iter().any(|node| node.name == "poor" && node.state == "lost")
+    });
 
     // Free the disk space again. The node must come back with all its data.
     drop(hog);
@@ -214,7 +247,8 @@ fn a_node_with_a_full_disk_stops_and_restarts_when_there_is_space() {
     first.until("the node with the full disk is ready again", |status| {
         status.nodes.len() == 3 && status.nodes.iter().all(|node| node.state == "ready")
     });
-    let digests = || [&first, &second, &poor].map(|node| node.read(true, member_query()).ok().map(digest));
+    let digests =
+        || [&first, &second, &poor].map(|node| node.read(true, member_query()).ok().map(digest));
     until("all three managers to have the same state", testkit::wait::BOUND, || {
         let all = digests();
         (all[0].is_some() && all[0] == all[1] && all[1] == all[2]).then_some(())
@@ -246,7 +280,11 @@ impl Disk {
 
     fn make(folder: &Path) -> Disk {
         fs::create_dir_all(folder).expect("the disk works");
-        let mount = Command::new("mount").args(["-t", "tmpfs", "-o", Disk::SIZE, "tmpfs"]).arg(folder).stderr(Stdio::null()).status();
+        let mount = Command::new("mount")
+            .args(["-t", "tmpfs", "-o", Disk::SIZE, "tmpfs"])
+            .arg(folder)
+            .stderr(Stdio::null())
+            .status();
         assert!(mount.is_ok_and(|status| status.success()), "cannot mount the tmpfs");
         Disk { folder: folder.to_owned() }
     }
@@ -262,7 +300,8 @@ impl Disk {
 
 impl Drop for Disk {
     fn drop(&mut self) {
-        // Use a lazy umount(8): a process that is still using the disk can keep using it until it exits.
+        // Use a lazy umount(8): a process that is still using the disk can keep using it until it
+        // exits.
         let _ = Command::new("umount").arg("-l").arg(&self.folder).status();
     }
 }

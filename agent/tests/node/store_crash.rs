@@ -1,7 +1,8 @@
 //! Tests how the store copes with kill -9, damaged and truncated files, and full disks.
 //!
-//! The writer is a second process of this test program, started with `STORE_CRASH_CHILD` set. It runs only the test `child`, which
-//! writes batches until it is killed or fails, and prints the number of each acknowledged batch.
+//! The writer is a second process of this test program, started with `STORE_CRASH_CHILD` set. It
+//! runs only the test `child`, which writes batches until it is killed or fails, and prints the
+//! number of each acknowledged batch.
 
 use agent::drivers::store::{OpenMode, Store, StoreError, spawn};
 use disco_model::{
@@ -21,7 +22,8 @@ const CHILD: &str = "STORE_CRASH_CHILD";
 const FILE_BYTES_MAX: &str = "STORE_CRASH_FILE_BYTES_MAX";
 const SNAPSHOT_EVERY: u64 = 50;
 
-/// The content of batch `number`: one entry, its hard state, and in some batches a snapshot that compacts the log.
+/// The content of batch `number`: one entry, its hard state, and in some batches a snapshot that
+/// compacts the log.
 fn batch(number: u64) -> StorageBatch {
     let snapshot = number.is_multiple_of(SNAPSHOT_EVERY).then(|| SnapshotRecord {
         index: number - 5,
@@ -44,8 +46,8 @@ fn entry(number: u64) -> Vec<u8> {
     bytes
 }
 
-/// Returns the number of the last batch in a store. Checks that the store's content is exactly the result of writing all batches up to that
-/// number.
+/// Returns the number of the last batch in a store. Checks that the store's content is exactly the
+/// result of writing all batches up to that number.
 fn last_batch(restored: &StoredState) -> u64 {
     let Some(hard_state) = &restored.hard_state else {
         assert_eq!(*restored, StoredState::default(), "a store without hard state must be empty");
@@ -59,7 +61,8 @@ fn last_batch(restored: &StoredState) -> u64 {
         None => assert_eq!(compacted, 0),
         Some(snapshot) => assert_eq!(Some(snapshot), batch(compacted).snapshot.as_ref()),
     }
-    let expected: Vec<LogRecord> = (first..=last).map(|index| LogRecord { index, bytes: entry(index) }).collect();
+    let expected: Vec<LogRecord> =
+        (first..=last).map(|index| LogRecord { index, bytes: entry(index) }).collect();
     assert_eq!(restored.entries, expected, "the log must be complete");
     last
 }
@@ -68,14 +71,19 @@ fn last_batch(restored: &StoredState) -> u64 {
 fn child(path: &Path) {
     if let Ok(bytes) = env::var(FILE_BYTES_MAX) {
         syscall::ignore_file_size_signal();
-        syscall::set_soft_limit(Resource::Fsize, Some(bytes.parse().expect("the test writes a number")))
-            .expect("lowering a limit is allowed");
+        syscall::set_soft_limit(
+            Resource::Fsize,
+            Some(bytes.parse().expect("the test writes a number")),
+        )
+        .expect("lowering a limit is allowed");
     }
     let expect = if path.exists() { OpenMode::Existing } else { OpenMode::New };
     let mut store = Store::open(path, expect).expect("the store opens");
     let (tell, told) = mpsc::channel();
     let mut number = last_batch(&store.load());
-    let store = spawn(store, Box::new(move |result| tell.send(result).expect("the receiver still exists"))).expect("a thread starts");
+    let store =
+        spawn(store, Box::new(move |result| tell.send(result).expect("the receiver still exists")))
+            .expect("a thread starts");
     loop {
         number += 1;
         store.persist(number, batch(number));
@@ -86,10 +94,14 @@ fn child(path: &Path) {
     }
 }
 
-/// Prints a line with a single write and flushes it, so that a kill neither loses it nor cuts it in two.
+/// Prints a line with a single write and flushes it, so that a kill neither loses it nor cuts it in
+/// two.
 fn say(line: &str) {
     let mut stdout = std::io::stdout().lock();
-    stdout.write_all(format!("{line}\n").as_bytes()).and_then(|()| stdout.flush()).expect("the parent reads");
+    stdout
+        .write_all(format!("{line}\n").as_bytes())
+        .and_then(|()| stdout.flush())
+        .expect("the parent reads");
 }
 
 /// The writing process. It is killed when dropped.
@@ -102,7 +114,11 @@ impl Writer {
     fn start(store: &Path, file_bytes_max: Option<u64>) -> Writer {
         let mut command = Command::new(env::current_exe().expect("a test knows its own program"));
         command
-            .args([testkit::test_name!(kill_9_at_any_moment_loses_no_acknowledged_batch), "--exact", "--nocapture"])
+            .args([
+                testkit::test_name!(kill_9_at_any_moment_loses_no_acknowledged_batch),
+                "--exact",
+                "--nocapture",
+            ])
             .env(CHILD, store)
             .stdout(Stdio::piped());
         if let Some(bytes) = file_bytes_max {
@@ -123,7 +139,9 @@ impl Writer {
             }
             // The test harness may print its own text on the same line as our first message.
             if let Some((_, number)) = line.trim().rsplit_once("acknowledged ") {
-                return Some(Said::Acknowledged(number.parse().expect("the writer prints complete lines")));
+                return Some(Said::Acknowledged(
+                    number.parse().expect("the writer prints complete lines"),
+                ));
             }
             if let Some((_, why)) = line.trim().split_once("failed ") {
                 return Some(Said::Failed(why.into()));
@@ -149,7 +167,8 @@ enum Said {
     Failed(String),
 }
 
-/// A pseudo-random number generator (xorshift64*), which returns the same numbers for the same seed.
+/// A pseudo-random number generator (xorshift64*), which returns the same numbers for the same
+/// seed.
 struct Chance(u64);
 
 impl Chance {
@@ -201,7 +220,10 @@ fn kill_9_at_any_moment_loses_no_acknowledged_batch() {
             acknowledged = number;
         }
         let last_index = reopened(&path);
-        assert!(last_index >= acknowledged, "round {round}: {acknowledged} was acknowledged, the store ends at {last_index}");
+        assert!(
+            last_index >= acknowledged,
+            "round {round}: {acknowledged} was acknowledged, the store ends at {last_index}"
+        );
     }
 }
 
@@ -219,21 +241,31 @@ fn a_missing_store_is_an_error_and_no_new_one_is_created() {
 fn a_new_store_does_not_replace_one_with_data() {
     let (_folder, path) = filled(3);
     let before = fs::read(&path).expect("readable");
-    let error = Store::open(&path, OpenMode::New).expect_err("a store with data must not be replaced");
+    let error =
+        Store::open(&path, OpenMode::New).expect_err("a store with data must not be replaced");
     assert!(matches!(error, StoreError::Unexpected { .. }), "{error}");
     assert_eq!(fs::read(&path).expect("readable"), before);
-    // If a node is killed during its first start, before it has an identity, it may leave an empty or half-written store. In both cases, a
-    // new store may replace the file.
+    // If a node is killed during its first start, before it has an identity, it may leave an empty
+    // or half-written store. In both cases, a new store may replace the file.
     let (_folder, path) = filled(0);
     fs::write(path.with_extension("new"), b"half").expect("writable");
-    assert_eq!(last_batch(&Store::open(&path, OpenMode::New).expect("an empty store may be replaced").load()), 0);
+    assert_eq!(
+        last_batch(
+            &Store::open(&path, OpenMode::New).expect("an empty store may be replaced").load()
+        ),
+        0
+    );
 }
 
-/// Returns two stores. The writer of the first store was killed, so redb has to repair that store. The second store was closed properly.
+/// Returns two stores. The writer of the first store was killed, so redb has to repair that store.
+/// The second store was closed properly.
 fn unclean_and_clean() -> Vec<(tempfile::TempDir, PathBuf)> {
     let unclean = filled(0);
     let mut writer = Writer::start(&unclean.1, None);
-    while !matches!(writer.next().expect("the writer has written a batch"), Said::Acknowledged(60..)) {}
+    while !matches!(
+        writer.next().expect("the writer has written a batch"),
+        Said::Acknowledged(60..)
+    ) {}
     writer.kill();
     vec![unclean, filled(60)]
 }
@@ -249,10 +281,12 @@ fn a_damaged_byte_is_reported_or_has_no_effect() {
             reopened(&copy)
         };
         let (mut refused, mut unharmed) = (0, 0);
-        let positions: Vec<usize> = (0..320).chain((0..500).map(|_| chance.below(whole.len() as u64) as usize)).collect();
+        let positions: Vec<usize> =
+            (0..320).chain((0..500).map(|_| chance.below(whole.len() as u64) as usize)).collect();
         for position in positions {
-            // Leave bit 0 of byte 9 alone. It says which of two commits is the newest. No checksum covers it, and both commits are valid,
-            // so the store could not notice that the bit was flipped.
+            // Leave bit 0 of byte 9 alone. It says which of two commits is the newest. No checksum
+            // covers it, and both commits are valid, so the store could not notice that the bit was
+            // flipped.
             let flip = if position == 9 { 0xFE } else { 0xFF };
             let mut damaged = whole.clone();
             damaged[position] ^= flip;
@@ -260,17 +294,27 @@ fn a_damaged_byte_is_reported_or_has_no_effect() {
             match Store::open(&copy, OpenMode::Existing) {
                 Ok(mut store) => {
                     let last = last_batch(&store.load());
-                    // The other bits of byte 9 say how to choose between the two commits. The kill may have come after a commit was
-                    // written, but before the commit was marked as the newest. Damage to these bits can then select that commit, which is
+                    // The other bits of byte 9 say how to choose between the two commits. The kill
+                    // may have come after a commit was written, but before the commit was marked as
+                    // the newest. Damage to these bits can then select that commit, which is
                     // complete but was never acknowledged.
                     let brought_forward = position == 9 && last == true_last + 1;
-                    assert!(last == true_last || brought_forward, "byte {position}: {last} instead of {true_last}");
+                    assert!(
+                        last == true_last || brought_forward,
+                        "byte {position}: {last} instead of {true_last}"
+                    );
                     unharmed += 1;
                 }
                 Err(error) => {
-                    assert!(matches!(error, StoreError::Corrupt { .. } | StoreError::Foreign { .. }), "byte {position}: {error}");
+                    assert!(
+                        matches!(error, StoreError::Corrupt { .. } | StoreError::Foreign { .. }),
+                        "byte {position}: {error}"
+                    );
                     assert!(error.to_string().contains("damaged.redb"), "{error}");
-                    assert!(fs::read(&copy).expect("readable") == damaged, "byte {position}: the file was changed");
+                    assert!(
+                        fs::read(&copy).expect("readable") == damaged,
+                        "byte {position}: the file was changed"
+                    );
                     refused += 1;
                 }
             }
@@ -286,15 +330,30 @@ fn a_truncated_store_is_an_error() {
         let whole = fs::read(&path).expect("readable");
         let last = reopened(&path);
         let copy = folder.path().join("short.redb");
-        for len in
-            [0, 1, 8, 9, 100, 320, 4095, 4096, 8192, whole.len() / 2, whole.len() / 2 / 4096 * 4096, whole.len() - 4096, whole.len() - 1]
-        {
+        for len in [
+            0,
+            1,
+            8,
+            9,
+            100,
+            320,
+            4095,
+            4096,
+            8192,
+            whole.len() / 2,
+            whole.len() / 2 / 4096 * 4096,
+            whole.len() - 4096,
+            whole.len() - 1,
+        ] {
             fs::write(&copy, &whole[..len]).expect("writable");
             match Store::open(&copy, OpenMode::Existing) {
                 Ok(mut store) => assert_eq!(last_batch(&store.load()), last, "cut at {len}"),
                 Err(error) => {
                     assert!(matches!(error, StoreError::Corrupt { .. }), "cut at {len}: {error}");
-                    assert!(fs::read(&copy).expect("readable") == whole[..len], "cut at {len}: the file was changed");
+                    assert!(
+                        fs::read(&copy).expect("readable") == whole[..len],
+                        "cut at {len}: the file was changed"
+                    );
                 }
             }
         }
@@ -315,7 +374,9 @@ fn files_of_other_programs_are_refused_as_a_store() {
     foreign("redb of another program", &|path| {
         let database = redb::Database::create(path).expect("creatable");
         let transaction = database.begin_write().expect("writable");
-        transaction.open_table(redb::TableDefinition::<u64, u64>::new("theirs")).expect("creatable");
+        transaction
+            .open_table(redb::TableDefinition::<u64, u64>::new("theirs"))
+            .expect("creatable");
         transaction.commit().expect("writable");
     });
 
@@ -329,11 +390,13 @@ fn files_of_other_programs_are_refused_as_a_store() {
             .expect("writable");
         transaction.commit().expect("writable");
     }
-    let error = Store::open(&path, OpenMode::Existing).expect_err("a store of a later release is refused");
+    let error =
+        Store::open(&path, OpenMode::Existing).expect_err("a store of a later release is refused");
     assert!(matches!(error, StoreError::Version { found: 9, .. }), "{error}");
 }
 
-/// Simulates a full disk by limiting the file size (RLIMIT_FSIZE) in the writing process. This needs neither a mount nor root.
+/// Simulates a full disk by limiting the file size (RLIMIT_FSIZE) in the writing process. This
+/// needs neither a mount nor root.
 #[test]
 fn a_full_disk_is_reported_and_loses_nothing() {
     let (_folder, path) = filled(10);
@@ -359,8 +422,9 @@ fn batches_replace_entries_or_the_whole_log_and_a_batch_with_a_gap_is_refused() 
         drop(store);
         Store::open(&path, OpenMode::Existing).expect("the store opens")
     };
-    let entries =
-        |range: std::ops::RangeInclusive<u64>, fill: u8| range.map(|index| LogRecord { index, bytes: vec![fill; 3] }).collect::<Vec<_>>();
+    let entries = |range: std::ops::RangeInclusive<u64>, fill: u8| {
+        range.map(|index| LogRecord { index, bytes: vec![fill; 3] }).collect::<Vec<_>>()
+    };
     let mut store = Store::open(&path, OpenMode::Existing).expect("the store opens");
 
     store
@@ -371,24 +435,39 @@ fn batches_replace_entries_or_the_whole_log_and_a_batch_with_a_gap_is_refused() 
     assert_eq!(restored.entries.last(), Some(&LogRecord { index: 7, bytes: vec![1; 3] }));
     assert_eq!(restored.entries.len(), 7);
 
-    let snapshot = SnapshotRecord { index: 5, meta: b"m".to_vec(), data: Arc::new(vec![]), reset_log: true };
+    let snapshot =
+        SnapshotRecord { index: 5, meta: b"m".to_vec(), data: Arc::new(vec![]), reset_log: true };
     store
-        .write(&StorageBatch { snapshot: Some(snapshot.clone()), entries: entries(6..=6, 2), ..StorageBatch::default() })
+        .write(&StorageBatch {
+            snapshot: Some(snapshot.clone()),
+            entries: entries(6..=6, 2),
+            ..StorageBatch::default()
+        })
         .expect("a received snapshot replaces the log");
     let mut store = reopen(store);
     let restored = store.load();
-    assert_eq!((restored.entries, restored.snapshot), (entries(6..=6, 2), Some(SnapshotRecord { reset_log: false, ..snapshot })));
+    assert_eq!(
+        (restored.entries, restored.snapshot),
+        (entries(6..=6, 2), Some(SnapshotRecord { reset_log: false, ..snapshot }))
+    );
 
-    store.write(&StorageBatch { seat: Some(RaftSeat::Leave), ..StorageBatch::default() }).expect("a node that leaves deletes everything");
+    store
+        .write(&StorageBatch { seat: Some(RaftSeat::Leave), ..StorageBatch::default() })
+        .expect("a node that leaves deletes everything");
     let mut store = reopen(store);
     assert_eq!(store.load(), StoredState::default());
 
     let error = store
-        .write(&StorageBatch { entries: [entries(1..=1, 1), entries(3..=3, 1)].concat(), ..StorageBatch::default() })
+        .write(&StorageBatch {
+            entries: [entries(1..=1, 1), entries(3..=3, 1)].concat(),
+            ..StorageBatch::default()
+        })
         .expect_err("a batch with a gap must be refused");
     assert!(matches!(error, StoreError::Batch { .. }), "{error}");
     assert!(matches!(
-        store.write(&StorageBatch::default()).expect_err("a store that has failed refuses further batches"),
+        store
+            .write(&StorageBatch::default())
+            .expect_err("a store that has failed refuses further batches"),
         StoreError::Broken { .. }
     ));
     assert_eq!(reopen(store).load(), StoredState::default());
@@ -400,11 +479,16 @@ fn the_file_stays_small_under_endless_writes() {
     let mut store = Store::open(&path, OpenMode::New).expect("a new store");
     let mut size_max = 0;
     for last in (10..=20_000).step_by(10) {
-        // Write ten entries at a time: each batch waits until the disk has synced, which can be slow.
-        let entries = (last - 9..=last).map(|index| LogRecord { index, bytes: entry(index) }).collect();
+        // Write ten entries at a time: each batch waits until the disk has synced, which can be
+        // slow.
+        let entries =
+            (last - 9..=last).map(|index| LogRecord { index, bytes: entry(index) }).collect();
         store.write(&StorageBatch { entries, ..batch(last) }).expect("the disk works");
         size_max = size_max.max(fs::metadata(&path).expect("the file exists").len());
     }
     println!("largest file: {} KiB", size_max / 1024);
-    assert!(size_max < 4 * 1024 * 1024, "{size_max} bytes is too much for at most 55 entries and a snapshot of 70 KB");
+    assert!(
+        size_max < 4 * 1024 * 1024,
+        "{size_max} bytes is too much for at most 55 entries and a snapshot of 70 KB"
+    );
 }

@@ -1,4 +1,5 @@
-//! Tests access rights: every kind of caller calls every method that a node serves on its network port, with real certificates.
+//! Tests access rights: every kind of caller calls every method that a node serves on its network
+//! port, with real certificates.
 
 use disco_pki::{KeyFiles, public_key};
 use futures_lite::stream;
@@ -11,8 +12,9 @@ use testkit::{
 };
 use tonic::{Code, Status, body::Body, client::GrpcService};
 
-/// The leader's answer for each method and caller. `yes`: the caller may call the method. `tls`: the connection fails. `token`: the caller
-/// needs a join token. Any other word is the code of the refusal.
+/// The leader's answer for each method and caller. `yes`: the caller may call the method. `tls`:
+/// the connection fails. `token`: the caller needs a join token. Any other word is the code of the
+/// refusal.
 const TABLE: &str = "
                  | none            | foreign | removed | worker | expired | manager | leader | admin  | revoked | forged   | deploy | read   | socket
 Disco/Write      | unauthenticated | tls     | removed | denied | denied  | yes     | yes    | yes    | revoked | unlisted | yes    | denied | yes
@@ -72,11 +74,13 @@ fn rows() -> impl Iterator<Item = (&'static str, Vec<&'static str>)> {
 #[test]
 fn the_table_has_every_method_and_every_plain_route() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
-    let proto = fs::read_to_string(root.join("../proto/proto/disco.proto")).expect("the source file exists");
+    let proto = fs::read_to_string(root.join("../proto/proto/disco.proto"))
+        .expect("the source file exists");
     let mut methods = BTreeSet::new();
     let mut service = "";
     for line in proto.lines().map(str::trim) {
-        let name_after = |word: &str| line.strip_prefix(word).and_then(|rest| rest.split([' ', '(']).next());
+        let name_after =
+            |word: &str| line.strip_prefix(word).and_then(|rest| rest.split([' ', '(']).next());
         if let Some(name) = name_after("service ") {
             service = name;
         } else if let Some(name) = name_after("rpc ") {
@@ -84,10 +88,22 @@ fn the_table_has_every_method_and_every_plain_route() {
         }
     }
     assert!(methods.len() >= 17, "the test found too few methods: {methods:?}");
-    let (plain, listed): (Vec<_>, Vec<_>) = rows().map(|(method, _)| method.to_owned()).partition(|method| method.starts_with("GET "));
-    assert_eq!(listed.into_iter().collect::<BTreeSet<_>>(), methods, "decide who may call a new method, and add it to the table");
-    let routes = fs::read_to_string(root.join("src/drivers/api/mod.rs")).expect("the source file exists").matches(".plain(").count();
-    assert_eq!(plain.len(), routes, "decide who may use a new plain route, and add it to the table");
+    let (plain, listed): (Vec<_>, Vec<_>) =
+        rows().map(|(method, _)| method.to_owned()).partition(|method| method.starts_with("GET "));
+    assert_eq!(
+        listed.into_iter().collect::<BTreeSet<_>>(),
+        methods,
+        "decide who may call a new method, and add it to the table"
+    );
+    let routes = fs::read_to_string(root.join("src/drivers/api/mod.rs"))
+        .expect("the source file exists")
+        .matches(".plain(")
+        .count();
+    assert_eq!(
+        plain.len(),
+        routes,
+        "decide who may use a new plain route, and add it to the table"
+    );
 }
 
 /// Calls a method with a harmless request, so that nothing changes even if the call is allowed.
@@ -97,12 +113,19 @@ async fn call(method: &str, channel: &Channel) -> Result<(), Status> {
     let mut peer = channel.peer_client();
     let logs = || v1::LogsRequest { service: "none".into(), ..Default::default() };
     match method {
-        "Disco/Write" => disco.write(v1::WriteRequest { client: 1, ..Default::default() }).await.map(drop),
+        "Disco/Write" => {
+            disco.write(v1::WriteRequest { client: 1, ..Default::default() }).await.map(drop)
+        }
         "Disco/Read" => disco.read(v1::ReadRequest::default()).await.map(drop),
         "Disco/Watch" => disco.watch(v1::ReadRequest::default()).await.map(drop),
         "Disco/Plan" => disco.plan(v1::PlanRequest::default()).await.map(drop),
-        "Disco/Eval" => disco.eval(v1::EvalRequest { expression: "1".into(), ..Default::default() }).await.map(drop),
-        "Disco/Recover" => disco.recover(v1::RecoverRequest { lost: vec!["nobody".into()] }).await.map(drop),
+        "Disco/Eval" => disco
+            .eval(v1::EvalRequest { expression: "1".into(), ..Default::default() })
+            .await
+            .map(drop),
+        "Disco/Recover" => {
+            disco.recover(v1::RecoverRequest { lost: vec!["nobody".into()] }).await.map(drop)
+        }
         "Disco/Backup" => disco.backup(v1::BackupRequest::default()).await.map(drop),
         "Disco/Restore" => disco.restore(stream::empty()).await.map(drop),
         "Disco/Logs" => disco.logs(logs()).await.map(drop),
@@ -112,7 +135,9 @@ async fn call(method: &str, channel: &Channel) -> Result<(), Status> {
         "Disco/Machine" => disco.machine(v1::MachineRequest::default()).await.map(drop),
         "Disco/Exec" => disco.exec(stream::empty()).await.map(drop),
         "Disco/PushImage" => disco.push_image(stream::empty()).await.map(drop),
-        "Disco/NewestImage" => disco.newest_image(v1::ServiceName { name: "none".into() }).await.map(drop),
+        "Disco/NewestImage" => {
+            disco.newest_image(v1::ServiceName { name: "none".into() }).await.map(drop)
+        }
         "Disco/Volume" => disco.volume(stream::empty()).await.map(drop),
         "Disco/Tunnel" => disco.tunnel(stream::empty()).await.map(drop),
         "Disco/Program" => disco.program(v1::ProgramRequest::default()).await.map(drop),
@@ -123,7 +148,9 @@ async fn call(method: &str, channel: &Channel) -> Result<(), Status> {
         "Peer/Echo" => peer.echo(v1::EchoData::default()).await.map(drop),
         "Peer/Invite" => peer.invite(v1::Invitation::default()).await.map(drop),
         "Peer/Callbacks" => peer.callbacks(v1::Done {}).await.map(drop),
-        "Peer/Enlist" => peer.enlist(v1::AddMemberRequest { member: 1, keyring: vec![] }).await.map(drop),
+        "Peer/Enlist" => {
+            peer.enlist(v1::AddMemberRequest { member: 1, keyring: vec![] }).await.map(drop)
+        }
         "Peer/Discharge" => peer.discharge(v1::RemoveMemberRequest::default()).await.map(drop),
         "Peer/Renew" => peer.renew(v1::RenewRequest::default()).await.map(drop),
         "Peer/TaskLogs" => peer.task_logs(logs()).await.map(drop),
@@ -139,7 +166,9 @@ async fn call(method: &str, channel: &Channel) -> Result<(), Status> {
         "Peer/Program" => peer.program(v1::ProgramRequest::default()).await.map(drop),
         "Peer/Forward" => peer.forward(v1::ForwardRequest::default()).await.map(drop),
         "GET /artifact/" => {
-            let request = http::Request::get(format!("/artifact/{}", "0".repeat(64))).body(Body::empty()).expect("a valid path");
+            let request = http::Request::get(format!("/artifact/{}", "0".repeat(64)))
+                .body(Body::empty())
+                .expect("a valid path");
             match channel.clone().call(request).await?.status() {
                 http::StatusCode::NOT_FOUND => Ok(()),
                 http::StatusCode::FORBIDDEN => Err(Status::permission_denied("token")),
@@ -151,18 +180,27 @@ async fn call(method: &str, channel: &Channel) -> Result<(), Status> {
     }
 }
 
-/// Calls the method, and returns the answer in the notation of `TABLE`. Callers without a certificate share a rate limit, so this function
-/// waits and retries if the limit is reached.
+/// Calls the method, and returns the answer in the notation of `TABLE`. Callers without a
+/// certificate share a rate limit, so this function waits and retries if the limit is reached.
 async fn told(method: &str, channel: &Channel) -> String {
     loop {
         let Err(status) = call(method, channel).await else { return "yes".into() };
-        let code = status.metadata().get("disco-code").map_or("", |code| code.to_str().expect("codes are ASCII"));
+        let code = status
+            .metadata()
+            .get("disco-code")
+            .map_or("", |code| code.to_str().expect("codes are ASCII"));
         match (status.code(), code) {
-            (Code::ResourceExhausted, _) => async_io::Timer::after(Duration::from_millis(100)).await,
-            (Code::Unavailable, "") if status.message().contains("refuses our certificate") => return "tls".into(),
+            (Code::ResourceExhausted, _) => {
+                async_io::Timer::after(Duration::from_millis(100)).await
+            }
+            (Code::Unavailable, "") if status.message().contains("refuses our certificate") => {
+                return "tls".into();
+            }
             (Code::PermissionDenied, "") => return status.message().into(),
             (Code::Unauthenticated, "") => return "unauthenticated".into(),
-            (_, "unauthenticated" | "denied" | "removed" | "revoked" | "unlisted") => return code.into(),
+            (_, "unauthenticated" | "denied" | "removed" | "revoked" | "unlisted") => {
+                return code.into();
+            }
             // The call is allowed. Only the content of this request is invalid.
             (Code::InvalidArgument | Code::NotFound, _) => return "yes".into(),
             _ => panic!("{method}: {status:?}"),
@@ -173,14 +211,19 @@ async fn told(method: &str, channel: &Channel) -> String {
 /// A caller with a certificate that the leader has issued for this request.
 fn limited(leader: &Daemon, asked: v1::IssueAdminRequest) -> Intruder {
     let key = disco_pki::new_key();
-    let asked = v1::IssueAdminRequest { csr: disco_pki::new_csr(&key).expect("the key is valid"), ..asked };
+    let asked =
+        v1::IssueAdminRequest { csr: disco_pki::new_csr(&key).expect("the key is valid"), ..asked };
     let issued = testkit::daemon::block_on(async |spawner: Spawner| {
-        Channel::unix(spawner, leader.data().join("control.sock"), ChannelLimits::default()).admin_client().issue_admin(asked).await
+        Channel::unix(spawner, leader.data().join("control.sock"), ChannelLimits::default())
+            .admin_client()
+            .issue_admin(asked)
+            .await
     });
     Intruder::showing(issued.expect("the leader issues it").into_inner().certificate, key)
 }
 
-/// Starts the cluster, and makes a caller for each column of `TABLE` except the last column, which is the control socket.
+/// Starts the cluster, and makes a caller for each column of `TABLE` except the last column, which
+/// is the control socket.
 fn stage() -> (Vec<Daemon>, Vec<(&'static str, Intruder)>) {
     let leader = Daemon::originate();
     leader.until("the node leads", |status| status.leader.is_some());
@@ -190,14 +233,24 @@ fn stage() -> (Vec<Daemon>, Vec<(&'static str, Intruder)>) {
     let worker = join("worker", "worker");
     let removed = join("removed", "worker");
     let status = leader.until("a voter, a learner and two workers", |status| {
-        status.nodes.iter().filter(|node| node.state == "ready").count() == 4 && status.learners.len() == 1
+        status.nodes.iter().filter(|node| node.state == "ready").count() == 4
+            && status.learners.len() == 1
     });
     foreign.until("the node leads", |status| status.leader.is_some());
     let authority = stolen_authority(&leader);
     let long_ago = 1_000_000_000_000;
-    let id = status.nodes.iter().find(|node| node.name == "worker").expect("the node has joined").id.parse().expect("a valid id");
+    let id = status
+        .nodes
+        .iter()
+        .find(|node| node.name == "worker")
+        .expect("the node has joined")
+        .id
+        .parse()
+        .expect("a valid id");
     let key = KeyFiles::new(&worker.data()).key().expect("the node has joined");
-    let expired = authority.sign_node(id, &public_key(&key).expect("a valid key"), long_ago).expect("32 bytes");
+    let expired = authority
+        .sign_node(id, &public_key(&key).expect("a valid key"), long_ago)
+        .expect("32 bytes");
     let callers = vec![
         ("none", Intruder::stranger()),
         ("foreign", Intruder::let_in(&foreign)),
@@ -212,12 +265,22 @@ fn stage() -> (Vec<Daemon>, Vec<(&'static str, Intruder)>) {
             Intruder::showing(certificate, key)
         }),
         ("forged", Intruder::admin(&authority, now_ms())),
-        ("deploy", limited(&leader, v1::IssueAdminRequest { deploy: Some(String::new()), ..Default::default() })),
+        (
+            "deploy",
+            limited(
+                &leader,
+                v1::IssueAdminRequest { deploy: Some(String::new()), ..Default::default() },
+            ),
+        ),
         ("read", limited(&leader, v1::IssueAdminRequest { read: true, ..Default::default() })),
     ];
     leader.revoke("revoked").expect("another administrator remains");
-    leader.write(v1::write_request::Op::NodeRemove(v1::NodeRemove { node: "removed".into() })).expect("the leader removes the node");
-    until("the removed node is not listed any more", BOUND, || (leader.status().ok()?.nodes.len() == 3).then_some(()));
+    leader
+        .write(v1::write_request::Op::NodeRemove(v1::NodeRemove { node: "removed".into() }))
+        .expect("the leader removes the node");
+    until("the removed node is not listed any more", BOUND, || {
+        (leader.status().ok()?.nodes.len() == 3).then_some(())
+    });
     (vec![leader, foreign, manager, worker, removed], callers)
 }
 
@@ -226,12 +289,20 @@ fn each_caller_may_call_what_the_table_says_and_nothing_else() {
     let (nodes, callers) = stage();
     let leader = &nodes[0];
     let before = leader.picture();
-    let columns = cells(TABLE.trim_matches('\n').lines().next().expect("the first line names the callers")).1;
+    let columns =
+        cells(TABLE.trim_matches('\n').lines().next().expect("the first line names the callers")).1;
     let names: Vec<&str> = callers.iter().map(|(name, _)| *name).chain(["socket"]).collect();
     assert_eq!(names, columns);
     let wrong = testkit::daemon::block_on(async |spawner: Spawner| {
-        let socket = Channel::unix(spawner.clone(), leader.data().join("control.sock"), ChannelLimits::default());
-        let channels = callers.iter().map(|(_, caller)| caller.channel(&spawner, &leader.address)).chain([socket]);
+        let socket = Channel::unix(
+            spawner.clone(),
+            leader.data().join("control.sock"),
+            ChannelLimits::default(),
+        );
+        let channels = callers
+            .iter()
+            .map(|(_, caller)| caller.channel(&spawner, &leader.address))
+            .chain([socket]);
         // All callers ask at the same time, because some of them have to wait for answers.
         let asking: Vec<_> = (0..)
             .zip(channels)
@@ -241,7 +312,11 @@ fn each_caller_may_call_what_the_table_says_and_nothing_else() {
                     for (method, cells) in rows() {
                         let answer = told(method, &channel).await;
                         if answer != cells[column] {
-                            wrong.push(format!("{method} by {}: {answer}, not {}", caller_of(column), cells[column]));
+                            wrong.push(format!(
+                                "{method} by {}: {answer}, not {}",
+                                caller_of(column),
+                                cells[column]
+                            ));
                         }
                     }
                     wrong
@@ -257,13 +332,19 @@ fn each_caller_may_call_what_the_table_says_and_nothing_else() {
     assert!(wrong.is_empty(), "{}", wrong.join("\n"));
     let deployer = &callers.iter().find(|(name, _)| *name == "deploy").expect("the table has it").1;
     let refused = testkit::daemon::block_on(async |spawner: Spawner| {
-        let logs = v1::LogsRequest { service: "shop/web".into(), removed: true, ..Default::default() };
+        let logs =
+            v1::LogsRequest { service: "shop/web".into(), removed: true, ..Default::default() };
         deployer.channel(&spawner, &leader.address).admin_client().logs(logs).await.err()
     });
-    assert_eq!(refused.as_ref().map(proto::wire::refusal::code_of), Some("denied"), "the logs of another project");
+    assert_eq!(
+        refused.as_ref().map(proto::wire::refusal::code_of),
+        Some("denied"),
+        "the logs of another project"
+    );
     assert_eq!(leader.picture(), before, "the calls must not change anything");
 }
 
 fn caller_of(column: usize) -> &'static str {
-    cells(TABLE.trim_matches('\n').lines().next().expect("the first line names the callers")).1[column]
+    cells(TABLE.trim_matches('\n').lines().next().expect("the first line names the callers")).1
+        [column]
 }

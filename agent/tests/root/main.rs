@@ -1,4 +1,5 @@
-//! Tests of `discod` that need root: containers, images, and namespaces for a certificate authority.
+//! Tests of `discod` that need root: containers, images, and namespaces for a certificate
+//! authority.
 
 mod certificates;
 mod containers;

@@ -1,5 +1,6 @@
-//! Generates shell completion scripts from the command table. The scripts complete commands and flags, and a flag's value if the flag has a
-//! fixed list of choices. They also complete the names of the cluster's services, nodes and other objects.
+//! Generates shell completion scripts from the command table. The scripts complete commands and
+//! flags, and a flag's value if the flag has a fixed list of choices. They also complete the names
+//! of the cluster's services, nodes and other objects.
 
 use super::table::{self, Shell, Spec};
 use std::collections::BTreeMap;
@@ -8,13 +9,17 @@ use std::fmt::Write as _;
 pub fn script(shell: Shell) -> String {
     match shell {
         Shell::Bash => bash(),
-        // zsh can run completion functions that were written for bash (zshcompsys(1), bashcompinit).
-        Shell::Zsh => format!("#compdef disco\nautoload -U +X bashcompinit && bashcompinit\n{}", bash()),
+        // zsh can run completion functions that were written for bash (zshcompsys(1),
+        // bashcompinit).
+        Shell::Zsh => {
+            format!("#compdef disco\nautoload -U +X bashcompinit && bashcompinit\n{}", bash())
+        }
         Shell::Fish => fish(),
     }
 }
 
-/// Maps each command prefix to the words that may follow it: `"" -> init bootstrap …`, `"node" -> ls inspect rm`.
+/// Maps each command prefix to the words that may follow it: `"" -> init bootstrap …`,
+/// `"node" -> ls inspect rm`.
 fn next_words() -> BTreeMap<String, Vec<&'static str>> {
     let mut next: BTreeMap<String, Vec<&'static str>> = BTreeMap::new();
     for spec in table::commands() {
@@ -30,45 +35,63 @@ fn next_words() -> BTreeMap<String, Vec<&'static str>> {
 
 /// What `disco __names` can list.
 #[cfg(test)]
-pub const KINDS: [&str; 7] = ["services", "tasks", "nodes", "instances", "volumes", "images", "projects"];
+pub const KINDS: [&str; 7] =
+    ["services", "tasks", "nodes", "instances", "volumes", "images", "projects"];
 
-/// Returns the argument that makes `disco __names` list the possible values of this operand, or `None` if there is no such list.
+/// Returns the argument that makes `disco __names` list the possible values of this operand, or
+/// `None` if there is no such list.
 fn kind_of(spec: &Spec, operand: &str) -> Option<&'static str> {
     match (spec.words, operand) {
         (_, "SERVICE" | "SERVICE..." | "TARGET") => Some("services"),
         (_, "TASK") => Some("tasks"),
         (_, "NODE") => Some("nodes"),
         (_, "INSTANCE") => Some("instances"),
-        (["volume", "inspect" | "rm" | "move" | "backup" | "copies" | "restore" | "password"], "NAME") => Some("volumes"),
+        (
+            ["volume", "inspect" | "rm" | "move" | "backup" | "copies" | "restore" | "password"],
+            "NAME",
+        ) => Some("volumes"),
         (["image", "rm"], "NAME") => Some("images"),
         (["project", "rm"], "NAME") => Some("projects"),
         _ => None,
     }
 }
 
-/// Returns the allowed operands of a command if they come from a fixed list. Otherwise the result is empty.
+/// Returns the allowed operands of a command if they come from a fixed list. Otherwise the result
+/// is empty.
 fn operands(spec: &Spec) -> &'static [&'static str] {
     if spec.words == ["completions"] { &["bash", "zsh", "fish"] } else { &[] }
 }
 
 fn bash() -> String {
     let mut text = String::from(
-        "_disco() {\n  local word=${COMP_WORDS[COMP_CWORD]} before=${COMP_WORDS[COMP_CWORD-1]} typed=\"\" i next=\"\" kind=\"\" flags=()\n  \
-         for ((i = 1; i < COMP_CWORD; i++)); do\n    case ${COMP_WORDS[i]} in\n",
+        "_disco() {\n  local word=${COMP_WORDS[COMP_CWORD]} before=${COMP_WORDS[COMP_CWORD-1]} \
+         typed=\"\" i next=\"\" kind=\"\" flags=()\n  for ((i = 1; i < COMP_CWORD; i++)); do\n    \
+         case ${COMP_WORDS[i]} in\n",
     );
-    let valued: Vec<String> = table::GLOBAL.iter().filter(|f| f.value.is_some()).map(|f| format!("--{}", f.long)).collect();
+    let valued: Vec<String> = table::GLOBAL
+        .iter()
+        .filter(|f| f.value.is_some())
+        .map(|f| format!("--{}", f.long))
+        .collect();
     let _ = write!(
         text,
-        "      {}) flags+=(\"${{COMP_WORDS[i]}}\" \"${{COMP_WORDS[i+1]}}\"); ((i++));;\n      -*) ;;\n      *) typed=\"${{typed:+$typed }}${{COMP_WORDS[i]}}\";;\n    esac\n  done\n",
+        "      {}) flags+=(\"${{COMP_WORDS[i]}}\" \"${{COMP_WORDS[i+1]}}\"); ((i++));;\n      -*) \
+         ;;\n      *) typed=\"${{typed:+$typed }}${{COMP_WORDS[i]}}\";;\n    esac\n  done\n",
         valued.join("|")
     );
-    text.push_str("  case $before in\n    --dir|--binaries) COMPREPLY=($(compgen -d -- \"$word\")); return;;\n    --socket|--discod) COMPREPLY=($(compgen -f -- \"$word\")); return;;\n");
+    text.push_str(
+        "  case $before in\n    --dir|--binaries) COMPREPLY=($(compgen -d -- \"$word\")); \
+         return;;\n    --socket|--discod) COMPREPLY=($(compgen -f -- \"$word\")); return;;\n",
+    );
     let mut chosen = BTreeMap::new();
     for flag in table::commands().flat_map(|s| s.flags).filter(|f| !f.choices.is_empty()) {
         chosen.insert(flag.long, flag.choices.join(" "));
     }
     for (long, choices) in chosen {
-        let _ = writeln!(text, "    --{long}) COMPREPLY=($(compgen -W '{choices}' -- \"$word\")); return;;");
+        let _ = writeln!(
+            text,
+            "    --{long}) COMPREPLY=($(compgen -W '{choices}' -- \"$word\")); return;;"
+        );
     }
     text.push_str("  esac\n  case $typed in\n");
     for (typed, words) in next_words() {
@@ -77,13 +100,18 @@ fn bash() -> String {
     for spec in table::commands() {
         let mut words: Vec<String> = operands(spec).iter().map(|w| (*w).to_owned()).collect();
         words.extend(spec.flags.iter().map(|f| format!("--{}", f.long)));
-        let _ = writeln!(text, "    '{0}'|'{0} '*) next='{1}';;", spec.words.join(" "), words.join(" "));
+        let _ = writeln!(
+            text,
+            "    '{0}'|'{0} '*) next='{1}';;",
+            spec.words.join(" "),
+            words.join(" ")
+        );
     }
     text.push_str("  esac\n  case $typed in\n");
     for spec in table::commands() {
         for (index, operand) in spec.operands.iter().enumerate() {
-            // The first operand follows the command directly; later ones follow at least one other word. In a bash pattern, quoted text
-            // matches only itself.
+            // The first operand follows the command directly; later ones follow at least one other
+            // word. In a bash pattern, quoted text matches only itself.
             let after = if index == 0 { "" } else { "' '*" };
             if let Some(kind) = kind_of(spec, operand.name) {
                 let _ = writeln!(text, "    '{}'{after}) kind={kind};;", spec.words.join(" "));
@@ -93,8 +121,9 @@ fn bash() -> String {
     let global: Vec<String> = table::GLOBAL.iter().map(|f| format!("--{}", f.long)).collect();
     let _ = write!(
         text,
-        "  esac\n  if [[ $word == -* ]]; then next=\"$next {} --help\"; \
-         elif [[ -n $kind ]]; then next=\"$next $(disco \"${{flags[@]}}\" __names $kind 2>/dev/null)\"; fi\n  COMPREPLY=($(compgen -W \"$next\" -- \"$word\"))\n}}\ncomplete -F _disco disco\n",
+        "  esac\n  if [[ $word == -* ]]; then next=\"$next {} --help\"; elif [[ -n $kind ]]; then \
+         next=\"$next $(disco \"${{flags[@]}}\" __names $kind 2>/dev/null)\"; fi\n  \
+         COMPREPLY=($(compgen -W \"$next\" -- \"$word\"))\n}}\ncomplete -F _disco disco\n",
         global.join(" ")
     );
     text
@@ -108,16 +137,34 @@ fn fish() -> String {
             None => "__fish_use_subcommand".to_owned(),
             Some(group) => format!("__fish_seen_subcommand_from {group}"),
         };
-        let _ = writeln!(text, "complete -c disco -n '{condition}' -a {last} -d '{}'", quoted(spec.summary));
-        if let Some(group) = before.first().filter(|g| !text.contains(&format!("-n '__fish_use_subcommand' -a {g} "))) {
+        let _ = writeln!(
+            text,
+            "complete -c disco -n '{condition}' -a {last} -d '{}'",
+            quoted(spec.summary)
+        );
+        if let Some(group) = before
+            .first()
+            .filter(|g| !text.contains(&format!("-n '__fish_use_subcommand' -a {g} ")))
+        {
             let _ = writeln!(text, "complete -c disco -n '__fish_use_subcommand' -a {group} -d ''");
         }
         if let Some(kind) = spec.operands.iter().find_map(|operand| kind_of(spec, operand.name)) {
-            let seen: Vec<String> = spec.words.iter().map(|word| format!("__fish_seen_subcommand_from {word}")).collect();
-            let _ = writeln!(text, "complete -c disco -n '{}' -a '(disco __names {kind} 2>/dev/null)'", seen.join("; and "));
+            let seen: Vec<String> = spec
+                .words
+                .iter()
+                .map(|word| format!("__fish_seen_subcommand_from {word}"))
+                .collect();
+            let _ = writeln!(
+                text,
+                "complete -c disco -n '{}' -a '(disco __names {kind} 2>/dev/null)'",
+                seen.join("; and ")
+            );
         }
         for word in operands(spec) {
-            let _ = writeln!(text, "complete -c disco -n '__fish_seen_subcommand_from {last}' -a {word}");
+            let _ = writeln!(
+                text,
+                "complete -c disco -n '__fish_seen_subcommand_from {last}' -a {word}"
+            );
         }
         for flag in spec.flags {
             let short = flag.short.map(|c| format!(" -s {c}")).unwrap_or_default();
@@ -128,7 +175,8 @@ fn fish() -> String {
             };
             let _ = writeln!(
                 text,
-                "complete -c disco -n '__fish_seen_subcommand_from {last}' -l {}{short}{value} -d '{}'",
+                "complete -c disco -n '__fish_seen_subcommand_from {last}' -l {}{short}{value} -d \
+                 '{}'",
                 flag.long,
                 quoted(flag.help)
             );
@@ -136,7 +184,8 @@ fn fish() -> String {
     }
     for flag in table::GLOBAL {
         let value = if flag.value.is_some() { " -r -F" } else { "" };
-        let _ = writeln!(text, "complete -c disco -l {}{value} -d '{}'", flag.long, quoted(flag.help));
+        let _ =
+            writeln!(text, "complete -c disco -l {}{value} -d '{}'", flag.long, quoted(flag.help));
     }
     text
 }
@@ -166,12 +215,20 @@ mod tests {
         ] {
             let words: Vec<&str> = line.split(' ').collect();
             let program = format!(
-                "{}\ndisco() {{ case $* in '__names services') echo web db;; '--dir x __names nodes') echo n1 n2;; esac; }}\nCOMP_WORDS=({line}); COMP_CWORD={}; _disco; echo \"${{COMPREPLY[*]}}\"",
+                "{}\ndisco() {{ case $* in '__names services') echo web db;; '--dir x __names \
+                 nodes') echo n1 n2;; esac; }}\nCOMP_WORDS=({line}); COMP_CWORD={}; _disco; echo \
+                 \"${{COMPREPLY[*]}}\"",
                 script(Shell::Bash),
                 words.len() - 1
             );
-            let output = Command::new("bash").args(["-c", &program]).output().expect("bash is installed");
-            assert_eq!(String::from_utf8_lossy(&output.stdout).trim(), expected, "{line}: {}", String::from_utf8_lossy(&output.stderr));
+            let output =
+                Command::new("bash").args(["-c", &program]).output().expect("bash is installed");
+            assert_eq!(
+                String::from_utf8_lossy(&output.stdout).trim(),
+                expected,
+                "{line}: {}",
+                String::from_utf8_lossy(&output.stderr)
+            );
         }
     }
 

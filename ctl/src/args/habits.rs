@@ -3,9 +3,15 @@
 /// The habits, separated by `,`, and their hint. A flag follows its command.
 const HINTS: &[(&str, &str)] = &[
     ("compose,docker,stack,container", "leave this word out: `disco up`, `disco ps`, `disco down`"),
-    ("create,up --no-start,up --no-recreate", "`disco up SERVICE` starts one service, and leaves the others as they are"),
+    (
+        "create,up --no-start,up --no-recreate",
+        "`disco up SERVICE` starts one service, and leaves the others as they are",
+    ),
     ("up --dry-run", "`disco plan` checks the files, and shows what would change"),
-    ("run -d,run --detach,run --name", "the task lasts as long as the command; for one that stays, use `disco up SERVICE`"),
+    (
+        "run -d,run --detach,run --name",
+        "the task lasts as long as the command; for one that stays, use `disco up SERVICE`",
+    ),
     ("run -p,run --publish", "`--service-ports` opens the ports of the service"),
     ("pause", "`disco stop` stops services"),
     ("unpause", "`disco start` starts stopped services"),
@@ -21,10 +27,19 @@ const HINTS: &[(&str, &str)] = &[
     ("attach", "`disco logs -f` follows the output, and `disco exec` opens a shell"),
     ("info", "`disco status` shows the cluster"),
     ("rollback", "`disco apply --rollback` brings back the previous version"),
-    ("stop -t,stop --timeout,down -t,down --timeout,restart -t,restart --timeout", "set `stop_grace_period` in the Compose file"),
-    ("exec -d,exec --detach", "a program in the background stays: `disco exec web sh -c 'PROGRAM >/dev/null 2>&1 &'`"),
+    (
+        "stop -t,stop --timeout,down -t,down --timeout,restart -t,restart --timeout",
+        "set `stop_grace_period` in the Compose file",
+    ),
+    (
+        "exec -d,exec --detach",
+        "a program in the background stays: `disco exec web sh -c 'PROGRAM >/dev/null 2>&1 &'`",
+    ),
 ];
 
 pub fn hint(typed: &str) -> Option<&'static str> {
-    HINTS.iter().find(|(habits, _)| habits.split(',').any(|habit| habit == typed)).map(|(_, hint)| *hint)
+    HINTS
+        .iter()
+        .find(|(habits, _)| habits.split(',').any(|habit| habit == typed))
+        .map(|(_, hint)| *hint)
 }

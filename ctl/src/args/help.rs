@@ -10,21 +10,50 @@ use std::fmt::Write as _;
 const PURPOSE: &str = "runs the services of a Compose file or a cluster.js, on one machine or many";
 const EXIT: &str = "Exit status: 0 done, 1 negative answer, 2 error.";
 
-/// Each group's title, and the first words of its commands. The last group also gets the commands that none names.
+/// Each group's title, and the first words of its commands. The last group also gets the commands
+/// that none names.
 const GROUPS: [(&str, &[&str]); 7] = [
-    ("Every day", &["up", "down", "ps", "logs", "exec", "restart", "stop", "start", "status", "ui"]),
-    ("Projects", &["init", "add", "config", "plan", "apply", "build", "pull", "history", "deploy", "connect", "project"]),
+    (
+        "Every day",
+        &["up", "down", "ps", "logs", "exec", "restart", "stop", "start", "status", "ui"],
+    ),
+    (
+        "Projects",
+        &[
+            "init", "add", "config", "plan", "apply", "build", "pull", "history", "deploy",
+            "connect", "project",
+        ],
+    ),
     ("Services", &["run", "watch", "kill", "rm", "cp", "forward", "service", "link", "image"]),
     ("Data", &["backup", "restore", "volume", "secret", "kv"]),
     ("Watching", &["list", "top", "events", "metrics", "doctor"]),
-    ("The cluster", &["bootstrap", "autostart", "scale", "upgrade", "recover", "destroy", "node-id", "node", "instance", "token", "ca"]),
+    (
+        "The cluster",
+        &[
+            "bootstrap",
+            "autostart",
+            "scale",
+            "upgrade",
+            "recover",
+            "destroy",
+            "node-id",
+            "node",
+            "instance",
+            "token",
+            "ca",
+        ],
+    ),
     ("Other", &[]),
 ];
 
 fn groups() -> impl Iterator<Item = (&'static str, Vec<&'static Spec>)> {
     GROUPS.into_iter().map(|(title, firsts)| {
-        let named = firsts.iter().flat_map(|first| table::commands().filter(move |spec| spec.words[0] == *first));
-        let rest = table::commands().filter(|spec| firsts.is_empty() && GROUPS.iter().all(|(_, firsts)| !firsts.contains(&spec.words[0])));
+        let named = firsts
+            .iter()
+            .flat_map(|first| table::commands().filter(move |spec| spec.words[0] == *first));
+        let rest = table::commands().filter(|spec| {
+            firsts.is_empty() && GROUPS.iter().all(|(_, firsts)| !firsts.contains(&spec.words[0]))
+        });
         (title, named.chain(rest).collect())
     })
 }
@@ -33,7 +62,9 @@ fn groups() -> impl Iterator<Item = (&'static str, Vec<&'static Spec>)> {
 pub fn manual() -> String {
     let mut page = ManualPage::new("disco", 1, PURPOSE);
     page.section("Synopsis");
-    page.text(&format!("`disco COMMAND [flags]`\n\n{EXIT} {TIME_HELP}\n\nEvery command takes these flags:"));
+    page.text(&format!(
+        "`disco COMMAND [flags]`\n\n{EXIT} {TIME_HELP}\n\nEvery command takes these flags:"
+    ));
     table::GLOBAL.iter().for_each(|flag| page.item(&spelled(flag), flag.help));
     page.text("These flags of Compose stand before the command:");
     table::COMPOSE.iter().for_each(|flag| page.item(&spelled(flag), flag.help));
@@ -52,10 +83,18 @@ pub fn manual() -> String {
 pub fn usage(spec: &Spec) -> String {
     let mut line = format!("disco {}", spec.words.join(" "));
     for operand in spec.operands {
-        let _ = if operand.required { write!(line, " {}", operand.name) } else { write!(line, " [{}]", operand.name) };
+        let _ = if operand.required {
+            write!(line, " {}", operand.name)
+        } else {
+            write!(line, " [{}]", operand.name)
+        };
     }
     for flag in spec.flags {
-        let _ = if flag.required { write!(line, " {}", spelled(flag)) } else { write!(line, " [{}]", spelled(flag)) };
+        let _ = if flag.required {
+            write!(line, " {}", spelled(flag))
+        } else {
+            write!(line, " [{}]", spelled(flag))
+        };
     }
     line
 }
@@ -92,7 +131,10 @@ fn overview() -> String {
     for (title, specs) in groups() {
         let _ = writeln!(text, "\n{title}:");
         for family in specs.chunk_by(|a, b| a.words[0] == b.words[0]) {
-            let parts: Vec<&str> = family.iter().map(|spec| spec.words.get(1).copied().unwrap_or(spec.summary)).collect();
+            let parts: Vec<&str> = family
+                .iter()
+                .map(|spec| spec.words.get(1).copied().unwrap_or(spec.summary))
+                .collect();
             let _ = writeln!(text, "  {:11}  {}", family[0].words[0], parts.join("|"));
         }
     }
@@ -105,8 +147,11 @@ fn of_group(words: &[String]) -> String {
     let lines: Vec<(String, &str)> = table::commands()
         .filter(of_group)
         .map(|s| {
-            let operands: String =
-                s.operands.iter().map(|o| if o.required { format!(" {}", o.name) } else { format!(" [{}]", o.name) }).collect();
+            let operands: String = s
+                .operands
+                .iter()
+                .map(|o| if o.required { format!(" {}", o.name) } else { format!(" [{}]", o.name) })
+                .collect();
             (s.words.join(" ") + &operands, s.summary)
         })
         .collect();
@@ -120,12 +165,19 @@ fn of_group(words: &[String]) -> String {
 fn footer() -> String {
     let mut text = String::from("\nflags of every command:\n");
     list(&mut text, table::GLOBAL);
-    text.push_str("\nflags of Compose, before the command: -f FILE, --env-file FILE, --profile NAME, -p NAME\n");
+    text.push_str(
+        "\nflags of Compose, before the command: -f FILE, --env-file FILE, --profile NAME, -p \
+         NAME\n",
+    );
     format!("{text}\n`disco COMMAND --help` explains a command. {EXIT}\n")
 }
 
 fn explained(flag: &Flag) -> String {
-    if flag.choices.is_empty() { flag.help.into() } else { format!("{}; one of: {}", flag.help, flag.choices.join(", ")) }
+    if flag.choices.is_empty() {
+        flag.help.into()
+    } else {
+        format!("{}; one of: {}", flag.help, flag.choices.join(", "))
+    }
 }
 
 fn list(text: &mut String, flags: &[Flag]) {
@@ -160,18 +212,30 @@ mod tests {
         for spec in table::commands() {
             let words: Vec<String> = spec.words.iter().map(|w| (*w).to_owned()).collect();
             let line = all.lines().find(|line| line.starts_with(&format!("  {} ", words[0])));
-            assert!(line.is_some_and(|line| words.iter().all(|word| line.contains(word))), "{words:?} is not listed");
+            assert!(
+                line.is_some_and(|line| words.iter().all(|word| line.contains(word))),
+                "{words:?} is not listed"
+            );
             let own = text(&words);
-            assert!(own.contains(&usage(spec)) && spec.flags.iter().all(|f| own.contains(f.help)), "{own}");
+            assert!(
+                own.contains(&usage(spec)) && spec.flags.iter().all(|f| own.contains(f.help)),
+                "{own}"
+            );
         }
     }
 
     #[test]
     fn only_optional_operands_and_flags_are_in_brackets() {
         let usage = |words: &[&str]| {
-            usage(table::find(&words.iter().map(|w| (*w).to_owned()).collect::<Vec<_>>()).expect("the command has a help text"))
+            usage(
+                table::find(&words.iter().map(|w| (*w).to_owned()).collect::<Vec<_>>())
+                    .expect("the command has a help text"),
+            )
         };
-        assert_eq!(usage(&["token", "create"]), "disco token create --role ROLE [--ttl TIME] [--uses N] [--labels KEY=VALUE,…]");
+        assert_eq!(
+            usage(&["token", "create"]),
+            "disco token create --role ROLE [--ttl TIME] [--uses N] [--labels KEY=VALUE,…]"
+        );
         assert_eq!(usage(&["token", "revoke"]), "disco token revoke ID");
         for spec in table::commands().filter(|spec| spec.flags.iter().any(|flag| flag.required)) {
             assert!((spec.parse)(&Default::default()).is_err(), "{}", spec.words.join(" "));

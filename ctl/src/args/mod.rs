@@ -1,7 +1,8 @@
 //! Parses a command line into a [`Command`], or says what is wrong with it.
 //!
-//! One table (`table/`) lists all commands, operands and flags. The parser, `--help`, the suggestions after a typing error and
-//! the shell completions all read this table, so they always agree.
+//! One table (`table/`) lists all commands, operands and flags. The parser, `--help`, the
+//! suggestions after a typing error and the shell completions all read this table, so they always
+//! agree.
 
 pub mod completions;
 mod habits;
@@ -50,7 +51,13 @@ impl ComposeFlags {
 
     /// Adds the flags that stand after the command.
     pub fn add(&mut self, files: &table::ComposeFiles) {
-        self.files.extend([&files.first].into_iter().filter(|first| !first.is_empty()).chain(files.merge.iter().flatten()).cloned());
+        self.files.extend(
+            [&files.first]
+                .into_iter()
+                .filter(|first| !first.is_empty())
+                .chain(files.merge.iter().flatten())
+                .cloned(),
+        );
         self.env_files.extend(files.env_files.iter().cloned());
     }
 }
@@ -64,7 +71,8 @@ pub struct Invocation {
 /// Parses the command-line arguments, which must not include the program's name.
 ///
 /// # Errors
-/// The message names the first word that is wrong or missing. If the wrong word resembles a valid one, the hint suggests the valid one.
+/// The message names the first word that is wrong or missing. If the wrong word resembles a valid
+/// one, the hint suggests the valid one.
 pub fn parse(arguments: impl IntoIterator<Item = OsString>) -> Result<Invocation, Failure> {
     use lexopt::Arg::{Long, Short, Value};
     let mut parser = lexopt::Parser::from_args(arguments);
@@ -76,20 +84,32 @@ pub fn parse(arguments: impl IntoIterator<Item = OsString>) -> Result<Invocation
     let mut version = false;
     while let Some(argument) = parser.next().map_err(usage)? {
         // `disco link -t …` is short for `disco link add -t …`.
-        if typed == ["link"] && matches!(argument, Short('t' | 'i' | 'n') | Long("to" | "image" | "name")) {
+        if typed == ["link"]
+            && matches!(argument, Short('t' | 'i' | 'n') | Long("to" | "image" | "name"))
+        {
             typed.push("add".into());
             spec = table::find(&typed);
         }
         let is_before = typed.is_empty();
-        let find =
-            |is: &dyn Fn(&spec::Flag) -> bool| table::COMPOSE.iter().find(|flag| is_before && is(flag)).or_else(|| table::flag(spec, is));
+        let find = |is: &dyn Fn(&spec::Flag) -> bool| {
+            table::COMPOSE
+                .iter()
+                .find(|flag| is_before && is(flag))
+                .or_else(|| table::flag(spec, is))
+        };
         let (shown, flag) = match argument {
             Value(word) => {
-                let word = word.into_string().map_err(|w| Failure::error(format!("`{}` is not UTF-8", w.to_string_lossy())))?;
+                let word = word.into_string().map_err(|w| {
+                    Failure::error(format!("`{}` is not UTF-8", w.to_string_lossy()))
+                })?;
                 match spec {
                     Some(found) => {
                         words.operands.push(word);
-                        if found.operands.get(words.operands.len()).is_some_and(|next| next.takes_rest) {
+                        if found
+                            .operands
+                            .get(words.operands.len())
+                            .is_some_and(|next| next.takes_rest)
+                        {
                             take_rest(&mut words, &mut parser)?;
                         }
                     }
@@ -114,21 +134,30 @@ pub fn parse(arguments: impl IntoIterator<Item = OsString>) -> Result<Invocation
             Long(name) => (format!("--{name}"), find(&|f| f.long == name)),
             Short(letter) => (format!("-{letter}"), find(&|f| f.short == Some(letter))),
         };
-        let words = if flag.is_some_and(|flag| typed.is_empty() && table::COMPOSE.iter().any(|own| own.long == flag.long)) {
+        let words = if flag.is_some_and(|flag| {
+            typed.is_empty() && table::COMPOSE.iter().any(|own| own.long == flag.long)
+        }) {
             &mut before
         } else {
             &mut words
         };
-        let Some(flag) = flag else { return if help { continue } else { Err(unknown_flag(&shown, spec)) } };
+        let Some(flag) = flag else {
+            return if help { continue } else { Err(unknown_flag(&shown, spec)) };
+        };
         let value = match flag.value {
             None => String::new(),
             Some(name) => {
-                let value = parser.value().map_err(|_| Failure::error(format!("`{shown}` needs a value: {shown} {name}")))?;
-                value.into_string().map_err(|v| Failure::error(format!("`{}` is not UTF-8", v.to_string_lossy())))?
+                let value = parser.value().map_err(|_| {
+                    Failure::error(format!("`{shown}` needs a value: {shown} {name}"))
+                })?;
+                value.into_string().map_err(|v| {
+                    Failure::error(format!("`{}` is not UTF-8", v.to_string_lossy()))
+                })?
             }
         };
         if !flag.choices.is_empty() && !flag.choices.contains(&value.as_str()) {
-            return Err(Failure::error(format!("`{shown}` cannot be `{value}`")).hint(format!("it is one of: {}", flag.choices.join(", "))));
+            return Err(Failure::error(format!("`{shown}` cannot be `{value}`"))
+                .hint(format!("it is one of: {}", flag.choices.join(", "))));
         }
         if flag.value.is_some_and(|name| name.ends_with("...")) {
             words.lists.entry(flag.long).or_default().push(value);
@@ -137,7 +166,9 @@ pub fn parse(arguments: impl IntoIterator<Item = OsString>) -> Result<Invocation
         }
     }
     let command = match spec {
-        None if help && !typed.is_empty() && !table::is_group(&typed) => return Err(table::unknown_command(&typed)),
+        None if help && !typed.is_empty() && !table::is_group(&typed) => {
+            return Err(table::unknown_command(&typed));
+        }
         _ if help => Command::Help(typed),
         _ if version => Command::Version,
         Some(spec) => {
@@ -152,7 +183,9 @@ pub fn parse(arguments: impl IntoIterator<Item = OsString>) -> Result<Invocation
 /// Takes all remaining words, even those that look like flags.
 fn take_rest(words: &mut ParsedArguments, parser: &mut lexopt::Parser) -> Result<(), Failure> {
     for (index, word) in parser.raw_args().map_err(usage)?.enumerate() {
-        let word = word.into_string().map_err(|w| Failure::error(format!("`{}` is not UTF-8", w.to_string_lossy())))?;
+        let word = word
+            .into_string()
+            .map_err(|w| Failure::error(format!("`{}` is not UTF-8", w.to_string_lossy())))?;
         // `--` may separate these words from the flags before them.
         if index > 0 || word != "--" {
             words.operands.push(word);
@@ -187,12 +220,16 @@ fn check_operands(spec: &Spec, words: &ParsedArguments) -> Result<(), Failure> {
     let name = spec.words.join(" ");
     let count = words.operands.len();
     if let Some(missing) = spec.operands.iter().skip(count).find(|o| o.required) {
-        return Err(Failure::error(format!("`disco {name}` needs {}", missing.name)).hint(format!("usage: {}", help::usage(spec))));
+        return Err(Failure::error(format!("`disco {name}` needs {}", missing.name))
+            .hint(format!("usage: {}", help::usage(spec))));
     }
-    if let Some(extra) =
-        words.operands.get(spec.operands.len()).filter(|_| !spec.operands.iter().any(|o| o.takes_rest || o.name.ends_with("...")))
+    if let Some(extra) = words
+        .operands
+        .get(spec.operands.len())
+        .filter(|_| !spec.operands.iter().any(|o| o.takes_rest || o.name.ends_with("...")))
     {
-        return Err(Failure::error(format!("`disco {name}` does not take `{extra}`")).hint(format!("usage: {}", help::usage(spec))));
+        return Err(Failure::error(format!("`disco {name}` does not take `{extra}`"))
+            .hint(format!("usage: {}", help::usage(spec))));
     }
     Ok(())
 }
@@ -204,10 +241,14 @@ fn usage(error: lexopt::Error) -> Failure {
 fn unknown_flag(shown: &str, spec: Option<&'static Spec>) -> Failure {
     let of = spec.map_or(String::from("disco"), |s| format!("disco {}", s.words.join(" ")));
     let failure = Failure::error(format!("`{of}` has no flag `{shown}`"));
-    if let Some(hint) = habits::hint(&[spec.map_or(&[][..], |s| s.words), &[shown]].concat().join(" ")) {
+    if let Some(hint) =
+        habits::hint(&[spec.map_or(&[][..], |s| s.words), &[shown]].concat().join(" "))
+    {
         return failure.hint(hint);
     }
-    if spec.is_some() && ["-f", "--file", "--env-file", "--profile", "-p", "--project-name"].contains(&shown) {
+    if spec.is_some()
+        && ["-f", "--file", "--env-file", "--profile", "-p", "--project-name"].contains(&shown)
+    {
         return failure.hint(format!("write it before the command: `disco {shown} …`"));
     }
     match nearest(shown, table::flags(spec).map(|f| format!("--{}", f.long))) {

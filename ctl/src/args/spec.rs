@@ -1,4 +1,5 @@
-//! The type of a row in the command table, and the parsed operands and flags that each command's `parse` function receives.
+//! The type of a row in the command table, and the parsed operands and flags that each command's
+//! `parse` function receives.
 
 use crate::terminal::message::Failure;
 use std::collections::BTreeMap;
@@ -27,7 +28,8 @@ pub struct Operand {
 pub struct Flag {
     pub long: &'static str,
     pub short: Option<char>,
-    /// The name of the value in the help text. `None`: the flag takes no value. If the name ends with `...`, the flag may be repeated.
+    /// The name of the value in the help text. `None`: the flag takes no value. If the name ends
+    /// with `...`, the flag may be repeated.
     pub value: Option<&'static str>,
     /// The allowed values. Empty: all values are allowed, or the flag takes none.
     pub choices: &'static [&'static str],

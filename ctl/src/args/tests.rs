@@ -7,7 +7,8 @@ fn read(line: &str) -> Result<Invocation, Failure> {
     parse(line.split_whitespace().map(OsString::from))
 }
 
-/// Checks which command the parser returns for each line. Each file in `table/` has the test cases for its own commands.
+/// Checks which command the parser returns for each line. Each file in `table/` has the test cases
+/// for its own commands.
 pub fn each_line_means<const N: usize>(table: [(&str, Command); N]) {
     for (line, command) in table {
         assert_eq!(read(line).map(|i| i.command), Ok(command), "{line}");
@@ -29,7 +30,11 @@ fn each_line_means_its_command() {
 #[test]
 fn global_flags_stand_before_or_after_the_command() {
     for line in ["--dir d --json status", "status --json --dir d", "status --dir=d --json"] {
-        assert_eq!(read(line).unwrap().global, GlobalFlags { dir: Some("d".into()), json: true, ..GlobalFlags::default() }, "{line}");
+        assert_eq!(
+            read(line).unwrap().global,
+            GlobalFlags { dir: Some("d".into()), json: true, ..GlobalFlags::default() },
+            "{line}"
+        );
     }
 }
 
@@ -43,15 +48,35 @@ fn an_unknown_word_is_named_with_the_most_similar_known_one() {
         ("scale", "`disco scale` needs N", "usage: disco scale N [-y, --yes]"),
         ("scale 3 4", "`disco scale` does not take `4`", "usage: disco scale N [-y, --yes]"),
         ("scale many", "`many` is not a number of nodes", "give a whole number from 1 to 250"),
-        ("service scale web many", "`many` is not a valid number of tasks", "give a whole number from 0 to 4096"),
-        ("service scale web", "`disco service scale` needs N", "usage: disco service scale SERVICE N [--no-wait]"),
-        ("logs web --since 5", "`5` is neither an age nor a time", "write 5m or 1h, 14:30, 2026-12-22, or '2026-12-22 14:30'"),
-        ("logs web --since soon", "`soon` is neither an age nor a time", "write 5m or 1h, 14:30, 2026-12-22, or '2026-12-22 14:30'"),
+        (
+            "service scale web many",
+            "`many` is not a valid number of tasks",
+            "give a whole number from 0 to 4096",
+        ),
+        (
+            "service scale web",
+            "`disco service scale` needs N",
+            "usage: disco service scale SERVICE N [--no-wait]",
+        ),
+        (
+            "logs web --since 5",
+            "`5` is neither an age nor a time",
+            "write 5m or 1h, 14:30, 2026-12-22, or '2026-12-22 14:30'",
+        ),
+        (
+            "logs web --since soon",
+            "`soon` is neither an age nor a time",
+            "write 5m or 1h, 14:30, 2026-12-22, or '2026-12-22 14:30'",
+        ),
         ("logs web --tail 0", "`0` is not a number of lines", "give a whole number, 1 or more"),
         ("services", "there is no command `services`", "did you mean `disco service ls`?"),
         ("token create --role king", "`--role` cannot be `king`", "it is one of: manager, worker"),
         ("token create", "`disco token create` needs --role", "it is one of: manager, worker"),
-        ("token create --role worker --ttl soon", "`soon` is not a duration", "write it as 250ms, 30s, 5m, 1h or 7d"),
+        (
+            "token create --role worker --ttl soon",
+            "`soon` is not a duration",
+            "write it as 250ms, 30s, 5m, 1h or 7d",
+        ),
     ];
     for (line, what, hint) in table {
         let failure = read(line).expect_err(line);

@@ -29,7 +29,8 @@ impl Since {
 pub fn since(text: &str) -> Result<Since, Failure> {
     let ago = duration_ms(text).map(Since::Ago);
     ago.or_else(|| LocalTime::parse(text).map(Since::At)).ok_or_else(|| {
-        Failure::error(format!("`{text}` is neither an age nor a time")).hint("write 5m or 1h, 14:30, 2026-12-22, or '2026-12-22 14:30'")
+        Failure::error(format!("`{text}` is neither an age nor a time"))
+            .hint("write 5m or 1h, 14:30, 2026-12-22, or '2026-12-22 14:30'")
     })
 }
 
@@ -38,7 +39,8 @@ pub fn since(text: &str) -> Result<Since, Failure> {
 /// # Errors
 /// The text is not a number with a unit of time, or the duration is 0.
 pub fn duration(text: &str) -> Result<u64, Failure> {
-    duration_ms(text)
-        .filter(|ms| *ms > 0)
-        .ok_or_else(|| Failure::error(format!("`{text}` is not a duration")).hint("write it as 250ms, 30s, 5m, 1h or 7d"))
+    duration_ms(text).filter(|ms| *ms > 0).ok_or_else(|| {
+        Failure::error(format!("`{text}` is not a duration"))
+            .hint("write it as 250ms, 30s, 5m, 1h or 7d")
+    })
 }

@@ -1,7 +1,9 @@
-//! One line of JSON that gives a folder access to a running cluster. It contains everything that the folder needs in its `.disco/`.
+//! One line of JSON that gives a folder access to a running cluster. It contains everything that
+//! the folder needs in its `.disco/`.
 //!
-//! `disco ca issue -` prints this line, and `disco connect` reads it. The line contains a private key, so the line is as secret as a
-//! password. The key was made only for this line, so `disco ca revoke` can revoke it without affecting any other key.
+//! `disco ca issue -` prints this line, and `disco connect` reads it. The line contains a private
+//! key, so the line is as secret as a password. The key was made only for this line, so
+//! `disco ca revoke` can revoke it without affecting any other key.
 
 use crate::{
     cluster::certificate,
@@ -33,13 +35,28 @@ impl Access {
     pub fn new(cluster: ClusterFile, addresses: Vec<String>, identity: Identity) -> Access {
         let Identity { ca_pem, certificate_pem, key_pem, managers, .. } = identity;
         let managers = managers.iter().map(ToString::to_string).collect();
-        Access { cluster, addresses, managers, seeds: Vec::new(), ca: ca_pem, certificate: certificate_pem, key: key_pem }
+        Access {
+            cluster,
+            addresses,
+            managers,
+            seeds: Vec::new(),
+            ca: ca_pem,
+            certificate: certificate_pem,
+            key: key_pem,
+        }
     }
 
-    pub fn of_briefing(DeployOrder { cluster: (id, name), managers, authorities, certificate, key, .. }: &DeployOrder) -> Access {
-        let (managers, addresses) = managers.iter().map(|(id, address)| (id.to_string(), address.clone())).unzip();
+    pub fn of_briefing(
+        DeployOrder { cluster: (id, name), managers, authorities, certificate, key, .. }: &DeployOrder,
+    ) -> Access {
+        let (managers, addresses) =
+            managers.iter().map(|(id, address)| (id.to_string(), address.clone())).unzip();
         Access {
-            cluster: ClusterFile { id: id.to_string(), name: name.clone(), provider: String::new() },
+            cluster: ClusterFile {
+                id: id.to_string(),
+                name: name.clone(),
+                provider: String::new(),
+            },
             addresses,
             managers,
             seeds: Vec::new(),
@@ -54,7 +71,9 @@ impl Access {
     /// # Errors
     /// The folder has no cluster or no certificate, or its files are damaged.
     pub fn of(context: &Context) -> Result<Access, Failure> {
-        let lacks = || Failure::negative(format!("{} is not connected to a cluster", context.folder.display()));
+        let lacks = || {
+            Failure::negative(format!("{} is not connected to a cluster", context.folder.display()))
+        };
         let cluster = context.cluster()?.ok_or_else(lacks)?;
         let identity = context.identity()?.ok_or_else(lacks)?;
         Ok(Access::new(cluster, context.addresses()?, identity).with_seeds(context.seeds()?))
@@ -71,36 +90,48 @@ impl Access {
     /// # Errors
     /// The text is not a line from `disco ca issue -`, or its certificate does not match its key.
     pub fn read(line: &str) -> Result<Access, Failure> {
-        let invalid = || Failure::negative("this is not a line that `disco ca issue -` has printed");
-        let access: Access = serde_json::from_str(line.trim()).map_err(|e| invalid().caused_by(&e))?;
+        let invalid =
+            || Failure::negative("this is not a line that `disco ca issue -` has printed");
+        let access: Access =
+            serde_json::from_str(line.trim()).map_err(|e| invalid().caused_by(&e))?;
         if access.cluster.cluster_id().is_none() {
             return Err(invalid().because("it names no cluster"));
         }
         if access.managers.iter().any(|id| id.parse::<NodeId>().is_err()) {
             return Err(invalid().because("it contains an invalid manager id"));
         }
-        certificate::trust(&access.identity()).map_err(|failure| invalid().because(failure.in_one_line()))?;
+        certificate::trust(&access.identity())
+            .map_err(|failure| invalid().because(failure.in_one_line()))?;
         Ok(access)
     }
 
     /// Writes the access data into a folder's `.disco/`.
     ///
     /// # Errors
-    /// The folder belongs to another cluster, or it is the folder that created this cluster, or a file cannot be written.
+    /// The folder belongs to another cluster, or it is the folder that created this cluster, or a
+    /// file cannot be written.
     pub fn write(&self, context: &Context) -> Result<(), Failure> {
         let refused = Failure::negative(format!("cannot connect {}", context.folder.display()));
         if let Some(here) = context.cluster()?.filter(|here| here.id != self.cluster.id) {
-            let why = format!("it belongs to the cluster `{}`, but the line is for `{}`", here.name, self.cluster.name);
-            return Err(refused.because(why).hint("use another folder; to forget the cluster here, remove .disco"));
+            let why = format!(
+                "it belongs to the cluster `{}`, but the line is for `{}`",
+                here.name, self.cluster.name
+            );
+            return Err(refused
+                .because(why)
+                .hint("use another folder; to forget the cluster here, remove .disco"));
         }
         if context.file(JOURNAL).exists() {
-            return Err(refused.because("this folder created the cluster, and has more permissions than the line gives"));
+            return Err(refused.because(
+                "this folder created the cluster, and has more permissions than the line gives",
+            ));
         }
         context.make_disco()?;
         context.write_identity(&self.identity())?;
         context.write_addresses(&self.addresses)?;
         context.write_seeds(&self.seeds)?;
-        // Write `cluster.json` last, because a folder that has this file must have all the other files, too.
+        // Write `cluster.json` last, because a folder that has this file must have all the other
+        // files, too.
         context.write_cluster(&self.cluster)
     }
 
@@ -114,7 +145,8 @@ impl Access {
             certificate_pem: self.certificate.clone(),
             key_pem: self.key.clone(),
             managers: self.managers.iter().filter_map(|id| id.parse().ok()).collect(),
-            // Earlier releases refuse a line with more fields. The folder finds this out with its first status.
+            // Earlier releases refuse a line with more fields. The folder finds this out with its
+            // first status.
             is_upgraded: false,
         }
     }
@@ -129,7 +161,11 @@ mod tests {
 
     fn context() -> (tempfile::TempDir, Context) {
         let dir = tempfile::tempdir().unwrap();
-        let context = Context::new(&GlobalFlags { dir: Some(dir.path().to_owned()), ..GlobalFlags::default() }).unwrap();
+        let context = Context::new(&GlobalFlags {
+            dir: Some(dir.path().to_owned()),
+            ..GlobalFlags::default()
+        })
+        .unwrap();
         (dir, context)
     }
 
@@ -137,9 +173,15 @@ mod tests {
     fn access(id: u64) -> Access {
         let authority = Authority::create(ClusterId(id), crate::terminal::out::now_ms());
         let key = new_key();
-        let certificate = authority.sign_admin(&public_key(&key).unwrap(), crate::terminal::out::now_ms()).unwrap();
+        let certificate = authority
+            .sign_admin(&public_key(&key).unwrap(), crate::terminal::out::now_ms())
+            .unwrap();
         Access {
-            cluster: ClusterFile { id: ClusterId(id).to_string(), name: format!("c{id}"), provider: "local".into() },
+            cluster: ClusterFile {
+                id: ClusterId(id).to_string(),
+                name: format!("c{id}"),
+                provider: "local".into(),
+            },
             addresses: vec!["127.80.0.1:5080".into()],
             managers: vec![NodeId(5).to_string()],
             seeds: vec!["hub.example.org:5080".into()],
@@ -156,9 +198,18 @@ mod tests {
         assert!(!line.contains('\n') && line.len() < 4096, "{line}");
         Access::read(&format!("{line}\n")).unwrap().write(&folder).unwrap();
         assert_eq!(Access::of(&folder).unwrap().line(), line);
-        Access::read(&line).unwrap().write(&folder).expect("a folder accepts the same access twice");
+        Access::read(&line)
+            .unwrap()
+            .write(&folder)
+            .expect("a folder accepts the same access twice");
         let other = access(8).write(&folder).expect_err("another cluster is refused");
-        assert!(other.in_one_line().contains("it belongs to the cluster `c7`, but the line is for `c8`"), "{}", other.in_one_line());
+        assert!(
+            other
+                .in_one_line()
+                .contains("it belongs to the cluster `c7`, but the line is for `c8`"),
+            "{}",
+            other.in_one_line()
+        );
     }
 
     #[test]
@@ -167,7 +218,11 @@ mod tests {
         let nobody = Access { managers: vec!["me".into()], ..access(7) }.line();
         for line in ["", "{}", "ssh-ed25519 AAAA", &mixed, &nobody] {
             let failure = Access::read(line).err().expect(line);
-            assert!(failure.what().starts_with("this is not a line that"), "{}", failure.in_one_line());
+            assert!(
+                failure.what().starts_with("this is not a line that"),
+                "{}",
+                failure.in_one_line()
+            );
         }
     }
 }

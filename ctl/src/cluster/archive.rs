@@ -48,11 +48,15 @@ impl Archive {
     /// The archive cannot be read, or it is empty.
     pub async fn open(name: &str, file: Option<&str>) -> Result<Archive, Failure> {
         let shown = file.unwrap_or("standard input").to_owned();
-        let cannot = |error: io::Error| Failure::error(format!("cannot read the image from {shown}")).caused_by(&error);
+        let cannot = |error: io::Error| {
+            Failure::error(format!("cannot read the image from {shown}")).caused_by(&error)
+        };
         let save = format!("docker save {name} | disco image push {name}");
         let from = match file {
             Some(path) => Archive::file(Path::new(path)),
-            None if stdin().is_terminal() => return Err(Failure::error("there is no image on standard input").hint(save)),
+            None if stdin().is_terminal() => {
+                return Err(Failure::error("there is no image on standard input").hint(save));
+            }
             None => stdin().as_fd().try_clone_to_owned().map(File::from),
         };
         match Archive::of(from.map_err(cannot)?).await.map_err(cannot)? {
@@ -91,7 +95,8 @@ impl Archive {
         let cannot = |error: &io::Error| Failure::negative(what).caused_by(error);
         let (reader, writer) = io::pipe().map_err(|error| cannot(&error))?;
         let writing = smol::unblock(move || write(writer));
-        let archive = Archive::of(File::from(OwnedFd::from(reader))).await.map_err(|error| cannot(&error))?;
+        let archive =
+            Archive::of(File::from(OwnedFd::from(reader))).await.map_err(|error| cannot(&error))?;
         let sent = match archive {
             Some(archive) => archive.send(client, out, name).await.map(drop),
             None => Ok(()),
@@ -103,7 +108,8 @@ impl Archive {
         }
     }
 
-    /// Waits for the first bytes of the archive, because `docker save` may be slow to start. Returns `None` if the archive is empty.
+    /// Waits for the first bytes of the archive, because `docker save` may be slow to start.
+    /// Returns `None` if the archive is empty.
     ///
     /// # Errors
     /// The same errors as read(2).
@@ -116,7 +122,12 @@ impl Archive {
             io::Result::Ok((from, begin))
         });
         let (from, begin) = begin.await?;
-        Ok((!begin.is_empty()).then_some(Archive { from, begin, bytes: metadata.is_file().then_some(metadata.len()), joins: None }))
+        Ok((!begin.is_empty()).then_some(Archive {
+            from,
+            begin,
+            bytes: metadata.is_file().then_some(metadata.len()),
+            joins: None,
+        }))
     }
 
     /// See `ImagePiece::joins`.
@@ -128,11 +139,21 @@ impl Archive {
     ///
     /// # Errors
     /// The archive cannot be read or contains no image, or the cluster refuses the image.
-    pub async fn send(self, client: &mut Client, out: Out, name: &str) -> Result<v1::ImagePushed, Failure> {
+    pub async fn send(
+        self,
+        client: &mut Client,
+        out: Out,
+        name: &str,
+    ) -> Result<v1::ImagePushed, Failure> {
         let what = format!("cannot push image `{name}`");
         let (pieces, sent) = async_channel::bounded(AHEAD);
-        let first = v1::ImagePiece { name: name.to_owned(), joins: self.joins.clone(), ..Default::default() };
-        let mut replies = client.push_image(&first, sent).await.map_err(|error| error.failure(what.as_str()))?;
+        let first = v1::ImagePiece {
+            name: name.to_owned(),
+            joins: self.joins.clone(),
+            ..Default::default()
+        };
+        let mut replies =
+            client.push_image(&first, sent).await.map_err(|error| error.failure(what.as_str()))?;
         let meter = ProgressBar::default().unless(out.json);
         let done = Arc::new(AtomicU64::new(0));
         let total = self.bytes;
@@ -143,7 +164,9 @@ impl Archive {
             let reply = async { Some(replies.message().await) };
             let broken = async {
                 match failure.recv().await {
-                    Ok((error, _pieces)) => Some(Err(tonic::Status::unknown(format!("the archive cannot be read: {error}")))),
+                    Ok((error, _pieces)) => Some(Err(tonic::Status::unknown(format!(
+                        "the archive cannot be read: {error}"
+                    )))),
                     // The whole archive was read, so there is no error.
                     Err(_) => std::future::pending().await,
                 }
@@ -156,19 +179,26 @@ impl Archive {
                 None if is_sent => {}
                 None => {
                     let done = done.load(Ordering::Relaxed);
-                    meter.show(&format!("sending {name}: {}", size(done)), total.map(|total| (done, total)));
+                    meter.show(
+                        &format!("sending {name}: {}", size(done)),
+                        total.map(|total| (done, total)),
+                    );
                 }
                 Some(Ok(Some(v1::PushProgress { progress: Some(progress) }))) => match progress {
                     Progress::Ready(_) => {
                         if let Some((archive, pieces, failed)) = archive.take() {
                             let done = done.clone();
-                            // This thread cannot be ended while it waits for input. It ends with the process.
+                            // This thread cannot be ended while it waits for input. It ends with
+                            // the process.
                             std::thread::spawn(move || archive.read(pieces, &done, &failed));
                         }
                     }
                     Progress::Copied(percent) => {
                         is_sent = true;
-                        meter.show(&format!("the other managers are copying {name}"), Some((percent.into(), 100)));
+                        meter.show(
+                            &format!("the other managers are copying {name}"),
+                            Some((percent.into(), 100)),
+                        );
                     }
                     Progress::Log(_) => return Err(mismatched().failure(what)),
                     Progress::Done(pushed) => return Ok(pushed),
@@ -180,16 +210,26 @@ impl Archive {
                         // The archive was not the cause.
                         _ if code_of(&status) != "invalid" => failure,
                         Some(_) if is_image_name(name) => failure,
-                        // The image comes from an archive file beside cluster.js, so Docker does not know it by this name.
-                        Some(_) => failure.hint("`docker save IMAGE -o FILE` writes a suitable archive"),
-                        None => failure.hint(format!("docker save {name} | disco image push {name}")),
+                        // The image comes from an archive file beside cluster.js, so Docker does
+                        // not know it by this name.
+                        Some(_) => {
+                            failure.hint("`docker save IMAGE -o FILE` writes a suitable archive")
+                        }
+                        None => {
+                            failure.hint(format!("docker save {name} | disco image push {name}"))
+                        }
                     });
                 }
             }
         }
     }
 
-    fn read(mut self, pieces: Sender<Vec<u8>>, done: &AtomicU64, failed: &Sender<(io::Error, Sender<Vec<u8>>)>) {
+    fn read(
+        mut self,
+        pieces: Sender<Vec<u8>>,
+        done: &AtomicU64,
+        failed: &Sender<(io::Error, Sender<Vec<u8>>)>,
+    ) {
         let mut piece = self.begin;
         while !piece.is_empty() {
             let bytes = piece.len() as u64;
@@ -200,8 +240,8 @@ impl Archive {
             piece = Vec::with_capacity(PIECE);
             match (&mut self.from).take(PIECE as u64).read_to_end(&mut piece) {
                 Ok(_) => {}
-                // Send `pieces` together with the error instead of dropping it. Dropping this sender would end the request, and the archive
-                // would then seem complete.
+                // Send `pieces` together with the error instead of dropping it. Dropping this
+                // sender would end the request, and the archive would then seem complete.
                 Err(error) => return drop(failed.send_blocking((error, pieces))),
             }
         }

@@ -1,4 +1,5 @@
-//! What a build on a node gets from this machine, in the form that `scripts/builder/disco-build` describes.
+//! What a build on a node gets from this machine, in the form that `scripts/builder/disco-build`
+//! describes.
 
 use super::builder::{BuildRecipe, Builder};
 use crate::{
@@ -33,7 +34,8 @@ impl BuildInput {
     /// A file or a variable is missing.
     pub fn of(recipe: &BuildRecipe, architecture: &str) -> Result<BuildInput, Failure> {
         let read = |path: &Path| {
-            read_whole(path, GIVEN_BYTES_MAX).map_err(|error| recipe.cannot().because(format!("{}: {error}", path.display())))
+            read_whole(path, GIVEN_BYTES_MAX)
+                .map_err(|error| recipe.cannot().because(format!("{}: {error}", path.display())))
         };
         let mut given = Vec::new();
         let mut secrets = Vec::new();
@@ -44,14 +46,24 @@ impl BuildInput {
         };
         // The same build, with the paths that the node has.
         let mut build = BuildSpec { network: None, ..recipe.build.clone() };
-        let text = build.inline.take().map(|text| Ok(text.into_bytes())).or_else(|| recipe.dockerfile().map(|path| read(&path)));
-        build.dockerfile = text.transpose()?.map(|text| give("Dockerfile", text)).or(build.dockerfile);
-        let folders = [&mut build.context].into_iter().chain(build.contexts.values_mut()).filter(|place| !BuildSpec::is_address(place));
+        let text = build
+            .inline
+            .take()
+            .map(|text| Ok(text.into_bytes()))
+            .or_else(|| recipe.dockerfile().map(|path| read(&path)));
+        build.dockerfile =
+            text.transpose()?.map(|text| give("Dockerfile", text)).or(build.dockerfile);
+        let folders = [&mut build.context]
+            .into_iter()
+            .chain(build.contexts.values_mut())
+            .filter(|place| !BuildSpec::is_address(place));
         folders.enumerate().for_each(|(number, place)| *place = format!("{CACHE}/work/{number}"));
         for value in build.secrets.values_mut() {
             *value = BuildValue::File(match &*value {
                 BuildValue::Variable(name) => give("secret", recipe.value_of(name)?.into_bytes()),
-                BuildValue::File(path) | BuildValue::Text(path) => give("secret", read(&recipe.folder.join(path))?),
+                BuildValue::File(path) | BuildValue::Text(path) => {
+                    give("secret", read(&recipe.folder.join(path))?)
+                }
                 BuildValue::Secret(name) => {
                     secrets.push(name.clone());
                     secret_path(secrets.len() - 1)
@@ -60,14 +72,24 @@ impl BuildInput {
         }
         for agent in &mut build.ssh {
             let Some((name, files)) = agent.split_once('=') else { continue };
-            let keys = files.split(',').map(|path| Ok(give("key", read(&recipe.folder.join(path))?)));
+            let keys =
+                files.split(',').map(|path| Ok(give("key", read(&recipe.folder.join(path))?)));
             *agent = format!("{name}={}", keys.collect::<Result<Vec<_>, Failure>>()?.join(","));
         }
-        let command = BuildRecipe { build, ..recipe.clone() }.command(Builder::BUILDAH, architecture, &Path::new(GIVEN).join("id"))?;
+        let command = BuildRecipe { build, ..recipe.clone() }.command(
+            Builder::BUILDAH,
+            architecture,
+            &Path::new(GIVEN).join("id"),
+        )?;
         // The folder has nothing left to ignore, and Buildah might choose another list.
-        let ignore = recipe.context().map(|_| format!("--ignorefile={}", give("ignore", Vec::new())));
-        let variables = command.get_envs().map(|(name, value)| format!("{}={}", name.display(), value.unwrap_or_default().display()));
-        let words = ignore.into_iter().chain(command.get_args().skip(1).map(|word| word.display().to_string()));
+        let ignore =
+            recipe.context().map(|_| format!("--ignorefile={}", give("ignore", Vec::new())));
+        let variables = command.get_envs().map(|(name, value)| {
+            format!("{}={}", name.display(), value.unwrap_or_default().display())
+        });
+        let words = ignore
+            .into_iter()
+            .chain(command.get_args().skip(1).map(|word| word.display().to_string()));
         let line = format!("exec env{} \"$@\"{}\n", quoted(variables), quoted(words));
         given.extend([given_file("command", line.as_bytes()), b"\n".to_vec()]);
         Ok(BuildInput { given: given.concat(), sources: recipe.sources(), secrets })
@@ -81,7 +103,8 @@ impl BuildInput {
         for (number, sources) in self.sources.iter().enumerate() {
             sources.pack(Path::new(&number.to_string()), &mut archive)?;
         }
-        Header { name: b"complete", kind: Kind::Folder, mode: 0o755, owner: (0, 0), modified: 0 }.write(&mut archive)?;
+        Header { name: b"complete", kind: Kind::Folder, mode: 0o755, owner: (0, 0), modified: 0 }
+            .write(&mut archive)?;
         archive.write_all(&END)?;
         archive.finish()?.flush()
     }

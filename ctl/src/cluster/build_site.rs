@@ -18,27 +18,42 @@ pub enum BuildSite<'a> {
 
 /// # Errors
 /// Neither can build, or not the one that was asked for.
-pub async fn choose<'a>(recipe: &BuildRecipe<'_>, planned: Option<&'a PlannedBuilds>) -> Result<BuildSite<'a>, Failure> {
+pub async fn choose<'a>(
+    recipe: &BuildRecipe<'_>,
+    planned: Option<&'a PlannedBuilds>,
+) -> Result<BuildSite<'a>, Failure> {
     let on_node = match env::var("DISCO_BUILD_ON").unwrap_or_default().as_str() {
         "" => recipe.build.on_node.or(recipe.build.has_cluster_secrets().then_some(true)),
         "cluster" => Some(true),
         "here" => Some(false),
-        other => return Err(Failure::error(format!("DISCO_BUILD_ON must be `here` or `cluster`, not `{other}`"))),
+        other => {
+            return Err(Failure::error(format!(
+                "DISCO_BUILD_ON must be `here` or `cluster`, not `{other}`"
+            )));
+        }
     };
     let nodes = nodes(recipe, planned).map(BuildSite::Nodes);
-    let nodes = nodes.map_err(|failure| failure.inside(format!("{} on a node", recipe.cannot().what())));
+    let nodes =
+        nodes.map_err(|failure| failure.inside(format!("{} on a node", recipe.cannot().what())));
     if on_node == Some(true) {
         return nodes;
     }
     let is_native = recipe.architectures.iter().all(|architecture| architecture == ARCH);
     match Builder::find().await.map(BuildSite::Here) {
-        here if on_node == Some(false) => here.map_err(|failure| failure.inside(recipe.cannot().what())),
+        here if on_node == Some(false) => {
+            here.map_err(|failure| failure.inside(recipe.cannot().what()))
+        }
         Ok(here) if is_native => Ok(here),
         // This machine may have an emulator.
         Ok(here) => Ok(nodes.unwrap_or(here)),
         // A Docker that is only stopped is no reason to give a node away.
-        Err(here) if Builder::is_installed() && planned.is_none_or(|planned| planned.options.is_none()) => {
-            Err(here.inside(recipe.cannot().what()).hint("start it, or let a node build: DISCO_BUILD_ON=cluster, or `cluster.builds()`"))
+        Err(here)
+            if Builder::is_installed()
+                && planned.is_none_or(|planned| planned.options.is_none()) =>
+        {
+            Err(here.inside(recipe.cannot().what()).hint(
+                "start it, or let a node build: DISCO_BUILD_ON=cluster, or `cluster.builds()`",
+            ))
         }
         Err(here) => nodes.map_err(|failure| failure.because(here.in_one_line())),
     }
@@ -49,22 +64,44 @@ pub fn has_usual_builder(planned: &PlannedBuilds) -> bool {
     planned.options.as_ref().is_none_or(|options| options.image == BUILDER)
 }
 
-fn nodes<'a>(recipe: &BuildRecipe, planned: Option<&'a PlannedBuilds>) -> Result<&'a PlannedBuilds, Failure> {
-    let planned =
-        planned.ok_or_else(|| Failure::negative("that needs a finished upgrade").hint("run `disco upgrade`, or install a builder"))?;
+fn nodes<'a>(
+    recipe: &BuildRecipe,
+    planned: Option<&'a PlannedBuilds>,
+) -> Result<&'a PlannedBuilds, Failure> {
+    let planned = planned.ok_or_else(|| {
+        Failure::negative("that needs a finished upgrade")
+            .hint("run `disco upgrade`, or install a builder")
+    })?;
     if !planned.may_build {
-        return Err(Failure::negative(Permission::Builds.missing(GIVES)).coded(ErrorCode::own("denied")));
+        return Err(
+            Failure::negative(Permission::Builds.missing(GIVES)).coded(ErrorCode::own("denied"))
+        );
     }
     let build = &recipe.build;
-    let begins = |begin: &str| build.contexts.values().chain([&build.context]).any(|place| place.starts_with(begin));
+    let begins = |begin: &str| {
+        build.contexts.values().chain([&build.context]).any(|place| place.starts_with(begin))
+    };
     let only_here = [
-        (build.ssh.iter().any(|agent| !agent.contains('=')), "your SSH agent", "name a key, like `default=./key`"),
-        (begins("git@") || begins("ssh://"), "your SSH keys for a Git address", "name a clone of the repository"),
+        (
+            build.ssh.iter().any(|agent| !agent.contains('=')),
+            "your SSH agent",
+            "name a key, like `default=./key`",
+        ),
+        (
+            begins("git@") || begins("ssh://"),
+            "your SSH keys for a Git address",
+            "name a clone of the repository",
+        ),
         (begins("oci-layout://"), "an OCI layout as a context", "name an image in a registry"),
-        (build.network.as_deref() == Some("none"), "a build without a network", "leave out `network`"),
+        (
+            build.network.as_deref() == Some("none"),
+            "a build without a network",
+            "leave out `network`",
+        ),
     ];
     if let Some((_, what, way)) = only_here.into_iter().find(|(is_needed, ..)| *is_needed) {
-        return Err(Failure::negative(format!("a node cannot have {what}")).hint(format!("{way}, or build on your machine")));
+        return Err(Failure::negative(format!("a node cannot have {what}"))
+            .hint(format!("{way}, or build on your machine")));
     }
     if has_usual_builder(planned) {
         builder_image::archives(planned, &recipe.architectures)?;

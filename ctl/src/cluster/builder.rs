@@ -27,7 +27,8 @@ impl Builder {
     pub const BUILDAH: Builder = Builder("buildah");
 
     pub fn is_installed() -> bool {
-        env::split_paths(&env::var_os("PATH").unwrap_or_default()).any(|folder| PROGRAMS.iter().any(|name| folder.join(name).is_file()))
+        env::split_paths(&env::var_os("PATH").unwrap_or_default())
+            .any(|folder| PROGRAMS.iter().any(|name| folder.join(name).is_file()))
     }
 
     /// The first of the builders that works on this machine.
@@ -35,17 +36,28 @@ impl Builder {
     /// # Errors
     /// None does.
     pub async fn find() -> Result<Builder, Failure> {
-        let mut failure = Failure::negative("none of docker, podman and buildah works on this machine");
+        let mut failure =
+            Failure::negative("none of docker, podman and buildah works on this machine");
         for program in PROGRAMS {
             // `docker version` fails without a daemon.
-            match smol::unblock(move || Command::new(program).arg("version").stdin(Stdio::null()).output()).await {
+            match smol::unblock(move || {
+                Command::new(program).arg("version").stdin(Stdio::null()).output()
+            })
+            .await
+            {
                 Ok(output) if output.status.success() => return Ok(Builder(program)),
-                Ok(output) => failure = failure.because(format!("{program}: {}", String::from_utf8_lossy(&output.stderr).trim())),
+                Ok(output) => {
+                    failure = failure.because(format!(
+                        "{program}: {}",
+                        String::from_utf8_lossy(&output.stderr).trim()
+                    ))
+                }
                 Err(error) if error.kind() == ErrorKind::NotFound => {}
                 Err(error) => failure = failure.because(format!("{program}: {error}")),
             }
         }
-        Err(failure.hint("install or start one of them, or name an archive: `image: \"./app.tar\"`"))
+        Err(failure
+            .hint("install or start one of them, or name an archive: `image: \"./app.tar\"`"))
     }
 
     /// The command that writes the image with this id to standard output.
@@ -68,16 +80,18 @@ pub struct BuildRecipe<'a> {
     /// The project folder.
     pub folder: &'a Path,
     pub modules: &'a Modules,
-    /// The processors that may run it, as Rust names them; at least one. An empty name: an earlier release does not say.
+    /// The processors that may run it, as Rust names them; at least one. An empty name: an earlier
+    /// release does not say.
     pub architectures: Vec<String>,
 }
 
 impl BuildRecipe<'_> {
-    /// Passes all paths through the guard. Returns what the build gets from outside of the project folder, for the user to see.
+    /// Passes all paths through the guard. Returns what the build gets from outside of the project
+    /// folder, for the user to see.
     ///
     /// # Errors
-    /// A path leads to the keys of a cluster. Or the modules do not name such a thing: the leader has made the options, and must not be
-    /// able to ask for whatever it likes.
+    /// A path leads to the keys of a cluster. Or the modules do not name such a thing: the leader
+    /// has made the options, and must not be able to ask for whatever it likes.
     pub fn check(&self) -> Result<Vec<String>, Failure> {
         let build = &self.build;
         let mut gets = Vec::new();
@@ -89,9 +103,15 @@ impl BuildRecipe<'_> {
             }
         }
         // A Dockerfile inside the context needs no mention of its own.
-        let is_inside = |path: &PathBuf| self.context().is_some_and(|folder| matches!(outside(&folder, path), Ok(None)));
+        let is_inside = |path: &PathBuf| {
+            self.context().is_some_and(|folder| matches!(outside(&folder, path), Ok(None)))
+        };
         let is_apart = |path: &PathBuf| !is_inside(path) || outside(self.folder, path).is_err();
-        paths.extend(self.dockerfile().filter(is_apart).map(|path| (build.dockerfile.as_deref().unwrap_or_default(), path)));
+        paths.extend(
+            self.dockerfile()
+                .filter(is_apart)
+                .map(|path| (build.dockerfile.as_deref().unwrap_or_default(), path)),
+        );
         for value in build.args.values().chain(build.secrets.values()) {
             match value {
                 BuildValue::File(path) => paths.push((path, self.folder.join(path))),
@@ -103,19 +123,31 @@ impl BuildRecipe<'_> {
         }
         for agent in &build.ssh {
             match agent.split_once('=') {
-                Some((_, files)) => paths.extend(files.split(',').map(|path| (path, self.folder.join(path)))),
+                Some((_, files)) => {
+                    paths.extend(files.split(',').map(|path| (path, self.folder.join(path))))
+                }
                 None => gets.push(("ssh", "your SSH agent".into())),
             }
         }
-        gets.extend(build.network.iter().filter(|network| *network == "host").map(|_| ("network", "this machine's network".into())));
+        gets.extend(
+            build
+                .network
+                .iter()
+                .filter(|network| *network == "host")
+                .map(|_| ("network", "this machine's network".into())),
+        );
         for (written, path) in paths {
             match outside(self.folder, &path) {
                 Ok(real) => gets.extend(real.map(|real| (written, real.display().to_string()))),
                 Err(error) if error.kind() == ErrorKind::NotFound => {}
-                Err(error) => return Err(self.cannot().because(format!("{}: {error}", path.display()))),
+                Err(error) => {
+                    return Err(self.cannot().because(format!("{}: {error}", path.display())));
+                }
             }
         }
-        match gets.iter().find(|(written, _)| !self.modules.texts.values().any(|text| text.contains(written.trim_start_matches("./")))) {
+        match gets.iter().find(|(written, _)| {
+            !self.modules.texts.values().any(|text| text.contains(written.trim_start_matches("./")))
+        }) {
             Some((written, what)) => Err(self
                 .cannot()
                 .because(format!("the build would get {what}, but the modules do not name it"))
@@ -124,7 +156,8 @@ impl BuildRecipe<'_> {
         }
     }
 
-    /// A digest of all that goes into the image from this machine. `None`: only a build can tell whether the image changes.
+    /// A digest of all that goes into the image from this machine. `None`: only a build can tell
+    /// whether the image changes.
     ///
     /// # Errors
     /// A file is missing or cannot be read.
@@ -132,7 +165,8 @@ impl BuildRecipe<'_> {
         if self.build.no_cache || BuildSpec::is_address(&self.build.context) {
             return Ok(None);
         }
-        // The name of the image stands for the options. As with the builders' caches, a changed secret does not count.
+        // The name of the image stands for the options. As with the builders' caches, a changed
+        // secret does not count.
         let mut hasher = Hasher::default();
         hasher.update(self.architectures.concat().as_bytes());
         for sources in self.sources() {
@@ -150,15 +184,24 @@ impl BuildRecipe<'_> {
         Ok(Some(hasher.finish().as_str().to_owned()))
     }
 
-    /// Builds the image. Returns its id, and the fingerprint of its sources. The builder's output goes to standard error.
+    /// Builds the image. Returns its id, and the fingerprint of its sources. The builder's output
+    /// goes to standard error.
     ///
     /// # Errors
     /// The build fails.
-    pub async fn run(&self, builder: Builder, architecture: &str, out: Out) -> Result<(String, Option<String>), Failure> {
+    pub async fn run(
+        &self,
+        builder: Builder,
+        architecture: &str,
+        out: Out,
+    ) -> Result<(String, Option<String>), Failure> {
         let failed = |error: io::Error| self.cannot().caused_by(&error);
         for sources in self.sources() {
             for list in sources.hide_keys().map_err(failed)? {
-                out.say(format!("added .disco to {}, so that no image gets the cluster's keys", list.display()));
+                out.say(format!(
+                    "added .disco to {}, so that no image gets the cluster's keys",
+                    list.display()
+                ));
             }
         }
         // Taken first, so that a file that changes during the build counts as changed.
@@ -166,7 +209,9 @@ impl BuildRecipe<'_> {
         // The builder writes the image's id into this new file.
         let note = temp_dir().join(format!("disco-image-{}", hex::encode(random_bytes::<8>())));
         let mut command = self.command(builder, architecture, &note)?;
-        command.stdin(Stdio::piped()).stdout(stderr().as_fd().try_clone_to_owned().map_err(failed)?);
+        command
+            .stdin(Stdio::piped())
+            .stdout(stderr().as_fd().try_clone_to_owned().map_err(failed)?);
         let inline = self.build.inline.clone().unwrap_or_default();
         if self.misleads_buildah() {
             command.env("BUILDAH_LAYERS", "false");
@@ -181,61 +226,97 @@ impl BuildRecipe<'_> {
         let id = fs::read_to_string(&note);
         let _ = fs::remove_file(&note);
         if !status.success() {
-            let failure = self.cannot().because(format!("`{} build` ended with {status}", builder.0));
+            let failure =
+                self.cannot().because(format!("`{} build` ended with {status}", builder.0));
             let needs_plugin = builder.0 == "docker" && self.needs_buildkit();
-            return Err(if needs_plugin { failure.hint("`secrets`, `ssh` and `contexts` need Docker's plugin buildx") } else { failure });
+            return Err(if needs_plugin {
+                failure.hint("`secrets`, `ssh` and `contexts` need Docker's plugin buildx")
+            } else {
+                failure
+            });
         }
         Ok((id.map_err(failed)?.trim().to_owned(), fingerprint))
     }
 
-    pub fn command(&self, builder: Builder, architecture: &str, note: &Path) -> Result<Command, Failure> {
+    pub fn command(
+        &self,
+        builder: Builder,
+        architecture: &str,
+        note: &Path,
+    ) -> Result<Command, Failure> {
         let build = &self.build;
         let mut command = Command::new(builder.0);
         command.current_dir(self.folder).arg("build").arg("--iidfile").arg(note);
-        // Podman and Buildah otherwise drop HEALTHCHECK, and Buildah has no cache. As variables, these also reach a `docker` that is Podman.
+        // Podman and Buildah otherwise drop HEALTHCHECK, and Buildah has no cache. As variables,
+        // these also reach a `docker` that is Podman.
         command.env("BUILDAH_FORMAT", "docker").env("BUILDAH_LAYERS", "true");
         // An attestation has the time in it, so each build would give a new image.
         command.env("BUILDX_NO_DEFAULT_ATTESTATIONS", "1");
         command.envs(self.needs_buildkit().then_some(("DOCKER_BUILDKIT", "1")));
-        let processor = [("x86_64", "amd64"), ("aarch64", "arm64")].into_iter().find(|(rust, _)| *rust == architecture);
-        let mut flags: Vec<(&str, String)> = processor.map(|(_, go)| ("platform", format!("linux/{go}"))).into_iter().collect();
+        let processor = [("x86_64", "amd64"), ("aarch64", "arm64")]
+            .into_iter()
+            .find(|(rust, _)| *rust == architecture);
+        let mut flags: Vec<(&str, String)> =
+            processor.map(|(_, go)| ("platform", format!("linux/{go}"))).into_iter().collect();
         match (&build.inline, &build.dockerfile) {
             (Some(_), _) => flags.push(("file", "-".into())),
-            (None, Some(file)) => flags.push(("file", self.dockerfile().map_or_else(|| file.clone(), |path| path.display().to_string()))),
+            (None, Some(file)) => flags.push((
+                "file",
+                self.dockerfile().map_or_else(|| file.clone(), |path| path.display().to_string()),
+            )),
             (None, None) => {}
         }
         flags.extend(build.target.clone().map(|target| ("target", target)));
         flags.extend(build.network.clone().map(|network| ("network", network)));
         flags.extend(build.ssh.iter().map(|agent| ("ssh", agent.clone())));
-        flags.extend(build.hosts.iter().map(|(name, address)| ("add-host", format!("{name}:{address}"))));
-        flags.extend(build.contexts.iter().map(|(name, place)| ("build-context", format!("{name}={place}"))));
-        // Each user of a machine can read command lines, so private values go through the environment.
+        flags.extend(
+            build.hosts.iter().map(|(name, address)| ("add-host", format!("{name}:{address}"))),
+        );
+        flags.extend(
+            build.contexts.iter().map(|(name, place)| ("build-context", format!("{name}={place}"))),
+        );
+        // Each user of a machine can read command lines, so private values go through the
+        // environment.
         let mut private = BTreeMap::new();
         for (name, value) in &build.args {
             let argument = match value {
                 BuildValue::Variable(variable) => match self.value_of(variable)? {
-                    value if steers_builders(name) && env::var(name).ok().as_ref() != Some(&value) => format!("{name}={value}"),
+                    value
+                        if steers_builders(name)
+                            && env::var(name).ok().as_ref() != Some(&value) =>
+                    {
+                        format!("{name}={value}")
+                    }
                     value => {
                         private.insert(name.clone(), value);
                         name.clone()
                     }
                 },
-                BuildValue::Text(text) | BuildValue::File(text) | BuildValue::Secret(text) => format!("{name}={text}"),
+                BuildValue::Text(text) | BuildValue::File(text) | BuildValue::Secret(text) => {
+                    format!("{name}={text}")
+                }
             };
             flags.push(("build-arg", argument));
         }
         for (number, (name, value)) in build.secrets.iter().enumerate() {
             let source = match value {
                 BuildValue::Variable(variable) => {
-                    private.insert(format!("DISCO_BUILD_SECRET_{number}"), self.value_of(variable)?);
+                    private
+                        .insert(format!("DISCO_BUILD_SECRET_{number}"), self.value_of(variable)?);
                     format!("env=DISCO_BUILD_SECRET_{number}")
                 }
                 BuildValue::File(path) | BuildValue::Text(path) => format!("src={path}"),
-                BuildValue::Secret(_) => return Err(self.cannot().because("secrets of the cluster do not reach your machine")),
+                BuildValue::Secret(_) => {
+                    return Err(self
+                        .cannot()
+                        .because("secrets of the cluster do not reach your machine"));
+                }
             };
             flags.push(("secret", format!("id={name},{source}")));
         }
-        command.envs(private).args(flags.into_iter().map(|(flag, value)| format!("--{flag}={value}")));
+        command
+            .envs(private)
+            .args(flags.into_iter().map(|(flag, value)| format!("--{flag}={value}")));
         command.args(build.pull.then_some("--pull")).args(build.no_cache.then_some("--no-cache"));
         command.arg(self.context().unwrap_or_else(|| build.context.clone().into()));
         Ok(command)
@@ -245,34 +326,66 @@ impl BuildRecipe<'_> {
         Failure::negative(format!("cannot build the image {}", self.name))
     }
 
-    /// Whether the cache of Buildah and Podman could give a stale step. It knows a step by its unexpanded text, and overlooks some mounted
-    /// files. On a node, `scripts/builder/disco-dockerfile` puts these facts into its key instead.
+    /// Whether the cache of Buildah and Podman could give a stale step. It knows a step by its
+    /// unexpanded text, and overlooks some mounted files. On a node,
+    /// `scripts/builder/disco-dockerfile` puts these facts into its key instead.
     fn misleads_buildah(&self) -> bool {
-        let Some(text) = self.build.inline.clone().or_else(|| fs::read_to_string(self.dockerfile()?).ok()) else { return true };
-        let lines = text.trim_start_matches('\u{feff}').lines().map(str::trim).filter(|line| !line.is_empty() && !line.starts_with('#'));
-        let steps = lines.collect::<Vec<_>>().join("\n").replace("\\\n", " ");
-        let is_a = |step: &str, verb: &str| step.split_whitespace().next().is_some_and(|word| word.eq_ignore_ascii_case(verb));
-        // Only the key of RUN has the values of arguments.
-        let mut after_argument = steps.lines().skip_while(|step| !is_a(step, "FROM")).skip_while(|step| !is_a(step, "ARG"));
-        let expands = after_argument.any(|step| step.contains('$') && !is_a(step, "RUN") && !is_a(step, "FROM"));
-        // An argument that the Dockerfile does not name may be for an ONBUILD step of its base image.
-        let has_triggers = steps.lines().any(|step| is_a(step, "ONBUILD")) || self.build.args.keys().any(|name| !steps.contains(name));
-        let is_link = |source: &str| self.context().is_none_or(|folder| folder.join(source.trim_matches(['/', '"'])).is_symlink());
-        let hides_changes = |mount: &str| {
-            let source = mount.split(',').find_map(|option| option.strip_prefix("source=").or_else(|| option.strip_prefix("src=")));
-            !mount.contains("type=") || mount.contains("from=") || source.is_some_and(|source| source.contains('$') || is_link(source))
+        let Some(text) =
+            self.build.inline.clone().or_else(|| fs::read_to_string(self.dockerfile()?).ok())
+        else {
+            return true;
         };
-        expands || has_triggers || steps.split_whitespace().filter_map(|word| word.strip_prefix("--mount=")).any(hides_changes)
+        let lines = text
+            .trim_start_matches('\u{feff}')
+            .lines()
+            .map(str::trim)
+            .filter(|line| !line.is_empty() && !line.starts_with('#'));
+        let steps = lines.collect::<Vec<_>>().join("\n").replace("\\\n", " ");
+        let is_a = |step: &str, verb: &str| {
+            step.split_whitespace().next().is_some_and(|word| word.eq_ignore_ascii_case(verb))
+        };
+        // Only the key of RUN has the values of arguments.
+        let mut after_argument = steps
+            .lines()
+            .skip_while(|step| !is_a(step, "FROM"))
+            .skip_while(|step| !is_a(step, "ARG"));
+        let expands = after_argument
+            .any(|step| step.contains('$') && !is_a(step, "RUN") && !is_a(step, "FROM"));
+        // An argument that the Dockerfile does not name may be for an ONBUILD step of its base
+        // image.
+        let has_triggers = steps.lines().any(|step| is_a(step, "ONBUILD"))
+            || self.build.args.keys().any(|name| !steps.contains(name));
+        let is_link = |source: &str| {
+            self.context()
+                .is_none_or(|folder| folder.join(source.trim_matches(['/', '"'])).is_symlink())
+        };
+        let hides_changes = |mount: &str| {
+            let source = mount.split(',').find_map(|option| {
+                option.strip_prefix("source=").or_else(|| option.strip_prefix("src="))
+            });
+            !mount.contains("type=")
+                || mount.contains("from=")
+                || source.is_some_and(|source| source.contains('$') || is_link(source))
+        };
+        expands
+            || has_triggers
+            || steps
+                .split_whitespace()
+                .filter_map(|word| word.strip_prefix("--mount="))
+                .any(hides_changes)
     }
 
     fn needs_buildkit(&self) -> bool {
-        !(self.build.secrets.is_empty() && self.build.ssh.is_empty() && self.build.contexts.is_empty())
+        !(self.build.secrets.is_empty()
+            && self.build.ssh.is_empty()
+            && self.build.contexts.is_empty())
     }
 
     /// # Errors
     /// It is not set.
     pub fn value_of(&self, variable: &str) -> Result<String, Failure> {
-        self.variable(variable).ok_or_else(|| self.cannot().because(format!("the variable {variable} is not set")))
+        self.variable(variable)
+            .ok_or_else(|| self.cannot().because(format!("the variable {variable} is not set")))
     }
 
     fn variable(&self, name: &str) -> Option<String> {
@@ -281,28 +394,46 @@ impl BuildRecipe<'_> {
 
     /// `None`: the context is an address.
     pub fn context(&self) -> Option<PathBuf> {
-        (!BuildSpec::is_address(&self.build.context)).then(|| self.folder.join(&self.build.context).components().collect())
+        (!BuildSpec::is_address(&self.build.context))
+            .then(|| self.folder.join(&self.build.context).components().collect())
     }
 
     /// `None`: it is no file on this machine.
     pub fn dockerfile(&self) -> Option<PathBuf> {
         let folder = self.context().filter(|_| self.build.inline.is_none())?;
-        let usual = || ["Dockerfile", "dockerfile", "Containerfile"].into_iter().find(|name| folder.join(name).exists());
+        let usual = || {
+            ["Dockerfile", "dockerfile", "Containerfile"]
+                .into_iter()
+                .find(|name| folder.join(name).exists())
+        };
         Some(folder.join(self.build.dockerfile.as_deref().or_else(usual).unwrap_or("Dockerfile")))
     }
 
     /// The context, if it is a folder, and then the further contexts that are.
     pub fn sources(&self) -> Vec<Sources> {
-        let main = self.context().map(|folder| Sources::new(&folder, self.build.dockerfile.as_deref().unwrap_or("Dockerfile")));
+        let main = self.context().map(|folder| {
+            Sources::new(&folder, self.build.dockerfile.as_deref().unwrap_or("Dockerfile"))
+        });
         let others = self.build.contexts.values().filter(|place| !BuildSpec::is_address(place));
-        main.into_iter().chain(others.map(|place| Sources::new(&self.folder.join(place), "Dockerfile"))).collect()
+        main.into_iter()
+            .chain(others.map(|place| Sources::new(&self.folder.join(place), "Dockerfile")))
+            .collect()
     }
 }
 
-/// Whether a variable of this name would change what the builder itself does. Such an argument has to stand in the command line.
+/// Whether a variable of this name would change what the builder itself does. Such an argument has
+/// to stand in the command line.
 fn steers_builders(name: &str) -> bool {
-    const NAMES: [&str; 8] =
-        ["PATH", "HOME", "TMPDIR", "BASH_ENV", "GODEBUG", "GCONV_PATH", "REGISTRY_AUTH_FILE", "EXPERIMENTAL_BUILDKIT_SOURCE_POLICY"];
+    const NAMES: [&str; 8] = [
+        "PATH",
+        "HOME",
+        "TMPDIR",
+        "BASH_ENV",
+        "GODEBUG",
+        "GCONV_PATH",
+        "REGISTRY_AUTH_FILE",
+        "EXPERIMENTAL_BUILDKIT_SOURCE_POLICY",
+    ];
     const BEGINNINGS: [&str; 14] = [
         "LD_",
         "XDG_",
@@ -319,8 +450,11 @@ fn steers_builders(name: &str) -> bool {
         "SSH_",
         "GIT_",
     ];
-    let is_credential = ["TOKEN", "PASSWORD", "SECRET", "_KEY"].iter().any(|end| name.ends_with(end));
-    NAMES.contains(&name) || name.starts_with("BASH_FUNC_") || (!is_credential && BEGINNINGS.iter().any(|begin| name.starts_with(begin)))
+    let is_credential =
+        ["TOKEN", "PASSWORD", "SECRET", "_KEY"].iter().any(|end| name.ends_with(end));
+    NAMES.contains(&name)
+        || name.starts_with("BASH_FUNC_")
+        || (!is_credential && BEGINNINGS.iter().any(|begin| name.starts_with(begin)))
 }
 
 #[cfg(test)]
@@ -328,7 +462,11 @@ mod tests {
     use super::*;
     use serde_json::{Value, json};
 
-    fn with_recipe<T>(options: &Value, is_written: bool, look: impl FnOnce(&BuildRecipe) -> T) -> T {
+    fn with_recipe<T>(
+        options: &Value,
+        is_written: bool,
+        look: impl FnOnce(&BuildRecipe) -> T,
+    ) -> T {
         let top = tempfile::tempdir().unwrap();
         for file in ["app/web/Dockerfile", "app/.disco/admin.key", "other/Dockerfile"] {
             let path = top.path().join(file);
@@ -338,7 +476,13 @@ mod tests {
         modules.texts.extend(is_written.then(|| ("cluster.js".into(), options.to_string())));
         modules.build_values.insert("private".into(), "hunter2".into());
         let (name, build) = BuildSpec::read(options).unwrap();
-        look(&BuildRecipe { name: &name, build, folder: &top.path().join("app"), modules: &modules, architectures: Vec::new() })
+        look(&BuildRecipe {
+            name: &name,
+            build,
+            folder: &top.path().join("app"),
+            modules: &modules,
+            architectures: Vec::new(),
+        })
     }
 
     #[test]
@@ -348,18 +492,33 @@ mod tests {
             "secrets": { "a": private, "b": { "file": "b.txt" } }, "cache": false });
         with_recipe(&options, true, |recipe| {
             let command = recipe.command(Builder::BUILDAH, "aarch64", Path::new("id")).unwrap();
-            let line = command.get_args().map(|word| word.to_string_lossy()).collect::<Vec<_>>().join(" ");
-            let expected = "build --iidfile id --platform=linux/arm64 --file=./web/a --target=live --build-arg=GIT_TOKEN --build-arg=V=7 \
-                --secret=id=a,env=DISCO_BUILD_SECRET_0 --secret=id=b,src=b.txt --no-cache ./web";
+            let line =
+                command.get_args().map(|word| word.to_string_lossy()).collect::<Vec<_>>().join(" ");
+            let expected = "build --iidfile id --platform=linux/arm64 --file=./web/a \
+                            --target=live --build-arg=GIT_TOKEN --build-arg=V=7 \
+                            --secret=id=a,env=DISCO_BUILD_SECRET_0 --secret=id=b,src=b.txt \
+                            --no-cache ./web";
             assert_eq!(line.replace(recipe.folder.to_str().unwrap(), "."), expected);
-            for (name, value) in
-                [("GIT_TOKEN", "hunter2"), ("DISCO_BUILD_SECRET_0", "hunter2"), ("BUILDAH_FORMAT", "docker"), ("BUILDAH_LAYERS", "true")]
-            {
-                assert!(command.get_envs().any(|set| set == (name.as_ref(), Some(value.as_ref()))), "{name}");
+            for (name, value) in [
+                ("GIT_TOKEN", "hunter2"),
+                ("DISCO_BUILD_SECRET_0", "hunter2"),
+                ("BUILDAH_FORMAT", "docker"),
+                ("BUILDAH_LAYERS", "true"),
+            ] {
+                assert!(
+                    command.get_envs().any(|set| set == (name.as_ref(), Some(value.as_ref()))),
+                    "{name}"
+                );
             }
         });
         with_recipe(&json!({ "args": { "LD_PRELOAD": private } }), true, |recipe| {
-            assert!(recipe.command(Builder("docker"), "", Path::new("id")).unwrap().get_envs().all(|(name, _)| name != "LD_PRELOAD"));
+            assert!(
+                recipe
+                    .command(Builder("docker"), "", Path::new("id"))
+                    .unwrap()
+                    .get_envs()
+                    .all(|(name, _)| name != "LD_PRELOAD")
+            );
         });
     }
 
@@ -379,11 +538,15 @@ mod tests {
         ] {
             with_recipe(&json!("web"), true, |recipe| {
                 std::os::unix::fs::symlink("Dockerfile", recipe.folder.join("web/link")).unwrap();
-                fs::write(recipe.dockerfile().unwrap(), format!("ARG TAG\nFROM a:$TAG\n{steps}")).unwrap();
+                fs::write(recipe.dockerfile().unwrap(), format!("ARG TAG\nFROM a:$TAG\n{steps}"))
+                    .unwrap();
                 assert_eq!(recipe.misleads_buildah(), misleads, "{steps}");
             });
         }
-        for options in [json!("https://example.org/app.git"), json!({ "context": "web", "args": { "V": "7" } })] {
+        for options in [
+            json!("https://example.org/app.git"),
+            json!({ "context": "web", "args": { "V": "7" } }),
+        ] {
             with_recipe(&options, true, |recipe| assert!(recipe.misleads_buildah(), "{options}"));
         }
     }
@@ -391,7 +554,9 @@ mod tests {
     #[test]
     fn a_build_gets_no_keys_and_only_what_the_modules_name() {
         let check = |options: &Value, is_written| {
-            with_recipe(options, is_written, |recipe| recipe.check().map_err(|failure| failure.in_one_line()))
+            with_recipe(options, is_written, |recipe| {
+                recipe.check().map_err(|failure| failure.in_one_line())
+            })
         };
         assert_eq!(check(&json!("web"), false), Ok(Vec::new()));
         for options in [
@@ -401,11 +566,23 @@ mod tests {
             json!({ "contexts": { "a": "web/../.disco" } }),
             json!({ "ssh": ["a=web,.disco/admin.key"] }),
         ] {
-            assert!(check(&options, true).unwrap_err().contains("holds the keys of a cluster"), "{options}");
+            assert!(
+                check(&options, true).unwrap_err().contains("holds the keys of a cluster"),
+                "{options}"
+            );
         }
-        for (options, named) in [(json!("../other"), "/other"), (json!({ "args": { "A": { "env": "B" } } }), "the variable B")] {
-            assert!(matches!(&check(&options, true).unwrap()[..], [one] if one.ends_with(named)), "{options}");
-            assert!(check(&options, false).unwrap_err().contains("the modules do not name it"), "{options}");
+        for (options, named) in [
+            (json!("../other"), "/other"),
+            (json!({ "args": { "A": { "env": "B" } } }), "the variable B"),
+        ] {
+            assert!(
+                matches!(&check(&options, true).unwrap()[..], [one] if one.ends_with(named)),
+                "{options}"
+            );
+            assert!(
+                check(&options, false).unwrap_err().contains("the modules do not name it"),
+                "{options}"
+            );
         }
     }
 }

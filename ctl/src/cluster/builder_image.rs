@@ -1,4 +1,5 @@
-//! Finds the archives of the builder image on this machine, and pushes them if the cluster lacks them.
+//! Finds the archives of the builder image on this machine, and pushes them if the cluster lacks
+//! them.
 
 use super::{archive::Archive, client::Client};
 use crate::{
@@ -22,8 +23,12 @@ const PUSHED: &str = "builder";
 /// The archives that this client can send, by the architectures of the nodes.
 ///
 /// # Errors
-/// The cluster lacks the image for one of `needed`, or for all nodes, and this client cannot send it.
-pub fn archives(planned: &PlannedBuilds, needed: &[String]) -> Result<BTreeMap<String, PathBuf>, Failure> {
+/// The cluster lacks the image for one of `needed`, or for all nodes, and this client cannot send
+/// it.
+pub fn archives(
+    planned: &PlannedBuilds,
+    needed: &[String],
+) -> Result<BTreeMap<String, PathBuf>, Failure> {
     let place = env::var_os("DISCO_BUILDER").filter(|place| !place.is_empty()).map(PathBuf::from);
     let place = place.or_else(own_folder).unwrap_or_default();
     let path = |architecture: &String| {
@@ -34,23 +39,34 @@ pub fn archives(planned: &PlannedBuilds, needed: &[String]) -> Result<BTreeMap<S
             false => place.join(name),
         }
     };
-    let found: BTreeMap<_, _> =
-        planned.of_nodes.iter().map(|one| (one.clone(), path(one))).filter(|(_, path)| planned.is_admin && path.is_file()).collect();
-    let is_missing = |one: &&String| !found.contains_key(*one) && !planned.of_builder.contains(*one);
-    let any = planned.of_nodes.first().filter(|_| planned.of_nodes.iter().all(|one| is_missing(&one)));
+    let found: BTreeMap<_, _> = planned
+        .of_nodes
+        .iter()
+        .map(|one| (one.clone(), path(one)))
+        .filter(|(_, path)| planned.is_admin && path.is_file())
+        .collect();
+    let is_missing =
+        |one: &&String| !found.contains_key(*one) && !planned.of_builder.contains(*one);
+    let any =
+        planned.of_nodes.first().filter(|_| planned.of_nodes.iter().all(|one| is_missing(&one)));
     let lacks = Failure::negative("the cluster lacks the builder image");
     match needed.iter().find(is_missing).or(any) {
         None => Ok(found),
         Some(architecture) if planned.is_admin => {
             let make = format!("`scripts/builder-image {architecture}` makes it from the source");
-            let hint = format!("put that file of your release there, or name its folder with DISCO_BUILDER; {make}");
+            let hint = format!(
+                "put that file of your release there, or name its folder with DISCO_BUILDER; \
+                 {make}"
+            );
             Err(lacks.because(format!("there is no {}", path(architecture).display())).hint(hint))
         }
-        Some(_) => Err(lacks.hint("an administrator sends it by applying `cluster.builds()` in the first project")),
+        Some(_) => Err(lacks
+            .hint("an administrator sends it by applying `cluster.builds()` in the first project")),
     }
 }
 
-/// Returns whether it has pushed the image. Only the first project replaces it, so that folders with different releases do not take turns.
+/// Returns whether it has pushed the image. Only the first project replaces it, so that folders
+/// with different releases do not take turns.
 ///
 /// # Errors
 /// As [`archives`], or the cluster refuses an archive.
@@ -63,7 +79,11 @@ pub async fn provide(
 ) -> Result<bool, Failure> {
     let mut paths = archives(planned, &[])?;
     // The archives are too large to be read at each apply.
-    let marks: Vec<(u64, i64)> = paths.values().filter_map(|path| path.metadata().ok()).map(|about| (about.len(), about.mtime())).collect();
+    let marks: Vec<(u64, i64)> = paths
+        .values()
+        .filter_map(|path| path.metadata().ok())
+        .map(|about| (about.len(), about.mtime()))
+        .collect();
     let renews = project.is_first() && context.json(PUSHED)?.as_ref() != Some(&marks);
     paths.retain(|architecture, _| renews || !planned.of_builder.contains(architecture));
     if paths.is_empty() {
@@ -72,13 +92,22 @@ pub async fn provide(
     // The parts for other processors stay.
     let mut digest = String::new();
     if planned.of_builder.iter().any(|architecture| !paths.contains_key(architecture)) {
-        let status = client.status(false).await.map_err(|error| error.failure("cannot see which images the cluster has"))?;
-        digest.extend(status.images.into_iter().find(|image| image.name == BUILDER).map(|image| image.digest));
+        let status = client
+            .status(false)
+            .await
+            .map_err(|error| error.failure("cannot see which images the cluster has"))?;
+        digest.extend(
+            status.images.into_iter().find(|image| image.name == BUILDER).map(|image| image.digest),
+        );
     }
     for path in paths.values() {
-        let archive = Archive::open(BUILDER, Some(&path.to_string_lossy())).await?.joining(Some(digest));
-        digest =
-            archive.send(client, out, BUILDER).await.map_err(|failure| failure.hint(format!("the archive is {}", path.display())))?.digest;
+        let archive =
+            Archive::open(BUILDER, Some(&path.to_string_lossy())).await?.joining(Some(digest));
+        digest = archive
+            .send(client, out, BUILDER)
+            .await
+            .map_err(|failure| failure.hint(format!("the archive is {}", path.display())))?
+            .digest;
     }
     out.say("sent the builder image");
     if context.socket.is_none() {

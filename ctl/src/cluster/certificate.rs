@@ -1,4 +1,5 @@
-//! The certificate that a folder shows to the cluster, and the certificate authorities (CAs) that it trusts.
+//! The certificate that a folder shows to the cluster, and the certificate authorities (CAs) that
+//! it trusts.
 
 use crate::{folder::context::Identity, terminal::message::Failure};
 use disco_model::cluster::authority::{CaCertificate, TrustedCas};
@@ -12,10 +13,16 @@ use std::sync::Arc;
 pub fn trust(identity: &Identity) -> Result<Arc<TlsTrust>, Failure> {
     let trust = TlsTrust::new();
     let installed = || -> Result<(), PkiError> {
-        let certificates = pem::certificates_from_pem(identity.certificate_pem.as_bytes(), "certificate in admin.crt")?;
+        let certificates = pem::certificates_from_pem(
+            identity.certificate_pem.as_bytes(),
+            "certificate in admin.crt",
+        )?;
         let key = pem::key_from_pem(identity.key_pem.as_bytes(), "key in admin.key")?;
         let trusted = trusted(identity)?;
-        let known = TrustedCas { trusted: trusted.into_iter().map(CaCertificate).collect(), ..TrustedCas::default() };
+        let known = TrustedCas {
+            trusted: trusted.into_iter().map(CaCertificate).collect(),
+            ..TrustedCas::default()
+        };
         trust.install_all(&certificates, &key, known)
     };
     installed().map_err(|e| unusable(&e))?;
@@ -38,7 +45,7 @@ pub fn trusted(identity: &Identity) -> Result<Vec<Vec<u8>>, PkiError> {
 }
 
 pub fn unusable(error: &PkiError) -> Failure {
-    Failure::error("cannot use this folder's certificate")
-        .caused_by(error)
-        .hint("remove .disco/admin.crt; `disco bootstrap` gets another one from a node of the cluster")
+    Failure::error("cannot use this folder's certificate").caused_by(error).hint(
+        "remove .disco/admin.crt; `disco bootstrap` gets another one from a node of the cluster",
+    )
 }

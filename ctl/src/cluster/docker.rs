@@ -13,17 +13,29 @@ pub struct Containers<'a> {
 
 /// # Errors
 /// No manager answers.
-pub async fn containers<'a>(client: &mut Client, status: &'a v1::Status) -> Result<Containers<'a>, Failure> {
+pub async fn containers<'a>(
+    client: &mut Client,
+    status: &'a v1::Status,
+) -> Result<Containers<'a>, Failure> {
     let mut found = Containers::default();
     for node in status.nodes.iter().filter(|node| node.docker.is_some()) {
         let mut after = Some(String::new());
         while after.is_some() {
-            let page = client.machine(&node.id, after).await.map_err(|error| error.failure("cannot list Docker's containers"))?;
+            let page = client
+                .machine(&node.id, after)
+                .await
+                .map_err(|error| error.failure("cannot list Docker's containers"))?;
             after = page.containers.last().filter(|_| page.has_more).map(|last| last.name.clone());
             if page.node.is_empty() {
-                found.gaps.push(format!("node {} does not answer, so Docker's containers there are missing", node.name));
+                found.gaps.push(format!(
+                    "node {} does not answer, so Docker's containers there are missing",
+                    node.name
+                ));
             } else if let Some(why) = page.docker_trouble.filter(|_| after.is_none()) {
-                found.gaps.push(format!("Docker's containers on {} are missing or out of date: {why}", node.name));
+                found.gaps.push(format!(
+                    "Docker's containers on {} are missing or out of date: {why}",
+                    node.name
+                ));
             }
             found.all.extend(page.containers.into_iter().map(|container| (node, container)));
         }
@@ -33,6 +45,11 @@ pub async fn containers<'a>(client: &mut Client, status: &'a v1::Status) -> Resu
 
 /// Whether the service names this container.
 pub fn stands_for(service: &v1::Service, node: &v1::Node, container: &v1::DockerContainer) -> bool {
-    let is_there = |target: &v1::DockerTarget| target.node.as_ref().is_none_or(|wanted| [&node.name, &node.id].contains(&wanted));
-    service.docker.as_ref().is_some_and(|target| target.container == container.name && is_there(target))
+    let is_there = |target: &v1::DockerTarget| {
+        target.node.as_ref().is_none_or(|wanted| [&node.name, &node.id].contains(&wanted))
+    };
+    service
+        .docker
+        .as_ref()
+        .is_some_and(|target| target.container == container.name && is_there(target))
 }

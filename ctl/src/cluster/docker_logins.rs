@@ -17,13 +17,23 @@ pub fn find(registry: &str) -> Option<String> {
     // Its logins end after twelve hours, and would take the place of the nodes' role.
     (!registry.contains(".dkr.ecr.")).then_some(())?;
     let variable = |name| env::var_os(name).filter(|value| !value.is_empty()).map(PathBuf::from);
-    let docker = variable("DOCKER_CONFIG").or_else(|| Some(env::home_dir()?.join(".docker"))).map(|folder| folder.join("config.json"));
-    let podman = variable("REGISTRY_AUTH_FILE").or_else(|| Some(variable("XDG_RUNTIME_DIR")?.join("containers/auth.json")));
-    let mut configs = [docker, podman].into_iter().flatten().filter_map(|path| serde_json::from_slice(&std::fs::read(path).ok()?).ok());
+    let docker = variable("DOCKER_CONFIG")
+        .or_else(|| Some(env::home_dir()?.join(".docker")))
+        .map(|folder| folder.join("config.json"));
+    let podman = variable("REGISTRY_AUTH_FILE")
+        .or_else(|| Some(variable("XDG_RUNTIME_DIR")?.join("containers/auth.json")));
+    let mut configs = [docker, podman]
+        .into_iter()
+        .flatten()
+        .filter_map(|path| serde_json::from_slice(&std::fs::read(path).ok()?).ok());
     configs.find_map(|config| in_config(&config, registry, ask_helper))
 }
 
-fn in_config(config: &Value, registry: &str, ask: impl Fn(&str, &str) -> Option<String>) -> Option<String> {
+fn in_config(
+    config: &Value,
+    registry: &str,
+    ask: impl Fn(&str, &str) -> Option<String>,
+) -> Option<String> {
     let is_it = |name: &&String| {
         let host = name.rsplit("://").next().and_then(|rest| rest.split('/').next());
         host == Some(registry) || registry == "docker.io" && *name == HUB
@@ -42,11 +52,21 @@ fn in_config(config: &Value, registry: &str, ask: impl Fn(&str, &str) -> Option<
 /// The protocol is that of github.com/docker/docker-credential-helpers.
 fn ask_helper(helper: &str, server: &str) -> Option<String> {
     let mut command = Command::new(format!("docker-credential-{helper}"));
-    let mut child = command.arg("get").stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::null()).spawn().ok()?;
+    let mut child = command
+        .arg("get")
+        .stdin(Stdio::piped())
+        .stdout(Stdio::piped())
+        .stderr(Stdio::null())
+        .spawn()
+        .ok()?;
     let _ = child.stdin.take().map(|mut input| input.write_all(server.as_bytes()));
     let answer: Value = serde_json::from_slice(&child.wait_with_output().ok()?.stdout).ok()?;
     // An identity token is no password.
-    Some(format!("{}:{}", answer["Username"].as_str().filter(|user| *user != "<token>")?, answer["Secret"].as_str()?))
+    Some(format!(
+        "{}:{}",
+        answer["Username"].as_str().filter(|user| *user != "<token>")?,
+        answer["Secret"].as_str()?
+    ))
 }
 
 #[cfg(test)]
@@ -58,7 +78,13 @@ mod tests {
         let config = serde_json::json!({
             "auths": { HUB: { "auth": "YW5uYTpvbmU=" }, "https://ghcr.io": {} }, "credsStore": "pass", "credHelpers": { "gcr.io": "gcloud" },
         });
-        let found = |registry| in_config(&config, registry, |helper, server| Some(format!("{helper} {server}"))).unwrap_or_default();
-        assert_eq!(["docker.io", "ghcr.io", "gcr.io", "quay.io"].map(found), ["anna:one", "pass https://ghcr.io", "gcloud gcr.io", ""]);
+        let found = |registry| {
+            in_config(&config, registry, |helper, server| Some(format!("{helper} {server}")))
+                .unwrap_or_default()
+        };
+        assert_eq!(
+            ["docker.io", "ghcr.io", "gcr.io", "quay.io"].map(found),
+            ["anna:one", "pass https://ghcr.io", "gcloud gcr.io", ""]
+        );
     }
 }

@@ -1,5 +1,6 @@
-//! Obtains and renews a folder's administrator certificate. The folder's first certificate comes from a node's `control.sock`, or from
-//! `disco ca issue` in another folder. Later commands renew the certificate when necessary.
+//! Obtains and renews a folder's administrator certificate. The folder's first certificate comes
+//! from a node's `control.sock`, or from `disco ca issue` in another folder. Later commands renew
+//! the certificate when necessary.
 
 use crate::{
     cluster::{
@@ -14,7 +15,8 @@ use disco_os::machine;
 use disco_pki::{PkiError, pem};
 use proto::v1;
 
-/// This is below the cluster's limit of 64 bytes for a name, because some characters take more than one byte.
+/// This is below the cluster's limit of 64 bytes for a name, because some characters take more than
+/// one byte.
 const NAME_CHARS_MAX: usize = 48;
 const UNLISTED_AGAIN_MS: u64 = 3_600_000;
 
@@ -22,8 +24,14 @@ pub const CANNOT_ISSUE: &str = "cannot get an administrator's certificate";
 
 /// The name of this folder in the list of administrators: the user and the machine.
 pub fn own_name() -> String {
-    let user = ["USER", "LOGNAME"].iter().find_map(|name| std::env::var(name).ok()).filter(|user| !user.is_empty());
-    let plain: String = format!("{}@{}", user.as_deref().unwrap_or("root"), machine::name()).chars().filter(|c| !c.is_control()).collect();
+    let user = ["USER", "LOGNAME"]
+        .iter()
+        .find_map(|name| std::env::var(name).ok())
+        .filter(|user| !user.is_empty());
+    let plain: String = format!("{}@{}", user.as_deref().unwrap_or("root"), machine::name())
+        .chars()
+        .filter(|c| !c.is_control())
+        .collect();
     plain.chars().take(NAME_CHARS_MAX).collect()
 }
 
@@ -33,19 +41,29 @@ pub fn own_name() -> String {
 /// The key is damaged.
 pub fn own_key(context: &Context) -> Result<Option<Vec<u8>>, Failure> {
     let Some(text) = context.key()? else { return Ok(None) };
-    pem::key_from_pem(text.as_bytes(), "key in admin.key").and_then(|key| disco_pki::public_key(&key)).map(Some).map_err(|e| unusable(&e))
+    pem::key_from_pem(text.as_bytes(), "key in admin.key")
+        .and_then(|key| disco_pki::public_key(&key))
+        .map(Some)
+        .map_err(|e| unusable(&e))
 }
 
-/// Asks a node to issue a certificate for this folder's key. Returns the certificate and the managers' addresses. If the folder has no
-/// key, this function creates a key first. `name`: the name for the list of administrators, if the key is not on that list yet.
+/// Asks a node to issue a certificate for this folder's key. Returns the certificate and the
+/// managers' addresses. If the folder has no key, this function creates a key first. `name`: the
+/// name for the list of administrators, if the key is not on that list yet.
 ///
 /// # Errors
 /// The node does not issue a certificate, or the node and this folder belong to different clusters.
-pub async fn issue(context: &Context, client: &mut Client, name: &str) -> Result<(Identity, Vec<String>), Failure> {
+pub async fn issue(
+    context: &Context,
+    client: &mut Client,
+    name: &str,
+) -> Result<(Identity, Vec<String>), Failure> {
     let what = CANNOT_ISSUE;
     let damaged = |e: &PkiError| Failure::error(what).caused_by(e);
     let key = match context.key()? {
-        Some(text) => pem::key_from_pem(text.as_bytes(), "key in admin.key").map_err(|e| damaged(&e))?,
+        Some(text) => {
+            pem::key_from_pem(text.as_bytes(), "key in admin.key").map_err(|e| damaged(&e))?
+        }
         None => {
             let key = disco_pki::new_key();
             context.write_key(&pem::key_to_pem(&key))?;
@@ -53,16 +71,20 @@ pub async fn issue(context: &Context, client: &mut Client, name: &str) -> Result
         }
     };
     let csr = disco_pki::new_csr(&key).map_err(|e| damaged(&e))?;
-    let reply = client.issue_admin(csr, name, &disco_model::cluster::admin::AdminScope::Admin).await.map_err(|e| e.failure(what))?;
+    let reply = client
+        .issue_admin(csr, name, &disco_model::cluster::admin::AdminScope::Admin)
+        .await
+        .map_err(|e| e.failure(what))?;
     let identity = issued(&reply, &key);
     // An unusable certificate must not replace a working one.
     trust(&identity)?;
     if let Some(cluster) = context.cluster()?
         && cluster.id != reply.cluster_id
     {
-        return Err(
-            Failure::error(what).because(format!("the node belongs to cluster {}, but this folder to {}", reply.cluster_id, cluster.id))
-        );
+        return Err(Failure::error(what).because(format!(
+            "the node belongs to cluster {}, but this folder to {}",
+            reply.cluster_id, cluster.id
+        )));
     }
     Ok((identity, reply.addresses))
 }
@@ -70,7 +92,11 @@ pub async fn issue(context: &Context, client: &mut Client, name: &str) -> Result
 /// The certificate that a node issued for `key`. Nodes of an older release name only one CA.
 pub fn issued(reply: &v1::IssueAdminReply, key: &[u8]) -> Identity {
     Identity {
-        ca_pem: if reply.authorities.is_empty() { pem::certificate_to_pem(&reply.ca) } else { bundle(&reply.authorities) },
+        ca_pem: if reply.authorities.is_empty() {
+            pem::certificate_to_pem(&reply.ca)
+        } else {
+            bundle(&reply.authorities)
+        },
         certificate_pem: pem::certificate_to_pem(&reply.certificate),
         key_pem: pem::key_to_pem(key),
         managers: reply.managers.iter().filter_map(|id| id.parse().ok()).collect(),
@@ -83,25 +109,40 @@ fn bundle(certificates: &[Vec<u8>]) -> String {
     certificates.iter().map(|certificate| pem::certificate_to_pem(certificate)).collect()
 }
 
-/// Renews this folder's certificate if it is past half of its lifetime, or was issued before the cluster kept a list of administrators.
+/// Renews this folder's certificate if it is past half of its lifetime, or was issued before the
+/// cluster kept a list of administrators.
 ///
-/// Also renews it during and after a CA rotation. `change` is the rotation in progress, if any. The folder trusts both CAs from the time
-/// the new CA starts signing until the cluster drops the old CA.
-pub async fn renew_if_due(context: &Context, client: &mut Client, change: Option<&v1::CaStatus>) -> Result<(), Failure> {
+/// Also renews it during and after a CA rotation. `change` is the rotation in progress, if any. The
+/// folder trusts both CAs from the time the new CA starts signing until the cluster drops the old
+/// CA.
+pub async fn renew_if_due(
+    context: &Context,
+    client: &mut Client,
+    change: Option<&v1::CaStatus>,
+) -> Result<(), Failure> {
     let Some(identity) = context.identity()? else { return Ok(()) };
     let trust = trust(&identity)?;
     let trusted = authorities(&identity)?.len();
-    // A certificate for deploying or monitoring cannot be renewed. The user must get a new one with `disco ca issue`.
-    if trust.identity().is_some_and(|own| matches!(own.subject, disco_pki::Subject::Deploy(..) | disco_pki::Subject::Read(_))) {
+    // A certificate for deploying or monitoring cannot be renewed. The user must get a new one with
+    // `disco ca issue`.
+    if trust.identity().is_some_and(|own| {
+        matches!(own.subject, disco_pki::Subject::Deploy(..) | disco_pki::Subject::Read(_))
+    }) {
         return Ok(());
     }
-    // Nodes renew after two thirds of the lifetime. A folder renews after half of it, because the folder may stay unused for months. This
-    // way, the certificate is still valid half a year after the last use.
+    // Nodes renew after two thirds of the lifetime. A folder renews after half of it, because the
+    // folder may stay unused for months. This way, the certificate is still valid half a year after
+    // the last use.
     let half = |own: &disco_pki::Identity| own.not_before_ms / 2 + own.not_after_ms / 2;
-    let is_old = trust.identity().as_ref().is_some_and(|own| now_ms() > half(own) || is_unlisted(own));
+    let is_old =
+        trust.identity().as_ref().is_some_and(|own| now_ms() > half(own) || is_unlisted(own));
     let certificates = trust.certificate_status();
     let is_behind = match change {
-        Some(change) => change.stage != "introduced" && (trusted == 1 || certificates.newest_signing_ca != certificates.newest_trusted_ca),
+        Some(change) => {
+            change.stage != "introduced"
+                && (trusted == 1
+                    || certificates.newest_signing_ca != certificates.newest_trusted_ca)
+        }
         None => trusted > 1,
     };
     if is_old || is_behind { renew(context, client).await } else { Ok(()) }
@@ -110,7 +151,8 @@ pub async fn renew_if_due(context: &Context, client: &mut Client, change: Option
 /// Asks a trusted manager to issue a new certificate for this folder.
 ///
 /// # Errors
-/// The manager does not issue a certificate, or its answer contains none of the CAs that this folder trusts.
+/// The manager does not issue a certificate, or its answer contains none of the CAs that this
+/// folder trusts.
 pub async fn renew(context: &Context, client: &mut Client) -> Result<(), Failure> {
     let before = context.identity()?;
     let (mut identity, _) = issue(context, client, &own_name()).await?;
@@ -119,8 +161,15 @@ pub async fn renew(context: &Context, client: &mut Client) -> Result<(), Failure
         let told = authorities(&identity)?;
         if !told.iter().any(|ca| known.contains(ca)) {
             return Err(Failure::error(CANNOT_ISSUE)
-                .because("the answer contains none of the certificate authorities that this folder trusts")
-                .hint("the cluster's certificate authority was replaced while this folder was not used; run `disco ca issue DIR` in another folder to give this one a new certificate"));
+                .because(
+                    "the answer contains none of the certificate authorities that this folder \
+                     trusts",
+                )
+                .hint(
+                    "the cluster's certificate authority was replaced while this folder was not \
+                     used; run `disco ca issue DIR` in another folder to give this one a new \
+                     certificate",
+                ));
         }
         if identity.managers.is_empty() {
             identity.managers = before.managers;
@@ -129,19 +178,23 @@ pub async fn renew(context: &Context, client: &mut Client) -> Result<(), Failure
     context.write_identity(&identity)
 }
 
-/// Whether the certificate was issued before the cluster kept a list of administrators. The subject shows this: releases that keep the list
-/// use the key's id as the subject, and earlier releases use other subjects. A node of an earlier release would answer each renewal with
-/// another unlisted certificate. To keep `disco` from renewing with every command, this function returns false during a certificate's first
-/// hour.
+/// Whether the certificate was issued before the cluster kept a list of administrators. The subject
+/// shows this: releases that keep the list use the key's id as the subject, and earlier releases
+/// use other subjects. A node of an earlier release would answer each renewal with another unlisted
+/// certificate. To keep `disco` from renewing with every command, this function returns false
+/// during a certificate's first hour.
 fn is_unlisted(own: &disco_pki::Identity) -> bool {
     let of_its_key = disco_pki::Subject::Admin(disco_pki::admin_id(&own.public_key).to_string());
-    own.subject != of_its_key && now_ms() > own.not_before_ms + CERTIFICATE_BACKDATE_MS + UNLISTED_AGAIN_MS
+    own.subject != of_its_key
+        && now_ms() > own.not_before_ms + CERTIFICATE_BACKDATE_MS + UNLISTED_AGAIN_MS
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{args::GlobalFlags, cluster::client::tests::with_node, folder::context::ClusterFile};
+    use crate::{
+        args::GlobalFlags, cluster::client::tests::with_node, folder::context::ClusterFile,
+    };
     use disco_model::base::{
         ids::{ClusterId, NodeId},
         limits::ADMIN_CERTIFICATE_TTL_MS,
@@ -151,12 +204,21 @@ mod tests {
     /// A folder with a certificate of this age.
     fn folder(authority: &Authority, age_ms: u64) -> (tempfile::TempDir, Context) {
         let dir = tempfile::tempdir().unwrap();
-        let context = Context::new(&GlobalFlags { dir: Some(dir.path().to_owned()), ..GlobalFlags::default() }).unwrap();
+        let context = Context::new(&GlobalFlags {
+            dir: Some(dir.path().to_owned()),
+            ..GlobalFlags::default()
+        })
+        .unwrap();
         context.make_disco().unwrap();
-        let cluster = ClusterFile { id: ClusterId(7).to_string(), name: "c".into(), provider: "local".into() };
+        let cluster = ClusterFile {
+            id: ClusterId(7).to_string(),
+            name: "c".into(),
+            provider: "local".into(),
+        };
         context.write_cluster(&cluster).unwrap();
         let key = disco_pki::new_key();
-        let certificate = authority.sign_admin(&public_key(&key).unwrap(), now_ms() - age_ms).unwrap();
+        let certificate =
+            authority.sign_admin(&public_key(&key).unwrap(), now_ms() - age_ms).unwrap();
         let identity = Identity {
             ca_pem: pem::certificate_to_pem(authority.certificate()),
             certificate_pem: pem::certificate_to_pem(&certificate),
@@ -179,7 +241,11 @@ mod tests {
                 renew_if_due(&context, client, None).await.unwrap();
             });
             let after = context.identity().unwrap().expect("the certificate still exists");
-            assert_eq!((after.certificate_pem != before.certificate_pem, after.key_pem), (renewed, before.key_pem), "age {age_ms}");
+            assert_eq!(
+                (after.certificate_pem != before.certificate_pem, after.key_pem),
+                (renewed, before.key_pem),
+                "age {age_ms}"
+            );
         }
     }
 
@@ -190,6 +256,10 @@ mod tests {
             *node.authority.lock().unwrap() = Some(Authority::create(ClusterId(8), now_ms()));
             issue(&context, client, "me").await.err().expect("another cluster is refused")
         });
-        assert!(failure.in_one_line().contains("the node belongs to cluster 0000000000000008"), "{}", failure.in_one_line());
+        assert!(
+            failure.in_one_line().contains("the node belongs to cluster 0000000000000008"),
+            "{}",
+            failure.in_one_line()
+        );
     }
 }

@@ -1,8 +1,11 @@
-//! Sends the local files and folders that cluster.js mounts into containers: `volumes: ["./site:/usr/share/nginx/html:ro"]`.
+//! Sends the local files and folders that cluster.js mounts into containers:
+//! `volumes: ["./site:/usr/share/nginx/html:ro"]`.
 //!
-//! The cluster says which paths it wants. `disco` packs them once per command, and sends a list of their digests along with the modules
-//! (cluster.js and its imports). With these digests, `disco plan` can report a changed file without sending it, and `disco apply` sends
-//! only what the cluster lacks. If the nodes run on this machine, nothing is sent: they mount the paths themselves.
+//! The cluster says which paths it wants. `disco` packs them once per command, and sends a list of
+//! their digests along with the modules (cluster.js and its imports). With these digests,
+//! `disco plan` can report a changed file without sending it, and `disco apply` sends only what the
+//! cluster lacks. If the nodes run on this machine, nothing is sent: they mount the paths
+//! themselves.
 
 use super::{archive::Archive, client::Client};
 use crate::{
@@ -25,20 +28,29 @@ use std::{fs, io::ErrorKind, net::SocketAddr, path::Path, sync::Arc};
 
 /// If it is set, nodes on this machine get copies too, like those of a server.
 const UPLOAD_VARIABLE: &str = "DISCO_UPLOAD";
-/// The endings of files that people mount. Any other missing path is taken for a folder, like `conf.d` or `example.org`.
-const ENDINGS: &str = "alloy bak bash cer cfg cnf conf config crt css csv db der env gif gz hcl htaccess htm html htpasswd ico ini jar \
-    jks jpg js json jsonc key keystore log lua md mjs ovpn p12 pem pfx php pid png properties pub py rb rules secret sh sock sql \
-    sqlite sqlite3 svg tar template tmpl toml tpl truststore ts txt vcl xml yaml yml zip";
+/// The endings of files that people mount. Any other missing path is taken for a folder, like
+/// `conf.d` or `example.org`.
+const ENDINGS: &str = "alloy bak bash cer cfg cnf conf config crt css csv db der env gif gz hcl \
+                       htaccess htm html htpasswd ico ini jar jks jpg js json jsonc key keystore \
+                       log lua md mjs ovpn p12 pem pfx php pid png properties pub py rb rules \
+                       secret sh sock sql sqlite sqlite3 svg tar template tmpl toml tpl \
+                       truststore ts txt vcl xml yaml yml zip";
 
 /// The packed files and folders, each with its path in cluster.js.
 pub struct LocalFiles(Vec<(String, Arc<PackedFiles>)>);
 
 impl LocalFiles {
-    /// Packs the paths that the cluster asks for, and adds the list of their digests to the modules.
+    /// Packs the paths that the cluster asks for, and adds the list of their digests to the
+    /// modules.
     ///
     /// # Errors
     /// A file is missing, cannot be read, or is too large.
-    pub async fn pack(context: &Context, out: Out, planned: &v1::PlanReply, modules: &mut Modules) -> Result<LocalFiles, Failure> {
+    pub async fn pack(
+        context: &Context,
+        out: Out,
+        planned: &v1::PlanReply,
+        modules: &mut Modules,
+    ) -> Result<LocalFiles, Failure> {
         let mut list = FileList::default();
         let mut all = Vec::new();
         let is_here = are_nodes_here(context, planned)?;
@@ -49,25 +61,48 @@ impl LocalFiles {
                 name_on_node(context, &path, mounted_at, &mut list)?;
                 continue;
             } else if is_above {
-                let failure = Failure::negative(format!("{mounted_at}: `{}` is outside of the project folder", &path[2..]));
-                return Err(failure.hint("only files in it are sent to the nodes: run `disco` in a folder that has both, with -f"));
+                let failure = Failure::negative(format!(
+                    "{mounted_at}: `{}` is outside of the project folder",
+                    &path[2..]
+                ));
+                return Err(failure.hint(
+                    "only files in it are sent to the nodes: run `disco` in a folder that has \
+                     both, with -f",
+                ));
             } else if is_here {
                 let volume = volume_name(&path);
-                let how = "copy the data out with `disco cp`, run `disco down`, and put it into the folder";
-                out.say(format!("{path} stays a volume; to mount the folder itself, {how}, after `disco volume rm {volume}`"));
+                let how = "copy the data out with `disco cp`, run `disco down`, and put it into \
+                           the folder";
+                out.say(format!(
+                    "{path} stays a volume; to mount the folder itself, {how}, after `disco \
+                     volume rm {volume}`"
+                ));
             }
             let folder = context.folder.clone();
             let name = path.clone();
             let packed = match smol::unblock(move || PackedFiles::of(&folder, &name)).await {
-                // The folder may hold the large or foreign files of a trial on this machine. The service has its own.
-                Err(failure) if written && has_volume && place(&context.folder, &path)?.is_dir() => {
-                    out.say(format!("warning: changes in {path} do not reach its volume: {}", failure.in_one_line()));
+                // The folder may hold the large or foreign files of a trial on this machine. The
+                // service has its own.
+                Err(failure)
+                    if written && has_volume && place(&context.folder, &path)?.is_dir() =>
+                {
+                    out.say(format!(
+                        "warning: changes in {path} do not reach its volume: {}",
+                        failure.in_one_line()
+                    ));
                     list.found.insert(path, LocalPathContent::Folder(None));
                     continue;
                 }
                 // As with Docker.
-                Ok(None) if !written && !is_named_like_a_file(&path) && modules.mounts.contains_key(&path) => {
-                    out.say(format!("warning: {}: {path} does not exist, so the container gets an empty folder", modules.mounts[&path]));
+                Ok(None)
+                    if !written
+                        && !is_named_like_a_file(&path)
+                        && modules.mounts.contains_key(&path) =>
+                {
+                    out.say(format!(
+                        "warning: {}: {path} does not exist, so the container gets an empty folder",
+                        modules.mounts[&path]
+                    ));
                     Some(PackedFiles::empty(&path)?)
                 }
                 packed => packed?,
@@ -75,24 +110,44 @@ impl LocalFiles {
             let found = match packed {
                 None if written && !is_named_like_a_file(&path) => {
                     if !has_volume {
-                        out.say(format!("{path} does not exist, so the volume for it begins empty"));
+                        out.say(format!(
+                            "{path} does not exist, so the volume for it begins empty"
+                        ));
                     }
                     LocalPathContent::Folder(None)
                 }
-                None => return Err(missing(&path, written, modules.mounts.get(&path).map_or(ENTRY, String::as_str))),
+                None => {
+                    return Err(missing(
+                        &path,
+                        written,
+                        modules.mounts.get(&path).map_or(ENTRY, String::as_str),
+                    ));
+                }
                 Some(packed) => {
                     for path in &packed.left_out {
-                        out.say(format!("warning: {} is not sent: it is neither a file, a folder nor a link", path.display()));
+                        out.say(format!(
+                            "warning: {} is not sent: it is neither a file, a folder nor a link",
+                            path.display()
+                        ));
                     }
                     for path in &packed.private {
-                        out.say(format!("warning: the nodes get {}, and store it unencrypted", path.display()));
+                        out.say(format!(
+                            "warning: the nodes get {}, and store it unencrypted",
+                            path.display()
+                        ));
                     }
                     if let Some(real) = &packed.outside {
-                        out.say(format!("warning: {path} leads to {}, which is outside of the project folder", real.display()));
+                        out.say(format!(
+                            "warning: {path} leads to {}, which is outside of the project folder",
+                            real.display()
+                        ));
                     }
                     let found = match packed.is_folder {
-                        // An empty folder deletes nothing: its files may just be missing from this checkout.
-                        true if written && has_volume && packed.is_empty => LocalPathContent::Folder(None),
+                        // An empty folder deletes nothing: its files may just be missing from this
+                        // checkout.
+                        true if written && has_volume && packed.is_empty => {
+                            LocalPathContent::Folder(None)
+                        }
                         true => LocalPathContent::Folder(Some(packed.digests)),
                         false => LocalPathContent::File(packed.digests),
                     };
@@ -120,18 +175,30 @@ impl LocalFiles {
     ///
     /// # Errors
     /// The cluster refuses a file, or a file has changed since it was packed.
-    pub async fn send(self, client: &mut Client, out: Out, project: &ProjectName) -> Result<(), Failure> {
+    pub async fn send(
+        self,
+        client: &mut Client,
+        out: Out,
+        project: &ProjectName,
+    ) -> Result<(), Failure> {
         if self.0.is_empty() {
             return Ok(());
         }
-        let there = client.status(false).await.map_err(|e| e.failure("cannot see which files the cluster has"))?.images;
+        let there = client
+            .status(false)
+            .await
+            .map_err(|e| e.failure("cannot see which files the cluster has"))?
+            .images;
         for (path, packed) in self.0 {
             let name = project.image_name(&image_name(&path));
             let digest = packed.digests.image.to_string();
             if there.iter().any(|image| image.name == name && image.digest == digest) {
                 continue;
             }
-            Archive::send_written(client, out, &name, &format!("cannot send {path}"), move |to| packed.write(to)).await?;
+            Archive::send_written(client, out, &name, &format!("cannot send {path}"), move |to| {
+                packed.write(to)
+            })
+            .await?;
             out.say(format!("sent {path}"));
         }
         Ok(())
@@ -140,7 +207,8 @@ impl LocalFiles {
 
 /// Whether the nodes run on this machine, and the client may give them its folders.
 fn are_nodes_here(context: &Context, planned: &v1::PlanReply) -> Result<bool, Failure> {
-    let is_admin = codec::decode::<PlannedBuilds>(&planned.node_builds).is_ok_and(|builds| builds.is_admin);
+    let is_admin =
+        codec::decode::<PlannedBuilds>(&planned.node_builds).is_ok_and(|builds| builds.is_admin);
     if !planned.knows_scopes
         || !is_admin
         || context.socket.is_some()
@@ -148,49 +216,73 @@ fn are_nodes_here(context: &Context, planned: &v1::PlanReply) -> Result<bool, Fa
     {
         return Ok(false);
     }
-    let is_loopback = |address: &String| address.parse::<SocketAddr>().is_ok_and(|address| address.ip().is_loopback());
-    Ok(context.cluster()?.is_some_and(|cluster| cluster.provider == "local") && context.addresses()?.iter().all(is_loopback))
+    let is_loopback = |address: &String| {
+        address.parse::<SocketAddr>().is_ok_and(|address| address.ip().is_loopback())
+    };
+    Ok(context.cluster()?.is_some_and(|cluster| cluster.provider == "local")
+        && context.addresses()?.iter().all(is_loopback))
 }
 
 /// Lets the nodes mount a path themselves. They make a missing folder.
-fn name_on_node(context: &Context, path: &str, mounted_at: &str, list: &mut FileList) -> Result<(), Failure> {
+fn name_on_node(
+    context: &Context,
+    path: &str,
+    mounted_at: &str,
+    list: &mut FileList,
+) -> Result<(), Failure> {
     let there = crate::compose::plain_path(&context.folder.join(path));
     let refuse = || Failure::negative(format!("{mounted_at}: cannot mount {path}"));
     match guard::outside(&context.folder, &there) {
-        Err(error) if error.kind() == ErrorKind::NotFound && is_named_like_a_file(path) => return Err(missing(path, true, mounted_at)),
+        Err(error) if error.kind() == ErrorKind::NotFound && is_named_like_a_file(path) => {
+            return Err(missing(path, true, mounted_at));
+        }
         Err(error) if error.kind() != ErrorKind::NotFound => return Err(refuse().caused_by(&error)),
         _ => {}
     }
     // Only a folder around the project's own is searched for other projects.
-    let beside =
-        fs::read_dir(&there).into_iter().filter(|_| context.folder.starts_with(&there)).flatten().flatten().map(|entry| entry.path());
+    let beside = fs::read_dir(&there)
+        .into_iter()
+        .filter(|_| context.folder.starts_with(&there))
+        .flatten()
+        .flatten()
+        .map(|entry| entry.path());
     let folders = beside.chain([there.clone(), context.folder.clone()]);
     let keys = folders
         .flat_map(|folder| [guard::OWN, guard::IMAGE].map(|name| folder.join(name)))
         .filter(|keys| keys.is_dir() && guard::has_keys(keys));
-    list.hidden.extend(keys.filter(|keys| keys.starts_with(&there)).map(|keys| keys.display().to_string()));
-    let there =
-        there.to_str().filter(|text| !text.contains(char::is_control)).ok_or_else(|| refuse().because("its path is no plain text"))?;
+    list.hidden.extend(
+        keys.filter(|keys| keys.starts_with(&there)).map(|keys| keys.display().to_string()),
+    );
+    let there = there
+        .to_str()
+        .filter(|text| !text.contains(char::is_control))
+        .ok_or_else(|| refuse().because("its path is no plain text"))?;
     list.on_node.insert(path.to_owned(), there.to_owned());
     Ok(())
 }
 
-/// Whether a missing path is probably a file, like `nginx.conf` or `Caddyfile`. For such a path, `disco` reports an error. Docker, in
-/// contrast, would create a folder there, and the program in the container would fail for no obvious reason.
+/// Whether a missing path is probably a file, like `nginx.conf` or `Caddyfile`. For such a path,
+/// `disco` reports an error. Docker, in contrast, would create a folder there, and the program in
+/// the container would fail for no obvious reason.
 fn is_named_like_a_file(path: &str) -> bool {
     let ending = Path::new(path)
         .file_name()
         .and_then(|name| name.to_str()?.rsplit_once('.'))
         .filter(|(stem, ending)| !stem.is_empty() || !["config", "log"].contains(ending));
-    ending.is_some_and(|(_, ending)| ENDINGS.split_whitespace().any(|known| known == ending)) || path.ends_with("file")
+    ending.is_some_and(|(_, ending)| ENDINGS.split_whitespace().any(|known| known == ending))
+        || path.ends_with("file")
 }
 
 /// `place`: the file that mounts it.
 fn missing(path: &str, written: bool, place: &str) -> Failure {
-    let failure = Failure::negative(format!("{path} does not exist, but {place} mounts it into a container"));
+    let failure =
+        Failure::negative(format!("{path} does not exist, but {place} mounts it into a container"));
     match written {
-        true => failure.hint(format!("create this file; if you meant an empty folder: mkdir {path}")),
-        false => failure.hint("create this file or folder; its path is relative to the folder of cluster.js"),
+        true => {
+            failure.hint(format!("create this file; if you meant an empty folder: mkdir {path}"))
+        }
+        false => failure
+            .hint("create this file or folder; its path is relative to the folder of cluster.js"),
     }
 }
 
@@ -200,10 +292,23 @@ mod tests {
 
     #[test]
     fn a_missing_file_is_recognized_by_its_name() {
-        let table = [("./Caddyfile", true), ("./conf/nginx.conf", true), ("./data", false), ("./blog/uploads", false)];
-        let table =
-            [&table[..], &[("./.env", true), ("./conf.d", false), ("./.config", false), ("./example.org", false), ("./v1.12", false)]]
-                .concat();
+        let table = [
+            ("./Caddyfile", true),
+            ("./conf/nginx.conf", true),
+            ("./data", false),
+            ("./blog/uploads", false),
+        ];
+        let table = [
+            &table[..],
+            &[
+                ("./.env", true),
+                ("./conf.d", false),
+                ("./.config", false),
+                ("./example.org", false),
+                ("./v1.12", false),
+            ],
+        ]
+        .concat();
         assert!(table.iter().all(|(path, expected)| is_named_like_a_file(path) == *expected));
     }
 }

@@ -1,8 +1,9 @@
-//! Sends the images that come from files or folders on this machine. cluster.js declares such an image with `image: "./app.tar"` or
-//! `build`.
+//! Sends the images that come from files or folders on this machine. cluster.js declares such an
+//! image with `image: "./app.tar"` or `build`.
 //!
-//! `disco apply` sends these images before it sends the modules. The file `.disco/images` records the source of each image that was sent,
-//! so that an unchanged image is not sent again, and so that `disco plan` can name a changed one without a builder.
+//! `disco apply` sends these images before it sends the modules. The file `.disco/images` records
+//! the source of each image that was sent, so that an unchanged image is not sent again, and so
+//! that `disco plan` can name a changed one without a builder.
 
 use super::{
     archive::Archive,
@@ -42,7 +43,8 @@ const SENT: &str = "images";
 /// The record of a sent image: its source and its digest.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct Sent {
-    /// The SHA-256 of the file, or the id that the builder gave to the image. Empty: nodes have built it.
+    /// The SHA-256 of the file, or the id that the builder gave to the image. Empty: nodes have
+    /// built it.
     source: String,
     /// The digest in the cluster.
     digest: String,
@@ -51,7 +53,8 @@ struct Sent {
     fingerprint: Option<String>,
 }
 
-/// Sends those of the plan's local images that the cluster lacks or that have changed. Returns whether it sent any.
+/// Sends those of the plan's local images that the cluster lacks or that have changed. Returns
+/// whether it sent any.
 /// `yes`: nodes may build without a question.
 ///
 /// # Errors
@@ -67,12 +70,16 @@ pub async fn send_changed(
 ) -> Result<bool, Failure> {
     let on_nodes = node_builds(plan);
     let mut is_any_new = false;
-    // Deploy certificates cannot send the builder image, so it comes with the declarations that prepare their builds.
-    let is_declared =
-        |planned: &&PlannedBuilds| planned.runs_builder || project.is_first() && planned.options.is_some() && has_usual_builder(planned);
+    // Deploy certificates cannot send the builder image, so it comes with the declarations that
+    // prepare their builds.
+    let is_declared = |planned: &&PlannedBuilds| {
+        planned.runs_builder
+            || project.is_first() && planned.options.is_some() && has_usual_builder(planned)
+    };
     let mut has_builder = false;
     if let Some(planned) = on_nodes.as_ref().filter(is_declared) {
-        (is_any_new, has_builder) = (builder_image::provide(client, context, out, project, planned).await?, true);
+        (is_any_new, has_builder) =
+            (builder_image::provide(client, context, out, project, planned).await?, true);
     }
     if plan.local_images.is_empty() {
         return Ok(is_any_new);
@@ -82,16 +89,26 @@ pub async fn send_changed(
     let pushed = pushed(client).await?;
     for (name, source) in plan.local_images.iter().zip(sources) {
         let full = project.image_name(name);
-        let known = |id: &str| sent.get(&full).filter(|known| known.source == id && pushed.get(&full) == Some(&known.digest)).cloned();
+        let known = |id: &str| {
+            sent.get(&full)
+                .filter(|known| known.source == id && pushed.get(&full) == Some(&known.digest))
+                .cloned()
+        };
         let record = match source {
             LocalImageSource::Archive(path) => {
                 let id = archive_id(&path).map_err(|error| unreadable(&path, &error))?;
                 match known(&id) {
                     Some(known) => known,
-                    None => Sent { digest: send_file(client, out, &full, &path).await?, source: id, fingerprint: None },
+                    None => Sent {
+                        digest: send_file(client, out, &full, &path).await?,
+                        source: id,
+                        fingerprint: None,
+                    },
                 }
             }
-            LocalImageSource::Built(recipe) => match build_site::choose(&recipe, on_nodes.as_ref()).await? {
+            LocalImageSource::Built(recipe) => match build_site::choose(&recipe, on_nodes.as_ref())
+                .await?
+            {
                 BuildSite::Here(builder) => {
                     let mut ids = Vec::new();
                     let mut fingerprint = None;
@@ -100,49 +117,77 @@ pub async fn send_changed(
                         ids.push(id);
                         fingerprint = fingerprint.or(now);
                     }
-                    let is_mixed =
-                        on_nodes.as_ref().is_some_and(|planned| planned.of_nodes.iter().any(|other| *other != plan.architecture));
-                    let mut digest = known(&ids.concat()).map(|known| known.digest).unwrap_or_default();
+                    let is_mixed = on_nodes.as_ref().is_some_and(|planned| {
+                        planned.of_nodes.iter().any(|other| *other != plan.architecture)
+                    });
+                    let mut digest =
+                        known(&ids.concat()).map(|known| known.digest).unwrap_or_default();
                     if digest.is_empty() {
                         for id in &ids {
-                            digest = send_built(client, out, &full, builder, id, is_mixed.then_some(digest)).await?;
+                            digest = send_built(
+                                client,
+                                out,
+                                &full,
+                                builder,
+                                id,
+                                is_mixed.then_some(digest),
+                            )
+                            .await?;
                         }
                     }
                     Sent { digest, source: ids.concat(), fingerprint }
                 }
                 BuildSite::Nodes(planned) => {
                     let fingerprint = recipe.fingerprint().ok().flatten();
-                    let looks_outside = recipe.build.pull || recipe.build.contexts.values().any(|place| BuildSpec::is_address(place));
-                    if !looks_outside && fingerprint.is_some() && known("").is_some_and(|known| known.fingerprint == fingerprint) {
+                    let looks_outside = recipe.build.pull
+                        || recipe.build.contexts.values().any(|place| BuildSpec::is_address(place));
+                    if !looks_outside
+                        && fingerprint.is_some()
+                        && known("").is_some_and(|known| known.fingerprint == fingerprint)
+                    {
                         continue;
                     }
                     out.say(built_on_node(&recipe));
-                    yes = yes || planned.options.is_some() || ask(out, false, "Build on a node?").await?;
+                    yes = yes
+                        || planned.options.is_some()
+                        || ask(out, false, "Build on a node?").await?;
                     if !yes {
                         return Err(Failure::negative("nothing was applied"));
                     }
                     if !std::mem::replace(&mut has_builder, true) && has_usual_builder(planned) {
                         builder_image::provide(client, context, out, project, planned).await?;
                     }
-                    Sent { digest: node_builder::build(client, out, project, &recipe, planned).await?, source: String::new(), fingerprint }
+                    Sent {
+                        digest: node_builder::build(client, out, project, &recipe, planned).await?,
+                        source: String::new(),
+                        fingerprint,
+                    }
                 }
             },
         };
         if pushed.get(&full) != Some(&record.digest) {
-            out.say(format!("{} image {}", if record.source.is_empty() { "built" } else { "sent" }, plain(name)));
+            out.say(format!(
+                "{} image {}",
+                if record.source.is_empty() { "built" } else { "sent" },
+                plain(name)
+            ));
             is_any_new = true;
         }
-        // Written after each image, so that a build that fails does not make the next apply send the others again.
+        // Written after each image, so that a build that fails does not make the next apply send
+        // the others again.
         if sent.insert(full, record.clone()) != Some(record) && context.socket.is_none() {
-            sent.retain(|name, _| pushed.contains_key(name) || plan.local_images.iter().any(|own| project.image_name(own) == *name));
+            sent.retain(|name, _| {
+                pushed.contains_key(name)
+                    || plan.local_images.iter().any(|own| project.image_name(own) == *name)
+            });
             context.write_json(SENT, &sent)?;
         }
     }
     Ok(is_any_new)
 }
 
-/// A line of the plan for each local image whose source differs from what the cluster has. Builds nothing, and names the images about which
-/// it cannot tell.
+/// A line of the plan for each local image whose source differs from what the cluster has. Builds
+/// nothing, and names the images about which it cannot tell.
 ///
 /// # Errors
 /// A build names a file that it must not get, or the cluster does not answer.
@@ -165,11 +210,16 @@ pub async fn changed(
     for (name, source) in plan.local_images.iter().zip(sources) {
         let path = match &source {
             LocalImageSource::Archive(path) => Some(path.clone()),
-            LocalImageSource::Built(recipe) => recipe.context().filter(|folder| !folder.exists()).or_else(|| recipe.dockerfile()),
+            LocalImageSource::Built(recipe) => {
+                recipe.context().filter(|folder| !folder.exists()).or_else(|| recipe.dockerfile())
+            }
         };
         // A step between the plan and the apply may still make it.
         if let Some(path) = path.filter(|path| !path.exists()) {
-            out.say(format!("warning: `disco apply` needs {}, which does not exist", plain(&path.display().to_string())));
+            out.say(format!(
+                "warning: `disco apply` needs {}, which does not exist",
+                plain(&path.display().to_string())
+            ));
         }
         if let LocalImageSource::Built(recipe) = &source {
             match build_site::choose(recipe, node_builds(plan).as_ref()).await {
@@ -181,23 +231,31 @@ pub async fn changed(
         let full = project.image_name(name);
         // The plan has a line for each service that gets an image which the cluster lacks.
         let Some(digest) = pushed.get(&full) else { continue };
-        let is_same = sent.get(&full).filter(|sent| sent.digest == *digest).and_then(|sent| match &source {
-            LocalImageSource::Archive(path) => Some(archive_id(path).ok()? == sent.source),
-            LocalImageSource::Built(recipe) => Some(*sent.fingerprint.as_ref()? == recipe.fingerprint().ok()??),
-        });
+        let is_same =
+            sent.get(&full).filter(|sent| sent.digest == *digest).and_then(|sent| match &source {
+                LocalImageSource::Archive(path) => Some(archive_id(path).ok()? == sent.source),
+                LocalImageSource::Built(recipe) => {
+                    Some(*sent.fingerprint.as_ref()? == recipe.fingerprint().ok()??)
+                }
+            });
         match is_same {
             Some(true) => {}
-            Some(false) => changes.push(to_proto::planned(&PlannedChange::SourceChanged { image: name.clone() })),
+            Some(false) => changes
+                .push(to_proto::planned(&PlannedChange::SourceChanged { image: name.clone() })),
             None => unknown.push(plain(name)),
         }
     }
     if !unknown.is_empty() {
-        out.say(format!("not compared: {}; `disco apply` first creates new images from them", unknown.join(", ")));
+        out.say(format!(
+            "not compared: {}; `disco apply` first creates new images from them",
+            unknown.join(", ")
+        ));
     }
     Ok(changes)
 }
 
-/// Writes the archive of each of the plan's local images into the file that `create` makes for its name.
+/// Writes the archive of each of the plan's local images into the file that `create` makes for its
+/// name.
 ///
 /// # Errors
 /// A file is missing, or an image cannot be built on this machine.
@@ -208,18 +266,29 @@ pub async fn save(
     plan: &v1::PlanReply,
     mut create: impl FnMut(&str) -> Result<File, Failure>,
 ) -> Result<(), Failure> {
-    for (name, source) in plan.local_images.iter().zip(LocalImageSource::all(context, out, modules, plan)?) {
+    for (name, source) in
+        plan.local_images.iter().zip(LocalImageSource::all(context, out, modules, plan)?)
+    {
         let mut to = create(name)?;
         match source {
             LocalImageSource::Archive(path) => {
-                Archive::file(&path).and_then(|mut from| io::copy(&mut from, &mut to)).map_err(|error| unreadable(&path, &error))?;
+                Archive::file(&path)
+                    .and_then(|mut from| io::copy(&mut from, &mut to))
+                    .map_err(|error| unreadable(&path, &error))?;
             }
             LocalImageSource::Built(recipe) => {
                 let builder = Builder::find().await?;
                 let (id, _) = recipe.run(builder, &plan.architecture, out).await?;
-                let status = builder.save(&id).stdin(Stdio::null()).stdout(to).status().map_err(|e| recipe.cannot().caused_by(&e))?;
+                let status = builder
+                    .save(&id)
+                    .stdin(Stdio::null())
+                    .stdout(to)
+                    .status()
+                    .map_err(|e| recipe.cannot().caused_by(&e))?;
                 if !status.success() {
-                    return Err(recipe.cannot().because(format!("the builder ended with {status}")));
+                    return Err(recipe
+                        .cannot()
+                        .because(format!("the builder ended with {status}")));
                 }
             }
         }
@@ -233,12 +302,19 @@ fn node_builds(plan: &v1::PlanReply) -> Option<PlannedBuilds> {
 }
 
 fn built_on_node(recipe: &BuildRecipe) -> String {
-    plain(&format!("the image {} is built in the cluster, for {}: {GIVES}", recipe.name, recipe.architectures.join(" and ")))
+    plain(&format!(
+        "the image {} is built in the cluster, for {}: {GIVES}",
+        recipe.name,
+        recipe.architectures.join(" and ")
+    ))
 }
 
 /// The digests of the cluster's images, by their full names.
 async fn pushed(client: &mut Client) -> Result<BTreeMap<String, String>, Failure> {
-    let status = client.status(false).await.map_err(|e| e.failure("cannot see which images the cluster has"))?;
+    let status = client
+        .status(false)
+        .await
+        .map_err(|e| e.failure("cannot see which images the cluster has"))?;
     Ok(status.images.into_iter().map(|image| (image.name, image.digest)).collect())
 }
 
@@ -249,16 +325,31 @@ enum LocalImageSource<'a> {
 }
 
 impl<'a> LocalImageSource<'a> {
-    /// The sources of the plan's local images. Says what they take from outside of the project folder.
-    fn all(context: &'a Context, out: Out, modules: &'a Modules, plan: &'a v1::PlanReply) -> Result<Vec<LocalImageSource<'a>>, Failure> {
+    /// The sources of the plan's local images. Says what they take from outside of the project
+    /// folder.
+    fn all(
+        context: &'a Context,
+        out: Out,
+        modules: &'a Modules,
+        plan: &'a v1::PlanReply,
+    ) -> Result<Vec<LocalImageSource<'a>>, Failure> {
         let source = |name: &'a String| {
             let folder = context.folder.as_path();
             let path = context.folder.join(name.trim_start_matches("./"));
             let build = match plan.builds.get(name) {
                 Some(json) => {
-                    let read = serde_json::from_str(json).map_err(|error| error.to_string()).and_then(|value| Ok(BuildSpec::read(&value)?));
-                    let unknown = |why| Failure::negative(format!("cannot build the image {name}")).because(why);
-                    Some(read.map_err(|why| unknown(why).hint("use a `disco` that is as new as the cluster"))?.1)
+                    let read = serde_json::from_str(json)
+                        .map_err(|error| error.to_string())
+                        .and_then(|value| Ok(BuildSpec::read(&value)?));
+                    let unknown = |why| {
+                        Failure::negative(format!("cannot build the image {name}")).because(why)
+                    };
+                    Some(
+                        read.map_err(|why| {
+                            unknown(why).hint("use a `disco` that is as new as the cluster")
+                        })?
+                        .1,
+                    )
                 }
                 // Earlier releases send no options, and `image: "./web"` builds too.
                 None => (path.is_dir() && !path.join("oci-layout").exists())
@@ -266,18 +357,29 @@ impl<'a> LocalImageSource<'a> {
             };
             let (gets, source) = match build {
                 Some(build) => {
-                    let wanted = node_builds(plan).and_then(|mut planned| planned.wanted.remove(name)).filter(|wanted| !wanted.is_empty());
-                    let architectures = wanted.map_or_else(|| vec![plan.architecture.clone()], Vec::from_iter);
+                    let wanted = node_builds(plan)
+                        .and_then(|mut planned| planned.wanted.remove(name))
+                        .filter(|wanted| !wanted.is_empty());
+                    let architectures =
+                        wanted.map_or_else(|| vec![plan.architecture.clone()], Vec::from_iter);
                     let recipe = BuildRecipe { name, build, folder, modules, architectures };
                     (recipe.check()?, LocalImageSource::Built(recipe.into()))
                 }
                 None => match outside(folder, &path) {
-                    Err(error) if error.kind() != ErrorKind::NotFound => return Err(unreadable(&path, &error)),
-                    real => (real.iter().flatten().map(|real| real.display().to_string()).collect(), LocalImageSource::Archive(path)),
+                    Err(error) if error.kind() != ErrorKind::NotFound => {
+                        return Err(unreadable(&path, &error));
+                    }
+                    real => (
+                        real.iter().flatten().map(|real| real.display().to_string()).collect(),
+                        LocalImageSource::Archive(path),
+                    ),
                 },
             };
             if !gets.is_empty() {
-                out.say(plain(&format!("the image {name} uses, from outside of the project folder: {}", gets.join(", "))));
+                out.say(plain(&format!(
+                    "the image {name} uses, from outside of the project folder: {}",
+                    gets.join(", ")
+                )));
             }
             Ok(source)
         };
@@ -291,14 +393,25 @@ fn unreadable(path: &Path, error: &io::Error) -> Failure {
 
 fn archive_id(path: &Path) -> io::Result<String> {
     // The index of a layout has the digests of all its other files.
-    let digest = if path.is_dir() { Digest::of_file(&path.join("index.json")) } else { Digest::of_file(path) };
+    let digest = if path.is_dir() {
+        Digest::of_file(&path.join("index.json"))
+    } else {
+        Digest::of_file(path)
+    };
     Ok(digest?.as_str().to_owned())
 }
 
 /// Returns the image's digest in the cluster.
-async fn send_file(client: &mut Client, out: Out, name: &str, path: &Path) -> Result<String, Failure> {
+async fn send_file(
+    client: &mut Client,
+    out: Out,
+    name: &str,
+    path: &Path,
+) -> Result<String, Failure> {
     let file = Archive::file(path).map_err(|error| unreadable(path, &error))?;
-    let archive = Archive::of(file).await.and_then(|archive| archive.ok_or_else(|| io::Error::other("it is empty")));
+    let archive = Archive::of(file)
+        .await
+        .and_then(|archive| archive.ok_or_else(|| io::Error::other("it is empty")));
     Ok(archive.map_err(|error| unreadable(path, &error))?.send(client, out, name).await?.digest)
 }
 
@@ -312,7 +425,12 @@ async fn send_built(
     joins: Option<String>,
 ) -> Result<String, Failure> {
     let cannot = || Failure::negative(format!("cannot read the image {name} from its builder"));
-    let mut saving = builder.save(id).stdin(Stdio::null()).stdout(Stdio::piped()).spawn().map_err(|e| cannot().caused_by(&e))?;
+    let mut saving = builder
+        .save(id)
+        .stdin(Stdio::null())
+        .stdout(Stdio::piped())
+        .spawn()
+        .map_err(|e| cannot().caused_by(&e))?;
     let output = File::from(OwnedFd::from(saving.stdout.take().expect("the stream is a pipe")));
     let sent = match Archive::of(output).await.map_err(|e| cannot().caused_by(&e))? {
         Some(archive) => archive.joining(joins).send(client, out, name).await.map(Some),
@@ -320,5 +438,7 @@ async fn send_built(
     };
     // If the archive was not read to its end, the program gets SIGPIPE and ends, too.
     let status = smol::unblock(move || saving.wait()).await.map_err(|e| cannot().caused_by(&e))?;
-    sent?.map(|pushed| pushed.digest).ok_or_else(|| cannot().because(format!("the builder ended with {status}")))
+    sent?
+        .map(|pushed| pushed.digest)
+        .ok_or_else(|| cannot().because(format!("the builder ended with {status}")))
 }

@@ -1,4 +1,5 @@
-//! How `disco` talks to a cluster: it shows a certificate, sends requests, and waits until the cluster has carried them out.
+//! How `disco` talks to a cluster: it shows a certificate, sends requests, and waits until the
+//! cluster has carried them out.
 
 pub mod access;
 pub mod archive;

@@ -1,4 +1,5 @@
-//! Has nodes build an image. This machine sends the sources and shows the log; the image stays in the cluster.
+//! Has nodes build an image. This machine sends the sources and shows the log; the image stays in
+//! the cluster.
 
 use super::{
     build_input::BuildInput,
@@ -34,7 +35,8 @@ use tonic::{Code, Status, Streaming};
 /// Bytes of the input in one message, and how many messages may be queued.
 const PIECE: usize = 16 * 1024;
 const AHEAD: usize = 8;
-/// The pauses before further tries, in seconds. Together they outlast an election, and the loss of a node.
+/// The pauses before further tries, in seconds. Together they outlast an election, and the loss of
+/// a node.
 const PAUSES: [u64; 4] = [1, 2, 5, 10];
 /// How often to say how much of a large folder is sent.
 const TELL_EVERY: Duration = Duration::from_secs(5);
@@ -54,23 +56,38 @@ pub async fn build(
     for architecture in &recipe.architectures {
         let input = Arc::new(BuildInput::of(recipe, architecture)?);
         let options = Some(planned.options.clone().unwrap_or_default());
-        let order = BuildOrder { project: project.clone(), architecture: architecture.clone(), secrets: input.secrets.clone(), options };
+        let order = BuildOrder {
+            project: project.clone(),
+            architecture: architecture.clone(),
+            secrets: input.secrets.clone(),
+            options,
+        };
         let build = Some(v1::BuildStart { order: codec::encode(&order) });
-        let first = v1::ImagePiece { name: project.image_name(recipe.name), joins: Some(digest), build, data: Vec::new() };
+        let first = v1::ImagePiece {
+            name: project.image_name(recipe.name),
+            joins: Some(digest),
+            build,
+            data: Vec::new(),
+        };
         let mut pauses = PAUSES.into_iter();
         digest = loop {
             let (pieces, sent) = async_channel::bounded(AHEAD);
-            let replies = client.push_image(&first, sent).await.map_err(|error| error.failure(recipe.cannot().what()))?;
+            let replies = client
+                .push_image(&first, sent)
+                .await
+                .map_err(|error| error.failure(recipe.cannot().what()))?;
             let mut last_line = None;
-            let status = match follow(replies, out, recipe, input.clone(), pieces, &mut last_line).await? {
-                Ok(digest) => break digest,
-                Err(status) => status,
-            };
+            let status =
+                match follow(replies, out, recipe, input.clone(), pieces, &mut last_line).await? {
+                    Ok(digest) => break digest,
+                    Err(status) => status,
+                };
             let failure = recipe.cannot().because_of(&status);
             if status.code() != Code::Unavailable && !matches!(code_of(&status), "" | "busy") {
                 return Err(last_line.into_iter().fold(failure, Failure::because));
             }
-            let pause = pauses.next().ok_or_else(|| failure.coded(ErrorCode::own("interrupted")))?;
+            let pause =
+                pauses.next().ok_or_else(|| failure.coded(ErrorCode::own("interrupted")))?;
             out.say(format!("the build was interrupted, and begins again: {}", status.message()));
             Timer::after(Duration::from_secs(pause)).await;
         };
@@ -88,9 +105,12 @@ async fn follow(
     last_line: &mut Option<String>,
 ) -> Result<Result<String, Status>, Failure> {
     let send = async {
-        let to = BufWriter::with_capacity(PIECE, Upload { pieces, out, bytes: 0, told: Instant::now() });
+        let to =
+            BufWriter::with_capacity(PIECE, Upload { pieces, out, bytes: 0, told: Instant::now() });
         match smol::unblock(move || input.write(to)).await {
-            Err(error) if error.kind() != ErrorKind::BrokenPipe => Err(recipe.cannot().caused_by(&error)),
+            Err(error) if error.kind() != ErrorKind::BrokenPipe => {
+                Err(recipe.cannot().caused_by(&error))
+            }
             _ => pending().await,
         }
     };
@@ -102,10 +122,18 @@ async fn follow(
                 Ok(Some(Progress::Ready(_))) => drop(ready.try_send(())),
                 Ok(Some(Progress::Log(text))) => {
                     unfinished.extend(text);
-                    let end = unfinished.iter().rposition(|byte| b"\r\n".contains(byte)).map_or(0, |at| at + 1);
-                    let lines: Vec<u8> = unfinished.drain(..if unfinished.len() - end > PIECE { unfinished.len() } else { end }).collect();
+                    let end = unfinished
+                        .iter()
+                        .rposition(|byte| b"\r\n".contains(byte))
+                        .map_or(0, |at| at + 1);
+                    let lines: Vec<u8> = unfinished
+                        .drain(
+                            ..if unfinished.len() - end > PIECE { unfinished.len() } else { end },
+                        )
+                        .collect();
                     // A slow reader must not keep the connection from answering pings.
-                    *last_line = smol::unblock(move || show(out, &lines)).await.or(last_line.take());
+                    *last_line =
+                        smol::unblock(move || show(out, &lines)).await.or(last_line.take());
                 }
                 Ok(Some(Progress::Copied(_))) => {}
                 Ok(Some(Progress::Done(pushed))) => return Ok(Ok(pushed.digest)),
@@ -125,10 +153,13 @@ async fn follow(
 
 /// Returns the last line.
 fn show(out: Out, log: &[u8]) -> Option<String> {
-    String::from_utf8_lossy(log).split(['\r', '\n']).filter(|line| !line.is_empty()).fold(None, |_, line| {
-        out.say(line);
-        Some(plain(line))
-    })
+    String::from_utf8_lossy(log).split(['\r', '\n']).filter(|line| !line.is_empty()).fold(
+        None,
+        |_, line| {
+            out.say(line);
+            Some(plain(line))
+        },
+    )
 }
 
 struct Upload {
@@ -144,7 +175,10 @@ impl Write for Upload {
         self.pieces.send_blocking(piece.to_vec()).map_err(|_| ErrorKind::BrokenPipe)?;
         self.bytes += piece.len() as u64;
         if self.told.elapsed() > TELL_EVERY {
-            self.out.say(format!("sent {} of the folder so far; .dockerignore can leave files out", size(self.bytes)));
+            self.out.say(format!(
+                "sent {} of the folder so far; .dockerignore can leave files out",
+                size(self.bytes)
+            ));
             self.told = Instant::now();
         }
         Ok(piece.len())

@@ -1,5 +1,5 @@
-//! Sets the number of nodes and waits until the cluster has that many. The cluster first commits the new number to its log; then the leader
-//! starts or terminates instances.
+//! Sets the number of nodes and waits until the cluster has that many. The cluster first commits
+//! the new number to its log; then the leader starts or terminates instances.
 
 use super::client::{CallError, Client};
 use super::rollout::STILL_MAX;
@@ -9,8 +9,9 @@ use crate::terminal::message::Failure;
 use proto::v1::{self, write_request};
 use std::time::{Duration, Instant};
 
-/// How long to wait for the right number of voters once all nodes are ready. The wait needs a limit because the cluster may never reach
-/// this number: some nodes are not allowed to become managers, and only managers vote.
+/// How long to wait for the right number of voters once all nodes are ready. The wait needs a limit
+/// because the cluster may never reach this number: some nodes are not allowed to become managers,
+/// and only managers vote.
 const VOTES_MAX: Duration = Duration::from_secs(15);
 
 pub async fn set(client: &mut Client, nodes: u32) -> Result<v1::WriteReply, CallError> {
@@ -30,23 +31,33 @@ pub enum NotReady {
 impl NotReady {
     pub fn failure(self, nodes: u32) -> Failure {
         match self {
-            NotReady::Call(error) => error.failure(format!("the cluster has not reached {nodes} nodes")),
+            NotReady::Call(error) => {
+                error.failure(format!("the cluster has not reached {nodes} nodes"))
+            }
             NotReady::Still(failure) => failure,
-            NotReady::Changed(other) => Failure::negative(format!("the cluster has not reached {nodes} nodes"))
-                .because(format!("another client changed the number of nodes to {other} meanwhile")),
+            NotReady::Changed(other) => Failure::negative(format!(
+                "the cluster has not reached {nodes} nodes"
+            ))
+            .because(format!("another client changed the number of nodes to {other} meanwhile")),
         }
     }
 }
 
-/// Waits until the requested number of nodes are ready or stopped on purpose, and no surplus instance exists. Then waits at most
-/// [`VOTES_MAX`] for the right number of voters. Calls `tell` after each change.
+/// Waits until the requested number of nodes are ready or stopped on purpose, and no surplus
+/// instance exists. Then waits at most [`VOTES_MAX`] for the right number of voters. Calls `tell`
+/// after each change.
 ///
-/// The caller must wait for [`set`] to return first. Until then, the leader may still report the old number of nodes, which would look like
-/// a change by another client.
+/// The caller must wait for [`set`] to return first. Until then, the leader may still report the
+/// old number of nodes, which would look like a change by another client.
 ///
 /// # Errors
-/// There was no progress for two minutes, no node answers, or the cluster was scaled to another number.
-pub async fn until_ready(client: &mut Client, nodes: u32, mut tell: impl FnMut(&str)) -> Result<v1::Status, NotReady> {
+/// There was no progress for two minutes, no node answers, or the cluster was scaled to another
+/// number.
+pub async fn until_ready(
+    client: &mut Client,
+    nodes: u32,
+    mut tell: impl FnMut(&str),
+) -> Result<v1::Status, NotReady> {
     let mut last_line = String::new();
     let mut moved = Instant::now();
     let mut ready_since: Option<Instant> = None;
@@ -88,7 +99,9 @@ pub async fn until_ready(client: &mut Client, nodes: u32, mut tell: impl FnMut(&
             let failure = Failure::negative(format!("the cluster has not reached {nodes} nodes"))
                 .because(format!("{last_line}; no progress for {} s", STILL_MAX.as_secs()));
             let failure = problems.into_iter().fold(failure, Failure::because);
-            return Err(NotReady::Still(failure.hint("the cluster keeps trying; `disco status` shows the progress")));
+            return Err(NotReady::Still(
+                failure.hint("the cluster keeps trying; `disco status` shows the progress"),
+            ));
         }
     }
 }
@@ -98,16 +111,20 @@ fn rests(status: &v1::Status, node: &v1::Node) -> bool {
     status.instances.iter().any(|i| i.node == node.id && i.desired == "stopped")
 }
 
-/// Whether there is a leader and all wanted nodes are ready. Nodes that were stopped on purpose do not have to be ready.
+/// Whether there is a leader and all wanted nodes are ready. Nodes that were stopped on purpose do
+/// not have to be ready.
 pub fn is_whole(status: &v1::Status) -> bool {
-    status.leader.is_some() && status.desired_nodes > 0 && Progress::of(status).all_ready(status.desired_nodes)
+    status.leader.is_some()
+        && status.desired_nodes > 0
+        && Progress::of(status).all_ready(status.desired_nodes)
 }
 
 /// The numbers that decide whether the wait is over.
 #[derive(Debug, PartialEq, Eq)]
 struct Progress {
     ready: u32,
-    /// Nodes that are not ready because an administrator has stopped their instances. The wait treats these nodes as ready.
+    /// Nodes that are not ready because an administrator has stopped their instances. The wait
+    /// treats these nodes as ready.
     resting: u32,
     /// Instances that the cluster wants to keep.
     machines: u32,
@@ -126,7 +143,9 @@ impl Progress {
             .partition(|i| i.desired == "terminated");
         Progress {
             ready: count(status.nodes.iter().filter(|n| is_ready(n)).count()),
-            resting: count(status.nodes.iter().filter(|n| !is_ready(n) && rests(status, n)).count()),
+            resting: count(
+                status.nodes.iter().filter(|n| !is_ready(n) && rests(status, n)).count(),
+            ),
             machines: count(staying.len()),
             ending: count(ending.len()),
             voters: count(status.voters.len()),
@@ -141,8 +160,8 @@ impl Progress {
         self.machines.saturating_sub(nodes).max(self.ending)
     }
 
-    /// Whether the cluster has the expected number of voters. That number is always odd. For example, a cluster of two nodes has one voter
-    /// and one learner.
+    /// Whether the cluster has the expected number of voters. That number is always odd. For
+    /// example, a cluster of two nodes has one voter and one learner.
     fn votes_as_wanted(&self, managers: u32) -> bool {
         let most = (self.ready + self.resting).min(managers).max(1);
         self.voters == most - (1 - most % 2)
@@ -158,7 +177,11 @@ impl Progress {
             0 => String::new(),
             many => format!(", {many} stopped on purpose"),
         };
-        format!("{} of {nodes} nodes ready, {} vote{s}{resting}{leaving}", self.ready.min(nodes), self.voters)
+        format!(
+            "{} of {nodes} nodes ready, {} vote{s}{resting}{leaving}",
+            self.ready.min(nodes),
+            self.voters
+        )
     }
 }
 
@@ -172,21 +195,43 @@ mod tests {
 
     #[test]
     fn the_wanted_number_of_votes_is_odd_and_at_most_the_managers() {
-        for (nodes, managers, voters) in [(1, 3, 1), (2, 3, 1), (3, 3, 3), (4, 3, 3), (4, 5, 3), (5, 5, 5), (3, 1, 1), (7, 7, 7)] {
-            assert!(progress(nodes, voters).votes_as_wanted(managers), "{nodes} nodes, {managers} managers");
-            assert!(!progress(nodes, voters + 1).votes_as_wanted(managers), "{nodes} nodes, {managers} managers");
+        for (nodes, managers, voters) in
+            [(1, 3, 1), (2, 3, 1), (3, 3, 3), (4, 3, 3), (4, 5, 3), (5, 5, 5), (3, 1, 1), (7, 7, 7)]
+        {
+            assert!(
+                progress(nodes, voters).votes_as_wanted(managers),
+                "{nodes} nodes, {managers} managers"
+            );
+            assert!(
+                !progress(nodes, voters + 1).votes_as_wanted(managers),
+                "{nodes} nodes, {managers} managers"
+            );
         }
     }
 
     #[test]
     fn a_machine_that_is_still_ending_is_waited_for() {
         let mut status = crate::render::samples::status();
-        status.instances.push(v1::Instance { id: "i-1".into(), state: "running".into(), desired: "running".into(), ..Default::default() });
-        assert_eq!(Progress::of(&status), Progress { ready: 1, resting: 0, machines: 2, ending: 0, voters: 2 });
-        assert!(!Progress::of(&status).all_ready(1), "a surplus instance that still runs must delay readiness");
+        status.instances.push(v1::Instance {
+            id: "i-1".into(),
+            state: "running".into(),
+            desired: "running".into(),
+            ..Default::default()
+        });
+        assert_eq!(
+            Progress::of(&status),
+            Progress { ready: 1, resting: 0, machines: 2, ending: 0, voters: 2 }
+        );
+        assert!(
+            !Progress::of(&status).all_ready(1),
+            "a surplus instance that still runs must delay readiness"
+        );
         status.instances[0].desired = "stopped".into();
         assert!(Progress::of(&status).all_ready(2));
-        assert_eq!(Progress::of(&status).line(2), "1 of 2 nodes ready, 2 votes, 1 stopped on purpose");
+        assert_eq!(
+            Progress::of(&status).line(2),
+            "1 of 2 nodes ready, 2 votes, 1 stopped on purpose"
+        );
         status.nodes.retain(|n| n.state == "ready");
         status.instances[0].desired = "terminated".into();
         assert!(!Progress::of(&status).all_ready(1));

@@ -1,4 +1,5 @@
-//! Waits until services run as declared, and reports the progress. The cluster does the work; this code only watches.
+//! Waits until services run as declared, and reports the progress. The cluster does the work; this
+//! code only watches.
 
 use crate::{
     cluster::{
@@ -27,15 +28,18 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// If there is no progress for this long, the wait ends with an error. The cluster continues by itself.
+/// If there is no progress for this long, the wait ends with an error. The cluster continues by
+/// itself.
 pub const STILL_MAX: Duration = Duration::from_secs(120);
-/// The shorter time limit that applies if no node has room for the missing tasks. Waiting longer seldom helps, because an administrator has
-/// to free resources or add a node.
+/// The shorter time limit that applies if no node has room for the missing tasks. Waiting longer
+/// seldom helps, because an administrator has to free resources or add a node.
 const UNPLACED_MAX: Duration = Duration::from_secs(5);
-/// How long the leader may take to load new modules. The limit is long because the leader may be busy with other hooks of cluster.js. If
-/// the leader changes, the new leader loads the modules from the beginning.
+/// How long the leader may take to load new modules. The limit is long because the leader may be
+/// busy with other hooks of cluster.js. If the leader changes, the new leader loads the modules
+/// from the beginning.
 const LOADED_MAX: Duration = Duration::from_secs(90);
-/// A service that is quicker than this needs no reason for the wait. After a reason, the next one comes no sooner than this either.
+/// A service that is quicker than this needs no reason for the wait. After a reason, the next one
+/// comes no sooner than this either.
 const REASON_AFTER: Duration = Duration::from_secs(2);
 /// How many lines of a crashed task are shown, and how long the nodes may take to send them.
 const LAST_LINES: u32 = 10;
@@ -44,7 +48,8 @@ const LAST_LINES_WITHIN: Duration = Duration::from_secs(15);
 const TOLD_MAX: usize = 10;
 const KEEPS_TRYING: &str = "the cluster keeps trying; `disco status` shows the progress";
 
-/// Returns the state of a project's script. Nodes of an older release report this state only for the first project.
+/// Returns the state of a project's script. Nodes of an older release report this state only for
+/// the first project.
 pub fn script_of(status: &v1::Status, project: &ProjectName) -> v1::Project {
     let first = || v1::Project {
         version: status.script_version,
@@ -59,8 +64,13 @@ pub fn script_of(status: &v1::Status, project: &ProjectName) -> v1::Project {
 /// Waits until the leader has run the `configure` function from this version of the modules.
 ///
 /// # Errors
-/// The script failed (so nothing was changed), other modules were applied in the meantime, or the leader did not run the script in time.
-pub async fn until_loaded(client: &mut Client, project: &ProjectName, version: u64) -> Result<v1::Status, Failure> {
+/// The script failed (so nothing was changed), other modules were applied in the meantime, or the
+/// leader did not run the script in time.
+pub async fn until_loaded(
+    client: &mut Client,
+    project: &ProjectName,
+    version: u64,
+) -> Result<v1::Status, Failure> {
     let what = "the script was not loaded";
     let started = Instant::now();
     let mut watch = StatusWatch::default();
@@ -72,33 +82,48 @@ pub async fn until_loaded(client: &mut Client, project: &ProjectName, version: u
         }
         if script.version != version {
             return Err(Failure::negative(what)
-                .because("another client applied different modules at the same time, and those are now in effect")
+                .because(
+                    "another client applied different modules at the same time, and those are now \
+                     in effect",
+                )
                 .hint("run `disco plan` to see whether your modules differ from them"));
         }
         if script.applied == version {
             return Ok(status.clone());
         }
         if !script.error.is_empty() {
-            let failure = Failure::negative("the script failed, nothing was changed").because(script.error);
-            return Err(failure.hint("correct it and run `disco apply` again, or return to the previous modules with `disco apply --rollback`; until then the leader retries it from time to time"));
+            let failure =
+                Failure::negative("the script failed, nothing was changed").because(script.error);
+            return Err(failure.hint(
+                "correct it and run `disco apply` again, or return to the previous modules with \
+                 `disco apply --rollback`; until then the leader retries it from time to time",
+            ));
         }
         if started.elapsed() > LOADED_MAX {
-            let failure = Failure::negative(what).because(format!("the leader did not run it within {} s", LOADED_MAX.as_secs()));
+            let failure = Failure::negative(what)
+                .because(format!("the leader did not run it within {} s", LOADED_MAX.as_secs()));
             return Err(failure.hint(KEEPS_TRYING));
         }
     }
 }
 
-/// Waits until each of these services has either failed or is running as declared. Calls `tell` after each change. Returns the last status.
+/// Waits until each of these services has either failed or is running as declared. Calls `tell`
+/// after each change. Returns the last status.
 ///
 /// # Errors
-/// A service does not run, because its update stopped, no node has room for its tasks, or there was no progress for two minutes.
-pub async fn until_rolled(client: &mut Client, names: &[String], tell: impl FnMut(&str)) -> Result<v1::Status, Failure> {
+/// A service does not run, because its update stopped, no node has room for its tasks, or there was
+/// no progress for two minutes.
+pub async fn until_rolled(
+    client: &mut Client,
+    names: &[String],
+    tell: impl FnMut(&str),
+) -> Result<v1::Status, Failure> {
     until_applied(client, None, names, tell).await
 }
 
-/// Like `until_rolled`. `version`: the project and the log index of the version that changes these services. After a failure, this also
-/// waits for what the cluster takes back, so that all is as before when the command ends.
+/// Like `until_rolled`. `version`: the project and the log index of the version that changes these
+/// services. After a failure, this also waits for what the cluster takes back, so that all is as
+/// before when the command ends.
 pub async fn until_applied(
     client: &mut Client,
     version: Option<(&ProjectName, u64)>,
@@ -110,33 +135,53 @@ pub async fn until_applied(
         other => return other,
     };
     let Ok(mut status) = client.status(false).await else { return Err(failure) };
-    let undone = version.filter(|version| failed_version(&status, *version).is_some()).map(|(project, _)| project);
+    let undone = version
+        .filter(|version| failed_version(&status, *version).is_some())
+        .map(|(project, _)| project);
     let mut returned = Ok(());
     if let Some(project) = undone {
-        returned = until_loaded(client, project, script_of(&status, project).version).await.map(|loaded| status = loaded);
+        returned = until_loaded(client, project, script_of(&status, project).version)
+            .await
+            .map(|loaded| status = loaded);
     }
-    let is_ours = |name: &String| undone.map_or(names.contains(name), |project| project.owns(name)) && single_of(name).is_none();
-    let going: Vec<&v1::Service> = status.services.iter().filter(|service| is_ours(&service.name) && service.roll == "going").collect();
-    if returned.is_ok() && (undone.is_some() || going.iter().any(|service| !service.roll_problem.is_empty())) {
+    let is_ours = |name: &String| {
+        undone.map_or(names.contains(name), |project| project.owns(name))
+            && single_of(name).is_none()
+    };
+    let going: Vec<&v1::Service> = status
+        .services
+        .iter()
+        .filter(|service| is_ours(&service.name) && service.roll == "going")
+        .collect();
+    if returned.is_ok()
+        && (undone.is_some() || going.iter().any(|service| !service.roll_problem.is_empty()))
+    {
         let going: Vec<String> = going.iter().map(|service| service.name.clone()).collect();
         returned = follow(client, None, &going, &mut tell).await.map(|last| status = last);
     }
     let problems = status.problem_codes.iter().filter_map(|coded| Problem::read(&coded.into()));
-    let waiting: Vec<Problem> =
-        problems.filter(|problem| matches!(problem, Problem::RollbackWaits { service, .. } if is_ours(service))).collect();
+    let waiting: Vec<Problem> = problems
+        .filter(
+            |problem| matches!(problem, Problem::RollbackWaits { service, .. } if is_ours(service)),
+        )
+        .collect();
     failure = waiting.iter().fold(failure, |failure, problem| failure.because(problem.to_string()));
     Err(match (returned, undone.and_then(|project| script_of(&status, project).number)) {
-        (Err(other), _) => failure.because(format!("going back has failed too: {}", other.in_one_line())),
-        (Ok(()), Some(number)) if waiting.is_empty() => {
-            failure.hint(format!("version {number} runs again; correct the mistake, and apply again"))
+        (Err(other), _) => {
+            failure.because(format!("going back has failed too: {}", other.in_one_line()))
         }
+        (Ok(()), Some(number)) if waiting.is_empty() => failure
+            .hint(format!("version {number} runs again; correct the mistake, and apply again")),
         (Ok(()), Some(number)) => failure.hint(format!("all else is as in version {number} again")),
         (Ok(()), None) => failure,
     })
 }
 
 /// Set if the cluster has taken this version back.
-fn failed_version(status: &v1::Status, (project, version): (&ProjectName, u64)) -> Option<v1::FailedVersion> {
+fn failed_version(
+    status: &v1::Status,
+    (project, version): (&ProjectName, u64),
+) -> Option<v1::FailedVersion> {
     script_of(status, project).failed.filter(|failed| failed.version == version)
 }
 
@@ -153,7 +198,12 @@ async fn follow(
         let status = watch.next(client).await.map_err(unanswered)?;
         let seen = match version.and_then(|version| failed_version(status, version)) {
             Some(v1::FailedVersion { number, service, why, task, .. }) => RolloutProgress {
-                failure: Some(Failure::negative(format!("version {number} has failed at service `{service}`")).because(why)),
+                failure: Some(
+                    Failure::negative(format!(
+                        "version {number} has failed at service `{service}`"
+                    ))
+                    .because(why),
+                ),
                 crashed: Vec::from_iter((!task.is_empty()).then_some((service, task))),
                 ..RolloutProgress::default()
             },
@@ -163,7 +213,11 @@ async fn follow(
         if let Some(failure) = seen.failure {
             let show = async {
                 for (service, task) in seen.crashed.iter().take(TOLD_MAX) {
-                    last_lines(client, service, task).await.iter().flatten().for_each(|line| tell(line));
+                    last_lines(client, service, task)
+                        .await
+                        .iter()
+                        .flatten()
+                        .for_each(|line| tell(line));
                 }
             };
             with_timeout(LAST_LINES_WITHIN, show).await;
@@ -179,27 +233,50 @@ async fn follow(
 /// Shows the slowest download, or else how many tasks run.
 fn show_bar(meter: &ProgressBar, status: &v1::Status, names: &[String]) {
     let services = || status.services.iter().filter(|service| names.contains(&service.name));
-    let downloads = services().flat_map(|service| service.tasks.iter().filter_map(|task| Some((task.fetched?, &service.image_name))));
+    let downloads = services().flat_map(|service| {
+        service.tasks.iter().filter_map(|task| Some((task.fetched?, &service.image_name)))
+    });
     match downloads.min() {
-        Some((percent, image)) => meter.show(&format!("fetching {image}"), Some((percent.into(), 100))),
+        Some((percent, image)) => {
+            meter.show(&format!("fetching {image}"), Some((percent.into(), 100)))
+        }
         None => {
-            let ready: u32 = services().map(|service| Progress::of(service, &status.nodes).new).sum();
-            meter.show(&format!("{ready} of {} tasks are ready", services().map(|service| service.desired).sum::<u32>()), None);
+            let ready: u32 =
+                services().map(|service| Progress::of(service, &status.nodes).new).sum();
+            meter.show(
+                &format!(
+                    "{ready} of {} tasks are ready",
+                    services().map(|service| service.desired).sum::<u32>()
+                ),
+                None,
+            );
         }
     }
 }
 
-/// The end of a task's log, or of the service's if `task` is empty. `None`: it cannot be read, for example with a deploy certificate.
+/// The end of a task's log, or of the service's if `task` is empty. `None`: it cannot be read, for
+/// example with a deploy certificate.
 async fn last_lines(client: &mut Client, service: &str, task: &str) -> Option<Vec<String>> {
-    // The job of a migration is removed when it has failed, and so is a service that a failed version has added.
+    // The job of a migration is removed when it has failed, and so is a service that a failed
+    // version has added.
     let job = task.rsplit_once('.').map(|(job, _)| job).filter(|job| migrated_by(job).is_some());
     let service = job.unwrap_or(service).into();
     let removed = !task.is_empty();
-    let request = v1::LogsRequest { service, removed, task: task.into(), tail: LAST_LINES, ..Default::default() };
+    let request = v1::LogsRequest {
+        service,
+        removed,
+        task: task.into(),
+        tail: LAST_LINES,
+        ..Default::default()
+    };
     let mut stream = client.logs(&request).await.ok()?;
     let mut lines = Vec::new();
     while let Ok(Some(line)) = stream.message().await {
-        lines.push(plain(&format!("{} | {:.300}", line.task, String::from_utf8_lossy(&line.text).trim_end())));
+        lines.push(plain(&format!(
+            "{} | {:.300}",
+            line.task,
+            String::from_utf8_lossy(&line.text).trim_end()
+        )));
     }
     // A task that starts again and again often says the same each time.
     lines.dedup();
@@ -210,7 +287,11 @@ async fn last_lines(client: &mut Client, service: &str, task: &str) -> Option<Ve
 ///
 /// # Errors
 /// No other node has room for the tasks, or there was no progress for two minutes.
-pub async fn until_drained(client: &mut Client, node: &v1::Node, mut tell: impl FnMut(&str)) -> Result<(), Failure> {
+pub async fn until_drained(
+    client: &mut Client,
+    node: &v1::Node,
+    mut tell: impl FnMut(&str),
+) -> Result<(), Failure> {
     let mut last_line = String::new();
     let mut moved = Instant::now();
     let mut watch = StatusWatch::default();
@@ -221,7 +302,12 @@ pub async fn until_drained(client: &mut Client, node: &v1::Node, mut tell: impl 
         if left.is_empty() {
             return Ok(());
         }
-        let line = format!("node {} is draining: {} left: {}", node.name, counted(left.len(), "task"), left.join(", "));
+        let line = format!(
+            "node {} is draining: {} left: {}",
+            node.name,
+            counted(left.len(), "task"),
+            left.join(", ")
+        );
         if line != last_line {
             tell(&line);
             (last_line, moved) = (line, Instant::now());
@@ -237,10 +323,11 @@ pub async fn until_drained(client: &mut Client, node: &v1::Node, mut tell: impl 
     }
 }
 
-/// Returns the reasons why this node's tasks cannot be replaced on other nodes. Ignores services that have no task on this node, because
-/// their problems do not affect the drain.
+/// Returns the reasons why this node's tasks cannot be replaced on other nodes. Ignores services
+/// that have no task on this node, because their problems do not affect the drain.
 fn unplaced_of(status: &v1::Status, node: &str) -> Vec<String> {
-    let on_node = status.services.iter().filter(|service| service.tasks.iter().any(|task| task.node == node));
+    let on_node =
+        status.services.iter().filter(|service| service.tasks.iter().any(|task| task.node == node));
     on_node.flat_map(|s| s.unplaced.iter().map(|why| format!("{}: {why}", s.name))).collect()
 }
 
@@ -258,17 +345,19 @@ struct Reported {
 
 /// What the wait has seen of one service.
 struct Awaited {
-    /// The version when the wait began. If it changes later, the wait for this service fails, because another client or a rollback has
-    /// replaced the awaited version.
+    /// The version when the wait began. If it changes later, the wait for this service fails,
+    /// because another client or a rollback has replaced the awaited version.
     version: u64,
     /// The last line about its progress.
     line: String,
-    /// All points that it has reached. Tasks that end and start again only repeat these, which is no progress.
+    /// All points that it has reached. Tasks that end and start again only repeat these, which is
+    /// no progress.
     reached: BTreeSet<String>,
     has_settled: bool,
     /// The last reason for the wait that was reported, and when.
     reason: (String, Instant),
-    /// A task of `version` that has ended by mistake. After a rollback, the status no longer has it. Empty: no status had it.
+    /// A task of `version` that has ended by mistake. After a rollback, the status no longer has
+    /// it. Empty: no status had it.
     crashed: Option<String>,
 }
 
@@ -282,22 +371,29 @@ struct RolloutProgress {
 }
 
 impl Reported {
-    /// Compares a new status with what was reported so far. If a service cannot run, the wait for the other services continues. At the
-    /// end, one error names every service that does not run.
+    /// Compares a new status with what was reported so far. If a service cannot run, the wait for
+    /// the other services continues. At the end, one error names every service that does not run.
     fn compare(&mut self, status: &v1::Status, names: &[String], now: Instant) -> RolloutProgress {
         let mut seen = RolloutProgress::default();
         let mut failed: Vec<(&String, Failure)> = Vec::new();
         let mut late: Vec<(&v1::Service, Progress)> = Vec::new();
         for name in names {
             let service = status.services.iter().find(|s| s.name == *name);
-            let awaited = self.services.entry(name.clone()).or_insert_with(|| Awaited::new(service.map_or(0, |s| s.version), now));
+            let awaited = self
+                .services
+                .entry(name.clone())
+                .or_insert_with(|| Awaited::new(service.map_or(0, |s| s.version), now));
             let points = awaited.reached.len();
             match service.map(|service| (service, Progress::of(service, &status.nodes))) {
                 None => awaited.tell(&mut seen, format!("{name} was removed")),
                 Some((service, progress)) => {
                     awaited.tell_copies(&mut seen, service);
-                    let crashed = service.tasks.iter().find(|task| task.version == awaited.version && has_crashed(task));
-                    awaited.crashed = crashed.map(|task| task.id.clone()).or(awaited.crashed.take());
+                    let crashed = service
+                        .tasks
+                        .iter()
+                        .find(|task| task.version == awaited.version && has_crashed(task));
+                    awaited.crashed =
+                        crashed.map(|task| task.id.clone()).or(awaited.crashed.take());
                     if let Some(failure) = stopped(service, &progress, awaited.version) {
                         awaited.tell(&mut seen, failure.what().to_owned());
                         // A task can crash and be forgotten between two statuses.
@@ -309,9 +405,16 @@ impl Reported {
                         }
                         failed.push((name, failure));
                     } else {
-                        let job = status.services.iter().find(|job| migrated_by(&job.name) == Some(name) && service.roll == "going");
-                        awaited
-                            .tell(&mut seen, job.map_or_else(|| progress.line(service), |_| format!("{name} waits for `update.before`")));
+                        let job = status.services.iter().find(|job| {
+                            migrated_by(&job.name) == Some(name) && service.roll == "going"
+                        });
+                        awaited.tell(
+                            &mut seen,
+                            job.map_or_else(
+                                || progress.line(service),
+                                |_| format!("{name} waits for `update.before`"),
+                            ),
+                        );
                         if progress.is_settled(service) {
                             awaited.has_settled = true;
                         } else {
@@ -326,27 +429,45 @@ impl Reported {
             }
         }
         let still = self.moved.map_or(Duration::ZERO, |moved| now - moved);
-        // A task that drains or stops will soon make room for another one, so the short limit does not apply to its service.
-        let is_stopping = |service: &v1::Service| service.tasks.iter().any(|task| task.state == "stopping");
-        let is_ending =
-            |service: &v1::Service| status.ending_tasks > 0 || is_stopping(service) || Progress::of(service, &status.nodes).ending > 0;
-        // A service that has run as declared and now restarts must not delay the news about the others.
+        // A task that drains or stops will soon make room for another one, so the short limit does
+        // not apply to its service.
+        let is_stopping =
+            |service: &v1::Service| service.tasks.iter().any(|task| task.state == "stopping");
+        let is_ending = |service: &v1::Service| {
+            status.ending_tasks > 0
+                || is_stopping(service)
+                || Progress::of(service, &status.nodes).ending > 0
+        };
+        // A service that has run as declared and now restarts must not delay the news about the
+        // others.
         let is_new = |service: &&v1::Service| !self.services[&service.name].has_settled;
         let mut first_time = late.iter().map(|(service, _)| *service).filter(is_new).peekable();
-        let limit = if first_time.peek().is_some() && first_time.all(|service| !service.unplaced.is_empty() && !is_ending(service)) {
+        let limit = if first_time.peek().is_some()
+            && first_time.all(|service| !service.unplaced.is_empty() && !is_ending(service))
+        {
             UNPLACED_MAX
         } else if late.iter().any(|(service, _)| service.roll == "going") {
-            // No limit is needed here, because the cluster itself stops an update that takes longer than the update's `deadline`.
+            // No limit is needed here, because the cluster itself stops an update that takes longer
+            // than the update's `deadline`.
             Duration::MAX
         } else {
             STILL_MAX
         };
         if still > limit {
-            failed.extend(late.drain(..).map(|(service, progress)| (&service.name, short_of(service, &progress, still))));
+            failed.extend(
+                late.drain(..).map(|(service, progress)| {
+                    (&service.name, short_of(service, &progress, still))
+                }),
+            );
         }
         if late.is_empty() {
             seen.settled = failed.is_empty();
-            seen.crashed = failed.iter().filter_map(|(name, _)| Some(((*name).clone(), self.services[*name].crashed.clone()?))).collect();
+            seen.crashed = failed
+                .iter()
+                .filter_map(|(name, _)| {
+                    Some(((*name).clone(), self.services[*name].crashed.clone()?))
+                })
+                .collect();
             seen.failure = combined(failed.into_iter().map(|(_, failure)| failure).collect());
         }
         seen
@@ -355,7 +476,14 @@ impl Reported {
 
 impl Awaited {
     fn new(version: u64, now: Instant) -> Awaited {
-        Awaited { version, line: String::new(), reached: BTreeSet::new(), has_settled: false, reason: (String::new(), now), crashed: None }
+        Awaited {
+            version,
+            line: String::new(),
+            reached: BTreeSet::new(),
+            has_settled: false,
+            reason: (String::new(), now),
+            crashed: None,
+        }
     }
 
     fn tell(&mut self, seen: &mut RolloutProgress, line: String) {
@@ -368,23 +496,32 @@ impl Awaited {
 
     /// Reports each step of the copies before an update once.
     fn tell_copies(&mut self, seen: &mut RolloutProgress, service: &v1::Service) {
-        let lines = service.copy_notes.iter().filter(|_| service.roll == "going").map(|note| plain(&format!("{}: {note}", service.name)));
+        let lines = service
+            .copy_notes
+            .iter()
+            .filter(|_| service.roll == "going")
+            .map(|note| plain(&format!("{}: {note}", service.name)));
         seen.lines.extend(lines.filter(|line| self.reached.insert(line.clone())));
     }
 
     /// Says why the service is late.
     fn explain(&mut self, seen: &mut RolloutProgress, service: &v1::Service, now: Instant) {
         let tasks = || service.tasks.iter().filter(|task| task.wanted);
-        self.reached.extend(tasks().filter_map(|task| Some(format!("{} {}", task.node, task.fetched?))));
+        self.reached
+            .extend(tasks().filter_map(|task| Some(format!("{} {}", task.node, task.fetched?))));
         // Each restart begins with a look at the image, which is no download.
         let download = tasks().find_map(|task| {
-            let percent = task.fetched.filter(|percent| *percent > 0 || task.last_error.is_empty())?;
+            let percent =
+                task.fetched.filter(|percent| *percent > 0 || task.last_error.is_empty())?;
             Some(format!("{} fetches the image: {percent} %", task.id))
         });
-        let troubled = tasks().filter(|task| !task.last_error.is_empty()).max_by_key(|task| task.version);
+        let troubled =
+            tasks().filter(|task| !task.last_error.is_empty()).max_by_key(|task| task.version);
         let note = troubled.map(|task| format!("{}: {}", task.id, task.last_error));
         let unplaced = service.unplaced.first().map(|why| format!("{}: {why}", service.name));
-        let Some(reason) = download.or(note).or(unplaced).map(|reason| plain(&reason)) else { return };
+        let Some(reason) = download.or(note).or(unplaced).map(|reason| plain(&reason)) else {
+            return;
+        };
         if reason != self.reason.0 && now - self.reason.1 >= REASON_AFTER {
             seen.lines.push(reason.clone());
             self.reason = (reason, now);
@@ -411,11 +548,12 @@ fn combined(mut failed: Vec<Failure>) -> Option<Failure> {
     Some(all.hint("`disco service inspect` and `disco logs` show the details of each"))
 }
 
-/// Returns a failure if the service will never run `first`, the awaited version. That happens if the update has stopped, or if another
-/// version has replaced it.
+/// Returns a failure if the service will never run `first`, the awaited version. That happens if
+/// the update has stopped, or if another version has replaced it.
 fn stopped(service: &v1::Service, progress: &Progress, first: u64) -> Option<Failure> {
     let name = &service.name;
-    let logged = if service.failed_migration.is_empty() { name.clone() } else { migration_name(name) };
+    let logged =
+        if service.failed_migration.is_empty() { name.clone() } else { migration_name(name) };
     if service.version != first {
         let failure = Failure::negative(format!("the update of service `{name}` has failed"));
         return Some(
@@ -428,19 +566,23 @@ fn stopped(service: &v1::Service, progress: &Progress, first: u64) -> Option<Fai
         );
     }
     (service.roll == "stopped").then(|| {
-        let goes_on = if progress.old > 0 && service.running > 0 { "tasks of older versions keep running; " } else { "" };
+        let goes_on = if progress.old > 0 && service.running > 0 {
+            "tasks of older versions keep running; "
+        } else {
+            ""
+        };
         Failure::negative(format!("the update of service `{name}` stopped"))
             .because(service.roll_problem.clone())
-            .hint(format!("{goes_on}`disco logs {logged}` shows the output of the new task, `disco service restart {name}` tries again, `disco apply --rollback` takes an apply back"))
+            .hint(format!(
+                "{goes_on}`disco logs {logged}` shows the output of the new task, `disco service \
+                 restart {name}` tries again, `disco apply --rollback` takes an apply back"
+            ))
     })
 }
 
 fn short_of(service: &v1::Service, progress: &Progress, still: Duration) -> Failure {
-    let failure = Failure::negative(format!("service `{}` does not run as declared", service.name)).because(format!(
-        "{}; no progress for {} s",
-        progress.line(service),
-        still.as_secs()
-    ));
+    let failure = Failure::negative(format!("service `{}` does not run as declared", service.name))
+        .because(format!("{}; no progress for {} s", progress.line(service), still.as_secs()));
     let mut reasons: Vec<&String> = service.unplaced.iter().collect();
     reasons.extend(service.tasks.iter().map(|t| &t.last_error).filter(|e| !e.is_empty()));
     reasons.dedup();
@@ -462,26 +604,40 @@ struct Progress {
 
 impl Progress {
     fn of(service: &v1::Service, nodes: &[v1::Node]) -> Progress {
-        let count = |is: &dyn Fn(&v1::Task) -> bool| u32::try_from(service.tasks.iter().filter(|t| is(t)).count()).unwrap_or(u32::MAX);
+        let count = |is: &dyn Fn(&v1::Task) -> bool| {
+            u32::try_from(service.tasks.iter().filter(|t| is(t)).count()).unwrap_or(u32::MAX)
+        };
         let lost = |t: &v1::Task| nodes.iter().any(|n| n.id == t.node && n.state == "lost");
         Progress {
             new: count(&|t| t.wanted && t.version == service.version && is_healthy(t, nodes)),
-            ended: count(&|t| t.wanted && t.version == service.version && is_healthy(t, nodes) && t.state == "exited"),
+            ended: count(&|t| {
+                t.wanted
+                    && t.version == service.version
+                    && is_healthy(t, nodes)
+                    && t.state == "exited"
+            }),
             old: count(&|t| t.wanted && t.version != service.version && !lost(t)),
-            ending: count(&|t| !t.wanted && !matches!(t.state.as_str(), "exited" | "failed") && !lost(t)),
+            ending: count(&|t| {
+                !t.wanted && !matches!(t.state.as_str(), "exited" | "failed") && !lost(t)
+            }),
         }
     }
 
     fn is_settled(&self, service: &v1::Service) -> bool {
-        // The tasks of a scheduled service start and end at their own times, so do not wait for them.
+        // The tasks of a scheduled service start and end at their own times, so do not wait for
+        // them.
         // The load may ask for more tasks than have room.
-        let least = service.replica_range.filter(|_| !service.scaled_by_hand).map_or(service.desired, |range| range.min);
-        let runs = (least..=service.desired).contains(&self.new) && self.old == 0 && self.ending == 0;
+        let least = service
+            .replica_range
+            .filter(|_| !service.scaled_by_hand)
+            .map_or(service.desired, |range| range.min);
+        let runs =
+            (least..=service.desired).contains(&self.new) && self.old == 0 && self.ending == 0;
         service.stopped || service.roll == "done" && (runs || !service.schedule.is_empty())
     }
 
-    /// Returns a line like `web 2/3 running, 1 of the previous version`. As in `disco status`, a task that has ended as intended does not
-    /// count as running.
+    /// Returns a line like `web 2/3 running, 1 of the previous version`. As in `disco status`, a
+    /// task that has ended as intended does not count as running.
     fn line(&self, service: &v1::Service) -> String {
         if service.stopped {
             return format!("{} is stopped; `disco start` starts it", service.name);
@@ -489,20 +645,30 @@ impl Progress {
         if !service.schedule.is_empty() {
             return format!("{} has a schedule: {}", service.name, service.schedule);
         }
-        let some = |many: u32, what: &str| if many == 0 { String::new() } else { format!(", {many} {what}") };
+        let some = |many: u32, what: &str| {
+            if many == 0 { String::new() } else { format!(", {many} {what}") }
+        };
         let old = some(self.old, "of the previous version");
         let ending = some(self.ending, "ending");
         let ended = some(self.ended, "ended well");
-        format!("{} {}/{} running{ended}{old}{ending}", service.name, self.new - self.ended, service.desired)
+        format!(
+            "{} {}/{} running{ended}{old}{ending}",
+            service.name,
+            self.new - self.ended,
+            service.desired
+        )
     }
 }
 
 /// The other services that restart with those of `names`, directly or through each other.
 pub fn restarted_with(status: &v1::Status, names: &[String]) -> Vec<String> {
     let mut all = names.to_vec();
-    let follows =
-        |service: &v1::Service, all: &[String]| !all.contains(&service.name) && service.restart_with.iter().any(|name| all.contains(name));
-    while let Some(service) = status.services.iter().find(|service| service.roll == "going" && follows(service, &all)) {
+    let follows = |service: &v1::Service, all: &[String]| {
+        !all.contains(&service.name) && service.restart_with.iter().any(|name| all.contains(name))
+    };
+    while let Some(service) =
+        status.services.iter().find(|service| service.roll == "going" && follows(service, &all))
+    {
         all.push(service.name.clone());
     }
     all.split_off(names.len())
@@ -520,7 +686,10 @@ mod tests {
     #[test]
     fn a_drain_waits_only_for_services_with_tasks_on_the_node() {
         let mut status = samples::status();
-        status.services = vec![samples::service("web", 1, "done", &[("running", 2, true)]), samples::service("big", 1, "going", &[])];
+        status.services = vec![
+            samples::service("web", 1, "done", &[("running", 2, true)]),
+            samples::service("big", 1, "going", &[]),
+        ];
         let here = status.services[0].tasks[0].node.clone();
         status.services[1].unplaced = vec!["no node has 900 GiB free".into()];
         assert!(unplaced_of(&status, &here).is_empty());
@@ -533,42 +702,76 @@ mod tests {
         let mut status = samples::status();
         let mut reported = Reported::default();
         let steps = [
-            ("going", [("running", 1, true), ("running", 1, true), ("pending", 2, true)], "web 0/2 running, 2 of the previous version"),
+            (
+                "going",
+                [("running", 1, true), ("running", 1, true), ("pending", 2, true)],
+                "web 0/2 running, 2 of the previous version",
+            ),
             (
                 "going",
                 [("running", 1, true), ("stopping", 1, false), ("running", 2, true)],
                 "web 1/2 running, 1 of the previous version, 1 ending",
             ),
-            ("done", [("running", 2, true), ("stopping", 1, false), ("running", 2, true)], "web 2/2 running, 1 ending"),
+            (
+                "done",
+                [("running", 2, true), ("stopping", 1, false), ("running", 2, true)],
+                "web 2/2 running, 1 ending",
+            ),
         ];
         for (roll, tasks, line) in steps {
             status.services = vec![samples::service("web", 2, roll, &tasks)];
             let seen = reported.compare(&status, &names(), Instant::now());
-            assert_eq!((seen.lines, seen.settled, seen.failure), (vec![line.to_owned()], false, None));
+            assert_eq!(
+                (seen.lines, seen.settled, seen.failure),
+                (vec![line.to_owned()], false, None)
+            );
         }
-        status.services = vec![samples::service("web", 2, "done", &[("running", 2, true), ("exited", 2, true)])];
+        status.services =
+            vec![samples::service("web", 2, "done", &[("running", 2, true), ("exited", 2, true)])];
         let seen = reported.compare(&status, &names(), Instant::now());
-        assert_eq!((seen.lines, seen.settled), (vec!["web 1/2 running, 1 ended well".to_owned()], true));
-        let mut service = samples::service("web", 2, "done", &[("running", 2, true), ("exited", 2, true), ("stopping", 2, false)]);
+        assert_eq!(
+            (seen.lines, seen.settled),
+            (vec!["web 1/2 running, 1 ended well".to_owned()], true)
+        );
+        let mut service = samples::service(
+            "web",
+            2,
+            "done",
+            &[("running", 2, true), ("exited", 2, true), ("stopping", 2, false)],
+        );
         service.tasks[2].node = status.nodes[1].id.clone();
         status.services = vec![service];
         assert_eq!(status.nodes[1].state, "lost");
-        assert!(reported.compare(&status, &names(), Instant::now()).settled, "tasks on a lost node must not count");
+        assert!(
+            reported.compare(&status, &names(), Instant::now()).settled,
+            "tasks on a lost node must not count"
+        );
     }
 
     #[test]
     fn a_stopped_or_rolled_back_update_ends_the_wait_with_the_reason() {
         let mut status = samples::status();
         let mut reported = Reported::default();
-        let mut service = samples::service("web", 2, "stopped", &[("running", 1, true), ("running", 1, true)]);
+        let mut service =
+            samples::service("web", 2, "stopped", &[("running", 1, true), ("running", 1, true)]);
         service.roll_problem = "task web.7 on n1 did not stay up: exit 3".into();
         status.services = vec![service.clone()];
-        let failure = reported.compare(&status, &names(), Instant::now()).failure.expect("the rollout has stopped");
-        assert_eq!(failure.in_one_line(), "the update of service `web` stopped: task web.7 on n1 did not stay up: exit 3");
+        let failure = reported
+            .compare(&status, &names(), Instant::now())
+            .failure
+            .expect("the rollout has stopped");
+        assert_eq!(
+            failure.in_one_line(),
+            "the update of service `web` stopped: task web.7 on n1 did not stay up: exit 3"
+        );
         (service.version, service.roll) = (3, "going".into());
         status.services = vec![service];
-        let failure = reported.compare(&status, &names(), Instant::now()).failure.expect("another version has replaced it");
-        let expected = "the update of service `web` has failed: the service went back: task web.7 on n1 did not stay up: exit 3";
+        let failure = reported
+            .compare(&status, &names(), Instant::now())
+            .failure
+            .expect("another version has replaced it");
+        let expected = "the update of service `web` has failed: the service went back: task web.7 \
+                        on n1 did not stay up: exit 3";
         assert_eq!(failure.in_one_line(), expected);
     }
 
@@ -580,21 +783,49 @@ mod tests {
         (web.version, web.roll_problem) = (1, "task web.7 on n1 did not stay up: exit 3".into());
         let mut big = samples::service("big", 1, "going", &[]);
         big.unplaced = vec!["no node has 1 TiB free".into()];
-        status.services = vec![web, samples::service("api", 1, "going", &[("starting", 2, true)]), big];
+        status.services =
+            vec![web, samples::service("api", 1, "going", &[("starting", 2, true)]), big];
         let mut reported = Reported::default();
         let seen = reported.compare(&status, &names, Instant::now());
-        assert_eq!((seen.settled, seen.failure), (false, None), "the wait must continue while api makes progress");
+        assert_eq!(
+            (seen.settled, seen.failure),
+            (false, None),
+            "the wait must continue while api makes progress"
+        );
         assert_eq!(seen.lines[0], "the update of service `web` stopped");
         status.services[0].tasks[0].state = "running".into();
-        assert_eq!(reported.compare(&status, &names, Instant::now()).lines, Vec::<String>::new(), "a failure must be reported only once");
+        assert_eq!(
+            reported.compare(&status, &names, Instant::now()).lines,
+            Vec::<String>::new(),
+            "a failure must be reported only once"
+        );
         reported.moved = Instant::now().checked_sub(UNPLACED_MAX + QUIET);
-        assert_eq!(reported.compare(&status, &names, Instant::now()).failure, None, "the wait for api must continue");
+        assert_eq!(
+            reported.compare(&status, &names, Instant::now()).failure,
+            None,
+            "the wait for api must continue"
+        );
         status.services[1] = samples::service("api", 1, "done", &[("running", 2, true)]);
-        assert_eq!(reported.compare(&status, &names, Instant::now()).failure, None, "the wait must not fail right after api made progress");
+        assert_eq!(
+            reported.compare(&status, &names, Instant::now()).failure,
+            None,
+            "the wait must not fail right after api made progress"
+        );
         reported.moved = Instant::now().checked_sub(UNPLACED_MAX + QUIET);
-        let failure = reported.compare(&status, &names, Instant::now()).failure.expect("two services do not run").in_one_line();
-        assert!(failure.starts_with("2 services do not run as they should: the update of service `web`"), "{failure}");
-        assert!(failure.contains("exit 3") && failure.ends_with("no node has 1 TiB free"), "{failure}");
+        let failure = reported
+            .compare(&status, &names, Instant::now())
+            .failure
+            .expect("two services do not run")
+            .in_one_line();
+        assert!(
+            failure
+                .starts_with("2 services do not run as they should: the update of service `web`"),
+            "{failure}"
+        );
+        assert!(
+            failure.contains("exit 3") && failure.ends_with("no node has 1 TiB free"),
+            "{failure}"
+        );
     }
 
     #[test]
@@ -606,12 +837,24 @@ mod tests {
         let mut reported = Reported::default();
         assert_eq!(reported.compare(&status, &names(), Instant::now()).failure, None);
         reported.moved = Instant::now().checked_sub(UNPLACED_MAX + QUIET);
-        let line = reported.compare(&status, &names(), Instant::now()).failure.expect("a rollout without progress fails").in_one_line();
-        assert_eq!(line, "service `web` does not run as declared: web 1/2 running; no progress for 5 s: no node has 512 MiB free");
+        let line = reported
+            .compare(&status, &names(), Instant::now())
+            .failure
+            .expect("a rollout without progress fails")
+            .in_one_line();
+        assert_eq!(
+            line,
+            "service `web` does not run as declared: web 1/2 running; no progress for 5 s: no \
+             node has 512 MiB free"
+        );
         status.services[0].tasks[0].wanted = false;
         reported.compare(&status, &names(), Instant::now());
         reported.moved = Instant::now().checked_sub(UNPLACED_MAX + QUIET);
-        assert_eq!(reported.compare(&status, &names(), Instant::now()).failure, None, "a task that drains will make room");
+        assert_eq!(
+            reported.compare(&status, &names(), Instant::now()).failure,
+            None,
+            "a task that drains will make room"
+        );
     }
 
     #[test]
@@ -626,8 +869,12 @@ mod tests {
             let names = ["big", "flap"].map(str::to_owned);
             let mut reported = Reported::default();
             let ended = (0..1000).find(|second| {
-                status.services = vec![big.clone(), flap(if second % 2 == 0 { "running" } else { "starting" })];
-                reported.compare(&status, &names, start + Duration::from_secs(*second)).failure.is_some()
+                status.services =
+                    vec![big.clone(), flap(if second % 2 == 0 { "running" } else { "starting" })];
+                reported
+                    .compare(&status, &names, start + Duration::from_secs(*second))
+                    .failure
+                    .is_some()
             });
             assert_eq!(ended, Some(limit.as_secs() + 2));
         }
@@ -645,12 +892,22 @@ mod tests {
             (1, Some(10), "", None),
             (100, Some(20), "", Some(format!("{task} fetches the image: 20 %"))),
             (200, Some(90), "", Some(format!("{task} fetches the image: 90 %"))),
-            (210, None, "not healthy yet: no table", Some(format!("{task}: not healthy yet: no table"))),
+            (
+                210,
+                None,
+                "not healthy yet: no table",
+                Some(format!("{task}: not healthy yet: no table")),
+            ),
             (220, Some(0), "not healthy yet: no table", None),
         ] {
-            (status.services[0].tasks[0].fetched, status.services[0].tasks[0].last_error) = (fetched, error.into());
+            (status.services[0].tasks[0].fetched, status.services[0].tasks[0].last_error) =
+                (fetched, error.into());
             let seen = reported.compare(&status, &names(), start + Duration::from_secs(second));
-            assert_eq!((seen.lines, seen.failure), (Vec::from_iter(expected), None), "after {second} s");
+            assert_eq!(
+                (seen.lines, seen.failure),
+                (Vec::from_iter(expected), None),
+                "after {second} s"
+            );
         }
     }
 }

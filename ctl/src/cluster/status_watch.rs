@@ -1,8 +1,10 @@
-//! The cluster's status, for commands that wait for something. A node sends the status after each change.
+//! The cluster's status, for commands that wait for something. A node sends the status after each
+//! change.
 //!
-//! Each wait begins with an ordinary read of the status. After that read, the changes arrive on a stream. Whenever a stream ends, another
-//! ordinary read follows. Because of these reads, the time limits, the errors and the choice of the node are the same as for other
-//! requests. No change is lost between a read and the next stream, because each stream begins with the current status.
+//! Each wait begins with an ordinary read of the status. After that read, the changes arrive on a
+//! stream. Whenever a stream ends, another ordinary read follows. Because of these reads, the time
+//! limits, the errors and the choice of the node are the same as for other requests. No change is
+//! lost between a read and the next stream, because each stream begins with the current status.
 
 use super::client::{CallError, Client};
 use proto::v1::{self, read_reply, read_request};
@@ -10,15 +12,17 @@ use proto::with_timeout;
 use std::time::{Duration, Instant};
 use tonic::Streaming;
 
-/// If nothing changes, the caller gets the same status again at this interval, so that it can check its own time limits.
+/// If nothing changes, the caller gets the same status again at this interval, so that it can check
+/// its own time limits.
 pub const QUIET: Duration = Duration::from_millis(250);
-/// If no new status arrives for this long, an ordinary read checks whether the cluster still answers. The stream alone cannot show this: a
-/// node that hangs or has lost the leader sends nothing, just like a node with no changes to report.
+/// If no new status arrives for this long, an ordinary read checks whether the cluster still
+/// answers. The stream alone cannot show this: a node that hangs or has lost the leader sends
+/// nothing, just like a node with no changes to report.
 const SILENT_MAX: Duration = Duration::from_secs(3);
 /// The same while a volume is copied, because its progress is no change that a node would send.
 const SILENT_MAX_COPYING: Duration = Duration::from_millis(750);
-/// The time limit for opening a stream. A node refuses a new stream if it already serves its maximum number of streams. In that case,
-/// `disco` polls the status at about this interval.
+/// The time limit for opening a stream. A node refuses a new stream if it already serves its
+/// maximum number of streams. In that case, `disco` polls the status at about this interval.
 const OPEN_MAX: Duration = Duration::from_secs(1);
 
 #[derive(Default)]
@@ -30,7 +34,8 @@ pub struct StatusWatch {
 }
 
 impl StatusWatch {
-    /// Returns the first status at once. After that, it returns the next status, or the same one again after [`QUIET`].
+    /// Returns the first status at once. After that, it returns the next status, or the same one
+    /// again after [`QUIET`].
     pub async fn next(&mut self, client: &mut Client) -> Result<&v1::Status, CallError> {
         let sent = match &self.last {
             Some(_) => self.sent(client).await,
@@ -41,9 +46,11 @@ impl StatusWatch {
             (Sent::Nothing, Some(last)) => last,
             (_, last) => {
                 let status = client.status(false).await?;
-                // If the read shows a change that the stream has not sent, open a new stream. This is harmless if the old stream was merely
-                // slower than the read.
-                if last.is_some_and(|last| v1::Status { copying: status.copying.clone(), ..last } != status) {
+                // If the read shows a change that the stream has not sent, open a new stream. This
+                // is harmless if the old stream was merely slower than the read.
+                if last.is_some_and(|last| {
+                    v1::Status { copying: status.copying.clone(), ..last } != status
+                }) {
                     self.stream = None;
                 }
                 self.heard = Some(Instant::now());
@@ -61,11 +68,18 @@ impl StatusWatch {
                 None => return Sent::Unknown,
             },
         };
-        let silent_max = if self.last.as_ref().is_some_and(|last| !last.copying.is_empty()) { SILENT_MAX_COPYING } else { SILENT_MAX };
+        let silent_max = if self.last.as_ref().is_some_and(|last| !last.copying.is_empty()) {
+            SILENT_MAX_COPYING
+        } else {
+            SILENT_MAX
+        };
         match with_timeout(QUIET, stream.message()).await {
             None if self.heard.is_some_and(|heard| heard.elapsed() < silent_max) => Sent::Nothing,
             None => Sent::Unknown,
-            Some(Ok(Some(v1::ReadReply { result: Some(read_reply::Result::Status(status)), .. }))) => {
+            Some(Ok(Some(v1::ReadReply {
+                result: Some(read_reply::Result::Status(status)),
+                ..
+            }))) => {
                 self.heard = Some(Instant::now());
                 Sent::News(Box::new(status))
             }
@@ -89,7 +103,11 @@ enum Sent {
 /// Opens a status stream. If no node accepts the request, returns `None` after [`OPEN_MAX`].
 async fn open(client: &mut Client) -> Option<Streaming<v1::ReadReply>> {
     let began = Instant::now();
-    let opened = with_timeout(OPEN_MAX, client.watch(false, read_request::Query::Status(v1::StatusQuery {}))).await;
+    let opened = with_timeout(
+        OPEN_MAX,
+        client.watch(false, read_request::Query::Status(v1::StatusQuery {})),
+    )
+    .await;
     if let Some(Ok(stream)) = opened {
         return Some(stream);
     }
@@ -115,7 +133,10 @@ mod tests {
         terms
     }
 
-    fn play(streams: Vec<Vec<Option<v1::Status>>>, play: impl AsyncFnOnce(&mut StatusWatch, &mut Client, &FalseNode)) {
+    fn play(
+        streams: Vec<Vec<Option<v1::Status>>>,
+        play: impl AsyncFnOnce(&mut StatusWatch, &mut Client, &FalseNode),
+    ) {
         with_node(vec![], async |client, node| {
             *node.streams.lock().unwrap() = streams.into();
             *node.status.lock().unwrap() = Some(at(1));
@@ -126,7 +147,11 @@ mod tests {
     #[test]
     fn a_change_between_the_first_read_and_the_stream_is_not_lost() {
         play(vec![vec![Some(at(2)), Some(at(3)), None]], async |watch, client, _| {
-            assert_eq!(terms(watch, client).await, [1, 2, 3, 3], "without a change, the caller must get the same status again");
+            assert_eq!(
+                terms(watch, client).await,
+                [1, 2, 3, 3],
+                "without a change, the caller must get the same status again"
+            );
         });
     }
 
@@ -146,7 +171,10 @@ mod tests {
             *node.status.lock().unwrap() = Some(at(2));
             let began = Instant::now();
             while terms(watch, client).await == [1] {
-                assert!(began.elapsed() < 2 * SILENT_MAX, "the silent stream must be replaced in time");
+                assert!(
+                    began.elapsed() < 2 * SILENT_MAX,
+                    "the silent stream must be replaced in time"
+                );
             }
             assert_eq!(terms(watch, client).await, [3], "another stream must have been opened");
         });

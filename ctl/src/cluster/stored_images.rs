@@ -1,4 +1,5 @@
-//! Reads the images that lie beside a backup in its bucket ([`disco_model::services::image_backup`]), and pushes them to the restored cluster.
+//! Reads the images that lie beside a backup in its bucket
+//! ([`disco_model::services::image_backup`]), and pushes them to the restored cluster.
 
 use super::{archive::Archive, client::Client};
 use crate::{
@@ -30,14 +31,24 @@ impl StoredImages {
     ///
     /// # Errors
     /// There is no key, or the storage refuses or does not answer.
-    pub fn open(folder: &Bucket, backup: &ClusterBackup, aws: Option<sigv4_ec2::Client>) -> io::Result<StoredImages> {
+    pub fn open(
+        folder: &Bucket,
+        backup: &ClusterBackup,
+        aws: Option<sigv4_ec2::Client>,
+    ) -> io::Result<StoredImages> {
         let (bucket, prefix) = folder.path.split_once('/').ok_or(ErrorKind::InvalidInput)?;
-        let s3 = match (aws.filter(|_| folder.uses_role()), backup.folder_key().as_ref().and_then(SecretValue::as_login)) {
+        let s3 = match (
+            aws.filter(|_| folder.uses_role()),
+            backup.folder_key().as_ref().and_then(SecretValue::as_login),
+        ) {
             // The old cluster does not get to say where the user's credentials go.
             (Some(aws), _) => aws.objects(&folder.region, bucket).map_err(io::Error::other)?,
-            (None, Some((id, secret))) => {
-                S3::new(&folder.endpoint, &folder.region, bucket, Credentials::new(id.trim(), secret.trim(), None))
-            }
+            (None, Some((id, secret))) => S3::new(
+                &folder.endpoint,
+                &folder.region,
+                bucket,
+                Credentials::new(id.trim(), secret.trim(), None),
+            ),
             (None, None) => return Err(io::Error::other("the backup has no key for it")),
         };
         let prefix = format!("{prefix}/{FOLDER}");
@@ -55,17 +66,32 @@ impl StoredImages {
     ///
     /// # Errors
     /// A part is missing or damaged, or the cluster refuses the image.
-    pub async fn push(self: Arc<Self>, client: &mut Client, out: Out, name: &str, image: Digest) -> Result<(), Failure> {
+    pub async fn push(
+        self: Arc<Self>,
+        client: &mut Client,
+        out: Out,
+        name: &str,
+        image: Digest,
+    ) -> Result<(), Failure> {
         let what = format!("cannot take {} from the bucket", plain(name));
         Archive::send_written(client, out, name, &what, move |to| self.write(image, to)).await
     }
 
     /// Writes the image as an archive with an OCI index.
     fn write(&self, image: Digest, mut to: impl Write) -> io::Result<()> {
-        let files: Vec<(Digest, u64)> = codec::decode(&self.read(&list_name(image))?).map_err(|_| ErrorKind::InvalidData)?;
-        let (_, size) = files.iter().find(|(digest, _)| *digest == image).ok_or(ErrorKind::InvalidData)?;
+        let files: Vec<(Digest, u64)> =
+            codec::decode(&self.read(&list_name(image))?).map_err(|_| ErrorKind::InvalidData)?;
+        let (_, size) =
+            files.iter().find(|(digest, _)| *digest == image).ok_or(ErrorKind::InvalidData)?;
         let begin = |name: &str, bytes: u64, to: &mut _| {
-            Header { name: name.as_bytes(), kind: Kind::File { bytes }, mode: 0o644, owner: (0, 0), modified: 0 }.write(to)
+            Header {
+                name: name.as_bytes(),
+                kind: Kind::File { bytes },
+                mode: 0o644,
+                owner: (0, 0),
+                modified: 0,
+            }
+            .write(to)
         };
         for (digest, bytes) in &files {
             begin(&digest.hex(), *bytes, &mut to)?;

@@ -1,4 +1,5 @@
-//! Sends a version of a project to the cluster: its modules, the secrets of its Compose files, and the images that its plan has shown.
+//! Sends a version of a project to the cluster: its modules, the secrets of its Compose files, and
+//! the images that its plan has shown.
 
 use super::client::{CallError, Client};
 use crate::folder::modules::Modules;
@@ -14,12 +15,26 @@ pub const SUBJECT_VARIABLE: &str = "DISCO_DEPLOY_SUBJECT";
 ///
 /// # Errors
 /// The cluster refuses the version.
-pub async fn send(client: &mut Client, project: &ProjectName, modules: &Modules, planned: &v1::PlanReply) -> Result<u64, CallError> {
+pub async fn send(
+    client: &mut Client,
+    project: &ProjectName,
+    modules: &Modules,
+    planned: &v1::PlanReply,
+) -> Result<u64, CallError> {
     let v1::PlanRequest { files, secrets, .. } = modules.request(project);
     if planned.knows_versions {
         let [commit, commit_author, commit_subject] =
-            [COMMIT_VARIABLE, AUTHOR_VARIABLE, SUBJECT_VARIABLE].map(|name| std::env::var(name).ok());
-        let apply = v1::Apply { files, secrets, images: planned.images.clone(), commit, commit_author, commit_subject, sender: Vec::new() };
+            [COMMIT_VARIABLE, AUTHOR_VARIABLE, SUBJECT_VARIABLE]
+                .map(|name| std::env::var(name).ok());
+        let apply = v1::Apply {
+            files,
+            secrets,
+            images: planned.images.clone(),
+            commit,
+            commit_author,
+            commit_subject,
+            sender: Vec::new(),
+        };
         return Ok(client.change(project, Change::Apply(apply)).await?.index);
     }
     // For f15b0fb3, and until an upgrade from it is finished: each secret is a write of its own.

@@ -1,4 +1,5 @@
-//! Subscribes to the answer of a query. A node sends the answer again after each change. If the node fails, the watcher asks the next node.
+//! Subscribes to the answer of a query. A node sends the answer again after each change. If the
+//! node fails, the watcher asks the next node.
 
 use crate::cluster::client::{CallError, Client, ConnectionHint, mismatched};
 use crate::terminal::out::Out;
@@ -13,21 +14,32 @@ pub struct Watcher {
     stale: bool,
     query: read_request::Query,
     stream: Option<Streaming<v1::ReadReply>>,
-    /// Whether an answer has arrived. After the first answer, the watcher retries without a time limit.
+    /// Whether an answer has arrived. After the first answer, the watcher retries without a time
+    /// limit.
     answered: bool,
     /// The first time after the last answer that a stream ended or failed.
     refused_since: Option<Instant>,
-    /// Why no node answers, as last printed. Kept so that the same reason is not printed twice in a row.
+    /// Why no node answers, as last printed. Kept so that the same reason is not printed twice in a
+    /// row.
     told: String,
 }
 
 impl Watcher {
-    /// If `stale` is true, the node answers from its own copy of the state, which may be out of date.
+    /// If `stale` is true, the node answers from its own copy of the state, which may be out of
+    /// date.
     pub fn new(stale: bool, query: read_request::Query) -> Watcher {
-        Watcher { stale, query, stream: None, answered: false, refused_since: None, told: String::new() }
+        Watcher {
+            stale,
+            query,
+            stream: None,
+            answered: false,
+            refused_since: None,
+            told: String::new(),
+        }
     }
 
-    /// Use this if the caller already has the first answer from an ordinary read. The watcher then retries without a time limit.
+    /// Use this if the caller already has the first answer from an ordinary read. The watcher then
+    /// retries without a time limit.
     pub fn after_first_answer(mut self) -> Watcher {
         self.answered = true;
         self
@@ -38,17 +50,25 @@ impl Watcher {
         (self.query, self.stream) = (query, None);
     }
 
-    /// Waits for the next answer. After the watcher switches to another node, it may return the previous answer again. Dropping the future
-    /// loses no answer. Once the first answer has arrived, this function no longer gives up when no node answers: it prints the reason to
+    /// Waits for the next answer. After the watcher switches to another node, it may return the
+    /// previous answer again. Dropping the future loses no answer. Once the first answer has
+    /// arrived, this function no longer gives up when no node answers: it prints the reason to
     /// stderr and keeps trying.
     ///
     /// # Errors
     /// The request was refused, or no node has answered within the client's time limit.
-    pub async fn next(&mut self, client: &mut Client, out: Out) -> Result<read_reply::Result, CallError> {
+    pub async fn next(
+        &mut self,
+        client: &mut Client,
+        out: Out,
+    ) -> Result<read_reply::Result, CallError> {
         loop {
             match self.try_next(client).await {
                 Err(CallError::Unanswered { tried, .. }) if self.answered => {
-                    let why = tried.into_iter().next().map_or_else(String::new, |(address, why)| format!(" ({address}: {why})"));
+                    let why = tried
+                        .into_iter()
+                        .next()
+                        .map_or_else(String::new, |(address, why)| format!(" ({address}: {why})"));
                     if self.told != why {
                         out.say(format!("no node of the cluster answers{why}; trying again"));
                         self.told = why;
@@ -83,9 +103,14 @@ impl Watcher {
             let asked = client.addresses().into_iter().next().unwrap_or_default();
             client.try_next_address();
             let since = *self.refused_since.get_or_insert_with(Instant::now);
-            if let Some(status) = refusal.filter(|_| since.elapsed() > client.time_limits().answered) {
+            if let Some(status) =
+                refusal.filter(|_| since.elapsed() > client.time_limits().answered)
+            {
                 self.refused_since = None;
-                return Err(client.unanswered(vec![(asked, status.message().to_owned())], ConnectionHint::of(&status)));
+                return Err(client.unanswered(
+                    vec![(asked, status.message().to_owned())],
+                    ConnectionHint::of(&status),
+                ));
             }
             async_io::Timer::after(AGAIN).await;
         }

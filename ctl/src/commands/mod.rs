@@ -34,55 +34,97 @@ pub async fn run(invocation: Invocation, spawner: &Spawner) -> Result<Exit, Fail
     }
     match command {
         Command::Help(words) => out.data(help::text(&words)).map(|()| Exit::Done),
-        Command::Version => out.data(format!("disco {}\n", env!("DISCO_VERSION"))).map(|()| Exit::Done),
+        Command::Version => {
+            out.data(format!("disco {}\n", env!("DISCO_VERSION"))).map(|()| Exit::Done)
+        }
         Command::Manual => out.data(help::manual()).map(|()| Exit::Done),
         Command::Up(wish) => projects::everyday::up::run(&global, out, spawner, wish).await,
         Command::Build(wish) => projects::everyday::build::run(&global, out, spawner, wish).await,
         Command::Config(wish) => projects::everyday::config::run(&global, out, wish),
-        Command::Autostart(wish) => projects::everyday::autostart::run(&global, out, spawner, wish).await,
+        Command::Autostart(wish) => {
+            projects::everyday::autostart::run(&global, out, spawner, wish).await
+        }
         Command::Everyday(command) => projects::everyday::run(session()?, command).await,
-        Command::LogsOfMany(services, wanted) => projects::everyday::all_logs::run(session()?, spawner, &services, wanted).await,
+        Command::LogsOfMany(services, wanted) => {
+            projects::everyday::all_logs::run(session()?, spawner, &services, wanted).await
+        }
         Command::Completions(shell) => out.data(completions::script(shell)).map(|()| Exit::Done),
         Command::InitImage(wish) => machines::node_image::run(&global, out, &wish).await,
-        Command::Init { compose: Some(files), provider, eject, .. } => projects::add::init(&global, out, &provider, &files, eject),
+        Command::Init { compose: Some(files), provider, eject, .. } => {
+            projects::add::init(&global, out, &provider, &files, eject)
+        }
         Command::Init { provider, .. } => projects::init::run(&global, out, &provider),
         Command::Add { files, eject } => projects::add::run(&global, out, &files, eject),
         Command::Bootstrap { yes, .. } if Context::new(&global)?.node.is_some() => {
-            projects::everyday::up::run(&global, out, spawner, crate::args::table::UpArgs { detach: true, yes, ..Default::default() }).await
+            projects::everyday::up::run(
+                &global,
+                out,
+                spawner,
+                crate::args::table::UpArgs { detach: true, yes, ..Default::default() },
+            )
+            .await
         }
-        Command::Bootstrap { yes, take_over } => cluster::bootstrap::run(&global, out, spawner, ConsentFlags { yes, take_over }).await,
+        Command::Bootstrap { yes, take_over } => {
+            cluster::bootstrap::run(&global, out, spawner, ConsentFlags { yes, take_over }).await
+        }
         Command::Backup(file) => cluster::backup_file::run(session()?, &file).await,
-        Command::Restore { file, yes } => cluster::restore::run(&global, out, spawner, &file, yes).await,
-        Command::Destroy { yes } => match &projects::destroy_projects::of(&Context::new(&global)?)[..] {
-            [] => cluster::destroy::run(&global, out, spawner, yes).await,
-            projects => projects::destroy_projects::run(&global, out, spawner, projects, yes).await,
-        },
-        Command::Status { watch, stale } => cluster::status::run(session()?, spawner, watch, stale).await,
+        Command::Restore { file, yes } => {
+            cluster::restore::run(&global, out, spawner, &file, yes).await
+        }
+        Command::Destroy { yes } => {
+            match &projects::destroy_projects::of(&Context::new(&global)?)[..] {
+                [] => cluster::destroy::run(&global, out, spawner, yes).await,
+                projects => {
+                    projects::destroy_projects::run(&global, out, spawner, projects, yes).await
+                }
+            }
+        }
+        Command::Status { watch, stale } => {
+            cluster::status::run(session()?, spawner, watch, stale).await
+        }
         Command::Doctor => cluster::doctor::run(&global, out, spawner).await,
-        Command::Scale { nodes, yes } => machines::scale::run(&global, out, spawner, nodes, yes).await,
+        Command::Scale { nodes, yes } => {
+            machines::scale::run(&global, out, spawner, nodes, yes).await
+        }
         Command::Node(command) => cluster::node::run(session()?, command).await,
         // Exit code 2 of `disco plan` means "there are changes", so its errors exit with 1.
-        Command::Plan => projects::plan::before_or_after(&global, out, spawner).await.map_err(Failure::into_no),
-        Command::Apply { yes, rollback: true, version, wait, .. } => projects::apply::rollback(session()?, version, yes, wait).await,
+        Command::Plan => {
+            projects::plan::before_or_after(&global, out, spawner).await.map_err(Failure::into_no)
+        }
+        Command::Apply { yes, rollback: true, version, wait, .. } => {
+            projects::apply::rollback(session()?, version, yes, wait).await
+        }
         Command::History { stale } => projects::history::run(session()?, stale).await,
-        Command::Apply { yes, rollback: false, wait, overwrite, .. } => projects::apply::run(session()?, yes, wait, overwrite).await,
+        Command::Apply { yes, rollback: false, wait, overwrite, .. } => {
+            projects::apply::run(session()?, yes, wait, overwrite).await
+        }
         Command::Image(command) => services::image::run(session()?, command).await,
         Command::Volume(command) => volumes::volume::run(session()?, command).await,
         Command::Project(command) => projects::project::run(session()?, command).await,
         Command::Service(command) => services::service::run(session()?, command).await,
         Command::Logs(wanted) => services::logs::run(session()?, wanted).await,
         Command::BuildLogs(wanted) => services::logs::of_deploys(session()?, wanted).await,
-        Command::Deploy { wish, wait } => projects::deploy::command::run(session()?, wish, wait).await,
+        Command::Deploy { wish, wait } => {
+            projects::deploy::command::run(session()?, wish, wait).await
+        }
         Command::DeployTask => projects::deploy::task::run(out, spawner).await,
         Command::Link(command) => network::link::run(session()?, command).await,
-        Command::List { name, stale } => services::list::run(session()?, name.as_deref(), stale).await,
+        Command::List { name, stale } => {
+            services::list::run(session()?, name.as_deref(), stale).await
+        }
         Command::NodeId(name) => cluster::node::id(&global, out, spawner, name.as_deref()).await,
         Command::Top => cluster::top::run(session()?).await,
-        Command::Metrics { listen, health } => cluster::metrics::run(session()?, spawner, listen, health).await,
+        Command::Metrics { listen, health } => {
+            cluster::metrics::run(session()?, spawner, listen, health).await
+        }
         Command::Ui { port, open } => cluster::ui::run(session()?, spawner, port, open).await,
         Command::Copy { from, to } => services::cp::run(session()?, &from, &to).await,
-        Command::Forward { service, port, local } => network::forward::run(session()?, spawner, &service, port, local).await,
-        Command::Exec { task, command, terminal, user } => services::exec::run(session()?, &task, command, terminal, user).await,
+        Command::Forward { service, port, local } => {
+            network::forward::run(session()?, spawner, &service, port, local).await
+        }
+        Command::Exec { task, command, terminal, user } => {
+            services::exec::run(session()?, &task, command, terminal, user).await
+        }
         Command::Run(wish) => services::run::run(&global, out, spawner, wish).await,
         Command::Eval(expression) => projects::eval::run(session()?, &expression).await,
         Command::Repl => projects::repl::run(session()?).await,
@@ -96,6 +138,8 @@ pub async fn run(invocation: Invocation, spawner: &Spawner) -> Result<Exit, Fail
         Command::Recover { consent } => cluster::recover::run(session()?, spawner, consent).await,
         Command::Kv(command) => projects::kv::run(session()?, command).await,
         Command::Secret(command) => projects::secret::run(session()?, command).await,
-        Command::Events { all, follow, stale } => cluster::events::run(session()?, all, follow, stale).await,
+        Command::Events { all, follow, stale } => {
+            cluster::events::run(session()?, all, follow, stale).await
+        }
     }
 }

@@ -21,7 +21,11 @@ pub struct ClusterSession {
 impl ClusterSession {
     /// # Errors
     /// The folder does not exist, or has no cluster.
-    pub fn open(global: &GlobalFlags, out: Out, spawner: &Spawner) -> Result<ClusterSession, Failure> {
+    pub fn open(
+        global: &GlobalFlags,
+        out: Out,
+        spawner: &Spawner,
+    ) -> Result<ClusterSession, Failure> {
         let context = Context::new(global)?;
         let client = Client::open(&context, spawner)?;
         Ok(ClusterSession { out, context, client })
@@ -35,7 +39,8 @@ impl ClusterSession {
         modules::project(&self.context)
     }
 
-    /// What this folder declares for the command's project. Empty if that cannot be read: most commands must work while a file is broken.
+    /// What this folder declares for the command's project. Empty if that cannot be read: most
+    /// commands must work while a file is broken.
     pub fn declared(&self) -> Modules {
         Modules::collect(&self.context).ok().filter(|_| self.is_about_folder()).unwrap_or_default()
     }
@@ -44,40 +49,64 @@ impl ClusterSession {
     pub fn is_about_folder(&self) -> bool {
         let mut folder = self.context.clone();
         folder.project = None;
-        self.context.call.flags.choose_files() && self.context.call.project.is_some() || modules::project(&folder) == self.project()
+        self.context.call.flags.choose_files() && self.context.call.project.is_some()
+            || modules::project(&folder) == self.project()
     }
 
-    /// The full name of a service or task. `web` also means the `web` of a Compose file, like `blog-web`, unless a service has that name.
+    /// The full name of a service or task. `web` also means the `web` of a Compose file, like
+    /// `blog-web`, unless a service has that name.
     ///
     /// # Errors
     /// Several stacks have such a service, or no node answers.
     pub async fn service_name(&mut self, typed: &str) -> Result<String, Failure> {
         let project = self.project()?;
         let declared = self.declared();
-        let service = typed.rsplit_once('.').filter(|(_, number)| number.parse::<u64>().is_ok()).map_or(typed, |(service, _)| service);
-        let meant = declared.stack_services.iter().filter(|(name, stack)| **name == crate::compose::full_name(stack, service));
+        let service = typed
+            .rsplit_once('.')
+            .filter(|(_, number)| number.parse::<u64>().is_ok())
+            .map_or(typed, |(service, _)| service);
+        let meant = declared
+            .stack_services
+            .iter()
+            .filter(|(name, stack)| **name == crate::compose::full_name(stack, service));
         let meant: Vec<&str> = meant.map(|(name, _)| name.as_str()).collect();
-        if declared.stack_services.is_empty() || typed.contains('/') || declared.stack_services.contains_key(service) && meant.is_empty() {
+        if declared.stack_services.is_empty()
+            || typed.contains('/')
+            || declared.stack_services.contains_key(service) && meant.is_empty()
+        {
             return Ok(project.full_name(typed));
         }
-        let status = self.client.status(true).await.map_err(|e| e.failure(format!("cannot find service `{service}`")))?;
+        let status = self
+            .client
+            .status(true)
+            .await
+            .map_err(|e| e.failure(format!("cannot find service `{service}`")))?;
         match meant[..] {
-            _ if status.services.iter().any(|known| known.name == project.full_name(service)) => Ok(project.full_name(typed)),
+            _ if status.services.iter().any(|known| known.name == project.full_name(service)) => {
+                Ok(project.full_name(typed))
+            }
             [only] => Ok(project.full_name(only) + &typed[service.len()..]),
             // An earlier call may have had more files.
             [] => {
-                let mut all = declared.stack_services.values().map(|stack| project.full_name(&crate::compose::full_name(stack, service)));
-                let found = all.find(|name| status.services.iter().any(|known| known.name == *name));
-                Ok(found.map_or_else(|| project.full_name(typed), |name| name + &typed[service.len()..]))
+                let mut all = declared
+                    .stack_services
+                    .values()
+                    .map(|stack| project.full_name(&crate::compose::full_name(stack, service)));
+                let found =
+                    all.find(|name| status.services.iter().any(|known| known.name == *name));
+                Ok(found.map_or_else(
+                    || project.full_name(typed),
+                    |name| name + &typed[service.len()..],
+                ))
             }
-            _ => {
-                Err(Failure::negative(format!("several stacks have a service `{service}`")).hint(format!("name one: {}", meant.join(", "))))
-            }
+            _ => Err(Failure::negative(format!("several stacks have a service `{service}`"))
+                .hint(format!("name one: {}", meant.join(", ")))),
         }
     }
 
-    /// Returns the cluster's status, and how much memory and processor time the nodes use. Users need the status most when there is no
-    /// leader. So if the normal read fails, this function asks a node for its local copy of the status, which may be out of date.
+    /// Returns the cluster's status, and how much memory and processor time the nodes use. Users
+    /// need the status most when there is no leader. So if the normal read fails, this function
+    /// asks a node for its local copy of the status, which may be out of date.
     ///
     /// # Errors
     /// No node answers, or this folder has no access.
@@ -90,9 +119,10 @@ impl ClusterSession {
         Ok((status, self.client.usage().await?))
     }
 
-    /// Saves the parts of this status that later commands need, and renews this folder's certificate if that is due. Commands must call
-    /// this function; otherwise the folder loses its access when the certificate expires. An error here is only a warning, because the
-    /// command's own request has already succeeded.
+    /// Saves the parts of this status that later commands need, and renews this folder's
+    /// certificate if that is due. Commands must call this function; otherwise the folder loses its
+    /// access when the certificate expires. An error here is only a warning, because the command's
+    /// own request has already succeeded.
     pub async fn remember(&mut self, status: &v1::Status) {
         if self.context.socket.is_some() {
             return;
@@ -108,12 +138,19 @@ impl ClusterSession {
         if let Err(failure) = super::compat::notice_upgrade(&self.context, &mut self.client).await {
             self.out.say(format!("warning: {}", failure.in_one_line()));
         }
-        if let Err(failure) = crate::cluster::identity::renew_if_due(&self.context, &mut self.client, status.ca.as_ref()).await {
+        if let Err(failure) = crate::cluster::identity::renew_if_due(
+            &self.context,
+            &mut self.client,
+            status.ca.as_ref(),
+        )
+        .await
+        {
             self.out.say(format!("warning: {}", failure.in_one_line()));
         }
     }
 
-    /// Stores the digest of the modules that this folder has most recently sent. Best effort: an error here is only a warning.
+    /// Stores the digest of the modules that this folder has most recently sent. Best effort: an
+    /// error here is only a warning.
     pub fn note_pushed(&self, modules: &Modules) {
         if self.context.socket.is_none()
             && let Err(failure) = self.context.write_pushed(&modules.digest())

@@ -1,3 +1,4 @@
-//! What `disco` needs only for clusters of earlier releases. Each module names the newest release that needs it.
+//! What `disco` needs only for clusters of earlier releases. Each module names the newest release
+//! that needs it.
 
 pub mod status;

@@ -1,7 +1,8 @@
 //! Bounds the memory and the time that one stack can take.
 //!
-//! A few lines can stand for gigabytes: aliases, variables and `include` all multiply. A limit for each would still multiply with the
-//! others, so they all draw on one budget, before they do the work.
+//! A few lines can stand for gigabytes: aliases, variables and `include` all multiply. A limit for
+//! each would still multiply with the others, so they all draw on one budget, before they do the
+//! work.
 
 use std::cell::Cell;
 
@@ -25,6 +26,9 @@ impl SizeBudget {
             return Ok(());
         }
         let mib = BYTES_MAX >> 20;
-        Err(format!("the stack grows to more than {mib} MiB with its aliases, variables, files and ports; make several stacks of it"))
+        Err(format!(
+            "the stack grows to more than {mib} MiB with its aliases, variables, files and ports; \
+             make several stacks of it"
+        ))
     }
 }

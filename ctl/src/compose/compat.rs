@@ -1,7 +1,8 @@
 //! The name of a stack whose import has no `name`, as f15b0fb3 wrote it.
 //!
-//! That release ignored `COMPOSE_PROJECT_NAME` and `COMPOSE_FILE`, read all override files, and set `${COMPOSE_PROJECT_NAME}` to the name
-//! of the folder even if the file had a `name`. Volumes and databases are named after both, so such a stack keeps both.
+//! That release ignored `COMPOSE_PROJECT_NAME` and `COMPOSE_FILE`, read all override files, and set
+//! `${COMPOSE_PROJECT_NAME}` to the name of the folder even if the file had a `name`. Volumes and
+//! databases are named after both, so such a stack keeps both.
 
 use super::{
     load::{Loader, PROJECT_NAME, name_in},
@@ -12,8 +13,14 @@ use std::{
     path::{Path, PathBuf},
 };
 
-/// Returns the `name` of the files, and the value of `${COMPOSE_PROJECT_NAME}`. `fallback`: the name of the folder or file.
-pub fn names(loader: &Loader, path: &Path, variables: &Variables, fallback: &str) -> Result<(Option<String>, String), String> {
+/// Returns the `name` of the files, and the value of `${COMPOSE_PROJECT_NAME}`. `fallback`: the
+/// name of the folder or file.
+pub fn names(
+    loader: &Loader,
+    path: &Path,
+    variables: &Variables,
+    fallback: &str,
+) -> Result<(Option<String>, String), String> {
     let folder = path.parent().unwrap_or(path);
     let mut overrides = loader.overrides(path);
     // The same order as today, except that this file came first.
@@ -25,15 +32,20 @@ pub fn names(loader: &Loader, path: &Path, variables: &Variables, fallback: &str
     Ok((name, variable))
 }
 
-/// Warns if the stack now gets other files than that release read. Its volumes and ports may then be others, too.
+/// Warns if the stack now gets other files than that release read. Its volumes and ports may then
+/// be others, too.
 pub fn warn_of_other_files(loader: &Loader, path: &Path, paths: &[PathBuf]) {
-    let before: BTreeSet<PathBuf> = [path.to_owned()].into_iter().chain(loader.overrides(path)).collect();
+    let before: BTreeSet<PathBuf> =
+        [path.to_owned()].into_iter().chain(loader.overrides(path)).collect();
     if before != paths.iter().cloned().collect() {
-        let names = |paths: Vec<&PathBuf>| paths.into_iter().map(|path| loader.files.name_of(path)).collect::<Vec<_>>().join(", ");
+        let names = |paths: Vec<&PathBuf>| {
+            paths.into_iter().map(|path| loader.files.name_of(path)).collect::<Vec<_>>().join(", ")
+        };
         let now = names(paths.iter().collect());
         let before = names(before.iter().collect());
         let words = format!(
-            "like Compose, Disco reads {now}; earlier releases read {before}. Check the plan; `merge` in the import chooses the files"
+            "like Compose, Disco reads {now}; earlier releases read {before}. Check the plan; \
+             `merge` in the import chooses the files"
         );
         loader.files.notes.warn(&loader.files.name_of(path), words);
     }

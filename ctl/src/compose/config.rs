@@ -12,10 +12,17 @@ const TEXTS: [&str; 6] = ["environment", "labels", "args", "command", "entrypoin
 
 /// `is_active`: whether the service with this name belongs into it.
 pub fn document(top: &Map, name: &str, is_active: impl Fn(&str) -> bool) -> Json {
-    let mut document: Json =
-        top.0.iter().filter(|entry| entry.name != "version").map(|entry| (entry.name.clone(), json_of(&entry.value, false))).collect();
+    let mut document: Json = top
+        .0
+        .iter()
+        .filter(|entry| entry.name != "version")
+        .map(|entry| (entry.name.clone(), json_of(&entry.value, false)))
+        .collect();
     document["name"] = json!(name);
-    document["services"].as_object_mut().into_iter().for_each(|services| services.retain(|name, _| is_active(name)));
+    document["services"]
+        .as_object_mut()
+        .into_iter()
+        .for_each(|services| services.retain(|name, _| is_active(name)));
     document
 }
 
@@ -23,9 +30,16 @@ fn json_of(node: &Node, is_text: bool) -> Json {
     match &node.value {
         Value::Null => Json::Null,
         Value::List(items) => items.iter().map(|item| json_of(item, is_text)).collect(),
-        Value::Map(map) => {
-            map.0.iter().map(|entry| (entry.name.clone(), json_of(&entry.value, is_text || TEXTS.contains(&&*entry.name)))).collect()
-        }
+        Value::Map(map) => map
+            .0
+            .iter()
+            .map(|entry| {
+                (
+                    entry.name.clone(),
+                    json_of(&entry.value, is_text || TEXTS.contains(&&*entry.name)),
+                )
+            })
+            .collect(),
         // The document can be read again.
         Value::Text(text) => scalar::typed(&text.text)
             .filter(|_| !is_text && text.form != TextStyle::Quoted)
@@ -41,8 +55,12 @@ pub fn yaml(document: &Json) -> String {
 
 fn write(text: &mut String, value: &Json, indent: usize) {
     let entries: Vec<(String, &Json)> = match value {
-        Json::Object(fields) if !fields.is_empty() => fields.iter().map(|(name, value)| (word(name) + ":", value)).collect(),
-        Json::Array(items) if !items.is_empty() => items.iter().map(|item| ("-".to_owned(), item)).collect(),
+        Json::Object(fields) if !fields.is_empty() => {
+            fields.iter().map(|(name, value)| (word(name) + ":", value)).collect()
+        }
+        Json::Array(items) if !items.is_empty() => {
+            items.iter().map(|item| ("-".to_owned(), item)).collect()
+        }
         Json::String(value) => return text.push_str(&format!(" {}\n", word(value))),
         other => return text.push_str(&format!(" {other}\n")),
     };
@@ -55,8 +73,11 @@ fn write(text: &mut String, value: &Json, indent: usize) {
 
 /// In quotes, unless every reader of YAML takes it for this text without them.
 fn word(text: &str) -> String {
-    let is_other = ["y", "n", "yes", "no", "on", "off", "true", "false", "null"].contains(&text.to_ascii_lowercase().as_str());
-    let is_plain = text.chars().all(|c| c.is_ascii_alphanumeric() || "-_./:=@".contains(c)) && !text.ends_with(':');
-    let begins_well = text.starts_with(|c: char| c.is_ascii_alphabetic() || c == '/') || text.starts_with("./");
+    let is_other = ["y", "n", "yes", "no", "on", "off", "true", "false", "null"]
+        .contains(&text.to_ascii_lowercase().as_str());
+    let is_plain = text.chars().all(|c| c.is_ascii_alphanumeric() || "-_./:=@".contains(c))
+        && !text.ends_with(':');
+    let begins_well =
+        text.starts_with(|c: char| c.is_ascii_alphabetic() || c == '/') || text.starts_with("./");
     if is_plain && begins_well && !is_other { text.to_owned() } else { json!(text).to_string() }
 }

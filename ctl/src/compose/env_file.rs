@@ -1,7 +1,7 @@
 //! Reads files with variables: `.env`, and the files that the Compose field `env_file` lists.
 //!
-//! The rules are those of Compose. In single quotes, `$` has no special meaning. All other values can refer to variables that are already
-//! known or that an earlier line or file sets.
+//! The rules are those of Compose. In single quotes, `$` has no special meaning. All other values
+//! can refer to variables that are already known or that an earlier line or file sets.
 
 use super::{
     budget::{ENTRIES_MAX, SizeBudget, VALUE_BYTES},
@@ -20,11 +20,15 @@ pub fn read_env_file(text: &str) -> Result<BTreeMap<String, String>, String> {
         named.borrow_mut().push(name.to_owned());
         None
     };
-    let set = EnvFiles::new(&note, &budget).read(text.trim_start_matches('\u{feff}'), false).map_err(|why| format!("line {why}"))?;
+    let set = EnvFiles::new(&note, &budget)
+        .read(text.trim_start_matches('\u{feff}'), false)
+        .map_err(|why| format!("line {why}"))?;
     let values: BTreeMap<String, String> = set.into_iter().collect();
     // The name may be a part of a password, so it is not shown.
     if named.take().iter().any(|name| !values.contains_key(name)) {
-        return Err("a value has a `$` that names no variable of the file: put it in single quotes".into());
+        return Err("a value has a `$` that names no variable of the file: put it in single \
+                    quotes"
+            .into());
     }
     Ok(values)
 }
@@ -43,11 +47,12 @@ impl<'a> EnvFiles<'a> {
         EnvFiles { known, budget, values: BTreeMap::new() }
     }
 
-    /// Returns the names and values that this file sets, in its order. With `is_raw` (`format: raw`), all after the first `=` of a line
-    /// is the value.
+    /// Returns the names and values that this file sets, in its order. With `is_raw`
+    /// (`format: raw`), all after the first `=` of a line is the value.
     ///
     /// # Errors
-    /// A line is neither a variable nor a comment, or its value is invalid. The error message begins with the number of the line.
+    /// A line is neither a variable nor a comment, or its value is invalid. The error message
+    /// begins with the number of the line.
     pub fn read(&mut self, text: &str, is_raw: bool) -> Result<Vec<(String, String)>, String> {
         let mut set = Vec::new();
         let mut rest = text.trim_start();
@@ -58,10 +63,13 @@ impl<'a> EnvFiles<'a> {
                 rest = first_line(rest).1.trim_start();
                 continue;
             }
-            let (name, value, after) = if is_raw { raw_statement(rest) } else { self.statement(rest).map_err(broken)? };
+            let (name, value, after) =
+                if is_raw { raw_statement(rest) } else { self.statement(rest).map_err(broken)? };
             // A name alone passes a known variable on.
             let value = value.or_else(|| (self.known)(name)).filter(|_| !name.is_empty());
-            self.budget.spend(VALUE_BYTES + value.as_ref().map_or(0, String::len)).map_err(broken)?;
+            self.budget
+                .spend(VALUE_BYTES + value.as_ref().map_or(0, String::len))
+                .map_err(broken)?;
             if let Some(value) = value {
                 if set.len() == ENTRIES_MAX {
                     return Err(broken(format!("a file may have at most {ENTRIES_MAX} variables")));
@@ -76,18 +84,27 @@ impl<'a> EnvFiles<'a> {
 
     /// Returns the name and the value at the start of `text`, and the text after them.
     fn statement<'t>(&self, text: &'t str) -> Result<(&'t str, Option<String>, &'t str), String> {
-        let text = text.strip_prefix("export").filter(|rest| rest.starts_with([' ', '\t'])).unwrap_or(text);
+        let text = text
+            .strip_prefix("export")
+            .filter(|rest| rest.starts_with([' ', '\t']))
+            .unwrap_or(text);
         let (name, rest) = text.split_at(text.find(['=', ':', '\n']).unwrap_or(text.len()));
         let name = name.trim();
         if name.contains([' ', '"', '\'']) {
-            return Err(format!("`{}` is not a valid name for a variable", name.chars().take(40).collect::<String>()));
+            return Err(format!(
+                "`{}` is not a valid name for a variable",
+                name.chars().take(40).collect::<String>()
+            ));
         }
         let Some(rest) = rest.strip_prefix(['=', ':']) else { return Ok((name, None, rest)) };
         let rest = rest.trim_start_matches(|c: char| c != '\n' && c.is_whitespace());
         let (value, after) = match rest.chars().next() {
-            Some('\'') => return quoted(rest, '\'').map(|(value, after)| (name, Some(value), after)),
+            Some('\'') => {
+                return quoted(rest, '\'').map(|(value, after)| (name, Some(value), after));
+            }
             Some('"') => quoted(rest, '"')?,
-            // Only a `#` after a space inside the value begins a comment, so `PASS=#9x` has a value.
+            // Only a `#` after a space inside the value begins a comment, so `PASS=#9x` has a
+            // value.
             _ => {
                 let (line, after) = first_line(rest);
                 (line.split(" #").next().unwrap_or_default().trim_end().to_owned(), after)
@@ -101,7 +118,9 @@ impl<'a> EnvFiles<'a> {
 fn raw_statement(text: &str) -> (&str, Option<String>, &str) {
     let (line, after) = first_line(text);
     match line.split_once('=') {
-        Some((name, value)) => (name, Some(value.strip_suffix('\r').unwrap_or(value).to_owned()), after),
+        Some((name, value)) => {
+            (name, Some(value.strip_suffix('\r').unwrap_or(value).to_owned()), after)
+        }
         None => (line.trim_end(), None, after),
     }
 }
@@ -110,7 +129,8 @@ fn first_line(text: &str) -> (&str, &str) {
     text.split_once('\n').unwrap_or((text, ""))
 }
 
-/// `text` begins with `quote`. Returns what is inside, and the text after the closing quote, where the next variable may begin.
+/// `text` begins with `quote`. Returns what is inside, and the text after the closing quote, where
+/// the next variable may begin.
 fn quoted(text: &str, quote: char) -> Result<(String, &str), String> {
     const ESCAPES: [(char, &str); 9] = [
         ('a', "\x07"),
@@ -138,7 +158,9 @@ fn quoted(text: &str, quote: char) -> Result<(String, &str), String> {
             _ if next == quote => value.push(quote),
             Some((_, meaning)) if quote == '"' => value.push_str(meaning),
             _ if quote == '"' && next == '0' => {
-                let digits: String = (0..3).map_while(|_| Some(chars.next_if(|(_, c)| c.is_ascii_digit())?.1)).collect();
+                let digits: String = (0..3)
+                    .map_while(|_| Some(chars.next_if(|(_, c)| c.is_ascii_digit())?.1))
+                    .collect();
                 match u8::from_str_radix(&digits, 8) {
                     Ok(code) if digits.len() == 3 => value.push(code.into()),
                     _ => value.extend(["\\", &digits]),
@@ -186,9 +208,19 @@ mod tests {
         let known = |name: &str| (name == "HOME_OF").then(|| "/home".to_owned());
         for (text, expected) in table {
             let set = EnvFiles::new(&known, &SizeBudget::default()).read(text, false).expect(text);
-            assert_eq!(set.into_iter().map(|(name, value)| format!("{name}={value}")).collect::<Vec<_>>().join(" "), expected, "{text}");
+            assert_eq!(
+                set.into_iter()
+                    .map(|(name, value)| format!("{name}={value}"))
+                    .collect::<Vec<_>>()
+                    .join(" "),
+                expected,
+                "{text}"
+            );
         }
-        assert_eq!(EnvFiles::new(&known, &SizeBudget::default()).read("A='1' # x\n# y", true), Ok(vec![("A".into(), "'1' # x".into())]));
+        assert_eq!(
+            EnvFiles::new(&known, &SizeBudget::default()).read("A='1' # x\n# y", true),
+            Ok(vec![("A".into(), "'1' # x".into())])
+        );
     }
 
     #[test]
@@ -200,7 +232,11 @@ mod tests {
             ("A=${B", "1: `${B` has no closing `}`"),
             ("A=${B:?set it}", "1: the variable B is required: set it"),
         ] {
-            assert_eq!(EnvFiles::new(&|_| None, &SizeBudget::default()).read(text, false), Err(expected.to_owned()), "{text}");
+            assert_eq!(
+                EnvFiles::new(&|_| None, &SizeBudget::default()).read(text, false),
+                Err(expected.to_owned()),
+                "{text}"
+            );
         }
     }
 }

@@ -1,9 +1,11 @@
-//! Reads individual values in a Compose file. Each error names the file and line, and says what is allowed there.
+//! Reads individual values in a Compose file. Each error names the file and line, and says what is
+//! allowed there.
 
 use super::scalar;
 use super::yaml::{FilePosition, Node, Text, TextStyle, Value};
 
-/// The accepted spellings of true and false. YAML 1.1 has more forms than YAML 1.2, and people use all of them.
+/// The accepted spellings of true and false. YAML 1.1 has more forms than YAML 1.2, and people use
+/// all of them.
 const YES: [&str; 5] = ["true", "yes", "y", "on", "1"];
 const NO: [&str; 5] = ["false", "no", "n", "off", "0"];
 
@@ -30,7 +32,9 @@ impl Node {
     /// The items of a list, or a single text.
     pub fn texts(&self) -> Result<Vec<(&FilePosition, &Text)>, String> {
         match &self.value {
-            Value::List(items) => items.iter().map(|item| Ok((&item.place, item.text()?))).collect(),
+            Value::List(items) => {
+                items.iter().map(|item| Ok((&item.place, item.text()?))).collect()
+            }
             Value::Text(text) => Ok(vec![(&self.place, text)]),
             Value::Null => Ok(Vec::new()),
             Value::Map(_) => Err(self.place.error("this must be a list of strings")),
@@ -56,19 +60,28 @@ impl Node {
         };
         for entry in &map.0 {
             if !known.contains(&entry.name.as_str()) && !entry.name.starts_with("x-") {
-                return Err(entry.place.error(format!("there is no field `{}` here, only {}", entry.name, known.join(", "))));
+                return Err(entry.place.error(format!(
+                    "there is no field `{}` here, only {}",
+                    entry.name,
+                    known.join(", ")
+                )));
             }
         }
         Ok(map.0.iter().map(|entry| (entry.name.as_str(), &entry.value)).collect())
     }
 
-    /// A map, or a list with items like `NAME=VALUE`. `separators` are the characters that may separate name and value.
+    /// A map, or a list with items like `NAME=VALUE`. `separators` are the characters that may
+    /// separate name and value.
     pub fn pairs(&self, separators: &[char]) -> Result<Vec<Pair>, String> {
         match &self.value {
             Value::Null => Ok(Vec::new()),
             Value::Map(map) => {
                 let pair = |entry: &super::yaml::Entry| {
-                    let value = if entry.value.is_null() { None } else { Some(as_printed(entry.value.text()?)) };
+                    let value = if entry.value.is_null() {
+                        None
+                    } else {
+                        Some(as_printed(entry.value.text()?))
+                    };
                     Ok(Pair { name: entry.name.clone(), place: entry.place.clone(), value })
                 };
                 map.0.iter().map(pair).collect()
@@ -84,7 +97,9 @@ impl Node {
                 };
                 items.iter().map(pair).collect()
             }
-            Value::Text(_) => Err(self.place.error("this must be a map, or a list of strings like `NAME=VALUE`")),
+            Value::Text(_) => {
+                Err(self.place.error("this must be a map, or a list of strings like `NAME=VALUE`"))
+            }
         }
     }
 
@@ -99,32 +114,44 @@ impl Node {
 
     pub fn number<T: std::str::FromStr>(&self) -> Result<T, String> {
         let text = self.string()?;
-        text.trim().parse().map_err(|_| self.place.error(format!("`{text}` is not a valid number for this field")))
+        text.trim()
+            .parse()
+            .map_err(|_| self.place.error(format!("`{text}` is not a valid number for this field")))
     }
 
-    /// The mode of a file. To YAML, a number without a leading 0 is decimal, like the 292 that programs write for 0444. But people also
-    /// write 444 and mean octal, which shows in digits that all grant reading or nothing.
+    /// The mode of a file. To YAML, a number without a leading 0 is decimal, like the 292 that
+    /// programs write for 0444. But people also write 444 and mean octal, which shows in digits
+    /// that all grant reading or nothing.
     pub fn mode(&self) -> Result<u32, String> {
         let text = self.string()?;
-        let is_octal = text.starts_with('0') || text.chars().rev().take(3).all(|digit| "04567".contains(digit));
-        let mode = u32::from_str_radix(text.strip_prefix("0o").unwrap_or(&text), if is_octal { 8 } else { 10 }).ok();
-        mode.filter(|mode| *mode <= 0o7777).ok_or_else(|| self.place.error(format!("`{text}` is not a mode like 0440")))
+        let is_octal = text.starts_with('0')
+            || text.chars().rev().take(3).all(|digit| "04567".contains(digit));
+        let mode = u32::from_str_radix(
+            text.strip_prefix("0o").unwrap_or(&text),
+            if is_octal { 8 } else { 10 },
+        )
+        .ok();
+        mode.filter(|mode| *mode <= 0o7777)
+            .ok_or_else(|| self.place.error(format!("`{text}` is not a mode like 0440")))
     }
 
     /// A duration like `1m30s`, in milliseconds.
     pub fn duration_ms(&self) -> Result<u64, String> {
         let text = self.string()?;
-        duration_ms(&text).ok_or_else(|| self.place.error(format!("`{text}` is not a duration like `30s` or `1m30s`")))
+        duration_ms(&text).ok_or_else(|| {
+            self.place.error(format!("`{text}` is not a duration like `30s` or `1m30s`"))
+        })
     }
 
     /// A size like `64m`, in bytes.
     pub fn size(&self) -> Result<u64, String> {
         let text = self.string()?;
-        size(&text).ok_or_else(|| self.place.error(format!("`{text}` is not a size like `64m` or `1gb`")))
+        size(&text)
+            .ok_or_else(|| self.place.error(format!("`{text}` is not a size like `64m` or `1gb`")))
     }
 
-    /// A command line: a list of words, or a string that is split into words. Also returns the operator, like `&`, at which the string
-    /// ends for Compose.
+    /// A command line: a list of words, or a string that is split into words. Also returns the
+    /// operator, like `&`, at which the string ends for Compose.
     pub fn words(&self) -> Result<(Vec<Text>, Option<char>), String> {
         let Value::Text(line) = &self.value else {
             return Ok((self.texts()?.into_iter().map(|(_, text)| text.clone()).collect(), None));
@@ -132,7 +159,8 @@ impl Node {
         shell_words(line).ok_or_else(|| self.place.error("a quote is not closed"))
     }
 
-    /// `external: true`, or the old form `external: { name: proxy }`. Returns whether it is external, and that name.
+    /// `external: true`, or the old form `external: { name: proxy }`. Returns whether it is
+    /// external, and that name.
     pub fn external(&self) -> Result<(bool, Option<String>), String> {
         match &self.value {
             Value::Map(map) => Ok((true, map.get("name").map(Node::string).transpose()?)),
@@ -177,7 +205,8 @@ fn duration_ms(text: &str) -> Option<u64> {
     Some(ms.round() as u64)
 }
 
-/// Docker's units are powers of 1024, and are written with one to three letters: `64m`, `64MB`, `64MiB`.
+/// Docker's units are powers of 1024, and are written with one to three letters: `64m`, `64MB`,
+/// `64MiB`.
 fn size(text: &str) -> Option<u64> {
     let text = text.trim().to_ascii_lowercase();
     let end = text.find(|c: char| !c.is_ascii_digit() && c != '.').unwrap_or(text.len());
@@ -193,8 +222,9 @@ fn size(text: &str) -> Option<u64> {
     Some((number * 1024_f64.powi(power)).round() as u64)
 }
 
-/// Splits a command line into words as Compose does, which is not quite as a shell does: a backslash works inside double quotes, too,
-/// `$(…)` and backticks stay one word, and an operator ends the line. `None`: a quote is not closed.
+/// Splits a command line into words as Compose does, which is not quite as a shell does: a
+/// backslash works inside double quotes, too, `$(…)` and backticks stay one word, and an operator
+/// ends the line. `None`: a quote is not closed.
 fn shell_words(line: &Text) -> Option<(Vec<Text>, Option<char>)> {
     let mut words = Vec::new();
     let mut word = None::<Text>;
@@ -204,7 +234,9 @@ fn shell_words(line: &Text) -> Option<(Vec<Text>, Option<char>)> {
     let mut operator = None;
     let mut chars = line.text.char_indices();
     while let Some((at, c)) = chars.next() {
-        let mut add = |c: char| word.get_or_insert_default().push(c.encode_utf8(&mut [0; 4]), line.variable_at(at));
+        let mut add = |c: char| {
+            word.get_or_insert_default().push(c.encode_utf8(&mut [0; 4]), line.variable_at(at))
+        };
         match (c, quote) {
             ('\\', None | Some('"')) => add(match chars.next().map_or(c, |(_, next)| next) {
                 'n' => '\n',
@@ -224,7 +256,9 @@ fn shell_words(line: &Text) -> Option<(Vec<Text>, Option<char>)> {
             (' ' | '\t' | '\r' | '\n', None) => words.extend(word.take()),
             (';' | '&' | '|' | '<' | '>', None) => {
                 // The 2 of `2>/dev/null` belongs to the operator.
-                word.take_if(|word| c == '>' && word.text.starts_with(|c: char| c.is_ascii_digit()));
+                word.take_if(|word| {
+                    c == '>' && word.text.starts_with(|c: char| c.is_ascii_digit())
+                });
                 operator = Some(c);
                 break;
             }
@@ -256,20 +290,37 @@ mod tests {
             ("a 'b", None),
             ("", Some(vec![])),
         ] {
-            let words = shell_words(&Text::new(line)).map(|(words, _)| words.into_iter().map(|word| word.text).collect::<Vec<_>>());
-            assert_eq!(words, expected.map(|words| words.into_iter().map(str::to_owned).collect()), "{line}");
+            let words = shell_words(&Text::new(line))
+                .map(|(words, _)| words.into_iter().map(|word| word.text).collect::<Vec<_>>());
+            assert_eq!(
+                words,
+                expected.map(|words| words.into_iter().map(str::to_owned).collect()),
+                "{line}"
+            );
         }
     }
 
     #[test]
     fn durations_and_sizes_have_dockers_units() {
-        let durations =
-            [("1m30s", Some(90_000)), ("500ms", Some(500)), ("1.5h", Some(5_400_000)), ("10", None), ("0", Some(0)), ("", None)];
+        let durations = [
+            ("1m30s", Some(90_000)),
+            ("500ms", Some(500)),
+            ("1.5h", Some(5_400_000)),
+            ("10", None),
+            ("0", Some(0)),
+            ("", None),
+        ];
         for (text, ms) in durations {
             assert_eq!(duration_ms(text), ms, "{text}");
         }
-        let sizes =
-            [("64m", Some(64 << 20)), ("1GB", Some(1 << 30)), ("512", Some(512)), ("0.5gib", Some(512 << 20)), ("2x", None), ("", None)];
+        let sizes = [
+            ("64m", Some(64 << 20)),
+            ("1GB", Some(1 << 30)),
+            ("512", Some(512)),
+            ("0.5gib", Some(512 << 20)),
+            ("2x", None),
+            ("", None),
+        ];
         for (text, bytes) in sizes {
             assert_eq!(size(text), bytes, "{text}");
         }

@@ -25,21 +25,30 @@ impl Files<'_> {
         path.strip_prefix(self.project).unwrap_or(path).display().to_string()
     }
 
-    /// A Compose file or a file with variables. It may be UTF-16, which begins with a byte order mark. As in Compose, bytes that are not
-    /// UTF-8 become U+FFFD, which does no harm in a comment.
+    /// A Compose file or a file with variables. It may be UTF-16, which begins with a byte order
+    /// mark. As in Compose, bytes that are not UTF-8 become U+FFFD, which does no harm in a
+    /// comment.
     pub fn text(&self, path: &Path) -> io::Result<String> {
         let bytes = self.bytes(path)?;
         let utf16 = |rest: &[u8], unit: fn([u8; 2]) -> u16| {
-            String::from_utf16_lossy(&rest.as_chunks().0.iter().copied().map(unit).collect::<Vec<_>>())
+            String::from_utf16_lossy(
+                &rest.as_chunks().0.iter().copied().map(unit).collect::<Vec<_>>(),
+            )
         };
         Ok(match &bytes[..] {
             [0xff, 0xfe, rest @ ..] => utf16(rest, u16::from_le_bytes),
             [0xfe, 0xff, rest @ ..] => utf16(rest, u16::from_be_bytes),
             [0xef, 0xbb, 0xbf, rest @ ..] | rest => {
-                let is_damaged = |line: &[u8]| !line.trim_ascii_start().starts_with(b"#") && str::from_utf8(line).is_err();
+                let is_damaged = |line: &[u8]| {
+                    !line.trim_ascii_start().starts_with(b"#") && str::from_utf8(line).is_err()
+                };
                 if let Some(at) = rest.split(|byte| *byte == b'\n').position(is_damaged) {
                     let place = format!("{}:{}", self.name_of(path), at + 1);
-                    self.notes.warn_once(&place, &place, "this line is not UTF-8, so its accents are lost: save the file as UTF-8");
+                    self.notes.warn_once(
+                        &place,
+                        &place,
+                        "this line is not UTF-8, so its accents are lost: save the file as UTF-8",
+                    );
                 }
                 String::from_utf8_lossy(rest).into_owned()
             }

@@ -1,20 +1,25 @@
 //! Indents the lines that continue a `[`, a `{` or a quote.
 //!
-//! YAML 1.2 wants them deeper than their key. Compose does not care, so many files have the `]` right under the key.
+//! YAML 1.2 wants them deeper than their key. Compose does not care, so many files have the `]`
+//! right under the key.
 
 /// A line gets at most this many spaces, so that the text stays small.
 const SPACES_MAX: usize = 32;
 
-/// Returns the text with these lines indented. All lines keep their numbers. `None`: there is no such line.
+/// Returns the text with these lines indented. All lines keep their numbers. `None`: there is no
+/// such line.
 pub fn continuations(text: &str) -> Option<String> {
     let mut result = String::new();
     let mut rest = text;
-    // The lines deeper than this column belong to a text without quotes, in which brackets mean nothing.
+    // The lines deeper than this column belong to a text without quotes, in which brackets mean
+    // nothing.
     let mut text_of = None;
     while let Some(line) = rest.split_inclusive('\n').next() {
         let mut length = line.len();
         let mut spaces = 0;
-        if !line.trim().is_empty() && text_of.is_none_or(|column| line.len() - line.trim_start().len() <= column) {
+        if !line.trim().is_empty()
+            && text_of.is_none_or(|column| line.len() - line.trim_start().len() <= column)
+        {
             let (column, value) = value_of(line);
             text_of = None;
             match value.chars().next() {
@@ -22,7 +27,9 @@ pub fn continuations(text: &str) -> Option<String> {
                 Some('[' | '{' | '"' | '\'') => {
                     let start = line.len() - value.len();
                     let Some(end) = end_of(&rest[start..]) else { break };
-                    length = start + end + rest[start + end..].split_inclusive('\n').next().map_or(0, str::len);
+                    length = start
+                        + end
+                        + rest[start + end..].split_inclusive('\n').next().map_or(0, str::len);
                     spaces = SPACES_MAX.min(column + 1);
                 }
                 Some(_) => text_of = Some(column),
@@ -50,7 +57,10 @@ fn value_of(line: &str) -> (usize, &str) {
     let key = match rest.chars().next() {
         Some('"' | '\'') => end_of(rest).filter(|end| rest[*end..].starts_with(':')),
         Some('[' | '{' | '#') => None,
-        _ => rest.match_indices(':').map(|(at, _)| at).find(|at| rest[at + 1..].starts_with(char::is_whitespace)),
+        _ => rest
+            .match_indices(':')
+            .map(|(at, _)| at)
+            .find(|at| rest[at + 1..].starts_with(char::is_whitespace)),
     };
     if let Some(end) = key {
         (column, rest) = (line.len() - rest.len(), rest[end + 1..].trim_start());

@@ -1,5 +1,5 @@
-//! Assembles a stack (the services of one Compose project) from its files: the Compose file, its override file, and the files that
-//! `include` and `extends` refer to.
+//! Assembles a stack (the services of one Compose project) from its files: the Compose file, its
+//! override file, and the files that `include` and `extends` refer to.
 
 use super::budget::{ENTRIES_MAX, SizeBudget};
 use super::env_file::EnvFiles;
@@ -13,10 +13,16 @@ use std::io::ErrorKind;
 use std::path::{Component, Path, PathBuf};
 use std::rc::Rc;
 
-/// The files that `docker compose` finds by itself, and the override files of which it merges the first one into them.
-pub const DEFAULTS: [&str; 4] = ["compose.yaml", "compose.yml", "docker-compose.yml", "docker-compose.yaml"];
-const OVERRIDES: [&str; 4] =
-    ["compose.override.yml", "compose.override.yaml", "docker-compose.override.yml", "docker-compose.override.yaml"];
+/// The files that `docker compose` finds by itself, and the override files of which it merges the
+/// first one into them.
+pub const DEFAULTS: [&str; 4] =
+    ["compose.yaml", "compose.yml", "docker-compose.yml", "docker-compose.yaml"];
+const OVERRIDES: [&str; 4] = [
+    "compose.override.yml",
+    "compose.override.yaml",
+    "docker-compose.override.yml",
+    "docker-compose.override.yaml",
+];
 /// The variable that names a stack. Compose also sets it, and files use it to build names.
 pub const PROJECT_NAME: &str = "COMPOSE_PROJECT_NAME";
 /// The maximum length of a chain of `include` or `extends`.
@@ -29,7 +35,8 @@ pub struct Loader<'a> {
 /// The services of each file that `extends` has named.
 type Bases = BTreeMap<PathBuf, Rc<Map>>;
 
-/// Whether `docker compose` finds a file with this name by itself. If so, the stack is named after the folder that contains the file.
+/// Whether `docker compose` finds a file with this name by itself. If so, the stack is named after
+/// the folder that contains the file.
 pub fn is_default(path: &Path) -> bool {
     path.file_name().is_some_and(|name| DEFAULTS.iter().any(|default| name == *default))
 }
@@ -48,9 +55,17 @@ pub fn plain_path(path: &Path) -> PathBuf {
 }
 
 /// The last `name` in the documents, with its variables replaced.
-pub fn name_in(documents: &[Node], variables: &Variables, budget: &SizeBudget) -> Result<Option<String>, String> {
-    let mut names = documents.iter().filter_map(|document| if let Value::Map(top) = &document.value { top.get("name") } else { None });
-    let Some(mut name) = names.next_back().filter(|name| !name.is_null()).cloned() else { return Ok(None) };
+pub fn name_in(
+    documents: &[Node],
+    variables: &Variables,
+    budget: &SizeBudget,
+) -> Result<Option<String>, String> {
+    let mut names = documents.iter().filter_map(|document| {
+        if let Value::Map(top) = &document.value { top.get("name") } else { None }
+    });
+    let Some(mut name) = names.next_back().filter(|name| !name.is_null()).cloned() else {
+        return Ok(None);
+    };
     variables.fill(&mut name, budget, &Warnings::default())?;
     Ok(Some(name.string()?).filter(|name| !name.is_empty()))
 }
@@ -61,29 +76,51 @@ impl Loader<'_> {
         let folder = path.parent().unwrap_or(path);
         let Files { notes, .. } = self.files;
         if let Some(list) = variables.get("COMPOSE_FILE").filter(|list| !list.is_empty()) {
-            let separator = variables.get("COMPOSE_PATH_SEPARATOR").filter(|separator| !separator.is_empty()).unwrap_or(":");
-            let paths: Vec<PathBuf> = list.split(separator).take(ENTRIES_MAX).map(|listed| plain_path(&folder.join(listed))).collect();
+            let separator = variables
+                .get("COMPOSE_PATH_SEPARATOR")
+                .filter(|separator| !separator.is_empty())
+                .unwrap_or(":");
+            let paths: Vec<PathBuf> = list
+                .split(separator)
+                .take(ENTRIES_MAX)
+                .map(|listed| plain_path(&folder.join(listed)))
+                .collect();
             if paths.iter().any(|listed| listed == path) {
                 return paths;
             }
             if is_default(path) {
-                notes.warn(&self.files.name_of(path), "COMPOSE_FILE has no effect, because it does not list this file");
+                notes.warn(
+                    &self.files.name_of(path),
+                    "COMPOSE_FILE has no effect, because it does not list this file",
+                );
             }
         }
         let mut overrides = self.overrides(path).into_iter();
         let paths = [path.to_owned()].into_iter().chain(overrides.next()).collect();
-        overrides
-            .for_each(|other| notes.warn(&self.files.name_of(&other), "this file has no effect: Compose reads only one override file"));
+        overrides.for_each(|other| {
+            notes.warn(
+                &self.files.name_of(&other),
+                "this file has no effect: Compose reads only one override file",
+            )
+        });
         paths
     }
 
     /// The override files beside this file.
     pub fn overrides(&self, path: &Path) -> Vec<PathBuf> {
-        let is_there = |path: &PathBuf| !(self.files.read)(path).is_err_and(|error| error.kind() == ErrorKind::NotFound);
-        OVERRIDES.iter().filter(|_| is_default(path)).map(|name| path.with_file_name(name)).filter(is_there).collect()
+        let is_there = |path: &PathBuf| {
+            !(self.files.read)(path).is_err_and(|error| error.kind() == ErrorKind::NotFound)
+        };
+        OVERRIDES
+            .iter()
+            .filter(|_| is_default(path))
+            .map(|name| path.with_file_name(name))
+            .filter(is_there)
+            .collect()
     }
 
-    /// The documents of these files, with their variables still in them. Their relative paths begin at `folder`.
+    /// The documents of these files, with their variables still in them. Their relative paths begin
+    /// at `folder`.
     ///
     /// # Errors
     /// A file is missing or invalid. The message names the file and line.
@@ -91,14 +128,15 @@ impl Loader<'_> {
         let mut documents = Vec::new();
         for path in paths {
             let file = Rc::new(File { name: self.files.name_of(path), folder: folder.to_owned() });
-            let text = self.files.text(path).map_err(|e| format!("cannot read {}: {e}", file.name))?;
+            let text =
+                self.files.text(path).map_err(|e| format!("cannot read {}: {e}", file.name))?;
             documents.extend(parse(&text, &file, self.files.budget)?);
         }
         Ok(documents)
     }
 
-    /// Returns the merged content of the documents and their included files. Each service inherits the fields of the services that it
-    /// extends.
+    /// Returns the merged content of the documents and their included files. Each service inherits
+    /// the fields of the services that it extends.
     ///
     /// # Errors
     /// A file is missing or invalid. The message names the file and line.
@@ -108,20 +146,32 @@ impl Loader<'_> {
         Ok(top)
     }
 
-    /// Returns `variables` plus the variables of these files, or else of `.env` in `folder`. A variable that is known already keeps its
-    /// value. Otherwise the last file counts.
+    /// Returns `variables` plus the variables of these files, or else of `.env` in `folder`. A
+    /// variable that is known already keeps its value. Otherwise the last file counts.
     ///
     /// # Errors
     /// A file cannot be read, or one of its lines is invalid.
-    pub fn with_env(&self, variables: &Variables, paths: &[PathBuf], folder: &Path) -> Result<Variables, String> {
+    pub fn with_env(
+        &self,
+        variables: &Variables,
+        paths: &[PathBuf],
+        folder: &Path,
+    ) -> Result<Variables, String> {
         let known = |name: &str| variables.get(name).map(str::to_owned);
         let mut env = EnvFiles::new(&known, self.files.budget);
         let default = [folder.join(".env")];
         for path in if paths.is_empty() { &default } else { paths } {
             let text = match self.files.text(path) {
                 // A folder `.env` is usually Python's.
-                Err(e) if paths.is_empty() && matches!(e.kind(), ErrorKind::NotFound | ErrorKind::IsADirectory) => continue,
-                text => text.map_err(|e| format!("cannot read {}: {e}", self.files.name_of(path)))?,
+                Err(e)
+                    if paths.is_empty()
+                        && matches!(e.kind(), ErrorKind::NotFound | ErrorKind::IsADirectory) =>
+                {
+                    continue;
+                }
+                text => {
+                    text.map_err(|e| format!("cannot read {}: {e}", self.files.name_of(path)))?
+                }
             };
             env.read(&text, false).map_err(|why| format!("{}:{why}", self.files.name_of(path)))?;
         }
@@ -136,7 +186,11 @@ impl Loader<'_> {
             match document.value {
                 Value::Map(map) => merge::files(&mut top, map),
                 Value::Null => {}
-                _ => return Err(document.place.error("a Compose file begins with names like `services:`")),
+                _ => {
+                    return Err(document
+                        .place
+                        .error("a Compose file begins with names like `services:`"));
+                }
             }
         }
         Ok(top)
@@ -145,13 +199,16 @@ impl Loader<'_> {
     fn complete(&self, mut top: Map, variables: &Variables, depth: usize) -> Result<Map, String> {
         for item in top.take("include").map_or(Ok(Vec::new()), |entry| items(entry.value))? {
             if depth > DEPTH_MAX {
-                return Err(item.place.error(format!("`include` is nested more than {DEPTH_MAX} levels deep")));
+                return Err(item
+                    .place
+                    .error(format!("`include` is nested more than {DEPTH_MAX} levels deep")));
             }
             for section in self.included(&item, variables, depth)?.0 {
                 self.add_section(&mut top, section).map_err(|why| item.place.error(why))?;
             }
         }
-        let Some(Entry { value: Node { value: Value::Map(services), .. }, .. }) = top.0.iter_mut().find(|entry| entry.name == "services")
+        let Some(Entry { value: Node { value: Value::Map(services), .. }, .. }) =
+            top.0.iter_mut().find(|entry| entry.name == "services")
         else {
             return Ok(top);
         };
@@ -159,7 +216,8 @@ impl Loader<'_> {
         let mut bases = Bases::new();
         for (at, service) in services.0.iter().enumerate() {
             if matches!(&service.value.value, Value::Map(own) if own.get("extends").is_some()) {
-                extended.push((at, self.extended(&service.value, services, variables, &mut bases, 0)?));
+                extended
+                    .push((at, self.extended(&service.value, services, variables, &mut bases, 0)?));
             }
         }
         for (at, fields) in extended {
@@ -173,31 +231,43 @@ impl Loader<'_> {
         let (paths, folder, env) = match &item.value {
             Value::Text(path) => (vec![path.text.clone()], None, Vec::new()),
             Value::Map(map) => {
-                let texts = |name: &str| map.get(name).map_or(Ok(Vec::new()), |node| texts(node.clone()));
+                let texts =
+                    |name: &str| map.get(name).map_or(Ok(Vec::new()), |node| texts(node.clone()));
                 (texts("path")?, texts("project_directory")?.pop(), texts("env_file")?)
             }
             _ => return Err(place.error("`include` needs the path of a Compose file")),
         };
         let beside = |path: &str| plain_path(&place.file.folder.join(path));
-        let Some(first) = paths.first().map(|path| beside(path)) else { return Err(place.error("`include` needs a `path`")) };
-        let folder = folder.map_or_else(|| first.parent().unwrap_or(&first).to_owned(), |folder| beside(&folder));
-        let [paths, env] = [paths, env].map(|paths| paths.iter().map(|path| beside(path)).collect::<Vec<_>>());
+        let Some(first) = paths.first().map(|path| beside(path)) else {
+            return Err(place.error("`include` needs a `path`"));
+        };
+        let folder = folder
+            .map_or_else(|| first.parent().unwrap_or(&first).to_owned(), |folder| beside(&folder));
+        let [paths, env] =
+            [paths, env].map(|paths| paths.iter().map(|path| beside(path)).collect::<Vec<_>>());
         let known = self.with_env(variables, &env, &folder).map_err(|why| place.error(why))?;
-        let top = self.documents(&paths, &folder).and_then(|documents| self.merged(documents, &known));
+        let top =
+            self.documents(&paths, &folder).and_then(|documents| self.merged(documents, &known));
         let mut top = top.map_err(|why| place.error(why))?;
         top.take("name");
         top.take("version");
         self.complete(top, &known, depth + 1)
     }
 
-    /// Adds a section of an included file. What the stack has already is merged into it, like an override file.
+    /// Adds a section of an included file. What the stack has already is merged into it, like an
+    /// override file.
     fn add_section(&self, top: &mut Map, section: Entry) -> Result<(), String> {
         self.files.budget.spend(top.0.len())?;
-        let Some(own) = top.0.iter_mut().find(|entry| entry.name == section.name && !entry.value.is_null()) else {
+        let Some(own) =
+            top.0.iter_mut().find(|entry| entry.name == section.name && !entry.value.is_null())
+        else {
             top.put(section);
             return Ok(());
         };
-        let (Value::Map(own), Value::Map(more)) = (&mut own.value.value, section.value.value) else { return Ok(()) };
+        let (Value::Map(own), Value::Map(more)) = (&mut own.value.value, section.value.value)
+        else {
+            return Ok(());
+        };
         for item in more.0 {
             self.files.budget.spend(own.0.len())?;
             let Some(at) = own.0.iter().position(|known| known.name == item.name) else {
@@ -213,13 +283,24 @@ impl Loader<'_> {
     }
 
     /// The fields of a service, together with those of the service that it extends.
-    fn extended(&self, service: &Node, all: &Map, variables: &Variables, bases: &mut Bases, depth: usize) -> Result<Map, String> {
+    fn extended(
+        &self,
+        service: &Node,
+        all: &Map,
+        variables: &Variables,
+        bases: &mut Bases,
+        depth: usize,
+    ) -> Result<Map, String> {
         service.spend(self.files.budget)?;
         let Value::Map(mut service) = service.value.clone() else { return Ok(Map::default()) };
-        let Some(Entry { value: extends, .. }) = service.take("extends") else { return Ok(service) };
+        let Some(Entry { value: extends, .. }) = service.take("extends") else {
+            return Ok(service);
+        };
         let place = &extends.place;
         if depth > DEPTH_MAX {
-            return Err(place.error(format!("`extends` is nested more than {DEPTH_MAX} levels deep")));
+            return Err(
+                place.error(format!("`extends` is nested more than {DEPTH_MAX} levels deep"))
+            );
         }
         let text = |map: &Map, name: &str| match map.get(name).map(|node| &node.value) {
             Some(Value::Text(text)) => Some(text.text.clone()),
@@ -227,23 +308,38 @@ impl Loader<'_> {
         };
         let (name, file) = match &extends.value {
             Value::Text(name) => (name.text.clone(), None),
-            Value::Map(map) => (text(map, "service").ok_or_else(|| place.error("`extends` needs a `service`"))?, text(map, "file")),
+            Value::Map(map) => (
+                text(map, "service").ok_or_else(|| place.error("`extends` needs a `service`"))?,
+                text(map, "file"),
+            ),
             _ => return Err(place.error("`extends` needs the name of a service")),
         };
-        let others = file.map(|file| self.services_of(plain_path(&place.file.folder.join(file)), variables, bases));
+        let others = file.map(|file| {
+            self.services_of(plain_path(&place.file.folder.join(file)), variables, bases)
+        });
         let others = others.transpose().map_err(|why| place.error(why))?;
         let others = others.as_deref().unwrap_or(all);
-        let base = others.get(&name).ok_or_else(|| place.error(format!("`extends` names the service `{name}`, which does not exist")))?;
+        let base = others.get(&name).ok_or_else(|| {
+            place.error(format!("`extends` names the service `{name}`, which does not exist"))
+        })?;
         let mut base = self.extended(base, others, variables, bases, depth + 1)?;
         merge::services(&mut base, service);
         Ok(base)
     }
 
-    fn services_of(&self, path: PathBuf, variables: &Variables, bases: &mut Bases) -> Result<Rc<Map>, String> {
+    fn services_of(
+        &self,
+        path: PathBuf,
+        variables: &Variables,
+        bases: &mut Bases,
+    ) -> Result<Rc<Map>, String> {
         if let Some(services) = bases.get(&path) {
             return Ok(services.clone());
         }
-        let mut top = self.merged(self.documents(std::slice::from_ref(&path), path.parent().unwrap_or(&path))?, variables)?;
+        let mut top = self.merged(
+            self.documents(std::slice::from_ref(&path), path.parent().unwrap_or(&path))?,
+            variables,
+        )?;
         let services = match top.take("services").map(|services| services.value.value) {
             Some(Value::Map(services)) => services,
             _ => Map::default(),
@@ -264,7 +360,9 @@ fn items(node: Node) -> Result<Vec<Node>, String> {
 fn texts(node: Node) -> Result<Vec<String>, String> {
     match node.value {
         Value::Text(text) => Ok(vec![text.text]),
-        Value::List(items) => Ok(items.into_iter().map(texts).collect::<Result<Vec<_>, _>>()?.concat()),
+        Value::List(items) => {
+            Ok(items.into_iter().map(texts).collect::<Result<Vec<_>, _>>()?.concat())
+        }
         _ => Err(node.place.error("this must be a path or a list of paths")),
     }
 }

@@ -1,9 +1,10 @@
-//! Merges one part of a Compose file into another: an override file into the main file, or a service into the base service that it
-//! `extends`.
+//! Merges one part of a Compose file into another: an override file into the main file, or a
+//! service into the base service that it `extends`.
 //!
-//! Maps are merged by key, and lists are concatenated. One part may have the short form of a field and the other the long form, so the
-//! short form is first converted to the long form. If two list entries mount something at the same path in the container, the later entry
-//! replaces the earlier one.
+//! Maps are merged by key, and lists are concatenated. One part may have the short form of a field
+//! and the other the long form, so the short form is first converted to the long form. If two list
+//! entries mount something at the same path in the container, the later entry replaces the earlier
+//! one.
 
 use super::yaml::{Entry, FilePosition, Map, Node, Tag, Value};
 use std::collections::BTreeMap;
@@ -23,7 +24,9 @@ pub fn files(base: &mut Map, over: Map) {
                 items.0.into_iter().for_each(|item| field(known, item, MapKind::Section))
             }
             (Some(_), Value::Null) if is_section => {}
-            (Some(Value::List(known)), Value::List(more)) if entry.name == "include" => known.extend(more),
+            (Some(Value::List(known)), Value::List(more)) if entry.name == "include" => {
+                known.extend(more)
+            }
             (_, value) => base.put(Entry { value: Node { value, ..entry.value }, ..entry }),
         }
     }
@@ -69,13 +72,18 @@ fn field(base: &mut Map, new: Entry, within: MapKind) {
         Some(Tag::Override) => return base.put(new),
         None => {}
     }
-    let Some(known) = base.0.iter_mut().find(|known| known.name == new.name) else { return base.0.push(new) };
+    let Some(known) = base.0.iter_mut().find(|known| known.name == new.name) else {
+        return base.0.push(new);
+    };
     let name = if within == MapKind::Fields { new.name.as_str() } else { "" };
     let is_replaced = ["command", "entrypoint", "test"].contains(&name);
     if new.value.is_null() && !is_replaced && within != MapKind::Pairs {
         return;
     }
-    let before = Node { value: std::mem::replace(&mut known.value.value, Value::Null), ..known.value.clone() };
+    let before = Node {
+        value: std::mem::replace(&mut known.value.value, Value::Null),
+        ..known.value.clone()
+    };
     let before = long_form(name, before);
     let after = long_form(name, new.value);
     known.value = match (before.value, after.value) {
@@ -84,17 +92,23 @@ fn field(base: &mut Map, new: Entry, within: MapKind) {
             more.0.into_iter().for_each(|entry| field(&mut fields, entry, within));
             Node { value: Value::Map(fields), ..before }
         }
-        (Value::List(items), Value::List(more)) if !is_replaced => Node { value: Value::List(joined(name, items, more)), ..before },
+        (Value::List(items), Value::List(more)) if !is_replaced => {
+            Node { value: Value::List(joined(name, items, more)), ..before }
+        }
         (_, value) => Node { value, place: after.place, tag: None },
     };
 }
 
-/// Joins two lists. If two entries have the same text or the same path in the container, keeps only the later one.
+/// Joins two lists. If two entries have the same text or the same path in the container, keeps only
+/// the later one.
 fn joined(name: &str, before: Vec<Node>, more: Vec<Node>) -> Vec<Node> {
     let mut all = Vec::new();
     let mut places = BTreeMap::new();
     for node in before.into_iter().chain(more) {
-        match target_of(name, &node).map(|target| *places.entry(target).or_insert(all.len())).and_then(|at| all.get_mut(at)) {
+        match target_of(name, &node)
+            .map(|target| *places.entry(target).or_insert(all.len()))
+            .and_then(|at| all.get_mut(at))
+        {
             Some(known) => *known = node,
             None => all.push(node),
         }
@@ -112,10 +126,12 @@ fn target_of(name: &str, node: &Node) -> Option<String> {
                 _ => Some(text.text.clone()),
             }
         }
-        Value::Map(map) if ["volumes", "secrets", "configs"].contains(&name) => match &map.get("target").or(map.get("source"))?.value {
-            Value::Text(target) => Some(target.text.clone()),
-            _ => None,
-        },
+        Value::Map(map) if ["volumes", "secrets", "configs"].contains(&name) => {
+            match &map.get("target").or(map.get("source"))?.value {
+                Value::Text(target) => Some(target.text.clone()),
+                _ => None,
+            }
+        }
         _ => None,
     }
 }
@@ -133,7 +149,10 @@ fn long_form(name: &str, node: Node) -> Node {
             let mut map = Map::default();
             for item in items {
                 let Value::Text(text) = item.value else { continue };
-                let separator = text.text.find('=').or_else(|| text.text.find(':').filter(|_| name == "extra_hosts"));
+                let separator = text
+                    .text
+                    .find('=')
+                    .or_else(|| text.text.find(':').filter(|_| name == "extra_hosts"));
                 let (name, value) = match separator {
                     Some(at) => (text.text[..at].to_owned(), Value::Text(text.after(at + 1))),
                     None => (text.text, Value::Null),
@@ -149,10 +168,13 @@ fn long_form(name: &str, node: Node) -> Node {
             });
             Value::Map(Map(names.collect()))
         }
-        ("build", Value::Text(text)) => Value::Map(Map(vec![entry("context", Value::Text(text), place.clone())])),
-        ("env_file" | "tmpfs" | "dns" | "dns_search" | "dns_opt" | "label_file", Value::Text(text)) => {
-            Value::List(vec![Node { place: place.clone(), value: Value::Text(text), tag: None }])
+        ("build", Value::Text(text)) => {
+            Value::Map(Map(vec![entry("context", Value::Text(text), place.clone())]))
         }
+        (
+            "env_file" | "tmpfs" | "dns" | "dns_search" | "dns_opt" | "label_file",
+            Value::Text(text),
+        ) => Value::List(vec![Node { place: place.clone(), value: Value::Text(text), tag: None }]),
         (_, value) => value,
     };
     Node { place, value, tag }

@@ -1,7 +1,9 @@
-//! Turns a Compose file into declarations of services. Users do not have to adapt the file to Disco.
+//! Turns a Compose file into declarations of services. Users do not have to adapt the file to
+//! Disco.
 //!
-//! `disco` reads the file; nodes get only the result. The services of one Compose file are called a stack. A stack `blog` with the service
-//! `db` declares the service `blog-db`. The other services of the stack reach it under the name `db`.
+//! `disco` reads the file; nodes get only the result. The services of one Compose file are called a
+//! stack. A stack `blog` with the service `db` declares the service `blog-db`. The other services
+//! of the stack reach it under the name `db`.
 
 mod budget;
 mod compat;
@@ -58,7 +60,8 @@ pub struct Stack {
     pub name: String,
     /// The path inside the project folder.
     pub file: String,
-    /// Each service's name in the project, and its declaration in the form that `cluster.service` expects.
+    /// Each service's name in the project, and its declaration in the form that `cluster.service`
+    /// expects.
     pub services: Vec<(String, Options<String, Json>)>,
     /// The names in the project of the services whose profiles are not active.
     pub inactive: Vec<String>,
@@ -78,45 +81,68 @@ pub struct Stack {
     pub exposed: BTreeMap<String, u16>,
     /// The services whose labels lead to the port of their image.
     pub at_port_of_image: BTreeSet<String>,
-    /// The volumes of the section `volumes` that no other stack can mean: those without `external` and `name`.
+    /// The volumes of the section `volumes` that no other stack can mean: those without `external`
+    /// and `name`.
     pub private_volumes: Vec<String>,
-    /// Maps the name of each secret to its value. The declarations contain only the names of the secrets.
+    /// Maps the name of each secret to its value. The declarations contain only the names of the
+    /// secrets.
     pub secrets: BTreeMap<String, Vec<u8>>,
-    /// The private values that builds need, by the names that `{ env: NAME }` has in the declarations. They stay on this machine.
+    /// The private values that builds need, by the names that `{ env: NAME }` has in the
+    /// declarations. They stay on this machine.
     pub build_values: BTreeMap<String, String>,
     /// The file and line of each mount of a path in the project folder, by that path.
     pub mounts: BTreeMap<String, String>,
     /// Warnings about the parts of the file that have no effect in Disco.
     pub warnings: Vec<String>,
-    /// The protections that services ask for and Disco cannot give: the name of the service, and a message.
+    /// The protections that services ask for and Disco cannot give: the name of the service, and a
+    /// message.
     pub unprotected: Vec<(String, String)>,
     /// The names of the variables whose values came from the environment of `disco`.
     pub shell_variables: BTreeSet<String>,
-    /// The files outside of the project folder that were read, with all links followed. The caller of `read` fills this in.
+    /// The files outside of the project folder that were read, with all links followed. The caller
+    /// of `read` fills this in.
     pub outside_files: BTreeSet<PathBuf>,
 }
 
 impl Stack {
     /// The volumes that belong to this stack alone: their names begin with the name of the stack.
     pub fn own_volumes(&self) -> impl Iterator<Item = &str> {
-        let mounts = self.services.iter().filter_map(|(_, options)| options.get("volumes")?.as_array()).flatten();
+        let mounts = self
+            .services
+            .iter()
+            .filter_map(|(_, options)| options.get("volumes")?.as_array())
+            .flatten();
         let sources = mounts.filter_map(|mount| mount.as_str()?.split(':').next());
-        sources.filter(|source| source.strip_prefix(&*self.name).is_some_and(|rest| rest.starts_with('-')))
+        sources.filter(|source| {
+            source.strip_prefix(&*self.name).is_some_and(|rest| rest.starts_with('-'))
+        })
     }
 }
 
 fn private_volumes(top: &Map, stack: &str) -> Vec<String> {
-    let Some(Value::Map(volumes)) = top.get("volumes").map(|node| &node.value) else { return Vec::new() };
-    let is_shared =
-        |entry: &Entry| matches!(&entry.value.value, Value::Map(fields) if fields.get("external").or(fields.get("name")).is_some());
-    volumes.0.iter().filter(|entry| !is_shared(entry)).map(|entry| full_name(stack, &entry.name)).collect()
+    let Some(Value::Map(volumes)) = top.get("volumes").map(|node| &node.value) else {
+        return Vec::new();
+    };
+    let is_shared = |entry: &Entry| matches!(&entry.value.value, Value::Map(fields) if fields.get("external").or(fields.get("name")).is_some());
+    volumes
+        .0
+        .iter()
+        .filter(|entry| !is_shared(entry))
+        .map(|entry| full_name(stack, &entry.name))
+        .collect()
 }
 
 /// Splits a command line as Compose does.
 pub fn words(line: &str) -> Vec<String> {
-    let place = yaml::FilePosition { file: yaml::File { name: String::new(), folder: PathBuf::new() }.into(), line: 1 };
+    let place = yaml::FilePosition {
+        file: yaml::File { name: String::new(), folder: PathBuf::new() }.into(),
+        line: 1,
+    };
     let words = Node { place, value: Value::Text(yaml::Text::new(line)), tag: None }.words();
-    words.map_or_else(|_| vec![line.to_owned()], |(words, _)| words.into_iter().map(|word| word.text).collect())
+    words.map_or_else(
+        |_| vec![line.to_owned()],
+        |(words, _)| words.into_iter().map(|word| word.text).collect(),
+    )
 }
 
 /// Whether a module with this name is a Compose file.
@@ -124,11 +150,13 @@ pub fn is_compose(name: &str) -> bool {
     [".yaml", ".yml"].iter().any(|end| name.ends_with(end))
 }
 
-/// Reads the stack of a file. `project`: the absolute path of the project folder, to which `file` is relative. `environment`: the
-/// environment variables of the `disco` process. `read` reads a file.
+/// Reads the stack of a file. `project`: the absolute path of the project folder, to which `file`
+/// is relative. `environment`: the environment variables of the `disco` process. `read` reads a
+/// file.
 ///
 /// # Errors
-/// The file is invalid, or needs a feature that Disco does not have. The message names the file and line.
+/// The file is invalid, or needs a feature that Disco does not have. The message names the file and
+/// line.
 pub fn read(
     project: &Path,
     file: &str,
@@ -153,14 +181,21 @@ pub fn read(
         _ => return Err(format!("{file}: it has no `services`")),
     };
     if let Some(entry) = services.0.get(SERVICES_MAX) {
-        return Err(entry.place.error(format!("the stack has {} services, but a cluster has at most {SERVICES_MAX}", services.0.len())));
+        return Err(entry.place.error(format!(
+            "the stack has {} services, but a cluster has at most {SERVICES_MAX}",
+            services.0.len()
+        )));
     }
-    let (started, inactive) = overrides::split_by_profiles(services, &name, &reading.adjustments, &variables, &notes)?;
-    let document = config::document(&top, &name, |service| started.iter().any(|entry| entry.name == service));
+    let (started, inactive) =
+        overrides::split_by_profiles(services, &name, &reading.adjustments, &variables, &notes)?;
+    let document =
+        config::document(&top, &name, |service| started.iter().any(|entry| entry.name == service));
     let (started, left_out) = side_services::split(&started, &budget, &notes)?;
     let secrets = Secrets::new(&name);
-    let traefik = Traefik::of(&started, &left_out, reading, &secrets, &|service| full_name(&name, service));
-    let [active, left_out] = [&started, &left_out].map(|entries| entries.iter().map(|entry| entry.name.clone()).collect());
+    let traefik =
+        Traefik::of(&started, &left_out, reading, &secrets, &|service| full_name(&name, service));
+    let [active, left_out] = [&started, &left_out]
+        .map(|entries| entries.iter().map(|entry| entry.name.clone()).collect());
     let shared = StackContext {
         project,
         stack: &name,
@@ -177,17 +212,31 @@ pub fn read(
     };
     let declared = declare(&shared, &started)?;
     let full = |service: &Service| full_name(&name, service.name);
-    let unprotected = declared.iter().flat_map(|service| service.unprotected.iter().map(|why| (full(service), why.clone()))).collect();
+    let unprotected = declared
+        .iter()
+        .flat_map(|service| service.unprotected.iter().map(|why| (full(service), why.clone())))
+        .collect();
     let build_values = declared.iter().flat_map(|service| service.build_values.clone()).collect();
     let mounts = declared.iter().flat_map(|service| service.mounts.clone()).collect();
-    let exposed = declared.iter().filter_map(|service| Some((full(service), service.exposed()?))).collect();
-    let at_port_of_image = declared.iter().filter(|service| service.at_port_of_image).map(full).collect();
-    let shared_networks = declared.iter().flat_map(|service| service.shared_networks.clone()).collect();
-    let shared_volumes = declared.iter().flat_map(|service| service.shared_volumes.clone()).collect();
+    let exposed =
+        declared.iter().filter_map(|service| Some((full(service), service.exposed()?))).collect();
+    let at_port_of_image =
+        declared.iter().filter(|service| service.at_port_of_image).map(full).collect();
+    let shared_networks =
+        declared.iter().flat_map(|service| service.shared_networks.clone()).collect();
+    let shared_volumes =
+        declared.iter().flat_map(|service| service.shared_volumes.clone()).collect();
     let watched = declared.iter().flat_map(|service| service.watched.clone()).collect();
-    let descriptions = services.0.iter().map(|entry| (full_name(&name, &entry.name), service::description(&name, entry))).collect();
+    let descriptions = services
+        .0
+        .iter()
+        .map(|entry| (full_name(&name, &entry.name), service::description(&name, entry)))
+        .collect();
     let restart_of = |entry: &&Entry| entry.value.field("restart")?.string().ok();
-    let restarts = started.iter().filter_map(restart_of).any(|restart| ["always", "unless-stopped"].contains(&&*restart));
+    let restarts = started
+        .iter()
+        .filter_map(restart_of)
+        .any(|restart| ["always", "unless-stopped"].contains(&&*restart));
     let runs_traefik = started.iter().any(|entry| side_services::is_traefik(entry));
     let profiles = services.0.iter().flat_map(overrides::profiles_of).flatten().collect();
     let inactive = inactive.iter().map(|entry| full_name(&name, &entry.name)).collect();
@@ -226,7 +275,8 @@ pub fn read(
     Ok(stack)
 }
 
-/// The name that the files or their variables give to the stack. The arguments are those of [`read`].
+/// The name that the files or their variables give to the stack. The arguments are those of
+/// [`read`].
 pub fn wanted_name(
     project: &Path,
     file: &str,
@@ -234,7 +284,8 @@ pub fn wanted_name(
     environment: BTreeMap<String, String>,
     read: ReadFile,
 ) -> Result<Option<String>, String> {
-    let files = Files { project, read, budget: &SizeBudget::default(), notes: &Warnings::default() };
+    let files =
+        Files { project, read, budget: &SizeBudget::default(), notes: &Warnings::default() };
     open(&Loader { files: &files }, file, reading, environment).map(|(_, names, _)| names.wanted)
 }
 
@@ -247,9 +298,14 @@ fn open(
 ) -> Result<(Vec<Node>, Names, Variables), String> {
     let project = loader.files.project;
     let path = project.join(file);
-    let in_project = |paths: &[String]| paths.iter().map(|path| plain_path(&project.join(path))).collect::<Vec<_>>();
-    let variables =
-        loader.with_env(&Variables::of_shell(environment), &in_project(&reading.env_files), path.parent().unwrap_or(project))?;
+    let in_project = |paths: &[String]| {
+        paths.iter().map(|path| plain_path(&project.join(path))).collect::<Vec<_>>()
+    };
+    let variables = loader.with_env(
+        &Variables::of_shell(environment),
+        &in_project(&reading.env_files),
+        path.parent().unwrap_or(project),
+    )?;
     let paths = match &reading.merge {
         Some(more) => [vec![path.clone()], in_project(more)].concat(),
         None => loader.paths(&path, &variables),
@@ -262,30 +318,54 @@ fn open(
     Ok((documents, names, variables))
 }
 
-fn declare<'a>(shared: &'a StackContext<'a>, entries: &[&'a Entry]) -> Result<Vec<Service<'a>>, String> {
+fn declare<'a>(
+    shared: &'a StackContext<'a>,
+    entries: &[&'a Entry],
+) -> Result<Vec<Service<'a>>, String> {
     let full = |service: &str| full_name(shared.stack, service);
     let mut taken = BTreeMap::new();
     for entry in entries {
         let name = full(&entry.name);
         // The name is repeated in warnings and links.
         if entry.name.len() > 4 * NAME_BYTES_MAX {
-            return Err(entry.place.error(format!("the name of a service may have at most {} bytes", 4 * NAME_BYTES_MAX)));
+            return Err(entry.place.error(format!(
+                "the name of a service may have at most {} bytes",
+                4 * NAME_BYTES_MAX
+            )));
         }
         // Some fields look at all other services.
-        shared.files.budget.spend(entries.len() * VALUE_BYTES).map_err(|why| entry.place.error(why))?;
+        shared
+            .files
+            .budget
+            .spend(entries.len() * VALUE_BYTES)
+            .map_err(|why| entry.place.error(why))?;
         if let Some(other) = taken.insert(name.clone(), &entry.name) {
-            return Err(entry.place.error(format!("`{other}` and `{}` would both be called `{name}`: rename one", entry.name)));
+            return Err(entry.place.error(format!(
+                "`{other}` and `{}` would both be called `{name}`: rename one",
+                entry.name
+            )));
         }
     }
-    let declared = entries.iter().map(|entry| service::declare(shared, entry)).collect::<Result<Vec<Service>, _>>()?;
+    let declared = entries
+        .iter()
+        .map(|entry| service::declare(shared, entry))
+        .collect::<Result<Vec<Service>, _>>()?;
     service::check_order(&declared)?;
     Ok(declared)
 }
 
 fn check_sections(top: &Map, file: &str) -> Result<(), String> {
     let known = ["version", "name", "services", "networks", "volumes", "secrets", "configs"];
-    if let Some(entry) = top.0.iter().find(|entry| !known.contains(&entry.name.as_str()) && !entry.name.starts_with("x-")) {
-        let why = if entry.name == "models" { "there are no language models" } else { "a Compose file has no such field" };
+    if let Some(entry) = top
+        .0
+        .iter()
+        .find(|entry| !known.contains(&entry.name.as_str()) && !entry.name.starts_with("x-"))
+    {
+        let why = if entry.name == "models" {
+            "there are no language models"
+        } else {
+            "a Compose file has no such field"
+        };
         return Err(entry.place.error(format!("`{}` is not supported: {why}", entry.name)));
     }
     match top.get("services") {

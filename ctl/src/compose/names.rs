@@ -20,12 +20,24 @@ pub struct Names {
 }
 
 impl Names {
-    pub fn of(loader: &Loader, path: &Path, documents: &[Node], naming: &Naming, variables: &Variables) -> Result<Names, String> {
-        let fallback = if is_default(path) { path.parent().and_then(Path::file_name) } else { path.file_stem() };
+    pub fn of(
+        loader: &Loader,
+        path: &Path,
+        documents: &[Node],
+        naming: &Naming,
+        variables: &Variables,
+    ) -> Result<Names, String> {
+        let fallback = if is_default(path) {
+            path.parent().and_then(Path::file_name)
+        } else {
+            path.file_stem()
+        };
         let fallback = stack_name(&fallback.unwrap_or_default().to_string_lossy());
         let wanted = match variables.get(PROJECT_NAME).filter(|name| !name.is_empty()) {
             Some(name) => Some(name.to_owned()),
-            None => name_in(documents, &variables.with(PROJECT_NAME, &fallback), loader.files.budget)?,
+            None => {
+                name_in(documents, &variables.with(PROJECT_NAME, &fallback), loader.files.budget)?
+            }
         };
         let wanted = wanted.map(|name| stack_name(&name));
         let both = |name: String| (name.clone(), name);
@@ -41,10 +53,18 @@ impl Names {
     }
 
     /// Call this after the variables have been replaced.
-    pub fn check(&self, file: &str, naming: &Naming, variables: &Variables, notes: &Warnings) -> Result<(), String> {
+    pub fn check(
+        &self,
+        file: &str,
+        naming: &Naming,
+        variables: &Variables,
+        notes: &Warnings,
+    ) -> Result<(), String> {
         let Names { stack, variable, wanted } = self;
         if stack.is_empty() || stack.len() > NAME_BYTES_MAX {
-            return Err(format!("{file}: the stack needs a `name` of 1 to {NAME_BYTES_MAX} letters and digits"));
+            return Err(format!(
+                "{file}: the stack needs a `name` of 1 to {NAME_BYTES_MAX} letters and digits"
+            ));
         }
         let say = format!("end its import in cluster.js with `with {{ name: \"{stack}\" }}`");
         match (wanted.as_ref().filter(|wanted| *wanted != stack), naming) {
@@ -52,12 +72,26 @@ impl Names {
             (Some(wanted), Naming::Earlier) => {
                 notes.warn(
                     &file,
-                    format!("the stack keeps the name `{stack}` and its volumes, though Compose would call it `{wanted}`; {say}"),
+                    format!(
+                        "the stack keeps the name `{stack}` and its volumes, though Compose would \
+                         call it `{wanted}`; {say}"
+                    ),
                 );
             }
-            (Some(wanted), _) => notes.warn(&file, format!("the stack is not called `{wanted}`: its import in cluster.js says `{stack}`")),
+            (Some(wanted), _) => notes.warn(
+                &file,
+                format!(
+                    "the stack is not called `{wanted}`: its import in cluster.js says `{stack}`"
+                ),
+            ),
             (None, _) if variable != stack && variables.has_used_fixed() => {
-                notes.warn(&file, format!("{PROJECT_NAME} stays `{variable}`, because data may be named after it; for `{stack}`, {say}"));
+                notes.warn(
+                    &file,
+                    format!(
+                        "{PROJECT_NAME} stays `{variable}`, because data may be named after it; \
+                         for `{stack}`, {say}"
+                    ),
+                );
             }
             (None, _) => {}
         }

@@ -20,7 +20,8 @@ pub fn profiles_of(service: &Entry) -> Result<Vec<String>, String> {
     service.value.field("profiles").map_or(Ok(Vec::new()), Node::strings)
 }
 
-/// Returns the services to start, and the others. A service starts if it has no profile, or an active one.
+/// Returns the services to start, and the others. A service starts if it has no profile, or an
+/// active one.
 pub fn split_by_profiles<'a>(
     services: &'a Map,
     stack: &str,
@@ -30,9 +31,19 @@ pub fn split_by_profiles<'a>(
 ) -> Result<(Vec<&'a Entry>, Vec<&'a Entry>), String> {
     let mut active = profiles.clone();
     if active.is_empty() {
-        active.extend(variables.get("COMPOSE_PROFILES").unwrap_or_default().split(',').map(|profile| profile.trim().to_owned()));
+        active.extend(
+            variables
+                .get("COMPOSE_PROFILES")
+                .unwrap_or_default()
+                .split(',')
+                .map(|profile| profile.trim().to_owned()),
+        );
     }
-    for service in services.0.iter().filter(|service| named.iter().any(|typed| is_meant(typed, stack, service))) {
+    for service in services
+        .0
+        .iter()
+        .filter(|service| named.iter().any(|typed| is_meant(typed, stack, service)))
+    {
         active.extend(profiles_of(service)?);
     }
     let mut started = Vec::new();
@@ -44,7 +55,13 @@ pub fn split_by_profiles<'a>(
             continue;
         }
         if named.is_empty() {
-            notes.warn(&service.place, format!("`{}` is left out: start it with COMPOSE_PROFILES={} in .env", service.name, own[0]));
+            notes.warn(
+                &service.place,
+                format!(
+                    "`{}` is left out: start it with COMPOSE_PROFILES={} in .env",
+                    service.name, own[0]
+                ),
+            );
         }
         others.push(service);
     }
@@ -52,14 +69,30 @@ pub fn split_by_profiles<'a>(
 }
 
 /// Call it after the variables are replaced: the shell has done that for flags.
-pub fn override_fields(top: &mut Map, stack: &str, adjustments: &CommandOverrides, budget: &SizeBudget) -> Result<(), String> {
-    let Some(Value::Map(services)) = top.0.iter_mut().find(|entry| entry.name == "services").map(|entry| &mut entry.value.value) else {
+pub fn override_fields(
+    top: &mut Map,
+    stack: &str,
+    adjustments: &CommandOverrides,
+    budget: &SizeBudget,
+) -> Result<(), String> {
+    let Some(Value::Map(services)) =
+        top.0.iter_mut().find(|entry| entry.name == "services").map(|entry| &mut entry.value.value)
+    else {
         return Ok(());
     };
     for (typed, fields) in &adjustments.overrides {
-        let file = Rc::new(File { name: "the command line".into(), folder: std::env::current_dir().unwrap_or_default() });
-        let Some(Value::Map(fields)) = parse(&fields.to_string(), &file, budget)?.pop().map(|document| document.value) else { continue };
-        for service in services.0.iter_mut().filter(|service| typed == "*" || is_meant(typed, stack, service)) {
+        let file = Rc::new(File {
+            name: "the command line".into(),
+            folder: std::env::current_dir().unwrap_or_default(),
+        });
+        let Some(Value::Map(fields)) =
+            parse(&fields.to_string(), &file, budget)?.pop().map(|document| document.value)
+        else {
+            continue;
+        };
+        for service in
+            services.0.iter_mut().filter(|service| typed == "*" || is_meant(typed, stack, service))
+        {
             if let Value::Map(own) = &mut service.value.value
                 && (fields.get("build").is_none() || own.get("build").is_some())
             {
@@ -80,10 +113,14 @@ pub fn warn_of_misplaced_options(top: &Map, notes: &Warnings) {
         }
     }
     fn check(entry: &Entry, notes: &Warnings) {
-        let is_like =
-            entry.name.starts_with("x-") && disco_model::base::spelling::nearest(&entry.name, [OWN.to_owned()].into_iter()).is_some();
+        let is_like = entry.name.starts_with("x-")
+            && disco_model::base::spelling::nearest(&entry.name, [OWN.to_owned()].into_iter())
+                .is_some();
         match &*entry.name {
-            OWN => notes.warn(&entry.place, "`x-disco` has no effect here: it belongs directly into a service, beside `image`"),
+            OWN => notes.warn(
+                &entry.place,
+                "`x-disco` has no effect here: it belongs directly into a service, beside `image`",
+            ),
             name if is_like && name.starts_with("x-dis") => {
                 notes.warn(&entry.place, format!("`{name}` has no effect; did you mean `x-disco`?"))
             }
@@ -92,15 +129,22 @@ pub fn warn_of_misplaced_options(top: &Map, notes: &Warnings) {
             _ => below(&entry.value, notes),
         }
     }
-    let services = top.get("services").and_then(|node| if let Value::Map(all) = &node.value { Some(&all.0) } else { None });
+    let services = top
+        .get("services")
+        .and_then(|node| if let Value::Map(all) = &node.value { Some(&all.0) } else { None });
     let fields = || {
         services
             .into_iter()
             .flatten()
-            .filter_map(|service| if let Value::Map(own) = &service.value.value { Some(&own.0) } else { None })
+            .filter_map(|service| {
+                if let Value::Map(own) = &service.value.value { Some(&own.0) } else { None }
+            })
             .flatten()
     };
     let is_used = fields().any(|field| field.name == OWN);
-    let sections = top.0.iter().filter(|entry| entry.name != "services" && !(entry.name == OWN && is_used));
-    sections.chain(fields().filter(|field| field.name != OWN)).for_each(|entry| check(entry, notes));
+    let sections =
+        top.0.iter().filter(|entry| entry.name != "services" && !(entry.name == OWN && is_used));
+    sections
+        .chain(fields().filter(|field| field.name != OWN))
+        .for_each(|entry| check(entry, notes));
 }

@@ -1,5 +1,7 @@
-//! How a stack is read: what `docker compose` gets as flags. `disco init` and `disco add` write it into cluster.js as attributes of the
-//! import, like `import blog from "./compose.yaml" with { name: "blog" }`, so that each later command reads the same.
+//! How a stack is read: what `docker compose` gets as flags. `disco init` and `disco add` write it
+//! into cluster.js as attributes of the import, like
+//! `import blog from "./compose.yaml" with { name: "blog" }`, so that each later command reads the
+//! same.
 
 use serde_json::Value as Json;
 
@@ -10,7 +12,8 @@ pub const SEPARATOR: char = ':';
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ReadOptions {
     pub name: Naming,
-    /// The files to merge into the imported one. `None`: those of `COMPOSE_FILE`, or else the override file.
+    /// The files to merge into the imported one. `None`: those of `COMPOSE_FILE`, or else the
+    /// override file.
     pub merge: Option<Vec<String>>,
     /// The files with variables. If there is none, `.env` beside the Compose file is read.
     pub env_files: Vec<String>,
@@ -28,9 +31,11 @@ pub struct CommandOverrides {
     pub profiles: Vec<String>,
     /// The services that the command names. Their profiles are active.
     pub named: Vec<String>,
-    /// Fields that are merged into a service, or into all with the name `*`. `build` changes only a service that has it.
+    /// Fields that are merged into a service, or into all with the name `*`. `build` changes only a
+    /// service that has it.
     pub overrides: Vec<(String, Json)>,
-    /// It runs on the machine's node, where, as in Docker, names of networks and volumes hold for all projects.
+    /// It runs on the machine's node, where, as in Docker, names of networks and volumes hold for
+    /// all projects.
     pub is_on_machine: bool,
     /// Another stack of the project runs Traefik.
     pub has_traefik: bool,
@@ -38,7 +43,8 @@ pub struct CommandOverrides {
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum Naming {
-    /// cluster.js does not name the stack. It may have been applied by an earlier release: see `compat.rs`.
+    /// cluster.js does not name the stack. It may have been applied by an earlier release: see
+    /// `compat.rs`.
     #[default]
     Earlier,
     /// The stack is new, and gets the name that Compose would give it.
@@ -54,10 +60,19 @@ impl ReadOptions {
     pub fn of_attributes(attributes: &[(String, String)]) -> Result<ReadOptions, String> {
         let mut reading = ReadOptions::default();
         for (key, value) in attributes {
-            let paths = || value.split(SEPARATOR).filter(|path| !path.is_empty()).map(str::to_owned).collect();
+            let paths = || {
+                value.split(SEPARATOR).filter(|path| !path.is_empty()).map(str::to_owned).collect()
+            };
             match key.as_str() {
-                "name" if !value.is_empty() && stack_name(value) == *value => reading.name = Naming::Given(value.clone()),
-                "name" => return Err(format!("`{value}` cannot be the name of a stack, which has small letters, digits, `-` and `_`")),
+                "name" if !value.is_empty() && stack_name(value) == *value => {
+                    reading.name = Naming::Given(value.clone())
+                }
+                "name" => {
+                    return Err(format!(
+                        "`{value}` cannot be the name of a stack, which has small letters, \
+                         digits, `-` and `_`"
+                    ));
+                }
                 "merge" => reading.merge = Some(paths()),
                 "env_file" => reading.env_files = paths(),
                 "labels" if value == "traefik" => reading.traefik = true,
@@ -66,7 +81,8 @@ impl ReadOptions {
                 "ports" => return Err(format!("`ports` can only be \"localhost\", not `{value}`")),
                 _ => {
                     return Err(format!(
-                        "the import of a Compose file has no attribute `{key}`, only name, merge, env_file, labels, ports"
+                        "the import of a Compose file has no attribute `{key}`, only name, merge, \
+                         env_file, labels, ports"
                     ));
                 }
             }
@@ -84,12 +100,15 @@ impl ReadOptions {
             ("labels", self.traefik.then(|| "traefik".to_owned())),
             ("ports", self.at_localhost.then(|| "localhost".to_owned())),
         ];
-        let attributes = attributes.into_iter().filter_map(|(key, value)| Some(format!("{key}: {}", Json::from(value?))));
+        let attributes = attributes
+            .into_iter()
+            .filter_map(|(key, value)| Some(format!("{key}: {}", Json::from(value?))));
         format!("with {{ {} }}", attributes.collect::<Vec<_>>().join(", "))
     }
 }
 
-/// Applies Compose's rule for project names: keeps letters (converted to lowercase), digits, `-` and `_`. Other characters are left out.
+/// Applies Compose's rule for project names: keeps letters (converted to lowercase), digits, `-`
+/// and `_`. Other characters are left out.
 pub fn stack_name(name: &str) -> String {
     let plain = |c: &char| c.is_ascii_lowercase() || c.is_ascii_digit() || ['-', '_'].contains(c);
     let name: String = name.to_ascii_lowercase().chars().filter(plain).collect();

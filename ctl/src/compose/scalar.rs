@@ -1,5 +1,5 @@
-//! What a value without quotes means to the YAML reader of Compose. It matters where Compose turns the value into text again: with
-//! `PIN: 0123`, a container gets `83`.
+//! What a value without quotes means to the YAML reader of Compose. It matters where Compose turns
+//! the value into text again: with `PIN: 0123`, a container gets `83`.
 
 use serde_json::Value as Json;
 
@@ -14,8 +14,9 @@ pub fn typed(text: &str) -> Option<Json> {
     let text = text.replace('_', "").to_ascii_lowercase();
     let unsigned = text.strip_prefix(['+', '-']).unwrap_or(&text);
     let bases = [("0x", 16), ("0o", 8), ("0b", 2), ("0", 8), ("", 10)];
-    let (digits, base) =
-        bases.into_iter().find_map(|(sign, base)| Some((unsigned.strip_prefix(sign).filter(|rest| !rest.is_empty())?, base)))?;
+    let (digits, base) = bases.into_iter().find_map(|(sign, base)| {
+        Some((unsigned.strip_prefix(sign).filter(|rest| !rest.is_empty())?, base))
+    })?;
     match u64::from_str_radix(digits, base).ok().filter(|_| !digits.starts_with('+')) {
         Some(whole) if !text.starts_with('-') => Some(whole.into()),
         Some(whole @ 1..) if i64::try_from(whole).is_ok() => Some((-whole.cast_signed()).into()),
@@ -27,7 +28,10 @@ pub fn typed(text: &str) -> Option<Json> {
 pub fn printed(value: &Json) -> String {
     let Some(number) = value.as_f64().filter(|_| value.is_f64()) else { return value.to_string() };
     let scientific = format!("{number:e}");
-    match scientific.split_once('e').and_then(|(digits, power)| Some((digits, power.parse::<i32>().ok()?))) {
+    match scientific
+        .split_once('e')
+        .and_then(|(digits, power)| Some((digits, power.parse::<i32>().ok()?)))
+    {
         Some((digits, power)) if !(-4..6).contains(&power) => format!("{digits}e{power:+03}"),
         _ => number.to_string(),
     }
@@ -39,10 +43,16 @@ mod tests {
 
     #[test]
     fn numbers_are_printed_as_compose_prints_them() {
-        let table = "True=true 010=8 08=8 0=0 0x1F=31 0b11=3 -5=-5 -0=-0 +1=1 1_000=1000 1.50=1.5 1.0=1 .5=0.5 1e3=1000 1000000.0=1e+06 \
-            0.00001=1e-05 12345678901234567890123=1.2345678901234568e+22 yes=yes 1:30=1:30 _1=_1 1e400=1e400 1.2.3=1.2.3 -inf=-inf -=-";
+        let table = "True=true 010=8 08=8 0=0 0x1F=31 0b11=3 -5=-5 -0=-0 +1=1 1_000=1000 1.50=1.5 \
+                     1.0=1 .5=0.5 1e3=1000 1000000.0=1e+06 0.00001=1e-05 \
+                     12345678901234567890123=1.2345678901234568e+22 yes=yes 1:30=1:30 _1=_1 \
+                     1e400=1e400 1.2.3=1.2.3 -inf=-inf -=-";
         for (text, expected) in table.split(' ').filter_map(|pair| pair.split_once('=')) {
-            assert_eq!(typed(text).map_or(text.to_owned(), |value| printed(&value)), expected, "{text}");
+            assert_eq!(
+                typed(text).map_or(text.to_owned(), |value| printed(&value)),
+                expected,
+                "{text}"
+            );
         }
     }
 }

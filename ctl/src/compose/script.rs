@@ -1,5 +1,5 @@
-//! Writes a stack as JavaScript, in two forms: the module that replaces an imported Compose file, and declarations that people can read and
-//! edit in cluster.js.
+//! Writes a stack as JavaScript, in two forms: the module that replaces an imported Compose file,
+//! and declarations that people can read and edit in cluster.js.
 
 use super::Stack;
 use serde_json::{Map, Value, json};
@@ -7,11 +7,26 @@ use std::fmt::Write as _;
 
 const WIDTH: usize = 120;
 
-/// The order in which the options of a service are printed, chosen for readability. Options that are not listed here come last.
-const ORDER: [&str; 13] =
-    ["image", "build", "entrypoint", "command", "env", "files", "volumes", "ports", "networks", "links", "after", "health", "replicas"];
+/// The order in which the options of a service are printed, chosen for readability. Options that
+/// are not listed here come last.
+const ORDER: [&str; 13] = [
+    "image",
+    "build",
+    "entrypoint",
+    "command",
+    "env",
+    "files",
+    "volumes",
+    "ports",
+    "networks",
+    "links",
+    "after",
+    "health",
+    "replicas",
+];
 
-/// The module that cluster.js gets when it imports the Compose file. cluster.js passes the module's default export to `cluster.stack()`.
+/// The module that cluster.js gets when it imports the Compose file. cluster.js passes the module's
+/// default export to `cluster.stack()`.
 pub fn module(stack: &Stack) -> String {
     let mut services = Map::new();
     let mut later = Map::new();
@@ -20,7 +35,9 @@ pub fn module(stack: &Stack) -> String {
         options.entry("links").or_insert(json!({}));
         // Releases refuse `public` without a port, and they skip `later`.
         if stack.at_port_of_image.contains(&name) {
-            later.extend(options.remove("public").map(|public| (name.clone(), json!({ "public": public }))));
+            later.extend(
+                options.remove("public").map(|public| (name.clone(), json!({ "public": public }))),
+            );
         }
         services.insert(name, options.into());
     }
@@ -31,20 +48,29 @@ pub fn module(stack: &Stack) -> String {
     if !stack.exposed.is_empty() {
         value["exposed"] = json!(stack.exposed);
     }
-    format!("// Made by `disco` from {}.\nexport default {};\n", stack.file.escape_debug(), object(&value, 0, 0))
+    format!(
+        "// Made by `disco` from {}.\nexport default {};\n",
+        stack.file.escape_debug(),
+        object(&value, 0, 0)
+    )
 }
 
 /// The declarations of all services, as lines for the body of `configure(cluster)`.
 pub fn declarations(stack: &Stack) -> String {
     let mut text = String::new();
     for (name, options) in &stack.services {
-        let value = object(&Value::Object(options.clone()), 2, format!("  cluster.service({}, );", text_of(name)).len());
+        let value = object(
+            &Value::Object(options.clone()),
+            2,
+            format!("  cluster.service({}, );", text_of(name)).len(),
+        );
         let _ = writeln!(text, "  cluster.service({}, {value});", text_of(name));
     }
     text
 }
 
-/// Formats a value on one line if it fits, otherwise with one entry per line. `used`: how many characters of the line are already taken.
+/// Formats a value on one line if it fits, otherwise with one entry per line. `used`: how many
+/// characters of the line are already taken.
 fn object(value: &Value, indent: usize, used: usize) -> String {
     let line = one_line(value);
     if used.max(indent) + line.len() <= WIDTH {
@@ -56,13 +82,15 @@ fn object(value: &Value, indent: usize, used: usize) -> String {
         Value::Object(fields) if secret_of(value).is_none() => {
             let line = |(name, value): (&String, &Value)| {
                 let name = key_of(name);
-                let text = as_map(&name, value).unwrap_or_else(|| object(value, indent + 2, indent + name.len() + 5));
+                let text = as_map(&name, value)
+                    .unwrap_or_else(|| object(value, indent + 2, indent + name.len() + 5));
                 format!("{margin}{name}: {text},\n")
             };
             format!("{{\n{}{end}}}", ordered(fields).into_iter().map(line).collect::<String>())
         }
         Value::Array(items) => {
-            let line = |item: &Value| format!("{margin}{},\n", object(item, indent + 2, indent + 3));
+            let line =
+                |item: &Value| format!("{margin}{},\n", object(item, indent + 2, indent + 3));
             format!("[\n{}{end}]", items.iter().map(line).collect::<String>())
         }
         _ => line,
@@ -75,12 +103,17 @@ pub fn one_line(value: &Value) -> String {
             Some(name) => format!("secret({})", text_of(name)),
             None if fields.is_empty() => "{}".to_owned(),
             None => {
-                let text = |name: &str, value| as_map(name, value).unwrap_or_else(|| one_line(value));
-                let fields = ordered(fields).into_iter().map(|(name, value)| format!("{}: {}", key_of(name), text(name, value)));
+                let text =
+                    |name: &str, value| as_map(name, value).unwrap_or_else(|| one_line(value));
+                let fields = ordered(fields)
+                    .into_iter()
+                    .map(|(name, value)| format!("{}: {}", key_of(name), text(name, value)));
                 format!("{{ {} }}", fields.collect::<Vec<_>>().join(", "))
             }
         },
-        Value::Array(items) => format!("[{}]", items.iter().map(one_line).collect::<Vec<_>>().join(", ")),
+        Value::Array(items) => {
+            format!("[{}]", items.iter().map(one_line).collect::<Vec<_>>().join(", "))
+        }
         Value::String(text) => text_of(text),
         other => other.to_string(),
     }
@@ -88,7 +121,9 @@ pub fn one_line(value: &Value) -> String {
 
 fn ordered(fields: &Map<String, Value>) -> Vec<(&String, &Value)> {
     let mut fields: Vec<_> = fields.iter().collect();
-    fields.sort_by_key(|(name, _)| ORDER.iter().position(|known| known == name).unwrap_or(ORDER.len()));
+    fields.sort_by_key(|(name, _)| {
+        ORDER.iter().position(|known| known == name).unwrap_or(ORDER.len())
+    });
     fields
 }
 
@@ -96,9 +131,11 @@ fn secret_of(value: &Value) -> Option<&str> {
     value.as_object().filter(|fields| fields.len() == 1)?.get("secret")?.as_str()
 }
 
-/// In these options the user chooses the keys, so `env: { secret: "a" }` is a variable and no secret.
+/// In these options the user chooses the keys, so `env: { secret: "a" }` is a variable and no
+/// secret.
 fn as_map(option: &str, value: &Value) -> Option<String> {
-    let text = secret_of(value).filter(|_| ["env", "links", "hosts", "args", "labels"].contains(&option))?;
+    let text = secret_of(value)
+        .filter(|_| ["env", "links", "hosts", "args", "labels"].contains(&option))?;
     Some(format!("{{ secret: {} }}", text_of(text)))
 }
 
@@ -107,7 +144,12 @@ fn key_of(name: &str) -> String {
     match name {
         // Without brackets, this name would set the object's prototype.
         "__proto__" => "[\"__proto__\"]".to_owned(),
-        _ if !name.is_empty() && name.chars().all(is_plain) && !name.starts_with(|c: char| c.is_ascii_digit()) => name.to_owned(),
+        _ if !name.is_empty()
+            && name.chars().all(is_plain)
+            && !name.starts_with(|c: char| c.is_ascii_digit()) =>
+        {
+            name.to_owned()
+        }
         _ => text_of(name),
     }
 }

@@ -1,8 +1,9 @@
-//! Collects the private values of a Compose file. These are the values of variables (from the environment of `disco`, `.env` and other
-//! files), and the contents of the files in the `secrets` section.
+//! Collects the private values of a Compose file. These are the values of variables (from the
+//! environment of `disco`, `.env` and other files), and the contents of the files in the `secrets`
+//! section.
 //!
-//! `disco apply` sets these values as secrets of the project. The declaration has only the names of the secrets, so the values are neither
-//! in the modules nor in a plan.
+//! `disco apply` sets these values as secrets of the project. The declaration has only the names of
+//! the secrets, so the values are neither in the modules nor in a plan.
 
 use super::{Stack, yaml::Text};
 use disco_model::base::limits::NAME_BYTES_MAX;
@@ -40,8 +41,8 @@ impl Secrets {
         found
     }
 
-    /// Converts the text to a value for the declaration. A private text becomes a secret. `owner` is the service that uses the text, and
-    /// `name` is the variable or file that receives it.
+    /// Converts the text to a value for the declaration. A private text becomes a secret. `owner`
+    /// is the service that uses the text, and `name` is the variable or file that receives it.
     pub fn value(&self, text: &Text, owner: &str, name: &str) -> Value {
         match text.variable() {
             _ if !text.is_private() => json!(text.text),
@@ -50,8 +51,8 @@ impl Secrets {
         }
     }
 
-    /// Stores a private value as a secret, and returns a reference to that secret for the declaration. Services that use the same variable
-    /// with the same value share one secret.
+    /// Stores a private value as a secret, and returns a reference to that secret for the
+    /// declaration. Services that use the same variable with the same value share one secret.
     pub fn keep(&self, name: &str, owner: &str, value: impl AsRef<[u8]>) -> Value {
         let value = value.as_ref();
         // A secret cannot be empty, and an empty text reveals nothing.
@@ -76,14 +77,28 @@ impl Secrets {
 }
 
 impl Stack {
-    /// Gives other names to the secrets that another stack has. Names are joined with `-`, so the service `api` of the stack `shop` and the
-    /// stack `shop-api` can arrive at the same one. No stack's name has a `.`, so the new names cannot be those of another stack.
+    /// Gives other names to the secrets that another stack has. Names are joined with `-`, so the
+    /// service `api` of the stack `shop` and the stack `shop-api` can arrive at the same one. No
+    /// stack's name has a `.`, so the new names cannot be those of another stack.
     pub fn avoid_secrets(&mut self, is_taken: impl Fn(&str) -> bool) {
-        let other = |name: &String| secret_name(&format!("{}.{}", self.name, name.get(self.name.len() + 1..).unwrap_or(name)));
-        let renamed: BTreeMap<String, String> =
-            self.secrets.keys().filter(|name| is_taken(name)).map(|name| (name.clone(), other(name))).collect();
+        let other = |name: &String| {
+            secret_name(&format!(
+                "{}.{}",
+                self.name,
+                name.get(self.name.len() + 1..).unwrap_or(name)
+            ))
+        };
+        let renamed: BTreeMap<String, String> = self
+            .secrets
+            .keys()
+            .filter(|name| is_taken(name))
+            .map(|name| (name.clone(), other(name)))
+            .collect();
         let new = |name: &String| renamed.get(name).unwrap_or(name).clone();
-        self.secrets = std::mem::take(&mut self.secrets).into_iter().map(|(name, value)| (new(&name), value)).collect();
+        self.secrets = std::mem::take(&mut self.secrets)
+            .into_iter()
+            .map(|(name, value)| (new(&name), value))
+            .collect();
         self.each_secret(&mut |name| *name = new(name));
     }
 
@@ -104,7 +119,9 @@ impl Stack {
 /// The names of the secrets in a service's options.
 pub fn secrets_of(options: &serde_json::Map<String, Value>) -> BTreeSet<String> {
     let mut names = BTreeSet::new();
-    options.values().for_each(|option| secrets_below(&mut option.clone(), &mut |name| _ = names.insert(name.clone())));
+    options.values().for_each(|option| {
+        secrets_below(&mut option.clone(), &mut |name| _ = names.insert(name.clone()))
+    });
     names
 }
 
@@ -116,16 +133,24 @@ fn secrets_below(value: &mut Value, visit: &mut dyn FnMut(&mut String)) {
         _ => return,
     };
     for value in inner {
-        match value.as_object_mut().filter(|fields| fields.len() == 1).and_then(|fields| fields.get_mut("secret")) {
+        match value
+            .as_object_mut()
+            .filter(|fields| fields.len() == 1)
+            .and_then(|fields| fields.get_mut("secret"))
+        {
             Some(Value::String(name)) => visit(name),
             _ => secrets_below(value, visit),
         }
     }
 }
 
-/// A name that `disco secret set` accepts. If the name has to be changed or shortened, a digest is appended to keep it unique.
+/// A name that `disco secret set` accepts. If the name has to be changed or shortened, a digest is
+/// appended to keep it unique.
 fn secret_name(name: &str) -> String {
-    let plain: String = name.chars().map(|c| if c.is_ascii_alphanumeric() || "-_.".contains(c) { c } else { '-' }).collect();
+    let plain: String = name
+        .chars()
+        .map(|c| if c.is_ascii_alphanumeric() || "-_.".contains(c) { c } else { '-' })
+        .collect();
     if plain.len() <= NAME_BYTES_MAX && plain == name {
         return plain;
     }

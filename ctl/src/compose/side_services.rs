@@ -1,7 +1,7 @@
 //! Leaves out the side services whose work Disco does itself.
 //!
-//! Many stacks have a service with Docker's socket that only routes, updates or shows logs, and the others work without it. It runs if it
-//! is what the stack is for, and only reads.
+//! Many stacks have a service with Docker's socket that only routes, updates or shows logs, and the
+//! others work without it. It runs if it is what the stack is for, and only reads.
 
 use super::{
     budget::SizeBudget,
@@ -10,7 +10,8 @@ use super::{
 };
 use disco_model::services::docker::is_socket;
 
-pub const NO_DOCKER: &str = "it changes containers through the Docker API, of which Disco has only the calls that read";
+pub const NO_DOCKER: &str =
+    "it changes containers through the Docker API, of which Disco has only the calls that read";
 
 const TRAEFIK: &str = "traefik";
 const UPDATES: &str = "`disco service update --all` gets newer images";
@@ -35,8 +36,13 @@ const WRITERS: [&str; 2] = ["watchtower", "autoheal"];
 ///
 /// # Errors
 /// No service would stay.
-pub fn split<'a>(services: &[&'a Entry], budget: &SizeBudget, notes: &Warnings) -> Result<(Vec<&'a Entry>, Vec<&'a Entry>), String> {
-    let (sides, others): (Vec<&Entry>, Vec<&Entry>) = services.iter().partition(|service| replacement(service).is_some());
+pub fn split<'a>(
+    services: &[&'a Entry],
+    budget: &SizeBudget,
+    notes: &Warnings,
+) -> Result<(Vec<&'a Entry>, Vec<&'a Entry>), String> {
+    let (sides, others): (Vec<&Entry>, Vec<&Entry>) =
+        services.iter().partition(|service| replacement(service).is_some());
     let mut left_out = Vec::new();
     for side in sides {
         others.iter().try_for_each(|other| other.value.spend(budget))?;
@@ -47,12 +53,24 @@ pub fn split<'a>(services: &[&'a Entry], budget: &SizeBudget, notes: &Warnings) 
     if left_out.len() == services.len() {
         left_out.retain(|side| program(side).is_some_and(|program| WRITERS.contains(&program)));
     }
-    let kept: Vec<&Entry> = services.iter().copied().filter(|service| left_out.iter().all(|side| side.name != service.name)).collect();
+    let kept: Vec<&Entry> = services
+        .iter()
+        .copied()
+        .filter(|service| left_out.iter().all(|side| side.name != service.name))
+        .collect();
     for (side, instead) in left_out.iter().filter_map(|side| Some((side, replacement(side)?))) {
         if kept.is_empty() {
-            return Err(side.place.error(format!("`{}` cannot run: {NO_DOCKER}; instead, {instead}", side.name)));
+            return Err(side
+                .place
+                .error(format!("`{}` cannot run: {NO_DOCKER}; instead, {instead}", side.name)));
         }
-        notes.warn(&side.place, format!("`{}` is left out, because it needs Docker's socket; instead, {instead}", side.name));
+        notes.warn(
+            &side.place,
+            format!(
+                "`{}` is left out, because it needs Docker's socket; instead, {instead}",
+                side.name
+            ),
+        );
     }
     Ok((kept, left_out))
 }
@@ -68,11 +86,16 @@ pub fn texts_in(service: &Entry, fields: &[&str]) -> Vec<String> {
             Value::Null => {}
             Value::Text(text) => all.push(format!("{name}{}", text.text)),
             Value::List(items) => items.iter().for_each(|item| add(item, "", all)),
-            Value::Map(map) => map.0.iter().for_each(|entry| add(&entry.value, &format!("{}=", entry.name), all)),
+            Value::Map(map) => {
+                map.0.iter().for_each(|entry| add(&entry.value, &format!("{}=", entry.name), all))
+            }
         }
     }
     let mut all = Vec::new();
-    fields.iter().filter_map(|field| service.value.field(field)).for_each(|node| add(node, "", &mut all));
+    fields
+        .iter()
+        .filter_map(|field| service.value.field(field))
+        .for_each(|node| add(node, "", &mut all));
     all
 }
 
@@ -86,18 +109,26 @@ fn replacement(service: &Entry) -> Option<&'static str> {
         return None;
     }
     let (_, instead) = SIDES.iter().find(|(name, _)| program(service) == Some(name))?;
-    texts_in(service, &["volumes"]).iter().any(|mount| mount.split(':').next().is_some_and(is_socket)).then_some(instead)
+    texts_in(service, &["volumes"])
+        .iter()
+        .any(|mount| mount.split(':').next().is_some_and(is_socket))
+        .then_some(instead)
 }
 
-/// Whether a service has an address like `http://NAME` or `NAME:8080` in its settings. It would not work without that service.
+/// Whether a service has an address like `http://NAME` or `NAME:8080` in its settings. It would not
+/// work without that service.
 fn calls(service: &Entry, name: &str) -> bool {
     let is_name = |c: char| c.is_ascii_alphanumeric() || "-_.".contains(c);
     texts_in(service, &["environment", "command", "entrypoint"]).iter().any(|text| {
         text.match_indices(name).any(|(at, _)| {
             let before = &text[..at];
             let after = &text[at + name.len()..];
-            let has_port = after.strip_prefix(':').is_some_and(|port| port.starts_with(|c: char| c.is_ascii_digit()));
-            !before.ends_with(is_name) && !after.starts_with(is_name) && (before.ends_with("//") || has_port)
+            let has_port = after
+                .strip_prefix(':')
+                .is_some_and(|port| port.starts_with(|c: char| c.is_ascii_digit()));
+            !before.ends_with(is_name)
+                && !after.starts_with(is_name)
+                && (before.ends_with("//") || has_port)
         })
     })
 }

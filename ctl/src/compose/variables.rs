@@ -1,7 +1,9 @@
-//! Replaces variables in texts, with the grammar of Compose: `$A`, `${A}`, `${A:-default}`, `${A:?error}`, `${A:+other}` and `$$`.
+//! Replaces variables in texts, with the grammar of Compose: `$A`, `${A}`, `${A:-default}`,
+//! `${A:?error}`, `${A:+other}` and `$$`.
 //!
-//! The forms with a colon treat an empty variable as unset. The forms without the colon, like `${A-default}`, treat it as set. Defaults may
-//! contain variables. A `$` that begins none of these forms is text, as in `$(date)`.
+//! The forms with a colon treat an empty variable as unset. The forms without the colon, like
+//! `${A-default}`, treat it as set. Defaults may contain variables. A `$` that begins none of these
+//! forms is text, as in `$(date)`.
 
 use super::budget::{SizeBudget, VALUE_BYTES};
 use super::notes::Warnings;
@@ -38,7 +40,10 @@ struct Shell {
 
 impl Variables {
     pub fn of_shell(values: BTreeMap<String, String>) -> Variables {
-        Variables { shell: Rc::new(Shell { values, used: RefCell::default() }), ..Variables::default() }
+        Variables {
+            shell: Rc::new(Shell { values, used: RefCell::default() }),
+            ..Variables::default()
+        }
     }
 
     pub fn get(&self, name: &str) -> Option<&str> {
@@ -60,12 +65,22 @@ impl Variables {
 
     /// Adds variables with a lower precedence.
     pub fn or(&self, others: BTreeMap<String, String>) -> Variables {
-        Variables { sets: self.sets.iter().cloned().chain([Rc::new(others)]).collect(), ..self.clone() }
+        Variables {
+            sets: self.sets.iter().cloned().chain([Rc::new(others)]).collect(),
+            ..self.clone()
+        }
     }
 
     /// Sets the one variable that takes precedence over all others.
     pub fn with(&self, name: &'static str, value: &str) -> Variables {
-        Variables { fixed: Some(Rc::new(Fixed { name, value: value.to_owned(), is_used: Cell::new(false) })), ..self.clone() }
+        Variables {
+            fixed: Some(Rc::new(Fixed {
+                name,
+                value: value.to_owned(),
+                is_used: Cell::new(false),
+            })),
+            ..self.clone()
+        }
     }
 
     /// Whether `get` has returned the value that `with` has set.
@@ -73,18 +88,33 @@ impl Variables {
         self.fixed.as_ref().is_some_and(|fixed| fixed.is_used.get())
     }
 
-    /// Replaces the variables in all texts below this node. The keys of maps stay as they are, as in Compose.
+    /// Replaces the variables in all texts below this node. The keys of maps stay as they are, as
+    /// in Compose.
     ///
     /// # Errors
-    /// A variable is malformed, or it is required and has no value. The message begins with the file and line.
-    pub fn fill(&self, node: &mut Node, budget: &SizeBudget, notes: &Warnings) -> Result<(), String> {
+    /// A variable is malformed, or it is required and has no value. The message begins with the
+    /// file and line.
+    pub fn fill(
+        &self,
+        node: &mut Node,
+        budget: &SizeBudget,
+        notes: &Warnings,
+    ) -> Result<(), String> {
         let Node { place, value, .. } = node;
         match value {
             Value::Null => Ok(()),
-            Value::List(items) => items.iter_mut().try_for_each(|item| self.fill(item, budget, notes)),
-            Value::Map(Map(entries)) => entries.iter_mut().try_for_each(|entry| self.fill(&mut entry.value, budget, notes)),
+            Value::List(items) => {
+                items.iter_mut().try_for_each(|item| self.fill(item, budget, notes))
+            }
+            Value::Map(Map(entries)) => {
+                entries.iter_mut().try_for_each(|entry| self.fill(&mut entry.value, budget, notes))
+            }
             Value::Text(text) if text.text.contains('$') => {
-                let form = if text.form == TextStyle::Plain { TextStyle::PlainWithVariables } else { text.form };
+                let form = if text.form == TextStyle::Plain {
+                    TextStyle::PlainWithVariables
+                } else {
+                    text.form
+                };
                 *text = Text { form, ..self.replaced(&text.text, place, budget, notes)? };
                 Ok(())
             }
@@ -92,21 +122,38 @@ impl Variables {
         }
     }
 
-    fn replaced(&self, text: &str, place: &FilePosition, budget: &SizeBudget, notes: &Warnings) -> Result<Text, String> {
+    fn replaced(
+        &self,
+        text: &str,
+        place: &FilePosition,
+        budget: &SizeBudget,
+        notes: &Warnings,
+    ) -> Result<Text, String> {
         let mut unset = Vec::new();
-        let text = expand(text, &|name| self.get(name).map(str::to_owned), budget, &mut unset).map_err(|why| place.error(why))?;
+        let text = expand(text, &|name| self.get(name).map(str::to_owned), budget, &mut unset)
+            .map_err(|why| place.error(why))?;
         for name in unset {
-            notes.warn_once(&name, place, format!("the variable {name} is not set, so it is empty here"));
+            notes.warn_once(
+                &name,
+                place,
+                format!("the variable {name} is not set, so it is empty here"),
+            );
         }
         Ok(text)
     }
 }
 
-/// Replaces the variables in a text. Adds to `unset` the names of the variables that have neither a value nor a default.
+/// Replaces the variables in a text. Adds to `unset` the names of the variables that have neither a
+/// value nor a default.
 ///
 /// # Errors
 /// A variable is malformed, or it is required and has no value.
-pub fn expand(text: &str, value_of: &dyn Fn(&str) -> Option<String>, budget: &SizeBudget, unset: &mut Vec<String>) -> Result<Text, String> {
+pub fn expand(
+    text: &str,
+    value_of: &dyn Fn(&str) -> Option<String>,
+    budget: &SizeBudget,
+    unset: &mut Vec<String>,
+) -> Result<Text, String> {
     let mut result = Text::default();
     Expansion { value_of, budget, unset }.pieces(text, &mut result, 0)?;
     Ok(result)
@@ -172,12 +219,18 @@ impl Expansion<'_> {
         if rest.is_empty() {
             return self.plain(name, into);
         }
-        let operator = [":-", ":?", ":+", "-", "?", "+"].into_iter().find(|operator| rest.starts_with(operator));
+        let operator = [":-", ":?", ":+", "-", "?", "+"]
+            .into_iter()
+            .find(|operator| rest.starts_with(operator));
         let Some(operator) = operator else {
-            return Err(format!("`${{{inside}}}` is not a valid variable: the name must be followed by `:-`, `-`, `:?`, `?`, `:+` or `+`"));
+            return Err(format!(
+                "`${{{inside}}}` is not a valid variable: the name must be followed by `:-`, `-`, \
+                 `:?`, `?`, `:+` or `+`"
+            ));
         };
         let argument = &rest[operator.len()..];
-        let value = self.value(name)?.filter(|value| !(operator.starts_with(':') && value.is_empty()));
+        let value =
+            self.value(name)?.filter(|value| !(operator.starts_with(':') && value.is_empty()));
         match (operator.trim_start_matches(':'), value) {
             ("-" | "?", Some(value)) => into.push(&value, Some(name)),
             ("-", None) | ("+", Some(_)) => self.pieces(argument, into, depth + 1)?,

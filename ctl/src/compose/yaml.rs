@@ -1,6 +1,8 @@
-//! Reads YAML into a tree in which each value stores its file and line, so that every message about a Compose file can name the location.
+//! Reads YAML into a tree in which each value stores its file and line, so that every message about
+//! a Compose file can name the location.
 //!
-//! Each alias is replaced by the value of its anchor. Each merge key (`<<`) is replaced by the entries that it adds.
+//! Each alias is replaced by the value of its anchor. Each merge key (`<<`) is replaced by the
+//! entries that it adds.
 
 use super::{
     budget::{ENTRIES_MAX, SizeBudget, VALUE_BYTES},
@@ -61,12 +63,13 @@ pub enum Value {
     Map(Map),
 }
 
-/// A string, number or boolean as it is written in the file, except that variables are replaced by their values.
+/// A string, number or boolean as it is written in the file, except that variables are replaced by
+/// their values.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Text {
     pub text: String,
-    /// The parts of the text that came from variables. These parts are treated as private (secret), because the Compose file itself does
-    /// not contain them.
+    /// The parts of the text that came from variables. These parts are treated as private (secret),
+    /// because the Compose file itself does not contain them.
     pub private: Vec<Part>,
     pub form: TextStyle,
 }
@@ -109,8 +112,12 @@ impl Text {
         self.text.push_str(text);
         let Some(variable) = variable.filter(|_| !text.is_empty()) else { return };
         match self.private.last_mut() {
-            Some(last) if last.bytes.end == start && last.variable == variable => last.bytes.end = self.text.len(),
-            _ => self.private.push(Part { variable: variable.to_owned(), bytes: start..self.text.len() }),
+            Some(last) if last.bytes.end == start && last.variable == variable => {
+                last.bytes.end = self.text.len()
+            }
+            _ => self
+                .private
+                .push(Part { variable: variable.to_owned(), bytes: start..self.text.len() }),
         }
     }
 
@@ -122,8 +129,14 @@ impl Text {
 
     /// The rest of the text, starting at byte offset `at`.
     pub fn after(&self, at: usize) -> Text {
-        let moved = |part: &Part| Part { variable: part.variable.clone(), bytes: part.bytes.start.saturating_sub(at)..part.bytes.end - at };
-        Text { private: self.private.iter().filter(|part| part.bytes.end > at).map(moved).collect(), ..Text::new(&self.text[at..]) }
+        let moved = |part: &Part| Part {
+            variable: part.variable.clone(),
+            bytes: part.bytes.start.saturating_sub(at)..part.bytes.end - at,
+        };
+        Text {
+            private: self.private.iter().filter(|part| part.bytes.end > at).map(moved).collect(),
+            ..Text::new(&self.text[at..])
+        }
     }
 }
 
@@ -172,12 +185,20 @@ impl Map {
 }
 
 impl Node {
-    /// What it costs to copy the value and to work with it. Entries are searched one by one, so each costs more in a long list or map.
+    /// What it costs to copy the value and to work with it. Entries are searched one by one, so
+    /// each costs more in a long list or map.
     pub fn weight(&self) -> usize {
         VALUE_BYTES
             + match &self.value {
                 Value::Null => 0,
-                Value::Text(text) => text.text.len() + text.private.iter().map(|part| VALUE_BYTES + part.variable.len()).sum::<usize>(),
+                Value::Text(text) => {
+                    text.text.len()
+                        + text
+                            .private
+                            .iter()
+                            .map(|part| VALUE_BYTES + part.variable.len())
+                            .sum::<usize>()
+                }
                 Value::List(items) => items.iter().map(|item| items.len() + item.weight()).sum(),
                 Value::Map(map) => map.weight(),
             }
@@ -210,10 +231,16 @@ impl Node {
 /// Reads the documents of a file.
 ///
 /// # Errors
-/// The text is not valid YAML, or exceeds the limits above. The message begins with the file and line.
+/// The text is not valid YAML, or exceeds the limits above. The message begins with the file and
+/// line.
 pub fn parse(text: &str, file: &Rc<File>, budget: &SizeBudget) -> Result<Vec<Node>, String> {
-    let reader =
-        |text| Reader { parser: Parser::new_from_str(text), file: file.clone(), anchors: BTreeMap::new(), budget, is_invalid: false };
+    let reader = |text| Reader {
+        parser: Parser::new_from_str(text),
+        file: file.clone(),
+        anchors: BTreeMap::new(),
+        budget,
+        is_invalid: false,
+    };
     let mut strict = reader(text);
     // The parser keeps all of a `[…]` in memory before it gives us the first value.
     let signs = text.bytes().filter(|byte| b",[{".contains(byte)).count();
@@ -241,16 +268,25 @@ impl<'a> Reader<'a> {
         loop {
             match self.next()? {
                 (Event::StreamEnd, _) => return Ok(documents),
-                (Event::StreamStart | Event::DocumentStart(_) | Event::DocumentEnd | Event::Nothing, _) => {}
+                (
+                    Event::StreamStart
+                    | Event::DocumentStart(_)
+                    | Event::DocumentEnd
+                    | Event::Nothing,
+                    _,
+                ) => {}
                 (event, span) => documents.push(self.node(event, span, 0)?),
             }
         }
     }
 
     fn next(&mut self) -> Result<(Event<'a>, Span), String> {
-        let event = self.parser.next_event().unwrap_or_else(|| Ok((Event::StreamEnd, Span::default())));
+        let event =
+            self.parser.next_event().unwrap_or_else(|| Ok((Event::StreamEnd, Span::default())));
         self.is_invalid = event.is_err();
-        event.map_err(|e: ScanError| self.place(e.marker().line()).error(format!("this is not valid YAML: {}", e.info())))
+        event.map_err(|e: ScanError| {
+            self.place(e.marker().line()).error(format!("this is not valid YAML: {}", e.info()))
+        })
     }
 
     fn place(&self, line: usize) -> FilePosition {
@@ -259,7 +295,9 @@ impl<'a> Reader<'a> {
 
     fn node(&mut self, event: Event<'a>, span: Span, depth: usize) -> Result<Node, String> {
         let place = self.place(span.start.line());
-        let too_deep = || place.error(format!("lists and maps are nested more than {DEPTH_MAX} levels deep here"));
+        let too_deep = || {
+            place.error(format!("lists and maps are nested more than {DEPTH_MAX} levels deep here"))
+        };
         if depth > DEPTH_MAX {
             return Err(too_deep());
         }
@@ -267,16 +305,36 @@ impl<'a> Reader<'a> {
         spend(VALUE_BYTES)?;
         let (value, anchor, tag) = match event {
             Event::Scalar(text, style, anchor, tag) => {
-                let form = if style == ScalarStyle::Plain && tag.is_none() { TextStyle::Plain } else { TextStyle::Quoted };
-                let is_null = form == TextStyle::Plain && matches!(&*text, "" | "~" | "null" | "Null" | "NULL");
-                (if is_null { Value::Null } else { Value::Text(Text { form, ..Text::new(text) }) }, anchor, tag)
+                let form = if style == ScalarStyle::Plain && tag.is_none() {
+                    TextStyle::Plain
+                } else {
+                    TextStyle::Quoted
+                };
+                let is_null = form == TextStyle::Plain
+                    && matches!(&*text, "" | "~" | "null" | "Null" | "NULL");
+                (
+                    if is_null {
+                        Value::Null
+                    } else {
+                        Value::Text(Text { form, ..Text::new(text) })
+                    },
+                    anchor,
+                    tag,
+                )
             }
             Event::SequenceStart(anchor, tag) => (Value::List(self.list(depth)?), anchor, tag),
             Event::MappingStart(anchor, tag) => (Value::Map(self.map(depth)?), anchor, tag),
             Event::Alias(anchor) => {
-                let node = self.anchors.get(&anchor).ok_or_else(|| place.error("this alias refers to a value that contains it"))?;
+                let node = self
+                    .anchors
+                    .get(&anchor)
+                    .ok_or_else(|| place.error("this alias refers to a value that contains it"))?;
                 spend(node.weight())?;
-                return if depth + node.depth() > DEPTH_MAX { Err(too_deep()) } else { Ok(node.clone()) };
+                return if depth + node.depth() > DEPTH_MAX {
+                    Err(too_deep())
+                } else {
+                    Ok(node.clone())
+                };
             }
             _ => return Err(place.error("a value is missing")),
         };
@@ -293,7 +351,9 @@ impl<'a> Reader<'a> {
     /// Pays for one more entry of a list or map that has `length` entries.
     fn grow(&self, length: usize, place: &FilePosition) -> Result<(), String> {
         if length == ENTRIES_MAX {
-            return Err(place.error(format!("a list or map may have at most {ENTRIES_MAX} entries")));
+            return Err(
+                place.error(format!("a list or map may have at most {ENTRIES_MAX} entries"))
+            );
         }
         self.budget.spend(2 * length).map_err(|why| place.error(why))
     }
@@ -330,12 +390,16 @@ impl<'a> Reader<'a> {
             match map.0.iter().find(|entry| entry.name == name) {
                 _ if name == "<<" => merged.push(value),
                 Some(first) => {
-                    return Err(key.place.error(format!("`{name}` is a duplicate key; it first appears on line {}", first.place.line)));
+                    return Err(key.place.error(format!(
+                        "`{name}` is a duplicate key; it first appears on line {}",
+                        first.place.line
+                    )));
                 }
                 None => map.0.push(Entry { name, place: key.place, value }),
             }
         }
-        // The map's own entries take precedence over merged entries, wherever `<<` appears (https://yaml.org/type/merge.html).
+        // The map's own entries take precedence over merged entries, wherever `<<` appears
+        // (https://yaml.org/type/merge.html).
         for source in merged {
             for entry in taken_over(source)? {
                 self.grow(map.0.len(), &entry.place)?;
@@ -351,7 +415,9 @@ impl<'a> Reader<'a> {
 fn taken_over(source: Node) -> Result<Vec<Entry>, String> {
     match source.value {
         Value::Map(map) => Ok(map.0),
-        Value::List(maps) => Ok(maps.into_iter().map(taken_over).collect::<Result<Vec<_>, _>>()?.concat()),
+        Value::List(maps) => {
+            Ok(maps.into_iter().map(taken_over).collect::<Result<Vec<_>, _>>()?.concat())
+        }
         _ => Err(source.place.error("`<<` needs a map, like `<<: *name`")),
     }
 }

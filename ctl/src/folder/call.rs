@@ -1,6 +1,8 @@
-//! Finds what a command is about: the folder, its cluster or the machine's node, the files to read, and the project.
+//! Finds what a command is about: the folder, its cluster or the machine's node, the files to read,
+//! and the project.
 //!
-//! Compose's flags never change cluster.js. They take the place of one of its imports, or else of the whole file.
+//! Compose's flags never change cluster.js. They take the place of one of its imports, or else of
+//! the whole file.
 
 use super::{
     context::{CLUSTER, ComposeInvocation, Context, JOURNAL, Replacement},
@@ -36,8 +38,9 @@ impl Context {
             .or_else(|| variable("DISCO_DIR"))
             .or_else(|| folder_of(&global.compose))
             .unwrap_or_else(|| PathBuf::from("."));
-        let absolute =
-            fs::canonicalize(&folder).map_err(|e| Failure::error(format!("there is no folder {}", folder.display())).caused_by(&e))?;
+        let absolute = fs::canonicalize(&folder).map_err(|e| {
+            Failure::error(format!("there is no folder {}", folder.display())).caused_by(&e)
+        })?;
         if !absolute.is_dir() {
             return Err(Failure::error(format!("{} is not a folder", folder.display())));
         }
@@ -50,7 +53,8 @@ impl Context {
             call: ComposeInvocation::default(),
             node: None,
         };
-        context.call = ComposeInvocation::new(&context, &global.compose, context.has_own_cluster())?;
+        context.call =
+            ComposeInvocation::new(&context, &global.compose, context.has_own_cluster())?;
         if !context.has_own_cluster() {
             context.find_on_machine();
         }
@@ -60,46 +64,74 @@ impl Context {
     /// Whether the folder describes a cluster, or has access to one.
     fn has_own_cluster(&self) -> bool {
         let own = |name: &str| self.folder.join(name).exists();
-        self.socket.is_some() || own("client.js") || own(&format!(".disco/{CLUSTER}")) || own(&format!(".disco/{JOURNAL}"))
+        self.socket.is_some()
+            || own("client.js")
+            || own(&format!(".disco/{CLUSTER}"))
+            || own(&format!(".disco/{JOURNAL}"))
     }
 
     fn find_on_machine(&mut self) {
         let Ok(machine) = Machine::of_user() else { return };
         let is_plain = !self.call.flags.choose_files();
-        let is_own = |owner: &Owner| Some(&owner.directory) == self.call.directory.as_ref() || is_plain && owner.is(&self.folder);
-        let own: Vec<String> = machine.owners().into_iter().filter(|(_, owner)| is_own(owner)).map(|(project, _)| project).collect();
+        let is_own = |owner: &Owner| {
+            Some(&owner.directory) == self.call.directory.as_ref()
+                || is_plain && owner.is(&self.folder)
+        };
+        let own: Vec<String> = machine
+            .owners()
+            .into_iter()
+            .filter(|(_, owner)| is_own(owner))
+            .map(|(project, _)| project)
+            .collect();
         let is_found = match modules::project(self) {
-            Ok(project) if self.project.is_none() && !project.is_first() => own.iter().any(|name| name == project.name()),
+            Ok(project) if self.project.is_none() && !project.is_first() => {
+                own.iter().any(|name| name == project.name())
+            }
             _ => !own.is_empty(),
         };
         // Only `-f` finds its Compose file.
-        if let ([only], None, false) = (&own[..], &self.call.directory, modules::Modules::are_there(self)) {
+        if let ([only], None, false) =
+            (&own[..], &self.call.directory, modules::Modules::are_there(self))
+        {
             self.project.get_or_insert(only.clone());
         }
         self.node = is_found.then_some(machine.folder);
     }
 
-    /// Whether `disco up` runs the folder on the machine's node. A cluster.js must say that it was written for that.
+    /// Whether `disco up` runs the folder on the machine's node. A cluster.js must say that it was
+    /// written for that.
     pub fn is_for_machine(&self) -> bool {
-        let is_local = |script: String| modules::stacks_of(&script).iter().any(|(_, reading)| reading.at_localhost);
+        let is_local = |script: String| {
+            modules::stacks_of(&script).iter().any(|(_, reading)| reading.at_localhost)
+        };
         let has_project = || modules::project(self).is_ok_and(|project| !project.is_first());
-        let fits = || fs::read_to_string(self.folder.join(modules::ENTRY)).map_or(true, |script| is_local(script) && has_project());
+        let fits = || {
+            fs::read_to_string(self.folder.join(modules::ENTRY))
+                .map_or(true, |script| is_local(script) && has_project())
+        };
         !self.has_own_cluster() && (self.node.is_some() || fits())
     }
 }
 
-/// The project folder for these flags: that of the first file, unless the file lies below the current folder and has no project itself.
-/// Then the file can build and mount what is above it.
+/// The project folder for these flags: that of the first file, unless the file lies below the
+/// current folder and has no project itself. Then the file can build and mount what is above it.
 fn folder_of(flags: &ComposeFlags) -> Option<PathBuf> {
     let directory = fs::canonicalize(flags.files.first()?).ok()?.parent()?.to_owned();
-    let is_below = fs::canonicalize(".").is_ok_and(|here| directory.starts_with(here) && directory.parent().is_some());
-    (!is_below || [ENTRY, OWN].iter().any(|name| directory.join(name).exists())).then_some(directory)
+    let is_below = fs::canonicalize(".")
+        .is_ok_and(|here| directory.starts_with(here) && directory.parent().is_some());
+    (!is_below || [ENTRY, OWN].iter().any(|name| directory.join(name).exists()))
+        .then_some(directory)
 }
 
 /// The file that Compose would read without `-f`.
 pub fn default_file(folder: &Path) -> Option<String> {
     let listed = std::env::var("COMPOSE_FILE").unwrap_or_default();
-    let found = listed.split(SEPARATOR).take(1).chain(DEFAULTS).map(|name| folder.join(name)).find(|path| path.is_file());
+    let found = listed
+        .split(SEPARATOR)
+        .take(1)
+        .chain(DEFAULTS)
+        .map(|name| folder.join(name))
+        .find(|path| path.is_file());
     found.map(|path| path.display().to_string())
 }
 
@@ -113,34 +145,57 @@ impl ComposeInvocation {
     ///
     /// # Errors
     /// Only with flags: a file is missing or invalid.
-    pub fn new(context: &Context, flags: &ComposeFlags, has_cluster: bool) -> Result<ComposeInvocation, Failure> {
+    pub fn new(
+        context: &Context,
+        flags: &ComposeFlags,
+        has_cluster: bool,
+    ) -> Result<ComposeInvocation, Failure> {
         let script = fs::read_to_string(context.folder.join(ENTRY)).ok();
         let plain = ComposeInvocation { flags: flags.clone(), ..ComposeInvocation::default() };
         match script {
             _ if flags.choose_files() => plain.chosen(context, script.as_deref(), has_cluster),
             _ if has_cluster => Ok(plain),
-            Some(script) => {
-                Ok(ComposeInvocation { directory: modules::stacks_of(&script).first().map(|(file, _)| directory(context, file)), ..plain })
-            }
+            Some(script) => Ok(ComposeInvocation {
+                directory: modules::stacks_of(&script)
+                    .first()
+                    .map(|(file, _)| directory(context, file)),
+                ..plain
+            }),
             None => Ok(plain.clone().chosen(context, None, false).unwrap_or(plain)),
         }
     }
 
-    fn chosen(self, context: &Context, script: Option<&str>, has_cluster: bool) -> Result<ComposeInvocation, Failure> {
+    fn chosen(
+        self,
+        context: &Context,
+        script: Option<&str>,
+        has_cluster: bool,
+    ) -> Result<ComposeInvocation, Failure> {
         let flags = &self.flags;
         let imports = script.map(modules::stacks_of).unwrap_or_default();
         let file = match (flags.files.first(), &imports[..]) {
             (Some(file), _) => inside(context, file)?,
             (None, [(only, _)]) => only.clone(),
-            (None, []) => inside(context, &default_file(&context.folder).ok_or_else(|| no_file(&context.folder))?)?,
-            (None, _) => return Err(Failure::negative("cluster.js imports several Compose files").hint("name one with -f")),
+            (None, []) => inside(
+                context,
+                &default_file(&context.folder).ok_or_else(|| no_file(&context.folder))?,
+            )?,
+            (None, _) => {
+                return Err(Failure::negative("cluster.js imports several Compose files")
+                    .hint("name one with -f"));
+            }
         };
         let here = directory(context, &file);
-        let beside = imports.first().filter(|(other, _)| imports.len() == 1 && directory(context, other) == here);
+        let beside = imports
+            .first()
+            .filter(|(other, _)| imports.len() == 1 && directory(context, other) == here);
         let base = imports.iter().find(|(import, _)| *import == file).or(beside);
-        let new = ReadOptions { traefik: true, at_localhost: !has_cluster, ..ReadOptions::default() };
+        let new =
+            ReadOptions { traefik: true, at_localhost: !has_cluster, ..ReadOptions::default() };
         let mut reading = base.map_or(new, |(_, reading)| reading.clone());
-        let paths = |paths: &[String]| paths.iter().map(|path| from_project(context, path)).collect::<Result<Vec<_>, _>>();
+        let paths = |paths: &[String]| {
+            paths.iter().map(|path| from_project(context, path)).collect::<Result<Vec<_>, _>>()
+        };
         if let [_, more @ ..] = &flags.files[..] {
             reading.merge = Some(paths(more)?);
         }
@@ -157,10 +212,12 @@ impl ComposeInvocation {
                 base.name == Naming::Given(name.clone())
                     || own.as_ref().is_some_and(|own| own.name() == name)
                     || (has_cluster || flags.name.is_none())
-                        && modules::stack_name_in(context, import, base).is_ok_and(|written| written.as_ref() == Some(name))
+                        && modules::stack_name_in(context, import, base)
+                            .is_ok_and(|written| written.as_ref() == Some(name))
             };
             // A stack without a name in its import is named after its file.
-            name.as_ref().is_none_or(is_named) && (*import == file || matches!(base.name, Naming::Given(_)))
+            name.as_ref().is_none_or(is_named)
+                && (*import == file || matches!(base.name, Naming::Given(_)))
         };
         if let Some((import, _)) = base.filter(is_base) {
             return Ok(ComposeInvocation {
@@ -169,15 +226,22 @@ impl ComposeInvocation {
                 ..self
             });
         }
-        let name = name.unwrap_or_else(|| stack_name(&here.file_name().unwrap_or_default().to_string_lossy()));
-        let project =
-            ProjectName::parse(&name).filter(|project| !project.is_first() && stack_name(&name) == name && Some(project) != own.as_ref());
+        let name = name
+            .unwrap_or_else(|| stack_name(&here.file_name().unwrap_or_default().to_string_lossy()));
+        let project = ProjectName::parse(&name).filter(|project| {
+            !project.is_first() && stack_name(&name) == name && Some(project) != own.as_ref()
+        });
         let project = project.ok_or_else(|| {
-            let failure = Failure::negative(format!("{} cannot be the project `{}`", plain(&file), plain(&name)));
+            let failure = Failure::negative(format!(
+                "{} cannot be the project `{}`",
+                plain(&file),
+                plain(&name)
+            ));
             failure.hint("choose another name with -p: it has small letters, digits, `-` and `_`")
         })?;
         if has_cluster && script.is_none() && flags.name.is_none() && context.project.is_none() {
-            return Err(Failure::negative("this folder has a cluster, but no cluster.js").hint("name a project for it: `disco -p NAME …`"));
+            return Err(Failure::negative("this folder has a cluster, but no cluster.js")
+                .hint("name a project for it: `disco -p NAME …`"));
         }
         reading.name = Naming::Chosen(name);
         let replacement = Some(Replacement { import: IMPORT.into(), file, reading });
@@ -186,9 +250,15 @@ impl ComposeInvocation {
 
     /// The text that stands for cluster.js, if any.
     pub fn script(&self, project: &ProjectName) -> Option<String> {
-        let export = if project.is_first() { String::new() } else { format!("export const project = \"{project}\";\n") };
+        let export = if project.is_first() {
+            String::new()
+        } else {
+            format!("export const project = \"{project}\";\n")
+        };
         let configure = "export function configure(cluster) {\n  cluster.stack(stack);\n}\n";
-        self.project.as_ref().map(|_| format!("import stack from \"./{IMPORT}\";\n{export}{configure}"))
+        self.project
+            .as_ref()
+            .map(|_| format!("import stack from \"./{IMPORT}\";\n{export}{configure}"))
     }
 }
 
@@ -196,31 +266,47 @@ fn directory(context: &Context, file: &str) -> PathBuf {
     context.folder.join(file).parent().unwrap_or(&context.folder).to_owned()
 }
 
-/// Returns the way from the project folder to a file, which may be outside of it. The file is looked up as in `inside`.
+/// Returns the way from the project folder to a file, which may be outside of it. The file is
+/// looked up as in `inside`.
 pub fn from_project(context: &Context, file: &str) -> Result<String, Failure> {
     let cannot = || Failure::negative(format!("cannot use {}", plain(file)));
-    let path = if Path::new(file).exists() { Path::new(".").join(file) } else { context.folder.join(file) };
+    let path = if Path::new(file).exists() {
+        Path::new(".").join(file)
+    } else {
+        context.folder.join(file)
+    };
     // The file itself may be a link that is changed later, like `.env.current`.
-    let folder = fs::canonicalize(path.parent().unwrap_or(&path)).map_err(|e| cannot().caused_by(&e))?;
+    let folder =
+        fs::canonicalize(path.parent().unwrap_or(&path)).map_err(|e| cannot().caused_by(&e))?;
     let path = folder.join(path.file_name().unwrap_or_default());
-    let way = |(up, folder): (usize, &Path)| Some("../".repeat(up) + path.strip_prefix(folder).ok()?.to_str()?);
+    let way = |(up, folder): (usize, &Path)| {
+        Some("../".repeat(up) + path.strip_prefix(folder).ok()?.to_str()?)
+    };
     let found = if file.starts_with('/') && !path.starts_with(&context.folder) {
         Some(file.to_owned())
     } else {
         context.folder.ancestors().enumerate().find_map(way)
     };
-    found.filter(|path| !path.contains(SEPARATOR)).ok_or_else(|| cannot().because(format!("its path must be UTF-8, without `{SEPARATOR}`")))
+    found
+        .filter(|path| !path.contains(SEPARATOR))
+        .ok_or_else(|| cannot().because(format!("its path must be UTF-8, without `{SEPARATOR}`")))
 }
 
-/// Returns the path of a Compose file, relative to the project folder. A relative `file` is looked up in the current folder first, then in
-/// the project folder.
+/// Returns the path of a Compose file, relative to the project folder. A relative `file` is looked
+/// up in the current folder first, then in the project folder.
 pub fn inside(context: &Context, file: &str) -> Result<String, Failure> {
     let cannot = || Failure::negative(format!("cannot use {}", plain(file)));
-    let found = fs::canonicalize(file).or_else(|_| fs::canonicalize(context.folder.join(file))).map_err(|e| cannot().caused_by(&e))?;
+    let found = fs::canonicalize(file)
+        .or_else(|_| fs::canonicalize(context.folder.join(file)))
+        .map_err(|e| cannot().caused_by(&e))?;
     let inside = found.strip_prefix(&context.folder).ok().and_then(Path::to_str);
     let inside = inside.ok_or_else(|| {
-        let failure = cannot().because(format!("it is not in the project folder {}", context.folder.display()));
-        failure.hint("it must be there, with the files it uses: run this in the Compose file's folder, or name that folder with --dir")
+        let failure = cannot()
+            .because(format!("it is not in the project folder {}", context.folder.display()));
+        failure.hint(
+            "it must be there, with the files it uses: run this in the Compose file's folder, or \
+             name that folder with --dir",
+        )
     })?;
     Ok(inside.to_owned())
 }

@@ -1,18 +1,23 @@
-//! Uses the project folder and the files in its `.disco/` to find out which cluster a command applies to.
+//! Uses the project folder and the files in its `.disco/` to find out which cluster a command
+//! applies to.
 //!
 //! - `cluster.json`: the cluster's id, name and provider
 //! - `managers`: the ids of the nodes that `disco` connects to, one per line
-//! - `upgraded`: exists once `disco` has seen that the cluster can no longer have managers of 69c97c8 (`commands/compat.rs`)
+//! - `upgraded`: exists once `disco` has seen that the cluster can no longer have managers of
+//!   69c97c8 (`commands/compat.rs`)
 //! - `addresses`: the addresses of these nodes (`host:port`), one per line
 //! - `seeds`: the names or lists that lead to the managers if none of those answers, one per line
-//! - `ca.crt`, `admin.crt`, `admin.key`: the cluster's CA certificate, and the folder's own certificate with its key
+//! - `ca.crt`, `admin.crt`, `admin.key`: the cluster's CA certificate, and the folder's own
+//!   certificate with its key
 //! - `stopped`: the ids of the instances that an administrator has stopped on purpose
 //! - `images`: the source of each image that this folder has sent (`cluster/local_images.rs`)
 //! - `pushed`: the digest of the modules that this folder most recently sent to the cluster
 //! - `build-args.PROJECT`: the arguments of the last `disco build`
-//! - `machine`: the only file in a folder of the machine's node (`machine.rs`), whose own `.disco/` has all the others
+//! - `machine`: the only file in a folder of the machine's node (`machine.rs`), whose own `.disco/`
+//!   has all the others
 //! - `lock` and `journal.jsonl`: see [`Context::lock`] and `journal.rs`
-//! - `instances/` for the provider `local`; for other providers, a file named after the provider: `hosts.json`, `aws.json`
+//! - `instances/` for the provider `local`; for other providers, a file named after the provider:
+//!   `hosts.json`, `aws.json`
 //!
 //! All files except the lock and the journal are replaced as a whole, never changed in place.
 
@@ -43,8 +48,8 @@ use std::{
     path::{Path, PathBuf},
 };
 
-/// The name of the journal file, which records the steps that created the cluster. A folder has this file only if it created the cluster's
-/// machines or took them over.
+/// The name of the journal file, which records the steps that created the cluster. A folder has
+/// this file only if it created the cluster's machines or took them over.
 pub const JOURNAL: &str = "journal.jsonl";
 /// Size limit for the files of `.disco/`, except for the journal.
 const FILE_BYTES_MAX: u64 = 64 * 1024;
@@ -57,14 +62,16 @@ const UPGRADED: &str = "upgraded";
 pub struct Context {
     /// The absolute path of the project folder.
     pub folder: PathBuf,
-    /// A node's `control.sock` (`--socket`). If given, it is used instead of the folder's addresses.
+    /// A node's `control.sock` (`--socket`). If given, it is used instead of the folder's
+    /// addresses.
     pub socket: Option<PathBuf>,
     pub(super) discod: Option<PathBuf>,
     pub(super) binaries: Option<PathBuf>,
     /// The value of `--project`.
     pub project: Option<String>,
     pub call: ComposeInvocation,
-    /// The folder of the machine's node, if that has this folder's project. Its `.disco/` counts then.
+    /// The folder of the machine's node, if that has this folder's project. Its `.disco/` counts
+    /// then.
     pub node: Option<PathBuf>,
 }
 
@@ -103,7 +110,8 @@ impl ClusterFile {
         self.id.parse().ok()
     }
 
-    /// Whether the nodes advertise private addresses that this machine cannot reach, as they do in a cloud.
+    /// Whether the nodes advertise private addresses that this machine cannot reach, as they do in
+    /// a cloud.
     pub fn is_elsewhere(&self) -> bool {
         !["", "local", "hosts"].contains(&self.provider.as_str())
     }
@@ -116,12 +124,13 @@ pub struct Identity {
     pub key_pem: String,
     /// Empty: no manager is known yet, and any manager of the cluster is accepted.
     pub managers: Vec<NodeId>,
-    /// Whether the cluster is known to have finished its upgrade from 69c97c8. A manager must then prove its role with its certificate.
+    /// Whether the cluster is known to have finished its upgrade from 69c97c8. A manager must then
+    /// prove its role with its certificate.
     pub is_upgraded: bool,
 }
 
-/// The lock that prevents commands such as `bootstrap` and `destroy` from running at the same time. The kernel releases the lock when the
-/// process ends.
+/// The lock that prevents commands such as `bootstrap` and `destroy` from running at the same time.
+/// The kernel releases the lock when the process ends.
 #[derive(Debug)]
 pub struct Lock {
     _file: File,
@@ -139,8 +148,16 @@ impl Context {
         Ok(self.json(&format!("build-args.{}", project.name()))?.unwrap_or_default())
     }
 
-    pub fn write_build_arguments(&self, project: &ProjectName, all: &BuildArguments) -> Result<(), Failure> {
-        if self.build_arguments(project)? == *all { Ok(()) } else { self.write_secret_json(&format!("build-args.{}", project.name()), all) }
+    pub fn write_build_arguments(
+        &self,
+        project: &ProjectName,
+        all: &BuildArguments,
+    ) -> Result<(), Failure> {
+        if self.build_arguments(project)? == *all {
+            Ok(())
+        } else {
+            self.write_secret_json(&format!("build-args.{}", project.name()), all)
+        }
     }
 
     pub fn file(&self, name: &str) -> PathBuf {
@@ -156,25 +173,29 @@ impl Context {
     /// # Errors
     /// As mkdir(2).
     pub fn make_disco(&self) -> Result<(), Failure> {
-        fs::DirBuilder::new()
-            .mode(0o700)
-            .recursive(true)
-            .create(self.disco())
-            .map_err(|e| Failure::error(format!("cannot make {}", self.disco().display())).caused_by(&e))
+        fs::DirBuilder::new().mode(0o700).recursive(true).create(self.disco()).map_err(|e| {
+            Failure::error(format!("cannot make {}", self.disco().display())).caused_by(&e)
+        })
     }
 
-    /// The path of the daemon's program: from `--discod` or `DISCO_DISCOD`, otherwise the `discod` in the same folder as `disco`.
+    /// The path of the daemon's program: from `--discod` or `DISCO_DISCOD`, otherwise the `discod`
+    /// in the same folder as `disco`.
     ///
     /// # Errors
     /// There is no such file.
     pub fn discod(&self) -> Result<PathBuf, Failure> {
         if cfg!(target_os = "macos") {
-            let hint = "use Linux machines: run `disco init --provider hosts` (or aws, or hetzner) in a new folder";
-            return Err(Failure::negative("the provider `local` needs Linux: no node runs on macOS").hint(hint));
+            let hint = "use Linux machines: run `disco init --provider hosts` (or aws, or \
+                        hetzner) in a new folder";
+            return Err(Failure::negative(
+                "the provider `local` needs Linux: no node runs on macOS",
+            )
+            .hint(hint));
         }
         let beside = own_folder().map(|folder| folder.join("discod"));
         let Some(path) = self.discod.clone().or(beside) else {
-            return Err(Failure::error("cannot find the folder of the disco program").hint("name the daemon with --discod PATH"));
+            return Err(Failure::error("cannot find the folder of the disco program")
+                .hint("name the daemon with --discod PATH"));
         };
         fs::canonicalize(&path).map_err(|e| {
             Failure::error(format!("there is no discod at {}", path.display()))
@@ -204,11 +225,12 @@ impl Context {
         if path.exists() {
             return Ok(path);
         }
-        Err(Failure::error(format!("there is no private key {}", path.display())).hint("`ssh-keygen -t ed25519` makes one"))
+        Err(Failure::error(format!("there is no private key {}", path.display()))
+            .hint("`ssh-keygen -t ed25519` makes one"))
     }
 
-    /// Resolves a path from client.js. `~/` is the user's home, and other paths are relative to the project folder unless they are
-    /// absolute.
+    /// Resolves a path from client.js. `~/` is the user's home, and other paths are relative to the
+    /// project folder unless they are absolute.
     pub fn place(&self, given: &str) -> PathBuf {
         match (given.strip_prefix("~/"), std::env::home_dir()) {
             (Some(rest), Some(home)) => home.join(rest),
@@ -228,14 +250,19 @@ impl Context {
         Ok(Some(file))
     }
 
-    /// Returns the cluster if this folder has created its machines or taken them over. Returns `None` with `--socket`, and for a folder
-    /// that only got access through `disco ca issue`. Such a folder has no record of the cluster's machines, so callers must not conclude
-    /// that the cluster has none.
+    /// Returns the cluster if this folder has created its machines or taken them over. Returns
+    /// `None` with `--socket`, and for a folder that only got access through `disco ca issue`. Such
+    /// a folder has no record of the cluster's machines, so callers must not conclude that the
+    /// cluster has none.
     ///
     /// # Errors
     /// `cluster.json` is damaged.
     pub fn own_cluster(&self) -> Result<Option<ClusterFile>, Failure> {
-        if self.socket.is_some() || !self.file(JOURNAL).exists() { Ok(None) } else { self.cluster() }
+        if self.socket.is_some() || !self.file(JOURNAL).exists() {
+            Ok(None)
+        } else {
+            self.cluster()
+        }
     }
 
     pub fn write_cluster(&self, cluster: &ClusterFile) -> Result<(), Failure> {
@@ -248,7 +275,10 @@ impl Context {
     /// The file exists and cannot be read.
     pub fn addresses(&self) -> Result<Vec<String>, Failure> {
         let text = read_small(&self.file("addresses"))?.unwrap_or_default();
-        let lines = text.lines().map(str::trim).filter(|l| !l.is_empty() && l.len() <= limits::ADDRESS_BYTES_MAX);
+        let lines = text
+            .lines()
+            .map(str::trim)
+            .filter(|l| !l.is_empty() && l.len() <= limits::ADDRESS_BYTES_MAX);
         Ok(lines.take(limits::NODES_MAX).map(str::to_owned).collect())
     }
 
@@ -256,7 +286,10 @@ impl Context {
     /// The file exists and cannot be read.
     pub fn seeds(&self) -> Result<Vec<String>, Failure> {
         let text = read_small(&self.file("seeds"))?.unwrap_or_default();
-        Ok(text.lines().filter_map(|line| disco_model::cluster::seeds::parse(line.trim())).collect())
+        Ok(text
+            .lines()
+            .filter_map(|line| disco_model::cluster::seeds::parse(line.trim()))
+            .collect())
     }
 
     pub fn write_seeds(&self, seeds: &[String]) -> Result<(), Failure> {
@@ -277,17 +310,24 @@ impl Context {
     pub fn identity(&self) -> Result<Option<Identity>, Failure> {
         let read = |name: &str| read_small(&self.file(name));
         Ok(match (read("ca.crt")?, read("admin.crt")?, read("admin.key")?) {
-            (Some(ca_pem), Some(certificate_pem), Some(key_pem)) => {
-                Some(Identity { ca_pem, certificate_pem, key_pem, managers: self.managers()?, is_upgraded: self.is_upgraded() })
-            }
+            (Some(ca_pem), Some(certificate_pem), Some(key_pem)) => Some(Identity {
+                ca_pem,
+                certificate_pem,
+                key_pem,
+                managers: self.managers()?,
+                is_upgraded: self.is_upgraded(),
+            }),
             _ => None,
         })
     }
 
     fn managers(&self) -> Result<Vec<NodeId>, Failure> {
         let text = read_small(&self.file(MANAGERS))?.unwrap_or_default();
-        let id =
-            |line: &str| line.trim().parse().map_err(|_| self.damaged(MANAGERS, format!("`{}` is not a node id", line.escape_debug())));
+        let id = |line: &str| {
+            line.trim().parse().map_err(|_| {
+                self.damaged(MANAGERS, format!("`{}` is not a node id", line.escape_debug()))
+            })
+        };
         text.lines().take(limits::NODES_MAX).map(id).collect()
     }
 
@@ -307,8 +347,9 @@ impl Context {
         self.write(UPGRADED, b"", 0o644)
     }
 
-    /// Writes the key first. So an interruption may leave a key without a certificate, in which case `disco` requests a certificate for
-    /// that key. A renewal does not change the key, so the old and the new certificate both match it.
+    /// Writes the key first. So an interruption may leave a key without a certificate, in which
+    /// case `disco` requests a certificate for that key. A renewal does not change the key, so the
+    /// old and the new certificate both match it.
     pub fn write_identity(&self, identity: &Identity) -> Result<(), Failure> {
         self.write("admin.key", identity.key_pem.as_bytes(), 0o600)?;
         self.write("ca.crt", identity.ca_pem.as_bytes(), 0o644)?;
@@ -321,7 +362,8 @@ impl Context {
 
     fn write(&self, name: &str, bytes: &[u8], mode: u32) -> Result<(), Failure> {
         let path = self.file(name);
-        replace_file(&path, bytes, mode).map_err(|e| Failure::error(format!("cannot write {}", path.display())).caused_by(&e))
+        replace_file(&path, bytes, mode)
+            .map_err(|e| Failure::error(format!("cannot write {}", path.display())).caused_by(&e))
     }
 
     /// Takes the folder's [`Lock`].
@@ -330,42 +372,67 @@ impl Context {
     /// Another process holds the lock. The message names its pid.
     pub fn lock(&self) -> Result<Lock, Failure> {
         let path = self.file(LOCK);
-        let broken = |e: &dyn std::error::Error| Failure::error(format!("cannot lock {}", path.display())).caused_by(e);
+        let broken = |e: &dyn std::error::Error| {
+            Failure::error(format!("cannot lock {}", path.display())).caused_by(e)
+        };
         loop {
             self.make_disco()?;
             let mut file = match lock_file::lock(&path) {
                 Ok(file) => file,
                 Err(LockError::Held { pid }) => {
-                    let who = if pid.is_empty() { String::from("another disco") } else { format!("process {pid}") };
-                    return Err(Failure::error(format!("{who} is already working on this cluster"))
-                        .because(format!("it has locked {}", path.display()))
-                        .hint("wait until it has ended, or end it; then run this again"));
+                    let who = if pid.is_empty() {
+                        String::from("another disco")
+                    } else {
+                        format!("process {pid}")
+                    };
+                    return Err(Failure::error(format!(
+                        "{who} is already working on this cluster"
+                    ))
+                    .because(format!("it has locked {}", path.display()))
+                    .hint("wait until it has ended, or end it; then run this again"));
                 }
                 Err(LockError::File(error)) => return Err(broken(&error)),
             };
-            // A `destroy` removes the lock file while it holds the lock. A lock on a removed file does not keep other processes out, so try
-            // again.
+            // A `destroy` removes the lock file while it holds the lock. A lock on a removed file
+            // does not keep other processes out, so try again.
             let metadata = file.metadata().map_err(|e| broken(&e))?;
-            if fs::metadata(&path).is_ok_and(|now| now.ino() == metadata.ino() && now.dev() == metadata.dev()) {
+            if fs::metadata(&path)
+                .is_ok_and(|now| now.ino() == metadata.ino() && now.dev() == metadata.dev())
+            {
                 lock_file::write_pid(&mut file).map_err(|e| broken(&e))?;
                 return Ok(Lock { _file: file });
             }
         }
     }
 
-    /// The ids of the instances that an administrator has stopped on purpose, as the cluster last reported them. If no node answers,
-    /// `bootstrap` first starts all other instances. It starts the stopped instances only if the cluster still elects no leader.
+    /// The ids of the instances that an administrator has stopped on purpose, as the cluster last
+    /// reported them. If no node answers, `bootstrap` first starts all other instances. It starts
+    /// the stopped instances only if the cluster still elects no leader.
     ///
     /// # Errors
     /// The file exists and cannot be read.
     pub fn wanted_stopped(&self) -> Result<Vec<String>, Failure> {
-        Ok(read_small(&self.file("stopped"))?.unwrap_or_default().lines().map(str::to_owned).collect())
+        Ok(read_small(&self.file("stopped"))?
+            .unwrap_or_default()
+            .lines()
+            .map(str::to_owned)
+            .collect())
     }
 
-    /// Stores what later commands need even if no node answers: the managers' ids and addresses, and the instances that were stopped on
-    /// purpose.
-    pub fn remember(&self, status: &v1::Status, managers: &[NodeId], addresses: &[String]) -> Result<(), Failure> {
-        let stopped: Vec<String> = status.instances.iter().filter(|i| i.desired == "stopped").map(|i| i.id.clone()).collect();
+    /// Stores what later commands need even if no node answers: the managers' ids and addresses,
+    /// and the instances that were stopped on purpose.
+    pub fn remember(
+        &self,
+        status: &v1::Status,
+        managers: &[NodeId],
+        addresses: &[String],
+    ) -> Result<(), Failure> {
+        let stopped: Vec<String> = status
+            .instances
+            .iter()
+            .filter(|i| i.desired == "stopped")
+            .map(|i| i.id.clone())
+            .collect();
         self.write_managers(managers)?;
         self.write_addresses(addresses)?;
         // The folder of an image knows the seeds before the cluster has loaded its cluster.js.
@@ -421,8 +488,8 @@ impl Context {
         self.write(name, &pretty(value), 0o600)
     }
 
-    /// Saves a new key. This must happen before `disco` asks for a certificate: a repeated request then uses the same key, so the cluster
-    /// does not register a second administrator.
+    /// Saves a new key. This must happen before `disco` asks for a certificate: a repeated request
+    /// then uses the same key, so the cluster does not register a second administrator.
     pub fn write_key(&self, key_pem: &str) -> Result<(), Failure> {
         self.write("admin.key", key_pem.as_bytes(), 0o600)
     }
@@ -437,7 +504,8 @@ impl Context {
 }
 
 fn pretty(value: &impl Serialize) -> Vec<u8> {
-    let mut text = serde_json::to_vec_pretty(value).expect("all keys are strings, so this can be JSON");
+    let mut text =
+        serde_json::to_vec_pretty(value).expect("all keys are strings, so this can be JSON");
     text.push(b'\n');
     text
 }
@@ -447,7 +515,9 @@ fn pretty(value: &impl Serialize) -> Vec<u8> {
 /// # Errors
 /// The file cannot be read, is not UTF-8, or has more than 64 KiB.
 pub fn read_small(path: &Path) -> Result<Option<String>, Failure> {
-    let read = |e: &dyn std::error::Error| Failure::error(format!("cannot read {}", path.display())).caused_by(e);
+    let read = |e: &dyn std::error::Error| {
+        Failure::error(format!("cannot read {}", path.display())).caused_by(e)
+    };
     match read_whole(path, FILE_BYTES_MAX) {
         Ok(bytes) => String::from_utf8(bytes).map(Some).map_err(|e| read(&e)),
         Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(None),
@@ -461,7 +531,9 @@ mod tests {
     use crate::args::GlobalFlags;
 
     fn context(folder: &Path) -> Context {
-        let context = Context::new(&GlobalFlags { dir: Some(folder.to_owned()), ..GlobalFlags::default() }).unwrap();
+        let context =
+            Context::new(&GlobalFlags { dir: Some(folder.to_owned()), ..GlobalFlags::default() })
+                .unwrap();
         context.make_disco().unwrap();
         context
     }
@@ -472,7 +544,10 @@ mod tests {
         let context = context(dir.path());
         let lock = context.lock().unwrap();
         let refused = context.lock().expect_err("a second lock is refused");
-        assert_eq!(refused.what(), format!("process {} is already working on this cluster", std::process::id()));
+        assert_eq!(
+            refused.what(),
+            format!("process {} is already working on this cluster", std::process::id())
+        );
         drop(lock);
         context.lock().unwrap();
     }
@@ -495,10 +570,18 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let context = context(dir.path());
         assert_eq!(
-            (context.cluster().unwrap(), context.addresses().unwrap().len(), context.identity().unwrap().is_none()),
+            (
+                context.cluster().unwrap(),
+                context.addresses().unwrap().len(),
+                context.identity().unwrap().is_none()
+            ),
             (None, 0, true)
         );
-        let cluster = ClusterFile { id: ClusterId(7).to_string(), name: "c".into(), provider: "local".into() };
+        let cluster = ClusterFile {
+            id: ClusterId(7).to_string(),
+            name: "c".into(),
+            provider: "local".into(),
+        };
         context.write_cluster(&cluster).unwrap();
         context.write_addresses(&["127.80.0.1:5080".into(), "127.80.0.2:5080".into()]).unwrap();
         let managers = vec![NodeId(1), NodeId(0xab)];
@@ -515,7 +598,10 @@ mod tests {
         let read = context.identity().unwrap().expect("all four files exist");
         assert_eq!((read.key_pem.as_str(), read.managers), ("key", managers));
         use std::os::unix::fs::PermissionsExt as _;
-        assert_eq!(fs::metadata(context.file("admin.key")).unwrap().permissions().mode() & 0o777, 0o600);
+        assert_eq!(
+            fs::metadata(context.file("admin.key")).unwrap().permissions().mode() & 0o777,
+            0o600
+        );
         assert_eq!(fs::read_dir(context.disco()).unwrap().count(), 6);
     }
 
@@ -523,7 +609,17 @@ mod tests {
     fn a_damaged_cluster_file_is_named() {
         let dir = tempfile::tempdir().unwrap();
         let context = context(dir.path());
-        fs::write(context.file("cluster.json"), "{\"id\":\"x\",\"name\":\"c\",\"provider\":\"local\"}").unwrap();
-        assert!(context.cluster().expect_err("x is not a valid id").what().ends_with("cluster.json is damaged"));
+        fs::write(
+            context.file("cluster.json"),
+            "{\"id\":\"x\",\"name\":\"c\",\"provider\":\"local\"}",
+        )
+        .unwrap();
+        assert!(
+            context
+                .cluster()
+                .expect_err("x is not a valid id")
+                .what()
+                .ends_with("cluster.json is damaged")
+        );
     }
 }

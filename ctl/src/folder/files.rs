@@ -1,11 +1,13 @@
-//! Reads and replaces whole files. Reading has a limit, because a file that is normally small may have been replaced with a large one.
+//! Reads and replaces whole files. Reading has a limit, because a file that is normally small may
+//! have been replaced with a large one.
 
 use disco_os::process;
 use std::fs::{self, File};
 use std::io::{self, Read as _};
 use std::path::Path;
 
-/// Reads a whole file. If the file is larger than the limit, returns an error instead of truncating the content.
+/// Reads a whole file. If the file is larger than the limit, returns an error instead of truncating
+/// the content.
 ///
 /// # Errors
 /// As open(2) and read(2), or the file has more than `bytes_max` bytes.
@@ -13,7 +15,10 @@ pub fn read_whole(path: &Path, bytes_max: u64) -> io::Result<Vec<u8>> {
     let mut bytes = Vec::new();
     let length = File::open(path)?.take(bytes_max + 1).read_to_end(&mut bytes)?;
     if length as u64 > bytes_max {
-        return Err(io::Error::new(io::ErrorKind::FileTooLarge, format!("it has more than {bytes_max} bytes")));
+        return Err(io::Error::new(
+            io::ErrorKind::FileTooLarge,
+            format!("it has more than {bytes_max} bytes"),
+        ));
     }
     Ok(bytes)
 }

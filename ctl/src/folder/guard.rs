@@ -1,4 +1,5 @@
-//! The guard for each file that a project names. A project may come from somebody else, and what it reads goes to a cluster.
+//! The guard for each file that a project names. A project may come from somebody else, and what it
+//! reads goes to a cluster.
 
 use super::files::read_whole;
 use disco_model::machines::node_image::VOLUNTEER;
@@ -17,10 +18,13 @@ pub const IMAGE: &str = "image";
 /// Whether this is a folder with keys of a cluster, which no build and no container may get.
 pub fn has_keys(path: &Path) -> bool {
     let has = |name: &str| path.join(name).exists();
-    path.ends_with(OWN) || path.ends_with(IMAGE) && has("ca.key") && has("token") || path.ends_with(VOLUNTEER) && has("disco.toml")
+    path.ends_with(OWN)
+        || path.ends_with(IMAGE) && has("ca.key") && has("token")
+        || path.ends_with(VOLUNTEER) && has("disco.toml")
 }
 
-/// Follows all links in `path`, and returns where it really is if that is outside of the project's `folder`. The user must be told then.
+/// Follows all links in `path`, and returns where it really is if that is outside of the project's
+/// `folder`. The user must be told then.
 ///
 /// # Errors
 /// The path leads to the keys of this or another cluster, or to nothing.
@@ -30,11 +34,17 @@ pub fn outside(folder: &Path, path: &Path) -> io::Result<Option<PathBuf>> {
     // `.disco` itself may be a link to a safer place.
     let is_own = fs::canonicalize(folder.join(OWN)).is_ok_and(|own| real.starts_with(own));
     if is_own || real.components().any(|part| part.as_os_str() == OWN) {
-        return Err(io::Error::new(ErrorKind::PermissionDenied, format!("it leads into {OWN}/, which holds the keys of a cluster")));
+        return Err(io::Error::new(
+            ErrorKind::PermissionDenied,
+            format!("it leads into {OWN}/, which holds the keys of a cluster"),
+        ));
     }
     if let Some(keys) = real.ancestors().find(|around| has_keys(around)) {
         let name = keys.file_name().unwrap_or_default().to_string_lossy();
-        return Err(io::Error::new(ErrorKind::PermissionDenied, format!("it leads into {name}/, which holds the keys of a cluster")));
+        return Err(io::Error::new(
+            ErrorKind::PermissionDenied,
+            format!("it leads into {name}/, which holds the keys of a cluster"),
+        ));
     }
     Ok(Some(real).filter(|real| !real.starts_with(folder)))
 }
@@ -65,13 +75,24 @@ mod tests {
     fn keys_are_refused_and_other_files_outside_are_named() {
         let top = tempfile::tempdir().unwrap();
         let top = top.path().canonicalize().unwrap();
-        for file in ["app/own.env", "keys/admin.key", "other/.disco/admin.key", "shared.env", "app/volunteer/disco.toml"] {
-            fs::create_dir_all(top.join(file).parent().unwrap()).and_then(|()| fs::write(top.join(file), "")).unwrap();
+        for file in [
+            "app/own.env",
+            "keys/admin.key",
+            "other/.disco/admin.key",
+            "shared.env",
+            "app/volunteer/disco.toml",
+        ] {
+            fs::create_dir_all(top.join(file).parent().unwrap())
+                .and_then(|()| fs::write(top.join(file), ""))
+                .unwrap();
         }
-        for (link, target) in [(OWN, "../keys"), ("up", ".."), ("key", "../other/.disco/admin.key")] {
+        for (link, target) in [(OWN, "../keys"), ("up", ".."), ("key", "../other/.disco/admin.key")]
+        {
             symlink(target, top.join("app").join(link)).unwrap();
         }
-        let outside = |path| outside(&top.join("app"), &top.join("app").join(path)).map_err(|error| error.kind());
+        let outside = |path| {
+            outside(&top.join("app"), &top.join("app").join(path)).map_err(|error| error.kind())
+        };
         assert_eq!(outside("up/app/own.env"), Ok(None));
         for path in ["../shared.env", "up/shared.env"] {
             assert_eq!(outside(path), Ok(Some(top.join("shared.env"))), "{path}");

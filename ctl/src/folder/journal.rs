@@ -1,11 +1,13 @@
-//! The journal of `bootstrap`: what was decided and done, one JSON object per line. The line that announces a step reaches the disk before
-//! the step starts.
+//! The journal of `bootstrap`: what was decided and done, one JSON object per line. The line that
+//! announces a step reaches the disk before the step starts.
 //!
-//! `disco` may be killed at any moment. Some steps must not happen twice, for example the choice of the cluster's id. `disco` records these
-//! steps in the journal first, and the next `disco` reads the journal and continues.
+//! `disco` may be killed at any moment. Some steps must not happen twice, for example the choice of
+//! the cluster's id. `disco` records these steps in the journal first, and the next `disco` reads
+//! the journal and continues.
 //!
-//! An incomplete last line is dropped with a warning: `disco` was killed while it wrote this line, so no step has relied on it.
-//! Any other damage is an error, because a wrong guess could lead `disco` to create a second cluster.
+//! An incomplete last line is dropped with a warning: `disco` was killed while it wrote this line,
+//! so no step has relied on it. Any other damage is an error, because a wrong guess could lead
+//! `disco` to create a second cluster.
 
 use disco_model::base::ids::ClusterId;
 use disco_os::process::sync_folder_of;
@@ -16,9 +18,11 @@ use std::{
     path::{Path, PathBuf},
 };
 
-/// The journal is read as a whole. `disco` never writes a journal that exceeds this size, so it refuses a larger file.
+/// The journal is read as a whole. `disco` never writes a journal that exceeds this size, so it
+/// refuses a larger file.
 const BYTES_MAX: u64 = 4 * 1024 * 1024;
-/// If the journal is larger than this, the next `open` keeps only the records that are needed to continue.
+/// If the journal is larger than this, the next `open` keeps only the records that are needed to
+/// continue.
 const BYTES_KEPT: u64 = 256 * 1024;
 
 #[derive(Debug, thiserror::Error)]
@@ -63,7 +67,8 @@ pub struct Journal {
     records: Vec<Record>,
     /// A warning for the user, set if an incomplete last line was dropped.
     warning: Option<String>,
-    /// The last write failed, and its incomplete line could not be removed. Appending another record would make the journal unreadable.
+    /// The last write failed, and its incomplete line could not be removed. Appending another
+    /// record would make the journal unreadable.
     torn: bool,
 }
 
@@ -75,9 +80,11 @@ impl Journal {
     pub fn open(path: &Path) -> Result<Journal, JournalError> {
         let read = |source| JournalError::Read { path: path.to_owned(), source };
         let fresh = !path.exists();
-        let mut file = OpenOptions::new().read(true).append(true).create(true).open(path).map_err(read)?;
+        let mut file =
+            OpenOptions::new().read(true).append(true).create(true).open(path).map_err(read)?;
         if fresh {
-            sync_folder_of(path).map_err(|source| JournalError::Write { path: path.to_owned(), source })?;
+            sync_folder_of(path)
+                .map_err(|source| JournalError::Write { path: path.to_owned(), source })?;
         }
         if file.metadata().map_err(read)?.len() > BYTES_MAX {
             return Err(JournalError::TooBig { path: path.to_owned() });
@@ -87,15 +94,18 @@ impl Journal {
         let whole = bytes.iter().rposition(|b| *b == b'\n').map_or(0, |i| i + 1);
         let mut warning = None;
         if whole < bytes.len() {
-            warning = Some(format!("{}: the last line is incomplete, and was removed", path.display()));
+            warning =
+                Some(format!("{}: the last line is incomplete, and was removed", path.display()));
             file.set_len(whole as u64)
                 .and_then(|()| file.seek(io::SeekFrom::End(0)))
                 .and_then(|_| file.sync_all())
                 .map_err(|source| JournalError::Write { path: path.to_owned(), source })?;
         }
-        let damaged = |line, why: String| JournalError::Damaged { path: path.to_owned(), line, why };
+        let damaged =
+            |line, why: String| JournalError::Damaged { path: path.to_owned(), line, why };
         let mut records = Vec::new();
-        for (i, line) in bytes[..whole].split(|b| *b == b'\n').filter(|l| !l.is_empty()).enumerate() {
+        for (i, line) in bytes[..whole].split(|b| *b == b'\n').filter(|l| !l.is_empty()).enumerate()
+        {
             records.push(serde_json::from_slice(line).map_err(|e| damaged(i + 1, e.to_string()))?);
         }
         let mut journal = Journal { path: path.to_owned(), file, records, warning, torn: false };
@@ -109,7 +119,11 @@ impl Journal {
     ///
     /// # Errors
     /// The file cannot be written. In that case, the old journal is still there.
-    pub fn begin_anew(path: &Path, at_ms: u64, whats: Vec<JournalEntryKind>) -> Result<Journal, JournalError> {
+    pub fn begin_anew(
+        path: &Path,
+        at_ms: u64,
+        whats: Vec<JournalEntryKind>,
+    ) -> Result<Journal, JournalError> {
         let records: Vec<Record> = whats.into_iter().map(|what| Record { at_ms, what }).collect();
         let write = |source| JournalError::Write { path: path.to_owned(), source };
         crate::folder::files::replace_file(path, &lines(&records), 0o600).map_err(write)?;
@@ -123,7 +137,9 @@ impl Journal {
     /// The id, name and provider of this folder's cluster. `None`: they have not been chosen yet.
     pub fn cluster(&self) -> Option<(ClusterId, &str, &str)> {
         self.records.iter().find_map(|r| match &r.what {
-            JournalEntryKind::Cluster { id, name, provider } => Some((id.parse().ok()?, name.as_str(), provider.as_str())),
+            JournalEntryKind::Cluster { id, name, provider } => {
+                Some((id.parse().ok()?, name.as_str(), provider.as_str()))
+            }
             _ => None,
         })
     }
@@ -133,8 +149,12 @@ impl Journal {
         let mut open: Vec<&str> = Vec::new();
         for record in &self.records {
             match &record.what {
-                JournalEntryKind::Begin { step } if !open.contains(&step.as_str()) => open.push(step),
-                JournalEntryKind::Done { step, .. } | JournalEntryKind::Failed { step, .. } => open.retain(|s| s != step),
+                JournalEntryKind::Begin { step } if !open.contains(&step.as_str()) => {
+                    open.push(step)
+                }
+                JournalEntryKind::Done { step, .. } | JournalEntryKind::Failed { step, .. } => {
+                    open.retain(|s| s != step)
+                }
                 _ => {}
             }
         }
@@ -154,7 +174,9 @@ impl Journal {
 
     /// Whether the step has succeeded at any time.
     pub fn has_done(&self, wanted: &str) -> bool {
-        self.records.iter().any(|record| matches!(&record.what, JournalEntryKind::Done { step, .. } if step == wanted))
+        self.records.iter().any(
+            |record| matches!(&record.what, JournalEntryKind::Done { step, .. } if step == wanted),
+        )
     }
 
     /// Writes a record. When this returns, the record is on the disk.
@@ -168,12 +190,14 @@ impl Journal {
         let record = Record { at_ms, what };
         let mut line = serde_json::to_vec(&record).expect("strings and numbers are always JSON");
         line.push(b'\n');
-        self.append(&line).map_err(|source| JournalError::Write { path: self.path.clone(), source })?;
+        self.append(&line)
+            .map_err(|source| JournalError::Write { path: self.path.clone(), source })?;
         self.records.push(record);
         Ok(())
     }
 
-    /// Writes the whole line or nothing. On a full disk, an incomplete line would make the next one unreadable.
+    /// Writes the whole line or nothing. On a full disk, an incomplete line would make the next one
+    /// unreadable.
     fn append(&mut self, line: &[u8]) -> io::Result<()> {
         let before = self.file.metadata()?.len();
         let written = self.file.write_all(line).and_then(|()| self.file.sync_data());
@@ -217,7 +241,9 @@ impl JournalEntryKind {
     fn subject(&self) -> &str {
         match self {
             JournalEntryKind::Cluster { .. } => "",
-            JournalEntryKind::Begin { step } | JournalEntryKind::Done { step, .. } | JournalEntryKind::Failed { step, .. } => step,
+            JournalEntryKind::Begin { step }
+            | JournalEntryKind::Done { step, .. }
+            | JournalEntryKind::Failed { step, .. } => step,
         }
     }
 }
@@ -228,7 +254,11 @@ mod tests {
     use std::fs;
 
     fn cluster() -> JournalEntryKind {
-        JournalEntryKind::Cluster { id: "00000000000000ff".into(), name: "c".into(), provider: "local".into() }
+        JournalEntryKind::Cluster {
+            id: "00000000000000ff".into(),
+            name: "c".into(),
+            provider: "local".into(),
+        }
     }
     /// The result of the step's last success.
     fn result_of<'a>(journal: &'a Journal, wanted: &str) -> Option<&'a str> {
@@ -256,7 +286,11 @@ mod tests {
         assert_eq!(again.cluster(), Some((ClusterId(255), "c", "local")));
         assert_eq!(result_of(&again, "start_instance"), Some("r"));
         assert_eq!(again.interrupted(), ["scale"]);
-        assert!(again.is_unfinished("scale") && !again.is_unfinished("start_instance") && !again.is_unfinished("join"));
+        assert!(
+            again.is_unfinished("scale")
+                && !again.is_unfinished("start_instance")
+                && !again.is_unfinished("join")
+        );
         assert_eq!(again.warning(), None);
     }
 
@@ -275,7 +309,11 @@ mod tests {
             assert_eq!(again.records.len(), 1, "cut at {cut}");
             assert_eq!(again.warning().is_some(), cut > before, "cut at {cut}");
             again.write(3, done("scale")).unwrap();
-            assert_eq!(result_of(&Journal::open(&path).unwrap(), "scale"), Some("r"), "cut at {cut}");
+            assert_eq!(
+                result_of(&Journal::open(&path).unwrap(), "scale"),
+                Some("r"),
+                "cut at {cut}"
+            );
         }
     }
 
@@ -283,7 +321,8 @@ mod tests {
     fn nothing_is_written_after_an_incomplete_line() {
         let full = PathBuf::from("/dev/full");
         let file = OpenOptions::new().append(true).open(&full).unwrap();
-        let mut journal = Journal { path: full, file, records: Vec::new(), warning: None, torn: false };
+        let mut journal =
+            Journal { path: full, file, records: Vec::new(), warning: None, torn: false };
         assert!(matches!(journal.write(1, begin("scale")), Err(JournalError::Write { .. })));
         // `/dev/full` is not a regular file, so the incomplete line cannot be removed.
         assert!(matches!(journal.write(2, begin("scale")), Err(JournalError::Torn { .. })));
@@ -294,7 +333,8 @@ mod tests {
     fn damage_before_the_end_is_an_error_that_names_the_line() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("journal.jsonl");
-        fs::write(&path, "{\"at_ms\":1,\"record\":\"begin\",\"step\":\"x\"}\nnonsense\n{}\n").unwrap();
+        fs::write(&path, "{\"at_ms\":1,\"record\":\"begin\",\"step\":\"x\"}\nnonsense\n{}\n")
+            .unwrap();
         let error = Journal::open(&path).err().expect("line 2 is not a valid record").to_string();
         assert!(error.contains("line 2 is not a valid record"), "{error}");
     }
@@ -304,9 +344,11 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("journal.jsonl");
         let mut line = String::new();
-        line += "{\"at_ms\":1,\"record\":\"cluster\",\"id\":\"00000000000000ff\",\"name\":\"c\",\"provider\":\"local\"}\n";
+        line += "{\"at_ms\":1,\"record\":\"cluster\",\"id\":\"00000000000000ff\",\"name\":\"c\",\"\
+                 provider\":\"local\"}\n";
         while (line.len() as u64) < BYTES_KEPT {
-            line += "{\"at_ms\":1,\"record\":\"begin\",\"step\":\"scale\"}\n{\"at_ms\":1,\"record\":\"done\",\"step\":\"scale\",\"result\":\"3\"}\n";
+            line += "{\"at_ms\":1,\"record\":\"begin\",\"step\":\"scale\"}\n{\"at_ms\":1,\"record\
+                     \":\"done\",\"step\":\"scale\",\"result\":\"3\"}\n";
         }
         fs::write(&path, &line).unwrap();
         let mut journal = Journal::open(&path).unwrap();

@@ -1,4 +1,5 @@
-//! The node that all of a user's Compose folders on this machine share, and which folder has which project there.
+//! The node that all of a user's Compose folders on this machine share, and which folder has which
+//! project there.
 
 use super::{files::replace_file, guard::OWN};
 use crate::terminal::message::Failure;
@@ -15,7 +16,8 @@ use std::{
 const HOME: &str = ".local/share/disco/node";
 /// In that folder: a file with the [`Owner`] of each project.
 const OWNERS: &str = "projects";
-/// In the `.disco` of an owner: the path that the folder had at its last `disco up`. It tells a moved folder from a new one.
+/// In the `.disco` of an owner: the path that the folder had at its last `disco up`. It tells a
+/// moved folder from a new one.
 const MARK: &str = "machine";
 
 pub struct Machine {
@@ -33,7 +35,9 @@ impl Owner {
     /// Whether this is that folder, perhaps after a move. A copy is another folder.
     pub fn is(&self, folder: &Path) -> bool {
         let mark = |folder: &Path| fs::read(folder.join(OWN).join(MARK)).ok();
-        self.folder == folder || mark(&self.folder).is_none() && mark(folder).as_deref() == Some(self.folder.as_os_str().as_encoded_bytes())
+        self.folder == folder
+            || mark(&self.folder).is_none()
+                && mark(folder).as_deref() == Some(self.folder.as_os_str().as_encoded_bytes())
     }
 }
 
@@ -41,16 +45,32 @@ impl Machine {
     /// # Errors
     /// The user has no home.
     pub fn of_user() -> Result<Machine, Failure> {
-        let missing = || Failure::error("you have no home folder, in which the node keeps its data").hint("set HOME, or use `disco init`");
-        Ok(Machine { folder: std::env::home_dir().filter(|home| home.is_absolute()).ok_or_else(missing)?.join(HOME) })
+        let missing = || {
+            Failure::error("you have no home folder, in which the node keeps its data")
+                .hint("set HOME, or use `disco init`")
+        };
+        Ok(Machine {
+            folder: std::env::home_dir()
+                .filter(|home| home.is_absolute())
+                .ok_or_else(missing)?
+                .join(HOME),
+        })
     }
 
     /// By project.
     pub fn owners(&self) -> BTreeMap<String, Owner> {
         let read = |entry: fs::DirEntry| {
-            Some((entry.file_name().into_string().ok()?, serde_json::from_slice(&fs::read(entry.path()).ok()?).ok()?))
+            Some((
+                entry.file_name().into_string().ok()?,
+                serde_json::from_slice(&fs::read(entry.path()).ok()?).ok()?,
+            ))
         };
-        fs::read_dir(self.folder.join(OWNERS)).into_iter().flatten().flatten().filter_map(read).collect()
+        fs::read_dir(self.folder.join(OWNERS))
+            .into_iter()
+            .flatten()
+            .flatten()
+            .filter_map(read)
+            .collect()
     }
 
     /// Waits until no other command makes or ends the node, or changes the owners.
@@ -59,24 +79,34 @@ impl Machine {
             fs::DirBuilder::new().recursive(true).mode(0o700).create(self.folder.join(OWNERS))?;
             File::open(self.folder.join(OWNERS)).and_then(|folder| folder.lock().map(|()| folder))
         };
-        lock().map_err(|e| Failure::error(format!("cannot use {}", self.folder.display())).caused_by(&e))
+        lock().map_err(|e| {
+            Failure::error(format!("cannot use {}", self.folder.display())).caused_by(&e)
+        })
     }
 
     pub fn claim(&self, project: &str, owner: &Owner) -> Result<(), Failure> {
         // Without the mark, a folder that cannot be written works too, until it is moved.
         let own = owner.folder.join(OWN);
-        let _ = fs::create_dir_all(&own).and_then(|()| fs::write(own.join(MARK), owner.folder.as_os_str().as_encoded_bytes()));
+        let _ = fs::create_dir_all(&own)
+            .and_then(|()| fs::write(own.join(MARK), owner.folder.as_os_str().as_encoded_bytes()));
         let written = serde_json::to_vec(owner).map_err(io::Error::other);
-        let written = written.and_then(|json| replace_file(&self.folder.join(OWNERS).join(project), &json, 0o600));
-        written.map_err(|e| Failure::error(format!("cannot note project `{project}` in {}", self.folder.display())).caused_by(&e))
+        let written = written
+            .and_then(|json| replace_file(&self.folder.join(OWNERS).join(project), &json, 0o600));
+        written.map_err(|e| {
+            Failure::error(format!("cannot note project `{project}` in {}", self.folder.display()))
+                .caused_by(&e)
+        })
     }
 
     /// `folder`: where the project's owner is now.
     pub fn release(&self, project: &str, folder: &Path) -> Result<(), Failure> {
         let path = self.folder.join(OWNERS).join(project);
-        fs::remove_file(&path).map_err(|e| Failure::error(format!("cannot remove {}", path.display())).caused_by(&e))?;
+        fs::remove_file(&path).map_err(|e| {
+            Failure::error(format!("cannot remove {}", path.display())).caused_by(&e)
+        })?;
         if !self.owners().values().any(|owner| owner.is(folder)) {
-            let _ = fs::remove_file(folder.join(OWN).join(MARK)).and_then(|()| fs::remove_dir(folder.join(OWN)));
+            let _ = fs::remove_file(folder.join(OWN).join(MARK))
+                .and_then(|()| fs::remove_dir(folder.join(OWN)));
         }
         Ok(())
     }

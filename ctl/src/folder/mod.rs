@@ -1,5 +1,5 @@
-//! The project folder: the state in `.disco/`, the modules of cluster.js, and the `discod` programs for the machines. Nothing
-//! here uses the network.
+//! The project folder: the state in `.disco/`, the modules of cluster.js, and the `discod` programs
+//! for the machines. Nothing here uses the network.
 
 pub mod call;
 pub mod cluster_js;

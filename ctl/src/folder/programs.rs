@@ -1,10 +1,13 @@
 //! Finds the `discod` program that matches a machine's architecture.
 //!
-//! If the user names programs (`disco upgrade BINARY`), `disco` considers only these programs. Otherwise, if the user names a folder
-//! (`--binaries` or `$DISCO_BINARIES`), `disco` searches only this folder. Without either, the search begins with `--discod` and continues
-//! in the folder of `disco` and in the project folder. In a folder, the program may be `discod-ARCH`, `ARCH/discod` or `discod`.
+//! If the user names programs (`disco upgrade BINARY`), `disco` considers only these programs.
+//! Otherwise, if the user names a folder (`--binaries` or `$DISCO_BINARIES`), `disco` searches only
+//! this folder. Without either, the search begins with `--discod` and continues in the folder of
+//! `disco` and in the project folder. In a folder, the program may be `discod-ARCH`, `ARCH/discod`
+//! or `discod`.
 //!
-//! The name of a file does not say reliably which architecture the program is for. So `disco` reads the architecture from the ELF header.
+//! The name of a file does not say reliably which architecture the program is for. So `disco` reads
+//! the architecture from the ELF header.
 
 use crate::{folder::files::read_whole, terminal::message::Failure};
 use disco_pki::sha256;
@@ -51,7 +54,10 @@ impl SearchPaths {
         if !self.files.is_empty() {
             return self.files.clone();
         }
-        let names = |folder: &PathBuf| [format!("discod-{arch}"), format!("{arch}/discod"), "discod".into()].map(|name| folder.join(name));
+        let names = |folder: &PathBuf| {
+            [format!("discod-{arch}"), format!("{arch}/discod"), "discod".into()]
+                .map(|name| folder.join(name))
+        };
         if let Some(folder) = &self.folder {
             return names(folder).to_vec();
         }
@@ -81,13 +87,19 @@ impl SearchPaths {
         }
         let failure = Failure::error(format!("there is no discod for {arch} machines"));
         let failure = match others.is_empty() {
-            true if !self.files.is_empty() => {
-                self.files.iter().fold(failure, |f, path| f.because(format!("{} is not a program", path.display())))
-            }
-            true => candidates.iter().fold(failure, |f, path| f.because(format!("no {}", path.display()))),
+            true if !self.files.is_empty() => self
+                .files
+                .iter()
+                .fold(failure, |f, path| f.because(format!("{} is not a program", path.display()))),
+            true => candidates
+                .iter()
+                .fold(failure, |f, path| f.because(format!("no {}", path.display()))),
             false => others.into_iter().fold(failure, Failure::because),
         };
-        Err(failure.hint(format!("put discod-{arch} beside disco or in the project folder, or name its folder with --binaries DIR")))
+        Err(failure.hint(format!(
+            "put discod-{arch} beside disco or in the project folder, or name its folder with \
+             --binaries DIR"
+        )))
     }
 }
 
@@ -100,7 +112,8 @@ fn canonical(arch: &str) -> &str {
     }
 }
 
-/// The architecture that an ELF file is for (elf(5), `e_machine`). `None`: this is not an ELF file, or it cannot be read.
+/// The architecture that an ELF file is for (elf(5), `e_machine`). `None`: this is not an ELF file,
+/// or it cannot be read.
 fn machine_of(path: &Path) -> Option<&'static str> {
     let mut header = [0; 20];
     File::open(path).ok()?.read_exact(&mut header).ok()?;
@@ -117,7 +130,9 @@ fn machine_of(path: &Path) -> Option<&'static str> {
 }
 
 fn read(path: &Path) -> Result<Program, Failure> {
-    let broken = |e: &dyn std::error::Error| Failure::error(format!("cannot read {}", path.display())).caused_by(e);
+    let broken = |e: &dyn std::error::Error| {
+        Failure::error(format!("cannot read {}", path.display())).caused_by(e)
+    };
     let bytes = read_whole(path, BYTES_MAX).map_err(|e| broken(&e))?;
     let sha256 = hex::encode(sha256(&bytes));
     Ok(Program { path: path.to_owned(), bytes, sha256 })
@@ -143,12 +158,22 @@ mod tests {
         std::fs::write(beside.join("discod"), elf(62)).unwrap();
         std::fs::write(beside.join("discod-aarch64"), elf(62)).unwrap();
         std::fs::write(project.join("discod-aarch64"), elf(183)).unwrap();
-        let places = SearchPaths { beside: Some(beside.clone()), project: Some(project.clone()), ..SearchPaths::default() };
-        let path = |arch| places.find(arch).map(|program| program.path).map_err(|failure| failure.in_one_line());
+        let places = SearchPaths {
+            beside: Some(beside.clone()),
+            project: Some(project.clone()),
+            ..SearchPaths::default()
+        };
+        let path = |arch| {
+            places.find(arch).map(|program| program.path).map_err(|failure| failure.in_one_line())
+        };
         assert_eq!(path("x86_64"), Ok(beside.join("discod")));
         assert_eq!(path("arm64"), Ok(project.join("discod-aarch64")));
         let failure = places.find("riscv64").err().expect("a missing file is an error");
-        assert!(failure.in_one_line().contains("bin/discod is for x86_64"), "{}", failure.in_one_line());
+        assert!(
+            failure.in_one_line().contains("bin/discod is for x86_64"),
+            "{}",
+            failure.in_one_line()
+        );
         let alone = SearchPaths { folder: Some(dir.path().join("empty")), ..places };
         let failure = alone.find("x86_64").err().expect("only the named folder must be searched");
         assert!(failure.in_one_line().contains("empty/discod-x86_64"), "{}", failure.in_one_line());
@@ -159,8 +184,10 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         std::fs::write(dir.path().join("discod"), elf(62)).unwrap();
         let places = SearchPaths { folder: Some(dir.path().to_owned()), ..SearchPaths::default() };
-        let found = places.find("x86_64").unwrap_or_else(|failure| panic!("{}", failure.in_one_line()));
-        let digest = std::process::Command::new("sha256sum").arg(&found.path).output().unwrap().stdout;
+        let found =
+            places.find("x86_64").unwrap_or_else(|failure| panic!("{}", failure.in_one_line()));
+        let digest =
+            std::process::Command::new("sha256sum").arg(&found.path).output().unwrap().stdout;
         assert!(digest.starts_with(found.sha256.as_bytes()));
     }
 }

@@ -1,8 +1,9 @@
 //! Removes `.disco/` in such an order that the removal can safely be interrupted at any point.
 //!
-//! The removal starts only after the cluster has ceased to exist. `disco` removes three groups of files last: first the provider's files,
-//! which it needs to find the machines, then the two files that name the cluster, and finally the lock file. So the remaining files show
-//! whether there may still be machines to look for.
+//! The removal starts only after the cluster has ceased to exist. `disco` removes three groups of
+//! files last: first the provider's files, which it needs to find the machines, then the two files
+//! that name the cluster, and finally the lock file. So the remaining files show whether there may
+//! still be machines to look for.
 
 use crate::{
     folder::context::{CLUSTER, Context, JOURNAL, LOCK, Lock},
@@ -18,40 +19,60 @@ use std::{
 const LAST: [&str; 3] = [CLUSTER, JOURNAL, LOCK];
 
 impl Context {
-    /// Whether `.disco/` contains at most `cluster.json`, the journal and the lock file. An interrupted removal can leave the folder in
-    /// this state, because these three files are removed last. The cluster is gone in that case, because a removal starts only after the
+    /// Whether `.disco/` contains at most `cluster.json`, the journal and the lock file. An
+    /// interrupted removal can leave the folder in this state, because these three files are
+    /// removed last. The cluster is gone in that case, because a removal starts only after the
     /// cluster has ended.
     ///
     /// # Errors
     /// The folder cannot be read.
     pub fn is_half_removed(&self) -> Result<bool, Failure> {
         let folder = self.disco();
-        let entries = fs::read_dir(&folder).map_err(|e| Failure::error(format!("cannot read {}", folder.display())).caused_by(&e))?;
+        let entries = fs::read_dir(&folder).map_err(|e| {
+            Failure::error(format!("cannot read {}", folder.display())).caused_by(&e)
+        })?;
         let names: Vec<_> = entries.filter_map(|entry| Some(entry.ok()?.file_name())).collect();
         Ok(names.iter().all(|name| LAST.iter().any(|last| name == last)))
     }
 
     /// Removes the files that an interrupted removal has left behind, except for the lock file.
     pub fn finish_removal(&self) -> Result<(), Failure> {
-        [CLUSTER, JOURNAL].iter().map(|name| self.file(name)).try_for_each(|path| match fs::remove_file(&path) {
-            Err(e) if e.kind() != io::ErrorKind::NotFound => Err(Failure::error(format!("cannot remove {}", path.display())).caused_by(&e)),
-            _ => Ok(()),
+        [CLUSTER, JOURNAL].iter().map(|name| self.file(name)).try_for_each(|path| {
+            match fs::remove_file(&path) {
+                Err(e) if e.kind() != io::ErrorKind::NotFound => {
+                    Err(Failure::error(format!("cannot remove {}", path.display())).caused_by(&e))
+                }
+                _ => Ok(()),
+            }
         })
     }
 
-    /// Removes `.disco/`. The lock file and the files that name the cluster are removed last, so that an interrupted removal can be
-    /// repeated.
+    /// Removes `.disco/`. The lock file and the files that name the cluster are removed last, so
+    /// that an interrupted removal can be repeated.
     pub fn remove_disco(&self, lock: Lock) -> Result<(), Failure> {
         let folder = self.disco();
-        let broken = |path: &Path, e: &dyn std::error::Error| Failure::error(format!("cannot remove {}", path.display())).caused_by(e);
-        let mut paths: Vec<PathBuf> =
-            fs::read_dir(&folder).map_err(|e| broken(&folder, &e))?.filter_map(|e| Some(e.ok()?.path())).collect();
-        // Apart from `cluster.json`, only the provider's file has the extension `.json`, for example `aws.json`.
+        let broken = |path: &Path, e: &dyn std::error::Error| {
+            Failure::error(format!("cannot remove {}", path.display())).caused_by(e)
+        };
+        let mut paths: Vec<PathBuf> = fs::read_dir(&folder)
+            .map_err(|e| broken(&folder, &e))?
+            .filter_map(|e| Some(e.ok()?.path()))
+            .collect();
+        // Apart from `cluster.json`, only the provider's file has the extension `.json`, for
+        // example `aws.json`.
         let is_providers = |path: &Path| path.extension().is_some_and(|is| is == "json");
-        let last = |path: &PathBuf| LAST.iter().position(|n| path.ends_with(n)).map_or(usize::from(is_providers(path)), |i| i + 2);
+        let last = |path: &PathBuf| {
+            LAST.iter()
+                .position(|n| path.ends_with(n))
+                .map_or(usize::from(is_providers(path)), |i| i + 2)
+        };
         paths.sort_by_key(last);
         for path in paths {
-            let removed = if path.is_dir() && !path.is_symlink() { folder::delete(&path) } else { fs::remove_file(&path) };
+            let removed = if path.is_dir() && !path.is_symlink() {
+                folder::delete(&path)
+            } else {
+                fs::remove_file(&path)
+            };
             removed.map_err(|e| broken(&path, &e))?;
         }
         fs::remove_dir(&folder).map_err(|e| broken(&folder, &e))?;
@@ -68,19 +89,30 @@ mod tests {
     #[test]
     fn an_interrupted_removal_is_continued_only_if_the_folder_has_no_other_files() {
         let dir = tempfile::tempdir().unwrap();
-        let context = Context::new(&GlobalFlags { dir: Some(dir.path().to_owned()), ..GlobalFlags::default() }).unwrap();
+        let context = Context::new(&GlobalFlags {
+            dir: Some(dir.path().to_owned()),
+            ..GlobalFlags::default()
+        })
+        .unwrap();
         let lock = context.lock().unwrap();
         for name in [JOURNAL, CLUSTER, "aws.json", "admin.crt"] {
             fs::write(context.file(name), "").unwrap();
         }
         for name in ["admin.crt", "aws.json"] {
-            assert!(!context.is_half_removed().unwrap(), "the folder must not count as half removed while {name} exists");
+            assert!(
+                !context.is_half_removed().unwrap(),
+                "the folder must not count as half removed while {name} exists"
+            );
             fs::remove_file(context.file(name)).unwrap();
         }
         assert!(context.is_half_removed().unwrap());
         context.finish_removal().unwrap();
         context.finish_removal().unwrap();
-        assert_eq!(fs::read_dir(context.disco()).unwrap().count(), 1, "only the lock file must remain");
+        assert_eq!(
+            fs::read_dir(context.disco()).unwrap().count(),
+            1,
+            "only the lock file must remain"
+        );
         context.remove_disco(lock).unwrap();
     }
 }

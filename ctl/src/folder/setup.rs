@@ -1,4 +1,5 @@
-//! The option `setup` of client.js: a script for new machines. `.disco/` keeps a copy, because `disco scale` does not run client.js.
+//! The option `setup` of client.js: a script for new machines. `.disco/` keeps a copy, because
+//! `disco scale` does not run client.js.
 
 use super::context::Context;
 use crate::terminal::message::Failure;
@@ -17,20 +18,30 @@ const FILE: &str = "setup";
 /// Reads the file that client.js names.
 pub fn read(context: &Context, given: &str) -> Result<String, Failure> {
     let cannot = || Failure::error(format!("cannot use {given} as `setup`"));
-    let script = fs::read_to_string(context.place(given)).map_err(|error| cannot().caused_by(&error))?;
+    let script =
+        fs::read_to_string(context.place(given)).map_err(|error| cannot().caused_by(&error))?;
     if script.len() > SETUP_BYTES_MAX {
-        let why = format!("it has {} bytes, but a cloud's user data has room for {SETUP_BYTES_MAX}", script.len());
+        let why = format!(
+            "it has {} bytes, but a cloud's user data has room for {SETUP_BYTES_MAX}",
+            script.len()
+        );
         return Err(cannot().because(why).hint("let it download the larger part"));
     }
     if script.contains(['\r', '\0']) {
-        return Err(cannot().because("it has a carriage return or a NUL").hint("save it as text with the line ends of Unix"));
+        return Err(cannot()
+            .because("it has a carriage return or a NUL")
+            .hint("save it as text with the line ends of Unix"));
     }
     // Earlier releases would ignore this launch parameter. They refuse it if it is this long.
     Ok(format!("{script:\n<0$}", LAUNCH_PARAMETER_BYTES_MAX + 1))
 }
 
 pub fn keep(context: &Context, script: Option<&str>) -> Result<(), Failure> {
-    if script.is_some() || was_ever_set(context) { context.write_json(FILE, &script) } else { Ok(()) }
+    if script.is_some() || was_ever_set(context) {
+        context.write_json(FILE, &script)
+    } else {
+        Ok(())
+    }
 }
 
 pub fn was_ever_set(context: &Context) -> bool {
@@ -41,8 +52,15 @@ pub fn kept(context: &Context) -> Result<Option<String>, Failure> {
     Ok(context.json::<Option<String>>(FILE)?.flatten())
 }
 
-/// The launch parameters for the cluster. A script that a takeover has found among them is not trusted.
-pub fn added_to(context: &Context, mut parameters: BTreeMap<String, String>) -> Result<HashMap<String, String>, Failure> {
+/// The launch parameters for the cluster. A script that a takeover has found among them is not
+/// trusted.
+pub fn added_to(
+    context: &Context,
+    mut parameters: BTreeMap<String, String>,
+) -> Result<HashMap<String, String>, Failure> {
     parameters.remove(SETUP);
-    Ok(parameters.into_iter().chain(kept(context)?.map(|script| (SETUP.to_owned(), script))).collect())
+    Ok(parameters
+        .into_iter()
+        .chain(kept(context)?.map(|script| (SETUP.to_owned(), script)))
+        .collect())
 }

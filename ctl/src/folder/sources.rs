@@ -1,4 +1,5 @@
-//! The files from which an image is built: those of a folder, without what its `.dockerignore` leaves out.
+//! The files from which an image is built: those of a folder, without what its `.dockerignore`
+//! leaves out.
 
 use super::{
     files::read_whole,
@@ -22,13 +23,15 @@ const PACKED_BYTES_MAX: u64 = 1 << 33;
 
 pub struct Sources {
     folder: PathBuf,
-    /// The files in which builders look for what to leave out. Each builder takes the first that it knows and finds.
+    /// The files in which builders look for what to leave out. Each builder takes the first that it
+    /// knows and finds.
     lists: [PathBuf; 3],
 }
 
 impl Sources {
     pub fn new(folder: &Path, dockerfile: &str) -> Sources {
-        let lists = [&format!("{dockerfile}.dockerignore"), ".containerignore", ".dockerignore"].map(|name| folder.join(name));
+        let lists = [&format!("{dockerfile}.dockerignore"), ".containerignore", ".dockerignore"]
+            .map(|name| folder.join(name));
         Sources { folder: folder.to_owned(), lists }
     }
 
@@ -44,7 +47,9 @@ impl Sources {
             let content = match about.file_type() {
                 kind if kind.is_symlink() => fs::read_link(path)?.display().to_string(),
                 kind if !kind.is_file() => String::new(),
-                _ if about.len() > READ_BYTES_MAX => format!("{} {}.{}", about.len(), about.mtime(), about.mtime_nsec()),
+                _ if about.len() > READ_BYTES_MAX => {
+                    format!("{} {}.{}", about.len(), about.mtime(), about.mtime_nsec())
+                }
                 _ => Digest::of_file(path)?.as_str().to_owned(),
             };
             hasher.update(path.strip_prefix(&self.folder).unwrap_or(path).as_os_str().as_bytes());
@@ -53,7 +58,8 @@ impl Sources {
         })
     }
 
-    /// Adds the files to an archive, as its folder `top`. They belong to root there, as with Docker.
+    /// Adds the files to an archive, as its folder `top`. They belong to root there, as with
+    /// Docker.
     ///
     /// # Errors
     /// A file cannot be read, or the archive cannot be written.
@@ -68,20 +74,33 @@ impl Sources {
                 _ if guard::has_keys(path) => Ok(()),
                 // `walk` would pass over a folder that it cannot read.
                 kind if kind.is_dir() => fs::read_dir(path).and_then(|_| header.write(to)),
-                kind if kind.is_symlink() => {
-                    Header { kind: Kind::Link { target: fs::read_link(path)?.as_os_str().as_bytes() }, ..header }.write(to)
+                kind if kind.is_symlink() => Header {
+                    kind: Kind::Link { target: fs::read_link(path)?.as_os_str().as_bytes() },
+                    ..header
                 }
+                .write(to),
                 kind if !kind.is_file() => Ok(()),
-                _ if about.len() >= PACKED_BYTES_MAX => Err(io::Error::other("a file must be smaller than 8 GiB")),
+                _ if about.len() >= PACKED_BYTES_MAX => {
+                    Err(io::Error::other("a file must be smaller than 8 GiB"))
+                }
                 _ => {
                     Header { kind: Kind::File { bytes: about.len() }, ..header }.write(to)?;
-                    let is_whole = io::copy(&mut File::open(path)?.take(about.len()), to)? == about.len();
-                    if is_whole { to.write_all(padding(about.len())) } else { Err(io::Error::other("it changed while it was read")) }
+                    let is_whole =
+                        io::copy(&mut File::open(path)?.take(about.len()), to)? == about.len();
+                    if is_whole {
+                        to.write_all(padding(about.len()))
+                    } else {
+                        Err(io::Error::other("it changed while it was read"))
+                    }
                 }
             }
         };
-        let named = |path: &Path, error: io::Error| io::Error::new(error.kind(), format!("{}: {error}", path.display()));
-        fs::metadata(&self.folder).and_then(|about| add(&self.folder, &about)).map_err(|error| named(&self.folder, error))?;
+        let named = |path: &Path, error: io::Error| {
+            io::Error::new(error.kind(), format!("{}: {error}", path.display()))
+        };
+        fs::metadata(&self.folder)
+            .and_then(|about| add(&self.folder, &about))
+            .map_err(|error| named(&self.folder, error))?;
         Sources::walk(&self.folder, &self.ignored()?, &mut Vec::new(), &mut |path, about| {
             add(path, about).map_err(|error| named(path, error))
         })
@@ -93,7 +112,8 @@ impl Sources {
         Ignored::read([own, usual].into_iter().find(|list| list.exists()).unwrap_or(other))
     }
 
-    /// Keeps the keys of clusters from the builder: `COPY . .` would put them into the image. Returns the files to which it added a line.
+    /// Keeps the keys of clusters from the builder: `COPY . .` would put them into the image.
+    /// Returns the files to which it added a line.
     ///
     /// # Errors
     /// A list cannot be read or written.
@@ -103,25 +123,41 @@ impl Sources {
             let mut missing = BTreeSet::new();
             Sources::walk(&self.folder, &Ignored::read(list)?, &mut Vec::new(), &mut |path, _| {
                 match path.strip_prefix(&self.folder) {
-                    _ if path.file_name().is_some_and(|name| name == OWN) => missing.insert(format!("**/{OWN}")),
-                    Ok(inside) if guard::has_keys(path) => missing.insert(inside.display().to_string()),
+                    _ if path.file_name().is_some_and(|name| name == OWN) => {
+                        missing.insert(format!("**/{OWN}"))
+                    }
+                    Ok(inside) if guard::has_keys(path) => {
+                        missing.insert(inside.display().to_string())
+                    }
                     _ => false,
                 };
                 Ok(())
             })?;
             let Some(first) = missing.first() else { continue };
             if list.is_symlink() || outside(&self.folder, list).is_ok_and(|real| real.is_some()) {
-                return Err(io::Error::other(format!("{} must have the line {first}", list.display())));
+                return Err(io::Error::other(format!(
+                    "{} must have the line {first}",
+                    list.display()
+                )));
             }
-            let lines = format!("\n# The keys of a cluster belong in no image.\n{}\n", Vec::from_iter(missing).join("\n"));
+            let lines = format!(
+                "\n# The keys of a cluster belong in no image.\n{}\n",
+                Vec::from_iter(missing).join("\n")
+            );
             OpenOptions::new().create(true).append(true).open(list)?.write_all(lines.as_bytes())?;
             changed.push(list.as_path());
         }
         Ok(changed)
     }
 
-    /// Visits all that the builder gets of `folder`, whose path in the context is `names`. Enters no folder with keys, and no link.
-    fn walk(folder: &Path, ignored: &Ignored, names: &mut Vec<String>, visit: &mut Visit) -> io::Result<()> {
+    /// Visits all that the builder gets of `folder`, whose path in the context is `names`. Enters
+    /// no folder with keys, and no link.
+    fn walk(
+        folder: &Path,
+        ignored: &Ignored,
+        names: &mut Vec<String>,
+        visit: &mut Visit,
+    ) -> io::Result<()> {
         let mut entries = match fs::read_dir(folder) {
             // For example a database's folder. The builder says so if it needs what is in there.
             Err(error) if error.kind() == ErrorKind::PermissionDenied => return Ok(()),
@@ -149,7 +185,8 @@ impl Sources {
 
 type Visit<'a> = dyn FnMut(&Path, &fs::Metadata) -> io::Result<()> + 'a;
 
-/// The lines of a `.dockerignore`: whether each is an exception (`!`), and the parts of its pattern.
+/// The lines of a `.dockerignore`: whether each is an exception (`!`), and the parts of its
+/// pattern.
 struct Ignored(Vec<(bool, Vec<String>)>);
 
 impl Ignored {
@@ -163,16 +200,25 @@ impl Ignored {
     fn parse(text: &str) -> Ignored {
         let rule = |line: &str| {
             let pattern = line.trim().strip_prefix('!').map(str::trim);
-            let parts = pattern.unwrap_or(line.trim()).split('/').filter(|part| !matches!(*part, "" | "."));
+            let parts =
+                pattern.unwrap_or(line.trim()).split('/').filter(|part| !matches!(*part, "" | "."));
             // `**.log` means `**/*.log`.
-            let parts = parts.flat_map(|part| if part.len() > 2 && part.starts_with("**") { vec!["**", &part[1..]] } else { vec![part] });
+            let parts = parts.flat_map(|part| {
+                if part.len() > 2 && part.starts_with("**") {
+                    vec!["**", &part[1..]]
+                } else {
+                    vec![part]
+                }
+            });
             (pattern.is_some(), parts.map(str::to_owned).collect::<Vec<_>>())
         };
-        let lines = text.trim_start_matches('\u{feff}').lines().filter(|line| !line.starts_with('#'));
+        let lines =
+            text.trim_start_matches('\u{feff}').lines().filter(|line| !line.starts_with('#'));
         Ignored(lines.map(rule).filter(|(_, parts)| !parts.is_empty()).collect())
     }
 
-    /// Whether the path is left out, and whether an exception may bring back something below it. The last line that matches decides.
+    /// Whether the path is left out, and whether an exception may bring back something below it.
+    /// The last line that matches decides.
     fn decide(&self, names: &[String]) -> (bool, bool) {
         let mut is_ignored = false;
         let mut may_return = false;
@@ -230,8 +276,12 @@ fn after_letter(pattern: &str, letter: char) -> Option<&str> {
         '[' => {
             let (class, rest) = chars.as_str().split_once(']')?;
             let members: Vec<char> = class.strip_prefix('^').unwrap_or(class).chars().collect();
-            let is_in_range = members.windows(3).any(|range| range[1] == '-' && (range[0]..=range[2]).contains(&letter));
-            ((is_in_range || (letter != '-' && members.contains(&letter))) != class.starts_with('^')).then_some(rest)
+            let is_in_range = members
+                .windows(3)
+                .any(|range| range[1] == '-' && (range[0]..=range[2]).contains(&letter));
+            ((is_in_range || (letter != '-' && members.contains(&letter)))
+                != class.starts_with('^'))
+            .then_some(rest)
         }
         plain => (plain == letter).then_some(chars.as_str()),
     }
@@ -248,11 +298,19 @@ mod tests {
             ("*/temp*\ntemp?", &["a/temp", "a/temp.txt/b", "tempa"], &["temp", "a/b/temp"]),
             ("**/*.go\n**.log", &["a.go", "a/b/c.go", "a/b.log"], &["a.gox"]),
             ("a/**\nb/**/c", &["a/x", "a/x/y", "b/c", "b/x/y/c"], &["a", "b/x"]),
-            ("*.md\n!README*.md\nREADME-secret.md", &["a.md", "README-secret.md"], &["README.md", "a/b.md"]),
+            (
+                "*.md\n!README*.md\nREADME-secret.md",
+                &["a.md", "README-secret.md"],
+                &["README.md", "a/b.md"],
+            ),
             ("*\n!src/main", &["a", "src/b"], &["src/main", "src/main/a"]),
             ("*.py[co]\n[^a-c]\n\\*x", &["a.pyc", "d", "*x"], &["a.py", "b", "ax"]),
         ] {
-            let is_ignored = |path: &&str| Ignored::parse(text).decide(&path.split('/').map(str::to_owned).collect::<Vec<_>>()).0;
+            let is_ignored = |path: &&str| {
+                Ignored::parse(text)
+                    .decide(&path.split('/').map(str::to_owned).collect::<Vec<_>>())
+                    .0
+            };
             assert!(ignored.iter().all(is_ignored) && !kept.iter().any(is_ignored), "{text}");
         }
     }
@@ -262,7 +320,9 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let write = |name: &str, text: &str| {
             let path = folder.path().join(name);
-            fs::create_dir_all(path.parent().unwrap()).and_then(|()| fs::write(path, text)).unwrap();
+            fs::create_dir_all(path.parent().unwrap())
+                .and_then(|()| fs::write(path, text))
+                .unwrap();
         };
         let sources = Sources::new(folder.path(), "Dockerfile");
         let hash = || {
@@ -274,9 +334,18 @@ mod tests {
         for name in ["main", "out/keep", "out/junk", ".disco/admin.key"] {
             write(name, "1");
         }
-        assert_eq!(sources.hide_keys().unwrap(), [folder.path().join(".dockerignore")], "the exception brings the key back");
+        assert_eq!(
+            sources.hide_keys().unwrap(),
+            [folder.path().join(".dockerignore")],
+            "the exception brings the key back"
+        );
         assert!(sources.hide_keys().unwrap().is_empty());
-        for (name, text, counts) in [("main", "1", false), ("out/junk", "2", false), (".disco/a", "2", false), ("out/keep", "2", true)] {
+        for (name, text, counts) in [
+            ("main", "1", false),
+            ("out/junk", "2", false),
+            (".disco/a", "2", false),
+            ("out/keep", "2", true),
+        ] {
             let before = hash();
             write(name, text);
             assert_eq!(hash() != before, counts, "{name}");

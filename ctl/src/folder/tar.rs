@@ -1,7 +1,8 @@
 //! Writes tar archives.
 //!
-//! The same files must always give the same bytes, even in later releases, because services restart when the digest of their files changes.
-//! So this code does not depend on a library, whose output could change one day.
+//! The same files must always give the same bytes, even in later releases, because services restart
+//! when the digest of their files changes. So this code does not depend on a library, whose output
+//! could change one day.
 
 use std::{
     fs::{self, File},
@@ -34,7 +35,8 @@ pub enum Kind<'a> {
 }
 
 impl Header<'_> {
-    /// Writes the header. For a file, the caller must then write the content, followed by its `padding`.
+    /// Writes the header. For a file, the caller must then write the content, followed by its
+    /// `padding`.
     ///
     /// # Errors
     /// As write(2).
@@ -44,10 +46,19 @@ impl Header<'_> {
             Kind::Folder => (b'5', 0, &b""[..]),
             Kind::Link { target } => (b'2', 0, target),
         };
-        // GNU tar stores a long name as the content of an extra entry that comes before the real entry.
+        // GNU tar stores a long name as the content of an extra entry that comes before the real
+        // entry.
         for (letter, text) in [(b'L', self.name), (b'K', target)] {
             if text.len() > NAME {
-                to.write_all(&block(b"././@LongLink", b"", letter, text.len() as u64 + 1, 0, (0, 0), 0))?;
+                to.write_all(&block(
+                    b"././@LongLink",
+                    b"",
+                    letter,
+                    text.len() as u64 + 1,
+                    0,
+                    (0, 0),
+                    0,
+                ))?;
                 to.write_all(text)?;
                 to.write_all(&[0])?;
                 to.write_all(padding(text.len() as u64 + 1))?;
@@ -57,7 +68,8 @@ impl Header<'_> {
     }
 }
 
-/// Returns the zero bytes that must follow the content of a file, because an archive consists of whole blocks.
+/// Returns the zero bytes that must follow the content of a file, because an archive consists of
+/// whole blocks.
 pub fn padding(bytes: u64) -> &'static [u8] {
     const ZEROS: [u8; BLOCK] = [0; BLOCK];
     &ZEROS[..(BLOCK - (bytes % BLOCK as u64) as usize) % BLOCK]
@@ -66,19 +78,30 @@ pub fn padding(bytes: u64) -> &'static [u8] {
 /// The end of an archive.
 pub const END: [u8; 2 * BLOCK] = [0; 2 * BLOCK];
 
-/// The files of an OCI layout, as paths in its folder. Links are left out, because they may lead anywhere.
+/// The files of an OCI layout, as paths in its folder. Links are left out, because they may lead
+/// anywhere.
 ///
 /// # Errors
 /// The folder is no layout.
 pub fn layout_files(folder: &Path) -> io::Result<Vec<PathBuf>> {
     let blobs = Path::new("blobs/sha256");
-    let is_there =
-        |name: &Path| name.ancestors().all(|part| part == Path::new("") || !folder.join(part).is_symlink()) && folder.join(name).exists();
+    let is_there = |name: &Path| {
+        name.ancestors().all(|part| part == Path::new("") || !folder.join(part).is_symlink())
+            && folder.join(name).exists()
+    };
     if !is_there(Path::new("index.json")) || !is_there(blobs) {
-        return Err(io::Error::other("it is a folder, but no OCI layout with index.json and blobs/sha256"));
+        return Err(io::Error::other(
+            "it is a folder, but no OCI layout with index.json and blobs/sha256",
+        ));
     }
-    let names = fs::read_dir(folder.join(blobs))?.map(|entry| Ok(blobs.join(entry?.file_name()))).collect::<io::Result<Vec<_>>>()?;
-    Ok(names.into_iter().chain(["index.json".into()]).filter(|name| is_there(name) && folder.join(name).is_file()).collect())
+    let names = fs::read_dir(folder.join(blobs))?
+        .map(|entry| Ok(blobs.join(entry?.file_name())))
+        .collect::<io::Result<Vec<_>>>()?;
+    Ok(names
+        .into_iter()
+        .chain(["index.json".into()])
+        .filter(|name| is_there(name) && folder.join(name).is_file())
+        .collect())
 }
 
 /// Writes an archive with these files of a folder.
@@ -89,14 +112,29 @@ pub fn write_files(folder: &Path, names: &[PathBuf], to: &mut impl Write) -> io:
     for name in names {
         let file = File::open(folder.join(name))?;
         let bytes = file.metadata()?.len();
-        Header { name: name.as_os_str().as_bytes(), kind: Kind::File { bytes }, mode: 0o644, owner: (0, 0), modified: 0 }.write(to)?;
+        Header {
+            name: name.as_os_str().as_bytes(),
+            kind: Kind::File { bytes },
+            mode: 0o644,
+            owner: (0, 0),
+            modified: 0,
+        }
+        .write(to)?;
         io::copy(&mut file.take(bytes), to)?;
         to.write_all(padding(bytes))?;
     }
     to.write_all(&END)
 }
 
-fn block(name: &[u8], target: &[u8], letter: u8, bytes: u64, mode: u32, (uid, gid): (u32, u32), modified: u64) -> [u8; BLOCK] {
+fn block(
+    name: &[u8],
+    target: &[u8],
+    letter: u8,
+    bytes: u64,
+    mode: u32,
+    (uid, gid): (u32, u32),
+    modified: u64,
+) -> [u8; BLOCK] {
     let mut block = [0; BLOCK];
     let mut put = |at: usize, text: &[u8]| block[at..at + text.len()].copy_from_slice(text);
     put(0, &name[..name.len().min(NAME)]);

@@ -1,8 +1,9 @@
-//! Packs a file or folder from the project folder, so that `disco apply` can send it to the containers that mount it
-//! (`volumes: ["./site:/site:ro"]`).
+//! Packs a file or folder from the project folder, so that `disco apply` can send it to the
+//! containers that mount it (`volumes: ["./site:/site:ro"]`).
 //!
-//! The result is a container image with one layer, because nodes already know how to distribute images. The files keep their modes,
-//! owners and times. The fingerprint leaves out what differs between two checkouts of the same files, so that these restart no service.
+//! The result is a container image with one layer, because nodes already know how to distribute
+//! images. The files keep their modes, owners and times. The fingerprint leaves out what differs
+//! between two checkouts of the same files, so that these restart no service.
 
 use crate::{
     folder::{
@@ -72,8 +73,8 @@ enum EntryKind {
     Link { target: Vec<u8> },
 }
 
-/// Resolves a path that cluster.js names, like `./site`. The path is checked because it comes from a node, and a node must not be able to
-/// request arbitrary files.
+/// Resolves a path that cluster.js names, like `./site`. The path is checked because it comes from
+/// a node, and a node must not be able to request arbitrary files.
 ///
 /// # Errors
 /// The path leads out of the project folder, or into a folder with keys.
@@ -81,8 +82,9 @@ pub fn place(folder: &Path, path: &str) -> Result<PathBuf, Failure> {
     let inside = path.strip_prefix("./").filter(|inside| !inside.starts_with('/'));
     match inside.filter(|inside| !inside.split('/').any(|part| part == ".." || part == OWN)) {
         Some(inside) => Ok(folder.join(inside)),
-        None => Err(Failure::negative(format!("{path} cannot be sent to the cluster"))
-            .because(format!("`disco` sends only files in the folder of cluster.js, and none in {OWN}/"))),
+        None => Err(Failure::negative(format!("{path} cannot be sent to the cluster")).because(
+            format!("`disco` sends only files in the folder of cluster.js, and none in {OWN}/"),
+        )),
     }
 }
 
@@ -100,14 +102,22 @@ impl PackedFiles {
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
             about => about.map_err(|error| unreadable(&place, &error))?,
         };
-        let refused = |error: io::Error| Failure::negative(format!("{path} cannot be sent to the cluster")).because(error.to_string());
+        let refused = |error: io::Error| {
+            Failure::negative(format!("{path} cannot be sent to the cluster"))
+                .because(error.to_string())
+        };
         let outside = outside(folder, &place).map_err(refused)?;
         found.add(place, CONTENT.into(), &about, 0)?;
         if found.bytes > LOCAL_FILES_BYTES_MAX {
             let bytes = size(found.bytes);
             let max = size(LOCAL_FILES_BYTES_MAX);
-            return Err(Failure::negative(format!("{path} has {bytes}, and `disco apply` sends at most {max}"))
-                .hint("put the files into an image (`build`), or onto the node: into a volume or a folder with an absolute path"));
+            return Err(Failure::negative(format!(
+                "{path} has {bytes}, and `disco apply` sends at most {max}"
+            ))
+            .hint(
+                "put the files into an image (`build`), or onto the node: into a volume or a \
+                 folder with an absolute path",
+            ));
         }
         PackedFiles::pack(path, found, about.is_dir(), outside).map(Some)
     }
@@ -117,11 +127,23 @@ impl PackedFiles {
     /// # Errors
     /// As [`PackedFiles::of`].
     pub fn empty(path: &str) -> Result<PackedFiles, Failure> {
-        let folder = Entry { path: path.into(), name: CONTENT.into(), mode: 0o755, owner: (0, 0), modified: 0, what: EntryKind::Folder };
+        let folder = Entry {
+            path: path.into(),
+            name: CONTENT.into(),
+            mode: 0o755,
+            owner: (0, 0),
+            modified: 0,
+            what: EntryKind::Folder,
+        };
         PackedFiles::pack(path, Found { entries: vec![folder], ..Found::default() }, true, None)
     }
 
-    fn pack(path: &str, found: Found, is_folder: bool, outside: Option<PathBuf>) -> Result<PackedFiles, Failure> {
+    fn pack(
+        path: &str,
+        found: Found,
+        is_folder: bool,
+        outside: Option<PathBuf>,
+    ) -> Result<PackedFiles, Failure> {
         let Found { entries, left_out, private, .. } = found;
         let is_empty = entries.len() == 1;
         let documents = Default::default();
@@ -129,12 +151,24 @@ impl PackedFiles {
         let digests = nothing;
         let fingerprint = nothing.layer;
         let layer_bytes = 0;
-        let mut packed =
-            PackedFiles { digests, fingerprint, outside, is_folder, is_empty, left_out, private, entries, layer_bytes, documents };
+        let mut packed = PackedFiles {
+            digests,
+            fingerprint,
+            outside,
+            is_folder,
+            is_empty,
+            left_out,
+            private,
+            entries,
+            layer_bytes,
+            documents,
+        };
         let hash = |is_exact| {
             let mut layer = Hashing { to: io::sink(), hash: Hash::new(&SHA256), bytes: 0 };
             let written = packed.write_layer(&mut layer, is_exact);
-            written.map(|()| layer).map_err(|error| Failure::negative(format!("cannot pack {path}")).caused_by(&error))
+            written
+                .map(|()| layer)
+                .map_err(|error| Failure::negative(format!("cannot pack {path}")).caused_by(&error))
         };
         let layer = hash(true)?;
         let fingerprint = hash(false)?.digest();
@@ -149,7 +183,8 @@ impl PackedFiles {
         if let Some(fingerprint) = mount.fingerprint {
             return fingerprint == self.fingerprint;
         }
-        // Releases before log kind 8 gave all files to root, and derived each file's time from its content.
+        // Releases before log kind 8 gave all files to root, and derived each file's time from its
+        // content.
         let mut layer = Hashing { to: io::sink(), hash: Hash::new(&SHA256), bytes: 0 };
         let derived = self.entries.iter_mut().try_for_each(|entry| {
             (entry.owner, entry.modified) = ((0, 0), 0);
@@ -157,21 +192,25 @@ impl PackedFiles {
                 let mut content = Hashing { to: io::sink(), hash: Hash::new(&SHA256), bytes: 0 };
                 io::copy(&mut File::open(&entry.path)?.take(bytes), &mut content)?;
                 let [a, b, c, d, ..] = *content.digest().bytes();
-                entry.modified = 1_000_000_000 + u64::from(u32::from_be_bytes([a, b, c, d])) % 500_000_000;
+                entry.modified =
+                    1_000_000_000 + u64::from(u32::from_be_bytes([a, b, c, d])) % 500_000_000;
             }
             Ok(())
         });
-        derived.and_then(|()| self.write_layer(&mut layer, true)).is_ok() && mount.packed.is_some_and(|old| old.layer == layer.digest())
+        derived.and_then(|()| self.write_layer(&mut layer, true)).is_ok()
+            && mount.packed.is_some_and(|old| old.layer == layer.digest())
     }
 
-    /// Builds the documents that the OCI image specification requires in addition to the layer. The documents specify no platform, because
-    /// plain files work on all platforms.
+    /// Builds the documents that the OCI image specification requires in addition to the layer. The
+    /// documents specify no platform, because plain files work on all platforms.
     fn describe(&mut self, layer: Digest) {
         let bytes = self.layer_bytes;
-        let part = |text: &str| format!(r#"{{"digest":"{}","size":{}}}"#, digest_of(text), text.len());
+        let part =
+            |text: &str| format!(r#"{{"digest":"{}","size":{}}}"#, digest_of(text), text.len());
         let config = format!(r#"{{"rootfs":{{"type":"layers","diff_ids":["{layer}"]}}}}"#);
         let layers = format!(r#"[{{"digest":"{layer}","size":{bytes}}}]"#);
-        let manifest = format!(r#"{{"schemaVersion":2,"config":{},"layers":{layers}}}"#, part(&config));
+        let manifest =
+            format!(r#"{{"schemaVersion":2,"config":{},"layers":{layers}}}"#, part(&config));
         let index = format!(r#"{{"schemaVersion":2,"manifests":[{}]}}"#, part(&manifest));
         self.digests = PackedContent { image: digest_of(&manifest), layer };
         self.documents = [config, manifest, index];
@@ -184,7 +223,14 @@ impl PackedFiles {
     pub fn write(&self, to: impl Write) -> io::Result<()> {
         let mut to = BufWriter::with_capacity(PIECE, to);
         let file = |name: &str, bytes: u64, to: &mut BufWriter<_>| {
-            Header { name: name.as_bytes(), kind: Kind::File { bytes }, mode: 0o644, owner: (0, 0), modified: 0 }.write(to)
+            Header {
+                name: name.as_bytes(),
+                kind: Kind::File { bytes },
+                mode: 0o644,
+                owner: (0, 0),
+                modified: 0,
+            }
+            .write(to)
         };
         file("layer", self.layer_bytes, &mut to)?;
         let mut layer = Hashing { to: &mut to, hash: Hash::new(&SHA256), bytes: 0 };
@@ -211,7 +257,11 @@ impl PackedFiles {
                 EntryKind::Folder => Kind::Folder,
                 EntryKind::Link { target } => Kind::Link { target },
             };
-            let (owner, modified) = if is_exact { (*owner, *modified) } else { (if owner.0 == me { (0, 0) } else { *owner }, 0) };
+            let (owner, modified) = if is_exact {
+                (*owner, *modified)
+            } else {
+                (if owner.0 == me { (0, 0) } else { *owner }, 0)
+            };
             Header { name, kind, mode: *mode, owner, modified }.write(to)?;
             if let EntryKind::File { bytes } = what {
                 if io::copy(&mut File::open(path)?.take(*bytes), to)? != *bytes {
@@ -224,8 +274,8 @@ impl PackedFiles {
     }
 }
 
-/// The owner and group that a file gets in a container. Larger numbers come from a directory service, and do not exist in a container
-/// without root.
+/// The owner and group that a file gets in a container. Larger numbers come from a directory
+/// service, and do not exist in a container without root.
 pub fn owner_of(about: &fs::Metadata) -> (u32, u32) {
     [about.uid(), about.gid()].map(|id| if id <= u16::MAX.into() { id } else { 0 }).into()
 }
@@ -250,9 +300,17 @@ struct Found {
 }
 
 impl Found {
-    fn add(&mut self, path: PathBuf, name: Vec<u8>, about: &fs::Metadata, depth: usize) -> Result<(), Failure> {
+    fn add(
+        &mut self,
+        path: PathBuf,
+        name: Vec<u8>,
+        about: &fs::Metadata,
+        depth: usize,
+    ) -> Result<(), Failure> {
         let failed = |error: io::Error| unreadable(&path, &error);
-        let refuse = |why: String| Err(Failure::negative(format!("cannot send {}", path.display())).because(why));
+        let refuse = |why: String| {
+            Err(Failure::negative(format!("cannot send {}", path.display())).because(why))
+        };
         let mode = about.permissions().mode() & 0o7777;
         let kind = about.file_type();
         let owner = owner_of(about);
@@ -260,7 +318,8 @@ impl Found {
         if depth == LAYER_DEPTH_MAX {
             return refuse(format!("folders are nested more than {LAYER_DEPTH_MAX} levels deep"));
         }
-        // In a layer of an image, such a name means that another file is deleted (OCI image specification, "Whiteouts").
+        // In a layer of an image, such a name means that another file is deleted (OCI image
+        // specification, "Whiteouts").
         if path.file_name().is_some_and(|name| name.as_bytes().starts_with(b".wh.")) {
             return refuse("its name begins with `.wh.`".into());
         }
@@ -268,24 +327,53 @@ impl Found {
             return Ok(());
         }
         if kind.is_dir() {
-            let mut inside = fs::read_dir(&path).and_then(Iterator::collect::<io::Result<Vec<_>>>).map_err(failed)?;
+            let mut inside = fs::read_dir(&path)
+                .and_then(Iterator::collect::<io::Result<Vec<_>>>)
+                .map_err(failed)?;
             inside.sort_by_key(fs::DirEntry::file_name);
-            self.entries.push(Entry { path, name: name.clone(), mode, owner, modified, what: EntryKind::Folder });
-            // Skip `.disco/` at every level: a subfolder may also be a project folder with its own keys.
+            self.entries.push(Entry {
+                path,
+                name: name.clone(),
+                mode,
+                owner,
+                modified,
+                what: EntryKind::Folder,
+            });
+            // Skip `.disco/` at every level: a subfolder may also be a project folder with its own
+            // keys.
             inside.retain(|entry| !has_keys(&entry.path()));
             for entry in inside {
                 let about = entry.metadata().map_err(|error| unreadable(&entry.path(), &error))?;
-                self.add(entry.path(), [&name, &b"/"[..], entry.file_name().as_bytes()].concat(), &about, depth + 1)?;
+                self.add(
+                    entry.path(),
+                    [&name, &b"/"[..], entry.file_name().as_bytes()].concat(),
+                    &about,
+                    depth + 1,
+                )?;
             }
         } else if kind.is_symlink() {
             let target = fs::read_link(&path).map_err(failed)?.into_os_string().into_vec();
-            self.entries.push(Entry { path, name, mode: 0o777, owner, modified, what: EntryKind::Link { target } });
+            self.entries.push(Entry {
+                path,
+                name,
+                mode: 0o777,
+                owner,
+                modified,
+                what: EntryKind::Link { target },
+            });
         } else if kind.is_file() {
             self.bytes += about.len();
             if path.file_name().is_some_and(|name| name.as_bytes().starts_with(b".env")) {
                 self.private.push(path.clone());
             }
-            self.entries.push(Entry { path, name, mode, owner, modified, what: EntryKind::File { bytes: about.len() } });
+            self.entries.push(Entry {
+                path,
+                name,
+                mode,
+                owner,
+                modified,
+                what: EntryKind::File { bytes: about.len() },
+            });
         } else {
             self.left_out.push(path);
         }
@@ -361,7 +449,10 @@ mod tests {
         let two = PackedFiles::of(other.path(), "./site").unwrap().expect("it is there");
         assert!(one.fingerprint == two.fingerprint && one.digests != two.digests);
         // If this digest changes, all services with such files restart after an upgrade of `disco`.
-        assert_eq!(one.fingerprint.to_string(), "sha256:56e8f1730a45367d80f682002bf24150408a1d597a27c870b68b07d7d05fbff8");
+        assert_eq!(
+            one.fingerprint.to_string(),
+            "sha256:56e8f1730a45367d80f682002bf24150408a1d597a27c870b68b07d7d05fbff8"
+        );
         write(&folder.path().join("site/b"), "c");
         File::open(folder.path().join("site/b")).unwrap().set_modified(then).unwrap();
         let three = PackedFiles::of(folder.path(), "./site").unwrap().expect("it is there");
@@ -371,7 +462,13 @@ mod tests {
         let unpacked = folder.path().join("unpacked");
         fs::create_dir(&unpacked).unwrap();
         let tar = |archive: &Path| {
-            let status = Command::new("tar").arg("-xf").arg(archive).arg("-C").arg(&unpacked).stdin(Stdio::null()).status();
+            let status = Command::new("tar")
+                .arg("-xf")
+                .arg(archive)
+                .arg("-C")
+                .arg(&unpacked)
+                .stdin(Stdio::null())
+                .status();
             assert!(status.unwrap().success(), "{}", archive.display());
         };
         let archive = folder.path().join("image.tar");
@@ -379,7 +476,10 @@ mod tests {
         tar(&archive);
         tar(&unpacked.join("layer"));
         let read = |name: &str| fs::read_to_string(unpacked.join(CONTENT).join(name)).unwrap();
-        assert_eq!([read("a/index.html"), read("link"), read("b"), read(&long)], ["a/index.html", "a/index.html", "c", &long]);
+        assert_eq!(
+            [read("a/index.html"), read("link"), read("b"), read(&long)],
+            ["a/index.html", "a/index.html", "c", &long]
+        );
         let about = fs::metadata(unpacked.join("content/b")).unwrap();
         assert_eq!((about.mode() & 0o777, about.modified().unwrap()), (0o640, then));
     }
@@ -388,14 +488,23 @@ mod tests {
     fn files_are_recognized_in_the_mounts_of_an_earlier_release() {
         let folder = tempfile::tempdir().unwrap();
         // f15b0fb3 has made this layer of the first text.
-        let layer = "sha256:d0df790f47d5ec4ba6c9de1d91ce7c4045d85a84d72b2968579de599105d93f9".parse().unwrap();
-        let mount = LocalFiles { packed: Some(PackedContent { image: layer, layer }), ..LocalFiles::new("./conf".into()) };
+        let layer = "sha256:d0df790f47d5ec4ba6c9de1d91ce7c4045d85a84d72b2968579de599105d93f9"
+            .parse()
+            .unwrap();
+        let mount = LocalFiles {
+            packed: Some(PackedContent { image: layer, layer }),
+            ..LocalFiles::new("./conf".into())
+        };
         for (text, is_equal) in [("note\n", true), ("edit\n", false)] {
             write(&folder.path().join("conf/note.txt"), text);
             for (path, mode) in [("conf", 0o755), ("conf/note.txt", 0o644)] {
-                fs::set_permissions(folder.path().join(path), fs::Permissions::from_mode(mode)).unwrap();
+                fs::set_permissions(folder.path().join(path), fs::Permissions::from_mode(mode))
+                    .unwrap();
             }
-            assert_eq!(PackedFiles::of(folder.path(), "./conf").unwrap().unwrap().matches(&mount), is_equal);
+            assert_eq!(
+                PackedFiles::of(folder.path(), "./conf").unwrap().unwrap().matches(&mount),
+                is_equal
+            );
         }
     }
 
@@ -404,14 +513,24 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         write(&folder.path().join(".disco/admin.key"), "secret");
         write(&folder.path().join("a"), "a");
-        for path in ["./../x", "./a/../../x", ".//etc/passwd", "/etc/passwd", "./.disco", "./.disco/admin.key"] {
+        for path in [
+            "./../x",
+            "./a/../../x",
+            ".//etc/passwd",
+            "/etc/passwd",
+            "./.disco",
+            "./.disco/admin.key",
+        ] {
             assert!(PackedFiles::of(folder.path(), path).is_err(), "{path}");
         }
         assert!(PackedFiles::of(folder.path(), "./missing").unwrap().is_none());
         let all = PackedFiles::of(folder.path(), "./").unwrap().expect("it is there");
         let names: Vec<&[u8]> = all.entries.iter().map(|entry| &entry.name[..]).collect();
         assert_eq!(names, [&b"content"[..], b"content/a"]);
-        File::create(folder.path().join("large")).unwrap().set_len(LOCAL_FILES_BYTES_MAX + 1).unwrap();
+        File::create(folder.path().join("large"))
+            .unwrap()
+            .set_len(LOCAL_FILES_BYTES_MAX + 1)
+            .unwrap();
         let refused = PackedFiles::of(folder.path(), "./large").unwrap_err();
         assert!(refused.what().starts_with("./large has 100"), "{}", refused.what());
     }

@@ -23,7 +23,11 @@ enum Login {
 impl server::Handler for Login {
     type Error = russh::Error;
 
-    async fn auth_publickey_offered(&mut self, _: &str, _: server::PublicKeyOffer<'_>) -> Result<Auth, russh::Error> {
+    async fn auth_publickey_offered(
+        &mut self,
+        _: &str,
+        _: server::PublicKeyOffer<'_>,
+    ) -> Result<Auth, russh::Error> {
         match self {
             Login::Close => Err(russh::Error::Disconnect),
             Login::Refuse => Ok(Auth::reject()),
@@ -31,28 +35,44 @@ impl server::Handler for Login {
     }
 }
 
-/// Connects to a server that treats one login after the other in these ways. Returns the client's error.
+/// Connects to a server that treats one login after the other in these ways. Returns the client's
+/// error.
 fn connect(logins: &'static [Login], time_limit: Duration) -> SshError {
     let key = HostKey::new();
     let folder = tempfile::tempdir().expect("a temporary folder");
     let file = folder.path().join("key");
     std::fs::write(&file, &key.private).expect("this test made the folder");
     let keys = vec![PrivateKey::from_openssh(&key.private).expect("OpenSSH's format")];
-    let config = Arc::new(server::Config { keys, auth_rejection_time: Duration::ZERO, ..server::Config::default() });
+    let config = Arc::new(server::Config {
+        keys,
+        auth_rejection_time: Duration::ZERO,
+        ..server::Config::default()
+    });
     let port = smol::block_on(on_tokio(async move {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port is free");
         let port = listener.local_addr().expect("the socket is bound").port();
         tokio::spawn(async move {
             for login in logins {
                 let (stream, _) = listener.accept().await.expect("a client connects");
-                tokio::spawn(server::run_stream(config.clone(), stream, *login).await.expect("the client speaks SSH"));
+                tokio::spawn(
+                    server::run_stream(config.clone(), stream, *login)
+                        .await
+                        .expect("the client speaks SSH"),
+                );
             }
         });
         port
     }));
     let trust = HostKeySource::Given(vec![key.public]);
     let keys = Keys { file: Some(file), ..Keys::default() };
-    let target = SshTarget { host: "127.0.0.1".into(), port, user: "ubuntu".into(), trust, keys, through: None };
+    let target = SshTarget {
+        host: "127.0.0.1".into(),
+        port,
+        user: "ubuntu".into(),
+        trust,
+        keys,
+        through: None,
+    };
     smol::block_on(Machine::connect(target, time_limit)).err().expect("the server lets nobody in")
 }
 

@@ -41,14 +41,29 @@ pub enum SshError {
 
 /// The private keys that could not be tried, each with its reason.
 fn skipped(unusable: &[String]) -> String {
-    if unusable.is_empty() { String::new() } else { format!("; not tried: {}", unusable.join(", ")) }
+    if unusable.is_empty() {
+        String::new()
+    } else {
+        format!("; not tried: {}", unusable.join(", "))
+    }
 }
 
 impl SshError {
     /// Whether another attempt may succeed, because the machine may still be starting.
     pub fn may_pass(&self) -> bool {
-        matches!(self, SshError::Connect { .. } | SshError::Silent { .. } | SshError::Lost { .. } | SshError::Closed { .. })
-            || matches!(self, SshError::Protocol { source: russh::Error::IO(_) | russh::Error::HUP | russh::Error::Disconnect, .. })
+        matches!(
+            self,
+            SshError::Connect { .. }
+                | SshError::Silent { .. }
+                | SshError::Lost { .. }
+                | SshError::Closed { .. }
+        ) || matches!(
+            self,
+            SshError::Protocol {
+                source: russh::Error::IO(_) | russh::Error::HUP | russh::Error::Disconnect,
+                ..
+            }
+        )
     }
 
     /// Whether the machine was reached, but did not let the user in.
@@ -56,28 +71,44 @@ impl SshError {
         matches!(self, SshError::Refused { .. } | SshError::Closed { .. })
     }
 
-    /// Turns the error into a failure. `what` becomes its first line, for example "cannot install the node on 10.0.0.1".
+    /// Turns the error into a failure. `what` becomes its first line, for example "cannot install
+    /// the node on 10.0.0.1".
     pub fn failure(&self, what: impl Into<String>) -> Failure {
         let failure = Failure::error(what).caused_by(self);
         match self {
             SshError::UnknownKey { .. } => failure.hint(
-                "on the machine itself, run `ssh-keygen -lf /etc/ssh/ssh_host_ed25519_key.pub`; if it prints the same key, set it as the host's `host_key`",
+                "on the machine itself, run `ssh-keygen -lf /etc/ssh/ssh_host_ed25519_key.pub`; \
+                 if it prints the same key, set it as the host's `host_key`",
             ),
-            SshError::WrongKey { .. } => failure
-                .hint("if the machine was installed again, set its new key as `host_key` (or correct known_hosts); if not, an attacker may have redirected the connection"),
-            SshError::OnlyOtherKinds { .. } => failure.hint("set the machine's ed25519 or ecdsa key as the host's `host_key`"),
-            SshError::BadKey { .. } => failure.hint("a host key is a line like `ssh-ed25519 AAAA…`, or a fingerprint like `SHA256:…`"),
-            SshError::Refused { unusable, .. } | SshError::NoKey { unusable, .. } if !unusable.is_empty() => {
-                failure.hint("`ssh-add FILE` adds a key to your SSH agent; through the agent, `disco` can use any kind of key")
+            SshError::WrongKey { .. } => failure.hint(
+                "if the machine was installed again, set its new key as `host_key` (or correct \
+                 known_hosts); if not, an attacker may have redirected the connection",
+            ),
+            SshError::OnlyOtherKinds { .. } => {
+                failure.hint("set the machine's ed25519 or ecdsa key as the host's `host_key`")
             }
-            SshError::Refused { .. } | SshError::NoKey { .. } => {
-                failure.hint("name the key with `cluster.set_key_pair({ private: \"~/.ssh/id_ed25519\" })`, or `ssh-add` it; `ssh` itself must be able to log in")
+            SshError::BadKey { .. } => failure.hint(
+                "a host key is a line like `ssh-ed25519 AAAA…`, or a fingerprint like `SHA256:…`",
+            ),
+            SshError::Refused { unusable, .. } | SshError::NoKey { unusable, .. }
+                if !unusable.is_empty() =>
+            {
+                failure.hint(
+                    "`ssh-add FILE` adds a key to your SSH agent; through the agent, `disco` can \
+                     use any kind of key",
+                )
             }
+            SshError::Refused { .. } | SshError::NoKey { .. } => failure.hint(
+                "name the key with `cluster.set_key_pair({ private: \"~/.ssh/id_ed25519\" })`, or \
+                 `ssh-add` it; `ssh` itself must be able to log in",
+            ),
             SshError::Closed { .. } => failure.hint(
-                "the machine may still be booting; if it limits the number of attempts, name one key with `cluster.set_key_pair`",
+                "the machine may still be booting; if it limits the number of attempts, name one \
+                 key with `cluster.set_key_pair`",
             ),
             SshError::NoRoot { .. } => failure.hint(
-                "on a terminal, `disco` asks for sudo's password; elsewhere, log in as root, or make `sudo -n true` work for this user",
+                "on a terminal, `disco` asks for sudo's password; elsewhere, log in as root, or \
+                 make `sudo -n true` work for this user",
             ),
             _ => failure,
         }

@@ -1,8 +1,9 @@
-//! Creates the SSH host key of a machine before the machine is launched. The machine gets the key in its cloud-init user data.
+//! Creates the SSH host key of a machine before the machine is launched. The machine gets the key
+//! in its cloud-init user data.
 //!
-//! In this way, `disco` knows which key to expect even on the first connection. But every process on a machine can read the machine's user
-//! data. So during the first connection, the machine creates a new key that never leaves the machine. The machine uses the new key from
-//! then on.
+//! In this way, `disco` knows which key to expect even on the first connection. But every process
+//! on a machine can read the machine's user data. So during the first connection, the machine
+//! creates a new key that never leaves the machine. The machine uses the new key from then on.
 
 use super::{
     error::SshError,
@@ -35,30 +36,49 @@ impl HostKey {
         HostKey { private, public }
     }
 
-    /// User data for cloud-init. With it, the machine has this host key and no other: with `ssh_keys`, cloud-init generates none.
+    /// User data for cloud-init. With it, the machine has this host key and no other: with
+    /// `ssh_keys`, cloud-init generates none.
     pub fn user_data(&self) -> String {
-        let indented: String = self.private.trim_end().lines().map(|line| format!("    {line}\n")).collect();
-        format!("#cloud-config\nssh_deletekeys: true\nssh_keys:\n  ed25519_private: |\n{indented}  ed25519_public: {}\n", self.public)
+        let indented: String =
+            self.private.trim_end().lines().map(|line| format!("    {line}\n")).collect();
+        format!(
+            "#cloud-config\nssh_deletekeys: true\nssh_keys:\n  ed25519_private: |\n{indented}  \
+             ed25519_public: {}\n",
+            self.public
+        )
     }
 }
 
-/// A shell script that creates the new key beside the current key, unless the new key exists already. The script prints the new public key.
-const MAKE: &str = "key=/etc/ssh/.disco_host_key; [ -f $key ] || ssh-keygen -q -t ed25519 -N '' -C '' -f $key; cat $key.pub";
+/// A shell script that creates the new key beside the current key, unless the new key exists
+/// already. The script prints the new public key.
+const MAKE: &str = "key=/etc/ssh/.disco_host_key; [ -f $key ] || ssh-keygen -q -t ed25519 -N '' \
+                    -C '' -f $key; cat $key.pub";
 
 /// A shell script that replaces the current key with the new one, and makes sshd reload its keys.
-const TAKE: &str = "key=/etc/ssh/.disco_host_key; [ ! -f $key ] || { mv -f $key.pub /etc/ssh/ssh_host_ed25519_key.pub && mv -f $key \
-    /etc/ssh/ssh_host_ed25519_key; }; systemctl reload ssh.service 2>/dev/null || systemctl reload sshd.service 2>/dev/null || \
-    kill -HUP \"$(cat /run/sshd.pid)\"";
+const TAKE: &str = "key=/etc/ssh/.disco_host_key; [ ! -f $key ] || { mv -f $key.pub \
+                    /etc/ssh/ssh_host_ed25519_key.pub && mv -f $key \
+                    /etc/ssh/ssh_host_ed25519_key; }; systemctl reload ssh.service 2>/dev/null || \
+                    systemctl reload sshd.service 2>/dev/null || kill -HUP \"$(cat \
+                    /run/sshd.pid)\"";
 
 impl Machine {
-    /// Creates a new host key on the machine, makes the machine use it, and returns the public key. `expect` gets that key before the
-    /// machine uses it. After an interruption before that, a new call takes the same key.
+    /// Creates a new host key on the machine, makes the machine use it, and returns the public key.
+    /// `expect` gets that key before the machine uses it. After an interruption before that, a new
+    /// call takes the same key.
     ///
     /// # Errors
     /// After an error, the machine may present either key.
-    pub async fn exchange_host_key(&self, expect: impl FnOnce(&String) -> Result<(), Failure>) -> Result<String, Failure> {
+    pub async fn exchange_host_key(
+        &self,
+        expect: impl FnOnce(&String) -> Result<(), Failure>,
+    ) -> Result<String, Failure> {
         let wrong = |e: SshError| e.failure("cannot exchange the host key");
-        let new = self.as_root("make a host key", MAKE, Vec::new(), QUICK).await.map_err(wrong)?.trim().to_owned();
+        let new = self
+            .as_root("make a host key", MAKE, Vec::new(), QUICK)
+            .await
+            .map_err(wrong)?
+            .trim()
+            .to_owned();
         expect(&new)?;
         self.as_root("exchange the host key", TAKE, Vec::new(), QUICK).await.map_err(wrong)?;
         Ok(new)
@@ -80,8 +100,10 @@ mod tests {
             .split("  ed25519_public: ")
             .next()
             .expect("the text has a public key");
-        let private: String =
-            block.lines().map(|line| format!("{}\n", line.strip_prefix("    ").expect("the lines are indented"))).collect();
+        let private: String = block
+            .lines()
+            .map(|line| format!("{}\n", line.strip_prefix("    ").expect("the lines are indented")))
+            .collect();
         let read = PrivateKey::from_openssh(&private).expect("OpenSSH's format");
         assert_eq!(read.public_key().to_openssh().expect("the key is complete"), key.public);
         assert!(text.starts_with("#cloud-config\n"));

@@ -1,4 +1,5 @@
-//! Tests with SSH servers that are hostile or broken. The client must refuse each of them in time, and with a reason.
+//! Tests with SSH servers that are hostile or broken. The client must refuse each of them in time,
+//! and with a reason.
 
 use super::error::SshError;
 use super::session::Session;
@@ -8,11 +9,14 @@ use std::io::{Read as _, Write as _};
 use std::net::{TcpListener, TcpStream};
 use std::time::{Duration, Instant};
 
-const KEY: &str = "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIJdD7y3aLq454yWBdwLWbieU1ebz9/cu7/QEXn9OIeZJ";
-/// The time limit for a refusal. It is long enough even if load slows the test machine down by a factor of ten.
+const KEY: &str =
+    "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIJdD7y3aLq454yWBdwLWbieU1ebz9/cu7/QEXn9OIeZJ";
+/// The time limit for a refusal. It is long enough even if load slows the test machine down by a
+/// factor of ten.
 const REFUSED_WITHIN: Duration = Duration::from_secs(50);
 
-/// Listens on a port and passes the first connection to `server`. Connects a client to that port, and returns the client's error.
+/// Listens on a port and passes the first connection to `server`. Connects a client to that port,
+/// and returns the client's error.
 fn refused_by(server: impl FnOnce(TcpStream) + Send + 'static) -> SshError {
     let listener = TcpListener::bind("127.0.0.1:0").expect("a port is free");
     let port = listener.local_addr().expect("the socket is bound").port();
@@ -26,7 +30,8 @@ fn refused_by(server: impl FnOnce(TcpStream) + Send + 'static) -> SshError {
         through: None,
     };
     let started = Instant::now();
-    let refused = smol::block_on(Session::connect(target)).err().expect("the client must refuse this server");
+    let refused =
+        smol::block_on(Session::connect(target)).err().expect("the client must refuse this server");
     assert!(started.elapsed() < REFUSED_WITHIN, "it took {:?}: {refused}", started.elapsed());
     refused
 }
@@ -47,7 +52,18 @@ fn packet(payload: &[u8]) -> Vec<u8> {
 
 /// KEXINIT as a server sends it (RFC 4253, section 7.1).
 fn kex_init() -> Vec<u8> {
-    let lists = ["curve25519-sha256", "ssh-ed25519", "aes256-ctr", "aes256-ctr", "hmac-sha2-256", "hmac-sha2-256", "none", "none", "", ""];
+    let lists = [
+        "curve25519-sha256",
+        "ssh-ed25519",
+        "aes256-ctr",
+        "aes256-ctr",
+        "hmac-sha2-256",
+        "hmac-sha2-256",
+        "none",
+        "none",
+        "",
+        "",
+    ];
     let mut payload = vec![20; 17];
     lists.iter().for_each(|list| payload.extend(text(list.as_bytes())));
     payload.extend([0; 5]);
@@ -83,7 +99,8 @@ fn a_server_that_disconnects_during_the_handshake_is_refused() {
 
 #[test]
 fn a_server_that_greets_without_end_is_refused() {
-    let lines = refused_by(|mut stream| while stream.write_all(&b"welcome\r\n".repeat(1000)).is_ok() {});
+    let lines =
+        refused_by(|mut stream| while stream.write_all(&b"welcome\r\n".repeat(1000)).is_ok() {});
     assert!(matches!(lines, SshError::Protocol { .. }), "{lines:?}");
     let one_line = refused_by(|mut stream| while stream.write_all(&[b'x'; 4096]).is_ok() {});
     assert!(matches!(one_line, SshError::Protocol { .. }), "{one_line:?}");
@@ -125,7 +142,8 @@ fn randomly_changed_handshakes_are_refused() {
     // A small random generator with a fixed seed: each run sends the same bytes.
     let mut state = 7u64;
     let mut next = move || {
-        state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
+        state =
+            state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
         (state >> 33) as usize
     };
     for round in 0..40 {

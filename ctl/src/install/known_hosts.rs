@@ -1,6 +1,7 @@
-//! Reads files in the format of known_hosts, which sshd(8) describes ("SSH_KNOWN_HOSTS FILE FORMAT"): plain and hashed names,
-//! patterns, `!` exceptions and `@revoked`. Certificate authorities (`@cert-authority`) are skipped, because `disco` does not
-//! ask machines for certificates.
+//! Reads files in the format of known_hosts, which sshd(8) describes ("SSH_KNOWN_HOSTS FILE
+//! FORMAT"): plain and hashed names, patterns, `!` exceptions and `@revoked`. Certificate
+//! authorities (`@cert-authority`) are skipped, because `disco` does not ask machines for
+//! certificates.
 
 use ring::hmac;
 use russh::keys::{PublicKey, ssh_key::known_hosts::HostPatterns};
@@ -19,12 +20,18 @@ pub struct KnownHost {
 
 /// Finds what `text` says about `host` at `port`. Invalid lines are skipped.
 pub fn look_up(text: &str, host: &str, port: u16) -> KnownHost {
-    let name = if port == 22 { host.to_lowercase() } else { format!("[{}]:{port}", host.to_lowercase()) };
+    let name =
+        if port == 22 { host.to_lowercase() } else { format!("[{}]:{port}", host.to_lowercase()) };
     let mut known = KnownHost::default();
-    for line in text.lines().map(str::trim).filter(|line| !line.is_empty() && !line.starts_with('#')) {
+    for line in
+        text.lines().map(str::trim).filter(|line| !line.is_empty() && !line.starts_with('#'))
+    {
         let mut fields = line.split_ascii_whitespace().peekable();
         let marker = fields.next_if(|field| field.starts_with('@'));
-        let (Some(hosts), Some(kind), Some(key)) = (fields.next(), fields.next(), fields.next()) else { continue };
+        let (Some(hosts), Some(kind), Some(key)) = (fields.next(), fields.next(), fields.next())
+        else {
+            continue;
+        };
         if !lists_host(hosts, &name) {
             continue;
         }
@@ -56,7 +63,9 @@ fn lists_host(hosts: &str, name: &str) -> bool {
     let mut found = false;
     for pattern in patterns {
         match pattern.strip_prefix('!') {
-            Some(exception) if matches(exception.to_lowercase().as_bytes(), name.as_bytes()) => return false,
+            Some(exception) if matches(exception.to_lowercase().as_bytes(), name.as_bytes()) => {
+                return false;
+            }
             Some(_) => {}
             None => found |= matches(pattern.to_lowercase().as_bytes(), name.as_bytes()),
         }
@@ -64,8 +73,8 @@ fn lists_host(hosts: &str, name: &str) -> bool {
     found
 }
 
-/// `*` matches any number of characters, and `?` matches one. After a mismatch, only the last `*` is tried again, so matching is fast even
-/// if the pattern has many stars.
+/// `*` matches any number of characters, and `?` matches one. After a mismatch, only the last `*`
+/// is tried again, so matching is fast even if the pattern has many stars.
 fn matches(pattern: &[u8], name: &[u8]) -> bool {
     let mut p = 0;
     let mut n = 0;
@@ -93,15 +102,18 @@ fn matches(pattern: &[u8], name: &[u8]) -> bool {
 mod tests {
     use super::*;
 
-    const KEY: &str = "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIJdD7y3aLq454yWBdwLWbieU1ebz9/cu7/QEXn9OIeZJ";
-    const OTHER: &str = "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIILcMgvBs8qXmTqn40iKNIGzsZ4XnHXXFCAWXPXTKl8z";
+    const KEY: &str =
+        "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIJdD7y3aLq454yWBdwLWbieU1ebz9/cu7/QEXn9OIeZJ";
+    const OTHER: &str =
+        "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIILcMgvBs8qXmTqn40iKNIGzsZ4XnHXXFCAWXPXTKl8z";
 
     #[test]
     fn a_host_is_known_by_name_pattern_port_and_hash() {
         // The hash that `ssh-keygen -H` writes for `example.org`.
         let salt = vec![7; 20];
         let key = hmac::Key::new(hmac::HMAC_SHA1_FOR_LEGACY_USE_ONLY, &salt);
-        let hash = hmac::sign(&key, b"example.org").as_ref().try_into().expect("SHA-1 has 20 bytes");
+        let hash =
+            hmac::sign(&key, b"example.org").as_ref().try_into().expect("SHA-1 has 20 bytes");
         let hashed = HostPatterns::HashedName { salt, hash }.to_string();
         let cases = [
             ("example.org", 22, "example.org", true),
@@ -125,8 +137,10 @@ mod tests {
 
     #[test]
     fn revoked_unsupported_and_invalid_keys_are_distinguished() {
-        let text =
-            format!("h {KEY}\n@revoked h {OTHER}\n@cert-authority h {OTHER}\nh ssh-rsa AAAA\nh ssh-ed25519 %%%\nh\n@revoked\n\u{0}\n");
+        let text = format!(
+            "h {KEY}\n@revoked h {OTHER}\n@cert-authority h {OTHER}\nh ssh-rsa AAAA\nh \
+             ssh-ed25519 %%%\nh\n@revoked\n\u{0}\n"
+        );
         let known = look_up(&text, "h", 22);
         assert_eq!((known.keys.len(), known.revoked.len()), (1, 1));
         assert_eq!(known.other_kinds, ["ssh-rsa", "ssh-ed25519"]);
@@ -134,12 +148,31 @@ mod tests {
 
     #[test]
     fn random_files_are_read_quickly_without_a_panic() {
-        let parts =
-            ["|1|", "|", "@revoked ", "*", "?", "!", ",", " ", "\t", "=", "AAAA", "ssh-ed25519", "[h]:22", "h", "\u{fffd}", "\n", KEY];
+        let parts = [
+            "|1|",
+            "|",
+            "@revoked ",
+            "*",
+            "?",
+            "!",
+            ",",
+            " ",
+            "\t",
+            "=",
+            "AAAA",
+            "ssh-ed25519",
+            "[h]:22",
+            "h",
+            "\u{fffd}",
+            "\n",
+            KEY,
+        ];
         // A small random generator with a fixed seed: each run makes the same files.
         let mut state = 1u64;
         let mut next = || {
-            state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
+            state = state
+                .wrapping_mul(6_364_136_223_846_793_005)
+                .wrapping_add(1_442_695_040_888_963_407);
             (state >> 33) as usize
         };
         for _ in 0..2_000 {
@@ -148,6 +181,10 @@ mod tests {
         }
         let began = std::time::Instant::now();
         look_up(&format!("{}x {KEY}", "*a".repeat(50_000)), &"a".repeat(253), 22);
-        assert!(began.elapsed().as_secs() < 10, "a pattern of many stars took {:?}", began.elapsed());
+        assert!(
+            began.elapsed().as_secs() < 10,
+            "a pattern of many stars took {:?}",
+            began.elapsed()
+        );
     }
 }

@@ -1,5 +1,5 @@
-//! A machine that `disco` reaches over SSH, and the steps that turn it into a node. Each step first checks what was done already, so
-//! it can be repeated.
+//! A machine that `disco` reaches over SSH, and the steps that turn it into a node. Each step first
+//! checks what was done already, so it can be repeated.
 
 use super::{
     error::SshError,
@@ -28,7 +28,8 @@ const SETUP_MAX: Duration = Duration::from_secs(120);
 const OWN_SETUP_MAX: Duration = Duration::from_millis(disco_model::base::limits::SETUP_MS_MAX);
 /// The pause between two attempts to connect.
 const TRY_AGAIN: Duration = Duration::from_millis(500);
-/// The pause after a failed login. sshd blocks an address whose logins fail more often (sshd_config(5), PerSourcePenalties).
+/// The pause after a failed login. sshd blocks an address whose logins fail more often
+/// (sshd_config(5), PerSourcePenalties).
 const LOG_IN_AGAIN: Duration = Duration::from_secs(5);
 /// How many lines of the daemon's log an error contains.
 const LOG_LINES_SHOWN: usize = 5;
@@ -57,7 +58,8 @@ pub struct ExistingInstall {
     pub node: Option<String>,
     /// The `host:port` of the machine's node, from its configuration.
     pub advertised: Option<String>,
-    /// If the machine has a user named `disco` that was not created for the node, this is that user's home folder.
+    /// If the machine has a user named `disco` that was not created for the node, this is that
+    /// user's home folder.
     pub stranger: Option<String>,
 }
 
@@ -77,8 +79,9 @@ pub struct InstallResult {
     pub configured: bool,
 }
 
-/// The shell script that reports what is installed. It reads `identity.toml` as the node's user. Reading as root would be unsafe, because
-/// the node's user could replace the file with a link to a file that only root may read.
+/// The shell script that reports what is installed. It reads `identity.toml` as the node's user.
+/// Reading as root would be unsafe, because the node's user could replace the file with a link to a
+/// file that only root may read.
 const LOOK: &str = "\
 sum() { [ ! -f \"$2\" ] || echo \"$1=$(sha256sum \"$2\" | cut -d' ' -f1)\"; }
 sum program /usr/local/bin/discod
@@ -95,18 +98,25 @@ identity=$(@AS_NODE@ sh -c 'cd /var/lib/disco && if [ -f identity.toml ]; then t
 echo \"$identity\" | sed -n 's/^\\(cluster\\|node\\) = \"\\([0-9a-f]*\\)\"$/\\1=\\2/p'";
 
 impl Machine {
-    /// Connects, and finds out the architecture and how to become root. After an error that a machine can cause while it is still booting,
-    /// this function retries for up to `time_limit`. It returns other errors at once.
+    /// Connects, and finds out the architecture and how to become root. After an error that a
+    /// machine can cause while it is still booting, this function retries for up to `time_limit`.
+    /// It returns other errors at once.
     ///
     /// # Errors
-    /// As [`Session::connect`], or the machine does not run Linux, or there is no way to become root.
+    /// As [`Session::connect`], or the machine does not run Linux, or there is no way to become
+    /// root.
     pub async fn connect(target: SshTarget, time_limit: Duration) -> Result<Machine, SshError> {
         Machine::connect_while(target, time_limit, SshError::may_pass).await
     }
 
-    /// Like [`Machine::connect`], for a machine that has never let the user in. Its SSH server may answer before the user has a key there,
-    /// so a refused login is repeated too. `turned_away` is called for the first login that fails in such a way.
-    pub async fn connect_to_new(target: SshTarget, time_limit: Duration, turned_away: impl FnOnce(&SshError)) -> Result<Machine, SshError> {
+    /// Like [`Machine::connect`], for a machine that has never let the user in. Its SSH server may
+    /// answer before the user has a key there, so a refused login is repeated too. `turned_away` is
+    /// called for the first login that fails in such a way.
+    pub async fn connect_to_new(
+        target: SshTarget,
+        time_limit: Duration,
+        turned_away: impl FnOnce(&SshError),
+    ) -> Result<Machine, SshError> {
         let mut turned_away = Some(turned_away);
         let may_pass = |error: &SshError| {
             if let Some(tell) = turned_away.take_if(|_| error.is_turned_away()) {
@@ -126,11 +136,7 @@ impl Machine {
         loop {
             let pause = match Machine::greet(target.clone()).await {
                 Err(error) if started.elapsed() < time_limit && may_pass(&error) => {
-                    if error.is_turned_away() {
-                        LOG_IN_AGAIN
-                    } else {
-                        TRY_AGAIN
-                    }
+                    if error.is_turned_away() { LOG_IN_AGAIN } else { TRY_AGAIN }
                 }
                 connected => return connected,
             };
@@ -140,15 +146,25 @@ impl Machine {
 
     async fn greet(target: SshTarget) -> Result<Machine, SshError> {
         let session = Session::connect(target).await?;
-        let output =
-            session.run("find out the machine's type", &format!("uname -s; uname -m; id -u; {}", root::PROBE), Vec::new(), QUICK).await?;
+        let output = session
+            .run(
+                "find out the machine's type",
+                &format!("uname -s; uname -m; id -u; {}", root::PROBE),
+                Vec::new(),
+                QUICK,
+            )
+            .await?;
         let mut lines = output.stdout.lines();
         let mut line = || lines.next().unwrap_or_default().trim().to_owned();
         let system = line();
         let arch = line();
         let uid = line();
         let way = line();
-        let refuse = |why: String| SshError::Command { machine: session.machine.clone(), what: "install".into(), why };
+        let refuse = |why: String| SshError::Command {
+            machine: session.machine.clone(),
+            what: "install".into(),
+            why,
+        };
         if system != "Linux" {
             return Err(refuse(format!(
                 "it runs {}, but a node needs Linux",
@@ -166,15 +182,28 @@ impl Machine {
 
     /// Finds out what is already installed on the machine.
     pub async fn look(&self) -> Result<ExistingInstall, SshError> {
-        let output = self.as_root("check what is installed", &LOOK.replace("@AS_NODE@", unit::AS_NODE), Vec::new(), QUICK).await?;
+        let output = self
+            .as_root(
+                "check what is installed",
+                &LOOK.replace("@AS_NODE@", unit::AS_NODE),
+                Vec::new(),
+                QUICK,
+            )
+            .await?;
         Ok(found(&output))
     }
 
-    /// Installs or replaces what is missing or out of date, and starts the node. This does not wait until the node is up.
+    /// Installs or replaces what is missing or out of date, and starts the node. This does not wait
+    /// until the node is up.
     ///
     /// # Errors
     /// There is no program for the architecture of this machine, or a step fails.
-    pub async fn install(&self, context: &Context, found: &ExistingInstall, config: Option<String>) -> Result<InstallResult, Failure> {
+    pub async fn install(
+        &self,
+        context: &Context,
+        found: &ExistingInstall,
+        config: Option<String>,
+    ) -> Result<InstallResult, Failure> {
         let what = format!("cannot install the node on {}", self.shown());
         let program = context.places().find(&self.arch)?;
         let own_setup = setup::kept(context)?.filter(|_| !found.configured);
@@ -192,7 +221,8 @@ impl Machine {
                 let runs = format!("chmod 700 {0} && {0} --version", unit::PROGRAM_NEW);
                 self.as_root("run the new discod", &runs, Vec::new(), QUICK).await?;
             } else if found.waiting.is_some() {
-                self.as_root("tidy up", &format!("rm -f {}", unit::PROGRAM_NEW), Vec::new(), QUICK).await?;
+                self.as_root("tidy up", &format!("rm -f {}", unit::PROGRAM_NEW), Vec::new(), QUICK)
+                    .await?;
             }
             self.set_up(config).await
         };
@@ -201,47 +231,65 @@ impl Machine {
         Ok(installed)
     }
 
-    /// If `config` is given, writes it as the node's new configuration. Then starts the node. If a program was uploaded, that program
-    /// replaces the installed one before the node starts.
+    /// If `config` is given, writes it as the node's new configuration. Then starts the node. If a
+    /// program was uploaded, that program replaces the installed one before the node starts.
     pub async fn set_up(&self, config: Option<String>) -> Result<(), SshError> {
         if let Some(text) = config {
-            self.as_root("make /etc/disco", "mkdir -p -m 750 /etc/disco", Vec::new(), QUICK).await?;
+            self.as_root("make /etc/disco", "mkdir -p -m 750 /etc/disco", Vec::new(), QUICK)
+                .await?;
             let sum = hex::encode(disco_pki::sha256(text.as_bytes()));
             self.upload(text.into_bytes(), &sum, unit::CONFIG_NEW).await?;
         }
         self.as_root_by_stdin("set up the service", unit::setup(), SETUP_MAX).await.map(drop)
     }
 
-    /// Writes a file that only root can read. The file gets its name only when it is complete. Each upload uses its own temporary file,
-    /// because the upload command of a killed `disco` may still be running on the machine.
+    /// Writes a file that only root can read. The file gets its name only when it is complete. Each
+    /// upload uses its own temporary file, because the upload command of a killed `disco` may still
+    /// be running on the machine.
     async fn upload(&self, bytes: Vec<u8>, sha256: &str, path: &str) -> Result<(), SshError> {
         let command = format!(
-            "umask 077; part={path}.part.$$; cat >$part && [ \"$(sha256sum $part | cut -d' ' -f1)\" = {sha256} ] && mv -f $part {path} \
-             || {{ rm -f $part; echo 'what arrived is not what was sent' >&2; exit 1; }}"
+            "umask 077; part={path}.part.$$; cat >$part && [ \"$(sha256sum $part | cut -d' ' \
+             -f1)\" = {sha256} ] && mv -f $part {path} || {{ rm -f $part; echo 'what arrived is \
+             not what was sent' >&2; exit 1; }}"
         );
         self.as_root(&format!("upload {path}"), &command, bytes, UPLOAD_MAX).await.map(drop)
     }
 
-    /// Stores a program on the node, so that the node can send the program to machines whose architecture differs from its own.
+    /// Stores a program on the node, so that the node can send the program to machines whose
+    /// architecture differs from its own.
     pub async fn keep(&self, program: &Program) -> Result<(), SshError> {
         let sha256 = &program.sha256;
         let look = format!(
-            "cd {} && [ ! -L artifacts ] && [ -f artifacts/{sha256} ] && echo \"{sha256}  artifacts/{sha256}\" | timeout 10 sha256sum -c >/dev/null 2>&1 \
-             && echo there || true",
+            "cd {} && [ ! -L artifacts ] && [ -f artifacts/{sha256} ] && echo \"{sha256}  \
+             artifacts/{sha256}\" | timeout 10 sha256sum -c >/dev/null 2>&1 && echo there || true",
             unit::DATA_DIR
         );
-        if self.as_node("look for a program", &look, "", Vec::new(), QUICK).await?.trim() != "there" {
-            self.as_node("store a program", unit::KEEP_PROGRAM, sha256, program.bytes.clone(), UPLOAD_MAX).await?;
+        if self.as_node("look for a program", &look, "", Vec::new(), QUICK).await?.trim() != "there"
+        {
+            self.as_node(
+                "store a program",
+                unit::KEEP_PROGRAM,
+                sha256,
+                program.bytes.clone(),
+                UPLOAD_MAX,
+            )
+            .await?;
         }
         Ok(())
     }
 
-    /// Replaces the program of the runner (the process that runs the tasks). The tasks keep running. If root has no copy of the new program
-    /// on the machine, this sends `program`; if `program` is `None`, a missing copy is an error.
+    /// Replaces the program of the runner (the process that runs the tasks). The tasks keep
+    /// running. If root has no copy of the new program on the machine, this sends `program`; if
+    /// `program` is `None`, a missing copy is an error.
     ///
     /// # Errors
-    /// The machine has no copy of the new program, or the new program cannot take over the running tasks.
-    pub async fn renew_runner(&self, digest: &Digest, program: Option<&Program>) -> Result<(), Failure> {
+    /// The machine has no copy of the new program, or the new program cannot take over the running
+    /// tasks.
+    pub async fn renew_runner(
+        &self,
+        digest: &Digest,
+        program: Option<&Program>,
+    ) -> Result<(), Failure> {
         let what = format!("cannot replace the program that runs the tasks on {}", self.shown());
         let run = || self.as_root_by_stdin("replace the program", unit::renewal(digest), SETUP_MAX);
         let steps = async {
@@ -249,8 +297,19 @@ impl Machine {
                 return Ok(true);
             }
             let Some(program) = program else { return Ok(false) };
-            self.as_root("make a folder", &format!("mkdir -p -m 755 {}", unit::RUNNER_NEW), Vec::new(), QUICK).await?;
-            self.upload(program.bytes.clone(), digest.as_str(), &format!("{}/discod", unit::RUNNER_NEW)).await?;
+            self.as_root(
+                "make a folder",
+                &format!("mkdir -p -m 755 {}", unit::RUNNER_NEW),
+                Vec::new(),
+                QUICK,
+            )
+            .await?;
+            self.upload(
+                program.bytes.clone(),
+                digest.as_str(),
+                &format!("{}/discod", unit::RUNNER_NEW),
+            )
+            .await?;
             Ok(run().await?.trim() != unit::MISSING)
         };
         let done: Result<bool, SshError> = steps.await;
@@ -263,11 +322,19 @@ impl Machine {
 
     /// The last lines of the daemon's log, for an error message.
     pub async fn last_words(&self) -> String {
-        let command = format!("journalctl -u {} -n {LOG_LINES_SHOWN} -o cat --no-pager 2>/dev/null", unit::UNIT);
-        self.as_root("read the log", &command, Vec::new(), QUICK).await.unwrap_or_default().trim().to_owned()
+        let command = format!(
+            "journalctl -u {} -n {LOG_LINES_SHOWN} -o cat --no-pager 2>/dev/null",
+            unit::UNIT
+        );
+        self.as_root("read the log", &command, Vec::new(), QUICK)
+            .await
+            .unwrap_or_default()
+            .trim()
+            .to_owned()
     }
 
-    /// Starts a node with the program that is already installed. Returns `false` if the program or the runner's systemd unit is missing.
+    /// Starts a node with the program that is already installed. Returns `false` if the program or
+    /// the runner's systemd unit is missing.
     pub async fn start(&self) -> Result<bool, SshError> {
         let command = format!(
             "[ -x {} ] && [ -f {}/{} ] && systemctl --no-block start {} {} && echo started || true",
@@ -281,14 +348,27 @@ impl Machine {
     }
 
     pub async fn cluster_keys(&self) -> Result<ClusterKeys, SshError> {
-        let command = format!("cd {} && if [ -f keyring ]; then echo manager; fi && head -c 16384 ca.crt", unit::DATA_DIR);
-        let text = self.as_node("read the cluster's certificate", &command, "", Vec::new(), QUICK).await?;
-        Ok(ClusterKeys { is_manager: text.starts_with("manager\n"), trusted: text.trim_start_matches("manager\n").to_owned() })
+        let command = format!(
+            "cd {} && if [ -f keyring ]; then echo manager; fi && head -c 16384 ca.crt",
+            unit::DATA_DIR
+        );
+        let text =
+            self.as_node("read the cluster's certificate", &command, "", Vec::new(), QUICK).await?;
+        Ok(ClusterKeys {
+            is_manager: text.starts_with("manager\n"),
+            trusted: text.trim_start_matches("manager\n").to_owned(),
+        })
     }
 
     /// The text of the node's configuration.
     pub async fn config(&self) -> Result<String, SshError> {
-        self.as_root("read the node's configuration", &format!("cat {}", unit::CONFIG), Vec::new(), QUICK).await
+        self.as_root(
+            "read the node's configuration",
+            &format!("cat {}", unit::CONFIG),
+            Vec::new(),
+            QUICK,
+        )
+        .await
     }
 
     /// Stops the daemon if it is running. The node's tasks keep running.
@@ -297,15 +377,15 @@ impl Machine {
         self.as_root("stop the node", &command, Vec::new(), SETUP_MAX).await.map(drop)
     }
 
-    /// Deletes the data of a stopped daemon that has never joined a cluster. This includes the key that the daemon presented together with
-    /// its join token.
+    /// Deletes the data of a stopped daemon that has never joined a cluster. This includes the key
+    /// that the daemon presented together with its join token.
     pub async fn forget(&self) -> Result<(), SshError> {
         let command = format!("cd {} && find . -mindepth 1 -delete", unit::DATA_DIR);
         self.as_node("remove the data", &command, "", Vec::new(), QUICK).await.map(drop)
     }
 
-    /// Stops the node and its tasks, and removes everything that was installed, including the data. Parts that are already missing do not
-    /// cause an error.
+    /// Stops the node and its tasks, and removes everything that was installed, including the data.
+    /// Parts that are already missing do not cause an error.
     pub async fn uninstall(&self) -> Result<(), SshError> {
         self.as_root_by_stdin("uninstall", unit::REMOVAL.to_owned(), SETUP_MAX).await.map(drop)
     }
@@ -315,7 +395,12 @@ impl Machine {
     /// # Errors
     /// The socket cannot be created.
     pub async fn forward_socket(&self, home: &Path) -> Result<SocketForward, Failure> {
-        let command = self.wrapped(&format!("exec {} {} __door {}/control.sock", unit::AS_NODE, unit::PROGRAM, unit::DATA_DIR));
+        let command = self.wrapped(&format!(
+            "exec {} {} __door {}/control.sock",
+            unit::AS_NODE,
+            unit::PROGRAM,
+            unit::DATA_DIR
+        ));
         SocketForward::open(self.session.clone(), command, self.root.input().to_vec(), home).await
     }
 
@@ -325,21 +410,51 @@ impl Machine {
     }
 
     /// Runs a script that is too long for a command line.
-    async fn as_root_by_stdin(&self, what: &str, script: String, limit: Duration) -> Result<String, SshError> {
+    async fn as_root_by_stdin(
+        &self,
+        what: &str,
+        script: String,
+        limit: Duration,
+    ) -> Result<String, SshError> {
         let shell = format!("{}sh -s", self.root.prefix());
         let input = [self.root.input(), script.as_bytes()].concat();
         self.done(what, self.session.run(what, &shell, input, limit).await?)
     }
 
-    pub(super) async fn as_root(&self, what: &str, command: &str, stdin: Vec<u8>, limit: Duration) -> Result<String, SshError> {
-        self.done(what, self.session.run(what, &self.wrapped(command), [self.root.input(), &stdin].concat(), limit).await?)
+    pub(super) async fn as_root(
+        &self,
+        what: &str,
+        command: &str,
+        stdin: Vec<u8>,
+        limit: Duration,
+    ) -> Result<String, SshError> {
+        self.done(
+            what,
+            self.session
+                .run(what, &self.wrapped(command), [self.root.input(), &stdin].concat(), limit)
+                .await?,
+        )
     }
 
-    /// Runs a command as the node's user rather than as root, because root could be tricked into following links in that user's folder (see
-    /// the module `unit`). The command must not contain single quotes. `argument` is its `$1`.
-    async fn as_node(&self, what: &str, command: &str, argument: &str, stdin: Vec<u8>, limit: Duration) -> Result<String, SshError> {
+    /// Runs a command as the node's user rather than as root, because root could be tricked into
+    /// following links in that user's folder (see the module `unit`). The command must not contain
+    /// single quotes. `argument` is its `$1`.
+    async fn as_node(
+        &self,
+        what: &str,
+        command: &str,
+        argument: &str,
+        stdin: Vec<u8>,
+        limit: Duration,
+    ) -> Result<String, SshError> {
         assert!(!command.contains('\''), "the command is put between single quotes");
-        self.as_root(what, &format!("{} sh -c '{command}' sh {argument}", unit::AS_NODE), stdin, limit).await
+        self.as_root(
+            what,
+            &format!("{} sh -c '{command}' sh {argument}", unit::AS_NODE),
+            stdin,
+            limit,
+        )
+        .await
     }
 
     fn wrapped(&self, command: &str) -> String {
@@ -355,9 +470,15 @@ impl Machine {
         let why = match (printed.trim(), output.code) {
             ("", Some(code)) => format!("the command ended with exit code {code}"),
             ("", None) => "the command was killed".into(),
-            (printed, _) => {
-                printed.lines().rev().take(LOG_LINES_SHOWN).collect::<Vec<_>>().into_iter().rev().collect::<Vec<_>>().join("\n")
-            }
+            (printed, _) => printed
+                .lines()
+                .rev()
+                .take(LOG_LINES_SHOWN)
+                .collect::<Vec<_>>()
+                .into_iter()
+                .rev()
+                .collect::<Vec<_>>()
+                .join("\n"),
         };
         Err(SshError::Command { machine: self.session.machine.clone(), what: what.into(), why })
     }
@@ -390,7 +511,8 @@ mod tests {
     fn the_answer_of_a_machine_is_parsed() {
         assert_eq!(found(""), ExistingInstall::default());
         let parsed = found(
-            "program=ab\nconfigured=yes\ncluster=0000000000000007\ncluster_name=my lab\nnode=12\nadvertise=[::1]:5080\nstranger=/home/disco\nnonsense\n",
+            "program=ab\nconfigured=yes\ncluster=0000000000000007\ncluster_name=my \
+             lab\nnode=12\nadvertise=[::1]:5080\nstranger=/home/disco\nnonsense\n",
         );
         let expected = ExistingInstall {
             program: Some("ab".into()),

@@ -1,9 +1,11 @@
-//! Installs `discod` on machines over SSH, and forwards the control socket of a new node to this machine.
+//! Installs `discod` on machines over SSH, and forwards the control socket of a new node to this
+//! machine.
 //!
-//! `disco` uses a connection only if the machine presents the right host key: the one that the caller specifies, or the one in known_hosts.
-//! `trust` finds out which key that is, `session` connects and runs commands, and `machine` installs the node in steps that can be
-//! repeated. `socket_forward` forwards the control socket. The SSH library (russh) needs tokio, which is used only in this folder and runs
-//! on a single thread (see `thread`).
+//! `disco` uses a connection only if the machine presents the right host key: the one that the
+//! caller specifies, or the one in known_hosts. `trust` finds out which key that is, `session`
+//! connects and runs commands, and `machine` installs the node in steps that can be repeated.
+//! `socket_forward` forwards the control socket. The SSH library (russh) needs tokio, which is used
+//! only in this folder and runs on a single thread (see `thread`).
 
 pub mod error;
 pub mod host_key;

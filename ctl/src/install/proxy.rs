@@ -1,5 +1,5 @@
-//! Runs a proxy command whose standard input and output carry the connection to a machine. This implements `ProxyJump` and `ProxyCommand`
-//! of the SSH configuration.
+//! Runs a proxy command whose standard input and output carry the connection to a machine. This
+//! implements `ProxyJump` and `ProxyCommand` of the SSH configuration.
 
 use super::error::SshError;
 use std::io::Read as _;
@@ -19,19 +19,30 @@ impl Proxy {
     /// The program does not start.
     pub fn start(command: &[String], machine: &str) -> Result<(Proxy, UnixStream), SshError> {
         let shown = command.join(" ");
-        let failed = |why: std::io::Error| SshError::Proxy { machine: machine.to_owned(), command: shown.clone(), why: why.to_string() };
+        let failed = |why: std::io::Error| SshError::Proxy {
+            machine: machine.to_owned(),
+            command: shown.clone(),
+            why: why.to_string(),
+        };
         let (own, its) = Pipe::pair().map_err(failed)?;
         own.set_nonblocking(true).map_err(failed)?;
         let input = OwnedFd::from(its.try_clone().map_err(failed)?);
         let output = OwnedFd::from(its);
-        let (program, arguments) = command.split_first().expect("a command begins with its program");
-        let process = Command::new(program).args(arguments).stdin(input).stdout(output).stderr(Stdio::piped()).spawn().map_err(failed)?;
+        let (program, arguments) =
+            command.split_first().expect("a command begins with its program");
+        let process = Command::new(program)
+            .args(arguments)
+            .stdin(input)
+            .stdout(output)
+            .stderr(Stdio::piped())
+            .spawn()
+            .map_err(failed)?;
         let stream = UnixStream::from_std(own).map_err(failed)?;
         Ok((Proxy { command: shown, process }, stream))
     }
 
-    /// Ends the command. If `error` only says that there is no connection, and the command has printed an error message, returns that
-    /// message instead.
+    /// Ends the command. If `error` only says that there is no connection, and the command has
+    /// printed an error message, returns that message instead.
     pub fn explain(mut self, machine: &str, error: SshError) -> SshError {
         let _ = self.process.kill();
         let _ = self.process.wait();
@@ -39,10 +50,17 @@ impl Proxy {
         if let Some(mut stderr) = self.process.stderr.take() {
             let _ = stderr.read_to_string(&mut printed);
         }
-        // Keep errors such as a wrong host key or a refused login: they come from the machine itself, not from the proxy command.
-        if printed.trim().is_empty() || !matches!(error, SshError::Protocol { .. } | SshError::Silent { .. }) {
+        // Keep errors such as a wrong host key or a refused login: they come from the machine
+        // itself, not from the proxy command.
+        if printed.trim().is_empty()
+            || !matches!(error, SshError::Protocol { .. } | SshError::Silent { .. })
+        {
             return error;
         }
-        SshError::Proxy { machine: machine.to_owned(), command: self.command, why: printed.trim().to_owned() }
+        SshError::Proxy {
+            machine: machine.to_owned(),
+            command: self.command,
+            why: printed.trim().to_owned(),
+        }
     }
 }

@@ -1,4 +1,5 @@
-//! How to run a command as root on a machine: as the user who has logged in, with sudo, or with doas.
+//! How to run a command as root on a machine: as the user who has logged in, with sudo, or with
+//! doas.
 
 use super::{error::SshError, session::Session};
 use crate::terminal::{out::Out, prompt};
@@ -6,13 +7,15 @@ use smol::lock::Mutex;
 use std::{collections::BTreeMap, io::IsTerminal as _};
 
 /// Prints `sudo`, `doas`, `password` or `no`.
-pub(super) const PROBE: &str = "if sudo -n true 2>/dev/null; then echo sudo; elif doas -n true 2>/dev/null; then echo doas; \
-    elif command -v sudo >/dev/null; then echo password; else echo no; fi";
+pub(super) const PROBE: &str = "if sudo -n true 2>/dev/null; then echo sudo; elif doas -n true \
+                                2>/dev/null; then echo doas; elif command -v sudo >/dev/null; \
+                                then echo password; else echo no; fi";
 const TRIES: usize = 3;
 /// PAM pauses after a wrong password.
 const CHECK_MAX: std::time::Duration = std::time::Duration::from_secs(20);
 
-/// By machine, for as long as this process runs. The lock also keeps the prompts of several machines apart.
+/// By machine, for as long as this process runs. The lock also keeps the prompts of several
+/// machines apart.
 static PASSWORDS: Mutex<BTreeMap<String, Vec<u8>>> = Mutex::new(BTreeMap::new());
 
 #[derive(Clone)]
@@ -34,7 +37,8 @@ impl Root {
             (_, "password") if std::io::stdin().is_terminal() => ask_for_password(session).await,
             _ => Err(SshError::NoRoot {
                 machine: session.machine.clone(),
-                why: "this user cannot become root without a password, neither with sudo nor with doas",
+                why: "this user cannot become root without a password, neither with sudo nor with \
+                      doas",
             }),
         }
     }
@@ -44,8 +48,11 @@ impl Root {
         match self {
             Root::Already => "",
             Root::Sudo => "sudo -n ",
-            // The command must not get the password if sudo has not read it, so the shell reads up to the empty line.
-            Root::SudoWith(_) => r#"sudo -S -p '' sh -c 'while read -r line && [ -n "$line" ]; do :; done; exec "$@"' sh "#,
+            // The command must not get the password if sudo has not read it, so the shell reads up
+            // to the empty line.
+            Root::SudoWith(_) => {
+                r#"sudo -S -p '' sh -c 'while read -r line && [ -n "$line" ]; do :; done; exec "$@"' sh "#
+            }
             Root::Doas => "doas -n ",
         }
     }
@@ -63,14 +70,26 @@ async fn ask_for_password(session: &Session) -> Result<Root, SshError> {
         return Ok(Root::SudoWith(password.clone()));
     }
     for attempt in 0..TRIES {
-        let question = format!("{}password for sudo on {machine}", if attempt == 0 { "" } else { "sudo has refused; " });
+        let question = format!(
+            "{}password for sudo on {machine}",
+            if attempt == 0 { "" } else { "sudo has refused; " }
+        );
         let Ok(password) = prompt::hidden(Out::new(false), &question).await else { break };
         let line = [&password[..], b"\n"].concat();
-        if !password.is_empty() && session.run("become root", "sudo -k -S -p '' true", line.clone(), CHECK_MAX).await?.code == Some(0) {
+        if !password.is_empty()
+            && session
+                .run("become root", "sudo -k -S -p '' true", line.clone(), CHECK_MAX)
+                .await?
+                .code
+                == Some(0)
+        {
             let input = [&line[..], b"\n"].concat();
             known.insert(machine, input.clone());
             return Ok(Root::SudoWith(input));
         }
     }
-    Err(SshError::NoRoot { machine, why: "sudo has not got the right password, or does not let this user become root" })
+    Err(SshError::NoRoot {
+        machine,
+        why: "sudo has not got the right password, or does not let this user become root",
+    })
 }

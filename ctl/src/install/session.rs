@@ -16,8 +16,8 @@ use std::time::Duration;
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
-/// The time limit for the handshake, up to the check of the host key. With this limit, a server that delays its answers is refused within
-/// five seconds.
+/// The time limit for the handshake, up to the check of the host key. With this limit, a server
+/// that delays its answers is refused within five seconds.
 const HANDSHAKE_MAX: Duration = Duration::from_millis(4500);
 const LOGIN_MAX: Duration = Duration::from_secs(15);
 /// `disco` keeps at most this many bytes of a command's stdout. The same limit applies to stderr.
@@ -39,7 +39,8 @@ pub struct Output {
     pub stderr: String,
 }
 
-/// Accepts a server only if it presents an expected key. The fingerprint of a rejected key is saved for the error message.
+/// Accepts a server only if it presents an expected key. The fingerprint of a rejected key is saved
+/// for the error message.
 struct HostKeyCheck {
     expected: ExpectedHostKeys,
     refused: Arc<Mutex<Option<String>>>,
@@ -48,9 +49,14 @@ struct HostKeyCheck {
 impl client::Handler for HostKeyCheck {
     type Error = russh::Error;
 
-    async fn check_server_key(&mut self, shown: &PublicKeyOrCertificate) -> Result<bool, russh::Error> {
+    async fn check_server_key(
+        &mut self,
+        shown: &PublicKeyOrCertificate,
+    ) -> Result<bool, russh::Error> {
         let (passes, shown) = match shown {
-            PublicKeyOrCertificate::PublicKey { key, .. } => (self.expected.accepts(key), fingerprint(key)),
+            PublicKeyOrCertificate::PublicKey { key, .. } => {
+                (self.expected.accepts(key), fingerprint(key))
+            }
             PublicKeyOrCertificate::Certificate(_) => (false, "a certificate".into()),
         };
         if !passes {
@@ -67,19 +73,30 @@ impl Session {
         on_tokio(connect(target)).await
     }
 
-    /// Runs a command, sends `stdin` to it, and waits until it has ended. `what`: the purpose of the command, for error messages.
+    /// Runs a command, sends `stdin` to it, and waits until it has ended. `what`: the purpose of
+    /// the command, for error messages.
     ///
     /// # Errors
-    /// The connection is lost, or `limit` is exceeded. A command that fails does not cause an error: the caller must check
-    /// [`Output::code`].
-    pub async fn run(&self, what: &str, command: &str, stdin: Vec<u8>, limit: Duration) -> Result<Output, SshError> {
+    /// The connection is lost, or `limit` is exceeded. A command that fails does not cause an
+    /// error: the caller must check [`Output::code`].
+    pub async fn run(
+        &self,
+        what: &str,
+        command: &str,
+        stdin: Vec<u8>,
+        limit: Duration,
+    ) -> Result<Output, SshError> {
         let session = self.clone();
         let command = command.to_owned();
         let what = what.to_owned();
         on_tokio(async move {
             let ran = timeout(limit, session.run_here(&command, stdin)).await;
-            ran.map_err(|_| SshError::Slow { machine: session.machine.clone(), what, seconds: limit.as_secs() })?
-                .map_err(|source| session.broke(source))
+            ran.map_err(|_| SshError::Slow {
+                machine: session.machine.clone(),
+                what,
+                seconds: limit.as_secs(),
+            })?
+            .map_err(|source| session.broke(source))
         })
         .await
     }
@@ -89,8 +106,8 @@ impl Session {
         channel.exec(true, shell::command_line(command)).await?;
         let (mut read, write) = channel.split();
         let writing = async {
-            // A command may end before it has read all of its input. In that case, its exit status is more informative than the write
-            // error.
+            // A command may end before it has read all of its input. In that case, its exit status
+            // is more informative than the write error.
             if write.data_bytes(stdin).await.is_ok() {
                 let _ = write.eof().await;
             }
@@ -120,7 +137,11 @@ impl Session {
             return Err(russh::Error::Disconnect);
         }
         let text = |bytes: Vec<u8>| String::from_utf8_lossy(&bytes).into_owned();
-        Ok(Output { code, stdout: shell::without_greeting(&text(stdout)).to_owned(), stderr: text(stderr) })
+        Ok(Output {
+            code,
+            stdout: shell::without_greeting(&text(stdout)).to_owned(),
+            stderr: text(stderr),
+        })
     }
 
     pub(super) fn handle(&self) -> &Handle<impl client::Handler + use<>> {
@@ -129,7 +150,9 @@ impl Session {
 
     fn broke(&self, source: russh::Error) -> SshError {
         match source {
-            russh::Error::ChannelOpenFailure(_) => SshError::Protocol { machine: self.machine.clone(), source },
+            russh::Error::ChannelOpenFailure(_) => {
+                SshError::Protocol { machine: self.machine.clone(), source }
+            }
             _ => SshError::Lost { machine: self.machine.clone() },
         }
     }
@@ -165,21 +188,36 @@ async fn connect(target: SshTarget) -> Result<Session, SshError> {
                 client::connect_stream(config, stream, check).await
             }
         };
-        connected.map_err(|source| match refused.lock().expect("no thread panics with this lock").take() {
-            Some(shown) if expected.is_empty() => SshError::UnknownKey { machine: machine.clone(), shown },
-            Some(shown) => SshError::WrongKey { machine: machine.clone(), shown, expected: expected.shown() },
-            None => SshError::Protocol { machine: machine.clone(), source },
+        connected.map_err(|source| {
+            match refused.lock().expect("no thread panics with this lock").take() {
+                Some(shown) if expected.is_empty() => {
+                    SshError::UnknownKey { machine: machine.clone(), shown }
+                }
+                Some(shown) => SshError::WrongKey {
+                    machine: machine.clone(),
+                    shown,
+                    expected: expected.shown(),
+                },
+                None => SshError::Protocol { machine: machine.clone(), source },
+            }
         })
     };
     let time_limit = if target.through.is_some() { LOGIN_MAX } else { HANDSHAKE_MAX };
-    let silent = |_| SshError::Silent { machine: machine.clone(), seconds: time_limit.as_secs_f32().ceil() as u64 };
+    let silent = |_| SshError::Silent {
+        machine: machine.clone(),
+        seconds: time_limit.as_secs_f32().ceil() as u64,
+    };
     let connected = timeout(time_limit, handshake).await.map_err(silent).flatten();
     let mut handle = connected.map_err(|error| match proxy {
         Some(proxy) => proxy.explain(&machine, error),
         None => error,
     })?;
     let login = log_in(&mut handle, &target, &machine);
-    let slow = |_| SshError::Slow { machine: machine.clone(), what: "log in".into(), seconds: LOGIN_MAX.as_secs() };
+    let slow = |_| SshError::Slow {
+        machine: machine.clone(),
+        what: "log in".into(),
+        seconds: LOGIN_MAX.as_secs(),
+    };
     timeout(LOGIN_MAX, login).await.map_err(slow)??;
     Ok(Session { handle: Arc::new(handle), machine })
 }

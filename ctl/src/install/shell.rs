@@ -10,7 +10,11 @@ pub(super) fn command_line(script: &str) -> String {
     let mut escaped = String::new();
     for letter in script.chars() {
         // Between single quotes, fish still reads `\\`, and tcsh `!` and line breaks.
-        if "'\\!\n".contains(letter) { _ = write!(escaped, "\\0{:03o}", letter as u8) } else { escaped.push(letter) }
+        if "'\\!\n".contains(letter) {
+            _ = write!(escaped, "\\0{:03o}", letter as u8)
+        } else {
+            escaped.push(letter)
+        }
     }
     format!("sh -c 'echo {}; eval \"$(printf %b \"$1\")\"' sh '{escaped}'", MARK.trim_end())
 }
@@ -27,8 +31,16 @@ mod tests {
     #[test]
     fn a_script_arrives_whole_and_its_output_without_the_greeting() {
         let line = command_line("printf '%s\\n' 'a\\0101!'\necho \"it's\"");
-        assert!(!line.contains(['\n', '!']) && !line.contains("\\\\") && line.matches('\'').count() == 4, "{line}");
-        let output = std::process::Command::new("sh").args(["-c", &format!("printf Welcome; {line}")]).output().expect("there is a shell");
+        assert!(
+            !line.contains(['\n', '!'])
+                && !line.contains("\\\\")
+                && line.matches('\'').count() == 4,
+            "{line}"
+        );
+        let output = std::process::Command::new("sh")
+            .args(["-c", &format!("printf Welcome; {line}")])
+            .output()
+            .expect("there is a shell");
         assert_eq!(without_greeting(&String::from_utf8_lossy(&output.stdout)), "a\\0101!\nit's\n");
     }
 }

@@ -1,8 +1,9 @@
-//! Forwards a node's control socket to a socket on this machine. For each connection, a command on the node's machine copies the bytes.
+//! Forwards a node's control socket to a socket on this machine. For each connection, a command on
+//! the node's machine copies the bytes.
 //!
-//! The control socket admits only root and the daemon's user. SSH can forward sockets by itself, but sshd opens the remote socket as the
-//! login user, and the control socket refuses that user. So `disco` runs `discod __door` on the node's machine as the daemon's user,
-//! through sudo or doas.
+//! The control socket admits only root and the daemon's user. SSH can forward sockets by itself,
+//! but sshd opens the remote socket as the login user, and the control socket refuses that user. So
+//! `disco` runs `discod __door` on the node's machine as the daemon's user, through sudo or doas.
 
 use super::{session::Session, shell, thread::on_tokio};
 use crate::terminal::message::Failure;
@@ -30,14 +31,22 @@ pub struct SocketForward {
 }
 
 impl SocketForward {
-    /// `command` connects its stdin and stdout to the node's socket, after it has read `input`. The new local socket is created below the folder `home`. If that path
-    /// would be too long for a socket, a temporary folder is used.
-    pub(super) async fn open(session: Session, command: String, input: Vec<u8>, home: &Path) -> Result<SocketForward, Failure> {
+    /// `command` connects its stdin and stdout to the node's socket, after it has read `input`. The
+    /// new local socket is created below the folder `home`. If that path would be too long for a
+    /// socket, a temporary folder is used.
+    pub(super) async fn open(
+        session: Session,
+        command: String,
+        input: Vec<u8>,
+        home: &Path,
+    ) -> Result<SocketForward, Failure> {
         let name = format!("{NAME}{:016x}", u64::from_be_bytes(random_bytes()));
         let fits = home.as_os_str().len() + name.len() + "//control.sock".len() < SOCKET_PATH_MAX;
         let folder = if fits { home.to_owned() } else { elsewhere() }.join(name);
         let socket = folder.join("control.sock");
-        let broken = |e: &dyn std::error::Error| Failure::error(format!("cannot make the socket {}", socket.display())).caused_by(e);
+        let broken = |e: &dyn std::error::Error| {
+            Failure::error(format!("cannot make the socket {}", socket.display())).caused_by(e)
+        };
         DirBuilder::new().mode(0o700).create(&folder).map_err(|e| broken(&e))?;
         let (close, closed) = smol::channel::bounded::<()>(1);
         let forward = SocketForward { folder, socket: socket.clone(), close };
@@ -66,14 +75,17 @@ impl SocketForward {
     }
 }
 
-/// Returns the user's runtime folder if there is one, and otherwise the temporary folder. The runtime folder is preferred because the
-/// system deletes it at the end of the user's session, even if `disco` was killed.
+/// Returns the user's runtime folder if there is one, and otherwise the temporary folder. The
+/// runtime folder is preferred because the system deletes it at the end of the user's session, even
+/// if `disco` was killed.
 fn elsewhere() -> PathBuf {
-    let own = std::env::var_os("XDG_RUNTIME_DIR").map(PathBuf::from).filter(|folder| folder.is_dir());
+    let own =
+        std::env::var_os("XDG_RUNTIME_DIR").map(PathBuf::from).filter(|folder| folder.is_dir());
     own.unwrap_or_else(std::env::temp_dir)
 }
 
-/// Removes the sockets that an interrupted `disco` has left in `home`. The caller must hold the folder's lock. Errors are ignored.
+/// Removes the sockets that an interrupted `disco` has left in `home`. The caller must hold the
+/// folder's lock. Errors are ignored.
 pub fn sweep(home: &Path) {
     let left = fs::read_dir(home).into_iter().flatten().flatten();
     for entry in left.filter(|entry| entry.file_name().to_string_lossy().starts_with(NAME)) {
@@ -89,7 +101,12 @@ impl Drop for SocketForward {
 }
 
 /// If the command cannot be started, the connection is closed, and the caller can connect again.
-async fn copy(session: Session, command: String, input: Vec<u8>, mut stream: UnixStream) -> Option<()> {
+async fn copy(
+    session: Session,
+    command: String,
+    input: Vec<u8>,
+    mut stream: UnixStream,
+) -> Option<()> {
     let channel = session.handle().channel_open_session().await.ok()?;
     channel.exec(false, shell::command_line(&command)).await.ok()?;
     let mut remote = channel.into_stream();

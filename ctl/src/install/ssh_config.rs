@@ -1,7 +1,7 @@
 //! Finds out what the user's SSH configuration (`~/.ssh/config`) says about a machine.
 //!
-//! `disco` lets `ssh -G` parse the configuration, so `disco` interprets each line exactly as `ssh` does. If `ssh` is not installed, `disco`
-//! uses the default settings.
+//! `disco` lets `ssh -G` parse the configuration, so `disco` interprets each line exactly as `ssh`
+//! does. If `ssh` is not installed, `disco` uses the default settings.
 
 use super::target::{Keys, SshTarget};
 use super::trust::HostKeySource;
@@ -17,11 +17,13 @@ pub struct HostConfig {
     port: u16,
     user: String,
     identity_files: Vec<PathBuf>,
-    /// `IdentitiesOnly`: a key of the SSH agent is tried only if it matches a file in `identity_files`.
+    /// `IdentitiesOnly`: a key of the SSH agent is tried only if it matches a file in
+    /// `identity_files`.
     only_identity_files: bool,
     agent: Option<PathBuf>,
     known_hosts: Vec<PathBuf>,
-    /// The command whose standard input and output carry the connection: `ProxyCommand`, or `ssh` for `ProxyJump`.
+    /// The command whose standard input and output carry the connection: `ProxyCommand`, or `ssh`
+    /// for `ProxyJump`.
     through: Option<Vec<String>>,
 }
 
@@ -29,7 +31,8 @@ impl HostConfig {
     /// `user` and `port` come from client.js, and take precedence over the SSH configuration.
     ///
     /// # Errors
-    /// `ssh` finds a mistake in the configuration, or the `ProxyCommand` contains a token that `disco` does not support.
+    /// `ssh` finds a mistake in the configuration, or the `ProxyCommand` contains a token that
+    /// `disco` does not support.
     pub fn of(address: &str, user: Option<&str>, port: Option<u16>) -> Result<HostConfig, Failure> {
         let own_files = own_files();
         let mut ssh = Command::new("ssh");
@@ -43,39 +46,71 @@ impl HostConfig {
         let what = || format!("cannot read the SSH configuration for host {address}");
         match ssh.args(["--", address]).stdin(Stdio::null()).output() {
             Ok(output) if output.status.success() => {
-                parse(&String::from_utf8_lossy(&output.stdout), address, &own_files).map_err(|why| Failure::error(what()).because(why))
+                parse(&String::from_utf8_lossy(&output.stdout), address, &own_files)
+                    .map_err(|why| Failure::error(what()).because(why))
             }
-            Ok(output) => Err(Failure::error(what()).because(String::from_utf8_lossy(&output.stderr).trim().to_owned())),
+            Ok(output) => Err(Failure::error(what())
+                .because(String::from_utf8_lossy(&output.stderr).trim().to_owned())),
             Err(_) => {
-                let user = user.map_or_else(|| std::env::var("USER").unwrap_or_else(|_| "root".into()), str::to_owned);
+                let user = user.map_or_else(
+                    || std::env::var("USER").unwrap_or_else(|_| "root".into()),
+                    str::to_owned,
+                );
                 let port = port.unwrap_or(22);
                 let agent = Keys::agent_of_environment();
                 let identity_files = Keys::usual_files();
-                Ok(HostConfig { host: address.to_owned(), port, user, identity_files, agent, ..HostConfig::default() })
+                Ok(HostConfig {
+                    host: address.to_owned(),
+                    port,
+                    user,
+                    identity_files,
+                    agent,
+                    ..HostConfig::default()
+                })
             }
         }
     }
 
-    /// `key`: the private key that client.js names. `host_key`: the host key from client.js. If it is `None`, the host key must be in
-    /// known_hosts.
+    /// `key`: the private key that client.js names. `host_key`: the host key from client.js. If it
+    /// is `None`, the host key must be in known_hosts.
     pub fn target(self, key: Option<PathBuf>, host_key: Option<String>) -> SshTarget {
-        let trust = host_key.map_or_else(|| HostKeySource::of_this_user(self.known_hosts), |line| HostKeySource::Given(vec![line]));
-        let keys = Keys { file: key, agent: self.agent, usual: self.identity_files, only_files: self.only_identity_files };
-        SshTarget { host: self.host, port: self.port, user: self.user, trust, keys, through: self.through }
+        let trust = host_key.map_or_else(
+            || HostKeySource::of_this_user(self.known_hosts),
+            |line| HostKeySource::Given(vec![line]),
+        );
+        let keys = Keys {
+            file: key,
+            agent: self.agent,
+            usual: self.identity_files,
+            only_files: self.only_identity_files,
+        };
+        SshTarget {
+            host: self.host,
+            port: self.port,
+            user: self.user,
+            trust,
+            keys,
+            through: self.through,
+        }
     }
 }
 
-/// Returns the arguments that make `ssh` read only the configuration in $HOME. They are needed if $HOME differs from the home folder in
-/// /etc/passwd, because `ssh` uses /etc/passwd, while other programs use $HOME.
+/// Returns the arguments that make `ssh` read only the configuration in $HOME. They are needed if
+/// $HOME differs from the home folder in /etc/passwd, because `ssh` uses /etc/passwd, while other
+/// programs use $HOME.
 fn own_files() -> Vec<String> {
     let uid = disco_os::syscall::effective_uid().to_string();
     let users = std::fs::read_to_string("/etc/passwd").unwrap_or_default();
     let is_own = |line: &&str| line.split(':').nth(2) == Some(uid.as_str());
-    let listed = users.lines().find(is_own).and_then(|line| line.split(':').nth(5)).map(PathBuf::from);
+    let listed =
+        users.lines().find(is_own).and_then(|line| line.split(':').nth(5)).map(PathBuf::from);
     match (std::env::home_dir(), listed) {
         (Some(home), Some(listed)) if home != listed => {
             let config = home.join(".ssh/config");
-            vec!["-F".into(), if config.exists() { config.display().to_string() } else { "none".into() }]
+            vec![
+                "-F".into(),
+                if config.exists() { config.display().to_string() } else { "none".into() },
+            ]
         }
         _ => Vec::new(),
     }
@@ -83,18 +118,23 @@ fn own_files() -> Vec<String> {
 
 /// Reads the output of `ssh -G`: lines with a keyword in lowercase letters and its value.
 fn parse(text: &str, address: &str, own_files: &[String]) -> Result<HostConfig, String> {
-    let mut config = HostConfig { port: 22, agent: Keys::agent_of_environment(), ..HostConfig::default() };
+    let mut config =
+        HostConfig { port: 22, agent: Keys::agent_of_environment(), ..HostConfig::default() };
     let mut jump = None;
     let mut command = None;
     for (keyword, value) in text.lines().filter_map(|line| line.split_once(' ')) {
         match keyword {
             "hostname" => config.host = value.to_owned(),
-            "port" => config.port = value.parse().map_err(|_| format!("`{value}` is not a port"))?,
+            "port" => {
+                config.port = value.parse().map_err(|_| format!("`{value}` is not a port"))?
+            }
             "user" => config.user = value.to_owned(),
             "identityfile" if value != "none" => config.identity_files.push(in_home(value)),
             "identitiesonly" => config.only_identity_files = value == "yes",
             "identityagent" => config.agent = agent(value),
-            "userknownhostsfile" | "globalknownhostsfile" => config.known_hosts.extend(value.split(' ').map(in_home)),
+            "userknownhostsfile" | "globalknownhostsfile" => {
+                config.known_hosts.extend(value.split(' ').map(in_home))
+            }
             "proxyjump" if value != "none" => jump = Some(value),
             "proxycommand" if value != "none" => command = Some(value),
             _ => {}
@@ -108,11 +148,18 @@ fn parse(text: &str, address: &str, own_files: &[String]) -> Result<HostConfig, 
         ("%d", in_home("~/").display().to_string()),
     ];
     for file in &mut config.identity_files {
-        *file = tokens.iter().fold(file.display().to_string(), |path, (token, value)| path.replace(token, value)).into();
+        *file = tokens
+            .iter()
+            .fold(file.display().to_string(), |path, (token, value)| path.replace(token, value))
+            .into();
     }
     config.through = match (jump, command) {
         (Some(jumps), _) => Some(jump_command(jumps, &config, own_files)),
-        (None, Some(command)) => Some(vec!["sh".into(), "-c".into(), format!("exec {}", filled(command, address, &config)?)]),
+        (None, Some(command)) => Some(vec![
+            "sh".into(),
+            "-c".into(),
+            format!("exec {}", filled(command, address, &config)?),
+        ]),
         (None, None) => None,
     };
     Ok(config)
@@ -134,15 +181,24 @@ fn agent(value: &str) -> Option<PathBuf> {
     }
 }
 
-/// Builds the `ssh` command for `ProxyJump`. The command logs in to the last jump host through the earlier ones. From there, it forwards
-/// its standard input and output to the machine.
+/// Builds the `ssh` command for `ProxyJump`. The command logs in to the last jump host through the
+/// earlier ones. From there, it forwards its standard input and output to the machine.
 fn jump_command(jumps: &str, config: &HostConfig, own_files: &[String]) -> Vec<String> {
-    let (before, last) = jumps.rsplit_once(',').map_or((None, jumps), |(before, last)| (Some(before), last));
+    let (before, last) =
+        jumps.rsplit_once(',').map_or((None, jumps), |(before, last)| (Some(before), last));
     let mut command = vec!["ssh".to_owned()];
     command.extend(own_files.iter().cloned());
-    command.extend(["-o".into(), "BatchMode=yes".into(), "-W".into(), format!("[{}]:{}", config.host, config.port)]);
+    command.extend([
+        "-o".into(),
+        "BatchMode=yes".into(),
+        "-W".into(),
+        format!("[{}]:{}", config.host, config.port),
+    ]);
     command.extend(before.into_iter().flat_map(|before| ["-J".to_owned(), before.to_owned()]));
-    command.extend(["--".into(), if last.contains("://") { last.to_owned() } else { format!("ssh://{last}") }]);
+    command.extend([
+        "--".into(),
+        if last.contains("://") { last.to_owned() } else { format!("ssh://{last}") },
+    ]);
     command
 }
 
@@ -161,7 +217,12 @@ fn filled(command: &str, address: &str, config: &HostConfig) -> Result<String, S
             Some('n') => text.push_str(address),
             Some('p') => text.push_str(&config.port.to_string()),
             Some('r') => text.push_str(&config.user),
-            other => return Err(format!("`disco` does not know `%{}` in `ProxyCommand {command}`", other.unwrap_or(' '))),
+            other => {
+                return Err(format!(
+                    "`disco` does not know `%{}` in `ProxyCommand {command}`",
+                    other.unwrap_or(' ')
+                ));
+            }
         }
     }
     Ok(text)
@@ -171,11 +232,13 @@ fn filled(command: &str, address: &str, config: &HostConfig) -> Result<String, S
 mod tests {
     use super::*;
 
-    const TEXT: &str = "user anna\nhostname 10.0.0.5\nport 2222\nidentityfile /keys/one\nidentityfile /keys/two\nidentitiesonly yes\n\
-                        identityagent none\nuserknownhostsfile /a /b\nciphers x,y\n";
+    const TEXT: &str = "user anna\nhostname 10.0.0.5\nport 2222\nidentityfile \
+                        /keys/one\nidentityfile /keys/two\nidentitiesonly yes\nidentityagent \
+                        none\nuserknownhostsfile /a /b\nciphers x,y\n";
 
     fn through(line: &str) -> Result<Vec<String>, String> {
-        parse(&format!("{TEXT}{line}\n"), "pi", &[]).map(|config| config.through.unwrap_or_default())
+        parse(&format!("{TEXT}{line}\n"), "pi", &[])
+            .map(|config| config.through.unwrap_or_default())
     }
 
     #[test]
@@ -183,17 +246,28 @@ mod tests {
         let config = parse(TEXT, "pi", &[]).expect("the text is complete");
         let target = config.target(None, None);
         assert_eq!((target.shown().as_str(), target.through), ("anna@10.0.0.5 port 2222", None));
-        assert_eq!((target.keys.usual, target.keys.only_files), (vec!["/keys/one".into(), "/keys/two".into()], true));
+        assert_eq!(
+            (target.keys.usual, target.keys.only_files),
+            (vec!["/keys/one".into(), "/keys/two".into()], true)
+        );
         assert_eq!(target.keys.agent, None);
-        assert!(matches!(target.trust, HostKeySource::KnownHosts(paths) if paths.ends_with(&["/a".into(), "/b".into()])));
+        assert!(
+            matches!(target.trust, HostKeySource::KnownHosts(paths) if paths.ends_with(&["/a".into(), "/b".into()]))
+        );
     }
 
     #[test]
     fn a_connection_through_other_hosts_is_a_command() {
-        let one = ["ssh", "-o", "BatchMode=yes", "-W", "[10.0.0.5]:2222", "--", "ssh://me@gate:99"].map(str::to_owned);
+        let one = ["ssh", "-o", "BatchMode=yes", "-W", "[10.0.0.5]:2222", "--", "ssh://me@gate:99"]
+            .map(str::to_owned);
         assert_eq!(through("proxyjump me@gate:99"), Ok(one.to_vec()));
-        assert!(through("proxyjump a,b").is_ok_and(|command| command.ends_with(&["-J", "a", "--", "ssh://b"].map(str::to_owned))));
-        assert_eq!(through("proxycommand nc -x %n%% %h %p"), Ok(["sh", "-c", "exec nc -x pi% 10.0.0.5 2222"].map(str::to_owned).to_vec()));
+        assert!(through("proxyjump a,b").is_ok_and(|command| {
+            command.ends_with(&["-J", "a", "--", "ssh://b"].map(str::to_owned))
+        }));
+        assert_eq!(
+            through("proxycommand nc -x %n%% %h %p"),
+            Ok(["sh", "-c", "exec nc -x pi% 10.0.0.5 2222"].map(str::to_owned).to_vec())
+        );
         assert!(through("proxycommand nc %C").is_err_and(|why| why.contains("`%C`")));
         assert_eq!(through("proxycommand none"), Ok(Vec::new()));
     }

@@ -12,7 +12,8 @@ pub struct SshTarget {
     pub user: String,
     pub trust: HostKeySource,
     pub keys: Keys,
-    /// A command whose standard input and output carry the connection to the machine. `None`: connect directly.
+    /// A command whose standard input and output carry the connection to the machine. `None`:
+    /// connect directly.
     pub through: Option<Vec<String>>,
 }
 
@@ -30,9 +31,15 @@ pub struct Keys {
 }
 
 impl Keys {
-    /// The keys that `ssh` would use: those of the agent at SSH_AUTH_SOCK, then `~/.ssh/id_rsa`, `id_ecdsa` and `id_ed25519`.
+    /// The keys that `ssh` would use: those of the agent at SSH_AUTH_SOCK, then `~/.ssh/id_rsa`,
+    /// `id_ecdsa` and `id_ed25519`.
     pub fn of_this_user(file: Option<PathBuf>) -> Keys {
-        Keys { file, agent: Keys::agent_of_environment(), usual: Keys::usual_files(), only_files: false }
+        Keys {
+            file,
+            agent: Keys::agent_of_environment(),
+            usual: Keys::usual_files(),
+            only_files: false,
+        }
     }
 
     pub fn agent_of_environment() -> Option<PathBuf> {
@@ -41,7 +48,9 @@ impl Keys {
 
     pub fn usual_files() -> Vec<PathBuf> {
         let home = std::env::home_dir().map(|home| home.join(".ssh"));
-        home.into_iter().flat_map(|ssh| ["id_rsa", "id_ecdsa", "id_ed25519"].map(|name| ssh.join(name))).collect()
+        home.into_iter()
+            .flat_map(|ssh| ["id_rsa", "id_ecdsa", "id_ed25519"].map(|name| ssh.join(name)))
+            .collect()
     }
 }
 

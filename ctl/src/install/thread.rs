@@ -1,5 +1,5 @@
-//! Runs the SSH library on a separate thread, because the library needs tokio. The rest of `disco` uses smol. The thread starts with the
-//! first connection.
+//! Runs the SSH library on a separate thread, because the library needs tokio. The rest of `disco`
+//! uses smol. The thread starts with the first connection.
 
 use smol::channel::{Sender, bounded, unbounded};
 use std::future::Future;
@@ -10,28 +10,37 @@ type Job = Pin<Box<dyn Future<Output = ()> + Send>>;
 
 static JOBS: OnceLock<Sender<Job>> = OnceLock::new();
 
-/// Runs `work` on the thread with tokio and waits for its result. If the caller stops waiting, `work` still runs to its end.
+/// Runs `work` on the thread with tokio and waits for its result. If the caller stops waiting,
+/// `work` still runs to its end.
 pub async fn on_tokio<T: Send + 'static>(work: impl Future<Output = T> + Send + 'static) -> T {
     let (tell, result) = bounded(1);
     let job = Box::pin(async move {
         // Sending fails only if the caller has stopped waiting, and then the result is not needed.
         let _ = tell.send(work.await).await;
     });
-    JOBS.get_or_init(start).try_send(job).expect("the channel has no bound, and its thread ends with the process");
+    JOBS.get_or_init(start)
+        .try_send(job)
+        .expect("the channel has no bound, and its thread ends with the process");
     result.recv().await.expect("the job on the SSH thread has panicked")
 }
 
 fn start() -> Sender<Job> {
     let (give, take) = unbounded::<Job>();
     let life = move || {
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("the tokio runtime can be created");
+        let runtime = tokio::runtime::Builder::new_current_thread()
+            .enable_all()
+            .build()
+            .expect("the tokio runtime can be created");
         runtime.block_on(async {
             while let Ok(job) = take.recv().await {
                 tokio::spawn(job);
             }
         });
     };
-    std::thread::Builder::new().name("ssh".into()).spawn(life).expect("the SSH thread can be spawned");
+    std::thread::Builder::new()
+        .name("ssh".into())
+        .spawn(life)
+        .expect("the SSH thread can be spawned");
     give
 }
 

@@ -1,5 +1,5 @@
-//! Decides which host key a machine must present: the one that the caller specifies, or one from known_hosts. An unknown key is never
-//! accepted.
+//! Decides which host key a machine must present: the one that the caller specifies, or one from
+//! known_hosts. An unknown key is never accepted.
 
 use super::error::SshError;
 use super::known_hosts::{self, BYTES_MAX};
@@ -12,7 +12,8 @@ use std::path::PathBuf;
 /// Where the expected host keys of a machine come from.
 #[derive(Clone, Debug)]
 pub enum HostKeySource {
-    /// Lines like `ssh-ed25519 AAAA…` or fingerprints like `SHA256:…`. The machine must present one of these keys.
+    /// Lines like `ssh-ed25519 AAAA…` or fingerprints like `SHA256:…`. The machine must present one
+    /// of these keys.
     Given(Vec<String>),
     /// Files like `~/.ssh/known_hosts`. Missing files are skipped.
     KnownHosts(Vec<PathBuf>),
@@ -27,17 +28,25 @@ pub struct ExpectedHostKeys {
 }
 
 impl HostKeySource {
-    /// Trusts the user's and the system's known_hosts files, plus the files in `others`, which come from the SSH configuration.
+    /// Trusts the user's and the system's known_hosts files, plus the files in `others`, which come
+    /// from the SSH configuration.
     pub fn of_this_user(others: Vec<PathBuf>) -> HostKeySource {
         let own = std::env::home_dir().map(|home| home.join(".ssh/known_hosts"));
-        let mut paths: Vec<PathBuf> = own.into_iter().chain([PathBuf::from("/etc/ssh/ssh_known_hosts")]).collect();
+        let mut paths: Vec<PathBuf> =
+            own.into_iter().chain([PathBuf::from("/etc/ssh/ssh_known_hosts")]).collect();
         paths.extend(others);
         HostKeySource::KnownHosts(paths)
     }
 
     /// # Errors
-    /// A given key is invalid, a file cannot be read, or the files contain only keys that `disco` cannot check.
-    pub fn expected(&self, machine: &str, host: &str, port: u16) -> Result<ExpectedHostKeys, SshError> {
+    /// A given key is invalid, a file cannot be read, or the files contain only keys that `disco`
+    /// cannot check.
+    pub fn expected(
+        &self,
+        machine: &str,
+        host: &str,
+        port: u16,
+    ) -> Result<ExpectedHostKeys, SshError> {
         let mut expected = ExpectedHostKeys::default();
         match self {
             HostKeySource::Given(lines) => {
@@ -50,7 +59,9 @@ impl HostKeySource {
                 for path in paths {
                     let text = match read_whole(path, BYTES_MAX) {
                         Err(source) if source.kind() == ErrorKind::NotFound => continue,
-                        read => read.map_err(|source| SshError::File { path: path.clone(), source })?,
+                        read => {
+                            read.map_err(|source| SshError::File { path: path.clone(), source })?
+                        }
                     };
                     let known = known_hosts::look_up(&String::from_utf8_lossy(&text), host, port);
                     if !known.other_kinds.is_empty() {
@@ -59,9 +70,14 @@ impl HostKeySource {
                     expected.keys.extend(known.keys);
                     expected.revoked.extend(known.revoked);
                 }
-                // Report unsupported key types only after reading all files, because a later file may list a key that can be checked.
+                // Report unsupported key types only after reading all files, because a later file
+                // may list a key that can be checked.
                 if let (true, Some((path, kinds))) = (expected.keys.is_empty(), others) {
-                    return Err(SshError::OnlyOtherKinds { machine: machine.to_owned(), path: path.clone(), kinds });
+                    return Err(SshError::OnlyOtherKinds {
+                        machine: machine.to_owned(),
+                        path: path.clone(),
+                        kinds,
+                    });
                 }
             }
         }
@@ -84,7 +100,10 @@ impl ExpectedHostKeys {
 
     pub fn accepts(&self, key: &PublicKey) -> bool {
         let same = |known: &PublicKey| known.key_data() == key.key_data();
-        let named = self.fingerprints.iter().any(|f| f.algorithm() == HashAlg::Sha256 && *f == key.fingerprint(HashAlg::Sha256));
+        let named = self
+            .fingerprints
+            .iter()
+            .any(|f| f.algorithm() == HashAlg::Sha256 && *f == key.fingerprint(HashAlg::Sha256));
         (named || self.keys.iter().any(same)) && !self.revoked.iter().any(same)
     }
 
@@ -98,11 +117,21 @@ impl ExpectedHostKeys {
         keys.chain(self.fingerprints.iter().map(ToString::to_string)).collect()
     }
 
-    /// The key types to ask for. A machine may have keys of several types, and must present one that we can compare with a known key.
+    /// The key types to ask for. A machine may have keys of several types, and must present one
+    /// that we can compare with a known key.
     pub fn algorithms(&self) -> Vec<Algorithm> {
         let curve = |curve| Algorithm::Ecdsa { curve };
-        let all = [Algorithm::Ed25519, curve(EcdsaCurve::NistP256), curve(EcdsaCurve::NistP384), curve(EcdsaCurve::NistP521)];
-        let known: Vec<Algorithm> = all.iter().filter(|a| self.keys.iter().any(|k| k.algorithm() == **a)).cloned().collect();
+        let all = [
+            Algorithm::Ed25519,
+            curve(EcdsaCurve::NistP256),
+            curve(EcdsaCurve::NistP384),
+            curve(EcdsaCurve::NistP521),
+        ];
+        let known: Vec<Algorithm> = all
+            .iter()
+            .filter(|a| self.keys.iter().any(|k| k.algorithm() == **a))
+            .cloned()
+            .collect();
         if known.is_empty() || !self.fingerprints.is_empty() { all.to_vec() } else { known }
     }
 }
@@ -116,8 +145,10 @@ pub fn fingerprint(key: &PublicKey) -> String {
 mod tests {
     use super::*;
 
-    const KEY: &str = "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIJdD7y3aLq454yWBdwLWbieU1ebz9/cu7/QEXn9OIeZJ";
-    const OTHER: &str = "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIILcMgvBs8qXmTqn40iKNIGzsZ4XnHXXFCAWXPXTKl8z";
+    const KEY: &str =
+        "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIJdD7y3aLq454yWBdwLWbieU1ebz9/cu7/QEXn9OIeZJ";
+    const OTHER: &str =
+        "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIILcMgvBs8qXmTqn40iKNIGzsZ4XnHXXFCAWXPXTKl8z";
 
     fn key(line: &str) -> PublicKey {
         PublicKey::from_openssh(line).expect("a valid key")
@@ -142,7 +173,10 @@ mod tests {
     fn an_empty_known_hosts_accepts_no_key_and_a_revoked_key_is_never_accepted() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("known_hosts");
-        let expected_keys = || HostKeySource::KnownHosts(vec![dir.path().join("nowhere"), path.clone()]).expected("m", "h", 22);
+        let expected_keys = || {
+            HostKeySource::KnownHosts(vec![dir.path().join("nowhere"), path.clone()])
+                .expected("m", "h", 22)
+        };
         assert!(expected_keys().expect("a missing file is not an error").is_empty());
         std::fs::write(&path, format!("h {KEY}\nh ssh-rsa AAAA\n")).unwrap();
         let expected = expected_keys().expect("the file has a key");
@@ -154,8 +188,9 @@ mod tests {
         assert!(matches!(expected_keys(), Err(SshError::OnlyOtherKinds { .. })));
         let system = dir.path().join("ssh_known_hosts");
         std::fs::write(&system, format!("h {KEY}\n")).unwrap();
-        let both =
-            HostKeySource::KnownHosts(vec![path.clone(), system]).expected("m", "h", 22).expect("the second file has a supported key");
+        let both = HostKeySource::KnownHosts(vec![path.clone(), system])
+            .expected("m", "h", 22)
+            .expect("the second file has a supported key");
         assert!(both.accepts(&key(KEY)));
     }
 }

@@ -1,4 +1,5 @@
-//! Obtains an administrator's certificate for this project folder through a node's control.sock, where callers need no certificate.
+//! Obtains an administrator's certificate for this project folder through a node's control.sock,
+//! where callers need no certificate.
 
 use crate::cluster::client::{Client, TimeLimits};
 use crate::cluster::identity;
@@ -9,34 +10,50 @@ use crate::terminal::message::Failure;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-/// How long to wait for a newly started node to open its control.sock, and for a leader to be elected.
+/// How long to wait for a newly started node to open its control.sock, and for a leader to be
+/// elected.
 pub const FIRST_NODE_MAX: Duration = Duration::from_secs(30);
 const CONNECT_AGAIN: Duration = Duration::from_millis(20);
 
-/// Gets a certificate from the node that was installed on `machine`. `node`: the name of the machine in messages. `reached`: the address to
-/// store for the cluster. If `reached` is `None`, this function stores the addresses that the node reports. If the node reports none, it
-/// stores `fallback`.
+/// Gets a certificate from the node that was installed on `machine`. `node`: the name of the
+/// machine in messages. `reached`: the address to store for the cluster. If `reached` is `None`,
+/// this function stores the addresses that the node reports. If the node reports none, it stores
+/// `fallback`.
 ///
 /// # Errors
-/// The node does not start in time (the error contains the last lines of its log), or a file cannot be written.
-pub async fn through(project: &mut Project, machine: &Machine, node: &str, reached: Option<&str>, fallback: &str) -> Result<(), Failure> {
+/// The node does not start in time (the error contains the last lines of its log), or a file cannot
+/// be written.
+pub async fn through(
+    project: &mut Project,
+    machine: &Machine,
+    node: &str,
+    reached: Option<&str>,
+    fallback: &str,
+) -> Result<(), Failure> {
     let forward = machine.forward_socket(&project.context.disco()).await?;
-    let (identity, mut addresses) = match connect_when_up(project, forward.socket(), Duration::from_secs(2), |_| Ok(false)).await {
-        Ok(issued) => issued,
-        Err(failure) => {
-            let last = machine.last_words().await;
-            let error = Failure::error(format!("the node on {node} does not start")).because(failure.in_one_line());
-            let error = if last.is_empty() {
-                error
-            } else {
-                error.because(format!(
-                    "the last lines of its log:
+    let (identity, mut addresses) =
+        match connect_when_up(project, forward.socket(), Duration::from_secs(2), |_| Ok(false))
+            .await
+        {
+            Ok(issued) => issued,
+            Err(failure) => {
+                let last = machine.last_words().await;
+                let error = Failure::error(format!("the node on {node} does not start"))
+                    .because(failure.in_one_line());
+                let error = if last.is_empty() {
+                    error
+                } else {
+                    error.because(format!(
+                        "the last lines of its log:
 {last}"
-                ))
-            };
-            return Err(error.hint("`journalctl -u disco` on that machine shows more; run `disco bootstrap` again to retry"));
-        }
-    };
+                    ))
+                };
+                return Err(error.hint(
+                    "`journalctl -u disco` on that machine shows more; run `disco bootstrap` \
+                     again to retry",
+                ));
+            }
+        };
     match reached {
         Some(address) => addresses = vec![address.to_owned()],
         None if addresses.is_empty() => addresses.push(fallback.to_owned()),
@@ -45,8 +62,9 @@ pub async fn through(project: &mut Project, machine: &Machine, node: &str, reach
     take(project, &identity, &addresses)
 }
 
-/// Asks the node behind `socket` for a certificate, and retries until the node is ready. Returns the certificate and the nodes' addresses.
-/// `time_limit`: the time limit of one attempt. `gone`: returns whether the node has exited, in which case there is no point in waiting.
+/// Asks the node behind `socket` for a certificate, and retries until the node is ready. Returns
+/// the certificate and the nodes' addresses. `time_limit`: the time limit of one attempt. `gone`:
+/// returns whether the node has exited, in which case there is no point in waiting.
 ///
 /// # Errors
 /// The error of the last attempt, after [`FIRST_NODE_MAX`] or when the node is `gone`.
@@ -58,9 +76,12 @@ pub async fn connect_when_up(
 ) -> Result<(Identity, Vec<String>), Failure> {
     let started = Instant::now();
     loop {
-        let mut client = Client::through_socket(socket.to_owned(), &project.spawner).with_time_limits(TimeLimits::both(time_limit));
+        let mut client = Client::through_socket(socket.to_owned(), &project.spawner)
+            .with_time_limits(TimeLimits::both(time_limit));
         match identity::issue(&project.context, &mut client, &identity::own_name()).await {
-            Err(failure) if started.elapsed() > FIRST_NODE_MAX || gone(project)? => return Err(failure),
+            Err(failure) if started.elapsed() > FIRST_NODE_MAX || gone(project)? => {
+                return Err(failure);
+            }
             Err(_) => async_io::Timer::after(CONNECT_AGAIN).await,
             issued => return issued,
         };
@@ -68,7 +89,11 @@ pub async fn connect_when_up(
 }
 
 /// Stores the certificate and the addresses: from now on this folder can call the cluster.
-pub fn take(project: &mut Project, identity: &Identity, addresses: &[String]) -> Result<(), Failure> {
+pub fn take(
+    project: &mut Project,
+    identity: &Identity,
+    addresses: &[String],
+) -> Result<(), Failure> {
     project.context.write_addresses(addresses)?;
     project.context.write_identity(identity)?;
     project.forget_client();

@@ -17,7 +17,12 @@ pub fn added(changes: &[v1::PlannedChange]) -> Option<String> {
 
 /// # Errors
 /// AWS refuses, or this is not the cluster's folder.
-pub fn make(site: &dyn ProviderBackend, context: &Context, name: &str, say: impl Fn(String)) -> Result<(), Failure> {
+pub fn make(
+    site: &dyn ProviderBackend,
+    context: &Context,
+    name: &str,
+    say: impl Fn(String),
+) -> Result<(), Failure> {
     let elsewhere = || {
         Failure::negative(format!("this folder cannot make bucket {}", plain(name)))
             .hint("apply this once in the cluster's folder, which has client.js")

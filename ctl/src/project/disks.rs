@@ -1,4 +1,5 @@
-//! Decides when the nodes may create disks: only while a project declares a disk, or a volume has one.
+//! Decides when the nodes may create disks: only while a project declares a disk, or a volume has
+//! one.
 
 use crate::folder::context::Context;
 use crate::project::ProviderBackend;
@@ -14,9 +15,15 @@ pub enum Mode {
     Apply,
 }
 
-/// Gives the nodes the permissions for these disks and for no larger ones, and reports a change with `say`. A failure is only a warning,
-/// because services without disks run anyway, and the cluster's status names each disk that waits for a permission.
-pub fn permit(site: Result<&dyn ProviderBackend, Failure>, context: &Context, wanted: v1::WantedDisks, say: impl FnOnce(String)) {
+/// Gives the nodes the permissions for these disks and for no larger ones, and reports a change
+/// with `say`. A failure is only a warning, because services without disks run anyway, and the
+/// cluster's status names each disk that waits for a permission.
+pub fn permit(
+    site: Result<&dyn ProviderBackend, Failure>,
+    context: &Context,
+    wanted: v1::WantedDisks,
+    say: impl FnOnce(String),
+) {
     match site.and_then(|site| site.permit_disks(context, wanted, Mode::Apply)) {
         Ok(Some(change)) => say(format!("the {} now {}", change.subject, change.detail)),
         Ok(None) => {}
@@ -25,9 +32,17 @@ pub fn permit(site: Result<&dyn ProviderBackend, Failure>, context: &Context, wa
 }
 
 /// Changes nothing. Warns with `say` if the nodes may not create these disks.
-pub fn check(site: Result<&dyn ProviderBackend, Failure>, context: &Context, wanted: v1::WantedDisks, say: impl FnOnce(String)) {
+pub fn check(
+    site: Result<&dyn ProviderBackend, Failure>,
+    context: &Context,
+    wanted: v1::WantedDisks,
+    say: impl FnOnce(String),
+) {
     match site.and_then(|site| site.permit_disks(context, wanted, Mode::Check)) {
-        Ok(Some(_)) => say(format!("warning: the nodes may not create disks of {} GiB until you run `disco apply`", wanted.largest_gib)),
+        Ok(Some(_)) => say(format!(
+            "warning: the nodes may not create disks of {} GiB until you run `disco apply`",
+            wanted.largest_gib
+        )),
         Ok(None) => {}
         Err(failure) => say(format!("warning: {}", failure.in_one_line())),
     }

@@ -1,4 +1,5 @@
-//! Judges whether a machine is fit to be a node. The facts come from a login, from the machine's node, or from this machine itself.
+//! Judges whether a machine is fit to be a node. The facts come from a login, from the machine's
+//! node, or from this machine itself.
 
 use super::intent::Finding;
 use crate::terminal::{message::Failure, text::plain};
@@ -49,10 +50,16 @@ pub struct MachineFacts {
 impl MachineFacts {
     pub fn of_this_machine() -> MachineFacts {
         let memory_free = Some(machine::memory_available()).filter(|bytes| *bytes > 0);
-        MachineFacts { kernel: machine::kernel(), controllers: machine::controllers(), memory_free, ..MachineFacts::default() }
+        MachineFacts {
+            kernel: machine::kernel(),
+            controllers: machine::controllers(),
+            memory_free,
+            ..MachineFacts::default()
+        }
     }
 
-    /// Reads the output of [`PROBE`]. `asked_ms`: this machine's time before and after the script ran.
+    /// Reads the output of [`PROBE`]. `asked_ms`: this machine's time before and after the script
+    /// ran.
     pub fn parse(output: &str, asked_ms: &RangeInclusive<u64>) -> MachineFacts {
         let mut facts = MachineFacts::default();
         for (key, value) in output.lines().filter_map(|line| line.split_once('=')) {
@@ -60,7 +67,9 @@ impl MachineFacts {
             match key {
                 "kernel" => facts.kernel = value.into(),
                 "controllers" => facts.controllers = Some(value.into()),
-                "seconds" => facts.ahead_ms = times(1000).map_or(0, |wall_ms| ahead_ms(wall_ms, asked_ms)),
+                "seconds" => {
+                    facts.ahead_ms = times(1000).map_or(0, |wall_ms| ahead_ms(wall_ms, asked_ms))
+                }
                 "disk_kib" => facts.disk_free = times(1024),
                 "memory_kib" => facts.memory_free = times(1024),
                 "missing" => facts.missing.push(value.into()),
@@ -73,46 +82,99 @@ impl MachineFacts {
     /// `name`: like `host 10.0.0.1`.
     pub fn findings(&self, name: &str) -> Vec<Finding> {
         let mut found = Vec::new();
-        let mut warn = |code, what: String, remedy: &str| found.push(Finding::warning(code, Failure::negative(plain(&what)).hint(remedy)));
-        let mut numbers = self.kernel.split(|c: char| !c.is_ascii_digit()).map(|number| number.parse::<u32>().ok());
-        if numbers.next().flatten().zip(numbers.next().flatten()).is_some_and(|version| version < KERNEL_MIN) {
+        let mut warn = |code, what: String, remedy: &str| {
+            found.push(Finding::warning(code, Failure::negative(plain(&what)).hint(remedy)))
+        };
+        let mut numbers = self
+            .kernel
+            .split(|c: char| !c.is_ascii_digit())
+            .map(|number| number.parse::<u32>().ok());
+        if numbers
+            .next()
+            .flatten()
+            .zip(numbers.next().flatten())
+            .is_some_and(|version| version < KERNEL_MIN)
+        {
             let remedy = format!("install Linux {}.{} or later", KERNEL_MIN.0, KERNEL_MIN.1);
-            warn("kernel_old", format!("{name} has Linux {}, which is too old for containers", self.kernel), &remedy);
+            warn(
+                "kernel_old",
+                format!("{name} has Linux {}, which is too old for containers", self.kernel),
+                &remedy,
+            );
         }
-        let lacks = |wanted| self.controllers.as_ref().is_some_and(|all| !all.split_whitespace().any(|one| one == wanted));
+        let lacks = |wanted| {
+            self.controllers
+                .as_ref()
+                .is_some_and(|all| !all.split_whitespace().any(|one| one == wanted))
+        };
         if self.controllers.is_none() && !self.kernel.is_empty() {
-            let remedy = "add `systemd.unified_cgroup_hierarchy=1` to the kernel's command line, and reboot";
-            warn("cgroup_v1", format!("{name} does not use cgroup v2, so `memory` and `cpus` are not enforced there"), remedy);
+            let remedy =
+                "add `systemd.unified_cgroup_hierarchy=1` to the kernel's command line, and reboot";
+            warn(
+                "cgroup_v1",
+                format!(
+                    "{name} does not use cgroup v2, so `memory` and `cpus` are not enforced there"
+                ),
+                remedy,
+            );
         }
         if lacks("memory") {
-            warn(MEMORY_CONTROLLER, format!("{name} has no memory controller, so `memory` is not enforced there"), ENABLE_MEMORY);
+            warn(
+                MEMORY_CONTROLLER,
+                format!("{name} has no memory controller, so `memory` is not enforced there"),
+                ENABLE_MEMORY,
+            );
         }
         if lacks("cpu") {
-            let remedy = "use a kernel with CONFIG_CFS_BANDWIDTH, and remove `cgroup_disable=cpu` from its command line";
-            warn("cpu_controller", format!("{name} has no CPU controller, so `cpus` is not enforced there"), remedy);
+            let remedy = "use a kernel with CONFIG_CFS_BANDWIDTH, and remove `cgroup_disable=cpu` \
+                          from its command line";
+            warn(
+                "cpu_controller",
+                format!("{name} has no CPU controller, so `cpus` is not enforced there"),
+                remedy,
+            );
         }
         if let Some(free) = self.disk_free.filter(|free| *free < DISK_FREE_MIN) {
-            let remedy = "delete files or enlarge the disk: images need room, and a manager stops when it cannot write";
-            warn("disk_low", format!("{name} has only {} free on the disk for the node's data", size(free)), remedy);
+            let remedy = "delete files or enlarge the disk: images need room, and a manager stops \
+                          when it cannot write";
+            warn(
+                "disk_low",
+                format!("{name} has only {} free on the disk for the node's data", size(free)),
+                remedy,
+            );
         }
         if let Some(free) = self.memory_free.filter(|free| *free < MEMORY_FREE_MIN) {
-            warn("memory_low", format!("{name} has only {} of memory left", size(free)), "run fewer programs there, or add memory");
+            warn(
+                "memory_low",
+                format!("{name} has only {} of memory left", size(free)),
+                "run fewer programs there, or add memory",
+            );
         }
         if self.ahead_ms.unsigned_abs() >= CLOCK_OFF_MAX_MS {
             let by = rough(self.ahead_ms.unsigned_abs());
             let direction = if self.ahead_ms > 0 { "ahead of" } else { "behind" };
-            let remedy = "run `timedatectl set-ntp true` on the machine whose clock is wrong: certificates depend on the time";
-            warn("clock_differs", format!("the clock of {name} is {by} {direction} this machine's clock"), remedy);
+            let remedy = "run `timedatectl set-ntp true` on the machine whose clock is wrong: \
+                          certificates depend on the time";
+            warn(
+                "clock_differs",
+                format!("the clock of {name} is {by} {direction} this machine's clock"),
+                remedy,
+            );
         }
         if !self.missing.is_empty() {
-            let failure = Failure::negative(plain(&format!("{name} lacks {}", self.missing.join(", "))));
-            found.push(Finding::stop("host_lacks", failure.hint("a node needs a running systemd, util-linux, coreutils and useradd")));
+            let failure =
+                Failure::negative(plain(&format!("{name} lacks {}", self.missing.join(", "))));
+            found.push(Finding::stop(
+                "host_lacks",
+                failure.hint("a node needs a running systemd, util-linux, coreutils and useradd"),
+            ));
         }
         found
     }
 }
 
-/// How far a clock is ahead at least, if it showed `wall_ms` at some moment while this machine's clock was in `asked_ms`.
+/// How far a clock is ahead at least, if it showed `wall_ms` at some moment while this machine's
+/// clock was in `asked_ms`.
 pub fn ahead_ms(wall_ms: u64, asked_ms: &RangeInclusive<u64>) -> i64 {
     wall_ms.wrapping_sub(wall_ms.max(*asked_ms.start()).min(*asked_ms.end())).cast_signed()
 }
@@ -123,41 +185,67 @@ mod tests {
 
     #[test]
     fn each_fault_of_a_machine_has_a_code_and_a_remedy() {
-        let fit = "kernel=6.1.0-rpi7\nseconds=1005\ncontrollers=cpuset cpu memory\ndisk_kib=9000000\nmemory_kib=400000\n";
-        let judge = |output: &str| MachineFacts::parse(output, &(1_000_000..=1_020_000)).findings("host pi");
-        for harmless in [fit, "", &format!("{fit}kernel=odd\nseconds=x\ndisk_kib=\n"), &format!("{fit}kernel=5.12\nseconds=1029\n")] {
+        let fit = "kernel=6.1.0-rpi7\nseconds=1005\ncontrollers=cpuset cpu \
+                   memory\ndisk_kib=9000000\nmemory_kib=400000\n";
+        let judge = |output: &str| {
+            MachineFacts::parse(output, &(1_000_000..=1_020_000)).findings("host pi")
+        };
+        for harmless in [
+            fit,
+            "",
+            &format!("{fit}kernel=odd\nseconds=x\ndisk_kib=\n"),
+            &format!("{fit}kernel=5.12\nseconds=1029\n"),
+        ] {
             assert!(judge(harmless).is_empty(), "{harmless}");
         }
         for (output, code, part) in [
             (format!("{fit}kernel=5.4.0-42"), "kernel_old", "5.12 or later"),
-            (format!("{fit}controllers=cpuset cpu io pids"), "memory_controller", "cgroup_enable=memory"),
+            (
+                format!("{fit}controllers=cpuset cpu io pids"),
+                "memory_controller",
+                "cgroup_enable=memory",
+            ),
             (format!("{fit}controllers=cpuset memory"), "cpu_controller", "`cpus` is not enforced"),
             (fit.replace("controllers", "other"), "cgroup_v1", "unified_cgroup_hierarchy"),
             (format!("{fit}disk_kib=0"), "disk_low", "enlarge"),
             (format!("{fit}memory_kib=20000"), "memory_low", "add memory"),
             (format!("{fit}seconds=400"), "clock_differs", "behind this machine"),
             (format!("{fit}seconds=1031"), "clock_differs", "ahead of this machine"),
-            (format!("{fit}missing=systemd\nmissing=setpriv"), "host_lacks", "lacks systemd, setpriv"),
+            (
+                format!("{fit}missing=systemd\nmissing=setpriv"),
+                "host_lacks",
+                "lacks systemd, setpriv",
+            ),
         ] {
             let found = judge(&output);
             assert!(
                 matches!(&found[..], [one] if one.code == code && one.line().contains(part) && one.failure.remedy().is_some()),
                 "{found:?}"
             );
-            assert!(include_str!("../../../docs/doctor.md").contains(&format!("`{code}`")), "{code}");
+            assert!(
+                include_str!("../../../docs/doctor.md").contains(&format!("`{code}`")),
+                "{code}"
+            );
         }
     }
 
     #[test]
     fn the_script_finds_what_this_process_finds() {
         let before = crate::terminal::out::now_ms();
-        let output = std::process::Command::new("sh").args(["-c", PROBE]).output().expect("sh runs");
-        let probed = MachineFacts::parse(&String::from_utf8_lossy(&output.stdout), &(before - 1000..=crate::terminal::out::now_ms()));
+        let output =
+            std::process::Command::new("sh").args(["-c", PROBE]).output().expect("sh runs");
+        let probed = MachineFacts::parse(
+            &String::from_utf8_lossy(&output.stdout),
+            &(before - 1000..=crate::terminal::out::now_ms()),
+        );
         let own = MachineFacts::of_this_machine();
         assert_eq!(
             (probed.kernel, probed.controllers.as_deref(), probed.ahead_ms),
             (own.kernel, own.controllers.as_deref().map(str::trim), 0)
         );
-        assert!(output.status.success() && probed.disk_free.is_some() && probed.memory_free.is_some(), "{output:?}");
+        assert!(
+            output.status.success() && probed.disk_free.is_some() && probed.memory_free.is_some(),
+            "{output:?}"
+        );
     }
 }

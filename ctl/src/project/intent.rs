@@ -1,4 +1,5 @@
-//! What client.js is going to ask for, and what a provider finds when it checks that before anything is bought.
+//! What client.js is going to ask for, and what a provider finds when it checks that before
+//! anything is bought.
 
 use crate::terminal::message::Failure;
 use serde_json::Value;

@@ -1,6 +1,8 @@
-//! The project folder that a command operates on: its lock, its journal, its provider and the connection to its cluster.
+//! The project folder that a command operates on: its lock, its journal, its provider and the
+//! connection to its cluster.
 //!
-//! `disco` may be killed at any moment. So each step is recorded in the journal before the step begins, and is safe to repeat.
+//! `disco` may be killed at any moment. So each step is recorded in the journal before the step
+//! begins, and is safe to repeat.
 
 pub mod admission;
 pub mod bucket;
@@ -47,8 +49,10 @@ use proto::{Spawner, v1};
 use serde_json::Value;
 use std::{collections::BTreeMap, time::Duration};
 
-/// These limits are longer than those of a command that sends a single request, because nodes start and stop during a bootstrap.
-const TIME_LIMITS: TimeLimits = TimeLimits { answered: Duration::from_secs(20), unreached: Duration::from_secs(4) };
+/// These limits are longer than those of a command that sends a single request, because nodes start
+/// and stop during a bootstrap.
+const TIME_LIMITS: TimeLimits =
+    TimeLimits { answered: Duration::from_secs(20), unreached: Duration::from_secs(4) };
 
 /// How long to wait for an answer from a leader at the end of a bootstrap.
 const ANSWER_MAX: Duration = Duration::from_secs(10);
@@ -58,18 +62,21 @@ pub struct Project {
     pub out: Out,
     pub spawner: Spawner,
     pub progress: Progress,
-    /// `None` until the folder has a cluster. If a command fails before then, it leaves no files behind.
+    /// `None` until the folder has a cluster. If a command fails before then, it leaves no files
+    /// behind.
     pub settled: Option<Settled>,
     /// What the user has agreed to on the command line.
     pub consent: ConsentFlags,
-    /// Set when this folder takes over an existing cluster whose provider lets `scale()` terminate machines. `disco bootstrap`
-    /// then skips all steps of client.js, because a newly written client.js may ask for fewer machines than the cluster has.
+    /// Set when this folder takes over an existing cluster whose provider lets `scale()` terminate
+    /// machines. `disco bootstrap` then skips all steps of client.js, because a newly written
+    /// client.js may ask for fewer machines than the cluster has.
     pub skips_steps: bool,
     /// Set by `disco restore`, until the cluster has the backup.
     pub backup: Option<ClusterBackup>,
     /// What takes the place of `backup` once the cluster has it.
     pub restored: Option<restore::RestoreSource>,
-    /// What client.js is going to ask for, as far as a rehearsal has shown it. Only set if [`ProviderBackend::checks_intent`].
+    /// What client.js is going to ask for, as far as a rehearsal has shown it. Only set if
+    /// [`ProviderBackend::checks_intent`].
     pub intent: PlannedSteps,
     sites: Sites,
     /// Opened by the first call of [`Project::client`].
@@ -77,7 +84,8 @@ pub struct Project {
     lock: Lock,
 }
 
-/// The operations that differ between the providers. `provider/` has one implementation for each provider.
+/// The operations that differ between the providers. `provider/` has one implementation for each
+/// provider.
 ///
 /// The steps of client.js can be repeated: each one first checks what has already been done.
 #[tonic::async_trait(?Send)]
@@ -86,56 +94,86 @@ pub trait ProviderBackend: Sync {
     ///
     /// # Errors
     /// The provider's file in `.disco/` is missing or damaged, or its settings are invalid.
-    fn machines(&self, context: &Context, id: ClusterId, cluster: &ClusterFile) -> Result<Box<dyn Provider>, Failure>;
+    fn machines(
+        &self,
+        context: &Context,
+        id: ClusterId,
+        cluster: &ClusterFile,
+    ) -> Result<Box<dyn Provider>, Failure>;
 
-    /// Stores what client.js says about the machines. Called before any machine is changed, so that `disco destroy` finds them all.
+    /// Stores what client.js says about the machines. Called before any machine is changed, so that
+    /// `disco destroy` finds them all.
     fn take_options(&self, _context: &Context, _options: &Options) -> Result<(), Failure> {
         Ok(())
     }
 
-    /// Stores the options that `init()` returned, and prepares to continue an interrupted bootstrap.
+    /// Stores the options that `init()` returned, and prepares to continue an interrupted
+    /// bootstrap.
     async fn pick_up(&self, project: &mut Project, options: &Options) -> Result<(), Failure> {
         project.take_options(options)
     }
 
-    /// Whether an interrupted `disco destroy` has already ended all machines. If so, only files in `.disco/` are left to remove.
+    /// Whether an interrupted `disco destroy` has already ended all machines. If so, only files in
+    /// `.disco/` are left to remove.
     fn is_half_removed(&self, _context: &Context) -> Result<bool, Failure> {
         Ok(false)
     }
 
     /// The managers' addresses that this machine can reach.
-    fn addresses(&self, _project: &mut Project, _status: &v1::Status, managers: &ManagerList) -> Result<Vec<String>, Failure> {
+    fn addresses(
+        &self,
+        _project: &mut Project,
+        _status: &v1::Status,
+        managers: &ManagerList,
+    ) -> Result<Vec<String>, Failure> {
         Ok(managers.addresses.clone())
     }
 
-    async fn set_key_pair(&self, project: &mut Project, private: &str, public: &str) -> Result<(), Failure>;
+    async fn set_key_pair(
+        &self,
+        project: &mut Project,
+        private: &str,
+        public: &str,
+    ) -> Result<(), Failure>;
     async fn start_instance(&self, project: &mut Project, args: &Value) -> Result<Value, Failure>;
     async fn ssh_install(&self, project: &mut Project) -> Result<(), Failure>;
-    /// Returns an address that stays the same when the leader changes. If the provider has no such address, returns the first machine's
-    /// address.
+    /// Returns an address that stays the same when the leader changes. If the provider has no such
+    /// address, returns the first machine's address.
     fn attach_ip(&self, project: &mut Project) -> Result<String, Failure>;
     fn primary_ip(&self, project: &mut Project) -> Result<String, Failure> {
         self.attach_ip(project)
     }
 
-    /// Whether `disco scale` itself installs nodes on machines. Otherwise the leader launches machines.
+    /// Whether `disco scale` itself installs nodes on machines. Otherwise the leader launches
+    /// machines.
     fn scales_from_here(&self) -> bool {
         false
     }
 
     /// The nodes whose copies of volumes `scale` may delete.
-    fn endangered<'a>(&self, _context: &Context, status: &'a v1::Status, nodes: u32) -> Result<Vec<&'a v1::Node>, Failure> {
+    fn endangered<'a>(
+        &self,
+        _context: &Context,
+        status: &'a v1::Status,
+        nodes: u32,
+    ) -> Result<Vec<&'a v1::Node>, Failure> {
         Ok(scale_down::endangered(status, nodes))
     }
 
     /// `options`: the cluster's settings from client.js; `None` leaves them unchanged.
-    async fn scale(&self, project: &mut Project, options: Option<&Options>, nodes: u32) -> Result<v1::WriteReply, Failure>;
+    async fn scale(
+        &self,
+        project: &mut Project,
+        options: Option<&Options>,
+        nodes: u32,
+    ) -> Result<v1::WriteReply, Failure>;
 
     /// If the cluster does not answer, starts its nodes again.
     async fn revive(&self, project: &mut Project) -> Result<(), Failure>;
 
-    /// Called before machines are ended. Checks that the provider shows this cluster's machines. With another account's credentials, the
-    /// provider would show no machines, as if they had all ended.
+    /// Called before machines are ended. Checks that the provider shows this cluster's machines.
+    /// With another account's credentials, the provider would show no machines, as if they had all
+    /// ended.
     async fn check_is_visible(&self, _project: &mut Project) -> Result<(), Failure> {
         Ok(())
     }
@@ -145,18 +183,20 @@ pub trait ProviderBackend: Sync {
         Ok(false)
     }
 
-    /// Ends the machines that this folder manages. Anything that does not belong to the cluster keeps running. Returns one message for each
-    /// thing that is left running.
+    /// Ends the machines that this folder manages. Anything that does not belong to the cluster
+    /// keeps running. Returns one message for each thing that is left running.
     async fn destroy(&self, project: &mut Project) -> Result<Vec<String>, Failure>;
 
-    /// Whether `destroy` ends this node. It does not end nodes that were installed by hand or from another folder.
+    /// Whether `destroy` ends this node. It does not end nodes that were installed by hand or from
+    /// another folder.
     fn ends(&self, _context: &Context, node: &v1::Node) -> Result<bool, Failure> {
         Ok(node.instance.is_some())
     }
 
-    /// Replaces the program of the runner (the process that runs a node's tasks) on a machine where only root may do that. If the machine
-    /// has no copy of the new program, this sends `program`; if `program` is `None`, a missing copy is an error. If `disco` cannot log in
-    /// to such machines, this function returns instructions for the user instead.
+    /// Replaces the program of the runner (the process that runs a node's tasks) on a machine where
+    /// only root may do that. If the machine has no copy of the new program, this sends `program`;
+    /// if `program` is `None`, a missing copy is an error. If `disco` cannot log in to such
+    /// machines, this function returns instructions for the user instead.
     ///
     /// # Errors
     /// The program was not replaced. The tasks keep running.
@@ -167,73 +207,119 @@ pub trait ProviderBackend: Sync {
         _digest: &Digest,
         _program: Option<&Program>,
     ) -> Result<Option<String>, Failure> {
-        Ok(Some("run `sudo discod runner --renew /run/disco/runner.sock` there, with the new discod".into()))
+        Ok(Some(
+            "run `sudo discod runner --renew /run/disco/runner.sock` there, with the new discod"
+                .into(),
+        ))
     }
 
-    /// Lists the changes that someone other than Disco has made to the cluster's provider resources, one line for each change.
+    /// Lists the changes that someone other than Disco has made to the cluster's provider
+    /// resources, one line for each change.
     fn drift(&self, _context: &Context) -> Result<Vec<String>, Failure> {
         Ok(Vec::new())
     }
 
-    /// Where possible, repairs provider resources that were changed outside of Disco. Returns one line for each repair.
+    /// Where possible, repairs provider resources that were changed outside of Disco. Returns one
+    /// line for each repair.
     fn repair(&self, _context: &Context) -> Result<Vec<String>, Failure> {
         Ok(Vec::new())
     }
 
-    /// What [`ProviderBackend::change_ports`] would do, as lines of a plan. `ports`: the ports that the services want open, as the cluster reports
-    /// them.
-    fn port_changes(&self, _context: &Context, _ports: Option<&v1::OpenPorts>) -> Result<Vec<v1::PlannedChange>, Failure> {
+    /// What [`ProviderBackend::change_ports`] would do, as lines of a plan. `ports`: the ports that
+    /// the services want open, as the cluster reports them.
+    fn port_changes(
+        &self,
+        _context: &Context,
+        _ports: Option<&v1::OpenPorts>,
+    ) -> Result<Vec<v1::PlannedChange>, Failure> {
         Ok(Vec::new())
     }
 
-    /// Opens the ports that the services request to all addresses, and closes the other ports. Returns what has changed.
-    fn change_ports(&self, _context: &Context, _ports: Option<&v1::OpenPorts>) -> Result<Vec<v1::PlannedChange>, Failure> {
+    /// Opens the ports that the services request to all addresses, and closes the other ports.
+    /// Returns what has changed.
+    fn change_ports(
+        &self,
+        _context: &Context,
+        _ports: Option<&v1::OpenPorts>,
+    ) -> Result<Vec<v1::PlannedChange>, Failure> {
         Ok(Vec::new())
     }
 
-    /// Lets the nodes create and move the wanted disks, and no larger ones. Returns the change as a line of a plan.
-    fn permit_disks(&self, _: &Context, _: v1::WantedDisks, _: disks::Mode) -> Result<Option<v1::PlannedChange>, Failure> {
+    /// Lets the nodes create and move the wanted disks, and no larger ones. Returns the change as a
+    /// line of a plan.
+    fn permit_disks(
+        &self,
+        _: &Context,
+        _: v1::WantedDisks,
+        _: disks::Mode,
+    ) -> Result<Option<v1::PlannedChange>, Failure> {
         Ok(None)
     }
 
-    /// Makes the bucket of `to: "s3"`, and lets the nodes use it. Returns lines for the user; `None`: this folder cannot do that.
+    /// Makes the bucket of `to: "s3"`, and lets the nodes use it. Returns lines for the user;
+    /// `None`: this folder cannot do that.
     fn make_bucket(&self, _: &Context, _name: &str) -> Result<Option<Vec<String>>, Failure> {
         Ok(None)
     }
 
-    /// Prepares the buckets of `to: "s3"` for a restore. Returns the user's credentials for the old ones.
-    fn adopt_buckets(&self, _: &mut Project, _: &mut ClusterBackup) -> Result<Option<sigv4_ec2::Client>, Failure> {
+    /// Prepares the buckets of `to: "s3"` for a restore. Returns the user's credentials for the old
+    /// ones.
+    fn adopt_buckets(
+        &self,
+        _: &mut Project,
+        _: &mut ClusterBackup,
+    ) -> Result<Option<sigv4_ec2::Client>, Failure> {
         Ok(None)
     }
 
-    /// The price of `nodes` machines, as text for the user. `wish`: the arguments of `start_instance`. Returns `None` if the machines
-    /// cost nothing.
+    /// The price of `nodes` machines, as text for the user. `wish`: the arguments of
+    /// `start_instance`. Returns `None` if the machines cost nothing.
     fn bill(&self, _wish: &Value, _nodes: u32) -> Option<String> {
         None
     }
 
-    /// What this many machines of the existing cluster cost, in a few words; `None` if that is not known.
+    /// What this many machines of the existing cluster cost, in a few words; `None` if that is not
+    /// known.
     fn price(&self, _context: &Context, _nodes: u32) -> Option<String> {
         Some("at no cost".into())
     }
 
-    /// Checks all that can be checked before the first bootstrap, on this machine and in the provider's account. Changes nothing.
-    async fn examine(&self, _context: &Context, _options: &Options, _intent: &PlannedSteps) -> PreflightReport {
+    /// Checks all that can be checked before the first bootstrap, on this machine and in the
+    /// provider's account. Changes nothing.
+    async fn examine(
+        &self,
+        _context: &Context,
+        _options: &Options,
+        _intent: &PlannedSteps,
+    ) -> PreflightReport {
         PreflightReport::default()
     }
 
-    /// For `disco doctor`: checks the machines that exist before a bootstrap. It may log in to them, but changes nothing.
-    async fn examine_machines(&self, _context: &Context, _spawner: &Spawner, _options: &Options, _intent: &PlannedSteps) -> Vec<Finding> {
+    /// For `disco doctor`: checks the machines that exist before a bootstrap. It may log in to
+    /// them, but changes nothing.
+    async fn examine_machines(
+        &self,
+        _context: &Context,
+        _spawner: &Spawner,
+        _options: &Options,
+        _intent: &PlannedSteps,
+    ) -> Vec<Finding> {
         Vec::new()
     }
 
-    /// Whether client.js asks for other machines than the cluster launches. `wish`: see [`PlannedSteps::wish`]. Asks no cloud.
+    /// Whether client.js asks for other machines than the cluster launches. `wish`: see
+    /// [`PlannedSteps::wish`]. Asks no cloud.
     fn wants_other_machines(&self, _context: &Context, _options: &Options, _wish: &Value) -> bool {
         false
     }
 
     /// Makes a running cluster launch what client.js asks for from now on.
-    async fn change_machines(&self, _project: &mut Project, _options: &Options, _wish: &Value) -> Result<(), Failure> {
+    async fn change_machines(
+        &self,
+        _project: &mut Project,
+        _options: &Options,
+        _wish: &Value,
+    ) -> Result<(), Failure> {
         Ok(())
     }
 
@@ -252,15 +338,21 @@ pub trait ProviderBackend: Sync {
         Vec::new()
     }
 
-    /// Changes the stored launch parameters so that new machines fetch these programs (architecture, SHA-256). Returns all launch
-    /// parameters. `None`: machines of this provider fetch no program.
-    fn launches_with(&self, _context: &Context, _programs: &[(String, String)]) -> Result<Option<BTreeMap<String, String>>, Failure> {
+    /// Changes the stored launch parameters so that new machines fetch these programs
+    /// (architecture, SHA-256). Returns all launch parameters. `None`: machines of this provider
+    /// fetch no program.
+    fn launches_with(
+        &self,
+        _context: &Context,
+        _programs: &[(String, String)],
+    ) -> Result<Option<BTreeMap<String, String>>, Failure> {
         Ok(None)
     }
 }
 
-/// A function that returns the [`ProviderBackend`] for a kind of provider (such as `aws`) from `cluster.json` or client.js. It fails for an unknown
-/// kind. [`Project`] gets this function from its caller, because `provider/` depends on this module and not the other way round.
+/// A function that returns the [`ProviderBackend`] for a kind of provider (such as `aws`) from
+/// `cluster.json` or client.js. It fails for an unknown kind. [`Project`] gets this function from
+/// its caller, because `provider/` depends on this module and not the other way round.
 pub type Sites = fn(&str) -> Result<&'static dyn ProviderBackend, Failure>;
 
 /// The folder's cluster. Its id and name are recorded in the journal once, and never change.
@@ -279,8 +371,14 @@ impl Project {
     /// Locks the folder and reads its journal, if there is one.
     ///
     /// # Errors
-    /// Another `disco` holds the lock, the journal is damaged, or another folder created the cluster.
-    pub fn open(context: Context, out: Out, spawner: &Spawner, sites: Sites) -> Result<Project, Failure> {
+    /// Another `disco` holds the lock, the journal is damaged, or another folder created the
+    /// cluster.
+    pub fn open(
+        context: Context,
+        out: Out,
+        spawner: &Spawner,
+        sites: Sites,
+    ) -> Result<Project, Failure> {
         let lock = context.lock()?;
         socket_forward::sweep(&context.disco());
         let mut project = Project {
@@ -306,21 +404,35 @@ impl Project {
             }
             let journal = project.open_journal()?;
             if let Some((id, name, provider)) = journal.cluster() {
-                let file = ClusterFile { id: id.to_string(), name: name.to_owned(), provider: provider.to_owned() };
+                let file = ClusterFile {
+                    id: id.to_string(),
+                    name: name.to_owned(),
+                    provider: provider.to_owned(),
+                };
                 project.settle(id, file, journal)?;
             }
         } else if let Some(cluster) = project.context.cluster()? {
-            return Err(Failure::negative(format!("this folder did not create the machines of cluster `{}`", cluster.name))
-                .because("the folder has no journal; it can only use the cluster and change its services")
-                .hint("use the folder that ran `disco bootstrap`; to forget the cluster here, remove .disco"));
+            return Err(Failure::negative(format!(
+                "this folder did not create the machines of cluster `{}`",
+                cluster.name
+            ))
+            .because(
+                "the folder has no journal; it can only use the cluster and change its services",
+            )
+            .hint(
+                "use the folder that ran `disco bootstrap`; to forget the cluster here, remove \
+                 .disco",
+            ));
         }
         Ok(project)
     }
 
-    /// Whether an interrupted `disco destroy` has already removed the provider's file (such as `aws.json`), which `disco` needs to find the
-    /// machines. If so, the cluster is gone, because `disco destroy` removes this file only when no machine is left.
+    /// Whether an interrupted `disco destroy` has already removed the provider's file (such as
+    /// `aws.json`), which `disco` needs to find the machines. If so, the cluster is gone, because
+    /// `disco destroy` removes this file only when no machine is left.
     fn must_be_forgotten(&self) -> Result<bool, Failure> {
-        // `cluster.json`, which names the provider, may be gone already. In that case, the remaining files show how far the removal got.
+        // `cluster.json`, which names the provider, may be gone already. In that case, the
+        // remaining files show how far the removal got.
         match self.context.cluster()? {
             Some(cluster) => (self.sites)(&cluster.provider)?.is_half_removed(&self.context),
             None => self.context.is_half_removed(),
@@ -329,19 +441,22 @@ impl Project {
 
     fn open_journal(&self) -> Result<Journal, Failure> {
         let path = self.context.file(JOURNAL);
-        let journal = Journal::open(&path).map_err(|e| Failure::error("cannot continue without this folder's journal").caused_by(&e))?;
+        let journal = Journal::open(&path).map_err(|e| {
+            Failure::error("cannot continue without this folder's journal").caused_by(&e)
+        })?;
         if let Some(warning) = journal.warning() {
             self.out.say(format!("warning: {warning}"));
         }
         let interrupted = journal.interrupted();
         if !interrupted.is_empty() {
-            self.progress.line(format!("continuing after an interruption (in {})", interrupted.join(", ")));
+            self.progress
+                .line(format!("continuing after an interruption (in {})", interrupted.join(", ")));
         }
         Ok(journal)
     }
 
-    /// Chooses the cluster's id, once. The id is on disk before anything is created with it, so that a repeated bootstrap
-    /// continues the same cluster.
+    /// Chooses the cluster's id, once. The id is on disk before anything is created with it, so
+    /// that a repeated bootstrap continues the same cluster.
     ///
     /// # Errors
     /// The folder's cluster has a different name, the name is invalid, or a file cannot be written.
@@ -350,29 +465,52 @@ impl Project {
             return self.check_name(name);
         }
         if name.len() > limits::NAME_BYTES_MAX || name.chars().any(char::is_control) {
-            let rule = format!("a name has at most {} bytes and no control characters", limits::NAME_BYTES_MAX);
-            return Err(Failure::error(format!("`{}` is not a valid name of a cluster", crate::terminal::text::plain(name))).because(rule));
+            let rule = format!(
+                "a name has at most {} bytes and no control characters",
+                limits::NAME_BYTES_MAX
+            );
+            return Err(Failure::error(format!(
+                "`{}` is not a valid name of a cluster",
+                crate::terminal::text::plain(name)
+            ))
+            .because(rule));
         }
         let id = ClusterId(crate::cluster::client::random());
-        let cluster = ClusterFile { id: id.to_string(), name: name.to_owned(), provider: provider.to_owned() };
+        let cluster = ClusterFile {
+            id: id.to_string(),
+            name: name.to_owned(),
+            provider: provider.to_owned(),
+        };
         let mut journal = self.open_journal()?;
-        let what = JournalEntryKind::Cluster { id: cluster.id.clone(), name: cluster.name.clone(), provider: cluster.provider.clone() };
-        journal.write(now_ms(), what).map_err(|e| Failure::error("cannot write the cluster's id into the journal").caused_by(&e))?;
+        let what = JournalEntryKind::Cluster {
+            id: cluster.id.clone(),
+            name: cluster.name.clone(),
+            provider: cluster.provider.clone(),
+        };
+        journal.write(now_ms(), what).map_err(|e| {
+            Failure::error("cannot write the cluster's id into the journal").caused_by(&e)
+        })?;
         self.progress.line(format!("cluster {name} is {id}"));
         self.settle(id, cluster, journal)
     }
 
     fn check_name(&self, name: &str) -> Result<(), Failure> {
         match &self.settled {
-            Some(settled) if settled.cluster.name != name => {
-                Err(Failure::error(format!("this folder's cluster is `{}`, but client.js says `{name}`", settled.cluster.name))
-                    .hint("use the previous name, or end the cluster first with `disco destroy`"))
-            }
+            Some(settled) if settled.cluster.name != name => Err(Failure::error(format!(
+                "this folder's cluster is `{}`, but client.js says `{name}`",
+                settled.cluster.name
+            ))
+            .hint("use the previous name, or end the cluster first with `disco destroy`")),
             _ => Ok(()),
         }
     }
 
-    fn settle(&mut self, id: ClusterId, cluster: ClusterFile, journal: Journal) -> Result<(), Failure> {
+    fn settle(
+        &mut self,
+        id: ClusterId,
+        cluster: ClusterFile,
+        journal: Journal,
+    ) -> Result<(), Failure> {
         if self.context.cluster()?.as_ref() != Some(&cluster) {
             self.context.write_cluster(&cluster)?;
         }
@@ -381,16 +519,21 @@ impl Project {
         Ok(())
     }
 
-    /// Stores what client.js says about the cluster and its machines, before any machine is changed.
+    /// Stores what client.js says about the cluster and its machines, before any machine is
+    /// changed.
     ///
     /// # Errors
     /// client.js names a different cluster or provider than before, or a file cannot be written.
     pub fn take_options(&mut self, options: &Options) -> Result<(), Failure> {
-        if let Some(site) = self.settled.as_ref().filter(|site| site.cluster.provider != options.provider) {
+        if let Some(site) =
+            self.settled.as_ref().filter(|site| site.cluster.provider != options.provider)
+        {
             let was = &site.cluster.provider;
             let is = &options.provider;
-            return Err(Failure::error(format!("this folder's cluster is on the {was} provider, but client.js says {is}"))
-                .hint("a cluster cannot change its provider; end it first with `disco destroy`"));
+            return Err(Failure::error(format!(
+                "this folder's cluster is on the {was} provider, but client.js says {is}"
+            ))
+            .hint("a cluster cannot change its provider; end it first with `disco destroy`"));
         }
         self.check_name(&options.name)?;
         let script = options.setup(&self.context)?;
@@ -408,7 +551,8 @@ impl Project {
     pub fn open_provider(&mut self) -> Result<(), Failure> {
         let cluster = self.settled()?.cluster.clone();
         let id = cluster.cluster_id().expect("the id was already parsed");
-        self.settled()?.provider = (self.sites)(&cluster.provider)?.machines(&self.context, id, &cluster)?;
+        self.settled()?.provider =
+            (self.sites)(&cluster.provider)?.machines(&self.context, id, &cluster)?;
         Ok(())
     }
 
@@ -424,17 +568,26 @@ impl Project {
     /// # Errors
     /// `init()` of client.js has not returned a cluster yet.
     pub fn settled(&mut self) -> Result<&mut Settled, Failure> {
-        self.settled.as_mut().ok_or_else(|| Failure::error("there is no cluster before init() has returned it"))
+        self.settled
+            .as_mut()
+            .ok_or_else(|| Failure::error("there is no cluster before init() has returned it"))
     }
 
-    /// Returns the instances that the provider reports, except terminated ones. They are sorted by ordinal (their sequence number in the
-    /// cluster).
+    /// Returns the instances that the provider reports, except terminated ones. They are sorted by
+    /// ordinal (their sequence number in the cluster).
     ///
     /// # Errors
     /// The provider does not answer.
     pub fn seen(&mut self) -> Result<Vec<InstanceObservation>, Failure> {
-        let seen = self.settled()?.provider.describe().map_err(|e| Failure::error("cannot list the instances").caused_by(&e))?;
-        Ok(seen.into_iter().filter(|instance| instance.state != InstanceState::Terminated).collect())
+        let seen = self
+            .settled()?
+            .provider
+            .describe()
+            .map_err(|e| Failure::error("cannot list the instances").caused_by(&e))?;
+        Ok(seen
+            .into_iter()
+            .filter(|instance| instance.state != InstanceState::Terminated)
+            .collect())
     }
 
     /// The existing instance with the lowest ordinal.
@@ -443,7 +596,10 @@ impl Project {
     /// There is no instance, or the provider does not answer.
     pub fn first_instance(&mut self) -> Result<InstanceObservation, Failure> {
         let first = self.seen()?.into_iter().next();
-        first.ok_or_else(|| Failure::error("no instance was started yet").hint("call `await cluster.start_instance()` first"))
+        first.ok_or_else(|| {
+            Failure::error("no instance was started yet")
+                .hint("call `await cluster.start_instance()` first")
+        })
     }
 
     /// Records in the journal that a step is about to begin.
@@ -454,14 +610,22 @@ impl Project {
         self.note(JournalEntryKind::Begin { step: step.to_owned() })
     }
 
-    /// Records in the journal how a step ended, and returns `outcome`. `result`: what to record about a success.
+    /// Records in the journal how a step ended, and returns `outcome`. `result`: what to record
+    /// about a success.
     ///
     /// # Errors
     /// The step has failed, or the journal cannot be written.
-    pub fn end<T>(&mut self, step: &str, outcome: Result<T, Failure>, result: impl Fn(&T) -> String) -> Result<T, Failure> {
+    pub fn end<T>(
+        &mut self,
+        step: &str,
+        outcome: Result<T, Failure>,
+        result: impl Fn(&T) -> String,
+    ) -> Result<T, Failure> {
         let what = match &outcome {
             Ok(value) => JournalEntryKind::Done { step: step.to_owned(), result: result(value) },
-            Err(failure) => JournalEntryKind::Failed { step: step.to_owned(), why: failure.in_one_line() },
+            Err(failure) => {
+                JournalEntryKind::Failed { step: step.to_owned(), why: failure.in_one_line() }
+            }
         };
         let noted = self.note(what);
         let value = outcome?;
@@ -469,7 +633,10 @@ impl Project {
     }
 
     fn note(&mut self, what: JournalEntryKind) -> Result<(), Failure> {
-        self.settled()?.journal.write(now_ms(), what).map_err(|e| Failure::error("cannot write the step into the journal").caused_by(&e))
+        self.settled()?
+            .journal
+            .write(now_ms(), what)
+            .map_err(|e| Failure::error("cannot write the step into the journal").caused_by(&e))
     }
 
     /// The client for this cluster; `None` before this folder has a certificate.
@@ -481,11 +648,13 @@ impl Project {
             && let Some(identity) = self.context.identity()?
         {
             let mut known = self.context.addresses()?;
-            // The stored addresses may be outdated, so also try those of the instances that the provider reports.
+            // The stored addresses may be outdated, so also try those of the instances that the
+            // provider reports.
             if let Some(seen) = self.settled.as_ref().and_then(|s| s.provider.describe().ok()) {
                 known.extend(seen.into_iter().map(reached_at));
             }
-            let client = Client::with_certificate(&identity, &distinct(known), &self.spawner)?.with_time_limits(TIME_LIMITS);
+            let client = Client::with_certificate(&identity, &distinct(known), &self.spawner)?
+                .with_time_limits(TIME_LIMITS);
             let elsewhere = self.settled.as_ref().is_some_and(|site| site.cluster.is_elsewhere());
             self.client = Some(if elsewhere { client.called_from_outside() } else { client });
         }
@@ -495,15 +664,20 @@ impl Project {
     /// # Errors
     /// This folder has no certificate yet, because no instance was started.
     pub fn cluster_client(&mut self) -> Result<&mut Client, Failure> {
-        self.client()?.ok_or_else(|| Failure::error("no instance was started yet").hint("call `await cluster.start_instance()` first"))
+        self.client()?.ok_or_else(|| {
+            Failure::error("no instance was started yet")
+                .hint("call `await cluster.start_instance()` first")
+        })
     }
 
-    /// Call this after changing the certificate or the addresses on disk, so that the next call to [`Project::client`] reads them again.
+    /// Call this after changing the certificate or the addresses on disk, so that the next call to
+    /// [`Project::client`] reads them again.
     pub fn forget_client(&mut self) {
         self.client = None;
     }
 
-    /// The cluster's status; `None` if no leader answers in time, or if this folder has no certificate yet.
+    /// The cluster's status; `None` if no leader answers in time, or if this folder has no
+    /// certificate yet.
     ///
     /// # Errors
     /// A node answers and refuses the request.
@@ -528,7 +702,10 @@ impl Project {
         if status.is_none() && self.client()?.is_some() {
             return Err(Failure::negative("the cluster does not answer")
                 .because(format!("no leader within {} s", ANSWER_MAX.as_secs()))
-                .hint("run `disco bootstrap` again; `disco status --stale` shows what each node knows"));
+                .hint(
+                    "run `disco bootstrap` again; `disco status --stale` shows what each node \
+                     knows",
+                ));
         }
         Ok(status)
     }
@@ -547,7 +724,8 @@ impl Project {
         self.context.remember(status, &managers.ids, &addresses)
     }
 
-    /// Removes `.disco/` if neither a cluster nor an instance was created, so that a failed first bootstrap leaves no files. Best effort.
+    /// Removes `.disco/` if neither a cluster nor an instance was created, so that a failed first
+    /// bootstrap leaves no files. Best effort.
     pub fn leave_no_trace(self) {
         if self.settled.is_none() && !self.context.file("instances").exists() {
             let _ = self.context.remove_disco(self.lock);

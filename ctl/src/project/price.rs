@@ -5,7 +5,11 @@ use disco_model::projects::plan_line::PlannedChange;
 use proto::{v1, wire::to_proto::planned};
 
 /// `None`: the planned cluster does not follow the load.
-pub fn highest(site: Result<&dyn ProviderBackend, Failure>, context: &Context, plan: &v1::PlanReply) -> Option<v1::PlannedChange> {
+pub fn highest(
+    site: Result<&dyn ProviderBackend, Failure>,
+    context: &Context,
+    plan: &v1::PlanReply,
+) -> Option<v1::PlannedChange> {
     let nodes = plan.nodes_max?;
     let is_own = matches!(context.own_cluster(), Ok(Some(cluster)) if !cluster.provider.is_empty());
     let price = site.ok().filter(|_| is_own).and_then(|site| site.price(context, nodes));

@@ -1,4 +1,5 @@
-//! The one step that `disco restore` adds to a bootstrap: it sends the backup to the first node before more nodes join.
+//! The one step that `disco restore` adds to a bootstrap: it sends the backup to the first node
+//! before more nodes join.
 
 use crate::{
     cluster::stored_images::StoredImages,
@@ -10,7 +11,8 @@ use disco_core::logic::state::{ClusterBackup, State};
 use disco_model::base::codec;
 use std::{collections::BTreeMap, sync::Arc};
 
-/// The step's name in the journal. The step begins before the first machine is made, and is done when the cluster has the backup.
+/// The step's name in the journal. The step begins before the first machine is made, and is done
+/// when the cluster has the backup.
 const STEP: &str = "restore";
 
 pub struct RestoreSource {
@@ -20,34 +22,60 @@ pub struct RestoreSource {
 }
 
 impl Project {
-    /// Fails if the cluster name in client.js differs from the name in the backup, because the restored cluster.js contains the old name,
-    /// and runs only in a cluster with that name. Likewise, `to: "s3"` runs only on AWS.
-    pub fn check_restored_options(&self, Options { name, provider, .. }: &Options) -> Result<(), Failure> {
-        if let Some(bucket) = self.backup.iter().flat_map(ClusterBackup::own_buckets).find(|_| provider != "aws") {
-            return Err(Failure::negative(format!("the backups are in bucket {}, which only nodes on AWS can use", plain(&bucket.path)))
-                .hint("restore with an AwsProvider in client.js, in the bucket's account"));
+    /// Fails if the cluster name in client.js differs from the name in the backup, because the
+    /// restored cluster.js contains the old name, and runs only in a cluster with that name.
+    /// Likewise, `to: "s3"` runs only on AWS.
+    pub fn check_restored_options(
+        &self,
+        Options { name, provider, .. }: &Options,
+    ) -> Result<(), Failure> {
+        if let Some(bucket) =
+            self.backup.iter().flat_map(ClusterBackup::own_buckets).find(|_| provider != "aws")
+        {
+            return Err(Failure::negative(format!(
+                "the backups are in bucket {}, which only nodes on AWS can use",
+                plain(&bucket.path)
+            ))
+            .hint("restore with an AwsProvider in client.js, in the bucket's account"));
         }
-        let Some(wanted) = self.backup.as_ref().filter(|backup| backup.state.name != *name).map(|backup| plain(&backup.state.name)) else {
+        let Some(wanted) = self
+            .backup
+            .as_ref()
+            .filter(|backup| backup.state.name != *name)
+            .map(|backup| plain(&backup.state.name))
+        else {
             return Ok(());
         };
-        Err(Failure::negative(format!("the backup is of cluster `{wanted}`, but client.js says `{name}`"))
-            .hint("write the same name in client.js"))
+        Err(Failure::negative(format!(
+            "the backup is of cluster `{wanted}`, but client.js says `{name}`"
+        ))
+        .hint("write the same name in client.js"))
     }
 
     /// Fails if the folder already has a cluster, unless a restore created that cluster.
     pub fn check_may_restore(&self) -> Result<(), Failure> {
         match &self.settled {
-            Some(settled) if !settled.journal.is_new() && !self.is_restored() && !settled.journal.is_unfinished(STEP) => {
-                Err(Failure::negative(format!("this folder has the cluster `{}` already", settled.cluster.name))
-                    .because("a restore makes a new cluster")
-                    .hint("use a new folder with the same client.js. Destroy this cluster only after the restore: it may have newer data"))
+            Some(settled)
+                if !settled.journal.is_new()
+                    && !self.is_restored()
+                    && !settled.journal.is_unfinished(STEP) =>
+            {
+                Err(Failure::negative(format!(
+                    "this folder has the cluster `{}` already",
+                    settled.cluster.name
+                ))
+                .because("a restore makes a new cluster")
+                .hint(
+                    "use a new folder with the same client.js. Destroy this cluster only after \
+                     the restore: it may have newer data",
+                ))
             }
             _ => Ok(()),
         }
     }
 
-    /// Call this before the steps of client.js. A plain `disco bootstrap` must not continue an interrupted restore, because services would
-    /// begin with empty volumes.
+    /// Call this before the steps of client.js. A plain `disco bootstrap` must not continue an
+    /// interrupted restore, because services would begin with empty volumes.
     ///
     /// # Errors
     /// A plain bootstrap finds an unfinished restore, or the journal cannot be written.
@@ -62,12 +90,12 @@ impl Project {
         }
     }
 
-    /// Sends the backup to the cluster, if this is a restore and the backup has not been sent yet. `nodes`: how many nodes the cluster is
-    /// going to have.
+    /// Sends the backup to the cluster, if this is a restore and the backup has not been sent yet.
+    /// `nodes`: how many nodes the cluster is going to have.
     ///
     /// # Errors
-    /// client.js has not created a node, or the cluster refuses the backup. A cluster accepts the backup only if the cluster is new or was
-    /// restored from the same backup.
+    /// client.js has not created a node, or the cluster refuses the backup. A cluster accepts the
+    /// backup only if the cluster is new or was restored from the same backup.
     pub async fn send_backup(&mut self, nodes: u32) -> Result<(), Failure> {
         let Some(mut backup) = self.backup.clone() else { return Ok(()) };
         if self.client()?.is_none() {
@@ -75,33 +103,57 @@ impl Project {
         }
         let folder = backup.folder().filter(|_| backup.state.pushed_images().next().is_some());
         let aws = self.kind()?.adopt_buckets(self, &mut backup)?;
-        let images = folder.map(|folder| StoredImages::open(&folder, &backup, aws)).transpose().unwrap_or_else(|error| {
-            self.progress.line(format!("warning: cannot read the images in the bucket: {}", plain(&error.to_string())));
-            None
-        });
+        let images = folder
+            .map(|folder| StoredImages::open(&folder, &backup, aws))
+            .transpose()
+            .unwrap_or_else(|error| {
+                self.progress.line(format!(
+                    "warning: cannot read the images in the bucket: {}",
+                    plain(&error.to_string())
+                ));
+                None
+            });
         self.adopt_files(&mut backup, images.as_ref());
         let sent = self.cluster_client()?.restore(&codec::encode(&backup), nodes).await;
-        self.end(STEP, sent.map_err(|e| e.failure("the cluster does not accept the backup")), |()| String::new())?;
-        (self.backup, self.restored) = (None, Some(RestoreSource { state: backup.state, images: images.map(Arc::new) }));
+        self.end(
+            STEP,
+            sent.map_err(|e| e.failure("the cluster does not accept the backup")),
+            |()| String::new(),
+        )?;
+        (self.backup, self.restored) =
+            (None, Some(RestoreSource { state: backup.state, images: images.map(Arc::new) }));
         self.progress.line("the cluster has the services, keys and secrets of the backup");
         Ok(())
     }
 
-    /// A mount keeps its files if the bucket has them whole. Otherwise it takes equal files of this folder.
+    /// A mount keeps its files if the bucket has them whole. Otherwise it takes equal files of this
+    /// folder.
     fn adopt_files(&self, backup: &mut ClusterBackup, stored: Option<&StoredImages>) {
         let own = modules::project(&self.context).ok();
         let mut checked = BTreeMap::new();
-        let mut is_whole = |image| *checked.entry(image).or_insert_with(|| stored.is_some_and(|stored| stored.is_whole(image)));
+        let mut is_whole = |image| {
+            *checked
+                .entry(image)
+                .or_insert_with(|| stored.is_some_and(|stored| stored.is_whole(image)))
+        };
         let pushed = backup.state.images.clone();
         backup.adopt_files(|service, mount| {
             mount.packed.filter(|packed| is_whole(packed.image)).or_else(|| {
                 // Files that cannot be packed are reported when they are sent.
-                let here = own.as_ref()?.owns(service).then(|| PackedFiles::of(&self.context.folder, mount.written_path()))?.ok()??;
+                let here = own
+                    .as_ref()?
+                    .owns(service)
+                    .then(|| PackedFiles::of(&self.context.folder, mount.written_path()))?
+                    .ok()??;
                 Some(here.digests).filter(|_| here.matches(mount))
             })
         });
         // An earlier version of a service must not take a name away from files that the bucket has.
-        for (name, image) in pushed.into_iter().flatten().filter(|(_, image)| checked.get(&image.digest) == Some(&true)) {
+        for (name, image) in pushed
+            .into_iter()
+            .flatten()
+            .filter(|(_, image)| checked.get(&image.digest) == Some(&true))
+        {
             backup.state.images.get_or_insert_default().insert(name, image);
         }
     }

@@ -7,37 +7,66 @@ use crate::{
 use proto::v1;
 use std::io::{IsTerminal as _, stdin};
 
-/// The nodes with copies among which the leader may have to choose. It ends lost and drained machines first, and then those without any data.
+/// The nodes with copies among which the leader may have to choose. It ends lost and drained
+/// machines first, and then those without any data.
 pub fn endangered(status: &v1::Status, nodes: u32) -> Vec<&v1::Node> {
-    let stays = |machine: &&v1::Instance| machine.desired != "terminated" && !matches!(machine.state.as_str(), "terminated" | "failed");
-    let machines: Vec<_> = status.instances.iter().filter(stays).map(|machine| machine.node.as_str()).collect();
+    let stays = |machine: &&v1::Instance| {
+        machine.desired != "terminated"
+            && !matches!(machine.state.as_str(), "terminated" | "failed")
+    };
+    let machines: Vec<_> =
+        status.instances.iter().filter(stays).map(|machine| machine.node.as_str()).collect();
     let surplus = machines.len().saturating_sub(nodes as usize);
-    let has_data = |node: &str| status.volumes.iter().chain(&status.given_up_volumes).any(|volume| volume.node == node);
+    let has_data = |node: &str| {
+        status.volumes.iter().chain(&status.given_up_volumes).any(|volume| volume.node == node)
+    };
     let has_copies = |node: &str| copies_on(status, node).next().is_some();
-    let is_plain = |node: &str| node.is_empty() || (!has_data(node) && !has_copies(node) && status.leader.as_deref() != Some(node));
+    let is_plain = |node: &str| {
+        node.is_empty()
+            || (!has_data(node) && !has_copies(node) && status.leader.as_deref() != Some(node))
+    };
     let suffice = machines.iter().filter(|node| is_plain(node)).count() >= surplus;
-    let has_any = |node: &v1::Node| has_copies(&node.id) || node.state == "draining" && given_up_on(status, node).next().is_some();
-    let may_end = |node: &&v1::Node| surplus > 0 && machines.contains(&node.id.as_str()) && volumes::on(status, &node.id).next().is_none();
+    let has_any = |node: &v1::Node| {
+        has_copies(&node.id)
+            || node.state == "draining" && given_up_on(status, node).next().is_some()
+    };
+    let may_end = |node: &&v1::Node| {
+        surplus > 0
+            && machines.contains(&node.id.as_str())
+            && volumes::on(status, &node.id).next().is_none()
+    };
     status
         .nodes
         .iter()
         .filter(may_end)
-        .filter(|node| has_any(node) && (!suffice || ["lost", "draining"].contains(&node.state.as_str())))
+        .filter(|node| {
+            has_any(node) && (!suffice || ["lost", "draining"].contains(&node.state.as_str()))
+        })
         .collect()
 }
 
 /// The data of removed volumes that a person could still bring back.
 fn given_up_on<'a>(status: &'a v1::Status, node: &'a v1::Node) -> impl Iterator<Item = String> {
-    let all = status.given_up_volumes.iter().filter(|volume| volume.node == node.id && !volume.replaced && volume.disk.is_none());
+    let all = status
+        .given_up_volumes
+        .iter()
+        .filter(|volume| volume.node == node.id && !volume.replaced && volume.disk.is_none());
     all.map(|volume| format!("the former data {}", volumes::numbered(volume)))
 }
 
 /// # Errors
 /// One of the `leaving` nodes has copies, and the user does not give them up.
-pub async fn confirm(out: Out, yes: bool, status: &v1::Status, leaving: &[&v1::Node]) -> Result<(), Failure> {
-    let lost = leaving
-        .iter()
-        .flat_map(|node| copies_on(status, &node.id).chain(given_up_on(status, node)).map(|copies| format!("{copies} on {}", node.name)));
+pub async fn confirm(
+    out: Out,
+    yes: bool,
+    status: &v1::Status,
+    leaving: &[&v1::Node],
+) -> Result<(), Failure> {
+    let lost = leaving.iter().flat_map(|node| {
+        copies_on(status, &node.id)
+            .chain(given_up_on(status, node))
+            .map(|copies| format!("{copies} on {}", node.name))
+    });
     let lost: Vec<String> = lost.collect();
     let is_leaving = |copies: &v1::VolumeCopies| leaving.iter().any(|node| node.id == copies.node);
     let ends_last = status.volumes.iter().chain(&status.left_copies).any(|volume| {
@@ -49,7 +78,9 @@ pub async fn confirm(out: Out, yes: bool, status: &v1::Status, leaving: &[&v1::N
         out.say(format!("warning: fewer nodes may delete {}", lost.join(", ")));
         return Ok(());
     }
-    if lost.is_empty() || ask(out, yes, &format!("Fewer nodes may delete {}. Go on?", lost.join(", "))).await? {
+    if lost.is_empty()
+        || ask(out, yes, &format!("Fewer nodes may delete {}. Go on?", lost.join(", "))).await?
+    {
         return Ok(());
     }
     Err(Failure::negative("the number of nodes was not changed")

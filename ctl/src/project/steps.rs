@@ -13,7 +13,8 @@ use std::time::Duration;
 /// The step's name in the journal.
 const SCALE: &str = "scale";
 /// For a look at a cluster that may be down.
-pub const BRIEFLY: TimeLimits = TimeLimits { answered: Duration::from_secs(3), unreached: Duration::from_millis(500) };
+pub const BRIEFLY: TimeLimits =
+    TimeLimits { answered: Duration::from_secs(3), unreached: Duration::from_millis(500) };
 
 /// `cluster.healthy()`: whether a leader answers and all desired nodes are ready.
 pub async fn healthy(project: &mut Project) -> Result<bool, Failure> {
@@ -21,36 +22,64 @@ pub async fn healthy(project: &mut Project) -> Result<bool, Failure> {
     Ok(node_count::is_whole(&status))
 }
 
-/// `cluster.scale(nodes)`: sends the settings and the wanted number of nodes to the cluster, and waits until that many nodes are ready.
-pub async fn scale(project: &mut Project, options: &Options, mut nodes: u32, yes: bool) -> Result<(), Failure> {
+/// `cluster.scale(nodes)`: sends the settings and the wanted number of nodes to the cluster, and
+/// waits until that many nodes are ready.
+pub async fn scale(
+    project: &mut Project,
+    options: &Options,
+    mut nodes: u32,
+    yes: bool,
+) -> Result<(), Failure> {
     project.send_backup(nodes).await?;
     if let Some(status) = project.status(BRIEFLY).await? {
         // A repeated bootstrap must not take away the machines that the load needs.
         if let Some(range) = status.node_range {
             nodes = nodes.max(status.desired_nodes).max(range.min).min(range.max);
-            project.progress.line(format!("cluster.js asks for {} to {} nodes, so the cluster keeps {nodes}", range.min, range.max));
+            project.progress.line(format!(
+                "cluster.js asks for {} to {} nodes, so the cluster keeps {nodes}",
+                range.min, range.max
+            ));
         }
-        scale_down::confirm(project.out, yes, &status, &project.kind()?.endangered(&project.context, &status, nodes)?).await?;
+        scale_down::confirm(
+            project.out,
+            yes,
+            &status,
+            &project.kind()?.endangered(&project.context, &status, nodes)?,
+        )
+        .await?;
     }
-    // The name of this step does not contain the number of nodes. If it did, an interrupted step "scale to 3" would stay unfinished in the
-    // journal, even after a later step "scale to 2" had succeeded.
+    // The name of this step does not contain the number of nodes. If it did, an interrupted step
+    // "scale to 3" would stay unfinished in the journal, even after a later step "scale to 2" had
+    // succeeded.
     project.begin(SCALE)?;
     let outcome = project.kind()?.scale(project, Some(options), nodes).await.map(drop);
     project.end(SCALE, outcome, |()| nodes.to_string())
 }
 
-/// Gives a changed `setup` to a cluster that launches machines. client.js usually skips all steps if the cluster is healthy.
+/// Gives a changed `setup` to a cluster that launches machines. client.js usually skips all steps
+/// if the cluster is healthy.
 pub async fn send_setup(project: &mut Project) -> Result<(), Failure> {
     if !setup::was_ever_set(&project.context) {
         return Ok(());
     }
-    let Some(status) = project.status(TimeLimits::both(Duration::from_secs(10))).await? else { return Ok(()) };
-    if status.launch.is_empty() || status.launch.get(SETUP) == setup::kept(&project.context)?.as_ref() {
+    let Some(status) = project.status(TimeLimits::both(Duration::from_secs(10))).await? else {
+        return Ok(());
+    };
+    if status.launch.is_empty()
+        || status.launch.get(SETUP) == setup::kept(&project.context)?.as_ref()
+    {
         return Ok(());
     }
-    let Some(parameters) = project.kind()?.launches_with(&project.context, &[])? else { return Ok(()) };
-    let configure = v1::ConfigureRequest { launch: setup::added_to(&project.context, parameters)?, ..Default::default() };
-    if let Err(error) = project.cluster_client()?.write(write_request::Op::Configure(configure)).await {
+    let Some(parameters) = project.kind()?.launches_with(&project.context, &[])? else {
+        return Ok(());
+    };
+    let configure = v1::ConfigureRequest {
+        launch: setup::added_to(&project.context, parameters)?,
+        ..Default::default()
+    };
+    if let Err(error) =
+        project.cluster_client()?.write(write_request::Op::Configure(configure)).await
+    {
         if !status.launch.contains_key(SETUP) {
             // `disco upgrade` sends the launch parameters too, and must not fail for this reason.
             setup::keep(&project.context, None)?;
@@ -59,12 +88,14 @@ pub async fn send_setup(project: &mut Project) -> Result<(), Failure> {
             .failure("cannot give `setup` to the cluster")
             .hint("a cluster of an earlier release needs `disco upgrade` first"));
     }
-    project.progress.line("`setup` has changed for new machines; the existing ones stay as they are");
+    project
+        .progress
+        .line("`setup` has changed for new machines; the existing ones stay as they are");
     Ok(())
 }
 
-/// `cluster.destroy()`: ends every instance. If the cluster answers, `disco` tells the cluster first. Without that notice, the leader would
-/// replace the terminated instances.
+/// `cluster.destroy()`: ends every instance. If the cluster answers, `disco` tells the cluster
+/// first. Without that notice, the leader would replace the terminated instances.
 ///
 /// Returns one message for each machine that keeps running.
 pub async fn destroy(project: &mut Project) -> Result<Vec<String>, Failure> {
@@ -83,7 +114,10 @@ async fn end_all(project: &mut Project) -> Result<Vec<String>, Failure> {
         return Ok(Vec::new());
     }
     if let Some(client) = project.client()? {
-        client.set_time_limits(TimeLimits { answered: Duration::from_secs(5), unreached: Duration::from_millis(300) });
+        client.set_time_limits(TimeLimits {
+            answered: Duration::from_secs(5),
+            unreached: Duration::from_millis(300),
+        });
         match client.write(write_request::Op::Destroy(v1::Destroy {})).await {
             Ok(_) => progress.line("the cluster no longer launches or repairs machines"),
             Err(error) => progress.line(format!(

@@ -1,8 +1,9 @@
 //! Lets this project folder take over a cluster whose original project folder is lost.
 //!
-//! Anyone with root access to a manager's machine can get an administrator's certificate there, and that is how `disco` gets one. But
-//! `disco` must never take over a cluster by mistake, so the user has to confirm the takeover. `--yes` is accepted as a confirmation only
-//! together with `--take-over` and the cluster's id.
+//! Anyone with root access to a manager's machine can get an administrator's certificate there, and
+//! that is how `disco` gets one. But `disco` must never take over a cluster by mistake, so the user
+//! has to confirm the takeover. `--yes` is accepted as a confirmation only together with
+//! `--take-over` and the cluster's id.
 
 use crate::{
     folder::{
@@ -53,28 +54,45 @@ fn decide(consent: &ConsentFlags, id: ClusterId, has_terminal: bool) -> Decision
 }
 
 impl Project {
-    /// Asks the user whether this folder should take over the found cluster. Returns the new content of `cluster.json`.
+    /// Asks the user whether this folder should take over the found cluster. Returns the new
+    /// content of `cluster.json`.
     ///
     /// # Errors
     /// The user does not agree, or client.js describes a cluster with another name.
-    pub async fn agree_to_take_over(&mut self, stranger: &ForeignCluster) -> Result<ClusterFile, Failure> {
+    pub async fn agree_to_take_over(
+        &mut self,
+        stranger: &ForeignCluster,
+    ) -> Result<ClusterFile, Failure> {
         let id = stranger.id;
         let own = self.settled()?.cluster.clone();
         let name = stranger.name.clone().unwrap_or_else(|| own.name.clone());
         let shown = format!("`{}` ({id})", plain(&name));
         let found = Failure::negative(format!("{} of another cluster, {shown}", stranger.machines));
         if self.backup.is_some() {
-            return Err(found.because("a restore needs new machines, and the services of that cluster must not run twice").hint(
-                "its machines may have newer data than the backups, so restore onto other machines if you can. Otherwise save the folders of \
-                 its volumes, then wipe or terminate the machines. To use that cluster again, run `disco bootstrap` in a new folder",
-            ));
+            return Err(found
+                .because(
+                    "a restore needs new machines, and the services of that cluster must not run \
+                     twice",
+                )
+                .hint(
+                    "its machines may have newer data than the backups, so restore onto other \
+                     machines if you can. Otherwise save the folders of its volumes, then wipe or \
+                     terminate the machines. To use that cluster again, run `disco bootstrap` in \
+                     a new folder",
+                ));
         }
         if name != own.name {
             return Err(found
                 .because(format!("client.js describes the cluster `{}`", own.name))
-                .hint("list other machines; if the found cluster is yours and its project folder is lost, write its name in client.js to take it over"));
+                .hint(
+                    "list other machines; if the found cluster is yours and its project folder is \
+                     lost, write its name in client.js to take it over",
+                ));
         }
-        let question = format!("{} of cluster {shown}, which another folder has made. Take the cluster over?", stranger.machines);
+        let question = format!(
+            "{} of cluster {shown}, which another folder has made. Take the cluster over?",
+            stranger.machines
+        );
         let agreed = match decide(&self.consent, id, io::stdin().is_terminal()) {
             Decision::Agreed => ask(self.out, true, &question).await?,
             Decision::Ask => ask(self.out, false, &question).await?,
@@ -82,22 +100,30 @@ impl Project {
         };
         if !agreed {
             return Err(found.hint(format!(
-                "use the folder that made the cluster; if it is lost, `disco bootstrap --yes --take-over {id}` takes the cluster over without downtime"
+                "use the folder that made the cluster; if it is lost, `disco bootstrap --yes \
+                 --take-over {id}` takes the cluster over without downtime"
             )));
         }
         Ok(ClusterFile { id: id.to_string(), name, provider: own.provider })
     }
 
-    /// Assigns a different cluster to this folder, and replaces the folder's journal. Call this only if the folder has no running cluster.
+    /// Assigns a different cluster to this folder, and replaces the folder's journal. Call this
+    /// only if the folder has no running cluster.
     ///
     /// # Errors
     /// A file cannot be written.
     pub fn take_over(&mut self, cluster: ClusterFile) -> Result<(), Failure> {
         let id = cluster.cluster_id().expect("`agree_to_take_over` has written a valid id");
-        let first = JournalEntryKind::Cluster { id: cluster.id.clone(), name: cluster.name.clone(), provider: cluster.provider.clone() };
-        let records = vec![first, JournalEntryKind::Done { step: STEP.to_owned(), result: String::new() }];
+        let first = JournalEntryKind::Cluster {
+            id: cluster.id.clone(),
+            name: cluster.name.clone(),
+            provider: cluster.provider.clone(),
+        };
+        let records =
+            vec![first, JournalEntryKind::Done { step: STEP.to_owned(), result: String::new() }];
         let journal = Journal::begin_anew(&self.context.file(JOURNAL), now_ms(), records);
-        let journal = journal.map_err(|e| Failure::error("cannot take the cluster over").caused_by(&e))?;
+        let journal =
+            journal.map_err(|e| Failure::error("cannot take the cluster over").caused_by(&e))?;
         self.settle(id, cluster, journal)
     }
 
@@ -106,10 +132,12 @@ impl Project {
         self.settled.as_ref().is_some_and(|settled| settled.journal.has_done(STEP))
     }
 
-    /// Warns the user that the lost folder's certificate is still valid. Call this once this folder has its own certificate.
+    /// Warns the user that the lost folder's certificate is still valid. Call this once this folder
+    /// has its own certificate.
     pub fn tell_of_others(&self) {
         self.progress.line(
-            "the lost folder's certificate is still valid: `disco ca ls` lists all administrators, and `disco ca revoke NAME` removes one",
+            "the lost folder's certificate is still valid: `disco ca ls` lists all \
+             administrators, and `disco ca revoke NAME` removes one",
         );
     }
 }
@@ -121,7 +149,10 @@ mod tests {
     #[test]
     fn a_script_takes_over_only_the_cluster_that_it_names() {
         let own = ClusterId(7);
-        let consent = |yes, take_over: Option<ClusterId>| ConsentFlags { yes, take_over: take_over.map(|id| id.to_string()) };
+        let consent = |yes, take_over: Option<ClusterId>| ConsentFlags {
+            yes,
+            take_over: take_over.map(|id| id.to_string()),
+        };
         for (consent, has_terminal, wanted) in [
             (consent(true, Some(own)), false, "agreed"),
             (consent(true, None), false, "refused"),

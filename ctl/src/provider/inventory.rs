@@ -1,6 +1,7 @@
-//! `.disco/hosts.json`: the machines of a `hosts` cluster. `disco` records each machine in this file before it changes the machine, so that
-//! `disco destroy` finds the machine even if client.js no longer lists it. Each machine has a sequence number (its ordinal), which does not
-//! change while the machine is in this file.
+//! `.disco/hosts.json`: the machines of a `hosts` cluster. `disco` records each machine in this
+//! file before it changes the machine, so that `disco destroy` finds the machine even if client.js
+//! no longer lists it. Each machine has a sequence number (its ordinal), which does not change
+//! while the machine is in this file.
 
 use crate::{
     folder::context::Context,
@@ -46,8 +47,8 @@ pub struct Inventory {
 pub struct Entry {
     pub ordinal: u32,
     pub address: String,
-    /// The real host name, if `address` is an alias in the user's SSH configuration. The other nodes need the real name, because they do
-    /// not have that configuration.
+    /// The real host name, if `address` is an alias in the user's SSH configuration. The other
+    /// nodes need the real name, because they do not have that configuration.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub host_name: Option<String>,
     /// If `user` or `port` is `None`, the value from the SSH configuration applies.
@@ -77,16 +78,24 @@ impl Inventory {
         context.write_json(FILE, self)
     }
 
-    /// Updates the inventory to match the hosts in client.js, including their order. If client.js no longer lists a machine, its entry is
-    /// kept for as long as something might still be installed on the machine.
+    /// Updates the inventory to match the hosts in client.js, including their order. If client.js
+    /// no longer lists a machine, its entry is kept for as long as something might still be
+    /// installed on the machine.
     pub fn take(&mut self, listed: &[HostOption]) {
         self.hosts.iter_mut().for_each(|entry| entry.listed = false);
         for host in listed {
             let known = self.hosts.iter().position(|entry| entry.address == host.address);
             let ordinal = self.hosts.iter().map(|entry| entry.ordinal).max().unwrap_or(0) + 1;
-            let former = known.into_iter().flat_map(|at| self.hosts[at].labels.keys()).map(|key| (key.clone(), None));
+            let former = known
+                .into_iter()
+                .flat_map(|at| self.hosts[at].labels.keys())
+                .map(|key| (key.clone(), None));
             let entry = Entry {
-                labels: former.chain(host.labels.iter().map(|(key, value)| (key.clone(), Some(value.clone())))).collect(),
+                labels: former
+                    .chain(
+                        host.labels.iter().map(|(key, value)| (key.clone(), Some(value.clone()))),
+                    )
+                    .collect(),
                 ordinal: known.map_or(ordinal, |at| self.hosts[at].ordinal),
                 address: host.address.clone(),
                 host_name: host.host_name.clone(),
@@ -103,14 +112,19 @@ impl Inventory {
         }
         self.hosts.retain(|entry| entry.listed || entry.touched);
         // The sort is stable: machines that client.js does not list keep their order, at the end.
-        let place = |entry: &Entry| listed.iter().position(|host| host.address == entry.address).unwrap_or(listed.len());
+        let place = |entry: &Entry| {
+            listed.iter().position(|host| host.address == entry.address).unwrap_or(listed.len())
+        };
         self.hosts.sort_by_key(place);
     }
 
-    /// Records that a node has moved from the address `from` to the entry with this ordinal. If client.js no longer lists the former
-    /// address, the old entry is removed, and the new entry takes over the old entry's ordinal.
+    /// Records that a node has moved from the address `from` to the entry with this ordinal. If
+    /// client.js no longer lists the former address, the old entry is removed, and the new entry
+    /// takes over the old entry's ordinal.
     pub fn follow(&mut self, ordinal: u32, from: &str) {
-        let is_former = |entry: &Entry| entry.ordinal != ordinal && !entry.listed && entry.node_address() == from;
+        let is_former = |entry: &Entry| {
+            entry.ordinal != ordinal && !entry.listed && entry.node_address() == from
+        };
         let former = self.hosts.iter().position(is_former).map(|at| self.hosts.remove(at));
         for entry in self.hosts.iter_mut().filter(|entry| entry.ordinal == ordinal) {
             entry.touched = true;
@@ -125,7 +139,11 @@ impl Inventory {
 
     /// The machines that might have a node, converted to the provider's `Host` type.
     pub fn provider_hosts(&self) -> Vec<Host> {
-        self.hosts.iter().filter(|entry| entry.touched).map(|entry| Host { id: entry.id(), address: entry.node_address() }).collect()
+        self.hosts
+            .iter()
+            .filter(|entry| entry.touched)
+            .map(|entry| Host { id: entry.id(), address: entry.node_address() })
+            .collect()
     }
 
     /// # Errors
@@ -154,8 +172,8 @@ impl Entry {
     }
 }
 
-/// `disco` must not log in as the node's user: removing a node ends all processes of that user, including the processes that carry out the
-/// removal.
+/// `disco` must not log in as the node's user: removing a node ends all processes of that user,
+/// including the processes that carry out the removal.
 ///
 /// # Errors
 /// `user` is the node's user.
@@ -190,11 +208,16 @@ mod tests {
         inventory.take(&listed(&["a", "b", "c"]));
         inventory.hosts[1].touched = true;
         inventory.take(&listed(&["c", "d"]));
-        let seen: Vec<_> = inventory.hosts.iter().map(|e| (e.address.as_str(), e.ordinal, e.listed)).collect();
+        let seen: Vec<_> =
+            inventory.hosts.iter().map(|e| (e.address.as_str(), e.ordinal, e.listed)).collect();
         assert_eq!(seen, [("c", 3, true), ("d", 4, true), ("b", 2, false)]);
-        assert_eq!(inventory.provider_hosts(), [Host { id: "i-2".into(), address: "b:5080".into() }]);
+        assert_eq!(
+            inventory.provider_hosts(),
+            [Host { id: "i-2".into(), address: "b:5080".into() }]
+        );
         inventory.take(&listed(&["e", "d", "c"]));
-        let order: Vec<_> = inventory.listed().into_iter().map(|entry| (entry.address, entry.ordinal)).collect();
+        let order: Vec<_> =
+            inventory.listed().into_iter().map(|entry| (entry.address, entry.ordinal)).collect();
         assert_eq!(order, [("e".into(), 5), ("d".into(), 4), ("c".into(), 3)]);
         inventory.take(&listed(&["b"]));
         assert_eq!(inventory.listed().len(), 1);
@@ -208,14 +231,23 @@ mod tests {
         inventory.hosts.iter_mut().for_each(|entry| entry.touched = true);
         inventory.take(&listed(&["a", "c"]));
         inventory.follow(3, "b:5080");
-        let seen: Vec<_> = inventory.hosts.iter().map(|e| (e.address.as_str(), e.ordinal, e.listed && e.touched)).collect();
+        let seen: Vec<_> = inventory
+            .hosts
+            .iter()
+            .map(|e| (e.address.as_str(), e.ordinal, e.listed && e.touched))
+            .collect();
         assert_eq!(seen, [("a", 1, true), ("c", 2, true)]);
     }
 
     #[test]
     fn the_nodes_own_user_cannot_install_it() {
         assert!(check_login("10.0.0.12", "admin").is_ok());
-        assert!(check_login("10.0.0.12", "disco").unwrap_err().in_one_line().contains("cannot log in to host 10.0.0.12 as `disco`"));
+        assert!(
+            check_login("10.0.0.12", "disco")
+                .unwrap_err()
+                .in_one_line()
+                .contains("cannot log in to host 10.0.0.12 as `disco`")
+        );
     }
 
     #[test]

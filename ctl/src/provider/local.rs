@@ -36,27 +36,56 @@ pub struct Local;
 
 #[tonic::async_trait(?Send)]
 impl ProviderBackend for Local {
-    fn machines(&self, context: &Context, id: ClusterId, cluster: &ClusterFile) -> Result<Box<dyn Provider>, Failure> {
-        // A missing `discod` is not an error yet. Only starting and ending an instance need it, and those steps report the error.
-        Ok(Box::new(LocalProvider::new(context.disco(), id, cluster.name.clone(), context.discod().unwrap_or_default())))
+    fn machines(
+        &self,
+        context: &Context,
+        id: ClusterId,
+        cluster: &ClusterFile,
+    ) -> Result<Box<dyn Provider>, Failure> {
+        // A missing `discod` is not an error yet. Only starting and ending an instance need it, and
+        // those steps report the error.
+        Ok(Box::new(LocalProvider::new(
+            context.disco(),
+            id,
+            cluster.name.clone(),
+            context.discod().unwrap_or_default(),
+        )))
     }
 
-    async fn set_key_pair(&self, project: &mut Project, _private: &str, _public: &str) -> Result<(), Failure> {
+    async fn set_key_pair(
+        &self,
+        project: &mut Project,
+        _private: &str,
+        _public: &str,
+    ) -> Result<(), Failure> {
         nothing_to_do(project, "set_key_pair", "local instances are not reached over SSH")
     }
 
     async fn start_instance(&self, project: &mut Project, _args: &Value) -> Result<Value, Failure> {
-        for finding in MachineFacts::of_this_machine().findings(THIS_MACHINE).iter().filter(|finding| finding.code == MEMORY_CONTROLLER) {
+        for finding in MachineFacts::of_this_machine()
+            .findings(THIS_MACHINE)
+            .iter()
+            .filter(|finding| finding.code == MEMORY_CONTROLLER)
+        {
             project.progress.line(format!("warning: {}", finding.line()));
         }
         start_instance(project).await
     }
 
-    async fn examine_machines(&self, context: &Context, _: &Spawner, _: &Options, _: &PlannedSteps) -> Vec<Finding> {
+    async fn examine_machines(
+        &self,
+        context: &Context,
+        _: &Spawner,
+        _: &Options,
+        _: &PlannedSteps,
+    ) -> Vec<Finding> {
         let disk_free = free_space::size(&context.folder).ok().map(|(_, free)| free);
-        let mut found = MachineFacts { disk_free, ..MachineFacts::of_this_machine() }.findings(THIS_MACHINE);
+        let mut found =
+            MachineFacts { disk_free, ..MachineFacts::of_this_machine() }.findings(THIS_MACHINE);
         found.extend(context.discod().err().map(|failure| Finding::stop("program", failure)));
-        found.extend(check_containers().err().map(|failure| Finding::warning("needs_root", failure)));
+        found.extend(
+            check_containers().err().map(|failure| Finding::warning("needs_root", failure)),
+        );
         found
     }
 
@@ -69,7 +98,12 @@ impl ProviderBackend for Local {
         Ok(host_of(&project.first_instance()?.address).to_owned())
     }
 
-    async fn scale(&self, project: &mut Project, options: Option<&Options>, nodes: u32) -> Result<v1::WriteReply, Failure> {
+    async fn scale(
+        &self,
+        project: &mut Project,
+        options: Option<&Options>,
+        nodes: u32,
+    ) -> Result<v1::WriteReply, Failure> {
         scale(project, options, nodes).await
     }
 
@@ -92,7 +126,8 @@ pub fn check_containers() -> Result<(), Failure> {
     {
         use disco_os::{syscall, user_namespace};
         // Both reasons name the command that helps.
-        let why = user_namespace::forbidden().or_else(|| user_namespace::IdRanges::find().err().map(String::from));
+        let why = user_namespace::forbidden()
+            .or_else(|| user_namespace::IdRanges::find().err().map(String::from));
         if let Some(why) = why.filter(|_| syscall::effective_uid() != 0) {
             return Err(Failure::negative("you cannot run containers here").hint(why));
         }
@@ -105,18 +140,21 @@ fn nothing_to_do(project: &Project, verb: &str, why: &str) -> Result<(), Failure
     Ok(())
 }
 
-/// `cluster.start_instance()`: starts the first instance, unless the cluster already answers. After starting it, obtains an administrator's
-/// certificate if this folder has none.
+/// `cluster.start_instance()`: starts the first instance, unless the cluster already answers. After
+/// starting it, obtains an administrator's certificate if this folder has none.
 async fn start_instance(project: &mut Project) -> Result<Value, Failure> {
     project.begin("start_instance")?;
     let outcome = start_first(project).await;
     let seen = project.end("start_instance", outcome, |seen| seen.id.clone())?;
     let host = host_of(&seen.address);
-    Ok(json!({ "id": seen.id, "address": host, "private_address": host, "state": seen.state.as_str() }))
+    Ok(
+        json!({ "id": seen.id, "address": host, "private_address": host, "state": seen.state.as_str() }),
+    )
 }
 
 async fn start_first(project: &mut Project) -> Result<InstanceObservation, Failure> {
-    let time_limits = TimeLimits { answered: Duration::from_secs(3), unreached: Duration::from_millis(300) };
+    let time_limits =
+        TimeLimits { answered: Duration::from_secs(3), unreached: Duration::from_millis(300) };
     if project.status(time_limits).await?.is_some() {
         return project.first_instance();
     }
@@ -124,11 +162,17 @@ async fn start_first(project: &mut Project) -> Result<InstanceObservation, Failu
     project.context.discod()?;
     match project.settled()?.provider.launch_first(&FirstLaunch::default()) {
         Ok(launched) if !ran.contains(&launched.id) => {
-            project.progress.line(format!("instance {} started ({})", launched.id, host_of(&launched.address)));
+            project.progress.line(format!(
+                "instance {} started ({})",
+                launched.id,
+                host_of(&launched.address)
+            ));
         }
         // `Terminated`: the first instance was ended later, and the cluster runs on the others.
         Ok(_) | Err(ProviderError::Terminated { .. }) => {}
-        Err(error) => return Err(Failure::error("cannot start the first instance").caused_by(&error)),
+        Err(error) => {
+            return Err(Failure::error("cannot start the first instance").caused_by(&error));
+        }
     }
     let first = project.first_instance()?;
     if project.client()?.is_none() {
@@ -138,15 +182,22 @@ async fn start_first(project: &mut Project) -> Result<InstanceObservation, Failu
 }
 
 fn running(project: &mut Project) -> Result<Vec<String>, Failure> {
-    Ok(project.seen()?.into_iter().filter(|i| i.state == InstanceState::Running).map(|i| i.id).collect())
+    Ok(project
+        .seen()?
+        .into_iter()
+        .filter(|i| i.state == InstanceState::Running)
+        .map(|i| i.id)
+        .collect())
 }
 
 /// Obtains a certificate for this folder through the instance's control.sock.
 async fn admit(project: &mut Project, first: &InstanceObservation) -> Result<(), Failure> {
     let socket = control_socket(project, &first.id);
     let gone = |project: &mut Project| Ok(!running(project)?.contains(&first.id));
-    let asked = admission::connect_when_up(project, &socket, Duration::from_millis(500), gone).await;
-    let (identity, mut addresses) = asked.map_err(|failure| with_last_log_lines(project, &first.id, failure))?;
+    let asked =
+        admission::connect_when_up(project, &socket, Duration::from_millis(500), gone).await;
+    let (identity, mut addresses) =
+        asked.map_err(|failure| with_last_log_lines(project, &first.id, failure))?;
     if addresses.is_empty() {
         addresses.push(first.address.clone());
     }
@@ -161,14 +212,16 @@ fn control_socket(project: &Project, id: &str) -> PathBuf {
     instance_file(project, id, "data").join("control.sock")
 }
 
-/// Adds the last lines of the instance's log to the error, because they show why the node does not start.
+/// Adds the last lines of the instance's log to the error, because they show why the node does not
+/// start.
 fn with_last_log_lines(project: &Project, id: &str, failure: Failure) -> Failure {
     let path = instance_file(project, id, "discod.log");
     let text = std::fs::read(&path).unwrap_or_default();
     let text = String::from_utf8_lossy(&text[text.len().saturating_sub(4096)..]).into_owned();
     let lines: Vec<&str> = text.lines().filter(|l| !l.trim().is_empty()).collect();
     let last = lines[lines.len().saturating_sub(LOG_LINES_SHOWN)..].join("\n");
-    let error = Failure::error(format!("instance {id} does not start")).because(failure.in_one_line());
+    let error =
+        Failure::error(format!("instance {id} does not start")).because(failure.in_one_line());
     let error = if last.is_empty() {
         error
     } else {
@@ -180,14 +233,21 @@ fn with_last_log_lines(project: &Project, id: &str, failure: Failure) -> Failure
     error.hint(format!("its log is {}; run `disco bootstrap` again to try again", path.display()))
 }
 
-async fn scale(project: &mut Project, options: Option<&Options>, nodes: u32) -> Result<v1::WriteReply, Failure> {
+async fn scale(
+    project: &mut Project,
+    options: Option<&Options>,
+    nodes: u32,
+) -> Result<v1::WriteReply, Failure> {
     let mut revivals = 0;
     loop {
         let progress = project.progress;
         let client = project.cluster_client()?;
         let attempt = async {
             if let Some(options) = options {
-                client.write(write_request::Op::Configure(options.configure())).await.map_err(NotReady::Call)?;
+                client
+                    .write(write_request::Op::Configure(options.configure()))
+                    .await
+                    .map_err(NotReady::Call)?;
             }
             let reply = node_count::set(client, nodes).await.map_err(NotReady::Call)?;
             Ok((reply, node_count::until_ready(client, nodes, |words| progress.line(words)).await?))
@@ -206,7 +266,8 @@ async fn scale(project: &mut Project, options: Option<&Options>, nodes: u32) -> 
 async fn revive(project: &mut Project) -> Result<(), Failure> {
     let again = revive::ReviveOptions {
         answers_within: Duration::from_secs(20),
-        hint: "each instance's discod.log under .disco/instances shows what the node is waiting for",
+        hint: "each instance's discod.log under .disco/instances shows what the node is waiting \
+               for",
     };
     revive::run(project, again, start_again).await
 }
@@ -215,8 +276,14 @@ async fn start_again(project: &mut Project, round: &[InstanceObservation]) -> Re
     for instance in round {
         project.context.discod()?;
         let started = project.settled()?.provider.start(&instance.id);
-        started.map_err(|e| Failure::error(format!("cannot start instance {} again", instance.id)).caused_by(&e))?;
-        project.progress.line(format!("instance {} started again ({})", instance.id, host_of(&instance.address)));
+        started.map_err(|e| {
+            Failure::error(format!("cannot start instance {} again", instance.id)).caused_by(&e)
+        })?;
+        project.progress.line(format!(
+            "instance {} started again ({})",
+            instance.id,
+            host_of(&instance.address)
+        ));
     }
     Ok(())
 }
@@ -233,13 +300,22 @@ async fn destroy(project: &mut Project) -> Result<(), Failure> {
         let provider = &*project.settled()?.provider;
         let end = |some: &[InstanceObservation]| {
             std::thread::scope(|scope| {
-                let threads: Vec<_> = some.iter().map(|instance| scope.spawn(|| provider.terminate(&instance.id))).collect();
-                threads.into_iter().map(|thread| thread.join().expect("the provider does not panic")).collect::<Vec<_>>()
+                let threads: Vec<_> = some
+                    .iter()
+                    .map(|instance| scope.spawn(|| provider.terminate(&instance.id)))
+                    .collect();
+                threads
+                    .into_iter()
+                    .map(|thread| thread.join().expect("the provider does not panic"))
+                    .collect::<Vec<_>>()
             })
         };
-        for (instance, ended) in seen.iter().zip(seen.chunks(seen.len().div_ceil(8)).flat_map(end)) {
+        for (instance, ended) in seen.iter().zip(seen.chunks(seen.len().div_ceil(8)).flat_map(end))
+        {
             ended.map_err(|e| {
-                Failure::error(format!("cannot end instance {}", instance.id)).caused_by(&e).hint("run `disco destroy` again")
+                Failure::error(format!("cannot end instance {}", instance.id))
+                    .caused_by(&e)
+                    .hint("run `disco destroy` again")
             })?;
             progress.line(format!("deleted instance {}", instance.id));
         }

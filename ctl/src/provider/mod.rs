@@ -17,8 +17,9 @@ use disco_model::base::ids::ClusterId;
 use disco_provider::Provider;
 use proto::v1;
 
-/// The `ProviderBackend` for the kind of provider that `cluster.json` or client.js names. An empty kind counts as `local`. The kind is empty in a
-/// folder that got its certificate through a control.sock, because such a folder does not know the provider.
+/// The `ProviderBackend` for the kind of provider that `cluster.json` or client.js names. An empty
+/// kind counts as `local`. The kind is empty in a folder that got its certificate through a
+/// control.sock, because such a folder does not know the provider.
 ///
 /// # Errors
 /// This `disco` does not know the provider: a newer version of `disco` has written the folder.
@@ -28,57 +29,83 @@ pub fn site_of(kind: &str) -> Result<&'static dyn ProviderBackend, Failure> {
         "aws" => Ok(&aws::Aws),
         "hosts" => Ok(&hosts::Hosts),
         "script" => Ok(&script::Script),
-        other => Err(Failure::error(format!("this version of disco does not know the provider `{}`", plain(other)))
-            .hint("use the version of disco that made this folder, or a newer one")),
+        other => Err(Failure::error(format!(
+            "this version of disco does not know the provider `{}`",
+            plain(other)
+        ))
+        .hint("use the version of disco that made this folder, or a newer one")),
     }
 }
 
 /// The provider of a folder's cluster, for commands that only look at machines.
 ///
 /// # Errors
-/// The provider is unknown, its file in `.disco/` is missing or damaged, or its settings are invalid.
-pub fn machines_of(context: &Context, id: ClusterId, cluster: &ClusterFile) -> Result<Box<dyn Provider>, Failure> {
+/// The provider is unknown, its file in `.disco/` is missing or damaged, or its settings are
+/// invalid.
+pub fn machines_of(
+    context: &Context,
+    id: ClusterId,
+    cluster: &ClusterFile,
+) -> Result<Box<dyn Provider>, Failure> {
     site_of(&cluster.provider)?.machines(context, id, cluster)
 }
 
-/// Returns one line for each change that was made to the cluster's provider resources outside of Disco (drift). If the provider does not
-/// answer, this function only prints a warning, because the cluster's own plan does not depend on the provider's answer.
+/// Returns one line for each change that was made to the cluster's provider resources outside of
+/// Disco (drift). If the provider does not answer, this function only prints a warning, because the
+/// cluster's own plan does not depend on the provider's answer.
 pub fn drift_or_warning(context: &Context, out: Out) -> Vec<String> {
-    of_folder(context).and_then(|site| site.drift(context)).unwrap_or_else(|failure| warned(out, &failure))
+    of_folder(context)
+        .and_then(|site| site.drift(context))
+        .unwrap_or_else(|failure| warned(out, &failure))
 }
 
 /// What `disco bootstrap` says after it has changed the kind of machines.
 pub const REPLACE: &str = "`disco instance replace` replaces the present ones";
 
-/// Repairs the cluster's provider resources that were changed outside of Disco, and prints each repair. A failure is only a warning,
-/// because the services can run even without the repair.
+/// Repairs the cluster's provider resources that were changed outside of Disco, and prints each
+/// repair. A failure is only a warning, because the services can run even without the repair.
 pub fn repair_or_warning(context: &Context, out: Out) {
     let repaired = of_folder(context).and_then(|site| site.repair(context));
-    repaired.unwrap_or_else(|failure| warned(out, &failure)).iter().for_each(|line| out.say(format!("repaired: {line}")));
+    repaired
+        .unwrap_or_else(|failure| warned(out, &failure))
+        .iter()
+        .for_each(|line| out.say(format!("repaired: {line}")));
 }
 
-/// Returns the changes that [`change_ports`] would make. `ports` is the cluster's list of open ports. A failure is only a
-/// warning.
-pub fn port_changes_or_warning(context: &Context, out: Out, ports: Option<&v1::OpenPorts>) -> Vec<v1::PlannedChange> {
-    of_folder(context).and_then(|site| site.port_changes(context, ports)).unwrap_or_else(|failure| warned(out, &failure))
+/// Returns the changes that [`change_ports`] would make. `ports` is the cluster's list of open
+/// ports. A failure is only a warning.
+pub fn port_changes_or_warning(
+    context: &Context,
+    out: Out,
+    ports: Option<&v1::OpenPorts>,
+) -> Vec<v1::PlannedChange> {
+    of_folder(context)
+        .and_then(|site| site.port_changes(context, ports))
+        .unwrap_or_else(|failure| warned(out, &failure))
 }
 
-/// Makes the ports that services request reachable from any address, closes all other ports, and prints the changes.
+/// Makes the ports that services request reachable from any address, closes all other ports, and
+/// prints the changes.
 pub fn change_ports(context: &Context, out: Out, ports: Option<&v1::OpenPorts>) {
     ports::change(of_folder(context), context, ports, |line| out.say(line));
 }
 
 /// Returns the change that [`permit_disks`] would make. A failure is only a warning.
-pub fn disk_change_or_warning(context: &Context, out: Out, wanted: Option<v1::WantedDisks>) -> Option<v1::PlannedChange> {
+pub fn disk_change_or_warning(
+    context: &Context,
+    out: Out,
+    wanted: Option<v1::WantedDisks>,
+) -> Option<v1::PlannedChange> {
     let wanted = wanted?;
     if wanted.grows && matches!(context.own_cluster(), Ok(None)) {
         out.say(format!(
-            "warning: this folder cannot let the nodes create disks of {} GiB; the new disks wait until you also run `disco apply` in the \
-             cluster's folder, which has client.js",
+            "warning: this folder cannot let the nodes create disks of {} GiB; the new disks wait \
+             until you also run `disco apply` in the cluster's folder, which has client.js",
             wanted.largest_gib
         ));
     }
-    let change = of_folder(context).and_then(|site| site.permit_disks(context, wanted, disks::Mode::Plan));
+    let change =
+        of_folder(context).and_then(|site| site.permit_disks(context, wanted, disks::Mode::Plan));
     change.unwrap_or_else(|failure| warned(out, &failure).pop())
 }
 
@@ -88,20 +115,31 @@ pub fn permit_disks(context: &Context, out: Out, wanted: v1::WantedDisks) {
 }
 
 /// Prints and returns the highest price, if the planned cluster follows the load.
-pub fn say_highest_price(context: &Context, out: Out, plan: &v1::PlanReply) -> Option<v1::PlannedChange> {
-    price::highest(of_folder(context), context, plan).inspect(|highest| out.say(price::line(highest)))
+pub fn say_highest_price(
+    context: &Context,
+    out: Out,
+    plan: &v1::PlanReply,
+) -> Option<v1::PlannedChange> {
+    price::highest(of_folder(context), context, plan)
+        .inspect(|highest| out.say(price::line(highest)))
 }
 
 /// Makes the bucket that these lines of a plan add, if any.
 ///
 /// # Errors
 /// See [`bucket::make`].
-pub fn make_bucket(context: &Context, out: Out, changes: &[v1::PlannedChange]) -> Result<(), Failure> {
-    bucket::added(changes).map_or(Ok(()), |name| bucket::make(of_folder(context)?, context, &name, |line| out.say(line)))
+pub fn make_bucket(
+    context: &Context,
+    out: Out,
+    changes: &[v1::PlannedChange],
+) -> Result<(), Failure> {
+    bucket::added(changes).map_or(Ok(()), |name| {
+        bucket::make(of_folder(context)?, context, &name, |line| out.say(line))
+    })
 }
 
-/// The provider of the cluster that was created from this folder. If there is no such cluster, returns `local`, which has nothing to
-/// change.
+/// The provider of the cluster that was created from this folder. If there is no such cluster,
+/// returns `local`, which has nothing to change.
 pub fn of_folder(context: &Context) -> Result<&'static dyn ProviderBackend, Failure> {
     let cluster = context.own_cluster()?;
     site_of(cluster.as_ref().map_or("", |cluster| &cluster.provider))

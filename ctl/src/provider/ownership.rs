@@ -1,11 +1,14 @@
-//! Checks a listed host before `disco` deletes its data. The host must be neither a node of another cluster nor a node that this cluster
-//! knows under a different address.
+//! Checks a listed host before `disco` deletes its data. The host must be neither a node of another
+//! cluster nor a node that this cluster knows under a different address.
 //!
-//! People write the list of hosts by hand, and may list a machine under a new name. `disco` matches hosts to nodes by address. Without
-//! these checks, the renamed machine would look like a new host with an unknown node on it, and `disco` would delete the data of a working
-//! node. With the checks, `disco` gives the node the newly listed address instead (`hosts/address_change.rs`).
+//! People write the list of hosts by hand, and may list a machine under a new name. `disco` matches
+//! hosts to nodes by address. Without these checks, the renamed machine would look like a new host
+//! with an unknown node on it, and `disco` would delete the data of a working node. With the
+//! checks, `disco` gives the node the newly listed address instead (`hosts/address_change.rs`).
 
-use crate::{install::machine::ExistingInstall, provider::inventory::Entry, terminal::message::Failure};
+use crate::{
+    install::machine::ExistingInstall, provider::inventory::Entry, terminal::message::Failure,
+};
 use disco_model::base::ids::ClusterId;
 use disco_provider::unit;
 use proto::v1;
@@ -14,27 +17,40 @@ use proto::v1;
 ///
 /// # Errors
 /// The machine is a node of another cluster.
-pub fn check_owner(entry: &Entry, found: &ExistingInstall, cluster: ClusterId) -> Result<(), Failure> {
+pub fn check_owner(
+    entry: &Entry,
+    found: &ExistingInstall,
+    cluster: ClusterId,
+) -> Result<(), Failure> {
     match &found.cluster {
-        Some(other) if *other != cluster.to_string() => {
-            Err(Failure::negative(format!("host {} is a node of another cluster ({other})", entry.address)).hint(
-                "a host can be in only one cluster: remove it from the list, or free it by running `disco scale` or \
-                 `disco destroy` in the other cluster's folder",
-            ))
-        }
+        Some(other) if *other != cluster.to_string() => Err(Failure::negative(format!(
+            "host {} is a node of another cluster ({other})",
+            entry.address
+        ))
+        .hint(
+            "a host can be in only one cluster: remove it from the list, or free it by running \
+             `disco scale` or `disco destroy` in the other cluster's folder",
+        )),
         _ => Ok(()),
     }
 }
 
-/// A node runs as a dedicated user, which is created and removed together with the node. This user must therefore not exist before the
-/// installation.
+/// A node runs as a dedicated user, which is created and removed together with the node. This user
+/// must therefore not exist before the installation.
 ///
 /// # Errors
 /// The machine already has this user, and `disco` did not create it.
 pub fn check_user(entry: &Entry, found: &ExistingInstall) -> Result<(), Failure> {
     let Some(home) = &found.stranger else { return Ok(()) };
-    Err(Failure::negative(format!("host {1} has a user `{0}` that disco did not create: its home is {home}", unit::USER, entry.address))
-        .hint(format!("disco creates a user of this name with the home {} for the node; rename the existing user", unit::DATA_DIR)))
+    Err(Failure::negative(format!(
+        "host {1} has a user `{0}` that disco did not create: its home is {home}",
+        unit::USER,
+        entry.address
+    ))
+    .hint(format!(
+        "disco creates a user of this name with the home {} for the node; rename the existing user",
+        unit::DATA_DIR
+    )))
 }
 
 /// Whether this node has the entry's address and has not left the cluster. A lost node also counts.
@@ -42,24 +58,37 @@ pub fn is_at(entry: &Entry, node: &v1::Node) -> bool {
     node.address == entry.node_address() && node.state != "left"
 }
 
-/// Returns the node that is installed on this machine, if the cluster lists that node under an address other than the entry's address.
-/// Nodes are normally matched by id. A joining node that has not stored its id yet is matched by the address in its configuration.
-pub fn known_elsewhere<'a>(nodes: &'a [v1::Node], entry: &Entry, found: &ExistingInstall) -> Option<&'a v1::Node> {
+/// Returns the node that is installed on this machine, if the cluster lists that node under an
+/// address other than the entry's address. Nodes are normally matched by id. A joining node that
+/// has not stored its id yet is matched by the address in its configuration.
+pub fn known_elsewhere<'a>(
+    nodes: &'a [v1::Node],
+    entry: &Entry,
+    found: &ExistingInstall,
+) -> Option<&'a v1::Node> {
     let is_it = |node: &v1::Node| match &found.node {
         Some(id) => node.id == *id,
         None => found.advertised.as_ref() == Some(&node.address),
     };
-    nodes.iter().find(|node| node.state != "left" && node.address != entry.node_address() && is_it(node))
+    nodes
+        .iter()
+        .find(|node| node.state != "left" && node.address != entry.node_address() && is_it(node))
 }
 
 /// # Errors
-/// Two entries in client.js have the same address, for example because the SSH configuration has the same `HostName` for both.
+/// Two entries in client.js have the same address, for example because the SSH configuration has
+/// the same `HostName` for both.
 pub fn check_addresses(listed: &[Entry]) -> Result<(), Failure> {
     for (at, entry) in listed.iter().enumerate() {
-        if let Some(same) = listed[..at].iter().find(|other| other.node_address() == entry.node_address()) {
-            return Err(Failure::negative(format!("hosts {} and {} are the same machine", same.address, entry.address))
-                .because(format!("both have the address {}", entry.node_address()))
-                .hint("list it once"));
+        if let Some(same) =
+            listed[..at].iter().find(|other| other.node_address() == entry.node_address())
+        {
+            return Err(Failure::negative(format!(
+                "hosts {} and {} are the same machine",
+                same.address, entry.address
+            ))
+            .because(format!("both have the address {}", entry.node_address()))
+            .hint("list it once"));
         }
     }
     Ok(())
@@ -68,12 +97,18 @@ pub fn check_addresses(listed: &[Entry]) -> Result<(), Failure> {
 /// # Errors
 /// client.js also lists the machine under the address that the cluster knows.
 pub fn check_listed_once(listed: &[Entry], entry: &Entry, node: &v1::Node) -> Result<(), Failure> {
-    // A node that is not `ready` cannot be reached at its known address, so another machine may have that address now.
-    let same = listed.iter().find(|other| other.address != entry.address && is_at(other, node) && node.state == "ready");
+    // A node that is not `ready` cannot be reached at its known address, so another machine may
+    // have that address now.
+    let same = listed.iter().find(|other| {
+        other.address != entry.address && is_at(other, node) && node.state == "ready"
+    });
     let Some(same) = same else { return Ok(()) };
-    Err(Failure::negative(format!("hosts {} and {} are the same machine", same.address, entry.address))
-        .because(format!("it is node {} of the cluster", node.name))
-        .hint("list it once"))
+    Err(Failure::negative(format!(
+        "hosts {} and {} are the same machine",
+        same.address, entry.address
+    ))
+    .because(format!("it is node {} of the cluster", node.name))
+    .hint("list it once"))
 }
 
 #[cfg(test)]
@@ -96,12 +131,22 @@ mod tests {
     }
 
     fn node(id: &str, address: &str, state: &str) -> v1::Node {
-        v1::Node { id: id.into(), name: format!("n{id}"), address: address.into(), state: state.into(), ..Default::default() }
+        v1::Node {
+            id: id.into(),
+            name: format!("n{id}"),
+            address: address.into(),
+            state: state.into(),
+            ..Default::default()
+        }
     }
 
     #[test]
     fn a_host_that_is_a_node_at_another_address_is_recognized() {
-        let nodes = [node("1", "10.0.0.11:5080", "ready"), node("2", "10.0.0.12:5080", "ready"), node("3", "[fd00::3]:5080", "left")];
+        let nodes = [
+            node("1", "10.0.0.11:5080", "ready"),
+            node("2", "10.0.0.12:5080", "ready"),
+            node("3", "[fd00::3]:5080", "left"),
+        ];
         let has = |id: Option<&str>, advertised: &str| ExistingInstall {
             node: id.map(str::to_owned),
             advertised: Some(advertised.to_owned()),
@@ -110,20 +155,45 @@ mod tests {
         };
         let by_address = entry("10.0.0.12");
         let by_name = entry("pi2.local");
-        let known = |entry: &Entry, found: &ExistingInstall| known_elsewhere(&nodes, entry, found).map(|node| node.name.as_str());
-        assert_eq!(known(&by_name, &has(Some("2"), "10.0.0.12:5080")), Some("n2"), "the host has the identity of n2");
-        assert_eq!(known(&by_name, &has(None, "10.0.0.12:5080")), Some("n2"), "the node is joining");
-        let twice = check_listed_once(&[by_address.clone(), by_name.clone()], &by_name, &nodes[1]).unwrap_err().in_one_line();
+        let known = |entry: &Entry, found: &ExistingInstall| {
+            known_elsewhere(&nodes, entry, found).map(|node| node.name.as_str())
+        };
+        assert_eq!(
+            known(&by_name, &has(Some("2"), "10.0.0.12:5080")),
+            Some("n2"),
+            "the host has the identity of n2"
+        );
+        assert_eq!(
+            known(&by_name, &has(None, "10.0.0.12:5080")),
+            Some("n2"),
+            "the node is joining"
+        );
+        let twice = check_listed_once(&[by_address.clone(), by_name.clone()], &by_name, &nodes[1])
+            .unwrap_err()
+            .in_one_line();
         assert!(twice.contains("hosts 10.0.0.12 and pi2.local are the same machine"), "{twice}");
-        assert!(check_listed_once(std::slice::from_ref(&by_name), &by_name, &nodes[1]).is_ok(), "the list has only the new name");
+        assert!(
+            check_listed_once(std::slice::from_ref(&by_name), &by_name, &nodes[1]).is_ok(),
+            "the list has only the new name"
+        );
         let alias = Entry { host_name: Some("10.0.0.12".into()), ..by_name.clone() };
-        assert!(check_addresses(&[by_address.clone(), alias]).is_err() && check_addresses(&[by_address.clone(), by_name.clone()]).is_ok());
+        assert!(
+            check_addresses(&[by_address.clone(), alias]).is_err()
+                && check_addresses(&[by_address.clone(), by_name.clone()]).is_ok()
+        );
         let absent = node("2", "10.0.0.12:5080", "lost");
-        assert!(check_listed_once(&[by_address.clone(), by_name.clone()], &by_name, &absent).is_ok(), "a lost node may have moved");
+        assert!(
+            check_listed_once(&[by_address.clone(), by_name.clone()], &by_name, &absent).is_ok(),
+            "a lost node may have moved"
+        );
         for (entry, found, why) in [
             (&by_address, has(Some("2"), "10.0.0.12:5080"), "the list names the node's address"),
             (&by_name, has(Some("3"), "[fd00::3]:5080"), "the node has left the cluster"),
-            (&by_name, has(Some("9"), "10.0.0.12:5080"), "the cluster does not know its node, and another machine has the address now"),
+            (
+                &by_name,
+                has(Some("9"), "10.0.0.12:5080"),
+                "the cluster does not know its node, and another machine has the address now",
+            ),
             (&by_name, has(None, "10.0.0.19:5080"), "the cluster has no node at its address"),
             (&by_name, ExistingInstall::default(), "the host has no node"),
         ] {
@@ -135,9 +205,18 @@ mod tests {
     fn an_existing_user_with_the_nodes_name_is_not_used() {
         let host = entry("10.0.0.12");
         assert!(check_user(&host, &ExistingInstall::default()).is_ok());
-        let message = check_user(&host, &ExistingInstall { stranger: Some("/home/disco".into()), ..ExistingInstall::default() })
-            .unwrap_err()
-            .in_one_line();
-        assert!(message.contains("host 10.0.0.12 has a user `disco` that disco did not create: its home is /home/disco"), "{message}");
+        let message = check_user(
+            &host,
+            &ExistingInstall { stranger: Some("/home/disco".into()), ..ExistingInstall::default() },
+        )
+        .unwrap_err()
+        .in_one_line();
+        assert!(
+            message.contains(
+                "host 10.0.0.12 has a user `disco` that disco did not create: its home is \
+                 /home/disco"
+            ),
+            "{message}"
+        );
     }
 }

@@ -1,14 +1,16 @@
 //! Starts a cluster's instances again when no leader answers, for example after a reboot.
 //!
-//! A leader repairs the cluster by itself, so `disco` starts instances only if there is no leader. If an administrator has stopped an
-//! instance on purpose, `disco` starts that instance only if the cluster needs it for a majority.
+//! A leader repairs the cluster by itself, so `disco` starts instances only if there is no leader.
+//! If an administrator has stopped an instance on purpose, `disco` starts that instance only if the
+//! cluster needs it for a majority.
 
 use crate::{cluster::client::TimeLimits, project::Project, terminal::message::Failure};
 use disco_model::machines::instance::{InstanceObservation, InstanceState};
 use std::time::Duration;
 
 /// Long enough for an election, and short enough not to delay the command much.
-const ASK: TimeLimits = TimeLimits { answered: Duration::from_secs(4), unreached: Duration::from_millis(300) };
+const ASK: TimeLimits =
+    TimeLimits { answered: Duration::from_secs(4), unreached: Duration::from_millis(300) };
 /// The provider-specific settings for [`run`].
 pub struct ReviveOptions {
     /// How long to wait for a leader's answer after instances were started.
@@ -35,16 +37,21 @@ pub async fn run(
         return Ok(());
     }
     let stopped = project.context.wanted_stopped()?;
-    let (left, wanted): (Vec<_>, Vec<_>) =
-        seen.into_iter().filter(|i| i.state != InstanceState::Running).partition(|i| stopped.contains(&i.id));
+    let (left, wanted): (Vec<_>, Vec<_>) = seen
+        .into_iter()
+        .filter(|i| i.state != InstanceState::Running)
+        .partition(|i| stopped.contains(&i.id));
     for round in [wanted, left] {
         start(project, &round).await?;
         let time_limits = if round.is_empty() { VOTE_MAX } else { again.answers_within };
         if let Some(status) = project.status(TimeLimits::both(time_limits)).await? {
-            let leader = status.nodes.iter().find(|n| n.leader).map_or("nobody", |n| n.name.as_str());
+            let leader =
+                status.nodes.iter().find(|n| n.leader).map_or("nobody", |n| n.name.as_str());
             project.progress.line(format!("the cluster answers; the leader is {leader}"));
             return project.remember(&status);
         }
     }
-    Err(Failure::negative("the instances run, but the cluster does not answer").because("no leader in time").hint(again.hint))
+    Err(Failure::negative("the instances run, but the cluster does not answer")
+        .because("no leader in time")
+        .hint(again.hint))
 }

@@ -1,11 +1,14 @@
-//! The output of `--json`. The names of the fields are those of `disco.d.ts` and do not change; `docs/json.md` lists them. A
-//! field without a known value is `null`, not missing.
+//! The output of `--json`. The names of the fields are those of `disco.d.ts` and do not change;
+//! `docs/json.md` lists them. A field without a known value is `null`, not missing.
 //!
-//! The status and its parts are converted to JSON in the `agent` crate, because `cluster.js` gets the same objects.
+//! The status and its parts are converted to JSON in the `agent` crate, because `cluster.js` gets
+//! the same objects.
 
 use disco_model::projects::plan_line::PlannedChange;
 use proto::v1;
-pub use proto::wire::json::{event, image, instance, leader, node, nodes, project, service, services_of, status, volume};
+pub use proto::wire::json::{
+    event, image, instance, leader, node, nodes, project, service, services_of, status, volume,
+};
 use serde_json::{Value, json};
 
 /// An item of `plan --json`.
@@ -14,7 +17,8 @@ pub fn planned(change: &v1::PlannedChange) -> Value {
     json!({ "sign": change.sign, "subject": change.subject, "detail": change.detail, "code": coded["code"], "fields": coded["fields"] })
 }
 
-/// An item of `ca ls --json`. `own` is true if the current project folder uses this administrator's certificate.
+/// An item of `ca ls --json`. `own` is true if the current project folder uses this administrator's
+/// certificate.
 pub fn admin(admin: &v1::Admin, own: bool) -> Value {
     json!({
         "name": admin.name,
@@ -64,8 +68,8 @@ pub fn secret(secret: &v1::SecretInfo) -> Value {
     json!({ "name": secret.name, "changed_ms": secret.changed_ms, "used_by": secret.used_by })
 }
 
-/// A key and its value. The JSON field `value` is text. If the bytes are not UTF-8, that field is `null`, and the field `hex` has the
-/// bytes.
+/// A key and its value. The JSON field `value` is text. If the bytes are not UTF-8, that field is
+/// `null`, and the field `hex` has the bytes.
 pub fn kv(key: &str, value: Option<&[u8]>, version: u64) -> Value {
     let text = value.and_then(|v| std::str::from_utf8(v).ok());
     let mut object = json!({ "key": key, "value": text, "version": version });
@@ -81,20 +85,33 @@ mod tests {
     use crate::render::samples;
 
     fn sample() -> v1::Status {
-        let mut web = samples::service("web", 2, "going", &[("running", 2, true), ("failed", 2, true)]);
+        let mut web =
+            samples::service("web", 2, "going", &[("running", 2, true), ("failed", 2, true)]);
         (web.tasks[1].exit_code, web.tasks[1].last_error) = (Some(3), "no luck".into());
         let name = "app:latest".into();
         let digest = "sha256:00".into();
         let used_by = vec!["web".into()];
         v1::Status {
             services: vec![web],
-            images: vec![v1::PushedImage { name, digest, bytes: 1 << 20, pushed_ms: 3_000, used_by }],
+            images: vec![v1::PushedImage {
+                name,
+                digest,
+                bytes: 1 << 20,
+                pushed_ms: 3_000,
+                used_by,
+            }],
             certificates: vec![samples::certificate("valid", Some(9_000), "")],
             script_version: 7,
             script_applied: 6,
             script_error: "cluster.js:3: no luck".into(),
             projects: vec![
-                v1::Project { version: 7, applied: 6, error: "cluster.js:3: no luck".into(), keys: 2, ..Default::default() },
+                v1::Project {
+                    version: 7,
+                    applied: 6,
+                    error: "cluster.js:3: no luck".into(),
+                    keys: 2,
+                    ..Default::default()
+                },
                 v1::Project { name: "blog".into(), version: 9, applied: 9, ..Default::default() },
             ],
             ..samples::status()
@@ -151,9 +168,19 @@ mod tests {
         use disco_model::{problem::Problem, refusal, services::task_note::TaskNote};
         let docs = include_str!("../../../docs/json.md");
         let rows = |heading: &str, columns: usize| -> Vec<String> {
-            let section = docs.split_once(&format!("# {heading}\n")).expect(heading).1.lines().take_while(|line| !line.starts_with('#'));
-            let cells = |row: &str| row.split('|').skip(1).take(columns).collect::<String>().replace(['`', ','], "");
-            section.filter(|line| line.starts_with("| `")).map(|row| cells(row).split_whitespace().collect::<Vec<_>>().join(" ")).collect()
+            let section = docs
+                .split_once(&format!("# {heading}\n"))
+                .expect(heading)
+                .1
+                .lines()
+                .take_while(|line| !line.starts_with('#'));
+            let cells = |row: &str| {
+                row.split('|').skip(1).take(columns).collect::<String>().replace(['`', ','], "")
+            };
+            section
+                .filter(|line| line.starts_with("| `"))
+                .map(|row| cells(row).split_whitespace().collect::<Vec<_>>().join(" "))
+                .collect()
         };
         for (heading, codes) in [
             ("Reasons of errors", refusal::RefusalReason::CODES),
@@ -161,11 +188,16 @@ mod tests {
             ("Codes of task notes", TaskNote::CODES),
             ("Codes of plan lines", PlannedChange::CODES),
         ] {
-            let expected: Vec<String> =
-                codes.iter().map(|(code, fields)| format!("{code} {}", fields.join(" ")).trim().to_owned()).collect();
+            let expected: Vec<String> = codes
+                .iter()
+                .map(|(code, fields)| format!("{code} {}", fields.join(" ")).trim().to_owned())
+                .collect();
             assert_eq!(rows(heading, 2), expected);
         }
-        assert_eq!(rows("Codes of errors", 1), [&crate::terminal::message::OWN_CODES[..], &refusal::CODES[..]].concat());
+        assert_eq!(
+            rows("Codes of errors", 1),
+            [&crate::terminal::message::OWN_CODES[..], &refusal::CODES[..]].concat()
+        );
     }
 
     #[test]
@@ -185,7 +217,13 @@ mod tests {
         names(&status(&sample()), &mut all);
         names(&planned(&v1::PlannedChange::default()), &mut all);
         names(&log_line(&v1::LogLine::default()), &mut all);
-        names(&log_line(&v1::LogLine { request: Some(v1::VisitorRequest::default()), ..Default::default() }), &mut all);
+        names(
+            &log_line(&v1::LogLine {
+                request: Some(v1::VisitorRequest::default()),
+                ..Default::default()
+            }),
+            &mut all,
+        );
         all.retain(|name| name != "80");
         names(&token(&v1::TokenInfo::default()), &mut all);
         names(&kv("k", Some(&[255]), 1), &mut all);
@@ -197,7 +235,10 @@ mod tests {
     #[test]
     fn a_value_that_is_not_utf8_is_shown_in_hex() {
         assert_eq!(kv("k", Some(b"v"), 2), json!({ "key": "k", "value": "v", "version": 2 }));
-        assert_eq!(kv("k", Some(&[0xff, 0]), 2), json!({ "key": "k", "value": null, "version": 2, "hex": "ff00" }));
+        assert_eq!(
+            kv("k", Some(&[0xff, 0]), 2),
+            json!({ "key": "k", "value": null, "version": 2, "hex": "ff00" })
+        );
         assert_eq!(kv("k", None, 0), json!({ "key": "k", "value": null, "version": 0 }));
     }
 }

@@ -1,4 +1,5 @@
-//! Writes the cluster's metrics in Prometheus' text format (<https://prometheus.io/docs/instrumenting/exposition_formats/>).
+//! Writes the cluster's metrics in Prometheus' text format
+//! (<https://prometheus.io/docs/instrumenting/exposition_formats/>).
 
 use disco_model::projects::project::ProjectName;
 use proto::v1;
@@ -7,7 +8,8 @@ use std::fmt::{Display, Write as _};
 const NODE_STATES: [&str; 6] = ["joining", "ready", "unreachable", "draining", "lost", "left"];
 
 /// The metrics that are served while no node answers.
-pub const DOWN: &str = "# HELP disco_up Whether a node answers.\n# TYPE disco_up gauge\ndisco_up 0\n";
+pub const DOWN: &str =
+    "# HELP disco_up Whether a node answers.\n# TYPE disco_up gauge\ndisco_up 0\n";
 
 pub fn text(status: &v1::Status, usage: &v1::UsageReply) -> String {
     let mut page = Page(String::new());
@@ -22,7 +24,11 @@ pub fn text(status: &v1::Status, usage: &v1::UsageReply) -> String {
 
 fn of_cluster(page: &mut Page, status: &v1::Status) {
     page.family("disco_up", "Whether a node answers.", [([("cluster", &*status.cluster)], 1)]);
-    page.value("disco_has_leader", "Whether the cluster has a leader.", u8::from(status.leader.is_some()));
+    page.value(
+        "disco_has_leader",
+        "Whether the cluster has a leader.",
+        u8::from(status.leader.is_some()),
+    );
     page.value("disco_problems", "Problems that `disco status` shows.", status.problems.len());
     page.value("disco_nodes_desired", "Desired number of nodes.", status.desired_nodes);
     page.value("disco_managers_desired", "Desired number of managers.", status.managers);
@@ -32,20 +38,45 @@ fn of_cluster(page: &mut Page, status: &v1::Status) {
 
 fn of_nodes(page: &mut Page, status: &v1::Status, usage: &v1::UsageReply) {
     let states = status.nodes.iter().flat_map(|node| {
-        NODE_STATES.map(|state| ([("node", &*node.name), ("role", &*node.role), ("state", state)], u8::from(node.state == state)))
+        NODE_STATES.map(|state| {
+            (
+                [("node", &*node.name), ("role", &*node.role), ("state", state)],
+                u8::from(node.state == state),
+            )
+        })
     });
     page.family("disco_node_state", "1 for the state that the node has.", states);
-    let ahead = status.nodes.iter().map(|node| ([("node", &*node.name)], node.clock_ahead_ms as f64 / 1e3));
-    page.family("disco_node_clock_ahead_seconds", "How far the node's clock is ahead; 0 if correct or unknown.", ahead);
-    let answered = usage.nodes.iter().map(|node| ([("node", &*node.name)], u8::from(node.answered)));
-    page.family("disco_node_answers", "Whether the node has answered. If not, the metrics of its machine are missing.", answered);
+    let ahead =
+        status.nodes.iter().map(|node| ([("node", &*node.name)], node.clock_ahead_ms as f64 / 1e3));
+    page.family(
+        "disco_node_clock_ahead_seconds",
+        "How far the node's clock is ahead; 0 if correct or unknown.",
+        ahead,
+    );
+    let answered =
+        usage.nodes.iter().map(|node| ([("node", &*node.name)], u8::from(node.answered)));
+    page.family(
+        "disco_node_answers",
+        "Whether the node has answered. If not, the metrics of its machine are missing.",
+        answered,
+    );
     let nodes = || usage.nodes.iter().filter(|node| node.answered);
-    let each = |value: fn(&v1::NodeUsage) -> u64| nodes().map(move |node| ([("node", &*node.name)], value(node)));
+    let each = |value: fn(&v1::NodeUsage) -> u64| {
+        nodes().map(move |node| ([("node", &*node.name)], value(node)))
+    };
     page.family("disco_node_cpus", "Processors of the machine.", each(|node| node.cpus.into()));
     let busy = nodes().map(|node| ([("node", &*node.name)], node.busy_us as f64 / 1e6));
-    page.family("disco_node_cpu_seconds_total", "Processor time that the machine has used, on all processors together.", busy);
+    page.family(
+        "disco_node_cpu_seconds_total",
+        "Processor time that the machine has used, on all processors together.",
+        busy,
+    );
     page.family("disco_node_memory_bytes", "Memory of the machine.", each(|node| node.memory));
-    page.family("disco_node_memory_used_bytes", "Memory of the machine that is in use.", each(|node| node.memory_used));
+    page.family(
+        "disco_node_memory_used_bytes",
+        "Memory of the machine that is in use.",
+        each(|node| node.memory_used),
+    );
     let disks = || nodes().filter(|node| node.disk > 0);
     let size = disks().map(|node| ([("node", &*node.name)], node.disk));
     page.family("disco_node_disk_bytes", "Size of the disk with the node's data.", size);
@@ -54,17 +85,40 @@ fn of_nodes(page: &mut Page, status: &v1::Status, usage: &v1::UsageReply) {
 }
 
 fn of_services(page: &mut Page, status: &v1::Status, usage: &v1::UsageReply) {
-    let each = |value: fn(&v1::Service) -> u32| status.services.iter().map(move |service| (of_service(&service.name), value(service)));
-    page.family("disco_service_tasks_desired", "Tasks that the service should have.", each(|service| service.desired));
+    let each = |value: fn(&v1::Service) -> u32| {
+        status.services.iter().map(move |service| (of_service(&service.name), value(service)))
+    };
+    page.family(
+        "disco_service_tasks_desired",
+        "Tasks that the service should have.",
+        each(|service| service.desired),
+    );
     page.family("disco_service_tasks_running", "Tasks that run.", each(|service| service.running));
-    page.family("disco_service_tasks_asleep", "Tasks that sleep until they are called.", each(|service| service.asleep));
-    page.family("disco_service_tasks_healthy", "Tasks that are healthy or asleep.", each(|service| service.healthy));
-    let stopped = status.services.iter().map(|service| (of_service(&service.name), u8::from(service.roll == "stopped")));
-    page.family("disco_service_update_stopped", "Whether the service's update has stopped because of a failure.", stopped);
-    let tasks = status.services.iter().flat_map(|service| service.tasks.iter().filter(|task| task.wanted));
+    page.family(
+        "disco_service_tasks_asleep",
+        "Tasks that sleep until they are called.",
+        each(|service| service.asleep),
+    );
+    page.family(
+        "disco_service_tasks_healthy",
+        "Tasks that are healthy or asleep.",
+        each(|service| service.healthy),
+    );
+    let stopped = status
+        .services
+        .iter()
+        .map(|service| (of_service(&service.name), u8::from(service.roll == "stopped")));
+    page.family(
+        "disco_service_update_stopped",
+        "Whether the service's update has stopped because of a failure.",
+        stopped,
+    );
+    let tasks =
+        status.services.iter().flat_map(|service| service.tasks.iter().filter(|task| task.wanted));
     let restarts = tasks.map(|task| (of_task(&task.id), task.restarts));
     page.family("disco_task_restarts_total", "How often the task was started again.", restarts);
-    let used = || usage.nodes.iter().flat_map(|node| node.tasks.iter().map(move |task| (node, task)));
+    let used =
+        || usage.nodes.iter().flat_map(|node| node.tasks.iter().map(move |task| (node, task)));
     let labels = |node: &'_ v1::NodeUsage, task: &'_ v1::TaskUsage| {
         let [task, service] = of_task(&task.task).map(|(name, value)| (name, value.to_owned()));
         [task, service, ("node", node.name.clone())]
@@ -77,36 +131,100 @@ fn of_services(page: &mut Page, status: &v1::Status, usage: &v1::UsageReply) {
 
 fn of_links(page: &mut Page, usage: &v1::UsageReply) {
     let each = |value: fn(&v1::LinkUsage) -> u64| {
-        let links = usage.nodes.iter().flat_map(|node| node.links.iter().map(move |link| (node, link)));
-        links.map(move |(node, link)| ([("from", from(link)), ("to", &*link.target), ("node", &*node.name)], value(link)))
+        let links =
+            usage.nodes.iter().flat_map(|node| node.links.iter().map(move |link| (node, link)));
+        links.map(move |(node, link)| {
+            ([("from", from(link)), ("to", &*link.target), ("node", &*node.name)], value(link))
+        })
     };
-    page.family("disco_link_connections", "Open connections over the link.", each(|link| link.open));
-    page.family("disco_link_connections_total", "Connections that were opened over the link.", each(|link| link.opened));
-    page.family("disco_link_failures_total", "Connections over the link that failed.", each(|link| link.failed));
+    page.family(
+        "disco_link_connections",
+        "Open connections over the link.",
+        each(|link| link.open),
+    );
+    page.family(
+        "disco_link_connections_total",
+        "Connections that were opened over the link.",
+        each(|link| link.opened),
+    );
+    page.family(
+        "disco_link_failures_total",
+        "Connections over the link that failed.",
+        each(|link| link.failed),
+    );
 }
 
 fn of_visitors(page: &mut Page, usage: &v1::UsageReply) {
     let each = |value: fn(&v1::VisitorCount) -> u64| {
-        let counts = usage.nodes.iter().flat_map(|node| node.visitors.iter().map(move |count| (node, count)));
-        counts.map(move |(node, count)| ([("service", &*count.service), ("node", &*node.name)], value(count)))
+        let counts = usage
+            .nodes
+            .iter()
+            .flat_map(|node| node.visitors.iter().map(move |count| (node, count)));
+        counts.map(move |(node, count)| {
+            ([("service", &*count.service), ("node", &*node.name)], value(count))
+        })
     };
-    page.family("disco_requests_total", "Requests from external clients.", each(|count| count.requests));
-    page.family("disco_request_errors_total", "Requests answered with a status of 500 or above.", each(|count| count.errors));
-    let loads = || usage.nodes.iter().filter_map(|node| Some((&*node.name, node.visitor_load.as_ref()?)));
-    let each = |value: fn(&v1::VisitorLoad) -> u64| loads().map(move |(node, load)| ([("node", node)], value(load)));
-    page.family("disco_visitor_connections", "Open connections of clients.", each(|load| load.connections));
-    page.family("disco_visitor_memory_bytes", "Memory that their connections and requests are charged.", each(|load| load.bytes));
-    page.family("disco_visitor_memory_max_bytes", "Memory that clients may take.", each(|load| load.bytes_max));
-    let refused =
-        loads().flat_map(|(node, load)| load.refused.iter().map(move |(limit, count)| ([("node", node), ("limit", &**limit)], *count)));
-    page.family("disco_visitor_refusals_total", "Connections and requests that were refused at a limit.", refused);
+    page.family(
+        "disco_requests_total",
+        "Requests from external clients.",
+        each(|count| count.requests),
+    );
+    page.family(
+        "disco_request_errors_total",
+        "Requests answered with a status of 500 or above.",
+        each(|count| count.errors),
+    );
+    let loads =
+        || usage.nodes.iter().filter_map(|node| Some((&*node.name, node.visitor_load.as_ref()?)));
+    let each = |value: fn(&v1::VisitorLoad) -> u64| {
+        loads().map(move |(node, load)| ([("node", node)], value(load)))
+    };
+    page.family(
+        "disco_visitor_connections",
+        "Open connections of clients.",
+        each(|load| load.connections),
+    );
+    page.family(
+        "disco_visitor_memory_bytes",
+        "Memory that their connections and requests are charged.",
+        each(|load| load.bytes),
+    );
+    page.family(
+        "disco_visitor_memory_max_bytes",
+        "Memory that clients may take.",
+        each(|load| load.bytes_max),
+    );
+    let refused = loads().flat_map(|(node, load)| {
+        load.refused
+            .iter()
+            .map(move |(limit, count)| ([("node", node), ("limit", &**limit)], *count))
+    });
+    page.family(
+        "disco_visitor_refusals_total",
+        "Connections and requests that were refused at a limit.",
+        refused,
+    );
 }
 
 fn of_certificates(page: &mut Page, status: &v1::Status) {
-    let ends = status.certificates.iter().filter_map(|known| Some(([("name", &*known.name)], known.until_ms? / 1000)));
-    page.family("disco_certificate_expiry_timestamp_seconds", "When the certificate of the public name expires.", ends);
-    let failing = status.certificates.iter().map(|known| ([("name", &*known.name)], u8::from(!known.problem.is_empty())));
-    page.family("disco_certificate_failing", "Whether the certificate cannot be ordered or renewed.", failing);
+    let ends = status
+        .certificates
+        .iter()
+        .filter_map(|known| Some(([("name", &*known.name)], known.until_ms? / 1000)));
+    page.family(
+        "disco_certificate_expiry_timestamp_seconds",
+        "When the certificate of the public name expires.",
+        ends,
+    );
+    let failing = status
+        .certificates
+        .iter()
+        .map(|known| ([("name", &*known.name)], u8::from(!known.problem.is_empty())));
+    page.family(
+        "disco_certificate_failing",
+        "Whether the certificate cannot be ordered or renewed.",
+        failing,
+    );
 }
 
 /// The name of the calling service, or `public` if the callers are visitors of a public port.
@@ -132,8 +250,8 @@ impl Page {
         self.family::<&str, _, 0>(name, help, [([], value)]);
     }
 
-    /// Writes all samples of one metric. If `name` ends with `_total`, the metric is a counter (it only grows); otherwise it is a gauge.
-    /// Writes nothing if there are no samples.
+    /// Writes all samples of one metric. If `name` ends with `_total`, the metric is a counter (it
+    /// only grows); otherwise it is a gauge. Writes nothing if there are no samples.
     fn family<L: AsRef<str>, V: Display, const N: usize>(
         &mut self,
         name: &str,
@@ -148,7 +266,12 @@ impl Page {
             }
             text.push_str(name);
             for (place, (label, content)) in labels.iter().enumerate() {
-                let _ = write!(text, "{}{label}=\"{}\"", if place == 0 { '{' } else { ',' }, escaped(content.as_ref()));
+                let _ = write!(
+                    text,
+                    "{}{label}=\"{}\"",
+                    if place == 0 { '{' } else { ',' },
+                    escaped(content.as_ref())
+                );
             }
             let _ = writeln!(text, "{} {value}", if N > 0 { "}" } else { "" });
         }
@@ -166,7 +289,13 @@ mod tests {
 
     fn usage() -> v1::UsageReply {
         let task = v1::TaskUsage { task: "blog/web.3".into(), memory: 5 << 20, busy_us: 1_500_000 };
-        let link = v1::LinkUsage { target: "web".into(), open: 2, opened: 9, failed: 1, ..Default::default() };
+        let link = v1::LinkUsage {
+            target: "web".into(),
+            open: 2,
+            opened: 9,
+            failed: 1,
+            ..Default::default()
+        };
         let here = v1::NodeUsage {
             name: "n1".into(),
             answered: true,
@@ -179,7 +308,9 @@ mod tests {
             visitors: vec![v1::VisitorCount { service: "web".into(), requests: 7, errors: 1 }],
             ..Default::default()
         };
-        v1::UsageReply { nodes: vec![here, v1::NodeUsage { name: "n\"2".into(), ..Default::default() }] }
+        v1::UsageReply {
+            nodes: vec![here, v1::NodeUsage { name: "n\"2".into(), ..Default::default() }],
+        }
     }
 
     #[test]
@@ -197,18 +328,27 @@ mod tests {
             "disco_node_answers{node=\"n\\\"2\"} 0",
             "disco_node_cpu_seconds_total{node=\"n1\"} 0.25",
             "disco_service_tasks_running{service=\"web\",project=\"/\"} 1",
-            "disco_task_cpu_seconds_total{task=\"blog/web.3\",service=\"blog/web\",node=\"n1\"} 1.5",
+            "disco_task_cpu_seconds_total{task=\"blog/web.3\",service=\"blog/web\",node=\"n1\"} \
+             1.5",
             "disco_link_connections_total{from=\"public\",to=\"web\",node=\"n1\"} 9",
             "disco_request_errors_total{service=\"web\",node=\"n1\"} 1",
         ] {
             assert!(text.lines().any(|known| known == line), "`{line}` is missing in:\n{text}");
         }
-        assert!(!text.contains("disco_node_cpus{node=\"n\\\"2\"}"), "a node that does not answer must have no machine metrics");
+        assert!(
+            !text.contains("disco_node_cpus{node=\"n\\\"2\"}"),
+            "a node that does not answer must have no machine metrics"
+        );
         let mut families = std::collections::BTreeSet::new();
         for line in text.lines() {
             match line.strip_prefix("# TYPE ") {
-                Some(family) => assert!(families.insert(family.to_owned()), "{family} appears twice"),
-                None => assert!(line.starts_with("# HELP disco_") || line.starts_with("disco_"), "{line}"),
+                Some(family) => {
+                    assert!(families.insert(family.to_owned()), "{family} appears twice")
+                }
+                None => assert!(
+                    line.starts_with("# HELP disco_") || line.starts_with("disco_"),
+                    "{line}"
+                ),
             }
         }
     }

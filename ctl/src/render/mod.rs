@@ -1,5 +1,5 @@
-//! Renders the cluster's answers: as tables for people, and as JSON for programs. The current time and the colour setting are arguments, so
-//! that tests always get the same text.
+//! Renders the cluster's answers: as tables for people, and as JSON for programs. The current time
+//! and the colour setting are arguments, so that tests always get the same text.
 
 pub mod json;
 pub mod metrics;
@@ -15,8 +15,14 @@ pub mod volumes;
 pub mod samples {
     use proto::v1;
 
-    /// A service at version 2 with tasks on node n1. `tasks`: the state and the version of each task, and whether it is wanted.
-    pub fn service(name: &str, desired: u32, roll: &str, tasks: &[(&str, u64, bool)]) -> v1::Service {
+    /// A service at version 2 with tasks on node n1. `tasks`: the state and the version of each
+    /// task, and whether it is wanted.
+    pub fn service(
+        name: &str,
+        desired: u32,
+        roll: &str,
+        tasks: &[(&str, u64, bool)],
+    ) -> v1::Service {
         let task = |(number, (state, version, wanted)): (u32, &(&str, u64, bool))| v1::Task {
             id: format!("{name}.{number}"),
             node: format!("{:016x}", 1),
@@ -28,7 +34,8 @@ pub mod samples {
             wanted: *wanted,
             ..Default::default()
         };
-        let running = tasks.iter().filter(|(state, _, wanted)| *state == "running" && *wanted).count();
+        let running =
+            tasks.iter().filter(|(state, _, wanted)| *state == "running" && *wanted).count();
         v1::Service {
             name: name.into(),
             desired,
@@ -44,7 +51,12 @@ pub mod samples {
     }
 
     pub fn certificate(state: &str, until_ms: Option<u64>, problem: &str) -> v1::Certificate {
-        v1::Certificate { name: "example.org".into(), state: state.into(), until_ms, problem: problem.into() }
+        v1::Certificate {
+            name: "example.org".into(),
+            state: state.into(),
+            until_ms,
+            problem: problem.into(),
+        }
     }
 
     /// A small cluster with a lost node, for tests.
@@ -81,7 +93,13 @@ pub mod samples {
                 node: format!("{:016x}", 2),
                 problem: "no\x1b[31m space".into(),
             }],
-            events: vec![v1::Event { id: 9, at_ms: 50_000, name: "node.lost".into(), subject: "n2".into(), text: "silent for 5 s".into() }],
+            events: vec![v1::Event {
+                id: 9,
+                at_ms: 50_000,
+                name: "node.lost".into(),
+                subject: "n2".into(),
+                text: "silent for 5 s".into(),
+            }],
             term: 4,
             problems: vec!["node n2 is lost: silent for 5 s".into()],
             answered_by: format!("{:016x}", 1),

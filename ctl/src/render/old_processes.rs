@@ -10,27 +10,42 @@ pub fn lines<'a>(nodes: impl IntoIterator<Item = (&'a str, &'a [v1::OldProcess])
     let mut places: BTreeMap<(&str, String), Vec<String>> = BTreeMap::new();
     for (node, all) in nodes {
         for old in all {
-            let place = if old.pid == 0 { node.to_owned() } else { format!("{node} (process {})", old.pid) };
+            let place = if old.pid == 0 {
+                node.to_owned()
+            } else {
+                format!("{node} (process {})", old.pid)
+            };
             places.entry((&old.role, way_out(old))).or_default().push(place);
         }
     }
     let line = |((role, way), places): ((&str, String), Vec<String>)| {
-        plain(&format!("`discod {role}` still runs another program on {}: {way}", places.join(", "))).to_string()
+        plain(&format!(
+            "`discod {role}` still runs another program on {}: {way}",
+            places.join(", ")
+        ))
+        .to_string()
     };
     places.into_iter().map(line).collect()
 }
 
 fn way_out(old: &v1::OldProcess) -> String {
     match from_proto::old_process(old).map(|old| old.why) {
-        Some(OldProcessCause::Pending) => "it is renewed as soon as the node's program is confirmed".into(),
-        Some(OldProcessCause::HasConnections) => "it takes no new connections, and ends when its open connections have ended".into(),
-        Some(OldProcessCause::NeedsRoot) => {
-            "run `disco upgrade` in the folder that made the cluster; on AWS, replace each machine with `disco instance terminate ID`"
-                .into()
+        Some(OldProcessCause::Pending) => {
+            "it is renewed as soon as the node's program is confirmed".into()
         }
+        Some(OldProcessCause::HasConnections) => {
+            "it takes no new connections, and ends when its open connections have ended".into()
+        }
+        Some(OldProcessCause::NeedsRoot) => "run `disco upgrade` in the folder that made the \
+                                             cluster; on AWS, replace each machine with `disco \
+                                             instance terminate ID`"
+            .into(),
         Some(OldProcessCause::FollowsRunner) => "it is renewed after `discod runner`".into(),
         Some(OldProcessCause::Failed(why)) => {
-            format!("its renewal failed ({why}); the node tries again, and `disco upgrade --back` returns")
+            format!(
+                "its renewal failed ({why}); the node tries again, and `disco upgrade --back` \
+                 returns"
+            )
         }
         None => old.code.clone(),
     }
@@ -42,10 +57,24 @@ mod tests {
 
     #[test]
     fn nodes_with_the_same_reason_share_a_line_that_has_the_way_out() {
-        let old = |role: &str, pid, code: &str| v1::OldProcess { role: role.into(), pid, code: code.into(), why: String::new() };
+        let old = |role: &str, pid, code: &str| v1::OldProcess {
+            role: role.into(),
+            pid,
+            code: code.into(),
+            why: String::new(),
+        };
         let both = [old("runner", 0, "needs_root"), old("ingress", 7, "follows_runner")];
         let lines = lines([("n1", &both[..]), ("n2", &both[..1]), ("n3", &[])]);
-        assert_eq!(lines[0], "`discod ingress` still runs another program on n1 (process 7): it is renewed after `discod runner`");
-        assert!(lines.len() == 2 && lines[1].contains("on n1, n2: ") && lines[1].contains("disco instance terminate"), "{lines:?}");
+        assert_eq!(
+            lines[0],
+            "`discod ingress` still runs another program on n1 (process 7): it is renewed after \
+             `discod runner`"
+        );
+        assert!(
+            lines.len() == 2
+                && lines[1].contains("on n1, n2: ")
+                && lines[1].contains("disco instance terminate"),
+            "{lines:?}"
+        );
     }
 }

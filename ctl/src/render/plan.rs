@@ -1,4 +1,5 @@
-//! Shows what `disco apply` would change, one line for each change: `+` new, `~` changed, `-` removed.
+//! Shows what `disco apply` would change, one line for each change: `+` new, `~` changed, `-`
+//! removed.
 
 use crate::terminal::text::{Paint, plain};
 use disco_model::projects::plan_line::PlannedChange;
@@ -10,7 +11,12 @@ pub fn lines(changes: &[v1::PlannedChange], paint: Paint) -> String {
     let width = changes.iter().map(|c| plain(&c.subject).chars().count()).max().unwrap_or(0);
     let mut text = String::new();
     for change in changes {
-        let line = format!("{} {:width$}  {}", plain(&change.sign), plain(&change.subject), plain(&change.detail));
+        let line = format!(
+            "{} {:width$}  {}",
+            plain(&change.sign),
+            plain(&change.subject),
+            plain(&change.detail)
+        );
         let line = match change.sign.as_str() {
             "+" => paint.green(line.trim_end()),
             "-" => paint.red(line.trim_end()),
@@ -30,7 +36,9 @@ pub fn summary(changes: &[v1::PlannedChange]) -> String {
 /// The names of the services that are new or changed, or that restart with another secret.
 pub fn services(changes: &[v1::PlannedChange]) -> Vec<String> {
     let mut names: Vec<String> = changes.iter().filter_map(service).collect();
-    for change in changes.iter().filter_map(|change| PlannedChange::read(&change.coded.as_ref()?.into())) {
+    for change in
+        changes.iter().filter_map(|change| PlannedChange::read(&change.coded.as_ref()?.into()))
+    {
         if let PlannedChange::SecretsChanged { mut restarts, .. } = change {
             restarts.retain(|name| !names.contains(name));
             names.extend(restarts);
@@ -41,28 +49,40 @@ pub fn services(changes: &[v1::PlannedChange]) -> Vec<String> {
 
 /// The service that this line adds or changes.
 pub fn service(change: &v1::PlannedChange) -> Option<String> {
-    let Some(coded) = &change.coded else { return compat::planned_service(change).map(str::to_owned) };
+    let Some(coded) = &change.coded else {
+        return compat::planned_service(change).map(str::to_owned);
+    };
     match PlannedChange::read(&coded.into())? {
-        PlannedChange::ServiceAdded { service, .. } | PlannedChange::ServiceChanged { service, .. } => Some(service),
+        PlannedChange::ServiceAdded { service, .. }
+        | PlannedChange::ServiceChanged { service, .. } => Some(service),
         _ => None,
     }
 }
 
-/// Whether `disco up` must ask before this change. Earlier releases send no codes, so it asks before each of theirs.
+/// Whether `disco up` must ask before this change. Earlier releases send no codes, so it asks
+/// before each of theirs.
 pub fn is_weighty(change: &v1::PlannedChange) -> bool {
     use PlannedChange::*;
     match change.coded.as_ref().and_then(|coded| PlannedChange::read(&coded.into())) {
         Some(ServiceChanged { lost, .. }) => lost.is_some(),
         Some(SecretsChanged { by_hand, .. }) => !by_hand.is_empty(),
-        Some(ServiceAdded { .. } | SourceChanged { .. } | KeyAdded { .. } | FilesHeld { .. }) => false,
+        Some(ServiceAdded { .. } | SourceChanged { .. } | KeyAdded { .. } | FilesHeld { .. }) => {
+            false
+        }
         _ => true,
     }
 }
 
 /// The volume whose size this line changes.
 pub fn resized_volume(change: &v1::PlannedChange) -> Option<String> {
-    let Some(coded) = &change.coded else { return compat::resized_volume(change).map(str::to_owned) };
-    if let PlannedChange::VolumeResized { volume, .. } = PlannedChange::read(&coded.into())? { Some(volume) } else { None }
+    let Some(coded) = &change.coded else {
+        return compat::resized_volume(change).map(str::to_owned);
+    };
+    if let PlannedChange::VolumeResized { volume, .. } = PlannedChange::read(&coded.into())? {
+        Some(volume)
+    } else {
+        None
+    }
 }
 
 #[cfg(test)]
@@ -70,16 +90,36 @@ mod tests {
     use super::*;
 
     fn change(sign: &str, subject: &str, detail: &str) -> v1::PlannedChange {
-        v1::PlannedChange { sign: sign.into(), subject: subject.into(), detail: detail.into(), coded: None }
+        v1::PlannedChange {
+            sign: sign.into(),
+            subject: subject.into(),
+            detail: detail.into(),
+            coded: None,
+        }
     }
 
     #[test]
     fn the_words_of_a_line_count_only_if_it_has_no_code() {
-        let resized = PlannedChange::VolumeResized { volume: "data".into(), from: None, to: Some(1 << 30), restarts: true };
+        let resized = PlannedChange::VolumeResized {
+            volume: "data".into(),
+            from: None,
+            to: Some(1 << 30),
+            restarts: true,
+        };
         let line = proto::wire::to_proto::planned(&resized);
-        let reworded = v1::PlannedChange { subject: "service web".into(), detail: "grows".into(), ..line.clone() };
-        assert_eq!((resized_volume(&reworded).as_deref(), service(&reworded)), (Some("data"), None));
-        assert_eq!(resized_volume(&v1::PlannedChange { coded: None, ..line }).as_deref(), Some("data"));
+        let reworded = v1::PlannedChange {
+            subject: "service web".into(),
+            detail: "grows".into(),
+            ..line.clone()
+        };
+        assert_eq!(
+            (resized_volume(&reworded).as_deref(), service(&reworded)),
+            (Some("data"), None)
+        );
+        assert_eq!(
+            resized_volume(&v1::PlannedChange { coded: None, ..line }).as_deref(),
+            Some("data")
+        );
     }
 
     #[test]

@@ -11,12 +11,26 @@ use proto::v1;
 pub fn table(status: &v1::Status, paint: Paint) -> String {
     let mut table = Table::new(&["PROJECT", "SERVICES", "KEYS", "VERSION", "NOTE"]);
     for project in &status.projects {
-        let services = status.services.iter().filter(|service| ProjectName::of(&service.name).name() == project.name).count();
+        let services = status
+            .services
+            .iter()
+            .filter(|service| ProjectName::of(&service.name).name() == project.name)
+            .count();
         let name = name(project);
         let services = services.to_string();
-        let failed = project.failed.as_ref().map(|failed| format!("version {} failed", failed.number)).unwrap_or_default();
+        let failed = project
+            .failed
+            .as_ref()
+            .map(|failed| format!("version {} failed", failed.number))
+            .unwrap_or_default();
         let note = project.error.lines().next().unwrap_or(&failed);
-        table.row(&[&name, &services, &project.keys.to_string(), &super::services::number(project.number), note]);
+        table.row(&[
+            &name,
+            &services,
+            &project.keys.to_string(),
+            &super::services::number(project.number),
+            note,
+        ]);
     }
     table.render(|h| paint.dim(h), |_, cell| cell.to_owned())
 }
@@ -28,12 +42,22 @@ pub fn name(project: &v1::Project) -> String {
 
 /// What the cluster deletes together with a project: `2 services, 3 tasks, 1 key`.
 pub fn contents(status: &v1::Status, project: &ProjectName) -> String {
-    let tasks = services_of(status, project).flat_map(|service| &service.tasks).filter(|task| task.wanted).count();
-    let keys = status.projects.iter().find(|known| known.name == project.name()).map_or(0, |known| known.keys);
+    let tasks = services_of(status, project)
+        .flat_map(|service| &service.tasks)
+        .filter(|task| task.wanted)
+        .count();
+    let keys = status
+        .projects
+        .iter()
+        .find(|known| known.name == project.name())
+        .map_or(0, |known| known.keys);
     let services = counted(services_of(status, project).count(), "service");
     format!("{services}, {}, {}", counted(tasks, "task"), counted(keys as usize, "key"))
 }
 
-pub fn services_of<'a>(status: &'a v1::Status, project: &'a ProjectName) -> impl Iterator<Item = &'a v1::Service> {
+pub fn services_of<'a>(
+    status: &'a v1::Status,
+    project: &'a ProjectName,
+) -> impl Iterator<Item = &'a v1::Service> {
     status.services.iter().filter(|service| project.owns(&service.name))
 }

@@ -25,29 +25,50 @@ impl PublicSection {
     /// `usage`: what each node says about its ports.
     pub fn new(status: &v1::Status, usage: &v1::UsageReply) -> PublicSection {
         let ports = || usage.nodes.iter().filter_map(|node| Some((node, node.public.as_ref()?)));
-        let open = ports().find_map(|(node, ports)| Some((node, ports.http.parse::<SocketAddr>().ok()?)));
-        let https = ports().filter_map(|(_, ports)| ports.https.parse::<SocketAddr>().ok()).min_by_key(SocketAddr::port);
-        let is_certified = |host: &str| status.certificates.iter().any(|known| known.name == host && known.state == "valid");
-        let services: Vec<&v1::Service> = status.services.iter().filter(|service| !service.public.is_empty()).collect();
+        let open =
+            ports().find_map(|(node, ports)| Some((node, ports.http.parse::<SocketAddr>().ok()?)));
+        let https = ports()
+            .filter_map(|(_, ports)| ports.https.parse::<SocketAddr>().ok())
+            .min_by_key(SocketAddr::port);
+        let is_certified = |host: &str| {
+            status.certificates.iter().any(|known| known.name == host && known.state == "valid")
+        };
+        let services: Vec<&v1::Service> =
+            status.services.iter().filter(|service| !service.public.is_empty()).collect();
         let address = |first: &str| {
             let Some((node, http)) = open else { return "not open yet".into() };
             let (host, path) = first.split_at(first.find('/').unwrap_or(first.len()));
             let port = if http.port() == 80 { String::new() } else { format!(":{}", http.port()) };
-            let advertised = || status.nodes.iter().find(|known| known.id == node.node).map(|known| &known.address);
-            let public = status.public_address.as_ref().or_else(|| status.public_node_addresses.get(&node.node));
+            let advertised = || {
+                status.nodes.iter().find(|known| known.id == node.node).map(|known| &known.address)
+            };
+            let public = status
+                .public_address
+                .as_ref()
+                .or_else(|| status.public_node_addresses.get(&node.node));
             let of_node = || public.or_else(advertised)?.rsplit_once(':');
             if let Some(https) = https.filter(|_| is_certified(host)) {
-                return format!("https://{host}{}{path}", if https.port() == 443 { String::new() } else { format!(":{}", https.port()) });
+                return format!(
+                    "https://{host}{}{path}",
+                    if https.port() == 443 { String::new() } else { format!(":{}", https.port()) }
+                );
             }
             match (http.ip().is_loopback(), host) {
-                (true, host) if host == "true" || services.len() == 1 => format!("http://{}{port}{path}", http.ip()),
-                // Browsers resolve names that end in `.localhost` to the user's own machine, even if the name is not in DNS.
+                (true, host) if host == "true" || services.len() == 1 => {
+                    format!("http://{}{port}{path}", http.ip())
+                }
+                // Browsers resolve names that end in `.localhost` to the user's own machine, even
+                // if the name is not in DNS.
                 (true, host) => format!("http://{host}.localhost{port}{path}"),
-                (false, "true") => format!("http://{}{port}", of_node().map_or("?", |(host, _)| host)),
+                (false, "true") => {
+                    format!("http://{}{port}", of_node().map_or("?", |(host, _)| host))
+                }
                 (false, host) => format!("http://{host}{port}{path}"),
             }
         };
-        let shown = |service: &&v1::Service| (service.name.clone(), address(&service.public[0]), service.public[1..].to_vec());
+        let shown = |service: &&v1::Service| {
+            (service.name.clone(), address(&service.public[0]), service.public[1..].to_vec())
+        };
         let nodes = ports().map(|(node, ports)| (node.name.clone(), ports.clone())).collect();
         PublicSection { addresses: services.iter().map(shown).collect(), nodes }
     }
@@ -64,13 +85,19 @@ impl PublicSection {
             let headings = ["PUBLIC AT", "SERVICE", "REQUESTS", "ERRORS", "ALSO"];
             let shown = |column: &usize| traffic.is_some() || !(2..4).contains(column);
             let columns: Vec<usize> = (0..headings.len()).filter(shown).collect();
-            let mut table = Table::new(&columns.iter().map(|column| headings[*column]).collect::<Vec<_>>());
+            let mut table =
+                Table::new(&columns.iter().map(|column| headings[*column]).collect::<Vec<_>>());
             for (service, address, others) in &self.addresses {
-                let [requests, errors] = traffic.and_then(|all| all.get(service)).copied().unwrap_or_default().cells();
+                let [requests, errors] =
+                    traffic.and_then(|all| all.get(service)).copied().unwrap_or_default().cells();
                 let cells = [address, service, &requests, &errors, &others.join(" ")];
-                table.row(&columns.iter().map(|column| cells[*column].as_str()).collect::<Vec<_>>());
+                table
+                    .row(&columns.iter().map(|column| cells[*column].as_str()).collect::<Vec<_>>());
             }
-            text = format!("\n{}", table.render(|heading| paint.dim(heading), |_, cell| cell.to_owned()));
+            text = format!(
+                "\n{}",
+                table.render(|heading| paint.dim(heading), |_, cell| cell.to_owned())
+            );
         }
         for (node, ports) in self.nodes.iter().filter(|(_, ports)| !ports.problem.is_empty()) {
             let problem = format!("node {node} does not serve public names: {}", ports.problem);
@@ -102,36 +129,75 @@ mod tests {
             ..Default::default()
         };
         let certificates = vec![samples::certificate("valid", Some(9_000), "")];
-        let status = v1::Status { services: services.iter().enumerate().map(service).collect(), certificates, ..samples::status() };
-        let ports = v1::PublicPorts { http: http.into(), https: https.into(), problem: String::new() };
-        let node = v1::NodeUsage { node: status.nodes[0].id.clone(), public: Some(ports), ..Default::default() };
-        PublicSection::new(&status, &v1::UsageReply { nodes: vec![node] }).addresses.into_iter().map(|(_, address, _)| address).collect()
+        let status = v1::Status {
+            services: services.iter().enumerate().map(service).collect(),
+            certificates,
+            ..samples::status()
+        };
+        let ports =
+            v1::PublicPorts { http: http.into(), https: https.into(), problem: String::new() };
+        let node = v1::NodeUsage {
+            node: status.nodes[0].id.clone(),
+            public: Some(ports),
+            ..Default::default()
+        };
+        PublicSection::new(&status, &v1::UsageReply { nodes: vec![node] })
+            .addresses
+            .into_iter()
+            .map(|(_, address, _)| address)
+            .collect()
     }
 
     #[test]
     fn each_public_service_has_an_address_that_a_browser_can_open_now() {
-        assert_eq!(shown("127.0.0.1:8080", "", &[&["a.org", "www.a.org"]]), ["http://127.0.0.1:8080"]);
-        assert_eq!(shown("127.0.0.1:80", "", &[&["a.org/x"], &["b.org"]]), ["http://a.org.localhost/x", "http://b.org.localhost"]);
-        assert_eq!(shown("[::]:80", "", &[&["a.org"], &["true"]]), ["http://a.org", "http://127.80.3.1"]);
-        assert_eq!(shown("[::]:80", "[::]:443", &[&["example.org/x"], &["a.org"]]), ["https://example.org/x", "http://a.org"]);
-        assert_eq!(shown("127.0.0.1:80", "127.0.0.1:8843", &[&["example.org"]]), ["https://example.org:8843"]);
+        assert_eq!(
+            shown("127.0.0.1:8080", "", &[&["a.org", "www.a.org"]]),
+            ["http://127.0.0.1:8080"]
+        );
+        assert_eq!(
+            shown("127.0.0.1:80", "", &[&["a.org/x"], &["b.org"]]),
+            ["http://a.org.localhost/x", "http://b.org.localhost"]
+        );
+        assert_eq!(
+            shown("[::]:80", "", &[&["a.org"], &["true"]]),
+            ["http://a.org", "http://127.80.3.1"]
+        );
+        assert_eq!(
+            shown("[::]:80", "[::]:443", &[&["example.org/x"], &["a.org"]]),
+            ["https://example.org/x", "http://a.org"]
+        );
+        assert_eq!(
+            shown("127.0.0.1:80", "127.0.0.1:8843", &[&["example.org"]]),
+            ["https://example.org:8843"]
+        );
         assert_eq!(shown("", "", &[&["a.org"]]), ["not open yet"]);
     }
 
     #[test]
     fn traffic_has_its_columns_only_when_it_is_measured() {
-        let public = PublicSection { addresses: vec![("web".into(), "https://a.org".into(), vec!["b.org".into()])], nodes: Vec::new() };
-        assert_eq!(public.screen(None, Paint::off()), "\nPUBLIC AT      SERVICE  ALSO\nhttps://a.org  web      b.org\n");
-        let lines = "\nPUBLIC AT      SERVICE  REQUESTS  ERRORS  ALSO\nhttps://a.org  web      -         -       b.org\n";
+        let public = PublicSection {
+            addresses: vec![("web".into(), "https://a.org".into(), vec!["b.org".into()])],
+            nodes: Vec::new(),
+        };
+        assert_eq!(
+            public.screen(None, Paint::off()),
+            "\nPUBLIC AT      SERVICE  ALSO\nhttps://a.org  web      b.org\n"
+        );
+        let lines = "\nPUBLIC AT      SERVICE  REQUESTS  ERRORS  ALSO\nhttps://a.org  web      -         \
+             -       b.org\n";
         assert_eq!(public.screen(Some(&BTreeMap::new()), Paint::off()), lines);
     }
 
     #[test]
     fn a_port_that_another_program_has_is_named() {
-        let ports = v1::PublicPorts { problem: "cannot open port 80: nginx (process 12) uses it".into(), ..Default::default() };
+        let ports = v1::PublicPorts {
+            problem: "cannot open port 80: nginx (process 12) uses it".into(),
+            ..Default::default()
+        };
         let node = v1::NodeUsage { name: "n1".into(), public: Some(ports), ..Default::default() };
         let public = PublicSection::new(&samples::status(), &v1::UsageReply { nodes: vec![node] });
-        let expected = "  node n1 does not serve public names: cannot open port 80: nginx (process 12) uses it\n";
+        let expected = "  node n1 does not serve public names: cannot open port 80: nginx \
+                        (process 12) uses it\n";
         assert_eq!(public.screen(None, Paint::off()), expected);
     }
 }

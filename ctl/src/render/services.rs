@@ -17,10 +17,12 @@ const ADDRESSES_SHOWN: usize = 3;
 /// `disco status` shows at most this many services; `service ls` shows all.
 const SCREEN_MAX: usize = 12;
 
-/// The services for `disco status`. If there are more than `SCREEN_MAX`, services with an update or a problem come first. The table then
-/// shows the first `SCREEN_MAX` services, followed by the number of omitted ones.
+/// The services for `disco status`. If there are more than `SCREEN_MAX`, services with an update or
+/// a problem come first. The table then shows the first `SCREEN_MAX` services, followed by the
+/// number of omitted ones.
 pub fn screen(services: &[v1::Service], nodes: &[v1::Node], paint: Paint) -> String {
-    let well = |s: &v1::Service| s.roll == "done" && s.healthy == s.desired && s.unplaced.is_empty();
+    let well =
+        |s: &v1::Service| s.roll == "done" && s.healthy == s.desired && s.unplaced.is_empty();
     let mut ordered: Vec<v1::Service> = services.to_vec();
     if ordered.len() > SCREEN_MAX {
         ordered.sort_by_key(well);
@@ -28,13 +30,17 @@ pub fn screen(services: &[v1::Service], nodes: &[v1::Node], paint: Paint) -> Str
     }
     let mut text = table(&ordered, nodes, paint);
     if services.len() > SCREEN_MAX {
-        let _ = writeln!(text, "{}", paint.dim(&format!("and {} more: `disco service ls`", services.len() - SCREEN_MAX)));
+        let _ = writeln!(
+            text,
+            "{}",
+            paint.dim(&format!("and {} more: `disco service ls`", services.len() - SCREEN_MAX))
+        );
     }
     text
 }
 
-/// A table with one line for each service. The first project's services come first. Every further project gets a line with its name,
-/// followed by its services.
+/// A table with one line for each service. The first project's services come first. Every further
+/// project gets a line with its name, followed by its services.
 pub fn table(services: &[v1::Service], nodes: &[v1::Node], paint: Paint) -> String {
     let mut table = Table::new(&["SERVICE", "RUNNING", "VERSION", "ADDRESSES", "NOTE"]);
     let mut of_projects: Vec<(ProjectName, &v1::Service)> =
@@ -46,7 +52,11 @@ pub fn table(services: &[v1::Service], nodes: &[v1::Node], paint: Paint) -> Stri
             table.row(&[&format!("{project}/"), "", "", "", ""]);
             group = project;
         }
-        let name = if group.is_first() { service.name.clone() } else { format!("  {}", group.short_name(&service.name)) };
+        let name = if group.is_first() {
+            service.name.clone()
+        } else {
+            format!("  {}", group.short_name(&service.name))
+        };
         let running = match service.desired {
             _ if service.stopped => "stopped".to_owned(),
             0 if !service.schedule.is_empty() => "scheduled".to_owned(),
@@ -54,7 +64,13 @@ pub fn table(services: &[v1::Service], nodes: &[v1::Node], paint: Paint) -> Stri
             desired if desired > 0 && service.asleep == desired => "asleep".to_owned(),
             desired => format!("{}/{desired}", service.running),
         };
-        table.row(&[&name, &running, &number(service.project_version), &addresses(service, nodes), &note(service)]);
+        table.row(&[
+            &name,
+            &running,
+            &number(service.project_version),
+            &addresses(service, nodes),
+            &note(service),
+        ]);
     }
     let colour = |column: usize, cell: &str| match (column, cell.split_once('/')) {
         (1, Some((running, desired))) if running == desired => paint.green(cell),
@@ -81,7 +97,9 @@ fn result(run: &v1::Run) -> String {
 fn next_run(service: &v1::Service) -> String {
     match service.next_run_ms {
         _ if service.stopped => "after `disco start`".to_owned(),
-        _ if service.scaled_by_hand => format!("paused, `disco service scale {} 1` resumes it", service.name),
+        _ if service.scaled_by_hand => {
+            format!("paused, `disco service scale {} 1` resumes it", service.name)
+        }
         0 => "not known yet".to_owned(),
         at => units::utc(at),
     }
@@ -93,7 +111,8 @@ fn is_done(service: &v1::Service) -> bool {
     service.desired > 0 && ended == service.desired as usize && service.roll == "done"
 }
 
-/// The addresses of the running, healthy tasks. If the service declares several ports, only the lowest declared port is shown.
+/// The addresses of the running, healthy tasks. If the service declares several ports, only the
+/// lowest declared port is shown.
 fn addresses(service: &v1::Service, nodes: &[v1::Node]) -> String {
     let mut all: Vec<String> = service
         .tasks
@@ -114,7 +133,13 @@ fn addresses(service: &v1::Service, nodes: &[v1::Node]) -> String {
 fn note(service: &v1::Service) -> String {
     let mut notes = Vec::new();
     if !service.schedule.is_empty() {
-        notes.extend(service.runs.iter().rfind(|run| run.ended_ms > 0).map(|run| format!("last run {}", result(run))));
+        notes.extend(
+            service
+                .runs
+                .iter()
+                .rfind(|run| run.ended_ms > 0)
+                .map(|run| format!("last run {}", result(run))),
+        );
         notes.push(format!("next run {}", next_run(service)));
     }
     if service.scaled_by_hand && service.schedule.is_empty() {
@@ -128,7 +153,8 @@ fn note(service: &v1::Service) -> String {
     if service.roll != "stopped" && !service.roll_problem.is_empty() {
         notes.push(format!("went back to the version before: {}", service.roll_problem));
     }
-    // Tasks that ended as intended count as healthy, but not as running. The note explains the difference.
+    // Tasks that ended as intended count as healthy, but not as running. The note explains the
+    // difference.
     let ended = service.tasks.iter().filter(|t| t.wanted && t.state == "exited").count();
     if ended > 0 && !is_done(service) && service.schedule.is_empty() {
         notes.push(format!("{ended} ended successfully"));
@@ -163,7 +189,14 @@ pub fn detail(service: &v1::Service, nodes: &[v1::Node], paint: Paint) -> String
     };
     field("running", format!("{} of {}{done}{by_hand}", service.running, service.desired));
     if service.sleep_ms > 0 {
-        field("sleep", format!("after {} without a connection; {} asleep", units::duration(service.sleep_ms), service.asleep));
+        field(
+            "sleep",
+            format!(
+                "after {} without a connection; {} asleep",
+                units::duration(service.sleep_ms),
+                service.asleep
+            ),
+        );
     }
     field("version", number(service.project_version));
     let problem = match service.roll.as_str() {
@@ -179,11 +212,15 @@ pub fn detail(service: &v1::Service, nodes: &[v1::Node], paint: Paint) -> String
         field("schedule", plain(&service.schedule));
         field("next run", next_run(service));
         for run in service.runs.iter().rev() {
-            field("run", format!("{} {} ({})", units::utc(run.due_ms), result(run), plain(&run.task)));
+            field(
+                "run",
+                format!("{} {} ({})", units::utc(run.due_ms), result(run), plain(&run.task)),
+            );
         }
     }
     let addressed = service.tasks.iter().filter(|task| task.wanted && !task.ip.is_empty());
-    let addresses: Vec<String> = addressed.map(|task| format!("{} ({})", plain(&task.ip), plain(&task.id))).collect();
+    let addresses: Vec<String> =
+        addressed.map(|task| format!("{} ({})", plain(&task.ip), plain(&task.id))).collect();
     if !addresses.is_empty() {
         field("ip", addresses.join(", "));
     }
@@ -195,7 +232,8 @@ pub fn detail(service: &v1::Service, nodes: &[v1::Node], paint: Paint) -> String
 }
 
 fn tasks(service: &v1::Service, nodes: &[v1::Node], paint: Paint) -> String {
-    let mut table = Table::new(&["TASK", "NODE", "STATE", "VERSION", "PID", "PORTS", "RESTARTS", "NOTE"]);
+    let mut table =
+        Table::new(&["TASK", "NODE", "STATE", "VERSION", "PID", "PORTS", "RESTARTS", "NOTE"]);
     for task in &service.tasks {
         let number = |n: u32| if n == 0 { "-".to_owned() } else { n.to_string() };
         let version = if task.version == service.version { "current" } else { "earlier" };
@@ -211,11 +249,19 @@ fn tasks(service: &v1::Service, nodes: &[v1::Node], paint: Paint) -> String {
             &trouble(task),
         ]);
     }
-    table.render(|h| paint.dim(h), |column, cell| if column == 2 { paint.state(cell) } else { cell.to_owned() })
+    table.render(
+        |h| paint.dim(h),
+        |column, cell| if column == 2 { paint.state(cell) } else { cell.to_owned() },
+    )
 }
 
 /// `disco ps`: a line for each task, and for each service that has none or cannot place one.
-pub fn task_list(services: &[v1::Service], nodes: &[v1::Node], project: &ProjectName, paint: Paint) -> String {
+pub fn task_list(
+    services: &[v1::Service],
+    nodes: &[v1::Node],
+    project: &ProjectName,
+    paint: Paint,
+) -> String {
     let mut table = Table::new(&["TASK", "IMAGE", "STATE", "NODE", "RESTARTS", "PORTS", "NOTE"]);
     for service in services {
         for task in &service.tasks {
@@ -224,7 +270,11 @@ pub fn task_list(services: &[v1::Service], nodes: &[v1::Node], project: &Project
                 "running" if !is_healthy(task, nodes) => ("unknown", "its node is lost".to_owned()),
                 state => (state, trouble(task)),
             };
-            let image = if task.version == service.version { &service.image_name } else { "(earlier version)" };
+            let image = if task.version == service.version {
+                &service.image_name
+            } else {
+                "(earlier version)"
+            };
             table.row(&[
                 &project.short_name(&task.id),
                 image,
@@ -236,16 +286,30 @@ pub fn task_list(services: &[v1::Service], nodes: &[v1::Node], project: &Project
             ]);
         }
         if service.tasks.is_empty() || !service.unplaced.is_empty() {
-            table.row(&[&project.short_name(&service.name), &service.image_name, "-", "-", "-", "", &note(service)]);
+            table.row(&[
+                &project.short_name(&service.name),
+                &service.image_name,
+                "-",
+                "-",
+                "-",
+                "",
+                &note(service),
+            ]);
         }
     }
-    table.render(|h| paint.dim(h), |column, cell| if column == 2 { paint.state(cell) } else { cell.to_owned() })
+    table.render(
+        |h| paint.dim(h),
+        |column, cell| if column == 2 { paint.state(cell) } else { cell.to_owned() },
+    )
 }
 
 /// The ids of this node's tasks, excluding those that have ended.
 pub fn tasks_on(status: &v1::Status, node: &str) -> Vec<String> {
     let tasks = status.services.iter().flat_map(|s| &s.tasks);
-    tasks.filter(|t| t.node == node && !matches!(t.state.as_str(), "exited" | "failed")).map(|t| t.id.clone()).collect()
+    tasks
+        .filter(|t| t.node == node && !matches!(t.state.as_str(), "exited" | "failed"))
+        .map(|t| t.id.clone())
+        .collect()
 }
 
 /// The node's name, or the beginning of its id if the node is not listed.
@@ -257,7 +321,10 @@ pub fn name_of<'a>(id: &'a str, nodes: &'a [v1::Node]) -> &'a str {
 fn ports(task: &v1::Task) -> String {
     let mut all: Vec<_> = task.ports.iter().collect();
     all.sort();
-    all.into_iter().map(|port| format!("{}={}", port.0, address_of(task, port))).collect::<Vec<_>>().join(" ")
+    all.into_iter()
+        .map(|port| format!("{}={}", port.0, address_of(task, port)))
+        .collect::<Vec<_>>()
+        .join(" ")
 }
 
 /// Where an entry of the task's `ports` is open.
@@ -275,13 +342,19 @@ fn trouble(task: &v1::Task) -> String {
         _ => String::new(),
     };
     let image = if task.state == "running" { "the image of the next version" } else { "its image" };
-    let fetching = task.fetched.map(|percent| format!("fetches {image}: {percent} %")).unwrap_or_default();
+    let fetching =
+        task.fetched.map(|percent| format!("fetches {image}: {percent} %")).unwrap_or_default();
     let leaving = if task.wanted { "" } else { "no longer wanted" };
-    [fetching.as_str(), task.last_error.as_str(), if task.last_error.is_empty() { &exit } else { "" }, leaving]
-        .into_iter()
-        .filter(|part| !part.is_empty())
-        .collect::<Vec<_>>()
-        .join(", ")
+    [
+        fetching.as_str(),
+        task.last_error.as_str(),
+        if task.last_error.is_empty() { &exit } else { "" },
+        leaving,
+    ]
+    .into_iter()
+    .filter(|part| !part.is_empty())
+    .collect::<Vec<_>>()
+    .join(", ")
 }
 
 #[cfg(test)]
@@ -290,7 +363,12 @@ mod tests {
     use crate::render::samples;
 
     fn service() -> v1::Service {
-        let mut service = samples::service("web", 2, "stopped", &[("running", 1, true), ("failed", 2, true), ("stopping", 1, false)]);
+        let mut service = samples::service(
+            "web",
+            2,
+            "stopped",
+            &[("running", 1, true), ("failed", 2, true), ("stopping", 1, false)],
+        );
         service.roll_problem = "task web.2 on n1 did not stay up".into();
         service.unplaced = vec!["no node has 512 MiB free (most is 384 MiB, on n1)".into()];
         service.scaled_by_hand = true;
@@ -311,12 +389,16 @@ web      1/2      2        127.80.3.1:41001  scaled by hand; update stopped: tas
         assert!(shown.contains("migrate  done     2"), "{shown}");
         let many: Vec<_> = std::iter::repeat_n(("running", 2, true), 5).collect();
         let service = samples::service("web", 5, "done", &many);
-        assert!(table(&[service], &[], Paint::off()).contains("127.80.3.1:41001 127.80.3.1:41002 127.80.3.1:41003 +2\n"));
+        assert!(
+            table(&[service], &[], Paint::off())
+                .contains("127.80.3.1:41001 127.80.3.1:41002 127.80.3.1:41003 +2\n")
+        );
     }
 
     #[test]
     fn a_service_with_a_schedule_shows_its_last_run_and_the_next_time() {
-        let mut service = samples::service("backup", 0, "done", &[("exited", 2, true), ("failed", 2, true)]);
+        let mut service =
+            samples::service("backup", 0, "done", &[("exited", 2, true), ("failed", 2, true)]);
         let run = |number: u64, failure: &str| v1::Run {
             task: format!("backup.{number}"),
             due_ms: number * 86_400_000,
@@ -327,15 +409,21 @@ web      1/2      2        127.80.3.1:41001  scaled by hand; update stopped: tas
         service.runs = vec![run(1, ""), run(2, "exit code 3")];
         let line = table(std::slice::from_ref(&service), &[], Paint::off());
         assert!(line.contains("backup   scheduled  2 "), "{line}");
-        assert!(line.contains("last run failed: exit code 3; next run 1970-01-04 00:00 UTC"), "{line}");
+        assert!(
+            line.contains("last run failed: exit code 3; next run 1970-01-04 00:00 UTC"),
+            "{line}"
+        );
         let text = detail(&service, &[], Paint::off());
-        let runs = "run       1970-01-03 00:00 UTC failed: exit code 3 (backup.2)\nrun       1970-01-02 00:00 UTC succeeded (backup.1)\n";
+        let runs = "run       1970-01-03 00:00 UTC failed: exit code 3 (backup.2)\nrun       \
+                    1970-01-02 00:00 UTC succeeded (backup.1)\n";
         assert!(text.contains(runs), "{text}");
     }
 
     #[test]
     fn a_long_list_begins_with_updates_and_problems_and_counts_what_it_leaves_out() {
-        let mut services: Vec<_> = (0..20).map(|n| samples::service(&format!("s{n}"), 1, "done", &[("running", 2, true)])).collect();
+        let mut services: Vec<_> = (0..20)
+            .map(|n| samples::service(&format!("s{n}"), 1, "done", &[("running", 2, true)]))
+            .collect();
         services[17].roll = "going".into();
         let text = screen(&services, &[], Paint::off());
         let lines: Vec<&str> = text.lines().collect();

@@ -13,14 +13,18 @@ use std::fmt::Write as _;
 /// `disco status` shows at most this many events; `disco events` shows more.
 const EVENTS_SHOWN: usize = 8;
 
-/// The blocks that may be shortened to fit a small terminal, from most to least important: nodes, services, instances and events.
+/// The blocks that may be shortened to fit a small terminal, from most to least important: nodes,
+/// services, instances and events.
 pub const EXPENDABLE: [ShrinkableBlock; 4] = [First(3), First(4), First(5), Last(7)];
 
 /// The parts of the screen, from top to bottom. `sites` shows the addresses of the public services.
 pub fn blocks(status: &v1::Status, sites: String, now_ms: u64, paint: Paint) -> Vec<String> {
-    let block = |is_there: bool, text: &dyn Fn() -> String| if is_there { format!("\n{}", text()) } else { String::new() };
+    let block = |is_there: bool, text: &dyn Fn() -> String| {
+        if is_there { format!("\n{}", text()) } else { String::new() }
+    };
     let problems = || {
-        let lines = status.problems.iter().map(|problem| format!("  {}\n", paint.yellow(&plain(problem))));
+        let lines =
+            status.problems.iter().map(|problem| format!("  {}\n", paint.yellow(&plain(problem))));
         format!("{}\n{}", paint.bold("problems"), lines.collect::<String>())
     };
     let events = || {
@@ -28,18 +32,25 @@ pub fn blocks(status: &v1::Status, sites: String, now_ms: u64, paint: Paint) -> 
         let lines = newest.map(|event| format!("  {}\n", event_line(event, now_ms, paint)));
         format!("{}\n{}", paint.bold("last events"), lines.collect::<String>())
     };
-    let old = super::old_processes::lines(status.nodes.iter().map(|node| (node.name.as_str(), &node.old_processes[..])));
-    let notes: String = status.notes.iter().chain(&old).map(|note| format!("\n{}\n", plain(note))).collect();
+    let old = super::old_processes::lines(
+        status.nodes.iter().map(|node| (node.name.as_str(), &node.old_processes[..])),
+    );
+    let notes: String =
+        status.notes.iter().chain(&old).map(|note| format!("\n{}\n", plain(note))).collect();
     vec![
         headline(status, paint),
         block(!status.problems.is_empty(), &problems),
         sites,
         block(true, &|| nodes(status, now_ms, paint)),
-        block(!status.services.is_empty(), &|| services::screen(&status.services, &status.nodes, paint)),
+        block(!status.services.is_empty(), &|| {
+            services::screen(&status.services, &status.nodes, paint)
+        }),
         block(!status.instances.is_empty(), &|| instances(&status.instances, &status.nodes, paint)),
         notes,
         block(!status.events.is_empty(), &events),
-        block(!status.certificates.is_empty(), &|| certificates(&status.certificates, now_ms, paint)),
+        block(!status.certificates.is_empty(), &|| {
+            certificates(&status.certificates, now_ms, paint)
+        }),
     ]
 }
 
@@ -51,17 +62,37 @@ pub fn is_ready(node: &v1::Node) -> bool {
 /// `cluster lab 1f0c27a9: leader n1, 1 of 3 nodes ready, 3 managers`
 pub fn headline(status: &v1::Status, paint: Paint) -> String {
     // Without a problem, nothing is wrong with a node behind a router.
-    let ready = status.nodes.iter().filter(|n| n.state == "ready" || status.problems.is_empty() && is_ready(n)).count();
+    let ready = status
+        .nodes
+        .iter()
+        .filter(|n| n.state == "ready" || status.problems.is_empty() && is_ready(n))
+        .count();
     let managers = status.nodes.iter().filter(|n| n.role == "manager").count();
-    // `desired_nodes` does not count nodes that were started by hand, so the cluster may have more nodes.
-    let nodes = status.nodes.iter().filter(|n| n.state != "left").count().max(status.desired_nodes as usize);
+    // `desired_nodes` does not count nodes that were started by hand, so the cluster may have more
+    // nodes.
+    let nodes = status
+        .nodes
+        .iter()
+        .filter(|n| n.state != "left")
+        .count()
+        .max(status.desired_nodes as usize);
     // Only a leader notices that a node is lost.
-    let counts = format!("{ready} of {nodes} nodes ready{}", if status.leader.is_some() { "" } else { " when last known" });
-    let counts = if ready == nodes && status.leader.is_some() { paint.green(&counts) } else { paint.yellow(&counts) };
-    let leader = match status.leader.as_deref().map(|id| status.nodes.iter().find(|n| n.id == id).map_or(short(id), |n| n.name.as_str())) {
-        Some(name) => format!("leader {}", plain(name)),
-        None => paint.red("no leader"),
+    let counts = format!(
+        "{ready} of {nodes} nodes ready{}",
+        if status.leader.is_some() { "" } else { " when last known" }
+    );
+    let counts = if ready == nodes && status.leader.is_some() {
+        paint.green(&counts)
+    } else {
+        paint.yellow(&counts)
     };
+    let leader =
+        match status.leader.as_deref().map(|id| {
+            status.nodes.iter().find(|n| n.id == id).map_or(short(id), |n| n.name.as_str())
+        }) {
+            Some(name) => format!("leader {}", plain(name)),
+            None => paint.red("no leader"),
+        };
     let s = if managers == 1 { "" } else { "s" };
     format!(
         "cluster {} {}: {leader}, {counts}, {managers} manager{s}\n",
@@ -91,21 +122,30 @@ pub fn nodes(status: &v1::Status, now_ms: u64, paint: Paint) -> String {
             note,
         ]);
     }
-    table.render(|h| paint.dim(h), |column, cell| if column == 4 { paint.state(cell) } else { cell.to_owned() })
+    table.render(
+        |h| paint.dim(h),
+        |column, cell| if column == 4 { paint.state(cell) } else { cell.to_owned() },
+    )
 }
 
 /// The public names and the states of their certificates.
 fn certificates(certificates: &[v1::Certificate], now_ms: u64, paint: Paint) -> String {
     let mut table = Table::new(&["PUBLIC NAME", "CERTIFICATE", "EXPIRES IN", "NOTE"]);
     for certificate in certificates {
-        let left = certificate.until_ms.and_then(|until_ms| until_ms.checked_sub(now_ms)).map_or("-".into(), |left| age(left, 0));
+        let left = certificate
+            .until_ms
+            .and_then(|until_ms| until_ms.checked_sub(now_ms))
+            .map_or("-".into(), |left| age(left, 0));
         table.row(&[&certificate.name, &certificate.state, &left, &certificate.problem]);
     }
-    table.render(|h| paint.dim(h), |column, cell| if column == 1 { paint.state(cell) } else { cell.to_owned() })
+    table.render(
+        |h| paint.dim(h),
+        |column, cell| if column == 1 { paint.state(cell) } else { cell.to_owned() },
+    )
 }
 
-/// When the node entered its current state. Nodes of earlier releases do not send this time, so the time at which the node joined is used
-/// instead.
+/// When the node entered its current state. Nodes of earlier releases do not send this time, so the
+/// time at which the node joined is used instead.
 fn since(node: &v1::Node) -> u64 {
     if node.since_ms == 0 { node.joined_ms } else { node.since_ms }
 }
@@ -113,17 +153,35 @@ fn since(node: &v1::Node) -> u64 {
 pub fn instances(instances: &[v1::Instance], nodes: &[v1::Node], paint: Paint) -> String {
     let mut table = Table::new(&["INSTANCE", "ADDRESS", "STATE", "WANTED", "NODE", "PROBLEM"]);
     for instance in instances {
-        let node = nodes.iter().find(|n| n.id == instance.node).map_or(short(&instance.node), |n| n.name.as_str());
+        let node = nodes
+            .iter()
+            .find(|n| n.id == instance.node)
+            .map_or(short(&instance.node), |n| n.name.as_str());
         let id = if instance.id.is_empty() { "-" } else { &instance.id };
-        table.row(&[id, &instance.address, &instance.state, &instance.desired, node, &instance.problem]);
+        table.row(&[
+            id,
+            &instance.address,
+            &instance.state,
+            &instance.desired,
+            node,
+            &instance.problem,
+        ]);
     }
-    table.render(|h| paint.dim(h), |column, cell| if column == 2 { paint.state(cell) } else { cell.to_owned() })
+    table.render(
+        |h| paint.dim(h),
+        |column, cell| if column == 2 { paint.state(cell) } else { cell.to_owned() },
+    )
 }
 
-/// Describes the node's role and its number of tasks, for example `leader, 3 tasks`. If the node is removed, other nodes have to take over
-/// this role and these tasks.
+/// Describes the node's role and its number of tasks, for example `leader, 3 tasks`. If the node is
+/// removed, other nodes have to take over this role and these tasks.
 pub fn standing(status: &v1::Status, node: &v1::Node) -> String {
-    let tasks = status.services.iter().flat_map(|s| &s.tasks).filter(|t| t.wanted && t.node == node.id).count();
+    let tasks = status
+        .services
+        .iter()
+        .flat_map(|s| &s.tasks)
+        .filter(|t| t.wanted && t.node == node.id)
+        .count();
     let role = if node.leader { "leader" } else { node.role.as_str() };
     format!("{role}, {tasks} task{}", if tasks == 1 { "" } else { "s" })
 }
@@ -141,7 +199,10 @@ pub fn node(status: &v1::Status, node: &v1::Node, now_ms: u64, paint: Paint) -> 
     if !node.preference.is_empty() {
         field("wanted", format!("{}, by hand", plain(&node.preference)));
     }
-    field("state", format!("{}, for {}", paint.state(&plain(&node.state)), age(now_ms, since(node))));
+    field(
+        "state",
+        format!("{}, for {}", paint.state(&plain(&node.state)), age(now_ms, since(node))),
+    );
     if !node.reason.is_empty() {
         field("reason", plain(&node.reason));
     }
@@ -174,7 +235,13 @@ pub fn node(status: &v1::Status, node: &v1::Node, now_ms: u64, paint: Paint) -> 
 /// For example `12s ago  node.lost  n2  silent for 5 s`
 pub fn event_line(event: &v1::Event, now_ms: u64, paint: Paint) -> String {
     let ago = format!("{:>8}", age(now_ms, event.at_ms) + " ago");
-    let line = format!("{}  {:19}  {}  {}", paint.dim(&ago), plain(&event.name), plain(&event.subject), plain(&event.text));
+    let line = format!(
+        "{}  {:19}  {}  {}",
+        paint.dim(&ago),
+        plain(&event.name),
+        plain(&event.subject),
+        plain(&event.text)
+    );
     line.trim_end().to_owned()
 }
 
@@ -206,9 +273,17 @@ i-2       127.80.3.2  stopped  running  n2    no?[31m space
 last events
    12s ago  node.lost            n2  silent for 5 s
 ";
-        let web = samples::service("web", 2, "done", &[("running", 2, true), ("running", 2, true), ("exited", 1, false)]);
+        let web = samples::service(
+            "web",
+            2,
+            "done",
+            &[("running", 2, true), ("running", 2, true), ("exited", 1, false)],
+        );
         let status = v1::Status { services: vec![web], ..samples::status() };
-        assert_eq!(blocks(&status, "\nthe sites\n".into(), 62_000, Paint::off()).concat(), expected);
+        assert_eq!(
+            blocks(&status, "\nthe sites\n".into(), 62_000, Paint::off()).concat(),
+            expected
+        );
     }
 
     #[test]
@@ -227,12 +302,19 @@ example.org  missing      -           set an A record
     #[test]
     fn the_headline_says_that_there_is_no_leader() {
         let status = v1::Status { leader: None, ..samples::status() };
-        assert!(headline(&status, Paint::off()).starts_with("cluster lab 00000000: no leader, 1 of 3"));
+        assert!(
+            headline(&status, Paint::off()).starts_with("cluster lab 00000000: no leader, 1 of 3")
+        );
     }
 
     #[test]
     fn a_node_is_shown_field_by_field() {
-        let web = samples::service("web", 2, "done", &[("running", 2, true), ("exited", 1, false), ("running", 2, true)]);
+        let web = samples::service(
+            "web",
+            2,
+            "done",
+            &[("running", 2, true), ("exited", 1, false), ("running", 2, true)],
+        );
         let status = v1::Status { services: vec![web], ..samples::status() };
         let text = node(&status, &status.nodes[0], 3_000, Paint::off());
         assert!(

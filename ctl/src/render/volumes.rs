@@ -14,12 +14,17 @@ use disco_model::{
 };
 use proto::v1;
 
-/// Shows how far the work on one of these volumes has come, or only `verb` and the names while the leader does not say.
+/// Shows how far the work on one of these volumes has come, or only `verb` and the names while the
+/// leader does not say.
 pub fn show_progress(meter: &ProgressBar, status: &v1::Status, verb: &str, names: &[&str]) {
     match status.copying.iter().find(|work| names.contains(&work.volume.as_str())) {
         Some(v1::VolumeProgress { volume, stage, done_bytes, bytes }) => {
-            let of = if bytes >= done_bytes { format!(" of {}", size(*bytes)) } else { String::new() };
-            meter.show(&format!("{stage} {volume}: {}{of}", size(*done_bytes)), Some((*done_bytes, *bytes)));
+            let of =
+                if bytes >= done_bytes { format!(" of {}", size(*bytes)) } else { String::new() };
+            meter.show(
+                &format!("{stage} {volume}: {}{of}", size(*done_bytes)),
+                Some((*done_bytes, *bytes)),
+            );
         }
         None => meter.show(&format!("{verb} {}", names.join(", ")), None),
     }
@@ -27,11 +32,16 @@ pub fn show_progress(meter: &ProgressBar, status: &v1::Status, verb: &str, names
 
 /// A table with one line for each volume.
 pub fn table(status: &v1::Status, now_ms: u64, paint: Paint) -> String {
-    let mut table = Table::new(&["VOLUME", "NODE", "USED BY", "AGE", "NEWEST COPY", "PROVED", "NOTE"]);
-    let copy =
-        |volume| newest(volume).map_or("-".into(), |copies| format!("{} ago on {}", age(now_ms, copies.at_ms), keeper_of(copies, status)));
+    let mut table =
+        Table::new(&["VOLUME", "NODE", "USED BY", "AGE", "NEWEST COPY", "PROVED", "NOTE"]);
+    let copy = |volume| {
+        newest(volume).map_or("-".into(), |copies| {
+            format!("{} ago on {}", age(now_ms, copies.at_ms), keeper_of(copies, status))
+        })
+    };
     for volume in &status.volumes {
-        let users = if volume.used_by.is_empty() { "-".to_owned() } else { volume.used_by.join(" ") };
+        let users =
+            if volume.used_by.is_empty() { "-".to_owned() } else { volume.used_by.join(" ") };
         let node = status.nodes.iter().find(|node| node.id == volume.node);
         let note = match node {
             _ if volume.disk.is_some() && !volume.moves_to.is_empty() => moves(volume, status),
@@ -39,45 +49,80 @@ pub fn table(status: &v1::Status, now_ms: u64, paint: Paint) -> String {
                 let failed = problem(volume).map(|why| format!("no new backup: {why}"));
                 disk(volume).into_iter().chain(failed).collect::<Vec<_>>().join("; ")
             }
-            None if newest(volume).is_some() => format!("its node is gone; `disco volume restore {}` goes on with the backup", volume.name),
+            None if newest(volume).is_some() => format!(
+                "its node is gone; `disco volume restore {}` goes on with the backup",
+                volume.name
+            ),
             None => "its node was removed".to_owned(),
             Some(node) if node.state == "lost" && newest(volume).is_some() => {
-                format!("{} is lost; `disco volume restore {}` goes on with the backup", node.name, volume.name)
+                format!(
+                    "{} is lost; `disco volume restore {}` goes on with the backup",
+                    node.name, volume.name
+                )
             }
             Some(node) if node.state == "lost" => format!("{} is lost", node.name),
             Some(_) if !volume.moves_to.is_empty() => moves(volume, status),
-            Some(_) => {
-                shrunk(volume).or_else(|| problem(volume).map(|why| format!("no new backup: {why}"))).unwrap_or_else(|| {
-                    match newest(volume) {
-                        _ if volume.left_out => "not backed up, except by `disco volume backup`".into(),
-                        None => "its data has no backup yet".into(),
-                        Some(copies) if copies.of_other_data => "its data was replaced after this backup".into(),
-                        Some(_) => standby(volume, status).map(|standby| format!("standby {standby}")).unwrap_or_default(),
+            Some(_) => shrunk(volume)
+                .or_else(|| problem(volume).map(|why| format!("no new backup: {why}")))
+                .unwrap_or_else(|| match newest(volume) {
+                    _ if volume.left_out => "not backed up, except by `disco volume backup`".into(),
+                    None => "its data has no backup yet".into(),
+                    Some(copies) if copies.of_other_data => {
+                        "its data was replaced after this backup".into()
                     }
-                })
-            }
+                    Some(_) => standby(volume, status)
+                        .map(|standby| format!("standby {standby}"))
+                        .unwrap_or_default(),
+                }),
         };
-        let proved = volume.copies.iter().map(|copies| copies.proved_ms).max().filter(|at_ms| *at_ms > 0);
+        let proved =
+            volume.copies.iter().map(|copies| copies.proved_ms).max().filter(|at_ms| *at_ms > 0);
         let proved = proved.map_or("-".to_owned(), |at_ms| format!("{} ago", age(now_ms, at_ms)));
-        table.row(&[&volume.name, node_of(volume, status), &users, &age(now_ms, volume.made_ms), &copy(volume), &proved, &note]);
+        table.row(&[
+            &volume.name,
+            node_of(volume, status),
+            &users,
+            &age(now_ms, volume.made_ms),
+            &copy(volume),
+            &proved,
+            &note,
+        ]);
     }
     for volume in &status.given_up_volumes {
         let note = match volume.deleted_ms.checked_sub(now_ms) {
             Some(_) if volume.import.is_some() => "its data is arriving".to_owned(),
             None if volume.deleted_ms == 0 => format!(
-                "a backup has taken its place, and may be older; `disco volume restore {0}` or `disco volume rm {0}`",
+                "a backup has taken its place, and may be older; `disco volume restore {0}` or \
+                 `disco volume rm {0}`",
                 numbered(volume)
             ),
             None => "its data is being deleted".to_owned(),
-            Some(left) if volume.replaced => format!("moved or replaced; this old data is deleted in {}", age(left, 0)),
-            Some(left) => format!("in the trash, deleted in {}; `disco volume restore {}`", age(left, 0), numbered(volume)),
+            Some(left) if volume.replaced => {
+                format!("moved or replaced; this old data is deleted in {}", age(left, 0))
+            }
+            Some(left) => format!(
+                "in the trash, deleted in {}; `disco volume restore {}`",
+                age(left, 0),
+                numbered(volume)
+            ),
         };
         let note = disk(volume).into_iter().chain([note]).collect::<Vec<_>>().join("; ");
-        table.row(&[&numbered(volume), node_of(volume, status), "-", &age(now_ms, volume.made_ms), "-", "-", &note]);
+        table.row(&[
+            &numbered(volume),
+            node_of(volume, status),
+            "-",
+            &age(now_ms, volume.made_ms),
+            "-",
+            "-",
+            &note,
+        ]);
     }
     for left in &status.left_copies {
-        let note =
-            format!("removed; its backups are deleted in {}, or by `disco volume forget {}`", age(left.deleted_ms, now_ms), left.name);
+        let note = format!(
+            "removed; its backups are deleted in {}, or by `disco volume forget {}`",
+            age(left.deleted_ms, now_ms),
+            left.name
+        );
         table.row(&[&left.name, "-", "-", "-", &copy(left), "-", &note]);
     }
     table.render(|h| paint.dim(h), |_, cell| cell.to_owned())
@@ -122,13 +167,21 @@ pub fn held(volume: &v1::Volume) -> Option<ListedCopy<'_>> {
 
 /// The rest of a sentence about a volume that has lost most of its data.
 pub fn shrunk(volume: &v1::Volume) -> Option<String> {
-    let held = held(volume).filter(|held| newest(volume).is_some_and(|newest| !newest.of_other_data && newest.at_ms > held.at_ms))?;
-    Some(format!("has lost most of its data: {} brings it back", restore_command(&volume.name, held.snapshot)))
+    let held = held(volume).filter(|held| {
+        newest(volume).is_some_and(|newest| !newest.of_other_data && newest.at_ms > held.at_ms)
+    })?;
+    Some(format!(
+        "has lost most of its data: {} brings it back",
+        restore_command(&volume.name, held.snapshot)
+    ))
 }
 
 /// A warning if the newest copy may not be the one that a person wants back.
 pub fn doubt(volume: &v1::Volume) -> Option<String> {
-    let replaced = format!("has data that was replaced since: `disco volume copies {}` lists the others", volume.name);
+    let replaced = format!(
+        "has data that was replaced since: `disco volume copies {}` lists the others",
+        volume.name
+    );
     let doubt = shrunk(volume).or(newest(volume)?.of_other_data.then_some(replaced))?;
     Some(format!("warning: the newest backup of {} {doubt}", volume.name))
 }
@@ -141,21 +194,34 @@ pub fn pause(volume: &v1::Volume) -> Option<String> {
 /// `n3 is ready`
 fn standby(volume: &v1::Volume, status: &v1::Status) -> Option<String> {
     let state = if volume.standby_ready { "is ready" } else { "lacks the newest backup" };
-    (!volume.standby.is_empty()).then(|| format!("{} {state}", name_of(&volume.standby, &status.nodes)))
+    (!volume.standby.is_empty())
+        .then(|| format!("{} {state}", name_of(&volume.standby, &status.nodes)))
 }
 
 /// For the question before a volume is given up. Empty, or it begins with `; `.
 pub fn fate_of_copies(volume: &v1::Volume) -> String {
     let stay = volume.kept_ms > 0 && !copies(volume).is_empty();
-    if stay { format!("; its backups are deleted after {}", age(volume.kept_ms, 0)) } else { String::new() }
+    if stay {
+        format!("; its backups are deleted after {}", age(volume.kept_ms, 0))
+    } else {
+        String::new()
+    }
 }
 
 /// The copies that would be lost with a node, like `ALL copies of volume data`.
 pub fn copies_on<'a>(status: &'a v1::Status, node: &'a str) -> impl Iterator<Item = String> {
     status.volumes.iter().chain(&status.left_copies).filter_map(move |volume| {
-        let places = || volume.copies.iter().filter(|copies| copies.at_ms > 0).map(|copies| copies.node.as_str());
+        let places = || {
+            volume
+                .copies
+                .iter()
+                .filter(|copies| copies.at_ms > 0)
+                .map(|copies| copies.node.as_str())
+        };
         let which = if places().all(|place| place == node) { "ALL" } else { "some" };
-        places().any(|place| place == node).then(|| format!("{which} backups of volume {}", volume.name))
+        places()
+            .any(|place| place == node)
+            .then(|| format!("{which} backups of volume {}", volume.name))
     })
 }
 
@@ -163,21 +229,33 @@ pub fn copies_on<'a>(status: &'a v1::Status, node: &'a str) -> impl Iterator<Ite
 pub fn copies(volume: &v1::Volume) -> Vec<ListedCopy<'_>> {
     let mut all = Vec::new();
     for place in volume.copies.iter().filter(|place| place.at_ms > 0) {
-        // After `disco restore`, `earlier` also contains the newest copy. Filter that copy out, so that it is not listed twice.
+        // After `disco restore`, `earlier` also contains the newest copy. Filter that copy out, so
+        // that it is not listed twice.
         let earlier = place.earlier.iter().filter(|copy| copy.at_ms != place.at_ms);
-        all.extend(earlier.map(|copy| ListedCopy { at_ms: copy.at_ms, snapshot: &copy.snapshot, place }));
+        all.extend(earlier.map(|copy| ListedCopy {
+            at_ms: copy.at_ms,
+            snapshot: &copy.snapshot,
+            place,
+        }));
         all.push(ListedCopy { at_ms: place.at_ms, snapshot: &place.snapshot, place });
     }
     all.sort_by_key(|copy| copy.at_ms);
     all
 }
 
-/// A table with one line for each copy. The times have milliseconds, so that passing one to `--at` selects exactly that copy.
+/// A table with one line for each copy. The times have milliseconds, so that passing one to `--at`
+/// selects exactly that copy.
 pub fn copies_table(volume: &v1::Volume, status: &v1::Status, now_ms: u64, paint: Paint) -> String {
     let mut table = Table::new(&["TIME", "AGE", "ON", "SNAPSHOT"]);
     for ListedCopy { at_ms, snapshot, place } in copies(volume) {
-        let snapshot = format!("{}{}", short(snapshot), if place.damaged { " (may be damaged)" } else { "" });
-        table.row(&[&local_time::written(at_ms, local_time::zone(at_ms)), &age(now_ms, at_ms), keeper_of(place, status), &snapshot]);
+        let snapshot =
+            format!("{}{}", short(snapshot), if place.damaged { " (may be damaged)" } else { "" });
+        table.row(&[
+            &local_time::written(at_ms, local_time::zone(at_ms)),
+            &age(now_ms, at_ms),
+            keeper_of(place, status),
+            &snapshot,
+        ]);
     }
     table.render(|h| paint.dim(h), |_, cell| cell.to_owned())
 }
@@ -220,8 +298,8 @@ pub fn problem(volume: &v1::Volume) -> Option<&str> {
     Some(last.problem.as_str()).filter(|why| !why.is_empty())
 }
 
-/// Returns a name like `data.3` for a given-up volume (a removed volume whose data still exists). The number is needed because several such
-/// volumes can have the same name.
+/// Returns a name like `data.3` for a given-up volume (a removed volume whose data still exists).
+/// The number is needed because several such volumes can have the same name.
 pub fn numbered(volume: &v1::Volume) -> String {
     format!("{}.{}", volume.name, volume.number)
 }
@@ -242,23 +320,45 @@ pub fn amount(data: &v1::VolumeData) -> String {
 }
 
 /// Everything about one volume, a line for each fact.
-pub fn details(volume: &v1::Volume, data: Option<&v1::VolumeData>, status: &v1::Status, now_ms: u64) -> String {
-    let mut lines = vec![("volume", volume.name.clone()), ("node", node_of(volume, status).to_owned())];
+pub fn details(
+    volume: &v1::Volume,
+    data: Option<&v1::VolumeData>,
+    status: &v1::Status,
+    now_ms: u64,
+) -> String {
+    let mut lines =
+        vec![("volume", volume.name.clone()), ("node", node_of(volume, status).to_owned())];
     if let Some(data) = data {
         lines.push(("path", data.path.clone()));
-        lines.push(("data", if data.exists { amount(data) } else { "none: its folder is gone, or no task has used it yet".into() }));
+        lines.push((
+            "data",
+            if data.exists {
+                amount(data)
+            } else {
+                "none: its folder is gone, or no task has used it yet".into()
+            },
+        ));
     }
     lines.extend(volume.size.map(|bytes| ("size", size(bytes))));
     lines.extend(disk(volume).map(|text| ("stored on", text)));
     lines.push(("age", age(now_ms, volume.made_ms)));
-    lines.push(("used by", if volume.used_by.is_empty() { "-".into() } else { volume.used_by.join(" ") }));
+    lines.push((
+        "used by",
+        if volume.used_by.is_empty() { "-".into() } else { volume.used_by.join(" ") },
+    ));
     if let Some(copies) = newest(volume) {
         let age = age(now_ms, copies.at_ms);
         let node = keeper_of(copies, status);
-        lines.push(("newest backup", format!("{age} ago on {node}, {}; snapshot {}", size(copies.bytes), copies.snapshot)));
+        lines.push((
+            "newest backup",
+            format!("{age} ago on {node}, {}; snapshot {}", size(copies.bytes), copies.snapshot),
+        ));
     }
-    let grows =
-        if newest(volume).is_some_and(|copies| copies.cloned) { "with clones" } else { "without clones, so it grows with the data" };
+    let grows = if newest(volume).is_some_and(|copies| copies.cloned) {
+        "with clones"
+    } else {
+        "without clones, so it grows with the data"
+    };
     lines.extend(pause(volume).map(|pause| ("last pause", format!("{pause}, {grows}"))));
     lines.extend(standby(volume, status).map(|standby| ("standby", standby)));
     if volume.deleted_ms > now_ms {
@@ -269,13 +369,20 @@ pub fn details(volume: &v1::Volume, data: Option<&v1::VolumeData>, status: &v1::
 
 /// Describes a volume for a confirmation prompt, for example `volume data on n2 (used by db)`.
 pub fn sentence(volume: &v1::Volume, status: &v1::Status) -> String {
-    let users = if volume.used_by.is_empty() { "not used".to_owned() } else { format!("used by {}", volume.used_by.join(", ")) };
+    let users = if volume.used_by.is_empty() {
+        "not used".to_owned()
+    } else {
+        format!("used by {}", volume.used_by.join(", "))
+    };
     format!("volume {} on {} ({users})", volume.name, place_of(volume, status))
 }
 
 /// Where the data is: `n2`, or `a disk of 10GiB`.
 pub fn place_of(volume: &v1::Volume, status: &v1::Status) -> String {
-    volume.disk.as_ref().map_or_else(|| node_of(volume, status).to_owned(), |disk| format!("a disk of {}", size(disk.bytes)))
+    volume.disk.as_ref().map_or_else(
+        || node_of(volume, status).to_owned(),
+        |disk| format!("a disk of {}", size(disk.bytes)),
+    )
 }
 
 /// The volumes that would be lost with a node. This excludes volumes with a disk.
@@ -283,15 +390,19 @@ pub fn on<'a>(status: &'a v1::Status, node: &'a str) -> impl Iterator<Item = &'a
     status.volumes.iter().filter(move |volume| volume.node == node && volume.disk.is_none())
 }
 
-/// Returns this node's volumes that restored copies have replaced. Their data stays until an administrator deletes it.
+/// Returns this node's volumes that restored copies have replaced. Their data stays until an
+/// administrator deletes it.
 pub fn aside_on<'a>(status: &'a v1::Status, node: &'a str) -> impl Iterator<Item = &'a v1::Volume> {
-    status.given_up_volumes.iter().filter(move |volume| volume.node == node && volume.deleted_ms == 0 && volume.disk.is_none())
+    status.given_up_volumes.iter().filter(move |volume| {
+        volume.node == node && volume.deleted_ms == 0 && volume.disk.is_none()
+    })
 }
 
 /// The sentence of the problem with this volume's disk, if there is one.
 pub fn disk_problem<'a>(status: &'a v1::Status, volume: &str) -> Option<&'a String> {
     let is_about = |(at, text): &(usize, &String)| match status.problem_codes.get(*at) {
-        Some(coded) => Problem::read(&coded.into()).is_some_and(|problem| problem.volume_of_disk() == Some(volume)),
+        Some(coded) => Problem::read(&coded.into())
+            .is_some_and(|problem| problem.volume_of_disk() == Some(volume)),
         None => proto::compat::is_about_disk(text, volume),
     };
     status.problems.iter().enumerate().find(is_about).map(|(_, text)| text)
@@ -313,12 +424,28 @@ mod tests {
             number: 3,
             ..Default::default()
         };
-        let copies = v1::VolumeCopies { node: format!("{:016x}", 1), at_ms: 31_000, proved_ms: 1_000, ..Default::default() };
-        let failed = v1::VolumeCopies { problem: "the disk is full".into(), node: format!("{:016x}", 2), ..copies.clone() };
-        let [lost, full] =
-            [(2, copies), (1, failed)].map(|(node, copies)| v1::Volume { copies: vec![copies], ..volume("data", node, &["db"]) });
-        status.volumes = vec![lost, v1::Volume { name: "shop/data".into(), ..full }, volume("/mnt/photos", 1, &[])];
-        status.given_up_volumes = vec![v1::Volume { deleted_ms: 61_000 + 3 * 86_400_000, ..volume("data", 1, &[]) }];
+        let copies = v1::VolumeCopies {
+            node: format!("{:016x}", 1),
+            at_ms: 31_000,
+            proved_ms: 1_000,
+            ..Default::default()
+        };
+        let failed = v1::VolumeCopies {
+            problem: "the disk is full".into(),
+            node: format!("{:016x}", 2),
+            ..copies.clone()
+        };
+        let [lost, full] = [(2, copies), (1, failed)].map(|(node, copies)| v1::Volume {
+            copies: vec![copies],
+            ..volume("data", node, &["db"])
+        });
+        status.volumes = vec![
+            lost,
+            v1::Volume { name: "shop/data".into(), ..full },
+            volume("/mnt/photos", 1, &[]),
+        ];
+        status.given_up_volumes =
+            vec![v1::Volume { deleted_ms: 61_000 + 3 * 86_400_000, ..volume("data", 1, &[]) }];
         let expected = "\
 VOLUME       NODE  USED BY  AGE  NEWEST COPY    PROVED   NOTE
 data         n2    db       60s  30s ago on n1  60s ago  n2 is lost; `disco volume restore data` goes on with the copy
@@ -326,7 +453,11 @@ shop/data    n1    db       60s  30s ago on n2  60s ago  no new copy: the disk i
 /mnt/photos  n1    -        60s  -              -        its data has no copy yet
 data.3       n1    -        60s  -              -        given up, deleted in 3d; `disco volume restore data.3`
 ";
-        let squeeze = |text: &str| text.lines().map(|line| line.split_whitespace().collect::<Vec<_>>().join(" ")).collect::<Vec<_>>();
+        let squeeze = |text: &str| {
+            text.lines()
+                .map(|line| line.split_whitespace().collect::<Vec<_>>().join(" "))
+                .collect::<Vec<_>>()
+        };
         assert_eq!(squeeze(&table(&status, 61_000, Paint::off())), squeeze(expected));
         assert_eq!(sentence(&status.volumes[0], &status), "volume data on n2 (used by db)");
     }

@@ -1,6 +1,9 @@
 //! Loads client.js and calls the functions that it exports (its hooks). A child process runs them.
 
-use crate::{folder::context::Context, project::options::Options, script::ops::Ops, terminal::message::Failure};
+use crate::{
+    folder::context::Context, project::options::Options, script::ops::Ops,
+    terminal::message::Failure,
+};
 use disco_os::syscall;
 use disco_script::{Arg, Exports, Modules, ScriptError, ScriptHost, ScriptOptions};
 use futures_lite::future::or;
@@ -31,7 +34,10 @@ impl Script {
     /// There is no client.js, or it does not load.
     pub async fn load(context: &Context, ops: &Ops) -> Result<Script, Failure> {
         Script::must_be_there(context)?;
-        let mut host = ScriptHost::start(ScriptOptions::new(Modules::Folder(context.folder.clone()))).await.map_err(|e| broke(&e))?;
+        let mut host =
+            ScriptHost::start(ScriptOptions::new(Modules::Folder(context.folder.clone())))
+                .await
+                .map_err(|e| broke(&e))?;
         let exports = host.load(FILE, ops).await.map_err(|e| broke(&e))?;
         Ok(Script { host, exports })
     }
@@ -46,7 +52,8 @@ impl Script {
         if self.has(hook) {
             return Ok(());
         }
-        Err(Failure::error(format!("client.js does not export `{hook}`")).hint(format!("it needs `{example}`")))
+        Err(Failure::error(format!("client.js does not export `{hook}`"))
+            .hint(format!("it needs `{example}`")))
     }
 
     /// Calls `init()`, which returns the cluster's options.
@@ -54,10 +61,14 @@ impl Script {
     /// # Errors
     /// `init()` throws, exceeds a limit, or returns no cluster.
     pub async fn init(&mut self, ops: &Ops) -> Result<Options, Failure> {
-        self.require("init", "export async function init() { … return new Cluster({ name, provider }); }")?;
+        self.require(
+            "init",
+            "export async function init() { … return new Cluster({ name, provider }); }",
+        )?;
         let value = self.host.call("init", Vec::new(), ops).await.map_err(|e| broke(&e))?;
         Options::read(&value).ok_or_else(|| {
-            Failure::error("init() of client.js returned no cluster").hint("it has to `return new Cluster({ name, provider })`")
+            Failure::error("init() of client.js returned no cluster")
+                .hint("it has to `return new Cluster({ name, provider })`")
         })
     }
 
@@ -68,7 +79,8 @@ impl Script {
     pub async fn call(&mut self, hook: &str, ops: &Ops) -> Result<(), Failure> {
         let called = or(self.host.call(hook, vec![Arg::Handle], ops), give_memory_back()).await;
         called.map(drop).map_err(|e| {
-            // A script may catch the failure of a call and throw something else. What it throws leaves the engine only as text.
+            // A script may catch the failure of a call and throw something else. What it throws
+            // leaves the engine only as text.
             ops.take_failure()
                 .filter(|f| matches!(&e, ScriptError::Failed { message, .. } if message.contains(f.what())))
                 .map_or_else(|| broke(&e), |f| in_script(f, &e))
@@ -76,8 +88,9 @@ impl Script {
     }
 }
 
-/// Returns memory to the system while a hook waits, because a hook may wait for minutes. Releases code pages that are no longer in use, and
-/// stack pages left over from earlier deep calls. This function never returns.
+/// Returns memory to the system while a hook waits, because a hook may wait for minutes. Releases
+/// code pages that are no longer in use, and stack pages left over from earlier deep calls. This
+/// function never returns.
 async fn give_memory_back<T>() -> T {
     loop {
         async_io::Timer::after(syscall::CODE_KEPT).await;
@@ -93,12 +106,13 @@ fn broke(error: &ScriptError) -> Failure {
             let failure = Failure::error(format!("{place} failed"));
             failure.because(format!("{message}\n{}", unindented(stack)))
         }
-        other => Failure::error(other.to_string()).caused_by(std::error::Error::source(other).unwrap_or(other)),
+        other => Failure::error(other.to_string())
+            .caused_by(std::error::Error::source(other).unwrap_or(other)),
     }
 }
 
-/// Builds the error for a failed step whose exception the script did not catch. Uses the step's own `failure`, which has more detail than
-/// the exception's text.
+/// Builds the error for a failed step whose exception the script did not catch. Uses the step's own
+/// `failure`, which has more detail than the exception's text.
 fn in_script(failure: Failure, error: &ScriptError) -> Failure {
     match error {
         ScriptError::Failed { stack, .. } if !stack.trim().is_empty() => {

@@ -1,4 +1,5 @@
-//! Carries out the operations that a running client.js requests, such as `cluster.scale`, `key.get` and `ask`.
+//! Carries out the operations that a running client.js requests, such as `cluster.scale`, `key.get`
+//! and `ask`.
 
 use crate::{
     cluster::client::mismatched,
@@ -14,7 +15,8 @@ use smol::lock::Mutex;
 use std::{cell::RefCell, pin::Pin};
 
 pub struct Ops {
-    /// Locked during each step: a script may start several steps at once, but they must run one after the other.
+    /// Locked during each step: a script may start several steps at once, but they must run one
+    /// after the other.
     project: Mutex<Project>,
     out: Out,
     yes: bool,
@@ -41,12 +43,18 @@ impl Ops {
 
     async fn answer(&self, op: &str, args: &Value) -> Result<Value, Failure> {
         if op == "ask" {
-            return Ok(ask(self.out, self.yes, args["question"].as_str().unwrap_or_default()).await?.into());
+            return Ok(ask(self.out, self.yes, args["question"].as_str().unwrap_or_default())
+                .await?
+                .into());
         }
         let mut project = self.project.lock().await;
-        let options = Options::read(&args["cluster"]).ok_or_else(|| Failure::error(format!("`{op}` was called without a cluster")))?;
+        let options = Options::read(&args["cluster"])
+            .ok_or_else(|| Failure::error(format!("`{op}` was called without a cluster")))?;
         if let Some(site) = project.settled.as_ref().filter(|s| s.cluster.name != options.name) {
-            return Err(Failure::error(format!("this folder's cluster is `{}`, not `{}`", site.cluster.name, options.name)));
+            return Err(Failure::error(format!(
+                "this folder's cluster is `{}`, not `{}`",
+                site.cluster.name, options.name
+            )));
         }
         match op {
             "cluster.healthy" => Ok(steps::healthy(&mut project).await?.into()),
@@ -55,11 +63,20 @@ impl Ops {
             "cluster.primary_ip" => project.kind()?.primary_ip(&mut project).map(Value::from),
             "cluster.set_key_pair" => {
                 let text = |name: &str| args[name].as_str().unwrap_or_default();
-                project.kind()?.set_key_pair(&mut project, text("private"), text("public")).await.map(|()| Value::Null)
+                project
+                    .kind()?
+                    .set_key_pair(&mut project, text("private"), text("public"))
+                    .await
+                    .map(|()| Value::Null)
             }
-            "cluster.ssh_install" => project.kind()?.ssh_install(&mut project).await.map(|()| Value::Null),
+            "cluster.ssh_install" => {
+                project.kind()?.ssh_install(&mut project).await.map(|()| Value::Null)
+            }
             "cluster.join" => {
-                project.progress.line("join: nodes join by themselves; `await cluster.scale(n)` adds them and waits for them");
+                project.progress.line(
+                    "join: nodes join by themselves; `await cluster.scale(n)` adds them and waits \
+                     for them",
+                );
                 Ok(Value::Null)
             }
             "cluster.scale" => {
@@ -76,7 +93,9 @@ impl Ops {
             "cluster.usage" => {
                 let own = modules::project(&project.context)?;
                 let client = project.cluster_client()?;
-                proto::wire::usage::of_project(&own, async || client.usage().await).await.map_err(|e| e.failure("cannot measure the usage"))
+                proto::wire::usage::of_project(&own, async || client.usage().await)
+                    .await
+                    .map_err(|e| e.failure("cannot measure the usage"))
             }
             "key.get" | "key.set" | "key.delete" => key(&mut project, op, args).await,
             other => Err(Failure::error(format!("`{other}` does not work in client.js"))),
@@ -85,7 +104,11 @@ impl Ops {
 }
 
 impl HostOps for Ops {
-    fn call<'a>(&'a self, op: &'a str, args: Value) -> Pin<Box<dyn Future<Output = Result<Value, String>> + 'a>> {
+    fn call<'a>(
+        &'a self,
+        op: &'a str,
+        args: Value,
+    ) -> Pin<Box<dyn Future<Output = Result<Value, String>> + 'a>> {
         Box::pin(async move {
             self.answer(op, &args).await.map_err(|failure| {
                 let line = failure.in_one_line();
@@ -113,7 +136,11 @@ pub fn show(out: Out, level: &str, text: &str) {
 }
 
 async fn status(project: &mut Project) -> Result<v1::Status, Failure> {
-    project.cluster_client()?.status(false).await.map_err(|e| e.failure("cannot read the cluster's status"))
+    project
+        .cluster_client()?
+        .status(false)
+        .await
+        .map_err(|e| e.failure("cannot read the cluster's status"))
 }
 
 async fn key(project: &mut Project, op: &str, args: &Value) -> Result<Value, Failure> {
@@ -124,8 +151,11 @@ async fn key(project: &mut Project, op: &str, args: &Value) -> Result<Value, Fai
         "key.get" => {
             let what = format!("cannot read key `{key}`");
             let query = Query::KvGet(v1::KvGet { key });
-            let answer = client.look_up(false, &own, query).await.map_err(|e| e.failure(what.as_str()))?;
-            let read_reply::Result::KvValue(found) = answer else { return Err(mismatched().failure(what)) };
+            let answer =
+                client.look_up(false, &own, query).await.map_err(|e| e.failure(what.as_str()))?;
+            let read_reply::Result::KvValue(found) = answer else {
+                return Err(mismatched().failure(what));
+            };
             let text = found
                 .value
                 .map(String::from_utf8)

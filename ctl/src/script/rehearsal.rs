@@ -1,7 +1,9 @@
-//! Implements `disco plan` when there is no cluster yet: runs client.js, and records the requested steps instead of carrying them out.
+//! Implements `disco plan` when there is no cluster yet: runs client.js, and records the requested
+//! steps instead of carrying them out.
 //!
-//! Nothing is changed. The script's questions are printed and answered with "no". The script functions `run` and `fetch` would have real
-//! effects, so each call to them fails with an error that names the function.
+//! Nothing is changed. The script's questions are printed and answered with "no". The script
+//! functions `run` and `fetch` would have real effects, so each call to them fails with an error
+//! that names the function.
 
 use crate::{
     folder::context::Context,
@@ -31,7 +33,11 @@ struct Stand {
 }
 
 impl HostOps for Stand {
-    fn call<'a>(&'a self, op: &'a str, args: Value) -> Pin<Box<dyn Future<Output = Result<Value, String>> + 'a>> {
+    fn call<'a>(
+        &'a self,
+        op: &'a str,
+        args: Value,
+    ) -> Pin<Box<dyn Future<Output = Result<Value, String>> + 'a>> {
         let mut asked = self.asked.borrow_mut();
         let answer = match op {
             "ask" => {
@@ -57,7 +63,8 @@ impl HostOps for Stand {
                 NOWHERE.into()
             }
             "cluster.scale" => {
-                asked.nodes = args["nodes"].as_u64().and_then(|n| u32::try_from(n).ok()).unwrap_or(0);
+                asked.nodes =
+                    args["nodes"].as_u64().and_then(|n| u32::try_from(n).ok()).unwrap_or(0);
                 Value::Null
             }
             "cluster.nodes" | "cluster.services" | "cluster.usage" => json!([]),
@@ -75,12 +82,16 @@ impl HostOps for Stand {
 
 async fn play(context: &Context, stand: &Stand) -> Result<Options, Failure> {
     let failed = |e: ScriptError| Failure::negative("cannot plan").caused_by(&e);
-    let options = ScriptOptions { rehearsal: true, ..ScriptOptions::new(Modules::Folder(context.folder.clone())) };
+    let options = ScriptOptions {
+        rehearsal: true,
+        ..ScriptOptions::new(Modules::Folder(context.folder.clone()))
+    };
     let mut host = ScriptHost::start(options).await.map_err(failed)?;
     host.load(FILE, stand).await.map_err(failed)?;
     let value = host.call("init", Vec::new(), stand).await.map_err(failed)?;
-    let options =
-        Options::read(&value).ok_or_else(|| Failure::negative("cannot plan").because("init() of client.js returned no cluster"))?;
+    let options = Options::read(&value).ok_or_else(|| {
+        Failure::negative("cannot plan").because("init() of client.js returned no cluster")
+    })?;
     options.setup(context)?;
     host.call("bootstrap", vec![Arg::Handle], stand).await.map_err(failed)?;
     Ok(options)
@@ -90,7 +101,12 @@ async fn play(context: &Context, stand: &Stand) -> Result<Options, Failure> {
 async fn nodes_max(context: &Context) -> Option<u32> {
     let files = crate::folder::modules::Modules::collect(context).ok()?.texts;
     let stand = Stand { asked: RefCell::default(), out: None };
-    let mut host = ScriptHost::start(ScriptOptions { rehearsal: true, ..ScriptOptions::new(Modules::Memory(files)) }).await.ok()?;
+    let mut host = ScriptHost::start(ScriptOptions {
+        rehearsal: true,
+        ..ScriptOptions::new(Modules::Memory(files))
+    })
+    .await
+    .ok()?;
     host.load("cluster.js", &stand).await.ok()?;
     host.call("init", Vec::new(), &stand).await.ok()?["nodes"]["max"].as_u64()?.try_into().ok()
 }
@@ -99,12 +115,16 @@ async fn nodes_max(context: &Context) -> Option<u32> {
 ///
 /// # Errors
 /// client.js fails, or returns no cluster.
-pub async fn rehearse(context: &Context, out: Option<Out>) -> Result<(Options, PlannedSteps), Failure> {
+pub async fn rehearse(
+    context: &Context,
+    out: Option<Out>,
+) -> Result<(Options, PlannedSteps), Failure> {
     let stand = Stand { asked: RefCell::default(), out };
     Ok((play(context, &stand).await?, stand.asked.into_inner()))
 }
 
-/// The steps that client.js asks for until it ends, fails or takes too long. Prints nothing: the real run reports the script's faults.
+/// The steps that client.js asks for until it ends, fails or takes too long. Prints nothing: the
+/// real run reports the script's faults.
 pub async fn foresee(context: &Context) -> PlannedSteps {
     let stand = Stand { asked: RefCell::default(), out: None };
     proto::with_timeout(SILENT_MAX, play(context, &stand)).await;
@@ -118,7 +138,11 @@ pub async fn run(context: &Context, out: Out) -> Result<Exit, Failure> {
     let site = site_of(&options.provider)?;
     let found = site.examine(context, &options, &asked).await;
     for finding in &found.findings {
-        out.say(format!("warning: {}{}", if finding.stops { "`disco bootstrap` would stop: " } else { "" }, finding.line()));
+        out.say(format!(
+            "warning: {}{}",
+            if finding.stops { "`disco bootstrap` would stop: " } else { "" },
+            finding.line()
+        ));
     }
     let most = proto::with_timeout(SILENT_MAX, nodes_max(context)).await.flatten();
     if out.json {
@@ -127,26 +151,38 @@ pub async fn run(context: &Context, out: Out) -> Result<Exit, Failure> {
             let hint = finding.failure.remedy();
             json!({ "code": finding.code, "stops": finding.stops, "message": message, "hint": hint })
         });
-        let mut plan = json!({ "cluster": options.name, "provider": options.provider, "nodes": asked.nodes });
+        let mut plan =
+            json!({ "cluster": options.name, "provider": options.provider, "nodes": asked.nodes });
         if found.region.is_some() || found.bill.is_some() || !found.findings.is_empty() {
-            (plan["account"], plan["region"], plan["findings"]) = (json!(found.account), json!(found.region), findings.collect());
+            (plan["account"], plan["region"], plan["findings"]) =
+                (json!(found.account), json!(found.region), findings.collect());
         }
         most.into_iter().for_each(|most| plan["nodes_max"] = most.into());
         return out.document(&plan).map(|()| Exit::Changes);
     }
-    out.say(format!("there is no cluster yet; `disco bootstrap` would create `{}`:", plain(&options.name)));
+    out.say(format!(
+        "there is no cluster yet; `disco bootstrap` would create `{}`:",
+        plain(&options.name)
+    ));
     if let Some(region) = &found.region {
-        out.data(format!("  in account {}, region {}\n", found.account.as_deref().unwrap_or("(unknown)"), plain(region)))?;
+        out.data(format!(
+            "  in account {}, region {}\n",
+            found.account.as_deref().unwrap_or("(unknown)"),
+            plain(region)
+        ))?;
     }
     let bill = |named: Option<String>, nodes| {
-        named
-            .or_else(|| site.bill(&asked.wish, nodes))
-            .unwrap_or_else(|| format!("+ {nodes} nodes on the {} provider, at no cost\n", options.provider))
+        named.or_else(|| site.bill(&asked.wish, nodes)).unwrap_or_else(|| {
+            format!("+ {nodes} nodes on the {} provider, at no cost\n", options.provider)
+        })
     };
     out.data(bill(found.bill.clone(), asked.nodes))?;
     if let Some(nodes) = most {
-        let named =
-            if found.bill.is_some() { site.examine(context, &options, &PlannedSteps { nodes, ..asked.clone() }).await.bill } else { None };
+        let named = if found.bill.is_some() {
+            site.examine(context, &options, &PlannedSteps { nodes, ..asked.clone() }).await.bill
+        } else {
+            None
+        };
         out.data(format!("highest price, at `nodes.max`:\n{}", bill(named, nodes)))?;
     }
     Ok(Exit::Changes)

@@ -16,8 +16,9 @@ pub enum ShrinkableBlock {
     Last(usize),
 }
 
-/// Places the blocks of text one below the other, at the top of the terminal. If they do not fit, the blocks in `expendable` are shortened,
-/// beginning with the last one. Each line is cut at the right edge.
+/// Places the blocks of text one below the other, at the top of the terminal. If they do not fit,
+/// the blocks in `expendable` are shortened, beginning with the last one. Each line is cut at the
+/// right edge.
 pub fn frame(blocks: Vec<String>, expendable: &[ShrinkableBlock]) -> String {
     let window = raw::window().map(|(rows, columns)| (rows as usize, columns as usize));
     // Some terminals do not say how large they are.
@@ -28,15 +29,16 @@ pub fn frame(blocks: Vec<String>, expendable: &[ShrinkableBlock]) -> String {
 }
 
 fn fit(blocks: Vec<String>, expendable: &[ShrinkableBlock], rows: usize, columns: usize) -> String {
-    let mut blocks: Vec<Vec<String>> = blocks.iter().map(|block| block.lines().map(str::to_owned).collect()).collect();
+    let mut blocks: Vec<Vec<String>> =
+        blocks.iter().map(|block| block.lines().map(str::to_owned).collect()).collect();
     // The cursor needs the last row.
     let most = rows.saturating_sub(1);
     for expendable in expendable.iter().rev() {
         let over = blocks.iter().map(Vec::len).sum::<usize>().saturating_sub(most);
         let (ShrinkableBlock::First(block) | ShrinkableBlock::Last(block)) = *expendable;
         let Some(block) = blocks.get_mut(block).filter(|_| over > 0) else { continue };
-        // Remove one extra line, to make room for the line that says how many lines are missing. Always keep the block's first two lines,
-        // which are an empty line and the heading.
+        // Remove one extra line, to make room for the line that says how many lines are missing.
+        // Always keep the block's first two lines, which are an empty line and the heading.
         let kept = block.len().saturating_sub(over + 1).max(2);
         if kept + 1 < block.len() {
             let missing = block.len() - kept;
@@ -83,15 +85,29 @@ mod tests {
 
     #[test]
     fn a_frame_is_as_large_as_the_terminal() {
-        let blocks =
-            || vec!["head\n".to_owned(), "\nservices\na\nb\nc\nd\n".into(), "\nproblems\nx\n".into(), "\nevents\n1\n2\n3\n".into()];
+        let blocks = || {
+            vec![
+                "head\n".to_owned(),
+                "\nservices\na\nb\nc\nd\n".into(),
+                "\nproblems\nx\n".into(),
+                "\nevents\n1\n2\n3\n".into(),
+            ]
+        };
         let all = blocks().concat();
         assert_eq!(fit(blocks(), &[First(1), Last(3)], 40, 80), all);
-        assert_eq!(fit(blocks(), &[First(1), Last(3)], 16, 80), all, "15 lines and the cursor must fit in 16 rows");
+        assert_eq!(
+            fit(blocks(), &[First(1), Last(3)], 16, 80),
+            all,
+            "15 lines and the cursor must fit in 16 rows"
+        );
         let expected = "head\n\nservices\na\nb\nc\nd\n\nproblems\nx\n\nevents\n… 2 more\n3\n";
         assert_eq!(fit(blocks(), &[First(1), Last(3)], 15, 80), expected);
         let expected = "head\n\nservices\n… 4 more\n\nproblems\nx\n\nevents\n… 3 more\n";
-        assert_eq!(fit(blocks(), &[First(1), Last(3)], 11, 80), expected, "the problems must not be shortened");
+        assert_eq!(
+            fit(blocks(), &[First(1), Last(3)], 11, 80),
+            expected,
+            "the problems must not be shortened"
+        );
         assert_eq!(fit(blocks(), &[First(1), Last(3)], 3, 80), "head\n\n");
     }
 

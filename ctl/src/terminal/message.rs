@@ -1,7 +1,8 @@
 //! The messages that tell people why a command failed.
 //!
-//! A message has three kinds of lines: `error:` says what failed, `caused by:` says why (each cause explains the line above
-//! it), and `hint:` says what to do next. All of them are sentences written for people, never the debug output of a value.
+//! A message has three kinds of lines: `error:` says what failed, `caused by:` says why (each cause
+//! explains the line above it), and `hint:` says what to do next. All of them are sentences written
+//! for people, never the debug output of a value.
 
 use super::text::{Paint, harmless};
 use disco_model::{
@@ -29,7 +30,8 @@ impl Exit {
         match self {
             Exit::Done => 0,
             Exit::No => 1,
-            // For `plan`, 2 means "there are changes", so that command uses `Failure::into_no` to exit with 1 on errors.
+            // For `plan`, 2 means "there are changes", so that command uses `Failure::into_no` to
+            // exit with 1 on errors.
             Exit::Broke | Exit::Changes => 2,
             Exit::Program(code) => code,
         }
@@ -69,7 +71,9 @@ impl ErrorCode {
             "" if status.code() == tonic::Code::Unimplemented => ErrorCode::own("too_old"),
             "" if proto::TransportError::of(status).is_some() => ErrorCode::own("unanswered"),
             "" => ErrorCode::own("failed"),
-            code => ErrorCode { code: code.into(), reason: proto::wire::refusal::reason_of(status) },
+            code => {
+                ErrorCode { code: code.into(), reason: proto::wire::refusal::reason_of(status) }
+            }
         }
     }
 }
@@ -90,7 +94,8 @@ impl Failure {
         self
     }
 
-    /// Adds an error and all its sources as causes. Skips any cause that would only repeat the previous line.
+    /// Adds an error and all its sources as causes. Skips any cause that would only repeat the
+    /// previous line.
     pub fn caused_by(mut self, error: &(dyn Error + '_)) -> Failure {
         let mut next = Some(error);
         while let Some(error) = next {
@@ -107,9 +112,13 @@ impl Failure {
         Failure { code: Some(Box::new(code)), ..self }
     }
 
-    /// Gives the codes with which the cluster refuses an unknown name, if `disco` has found that out by itself.
+    /// Gives the codes with which the cluster refuses an unknown name, if `disco` has found that
+    /// out by itself.
     pub fn not_found(self, reason: Option<RefusalReason>) -> Failure {
-        self.coded(ErrorCode { code: "not_found".into(), reason: reason.map(|reason| reason.coded()) })
+        self.coded(ErrorCode {
+            code: "not_found".into(),
+            reason: reason.map(|reason| reason.coded()),
+        })
     }
 
     pub fn is_not_found(&self) -> bool {
@@ -143,7 +152,8 @@ impl Failure {
         Failure { exit: Exit::No, ..self }
     }
 
-    /// Wraps this failure in a new one with the message `what`. The old message becomes the first cause.
+    /// Wraps this failure in a new one with the message `what`. The old message becomes the first
+    /// cause.
     pub fn inside(mut self, what: impl Into<String>) -> Failure {
         let cause = std::mem::replace(&mut self.what, what.into());
         self.causes.insert(0, cause);
@@ -164,7 +174,8 @@ impl Failure {
         self.hint.as_deref()
     }
 
-    /// The message and its causes joined into one line, for use in progress lines and in exceptions thrown to a script.
+    /// The message and its causes joined into one line, for use in progress lines and in exceptions
+    /// thrown to a script.
     pub fn in_one_line(&self) -> String {
         let mut line = self.what.clone();
         for cause in &self.causes {
@@ -174,8 +185,8 @@ impl Failure {
         line
     }
 
-    /// The whole message; each line ends with a newline. If a cause has several lines (a stack trace), all but its first line are
-    /// indented.
+    /// The whole message; each line ends with a newline. If a cause has several lines (a stack
+    /// trace), all but its first line are indented.
     pub fn render(&self, paint: Paint) -> String {
         let mut text = String::new();
         let mut line = |label: String, words: &str, margin: &str| {
@@ -197,7 +208,8 @@ impl Failure {
     }
 }
 
-/// Why a program that a command runs, such as `tar` or `docker`, has failed. [`Failure::because`] shows it on one line.
+/// Why a program that a command runs, such as `tar` or `docker`, has failed. [`Failure::because`]
+/// shows it on one line.
 #[derive(Debug, thiserror::Error)]
 pub enum ProgramError {
     #[error("cannot run {program}")]
@@ -234,9 +246,8 @@ mod tests {
             .hint("lower `memory`, or add a machine with `disco scale 4`");
         assert_eq!(
             failure.render(Paint::off()),
-            "error: cannot place service `web`\n  \
-             caused by: no node has 512 MiB free (most is 384 MiB, on `n2`)\n\
-             hint: lower `memory`, or add a machine with `disco scale 4`\n"
+            "error: cannot place service `web`\n  caused by: no node has 512 MiB free (most is \
+             384 MiB, on `n2`)\nhint: lower `memory`, or add a machine with `disco scale 4`\n"
         );
         assert_eq!(failure.exit(), Exit::No);
     }
@@ -246,20 +257,31 @@ mod tests {
         #[derive(Debug, thiserror::Error)]
         #[error("cannot read ca.crt")]
         struct Outer(#[source] std::io::Error);
-        let failure = Failure::error("cannot read ca.crt").caused_by(&Outer(std::io::Error::other("the disk is broken")));
-        assert_eq!(failure.render(Paint::off()), "error: cannot read ca.crt\n  caused by: the disk is broken\n");
+        let failure = Failure::error("cannot read ca.crt")
+            .caused_by(&Outer(std::io::Error::other("the disk is broken")));
+        assert_eq!(
+            failure.render(Paint::off()),
+            "error: cannot read ca.crt\n  caused by: the disk is broken\n"
+        );
         assert_eq!(failure.in_one_line(), "cannot read ca.crt: the disk is broken");
     }
 
     #[test]
     fn no_line_of_a_failure_passes_an_escape_sequence_on() {
         let failure = Failure::error("a\x1b]0;T\x07").because("b\r\n\x1b[2J").hint("\x1b[31mc");
-        assert_eq!(failure.render(Paint::off()), "error: a?]0;T?\n  caused by: b\n    ?[2J\nhint: ?[31mc\n");
+        assert_eq!(
+            failure.render(Paint::off()),
+            "error: a?]0;T?\n  caused by: b\n    ?[2J\nhint: ?[31mc\n"
+        );
     }
 
     #[test]
     fn a_stack_trace_stays_under_its_cause() {
-        let failure = Failure::error("client.js failed").because("TypeError: x\nat init (client.js:3)\n");
-        assert_eq!(failure.render(Paint::off()), "error: client.js failed\n  caused by: TypeError: x\n    at init (client.js:3)\n");
+        let failure =
+            Failure::error("client.js failed").because("TypeError: x\nat init (client.js:3)\n");
+        assert_eq!(
+            failure.render(Paint::off()),
+            "error: client.js failed\n  caused by: TypeError: x\n    at init (client.js:3)\n"
+        );
     }
 }

@@ -1,4 +1,5 @@
-//! A progress bar in the last line of the terminal. If standard error is no terminal, nothing is shown.
+//! A progress bar in the last line of the terminal. If standard error is no terminal, nothing is
+//! shown.
 
 use super::{live::cut, text::plain};
 use std::{
@@ -23,7 +24,11 @@ pub struct ProgressBar {
 
 impl Default for ProgressBar {
     fn default() -> ProgressBar {
-        ProgressBar { started: Instant::now(), is_on: stderr().is_terminal() && std::env::var_os("TERM").is_none_or(|kind| kind != "dumb") }
+        ProgressBar {
+            started: Instant::now(),
+            is_on: stderr().is_terminal()
+                && std::env::var_os("TERM").is_none_or(|kind| kind != "dumb"),
+        }
     }
 }
 
@@ -36,8 +41,16 @@ impl ProgressBar {
     /// `part`: how much of how much is done, if that is known.
     pub fn show(&self, words: &str, part: Option<(u64, u64)>) {
         if self.is_on {
-            let columns = rustix::termios::tcgetwinsize(stderr()).ok().map(|size| size.ws_col).filter(|columns| *columns > 1).unwrap_or(80);
-            let line = format!("{} {}", bar(part, self.started.elapsed().as_millis() as u64), plain(words));
+            let columns = rustix::termios::tcgetwinsize(stderr())
+                .ok()
+                .map(|size| size.ws_col)
+                .filter(|columns| *columns > 1)
+                .unwrap_or(80);
+            let line = format!(
+                "{} {}",
+                bar(part, self.started.elapsed().as_millis() as u64),
+                plain(words)
+            );
             // A line that wraps cannot be drawn again.
             draw(&cut(&line, usize::from(columns) - 1));
         }
@@ -74,13 +87,17 @@ fn draw(line: &str) {
 }
 
 fn bar(part: Option<(u64, u64)>, elapsed_ms: u64) -> String {
-    let (filled, figure) = match part.filter(|(_, all)| *all > 0).map(|(done, all)| done.min(all) * 100 / all) {
-        Some(percent) => (0..percent * CELLS / 100, format!("{percent:3} %")),
-        None => {
-            let way = CELLS - BLOCK;
-            let at = way - (elapsed_ms / STEP_MS % (2 * way)).abs_diff(way);
-            (at..at + BLOCK, format!("{:3} s", elapsed_ms / 1000))
-        }
-    };
-    format!("[{}] {figure}", (0..CELLS).map(|cell| if filled.contains(&cell) { '=' } else { ' ' }).collect::<String>())
+    let (filled, figure) =
+        match part.filter(|(_, all)| *all > 0).map(|(done, all)| done.min(all) * 100 / all) {
+            Some(percent) => (0..percent * CELLS / 100, format!("{percent:3} %")),
+            None => {
+                let way = CELLS - BLOCK;
+                let at = way - (elapsed_ms / STEP_MS % (2 * way)).abs_diff(way);
+                (at..at + BLOCK, format!("{:3} s", elapsed_ms / 1000))
+            }
+        };
+    format!(
+        "[{}] {figure}",
+        (0..CELLS).map(|cell| if filled.contains(&cell) { '=' } else { ' ' }).collect::<String>()
+    )
 }

@@ -16,14 +16,17 @@ impl Out {
         Out { json, paint: Paint::stdout() }
     }
 
-    /// Writes the result of the command. If the reader has closed the pipe (`disco events | head`), the process exits without an error.
+    /// Writes the result of the command. If the reader has closed the pipe (`disco events | head`),
+    /// the process exits without an error.
     ///
     /// # Errors
     /// Stdout cannot be written.
     pub fn data(&self, bytes: impl AsRef<[u8]>) -> Result<(), Failure> {
         let mut stdout = io::stdout().lock();
         match stdout.write_all(bytes.as_ref()).and_then(|()| stdout.flush()) {
-            Err(e) if e.kind() == io::ErrorKind::BrokenPipe => std::process::exit(Exit::Done.code().into()),
+            Err(e) if e.kind() == io::ErrorKind::BrokenPipe => {
+                std::process::exit(Exit::Done.code().into())
+            }
             Err(e) => Err(Failure::error("cannot write the answer").caused_by(&e)),
             Ok(()) => Ok(()),
         }
@@ -45,7 +48,8 @@ impl Out {
         self.data(format!("{value}\n"))
     }
 
-    /// Writes a human-readable message to stderr, without escape sequences other than our colours. Write errors are ignored.
+    /// Writes a human-readable message to stderr, without escape sequences other than our colours.
+    /// Write errors are ignored.
     pub fn say(&self, words: impl AsRef<str>) {
         super::meter::erase();
         let _ = writeln!(io::stderr().lock(), "{}", harmless(words.as_ref(), Paint::stderr()));
@@ -56,7 +60,8 @@ impl Out {
         let _ = write!(io::stderr().lock(), "{}", words.as_ref());
     }
 
-    /// With `--json`, adds the failure as one line of JSON. Not on stdout: scripts take a document there for the command's answer.
+    /// With `--json`, adds the failure as one line of JSON. Not on stdout: scripts take a document
+    /// there for the command's answer.
     pub fn complain(&self, failure: &Failure) {
         let _ = io::stderr().lock().write_all(failure.render(Paint::stderr()).as_bytes());
         if self.json {

@@ -1,4 +1,5 @@
-//! The terminal in raw mode: `disco` receives every keystroke, even Ctrl-C, and can pass it on to a remote program.
+//! The terminal in raw mode: `disco` receives every keystroke, even Ctrl-C, and can pass it on to a
+//! remote program.
 
 use rustix::termios::{OptionalActions, Termios, tcgetattr, tcgetwinsize, tcsetattr};
 use std::io::{self, IsTerminal, stdin, stdout};
@@ -30,7 +31,8 @@ pub fn size() -> Option<(u32, u32)> {
     window().filter(|_| stdin().is_terminal())
 }
 
-/// Rows and columns of the terminal that shows standard output; `None` if standard output is not a terminal.
+/// Rows and columns of the terminal that shows standard output; `None` if standard output is not a
+/// terminal.
 pub fn window() -> Option<(u32, u32)> {
     let size = tcgetwinsize(stdout()).ok()?;
     Some((size.ws_row.into(), size.ws_col.into()))

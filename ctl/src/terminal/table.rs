@@ -2,7 +2,8 @@
 
 use crate::terminal::text::plain;
 
-/// Rows of text under headings. Colours are added after the widths are measured, so they do not shift the columns.
+/// Rows of text under headings. Colours are added after the widths are measured, so they do not
+/// shift the columns.
 pub struct Table {
     headings: Vec<&'static str>,
     rows: Vec<Vec<String>>,
@@ -18,10 +19,22 @@ impl Table {
         self.rows.push(cells.iter().map(|c| plain(c)).collect());
     }
 
-    /// Renders the table as text, without trailing spaces. `paint` is called with each cell's column index and text.
-    pub fn render(&self, paint_heading: impl Fn(&str) -> String, paint: impl Fn(usize, &str) -> String) -> String {
+    /// Renders the table as text, without trailing spaces. `paint` is called with each cell's
+    /// column index and text.
+    pub fn render(
+        &self,
+        paint_heading: impl Fn(&str) -> String,
+        paint: impl Fn(usize, &str) -> String,
+    ) -> String {
         let widths: Vec<usize> = (0..self.headings.len())
-            .map(|c| self.rows.iter().map(|r| r[c].chars().count()).max().unwrap_or(0).max(self.headings[c].len()))
+            .map(|c| {
+                self.rows
+                    .iter()
+                    .map(|r| r[c].chars().count())
+                    .max()
+                    .unwrap_or(0)
+                    .max(self.headings[c].len())
+            })
             .collect();
         let mut text = String::new();
         let mut line = |cells: Vec<(&str, String)>| {
@@ -29,7 +42,10 @@ impl Table {
             for (column, (plain, painted)) in cells.iter().enumerate().take(last + 1) {
                 text.push_str(painted);
                 if column < last {
-                    text.extend(std::iter::repeat_n(' ', widths[column] - plain.chars().count() + 2));
+                    text.extend(std::iter::repeat_n(
+                        ' ',
+                        widths[column] - plain.chars().count() + 2,
+                    ));
                 }
             }
             text.push('\n');
@@ -51,7 +67,10 @@ mod tests {
         let mut table = Table::new(&["KEY", "VALUE", "NOTE"]);
         table.row(&["a", "über", ""]);
         table.row(&["longer", "x", "y"]);
-        assert_eq!(table.render(str::to_owned, |_, cell| cell.to_owned()), "KEY     VALUE  NOTE\na       über\nlonger  x      y\n");
+        assert_eq!(
+            table.render(str::to_owned, |_, cell| cell.to_owned()),
+            "KEY     VALUE  NOTE\na       über\nlonger  x      y\n"
+        );
         let painted = table.render(|h| format!("<{h}>"), |_, c| format!("[{c}]"));
         assert_eq!(painted.lines().last(), Some("[longer]  [x]      [y]"));
     }

@@ -1,9 +1,10 @@
-//! Formats text for the terminal: colours, control characters, ages and sizes. The current time and the colour setting are
-//! arguments, so that tests always get the same text.
+//! Formats text for the terminal: colours, control characters, ages and sizes. The current time and
+//! the colour setting are arguments, so that tests always get the same text.
 
 use std::io::IsTerminal as _;
 
-/// Whether to use colours: only on a terminal, and not if NO_COLOR is set (no-color.org) or TERM is `dumb`.
+/// Whether to use colours: only on a terminal, and not if NO_COLOR is set (no-color.org) or TERM is
+/// `dumb`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Paint {
     on: bool,
@@ -50,7 +51,8 @@ impl Paint {
         match state {
             "ready" | "running" | "valid" => self.green(state),
             "lost" | "failed" | "expired" => self.red(state),
-            "joining" | "unreachable" | "pending" | "starting" | "stopping" | "draining" | "ordered" | "missing" => self.yellow(state),
+            "joining" | "unreachable" | "pending" | "starting" | "stopping" | "draining"
+            | "ordered" | "missing" => self.yellow(state),
             _ => state.to_owned(),
         }
     }
@@ -65,24 +67,29 @@ fn wanted() -> bool {
     !set("NO_COLOR") && std::env::var_os("TERM").is_none_or(|t| t != "dumb")
 }
 
-/// Replaces control characters with `?`. Names, reasons and values come from outside of `disco`, and control characters in them could move
-/// the cursor or break a table.
+/// Replaces control characters with `?`. Names, reasons and values come from outside of `disco`,
+/// and control characters in them could move the cursor or break a table.
 pub fn plain(text: &str) -> String {
     text.chars().map(|c| if c.is_control() { '?' } else { c }).collect()
 }
 
-/// Like [`plain`] for a message of several lines: keeps newlines and tabs, and the colours that `paint` makes.
+/// Like [`plain`] for a message of several lines: keeps newlines and tabs, and the colours that
+/// `paint` makes.
 pub fn harmless(text: &str, paint: Paint) -> String {
     let is_colour = |rest: &str| {
         let code = rest.strip_prefix("\x1b[").and_then(|rest| rest.split_once('m'));
-        code.is_some_and(|(code, _)| ["0", "1", "2", "31", "32", "33", "34", "35", "36"].contains(&code))
+        code.is_some_and(|(code, _)| {
+            ["0", "1", "2", "31", "32", "33", "34", "35", "36"].contains(&code)
+        })
     };
-    let stays = |at: usize, c: char| !c.is_control() || c == '\n' || c == '\t' || paint.on && is_colour(&text[at..]);
+    let stays = |at: usize, c: char| {
+        !c.is_control() || c == '\n' || c == '\t' || paint.on && is_colour(&text[at..])
+    };
     text.char_indices().map(|(at, c)| if stays(at, c) { c } else { '?' }).collect()
 }
 
-/// The age in one unit: `3s`, `5m`, `2h` or `4d`. The age is `0s` if `at_ms` is in the future, which can happen when a node's clock is
-/// ahead of ours.
+/// The age in one unit: `3s`, `5m`, `2h` or `4d`. The age is `0s` if `at_ms` is in the future,
+/// which can happen when a node's clock is ahead of ours.
 pub fn age(now_ms: u64, at_ms: u64) -> String {
     let seconds = now_ms.saturating_sub(at_ms) / 1000;
     match seconds {
@@ -99,7 +106,11 @@ pub fn size(bytes: u64) -> String {
     for (unit, scale) in UNITS {
         if bytes >= scale {
             let tenths = u128::from(bytes) * 10 / u128::from(scale);
-            return if tenths % 10 == 0 { format!("{}{unit}", tenths / 10) } else { format!("{}.{}{unit}", tenths / 10, tenths % 10) };
+            return if tenths % 10 == 0 {
+                format!("{}{unit}", tenths / 10)
+            } else {
+                format!("{}.{}{unit}", tenths / 10, tenths % 10)
+            };
         }
     }
     format!("{bytes}B")
@@ -129,17 +140,24 @@ mod tests {
         let paint = Paint { on: true };
         let own = format!("{}\n\t{}", paint.red("a"), paint.one_of(3, "b"));
         assert_eq!(harmless(&own, paint), own);
-        assert_eq!(harmless("\x1b]0;T\x07 \x1b[2J \x1b[8m \u{9b}2J \r", paint), "?]0;T? ?[2J ?[8m ?2J ?");
+        assert_eq!(
+            harmless("\x1b]0;T\x07 \x1b[2J \x1b[8m \u{9b}2J \r", paint),
+            "?]0;T? ?[2J ?[8m ?2J ?"
+        );
         assert_eq!(harmless(&paint.red("a"), Paint::off()), "?[31ma?[0m");
     }
 
     #[test]
     fn ages_and_sizes_are_short() {
-        for (ms, text) in [(0, "0s"), (119_999, "119s"), (120_000, "2m"), (7_200_000, "2h"), (200_000_000, "2d")] {
+        for (ms, text) in
+            [(0, "0s"), (119_999, "119s"), (120_000, "2m"), (7_200_000, "2h"), (200_000_000, "2d")]
+        {
             assert_eq!(age(ms, 0), text);
         }
         assert_eq!(age(0, 5_000), "0s");
-        for (bytes, text) in [(0, "0B"), (1023, "1023B"), (1 << 20, "1MiB"), (2_040_109_465, "1.8GiB")] {
+        for (bytes, text) in
+            [(0, "0B"), (1023, "1023B"), (1 << 20, "1MiB"), (2_040_109_465, "1.8GiB")]
+        {
             assert_eq!(size(bytes), text);
         }
     }

@@ -1,9 +1,11 @@
-//! A small web server on the user's machine, for `disco metrics --listen` and `disco ui`. It answers only GET requests.
+//! A small web server on the user's machine, for `disco metrics --listen` and `disco ui`. It
+//! answers only GET requests.
 //!
-//! Any web page that the user opens in a browser can send requests to this machine. The page cannot read the answers unless the page's
-//! domain name resolves to this machine (DNS rebinding). In such an attack, the requests have the page's domain name in their `Host`
-//! header. To block the attack, a server that listens on a loopback address refuses every request whose `Host` header names another
-//! host.
+//! Any web page that the user opens in a browser can send requests to this machine. The page cannot
+//! read the answers unless the page's domain name resolves to this machine (DNS rebinding). In such
+//! an attack, the requests have the page's domain name in their `Host` header. To block the attack,
+//! a server that listens on a loopback address refuses every request whose `Host` header names
+//! another host.
 
 use crate::terminal::message::Failure;
 use async_io::Async;
@@ -36,18 +38,24 @@ pub trait Handler: Send + Sync + 'static {
 /// # Errors
 /// The address cannot be used.
 pub fn listen(address: SocketAddr) -> Result<Async<TcpListener>, Failure> {
-    Async::<TcpListener>::bind(address)
-        .map_err(|error| Failure::error(format!("cannot listen at {address}")).because(error.to_string()).hint("choose another port"))
+    Async::<TcpListener>::bind(address).map_err(|error| {
+        Failure::error(format!("cannot listen at {address}"))
+            .because(error.to_string())
+            .hint("choose another port")
+    })
 }
 
 /// Answers requests until the process ends.
 pub async fn serve<H: Handler>(listener: Async<TcpListener>, spawner: &Spawner, handler: Arc<H>) {
     let own = listener.get_ref().local_addr().ok().filter(|address| address.ip().is_loopback());
-    accept_each(listener, spawner, CONNECTIONS_MAX, |stream| serve_one(stream, own, handler.clone())).await
+    accept_each(listener, spawner, CONNECTIONS_MAX, |stream| {
+        serve_one(stream, own, handler.clone())
+    })
+    .await
 }
 
-/// Runs `carry` for each connection, until the process ends. At most `max` connections are served at the same time. Further connections
-/// wait until one of them ends.
+/// Runs `carry` for each connection, until the process ends. At most `max` connections are served
+/// at the same time. Further connections wait until one of them ends.
 pub async fn accept_each<F: Future<Output = ()> + Send + 'static>(
     listener: Async<TcpListener>,
     spawner: &Spawner,
@@ -74,21 +82,36 @@ async fn serve_one<H: Handler>(stream: Async<TcpStream>, own: Option<SocketAddr>
     let service = service_fn(move |request: Request<Incoming>| {
         let handler = handler.clone();
         async move {
-            let host = request.headers().get(header::HOST).and_then(|host| host.to_str().ok()).unwrap_or_default();
+            let host = request
+                .headers()
+                .get(header::HOST)
+                .and_then(|host| host.to_str().ok())
+                .unwrap_or_default();
             Ok::<_, Infallible>(match request.method() {
-                _ if own.is_some_and(|own| !names(host, own)) => text(StatusCode::FORBIDDEN, "the Host header does not name this server\n"),
-                &Method::GET => handler.answer(request.uri().path(), request.uri().query().unwrap_or_default()).await,
+                _ if own.is_some_and(|own| !names(host, own)) => {
+                    text(StatusCode::FORBIDDEN, "the Host header does not name this server\n")
+                }
+                &Method::GET => {
+                    handler
+                        .answer(request.uri().path(), request.uri().query().unwrap_or_default())
+                        .await
+                }
                 _ => text(StatusCode::METHOD_NOT_ALLOWED, "only GET is allowed\n"),
             })
         }
     });
     // An error ends only this connection.
-    let _ = http1::Builder::new().timer(SmolTimer).header_read_timeout(HEAD).serve_connection(HyperIo(stream), service).await;
+    let _ = http1::Builder::new()
+        .timer(SmolTimer)
+        .header_read_timeout(HEAD)
+        .serve_connection(HyperIo(stream), service)
+        .await;
 }
 
 /// Whether the `Host` header `host` names the server at `own`.
 fn names(host: &str, own: SocketAddr) -> bool {
-    host == own.to_string() || host.strip_prefix("localhost:").is_some_and(|port| port == own.port().to_string())
+    host == own.to_string()
+        || host.strip_prefix("localhost:").is_some_and(|port| port == own.port().to_string())
 }
 
 pub fn text(status: StatusCode, text: &str) -> Answer {
@@ -124,8 +147,12 @@ pub mod tests {
         }
     }
 
-    /// Starts a server on a free port, and calls `client` with that port. Returns the result of `client`.
-    pub fn with_site<H: Handler, T: Send + 'static>(handler: H, client: impl FnOnce(u16) -> T + Send + 'static) -> T {
+    /// Starts a server on a free port, and calls `client` with that port. Returns the result of
+    /// `client`.
+    pub fn with_site<H: Handler, T: Send + 'static>(
+        handler: H,
+        client: impl FnOnce(u16) -> T + Send + 'static,
+    ) -> T {
         let executor = Arc::new(smol::Executor::new());
         let listener = listen(([127, 0, 0, 1], 0).into()).expect("a port is free");
         let port = listener.get_ref().local_addr().expect("it is bound").port();
@@ -143,7 +170,8 @@ pub mod tests {
     pub fn ask(port: u16, line: &str, host: &str) -> String {
         let mut stream = TcpStream::connect(("127.0.0.1", port)).expect("the server listens");
         stream.set_read_timeout(Some(Duration::from_secs(20))).expect("the time is valid");
-        write!(stream, "{line} HTTP/1.1\r\nhost: {host}\r\nconnection: close\r\n\r\n").expect("the server reads");
+        write!(stream, "{line} HTTP/1.1\r\nhost: {host}\r\nconnection: close\r\n\r\n")
+            .expect("the server reads");
         let mut answer = String::new();
         stream.read_to_string(&mut answer).expect("the server answers");
         answer
@@ -161,7 +189,10 @@ pub mod tests {
                 ("POST /a", &own, "405 Method Not Allowed"),
             ] {
                 let answer = ask(port, line, host);
-                assert!(answer.starts_with(&format!("HTTP/1.1 {expected}\r\n")), "{line} {host}: {answer}");
+                assert!(
+                    answer.starts_with(&format!("HTTP/1.1 {expected}\r\n")),
+                    "{line} {host}: {answer}"
+                );
                 assert_eq!(answer.ends_with("/a b=c"), line.contains('?'), "{answer}");
             }
         });

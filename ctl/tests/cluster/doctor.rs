@@ -7,18 +7,28 @@ use testkit::{
     wait::until,
 };
 
-const INIT: &str =
-    "export async function init() { return new Cluster({ name: 'one', provider: await LocalProvider.init({ name: 'l' }) }) }";
+const INIT: &str = "export async function init() { return new Cluster({ name: 'one', provider: \
+                    await LocalProvider.init({ name: 'l' }) }) }";
 
 /// The codes of the errors, and the whole report. Warnings depend on the machine.
 fn doctor(project: &Project, more: &[&str]) -> (Vec<String>, Value) {
     let output = project.disco(&[&["doctor", "--json"], more].concat());
-    assert!(!format!("{}{}", text(&output.stdout), text(&output.stderr)).contains("hush"), "{output:?}");
-    let report: Value = serde_json::from_slice(&output.stdout).unwrap_or_else(|_| panic!("{output:?}"));
+    assert!(
+        !format!("{}{}", text(&output.stdout), text(&output.stderr)).contains("hush"),
+        "{output:?}"
+    );
+    let report: Value =
+        serde_json::from_slice(&output.stdout).unwrap_or_else(|_| panic!("{output:?}"));
     let findings = report["findings"].as_array().expect("it is a list");
-    assert!(findings.iter().all(|finding| finding["hint"].as_str().is_some_and(|hint| !hint.is_empty())), "{report}");
+    assert!(
+        findings
+            .iter()
+            .all(|finding| finding["hint"].as_str().is_some_and(|hint| !hint.is_empty())),
+        "{report}"
+    );
     let errors = findings.iter().filter(|finding| finding["severity"] == "error");
-    let errors: Vec<String> = errors.filter_map(|finding| finding["code"].as_str().map(String::from)).collect();
+    let errors: Vec<String> =
+        errors.filter_map(|finding| finding["code"].as_str().map(String::from)).collect();
     assert_eq!(output.status.code(), Some(i32::from(!errors.is_empty())), "{report}");
     (errors, report)
 }
@@ -30,21 +40,37 @@ fn the_doctor_finds_faults_before_and_after_a_bootstrap_and_tells_no_secret() {
     assert_eq!(doctor(&project, &[]).0, ["no_project"]);
     project.write("client.js", "export async function init() { throw new Error('hush') }");
     assert_eq!(doctor(&project, &[]).0, ["client_js"]);
-    project.write("client.js", &format!("{INIT}\nexport async function bootstrap(c) {{ console.log('hush'); await c.start_instance() }}"));
+    project.write(
+        "client.js",
+        &format!(
+            "{INIT}\nexport async function bootstrap(c) {{ console.log('hush'); await \
+             c.start_instance() }}"
+        ),
+    );
     assert_eq!(doctor(&project, &["--discod", "/nowhere"]).0, ["program"]);
     assert!(project.ok(&["doctor"]).contains("\nerrors: 0, "));
     assert!(!project.path().join(".disco").exists(), "the doctor must change nothing");
 
     project.write("cluster.js", &format!("{INIT}\nexport function configure() {{}}"));
     project.ok(&["bootstrap", "--yes"]);
-    let (_, report) =
-        until("a healthy cluster", Duration::from_secs(60), || Some(doctor(&project, &[])).filter(|(errors, _)| errors.is_empty()));
-    assert_eq!((&report["nodes"][0]["kernel"], &report["nodes"][0]["version"]), (&report["kernel"], &report["version"]), "{report}");
+    let (_, report) = until("a healthy cluster", Duration::from_secs(60), || {
+        Some(doctor(&project, &[])).filter(|(errors, _)| errors.is_empty())
+    });
+    assert_eq!(
+        (&report["nodes"][0]["kernel"], &report["nodes"][0]["version"]),
+        (&report["kernel"], &report["version"]),
+        "{report}"
+    );
 
     let service = "cluster.service('web', { command: ['/hush'], restart: 'never' })";
-    project.write("cluster.js", &format!("{INIT}\nexport function configure(cluster) {{ {service} }}"));
+    project.write(
+        "cluster.js",
+        &format!("{INIT}\nexport function configure(cluster) {{ {service} }}"),
+    );
     project.disco(&["apply", "--yes"]);
-    until("the problem", Duration::from_secs(60), || project.status().filter(|status| status["problems"].to_string().contains("hush")));
+    until("the problem", Duration::from_secs(60), || {
+        project.status().filter(|status| status["problems"].to_string().contains("hush"))
+    });
     assert!(doctor(&project, &[]).0.contains(&"tasks_missing".to_owned()));
 
     project.running().into_iter().for_each(|(_, pid)| kill(pid));

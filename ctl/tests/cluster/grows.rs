@@ -1,5 +1,5 @@
-//! Tests that `disco scale` can grow a cluster of real processes from one node to five and shrink it again. This must work without any
-//! other command, even if nodes are killed meanwhile.
+//! Tests that `disco scale` can grow a cluster of real processes from one node to five and shrink
+//! it again. This must work without any other command, even if nodes are killed meanwhile.
 
 use serde_json::Value;
 use std::{
@@ -30,7 +30,8 @@ export async function bootstrap(cluster) {
 const CONFIGURE_JS: &str = "
 export function configure(cluster) { cluster.service('calm', { command: ['sleep', '1000000'], replicas: 'every-node' }); }";
 
-/// Waits until the cluster has exactly this many nodes and reports no problems. Each node must be a ready manager with a running instance.
+/// Waits until the cluster has exactly this many nodes and reports no problems. Each node must be a
+/// ready manager with a running instance.
 fn until_it_is(project: &Project, nodes: usize) {
     let is = || {
         let Some(status) = project.status() else { return false };
@@ -38,7 +39,11 @@ fn until_it_is(project: &Project, nodes: usize) {
         let ready = list.iter().filter(|n| n["state"] == "ready").count();
         let managers = list.iter().filter(|n| n["role"] == "manager").count();
         let calm = status["problems"].as_array().is_some_and(Vec::is_empty);
-        list.len() == nodes && ready == nodes && managers == nodes && calm && project.running().len() == nodes
+        list.len() == nodes
+            && ready == nodes
+            && managers == nodes
+            && calm
+            && project.running().len() == nodes
     };
     wait_until(SOON, &format!("{nodes} ready managers"), is, || project.tell());
 }
@@ -60,14 +65,23 @@ fn scale_alone_grows_a_cluster_from_one_to_five_and_back_to_one() {
         let began = Instant::now();
         let mut scale = project.command(&["scale", &nodes.to_string()]);
         let scale = scale.stderr(Stdio::piped()).spawn().expect("disco starts");
-        // Kill random nodes while the cluster changes its size. The surviving nodes must still be a majority, so first wait until there are
-        // three voters.
+        // Kill random nodes while the cluster changes its size. The surviving nodes must still be a
+        // majority, so first wait until there are three voters.
         for _ in 0..deaths {
-            let three_vote = || project.status().is_some_and(|status| status["cluster"]["voters"].as_u64() >= Some(3));
+            let three_vote = || {
+                project
+                    .status()
+                    .is_some_and(|status| status["cluster"]["voters"].as_u64() >= Some(3))
+            };
             wait_until(SOON, "three voters", three_vote, || project.tell());
             let moment = Duration::from_millis(chance.below(400));
             let since = Instant::now();
-            wait_until(moment + SOON, "the moment of the kill", || since.elapsed() >= moment, String::new);
+            wait_until(
+                moment + SOON,
+                "the moment of the kill",
+                || since.elapsed() >= moment,
+                String::new,
+            );
             let running = project.running();
             let (instance, pid) = &running[chance.below(running.len() as u64) as usize];
             println!("kills {instance}, {:.2?} after `scale {nodes}`", began.elapsed());
@@ -79,7 +93,11 @@ fn scale_alone_grows_a_cluster_from_one_to_five_and_back_to_one() {
             wait_until(SOON, "the killed node to start again", back, || project.tell());
         }
         let scaled = scale.wait_with_output().expect("it is a child of this process");
-        assert!(scaled.status.success(), "`disco scale {nodes}` must succeed, but failed: {}", text(&scaled.stderr));
+        assert!(
+            scaled.status.success(),
+            "`disco scale {nodes}` must succeed, but failed: {}",
+            text(&scaled.stderr)
+        );
         until_it_is(&project, nodes);
         println!("scale {nodes}: as wanted after {:.2?}", began.elapsed());
     }
@@ -102,7 +120,8 @@ impl Drop for ByHand {
 
 #[test]
 fn a_node_that_a_person_adds_to_a_full_cluster_ends_no_machine() {
-    /// How many times the test checks that all instances still run. The checks take long enough for the leader to plan several times.
+    /// How many times the test checks that all instances still run. The checks take long enough for
+    /// the leader to plan several times.
     const LOOKS: usize = 10;
     let project = Project::new();
     project.ok(&["bootstrap", "--yes"]);
@@ -112,11 +131,20 @@ fn a_node_that_a_person_adds_to_a_full_cluster_ends_no_machine() {
     let token = project.ok(&["token", "create", "--role", "worker"]);
     let pid = std::process::id();
     let address = format!("127.63.{}.{}:5080", pid / 250 % 250, pid % 250 + 1);
-    let seeds: Vec<String> = project.addresses().iter().map(|host| format!("{host}:5080")).collect();
+    let seeds: Vec<String> =
+        project.addresses().iter().map(|host| format!("{host}:5080")).collect();
     let mut discod = Command::new(testkit::programs::discod());
-    discod.args(["--listen", &address, "--token", token.trim(), "--seeds", &seeds.join(",")]).arg("--data-dir").arg(folder.path());
-    let _node = ByHand(discod.stdin(Stdio::null()).stderr(Stdio::null()).spawn().expect("discod starts"));
-    let ready = || project.status().and_then(|s| Some(s["nodes"].as_array()?.iter().filter(|n| n["state"] == "ready").count()));
+    discod
+        .args(["--listen", &address, "--token", token.trim(), "--seeds", &seeds.join(",")])
+        .arg("--data-dir")
+        .arg(folder.path());
+    let _node =
+        ByHand(discod.stdin(Stdio::null()).stderr(Stdio::null()).spawn().expect("discod starts"));
+    let ready = || {
+        project.status().and_then(|s| {
+            Some(s["nodes"].as_array()?.iter().filter(|n| n["state"] == "ready").count())
+        })
+    };
     wait_until(SOON, "four ready nodes", || ready() == Some(4), || project.tell());
     for _ in 0..LOOKS {
         std::thread::park_timeout(Duration::from_millis(500));

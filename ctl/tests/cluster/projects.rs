@@ -1,4 +1,5 @@
-//! Tests two folders that share a cluster, each with its own certificate and project. A change in one must not affect the other.
+//! Tests two folders that share a cluster, each with its own certificate and project. A change in
+//! one must not affect the other.
 
 use serde_json::Value;
 use std::{fs, time::Duration};
@@ -10,10 +11,14 @@ use testkit::{
 /// A cluster with one node, created by the first folder.
 fn first() -> Project {
     let project = Project::new();
-    let init = "export async function init() { return new Cluster({ name: 'one', provider: await LocalProvider.init({ name: 'l' }) }) }";
+    let init = "export async function init() { return new Cluster({ name: 'one', provider: await \
+                LocalProvider.init({ name: 'l' }) }) }";
     project.write(
         "client.js",
-        &format!("{init}\nexport async function bootstrap(cluster) {{ await cluster.start_instance(); await cluster.scale(1) }}"),
+        &format!(
+            "{init}\nexport async function bootstrap(cluster) {{ await cluster.start_instance(); \
+             await cluster.scale(1) }}"
+        ),
     );
     project.write("cluster.js", &format!("{init}\n{}", declares("first", 0)));
     project.ok(&["bootstrap", "--yes"]);
@@ -29,13 +34,20 @@ fn second(first: &Project) -> Project {
     project.ok(&["init", "--project", "blog"]);
     project.write("line", &first.ok(&["ca", "issue", "-"]));
     project.ok(&["connect", project.path().join("line").to_str().expect("the path is UTF-8")]);
-    let sample = fs::read_to_string(project.path().join("cluster.js")).expect("`disco init` wrote the file");
-    assert!(sample.contains("export const project = \"blog\";") && !project.path().join("client.js").exists(), "{sample}");
-    project.write("cluster.js", &format!("export const project = 'blog';\n{}", declares("blog", 0)));
+    let sample =
+        fs::read_to_string(project.path().join("cluster.js")).expect("`disco init` wrote the file");
+    assert!(
+        sample.contains("export const project = \"blog\";")
+            && !project.path().join("client.js").exists(),
+        "{sample}"
+    );
+    project
+        .write("cluster.js", &format!("export const project = 'blog';\n{}", declares("blog", 0)));
     project
 }
 
-/// Returns a `configure()` that declares one service and one key. Their names are the same in every project.
+/// Returns a `configure()` that declares one service and one key. Their names are the same in every
+/// project.
 fn declares(whose: &str, round: u32) -> String {
     format!(
         "export function configure(cluster) {{
@@ -64,34 +76,60 @@ fn a_ci_certificate_can_apply_only_its_project(first: &Project) {
     };
     let refused = |args: &[&str], why: &str| {
         let output = ci.disco(args);
-        assert!(output.status.code() == Some(1) && text(&output.stderr).contains(why), "disco {args:?}: {}", text(&output.stderr));
+        assert!(
+            output.status.code() == Some(1) && text(&output.stderr).contains(why),
+            "disco {args:?}: {}",
+            text(&output.stderr)
+        );
     };
     connect(&["--read"]);
     for args in [&["events"][..], &["metrics"], &["top", "--json"], &["service", "ls"]] {
         ci.ok(args);
     }
-    for args in [&["apply", "--yes"][..], &["logs", "/web"], &["kv", "get", "a/b"], &["secret", "ls"]] {
+    for args in
+        [&["apply", "--yes"][..], &["logs", "/web"], &["kv", "get", "a/b"], &["secret", "ls"]]
+    {
         refused(args, "may read the cluster's status, events and metrics, and nothing else");
     }
     connect(&["--deploy", "ci", "--name", "plain"]);
     refused(&["apply", "--yes"], "service `web` runs outside a container");
     for (call, why) in [
         ("await run('true')", "run() starts a program on the leader"),
-        ("await fetch('http://example.invalid/', { headers: { key: secret('key') } })", "sends a secret while the plan is made"),
+        (
+            "await fetch('http://example.invalid/', { headers: { key: secret('key') } })",
+            "sends a secret while the plan is made",
+        ),
         ("throw new Error(`${Object.keys(ENV).length} variables\\x1b[2J`)", "0 variables?[2J"),
     ] {
-        ci.write("cluster.js", &format!("export const project = 'ci';\nexport async function configure() {{ {call} }}"));
+        ci.write(
+            "cluster.js",
+            &format!(
+                "export const project = 'ci';\nexport async function configure() {{ {call} }}"
+            ),
+        );
         refused(&["plan"], why);
     }
     ci.write("cluster.js", "export const project = 'ci';\nexport function confgure() {}");
     refused(&["apply", "--yes"], "exports `confgure` but no `configure`");
-    let hook = "export async function leader(cluster) { await cluster.key('hook').set(await run('true').then(() => 'ran', String)) }";
-    ci.write("cluster.js", &format!("export const project = 'ci';\nexport function teardown() {{}}\n{hook}\n{}", declares("ci", 0)));
+    let hook = "export async function leader(cluster) { await cluster.key('hook').set(await \
+                run('true').then(() => 'ran', String)) }";
+    ci.write(
+        "cluster.js",
+        &format!(
+            "export const project = 'ci';\nexport function teardown() {{}}\n{hook}\n{}",
+            declares("ci", 0)
+        ),
+    );
     connect(&["--deploy", "ci", "--allow", "processes"]);
     assert!(text(&ci.disco(&["plan"]).stderr).contains("warning: cluster.js exports `teardown`"));
     ci.ok(&["apply", "--yes"]);
     let said = || text(&first.disco(&["kv", "get", "hook", "--project", "ci"]).stdout);
-    wait_until(Duration::from_secs(30), "the hook to be refused its run()", || said().contains("--allow run"), said);
+    wait_until(
+        Duration::from_secs(30),
+        "the hook to be refused its run()",
+        || said().contains("--allow run"),
+        said,
+    );
     ci.ok(&["logs", "web"]);
     refused(&["logs", "/web"], "there is no service `web`");
     let listed = first.ok(&["ca", "ls"]);
@@ -107,7 +145,11 @@ fn a_ci_certificate_can_apply_only_its_project(first: &Project) {
     for args in denied {
         let output = ci.disco(args);
         let words = text(&output.stderr);
-        assert!(output.status.code() == Some(1) && words.contains("project `ci` and nothing else"), "disco {}: {words}", args.join(" "));
+        assert!(
+            output.status.code() == Some(1) && words.contains("project `ci` and nothing else"),
+            "disco {}: {words}",
+            args.join(" ")
+        );
     }
     ci.write("cluster.js", &format!("export const project = 'blog';\n{}", declares("ci", 1)));
     assert!(text(&ci.disco(&["apply", "--yes"]).stderr).contains("project `ci` and nothing else"));
@@ -123,20 +165,27 @@ fn two_folders_apply_in_turn_without_affecting_each_other() {
     let before = belongings(&first);
     let planned = second.disco(&["plan"]);
     let shown = text(&planned.stdout);
-    assert_eq!((planned.status.code(), shown.lines().map(|line| &line[..1]).collect::<String>()), (Some(2), "++".into()), "{shown}");
+    assert_eq!(
+        (planned.status.code(), shown.lines().map(|line| &line[..1]).collect::<String>()),
+        (Some(2), "++".into()),
+        "{shown}"
+    );
     second.ok(&["apply", "--yes"]);
     assert_eq!(belongings(&first), before);
     for round in 1..=2 {
         let other = belongings(&second);
-        let init =
-            "export async function init() { return new Cluster({ name: 'one', provider: await LocalProvider.init({ name: 'l' }) }) }";
+        let init = "export async function init() { return new Cluster({ name: 'one', provider: \
+                    await LocalProvider.init({ name: 'l' }) }) }";
         first.write("cluster.js", &format!("{init}\n{}", declares("first", round)));
         first.ok(&["apply", "--yes"]);
         assert_eq!(belongings(&second), other, "round {round}");
         assert_eq!(first.ok(&["kv", "get", "a/b"]), format!("first {round}\n"));
 
         let other = belongings(&first);
-        second.write("cluster.js", &format!("export const project = 'blog';\n{}", declares("blog", round)));
+        second.write(
+            "cluster.js",
+            &format!("export const project = 'blog';\n{}", declares("blog", round)),
+        );
         second.ok(&["apply", "--yes"]);
         assert_eq!(belongings(&first), other, "round {round}");
         assert_eq!(second.ok(&["kv", "get", "a/b"]), format!("blog {round}\n"));
@@ -147,7 +196,10 @@ fn two_folders_apply_in_turn_without_affecting_each_other() {
         "a repeated `disco apply` must change nothing"
     );
     second.ok(&["apply", "--rollback", "--yes"]);
-    assert_eq!((second.ok(&["kv", "get", "a/b"]), first.ok(&["kv", "get", "a/b"])), ("blog 1\n".into(), "first 2\n".into()));
+    assert_eq!(
+        (second.ok(&["kv", "get", "a/b"]), first.ok(&["kv", "get", "a/b"])),
+        ("blog 1\n".into(), "first 2\n".into())
+    );
     assert_eq!(first.ok(&["kv", "--project", "blog", "get", "a/b"]), "blog 1\n");
     assert_eq!(second.ok(&["kv", "get", "a/b", "--project", "/"]), "first 2\n");
 
@@ -156,7 +208,13 @@ fn two_folders_apply_in_turn_without_affecting_each_other() {
     second.ok(&["service", "scale", "web", "2"]);
     assert_eq!(json(&first, &["service", "inspect", "blog/web", "--json"])["running"], 2);
     assert_eq!(json(&second, &["service", "inspect", "/web", "--json"])["running"], 1);
-    let services = |events: String| events.lines().filter(|line| line.contains("service.")).map(str::to_owned).collect::<Vec<_>>();
+    let services = |events: String| {
+        events
+            .lines()
+            .filter(|line| line.contains("service."))
+            .map(str::to_owned)
+            .collect::<Vec<_>>()
+    };
     assert!(services(first.ok(&["events"])).iter().all(|line| !line.contains("blog/web")));
     assert!(services(second.ok(&["events"])).iter().all(|line| line.contains("blog/web")));
     let screen = first.ok(&["status"]);
@@ -165,7 +223,10 @@ fn two_folders_apply_in_turn_without_affecting_each_other() {
     first.ok(&["project", "rm", "blog", "--yes"]);
     let projects = json(&first, &["project", "ls", "--json"]);
     assert_eq!((projects.as_array().map(Vec::len), &projects[0]["name"]), (Some(1), &"/".into()));
-    assert_eq!(json(&first, &["service", "ls", "--all", "--json"]).as_array().map(Vec::len), Some(1));
+    assert_eq!(
+        json(&first, &["service", "ls", "--all", "--json"]).as_array().map(Vec::len),
+        Some(1)
+    );
     assert_eq!(second.disco(&["kv", "get", "a/b"]).status.code(), Some(1));
     let refused = text(&second.disco(&["project", "rm", "blgo", "--yes"]).stderr);
     assert!(refused.contains("there is no project `blgo`"), "{refused}");

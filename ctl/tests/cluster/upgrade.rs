@@ -1,5 +1,5 @@
-//! Tests `disco upgrade`: nodes switch to a new program while clients write, and return to the old program by themselves if the new one
-//! fails.
+//! Tests `disco upgrade`: nodes switch to a new program while clients write, and return to the old
+//! program by themselves if the new one fails.
 
 use disco_model::services::runner::RUNNER_PID;
 use disco_os::{digest::Digest, process::ProcessRecord};
@@ -37,10 +37,15 @@ fn cluster(program: &Path) -> Arc<Project> {
     Arc::new(project)
 }
 
-/// Returns the digest of each running instance's program. Omits any instance that exits during this call.
+/// Returns the digest of each running instance's program. Omits any instance that exits during this
+/// call.
 fn programs(project: &Project) -> BTreeMap<String, String> {
     let digest = |pid: u32| Digest::of_file(Path::new(&format!("/proc/{pid}/exe"))).ok();
-    project.running().into_iter().filter_map(|(instance, pid)| Some((instance, digest(pid)?.as_str().to_owned()))).collect()
+    project
+        .running()
+        .into_iter()
+        .filter_map(|(instance, pid)| Some((instance, digest(pid)?.as_str().to_owned())))
+        .collect()
 }
 
 /// Returns the process id and the executable's digest of each instance's runner.
@@ -59,11 +64,14 @@ fn digest(path: &Path) -> String {
 fn all_run(project: &Project, program: &Path) {
     let wanted = digest(program);
     let programs = programs(project);
-    assert!(programs.len() == 3 && programs.values().all(|runs| *runs == wanted), "three nodes must run {wanted}: {programs:?}");
+    assert!(
+        programs.len() == 3 && programs.values().all(|runs| *runs == wanted),
+        "three nodes must run {wanted}: {programs:?}"
+    );
 }
 
-/// Clients that write one value after the other. If a write fails, the client retries it on the next node, using the same request id, until
-/// some node acknowledges it.
+/// Clients that write one value after the other. If a write fails, the client retries it on the
+/// next node, using the same request id, until some node acknowledges it.
 struct Writers {
     stop: Arc<AtomicBool>,
     thread: JoinHandle<Vec<u64>>,
@@ -73,14 +81,20 @@ impl Writers {
     fn start(project: &Project) -> Writers {
         let stop = Arc::new(AtomicBool::new(false));
         let stopped = stop.clone();
-        let sockets = project.instances().iter().map(|folder| folder.join("data/control.sock")).collect();
+        let sockets =
+            project.instances().iter().map(|folder| folder.join("data/control.sock")).collect();
         let sockets: Vec<PathBuf> = sockets;
         let thread = std::thread::spawn(move || {
             on_executor(async |spawner| {
-                let channels: Vec<Channel> =
-                    sockets.iter().map(|path| Channel::unix(spawner.clone(), path.clone(), ChannelLimits::default())).collect();
-                let writers: Vec<_> =
-                    (0..WRITERS).map(|writer| spawner.0.spawn(write(writer, channels.clone(), stopped.clone()))).collect();
+                let channels: Vec<Channel> = sockets
+                    .iter()
+                    .map(|path| {
+                        Channel::unix(spawner.clone(), path.clone(), ChannelLimits::default())
+                    })
+                    .collect();
+                let writers: Vec<_> = (0..WRITERS)
+                    .map(|writer| spawner.0.spawn(write(writer, channels.clone(), stopped.clone())))
+                    .collect();
                 let mut counts = Vec::new();
                 for writer in writers {
                     counts.push(writer.await);
@@ -91,14 +105,17 @@ impl Writers {
         Writers { stop, thread }
     }
 
-    /// Stops the clients. Checks that no write failed. For every eighth client, also checks that the cluster has stored the client's last
-    /// value.
+    /// Stops the clients. Checks that no write failed. For every eighth client, also checks that
+    /// the cluster has stored the client's last value.
     fn end(self, project: &Project) {
         self.stop.store(true, Ordering::Relaxed);
         let counts = self.thread.join().expect("no write fails");
         println!("{} writes by {WRITERS} writers, none failed", counts.iter().sum::<u64>());
         for (writer, count) in counts.iter().enumerate().step_by(8) {
-            assert_eq!(project.ok(&["kv", "get", &format!("w{writer}")]).trim_end(), count.to_string());
+            assert_eq!(
+                project.ok(&["kv", "get", &format!("w{writer}")]).trim_end(),
+                count.to_string()
+            );
         }
     }
 }
@@ -108,7 +125,8 @@ async fn write(writer: usize, channels: Vec<Channel>, stopped: Arc<AtomicBool>) 
     let mut sequence = 0;
     while !stopped.load(Ordering::Relaxed) {
         sequence += 1;
-        let op = Op::KvSet(v1::KvSet { key: format!("w{writer}"), value: sequence.to_string().into() });
+        let op =
+            Op::KvSet(v1::KvSet { key: format!("w{writer}"), value: sequence.to_string().into() });
         let request = v1::WriteRequest { client: 1_000 + writer as u64, sequence, op: Some(op) };
         let asked = Instant::now();
         for turn in writer.. {
@@ -116,8 +134,14 @@ async fn write(writer: usize, channels: Vec<Channel>, stopped: Arc<AtomicBool>) 
                 Ok(_) => break,
                 // `disco` repeats a request after these errors too.
                 Err(status) => assert!(
-                    [Code::Unavailable, Code::ResourceExhausted, Code::DeadlineExceeded, Code::Cancelled, Code::Unknown]
-                        .contains(&status.code())
+                    [
+                        Code::Unavailable,
+                        Code::ResourceExhausted,
+                        Code::DeadlineExceeded,
+                        Code::Cancelled,
+                        Code::Unknown
+                    ]
+                    .contains(&status.code())
                         && asked.elapsed() < READY * testkit::wait::SLOWER,
                     "write {sequence} of writer {writer} failed: {status}"
                 ),
@@ -138,7 +162,9 @@ fn on_executor<T>(work: impl AsyncFnOnce(Spawner) -> T) -> T {
 fn member(instance: &Path) -> Option<v1::Member> {
     let read = v1::ReadRequest { stale: true, query: Some(Query::Member(v1::MemberQuery {})) };
     let path = instance.join("data/control.sock");
-    let reply = on_executor(async |spawner| Channel::unix(spawner, path, ChannelLimits::default()).admin_client().read(read).await);
+    let reply = on_executor(async |spawner| {
+        Channel::unix(spawner, path, ChannelLimits::default()).admin_client().read(read).await
+    });
     match reply.ok()?.into_inner().result {
         Some(Reply::Member(member)) => Some(member),
         _ => None,
@@ -160,10 +186,19 @@ fn no_write_fails_during_an_upgrade_which_can_be_undone_until_it_is_finished() {
     wait_until(READY, "the service's tasks", || tasks(&project).len() == 3, || project.tell());
     let before = tasks(&project);
     let first_runners = runners(&project);
-    // Each runner switches to the new executable without starting a new process, so it stays the parent of its tasks.
+    // Each runner switches to the new executable without starting a new process, so it stays the
+    // parent of its tasks.
     let all_renewed = |program: &Path| {
-        let wanted = first_runners.iter().map(|(instance, (pid, _))| (instance.clone(), (*pid, digest(program)))).collect();
-        wait_until(READY, "the runners to switch to the program too", || runners(&project) == wanted, || project.tell());
+        let wanted = first_runners
+            .iter()
+            .map(|(instance, (pid, _))| (instance.clone(), (*pid, digest(program))))
+            .collect();
+        wait_until(
+            READY,
+            "the runners to switch to the program too",
+            || runners(&project) == wanted,
+            || project.tell(),
+        );
     };
     let writers = Writers::start(&project);
     println!("{}", text(&project.disco(&["upgrade", &newer.to_string_lossy()]).stderr));
@@ -178,15 +213,26 @@ fn no_write_fails_during_an_upgrade_which_can_be_undone_until_it_is_finished() {
     writers.end(&project);
     assert_eq!(tasks(&project), before, "the tasks must continue");
 
-    // After a crash, a node must start with the upgraded program, not with the originally installed one.
+    // After a crash, a node must start with the upgraded program, not with the originally installed
+    // one.
     let (instance, pid) = project.running().into_iter().next().expect("three programs run");
     testkit::project::kill(pid);
-    let is_back = || programs(&project).get(&instance) == Some(&digest(&newer)) && project.pid(&instance) != Some(pid);
-    wait_until(READY, "the killed node to restart with the new program", is_back, || project.tell());
+    let is_back = || {
+        programs(&project).get(&instance) == Some(&digest(&newer))
+            && project.pid(&instance) != Some(pid)
+    };
+    wait_until(READY, "the killed node to restart with the new program", is_back, || {
+        project.tell()
+    });
     project.wait_for_managers(3, READY);
     project.ok(&["upgrade", "--finish", "--yes"]);
     let refused = project.disco(&["upgrade", "--back"]);
-    assert!(!refused.status.success() && text(&refused.stderr).contains("cannot read this cluster's log"), "{}", text(&refused.stderr));
+    assert!(
+        !refused.status.success()
+            && text(&refused.stderr).contains("cannot read this cluster's log"),
+        "{}",
+        text(&refused.stderr)
+    );
     all_run(&project, &newer);
     project.ok(&["destroy", "--yes"]);
 }
@@ -196,22 +242,34 @@ fn a_node_returns_to_its_former_program_if_the_new_one_crashes_hangs_or_computes
     let folder = tempfile::tempdir().expect("a temporary folder");
     let good = variant(folder.path(), "same");
     let project = cluster(&good);
-    for (bad, why) in
-        [("crashes", "ended before it was confirmed"), ("hangs", "ended before it was confirmed"), ("differs", "different states")]
-    {
+    for (bad, why) in [
+        ("crashes", "ended before it was confirmed"),
+        ("hangs", "ended before it was confirmed"),
+        ("differs", "different states"),
+    ] {
         let program = variant(folder.path(), bad);
-        // The whole time limit is used up only if the program hangs. Use a short limit in that case, to keep the test fast.
+        // The whole time limit is used up only if the program hangs. Use a short limit in that
+        // case, to keep the test fast.
         let within = if bad == "hangs" { "15s" } else { "5m" };
         let output = project.disco(&["upgrade", "--within", within, &program.to_string_lossy()]);
         let said = text(&output.stderr);
         println!("{said}");
-        assert!(!output.status.success() && said.contains("runs the previous one again") && said.contains(why), "{bad}: {said}");
+        assert!(
+            !output.status.success()
+                && said.contains("runs the previous one again")
+                && said.contains(why),
+            "{bad}: {said}"
+        );
         project.wait_for_managers(3, READY);
         all_run(&project, &good);
         project.ok(&["kv", "set", "colour", bad]);
         assert_eq!(project.ok(&["kv", "get", "colour"]).trim_end(), bad);
     }
-    assert_eq!(states(&project).len(), 1, "no manager may keep the state that the faulty program computed");
+    assert_eq!(
+        states(&project).len(),
+        1,
+        "no manager may keep the state that the faulty program computed"
+    );
     project.ok(&["destroy", "--yes"]);
 }
 
@@ -232,9 +290,11 @@ fn an_interrupted_upgrade_can_be_continued_or_undone() {
     project.ok(&["upgrade", "--back"]);
     all_run(&project, &older);
     interrupt();
-    // Damage the copies of the new program, as a faulty disk could. `disco upgrade` must send them again.
+    // Damage the copies of the new program, as a faulty disk could. `disco upgrade` must send them
+    // again.
     for instance in project.instances() {
-        fs::write(instance.join("data/programs").join(digest(&newer)).join("discod"), "damaged").unwrap_or_default();
+        fs::write(instance.join("data/programs").join(digest(&newer)).join("discod"), "damaged")
+            .unwrap_or_default();
     }
     project.ok(&["upgrade", &newer.to_string_lossy()]);
     all_run(&project, &newer);
@@ -243,12 +303,17 @@ fn an_interrupted_upgrade_can_be_continued_or_undone() {
     project.ok(&["destroy", "--yes"]);
 }
 
-/// Waits until all managers have applied the same log entries. Returns the distinct digests of their states.
+/// Waits until all managers have applied the same log entries. Returns the distinct digests of
+/// their states.
 fn states(project: &Project) -> Vec<u64> {
     let digests = || -> Option<Vec<u64>> {
-        let members: Vec<v1::Member> = project.instances().iter().filter_map(|folder| member(folder)).collect();
+        let members: Vec<v1::Member> =
+            project.instances().iter().filter_map(|folder| member(folder)).collect();
         let applied = members.first()?.applied;
-        members.iter().all(|member| member.applied == applied).then(|| members.iter().map(|member| member.digest).collect())
+        members
+            .iter()
+            .all(|member| member.applied == applied)
+            .then(|| members.iter().map(|member| member.digest).collect())
     };
     let mut found = None;
     wait_until(
@@ -273,21 +338,34 @@ fn a_program_that_is_unusable_or_too_old_changes_nothing() {
     let before = programs(&project);
     let empty = folder.path().join("nothing");
     fs::write(&empty, "no program").expect("the disk works");
-    for (program, why) in [(empty, "is not a program"), (variant(folder.path(), "older"), "cannot read this cluster's log")] {
+    for (program, why) in [
+        (empty, "is not a program"),
+        (variant(folder.path(), "older"), "cannot read this cluster's log"),
+    ] {
         let output = project.disco(&["upgrade", &program.to_string_lossy()]);
-        assert!(!output.status.success() && text(&output.stderr).contains(why), "{}", text(&output.stderr));
+        assert!(
+            !output.status.success() && text(&output.stderr).contains(why),
+            "{}",
+            text(&output.stderr)
+        );
     }
     assert_eq!(programs(&project), before);
     project.ok(&["destroy", "--yes"]);
 }
 
-/// Tests upgrading from an old release that cannot replace its own program. The test follows the manual steps in docs/upgrades.md, and
-/// replaces the leader's program last.
+/// Tests upgrading from an old release that cannot replace its own program. The test follows the
+/// manual steps in docs/upgrades.md, and replaces the leader's program last.
 #[test]
 fn a_release_without_upgrades_can_be_replaced_manually_while_clients_write() {
-    let before = PathBuf::from(std::env::var_os("DISCO_BEFORE").expect("DISCO_BEFORE must name the folder of `scripts/released 69c97c8`"));
+    let before = PathBuf::from(
+        std::env::var_os("DISCO_BEFORE")
+            .expect("DISCO_BEFORE must name the folder of `scripts/released 69c97c8`"),
+    );
     let project = Project::new();
-    let made = Command::new(before.join("disco")).args(["bootstrap", "--yes", "--dir"]).arg(project.path()).status();
+    let made = Command::new(before.join("disco"))
+        .args(["bootstrap", "--yes", "--dir"])
+        .arg(project.path())
+        .status();
     assert!(made.expect("the program was built").success());
     project.wait_for_managers(3, READY);
     wait_until(READY, "the service's tasks", || tasks(&project).len() == 3, || project.tell());
@@ -295,13 +373,16 @@ fn a_release_without_upgrades_can_be_replaced_manually_while_clients_write() {
     let new = testkit::programs::discod();
     let writers = Writers::start(&project);
     let leader = project.leader_instance().expect("the cluster has a leader");
-    let mut instances: Vec<String> = project.running().into_iter().map(|(instance, _)| instance).collect();
+    let mut instances: Vec<String> =
+        project.running().into_iter().map(|(instance, _)| instance).collect();
     instances.sort_by_key(|instance| *instance == leader);
     for instance in instances {
         let installed = project.path().join(".disco/instances").join(&instance).join("discod");
         fs::copy(&new, installed.with_extension("new")).expect("the disk works");
         fs::rename(installed.with_extension("new"), &installed).expect("the disk works");
-        let ended = Command::new("kill").arg(project.pid(&instance).expect("the process runs").to_string()).status();
+        let ended = Command::new("kill")
+            .arg(project.pid(&instance).expect("the process runs").to_string())
+            .status();
         assert!(ended.expect("kill(1) exists").success());
         let is_new = || programs(&project).get(&instance) == Some(&digest(&new));
         wait_until(READY, "the node with the new program", is_new, || project.tell());

@@ -16,7 +16,8 @@ use testkit::{
 
 const SOON: Duration = Duration::from_secs(10);
 
-/// At its start, `web` calls `db` once and does not retry. Both count their starts: `web` in its own files, `db` in a volume.
+/// At its start, `web` calls `db` once and does not retry. Both count their starts: `web` in its
+/// own files, `db` in a volume.
 const PAIR: &str = r#"
   const sh = (script) => ({ image: "app", sleep: "2s", restart: "never", command: ["/busybox", "sh", "-c", script] });
   cluster.volume("data", { backup: { before: ["/busybox", "sh", "-c", "/busybox wget -O /data/dump 127.0.0.1/starts"] } });
@@ -41,12 +42,15 @@ const PROGRAMS: &str = r#"
 "#;
 
 fn write(project: &Project, services: &str) {
-    let init =
-        "export async function init() { return new Cluster({ name: 'example', provider: await LocalProvider.init({ name: 'l' }) }) }";
+    let init = "export async function init() { return new Cluster({ name: 'example', provider: \
+                await LocalProvider.init({ name: 'l' }) }) }";
     let services = services.replace("FOLDER", &project.path().display().to_string());
     project.write(
         "cluster.js",
-        &format!("import {{ server }} from './server.js';\n{init}\nexport function configure(cluster) {{ {services} }}"),
+        &format!(
+            "import {{ server }} from './server.js';\n{init}\nexport function configure(cluster) \
+             {{ {services} }}"
+        ),
     );
 }
 
@@ -60,7 +64,12 @@ fn cluster(services: &str) -> (Project, Vec<String>) {
     project.ok(&["apply", "--yes"]);
     let doors = || -> Vec<String> {
         let status = project.status().unwrap_or_default();
-        status["public"]["nodes"].as_array().into_iter().flatten().filter_map(|node| Some(node["http"].as_str()?.to_owned())).collect()
+        status["public"]["nodes"]
+            .as_array()
+            .into_iter()
+            .flatten()
+            .filter_map(|node| Some(node["http"].as_str()?.to_owned()))
+            .collect()
     };
     wait_until(SOON, "each node takes visitors", || doors().len() == 3, || project.tell());
     let doors = doors();
@@ -69,8 +78,12 @@ fn cluster(services: &str) -> (Project, Vec<String>) {
 
 fn send(door: &str, service: &str, path: &str) -> TcpStream {
     let mut stream = TcpStream::connect(door).expect("the ingress listens");
-    let request = format!("GET {path} HTTP/1.1\r\nHost: {service}.test\r\nConnection: close\r\n\r\n");
-    stream.set_read_timeout(Some(BOUND)).and_then(|()| stream.write_all(request.as_bytes())).expect("it is connected");
+    let request =
+        format!("GET {path} HTTP/1.1\r\nHost: {service}.test\r\nConnection: close\r\n\r\n");
+    stream
+        .set_read_timeout(Some(BOUND))
+        .and_then(|()| stream.write_all(request.as_bytes()))
+        .expect("it is connected");
     stream
 }
 
@@ -83,21 +96,42 @@ fn page(mut stream: TcpStream) -> String {
 }
 
 fn until_in(project: &Project, state: &str, services: &[&str]) {
-    let is_there = |service: &&str| matches!(&project.tasks(service)[..], [task] if task.state == state);
-    wait_until(SOON, &format!("{services:?} are {state}"), || services.iter().all(is_there), || project.tell());
+    let is_there =
+        |service: &&str| matches!(&project.tasks(service)[..], [task] if task.state == state);
+    wait_until(
+        SOON,
+        &format!("{services:?} are {state}"),
+        || services.iter().all(is_there),
+        || project.tell(),
+    );
 }
 
 /// Where a node without a task of the service takes visitors.
 fn other_door(project: &Project, service: &str) -> String {
     let status = project.status().expect("the cluster answers");
     let node = project.tasks(service).remove(0).node;
-    let other = status["nodes"].as_array().into_iter().flatten().find(|other| other["id"] != *node).expect("there are three");
-    let door = status["public"]["nodes"].as_array().into_iter().flatten().find(|door| door["node"] == other["name"]);
+    let other = status["nodes"]
+        .as_array()
+        .into_iter()
+        .flatten()
+        .find(|other| other["id"] != *node)
+        .expect("there are three");
+    let door = status["public"]["nodes"]
+        .as_array()
+        .into_iter()
+        .flatten()
+        .find(|door| door["node"] == other["name"]);
     door.and_then(|door| door["http"].as_str()).expect("it takes visitors").to_owned()
 }
 
 fn signal(name: &str, pids: &[u32]) {
-    assert!(Command::new("kill").arg(name).args(pids.iter().map(u32::to_string)).status().is_ok_and(|status| status.success()));
+    assert!(
+        Command::new("kill")
+            .arg(name)
+            .args(pids.iter().map(u32::to_string))
+            .status()
+            .is_ok_and(|status| status.success())
+    );
 }
 
 #[test]
@@ -110,11 +144,14 @@ fn a_site_and_its_database_wake_once_for_many_visitors_and_need_no_leader() {
     project.ok(&["apply", "--yes"]);
     assert_eq!(project.ok(&["status"]).matches("asleep").count(), 3);
 
-    let visitors: Vec<TcpStream> = (0..100).map(|visitor| send(&doors[visitor % 3], "web", "/starts")).collect();
+    let visitors: Vec<TcpStream> =
+        (0..100).map(|visitor| send(&doors[visitor % 3], "web", "/starts")).collect();
     assert_eq!(Vec::from_iter(visitors.into_iter().map(page)), ["web\nweb\n"; 100]);
 
     let folder = |volume| -> String {
-        let volume: Value = serde_json::from_str(&project.ok(&["volume", "inspect", volume, "--json"])).expect("the output is JSON");
+        let volume: Value =
+            serde_json::from_str(&project.ok(&["volume", "inspect", volume, "--json"]))
+                .expect("the output is JSON");
         volume["path"].as_str().expect("a path").into()
     };
     let data = folder("data");
@@ -124,10 +161,20 @@ fn a_site_and_its_database_wake_once_for_many_visitors_and_need_no_leader() {
     let host = project.tasks("lone").remove(0).address;
     let door = other_door(&project, "lone");
     let own = name(&project.instance_at(&host));
-    let others: Vec<u32> = project.running().into_iter().filter(|(instance, _)| *instance != own).map(|(_, pid)| pid).collect();
+    let others: Vec<u32> = project
+        .running()
+        .into_iter()
+        .filter(|(instance, _)| *instance != own)
+        .map(|(_, pid)| pid)
+        .collect();
     signal("-STOP", &others);
     for times in 1..=2 {
-        wait_until(SOON, "lone falls asleep", || fs::read(&ends).is_ok_and(|ends| ends.len() == times), String::new);
+        wait_until(
+            SOON,
+            "lone falls asleep",
+            || fs::read(&ends).is_ok_and(|ends| ends.len() == times),
+            String::new,
+        );
         assert_eq!(page(send(&door, "lone", "/")), "page");
     }
     signal("-CONT", &others);
@@ -145,7 +192,10 @@ fn a_site_and_its_database_wake_once_for_many_visitors_and_need_no_leader() {
     project.wait_for_managers(3, SOON);
     until_in(&project, "asleep", &["web", "db"]);
     assert_eq!(project.ok(&["exec", "web", "--", "/busybox", "cat", "/db"]), starts + "db\ndb\n");
-    assert_eq!([project.tasks("web").remove(0).id, project.tasks("db").remove(0).id], [web.id, db.id]);
+    assert_eq!(
+        [project.tasks("web").remove(0).id, project.tasks("db").remove(0).id],
+        [web.id, db.id]
+    );
 }
 
 #[test]
@@ -169,7 +219,10 @@ fn no_request_is_lost_while_a_program_wakes_answers_or_falls_asleep() {
     allow("start");
     wait_until(SOON, "slow has the request", || times("at answer") > 0, || project.tell());
     let_time_pass();
-    assert_eq!((times("at answer"), times("at end"), &*project.tasks("needed")[0].state), (1, 1, "running"));
+    assert_eq!(
+        (times("at answer"), times("at end"), &*project.tasks("needed")[0].state),
+        (1, 1, "running")
+    );
     allow("answer");
     assert!(page(first).starts_with("first from slow."));
 
@@ -182,10 +235,17 @@ fn no_request_is_lost_while_a_program_wakes_answers_or_falls_asleep() {
 
     until_in(&project, "asleep", &["slow"]);
     write(&project, &PROGRAMS.replace("first", "second"));
-    for (command, greeting) in [(&["apply", "--yes"][..], "second"), (&["service", "rollback", "slow"], "first")] {
+    for (command, greeting) in
+        [(&["apply", "--yes"][..], "second"), (&["service", "rollback", "slow"], "first")]
+    {
         let old = project.tasks("slow").remove(0).id;
         project.ok(command);
-        wait_until(SOON, "the task is replaced", || project.tasks("slow").iter().all(|task| task.id != old), || project.tell());
+        wait_until(
+            SOON,
+            "the task is replaced",
+            || project.tasks("slow").iter().all(|task| task.id != old),
+            || project.tell(),
+        );
         until_in(&project, "asleep", &["slow"]);
         assert!(page(send(door, "slow", "/")).starts_with(greeting));
     }

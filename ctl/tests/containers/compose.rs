@@ -1,4 +1,5 @@
-//! Tests Compose files on a real cluster. The nodes run containers, so the test needs root, or a user with ids in /etc/subuid.
+//! Tests Compose files on a real cluster. The nodes run containers, so the test needs root, or a
+//! user with ids in /etc/subuid.
 
 use std::{fs, time::Duration};
 use testkit::{
@@ -9,8 +10,8 @@ use testkit::{
 
 const SOON: Duration = Duration::from_secs(30);
 
-/// The image has only busybox. Its web server runs as process 1 of the container and ignores SIGTERM, so the services are stopped with
-/// SIGKILL.
+/// The image has only busybox. Its web server runs as process 1 of the container and ignores
+/// SIGTERM, so the services are stopped with SIGKILL.
 const COMPOSE: &str = r#"
 name: shop
 services:
@@ -40,18 +41,24 @@ fn a_compose_file_runs_without_changes() {
     let refused = project.disco(&["init", "compose.yaml"]);
     let words = text(&refused.stderr);
     assert!(
-        !refused.status.success() && words.contains("compose.yaml:10: the variable SHOP_PASSWORD is required: set it in .env"),
+        !refused.status.success()
+            && words.contains(
+                "compose.yaml:10: the variable SHOP_PASSWORD is required: set it in .env"
+            ),
         "{words}"
     );
     project.write(".env", "SHOP_PASSWORD=hunter2\n");
     project.ok(&["init", "compose.yaml"]);
-    let written = fs::read_to_string(project.path().join("cluster.js")).expect("it was just written");
+    let written =
+        fs::read_to_string(project.path().join("cluster.js")).expect("it was just written");
     assert!(
-        written.contains("import shop from \"./compose.yaml\" with { name: \"shop\",") && written.contains("  cluster.stack(shop);\n"),
+        written.contains("import shop from \"./compose.yaml\" with { name: \"shop\",")
+            && written.contains("  cluster.stack(shop);\n"),
         "{written}"
     );
 
-    // The cluster does not have the image yet, so bootstrap it without the services of the Compose file.
+    // The cluster does not have the image yet, so bootstrap it without the services of the Compose
+    // file.
     project.write("cluster.js", &written.replace("  cluster.stack(shop);\n", ""));
     project.ok(&["bootstrap", "--yes"]);
     let folder = tempfile::tempdir().expect("a temporary folder");
@@ -61,19 +68,33 @@ fn a_compose_file_runs_without_changes() {
     let planned = project.disco(&["plan"]);
     let difference = text(&planned.stdout);
     let words = text(&planned.stderr);
-    assert!(difference.contains("+ service shop-web") && !difference.contains("hunter2"), "{difference}{words}");
+    assert!(
+        difference.contains("+ service shop-web") && !difference.contains("hunter2"),
+        "{difference}{words}"
+    );
     assert!(words.contains("warning: compose.yaml:12: `cpuset` of `web` has no effect"), "{words}");
     project.ok(&["apply", "--yes"]);
     let says = |expected: &str| {
-        let answer = || project.tasks("shop-web").iter().any(|task| task.port == 8080 && task.says().as_deref() == Some(expected));
+        let answer = || {
+            project
+                .tasks("shop-web")
+                .iter()
+                .any(|task| task.port == 8080 && task.says().as_deref() == Some(expected))
+        };
         wait_until(SOON, &format!("the page `{expected}` on port 8080"), answer, || project.tell());
     };
     says("hello hunter2");
-    let has_copied = || project.tasks("shop-copy").iter().any(|task| task.says().as_deref() == Some("hello hunter2"));
+    let has_copied = || {
+        project
+            .tasks("shop-copy")
+            .iter()
+            .any(|task| task.says().as_deref() == Some("hello hunter2"))
+    };
     wait_until(SOON, "the service `copy` to call `web` by its name", has_copied, || project.tell());
     assert!(project.ok(&["secret", "ls"]).contains("shop-SHOP_PASSWORD"));
 
-    // Change a value in .env. The new value must reach the service, even though the Compose file stays the same.
+    // Change a value in .env. The new value must reach the service, even though the Compose file
+    // stays the same.
     project.write(".env", "SHOP_PASSWORD=hunter3\n");
     project.ok(&["apply", "--yes"]);
     says("hello hunter3");
@@ -83,13 +104,25 @@ fn a_compose_file_runs_without_changes() {
 #[test]
 fn an_ejected_stack_is_plain_javascript_and_stays_in_its_shared_network() {
     let project = Project::new();
-    project.write("shop.yaml", "services:\n  web: { image: app, networks: [front] }\nnetworks:\n  front: { external: true }\n");
+    project.write(
+        "shop.yaml",
+        "services:\n  web: { image: app, networks: [front] }\nnetworks:\n  front: { external: \
+         true }\n",
+    );
     let added = project.disco(&["add", "shop.yaml", "--eject"]);
     let words = text(&added.stderr);
     assert!(added.status.success(), "{words}");
-    let read = |name: &str| fs::read_to_string(project.path().join(name)).expect("the command wrote it");
-    for part in ["cluster.service(\"shop-web\", {", "image: \"app\"", "networks: { front: [\"web\"] }"] {
+    let read =
+        |name: &str| fs::read_to_string(project.path().join(name)).expect("the command wrote it");
+    for part in
+        ["cluster.service(\"shop-web\", {", "image: \"app\"", "networks: { front: [\"web\"] }"]
+    {
         assert!(read("shop.js").contains(part), "{}", read("shop.js"));
     }
-    assert!(read("cluster.js").contains("  shop(cluster);\n") && !read("cluster.js").contains("shop.yaml"), "{}", read("cluster.js"));
+    assert!(
+        read("cluster.js").contains("  shop(cluster);\n")
+            && !read("cluster.js").contains("shop.yaml"),
+        "{}",
+        read("cluster.js")
+    );
 }

@@ -1,5 +1,5 @@
-//! Tests that a task can call other services as soon as it starts. Each task in this test calls another service as its very first action,
-//! and does not retry.
+//! Tests that a task can call other services as soon as it starts. Each task in this test calls
+//! another service as its very first action, and does not retry.
 //! The nodes run containers, so the test needs root.
 
 use std::{fs, time::Duration};
@@ -12,8 +12,8 @@ use testkit::{
 const SOON: Duration = Duration::from_secs(20);
 const COPIES: usize = 10;
 
-/// Each task of `boxed` and `plain` calls the service `page` once, and writes the result to its log. The tasks of `boxed` run in
-/// containers. The tasks of `plain` run directly on the nodes.
+/// Each task of `boxed` and `plain` calls the service `page` once, and writes the result to its
+/// log. The tasks of `boxed` run in containers. The tasks of `plain` run directly on the nodes.
 const SERVICES: &str = r#"
   const stop = { signal: "SIGKILL" };
   cluster.service("page", { image: "app", stop, ports: [80], health: { tcp: 80 } });
@@ -24,17 +24,21 @@ const SERVICES: &str = r#"
 "#;
 
 fn script(services: &str) -> String {
-    format!(
-        "export async function init() {{ return new Cluster({{ name: 'example', provider: await LocalProvider.init({{ name: 'l' }}) }}) }}
-export function configure(cluster) {{ {services} }}\n"
-    )
+    format!("export async function init() {{ return new Cluster({{ name: 'example', provider: await LocalProvider.init({{ name: 'l' }}) }}) }}
+export function configure(cluster) {{ {services} }}\n")
 }
 
-/// Waits until each task of `boxed` and `plain` has made `times` calls to `page`. Then checks that every call succeeded.
+/// Waits until each task of `boxed` and `plain` has made `times` calls to `page`. Then checks that
+/// every call succeeded.
 fn all_reach(project: &Project, times: usize) {
     for service in ["boxed", "plain"] {
         let said = || project.ok(&["logs", service]);
-        let results = || said().lines().filter(|line| line.ends_with("| page") || line.ends_with("| nothing")).count();
+        let results = || {
+            said()
+                .lines()
+                .filter(|line| line.ends_with("| page") || line.ends_with("| nothing"))
+                .count()
+        };
         wait_until(
             SOON,
             &format!("{COPIES} copies of {service} to have called"),
@@ -46,11 +50,19 @@ fn all_reach(project: &Project, times: usize) {
     }
 }
 
-/// Returns the `discod links` processes of all nodes. These processes forward the connections between services.
+/// Returns the `discod links` processes of all nodes. These processes forward the connections
+/// between services.
 fn carriers(project: &Project) -> Vec<u32> {
-    let is_carrier =
-        |pid: &u32| fs::read_to_string(format!("/proc/{pid}/cmdline")).is_ok_and(|line| line.split('\0').nth(1) == Some("links"));
-    project.addresses().iter().flat_map(|address| project.processes_of(address)).filter(is_carrier).collect()
+    let is_carrier = |pid: &u32| {
+        fs::read_to_string(format!("/proc/{pid}/cmdline"))
+            .is_ok_and(|line| line.split('\0').nth(1) == Some("links"))
+    };
+    project
+        .addresses()
+        .iter()
+        .flat_map(|address| project.processes_of(address))
+        .filter(is_carrier)
+        .collect()
 }
 
 #[test]
@@ -64,10 +76,12 @@ fn a_task_reaches_its_services_with_its_first_call() {
     project.ok(&["apply", "--yes"]);
     all_reach(&project, 1);
 
-    // Kill the tasks together with the `discod links` processes, so that the tasks restart while nothing forwards their connections.
+    // Kill the tasks together with the `discod links` processes, so that the tasks restart while
+    // nothing forwards their connections.
     let carriers = carriers(&project);
     assert_eq!(carriers.len(), 3, "each node must run `discod links`");
-    let callers = ["boxed", "plain"].into_iter().flat_map(|service| project.task_pids(service).into_values());
+    let callers =
+        ["boxed", "plain"].into_iter().flat_map(|service| project.task_pids(service).into_values());
     let both: Vec<u32> = carriers.into_iter().chain(callers).collect();
     kill_together(&both);
     all_reach(&project, 2);

@@ -1,5 +1,6 @@
-//! Upgrades a cluster of a release under load. The upgrade must reach `discod ingress` and `discod links` without a failed request or a cut
-//! connection, and keep containers, volumes and their copies.
+//! Upgrades a cluster of a release under load. The upgrade must reach `discod ingress` and
+//! `discod links` without a failed request or a cut connection, and keep containers, volumes and
+//! their copies.
 
 use disco_os::digest::Digest;
 use serde_json::Value;
@@ -29,8 +30,9 @@ const PAUSE: Duration = Duration::from_millis(100);
 /// The public port of `front`, which passes each connection on over its link to `echo`.
 const FRONT: u16 = 8097;
 
-/// `echo` keeps HTTP connections open, and returns each line of other connections, also after `101 Switching Protocols`. `site`
-/// serves its volume, and keeps appending numbers to a file there.
+/// `echo` keeps HTTP connections open, and returns each line of other connections, also after
+/// `101 Switching Protocols`. `site` serves its volume, and keeps appending numbers to a file
+/// there.
 const CLUSTER_JS: &str = r#"
 export async function init() { return new Cluster({ name: 'example', provider: await LocalProvider.init({ name: 'l' }) }) }
 const echo = String.raw`$SIG{CHLD} = 'IGNORE';
@@ -67,19 +69,31 @@ impl Connection {
         self.0.get_mut().write_all(b"hello\n")?;
         let mut line = String::new();
         self.0.read_line(&mut line)?;
-        if line == "hello\n" { Ok(()) } else { Err(io::Error::other(format!("the echo is {line:?}"))) }
+        if line == "hello\n" {
+            Ok(())
+        } else {
+            Err(io::Error::other(format!("the echo is {line:?}")))
+        }
     }
 
     /// Returns the head of the answer, in lower case.
     fn ask(&mut self, path: &str, headers: &str, status: &str) -> io::Result<String> {
-        self.0.get_mut().write_all(format!("POST {path} HTTP/1.1\r\nHost: localhost\r\n{headers}\r\n").as_bytes())?;
+        self.0.get_mut().write_all(
+            format!("POST {path} HTTP/1.1\r\nHost: localhost\r\n{headers}\r\n").as_bytes(),
+        )?;
         let mut head = String::new();
         while !head.ends_with("\r\n\r\n") && self.0.read_line(&mut head)? > 0 {}
-        if head.starts_with(status) { Ok(head.to_lowercase()) } else { Err(io::Error::other(format!("the answer is {head:?}"))) }
+        if head.starts_with(status) {
+            Ok(head.to_lowercase())
+        } else {
+            Err(io::Error::other(format!("the answer is {head:?}")))
+        }
     }
 
     fn visit_site(mut self) -> io::Result<()> {
-        self.0.get_mut().write_all(b"GET / HTTP/1.1\r\nHost: site.test\r\nConnection: close\r\n\r\n")?;
+        self.0
+            .get_mut()
+            .write_all(b"GET / HTTP/1.1\r\nHost: site.test\r\nConnection: close\r\n\r\n")?;
         let page = io::read_to_string(self.0)?;
         let is_whole = page.starts_with("HTTP/1.1 200") && page.ends_with("\r\n\r\nbox");
         if is_whole { Ok(()) } else { Err(io::Error::other(format!("the page is {page:?}"))) }
@@ -93,7 +107,8 @@ impl Connection {
     }
 }
 
-/// Clients of each node: with a new HTTP connection for each request, with one for 50 requests, of the site, and over links.
+/// Clients of each node: with a new HTTP connection for each request, with one for 50 requests, of
+/// the site, and over links.
 struct Load {
     stop: Arc<AtomicBool>,
     threads: Vec<JoinHandle<(usize, Vec<String>)>>,
@@ -102,11 +117,15 @@ struct Load {
 impl Load {
     fn start(ingresses: &[String], fronts: &[String]) -> Load {
         let mut load = Load { stop: Arc::default(), threads: Vec::new() };
-        for (address, requests_max) in ingresses.iter().flat_map(|address| [(address, 1), (address, 50)]) {
+        for (address, requests_max) in
+            ingresses.iter().flat_map(|address| [(address, 1), (address, 50)])
+        {
             let mut open = None;
             load.repeat(address, move |address| {
-                let (mut connection, count) = open.take().map_or_else(|| Connection::to(address).map(|new| (new, 1)), Ok)?;
-                open = (connection.request()? && count < requests_max).then_some((connection, count + 1));
+                let (mut connection, count) =
+                    open.take().map_or_else(|| Connection::to(address).map(|new| (new, 1)), Ok)?;
+                open = (connection.request()? && count < requests_max)
+                    .then_some((connection, count + 1));
                 Ok(())
             });
         }
@@ -119,7 +138,11 @@ impl Load {
         load
     }
 
-    fn repeat(&mut self, address: &str, mut request: impl FnMut(&str) -> io::Result<()> + Send + 'static) {
+    fn repeat(
+        &mut self,
+        address: &str,
+        mut request: impl FnMut(&str) -> io::Result<()> + Send + 'static,
+    ) {
         let stop = self.stop.clone();
         let address = address.to_owned();
         self.threads.push(thread::spawn(move || {
@@ -127,7 +150,11 @@ impl Load {
             let mut failures = Vec::new();
             while !stop.load(Relaxed) {
                 count += 1;
-                failures.extend(request(&address).err().map(|error| format!("{address}, request {count}: {error}")));
+                failures.extend(
+                    request(&address)
+                        .err()
+                        .map(|error| format!("{address}, request {count}: {error}")),
+                );
                 thread::sleep(PAUSE);
             }
             (count, failures)
@@ -136,71 +163,132 @@ impl Load {
 
     fn end(self, project: &Project) {
         self.stop.store(true, Relaxed);
-        let (counts, failures): (Vec<usize>, Vec<_>) = self.threads.into_iter().map(|one| one.join().expect("no client panics")).unzip();
+        let (counts, failures): (Vec<usize>, Vec<_>) =
+            self.threads.into_iter().map(|one| one.join().expect("no client panics")).unzip();
         let failures = failures.concat();
         println!("{} requests, {} failed", counts.iter().sum::<usize>(), failures.len());
-        assert!(failures.is_empty() && counts.iter().all(|count| *count > 10), "{counts:?} {failures:#?}\n{}", project.tell());
+        assert!(
+            failures.is_empty() && counts.iter().all(|count| *count > 10),
+            "{counts:?} {failures:#?}\n{}",
+            project.tell()
+        );
     }
 }
 
-/// The role of each runner, `discod links` and `discod ingress` of the project, and whether it runs `program`.
+/// The role of each runner, `discod links` and `discod ingress` of the project, and whether it runs
+/// `program`.
 fn residents(project: &Project, program: &Path) -> Vec<(String, bool)> {
     let wanted = Digest::of_file(program).expect("the file exists");
     let resident = |process: PathBuf| {
         let role = text(&fs::read(process.join("cmdline")).ok()?).split('\0').nth(1)?.to_owned();
         let is_ours = fs::read_link(process.join("exe")).ok()?.starts_with(project.path());
-        let file = fs::metadata(process.join("exe")).ok().filter(|_| is_ours && ["runner", "links", "ingress"].contains(&&*role))?;
+        let file = fs::metadata(process.join("exe"))
+            .ok()
+            .filter(|_| is_ours && ["runner", "links", "ingress"].contains(&&*role))?;
         // A node stores each program under its digest.
-        let stored = |instance: &PathBuf| fs::metadata(instance.join("data/programs").join(wanted.as_str()).join("discod")).ok();
-        Some((role, project.instances().iter().filter_map(stored).any(|stored| stored.ino() == file.ino())))
+        let stored = |instance: &PathBuf| {
+            fs::metadata(instance.join("data/programs").join(wanted.as_str()).join("discod")).ok()
+        };
+        Some((
+            role,
+            project.instances().iter().filter_map(stored).any(|stored| stored.ino() == file.ino()),
+        ))
     };
-    fs::read_dir("/proc").expect("Linux has it").flatten().filter_map(|entry| resident(entry.path())).collect()
+    fs::read_dir("/proc")
+        .expect("Linux has it")
+        .flatten()
+        .filter_map(|entry| resident(entry.path()))
+        .collect()
 }
 
 fn wait_until_all_run(project: &Project, program: &Path) {
     let explain = || format!("{:?}\n{}", residents(project, program), project.tell());
-    wait_until(SOON, "the status to name no old process", || named_old(project).is_empty(), explain);
-    wait_until(SOON, "all processes to run the program", || residents(project, program).iter().all(|(_, is_new)| *is_new), explain);
-    assert_eq!(residents(project, program).iter().filter(|(role, _)| role != "runner").count(), 6, "{}", explain());
+    wait_until(
+        SOON,
+        "the status to name no old process",
+        || named_old(project).is_empty(),
+        explain,
+    );
+    wait_until(
+        SOON,
+        "all processes to run the program",
+        || residents(project, program).iter().all(|(_, is_new)| *is_new),
+        explain,
+    );
+    assert_eq!(
+        residents(project, program).iter().filter(|(role, _)| role != "runner").count(),
+        6,
+        "{}",
+        explain()
+    );
 }
 
 /// The old processes in `disco status --json`, each with the reason.
 fn named_old(project: &Project) -> BTreeSet<String> {
     let status = project.status().expect("the cluster answers");
-    let all = status["nodes"].as_array().into_iter().flatten().flat_map(|node| node["old_processes"].as_array().into_iter().flatten());
-    all.filter_map(|old| Some(format!("{} {}", old["role"].as_str()?, old["code"].as_str()?))).collect()
+    let all = status["nodes"]
+        .as_array()
+        .into_iter()
+        .flatten()
+        .flat_map(|node| node["old_processes"].as_array().into_iter().flatten());
+    all.filter_map(|old| Some(format!("{} {}", old["role"].as_str()?, old["code"].as_str()?)))
+        .collect()
 }
 
 fn wait_until_named(project: &Project, code: &str) {
     let wanted = BTreeSet::from(["ingress", "links"].map(|role| format!("{role} {code}")));
-    wait_until(SOON, "the status to name the old processes", || named_old(project) == wanted, || project.tell());
+    wait_until(
+        SOON,
+        "the status to name the old processes",
+        || named_old(project) == wanted,
+        || project.tell(),
+    );
 }
 
 /// The files of a volume, on its node.
 fn volume(project: &Project, name: &str) -> PathBuf {
-    let volume: Value = serde_json::from_str(&project.ok(&["volume", "inspect", name, "--json"])).expect("the output is JSON");
+    let volume: Value = serde_json::from_str(&project.ok(&["volume", "inspect", name, "--json"]))
+        .expect("the output is JSON");
     volume["path"].as_str().expect("a path").into()
 }
 
 /// Checks the files that the volume of `site` has. Returns the number of its rows.
 fn whole_rows(folder: &Path, noise: &[u8]) -> usize {
-    assert!(fs::read(folder.join("noise")).expect("the volume has the file") == noise, "the noise in {} differs", folder.display());
+    assert!(
+        fs::read(folder.join("noise")).expect("the volume has the file") == noise,
+        "the noise in {} differs",
+        folder.display()
+    );
     let rows = fs::read_to_string(folder.join("rows")).expect("the volume has the file");
     assert!(rows.lines().zip(1..).all(|(row, number)| row == number.to_string()), "{rows}");
     rows.lines().count()
 }
 
-/// The programs in the folder `DISCO_BEFORE` make the cluster: those of the newest release, or of any other since f15b0fb3.
+/// The programs in the folder `DISCO_BEFORE` make the cluster: those of the newest release, or of
+/// any other since f15b0fb3.
 #[test]
 fn a_cluster_of_a_release_is_upgraded_and_no_request_fails() {
     let folder = tempfile::tempdir().expect("a temporary folder");
-    let before = PathBuf::from(std::env::var_os("DISCO_BEFORE").expect("DISCO_BEFORE must name the folder of `scripts/released`"));
+    let before = PathBuf::from(
+        std::env::var_os("DISCO_BEFORE")
+            .expect("DISCO_BEFORE must name the folder of `scripts/released`"),
+    );
     let older = before.join("discod");
     let newer = variant(folder.path(), "same");
     let project = Project::new();
     let released = |arguments: &[&str]| {
-        let output = Command::new(before.join("disco")).arg("--dir").arg(project.path()).args(arguments).output().expect("disco starts");
-        assert!(output.status.success(), "{arguments:?}: {}\n{}", text(&output.stderr), project.tell());
+        let output = Command::new(before.join("disco"))
+            .arg("--dir")
+            .arg(project.path())
+            .args(arguments)
+            .output()
+            .expect("disco starts");
+        assert!(
+            output.status.success(),
+            "{arguments:?}: {}\n{}",
+            text(&output.stderr),
+            project.tell()
+        );
         text(&output.stdout)
     };
     project.write("cluster.js", &CLUSTER_JS.replace("const stop", "return; const stop"));
@@ -208,15 +296,25 @@ fn a_cluster_of_a_release_is_upgraded_and_no_request_fails() {
     released(&["image", "push", "box", &image::archive(folder.path(), "box").to_string_lossy()]);
     project.write("cluster.js", CLUSTER_JS);
     released(&["apply", "--yes"]);
-    let fronts: Vec<String> = project.addresses().iter().map(|address| format!("{address}:{FRONT}")).collect();
+    let fronts: Vec<String> =
+        project.addresses().iter().map(|address| format!("{address}:{FRONT}")).collect();
     let mut ingresses = Vec::new();
     let all_answer = || {
-        let nodes = project.status().unwrap_or_default()["public"]["nodes"].as_array().cloned().unwrap_or_default();
-        ingresses = nodes.iter().filter_map(|node| node["http"].as_str().map(str::to_owned)).collect();
-        let serves = |address: &String| Connection::to(address).and_then(|mut one| one.request()).is_ok();
-        let echoes = |address: &String| Connection::to(address).and_then(|mut one| one.echo()).is_ok();
-        let shows = |address: &String| Connection::to(address).and_then(Connection::visit_site).is_ok();
-        ingresses.len() == 3 && ingresses.iter().all(|at| serves(at) && shows(at)) && fronts.iter().all(echoes)
+        let nodes = project.status().unwrap_or_default()["public"]["nodes"]
+            .as_array()
+            .cloned()
+            .unwrap_or_default();
+        ingresses =
+            nodes.iter().filter_map(|node| node["http"].as_str().map(str::to_owned)).collect();
+        let serves =
+            |address: &String| Connection::to(address).and_then(|mut one| one.request()).is_ok();
+        let echoes =
+            |address: &String| Connection::to(address).and_then(|mut one| one.echo()).is_ok();
+        let shows =
+            |address: &String| Connection::to(address).and_then(Connection::visit_site).is_ok();
+        ingresses.len() == 3
+            && ingresses.iter().all(|at| serves(at) && shows(at))
+            && fronts.iter().all(echoes)
     };
     wait_until(SOON, "all nodes to serve", all_answer, || project.tell());
     let data = volume(&project, "data");
@@ -224,15 +322,25 @@ fn a_cluster_of_a_release_is_upgraded_and_no_request_fails() {
     fs::write(data.join("noise"), &noise).expect("the disk works");
     let rows_before = whole_rows(&data, &noise);
     released(&["volume", "backup", "data"]);
-    let copies: Value = serde_json::from_str(&released(&["volume", "copies", "data", "--json"])).expect("the output is JSON");
-    let copy = copies.as_array().and_then(|all| all.last()?["snapshot"].as_str()).expect("there is a copy");
+    let copies: Value = serde_json::from_str(&released(&["volume", "copies", "data", "--json"]))
+        .expect("the output is JSON");
+    let copy = copies
+        .as_array()
+        .and_then(|all| all.last()?["snapshot"].as_str())
+        .expect("there is a copy");
     let rows_after = whole_rows(&data, &noise);
     let tasks = || ["echo", "front", "site"].map(|service| project.task_pids(service));
     let first_tasks = tasks();
     let hold = || {
-        let mut held: Vec<Connection> = ingresses.iter().chain(&fronts).map(|at| Connection::to(at).expect("the port is open")).collect();
+        let mut held: Vec<Connection> = ingresses
+            .iter()
+            .chain(&fronts)
+            .map(|at| Connection::to(at).expect("the port is open"))
+            .collect();
         for socket in &mut held[..3] {
-            socket.ask("/socket", "Connection: upgrade\r\nUpgrade: echo\r\n", "HTTP/1.1 101").expect("the protocol changes");
+            socket
+                .ask("/socket", "Connection: upgrade\r\nUpgrade: echo\r\n", "HTTP/1.1 101")
+                .expect("the protocol changes");
         }
         held.iter_mut().for_each(|one| one.echo().expect("the connection works"));
         held
@@ -261,10 +369,13 @@ fn a_cluster_of_a_release_is_upgraded_and_no_request_fails() {
 
     let mut held = hold();
     upgrade(&older.to_string_lossy());
-    held.iter_mut().for_each(|one| one.echo().expect("a held connection must survive the way back"));
+    held.iter_mut()
+        .for_each(|one| one.echo().expect("a held connection must survive the way back"));
     drop(held);
     // f15b0fb3 renews nothing, but must work with the newer processes.
-    if !text(&Command::new(&older).arg("--check").output().expect("discod starts").stdout).ends_with("commands 7\n") {
+    if !text(&Command::new(&older).arg("--check").output().expect("discod starts").stdout)
+        .ends_with("commands 7\n")
+    {
         wait_until_all_run(&project, &older);
     }
 
@@ -276,16 +387,24 @@ fn a_cluster_of_a_release_is_upgraded_and_no_request_fails() {
     let rows_now = whole_rows(&volume(&project, "data"), &noise);
     assert!(rows_now > rows_after, "the service must go on writing");
 
-    // The release's copy can be restored. The release's `disco` still works, and a new copy can follow the old one.
+    // The release's copy can be restored. The release's `disco` still works, and a new copy can
+    // follow the old one.
     project.ok(&["volume", "restore", "data", "--snapshot", copy, "--as", "old"]);
     assert!((rows_before..=rows_after).contains(&whole_rows(&volume(&project, "old"), &noise)));
     released(&["volume", "backup", "data"]);
     released(&["volume", "restore", "data", "--as", "new"]);
     assert!(whole_rows(&volume(&project, "new"), &noise) >= rows_now);
-    project.write("cluster.js", &CLUSTER_JS.replace("ports: [80],", "ports: [80], env: { BY: 'the release' },"));
+    project.write(
+        "cluster.js",
+        &CLUSTER_JS.replace("ports: [80],", "ports: [80], env: { BY: 'the release' },"),
+    );
     released(&["apply", "--yes"]);
-    assert_eq!(released(&["exec", "site", "--", "/busybox", "sh", "-c", "echo $BY"]), "the release\n");
-    let status: Value = serde_json::from_str(&released(&["status", "--json"])).expect("the output is JSON");
+    assert_eq!(
+        released(&["exec", "site", "--", "/busybox", "sh", "-c", "echo $BY"]),
+        "the release\n"
+    );
+    let status: Value =
+        serde_json::from_str(&released(&["status", "--json"])).expect("the output is JSON");
     assert_eq!(status["problems"], Value::Array(Vec::new()));
     project.ok(&["destroy", "--yes"]);
 }

@@ -1,4 +1,5 @@
-//! Tests `disco history` and `disco apply --rollback` on a real cluster. The nodes run containers, so the test needs root.
+//! Tests `disco history` and `disco apply --rollback` on a real cluster. The nodes run containers,
+//! so the test needs root.
 
 use serde_json::{Value, json};
 use std::{fs, time::Duration};
@@ -31,12 +32,15 @@ fn a_rollback_brings_back_the_image_the_files_and_the_secrets_of_an_apply() {
     let project = Project::new();
     let folder = tempfile::tempdir().expect("a temporary folder");
     let edit = |word: &str| {
-        fs::copy(archive(folder.path(), word), project.path().join("app.tar")).expect("the folder is writable");
+        fs::copy(archive(folder.path(), word), project.path().join("app.tar"))
+            .expect("the folder is writable");
         project.write(".env", &format!("PASSWORD={word}\n"));
         project.write("note.txt", word);
     };
     let runs = |word: &str| {
-        let says = |service, words: &str| project.tasks(service).iter().map(|task| task.says()).eq([Some(words.to_owned())]);
+        let says = |service, words: &str| {
+            project.tasks(service).iter().map(|task| task.says()).eq([Some(words.to_owned())])
+        };
         let both = || says("page", word) && says("shop-web", &format!("{word} {word}"));
         wait_until(Duration::from_secs(30), &format!("version {word}"), both, || project.tell());
     };
@@ -50,9 +54,14 @@ fn a_rollback_brings_back_the_image_the_files_and_the_secrets_of_an_apply() {
     }
     project.ok(&["apply", "--yes"]);
     runs("three");
-    let history: Value = serde_json::from_str(&project.ok(&["history", "--json"])).expect("the output is JSON");
+    let history: Value =
+        serde_json::from_str(&project.ok(&["history", "--json"])).expect("the output is JSON");
     let newest = &history[2];
-    assert_eq!((history.as_array().map(Vec::len), &newest["state"]), (Some(3), &json!("in_force")), "{history}");
+    assert_eq!(
+        (history.as_array().map(Vec::len), &newest["state"]),
+        (Some(3), &json!("in_force")),
+        "{history}"
+    );
     assert_eq!(
         [&newest["files"], &newest["images"], &newest["secrets"]],
         [&json!(["./note.txt"]), &json!(["./app.tar"]), &json!(["shop-PASSWORD"])]
@@ -62,12 +71,22 @@ fn a_rollback_brings_back_the_image_the_files_and_the_secrets_of_an_apply() {
     let planned = project.disco(&["plan"]);
     let expected = "~ secrets of shop  another value: shop-PASSWORD; restarts shop-web\n";
     assert_eq!((planned.status.code(), text(&planned.stdout).as_str()), (Some(2), expected));
-    assert!(text(&planned.stderr).contains("from the shell: NO_COLOR"), "{}", text(&planned.stderr));
+    assert!(
+        text(&planned.stderr).contains("from the shell: NO_COLOR"),
+        "{}",
+        text(&planned.stderr)
+    );
 
     project.ok(&["apply", "--rollback", "1", "--yes"]);
     runs("one");
-    assert!(!project.ok(&["service", "update", "--all", "--json"]).contains("true"), "what was rolled back is no update");
-    assert!(text(&project.disco(&["apply", "--rollback", "9", "--yes"]).stderr).contains("there is no version 9"));
+    assert!(
+        !project.ok(&["service", "update", "--all", "--json"]).contains("true"),
+        "what was rolled back is no update"
+    );
+    assert!(
+        text(&project.disco(&["apply", "--rollback", "9", "--yes"]).stderr)
+            .contains("there is no version 9")
+    );
     project.ok(&["apply", "--rollback", "2", "--yes"]);
     runs("two");
 }

@@ -12,8 +12,8 @@ use std::{
 };
 use testkit::project::{Project, text};
 
-/// Starts a registry that wants a login, and has an image without layers under the name of each processor. Returns its address.
-/// `answer`: the status for requests with a login.
+/// Starts a registry that wants a login, and has an image without layers under the name of each
+/// processor. Returns its address. `answer`: the status for requests with a login.
 fn registry(answer: Arc<AtomicU16>) -> String {
     let listener = TcpListener::bind("127.0.0.1:0").expect("loopback has free ports");
     let address = listener.local_addr().expect("it is bound").to_string();
@@ -22,20 +22,30 @@ fn registry(answer: Arc<AtomicU16>) -> String {
         for mut stream in listener.incoming().flatten() {
             let mut reader = BufReader::new(&stream);
             // A node tries TLS first.
-            let is_http = reader.fill_buf().is_ok_and(|begin| begin.first().is_some_and(u8::is_ascii_uppercase));
-            let head: Vec<String> =
-                if is_http { reader.lines().map_while(Result::ok).take_while(|line| !line.is_empty()).collect() } else { Vec::new() };
+            let is_http = reader
+                .fill_buf()
+                .is_ok_and(|begin| begin.first().is_some_and(u8::is_ascii_uppercase));
+            let head: Vec<String> = if is_http {
+                reader.lines().map_while(Result::ok).take_while(|line| !line.is_empty()).collect()
+            } else {
+                Vec::new()
+            };
             let path: Vec<&str> = head.first().map_or(Vec::new(), |line| line.split('/').collect());
             let config = json!({ "os": "linux", "architecture": path.get(2), "rootfs": { "diff_ids": [digest("")] } }).to_string();
             let blob = |text: &str| json!({ "digest": digest(text), "size": text.len() });
             let manifest = json!({ "config": blob(&config), "layers": [blob("")] }).to_string();
             let body = if path.contains(&"blobs") { config } else { manifest };
-            let status = match head.iter().any(|line| line.to_lowercase().starts_with("authorization:")) {
-                true => answer.load(Ordering::Relaxed),
-                false => 401,
-            };
-            let headers = format!("WWW-Authenticate: Basic realm=r\r\nConnection: close\r\nContent-Length: {}", body.len());
-            let _ = stream.write_all(format!("HTTP/1.1 {status} X\r\n{headers}\r\n\r\n{body}").as_bytes());
+            let status =
+                match head.iter().any(|line| line.to_lowercase().starts_with("authorization:")) {
+                    true => answer.load(Ordering::Relaxed),
+                    false => 401,
+                };
+            let headers = format!(
+                "WWW-Authenticate: Basic realm=r\r\nConnection: close\r\nContent-Length: {}",
+                body.len()
+            );
+            let _ = stream
+                .write_all(format!("HTTP/1.1 {status} X\r\n{headers}\r\n\r\n{body}").as_bytes());
         }
     };
     std::thread::spawn(serve);
@@ -46,22 +56,45 @@ fn registry(answer: Arc<AtomicU16>) -> String {
 fn apply_names_a_refused_login_another_processor_and_the_output_of_a_crashed_task() {
     let project = Project::new();
     let declare = |service: &str| {
-        let init =
-            "export async function init() { return new Cluster({ name: 'example', provider: await LocalProvider.init({ name: 'l' }) }) }";
-        project.write("cluster.js", &format!("{init}\nexport function configure(cluster) {{ cluster.service('app', {service}) }}\n"));
+        let init = "export async function init() { return new Cluster({ name: 'example', \
+                    provider: await LocalProvider.init({ name: 'l' }) }) }";
+        project.write(
+            "cluster.js",
+            &format!(
+                "{init}\nexport function configure(cluster) {{ cluster.service('app', {service}) \
+                 }}\n"
+            ),
+        );
     };
     let fails = |arguments: &[&str], words: &str| {
         let output = project.disco(arguments);
-        assert!(output.status.code() == Some(1) && text(&output.stderr).contains(words), "{}", text(&output.stderr));
+        assert!(
+            output.status.code() == Some(1) && text(&output.stderr).contains(words),
+            "{}",
+            text(&output.stderr)
+        );
     };
     declare("{ command: ['true'], replicas: 0 }");
     project.ok(&["bootstrap", "--yes"]);
     let answer = Arc::new(AtomicU16::new(200));
     let registry = registry(answer.clone());
     declare(&format!("{{ image: '{registry}/s390x', replicas: 0 }}"));
-    project.write("config.json", &json!({ "auths": { &registry: { "auth": "bWU6cGFzc3dvcmQ=" } } }).to_string());
-    let said = text(&project.command(&["apply", "--yes"]).env("DOCKER_CONFIG", project.path()).output().expect("disco starts").stderr);
-    assert!(said.contains("on a terminal, `disco` offers") && said.contains("login needed"), "{said}");
+    project.write(
+        "config.json",
+        &json!({ "auths": { &registry: { "auth": "bWU6cGFzc3dvcmQ=" } } }).to_string(),
+    );
+    let said = text(
+        &project
+            .command(&["apply", "--yes"])
+            .env("DOCKER_CONFIG", project.path())
+            .output()
+            .expect("disco starts")
+            .stderr,
+    );
+    assert!(
+        said.contains("on a terminal, `disco` offers") && said.contains("login needed"),
+        "{said}"
+    );
     let apply = format!("{} apply", testkit::programs::disco().display());
     let mut on_terminal = std::process::Command::new("sh");
     on_terminal
@@ -69,18 +102,28 @@ fn apply_names_a_refused_login_another_processor_and_the_output_of_a_crashed_tas
         .current_dir(project.path())
         .env("DOCKER_CONFIG", project.path());
     let said = text(&on_terminal.output().expect("util-linux has `script`").stdout);
-    assert!(said.contains("your `docker login` as me?") && said.contains("which the nodes need"), "{said}");
+    assert!(
+        said.contains("your `docker login` as me?") && said.contains("which the nodes need"),
+        "{said}"
+    );
     fails(&["plan"], "which the nodes need; there are linux/s390x");
     let own = if cfg!(target_arch = "aarch64") { "arm64" } else { "amd64" };
     declare(&format!("{{ image: '{registry}/{own}', replicas: 0 }}"));
     project.ok(&["apply", "--yes"]);
     answer.store(404, Ordering::Relaxed);
     let planned = project.disco(&["plan"]);
-    assert!(planned.status.success() && text(&planned.stderr).contains("keeps its image"), "{}", text(&planned.stderr));
+    assert!(
+        planned.status.success() && text(&planned.stderr).contains("keeps its image"),
+        "{}",
+        text(&planned.stderr)
+    );
     answer.store(403, Ordering::Relaxed);
     fails(&["apply", "--yes"], "login refused");
 
-    declare("{ command: ['sh', '-c', 'echo no table $((6 * 7)); exit 3'], restart: { backoff: '10ms' } }");
+    declare(
+        "{ command: ['sh', '-c', 'echo no table $((6 * 7)); exit 3'], restart: { backoff: '10ms' \
+         } }",
+    );
     fails(&["apply", "--yes"], "| no table 42");
     project.ok(&["destroy", "--yes"]);
 }

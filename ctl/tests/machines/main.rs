@@ -1,4 +1,5 @@
-//! Tests of `disco` with machines that are made of namespaces, and with the test cloud. They need root.
+//! Tests of `disco` with machines that are made of namespaces, and with the test cloud. They need
+//! root.
 
 mod hosts;
 mod on_aws;

@@ -1,6 +1,8 @@
-//! Tests a cluster of `disco init --provider hetzner` in the test cloud that stands in for Hetzner. Needs root.
+//! Tests a cluster of `disco init --provider hetzner` in the test cloud that stands in for Hetzner.
+//! Needs root.
 //!
-//! With `DISCO_HETZNER_ROUNDS`, the life cycle is repeated in clouds that lose answers at random, and the leader is killed at every step.
+//! With `DISCO_HETZNER_ROUNDS`, the life cycle is repeated in clouds that lose answers at random,
+//! and the leader is killed at every step.
 
 use serde_json::{Value, json};
 use std::{
@@ -26,9 +28,15 @@ struct Project {
 
 impl Project {
     fn new(options: &[&str]) -> Project {
-        let project = Project { cloud: Running::hetzner(options), folder: tempfile::tempdir().expect("a temporary folder") };
+        let project = Project {
+            cloud: Running::hetzner(options),
+            folder: tempfile::tempdir().expect("a temporary folder"),
+        };
         project.ok(&["init", "--provider", "hetzner"]);
-        let made = Command::new("ssh-keygen").args(["-q", "-t", "ed25519", "-N", "", "-f"]).arg(project.folder.path().join("key")).status();
+        let made = Command::new("ssh-keygen")
+            .args(["-q", "-t", "ed25519", "-N", "", "-f"])
+            .arg(project.folder.path().join("key"))
+            .status();
         assert!(made.expect("ssh-keygen is installed").success());
         if cfg!(target_arch = "aarch64") {
             project.replace("client.js", "cx23", "cax11");
@@ -38,8 +46,15 @@ impl Project {
 
     fn command(&self, args: &[&str]) -> Command {
         let mut command = Command::new(testkit::programs::disco());
-        command.args(args).current_dir(self.folder.path()).stdin(Stdio::null()).env_remove("SSH_AUTH_SOCK").env("SSH_KEY", "key");
-        command.envs(["HCLOUD_ENDPOINT", "HCLOUD_TOKEN"].map(|name| (name, self.cloud.variable(name))));
+        command
+            .args(args)
+            .current_dir(self.folder.path())
+            .stdin(Stdio::null())
+            .env_remove("SSH_AUTH_SOCK")
+            .env("SSH_KEY", "key");
+        command.envs(
+            ["HCLOUD_ENDPOINT", "HCLOUD_TOKEN"].map(|name| (name, self.cloud.variable(name))),
+        );
         command
     }
 
@@ -67,11 +82,13 @@ impl Project {
 
     fn replace(&self, file: &str, old: &str, new: &str) {
         assert!(self.read(file).contains(old), "{file} lacks {old}");
-        fs::write(self.folder.path().join(file), self.read(file).replace(old, new)).expect("this test made the folder");
+        fs::write(self.folder.path().join(file), self.read(file).replace(old, new))
+            .expect("this test made the folder");
     }
 
     fn ask(&self, path: &str) -> Value {
-        serde_json::from_str(&self.cloud.order("GET", path, "")).expect("the cloud answers with JSON")
+        serde_json::from_str(&self.cloud.order("GET", path, ""))
+            .expect("the cloud answers with JSON")
     }
 
     fn order(&self, path: &str, body: Value) {
@@ -93,7 +110,8 @@ impl Project {
     }
 
     fn open_ports(&self) -> Vec<String> {
-        let rule = |rule: &Value| format!("{} {}", rule["port"], rule["source_ips"][0]).replace('"', "");
+        let rule =
+            |rule: &Value| format!("{} {}", rule["port"], rule["source_ips"][0]).replace('"', "");
         self.things("firewalls")[0]["rules"].as_array().into_iter().flatten().map(rule).collect()
     }
 
@@ -101,7 +119,11 @@ impl Project {
     fn nodes(&self, field: &str, value: Value) -> BTreeSet<String> {
         let output = self.command(&["status", "--json"]).output().expect("disco starts");
         let status: Value = serde_json::from_slice(&output.stdout).unwrap_or_default();
-        let nodes = status["nodes"].as_array().into_iter().flatten().filter(|node| node["state"] == "ready" && node[field] == value);
+        let nodes = status["nodes"]
+            .as_array()
+            .into_iter()
+            .flatten()
+            .filter(|node| node["state"] == "ready" && node[field] == value);
         nodes.filter_map(|node| Some(node["instance"].as_str()?.to_owned())).collect()
     }
 
@@ -116,17 +138,21 @@ impl Project {
 
     /// Waits until there are this many servers, and each is a ready node.
     fn until_whole(&self, nodes: usize) {
-        self.until("each server is a node", || self.servers().len() == nodes && self.nodes("state", json!("ready")) == self.servers());
+        self.until("each server is a node", || {
+            self.servers().len() == nodes && self.nodes("state", json!("ready")) == self.servers()
+        });
     }
 
     /// Runs a command as root on a server. Returns its standard output.
     fn prints(&self, server: &str, command: &str) -> String {
         let mut run = Command::new(MACHINE);
-        run.args(["run", server, "--", "sh", "-c", command]).env("DISCO_MACHINES", self.cloud.variable("DISCO_MACHINES"));
+        run.args(["run", server, "--", "sh", "-c", command])
+            .env("DISCO_MACHINES", self.cloud.variable("DISCO_MACHINES"));
         String::from_utf8_lossy(&run.output().expect("machines need root").stdout).into_owned()
     }
 
-    /// Runs a command again and again. Kills it each time that it has made a step, in the cloud or in `.disco/`.
+    /// Runs a command again and again. Kills it each time that it has made a step, in the cloud or
+    /// in `.disco/`.
     fn killed_at_each_step(&self, args: &[&str]) {
         let step = || {
             // One request only, so that the command does not get far during a look.
@@ -134,7 +160,8 @@ impl Project {
             let counts = KINDS.map(|kind| state[kind].as_array().map(Vec::len));
             let rules = &state["firewalls"][0]["rules"];
             // Each interrupted exchange of the host key adds another key, but is the same step.
-            let mut notes: Value = serde_json::from_str(&self.read(".disco/script.json")).unwrap_or_default();
+            let mut notes: Value =
+                serde_json::from_str(&self.read(".disco/script.json")).unwrap_or_default();
             notes["pinned"] = json!(notes["pinned"].get(1).is_some());
             format!("{counts:?} {rules} {notes} {}", self.read(".disco/admin.crt"))
         };
@@ -144,8 +171,16 @@ impl Project {
             let mut child = self.command(args).stdout(Stdio::null()).spawn().expect("disco starts");
             while !steps.insert(step()) {
                 if let Some(status) = child.try_wait().expect("it is a child of this process") {
-                    assert!(status.success(), "disco {args:?} fails after {} kills", steps.len() - 1);
-                    return println!("disco {args:?}: killed {} times, done after {:.1?}", steps.len() - 1, began.elapsed());
+                    assert!(
+                        status.success(),
+                        "disco {args:?} fails after {} kills",
+                        steps.len() - 1
+                    );
+                    return println!(
+                        "disco {args:?}: killed {} times, done after {:.1?}",
+                        steps.len() - 1,
+                        began.elapsed()
+                    );
                 }
                 assert!(began.elapsed() < 2 * SOON, "disco {args:?} does not end");
                 std::thread::park_timeout(Duration::from_millis(25));
@@ -154,45 +189,69 @@ impl Project {
         }
     }
 
-    /// Kills the leader's daemon during its next request of this kind, before (`slow`) or after (`late`) the cloud has done the work.
+    /// Kills the leader's daemon during its next request of this kind, before (`slow`) or after
+    /// (`late`) the cloud has done the work.
     fn kill_leader_during(&self, action: &str, kind: &str, cause: impl FnOnce()) {
         const KILL: &str = r#"for p in /proc/[0-9]*; do [ "$(readlink $p/exe)" != /usr/local/bin/discod ] || { kill -9 ${p#/proc/} && echo killed; }; done"#;
-        let leader = self.nodes("leader", json!(true)).pop_first().expect("the cluster has a leader");
+        let leader =
+            self.nodes("leader", json!(true)).pop_first().expect("the cluster has a leader");
         self.cloud.order("DELETE", "/log", "");
         self.order("/faults", json!({ "action": action, "kind": kind, "seconds": 5 }));
         cause();
-        self.until(action, || self.ask("/log").as_array().into_iter().flatten().any(|seen| seen["fault"] == kind));
-        assert!(self.prints(&leader, KILL).starts_with("killed"), "discod was not running on {leader}");
+        self.until(action, || {
+            self.ask("/log").as_array().into_iter().flatten().any(|seen| seen["fault"] == kind)
+        });
+        assert!(
+            self.prints(&leader, KILL).starts_with("killed"),
+            "discod was not running on {leader}"
+        );
     }
 }
 
 #[test]
 fn a_cluster_on_hetzner_survives_kills_and_leaves_nothing() {
     match std::env::var("DISCO_HETZNER_ROUNDS").ok().and_then(|text| text.parse::<u32>().ok()) {
-        Some(rounds) => (1..=rounds).for_each(|seed| life_cycle(&Project::new(&["--machines", "--seed", &seed.to_string()]), true)),
+        Some(rounds) => (1..=rounds).for_each(|seed| {
+            life_cycle(&Project::new(&["--machines", "--seed", &seed.to_string()]), true)
+        }),
         None => life_cycle(&Project::new(&["--machines"]), false),
     }
 }
 
 fn life_cycle(project: &Project, is_long: bool) {
-    project.replace("cluster.js", "\"example\", provider }", "\"example\", provider, dns: \"provider\", max_launches_per_hour: 100 }");
+    project.replace(
+        "cluster.js",
+        "\"example\", provider }",
+        "\"example\", provider, dns: \"provider\", max_launches_per_hour: 100 }",
+    );
     project.replace("cluster.js", "configure(cluster) {", "configure(cluster) {\n  // PAGE");
     // Hetzner's action that starts a new server can fail.
     project.order("/settings", json!({ "stay_off": 1 }));
     project.killed_at_each_step(&["bootstrap", "--yes"]);
     project.until_whole(3);
-    assert_eq!((project.counts(), project.open_ports()), ([3, 1, 1, 1, 0], vec!["5080 127.0.0.1/32".to_owned()]));
+    assert_eq!(
+        (project.counts(), project.open_ports()),
+        ([3, 1, 1, 1, 0], vec!["5080 127.0.0.1/32".to_owned()])
+    );
 
-    for (token, is_refused) in [(project.token(), false), ("0123abcd", true), (project.cloud.variable("OTHER_TOKEN"), true)] {
+    for (token, is_refused) in [
+        (project.token(), false),
+        ("0123abcd", true),
+        (project.cloud.variable("OTHER_TOKEN"), true),
+    ] {
         let (_, said) = project.run(token, &["doctor", "--json"]);
         assert_eq!(
-            (said.contains("provider_fails"), said.contains("provider_warns") || said.contains("ssh_key")),
+            (
+                said.contains("provider_fails"),
+                said.contains("provider_warns") || said.contains("ssh_key")
+            ),
             (is_refused, false),
             "{said}"
         );
     }
 
-    // A public name opens its ports, and gets the servers' public addresses. No service opens the port of SSH.
+    // A public name opens its ports, and gets the servers' public addresses. No service opens the
+    // port of SSH.
     project.replace(
         "cluster.js",
         "// PAGE",
@@ -200,15 +259,23 @@ fn life_cycle(project: &Project, is_long: bool) {
     );
     project.ok(&["apply", "--yes"]);
     assert_eq!(project.open_ports(), ["5080 127.0.0.1/32", "80 0.0.0.0/0", "443 0.0.0.0/0"]);
-    let values = |things: Vec<Value>, field: &str| things.iter().map(|thing| thing[field].to_string()).collect::<BTreeSet<_>>();
+    let values = |things: Vec<Value>, field: &str| {
+        things.iter().map(|thing| thing[field].to_string()).collect::<BTreeSet<_>>()
+    };
     project.until("the name has all addresses", || {
-        let records = project.things("rrsets").first().and_then(|set| set["records"].as_array().cloned()).unwrap_or_default();
+        let records = project
+            .things("rrsets")
+            .first()
+            .and_then(|set| set["records"].as_array().cloned())
+            .unwrap_or_default();
         values(records, "value") == values(project.things("servers"), "public")
     });
 
-    // The leader dies while it adds a worker. Meanwhile, a late repetition of an older launch makes a second machine.
+    // The leader dies while it adds a worker. Meanwhile, a late repetition of an older launch makes
+    // a second machine.
     let scale = |nodes: &str| {
-        let mut child = project.command(&["scale", nodes]).stdout(Stdio::null()).spawn().expect("disco starts");
+        let mut child =
+            project.command(&["scale", nodes]).stdout(Stdio::null()).spawn().expect("disco starts");
         std::thread::spawn(move || child.wait());
     };
     let managers = project.servers();
@@ -221,22 +288,46 @@ fn life_cycle(project: &Project, is_long: bool) {
     assert!(!project.ask("/state").to_string().contains(token), "the token is in user data");
     assert_eq!(project.nodes("role", json!("worker")).len(), 1);
     for server in project.servers() {
-        // Process 1 keeps the units' logs below /var/log. The second word shows that the search has seen the node's files.
-        let search =
-            |word: &str| project.prints(&server, &format!("grep -rlF {word} /etc/disco /var/lib/disco* /var/lib/cloud /var/log /run"));
-        assert_eq!((search(token).as_str(), search("cluster_id").is_empty()), ("", false), "{server}");
+        // Process 1 keeps the units' logs below /var/log. The second word shows that the search has
+        // seen the node's files.
+        let search = |word: &str| {
+            project.prints(
+                &server,
+                &format!(
+                    "grep -rlF {word} /etc/disco /var/lib/disco* /var/lib/cloud /var/log /run"
+                ),
+            )
+        };
+        assert_eq!(
+            (search(token).as_str(), search("cluster_id").is_empty()),
+            ("", false),
+            "{server}"
+        );
     }
-    assert!(!project.read(".disco/script.json").contains(token) && !project.read(".disco/journal.jsonl").contains(token));
-    let leader = project.nodes("leader", json!(true)).pop_first().expect("the cluster has a leader");
-    project.until("the leader has no executor", || project.prints(&leader, "grep -la 'disco-scrip[t]' /proc/[0-9]*/cmdline").is_empty());
+    assert!(
+        !project.read(".disco/script.json").contains(token)
+            && !project.read(".disco/journal.jsonl").contains(token)
+    );
+    let leader =
+        project.nodes("leader", json!(true)).pop_first().expect("the cluster has a leader");
+    project.until("the leader has no executor", || {
+        project.prints(&leader, "grep -la 'disco-scrip[t]' /proc/[0-9]*/cmdline").is_empty()
+    });
 
     if is_long {
-        let worker = || project.nodes("role", json!("worker")).pop_first().expect("four nodes have a worker");
-        for (action, kind) in
-            [("GET /servers", "slow"), ("GET /servers/{id}", "late"), ("POST /servers", "slow"), ("POST /servers", "late")]
-        {
+        let worker = || {
+            project.nodes("role", json!("worker")).pop_first().expect("four nodes have a worker")
+        };
+        for (action, kind) in [
+            ("GET /servers", "slow"),
+            ("GET /servers/{id}", "late"),
+            ("POST /servers", "slow"),
+            ("POST /servers", "late"),
+        ] {
             let victim = worker();
-            project.kill_leader_during(action, kind, || project.order("/server", json!({ "id": victim, "do": "deleting" })));
+            project.kill_leader_during(action, kind, || {
+                project.order("/server", json!({ "id": victim, "do": "deleting" }))
+            });
             project.until("the server is gone", || !project.servers().contains(&victim));
             project.until_whole(4);
         }
@@ -255,8 +346,14 @@ fn life_cycle(project: &Project, is_long: bool) {
         }
     }
 
-    with_line(project.command(&["backup", "cluster.age"]), PASSPHRASE).expect("the cluster answers");
-    let restore = |folder: &str| with_line(project.command(&["--dir", folder, "restore", "cluster.age", "--yes"]), PASSPHRASE);
+    with_line(project.command(&["backup", "cluster.age"]), PASSPHRASE)
+        .expect("the cluster answers");
+    let restore = |folder: &str| {
+        with_line(
+            project.command(&["--dir", folder, "restore", "cluster.age", "--yes"]),
+            PASSPHRASE,
+        )
+    };
     project.ok(&["--dir", "new", "init", "--provider", "hetzner"]);
     assert!(restore("new").is_err_and(|said| said.contains("must not run twice")));
 
@@ -276,20 +373,37 @@ fn life_cycle(project: &Project, is_long: bool) {
 fn nothing_is_bought_at_hetzner_before_all_is_checked_and_a_later_error_names_the_cost() {
     let project = Project::new(&[]);
     let (code, said) = project.run(project.token(), &["plan"]);
-    assert!(code == Some(2) && said.contains("+ 3 x public IPv4 address: 1.80 EUR a month") && said.contains("= about 1"), "{said}");
+    assert!(
+        code == Some(2)
+            && said.contains("+ 3 x public IPv4 address: 1.80 EUR a month")
+            && said.contains("= about 1"),
+        "{said}"
+    );
     assert!(!said.contains("warning") && project.counts() == [0; 5], "{said}");
 
     let refused = |token: &str, part: &str| {
         let (code, said) = project.run(token, &["bootstrap", "--yes"]);
-        assert!(code != Some(0) && said.contains(part) && !said.contains("money") && project.counts() == [0; 5], "{part}:\n{said}");
+        assert!(
+            code != Some(0)
+                && said.contains(part)
+                && !said.contains("money")
+                && project.counts() == [0; 5],
+            "{part}:\n{said}"
+        );
     };
     assert_eq!(project.run(project.token(), &["doctor"]).0, Some(0));
     let (code, said) = project.run("0123abcd", &["doctor"]);
-    assert!(code == Some(1) && said.contains("error provider_fails: ") && said.contains("the token is wrong"), "{said}");
+    assert!(
+        code == Some(1)
+            && said.contains("error provider_fails: ")
+            && said.contains("the token is wrong"),
+        "{said}"
+    );
     refused("", "HCLOUD_TOKEN is not set");
     refused("0123abcd", "the token is wrong");
     refused(project.cloud.variable("READ_TOKEN"), "Read & Write");
-    let (own, other) = if cfg!(target_arch = "aarch64") { ("cax11", "cx23") } else { ("cx23", "cax11") };
+    let (own, other) =
+        if cfg!(target_arch = "aarch64") { ("cax11", "cx23") } else { ("cx23", "cax11") };
     for (file, old, new, part) in [
         ("client.js", own, other, "there is no discod for"),
         ("client.js", own, "cx1", "no server type cx1"),
@@ -308,11 +422,17 @@ fn nothing_is_bought_at_hetzner_before_all_is_checked_and_a_later_error_names_th
     project.replace("client.js", "await cluster.ssh_install();", "throw new Error(\"a mistake\");");
     let (code, said) = project.run(project.token(), &["bootstrap", "--yes"]);
     let server = project.servers().pop_first().expect("a server was bought");
-    assert!(code != Some(0) && said.contains(&format!("costs money: instance {server}; ")), "{said}");
+    assert!(
+        code != Some(0) && said.contains(&format!("costs money: instance {server}; ")),
+        "{said}"
+    );
     // What costs money goes first, so it is gone even if the rest cannot be removed.
     project.order("/faults", json!({ "action": "DELETE /firewalls/{id}", "kind": "refuse", "code": "forbidden", "times": 4 }));
     let (code, said) = project.run(project.token(), &["destroy", "--yes"]);
-    assert!(code != Some(0) && !said.contains("money") && project.counts() == [0, 1, 1, 1, 0], "{said}");
+    assert!(
+        code != Some(0) && !said.contains("money") && project.counts() == [0, 1, 1, 1, 0],
+        "{said}"
+    );
     project.ok(&["destroy", "--yes"]);
     assert_eq!(project.counts(), [0; 5]);
 }
@@ -323,17 +443,28 @@ fn a_machine_that_a_faulty_script_hides_is_ended_or_named() {
         let project = Project::new(&[]);
         let sound = project.read("hetzner.js");
         project.replace("hetzner.js", "id: String(server.id)", "id: server.id");
-        project.replace("hetzner.js", "=> server.labels[OPERATION]).map", "=> server.labels.operation).map");
+        project.replace(
+            "hetzner.js",
+            "=> server.labels[OPERATION]).map",
+            "=> server.labels.operation).map",
+        );
         project.replace("hetzner.js", "function clean_up", "function unused");
         let (code, said) = project.run(project.token(), &["bootstrap", "--yes"]);
-        assert!(code != Some(0) && said.contains("costs money") && project.servers().len() == 1, "{said}");
+        assert!(
+            code != Some(0) && said.contains("costs money") && project.servers().len() == 1,
+            "{said}"
+        );
         if is_mended {
-            fs::write(project.folder.path().join("hetzner.js"), sound).expect("this test made the folder");
+            fs::write(project.folder.path().join("hetzner.js"), sound)
+                .expect("this test made the folder");
             let said = project.ok(&["destroy", "--yes"]);
             assert!(said.contains("is destroyed") && project.counts() == [0; 5], "{said}");
         } else {
             let said = project.ok(&["destroy", "--yes"]);
-            assert!(!said.contains("is destroyed") && said.contains("may have made a machine"), "{said}");
+            assert!(
+                !said.contains("is destroyed") && said.contains("may have made a machine"),
+                "{said}"
+            );
         }
     }
 }
@@ -341,15 +472,24 @@ fn a_machine_that_a_faulty_script_hides_is_ended_or_named() {
 #[test]
 fn a_cluster_on_hetzner_leaves_a_sold_out_type_with_its_volume() {
     let project = Project::new(&["--machines"]);
-    let (old, new) = if cfg!(target_arch = "aarch64") { ("cax11", "cax21") } else { ("cx23", "cpx22") };
+    let (old, new) =
+        if cfg!(target_arch = "aarch64") { ("cax11", "cax21") } else { ("cx23", "cpx22") };
     project.order("/settings", json!({ "sold_out": [old] }));
     let (code, said) = project.run(project.token(), &["plan"]);
-    assert!(code == Some(2) && said.contains(&format!("{old} is sold out")) && said.contains(&format!("{new} (4 GB, 7.72")), "{said}");
+    assert!(
+        code == Some(2)
+            && said.contains(&format!("{old} is sold out"))
+            && said.contains(&format!("{new} (4 GB, 7.72")),
+        "{said}"
+    );
     project.order("/settings", json!({ "sold_out": [] }));
 
     let image = testkit::image::archive(project.folder.path(), "hello");
     let image = image.strip_prefix(project.folder.path()).expect("it is in there").display();
-    let db = format!("cluster.service('db', {{ image: './{image}', volumes: ['data:/data'], stop: {{ timeout: 0 }} }});");
+    let db = format!(
+        "cluster.service('db', {{ image: './{image}', volumes: ['data:/data'], stop: {{ timeout: \
+         0 }} }});"
+    );
     project.replace("cluster.js", "configure(cluster) {", &format!("configure(cluster) {{ {db}"));
     project.replace("client.js", "scale(3)", "scale(2)");
     project.ok(&["bootstrap", "--yes"]);
@@ -358,13 +498,24 @@ fn a_cluster_on_hetzner_leaves_a_sold_out_type_with_its_volume() {
     let before = project.servers();
 
     project.replace("client.js", old, new);
-    assert!(project.run(project.token(), &["plan"]).1.contains("client.js asks for other machines"));
-    assert!(project.ok(&["bootstrap", "--yes"]).contains("`disco instance replace` replaces the present ones"));
+    assert!(
+        project.run(project.token(), &["plan"]).1.contains("client.js asks for other machines")
+    );
+    assert!(
+        project
+            .ok(&["bootstrap", "--yes"])
+            .contains("`disco instance replace` replaces the present ones")
+    );
     assert_eq!(project.servers(), before);
     project.ok(&["instance", "replace", "--yes"]);
     project.until_whole(2);
     assert!(project.servers().is_disjoint(&before));
-    assert!(project.things("servers").iter().all(|server| server["server_type"] == new || server["server_type"]["name"] == new));
+    assert!(
+        project
+            .things("servers")
+            .iter()
+            .all(|server| server["server_type"] == new || server["server_type"]["name"] == new)
+    );
     assert!(project.ok(&["exec", "db", "--", "/busybox", "cat", "/data/file"]).contains("kept"));
     project.ok(&["status"]);
     project.ok(&["destroy", "--yes"]);

@@ -1,9 +1,12 @@
-//! Measures the nodes' memory while they make a copy (backup) of a volume, verify the copy and restore it. Measures the memory again
-//! afterwards.
+//! Measures the nodes' memory while they make a copy (backup) of a volume, verify the copy and
+//! restore it. Measures the memory again afterwards.
 //!
-//! The volume is on the leader's node. That is the worst case, because all data passes through the leader too.
+//! The volume is on the leader's node. That is the worst case, because all data passes through the
+//! leader too.
 
-use super::{GIVEN_BACK_AFTER, Outcome, REST, ScenarioError, at_rest, each_node, file_error, repeated};
+use super::{
+    GIVEN_BACK_AFTER, Outcome, REST, ScenarioError, at_rest, each_node, file_error, repeated,
+};
 use crate::{cluster::Cluster, watch};
 use std::{
     fs::{self, File},
@@ -15,7 +18,8 @@ use std::{
 pub(super) const PHASE: &str = "node-that-copies";
 pub(super) const AFTER: &str = "after-copies";
 
-/// The size of the two large files together. This fills several pack files of the backup repository.
+/// The size of the two large files together. This fills several pack files of the backup
+/// repository.
 const MEGABYTES_IN_CI: usize = 100;
 const SMALL_FILES: usize = 5_000;
 
@@ -28,8 +32,9 @@ pub(super) fn run(bin_dir: &Path) -> Result<Vec<Outcome>, ScenarioError> {
     cluster.disco(&["volume", "import", "data", "./data", "--node", &leader.id])?;
     at_rest(&cluster)?;
     let (copied, seen) = watch::during(&cluster.dir(), || {
-        // Make two copies, because the first and the second use memory in different ways. The node verifies the first copy by reading it
-        // back. For the second copy, it loads the index of the first.
+        // Make two copies, because the first and the second use memory in different ways. The node
+        // verifies the first copy by reading it back. For the second copy, it loads the index of
+        // the first.
         cluster.disco(&["volume", "backup", "data"])?;
         cluster.disco(&["volume", "backup", "data"])?;
         cluster.disco(&["volume", "restore", "data", "--as", "restored"])
@@ -38,25 +43,39 @@ pub(super) fn run(bin_dir: &Path) -> Result<Vec<Outcome>, ScenarioError> {
     if cluster.leader()?.id != leader.id {
         return Err(ScenarioError::Disturbed("the leader changed during the copies".to_owned()));
     }
-    let note =
-        |who: &str| if leader.instance.as_deref() == Some(who) { format!("leads, and has the {megabytes} MB") } else { String::new() };
-    let mut outcomes: Vec<Outcome> =
-        seen.into_iter().map(|(who, _, measured)| Outcome { phase: PHASE, note: note(&who), who, measured }).collect();
+    let note = |who: &str| {
+        if leader.instance.as_deref() == Some(who) {
+            format!("leads, and has the {megabytes} MB")
+        } else {
+            String::new()
+        }
+    };
+    let mut outcomes: Vec<Outcome> = seen
+        .into_iter()
+        .map(|(who, _, measured)| Outcome { phase: PHASE, note: note(&who), who, measured })
+        .collect();
 
     thread::sleep(GIVEN_BACK_AFTER);
     let after = each_node(&cluster, &cluster.status()?, REST, |_| (AFTER, String::new()))?;
-    if let Some(Outcome { who, measured, .. }) = after.iter().find(|outcome| outcome.measured.processes > 1) {
-        return Err(ScenarioError::WrongState(format!("{who} still has {} processes after the copies", measured.processes)));
+    if let Some(Outcome { who, measured, .. }) =
+        after.iter().find(|outcome| outcome.measured.processes > 1)
+    {
+        return Err(ScenarioError::WrongState(format!(
+            "{who} still has {} processes after the copies",
+            measured.processes
+        )));
     }
     outcomes.extend(after);
     Ok(outcomes)
 }
 
-/// Writes two large files and many small files. One of the large files begins with the header of an SQLite database.
+/// Writes two large files and many small files. One of the large files begins with the header of an
+/// SQLite database.
 fn fill(folder: &Path, megabytes: u64) -> io::Result<()> {
     let noise = File::open("/dev/urandom")?;
-    let write =
-        |name: &str, head: &[u8], bytes: u64| io::copy(&mut head.chain((&noise).take(bytes)), &mut File::create(folder.join(name))?);
+    let write = |name: &str, head: &[u8], bytes: u64| {
+        io::copy(&mut head.chain((&noise).take(bytes)), &mut File::create(folder.join(name))?)
+    };
     for number in 0..SMALL_FILES {
         fs::create_dir_all(folder.join((number % 50).to_string()))?;
         write(&format!("{}/{number}", number % 50), b"", 1_000)?;

@@ -1,4 +1,5 @@
-//! Measures the leader while it calls the functions (hooks) of cluster.js thousands of times. The calls must not leak memory.
+//! Measures the leader while it calls the functions (hooks) of cluster.js thousands of times. The
+//! calls must not leak memory.
 
 use super::{Outcome, ScenarioError, growth, lowest, repeated, script::wait_for_key};
 use crate::{Measured, Sampler, cluster::Cluster};
@@ -8,10 +9,12 @@ pub(super) const PHASE: &str = "repeated-hooks";
 
 /// How many functions are called for each change of the key.
 const AT_ONCE: usize = 50;
-/// The number of warm-up calls before the first measurement. After these calls, caches and free lists are full.
-/// The warm-up takes 260 runs of `disco kv set`. Each run is a separate client, which the cluster's state remembers. In earlier releases,
-/// before log commands of kind 6, 260 clients were enough to fill the list of remembered clients (limits.rs, CLIENTS_MAX_BEFORE). Now the
-/// list holds up to 2048 clients, so it still grows after the warm-up.
+/// The number of warm-up calls before the first measurement. After these calls, caches and free
+/// lists are full.
+/// The warm-up takes 260 runs of `disco kv set`. Each run is a separate client, which the cluster's
+/// state remembers. In earlier releases, before log commands of kind 6, 260 clients were enough to
+/// fill the list of remembered clients (limits.rs, CLIENTS_MAX_BEFORE). Now the list holds up to
+/// 2048 clients, so it still grows after the warm-up.
 const WARM_CALLS: usize = 13_000;
 const CALLS_IN_CI: usize = 2_000;
 
@@ -36,8 +39,8 @@ pub(super) fn run(bin_dir: &Path) -> Result<Vec<Outcome>, ScenarioError> {
 
     cluster.apply(HOOKS_JS)?;
     let measured_calls = repeated("DISCO_HOOK_CALLS", CALLS_IN_CI);
-    // A short run has a shorter warm-up, because only its peak memory matters. Short runs are for slow machines, such as a virtual machine
-    // with a fifth of a core.
+    // A short run has a shorter warm-up, because only its peak memory matters. Short runs are for
+    // slow machines, such as a virtual machine with a fifth of a core.
     let mark = WARM_CALLS.min(2 * measured_calls).div_ceil(AT_ONCE);
     let each = measured_calls.div_ceil(AT_ONCE);
     let rounds = mark + 2 * each;
@@ -62,7 +65,11 @@ pub(super) fn run(bin_dir: &Path) -> Result<Vec<Outcome>, ScenarioError> {
         return Err(ScenarioError::Disturbed("the leader changed while its script ran".to_owned()));
     }
     let calls = rounds * AT_ONCE;
-    let note =
-        format!("{calls} calls in {:.1} s; growth over 2 batches of {} after call {}", took.as_secs_f64(), each * AT_ONCE, mark * AT_ONCE);
+    let note = format!(
+        "{calls} calls in {:.1} s; growth over 2 batches of {} after call {}",
+        took.as_secs_f64(),
+        each * AT_ONCE,
+        mark * AT_ONCE
+    );
     Ok(vec![Outcome { phase: PHASE, who, measured, note }])
 }

@@ -1,5 +1,5 @@
-//! Kills the leader five times, and waits each time until the cluster has restarted the killed node. The elections and restarts must not
-//! leak memory.
+//! Kills the leader five times, and waits each time until the cluster has restarted the killed
+//! node. The elections and restarts must not leak memory.
 
 use super::{Outcome, ScenarioError, at_rest, each_node};
 use crate::{cluster::Cluster, watch};
@@ -9,8 +9,8 @@ pub(super) const CHANGING: &str = "leader-changes";
 pub(super) const AFTER: &str = "after-leader-changes";
 
 const CHANGES: usize = 5;
-/// A node returns free memory to the kernel 10 s after its last request. A node that gets no requests does so only once a minute, so
-/// `each_node` repeats its measurement if necessary.
+/// A node returns free memory to the kernel 10 s after its last request. A node that gets no
+/// requests does so only once a minute, so `each_node` repeats its measurement if necessary.
 const SETTLE: Duration = Duration::from_secs(15);
 const WINDOW: Duration = Duration::from_secs(5);
 
@@ -23,16 +23,23 @@ pub(super) fn run(bin_dir: &Path) -> Result<Vec<Outcome>, ScenarioError> {
         (0..CHANGES).try_for_each(|_| change(&cluster))
     });
     changed?;
-    let changing = changing.into_iter().map(|(who, _, measured)| Outcome { phase: CHANGING, who, measured, note: String::new() });
+    let changing = changing.into_iter().map(|(who, _, measured)| Outcome {
+        phase: CHANGING,
+        who,
+        measured,
+        note: String::new(),
+    });
     let mut outcomes: Vec<Outcome> = changing.collect();
 
     thread::sleep(SETTLE);
-    outcomes.extend(each_node(&cluster, &cluster.status()?, WINDOW, |_| (AFTER, format!("{CHANGES} leaders killed")))?);
+    outcomes.extend(each_node(&cluster, &cluster.status()?, WINDOW, |_| {
+        (AFTER, format!("{CHANGES} leaders killed"))
+    })?);
     Ok(outcomes)
 }
 
-/// Kills the leader, and waits until all nodes are ready and idle again. This ensures that each process is idle in most of its samples, so
-/// that its median does not depend on the election.
+/// Kills the leader, and waits until all nodes are ready and idle again. This ensures that each
+/// process is idle in most of its samples, so that its median does not depend on the election.
 fn change(cluster: &Cluster) -> Result<(), ScenarioError> {
     let leader = cluster.leader()?;
     let killed = cluster.process_of(&leader)?;

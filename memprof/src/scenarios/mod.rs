@@ -1,6 +1,7 @@
 //! Brings real programs into the states that have a budget.
 //!
-//! Each scenario makes its own cluster and returns a measurement for each phase. `verdict` compares the measurements with the budgets.
+//! Each scenario makes its own cluster and returns a measurement for each phase. `verdict` compares
+//! the measurements with the budgets.
 
 mod capped;
 mod copies;
@@ -34,7 +35,8 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// The measurement of one node (or of `disco`) in one phase. A phase is a state, such as `idle-leader`, that has its own budget.
+/// The measurement of one node (or of `disco`) in one phase. A phase is a state, such as
+/// `idle-leader`, that has its own budget.
 #[derive(Clone, Debug, serde::Serialize)]
 pub struct Outcome {
     /// Name of the state, a key of `budgets.toml`.
@@ -47,7 +49,8 @@ pub struct Outcome {
     pub note: String,
 }
 
-/// Why a scenario could not reach its state. Such an error counts as a failure, just like an exceeded budget.
+/// Why a scenario could not reach its state. Such an error counts as a failure, just like an
+/// exceeded budget.
 #[derive(Debug, thiserror::Error)]
 pub enum ScenarioError {
     /// The cluster failed.
@@ -59,8 +62,8 @@ pub enum ScenarioError {
     /// The cluster was not in the state that was to be measured.
     #[error("{0}")]
     WrongState(String),
-    /// Like `WrongState`, but because of an event that can happen on a busy machine, like an unexpected election. The scenario is then
-    /// retried.
+    /// Like `WrongState`, but because of an event that can happen on a busy machine, like an
+    /// unexpected election. The scenario is then retried.
     #[error("{0}")]
     Disturbed(String),
 }
@@ -81,7 +84,9 @@ impl Scenario {
     pub fn run(&self, bin_dir: &Path) -> Result<Vec<Outcome>, ScenarioError> {
         for _ in 1..ATTEMPTS {
             match (self.run)(bin_dir) {
-                Err(ScenarioError::Disturbed(why)) => eprintln!("memprof: {} starts again: {why}", self.name),
+                Err(ScenarioError::Disturbed(why)) => {
+                    eprintln!("memprof: {} starts again: {why}", self.name)
+                }
                 ended => return ended,
             }
         }
@@ -91,8 +96,8 @@ impl Scenario {
 
 const ATTEMPTS: usize = 3;
 
-/// How long to wait for the cluster to reach a state. Disco promises to need at most 30 s on an idle machine, but this machine may be ten
-/// times slower.
+/// How long to wait for the cluster to reach a state. Disco promises to need at most 30 s on an
+/// idle machine, but this machine may be ten times slower.
 const WAIT_MAX: Duration = Duration::from_secs(300);
 
 /// An idle process that is to be measured.
@@ -103,21 +108,31 @@ struct Resting {
     note: String,
 }
 
-/// Measures all processes at the same time. Repeats the measurement until each process is within its budget, or until `WAIT_MAX` has
-/// passed. The repetition is needed because a node returns free memory when a timer fires, and timers run late on a busy machine.
+/// Measures all processes at the same time. Repeats the measurement until each process is within
+/// its budget, or until `WAIT_MAX` has passed. The repetition is needed because a node returns free
+/// memory when a timer fires, and timers run late on a busy machine.
 fn resting(processes: &[Resting], window: Duration) -> Vec<Outcome> {
     let budgets = Budgets::shipped();
     let began = Instant::now();
     loop {
-        let samplers: Vec<Sampler> = processes.iter().map(|process| Sampler::start(process.pid)).collect();
+        let samplers: Vec<Sampler> =
+            processes.iter().map(|process| Sampler::start(process.pid)).collect();
         thread::sleep(window);
         let outcome = |(process, sampler): (&Resting, Sampler)| {
             let Resting { phase, who, note, .. } = process;
-            Outcome { phase, who: who.clone(), measured: Measured::of(&sampler.finish()), note: note.clone() }
+            Outcome {
+                phase,
+                who: who.clone(),
+                measured: Measured::of(&sampler.finish()),
+                note: note.clone(),
+            }
         };
         let outcomes: Vec<Outcome> = processes.iter().zip(samplers).map(outcome).collect();
-        let fits =
-            |outcome: &Outcome| budgets.of(outcome.phase).is_ok_and(|budget| budget.breaches(outcome.phase, &outcome.measured).is_empty());
+        let fits = |outcome: &Outcome| {
+            budgets
+                .of(outcome.phase)
+                .is_ok_and(|budget| budget.breaches(outcome.phase, &outcome.measured).is_empty())
+        };
         if outcomes.iter().all(fits) || began.elapsed() > WAIT_MAX {
             return outcomes;
         }
@@ -133,9 +148,15 @@ fn each_node(
 ) -> Result<Vec<Outcome>, ScenarioError> {
     let process = |node: &Node| {
         let (phase, note) = name(node);
-        Ok(Resting { phase, who: node.instance.clone().unwrap_or_default(), pid: cluster.process_of(node)?, note })
+        Ok(Resting {
+            phase,
+            who: node.instance.clone().unwrap_or_default(),
+            pid: cluster.process_of(node)?,
+            note,
+        })
     };
-    let processes = status.nodes.iter().map(process).collect::<Result<Vec<Resting>, ClusterError>>()?;
+    let processes =
+        status.nodes.iter().map(process).collect::<Result<Vec<Resting>, ClusterError>>()?;
     Ok(resting(&processes, window))
 }
 
@@ -143,61 +164,81 @@ fn file_error(doing: &str, path: &Path, error: &io::Error) -> ScenarioError {
     ScenarioError::WrongState(format!("cannot {doing} {}: {error}", path.display()))
 }
 
-/// How many times to repeat work that must not leak: a few times in CI, and many times in `scripts/soak`.
+/// How many times to repeat work that must not leak: a few times in CI, and many times in
+/// `scripts/soak`.
 fn repeated(variable: &str, in_ci: usize) -> usize {
     std::env::var(variable).ok().and_then(|count| count.parse().ok()).unwrap_or(in_ci)
 }
 
-/// Returns the anonymous memory that a node keeps. This is the smallest sample within one second, which excludes the memory of work in
-/// progress. Samples with fewer processes than the others are ignored: they were taken while a script executor was being replaced, so they
-/// are too low.
-/// The footprint is less suitable for finding leaks, because it includes mapped code. The amount of mapped code varies with what ran in the
-/// last second, but it cannot leak.
+/// Returns the anonymous memory that a node keeps. This is the smallest sample within one second,
+/// which excludes the memory of work in progress. Samples with fewer processes than the others are
+/// ignored: they were taken while a script executor was being replaced, so they are too low.
+/// The footprint is less suitable for finding leaks, because it includes mapped code. The amount of
+/// mapped code varies with what ran in the last second, but it cannot leak.
 fn lowest(pid: u32) -> Result<u64, ScenarioError> {
     let sampler = Sampler::start(pid);
     thread::sleep(Duration::from_secs(1));
     let samples = sampler.finish();
     let all_processes = samples.iter().map(|sample| sample.processes).max();
     let complete = samples.iter().filter(|sample| Some(sample.processes) == all_processes);
-    complete.map(|sample| sample.anonymous).min().ok_or_else(|| ScenarioError::WrongState(format!("process {pid} is gone")))
+    complete
+        .map(|sample| sample.anonymous)
+        .min()
+        .ok_or_else(|| ScenarioError::WrongState(format!("process {pid} is gone")))
 }
 
-/// Returns how much memory a node leaks in one batch of work. `measurements` were taken before, between and after several equal batches.
-/// The result is the smallest difference between two successive measurements, because a leak appears in every difference. Other effects,
-/// such as the timing of log compaction or a fragmented heap, enlarge only some of the differences.
+/// Returns how much memory a node leaks in one batch of work. `measurements` were taken before,
+/// between and after several equal batches. The result is the smallest difference between two
+/// successive measurements, because a leak appears in every difference. Other effects, such as the
+/// timing of log compaction or a fragmented heap, enlarge only some of the differences.
 fn growth(measurements: &[u64]) -> u64 {
     measurements.windows(2).map(|pair| pair[1].saturating_sub(pair[0])).min().unwrap_or_default()
 }
 
-/// How long to wait until a node has returned its free memory. A request starts a timer of 10 s. If more requests have arrived when the
-/// timer fires, the node waits another 10 s before it returns the memory.
+/// How long to wait until a node has returned its free memory. A request starts a timer of 10 s. If
+/// more requests have arrived when the timer fires, the node waits another 10 s before it returns
+/// the memory.
 const GIVEN_BACK_AFTER: Duration = Duration::from_secs(22);
 
-/// Summarizes all samples, but takes the medians only from the last seconds, in which the node was idle. A median of all samples would
-/// depend on how often the work was repeated.
+/// Summarizes all samples, but takes the medians only from the last seconds, in which the node was
+/// idle. A median of all samples would depend on how often the work was repeated.
 fn with_rest(samples: &[Sample]) -> Measured {
     let at_rest = samples.len().saturating_sub((REST.as_millis() / INTERVAL.as_millis()) as usize);
     let rested = Measured::of(&samples[at_rest..]);
-    Measured { footprint_median: rested.footprint_median, anonymous_median: rested.anonymous_median, ..Measured::of(samples) }
+    Measured {
+        footprint_median: rested.footprint_median,
+        anonymous_median: rested.anonymous_median,
+        ..Measured::of(samples)
+    }
 }
 
-/// How long an idle node is measured. This is long enough that the idle samples outnumber the samples taken during a start or an election.
+/// How long an idle node is measured. This is long enough that the idle samples outnumber the
+/// samples taken during a start or an election.
 const REST: Duration = Duration::from_secs(5);
 
-/// Waits until no node runs a script, and then for `REST`. Call this at the beginning and the end of a measurement. Most samples are then
-/// taken while the nodes are idle, so the median does not depend on how long the work took.
+/// Waits until no node runs a script, and then for `REST`. Call this at the beginning and the end
+/// of a measurement. Most samples are then taken while the nodes are idle, so the median does not
+/// depend on how long the work took.
 fn at_rest(cluster: &Cluster) -> Result<(), ScenarioError> {
     for (who, pid) in cluster.processes() {
         // An idle script ends after 5 s (limits.rs, SCRIPT_IDLE_MS).
         let idle = Sampler::start(pid).wait_for(WAIT_MAX, |sample| sample.scripts == 0);
-        idle.ok_or_else(|| ScenarioError::WrongState(format!("{who} did not become idle within {} s", WAIT_MAX.as_secs())))?;
+        idle.ok_or_else(|| {
+            ScenarioError::WrongState(format!(
+                "{who} did not become idle within {} s",
+                WAIT_MAX.as_secs()
+            ))
+        })?;
     }
     thread::sleep(REST);
     Ok(())
 }
 
 /// Measures every process while the cluster grows to `nodes` nodes and then becomes idle.
-fn while_scaling(cluster: &Cluster, nodes: usize) -> Result<Vec<(String, u32, Measured)>, ScenarioError> {
+fn while_scaling(
+    cluster: &Cluster,
+    nodes: usize,
+) -> Result<Vec<(String, u32, Measured)>, ScenarioError> {
     let (scaled, seen) = watch::during(&cluster.dir(), || {
         cluster.disco(&["scale", &nodes.to_string()])?;
         cluster.wait_for("as many ready nodes as wanted", |status| status.has_ready(nodes))?;
@@ -207,7 +248,8 @@ fn while_scaling(cluster: &Cluster, nodes: usize) -> Result<Vec<(String, u32, Me
     Ok(seen)
 }
 
-/// The number of scenarios that run by default. The last two are left out, because not every machine can run them.
+/// The number of scenarios that run by default. The last two are left out, because not every
+/// machine can run them.
 pub const DEFAULT_COUNT: usize = ALL.len() - 2;
 
 /// All scenarios. The longest ones come first, which helps if several run at a time.
@@ -228,7 +270,8 @@ pub const ALL: &[Scenario] = &[
     Scenario { name: "launches", run: launches::run },
     Scenario { name: "visitors", run: visitors::run },
     Scenario { name: "executor", run: executor::run },
-    // `DEFAULT_COUNT` excludes the last two. Containers need root and an image, and the last scenario needs its own control groups.
+    // `DEFAULT_COUNT` excludes the last two. Containers need root and an image, and the last
+    // scenario needs its own control groups.
     Scenario { name: "containers", run: tasks::run_containers },
     Scenario { name: "capped", run: capped::run },
 ];
@@ -272,7 +315,9 @@ mod tests {
 
     #[test]
     fn only_memory_that_grows_each_time_counts_as_growth() {
-        for (measurements, expected) in [([100, 130, 160], 30), ([100, 190, 195], 5), ([100, 100, 190], 0), ([100, 80, 140], 0)] {
+        for (measurements, expected) in
+            [([100, 130, 160], 30), ([100, 190, 195], 5), ([100, 100, 190], 0), ([100, 80, 140], 0)]
+        {
             assert_eq!(growth(&measurements), expected, "{measurements:?}");
         }
     }

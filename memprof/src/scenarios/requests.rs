@@ -6,8 +6,9 @@ use std::{path::Path, thread};
 
 pub(super) const PHASE: &str = "requests";
 
-/// The number of warm-up loads before the first measurement. After them, every key exists, and the queues have reached their greatest
-/// length. Only the list of clients still grows: each load has new clients, and the state remembers up to 2,048 clients (`CLIENTS_MAX`).
+/// The number of warm-up loads before the first measurement. After them, every key exists, and the
+/// queues have reached their greatest length. Only the list of clients still grows: each load has
+/// new clients, and the state remembers up to 2,048 clients (`CLIENTS_MAX`).
 const WARM_LOADS: u32 = 8;
 const WARM_SECONDS: u32 = 4;
 
@@ -34,10 +35,16 @@ pub(super) fn run(bin_dir: &Path) -> Result<Vec<Outcome>, ScenarioError> {
     measured.growth = growth(&[first, middle, last]);
     let mb = |bytes: u64| bytes as f64 / 1e6;
     let note = format!(
-        "second load: {report}; at rest: {:.3} MB before the two loads, {:.3} MB after them, {:.3} MB between them",
+        "second load: {report}; at rest: {:.3} MB before the two loads, {:.3} MB after them, \
+         {:.3} MB between them",
         mb(first),
         mb(last),
         mb(middle)
     );
-    Ok(vec![Outcome { phase: PHASE, who: leader.instance.clone().unwrap_or_default(), measured, note }])
+    Ok(vec![Outcome {
+        phase: PHASE,
+        who: leader.instance.clone().unwrap_or_default(),
+        measured,
+        note,
+    }])
 }

@@ -1,4 +1,5 @@
-//! Measures the leader while cluster.js runs a function on a timer, and again after the timer was removed.
+//! Measures the leader while cluster.js runs a function on a timer, and again after the timer was
+//! removed.
 
 use super::{Outcome, Resting, ScenarioError, WAIT_MAX, at_rest, resting};
 use crate::{Measured, Sampler, cluster::Cluster};
@@ -11,7 +12,8 @@ use std::{
 pub(super) const STEADY: &str = "leader-with-script";
 pub(super) const AFTER: &str = "leader-after-script";
 
-/// This script runs five times a second, so the process that runs it (the script executor) is never idle and never ends.
+/// This script runs five times a second, so the process that runs it (the script executor) is never
+/// idle and never ends.
 const STEADY_JS: &str = r#"
 export function configure(cluster) {
     every("200ms", async () => {
@@ -42,9 +44,16 @@ pub(super) fn run(bin_dir: &Path) -> Result<Vec<Outcome>, ScenarioError> {
         return Err(ScenarioError::Disturbed("the leader changed while its script ran".to_owned()));
     }
     if samples.iter().all(|sample| sample.scripts == 0) {
-        return Err(ScenarioError::WrongState("the script did not run while it was measured".to_owned()));
+        return Err(ScenarioError::WrongState(
+            "the script did not run while it was measured".to_owned(),
+        ));
     }
-    let steady = Outcome { phase: STEADY, who: who.clone(), measured: Measured::of(&samples), note: "five calls a second".to_owned() };
+    let steady = Outcome {
+        phase: STEADY,
+        who: who.clone(),
+        measured: Measured::of(&samples),
+        note: "five calls a second".to_owned(),
+    };
 
     cluster.apply(NOTHING_JS)?;
     let began = Instant::now();
@@ -54,15 +63,25 @@ pub(super) fn run(bin_dir: &Path) -> Result<Vec<Outcome>, ScenarioError> {
     Ok([vec![steady], after].concat())
 }
 
-pub(super) fn wait_for_key(cluster: &Cluster, key: &str, wanted: impl Fn(&str) -> bool) -> Result<(), ScenarioError> {
+pub(super) fn wait_for_key(
+    cluster: &Cluster,
+    key: &str,
+    wanted: impl Fn(&str) -> bool,
+) -> Result<(), ScenarioError> {
     let until = Instant::now() + WAIT_MAX;
     loop {
-        // The key does not exist until the script first sets it. `kv get` reports that by its exit code.
-        let seen = cluster.disco(&["kv", "get", key]).map(|output| String::from_utf8_lossy(&output.stdout).trim().to_owned());
+        // The key does not exist until the script first sets it. `kv get` reports that by its exit
+        // code.
+        let seen = cluster
+            .disco(&["kv", "get", key])
+            .map(|output| String::from_utf8_lossy(&output.stdout).trim().to_owned());
         match seen {
             Ok(seen) if wanted(&seen) => return Ok(()),
             seen if Instant::now() > until => {
-                return Err(ScenarioError::WrongState(format!("key {key} has the wrong value after {} s: {seen:?}", WAIT_MAX.as_secs())));
+                return Err(ScenarioError::WrongState(format!(
+                    "key {key} has the wrong value after {} s: {seen:?}",
+                    WAIT_MAX.as_secs()
+                )));
             }
             _ => thread::sleep(Duration::from_millis(5)),
         }

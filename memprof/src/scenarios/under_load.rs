@@ -1,5 +1,5 @@
-//! Measures the leader under a load of 32 mTLS connections and 1,000 requests a second, of which one in ten is a write. Then measures
-//! whether the leader releases the memory.
+//! Measures the leader under a load of 32 mTLS connections and 1,000 requests a second, of which
+//! one in ten is a write. Then measures whether the leader releases the memory.
 
 use super::{GIVEN_BACK_AFTER, Outcome, Resting, ScenarioError, repeated, resting};
 use crate::{
@@ -12,12 +12,19 @@ use std::{path::Path, thread, time::Duration};
 pub(super) const LOADED: &str = "leader-under-load";
 pub(super) const AFTER: &str = "leader-after-load";
 
-pub(super) const PLAN: Plan = Plan { connections: 32, requests_per_second: 1_000, one_write_in: 10, value_bytes: 64, seconds: 15 };
-/// After the load, memory use must stay low for this long. This time plus `GIVEN_BACK_AFTER` is less than 30 s, the time within which Disco
-/// promises to release the memory.
+pub(super) const PLAN: Plan = Plan {
+    connections: 32,
+    requests_per_second: 1_000,
+    one_write_in: 10,
+    value_bytes: 64,
+    seconds: 15,
+};
+/// After the load, memory use must stay low for this long. This time plus `GIVEN_BACK_AFTER` is
+/// less than 30 s, the time within which Disco promises to release the memory.
 const STAYS_FOR: Duration = Duration::from_secs(5);
-/// The measurement is valid only if the leader answers at least this fraction of the planned rate. The threshold is deliberately low,
-/// because a slow machine takes longer to answer the same number of requests.
+/// The measurement is valid only if the leader answers at least this fraction of the planned rate.
+/// The threshold is deliberately low, because a slow machine takes longer to answer the same number
+/// of requests.
 const RATE_MIN: f64 = 0.1;
 
 /// The load, with a rate that suits this machine: an emulated machine is slower than a real one.
@@ -26,7 +33,8 @@ pub(super) fn plan(seconds: u32) -> Plan {
     Plan { requests_per_second: u32::try_from(per_second).unwrap_or(u32::MAX), seconds, ..PLAN }
 }
 
-/// Sends the planned load to the leader. Returns an error if the achieved rate was too low for a useful measurement.
+/// Sends the planned load to the leader. Returns an error if the achieved rate was too low for a
+/// useful measurement.
 pub(super) fn ask(cluster: &Cluster, leader: &Node, plan: &Plan) -> Result<Report, ScenarioError> {
     let [ca, certificate, key] = cluster.admin_files()?;
     let report = load::run(&leader.address, &load::Identity { ca, certificate, key }, plan)?;

@@ -1,4 +1,5 @@
-//! Measures the leader while a thousand visitors load a public page through it and keep their connections open.
+//! Measures the leader while a thousand visitors load a public page through it and keep their
+//! connections open.
 
 use super::{Outcome, ScenarioError, at_rest};
 use crate::{Measured, Sampler, cluster::Cluster};
@@ -40,19 +41,27 @@ pub(super) fn run(bin_dir: &Path) -> Result<Vec<Outcome>, ScenarioError> {
     })?;
     let wrong = |what: String| ScenarioError::WrongState(what);
     let leader = status.leader_node().ok_or_else(|| wrong("the cluster has no leader".into()))?;
-    let port = port_of(&cluster, &leader.name).ok_or_else(|| wrong("the leader has closed its port for visitors".into()))?;
+    let port = port_of(&cluster, &leader.name)
+        .ok_or_else(|| wrong("the leader has closed its port for visitors".into()))?;
     let sampler = Sampler::start(cluster.process_of(leader)?);
     let visitors = (0..VISITORS).map(|_| visit(&port)).collect::<io::Result<Vec<TcpStream>>>();
-    let visitors = visitors.map_err(|error| wrong(format!("a visitor does not get the page: {error}")))?;
+    let visitors =
+        visitors.map_err(|error| wrong(format!("a visitor does not get the page: {error}")))?;
     thread::sleep(STAY);
     let measured = Measured::of(&sampler.finish());
     drop(visitors);
-    Ok(vec![Outcome { phase: PHASE, who: leader.instance.clone().unwrap_or_default(), measured, note: "leads".into() }])
+    Ok(vec![Outcome {
+        phase: PHASE,
+        who: leader.instance.clone().unwrap_or_default(),
+        measured,
+        note: "leads".into(),
+    }])
 }
 
 /// The address at which this node accepts HTTP connections from visitors.
 fn port_of(cluster: &Cluster, node: &str) -> Option<String> {
-    let status: serde_json::Value = serde_json::from_slice(&cluster.disco(&["status", "--json"]).ok()?.stdout).ok()?;
+    let status: serde_json::Value =
+        serde_json::from_slice(&cluster.disco(&["status", "--json"]).ok()?.stdout).ok()?;
     let nodes = status["public"]["nodes"].as_array()?;
     Some(nodes.iter().find(|known| known["node"] == node)?["http"].as_str()?.to_owned())
 }

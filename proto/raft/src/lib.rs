@@ -1,6 +1,8 @@
-//! Stands in for the crate `protobuf-build` in the build script of raft-proto, which would otherwise need a `protoc`.
+//! Stands in for the crate `protobuf-build` in the build script of raft-proto, which would
+//! otherwise need a `protoc`.
 //!
-//! `generated/` has the unchanged output of the real crate. docs/decisions/0006 says how to make it again.
+//! `generated/` has the unchanged output of the real crate. docs/decisions/0006 says how to make it
+//! again.
 
 use std::{env, fs, path::Path};
 
@@ -34,10 +36,15 @@ impl Builder {
     }
 
     /// # Panics
-    /// The caller is not the build script for which the code was made, or the files cannot be written.
+    /// The caller is not the build script for which the code was made, or the files cannot be
+    /// written.
     pub fn generate(&self) {
         let variable = |name| env::var(name).expect("cargo sets this variable for a build script");
-        assert_eq!(["CARGO_PKG_NAME", "CARGO_PKG_VERSION"].map(variable), MADE_FOR, "make proto/raft/generated again");
+        assert_eq!(
+            ["CARGO_PKG_NAME", "CARGO_PKG_VERSION"].map(variable),
+            MADE_FOR,
+            "make proto/raft/generated again"
+        );
         let folder = Path::new(&variable("OUT_DIR")).join("protos");
         fs::create_dir_all(&folder).expect("a build script may write to OUT_DIR");
         for (name, text) in FILES {

@@ -1,16 +1,18 @@
-//! Tests which connection is closed when a port is full. Each test uses a port with a small capacity. It lists a series of events, each
-//! with the connections that the port must close in response.
+//! Tests which connection is closed when a port is full. Each test uses a port with a small
+//! capacity. It lists a series of events, each with the connections that the port must close in
+//! response.
 
 use super::*;
 
-const SMALL: Capacity = Capacity { awaiting_client_hello: 4, handshakes: 4, unknown_callers: 2, known: 3 };
+const SMALL: Capacity =
+    Capacity { awaiting_client_hello: 4, handshakes: 4, unknown_callers: 2, known: 3 };
 
 fn source(name: &str) -> SourceNetwork {
     SourceNetwork::of([10, 0, 0, *name.as_bytes().first().expect("not empty")].into())
 }
 
-/// A listening port with a small capacity. A connection's name consists of a letter for its source, followed by a number: `a1`, `a2`, `b1`.
-/// For a known caller, the letter is also the caller's id.
+/// A listening port with a small capacity. A connection's name consists of a letter for its source,
+/// followed by a number: `a1`, `a2`, `b1`. For a known caller, the letter is also the caller's id.
 struct Port {
     table: Table<String>,
     capacity: Capacity,
@@ -23,20 +25,30 @@ impl Port {
         Port { table: Table::new(), capacity, start: Instant::now(), ids: BTreeMap::new() }
     }
 
-    /// Returns the connections that the port closed, or `full` if there was no place for the connection `name`.
+    /// Returns the connections that the port closed, or `full` if there was no place for the
+    /// connection `name`.
     fn step(&mut self, at_ms: u64, name: &str, action: &str) -> String {
         let now = self.start + Duration::from_millis(at_ms);
         let from = ConnectionGroup::Source(source(name));
         let caller = ConnectionGroup::Caller(name.as_bytes()[0].into());
         let id = self.ids.get(name).copied().unwrap_or(u64::MAX);
         let closed = match action {
-            "connects" => self.table.accept(Some(source(name)), from, self.capacity, now, name.to_owned()).map(|(id, closed)| {
-                self.ids.insert(name.to_owned(), id);
-                closed
-            }),
-            "sends ClientHello" => self.table.advance(id, ConnectionStage::Handshake, from, self.capacity, now),
-            "is unknown" => self.table.advance(id, ConnectionStage::Unknown, from, self.capacity, now),
-            "is known" => self.table.advance(id, ConnectionStage::Known, caller, self.capacity, now),
+            "connects" => self
+                .table
+                .accept(Some(source(name)), from, self.capacity, now, name.to_owned())
+                .map(|(id, closed)| {
+                    self.ids.insert(name.to_owned(), id);
+                    closed
+                }),
+            "sends ClientHello" => {
+                self.table.advance(id, ConnectionStage::Handshake, from, self.capacity, now)
+            }
+            "is unknown" => {
+                self.table.advance(id, ConnectionStage::Unknown, from, self.capacity, now)
+            }
+            "is known" => {
+                self.table.advance(id, ConnectionStage::Known, caller, self.capacity, now)
+            }
             "becomes unknown" => {
                 self.table.mark_unknown(id);
                 Ok(Vec::new())
@@ -54,18 +66,24 @@ impl Port {
         closed.map_or("full".into(), |closed| closed.join(" "))
     }
 
-    /// Each line has the form `MILLISECONDS CONNECTION ACTION -> EXPECTED`, where `EXPECTED` is what `step` must return.
+    /// Each line has the form `MILLISECONDS CONNECTION ACTION -> EXPECTED`, where `EXPECTED` is
+    /// what `step` must return.
     fn play(&mut self, text: &str) {
         for line in text.lines().map(str::trim).filter(|line| !line.is_empty()) {
             let (step, expected) = line.split_once("->").unwrap_or((line, ""));
             let (at_ms, rest) = step.trim().split_once(' ').expect("a time");
             let (name, action) = rest.split_once(' ').expect("a connection and its action");
-            assert_eq!(self.step(at_ms.parse().expect("milliseconds"), name, action), expected.trim(), "{line}");
+            assert_eq!(
+                self.step(at_ms.parse().expect("milliseconds"), name, action),
+                expected.trim(),
+                "{line}"
+            );
         }
     }
 }
 
-// At 8 ms, source `c` has two connections and source `a` has one. So the new connection `a6` evicts a connection of `c`.
+// At 8 ms, source `c` has two connections and source `a` has one. So the new connection `a6` evicts
+// a connection of `c`.
 #[test]
 fn a_source_that_connects_without_end_replaces_its_own_connections() {
     Port::new(SMALL).play(
@@ -123,8 +141,9 @@ fn a_source_with_many_handshakes_loses_one_at_once_to_a_source_with_fewer() {
     );
 }
 
-// The port remembers the source of `m1`, because `m1` was a known caller. So `m2` gets a place at once and keeps it, while `e1` and `f1`
-// must wait until one of the other handshakes is a second old and loses its protection.
+// The port remembers the source of `m1`, because `m1` was a known caller. So `m2` gets a place at
+// once and keeps it, while `e1` and `f1` must wait until one of the other handshakes is a second
+// old and loses its protection.
 #[test]
 fn members_can_reconnect_while_unknown_callers_use_many_sources() {
     Port::new(SMALL).play(

@@ -10,27 +10,45 @@ use disco_model::{
 };
 use tonic::Status;
 
-/// Builds the request that asks the replica to add an administrator. This function does not check the certificate request, because the node
-/// that first received the call has already done so.
+/// Builds the request that asks the replica to add an administrator. This function does not check
+/// the certificate request, because the node that first received the call has already done so.
 ///
 /// # Errors
 /// `invalid`: `by` or `scope` cannot be decoded.
 pub fn question(issue: v1::AdminIssue) -> Result<Ask, Status> {
     let by = codec::decode(&issue.by).map_err(|why| refuse("invalid", format!("`by`: {why}")))?;
-    let scope = issue.scope.as_deref().map(codec::decode).transpose().map_err(|why| refuse("invalid", format!("`scope`: {why}")))?;
+    let scope = issue
+        .scope
+        .as_deref()
+        .map(codec::decode)
+        .transpose()
+        .map_err(|why| refuse("invalid", format!("`scope`: {why}")))?;
     let id = RequestId { client: issue.client, sequence: issue.sequence };
-    Ok(Ask::Write { id, op: WriteOp::Command(Command::AdminIssue { name: issue.name, key: PublicKey(issue.key), by, scope }) })
+    Ok(Ask::Write {
+        id,
+        op: WriteOp::Command(Command::AdminIssue {
+            name: issue.name,
+            key: PublicKey(issue.key),
+            by,
+            scope,
+        }),
+    })
 }
 
-/// The list of administrators as the API shows it. `admins` is `None` if the cluster keeps no list yet. In that case it accepts
-/// administrators even though they are not listed, so `unlisted_until_ms` has its maximum value.
+/// The list of administrators as the API shows it. `admins` is `None` if the cluster keeps no list
+/// yet. In that case it accepts administrators even though they are not listed, so
+/// `unlisted_until_ms` has its maximum value.
 pub fn listing(admins: Option<Admins>) -> v1::Admins {
-    let Some(admins) = admins else { return v1::Admins { listed: Vec::new(), unlisted_until_ms: u64::MAX } };
+    let Some(admins) = admins else {
+        return v1::Admins { listed: Vec::new(), unlisted_until_ms: u64::MAX };
+    };
     let listed = admins.listed.into_iter().map(|admin| {
         let (scope, project, allow) = match admin.scope {
             None => Default::default(),
             Some(AdminScope::Admin) => ("admin", String::new(), Vec::new()),
-            Some(AdminScope::Deploy(project, rights)) => ("deploy", project.to_string(), rights.words()),
+            Some(AdminScope::Deploy(project, rights)) => {
+                ("deploy", project.to_string(), rights.words())
+            }
             Some(AdminScope::Read) => ("read", String::new(), Vec::new()),
         };
         v1::Admin {

@@ -32,7 +32,10 @@ impl From<&v1::Coded> for CodeWithFields {
             };
             (field.name.clone(), value)
         };
-        CodeWithFields { code: coded.code.clone(), fields: coded.fields.iter().map(field).collect() }
+        CodeWithFields {
+            code: coded.code.clone(),
+            fields: coded.fields.iter().map(field).collect(),
+        }
     }
 }
 

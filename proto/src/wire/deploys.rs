@@ -19,7 +19,11 @@ pub(super) fn change(change: v1::DeployChange) -> Result<ProjectChange, Status> 
         Step::GitError(why) => report(DeployReport::GitError(why)),
         Step::Begin(commit) => report(DeployReport::Begin(commit)),
         Step::End(v1::DeployEnd { attempt, fault }) => {
-            let fault = fault.map(|v1::DeployFault { why, log, is_cut_short }| DeployFailure { why, log, is_cut_short });
+            let fault = fault.map(|v1::DeployFault { why, log, is_cut_short }| DeployFailure {
+                why,
+                log,
+                is_cut_short,
+            });
             report(DeployReport::End { attempt, fault })
         }
     })
@@ -36,12 +40,20 @@ pub(super) fn view(DeployView { git, branch, record, is_watched }: DeployView) -
         wanted,
         next,
         failed,
-        fault: fault.map(|DeployFailure { why, log, is_cut_short }| v1::DeployFault { why, log, is_cut_short }),
+        fault: fault.map(|DeployFailure { why, log, is_cut_short }| v1::DeployFault {
+            why,
+            log,
+            is_cut_short,
+        }),
         head: record.head,
         git_error: record.git_error,
         awaits_poll: record.awaits_poll,
         is_pinned: record.pin.is_some(),
-        pinned_version: if let Some(PinnedCommit::Version(number)) = record.pin { Some(number) } else { None },
+        pinned_version: if let Some(PinnedCommit::Version(number)) = record.pin {
+            Some(number)
+        } else {
+            None
+        },
         attempt: record.building.as_ref().map_or(0, |attempt| attempt.index),
         tries: record.building.as_ref().map_or(0, |attempt| attempt.tries),
         building: record.building.map(|attempt| attempt.commit),

@@ -1,6 +1,7 @@
 //! Converts requests, and parts of other nodes' answers, from protobuf to `model`.
 //!
-//! Incoming data is parsed once, here. The code behind the gRPC services sees only the model's types.
+//! Incoming data is parsed once, here. The code behind the gRPC services sees only the model's
+//! types.
 
 use super::{
     projects,
@@ -35,16 +36,24 @@ use disco_model::{
 use std::collections::{BTreeMap, HashMap};
 use tonic::Status;
 
-/// Parses a write request into its id and its operation. `new_keys` creates the keys of a new CA, if the request asks for one.
+/// Parses a write request into its id and its operation. `new_keys` creates the keys of a new CA,
+/// if the request asks for one.
 ///
 /// # Errors
 /// `invalid`, naming the field.
-pub fn write(request: v1::WriteRequest, new_keys: impl FnOnce() -> Result<NextCaKeys, Status>) -> Result<(RequestId, WriteOp), Status> {
+pub fn write(
+    request: v1::WriteRequest,
+    new_keys: impl FnOnce() -> Result<NextCaKeys, Status>,
+) -> Result<(RequestId, WriteOp), Status> {
     use v1::write_request::Op as Wire;
     if request.client == 0 {
-        // 0 means that the caller has not set a client id. If we accepted it, the requests of two such callers would look like one repeated
-        // request.
-        return Err(refuse("invalid", "`client` cannot be 0: choose a random number once, and increase `sequence` with each write"));
+        // 0 means that the caller has not set a client id. If we accepted it, the requests of two
+        // such callers would look like one repeated request.
+        return Err(refuse(
+            "invalid",
+            "`client` cannot be 0: choose a random number once, and increase `sequence` with each \
+             write",
+        ));
     }
     let id = RequestId { client: request.client, sequence: request.sequence };
     let op = match request.op.ok_or_else(|| invalid("op", "missing"))? {
@@ -55,50 +64,99 @@ pub fn write(request: v1::WriteRequest, new_keys: impl FnOnce() -> Result<NextCa
         Wire::TokenCreate(create) => tokens::create(role(&create.role)?, &create),
         Wire::TokenRevoke(revoke) => WriteOp::Command(Command::TokenRevoke(revoke.id)),
         Wire::NodeRemove(remove) => WriteOp::NodeRemove(remove.node),
-        Wire::InstanceSet(set) => WriteOp::Command(Command::InstanceSet { id: set.instance, desired: desired(&set.desired)? }),
+        Wire::InstanceSet(set) => WriteOp::Command(Command::InstanceSet {
+            id: set.instance,
+            desired: desired(&set.desired)?,
+        }),
         Wire::Destroy(v1::Destroy {}) => WriteOp::Command(Command::Destroy),
-        Wire::ModulesPut(put) => WriteOp::Command(Command::ModulesPut(put.files.into_iter().collect())),
+        Wire::ModulesPut(put) => {
+            WriteOp::Command(Command::ModulesPut(put.files.into_iter().collect()))
+        }
         Wire::ModulesRollback(v1::ModulesRollback {}) => WriteOp::Command(Command::ModulesRollback),
-        Wire::ServiceScale(scale) => WriteOp::Command(Command::ServiceScale { name: scale.name, replicas: scale.replicas }),
+        Wire::ServiceScale(scale) => {
+            WriteOp::Command(Command::ServiceScale { name: scale.name, replicas: scale.replicas })
+        }
         Wire::ServiceRestart(service) => WriteOp::Command(Command::ServiceRestart(service.name)),
         Wire::ServiceRollback(service) => WriteOp::Command(Command::ServiceRollback(service.name)),
         Wire::ServiceRemove(service) => WriteOp::Command(Command::ServiceRemove(service.name)),
         Wire::NodeDrain(drain) => WriteOp::NodeDrain { node: drain.node, drain: drain.drain },
         Wire::CaRotate(v1::CaRotate {}) => WriteOp::CaRotate(Box::new(new_keys()?)),
-        Wire::CaAdvance(advance) => WriteOp::Command(Command::CaAdvance { from: stage(&advance.from)?, force: advance.force }),
-        Wire::NodePrefer(prefer) => WriteOp::NodePrefer { node: prefer.node, role: role(&prefer.role)? },
+        Wire::CaAdvance(advance) => WriteOp::Command(Command::CaAdvance {
+            from: stage(&advance.from)?,
+            force: advance.force,
+        }),
+        Wire::NodePrefer(prefer) => {
+            WriteOp::NodePrefer { node: prefer.node, role: role(&prefer.role)? }
+        }
         Wire::Project(write) => projects::write(write)?,
         Wire::UpgradeFinish(v1::UpgradeFinish {}) => WriteOp::UpgradeFinish,
-        Wire::VolumeRemove(remove) => volume(VolumeChange::Remove { name: remove.name, used: remove.used }),
-        Wire::VolumeRestore(v1::VolumeRestore { number, replace, import }) => volume(VolumeChange::Restore { number, replace, import }),
-        Wire::VolumeImport(new) => {
-            volume(VolumeChange::Import { name: new.name, node: node_id(&new.node)?, import: new.import, replace: new.replace })
+        Wire::VolumeRemove(remove) => {
+            volume(VolumeChange::Remove { name: remove.name, used: remove.used })
         }
-        Wire::VolumeMove(v1::VolumeMove { name, node }) => volume(VolumeChange::Move { name, node: node_id(&node)? }),
-        Wire::VolumeRename(v1::VolumeRename { name, to, replace }) => volume(VolumeChange::Rename { name, to, replace }),
+        Wire::VolumeRestore(v1::VolumeRestore { number, replace, import }) => {
+            volume(VolumeChange::Restore { number, replace, import })
+        }
+        Wire::VolumeImport(new) => volume(VolumeChange::Import {
+            name: new.name,
+            node: node_id(&new.node)?,
+            import: new.import,
+            replace: new.replace,
+        }),
+        Wire::VolumeMove(v1::VolumeMove { name, node }) => {
+            volume(VolumeChange::Move { name, node: node_id(&node)? })
+        }
+        Wire::VolumeRename(v1::VolumeRename { name, to, replace }) => {
+            volume(VolumeChange::Rename { name, to, replace })
+        }
         Wire::VolumeAccept(v1::VolumeAccept { name }) => volume(VolumeChange::Accept(name)),
-        Wire::VolumeDelete(v1::VolumeDelete { number }) => volume(VolumeChange::Delete { number, early: true }),
+        Wire::VolumeDelete(v1::VolumeDelete { number }) => {
+            volume(VolumeChange::Delete { number, early: true })
+        }
         Wire::VolumeCopy(v1::VolumeCopy { name, node }) => {
             let node = if node.is_empty() { None } else { Some(node_id(&node)?) };
             volume(VolumeChange::Copy { name, node, is_planned: false })
         }
         Wire::VolumeFromCopy(v1::VolumeFromCopy { name, node, repository, import, at_ms }) => {
-            volume(VolumeChange::FromCopy { name, node: node_id(&node)?, repository, import, at_ms })
+            volume(VolumeChange::FromCopy {
+                name,
+                node: node_id(&node)?,
+                repository,
+                import,
+                at_ms,
+            })
         }
         Wire::ImageSet(set) => {
-            let digest = set.digest.parse().map_err(|error: DigestError| refuse("invalid", error.to_string()))?;
-            let architectures = (!set.architectures.is_empty()).then(|| set.architectures.into_iter().collect());
-            WriteOp::Command(Command::ImageSet { name: set.name, digest, bytes: set.bytes, architectures })
+            let digest = set
+                .digest
+                .parse()
+                .map_err(|error: DigestError| refuse("invalid", error.to_string()))?;
+            let architectures =
+                (!set.architectures.is_empty()).then(|| set.architectures.into_iter().collect());
+            WriteOp::Command(Command::ImageSet {
+                name: set.name,
+                digest,
+                bytes: set.bytes,
+                architectures,
+            })
         }
-        Wire::BuildStart(start) => WriteOp::Command(Command::BuildStart(build_order(&start)?.into())),
+        Wire::BuildStart(start) => {
+            WriteOp::Command(Command::BuildStart(build_order(&start)?.into()))
+        }
         Wire::ServiceRun(service) => WriteOp::Command(Command::ServiceRun(service.name)),
         Wire::ServiceImage(v1::ServiceImage { service, name, digest }) => {
-            let digest = digest.parse().map_err(|error: DigestError| refuse("invalid", error.to_string()))?;
-            WriteOp::Command(Command::ServiceImage { service, image: Image { name, digest: Some(digest) } })
+            let digest = digest
+                .parse()
+                .map_err(|error: DigestError| refuse("invalid", error.to_string()))?;
+            WriteOp::Command(Command::ServiceImage {
+                service,
+                image: Image { name, digest: Some(digest) },
+            })
         }
         Wire::ImageRemove(remove) => WriteOp::Command(Command::ImageRemove(remove.name)),
         Wire::StateCheck(v1::StateCheck {}) => WriteOp::Command(Command::StateCheck),
-        Wire::AdminRevoke(revoke) => WriteOp::Command(Command::AdminRevoke { name: revoke.name, last: revoke.last }),
+        Wire::AdminRevoke(revoke) => {
+            WriteOp::Command(Command::AdminRevoke { name: revoke.name, last: revoke.last })
+        }
     };
     Ok((id, op))
 }
@@ -106,9 +164,14 @@ pub fn write(request: v1::WriteRequest, new_keys: impl FnOnce() -> Result<NextCa
 /// # Errors
 /// The order is malformed.
 pub fn build_order(start: &v1::BuildStart) -> Result<BuildOrder, Status> {
-    let is_named =
-        |order: &BuildOrder| disco_model::projects::project::ProjectName::parse(order.project.name()).as_ref() == Some(&order.project);
-    codec::decode(&start.order).ok().filter(is_named).ok_or_else(|| refuse("invalid", "`order` is malformed"))
+    let is_named = |order: &BuildOrder| {
+        disco_model::projects::project::ProjectName::parse(order.project.name()).as_ref()
+            == Some(&order.project)
+    };
+    codec::decode(&start.order)
+        .ok()
+        .filter(is_named)
+        .ok_or_else(|| refuse("invalid", "`order` is malformed"))
 }
 
 /// # Errors
@@ -118,7 +181,9 @@ pub fn query(request: v1::ReadRequest) -> Result<Query, Status> {
     Ok(match request.query.ok_or_else(|| invalid("query", "missing"))? {
         Wire::Status(v1::StatusQuery {}) => Query::Status,
         Wire::KvGet(get) => Query::KvGet(get.key),
-        Wire::KvList(list) => Query::KvList { prefix: list.prefix, after: list.after, limit: list.limit },
+        Wire::KvList(list) => {
+            Query::KvList { prefix: list.prefix, after: list.after, limit: list.limit }
+        }
         Wire::Tokens(v1::TokenList {}) => Query::Tokens,
         Wire::Events(events) => Query::Events { after: events.after, limit: events.limit },
         Wire::Member(v1::MemberQuery {}) => Query::Member,
@@ -171,9 +236,24 @@ pub fn report(request: v1::ReportRequest, from: NodeId) -> Result<NodeReport, St
         leads: request.leads,
         doubled: request.doubled,
         state: records("state", &request.state)?,
-        old_processes: request.old_processes.iter().take(OLD_PROCESSES_MAX).filter_map(old_process).collect(),
-        conditions: request.conditions.iter().take(limits::CONDITIONS_MAX).filter_map(|bytes| condition(bytes)).collect(),
-        network_limits: request.network_limits.iter().take(NETWORK_LIMITS_MAX).filter_map(|bytes| network_limit(bytes)).collect(),
+        old_processes: request
+            .old_processes
+            .iter()
+            .take(OLD_PROCESSES_MAX)
+            .filter_map(old_process)
+            .collect(),
+        conditions: request
+            .conditions
+            .iter()
+            .take(limits::CONDITIONS_MAX)
+            .filter_map(|bytes| condition(bytes))
+            .collect(),
+        network_limits: request
+            .network_limits
+            .iter()
+            .take(NETWORK_LIMITS_MAX)
+            .filter_map(|bytes| network_limit(bytes))
+            .collect(),
         docker: codec::decode(&request.docker).ok(),
     })
 }
@@ -186,7 +266,8 @@ fn cut(text: String) -> String {
 
 /// `None`: it is from a later release.
 fn condition(bytes: &[u8]) -> Option<disco_model::cluster::condition::NodeCondition> {
-    let mut condition: disco_model::cluster::condition::NodeCondition = codec::decode(bytes).ok()?;
+    let mut condition: disco_model::cluster::condition::NodeCondition =
+        codec::decode(bytes).ok()?;
     condition.texts().for_each(|text| *text = cut(std::mem::take(text)));
     Some(condition)
 }
@@ -195,23 +276,32 @@ fn condition(bytes: &[u8]) -> Option<disco_model::cluster::condition::NodeCondit
 fn network_limit(bytes: &[u8]) -> Option<NetworkLimit> {
     Some(match codec::decode(bytes).ok()? {
         NetworkLimit::PortInUse(mut found) => {
-            (found.holder, found.port.target, found.port.at) = (cut(found.holder), cut(found.port.target), found.port.at.map(cut));
+            (found.holder, found.port.target, found.port.at) =
+                (cut(found.holder), cut(found.port.target), found.port.at.map(cut));
             NetworkLimit::PortInUse(found)
         }
         NetworkLimit::PortClosed(why) => NetworkLimit::PortClosed(cut(why)),
-        NetworkLimit::Link { service, target, max } => NetworkLimit::Link { service: cut(service), target: cut(target), max },
+        NetworkLimit::Link { service, target, max } => {
+            NetworkLimit::Link { service: cut(service), target: cut(target), max }
+        }
         NetworkLimit::Drain(service, DrainProblem::Fails { why }) => {
             NetworkLimit::Drain(cut(service), DrainProblem::Fails { why: cut(why) })
         }
-        NetworkLimit::Drain(service, dropped @ DrainProblem::Dropped { .. }) => NetworkLimit::Drain(cut(service), dropped),
+        NetworkLimit::Drain(service, dropped @ DrainProblem::Dropped { .. }) => {
+            NetworkLimit::Drain(cut(service), dropped)
+        }
         NetworkLimit::NoSwitch { why } => NetworkLimit::NoSwitch { why: cut(why) },
         NetworkLimit::NoAddress { at } => NetworkLimit::NoAddress { at: cut(at) },
-        NetworkLimit::Visitors(VisitorProblem::Limit(limit)) => NetworkLimit::Visitors(VisitorProblem::Limit(match limit {
-            VisitorLimit::Share(service) => VisitorLimit::Share(cut(service)),
-            VisitorLimit::Address(address) => VisitorLimit::Address(cut(address)),
-            VisitorLimit::Memory | VisitorLimit::Files => limit,
-        })),
-        limit @ (NetworkLimit::Visitors(VisitorProblem::Restart) | NetworkLimit::Table { .. } | NetworkLimit::Proxy { .. }) => limit,
+        NetworkLimit::Visitors(VisitorProblem::Limit(limit)) => {
+            NetworkLimit::Visitors(VisitorProblem::Limit(match limit {
+                VisitorLimit::Share(service) => VisitorLimit::Share(cut(service)),
+                VisitorLimit::Address(address) => VisitorLimit::Address(cut(address)),
+                VisitorLimit::Memory | VisitorLimit::Files => limit,
+            }))
+        }
+        limit @ (NetworkLimit::Visitors(VisitorProblem::Restart)
+        | NetworkLimit::Table { .. }
+        | NetworkLimit::Proxy { .. }) => limit,
     })
 }
 
@@ -221,21 +311,31 @@ const WHY_OLD_CHARS_MAX: usize = 300;
 
 /// `None`: it is from a newer release.
 pub fn old_process(old: &v1::OldProcess) -> Option<OldProcess> {
-    OldProcess::parse(&old.role, old.pid, &old.code, &old.why.chars().take(WHY_OLD_CHARS_MAX).collect::<String>())
+    OldProcess::parse(
+        &old.role,
+        old.pid,
+        &old.code,
+        &old.why.chars().take(WHY_OLD_CHARS_MAX).collect::<String>(),
+    )
 }
 
-/// Decodes a list of replicated records from the format that nodes exchange. Empty input decodes to an empty list.
+/// Decodes a list of replicated records from the format that nodes exchange. Empty input decodes to
+/// an empty list.
 ///
 /// # Errors
 /// `invalid`, naming the field.
-pub fn records<T: for<'b> minicbor::Decode<'b, ()> + Default>(field: &str, bytes: &[u8]) -> Result<T, Status> {
+pub fn records<T: for<'b> minicbor::Decode<'b, ()> + Default>(
+    field: &str,
+    bytes: &[u8],
+) -> Result<T, Status> {
     if bytes.is_empty() {
         return Ok(T::default());
     }
     codec::decode(bytes).map_err(|why| refuse("invalid", format!("`{field}`: {why}")))
 }
 
-/// Parses the original caller of a forwarded request: `admin`, `node:<id>`, `deploy:<project>[:<rights>]`, `reader` or `joiner`.
+/// Parses the original caller of a forwarded request: `admin`, `node:<id>`,
+/// `deploy:<project>[:<rights>]`, `reader` or `joiner`.
 ///
 /// # Errors
 /// `invalid`; the message contains the text.
@@ -247,13 +347,20 @@ pub fn principal(text: &str) -> Result<Principal, Status> {
         other => match other.split_once(':') {
             Some(("node", id)) => Ok(Principal::Node(node_id(id)?)),
             Some(("task", rest)) => {
-                let parts = rest.split_once(':').and_then(|(node, task)| Some((node, task.parse().ok()?)));
+                let parts =
+                    rest.split_once(':').and_then(|(node, task)| Some((node, task.parse().ok()?)));
                 let (node, task) = parts.ok_or_else(|| invalid("principal", other))?;
                 Ok(Principal::Task(node_id(node)?, disco_model::base::ids::TaskNumber(task)))
             }
             Some(("deploy", rest)) => {
-                let (project, rights) = rest.split_once(':').map_or((rest, None), |(project, rights)| (project, Some(rights)));
-                let rights = rights.map(|rights| Permissions::parse(rights).ok_or_else(|| invalid("principal", other))).transpose()?;
+                let (project, rights) = rest
+                    .split_once(':')
+                    .map_or((rest, None), |(project, rights)| (project, Some(rights)));
+                let rights = rights
+                    .map(|rights| {
+                        Permissions::parse(rights).ok_or_else(|| invalid("principal", other))
+                    })
+                    .transpose()?;
                 Ok(Principal::Deploy(projects::named(project)?, rights))
             }
             _ => Err(invalid("principal", other)),
@@ -275,8 +382,13 @@ pub fn member(number: u64) -> Option<MemberId> {
 /// # Errors
 /// `invalid`: an id cannot be parsed.
 pub fn peers(wire: Vec<v1::PeerAddress>) -> Result<Vec<ManagerContact>, Status> {
-    let parse =
-        |peer: v1::PeerAddress| Ok(ManagerContact { node: node_id(&peer.node)?, address: peer.address, public_key: peer.public_key });
+    let parse = |peer: v1::PeerAddress| {
+        Ok(ManagerContact {
+            node: node_id(&peer.node)?,
+            address: peer.address,
+            public_key: peer.public_key,
+        })
+    };
     wire.into_iter().take(limits::MANAGERS_MAX * 2).map(parse).collect()
 }
 
@@ -297,13 +409,16 @@ fn settings(change: v1::ConfigureRequest) -> Result<SettingsChange, Status> {
         replace_after_ms: change.replace_after_ms,
         below_min,
         notify: change.notify,
-        // client.js cannot set `dns`, because only cluster.js can define the functions that manage DNS records.
+        // client.js cannot set `dns`, because only cluster.js can define the functions that manage
+        // DNS records.
         dns: None,
         network_range: None,
         seeds: None,
         trusted_proxies: None,
         launch: (!change.launch.is_empty()).then(|| launch(change.launch)).transpose()?,
-        certificates: change.certificates.map(|authority| CertificateAuthority::new(&authority.url, authority.root)),
+        certificates: change
+            .certificates
+            .map(|authority| CertificateAuthority::new(&authority.url, authority.root)),
     })
 }
 
@@ -311,7 +426,11 @@ fn launch(wire: HashMap<String, String>) -> Result<BTreeMap<String, String>, Sta
     if wire.len() > limits::LAUNCH_PARAMETERS_MAX {
         return Err(refuse(
             "invalid",
-            format!("a launch may have at most {} parameters, not {}", limits::LAUNCH_PARAMETERS_MAX, wire.len()),
+            format!(
+                "a launch may have at most {} parameters, not {}",
+                limits::LAUNCH_PARAMETERS_MAX,
+                wire.len()
+            ),
         ));
     }
     for (name, value) in &wire {
@@ -319,7 +438,9 @@ fn launch(wire: HashMap<String, String>) -> Result<BTreeMap<String, String>, Sta
             return Err(invalid("launch", name));
         }
         let is_script = name == disco_model::machines::instance::parameter::SETUP;
-        if value.len() > if is_script { limits::SETUP_BYTES_MAX } else { limits::LAUNCH_PARAMETER_BYTES_MAX } {
+        if value.len()
+            > if is_script { limits::SETUP_BYTES_MAX } else { limits::LAUNCH_PARAMETER_BYTES_MAX }
+        {
             return Err(invalid(name, value));
         }
     }
@@ -327,7 +448,10 @@ fn launch(wire: HashMap<String, String>) -> Result<BTreeMap<String, String>, Sta
 }
 
 fn role(text: &str) -> Result<Role, Status> {
-    [Role::Manager, Role::Worker].into_iter().find(|role| role.as_str() == text).ok_or_else(|| invalid("role", text))
+    [Role::Manager, Role::Worker]
+        .into_iter()
+        .find(|role| role.as_str() == text)
+        .ok_or_else(|| invalid("role", text))
 }
 
 fn stage(text: &str) -> Result<RotationStage, Status> {
@@ -339,7 +463,10 @@ fn stage(text: &str) -> Result<RotationStage, Status> {
 
 fn desired(text: &str) -> Result<InstanceDesired, Status> {
     use InstanceDesired::{Running, Stopped, Terminated};
-    [Running, Stopped, Terminated].into_iter().find(|desired| desired.as_str() == text).ok_or_else(|| invalid("desired", text))
+    [Running, Stopped, Terminated]
+        .into_iter()
+        .find(|desired| desired.as_str() == text)
+        .ok_or_else(|| invalid("desired", text))
 }
 
 #[cfg(test)]
@@ -352,18 +479,40 @@ mod tests {
         use v1::write_request::Op as Wire;
         let cases = [
             (None, "op"),
-            (Some(Wire::TokenCreate(v1::TokenCreate { role: "king".into(), ..Default::default() })), "king"),
-            (Some(Wire::InstanceSet(v1::InstanceSet { instance: "i-1".into(), desired: "gone".into() })), "gone"),
-            (Some(Wire::Configure(v1::ConfigureRequest { below_min: Some("run".into()), ..Default::default() })), "run"),
+            (
+                Some(Wire::TokenCreate(v1::TokenCreate {
+                    role: "king".into(),
+                    ..Default::default()
+                })),
+                "king",
+            ),
+            (
+                Some(Wire::InstanceSet(v1::InstanceSet {
+                    instance: "i-1".into(),
+                    desired: "gone".into(),
+                })),
+                "gone",
+            ),
+            (
+                Some(Wire::Configure(v1::ConfigureRequest {
+                    below_min: Some("run".into()),
+                    ..Default::default()
+                })),
+                "run",
+            ),
         ];
         for (op, named) in cases {
-            let status = write(v1::WriteRequest { client: 1, sequence: 2, op }, || unreachable!("none asks for keys"))
-                .expect_err("an invalid message is refused");
+            let status = write(v1::WriteRequest { client: 1, sequence: 2, op }, || {
+                unreachable!("none asks for keys")
+            })
+            .expect_err("an invalid message is refused");
             assert_eq!(code_of(&status), "invalid");
             assert!(status.message().contains(named), "`{}` must name {named}", status.message());
         }
         let op = Some(Wire::Destroy(v1::Destroy {}));
-        let nobody = write(v1::WriteRequest { client: 0, sequence: 2, op }, || unreachable!("none asks for keys"));
+        let nobody = write(v1::WriteRequest { client: 0, sequence: 2, op }, || {
+            unreachable!("none asks for keys")
+        });
         assert!(nobody.expect_err("the client number 0 is refused").message().contains("`client`"));
         assert!(query(v1::ReadRequest::default()).is_err());
         assert!(principal("node:12").is_err());
@@ -371,17 +520,40 @@ mod tests {
 
     #[test]
     fn a_follower_forwards_the_caller_unchanged() {
-        let deploys = [("", None), ("blog", None), ("", Some("")), ("blog", Some("run,node"))]
-            .map(|(name, rights)| Principal::Deploy(projects::named(name).expect("a valid name"), rights.and_then(Permissions::parse)));
-        for known in [Principal::Admin, Principal::Joiner, Principal::Reader, Principal::Node(NodeId(0xabc))].into_iter().chain(deploys) {
-            assert_eq!(principal(&to_proto::principal(&known)).expect("a message of this release is valid"), known);
+        let deploys = [("", None), ("blog", None), ("", Some("")), ("blog", Some("run,node"))].map(
+            |(name, rights)| {
+                Principal::Deploy(
+                    projects::named(name).expect("a valid name"),
+                    rights.and_then(Permissions::parse),
+                )
+            },
+        );
+        for known in
+            [Principal::Admin, Principal::Joiner, Principal::Reader, Principal::Node(NodeId(0xabc))]
+                .into_iter()
+                .chain(deploys)
+        {
+            assert_eq!(
+                principal(&to_proto::principal(&known))
+                    .expect("a message of this release is valid"),
+                known
+            );
         }
     }
 
     #[test]
     fn a_node_reports_only_for_itself() {
         let request = v1::ReportRequest { node: NodeId(1).to_string(), ..Default::default() };
-        assert_eq!(code_of(&report(request.clone(), NodeId(2)).expect_err("a report for another node is refused")), "denied");
-        assert_eq!(report(request, NodeId(1)).expect("a node's own report is accepted").member, None);
+        assert_eq!(
+            code_of(
+                &report(request.clone(), NodeId(2))
+                    .expect_err("a report for another node is refused")
+            ),
+            "denied"
+        );
+        assert_eq!(
+            report(request, NodeId(1)).expect("a node's own report is accepted").member,
+            None
+        );
     }
 }

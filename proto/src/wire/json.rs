@@ -1,6 +1,7 @@
 //! The status as JSON. cluster.js, client.js and `disco --json` all get this form.
 //!
-//! `docs/json.md` lists the fields, and `docs/disco.d.ts` has their types. Every field is always present; it is `null` if unknown.
+//! `docs/json.md` lists the fields, and `docs/disco.d.ts` has their types. Every field is always
+//! present; it is `null` if unknown.
 
 use super::coded;
 use crate::v1;
@@ -55,14 +56,15 @@ pub fn leader(status: &v1::Status) -> Value {
     status.nodes.iter().find(|node| node.leader).map_or(Value::Null, node)
 }
 
-/// Returns the value that a script gets from `cluster.services()`. It lists only the services of the script's project, and their names have
-/// no project prefix.
+/// Returns the value that a script gets from `cluster.services()`. It lists only the services of
+/// the script's project, and their names have no project prefix.
 pub fn services_of(status: &v1::Status, project: &ProjectName) -> Vec<Value> {
     let own = status.services.iter().filter(|service| project.owns(&service.name));
     let shortened = |service: &v1::Service| {
         let short = project.short_name(&service.name).into_owned();
         let mut shown = self::service(service);
-        for (shown, task) in shown["tasks"].as_array_mut().into_iter().flatten().zip(&service.tasks) {
+        for (shown, task) in shown["tasks"].as_array_mut().into_iter().flatten().zip(&service.tasks)
+        {
             shown["id"] = project.short_name(&task.id).into();
             shown["service"] = short.as_str().into();
         }
@@ -133,8 +135,13 @@ pub fn volume(volume: &v1::Volume) -> Value {
         })
     });
     let copies: Vec<Value> = copies.collect();
-    let newest = volume.copies.iter().filter(|copies| copies.paused_ms.is_some()).max_by_key(|copies| copies.at_ms);
-    let standby = (!volume.standby.is_empty()).then(|| json!({ "node": volume.standby, "ready": volume.standby_ready }));
+    let newest = volume
+        .copies
+        .iter()
+        .filter(|copies| copies.paused_ms.is_some())
+        .max_by_key(|copies| copies.at_ms);
+    let standby = (!volume.standby.is_empty())
+        .then(|| json!({ "node": volume.standby, "ready": volume.standby_ready }));
     let disk =
         volume.disk.as_ref().map(|disk| json!({ "id": some(&disk.id), "bytes": disk.bytes, "zone": disk.zone, "state": disk.state }));
     json!({
@@ -231,12 +238,18 @@ mod tests {
             tasks: vec![v1::Task { id: format!("{name}.3"), ..Default::default() }],
             ..Default::default()
         };
-        let status = v1::Status { services: vec![service("web"), service("blog/web")], ..Default::default() };
+        let status = v1::Status {
+            services: vec![service("web"), service("blog/web")],
+            ..Default::default()
+        };
         for (name, shown) in [("web", "/"), ("blog/web", "blog")] {
             let services = services_of(&status, &ProjectName::of(name));
             let [only] = services.as_slice() else { panic!("{services:?}") };
             assert_eq!((&only["name"], &only["project"]), (&json!("web"), &json!(shown)));
-            assert_eq!((&only["tasks"][0]["id"], &only["tasks"][0]["service"]), (&json!("web.3"), &json!("web")));
+            assert_eq!(
+                (&only["tasks"][0]["id"], &only["tasks"][0]["service"]),
+                (&json!("web.3"), &json!("web"))
+            );
         }
     }
 }

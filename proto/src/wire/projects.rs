@@ -32,7 +32,9 @@ pub fn write(write: v1::ProjectWrite) -> Result<WriteOp, Status> {
         Wire::KvDelete(delete) => ProjectChange::KvDelete(delete.key),
         Wire::ModulesPut(put) => ProjectChange::ModulesPut(put.files.into_iter().collect()),
         Wire::ModulesRollback(v1::ModulesRollback {}) => ProjectChange::ModulesRollback,
-        Wire::Apply(apply) => return Ok(WriteOp::Apply { project, draft: Box::new(draft(apply)?) }),
+        Wire::Apply(apply) => {
+            return Ok(WriteOp::Apply { project, draft: Box::new(draft(apply)?) });
+        }
         Wire::ReturnTo(to) => ProjectChange::ReturnTo(to.version),
         Wire::Deploy(change) => super::deploys::change(change)?,
         Wire::ServicesStop(services) => ProjectChange::ServicesStop(services.names),
@@ -41,7 +43,8 @@ pub fn write(write: v1::ProjectWrite) -> Result<WriteOp, Status> {
         Wire::ServicesRecreate(services) => ProjectChange::ServicesRecreate(services.names),
         Wire::Run(v1::RunTask { service, spec, secrets, has_ports }) => {
             let spec = codec::decode(&spec).map_err(|_| invalid("spec", "unreadable"))?;
-            let secrets = secrets.into_iter().map(|one| (one.name, SecretValue::new(one.value))).collect();
+            let secrets =
+                secrets.into_iter().map(|one| (one.name, SecretValue::new(one.value))).collect();
             return Ok(WriteOp::Run {
                 project,
                 run: Box::new(RunRequest { service, spec, secrets: Default::default(), has_ports }),
@@ -50,44 +53,77 @@ pub fn write(write: v1::ProjectWrite) -> Result<WriteOp, Status> {
         }
         Wire::PortsRetry(_) => ProjectChange::PortsRetry,
         Wire::Remove(v1::ProjectRemove {}) => ProjectChange::Remove,
-        Wire::SecretSet(set) => return Ok(WriteOp::SecretSet { project, name: set.name, value: SecretValue::new(set.value) }),
+        Wire::SecretSet(set) => {
+            return Ok(WriteOp::SecretSet {
+                project,
+                name: set.name,
+                value: SecretValue::new(set.value),
+            });
+        }
         Wire::SecretsSet(set) => {
             return Ok(WriteOp::SecretsSet {
                 project,
-                values: set.secrets.into_iter().map(|one| (one.name, SecretValue::new(one.value))).collect(),
+                values: set
+                    .secrets
+                    .into_iter()
+                    .map(|one| (one.name, SecretValue::new(one.value)))
+                    .collect(),
             });
         }
         Wire::SecretsRollback(secrets) => ProjectChange::SecretsRollback(secrets.names),
         Wire::SecretRemove(remove) => ProjectChange::SecretRemove(remove.name),
-        Wire::Links(change) => {
-            ProjectChange::Links { service: change.service, links: change.links.into_iter().map(link).collect::<Result<_, _>>()? }
-        }
+        Wire::Links(change) => ProjectChange::Links {
+            service: change.service,
+            links: change.links.into_iter().map(link).collect::<Result<_, _>>()?,
+        },
     };
     Ok(WriteOp::Command(Command::Project { project, change }))
 }
 
-fn draft(v1::Apply { files, secrets, images, commit, commit_author, commit_subject, sender }: v1::Apply) -> Result<VersionDraft, Status> {
-    let secret = |v1::StackSecret { name, stack, value }| (name, StackSecret { stack, value: SecretValue::new(value) });
-    let image = |(name, digest): (String, String)| Ok((name, digest.parse().map_err(|_| invalid("images", &digest))?));
+fn draft(
+    v1::Apply { files, secrets, images, commit, commit_author, commit_subject, sender }: v1::Apply,
+) -> Result<VersionDraft, Status> {
+    let secret = |v1::StackSecret { name, stack, value }| {
+        (name, StackSecret { stack, value: SecretValue::new(value) })
+    };
+    let image = |(name, digest): (String, String)| {
+        Ok((name, digest.parse().map_err(|_| invalid("images", &digest))?))
+    };
     let images = images.into_iter().map(image).collect::<Result<_, Status>>()?;
     let secrets = secrets.into_iter().map(secret).collect();
     let sender = (!sender.is_empty()).then_some(PublicKey(sender));
-    Ok(VersionDraft { files: files.into_iter().collect(), secrets, images, commit, commit_author, commit_subject, sender })
+    Ok(VersionDraft {
+        files: files.into_iter().collect(),
+        secrets,
+        images,
+        commit,
+        commit_author,
+        commit_subject,
+        sender,
+    })
 }
 
 /// # Errors
 /// `invalid`, naming the field.
-pub fn plan(v1::PlanRequest { files, rollback, project, secrets, version }: v1::PlanRequest) -> Result<Request, Status> {
+pub fn plan(
+    v1::PlanRequest { files, rollback, project, secrets, version }: v1::PlanRequest,
+) -> Result<Request, Status> {
     let of = match rollback {
-        true if !files.is_empty() => return Err(refuse("invalid", "`rollback` cannot be used together with `files`")),
+        true if !files.is_empty() => {
+            return Err(refuse("invalid", "`rollback` cannot be used together with `files`"));
+        }
         true => PlanSubject::Rollback(version),
         false => PlanSubject::Draft(draft(v1::Apply { files, secrets, ..Default::default() })?),
     };
     Ok(Request::Plan { project: named(&project)?, of })
 }
 
-fn link(v1::LinkChange { name, target, port }: v1::LinkChange) -> Result<(String, Option<LinkTarget>), Status> {
-    let port = port.map(|port| u16::try_from(port).map_err(|_| invalid("port", &port.to_string()))).transpose()?;
+fn link(
+    v1::LinkChange { name, target, port }: v1::LinkChange,
+) -> Result<(String, Option<LinkTarget>), Status> {
+    let port = port
+        .map(|port| u16::try_from(port).map_err(|_| invalid("port", &port.to_string())))
+        .transpose()?;
     Ok((name, (!target.is_empty()).then_some(LinkTarget { service: target, port })))
 }
 
@@ -98,7 +134,12 @@ pub fn query(read: v1::ProjectRead) -> Result<Query, Status> {
     let project = named(&read.project)?;
     Ok(match read.query.ok_or_else(|| invalid("query", "missing"))? {
         Wire::KvGet(get) => Query::ProjectKey { project, key: get.key },
-        Wire::KvList(list) => Query::ProjectKeys { project, prefix: list.prefix, after: list.after, limit: list.limit },
+        Wire::KvList(list) => Query::ProjectKeys {
+            project,
+            prefix: list.prefix,
+            after: list.after,
+            limit: list.limit,
+        },
         Wire::Secrets(v1::SecretList {}) => Query::Secrets(project),
         Wire::Deploy(v1::Done {}) => Query::Deploy(project),
         Wire::History(v1::HistoryQuery {}) => Query::History(project),
@@ -106,7 +147,8 @@ pub fn query(read: v1::ProjectRead) -> Result<Query, Status> {
 }
 
 pub fn secrets(secrets: Vec<SecretView>) -> v1::Secrets {
-    let info = |SecretView { name, changed_ms, used_by }| v1::SecretInfo { name, changed_ms, used_by };
+    let info =
+        |SecretView { name, changed_ms, used_by }| v1::SecretInfo { name, changed_ms, used_by };
     v1::Secrets { secrets: secrets.into_iter().map(info).collect() }
 }
 

@@ -1,5 +1,6 @@
-//! How a node reports a refusal: a gRPC status, a message for the user, and a stable, machine-readable code in the `disco-code` metadata.
-//! Names and limits (`RefusalReason`) are in the details of the status.
+//! How a node reports a refusal: a gRPC status, a message for the user, and a stable,
+//! machine-readable code in the `disco-code` metadata. Names and limits (`RefusalReason`) are in
+//! the details of the status.
 
 use crate::{compat, v1};
 use disco_model::{
@@ -23,7 +24,11 @@ pub fn refuse(code: &'static str, why: impl Into<String>) -> Status {
 
 /// Builds a refusal with names or limits.
 pub fn because(reason: &RefusalReason) -> Status {
-    with_details(reason.refusal_code(), reason.to_string(), v1::Coded::from(reason.coded()).encode_to_vec())
+    with_details(
+        reason.refusal_code(),
+        reason.to_string(),
+        v1::Coded::from(reason.coded()).encode_to_vec(),
+    )
 }
 
 fn with_details(code: &'static str, why: String, details: Vec<u8>) -> Status {
@@ -35,16 +40,21 @@ fn with_details(code: &'static str, why: String, details: Vec<u8>) -> Status {
 
 /// The names and limits of a refusal, if it has any.
 pub fn reason_of(status: &Status) -> Option<CodeWithFields> {
-    v1::Coded::decode(status.details()).ok().filter(|coded| !coded.code.is_empty()).map(|coded| CodeWithFields::from(&coded))
+    v1::Coded::decode(status.details())
+        .ok()
+        .filter(|coded| !coded.code.is_empty())
+        .map(|coded| CodeWithFields::from(&coded))
 }
 
-/// Builds the refusal for a request field that has an invalid value. The message names the field and the value.
+/// Builds the refusal for a request field that has an invalid value. The message names the field
+/// and the value.
 pub fn invalid(field: &str, value: &str) -> Status {
     let shown: String = value.chars().take(64).collect();
     because(&RefusalReason::BadField { field: field.into(), value: shown })
 }
 
-/// Builds the refusal to send when the replica's answer does not match the request. Only a bug can cause such an answer.
+/// Builds the refusal to send when the replica's answer does not match the request. Only a bug can
+/// cause such an answer.
 pub fn wrong_reply() -> Status {
     refuse("internal", "internal error: the answer belongs to another request")
 }
@@ -57,17 +67,22 @@ pub fn unformed(node: NodeId) -> Status {
 /// Reads the node's id from a refusal that `unformed` built.
 pub fn unformed_id(status: &Status) -> Option<NodeId> {
     let Some(coded) = reason_of(status) else { return compat::unformed_id(status.message()) };
-    if let RefusalReason::Unformed { node } = RefusalReason::read(&coded)? { node.parse().ok() } else { None }
+    if let RefusalReason::Unformed { node } = RefusalReason::read(&coded)? {
+        node.parse().ok()
+    } else {
+        None
+    }
 }
 
-/// Returns the `disco-code` of a status. The result is empty if the status has no such code. In that case, the status comes from the
-/// transport layer.
+/// Returns the `disco-code` of a status. The result is empty if the status has no such code. In
+/// that case, the status comes from the transport layer.
 pub fn code_of(status: &Status) -> &str {
     status.metadata().get(CODE).and_then(|value| value.to_str().ok()).unwrap_or("")
 }
 
-/// Metadata key for refusals of forwarded requests. If the key is present, the request was refused only because the node that forwarded it
-/// is no longer a manager. The original caller is not at fault, and can ask another node.
+/// Metadata key for refusals of forwarded requests. If the key is present, the request was refused
+/// only because the node that forwarded it is no longer a manager. The original caller is not at
+/// fault, and can ask another node.
 const OF_FORWARDING_NODE: &str = "disco-messenger";
 
 /// Marks a refusal as caused by the forwarding node, not by the original caller.
@@ -80,15 +95,17 @@ pub fn is_of_forwarding_node(status: &Status) -> bool {
     status.metadata().contains_key(OF_FORWARDING_NODE)
 }
 
-/// Converts an answer to an error status. Call this if the answer is not the expected result, that is, if it is a refusal or a result of
-/// the wrong type.
+/// Converts an answer to an error status. Call this if the answer is not the expected result, that
+/// is, if it is a refusal or a result of the wrong type.
 pub fn into_status(answer: Answer) -> Status {
     match answer {
         Answer::Refused { reason: Some(reason), .. } => because(&reason),
         Answer::Refused { code, why, .. } => refuse(code, why),
         Answer::Busy => refuse("busy", "this node is too busy now; nothing was changed"),
         Answer::Unavailable { why } => refuse("unavailable", why),
-        Answer::AskLeader { leader, address } => refuse("elsewhere", format!("node {leader} at {address} is the leader")),
+        Answer::AskLeader { leader, address } => {
+            refuse("elsewhere", format!("node {leader} at {address} is the leader"))
+        }
         Answer::Written { .. }
         | Answer::Read { .. }
         | Answer::Joined(_)
@@ -102,7 +119,9 @@ pub fn into_status(answer: Answer) -> Status {
         | Answer::RegistryLogin(_)
         | Answer::ScriptSecret(_)
         | Answer::CopiesSecret(_)
-        | Answer::ImageSources(_) => refuse("internal", "internal error: the answer belongs to another request"),
+        | Answer::ImageSources(_) => {
+            refuse("internal", "internal error: the answer belongs to another request")
+        }
     }
 }
 
@@ -136,7 +155,10 @@ mod tests {
             ("removed", Code::FailedPrecondition),
         ] {
             let status = into_status(Answer::Refused { code, why: "because".into(), reason: None });
-            assert_eq!((code_of(&status), status.code(), status.message()), (code, grpc, "because"));
+            assert_eq!(
+                (code_of(&status), status.code(), status.message()),
+                (code, grpc, "because")
+            );
         }
     }
 }

@@ -1,4 +1,5 @@
-//! Converts `model` to protobuf: answers to requests, and the messages that this node sends to other nodes.
+//! Converts `model` to protobuf: answers to requests, and the messages that this node sends to
+//! other nodes.
 
 use super::{admins, projects, tokens};
 use crate::v1;
@@ -15,7 +16,10 @@ use disco_model::{
     machines::instance::InstanceRecord,
     network::{certificate::CertificateView, open_port, open_port::OpenPort, public::PublicName},
     projects::plan_line::PlannedChange,
-    query::{ApplyPlan, ManagerContact, NodeReport, Principal, QueryResult, RecoverView, ServiceView, StatusView, WriteResult, WrongClock},
+    query::{
+        ApplyPlan, ManagerContact, NodeReport, Principal, QueryResult, RecoverView, ServiceView,
+        StatusView, WriteResult, WrongClock,
+    },
     services::{
         container::Image,
         image::ImageView,
@@ -54,9 +58,13 @@ pub fn write_reply(index: u64, result: WriteResult) -> v1::WriteReply {
     use v1::write_reply::Result as Wire;
     let result = match result {
         WriteResult::Done => None,
-        WriteResult::TokenCreated { id, token } => Some(Wire::TokenCreated(v1::TokenCreated { id, token })),
+        WriteResult::TokenCreated { id, token } => {
+            Some(Wire::TokenCreated(v1::TokenCreated { id, token }))
+        }
         WriteResult::Existed(existed) => Some(Wire::Existed(v1::Existed { existed })),
-        WriteResult::AdminIssued { name, stamp_ms } => Some(Wire::AdminIssued(v1::AdminIssued { name, stamp_ms })),
+        WriteResult::AdminIssued { name, stamp_ms } => {
+            Some(Wire::AdminIssued(v1::AdminIssued { name, stamp_ms }))
+        }
     };
     v1::WriteReply { index, result }
 }
@@ -67,16 +75,25 @@ pub fn read_reply(index: u64, view: QueryResult) -> v1::ReadReply {
         QueryResult::Status(view) => Wire::Status(status(*view)),
         QueryResult::Kv { value, version } => Wire::KvValue(v1::KvValue { value, version }),
         QueryResult::KvPage { entries, more } => {
-            let entries = entries.into_iter().map(|(key, value, version)| v1::KvEntry { key, value, version }).collect();
+            let entries = entries
+                .into_iter()
+                .map(|(key, value, version)| v1::KvEntry { key, value, version })
+                .collect();
             Wire::KvPage(v1::KvPage { entries, more })
         }
-        QueryResult::Tokens(records) => Wire::Tokens(v1::Tokens { tokens: records.into_iter().map(tokens::info).collect() }),
+        QueryResult::Tokens(records) => {
+            Wire::Tokens(v1::Tokens { tokens: records.into_iter().map(tokens::info).collect() })
+        }
         QueryResult::Admins(admins) => Wire::Admins(admins::listing(admins)),
         QueryResult::Containers(all) => Wire::Containers(disco_model::base::codec::encode(&all)),
         QueryResult::History(versions) => Wire::History(projects::history(versions)),
-        QueryResult::Deploy(view) => Wire::Deploy(view.map(|view| super::deploys::view(*view)).unwrap_or_default()),
+        QueryResult::Deploy(view) => {
+            Wire::Deploy(view.map(|view| super::deploys::view(*view)).unwrap_or_default())
+        }
         QueryResult::Secrets(secrets) => Wire::Secrets(projects::secrets(secrets)),
-        QueryResult::Events(events) => Wire::Events(v1::Events { events: events.into_iter().map(event).collect() }),
+        QueryResult::Events(events) => {
+            Wire::Events(v1::Events { events: events.into_iter().map(event).collect() })
+        }
         QueryResult::Member(view) => Wire::Member(v1::Member {
             member: view.member,
             term: view.term,
@@ -152,14 +169,24 @@ pub fn report(report: &NodeReport) -> v1::ReportRequest {
 
 pub fn old_processes(all: &[OldProcess]) -> Vec<v1::OldProcess> {
     let out = |old: &OldProcess| {
-        let why = if let OldProcessCause::Failed(why) = &old.why { why.clone() } else { String::new() };
-        v1::OldProcess { role: old.role.name().into(), pid: old.pid, code: old.why.code().into(), why }
+        let why =
+            if let OldProcessCause::Failed(why) = &old.why { why.clone() } else { String::new() };
+        v1::OldProcess {
+            role: old.role.name().into(),
+            pid: old.pid,
+            code: old.why.code().into(),
+            why,
+        }
     };
     all.iter().map(out).collect()
 }
 
 pub fn peers(peers: Vec<ManagerContact>) -> Vec<v1::PeerAddress> {
-    let out = |peer: ManagerContact| v1::PeerAddress { node: peer.node.to_string(), address: peer.address, public_key: peer.public_key };
+    let out = |peer: ManagerContact| v1::PeerAddress {
+        node: peer.node.to_string(),
+        address: peer.address,
+        public_key: peer.public_key,
+    };
     peers.into_iter().map(out).collect()
 }
 
@@ -171,10 +198,12 @@ pub fn status(view: StatusView) -> v1::Status {
         None => v1::Volume { size: volume_sizes.get(&volume.name).copied(), ..volume },
     };
     let first = view.projects.first().cloned().unwrap_or_default();
-    let places: BTreeMap<_, _> = view.nodes.iter().map(|node| (node.id, (node.state, node.address.clone()))).collect();
+    let places: BTreeMap<_, _> =
+        view.nodes.iter().map(|node| (node.id, (node.state, node.address.clone()))).collect();
     let shown = |record: NodeRecord| {
         let why = view.unreachable.get(&record.id);
-        let old_processes = view.old_processes.get(&record.id).map(|all| old_processes(all)).unwrap_or_default();
+        let old_processes =
+            view.old_processes.get(&record.id).map(|all| old_processes(all)).unwrap_or_default();
         let node = node(record, leader, &voters, &view.wrong_clocks, &view.task_users);
         with_reach(v1::Node { old_processes, ..node }, why)
     };
@@ -190,7 +219,12 @@ pub fn status(view: StatusView) -> v1::Status {
         instances: view.instances.into_iter().map(instance).collect(),
         launch: view.provider.launch.into_iter().collect(),
         public_address: view.provider.cluster_address,
-        public_node_addresses: view.provider.node_addresses.into_iter().map(|(node, address)| (node.to_string(), address)).collect(),
+        public_node_addresses: view
+            .provider
+            .node_addresses
+            .into_iter()
+            .map(|(node, address)| (node.to_string(), address))
+            .collect(),
         events: view.events.into_iter().map(event).collect(),
         term: view.term,
         problems,
@@ -201,8 +235,14 @@ pub fn status(view: StatusView) -> v1::Status {
         voters: voters.into_iter().map(|member| member.0).collect(),
         learners: view.learners.into_iter().map(|member| member.0).collect(),
         finishing_opens: view.finishing_opens.clone(),
-        open_ports: Some(open_ports(open_port::open_ports(view.services.iter().map(|service| service.record.spec())))),
-        services: view.services.into_iter().map(|service| self::service(service, &places)).collect(),
+        open_ports: Some(open_ports(open_port::open_ports(
+            view.services.iter().map(|service| service.record.spec()),
+        ))),
+        services: view
+            .services
+            .into_iter()
+            .map(|service| self::service(service, &places))
+            .collect(),
         ending_tasks: view.ending_tasks,
         copying: view.copying.into_iter().map(copy_progress).collect(),
         script_version: first.version,
@@ -210,11 +250,23 @@ pub fn status(view: StatusView) -> v1::Status {
         script_error: first.error,
         projects: view.projects.into_iter().map(projects::status).collect(),
         volumes: view.volumes.into_iter().map(|one| with_size(volume(one, view.cluster))).collect(),
-        left_copies: view.left_copies.into_iter().map(|left| left_copies(left, view.cluster)).collect(),
-        given_up_volumes: view.given_up_volumes.into_iter().map(given_up_volume).map(with_size).collect(),
+        left_copies: view
+            .left_copies
+            .into_iter()
+            .map(|left| left_copies(left, view.cluster))
+            .collect(),
+        given_up_volumes: view
+            .given_up_volumes
+            .into_iter()
+            .map(given_up_volume)
+            .map(with_size)
+            .collect(),
         images: view.images.into_iter().map(image).collect(),
         certificates: view.certificates.into_iter().map(certificate).collect(),
-        ca: view.rotation.map(|rotation| v1::CaStatus { stage: rotation.stage.as_str().into(), waits_for: rotation.waits_for }),
+        ca: view.rotation.map(|rotation| v1::CaStatus {
+            stage: rotation.stage.as_str().into(),
+            waits_for: rotation.waits_for,
+        }),
     }
 }
 
@@ -255,16 +307,43 @@ fn with_disk(volume: v1::Volume, disk: &DiskRecord) -> v1::Volume {
     let id = disk.id.clone().unwrap_or_default();
     let bytes = u64::from(disk.gib) << 30;
     let moves_to = disk.moves_to.map(|to| to.to_string()).unwrap_or_default();
-    v1::Volume { disk: Some(v1::Disk { id, bytes, zone: disk.zone.clone(), state: disk.step.as_str().into() }), moves_to, ..volume }
+    v1::Volume {
+        disk: Some(v1::Disk {
+            id,
+            bytes,
+            zone: disk.zone.clone(),
+            state: disk.step.as_str().into(),
+        }),
+        moves_to,
+        ..volume
+    }
 }
 
 fn copies((repository, copies): (u64, Repository), cluster: ClusterId) -> v1::VolumeCopies {
     let node = copies.node().map(|node| node.to_string()).unwrap_or_default();
-    let bucket = copies.folder(cluster, repository).map(|folder| format!("s3:{}/{}", folder.endpoint, folder.path)).unwrap_or_default();
-    let earlier = copies.earlier.iter().map(|copy| v1::EarlierCopy { at_ms: copy.at_ms, snapshot: copy.snapshot() }).collect();
-    let Repository { newest, is_due: due, problem, changed_ms, proved_ms, damaged_ms, held, former, .. } = copies;
+    let bucket = copies
+        .folder(cluster, repository)
+        .map(|folder| format!("s3:{}/{}", folder.endpoint, folder.path))
+        .unwrap_or_default();
+    let earlier = copies
+        .earlier
+        .iter()
+        .map(|copy| v1::EarlierCopy { at_ms: copy.at_ms, snapshot: copy.snapshot() })
+        .collect();
+    let Repository {
+        newest,
+        is_due: due,
+        problem,
+        changed_ms,
+        proved_ms,
+        damaged_ms,
+        held,
+        former,
+        ..
+    } = copies;
     let facts = newest.as_ref().and_then(|copy| copy.facts);
-    let (snapshot, at_ms, bytes) = newest.map(|copy| (copy.snapshot, copy.at_ms, copy.bytes)).unwrap_or_default();
+    let (snapshot, at_ms, bytes) =
+        newest.map(|copy| (copy.snapshot, copy.at_ms, copy.bytes)).unwrap_or_default();
     let proved_ms = proved_ms.unwrap_or_default();
     let damaged = damaged_ms.is_some();
     v1::VolumeCopies {
@@ -306,20 +385,39 @@ fn given_up_volume(volume: TrashedVolume) -> v1::Volume {
 
 fn certificate(view: CertificateView) -> v1::Certificate {
     let CertificateView { name, state, until_ms, problem } = view;
-    v1::Certificate { name, state: state.as_str().into(), until_ms, problem: problem.unwrap_or_default() }
+    v1::Certificate {
+        name,
+        state: state.as_str().into(),
+        until_ms,
+        problem: problem.unwrap_or_default(),
+    }
 }
 
 fn image(view: ImageView) -> v1::PushedImage {
     let ImageView { name, record, used_by } = view;
-    v1::PushedImage { name, digest: record.digest.to_string(), bytes: record.bytes, pushed_ms: record.pushed_ms, used_by }
+    v1::PushedImage {
+        name,
+        digest: record.digest.to_string(),
+        bytes: record.bytes,
+        pushed_ms: record.pushed_ms,
+        used_by,
+    }
 }
 
 fn service_network(spec: &ServiceSpec, tasks: &[TaskRecord]) -> v1::ServiceNetwork {
     let running = tasks.iter().filter(|task| task.wanted && task.seen.state == TaskState::Running);
-    let ports = running.flat_map(|task| task.seen.listening.clone().unwrap_or_else(|| task.seen.ports.keys().copied().collect()));
+    let ports = running.flat_map(|task| {
+        task.seen.listening.clone().unwrap_or_else(|| task.seen.ports.keys().copied().collect())
+    });
     v1::ServiceNetwork {
         links: spec.links.clone().into_iter().flatten().collect(),
-        memberships: spec.networks.clone().into_iter().flatten().map(|(network, names)| v1::Membership { network, names }).collect(),
+        memberships: spec
+            .networks
+            .clone()
+            .into_iter()
+            .flatten()
+            .map(|(network, names)| v1::Membership { network, names })
+            .collect(),
         listening: ports.collect::<BTreeSet<_>>().into_iter().map(u32::from).collect(),
         owner: spec.network_owner().unwrap_or_default().to_owned(),
     }
@@ -328,8 +426,10 @@ fn service_network(spec: &ServiceSpec, tasks: &[TaskRecord]) -> v1::ServiceNetwo
 fn service(view: ServiceView, places: &BTreeMap<NodeId, (NodeState, String)>) -> v1::Service {
     let ServiceView { record, project_version, desired, tasks, unplaced } = view;
     let network = Some(service_network(record.spec(), &tasks));
-    let tasks: Vec<v1::Task> = tasks.into_iter().map(|task| self::task(task, &record.specs, places)).collect();
-    let count = |state| tasks.iter().filter(|task| task.wanted && task.state == state).count() as u32;
+    let tasks: Vec<v1::Task> =
+        tasks.into_iter().map(|task| self::task(task, &record.specs, places)).collect();
+    let count =
+        |state| tasks.iter().filter(|task| task.wanted && task.state == state).count() as u32;
     let (roll, roll_problem) = match &record.roll {
         Rollout::InProgress => ("going", record.went_back.clone().unwrap_or_default()),
         Rollout::Done => ("done", record.went_back.clone().unwrap_or_default()),
@@ -346,7 +446,11 @@ fn service(view: ServiceView, places: &BTreeMap<NodeId, (NodeState, String)>) ->
         schedule: record.spec().schedule.as_deref().map(Schedule::to_string).unwrap_or_default(),
         next_run_ms: runs.and_then(|runs| runs.next_ms).unwrap_or_default(),
         ports: ports.collect(),
-        docker: record.spec().docker.clone().map(|target| v1::DockerTarget { container: target.container, node: target.node }),
+        docker: record
+            .spec()
+            .docker
+            .clone()
+            .map(|target| v1::DockerTarget { container: target.container, node: target.node }),
         public: record
             .spec()
             .public
@@ -355,15 +459,30 @@ fn service(view: ServiceView, places: &BTreeMap<NodeId, (NodeState, String)>) ->
             .filter(|name| !name.is_webhook())
             .map(PublicName::to_string)
             .collect(),
-        runs: runs.map(|runs| runs.newest.iter().map(|run| self::run(&record.name, run)).collect()).unwrap_or_default(),
-        held_files: record.held_files.iter().flatten().map(|held| v1::HeldFiles { path: held.path.clone(), files: held.list() }).collect(),
+        runs: runs
+            .map(|runs| runs.newest.iter().map(|run| self::run(&record.name, run)).collect())
+            .unwrap_or_default(),
+        held_files: record
+            .held_files
+            .iter()
+            .flatten()
+            .map(|held| v1::HeldFiles { path: held.path.clone(), files: held.list() })
+            .collect(),
         network,
-        failed_migration: record.failed_migration.map(|task| format!("{}.{}", migration_name(&record.name), task.0)).unwrap_or_default(),
+        failed_migration: record
+            .failed_migration
+            .map(|task| format!("{}.{}", migration_name(&record.name), task.0))
+            .unwrap_or_default(),
         copy_notes: record.copies().notes(),
         restart_with: record.spec().restart_with.clone().unwrap_or_default(),
         desired,
         // A running task is healthy unless its node is lost.
-        running: tasks.iter().filter(|task| task.wanted && task.state == TaskState::Running.as_str() && task.healthy()).count() as u32,
+        running: tasks
+            .iter()
+            .filter(|task| {
+                task.wanted && task.state == TaskState::Running.as_str() && task.healthy()
+            })
+            .count() as u32,
         asleep: count(ASLEEP),
         sleep_ms: record.spec().sleep_ms.unwrap_or_default(),
         healthy: tasks.iter().filter(|task| task.wanted && task.healthy()).count() as u32,
@@ -373,32 +492,54 @@ fn service(view: ServiceView, places: &BTreeMap<NodeId, (NodeState, String)>) ->
         roll: roll.into(),
         roll_problem,
         unplaced,
-        stopped: record.halt.is_some_and(|halt| halt != disco_model::services::halt::ManualStop::Starting),
+        stopped: record
+            .halt
+            .is_some_and(|halt| halt != disco_model::services::halt::ManualStop::Starting),
         of_compose: record.spec().is_of_compose(),
         own_data: match &record.spec().container {
-            Some(container) if container.image_volumes.is_none() => vec!["a VOLUME of its image".into()],
+            Some(container) if container.image_volumes.is_none() => {
+                vec!["a VOLUME of its image".into()]
+            }
             container => container.iter().flat_map(|container| container.own_data()).collect(),
         },
         scaled_by_hand: record.replicas_by_hand.is_some() && single_of(&record.name).is_none(),
-        replica_range: record.spec().replica_range().map(|range| v1::Bounds { min: range.min, max: range.max }),
+        replica_range: record
+            .spec()
+            .replica_range()
+            .map(|range| v1::Bounds { min: range.min, max: range.max }),
         command: record.spec().command.clone(),
         image: image.map(Image::to_string).unwrap_or_default(),
         image_name: image.map(|image| image.name.clone()).unwrap_or_default(),
-        image_digest: image.and_then(|image| image.digest).map(|digest| digest.to_string()).unwrap_or_default(),
+        image_digest: image
+            .and_then(|image| image.digest)
+            .map(|digest| digest.to_string())
+            .unwrap_or_default(),
         name: record.name,
     }
 }
 
 fn run(service: &str, run: &ScheduledRun) -> v1::Run {
-    let (ended_ms, failure) = run.ended.as_ref().map_or((0, None), |end| (end.at_ms, end.failure.clone()));
-    v1::Run { task: format!("{service}.{}", run.task.0), due_ms: run.due_ms, ended_ms, failure: failure.unwrap_or_default() }
+    let (ended_ms, failure) =
+        run.ended.as_ref().map_or((0, None), |end| (end.at_ms, end.failure.clone()));
+    v1::Run {
+        task: format!("{service}.{}", run.task.0),
+        due_ms: run.due_ms,
+        ended_ms,
+        failure: failure.unwrap_or_default(),
+    }
 }
 
-fn copy_progress((volume, CopyProgress { stage, done_bytes, bytes }): (String, CopyProgress)) -> v1::VolumeProgress {
+fn copy_progress(
+    (volume, CopyProgress { stage, done_bytes, bytes }): (String, CopyProgress),
+) -> v1::VolumeProgress {
     v1::VolumeProgress { volume, stage: stage.as_str().into(), done_bytes, bytes }
 }
 
-fn task(record: TaskRecord, specs: &BTreeMap<u64, ServiceSpec>, places: &BTreeMap<NodeId, (NodeState, String)>) -> v1::Task {
+fn task(
+    record: TaskRecord,
+    specs: &BTreeMap<u64, ServiceSpec>,
+    places: &BTreeMap<NodeId, (NodeState, String)>,
+) -> v1::Task {
     let is_asleep = specs.get(&record.version).is_some_and(|spec| record.seen.is_asleep(spec));
     let place = places.get(&record.node);
     let host = place.and_then(|(_, address)| address.rsplit_once(':'));
@@ -410,7 +551,11 @@ fn task(record: TaskRecord, specs: &BTreeMap<u64, ServiceSpec>, places: &BTreeMa
     let declared = specs.get(&record.version).into_iter().flat_map(|spec| &spec.ports);
     let shown = declared.filter(|port| port.public == record.seen.ports.get(&port.port).copied());
     let health = match (record.seen.state, &record.seen.unhealthy) {
-        _ if record.seen.pid == 0 || specs.get(&record.version).is_none_or(|spec| spec.health.is_none()) => "",
+        _ if record.seen.pid == 0
+            || specs.get(&record.version).is_none_or(|spec| spec.health.is_none()) =>
+        {
+            ""
+        }
         (TaskState::Running, _) => "healthy",
         (TaskState::Stopping, Some(_)) => "unhealthy",
         _ => "starting",
@@ -426,9 +571,17 @@ fn task(record: TaskRecord, specs: &BTreeMap<u64, ServiceSpec>, places: &BTreeMa
         exit_code,
         exit_signal,
         note: record.seen.note.map(|note| note.coded().into()),
-        last_error: Some(record.seen.error).filter(|error| !error.is_empty()).or(record.seen.unhealthy).unwrap_or_default(),
+        last_error: Some(record.seen.error)
+            .filter(|error| !error.is_empty())
+            .or(record.seen.unhealthy)
+            .unwrap_or_default(),
         address: host.map(|(host, _)| host.to_owned()).unwrap_or_default(),
-        ports: record.seen.ports.into_iter().map(|(declared, assigned)| (declared.into(), assigned.into())).collect(),
+        ports: record
+            .seen
+            .ports
+            .into_iter()
+            .map(|(declared, assigned)| (declared.into(), assigned.into()))
+            .collect(),
         version: record.version,
         restarts: record.seen.restarts,
         pid: record.seen.pid,
@@ -455,17 +608,29 @@ pub fn plan_reply(plan: ApplyPlan) -> v1::PlanReply {
         nodes_max,
         chosen,
     } = plan;
-    let wanted = |files: WantedFiles| v1::WantedFiles { path: files.path, written: files.is_written, has_volume: files.has_volume };
+    let wanted = |files: WantedFiles| v1::WantedFiles {
+        path: files.path,
+        written: files.is_written,
+        has_volume: files.has_volume,
+    };
     let local_files = local_files.into_iter().map(wanted).collect();
     let open_ports = Some(open_ports(open));
     let disks = Some(v1::WantedDisks { largest_gib: disks.largest_gib, grows: disks.grows });
     v1::PlanReply {
         knows_compose: true,
         knows_scopes: chosen.is_some(),
-        chosen: chosen.into_iter().flatten().map(|(name, spec)| (name, disco_model::base::codec::encode(&spec))).collect(),
+        chosen: chosen
+            .into_iter()
+            .flatten()
+            .map(|(name, spec)| (name, disco_model::base::codec::encode(&spec)))
+            .collect(),
         nodes_max,
         knows_versions: images.is_some(),
-        images: images.into_iter().flatten().map(|(name, digest)| (name, digest.to_string())).collect(),
+        images: images
+            .into_iter()
+            .flatten()
+            .map(|(name, digest)| (name, digest.to_string()))
+            .collect(),
         warnings,
         registry_without_login,
         changes: changes.iter().map(planned).collect(),
@@ -481,21 +646,34 @@ pub fn plan_reply(plan: ApplyPlan) -> v1::PlanReply {
 }
 
 pub fn planned(change: &PlannedChange) -> v1::PlannedChange {
-    v1::PlannedChange { sign: change.sign().into(), subject: change.subject(), detail: change.detail(), coded: Some(change.coded().into()) }
+    v1::PlannedChange {
+        sign: change.sign().into(),
+        subject: change.subject(),
+        detail: change.detail(),
+        coded: Some(change.coded().into()),
+    }
 }
 
 fn open_ports(ports: BTreeSet<OpenPort>) -> v1::OpenPorts {
-    v1::OpenPorts { ports: ports.into_iter().map(|OpenPort { port, udp }| v1::OpenPort { port: port.into(), udp }).collect() }
+    v1::OpenPorts {
+        ports: ports
+            .into_iter()
+            .map(|OpenPort { port, udp }| v1::OpenPort { port: port.into(), udp })
+            .collect(),
+    }
 }
 
-/// Marks the node as unreachable if `why` is set. `why` is the reason why the leader cannot connect to the node.
+/// Marks the node as unreachable if `why` is set. `why` is the reason why the leader cannot connect
+/// to the node.
 fn with_reach(node: v1::Node, why: Option<&String>) -> v1::Node {
     let Some(why) = why else { return node };
-    let state = if node.state == NodeState::Ready.as_str() { UNREACHABLE.to_owned() } else { node.state };
+    let state =
+        if node.state == NodeState::Ready.as_str() { UNREACHABLE.to_owned() } else { node.state };
     v1::Node { state, reason: why.clone(), cannot_be_called: true, ..node }
 }
 
-/// Converts a node's record. Managers are the nodes that vote; a Raft learner does not vote yet, so it is shown as a worker.
+/// Converts a node's record. Managers are the nodes that vote; a Raft learner does not vote yet, so
+/// it is shown as a worker.
 fn node(
     record: NodeRecord,
     leader: Option<NodeId>,
@@ -506,7 +684,10 @@ fn node(
     let votes = record.member.is_some_and(|member| voters.contains(&member));
     let role = if votes { Role::Manager } else { Role::Worker };
     v1::Node {
-        clock_ahead_ms: wrong_clocks.iter().find(|clock| clock.node == record.id).map_or(0, |clock| clock.ahead_ms),
+        clock_ahead_ms: wrong_clocks
+            .iter()
+            .find(|clock| clock.node == record.id)
+            .map_or(0, |clock| clock.ahead_ms),
         old_processes: Vec::new(),
         task_users: task_users.get(&record.id).copied().unwrap_or_default().as_str().into(),
         id: record.id.to_string(),
@@ -535,7 +716,11 @@ pub fn recover_reply(view: RecoverView) -> v1::RecoverReply {
         name: view.name,
         last_index: view.last_index,
         last_term: view.last_term,
-        missing: view.missing.into_iter().map(|record| node(record, None, &[], &[], &BTreeMap::new())).collect(),
+        missing: view
+            .missing
+            .into_iter()
+            .map(|record| node(record, None, &[], &[], &BTreeMap::new()))
+            .collect(),
         index: 0,
     }
 }
@@ -553,7 +738,13 @@ fn instance(record: InstanceRecord) -> v1::Instance {
 }
 
 fn event(event: Event) -> v1::Event {
-    v1::Event { id: event.id, at_ms: event.at_ms, name: event.name, subject: event.subject, text: event.text }
+    v1::Event {
+        id: event.id,
+        at_ms: event.at_ms,
+        name: event.name,
+        subject: event.subject,
+        text: event.text,
+    }
 }
 
 #[cfg(test)]

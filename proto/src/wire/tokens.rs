@@ -1,4 +1,5 @@
-//! Converts join tokens between protobuf and `model`, including the role that a token grants and the labels that it allows.
+//! Converts join tokens between protobuf and `model`, including the role that a token grants and
+//! the labels that it allows.
 
 use crate::v1;
 use disco_model::{
@@ -14,7 +15,8 @@ pub fn create(role: Role, create: &v1::TokenCreate) -> WriteOp {
     WriteOp::TokenCreate { role, ttl_ms: create.ttl_ms, uses: create.uses, labels }
 }
 
-/// Describes a token. The result does not include the token's secret, because the cluster does not store it.
+/// Describes a token. The result does not include the token's secret, because the cluster does not
+/// store it.
 pub fn info(token: TokenRecord) -> v1::TokenInfo {
     v1::TokenInfo {
         id: token.id,

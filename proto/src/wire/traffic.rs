@@ -1,5 +1,5 @@
-//! How many requests the public services get, and how many of them fail. Each node reports running totals, so the traffic is the difference
-//! between two reports.
+//! How many requests the public services get, and how many of them fail. Each node reports running
+//! totals, so the traffic is the difference between two reports.
 
 use crate::v1;
 use std::collections::BTreeMap;
@@ -22,16 +22,24 @@ pub struct Traffic {
 
 impl Counts {
     pub fn of(usage: &v1::UsageReply) -> Counts {
-        let each = usage.nodes.iter().flat_map(|node| node.visitors.iter().map(move |count| (node, count)));
-        let of = each.map(|(node, count)| ((node.node.clone(), count.service.clone()), (count.requests, count.errors)));
+        let each = usage
+            .nodes
+            .iter()
+            .flat_map(|node| node.visitors.iter().map(move |count| (node, count)));
+        let of = each.map(|(node, count)| {
+            ((node.node.clone(), count.service.clone()), (count.requests, count.errors))
+        });
         Counts { at: Instant::now(), of: of.collect() }
     }
 
     /// The traffic of each service since `before`, on one node or on all.
     pub fn since(&self, before: &Counts, node: Option<&str>) -> BTreeMap<String, Traffic> {
         let mut all: BTreeMap<String, Traffic> = BTreeMap::new();
-        for ((at, service), (requests, errors)) in self.of.iter().filter(|((at, _), _)| node.is_none_or(|node| node == at)) {
-            // Skip a count that is missing in `before`: it may include requests that arrived before the interval began.
+        for ((at, service), (requests, errors)) in
+            self.of.iter().filter(|((at, _), _)| node.is_none_or(|node| node == at))
+        {
+            // Skip a count that is missing in `before`: it may include requests that arrived before
+            // the interval began.
             let Some(old) = before.of.get(&(at.clone(), service.clone())) else {
                 all.entry(service.clone()).or_default();
                 continue;
@@ -50,18 +58,22 @@ impl Counts {
 impl Traffic {
     /// `None` if there was no earlier report to compare with.
     pub(crate) fn per_second(&self) -> Option<f64> {
-        let rate = |over: Duration| (self.requests as f64 / over.as_secs_f64() * 10.0).round() / 10.0;
+        let rate =
+            |over: Duration| (self.requests as f64 / over.as_secs_f64() * 10.0).round() / 10.0;
         (!self.over.is_zero()).then(|| rate(self.over))
     }
 
     /// `None`: there were no requests.
     pub(crate) fn errors_percent(&self) -> Option<f64> {
-        (self.requests > 0).then(|| (self.errors as f64 * 1_000.0 / self.requests as f64).round() / 10.0)
+        (self.requests > 0)
+            .then(|| (self.errors as f64 * 1_000.0 / self.requests as f64).round() / 10.0)
     }
 
     /// The cells `REQUESTS` and `ERRORS` of a table.
     pub fn cells(&self) -> [String; 2] {
-        let shown = |value: Option<f64>, unit: &str| value.map_or_else(|| "-".into(), |value| format!("{value}{unit}"));
+        let shown = |value: Option<f64>, unit: &str| {
+            value.map_or_else(|| "-".into(), |value| format!("{value}{unit}"))
+        };
         [shown(self.per_second(), "/s"), shown(self.errors_percent(), "%")]
     }
 }
@@ -73,7 +85,11 @@ mod tests {
     fn counts(second: u64, begin: Instant, nodes: &[(&str, u64, u64)]) -> Counts {
         let node = |(node, requests, errors): &(&str, u64, u64)| v1::NodeUsage {
             node: (*node).into(),
-            visitors: vec![v1::VisitorCount { service: "web".into(), requests: *requests, errors: *errors }],
+            visitors: vec![v1::VisitorCount {
+                service: "web".into(),
+                requests: *requests,
+                errors: *errors,
+            }],
             ..Default::default()
         };
         let usage = v1::UsageReply { nodes: nodes.iter().map(node).collect() };

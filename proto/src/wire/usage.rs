@@ -1,4 +1,5 @@
-//! What nodes and tasks have used between two answers, for `disco top`, `disco ui` and `cluster.usage()`.
+//! What nodes and tasks have used between two answers, for `disco top`, `disco ui` and
+//! `cluster.usage()`.
 
 use super::traffic::{Counts, Traffic};
 use crate::v1;
@@ -19,15 +20,27 @@ pub struct UsageSample {
 
 impl UsageSample {
     pub fn of(reply: &v1::UsageReply) -> UsageSample {
-        // Leave out nodes that do not answer now. Otherwise their counters would be stored as 0, and once such a node answered again, its
-        // total processor time would be attributed to a single interval.
-        let nodes = reply.nodes.iter().filter(|node| node.answered).map(|node| (node.node.clone(), node.busy_us));
-        let tasks = reply.nodes.iter().flat_map(|node| node.tasks.iter().map(|task| (task.task.clone(), task.busy_us)));
-        UsageSample { at: Instant::now(), busy_us: nodes.chain(tasks).collect(), requests: Counts::of(reply) }
+        // Leave out nodes that do not answer now. Otherwise their counters would be stored as 0,
+        // and once such a node answered again, its total processor time would be attributed to a
+        // single interval.
+        let nodes = reply
+            .nodes
+            .iter()
+            .filter(|node| node.answered)
+            .map(|node| (node.node.clone(), node.busy_us));
+        let tasks = reply
+            .nodes
+            .iter()
+            .flat_map(|node| node.tasks.iter().map(|task| (task.task.clone(), task.busy_us)));
+        UsageSample {
+            at: Instant::now(),
+            busy_us: nodes.chain(tasks).collect(),
+            requests: Counts::of(reply),
+        }
     }
 
-    /// How much of one processor the node or task has used since `before`, in percent. `None`: one of the two measurements lacks that node
-    /// or task.
+    /// How much of one processor the node or task has used since `before`, in percent. `None`: one
+    /// of the two measurements lacks that node or task.
     pub fn percent(&self, before: &UsageSample, name: &str) -> Option<u64> {
         let used = self.busy_us.get(name)?.saturating_sub(*before.busy_us.get(name)?);
         let passed = self.at.duration_since(before.at).as_micros().max(1);
@@ -42,7 +55,11 @@ pub fn to_json(reply: &v1::UsageReply, now: &UsageSample, before: &UsageSample) 
     };
     let requests = |node: &v1::NodeUsage| {
         let one = |(service, traffic): (String, Traffic)| json!({ "service": service, "per_second": traffic.per_second(), "errors_percent": traffic.errors_percent() });
-        now.requests.since(&before.requests, Some(&node.node)).into_iter().map(one).collect::<Vec<_>>()
+        now.requests
+            .since(&before.requests, Some(&node.node))
+            .into_iter()
+            .map(one)
+            .collect::<Vec<_>>()
     };
     let node = |node: &v1::NodeUsage| {
         json!({
@@ -54,12 +71,18 @@ pub fn to_json(reply: &v1::UsageReply, now: &UsageSample, before: &UsageSample) 
     reply.nodes.iter().map(node).collect()
 }
 
-/// `cluster.usage()`: measures for a second. Lists only the tasks and services of this project, by their short names.
+/// `cluster.usage()`: measures for a second. Lists only the tasks and services of this project, by
+/// their short names.
 ///
 /// # Errors
 /// Those of `ask`.
-pub async fn of_project<E>(project: &ProjectName, mut ask: impl AsyncFnMut() -> Result<v1::UsageReply, E>) -> Result<Value, E> {
-    let shorten = |name: &mut String| project.owns(name).then(|| *name = project.short_name(name).into_owned()).is_some();
+pub async fn of_project<E>(
+    project: &ProjectName,
+    mut ask: impl AsyncFnMut() -> Result<v1::UsageReply, E>,
+) -> Result<Value, E> {
+    let shorten = |name: &mut String| {
+        project.owns(name).then(|| *name = project.short_name(name).into_owned()).is_some()
+    };
     let own = |mut reply: v1::UsageReply| {
         for node in &mut reply.nodes {
             node.tasks.retain_mut(|task| shorten(&mut task.task));

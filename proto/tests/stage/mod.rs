@@ -1,4 +1,5 @@
-//! The environment for the tests in `wire.rs`: certificate authorities, a small service, and channels to it.
+//! The environment for the tests in `wire.rs`: certificate authorities, a small service, and
+//! channels to it.
 
 use std::{
     net::{SocketAddr, TcpListener, TcpStream},
@@ -13,7 +14,10 @@ use proto::{
     Caller, CallerStatusHandle, Channel, ChannelLimits, Listener, Routes, ServerLimits, Spawner,
     v1::{self, ReadReply, ReadRequest, read_reply, read_request::Query},
 };
-use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, ExtendedKeyUsagePurpose, IsCa, KeyPair, PKCS_ED25519};
+use rcgen::{
+    BasicConstraints, CertificateParams, CertifiedIssuer, ExtendedKeyUsagePurpose, IsCa, KeyPair,
+    PKCS_ED25519,
+};
 use rustls::{
     RootCertStore,
     client::WebPkiServerVerifier,
@@ -32,17 +36,23 @@ pub struct Authority(CertifiedIssuer<'static, KeyPair>);
 impl Authority {
     fn new() -> Authority {
         let key = KeyPair::generate_for(&PKCS_ED25519).expect("ring makes keys");
-        let mut params = CertificateParams::new(Vec::new()).expect("an empty list of names is valid");
+        let mut params =
+            CertificateParams::new(Vec::new()).expect("an empty list of names is valid");
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         Authority(CertifiedIssuer::self_signed(params, key).expect("signs itself"))
     }
 
     fn identity(&self) -> Identity {
         let key = KeyPair::generate_for(&PKCS_ED25519).expect("ring makes keys");
-        let mut params = CertificateParams::new(vec![proto::SERVER_NAME.to_owned()]).expect("a DNS name");
-        params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
+        let mut params =
+            CertificateParams::new(vec![proto::SERVER_NAME.to_owned()]).expect("a DNS name");
+        params.extended_key_usages =
+            vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
         let certificate = params.signed_by(&key, &self.0).expect("signs");
-        (vec![certificate.der().clone()], PrivateKeyDer::try_from(key.serialize_der()).expect("PKCS#8"))
+        (
+            vec![certificate.der().clone()],
+            PrivateKeyDer::try_from(key.serialize_der()).expect("PKCS#8"),
+        )
     }
 
     fn roots(&self) -> Arc<RootCertStore> {
@@ -85,11 +95,15 @@ impl Stage {
 
     pub fn listen_at(&self, address: SocketAddr, limits: ServerLimits) -> SocketAddr {
         let (chain, key) = self.cluster_ca.identity();
-        let certified = CertifiedKey::from_der(chain, key, &default_provider()).expect("belong together");
-        let clients = WebPkiClientVerifier::builder_with_provider(self.cluster_ca.roots(), Arc::new(default_provider()))
-            .allow_unauthenticated()
-            .build()
-            .expect("has roots");
+        let certified =
+            CertifiedKey::from_der(chain, key, &default_provider()).expect("belong together");
+        let clients = WebPkiClientVerifier::builder_with_provider(
+            self.cluster_ca.roots(),
+            Arc::new(default_provider()),
+        )
+        .allow_unauthenticated()
+        .build()
+        .expect("has roots");
         let tls = proto::server_config(Arc::new(SingleCertAndKey::from(certified)), clients);
         let listener = Listener::tcp(address, tls).expect("free");
         let address = listener.address().expect("is TCP");
@@ -104,10 +118,16 @@ impl Stage {
     fn serve(&self, listener: Listener, limits: ServerLimits) {
         let own = Spawner(Arc::new(smol::Executor::new()));
         let service = Arc::new(Echo);
-        let routes = Routes::new(&limits).disco(Arc::clone(&service)).join(Arc::clone(&service)).peer(service);
+        let routes = Routes::new(&limits)
+            .disco(Arc::clone(&service))
+            .join(Arc::clone(&service))
+            .peer(service);
         let serving = proto::serve(own.clone(), listener, routes, limits);
         let executor = Arc::clone(&own.0);
-        self.servers.lock().expect("no panic").push(self.spawner.0.spawn(async move { executor.run(serving).await }));
+        self.servers
+            .lock()
+            .expect("no panic")
+            .push(self.spawner.0.spawn(async move { executor.run(serving).await }));
     }
 
     /// Stops all servers: nothing listens any more, and open connections get no answers.
@@ -122,7 +142,11 @@ impl Stage {
         self.channel_with(address, |_| {})
     }
 
-    pub fn channel_with(&self, address: SocketAddr, change: impl FnOnce(&mut ChannelLimits)) -> Channel {
+    pub fn channel_with(
+        &self,
+        address: SocketAddr,
+        change: impl FnOnce(&mut ChannelLimits),
+    ) -> Channel {
         let mut limits = ChannelLimits::default();
         change(&mut limits);
         self.channel_as(address, Some(self.cluster_ca.identity()), &self.cluster_ca, limits)
@@ -135,32 +159,60 @@ impl Stage {
 
     /// A client that shows a certificate from another authority.
     pub fn with_certificate_of_other_ca(&self, address: SocketAddr) -> Channel {
-        self.channel_as(address, Some(self.other_ca.identity()), &self.cluster_ca, ChannelLimits::default())
+        self.channel_as(
+            address,
+            Some(self.other_ca.identity()),
+            &self.cluster_ca,
+            ChannelLimits::default(),
+        )
     }
 
     /// A client that trusts only another authority.
     pub fn trusting_other_ca(&self, address: SocketAddr) -> Channel {
-        self.channel_as(address, Some(self.cluster_ca.identity()), &self.other_ca, ChannelLimits::default())
+        self.channel_as(
+            address,
+            Some(self.cluster_ca.identity()),
+            &self.other_ca,
+            ChannelLimits::default(),
+        )
     }
 
     fn tls(&self, identity: Option<Identity>, trusted: &Authority) -> Arc<rustls::ClientConfig> {
-        let servers =
-            WebPkiServerVerifier::builder_with_provider(trusted.roots(), Arc::new(default_provider())).build().expect("has roots");
+        let servers = WebPkiServerVerifier::builder_with_provider(
+            trusted.roots(),
+            Arc::new(default_provider()),
+        )
+        .build()
+        .expect("has roots");
         proto::client_config(identity, servers).expect("key and certificate belong together")
     }
 
-    fn channel_as(&self, address: SocketAddr, identity: Option<Identity>, trusted: &Authority, limits: ChannelLimits) -> Channel {
+    fn channel_as(
+        &self,
+        address: SocketAddr,
+        identity: Option<Identity>,
+        trusted: &Authority,
+        limits: ChannelLimits,
+    ) -> Channel {
         Channel::tcp(self.spawner.clone(), address.to_string(), self.tls(identity, trusted), limits)
     }
 
     /// Opens connections that finish the TLS handshake and then send no request.
-    pub async fn idle_tls(&self, address: SocketAddr, count: usize) -> Vec<futures_rustls::client::TlsStream<Async<TcpStream>>> {
-        let connector = futures_rustls::TlsConnector::from(self.tls(Some(self.cluster_ca.identity()), &self.cluster_ca));
+    pub async fn idle_tls(
+        &self,
+        address: SocketAddr,
+        count: usize,
+    ) -> Vec<futures_rustls::client::TlsStream<Async<TcpStream>>> {
+        let connector = futures_rustls::TlsConnector::from(
+            self.tls(Some(self.cluster_ca.identity()), &self.cluster_ca),
+        );
         let mut open = Vec::new();
         for _ in 0..count {
             let socket = Async::<TcpStream>::connect(address).await.expect("listening");
             let name = proto::SERVER_NAME.try_into().expect("a DNS name");
-            open.push(connector.connect(name, socket).await.expect("the server accepts the certificate"));
+            open.push(
+                connector.connect(name, socket).await.expect("the server accepts the certificate"),
+            );
         }
         open
     }
@@ -168,13 +220,15 @@ impl Stage {
 
 pub fn text(reply: &ReadReply) -> String {
     match &reply.result {
-        Some(read_reply::Result::KvValue(value)) => String::from_utf8(value.value.clone().unwrap_or_default()).expect("is text"),
+        Some(read_reply::Result::KvValue(value)) => {
+            String::from_utf8(value.value.clone().unwrap_or_default()).expect("is text")
+        }
         other => panic!("not a value: {other:?}"),
     }
 }
 
-/// A service that returns the key of each request. Three keys are special: `sleep` delays a read, `slow` delays each message of a stream,
-/// and `hang` makes a stream send nothing.
+/// A service that returns the key of each request. Three keys are special: `sleep` delays a read,
+/// `slow` delays each message of a stream, and `hang` makes a stream send nothing.
 struct Echo;
 
 fn key(request: ReadRequest) -> String {
@@ -191,18 +245,32 @@ type Replies = Pin<Box<dyn Stream<Item = Result<ReadReply, Status>> + Send>>;
 
 #[tonic::async_trait]
 impl v1::disco_server::Disco for Echo {
-    async fn machine(&self, _: Request<v1::MachineRequest>) -> Result<Response<v1::MachineReply>, Status> {
+    async fn machine(
+        &self,
+        _: Request<v1::MachineRequest>,
+    ) -> Result<Response<v1::MachineReply>, Status> {
         Ok(Response::new(v1::MachineReply::default()))
     }
 
-    async fn write(&self, _request: Request<v1::WriteRequest>) -> Result<Response<v1::WriteReply>, Status> {
+    async fn write(
+        &self,
+        _request: Request<v1::WriteRequest>,
+    ) -> Result<Response<v1::WriteReply>, Status> {
         Ok(Response::new(v1::WriteReply::default()))
     }
 
     async fn read(&self, request: Request<ReadRequest>) -> Result<Response<ReadReply>, Status> {
-        let caller = request.extensions().get::<Caller>().expect("the server adds the caller to every request").clone();
+        let caller = request
+            .extensions()
+            .get::<Caller>()
+            .expect("the server adds the caller to every request")
+            .clone();
         // Mark the caller as known, as a real service does when it recognizes a caller.
-        request.extensions().get::<CallerStatusHandle>().expect("the server adds the handle to every request").set(true);
+        request
+            .extensions()
+            .get::<CallerStatusHandle>()
+            .expect("the server adds the handle to every request")
+            .set(true);
         let key = key(request.into_inner());
         if key == "sleep" {
             smol::Timer::after(Duration::from_secs(5)).await;
@@ -230,54 +298,84 @@ impl v1::disco_server::Disco for Echo {
         }))
     }
 
-    async fn plan(&self, _request: Request<v1::PlanRequest>) -> Result<Response<v1::PlanReply>, Status> {
+    async fn plan(
+        &self,
+        _request: Request<v1::PlanRequest>,
+    ) -> Result<Response<v1::PlanReply>, Status> {
         Err(Status::unimplemented("not in this test"))
     }
 
-    async fn recover(&self, _: Request<v1::RecoverRequest>) -> Result<Response<v1::RecoverReply>, Status> {
+    async fn recover(
+        &self,
+        _: Request<v1::RecoverRequest>,
+    ) -> Result<Response<v1::RecoverReply>, Status> {
         Err(Status::unimplemented("not in this test"))
     }
 
-    async fn eval(&self, _request: Request<v1::EvalRequest>) -> Result<Response<v1::EvalReply>, Status> {
+    async fn eval(
+        &self,
+        _request: Request<v1::EvalRequest>,
+    ) -> Result<Response<v1::EvalReply>, Status> {
         Err(Status::unimplemented("not in this test"))
     }
 
     type LogsStream = Lines;
     type ExecStream = Outputs;
 
-    async fn exec(&self, _: Request<tonic::Streaming<v1::ExecInput>>) -> Result<Response<Outputs>, Status> {
+    async fn exec(
+        &self,
+        _: Request<tonic::Streaming<v1::ExecInput>>,
+    ) -> Result<Response<Outputs>, Status> {
         Err(Status::unimplemented("not in this test"))
     }
 
     type TunnelStream = Pieces;
 
-    async fn tunnel(&self, _: Request<tonic::Streaming<v1::TunnelPiece>>) -> Result<Response<Pieces>, Status> {
+    async fn tunnel(
+        &self,
+        _: Request<tonic::Streaming<v1::TunnelPiece>>,
+    ) -> Result<Response<Pieces>, Status> {
         Err(Status::unimplemented("not in this test"))
     }
 
     type PushImageStream = Pin<Box<dyn Stream<Item = Result<v1::PushProgress, Status>> + Send>>;
 
-    async fn push_image(&self, _: Request<tonic::Streaming<v1::ImagePiece>>) -> Result<Response<Self::PushImageStream>, Status> {
+    async fn push_image(
+        &self,
+        _: Request<tonic::Streaming<v1::ImagePiece>>,
+    ) -> Result<Response<Self::PushImageStream>, Status> {
         Err(Status::unimplemented("not in this test"))
     }
 
     type VolumeStream = Pin<Box<dyn Stream<Item = Result<v1::VolumeOutput, Status>> + Send>>;
 
-    async fn volume(&self, _: Request<tonic::Streaming<v1::VolumeInput>>) -> Result<Response<Self::VolumeStream>, Status> {
+    async fn volume(
+        &self,
+        _: Request<tonic::Streaming<v1::VolumeInput>>,
+    ) -> Result<Response<Self::VolumeStream>, Status> {
         Err(Status::unimplemented("not in this test"))
     }
 
     type BackupStream = Pin<Box<dyn Stream<Item = Result<v1::BackupPiece, Status>> + Send>>;
 
-    async fn backup(&self, _: Request<v1::BackupRequest>) -> Result<Response<Self::BackupStream>, Status> {
+    async fn backup(
+        &self,
+        _: Request<v1::BackupRequest>,
+    ) -> Result<Response<Self::BackupStream>, Status> {
         Err(Status::unimplemented("not in this test"))
     }
 
-    async fn restore(&self, _: Request<tonic::Streaming<v1::BackupPiece>>) -> Result<Response<v1::Done>, Status> {
+    async fn restore(
+        &self,
+        _: Request<tonic::Streaming<v1::BackupPiece>>,
+    ) -> Result<Response<v1::Done>, Status> {
         Err(Status::unimplemented("not in this test"))
     }
 
-    async fn newest_image(&self, _: Request<v1::ServiceName>) -> Result<Response<v1::NewestImageReply>, Status> {
+    async fn newest_image(
+        &self,
+        _: Request<v1::ServiceName>,
+    ) -> Result<Response<v1::NewestImageReply>, Status> {
         Err(Status::unimplemented("not in this test"))
     }
 
@@ -289,29 +387,44 @@ impl v1::disco_server::Disco for Echo {
         Err(Status::unimplemented("not in this test"))
     }
 
-    async fn keep_program(&self, _: Request<tonic::Streaming<v1::ProgramPiece>>) -> Result<Response<v1::Done>, Status> {
+    async fn keep_program(
+        &self,
+        _: Request<tonic::Streaming<v1::ProgramPiece>>,
+    ) -> Result<Response<v1::Done>, Status> {
         Err(Status::unimplemented("not in this test"))
     }
 
-    async fn program(&self, _: Request<v1::ProgramRequest>) -> Result<Response<v1::ProgramReply>, Status> {
+    async fn program(
+        &self,
+        _: Request<v1::ProgramRequest>,
+    ) -> Result<Response<v1::ProgramReply>, Status> {
         Err(Status::unimplemented("not in this test"))
     }
 
-    async fn issue_admin(&self, _request: Request<v1::IssueAdminRequest>) -> Result<Response<v1::IssueAdminReply>, Status> {
+    async fn issue_admin(
+        &self,
+        _request: Request<v1::IssueAdminRequest>,
+    ) -> Result<Response<v1::IssueAdminReply>, Status> {
         Err(Status::unimplemented("not in this test"))
     }
 }
 
 #[tonic::async_trait]
 impl v1::join_server::Join for Echo {
-    async fn join(&self, _request: Request<v1::JoinRequest>) -> Result<Response<v1::JoinReply>, Status> {
+    async fn join(
+        &self,
+        _request: Request<v1::JoinRequest>,
+    ) -> Result<Response<v1::JoinReply>, Status> {
         Ok(Response::new(v1::JoinReply::default()))
     }
 }
 
 #[tonic::async_trait]
 impl v1::peer_server::Peer for Echo {
-    async fn node_machine(&self, _: Request<v1::MachineRequest>) -> Result<Response<v1::MachineReply>, Status> {
+    async fn node_machine(
+        &self,
+        _: Request<v1::MachineRequest>,
+    ) -> Result<Response<v1::MachineReply>, Status> {
         Ok(Response::new(v1::MachineReply::default()))
     }
 
@@ -319,14 +432,21 @@ impl v1::peer_server::Peer for Echo {
         Ok(Response::new(v1::Done {}))
     }
 
-    async fn raft(&self, request: Request<Streaming<v1::RaftBatch>>) -> Result<Response<v1::Done>, Status> {
+    async fn raft(
+        &self,
+        request: Request<Streaming<v1::RaftBatch>>,
+    ) -> Result<Response<v1::Done>, Status> {
         let mut batches = request.into_inner();
         let mut next = 0;
         while let Some(batch) = batches.message().await? {
             assert_eq!(batch.to_member, next, "in order");
             next += 1;
         }
-        if next == 100 { Ok(Response::new(v1::Done {})) } else { Err(Status::data_loss(format!("{next} of 100 batches"))) }
+        if next == 100 {
+            Ok(Response::new(v1::Done {}))
+        } else {
+            Err(Status::data_loss(format!("{next} of 100 batches")))
+        }
     }
 
     async fn echo(&self, request: Request<v1::EchoData>) -> Result<Response<v1::EchoData>, Status> {
@@ -335,46 +455,73 @@ impl v1::peer_server::Peer for Echo {
 
     type CallbacksStream = Pin<Box<dyn Stream<Item = Result<v1::CallbackRequest, Status>> + Send>>;
 
-    async fn callbacks(&self, _: Request<v1::Done>) -> Result<Response<Self::CallbacksStream>, Status> {
+    async fn callbacks(
+        &self,
+        _: Request<v1::Done>,
+    ) -> Result<Response<Self::CallbacksStream>, Status> {
         Err(Status::unimplemented("not in this test"))
     }
 
     type NodeVolumeStream = Pin<Box<dyn Stream<Item = Result<v1::VolumeOutput, Status>> + Send>>;
 
-    async fn node_volume(&self, _: Request<Streaming<v1::VolumeInput>>) -> Result<Response<Self::NodeVolumeStream>, Status> {
+    async fn node_volume(
+        &self,
+        _: Request<Streaming<v1::VolumeInput>>,
+    ) -> Result<Response<Self::NodeVolumeStream>, Status> {
         Err(Status::unimplemented("not in this test"))
     }
 
-    async fn snapshot(&self, _request: Request<Streaming<v1::SnapshotChunk>>) -> Result<Response<v1::Done>, Status> {
+    async fn snapshot(
+        &self,
+        _request: Request<Streaming<v1::SnapshotChunk>>,
+    ) -> Result<Response<v1::Done>, Status> {
         Err(Status::unimplemented("not in this test"))
     }
 
-    async fn report(&self, _request: Request<v1::ReportRequest>) -> Result<Response<v1::ReportReply>, Status> {
+    async fn report(
+        &self,
+        _request: Request<v1::ReportRequest>,
+    ) -> Result<Response<v1::ReportReply>, Status> {
         Err(Status::unimplemented("not in this test"))
     }
 
-    async fn enlist(&self, _request: Request<v1::AddMemberRequest>) -> Result<Response<v1::Done>, Status> {
+    async fn enlist(
+        &self,
+        _request: Request<v1::AddMemberRequest>,
+    ) -> Result<Response<v1::Done>, Status> {
         Err(Status::unimplemented("not in this test"))
     }
 
-    async fn discharge(&self, _request: Request<v1::RemoveMemberRequest>) -> Result<Response<v1::Done>, Status> {
+    async fn discharge(
+        &self,
+        _request: Request<v1::RemoveMemberRequest>,
+    ) -> Result<Response<v1::Done>, Status> {
         Err(Status::unimplemented("not in this test"))
     }
 
-    async fn renew(&self, _request: Request<v1::RenewRequest>) -> Result<Response<v1::RenewReply>, Status> {
+    async fn renew(
+        &self,
+        _request: Request<v1::RenewRequest>,
+    ) -> Result<Response<v1::RenewReply>, Status> {
         Err(Status::unimplemented("not in this test"))
     }
 
     type TaskLogsStream = Lines;
     type TaskExecStream = Outputs;
 
-    async fn task_exec(&self, _: Request<tonic::Streaming<v1::ExecInput>>) -> Result<Response<Outputs>, Status> {
+    async fn task_exec(
+        &self,
+        _: Request<tonic::Streaming<v1::ExecInput>>,
+    ) -> Result<Response<Outputs>, Status> {
         Err(Status::unimplemented("not in this test"))
     }
 
     type TaskTunnelStream = Pieces;
 
-    async fn task_tunnel(&self, _: Request<tonic::Streaming<v1::TunnelPiece>>) -> Result<Response<Pieces>, Status> {
+    async fn task_tunnel(
+        &self,
+        _: Request<tonic::Streaming<v1::TunnelPiece>>,
+    ) -> Result<Response<Pieces>, Status> {
         Err(Status::unimplemented("not in this test"))
     }
 
@@ -382,40 +529,61 @@ impl v1::peer_server::Peer for Echo {
         Err(Status::unimplemented("not in this test"))
     }
 
-    async fn task_logs(&self, _request: Request<v1::LogsRequest>) -> Result<Response<Lines>, Status> {
+    async fn task_logs(
+        &self,
+        _request: Request<v1::LogsRequest>,
+    ) -> Result<Response<Lines>, Status> {
         Err(Status::unimplemented("not in this test"))
     }
 
-    async fn keep_program(&self, _: Request<tonic::Streaming<v1::ProgramPiece>>) -> Result<Response<v1::Done>, Status> {
+    async fn keep_program(
+        &self,
+        _: Request<tonic::Streaming<v1::ProgramPiece>>,
+    ) -> Result<Response<v1::Done>, Status> {
         Err(Status::unimplemented("not in this test"))
     }
 
-    async fn program(&self, _: Request<v1::ProgramRequest>) -> Result<Response<v1::ProgramReply>, Status> {
+    async fn program(
+        &self,
+        _: Request<v1::ProgramRequest>,
+    ) -> Result<Response<v1::ProgramReply>, Status> {
         Err(Status::unimplemented("not in this test"))
     }
 
     type ImageFileStream = Pin<Box<dyn Stream<Item = Result<v1::FilePiece, Status>> + Send>>;
     type CopyImageStream = Pin<Box<dyn Stream<Item = Result<v1::CopyProgress, Status>> + Send>>;
 
-    async fn image_documents(&self, _: Request<v1::ImageQuery>) -> Result<Response<v1::ImageDocumentsReply>, Status> {
+    async fn image_documents(
+        &self,
+        _: Request<v1::ImageQuery>,
+    ) -> Result<Response<v1::ImageDocumentsReply>, Status> {
         Err(Status::unimplemented("not in this test"))
     }
 
-    async fn image_file(&self, _: Request<v1::ImageFileRequest>) -> Result<Response<Self::ImageFileStream>, Status> {
+    async fn image_file(
+        &self,
+        _: Request<v1::ImageFileRequest>,
+    ) -> Result<Response<Self::ImageFileStream>, Status> {
         Err(Status::unimplemented("not in this test"))
     }
 
-    async fn copy_image(&self, _: Request<v1::CopyImageRequest>) -> Result<Response<Self::CopyImageStream>, Status> {
+    async fn copy_image(
+        &self,
+        _: Request<v1::CopyImageRequest>,
+    ) -> Result<Response<Self::CopyImageStream>, Status> {
         Err(Status::unimplemented("not in this test"))
     }
 
-    async fn forward(&self, _request: Request<v1::ForwardRequest>) -> Result<Response<v1::ForwardReply>, Status> {
+    async fn forward(
+        &self,
+        _request: Request<v1::ForwardRequest>,
+    ) -> Result<Response<v1::ForwardReply>, Status> {
         Ok(Response::new(v1::ForwardReply::default()))
     }
 }
 
-/// Forwards data until the test freezes it. Then the relay keeps its connections open but forwards nothing, like a peer that lost its
-/// network.
+/// Forwards data until the test freezes it. Then the relay keeps its connections open but forwards
+/// nothing, like a peer that lost its network.
 pub struct Relay {
     pub address: SocketAddr,
     frozen: Arc<AtomicBool>,
@@ -438,7 +606,13 @@ impl Relay {
                     let server = Async::<TcpStream>::connect(target).await.expect("listening");
                     let client = Arc::new(client);
                     let server = Arc::new(server);
-                    inner.spawn(pass(Arc::clone(&client), Arc::clone(&server), Arc::clone(&is_frozen))).detach();
+                    inner
+                        .spawn(pass(
+                            Arc::clone(&client),
+                            Arc::clone(&server),
+                            Arc::clone(&is_frozen),
+                        ))
+                        .detach();
                     inner.spawn(pass(server, client, Arc::clone(&is_frozen))).detach();
                 }
             })

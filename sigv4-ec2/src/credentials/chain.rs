@@ -1,7 +1,8 @@
 //! Looks for credentials in several places, in the same order as Amazon's own tools.
 //!
-//! The chain uses the first place that has credentials. If these credentials are unusable, the chain returns an error. It does not try the
-//! next place, because that place may have the credentials of a different user.
+//! The chain uses the first place that has credentials. If these credentials are unusable, the
+//! chain returns an error. It does not try the next place, because that place may have the
+//! credentials of a different user.
 
 use super::{
     Credentials, CredentialsError, Source, command,
@@ -20,11 +21,17 @@ use std::{
 
 /// What the `aws` command gave to another chain is used only if it stays valid for this long.
 const REUSED_FOR: Duration = Duration::from_secs(5 * 60);
-/// Variables that count only if the profile has no credentials. CloudShell and ECS set one of the last two.
-const AFTER_PROFILE: [&str; 3] = ["AWS_CREDENTIAL_FILE", "AWS_CONTAINER_CREDENTIALS_RELATIVE_URI", "AWS_CONTAINER_CREDENTIALS_FULL_URI"];
+/// Variables that count only if the profile has no credentials. CloudShell and ECS set one of the
+/// last two.
+const AFTER_PROFILE: [&str; 3] = [
+    "AWS_CREDENTIAL_FILE",
+    "AWS_CONTAINER_CREDENTIALS_RELATIVE_URI",
+    "AWS_CONTAINER_CREDENTIALS_FULL_URI",
+];
 
-/// Looks in the environment, then in a profile, then at the machine's role. For roles, single sign-on, `aws login`, `credential_process`,
-/// web identities and CloudShell, it runs `aws configure export-credentials`.
+/// Looks in the environment, then in a profile, then at the machine's role. For roles, single
+/// sign-on, `aws login`, `credential_process`, web identities and CloudShell, it runs
+/// `aws configure export-credentials`.
 #[derive(Debug)]
 pub struct Chain {
     environment: Environment,
@@ -36,7 +43,8 @@ pub struct Chain {
 }
 
 impl Chain {
-    /// If `profile` is given, the chain ignores the credentials in the environment, like `aws --profile`.
+    /// If `profile` is given, the chain ignores the credentials in the environment, like
+    /// `aws --profile`.
     pub fn new(environment: Environment, profile: Option<String>, clock: Arc<dyn Clock>) -> Chain {
         let imds = Imds::new(&environment, Arc::clone(&clock));
         Chain { environment, profile, imds, clock, was_asked: AtomicBool::new(false) }
@@ -47,14 +55,21 @@ impl Chain {
     /// # Errors
     /// A file cannot be read, or the named profile does not exist.
     pub fn region(&self) -> Result<Option<String>, CredentialsError> {
-        match self.environment.value("AWS_REGION").or_else(|| self.environment.value("AWS_DEFAULT_REGION")) {
+        match self
+            .environment
+            .value("AWS_REGION")
+            .or_else(|| self.environment.value("AWS_DEFAULT_REGION"))
+        {
             Some(region) => Ok(Some(region.to_owned())),
             None => Ok(self.read_profile()?.value("region").map(str::to_owned)),
         }
     }
 
     fn named_profile(&self) -> Option<&str> {
-        self.profile.as_deref().or_else(|| self.environment.value("AWS_PROFILE")).or_else(|| self.environment.value("AWS_DEFAULT_PROFILE"))
+        self.profile
+            .as_deref()
+            .or_else(|| self.environment.value("AWS_PROFILE"))
+            .or_else(|| self.environment.value("AWS_DEFAULT_PROFILE"))
     }
 
     fn profile_name(&self) -> &str {
@@ -68,7 +83,8 @@ impl Chain {
         }
     }
 
-    /// The order is that of botocore's `create_credential_resolver`. `None`: only the machine's role is left.
+    /// The order is that of botocore's `create_credential_resolver`. `None`: only the machine's
+    /// role is left.
     fn way(&self) -> Result<Option<CredentialsOrigin>, CredentialsError> {
         let is_set = |name: &&str| self.environment.value(name).is_some();
         // A mistyped profile must not lead to the account of other keys.
@@ -83,15 +99,28 @@ impl Chain {
                 return Ok(Some(CredentialsOrigin::Command(name.to_owned())));
             }
         }
-        let later = || AFTER_PROFILE.into_iter().find(is_set).or_else(|| boto_file(&self.environment));
-        Ok(self.read_profile()?.way(self.profile_name())?.or_else(|| Some(CredentialsOrigin::Command(later()?.to_owned()))))
+        let later =
+            || AFTER_PROFILE.into_iter().find(is_set).or_else(|| boto_file(&self.environment));
+        Ok(self
+            .read_profile()?
+            .way(self.profile_name())?
+            .or_else(|| Some(CredentialsOrigin::Command(later()?.to_owned()))))
     }
 
     fn variables(&self) -> Result<Option<Credentials>, CredentialsError> {
-        let half = |set: &str, missing: &str| CredentialsError::Half { set: set.to_owned(), missing: missing.to_owned() };
-        match (self.environment.value("AWS_ACCESS_KEY_ID"), self.environment.value("AWS_SECRET_ACCESS_KEY")) {
+        let half = |set: &str, missing: &str| CredentialsError::Half {
+            set: set.to_owned(),
+            missing: missing.to_owned(),
+        };
+        match (
+            self.environment.value("AWS_ACCESS_KEY_ID"),
+            self.environment.value("AWS_SECRET_ACCESS_KEY"),
+        ) {
             (Some(key), Some(secret)) => {
-                let token = self.environment.value("AWS_SECURITY_TOKEN").or_else(|| self.environment.value("AWS_SESSION_TOKEN"));
+                let token = self
+                    .environment
+                    .value("AWS_SECURITY_TOKEN")
+                    .or_else(|| self.environment.value("AWS_SESSION_TOKEN"));
                 Ok(Some(Credentials::new(key, secret, token.map(str::to_owned))))
             }
             (Some(_), None) => Err(half("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY")),
@@ -106,23 +135,39 @@ impl Source for Chain {
         match self.way()? {
             Some(CredentialsOrigin::Keys(found)) => return Ok(found),
             Some(CredentialsOrigin::Command(setting)) => {
-                let reuse_until = (!self.was_asked.swap(true, Ordering::Relaxed)).then(|| self.clock.now() + REUSED_FOR);
-                return command::credentials(&self.environment, self.profile.as_deref(), &setting, reuse_until);
+                let reuse_until = (!self.was_asked.swap(true, Ordering::Relaxed))
+                    .then(|| self.clock.now() + REUSED_FOR);
+                return command::credentials(
+                    &self.environment,
+                    self.profile.as_deref(),
+                    &setting,
+                    reuse_until,
+                );
             }
             None => {}
         }
-        let mut looked: Vec<String> = self.profile.is_none().then(|| "the environment (AWS_ACCESS_KEY_ID)".into()).into_iter().collect();
+        let mut looked: Vec<String> = self
+            .profile
+            .is_none()
+            .then(|| "the environment (AWS_ACCESS_KEY_ID)".into())
+            .into_iter()
+            .collect();
         looked.push(format!("profile `{}` of ~/.aws", self.profile_name()));
-        let off = self.environment.value("AWS_EC2_METADATA_DISABLED").is_some_and(|value| value.eq_ignore_ascii_case("true"));
+        let off = self
+            .environment
+            .value("AWS_EC2_METADATA_DISABLED")
+            .is_some_and(|value| value.eq_ignore_ascii_case("true"));
         if off {
             return Err(CredentialsError::Nowhere { looked });
         }
         looked.push("this machine's role".to_owned());
         match self.imds.credentials() {
             Err(CredentialsError::Nowhere { .. }) => Err(CredentialsError::Nowhere { looked }),
-            // There is no metadata service, so this is not an EC2 machine. Other errors, such as a busy service or an invalid answer, are
-            // returned unchanged.
-            Err(CredentialsError::Imds { source, .. }) if source.downcast_ref().is_some_and(is_unreachable) => {
+            // There is no metadata service, so this is not an EC2 machine. Other errors, such as a
+            // busy service or an invalid answer, are returned unchanged.
+            Err(CredentialsError::Imds { source, .. })
+                if source.downcast_ref().is_some_and(is_unreachable) =>
+            {
                 Err(CredentialsError::Nowhere { looked })
             }
             result => result,
@@ -136,7 +181,8 @@ mod tests {
     use crate::SystemClock;
 
     fn chain(variables: &[(&str, &str)], profile: Option<&str>) -> Chain {
-        let environment = variables.iter().copied().chain([("AWS_EC2_METADATA_DISABLED", "true")]).collect();
+        let environment =
+            variables.iter().copied().chain([("AWS_EC2_METADATA_DISABLED", "true")]).collect();
         Chain::new(environment, profile.map(str::to_owned), Arc::new(SystemClock::new()))
     }
 
@@ -144,38 +190,82 @@ mod tests {
     fn the_environment_comes_before_the_profile_and_a_named_profile_before_both() {
         let home = tempfile::tempdir().expect("a folder");
         std::fs::create_dir(home.path().join(".aws")).expect("a folder");
-        let write = |file: &str, text: &str| std::fs::write(home.path().join(".aws").join(file), text).expect("this test made the file");
+        let write = |file: &str, text: &str| {
+            std::fs::write(home.path().join(".aws").join(file), text)
+                .expect("this test made the file")
+        };
         write(
             "config",
-            "[default]\nregion = eu-west-1\n[profile work]\nregion = eu-west-2\n[profile sso]\nsso_role_name = x\n[work2]\nregion=no\n",
+            "[default]\nregion = eu-west-1\n[profile work]\nregion = eu-west-2\n[profile \
+             sso]\nsso_role_name = x\n[work2]\nregion=no\n",
         );
         write(
             "credentials",
-            "[default]\naws_access_key_id=A\naws_secret_access_key=a\n[work]\naws_access_key_id=B\naws_secret_access_key=b\naws_session_token=t\n[half]\naws_access_key_id=C\n",
+            "[default]\naws_access_key_id=A\naws_secret_access_key=a\n[work]\naws_access_key_id=B\
+             \naws_secret_access_key=b\naws_session_token=t\n[half]\naws_access_key_id=C\n",
         );
         let home = ("HOME", home.path().to_str().expect("the text is ASCII"));
-        let keys = [("AWS_ACCESS_KEY_ID", "E"), ("AWS_SECRET_ACCESS_KEY", "e"), ("AWS_SESSION_TOKEN", ""), home];
-        let found = |variables: &[(&str, &str)], profile| chain(variables, profile).credentials().map(|found| found.key().to_owned());
+        let keys = [
+            ("AWS_ACCESS_KEY_ID", "E"),
+            ("AWS_SECRET_ACCESS_KEY", "e"),
+            ("AWS_SESSION_TOKEN", ""),
+            home,
+        ];
+        let found = |variables: &[(&str, &str)], profile| {
+            chain(variables, profile).credentials().map(|found| found.key().to_owned())
+        };
 
         assert_eq!(found(&[home], None).ok().as_deref(), Some("A"));
         assert_eq!(found(&keys, None).ok().as_deref(), Some("E"));
         assert_eq!(found(&keys, Some("work")).ok().as_deref(), Some("B"));
         assert_eq!(found(&[home, ("AWS_PROFILE", "work")], None).ok().as_deref(), Some("B"));
         assert_eq!(chain(&[home], None).region().ok().flatten().as_deref(), Some("eu-west-1"));
-        assert_eq!(chain(&[home, ("AWS_REGION", "eu-north-1")], Some("work")).region().ok().flatten().as_deref(), Some("eu-north-1"));
-        assert_eq!(chain(&[home, ("AWS_DEFAULT_REGION", "eu-south-1")], None).region().ok().flatten().as_deref(), Some("eu-south-1"));
-        assert_eq!(chain(&[home], Some("work")).region().ok().flatten().as_deref(), Some("eu-west-2"));
-        assert_eq!(chain(&[home, ("AWS_REGION", "eu-north-1")], None).region().ok().flatten().as_deref(), Some("eu-north-1"));
+        assert_eq!(
+            chain(&[home, ("AWS_REGION", "eu-north-1")], Some("work"))
+                .region()
+                .ok()
+                .flatten()
+                .as_deref(),
+            Some("eu-north-1")
+        );
+        assert_eq!(
+            chain(&[home, ("AWS_DEFAULT_REGION", "eu-south-1")], None)
+                .region()
+                .ok()
+                .flatten()
+                .as_deref(),
+            Some("eu-south-1")
+        );
+        assert_eq!(
+            chain(&[home], Some("work")).region().ok().flatten().as_deref(),
+            Some("eu-west-2")
+        );
+        assert_eq!(
+            chain(&[home, ("AWS_REGION", "eu-north-1")], None).region().ok().flatten().as_deref(),
+            Some("eu-north-1")
+        );
 
-        let refused = |variables: &[(&str, &str)], profile| found(variables, profile).expect_err("there is none").to_string();
+        let refused = |variables: &[(&str, &str)], profile| {
+            found(variables, profile).expect_err("there is none").to_string()
+        };
         let texts = [
             (refused(&[home], Some("none")), "there is no profile `none`"),
             (refused(&[home], Some("work2")), "there is no profile `work2`"),
-            (refused(&[keys[0], keys[1], home, ("AWS_PROFILE", "wrok")], None), "there is no profile `wrok`"),
+            (
+                refused(&[keys[0], keys[1], home, ("AWS_PROFILE", "wrok")], None),
+                "there is no profile `wrok`",
+            ),
             (refused(&[home], Some("half")), "aws_secret_access_key of profile `half` is not"),
-            (refused(&[home, ("PATH", "/nowhere")], Some("sso")), "sso_role_name of profile `sso` needs the `aws` command"),
+            (
+                refused(&[home, ("PATH", "/nowhere")], Some("sso")),
+                "sso_role_name of profile `sso` needs the `aws` command",
+            ),
             (refused(&[("AWS_ACCESS_KEY_ID", "E"), home], None), "AWS_SECRET_ACCESS_KEY is not"),
-            (refused(&[], None), "found none in the environment (AWS_ACCESS_KEY_ID), nor in profile `default` of ~/.aws"),
+            (
+                refused(&[], None),
+                "found none in the environment (AWS_ACCESS_KEY_ID), nor in profile `default` of \
+                 ~/.aws",
+            ),
         ];
         for (text, part) in texts {
             assert!(text.contains(part), "{text}");
@@ -186,30 +276,63 @@ mod tests {
     fn home(config: &str, credentials: &str, script: &str) -> tempfile::TempDir {
         let home = tempfile::tempdir().expect("a folder");
         std::fs::create_dir(home.path().join(".aws")).expect("a folder");
-        for (file, text) in [(".aws/config", config), (".aws/credentials", credentials), ("configure", script)] {
+        for (file, text) in
+            [(".aws/config", config), (".aws/credentials", credentials), ("configure", script)]
+        {
             std::fs::write(home.path().join(file), text).expect("the disk works");
         }
-        // A shell writes the program: a file that this process has open while another test forks cannot be executed.
+        // A shell writes the program: a file that this process has open while another test forks
+        // cannot be executed.
         let write = "printf '#!/bin/sh\\n. \"$HOME/configure\"\\n' >aws && chmod +x aws";
-        assert!(std::process::Command::new("sh").args(["-c", write]).current_dir(&home).status().expect("sh runs").success());
+        assert!(
+            std::process::Command::new("sh")
+                .args(["-c", write])
+                .current_dir(&home)
+                .status()
+                .expect("sh runs")
+                .success()
+        );
         home
     }
 
     /// The expected values are what `aws configure export-credentials` 2.36 chose.
     #[test]
     fn keys_are_used_only_where_the_aws_command_uses_them() {
-        let (keys, role) = ("aws_access_key_id=FILE\naws_secret_access_key=s\n", "role_arn=arn:aws:iam::1:role/r\nsource_profile=w\n");
+        let (keys, role) = (
+            "aws_access_key_id=FILE\naws_secret_access_key=s\n",
+            "role_arn=arn:aws:iam::1:role/r\nsource_profile=w\n",
+        );
         let shell = ("AWS_CONTAINER_CREDENTIALS_FULL_URI", "u");
         let identity = ("AWS_WEB_IDENTITY_TOKEN_FILE", "f");
         let with_keys = format!("[w]\n{keys}");
         let cases: [(_, &str, &[_], _); 16] = [
             (format!("[profile w]\n{role}"), &with_keys, &[], "COMMAND"),
-            (format!("[profile w]\n{role}"), &with_keys, &[("AWS_ACCESS_KEY_ID", "ENV"), ("AWS_SECRET_ACCESS_KEY", "s")], "ENV"),
+            (
+                format!("[profile w]\n{role}"),
+                &with_keys,
+                &[("AWS_ACCESS_KEY_ID", "ENV"), ("AWS_SECRET_ACCESS_KEY", "s")],
+                "ENV",
+            ),
             (format!("[profile \"w\"]\n{role}"), &with_keys, &[], "COMMAND"),
             (format!("[DEFAULT]\n{role}[profile w]\n"), &with_keys, &[], "COMMAND"),
-            ("[profile w]\n  role_arn: arn:aws:iam::1:role/r\n  source_profile: w\n".into(), &with_keys, &[], "COMMAND"),
-            (format!("[profile w]\n{role}"), &with_keys, &[("AWS_CONFIG_FILE", "~/.aws/config")], "COMMAND"),
-            ("[profile w]\nsso_session=s\nsso_account_id=1\nsso_role_name=r\n".into(), &with_keys, &[], "COMMAND"),
+            (
+                "[profile w]\n  role_arn: arn:aws:iam::1:role/r\n  source_profile: w\n".into(),
+                &with_keys,
+                &[],
+                "COMMAND",
+            ),
+            (
+                format!("[profile w]\n{role}"),
+                &with_keys,
+                &[("AWS_CONFIG_FILE", "~/.aws/config")],
+                "COMMAND",
+            ),
+            (
+                "[profile w]\nsso_session=s\nsso_account_id=1\nsso_role_name=r\n".into(),
+                &with_keys,
+                &[],
+                "COMMAND",
+            ),
             ("[profile w]\ncredential_process=p\n".into(), &with_keys, &[], "FILE"),
             (format!("[profile w]\ncredential_process=p\n{keys}"), "", &[], "COMMAND"),
             ("[profile w]\nlogin_session=l\n".into(), &with_keys, &[], "FILE"),
@@ -218,45 +341,82 @@ mod tests {
             (String::new(), &with_keys, &[identity], "COMMAND"),
             (String::new(), &with_keys, &[shell], "FILE"),
             ("[profile w]\n".into(), "", &[shell], "COMMAND"),
-            (format!("[profile w]\n[Credentials]\n{keys}"), "", &[("BOTO_CONFIG", "~/.aws/config")], "COMMAND"),
+            (
+                format!("[profile w]\n[Credentials]\n{keys}"),
+                "",
+                &[("BOTO_CONFIG", "~/.aws/config")],
+                "COMMAND",
+            ),
         ];
         for (config, credentials, variables, expected) in cases {
-            let home = home(&config, credentials, r#"echo '{"AccessKeyId": "COMMAND", "SecretAccessKey": "s"}'"#);
+            let home = home(
+                &config,
+                credentials,
+                r#"echo '{"AccessKeyId": "COMMAND", "SecretAccessKey": "s"}'"#,
+            );
             let path = home.path().to_str().expect("the text is ASCII");
             for naming in ["AWS_PROFILE", "AWS_DEFAULT_PROFILE"] {
-                let found = chain(&[&[("HOME", path), ("PATH", path), (naming, "w")], variables].concat(), None).credentials();
-                assert_eq!(found.expect("there are some").key(), expected, "{config} {credentials} {variables:?}");
+                let found = chain(
+                    &[&[("HOME", path), ("PATH", path), (naming, "w")], variables].concat(),
+                    None,
+                )
+                .credentials();
+                assert_eq!(
+                    found.expect("there are some").key(),
+                    expected,
+                    "{config} {credentials} {variables:?}"
+                );
             }
         }
 
-        // These are in the same test, because the process remembers only the command's newest answer.
+        // These are in the same test, because the process remembers only the command's newest
+        // answer.
         let script = r#"echo "$*" >>"$HOME/calls"; echo '{"AccessKeyId": "'$$'", "SecretAccessKey": "s", "Expiration": "'$(/bin/cat "$HOME/end")'"}'"#;
         let home = home(&format!("[profile w]\n{role}"), "", script);
         let path = home.path().to_str().expect("the text is ASCII");
         let new = || chain(&[("HOME", path), ("PATH", path)], Some("w"));
         let key = |chain: &Chain| chain.credentials().expect("there are some").key().to_owned();
-        std::fs::write(home.path().join("end"), "2001-01-01T00:00:00+00:00").expect("the disk works");
+        std::fs::write(home.path().join("end"), "2001-01-01T00:00:00+00:00")
+            .expect("the disk works");
         assert_ne!(key(&new()), key(&new()), "expired credentials must not be used again");
-        std::fs::write(home.path().join("end"), "2999-01-01T02:00:00.123456+02:00").expect("the disk works");
+        std::fs::write(home.path().join("end"), "2999-01-01T02:00:00.123456+02:00")
+            .expect("the disk works");
         let one = new();
         let other = new();
         assert_eq!(key(&one), key(&other), "two clients must share one answer");
         assert_ne!(key(&one), key(&other), "a client that asks again must get new credentials");
-        assert_eq!(new().credentials().expect("there are some").expires(), crate::time::parse_rfc3339("2999-01-01T00:00:00.123456Z"));
-        let calls = std::fs::read_to_string(home.path().join("calls")).expect("the command has run");
+        assert_eq!(
+            new().credentials().expect("there are some").expires(),
+            crate::time::parse_rfc3339("2999-01-01T00:00:00.123456Z")
+        );
+        let calls =
+            std::fs::read_to_string(home.path().join("calls")).expect("the command has run");
         assert_eq!(calls, "configure export-credentials --format process --profile=w\n".repeat(5));
     }
 
     #[test]
     fn a_failing_command_is_an_error_although_the_profile_has_keys() {
         for (script, part) in [
-            ("echo 'Token has expired' >&2; exit 253", "fails for role_arn of profile `default`: Token has expired"),
-            ("echo 'invalid choice' >&2; exit 252", "needs the `aws` command, version 2.9 or later"),
+            (
+                "echo 'Token has expired' >&2; exit 253",
+                "fails for role_arn of profile `default`: Token has expired",
+            ),
+            (
+                "echo 'invalid choice' >&2; exit 252",
+                "needs the `aws` command, version 2.9 or later",
+            ),
             (r#"echo '{"SecretAccessKey": "hush"}'"#, "its output has no valid credentials"),
         ] {
-            let home = home("[default]\nrole_arn=r\n", "[default]\naws_access_key_id=A\naws_secret_access_key=a\n", script);
+            let home = home(
+                "[default]\nrole_arn=r\n",
+                "[default]\naws_access_key_id=A\naws_secret_access_key=a\n",
+                script,
+            );
             let path = home.path().to_str().expect("the text is ASCII");
-            let text = chain(&[("HOME", path), ("PATH", path)], None).credentials().expect_err("the command fails").to_string();
+            let text = chain(&[("HOME", path), ("PATH", path)], None)
+                .credentials()
+                .expect_err("the command fails")
+                .to_string();
             assert!(text.contains(part) && !text.contains("hush"), "{text}");
         }
     }

@@ -1,7 +1,8 @@
-//! Gets credentials from the `aws` command: `aws configure export-credentials`, which exists since version 2.9.
+//! Gets credentials from the `aws` command: `aws configure export-credentials`, which exists since
+//! version 2.9.
 //!
-//! Roles, single sign-on and the other indirect ways each have their own protocol, cache and prompts. The command knows them all, and its
-//! answer is by definition what it would use itself.
+//! Roles, single sign-on and the other indirect ways each have their own protocol, cache and
+//! prompts. The command knows them all, and its answer is by definition what it would use itself.
 
 use super::{Credentials, CredentialsError, environment::Environment};
 use crate::time::parse_with_offset;
@@ -12,11 +13,12 @@ use std::{
     time::SystemTime,
 };
 
-/// The newest answer, with the settings that it is for. One process makes many clients, and the command is slow and may ask for a code.
+/// The newest answer, with the settings that it is for. One process makes many clients, and the
+/// command is slow and may ask for a code.
 static NEWEST: Mutex<Option<(Environment, Option<String>, Credentials)>> = Mutex::new(None);
 
-/// `profile`: the argument of `--profile`. `setting`: what makes the command necessary, for errors. An earlier answer is used only if it is
-/// still valid at `reuse_until`.
+/// `profile`: the argument of `--profile`. `setting`: what makes the command necessary, for errors.
+/// An earlier answer is used only if it is still valid at `reuse_until`.
 pub(super) fn credentials(
     environment: &Environment,
     profile: Option<&str>,
@@ -35,34 +37,53 @@ pub(super) fn credentials(
     Ok(fresh)
 }
 
-fn run(environment: &Environment, profile: Option<&str>, setting: &str) -> Result<Credentials, CredentialsError> {
+fn run(
+    environment: &Environment,
+    profile: Option<&str>,
+    setting: &str,
+) -> Result<Credentials, CredentialsError> {
     let failed = |why: String| CredentialsError::Command { setting: setting.to_owned(), why };
     let missing = || CredentialsError::NoCommand { setting: setting.to_owned() };
     let mut command = Command::new("aws");
-    command.args(["configure", "export-credentials", "--format", "process"]).args(profile.map(|name| format!("--profile={name}")));
+    command
+        .args(["configure", "export-credentials", "--format", "process"])
+        .args(profile.map(|name| format!("--profile={name}")));
     environment.pass_to(&mut command);
-    // There is no time limit, because the command may ask a person for a code. It does that on /dev/tty.
+    // There is no time limit, because the command may ask a person for a code. It does that on
+    // /dev/tty.
     let output = match command.env("AWS_CLI_AUTO_PROMPT", "off").stdin(Stdio::null()).output() {
         Err(error) if error.kind() == ErrorKind::NotFound => return Err(missing()),
         output => output.map_err(|error| failed(error.to_string()))?,
     };
     if output.status.success() {
         // Never show the output: it may contain a secret.
-        return parse(&output.stdout).ok_or_else(|| failed("its output has no valid credentials".into()));
+        return parse(&output.stdout)
+            .ok_or_else(|| failed("its output has no valid credentials".into()));
     }
-    Err(match String::from_utf8_lossy(&output.stderr).split_whitespace().collect::<Vec<_>>().join(" ") {
-        said if said.is_empty() => failed(output.status.to_string()),
-        // An old version does not know the subcommand. Its exit code for that has other meanings too.
-        said if said.to_lowercase().contains("invalid choice") => missing(),
-        said => failed(format!("{said:.1000}")),
-    })
+    Err(
+        match String::from_utf8_lossy(&output.stderr)
+            .split_whitespace()
+            .collect::<Vec<_>>()
+            .join(" ")
+        {
+            said if said.is_empty() => failed(output.status.to_string()),
+            // An old version does not know the subcommand. Its exit code for that has other
+            // meanings too.
+            said if said.to_lowercase().contains("invalid choice") => missing(),
+            said => failed(format!("{said:.1000}")),
+        },
+    )
 }
 
 /// "AWS SDKs and Tools Reference Guide", process credential provider.
 fn parse(output: &[u8]) -> Option<Credentials> {
     let json: serde_json::Value = serde_json::from_slice(output).ok()?;
     let text = |name: &str| json[name].as_str().filter(|text| !text.is_empty());
-    let found = Credentials::new(text("AccessKeyId")?, text("SecretAccessKey")?, text("SessionToken").map(str::to_owned));
+    let found = Credentials::new(
+        text("AccessKeyId")?,
+        text("SecretAccessKey")?,
+        text("SessionToken").map(str::to_owned),
+    );
     match text("Expiration") {
         Some(time) => Some(found.until(parse_with_offset(time)?)),
         None => Some(found),

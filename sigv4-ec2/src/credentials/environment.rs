@@ -1,4 +1,5 @@
-//! The environment variables that Amazon's own tools read ("AWS SDKs and Tools Reference Guide", environment variables).
+//! The environment variables that Amazon's own tools read ("AWS SDKs and Tools Reference Guide",
+//! environment variables).
 
 use std::{collections::BTreeMap, env, fmt, process::Command};
 
@@ -40,7 +41,8 @@ pub struct Environment {
 }
 
 impl Environment {
-    /// Reads the process's environment, and copies the variables that this crate uses. Empty variables are skipped.
+    /// Reads the process's environment, and copies the variables that this crate uses. Empty
+    /// variables are skipped.
     pub fn of_process() -> Environment {
         NAMES.iter().filter_map(|name| Some((*name, env::var(name).ok()?))).collect()
     }
@@ -60,17 +62,23 @@ impl Environment {
 
     /// The custom address of a service like `EC2`.
     pub(crate) fn endpoint(&self, service: &str) -> Option<&str> {
-        if self.value("AWS_IGNORE_CONFIGURED_ENDPOINT_URLS").is_some_and(|value| value.eq_ignore_ascii_case("true")) {
+        if self
+            .value("AWS_IGNORE_CONFIGURED_ENDPOINT_URLS")
+            .is_some_and(|value| value.eq_ignore_ascii_case("true"))
+        {
             return None;
         }
-        self.value(&format!("AWS_ENDPOINT_URL_{service}")).or_else(|| self.value("AWS_ENDPOINT_URL"))
+        self.value(&format!("AWS_ENDPOINT_URL_{service}"))
+            .or_else(|| self.value("AWS_ENDPOINT_URL"))
     }
 }
 
 impl<N: Into<String>, V: Into<String>> FromIterator<(N, V)> for Environment {
     fn from_iter<I: IntoIterator<Item = (N, V)>>(variables: I) -> Environment {
         let values = variables.into_iter().map(|(name, value)| (name.into(), value.into()));
-        Environment { values: values.filter(|(_, value): &(String, String)| !value.is_empty()).collect() }
+        Environment {
+            values: values.filter(|(_, value): &(String, String)| !value.is_empty()).collect(),
+        }
     }
 }
 

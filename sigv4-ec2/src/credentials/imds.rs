@@ -1,8 +1,9 @@
-//! The instance metadata service, version 2 (EC2 User Guide, "Use IMDS"): provides information about the machine, and the credentials of
-//! its role.
+//! The instance metadata service, version 2 (EC2 User Guide, "Use IMDS"): provides information
+//! about the machine, and the credentials of its role.
 //!
-//! The service answers plain HTTP on a link-local address, so an attacker could try to reach it through a proxy on this machine. To
-//! prevent that, the service requires a token, which a proxy cannot get for the attacker. This client never uses a proxy.
+//! The service answers plain HTTP on a link-local address, so an attacker could try to reach it
+//! through a proxy on this machine. To prevent that, the service requires a token, which a proxy
+//! cannot get for the attacker. This client never uses a proxy.
 
 use super::{Credentials, CredentialsError, Source, environment::Environment};
 use crate::{Clock, time::parse_rfc3339};
@@ -35,7 +36,8 @@ pub struct Imds {
 }
 
 impl Imds {
-    /// Creates a client for the service at its usual address, or at `AWS_EC2_METADATA_SERVICE_ENDPOINT`. Sends no request yet.
+    /// Creates a client for the service at its usual address, or at
+    /// `AWS_EC2_METADATA_SERVICE_ENDPOINT`. Sends no request yet.
     pub fn new(environment: &Environment, clock: Arc<dyn Clock>) -> Imds {
         let config = Agent::config_builder()
             .proxy(None)
@@ -49,7 +51,11 @@ impl Imds {
             .output_buffer_size(4 << 10)
             .max_idle_connections(0)
             .build();
-        let address = environment.value("AWS_EC2_METADATA_SERVICE_ENDPOINT").unwrap_or(ADDRESS).trim_end_matches('/').to_owned();
+        let address = environment
+            .value("AWS_EC2_METADATA_SERVICE_ENDPOINT")
+            .unwrap_or(ADDRESS)
+            .trim_end_matches('/')
+            .to_owned();
         Imds { agent: config.into(), address, clock, token: Mutex::new(None) }
     }
 
@@ -61,7 +67,9 @@ impl Imds {
         let ask = || {
             let token = self.token()?;
             let url = format!("{}{path}", self.address);
-            self.unless_busy(path, || self.agent.get(&url).header("x-aws-ec2-metadata-token", &token).call())
+            self.unless_busy(path, || {
+                self.agent.get(&url).header("x-aws-ec2-metadata-token", &token).call()
+            })
         };
         let mut response = ask()?;
         if response.status().as_u16() == 401 {
@@ -87,7 +95,12 @@ impl Imds {
         }
         let url = format!("{}{PATH}", self.address);
         let lifetime = TOKEN_SECS.to_string();
-        let send = || self.agent.put(&url).header("x-aws-ec2-metadata-token-ttl-seconds", &lifetime).send_empty();
+        let send = || {
+            self.agent
+                .put(&url)
+                .header("x-aws-ec2-metadata-token-ttl-seconds", &lifetime)
+                .send_empty()
+        };
         let mut response = self.unless_busy(PATH, send)?;
         if response.status().as_u16() != 200 {
             return Err(self.refused(PATH, response.status().as_u16()));
@@ -97,7 +110,11 @@ impl Imds {
     }
 
     /// Sends a request, and repeats it once if the service is busy.
-    fn unless_busy(&self, path: &str, send: impl Fn() -> Result<Response<Body>, ureq::Error>) -> Result<Response<Body>, CredentialsError> {
+    fn unless_busy(
+        &self,
+        path: &str,
+        send: impl Fn() -> Result<Response<Body>, ureq::Error>,
+    ) -> Result<Response<Body>, CredentialsError> {
         let sent = || send().map_err(|source| self.wrong(path, source));
         let response = sent()?;
         if response.status().as_u16() < 500 {
@@ -112,10 +129,19 @@ impl Imds {
     }
 
     fn text(&self, path: &str, response: &mut Response<Body>) -> Result<String, CredentialsError> {
-        response.body_mut().with_config().limit(ANSWER_BYTES_MAX).read_to_string().map_err(|source| self.wrong(path, source))
+        response
+            .body_mut()
+            .with_config()
+            .limit(ANSWER_BYTES_MAX)
+            .read_to_string()
+            .map_err(|source| self.wrong(path, source))
     }
 
-    fn wrong(&self, path: &str, source: impl Into<Box<dyn std::error::Error + Send + Sync>>) -> CredentialsError {
+    fn wrong(
+        &self,
+        path: &str,
+        source: impl Into<Box<dyn std::error::Error + Send + Sync>>,
+    ) -> CredentialsError {
         CredentialsError::Imds { url: format!("{}{path}", self.address), source: source.into() }
     }
 }
@@ -123,7 +149,9 @@ impl Imds {
 impl Source for Imds {
     fn credentials(&self) -> Result<Credentials, CredentialsError> {
         let Some(role) = self.read(ROLES)? else {
-            return Err(CredentialsError::Nowhere { looked: vec!["this machine's role".to_owned()] });
+            return Err(CredentialsError::Nowhere {
+                looked: vec!["this machine's role".to_owned()],
+            });
         };
         // Use only the first line, because a machine has only one role.
         let role = role.lines().next().unwrap_or_default().trim().to_owned();
@@ -135,14 +163,22 @@ impl Source for Imds {
 
 /// Parses the role's credentials (JSON). Error messages never contain the credentials.
 fn parse(text: &str) -> Result<Credentials, String> {
-    let json: serde_json::Value = serde_json::from_str(text).map_err(|_| "the answer is not JSON".to_owned())?;
-    let text = |key: &str| json.get(key).and_then(serde_json::Value::as_str).filter(|text| !text.is_empty());
+    let json: serde_json::Value =
+        serde_json::from_str(text).map_err(|_| "the answer is not JSON".to_owned())?;
+    let text = |key: &str| {
+        json.get(key).and_then(serde_json::Value::as_str).filter(|text| !text.is_empty())
+    };
     let need = |key: &str| text(key).ok_or_else(|| format!("the answer has no {key}"));
     if let Some(code) = text("Code").filter(|code| *code != "Success") {
         return Err(format!("the metadata service has no credentials for the role: {code}"));
     }
     let expires = parse_rfc3339(need("Expiration")?).ok_or("Expiration is not a date")?;
-    Ok(Credentials::new(need("AccessKeyId")?, need("SecretAccessKey")?, Some(need("Token")?.to_owned())).until(expires))
+    Ok(Credentials::new(
+        need("AccessKeyId")?,
+        need("SecretAccessKey")?,
+        Some(need("Token")?.to_owned()),
+    )
+    .until(expires))
 }
 
 impl fmt::Debug for Imds {
@@ -157,10 +193,12 @@ mod tests {
 
     #[test]
     fn an_incomplete_answer_is_an_error_that_shows_no_secret() {
-        let whole =
-            r#"{"Code":"Success","AccessKeyId":"ASIA","SecretAccessKey":"hush","Token":"hush2","Expiration":"2026-01-01T00:00:00Z"}"#;
+        let whole = r#"{"Code":"Success","AccessKeyId":"ASIA","SecretAccessKey":"hush","Token":"hush2","Expiration":"2026-01-01T00:00:00Z"}"#;
         let credentials = parse(whole).expect("the answer is complete");
-        assert_eq!((credentials.key(), credentials.expires()), ("ASIA", parse_rfc3339("2026-01-01T00:00:00Z")));
+        assert_eq!(
+            (credentials.key(), credentials.expires()),
+            ("ASIA", parse_rfc3339("2026-01-01T00:00:00Z"))
+        );
         for wrong in [
             "",
             "{}",

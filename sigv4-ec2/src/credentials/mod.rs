@@ -23,11 +23,16 @@ pub struct Credentials {
 
 impl Credentials {
     /// `token` is the session token that comes with temporary credentials.
-    pub fn new(key: impl Into<String>, secret: impl Into<String>, token: Option<String>) -> Credentials {
+    pub fn new(
+        key: impl Into<String>,
+        secret: impl Into<String>,
+        token: Option<String>,
+    ) -> Credentials {
         Credentials { key: key.into(), secret: secret.into(), token, expires: None }
     }
 
-    /// Sets when the credentials expire. The client asks the [`Source`] for new credentials some minutes earlier.
+    /// Sets when the credentials expire. The client asks the [`Source`] for new credentials some
+    /// minutes earlier.
     pub fn until(self, expires: SystemTime) -> Credentials {
         Credentials { expires: Some(expires), ..self }
     }
@@ -42,9 +47,12 @@ impl Credentials {
         self.expires
     }
 
-    /// Hides the secret key and the session token in a text, because some services echo the whole signed request in their error messages.
+    /// Hides the secret key and the session token in a text, because some services echo the whole
+    /// signed request in their error messages.
     pub(crate) fn hide_in(&self, text: &str) -> String {
-        let hidden = |text: String, secret: &str| if secret.is_empty() { text } else { text.replace(secret, "(hidden)") };
+        let hidden = |text: String, secret: &str| {
+            if secret.is_empty() { text } else { text.replace(secret, "(hidden)") }
+        };
         let text = hidden(text.to_owned(), &self.secret);
         hidden(text, self.token.as_deref().unwrap_or_default())
     }
@@ -62,7 +70,8 @@ impl fmt::Debug for Credentials {
 
 /// A place that credentials come from.
 pub trait Source: Send + Sync + fmt::Debug {
-    /// Called for the first request, and again before the returned credentials expire. It may block for some seconds.
+    /// Called for the first request, and again before the returned credentials expire. It may block
+    /// for some seconds.
     ///
     /// # Errors
     /// [`CredentialsError`], which never contains a secret.
@@ -100,7 +109,10 @@ pub enum CredentialsError {
         profile: String,
     },
     /// Only the `aws` command can get the credentials, and it is missing or too old.
-    #[error("{setting} needs the `aws` command, version 2.9 or later: install it, or set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY")]
+    #[error(
+        "{setting} needs the `aws` command, version 2.9 or later: install it, or set \
+         AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY"
+    )]
     NoCommand {
         /// The setting that asks for such credentials.
         setting: String,
@@ -137,9 +149,14 @@ mod tests {
 
     #[test]
     fn a_secret_is_never_shown() {
-        let credentials = Credentials::new("AKIDEXAMPLE", "very-secret", Some("session".to_owned()));
+        let credentials =
+            Credentials::new("AKIDEXAMPLE", "very-secret", Some("session".to_owned()));
         let shown = format!("{credentials:?}");
-        assert!(shown.contains("AKIDEXAMPLE") && !shown.contains("very-secret") && !shown.contains("session\""));
+        assert!(
+            shown.contains("AKIDEXAMPLE")
+                && !shown.contains("very-secret")
+                && !shown.contains("session\"")
+        );
         let hidden = credentials.hide_in("canonical: x-amz-security-token:session, very-secret");
         assert_eq!(hidden, "canonical: x-amz-security-token:(hidden), (hidden)");
     }

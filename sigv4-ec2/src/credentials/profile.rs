@@ -1,6 +1,7 @@
 //! Profiles: `~/.aws/config` and `~/.aws/credentials`, as `aws configure` writes them.
 //!
-//! The rules are those of botocore, which the `aws` command uses. A setting that is overlooked here could mean acting with other rights.
+//! The rules are those of botocore, which the `aws` command uses. A setting that is overlooked here
+//! could mean acting with other rights.
 
 use super::{Credentials, CredentialsError, environment::Environment};
 use std::{
@@ -13,7 +14,8 @@ use std::{
 /// The largest file that is read. A longer one cannot be a profile file.
 const FILE_BYTES_MAX: u64 = 1 << 20;
 /// Settings that win over all keys of the profile.
-const BEFORE_KEYS: [&str; 4] = ["role_arn", "web_identity_token_file", "sso_role_name", "sso_account_id"];
+const BEFORE_KEYS: [&str; 4] =
+    ["role_arn", "web_identity_token_file", "sso_role_name", "sso_account_id"];
 /// Settings that win over the keys in `config`, but not over those in `credentials`.
 const BETWEEN_KEYS: [&str; 2] = ["login_session", "credential_process"];
 
@@ -35,19 +37,30 @@ pub(super) enum CredentialsOrigin {
 
 impl Profile {
     /// `None` if neither file has the profile.
-    pub(super) fn read(environment: &Environment, name: &str) -> Result<Option<Profile>, CredentialsError> {
+    pub(super) fn read(
+        environment: &Environment,
+        name: &str,
+    ) -> Result<Option<Profile>, CredentialsError> {
         let section = |variable, default, is_it: &dyn Fn(&str) -> bool| {
             let all = sections_at(environment, environment.value(variable).unwrap_or(default))?;
             Ok(all.into_iter().rfind(|(heading, _)| is_it(heading)).map(|(_, values)| values))
         };
         // In `config`, only the heading of the default profile may omit the word `profile`.
-        let config = section("AWS_CONFIG_FILE", "~/.aws/config", &|heading| match heading.strip_prefix("profile ") {
+        let config = section("AWS_CONFIG_FILE", "~/.aws/config", &|heading| match heading
+            .strip_prefix("profile ")
+        {
             Some(named) => named.trim_matches(['"', '\'']) == name,
             None => heading == name && name == "default",
         })?;
-        let credentials = section("AWS_SHARED_CREDENTIALS_FILE", "~/.aws/credentials", &|heading| heading == name)?;
+        let credentials =
+            section("AWS_SHARED_CREDENTIALS_FILE", "~/.aws/credentials", &|heading| {
+                heading == name
+            })?;
         let exists = config.is_some() || credentials.is_some();
-        Ok(exists.then(|| Profile { config: config.unwrap_or_default(), credentials: credentials.unwrap_or_default() }))
+        Ok(exists.then(|| Profile {
+            config: config.unwrap_or_default(),
+            credentials: credentials.unwrap_or_default(),
+        }))
     }
 
     pub(super) fn value(&self, key: &str) -> Option<&str> {
@@ -57,25 +70,45 @@ impl Profile {
     /// `None` if the profile says nothing about credentials.
     pub(super) fn way(&self, name: &str) -> Result<Option<CredentialsOrigin>, CredentialsError> {
         let of = |key: &str| format!("{key} of profile `{name}`");
-        let command = |keys: &[&str]| keys.iter().find(|key| self.value(key).is_some()).map(|key| Ok(CredentialsOrigin::Command(of(key))));
+        let command = |keys: &[&str]| {
+            keys.iter()
+                .find(|key| self.value(key).is_some())
+                .map(|key| Ok(CredentialsOrigin::Command(of(key))))
+        };
         let keys = |values: &Values| {
-            let token = value(values, "aws_security_token").or_else(|| value(values, "aws_session_token"));
+            let token =
+                value(values, "aws_security_token").or_else(|| value(values, "aws_session_token"));
             let key = value(values, "aws_access_key_id")?;
             Some(match value(values, "aws_secret_access_key") {
-                Some(secret) => Ok(CredentialsOrigin::Keys(Credentials::new(key, secret, token.map(str::to_owned)))),
-                None => Err(CredentialsError::Half { set: of("aws_access_key_id"), missing: of("aws_secret_access_key") }),
+                Some(secret) => Ok(CredentialsOrigin::Keys(Credentials::new(
+                    key,
+                    secret,
+                    token.map(str::to_owned),
+                ))),
+                None => Err(CredentialsError::Half {
+                    set: of("aws_access_key_id"),
+                    missing: of("aws_secret_access_key"),
+                }),
             })
         };
-        let found = command(&BEFORE_KEYS).or_else(|| keys(&self.credentials)).or_else(|| command(&BETWEEN_KEYS));
+        let found = command(&BEFORE_KEYS)
+            .or_else(|| keys(&self.credentials))
+            .or_else(|| command(&BETWEEN_KEYS));
         found.or_else(|| keys(&self.config)).transpose()
     }
 }
 
 /// The file of the older library boto that has keys, if there is one.
 pub(super) fn boto_file(environment: &Environment) -> Option<&str> {
-    let paths = environment.value("BOTO_CONFIG").map_or(vec!["/etc/boto.cfg", "~/.boto"], |path| vec![path]);
-    let has_keys = |(heading, values): &(String, Values)| heading == "Credentials" && values.contains_key("aws_access_key_id");
-    paths.into_iter().find(|path| sections_at(environment, path).is_ok_and(|all| all.iter().any(has_keys)))
+    let paths = environment
+        .value("BOTO_CONFIG")
+        .map_or(vec!["/etc/boto.cfg", "~/.boto"], |path| vec![path]);
+    let has_keys = |(heading, values): &(String, Values)| {
+        heading == "Credentials" && values.contains_key("aws_access_key_id")
+    };
+    paths
+        .into_iter()
+        .find(|path| sections_at(environment, path).is_ok_and(|all| all.iter().any(has_keys)))
 }
 
 fn value<'a>(values: &'a Values, key: &str) -> Option<&'a str> {
@@ -83,12 +116,20 @@ fn value<'a>(values: &'a Values, key: &str) -> Option<&'a str> {
 }
 
 /// The sections of a file; none if it does not exist.
-fn sections_at(environment: &Environment, path: &str) -> Result<Vec<(String, Values)>, CredentialsError> {
+fn sections_at(
+    environment: &Environment,
+    path: &str,
+) -> Result<Vec<(String, Values)>, CredentialsError> {
     let path = match ["~/", "$HOME/", "${HOME}/"].iter().find_map(|home| path.strip_prefix(home)) {
         Some(rest) => environment.value("HOME").map(|home| Path::new(home).join(rest)),
         None => Some(PathBuf::from(path)),
     };
-    Ok(path.map(|path| read(&path)).transpose()?.flatten().map(|text| sections(&text)).unwrap_or_default())
+    Ok(path
+        .map(|path| read(&path))
+        .transpose()?
+        .flatten()
+        .map(|text| sections(&text))
+        .unwrap_or_default())
 }
 
 fn read(path: &Path) -> Result<Option<String>, CredentialsError> {
@@ -101,34 +142,50 @@ fn read(path: &Path) -> Result<Option<String>, CredentialsError> {
     let mut text = String::new();
     let read = file.take(FILE_BYTES_MAX + 1).read_to_string(&mut text).map_err(wrong)?;
     if read as u64 > FILE_BYTES_MAX {
-        return Err(wrong(std::io::Error::other(format!("it is longer than {FILE_BYTES_MAX} bytes"))));
+        return Err(wrong(std::io::Error::other(format!(
+            "it is longer than {FILE_BYTES_MAX} bytes"
+        ))));
     }
     Ok(Some(text))
 }
 
-/// Reads `[heading]` and `key = value` as Python's configparser does. A line that is indented further than its key belongs to that key
-/// (such as `s3 =`), and is skipped. Every section inherits the values of `[DEFAULT]`.
+/// Reads `[heading]` and `key = value` as Python's configparser does. A line that is indented
+/// further than its key belongs to that key (such as `s3 =`), and is skipped. Every section
+/// inherits the values of `[DEFAULT]`.
 fn sections(text: &str) -> Vec<(String, Values)> {
     let mut found: Vec<(String, Values)> = Vec::new();
     let mut key_indent = None;
     for line in text.lines() {
         let bare = line.trim();
         let indent = line.len() - line.trim_start().len();
-        if bare.is_empty() || bare.starts_with(['#', ';']) || key_indent.is_some_and(|of_key| indent > of_key) {
+        if bare.is_empty()
+            || bare.starts_with(['#', ';'])
+            || key_indent.is_some_and(|of_key| indent > of_key)
+        {
             continue;
         }
         if let Some(heading) = bare.strip_prefix('[').and_then(|rest| rest.split(']').next()) {
             found.push((heading.split_whitespace().collect::<Vec<_>>().join(" "), Values::new()));
             key_indent = None;
-        } else if let (Some((key, value)), Some((_, values))) = (bare.split_once(['=', ':']), found.last_mut()) {
-            // A `#` begins a comment only if a space comes before it, because secrets may contain `#`.
+        } else if let (Some((key, value)), Some((_, values))) =
+            (bare.split_once(['=', ':']), found.last_mut())
+        {
+            // A `#` begins a comment only if a space comes before it, because secrets may contain
+            // `#`.
             let value = value.split(" #").next().unwrap_or_default().trim();
             values.insert(key.trim().to_ascii_lowercase(), value.to_owned());
             key_indent = Some(indent);
         }
     }
-    let inherited: Values = found.iter().filter(|(heading, _)| heading == "DEFAULT").flat_map(|(_, values)| values.clone()).collect();
-    found.into_iter().map(|(heading, own)| (heading, inherited.clone().into_iter().chain(own).collect())).collect()
+    let inherited: Values = found
+        .iter()
+        .filter(|(heading, _)| heading == "DEFAULT")
+        .flat_map(|(_, values)| values.clone())
+        .collect();
+    found
+        .into_iter()
+        .map(|(heading, own)| (heading, inherited.clone().into_iter().chain(own).collect()))
+        .collect()
 }
 
 #[cfg(test)]
@@ -137,7 +194,8 @@ mod tests {
 
     #[test]
     fn a_file_is_read_as_amazons_tools_read_it() {
-        let text = "junk\n[default]\nregion=eu-west-1\n# no\n[ profile  work ]\naws_access_key_id = AKID # mine\ns3 =\n    max = 5\nAWS_SECRET_ACCESS_KEY=a=b#c\n";
+        let text = "junk\n[default]\nregion=eu-west-1\n# no\n[ profile  work ]\naws_access_key_id \
+                    = AKID # mine\ns3 =\n    max = 5\nAWS_SECRET_ACCESS_KEY=a=b#c\n";
         let found = sections(text);
         assert_eq!(found[0].0, "default");
         assert_eq!(found[1].0, "profile work");

@@ -18,7 +18,12 @@ impl Client {
     pub fn caller(&self) -> Result<Caller, Error> {
         let endpoint = self.regional("sts");
         let form = Form::new("GetCallerIdentity", "2011-06-15");
-        let text = self.call(&endpoint, &Message::form(&endpoint, &form), Idempotency::NotIdempotent, self.deadline())?;
+        let text = self.call(
+            &endpoint,
+            &Message::form(&endpoint, &form),
+            Idempotency::NotIdempotent,
+            self.deadline(),
+        )?;
         let document = reply::parse(form.action(), &text)?;
         let root = Element::root(form.action(), &document);
         let result = root.child("GetCallerIdentityResult").unwrap_or(root);
@@ -29,12 +34,23 @@ impl Client {
     pub fn ec2_quota(&self, code: &str) -> Result<u64, Error> {
         let endpoint = self.regional("servicequotas");
         let action = "GetServiceQuota";
-        let headers = [("content-type", "application/x-amz-json-1.1"), ("x-amz-target", "ServiceQuotasV20190624.GetServiceQuota")];
+        let headers = [
+            ("content-type", "application/x-amz-json-1.1"),
+            ("x-amz-target", "ServiceQuotasV20190624.GetServiceQuota"),
+        ];
         let body = serde_json::json!({ "ServiceCode": "ec2", "QuotaCode": code }).to_string();
-        let message = Message { action, method: "POST", url: &endpoint.url, headers: &headers, body: body.as_bytes() };
+        let message = Message {
+            action,
+            method: "POST",
+            url: &endpoint.url,
+            headers: &headers,
+            body: body.as_bytes(),
+        };
         let text = self.call(&endpoint, &message, Idempotency::NotIdempotent, self.deadline())?;
         let answer: serde_json::Value = serde_json::from_str(&text).unwrap_or_default();
-        let value = answer["Quota"]["Value"].as_f64().ok_or_else(|| Error::reply(action, "it has no value".to_owned()))?;
+        let value = answer["Quota"]["Value"]
+            .as_f64()
+            .ok_or_else(|| Error::reply(action, "it has no value".to_owned()))?;
         Ok(value as u64)
     }
 }

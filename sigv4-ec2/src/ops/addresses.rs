@@ -1,4 +1,5 @@
-//! Elastic addresses: public addresses that can move from one machine to another. Unused addresses cost money, too.
+//! Elastic addresses: public addresses that can move from one machine to another. Unused addresses
+//! cost money, too.
 
 use crate::{Client, Error, Filter, Tags, reply::Element, retry::Idempotency};
 use std::net::Ipv4Addr;
@@ -22,8 +23,9 @@ impl Client {
     /// Allocates an address.
     ///
     /// # Errors
-    /// After an [ambiguous](Error::is_ambiguous) error, look for an address with these tags before you allocate another one: this call
-    /// has no client token, so a repeated request can allocate a second address.
+    /// After an [ambiguous](Error::is_ambiguous) error, look for an address with these tags before
+    /// you allocate another one: this call has no client token, so a repeated request can allocate
+    /// a second address.
     pub fn allocate_address(&self, tags: &Tags) -> Result<Address, Error> {
         let mut form = self.form("AllocateAddress");
         form.put("Domain", "vpc");
@@ -33,7 +35,8 @@ impl Client {
         Ok(address)
     }
 
-    /// Assigns an address to a machine. If another machine has the address, that machine loses it. Returns the association's id.
+    /// Assigns an address to a machine. If another machine has the address, that machine loses it.
+    /// Returns the association's id.
     ///
     /// # Errors
     /// EC2 refuses a machine that is still being launched or that has ended.
@@ -45,7 +48,8 @@ impl Client {
         self.ask(&form, Idempotency::Idempotent, |reply| reply.need("associationId"))
     }
 
-    /// Detaches an address from its machine. It is not an error if the association does not exist any more.
+    /// Detaches an address from its machine. It is not an error if the association does not exist
+    /// any more.
     pub fn disassociate_address(&self, association: &str) -> Result<(), Error> {
         let mut form = self.form("DisassociateAddress");
         form.put("AssociationId", association);

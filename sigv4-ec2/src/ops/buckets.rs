@@ -1,4 +1,5 @@
-//! Creates a bucket of S3 and sets it up (Amazon S3 API Reference). [`crate::S3`] reads and writes its objects.
+//! Creates a bucket of S3 and sets it up (Amazon S3 API Reference). [`crate::S3`] reads and writes
+//! its objects.
 
 use crate::{Client, Error, http::Message, reply, reply::Element, retry::Idempotency};
 use base64::{Engine, prelude::BASE64_STANDARD};
@@ -10,20 +11,28 @@ impl Client {
         self.regional("s3").url.trim_end_matches('/').to_owned()
     }
 
-    /// Creates a bucket in this region. If the account has it already, the call succeeds in us-east-1, and is a duplicate elsewhere.
+    /// Creates a bucket in this region. If the account has it already, the call succeeds in
+    /// us-east-1, and is a duplicate elsewhere.
     pub fn create_bucket(&self, bucket: &str) -> Result<(), Error> {
         // S3 refuses the name of its first region as a constraint.
         let body = match self.region() {
             "us-east-1" => String::new(),
-            region => document("CreateBucketConfiguration", &format!("<LocationConstraint>{region}</LocationConstraint>")),
+            region => document(
+                "CreateBucketConfiguration",
+                &format!("<LocationConstraint>{region}</LocationConstraint>"),
+            ),
         };
         self.ask_s3("CreateBucket", "PUT", bucket, "", &body).map(drop)
     }
 
     /// Keeps every policy and ACL from making the bucket public.
     pub fn block_public_access(&self, bucket: &str) -> Result<(), Error> {
-        let rules = ["BlockPublicAcls", "IgnorePublicAcls", "BlockPublicPolicy", "RestrictPublicBuckets"];
-        let body = document("PublicAccessBlockConfiguration", &rules.map(|rule| format!("<{rule}>true</{rule}>")).concat());
+        let rules =
+            ["BlockPublicAcls", "IgnorePublicAcls", "BlockPublicPolicy", "RestrictPublicBuckets"];
+        let body = document(
+            "PublicAccessBlockConfiguration",
+            &rules.map(|rule| format!("<{rule}>true</{rule}>")).concat(),
+        );
         self.ask_s3("PutPublicAccessBlock", "PUT", bucket, "?publicAccessBlock=", &body).map(drop)
     }
 
@@ -40,7 +49,8 @@ impl Client {
         self.ask_s3("PutBucketVersioning", "PUT", bucket, "?versioning=", &body).map(drop)
     }
 
-    /// Makes S3 delete old versions and unfinished uploads after so many days. Replaces all lifecycle rules of the bucket.
+    /// Makes S3 delete old versions and unfinished uploads after so many days. Replaces all
+    /// lifecycle rules of the bucket.
     pub fn expire_old_versions(&self, bucket: &str, days: u32) -> Result<(), Error> {
         let rule = format!(
             "<Rule><ID>old-versions</ID><Filter><Prefix></Prefix></Filter><Status>Enabled</Status>\
@@ -48,22 +58,48 @@ impl Client {
              <NoncurrentVersionExpiration><NoncurrentDays>{days}</NoncurrentDays></NoncurrentVersionExpiration>\
              <AbortIncompleteMultipartUpload><DaysAfterInitiation>{days}</DaysAfterInitiation></AbortIncompleteMultipartUpload></Rule>"
         );
-        self.ask_s3("PutBucketLifecycleConfiguration", "PUT", bucket, "?lifecycle=", &document("LifecycleConfiguration", &rule)).map(drop)
+        self.ask_s3(
+            "PutBucketLifecycleConfiguration",
+            "PUT",
+            bucket,
+            "?lifecycle=",
+            &document("LifecycleConfiguration", &rule),
+        )
+        .map(drop)
     }
 
-    fn ask_s3(&self, action: &'static str, method: &'static str, bucket: &str, query: &str, body: &str) -> Result<String, Error> {
+    fn ask_s3(
+        &self,
+        action: &'static str,
+        method: &'static str,
+        bucket: &str,
+        query: &str,
+        body: &str,
+    ) -> Result<String, Error> {
         if self.is_dry_run() {
             return Err(Error::Parameter { action, reason: "S3 has no dry run".to_owned() });
         }
-        // S3 has its own rules for the signature of a path. For such a name, they agree with those of the other services.
-        if bucket.len() < 3 || !bucket.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-.".contains(&byte)) {
-            return Err(Error::Parameter { action, reason: format!("{bucket:?} is not the name of a bucket") });
+        // S3 has its own rules for the signature of a path. For such a name, they agree with those
+        // of the other services.
+        if bucket.len() < 3
+            || !bucket.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-.".contains(&byte))
+        {
+            return Err(Error::Parameter {
+                action,
+                reason: format!("{bucket:?} is not the name of a bucket"),
+            });
         }
-        let sha256: String = Sha256::digest(body).iter().map(|byte| format!("{byte:02x}")).collect();
+        let sha256: String =
+            Sha256::digest(body).iter().map(|byte| format!("{byte:02x}")).collect();
         let md5 = BASE64_STANDARD.encode(md5::compute(body).0);
-        let headers = [("content-md5", md5.as_str()), ("content-type", "application/xml"), ("x-amz-content-sha256", &sha256)];
+        let headers = [
+            ("content-md5", md5.as_str()),
+            ("content-type", "application/xml"),
+            ("x-amz-content-sha256", &sha256),
+        ];
         let url = format!("{}/{bucket}{query}", self.s3_endpoint());
-        let message = Message { action, method, url: &url, headers: &headers, body: body.as_bytes() };
+        let message =
+            Message { action, method, url: &url, headers: &headers, body: body.as_bytes() };
         self.call(&self.regional("s3"), &message, Idempotency::Idempotent, self.deadline())
     }
 }

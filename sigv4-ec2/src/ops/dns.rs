@@ -1,13 +1,13 @@
-//! Route 53: the records of DNS zones. This service takes XML (Route 53 API Reference, version 2013-04-01), and has one address for all
-//! regions.
+//! Route 53: the records of DNS zones. This service takes XML (Route 53 API Reference, version
+//! 2013-04-01), and has one address for all regions.
 
 use crate::{Client, Error, reply::Element, retry::Idempotency};
 use std::fmt::Write as _;
 
 const VERSION: &str = "2013-04-01";
 const NAMESPACE: &str = "https://route53.amazonaws.com/doc/2013-04-01/";
-/// The maximum number of record sets to list in one request. A DNS name has far fewer sets: one for each type, unless a routing policy
-/// spreads requests over several sets.
+/// The maximum number of record sets to list in one request. A DNS name has far fewer sets: one for
+/// each type, unless a routing policy spreads requests over several sets.
 const RECORD_SETS_MAX: u32 = 100;
 
 /// All values of one name and type.
@@ -19,7 +19,8 @@ pub struct RecordSet {
     pub kind: String,
     /// How long resolvers may cache the set, in seconds.
     pub ttl: u32,
-    /// The values, written as in a zone file: the text of a `TXT` record is in quotes. Empty for an alias of another AWS resource.
+    /// The values, written as in a zone file: the text of a `TXT` record is in quotes. Empty for an
+    /// alias of another AWS resource.
     pub values: Vec<String>,
 }
 
@@ -42,8 +43,12 @@ impl Client {
     pub fn hosted_zone(&self, name: &str) -> Result<Option<String>, Error> {
         let path = format!("hostedzonesbyname?dnsname={}&maxitems=10", encoded(name));
         self.ask_dns("ListHostedZonesByName", "GET", &path, "", |root| {
-            let same = |zone: &Element<'_, '_>| zone.text("Name").is_some_and(|found| plain(found) == name);
-            let is_public = |zone: &Element<'_, '_>| !zone.child("Config").is_some_and(|config| config.is_true("PrivateZone"));
+            let same = |zone: &Element<'_, '_>| {
+                zone.text("Name").is_some_and(|found| plain(found) == name)
+            };
+            let is_public = |zone: &Element<'_, '_>| {
+                !zone.child("Config").is_some_and(|config| config.is_true("PrivateZone"))
+            };
             let found = root.items("HostedZones").find(|zone| same(zone) && is_public(zone));
             found.map(|zone| Ok(last_part(&zone.need("Id")?))).transpose()
         })
@@ -54,7 +59,11 @@ impl Client {
     /// # Errors
     /// See [`Error`].
     pub fn record_sets(&self, zone: &str, name: &str) -> Result<Vec<RecordSet>, Error> {
-        let path = format!("hostedzone/{}/rrset?name={}&maxitems={RECORD_SETS_MAX}", encoded(zone), encoded(name));
+        let path = format!(
+            "hostedzone/{}/rrset?name={}&maxitems={RECORD_SETS_MAX}",
+            encoded(zone),
+            encoded(name)
+        );
         let mut sets = self.ask_dns("ListResourceRecordSets", "GET", &path, "", |root| {
             root.each("ResourceRecordSets", |set| {
                 Ok(RecordSet {
@@ -70,12 +79,19 @@ impl Client {
         Ok(sets)
     }
 
-    /// Applies these changes atomically. Returns the id of the change, for [`Client::is_change_known`].
+    /// Applies these changes atomically. Returns the id of the change, for
+    /// [`Client::is_change_known`].
     ///
     /// # Errors
     /// An existing set does not match what a change expects. For other errors, see [`Error`].
-    pub fn change_record_sets(&self, zone: &str, changes: &[RecordChange]) -> Result<String, Error> {
-        let mut body = format!("<ChangeResourceRecordSetsRequest xmlns=\"{NAMESPACE}\"><ChangeBatch><Changes>");
+    pub fn change_record_sets(
+        &self,
+        zone: &str,
+        changes: &[RecordChange],
+    ) -> Result<String, Error> {
+        let mut body = format!(
+            "<ChangeResourceRecordSetsRequest xmlns=\"{NAMESPACE}\"><ChangeBatch><Changes>"
+        );
         changes.iter().for_each(|change| change.write(&mut body));
         body.push_str("</Changes></ChangeBatch></ChangeResourceRecordSetsRequest>");
         let path = format!("hostedzone/{}/rrset/", encoded(zone));
@@ -104,9 +120,16 @@ impl Client {
         body: &str,
         read: impl FnOnce(Element<'_, '_>) -> Result<V, Error>,
     ) -> Result<V, Error> {
-        // Each change contains the whole record set, so a second delivery changes nothing. At worst, a repeated `Create` or `Delete` is
-        // refused.
-        self.ask_xml(action, method, &format!("{VERSION}/{path}"), body, Idempotency::Idempotent, read)
+        // Each change contains the whole record set, so a second delivery changes nothing. At
+        // worst, a repeated `Create` or `Delete` is refused.
+        self.ask_xml(
+            action,
+            method,
+            &format!("{VERSION}/{path}"),
+            body,
+            Idempotency::Idempotent,
+            read,
+        )
     }
 }
 
@@ -119,10 +142,15 @@ impl RecordChange {
         };
         let name = escaped(&set.name);
         let kind = escaped(&set.kind);
-        let _ = write!(to, "<Change><Action>{action}</Action><ResourceRecordSet><Name>{name}</Name><Type>{kind}</Type>");
+        let _ = write!(
+            to,
+            "<Change><Action>{action}</Action><ResourceRecordSet><Name>{name}</Name><Type>{kind}</\
+             Type>"
+        );
         let _ = write!(to, "<TTL>{}</TTL><ResourceRecords>", set.ttl);
         for value in &set.values {
-            let _ = write!(to, "<ResourceRecord><Value>{}</Value></ResourceRecord>", escaped(value));
+            let _ =
+                write!(to, "<ResourceRecord><Value>{}</Value></ResourceRecord>", escaped(value));
         }
         to.push_str("</ResourceRecords></ResourceRecordSet></Change>");
     }
@@ -155,12 +183,22 @@ mod tests {
 
     #[test]
     fn a_change_is_xml_with_the_whole_set() {
-        let set = RecordSet { name: "*.a.org".into(), kind: "TXT".into(), ttl: 30, values: vec!["\"a<b\"".into()] };
+        let set = RecordSet {
+            name: "*.a.org".into(),
+            kind: "TXT".into(),
+            ttl: 30,
+            values: vec!["\"a<b\"".into()],
+        };
         let mut text = String::new();
         RecordChange::Upsert(set).write(&mut text);
-        let expected = "<Change><Action>UPSERT</Action><ResourceRecordSet><Name>*.a.org</Name><Type>TXT</Type><TTL>30</TTL><ResourceRecords>\
-                        <ResourceRecord><Value>\"a&lt;b\"</Value></ResourceRecord></ResourceRecords></ResourceRecordSet></Change>";
+        let expected = "<Change><Action>UPSERT</Action><ResourceRecordSet><Name>*.a.org</\
+                        Name><Type>TXT</Type><TTL>30</\
+                        TTL><ResourceRecords><ResourceRecord><Value>\"a&lt;b\"</Value></\
+                        ResourceRecord></ResourceRecords></ResourceRecordSet></Change>";
         assert_eq!(text, expected);
-        assert_eq!((plain("\\052.A.org."), last_part("/hostedzone/Z1")), ("*.a.org".to_owned(), "Z1".to_owned()));
+        assert_eq!(
+            (plain("\\052.A.org."), last_part("/hostedzone/Z1")),
+            ("*.a.org".to_owned(), "Z1".to_owned())
+        );
     }
 }

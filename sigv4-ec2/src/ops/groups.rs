@@ -4,7 +4,8 @@ use super::instances::PAGE_SIZE;
 use crate::{Client, Error, Filter, Tags, form::Form, reply::Element, retry::Idempotency};
 use std::time::Duration;
 
-/// A set of rules for machines. Incoming packets that no rule allows are dropped. A new group allows all outgoing packets.
+/// A set of rules for machines. Incoming packets that no rule allows are dropped. A new group
+/// allows all outgoing packets.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SecurityGroup {
     /// `sg-…`
@@ -26,8 +27,9 @@ pub struct SecurityGroup {
 pub struct Rule {
     /// `tcp`, `udp`, `icmp`, an IANA protocol number, or `-1` for all.
     pub protocol: String,
-    /// The first and the last port; `None`: all ports. For ICMP, these are type and code, and -1 means all. The numbers are kept exactly as
-    /// EC2 sent them, because EC2 revokes a rule only if the request has exactly the same numbers.
+    /// The first and the last port; `None`: all ports. For ICMP, these are type and code, and -1
+    /// means all. The numbers are kept exactly as EC2 sent them, because EC2 revokes a rule only if
+    /// the request has exactly the same numbers.
     pub ports: Option<(i32, i32)>,
     /// Where the packets come from.
     pub peer: Peer,
@@ -57,7 +59,9 @@ impl Rule {
         match self.protocol.as_str() {
             // `-1` means all protocols. EC2 then ignores the ports.
             "-1" => true,
-            "tcp" | "6" => self.ports.is_none_or(|(first, last)| (first..=last).contains(&port.into())),
+            "tcp" | "6" => {
+                self.ports.is_none_or(|(first, last)| (first..=last).contains(&port.into()))
+            }
             _ => false,
         }
     }
@@ -79,13 +83,20 @@ impl Rule {
 }
 
 impl Client {
-    /// Makes a group that allows no incoming packets yet. If `vpc` is `None`, the group is created in the default network. Returns the
-    /// group's id.
+    /// Makes a group that allows no incoming packets yet. If `vpc` is `None`, the group is created
+    /// in the default network. Returns the group's id.
     ///
     /// # Errors
-    /// [`crate::ErrorCode::GroupDuplicate`] if the name is taken. The client repeats a request that got no answer, so an earlier attempt of
-    /// this same call may have made the existing group. Compare the group's tags to find out.
-    pub fn create_security_group(&self, name: &str, description: &str, vpc: Option<&str>, tags: &Tags) -> Result<String, Error> {
+    /// [`crate::ErrorCode::GroupDuplicate`] if the name is taken. The client repeats a request that
+    /// got no answer, so an earlier attempt of this same call may have made the existing group.
+    /// Compare the group's tags to find out.
+    pub fn create_security_group(
+        &self,
+        name: &str,
+        description: &str,
+        vpc: Option<&str>,
+        tags: &Tags,
+    ) -> Result<String, Error> {
         let mut form = self.form("CreateSecurityGroup");
         form.put("GroupName", name);
         form.put("GroupDescription", description);
@@ -94,8 +105,13 @@ impl Client {
         self.ask(&form, Idempotency::Idempotent, |reply| reply.need("groupId"))
     }
 
-    /// Groups that match all filters. If `ids` is not empty, only these groups; the call fails if one of them is unknown.
-    pub fn describe_security_groups(&self, ids: &[String], filters: &[Filter]) -> Result<Vec<SecurityGroup>, Error> {
+    /// Groups that match all filters. If `ids` is not empty, only these groups; the call fails if
+    /// one of them is unknown.
+    pub fn describe_security_groups(
+        &self,
+        ids: &[String],
+        filters: &[Filter],
+    ) -> Result<Vec<SecurityGroup>, Error> {
         let mut form = self.form("DescribeSecurityGroups");
         form.list("GroupId", ids);
         form.filters(filters);
@@ -109,24 +125,35 @@ impl Client {
 
     /// Adds rules. It is not an error if a rule exists already.
     pub fn authorize_ingress(&self, group: &str, rules: &[Rule]) -> Result<(), Error> {
-        // One request for each rule: EC2 refuses all rules of a request if one of them exists already.
+        // One request for each rule: EC2 refuses all rules of a request if one of them exists
+        // already.
         let deadline = self.deadline();
-        rules.iter().try_for_each(|rule| match self.ingress("AuthorizeSecurityGroupIngress", group, rule, deadline) {
-            Err(error) if error.is_duplicate() => Ok(()),
-            result => result,
+        rules.iter().try_for_each(|rule| {
+            match self.ingress("AuthorizeSecurityGroupIngress", group, rule, deadline) {
+                Err(error) if error.is_duplicate() => Ok(()),
+                result => result,
+            }
         })
     }
 
     /// Removes rules. It is not an error if a rule does not exist.
     pub fn revoke_ingress(&self, group: &str, rules: &[Rule]) -> Result<(), Error> {
         let deadline = self.deadline();
-        rules.iter().try_for_each(|rule| match self.ingress("RevokeSecurityGroupIngress", group, rule, deadline) {
-            Err(error) if error.code() == Some(&crate::ErrorCode::PermissionNotFound) => Ok(()),
-            result => result,
+        rules.iter().try_for_each(|rule| {
+            match self.ingress("RevokeSecurityGroupIngress", group, rule, deadline) {
+                Err(error) if error.code() == Some(&crate::ErrorCode::PermissionNotFound) => Ok(()),
+                result => result,
+            }
         })
     }
 
-    fn ingress(&self, action: &'static str, group: &str, rule: &Rule, deadline: Duration) -> Result<(), Error> {
+    fn ingress(
+        &self,
+        action: &'static str,
+        group: &str,
+        rule: &Rule,
+        deadline: Duration,
+    ) -> Result<(), Error> {
         let mut form = self.form(action);
         form.put("GroupId", group);
         rule.write("IpPermissions.1", &mut form);
@@ -136,7 +163,8 @@ impl Client {
     /// Deletes a group.
     ///
     /// # Errors
-    /// [`crate::ErrorCode::DependencyViolation`] while a machine has the group, even if that machine is being terminated.
+    /// [`crate::ErrorCode::DependencyViolation`] while a machine has the group, even if that
+    /// machine is being terminated.
     pub fn delete_security_group(&self, group: &str) -> Result<(), Error> {
         let mut form = self.form("DeleteSecurityGroup");
         form.put("GroupId", group);
@@ -156,14 +184,19 @@ fn read(item: Element<'_, '_>) -> Result<SecurityGroup, Error> {
     })
 }
 
-/// An entry in EC2's answer has one protocol, one range of ports and any number of peers. This function returns one [`Rule`] for each peer.
+/// An entry in EC2's answer has one protocol, one range of ports and any number of peers. This
+/// function returns one [`Rule`] for each peer.
 fn rules(item: Element<'_, '_>) -> Result<Vec<Rule>, Error> {
     let protocol = item.need("ipProtocol")?;
     let ports = item.parsed("fromPort")?.zip(item.parsed("toPort")?);
     let ipv4 = item.items("ipRanges").filter_map(|range| range.string("cidrIp")).map(Peer::Ipv4);
-    let ipv6 = item.items("ipv6Ranges").filter_map(|range| range.string("cidrIpv6")).map(Peer::Ipv6);
+    let ipv6 =
+        item.items("ipv6Ranges").filter_map(|range| range.string("cidrIpv6")).map(Peer::Ipv6);
     let groups = item.items("groups").filter_map(|group| group.string("groupId")).map(Peer::Group);
-    let lists = item.items("prefixListIds").filter_map(|list| list.string("prefixListId")).map(Peer::PrefixList);
+    let lists = item
+        .items("prefixListIds")
+        .filter_map(|list| list.string("prefixListId"))
+        .map(Peer::PrefixList);
     let rule = |peer| Rule { protocol: protocol.clone(), ports, peer };
     Ok(ipv4.chain(ipv6).chain(groups).chain(lists).map(rule).collect())
 }
@@ -173,18 +206,26 @@ mod tests {
     use super::*;
 
     /// A security group in the format shown in the API Reference, "DescribeSecurityGroups".
-    const ANSWER: &str = "<r><item><groupId>sg-1</groupId><groupName>g</groupName><ipPermissions>\
-        <item><ipProtocol>icmp</ipProtocol><fromPort>8</fromPort><toPort>-1</toPort><ipRanges><item><cidrIp>0.0.0.0/0</cidrIp></item></ipRanges></item>\
-        <item><ipProtocol>tcp</ipProtocol><fromPort>22</fromPort><toPort>22</toPort><prefixListIds><item><prefixListId>pl-1</prefixListId></item></prefixListIds></item>\
-        <item><ipProtocol>udp</ipProtocol><fromPort>22</fromPort><toPort>22</toPort><ipv6Ranges><item><cidrIpv6>::/0</cidrIpv6></item></ipv6Ranges></item>\
-        <item><ipProtocol>-1</ipProtocol><groups><item><groupId>sg-2</groupId></item></groups></item>\
-        </ipPermissions></item></r>";
+    const ANSWER: &str = "<r><item><groupId>sg-1</groupId><groupName>g</\
+         groupName><ipPermissions><item><ipProtocol>icmp</ipProtocol><fromPort>8</\
+         fromPort><toPort>-1</toPort><ipRanges><item><cidrIp>0.0.0.0/0</cidrIp></item></\
+         ipRanges></item><item><ipProtocol>tcp</ipProtocol><fromPort>22</fromPort><toPort>22</\
+         toPort><prefixListIds><item><prefixListId>pl-1</prefixListId></item></prefixListIds></\
+         item><item><ipProtocol>udp</ipProtocol><fromPort>22</fromPort><toPort>22</\
+         toPort><ipv6Ranges><item><cidrIpv6>::/0</cidrIpv6></item></ipv6Ranges></\
+         item><item><ipProtocol>-1</ipProtocol><groups><item><groupId>sg-2</groupId></item></\
+         groups></item></ipPermissions></item></r>";
 
     #[test]
     fn a_rule_can_be_revoked_with_the_values_that_were_read() {
-        let document = crate::reply::parse("DescribeSecurityGroups", ANSWER).expect("the text is XML");
-        let group = read(Element::root("DescribeSecurityGroups", &document).child("item").expect("the answer has one item"))
-            .expect("the item describes a group");
+        let document =
+            crate::reply::parse("DescribeSecurityGroups", ANSWER).expect("the text is XML");
+        let group = read(
+            Element::root("DescribeSecurityGroups", &document)
+                .child("item")
+                .expect("the answer has one item"),
+        )
+        .expect("the item describes a group");
         let written = |rule: &Rule| {
             let mut form = Form::new("RevokeSecurityGroupIngress", "v");
             rule.write("P", &mut form);
@@ -199,7 +240,10 @@ mod tests {
             "P.IpProtocol=-1&P.Groups.1.GroupId=sg-2",
         ];
         assert_eq!(forms, expected);
-        assert_eq!(group.ingress.iter().map(|rule| rule.lets_in_tcp(22)).collect::<Vec<_>>(), [false, true, false, true]);
+        assert_eq!(
+            group.ingress.iter().map(|rule| rule.lets_in_tcp(22)).collect::<Vec<_>>(),
+            [false, true, false, true]
+        );
         assert!(!group.ingress[1].lets_in_tcp(5080));
     }
 }

@@ -1,13 +1,14 @@
-//! The parts of IAM that a machine needs: a role with its permissions, and the profile that gives the role to a machine.
+//! The parts of IAM that a machine needs: a role with its permissions, and the profile that gives
+//! the role to a machine.
 //!
-//! Names are unique within an account. It takes a few seconds for a new resource to become visible to all AWS services: RunInstances may
-//! answer `InvalidParameterValue` for a profile that is ten seconds old.
+//! Names are unique within an account. It takes a few seconds for a new resource to become visible
+//! to all AWS services: RunInstances may answer `InvalidParameterValue` for a profile that is ten
+//! seconds old.
 
 use crate::{Client, Error, Tags, form::Form, reply::Element, retry::Idempotency};
 
 /// The policy that lets EC2 machines assume a role.
-const ASSUME_ROLE_POLICY: &str =
-    r#"{"Version":"2012-10-17","Statement":[{"Effect":"Allow","Principal":{"Service":"SERVICE"},"Action":"sts:AssumeRole"}]}"#;
+const ASSUME_ROLE_POLICY: &str = r#"{"Version":"2012-10-17","Statement":[{"Effect":"Allow","Principal":{"Service":"SERVICE"},"Action":"sts:AssumeRole"}]}"#;
 /// The number of policies in one page.
 const PAGE_SIZE: u32 = 100;
 
@@ -39,20 +40,26 @@ impl Client {
     pub fn create_role(&self, name: &str, tags: &Tags) -> Result<Role, Error> {
         let mut form = self.iam_form("CreateRole")?;
         form.put("RoleName", name);
-        let service = if self.partition() == "aws-cn" { "ec2.amazonaws.com.cn" } else { "ec2.amazonaws.com" };
+        let service =
+            if self.partition() == "aws-cn" { "ec2.amazonaws.com.cn" } else { "ec2.amazonaws.com" };
         form.put("AssumeRolePolicyDocument", &ASSUME_ROLE_POLICY.replace("SERVICE", service));
         iam_tags(&mut form, tags);
-        self.ask_iam(&form, Idempotency::Idempotent, |result| read_role(result.child("Role").unwrap_or(result)))
+        self.ask_iam(&form, Idempotency::Idempotent, |result| {
+            read_role(result.child("Role").unwrap_or(result))
+        })
     }
 
     /// The role with this name; `None` if there is none.
     pub fn role(&self, name: &str) -> Result<Option<Role>, Error> {
         let mut form = self.iam_form("GetRole")?;
         form.put("RoleName", name);
-        found(self.ask_iam(&form, Idempotency::Idempotent, |result| read_role(result.child("Role").unwrap_or(result))))
+        found(self.ask_iam(&form, Idempotency::Idempotent, |result| {
+            read_role(result.child("Role").unwrap_or(result))
+        }))
     }
 
-    /// Sets a role's permissions. `document` is an IAM policy in JSON. It replaces any existing policy with the same name.
+    /// Sets a role's permissions. `document` is an IAM policy in JSON. It replaces any existing
+    /// policy with the same name.
     pub fn put_role_policy(&self, role: &str, policy: &str, document: &str) -> Result<(), Error> {
         let mut form = self.iam_form("PutRolePolicy")?;
         form.put("RoleName", role);
@@ -84,10 +91,13 @@ impl Client {
         form.put("RoleName", role);
         // A role has at most 25 of them, so one page is enough.
         form.number("MaxItems", PAGE_SIZE.into());
-        self.ask_iam(&form, Idempotency::Idempotent, |result| result.each("AttachedPolicies", |policy| policy.need("PolicyArn")))
+        self.ask_iam(&form, Idempotency::Idempotent, |result| {
+            result.each("AttachedPolicies", |policy| policy.need("PolicyArn"))
+        })
     }
 
-    /// Takes a managed policy from a role; the policy itself stays. It is not an error if it is not attached.
+    /// Takes a managed policy from a role; the policy itself stays. It is not an error if it is not
+    /// attached.
     pub fn detach_role_policy(&self, role: &str, arn: &str) -> Result<(), Error> {
         let mut form = self.iam_form("DetachRolePolicy")?;
         form.put("RoleName", role);
@@ -109,18 +119,26 @@ impl Client {
     ///
     /// # Errors
     /// [`crate::ErrorCode::EntityAlreadyExists`] if the name is taken.
-    pub fn create_instance_profile(&self, name: &str, tags: &Tags) -> Result<InstanceProfile, Error> {
+    pub fn create_instance_profile(
+        &self,
+        name: &str,
+        tags: &Tags,
+    ) -> Result<InstanceProfile, Error> {
         let mut form = self.iam_form("CreateInstanceProfile")?;
         form.put("InstanceProfileName", name);
         iam_tags(&mut form, tags);
-        self.ask_iam(&form, Idempotency::Idempotent, |result| read_profile(result.child("InstanceProfile").unwrap_or(result)))
+        self.ask_iam(&form, Idempotency::Idempotent, |result| {
+            read_profile(result.child("InstanceProfile").unwrap_or(result))
+        })
     }
 
     /// The profile with this name; `None` if there is none.
     pub fn instance_profile(&self, name: &str) -> Result<Option<InstanceProfile>, Error> {
         let mut form = self.iam_form("GetInstanceProfile")?;
         form.put("InstanceProfileName", name);
-        found(self.ask_iam(&form, Idempotency::Idempotent, |result| read_profile(result.child("InstanceProfile").unwrap_or(result))))
+        found(self.ask_iam(&form, Idempotency::Idempotent, |result| {
+            read_profile(result.child("InstanceProfile").unwrap_or(result))
+        }))
     }
 
     /// Adds a role to a profile.
@@ -132,7 +150,11 @@ impl Client {
     }
 
     /// Removes a role from a profile. It is not an error if the profile does not have the role.
-    pub fn remove_role_from_instance_profile(&self, profile: &str, role: &str) -> Result<(), Error> {
+    pub fn remove_role_from_instance_profile(
+        &self,
+        profile: &str,
+        role: &str,
+    ) -> Result<(), Error> {
         found(self.profile_role("RemoveRoleFromInstanceProfile", profile, role)).map(|_| ())
     }
 
@@ -177,5 +199,9 @@ fn read_role(role: Element<'_, '_>) -> Result<Role, Error> {
 
 fn read_profile(profile: Element<'_, '_>) -> Result<InstanceProfile, Error> {
     let roles = profile.items("Roles").filter_map(|role| role.string("RoleName")).collect();
-    Ok(InstanceProfile { name: profile.need("InstanceProfileName")?, arn: profile.need("Arn")?, roles })
+    Ok(InstanceProfile {
+        name: profile.need("InstanceProfileName")?,
+        arn: profile.need("Arn")?,
+        roles,
+    })
 }

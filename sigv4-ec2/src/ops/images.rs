@@ -71,11 +71,17 @@ impl Architecture {
 }
 
 impl Client {
-    /// Images that match all filters. Always pass `owners`, because every AWS account can publish an image with any name.
+    /// Images that match all filters. Always pass `owners`, because every AWS account can publish
+    /// an image with any name.
     ///
     /// # Errors
     /// [`crate::ErrorCode::ImageNotFound`] for an unknown id.
-    pub fn describe_images(&self, ids: &[String], owners: &[String], filters: &[Filter]) -> Result<Vec<Image>, Error> {
+    pub fn describe_images(
+        &self,
+        ids: &[String],
+        owners: &[String],
+        filters: &[Filter],
+    ) -> Result<Vec<Image>, Error> {
         let mut form = self.form("DescribeImages");
         form.list("ImageId", ids);
         form.list("Owner", owners);
@@ -88,9 +94,14 @@ impl Client {
         Ok(found)
     }
 
-    /// The newest available image that belongs to `owner` and has a name that matches the pattern `name` (with `*` and `?`); `None` if
-    /// there is none.
-    pub fn newest_image(&self, owner: &str, name: &str, architecture: &Architecture) -> Result<Option<Image>, Error> {
+    /// The newest available image that belongs to `owner` and has a name that matches the pattern
+    /// `name` (with `*` and `?`); `None` if there is none.
+    pub fn newest_image(
+        &self,
+        owner: &str,
+        name: &str,
+        architecture: &Architecture,
+    ) -> Result<Option<Image>, Error> {
         let filters = [
             Filter::new("name", [name]),
             Filter::new("architecture", [architecture.as_str()]),
@@ -99,13 +110,18 @@ impl Client {
             Filter::new("virtualization-type", ["hvm"]),
         ];
         let mut found = self.describe_images(&[], &[owner.to_owned()], &filters)?;
-        // Do not rely only on the filters: also check the properties that EC2 returned for each image.
-        found.retain(|image| image.is_available && image.architecture == *architecture && image.owner == owner);
-        Ok(found.into_iter().max_by(|one, other| (one.created, &one.name).cmp(&(other.created, &other.name))))
+        // Do not rely only on the filters: also check the properties that EC2 returned for each
+        // image.
+        found.retain(|image| {
+            image.is_available && image.architecture == *architecture && image.owner == owner
+        });
+        Ok(found
+            .into_iter()
+            .max_by(|one, other| (one.created, &one.name).cmp(&(other.created, &other.name))))
     }
 
-    /// The newest image of the latest Ubuntu LTS release available in this region. Only images from Canonical's account in the region's AWS
-    /// partition are considered.
+    /// The newest image of the latest Ubuntu LTS release available in this region. Only images from
+    /// Canonical's account in the region's AWS partition are considered.
     pub fn newest_ubuntu_lts(&self, architecture: &Architecture) -> Result<Option<Image>, Error> {
         let owner = match self.partition() {
             "aws-cn" => UBUNTU_OWNER_CHINA,
@@ -114,7 +130,10 @@ impl Client {
         };
         // Long-term releases appear in April of even years. Not every region has 26.04 yet.
         for release in ["26.04", "24.04", "22.04"] {
-            let name = format!("ubuntu/images/hvm-ssd*/ubuntu-*-{release}-{}-server-*", architecture.in_ubuntu_names());
+            let name = format!(
+                "ubuntu/images/hvm-ssd*/ubuntu-*-{release}-{}-server-*",
+                architecture.in_ubuntu_names()
+            );
             if let Some(image) = self.newest_image(owner, &name, architecture)? {
                 return Ok(Some(image));
             }

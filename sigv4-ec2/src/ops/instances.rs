@@ -1,7 +1,10 @@
 //! Instances: list, start, stop, terminate.
 
 use super::refuse_empty;
-use crate::{Client, Error, Filter, Tags, form::Form, reply::Element, retry::Idempotency, time::parse_rfc3339};
+use crate::{
+    Client, Error, Filter, Tags, form::Form, reply::Element, retry::Idempotency,
+    time::parse_rfc3339,
+};
 use std::{fmt, net::Ipv4Addr, time::SystemTime};
 
 /// The number of items in one page. A hundred instances are about 300 KB of XML.
@@ -14,7 +17,8 @@ pub struct Instance {
     pub id: String,
     /// Its state.
     pub state: InstanceState,
-    /// The reason for that state, if EC2 gives one. For example `Server.SpotInstanceTermination: …`.
+    /// The reason for that state, if EC2 gives one. For example
+    /// `Server.SpotInstanceTermination: …`.
     pub state_reason: Option<String>,
     /// `ami-…`
     pub image: String,
@@ -24,7 +28,8 @@ pub struct Instance {
     pub architecture: Option<String>,
     /// Its address inside the network. A stopped machine keeps it.
     pub private_address: Option<Ipv4Addr>,
-    /// Its public address. A machine loses this address when it stops, unless the address is elastic.
+    /// Its public address. A machine loses this address when it stops, unless the address is
+    /// elastic.
     pub public_address: Option<Ipv4Addr>,
     /// `subnet-…`
     pub subnet: Option<String>,
@@ -124,8 +129,13 @@ pub struct StateChange {
 }
 
 impl Client {
-    /// Instances that match all filters. If `ids` is not empty, only these instances; the call fails if one of them is unknown.
-    pub fn describe_instances(&self, ids: &[String], filters: &[Filter]) -> Result<Vec<Instance>, Error> {
+    /// Instances that match all filters. If `ids` is not empty, only these instances; the call
+    /// fails if one of them is unknown.
+    pub fn describe_instances(
+        &self,
+        ids: &[String],
+        filters: &[Filter],
+    ) -> Result<Vec<Instance>, Error> {
         let mut form = self.form("DescribeInstances");
         form.list("InstanceId", ids);
         form.filters(filters);
@@ -157,12 +167,13 @@ impl Client {
         self.change_state(&form, ids)
     }
 
-    /// Terminates instances. For about an hour afterwards, it is not an error to terminate them again. After that, EC2 no longer knows the
-    /// id, and the call fails.
+    /// Terminates instances. For about an hour afterwards, it is not an error to terminate them
+    /// again. After that, EC2 no longer knows the id, and the call fails.
     ///
     /// # Errors
     ///
-    /// [`crate::ErrorCode::InstanceNotFound`] if EC2 does not know one of the ids. Then no instance is terminated.
+    /// [`crate::ErrorCode::InstanceNotFound`] if EC2 does not know one of the ids. Then no instance
+    /// is terminated.
     pub fn terminate_instances(&self, ids: &[String]) -> Result<Vec<StateChange>, Error> {
         let mut form = self.form("TerminateInstances");
         form.list("InstanceId", ids);
@@ -188,10 +199,14 @@ impl Client {
 pub(super) fn read(item: Element<'_, '_>) -> Result<Instance, Error> {
     let state = item.child("instanceState").and_then(|state| state.text("name"));
     let metadata = item.child("metadataOptions");
-    // If the launch request described the network interface (see `write_network`), EC2 may list the security groups only there.
+    // If the launch request described the network interface (see `write_network`), EC2 may list the
+    // security groups only there.
     let interface = item.items("networkInterfaceSet").next();
-    let groups = |of: Element<'_, '_>| of.items("groupSet").filter_map(|group| group.string("groupId")).collect::<Vec<_>>();
-    let security_groups = Some(groups(item)).filter(|groups| !groups.is_empty()).or_else(|| interface.map(groups));
+    let groups = |of: Element<'_, '_>| {
+        of.items("groupSet").filter_map(|group| group.string("groupId")).collect::<Vec<_>>()
+    };
+    let security_groups =
+        Some(groups(item)).filter(|groups| !groups.is_empty()).or_else(|| interface.map(groups));
     let zone = item.child("placement").and_then(|placement| placement.string("availabilityZone"));
     Ok(Instance {
         id: item.need("instanceId")?,
@@ -211,10 +226,14 @@ pub(super) fn read(item: Element<'_, '_>) -> Result<Instance, Error> {
         security_groups: security_groups.unwrap_or_default(),
         tags: item.tags(),
         is_spot: item.text("instanceLifecycle") == Some("spot"),
-        needs_metadata_token: metadata.is_some_and(|options| options.text("httpTokens") == Some("required")),
-        metadata_hops: metadata.and_then(|options| options.text("httpPutResponseHopLimit")?.parse().ok()),
+        needs_metadata_token: metadata
+            .is_some_and(|options| options.text("httpTokens") == Some("required")),
+        metadata_hops: metadata
+            .and_then(|options| options.text("httpPutResponseHopLimit")?.parse().ok()),
         root_device: item.string("rootDeviceName"),
-        instance_profile: item.child("iamInstanceProfile").and_then(|profile| profile.string("arn")),
+        instance_profile: item
+            .child("iamInstanceProfile")
+            .and_then(|profile| profile.string("arn")),
     })
 }
 
@@ -266,7 +285,8 @@ mod tests {
     fn read_all(text: &str) -> Result<Vec<Instance>, Error> {
         let document = reply::parse("DescribeInstances", text)?;
         let root = Element::root("DescribeInstances", &document);
-        let reservations = root.each("reservationSet", |reservation| reservation.each("instancesSet", read))?;
+        let reservations =
+            root.each("reservationSet", |reservation| reservation.each("instancesSet", read))?;
         Ok(reservations.into_iter().flatten().collect())
     }
 
@@ -277,15 +297,22 @@ mod tests {
             (seen.id.as_str(), seen.state, seen.zone.as_deref()),
             ("i-1234567890abcdef0", InstanceState::Running, Some("eu-west-1c"))
         );
-        assert_eq!((seen.public_address, seen.private_address), (Some([54, 194, 252, 215].into()), Some([192, 168, 1, 88].into())));
+        assert_eq!(
+            (seen.public_address, seen.private_address),
+            (Some([54, 194, 252, 215].into()), Some([192, 168, 1, 88].into()))
+        );
         assert_eq!((seen.tags["Name"].as_str(), seen.tags["empty"].as_str()), ("Server_1", ""));
-        assert_eq!((seen.security_groups, seen.metadata_hops), (vec!["sg-e4076980".to_owned()], Some(1)));
+        assert_eq!(
+            (seen.security_groups, seen.metadata_hops),
+            (vec!["sg-e4076980".to_owned()], Some(1))
+        );
         assert!(seen.needs_metadata_token && !seen.is_spot && seen.launched.is_some());
     }
 
     #[test]
     fn malformed_xml_never_causes_a_panic() {
-        // At each position, first truncate the sample. Then replace that byte with characters that XML treats specially or forbids.
+        // At each position, first truncate the sample. Then replace that byte with characters that
+        // XML treats specially or forbids.
         let mut refused = 0;
         for at in (0..SAMPLE.len()).filter(|at| SAMPLE.is_char_boundary(*at)) {
             refused += usize::from(read_all(&SAMPLE[..at]).is_err());
@@ -294,7 +321,8 @@ mod tests {
                 refused += usize::from(read_all(&broken).is_err());
             }
         }
-        // Every truncated sample must be refused, and so must some of the samples with a replaced byte.
+        // Every truncated sample must be refused, and so must some of the samples with a replaced
+        // byte.
         assert!(refused > SAMPLE.len(), "{refused}");
     }
 }

@@ -20,9 +20,15 @@ impl Client {
     /// Imports a public key.
     ///
     /// # Errors
-    /// [`crate::ErrorCode::KeyPairDuplicate`] if the name is taken. The client repeats a request that got no answer, so an earlier attempt
-    /// of this same call may have imported the key. Compare the fingerprint to find out.
-    pub fn import_key_pair(&self, name: &str, key: &PublicKey, tags: &Tags) -> Result<KeyPair, Error> {
+    /// [`crate::ErrorCode::KeyPairDuplicate`] if the name is taken. The client repeats a request
+    /// that got no answer, so an earlier attempt of this same call may have imported the key.
+    /// Compare the fingerprint to find out.
+    pub fn import_key_pair(
+        &self,
+        name: &str,
+        key: &PublicKey,
+        tags: &Tags,
+    ) -> Result<KeyPair, Error> {
         let mut form = self.form("ImportKeyPair");
         form.put("KeyName", name);
         form.put("PublicKeyMaterial", &BASE64.encode(key.line()));
@@ -30,15 +36,21 @@ impl Client {
         self.ask(&form, Idempotency::Idempotent, read)
     }
 
-    /// Key pairs that match all filters. If `names` is not empty, only these key pairs; the call fails if one of them is unknown.
-    pub fn describe_key_pairs(&self, names: &[String], filters: &[Filter]) -> Result<Vec<KeyPair>, Error> {
+    /// Key pairs that match all filters. If `names` is not empty, only these key pairs; the call
+    /// fails if one of them is unknown.
+    pub fn describe_key_pairs(
+        &self,
+        names: &[String],
+        filters: &[Filter],
+    ) -> Result<Vec<KeyPair>, Error> {
         let mut form = self.form("DescribeKeyPairs");
         form.list("KeyName", names);
         form.filters(filters);
         self.ask(&form, Idempotency::Idempotent, |reply| reply.each("keySet", read))
     }
 
-    /// Deletes a public key from EC2. It is not an error if the key does not exist. Machines that have the key keep it.
+    /// Deletes a public key from EC2. It is not an error if the key does not exist. Machines that
+    /// have the key keep it.
     pub fn delete_key_pair(&self, name: &str) -> Result<(), Error> {
         let mut form = self.form("DeleteKeyPair");
         form.put("KeyName", name);

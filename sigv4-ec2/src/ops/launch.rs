@@ -10,8 +10,9 @@ pub const USER_DATA_BYTES_MAX: usize = 16 << 10;
 /// EC2's limit for client tokens, in ASCII characters.
 pub const CLIENT_TOKEN_CHARS_MAX: usize = 64;
 
-/// The parameters of a launch. Every instance is launched with a protected metadata service: it requires a session token (IMDSv2), and
-/// answers only requests from the instance itself (hop limit 1).
+/// The parameters of a launch. Every instance is launched with a protected metadata service: it
+/// requires a session token (IMDSv2), and answers only requests from the instance itself (hop limit
+/// 1).
 #[derive(Clone)]
 pub struct RunInstances {
     /// `ami-…`
@@ -20,9 +21,10 @@ pub struct RunInstances {
     pub instance_type: String,
     /// How many to launch. EC2 launches all of them or none.
     pub count: u32,
-    /// Identifies this launch. If EC2 receives the same token again within a day, it launches no further instances: it returns the
-    /// instances of the first request, or [`crate::ErrorCode::IdempotentParameterMismatch`] if other parameters differ. At most 64 ASCII
-    /// characters.
+    /// Identifies this launch. If EC2 receives the same token again within a day, it launches no
+    /// further instances: it returns the instances of the first request, or
+    /// [`crate::ErrorCode::IdempotentParameterMismatch`] if other parameters differ. At most 64
+    /// ASCII characters.
     pub client_token: String,
     /// The name of a key pair.
     pub key_name: Option<String>,
@@ -30,15 +32,18 @@ pub struct RunInstances {
     pub security_groups: Vec<String>,
     /// `None` means the default subnet of a zone that EC2 chooses.
     pub subnet: Option<String>,
-    /// For example `eu-central-1a`; a subnet must be in this zone. `None` means the subnet's zone, or one that EC2 chooses.
+    /// For example `eu-central-1a`; a subnet must be in this zone. `None` means the subnet's zone,
+    /// or one that EC2 chooses.
     pub zone: Option<String>,
     /// Whether the instance gets a public IPv4 address. `None` uses the subnet's setting.
     pub public_address: Option<bool>,
-    /// Data for cloud-init; at most 16 KiB. Every process on the machine can read it, so it must not contain long-lived secrets.
+    /// Data for cloud-init; at most 16 KiB. Every process on the machine can read it, so it must
+    /// not contain long-lived secrets.
     pub user_data: Vec<u8>,
     /// The tags that the instance and its disks get at launch.
     pub tags: Tags,
-    /// Whether the network interface gets the tags too. The caller then needs `ec2:CreateTags` for it.
+    /// Whether the network interface gets the tags too. The caller then needs `ec2:CreateTags` for
+    /// it.
     pub tags_interface: bool,
     /// `None` uses the disk settings of the image. The disk may then be unencrypted.
     pub root_disk: Option<RootDisk>,
@@ -46,8 +51,8 @@ pub struct RunInstances {
     pub market: Market,
     /// The name of an instance profile, which gives the machine an IAM role.
     pub instance_profile: Option<String>,
-    /// Whether the command `shutdown` inside the machine terminates the machine. Otherwise it only stops the machine, which is EC2's
-    /// default.
+    /// Whether the command `shutdown` inside the machine terminates the machine. Otherwise it only
+    /// stops the machine, which is EC2's default.
     pub terminate_on_shutdown: bool,
 }
 
@@ -68,7 +73,8 @@ pub enum Market {
     /// On demand, by the second, until it is terminated.
     #[default]
     OnDemand,
-    /// Spare capacity at the current price. Amazon may terminate the instance with two minutes' notice, and does not start it again.
+    /// Spare capacity at the current price. Amazon may terminate the instance with two minutes'
+    /// notice, and does not start it again.
     Spot {
         /// The highest price in US dollars an hour; `None` means the on-demand price.
         price_max: Option<String>,
@@ -77,7 +83,11 @@ pub enum Market {
 
 impl RunInstances {
     /// One instance on demand, with the defaults that the fields describe.
-    pub fn new(image: impl Into<String>, instance_type: impl Into<String>, client_token: impl Into<String>) -> RunInstances {
+    pub fn new(
+        image: impl Into<String>,
+        instance_type: impl Into<String>,
+        client_token: impl Into<String>,
+    ) -> RunInstances {
         RunInstances {
             image: image.into(),
             instance_type: instance_type.into(),
@@ -101,12 +111,18 @@ impl RunInstances {
     fn check(&self) -> Result<(), Error> {
         let invalid = |reason: String| Err(Error::Parameter { action: ACTION, reason });
         if self.user_data.len() > USER_DATA_BYTES_MAX {
-            return invalid(format!("user data has {} bytes, but EC2 accepts at most {USER_DATA_BYTES_MAX}", self.user_data.len()));
+            return invalid(format!(
+                "user data has {} bytes, but EC2 accepts at most {USER_DATA_BYTES_MAX}",
+                self.user_data.len()
+            ));
         }
         let token = &self.client_token;
-        if !(1..=CLIENT_TOKEN_CHARS_MAX).contains(&token.len()) || !token.bytes().all(|byte| byte.is_ascii_graphic()) {
+        if !(1..=CLIENT_TOKEN_CHARS_MAX).contains(&token.len())
+            || !token.bytes().all(|byte| byte.is_ascii_graphic())
+        {
             return invalid(format!(
-                "client token `{token}` must have 1 to {CLIENT_TOKEN_CHARS_MAX} printable ASCII characters and no spaces"
+                "client token `{token}` must have 1 to {CLIENT_TOKEN_CHARS_MAX} printable ASCII \
+                 characters and no spaces"
             ));
         }
         if self.count == 0 {
@@ -127,7 +143,11 @@ impl RunInstances {
         if !self.user_data.is_empty() {
             form.put("UserData", &BASE64.encode(&self.user_data));
         }
-        let tagged: &[&str] = if self.tags_interface { &["instance", "volume", "network-interface"] } else { &["instance", "volume"] };
+        let tagged: &[&str] = if self.tags_interface {
+            &["instance", "volume", "network-interface"]
+        } else {
+            &["instance", "volume"]
+        };
         form.tag_specifications(tagged, &self.tags);
         form.put("MetadataOptions.HttpTokens", "required");
         form.put("MetadataOptions.HttpPutResponseHopLimit", "1");
@@ -137,7 +157,10 @@ impl RunInstances {
             form.put("BlockDeviceMapping.1.Ebs.VolumeType", &disk.kind);
             form.flag("BlockDeviceMapping.1.Ebs.Encrypted", true);
             form.flag("BlockDeviceMapping.1.Ebs.DeleteOnTermination", true);
-            form.put_some("BlockDeviceMapping.1.Ebs.VolumeSize", disk.size_gib.map(|gib| gib.to_string()).as_deref());
+            form.put_some(
+                "BlockDeviceMapping.1.Ebs.VolumeSize",
+                disk.size_gib.map(|gib| gib.to_string()).as_deref(),
+            );
         }
         if let Market::Spot { price_max } = &self.market {
             form.put("InstanceMarketOptions.MarketType", "spot");
@@ -151,8 +174,8 @@ impl RunInstances {
         }
     }
 
-    /// In EC2, a public address can be turned on or off only on a network interface. All other network settings must then be set on that
-    /// interface, too.
+    /// In EC2, a public address can be turned on or off only on a network interface. All other
+    /// network settings must then be set on that interface, too.
     fn write_network(&self, form: &mut Form) {
         let Some(public) = self.public_address else {
             form.list("SecurityGroupId", &self.security_groups);
@@ -170,8 +193,9 @@ impl RunInstances {
 const ACTION: &str = "RunInstances";
 
 impl Client {
-    /// Launches instances. If an answer is lost, the request is repeated with the same client token, so the repeated request does not
-    /// launch a second set of instances. For some seconds, [`Client::describe_instances`] may not list a new instance.
+    /// Launches instances. If an answer is lost, the request is repeated with the same client
+    /// token, so the repeated request does not launch a second set of instances. For some seconds,
+    /// [`Client::describe_instances`] may not list a new instance.
     ///
     /// # Errors
     ///
@@ -180,7 +204,9 @@ impl Client {
         launch.check()?;
         let mut form = self.form(ACTION);
         launch.write(&mut form);
-        self.ask(&form, Idempotency::Idempotent, |reply| reply.each("instancesSet", instances::read))
+        self.ask(&form, Idempotency::Idempotent, |reply| {
+            reply.each("instancesSet", instances::read)
+        })
     }
 }
 
@@ -189,12 +215,29 @@ impl fmt::Debug for RunInstances {
         // Hidden, because user data may hold a token that lets a machine join a cluster.
         let user_data = format!("({} bytes)", self.user_data.len());
         let mut shown = f.debug_struct("RunInstances");
-        shown.field("image", &self.image).field("instance_type", &self.instance_type).field("count", &self.count);
-        shown.field("client_token", &self.client_token).field("key_name", &self.key_name).field("subnet", &self.subnet);
-        shown.field("security_groups", &self.security_groups).field("public_address", &self.public_address);
-        shown.field("user_data", &user_data).field("tags", &self.tags).field("root_disk", &self.root_disk);
-        shown.field("zone", &self.zone).field("market", &self.market).field("instance_profile", &self.instance_profile);
-        shown.field("tags_interface", &self.tags_interface).field("terminate_on_shutdown", &self.terminate_on_shutdown).finish()
+        shown
+            .field("image", &self.image)
+            .field("instance_type", &self.instance_type)
+            .field("count", &self.count);
+        shown
+            .field("client_token", &self.client_token)
+            .field("key_name", &self.key_name)
+            .field("subnet", &self.subnet);
+        shown
+            .field("security_groups", &self.security_groups)
+            .field("public_address", &self.public_address);
+        shown
+            .field("user_data", &user_data)
+            .field("tags", &self.tags)
+            .field("root_disk", &self.root_disk);
+        shown
+            .field("zone", &self.zone)
+            .field("market", &self.market)
+            .field("instance_profile", &self.instance_profile);
+        shown
+            .field("tags_interface", &self.tags_interface)
+            .field("terminate_on_shutdown", &self.terminate_on_shutdown)
+            .finish()
     }
 }
 
@@ -220,7 +263,10 @@ mod tests {
 
     #[test]
     fn user_data_is_not_shown() {
-        let launch = RunInstances { user_data: b"DISCO1-secret".to_vec(), ..RunInstances::new("ami-1", "t4g.micro", "token") };
+        let launch = RunInstances {
+            user_data: b"DISCO1-secret".to_vec(),
+            ..RunInstances::new("ami-1", "t4g.micro", "token")
+        };
         let shown = format!("{launch:?}");
         assert!(shown.contains("(13 bytes)") && !shown.contains("secret"), "{shown}");
     }

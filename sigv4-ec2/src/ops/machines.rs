@@ -1,7 +1,10 @@
 //! Facts about machines: types, spot prices, health, and the console.
 
 use super::{instances::PAGE_SIZE, refuse_empty};
-use crate::{Architecture, Client, Error, Filter, InstanceState, reply::Element, retry::Idempotency, time::parse_rfc3339};
+use crate::{
+    Architecture, Client, Error, Filter, InstanceState, reply::Element, retry::Idempotency,
+    time::parse_rfc3339,
+};
 use base64::{Engine as _, engine::general_purpose::STANDARD as BASE64};
 use std::time::SystemTime;
 
@@ -29,7 +32,8 @@ pub struct InstanceStatus {
     pub id: String,
     /// Its state.
     pub state: Option<InstanceState>,
-    /// The health of the instance's operating system: `ok`, `impaired`, `initializing`, `insufficient-data`.
+    /// The health of the instance's operating system: `ok`, `impaired`, `initializing`,
+    /// `insufficient-data`.
     pub instance: String,
     /// The health of the host, with the same possible values as `instance`.
     pub system: String,
@@ -80,7 +84,8 @@ impl Client {
         Ok(found)
     }
 
-    /// The health of these instances, even if they are not running. If `ids` is empty, returns the health of all instances.
+    /// The health of these instances, even if they are not running. If `ids` is empty, returns the
+    /// health of all instances.
     pub fn describe_instance_status(&self, ids: &[String]) -> Result<Vec<InstanceStatus>, Error> {
         let mut form = self.form("DescribeInstanceStatus");
         form.list("InstanceId", ids);
@@ -93,14 +98,18 @@ impl Client {
         Ok(found)
     }
 
-    /// The end of the machine's console output, at most 64 KiB. A new machine has no output for the first few minutes.
+    /// The end of the machine's console output, at most 64 KiB. A new machine has no output for the
+    /// first few minutes.
     pub fn console_output(&self, id: &str) -> Result<Option<String>, Error> {
         let mut form = self.form("GetConsoleOutput");
         form.put("InstanceId", id);
         self.ask(&form, Idempotency::Idempotent, |reply| {
             let Some(text) = reply.text("output") else { return Ok(None) };
-            let encoded: Vec<u8> = text.bytes().filter(|byte| !byte.is_ascii_whitespace()).collect();
-            let wrong = |error| Error::reply("GetConsoleOutput", format!("<output> is not base64: {error}"));
+            let encoded: Vec<u8> =
+                text.bytes().filter(|byte| !byte.is_ascii_whitespace()).collect();
+            let wrong = |error| {
+                Error::reply("GetConsoleOutput", format!("<output> is not base64: {error}"))
+            };
             let bytes = BASE64.decode(encoded).map_err(wrong)?;
             Ok(Some(String::from_utf8_lossy(&bytes).into_owned()))
         })
@@ -120,17 +129,25 @@ impl Client {
             Ok(())
         })?;
         found.sort_by(|one, other| {
-            let key = |price: &SpotPrice| (price.instance_type.clone(), price.zone.clone(), std::cmp::Reverse(price.since));
+            let key = |price: &SpotPrice| {
+                (price.instance_type.clone(), price.zone.clone(), std::cmp::Reverse(price.since))
+            };
             key(one).cmp(&key(other))
         });
-        found.dedup_by(|next, kept| next.instance_type == kept.instance_type && next.zone == kept.zone);
+        found.dedup_by(|next, kept| {
+            next.instance_type == kept.instance_type && next.zone == kept.zone
+        });
         Ok(found)
     }
 }
 
 fn instance_type(item: Element<'_, '_>) -> Result<InstanceType, Error> {
-    let architectures = item.child("processorInfo").map(|info| info.texts("supportedArchitectures")).unwrap_or_default();
-    let number = |of: &str, name: &str| item.child(of).map_or(Ok(None), |of| of.parsed::<u64>(name));
+    let architectures = item
+        .child("processorInfo")
+        .map(|info| info.texts("supportedArchitectures"))
+        .unwrap_or_default();
+    let number =
+        |of: &str, name: &str| item.child(of).map_or(Ok(None), |of| of.parsed::<u64>(name));
     Ok(InstanceType {
         name: item.need("instanceType")?,
         architectures: architectures.iter().map(|text| Architecture::parse(text)).collect(),
@@ -142,7 +159,8 @@ fn instance_type(item: Element<'_, '_>) -> Result<InstanceType, Error> {
 }
 
 fn status(item: Element<'_, '_>) -> Result<InstanceStatus, Error> {
-    let word = |name| item.child(name).and_then(|status| status.string("status")).unwrap_or_default();
+    let word =
+        |name| item.child(name).and_then(|status| status.string("status")).unwrap_or_default();
     let state = item.child("instanceState").and_then(|state| state.text("name"));
     Ok(InstanceStatus {
         id: item.need("instanceId")?,

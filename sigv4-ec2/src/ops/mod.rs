@@ -19,7 +19,8 @@ pub(crate) mod volumes;
 
 use crate::Error;
 
-/// Refuses an empty list. For EC2, an empty list means "all resources", which is never what a caller of these functions intends.
+/// Refuses an empty list. For EC2, an empty list means "all resources", which is never what a
+/// caller of these functions intends.
 fn refuse_empty(action: &'static str, what: &str, values: &[String]) -> Result<(), Error> {
     if values.is_empty() {
         return Err(Error::Parameter { action, reason: format!("no {what} given") });

@@ -3,13 +3,15 @@
 use crate::{Client, Error};
 
 impl Client {
-    /// A login for all registries in the region, as the value for HTTP's `Basic` scheme. It has the caller's rights, for 12 hours.
+    /// A login for all registries in the region, as the value for HTTP's `Basic` scheme. It has the
+    /// caller's rights, for 12 hours.
     ///
     /// # Errors
     /// The caller lacks the permission `ecr:GetAuthorizationToken`.
     pub fn registry_token(&self) -> Result<String, Error> {
         let action = "GetAuthorizationToken";
-        let answer: serde_json::Value = serde_json::from_str(&self.ask_ecr(action)?).unwrap_or_default();
+        let answer: serde_json::Value =
+            serde_json::from_str(&self.ask_ecr(action)?).unwrap_or_default();
         let token = answer["authorizationData"][0]["authorizationToken"].as_str();
         token.map(str::to_owned).ok_or_else(|| Error::reply(action, "it has no token".to_owned()))
     }

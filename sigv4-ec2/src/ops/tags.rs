@@ -39,8 +39,8 @@ impl Client {
         self.tell(&form, Idempotency::Idempotent)
     }
 
-    /// Lists the tags that match the filters, on resources of every kind. The filter `tag:disco:cluster-id`, for example, finds the EC2
-    /// resources of a cluster.
+    /// Lists the tags that match the filters, on resources of every kind. The filter
+    /// `tag:disco:cluster-id`, for example, finds the EC2 resources of a cluster.
     pub fn describe_tags(&self, filters: &[Filter]) -> Result<Vec<Tagged>, Error> {
         let mut form = self.form("DescribeTags");
         form.filters(filters);
@@ -49,7 +49,12 @@ impl Client {
             let read = |item: crate::reply::Element<'_, '_>| {
                 let key = item.need("key")?;
                 let value = item.string("value").unwrap_or_default();
-                Ok(Tagged { resource: item.need("resourceId")?, kind: item.need("resourceType")?, key, value })
+                Ok(Tagged {
+                    resource: item.need("resourceId")?,
+                    kind: item.need("resourceType")?,
+                    key,
+                    value,
+                })
             };
             found.extend(page.each("tagSet", read)?);
             Ok(())

@@ -1,4 +1,5 @@
-//! EBS volumes: disks that outlive a machine, and can be attached to one machine in their zone at a time.
+//! EBS volumes: disks that outlive a machine, and can be attached to one machine in their zone at a
+//! time.
 
 use super::instances::PAGE_SIZE;
 use crate::{Client, Error, Filter, Tags, reply::Element, retry::Idempotency};
@@ -34,12 +35,20 @@ pub struct VolumeAttachment {
 }
 
 impl Client {
-    /// Creates an empty, encrypted volume of the type gp3. A repeated request with the same `client_token` (at most 64 ASCII characters)
-    /// creates no second volume. Terminating a machine does not delete this volume.
+    /// Creates an empty, encrypted volume of the type gp3. A repeated request with the same
+    /// `client_token` (at most 64 ASCII characters) creates no second volume. Terminating a machine
+    /// does not delete this volume.
     ///
     /// # Errors
-    /// [`crate::ErrorCode::IdempotentParameterMismatch`] if the token was used with other parameters.
-    pub fn create_volume(&self, zone: &str, size_gib: u32, client_token: &str, tags: &Tags) -> Result<Volume, Error> {
+    /// [`crate::ErrorCode::IdempotentParameterMismatch`] if the token was used with other
+    /// parameters.
+    pub fn create_volume(
+        &self,
+        zone: &str,
+        size_gib: u32,
+        client_token: &str,
+        tags: &Tags,
+    ) -> Result<Volume, Error> {
         let mut form = self.form("CreateVolume");
         form.put("AvailabilityZone", zone);
         form.number("Size", size_gib.into());
@@ -53,13 +62,14 @@ impl Client {
     /// Begins to attach a volume. [`Client::describe_volumes`] shows when that is complete.
     ///
     /// # Errors
-    /// EC2 refuses a volume that is not `available`, a machine in another zone, and a device name that is in use. After an
-    /// [ambiguous](Error::is_ambiguous) error, the volume may be attached.
+    /// EC2 refuses a volume that is not `available`, a machine in another zone, and a device name
+    /// that is in use. After an [ambiguous](Error::is_ambiguous) error, the volume may be attached.
     pub fn attach_volume(&self, id: &str, instance: &str, device: &str) -> Result<(), Error> {
         self.change_attachment("AttachVolume", id, instance, device)
     }
 
-    /// Begins to detach a volume, without force. [`Client::describe_volumes`] shows when that is complete.
+    /// Begins to detach a volume, without force. [`Client::describe_volumes`] shows when that is
+    /// complete.
     ///
     /// # Errors
     /// EC2 refuses unless this machine has the volume under this device name.
@@ -67,12 +77,19 @@ impl Client {
         self.change_attachment("DetachVolume", id, instance, device)
     }
 
-    fn change_attachment(&self, action: &'static str, id: &str, instance: &str, device: &str) -> Result<(), Error> {
+    fn change_attachment(
+        &self,
+        action: &'static str,
+        id: &str,
+        instance: &str,
+        device: &str,
+    ) -> Result<(), Error> {
         let mut form = self.form(action);
         form.put("VolumeId", id);
         form.put("InstanceId", instance);
         form.put("Device", device);
-        // Do not retry: someone else may change the attachment in between, so the caller must check the volume's state first.
+        // Do not retry: someone else may change the attachment in between, so the caller must check
+        // the volume's state first.
         self.tell(&form, Idempotency::NotIdempotent)
     }
 
@@ -83,7 +100,8 @@ impl Client {
     pub fn delete_volume(&self, id: &str) -> Result<(), Error> {
         let mut form = self.form("DeleteVolume");
         form.put("VolumeId", id);
-        self.tell(&form, Idempotency::Idempotent).or_else(|error| if error.is_not_found() { Ok(()) } else { Err(error) })
+        self.tell(&form, Idempotency::Idempotent)
+            .or_else(|error| if error.is_not_found() { Ok(()) } else { Err(error) })
     }
 
     /// Volumes that match all filters. The answer may be a few seconds old.
@@ -101,7 +119,11 @@ impl Client {
 
 fn read(item: Element<'_, '_>) -> Result<Volume, Error> {
     let attachment = |item: Element<'_, '_>| {
-        Ok(VolumeAttachment { instance: item.need("instanceId")?, device: item.need("device")?, state: item.need("status")? })
+        Ok(VolumeAttachment {
+            instance: item.need("instanceId")?,
+            device: item.need("device")?,
+            state: item.need("status")?,
+        })
     };
     Ok(Volume {
         id: item.need("volumeId")?,
@@ -109,7 +131,10 @@ fn read(item: Element<'_, '_>) -> Result<Volume, Error> {
         size_gib: item.need_parsed("size")?,
         state: item.need("status")?,
         is_encrypted: item.is_true("encrypted"),
-        attachment: item.each("attachmentSet", attachment)?.into_iter().find(|attachment| attachment.state != "detached"),
+        attachment: item
+            .each("attachmentSet", attachment)?
+            .into_iter()
+            .find(|attachment| attachment.state != "detached"),
         tags: item.tags(),
     })
 }

@@ -4,11 +4,16 @@ use crate::setup::Cloud;
 use sigv4_ec2::{Client, Environment, RecordChange, RecordSet};
 
 fn set(name: &str, kind: &str, values: &[&str]) -> RecordSet {
-    RecordSet { name: name.into(), kind: kind.into(), ttl: 30, values: values.iter().map(|value| (*value).to_owned()).collect() }
+    RecordSet {
+        name: name.into(),
+        kind: kind.into(),
+        ttl: 30,
+        values: values.iter().map(|value| (*value).to_owned()).collect(),
+    }
 }
 
-/// Turns off moto's signature checks until this value is dropped. moto mistakes the query of a GET request for the body, and so refuses
-/// valid signatures.
+/// Turns off moto's signature checks until this value is dropped. moto mistakes the query of a GET
+/// request for the body, and so refuses valid signatures.
 struct Unchecked(String);
 
 impl Unchecked {
@@ -28,14 +33,21 @@ impl Drop for Unchecked {
 #[test]
 fn records_are_created_replaced_listed_and_deleted() {
     let cloud = Cloud::take();
-    let create =
-        "import boto3, sys; boto3.client('route53', endpoint_url=sys.argv[1]).create_hosted_zone(Name='a.org', CallerReference='1')";
+    let create = "import boto3, sys; boto3.client('route53', \
+                  endpoint_url=sys.argv[1]).create_hosted_zone(Name='a.org', CallerReference='1')";
     cloud.python(create, &[cloud.variable("CLOUD_MOTO")]);
     let _unchecked = Unchecked::begin(cloud.variable("CLOUD_MOTO"));
-    let environment = Environment::from_iter([("AWS_ENDPOINT_URL_ROUTE_53", cloud.variable("CLOUD_MOTO"))]);
-    let builder = Client::builder("us-east-1").environment(environment).credentials(cloud.running.credentials("ADMIN"));
+    let environment =
+        Environment::from_iter([("AWS_ENDPOINT_URL_ROUTE_53", cloud.variable("CLOUD_MOTO"))]);
+    let builder = Client::builder("us-east-1")
+        .environment(environment)
+        .credentials(cloud.running.credentials("ADMIN"));
     let client = builder.build().expect("the settings are valid");
-    assert_eq!(client.hosted_zone("www.a.org").expect("it answers"), None, "only a zone with exactly this name counts");
+    assert_eq!(
+        client.hosted_zone("www.a.org").expect("it answers"),
+        None,
+        "only a zone with exactly this name counts"
+    );
     let zone = client.hosted_zone("a.org").expect("it answers").expect("it was just made");
 
     let page = set("a.org", "A", &["192.0.2.1", "192.0.2.2"]);
@@ -50,11 +62,21 @@ fn records_are_created_replaced_listed_and_deleted() {
         sets.sort_by(|one, other| one.kind.cmp(&other.kind));
         sets
     };
-    assert_eq!((of("a.org"), of("*.a.org"), of("b.a.org")), (vec![page.clone(), text.clone()], vec![any.clone()], vec![]));
+    assert_eq!(
+        (of("a.org"), of("*.a.org"), of("b.a.org")),
+        (vec![page.clone(), text.clone()], vec![any.clone()], vec![])
+    );
 
     let other = set("a.org", "A", &["192.0.2.3"]);
-    client.change_record_sets(&zone, &[RecordChange::Upsert(other.clone()), RecordChange::Delete(text)]).expect("both sets exist");
+    client
+        .change_record_sets(
+            &zone,
+            &[RecordChange::Upsert(other.clone()), RecordChange::Delete(text)],
+        )
+        .expect("both sets exist");
     assert_eq!(of("a.org"), [other]);
-    let error = client.change_record_sets(&zone, &[RecordChange::Create(page)]).expect_err("the set already exists");
+    let error = client
+        .change_record_sets(&zone, &[RecordChange::Create(page)])
+        .expect_err("the set already exists");
     assert!(error.code().is_some(), "{error}");
 }

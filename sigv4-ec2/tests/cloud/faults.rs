@@ -1,11 +1,14 @@
-//! Tests the client against a cloud that throttles requests, loses answers, has a wrong clock, and shows changes late.
+//! Tests the client against a cloud that throttles requests, loses answers, has a wrong clock, and
+//! shows changes late.
 
 use crate::setup::{Cloud, TestClock, launch, name, tags};
 use sigv4_ec2::{Client, ErrorCode, Filter, Instance, InstanceState, Market, RunInstances};
 use std::time::Duration;
 
 fn marked(client: &Client, mark: &str) -> Vec<Instance> {
-    client.describe_instances(&[], &[Filter::tag("mark", mark)]).expect("this user has the permission")
+    client
+        .describe_instances(&[], &[Filter::tag("mark", mark)])
+        .expect("this user has the permission")
 }
 
 #[test]
@@ -17,10 +20,18 @@ fn a_repeated_launch_request_launches_only_once() {
         cloud.order("DELETE", "/log", "");
         cloud.fault("RunInstances", kind, 3);
         let launched = client.run_instances(&launch(&mark)).expect("the fourth request succeeds");
-        let forms: Vec<_> = cloud.seen("RunInstances").iter().map(|entry| entry["form"].clone()).collect();
+        let forms: Vec<_> =
+            cloud.seen("RunInstances").iter().map(|entry| entry["form"].clone()).collect();
         assert_eq!(forms.len(), 4, "{kind}");
-        assert!(forms.windows(2).all(|pair| pair[0] == pair[1]), "{kind}: the repeated requests must be identical");
-        assert_eq!(marked(&client, &mark).iter().map(|instance| &instance.id).collect::<Vec<_>>(), [&launched[0].id], "{kind}");
+        assert!(
+            forms.windows(2).all(|pair| pair[0] == pair[1]),
+            "{kind}: the repeated requests must be identical"
+        );
+        assert_eq!(
+            marked(&client, &mark).iter().map(|instance| &instance.id).collect::<Vec<_>>(),
+            [&launched[0].id],
+            "{kind}"
+        );
     }
 }
 
@@ -29,13 +40,19 @@ fn a_repeated_client_token_returns_the_same_instances_and_refuses_other_paramete
     let cloud = Cloud::take();
     let client = cloud.client();
     let mark = name("token");
-    let first = client.run_instances(&RunInstances { count: 2, ..launch(&mark) }).expect("this user has the permission");
-    let again = client.run_instances(&RunInstances { count: 2, ..launch(&mark) }).expect("the parameters are the same");
+    let first = client
+        .run_instances(&RunInstances { count: 2, ..launch(&mark) })
+        .expect("this user has the permission");
+    let again = client
+        .run_instances(&RunInstances { count: 2, ..launch(&mark) })
+        .expect("the parameters are the same");
     assert_eq!(
         first.iter().map(|instance| &instance.id).collect::<Vec<_>>(),
         again.iter().map(|instance| &instance.id).collect::<Vec<_>>()
     );
-    let other = client.run_instances(&RunInstances { count: 3, ..launch(&mark) }).expect_err("the count differs");
+    let other = client
+        .run_instances(&RunInstances { count: 3, ..launch(&mark) })
+        .expect_err("the count differs");
     assert_eq!(other.code(), Some(&ErrorCode::IdempotentParameterMismatch));
     assert_eq!(marked(&client, &mark).len(), 2);
 }
@@ -47,7 +64,8 @@ fn throttled_calls_are_repeated_with_growing_pauses_up_to_the_time_limit() {
     let client = cloud.client_of("AWS", &clock);
     cloud.fault("*", "throttle", 4);
     client.describe_instances(&[], &[]).expect("the fifth request succeeds");
-    // The pauses are half of 200, 400, 800 and 1600 ms, because the test's clock always returns a random number in the middle of the range.
+    // The pauses are half of 200, 400, 800 and 1600 ms, because the test's clock always returns a
+    // random number in the middle of the range.
     assert_eq!(clock.slept(), Duration::from_millis(100 + 200 + 400 + 800), "{:?}", clock.slept());
 
     cloud.fault("*", "throttle", 1000);
@@ -68,7 +86,11 @@ fn an_allocation_is_not_repeated_after_a_lost_answer() {
     cloud.fault("AllocateAddress", "lose_reply", 1);
     let error = client.allocate_address(&tags).expect_err("the proxy drops the answer");
     assert!(error.is_ambiguous(), "{error}");
-    assert_eq!(cloud.seen("AllocateAddress").len(), 2, "expected one refused request and one whose answer was lost");
+    assert_eq!(
+        cloud.seen("AllocateAddress").len(),
+        2,
+        "expected one refused request and one whose answer was lost"
+    );
     let found = client.describe_addresses(&filters).expect("this user has the permission");
     assert_eq!(found.len(), 1);
     client.release_address(&found[0].allocation).expect("the address is free");
@@ -118,13 +140,15 @@ fn all_pages_are_read_and_no_instance_is_listed_twice() {
         client.run_instances(&launch).expect("this user has the permission");
     }
     cloud.order("POST", "/settings", r#"{"page": 2}"#);
-    let mut ids: Vec<String> = marked(&client, &mark).into_iter().map(|instance| instance.id).collect();
+    let mut ids: Vec<String> =
+        marked(&client, &mark).into_iter().map(|instance| instance.id).collect();
     assert_eq!(cloud.seen("DescribeInstances").len(), 10);
     ids.sort();
     ids.dedup();
     assert_eq!(ids.len(), 20);
-    let tagged =
-        client.describe_tags(&[Filter::new("key", ["mark"]), Filter::new("value", [&*mark])]).expect("this user has the permission");
+    let tagged = client
+        .describe_tags(&[Filter::new("key", ["mark"]), Filter::new("value", [&*mark])])
+        .expect("this user has the permission");
     assert!(
         ids.iter().all(|id| tagged.iter().any(|tag| tag.resource == *id)),
         "an instance is missing among the {} tagged resources",
@@ -141,11 +165,18 @@ fn a_delayed_listing_is_correct_in_the_end() {
     let cloud = Cloud::take();
     let client = cloud.client();
     let mark = name("lag");
-    let old = client.run_instances(&launch(&format!("{mark}-old"))).expect("this user has the permission").remove(0).id;
+    let old = client
+        .run_instances(&launch(&format!("{mark}-old")))
+        .expect("this user has the permission")
+        .remove(0)
+        .id;
     cloud.order("POST", "/settings", r#"{"lag": 5}"#);
-    let id = client.run_instances(&launch(&mark)).expect("this user has the permission").remove(0).id;
+    let id =
+        client.run_instances(&launch(&mark)).expect("this user has the permission").remove(0).id;
     assert_eq!(marked(&client, &mark), [], "the listing must not show the new instance yet");
-    let unknown = client.describe_instances(std::slice::from_ref(&id), &[]).expect_err("EC2 does not know the new instance yet");
+    let unknown = client
+        .describe_instances(std::slice::from_ref(&id), &[])
+        .expect_err("EC2 does not know the new instance yet");
     assert_eq!(unknown.code(), Some(&ErrorCode::InstanceNotFound));
     until(|| marked(&client, &mark).len() == 1);
 
@@ -157,14 +188,23 @@ fn a_delayed_listing_is_correct_in_the_end() {
         1,
         "the listing must still show the instance as running"
     );
-    until(|| marked(&client, &mark).first().is_some_and(|instance| instance.state == InstanceState::Stopped));
+    until(|| {
+        marked(&client, &mark)
+            .first()
+            .is_some_and(|instance| instance.state == InstanceState::Stopped)
+    });
     assert_eq!(client.describe_instances(&[], &running).expect("this user has the permission"), []);
 }
 
-/// Waits until the condition is true. This takes real time, because the proxy measures its delay with the real clock and not with the
-/// test's clock.
+/// Waits until the condition is true. This takes real time, because the proxy measures its delay
+/// with the real clock and not with the test's clock.
 fn until(done: impl Fn() -> bool) {
-    testkit::wait::wait_until(Duration::from_secs(10), "the listing to show the change", done, String::new);
+    testkit::wait::wait_until(
+        Duration::from_secs(10),
+        "the listing to show the change",
+        done,
+        String::new,
+    );
 }
 
 #[test]
@@ -176,6 +216,13 @@ fn a_connection_failure_is_reported_within_the_time_limit() {
     let credentials = sigv4_ec2::Credentials::new("AKIAIOSFODNN7EXAMPLE", "secret", None);
     let client = client.credentials(credentials).build().expect("the settings are valid");
     let error = client.run_instances(&launch("nobody")).expect_err("nothing listens there");
-    assert!(!error.is_ambiguous() && error.to_string().contains("http://127.39.255.254:1/"), "{error}");
-    assert!(clock.slept() <= Client::CALL_TIME_MAX && clock.slept() > Duration::from_secs(10), "{:?}", clock.slept());
+    assert!(
+        !error.is_ambiguous() && error.to_string().contains("http://127.39.255.254:1/"),
+        "{error}"
+    );
+    assert!(
+        clock.slept() <= Client::CALL_TIME_MAX && clock.slept() > Duration::from_secs(10),
+        "{:?}",
+        clock.slept()
+    );
 }

@@ -1,7 +1,9 @@
-//! Tests the client against moto, an external EC2 simulator that checks every signature. A proxy in front of moto can delay, lose and
-//! refuse requests, as EC2 sometimes does. boto3 reads back what the client created, and signs the same requests for comparison.
+//! Tests the client against moto, an external EC2 simulator that checks every signature. A proxy in
+//! front of moto can delay, lose and refuse requests, as EC2 sometimes does. boto3 reads back what
+//! the client created, and signs the same requests for comparison.
 //!
-//! `scripts/cloud/up` installs and starts these programs. All tests share one cloud, so only one test runs at a time.
+//! `scripts/cloud/up` installs and starts these programs. All tests share one cloud, so only one
+//! test runs at a time.
 
 mod dns;
 mod errors;

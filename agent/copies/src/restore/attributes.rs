@@ -1,11 +1,13 @@
-//! Opens restored files for a change, and afterwards gives them their owner, extended attributes, mode and times.
+//! Opens restored files for a change, and afterwards gives them their owner, extended attributes,
+//! mode and times.
 
 use crate::format::{Node, NodeKind, Time, unix_mode};
 use rustix::{
     fd::{BorrowedFd, OwnedFd},
     fs::{
-        AtFlags, FileType, Gid, Mode, OFlags, Stat, Timespec, Timestamps, Uid, XattrFlags, chmodat, chownat, fchmod, fchown, flistxattr,
-        flistxattr_query, fremovexattr, fsetxattr, futimens, mkdirat, openat, statat, utimensat,
+        AtFlags, FileType, Gid, Mode, OFlags, Stat, Timespec, Timestamps, Uid, XattrFlags, chmodat,
+        chownat, fchmod, fchown, flistxattr, flistxattr_query, fremovexattr, fsetxattr, futimens,
+        mkdirat, openat, statat, utimensat,
     },
     io::Errno,
 };
@@ -36,11 +38,14 @@ pub(super) fn open(folder: BorrowedFd<'_>, name: &[u8], flags: OFlags) -> io::Re
     Ok(openat(folder, name, flags | OFlags::NOFOLLOW | OFlags::CLOEXEC, PRIVATE)?)
 }
 
-/// Opens a folder so that its content can be changed, also without root. Creates it if it is missing.
+/// Opens a folder so that its content can be changed, also without root. Creates it if it is
+/// missing.
 pub(super) fn enter(around: BorrowedFd<'_>, name: &[u8]) -> io::Result<OwnedFd> {
     match look(around, name)? {
         None => mkdirat(around, name, Mode::RWXU)?,
-        Some(stat) if kind(&stat) == NodeKind::Dir && stat.st_mode & 0o700 != 0o700 => chmodat(around, name, Mode::RWXU, AtFlags::empty())?,
+        Some(stat) if kind(&stat) == NodeKind::Dir && stat.st_mode & 0o700 != 0o700 => {
+            chmodat(around, name, Mode::RWXU, AtFlags::empty())?
+        }
         Some(_) => {}
     }
     open(around, name, OFlags::RDONLY | OFlags::DIRECTORY)
@@ -54,25 +59,38 @@ pub(super) fn is_untouched(stat: &Stat, node: &Node) -> bool {
         && Time::new(stat.st_atime as i64, stat.st_atime_nsec as i64) == node.atime
 }
 
-/// Call this when the content is complete. Returns false if this process may not set the owner or an extended attribute.
+/// Call this when the content is complete. Returns false if this process may not set the owner or
+/// an extended attribute.
 pub(super) fn finish(file: BorrowedFd<'_>, node: &Node) -> io::Result<bool> {
     // Changing the owner clears capabilities and some bits of the mode, so it comes first.
-    let is_owned = allowed(fchown(file, Some(Uid::from_raw(node.uid)), Some(Gid::from_raw(node.gid))))?;
+    let is_owned =
+        allowed(fchown(file, Some(Uid::from_raw(node.uid)), Some(Gid::from_raw(node.gid))))?;
     remove_other_attributes(file, node)?;
     let mut is_complete = is_owned;
     for attribute in &node.extended_attributes {
         let value = attribute.value.as_ref().map_or(&[][..], |value| &value.0);
-        is_complete &= allowed(fsetxattr(file, attribute.name.as_str(), value, XattrFlags::empty()))?;
+        is_complete &=
+            allowed(fsetxattr(file, attribute.name.as_str(), value, XattrFlags::empty()))?;
     }
-    // Without the right owner, the set-user-id and set-group-id bits would let a program run with another user's rights.
-    fchmod(file, Mode::from_raw_mode(unix_mode(node.mode) & if is_owned { 0o7777 } else { 0o1777 }))?;
+    // Without the right owner, the set-user-id and set-group-id bits would let a program run with
+    // another user's rights.
+    fchmod(
+        file,
+        Mode::from_raw_mode(unix_mode(node.mode) & if is_owned { 0o7777 } else { 0o1777 }),
+    )?;
     futimens(file, &times(node))?;
     Ok(is_complete)
 }
 
 /// Like [`finish`], for a symbolic link, which cannot be opened.
 pub(super) fn finish_link(folder: BorrowedFd<'_>, name: &[u8], node: &Node) -> io::Result<bool> {
-    let is_owned = allowed(chownat(folder, name, Some(Uid::from_raw(node.uid)), Some(Gid::from_raw(node.gid)), AtFlags::SYMLINK_NOFOLLOW))?;
+    let is_owned = allowed(chownat(
+        folder,
+        name,
+        Some(Uid::from_raw(node.uid)),
+        Some(Gid::from_raw(node.gid)),
+        AtFlags::SYMLINK_NOFOLLOW,
+    ))?;
     utimensat(folder, name, &times(node), AtFlags::SYMLINK_NOFOLLOW)?;
     Ok(is_owned)
 }
@@ -85,7 +103,12 @@ fn remove_other_attributes(file: BorrowedFd<'_>, node: &Node) -> io::Result<()> 
     };
     let length = flistxattr(file, &mut names[..])?;
     for name in names[..length].split(|byte| *byte == 0).filter(|name| !name.is_empty()) {
-        match node.extended_attributes.iter().all(|attribute| attribute.name.as_bytes() != name).then(|| fremovexattr(file, name)) {
+        match node
+            .extended_attributes
+            .iter()
+            .all(|attribute| attribute.name.as_bytes() != name)
+            .then(|| fremovexattr(file, name))
+        {
             // XFS lists an access control list under two names.
             None | Some(Err(Errno::NODATA)) => {}
             // SELinux does not let its label go.
@@ -95,7 +118,8 @@ fn remove_other_attributes(file: BorrowedFd<'_>, node: &Node) -> io::Result<()> 
     Ok(())
 }
 
-/// Returns true if the call succeeded, and false if it is not permitted or not supported. Other failures are errors.
+/// Returns true if the call succeeded, and false if it is not permitted or not supported. Other
+/// failures are errors.
 fn allowed(result: Result<(), Errno>) -> io::Result<bool> {
     match result {
         Ok(()) => Ok(true),

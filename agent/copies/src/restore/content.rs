@@ -27,17 +27,25 @@ pub(super) fn write(
 ) -> Result<(), Error> {
     let before = file.metadata().map_err(failed)?.len();
     let size = entry.node.size;
-    // The length comes first, because XFS allocates blocks ahead of a growing file, also where its holes will be.
+    // The length comes first, because XFS allocates blocks ahead of a growing file, also where its
+    // holes will be.
     if before != size {
         file.set_len(size).map_err(failed)?;
     }
-    for (offset, chunk) in entry.placed().filter(|(offset, chunk)| !chunk.is_there || offset + chunk.length > before) {
-        let old = if offset < before { read(file, offset, chunk.length).map_err(failed)? } else { None };
+    for (offset, chunk) in
+        entry.placed().filter(|(offset, chunk)| !chunk.is_there || offset + chunk.length > before)
+    {
+        let old =
+            if offset < before { read(file, offset, chunk.length).map_err(failed)? } else { None };
         // An interrupted call may have written it.
-        if !old.as_ref().map_or_else(|| zeros.contains(&chunk.id), |old| sha256(old) == chunk.id.0) {
+        if !old.as_ref().map_or_else(|| zeros.contains(&chunk.id), |old| sha256(old) == chunk.id.0)
+        {
             let new = repository.blob(repository.position(&chunk.id)?, BlobKind::Data)?;
             if new.len() as u64 != chunk.length {
-                return Err(damaged(&format!("blob {}", chunk.id), "the index has another length for it"));
+                return Err(damaged(
+                    &format!("blob {}", chunk.id),
+                    "the index has another length for it",
+                ));
             }
             if is_zero(&new) {
                 zeros.insert(chunk.id);
@@ -46,7 +54,10 @@ pub(super) fn write(
         }
         repository.place.has_processed(chunk.length);
         if old.is_some() {
-            [offset, offset + chunk.length].into_iter().try_for_each(|edge| free_edge(file, edge, size)).map_err(failed)?;
+            [offset, offset + chunk.length]
+                .into_iter()
+                .try_for_each(|edge| free_edge(file, edge, size))
+                .map_err(failed)?;
         }
     }
     if size < before { free_edge(file, size, size).map_err(failed) } else { Ok(()) }
@@ -54,7 +65,9 @@ pub(super) fn write(
 
 /// `None`: all of it is a hole.
 fn read(file: &File, offset: u64, length: u64) -> io::Result<Option<Vec<u8>>> {
-    if seek(file, SeekFrom::Data(offset)).map_or_else(|error| error == Errno::NXIO, |data| data >= offset + length) {
+    if seek(file, SeekFrom::Data(offset))
+        .map_or_else(|error| error == Errno::NXIO, |data| data >= offset + length)
+    {
         return Ok(None);
     }
     let mut bytes = vec![0; length as usize];
@@ -91,7 +104,9 @@ fn replace(file: &File, offset: u64, old: Option<&[u8]>, new: &[u8]) -> io::Resu
 /// A block in which a chunk ends is cleared in parts, which does not free it.
 fn free_edge(file: &File, edge: u64, size: u64) -> io::Result<()> {
     let start = edge / BLOCK * BLOCK;
-    if start != edge && read(file, start, BLOCK.min(size - start))?.is_some_and(|block| is_zero(&block)) {
+    if start != edge
+        && read(file, start, BLOCK.min(size - start))?.is_some_and(|block| is_zero(&block))
+    {
         punch(file, start, BLOCK)?;
     }
     Ok(())
@@ -109,7 +124,9 @@ fn punch(file: &File, offset: u64, length: u64) -> io::Result<bool> {
 pub(super) fn blocks(offset: u64, length: usize) -> impl Iterator<Item = Range<usize>> {
     let block = BLOCK as usize;
     let lead = (offset % BLOCK) as usize;
-    (0..lead + length).step_by(block).map(move |start| start.saturating_sub(lead)..length.min(start + block - lead))
+    (0..lead + length)
+        .step_by(block)
+        .map(move |start| start.saturating_sub(lead)..length.min(start + block - lead))
 }
 
 pub(super) fn is_zero(bytes: &[u8]) -> bool {

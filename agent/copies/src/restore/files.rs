@@ -31,7 +31,15 @@ pub(super) fn write(
 ) -> Result<RestoreSummary, Error> {
     let about = list.top()?;
     let restored = RestoreSummary { files: 0, bytes: 0, without_owner: 0 };
-    let mut files = Files { repository, top, list, lost, claimed: HashSet::new(), zeros: HashSet::new(), restored };
+    let mut files = Files {
+        repository,
+        top,
+        list,
+        lost,
+        claimed: HashSet::new(),
+        zeros: HashSet::new(),
+        restored,
+    };
     files.folder(top, &about, Path::new(""))?;
     Ok(files.restored)
 }
@@ -41,19 +49,25 @@ struct Files<'a, 'p, 'l> {
     top: BorrowedFd<'a>,
     list: Reader,
     lost: &'a mut Option<UnreadableCallback<'l>>,
-    /// The inodes with several names that a file of the list has taken. Their other names may now be files of their own.
+    /// The inodes with several names that a file of the list has taken. Their other names may now
+    /// be files of their own.
     claimed: HashSet<u64>,
     zeros: HashSet<Id>,
     restored: RestoreSummary,
 }
 
 impl Files<'_, '_, '_> {
-    /// Restores a folder's content first and its attributes last, because the attributes may make the folder read-only.
+    /// Restores a folder's content first and its attributes last, because the attributes may make
+    /// the folder read-only.
     fn folder(&mut self, folder: BorrowedFd<'_>, about: &Entry, path: &Path) -> Result<(), Error> {
         while let Some(entry) = self.list.next_at(about.depth + 1)? {
             let path = path.join(entry.name());
             if entry.node.kind == NodeKind::Dir {
-                self.folder(enter(folder, &entry.name.0).map_err(failed(&path))?.as_fd(), &entry, &path)?;
+                self.folder(
+                    enter(folder, &entry.name.0).map_err(failed(&path))?.as_fd(),
+                    &entry,
+                    &path,
+                )?;
             } else if is_lost(self.entry(folder, &entry, &path), self.lost, &path)? {
                 remove(folder, &entry.name.0).map_err(failed(&path))?;
             } else {
@@ -62,7 +76,8 @@ impl Files<'_, '_, '_> {
             }
         }
         if !(about.is_there && fstat(folder).is_ok_and(|stat| is_untouched(&stat, &about.node))) {
-            self.restored.without_owner += u64::from(!finish(folder, &about.node).map_err(failed(path))?);
+            self.restored.without_owner +=
+                u64::from(!finish(folder, &about.node).map_err(failed(path))?);
         }
         Ok(())
     }
@@ -75,19 +90,29 @@ impl Files<'_, '_, '_> {
         let found = look(folder, name).map_err(failed)?;
         if let Some(first) = &entry.first {
             let is_linked = link(self.top, &first.0, folder, name, found).map_err(failed)?;
-            return if is_linked { Ok(()) } else { Err(damaged("a file", "it was lost under another name")) };
+            return if is_linked {
+                Ok(())
+            } else {
+                Err(damaged("a file", "it was lost under another name"))
+            };
         }
-        let usable = found.filter(|stat| kind(stat) == node.kind && (stat.st_nlink == 1 || self.claimed.insert(stat.st_ino)));
+        let usable = found.filter(|stat| {
+            kind(stat) == node.kind && (stat.st_nlink == 1 || self.claimed.insert(stat.st_ino))
+        });
         match usable {
             Some(_) if entry.is_there => return Ok(()),
-            Some(_) if node.kind == NodeKind::File => chmodat(folder, name, PRIVATE, AtFlags::empty()).map_err(io::Error::from),
+            Some(_) if node.kind == NodeKind::File => {
+                chmodat(folder, name, PRIVATE, AtFlags::empty()).map_err(io::Error::from)
+            }
             _ if found.is_some() => remove(folder, name),
             _ => Ok(()),
         }
         .map_err(failed)?;
         let is_complete = if node.kind == NodeKind::File {
-            // Even root may not open another user's file with `CREATE` in a sticky folder (fs.protected_regular).
-            let new = if usable.is_some() { OFlags::empty() } else { OFlags::CREATE | OFlags::EXCL };
+            // Even root may not open another user's file with `CREATE` in a sticky folder
+            // (fs.protected_regular).
+            let new =
+                if usable.is_some() { OFlags::empty() } else { OFlags::CREATE | OFlags::EXCL };
             let file = File::from(open(folder, name, OFlags::RDWR | new).map_err(failed)?);
             content::write(self.repository, &mut self.zeros, &file, entry, failed)?;
             finish(file.as_fd(), node)
@@ -102,16 +127,26 @@ impl Files<'_, '_, '_> {
 /// Creates a symbolic link or a pipe. Returns what [`finish`] does.
 fn special(folder: BorrowedFd<'_>, Entry { name, node, .. }: &Entry) -> io::Result<bool> {
     if node.kind == NodeKind::Symlink {
-        symlinkat(node.linktarget_raw.as_ref().map_or(node.linktarget.as_bytes(), |target| &target.0), folder, &*name.0)?;
+        symlinkat(
+            node.linktarget_raw.as_ref().map_or(node.linktarget.as_bytes(), |target| &target.0),
+            folder,
+            &*name.0,
+        )?;
         return finish_link(folder, &name.0, node);
     }
     mkfifoat(folder, &*name.0, PRIVATE)?;
     finish(open(folder, &name.0, OFlags::RDONLY | OFlags::NONBLOCK)?.as_fd(), node)
 }
 
-/// Gives the file `first` a further name. Returns false if there is no such file. All folders on the way to `first` are finished or open, so
-/// none of them is a symbolic link.
-fn link(top: BorrowedFd<'_>, first: &[u8], folder: BorrowedFd<'_>, name: &[u8], found: Option<Stat>) -> io::Result<bool> {
+/// Gives the file `first` a further name. Returns false if there is no such file. All folders on
+/// the way to `first` are finished or open, so none of them is a symbolic link.
+fn link(
+    top: BorrowedFd<'_>,
+    first: &[u8],
+    folder: BorrowedFd<'_>,
+    name: &[u8],
+    found: Option<Stat>,
+) -> io::Result<bool> {
     let Some(wanted) = look(top, first)? else { return Ok(false) };
     if found.is_none_or(|found| found.st_ino != wanted.st_ino) {
         remove(folder, name)?;

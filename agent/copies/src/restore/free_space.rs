@@ -1,7 +1,8 @@
 //! Finds out whether a snapshot fits on the disk, before anything is written.
 //!
-//! A snapshot does not say where the holes of its files are. A chunk takes at most its length, and at least about what it takes compressed.
-//! Chunks are fetched and measured only as long as the room lies between these two sums.
+//! A snapshot does not say where the holes of its files are. A chunk takes at most its length, and
+//! at least about what it takes compressed. Chunks are fetched and measured only as long as the
+//! room lies between these two sums.
 
 use super::{
     content::{BLOCK, blocks, is_zero},
@@ -27,7 +28,12 @@ pub(super) fn unmarked(entry: &Entry) -> u64 {
 }
 
 /// Fails if the folder `data` would grow by more than `room` bytes.
-pub(super) fn check(repository: &mut Repository<'_>, list: &List, data: &Path, room: u64) -> Result<(), Error> {
+pub(super) fn check(
+    repository: &mut Repository<'_>,
+    list: &List,
+    data: &Path,
+    room: u64,
+) -> Result<(), Error> {
     let used = used(data);
     let available = room.saturating_add(used);
     let (mut least, mut most) = bounds(repository, list, data)?;
@@ -64,20 +70,32 @@ fn bounds(repository: &Repository<'_>, list: &List, data: &Path) -> Result<(u64,
             0 if entry.node.kind == NodeKind::Dir && !entry.is_there => BLOCK,
             0 => 0,
             marked => fs::symlink_metadata(data.join(&path)).map_or(0, |about| {
-                let replaced = spans(&entry, false).map(|(offset, _, span)| span.min(about.len().saturating_sub(offset))).sum();
+                let replaced = spans(&entry, false)
+                    .map(|(offset, _, span)| span.min(about.len().saturating_sub(offset)))
+                    .sum();
                 marked.min((about.blocks() * 512).saturating_sub(replaced))
             }),
         };
-        least += certain + spans(&entry, false).map(|(_, id, span)| at_least(repository, id, span)).sum::<u64>();
+        least += certain
+            + spans(&entry, false).map(|(_, id, span)| at_least(repository, id, span)).sum::<u64>();
         most += certain + spans(&entry, false).map(|(_, _, span)| span).sum::<u64>();
     }
     Ok((least, most))
 }
 
-/// The marked or the unmarked chunks: the offset and id of each, and the bytes of the blocks that begin in it.
+/// The marked or the unmarked chunks: the offset and id of each, and the bytes of the blocks that
+/// begin in it.
 fn spans(entry: &Entry, is_there: bool) -> impl Iterator<Item = (u64, &Id, u64)> {
-    let chunks = entry.placed().filter(move |(_, chunk)| entry.first.is_none() && chunk.is_there == is_there);
-    chunks.map(|(offset, chunk)| (offset, &chunk.id, (offset + chunk.length).next_multiple_of(BLOCK) - offset.next_multiple_of(BLOCK)))
+    let chunks = entry
+        .placed()
+        .filter(move |(_, chunk)| entry.first.is_none() && chunk.is_there == is_there);
+    chunks.map(|(offset, chunk)| {
+        (
+            offset,
+            &chunk.id,
+            (offset + chunk.length).next_multiple_of(BLOCK) - offset.next_multiple_of(BLOCK),
+        )
+    })
 }
 
 fn at_least(repository: &Repository<'_>, id: &Id, span: u64) -> u64 {
@@ -90,7 +108,10 @@ fn at_least(repository: &Repository<'_>, id: &Id, span: u64) -> u64 {
 
 fn measure(repository: &mut Repository<'_>, id: &Id, offset: u64) -> Result<u64, Error> {
     match repository.position(id).and_then(|position| repository.blob(position, BlobKind::Data)) {
-        Ok(bytes) => Ok(blocks(offset, bytes.len()).filter(|block| !is_zero(&bytes[block.clone()])).count() as u64 * BLOCK),
+        Ok(bytes) => Ok(blocks(offset, bytes.len())
+            .filter(|block| !is_zero(&bytes[block.clone()]))
+            .count() as u64
+            * BLOCK),
         // It is reported when its file is written.
         Err(Error::Damaged { .. }) => Ok(0),
         Err(error) => Err(error),

@@ -1,4 +1,5 @@
-//! Finds the blobs of a lost index file. Each pack ends with a list of its own blobs, which restic calls its header.
+//! Finds the blobs of a lost index file. Each pack ends with a list of its own blobs, which restic
+//! calls its header.
 
 use crate::{
     Error, GET_BYTES_MAX,
@@ -11,7 +12,11 @@ use crate::{
 pub(super) fn complete_index(repository: &mut Repository<'_>) -> Result<(), Error> {
     let listed = repository.index.packs();
     for (name, length) in packs_in(repository.place, &Vec::from_iter(0..=u8::MAX))? {
-        let Some(id) = id_of(&name).filter(|id| listed.binary_search_by_key(id, |(id, _)| *id).is_err()) else { continue };
+        let Some(id) =
+            id_of(&name).filter(|id| listed.binary_search_by_key(id, |(id, _)| *id).is_err())
+        else {
+            continue;
+        };
         match header(repository, &name, length) {
             Ok(Some(blobs)) => repository.index.load(vec![IndexPack { id, blobs }]),
             Ok(None) | Err(Error::Damaged { .. }) => {}
@@ -22,7 +27,11 @@ pub(super) fn complete_index(repository: &mut Repository<'_>) -> Result<(), Erro
     Ok(())
 }
 
-fn header(repository: &mut Repository<'_>, name: &str, length: u64) -> Result<Option<Vec<IndexBlob>>, Error> {
+fn header(
+    repository: &mut Repository<'_>,
+    name: &str,
+    length: u64,
+) -> Result<Option<Vec<IndexBlob>>, Error> {
     let end = length.saturating_sub(4);
     let last = repository.place.get(name, end, 4).map_err(read_error(name))?;
     let bytes = last.first_chunk().map_or(0, |bytes| u64::from(u32::from_le_bytes(*bytes)));
@@ -33,15 +42,23 @@ fn header(repository: &mut Repository<'_>, name: &str, length: u64) -> Result<Op
     Ok(repository.key.open(&mut sealed).and_then(|header| parse(header)))
 }
 
-/// Each blob has a byte (1: a tree, 2: compressed), its stored length, its plain length if it is compressed, and its id.
+/// Each blob has a byte (1: a tree, 2: compressed), its stored length, its plain length if it is
+/// compressed, and its id.
 fn parse(mut header: &[u8]) -> Option<Vec<IndexBlob>> {
     let mut blobs = Vec::new();
     let mut offset = 0_u32;
     while let Some([flags]) = take(&mut header) {
         let length = u32::from_le_bytes(take(&mut header)?);
-        let uncompressed_length = if flags & 2 == 0 { 0 } else { u32::from_le_bytes(take(&mut header)?) };
+        let uncompressed_length =
+            if flags & 2 == 0 { 0 } else { u32::from_le_bytes(take(&mut header)?) };
         let kind = if flags & 1 == 0 { BlobKind::Data } else { BlobKind::Tree };
-        blobs.push(IndexBlob { id: Id(take(&mut header)?), kind, offset, length, uncompressed_length });
+        blobs.push(IndexBlob {
+            id: Id(take(&mut header)?),
+            kind,
+            offset,
+            length,
+            uncompressed_length,
+        });
         offset = offset.checked_add(length)?;
     }
     Some(blobs)

@@ -1,7 +1,8 @@
-//! The list of all files that an unfinished folder must contain. It is read and written as a stream, so its length costs no memory.
+//! The list of all files that an unfinished folder must contain. It is read and written as a
+//! stream, so its length costs no memory.
 //!
-//! The file is compressed. Its first line names the snapshot, and each further line is an [`Entry`] in JSON. A folder's entry is followed
-//! by its content, sorted by name.
+//! The file is compressed. Its first line names the snapshot, and each further line is an [`Entry`]
+//! in JSON. A folder's entry is followed by its content, sorted by name.
 
 use crate::{
     Error,
@@ -16,7 +17,8 @@ use std::{
     path::Path,
 };
 
-/// The names of a list: while it is written, while the folder is being changed, and when the folder has all of it.
+/// The names of a list: while it is written, while the folder is being changed, and when the folder
+/// has all of it.
 const DRAFT: &str = "draft";
 const WANTED: &str = "wanted";
 const REACHED: &str = "reached";
@@ -53,7 +55,9 @@ impl Entry {
 
     /// The chunks, each with its offset.
     pub(super) fn placed(&self) -> impl Iterator<Item = (u64, &Chunk)> {
-        self.chunks.iter().scan(0, |end, chunk| Some((std::mem::replace(end, *end + chunk.length), chunk)))
+        self.chunks
+            .iter()
+            .scan(0, |end, chunk| Some((std::mem::replace(end, *end + chunk.length), chunk)))
     }
 
     pub(super) fn mark(&mut self, is_there: bool) {
@@ -72,7 +76,8 @@ impl Lists<'_> {
         Reader::new(file, true).ok().map(|reader| reader.snapshot)
     }
 
-    /// What the folder is known to have. Without a sound list, its files are compared with their digests.
+    /// What the folder is known to have. Without a sound list, its files are compared with their
+    /// digests.
     pub(super) fn earlier(&self) -> Option<Reader> {
         let (file, is_reached) = self.last()?;
         // The checksum is at the end.
@@ -82,13 +87,20 @@ impl Lists<'_> {
 
     fn last(&self) -> Option<(File, bool)> {
         match File::open(self.0.join(WANTED)) {
-            Err(error) if error.kind() == ErrorKind::NotFound => Some((File::open(self.0.join(REACHED)).ok()?, true)),
+            Err(error) if error.kind() == ErrorKind::NotFound => {
+                Some((File::open(self.0.join(REACHED)).ok()?, true))
+            }
             wanted => Some((wanted.ok()?, false)),
         }
     }
 
     pub(super) fn begin(&self, snapshot: &str) -> Result<Writer, Error> {
-        let file = File::options().read(true).write(true).create(true).truncate(true).open(self.0.join(DRAFT));
+        let file = File::options()
+            .read(true)
+            .write(true)
+            .create(true)
+            .truncate(true)
+            .open(self.0.join(DRAFT));
         let mut encoder = file.and_then(|file| zstd::Encoder::new(file, 1)).map_err(failed)?;
         // Lines resemble their neighbours, so a small window is enough.
         encoder.window_log(15).and_then(|()| encoder.include_checksum(true)).map_err(failed)?;
@@ -103,9 +115,11 @@ impl Lists<'_> {
 
     pub(super) fn forget(&self) -> Result<(), Error> {
         // In this order, because `REACHED` is out of date as long as `WANTED` exists.
-        [REACHED, WANTED].into_iter().try_for_each(|name| match fs::remove_file(self.0.join(name)) {
-            Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
-            removed => self.durably(removed),
+        [REACHED, WANTED].into_iter().try_for_each(|name| {
+            match fs::remove_file(self.0.join(name)) {
+                Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
+                removed => self.durably(removed),
+            }
         })
     }
 
@@ -123,11 +137,19 @@ pub(super) struct Writer(BufWriter<zstd::Encoder<'static, File>>);
 
 impl Writer {
     pub(super) fn push(&mut self, entry: &Entry) -> Result<(), Error> {
-        serde_json::to_writer(&mut self.0, entry).map_err(io::Error::from).and_then(|()| self.0.write_all(b"\n")).map_err(failed)
+        serde_json::to_writer(&mut self.0, entry)
+            .map_err(io::Error::from)
+            .and_then(|()| self.0.write_all(b"\n"))
+            .map_err(failed)
     }
 
     pub(super) fn finish(self) -> Result<List, Error> {
-        let file = self.0.into_inner().map_err(|error| failed(error.into_error()))?.finish().map_err(failed)?;
+        let file = self
+            .0
+            .into_inner()
+            .map_err(|error| failed(error.into_error()))?
+            .finish()
+            .map_err(failed)?;
         file.sync_all().map_err(failed)?;
         Ok(List(file))
     }
@@ -156,7 +178,8 @@ impl Reader {
         let mut lines = BufReader::new(zstd::Decoder::new(file)?);
         let mut heading = String::new();
         lines.read_line(&mut heading)?;
-        let snapshot = heading.trim_end().strip_prefix(HEADING).ok_or(ErrorKind::InvalidData)?.to_owned();
+        let snapshot =
+            heading.trim_end().strip_prefix(HEADING).ok_or(ErrorKind::InvalidData)?.to_owned();
         Ok(Reader { lines, snapshot, is_reached, next: None })
     }
 
@@ -165,7 +188,8 @@ impl Reader {
         self.next_at(0)?.ok_or_else(|| failed(ErrorKind::UnexpectedEof.into()))
     }
 
-    /// The next entry of the current folder, whose entries have this depth. Skips what is left of its subfolders.
+    /// The next entry of the current folder, whose entries have this depth. Skips what is left of
+    /// its subfolders.
     pub(super) fn next_at(&mut self, depth: usize) -> Result<Option<Entry>, Error> {
         while self.next_if(|entry| entry.depth > depth)?.is_some() {}
         self.next_if(|entry| entry.depth == depth)
@@ -173,14 +197,22 @@ impl Reader {
 
     /// Like `next_at`, but skips to this name.
     pub(super) fn find(&mut self, depth: usize, name: &[u8]) -> Result<Option<Entry>, Error> {
-        while self.next_if(|entry| entry.depth > depth || entry.depth == depth && *entry.name.0 < *name)?.is_some() {}
+        while self
+            .next_if(|entry| entry.depth > depth || entry.depth == depth && *entry.name.0 < *name)?
+            .is_some()
+        {}
         self.next_if(|entry| entry.depth == depth && entry.name.0 == name)
     }
 
-    pub(super) fn next_if(&mut self, is_wanted: impl Fn(&Entry) -> bool) -> Result<Option<Entry>, Error> {
+    pub(super) fn next_if(
+        &mut self,
+        is_wanted: impl Fn(&Entry) -> bool,
+    ) -> Result<Option<Entry>, Error> {
         let mut line = Vec::new();
         if self.next.is_none() && self.lines.read_until(b'\n', &mut line).map_err(failed)? > 0 {
-            let entry = self.next.insert(serde_json::from_slice(&line).map_err(|error| failed(error.into()))?);
+            let entry = self
+                .next
+                .insert(serde_json::from_slice(&line).map_err(|error| failed(error.into()))?);
             if self.is_reached {
                 entry.mark(true);
             }

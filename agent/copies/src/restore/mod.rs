@@ -1,11 +1,13 @@
-//! Brings a folder to the state of a snapshot. The folder may be empty, or hold what an earlier call has written, finished or not.
+//! Brings a folder to the state of a snapshot. The folder may be empty, or hold what an earlier
+//! call has written, finished or not.
 //!
-//! First, `plan` lists what the folder must contain, and marks what it has already. `room` checks that the rest fits. When the `list` is on
-//! the disk, `prune` deletes what it does not name, and `files` writes what is not marked. Marked things are never changed, so the marks
-//! hold after a crash at any point.
+//! First, `plan` lists what the folder must contain, and marks what it has already. `room` checks
+//! that the rest fits. When the `list` is on the disk, `prune` deletes what it does not name, and
+//! `files` writes what is not marked. Marked things are never changed, so the marks hold after a
+//! crash at any point.
 //!
-//! Files are opened relative to their folder, and symbolic links are never followed. So nothing outside of the folder can change, even if
-//! the copy contains malicious names or links.
+//! Files are opened relative to their folder, and symbolic links are never followed. So nothing
+//! outside of the folder can change, even if the copy contains malicious names or links.
 
 mod attributes;
 mod content;
@@ -38,29 +40,33 @@ use std::{
 pub struct UnfinishedRestore<'a> {
     /// The folder with the data. It need not exist.
     pub data: &'a Path,
-    /// An existing folder outside of `data`, for the list of what `data` contains. It may be on another file system.
+    /// An existing folder outside of `data`, for the list of what `data` contains. It may be on
+    /// another file system.
     pub notes: &'a Path,
     /// How many more bytes `data` may take on its disk.
     pub room: u64,
 }
 
 impl UnfinishedRestore<'_> {
-    /// The id of the snapshot that the folder has, whole and on the disk. The time does not depend on the data.
+    /// The id of the snapshot that the folder has, whole and on the disk. The time does not depend
+    /// on the data.
     pub fn snapshot(&self) -> Option<String> {
         Lists(self.notes).reached().filter(|_| self.data.exists())
     }
 
-    /// Makes the folder equal to `folder` of a snapshot. Fetches only the chunks that are not at their place yet. The snapshot may be older
-    /// than the last one, or from another repository. `snapshot`: an id, or `latest` for the newest one.
+    /// Makes the folder equal to `folder` of a snapshot. Fetches only the chunks that are not at
+    /// their place yet. The snapshot may be older than the last one, or from another repository.
+    /// `snapshot`: an id, or `latest` for the newest one.
     ///
     /// It needs only the snapshot and the packs to be sound.
     ///
-    /// With `lost`, files and folders whose data is damaged are left out, and `lost` gets the relative path of each. No file is restored in
-    /// part.
+    /// With `lost`, files and folders whose data is damaged are left out, and `lost` gets the
+    /// relative path of each. No file is restored in part.
     ///
     /// # Errors
-    /// After [`Error::NoRoom`], the folder is unchanged. After other errors, and after a crash, the next call continues the work. With
-    /// `lost`, damage is an error only if the list of the top folder cannot be read.
+    /// After [`Error::NoRoom`], the folder is unchanged. After other errors, and after a crash, the
+    /// next call continues the work. With `lost`, damage is an error only if the list of the top
+    /// folder cannot be read.
     pub fn catch_up(
         &self,
         place: &mut dyn RepositoryStorage,
@@ -69,7 +75,11 @@ impl UnfinishedRestore<'_> {
         lost: Option<plan::UnreadableCallback<'_>>,
     ) -> Result<RestoreSummary, Error> {
         let mut repository = Repository::without_config(place, secret);
-        let snapshot = if snapshot == "latest" { latest(&mut repository)?.to_string() } else { snapshot.to_owned() };
+        let snapshot = if snapshot == "latest" {
+            latest(&mut repository)?.to_string()
+        } else {
+            snapshot.to_owned()
+        };
         let tree = repository.snapshot(&snapshot)?.tree;
         repository.load_index(true)?;
         if lost.is_none() {
@@ -97,11 +107,13 @@ impl UnfinishedRestore<'_> {
         let lists = Lists(self.notes);
         let is_new = !self.data.try_exists().map_err(failed)?;
         let earlier = if is_new { None } else { lists.earlier() };
-        let (list, unmarked) = plan::plan(repository, top, earlier, lists.begin(snapshot)?, &mut lost)?;
+        let (list, unmarked) =
+            plan::plan(repository, top, earlier, lists.begin(snapshot)?, &mut lost)?;
         if unmarked > self.room {
             free_space::check(repository, &list, self.data, self.room)?;
         }
-        // A list that lacks damaged files does not describe the snapshot, so no later call may build on it.
+        // A list that lacks damaged files does not describe the snapshot, so no later call may
+        // build on it.
         if lost.is_some() { lists.forget() } else { lists.adopt() }?;
 
         let top = attributes::enter(CWD, self.data.as_os_str().as_bytes()).map_err(failed)?;
@@ -117,11 +129,13 @@ impl UnfinishedRestore<'_> {
     }
 }
 
-/// Restores one folder of a snapshot in one go. `into` must be an empty folder or a path that does not exist yet. The data appears in
-/// `into` only when all of it is on the disk. After a crash, the caller must delete the folders named `.restore-…` beside `into`.
+/// Restores one folder of a snapshot in one go. `into` must be an empty folder or a path that does
+/// not exist yet. The data appears in `into` only when all of it is on the disk. After a crash, the
+/// caller must delete the folders named `.restore-…` beside `into`.
 ///
 /// # Errors
-/// After an error, `into` is unchanged. The exception is a failure of the last step, which syncs the parent folder.
+/// After an error, `into` is unchanged. The exception is a failure of the last step, which syncs
+/// the parent folder.
 pub fn restore(
     place: &mut dyn RepositoryStorage,
     secret: &RepositorySecret,
@@ -129,16 +143,23 @@ pub fn restore(
     folder: &str,
     into: &Path,
 ) -> Result<RestoreSummary, Error> {
-    let failed = |source: io::Error| Error::File { action: "restore", path: into.to_owned(), source };
+    let failed =
+        |source: io::Error| Error::File { action: "restore", path: into.to_owned(), source };
     if fs::read_dir(into).is_ok_and(|mut files| files.next().is_some()) {
         return Err(failed(ErrorKind::DirectoryNotEmpty.into()));
     }
-    let beside = into.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."));
-    let temporary = || tempfile::Builder::new().prefix(".restore-").tempdir_in(beside).map_err(failed);
+    let beside =
+        into.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."));
+    let temporary =
+        || tempfile::Builder::new().prefix(".restore-").tempdir_in(beside).map_err(failed);
     let data = temporary()?;
     let notes = temporary()?;
     let disk = statvfs(beside).map_err(|error| failed(error.into()))?;
-    let unfinished = UnfinishedRestore { data: data.path(), notes: notes.path(), room: disk.f_bavail.saturating_mul(disk.f_frsize) };
+    let unfinished = UnfinishedRestore {
+        data: data.path(),
+        notes: notes.path(),
+        room: disk.f_bavail.saturating_mul(disk.f_frsize),
+    };
     let restored = unfinished.catch_up(place, secret, (snapshot, folder), None)?;
     // The rename fails if `into` is not empty.
     fs::rename(data.path(), into).map_err(failed)?;
@@ -148,8 +169,8 @@ pub fn restore(
     Ok(restored)
 }
 
-/// The newest snapshot. A damaged one is passed over if another names it as its parent. Otherwise it may be the newest, and the caller must
-/// learn that.
+/// The newest snapshot. A damaged one is passed over if another names it as its parent. Otherwise
+/// it may be the newest, and the caller must learn that.
 fn latest(repository: &mut Repository<'_>) -> Result<Id, Error> {
     let mut newest = None;
     let mut parents = Vec::new();
@@ -171,5 +192,10 @@ fn latest(repository: &mut Repository<'_>) -> Result<Id, Error> {
 }
 
 fn top(repository: &mut Repository<'_>, tree: &Id, name: &str) -> Result<Option<Node>, Error> {
-    repository.nodes(tree)?.find(|node| node.as_ref().map_or(true, |node| node.name == name && node.kind == NodeKind::Dir)).transpose()
+    repository
+        .nodes(tree)?
+        .find(|node| {
+            node.as_ref().map_or(true, |node| node.name == name && node.kind == NodeKind::Dir)
+        })
+        .transpose()
 }

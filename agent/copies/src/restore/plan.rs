@@ -1,4 +1,5 @@
-//! Lists the files of a snapshot, and marks what the earlier list has too. It does not look at the folder itself.
+//! Lists the files of a snapshot, and marks what the earlier list has too. It does not look at the
+//! folder itself.
 
 use super::{
     free_space,
@@ -30,17 +31,29 @@ pub(super) fn plan(
     lost: &mut Option<UnreadableCallback<'_>>,
 ) -> Result<(List, u64), Error> {
     let old = earlier.as_mut().map(Reader::top).transpose()?;
-    let mut plan = Plan { repository, earlier, list, lost, path: PathBuf::new(), firsts: BTreeMap::new(), unmarked: 0 };
+    let mut plan = Plan {
+        repository,
+        earlier,
+        list,
+        lost,
+        path: PathBuf::new(),
+        firsts: BTreeMap::new(),
+        unmarked: 0,
+    };
     plan.node(0, Vec::new(), top, old)?;
     Ok((plan.list.finish()?, plan.unmarked))
 }
 
 /// Passes damage on to `lost`, if there is one. Returns whether it did.
-pub(super) fn is_lost(result: Result<(), Error>, lost: &mut Option<UnreadableCallback<'_>>, path: &Path) -> Result<bool, Error> {
+pub(super) fn is_lost(
+    result: Result<(), Error>,
+    lost: &mut Option<UnreadableCallback<'_>>,
+    path: &Path,
+) -> Result<bool, Error> {
     match (result, lost) {
-        (Err(Error::Damaged { .. }), Some(lost)) => {
-            lost(path).map(|()| true).map_err(|source| Error::File { action: "note the loss of", path: path.to_owned(), source })
-        }
+        (Err(Error::Damaged { .. }), Some(lost)) => lost(path).map(|()| true).map_err(|source| {
+            Error::File { action: "note the loss of", path: path.to_owned(), source }
+        }),
         (result, _) => result.map(|()| false),
     }
 }
@@ -59,19 +72,37 @@ struct Plan<'a, 'p, 'l> {
 
 impl Plan<'_, '_, '_> {
     /// `old`: what the earlier list has at this path.
-    fn node(&mut self, depth: usize, name: Vec<u8>, mut node: Node, old: Option<Entry>) -> Result<(), Error> {
-        let chunks = node.content.take().into_iter().flatten().map(|id| self.chunk(id)).collect::<Result<Vec<_>, _>>()?;
+    fn node(
+        &mut self,
+        depth: usize,
+        name: Vec<u8>,
+        mut node: Node,
+        old: Option<Entry>,
+    ) -> Result<(), Error> {
+        let chunks = node
+            .content
+            .take()
+            .into_iter()
+            .flatten()
+            .map(|id| self.chunk(id))
+            .collect::<Result<Vec<_>, _>>()?;
         let length: u64 = chunks.iter().map(|chunk| chunk.length).sum();
         if node.kind == NodeKind::File && length != node.size {
-            return Err(damaged("a tree", &format!("{} has {length} bytes instead of {}", self.path.display(), node.size)));
+            return Err(damaged(
+                "a tree",
+                &format!("{} has {length} bytes instead of {}", self.path.display(), node.size),
+            ));
         }
-        let mut entry = Entry { depth, name: Base64(name), node, chunks, first: None, is_there: false };
+        let mut entry =
+            Entry { depth, name: Base64(name), node, chunks, first: None, is_there: false };
         let old = old.filter(|old| old.node.kind == entry.node.kind && old.first.is_none());
         if let Some(old) = &old {
             take_marks(&mut entry, old);
         }
         match entry.node.kind {
-            NodeKind::Dir if old.is_some_and(|old| old.node.subtree == entry.node.subtree) => self.unchanged(entry),
+            NodeKind::Dir if old.is_some_and(|old| old.node.subtree == entry.node.subtree) => {
+                self.unchanged(entry)
+            }
             NodeKind::Dir => self.folder(entry),
             // Restic copies sockets and devices; a volume needs neither.
             NodeKind::Other => Ok(()),
@@ -80,11 +111,16 @@ impl Plan<'_, '_, '_> {
     }
 
     fn chunk(&self, id: Id) -> Result<Chunk, Error> {
-        Ok(Chunk { id, length: free_space::stored(self.repository, &id)?.plain_length(), is_there: false })
+        Ok(Chunk {
+            id,
+            length: free_space::stored(self.repository, &id)?.plain_length(),
+            is_there: false,
+        })
     }
 
     fn folder(&mut self, entry: Entry) -> Result<(), Error> {
-        let tree = entry.node.subtree.ok_or_else(|| damaged("a tree", "a folder has no list of files"))?;
+        let tree =
+            entry.node.subtree.ok_or_else(|| damaged("a tree", "a folder has no list of files"))?;
         let wrong = |why| damaged(&format!("tree {tree}"), why);
         if entry.depth > DEPTH_MAX {
             return Err(wrong("its folders are too deep"));
@@ -95,12 +131,14 @@ impl Plan<'_, '_, '_> {
         self.push(entry)?;
         for node in nodes {
             let node = node?;
-            let name = unquote(&node.name).ok_or_else(|| wrong("it contains an invalid file name"))?;
+            let name =
+                unquote(&node.name).ok_or_else(|| wrong("it contains an invalid file name"))?;
             if name <= last {
                 return Err(wrong("its names are not in order"));
             }
             last.clone_from(&name);
-            let old = self.earlier.as_mut().map_or(Ok(None), |earlier| earlier.find(depth, &name))?;
+            let old =
+                self.earlier.as_mut().map_or(Ok(None), |earlier| earlier.find(depth, &name))?;
             self.path.push(OsStr::from_bytes(&name));
             is_lost(self.node(depth, name, node, old), self.lost, &self.path)?;
             self.path.pop();
@@ -108,11 +146,14 @@ impl Plan<'_, '_, '_> {
         Ok(())
     }
 
-    /// Takes all that is below this entry from the earlier list, so that its trees are not fetched again.
+    /// Takes all that is below this entry from the earlier list, so that its trees are not fetched
+    /// again.
     fn unchanged(&mut self, entry: Entry) -> Result<(), Error> {
         let depth = entry.depth + 1;
         self.push(entry)?;
-        while let Some(inner) = self.earlier.as_mut().map_or(Ok(None), |earlier| earlier.next_at(depth))? {
+        while let Some(inner) =
+            self.earlier.as_mut().map_or(Ok(None), |earlier| earlier.next_at(depth))?
+        {
             self.path.push(inner.name());
             self.unchanged(inner)?;
             self.path.pop();
@@ -124,16 +165,22 @@ impl Plan<'_, '_, '_> {
         let was_further = entry.first.take().is_some();
         if entry.node.kind == NodeKind::File && entry.node.links > 1 {
             let path = self.path.as_os_str().as_bytes();
-            let first = self.firsts.entry((entry.node.inode, entry.node.device_id)).or_insert_with(|| path.into());
+            let first = self
+                .firsts
+                .entry((entry.node.inode, entry.node.device_id))
+                .or_insert_with(|| path.into());
             entry.first = (**first != *path).then(|| Base64(first.to_vec()));
         }
-        // Nothing is known about a further name, because its content changes with that of the first.
+        // Nothing is known about a further name, because its content changes with that of the
+        // first.
         if was_further || entry.first.is_some() {
             entry.mark(false);
         }
         self.unmarked += free_space::unmarked(&entry);
         if entry.first.is_none() {
-            self.repository.place.will_process(entry.chunks.iter().filter(|chunk| !chunk.is_there).map(|chunk| chunk.length).sum());
+            self.repository.place.will_process(
+                entry.chunks.iter().filter(|chunk| !chunk.is_there).map(|chunk| chunk.length).sum(),
+            );
         }
         self.list.push(&entry)
     }
@@ -144,13 +191,29 @@ fn take_marks(new: &mut Entry, old: &Entry) {
     let mut offset = 0;
     for chunk in &mut new.chunks {
         while olds.next_if(|(at, _)| *at < offset).is_some() {}
-        chunk.is_there = olds.peek().is_some_and(|(at, old)| *at == offset && old.id == chunk.id && old.is_there);
+        chunk.is_there = olds
+            .peek()
+            .is_some_and(|(at, old)| *at == offset && old.id == chunk.id && old.is_there);
         offset += chunk.length;
     }
-    new.is_there = old.is_there && restored_parts(&new.node) == restored_parts(&old.node) && new.chunks.iter().all(|chunk| chunk.is_there);
+    new.is_there = old.is_there
+        && restored_parts(&new.node) == restored_parts(&old.node)
+        && new.chunks.iter().all(|chunk| chunk.is_there);
 }
 
 fn restored_parts(node: &Node) -> impl PartialEq {
-    let Node { mode, mtime, atime, uid, gid, size, linktarget, linktarget_raw, extended_attributes, subtree, .. } = node;
+    let Node {
+        mode,
+        mtime,
+        atime,
+        uid,
+        gid,
+        size,
+        linktarget,
+        linktarget_raw,
+        extended_attributes,
+        subtree,
+        ..
+    } = node;
     (mode, mtime, atime, uid, gid, size, linktarget, linktarget_raw, extended_attributes, subtree)
 }

@@ -1,4 +1,5 @@
-//! Deletes what the list does not name, or names as another kind of file. This comes before all writing, which may need the room.
+//! Deletes what the list does not name, or names as another kind of file. This comes before all
+//! writing, which may need the room.
 
 use super::{
     attributes::{enter, kind, look},
@@ -21,12 +22,19 @@ pub(super) fn prune(top: BorrowedFd<'_>, mut list: Reader) -> Result<(), Error> 
     folder(top, &about, &mut list, Path::new("."))
 }
 
-fn folder(open: BorrowedFd<'_>, about: &Entry, list: &mut Reader, path: &Path) -> Result<(), Error> {
+fn folder(
+    open: BorrowedFd<'_>,
+    about: &Entry,
+    list: &mut Reader,
+    path: &Path,
+) -> Result<(), Error> {
     if about.is_there {
         return Ok(());
     }
-    let failed = |source| Error::File { action: "delete old files in", path: path.to_owned(), source };
-    // A hash with a random key stands for each name. Among a million names, an old file is overlooked with a chance of 1 in 10^13.
+    let failed =
+        |source| Error::File { action: "delete old files in", path: path.to_owned(), source };
+    // A hash with a random key stands for each name. Among a million names, an old file is
+    // overlooked with a chance of 1 in 10^13.
     let hasher = RandomState::new();
     let mut names = Vec::new();
     while let Some(entry) = list.next_at(about.depth + 1)? {
@@ -36,7 +44,12 @@ fn folder(open: BorrowedFd<'_>, about: &Entry, list: &mut Reader, path: &Path) -
                 continue;
             }
             if entry.node.kind == NodeKind::Dir {
-                folder(enter(open, name).map_err(failed)?.as_fd(), &entry, list, &path.join(entry.name()))?;
+                folder(
+                    enter(open, name).map_err(failed)?.as_fd(),
+                    &entry,
+                    list,
+                    &path.join(entry.name()),
+                )?;
             }
         }
         names.push(hasher.hash_one(name));

@@ -1,4 +1,5 @@
-//! Tests that a copy has every change up to its pause, and none after it, however the changed data is held.
+//! Tests that a copy has every change up to its pause, and none after it, however the changed data
+//! is held.
 
 use crate::{
     SECRET, copy_now,
@@ -28,7 +29,9 @@ fn change(data: &Path, seed: u64) -> io::Result<()> {
             1 => file.write_all_at(&bytes, about.len())?,
             2 => fs::rename(&path, data.join("z"))?,
             3 if folder != data => fs::remove_dir_all(folder)?,
-            4 | 5 => file.write_all_at(&[what], at % about.len().max(1)).and_then(|()| file.set_modified(about.modified()?))?,
+            4 | 5 => file
+                .write_all_at(&[what], at % about.len().max(1))
+                .and_then(|()| file.set_modified(about.modified()?))?,
             _ => file.write_all_at(&bytes, at)?,
         }
     }
@@ -39,14 +42,18 @@ fn change(data: &Path, seed: u64) -> io::Result<()> {
 fn random_changes_before_and_after_the_pause_are_told_apart() {
     let around = folder();
     let (data, mut place) = prepared(around.path());
-    for round in 0..std::env::var("DISCO_ROUNDS").ok().and_then(|rounds| rounds.parse().ok()).unwrap_or(20) {
+    for round in
+        0..std::env::var("DISCO_ROUNDS").ok().and_then(|rounds| rounds.parse().ok()).unwrap_or(20)
+    {
         let mut expected = None;
         let mut pause = |pause| {
             change(&data, 2 * round + u64::from(pause))?;
             expected.get_or_insert_with(|| describe(&data));
             Ok(())
         };
-        let copied = copy(&mut place, &SECRET, &[("data", &data)], &options(around.path()), &mut pause).expect("a copy");
+        let copied =
+            copy(&mut place, &SECRET, &[("data", &data)], &options(around.path()), &mut pause)
+                .expect("a copy");
         let into = around.path().join("restored");
         restore(&mut place, &SECRET, &copied.snapshot, "data", &into).expect("a restored folder");
         assert_eq!(Some(describe(&into)), expected, "round {round}");
@@ -59,18 +66,29 @@ fn random_changes_before_and_after_the_pause_are_told_apart() {
 fn a_full_disk_stops_a_copy_only_if_very_much_changes() {
     let around = folder();
     let (data, mut place) = prepared(around.path());
-    let full = CopyOptions { spool_bytes_max: 0, ..options(&around.path().join("nothing can be written here")) };
+    let full = CopyOptions {
+        spool_bytes_max: 0,
+        ..options(&around.path().join("nothing can be written here"))
+    };
     let mut attempt = |bytes: Vec<u8>| {
         copy(&mut place, &SECRET, &[("data", &data)], &full, &mut |pause| match pause {
             // The files are too small to be cloned.
-            true => bytes.chunks(200_000).enumerate().try_for_each(|(name, part)| fs::write(data.join(name.to_string()), part)),
+            true => bytes
+                .chunks(200_000)
+                .enumerate()
+                .try_for_each(|(name, part)| fs::write(data.join(name.to_string()), part)),
             false => Ok(()),
         })
     };
     let error = attempt(noise(1, 70 << 20)).expect_err("this does not fit into memory");
-    assert!(matches!(error, Error::TooMuch { .. }) && error.to_string().contains("is nearly full"), "{error}");
-    let copied = attempt(noise(2, 36 << 20)).expect("one part is set aside, and the other waits in a pack");
-    restore(&mut place, &SECRET, &copied.snapshot, "data", &around.path().join("restored")).expect("a restored folder");
+    assert!(
+        matches!(error, Error::TooMuch { .. }) && error.to_string().contains("is nearly full"),
+        "{error}"
+    );
+    let copied =
+        attempt(noise(2, 36 << 20)).expect("one part is set aside, and the other waits in a pack");
+    restore(&mut place, &SECRET, &copied.snapshot, "data", &around.path().join("restored"))
+        .expect("a restored folder");
     assert_same(&data, &around.path().join("restored"));
 }
 
@@ -79,12 +97,17 @@ fn a_replaced_folder_is_read_again_but_not_stored_again() {
     let around = folder();
     let (data, mut place) = prepared(around.path());
     let [old, into] = ["old", "restored"].map(|name| around.path().join(name));
-    fs::write(data.join("large"), noise(1, 5_000_000)).and_then(|()| fs::write(data.join("small"), "old")).expect("files");
+    fs::write(data.join("large"), noise(1, 5_000_000))
+        .and_then(|()| fs::write(data.join("small"), "old"))
+        .expect("files");
     let first = copy_now(&mut place, &data, around.path());
     fs::rename(&data, &old).expect("the disk works");
     restore(&mut place, &SECRET, &first.snapshot, "data", &data).expect("a restored folder");
     let small = File::options().write(true).open(data.join("small")).expect("a file");
-    small.write_all_at(b"new", 0).and_then(|()| small.set_modified(fs::metadata(old.join("small"))?.modified()?)).expect("the disk works");
+    small
+        .write_all_at(b"new", 0)
+        .and_then(|()| small.set_modified(fs::metadata(old.join("small"))?.modified()?))
+        .expect("the disk works");
     for folder in [&data, &old] {
         let copied = copy_now(&mut place, folder, around.path());
         assert!(copied.new_bytes < 5000, "{copied:?}");

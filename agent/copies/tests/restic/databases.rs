@@ -1,5 +1,5 @@
-//! Tests copies of a database under load. A copy is always consistent if the writer is paused for it. Without a pause, a copy may
-//! be corrupt.
+//! Tests copies of a database under load. A copy is always consistent if the writer is paused for
+//! it. Without a pause, a copy may be corrupt.
 
 use super::{SECRET, folder, options};
 use disco_copies::{FolderStorage, copy, create, restore};
@@ -13,8 +13,8 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// A Python script that keeps changing random rows. The small cache makes SQLite write pages before the transaction ends, so the database
-/// file is usually inconsistent without its journal.
+/// A Python script that keeps changing random rows. The small cache makes SQLite write pages before
+/// the transaction ends, so the database file is usually inconsistent without its journal.
 const WRITER: &str = r"
 import os, random, sqlite3, sys
 base = sqlite3.connect(sys.argv[1], isolation_level=None)
@@ -45,7 +45,12 @@ impl Drop for Writer {
 impl Writer {
     fn start(base: &Path) -> Writer {
         let mut python = Command::new("python3");
-        let mut child = python.args(["-c", WRITER]).arg(base).stdout(Stdio::piped()).spawn().expect("this test needs python3");
+        let mut child = python
+            .args(["-c", WRITER])
+            .arg(base)
+            .stdout(Stdio::piped())
+            .spawn()
+            .expect("this test needs python3");
         let mut line = String::new();
         BufReader::new(child.stdout.take().expect("a pipe")).read_line(&mut line).expect("a line");
         assert_eq!(line, "ready\n");
@@ -56,7 +61,8 @@ impl Writer {
         let pid = Pid::from_child(&self.0);
         kill_process(pid, if pause { Signal::STOP } else { Signal::CONT })?;
         let until = Instant::now() + Duration::from_secs(20);
-        while pause && !fs::read_to_string(format!("/proc/{}/stat", self.0.id()))?.contains(") T ") {
+        while pause && !fs::read_to_string(format!("/proc/{}/stat", self.0.id()))?.contains(") T ")
+        {
             assert!(Instant::now() < until, "the writer did not stop in time");
             thread::sleep(Duration::from_millis(1));
         }
@@ -83,17 +89,26 @@ fn a_database_under_load_is_sound_in_copies_that_were_made_in_a_pause() {
             if !pause {
                 return Ok(());
             }
-            // The names of these files sort between the database and its journal. So the copy reads the journal some time after the
-            // database.
+            // The names of these files sort between the database and its journal. So the copy reads
+            // the journal some time after the database.
             for n in 0..if pauses { 2 } else { 20 } {
-                fs::write(data.join(format!("base-{n}")), super::noise(1000 * round + n, 1_000_000))?;
+                fs::write(
+                    data.join(format!("base-{n}")),
+                    super::noise(1000 * round + n, 1_000_000),
+                )?;
             }
             Ok(())
         };
-        let copied = copy(&mut place, &SECRET, &[("data", &data)], &options(around.path()), &mut pause).expect("a copy");
+        let copied =
+            copy(&mut place, &SECRET, &[("data", &data)], &options(around.path()), &mut pause)
+                .expect("a copy");
         let into = around.path().join("restored");
         restore(&mut place, &SECRET, &copied.snapshot, "data", &into).expect("a restored folder");
-        let output = Command::new("python3").args(["-c", CHECKER]).arg(into.join("base")).output().expect("python3 is there");
+        let output = Command::new("python3")
+            .args(["-c", CHECKER])
+            .arg(into.join("base"))
+            .output()
+            .expect("python3 is there");
         fs::remove_dir_all(into).expect("it was restored");
         String::from_utf8_lossy(&output.stdout).trim().to_owned()
     };
@@ -103,8 +118,17 @@ fn a_database_under_load_is_sound_in_copies_that_were_made_in_a_pause() {
         assert_eq!(attempt(round, true), "ok", "round {round}");
     }
     let paused = started.elapsed();
-    // At least one copy made without a pause must be broken. Otherwise the loop above does not prove that the pause helps.
-    let broken = (1..=40).find(|round| attempt(rounds + round, false) != "ok").expect("one of 40 unpaused copies should be corrupt");
-    assert!(writer.0.try_wait().is_ok_and(|ended| ended.is_none()), "the writer should still be running");
-    println!("{rounds} copies in {paused:?}; copy {broken} without a pause was broken, after {:?}", started.elapsed());
+    // At least one copy made without a pause must be broken. Otherwise the loop above does not
+    // prove that the pause helps.
+    let broken = (1..=40)
+        .find(|round| attempt(rounds + round, false) != "ok")
+        .expect("one of 40 unpaused copies should be corrupt");
+    assert!(
+        writer.0.try_wait().is_ok_and(|ended| ended.is_none()),
+        "the writer should still be running"
+    );
+    println!(
+        "{rounds} copies in {paused:?}; copy {broken} without a pause was broken, after {:?}",
+        started.elapsed()
+    );
 }

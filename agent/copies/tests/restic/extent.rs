@@ -27,7 +27,11 @@ impl RepositoryStorage for Counted {
     }
     fn list(&mut self, folder: &str) -> io::Result<Vec<(String, u64)>> {
         self.requests += 1;
-        if self.is_old && folder.starts_with("data") { Ok(Vec::new()) } else { self.folder.list(folder) }
+        if self.is_old && folder.starts_with("data") {
+            Ok(Vec::new())
+        } else {
+            self.folder.list(folder)
+        }
     }
     fn delete(&mut self, _: &str) -> io::Result<()> {
         Err(io::ErrorKind::PermissionDenied.into())
@@ -40,21 +44,36 @@ fn requests_do_not_grow_with_the_number_of_copies() {
     let (data, folder) = prepared(around.path());
     let mut place = Counted { folder, requests: 0, is_old: false };
     let mut made = Vec::new();
-    for round in 0..std::env::var("DISCO_ROUNDS").ok().and_then(|rounds| rounds.parse().ok()).unwrap_or(0).max(80) {
+    for round in 0..std::env::var("DISCO_ROUNDS")
+        .ok()
+        .and_then(|rounds| rounds.parse().ok())
+        .unwrap_or(0)
+        .max(80)
+    {
         fs::write(data.join("file"), round.to_string()).expect("a file");
         place.requests = 0;
         create(&mut place, &SECRET).expect("it is there");
         let options = CopyOptions { parent: made.last().cloned(), ..options(around.path()) };
-        made.push(copy(&mut place, &SECRET, &[("data", &data)], &options, &mut |_| Ok(())).expect("a copy").snapshot);
+        made.push(
+            copy(&mut place, &SECRET, &[("data", &data)], &options, &mut |_| Ok(()))
+                .expect("a copy")
+                .snapshot,
+        );
         assert!(place.requests <= 55, "copy {round} took {} requests", place.requests);
     }
     restic(&place.folder.0, &["check", "--read-data"]);
     place.is_old = true;
     copy_now(&mut place, &data, around.path());
     // The small index files stand in for a merged one.
-    let (merged, _) = place.list("index").expect("a list").into_iter().max_by_key(|(_, length)| *length).expect("a file");
+    let (merged, _) = place
+        .list("index")
+        .expect("a list")
+        .into_iter()
+        .max_by_key(|(_, length)| *length)
+        .expect("a file");
     place.folder.delete(&merged).expect("it is there");
-    restore(&mut place, &SECRET, &made[3], "data", &around.path().join("restored")).expect("a restored folder");
+    restore(&mut place, &SECRET, &made[3], "data", &around.path().join("restored"))
+        .expect("a restored folder");
     assert_eq!(fs::read(around.path().join("restored/file")).expect("a file"), b"3");
 }
 
@@ -62,10 +81,14 @@ fn requests_do_not_grow_with_the_number_of_copies() {
 fn a_file_list_may_be_longer_than_any_buffer() {
     let around = folder();
     let (data, mut place) = prepared(around.path());
-    // The chunks of this file take 70 MB in the list. The links cannot be compressed, so the list is fetched in several parts.
-    File::create(data.join("sparse")).and_then(|file| file.write_all_at(b"end", 1 << 40)).expect("a sparse file");
+    // The chunks of this file take 70 MB in the list. The links cannot be compressed, so the list
+    // is fetched in several parts.
+    File::create(data.join("sparse"))
+        .and_then(|file| file.write_all_at(b"end", 1 << 40))
+        .expect("a sparse file");
     for number in 0..9000 {
-        symlink(hex::encode(crate::noise(number, 500)), data.join(number.to_string())).expect("a link");
+        symlink(hex::encode(crate::noise(number, 500)), data.join(number.to_string()))
+            .expect("a link");
     }
     assert!(copy_now(&mut place, &data, around.path()).new_bytes > 4 << 20);
     let again = copy_now(&mut place, &data, around.path());

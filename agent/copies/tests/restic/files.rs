@@ -1,6 +1,9 @@
 //! Test helpers that create unusual files and compare two folders.
 
-use rustix::fs::{AtFlags, CWD, Gid, Mode, Timespec, Timestamps, Uid, XattrFlags, chownat, getxattr, mkfifoat, setxattr, utimensat};
+use rustix::fs::{
+    AtFlags, CWD, Gid, Mode, Timespec, Timestamps, Uid, XattrFlags, chownat, getxattr, mkfifoat,
+    setxattr, utimensat,
+};
 use std::{
     collections::BTreeMap,
     ffi::OsStr,
@@ -22,7 +25,8 @@ pub fn is_root() -> bool {
 pub fn noise(seed: u64, length: usize) -> Vec<u8> {
     let mut state = seed.wrapping_mul(2).wrapping_add(1);
     let next = || {
-        state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
+        state =
+            state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
         (state >> 56) as u8
     };
     std::iter::repeat_with(next).take(length).collect()
@@ -48,7 +52,10 @@ pub fn make(folder: &Path) {
     fs::hard_link(path(b"first name"), path(b"deep/second name")).expect("a hard link");
 
     let sparse = File::create(path(b"sparse")).expect("a file");
-    sparse.set_len(70 << 20).and_then(|()| sparse.write_all_at(b"in the middle", 30 << 20)).expect("a sparse file");
+    sparse
+        .set_len(70 << 20)
+        .and_then(|()| sparse.write_all_at(b"in the middle", 30 << 20))
+        .expect("a sparse file");
 
     symlink("text", path(b"link")).expect("a link");
     symlink("/etc/passwd", path(b"link to the outside")).expect("a link");
@@ -56,18 +63,37 @@ pub fn make(folder: &Path) {
     mkfifoat(CWD, path(b"pipe"), Mode::from_raw_mode(0o640)).expect("a pipe");
 
     let value = noise(2, 300);
-    setxattr(path(b"text"), "user.note", &value, XattrFlags::empty()).expect("an extended attribute");
+    setxattr(path(b"text"), "user.note", &value, XattrFlags::empty())
+        .expect("an extended attribute");
     setxattr(path(b"deep"), "user.empty", b"", XattrFlags::empty()).expect("an extended attribute");
     if is_root() {
-        for (name, user) in [(&b"text"[..], 999), (b"program", 1234), (b"link", 55), (b"deep", 70000)] {
-            chownat(CWD, path(name), Some(Uid::from_raw(user)), Some(Gid::from_raw(user + 1)), AtFlags::SYMLINK_NOFOLLOW)
-                .expect("a new owner");
+        for (name, user) in
+            [(&b"text"[..], 999), (b"program", 1234), (b"link", 55), (b"deep", 70000)]
+        {
+            chownat(
+                CWD,
+                path(name),
+                Some(Uid::from_raw(user)),
+                Some(Gid::from_raw(user + 1)),
+                AtFlags::SYMLINK_NOFOLLOW,
+            )
+            .expect("a new owner");
         }
     }
-    for (name, mode) in [(&b"program"[..], 0o6755), (b"text", 0o000), (b"deep", 0o1777), (b"read only", 0o555), (b"empty folder", 0o2700)] {
+    for (name, mode) in [
+        (&b"program"[..], 0o6755),
+        (b"text", 0o000),
+        (b"deep", 0o1777),
+        (b"read only", 0o555),
+        (b"empty folder", 0o2700),
+    ] {
         fs::set_permissions(path(name), fs::Permissions::from_mode(mode)).expect("a mode");
     }
-    for (name, tv_sec, tv_nsec) in [(&b"photo"[..], 1, 2), (b"link", 1_000_000_000, 123_456_789), (b"empty folder", -1, 999_999_999)] {
+    for (name, tv_sec, tv_nsec) in [
+        (&b"photo"[..], 1, 2),
+        (b"link", 1_000_000_000, 123_456_789),
+        (b"empty folder", -1, 999_999_999),
+    ] {
         let time = Timespec { tv_sec, tv_nsec };
         let times = Timestamps { last_access: time, last_modification: time };
         utimensat(CWD, path(name), &times, AtFlags::SYMLINK_NOFOLLOW).expect("a time");
@@ -89,20 +115,28 @@ pub fn describe(folder: &Path) -> BTreeMap<PathBuf, String> {
         let about = fs::symlink_metadata(&path).expect("it was listed");
         let kind = about.file_type();
         let content = if kind.is_dir() {
-            waiting.extend(fs::read_dir(&path).expect("a folder").map(|entry| entry.expect("an entry").path()));
+            waiting.extend(
+                fs::read_dir(&path).expect("a folder").map(|entry| entry.expect("an entry").path()),
+            );
             String::new()
         } else if kind.is_symlink() {
             format!("to {:?}", fs::read_link(&path).expect("a link"))
         } else if kind.is_file() {
             let bytes = fs::read(&path).expect("a file");
-            format!("{} bytes, {}", bytes.len(), hex::encode(ring::digest::digest(&ring::digest::SHA256, &bytes)))
+            format!(
+                "{} bytes, {}",
+                bytes.len(),
+                hex::encode(ring::digest::digest(&ring::digest::SHA256, &bytes))
+            )
         } else {
             format!("pipe {}", kind.is_fifo())
         };
         let mut value = [0; 1000];
         let notes = ["user.note", "user.empty"].map(|name| match kind.is_symlink() {
             true => None,
-            false => getxattr(&path, name, &mut value[..]).ok().map(|length| hex::encode(&value[..length])),
+            false => getxattr(&path, name, &mut value[..])
+                .ok()
+                .map(|length| hex::encode(&value[..length])),
         });
         let name = path.strip_prefix(folder).expect("it is inside").to_owned();
         let links = if kind.is_dir() { 0 } else { about.nlink() };
@@ -114,7 +148,13 @@ pub fn describe(folder: &Path) -> BTreeMap<PathBuf, String> {
         let mode = about.mode();
         let seconds = about.mtime();
         let nanoseconds = about.mtime_nsec();
-        found.insert(name, format!("{mode:o} {uid}:{gid} {seconds}.{nanoseconds:09} {links} names, {content} {notes:?}"));
+        found.insert(
+            name,
+            format!(
+                "{mode:o} {uid}:{gid} {seconds}.{nanoseconds:09} {links} names, {content} \
+                 {notes:?}"
+            ),
+        );
     }
     for mut same in names.into_values() {
         same.sort();
@@ -130,7 +170,9 @@ pub fn assert_same(left: &Path, right: &Path) {
     let left = describe(left);
     let right = describe(right);
     let names = left.keys().chain(right.keys());
-    let different: Vec<_> =
-        names.filter(|name| left.get(*name) != right.get(*name)).map(|name| (name, left.get(name), right.get(name))).collect();
+    let different: Vec<_> = names
+        .filter(|name| left.get(*name) != right.get(*name))
+        .map(|name| (name, left.get(name), right.get(name)))
+        .collect();
     assert!(different.is_empty(), "{different:#?}");
 }

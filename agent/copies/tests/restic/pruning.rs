@@ -11,7 +11,8 @@ struct Dying {
 
 impl Dying {
     fn change(&mut self) -> io::Result<&mut FolderStorage> {
-        self.changes_left = self.changes_left.checked_sub(1).ok_or_else(|| io::Error::other("killed"))?;
+        self.changes_left =
+            self.changes_left.checked_sub(1).ok_or_else(|| io::Error::other("killed"))?;
         Ok(&mut self.folder)
     }
 }
@@ -36,12 +37,14 @@ impl RepositoryStorage for Dying {
 
 const FILE_BYTES: usize = 200 << 10;
 
-/// Each night changes one file wholly, and adds one that stays. So its pack is partly needed by all later snapshots.
+/// Each night changes one file wholly, and adds one that stays. So its pack is partly needed by all
+/// later snapshots.
 fn nights(around: &Path, count: u64) -> (FolderStorage, Vec<String>) {
     let (data, mut place) = prepared(around);
     let night = |night: u64| {
         fs::write(data.join("dump"), noise(2 * night + 1, 3 * FILE_BYTES)).expect("the disk works");
-        fs::write(data.join(format!("photo-{night}")), noise(2 * night + 2, FILE_BYTES)).expect("the disk works");
+        fs::write(data.join(format!("photo-{night}")), noise(2 * night + 2, FILE_BYTES))
+            .expect("the disk works");
         // Snapshots are ordered by a clock that ticks every few milliseconds.
         thread::sleep(Duration::from_millis(20));
         copy_now(&mut place, &data, around).snapshot
@@ -55,7 +58,11 @@ fn stored_bytes(place: &mut FolderStorage) -> usize {
 }
 
 fn ids(place: &mut FolderStorage) -> Vec<String> {
-    snapshots(place, &SECRET).expect("they are readable").into_iter().map(|snapshot| snapshot.id).collect()
+    snapshots(place, &SECRET)
+        .expect("they are readable")
+        .into_iter()
+        .map(|snapshot| snapshot.id)
+        .collect()
 }
 
 #[test]
@@ -68,15 +75,26 @@ fn old_snapshots_and_only_their_data_go_unless_they_are_kept_or_held() {
     prune(&mut place, &SECRET, expired, |_| 0).expect("it needs no room");
     let left = [0, 1, 4, 10, 11].map(|night| all[night].clone());
     assert_eq!(ids(&mut place), left);
-    assert!(stored_bytes(&mut place) > 12 * 4 * FILE_BYTES, "without room, no pack that is partly needed is written anew");
-    let freed = prune(&mut place, &SECRET, expired, |_| 3 * FILE_BYTES as u64).expect("a little room is enough");
+    assert!(
+        stored_bytes(&mut place) > 12 * 4 * FILE_BYTES,
+        "without room, no pack that is partly needed is written anew"
+    );
+    let freed = prune(&mut place, &SECRET, expired, |_| 3 * FILE_BYTES as u64)
+        .expect("a little room is enough");
     let needed = (5 * 3 + 12) * FILE_BYTES;
-    assert!((needed..needed + FILE_BYTES).contains(&stored_bytes(&mut place)) && freed >= 20 * FILE_BYTES as u64, "{freed}");
+    assert!(
+        (needed..needed + FILE_BYTES).contains(&stored_bytes(&mut place))
+            && freed >= 20 * FILE_BYTES as u64,
+        "{freed}"
+    );
     assert!(restic(&place.0, &["check", "--read-data"]).contains("no errors were found"));
 
     let next = copy_now(&mut place, &around.path().join("data"), around.path());
     assert!(next.new_bytes < FILE_BYTES as u64, "the next copy finds the moved data: {next:?}");
-    restic(&place.0, &["restore", &next.snapshot, "--target", &around.path().join("restored").to_string_lossy()]);
+    restic(
+        &place.0,
+        &["restore", &next.snapshot, "--target", &around.path().join("restored").to_string_lossy()],
+    );
     assert_same(&around.path().join("data"), &around.path().join("restored/data"));
 }
 
@@ -87,13 +105,23 @@ fn a_pruning_that_is_killed_at_any_change_leaves_a_sound_repository_and_the_next
     let expired = ExpiredSnapshots { up_to: Some(&all[1]), held: None, kept: &all[2..] };
     for changes_left in 0.. {
         let copy = around.path().join(format!("killed-{changes_left}"));
-        assert!(Command::new("cp").arg("-r").args([&whole.0, &copy]).status().expect("cp runs").success());
+        assert!(
+            Command::new("cp")
+                .arg("-r")
+                .args([&whole.0, &copy])
+                .status()
+                .expect("cp runs")
+                .success()
+        );
         let mut dying = Dying { folder: FolderStorage(copy.clone()), changes_left };
         let has_ended = prune(&mut dying, &SECRET, expired, |_| u64::MAX).is_ok();
         restic(&copy, &["check", "--read-data", "--no-lock"]);
         prune(&mut dying.folder, &SECRET, expired, |_| u64::MAX).expect("it goes on");
         check(&mut dying.folder, &SECRET, &all[2]).expect("the newest snapshot is whole");
-        assert!(ids(&mut dying.folder) == all[2..] && stored_bytes(&mut dying.folder) < 7 * FILE_BYTES, "after {changes_left} changes");
+        assert!(
+            ids(&mut dying.folder) == all[2..] && stored_bytes(&mut dying.folder) < 7 * FILE_BYTES,
+            "after {changes_left} changes"
+        );
         if has_ended {
             return assert!(changes_left >= 10, "only {changes_left} changes");
         }
@@ -106,7 +134,12 @@ fn nothing_goes_if_a_kept_snapshot_is_missing() {
     let (mut place, all) = nights(around.path(), 3);
     place.delete(&format!("snapshots/{}", all[2])).expect("the disk works");
     let before = stored_bytes(&mut place);
-    let error = prune(&mut place, &SECRET, ExpiredSnapshots { up_to: Some(&all[0]), held: None, kept: &all[1..] }, |_| u64::MAX);
+    let error = prune(
+        &mut place,
+        &SECRET,
+        ExpiredSnapshots { up_to: Some(&all[0]), held: None, kept: &all[1..] },
+        |_| u64::MAX,
+    );
     assert!(matches!(error, Err(Error::Damaged { .. })), "{error:?}");
     assert_eq!((ids(&mut place), stored_bytes(&mut place)), (all[..2].to_vec(), before));
 }

@@ -1,11 +1,15 @@
-//! Tests the reading side: a folder that catches up with copies, the check for room, holes, lost index files, and read-backs in turn.
+//! Tests the reading side: a folder that catches up with copies, the check for room, holes, lost
+//! index files, and read-backs in turn.
 
 use crate::{
     SECRET, copy_now,
     files::{assert_same, describe, is_root, noise},
     folder,
 };
-use disco_copies::{CheckSample, Error, FolderStorage, RepositoryStorage, RestoreSummary, UnfinishedRestore, create, read_back};
+use disco_copies::{
+    CheckSample, Error, FolderStorage, RepositoryStorage, RestoreSummary, UnfinishedRestore,
+    create, read_back,
+};
 use proptest::{collection::vec, prelude::any};
 use rustix::{
     fs::{CWD, Mode, SeekFrom, XattrFlags, getxattr, lremovexattr, lsetxattr, mkfifoat, seek},
@@ -40,7 +44,8 @@ impl RepositoryStorage for Metered {
     fn get(&mut self, name: &str, from: u64, length: u64) -> io::Result<Vec<u8>> {
         let bytes = self.folder.get(name, from, length)?;
         if name.starts_with("data") {
-            self.reads_left = self.reads_left.checked_sub(1).ok_or(io::ErrorKind::ConnectionReset)?;
+            self.reads_left =
+                self.reads_left.checked_sub(1).ok_or(io::ErrorKind::ConnectionReset)?;
             self.bytes += bytes.len() as u64;
         }
         Ok(bytes)
@@ -73,7 +78,8 @@ type Made = (FolderStorage, String);
 impl Scene {
     fn new() -> Scene {
         let around = folder();
-        let [data, standby, notes] = ["data", "standby", "notes"].map(|name| around.path().join(name));
+        let [data, standby, notes] =
+            ["data", "standby", "notes"].map(|name| around.path().join(name));
         fs::create_dir(&data).and_then(|()| fs::create_dir(&notes)).expect("folders");
         Scene { around, data, standby, notes }
     }
@@ -90,7 +96,12 @@ impl Scene {
     }
 
     /// Also returns the bytes that were fetched.
-    fn attempt(&self, (folder, snapshot): &Made, room: u64, reads_left: u32) -> (Result<RestoreSummary, Error>, u64) {
+    fn attempt(
+        &self,
+        (folder, snapshot): &Made,
+        room: u64,
+        reads_left: u32,
+    ) -> (Result<RestoreSummary, Error>, u64) {
         let mut place = metered(folder, reads_left);
         (self.unfinished(room).catch_up(&mut place, &SECRET, (snapshot, "data"), None), place.bytes)
     }
@@ -103,7 +114,9 @@ impl Scene {
     }
 
     fn write(&self, name: &str, offset: u64, bytes: &[u8]) {
-        open(&self.data.join(name)).and_then(|file| file.write_all_at(bytes, offset)).expect("the disk works");
+        open(&self.data.join(name))
+            .and_then(|file| file.write_all_at(bytes, offset))
+            .expect("the disk works");
     }
 }
 
@@ -117,11 +130,17 @@ const DATABASE: &[u8] = b"SQLite format 3\0";
 const NAMES: [&str; 8] = ["a", "b", "b/a", "b/b", "b/b/a", "b.", "c", "c/a"];
 
 /// Changes something at one of the names. Many changes do not fit what is there, and fail.
-fn change(top: &Path, outside: &Path, (how, at, other, number): (u8, usize, usize, u16)) -> io::Result<()> {
+fn change(
+    top: &Path,
+    outside: &Path,
+    (how, at, other, number): (u8, usize, usize, u16),
+) -> io::Result<()> {
     let path = top.join(NAMES[at]);
     let other = top.join(NAMES[other]);
     let offset = u64::from(number) * 5;
-    if [&path, &other].iter().any(|path| path.ancestors().skip(1).take_while(|above| *above != top).any(Path::is_symlink)) {
+    if [&path, &other].iter().any(|path| {
+        path.ancestors().skip(1).take_while(|above| *above != top).any(Path::is_symlink)
+    }) {
         return Ok(());
     }
     let _ = fs::create_dir_all(path.parent().expect("it is in the volume"));
@@ -141,7 +160,9 @@ fn change(top: &Path, outside: &Path, (how, at, other, number): (u8, usize, usiz
         8 | 9 => open(&path)?.write_all_at(&vec![0; 150_000], offset),
         10 => open(&path)?.set_len(offset),
         11 => fs::rename(&other, &path),
-        12 | 14 if number % 4 > 0 => Ok(lsetxattr(&path, "user.note", &number.to_le_bytes(), XattrFlags::empty())?),
+        12 | 14 if number % 4 > 0 => {
+            Ok(lsetxattr(&path, "user.note", &number.to_le_bytes(), XattrFlags::empty())?)
+        }
         12 => Ok(lremovexattr(&path, "user.note")?),
         13 => lchown(&path, Some(number.into()), Some(7)),
         // Without root, the test could not delete a read-only folder at its end.
@@ -153,7 +174,9 @@ fn change(top: &Path, outside: &Path, (how, at, other, number): (u8, usize, usiz
 fn assert_zeros_are_holes(path: &Path) {
     let file = File::open(path).expect("a file");
     let bytes = fs::read(path).expect("a file");
-    for (offset, _) in (0..).step_by(4096).zip(bytes.chunks_exact(4096)).filter(|(_, block)| *block == [0; 4096]) {
+    for (offset, _) in
+        (0..).step_by(4096).zip(bytes.chunks_exact(4096)).filter(|(_, block)| *block == [0; 4096])
+    {
         assert_eq!(seek(&file, SeekFrom::Hole(offset)), Ok(offset), "{path:?}");
     }
 }
@@ -169,7 +192,9 @@ fn property_a_standby_equals_its_copy_after_any_changes_and_interruptions() {
     testkit::property::check(16, values, |(rounds, visits)| {
         let scene = Scene::new();
         let outside = scene.around.path().join("outside");
-        fs::create_dir(&outside).and_then(|()| fs::write(outside.join("a"), "text")).expect("the disk works");
+        fs::create_dir(&outside)
+            .and_then(|()| fs::write(outside.join("a"), "text"))
+            .expect("the disk works");
         let untouched = describe(&outside);
         let mut copies = Vec::new();
         for (changes, repository) in rounds {
@@ -177,16 +202,24 @@ fn property_a_standby_equals_its_copy_after_any_changes_and_interruptions() {
             copies.push((scene.copy(repository), describe(&scene.data)));
         }
         for (number, reads) in visits.into_iter().chain([(3, u32::MAX)]) {
-            let (result, _) = scene.attempt(&copies[number].0, u64::MAX, if reads > 8 { u32::MAX } else { reads });
+            let (result, _) = scene.attempt(
+                &copies[number].0,
+                u64::MAX,
+                if reads > 8 { u32::MAX } else { reads },
+            );
             let claimed = scene.unfinished(0).snapshot();
             match result {
                 Ok(_) => assert_eq!(claimed.as_ref(), Some(&copies[number].0.1)),
                 Err(error) => assert!(matches!(error, Error::Place { .. }), "{error:?}"),
             }
-            if let Some((_, expected)) = copies.iter().find(|((_, snapshot), _)| Some(snapshot) == claimed.as_ref()) {
+            if let Some((_, expected)) =
+                copies.iter().find(|((_, snapshot), _)| Some(snapshot) == claimed.as_ref())
+            {
                 assert_eq!(&describe(&scene.standby), expected);
                 let paths = expected.keys().map(|name| scene.standby.join(name));
-                paths.filter(|path| path.is_file() && !path.is_symlink()).for_each(|path| assert_zeros_are_holes(&path));
+                paths
+                    .filter(|path| path.is_file() && !path.is_symlink())
+                    .for_each(|path| assert_zeros_are_holes(&path));
             }
         }
         assert_eq!(describe(&outside), untouched);
@@ -200,17 +233,30 @@ fn a_standby_fetches_only_what_it_lacks_and_trusts_nothing_that_an_interruption_
     scene.write("photo", 0, &noise(2, 100_000));
     let first = scene.copy(0);
     let (broken, bytes) = scene.attempt(&first, u64::MAX, 9);
-    assert!(broken.is_err() && bytes > 4_000_000 && scene.unfinished(0).snapshot().is_none(), "{bytes}");
+    assert!(
+        broken.is_err() && bytes > 4_000_000 && scene.unfinished(0).snapshot().is_none(),
+        "{bytes}"
+    );
     // A power cut can lose any of the writes.
-    open(&scene.standby.join("database")).and_then(|file| file.write_all_at(&[0; 4096], 1 << 20)).expect("the disk works");
+    open(&scene.standby.join("database"))
+        .and_then(|file| file.write_all_at(&[0; 4096], 1 << 20))
+        .expect("the disk works");
     assert!(bytes + scene.catch_up(&first) < 14_000_000);
     assert_same(&scene.data, &scene.standby);
 
-    let changed = || fs::metadata(scene.standby.join("photo")).map(|about| (about.ctime(), about.ctime_nsec())).expect("a file");
+    let changed = || {
+        fs::metadata(scene.standby.join("photo"))
+            .map(|about| (about.ctime(), about.ctime_nsec()))
+            .expect("a file")
+    };
     let before = changed();
     scene.write("database", 7_000_000, b"a new row");
     let second = scene.copy(1);
-    assert!(scene.catch_up(&second) < 1_500_000 && scene.catch_up(&first) < 1_500_000 && changed() == before);
+    assert!(
+        scene.catch_up(&second) < 1_500_000
+            && scene.catch_up(&first) < 1_500_000
+            && changed() == before
+    );
     fs::write(scene.notes.join("reached"), "a damaged list").expect("the disk works");
     assert!(scene.catch_up(&second) < 1_500_000);
     assert_same(&scene.data, &scene.standby);
@@ -220,13 +266,20 @@ fn a_standby_fetches_only_what_it_lacks_and_trusts_nothing_that_an_interruption_
 fn a_new_file_in_a_standby_does_not_inherit_the_access_list_of_its_folder() {
     let scene = Scene::new();
     // Version 2; all rights for the owner, user 7, the group, the mask, and others.
-    let list = Vec::from_iter([2, 0, 0, 0].into_iter().chain([1, 2, 4, 16, 32].into_iter().flat_map(|tag| [tag, 0, 7, 0, 7, 0, 0, 0])));
-    lsetxattr(&scene.data, "system.posix_acl_default", &list, XattrFlags::empty()).expect("an access list");
+    let list = Vec::from_iter(
+        [2, 0, 0, 0]
+            .into_iter()
+            .chain([1, 2, 4, 16, 32].into_iter().flat_map(|tag| [tag, 0, 7, 0, 7, 0, 0, 0])),
+    );
+    lsetxattr(&scene.data, "system.posix_acl_default", &list, XattrFlags::empty())
+        .expect("an access list");
     scene.catch_up(&scene.copy(0));
     ["with", "without"].into_iter().for_each(|name| scene.write(name, 0, b"text"));
     lremovexattr(scene.data.join("without"), "system.posix_acl_access").expect("it was inherited");
     scene.catch_up(&scene.copy(0));
-    let has_list = |name| getxattr(scene.standby.join(name), "system.posix_acl_access", &mut [0_u8; 100][..]).is_ok();
+    let has_list = |name| {
+        getxattr(scene.standby.join(name), "system.posix_acl_access", &mut [0_u8; 100][..]).is_ok()
+    };
     assert_eq!(["with", "without"].map(has_list), [true, false]);
 }
 
@@ -237,34 +290,56 @@ fn a_restore_needs_room_for_its_data_but_not_for_holes() {
     scene.write("sparse", 40 << 20, b"end");
     let sparse = scene.copy(0);
     scene.attempt(&sparse, 500_000, u32::MAX).0.expect("the data fits");
-    assert!(fs::metadata(scene.standby.join("sparse")).is_ok_and(|about| about.blocks() * 512 < 200_000));
+    assert!(
+        fs::metadata(scene.standby.join("sparse"))
+            .is_ok_and(|about| about.blocks() * 512 < 200_000)
+    );
     assert_same(&scene.data, &scene.standby);
 
     // This file compresses as well as the sparse one does.
     scene.write("text", 0, &vec![b'a'; 3_000_000]);
     let larger = scene.copy(0);
     let (refused, _) = scene.attempt(&larger, 2_500_000, u32::MAX);
-    assert!(matches!(refused, Err(Error::NoRoom { needed: 2_500_001..3_100_000, room: 2_500_000 })), "{refused:?}");
-    assert!(!scene.standby.join("text").exists() && scene.unfinished(0).snapshot() == Some(sparse.1));
+    assert!(
+        matches!(refused, Err(Error::NoRoom { needed: 2_500_001..3_100_000, room: 2_500_000 })),
+        "{refused:?}"
+    );
+    assert!(
+        !scene.standby.join("text").exists() && scene.unfinished(0).snapshot() == Some(sparse.1)
+    );
     scene.catch_up(&larger);
     scene.write("text", 0, &noise(1, 3_000_000));
-    scene.attempt(&scene.copy(0), 100_000, u32::MAX).0.expect("the new data takes the place of the old");
+    scene
+        .attempt(&scene.copy(0), 100_000, u32::MAX)
+        .0
+        .expect("the new data takes the place of the old");
 }
 
 #[test]
 fn all_files_are_saved_from_a_copy_whose_index_is_missing_or_damaged() {
-    let spoil: [fn(PathBuf) -> io::Result<()>; 2] = [fs::remove_file, |index| fs::write(index, "changed")];
+    let spoil: [fn(PathBuf) -> io::Result<()>; 2] =
+        [fs::remove_file, |index| fs::write(index, "changed")];
     for spoil in spoil {
         let scene = Scene::new();
         scene.write("photo", 0, &noise(1, 100_000));
         scene.write("text", 0, &[b'a'; 9000]);
         let mut made = scene.copy(0);
-        made.0.list("index").expect("a list").into_iter().try_for_each(|(name, _)| spoil(made.0.0.join(name))).expect("the disk works");
+        made.0
+            .list("index")
+            .expect("a list")
+            .into_iter()
+            .try_for_each(|(name, _)| spoil(made.0.0.join(name)))
+            .expect("the disk works");
         spoil(made.0.0.join("config")).expect("the disk works");
         scene.catch_up(&made);
         assert_same(&scene.data, &scene.standby);
         fs::remove_dir_all(&scene.standby).expect("it was restored");
-        let saved = scene.unfinished(u64::MAX).catch_up(&mut made.0, &SECRET, (&made.1, "data"), Some(&mut |lost| panic!("{lost:?}")));
+        let saved = scene.unfinished(u64::MAX).catch_up(
+            &mut made.0,
+            &SECRET,
+            (&made.1, "data"),
+            Some(&mut |lost| panic!("{lost:?}")),
+        );
         saved.expect("the packs list their blobs");
         assert_same(&scene.data, &scene.standby);
     }
@@ -278,7 +353,9 @@ fn the_latest_copy_is_found_beside_a_damaged_older_one_and_is_never_silently_rep
         let made = scene.copy(0);
         // Snapshots take their time from this coarse clock.
         let then = clock_gettime(ClockId::RealtimeCoarse);
-        until("the clock to tick", BOUND, || (clock_gettime(ClockId::RealtimeCoarse) != then).then_some(()));
+        until("the clock to tick", BOUND, || {
+            (clock_gettime(ClockId::RealtimeCoarse) != then).then_some(())
+        });
         made
     });
     let without = |(place, snapshot): &Made| {
@@ -295,24 +372,39 @@ fn a_share_finds_any_changed_byte_in_its_packs_and_reads_no_chunk_twice() {
     let scene = Scene::new();
     scene.write("photo", 0, &noise(1, 5_000_000));
     let (mut folder, snapshot) = scene.copy(0);
-    let packs = (0..=255).flat_map(|byte| folder.list(&format!("data/{byte:02x}")).expect("a list"));
+    let packs =
+        (0..=255).flat_map(|byte| folder.list(&format!("data/{byte:02x}")).expect("a list"));
     let (name, length) = packs.max_by_key(|(_, length)| *length).expect("a pack");
     let read = |snapshot: Option<&str>, first: u16, count, written| {
         let mut place = metered(&folder, u32::MAX);
-        read_back(&mut place, &SECRET, snapshot, Some(&CheckSample { first, count, written })).map(|_| place.bytes)
+        read_back(&mut place, &SECRET, snapshot, Some(&CheckSample { first, count, written }))
+            .map(|_| place.bytes)
     };
     let written = || vec![(name.clone(), length)];
-    assert!((length..length + 10_000).contains(&read(Some(&snapshot), 9, 65536, written()).expect("all is sound")));
+    assert!(
+        (length..length + 10_000)
+            .contains(&read(Some(&snapshot), 9, 65536, written()).expect("all is sound"))
+    );
 
     let id = u16::from_str_radix(&name[8..12], 16).expect("an id");
     let good = fs::read(folder.0.join(&name)).expect("a pack");
     let next = id.wrapping_add(1);
     for at in [0, good.len() / 2, good.len() - 1] {
-        fs::write(folder.0.join(&name), [&good[..at], &[!good[at]], &good[at + 1..]].concat()).expect("the disk works");
+        fs::write(folder.0.join(&name), [&good[..at], &[!good[at]], &good[at + 1..]].concat())
+            .expect("the disk works");
         read(None, next, 65535, vec![]).expect("this share has all other packs");
-        let found =
-            [read(None, id, 1, vec![]), read(None, next, 65536, vec![]), read(None, 0, 0, written()), read(Some(&snapshot), id, 1, vec![])];
-        assert!(found.iter().all(|one| matches!(one, Err(Error::Damaged { name: bad, .. }) if *bad == name)), "{found:?}");
+        let found = [
+            read(None, id, 1, vec![]),
+            read(None, next, 65536, vec![]),
+            read(None, 0, 0, written()),
+            read(Some(&snapshot), id, 1, vec![]),
+        ];
+        assert!(
+            found
+                .iter()
+                .all(|one| matches!(one, Err(Error::Damaged { name: bad, .. }) if *bad == name)),
+            "{found:?}"
+        );
     }
 }
 
@@ -324,12 +416,20 @@ fn progress_ends_at_what_was_announced() {
     let (folder, snapshot) = scene.copy(0);
 
     let mut place = metered(&folder, u32::MAX);
-    scene.unfinished(u64::MAX).catch_up(&mut place, &SECRET, (&snapshot, "data"), None).expect("it is sound");
+    scene
+        .unfinished(u64::MAX)
+        .catch_up(&mut place, &SECRET, (&snapshot, "data"), None)
+        .expect("it is sound");
     assert_eq!([place.announced, place.processed], [3_000_000; 2]);
 
     for share in [None, Some(CheckSample { first: 0, count: 1 << 16, written: Vec::new() })] {
         let mut place = metered(&folder, u32::MAX);
         read_back(&mut place, &SECRET, Some(&snapshot), share.as_ref()).expect("it is sound");
-        assert!(place.announced > 3_000_000 && place.processed == place.announced, "{} of {}", place.processed, place.announced);
+        assert!(
+            place.announced > 3_000_000 && place.processed == place.announced,
+            "{} of {}",
+            place.processed,
+            place.announced
+        );
     }
 }

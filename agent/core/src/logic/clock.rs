@@ -1,12 +1,14 @@
 //! Measures the cluster's time on one member, and how long ago something happened.
 //!
 //! Wall clocks can jump, but the monotonic clock of a process cannot. So there are two rules:
-//! - The leader stamps log entries with the cluster's time, which follows the leader's monotonic clock. The cluster's time jumps only if
-//!   the wall clocks of most voters agree on the new time (`replica/cluster/time.rs`).
-//! - A jump must not make the cluster end a machine or allow a launch too early. So when a member applies a log entry, it records a *mark*:
-//!   the entry's timestamp (its *stamp*) and the time of the member's own monotonic clock. `waited_ms` counts from that monotonic time.
-//!   Followers record marks too, so a new leader can measure at once. Marks are kept only in memory, so every waiting time begins again at
-//!   zero when the process restarts.
+//! - The leader stamps log entries with the cluster's time, which follows the leader's monotonic
+//!   clock. The cluster's time jumps only if the wall clocks of most voters agree on the new time
+//!   (`replica/cluster/time.rs`).
+//! - A jump must not make the cluster end a machine or allow a launch too early. So when a member
+//!   applies a log entry, it records a *mark*: the entry's timestamp (its *stamp*) and the time of
+//!   the member's own monotonic clock. `waited_ms` counts from that monotonic time. Followers
+//!   record marks too, so a new leader can measure at once. Marks are kept only in memory, so every
+//!   waiting time begins again at zero when the process restarts.
 
 use super::state::ClockSetBack;
 use disco_model::base::limits::CLOCK_TOLERANCE_MS;
@@ -14,7 +16,8 @@ use heapless::Vec;
 
 /// Entries that are applied within this time of each other share one mark.
 const MARK_EVERY_MS: u64 = 250;
-/// With this many marks, times within the last day are measured with an error of about 10% or `MARK_EVERY_MS`, whichever is larger.
+/// With this many marks, times within the last day are measured with an error of about 10% or
+/// `MARK_EVERY_MS`, whichever is larger.
 const MARKS_MAX: usize = 128;
 /// For this long after the time was set back, a message with the earlier time may still arrive.
 const MESSAGE_LATE_MS: u64 = 60_000;
@@ -31,16 +34,22 @@ struct Mark {
 pub struct ClusterClock {
     /// The cluster's time at one moment, and the monotonic time at the same moment.
     reference: (u64, u64),
-    /// Oldest first. The first mark records the start of the process, and the last mark records the newest entry.
+    /// Oldest first. The first mark records the start of the process, and the last mark records the
+    /// newest entry.
     marks: Vec<Mark, MARKS_MAX>,
     /// The monotonic time at which this process last learned that the cluster's time was set back.
     set_back_at: Option<u64>,
 }
 
 impl ClusterClock {
-    /// Starts to measure at the monotonic time `mono`. `index` and `stamp_ms` are the log index and the stamp of the newest applied entry.
+    /// Starts to measure at the monotonic time `mono`. `index` and `stamp_ms` are the log index and
+    /// the stamp of the newest applied entry.
     pub fn new(index: u64, stamp_ms: u64, mono: u64) -> ClusterClock {
-        ClusterClock { reference: (stamp_ms, mono), marks: [Mark { index, stamp_ms, mono }].into_iter().collect(), set_back_at: None }
+        ClusterClock {
+            reference: (stamp_ms, mono),
+            marks: [Mark { index, stamp_ms, mono }].into_iter().collect(),
+            set_back_at: None,
+        }
     }
 
     /// The cluster's time.
@@ -48,14 +57,16 @@ impl ClusterClock {
         self.reference.0 + mono.saturating_sub(self.reference.1)
     }
 
-    /// Returns the time elapsed since `stamp_ms`, for decisions that must not be made too early. The time is measured twice, by the time
-    /// stamps and by this process' own monotonic clock. Returns the smaller result.
+    /// Returns the time elapsed since `stamp_ms`, for decisions that must not be made too early.
+    /// The time is measured twice, by the time stamps and by this process' own monotonic clock.
+    /// Returns the smaller result.
     pub fn waited_ms(&self, stamp_ms: u64, mono: u64) -> u64 {
         let newest = self.newest();
         let mut since = newest.mono + stamp_ms.saturating_sub(newest.stamp_ms);
         for mark in self.marks.iter().rev().take_while(|mark| mark.stamp_ms >= stamp_ms) {
             since = mark.mono;
-            // A leader of an older build may give many entries the same stamp. Then the time is measured from the newest of these entries.
+            // A leader of an older build may give many entries the same stamp. Then the time is
+            // measured from the newest of these entries.
             if mark.stamp_ms == stamp_ms {
                 break;
             }
@@ -64,23 +75,34 @@ impl ClusterClock {
         own.min(self.reading(mono).saturating_sub(stamp_ms))
     }
 
-    /// Returns the cluster's time to use when counting the events of the last `span_ms`. The result is capped, so that a jump of the clock
-    /// cannot push an event out of that window. An event stays in the window until `span_ms` after this process applied its entry.
+    /// Returns the cluster's time to use when counting the events of the last `span_ms`. The result
+    /// is capped, so that a jump of the clock cannot push an event out of that window. An event
+    /// stays in the window until `span_ms` after this process applied its entry.
     pub(crate) fn reading_for(&self, span_ms: u64, mono: u64) -> u64 {
-        let before = self.marks.iter().rev().find(|mark| mark.mono + span_ms <= mono).map_or(0, |mark| mark.stamp_ms);
+        let before = self
+            .marks
+            .iter()
+            .rev()
+            .find(|mark| mark.mono + span_ms <= mono)
+            .map_or(0, |mark| mark.stamp_ms);
         self.reading(mono).min(before + span_ms)
     }
 
     /// The newest log index that this process applied at least `span_ms` ago.
     pub(crate) fn index_before(&self, span_ms: u64, mono: u64) -> u64 {
-        self.marks.iter().rev().find(|mark| mark.mono + span_ms <= mono).map_or(0, |mark| mark.index)
+        self.marks
+            .iter()
+            .rev()
+            .find(|mark| mark.mono + span_ms <= mono)
+            .map_or(0, |mark| mark.index)
     }
 
     /// Records that the entry at `index` was applied, and that the newest stamp is now `stamp_ms`.
     pub fn applied(&mut self, index: u64, stamp_ms: u64, mono: u64) {
         self.catch_up(stamp_ms, mono);
         let mark = Mark { index, stamp_ms, mono };
-        let is_close = self.marks.len() > 1 && mono < self.marks[self.marks.len() - 2].mono + MARK_EVERY_MS;
+        let is_close =
+            self.marks.len() > 1 && mono < self.marks[self.marks.len() - 2].mono + MARK_EVERY_MS;
         if is_close {
             self.marks.pop();
         } else if self.marks.len() >= MARKS_MAX {
@@ -92,8 +114,12 @@ impl ClusterClock {
     /// Records that the whole state was replaced by a newer snapshot.
     pub fn restored(&mut self, index: u64, stamp_ms: u64, mono: u64) {
         if stamp_ms < self.newest().stamp_ms {
-            // The cluster's time was set back since the last mark, and this process does not know when that happened.
-            *self = ClusterClock { set_back_at: Some(mono), ..ClusterClock::new(index, stamp_ms, mono) };
+            // The cluster's time was set back since the last mark, and this process does not know
+            // when that happened.
+            *self = ClusterClock {
+                set_back_at: Some(mono),
+                ..ClusterClock::new(index, stamp_ms, mono)
+            };
         } else {
             self.applied(index, stamp_ms, mono);
         }
@@ -106,8 +132,9 @@ impl ClusterClock {
         }
     }
 
-    /// Sets this clock to the time that the leader sent a moment ago. Ignores a jump ahead just after the time was set back, because the
-    /// message may be from before that. If the jump is real, the stamp of the next entry brings it.
+    /// Sets this clock to the time that the leader sent a moment ago. Ignores a jump ahead just
+    /// after the time was set back, because the message may be from before that. If the jump is
+    /// real, the stamp of the next entry brings it.
     pub fn follow(&mut self, time_ms: u64, mono: u64) {
         let may_be_late = self.set_back_at.is_some_and(|at| mono < at + MESSAGE_LATE_MS);
         if !may_be_late || time_ms <= self.reading(mono) + CLOCK_TOLERANCE_MS {
@@ -124,9 +151,10 @@ impl ClusterClock {
         *self.marks.last().expect("the start of the process is never forgotten")
     }
 
-    /// Drops the mark whose loss causes the smallest error. Stamps between its two neighbours are then measured from the later neighbour.
-    /// So the error can be as large as the gap between the neighbours. The function divides each gap by its age, because the same error
-    /// matters less in a longer waiting time.
+    /// Drops the mark whose loss causes the smallest error. Stamps between its two neighbours are
+    /// then measured from the later neighbour. So the error can be as large as the gap between the
+    /// neighbours. The function divides each gap by its age, because the same error matters less in
+    /// a longer waiting time.
     fn thin_out(&mut self, now: u64) {
         let missed = |place: &usize| {
             let before = self.marks[*place - 1].mono;
@@ -154,7 +182,11 @@ mod tests {
         clock.applied(3, 2_000 + HOUR, 2_050);
         assert_eq!((clock.reading(3_050), clock.waited_ms(2_000, 3_050)), (3_000 + HOUR, 2_000));
         assert_eq!(clock.waited_ms(2_000 + HOUR, 3_050), 1_000);
-        assert_eq!(clock.waited_ms(0, 3_050), 3_000, "waiting must not be counted from before the process started");
+        assert_eq!(
+            clock.waited_ms(0, 3_050),
+            3_000,
+            "waiting must not be counted from before the process started"
+        );
         clock.set_back(ClockSetBack { from: 3_000 + HOUR, to: 3_000 }, 3_050);
         assert_eq!((clock.reading(4_050), clock.waited_ms(2_000, 4_050)), (4_000, 2_000));
     }
@@ -178,7 +210,10 @@ mod tests {
         for ago in [1_000, 60_000, HOUR, 12 * HOUR] {
             let waited = clock.waited_ms(24 * HOUR - ago, 24 * HOUR);
             assert!((ago / 10 * 7..=ago).contains(&waited), "{waited} of {ago} ms");
-            assert!((ago..=ago / 7 * 10 + 500).contains(&(24 * HOUR - clock.index_before(ago, 24 * HOUR))));
+            assert!(
+                (ago..=ago / 7 * 10 + 500)
+                    .contains(&(24 * HOUR - clock.index_before(ago, 24 * HOUR)))
+            );
         }
     }
 }

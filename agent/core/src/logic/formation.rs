@@ -1,8 +1,10 @@
 //! Decides whether a node that finds no cluster creates a new one.
 //!
-//! The node first looks for a cluster for a while. If several nodes without a cluster see each other, only the one with the lowest id
-//! creates a cluster, and the others keep searching until they find that cluster. A cluster may answer but be unable to admit nodes for the
-//! moment, because it has no leader or no room. A node that has seen such a cluster never creates a second one, however long it must wait.
+//! The node first looks for a cluster for a while. If several nodes without a cluster see each
+//! other, only the one with the lowest id creates a cluster, and the others keep searching until
+//! they find that cluster. A cluster may answer but be unable to admit nodes for the moment,
+//! because it has no leader or no room. A node that has seen such a cluster never creates a second
+//! one, however long it must wait.
 
 use disco_model::base::ids::NodeId;
 
@@ -15,15 +17,18 @@ pub struct ClusterFormation {
     found: bool,
 }
 
-/// The result of an unsuccessful search: the node asked every seed (a configured address of another node), and was not admitted.
+/// The result of an unsuccessful search: the node asked every seed (a configured address of another
+/// node), and was not admitted.
 #[derive(Clone, Debug, Default)]
 pub struct SeedSearchResult {
     /// Other nodes that are not in a cluster either.
     pub unformed: Vec<NodeId>,
-    /// True if a cluster with the CA that this node trusts has answered, but cannot admit nodes at the moment.
+    /// True if a cluster with the CA that this node trusts has answered, but cannot admit nodes at
+    /// the moment.
     pub formed: bool,
-    /// The seeds have addresses, and none of them leads to this node. So no other node would find a cluster that this one creates, and
-    /// the addresses may be those of a cluster that is switched off. Also true if the seeds cannot be looked up.
+    /// The seeds have addresses, and none of them leads to this node. So no other node would find a
+    /// cluster that this one creates, and the addresses may be those of a cluster that is switched
+    /// off. Also true if the seeds cannot be looked up.
     pub is_outsider: bool,
 }
 
@@ -49,7 +54,8 @@ impl ClusterFormation {
         if !self.yields {
             return FormationStep::Originate;
         }
-        // The node with the lowest id will create the cluster. If that node disappears instead, this node will find out in the next window.
+        // The node with the lowest id will create the cluster. If that node disappears instead,
+        // this node will find out in the next window.
         self.yields = false;
         self.deadline = now + self.window_ms;
         FormationStep::LookAgain

@@ -1,7 +1,8 @@
 //! Decides whether a task is healthy, based on the results of its health checks.
 //!
-//! The task runtime carries out the checks and reports each failure, but only the daemon ends an unhealthy task. So an unhealthy task keeps
-//! running while the daemon is down. This is intentional: without the daemon, nothing would restart the task.
+//! The task runtime carries out the checks and reports each failure, but only the daemon ends an
+//! unhealthy task. So an unhealthy task keeps running while the daemon is down. This is
+//! intentional: without the daemon, nothing would restart the task.
 
 use super::{state::bounded, task_note::DetailedNote};
 use disco_model::{
@@ -9,13 +10,15 @@ use disco_model::{
     services::{health::HealthLimits, task_note::TaskNote},
 };
 
-/// If a task is still not healthy this long after its start, its status shows the reason. The delay avoids needless log entries: most tasks
-/// start faster, and each change of the status text becomes a log entry of the cluster.
+/// If a task is still not healthy this long after its start, its status shows the reason. The delay
+/// avoids needless log entries: most tasks start faster, and each change of the status text becomes
+/// a log entry of the cluster.
 const SHOWN_AFTER_MS: u64 = 3_000;
 /// Minimum time between two changes of that status text.
 const SHOWN_AGAIN_MS: u64 = 30_000;
 
-/// The results of one task's checks. A task without a check is in the state `TaskHealth::default()`.
+/// The results of one task's checks. A task without a check is in the state
+/// `TaskHealth::default()`.
 #[derive(Default)]
 pub(crate) struct TaskHealth {
     limits: Option<HealthLimits>,
@@ -31,7 +34,8 @@ pub(crate) struct TaskHealth {
 }
 
 impl TaskHealth {
-    /// Called when a process of the task is running. The runtime checks the process according to `limits`.
+    /// Called when a process of the task is running. The runtime checks the process according to
+    /// `limits`.
     pub(super) fn begin(&mut self, limits: Option<HealthLimits>) {
         self.awaits_ports = limits == Some(HealthLimits::OF_PORTS);
         (self.limits, self.starting) = (limits.filter(|_| !self.awaits_ports), None);
@@ -46,7 +50,8 @@ impl TaskHealth {
         self.awaits_ports
     }
 
-    /// Resets the count of failures. Called when a check has passed, or when the task had no chance to answer.
+    /// Resets the count of failures. Called when a check has passed, or when the task had no chance
+    /// to answer.
     pub(crate) fn forgive(&mut self) {
         self.failures = 0;
         self.last.clear();
@@ -60,14 +65,17 @@ impl TaskHealth {
         };
         self.failures = self.failures.saturating_add(1);
         self.last = bounded(why, EVENT_TEXT_BYTES_MAX);
-        let is_due = self.starting.as_ref().is_none_or(|(shown, at)| shown.why != self.last && now >= at + SHOWN_AGAIN_MS);
+        let is_due = self
+            .starting
+            .as_ref()
+            .is_none_or(|(shown, at)| shown.why != self.last && now >= at + SHOWN_AGAIN_MS);
         if now >= since + SHOWN_AFTER_MS && is_due {
             self.starting = Some((DetailedNote::new(TaskNote::NotHealthyYet, &self.last), now));
         }
     }
 
-    /// Returns the reason why the task must be ended, or `None` if it may keep running. `ready` says whether a check has passed since the
-    /// process started.
+    /// Returns the reason why the task must be ended, or `None` if it may keep running. `ready`
+    /// says whether a check has passed since the process started.
     pub(super) fn verdict(&self, since: u64, ready: bool, now: u64) -> Option<String> {
         let limits = self.limits?;
         let what = match ready {
@@ -75,7 +83,9 @@ impl TaskHealth {
                 1 => "its health check failed".to_owned(),
                 many => format!("its health check failed {many} times in a row"),
             },
-            false if now >= since + limits.grace_ms => format!("no health check passed within {}", duration(limits.grace_ms)),
+            false if now >= since + limits.grace_ms => {
+                format!("no health check passed within {}", duration(limits.grace_ms))
+            }
             _ => return None,
         };
         Some(if self.last.is_empty() { what } else { format!("{what}: {}", self.last) })
@@ -83,16 +93,23 @@ impl TaskHealth {
 
     /// Records that the task is restarted for this reason.
     pub(super) fn give_up(&mut self, why: &str) {
-        (self.starting, self.restarted) = (None, Some(DetailedNote::new(TaskNote::RestartedUnhealthy, why)));
+        (self.starting, self.restarted) =
+            (None, Some(DetailedNote::new(TaskNote::RestartedUnhealthy, why)));
     }
 
-    /// Returns the time at which `verdict` may change even if no further check result arrives. Returns `None` if there is no such time.
+    /// Returns the time at which `verdict` may change even if no further check result arrives.
+    /// Returns `None` if there is no such time.
     pub(super) fn deadline(&self, since: u64, ready: bool) -> Option<u64> {
         self.limits.filter(|_| !ready).map(|limits| since + limits.grace_ms)
     }
 
-    /// Returns the note about the checks (see `TaskReport::unhealthy`). `ready` says whether the task is running.
+    /// Returns the note about the checks (see `TaskReport::unhealthy`). `ready` says whether the
+    /// task is running.
     pub(super) fn note(&self, ready: bool) -> Option<&DetailedNote> {
-        self.starting.as_ref().filter(|_| !ready).map(|(noted, _)| noted).or(self.restarted.as_ref())
+        self.starting
+            .as_ref()
+            .filter(|_| !ready)
+            .map(|(noted, _)| noted)
+            .or(self.restarted.as_ref())
     }
 }

@@ -1,9 +1,11 @@
 //! What each kind of command has introduced. `State::allows` takes one of these names.
 //!
-//! All members must compute the same state, so a new rule applies only once the cluster has finished its upgrade to the rule's kind.
-//! Release 69c97c8 knows the kinds up to 5, f15b0fb3 those up to 7, and 4d8bea39 those up to 8.
+//! All members must compute the same state, so a new rule applies only once the cluster has
+//! finished its upgrade to the rule's kind. Release 69c97c8 knows the kinds up to 5, f15b0fb3 those
+//! up to 7, and 4d8bea39 those up to 8.
 
-/// The state stores the public keys of tokens, and a node proves that it has its token instead of sending it.
+/// The state stores the public keys of tokens, and a node proves that it has its token instead of
+/// sending it.
 pub const TOKEN_KEYS: u32 = 6;
 /// A token limits the labels of its nodes, and only a launch token lets a node name its machine.
 pub(crate) const TOKEN_LIMITS: u32 = 6;
@@ -15,7 +17,8 @@ pub(crate) const CLOCKS: u32 = 6;
 pub(crate) const ANSWERS_BY_AGE: u32 = 6;
 /// The state records why a machine ends, and why a node that never reported has left.
 pub(crate) const END_REASONS: u32 = 6;
-/// Refused launches do not count towards the hourly limit, and a jump of the clock does not reset it.
+/// Refused launches do not count towards the hourly limit, and a jump of the clock does not reset
+/// it.
 pub(crate) const LAUNCH_COUNT: u32 = 6;
 
 /// A node's name and labels follow its configuration.
@@ -28,7 +31,8 @@ pub(crate) const CERTIFICATES: u32 = 7;
 pub const VOLUMES: u32 = 7;
 /// Each service has a Unix user of its own.
 pub(crate) const SERVICE_USERS: u32 = 7;
-/// A service remembers its last restart and why it went back, and does not reuse the version numbers of a removed service.
+/// A service remembers its last restart and why it went back, and does not reuse the version
+/// numbers of a removed service.
 pub(crate) const VERSION_HISTORY: u32 = 7;
 /// A task that has ended as intended counts as up, even if its node is lost.
 pub(crate) const FINISHED_TASKS: u32 = 7;
@@ -41,13 +45,15 @@ pub(crate) const LOCAL_VOLUMES: u32 = 8;
 pub(crate) const FILLED_VOLUMES: u32 = 8;
 /// Nodes report damaged copies of volumes.
 pub(crate) const DAMAGED_COPIES: u32 = 8;
-/// A task hands its data and its host name over to its successor, and services that depend on it restart.
+/// A task hands its data and its host name over to its successor, and services that depend on it
+/// restart.
 pub(crate) const HAND_OVER: u32 = 8;
 /// The tasks of removed services end after the tasks that depend on them.
 pub(crate) const ORDERED_REMOVAL: u32 = 8;
 /// Declarations may have the options into which Compose files are turned.
 pub const COMPOSE: u32 = 8;
-/// Refusals and notes of tasks are stored with their codes, and the digest of the state leaves out sentences.
+/// Refusals and notes of tasks are stored with their codes, and the digest of the state leaves out
+/// sentences.
 pub const CODES: u32 = 8;
 /// Managers compare their states, and the state records its leaders for that.
 pub(crate) const COMPARED_STATES: u32 = 8;
@@ -61,11 +67,11 @@ pub(crate) const VERSIONS: u32 = 8;
 pub(crate) const CAPACITY: u32 = 8;
 /// The state has what each node gives of its machine.
 pub(crate) const SHARES: u32 = 8;
-/// A secret holds the provider's script. A launch may make a second machine: the record follows the one that has joined, and the token of
-/// an ended launch is void.
+/// A secret holds the provider's script. A launch may make a second machine: the record follows the
+/// one that has joined, and the token of an ended launch is void.
 pub(crate) const SCRIPT_PROVIDER: u32 = 8;
-/// Copies belong to a volume's name and stay for `keep`. A restore goes back from a damaged copy to an older one. Folders of nodes can be
-/// copied.
+/// Copies belong to a volume's name and stay for `keep`. A restore goes back from a damaged copy to
+/// an older one. Folders of nodes can be copied.
 pub const HISTORY: u32 = 8;
 /// A volume is copied before a new image starts on it.
 pub(crate) const UPDATE_COPIES: u32 = 8;
@@ -94,9 +100,11 @@ pub(crate) const HOST_PATHS: u32 = 9;
 pub const PORTS: u32 = 9;
 /// Volunteers' nodes get no new tasks with secrets or data, unless the service allows it.
 pub(crate) const VOLUNTEERS: u32 = 9;
-/// A failed update takes back its version or its secrets, unless its image has run on a volume. Workers wait for a migration.
+/// A failed update takes back its version or its secrets, unless its image has run on a volume.
+/// Workers wait for a migration.
 pub(crate) const FAILED_UPDATES: u32 = 9;
-/// The nodes answer ACME challenges only for open orders. An earlier leader would not wait until they know of one.
+/// The nodes answer ACME challenges only for open orders. An earlier leader would not wait until
+/// they know of one.
 pub(crate) const OWN_CHALLENGES: u32 = 9;
 /// A version may leave services as they are, and a service may use a volume of another project.
 pub(crate) const SCOPES: u32 = 9;

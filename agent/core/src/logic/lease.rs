@@ -1,5 +1,6 @@
-//! Tracks this node's lease, a time-limited permission from the leader to run certain tasks (see `model::volumes::lease`). Decides which tasks may
-//! run now, and when the lease must be passed to the task runtime.
+//! Tracks this node's lease, a time-limited permission from the leader to run certain tasks (see
+//! `model::volumes::lease`). Decides which tasks may run now, and when the lease must be passed to
+//! the task runtime.
 
 use disco_model::{
     services::{service::ServiceSpec, task::TaskCall},
@@ -8,13 +9,14 @@ use disco_model::{
 
 #[derive(Default)]
 pub(super) struct HeldLease {
-    /// When this node asked for its newest lease. `None`: this process has no lease, but the runtime may still hold the lease of an earlier
-    /// process.
+    /// When this node asked for its newest lease. `None`: this process has no lease, but the
+    /// runtime may still hold the lease of an earlier process.
     since: Option<u64>,
     /// The value of `since` that was last sent to the runtime.
     told: Option<u64>,
-    /// True if the runtime has refused or ended a task because it considers the lease expired. The runtime may be right even if this
-    /// process disagrees, because only the runtime's clock counts the time during which the machine was suspended.
+    /// True if the runtime has refused or ended a task because it considers the lease expired. The
+    /// runtime may be right even if this process disagrees, because only the runtime's clock counts
+    /// the time during which the machine was suspended.
     is_doubted: bool,
 }
 
@@ -33,18 +35,25 @@ impl HeldLease {
     }
 
     pub(crate) fn lets_start(&self, spec: &ServiceSpec, now: u64) -> bool {
-        Lease::of(spec).is_none() || (!self.is_doubted && self.end_of(spec).is_some_and(|end| now < end))
+        Lease::of(spec).is_none()
+            || (!self.is_doubted && self.end_of(spec).is_some_and(|end| now < end))
     }
 
     /// When to ask for a new lease.
     pub(crate) fn renewal_at(&self, shortest: Lease) -> u64 {
-        self.since.filter(|_| !self.is_doubted).map_or(0, |since| since + shortest.renewed_after_ms())
+        self.since
+            .filter(|_| !self.is_doubted)
+            .map_or(0, |since| since + shortest.renewed_after_ms())
     }
 
-    /// Returns the call that passes the newest lease to the runtime, if such a call is due. Most leases are not passed on, because a worker
-    /// gets a new one every second and the runtime would write each of them to the disk.
+    /// Returns the call that passes the newest lease to the runtime, if such a call is due. Most
+    /// leases are not passed on, because a worker gets a new one every second and the runtime would
+    /// write each of them to the disk.
     pub(super) fn tell(&mut self, shortest: Lease) -> Option<TaskCall> {
-        let is_news = |since: &u64| !self.is_doubted && self.told.is_none_or(|told| told + shortest.renewed_after_ms() / 2 <= *since);
+        let is_news = |since: &u64| {
+            !self.is_doubted
+                && self.told.is_none_or(|told| told + shortest.renewed_after_ms() / 2 <= *since)
+        };
         let since_ms = self.since.filter(is_news)?;
         self.told = Some(since_ms);
         Some(TaskCall::Lease { since_ms })

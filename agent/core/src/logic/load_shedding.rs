@@ -1,9 +1,11 @@
-//! Decides which work a node drops when memory runs out, so that the kernel does not kill the whole process.
+//! Decides which work a node drops when memory runs out, so that the kernel does not kill the whole
+//! process.
 //!
-//! Under a memory limit (a control group's memory.max), the kernel kills a process that exceeds the limit. To avoid this, the node first
-//! stops the script executor and refuses new connections. Next it refuses requests. It keeps working as a member of the Raft group for as
-//! long as possible. The threshold for leaving a level of memory pressure is lower than the threshold for entering it, so that a node near
-//! the limit does not switch back and forth.
+//! Under a memory limit (a control group's memory.max), the kernel kills a process that exceeds the
+//! limit. To avoid this, the node first stops the script executor and refuses new connections. Next
+//! it refuses requests. It keeps working as a member of the Raft group for as long as possible. The
+//! threshold for leaving a level of memory pressure is lower than the threshold for entering it, so
+//! that a node near the limit does not switch back and forth.
 
 /// How scarce memory is. This determines how much work a node accepts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -20,11 +22,13 @@ pub enum MemoryPressure {
 const HIGH: (u128, u128) = (70, 60);
 const CRITICAL: (u128, u128) = (85, 75);
 
-/// Returns the new level, given the previous level `before`. `used` is the number of bytes in use that the kernel cannot reclaim, and `cap`
-/// is the memory limit.
+/// Returns the new level, given the previous level `before`. `used` is the number of bytes in use
+/// that the kernel cannot reclaim, and `cap` is the memory limit.
 pub fn next_pressure(before: MemoryPressure, used: u64, cap: u64) -> MemoryPressure {
     let percent = u128::from(used) * 100 / u128::from(cap.max(1));
-    let holds = |pressure, (begins, ends): (u128, u128)| percent >= if before >= pressure { ends } else { begins };
+    let holds = |pressure, (begins, ends): (u128, u128)| {
+        percent >= if before >= pressure { ends } else { begins }
+    };
     if holds(MemoryPressure::Critical, CRITICAL) {
         MemoryPressure::Critical
     } else if holds(MemoryPressure::High, HIGH) {
@@ -53,7 +57,11 @@ mod tests {
             (Critical, 10, Low),
         ];
         for (before, percent, after) in table {
-            assert_eq!(next_pressure(before, percent * 160_000, 16_000_000), after, "{before:?} at {percent} %");
+            assert_eq!(
+                next_pressure(before, percent * 160_000, 16_000_000),
+                after,
+                "{before:?} at {percent} %"
+            );
         }
     }
 

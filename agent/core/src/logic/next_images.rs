@@ -1,6 +1,7 @@
 //! Fetches the image of a service's next version while the current task is still running.
 //!
-//! A task with a volume must end before its successor starts. Without the early fetch, the service would be down for the whole download.
+//! A task with a volume must end before its successor starts. Without the early fetch, the service
+//! would be down for the whole download.
 
 use super::task_note::DetailedNote;
 use disco_model::{
@@ -12,7 +13,8 @@ use disco_model::{
 };
 use std::collections::BTreeMap;
 
-/// The images that the leader wants on this node, keyed by the running task whose successor needs the image.
+/// The images that the leader wants on this node, keyed by the running task whose successor needs
+/// the image.
 #[derive(Default)]
 pub(crate) struct NextImages(BTreeMap<TaskNumber, Fetch>);
 
@@ -32,7 +34,8 @@ enum Phase {
 }
 
 impl NextImages {
-    /// Replaces the set of wanted images. An image that was already wanted keeps the progress of its fetch.
+    /// Replaces the set of wanted images. An image that was already wanted keeps the progress of
+    /// its fetch.
     pub(super) fn set(&mut self, wanted: Vec<NextImage>) {
         let mut known = std::mem::take(&mut self.0);
         for next in wanted {
@@ -42,11 +45,21 @@ impl NextImages {
         }
     }
 
-    /// Handles the runtime's progress report about an image. `again_after` maps the number of earlier failures to the wait before the next
-    /// attempt.
-    pub(super) fn handle(&mut self, task: TaskNumber, version: u64, news: ImageFetchEvent, now: u64, again_after: impl Fn(u32) -> u64) {
+    /// Handles the runtime's progress report about an image. `again_after` maps the number of
+    /// earlier failures to the wait before the next attempt.
+    pub(super) fn handle(
+        &mut self,
+        task: TaskNumber,
+        version: u64,
+        news: ImageFetchEvent,
+        now: u64,
+        again_after: impl Fn(u32) -> u64,
+    ) {
         // The report can be about an image that is not wanted any more.
-        let Some(fetch) = self.0.get_mut(&task).filter(|fetch| fetch.next.version == version) else { return };
+        let Some(fetch) = self.0.get_mut(&task).filter(|fetch| fetch.next.version == version)
+        else {
+            return;
+        };
         match news {
             ImageFetchEvent::Percent(percent) => fetch.phase = Phase::Fetching(percent / 10 * 10),
             ImageFetchEvent::There => {
@@ -54,22 +67,25 @@ impl NextImages {
                 fetch.error = None;
             }
             ImageFetchEvent::Failed(why) => {
-                fetch.error = Some(DetailedNote::new(TaskNote::NextImageNotFetched { version }, &why));
+                fetch.error =
+                    Some(DetailedNote::new(TaskNote::NextImageNotFetched { version }, &why));
                 fetch.phase = Phase::Waiting(now + again_after(fetch.failures));
                 fetch.failures += 1;
             }
         }
     }
 
-    /// Returns the runtime calls that start the fetches that are due. `runs` says whether a task is running. `login` returns the
-    /// credentials for an image's registry.
+    /// Returns the runtime calls that start the fetches that are due. `runs` says whether a task is
+    /// running. `login` returns the credentials for an image's registry.
     pub(super) fn poll(
         &mut self,
         now: u64,
         runs: impl Fn(TaskNumber) -> bool,
         login: impl Fn(&NextImage) -> Option<SecretValue>,
     ) -> Vec<TaskCall> {
-        let due = |fetch: &&mut Fetch| matches!(fetch.phase, Phase::Waiting(at) if at <= now) && runs(fetch.next.task);
+        let due = |fetch: &&mut Fetch| {
+            matches!(fetch.phase, Phase::Waiting(at) if at <= now) && runs(fetch.next.task)
+        };
         let call = |fetch: &mut Fetch| {
             fetch.phase = Phase::Fetching(0);
             TaskCall::FetchNext { next: fetch.next.clone(), login: login(&fetch.next) }
@@ -78,11 +94,13 @@ impl NextImages {
     }
 
     pub(super) fn deadline(&self, runs: impl Fn(TaskNumber) -> bool) -> Option<u64> {
-        let due = |fetch: &Fetch| if let Phase::Waiting(at) = fetch.phase { Some(at) } else { None };
+        let due =
+            |fetch: &Fetch| if let Phase::Waiting(at) = fetch.phase { Some(at) } else { None };
         self.0.values().filter(|fetch| runs(fetch.next.task)).filter_map(due).min()
     }
 
-    /// If the next image of a running task is wanted, adds the progress of its fetch to the report about that task.
+    /// If the next image of a running task is wanted, adds the progress of its fetch to the report
+    /// about that task.
     pub(super) fn complete(&self, seen: &mut TaskReport) {
         let Some(fetch) = self.0.get(&seen.number) else { return };
         match fetch.phase {

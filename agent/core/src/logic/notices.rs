@@ -1,10 +1,11 @@
-//! Decides which problems of the cluster are new and which have ended. The leader reports these changes in *notices*, which it posts to the
-//! URL in the cluster's option `notify`.
+//! Decides which problems of the cluster are new and which have ended. The leader reports these
+//! changes in *notices*, which it posts to the URL in the cluster's option `notify`.
 //!
-//! Many problems come and go within seconds, for example while a program keeps restarting, or during an update. So a notice reports a
-//! problem only once it has lasted for a while. It reports the end of a problem only once the problem has been absent for a while. The
-//! replicated state records which problems were posted. So a new leader neither repeats a notice nor forgets to report the end of a
-//! problem.
+//! Many problems come and go within seconds, for example while a program keeps restarting, or
+//! during an update. So a notice reports a problem only once it has lasted for a while. It reports
+//! the end of a problem only once the problem has been absent for a while. The replicated state
+//! records which problems were posted. So a new leader neither repeats a notice nor forgets to
+//! report the end of a problem.
 
 use super::state::bounded;
 use disco_model::{
@@ -26,7 +27,8 @@ pub(super) struct Notices {
     looked_at: Option<u64>,
     problems: BTreeMap<String, SeenProblem>,
     post: Option<Post>,
-    /// The problems that have been posted. They are kept here until the replicated state has recorded them.
+    /// The problems that have been posted. They are kept here until the replicated state has
+    /// recorded them.
     unrecorded: Option<PostedProblems>,
     failed: u32,
     not_before: u64,
@@ -55,8 +57,9 @@ impl Notices {
         Notices { after_ms, ..Notices::default() }
     }
 
-    /// Whether it is time to check for new and ended problems. The checks are deliberately infrequent, because listing the problems
-    /// requires running the whole plan, which is expensive.
+    /// Whether it is time to check for new and ended problems. The checks are deliberately
+    /// infrequent, because listing the problems requires running the whole plan, which is
+    /// expensive.
     pub(super) fn is_due(&self, now: u64) -> bool {
         self.looked_at.is_none_or(|at| now >= at + self.look_every_ms())
     }
@@ -66,15 +69,26 @@ impl Notices {
     }
 
     /// Records the current list of problems.
-    pub(super) fn look(&mut self, problems: Vec<NoticeLine>, posted: Option<&PostedProblems>, now: u64) {
+    pub(super) fn look(
+        &mut self,
+        problems: Vec<NoticeLine>,
+        posted: Option<&PostedProblems>,
+        now: u64,
+    ) {
         if self.looked_at.replace(now).is_none() {
-            // This is the leader's first check. It can take the leader a while to notice the problems that an earlier leader posted, so
-            // assume that those problems still exist.
+            // This is the leader's first check. It can take the leader a while to notice the
+            // problems that an earlier leader posted, so assume that those problems still exist.
             let known = posted.into_iter().flatten();
-            self.problems.extend(known.map(|(about, text)| (about.clone(), SeenProblem { text: text.clone(), since: now, last: now })));
+            self.problems.extend(known.map(|(about, text)| {
+                (about.clone(), SeenProblem { text: text.clone(), since: now, last: now })
+            }));
         }
         for NoticeLine { about, text } in problems {
-            let seen = self.problems.entry(about).or_insert(SeenProblem { text: String::new(), since: now, last: now });
+            let seen = self.problems.entry(about).or_insert(SeenProblem {
+                text: String::new(),
+                since: now,
+                last: now,
+            });
             (seen.text, seen.last) = (bounded(&text, NOTICE_TEXT_BYTES_MAX), now);
         }
         self.problems.retain(|_, seen| now < seen.last + self.after_ms);
@@ -89,30 +103,51 @@ impl Notices {
         self.unrecorded.as_ref()
     }
 
-    /// Returns the next notice and its number, if there is something to report and no other notice is under way.
-    pub(super) fn next(&mut self, url: &str, cluster: &str, posted: Option<&PostedProblems>, now: u64) -> Option<(u32, Notice)> {
+    /// Returns the next notice and its number, if there is something to report and no other notice
+    /// is under way.
+    pub(super) fn next(
+        &mut self,
+        url: &str,
+        cluster: &str,
+        posted: Option<&PostedProblems>,
+        now: u64,
+    ) -> Option<(u32, Notice)> {
         if self.post.is_some() || self.unrecorded.is_some() || now < self.not_before {
             return None;
         }
         let mut then = posted.cloned().unwrap_or_default();
-        let over: Vec<String> = then.keys().filter(|about| !self.problems.contains_key(*about)).cloned().collect();
-        let ended: Vec<NoticeLine> =
-            over.into_iter().filter_map(|about| then.remove_entry(&about)).map(|(a, t)| NoticeLine::new(a, t)).collect();
-        let is_new = |(about, seen): &(&String, &SeenProblem)| seen.last >= seen.since + self.after_ms && !then.contains_key(*about);
-        let mut begun: Vec<NoticeLine> =
-            self.problems.iter().filter(is_new).map(|(about, seen)| NoticeLine::new(about, &seen.text)).collect();
+        let over: Vec<String> =
+            then.keys().filter(|about| !self.problems.contains_key(*about)).cloned().collect();
+        let ended: Vec<NoticeLine> = over
+            .into_iter()
+            .filter_map(|about| then.remove_entry(&about))
+            .map(|(a, t)| NoticeLine::new(a, t))
+            .collect();
+        let is_new = |(about, seen): &(&String, &SeenProblem)| {
+            seen.last >= seen.since + self.after_ms && !then.contains_key(*about)
+        };
+        let mut begun: Vec<NoticeLine> = self
+            .problems
+            .iter()
+            .filter(is_new)
+            .map(|(about, seen)| NoticeLine::new(about, &seen.text))
+            .collect();
         let room = NOTICED_MAX.saturating_sub(then.len()).min(begun.len());
         let more = begun.split_off(room).len();
         let is_first = posted.is_none();
         if begun.is_empty() && ended.is_empty() && !is_first {
-            // Nothing is left to post, so no later attempt would clear the error of a failed post. Clear it here.
+            // Nothing is left to post, so no later attempt would clear the error of a failed post.
+            // Clear it here.
             self.failure = None;
             return None;
         }
         then.extend(begun.iter().map(|problem| (problem.about.clone(), problem.text.clone())));
         self.number += 1;
         self.post = Some(Post { since: now, then });
-        Some((self.number, Notice { url: url.into(), cluster: cluster.into(), is_first, begun, ended, more }))
+        Some((
+            self.number,
+            Notice { url: url.into(), cluster: cluster.into(), is_first, begun, ended, more },
+        ))
     }
 
     /// Records the outcome of the post with this number.
@@ -124,7 +159,8 @@ impl Notices {
         match outcome {
             Ok(()) => (self.unrecorded, self.failed, self.failure) = (Some(post.then), 0, None),
             Err(why) => {
-                self.not_before = now + (self.look_every_ms() << self.failed.min(10)).min(WAIT_MS_MAX);
+                self.not_before =
+                    now + (self.look_every_ms() << self.failed.min(10)).min(WAIT_MS_MAX);
                 self.failed += 1;
                 self.failure = Some(why);
             }
@@ -143,8 +179,9 @@ mod tests {
 
     const AFTER_MS: u64 = 20_000;
 
-    /// Calls `look` every five seconds within the range `seconds`. Returns one line for each posted change: the time in seconds, `+`
-    /// (begun) or `-` (ended), and the subject of the problem. Each post succeeds and is recorded at once.
+    /// Calls `look` every five seconds within the range `seconds`. Returns one line for each posted
+    /// change: the time in seconds, `+` (begun) or `-` (ended), and the subject of the problem.
+    /// Each post succeeds and is recorded at once.
     fn play(
         notices: &mut Notices,
         posted: &mut Option<PostedProblems>,
@@ -154,12 +191,20 @@ mod tests {
         let mut lines = Vec::new();
         for second in seconds.step_by(5) {
             let now = second * 1_000;
-            let problems = if is_there(second) { vec![NoticeLine::new("node n2 lost", format!("silent for {second} s"))] } else { vec![] };
+            let problems = if is_there(second) {
+                vec![NoticeLine::new("node n2 lost", format!("silent for {second} s"))]
+            } else {
+                vec![]
+            };
             notices.look(problems, posted.as_ref(), now);
             if let Some((number, notice)) = notices.next("https://x", "lab", posted.as_ref(), now) {
                 lines.extend(notice.is_first.then(|| format!("{second} first")));
-                lines.extend(notice.begun.iter().map(|problem| format!("{second} + {}", problem.about)));
-                lines.extend(notice.ended.iter().map(|problem| format!("{second} - {}", problem.about)));
+                lines.extend(
+                    notice.begun.iter().map(|problem| format!("{second} + {}", problem.about)),
+                );
+                lines.extend(
+                    notice.ended.iter().map(|problem| format!("{second} - {}", problem.about)),
+                );
                 notices.answered(number, Ok(()), now);
                 *posted = notices.unrecorded().cloned();
             }
@@ -171,7 +216,10 @@ mod tests {
     fn each_problem_and_its_end_are_posted_once_even_if_the_leader_changes() {
         let mut posted = None;
         let mut first = Notices::new(AFTER_MS);
-        assert_eq!(play(&mut first, &mut posted, 0..100, |s| s >= 10), ["0 first", "30 + node n2 lost"]);
+        assert_eq!(
+            play(&mut first, &mut posted, 0..100, |s| s >= 10),
+            ["0 first", "30 + node n2 lost"]
+        );
         let mut second = Notices::new(AFTER_MS);
         assert_eq!(play(&mut second, &mut posted, 100..200, |s| s < 150), ["165 - node n2 lost"]);
         let mut third = Notices::new(AFTER_MS);
@@ -181,9 +229,15 @@ mod tests {
     #[test]
     fn a_problem_that_comes_and_goes_is_posted_once_and_a_short_one_never() {
         let mut posted = Some(PostedProblems::new());
-        assert_eq!(play(&mut Notices::new(AFTER_MS), &mut posted, 0..200, |s| s % 15 == 0), ["30 + node n2 lost"]);
+        assert_eq!(
+            play(&mut Notices::new(AFTER_MS), &mut posted, 0..200, |s| s % 15 == 0),
+            ["30 + node n2 lost"]
+        );
         let mut posted = Some(PostedProblems::new());
-        assert_eq!(play(&mut Notices::new(AFTER_MS), &mut posted, 0..200, |s| (50..65).contains(&s)), [""; 0]);
+        assert_eq!(
+            play(&mut Notices::new(AFTER_MS), &mut posted, 0..200, |s| (50..65).contains(&s)),
+            [""; 0]
+        );
     }
 
     #[test]
@@ -204,14 +258,24 @@ mod tests {
     #[test]
     fn too_many_problems_are_counted() {
         let mut notices = Notices::new(AFTER_MS);
-        let problems = || (0..NOTICED_MAX + 3).map(|n| NoticeLine::new(format!("{n}"), "text")).collect::<Vec<_>>();
+        let problems = || {
+            (0..NOTICED_MAX + 3)
+                .map(|n| NoticeLine::new(format!("{n}"), "text"))
+                .collect::<Vec<_>>()
+        };
         notices.look(problems(), Some(&PostedProblems::new()), 0);
         notices.look(problems(), Some(&PostedProblems::new()), AFTER_MS);
-        let (number, notice) = notices.next("https://x", "lab", Some(&PostedProblems::new()), AFTER_MS).expect("there is news");
+        let (number, notice) = notices
+            .next("https://x", "lab", Some(&PostedProblems::new()), AFTER_MS)
+            .expect("there is news");
         assert_eq!((notice.begun.len(), notice.more), (NOTICED_MAX, 3));
         notices.answered(number, Ok(()), AFTER_MS);
         let posted = notices.unrecorded().cloned();
         notices.look(problems(), posted.as_ref(), AFTER_MS + 5_000);
-        assert_eq!(notices.next("https://x", "lab", posted.as_ref(), AFTER_MS + 5_000), None, "there is no room for the others");
+        assert_eq!(
+            notices.next("https://x", "lab", posted.as_ref(), AFTER_MS + 5_000),
+            None,
+            "there is no room for the others"
+        );
     }
 }

@@ -1,17 +1,20 @@
-//! Encrypts secrets. Secrets in the replicated state are encrypted with a key that only managers have. Secrets on a node's disk are
-//! encrypted with the node's own key.
+//! Encrypts secrets. Secrets in the replicated state are encrypted with a key that only managers
+//! have. Secrets on a node's disk are encrypted with the node's own key.
 //!
-//! The cipher is ChaCha20-Poly1305 (RFC 8439). It also authenticates the secret's name, so a value that was moved to another name cannot be
-//! decrypted. The nonce is an HMAC over the name and the value, as in SIV mode (RFC 5297). A nonce is therefore reused only for the same
-//! plaintext, which is safe. This scheme needs no random numbers, and no counter (a restored backup would set a counter back). The same
-//! value always gives the same bytes, so the state can detect that a secret was set to the value that it already had.
+//! The cipher is ChaCha20-Poly1305 (RFC 8439). It also authenticates the secret's name, so a value
+//! that was moved to another name cannot be decrypted. The nonce is an HMAC over the name and the
+//! value, as in SIV mode (RFC 5297). A nonce is therefore reused only for the same plaintext, which
+//! is safe. This scheme needs no random numbers, and no counter (a restored backup would set a
+//! counter back). The same value always gives the same bytes, so the state can detect that a secret
+//! was set to the value that it already had.
 
 use ring::{
     aead::{Aad, CHACHA20_POLY1305, LessSafeKey, NONCE_LEN, Nonce, UnboundKey},
     hmac::{self, HMAC_SHA256},
 };
 
-/// Derives a key for this purpose. The result reveals nothing about `key`, or about keys for other purposes.
+/// Derives a key for this purpose. The result reveals nothing about `key`, or about keys for other
+/// purposes.
 pub(crate) fn derived_key(key: &[u8], purpose: &str) -> [u8; 32] {
     let derived = hmac::sign(&hmac::Key::new(HMAC_SHA256, key), purpose.as_bytes());
     *derived.as_ref().first_chunk().expect("a SHA-256 has 32 bytes")
@@ -35,20 +38,31 @@ impl SecretCipher {
     /// Encrypts a value. `name`: what the value belongs to; it is not encrypted.
     pub fn seal(&self, name: &[u8], value: &[u8]) -> Vec<u8> {
         let mut nonce = hmac::Context::with_key(&self.nonces);
-        // Include the length of the name, so that different pairs of name and value never give the same input.
+        // Include the length of the name, so that different pairs of name and value never give the
+        // same input.
         [&name.len().to_be_bytes(), name, value].iter().for_each(|part| nonce.update(part));
-        let nonce: [u8; NONCE_LEN] = *nonce.sign().as_ref().first_chunk().expect("a SHA-256 is longer than a nonce");
+        let nonce: [u8; NONCE_LEN] =
+            *nonce.sign().as_ref().first_chunk().expect("a SHA-256 is longer than a nonce");
         let mut bytes = value.to_vec();
-        let sealed = self.cipher.seal_in_place_append_tag(Nonce::assume_unique_for_key(nonce), Aad::from(name), &mut bytes);
+        let sealed = self.cipher.seal_in_place_append_tag(
+            Nonce::assume_unique_for_key(nonce),
+            Aad::from(name),
+            &mut bytes,
+        );
         sealed.expect("ChaCha20 encrypts up to 256 GB");
         [&nonce[..], &bytes].concat()
     }
 
-    /// Decrypts a value. `None`: it was encrypted with another key or for another name, or it is damaged.
+    /// Decrypts a value. `None`: it was encrypted with another key or for another name, or it is
+    /// damaged.
     pub fn open(&self, name: &[u8], sealed: &[u8]) -> Option<Vec<u8>> {
         let (nonce, bytes) = sealed.split_first_chunk::<NONCE_LEN>()?;
         let mut bytes = bytes.to_vec();
-        let length = self.cipher.open_in_place(Nonce::assume_unique_for_key(*nonce), Aad::from(name), &mut bytes).ok()?.len();
+        let length = self
+            .cipher
+            .open_in_place(Nonce::assume_unique_for_key(*nonce), Aad::from(name), &mut bytes)
+            .ok()?
+            .len();
         bytes.truncate(length);
         Some(bytes)
     }

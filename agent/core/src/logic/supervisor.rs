@@ -1,15 +1,18 @@
-//! Supervises this node's tasks: the inputs are orders (which tasks the node must run) and process events, and the outputs are calls to the
-//! task runtime.
+//! Supervises this node's tasks: the inputs are orders (which tasks the node must run) and process
+//! events, and the outputs are calls to the task runtime.
 //!
-//! A task starts only if three conditions hold. First, the runtime has reported which tasks were on disk when the daemon started, because
-//! these tasks may still run. Second, the orders are *trusted*. Orders are trusted if a leader has sent them after the daemon started, or
-//! if no manager has answered for a while. Third, all tasks that were moved to another node have ended on this node. Without trusted
-//! orders, running tasks keep running.
+//! A task starts only if three conditions hold. First, the runtime has reported which tasks were on
+//! disk when the daemon started, because these tasks may still run. Second, the orders are
+//! *trusted*. Orders are trusted if a leader has sent them after the daemon started, or if no
+//! manager has answered for a while. Third, all tasks that were moved to another node have ended on
+//! this node. Without trusted orders, running tasks keep running.
 //!
-//! While too few nodes are alive, the orders say "hold": processes end or pause, and no task starts until the orders change.
+//! While too few nodes are alive, the orders say "hold": processes end or pause, and no task starts
+//! until the orders change.
 //!
-//! A task that needs a lease (a time-limited permission from the leader, see `model::volumes::lease`) runs only while the node has a valid lease. If
-//! the task stops because the lease has expired, its restart policy does not apply.
+//! A task that needs a lease (a time-limited permission from the leader, see
+//! `model::volumes::lease`) runs only while the node has a valid lease. If the task stops because
+//! the lease has expired, its restart policy does not apply.
 
 use super::{
     lease::HeldLease,
@@ -27,14 +30,18 @@ use disco_model::{
     services::{
         health::WaitCondition,
         sleep::{ASLEEP, SleepStatus, WakeDemand},
-        task::{NextImage, ProcessExit, SHUT_DOWN, TaskCall, TaskEvent, TaskHold, TaskNumber, TaskOrder, TaskReport},
+        task::{
+            NextImage, ProcessExit, SHUT_DOWN, TaskCall, TaskEvent, TaskHold, TaskNumber,
+            TaskOrder, TaskReport,
+        },
         task_note::TaskNote,
     },
     volumes::lease::{LAPSED, Lease},
 };
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The runner keeps this reason for a stop, so that the next daemon does not take a held task for one that has finished.
+/// The runner keeps this reason for a stop, so that the next daemon does not take a held task for
+/// one that has finished.
 pub const HELD: &str = "held";
 
 pub use super::task::{BACKOFF_MS_MAX, STEADY_AFTER_MS};
@@ -76,14 +83,16 @@ impl TaskSupervisor {
         }
     }
 
-    /// Sets the secrets that the orders need. Running tasks keep the values with which they were started.
+    /// Sets the secrets that the orders need. Running tasks keep the values with which they were
+    /// started.
     pub fn set_secrets(&mut self, secrets: NodeSecrets) {
         self.secrets = secrets;
     }
 
     /// The secrets with which the task would start now; empty if it has no order or cannot start.
     pub(crate) fn secrets_of(&self, number: TaskNumber) -> TaskSecrets {
-        let of = |order: &TaskOrder| secret::of_task(&order.service, &order.spec, &self.secrets).ok();
+        let of =
+            |order: &TaskOrder| secret::of_task(&order.service, &order.spec, &self.secrets).ok();
         self.orders.get(&number).and_then(of).unwrap_or_default()
     }
 
@@ -92,8 +101,8 @@ impl TaskSupervisor {
         self.next_images.set(images);
     }
 
-    /// Sets whether the orders are trusted. Until they are, the supervisor starts no task, and does not stop running tasks that have no
-    /// order.
+    /// Sets whether the orders are trusted. Until they are, the supervisor starts no task, and does
+    /// not stop running tasks that have no order.
     pub fn set_trusted(&mut self, trusted: bool) {
         self.trusted = trusted;
     }
@@ -105,29 +114,40 @@ impl TaskSupervisor {
     /// How the tasks with `sleep` stand. Call `poll` first, which acts on the demand.
     pub fn supply(&self) -> SleepStatus {
         let sleepers = self.entries.iter().filter(|(_, entry)| entry.spec().sleep_ms.is_some());
-        SleepStatus { follows: self.demand.number, tasks: sleepers.map(|(number, entry)| (*number, entry.wakefulness())).collect() }
+        SleepStatus {
+            follows: self.demand.number,
+            tasks: sleepers.map(|(number, entry)| (*number, entry.wakefulness())).collect(),
+        }
     }
 
-    /// Records that the leader has granted a lease. `since` is the time at which this node requested it.
+    /// Records that the leader has granted a lease. `since` is the time at which this node
+    /// requested it.
     pub fn renew_lease(&mut self, since: u64) {
         self.lease.renew(since);
     }
 
     /// When this node must ask for a lease; `None`: no task needs one.
     pub fn lease_due(&self) -> Option<u64> {
-        self.shortest_lease(|entry| !matches!(entry.phase, TaskPhase::Ended { .. })).map(|shortest| self.lease.renewal_at(shortest))
+        self.shortest_lease(|entry| !matches!(entry.phase, TaskPhase::Ended { .. }))
+            .map(|shortest| self.lease.renewal_at(shortest))
     }
 
     fn shortest_lease(&self, counts: impl Fn(&SupervisedTask) -> bool) -> Option<Lease> {
-        self.entries.values().filter(|entry| counts(entry)).filter_map(|entry| Lease::of(entry.spec())).min()
+        self.entries
+            .values()
+            .filter(|entry| counts(entry))
+            .filter_map(|entry| Lease::of(entry.spec()))
+            .min()
     }
 
-    /// Whether this node has tasks, or orders for tasks. False until the runtime has reported the tasks on disk.
+    /// Whether this node has tasks, or orders for tasks. False until the runtime has reported the
+    /// tasks on disk.
     pub(crate) fn has_work(&self) -> bool {
         self.found && !(self.orders.is_empty() && self.entries.is_empty())
     }
 
-    /// Whether the runtime has reported the tasks on disk. Before that, this node's reports about its tasks may be wrong.
+    /// Whether the runtime has reported the tasks on disk. Before that, this node's reports about
+    /// its tasks may be wrong.
     pub(crate) fn has_found_tasks(&self) -> bool {
         self.found
     }
@@ -139,10 +159,17 @@ impl TaskSupervisor {
 
     /// Whether a task of the service should run here but does not have its image yet.
     pub(crate) fn awaits_image(&self, service: &str) -> bool {
-        let is_new_container = |order: &&TaskOrder| order.wanted && order.service == service && order.spec.container.is_some();
+        let is_new_container = |order: &&TaskOrder| {
+            order.wanted && order.service == service && order.spec.container.is_some()
+        };
         self.orders.values().filter(is_new_container).any(|order| {
             let phase = self.entries.get(&order.number).map(|entry| &entry.phase);
-            matches!(phase, None | Some(TaskPhase::Waiting { has_image: false, .. } | TaskPhase::Fetching { .. }))
+            matches!(
+                phase,
+                None | Some(
+                    TaskPhase::Waiting { has_image: false, .. } | TaskPhase::Fetching { .. }
+                )
+            )
         })
     }
 
@@ -158,8 +185,8 @@ impl TaskSupervisor {
         }
         for (number, event) in std::mem::take(&mut self.early) {
             self.handle(number, event, now);
-            // It is not known whether the task is paused. The previous daemon process may have paused it, even if the task was not ready
-            // yet.
+            // It is not known whether the task is paused. The previous daemon process may have
+            // paused it, even if the task was not ready yet.
             if let Some(entry) = self.entries.get_mut(&number).filter(|entry| entry.runs()) {
                 entry.paused = None;
             }
@@ -183,30 +210,47 @@ impl TaskSupervisor {
                     entry.error = None;
                 }
             }
-            TaskEvent::Ended(exit) => {
-                entry.handle_end(Some(exit), DetailedNote::new(TaskNote::of_exit(exit), ""), exit != ProcessExit::Code(0), now)
-            }
+            TaskEvent::Ended(exit) => entry.handle_end(
+                Some(exit),
+                DetailedNote::new(TaskNote::of_exit(exit), ""),
+                exit != ProcessExit::Code(0),
+                now,
+            ),
             TaskEvent::Failed { why, .. } | TaskEvent::NotStarted { why } if why == LAPSED => {
                 self.lease.doubt();
                 entry.handle_lapse(now);
             }
-            TaskEvent::Failed { exit, why } if why == HELD || why == SHUT_DOWN => entry.handle_interruption(Some(exit), now),
+            TaskEvent::Failed { exit, why } if why == HELD || why == SHUT_DOWN => {
+                entry.handle_interruption(Some(exit), now)
+            }
             // Not at once, because the runner refuses until the machine is off.
-            TaskEvent::NotStarted { why } if why == SHUT_DOWN => entry.handle_interruption(None, now + FETCH_AGAIN_MS),
+            TaskEvent::NotStarted { why } if why == SHUT_DOWN => {
+                entry.handle_interruption(None, now + FETCH_AGAIN_MS)
+            }
             TaskEvent::Failed { why, .. } if why == ASLEEP => entry.handle_asleep(),
             TaskEvent::Failed { exit, why } => {
-                let note = if entry.phase == (TaskPhase::Stopping { failed: true }) { TaskNote::Unhealthy } else { TaskNote::Failed };
+                let note = if entry.phase == (TaskPhase::Stopping { failed: true }) {
+                    TaskNote::Unhealthy
+                } else {
+                    TaskNote::Failed
+                };
                 entry.handle_end(Some(exit), DetailedNote::new(note, &why), true, now);
             }
-            TaskEvent::NotStarted { why } => entry.handle_end(None, DetailedNote::new(TaskNote::NotStarted, &why), true, now),
-            TaskEvent::HeldFiles(files) => entry.held_files = Some(files).filter(|files| !files.is_empty()),
+            TaskEvent::NotStarted { why } => {
+                entry.handle_end(None, DetailedNote::new(TaskNote::NotStarted, &why), true, now)
+            }
+            TaskEvent::HeldFiles(files) => {
+                entry.held_files = Some(files).filter(|files| !files.is_empty())
+            }
             TaskEvent::Building => entry.phase = TaskPhase::Starting,
             TaskEvent::LacksSecrets => entry.lacks_secrets = true,
             TaskEvent::Checked { failure } => entry.checked(failure.as_deref(), now),
-            // Each of the next three events can arrive late, after the orders have changed. Then it changes nothing.
+            // Each of the next three events can arrive late, after the orders have changed. Then it
+            // changes nothing.
             TaskEvent::Fetching(percent) => {
                 if let TaskPhase::Fetching { percent: known } = &mut entry.phase {
-                    // Each change becomes an entry in the replicated log, so round down to steps of 10 percent.
+                    // Each change becomes an entry in the replicated log, so round down to steps of
+                    // 10 percent.
                     *known = percent / 10 * 10;
                 }
             }
@@ -219,16 +263,22 @@ impl TaskSupervisor {
                 }
             }
             TaskEvent::NotFetched { why } => {
-                // The program did not run, so its restart policy does not apply: an unreachable registry must not end the task for good.
+                // The program did not run, so its restart policy does not apply: an unreachable
+                // registry must not end the task for good.
                 if let TaskPhase::Fetching { .. } = entry.phase {
                     entry.error = Some(DetailedNote::new(TaskNote::ImageNotFetched, &why));
-                    entry.phase = TaskPhase::Waiting { until: now + doubled(FETCH_AGAIN_MS, entry.failed_fetches), has_image: false };
+                    entry.phase = TaskPhase::Waiting {
+                        until: now + doubled(FETCH_AGAIN_MS, entry.failed_fetches),
+                        has_image: false,
+                    };
                     entry.failed_fetches += 1;
                     entry.has_slept = false;
                 }
             }
             TaskEvent::Next { version, image } => {
-                self.next_images.handle(number, version, image, now, |failures| doubled(FETCH_AGAIN_MS, failures));
+                self.next_images.handle(number, version, image, now, |failures| {
+                    doubled(FETCH_AGAIN_MS, failures)
+                });
             }
             TaskEvent::Listening(ports) => {
                 if entry.runs() {
@@ -237,7 +287,8 @@ impl TaskSupervisor {
             }
             TaskEvent::OutputLost { lines, bytes } => {
                 if entry.runs() {
-                    entry.error = Some(DetailedNote::new(TaskNote::OutputLost { lines, bytes }, ""));
+                    entry.error =
+                        Some(DetailedNote::new(TaskNote::OutputLost { lines, bytes }, ""));
                 }
             }
         }
@@ -256,7 +307,8 @@ impl TaskSupervisor {
             self.hold(now, &mut calls);
         }
         self.pass_grace(now);
-        // Without trusted orders, an ended task could not be restarted, so do not end unhealthy tasks.
+        // Without trusted orders, an ended task could not be restarted, so do not end unhealthy
+        // tasks.
         if self.trusted {
             self.send_secrets(&mut calls);
             self.stop_unhealthy(now, &mut calls);
@@ -266,13 +318,17 @@ impl TaskSupervisor {
         if self.trusted && !self.has_moved_tasks() {
             self.start(now, &mut calls);
         }
-        // The call that passes on the lease comes first, because the runtime cannot start these tasks before it has the lease.
-        if let Some(call) = self.shortest_lease(SupervisedTask::runs).and_then(|shortest| self.lease.tell(shortest)) {
+        // The call that passes on the lease comes first, because the runtime cannot start these
+        // tasks before it has the lease.
+        if let Some(call) =
+            self.shortest_lease(SupervisedTask::runs).and_then(|shortest| self.lease.tell(shortest))
+        {
             calls.insert(0, call);
         }
         let login = |next: &NextImage| {
             let project = ProjectName::of(&self.orders.get(&next.task)?.service);
-            secret::login(&self.secrets, &project, next.image.registry()).map(|(_, login)| login.clone())
+            secret::login(&self.secrets, &project, next.image.registry())
+                .map(|(_, login)| login.clone())
         };
         calls.extend(self.next_images.poll(now, |task| serves(&self.entries, task), login));
         calls
@@ -288,7 +344,9 @@ impl TaskSupervisor {
             return;
         }
         let orders = &self.orders;
-        let obsolete = self.entries.extract_if(.., |number, entry| !orders.contains_key(number) && !entry.runs());
+        let obsolete = self
+            .entries
+            .extract_if(.., |number, entry| !orders.contains_key(number) && !entry.runs());
         calls.extend(obsolete.map(|(number, _)| TaskCall::Forget { number }));
     }
 
@@ -300,7 +358,11 @@ impl TaskSupervisor {
             };
             match entry.phase {
                 _ if wanted => {}
-                TaskPhase::Up { .. } if self.orders.get(number).is_some_and(|order| order.lingers) => entry.drained_at = None,
+                TaskPhase::Up { .. }
+                    if self.orders.get(number).is_some_and(|order| order.lingers) =>
+                {
+                    entry.drained_at = None
+                }
                 TaskPhase::Up { .. }
                     if self.orders.get(number).is_some_and(|order| order.drains)
                         && now < *entry.drained_at.get_or_insert(now + DRAIN_MS) => {}
@@ -308,27 +370,40 @@ impl TaskSupervisor {
                     entry.held = false;
                     entry.stop(*number, None, calls);
                 }
-                TaskPhase::Waiting { .. } | TaskPhase::Fetching { .. } | TaskPhase::Held | TaskPhase::Asleep { .. } => {
-                    entry.phase = TaskPhase::Ended { failed: false }
-                }
-                // A task that is starting is stopped once the runtime has answered the `Start` call.
-                TaskPhase::Starting | TaskPhase::Stopping { .. } | TaskPhase::FallingAsleep | TaskPhase::Ended { .. } => {}
+                TaskPhase::Waiting { .. }
+                | TaskPhase::Fetching { .. }
+                | TaskPhase::Held
+                | TaskPhase::Asleep { .. } => entry.phase = TaskPhase::Ended { failed: false },
+                // A task that is starting is stopped once the runtime has answered the `Start`
+                // call.
+                TaskPhase::Starting
+                | TaskPhase::Stopping { .. }
+                | TaskPhase::FallingAsleep
+                | TaskPhase::Ended { .. } => {}
             }
         }
     }
 
     fn stop_lapsed(&mut self, now: u64, calls: &mut Vec<TaskCall>) {
         for (number, entry) in &mut self.entries {
-            if matches!(entry.phase, TaskPhase::Up { .. }) && self.lease.end_of(entry.spec()).is_some_and(|end| end <= now) {
+            if matches!(entry.phase, TaskPhase::Up { .. })
+                && self.lease.end_of(entry.spec()).is_some_and(|end| end <= now)
+            {
                 entry.stop(*number, Some(LAPSED.into()), calls);
             }
         }
     }
 
     fn follow_demand(&mut self, now: u64, calls: &mut Vec<TaskCall>) {
-        for (number, entry) in self.entries.iter_mut().filter(|(_, entry)| entry.order.wanted && entry.spec().sleep_ms.is_some()) {
+        for (number, entry) in self
+            .entries
+            .iter_mut()
+            .filter(|(_, entry)| entry.order.wanted && entry.spec().sleep_ms.is_some())
+        {
             match entry.phase {
-                TaskPhase::Up { ready: true, .. } if self.demand.idle.contains(number) && entry.order.hold.is_none() => {
+                TaskPhase::Up { ready: true, .. }
+                    if self.demand.idle.contains(number) && entry.order.hold.is_none() =>
+                {
                     entry.fall_asleep(calls)
                 }
                 TaskPhase::Asleep { has_image } if self.demand.called.contains(number) => {
@@ -352,14 +427,19 @@ impl TaskSupervisor {
                     let continues = entry.paused == Some(true) && hold.is_none();
                     entry.pause(*number, hold == Some(TaskHold::Pause), calls);
                     if continues && entry.health.is_checked() {
-                        // A paused task cannot answer health checks. So forget its failures, and restart the grace period if the task is
-                        // not ready yet.
+                        // A paused task cannot answer health checks. So forget its failures, and
+                        // restart the grace period if the task is not ready yet.
                         entry.health.forgive();
-                        entry.phase = TaskPhase::Up { since: if ready { since } else { now }, ready };
+                        entry.phase =
+                            TaskPhase::Up { since: if ready { since } else { now }, ready };
                     }
                 }
-                (TaskPhase::Waiting { .. } | TaskPhase::Fetching { .. }, Some(_)) => entry.phase = TaskPhase::Held,
-                (TaskPhase::Held, None) => entry.phase = TaskPhase::Waiting { until: now, has_image: false },
+                (TaskPhase::Waiting { .. } | TaskPhase::Fetching { .. }, Some(_)) => {
+                    entry.phase = TaskPhase::Held
+                }
+                (TaskPhase::Held, None) => {
+                    entry.phase = TaskPhase::Waiting { until: now, has_image: false }
+                }
                 _ => {}
             }
         }
@@ -376,12 +456,19 @@ impl TaskSupervisor {
     }
 
     fn send_secrets(&mut self, calls: &mut Vec<TaskCall>) {
-        let lacking = |(number, entry): (&TaskNumber, &mut SupervisedTask)| std::mem::take(&mut entry.lacks_secrets).then_some(*number);
+        let lacking = |(number, entry): (&TaskNumber, &mut SupervisedTask)| {
+            std::mem::take(&mut entry.lacks_secrets).then_some(*number)
+        };
         let numbers: Vec<TaskNumber> = self.entries.iter_mut().filter_map(lacking).collect();
-        calls.extend(numbers.into_iter().map(|number| TaskCall::Secrets { number, secrets: self.secrets_of(number) }));
+        calls.extend(
+            numbers
+                .into_iter()
+                .map(|number| TaskCall::Secrets { number, secrets: self.secrets_of(number) }),
+        );
     }
 
-    /// Ends tasks whose health checks have failed too often. The restart policy decides what follows.
+    /// Ends tasks whose health checks have failed too often. The restart policy decides what
+    /// follows.
     fn stop_unhealthy(&mut self, now: u64, calls: &mut Vec<TaskCall>) {
         for (number, entry) in &mut self.entries {
             if let TaskPhase::Up { since, ready } = entry.phase
@@ -401,32 +488,52 @@ impl TaskSupervisor {
         for (number, order) in &self.orders {
             self.entries.entry(*number).or_insert_with(|| SupervisedTask::new(order.clone(), now));
         }
-        self.entries.values_mut().for_each(|entry| entry.waits_until = entry.waits_until.filter(|at| now < *at && !entry.has_slept));
+        self.entries.values_mut().for_each(|entry| {
+            entry.waits_until = entry.waits_until.filter(|at| now < *at && !entry.has_slept)
+        });
         for (number, order) in &self.orders {
             let must_wait = must_wait(&self.entries, order);
             let Some(entry) = self.entries.get_mut(number) else { continue };
             match entry.phase {
-                TaskPhase::Waiting { .. } if !order.wanted => entry.phase = TaskPhase::Ended { failed: false },
+                TaskPhase::Waiting { .. } if !order.wanted => {
+                    entry.phase = TaskPhase::Ended { failed: false }
+                }
                 TaskPhase::Waiting { .. } if order.hold.is_some() => entry.phase = TaskPhase::Held,
                 TaskPhase::Waiting { .. } if must_wait && order.spec.container.is_none() => {}
-                TaskPhase::Waiting { has_image: true, .. } if must_wait || !self.lease.lets_start(&order.spec, now) => {}
-                TaskPhase::Waiting { until, has_image } if until <= now => match &order.spec.container {
-                    Some(container) if !has_image => {
-                        entry.phase = TaskPhase::Fetching { percent: 0 };
-                        let image = container.image.clone();
-                        let login = secret::login(&self.secrets, &ProjectName::of(&order.service), image.registry());
-                        let login = login.map(|(_, login)| login.clone());
-                        let files = container.file_images().collect();
-                        calls.push(TaskCall::Fetch { number: *number, image, login, files });
-                    }
-                    _ => match secret::of_task(&order.service, &order.spec, &self.secrets) {
-                        Ok(secrets) => {
-                            entry.phase = TaskPhase::Starting;
-                            calls.push(TaskCall::Start { order: Box::new(order.clone()), restarts: entry.restarts, secrets });
+                TaskPhase::Waiting { has_image: true, .. }
+                    if must_wait || !self.lease.lets_start(&order.spec, now) => {}
+                TaskPhase::Waiting { until, has_image } if until <= now => {
+                    match &order.spec.container {
+                        Some(container) if !has_image => {
+                            entry.phase = TaskPhase::Fetching { percent: 0 };
+                            let image = container.image.clone();
+                            let login = secret::login(
+                                &self.secrets,
+                                &ProjectName::of(&order.service),
+                                image.registry(),
+                            );
+                            let login = login.map(|(_, login)| login.clone());
+                            let files = container.file_images().collect();
+                            calls.push(TaskCall::Fetch { number: *number, image, login, files });
                         }
-                        Err(why) => entry.handle_end(None, DetailedNote::new(TaskNote::SecretUnusable, &String::from(why)), true, now),
-                    },
-                },
+                        _ => match secret::of_task(&order.service, &order.spec, &self.secrets) {
+                            Ok(secrets) => {
+                                entry.phase = TaskPhase::Starting;
+                                calls.push(TaskCall::Start {
+                                    order: Box::new(order.clone()),
+                                    restarts: entry.restarts,
+                                    secrets,
+                                });
+                            }
+                            Err(why) => entry.handle_end(
+                                None,
+                                DetailedNote::new(TaskNote::SecretUnusable, &String::from(why)),
+                                true,
+                                now,
+                            ),
+                        },
+                    }
+                }
                 _ => {}
             }
         }
@@ -450,7 +557,8 @@ impl TaskSupervisor {
         let due = |entry: &SupervisedTask| match entry.phase {
             // The task has its image, so it waits only for the lease, or for another task.
             TaskPhase::Waiting { has_image, .. }
-                if (has_image || entry.spec().container.is_none()) && must_wait(&self.entries, &entry.order) =>
+                if (has_image || entry.spec().container.is_none())
+                    && must_wait(&self.entries, &entry.order) =>
             {
                 entry.waits_until.filter(|_| may_start)
             }
@@ -461,20 +569,32 @@ impl TaskSupervisor {
         };
         let up = self.entries.values().filter(|entry| matches!(entry.phase, TaskPhase::Up { .. }));
         let lapses = up.filter_map(|entry| self.lease.end_of(entry.spec()));
-        self.entries.values().filter_map(due).chain(lapses).chain(self.next_images.deadline(|task| serves(&self.entries, task))).min()
+        self.entries
+            .values()
+            .filter_map(due)
+            .chain(lapses)
+            .chain(self.next_images.deadline(|task| serves(&self.entries, task)))
+            .min()
     }
 }
 
-/// Whether a start would fail, and count against the task's restart policy: it shares the network of a task that does not run, or it comes
-/// `after` a service that is only just returning on this node, as after a boot.
+/// Whether a start would fail, and count against the task's restart policy: it shares the network
+/// of a task that does not run, or it comes `after` a service that is only just returning on this
+/// node, as after a boot.
 fn must_wait(entries: &BTreeMap<TaskNumber, SupervisedTask>, order: &TaskOrder) -> bool {
     let is_returning = |(service, milestone): (&String, &WaitCondition)| {
-        let mut tasks = entries.values().filter(|entry| entry.order.wanted && entry.order.service == *service).peekable();
+        let mut tasks = entries
+            .values()
+            .filter(|entry| entry.order.wanted && entry.order.service == *service)
+            .peekable();
         // A rollback can close a circle of services. None of them may wait then.
-        tasks.peek().is_some() && tasks.all(|entry| entry.is_on_its_way_to(*milestone)) && !leads_back(entries, service, &order.service)
+        tasks.peek().is_some()
+            && tasks.all(|entry| entry.is_on_its_way_to(*milestone))
+            && !leads_back(entries, service, &order.service)
     };
     let is_first = entries.get(&order.number).is_some_and(|entry| entry.waits_until.is_some());
-    order.joins.is_some_and(|owner| !is_up(entries, owner)) || is_first && order.spec.after.iter().flatten().any(is_returning)
+    order.joins.is_some_and(|owner| !is_up(entries, owner))
+        || is_first && order.spec.after.iter().flatten().any(is_returning)
 }
 
 /// Whether the service `from` waits for `to`, directly or through other tasks of this node.
@@ -482,7 +602,10 @@ fn leads_back(entries: &BTreeMap<TaskNumber, SupervisedTask>, from: &str, to: &s
     let mut open = vec![from];
     let mut seen = BTreeSet::new();
     while let Some(service) = open.pop() {
-        let awaited = entries.values().filter(|entry| entry.order.service == service).flat_map(|entry| entry.spec().awaited());
+        let awaited = entries
+            .values()
+            .filter(|entry| entry.order.service == service)
+            .flat_map(|entry| entry.spec().awaited());
         open.extend(awaited.filter(|next| seen.insert(*next)));
     }
     seen.contains(to)
@@ -490,9 +613,12 @@ fn leads_back(entries: &BTreeMap<TaskNumber, SupervisedTask>, from: &str, to: &s
 
 /// Whether the task is up or asleep. An update then waits for the next image.
 fn serves(entries: &BTreeMap<TaskNumber, SupervisedTask>, task: TaskNumber) -> bool {
-    entries
-        .get(&task)
-        .is_some_and(|entry| matches!(entry.phase, TaskPhase::Up { .. } | TaskPhase::FallingAsleep | TaskPhase::Asleep { .. }))
+    entries.get(&task).is_some_and(|entry| {
+        matches!(
+            entry.phase,
+            TaskPhase::Up { .. } | TaskPhase::FallingAsleep | TaskPhase::Asleep { .. }
+        )
+    })
 }
 
 fn is_up(entries: &BTreeMap<TaskNumber, SupervisedTask>, task: TaskNumber) -> bool {

@@ -28,43 +28,50 @@ pub(super) struct SupervisedTask {
     pub pid: u32,
     /// The task is stopped only temporarily, because too few nodes are alive.
     pub held: bool,
-    /// Whether the processes are paused; `None` if that is unknown, because the task was already running when the daemon started.
+    /// Whether the processes are paused; `None` if that is unknown, because the task was already
+    /// running when the daemon started.
     pub paused: Option<bool>,
     pub ports: BTreeMap<u16, u16>,
     pub listening: Option<Vec<u16>>,
     pub exit: Option<ProcessExit>,
     pub error: Option<DetailedNote>,
     pub health: TaskHealth,
-    /// True if the runtime has asked for the task's secrets, which it needs to run the task's health check.
+    /// True if the runtime has asked for the task's secrets, which it needs to run the task's
+    /// health check.
     pub lacks_secrets: bool,
     /// The time at which a draining task must be stopped.
     pub drained_at: Option<u64>,
     pub held_files: Option<Vec<HeldFiles>>,
     pub attachment: Option<NetworkAttachment>,
-    /// The task has fallen asleep, and nothing has gone wrong since. It counts as running all that time.
+    /// The task has fallen asleep, and nothing has gone wrong since. It counts as running all that
+    /// time.
     pub has_slept: bool,
-    /// Until then, its first start under this daemon waits for the tasks of this node that it comes `after`.
+    /// Until then, its first start under this daemon waits for the tasks of this node that it comes
+    /// `after`.
     pub waits_until: Option<u64>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum TaskPhase {
-    /// No process runs. The task starts at `until`, if the orders still allow it. A container's image is fetched first.
+    /// No process runs. The task starts at `until`, if the orders still allow it. A container's
+    /// image is fetched first.
     Waiting { until: u64, has_image: bool },
-    /// `Fetch` was called and is not answered yet. `percent`: how much of the image has been fetched.
+    /// `Fetch` was called and is not answered yet. `percent`: how much of the image has been
+    /// fetched.
     Fetching { percent: u8 },
     /// `Start` was called and is not answered yet.
     Starting,
     /// `ready`: the task counts as running.
     Up { since: u64, ready: bool },
-    /// `Stop` was called, and the end is not reported yet. `failed`: the stop counts as a failure, for example because the task is
-    /// unhealthy.
+    /// `Stop` was called, and the end is not reported yet. `failed`: the stop counts as a failure,
+    /// for example because the task is unhealthy.
     Stopping { failed: bool },
     /// No process runs, because too few nodes are alive.
     Held,
     /// `Stop` was called because the task is idle, and the end is not reported yet.
     FallingAsleep,
-    /// No process runs until the task is called. `has_image` is false under a new daemon, because a crash may have damaged the image.
+    /// No process runs until the task is called. `has_image` is false under a new daemon, because a
+    /// crash may have damaged the image.
     Asleep { has_image: bool },
     /// No process runs, and none will be started.
     Ended { failed: bool },
@@ -101,7 +108,13 @@ impl SupervisedTask {
     }
 
     pub(super) fn runs(&self) -> bool {
-        matches!(self.phase, TaskPhase::Starting | TaskPhase::Up { .. } | TaskPhase::Stopping { .. } | TaskPhase::FallingAsleep)
+        matches!(
+            self.phase,
+            TaskPhase::Starting
+                | TaskPhase::Up { .. }
+                | TaskPhase::Stopping { .. }
+                | TaskPhase::FallingAsleep
+        )
     }
 
     pub(super) fn seen(&self) -> TaskReport {
@@ -109,17 +122,28 @@ impl SupervisedTask {
             TaskPhase::Up { .. } if self.paused == Some(true) => TaskState::Paused,
             TaskPhase::Held => TaskState::Held,
             TaskPhase::FallingAsleep | TaskPhase::Asleep { .. } => TaskState::Running,
-            TaskPhase::Waiting { .. } | TaskPhase::Fetching { .. } | TaskPhase::Starting | TaskPhase::Up { .. } if self.has_slept => {
+            TaskPhase::Waiting { .. }
+            | TaskPhase::Fetching { .. }
+            | TaskPhase::Starting
+            | TaskPhase::Up { .. }
+                if self.has_slept =>
+            {
                 TaskState::Running
             }
-            TaskPhase::Waiting { .. } | TaskPhase::Fetching { .. } | TaskPhase::Starting => TaskState::Starting,
+            TaskPhase::Waiting { .. } | TaskPhase::Fetching { .. } | TaskPhase::Starting => {
+                TaskState::Starting
+            }
             TaskPhase::Up { ready: false, .. } => TaskState::Starting,
             TaskPhase::Up { ready: true, .. } => TaskState::Running,
             TaskPhase::Stopping { .. } => TaskState::Stopping,
             TaskPhase::Ended { failed: false } => TaskState::Exited,
             TaskPhase::Ended { failed: true } => TaskState::Failed,
         };
-        let fetched = if let TaskPhase::Fetching { percent } = self.phase { Some(percent).filter(|_| !self.has_slept) } else { None };
+        let fetched = if let TaskPhase::Fetching { percent } = self.phase {
+            Some(percent).filter(|_| !self.has_slept)
+        } else {
+            None
+        };
         let exit = self.exit;
         let ports = self.ports.clone();
         let health = self.health.note(state == TaskState::Running);
@@ -149,14 +173,25 @@ impl SupervisedTask {
         }
     }
 
-    /// Stops the task. If its processes are paused, resumes them first, because paused processes would not react to the signal. `failure`:
-    /// why the task has failed, if it has.
-    pub(super) fn stop(&mut self, number: TaskNumber, failure: Option<String>, calls: &mut Vec<TaskCall>) {
+    /// Stops the task. If its processes are paused, resumes them first, because paused processes
+    /// would not react to the signal. `failure`: why the task has failed, if it has.
+    pub(super) fn stop(
+        &mut self,
+        number: TaskNumber,
+        failure: Option<String>,
+        calls: &mut Vec<TaskCall>,
+    ) {
         self.pause(number, false, calls);
         self.phase = TaskPhase::Stopping { failed: failure.is_some() };
         let signal = self.spec().stop_signal;
         let timeout_ms = self.spec().stop_timeout_ms;
-        calls.push(TaskCall::Stop { number, signal, timeout_ms, failure, drains: self.drained_at.is_some() });
+        calls.push(TaskCall::Stop {
+            number,
+            signal,
+            timeout_ms,
+            failure,
+            drains: self.drained_at.is_some(),
+        });
     }
 
     pub(super) fn fall_asleep(&mut self, calls: &mut Vec<TaskCall>) {
@@ -164,25 +199,36 @@ impl SupervisedTask {
         self.phase = TaskPhase::FallingAsleep;
     }
 
-    /// Handles the end of a task that was stopped for sleep. That is no failure, however the program has ended.
+    /// Handles the end of a task that was stopped for sleep. That is no failure, however the
+    /// program has ended.
     pub(super) fn handle_asleep(&mut self) {
-        (self.phase, self.has_slept, self.paused) = (TaskPhase::Asleep { has_image: self.runs() }, true, Some(false));
-        (self.exit, self.error, self.pid, self.recent_restarts, self.listening) = (None, None, 0, 0, None);
+        (self.phase, self.has_slept, self.paused) =
+            (TaskPhase::Asleep { has_image: self.runs() }, true, Some(false));
+        (self.exit, self.error, self.pid, self.recent_restarts, self.listening) =
+            (None, None, 0, 0, None);
         self.ports.clear();
     }
 
     pub(super) fn wakefulness(&self) -> SleepState {
         match self.phase {
             TaskPhase::FallingAsleep | TaskPhase::Asleep { .. } => SleepState::Asleep,
-            TaskPhase::Held | TaskPhase::Ended { .. } | TaskPhase::Stopping { failed: false } => SleepState::Down,
-            TaskPhase::Up { ready: false, .. } if self.has_slept && self.health.is_checked() => SleepState::Waking,
-            TaskPhase::Up { .. } => {
-                let listening = self.spec().has_own_network().then(|| self.listening.clone().unwrap_or_default());
-                SleepState::Awake { ports: self.ports.clone(), listening }
+            TaskPhase::Held | TaskPhase::Ended { .. } | TaskPhase::Stopping { failed: false } => {
+                SleepState::Down
             }
-            TaskPhase::Waiting { .. } | TaskPhase::Fetching { .. } | TaskPhase::Starting | TaskPhase::Stopping { failed: true } => {
+            TaskPhase::Up { ready: false, .. } if self.has_slept && self.health.is_checked() => {
                 SleepState::Waking
             }
+            TaskPhase::Up { .. } => {
+                let listening = self
+                    .spec()
+                    .has_own_network()
+                    .then(|| self.listening.clone().unwrap_or_default());
+                SleepState::Awake { ports: self.ports.clone(), listening }
+            }
+            TaskPhase::Waiting { .. }
+            | TaskPhase::Fetching { .. }
+            | TaskPhase::Starting
+            | TaskPhase::Stopping { failed: true } => SleepState::Waking,
         }
     }
 
@@ -193,12 +239,14 @@ impl SupervisedTask {
         }
     }
 
-    /// Returns the time at which the task's grace period ends. The task then counts as running, even if the runtime has not reported it as
-    /// ready. Returns `None` if the task already counts as running, if it has a health check, if it waits for its ports,
-    /// or if no process runs.
+    /// Returns the time at which the task's grace period ends. The task then counts as running,
+    /// even if the runtime has not reported it as ready. Returns `None` if the task already counts
+    /// as running, if it has a health check, if it waits for its ports, or if no process runs.
     pub(crate) fn ready_at(&self) -> Option<u64> {
         match self.phase {
-            TaskPhase::Up { since, ready: false } if !self.health.is_checked() && !self.health.awaits_ports() => {
+            TaskPhase::Up { since, ready: false }
+                if !self.health.is_checked() && !self.health.awaits_ports() =>
+            {
                 Some(since + self.spec().grace_ms)
             }
             _ => None,
@@ -208,14 +256,18 @@ impl SupervisedTask {
     /// The time at which the task is stopped unless it has become healthy by then.
     pub(crate) fn unhealthy_at(&self) -> Option<u64> {
         match self.phase {
-            TaskPhase::Up { since, ready } if self.may_be_unhealthy(ready) => self.health.deadline(since, ready),
+            TaskPhase::Up { since, ready } if self.may_be_unhealthy(ready) => {
+                self.health.deadline(since, ready)
+            }
             _ => None,
         }
     }
 
-    /// Compose never ends a container that is still starting, and one with data may be migrating it.
+    /// Compose never ends a container that is still starting, and one with data may be migrating
+    /// it.
     pub(super) fn may_be_unhealthy(&self, ready: bool) -> bool {
-        self.paused != Some(true) && (ready || !self.spec().is_of_compose() || self.spec().data().next().is_none())
+        self.paused != Some(true)
+            && (ready || !self.spec().is_of_compose() || self.spec().data().next().is_none())
     }
 
     pub(crate) fn become_ready(&mut self, since: u64) {
@@ -237,8 +289,8 @@ impl SupervisedTask {
         }
     }
 
-    /// Handles a task that was stopped, or not started, because its lease has expired. The task has not failed, so it starts again like a
-    /// held task.
+    /// Handles a task that was stopped, or not started, because its lease has expired. The task has
+    /// not failed, so it starts again like a held task.
     pub(crate) fn handle_lapse(&mut self, now: u64) {
         (self.held, self.phase) = (true, TaskPhase::Stopping { failed: false });
         self.handle_end(None, DetailedNote::new(TaskNote::LeaseLapsed, ""), false, now);
@@ -247,16 +299,25 @@ impl SupervisedTask {
         }
     }
 
-    /// Handles an end that was not the program's own, so the restart policy does not apply. The task starts again at `at`.
+    /// Handles an end that was not the program's own, so the restart policy does not apply. The
+    /// task starts again at `at`.
     pub(super) fn handle_interruption(&mut self, exit: Option<ProcessExit>, at: u64) {
         (self.held, self.phase) = (true, TaskPhase::Stopping { failed: false });
-        self.handle_end(exit, DetailedNote::new(TaskNote::of_exit(exit.unwrap_or(ProcessExit::Unknown)), ""), false, at);
+        self.handle_end(
+            exit,
+            DetailedNote::new(TaskNote::of_exit(exit.unwrap_or(ProcessExit::Unknown)), ""),
+            false,
+            at,
+        );
     }
 
-    /// Whether the task is about to reach the milestone. A power cut counts as one restart; a task with more is not waited for.
+    /// Whether the task is about to reach the milestone. A power cut counts as one restart; a task
+    /// with more is not waited for.
     pub(super) fn is_on_its_way_to(&self, milestone: WaitCondition) -> bool {
         let is_coming = match (self.phase, milestone) {
-            (TaskPhase::Waiting { .. } | TaskPhase::Fetching { .. } | TaskPhase::Starting, _) => true,
+            (TaskPhase::Waiting { .. } | TaskPhase::Fetching { .. } | TaskPhase::Starting, _) => {
+                true
+            }
             (TaskPhase::Up { .. }, WaitCondition::Done) => true,
             (TaskPhase::Up { ready, .. }, WaitCondition::Healthy) => !ready,
             _ => false,
@@ -265,7 +326,13 @@ impl SupervisedTask {
     }
 
     /// Decides what happens next to a task that ended or could not be started.
-    pub(crate) fn handle_end(&mut self, exit: Option<ProcessExit>, why: DetailedNote, failed: bool, now: u64) {
+    pub(crate) fn handle_end(
+        &mut self,
+        exit: Option<ProcessExit>,
+        why: DetailedNote,
+        failed: bool,
+        now: u64,
+    ) {
         if self.phase == TaskPhase::FallingAsleep {
             return self.handle_asleep();
         }
@@ -289,7 +356,11 @@ impl SupervisedTask {
         self.phase = if held {
             // The hold may have been lifted before the process ended.
             self.error = None;
-            if self.order.hold.is_some() { TaskPhase::Held } else { TaskPhase::Waiting { until: now, has_image: false } }
+            if self.order.hold.is_some() {
+                TaskPhase::Held
+            } else {
+                TaskPhase::Waiting { until: now, has_image: false }
+            }
         } else if was_stopped {
             self.error = None;
             TaskPhase::Ended { failed: false }

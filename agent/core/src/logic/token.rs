@@ -1,13 +1,15 @@
-//! Creates and checks join tokens, which have the form `DISCO1-<CA digest>-<secret>`. A token is derived from the managers' keyring, and is
-//! never stored.
+//! Creates and checks join tokens, which have the form `DISCO1-<CA digest>-<secret>`. A token is
+//! derived from the managers' keyring, and is never stored.
 //!
-//! A launch token is for a machine that the cluster launches. Its secret is an HMAC over the launch's operation id, so that a new leader
-//! can repeat the identical launch and check its token. A person's token is one that an administrator has requested. Its secret is an HMAC
-//! over the id of that request, so that a retried request gets the same token.
+//! A launch token is for a machine that the cluster launches. Its secret is an HMAC over the
+//! launch's operation id, so that a new leader can repeat the identical launch and check its token.
+//! A person's token is one that an administrator has requested. Its secret is an HMAC over the id
+//! of that request, so that a retried request gets the same token.
 //!
-//! The SHA-256 of a secret is the seed of an ed25519 key pair. A joining node signs its request with that key, so it never sends the
-//! secret, and the state stores only the public key. Builds before kind 6 stored the SHA-256 itself. Tokens from those builds yield their
-//! key pairs in the same way, and remain valid.
+//! The SHA-256 of a secret is the seed of an ed25519 key pair. A joining node signs its request
+//! with that key, so it never sends the secret, and the state stores only the public key. Builds
+//! before kind 6 stored the SHA-256 itself. Tokens from those builds yield their key pairs in the
+//! same way, and remain valid.
 
 use disco_model::{
     base::ids::{AdminId, ClusterId, OperationId, RequestId},
@@ -29,10 +31,19 @@ pub(crate) fn launch_token(keyring: &Keyring, ca: &[u8], operation: OperationId)
     token_text(ca, &launch_secret(keyring, operation))
 }
 
-/// Returns the launch operation that the token belongs to; `None` if the token was not made with this keyring.
-pub(crate) fn check_launch(keyring: &Keyring, cluster: ClusterId, shown: &PresentedToken) -> Option<OperationId> {
+/// Returns the launch operation that the token belongs to; `None` if the token was not made with
+/// this keyring.
+pub(crate) fn check_launch(
+    keyring: &Keyring,
+    cluster: ClusterId,
+    shown: &PresentedToken,
+) -> Option<OperationId> {
     let (epoch, index) = shown.launch.strip_prefix('l')?.split_once('.')?;
-    let operation = OperationId { cluster, epoch: u32::from_str_radix(epoch, 16).ok()?, index: u64::from_str_radix(index, 16).ok()? };
+    let operation = OperationId {
+        cluster,
+        epoch: u32::from_str_radix(epoch, 16).ok()?,
+        index: u64::from_str_radix(index, 16).ok()?,
+    };
     (key_of(&launch_secret(keyring, operation)) == shown.key).then_some(operation)
 }
 
@@ -54,7 +65,12 @@ pub(crate) fn person_token(keyring: &Keyring, ca: &[u8], request: RequestId) -> 
     let tag = hmac::sign(&hmac_key(keyring), &message);
     let secret = format!("t{}", hex::encode(&tag.as_ref()[..SECRET_BYTES]));
     let hash = sha256(secret.as_bytes());
-    PersonToken { id: hex::encode(&hash[..4]), key: key_of(&secret), hash, text: token_text(ca, &secret) }
+    PersonToken {
+        id: hex::encode(&hash[..4]),
+        key: key_of(&secret),
+        hash,
+        text: token_text(ca, &secret),
+    }
 }
 
 /// The public half of a secret's key pair.
@@ -62,7 +78,8 @@ pub fn key_of(secret: &str) -> TokenKey {
     key_of_hash(&sha256(secret.as_bytes())).expect("SHA-256 has 32 bytes, as many as a seed")
 }
 
-/// Derives the same key as `key_of`, but from the SHA-256 of the secret. `None` if `hash` does not have the length of a SHA-256.
+/// Derives the same key as `key_of`, but from the SHA-256 of the secret. `None` if `hash` does not
+/// have the length of a SHA-256.
 pub(crate) fn key_of_hash(hash: &[u8]) -> Option<TokenKey> {
     let pair = Ed25519KeyPair::from_seed_unchecked(hash).ok()?;
     Some(TokenKey(pair.public_key().as_ref().to_vec()))
@@ -84,7 +101,12 @@ pub fn sha256(bytes: &[u8]) -> Vec<u8> {
 
 fn launch_secret(keyring: &Keyring, operation: OperationId) -> String {
     let tag = hmac::sign(&hmac_key(keyring), format!("launch {operation}").as_bytes());
-    format!("l{:x}.{:x}.{}", operation.epoch, operation.index, hex::encode(&tag.as_ref()[..SECRET_BYTES]))
+    format!(
+        "l{:x}.{:x}.{}",
+        operation.epoch,
+        operation.index,
+        hex::encode(&tag.as_ref()[..SECRET_BYTES])
+    )
 }
 
 fn hmac_key(keyring: &Keyring) -> hmac::Key {
@@ -100,7 +122,13 @@ mod tests {
     use super::*;
 
     fn keyring(join: u8) -> Keyring {
-        Keyring { ca_key: vec![], join_key: vec![join; 32], secrets_key: vec![], epoch: 0, next: None }
+        Keyring {
+            ca_key: vec![],
+            join_key: vec![join; 32],
+            secrets_key: vec![],
+            epoch: 0,
+            next: None,
+        }
     }
 
     #[test]
@@ -109,7 +137,11 @@ mod tests {
         let token = launch_token(&keyring(1), b"ca", operation);
         let key = key_of(token.rsplit('-').next().expect("has parts"));
         let check = |keyring: &Keyring, cluster, launch: &str| {
-            check_launch(keyring, ClusterId(cluster), &PresentedToken::new(&format!("{launch}.secret"), key.clone()))
+            check_launch(
+                keyring,
+                ClusterId(cluster),
+                &PresentedToken::new(&format!("{launch}.secret"), key.clone()),
+            )
         };
         assert_eq!(check(&keyring(1), 7, "l1.2a"), Some(operation));
         assert_eq!(check(&keyring(2), 7, "l1.2a"), None);
@@ -121,7 +153,9 @@ mod tests {
 
     #[test]
     fn a_retried_request_gets_the_same_token() {
-        let text = |join, sequence| person_token(&keyring(join), b"ca", RequestId { client: 3, sequence }).text;
+        let text = |join, sequence| {
+            person_token(&keyring(join), b"ca", RequestId { client: 3, sequence }).text
+        };
         assert_eq!(text(1, 4), text(1, 4));
         assert!(text(1, 4) != text(1, 5) && text(1, 4) != text(2, 4));
     }

@@ -1,8 +1,9 @@
 //! Decides when a node tells its service manager (such as systemd) that it is still alive.
 //!
-//! The service manager kills a process that is silent for too long. But wake-ups cost CPU time, so the node tries to send the message when
-//! it is awake anyway. Once a quarter of the time limit has passed, it sends the message at its next wake-up. If nothing has woken it by
-//! the time half of the limit has passed, it wakes up just to send the message.
+//! The service manager kills a process that is silent for too long. But wake-ups cost CPU time, so
+//! the node tries to send the message when it is awake anyway. Once a quarter of the time limit has
+//! passed, it sends the message at its next wake-up. If nothing has woken it by the time half of
+//! the limit has passed, it wakes up just to send the message.
 
 /// When the last message was sent, and how soon the next one is due.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -17,7 +18,8 @@ impl WatchdogTimer {
         WatchdogTimer { limit_ms, sent_ms: now_ms }
     }
 
-    /// Must be called whenever the node is awake. Returns whether to send a message now. If so, the message is counted as sent.
+    /// Must be called whenever the node is awake. Returns whether to send a message now. If so, the
+    /// message is counted as sent.
     pub fn try_send(&mut self, now_ms: u64) -> bool {
         let is_due = now_ms >= self.sent_ms + self.limit_ms / 4;
         if is_due {
@@ -36,8 +38,8 @@ impl WatchdogTimer {
 mod tests {
     use super::WatchdogTimer;
 
-    /// Simulates one minute in which other work wakes the node every `busy_ms`. Returns the number of messages sent, and the number of
-    /// extra wake-ups needed to send them.
+    /// Simulates one minute in which other work wakes the node every `busy_ms`. Returns the number
+    /// of messages sent, and the number of extra wake-ups needed to send them.
     fn minute(limit_ms: u64, busy_ms: u64) -> (u32, u32) {
         let mut pulse = WatchdogTimer::new(limit_ms, 0);
         let mut sent = 0;

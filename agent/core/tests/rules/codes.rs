@@ -1,4 +1,5 @@
-//! Tests that the state keeps codes where programs need them, and that its digest does not depend on wordings.
+//! Tests that the state keeps codes where programs need them, and that its digest does not depend
+//! on wordings.
 
 use disco_core::logic::state::{CommandOutcome, State};
 use disco_model::{
@@ -14,13 +15,25 @@ use disco_model::{
 
 /// The code and the sentence of a refusal.
 pub fn refusal(outcome: CommandOutcome) -> (&'static str, String) {
-    let CommandOutcome::Refused { code, why, .. } = outcome else { panic!("not refused: {outcome:?}") };
+    let CommandOutcome::Refused { code, why, .. } = outcome else {
+        panic!("not refused: {outcome:?}")
+    };
     (code, why)
 }
 
 fn state(kind: u32) -> State {
     let mut state = State::default();
-    state.apply(1, 1, Proposal { term: 1, request: None, fence: None, stamp_ms: 0, command: Command::KindsAllow(kind) });
+    state.apply(
+        1,
+        1,
+        Proposal {
+            term: 1,
+            request: None,
+            fence: None,
+            stamp_ms: 0,
+            command: Command::KindsAllow(kind),
+        },
+    );
     assert_eq!(state.kinds_allowed(), kind);
     state
 }
@@ -30,8 +43,18 @@ fn a_repeated_request_gets_the_same_reason_once_the_upgrade_is_finished() {
     for kind in [7, 8] {
         let mut state = state(kind);
         let request = Some(RequestId { client: 1, sequence: 1 });
-        let revoke = || Proposal { term: 1, request, fence: None, stamp_ms: 0, command: Command::TokenRevoke("t".into()) };
-        let refused = |reason| CommandOutcome::Refused { code: "not_found", why: "no token `t`".into(), reason };
+        let revoke = || Proposal {
+            term: 1,
+            request,
+            fence: None,
+            stamp_ms: 0,
+            command: Command::TokenRevoke("t".into()),
+        };
+        let refused = |reason| CommandOutcome::Refused {
+            code: "not_found",
+            why: "no token `t`".into(),
+            reason,
+        };
         let reason = Some(Box::new(RefusalReason::NoToken { token: "t".into() }));
         assert_eq!(state.apply(2, 1, revoke()).1, refused(reason.clone()));
         assert_eq!(state.apply(3, 1, revoke()).1, refused(reason.filter(|_| kind == 8)));
@@ -42,7 +65,13 @@ fn a_repeated_request_gets_the_same_reason_once_the_upgrade_is_finished() {
 fn from_kind_8_on_members_may_word_events_differently() {
     let digest = |kind, name: &str, text: &str| {
         let mut state = state(kind);
-        state.events.push_back(Event { id: 9, at_ms: 0, name: name.into(), subject: String::new(), text: text.into() });
+        state.events.push_back(Event {
+            id: 9,
+            at_ms: 0,
+            name: name.into(),
+            subject: String::new(),
+            text: text.into(),
+        });
         state.digest()
     };
     assert_eq!(digest(8, "a", "old words"), digest(8, "a", "new words"));

@@ -1,4 +1,5 @@
-//! Counts how many times each kind of event happened. The counts show whether the simulation has really tested each kind of fault.
+//! Counts how many times each kind of event happened. The counts show whether the simulation has
+//! really tested each kind of fault.
 
 macro_rules! counts {
     ($($name:ident $text:literal),* $(,)?) => {

@@ -1,5 +1,5 @@
-//! Runs the simulator with each mutant. The checkers must find each mutant within a time limit. The seed that reveals a mutant must pass
-//! when the mutant is turned off.
+//! Runs the simulator with each mutant. The checkers must find each mutant within a time limit. The
+//! seed that reveals a mutant must pass when the mutant is turned off.
 //!
 //! A *mutant* is a deliberate bug that the checkers must find (`mutants.rs`).
 
@@ -30,17 +30,21 @@ pub fn run(threads: usize, budget: Duration) -> Result<usize, Vec<&'static str>>
                 verbose: false,
             });
             histories += results.histories() as u64;
-            // If a seed also fails without the mutant, its failure does not show that the checkers found the mutant.
-            caught = results
-                .failures
-                .into_iter()
-                .find(|(seed, _)| runner::play(Origin { seed: *seed, mix: Some(mutant), mutant: None }).is_ok());
+            // If a seed also fails without the mutant, its failure does not show that the checkers
+            // found the mutant.
+            caught = results.failures.into_iter().find(|(seed, _)| {
+                runner::play(Origin { seed: *seed, mix: Some(mutant), mutant: None }).is_ok()
+            });
         }
         let seconds = began.elapsed().as_secs_f64();
         match caught {
             Some((seed, why)) => {
-                let why = why.lines().next().unwrap_or_default().chars().take(160).collect::<String>();
-                println!("mutant {name} ... caught by seed {seed} ({histories} histories, {seconds:.1} s): {why}");
+                let why =
+                    why.lines().next().unwrap_or_default().chars().take(160).collect::<String>();
+                println!(
+                    "mutant {name} ... caught by seed {seed} ({histories} histories, {seconds:.1} \
+                     s): {why}"
+                );
             }
             None => {
                 println!("mutant {name} ... SURVIVED {histories} histories, {seconds:.1} s");

@@ -1,12 +1,16 @@
-//! The deterministic simulator: it runs the production `Replica` in a simulated world with faults of all kinds.
+//! The deterministic simulator: it runs the production `Replica` in a simulated world with faults
+//! of all kinds.
 //!
-//! Usage: `cargo test --test sim -- [--seed N] [--seeds N] [--start N] [--hours H] [--threads N] [--trace] [--verbose] [--mutants [--budget
-//! SECONDS]] [--mutant NAME] [--mix NAME] [--play NAME] [--nodes N]`
+//! Usage: `cargo test --test sim -- [--seed N] [--seeds N] [--start N] [--hours H] [--threads N]
+//! [--trace] [--verbose] [--mutants [--budget SECONDS]] [--mutant NAME] [--mix NAME] [--play NAME]
+//! [--nodes N]`
 //!
-//! The scripted scenarios ("plays") in `tests/raft_scripts` run first. Then one random history runs for each seed. If a history fails, the
-//! last line of the output is the command that reproduces the failure.
+//! The scripted scenarios ("plays") in `tests/raft_scripts` run first. Then one random history runs
+//! for each seed. If a history fails, the last line of the output is the command that reproduces
+//! the failure.
 //!
-//! A *history* is one run of the simulator with one seed. A *mutant* is a deliberate bug that the checkers must find (`mutants.rs`).
+//! A *history* is one run of the simulator with one seed. A *mutant* is a deliberate bug that the
+//! checkers must find (`mutants.rs`).
 
 mod checkers;
 mod cluster;
@@ -44,9 +48,11 @@ use world::{Origin, World};
 const SEEDS_TXT: &str = include_str!("seeds.txt");
 const SEEDS_DEFAULT: u64 = 200;
 const THREADS_DEFAULT: usize = 2;
-/// A run of at least this many histories is called a *whole run*. Every kind of fault must happen in it.
+/// A run of at least this many histories is called a *whole run*. Every kind of fault must happen
+/// in it.
 const SEEDS_OF_A_WHOLE_RUN: usize = 1_000;
-/// If a rare event did not happen in a whole run, up to this many further runs of the same length follow.
+/// If a rare event did not happen in a whole run, up to this many further runs of the same length
+/// follow.
 const FURTHER_RUNS_MAX: usize = 4;
 const EVENTS_A_HISTORY_MIN: u64 = 500;
 /// The time limit for one mutant. On an idle machine, a few seconds are enough.
@@ -101,7 +107,9 @@ fn main() -> ExitCode {
     if let Some((seed, _)) = results.failures.first() {
         println!("{}", replay(origin(*seed)));
     } else if let Some(name) = failed_plays.first() {
-        println!("play {name}: cargo test --workspace --locked --test sim -- --trace --play {name}");
+        println!(
+            "play {name}: cargo test --workspace --locked --test sim -- --trace --play {name}"
+        );
     }
     if failed == 0 && missing.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
@@ -119,9 +127,11 @@ fn parse(mut words: impl Iterator<Item = String>) -> Result<Args, String> {
         verbose: false,
     };
     let budget = Duration::from_secs(BUDGET_DEFAULT_S);
-    let mut args = Args { run, seed: None, trace: false, play: None, nodes: None, mutants: false, budget };
+    let mut args =
+        Args { run, seed: None, trace: false, play: None, nodes: None, mutants: false, budget };
     while let Some(word) = words.next() {
-        let mut number = || words.next().and_then(|n| n.parse().ok()).ok_or(format!("{word} needs a number"));
+        let mut number =
+            || words.next().and_then(|n| n.parse().ok()).ok_or(format!("{word} needs a number"));
         match word.as_str() {
             "--seed" => args.seed = Some(number()?),
             "--seeds" => args.run.seeds = number()?,
@@ -129,7 +139,8 @@ fn parse(mut words: impl Iterator<Item = String>) -> Result<Args, String> {
             "--threads" => args.run.threads = number()?.max(1) as usize,
             "--budget" => args.budget = Duration::from_secs(number()?),
             "--hours" => {
-                let hours: f64 = words.next().and_then(|n| n.parse().ok()).ok_or("--hours needs a number")?;
+                let hours: f64 =
+                    words.next().and_then(|n| n.parse().ok()).ok_or("--hours needs a number")?;
                 args.run.until = Some(Instant::now() + Duration::from_secs_f64(hours * 3600.0));
                 args.run.seeds = u64::from(u32::MAX);
             }
@@ -174,7 +185,8 @@ fn is_whole(args: &Args, results: &Results) -> bool {
     results.histories() >= SEEDS_OF_A_WHOLE_RUN && args.run.origin.mix.is_none()
 }
 
-/// Runs the histories. If a rare event did not happen in a whole run, runs further histories until the event has happened.
+/// Runs the histories. If a rare event did not happen in a whole run, runs further histories until
+/// the event has happened.
 fn run_until_whole(args: &Args) -> Results {
     let mut results = runner::run(&args.run);
     let mut start = args.run.start + args.run.seeds;
@@ -182,19 +194,29 @@ fn run_until_whole(args: &Args) -> Results {
         if !is_whole(args, &results) || missing(&results).is_empty() {
             break;
         }
-        let further = Run { listed: Vec::new(), start, seeds: SEEDS_OF_A_WHOLE_RUN as u64, ..args.run.clone() };
+        let further = Run {
+            listed: Vec::new(),
+            start,
+            seeds: SEEDS_OF_A_WHOLE_RUN as u64,
+            ..args.run.clone()
+        };
         results.merge(runner::run(&further));
         start += further.seeds;
     }
     results
 }
 
-/// The reasons why a long run tested too little: faults that never happened, or too few events in each history.
+/// The reasons why a long run tested too little: faults that never happened, or too few events in
+/// each history.
 fn missing(results: &Results) -> Vec<String> {
-    let mut missing: Vec<String> = results.counts.zeroes().into_iter().map(|zero| format!("never happened: {zero}")).collect();
+    let mut missing: Vec<String> =
+        results.counts.zeroes().into_iter().map(|zero| format!("never happened: {zero}")).collect();
     let events = results.counts.of(Count::Events) / results.histories().max(1) as u64;
     if events < EVENTS_A_HISTORY_MIN {
-        missing.push(format!("{events} events per history on average, but at least {EVENTS_A_HISTORY_MIN} are needed"));
+        missing.push(format!(
+            "{events} events per history on average, but at least {EVENTS_A_HISTORY_MIN} are \
+             needed"
+        ));
     }
     if results.failures.is_empty() { missing } else { Vec::new() }
 }
@@ -202,7 +224,9 @@ fn missing(results: &Results) -> Vec<String> {
 /// Returns how many plays ran, and the names of those that failed.
 fn perform_plays(args: &Args) -> (usize, Vec<&'static str>) {
     let all = args.seed.is_none() && args.play.is_none() && args.run.origin.mix.is_none();
-    let is_wanted = |name: &str| all || args.play.as_deref().is_some_and(|wanted| wanted == name || wanted == "all");
+    let is_wanted = |name: &str| {
+        all || args.play.as_deref().is_some_and(|wanted| wanted == name || wanted == "all")
+    };
     let mut performed = 0;
     let mut failed = Vec::new();
     for (name, text) in plays::PLAYS.iter().filter(|(name, _)| is_wanted(name)) {
@@ -222,8 +246,14 @@ fn perform_plays(args: &Args) -> (usize, Vec<&'static str>) {
 fn report(results: &Results, began: Instant) {
     let seconds = began.elapsed().as_secs_f64();
     let histories = results.histories();
-    println!("{histories} histories in {seconds:.1} s ({:.0} a second)", histories as f64 / seconds);
-    println!("{:.0} events per history on average", results.counts.of(Count::Events) as f64 / results.passed.max(1) as f64);
+    println!(
+        "{histories} histories in {seconds:.1} s ({:.0} a second)",
+        histories as f64 / seconds
+    );
+    println!(
+        "{:.0} events per history on average",
+        results.counts.of(Count::Events) as f64 / results.passed.max(1) as f64
+    );
     for (count, text) in Count::ALL {
         println!("{:>12} {text}", results.counts.of(*count));
     }
@@ -246,7 +276,8 @@ fn run_mutants(args: &Args) -> ExitCode {
 fn trace(origin: Origin) -> ExitCode {
     let mut world = World::new(origin, Lines::Printed);
     println!("seed {}: {:?}", origin.seed, world.options);
-    let result = catch_unwind(AssertUnwindSafe(|| history::play_in(&mut world))).map_err(|panic| text_of(&*panic));
+    let result = catch_unwind(AssertUnwindSafe(|| history::play_in(&mut world)))
+        .map_err(|panic| text_of(&*panic));
     println!("seed {}: {result:?}, trace {:016x}", origin.seed, world.trace.hash);
     println!("{}", replay(origin));
     if result.is_ok() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
@@ -254,8 +285,16 @@ fn trace(origin: Origin) -> ExitCode {
 
 /// The last line of a failure report: the command that reproduces the failure.
 fn replay(origin: Origin) -> String {
-    let mutant = origin.mutant.map(|mutant| format!(" --mutant {}", mutant.name())).unwrap_or_default();
-    let mix = origin.mix.filter(|_| mutant.is_empty()).map(|mix| format!(" --mix {}", mix.name())).unwrap_or_default();
+    let mutant =
+        origin.mutant.map(|mutant| format!(" --mutant {}", mutant.name())).unwrap_or_default();
+    let mix = origin
+        .mix
+        .filter(|_| mutant.is_empty())
+        .map(|mix| format!(" --mix {}", mix.name()))
+        .unwrap_or_default();
     let seed = origin.seed;
-    format!("seed {seed}: cargo test --workspace --locked --test sim -- --seed {seed} --trace{mutant}{mix}")
+    format!(
+        "seed {seed}: cargo test --workspace --locked --test sim -- --seed {seed} \
+         --trace{mutant}{mix}"
+    )
 }

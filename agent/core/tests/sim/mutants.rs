@@ -1,8 +1,9 @@
 //! Mutants: deliberate errors that the checkers must find.
 //!
-//! A simulator that never reports an error may simply be unable to find errors. To rule that out, each mutant makes one part of the
-//! simulated world (disk, cloud, runtime, network) or of the simulated daemon behave wrongly. Mutants exist only in the simulator, not in
-//! the production code. Each mutant also defines a mix of faults under which the checkers should find it.
+//! A simulator that never reports an error may simply be unable to find errors. To rule that out,
+//! each mutant makes one part of the simulated world (disk, cloud, runtime, network) or of the
+//! simulated daemon behave wrongly. Mutants exist only in the simulator, not in the production
+//! code. Each mutant also defines a mix of faults under which the checkers should find it.
 //!
 //! A *history* is one run of the simulator with one seed.
 
@@ -16,7 +17,8 @@ macro_rules! mutants {
         impl Mutant {
             pub const ALL: &'static [(Mutant, &'static str)] = &[$((Mutant::$name, $text)),*];
 
-            /// Changes the options of a seed, so that the faults that reveal this mutant are frequent.
+            /// Changes the options of a seed, so that the faults that reveal this mutant are
+            /// frequent.
             pub fn mix(self, options: &mut Options) {
                 let mix: fn(&mut Options) = match self { $(Mutant::$name => $mix),* };
                 mix(options);
@@ -26,15 +28,15 @@ macro_rules! mutants {
 }
 
 mutants! {
-    // A crash restores the previous Raft hard state, so the node forgets a vote. After its restart, the node also does not wait for the
-    // other voters.
+    // A crash restores the previous Raft hard state, so the node forgets a vote. After its restart,
+    // the node also does not wait for the other voters.
     ForgottenVote "forgotten-vote" |o| { votes(o); o.crash_after_vote = 300 },
     // The store reports a batch as durable before it is.
     EarlyPersisted "early-persisted" |o| { group(o); crashes(o); o.disk_ms.1 = o.disk_ms.1.max(20) },
     // Linearizable reads are answered without asking the quorum.
     SkippedReadIndex "skipped-read-index" |o| { group(o); o.partition_every_ms = 2_000; o.think_ms = 20 },
-    // The API signs a certificate for any key that presents a token. The cluster does not notice, because the API tells it that the request
-    // came from the key that first used the token.
+    // The API signs a certificate for any key that presents a token. The cluster does not notice,
+    // because the API tells it that the request came from the key that first used the token.
     TokenNotBoundToItsKey "token-not-bound-to-its-key" |o| {
         o.steal = 900; o.nodes_max = 5; o.die_every_ms = 2_000; o.call_loss = 200; o.safety_ms = 30_000
     },
@@ -46,7 +48,8 @@ mutants! {
     StaleTermScriptCommandAccepted "stale-term-script-command-accepted" |o| {
         group(o); script(o); o.pause_every_ms = 3_000; o.partition_every_ms = 3_000
     },
-    // A returning node treats its old stored orders as orders from a leader. It starts tasks that were moved to other nodes.
+    // A returning node treats its old stored orders as orders from a leader. It starts tasks that
+    // were moved to other nodes.
     TaskMovedBeforeFencing "task-moved-before-fencing" |o| { workers(o); script(o); o.die_every_ms = 3_000; crashes(o) },
 
     // Every retry of a write has a new request id.
@@ -65,13 +68,15 @@ mutants! {
     SecretsBeforeTheirVersion "secrets-before-their-version" |o| {
         script(o); (o.secrets, o.whim_every_ms, o.safety_ms, o.older_build, o.upgrade_every_ms) = (true, 500, 20_000, false, 0)
     },
-    // Old answers to reports are treated as new, so a node again gets orders for tasks that were moved to other nodes.
+    // Old answers to reports are treated as new, so a node again gets orders for tasks that were
+    // moved to other nodes.
     OrdersOutOfDate "orders-out-of-date" |o| { workers(o); script(o); o.whim_every_ms = 2_000 },
     // The runtime reports the end of a task as soon as it has asked the task to end.
     EndedBeforeItEnded "ended-before-it-ended" |o| { script(o); o.whim_every_ms = 2_000 },
     // A task that spreads to a new node stops before its successor runs.
     SpreadOldFirst "spread-old-first" |o| { script(o); o.ending_moves = Some(false) },
-    // The runner reports its own failure to start a task as the program's exit, and the node does not test itself.
+    // The runner reports its own failure to start a task as the program's exit, and the node does
+    // not test itself.
     FailedStartIsCrash "failed-start-is-crash" |o| { script(o); o.ending_moves = Some(true) },
     // A launch without an answer counts as a permanent failure.
     NoAnswerTakenForFailure "no-answer-taken-for-failure" |o| { group(o); o.cloud_lost = 300 },
@@ -83,8 +88,9 @@ mutants! {
     NewKeysNotSaved "new-keys-not-saved" |o| { group(o); o.rotate_every_ms = 2_000 },
     // A byte of a message changes in transit, and the network link does not notice.
     MessageChangedOnItsWay "message-changed-on-its-way" |o| group(o),
-    // A leader measures each waiting time twice, with its monotonic clock and with the time stamps, and uses the smaller result. This
-    // mutant acts as if the leader used the larger result. To get this effect, it makes the monotonic clock jump ahead with the wall clock.
+    // A leader measures each waiting time twice, with its monotonic clock and with the time stamps,
+    // and uses the smaller result. This mutant acts as if the leader used the larger result. To get
+    // this effect, it makes the monotonic clock jump ahead with the wall clock.
     MaxForMin "max-for-min" |o| {
         group(o); o.leap = 1_000; o.clock_jump_every_ms = 3_000; o.die_every_ms = 3_000; o.supervised = 0; o.safety_ms = 30_000
     },
@@ -92,9 +98,11 @@ mutants! {
     ForgottenClient "forgotten-client" |o| { group(o); (o.crowd, o.call_loss, o.think_ms) = (1_000, 200, 20) },
     // Each node assumes that every voter's clock agrees with its own.
     OneClockForAll "one-clock-for-all" |o| { group(o); o.leap = 1_000; o.clock_jump_every_ms = 2_000 },
-    // After the loss of a majority, the survivor with the shortest log continues, not the one with the newest log.
+    // After the loss of a majority, the survivor with the shortest log continues, not the one with
+    // the newest log.
     ShorterLogRecovered "shorter-log-recovered" |o| loss(o),
-    // The survivor that continues alone restarts and loses the raised term, so it reuses terms that the lost managers may have used.
+    // The survivor that continues alone restarts and loses the raised term, so it reuses terms that
+    // the lost managers may have used.
     RecoveredInOldTerms "recovered-in-old-terms" |o| loss(o),
     // A survivor that has waited long enough continues alone, although no user asked for it.
     RecoveredBySilence "recovered-by-silence" |o| loss(o),
@@ -114,9 +122,11 @@ mutants! {
     CeilingIgnored "ceiling-ignored" |o| { group(o); (o.older_build, o.upgrade_every_ms) = (true, 2_000) },
     // The runtime reports an image as fetched as soon as the download begins.
     ImageTooEarly "image-too-early" |o| containers(o),
-    // Like `ImageTooEarly`, but for the image of a service's next version, which is fetched while the current task still runs.
+    // Like `ImageTooEarly`, but for the image of a service's next version, which is fetched while
+    // the current task still runs.
     NextImageTooEarly "next-image-too-early" |o| { containers(o); many_whims(o); (o.nodes_max, o.whim_every_ms) = (1, 1_000) },
-    // The runtime fetches the task's image, but not its local files, which come from the folder that contains cluster.js.
+    // The runtime fetches the task's image, but not its local files, which come from the folder
+    // that contains cluster.js.
     FilesForgotten "files-forgotten" |o| containers(o),
     // A restart makes new containers, without the files of the old ones.
     RestartLosesFiles "restart-loses-files" |o| { containers(o); many_whims(o) },
@@ -124,30 +134,38 @@ mutants! {
     VolumeMovesWithItsTask "volume-moves-with-its-task" |o| {
         group(o); containers(o); (o.partition_every_ms, o.partition_ms, o.safety_ms) = (3_000, (6_000, 14_000), 25_000)
     },
-    // A node is removed together with the records of its volumes, although no user has given up the data.
+    // A node is removed together with the records of its volumes, although no user has given up the
+    // data.
     NodeRemovedWithItsData "node-removed-with-its-data" |o| { group(o); containers(o); o.remove_every_ms = 2_000 },
     // The runtime reports the end of a task with volumes as soon as it has asked the task to end.
     VolumeInUseTwice "volume-in-use-twice" |o| containers(o),
-    // A volume is replaced with a restored copy, but the tasks that write to the old volume keep running.
+    // A volume is replaced with a restored copy, but the tasks that write to the old volume keep
+    // running.
     CopyBesideItsVolume "copy-beside-its-volume" |o| { group(o); containers(o); many_whims(o); o.whim_every_ms = 500 },
-    // The runner does not kill tasks whose lease has expired. Only the daemon stops them, so they keep running if the daemon hangs or has
-    // restarted.
+    // The runner does not kill tasks whose lease has expired. Only the daemon stops them, so they
+    // keep running if the daemon hangs or has restarted.
     LeaseNotEnforced "lease-not-enforced" |o| { group(o); calm(o); containers(o); (o.on_loss, o.safety_ms) = (true, 2_000) },
-    // When a volume is moved, the new volume is filled from the early copy, which was made while the services were still writing.
+    // When a volume is moved, the new volume is filled from the early copy, which was made while
+    // the services were still writing.
     MoveLosesWrites "move-loses-writes" |o| { group(o); containers(o); (o.whim_every_ms, o.safety_ms) = (500, 25_000) },
-    // The provider detaches the disk of a silent node, and does not check that the machine is stopped.
+    // The provider detaches the disk of a silent node, and does not check that the machine is
+    // stopped.
     DetachedBySilence "detached-by-silence" |o| { ebs(o); (o.partition_every_ms, o.partition_ms) = (4_000, (6_000, 14_000)) },
     // A repeated call creates a second disk for a volume.
     DiskWithoutClientToken "disk-without-client-token" |o| { ebs(o); (o.cloud_lost, o.cloud_twice) = (200, 300) },
     // The runtime reports a program as healthy as soon as it runs.
     HealthyTooEarly "healthy-too-early" |o| { script(o); (o.health, o.waits, o.older_build, o.upgrade_every_ms) = (true, true, false, 0) },
-    // A service waits only for another service to start, although it should wait for that service to be healthy.
+    // A service waits only for another service to start, although it should wait for that service
+    // to be healthy.
     GateOpensAtStart "gate-opens-at-start" |o| { script(o); (o.health, o.waits, o.older_build, o.upgrade_every_ms) = (true, true, false, 0) },
-    // The runtime does no health checks, as in older releases, so tasks count as running as soon as their grace period has passed.
+    // The runtime does no health checks, as in older releases, so tasks count as running as soon as
+    // their grace period has passed.
     NotChecked "not-checked" |o| { script(o); (o.health, o.waits, o.older_build, o.upgrade_every_ms) = (true, false, false, 0) },
-    // The process `discod links` keeps the tasks from its earlier tables, so it forwards connections to tasks that have ended.
+    // The process `discod links` keeps the tasks from its earlier tables, so it forwards
+    // connections to tasks that have ended.
     LinksToEndedTasks "links-to-ended-tasks" |o| links(o),
-    // The process `discod links` keeps the callers from its earlier tables, so a service can still call another after the link was removed.
+    // The process `discod links` keeps the callers from its earlier tables, so a service can still
+    // call another after the link was removed.
     CallersOfRemovedLinks "callers-of-removed-links" |o| links(o),
     // A new task gets the address of its predecessor on a lost node, which may still run.
     AddressOfLostTask "address-of-lost-task" |o| {
@@ -159,11 +177,13 @@ mutants! {
     },
     // The state forgets the scheduled time of a service's newest run, so the run is started again.
     RunForgotten "run-forgotten" |o| { script(o); (o.ending_is_schedule, o.older_build, o.upgrade_every_ms) = (true, false, 0) },
-    // The authority issues a certificate as soon as it is ordered, before the log contains the order.
+    // The authority issues a certificate as soon as it is ordered, before the log contains the
+    // order.
     IssuedBeforeStored "issued-before-stored" |o| certificates(o),
     // In addition to the leader, a second node orders a certificate for each name.
     TwoOrderers "two-orderers" |o| { certificates(o); (o.skew_ms, o.clock_jump_every_ms) = (0, 0) },
-    // A new leader does not find the certificate orders of the previous leader, and creates new orders.
+    // A new leader does not find the certificate orders of the previous leader, and creates new
+    // orders.
     OrderForgotten "order-forgotten" |o| certificates(o),
     // The state forgets which certificates were issued.
     NoBrake "no-brake" |o| { certificates(o); (o.skew_ms, o.clock_jump_every_ms) = (0, 0) },
@@ -179,7 +199,8 @@ mutants! {
     StatesNotCompared "states-not-compared" |o| *o = Options { forks: true, duplicate: o.duplicate, ..Options::calm() },
     // A node that does not report its load counts as a node without visitors.
     SilentNodeIsIdle "silent-node-is-idle" |o| *o = Options { load: true, duplicate: o.duplicate, ..Options::calm() },
-    // All processes of a node report the same process id (`boot`), so two running copies of the node cannot be distinguished.
+    // All processes of a node report the same process id (`boot`), so two running copies of the
+    // node cannot be distinguished.
     OneProcessNumber "one-process-number" |o| { group(o); calm(o); o.ending_is_doubled = true },
     // After it starts, a member votes without first contacting the other managers.
     StartsWithoutAsking "starts-without-asking" |o| { loss(o); calm(o); o.members_return = true },
@@ -197,7 +218,8 @@ fn group(options: &mut Options) {
     options.managers = options.managers.max(3);
 }
 
-/// One manager. The other nodes are workers, which get their orders with the answers to their reports.
+/// One manager. The other nodes are workers, which get their orders with the answers to their
+/// reports.
 fn workers(options: &mut Options) {
     (options.nodes_max, options.managers, options.managers_every_ms) = (5, 1, 0);
 }
@@ -205,9 +227,16 @@ fn workers(options: &mut Options) {
 /// Many elections, during which voters crash.
 fn votes(options: &mut Options) {
     (options.nodes_max, options.managers, options.supervised) = (3, 3, 1_000);
-    (options.cloud_ms, options.boot_ms, options.cloud_lost, options.cloud_failed) = ((5, 50), (50, 100), 0, 0);
-    (options.scale_every_ms, options.remove_every_ms, options.managers_every_ms, options.vanish_every_ms) = (0, 0, 0, 0);
-    (options.safety_ms, options.loss, options.pause_every_ms, options.die_every_ms) = (30_000, 0, 0, 0);
+    (options.cloud_ms, options.boot_ms, options.cloud_lost, options.cloud_failed) =
+        ((5, 50), (50, 100), 0, 0);
+    (
+        options.scale_every_ms,
+        options.remove_every_ms,
+        options.managers_every_ms,
+        options.vanish_every_ms,
+    ) = (0, 0, 0, 0);
+    (options.safety_ms, options.loss, options.pause_every_ms, options.die_every_ms) =
+        (30_000, 0, 0, 0);
     (options.crash_every_ms, options.crash_all) = (3_000, 800);
     (options.down_ms, options.disk_ms, options.delay_ms) = ((10, 300), (0, 5), (3, 250));
     (options.partition_every_ms, options.partition_ms) = (3_000, (1_500, 2_500));
@@ -220,8 +249,8 @@ fn loss(options: &mut Options) {
     (options.safety_ms, options.services) = (4_000, false);
 }
 
-/// Turns off all faults. This is needed because the leader replaces a voter with a better node only after the voters have stayed the same
-/// for a while.
+/// Turns off all faults. This is needed because the leader replaces a voter with a better node only
+/// after the voters have stayed the same for a while.
 fn calm(options: &mut Options) {
     options.heal();
     (options.crash_all, options.shutdown, options.refuse_every_ms, options.capacity) = (0, 0, 0, 0);
@@ -230,7 +259,8 @@ fn calm(options: &mut Options) {
 /// A long history with random changes to the services and few other events.
 fn many_whims(options: &mut Options) {
     calm(options);
-    (options.safety_ms, options.clients, options.think_ms, options.value_bytes) = (90_000, 1, 2_000, 8);
+    (options.safety_ms, options.clients, options.think_ms, options.value_bytes) =
+        (90_000, 1, 2_000, 8);
     (options.health, options.waits, options.secrets, options.public) = (false, false, false, false);
 }
 
@@ -249,7 +279,8 @@ fn certificates(options: &mut Options) {
     group(options);
     script(options);
     crashes(options);
-    (options.public, options.authority_trouble, options.leap, options.safety_ms) = (true, 300, 0, 20_000);
+    (options.public, options.authority_trouble, options.leap, options.safety_ms) =
+        (true, 300, 0, 20_000);
     (options.older_build, options.upgrade_every_ms) = (false, 0);
 }
 
@@ -276,6 +307,10 @@ impl Mutant {
     }
 
     pub fn name(self) -> &'static str {
-        Mutant::ALL.iter().find(|(mutant, _)| *mutant == self).expect("the macro lists every mutant").1
+        Mutant::ALL
+            .iter()
+            .find(|(mutant, _)| *mutant == self)
+            .expect("the macro lists every mutant")
+            .1
     }
 }

@@ -1,20 +1,22 @@
-//! The options of a history. As in swarm testing (Groce et al. 2012), each history randomly chooses which faults it has, and how often they
-//! happen.
+//! The options of a history. As in swarm testing (Groce et al. 2012), each history randomly chooses
+//! which faults it has, and how often they happen.
 //!
-//! If every history had all faults, most histories would reach similar states. When some faults are left out, the remaining ones lead to
-//! new states.
+//! If every history had all faults, most histories would reach similar states. When some faults are
+//! left out, the remaining ones lead to new states.
 //!
-//! A *history* is one run of the simulator with one seed. The cluster is *at rest* when it has reached the desired state and nothing
-//! changes any more. A *mutant* is a deliberate bug that the checkers must find (`mutants.rs`).
+//! A *history* is one run of the simulator with one seed. The cluster is *at rest* when it has
+//! reached the desired state and nothing changes any more. A *mutant* is a deliberate bug that the
+//! checkers must find (`mutants.rs`).
 
 use crate::{rng::Rng, world::Origin};
 
-/// Probabilities are in per mille. `*_every_ms` is the mean time between two events (0: never). Pairs in `*_ms` are a minimum and
-/// a maximum.
+/// Probabilities are in per mille. `*_every_ms` is the mean time between two events (0: never).
+/// Pairs in `*_ms` are a minimum and a maximum.
 #[derive(Clone, Debug)]
 pub struct Options {
     pub safety_ms: u64,
-    /// Whether clients keep sending requests while the cluster comes to rest. `rest_ms` says how long the cluster must then stay at rest.
+    /// Whether clients keep sending requests while the cluster comes to rest. `rest_ms` says how
+    /// long the cluster must then stay at rest.
     pub busy_to_the_end: bool,
     pub rest_ms: u64,
     pub clients: u64,
@@ -25,8 +27,9 @@ pub struct Options {
     pub managers_every_ms: u64,
     /// How often the administrator begins a CA change, or advances it to the next stage.
     pub rotate_every_ms: u64,
-    /// `outsiders`: how many machines join with a token that a user created. `lies`: the probability that a machine reports false data.
-    /// `ghosts`: the number of join requests that have no machine behind them.
+    /// `outsiders`: how many machines join with a token that a user created. `lies`: the
+    /// probability that a machine reports false data. `ghosts`: the number of join requests that
+    /// have no machine behind them.
     pub outsiders: u32,
     pub lies: u64,
     pub ghosts: u32,
@@ -35,8 +38,8 @@ pub struct Options {
     pub replace_after_ms: u64,
     pub value_bytes: usize,
     pub think_ms: u64,
-    /// Applies when a write took effect but its client got no answer: the probability that hundreds of other clients write before the
-    /// retry.
+    /// Applies when a write took effect but its client got no answer: the probability that hundreds
+    /// of other clients write before the retry.
     pub crowd: u64,
 
     pub delay_ms: (u64, u64),
@@ -53,7 +56,8 @@ pub struct Options {
 
     pub disk_ms: (u64, u64),
     pub disk_error: u64,
-    /// How often a machine gets an old copy of its disk, and how often a second machine starts with a copy.
+    /// How often a machine gets an old copy of its disk, and how often a second machine starts with
+    /// a copy.
     pub old_disk_every_ms: u64,
     pub double_every_ms: u64,
     pub disk_full_every_ms: u64,
@@ -65,7 +69,8 @@ pub struct Options {
     pub crash_after_vote: u64,
     pub crash_all: u64,
     pub down_ms: (u64, u64),
-    /// The probability that a crashed process is started again on its own machine. If it is not, the leader must restart it.
+    /// The probability that a crashed process is started again on its own machine. If it is not,
+    /// the leader must restart it.
     pub supervised: u64,
     pub shutdown: u64,
     pub pause_every_ms: u64,
@@ -82,11 +87,12 @@ pub struct Options {
     pub cloud_lost: u64,
     pub cloud_failed: u64,
     pub cloud_twice: u64,
-    /// Whether the provider forgets a launch once its machine has ended, so that a late repetition makes another machine.
+    /// Whether the provider forgets a launch once its machine has ended, so that a late repetition
+    /// makes another machine.
     pub cloud_forgets: bool,
     pub describe_stale: u64,
-    /// How often and for how long the provider refuses launches. `capacity`: the maximum number of machines until all faults end (0:
-    /// no limit).
+    /// How often and for how long the provider refuses launches. `capacity`: the maximum number of
+    /// machines until all faults end (0: no limit).
     pub refuse_every_ms: u64,
     pub refuse_ms: (u64, u64),
     pub capacity: u32,
@@ -102,8 +108,8 @@ pub struct Options {
     pub ending_is_loss: bool,
     /// Whether the history ends with a machine that accepts no incoming connections.
     pub ending_is_hidden: bool,
-    /// `ending_is_old`: whether the history ends with most members getting old backups of their disks. `ending_is_doubled`: whether it ends
-    /// with a second machine that has a copy of a disk.
+    /// `ending_is_old`: whether the history ends with most members getting old backups of their
+    /// disks. `ending_is_doubled`: whether it ends with a second machine that has a copy of a disk.
     pub ending_is_old: bool,
     pub ending_is_doubled: bool,
     /// Whether the history consists of managers whose states differ (`cluster/forks.rs`).
@@ -120,19 +126,22 @@ pub struct Options {
     pub projects: bool,
     /// Whether services need secrets.
     pub secrets: bool,
-    /// Whether some services run containers. `registry_every_ms`: how often the image registry is unavailable for a while.
+    /// Whether some services run containers. `registry_every_ms`: how often the image registry is
+    /// unavailable for a while.
     pub containers: bool,
     pub registry_every_ms: u64,
     pub registry_ms: (u64, u64),
-    /// Whether volumes have the option `on_loss`. If so, the history ends with a fault on a node that has such a volume.
+    /// Whether volumes have the option `on_loss`. If so, the history ends with a fault on a node
+    /// that has such a volume.
     pub on_loss: bool,
     /// Whether all volumes have a `disk`.
     pub ebs: bool,
-    /// Whether some services have health checks. `waits`: whether one of these services waits until the other is healthy.
+    /// Whether some services have health checks. `waits`: whether one of these services waits until
+    /// the other is healthy.
     pub health: bool,
     pub waits: bool,
-    /// Whether services have public names, which need certificates. `authority_trouble`: the probability that the certificate authority is
-    /// slow, refuses a request or forgets an order.
+    /// Whether services have public names, which need certificates. `authority_trouble`: the
+    /// probability that the certificate authority is slow, refuses a request or forgets an order.
     pub public: bool,
     pub authority_trouble: u64,
     /// Whether some services call others.
@@ -143,9 +152,11 @@ pub struct Options {
     pub sleep: bool,
     pub task_trouble: u64,
     pub whim_every_ms: u64,
-    /// Whether machines begin with a program that lacks the newest kind of command, and are then upgraded one after the other.
+    /// Whether machines begin with a program that lacks the newest kind of command, and are then
+    /// upgraded one after the other.
     pub older_build: bool,
-    /// Whether the cluster posts notices about its problems. `notices_fail`: the probability that posting a notice fails.
+    /// Whether the cluster posts notices about its problems. `notices_fail`: the probability that
+    /// posting a notice fails.
     pub notices: bool,
     pub notices_fail: u64,
     pub upgrade_every_ms: u64,
@@ -155,8 +166,8 @@ impl Options {
     /// All options of a history.
     pub fn of(origin: Origin, rng: &mut Rng) -> Options {
         let mut options = Options::draw(rng);
-        // Each group of options has its own random number generator, so that adding a group does not change the other options of existing
-        // seeds.
+        // Each group of options has its own random number generator, so that adding a group does
+        // not change the other options of existing seeds.
         options.draw_services(&mut Rng::new(!origin.seed));
         options.draw_the_rest(&mut Rng::new(origin.seed.rotate_left(32) ^ !origin.seed));
         options.draw_projects(&mut Rng::new(origin.seed.rotate_left(16) ^ !origin.seed));
@@ -165,42 +176,51 @@ impl Options {
         options.draw_containers(&mut Rng::new(origin.seed.rotate_left(40) ^ !origin.seed));
         options.draw_health(&mut Rng::new(origin.seed.rotate_left(56) ^ !origin.seed));
         options.draw_links(&mut Rng::new(origin.seed.rotate_left(12) ^ !origin.seed));
-        // An older build rules out a second project. The cluster refuses the project until the upgrade is finished, so the user would have
-        // to apply the project again.
+        // An older build rules out a second project. The cluster refuses the project until the
+        // upgrade is finished, so the user would have to apply the project again.
         options.projects &= !options.older_build;
         options.draw_secrets(&mut Rng::new(origin.seed.rotate_left(24) ^ !origin.seed));
         options.draw_public(&mut Rng::new(origin.seed.rotate_left(28) ^ !origin.seed));
         options.draw_schedules(&mut Rng::new(origin.seed.rotate_left(20) ^ !origin.seed));
         options.draw_reach(&mut Rng::new(origin.seed.rotate_left(4) ^ !origin.seed));
-        options.draw_notices(&mut Rng::new(origin.seed.rotate_left(36) ^ !origin.seed), origin.mix.is_some());
+        options.draw_notices(
+            &mut Rng::new(origin.seed.rotate_left(36) ^ !origin.seed),
+            origin.mix.is_some(),
+        );
         if let Some(mutant) = origin.mix {
             mutant.mix(&mut options);
         } else {
             options.draw_disks(&mut Rng::new(origin.seed.rotate_left(44) ^ !origin.seed));
             options.on_loss = Rng::new(origin.seed.rotate_left(53) ^ !origin.seed).chance(200);
             options.ebs = Rng::new(origin.seed.rotate_left(27) ^ !origin.seed).chance(200);
-            options.cloud_forgets = Rng::new(origin.seed.rotate_left(11) ^ !origin.seed).chance(250);
+            options.cloud_forgets =
+                Rng::new(origin.seed.rotate_left(11) ^ !origin.seed).chance(250);
         }
         // The cluster refuses services with secrets until an upgrade is finished.
         options.secrets &= options.services && !options.older_build;
         // The cluster also refuses scheduled services until an upgrade is finished.
         options.ending_is_schedule &= options.services && !options.older_build;
-        // A script cannot declare containers until an upgrade is finished, and some upgrades stay unfinished.
+        // A script cannot declare containers until an upgrade is finished, and some upgrades stay
+        // unfinished.
         options.containers &= !options.older_build;
         options.on_loss &= options.containers;
         options.ebs &= options.containers && !options.on_loss;
         // Earlier releases know only clouds that remember, and such a cloud has no disks.
         options.cloud_forgets &= !options.ebs && !options.older_build;
         if options.ebs {
-            // EC2 never reports a machine as stopped because a process hangs. `volumes/ebs.rs` does not model copies of a machine's own disk.
+            // EC2 never reports a machine as stopped because a process hangs. `volumes/ebs.rs` does
+            // not model copies of a machine's own disk.
             (options.hang_every_ms, options.old_disk_every_ms, options.double_every_ms) = (0, 0, 0);
         }
         options.health &= !options.older_build;
-        // Public names also need a finished upgrade. In addition, they rule out large clock jumps, which would make certificates expire
-        // unpredictably.
+        // Public names also need a finished upgrade. In addition, they rule out large clock jumps,
+        // which would make certificates expire unpredictably.
         options.public &= options.services && !options.older_build && options.leap == 0;
         options.links &= !options.older_build;
-        options.sleep = options.services && !options.older_build && origin.mix.is_none() && origin.seed % 4 == 3;
+        options.sleep = options.services
+            && !options.older_build
+            && origin.mix.is_none()
+            && origin.seed % 4 == 3;
         options
     }
 
@@ -306,8 +326,8 @@ impl Options {
         }
     }
 
-    /// Draws the options that were added to the simulator later. Also shortens most histories, because a fault usually has its effect early
-    /// or not at all.
+    /// Draws the options that were added to the simulator later. Also shortens most histories,
+    /// because a fault usually has its effect early or not at all.
     pub fn draw_the_rest(&mut self, rng: &mut Rng) {
         if rng.chance(600) {
             self.safety_ms = rng.between(4_000, 12_000);
@@ -325,7 +345,8 @@ impl Options {
         }
     }
 
-    /// Draws the options for joins with user-created tokens, and for the provider's faults (refused launches and unlisted machines).
+    /// Draws the options for joins with user-created tokens, and for the provider's faults (refused
+    /// launches and unlisted machines).
     pub fn draw_machines(&mut self, rng: &mut Rng) {
         if rng.chance(400) {
             self.outsiders = rng.between(1, 3) as u32;
@@ -333,7 +354,8 @@ impl Options {
         self.lies = *rng.pick(&[0, 300, 1_000]).expect("not empty");
         self.ghosts = sometimes(rng, 250, 1, 4) as u32;
         self.refuse_every_ms = sometimes(rng, 300, 2_000, 10_000);
-        self.refuse_ms = *rng.pick(&[(100, 1_000), (1_000, 8_000), (3_600_000, 3_600_000)]).expect("not empty");
+        self.refuse_ms =
+            *rng.pick(&[(100, 1_000), (1_000, 8_000), (3_600_000, 3_600_000)]).expect("not empty");
         self.capacity = sometimes(rng, 150, 1, self.nodes_max.into()) as u32;
         self.forget_every_ms = sometimes(rng, 300, 2_000, 10_000);
         self.forget_ms = (1_000, rng.between(2_000, 20_000));
@@ -370,7 +392,8 @@ impl Options {
 
     pub fn draw_containers(&mut self, rng: &mut Rng) {
         self.containers = self.services && rng.chance(600);
-        self.registry_every_ms = if self.containers { sometimes(rng, 400, 2_000, 8_000) } else { 0 };
+        self.registry_every_ms =
+            if self.containers { sometimes(rng, 400, 2_000, 8_000) } else { 0 };
         self.registry_ms = (500, rng.between(1_000, 10_000));
     }
 
@@ -391,8 +414,8 @@ impl Options {
         self.move_every_ms = sometimes(rng, 200, 3_000, 12_000);
     }
 
-    /// `mixed` is true if the history must reveal a mutant. Such a history has no notices, because notices would change the histories that
-    /// are known to reveal the older mutants.
+    /// `mixed` is true if the history must reveal a mutant. Such a history has no notices, because
+    /// notices would change the histories that are known to reveal the older mutants.
     pub fn draw_notices(&mut self, rng: &mut Rng, mixed: bool) {
         // The cluster refuses the URL until an upgrade is finished.
         self.notices = rng.chance(250) && !mixed && !self.older_build;
@@ -403,7 +426,8 @@ impl Options {
         self.old_disk_every_ms = sometimes(rng, 250, 300, 2_000);
         if self.old_disk_every_ms > 0 {
             // The old-disk fault requires three voters and a CA that has not changed.
-            (self.nodes_max, self.managers, self.rotate_every_ms) = (self.nodes_max.max(3), self.managers.max(3), 0);
+            (self.nodes_max, self.managers, self.rotate_every_ms) =
+                (self.nodes_max.max(3), self.managers.max(3), 0);
             self.safety_ms = self.safety_ms.max(12_000);
         }
         self.double_every_ms = sometimes(rng, 200, 2_000, 8_000);
@@ -482,7 +506,8 @@ impl Options {
     }
 }
 
-/// With a probability of `per_mille` in 1000, returns a random value between `low` and `high`. Otherwise returns 0.
+/// With a probability of `per_mille` in 1000, returns a random value between `low` and `high`.
+/// Otherwise returns 0.
 fn sometimes(rng: &mut Rng, per_mille: u64, low: u64, high: u64) -> u64 {
     if rng.chance(per_mille) { rng.between(low, high) } else { 0 }
 }

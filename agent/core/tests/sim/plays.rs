@@ -1,11 +1,14 @@
-//! Runs *plays*: short scripts of events and expected results (`tests/raft_scripts`). They run in the simulated world without random
-//! faults.
+//! Runs *plays*: short scripts of events and expected results (`tests/raft_scripts`). They run in
+//! the simulated world without random faults.
 //!
-//! Each line is one step. Every wait has a timeout in simulated time. The checkers observe a play just as they observe a random history.
+//! Each line is one step. Every wait has a timeout in simulated time. The checkers observe a play
+//! just as they observe a random history.
 //!
 //! A *history* is one run of the simulator with one seed.
 
-use crate::{cluster::forks, counts::Counts, history, options::Options, rng::Rng, trace::Lines, world::World};
+use crate::{
+    cluster::forks, counts::Counts, history, options::Options, rng::Rng, trace::Lines, world::World,
+};
 use disco_core::logic::raft::RaftNode;
 use disco_model::{
     base::ids::RequestId,
@@ -19,26 +22,65 @@ use disco_model::{
 };
 
 pub const PLAYS: &[(&str, &str)] = &[
-    ("a_deposed_leader_cannot_commit", include_str!("../raft_scripts/a_deposed_leader_cannot_commit.txt")),
+    (
+        "a_deposed_leader_cannot_commit",
+        include_str!("../raft_scripts/a_deposed_leader_cannot_commit.txt"),
+    ),
     ("a_dead_voter_is_replaced", include_str!("../raft_scripts/a_dead_voter_is_replaced.txt")),
     ("a_learner_then_a_voter", include_str!("../raft_scripts/a_learner_then_a_voter.txt")),
-    ("three_nodes_and_back_to_one", include_str!("../raft_scripts/three_nodes_and_back_to_one.txt")),
-    ("the_leader_dies_in_a_joint_change", include_str!("../raft_scripts/the_leader_dies_in_a_joint_change.txt")),
-    ("the_only_voter_vanishes_in_the_joint_change", include_str!("../raft_scripts/the_only_voter_vanishes_in_the_joint_change.txt")),
-    ("two_nodes_are_a_voter_and_a_learner", include_str!("../raft_scripts/two_nodes_are_a_voter_and_a_learner.txt")),
+    (
+        "three_nodes_and_back_to_one",
+        include_str!("../raft_scripts/three_nodes_and_back_to_one.txt"),
+    ),
+    (
+        "the_leader_dies_in_a_joint_change",
+        include_str!("../raft_scripts/the_leader_dies_in_a_joint_change.txt"),
+    ),
+    (
+        "the_only_voter_vanishes_in_the_joint_change",
+        include_str!("../raft_scripts/the_only_voter_vanishes_in_the_joint_change.txt"),
+    ),
+    (
+        "two_nodes_are_a_voter_and_a_learner",
+        include_str!("../raft_scripts/two_nodes_are_a_voter_and_a_learner.txt"),
+    ),
     ("all_are_killed_at_once", include_str!("../raft_scripts/all_are_killed_at_once.txt")),
-    ("a_survivor_goes_on_without_the_others", include_str!("../raft_scripts/a_survivor_goes_on_without_the_others.txt")),
-    ("promotion_and_demotion_are_swaps", include_str!("../raft_scripts/promotion_and_demotion_are_swaps.txt")),
-    ("five_die_one_after_the_other", include_str!("../raft_scripts/five_die_one_after_the_other.txt")),
-    ("nodes_leave_in_turn_and_return", include_str!("../raft_scripts/nodes_leave_in_turn_and_return.txt")),
+    (
+        "a_survivor_goes_on_without_the_others",
+        include_str!("../raft_scripts/a_survivor_goes_on_without_the_others.txt"),
+    ),
+    (
+        "promotion_and_demotion_are_swaps",
+        include_str!("../raft_scripts/promotion_and_demotion_are_swaps.txt"),
+    ),
+    (
+        "five_die_one_after_the_other",
+        include_str!("../raft_scripts/five_die_one_after_the_other.txt"),
+    ),
+    (
+        "nodes_leave_in_turn_and_return",
+        include_str!("../raft_scripts/nodes_leave_in_turn_and_return.txt"),
+    ),
     ("nodes_come_and_go", include_str!("../raft_scripts/nodes_come_and_go.txt")),
-    ("a_worker_inherits_from_all_managers", include_str!("../raft_scripts/a_worker_inherits_from_all_managers.txt")),
+    (
+        "a_worker_inherits_from_all_managers",
+        include_str!("../raft_scripts/a_worker_inherits_from_all_managers.txt"),
+    ),
     ("one_seven_one", include_str!("../raft_scripts/one_seven_one.txt")),
-    ("tasks_and_nodes_follow_the_load", include_str!("../raft_scripts/tasks_and_nodes_follow_the_load.txt")),
-    ("a_voter_that_is_behind_votes_for_a_new_one", include_str!("../raft_scripts/a_voter_that_is_behind_votes_for_a_new_one.txt")),
+    (
+        "tasks_and_nodes_follow_the_load",
+        include_str!("../raft_scripts/tasks_and_nodes_follow_the_load.txt"),
+    ),
+    (
+        "a_voter_that_is_behind_votes_for_a_new_one",
+        include_str!("../raft_scripts/a_voter_that_is_behind_votes_for_a_new_one.txt"),
+    ),
     ("a_removed_node_stays_out", include_str!("../raft_scripts/a_removed_node_stays_out.txt")),
     ("a_forked_log_is_set_aside", include_str!("../raft_scripts/a_forked_log_is_set_aside.txt")),
-    ("a_damaged_state_is_set_aside", include_str!("../raft_scripts/a_damaged_state_is_set_aside.txt")),
+    (
+        "a_damaged_state_is_set_aside",
+        include_str!("../raft_scripts/a_damaged_state_is_set_aside.txt"),
+    ),
     (
         "a_worker_misses_the_replacement_of_all_managers",
         include_str!("../raft_scripts/a_worker_misses_the_replacement_of_all_managers.txt"),
@@ -47,14 +89,15 @@ pub const PLAYS: &[(&str, &str)] = &[
 
 /// The maximum time for one step, in simulated milliseconds.
 const PATIENCE_MS: u64 = 60_000;
-/// How long a play waits after it has sent a write to a leader that is cut off. The leader must not acknowledge the write in this time.
+/// How long a play waits after it has sent a write to a leader that is cut off. The leader must not
+/// acknowledge the write in this time.
 const CUT_OFF_MS: u64 = 6_000;
 const LOOK_MS: u64 = 10;
 
 struct Stage {
     world: World,
-    /// The machine that the word `leader` most recently referred to, for example in a step that cut off or killed the leader. Later steps
-    /// call this machine `old`.
+    /// The machine that the word `leader` most recently referred to, for example in a step that cut
+    /// off or killed the leader. Later steps call this machine `old`.
     old: Option<usize>,
     sequence: u64,
 }
@@ -65,7 +108,11 @@ pub fn perform(text: &str, seed: u64, lines: Lines) -> Counts {
     let mut world = World::with(Options::calm(), Rng::new(seed), lines, None);
     world.workload.quiet();
     let mut stage = Stage { world, old: None, sequence: 0 };
-    for (number, line) in text.lines().enumerate().filter(|(_, line)| !line.trim().is_empty() && !line.starts_with('#')) {
+    for (number, line) in text
+        .lines()
+        .enumerate()
+        .filter(|(_, line)| !line.trim().is_empty() && !line.starts_with('#'))
+    {
         stage.world.note(30, number as u64, || format!("---- {line}"));
         let words: Vec<&str> = line.split_whitespace().collect();
         stage.step(&words).unwrap_or_else(|why| panic!("line {}: `{line}`: {why}", number + 1));
@@ -88,10 +135,15 @@ impl Stage {
             }
             ["managers", count] => {
                 let managers = number(count)? as u32;
-                (self.world.workload.managers, self.world.workload.managers_most) = (managers, managers);
-                self.write(WriteOp::Command(Command::Configure(SettingsChange { managers: Some(managers), ..SettingsChange::default() })))
+                (self.world.workload.managers, self.world.workload.managers_most) =
+                    (managers, managers);
+                self.write(WriteOp::Command(Command::Configure(SettingsChange {
+                    managers: Some(managers),
+                    ..SettingsChange::default()
+                })))
             }
-            // Sets the limit for launches per hour. The cluster stops launching machines when it reaches this limit.
+            // Sets the limit for launches per hour. The cluster stops launching machines when it
+            // reaches this limit.
             ["launches", most] => {
                 let most = number(most)? as u32;
                 self.write(WriteOp::Command(Command::Configure(SettingsChange {
@@ -146,15 +198,28 @@ impl Stage {
             ["unplug", who] => self.who(who).map(|host| self.unplug(host)),
             ["switch", "on", which @ ("all" | "others")] => {
                 let left_out = self.old.filter(|_| *which == "others");
-                self.world.hosts().into_iter().filter(|host| Some(*host) != left_out).for_each(|host| self.switch_on(host));
+                self.world
+                    .hosts()
+                    .into_iter()
+                    .filter(|host| Some(*host) != left_out)
+                    .for_each(|host| self.switch_on(host));
                 Ok(())
             }
-            ["come", "and", "go", rounds] => (0..number(rounds)?).try_for_each(|round| self.come_and_go(round)),
-            ["replace", "managers", rounds] => (0..number(rounds)?).try_for_each(|round| self.replace_managers(round)),
-            ["expect", "no", "leader"] => self.world.leader().map_or(Ok(()), |host| Err(format!("n{host} leads"))),
+            ["come", "and", "go", rounds] => {
+                (0..number(rounds)?).try_for_each(|round| self.come_and_go(round))
+            }
+            ["replace", "managers", rounds] => {
+                (0..number(rounds)?).try_for_each(|round| self.replace_managers(round))
+            }
+            ["expect", "no", "leader"] => {
+                self.world.leader().map_or(Ok(()), |host| Err(format!("n{host} leads")))
+            }
             ["vanish", who] => {
                 let host = self.who(who)?;
-                let id = self.world.machines[host].instance.clone().ok_or("no provider made this machine")?;
+                let id = self.world.machines[host]
+                    .instance
+                    .clone()
+                    .ok_or("no provider made this machine")?;
                 self.world.terminate_instance(&id);
                 Ok(())
             }
@@ -184,17 +249,25 @@ impl Stage {
             }
             ["until", "new", "leader"] => {
                 let old = self.old;
-                self.until("another leader", |world| world.leader().is_some_and(|leader| Some(leader) != old))
+                self.until("another leader", |world| {
+                    world.leader().is_some_and(|leader| Some(leader) != old)
+                })
             }
             ["until", "leader"] => self.until("leader", |world| world.leader().is_some()),
             ["until", "joint"] => self.until("a joint configuration", |world| {
-                let group = world.leader().and_then(|leader| world.consensus(leader)).map(RaftNode::membership);
+                let group = world
+                    .leader()
+                    .and_then(|leader| world.consensus(leader))
+                    .map(RaftNode::membership);
                 group.is_some_and(|group| group.is_joint())
             }),
             ["until", "voters", count] => {
                 let count = number(count)? as usize;
                 self.until("group of this size", |world| {
-                    let group = world.leader().and_then(|leader| world.consensus(leader)).map(RaftNode::membership);
+                    let group = world
+                        .leader()
+                        .and_then(|leader| world.consensus(leader))
+                        .map(RaftNode::membership);
                     group.is_some_and(|group| !group.is_joint() && group.voters.len() == count)
                 })
             }
@@ -221,7 +294,11 @@ impl Stage {
         }
         let began = self.world.now;
         self.until("end", |world| !hosts.iter().any(|host| world.is_up(*host)))?;
-        if self.world.now > began + 10_000 { Err(format!("Docker would have killed one of {hosts:?}")) } else { Ok(()) }
+        if self.world.now > began + 10_000 {
+            Err(format!("Docker would have killed one of {hosts:?}"))
+        } else {
+            Ok(())
+        }
     }
 
     fn unplug(&mut self, host: usize) {
@@ -234,11 +311,13 @@ impl Stage {
         self.world.boot_later(host);
     }
 
-    /// Some nodes stop in turn, and the rest must go on. Then those stop or die at nearly the same time, and all return in any order.
+    /// Some nodes stop in turn, and the rest must go on. Then those stop or die at nearly the same
+    /// time, and all return in any order.
     fn come_and_go(&mut self, round: u64) -> Result<(), String> {
         let mut hosts = self.world.hosts();
         hosts.sort_by_cached_key(|_| self.world.rng.next());
-        let (in_turn, rest) = hosts.split_at(1 + self.world.rng.below(hosts.len() as u64 - 1) as usize);
+        let (in_turn, rest) =
+            hosts.split_at(1 + self.world.rng.below(hosts.len() as u64 - 1) as usize);
         let mut value = String::new();
         for host in in_turn {
             value = format!("{round}.{host}");
@@ -264,29 +343,44 @@ impl Stage {
         self.step(&["expect", "rest"])
     }
 
-    /// All machines restart with each other's addresses, as containers do. Then the managers stop in turn, and a worker must go on.
+    /// All machines restart with each other's addresses, as containers do. Then the managers stop
+    /// in turn, and a worker must go on.
     fn replace_managers(&mut self, round: u64) -> Result<(), String> {
         let mut hosts = self.world.hosts();
-        let mut addresses: Vec<String> = hosts.iter().map(|host| self.world.machines[*host].present_address().clone()).collect();
+        let mut addresses: Vec<String> =
+            hosts.iter().map(|host| self.world.machines[*host].present_address().clone()).collect();
         addresses.sort_by_cached_key(|_| self.world.rng.next());
         self.world.network.has_moved = true;
         for (host, address) in hosts.iter().zip(addresses) {
             self.unplug(*host);
             self.world.machines[*host].moved_to = Some(address);
         }
-        // In every second round, the leader's calls to the worker fail until the last manager is asked to stop.
+        // In every second round, the leader's calls to the worker fail until the last manager is
+        // asked to stop.
         if round % 2 == 1 {
-            let workers = hosts.iter().filter(|host| self.world.machines[**host].disk.keyring.is_none());
+            let workers =
+                hosts.iter().filter(|host| self.world.machines[**host].disk.keyring.is_none());
             self.world.network.hidden.extend(workers);
         }
         self.step(&["switch", "on", "all"])?;
         self.step(&["expect", "rest"])?;
         self.until("record of the new addresses", |world| {
-            let state = world.leader().and_then(|leader| world.replica(leader)).map(|replica| replica.state());
-            state.is_some_and(|state| state.nodes.values().all(|node| world.host_at(&node.address) == world.host_of(node.id)))
+            let state = world
+                .leader()
+                .and_then(|leader| world.replica(leader))
+                .map(|replica| replica.state());
+            state.is_some_and(|state| {
+                state
+                    .nodes
+                    .values()
+                    .all(|node| world.host_at(&node.address) == world.host_of(node.id))
+            })
         })?;
-        // The worker comes last. It may have become a member meanwhile, while a manager seemed unreachable.
-        hosts.sort_by_cached_key(|host| (self.world.consensus(*host).is_none(), self.world.rng.next()));
+        // The worker comes last. It may have become a member meanwhile, while a manager seemed
+        // unreachable.
+        hosts.sort_by_cached_key(|host| {
+            (self.world.consensus(*host).is_none(), self.world.rng.next())
+        });
         hosts.pop();
         while let Some(host) = hosts.pop() {
             let pause_ms = self.world.rng.below(500);
@@ -301,8 +395,9 @@ impl Stage {
         self.step(&["expect", "rest"])
     }
 
-    /// Resolves a word in the script to a machine. `leader` is the current leader, and `follower` is the first running machine other than
-    /// the leader. `n0` is the first machine, `n1` the second, and so on.
+    /// Resolves a word in the script to a machine. `leader` is the current leader, and `follower`
+    /// is the first running machine other than the leader. `n0` is the first machine, `n1` the
+    /// second, and so on.
     fn who(&mut self, who: &str) -> Result<usize, String> {
         if let Some(host) = who.strip_prefix('n') {
             return Ok(number(host)? as usize);
@@ -339,7 +434,9 @@ impl Stage {
         while self.world.now < end {
             match self.ask(None, op.clone(), 4_000) {
                 Some(Answer::Written { .. }) => return Ok(()),
-                Some(Answer::Refused { code, why, .. }) => return Err(format!("refused: {code}: {why}")),
+                Some(Answer::Refused { code, why, .. }) => {
+                    return Err(format!("refused: {code}: {why}"));
+                }
                 _ => self.world.run_until(self.world.now + 100),
             }
         }
@@ -350,9 +447,15 @@ impl Stage {
         let end = self.world.now + PATIENCE_MS;
         while self.world.now < end {
             let request = Request::Read { stale: false, query: Query::KvGet(key.into()) };
-            if let Some(Answer::Read { view: QueryResult::Kv { value, .. }, .. }) = self.world.ask(None, request, 4_000) {
+            if let Some(Answer::Read { view: QueryResult::Kv { value, .. }, .. }) =
+                self.world.ask(None, request, 4_000)
+            {
                 let value = value.map(|value| String::from_utf8_lossy(&value).into_owned());
-                return if value.as_deref() == Some(expected) { Ok(()) } else { Err(format!("it is {value:?}")) };
+                return if value.as_deref() == Some(expected) {
+                    Ok(())
+                } else {
+                    Err(format!("it is {value:?}"))
+                };
             }
             self.world.run_until(self.world.now + 100);
         }

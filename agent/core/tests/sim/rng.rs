@@ -1,6 +1,7 @@
 //! Random numbers that depend only on a seed.
 //!
-//! The generator is SplitMix64 (Steele, Lea, Flood 2014): eight bytes of state, no dependency, and the same numbers on every machine.
+//! The generator is SplitMix64 (Steele, Lea, Flood 2014): eight bytes of state, no dependency, and
+//! the same numbers on every machine.
 
 pub struct Rng(u64);
 
@@ -31,7 +32,8 @@ impl Rng {
         self.between(0, 2 * magnitude) as i64 - magnitude as i64
     }
 
-    /// True with a probability of `per_mille` in 1000. If `per_mille` is 0, no number is drawn, so the numbers that follow stay the same.
+    /// True with a probability of `per_mille` in 1000. If `per_mille` is 0, no number is drawn, so
+    /// the numbers that follow stay the same.
     pub fn chance(&mut self, per_mille: u64) -> bool {
         per_mille > 0 && self.below(1000) < per_mille
     }

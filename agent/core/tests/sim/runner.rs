@@ -1,6 +1,7 @@
 //! Runs many histories on several threads, and collects their results.
 //!
-//! A *history* is one run of the simulator with one seed. A *mutant* is a deliberate bug that the checkers must find (`mutants.rs`).
+//! A *history* is one run of the simulator with one seed. A *mutant* is a deliberate bug that the
+//! checkers must find (`mutants.rs`).
 
 use crate::{
     counts::{Count, Counts},
@@ -23,7 +24,8 @@ thread_local! {
     static PANICKED_AT: RefCell<String> = const { RefCell::new(String::new()) };
 }
 
-/// Every nth history is run twice, to check that the simulation is deterministic: both runs must give the same trace.
+/// Every nth history is run twice, to check that the simulation is deterministic: both runs must
+/// give the same trace.
 const TWICE_EVERY: u64 = 20;
 /// A long run prints its progress each time this many histories have finished.
 const SAID_EVERY: usize = 5_000;
@@ -36,7 +38,8 @@ pub struct Run {
     pub origin: Origin,
     /// Seeds that run first.
     pub listed: Vec<u64>,
-    /// The first of the consecutive seeds that run after the listed ones. `seeds` says how many there are.
+    /// The first of the consecutive seeds that run after the listed ones. `seeds` says how many
+    /// there are.
     pub start: u64,
     pub seeds: u64,
     pub until: Option<Instant>,
@@ -66,8 +69,9 @@ impl Results {
     }
 }
 
-/// Replaces the panic hook with one that prints nothing. The checkers report a violation by panicking, and the violation's text must be
-/// printed later, together with the result of the history.
+/// Replaces the panic hook with one that prints nothing. The checkers report a violation by
+/// panicking, and the violation's text must be printed later, together with the result of the
+/// history.
 pub fn listen_to_panics() {
     std::panic::set_hook(Box::new(|panic| {
         let place = panic.location().map(|place| format!("{}:{}", place.file(), place.line()));
@@ -76,10 +80,18 @@ pub fn listen_to_panics() {
 }
 
 pub fn text_of(panic: &(dyn std::any::Any + Send)) -> String {
-    let text = panic.downcast_ref::<String>().cloned().or(panic.downcast_ref::<&str>().map(|text| text.to_string()));
+    let text = panic
+        .downcast_ref::<String>()
+        .cloned()
+        .or(panic.downcast_ref::<&str>().map(|text| text.to_string()));
     let text = text.unwrap_or("panic".into());
-    // The text of a violation is clear without its position. For any other panic, add file and line.
-    if text.starts_with("violation") { text } else { format!("{text} ({})", PANICKED_AT.with_borrow(String::clone)) }
+    // The text of a violation is clear without its position. For any other panic, add file and
+    // line.
+    if text.starts_with("violation") {
+        text
+    } else {
+        format!("{text} ({})", PANICKED_AT.with_borrow(String::clone))
+    }
 }
 
 /// # Errors
@@ -109,37 +121,60 @@ pub fn run(run: &Run) -> Results {
     let listed = run.listed.len() as u64;
     let enough = |results: &Results| {
         let failed = results.failures.len();
-        failed >= FAILURES_MAX || (run.first_failure && failed > 0) || run.until.is_some_and(|until| Instant::now() >= until)
+        failed >= FAILURES_MAX
+            || (run.first_failure && failed > 0)
+            || run.until.is_some_and(|until| Instant::now() >= until)
     };
     std::thread::scope(|scope| {
         for _ in 0..run.threads {
             scope.spawn(|| {
                 loop {
                     let turn = next.fetch_add(1, Ordering::Relaxed);
-                    if turn >= listed + run.seeds || enough(&results.lock().expect("no thread panics while it holds the results")) {
+                    if turn >= listed + run.seeds
+                        || enough(
+                            &results.lock().expect("no thread panics while it holds the results"),
+                        )
+                    {
                         return;
                     }
-                    let seed = run.listed.get(turn as usize).copied().unwrap_or(run.start + turn.saturating_sub(listed));
+                    let seed = run
+                        .listed
+                        .get(turn as usize)
+                        .copied()
+                        .unwrap_or(run.start + turn.saturating_sub(listed));
                     let result = play_turn(Origin { seed, ..run.origin }, turn);
                     if let (true, Ok(outcome)) = (run.verbose, &result) {
-                        println!("seed {seed} ok {:016x} {} events", outcome.hash, outcome.counts.of(Count::Events));
+                        println!(
+                            "seed {seed} ok {:016x} {} events",
+                            outcome.hash,
+                            outcome.counts.of(Count::Events)
+                        );
                     }
-                    let mut results = results.lock().expect("no thread panics while it holds the results");
+                    let mut results =
+                        results.lock().expect("no thread panics while it holds the results");
                     match result {
                         Ok(outcome) => {
                             results.counts.merge(&outcome.counts);
                             results.passed += 1;
                         }
                         Err(why) => {
-                            // Print a failure at once, because a long run might be interrupted. With a mutant, failures are expected.
+                            // Print a failure at once, because a long run might be interrupted.
+                            // With a mutant, failures are expected.
                             if run.origin.mutant.is_none() {
-                                println!("seed {seed} FAILED {}", why.lines().next().unwrap_or_default());
+                                println!(
+                                    "seed {seed} FAILED {}",
+                                    why.lines().next().unwrap_or_default()
+                                );
                             }
                             results.failures.push((seed, why));
                         }
                     }
                     if results.histories().is_multiple_of(SAID_EVERY) {
-                        println!("... {} histories, {} failed", results.histories(), results.failures.len());
+                        println!(
+                            "... {} histories, {} failed",
+                            results.histories(),
+                            results.failures.len()
+                        );
                     }
                 }
             });

@@ -1,7 +1,9 @@
-//! Records the events of a history in two forms: a hash for comparing two runs, and human-readable lines.
+//! Records the events of a history in two forms: a hash for comparing two runs, and human-readable
+//! lines.
 //!
-//! The hash covers every event, so two runs of one seed that differ anywhere end with different hashes. Formatting the lines takes far more
-//! time than hashing, so lines are off by default. When a seed fails, the simulator runs it again with lines.
+//! The hash covers every event, so two runs of one seed that differ anywhere end with different
+//! hashes. Formatting the lines takes far more time than hashing, so lines are off by default. When
+//! a seed fails, the simulator runs it again with lines.
 //!
 //! A *history* is one run of the simulator with one seed.
 
@@ -36,8 +38,8 @@ impl Trace {
         self.hash = (self.hash.rotate_left(5) ^ value).wrapping_mul(0x0100_0000_01b3_0d6b);
     }
 
-    /// Hashes only the length, the beginning and the end of `bytes`. That is enough, because a difference in the middle soon changes later
-    /// events.
+    /// Hashes only the length, the beginning and the end of `bytes`. That is enough, because a
+    /// difference in the middle soon changes later events.
     pub fn mix_bytes(&mut self, bytes: &[u8]) {
         self.mix(bytes.len() as u64);
         let tail = &bytes[bytes.len().saturating_sub(16)..];
@@ -65,8 +67,12 @@ impl Trace {
 /// An input as one short line.
 pub fn brief(input: &Input) -> String {
     match input {
-        Input::Raft { from, to, messages, .. } => format!("raft from {from} to member {}: {} messages", to.0, messages.len()),
-        Input::Snapshot { from, to, data, .. } => format!("snapshot from {from} to member {}: {} bytes", to.0, data.len()),
+        Input::Raft { from, to, messages, .. } => {
+            format!("raft from {from} to member {}: {} messages", to.0, messages.len())
+        }
+        Input::Snapshot { from, to, data, .. } => {
+            format!("snapshot from {from} to member {}: {} bytes", to.0, data.len())
+        }
         other => {
             let mut text = format!("{other:?}");
             if let Some((cut, _)) = text.char_indices().nth(220) {

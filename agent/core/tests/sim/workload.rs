@@ -1,7 +1,8 @@
-//! The users of the cluster: clients (`cluster/clients.rs`), one administrator, and thieves that use another node's token.
+//! The users of the cluster: clients (`cluster/clients.rs`), one administrator, and thieves that
+//! use another node's token.
 //!
-//! The cluster is *at rest* when it has reached the desired state and nothing changes any more. A *mutant* is a deliberate bug that the
-//! checkers must find (`mutants.rs`).
+//! The cluster is *at rest* when it has reached the desired state and nothing changes any more. A
+//! *mutant* is a deliberate bug that the checkers must find (`mutants.rs`).
 
 use crate::{
     cluster::{
@@ -104,8 +105,8 @@ impl Workload {
         workload
     }
 
-    /// Removes all requests of the administrator. A scripted scenario (`plays.rs`) needs this, because only its own steps may make
-    /// requests.
+    /// Removes all requests of the administrator. A scripted scenario (`plays.rs`) needs this,
+    /// because only its own steps may make requests.
     pub fn quiet(&mut self) {
         self.admin.todo.clear();
         self.target = 1;
@@ -124,7 +125,8 @@ impl Workload {
     /// Requests a cluster of `nodes` nodes, and raises `max_nodes` if necessary.
     pub fn grow(&mut self, nodes: u32) {
         self.max_nodes = self.max_nodes.max(nodes);
-        let change = SettingsChange { max_nodes: Some(self.max_nodes), ..SettingsChange::default() };
+        let change =
+            SettingsChange { max_nodes: Some(self.max_nodes), ..SettingsChange::default() };
         self.admin.todo.push_back(WriteOp::Command(Command::Configure(change)));
         self.scale(nodes);
     }
@@ -134,16 +136,28 @@ impl Workload {
     }
 
     pub fn check_brakes(&self, cloud: &Cloud) {
-        // The cluster cannot prevent the machine of a late repetition. It must end it before it comes to rest.
+        // The cluster cannot prevent the machine of a late repetition. It must end it before it
+        // comes to rest.
         let active = cloud.active()
             - cloud
                 .late
                 .iter()
-                .filter(|id| cloud.instances[*id].state != disco_model::machines::instance::InstanceState::Terminated)
+                .filter(|id| {
+                    cloud.instances[*id].state
+                        != disco_model::machines::instance::InstanceState::Terminated
+                })
                 .count();
-        assert!(active <= self.max_nodes as usize, "violation: {active} instances are billed, but max_nodes is {}", self.max_nodes);
+        assert!(
+            active <= self.max_nodes as usize,
+            "violation: {active} instances are billed, but max_nodes is {}",
+            self.max_nodes
+        );
         let launches = cloud.by_operation.len();
-        assert!(launches <= self.max_launches as usize, "violation: {launches} launches, but the limit is {}", self.max_launches);
+        assert!(
+            launches <= self.max_launches as usize,
+            "violation: {launches} launches, but the limit is {}",
+            self.max_launches
+        );
     }
 
     /// Whether the keyring's main key belongs to this CA.
@@ -154,7 +168,8 @@ impl Workload {
     /// Whether the keyring contains this CA's key, as its main key or as its next one.
     pub fn can_sign(&self, keyring: &Keyring, ca: &[u8]) -> bool {
         let key = &self.ca_keys[self.age_of(ca)].1;
-        self.is_of(keyring, ca) || keyring.next.as_ref().is_some_and(|next| next.ca == ca && next.ca_key == *key)
+        self.is_of(keyring, ca)
+            || keyring.next.as_ref().is_some_and(|next| next.ca == ca && next.ca_key == *key)
     }
 
     /// Whether the keyring's main key belongs to a CA that was requested later than `ca`.
@@ -174,12 +189,16 @@ impl Workload {
         self.clients.iter().all(|client| client.current.is_none())
     }
 
-    /// Queues the last requests before the cluster must come to rest. They set the final number of nodes, and limits that are high enough
-    /// to reach that number.
+    /// Queues the last requests before the cluster must come to rest. They set the final number of
+    /// nodes, and limits that are high enough to reach that number.
     pub fn settle(&mut self, nodes: u32, launched: u32) {
         self.patient = true;
         self.max_launches = launched + 40;
-        let change = SettingsChange { max_launches_per_hour: Some(self.max_launches), min_nodes: Some(1), ..SettingsChange::default() };
+        let change = SettingsChange {
+            max_launches_per_hour: Some(self.max_launches),
+            min_nodes: Some(1),
+            ..SettingsChange::default()
+        };
         self.admin.todo.push_back(WriteOp::Command(Command::Configure(change)));
         self.scale(nodes);
     }
@@ -201,12 +220,16 @@ impl World {
         self.at(100, Event::Admin);
     }
 
-    /// Returns a random running machine. It is always a running one, because a real user tries one address after the other until a machine
-    /// answers.
+    /// Returns a random running machine. It is always a running one, because a real user tries one
+    /// address after the other until a machine answers.
     pub fn any_host(&mut self) -> Option<usize> {
-        let hosts: Vec<usize> = (0..self.machines.len()).filter(|host| self.machines[*host].running().is_some()).collect();
-        // Prefer managers. Workers cannot forward a user's request, so real users often go back to a manager that has answered before.
-        let managers: Vec<usize> = hosts.iter().copied().filter(|host| self.consensus(*host).is_some()).collect();
+        let hosts: Vec<usize> = (0..self.machines.len())
+            .filter(|host| self.machines[*host].running().is_some())
+            .collect();
+        // Prefer managers. Workers cannot forward a user's request, so real users often go back to
+        // a manager that has answered before.
+        let managers: Vec<usize> =
+            hosts.iter().copied().filter(|host| self.consensus(*host).is_some()).collect();
         let among = if !managers.is_empty() && self.rng.chance(500) { &managers } else { &hosts };
         self.rng.pick(among).copied()
     }
@@ -226,51 +249,71 @@ impl World {
         }
         let to = self.any_host();
         let Some((_, mut op, tries)) = self.workload.admin.current.clone() else { return };
-        if let (Some(Mutant::ProjectForgottenOnTheWay), WriteOp::Command(Command::Project { project, .. })) = (self.mutant, &mut op) {
+        if let (
+            Some(Mutant::ProjectForgottenOnTheWay),
+            WriteOp::Command(Command::Project { project, .. }),
+        ) = (self.mutant, &mut op)
+        {
             *project = ProjectName::FIRST;
         }
-        if let (Some(Mutant::LabelsWithoutBounds), WriteOp::TokenCreate { labels, .. }) = (self.mutant, &mut op) {
+        if let (Some(Mutant::LabelsWithoutBounds), WriteOp::TokenCreate { labels, .. }) =
+            (self.mutant, &mut op)
+        {
             *labels = None;
         }
-        // Change only the request that is sent, because the checker needs the number of uses that the user wanted.
+        // Change only the request that is sent, because the checker needs the number of uses that
+        // the user wanted.
         let mut sent = op.clone();
-        if let (Some(Mutant::TokenGoodForTwo), WriteOp::TokenCreate { uses, .. }) = (self.mutant, &mut sent) {
+        if let (Some(Mutant::TokenGoodForTwo), WriteOp::TokenCreate { uses, .. }) =
+            (self.mutant, &mut sent)
+        {
             *uses = 2;
         }
         let id = RequestId { client: ADMIN, sequence: self.workload.admin.sequence };
         let timeout = self.rng.between(1_000, 6_000);
-        let call = self.call(Caller::Admin, to, Principal::Admin, Rc::new(Body::Ask(Request::Write { id, op: sent })), timeout);
+        let call = self.call(
+            Caller::Admin,
+            to,
+            Principal::Admin,
+            Rc::new(Body::Ask(Request::Write { id, op: sent })),
+            timeout,
+        );
         self.workload.admin.current = Some((call, op, tries + 1));
     }
 
     fn plan_admin(&mut self) {
-        let due = |world: &mut World, every: u64| every > 0 && world.rng.chance(600_000 / every.max(600));
+        let due =
+            |world: &mut World, every: u64| every > 0 && world.rng.chance(600_000 / every.max(600));
         if due(self, self.options.scale_every_ms) {
             let nodes = self.rng.between(1, self.options.nodes_max.into()) as u32;
             self.counts.add(Count::Scales);
             self.workload.scale(nodes);
         } else if due(self, self.options.remove_every_ms) {
-            let known: Vec<NodeId> = self.hosts().iter().map(|host| self.machines[*host].identity.node).collect();
+            let known: Vec<NodeId> =
+                self.hosts().iter().map(|host| self.machines[*host].identity.node).collect();
             if let Some(node) = self.rng.pick(&known).copied() {
                 self.counts.add(Count::NodeRemovals);
                 self.workload.admin.todo.push_back(WriteOp::NodeRemove(node.to_string()));
             }
         } else if due(self, self.options.prefer_every_ms) {
             self.counts.add(Count::Preferences);
-            let known: Vec<NodeId> = self.hosts().iter().map(|host| self.machines[*host].identity.node).collect();
+            let known: Vec<NodeId> =
+                self.hosts().iter().map(|host| self.machines[*host].identity.node).collect();
             if let Some(node) = self.rng.pick(&known).copied() {
                 let role = if self.rng.chance(500) { Role::Manager } else { Role::Worker };
-                self.workload.admin.todo.push_back(WriteOp::NodePrefer { node: node.to_string(), role });
+                self.workload
+                    .admin
+                    .todo
+                    .push_back(WriteOp::NodePrefer { node: node.to_string(), role });
             }
         } else if due(self, self.options.managers_every_ms) {
             self.counts.add(Count::ManagersChanged);
             let managers = *self.rng.pick(&[1, 3, 5, 7]).expect("not empty");
             self.workload.managers = managers;
             self.workload.managers_most = self.workload.managers_most.max(managers);
-            self.workload
-                .admin
-                .todo
-                .push_back(WriteOp::Command(Command::Configure(SettingsChange { managers: Some(managers), ..SettingsChange::default() })));
+            self.workload.admin.todo.push_back(WriteOp::Command(Command::Configure(
+                SettingsChange { managers: Some(managers), ..SettingsChange::default() },
+            )));
         } else if due(self, self.options.rotate_every_ms) {
             self.rotate_ca();
         } else if due(self, 4 * self.options.upgrade_every_ms) {
@@ -279,7 +322,11 @@ impl World {
             if self.rng.chance(500) { self.whim_of_secrets() } else { self.apply_with_secret() }
         } else if self.options.services && due(self, self.options.whim_every_ms) {
             self.counts.add(Count::ServicesChanged);
-            if self.options.projects && self.rng.chance(500) { self.whim_of_second() } else { self.whim() }
+            if self.options.projects && self.rng.chance(500) {
+                self.whim_of_second()
+            } else {
+                self.whim()
+            }
         } else if self.options.leap > 0 && self.rng.chance(150) {
             self.ask_for_short_token();
         } else if self.options.leap > 0 && self.rng.chance(500) {
@@ -309,9 +356,13 @@ impl World {
             Some(Answer::Written { .. }) => {
                 match op {
                     WriteOp::Command(Command::CaAdvance { from, .. }) => self.count_stage(from),
-                    WriteOp::Command(Command::AdminRevoke { .. }) => self.counts.add(Count::AdminsRevoked),
+                    WriteOp::Command(Command::AdminRevoke { .. }) => {
+                        self.counts.add(Count::AdminsRevoked)
+                    }
                     WriteOp::SecretSet { .. } => self.counts.add(Count::SecretsSet),
-                    WriteOp::Command(Command::Volume(VolumeChange::Remove { .. })) => self.counts.add(Count::VolumesRemoved),
+                    WriteOp::Command(Command::Volume(VolumeChange::Remove { .. })) => {
+                        self.counts.add(Count::VolumesRemoved)
+                    }
                     _ => {}
                 }
                 self.workload.admin.current = None;
@@ -323,7 +374,10 @@ impl World {
                 if has_volumes {
                     self.counts.add(Count::KeptForVolumes);
                 }
-                if has_volumes && self.workload.patient && matches!(op, WriteOp::Command(Command::Scale(_))) {
+                if has_volumes
+                    && self.workload.patient
+                    && matches!(op, WriteOp::Command(Command::Scale(_)))
+                {
                     self.keep_machines();
                 }
                 if let (true, WriteOp::Command(Command::Project { project, .. })) = (not_yet, &op) {
@@ -337,14 +391,20 @@ impl World {
                         | WriteOp::Command(Command::CaAdvance { .. })
                         | WriteOp::Command(Command::AdminRevoke { .. })
                 );
-                let may =
-                    may || not_yet || has_volumes || crate::services::changes::is_whim(&op) || crate::projects::secrets::is_removal(&op);
+                let may = may
+                    || not_yet
+                    || has_volumes
+                    || crate::services::changes::is_whim(&op)
+                    || crate::projects::secrets::is_removal(&op);
                 assert!(may, "violation: {op:?} was refused: {code}: {why}");
                 self.workload.admin.current = None;
             }
             _ if tries >= TRIES_MAX
                 && !self.workload.patient
-                && !matches!(op, WriteOp::Command(Command::Configure(_)) | WriteOp::Command(Command::Scale(_))) =>
+                && !matches!(
+                    op,
+                    WriteOp::Command(Command::Configure(_)) | WriteOp::Command(Command::Scale(_))
+                ) =>
             {
                 if matches!(op, WriteOp::TokenCreate { .. }) {
                     self.workload.guests.given_up();
@@ -356,18 +416,25 @@ impl World {
         self.later((50, 600), Event::Admin);
     }
 
-    /// Tries to join with a token that was used before. The caller is either a thief with its own key, or the original node, which repeats
-    /// its request because it got no answer.
+    /// Tries to join with a token that was used before. The caller is either a thief with its own
+    /// key, or the original node, which repeats its request because it got no answer.
     fn steal(&mut self) {
-        let known =
-            |host: &usize| self.leader().and_then(|leader| self.replica(leader)?.state().nodes.get(&self.machines[*host].identity.node));
-        // Prefer the tokens of joining and lost nodes. These nodes are allowed to reuse their tokens, so this is a thief's best chance.
+        let known = |host: &usize| {
+            self.leader().and_then(|leader| {
+                self.replica(leader)?.state().nodes.get(&self.machines[*host].identity.node)
+            })
+        };
+        // Prefer the tokens of joining and lost nodes. These nodes are allowed to reuse their
+        // tokens, so this is a thief's best chance.
         let away: Vec<usize> = self
             .hosts()
             .into_iter()
-            .filter(|host| known(host).is_some_and(|n| matches!(n.state, NodeState::Joining | NodeState::Lost)))
+            .filter(|host| {
+                known(host).is_some_and(|n| matches!(n.state, NodeState::Joining | NodeState::Lost))
+            })
             .collect();
-        let admitted: Vec<usize> = self.hosts().into_iter().filter(|host| known(host).is_some()).collect();
+        let admitted: Vec<usize> =
+            self.hosts().into_iter().filter(|host| known(host).is_some()).collect();
         let among = if away.is_empty() || self.rng.chance(300) { &admitted } else { &away };
         let Some(victim) = self.rng.pick(among).copied() else { return };
         let secret = self.machines[victim].identity.secret.clone();

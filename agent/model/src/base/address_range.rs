@@ -13,7 +13,8 @@ pub const PRIVATE: &str = "10.0.0.0/8 172.16.0.0/12 192.168.0.0/16 127.0.0.0/8 f
 /// RFC 6598. Overlay networks like Tailscale use it.
 const SHARED: &str = "100.64.0.0/10";
 /// Where containers have their IPv6 addresses.
-const CONTAINERS_6: AddressRange = AddressRange { first: Ipv6Addr::new(0xfdd1, 0x5c0d, 0x15c0, 0, 0, 0, 0, 0).octets(), bits: 48 };
+const CONTAINERS_6: AddressRange =
+    AddressRange { first: Ipv6Addr::new(0xfdd1, 0x5c0d, 0x15c0, 0, 0, 0, 0, 0).octets(), bits: 48 };
 
 /// The callers that may reach a port without `public`.
 pub fn private_callers() -> impl Iterator<Item = AddressRange> {
@@ -36,23 +37,29 @@ pub struct AddressRange {
 impl AddressRange {
     /// Reads a range, or a single address.
     pub fn parse(text: &str) -> Option<AddressRange> {
-        let (address, bits) = text.split_once('/').map_or((text, None), |(address, bits)| (address, Some(bits)));
+        let (address, bits) =
+            text.split_once('/').map_or((text, None), |(address, bits)| (address, Some(bits)));
         let address: IpAddr = address.parse().ok()?;
         let before = if address.is_ipv4() { MAPPED_BITS } else { 0 };
-        let bits = bits.map_or(Some(128), |bits| bits.parse::<u8>().ok()?.checked_add(before)).filter(|bits| *bits <= 128)?;
+        let bits = bits
+            .map_or(Some(128), |bits| bits.parse::<u8>().ok()?.checked_add(before))
+            .filter(|bits| *bits <= 128)?;
         Some(AddressRange { first: prefix(address, bits), bits })
     }
 
     /// No IPv6 range contains an IPv4 address, not even `::/0`.
     pub fn contains(&self, address: IpAddr) -> bool {
-        prefix(address, self.bits) == self.first && address.to_canonical().is_ipv4() == self.first().is_ipv4()
+        prefix(address, self.bits) == self.first
+            && address.to_canonical().is_ipv4() == self.first().is_ipv4()
     }
 
-    /// Like `contains`, but a range like 10.0.0.0/8 does not cover the cluster's containers by accident. `network`: the cluster's range.
+    /// Like `contains`, but a range like 10.0.0.0/8 does not cover the cluster's containers by
+    /// accident. `network`: the cluster's range.
     pub fn means(&self, address: IpAddr, network: Option<AddressRange>) -> bool {
         let is_everybody = || self.first().is_unspecified();
         let is_accident = |own: &AddressRange| own.contains(address) && self.bits < own.bits;
-        self.contains(address) && (!network.iter().chain([&CONTAINERS_6]).any(is_accident) || is_everybody())
+        self.contains(address)
+            && (!network.iter().chain([&CONTAINERS_6]).any(is_accident) || is_everybody())
     }
 
     pub fn of(address: IpAddr, bits: u8) -> AddressRange {
@@ -104,18 +111,36 @@ mod tests {
         ] {
             let range = AddressRange::parse(text).expect(text);
             assert_eq!(range.to_string(), shown);
-            assert_eq!([inside, outside].map(|address| range.contains(address.parse().expect(address))), [true, false], "{text}");
+            assert_eq!(
+                [inside, outside].map(|address| range.contains(address.parse().expect(address))),
+                [true, false],
+                "{text}"
+            );
         }
-        assert_eq!(["", "a.org", "10.0.0.0/33", "::/129", "10.0.0.0/", "10.0.0.0/200"].map(AddressRange::parse), [None; 6]);
+        assert_eq!(
+            ["", "a.org", "10.0.0.0/33", "::/129", "10.0.0.0/", "10.0.0.0/200"]
+                .map(AddressRange::parse),
+            [None; 6]
+        );
     }
 
     #[test]
     fn only_a_list_that_names_the_clusters_range_covers_containers() {
         let means = |range, address: &str| {
-            AddressRange::parse(range).expect(range).means(address.parse().expect(address), AddressRange::parse("10.77.0.0/16"))
+            AddressRange::parse(range)
+                .expect(range)
+                .means(address.parse().expect(address), AddressRange::parse("10.77.0.0/16"))
         };
-        assert!(means("10.0.0.0/8", "10.1.0.1") && !means("10.0.0.0/8", "10.77.4.2") && !means("fc00::/7", "fdd1:5c0d:15c0::9"));
-        assert!(["10.77.0.0/16", "10.77.4.2", "0.0.0.0/0"].into_iter().all(|range| means(range, "10.77.4.2")));
+        assert!(
+            means("10.0.0.0/8", "10.1.0.1")
+                && !means("10.0.0.0/8", "10.77.4.2")
+                && !means("fc00::/7", "fdd1:5c0d:15c0::9")
+        );
+        assert!(
+            ["10.77.0.0/16", "10.77.4.2", "0.0.0.0/0"]
+                .into_iter()
+                .all(|range| means(range, "10.77.4.2"))
+        );
     }
 
     #[test]

@@ -1,7 +1,8 @@
-//! The encoding of the log and the snapshot: one version byte, then CBOR (RFC 8949) with numbered fields.
+//! The encoding of the log and the snapshot: one version byte, then CBOR (RFC 8949) with numbered
+//! fields.
 //!
-//! Because fields are numbered, a newer build can add a field: an older build skips the unknown field, and a newer build treats a missing
-//! field as `None` or its default.
+//! Because fields are numbered, a newer build can add a field: an older build skips the unknown
+//! field, and a newer build treats a missing field as `None` or its default.
 
 use alloc::vec::Vec;
 use core::fmt;
@@ -20,7 +21,9 @@ impl fmt::Display for DecodeError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             DecodeError::Empty => f.write_str("no bytes"),
-            DecodeError::Version(v) => write!(f, "encoding version {v} (this build reads {VERSION})"),
+            DecodeError::Version(v) => {
+                write!(f, "encoding version {v} (this build reads {VERSION})")
+            }
             DecodeError::Malformed => f.write_str("malformed record"),
         }
     }
@@ -34,7 +37,8 @@ pub fn encode<T: minicbor::Encode<()>>(value: &T) -> Vec<u8> {
     bytes
 }
 
-/// Counts or hashes bytes instead of storing them. One type does both, because each writer adds a copy of all encoders to the program.
+/// Counts or hashes bytes instead of storing them. One type does both, because each writer adds a
+/// copy of all encoders to the program.
 struct Tally {
     bytes: usize,
     hash: Option<u64>,
@@ -62,7 +66,9 @@ pub fn fingerprint(bytes: &[u8]) -> u64 {
 }
 
 fn continue_fingerprint(hash: u64, bytes: &[u8]) -> u64 {
-    bytes.iter().fold(hash, |hash, byte| (hash ^ u64::from(*byte)).wrapping_mul(0x0000_0100_0000_01b3))
+    bytes
+        .iter()
+        .fold(hash, |hash, byte| (hash ^ u64::from(*byte)).wrapping_mul(0x0000_0100_0000_01b3))
 }
 
 /// The fingerprint of `encode(value)`, without the memory for these bytes.

@@ -1,8 +1,9 @@
 //! Facts that programs decide on: a stable code with named fields.
 //!
-//! Problems, task notes, plan lines and refusals are enums, declared with `coded!`. [`CodeWithFields`] is the form in which they leave the node: a
-//! reader skips the codes and fields that it does not know, so a later release can add both. `docs/json.md` lists them all. The sentence for
-//! people is not part of it, and may change.
+//! Problems, task notes, plan lines and refusals are enums, declared with `coded!`.
+//! [`CodeWithFields`] is the form in which they leave the node: a reader skips the codes and fields
+//! that it does not know, so a later release can add both. `docs/json.md` lists them all. The
+//! sentence for people is not part of it, and may change.
 
 use alloc::{string::String, vec::Vec};
 use minicbor::{Decode, Encode};
@@ -34,7 +35,10 @@ impl CodeWithFields {
 
     /// A missing field counts as [`FieldValue::Unknown`].
     pub fn field(&self, name: &str) -> &FieldValue {
-        self.fields.iter().find(|(known, _)| known == name).map_or(&FieldValue::Unknown, |(_, value)| value)
+        self.fields
+            .iter()
+            .find(|(known, _)| known == name)
+            .map_or(&FieldValue::Unknown, |(_, value)| value)
     }
 }
 
@@ -102,7 +106,8 @@ impl<T: Field> Field for Option<T> {
     }
 }
 
-/// Declares an enum whose variants have the form `Variant = "code" { field: Type }`. Released codes and names of fields must not change.
+/// Declares an enum whose variants have the form `Variant = "code" { field: Type }`. Released codes
+/// and names of fields must not change.
 macro_rules! coded {
     (
         $(#[$attribute:meta])*

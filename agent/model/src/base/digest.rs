@@ -46,7 +46,9 @@ impl FromStr for Digest {
 
     /// Accepts `sha256:` with 64 lower-case hex digits (OCI image specification, "Descriptors").
     fn from_str(text: &str) -> Result<Digest, DigestError> {
-        let digits = text.strip_prefix("sha256:").filter(|digits| digits.len() == 64 && !digits.contains(|c: char| c.is_ascii_uppercase()));
+        let digits = text.strip_prefix("sha256:").filter(|digits| {
+            digits.len() == 64 && !digits.contains(|c: char| c.is_ascii_uppercase())
+        });
         let mut bytes = [0; 32];
         match digits.map(|digits| hex::decode_to_slice(digits, &mut bytes)) {
             Some(Ok(())) => Ok(Digest(bytes)),

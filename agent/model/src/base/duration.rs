@@ -1,16 +1,17 @@
 //! Durations as users write them: in `disco.toml`, in scripts and on the command line.
 //!
-//! A duration is a number with a unit: `250ms`, `30s`, `1.5h`. The unit is required, because otherwise readers would have to guess what the
-//! number means.
+//! A duration is a number with a unit: `250ms`, `30s`, `1.5h`. The unit is required, because
+//! otherwise readers would have to guess what the number means.
 
 /// For help texts that have `TIME` as a placeholder.
 pub const TIME_HELP: &str = "TIME is a number with the unit ms, s, m, h or d: 250ms, 30s, 1.5h.";
 
-/// The number of parts into which a millisecond is divided. Fractions are computed in billionths of a millisecond, so that they are rounded
-/// correctly.
+/// The number of parts into which a millisecond is divided. Fractions are computed in billionths of
+/// a millisecond, so that they are rounded correctly.
 const PARTS: u64 = 1_000_000_000;
 
-/// Parses a duration into milliseconds, rounded to the nearest one. `None` if it is malformed or too long for a `u64`.
+/// Parses a duration into milliseconds, rounded to the nearest one. `None` if it is malformed or
+/// too long for a `u64`.
 pub fn duration_ms(text: &str) -> Option<u64> {
     let end = text.find(|c: char| !c.is_ascii_digit() && c != '.')?;
     let (number, unit) = text.split_at(end);
@@ -26,7 +27,8 @@ pub fn duration_ms(text: &str) -> Option<u64> {
     if fraction.is_empty() {
         return None;
     }
-    // Goes from the last digit to the first, and divides by ten in each step, because each digit is worth a tenth of the digit before it.
+    // Goes from the last digit to the first, and divides by ten in each step, because each digit is
+    // worth a tenth of the digit before it.
     let fraction = fraction.bytes().rev().try_fold(0, |after, digit| {
         let digit = u64::from(digit.checked_sub(b'0')?);
         Some((digit * unit_ms * PARTS + after) / 10)

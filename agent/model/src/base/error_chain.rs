@@ -8,5 +8,6 @@ use core::{error::Error, iter::successors};
 
 /// The error, followed by each of its causes after a colon.
 pub fn with_causes(error: &dyn Error) -> String {
-    successors(error.source(), |cause| (*cause).source()).fold(error.to_string(), |text, cause| format!("{text}: {cause}"))
+    successors(error.source(), |cause| (*cause).source())
+        .fold(error.to_string(), |text, cause| format!("{text}: {cause}"))
 }

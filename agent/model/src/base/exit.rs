@@ -8,7 +8,8 @@ pub enum ProcessExit {
     Code(#[n(0)] i32),
     #[n(1)]
     Signal(#[n(0)] i32),
-    /// The exit status is unknown, because the runtime found the task already running and is not its parent process. Treated as a failure.
+    /// The exit status is unknown, because the runtime found the task already running and is not
+    /// its parent process. Treated as a failure.
     #[n(2)]
     Unknown,
 }

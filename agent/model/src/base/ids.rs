@@ -33,18 +33,19 @@ macro_rules! hex_id {
 }
 
 hex_id! {
-    /// A cluster: the nodes that share one state and one CA. The id is random; `disco` or the first node creates it.
+    /// A cluster: the nodes that share one state and one CA. The id is random; `disco` or the first
+    /// node creates it.
     ClusterId
 }
 hex_id! {
-    /// A machine that runs `discod`. The id is derived from the public key in the machine's data dir, so it stays the same after restarts
-    /// and changes of address.
+    /// A machine that runs `discod`. The id is derived from the public key in the machine's data
+    /// dir, so it stays the same after restarts and changes of address.
     NodeId
 }
 
 hex_id! {
-    /// An administrator's key: the first 8 bytes of its SHA-256. Certificates that were issued before the cluster kept a list of
-    /// administrators have a random id.
+    /// An administrator's key: the first 8 bytes of its SHA-256. Certificates that were issued
+    /// before the cluster kept a list of administrators have a random id.
     AdminId
 }
 
@@ -58,13 +59,14 @@ impl fmt::Display for BadId {
 }
 impl core::error::Error for BadId {}
 
-/// A seat in the Raft group. A node that is promoted again gets a new seat, because it deleted the record of its votes when it left the old
-/// seat. Seat numbers are never reused, and are never 0.
+/// A seat in the Raft group. A node that is promoted again gets a new seat, because it deleted the
+/// record of its votes when it left the old seat. Seat numbers are never reused, and are never 0.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode)]
 #[cbor(transparent)]
 pub struct MemberId(#[n(0)] pub u64);
 
-/// The id of one decision to launch an instance. Cluster id, recovery epoch and log index together make it unique for ever.
+/// The id of one decision to launch an instance. Cluster id, recovery epoch and log index together
+/// make it unique for ever.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode)]
 pub struct OperationId {
     #[n(0)]
@@ -95,7 +97,8 @@ impl FromStr for OperationId {
     }
 }
 
-/// Identifies a client's request. The state remembers the answer under this id, so that a repeated request is not applied twice.
+/// Identifies a client's request. The state remembers the answer under this id, so that a repeated
+/// request is not applied twice.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode)]
 pub struct RequestId {
     #[n(0)]
@@ -104,7 +107,8 @@ pub struct RequestId {
     pub sequence: u64,
 }
 
-/// Connects an `Input::Request` with the `Effect::Reply` that answers it. Local to one process, never on the wire.
+/// Connects an `Input::Request` with the `Effect::Reply` that answers it. Local to one process,
+/// never on the wire.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct RequestTicket(pub u64);
 
@@ -115,8 +119,8 @@ pub struct Now {
     pub wall: u64,
 }
 
-/// A task's number. Numbers are assigned in ascending order across the whole cluster, and are never reused. Users see a task as
-/// `service.number`.
+/// A task's number. Numbers are assigned in ascending order across the whole cluster, and are never
+/// reused. Users see a task as `service.number`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode)]
 #[cbor(transparent)]
 pub struct TaskNumber(#[n(0)] pub u64);

@@ -1,5 +1,6 @@
-//! All limits in one place. They bound every size, queue length and duration that outside input could increase. Each name includes its
-//! unit: bytes, milliseconds, or the things that are counted.
+//! All limits in one place. They bound every size, queue length and duration that outside input
+//! could increase. Each name includes its unit: bytes, milliseconds, or the things that are
+//! counted.
 //! `scripts/references` makes docs/limits.md from this file, with a section for each `// # Title`.
 
 // # Nodes and their log
@@ -8,49 +9,61 @@
 pub const TICK_MS: u64 = 50;
 /// How often a node tests its disks and its processes.
 pub const SELF_TEST_EVERY_MS: u64 = 10_000;
-/// The kernel ends the runner, `discod links` or `discod ingress` if it has hung for this long. The node then starts a new one.
+/// The kernel ends the runner, `discod links` or `discod ingress` if it has hung for this long. The
+/// node then starts a new one.
 pub const WATCHDOG_MS: u64 = 20_000;
 /// A node reports at most this many results of its test.
 pub const CONDITIONS_MAX: usize = 32;
-/// A node counts as lost once it has been silent for this long, or sooner if its provider reports it as stopped.
+/// A node counts as lost once it has been silent for this long, or sooner if its provider reports
+/// it as stopped.
 pub const LOST_AFTER_MS: u64 = 5_000;
-/// Once a node has been silent for this long, the provider is asked whether the node's process is hung.
+/// Once a node has been silent for this long, the provider is asked whether the node's process is
+/// hung.
 pub const HANGS_AFTER_MS: u64 = 10_000;
-/// Before a better node replaces a voter, the node must have been ready for this long, and the set of voters must have been stable for just
-/// as long.
+/// Before a better node replaces a voter, the node must have been ready for this long, and the set
+/// of voters must have been stable for just as long.
 pub const SWAP_AFTER_MS: u64 = 60_000;
 /// A node that joined but has not reported since is removed after this long.
 pub const JOIN_EXPIRES_AFTER_MS: u64 = 600_000;
-/// A node must report the same memory size for this long before that size is taken into account when choosing managers.
+/// A node must report the same memory size for this long before that size is taken into account
+/// when choosing managers.
 pub const CLAIM_WAITS_MS: u64 = 600_000;
-/// If no manager has answered a daemon this long after it started, the daemon follows the last orders that it stored.
+/// If no manager has answered a daemon this long after it started, the daemon follows the last
+/// orders that it stored.
 pub const ALONE_AFTER_MS: u64 = 30_000;
 /// How long nodes can still return to the previous program, once every node runs the newer build.
 pub const OLDER_PROGRAMS_MS: u64 = 3_600_000;
-/// Clocks that differ by at most this much count as equal, because a message can take about this long to arrive.
+/// Clocks that differ by at most this much count as equal, because a message can take about this
+/// long to arrive.
 pub const CLOCK_TOLERANCE_MS: u64 = 10_000;
 /// The cluster's time is set back once it has been ahead of most voters' clocks for this long.
 pub const SET_BACK_AFTER_MS: u64 = 60_000;
-/// A problem is posted to the address in `notify` after it has lasted this long. It is posted as resolved after it has been gone this long.
+/// A problem is posted to the address in `notify` after it has lasted this long. It is posted as
+/// resolved after it has been gone this long.
 pub const NOTICE_AFTER_MS: u64 = 20_000;
 /// The first second of 2025: a clock that shows an earlier time was never set.
 pub const CLOCKS_SET_SINCE_MS: u64 = 1_735_689_600_000;
 /// How often a node that is not a Raft member sends a report.
 pub const REPORT_INTERVAL_MS: u64 = 1_000;
 
-/// Maximum size of the uncompacted log in memory, unless the state is larger; a peer that is further behind gets a snapshot.
+/// Maximum size of the uncompacted log in memory, unless the state is larger; a peer that is
+/// further behind gets a snapshot.
 pub const LOG_BYTES_MAX: usize = 512 * 1024;
-/// Number of log entries from before the snapshot that are kept, so that a peer that was briefly absent does not need the snapshot.
+/// Number of log entries from before the snapshot that are kept, so that a peer that was briefly
+/// absent does not need the snapshot.
 pub const LOG_ENTRIES_KEPT: u64 = 64;
-/// Maximum size of one log entry. A version and a declaration may be larger: they take several entries (`Command::Piece`).
+/// Maximum size of one log entry. A version and a declaration may be larger: they take several
+/// entries (`Command::Piece`).
 pub const COMMAND_BYTES_MAX: usize = 320 * 1024;
 pub const PIECE_BYTES: usize = 60 * 1024;
 /// Maximum size of one encoded snapshot of the state.
 pub const SNAPSHOT_BYTES_MAX: usize = 32 * 1024 * 1024;
-/// Soft cap on the encoded state. Above it, commands that add user data (keys, modules, services) are refused. Data added by nodes and by
-/// the plan has its own limits, and fits into the rest of `SNAPSHOT_BYTES_MAX`.
+/// Soft cap on the encoded state. Above it, commands that add user data (keys, modules, services)
+/// are refused. Data added by nodes and by the plan has its own limits, and fits into the rest of
+/// `SNAPSHOT_BYTES_MAX`.
 pub const STATE_BYTES_MAX: usize = SNAPSHOT_BYTES_MAX / 8 * 5;
-/// Maximum size of the cluster's own backup: a snapshot plus the overhead of its encryption. The backup is sent in pieces.
+/// Maximum size of the cluster's own backup: a snapshot plus the overhead of its encryption. The
+/// backup is sent in pieces.
 pub const BACKUP_BYTES_MAX: usize = SNAPSHOT_BYTES_MAX + 64 * 1024;
 pub const BACKUP_PIECE_BYTES: usize = 32 * 1024;
 /// Maximum size of one Raft message from a peer. A batch of messages may be about as large.
@@ -63,27 +76,32 @@ pub const MANAGERS_MAX: usize = 7;
 pub const INSTANCES_MAX: usize = 2 * NODES_MAX;
 /// Maximum length of the URL to which notices are posted.
 pub const NOTIFY_BYTES_MAX: usize = 1024;
-/// Maximum number of problems that were posted and have not ended. Further problems are only counted in the notice.
+/// Maximum number of problems that were posted and have not ended. Further problems are only
+/// counted in the notice.
 pub const NOTICED_MAX: usize = 32;
 pub const NOTICE_TEXT_BYTES_MAX: usize = 300;
 /// Number of ended instances that are remembered; the oldest is forgotten first.
 pub const INSTANCES_ENDED_KEPT: usize = 16;
-/// The parameters of a launch (image, size, network …): their number, and the size of one name or value.
+/// The parameters of a launch (image, size, network …): their number, and the size of one name or
+/// value.
 pub const LAUNCH_PARAMETERS_MAX: usize = 32;
 pub const LAUNCH_PARAMETER_BYTES_MAX: usize = 1024;
-/// The script of the option `setup`. It shares EC2's 16 KiB of user data with the installation of the node.
+/// The script of the option `setup`. It shares EC2's 16 KiB of user data with the installation of
+/// the node.
 pub const SETUP_BYTES_MAX: usize = 4096;
 /// How long that script may take.
 pub const SETUP_MS_MAX: u64 = 600_000;
 /// Maximum wait between two launches while the provider refuses them.
 pub const LAUNCH_WAIT_MS_MAX: u64 = 300_000;
-/// After a launch was refused for lack of spot capacity, no spot machine is requested for this long.
+/// After a launch was refused for lack of spot capacity, no spot machine is requested for this
+/// long.
 pub const SPOT_REFUSED_FOR_MS: u64 = 3_600_000;
 pub const REMOVED_NODES_KEPT: usize = 256;
 pub const TOKENS_MAX: usize = 64;
 /// Maximum number of administrators with an unexpired certificate.
 pub const ADMINS_MAX: usize = 64;
-/// Number of revoked administrators that are remembered, so that their keys cannot be added to the list again.
+/// Number of revoked administrators that are remembered, so that their keys cannot be added to the
+/// list again.
 pub const ADMINS_REVOKED_KEPT: usize = 64;
 pub const EVENTS_KEPT: usize = 256;
 pub const EVENT_TEXT_BYTES_MAX: usize = 256;
@@ -101,19 +119,21 @@ pub const KV_BYTES_MAX: usize = 1024 * 1024;
 
 /// Maximum size of one secret.
 pub const SECRET_BYTES_MAX: usize = 128 * 1024;
-/// Maximum size of all secrets together, encrypted. A node's orders may contain all of them, and must still fit into
-/// `LARGE_MESSAGE_BYTES_MAX` along with the node's tasks.
+/// Maximum size of all secrets together, encrypted. A node's orders may contain all of them, and
+/// must still fit into `LARGE_MESSAGE_BYTES_MAX` along with the node's tasks.
 pub const SECRETS_BYTES_MAX: usize = 2 * 1024 * 1024;
 
 // # Requests and connections
 
-/// Maximum number of clients whose last answers are remembered. A further client gets Busy until another client's answers are old enough to
-/// be forgotten.
+/// Maximum number of clients whose last answers are remembered. A further client gets Busy until
+/// another client's answers are old enough to be forgotten.
 pub const CLIENTS_MAX: usize = 2048;
-/// The value of `CLIENTS_MAX` before kind 6, when a new client replaced the client that had been silent the longest.
+/// The value of `CLIENTS_MAX` before kind 6, when a new client replaced the client that had been
+/// silent the longest.
 pub const CLIENTS_MAX_BEFORE: usize = 256;
 pub const ANSWERS_PER_CLIENT_MAX: usize = 8;
-/// The state remembers an answer for at least this long. A client stops retrying its request before half of this time has passed.
+/// The state remembers an answer for at least this long. A client stops retrying its request before
+/// half of this time has passed.
 pub const ANSWERS_KEPT_MS: u64 = 60_000;
 /// Maximum length of a refusal's text, both in the answer and in the state.
 pub const REFUSAL_TEXT_BYTES_MAX: usize = 512;
@@ -122,34 +142,42 @@ pub const REFUSAL_TEXT_BYTES_MAX: usize = 512;
 pub const REQUESTS_PENDING_MAX: usize = 512;
 /// Maximum number of reads that wait for their read index; a further read gets Busy.
 pub const READS_PENDING_MAX: usize = 512;
-/// A request without an answer after this long gets `Unavailable`: its outcome is unknown, and a retry with the same id is safe.
+/// A request without an answer after this long gets `Unavailable`: its outcome is unknown, and a
+/// retry with the same id is safe.
 pub const REQUEST_TIMEOUT_MS: u64 = 10_000;
 
 pub const TOKEN_TTL_DEFAULT_MS: u64 = 3_600_000;
 pub const CERTIFICATE_TTL_MS: u64 = 30 * 24 * 3_600_000;
 pub const CERTIFICATE_BACKDATE_MS: u64 = 24 * 3_600_000;
 pub const ADMIN_CERTIFICATE_TTL_MS: u64 = 365 * 24 * 3_600_000;
-/// A launch that is older than this is never repeated: the leader looks for a machine with its tag instead.
+/// A launch that is older than this is never repeated: the leader looks for a machine with its tag
+/// instead.
 pub const LAUNCH_RETRY_MAX_MS: u64 = 12 * 3_600_000;
 
 /// Maximum size of one program (`discod`).
 pub const PROGRAM_BYTES_MAX: u64 = 256 * 1024 * 1024;
-/// Maximum number of downloads of the program that a node serves at once, and the maximum time for each download.
+/// Maximum number of downloads of the program that a node serves at once, and the maximum time for
+/// each download.
 pub const ARTIFACT_FETCHES_MAX: usize = 4;
 pub const ARTIFACT_FETCH_MS_MAX: u64 = 300_000;
 
-/// Maximum number of connections from members and administrators that a node serves at once, and two more for each other node.
+/// Maximum number of connections from members and administrators that a node serves at once, and
+/// two more for each other node.
 pub const CONNECTIONS_MAX: usize = 64;
-/// Further connections for each other node that a node knows: one for its reports, and one for its calls.
+/// Further connections for each other node that a node knows: one for its reports, and one for its
+/// calls.
 pub const CONNECTIONS_PER_NODE: usize = 2;
-/// Maximum number of concurrent connections to a node from callers that have no cluster certificate, such as joining nodes.
+/// Maximum number of concurrent connections to a node from callers that have no cluster
+/// certificate, such as joining nodes.
 pub const UNKNOWN_CALLERS_MAX: usize = 16;
-/// Maximum numbers of concurrent TLS handshakes, and of connections that have not sent a complete ClientHello yet.
+/// Maximum numbers of concurrent TLS handshakes, and of connections that have not sent a complete
+/// ClientHello yet.
 pub const HANDSHAKES_MAX: usize = 96;
 pub const AWAITING_CLIENT_HELLO_MAX: usize = 128;
 pub const HANDSHAKE_TIMEOUT_MS: u64 = 5_000;
 pub const STREAMS_PER_CONNECTION_MAX: u32 = 32;
-/// Maximum size of one gRPC request, and of the larger messages: all answers, and a version from a caller who may apply it.
+/// Maximum size of one gRPC request, and of the larger messages: all answers, and a version from a
+/// caller who may apply it.
 pub const WIRE_MESSAGE_BYTES_MAX: usize = 512 * 1024;
 pub const LARGE_MESSAGE_BYTES_MAX: usize = 12 * 1024 * 1024;
 
@@ -160,8 +188,8 @@ pub const SCRIPT_MEMORY_BYTES_MAX: u64 = 64 * 1024 * 1024;
 /// Maximum size of all modules of one script together.
 pub const SCRIPT_SOURCE_BYTES_MAX: usize = 4 * 1024 * 1024;
 pub const SCRIPT_MODULES_MAX: usize = 1024;
-/// Maximum size of one message from a script executor to the process that started it, and of one to the executor. The latter has the
-/// modules, or the state of the cluster.
+/// Maximum size of one message from a script executor to the process that started it, and of one to
+/// the executor. The latter has the modules, or the state of the cluster.
 pub const SCRIPT_FRAME_BYTES_MAX: usize = 1024 * 1024;
 pub const SCRIPT_INPUT_BYTES_MAX: usize = 2 * SCRIPT_SOURCE_BYTES_MAX;
 /// How deep a value in such a message may be nested.
@@ -170,12 +198,13 @@ pub const SCRIPT_VALUE_DEPTH_MAX: usize = 64;
 pub const SCRIPT_BUSY_MS_MAX: u64 = 10_000;
 /// Total running time of one hook; waiting does not count.
 pub const SCRIPT_TIME_MS_MAX: u64 = 30_000;
-/// Maximum time to load the module and run `init()`. Time spent waiting for the host (the process that started the executor), for example
-/// for a user's answer, does not count.
+/// Maximum time to load the module and run `init()`. Time spent waiting for the host (the process
+/// that started the executor), for example for a user's answer, does not count.
 pub const SCRIPT_INIT_MS_MAX: u64 = 30_000;
 /// Maximum time for `configure()`, from start to end.
 pub const SCRIPT_CONFIGURE_MS_MAX: u64 = 30_000;
-/// Maximum time, from start to end, for `leader()`, for a function that `every` or `on` calls, and for `disco eval`.
+/// Maximum time, from start to end, for `leader()`, for a function that `every` or `on` calls, and
+/// for `disco eval`.
 pub const SCRIPT_HOOK_MS_MAX: u64 = 300_000;
 /// Maximum size of the output of `disco eval`.
 pub const SCRIPT_PRINTED_BYTES_MAX: usize = 128 * 1024;
@@ -191,7 +220,8 @@ pub const SCRIPT_REQUESTS_MAX: usize = 256;
 pub const FETCHES_MAX: usize = 8;
 pub const FETCH_BODY_BYTES_MAX: usize = 1024 * 1024;
 pub const FETCH_TIMEOUT_MS: u64 = 30_000;
-/// Maximum number of programs that a script's `run` function executes at once; others wait for their turn.
+/// Maximum number of programs that a script's `run` function executes at once; others wait for
+/// their turn.
 pub const EXTERNAL_COMMANDS_MAX: usize = 16;
 pub const EXTERNAL_COMMAND_OUTPUT_BYTES_MAX: usize = 1024 * 1024;
 pub const EXTERNAL_COMMAND_TIMEOUT_MS: u64 = 60_000;
@@ -206,7 +236,8 @@ pub const SEEDS_MAX: usize = 64;
 pub const SEED_LIST_BYTES_MAX: usize = 64 * 1024;
 /// Maximum length of the text of one log line.
 pub const LOG_LINE_BYTES_MAX: usize = 4096;
-/// Maximum number of log lines that may be written at once. `LOG_LINES_PER_SECOND` is the sustained rate.
+/// Maximum number of log lines that may be written at once. `LOG_LINES_PER_SECOND` is the sustained
+/// rate.
 pub const LOG_LINES_BURST: u64 = 400;
 pub const LOG_LINES_PER_SECOND: u64 = 100;
 /// The same for log lines from scripts.
@@ -217,10 +248,11 @@ pub const LOG_FILE_BYTES_MAX: u64 = 4 * 1024 * 1024;
 
 // # Projects and services
 
-/// Maximum number of projects of a cluster, including the first one. Each project whose hooks run for a long time needs a script executor
-/// of its own.
+/// Maximum number of projects of a cluster, including the first one. Each project whose hooks run
+/// for a long time needs a script executor of its own.
 pub const PROJECTS_MAX: usize = 256;
-/// Scripts run one at a time. If one takes longer than this, the next project's script starts in parallel.
+/// Scripts run one at a time. If one takes longer than this, the next project's script starts in
+/// parallel.
 pub const SCRIPT_TURN_MS: u64 = 250;
 pub const SERVICES_MAX: usize = 2048;
 /// Maximum number of services, including removed ones, whose user numbers the state remembers.
@@ -232,44 +264,54 @@ pub const TASKS_PER_NODE_MAX: usize = 256;
 pub const ORDERS_BYTES_MAX: usize = 1024 * 1024;
 pub const PORTS_PER_SERVICE_MAX: usize = 1024;
 pub const COMMAND_ARGUMENTS_MAX: usize = 128;
-/// Maximum number of links of one service, and maximum number of TCP ports of one task that links can reach.
+/// Maximum number of links of one service, and maximum number of TCP ports of one task that links
+/// can reach.
 pub const LINKS_PER_SERVICE_MAX: usize = 128;
 pub const LISTENING_PORTS_MAX: usize = 32;
 
 // # Public services
 
-/// Maximum number of certificates that the cluster keeps, including those of names that are not public any more.
+/// Maximum number of certificates that the cluster keeps, including those of names that are not
+/// public any more.
 pub const CERTIFICATES_MAX: usize = 2 * PUBLIC_HOSTS_MAX;
-/// Maximum number of names whose DNS records the cluster sets, including names whose records it has yet to remove.
+/// Maximum number of names whose DNS records the cluster sets, including names whose records it has
+/// yet to remove.
 pub const DNS_NAMES_MAX: usize = 2 * PUBLIC_HOSTS_MAX;
 /// Maximum size of one certificate chain, as PEM.
 pub const CERTIFICATE_CHAIN_BYTES_MAX: usize = 16 * 1024;
-/// A certificate that the user supplied is reported as a problem when it expires within this time, or within a third of its lifetime if
-/// that is shorter.
+/// A certificate that the user supplied is reported as a problem when it expires within this time,
+/// or within a third of its lifetime if that is shorter.
 pub const CERTIFICATE_ENDS_SOON_MS: u64 = 21 * 24 * 3_600_000;
-/// A certificate with a shorter lifetime is refused. Otherwise, the cluster would keep ordering certificates from a faulty authority.
+/// A certificate with a shorter lifetime is refused. Otherwise, the cluster would keep ordering
+/// certificates from a faulty authority.
 pub const CERTIFICATE_LIFE_MS_MIN: u64 = 10_000;
-/// How many times an authority may be asked for a certificate for the same name within `CERTIFICATES_COUNTED_MS`, or within the lifetime of
-/// the last certificate if that is shorter. Let's Encrypt allows five a week.
+/// How many times an authority may be asked for a certificate for the same name within
+/// `CERTIFICATES_COUNTED_MS`, or within the lifetime of the last certificate if that is shorter.
+/// Let's Encrypt allows five a week.
 pub const CERTIFICATES_PER_NAME_MAX: usize = 2;
 pub const CERTIFICATES_COUNTED_MS: u64 = 7 * 24 * 3_600_000;
 /// How long to wait after the first failed order for a name, the second one, and so on.
 pub const ORDER_WAITS_MS: [u64; 5] = [60_000, 5 * 60_000, 20 * 60_000, 3_600_000, 6 * 3_600_000];
 /// An order that has not ended after this long is abandoned.
 pub const ORDER_MS_MAX: u64 = 24 * 3_600_000;
-/// Maximum sizes of the root certificate (PEM) for an authority's own server, and of the URL of the authority's directory.
+/// Maximum sizes of the root certificate (PEM) for an authority's own server, and of the URL of the
+/// authority's directory.
 pub(crate) const AUTHORITY_ROOT_BYTES_MAX: usize = 8 * 1024;
 pub(crate) const AUTHORITY_URL_BYTES_MAX: usize = 256;
-/// The minimum time that a task with callers keeps running after it was told to stop. Nodes stop sending it new requests
-/// within about a second. Once `DRAIN_MS` has passed, the runner waits for requests that are still in flight (`TaskCall::Stop`).
+/// The minimum time that a task with callers keeps running after it was told to stop. Nodes stop
+/// sending it new requests within about a second. Once `DRAIN_MS` has passed, the runner waits for
+/// requests that are still in flight (`TaskCall::Stop`).
 pub const DRAIN_MS: u64 = 3_000;
-/// How long a visitor's request waits while the only task of its service is replaced. A longer `timeout` of its route extends this.
+/// How long a visitor's request waits while the only task of its service is replaced. A longer
+/// `timeout` of its route extends this.
 pub const HOLD_MS: u64 = 60_000;
-/// The options of all routes. A node's table repeats them for each name, and must fit into `LARGE_MESSAGE_BYTES_MAX` with the certificates.
+/// The options of all routes. A node's table repeats them for each name, and must fit into
+/// `LARGE_MESSAGE_BYTES_MAX` with the certificates.
 pub const ROUTE_OPTIONS_BYTES_MAX: usize = 2 * 1024 * 1024;
 /// The length of `allow`, `deny` and `trusted_proxies`.
 pub const ADDRESS_RANGES_MAX: usize = 1024;
-/// Limits for public names: the number of hosts, the number of names (host plus path), the length of a host, and the length of a path.
+/// Limits for public names: the number of hosts, the number of names (host plus path), the length
+/// of a host, and the length of a path.
 pub const PUBLIC_HOSTS_MAX: usize = 1024;
 pub const PUBLIC_NAMES_MAX: usize = 4096;
 pub(crate) const PUBLIC_HOST_BYTES_MAX: usize = 253;
@@ -277,7 +319,8 @@ pub(crate) const PUBLIC_PATH_BYTES_MAX: usize = 256;
 /// Limits for the head of a visitor's request, and for that of its answer.
 pub const HEAD_BYTES_MAX: usize = 64 * 1024;
 pub const HEAD_LINES_MAX: usize = 500;
-/// Maximum number of concurrent requests on one HTTP/2 connection. All tabs of a browser share one (RFC 9113, 6.5.2 asks for 100).
+/// Maximum number of concurrent requests on one HTTP/2 connection. All tabs of a browser share one
+/// (RFC 9113, 6.5.2 asks for 100).
 pub const REQUESTS_PER_VISITOR_MAX: u32 = 128;
 /// Number of recent visitor requests that a node remembers, for all public services together.
 pub const REQUESTS_KEPT: usize = 1_000;
@@ -288,29 +331,35 @@ pub const WRONG_LOGINS_KEPT: usize = 1024;
 
 // # Volumes and copies
 
-/// Maximum number of mounts of one container (volumes and folders of the node), and how many of them may be volumes.
+/// Maximum number of mounts of one container (volumes and folders of the node), and how many of
+/// them may be volumes.
 pub const MOUNTS_MAX: usize = 64;
 pub const VOLUMES_PER_SERVICE_MAX: usize = 16;
 /// Maximum number of volumes of all projects together.
 pub const VOLUMES_MAX: usize = 2048;
-/// The range of a volume's `size`. At the smallest size, ext4 takes up a third of the volume for its own use. The maximum exists because a
-/// file on ext4 must be smaller than 16 TiB.
+/// The range of a volume's `size`. At the smallest size, ext4 takes up a third of the volume for
+/// its own use. The maximum exists because a file on ext4 must be smaller than 16 TiB.
 pub(crate) const VOLUME_BYTES_MIN: u64 = 16 << 20;
 pub(crate) const VOLUME_BYTES_MAX: u64 = 15 << 40;
-/// Maximum number of repositories in the cluster. A repository is a folder with the copies of one volume.
+/// Maximum number of repositories in the cluster. A repository is a folder with the copies of one
+/// volume.
 pub const REPOSITORIES_MAX: usize = 2 * VOLUMES_MAX;
-/// Maximum number of repositories with copies of the same volume. One is usual; each damage and each change of place adds one. Beyond
-/// the limit, the repository with the shortest history is deleted before its time, and an event says so.
+/// Maximum number of repositories with copies of the same volume. One is usual; each damage and
+/// each change of place adds one. Beyond the limit, the repository with the shortest history is
+/// deleted before its time, and an event says so.
 pub const REPOSITORIES_PER_VOLUME_MAX: usize = 12;
-/// A first copy of more than this waits for a person, and no update waits for it. It takes long, and its traffic may cost money.
+/// A first copy of more than this waits for a person, and no update waits for it. It takes long,
+/// and its traffic may cost money.
 pub const COPY_UNASKED_BYTES_MAX: u64 = 10 << 30;
 /// All stored data of a repository is read back within this time, a share after each copy.
 pub const COPIES_READ_WITHIN_MS: u64 = 7 * 24 * 3_600_000;
-/// A copy is deleted at this age. `keep` in cluster.js overrides this duration, and must lie between the two limits below.
+/// A copy is deleted at this age. `keep` in cluster.js overrides this duration, and must lie
+/// between the two limits below.
 pub const COPIES_KEPT_MS: u64 = 60 * 24 * 3_600_000;
 pub(crate) const COPIES_KEPT_MS_MIN: u64 = 24 * 3_600_000;
 pub(crate) const COPIES_KEPT_MS_MAX: u64 = 366 * 24 * 3_600_000;
-/// How many earlier copies (those before the newest) the state lists, per repository and in total. Each takes 20 bytes.
+/// How many earlier copies (those before the newest) the state lists, per repository and in total.
+/// Each takes 20 bytes.
 pub const EARLIER_COPIES_PER_REPOSITORY_MAX: usize = 64;
 pub const EARLIER_COPIES_MAX: usize = 4096;
 /// The shortest `on_loss.restore`. The lease of a task must outlast the election of a leader.
@@ -320,16 +369,19 @@ pub(crate) const COPY_PAUSE_MS: u64 = 10_000;
 /// The longest `backup.pause`, and the shortest `backup.every`.
 pub const COPY_PAUSE_MS_MAX: u64 = 300_000;
 pub(crate) const COPY_EVERY_MS_MIN: u64 = 60_000;
-/// Copies come more often than this only while their pauses are short. It is also the shortest `backup.every` of kind 7.
+/// Copies come more often than this only while their pauses are short. It is also the shortest
+/// `backup.every` of kind 7.
 pub const COPY_OFTEN_MS: u64 = 900_000;
-/// The default and minimum values for `rate` in cluster.js, which limits the bytes that a copy transfers per second.
+/// The default and minimum values for `rate` in cluster.js, which limits the bytes that a copy
+/// transfers per second.
 pub const COPY_RATE: u64 = 20 << 20;
 pub(crate) const COPY_RATE_MIN: u64 = 64 << 10;
 /// Maximum length of a node's time zone rule.
 pub const ZONE_BYTES_MAX: usize = 64;
 /// Maximum amount of data that a copy may spool on the local disk before uploading it.
 pub const COPY_SPOOL_BYTES_MAX: u64 = 1024 * 1024 * 1024;
-/// How long the leader waits for one copy or restore that makes progress. At the default rate, that is enough for 25 TB.
+/// How long the leader waits for one copy or restore that makes progress. At the default rate, that
+/// is enough for 25 TB.
 pub const COPY_MS_MAX: u64 = 30 * 24 * 3_600_000;
 /// How long the data of a removed volume is kept, so that a user can restore it.
 pub const VOLUME_KEPT_MS: u64 = 7 * 24 * 3_600_000;
@@ -344,16 +396,18 @@ pub const SERVICE_SPEC_BYTES_MAX: usize = 128 * 1024;
 pub const DECLARATION_BYTES_MAX: usize = 4 * 1024 * 1024;
 /// Maximum length of the stored error text of a failed script run.
 pub const SCRIPT_ERROR_BYTES_MAX: usize = 4096;
-/// A project keeps this many versions, but fewer if they take more than `VERSIONS_BYTES_KEPT`. It always keeps the newest one, and the one
-/// that a rollback returns to.
+/// A project keeps this many versions, but fewer if they take more than `VERSIONS_BYTES_KEPT`. It
+/// always keeps the newest one, and the one that a rollback returns to.
 pub const VERSIONS_KEPT: usize = 10;
 pub const VERSIONS_BYTES_KEPT: usize = 2 * 1024 * 1024;
 pub const REGISTRATIONS_MAX: usize = 64;
 /// The shortest interval of `every`.
 pub const EVERY_MS_MIN: u64 = 100;
-/// Maximum number of script calls that wait for their turn. If there are more, the oldest events are dropped and counted.
+/// Maximum number of script calls that wait for their turn. If there are more, the oldest events
+/// are dropped and counted.
 pub const SCRIPT_CALLS_MAX: usize = 64;
-/// Maximum size of a task's log. Above this size, the oldest half is removed from the disk by punching a hole into the file.
+/// Maximum size of a task's log. Above this size, the oldest half is removed from the disk by
+/// punching a hole into the file.
 pub const TASK_LOG_BYTES_MAX: u64 = 4 * 1024 * 1024;
 /// How many logs of deleted tasks a node keeps.
 pub const TASK_LOGS_KEPT: usize = 16;
@@ -361,15 +415,16 @@ pub const TASK_LOGS_KEPT: usize = 16;
 pub const TASK_LOG_LINE_BYTES_MAX: usize = 16 * 1024;
 /// Maximum number of programs that `disco exec` runs on one node at once.
 pub const EXECS_MAX: usize = 16;
-/// Maximum number of `disco forward` connections that pass through one node or end there. Each needs a connection to the node's port.
+/// Maximum number of `disco forward` connections that pass through one node or end there. Each
+/// needs a connection to the node's port.
 pub const TUNNELS_MAX: usize = 24;
 /// Maximum number of streams of task logs that one node serves at once.
 pub const LOG_STREAMS_MAX: usize = 16;
 
 // # Images
 
-/// Maximum number of layers of one image. With more layers, the options of its overlay mount would not fit into the single memory page that
-/// mount(2) accepts.
+/// Maximum number of layers of one image. With more layers, the options of its overlay mount would
+/// not fit into the single memory page that mount(2) accepts.
 pub const IMAGE_LAYERS_MAX: usize = 127;
 /// Maximum size of an image's index, manifest or configuration, as JSON.
 pub const IMAGE_MANIFEST_BYTES_MAX: usize = 4 * 1024 * 1024;
@@ -383,16 +438,20 @@ pub const LAYER_ENTRIES_MAX: u64 = 4_000_000;
 pub const LAYER_DEPTH_MAX: usize = 256;
 /// Maximum size of the names and attributes of one file in an archive.
 pub const ARCHIVE_HEADER_BYTES_MAX: usize = 256 * 1024;
-/// From this use on, a node deletes unused images, old versions and old copies from the disk with its data dir.
+/// From this use on, a node deletes unused images, old versions and old copies from the disk with
+/// its data dir.
 pub const DISK_SHORT_PERCENT: u8 = 88;
-/// From this use of its bytes or inodes on, a disk is a problem, until it is below `DISK_SHORT_PERCENT` again.
+/// From this use of its bytes or inodes on, a disk is a problem, until it is below
+/// `DISK_SHORT_PERCENT` again.
 pub const DISK_FULL_PERCENT: u8 = 90;
 /// A disk with this much free space is neither short nor full, however large it is.
 pub const DISK_AMPLE_BYTES: u64 = 10 * 1024 * 1024 * 1024;
-/// The store, the daemon and the runner each set this much aside, so that they can work on a full disk.
+/// The store, the daemon and the runner each set this much aside, so that they can work on a full
+/// disk.
 pub const DISK_RESERVE_BYTES: u64 = 8 * 1024 * 1024;
-/// Images and imported data must leave 1/`DISK_PART_LEFT` of the disk free. That amount is clamped to the two bounds below. The reserve is
-/// needed because a node with a full disk cannot write its copy of the replicated log.
+/// Images and imported data must leave 1/`DISK_PART_LEFT` of the disk free. That amount is clamped
+/// to the two bounds below. The reserve is needed because a node with a full disk cannot write its
+/// copy of the replicated log.
 pub const DISK_PART_LEFT: u64 = 20;
 pub const DISK_BYTES_LEFT_MIN: u64 = 64 * 1024 * 1024;
 pub const DISK_BYTES_LEFT_MAX: u64 = 2 * 1024 * 1024 * 1024;
@@ -402,8 +461,8 @@ pub const NODE_LAYERS_MAX: usize = 8192;
 pub const IMAGES_FETCHED_MAX: usize = 2;
 /// Maximum number of layers of one image that are fetched at the same time.
 pub const LAYERS_FETCHED_MAX: usize = 3;
-/// Maximum number of images that users have pushed to the cluster, and maximum length of an image's name, including the registry's host and
-/// the tag.
+/// Maximum number of images that users have pushed to the cluster, and maximum length of an image's
+/// name, including the registry's host and the tag.
 pub const IMAGES_PUSHED_MAX: usize = 2048;
 pub const IMAGE_NAME_BYTES_MAX: usize = 512;
 /// A pushed image that no service needs is deleted after this long.

@@ -21,9 +21,14 @@ pub fn size(bytes: u64) -> String {
 /// Reads a size like `1.5GiB` as bytes.
 pub fn parse_size(text: &str) -> Option<f64> {
     let (number, unit) = text.split_at(text.find(|c: char| !c.is_ascii_digit() && c != '.')?);
-    let factor = 1024u64 << (10 * ["KiB", "MiB", "GiB", "TiB"].iter().position(|name| *name == unit)?);
+    let factor =
+        1024u64 << (10 * ["KiB", "MiB", "GiB", "TiB"].iter().position(|name| *name == unit)?);
     // `parse` alone would also accept "1." and ".5".
-    number.parse::<f64>().ok().filter(|_| !number.starts_with('.') && !number.ends_with('.')).map(|number| number * factor as f64)
+    number
+        .parse::<f64>()
+        .ok()
+        .filter(|_| !number.starts_with('.') && !number.ends_with('.'))
+        .map(|number| number * factor as f64)
 }
 
 /// Formats thousandths of a core as cores, like `0.5`.
@@ -54,7 +59,14 @@ pub fn rough(ms: u64) -> String {
 /// Formats a time in milliseconds since 1970, like `2026-12-22 14:30 UTC`.
 pub fn utc(ms: u64) -> String {
     let at = civil((ms / 60_000).cast_signed());
-    format!("{}-{:02}-{:02} {:02}:{:02} UTC", at.year(), at.month(), at.day(), at.hour(), at.minute())
+    format!(
+        "{}-{:02}-{:02} {:02}:{:02} UTC",
+        at.year(),
+        at.month(),
+        at.day(),
+        at.hour(),
+        at.minute()
+    )
 }
 
 /// Formats a time in milliseconds since 1970, like `2026-12-22T14:30:05.250Z`.
@@ -62,7 +74,14 @@ pub fn rfc3339(ms: u64) -> String {
     let at = civil((ms / 60_000).cast_signed());
     let second = ms / 1000 % 60;
     let milli = ms % 1000;
-    format!("{}-{:02}-{:02}T{:02}:{:02}:{second:02}.{milli:03}Z", at.year(), at.month(), at.day(), at.hour(), at.minute())
+    format!(
+        "{}-{:02}-{:02}T{:02}:{:02}:{second:02}.{milli:03}Z",
+        at.year(),
+        at.month(),
+        at.day(),
+        at.hour(),
+        at.minute()
+    )
 }
 
 /// The date and time of day of a number of minutes since 1970.
@@ -70,12 +89,18 @@ pub(crate) fn civil(minute: i64) -> DateTime {
     Offset::UTC.to_datetime(timestamp(minute))
 }
 
-/// Converts a number of minutes since 1970. The calendar ends with the year 9999, and later times count as its end.
+/// Converts a number of minutes since 1970. The calendar ends with the year 9999, and later times
+/// count as its end.
 pub(crate) fn timestamp(minute: i64) -> Timestamp {
-    Timestamp::from_second(minute.saturating_mul(60)).unwrap_or(if minute < 0 { Timestamp::MIN } else { Timestamp::MAX })
+    Timestamp::from_second(minute.saturating_mul(60)).unwrap_or(if minute < 0 {
+        Timestamp::MIN
+    } else {
+        Timestamp::MAX
+    })
 }
 
-/// A service's option in the form that `disco plan` needs: its name in cluster.js, and its value as a list of strings.
+/// A service's option in the form that `disco plan` needs: its name in cluster.js, and its value as
+/// a list of strings.
 pub(crate) fn option(name: &str, value: impl IntoIterator<Item = String>) -> (String, Vec<String>) {
     (name.to_owned(), value.into_iter().collect())
 }

@@ -1,7 +1,9 @@
-//! Administrators: people who may control the cluster. They prove their identity with a certificate that the cluster issued.
+//! Administrators: people who may control the cluster. They prove their identity with a certificate
+//! that the cluster issued.
 //!
-//! A certificate alone is not enough. Its key must also be in the replicated list of administrators, just as a node's key must be in the
-//! list of nodes. As a result, an administrator can be revoked, and a thief who steals the CA's key cannot create an administrator.
+//! A certificate alone is not enough. Its key must also be in the replicated list of
+//! administrators, just as a node's key must be in the list of nodes. As a result, an administrator
+//! can be revoked, and a thief who steals the CA's key cannot create an administrator.
 
 use crate::{
     base::ids::{AdminId, NodeId},
@@ -16,11 +18,12 @@ pub struct Admins {
     /// The administrators, in the order in which they were added: at most `ADMINS_MAX`.
     #[n(0)]
     pub listed: Vec<AdminRecord>,
-    /// Revoked keys, and revoked certificates that were never listed: newest last, at most `ADMINS_REVOKED_KEPT`.
+    /// Revoked keys, and revoked certificates that were never listed: newest last, at most
+    /// `ADMINS_REVOKED_KEPT`.
     #[n(1)]
     pub revoked: Vec<AdminId>,
-    /// Until this time, certificates that are not in the list are accepted, because the cluster issued such certificates before it kept a
-    /// list.
+    /// Until this time, certificates that are not in the list are accepted, because the cluster
+    /// issued such certificates before it kept a list.
     #[n(2)]
     pub unlisted_until_ms: u64,
 }
@@ -48,8 +51,8 @@ pub struct AdminRecord {
     /// The CA that signed the newest certificate (`token::ca_mark`).
     #[n(6)]
     pub ca: u64,
-    /// What the newest certificate allows (kind 8). `None`: an earlier release has issued it. That release did not record this, and all its
-    /// certificates can do everything in the end.
+    /// What the newest certificate allows (kind 8). `None`: an earlier release has issued it. That
+    /// release did not record this, and all its certificates can do everything in the end.
     #[n(7)]
     pub scope: Option<AdminScope>,
 }
@@ -89,7 +92,8 @@ pub enum CertificateRequester {
     /// The owner of this node, connected through its control.sock.
     #[n(0)]
     Socket(#[n(0)] NodeId),
-    /// An administrator, identified by their key, who asks either for a renewal or on behalf of another person.
+    /// An administrator, identified by their key, who asks either for a renewal or on behalf of
+    /// another person.
     #[n(1)]
     Admin(#[n(0)] PublicKey),
     /// A manager, identified by its own node certificate.
@@ -97,7 +101,8 @@ pub enum CertificateRequester {
     Node(#[n(0)] NodeId),
 }
 
-/// The part of the list that every node gets. A node needs it to check the certificates of administrators.
+/// The part of the list that every node gets. A node needs it to check the certificates of
+/// administrators.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct AdminAccess {
     #[n(0)]
@@ -113,13 +118,14 @@ pub struct AdminAccess {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum NotAdmitted {
     Revoked,
-    /// The certificate is not in this node's copy of the list. The certificate may still be valid, if it was issued after the copy was last
-    /// updated.
+    /// The certificate is not in this node's copy of the list. The certificate may still be valid,
+    /// if it was issued after the copy was last updated.
     Unlisted,
 }
 
 impl AdminAccess {
-    /// Checks a certificate, given its `key`. `ids` holds the id of that key and the id written in the certificate.
+    /// Checks a certificate, given its `key`. `ids` holds the id of that key and the id written in
+    /// the certificate.
     ///
     /// # Errors
     /// The certificate does not admit an administrator.

@@ -1,16 +1,18 @@
 //! Replacing one certificate authority (CA) with another.
 //!
-//! First every node learns to trust the new CA (`Introduced`). Then each node gets a second certificate, signed by the new CA
-//! (`Certifying`). Then each node presents that certificate when it acts as a TLS server (`Showing`). At the end, the nodes stop trusting
-//! the old CA. As a TLS client, a node presents the new certificate as soon as it has it. This sequence ensures that two nodes can still
-//! connect when one is a step ahead of the other. A joining node or an administrator that knows only the old CA can connect until the stage
-//! `Showing` begins.
+//! First every node learns to trust the new CA (`Introduced`). Then each node gets a second
+//! certificate, signed by the new CA (`Certifying`). Then each node presents that certificate when
+//! it acts as a TLS server (`Showing`). At the end, the nodes stop trusting the old CA. As a TLS
+//! client, a node presents the new certificate as soon as it has it. This sequence ensures that two
+//! nodes can still connect when one is a step ahead of the other. A joining node or an
+//! administrator that knows only the old CA can connect until the stage `Showing` begins.
 
 use super::admin::AdminAccess;
 use alloc::vec::Vec;
 use minicbor::{Decode, Encode};
 
-/// The progress of the replacement. Each stage after the first begins when every node has reported that it is ready for that stage.
+/// The progress of the replacement. Each stage after the first begins when every node has reported
+/// that it is ready for that stage.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
 #[cbor(index_only)]
 pub enum RotationStage {
@@ -20,7 +22,8 @@ pub enum RotationStage {
     /// Nodes get certificates from the new CA.
     #[n(1)]
     Certifying,
-    /// Servers present the certificates from the new CA, and new tokens name the new CA, which is now the active CA.
+    /// Servers present the certificates from the new CA, and new tokens name the new CA, which is
+    /// now the active CA.
     #[n(2)]
     Showing,
 }
@@ -38,7 +41,8 @@ impl RotationStage {
 /// The replicated record of the CA replacement in progress.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct CaRotation {
-    /// The certificate (DER) of the inactive CA. Before `Showing`, that is the new CA; from `Showing` on, it is the old CA.
+    /// The certificate (DER) of the inactive CA. Before `Showing`, that is the new CA; from
+    /// `Showing` on, it is the old CA.
     #[cbor(n(0), with = "minicbor::bytes")]
     pub ca: Vec<u8>,
     #[n(1)]
@@ -57,11 +61,12 @@ pub struct TrustedCas {
     /// Grows with every step of the replacement, so that no node returns to an earlier step.
     #[n(2)]
     pub version: u64,
-    /// If true, the node's server presents the certificate from the last CA in `trusted`. Otherwise it presents the certificate from the
-    /// first CA.
+    /// If true, the node's server presents the certificate from the last CA in `trusted`. Otherwise
+    /// it presents the certificate from the first CA.
     #[n(3)]
     pub show_newest: bool,
-    /// The administrators to admit. `None`: the cluster keeps no list yet, and every administrator's certificate is accepted.
+    /// The administrators to admit. `None`: the cluster keeps no list yet, and every
+    /// administrator's certificate is accepted.
     #[n(4)]
     pub admins: Option<AdminAccess>,
 }
@@ -71,7 +76,8 @@ pub struct TrustedCas {
 #[cbor(transparent)]
 pub struct CaCertificate(#[cbor(n(0), with = "minicbor::bytes")] pub Vec<u8>);
 
-/// The status of a node's certificates. Each value is the mark of a CA: the first eight bytes of its certificate's SHA-256.
+/// The status of a node's certificates. Each value is the mark of a CA: the first eight bytes of
+/// its certificate's SHA-256.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct CertificateStatus {
     /// The newest CA that the node trusts.
@@ -97,7 +103,8 @@ pub struct NextCaKeys {
     /// 32 bytes, from which launch tokens are derived.
     #[cbor(n(2), with = "minicbor::bytes")]
     pub join_key: Vec<u8>,
-    /// The term of the leader that sent the keys. Keys that arrive late from an earlier leader are ignored.
+    /// The term of the leader that sent the keys. Keys that arrive late from an earlier leader are
+    /// ignored.
     #[n(3)]
     pub term: u64,
 }

@@ -1,4 +1,5 @@
-//! What a node finds when it tests itself. The leader keeps these in memory only, because a node with a full disk must be able to say so.
+//! What a node finds when it tests itself. The leader keeps these in memory only, because a node
+//! with a full disk must be able to say so.
 
 use crate::{problem::Problem, services::runner::ResidentProcess};
 use alloc::string::String;
@@ -38,8 +39,8 @@ pub enum NodeCondition {
     /// The daemon runs without its Raft data.
     #[n(4)]
     StoreDamaged(#[n(0)] String),
-    /// The node has deleted what it may delete by itself, and needs more room. The number counts its attempts, so that the leader can tell
-    /// a new measurement from an old one.
+    /// The node has deleted what it may delete by itself, and needs more room. The number counts
+    /// its attempts, so that the leader can tell a new measurement from an old one.
     #[n(5)]
     RoomWanted(#[n(0)] u64),
     /// The node has just deleted this many bytes of unused images and layers.
@@ -128,10 +129,18 @@ impl NodeCondition {
 
     pub fn problem(self, node: String) -> Option<Problem> {
         Some(match self {
-            NodeCondition::DiskFull { disk, lacks_inodes: true, .. } => Problem::NodeInodesFull { node, disk: disk.name },
-            NodeCondition::DiskFull { disk, free, .. } => Problem::NodeDiskFull { node, free, disk: Some(disk.name) },
-            NodeCondition::DiskFails { disk, why } => Problem::NodeDiskFails { node, disk: disk.name, why },
-            NodeCondition::ProcessFails { role, why } => Problem::NodeProcessFails { node, process: role.name().into(), why },
+            NodeCondition::DiskFull { disk, lacks_inodes: true, .. } => {
+                Problem::NodeInodesFull { node, disk: disk.name }
+            }
+            NodeCondition::DiskFull { disk, free, .. } => {
+                Problem::NodeDiskFull { node, free, disk: Some(disk.name) }
+            }
+            NodeCondition::DiskFails { disk, why } => {
+                Problem::NodeDiskFails { node, disk: disk.name, why }
+            }
+            NodeCondition::ProcessFails { role, why } => {
+                Problem::NodeProcessFails { node, process: role.name().into(), why }
+            }
             NodeCondition::PortClosed(why) => Problem::NodePortClosed { node, why },
             NodeCondition::StoreDamaged(why) => Problem::NodeStoreDamaged { node, why },
             NodeCondition::NetworkBlocked(why) => Problem::NodeNetworkFails { node, why },

@@ -8,7 +8,8 @@ use crate::base::{
 use alloc::{boxed::Box, collections::BTreeMap, string::String, vec::Vec};
 use minicbor::{Decode, Encode};
 
-/// The port for all connections to a node, unless the node's configuration sets another. Machines that a provider creates always use it.
+/// The port for all connections to a node, unless the node's configuration sets another. Machines
+/// that a provider creates always use it.
 pub const PORT: u16 = 5080;
 
 /// What the cluster knows about a machine that runs `discod`.
@@ -53,8 +54,8 @@ pub struct NodeRecord {
     /// When `state` last changed.
     #[n(14)]
     pub since_ms: u64,
-    /// True if the seat `member` has been in the Raft group. After such a seat has left the group, it must not be used again: the node must
-    /// give it up and get a new one.
+    /// True if the seat `member` has been in the Raft group. After such a seat has left the group,
+    /// it must not be used again: the node must give it up and get a new one.
     #[n(15)]
     pub seated: bool,
     /// An administrator removed the node: it leaves the Raft group first, then the cluster.
@@ -71,8 +72,8 @@ pub struct NodeRecord {
     #[n(19)]
     #[cbor(default)]
     pub certificate_status: CertificateStatus,
-    /// The labels that the node's token allows, as in `TokenLabels`. `None` allows any labels. Recorded only once command kind 7 is
-    /// allowed.
+    /// The labels that the node's token allows, as in `TokenLabels`. `None` allows any labels.
+    /// Recorded only once command kind 7 is allowed.
     #[n(20)]
     pub label_limits: Option<BTreeMap<String, Option<String>>>,
     /// Set if the node watches a Docker (kind 8).
@@ -117,11 +118,12 @@ impl NodeState {
     }
 }
 
-/// The state shown to users for a node that is ready, but that the leader cannot connect to. It is not a `NodeState` and is not replicated,
-/// because each leader tests its own connections.
+/// The state shown to users for a node that is ready, but that the leader cannot connect to. It is
+/// not a `NodeState` and is not replicated, because each leader tests its own connections.
 pub const UNREACHABLE: &str = "unreachable";
 
-/// The role that a node is allowed to have. A node that joined with a `Worker` token becomes a voter only if an administrator promotes it.
+/// The role that a node is allowed to have. A node that joined with a `Worker` token becomes a
+/// voter only if an administrator promotes it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
 #[cbor(index_only)]
 pub enum Role {
@@ -167,11 +169,12 @@ pub enum TaskUsers {
 }
 
 /// What to do about a kernel whose memory controller is off.
-pub const ENABLE_MEMORY: &str =
-    "add `cgroup_enable=memory` to the kernel's command line (on Raspberry Pi OS in /boot/firmware/cmdline.txt), and reboot";
+pub const ENABLE_MEMORY: &str = "add `cgroup_enable=memory` to the kernel's command line (on \
+                                 Raspberry Pi OS in /boot/firmware/cmdline.txt), and reboot";
 
 impl TaskUsers {
-    const ALL: [TaskUsers; 4] = [TaskUsers::Unknown, TaskUsers::Own, TaskUsers::Daemon, TaskUsers::Former];
+    const ALL: [TaskUsers; 4] =
+        [TaskUsers::Unknown, TaskUsers::Own, TaskUsers::Daemon, TaskUsers::Former];
 
     pub fn as_str(self) -> &'static str {
         match self {
@@ -182,13 +185,15 @@ impl TaskUsers {
         }
     }
 
-    /// Returns `Unknown` for any word that this build does not know. A newer build may send such words.
+    /// Returns `Unknown` for any word that this build does not know. A newer build may send such
+    /// words.
     pub fn parse(text: &str) -> TaskUsers {
         TaskUsers::ALL.into_iter().find(|users| users.as_str() == text).unwrap_or_default()
     }
 }
 
-/// Whether `text` can be a node's address: `host:port`, without characters that a terminal or a log would interpret.
+/// Whether `text` can be a node's address: `host:port`, without characters that a terminal or a log
+/// would interpret.
 pub fn is_address(text: &str) -> bool {
     let Some((host, port)) = text.rsplit_once(':') else { return false };
     let plain = text.len() <= ADDRESS_BYTES_MAX && text.bytes().all(|byte| byte.is_ascii_graphic());

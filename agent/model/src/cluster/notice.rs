@@ -6,7 +6,8 @@ use alloc::{collections::BTreeMap, string::String, vec::Vec};
 /// A problem as a notice shows it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NoticeLine {
-    /// The subject, like `node n2 lost`. It stays the same until the problem ends, whereas numbers and reasons in `text` may change.
+    /// The subject, like `node n2 lost`. It stays the same until the problem ends, whereas numbers
+    /// and reasons in `text` may change.
     pub about: String,
     /// One sentence for the user.
     pub text: String,
@@ -81,7 +82,10 @@ mod tests {
     fn the_shown_address_has_no_secret() {
         for (url, expected) in [
             ("https://hooks.slack.com/services/T0/B0/secret", "https://hooks.slack.com/…"),
-            ("https://anna:secret@ntfy.example.org:8443/?auth=secret", "https://ntfy.example.org:8443/…"),
+            (
+                "https://anna:secret@ntfy.example.org:8443/?auth=secret",
+                "https://ntfy.example.org:8443/…",
+            ),
             ("https://ntfy.sh?secret", "https://ntfy.sh/…"),
             ("secret", "…"),
         ] {

@@ -1,7 +1,8 @@
 //! Which program a node runs: the installed program, or a newer one from an upgrade.
 //!
-//! A new program runs on trial first. `disco` has to confirm it within a time limit. If its process ends before that, for any reason, the
-//! next start runs the previous program again. Programs are named by their SHA-256, in lower-case hex digits.
+//! A new program runs on trial first. `disco` has to confirm it within a time limit. If its process
+//! ends before that, for any reason, the next start runs the previous program again. Programs are
+//! named by their SHA-256, in lower-case hex digits.
 
 use alloc::string::{String, ToString};
 use minicbor::{Decode, Encode};
@@ -37,7 +38,8 @@ pub struct UpgradeTrial {
     /// The newest kind of command that the previous program understands.
     #[n(3)]
     pub before_knows: u32,
-    /// True if the program on trial is the one from before the last upgrade, because the administrator asked to return to it.
+    /// True if the program on trial is the one from before the last upgrade, because the
+    /// administrator asked to return to it.
     #[n(4)]
     pub returns: bool,
 }
@@ -54,17 +56,25 @@ pub struct Returned {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct StartupProgram {
     pub program: String,
-    /// Set if the program is on trial. The process must end after this many seconds, unless the program is confirmed by then.
+    /// Set if the program is on trial. The process must end after this many seconds, unless the
+    /// program is confirmed by then.
     pub within_s: Option<u32>,
 }
 
 impl InstalledPrograms {
-    /// Records which program is installed now. If an administrator has replaced the installed program since the last start, the replacement
-    /// will run. The program that ran until then stays on disk.
+    /// Records which program is installed now. If an administrator has replaced the installed
+    /// program since the last start, the replacement will run. The program that ran until then
+    /// stays on disk.
     pub fn installed_is(&mut self, digest: &str) {
         if self.installed != digest {
-            let before = Some(self.proven()).filter(|proven| !proven.is_empty() && *proven != digest).map(ToString::to_string);
-            *self = InstalledPrograms { installed: digest.to_string(), before, ..InstalledPrograms::default() };
+            let before = Some(self.proven())
+                .filter(|proven| !proven.is_empty() && *proven != digest)
+                .map(ToString::to_string);
+            *self = InstalledPrograms {
+                installed: digest.to_string(),
+                before,
+                ..InstalledPrograms::default()
+            };
         }
     }
 
@@ -73,8 +83,8 @@ impl InstalledPrograms {
         self.chosen.as_ref().unwrap_or(&self.installed)
     }
 
-    /// Returns the program to start now, and records that a trial has begun. The caller must store `self` durably before it starts the
-    /// program, because each trial is started only once.
+    /// Returns the program to start now, and records that a trial has begun. The caller must store
+    /// `self` durably before it starts the program, because each trial is started only once.
     pub fn next_start(&mut self) -> StartupProgram {
         match &mut self.trial {
             Some(trial) if !trial.begun => {
@@ -92,11 +102,18 @@ impl InstalledPrograms {
     /// Makes the next start run this program on trial.
     pub fn try_next(&mut self, program: &str, within_s: u32, before_knows: u32, returns: bool) {
         self.returned = None;
-        self.trial = Some(UpgradeTrial { program: program.to_string(), within_s, begun: false, before_knows, returns });
+        self.trial = Some(UpgradeTrial {
+            program: program.to_string(),
+            within_s,
+            begun: false,
+            before_knows,
+            returns,
+        });
     }
 
-    /// Confirms that the program on trial works, so that every later start runs it. If the trial was a rollback, `before` is cleared.
-    /// Otherwise a second rollback would start the newer program again.
+    /// Confirms that the program on trial works, so that every later start runs it. If the trial
+    /// was a rollback, `before` is cleared. Otherwise a second rollback would start the newer
+    /// program again.
     pub fn confirm(&mut self) {
         if let Some(trial) = self.trial.take() {
             self.before = Some(self.proven().to_string()).filter(|_| !trial.returns);
@@ -114,7 +131,10 @@ impl InstalledPrograms {
     /// Whether this program may still be started.
     pub fn needs(&self, program: &str) -> bool {
         let trial = self.trial.as_ref().map(|trial| &trial.program);
-        [Some(&self.installed), self.chosen.as_ref(), self.before.as_ref(), trial].into_iter().flatten().any(|known| known == program)
+        [Some(&self.installed), self.chosen.as_ref(), self.before.as_ref(), trial]
+            .into_iter()
+            .flatten()
+            .any(|known| known == program)
     }
 }
 
@@ -140,7 +160,10 @@ mod tests {
         // It does not matter how the process ended.
         assert_eq!(programs.next_start(), start("one", None));
         assert_eq!(programs.next_start(), start("one", None));
-        assert_eq!(programs.returned.as_ref().map(|returned| returned.program.as_str()), Some("two"));
+        assert_eq!(
+            programs.returned.as_ref().map(|returned| returned.program.as_str()),
+            Some("two")
+        );
     }
 
     #[test]
@@ -160,7 +183,11 @@ mod tests {
             programs.confirm();
             assert_eq!(programs.next_start(), start(next, None));
             assert_eq!(programs.before.as_deref(), before);
-            assert!(programs.needs(next) && before.is_none_or(|before| programs.needs(before)) && programs.needs("one"));
+            assert!(
+                programs.needs(next)
+                    && before.is_none_or(|before| programs.needs(before))
+                    && programs.needs("one")
+            );
         }
         assert_eq!(programs.chosen, None, "the installed program should run again");
         assert!(!programs.needs("three"));
@@ -176,6 +203,10 @@ mod tests {
         assert_eq!(programs.proven(), "two");
         programs.installed_is("newer");
         assert_eq!(programs.next_start(), start("newer", None));
-        assert_eq!(programs.before.as_deref(), Some("two"), "`one` may be unable to read the log that `two` has written");
+        assert_eq!(
+            programs.before.as_deref(),
+            Some("two"),
+            "`one` may be unable to read the log that `two` has written"
+        );
     }
 }

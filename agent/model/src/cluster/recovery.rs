@@ -1,4 +1,5 @@
-//! Decides which manager continues after a majority of the managers was lost. `disco` calls this with the answers of the survivors.
+//! Decides which manager continues after a majority of the managers was lost. `disco` calls this
+//! with the answers of the survivors.
 
 use alloc::vec::Vec;
 
@@ -11,12 +12,22 @@ pub struct SurvivingManager<Id> {
     pub missing: Vec<Id>,
 }
 
-/// Chooses the node that must continue. Returns its index in `survivors`, and the managers that count as lost.
+/// Chooses the node that must continue. Returns its index in `survivors`, and the managers that
+/// count as lost.
 ///
-/// Among the logs with the newest term, the longest one wins, because it contains every acknowledged entry that any survivor has. Raft uses
-/// the same rule to vote. A node that answers is not lost, even if other nodes cannot reach it.
-pub fn find_survivor<Id: Clone + PartialEq>(survivors: &[SurvivingManager<Id>]) -> Option<(usize, Vec<Id>)> {
-    let (place, newest) = survivors.iter().enumerate().max_by_key(|(_, s)| (s.last_term, s.last_index))?;
-    let lost = newest.missing.iter().filter(|id| !survivors.iter().any(|s| s.node == **id)).cloned().collect();
+/// Among the logs with the newest term, the longest one wins, because it contains every
+/// acknowledged entry that any survivor has. Raft uses the same rule to vote. A node that answers
+/// is not lost, even if other nodes cannot reach it.
+pub fn find_survivor<Id: Clone + PartialEq>(
+    survivors: &[SurvivingManager<Id>],
+) -> Option<(usize, Vec<Id>)> {
+    let (place, newest) =
+        survivors.iter().enumerate().max_by_key(|(_, s)| (s.last_term, s.last_index))?;
+    let lost = newest
+        .missing
+        .iter()
+        .filter(|id| !survivors.iter().any(|s| s.node == **id))
+        .cloned()
+        .collect();
     Some((place, lost))
 }

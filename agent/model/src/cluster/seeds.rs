@@ -19,14 +19,19 @@ pub struct Seeds {
 }
 
 impl Seeds {
-    /// The name under which the leader publishes the managers. `None`: somebody else keeps it up to date.
+    /// The name under which the leader publishes the managers. `None`: somebody else keeps it up to
+    /// date.
     pub fn published(&self, sets_dns: bool) -> Option<&str> {
         if self.has_function {
             return Some(&self.at);
         }
         // A name without a dot is in no zone. Docker gives such names to containers.
         let (host, _) = self.at.rsplit_once(':')?;
-        (sets_dns && !is_list(&self.at) && self.at.parse::<SocketAddr>().is_err() && host.contains('.')).then_some(host)
+        (sets_dns
+            && !is_list(&self.at)
+            && self.at.parse::<SocketAddr>().is_err()
+            && host.contains('.'))
+        .then_some(host)
     }
 }
 
@@ -37,28 +42,35 @@ pub fn is_list(seed: &str) -> bool {
 
 /// Returns a URL, or `host:port`. `None`: this is no seed.
 pub fn parse(seed: &str) -> Option<String> {
-    match seed.strip_prefix("https://").or_else(|| seed.strip_prefix("file://").filter(|path| path.starts_with('/'))) {
-        Some(place) => {
-            (!place.is_empty() && seed.len() <= URL_BYTES_MAX && seed.bytes().all(|b| b.is_ascii_graphic())).then(|| seed.to_owned())
-        }
+    match seed
+        .strip_prefix("https://")
+        .or_else(|| seed.strip_prefix("file://").filter(|path| path.starts_with('/')))
+    {
+        Some(place) => (!place.is_empty()
+            && seed.len() <= URL_BYTES_MAX
+            && seed.bytes().all(|b| b.is_ascii_graphic()))
+        .then(|| seed.to_owned()),
         None => seed_address(seed),
     }
 }
 
 /// Returns `host:port`, with the usual port if the seed names none.
 pub fn seed_address(seed: &str) -> Option<String> {
-    let whole = if is_host_and_port(seed) { seed.to_owned() } else { format!("{seed}:{}", node::PORT) };
+    let whole =
+        if is_host_and_port(seed) { seed.to_owned() } else { format!("{seed}:{}", node::PORT) };
     is_host_and_port(&whole).then_some(whole)
 }
 
-/// Whether this `host:port` is valid in a node's configuration. The host must be an IPv4 address, an IPv6 address in brackets, or a DNS
-/// name (RFC 1123, section 2.1). [`node::is_address`] is less strict. It cannot be made stricter, because it must give the same result in
-/// all releases.
+/// Whether this `host:port` is valid in a node's configuration. The host must be an IPv4 address,
+/// an IPv6 address in brackets, or a DNS name (RFC 1123, section 2.1). [`node::is_address`] is less
+/// strict. It cannot be made stricter, because it must give the same result in all releases.
 pub fn is_host_and_port(text: &str) -> bool {
     let Some((host, _)) = text.rsplit_once(':') else { return false };
     let label = |label: &str| {
         let edges = !label.starts_with('-') && !label.ends_with('-');
-        edges && (1..=63).contains(&label.len()) && label.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'-')
+        edges
+            && (1..=63).contains(&label.len())
+            && label.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'-')
     };
     let numeric = host.bytes().all(|b| b.is_ascii_digit() || b == b'.');
     let host_is_well = match host.strip_prefix('[').and_then(|h| h.strip_suffix(']')) {

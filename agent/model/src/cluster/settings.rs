@@ -1,5 +1,5 @@
-//! The options of `new Cluster({...})`, which are part of the replicated state. "(kind N)" marks a field that was introduced with command
-//! kind N.
+//! The options of `new Cluster({...})`, which are part of the replicated state. "(kind N)" marks a
+//! field that was introduced with command kind N.
 
 use super::seeds::Seeds;
 use crate::{
@@ -33,8 +33,8 @@ pub struct Settings {
     /// The URL to which the cluster posts problems (kind 7).
     #[n(6)]
     pub notify: Option<String>,
-    /// Where the cluster orders certificates for public names (kind 7). `None`: it uses Let's Encrypt, provided that the cluster's nodes
-    /// can be reached from outside.
+    /// Where the cluster orders certificates for public names (kind 7). `None`: it uses Let's
+    /// Encrypt, provided that the cluster's nodes can be reached from outside.
     #[n(7)]
     pub certificates: Option<CertificateAuthority>,
     /// Who sets the DNS records of public names (kind 7). `None`: the user sets them by hand.
@@ -93,7 +93,8 @@ impl BelowMin {
     }
 }
 
-/// A change of the settings. A field that is `None` leaves its setting unchanged. If `replace_after_ms` is 0, instances are never replaced.
+/// A change of the settings. A field that is `None` leaves its setting unchanged. If
+/// `replace_after_ms` is 0, instances are never replaced.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct SettingsChange {
     #[n(0)]
@@ -110,7 +111,8 @@ pub struct SettingsChange {
     pub replace_after_ms: Option<u64>,
     #[n(5)]
     pub below_min: Option<BelowMin>,
-    /// The complete set of parameters for future launches of machines (kind 4). `None`: the parameters stay as they are.
+    /// The complete set of parameters for future launches of machines (kind 4). `None`: the
+    /// parameters stay as they are.
     #[n(6)]
     pub launch: Option<BTreeMap<String, String>>,
     /// An empty string turns off the posting of problems (kind 7).
@@ -136,8 +138,9 @@ pub struct SettingsChange {
 pub struct TrustedProxies(#[n(0)] pub Option<Vec<AddressRange>>);
 
 impl SettingsChange {
-    /// The kind of a `Command::Configure` that contains this change. A newer field raises the kind, because an older build would silently
-    /// ignore the field. For example, a build that ignored the launch parameters would launch a different machine.
+    /// The kind of a `Command::Configure` that contains this change. A newer field raises the kind,
+    /// because an older build would silently ignore the field. For example, a build that ignored
+    /// the launch parameters would launch a different machine.
     pub fn kind(&self) -> u32 {
         match self {
             SettingsChange { dns: Some(DnsProvider::Provider), .. }
@@ -145,10 +148,14 @@ impl SettingsChange {
             | SettingsChange { seeds: Some(_), .. }
             | SettingsChange { network_range: Some(_), .. }
             | SettingsChange { trusted_proxies: Some(_), .. } => 8,
-            SettingsChange { launch: Some(launch), .. } if launch.contains_key(crate::machines::instance::parameter::SETUP) => 8,
-            SettingsChange { notify: Some(_), .. } | SettingsChange { certificates: Some(_), .. } | SettingsChange { dns: Some(_), .. } => {
-                7
+            SettingsChange { launch: Some(launch), .. }
+                if launch.contains_key(crate::machines::instance::parameter::SETUP) =>
+            {
+                8
             }
+            SettingsChange { notify: Some(_), .. }
+            | SettingsChange { certificates: Some(_), .. }
+            | SettingsChange { dns: Some(_), .. } => 7,
             SettingsChange { launch: Some(_), .. } => 4,
             _ => 1,
         }

@@ -22,7 +22,8 @@ pub struct ShareOffer {
     /// The node's settings.
     #[n(0)]
     pub lent: ResourceShare,
-    /// What placement counts: the least of the settings, the control group's limits and the machine. `disk` is the space for volumes.
+    /// What placement counts: the least of the settings, the control group's limits and the
+    /// machine. `disk` is the space for volumes.
     #[n(1)]
     pub room: ResourceShare,
     #[n(2)]

@@ -1,11 +1,13 @@
-//! What managers tell the leader about their states, so that it can find a state that differs from its own.
+//! What managers tell the leader about their states, so that it can find a state that differs from
+//! its own.
 
 use minicbor::{Decode, Encode};
 
 /// The folder, within a node's data folder, with copies of stores that differed.
 pub const SET_ASIDE: &str = "set-aside";
 
-/// The position of a log entry. Positions compare as in a Raft election: first by term, then by index.
+/// The position of a log entry. Positions compare as in a Raft election: first by term, then by
+/// index.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
 pub struct LogPosition {
     #[n(0)]
@@ -27,7 +29,8 @@ pub struct StateFacts {
     /// The index is 0 if the member cannot tell at the moment.
     #[n(3)]
     pub applied: LogPosition,
-    /// Identifies the sequence of leaders that have written the applied entries. 0: the state has recorded none.
+    /// Identifies the sequence of leaders that have written the applied entries. 0: the state has
+    /// recorded none.
     #[n(4)]
     pub lineage: u64,
     /// A recent log index, and the digest of the state at that index.

@@ -4,7 +4,8 @@ use super::node::Role;
 use alloc::{collections::BTreeMap, format, string::String, vec::Vec};
 use minicbor::{Decode, Encode};
 
-/// The public half of a token's key pair: raw ed25519, 32 bytes. The token's secret is the other half.
+/// The public half of a token's key pair: raw ed25519, 32 bytes. The token's secret is the other
+/// half.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 #[cbor(transparent)]
 pub struct TokenKey(#[cbor(n(0), with = "minicbor::bytes")] pub Vec<u8>);
@@ -15,7 +16,8 @@ pub struct TokenRecord {
     /// Short public name, shown by `token ls`.
     #[n(0)]
     pub id: String,
-    /// SHA-256 of the secret. It is stored only while builds older than kind 6 must be able to read the state, and is empty afterwards.
+    /// SHA-256 of the secret. It is stored only while builds older than kind 6 must be able to read
+    /// the state, and is empty afterwards.
     #[cbor(n(1), with = "minicbor::bytes")]
     pub hash: Vec<u8>,
     #[n(2)]
@@ -34,7 +36,8 @@ pub struct TokenRecord {
     pub key: Option<TokenKey>,
 }
 
-/// Labels that a token gives to the nodes that it admits. If a label has no value here, the node chooses the value.
+/// Labels that a token gives to the nodes that it admits. If a label has no value here, the node
+/// chooses the value.
 pub type TokenLabels = BTreeMap<String, Option<String>>;
 
 /// Parses labels as users write them: `disk=ssd`, or only `zone` if the node chooses the value.
@@ -48,23 +51,28 @@ pub fn read_labels(texts: &[String]) -> TokenLabels {
 
 /// The reverse of `read_labels`.
 pub fn write_labels(labels: &TokenLabels) -> Vec<String> {
-    let write = |(key, value): (&String, &Option<String>)| value.as_ref().map_or(key.clone(), |value| format!("{key}={value}"));
+    let write = |(key, value): (&String, &Option<String>)| {
+        value.as_ref().map_or(key.clone(), |value| format!("{key}={value}"))
+    };
     labels.iter().map(write).collect()
 }
 
-/// The token that a joining client has presented. The driver has already checked that the client knows the token's secret.
+/// The token that a joining client has presented. The driver has already checked that the client
+/// knows the token's secret.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PresentedToken {
     pub key: TokenKey,
-    /// For a launch token (the token of a machine that the cluster launched): the part of the secret before the last dot. This part
-    /// identifies the launch. Empty for other tokens.
+    /// For a launch token (the token of a machine that the cluster launched): the part of the
+    /// secret before the last dot. This part identifies the launch. Empty for other tokens.
     pub launch: String,
-    /// The client sent the secret itself, as builds before kind 6 do. Newer clients only prove that they have the secret.
+    /// The client sent the secret itself, as builds before kind 6 do. Newer clients only prove that
+    /// they have the secret.
     pub sent: bool,
 }
 
 impl PresentedToken {
-    /// Builds the token that a client with this secret presents. `key` is the public key of the secret's key pair.
+    /// Builds the token that a client with this secret presents. `key` is the public key of the
+    /// secret's key pair.
     pub fn new(secret: &str, key: TokenKey) -> PresentedToken {
         let launch = secret.rsplit_once('.').map_or("", |(launch, _)| launch);
         PresentedToken { key, launch: launch.into(), sent: false }
@@ -77,7 +85,8 @@ pub enum JoinCredential {
     /// A token from `disco token create`, by its id.
     #[n(0)]
     Token(#[n(0)] String),
-    /// The token that was derived for the launch of a machine. The leader checks the token before it proposes the join.
+    /// The token that was derived for the launch of a machine. The leader checks the token before
+    /// it proposes the join.
     #[n(1)]
     Launch(#[n(0)] crate::base::ids::OperationId),
 }

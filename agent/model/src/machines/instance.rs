@@ -12,7 +12,8 @@ pub struct InstanceRecord {
     /// Identifies the decision to launch the instance.
     #[n(0)]
     pub operation: OperationId,
-    /// Ascending, never reused; names and addresses are derived from it. The bootstrap instance is 1.
+    /// Ascending, never reused; names and addresses are derived from it. The bootstrap instance
+    /// is 1.
     #[n(1)]
     pub ordinal: u32,
     /// The provider's id; `None` until the provider has answered the launch.
@@ -29,13 +30,15 @@ pub struct InstanceRecord {
     pub node: Option<NodeId>,
     #[n(7)]
     pub launched_ms: u64,
-    /// The most recent error from launching, starting or terminating the instance, as text for the user.
+    /// The most recent error from launching, starting or terminating the instance, as text for the
+    /// user.
     #[n(8)]
     pub problem: String,
     /// When `state` last changed.
     #[n(9)]
     pub since_ms: u64,
-    /// The launch parameters. They are fixed when the launch is decided, so that any leader that repeats the launch sends the same request.
+    /// The launch parameters. They are fixed when the launch is decided, so that any leader that
+    /// repeats the launch sends the same request.
     #[n(10)]
     #[cbor(default)]
     pub parameters: BTreeMap<String, String>,
@@ -44,7 +47,8 @@ pub struct InstanceRecord {
     pub site: Option<DiskSite>,
 }
 
-/// What the provider last reported: EC2's states (DescribeInstances, `instanceState`), plus `Failed` for a refused launch.
+/// What the provider last reported: EC2's states (DescribeInstances, `instanceState`), plus
+/// `Failed` for a refused launch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
 #[cbor(index_only)]
 pub enum InstanceState {
@@ -75,7 +79,8 @@ impl InstanceState {
     }
 }
 
-/// The state that an administrator or the leader wants for the machine. If it is `Stopped`, the plan does not start the machine again.
+/// The state that an administrator or the leader wants for the machine. If it is `Stopped`, the
+/// plan does not start the machine again.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
 #[cbor(index_only)]
 pub enum InstanceDesired {
@@ -119,7 +124,8 @@ pub struct InstanceObservation {
     pub operation: Option<OperationId>,
     pub address: String,
     pub state: InstanceState,
-    /// The address for clients outside of the provider's network, `host:port`; empty if the machine has no address other than `address`.
+    /// The address for clients outside of the provider's network, `host:port`; empty if the machine
+    /// has no address other than `address`.
     pub public_address: String,
     /// The machine's memory in bytes; `None` if the provider does not report it.
     pub memory: Option<u64>,
@@ -147,18 +153,21 @@ pub struct ProviderView {
     pub node_addresses: BTreeMap<NodeId, String>,
 }
 
-/// The names of the launch parameters that the logic interprets. All other parameters are used only by the provider's driver.
+/// The names of the launch parameters that the logic interprets. All other parameters are used only
+/// by the provider's driver.
 pub mod parameter {
-    /// Comma-separated addresses of the managers that the new node contacts to join the cluster. The leader sets them when it decides
-    /// on the launch.
+    /// Comma-separated addresses of the managers that the new node contacts to join the cluster.
+    /// The leader sets them when it decides on the launch.
     pub const SEEDS: &str = "seeds";
-    /// `true`: a spot machine. It is cheaper because it uses spare capacity, but the provider may take it back at any time.
+    /// `true`: a spot machine. It is cheaper because it uses spare capacity, but the provider may
+    /// take it back at any time.
     pub const SPOT: &str = "spot";
     /// The user's script, which the machine runs before its node is installed (kind 8).
     pub const SETUP: &str = "setup";
     /// The provider's identifier for the cluster's public address.
     pub const ADDRESS: &str = "address";
-    /// The zone to launch the machine in. Only the leader sets it, for a disk or from `ZONES`. By default, the provider chooses.
+    /// The zone to launch the machine in. Only the leader sets it, for a disk or from `ZONES`. By
+    /// default, the provider chooses.
     pub const ZONE: &str = "zone";
     /// Comma-separated zones over which the leader spreads the machines.
     pub const ZONES: &str = "zones";

@@ -1,4 +1,5 @@
-//! Numbers of tasks and of nodes that follow the load (kind 8): what is declared, what is measured, and what the leader decides.
+//! Numbers of tasks and of nodes that follow the load (kind 8): what is declared, what is measured,
+//! and what the leader decides.
 
 use crate::base::{
     ids::{NodeId, TaskNumber},
@@ -15,7 +16,8 @@ pub struct ReplicaRange {
     pub min: u32,
     #[n(1)]
     pub max: u32,
-    /// What a task may use on average, in percent of the cores that it reserves, or else of its limit, or else of one core.
+    /// What a task may use on average, in percent of the cores that it reserves, or else of its
+    /// limit, or else of one core.
     #[n(2)]
     pub cpu_percent: Option<u8>,
     /// How many requests of visitors a task may get in a second, on average.
@@ -64,7 +66,8 @@ pub enum LoadChange {
         #[n(2)]
         why: String,
     },
-    /// Sets the wanted number of nodes, unless somebody has changed it since it was `from`. It makes no machine surplus.
+    /// Sets the wanted number of nodes, unless somebody has changed it since it was `from`. It
+    /// makes no machine surplus.
     #[n(1)]
     Nodes {
         #[n(0)]

@@ -9,7 +9,8 @@ pub const VOLUNTEER: &str = "volunteer";
 
 /// The token of the image for volunteers, which the first node must know.
 pub const VOLUNTEER_TOKEN: &str = "volunteer-token";
-/// The folder with the project. Its archives have their place in `CarriedProject::archives` as their name.
+/// The folder with the project. Its archives have their place in `CarriedProject::archives` as
+/// their name.
 pub const PROJECT: &str = "project";
 /// The file in that folder with the `CarriedProject`.
 pub const CONTENTS: &str = "contents";

@@ -1,19 +1,25 @@
-//! Certificates for the public names of services. The cluster orders them from a certificate authority by ACME (RFC 8555) and renews them,
-//! unless the user supplies a certificate as a secret.
+//! Certificates for the public names of services. The cluster orders them from a certificate
+//! authority by ACME (RFC 8555) and renews them, unless the user supplies a certificate as a
+//! secret.
 //!
-//! Only the leader orders certificates. Each step is a command in the log, so a new leader can continue an order that an earlier leader
-//! began. The state contains private keys in encrypted form only (`logic/seal.rs`).
+//! Only the leader orders certificates. Each step is a command in the log, so a new leader can
+//! continue an order that an earlier leader began. The state contains private keys in encrypted
+//! form only (`logic/seal.rs`).
 
 use super::dns::DnsAccess;
 use crate::{
-    base::limits::{AUTHORITY_ROOT_BYTES_MAX, AUTHORITY_URL_BYTES_MAX, CERTIFICATES_COUNTED_MS, CERTIFICATES_PER_NAME_MAX},
+    base::limits::{
+        AUTHORITY_ROOT_BYTES_MAX, AUTHORITY_URL_BYTES_MAX, CERTIFICATES_COUNTED_MS,
+        CERTIFICATES_PER_NAME_MAX,
+    },
     projects::secret::SecretValue,
 };
 use alloc::{collections::BTreeMap, format, string::String, vec::Vec};
 use core::fmt;
 use minicbor::{Decode, Encode};
 
-/// The secret of the first project that has `KEY_ID:HMAC_KEY`, for an authority that serves only its customers (RFC 8555, 7.3.4).
+/// The secret of the first project that has `KEY_ID:HMAC_KEY`, for an authority that serves only
+/// its customers (RFC 8555, 7.3.4).
 pub const BINDING: &str = "acme-binding";
 
 /// A certificate authority that speaks ACME.
@@ -22,14 +28,14 @@ pub struct CertificateAuthority {
     /// The URL of its directory (RFC 8555, 7.1.1).
     #[n(0)]
     pub url: String,
-    /// The certificate, as PEM, that is used to verify the authority's own server. `None`: the server has a certificate that browsers
-    /// trust.
+    /// The certificate, as PEM, that is used to verify the authority's own server. `None`: the
+    /// server has a certificate that browsers trust.
     #[n(1)]
     pub root: Option<String>,
 }
 
-/// Authorities that users can select by name instead of by URL. Browsers do not trust the certificates of `staging`, which has higher
-/// limits and is meant for tests.
+/// Authorities that users can select by name instead of by URL. Browsers do not trust the
+/// certificates of `staging`, which has higher limits and is meant for tests.
 const NAMED: [(&str, &str); 2] = [
     ("letsencrypt", "https://acme-v02.api.letsencrypt.org/directory"),
     ("staging", "https://acme-staging-v02.api.letsencrypt.org/directory"),
@@ -50,12 +56,17 @@ impl CertificateAuthority {
     /// The URL or the root certificate is invalid. The error is a message for the user.
     pub fn check(&self) -> Result<(), AuthorityError> {
         let is_plain = |c: char| c.is_ascii_graphic() && !"\"<>\\".contains(c);
-        if !self.url.starts_with("https://") || self.url.len() > AUTHORITY_URL_BYTES_MAX || !self.url.chars().all(is_plain) {
+        if !self.url.starts_with("https://")
+            || self.url.len() > AUTHORITY_URL_BYTES_MAX
+            || !self.url.chars().all(is_plain)
+        {
             let url: String = self.url.chars().take(AUTHORITY_URL_BYTES_MAX).collect();
             return Err(AuthorityError::Url(url));
         }
         let root = self.root.as_deref();
-        if root.is_some_and(|root| root.len() > AUTHORITY_ROOT_BYTES_MAX || !root.contains("-----BEGIN CERTIFICATE-----")) {
+        if root.is_some_and(|root| {
+            root.len() > AUTHORITY_ROOT_BYTES_MAX || !root.contains("-----BEGIN CERTIFICATE-----")
+        }) {
             return Err(AuthorityError::Root);
         }
         Ok(())
@@ -78,10 +89,12 @@ pub struct Certificates {
     pub by_name: BTreeMap<String, CertificateRecord>,
 }
 
-/// The key that identifies this cluster to certificate authorities. It is the same for all authorities.
+/// The key that identifies this cluster to certificate authorities. It is the same for all
+/// authorities.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct AcmeAccount {
-    /// The thumbprint of the public key. Each node needs it to answer ACME challenges. It is not secret.
+    /// The thumbprint of the public key. Each node needs it to answer ACME challenges. It is not
+    /// secret.
     #[n(0)]
     pub thumbprint: String,
     /// The private key, encrypted.
@@ -107,7 +120,8 @@ pub struct CertificateRecord {
 
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct IssuedCertificate {
-    /// The URL of the authority. For a certificate from a secret, the result of `State::source_of` instead.
+    /// The URL of the authority. For a certificate from a secret, the result of `State::source_of`
+    /// instead.
     #[n(0)]
     pub authority: String,
     /// The certificate and those of its issuers, as PEM.
@@ -137,7 +151,8 @@ pub struct CertificateOrder {
     pub key: Vec<u8>,
     #[n(3)]
     pub since_ms: u64,
-    /// True once the cluster has decided to finalize the order. From then on, the authority may have issued the certificate.
+    /// True once the cluster has decided to finalize the order. From then on, the authority may
+    /// have issued the certificate.
     #[n(4)]
     pub is_finalized: bool,
 }
@@ -153,7 +168,8 @@ pub struct CertificateProblem {
     /// No new order begins before this time.
     #[n(2)]
     pub not_before_ms: u64,
-    /// Set if the certificate in a secret cannot be used. Identifies the secret's value (see `State::source_of`).
+    /// Set if the certificate in a secret cannot be used. Identifies the secret's value (see
+    /// `State::source_of`).
     #[n(3)]
     pub source: Option<String>,
 }
@@ -171,10 +187,12 @@ pub struct FinalizedOrder {
 /// A step towards a certificate, in the log. Only the leader's plan makes these.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub enum CertificateChange {
-    /// Sets the key that identifies this cluster to authorities. Refused if the cluster already has an account.
+    /// Sets the key that identifies this cluster to authorities. Refused if the cluster already has
+    /// an account.
     #[n(0)]
     Account(#[n(0)] AcmeAccount),
-    /// An order has begun. Refused if the name has another order in progress, or if it is too early for a new order.
+    /// An order has begun. Refused if the name has another order in progress, or if it is too early
+    /// for a new order.
     #[n(1)]
     Ordered {
         #[n(0)]
@@ -189,8 +207,8 @@ pub enum CertificateChange {
         #[cbor(n(3), with = "minicbor::bytes")]
         key: Vec<u8>,
     },
-    /// Allows the leader to request the certificate of this order. The authority counts such requests, so this change is refused if it
-    /// would exceed `CERTIFICATES_PER_NAME_MAX`.
+    /// Allows the leader to request the certificate of this order. The authority counts such
+    /// requests, so this change is refused if it would exceed `CERTIFICATES_PER_NAME_MAX`.
     #[n(2)]
     Finalize {
         #[n(0)]
@@ -221,7 +239,8 @@ pub enum CertificateChange {
         name: String,
         #[n(1)]
         why: String,
-        /// If set, the order has ended, and the next one must wait this long. `None`: the order continues, or none has begun.
+        /// If set, the order has ended, and the next one must wait this long. `None`: the order
+        /// continues, or none has begun.
         #[n(2)]
         wait_ms: Option<u64>,
     },
@@ -274,8 +293,9 @@ pub enum CertificateCall {
         /// The value of the secret [`BINDING`]. It is used only if the authority asks for it.
         binding: Option<SecretValue>,
         thumbprint: String,
-        /// Order the certificate even if the check fails, provided that the name has an address. Behind a router or a CDN, the authority may
-        /// reach the cluster although this node does not.
+        /// Order the certificate even if the check fails, provided that the name has an address.
+        /// Behind a router or a CDN, the authority may reach the cluster although this node does
+        /// not.
         insists: bool,
         /// See `Continue::dns`. If this is set, the name does not have to point to this cluster.
         dns: Option<DnsAccess>,
@@ -288,11 +308,13 @@ pub enum CertificateCall {
         url: String,
         /// The private key of the certificate. `None`: the order must not be finalized yet.
         key: Option<SecretValue>,
-        /// If set, prove with a DNS record that the name belongs to the cluster (dns-01, RFC 8555, 8.4). Authorities require this for names
-        /// with `*`. `None`: prove it by answering a request at the name's address.
+        /// If set, prove with a DNS record that the name belongs to the cluster (dns-01, RFC 8555,
+        /// 8.4). Authorities require this for names with `*`. `None`: prove it by answering a
+        /// request at the name's address.
         dns: Option<DnsAccess>,
     },
-    /// Read the certificate for this name from the value of a secret. This does not contact the authority.
+    /// Read the certificate for this name from the value of a secret. This does not contact the
+    /// authority.
     Read { name: String, source: String, value: SecretValue },
     /// Ask the authority when to renew this certificate.
     Ask { name: String, authority: CertificateAuthority, chain: String },
@@ -323,7 +345,8 @@ pub enum CertificateResult {
     Advised {
         renew_from_ms: Option<u64>,
     },
-    /// The authority has not finished its part. `wait_ms`: the delay it requests before the next attempt.
+    /// The authority has not finished its part. `wait_ms`: the delay it requests before the next
+    /// attempt.
     Pending {
         wait_ms: Option<u64>,
     },
@@ -345,8 +368,8 @@ pub enum CertificateResult {
         source: String,
         why: String,
     },
-    /// The authority has refused the request. Any order in progress has ended. `wait_ms`: the delay that the authority requests before the
-    /// next attempt.
+    /// The authority has refused the request. Any order in progress has ended. `wait_ms`: the delay
+    /// that the authority requests before the next attempt.
     Refused {
         why: String,
         wait_ms: Option<u64>,
@@ -386,14 +409,15 @@ impl CertificateState {
 }
 
 impl CertificateRecord {
-    /// Returns the order if it was placed with this authority. An order with a different authority is ignored, because the user has changed
-    /// the option `certificates` since that order began.
+    /// Returns the order if it was placed with this authority. An order with a different authority
+    /// is ignored, because the user has changed the option `certificates` since that order began.
     pub fn order_at(&self, authority: &str) -> Option<&CertificateOrder> {
         self.order.as_ref().filter(|order| order.authority == authority)
     }
 
-    /// Whether to keep the record although its name is no longer public. It is kept while the certificate is valid, or while a limit on new
-    /// orders applies. This way, a service that is removed and later declared again needs no new certificate.
+    /// Whether to keep the record although its name is no longer public. It is kept while the
+    /// certificate is valid, or while a limit on new orders applies. This way, a service that is
+    /// removed and later declared again needs no new certificate.
     pub fn is_worth_keeping(&self, now_ms: u64) -> bool {
         self.issued.as_ref().is_some_and(|issued| issued.until_ms > now_ms)
             || self.problem.as_ref().is_some_and(|problem| problem.not_before_ms > now_ms)
@@ -402,16 +426,22 @@ impl CertificateRecord {
 
     /// Whether a new order may begin at this time.
     pub fn may_order(&self, authority: &str, now_ms: u64) -> bool {
-        self.problem.as_ref().is_none_or(|problem| problem.not_before_ms <= now_ms) && self.may_issue(authority, now_ms)
+        self.problem.as_ref().is_none_or(|problem| problem.not_before_ms <= now_ms)
+            && self.may_issue(authority, now_ms)
     }
 
     /// Whether the authority may be asked for a certificate at this time.
     pub fn may_issue(&self, authority: &str, now_ms: u64) -> bool {
-        // Some authorities issue certificates that are valid for only a few hours, and allow more orders in return. The rate limit
-        // therefore never looks further back than the lifetime of the certificate.
-        let life_ms = self.issued.as_ref().map_or(u64::MAX, |issued| issued.until_ms.saturating_sub(issued.from_ms));
+        // Some authorities issue certificates that are valid for only a few hours, and allow more
+        // orders in return. The rate limit therefore never looks further back than the lifetime of
+        // the certificate.
+        let life_ms = self
+            .issued
+            .as_ref()
+            .map_or(u64::MAX, |issued| issued.until_ms.saturating_sub(issued.from_ms));
         let counted_ms = life_ms.min(CERTIFICATES_COUNTED_MS);
-        let counts = |one: &&FinalizedOrder| one.authority == authority && one.at_ms + counted_ms > now_ms;
+        let counts =
+            |one: &&FinalizedOrder| one.authority == authority && one.at_ms + counted_ms > now_ms;
         self.finalized.iter().filter(counts).count() < CERTIFICATES_PER_NAME_MAX
     }
 }
@@ -426,8 +456,16 @@ pub enum AuthorityError {
 impl fmt::Display for AuthorityError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Url(url) => write!(f, "certificates is \"letsencrypt\", \"staging\" or the https URL of an ACME directory, not `{url}`"),
-            Self::Root => write!(f, "the root of certificates is one certificate as PEM, with at most {AUTHORITY_ROOT_BYTES_MAX} bytes"),
+            Self::Url(url) => write!(
+                f,
+                "certificates is \"letsencrypt\", \"staging\" or the https URL of an ACME \
+                 directory, not `{url}`"
+            ),
+            Self::Root => write!(
+                f,
+                "the root of certificates is one certificate as PEM, with at most \
+                 {AUTHORITY_ROOT_BYTES_MAX} bytes"
+            ),
         }
     }
 }

@@ -1,12 +1,13 @@
-//! The DNS records that the cluster itself sets for public names (the option `dns`). Without that option, the user sets the records by
-//! hand.
+//! The DNS records that the cluster itself sets for public names (the option `dns`). Without that
+//! option, the user sets the records by hand.
 
 use crate::{base::ids::ClusterId, projects::secret::SecretValue};
 use alloc::{string::String, vec::Vec};
 use core::net::IpAddr;
 use minicbor::{Decode, Encode};
 
-/// The name of the secret (in the first project) that holds the Route 53 login: `ACCESS_KEY_ID:SECRET_ACCESS_KEY`.
+/// The name of the secret (in the first project) that holds the Route 53 login:
+/// `ACCESS_KEY_ID:SECRET_ACCESS_KEY`.
 pub const ROUTE53: &str = "route53";
 
 /// Who sets the records.
@@ -42,8 +43,8 @@ impl DnsProvider {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DnsAccess {
     pub provider: DnsProvider,
-    /// See [`ROUTE53`]. `None`: the driver looks for the login in the same places as Amazon's own tools. For `DnsProvider::Provider`, the
-    /// value of `secret::PROVIDER`.
+    /// See [`ROUTE53`]. `None`: the driver looks for the login in the same places as Amazon's own
+    /// tools. For `DnsProvider::Provider`, the value of `secret::PROVIDER`.
     pub login: Option<SecretValue>,
     pub cluster: ClusterId,
 }

@@ -1,7 +1,9 @@
-//! What a node must know to serve the public names of the cluster's services (`agent/model/src/network/public.rs`).
+//! What a node must know to serve the public names of the cluster's services
+//! (`agent/model/src/network/public.rs`).
 //!
-//! Each node that serves them gets an [`IngressTable`] from the leader. The node's `discod ingress` process needs only this table to answer
-//! requests, so public services also work while the cluster has no leader.
+//! Each node that serves them gets an [`IngressTable`] from the leader. The node's `discod ingress`
+//! process needs only this table to answer requests, so public services also work while the cluster
+//! has no leader.
 
 pub use super::visitor_load::{VisitorLimit, VisitorLoad, VisitorProblem};
 use super::{public::PublicName, route_options::RouteOptions};
@@ -26,25 +28,27 @@ pub struct IngressTable {
     pub routes: Vec<IngressRoute>,
     #[n(1)]
     pub certificates: Vec<ServedCertificate>,
-    /// The thumbprint of the cluster's ACME account key. It lets any node answer any http-01 challenge (RFC 8555, 8.3). Empty if there is
-    /// no account yet.
+    /// The thumbprint of the cluster's ACME account key. It lets any node answer any http-01
+    /// challenge (RFC 8555, 8.3). Empty if there is no account yet.
     #[n(2)]
     pub thumbprint: String,
-    /// The proxies that may say who a visitor is. `None`: the cluster has no list, and anybody may send `X-Forwarded-Proto: https`.
+    /// The proxies that may say who a visitor is. `None`: the cluster has no list, and anybody may
+    /// send `X-Forwarded-Proto: https`.
     #[n(3)]
     pub trusted_proxies: Option<Vec<AddressRange>>,
     /// The cluster's `network_range`.
     #[n(4)]
     pub network: Option<AddressRange>,
-    /// The hosts for which the cluster has ordered a certificate. The challenges of other hosts are those of their services. `None`: the
-    /// leader does not say.
+    /// The hosts for which the cluster has ordered a certificate. The challenges of other hosts are
+    /// those of their services. `None`: the leader does not say.
     #[n(5)]
     pub ordered: Option<Vec<String>>,
     /// By service: where its requests are logged. Only the daemon reads this.
     #[n(6)]
     #[cbor(default)]
     pub request_logs: BTreeMap<String, (LogDrain, TaskSecrets)>,
-    /// The services and ports that have no task, because an update or a restart replaces it. Their requests wait.
+    /// The services and ports that have no task, because an update or a restart replaces it. Their
+    /// requests wait.
     #[n(7)]
     #[cbor(default)]
     pub held: Vec<(String, u16)>,
@@ -61,16 +65,19 @@ pub struct IngressRoute {
     /// The port that the service declares.
     #[n(2)]
     pub port: u16,
-    /// Set if `name` is not the service's first public name. The node then redirects visitors to the first name, which this field holds.
+    /// Set if `name` is not the service's first public name. The node then redirects visitors to
+    /// the first name, which this field holds.
     #[n(3)]
     pub redirect: Option<PublicName>,
-    /// The accepted logins, one `user:password` per line. Empty if the secret is not set; all visitors are then refused.
+    /// The accepted logins, one `user:password` per line. Empty if the secret is not set; all
+    /// visitors are then refused.
     #[n(4)]
     pub logins: Option<SecretValue>,
     /// How long the service may take to begin its answer.
     #[n(5)]
     pub timeout_ms: u64,
-    /// The tasks that take connections now. Open connections to other tasks must not carry further requests.
+    /// The tasks that take connections now. Open connections to other tasks must not carry further
+    /// requests.
     #[n(6)]
     pub tasks: Vec<TaskNumber>,
     #[n(7)]

@@ -1,7 +1,8 @@
 //! Links: connections from a task to the services that it names in `links`, on any node.
 //!
-//! Each node gets a [`LinkTable`] from the leader. The node's `discod links` process forwards the connections according to this table. It
-//! never has to ask a manager, so links also work while the cluster has no leader.
+//! Each node gets a [`LinkTable`] from the leader. The node's `discod links` process forwards the
+//! connections according to this table. It never has to ask a manager, so links also work while the
+//! cluster has no leader.
 
 use super::table::{Ipv4Address, NetworkTable};
 use crate::{
@@ -20,7 +21,8 @@ pub struct LinkTable {
     /// The links of this node's tasks.
     #[n(0)]
     pub links: Vec<Link>,
-    /// The target services of `links`, `callers`, `ingress` and the public ports, and the members of `network`, by full name.
+    /// The target services of `links`, `callers`, `ingress` and the public ports, and the members
+    /// of `network`, by full name.
     #[n(1)]
     pub targets: BTreeMap<String, LinkDestination>,
     /// The services that may connect to this node's tasks, and the nodes that run them.
@@ -29,28 +31,32 @@ pub struct LinkTable {
     /// The public TCP ports that this node must open, because no task of the service runs here.
     #[n(3)]
     pub published: Vec<PublishedPort>,
-    /// The public services for which this node accepts visitors. The `discod ingress` process requests connections to these services.
+    /// The public services for which this node accepts visitors. The `discod ingress` process
+    /// requests connections to these services.
     #[n(4)]
     #[cbor(default)]
     pub ingress: Vec<String>,
-    /// Set only if other nodes cannot connect to this node. Lists the nodes that need to reach its tasks, with their addresses, so that
-    /// this node can open the connections itself.
+    /// Set only if other nodes cannot connect to this node. Lists the nodes that need to reach its
+    /// tasks, with their addresses, so that this node can open the connections itself.
     #[n(5)]
     #[cbor(default)]
     pub calls: BTreeMap<NodeId, String>,
-    /// Set only if other nodes cannot connect to this node. Names the relay through which this node reaches other nodes that cannot accept
-    /// connections either.
+    /// Set only if other nodes cannot connect to this node. Names the relay through which this node
+    /// reaches other nodes that cannot accept connections either.
     #[n(6)]
     #[cbor(default)]
     pub relay: Option<RelayNode>,
-    /// The nodes that use this node as their relay, because they cannot accept connections themselves. Empty for most nodes.
+    /// The nodes that use this node as their relay, because they cannot accept connections
+    /// themselves. Empty for most nodes.
     #[n(7)]
     #[cbor(default)]
     pub connects: Vec<NodeId>,
-    /// `None`: the cluster has no addresses yet, or this node neither runs a task with an address nor passes visitors to one.
+    /// `None`: the cluster has no addresses yet, or this node neither runs a task with an address
+    /// nor passes visitors to one.
     #[n(8)]
     pub network: Option<NetworkTable>,
-    /// Like `published`, for the ports that a `discod links` of kind 7 would open in the wrong way: UDP, or at one address only.
+    /// Like `published`, for the ports that a `discod links` of kind 7 would open in the wrong way:
+    /// UDP, or at one address only.
     #[n(9)]
     #[cbor(default)]
     pub published_too: Vec<PublishedPort>,
@@ -62,19 +68,23 @@ pub struct LinkTable {
     #[n(10)]
     #[cbor(default)]
     pub port_addresses: Vec<String>,
-    /// The containers that this node must look for in its Docker. The node itself fills in their addresses.
+    /// The containers that this node must look for in its Docker. The node itself fills in their
+    /// addresses.
     #[n(15)]
     #[cbor(default)]
     pub containers: BTreeMap<String, Option<ContainerAddress>>,
-    /// The public ports that this node passes on from IPv6, wherever their tasks run. Most containers listen only for IPv4.
+    /// The public ports that this node passes on from IPv6, wherever their tasks run. Most
+    /// containers listen only for IPv4.
     #[n(16)]
     #[cbor(default)]
     pub published_6: Vec<PublishedPort>,
-    /// The public ports of this node's tasks that fail to start. Another program may have one of them.
+    /// The public ports of this node's tasks that fail to start. Another program may have one of
+    /// them.
     #[n(17)]
     #[cbor(default)]
     pub awaited: Vec<PublishedPort>,
-    /// For each container of this node with ports that are not public: see `ServiceSpec::closed_ports`.
+    /// For each container of this node with ports that are not public: see
+    /// `ServiceSpec::closed_ports`.
     #[n(18)]
     #[cbor(default)]
     pub closed_ports: BTreeMap<TaskNumber, Vec<u16>>,
@@ -84,7 +94,8 @@ pub struct LinkTable {
     pub node_hosts: Vec<String>,
 }
 
-/// A node that relays traffic between two other nodes, each of which can open connections but cannot accept them.
+/// A node that relays traffic between two other nodes, each of which can open connections but
+/// cannot accept them.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct RelayNode {
     #[n(0)]
@@ -98,12 +109,17 @@ pub struct RelayNode {
 }
 
 impl LinkTable {
-    /// The ports on which at least one task of the target listens. If the target is outside the cluster, returns the port in the
-    /// target's address.
+    /// The ports on which at least one task of the target listens. If the target is outside the
+    /// cluster, returns the port in the target's address.
     pub fn ports_of<'a>(&'a self, target: &str) -> impl Iterator<Item = u16> + use<'a> {
         let target = self.targets.get(target);
-        let external = target.and_then(|target| target.external.as_ref()?.rsplit_once(':')?.1.parse().ok());
-        target.into_iter().flat_map(|target| &target.endpoints).flat_map(|endpoint| endpoint.ports.keys().copied()).chain(external)
+        let external =
+            target.and_then(|target| target.external.as_ref()?.rsplit_once(':')?.1.parse().ok());
+        target
+            .into_iter()
+            .flat_map(|target| &target.endpoints)
+            .flat_map(|endpoint| endpoint.ports.keys().copied())
+            .chain(external)
     }
 
     pub fn all_published(&self) -> impl Iterator<Item = &PublishedPort> {
@@ -111,7 +127,11 @@ impl LinkTable {
     }
 
     pub fn publish(&mut self, port: PublishedPort) {
-        if port.udp || port.at.is_some() { self.published_too.push(port) } else { self.published.push(port) }
+        if port.udp || port.at.is_some() {
+            self.published_too.push(port)
+        } else {
+            self.published.push(port)
+        }
     }
 
     /// Whether the node needs no process for links.
@@ -140,7 +160,8 @@ pub struct Link {
     /// The host name that the task uses to connect to the other service.
     #[n(2)]
     pub name: String,
-    /// The position of the link among the links of its task, in the order of their names. See [`link_address`].
+    /// The position of the link among the links of its task, in the order of their names. See
+    /// [`link_address`].
     #[n(3)]
     pub index: u8,
     /// The full name of the other service.
@@ -179,7 +200,8 @@ pub struct TaskEndpoint {
     /// The address at which other nodes reach the node: `host:port`.
     #[n(2)]
     pub address: String,
-    /// The ports on which the task listens. Maps the port that callers ask for to the port in the task's network.
+    /// The ports on which the task listens. Maps the port that callers ask for to the port in the
+    /// task's network.
     #[n(3)]
     pub ports: BTreeMap<u16, u16>,
     /// Whether the task has a network of its own. Otherwise it listens at the node's address.
@@ -193,27 +215,29 @@ pub struct TaskEndpoint {
 /// A service that may connect to tasks of this node.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
 pub struct AllowedCaller {
-    /// The full name of the calling service. Empty if the callers are visitors who use a public port of `target`.
+    /// The full name of the calling service. Empty if the callers are visitors who use a public
+    /// port of `target`.
     #[n(0)]
     pub service: String,
     #[n(1)]
     pub target: String,
-    /// The nodes with tasks of the calling service. No other node may connect on behalf of that service. Empty for visitors, because any
-    /// node may forward their connections.
+    /// The nodes with tasks of the calling service. No other node may connect on behalf of that
+    /// service. Empty for visitors, because any node may forward their connections.
     #[n(2)]
     pub nodes: Vec<NodeId>,
 }
 
-/// The loopback address of the link at position `index` among a task's links. All tasks with their own network use the same addresses,
-/// which exist only inside each task's network namespace.
+/// The loopback address of the link at position `index` among a task's links. All tasks with their
+/// own network use the same addresses, which exist only inside each task's network namespace.
 pub const fn link_address(index: u8) -> Ipv4Addr {
     Ipv4Addr::new(127, 80, 0, index + 1)
 }
 
-/// The loopback address of a link if the task uses the node's network. In that network, the links of different tasks need different
-/// addresses. So the address is derived from the task's number. That number is unique in the whole cluster, which keeps the addresses apart
-/// even if several nodes share one machine. Two tasks on one machine get the same address only if their numbers are equal in the lowest 13
-/// bits.
+/// The loopback address of a link if the task uses the node's network. In that network, the links
+/// of different tasks need different addresses. So the address is derived from the task's number.
+/// That number is unique in the whole cluster, which keeps the addresses apart even if several
+/// nodes share one machine. Two tasks on one machine get the same address only if their numbers are
+/// equal in the lowest 13 bits.
 pub const fn link_address_on_node(task: TaskNumber, index: u8) -> Ipv4Addr {
     let bits = ((task.0 & 0x1fff) as u32) << 7 | index as u32;
     let [_, second, third, fourth] = bits.to_be_bytes();
@@ -224,12 +248,17 @@ pub const fn link_address_on_node(task: TaskNumber, index: u8) -> Ipv4Addr {
 /// Whether this is a valid name for a link. The name is written into the task's /etc/hosts.
 pub fn is_link_name(name: &str) -> bool {
     let plain = |c: char| c.is_ascii_alphanumeric() || ['-', '_', '.'].contains(&c);
-    !name.is_empty() && name.len() <= crate::base::limits::NAME_BYTES_MAX && name.chars().all(plain) && name != "localhost"
+    !name.is_empty()
+        && name.len() <= crate::base::limits::NAME_BYTES_MAX
+        && name.chars().all(plain)
+        && name != "localhost"
 }
 
-/// Returns the name of a link's environment variable. For example, the link `db` and the suffix `PORT` give `DB_PORT`.
+/// Returns the name of a link's environment variable. For example, the link `db` and the suffix
+/// `PORT` give `DB_PORT`.
 pub fn link_variable(link: &str, suffix: &str) -> String {
-    let upper = link.chars().map(|c| if c.is_ascii_alphanumeric() { c.to_ascii_uppercase() } else { '_' });
+    let upper =
+        link.chars().map(|c| if c.is_ascii_alphanumeric() { c.to_ascii_uppercase() } else { '_' });
     upper.chain(['_']).chain(suffix.chars()).collect()
 }
 
@@ -244,7 +273,11 @@ mod tests {
         for task in [1, 2, 127, 128, 8191] {
             all.extend((0..128).map(|index| link_address_on_node(TaskNumber(task), index)));
         }
-        assert!(all.iter().all(|address| address.octets()[0] == 127 && (96..112).contains(&address.octets()[1])));
+        assert!(
+            all.iter()
+                .all(|address| address.octets()[0] == 127
+                    && (96..112).contains(&address.octets()[1]))
+        );
         let count = all.len();
         all.sort();
         all.dedup();

@@ -1,4 +1,5 @@
-//! The ports that must be reachable for visitors from anywhere. On a cloud with a firewall, `disco` opens them.
+//! The ports that must be reachable for visitors from anywhere. On a cloud with a firewall, `disco`
+//! opens them.
 
 use crate::{cluster::node::PORT, services::service::ServiceSpec};
 use alloc::collections::BTreeSet;
@@ -15,7 +16,8 @@ impl OpenPort {
         OpenPort { port, udp: false }
     }
 
-    /// Whether a service may have this port opened. The ports of the nodes and of SSH belong to the machines themselves.
+    /// Whether a service may have this port opened. The ports of the nodes and of SSH belong to the
+    /// machines themselves.
     pub fn is_for_services(&self) -> bool {
         ![PORT, 22].contains(&self.port)
     }
@@ -28,12 +30,16 @@ impl fmt::Display for OpenPort {
     }
 }
 
-/// Returns the ports that must be open for these services: HTTP and HTTPS for public names, and the public ports in the option `ports`.
+/// Returns the ports that must be open for these services: HTTP and HTTPS for public names, and the
+/// public ports in the option `ports`.
 pub fn open_ports<'a>(services: impl IntoIterator<Item = &'a ServiceSpec>) -> BTreeSet<OpenPort> {
     let of_service = |spec: &'a ServiceSpec| {
         let of_names = spec.public.iter().flat_map(|_| [80, 443]).map(OpenPort::tcp);
         of_names.chain(
-            spec.ports.iter().filter(|port| !port.is_local()).filter_map(|port| Some(OpenPort { port: port.public?, udp: port.udp })),
+            spec.ports
+                .iter()
+                .filter(|port| !port.is_local())
+                .filter_map(|port| Some(OpenPort { port: port.public?, udp: port.udp })),
         )
     };
     services.into_iter().flat_map(of_service).collect()

@@ -20,20 +20,23 @@ pub const ANSWER_TIMEOUT_MS: u64 = 60_000;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct PublicSpec {
-    /// All names; never empty. Without `routes`, requests to any name but the first are redirected to the first.
+    /// All names; never empty. Without `routes`, requests to any name but the first are redirected
+    /// to the first.
     #[n(0)]
     pub names: Vec<PublicName>,
-    /// The name of a secret in the service's project. It holds one `user:password` per line, and visitors must log in with one of them.
+    /// The name of a secret in the service's project. It holds one `user:password` per line, and
+    /// visitors must log in with one of them.
     #[n(1)]
     pub password: Option<String>,
     /// How long the service may take to begin its answer.
     #[n(2)]
     pub timeout_ms: Option<u64>,
-    /// The name of a secret in the service's project. It holds a certificate for all names, and the matching private key. If this is set,
-    /// the cluster orders no certificate.
+    /// The name of a secret in the service's project. It holds a certificate for all names, and the
+    /// matching private key. If this is set, the cluster orders no certificate.
     #[n(3)]
     pub certificate: Option<String>,
-    /// Each of `names` is in one route (kind 8). The routes have their own `password` and `timeout_ms`.
+    /// Each of `names` is in one route (kind 8). The routes have their own `password` and
+    /// `timeout_ms`.
     #[n(4)]
     pub routes: Option<Vec<PublicRoute>>,
 }
@@ -59,7 +62,10 @@ pub struct PublicRoute {
 impl PublicRoute {
     /// Whether it passes requests on, but only those of some visitors.
     pub fn is_protected(&self) -> bool {
-        self.redirect.is_none() && (self.password.is_some() || self.options.auth.is_some() || !self.options.allow.is_empty())
+        self.redirect.is_none()
+            && (self.password.is_some()
+                || self.options.auth.is_some()
+                || !self.options.allow.is_empty())
     }
 
     fn options(&self) -> impl Iterator<Item = (String, Vec<String>)> {
@@ -77,7 +83,11 @@ impl PublicSpec {
     /// The names that answer come first, because the first name is shown as the service's address.
     pub fn of_routes(mut routes: Vec<PublicRoute>) -> PublicSpec {
         routes.sort_by_key(|route| route.redirect.is_some());
-        PublicSpec { names: routes.iter().flat_map(|route| &route.names).cloned().collect(), routes: Some(routes), ..PublicSpec::default() }
+        PublicSpec {
+            names: routes.iter().flat_map(|route| &route.names).cloned().collect(),
+            routes: Some(routes),
+            ..PublicSpec::default()
+        }
     }
 
     /// The routes, also of a declaration that has only names.
@@ -87,8 +97,17 @@ impl PublicSpec {
         };
         let password = self.password.clone();
         let timeout_ms = self.timeout_ms;
-        let main = PublicRoute { names: [first.clone()].into(), password, timeout_ms, ..PublicRoute::default() };
-        let aliases = PublicRoute { names: others.into(), redirect: Some(first.clone()), ..PublicRoute::default() };
+        let main = PublicRoute {
+            names: [first.clone()].into(),
+            password,
+            timeout_ms,
+            ..PublicRoute::default()
+        };
+        let aliases = PublicRoute {
+            names: others.into(),
+            redirect: Some(first.clone()),
+            ..PublicRoute::default()
+        };
         [main, aliases].into_iter().filter(|route| !route.names.is_empty()).collect()
     }
 
@@ -103,18 +122,33 @@ impl PublicSpec {
     }
 
     pub(crate) fn secrets(&self) -> impl Iterator<Item = &String> {
-        [&self.password, &self.certificate].into_iter().chain(self.routes.iter().flatten().map(|route| &route.password)).flatten()
+        [&self.password, &self.certificate]
+            .into_iter()
+            .chain(self.routes.iter().flatten().map(|route| &route.password))
+            .flatten()
     }
 
     pub(crate) fn options(&self) -> impl Iterator<Item = (String, Vec<String>)> {
         let names = option("public", self.names.iter().map(PublicName::to_string));
-        let password = self.password.as_ref().map(|name| option("public.password", [format!("secret {name}")]));
+        let password = self
+            .password
+            .as_ref()
+            .map(|name| option("public.password", [format!("secret {name}")]));
         let timeout = self.timeout_ms.map(|ms| option("public.timeout", [units::duration(ms)]));
-        let certificate = self.certificate.as_ref().map(|name| option("public.certificate", [format!("secret {name}")]));
-        let named = self.routes.iter().flatten().flat_map(|route| route.names.iter().map(move |name| (name, route)));
-        let of_routes =
-            named.flat_map(|(name, route)| route.options().map(move |(option, value)| (format!("public[{name}].{option}"), value)));
-        let routes = self.routes.as_ref().map(|routes| option("public.routes", [routes.len().to_string()]));
+        let certificate = self
+            .certificate
+            .as_ref()
+            .map(|name| option("public.certificate", [format!("secret {name}")]));
+        let named = self
+            .routes
+            .iter()
+            .flatten()
+            .flat_map(|route| route.names.iter().map(move |name| (name, route)));
+        let of_routes = named.flat_map(|(name, route)| {
+            route.options().map(move |(option, value)| (format!("public[{name}].{option}"), value))
+        });
+        let routes =
+            self.routes.as_ref().map(|routes| option("public.routes", [routes.len().to_string()]));
         [Some(names), password, timeout, certificate, routes].into_iter().flatten().chain(of_routes)
     }
 }
@@ -127,8 +161,8 @@ pub fn is_wildcard(host: &str) -> bool {
 /// A host name, and the path prefix under which requests go to the service.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
 pub struct PublicName {
-    /// In lower case. It is empty for `public: true`. The service then gets the requests that use a node's IP address instead of a host
-    /// name.
+    /// In lower case. It is empty for `public: true`. The service then gets the requests that use a
+    /// node's IP address instead of a host name.
     #[n(0)]
     pub host: String,
     /// `/` for all paths. `/api` matches `/api` and everything below it.
@@ -137,7 +171,8 @@ pub struct PublicName {
 }
 
 impl PublicName {
-    /// Returns the name for `public: true`, which matches requests to the IP addresses of the nodes.
+    /// Returns the name for `public: true`, which matches requests to the IP addresses of the
+    /// nodes.
     pub fn of_nodes() -> PublicName {
         PublicName { host: String::new(), path: "/".into() }
     }
@@ -167,29 +202,42 @@ impl PublicName {
         }
         let is_label = |label: &str| {
             let plain = |c: char| c.is_ascii_alphanumeric() || c == '-' || c == '_';
-            !label.is_empty() && label.len() <= 63 && !label.starts_with('-') && !label.ends_with('-') && label.chars().all(plain)
+            !label.is_empty()
+                && label.len() <= 63
+                && !label.starts_with('-')
+                && !label.ends_with('-')
+                && label.chars().all(plain)
         };
         if host.len() > PUBLIC_HOST_BYTES_MAX || !fixed.split('.').all(is_label) {
             return Err(PublicNameError::Host);
         }
         let path = path.trim_end_matches('/');
-        // Refuse empty segments, `.` and `..`. Browsers normalize paths, so no request would match a path with such segments.
+        // Refuse empty segments, `.` and `..`. Browsers normalize paths, so no request would match
+        // a path with such segments.
         let is_part = |part: &str| !part.is_empty() && part != "." && part != "..";
         let is_plain = |c: char| c.is_ascii_graphic() && !"?#%\\\"<>".contains(c);
-        if path.len() > PUBLIC_PATH_BYTES_MAX || !path.split('/').skip(1).all(is_part) || !path.chars().all(is_plain) {
+        if path.len() > PUBLIC_PATH_BYTES_MAX
+            || !path.split('/').skip(1).all(is_part)
+            || !path.chars().all(is_plain)
+        {
             return Err(PublicNameError::Path);
         }
-        Ok(PublicName { host, path: if path.is_empty() { "/".to_owned() } else { path.to_owned() } })
+        Ok(PublicName {
+            host,
+            path: if path.is_empty() { "/".to_owned() } else { path.to_owned() },
+        })
     }
 
-    /// Whether this name covers requests for `path`. For example, `example.org/api` covers `/api` and `/api/x`, but not `/apis`.
+    /// Whether this name covers requests for `path`. For example, `example.org/api` covers `/api`
+    /// and `/api/x`, but not `/apis`.
     pub fn covers(&self, path: &str) -> bool {
         self.rest(path).is_some()
     }
 
     /// The part of `path` after this name's own path; `None` if this name does not cover `path`.
     pub fn rest<'a>(&self, path: &'a str) -> Option<&'a str> {
-        path.strip_prefix(self.path.trim_end_matches('/')).filter(|rest| rest.is_empty() || rest.starts_with('/'))
+        path.strip_prefix(self.path.trim_end_matches('/'))
+            .filter(|rest| rest.is_empty() || rest.starts_with('/'))
     }
 }
 
@@ -216,12 +264,24 @@ pub enum PublicNameError {
 impl fmt::Display for PublicNameError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Protocol => f.write_str("leave out `https://`: both protocols lead to the service"),
-            Self::Wildcard => f.write_str("`*` can only be the first part, like in \"*.example.org\""),
-            Self::NotAscii => f.write_str("write the name in its ASCII (Punycode) form, like \"xn--bcher-kva.example\""),
-            Self::Port => f.write_str("leave out the port: services are public at the ports 80 and 443"),
-            Self::Address => f.write_str("it is an address; `true` makes the service public at the addresses of the nodes"),
-            Self::Host => f.write_str("a host name has letters, digits and `-`, in parts with `.` between them"),
+            Self::Protocol => {
+                f.write_str("leave out `https://`: both protocols lead to the service")
+            }
+            Self::Wildcard => {
+                f.write_str("`*` can only be the first part, like in \"*.example.org\"")
+            }
+            Self::NotAscii => f.write_str(
+                "write the name in its ASCII (Punycode) form, like \"xn--bcher-kva.example\"",
+            ),
+            Self::Port => {
+                f.write_str("leave out the port: services are public at the ports 80 and 443")
+            }
+            Self::Address => f.write_str(
+                "it is an address; `true` makes the service public at the addresses of the nodes",
+            ),
+            Self::Host => f.write_str(
+                "a host name has letters, digits and `-`, in parts with `.` between them",
+            ),
             Self::Path => f.write_str("a path is like \"/api\", without `?`, `#`, `%` and `..`"),
         }
     }
@@ -263,7 +323,16 @@ mod tests {
     #[test]
     fn a_path_covers_itself_and_what_is_below() {
         let covers = |name: &str, path| PublicName::parse(name).expect("a name").covers(path);
-        assert!(covers("a.org", "/") && covers("a.org", "/x") && covers("a.org/api", "/api") && covers("a.org/api", "/api/x"));
-        assert!(!covers("a.org/api", "/apis") && !covers("a.org/api", "/") && !covers("a.org/api", "/x/api"));
+        assert!(
+            covers("a.org", "/")
+                && covers("a.org", "/x")
+                && covers("a.org/api", "/api")
+                && covers("a.org/api", "/api/x")
+        );
+        assert!(
+            !covers("a.org/api", "/apis")
+                && !covers("a.org/api", "/")
+                && !covers("a.org/api", "/x/api")
+        );
     }
 }

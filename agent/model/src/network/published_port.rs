@@ -22,8 +22,8 @@ pub struct PublishedPort {
     pub at: Option<String>,
 }
 
-/// A public port that another program has on a node. The node leaves it alone until a person asks for another attempt, because a server
-/// like sshd would lose its port at its next restart.
+/// A public port that another program has on a node. The node leaves it alone until a person asks
+/// for another attempt, because a server like sshd would lose its port at its next restart.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct PortInUse {
     #[n(0)]
@@ -38,7 +38,13 @@ pub struct PortInUse {
 
 impl PublishedPort {
     pub fn of(service: &str, port: &PortSpec) -> Option<PublishedPort> {
-        Some(PublishedPort { public: port.public?, target: service.into(), port: port.port, udp: port.udp, at: port.at.clone() })
+        Some(PublishedPort {
+            public: port.public?,
+            target: service.into(),
+            port: port.port,
+            udp: port.udp,
+            at: port.at.clone(),
+        })
     }
 
     /// `ports`: those of its service.
@@ -47,6 +53,12 @@ impl PublishedPort {
     }
 
     pub fn as_declared(&self) -> PortSpec {
-        PortSpec { port: self.port, public: Some(self.public), udp: self.udp, at: self.at.clone(), scope: None }
+        PortSpec {
+            port: self.port,
+            public: Some(self.public),
+            udp: self.udp,
+            at: self.at.clone(),
+            scope: None,
+        }
     }
 }

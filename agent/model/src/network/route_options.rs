@@ -10,18 +10,21 @@ use minicbor::{Decode, Encode};
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct RouteOptions {
-    /// The task gets the path without the prefix of the public name, and that prefix in `X-Forwarded-Prefix`.
+    /// The task gets the path without the prefix of the public name, and that prefix in
+    /// `X-Forwarded-Prefix`.
     #[n(0)]
     pub strip: bool,
     #[n(1)]
     pub protocol: TaskProtocol,
-    /// The name of a cookie that keeps a visitor at one task. Without the cookie, the visitor's address chooses the task.
+    /// The name of a cookie that keeps a visitor at one task. Without the cookie, the visitor's
+    /// address chooses the task.
     #[n(2)]
     pub sticky: Option<String>,
     /// Text is compressed with gzip, unless the task has compressed it.
     #[n(3)]
     pub compress: bool,
-    /// Names in lower case. Each replaces the headers of its name; an empty value only removes them.
+    /// Names in lower case. Each replaces the headers of its name; an empty value only removes
+    /// them.
     #[n(4)]
     pub request_headers: Vec<(String, String)>,
     #[n(5)]
@@ -45,7 +48,10 @@ pub struct RouteOptions {
 impl RouteOptions {
     /// Whether ignoring these options would let in a visitor, or a header, that must stay out.
     pub fn protects(&self) -> bool {
-        !self.allow.is_empty() || !self.deny.is_empty() || self.auth.is_some() || !self.request_headers.is_empty()
+        !self.allow.is_empty()
+            || !self.deny.is_empty()
+            || self.auth.is_some()
+            || !self.request_headers.is_empty()
     }
 
     /// See `ServiceSpec::options`.
@@ -105,7 +111,8 @@ pub enum TaskProtocol {
     Https,
 }
 
-/// Another service decides about each request: a status from 200 to 299 lets it in, and any other answer goes to the visitor.
+/// Another service decides about each request: a status from 200 to 299 lets it in, and any other
+/// answer goes to the visitor.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct ForwardAuth {
     /// In a node's table, this is the full name.

@@ -17,7 +17,8 @@ pub const HOST_NAME_BYTES_MAX: usize = 64;
 /// Without the project.
 const NETWORK_NAME_BYTES_MAX: usize = 253;
 
-/// Builds a host name that is valid in DNS, such as `blog-web` or `blog-web-17`. For `number`, see `TaskRecord::host`.
+/// Builds a host name that is valid in DNS, such as `blog-web` or `blog-web-17`. For `number`, see
+/// `TaskRecord::host`.
 pub fn host_name(service: &str, number: u64, spec: &ServiceSpec) -> String {
     let mut name = service.replace(['/', '_', '.'], "-");
     // In /etc/hosts, the container's own name would hide a link with that name.
@@ -38,17 +39,24 @@ impl ServiceSpec {
 
     /// The NAME of `network: "service:NAME"`.
     pub fn network_owner(&self) -> Option<&str> {
-        if let NetworkMode::Service(owner) = self.container.as_ref()?.network_mode()? { Some(owner) } else { None }
+        if let NetworkMode::Service(owner) = self.container.as_ref()?.network_mode()? {
+            Some(owner)
+        } else {
+            None
+        }
     }
 
     /// Whether each task has a network namespace, if only with loopback.
     pub fn has_own_network(&self) -> bool {
-        self.container.as_ref().is_some_and(|container| !container.host_network) && self.network_owner().is_none()
+        self.container.as_ref().is_some_and(|container| !container.host_network)
+            && self.network_owner().is_none()
     }
 
     /// Whether each task gets an address.
     pub fn has_address(&self) -> bool {
-        self.container.as_ref().is_some_and(|container| !container.host_network && container.network_mode().is_none())
+        self.container
+            .as_ref()
+            .is_some_and(|container| !container.host_network && container.network_mode().is_none())
     }
 
     /// The targets of its links.
@@ -69,18 +77,31 @@ impl ServiceSpec {
         self.after.iter().flatten().map(|(name, _)| name.as_str()).chain(self.network_owner())
     }
 
-    /// Like `runs_alike`, for a task that finds services by DNS. It can keep the variables of a lost link, but cannot get new ones.
+    /// Like `runs_alike`, for a task that finds services by DNS. It can keep the variables of a
+    /// lost link, but cannot get new ones.
     pub fn runs_alike_but_for_links(&self, next: &ServiceSpec) -> bool {
-        let mut relinked = ServiceSpec { links: next.links.clone(), networks: next.networks.clone(), ..self.clone() };
+        let mut relinked = ServiceSpec {
+            links: next.links.clone(),
+            networks: next.networks.clone(),
+            ..self.clone()
+        };
         // The port of a link is stored as its variable.
-        let lost = self.links.iter().flatten().filter(|(name, _)| !next.has_link(name)).map(|(name, _)| link_variable(name, "PORT"));
-        lost.filter(|port| !next.env.contains_key(port)).for_each(|port| drop(relinked.env.remove(&port)));
+        let lost = self
+            .links
+            .iter()
+            .flatten()
+            .filter(|(name, _)| !next.has_link(name))
+            .map(|(name, _)| link_variable(name, "PORT"));
+        lost.filter(|port| !next.env.contains_key(port))
+            .for_each(|port| drop(relinked.env.remove(&port)));
         let sets_variable = |(name, target): (&String, &String)| {
             let before = self.links.as_ref().and_then(|links| links.get(name));
             let is_left_to_link = |ending| !next.env.contains_key(&link_variable(name, ending));
-            before.is_none() && is_left_to_link("HOST") || before != Some(target) && is_left_to_link("PORT")
+            before.is_none() && is_left_to_link("HOST")
+                || before != Some(target) && is_left_to_link("PORT")
         };
-        relinked.runs_alike(next) && (next.is_of_compose() || !next.links.iter().flatten().any(sets_variable))
+        relinked.runs_alike(next)
+            && (next.is_of_compose() || !next.links.iter().flatten().any(sets_variable))
     }
 
     /// Checks the network options of the service with this full name.
@@ -89,12 +110,18 @@ impl ServiceSpec {
     /// The first option that is wrong.
     pub fn check_network(&self, name: &str) -> Result<(), ServiceNetworkError> {
         let project = ProjectName::of(name);
-        if self.network_owner().is_some_and(|owner| owner == name || !project.owns(owner) || !is_name(&project.short_name(owner))) {
+        if self.network_owner().is_some_and(|owner| {
+            owner == name || !project.owns(owner) || !is_name(&project.short_name(owner))
+        }) {
             return Err(ServiceNetworkError::Owner);
         }
-        if self.links.is_some() && self.network_options().is_some_and(|options| options.mode.is_some()) {
+        if self.links.is_some()
+            && self.network_options().is_some_and(|options| options.mode.is_some())
+        {
             return Err(match self.network_owner() {
-                Some(owner) => ServiceNetworkError::LinksInShared { owner: project.short_name(owner).into() },
+                Some(owner) => {
+                    ServiceNetworkError::LinksInShared { owner: project.short_name(owner).into() }
+                }
                 None => ServiceNetworkError::LinksWithoutNetwork,
             });
         }
@@ -105,7 +132,10 @@ impl ServiceSpec {
             return Err(ServiceNetworkError::TooManyNetworks);
         }
         for (network, names) in self.networks.iter().flatten() {
-            let short = network.split_once('/').filter(|(project, _)| is_name(project)).map_or(network.as_str(), |(_, short)| short);
+            let short = network
+                .split_once('/')
+                .filter(|(project, _)| is_name(project))
+                .map_or(network.as_str(), |(_, short)| short);
             let is_plain = short.chars().all(|c| c.is_ascii_alphanumeric() || "-_.".contains(c));
             if !is_plain || !(1..=NETWORK_NAME_BYTES_MAX).contains(&short.len()) {
                 return Err(ServiceNetworkError::NetworkName);
@@ -138,14 +168,28 @@ impl fmt::Display for ServiceNetworkError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Owner => f.write_str("`network` must name another service of its project"),
-            Self::LinksInShared { owner } => write!(f, "its network is that of `{owner}`, so give the link to that service"),
-            Self::LinksWithoutNetwork => f.write_str("its `network` is \"none\", so it can have no links"),
-            Self::NoOwnNetwork => f.write_str("only a container with a network of its own can have `networks`; use `links`"),
+            Self::LinksInShared { owner } => {
+                write!(f, "its network is that of `{owner}`, so give the link to that service")
+            }
+            Self::LinksWithoutNetwork => {
+                f.write_str("its `network` is \"none\", so it can have no links")
+            }
+            Self::NoOwnNetwork => f.write_str(
+                "only a container with a network of its own can have `networks`; use `links`",
+            ),
             Self::TooManyNetworks => write!(f, "at most {LINKS_PER_SERVICE_MAX} networks"),
-            Self::NetworkName => write!(f, "a network's name has 1 to {NETWORK_NAME_BYTES_MAX} letters, digits, `-`, `_` and `.`"),
+            Self::NetworkName => write!(
+                f,
+                "a network's name has 1 to {NETWORK_NAME_BYTES_MAX} letters, digits, `-`, `_` and \
+                 `.`"
+            ),
             Self::Aliases { network } => {
-                let rule = format!("each of 1 to {NAME_BYTES_MAX} letters, digits, `-`, `_` and `.`");
-                write!(f, "it has at most {LINKS_PER_SERVICE_MAX} names in network `{network}`, {rule}")
+                let rule =
+                    format!("each of 1 to {NAME_BYTES_MAX} letters, digits, `-`, `_` and `.`");
+                write!(
+                    f,
+                    "it has at most {LINKS_PER_SERVICE_MAX} names in network `{network}`, {rule}"
+                )
             }
             Self::PortAddress { port } => write!(f, "`at` of port {port} is no IP address"),
         }

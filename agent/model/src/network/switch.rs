@@ -1,5 +1,5 @@
-//! What `discod links` and the runner tell each other about the switch: the network namespace in which a node routes and checks the
-//! packets of its containers.
+//! What `discod links` and the runner tell each other about the switch: the network namespace in
+//! which a node routes and checks the packets of its containers.
 
 use super::table::{Ipv4Address, NetworkTable, ServicePort};
 use crate::base::{
@@ -9,19 +9,22 @@ use crate::base::{
 use alloc::{collections::BTreeMap, string::String, vec::Vec};
 use minicbor::{Decode, Encode};
 
-/// What the switch must do from now on. Connections to and from addresses that have no seat in it are ended.
+/// What the switch must do from now on. Connections to and from addresses that have no seat in it
+/// are ended.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct SwitchOrder {
     #[n(0)]
     pub node: NodeId,
     #[n(1)]
     pub table: NetworkTable,
-    /// By the full name of a member: the TCP ports at which the proxy takes its connections, or [`EVERY_PORT`].
+    /// By the full name of a member: the TCP ports at which the proxy takes its connections, or
+    /// [`EVERY_PORT`].
     #[n(2)]
     pub proxied: BTreeMap<String, Vec<u16>>,
     #[n(3)]
     pub forwarded: Vec<ForwardedPort>,
-    /// See `LinkTable::closed_ports`. For any other task, the spec that it has started with decides.
+    /// See `LinkTable::closed_ports`. For any other task, the spec that it has started with
+    /// decides.
     #[n(4)]
     #[cbor(default)]
     pub closed_ports: BTreeMap<TaskNumber, Vec<u16>>,
@@ -32,11 +35,12 @@ pub struct SwitchOrder {
 }
 
 pub const EVERY_PORT: u16 = 0;
-/// Connections of the ingress have the highest TTL. No packet has it that a node has only passed on, so a visitor cannot forge it (as in RFC
-/// 5082).
+/// Connections of the ingress have the highest TTL. No packet has it that a node has only passed
+/// on, so a visitor cannot forge it (as in RFC 5082).
 pub const INGRESS_HOPS: u8 = 255;
 
-/// A public port of this node that leads to tasks on other nodes. The sender has bound it, so no other program loses its visitors.
+/// A public port of this node that leads to tasks on other nodes. The sender has bound it, so no
+/// other program loses its visitors.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct ForwardedPort {
     /// 0.0.0.0: all addresses of the machine.
@@ -51,10 +55,12 @@ pub struct ForwardedPort {
     pub port: u16,
 }
 
-/// What the switch has seen of the TCP connections from this node to a block. The proxy counts its own connections.
+/// What the switch has seen of the TCP connections from this node to a block. The proxy counts its
+/// own connections.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct ConnectionCounts {
-    /// The caller's block. `None`: visitors of forwarded ports; `open` also counts the sockets that the ingress was handed.
+    /// The caller's block. `None`: visitors of forwarded ports; `open` also counts the sockets that
+    /// the ingress was handed.
     #[n(0)]
     pub from: Option<Ipv4Address>,
     #[n(1)]

@@ -1,7 +1,9 @@
-//! The cluster's network: the addresses of nodes, services and tasks, and what one node must know about them.
+//! The cluster's network: the addresses of nodes, services and tasks, and what one node must know
+//! about them.
 //!
-//! All addresses lie in one /16, the range. Its first 1,024 addresses are for nodes, and its last 1,024 for the connection between a switch
-//! and its machine. Services get the rest in blocks of 16.
+//! All addresses lie in one /16, the range. Its first 1,024 addresses are for nodes, and its last
+//! 1,024 for the connection between a switch and its machine. Services get the rest in blocks
+//! of 16.
 
 use crate::base::ids::{NodeId, TaskNumber};
 use alloc::{collections::BTreeMap, string::String, vec::Vec};
@@ -14,10 +16,12 @@ pub const NODES_MASK: u32 = 0xffff_fc00;
 pub const BLOCK_MASK: u32 = 0xffff_fff0;
 /// The offsets in the range that belong to blocks.
 pub const BLOCKS: Range<u32> = 0x0400..0xfc00;
-/// Where a container finds its name server. Images and their configurations name this address, because it is Docker's.
+/// Where a container finds its name server. Images and their configurations name this address,
+/// because it is Docker's.
 pub const NAME_SERVER: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 11);
 
-pub const RANGE_RULE: &str = "`network_range` is a private IPv4 network of 16 bits, like \"10.88.0.0/16\"";
+pub const RANGE_RULE: &str =
+    "`network_range` is a private IPv4 network of 16 bits, like \"10.88.0.0/16\"";
 
 /// This text is not a range for the cluster's network.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -42,13 +46,19 @@ impl Ipv4Address {
     /// # Errors
     /// The text breaks [`RANGE_RULE`].
     pub fn parse_range(text: &str) -> Result<Ipv4Address, NetworkRangeError> {
-        let range = text.strip_suffix("/16").and_then(|first| first.parse::<Ipv4Addr>().ok()).map(Ipv4Address::from);
+        let range = text
+            .strip_suffix("/16")
+            .and_then(|first| first.parse::<Ipv4Addr>().ok())
+            .map(Ipv4Address::from);
         range.filter(|range| range.is_range()).ok_or_else(|| NetworkRangeError(text.into()))
     }
 
-    /// Whether a range may begin here. It must hide no host of the internet (RFC 1918, RFC 6598, RFC 2544).
+    /// Whether a range may begin here. It must hide no host of the internet (RFC 1918, RFC 6598,
+    /// RFC 2544).
     pub fn is_range(self) -> bool {
-        self == self.range() && (self.ip().is_private() || matches!(self.ip().octets(), [100, 64..128, ..] | [198, 18 | 19, ..]))
+        self == self.range()
+            && (self.ip().is_private()
+                || matches!(self.ip().octets(), [100, 64..128, ..] | [198, 18 | 19, ..]))
     }
 
     pub const fn ip(self) -> Ipv4Addr {
@@ -84,14 +94,16 @@ impl fmt::Debug for Ipv4Address {
     }
 }
 
-/// How a container that finds services by DNS is connected. A task without an attachment keeps the links that it was started with.
+/// How a container that finds services by DNS is connected. A task without an attachment keeps the
+/// links that it was started with.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 #[cbor(index_only)]
 pub enum NetworkAttachment {
     /// Packets from all nodes reach its address.
     #[n(0)]
     Routed,
-    /// Its node lacks root or a TUN device. The proxy carries its TCP connections, in both directions.
+    /// Its node lacks root or a TUN device. The proxy carries its TCP connections, in both
+    /// directions.
     #[n(1)]
     Proxied,
 }
@@ -153,8 +165,8 @@ pub struct NetworkTable {
     /// The other nodes that this one may exchange packets with.
     #[n(1)]
     pub peers: BTreeMap<NodeId, NetworkPeer>,
-    /// By full name: the services with tasks here, those that may call them or be called by them, and those that this node passes visitors
-    /// to.
+    /// By full name: the services with tasks here, those that may call them or be called by them,
+    /// and those that this node passes visitors to.
     #[n(2)]
     pub members: BTreeMap<String, NetworkService>,
 }
@@ -174,19 +186,21 @@ pub struct NetworkPeer {
 /// A service in the network.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct NetworkService {
-    /// Every address in these blocks leads to the service, unless it is that of a direct seat. So an address that a caller remembers stays
-    /// good when its task is replaced.
+    /// Every address in these blocks leads to the service, unless it is that of a direct seat. So
+    /// an address that a caller remembers stays good when its task is replaced.
     #[n(0)]
     pub blocks: Vec<Ipv4Address>,
     #[n(1)]
     pub seats: Vec<TaskAddress>,
-    /// The routed tasks that get the service's new connections: the healthy ones, else the running ones.
+    /// The routed tasks that get the service's new connections: the healthy ones, else the running
+    /// ones.
     #[n(2)]
     pub takers: Vec<Ipv4Address>,
     /// What DNS answers for its names. Empty: [`NetworkService::address`].
     #[n(3)]
     pub answers: Vec<Ipv4Address>,
-    /// Its TCP connections go through the proxy, because it is external or has tasks that are not routed or may sleep.
+    /// Its TCP connections go through the proxy, because it is external or has tasks that are not
+    /// routed or may sleep.
     #[n(4)]
     pub is_proxied: bool,
     /// Maps a host name to the full name of a service that this one may call.
@@ -204,7 +218,8 @@ pub struct NetworkService {
     /// It has no way out of the cluster, so its questions for outside names are not passed on.
     #[n(9)]
     pub is_internal: bool,
-    /// Its task gets its own address for its own names, also beside a predecessor, so that it can bind to them.
+    /// Its task gets its own address for its own names, also beside a predecessor, so that it can
+    /// bind to them.
     #[n(10)]
     pub has_one_task: bool,
 }
@@ -230,7 +245,8 @@ pub struct TaskAddress {
     pub node: NodeId,
     #[n(2)]
     pub address: Ipv4Address,
-    /// New connections to the address go to this task. False if it is not routed, or if it is lost or leaving and others take over.
+    /// New connections to the address go to this task. False if it is not routed, or if it is lost
+    /// or leaving and others take over.
     #[n(3)]
     pub is_direct: bool,
     /// Whether `tasks.NAME` lists it.
@@ -252,7 +268,9 @@ pub struct ServicePort {
 impl NetworkTable {
     /// A service may call itself, the targets of its links, and the members of its networks.
     pub fn allows(&self, caller: &str, target: &str) -> bool {
-        let (Some(from), Some(to)) = (self.members.get(caller), self.members.get(target)) else { return false };
+        let (Some(from), Some(to)) = (self.members.get(caller), self.members.get(target)) else {
+            return false;
+        };
         caller == target
             || from.links.values().any(|linked| linked == target)
             || from.networks.keys().any(|network| to.networks.contains_key(network))

@@ -1,4 +1,5 @@
-//! Builds on nodes. A build is a task like that of `disco run`, in which a manager runs the builder image's program `disco-build`.
+//! Builds on nodes. A build is a task like that of `disco run`, in which a manager runs the builder
+//! image's program `disco-build`.
 
 use super::project::ProjectName;
 use crate::{base::units, services::service::single_name};
@@ -40,7 +41,13 @@ pub struct BuildOptions {
 
 impl Default for BuildOptions {
     fn default() -> BuildOptions {
-        BuildOptions { image: BUILDER.into(), labels: BTreeMap::new(), memory: None, deadline_ms: 30 * 60_000, cache_bytes: 5 << 30 }
+        BuildOptions {
+            image: BUILDER.into(),
+            labels: BTreeMap::new(),
+            memory: None,
+            deadline_ms: 30 * 60_000,
+            cache_bytes: 5 << 30,
+        }
     }
 }
 
@@ -63,7 +70,8 @@ pub struct BuildOrder {
     /// Secrets of the project. The build finds each at its [`secret_path`].
     #[n(2)]
     pub secrets: Vec<String>,
-    /// An apply builds before its declaration is in force, so an administrator brings the options along. `None`: those in force.
+    /// An apply builds before its declaration is in force, so an administrator brings the options
+    /// along. `None`: those in force.
     #[n(3)]
     pub options: Option<BuildOptions>,
 }

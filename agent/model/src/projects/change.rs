@@ -58,7 +58,8 @@ pub enum ProjectChange {
     },
     #[n(10)]
     SecretRemove(#[n(0)] String),
-    /// A user changes the links of a service. `links` maps each link's name to its new target. `None` removes the link.
+    /// A user changes the links of a service. `links` maps each link's name to its new target.
+    /// `None` removes the link.
     #[n(11)]
     Links {
         #[n(0)]
@@ -66,13 +67,15 @@ pub enum ProjectChange {
         #[n(1)]
         links: BTreeMap<String, Option<LinkTarget>>,
     },
-    /// Stores a version, and makes it the one whose script the leader runs. The leader makes this change from `WriteOp::Apply`.
+    /// Stores a version, and makes it the one whose script the leader runs. The leader makes this
+    /// change from `WriteOp::Apply`.
     #[n(12)]
     Apply(#[n(0)] Box<ProjectVersion>),
     /// Makes the stored version with this number the one whose script the leader runs.
     #[n(13)]
     ReturnTo(#[n(0)] u32),
-    /// A rollback by a deploy certificate with these rights. The leader makes this change from `ReturnTo` or `ModulesRollback`.
+    /// A rollback by a deploy certificate with these rights. The leader makes this change from
+    /// `ReturnTo` or `ModulesRollback`.
     #[n(14)]
     LimitedReturn {
         #[n(0)]
@@ -96,7 +99,8 @@ pub enum ProjectChange {
     /// The nodes try the project's ports again that they have found in use.
     #[n(23)]
     PortsRetry,
-    /// Like `SecretSet`, for several secrets at one moment. The leader makes this change from `WriteOp::SecretsSet`.
+    /// Like `SecretSet`, for several secrets at one moment. The leader makes this change from
+    /// `WriteOp::SecretsSet`.
     #[n(24)]
     SecretsSet(#[n(0)] BTreeMap<String, ByteVec>),
     /// These secrets get their previous values.
@@ -139,18 +143,26 @@ impl ProjectChange {
         use self::ProjectChange::*;
         match self {
             KvSet { .. } | KvDelete(_) => CommandTopic::Keys(project),
-            ModulesPut(_) | ModulesRollback | ReturnTo(_) | PortsRetry => CommandTopic::Modules(project),
+            ModulesPut(_) | ModulesRollback | ReturnTo(_) | PortsRetry => {
+                CommandTopic::Modules(project)
+            }
             ServiceSet { .. } => CommandTopic::Service(project),
-            ServicesStop(_) | ServicesStart(_) | ServicesRemove(_) | ServicesRecreate(_) => CommandTopic::Cluster,
+            ServicesStop(_) | ServicesStart(_) | ServicesRemove(_) | ServicesRecreate(_) => {
+                CommandTopic::Cluster
+            }
             DeployReport(_) => CommandTopic::Modules(project),
             // A git server also has commits that nobody has accepted, like those of forks.
             DeployWish(_) => CommandTopic::Cluster,
             DeployPass(_) => CommandTopic::Leader,
             Declare { .. } => CommandTopic::Declaration(project),
             Remove | SecretRemove(_) | SecretsRollback(_) | Links { .. } => CommandTopic::Cluster,
-            ScriptError(_) | ScriptLed(_) | SecretSet { .. } | SecretsSet(_) | Apply(_) | LimitedReturn { .. } | Run(_) => {
-                CommandTopic::Leader
-            }
+            ScriptError(_)
+            | ScriptLed(_)
+            | SecretSet { .. }
+            | SecretsSet(_)
+            | Apply(_)
+            | LimitedReturn { .. }
+            | Run(_) => CommandTopic::Leader,
         }
     }
 
@@ -159,7 +171,13 @@ impl ProjectChange {
         match self {
             Declare { declaration, .. } => declaration.kind().max(6),
             ServiceSet { spec, .. } => spec.kind().max(6),
-            KvSet { .. } | KvDelete(_) | ModulesPut(_) | ModulesRollback | ScriptError(_) | ScriptLed(_) | Remove => 6,
+            KvSet { .. }
+            | KvDelete(_)
+            | ModulesPut(_)
+            | ModulesRollback
+            | ScriptError(_)
+            | ScriptLed(_)
+            | Remove => 6,
             ServicesStop(_) | ServicesStart(_) | ServicesRemove(_) => 8,
             DeployReport(_) | DeployWish(_) | DeployPass(_) => 8,
             SecretSet { .. } | SecretRemove(_) | Links { .. } => 7,
@@ -172,10 +190,18 @@ impl ProjectChange {
     pub(crate) fn adds(&self) -> bool {
         use self::ProjectChange::*;
         match self {
-            KvSet { .. } | ModulesPut(_) | Declare { .. } | ServiceSet { .. } | SecretSet { .. } | Links { .. } | Apply(_) => true,
+            KvSet { .. }
+            | ModulesPut(_)
+            | Declare { .. }
+            | ServiceSet { .. }
+            | SecretSet { .. }
+            | Links { .. }
+            | Apply(_) => true,
             SecretsSet(_) | Run(_) => true,
             ServicesStop(_) | ServicesStart(_) | ServicesRemove(_) | ServicesRecreate(_) => false,
-            DeployReport(_) | DeployWish(_) | DeployPass(_) | PortsRetry | SecretsRollback(_) => false,
+            DeployReport(_) | DeployWish(_) | DeployPass(_) | PortsRetry | SecretsRollback(_) => {
+                false
+            }
             KvDelete(_)
             | ModulesRollback
             | ScriptError(_)

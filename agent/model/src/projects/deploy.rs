@@ -1,9 +1,11 @@
 //! `cluster.deploy`: keeps a project at the newest commit of a git repository.
 //!
-//! It declares a service of the first project. The task of that service asks the git server, runs `disco apply`, and reports both. The
-//! state decides which commit is next.
+//! It declares a service of the first project. The task of that service asks the git server, runs
+//! `disco apply`, and reports both. The state decides which commit is next.
 
-pub use super::deploy_record::{DeployAttempt, DeployCertificate, DeployFailure, DeployRecord, DeploySource, PinnedCommit};
+pub use super::deploy_record::{
+    DeployAttempt, DeployCertificate, DeployFailure, DeployRecord, DeploySource, PinnedCommit,
+};
 use super::{permissions::Permissions, project::ProjectName, secret::SecretValue};
 use crate::{
     base::ids::{ClusterId, NodeId},
@@ -31,7 +33,8 @@ pub fn service_of(project: &ProjectName) -> String {
 
 /// Whether this is the whole id of a commit, with SHA-1 or SHA-256.
 pub fn is_commit(text: &str) -> bool {
-    matches!(text.len(), 40 | 64) && text.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'))
+    matches!(text.len(), 40 | 64)
+        && text.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'))
 }
 
 impl PublicName {

@@ -1,4 +1,5 @@
-//! What a service stores for `cluster.deploy` (see `deploy`). Projects and rights build on services, so they are plain text here.
+//! What a service stores for `cluster.deploy` (see `deploy`). Projects and rights build on
+//! services, so they are plain text here.
 
 use crate::base::{
     ids::TaskNumber,
@@ -36,7 +37,17 @@ pub struct DeploySource {
 
 impl DeploySource {
     pub(crate) fn options(&self) -> [(String, Vec<String>); 8] {
-        let DeploySource { project: _, git, branch, folder, host_keys, ca, every_ms, allow, compose } = self;
+        let DeploySource {
+            project: _,
+            git,
+            branch,
+            folder,
+            host_keys,
+            ca,
+            every_ms,
+            allow,
+            compose,
+        } = self;
         let every = &duration(*every_ms);
         [
             ("git", git),
@@ -96,7 +107,9 @@ impl DeployRecord {
 
     /// The commit with which an idle task begins.
     pub fn next(&self) -> Option<&String> {
-        self.wanted().filter(|wanted| Some(*wanted) != self.settled.as_ref() && !self.awaits_poll && self.git_error.is_none())
+        self.wanted().filter(|wanted| {
+            Some(*wanted) != self.settled.as_ref() && !self.awaits_poll && self.git_error.is_none()
+        })
     }
 
     /// Like `start_over`, but a version that was applied by hand stays until another commit comes.

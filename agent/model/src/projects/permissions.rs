@@ -1,7 +1,8 @@
 //! What the modules of a deploy certificate may do.
 //!
-//! Without a permission, they declare ordinary containers within their project. The rights are stored with the modules, so they also hold
-//! for hooks that run months later. Where an `Option<Rights>` is `None`, there is no limit: an administrator has applied the modules, or a
+//! Without a permission, they declare ordinary containers within their project. The rights are
+//! stored with the modules, so they also hold for hooks that run months later. Where an
+//! `Option<Rights>` is `None`, there is no limit: an administrator has applied the modules, or a
 //! deploy certificate of an earlier release.
 
 use super::project::ProjectName;
@@ -14,7 +15,8 @@ use core::{
 use minicbor::{Decode, Encode};
 
 /// The refusal of a request that a certificate for monitoring does not allow.
-pub const ONLY_READS: &str = "this certificate may read the cluster's status, events and metrics, and nothing else";
+pub const ONLY_READS: &str =
+    "this certificate may read the cluster's status, events and metrics, and nothing else";
 
 /// What [`Permission::Cluster`] is needed for in a hook.
 pub const SCALES: &str = "cluster.scale() changes the number of nodes";
@@ -30,7 +32,8 @@ const HARMLESS_FILES: [&str; 2] = ["/etc/localtime", "/etc/timezone"];
 /// The numbers are stored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Permission {
-    /// The script may use the leader's machine: `run()`, the daemon's `ENV`, and `fetch` of the addresses that only the node reaches.
+    /// The script may use the leader's machine: `run()`, the daemon's `ENV`, and `fetch` of the
+    /// addresses that only the node reaches.
     Run = 1,
     /// Services without an image.
     Processes = 2,
@@ -38,15 +41,22 @@ pub enum Permission {
     Node = 4,
     /// Links to other projects, their networks and images, and paths below their public hosts.
     Projects = 8,
-    /// The options of the cluster, its number of nodes, and the bucket for its backup. Only the first project has these.
+    /// The options of the cluster, its number of nodes, and the bucket for its backup. Only the
+    /// first project has these.
     Cluster = 16,
     /// Builds on nodes.
     Builds = 32,
 }
 
 impl Permission {
-    pub const ALL: [Permission; 6] =
-        [Permission::Run, Permission::Processes, Permission::Node, Permission::Projects, Permission::Cluster, Permission::Builds];
+    pub const ALL: [Permission; 6] = [
+        Permission::Run,
+        Permission::Processes,
+        Permission::Node,
+        Permission::Projects,
+        Permission::Cluster,
+        Permission::Builds,
+    ];
 
     /// Its name in `disco ca issue --allow`, in certificates and on the wire.
     pub fn as_str(self) -> &'static str {
@@ -60,10 +70,13 @@ impl Permission {
         }
     }
 
-    /// The refusal of something that needs this permission. `what` is a sentence that says what it is.
+    /// The refusal of something that needs this permission. `what` is a sentence that says what it
+    /// is.
     pub fn missing(self, what: &str) -> String {
         let allow = format!("`disco ca issue --deploy PROJECT --allow {}`", self.as_str());
-        format!("{what}; a deploy certificate needs an administrator's permission for that: {allow}")
+        format!(
+            "{what}; a deploy certificate needs an administrator's permission for that: {allow}"
+        )
     }
 }
 
@@ -97,7 +110,8 @@ pub struct Permissions(#[n(0)] u32);
 impl Permissions {
     /// Reads a list like `run,node`. Returns `None` if a word is not the name of a permission.
     pub fn parse(list: &str) -> Option<Permissions> {
-        let permission = |word: &str| Permission::ALL.into_iter().find(|known| known.as_str() == word);
+        let permission =
+            |word: &str| Permission::ALL.into_iter().find(|known| known.as_str() == word);
         let mut words = list.split(',').filter(|word| !word.is_empty());
         words.try_fold(0, |set, word| Some(set | permission(word)? as u32)).map(Permissions)
     }
@@ -112,7 +126,11 @@ impl Permissions {
     }
 
     pub fn words(self) -> Vec<&'static str> {
-        Permission::ALL.into_iter().filter(|permission| self.has(*permission)).map(Permission::as_str).collect()
+        Permission::ALL
+            .into_iter()
+            .filter(|permission| self.has(*permission))
+            .map(Permission::as_str)
+            .collect()
     }
 
     /// What both allow.
@@ -122,64 +140,118 @@ impl Permissions {
 
     /// # Errors
     /// See [`Permission::missing`].
-    pub fn need(self, permission: Permission, what: impl FnOnce() -> String) -> Result<(), PermissionError> {
-        if self.has(permission) { Ok(()) } else { Err(PermissionError { permission, what: what() }) }
+    pub fn need(
+        self,
+        permission: Permission,
+        what: impl FnOnce() -> String,
+    ) -> Result<(), PermissionError> {
+        if self.has(permission) {
+            Ok(())
+        } else {
+            Err(PermissionError { permission, what: what() })
+        }
     }
 
-    /// The first thing that the service gets of its node without a permission, and that permission. Leaves out `external`: whether an
-    /// address is allowed depends on the state.
+    /// The first thing that the service gets of its node without a permission, and that permission.
+    /// Leaves out `external`: whether an address is allowed depends on the state.
     pub fn lacks(self, spec: &ServiceSpec) -> Option<(Permission, NodePrivilege)> {
         let needed = |right: &NodePrivilege| match right {
             NodePrivilege::NoContainer { .. } => Some(Permission::Processes),
-            NodePrivilege::Folder { path, writable: false } if HARMLESS_FILES.contains(&path.as_str()) => None,
+            NodePrivilege::Folder { path, writable: false }
+                if HARMLESS_FILES.contains(&path.as_str()) =>
+            {
+                None
+            }
             NodePrivilege::Address(_) => None,
             _ => Some(Permission::Node),
         };
-        spec.node_rights().into_iter().find_map(|right| Some((needed(&right).filter(|needed| !self.has(*needed))?, right)))
+        spec.node_rights()
+            .into_iter()
+            .find_map(|right| Some((needed(&right).filter(|needed| !self.has(*needed))?, right)))
     }
 
-    /// Checks a service whose spec has full names. `address`: the `external` that the service has now, which may stay.
+    /// Checks a service whose spec has full names. `address`: the `external` that the service has
+    /// now, which may stay.
     ///
     /// # Errors
     /// See [`Permission::missing`].
-    pub fn check_service(self, full_name: &str, spec: &ServiceSpec, address: Option<&str>) -> Result<(), PermissionError> {
+    pub fn check_service(
+        self,
+        full_name: &str,
+        spec: &ServiceSpec,
+        address: Option<&str>,
+    ) -> Result<(), PermissionError> {
         let project = ProjectName::of(full_name);
         let name = project.short_name(full_name);
         if spec.deploy.is_some() {
-            self.need(Permission::Cluster, || "cluster.deploy() gives out a deploy certificate".into())?;
+            self.need(Permission::Cluster, || {
+                "cluster.deploy() gives out a deploy certificate".into()
+            })?;
         }
         if let Some((permission, right)) = self.lacks(spec) {
             return Err(PermissionError { permission, what: format!("service `{name}` {right}") });
         }
         // A host name can lead to any address later.
-        let may_be_node = |new: &str| !new.parse::<SocketAddr>().is_ok_and(|new| !is_of_node(new.ip()));
-        if let Some(new) = spec.external.as_deref().filter(|new| Some(*new) != address && may_be_node(new)) {
-            self.need(Permission::Node, || format!("service `{name}` makes the node connect to {new}, which may be the node itself"))?;
+        let may_be_node =
+            |new: &str| !new.parse::<SocketAddr>().is_ok_and(|new| !is_of_node(new.ip()));
+        if let Some(new) =
+            spec.external.as_deref().filter(|new| Some(*new) != address && may_be_node(new))
+        {
+            self.need(Permission::Node, || {
+                format!(
+                    "service `{name}` makes the node connect to {new}, which may be the node \
+                     itself"
+                )
+            })?;
         }
         if let Some(other) = spec.linked().find(|other| !project.owns(other)) {
             let other = project.short_name(other);
-            self.need(Permission::Projects, || format!("service `{name}` has a link to `{other}` of another project"))?;
+            self.need(Permission::Projects, || {
+                format!("service `{name}` has a link to `{other}` of another project")
+            })?;
         }
         if let Some(other) = spec.auth_services().find(|other| !project.owns(other)) {
             let other = project.short_name(other);
-            self.need(Permission::Projects, || format!("service `{name}` has its clients checked by `{other}` of another project"))?;
+            self.need(Permission::Projects, || {
+                format!("service `{name}` has its clients checked by `{other}` of another project")
+            })?;
         }
         if let Some(other) = spec.network_names().find(|other| !project.owns(other)) {
             let other = project.short_name(other);
-            self.need(Permission::Projects, || format!("service `{name}` is in the network `{other}` of another project"))?;
+            self.need(Permission::Projects, || {
+                format!("service `{name}` is in the network `{other}` of another project")
+            })?;
         }
-        if let Some(other) = spec.container.iter().flat_map(|container| container.volumes()).find(|other| !project.owns(other)) {
-            self.need(Permission::Projects, || format!("service `{name}` uses the volume `{other}` of another project"))?;
+        if let Some(other) = spec
+            .container
+            .iter()
+            .flat_map(|container| container.volumes())
+            .find(|other| !project.owns(other))
+        {
+            self.need(Permission::Projects, || {
+                format!("service `{name}` uses the volume `{other}` of another project")
+            })?;
         }
         // The node asks these servers for the container.
-        if let Some(server) =
-            spec.network_options().iter().flat_map(|options| &options.dns).find(|ip| ip.parse().ok().is_none_or(is_of_node))
+        if let Some(server) = spec
+            .network_options()
+            .iter()
+            .flat_map(|options| &options.dns)
+            .find(|ip| ip.parse().ok().is_none_or(is_of_node))
         {
-            self.need(Permission::Node, || format!("service `{name}` asks the name server {server}, which only the node reaches"))?;
+            self.need(Permission::Node, || {
+                format!(
+                    "service `{name}` asks the name server {server}, which only the node reaches"
+                )
+            })?;
         }
         let image = spec.container.as_ref().map(|container| &container.image.name);
-        if let Some(image) = image.filter(|name| image::owner(&image::full_name(name)).is_some_and(|owner| owner != project)) {
-            self.need(Permission::Projects, || format!("service `{name}` uses the image {image} of another project"))?;
+        if let Some(image) = image.filter(|name| {
+            image::owner(&image::full_name(name)).is_some_and(|owner| owner != project)
+        }) {
+            self.need(Permission::Projects, || {
+                format!("service `{name}` uses the image {image} of another project")
+            })?;
         }
         Ok(())
     }
@@ -192,12 +264,15 @@ impl fmt::Display for Permissions {
     }
 }
 
-/// Whether a node reaches something at this address that its containers do not: its own loopback, the containers of all projects
-/// (169.254.0.0/16), and the credentials that a cloud gives to its machines.
+/// Whether a node reaches something at this address that its containers do not: its own loopback,
+/// the containers of all projects (169.254.0.0/16), and the credentials that a cloud gives to its
+/// machines.
 pub fn is_of_node(address: IpAddr) -> bool {
     match address.to_canonical() {
         // Linux takes 0.0.0.0 for its loopback address.
-        IpAddr::V4(address) => address.is_loopback() || address.is_link_local() || address.octets()[0] == 0,
+        IpAddr::V4(address) => {
+            address.is_loopback() || address.is_link_local() || address.octets()[0] == 0
+        }
         // AWS has its services for machines in fd00:ec2::/32.
         IpAddr::V6(address) => {
             address.is_loopback()
@@ -215,7 +290,17 @@ mod tests {
     #[test]
     fn the_addresses_of_a_node_are_known_in_each_notation() {
         let of_node = |text: &str| is_of_node(text.parse().expect("it is an address"));
-        for address in ["127.0.0.1", "127.80.0.3", "0.0.0.0", "169.254.77.2", "::1", "::", "::ffff:127.0.0.1", "fe80::1", "fd00:ec2::1"] {
+        for address in [
+            "127.0.0.1",
+            "127.80.0.3",
+            "0.0.0.0",
+            "169.254.77.2",
+            "::1",
+            "::",
+            "::ffff:127.0.0.1",
+            "fe80::1",
+            "fd00:ec2::1",
+        ] {
             assert!(of_node(address), "{address}");
         }
         for address in ["10.0.0.9", "203.0.113.7", "::ffff:203.0.113.7", "2001:db8::1", "fd00::5"] {
@@ -229,7 +314,10 @@ mod tests {
         assert_eq!(rights("node,run").map(Permissions::words), Some(["run", "node"].into()));
         assert_eq!((rights(""), rights("run,root")), (Some(Permissions::default()), None));
         assert_eq!(Permissions::common(rights("run,node"), rights("node,cluster")), rights("node"));
-        assert_eq!([Permissions::common(None, rights("")), Permissions::common(rights(""), None)], [rights(""); 2]);
+        assert_eq!(
+            [Permissions::common(None, rights("")), Permissions::common(rights(""), None)],
+            [rights(""); 2]
+        );
         assert_eq!(Permissions::common(None, None), None);
     }
 }

@@ -23,7 +23,8 @@ coded! {
         ServiceRemoved = "service_removed" { service: String, tasks: usize, lost: Option<String> },
         /// The tasks will run as another Unix user after a step other than `disco apply`.
         UserChanges = "user_changes" { service: String, when: String, cannot: Option<String> },
-        /// The secrets that come from one Compose file. `by_hand`: those of `changed` that `disco secret set` has set.
+        /// The secrets that come from one Compose file. `by_hand`: those of `changed` that
+        /// `disco secret set` has set.
         SecretsChanged = "secrets_changed" {
             stack: String, added: Vec<String>, changed: Vec<String>, by_hand: Vec<String>, removed: Vec<String>, restarts: Vec<String>
         },
@@ -61,11 +62,20 @@ impl PlannedChange {
     pub fn sign(&self) -> char {
         match self {
             ServiceRemoved { .. } | PortClosed { .. } | DiskLimitChanged { to_gib: 0, .. } => '-',
-            ServiceAdded { .. } | KeyAdded { .. } | PortOpened { .. } | DiskLimitChanged { from_gib: 0, .. } => '+',
+            ServiceAdded { .. }
+            | KeyAdded { .. }
+            | PortOpened { .. }
+            | DiskLimitChanged { from_gib: 0, .. } => '+',
             BucketAdded { .. } => '+',
-            SecretsChanged { changed, removed, .. } if changed.is_empty() && removed.is_empty() => '+',
+            SecretsChanged { changed, removed, .. } if changed.is_empty() && removed.is_empty() => {
+                '+'
+            }
             SecretsChanged { added, changed, .. } if added.is_empty() && changed.is_empty() => '-',
-            UserChanges { .. } | Drift { .. } | ShellRead { .. } | FileRead { .. } | HighestPrice { .. } => '!',
+            UserChanges { .. }
+            | Drift { .. }
+            | ShellRead { .. }
+            | FileRead { .. }
+            | HighestPrice { .. } => '!',
             _ => '~',
         }
     }
@@ -94,7 +104,9 @@ impl PlannedChange {
             | DiskDeclared { volume, .. } => {
                 format!("volume {volume}")
             }
-            PortOpened { port, udp } | PortClosed { port, udp } => OpenPort { port: *port, udp: *udp }.to_string(),
+            PortOpened { port, udp } | PortClosed { port, udp } => {
+                OpenPort { port: *port, udp: *udp }.to_string()
+            }
             DiskLimitChanged { .. } => "nodes' role".into(),
             BucketAdded { bucket } => format!("bucket {bucket}"),
             Drift { .. } => "drift".into(),
@@ -103,10 +115,14 @@ impl PlannedChange {
 
     /// How it changes, for people: `replicas 2 -> 3`.
     pub fn detail(&self) -> String {
-        let with = |first: String, notes: &[String]| notes.iter().fold(first, |text, note| text + "; " + note);
+        let with = |first: String, notes: &[String]| {
+            notes.iter().fold(first, |text, note| text + "; " + note)
+        };
         match self {
             ClusterChanged { changes, .. } => changes.join(", "),
-            ServiceAdded { replicas, program, notes, .. } => with(format!("{replicas} of `{program}`"), notes),
+            ServiceAdded { replicas, program, notes, .. } => {
+                with(format!("{replicas} of `{program}`"), notes)
+            }
             ServiceChanged { changes, notes, .. } => with(changes.join(", "), notes),
             ServiceRemoved { tasks, lost, .. } => {
                 let stop = match tasks {
@@ -114,9 +130,14 @@ impl PlannedChange {
                     1 => "1 task stops".into(),
                     many => format!("{many} tasks stop"),
                 };
-                with(stop, lost.as_ref().map(|lost| format!("its files in {lost} are lost")).as_slice())
+                with(
+                    stop,
+                    lost.as_ref().map(|lost| format!("its files in {lost} are lost")).as_slice(),
+                )
             }
-            UserChanges { when, cannot: Some(cannot), .. } => format!("{when}: then it cannot {cannot}"),
+            UserChanges { when, cannot: Some(cannot), .. } => {
+                format!("{when}: then it cannot {cannot}")
+            }
             UserChanges { when: text, .. }
             | KeyAdded { value: text, .. }
             | VolumeCopiesChanged { options: text, .. }
@@ -131,33 +152,54 @@ impl PlannedChange {
                     ("restarts", restarts),
                 ];
                 let lists = lists.iter().filter(|(_, names)| !names.is_empty());
-                lists.map(|(words, names)| format!("{words} {}", names.join(", "))).collect::<Vec<_>>().join("; ")
+                lists
+                    .map(|(words, names)| format!("{words} {}", names.join(", ")))
+                    .collect::<Vec<_>>()
+                    .join("; ")
             }
             ShellRead { variables } => variables.join(", "),
             HighestPrice { nodes, price } => {
-                format!("{nodes} machines, {}", price.as_deref().unwrap_or("at a price unknown to this folder"))
+                format!(
+                    "{nodes} machines, {}",
+                    price.as_deref().unwrap_or("at a price unknown to this folder")
+                )
             }
             FilesHeld { files, .. } => format!("held back, because they would replace {files}"),
             SourceChanged { .. } => "its source has changed".into(),
             KeyChanged { from, to, .. } => format!("{from} -> {to}"),
             CopiesChanged { bucket, endpoint, rate, kept_ms } => {
-                let to = bucket.as_ref().zip(endpoint.as_ref()).map_or("another node".into(), |(path, at)| format!("s3://{path} at {at}"));
+                let to = bucket
+                    .as_ref()
+                    .zip(endpoint.as_ref())
+                    .map_or("another node".into(), |(path, at)| format!("s3://{path} at {at}"));
                 format!("to {to}, at most {} a second, kept for {}", size(*rate), rough(*kept_ms))
             }
             VolumeMerged { into, below, .. } => {
-                format!("its services stop, and its files are copied to /{below} in the volume `{into}`; then it is given up")
+                format!(
+                    "its services stop, and its files are copied to /{below} in the volume \
+                     `{into}`; then it is given up"
+                )
             }
             VolumeResized { from, to, restarts, .. } => {
                 let [from, to] = [from, to].map(|bytes| bytes.map_or("none".into(), size));
-                format!("size {from} -> {to}{}", if *restarts { "; its services restart" } else { "" })
+                format!(
+                    "size {from} -> {to}{}",
+                    if *restarts { "; its services restart" } else { "" }
+                )
             }
             DiskDeclared { gib, .. } => format!("a disk of {gib} GiB, for which AWS charges"),
             PortOpened { .. } => "open to everybody".into(),
             PortClosed { .. } => "no service wants it open".into(),
-            BucketAdded { .. } => "made private and with versions unless it exists; the nodes' role may use it; AWS charges for it".into(),
+            BucketAdded { .. } => "made private and with versions unless it exists; the nodes' \
+                                   role may use it; AWS charges for it"
+                .into(),
             DiskLimitChanged { to_gib: 0, .. } => "may not create or move disks".into(),
-            DiskLimitChanged { from_gib: 0, to_gib } => format!("may create and move disks of up to {to_gib} GiB"),
-            DiskLimitChanged { from_gib, to_gib } => format!("may create and move disks of up to {to_gib} GiB, instead of {from_gib} GiB"),
+            DiskLimitChanged { from_gib: 0, to_gib } => {
+                format!("may create and move disks of up to {to_gib} GiB")
+            }
+            DiskLimitChanged { from_gib, to_gib } => format!(
+                "may create and move disks of up to {to_gib} GiB, instead of {from_gib} GiB"
+            ),
         }
     }
 }

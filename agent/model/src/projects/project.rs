@@ -1,7 +1,9 @@
-//! Projects: folders that share one cluster. Each owns what its cluster.js declares: services, keys, modules, hooks.
+//! Projects: folders that share one cluster. Each owns what its cluster.js declares: services,
+//! keys, modules, hooks.
 //!
-//! The first project has no name. Its services have plain names like `web`, as in earlier releases that had only one project. The full name
-//! of any other project's service begins with the project's name: `blog/web`. The state, events and nodes use full names.
+//! The first project has no name. Its services have plain names like `web`, as in earlier releases
+//! that had only one project. The full name of any other project's service begins with the
+//! project's name: `blog/web`. The state, events and nodes use full names.
 
 use crate::{
     network::network_options::NetworkMode,
@@ -19,7 +21,8 @@ pub struct ProjectName(#[n(0)] String);
 impl ProjectName {
     pub const FIRST: ProjectName = ProjectName(String::new());
 
-    /// `/` and the empty string mean the first project. Returns `None` if `text` is not a valid project name.
+    /// `/` and the empty string mean the first project. Returns `None` if `text` is not a valid
+    /// project name.
     pub fn parse(text: &str) -> Option<ProjectName> {
         match text {
             "" | "/" => Some(ProjectName::FIRST),
@@ -45,8 +48,9 @@ impl ProjectName {
         &self.0
     }
 
-    /// The full name of a service. `written` is the name in this project's files: `web` for a service of this project, `shop/web` for one
-    /// of another project, or `/web` for one of the first project.
+    /// The full name of a service. `written` is the name in this project's files: `web` for a
+    /// service of this project, `shop/web` for one of another project, or `/web` for one of the
+    /// first project.
     pub fn full_name(&self, written: &str) -> String {
         match written.strip_prefix('/') {
             Some(of_first) => of_first.into(),
@@ -74,23 +78,36 @@ impl ProjectName {
         }
     }
 
-    /// The name of an image in the cluster. `written` is the name in cluster.js: see `image::owner`.
+    /// The name of an image in the cluster. `written` is the name in cluster.js: see
+    /// `image::owner`.
     pub fn image_name(&self, written: &str) -> String {
-        if written.starts_with("./") && !self.is_first() { format!("{}/{written}", self.0) } else { written.into() }
+        if written.starts_with("./") && !self.is_first() {
+            format!("{}/{written}", self.0)
+        } else {
+            written.into()
+        }
     }
 
-    /// Replaces the names of services, networks, volumes and images inside a spec with their full names.
+    /// Replaces the names of services, networks, volumes and images inside a spec with their full
+    /// names.
     pub fn use_full_names(&self, spec: &mut service::ServiceSpec) {
         if let Some(container) = &mut spec.container {
             container.image.name = self.image_name(&container.image.name);
-            if let Some(NetworkMode::Service(owner)) =
-                container.surroundings.as_mut().and_then(|around| around.network.as_mut()?.mode.as_mut())
+            if let Some(NetworkMode::Service(owner)) = container
+                .surroundings
+                .as_mut()
+                .and_then(|around| around.network.as_mut()?.mode.as_mut())
             {
                 *owner = self.full_name(owner);
             }
         }
         if let Some(networks) = spec.networks.take() {
-            spec.networks = Some(networks.into_iter().map(|(network, names)| (self.full_name(&network), names)).collect());
+            spec.networks = Some(
+                networks
+                    .into_iter()
+                    .map(|(network, names)| (self.full_name(&network), names))
+                    .collect(),
+            );
         }
         for name in spec.avoid.iter_mut().chain(spec.restart_with.iter_mut().flatten()) {
             *name = self.full_name(name);
@@ -103,7 +120,12 @@ impl ProjectName {
             auth.service = self.full_name(&auth.service);
         }
         if let Some(after) = spec.after.take() {
-            spec.after = Some(after.into_iter().map(|(name, milestone)| (self.full_name(&name), milestone)).collect());
+            spec.after = Some(
+                after
+                    .into_iter()
+                    .map(|(name, milestone)| (self.full_name(&name), milestone))
+                    .collect(),
+            );
         }
         for mount in spec.container.iter_mut().flat_map(|container| &mut container.mounts) {
             match &mut mount.source {

@@ -1,4 +1,5 @@
-//! What the cluster stores so that it can take back an update that fails, and which services it does that for.
+//! What the cluster stores so that it can take back an update that fails, and which services it
+//! does that for.
 
 use crate::{
     base::codec::fingerprint_of,
@@ -75,45 +76,64 @@ pub struct VolumeWriter {
 }
 
 impl ServiceSpec {
-    /// Whether a new task that fails takes its service back. By default it does if a check, a port or a migration shows the failure.
+    /// Whether a new task that fails takes its service back. By default it does if a check, a port
+    /// or a migration shows the failure.
     pub fn goes_back(&self) -> bool {
         let by_default = self.update.rollback || self.public.is_some() || self.before.is_some();
         !self.refuses_rollback() && by_default
     }
 
-    /// Whether a new task that fails takes back the apply or the secret that it came with. A container of Compose often ends a few times
-    /// until its database is ready, so that alone is no failure.
+    /// Whether a new task that fails takes back the apply or the secret that it came with. A
+    /// container of Compose often ends a few times until its database is ready, so that alone is no
+    /// failure.
     pub fn takes_change_back(&self) -> bool {
         self.goes_back() || !(self.refuses_rollback() || self.is_of_compose())
     }
 
     /// In the spec of an earlier release, `rollback: false` shows only beside a check.
     fn refuses_rollback(&self) -> bool {
-        let has_check = self.health.as_ref().and_then(|health| health.check.as_ref()).is_some_and(|check| *check != HealthCheck::Off);
+        let has_check = self
+            .health
+            .as_ref()
+            .and_then(|health| health.check.as_ref())
+            .is_some_and(|check| *check != HealthCheck::Off);
         !self.update.rollback && (has_check || self.update.written_rollback.is_some())
     }
 
     /// An update that takes longer has failed. A task that may take long to start gets that time.
     pub fn update_deadline_ms(&self) -> u64 {
-        self.update.deadline_ms.max(self.health.as_ref().and_then(|health| health.grace_ms).unwrap_or(0))
+        self.update
+            .deadline_ms
+            .max(self.health.as_ref().and_then(|health| health.grace_ms).unwrap_or(0))
     }
 
     /// Equal for specs that run the same image.
     pub fn image_fingerprint(&self) -> Option<u64> {
         let image = &self.container.as_ref()?.image;
-        Some(image.digest.map_or_else(|| fingerprint_of(&image.name), |digest| fingerprint_of(&digest)))
+        Some(
+            image
+                .digest
+                .map_or_else(|| fingerprint_of(&image.name), |digest| fingerprint_of(&digest)),
+        )
     }
 
-    /// A writable `./folder` whose content differs from that in `other`. The tasks of both specs share its volume.
+    /// A writable `./folder` whose content differs from that in `other`. The tasks of both specs
+    /// share its volume.
     pub fn edited_folder(&self, other: &ServiceSpec) -> Option<&str> {
-        let is_edited = |own: &&LocalFiles| other.written_folders().any(|old| old.path == own.path && old.fingerprint != own.fingerprint);
+        let is_edited = |own: &&LocalFiles| {
+            other
+                .written_folders()
+                .any(|old| old.path == own.path && old.fingerprint != own.fingerprint)
+        };
         self.written_folders().find(is_edited).map(LocalFiles::written_path)
     }
 
     fn written_folders(&self) -> impl Iterator<Item = &LocalFiles> {
-        self.container.iter().flat_map(|container| &container.mounts).filter_map(|mount| match &mount.source {
-            MountSource::Local(files) if files.volume.is_some() => Some(files),
-            _ => None,
+        self.container.iter().flat_map(|container| &container.mounts).filter_map(|mount| {
+            match &mount.source {
+                MountSource::Local(files) if files.volume.is_some() => Some(files),
+                _ => None,
+            }
         })
     }
 }

@@ -1,6 +1,7 @@
 //! Which services a version concerns, and what they share with other projects.
 //!
-//! `disco` writes this as the module [`MODULE`], so it is stored with the version. Earlier releases ignore it.
+//! `disco` writes this as the module [`MODULE`], so it is stored with the version. Earlier releases
+//! ignore it.
 
 use super::version::SealedSecrets;
 use crate::services::{health::WaitCondition, service::ServiceSpec};
@@ -30,11 +31,13 @@ pub struct VersionScope {
     pub networks: BTreeSet<String>,
     /// The volumes that another project may have.
     pub volumes: BTreeSet<String>,
-    /// What Docker's API says about a service beyond its declaration: a line of JSON with `name`, `labels` and `expose`.
+    /// What Docker's API says about a service beyond its declaration: a line of JSON with `name`,
+    /// `labels` and `expose`.
     pub descriptions: BTreeMap<String, String>,
 }
 
-/// The services that a version has left as they were, with their secrets. A rollback to that version brings them back.
+/// The services that a version has left as they were, with their secrets. A rollback to that
+/// version brings them back.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct UntouchedServices {
     #[n(0)]
@@ -56,7 +59,9 @@ impl VersionScope {
                 "volume" => _ = scope.volumes.insert(rest.to_owned()),
                 "ignore-order" => scope.ignores_order = true,
                 "keep-images" => scope.keeps_images = true,
-                "describe" => scope.descriptions.extend(rest.split_once(' ').map(|(name, json)| (name.to_owned(), json.to_owned()))),
+                "describe" => scope.descriptions.extend(
+                    rest.split_once(' ').map(|(name, json)| (name.to_owned(), json.to_owned())),
+                ),
                 _ => {}
             }
         }
@@ -64,11 +69,22 @@ impl VersionScope {
     }
 
     pub fn text(&self) -> String {
-        let sets = [("only", &self.only), ("stay", &self.stay), ("network", &self.networks), ("volume", &self.volumes)];
-        let names = sets.into_iter().flat_map(|(word, names)| names.iter().map(move |name| format!("{word} {name}\n")));
+        let sets = [
+            ("only", &self.only),
+            ("stay", &self.stay),
+            ("network", &self.networks),
+            ("volume", &self.volumes),
+        ];
+        let names = sets
+            .into_iter()
+            .flat_map(|(word, names)| names.iter().map(move |name| format!("{word} {name}\n")));
         let flags = [("ignore-order\n", self.ignores_order), ("keep-images\n", self.keeps_images)];
-        let flags = flags.into_iter().filter(|(_, is_set)| *is_set).map(|(line, _)| line.to_owned());
-        names.chain(flags).chain(self.descriptions.iter().map(|(name, json)| format!("describe {name} {json}\n"))).collect()
+        let flags =
+            flags.into_iter().filter(|(_, is_set)| *is_set).map(|(line, _)| line.to_owned());
+        names
+            .chain(flags)
+            .chain(self.descriptions.iter().map(|(name, json)| format!("describe {name} {json}\n")))
+            .collect()
     }
 
     /// Whether a service stays as it is, given that the narrowed declaration lacks it.
@@ -76,7 +92,8 @@ impl VersionScope {
         !self.only.is_empty() || self.stay.contains(service)
     }
 
-    /// Drops the declared services that the version does not concern, so that their images and files are not needed.
+    /// Drops the declared services that the version does not concern, so that their images and
+    /// files are not needed.
     pub fn narrow(&self, services: &mut BTreeMap<String, ServiceSpec>) {
         services.retain(|name, _| self.only.is_empty() || self.only.contains(name));
         for spec in services.values_mut().filter(|_| self.ignores_order) {
@@ -101,8 +118,19 @@ mod tests {
         let stay = one("db");
         let networks = one("proxy");
         let volumes = one("media");
-        let scope = VersionScope { only, stay, ignores_order: true, keeps_images: true, networks, volumes, descriptions };
-        let set = ModuleSet { files: [(MODULE.to_owned(), scope.text() + "newer words\n")].into(), ..ModuleSet::default() };
+        let scope = VersionScope {
+            only,
+            stay,
+            ignores_order: true,
+            keeps_images: true,
+            networks,
+            volumes,
+            descriptions,
+        };
+        let set = ModuleSet {
+            files: [(MODULE.to_owned(), scope.text() + "newer words\n")].into(),
+            ..ModuleSet::default()
+        };
         assert_eq!(set.scope(), VersionScope::default());
         assert_eq!(ModuleSet { kind: Some(9), ..set }.scope(), scope);
     }

@@ -37,10 +37,12 @@ pub struct ModuleSet {
     /// The source of each module, by its path inside the folder. The entry point is `cluster.js`.
     #[n(2)]
     pub files: BTreeMap<String, String>,
-    /// The number that people see: 1, 2, 3. It stays if the same version is applied again. See [`ScriptRecord::numbered`].
+    /// The number that people see: 1, 2, 3. It stays if the same version is applied again. See
+    /// [`ScriptRecord::numbered`].
     #[n(3)]
     pub number: Option<u32>,
-    /// The number of the version that was in force when this one came; if none was, of one that had not failed yet.
+    /// The number of the version that was in force when this one came; if none was, of one that had
+    /// not failed yet.
     #[n(4)]
     pub previous: Option<u32>,
     /// Set when its declaration first takes effect.
@@ -49,7 +51,8 @@ pub struct ModuleSet {
     /// `None`: an earlier release has applied it, and has set the secrets one by one.
     #[n(6)]
     pub secrets: Option<SealedSecrets>,
-    /// The images of its services, by their names in the cluster. A name that is missing here is looked up anew.
+    /// The images of its services, by their names in the cluster. A name that is missing here is
+    /// looked up anew.
     #[n(7)]
     pub images: Option<BTreeMap<String, Digest>>,
     /// `None`: whoever applied it may do everything.
@@ -58,7 +61,8 @@ pub struct ModuleSet {
     /// The newest commit from which `cluster.deploy` has made it.
     #[n(9)]
     pub commit: Option<String>,
-    /// The newest kind of command that was allowed when it was applied, from kind 9 on. Its script keeps the rules of that time.
+    /// The newest kind of command that was allowed when it was applied, from kind 9 on. Its script
+    /// keeps the rules of that time.
     #[n(10)]
     pub kind: Option<u32>,
     /// The name of the certificate that has applied it, or the author of its commit.
@@ -70,7 +74,8 @@ pub struct ModuleSet {
     /// Why the update of one of its services has failed.
     #[n(13)]
     pub failure: Option<String>,
-    /// By service: the newer images that `disco service update` had chosen when another version came.
+    /// By service: the newer images that `disco service update` had chosen when another version
+    /// came.
     #[n(14)]
     pub updated_images: Option<BTreeMap<String, Digest>>,
     /// Set when it first takes effect, if its `VersionScope` leaves services as they are.
@@ -81,7 +86,11 @@ pub struct ModuleSet {
 impl ModuleSet {
     /// A version from before kind 9 has none.
     pub fn scope(&self) -> VersionScope {
-        self.files.get(scope::MODULE).filter(|_| self.kind.is_some()).map(|text| VersionScope::parse(text)).unwrap_or_default()
+        self.files
+            .get(scope::MODULE)
+            .filter(|_| self.kind.is_some())
+            .map(|text| VersionScope::parse(text))
+            .unwrap_or_default()
     }
 }
 
@@ -114,14 +123,16 @@ pub struct ScriptRecord {
     /// See [`Declaration::backups`].
     #[n(8)]
     pub backups: Option<Box<BackupOptions>>,
-    /// The paths beside cluster.js that have volumes. `None`: the modules were last applied with a release before kind 8. They then keep
-    /// declaring what they declared there, so that an upgrade changes no service.
+    /// The paths beside cluster.js that have volumes. `None`: the modules were last applied with a
+    /// release before kind 8. They then keep declaring what they declared there, so that an upgrade
+    /// changes no service.
     #[n(9)]
     pub local_volumes: Option<LocalVolumes>,
     /// Set if a rollback has chosen `version` (kind 8).
     #[n(10)]
     pub is_return: Option<bool>,
-    /// The volumes of each stack that has secrets (kind 8). Its secrets stay as long as one of them has data.
+    /// The volumes of each stack that has secrets (kind 8). Its secrets stay as long as one of them
+    /// has data.
     #[n(11)]
     pub stack_volumes: Option<BTreeMap<String, BTreeSet<String>>>,
     /// The `ModuleSet::number` of the version whose declaration the services follow (kind 8).
@@ -150,10 +161,17 @@ impl ScriptRecord {
 
     /// The version whose declaration the services follow.
     pub fn in_force(&self) -> Option<&ModuleSet> {
-        self.sets.iter().find(|set| if set.number.is_some() { set.number == self.number_in_force } else { set.version == self.applied })
+        self.sets.iter().find(|set| {
+            if set.number.is_some() {
+                set.number == self.number_in_force
+            } else {
+                set.version == self.applied
+            }
+        })
     }
 
-    /// The versions with their numbers. Those of earlier releases are counted from 1, and get these numbers with the next apply.
+    /// The versions with their numbers. Those of earlier releases are counted from 1, and get these
+    /// numbers with the next apply.
     pub fn numbered(&self) -> impl Iterator<Item = (u32, &ModuleSet)> {
         (1..).zip(&self.sets).map(|(place, set)| (set.number.unwrap_or(place), set))
     }
@@ -171,12 +189,25 @@ impl ScriptRecord {
     /// The number of the version that a rollback from `set` returns to.
     pub fn previous_of(&self, set: &ModuleSet) -> Option<u32> {
         // `disco apply || disco apply --rollback` must not go back twice.
-        if set.version == self.version && self.failed.as_ref().is_some_and(|failed| !failed.is_of_commit) {
+        if set.version == self.version
+            && self.failed.as_ref().is_some_and(|failed| !failed.is_of_commit)
+        {
             return set.number;
         }
-        let earlier = || self.numbered().take_while(|(_, other)| other.version != set.version).last().map(|(number, _)| number);
-        let has_failed = set.version == self.version && set.number != self.number_in_force && !self.error.is_empty();
-        if set.number.is_some() { self.number_in_force.filter(|_| has_failed).or(set.previous) } else { earlier() }
+        let earlier = || {
+            self.numbered()
+                .take_while(|(_, other)| other.version != set.version)
+                .last()
+                .map(|(number, _)| number)
+        };
+        let has_failed = set.version == self.version
+            && set.number != self.number_in_force
+            && !self.error.is_empty();
+        if set.number.is_some() {
+            self.number_in_force.filter(|_| has_failed).or(set.previous)
+        } else {
+            earlier()
+        }
     }
 
     /// The version that a rollback returns to.
@@ -185,7 +216,8 @@ impl ScriptRecord {
     }
 }
 
-/// What a project's `configure` declared. The daemon records the calls that `configure` makes, without carrying them out.
+/// What a project's `configure` declared. The daemon records the calls that `configure` makes,
+/// without carrying them out.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct Declaration {
     #[n(0)]
@@ -202,7 +234,8 @@ pub struct Declaration {
     /// `cluster.builds()`, in the first project (kind 8).
     #[n(5)]
     pub builds: Option<Box<BuildOptions>>,
-    /// Those of `services` that do not come from the script, but stay as they are (`VersionScope`, kind 9).
+    /// Those of `services` that do not come from the script, but stay as they are (`VersionScope`,
+    /// kind 9).
     #[n(6)]
     pub untouched: Option<BTreeSet<String>>,
 }
@@ -212,9 +245,20 @@ impl Declaration {
     pub fn kind(&self) -> u32 {
         let is_new = self.backups.is_some() || self.settings.kind() >= 7;
         let of_settings = if is_new { self.settings.kind().max(7) } else { 2 };
-        let of_volumes = self.backups.iter().filter(|backups| backups.has_volumes_of_kind_8() || backups.own_bucket().is_some()).map(|_| 8);
-        let of_rest = [self.builds.as_ref().map(|_| 8), self.untouched.as_ref().map(|_| 9)].into_iter().flatten();
-        self.services.values().map(ServiceSpec::kind).chain(of_volumes).chain(of_rest).fold(of_settings, u32::max)
+        let of_volumes = self
+            .backups
+            .iter()
+            .filter(|backups| backups.has_volumes_of_kind_8() || backups.own_bucket().is_some())
+            .map(|_| 8);
+        let of_rest = [self.builds.as_ref().map(|_| 8), self.untouched.as_ref().map(|_| 9)]
+            .into_iter()
+            .flatten();
+        self.services
+            .values()
+            .map(ServiceSpec::kind)
+            .chain(of_volumes)
+            .chain(of_rest)
+            .fold(of_settings, u32::max)
     }
 
     pub fn leaves(&self, service: &str) -> bool {
@@ -228,28 +272,39 @@ impl Declaration {
 
     /// The images of the services, by their names.
     pub fn images(&self) -> impl Iterator<Item = (&String, Digest)> {
-        let containers = self.services.iter().filter(|(name, _)| !self.leaves(name)).filter_map(|(_, spec)| spec.container.as_ref());
+        let containers = self
+            .services
+            .iter()
+            .filter(|(name, _)| !self.leaves(name))
+            .filter_map(|(_, spec)| spec.container.as_ref());
         containers.filter_map(|container| Some((&container.image.name, container.image.digest?)))
     }
 
-    /// The images that `disco apply` builds from files and folders beside cluster.js. The names are as written in cluster.js.
+    /// The images that `disco apply` builds from files and folders beside cluster.js. The names are
+    /// as written in cluster.js.
     pub fn local_images(&self) -> BTreeSet<String> {
-        let names = self.services.values().filter_map(|spec| Some(&spec.container.as_ref()?.image.name));
+        let names =
+            self.services.values().filter_map(|spec| Some(&spec.container.as_ref()?.image.name));
         names.filter(|name| name.starts_with("./")).cloned().collect()
     }
 
-    /// The local files and folders (those beside cluster.js) whose content the declaration lacks. The names are as written in cluster.js.
+    /// The local files and folders (those beside cluster.js) whose content the declaration lacks.
+    /// The names are as written in cluster.js.
     pub fn missing_files(&self) -> BTreeSet<String> {
         let containers = self.services.values().filter_map(|spec| spec.container.as_ref());
         containers.flat_map(|container| container.missing_files()).map(String::from).collect()
     }
 
-    /// Converts the names in this declaration to full names, which include the name of `project`. Also sets the lease of each service that
-    /// has a volume with the `on_loss` option.
+    /// Converts the names in this declaration to full names, which include the name of `project`.
+    /// Also sets the lease of each service that has a volume with the `on_loss` option.
     pub fn with_full_names(self, project: &ProjectName) -> Declaration {
         let services = self.services.into_iter().map(|(name, mut spec)| {
             if let (Some(container), Some(backups)) = (&mut spec.container, &self.backups) {
-                container.lease_ms = container.mounts.iter().filter_map(|mount| backups.of(mount.source.volume()?).restore_after_ms).min();
+                container.lease_ms = container
+                    .mounts
+                    .iter()
+                    .filter_map(|mount| backups.of(mount.source.volume()?).restore_after_ms)
+                    .min();
             }
             project.use_full_names(&mut spec);
             (project.full_name(&name), spec)
@@ -257,10 +312,18 @@ impl Declaration {
         let services = services.collect();
         let mut backups = self.backups;
         if let Some(backups) = &mut backups {
-            backups.volumes =
-                core::mem::take(&mut backups.volumes).into_iter().map(|(name, how)| (project.volume_name(&name), how)).collect();
-            backups.sizes = core::mem::take(&mut backups.sizes).into_iter().map(|(name, size)| (project.full_name(&name), size)).collect();
-            backups.disks = core::mem::take(&mut backups.disks).into_iter().map(|(name, gib)| (project.full_name(&name), gib)).collect();
+            backups.volumes = core::mem::take(&mut backups.volumes)
+                .into_iter()
+                .map(|(name, how)| (project.volume_name(&name), how))
+                .collect();
+            backups.sizes = core::mem::take(&mut backups.sizes)
+                .into_iter()
+                .map(|(name, size)| (project.full_name(&name), size))
+                .collect();
+            backups.disks = core::mem::take(&mut backups.disks)
+                .into_iter()
+                .map(|(name, gib)| (project.full_name(&name), gib))
+                .collect();
         }
         Declaration { services, backups, ..self }
     }
@@ -283,7 +346,8 @@ pub enum RegistrationKind {
     Key { name: String },
 }
 
-/// One call of a project's script. The leader makes all calls except `follower()`, which runs on the node that stopped leading.
+/// One call of a project's script. The leader makes all calls except `follower()`, which runs on
+/// the node that stopped leading.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ScriptCall {
     pub project: ProjectName,
@@ -298,7 +362,8 @@ pub struct ScriptCall {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct KnownImages {
     pub by_name: BTreeMap<String, Digest>,
-    /// True if these modules were applied before. The image names must then resolve to the same images as before.
+    /// True if these modules were applied before. The image names must then resolve to the same
+    /// images as before.
     pub stay: bool,
     /// See `ModuleSet::images`.
     pub pinned: BTreeMap<String, Digest>,
@@ -314,8 +379,8 @@ pub struct KnownImages {
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ScriptHook {
-    /// Runs init() and configure(), and records the calls that they make without carrying those out. The report contains
-    /// `ScriptReport::declared` and the registrations.
+    /// Runs init() and configure(), and records the calls that they make without carrying those
+    /// out. The report contains `ScriptReport::declared` and the registrations.
     Configure,
     Leader,
     Follower,
@@ -333,14 +398,17 @@ pub enum ScriptHook {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ScriptReport {
     pub declared: Option<Declaration>,
-    /// The option `build` as JSON, by the name of its image as in `Declaration::local_images`. Only `disco` needs it, so it is not stored.
+    /// The option `build` as JSON, by the name of its image as in `Declaration::local_images`. Only
+    /// `disco` needs it, so it is not stored.
     pub builds: BTreeMap<String, String>,
     pub registrations: Vec<HookRegistration>,
-    /// Numbers of the `every` timers that the script has stopped with `stop()`. They do not fire again after this call.
+    /// Numbers of the `every` timers that the script has stopped with `stop()`. They do not fire
+    /// again after this call.
     pub stopped: Vec<u32>,
     /// What looks like a mistake in the script, for `disco plan`.
     pub warnings: Vec<String>,
-    /// A plan has failed at an image of a registry for which the project has no login: the registry, and the error.
+    /// A plan has failed at an image of a registry for which the project has no login: the
+    /// registry, and the error.
     pub unresolved: Option<(String, String)>,
     /// JSON (or, for `eval`, a printed form).
     pub value: String,

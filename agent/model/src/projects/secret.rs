@@ -1,7 +1,9 @@
-//! Secrets: values that users set with `disco secret set`. A task gets only the secrets that its spec refers to.
+//! Secrets: values that users set with `disco secret set`. A task gets only the secrets that its
+//! spec refers to.
 //!
-//! Each secret belongs to one project. The log and the replicated state contain secrets in encrypted form only (`logic/seal.rs`).
-//! The leader decrypts those that a node's tasks need, and sends them together with the node's orders.
+//! Each secret belongs to one project. The log and the replicated state contain secrets in
+//! encrypted form only (`logic/seal.rs`). The leader decrypts those that a node's tasks need, and
+//! sends them together with the node's orders.
 
 use super::project::ProjectName;
 use crate::{
@@ -12,14 +14,15 @@ use alloc::{collections::BTreeMap, format, string::String, vec::Vec};
 use core::fmt;
 use minicbor::{Decode, Encode};
 
-/// A secret with this prefix in its name is the login for an image registry, for example `registry/ghcr.io`. Its value is `USER:PASSWORD`.
+/// A secret with this prefix in its name is the login for an image registry, for example
+/// `registry/ghcr.io`. Its value is `USER:PASSWORD`.
 pub const REGISTRY: &str = "registry/";
-/// The name of the secret that encrypts the cluster's own backups; it belongs to the first project. A backup contains the secrets of all
-/// projects, so no script may use this key. The name contains a space, which `is_secret_name` does not allow, so a script cannot refer to
-/// it.
+/// The name of the secret that encrypts the cluster's own backups; it belongs to the first project.
+/// A backup contains the secrets of all projects, so no script may use this key. The name contains
+/// a space, which `is_secret_name` does not allow, so a script cannot refer to it.
 pub const BACKUP_KEY: &str = "disco backup";
-/// The name of the secret with the script of a `ScriptProvider` and the cloud's token; it belongs to the first project. The token can end
-/// every machine, so this name has a space too.
+/// The name of the secret with the script of a `ScriptProvider` and the cloud's token; it belongs
+/// to the first project. The token can end every machine, so this name has a space too.
 pub const PROVIDER: &str = "disco provider";
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
@@ -47,13 +50,18 @@ impl SecretName {
     /// The message for a task that cannot run because this secret has no value.
     pub fn missing(&self) -> String {
         let name = &self.name;
-        let project = if self.project.is_first() { String::new() } else { format!(" --project {}", self.project) };
+        let project = if self.project.is_first() {
+            String::new()
+        } else {
+            format!(" --project {}", self.project)
+        };
         format!("the secret `{name}` is not set: `disco secret set {name}{project}`")
     }
 }
 
 impl ServiceSpec {
-    /// The secrets with the password and the certificate of its public names. Its tasks do not get them.
+    /// The secrets with the password and the certificate of its public names. Its tasks do not get
+    /// them.
     pub fn secrets_for_visitors(&self) -> impl Iterator<Item = &str> {
         self.public.iter().flat_map(|public| public.secrets()).map(String::as_str)
     }
@@ -62,7 +70,10 @@ impl ServiceSpec {
 /// Whether a secret may have this name. Only characters that need no quotes in a shell are allowed.
 pub fn is_secret_name(name: &str) -> bool {
     let plain = |c: char| c.is_ascii_alphanumeric() || "-_.:/".contains(c);
-    !name.is_empty() && name.len() <= NAME_BYTES_MAX && !name.starts_with('-') && name.chars().all(plain)
+    !name.is_empty()
+        && name.len() <= NAME_BYTES_MAX
+        && !name.starts_with('-')
+        && name.chars().all(plain)
 }
 
 /// A secret's value. `Debug` does not show it, so that it cannot get into a log or a message.
@@ -86,7 +97,9 @@ impl SecretValue {
 
     /// User and password, if the value is the login for a registry.
     pub fn as_login(&self) -> Option<(&str, &str)> {
-        self.as_text()?.split_once(':').filter(|(user, password)| !user.is_empty() && !password.is_empty())
+        self.as_text()?
+            .split_once(':')
+            .filter(|(user, password)| !user.is_empty() && !password.is_empty())
     }
 }
 
@@ -106,19 +119,34 @@ pub type TaskSecrets = BTreeMap<String, SecretValue>;
 ///
 /// # Errors
 /// Returns a message for the user that explains why the tasks cannot start.
-pub fn of_task(service: &str, spec: &ServiceSpec, known: &NodeSecrets) -> Result<TaskSecrets, SecretError> {
+pub fn of_task(
+    service: &str,
+    spec: &ServiceSpec,
+    known: &NodeSecrets,
+) -> Result<TaskSecrets, SecretError> {
     let project = ProjectName::of(service);
     let mut secrets = TaskSecrets::new();
     for name in spec.secrets() {
         let key = SecretName::new(project.clone(), name);
-        secrets.insert(name.into(), known.get(&key).ok_or_else(|| SecretError::Missing(key.clone()))?.clone());
+        secrets.insert(
+            name.into(),
+            known.get(&key).ok_or_else(|| SecretError::Missing(key.clone()))?.clone(),
+        );
     }
     for (variable, name) in spec.env_secrets.iter().flatten() {
         if secrets[name].as_text().is_none() {
-            return Err(SecretError::NotTextForVariable { name: name.clone(), variable: variable.clone() });
+            return Err(SecretError::NotTextForVariable {
+                name: name.clone(),
+                variable: variable.clone(),
+            });
         }
     }
-    if let Some(name) = spec.command_secrets.iter().flat_map(BTreeMap::values).find(|name| secrets[*name].as_text().is_none()) {
+    if let Some(name) = spec
+        .command_secrets
+        .iter()
+        .flat_map(BTreeMap::values)
+        .find(|name| secrets[*name].as_text().is_none())
+    {
         return Err(SecretError::NotTextForArgument(name.clone()));
     }
     Ok(secrets)
@@ -128,18 +156,25 @@ pub fn of_task(service: &str, spec: &ServiceSpec, known: &NodeSecrets) -> Result
 pub fn command_of(spec: &ServiceSpec, secrets: &TaskSecrets) -> Vec<String> {
     let mut command = spec.command.clone();
     for (at, name) in spec.command_secrets.iter().flatten() {
-        if let (Some(argument), Some(value)) = (command.get_mut(*at as usize), secrets.get(name).and_then(SecretValue::as_text)) {
+        if let (Some(argument), Some(value)) =
+            (command.get_mut(*at as usize), secrets.get(name).and_then(SecretValue::as_text))
+        {
             *argument = value.into();
         }
     }
     command
 }
 
-/// The login that a project uses for a registry: its own, or else that of the first project. `host` has the form that `Image::registry`
-/// returns.
-pub fn login<'a, T>(secrets: &'a BTreeMap<SecretName, T>, project: &ProjectName, host: &str) -> Option<(&'a SecretName, &'a T)> {
+/// The login that a project uses for a registry: its own, or else that of the first project. `host`
+/// has the form that `Image::registry` returns.
+pub fn login<'a, T>(
+    secrets: &'a BTreeMap<SecretName, T>,
+    project: &ProjectName,
+    host: &str,
+) -> Option<(&'a SecretName, &'a T)> {
     let name = format!("{REGISTRY}{host}");
-    let of = |project: &ProjectName| secrets.get_key_value(&SecretName::new(project.clone(), &name));
+    let of =
+        |project: &ProjectName| secrets.get_key_value(&SecretName::new(project.clone(), &name));
     of(project).or_else(|| of(&ProjectName::FIRST))
 }
 
@@ -163,9 +198,14 @@ impl fmt::Display for SecretError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::NotTextForVariable { name, variable } => {
-                write!(f, "the secret `{name}` is not text, so the variable {variable} cannot hold it")
+                write!(
+                    f,
+                    "the secret `{name}` is not text, so the variable {variable} cannot hold it"
+                )
             }
-            Self::NotTextForArgument(name) => write!(f, "the secret `{name}` is not text, so it cannot be an argument"),
+            Self::NotTextForArgument(name) => {
+                write!(f, "the secret `{name}` is not text, so it cannot be an argument")
+            }
             Self::Missing(secret) => f.write_str(&secret.missing()),
         }
     }
@@ -187,16 +227,28 @@ mod tests {
     #[test]
     fn a_task_gets_the_secrets_of_its_project_that_it_names() {
         let known = |project: &str, name: &str, value: &[u8]| {
-            (SecretName::new(ProjectName::parse(project).expect("a name"), name), SecretValue::new(value.to_vec()))
+            (
+                SecretName::new(ProjectName::parse(project).expect("a name"), name),
+                SecretValue::new(value.to_vec()),
+            )
         };
-        let known = NodeSecrets::from([known("", "db", b"first"), known("blog", "db", b"second"), known("blog", "key", b"\0")]);
+        let known = NodeSecrets::from([
+            known("", "db", b"first"),
+            known("blog", "db", b"second"),
+            known("blog", "key", b"\0"),
+        ]);
         let secrets = |service: &str, name: &str| {
             let env_secrets = Some(BTreeMap::from([("PASSWORD".to_string(), name.to_string())]));
             let spec = ServiceSpec { env_secrets, ..ServiceSpec::default() };
             of_task(service, &spec, &known).map_err(String::from)
         };
-        let only = |value: &[u8]| Ok(TaskSecrets::from([("db".to_string(), SecretValue::new(value.to_vec()))]));
-        assert_eq!((secrets("web", "db"), secrets("blog/web", "db")), (only(b"first"), only(b"second")));
+        let only = |value: &[u8]| {
+            Ok(TaskSecrets::from([("db".to_string(), SecretValue::new(value.to_vec()))]))
+        };
+        assert_eq!(
+            (secrets("web", "db"), secrets("blog/web", "db")),
+            (only(b"first"), only(b"second"))
+        );
         assert_eq!(
             secrets("shop/web", "db").expect_err("the project has no such secret"),
             SecretName::new(ProjectName::of("shop/web"), "db").missing()
@@ -205,18 +257,41 @@ mod tests {
             secrets("web", "key").expect_err("the first project has no such secret"),
             "the secret `key` is not set: `disco secret set key`"
         );
-        assert!(secrets("blog/web", "key").expect_err("a NUL").contains("the variable PASSWORD cannot hold it"));
-        assert_eq!(format!("{known:?}").matches("SecretValue(..)").count(), 3, "values are never printed");
+        assert!(
+            secrets("blog/web", "key")
+                .expect_err("a NUL")
+                .contains("the variable PASSWORD cannot hold it")
+        );
+        assert_eq!(
+            format!("{known:?}").matches("SecretValue(..)").count(),
+            3,
+            "values are never printed"
+        );
     }
 
     #[test]
     fn a_project_uses_its_own_login_or_that_of_the_first() {
-        let name = |project: &str| SecretName::new(ProjectName::parse(project).expect("a name"), "registry/ghcr.io");
+        let name = |project: &str| {
+            SecretName::new(ProjectName::parse(project).expect("a name"), "registry/ghcr.io")
+        };
         let secrets = BTreeMap::from([(name(""), 1), (name("blog"), 2)]);
-        let used = |project: &str, host| login(&secrets, &ProjectName::parse(project).expect("a name"), host).map(|(_, login)| *login);
-        assert_eq!([used("", "ghcr.io"), used("blog", "ghcr.io"), used("shop", "ghcr.io")], [Some(1), Some(2), Some(1)]);
+        let used = |project: &str, host| {
+            login(&secrets, &ProjectName::parse(project).expect("a name"), host)
+                .map(|(_, login)| *login)
+        };
+        assert_eq!(
+            [used("", "ghcr.io"), used("blog", "ghcr.io"), used("shop", "ghcr.io")],
+            [Some(1), Some(2), Some(1)]
+        );
         assert_eq!(used("", "docker.io"), None);
-        let read = |text: &str| SecretValue::new(text.into()).as_login().map(|(user, password)| format!("{user} {password}"));
-        assert_eq!((read("me:a:b").as_deref(), read("token"), read(":x")), (Some("me a:b"), None, None));
+        let read = |text: &str| {
+            SecretValue::new(text.into())
+                .as_login()
+                .map(|(user, password)| format!("{user} {password}"))
+        };
+        assert_eq!(
+            (read("me:a:b").as_deref(), read("token"), read(":x")),
+            (Some("me a:b"), None, None)
+        );
     }
 }

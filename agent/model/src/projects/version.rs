@@ -1,7 +1,9 @@
-//! One `disco apply` is one version of a project: its modules, the secrets of its Compose files, and the digests of its images. The digests
-//! of its files are in the modules (`local_files::LIST`).
+//! One `disco apply` is one version of a project: its modules, the secrets of its Compose files,
+//! and the digests of its images. The digests of its files are in the modules
+//! (`local_files::LIST`).
 //!
-//! Storing a version changes no service and no secret. All of it takes effect with one later log entry, the declaration of its script.
+//! Storing a version changes no service and no secret. All of it takes effect with one later log
+//! entry, the declaration of its script.
 
 use super::{permissions::Permissions, secret::SecretValue};
 use crate::{base::digest::Digest, cluster::admin::PublicKey};
@@ -59,7 +61,8 @@ pub struct ProjectVersion {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum PlanSubject {
     Draft(VersionDraft),
-    /// The stored version with this number. `None`: the one that was in force before the present one.
+    /// The stored version with this number. `None`: the one that was in force before the present
+    /// one.
     Rollback(Option<u32>),
 }
 
@@ -77,7 +80,8 @@ pub struct VersionView {
     pub standing: VersionStatus,
     /// The last apply or rollback has chosen it.
     pub is_current: bool,
-    /// The version that was in force when this one was applied. The next three fields name what differs from it.
+    /// The version that was in force when this one was applied. The next three fields name what
+    /// differs from it.
     pub previous: Option<u32>,
     /// The modules, and the files and folders that containers mount.
     pub files: Vec<String>,

@@ -20,12 +20,12 @@ use minicbor::{Decode, Encode};
 pub use super::image_config::ImageConfig;
 pub use crate::volumes::local_part::{OverwriteConsent, VolumePart};
 
-/// The name suffix for images that hold a file or folder uploaded with cluster.js. Without it, the image of the folder `./web` could have
-/// the same name as the image made by `build: "./web"`.
+/// The name suffix for images that hold a file or folder uploaded with cluster.js. Without it, the
+/// image of the folder `./web` could have the same name as the image made by `build: "./web"`.
 pub(crate) const FILES_SUFFIX: &str = ":files";
 
-/// The part of a service's declaration that only containers have. `command`, `cwd`, `user` and `env` of [`super::service::ServiceSpec`]
-/// replace or extend what the image says.
+/// The part of a service's declaration that only containers have. `command`, `cwd`, `user` and
+/// `env` of [`super::service::ServiceSpec`] replace or extend what the image says.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct ContainerSpec {
     #[n(0)]
@@ -75,12 +75,13 @@ pub struct ContainerSpec {
     /// Maximum number of open files per process.
     #[n(16)]
     pub files_max: Option<u64>,
-    /// Files that the container finds at these absolute paths. They are kept in memory, never on the node's disk, because they may be
-    /// secrets.
+    /// Files that the container finds at these absolute paths. They are kept in memory, never on
+    /// the node's disk, because they may be secrets.
     #[n(17)]
     pub files: BTreeMap<String, TextOrSecret>,
-    /// The duration of the task's lease, which is the shortest `on_loss.restore` among the container's volumes; see [`crate::volumes::lease`]. It is
-    /// part of the spec, so the state knows it for each task.
+    /// The duration of the task's lease, which is the shortest `on_loss.restore` among the
+    /// container's volumes; see [`crate::volumes::lease`]. It is part of the spec, so the state
+    /// knows it for each task.
     #[n(22)]
     pub lease_ms: Option<u64>,
     /// `None`: all of them are the defaults.
@@ -92,7 +93,8 @@ pub struct ContainerSpec {
     /// Services whose mounts this container gets too. `mounts` has the result.
     #[n(25)]
     pub volumes_from: Option<Vec<VolumesFrom>>,
-    /// Folders of the node that other services write to, and that overlap with folders of this container. They tie it to their node.
+    /// Folders of the node that other services write to, and that overlap with folders of this
+    /// container. They tie it to their node.
     #[n(26)]
     pub shares: Option<Vec<String>>,
 }
@@ -156,9 +158,12 @@ impl ContainerSpec {
         }
     }
 
-    /// Whether the runner of kind 7 would build another container than this one, because it skips the fields that it does not know.
+    /// Whether the runner of kind 7 would build another container than this one, because it skips
+    /// the fields that it does not know.
     pub fn needs_newer_runner(&self) -> bool {
-        self.surroundings.is_some() || self.has_nfs() || self.mounts.iter().any(|mount| mount.filling.is_some() || mount.part().is_some())
+        self.surroundings.is_some()
+            || self.has_nfs()
+            || self.mounts.iter().any(|mount| mount.filling.is_some() || mount.part().is_some())
     }
 
     pub fn has_nfs(&self) -> bool {
@@ -168,13 +173,21 @@ impl ContainerSpec {
     /// Whether any of the fields that kind 8 added is set.
     pub(super) fn has_fields_of_kind_8(&self) -> bool {
         let has_fingerprint = |mount: &Mount| matches!(&mount.source, MountSource::Local(files) if files.fingerprint.is_some());
-        let is_set = self.image_volumes.is_some() || self.volumes_from.is_some() || self.shares.is_some();
+        let is_set =
+            self.image_volumes.is_some() || self.volumes_from.is_some() || self.shares.is_some();
         is_set || self.needs_newer_runner() || self.mounts.iter().any(has_fingerprint)
     }
 
     /// The mounts whose volumes continue files that a task of `before` has in its own container.
     pub fn takes_over<'a>(&'a self, before: &ContainerSpec) -> Vec<&'a Mount> {
-        let is_own = |path: &str| !before.mounts.iter().map(|old| &old.path).chain(&before.tmpfs).any(|old| contains(old, path));
+        let is_own = |path: &str| {
+            !before
+                .mounts
+                .iter()
+                .map(|old| &old.path)
+                .chain(&before.tmpfs)
+                .any(|old| contains(old, path))
+        };
         let is_copy = |mount: &Mount, old: &Mount| {
             old.path == mount.path
                 && !old.read_only
@@ -182,10 +195,16 @@ impl ContainerSpec {
                 && old.source.as_declared() == mount.source.as_declared()
         };
         let takes = |mount: &&Mount| match &mount.source {
-            MountSource::Volume(_) if mount.filling != Some(MountContent::Nothing) && !mount.read_only => {
-                is_own(&mount.path) && self.volumes_of_image().iter().any(|path| contains(&mount.path, path))
+            MountSource::Volume(_)
+                if mount.filling != Some(MountContent::Nothing) && !mount.read_only =>
+            {
+                is_own(&mount.path)
+                    && self.volumes_of_image().iter().any(|path| contains(&mount.path, path))
             }
-            _ => mount.part().is_some_and(|part| part.is_file) && before.mounts.iter().any(|old| is_copy(mount, old)),
+            _ => {
+                mount.part().is_some_and(|part| part.is_file)
+                    && before.mounts.iter().any(|old| is_copy(mount, old))
+            }
         };
         self.mounts.iter().filter(takes).collect()
     }
@@ -208,9 +227,11 @@ impl ContainerSpec {
         self.surroundings.as_ref().is_some_and(|surroundings| surroundings.compose)
     }
 
-    /// Returns each option's name, as written in cluster.js, and its value. See `ServiceSpec::options`.
+    /// Returns each option's name, as written in cluster.js, and its value. See
+    /// `ServiceSpec::options`.
     pub(crate) fn options(&self) -> Vec<(String, Vec<String>)> {
-        // The pattern has no `..` on purpose, so that the compiler reports a new field that is missing here.
+        // The pattern has no `..` on purpose, so that the compiler reports a new field that is
+        // missing here.
         let ContainerSpec {
             image,
             entrypoint,
@@ -237,21 +258,31 @@ impl ContainerSpec {
             shares,
         } = self;
         let surroundings = surroundings.as_deref().cloned().unwrap_or_default();
-        let with_options = |path: &String| surroundings.tmpfs.get(path).map_or(path.clone(), |options| format!("{path}:{options}"));
+        let with_options = |path: &String| {
+            surroundings.tmpfs.get(path).map_or(path.clone(), |options| format!("{path}:{options}"))
+        };
         let flag = |name: &str, on: &bool| option(name, on.then(|| "true".into()));
         let mut options = vec![
             option("image", [image.to_string()]),
             option("entrypoint", entrypoint.clone().unwrap_or_default()),
             option("volumes", mounts.iter().map(Mount::to_string)),
             option("volumes_from", volumes_from.iter().flatten().map(VolumesFrom::to_string)),
-            option("image_volumes", (*image_volumes == Some(ImageVolumes::Off)).then(|| "false".into())),
+            option(
+                "image_volumes",
+                (*image_volumes == Some(ImageVolumes::Off)).then(|| "false".into()),
+            ),
             option("shares", shares.clone().unwrap_or_default()),
             option("tmpfs", tmpfs.iter().map(with_options)),
             option("shm", shm_bytes.map(units::size)),
             flag("read_only", read_only),
             option("hostname", hostname.clone()),
             flag("init", init),
-            option("network", host_network.then(|| "host".into()).or(self.network_mode().map(NetworkMode::as_declared))),
+            option(
+                "network",
+                host_network
+                    .then(|| "host".into())
+                    .or(self.network_mode().map(NetworkMode::as_declared)),
+            ),
             option("pid", host_pids.then(|| "host".into())),
             option("capabilities.add", capabilities_added.clone()),
             option("capabilities.drop", capabilities_dropped.clone()),
@@ -264,8 +295,14 @@ impl ContainerSpec {
             options.push(option("limits.nofile", files_max.map(|max| max.to_string())));
         }
         options.extend(surroundings.options());
-        options.extend(hosts.iter().map(|(name, address)| option(&format!("hosts.{name}"), [address.clone()])));
-        options.extend(files.iter().map(|(path, content)| option(&format!("files.{path}"), [content.to_string()])));
+        options.extend(
+            hosts.iter().map(|(name, address)| option(&format!("hosts.{name}"), [address.clone()])),
+        );
+        options.extend(
+            files
+                .iter()
+                .map(|(path, content)| option(&format!("files.{path}"), [content.to_string()])),
+        );
         options
     }
 
@@ -277,14 +314,18 @@ impl ContainerSpec {
     /// The mounted paths beside cluster.js for which `disco` has not supplied the content yet.
     pub fn missing_files(&self) -> impl Iterator<Item = &str> {
         self.mounts.iter().filter_map(|mount| match &mount.source {
-            MountSource::Local(LocalFiles { path, packed: None, volume: None, .. }) => Some(path.as_str()),
+            MountSource::Local(LocalFiles { path, packed: None, volume: None, .. }) => {
+                Some(path.as_str())
+            }
             _ => None,
         })
     }
 
     /// The images that hold files uploaded with cluster.js.
     pub fn file_images(&self) -> impl Iterator<Item = Image> {
-        self.mounts.iter().filter_map(|mount| if let MountSource::Local(files) = &mount.source { files.image() } else { None })
+        self.mounts.iter().filter_map(|mount| {
+            if let MountSource::Local(files) = &mount.source { files.image() } else { None }
+        })
     }
 
     /// The digests of all images that a node needs for this container.
@@ -298,15 +339,17 @@ pub struct Image {
     /// As it was declared: `postgres:16`.
     #[n(0)]
     pub name: String,
-    /// The manifest digest that the name resolved to when the service was declared or its image was updated. Pinning it ensures that all
-    /// nodes run the same image. `None` only while the declaration is being read.
+    /// The manifest digest that the name resolved to when the service was declared or its image was
+    /// updated. Pinning it ensures that all nodes run the same image. `None` only while the
+    /// declaration is being read.
     #[n(1)]
     pub digest: Option<Digest>,
 }
 
 impl Image {
-    /// The host of its registry, with a port if there is one. As in Docker, the first part of the name is a host only if it has a dot or a
-    /// port, or is `localhost`. Otherwise the image is from Docker Hub.
+    /// The host of its registry, with a port if there is one. As in Docker, the first part of the
+    /// name is a host only if it has a dot or a port, or is `localhost`. Otherwise the image is
+    /// from Docker Hub.
     pub fn registry(&self) -> &str {
         match self.name.split_once('/') {
             Some((host, _)) if host.contains(['.', ':']) || host == "localhost" => host,
@@ -315,7 +358,8 @@ impl Image {
     }
 }
 
-/// `nginx:1 (4f0d2f8a91c3)`: the digits are the beginning of the digest, which distinguishes images with the same name.
+/// `nginx:1 (4f0d2f8a91c3)`: the digits are the beginning of the digest, which distinguishes images
+/// with the same name.
 impl fmt::Display for Image {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.name)?;
@@ -365,7 +409,9 @@ impl Mount {
 
 /// Whether the path `inner` is `outer`, or lies below it.
 pub fn contains(outer: &str, inner: &str) -> bool {
-    inner.strip_prefix(outer.trim_end_matches('/')).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
+    inner
+        .strip_prefix(outer.trim_end_matches('/'))
+        .is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
@@ -386,19 +432,23 @@ pub enum MountSource {
 /// A file or folder beside cluster.js, as a container gets it.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct LocalFiles {
-    /// The path as declared, like `./site`. In the state, the path begins with the project's name, like `blog/./site`.
+    /// The path as declared, like `./site`. In the state, the path begins with the project's name,
+    /// like `blog/./site`.
     #[n(0)]
     pub path: String,
-    /// The packed content. `None`: the folder was not sent, or `FileList` does not have the path yet.
+    /// The packed content. `None`: the folder was not sent, or `FileList` does not have the path
+    /// yet.
     #[n(1)]
     pub packed: Option<PackedContent>,
     /// The volume that holds the files, if a container writes to them or to files around them.
     #[n(2)]
     pub volume: Option<String>,
-    /// A digest of the content without its times, which differ after each checkout. While it stays the same, the service keeps `packed`.
+    /// A digest of the content without its times, which differ after each checkout. While it stays
+    /// the same, the service keeps `packed`.
     #[n(3)]
     pub fingerprint: Option<Digest>,
-    /// `None` although there is a volume: declared with an earlier release. Only a new volume then gets the content of `packed`.
+    /// `None` although there is a volume: declared with an earlier release. Only a new volume then
+    /// gets the content of `packed`.
     #[n(4)]
     pub part: Option<Box<VolumePart>>,
 }
@@ -458,16 +508,25 @@ impl MountSource {
     }
 }
 
-/// Formats the mount as written in cluster.js: `data:/var/lib/data:ro`. If the source is beside cluster.js, the
-/// first digits of its digest follow, so that `disco plan` shows when its content changes: `./site:/site:ro (4f0d2f8a91c3)`.
+/// Formats the mount as written in cluster.js: `data:/var/lib/data:ro`. If the source is beside
+/// cluster.js, the first digits of its digest follow, so that `disco plan` shows when its content
+/// changes: `./site:/site:ro (4f0d2f8a91c3)`.
 impl fmt::Display for Mount {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}:{}{}", self.source.as_declared(), self.path, if self.read_only { ":ro" } else { "" })?;
+        write!(
+            f,
+            "{}:{}{}",
+            self.source.as_declared(),
+            self.path,
+            if self.read_only { ":ro" } else { "" }
+        )?;
         if self.filling == Some(MountContent::Nothing) {
             f.write_str(if self.read_only { ",nocopy" } else { ":nocopy" })?;
         }
         match &self.source {
-            MountSource::Local(LocalFiles { packed: Some(packed), volume, part, .. }) if volume.is_none() || part.is_some() => {
+            MountSource::Local(LocalFiles { packed: Some(packed), volume, part, .. })
+                if volume.is_none() || part.is_some() =>
+            {
                 write!(f, " ({})", &packed.layer.hex()[..12])
             }
             MountSource::Nfs(share) => write!(f, " (NFS, {})", share.options),
@@ -490,7 +549,10 @@ impl VolumesFrom {
     /// Reads `SERVICE`, `SERVICE:ro` or `SERVICE:rw`. Does not check the name.
     pub fn parse(text: &str) -> VolumesFrom {
         let read_only = text.strip_suffix(":ro");
-        VolumesFrom { service: read_only.or(text.strip_suffix(":rw")).unwrap_or(text).into(), read_only: read_only.is_some() }
+        VolumesFrom {
+            service: read_only.or(text.strip_suffix(":rw")).unwrap_or(text).into(),
+            read_only: read_only.is_some(),
+        }
     }
 }
 

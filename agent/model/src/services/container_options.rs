@@ -1,8 +1,12 @@
-//! What a container's program finds around itself: kernel settings, limits, a terminal, groups, and the rights of given files.
+//! What a container's program finds around itself: kernel settings, limits, a terminal, groups, and
+//! the rights of given files.
 //!
-//! The runner is root and checks these values again, so their rules are here, where both it and the reader of cluster.js find them.
+//! The runner is root and checks these values again, so their rules are here, where both it and the
+//! reader of cluster.js find them.
 
-use crate::{base::units::option, network::network_options::NetworkOptions, projects::key_socket::KeyAccess};
+use crate::{
+    base::units::option, network::network_options::NetworkOptions, projects::key_socket::KeyAccess,
+};
 use alloc::{
     collections::BTreeMap,
     format,
@@ -32,13 +36,14 @@ pub const LIMITS: [&str; 16] = [
     "sigpending",
     "stack",
 ];
-/// The kernel's default ceiling for open files (`fs.nr_open`). It also stands for "unlimited", which the kernel refuses for files.
+/// The kernel's default ceiling for open files (`fs.nr_open`). It also stands for "unlimited",
+/// which the kernel refuses for files.
 pub const OPEN_FILES_MAX: u64 = 1 << 20;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct ContainerOptions {
-    /// The service has Compose's defaults: it gets no `PORT` and no variables for its links, and a tmpfs has the mode of the folder that
-    /// it covers.
+    /// The service has Compose's defaults: it gets no `PORT` and no variables for its links, and a
+    /// tmpfs has the mode of the folder that it covers.
     #[n(0)]
     pub compose: bool,
     #[n(1)]
@@ -46,7 +51,8 @@ pub struct ContainerOptions {
     /// By the names in [`LIMITS`].
     #[n(2)]
     pub limits: BTreeMap<String, Ulimit>,
-    /// The options of the folders in `ContainerSpec::tmpfs` that have any, in the form that [`Tmpfs::parse`] reads.
+    /// The options of the folders in `ContainerSpec::tmpfs` that have any, in the form that
+    /// [`Tmpfs::parse`] reads.
     #[n(3)]
     pub tmpfs: BTreeMap<String, String>,
     #[n(4)]
@@ -69,10 +75,12 @@ pub struct ContainerOptions {
     pub network: Option<NetworkOptions>,
     #[n(16)]
     pub keys: Option<KeyAccess>,
-    /// The options of mounts of the node's folders that have any, by their paths in the container (kind 9).
+    /// The options of mounts of the node's folders that have any, by their paths in the container
+    /// (kind 9).
     #[n(17)]
     pub binds: Option<BTreeMap<String, Vec<BindOption>>>,
-    /// The path in the container of each device that has another one there, by its path on the node (kind 9).
+    /// The path in the container of each device that has another one there, by its path on the node
+    /// (kind 9).
     #[n(18)]
     pub device_paths: Option<BTreeMap<String, String>>,
     /// These run in the container after each start, before it counts as running (kind 9).
@@ -81,7 +89,8 @@ pub struct ContainerOptions {
     /// `Some(true)`: a mount of Docker's socket gets Disco's, even on a node with Docker (kind 9).
     #[n(20)]
     pub docker_api: Option<bool>,
-    /// `Some(true)`: on a person's own machine, containers also reach the ports that are open at a loopback address (kind 9).
+    /// `Some(true)`: on a person's own machine, containers also reach the ports that are open at a
+    /// loopback address (kind 9).
     #[n(21)]
     pub hairpin: Option<bool>,
 }
@@ -133,7 +142,8 @@ pub struct Ulimit {
 
 impl fmt::Display for Ulimit {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let [soft, hard] = [self.soft, self.hard].map(|limit| limit.map_or("unlimited".into(), |limit| limit.to_string()));
+        let [soft, hard] = [self.soft, self.hard]
+            .map(|limit| limit.map_or("unlimited".into(), |limit| limit.to_string()));
         if soft == hard { f.write_str(&soft) } else { write!(f, "{soft}:{hard}") }
     }
 }
@@ -160,16 +170,23 @@ impl Default for FilePermissions {
 impl ContainerOptions {
     /// Whether the mount at this path in the container has the option.
     pub fn binds_with(&self, path: &str, option: BindOption) -> bool {
-        self.binds.as_ref().and_then(|binds| binds.get(path)).is_some_and(|options| options.contains(&option))
+        self.binds
+            .as_ref()
+            .and_then(|binds| binds.get(path))
+            .is_some_and(|options| options.contains(&option))
     }
 
     pub(super) fn is_of_kind_9(&self) -> bool {
-        self.binds.is_some() || self.device_paths.is_some() || self.post_start.is_some() || self.docker_api.or(self.hairpin).is_some()
+        self.binds.is_some()
+            || self.device_paths.is_some()
+            || self.post_start.is_some()
+            || self.docker_api.or(self.hairpin).is_some()
     }
 
     /// See `ServiceSpec::options`.
     pub(crate) fn options(&self) -> Vec<(String, Vec<String>)> {
-        // The pattern has no `..` on purpose. The container shows `tmpfs` together with its folders.
+        // The pattern has no `..` on purpose. The container shows `tmpfs` together with its
+        // folders.
         let ContainerOptions {
             compose,
             sysctls,
@@ -193,7 +210,10 @@ impl ContainerOptions {
         let mut options = vec![
             flag("compose", compose),
             flag("tty", tty),
-            option("keys", keys.map(|access| if access == KeyAccess::Read { "read" } else { "write" }.into())),
+            option(
+                "keys",
+                keys.map(|access| if access == KeyAccess::Read { "read" } else { "write" }.into()),
+            ),
             flag("stdin_open", stdin_open),
             option("groups", groups.clone()),
             flag("no_new_privileges", no_new_privileges),
@@ -201,29 +221,56 @@ impl ContainerOptions {
             option("docker_api", docker_api.map(|is_on| is_on.to_string())),
             option("hairpin", hairpin.map(|is_on| is_on.to_string())),
         ];
-        let words = |all: &[BindOption]| all.iter().map(|one| one.as_str().into()).collect::<Vec<_>>();
-        options.extend(binds.iter().flatten().map(|(path, all)| option(&format!("volumes.{path}"), words(all))));
-        options.extend(device_paths.iter().flatten().map(|(device, path)| option(&format!("devices.{device}"), [path.clone()])));
+        let words =
+            |all: &[BindOption]| all.iter().map(|one| one.as_str().into()).collect::<Vec<_>>();
+        options.extend(
+            binds
+                .iter()
+                .flatten()
+                .map(|(path, all)| option(&format!("volumes.{path}"), words(all))),
+        );
+        options.extend(
+            device_paths
+                .iter()
+                .flatten()
+                .map(|(device, path)| option(&format!("devices.{device}"), [path.clone()])),
+        );
         for (at, LifecycleHook { command, user }) in post_start.iter().flatten().enumerate() {
-            options.extend([option(&format!("post_start.{at}"), command.clone()), option(&format!("post_start.{at}.user"), user.clone())]);
+            options.extend([
+                option(&format!("post_start.{at}"), command.clone()),
+                option(&format!("post_start.{at}.user"), user.clone()),
+            ]);
         }
         options.extend(network.clone().unwrap_or_default().options());
-        options.extend(sysctls.iter().map(|(name, value)| option(&format!("sysctls.{name}"), [value.clone()])));
-        options.extend(limits.iter().map(|(name, limit)| option(&format!("limits.{name}"), [limit.to_string()])));
+        options.extend(
+            sysctls.iter().map(|(name, value)| option(&format!("sysctls.{name}"), [value.clone()])),
+        );
+        options.extend(
+            limits
+                .iter()
+                .map(|(name, limit)| option(&format!("limits.{name}"), [limit.to_string()])),
+        );
         for (path, FilePermissions { uid, gid, mode, .. }) in files {
-            options.push(option(&format!("files.{path}.rights"), [format!("{uid}:{gid}"), format!("{mode:o}")]));
+            options.push(option(
+                &format!("files.{path}.rights"),
+                [format!("{uid}:{gid}"), format!("{mode:o}")],
+            ));
         }
         options
     }
 }
 
-/// Checks that the kernel keeps this setting for each container separately. Any other setting would change the whole node.
+/// Checks that the kernel keeps this setting for each container separately. Any other setting would
+/// change the whole node.
 ///
 /// # Errors
 /// Why the container cannot have the setting.
 pub fn check_sysctl(name: &str, host_network: bool) -> Result<(), SysctlError> {
-    const OF_IPC: [&str; 8] = ["msgmax", "msgmnb", "msgmni", "sem", "shmall", "shmmax", "shmmni", "shm_rmid_forced"];
-    let is_word = |word: &str| !word.is_empty() && word.chars().all(|c| c.is_ascii_alphanumeric() || c == '_' || c == '-');
+    const OF_IPC: [&str; 8] =
+        ["msgmax", "msgmnb", "msgmni", "sem", "shmall", "shmmax", "shmmni", "shm_rmid_forced"];
+    let is_word = |word: &str| {
+        !word.is_empty() && word.chars().all(|c| c.is_ascii_alphanumeric() || c == '_' || c == '-')
+    };
     if !name.split('.').all(is_word) {
         return Err(SysctlError::Name);
     }
@@ -254,8 +301,11 @@ impl Tmpfs {
     /// # Errors
     /// An option is unknown, or its value is wrong.
     pub fn parse(options: &str) -> Result<Tmpfs, TmpfsError> {
-        let is_number = |text: &str, radix| !text.is_empty() && text.chars().all(|c| c.is_digit(radix));
-        let is_amount = |text: &str| is_number(text.strip_suffix(['k', 'm', 'g', 'K', 'M', 'G', '%']).unwrap_or(text), 10);
+        let is_number =
+            |text: &str, radix| !text.is_empty() && text.chars().all(|c| c.is_digit(radix));
+        let is_amount = |text: &str| {
+            is_number(text.strip_suffix(['k', 'm', 'g', 'K', 'M', 'G', '%']).unwrap_or(text), 10)
+        };
         let mut tmpfs = Tmpfs::default();
         for option in options.split(',').map(str::trim) {
             match option.split_once('=').unwrap_or((option, "")) {
@@ -264,8 +314,14 @@ impl Tmpfs {
                 ("dev" | "nodev", "") => tmpfs.dev = option == "dev",
                 ("ro" | "rw", "") => tmpfs.read_only = option == "ro",
                 // They make no difference for files in memory.
-                ("" | "defaults" | "sync" | "async" | "atime" | "noatime" | "nodiratime" | "relatime" | "private" | "rprivate", "") => {}
-                ("size" | "nr_inodes" | "nr_blocks", value) if is_amount(value) => tmpfs.data.push(option.into()),
+                (
+                    "" | "defaults" | "sync" | "async" | "atime" | "noatime" | "nodiratime"
+                    | "relatime" | "private" | "rprivate",
+                    "",
+                ) => {}
+                ("size" | "nr_inodes" | "nr_blocks", value) if is_amount(value) => {
+                    tmpfs.data.push(option.into())
+                }
                 ("uid" | "gid", value) if is_number(value, 10) => tmpfs.data.push(option.into()),
                 ("mode", value) if is_number(value, 8) => {
                     tmpfs.has_mode = true;
@@ -290,8 +346,12 @@ impl fmt::Display for SysctlError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Name => f.write_str("it is not a name like net.core.somaxconn"),
-            Self::HostNetwork => f.write_str("the container uses the node's network, so set it on the node"),
-            Self::WholeMachine => f.write_str("it holds for the whole machine, so set it on the node"),
+            Self::HostNetwork => {
+                f.write_str("the container uses the node's network, so set it on the node")
+            }
+            Self::WholeMachine => {
+                f.write_str("it holds for the whole machine, so set it on the node")
+            }
         }
     }
 }
@@ -307,7 +367,11 @@ pub enum TmpfsError {
 impl fmt::Display for TmpfsError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Unknown(option) => write!(f, "`{option}` is not an option like exec, ro, size=16m, mode=700, uid=1000 or gid=1000"),
+            Self::Unknown(option) => write!(
+                f,
+                "`{option}` is not an option like exec, ro, size=16m, mode=700, uid=1000 or \
+                 gid=1000"
+            ),
         }
     }
 }
@@ -342,9 +406,14 @@ mod tests {
 
     #[test]
     fn options_of_a_tmpfs_are_read() {
-        let tmpfs = Tmpfs::parse("rw,noexec,exec,size=16m,mode=700,uid=1000").expect("all are known");
+        let tmpfs =
+            Tmpfs::parse("rw,noexec,exec,size=16m,mode=700,uid=1000").expect("all are known");
         assert!(tmpfs.exec && tmpfs.has_mode && !tmpfs.read_only && !tmpfs.suid);
         assert_eq!(tmpfs.data, ["size=16m", "mode=700", "uid=1000"]);
-        assert!(["size=big", "mode=9", "uid=", "bind", "exec=1"].iter().all(|wrong| Tmpfs::parse(wrong).is_err()));
+        assert!(
+            ["size=big", "mode=9", "uid=", "bind", "exec=1"]
+                .iter()
+                .all(|wrong| Tmpfs::parse(wrong).is_err())
+        );
     }
 }

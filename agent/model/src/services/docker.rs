@@ -1,4 +1,5 @@
-//! Containers that a node's Docker runs. Disco lists them and links to them, but never starts or stops one.
+//! Containers that a node's Docker runs. Disco lists them and links to them, but never starts or
+//! stops one.
 
 use crate::base::ids::TaskNumber;
 use alloc::{
@@ -10,7 +11,8 @@ use minicbor::{Decode, Encode};
 
 /// Stands for a container where tables name a task. The first real task is 1.
 pub const NO_TASK: TaskNumber = TaskNumber(0);
-/// Links lead to this many of the ports that a container exposes. Its service's `ports` can name others.
+/// Links lead to this many of the ports that a container exposes. Its service's `ports` can name
+/// others.
 pub const EXPOSED_PORTS_MAX: usize = 64;
 
 /// `external: { docker, node }`.
@@ -89,7 +91,9 @@ pub enum DockerQuery {
 
 pub fn is_container_name(name: &str) -> bool {
     let plain = |c: char| c.is_ascii_alphanumeric() || "-_.".contains(c);
-    name.len() <= 255 && name.starts_with(|c: char| c.is_ascii_alphanumeric()) && name.chars().all(plain)
+    name.len() <= 255
+        && name.starts_with(|c: char| c.is_ascii_alphanumeric())
+        && name.chars().all(plain)
 }
 
 pub fn is_socket(path: &str) -> bool {

@@ -1,4 +1,5 @@
-//! What a node needs to answer Docker's API for Disco's tasks. It has no variable and no file, because those may be secrets.
+//! What a node needs to answer Docker's API for Disco's tasks. It has no variable and no file,
+//! because those may be secrets.
 
 use super::{container::Image, service::PortSpec, task::TaskReport};
 use crate::base::ids::NodeId;

@@ -19,7 +19,8 @@ pub type DrainOrders = BTreeMap<String, DrainOrder>;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DrainOrder {
-    /// That of the newest task, so that a corrected address also gets the lines that older tasks could not send.
+    /// That of the newest task, so that a corrected address also gets the lines that older tasks
+    /// could not send.
     pub drain: LogDrain,
     secrets: TaskSecrets,
     pub tasks: BTreeSet<TaskNumber>,
@@ -32,13 +33,16 @@ impl DrainOrder {
         match content {
             TextOrSecret::Text(text) => text,
             // A value from a file or a pipe often ends with a newline.
-            TextOrSecret::Secret(name) => self.secrets.get(name).and_then(SecretValue::as_text).unwrap_or_default().trim_end(),
+            TextOrSecret::Secret(name) => {
+                self.secrets.get(name).and_then(SecretValue::as_text).unwrap_or_default().trim_end()
+            }
         }
     }
 }
 
 impl NodeOrders {
-    /// A task that is stopping may have lost its spec and its secrets. So it stays as it was `before`, until it is gone.
+    /// A task that is stopping may have lost its spec and its secrets. So it stays as it was
+    /// `before`, until it is gone.
     pub fn drains(&self, before: &DrainOrders) -> DrainOrders {
         let mut drains = before.clone();
         drains.retain(|_, order| {
@@ -48,15 +52,29 @@ impl NodeOrders {
         });
         for task in &self.tasks {
             let Some(drain) = task.spec.logs.as_deref() else { continue };
-            let Ok(mut secrets) = secret::of_task(&task.service, &task.spec, &self.secrets) else { continue };
+            let Ok(mut secrets) = secret::of_task(&task.service, &task.spec, &self.secrets) else {
+                continue;
+            };
             secrets.retain(|name, _| drain.secrets().any(|used| used == name));
-            let mut tasks = drains.remove(&task.service).map(|order| order.tasks).unwrap_or_default();
+            let mut tasks =
+                drains.remove(&task.service).map(|order| order.tasks).unwrap_or_default();
             tasks.insert(task.number);
-            drains.insert(task.service.clone(), DrainOrder { drain: drain.clone(), secrets, tasks, has_requests: false });
+            drains.insert(
+                task.service.clone(),
+                DrainOrder { drain: drain.clone(), secrets, tasks, has_requests: false },
+            );
         }
         for (service, (drain, secrets)) in &self.ingress.request_logs {
             let tasks = drains.remove(service).map(|order| order.tasks).unwrap_or_default();
-            drains.insert(service.clone(), DrainOrder { drain: drain.clone(), secrets: secrets.clone(), tasks, has_requests: true });
+            drains.insert(
+                service.clone(),
+                DrainOrder {
+                    drain: drain.clone(),
+                    secrets: secrets.clone(),
+                    tasks,
+                    has_requests: true,
+                },
+            );
         }
         drains
     }

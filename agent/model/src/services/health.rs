@@ -1,4 +1,5 @@
-//! Health checks: how a node finds out whether a task works, and what a service waits for before it starts.
+//! Health checks: how a node finds out whether a task works, and what a service waits for before it
+//! starts.
 
 use crate::base::{units, units::option};
 use alloc::{
@@ -15,17 +16,19 @@ use minicbor::{Decode, Encode};
 pub(crate) const EVERY_MS: u64 = 30_000;
 pub(crate) const TIMEOUT_MS: u64 = 30_000;
 pub(crate) const FAILURES: u32 = 3;
-/// The default for `HealthSpec::grace_ms`. Docker has no such setting. The grace period must be long, because a database that is killed while
-/// it creates its files may never start again.
+/// The default for `HealthSpec::grace_ms`. Docker has no such setting. The grace period must be
+/// long, because a database that is killed while it creates its files may never start again.
 pub const GRACE_MS: u64 = 300_000;
 
-/// A health check as a service or an image declares it. A field that is `None` falls back to the image's value, and then to the default.
+/// A health check as a service or an image declares it. A field that is `None` falls back to the
+/// image's value, and then to the default.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct HealthSpec {
     /// `None`: use the image's check.
     #[n(0)]
     pub check: Option<HealthCheck>,
-    /// The time from the end of a check to the next one. While the task is starting, checks run more often.
+    /// The time from the end of a check to the next one. While the task is starting, checks run
+    /// more often.
     #[n(1)]
     pub every_ms: Option<u64>,
     /// A check that takes longer than this counts as failed.
@@ -47,7 +50,8 @@ pub enum HealthCheck {
     /// The task is not checked, even if its image has a check.
     #[n(0)]
     Off,
-    /// Program and arguments, without a shell. The task is healthy if the program exits with code 0.
+    /// Program and arguments, without a shell. The task is healthy if the program exits with
+    /// code 0.
     #[n(1)]
     Command(#[n(0)] Vec<String>),
     /// A GET request. The task is healthy if it answers with a status from 200 to 399.
@@ -86,8 +90,9 @@ pub struct HealthLimits {
 }
 
 impl HealthLimits {
-    /// For a task without a check that only waits for its ports (`TaskOrder::awaited_ports`). It is never unhealthy, also for the
-    /// daemon of an earlier release, which takes these for the limits of a check.
+    /// For a task without a check that only waits for its ports (`TaskOrder::awaited_ports`). It is
+    /// never unhealthy, also for the daemon of an earlier release, which takes these for the limits
+    /// of a check.
     pub const OF_PORTS: HealthLimits = HealthLimits { failures: u32::MAX, grace_ms: 1 << 40 };
 }
 
@@ -95,8 +100,14 @@ impl HealthPlan {
     /// `None`: the task is not checked.
     pub fn of(service: Option<&HealthSpec>, image: Option<&HealthSpec>) -> Option<HealthPlan> {
         let all = [service, image];
-        let check = all.iter().flatten().find_map(|health| health.check.clone()).filter(|check| *check != HealthCheck::Off)?;
-        let first = |field: fn(&HealthSpec) -> Option<u64>| all.iter().flatten().find_map(|health| field(health));
+        let check = all
+            .iter()
+            .flatten()
+            .find_map(|health| health.check.clone())
+            .filter(|check| *check != HealthCheck::Off)?;
+        let first = |field: fn(&HealthSpec) -> Option<u64>| {
+            all.iter().flatten().find_map(|health| field(health))
+        };
         let failures = all.iter().flatten().find_map(|health| health.failures);
         Some(HealthPlan {
             check,
@@ -111,14 +122,18 @@ impl HealthPlan {
 }
 
 impl HealthSpec {
-    /// Returns each option's name, as written in cluster.js, and its value. See `ServiceSpec::options`.
+    /// Returns each option's name, as written in cluster.js, and its value. See
+    /// `ServiceSpec::options`.
     pub(crate) fn options(&self) -> Vec<(String, Vec<String>)> {
-        // The pattern has no `..` on purpose, so that the compiler reports a new field that is missing here.
+        // The pattern has no `..` on purpose, so that the compiler reports a new field that is
+        // missing here.
         let HealthSpec { check, every_ms, timeout_ms, failures, grace_ms, headers } = self;
         let check = check.as_ref().map(|check| match check {
             HealthCheck::Off => option("health", ["false".to_owned()]),
             HealthCheck::Command(command) => option("health.command", command.clone()),
-            HealthCheck::Http(HttpCheck { port, path }) => option("health.http", [format!(":{port}{path}")]),
+            HealthCheck::Http(HttpCheck { port, path }) => {
+                option("health.http", [format!(":{port}{path}")])
+            }
             HealthCheck::Tcp(port) => option("health.tcp", [port.to_string()]),
         });
         let mut options = vec![
@@ -129,13 +144,18 @@ impl HealthSpec {
         ];
         options.retain(|(_, value)| !value.is_empty());
         options.extend(check);
-        options.extend(headers.iter().flatten().map(|(name, value)| option(&format!("health.headers.{name}"), [value.clone()])));
+        options.extend(
+            headers
+                .iter()
+                .flatten()
+                .map(|(name, value)| option(&format!("health.headers.{name}"), [value.clone()])),
+        );
         options
     }
 }
 
-/// A state that a service can wait for with the option `after`. The waiting service is not started or updated before the other service has
-/// reached this state.
+/// A state that a service can wait for with the option `after`. The waiting service is not started
+/// or updated before the other service has reached this state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
 #[cbor(index_only)]
 pub enum WaitCondition {
@@ -157,8 +177,13 @@ pub enum WaitCondition {
 }
 
 impl WaitCondition {
-    pub const ALL: [WaitCondition; 5] =
-        [WaitCondition::Started, WaitCondition::Healthy, WaitCondition::Done, WaitCondition::HealthyOrFailed, WaitCondition::DoneOrFailed];
+    pub const ALL: [WaitCondition; 5] = [
+        WaitCondition::Started,
+        WaitCondition::Healthy,
+        WaitCondition::Done,
+        WaitCondition::HealthyOrFailed,
+        WaitCondition::DoneOrFailed,
+    ];
 
     pub fn accepts_failure(self) -> bool {
         matches!(self, WaitCondition::HealthyOrFailed | WaitCondition::DoneOrFailed)
@@ -183,21 +208,45 @@ mod tests {
     #[test]
     fn a_service_replaces_single_values_of_its_images_check() {
         let check = |name: &str| Some(HealthCheck::Command(vec![name.to_owned()]));
-        let image = HealthSpec { check: check("image"), every_ms: Some(5_000), failures: Some(0), ..HealthSpec::default() };
-        let of = |service: Option<HealthSpec>, image: Option<&HealthSpec>| HealthPlan::of(service.as_ref(), image);
+        let image = HealthSpec {
+            check: check("image"),
+            every_ms: Some(5_000),
+            failures: Some(0),
+            ..HealthSpec::default()
+        };
+        let of = |service: Option<HealthSpec>, image: Option<&HealthSpec>| {
+            HealthPlan::of(service.as_ref(), image)
+        };
         assert_eq!(of(None, None), None);
         assert_eq!(
             of(Some(HealthSpec { every_ms: Some(1), ..HealthSpec::default() }), None),
             None,
             "an interval alone should give no plan"
         );
-        assert_eq!(of(Some(HealthSpec { check: Some(HealthCheck::Off), ..HealthSpec::default() }), Some(&image)), None);
+        assert_eq!(
+            of(
+                Some(HealthSpec { check: Some(HealthCheck::Off), ..HealthSpec::default() }),
+                Some(&image)
+            ),
+            None
+        );
         let own = of(None, Some(&image)).expect("the image has a check");
-        assert_eq!((own.every_ms, own.timeout_ms, own.limits), (5_000, TIMEOUT_MS, HealthLimits { failures: 1, grace_ms: GRACE_MS }));
-        let slower = of(Some(HealthSpec { every_ms: Some(9_000), failures: Some(7), ..HealthSpec::default() }), Some(&image));
+        assert_eq!(
+            (own.every_ms, own.timeout_ms, own.limits),
+            (5_000, TIMEOUT_MS, HealthLimits { failures: 1, grace_ms: GRACE_MS })
+        );
+        let slower = of(
+            Some(HealthSpec { every_ms: Some(9_000), failures: Some(7), ..HealthSpec::default() }),
+            Some(&image),
+        );
         let slower = slower.expect("the image has a check");
-        assert_eq!((Some(slower.check), slower.every_ms, slower.limits.failures), (check("image"), 9_000, 7));
-        let other = of(Some(HealthSpec { check: check("other"), ..HealthSpec::default() }), Some(&image)).expect("the service has a check");
+        assert_eq!(
+            (Some(slower.check), slower.every_ms, slower.limits.failures),
+            (check("image"), 9_000, 7)
+        );
+        let other =
+            of(Some(HealthSpec { check: check("other"), ..HealthSpec::default() }), Some(&image))
+                .expect("the service has a check");
         assert_eq!(Some(other.check), check("other"));
     }
 }

@@ -7,7 +7,8 @@ use crate::{
 use alloc::{collections::BTreeMap, format, string::String, vec::Vec};
 use minicbor::{Decode, Encode};
 
-/// The record of a pushed image. The replicated state stores it under the image's full name. Every manager has the image's files.
+/// The record of a pushed image. The replicated state stores it under the image's full name. Every
+/// manager has the image's files.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct PushedImage {
     /// The digest of its index or manifest.
@@ -18,29 +19,33 @@ pub struct PushedImage {
     pub bytes: u64,
     #[n(2)]
     pub pushed_ms: u64,
-    /// The processors that can run this image, and the earlier ones of its name that are still needed (kind 8).
+    /// The processors that can run this image, and the earlier ones of its name that are still
+    /// needed (kind 8).
     #[n(3)]
     pub architectures: Option<BTreeMap<Digest, Architectures>>,
 }
 
-/// Normalizes an image name: adds the default tag, and removes Docker's default prefixes. Both `app` and `docker.io/library/app` become
-/// `app:latest`, so it does not matter which form cluster.js uses. A name that refers to a local file or folder stays unchanged.
+/// Normalizes an image name: adds the default tag, and removes Docker's default prefixes. Both
+/// `app` and `docker.io/library/app` become `app:latest`, so it does not matter which form
+/// cluster.js uses. A name that refers to a local file or folder stays unchanged.
 pub fn full_name(name: &str) -> String {
     if owner(name).is_some() {
         return name.into();
     }
     let short = name.strip_prefix("docker.io/").unwrap_or(name);
     let short = short.strip_prefix("library/").unwrap_or(short);
-    // Only a colon after the last `/` starts a tag. An earlier colon precedes the port of a registry.
+    // Only a colon after the last `/` starts a tag. An earlier colon precedes the port of a
+    // registry.
     match short.rsplit('/').next().is_some_and(|last| last.contains(':')) {
         true => short.into(),
         false => format!("{short}:latest"),
     }
 }
 
-/// Returns the project that owns a local image name, or `None` for any other image name. A local name refers to a file or folder beside
-/// cluster.js, like `./app.tar`, from which `disco apply` makes and pushes an image. In the cluster, such a name begins with the project's
-/// name: `blog/./app.tar`.
+/// Returns the project that owns a local image name, or `None` for any other image name. A local
+/// name refers to a file or folder beside cluster.js, like `./app.tar`, from which `disco apply`
+/// makes and pushes an image. In the cluster, such a name begins with the project's name:
+/// `blog/./app.tar`.
 pub fn owner(name: &str) -> Option<ProjectName> {
     match name.starts_with("./") {
         true => Some(ProjectName::FIRST),

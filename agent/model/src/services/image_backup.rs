@@ -1,9 +1,12 @@
-//! How pushed images lie beside the cluster's backup in a bucket. The leader writes these objects, and `disco restore` reads them.
+//! How pushed images lie beside the cluster's backup in a bucket. The leader writes these objects,
+//! and `disco restore` reads them.
 //!
-//! Each object is a file of `age`, and its name begins with a digest, so a layer that several images have is stored once:
+//! Each object is a file of `age`, and its name begins with a digest, so a layer that several
+//! images have is stored once:
 //!
 //! - `HEX.0`, `HEX.1`, …: the pieces of a layer or a document.
-//! - `HEX.list`: the digests and lengths of all files of an image, in CBOR. It is written after them.
+//! - `HEX.list`: the digests and lengths of all files of an image, in CBOR. It is written after
+//!   them.
 //! - `HEX.unused-MS`: no backup has needed the objects of this digest since that time.
 
 use crate::base::digest::Digest;
@@ -26,13 +29,19 @@ pub fn list_name(image: Digest) -> String {
 
 /// The name, the offset and the length of each piece of a file.
 pub fn pieces(file: Digest, bytes: u64) -> impl Iterator<Item = (String, u64, u64)> {
-    let piece =
-        move |number: u64| (format!("{}.{number}", file.hex()), number * PIECE_BYTES, PIECE_BYTES.min(bytes - number * PIECE_BYTES));
+    let piece = move |number: u64| {
+        (
+            format!("{}.{number}", file.hex()),
+            number * PIECE_BYTES,
+            PIECE_BYTES.min(bytes - number * PIECE_BYTES),
+        )
+    };
     (0..bytes.div_ceil(PIECE_BYTES)).map(piece)
 }
 
-/// Returns the marks to store and the objects to delete, in this order. What the newest backup does not need stays for `kept_ms`, because a
-/// person may have an older file. Objects with other names than ours stay.
+/// Returns the marks to store and the objects to delete, in this order. What the newest backup does
+/// not need stays for `kept_ms`, because a person may have an older file. Objects with other names
+/// than ours stay.
 pub fn sweep<'a>(
     names: impl Iterator<Item = &'a str>,
     needed: &BTreeSet<Digest>,
@@ -41,8 +50,15 @@ pub fn sweep<'a>(
 ) -> (Vec<String>, Vec<&'a str>) {
     let mut by_digest: BTreeMap<Digest, Vec<(Option<u64>, &str)>> = BTreeMap::new();
     for name in names {
-        let Some((Ok(digest), rest)) = name.split_once('.').map(|(hex, rest)| (format!("sha256:{hex}").parse(), rest)) else { continue };
-        by_digest.entry(digest).or_default().push((rest.strip_prefix(UNUSED).and_then(|ms| ms.parse().ok()), name));
+        let Some((Ok(digest), rest)) =
+            name.split_once('.').map(|(hex, rest)| (format!("sha256:{hex}").parse(), rest))
+        else {
+            continue;
+        };
+        by_digest
+            .entry(digest)
+            .or_default()
+            .push((rest.strip_prefix(UNUSED).and_then(|ms| ms.parse().ok()), name));
     }
     let mut marks = Vec::new();
     let mut deleted = Vec::new();
@@ -50,9 +66,12 @@ pub fn sweep<'a>(
         // A mark goes last, so that an interrupted sweep continues.
         objects.sort_unstable();
         match objects.last().and_then(|(since_ms, _)| *since_ms) {
-            _ if needed.contains(&digest) => deleted.extend(objects.iter().filter_map(|(since_ms, name)| since_ms.and(Some(*name)))),
+            _ if needed.contains(&digest) => deleted
+                .extend(objects.iter().filter_map(|(since_ms, name)| since_ms.and(Some(*name)))),
             None => marks.push(format!("{}.{UNUSED}{now_ms}", digest.hex())),
-            Some(since_ms) if now_ms.saturating_sub(since_ms) >= kept_ms => deleted.extend(objects.iter().map(|(_, name)| *name)),
+            Some(since_ms) if now_ms.saturating_sub(since_ms) >= kept_ms => {
+                deleted.extend(objects.iter().map(|(_, name)| *name))
+            }
             Some(_) => {}
         }
     }
@@ -74,10 +93,17 @@ mod tests {
         let needed = BTreeSet::from([digest]);
         assert_eq!(sweep([piece, "notes.txt"].into_iter(), &needed, 100, 50), (vec![], vec![]));
         assert_eq!(sweep([piece].into_iter(), &none, 100, 50), (vec![mark.into()], vec![]));
-        for (needed, now_ms, deleted) in
-            [(&none, 0, vec![]), (&none, 149, vec![]), (&none, 150, vec![piece, mark]), (&needed, 150, vec![mark])]
-        {
-            assert_eq!(sweep([mark, piece].into_iter(), needed, now_ms, 50), (vec![], deleted), "at {now_ms}");
+        for (needed, now_ms, deleted) in [
+            (&none, 0, vec![]),
+            (&none, 149, vec![]),
+            (&none, 150, vec![piece, mark]),
+            (&needed, 150, vec![mark]),
+        ] {
+            assert_eq!(
+                sweep([mark, piece].into_iter(), needed, now_ms, 50),
+                (vec![], deleted),
+                "at {now_ms}"
+            );
         }
     }
 }

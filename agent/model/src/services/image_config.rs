@@ -5,7 +5,8 @@ use crate::base::digest::Digest;
 use alloc::{string::String, vec::Vec};
 use minicbor::{Decode, Encode};
 
-/// What an image's configuration says about its containers (OCI image specification, "Image Configuration").
+/// What an image's configuration says about its containers (OCI image specification, "Image
+/// Configuration").
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct ImageConfig {
     /// The digests of the unpacked layers (`rootfs.diff_ids`); the lowest layer comes first.

@@ -13,8 +13,9 @@ use minicbor::{Decode, Encode};
 
 /// In the order of their numbers (RFC 5424, 6.2.1).
 pub const FACILITIES: [&str; 24] = [
-    "kern", "user", "mail", "daemon", "auth", "syslog", "lpr", "news", "uucp", "cron", "authpriv", "ftp", "ntp", "audit", "alert", "clock",
-    "local0", "local1", "local2", "local3", "local4", "local5", "local6", "local7",
+    "kern", "user", "mail", "daemon", "auth", "syslog", "lpr", "news", "uucp", "cron", "authpriv",
+    "ftp", "ntp", "audit", "alert", "clock", "local0", "local1", "local2", "local3", "local4",
+    "local5", "local6", "local7",
 ];
 /// The length of APP-NAME (RFC 5424, 6).
 pub const TAG_BYTES_MAX: usize = 48;
@@ -37,7 +38,8 @@ pub struct LogDrain {
     /// One of [`FACILITIES`].
     #[n(3)]
     pub facility: Option<String>,
-    /// The authorities that may certify the receiver, as PEM. `None`: those that the node's machine trusts.
+    /// The authorities that may certify the receiver, as PEM. `None`: those that the node's machine
+    /// trusts.
     #[n(4)]
     pub root: Option<String>,
     /// `Some(true)`: each request of a visitor is a line too (kind 9).
@@ -48,7 +50,9 @@ pub struct LogDrain {
 impl LogDrain {
     pub fn secrets(&self) -> impl Iterator<Item = &String> {
         let parts = self.headers.values().flatten().chain([&self.to]);
-        parts.filter_map(|part| if let TextOrSecret::Secret(name) = part { Some(name) } else { None })
+        parts.filter_map(
+            |part| if let TextOrSecret::Secret(name) = part { Some(name) } else { None },
+        )
     }
 
     pub(crate) fn options(&self) -> Vec<(String, Vec<String>)> {
@@ -60,8 +64,9 @@ impl LogDrain {
             option("logs.root", root.clone()),
             option("logs.requests", requests.map(|is_on| is_on.to_string())),
         ];
-        options
-            .extend(headers.iter().map(|(name, parts)| option(&format!("logs.headers.{name}"), parts.iter().map(TextOrSecret::to_string))));
+        options.extend(headers.iter().map(|(name, parts)| {
+            option(&format!("logs.headers.{name}"), parts.iter().map(TextOrSecret::to_string))
+        }));
         options
     }
 }
@@ -77,17 +82,27 @@ pub enum LogReceiver<'a> {
 }
 
 impl LogReceiver<'_> {
-    pub const FORMS: &'static str =
-        "https://…, http://…, syslog+tls://HOST:PORT, syslog+tcp://HOST:PORT, syslog+udp://HOST:PORT or syslog+unix:///PATH";
+    pub const FORMS: &'static str = "https://…, http://…, syslog+tls://HOST:PORT, \
+                                     syslog+tcp://HOST:PORT, syslog+udp://HOST:PORT or \
+                                     syslog+unix:///PATH";
 
     /// Reads one of [`LogReceiver::FORMS`]. The ports may be left out.
     pub fn parse(url: &str) -> Option<LogReceiver<'_>> {
-        let (scheme, rest) = url.split_once("://").filter(|_| url.bytes().all(|byte| byte.is_ascii_graphic()))?;
+        let (scheme, rest) =
+            url.split_once("://").filter(|_| url.bytes().all(|byte| byte.is_ascii_graphic()))?;
         match scheme {
-            "https" | "http" => rest.starts_with(|first| !"/?#:".contains(first)).then_some(LogReceiver::Web),
-            "syslog+udp" => host_and_port(rest, 514).map(|(host, port)| LogReceiver::Udp(host, port)),
-            "syslog+tcp" => host_and_port(rest, 514).map(|(host, port)| LogReceiver::Tcp(host, port)),
-            "syslog+tls" => host_and_port(rest, 6514).map(|(host, port)| LogReceiver::Tls(host, port)),
+            "https" | "http" => {
+                rest.starts_with(|first| !"/?#:".contains(first)).then_some(LogReceiver::Web)
+            }
+            "syslog+udp" => {
+                host_and_port(rest, 514).map(|(host, port)| LogReceiver::Udp(host, port))
+            }
+            "syslog+tcp" => {
+                host_and_port(rest, 514).map(|(host, port)| LogReceiver::Tcp(host, port))
+            }
+            "syslog+tls" => {
+                host_and_port(rest, 6514).map(|(host, port)| LogReceiver::Tls(host, port))
+            }
             "syslog+unix" => rest.starts_with('/').then_some(LogReceiver::Unix(rest)),
             _ => None,
         }
@@ -100,7 +115,10 @@ fn host_and_port(text: &str, usual_port: u16) -> Option<(&str, u16)> {
         None => text.split_at(text.find(':').unwrap_or(text.len())),
     };
     let port = if port.is_empty() { usual_port } else { port.strip_prefix(':')?.parse().ok()? };
-    (port != 0 && !host.is_empty() && host.chars().all(|c| c.is_ascii_alphanumeric() || ".-_:".contains(c))).then_some((host, port))
+    (port != 0
+        && !host.is_empty()
+        && host.chars().all(|c| c.is_ascii_alphanumeric() || ".-_:".contains(c)))
+    .then_some((host, port))
 }
 
 /// Why lines of a service do not arrive.

@@ -1,6 +1,7 @@
 //! `update.before`: a program that must end well before the tasks of a new version start.
 //!
-//! It runs as a service of its own, like `web~before`, which exists only meanwhile. The name is always the same, so two cannot run at once.
+//! It runs as a service of its own, like `web~before`, which exists only meanwhile. The name is
+//! always the same, so two cannot run at once.
 
 use super::service::{Reservation, ServiceSpec, single_of};
 use alloc::{format, string::String};
@@ -19,7 +20,8 @@ pub fn migrated_by(job: &str) -> Option<&str> {
     job.strip_suffix(SUFFIX)
 }
 
-/// Whether the task of this service runs nothing until a client brings a program, as `disco run` does.
+/// Whether the task of this service runs nothing until a client brings a program, as `disco run`
+/// does.
 pub fn awaits_program(service: &str) -> bool {
     single_of(service).is_some() && migrated_by(service).is_none()
 }
@@ -36,15 +38,18 @@ impl ServiceSpec {
             stop_signal: self.stop_signal,
             stop_timeout_ms: self.stop_timeout_ms,
             update: self.update,
-            // The old tasks make no room for it, so on a full node it would wait for ever. Its limits stay.
+            // The old tasks make no room for it, so on a full node it would wait for ever. Its
+            // limits stay.
             reserve: Some(Reservation::default()),
             ..self.for_single_task()
         })
     }
 
-    /// Whether a migration for this spec is as good as one for `next`. Other variables, for example, may name another database.
+    /// Whether a migration for this spec is as good as one for `next`. Other variables, for
+    /// example, may name another database.
     pub fn migrates_like(&self, next: &ServiceSpec) -> bool {
         let next = ServiceSpec { replicas: self.replicas, ..next.clone() };
-        self.before == next.before && (self.runs_alike(&next) || self.runs_alike_but_for_links(&next))
+        self.before == next.before
+            && (self.runs_alike(&next) || self.runs_alike_but_for_links(&next))
     }
 }

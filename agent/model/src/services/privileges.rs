@@ -1,6 +1,7 @@
 //! What a service gets of its node beyond an ordinary container.
 //!
-//! `disco plan` shows this list, and a deploy certificate needs an administrator's permission for each kind in it.
+//! `disco plan` shows this list, and a deploy certificate needs an administrator's permission for
+//! each kind in it.
 
 use super::{
     container::{ContainerSpec, MountSource},
@@ -11,8 +12,8 @@ use super::{
 use alloc::{string::String, vec::Vec};
 use core::fmt;
 
-/// The capabilities that a container has unless its declaration adds or drops capabilities. This is Docker's list without MKNOD, which
-/// programs rarely need.
+/// The capabilities that a container has unless its declaration adds or drops capabilities. This is
+/// Docker's list without MKNOD, which programs rarely need.
 pub const USUAL_CAPABILITIES: [&str; 13] = [
     "CHOWN",
     "DAC_OVERRIDE",
@@ -29,7 +30,8 @@ pub const USUAL_CAPABILITIES: [&str; 13] = [
     "SETFCAP",
 ];
 
-/// With these limits, a task can take the processors from all other programs of its node, also from the daemon.
+/// With these limits, a task can take the processors from all other programs of its node, also from
+/// the daemon.
 const PRIORITY_LIMITS: [&str; 2] = ["nice", "rtprio"];
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -59,7 +61,8 @@ pub enum NodePrivilege {
     DeviceFiles(String),
     /// A limit that allows a higher priority than other programs have.
     Priority(String),
-    /// `external`: the node itself connects to this address, so it reaches what containers do not, like its own loopback addresses.
+    /// `external`: the node itself connects to this address, so it reaches what containers do not,
+    /// like its own loopback addresses.
     Address(String),
     /// A read-only mount of a socket allows every request.
     DockerSocket(String),
@@ -70,7 +73,9 @@ impl fmt::Display for NodePrivilege {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             NodePrivilege::NoContainer { user: None } => f.write_str("runs outside a container"),
-            NodePrivilege::NoContainer { user: Some(user) } => write!(f, "runs outside a container, as the node's user `{user}`"),
+            NodePrivilege::NoContainer { user: Some(user) } => {
+                write!(f, "runs outside a container, as the node's user `{user}`")
+            }
             NodePrivilege::Privileged => f.write_str("is privileged"),
             NodePrivilege::Capability(name) if name == "ALL" => f.write_str("has all capabilities"),
             NodePrivilege::Capability(name) => write!(f, "has the capability {name}"),
@@ -79,13 +84,19 @@ impl fmt::Display for NodePrivilege {
             NodePrivilege::SendsLogs => f.write_str("makes the node connect to `logs.to`"),
             NodePrivilege::HostProcesses => f.write_str("sees the node's processes"),
             NodePrivilege::NoSyscallFilter => f.write_str("has no filter for system calls"),
-            NodePrivilege::Folder { path, writable: true } => write!(f, "writes to the node's {path}"),
+            NodePrivilege::Folder { path, writable: true } => {
+                write!(f, "writes to the node's {path}")
+            }
             NodePrivilege::Folder { path, writable: false } => write!(f, "reads the node's {path}"),
             NodePrivilege::Nfs(source) => write!(f, "makes the node mount the NFS share {source}"),
             NodePrivilege::DeviceFiles(path) => write!(f, "may use device files in {path}"),
-            NodePrivilege::Priority(limit) => write!(f, "may raise its priority on the node (`limits.{limit}`)"),
+            NodePrivilege::Priority(limit) => {
+                write!(f, "may raise its priority on the node (`limits.{limit}`)")
+            }
             NodePrivilege::Address(address) => write!(f, "makes the node connect to {address}"),
-            NodePrivilege::DockerSocket(path) => write!(f, "controls the node's Docker through {path}, which makes it root there"),
+            NodePrivilege::DockerSocket(path) => {
+                write!(f, "controls the node's Docker through {path}, which makes it root there")
+            }
             NodePrivilege::DockerContainer(target) => write!(f, "leads to {target}"),
         }
     }
@@ -110,7 +121,8 @@ impl ServiceSpec {
 }
 
 fn of_container(container: &ContainerSpec, rights: &mut Vec<NodePrivilege>) {
-    // The pattern has no `..` on purpose: whoever adds an option must decide here whether it gives something of the node.
+    // The pattern has no `..` on purpose: whoever adds an option must decide here whether it gives
+    // something of the node.
     let ContainerSpec {
         mounts,
         host_network,
@@ -140,7 +152,8 @@ fn of_container(container: &ContainerSpec, rights: &mut Vec<NodePrivilege>) {
     rights.extend(privileged.then_some(NodePrivilege::Privileged));
     rights.extend(host_network.then_some(NodePrivilege::HostNetwork));
     rights.extend(host_pids.then_some(NodePrivilege::HostProcesses));
-    let unusual = capabilities_added.iter().filter(|name| !USUAL_CAPABILITIES.contains(&name.as_str()));
+    let unusual =
+        capabilities_added.iter().filter(|name| !USUAL_CAPABILITIES.contains(&name.as_str()));
     rights.extend(unusual.cloned().map(NodePrivilege::Capability));
     rights.extend(devices.iter().cloned().map(NodePrivilege::Device));
     for mount in mounts {
@@ -156,8 +169,14 @@ fn of_container(container: &ContainerSpec, rights: &mut Vec<NodePrivilege>) {
     }
     let Some(surroundings) = surroundings else { return };
     rights.extend(surroundings.unconfined.then_some(NodePrivilege::NoSyscallFilter));
-    let with_devices = surroundings.tmpfs.iter().filter(|(_, options)| Tmpfs::parse(options).is_ok_and(|tmpfs| tmpfs.dev));
+    let with_devices = surroundings
+        .tmpfs
+        .iter()
+        .filter(|(_, options)| Tmpfs::parse(options).is_ok_and(|tmpfs| tmpfs.dev));
     rights.extend(with_devices.map(|(path, _)| NodePrivilege::DeviceFiles(path.clone())));
-    let raised = surroundings.limits.iter().filter(|(name, limit)| PRIORITY_LIMITS.contains(&name.as_str()) && limit.hard != Some(0));
+    let raised = surroundings
+        .limits
+        .iter()
+        .filter(|(name, limit)| PRIORITY_LIMITS.contains(&name.as_str()) && limit.hard != Some(0));
     rights.extend(raised.map(|(name, _)| NodePrivilege::Priority(name.clone())));
 }

@@ -1,8 +1,10 @@
-//! The messages that the daemon and its runner exchange over a Unix socket. Each message is preceded by a four-byte length.
+//! The messages that the daemon and its runner exchange over a Unix socket. Each message is
+//! preceded by a four-byte length.
 //!
-//! The daemon begins with `Hello` and gets the state of every task that the runner knows. Then it makes calls. The runner
-//! confirms each call with `Done`. After a broken connection, the daemon repeats the calls that were not confirmed, with
-//! the same ids, so the runner must not start a task twice for one id.
+//! The daemon begins with `Hello` and gets the state of every task that the runner knows. Then it
+//! makes calls. The runner confirms each call with `Done`. After a broken connection, the daemon
+//! repeats the calls that were not confirmed, with the same ids, so the runner must not start a
+//! task twice for one id.
 
 use crate::{
     base::{
@@ -24,12 +26,13 @@ use minicbor::{Decode, Encode};
 
 /// The socket's name in the runner's folder.
 pub const SOCKET: &str = "runner.sock";
-/// The name of the runner's pid file, which is stored next to the task records. The file exists only if the daemon, and not the
-/// service manager, started the runner.
+/// The name of the runner's pid file, which is stored next to the task records. The file exists
+/// only if the daemon, and not the service manager, started the runner.
 pub const RUNNER_PID: &str = "runner.pid";
 /// The folder of the volumes, in the runner's folder.
 pub const VOLUMES: &str = "volumes";
-/// The largest messages contain a part of the node's orders: a task with its secrets, or the public names with their certificates.
+/// The largest messages contain a part of the node's orders: a task with its secrets, or the public
+/// names with their certificates.
 pub const MESSAGE_BYTES_MAX: usize = LARGE_MESSAGE_BYTES_MAX;
 
 /// The facts about the node that each task gets in its environment.
@@ -42,10 +45,12 @@ pub struct NodeInfo {
     /// The host name or address at which other machines reach this node.
     #[n(2)]
     pub host: String,
-    /// The cluster's id is part of each volume's path, because an earlier cluster on this machine may have had volumes with the same names.
+    /// The cluster's id is part of each volume's path, because an earlier cluster on this machine
+    /// may have had volumes with the same names.
     #[n(3)]
     pub cluster: ClusterId,
-    /// The path of the device that holds all volumes of this node. `None`: they are on the disk of the runner's folder.
+    /// The path of the device that holds all volumes of this node. `None`: they are on the disk of
+    /// the runner's folder.
     #[n(12)]
     pub volumes_device: Option<String>,
     /// What all tasks together may take.
@@ -67,7 +72,8 @@ pub struct ExecOrder {
     /// The value of the program's environment variable TERM.
     #[n(3)]
     pub terminal_kind: String,
-    /// The secrets that the task uses. They are needed because the program gets the task's whole environment.
+    /// The secrets that the task uses. They are needed because the program gets the task's whole
+    /// environment.
     #[n(4)]
     pub secrets: TaskSecrets,
     /// The task's process gets this signal, and no program runs.
@@ -106,7 +112,8 @@ pub struct TaskUsage {
 /// One thing that takes space on a node.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct DiskUse {
-    /// `volume`, `container`, `folder`, `images`, `copies` or `logs`; or `disk` for all of another file system that tasks write to.
+    /// `volume`, `container`, `folder`, `images`, `copies` or `logs`; or `disk` for all of another
+    /// file system that tasks write to.
     #[n(0)]
     pub kind: String,
     #[n(1)]
@@ -161,11 +168,13 @@ pub enum Request {
         #[n(2)]
         image: Option<Box<ImageConfig>>,
     },
-    /// The first and only request on a connection of its own. [`ExecInput`] and [`ExecOutput`] follow.
+    /// The first and only request on a connection of its own. [`ExecInput`] and [`ExecOutput`]
+    /// follow.
     #[n(2)]
     Exec(#[n(0)] ExecOrder),
-    /// Like `Exec`, but the program runs as `user`. This is a request of its own, because an older runner would skip an unknown field and run
-    /// the program as the task's user. An unknown request makes it close the connection.
+    /// Like `Exec`, but the program runs as `user`. This is a request of its own, because an older
+    /// runner would skip an unknown field and run the program as the task's user. An unknown
+    /// request makes it close the connection.
     #[n(7)]
     ExecAs {
         #[n(0)]
@@ -177,21 +186,25 @@ pub enum Request {
     /// The first and only request on a connection of its own. [`NodeUsage`] follows.
     #[n(3)]
     Usage,
-    /// The first and only request on a connection of its own. The SHA-256 of the runner's program follows, in hex.
+    /// The first and only request on a connection of its own. The SHA-256 of the runner's program
+    /// follows, in hex.
     #[n(4)]
     Program,
-    /// The first and only request on a connection of its own. Asks the runner to replace its program. [`RenewResult`] follows. Only a process
-    /// that already has the runner's privileges may ask for this.
+    /// The first and only request on a connection of its own. Asks the runner to replace its
+    /// program. [`RenewResult`] follows. Only a process that already has the runner's privileges
+    /// may ask for this.
     #[n(5)]
     Renew {
         /// The program's absolute path.
         #[n(0)]
         program: String,
     },
-    /// The first and only request on a connection of its own. Sent by the process `discod links`. [`LinkAnswer`] follows.
+    /// The first and only request on a connection of its own. Sent by the process `discod links`.
+    /// [`LinkAnswer`] follows.
     #[n(6)]
     Link(#[n(0)] LinkRequest),
-    /// The first and only request on a connection of its own. `Done` or `Refused` of [`LinkAnswer`] follows, and then Docker's bytes.
+    /// The first and only request on a connection of its own. `Done` or `Refused` of [`LinkAnswer`]
+    /// follows, and then Docker's bytes.
     #[n(220)]
     Docker {
         #[n(0)]
@@ -199,8 +212,9 @@ pub enum Request {
         #[n(1)]
         query: DockerQuery,
     },
-    /// Unpack a layer of an image. This is the first and only request on a connection of its own. The daemon then sends the layer in the
-    /// form in which the registry stores it, and the runner answers with [`LayerAnswer`].
+    /// Unpack a layer of an image. This is the first and only request on a connection of its own.
+    /// The daemon then sends the layer in the form in which the registry stores it, and the runner
+    /// answers with [`LayerAnswer`].
     #[n(10)]
     Layer {
         /// The digest of the unpacked layer (`diff_id`).
@@ -209,13 +223,14 @@ pub enum Request {
         /// The number of bytes of layer data that follow this request.
         #[n(1)]
         bytes: u64,
-        /// The image's layers below this one; the lowest comes first. A layer may contain a file without an entry for the file's parent
-        /// folder. Such a folder gets its owner and mode from these lower layers.
+        /// The image's layers below this one; the lowest comes first. A layer may contain a file
+        /// without an entry for the file's parent folder. Such a folder gets its owner and mode
+        /// from these lower layers.
         #[n(2)]
         below: Vec<Digest>,
     },
-    /// The first and only request on a connection of its own. The answer is a list of digests: those layers in `wanted` that are not
-    /// unpacked yet.
+    /// The first and only request on a connection of its own. The answer is a list of digests:
+    /// those layers in `wanted` that are not unpacked yet.
     #[n(11)]
     Layers {
         #[n(0)]
@@ -224,20 +239,23 @@ pub enum Request {
         #[n(1)]
         keep: Option<Vec<Digest>>,
     },
-    /// The first and only request on a connection of its own. A list of `DiskState` follows: the runner's own disk, and those that
-    /// running tasks write to.
+    /// The first and only request on a connection of its own. A list of `DiskState` follows: the
+    /// runner's own disk, and those that running tasks write to.
     #[n(13)]
     Disks,
     /// The first and only request on a connection of its own. A list of [`DiskUse`] follows.
     #[n(14)]
     DiskUse,
-    /// The first and only request on a connection of its own. The answer says whether this path exists and is no empty folder.
+    /// The first and only request on a connection of its own. The answer says whether this path
+    /// exists and is no empty folder.
     #[n(15)]
     IsFilled(#[n(0)] String),
-    /// The first and only request on a connection of its own. The answer is `None`, or what keeps containers from the network.
+    /// The first and only request on a connection of its own. The answer is `None`, or what keeps
+    /// containers from the network.
     #[n(16)]
     NetworkTrouble,
-    /// Work on the data of a volume. This is the first and only request on a connection of its own. [`VolumeAnswer`] follows.
+    /// Work on the data of a volume. This is the first and only request on a connection of its own.
+    /// [`VolumeAnswer`] follows.
     #[n(12)]
     Volume {
         #[n(0)]
@@ -265,11 +283,12 @@ pub enum VolumeWork {
     Look,
     #[n(1)]
     Delete,
-    /// The daemon then sends a tar archive with the data, and shuts down its side of the connection to mark the end.
+    /// The daemon then sends a tar archive with the data, and shuts down its side of the connection
+    /// to mark the end.
     #[n(2)]
     Fill,
-    /// Copy the volume, or restore it from a copy. The daemon then sends a `copies::message::ChildOrder`, and receives `FromChild` messages
-    /// as answers.
+    /// Copy the volume, or restore it from a copy. The daemon then sends a
+    /// `copies::message::ChildOrder`, and receives `FromChild` messages as answers.
     #[n(3)]
     Copy,
     /// Open or close the volume's disk. A `DiskOrder` follows.
@@ -291,7 +310,8 @@ pub enum VolumeAnswer {
 pub struct VolumeData {
     #[n(0)]
     pub path: String,
-    /// Whether the volume's data folder exists. The folder is not created until the volume is first used.
+    /// Whether the volume's data folder exists. The folder is not created until the volume is first
+    /// used.
     #[n(1)]
     pub exists: bool,
     /// How much disk space the files use.
@@ -304,8 +324,8 @@ pub struct VolumeData {
     pub is_partial: bool,
 }
 
-/// Privileged operations that the runner performs for the processes `discod links` and `discod ingress`, which have no privileges
-/// themselves.
+/// Privileged operations that the runner performs for the processes `discod links` and
+/// `discod ingress`, which have no privileges themselves.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub enum LinkRequest {
     /// Start `discod links` with the rights of the daemon, unless it is running already.
@@ -318,9 +338,9 @@ pub enum LinkRequest {
         #[n(1)]
         runner: String,
     },
-    /// Let a task connect to these links and ports, and to no others. A new task's program does not start until the task's links are open.
-    /// If the answer is [`LinkAnswer::NodeNetwork`], the process that sent the request opens the links itself, and then closes the
-    /// connection.
+    /// Let a task connect to these links and ports, and to no others. A new task's program does not
+    /// start until the task's links are open. If the answer is [`LinkAnswer::NodeNetwork`], the
+    /// process that sent the request opens the links itself, and then closes the connection.
     #[n(1)]
     Open {
         #[n(0)]
@@ -328,7 +348,8 @@ pub enum LinkRequest {
         /// The index of each link, and the port.
         #[n(1)]
         ports: Vec<(u8, u16)>,
-        /// Whether the runner should send back the listening socket that accepts the task's connections.
+        /// Whether the runner should send back the listening socket that accepts the task's
+        /// connections.
         #[n(2)]
         listen: bool,
     },
@@ -338,7 +359,8 @@ pub enum LinkRequest {
         #[n(0)]
         task: TaskNumber,
     },
-    /// Listen on a port of the node, and send back the socket. The requesting process is not allowed to bind ports below 1024 itself.
+    /// Listen on a port of the node, and send back the socket. The requesting process is not
+    /// allowed to bind ports below 1024 itself.
     #[n(3)]
     Listen {
         /// An IP address and a port.
@@ -374,8 +396,8 @@ pub enum LinkRequest {
         #[n(2)]
         runner: String,
     },
-    /// Send duplicates of the listening sockets of a `discod links` or `discod ingress` that cannot hand them over itself. They follow
-    /// [`LinkAnswer::Count`].
+    /// Send duplicates of the listening sockets of a `discod links` or `discod ingress` that cannot
+    /// hand them over itself. They follow [`LinkAnswer::Count`].
     #[n(7)]
     ListenersOf {
         #[n(0)]
@@ -387,9 +409,10 @@ pub enum LinkRequest {
         #[n(0)]
         pid: u32,
     },
-    /// Make the switch, unless it exists, and keep it while this connection is open. The answer is [`LinkAnswer::Switch`], or `Done` on a
-    /// node without root, which has none. Then any number of `SwitchOrder`s follow, each answered with `Done` or `Refused`. The program of
-    /// a task with an address starts when an order has named its seat.
+    /// Make the switch, unless it exists, and keep it while this connection is open. The answer is
+    /// [`LinkAnswer::Switch`], or `Done` on a node without root, which has none. Then any number of
+    /// `SwitchOrder`s follow, each answered with `Done` or `Refused`. The program of a task with an
+    /// address starts when an order has named its seat.
     #[n(9)]
     Switch {
         /// See `NetworkTable::own`.
@@ -399,12 +422,14 @@ pub enum LinkRequest {
         #[n(1)]
         host: String,
     },
-    /// Make TCP sockets in the switch, not connected and not blocking. They follow [`LinkAnswer::Count`].
+    /// Make TCP sockets in the switch, not connected and not blocking. They follow
+    /// [`LinkAnswer::Count`].
     #[n(10)]
     Sockets {
         #[n(0)]
         count: u8,
-        /// True: they reach public ports, on any node. False: they reach all ports of this node's tasks.
+        /// True: they reach public ports, on any node. False: they reach all ports of this node's
+        /// tasks.
         #[n(1)]
         for_visitors: bool,
     },
@@ -420,7 +445,8 @@ pub enum LinkRequest {
         #[cbor(default)]
         only_ipv6: bool,
     },
-    /// The answer is [`LinkAnswer::Holder`], or `Done` if no program has this address but those of the node itself and its tasks.
+    /// The answer is [`LinkAnswer::Holder`], or `Done` if no program has this address but those of
+    /// the node itself and its tasks.
     #[n(13)]
     Holder {
         #[n(0)]
@@ -472,15 +498,17 @@ pub enum OldProcessCause {
     NeedsRoot,
     /// It gets its program from such a runner.
     FollowsRunner,
-    /// The renewal has failed, and will be tried again. Contains the reason, as a message for the user.
+    /// The renewal has failed, and will be tried again. Contains the reason, as a message for the
+    /// user.
     Failed(String),
 }
 
 impl OldProcess {
     /// `None`: the role or the code is from a newer release.
     pub fn parse(role: &str, pid: u32, code: &str, why: &str) -> Option<OldProcess> {
-        let role =
-            [ResidentProcess::Runner, ResidentProcess::Links, ResidentProcess::Ingress].into_iter().find(|known| known.name() == role)?;
+        let role = [ResidentProcess::Runner, ResidentProcess::Links, ResidentProcess::Ingress]
+            .into_iter()
+            .find(|known| known.name() == role)?;
         let all = [
             OldProcessCause::Pending,
             OldProcessCause::HasConnections,
@@ -509,8 +537,9 @@ impl OldProcessCause {
 pub enum LinkAnswer {
     #[n(0)]
     Done,
-    /// The runner sends the socket's file descriptor after this message (see `disco_os::descriptor`). In an answer to `Open`, the socket
-    /// belongs to a container, and `pid` is the process whose exit ends that container.
+    /// The runner sends the socket's file descriptor after this message (see
+    /// `disco_os::descriptor`). In an answer to `Open`, the socket belongs to a container, and
+    /// `pid` is the process whose exit ends that container.
     #[n(1)]
     Socket {
         #[n(0)]
@@ -533,14 +562,15 @@ pub enum LinkAnswer {
     /// The reason for the failure, as a message for the user.
     #[n(4)]
     Refused(#[n(0)] String),
-    /// The task is a container on a node without root. The node can reach the task only through ports of the node. The map gives the node's
-    /// port for each port that the task declares.
+    /// The task is a container on a node without root. The node can reach the task only through
+    /// ports of the node. The map gives the node's port for each port that the task declares.
     #[n(5)]
     Ports(#[n(0)] BTreeMap<u16, u16>),
     #[n(6)]
     Count(#[n(0)] usize),
-    /// Descriptors follow: the name server's UDP socket and its TCP listener, the proxy's listener, the switch's file
-    /// `nf_conntrack_count`, and, if `has_tun`, a new queue of the TUN device that leads to other nodes.
+    /// Descriptors follow: the name server's UDP socket and its TCP listener, the proxy's listener,
+    /// the switch's file `nf_conntrack_count`, and, if `has_tun`, a new queue of the TUN device
+    /// that leads to other nodes.
     #[n(7)]
     Switch {
         #[n(0)]
@@ -597,7 +627,8 @@ pub enum Reply {
     /// All known tasks have now been reported.
     #[n(1)]
     AllFound {
-        /// Whether the runner understands `TaskCall::Lease`. An older runner closes the connection if it receives that call.
+        /// Whether the runner understands `TaskCall::Lease`. An older runner closes the connection
+        /// if it receives that call.
         #[n(0)]
         #[cbor(default)]
         has_leases: bool,
@@ -613,7 +644,8 @@ pub enum Reply {
         #[n(1)]
         event: TaskEvent,
     },
-    /// The call with this id was carried out. All events that the call caused were sent before this message.
+    /// The call with this id was carried out. All events that the call caused were sent before this
+    /// message.
     #[n(3)]
     Done(#[n(0)] u64),
     /// Only for a daemon that has set a share.

@@ -25,14 +25,20 @@ use alloc::{
 use core::ops::RangeInclusive;
 use minicbor::{Decode, Encode};
 
-pub use super::service_options::{PortScope, PortSpec, Replicas, Reservation, RestartPolicy, RestartSpec, STOP_SIGNALS, UpdateSpec};
+pub use super::service_options::{
+    PortScope, PortSpec, Replicas, Reservation, RestartPolicy, RestartSpec, STOP_SIGNALS,
+    UpdateSpec,
+};
 
-/// The Unix user ids that services get. Login accounts and system packages use lower ids (login.defs(5), Debian policy 9.2.2). Ids from
-/// 100,000 on are reserved for the containers of login accounts (subuid(5)).
+/// The Unix user ids that services get. Login accounts and system packages use lower ids
+/// (login.defs(5), Debian policy 9.2.2). Ids from 100,000 on are reserved for the containers of
+/// login accounts (subuid(5)).
 pub const USER_NUMBERS: RangeInclusive<u32> = 70_001..=99_998;
-/// The Unix user id of the process that serves public services (`agent/model/src/network/ingress.rs`).
+/// The Unix user id of the process that serves public services
+/// (`agent/model/src/network/ingress.rs`).
 pub const USER_INGRESS: u32 = 99_999;
-/// The Unix user id that services share until an upgrade is finished. After the upgrade, each service has its own id.
+/// The Unix user id that services share until an upgrade is finished. After the upgrade, each
+/// service has its own id.
 pub const USER_SHARED: u32 = 70_000;
 
 /// Whether a service may have this name: names are used in paths, links and DNS labels.
@@ -41,8 +47,9 @@ pub fn is_name(name: &str) -> bool {
     !name.is_empty() && name.len() <= NAME_BYTES_MAX && name.chars().all(plain)
 }
 
-/// Whether a new service or volume may have this name. A leading dash is refused, because `disco` would parse the name as a flag. Earlier
-/// releases did not have this rule and may have stored such names, so [`is_name`] allows them.
+/// Whether a new service or volume may have this name. A leading dash is refused, because `disco`
+/// would parse the name as a flag. Earlier releases did not have this rule and may have stored such
+/// names, so [`is_name`] allows them.
 pub fn is_new_name(name: &str) -> bool {
     is_name(name) && !name.starts_with('-')
 }
@@ -50,17 +57,20 @@ pub fn is_new_name(name: &str) -> bool {
 /// Only the services that `disco run` and `update.before` make have this character in their names.
 const SINGLE: char = '~';
 
-/// The name of the service that `disco run` derives from `service`. `index` is the index of the log entry that creates it.
+/// The name of the service that `disco run` derives from `service`. `index` is the index of the log
+/// entry that creates it.
 pub fn single_name(service: &str, index: u64) -> String {
     format!("{service}{SINGLE}{index}")
 }
 
-/// The reverse of `single_name`: returns the name of the original service. Returns `None` if `name` was declared in cluster.js.
+/// The reverse of `single_name`: returns the name of the original service. Returns `None` if `name`
+/// was declared in cluster.js.
 pub fn single_of(name: &str) -> Option<&str> {
     name.split_once(SINGLE).map(|(service, _)| service)
 }
 
-/// A service's declaration, parsed and checked when it arrives. Field names end with their unit, like `_ms`.
+/// A service's declaration, parsed and checked when it arrives. Field names end with their unit,
+/// like `_ms`.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct ServiceSpec {
     /// Program and arguments, no shell.
@@ -107,32 +117,39 @@ pub struct ServiceSpec {
     /// `update.before`: the command of a migration (`model::services::migration`).
     #[n(36)]
     pub before: Option<Vec<String>>,
-    /// The image and the options of a container. `None`: the program is on the node, and `command` names it.
+    /// The image and the options of a container. `None`: the program is on the node, and `command`
+    /// names it.
     #[n(15)]
     pub container: Option<Box<ContainerSpec>>,
-    /// Environment variables whose values are secrets of the service's project. Maps the variable's name to the secret's name.
+    /// Environment variables whose values are secrets of the service's project. Maps the variable's
+    /// name to the secret's name.
     #[n(16)]
     pub env_secrets: Option<BTreeMap<String, String>>,
-    /// How its tasks are checked. `None`: use the image's check. If the image has none, `grace_ms` decides.
+    /// How its tasks are checked. `None`: use the image's check. If the image has none, `grace_ms`
+    /// decides.
     #[n(17)]
     pub health: Option<HealthSpec>,
-    /// The milestones that other services must reach before this service starts for the first time or is updated. At a boot, it waits
-    /// for those on its own node.
+    /// The milestones that other services must reach before this service starts for the first time
+    /// or is updated. At a boot, it waits for those on its own node.
     #[n(18)]
     pub after: Option<BTreeMap<String, WaitCondition>>,
-    /// If set, the program does not run permanently. It is started at the scheduled times and runs until it exits.
+    /// If set, the program does not run permanently. It is started at the scheduled times and runs
+    /// until it exits.
     #[n(19)]
     pub schedule: Option<Box<Schedule>>,
-    /// The services that a task can call. Maps the host name that the task uses to the service's name.
+    /// The services that a task can call. Maps the host name that the task uses to the service's
+    /// name.
     #[n(20)]
     pub links: Option<BTreeMap<String, String>>,
-    /// If set, the service has no tasks, and links to the service lead to this address outside the cluster, like `10.0.0.9:5432`.
+    /// If set, the service has no tasks, and links to the service lead to this address outside the
+    /// cluster, like `10.0.0.9:5432`.
     #[n(21)]
     pub external: Option<String>,
     /// Like `external`, but links lead to a container of a node's Docker.
     #[n(39)]
     pub docker: Option<Box<DockerTarget>>,
-    /// Arguments whose values are secrets. Maps an index in `command` to the secret's name. `command` has an empty string at that index.
+    /// Arguments whose values are secrets. Maps an index in `command` to the secret's name.
+    /// `command` has an empty string at that index.
     #[n(22)]
     pub command_secrets: Option<BTreeMap<u32, String>>,
     /// The domain names under which visitors reach the service.
@@ -144,17 +161,20 @@ pub struct ServiceSpec {
     /// The service restarts whenever one of these services is restarted or updated.
     #[n(25)]
     pub restart_with: Option<Vec<String>>,
-    /// `Some(true)`: the copies are spread over the values of the nodes' label `zone` first, and then over the nodes.
+    /// `Some(true)`: the copies are spread over the values of the nodes' label `zone` first, and
+    /// then over the nodes.
     #[n(26)]
     pub spread_zones: Option<bool>,
-    /// The networks of the service, each with the service's host names there. All members of a network can call each other. The first name
-    /// wins over other members' later names.
+    /// The networks of the service, each with the service's host names there. All members of a
+    /// network can call each other. The first name wins over other members' later names.
     #[n(27)]
     pub networks: Option<BTreeMap<String, Vec<String>>>,
-    /// A task is stopped after this long without a connection, and the next one starts it (`model::services::sleep`).
+    /// A task is stopped after this long without a connection, and the next one starts it
+    /// (`model::services::sleep`).
     #[n(29)]
     pub sleep_ms: Option<u64>,
-    /// The service is a build on this node (`model::projects::builds`). It gets the node's cache, and a low priority. No script can declare this.
+    /// The service is a build on this node (`model::projects::builds`). It gets the node's cache,
+    /// and a low priority. No script can declare this.
     #[n(31)]
     pub builds_on: Option<NodeId>,
     /// Set if `cluster.deploy` has declared the service.
@@ -219,13 +239,18 @@ impl ServiceSpec {
         self.public.iter().flat_map(|public| public.auths()).map(|auth| auth.service.as_str())
     }
 
-    /// The kind of a log command that contains this spec: the newest kind that introduced a field that is set here.
+    /// The kind of a log command that contains this spec: the newest kind that introduced a field
+    /// that is set here.
     pub fn kind(&self) -> u32 {
         let mut routes = self.public.iter().flat_map(|public| public.routes.iter().flatten());
         if self.on_volunteers.is_some()
             || self.surroundings().is_some_and(ContainerOptions::is_of_kind_9)
             || self.after.iter().flatten().any(|(_, milestone)| milestone.accepts_failure())
-            || self.container.iter().flat_map(|container| &container.devices).any(|device| device == "/dev")
+            || self
+                .container
+                .iter()
+                .flat_map(|container| &container.devices)
+                .any(|device| device == "/dev")
             || self.shares_volumes_among_tasks()
             || self.update.shares_data.or(self.update.written_rollback).is_some()
             || self.health.as_ref().is_some_and(|health| health.headers.is_some())
@@ -235,7 +260,10 @@ impl ServiceSpec {
         {
             return 9;
         }
-        if self.reserve.is_some() || self.restart_with.is_some() || self.container.as_ref().is_some_and(|one| one.has_fields_of_kind_8()) {
+        if self.reserve.is_some()
+            || self.restart_with.is_some()
+            || self.container.as_ref().is_some_and(|one| one.has_fields_of_kind_8())
+        {
             return 8;
         }
         if matches!(self.replicas, Replicas::Range(_))
@@ -246,7 +274,9 @@ impl ServiceSpec {
         {
             return 8;
         }
-        if self.needs_newer_runner() || self.public.as_ref().is_some_and(|public| public.routes.is_some()) {
+        if self.needs_newer_runner()
+            || self.public.as_ref().is_some_and(|public| public.routes.is_some())
+        {
             return 8;
         }
         let is_new = self.container.is_some()
@@ -261,7 +291,8 @@ impl ServiceSpec {
         if is_new { 7 } else { 2 }
     }
 
-    /// Whether the runner of kind 7 would start the task in another way, because it skips the fields that it does not know.
+    /// Whether the runner of kind 7 would start the task in another way, because it skips the
+    /// fields that it does not know.
     pub fn needs_newer_runner(&self) -> bool {
         self.networks.is_some()
             || self.before.is_some()
@@ -272,7 +303,8 @@ impl ServiceSpec {
             || self.container.as_ref().is_some_and(|container| container.needs_newer_runner())
     }
 
-    /// What a node must have free for one task. Tasks that sleep take turns, so their limits are not reserved.
+    /// What a node must have free for one task. Tasks that sleep take turns, so their limits are
+    /// not reserved.
     pub fn reserved(&self) -> Reservation {
         self.reserve
             .or(self.sleep_ms.map(|_| Reservation::default()))
@@ -286,7 +318,8 @@ impl ServiceSpec {
 
     /// As with Docker, all copies of a Compose service use its volumes, and so run on one node.
     pub fn shares_volumes_among_tasks(&self) -> bool {
-        let has_volume = self.container.iter().any(|container| container.volumes().next().is_some());
+        let has_volume =
+            self.container.iter().any(|container| container.volumes().next().is_some());
         has_volume && self.is_of_compose() && matches!(self.replicas, Replicas::Count(2..))
     }
 
@@ -302,14 +335,23 @@ impl ServiceSpec {
     /// The names of the secrets that a node needs for each task.
     pub fn secrets(&self) -> impl Iterator<Item = &str> {
         let files = self.container.iter().flat_map(|container| container.files.values());
-        let files = files.filter_map(|content| if let TextOrSecret::Secret(name) = content { Some(name) } else { None });
+        let files = files.filter_map(|content| {
+            if let TextOrSecret::Secret(name) = content { Some(name) } else { None }
+        });
         let arguments = self.command_secrets.iter().flat_map(BTreeMap::values);
         let of_logs = self.logs.iter().flat_map(|logs| logs.secrets());
-        self.env_secrets.iter().flat_map(BTreeMap::values).chain(arguments).chain(files).chain(of_logs).map(String::as_str)
+        self.env_secrets
+            .iter()
+            .flat_map(BTreeMap::values)
+            .chain(arguments)
+            .chain(files)
+            .chain(of_logs)
+            .map(String::as_str)
     }
 
-    /// Returns the volumes and the written node folders that the service uses. This data binds the service to the node that stores it.
-    /// Folders are left out if the service has several copies, because the copies use the same path on different nodes on purpose.
+    /// Returns the volumes and the written node folders that the service uses. This data binds the
+    /// service to the node that stores it. Folders are left out if the service has several copies,
+    /// because the copies use the same path on different nodes on purpose.
     pub fn data(&self) -> impl Iterator<Item = &str> {
         let single = self.has_one_task();
         let mounts = self.container.iter().flat_map(|container| &container.mounts);
@@ -317,7 +359,12 @@ impl ServiceSpec {
             MountSource::Node(path) if single && !mount.read_only => Some(path.as_str()),
             source => source.volume(),
         });
-        own.chain(self.container.iter().flat_map(|container| container.shares.iter().flatten()).map(String::as_str))
+        own.chain(
+            self.container
+                .iter()
+                .flat_map(|container| container.shares.iter().flatten())
+                .map(String::as_str),
+        )
     }
 
     /// Whether two copies can run on one node at the same time.
@@ -325,38 +372,64 @@ impl ServiceSpec {
         !self.has_public_port() && self.may_start_first()
     }
 
-    /// Whether an update may start a new copy before it stops an old one. This is allowed for a container with public TCP ports, but the
-    /// new copy needs a different node. The ports stay reachable, because every node forwards them to wherever the copy runs.
+    /// Whether an update may start a new copy before it stops an old one. This is allowed for a
+    /// container with public TCP ports, but the new copy needs a different node. The ports stay
+    /// reachable, because every node forwards them to wherever the copy runs.
     pub fn may_start_first(&self) -> bool {
-        // A container in the node's network opens its ports directly on the node, so two copies would conflict.
-        let uses_node_network = self.container.as_ref().is_some_and(|container| container.host_network);
-        let needs_its_node = |port: &PortSpec| port.public.is_some() && (port.udp || port.is_host_mode() || self.container.is_none());
+        // A container in the node's network opens its ports directly on the node, so two copies
+        // would conflict.
+        let uses_node_network =
+            self.container.as_ref().is_some_and(|container| container.host_network);
+        let needs_its_node = |port: &PortSpec| {
+            port.public.is_some() && (port.udp || port.is_host_mode() || self.container.is_none())
+        };
         let needs_its_data = self.data().next().is_some() && self.update.shares_data.is_none();
-        !self.ports.iter().any(needs_its_node) && !uses_node_network && self.network_owner().is_none() && !needs_its_data
+        !self.ports.iter().any(needs_its_node)
+            && !uses_node_network
+            && self.network_owner().is_none()
+            && !needs_its_data
     }
 
-    /// The spec of the task that `disco run` makes. The task has the same environment, files, volumes and links as the service. Its first
-    /// process does nothing but wait until it is killed.
+    /// The spec of the task that `disco run` makes. The task has the same environment, files,
+    /// volumes and links as the service. Its first process does nothing but wait until it is
+    /// killed.
     pub fn for_single_task(&self) -> ServiceSpec {
-        // This count is not the number of tasks: `replicas_by_hand` sets that number to one. Replace `EveryNode` with two and not with one,
-        // because with a count of one, `data` would bind the service to the node whose folders it writes to.
-        let replicas = if matches!(self.replicas, Replicas::Count(_)) { self.replicas } else { Replicas::Count(2) };
+        // This count is not the number of tasks: `replicas_by_hand` sets that number to one.
+        // Replace `EveryNode` with two and not with one, because with a count of one, `data` would
+        // bind the service to the node whose folders it writes to.
+        let replicas = if matches!(self.replicas, Replicas::Count(_)) {
+            self.replicas
+        } else {
+            Replicas::Count(2)
+        };
         let restart = RestartSpec { policy: RestartPolicy::Never, ..self.restart };
         // Remove the fixed ports, because the service's regular tasks already use them.
         let scope = |port: &PortSpec| port.scope.filter(|scope| *scope == PortScope::Closed);
-        let ports = self.ports.iter().map(|port| PortSpec { public: None, at: None, scope: scope(port), ..port.clone() }).collect();
+        let ports = self
+            .ports
+            .iter()
+            .map(|port| PortSpec { public: None, at: None, scope: scope(port), ..port.clone() })
+            .collect();
         let (stop_signal, stop_timeout_ms, grace_ms) = (9, 0, 0);
         let update = UpdateSpec::default();
-        // The service's health check would fail, because this task does not run the service's program.
+        // The service's health check would fail, because this task does not run the service's
+        // program.
         let health = Some(HealthSpec { check: Some(HealthCheck::Off), ..HealthSpec::default() });
-        // Remove the public names: visitors must not reach this task, and a public name may belong to only one service.
+        // Remove the public names: visitors must not reach this task, and a public name may belong
+        // to only one service.
         let after = None;
         let schedule = None;
         let public = None;
         let restart_with = None;
-        let networks = self.networks.as_ref().map(|networks| networks.keys().map(|network| (network.clone(), Vec::new())).collect());
+        let networks = self
+            .networks
+            .as_ref()
+            .map(|networks| networks.keys().map(|network| (network.clone(), Vec::new())).collect());
         let mut container = self.container.clone();
-        container.iter_mut().flat_map(|container| &mut container.surroundings).for_each(|around| around.post_start = None);
+        container
+            .iter_mut()
+            .flat_map(|container| &mut container.surroundings)
+            .for_each(|around| around.post_start = None);
         ServiceSpec {
             container,
             networks,
@@ -382,11 +455,19 @@ impl ServiceSpec {
 
     /// The volumes and folders of the node that a task may change.
     pub fn written(&self) -> BTreeSet<&str> {
-        let mounts = self.container.iter().flat_map(|container| &container.mounts).filter(|mount| !mount.read_only);
-        mounts.filter_map(|mount| mount.source.volume()).chain(self.data().filter(|name| name.starts_with('/'))).collect()
+        let mounts = self
+            .container
+            .iter()
+            .flat_map(|container| &container.mounts)
+            .filter(|mount| !mount.read_only);
+        mounts
+            .filter_map(|mount| mount.source.volume())
+            .chain(self.data().filter(|name| name.starts_with('/')))
+            .collect()
     }
 
-    /// Whether the service has a fixed port: then two copies cannot run on one node at the same time.
+    /// Whether the service has a fixed port: then two copies cannot run on one node at the same
+    /// time.
     pub fn has_public_port(&self) -> bool {
         self.ports.iter().any(|p| p.public.is_some())
     }
@@ -395,19 +476,32 @@ impl ServiceSpec {
     pub fn protected_ports(&self) -> BTreeSet<u16> {
         let first = self.ports.iter().find(|port| !port.udp).map(|port| port.port);
         let routes = self.public.as_ref().map(|public| public.all_routes()).unwrap_or_default();
-        routes.iter().filter(|route| route.is_protected()).filter_map(|route| route.port.or(first)).collect()
+        routes
+            .iter()
+            .filter(|route| route.is_protected())
+            .filter_map(|route| route.port.or(first))
+            .collect()
     }
 
-    /// The ports without `public` that not even private callers reach: by their option, or because a route protects them.
+    /// The ports without `public` that not even private callers reach: by their option, or because
+    /// a route protects them.
     pub fn closed_ports(&self) -> BTreeSet<u16> {
         let protected = self.protected_ports();
-        let is_closed = |port: &&PortSpec| port.scope == Some(PortScope::Closed) || protected.contains(&port.port);
-        self.ports.iter().filter(|port| port.public.is_none()).filter(is_closed).map(|port| port.port).collect()
+        let is_closed = |port: &&PortSpec| {
+            port.scope == Some(PortScope::Closed) || protected.contains(&port.port)
+        };
+        self.ports
+            .iter()
+            .filter(|port| port.public.is_none())
+            .filter(is_closed)
+            .map(|port| port.port)
+            .collect()
     }
 
     /// Whether visitors are to reach the first port, and there is none.
     pub fn lacks_public_port(&self) -> bool {
-        let needs_first = self.public.iter().flat_map(|public| public.ports()).any(|port| port.is_none());
+        let needs_first =
+            self.public.iter().flat_map(|public| public.ports()).any(|port| port.is_none());
         needs_first && self.external.is_none() && self.ports.iter().all(|port| port.udp)
     }
 
@@ -416,15 +510,18 @@ impl ServiceSpec {
         self.secrets().next().is_some() || self.data().next().is_some()
     }
 
-    /// The size of one task's order in bytes: the encoded spec, plus 128 bytes for the service's name and some numbers.
+    /// The size of one task's order in bytes: the encoded spec, plus 128 bytes for the service's
+    /// name and some numbers.
     pub fn weight(&self) -> usize {
         128 + codec::encoded_len(self)
     }
 
-    /// Returns each option's name in cluster.js and its value, so that `disco plan` can show the changes. An unset option has an empty
-    /// value. `replicas` is left out, because an administrator may have overridden it (`ServiceRecord::replicas_by_hand`).
+    /// Returns each option's name in cluster.js and its value, so that `disco plan` can show the
+    /// changes. An unset option has an empty value. `replicas` is left out, because an
+    /// administrator may have overridden it (`ServiceRecord::replicas_by_hand`).
     pub fn options(&self) -> Vec<(String, Vec<String>)> {
-        // This pattern has no `..` on purpose: if a field is added to the struct but not here, the compiler reports it.
+        // This pattern has no `..` on purpose: if a field is added to the struct but not here, the
+        // compiler reports it.
         let ServiceSpec {
             command,
             cwd,
@@ -480,7 +577,12 @@ impl ServiceSpec {
             option("memory", memory.map(units::size)),
             option("cpus", cpus_milli.map(|milli| units::cores(milli.into()))),
             option("reserve.memory", reserve.and_then(|reserve| reserve.memory).map(units::size)),
-            option("reserve.cpus", reserve.and_then(|reserve| reserve.cpus_milli).map(|milli| units::cores(milli.into()))),
+            option(
+                "reserve.cpus",
+                reserve
+                    .and_then(|reserve| reserve.cpus_milli)
+                    .map(|milli| units::cores(milli.into())),
+            ),
             option("ports", ports.iter().map(PortSpec::to_string)),
             option("sleep", sleep_ms.map(units::duration)),
             option("place.avoid", avoid.clone()),
@@ -498,17 +600,40 @@ impl ServiceSpec {
             option("update.rollback", update.written_rollback.map(|is_on| is_on.to_string())),
             option("update.deadline", [units::duration(update.deadline_ms)]),
         ];
-        options.extend(env.iter().map(|(key, value)| option(&format!("env.{key}"), [value.clone()])));
-        options.extend(env_secrets.iter().flatten().map(|(key, name)| option(&format!("env.{key}"), [secret(name)])));
-        options.extend(links.iter().flatten().map(|(name, service)| option(&format!("links.{name}"), [service.clone()])));
-        options.extend(networks.iter().flatten().map(|(network, names)| option(&format!("networks.{network}"), names.clone())));
+        options
+            .extend(env.iter().map(|(key, value)| option(&format!("env.{key}"), [value.clone()])));
+        options.extend(
+            env_secrets
+                .iter()
+                .flatten()
+                .map(|(key, name)| option(&format!("env.{key}"), [secret(name)])),
+        );
+        options.extend(
+            links
+                .iter()
+                .flatten()
+                .map(|(name, service)| option(&format!("links.{name}"), [service.clone()])),
+        );
+        options.extend(
+            networks
+                .iter()
+                .flatten()
+                .map(|(network, names)| option(&format!("networks.{network}"), names.clone())),
+        );
         options.extend(deploy.iter().flat_map(|source| source.options()));
         options.extend(logs.iter().flat_map(|logs| logs.options()));
         options.extend(public.iter().flat_map(|public| public.options()));
-        options.extend(labels.iter().map(|(key, value)| option(&format!("place.labels.{key}"), [value.clone()])));
-        options.extend(after.iter().flatten().map(|(name, milestone)| option(&format!("after.{name}"), [milestone.as_str().to_owned()])));
+        options.extend(
+            labels
+                .iter()
+                .map(|(key, value)| option(&format!("place.labels.{key}"), [value.clone()])),
+        );
+        options.extend(after.iter().flatten().map(|(name, milestone)| {
+            option(&format!("after.{name}"), [milestone.as_str().to_owned()])
+        }));
         options.extend(container.iter().flat_map(|container| container.options()));
-        // The fields `health.grace_ms` and `grace_ms` differ in meaning but share one option name. If `health.grace_ms` is set, show that.
+        // The fields `health.grace_ms` and `grace_ms` differ in meaning but share one option name.
+        // If `health.grace_ms` is set, show that.
         if health.as_ref().is_none_or(|health| health.grace_ms.is_none()) {
             options.push(option("health.grace", [units::duration(*grace_ms)]));
         }
@@ -521,9 +646,10 @@ impl ServiceSpec {
         options
     }
 
-    /// Whether a process that was started with one spec may keep running with the other spec. It may if the specs differ only in fields
-    /// that do not affect the process. `data` must be equal too: the number of copies decides whether a folder of the node binds the
-    /// service to that node, and the state records this binding only when it creates a new task.
+    /// Whether a process that was started with one spec may keep running with the other spec. It
+    /// may if the specs differ only in fields that do not affect the process. `data` must be equal
+    /// too: the number of copies decides whether a folder of the node binds the service to that
+    /// node, and the state records this binding only when it creates a new task.
     pub fn runs_alike(&self, other: &ServiceSpec) -> bool {
         let process = |s: &ServiceSpec| ServiceSpec {
             replicas: Replicas::EveryNode,
@@ -547,7 +673,8 @@ impl ServiceSpec {
         process(self) == process(other) && self.data().eq(other.data())
     }
 
-    /// The spec without what it knows about the `VOLUME`s of its image. All that follows from them is in the mounts.
+    /// The spec without what it knows about the `VOLUME`s of its image. All that follows from them
+    /// is in the mounts.
     pub fn without_image_volumes(&self) -> ServiceSpec {
         let mut spec = self.clone();
         spec.container.iter_mut().for_each(|container| container.image_volumes = None);
@@ -571,5 +698,8 @@ impl ServiceSpec {
 }
 
 fn signal_name(number: u32) -> String {
-    STOP_SIGNALS.iter().find(|(_, known)| *known == number).map_or_else(|| number.to_string(), |(name, _)| (*name).to_owned())
+    STOP_SIGNALS
+        .iter()
+        .find(|(_, known)| *known == number)
+        .map_or_else(|| number.to_string(), |(name, _)| (*name).to_owned())
 }

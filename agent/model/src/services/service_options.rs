@@ -1,4 +1,5 @@
-//! The options of a service that have types of their own: copies, ports, restarts, updates and reservations.
+//! The options of a service that have types of their own: copies, ports, restarts, updates and
+//! reservations.
 
 use crate::machines::load::ReplicaRange;
 use alloc::string::String;
@@ -29,10 +30,12 @@ impl Replicas {
 
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct PortSpec {
-    /// The declared port number: 1 to 65535. The process gets the real port in `DISCO_PORT_<declared>`.
+    /// The declared port number: 1 to 65535. The process gets the real port in
+    /// `DISCO_PORT_<declared>`.
     #[n(0)]
     pub port: u16,
-    /// A fixed port on the node. An update of a service with such a port stops the old copy before it starts the new one.
+    /// A fixed port on the node. An update of a service with such a port stops the old copy before
+    /// it starts the new one.
     #[n(1)]
     pub public: Option<u16>,
     #[n(2)]
@@ -101,11 +104,12 @@ impl fmt::Display for PortSpec {
 pub struct RestartSpec {
     #[n(0)]
     pub policy: RestartPolicy,
-    /// The wait before the first restart. The wait doubles with each restart, up to a minute. After the task has stayed up for a minute,
-    /// the wait is this value again.
+    /// The wait before the first restart. The wait doubles with each restart, up to a minute. After
+    /// the task has stayed up for a minute, the wait is this value again.
     #[n(1)]
     pub backoff_ms: u64,
-    /// The maximum number of consecutive restarts, after which the task is not restarted again. `None`: no limit.
+    /// The maximum number of consecutive restarts, after which the task is not restarted again.
+    /// `None`: no limit.
     #[n(2)]
     pub max: Option<u32>,
 }
@@ -122,7 +126,8 @@ pub enum RestartPolicy {
 }
 
 impl RestartPolicy {
-    pub const ALL: [RestartPolicy; 3] = [RestartPolicy::Always, RestartPolicy::OnFailure, RestartPolicy::Never];
+    pub const ALL: [RestartPolicy; 3] =
+        [RestartPolicy::Always, RestartPolicy::OnFailure, RestartPolicy::Never];
 
     /// The policy's name in cluster.js.
     pub fn as_str(self) -> &'static str {
@@ -144,9 +149,18 @@ pub enum Migration {
     Running,
 }
 
-/// The signals that may end a task, by their names in cluster.js. The numbers are the same on x86-64 and arm64 (signal(7)).
-pub const STOP_SIGNALS: [(&str, u32); 8] =
-    [("SIGHUP", 1), ("SIGINT", 2), ("SIGQUIT", 3), ("SIGKILL", 9), ("SIGUSR1", 10), ("SIGUSR2", 12), ("SIGTERM", 15), ("SIGWINCH", 28)];
+/// The signals that may end a task, by their names in cluster.js. The numbers are the same on
+/// x86-64 and arm64 (signal(7)).
+pub const STOP_SIGNALS: [(&str, u32); 8] = [
+    ("SIGHUP", 1),
+    ("SIGINT", 2),
+    ("SIGQUIT", 3),
+    ("SIGKILL", 9),
+    ("SIGUSR1", 10),
+    ("SIGUSR2", 12),
+    ("SIGTERM", 15),
+    ("SIGWINCH", 28),
+];
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct UpdateSpec {
@@ -156,14 +170,16 @@ pub struct UpdateSpec {
     /// Number of copies that are replaced at a time.
     #[n(1)]
     pub parallel: u32,
-    /// As the user has written it, or else whether the service declares a health check. See `ServiceSpec::goes_back`.
+    /// As the user has written it, or else whether the service declares a health check. See
+    /// `ServiceSpec::goes_back`.
     #[n(2)]
     pub rollback: bool,
     /// See `ServiceSpec::update_deadline_ms`.
     #[n(3)]
     pub deadline_ms: u64,
-    /// `Some(true)`: the user has written `order: "start-first"` for a service with data, so two tasks may write to it (kind 9).
-    /// `start_first` cannot say that, because it is true by default.
+    /// `Some(true)`: the user has written `order: "start-first"` for a service with data, so two
+    /// tasks may write to it (kind 9). `start_first` cannot say that, because it is true by
+    /// default.
     #[n(4)]
     pub shares_data: Option<bool>,
     /// `rollback`, if the user has written it (kind 9).
@@ -173,7 +189,14 @@ pub struct UpdateSpec {
 
 impl Default for UpdateSpec {
     fn default() -> UpdateSpec {
-        UpdateSpec { start_first: true, parallel: 1, rollback: false, deadline_ms: 300_000, shares_data: None, written_rollback: None }
+        UpdateSpec {
+            start_first: true,
+            parallel: 1,
+            rollback: false,
+            deadline_ms: 300_000,
+            shares_data: None,
+            written_rollback: None,
+        }
     }
 }
 

@@ -23,36 +23,39 @@ use minicbor::{Decode, Encode};
 pub struct ServiceRecord {
     #[n(0)]
     pub name: String,
-    /// Each change of the spec, each restart and each rollback raises the version. Tasks of older versions are replaced, unless their
-    /// processes may keep running.
+    /// Each change of the spec, each restart and each rollback raises the version. Tasks of older
+    /// versions are replaced, unless their processes may keep running.
     #[n(1)]
     pub version: u64,
-    /// The specs by version. The map keeps the newest version, the last version that was rolled out completely, the version that `rollback`
-    /// restores, and the versions of existing tasks.
+    /// The specs by version. The map keeps the newest version, the last version that was rolled out
+    /// completely, the version that `rollback` restores, and the versions of existing tasks.
     #[n(2)]
     pub specs: BTreeMap<u64, ServiceSpec>,
-    /// The number of copies that an administrator or a script has set. It overrides the declared number until the next `disco apply`, or
-    /// until the declaration in cluster.js changes.
+    /// The number of copies that an administrator or a script has set. It overrides the declared
+    /// number until the next `disco apply`, or until the declaration in cluster.js changes.
     #[n(3)]
     pub replicas_by_hand: Option<u32>,
-    /// The number within `Replicas::Range` that the load has led to (kind 8). It outlasts leaders and versions.
+    /// The number within `Replicas::Range` that the load has led to (kind 8). It outlasts leaders
+    /// and versions.
     #[n(22)]
     pub replicas_for_load: Option<u32>,
     #[n(4)]
     pub roll: Rollout,
     // Do not use 5: it belonged to a field that was removed.
-    /// The newest earlier version that was rolled out completely. `rollback_target` begins its search here.
+    /// The newest earlier version that was rolled out completely. `rollback_target` begins its
+    /// search here.
     #[n(6)]
     pub last_completed: Option<u64>,
-    /// Becomes true when all wanted copies run, and false when copies are missing. A new copy that is still starting counts as missing only
-    /// after it has failed. Each change of this flag adds the event `service.healthy` or `service.degraded`.
+    /// Becomes true when all wanted copies run, and false when copies are missing. A new copy that
+    /// is still starting counts as missing only after it has failed. Each change of this flag adds
+    /// the event `service.healthy` or `service.degraded`.
     #[n(7)]
     pub healthy: bool,
     /// `None`: the service has no schedule.
     #[n(8)]
     pub runs: Option<Box<ScheduledRuns>>,
-    /// The version created by the most recent restart or secret change. Tasks of earlier versions must be replaced, even if a later
-    /// version has the same program.
+    /// The version created by the most recent restart or secret change. Tasks of earlier versions
+    /// must be replaced, even if a later version has the same program.
     #[n(9)]
     pub renewed: Option<u64>,
     /// If this version is a rollback after a stopped update: why that update stopped.
@@ -61,7 +64,8 @@ pub struct ServiceRecord {
     /// If the service has one task: `TaskRecord::host` of all its tasks.
     #[n(11)]
     pub host: Option<u64>,
-    /// What its tasks have last reported as held back. It stays when these tasks are gone, because they may fail for lack of the files.
+    /// What its tasks have last reported as held back. It stays when these tasks are gone, because
+    /// they may fail for lack of the files.
     #[n(12)]
     pub held_files: Option<Vec<HeldFiles>>,
     /// See [`ServiceRecord::copies`] (kind 8).
@@ -70,7 +74,8 @@ pub struct ServiceRecord {
     /// No task of the newest version starts while this is set (kind 8).
     #[n(14)]
     pub migration: Option<Migration>,
-    /// The task of the migration that has stopped this update, or the one from which the service went back.
+    /// The task of the migration that has stopped this update, or the one from which the service
+    /// went back.
     #[n(15)]
     pub failed_migration: Option<TaskNumber>,
     /// The fingerprints of the specs that have needed a migration since the last one succeeded.
@@ -123,17 +128,24 @@ impl ServiceRecord {
         UpdateCopies(self.update_copies.as_deref().unwrap_or_default())
     }
 
-    /// The version that `rollback` restores: of the versions up to `last_completed`, the newest whose spec differs from the current one.
+    /// The version that `rollback` restores: of the versions up to `last_completed`, the newest
+    /// whose spec differs from the current one.
     pub fn rollback_target(&self) -> Option<u64> {
         let before = self.specs.range(..=self.last_completed?).rev();
-        before.filter(|(version, _)| **version != self.version).find(|(_, spec)| *spec != self.spec()).map(|(version, _)| *version)
+        before
+            .filter(|(version, _)| **version != self.version)
+            .find(|(_, spec)| *spec != self.spec())
+            .map(|(version, _)| *version)
     }
 
-    /// Called when the service gets a version with this schedule. If the schedule has changed, the leader must compute the next time again.
+    /// Called when the service gets a version with this schedule. If the schedule has changed, the
+    /// leader must compute the next time again.
     pub fn reschedule(&mut self, schedule: Option<&Schedule>) {
         match schedule {
             None => self.runs = None,
-            Some(new) if self.spec().schedule.as_deref() != Some(new) => self.runs.get_or_insert_default().next_ms = None,
+            Some(new) if self.spec().schedule.as_deref() != Some(new) => {
+                self.runs.get_or_insert_default().next_ms = None
+            }
             Some(_) => {}
         }
     }

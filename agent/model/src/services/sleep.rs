@@ -1,7 +1,8 @@
 //! Services that sleep while nobody uses them.
 //!
-//! All TCP connections to such a task pass `discod links` on the task's node. That process tells the daemon which tasks are idle and which
-//! are called, and the daemon stops and starts them. To the cluster, a sleeping task is a running task without a process.
+//! All TCP connections to such a task pass `discod links` on the task's node. That process tells
+//! the daemon which tasks are idle and which are called, and the daemon stops and starts them. To
+//! the cluster, a sleeping task is a running task without a process.
 
 use super::{
     service::ServiceSpec,
@@ -15,7 +16,8 @@ use alloc::{
 };
 use minicbor::{Decode, Encode};
 
-/// The state that people see, and the `failure` of a stop for sleep. The runner records that, so the next daemon does not see a crash.
+/// The state that people see, and the `failure` of a stop for sleep. The runner records that, so
+/// the next daemon does not see a crash.
 pub const ASLEEP: &str = "asleep";
 
 /// A task of a service with `sleep`, in the table of its node.
@@ -64,7 +66,8 @@ pub enum SleepState {
     Asleep,
     #[n(1)]
     Waking,
-    /// The fields are those of [`TaskReport`]. The tables lag behind them, and stand still without a leader.
+    /// The fields are those of [`TaskReport`]. The tables lag behind them, and stand still without
+    /// a leader.
     #[n(2)]
     Awake {
         #[n(0)]
@@ -89,17 +92,29 @@ impl ServiceSpec {
     pub fn check_sleep(&self) -> Result<(), &'static str> {
         Err(match self.sleep_ms {
             None => return Ok(()),
-            Some(..1_000) => "`sleep` must be at least \"1s\"; leave it out to keep the service awake",
-            _ if self.schedule.is_some() => "a service with a `schedule` ends by itself: remove `sleep`",
-            _ if self.is_external() => "an `external` service has no task that could sleep: remove `sleep`",
-            _ if self.ports.iter().any(|port| port.udp) => "UDP cannot wake a service: remove `sleep`, or the UDP port",
+            Some(..1_000) => {
+                "`sleep` must be at least \"1s\"; leave it out to keep the service awake"
+            }
+            _ if self.schedule.is_some() => {
+                "a service with a `schedule` ends by itself: remove `sleep`"
+            }
+            _ if self.is_external() => {
+                "an `external` service has no task that could sleep: remove `sleep`"
+            }
+            _ if self.ports.iter().any(|port| port.udp) => {
+                "UDP cannot wake a service: remove `sleep`, or the UDP port"
+            }
             _ if self.has_public_port() => {
-                "a public port cannot wake a service: remove `sleep`, or give the service a name with `public` in place of that port"
+                "a public port cannot wake a service: remove `sleep`, or give the service a name \
+                 with `public` in place of that port"
             }
             _ if self.container.is_some() && !self.has_address() => {
-                "only a container with a network of its own can be woken: remove `sleep` or `network`"
+                "only a container with a network of its own can be woken: remove `sleep` or \
+                 `network`"
             }
-            _ if self.container.is_none() && self.ports.is_empty() => "`sleep` needs `ports`, because a connection wakes the service",
+            _ if self.container.is_none() && self.ports.is_empty() => {
+                "`sleep` needs `ports`, because a connection wakes the service"
+            }
             _ => return Ok(()),
         })
     }

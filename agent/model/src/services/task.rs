@@ -32,14 +32,16 @@ pub struct TaskRecord {
     pub version: u64,
     #[n(3)]
     pub node: NodeId,
-    /// False: the task must stop. The record is deleted when the task's node reports that the task has ended, or when the node is removed.
+    /// False: the task must stop. The record is deleted when the task's node reports that the task
+    /// has ended, or when the node is removed.
     #[n(4)]
     pub wanted: bool,
     #[n(5)]
     pub seen: TaskReport,
     #[n(6)]
     pub placed_ms: u64,
-    /// True once the task has been running. From then on, restarts do not count as a failure of the update that created the task.
+    /// True once the task has been running. From then on, restarts do not count as a failure of the
+    /// update that created the task.
     #[n(7)]
     pub started: bool,
     /// Set while the task's own files wait for its successor on the same node.
@@ -48,16 +50,19 @@ pub struct TaskRecord {
     /// The task whose files this task gets when it starts.
     #[n(9)]
     pub follows: Option<TaskNumber>,
-    /// The number at the end of the container's host name; 0: the name has none. `None`: the task's own number.
+    /// The number at the end of the container's host name; 0: the name has none. `None`: the task's
+    /// own number.
     #[n(10)]
     pub host: Option<u64>,
     /// Set once the task's service is removed.
     #[n(11)]
     pub removed: Option<Box<RemovedTask>>,
-    /// Set until the task has run, if volumes were waiting to be merged into its own when it was placed.
+    /// Set until the task has run, if volumes were waiting to be merged into its own when it was
+    /// placed.
     #[n(12)]
     pub merges: Option<bool>,
-    /// See `TaskOrder::address` (kind 8). It passes to a successor once the task is unwanted and has ended.
+    /// See `TaskOrder::address` (kind 8). It passes to a successor once the task is unwanted and
+    /// has ended.
     #[n(13)]
     pub address: Option<Ipv4Address>,
     /// See `TaskOrder::joins` (kind 8).
@@ -72,7 +77,8 @@ pub enum HandOver {
     /// The service is restarted: the successor continues with all files.
     #[n(0)]
     All,
-    /// The service is updated, and some of the files go into new volumes (`ContainerSpec::takes_over`).
+    /// The service is updated, and some of the files go into new volumes
+    /// (`ContainerSpec::takes_over`).
     #[n(1)]
     Volumes,
 }
@@ -82,23 +88,27 @@ pub enum HandOver {
 pub struct RemovedTask {
     #[n(0)]
     pub spec: ServiceSpec,
-    /// The tasks that were removed with it and depend on it. It keeps running until they have ended.
+    /// The tasks that were removed with it and depend on it. It keeps running until they have
+    /// ended.
     #[n(1)]
     pub outlives: Vec<TaskNumber>,
 }
 
 /// Defines when a task is *healthy*. All other code uses these functions.
 ///
-/// There are three definitions for three purposes. They differ for tasks on lost nodes, and for tasks that are paused or held (not running)
-/// because fewer than `min_nodes` nodes are alive. All three use `does_its_job`, which depends on the task's state. `logic/supervisor.rs`
-/// decides that state on the task's node. The argument `node` is the state of the task's node, or `None` if the node was removed.
+/// There are three definitions for three purposes. They differ for tasks on lost nodes, and for
+/// tasks that are paused or held (not running) because fewer than `min_nodes` nodes are alive. All
+/// three use `does_its_job`, which depends on the task's state. `logic/supervisor.rs` decides that
+/// state on the task's node. The argument `node` is the state of the task's node, or `None` if the
+/// node was removed.
 impl TaskRecord {
     /// The task runs and is healthy, or it ended as intended.
     fn does_its_job(&self) -> bool {
         matches!(self.seen.state, TaskState::Running | TaskState::Exited)
     }
 
-    /// Whether the task's program has certainly started. Another exit code may be that of the process that was building its container.
+    /// Whether the task's program has certainly started. Another exit code may be that of the
+    /// process that was building its container.
     pub fn has_run(&self) -> bool {
         self.started || self.seen.pid != 0 || self.seen.exit == Some(ProcessExit::Code(0))
     }
@@ -108,31 +118,39 @@ impl TaskRecord {
         !self.seen.state.ended() && is_present(node)
     }
 
-    /// Whether the task needs no replacement. Updates and placement use this. Paused and held tasks count as up, because a replacement
-    /// could not run either. For a task on a lost node, the node's last report is used until the leader stops the tasks of that node.
+    /// Whether the task needs no replacement. Updates and placement use this. Paused and held tasks
+    /// count as up, because a replacement could not run either. For a task on a lost node, the
+    /// node's last report is used until the leader stops the tasks of that node.
     pub fn is_up(&self) -> bool {
         self.does_its_job() || matches!(self.seen.state, TaskState::Paused | TaskState::Held)
     }
 
-    /// Like `is_up`, but false for a task on a lost node, because the node's last report may be outdated. Used for the events
-    /// `service.healthy` and `service.degraded`.
+    /// Like `is_up`, but false for a task on a lost node, because the node's last report may be
+    /// outdated. Used for the events `service.healthy` and `service.degraded`.
     pub fn is_up_on(&self, node: Option<NodeState>) -> bool {
         self.is_up() && is_present(node)
     }
 
-    /// Whether the task is starting for the first time and has not failed yet. Such a task does not cause the event `service.degraded`.
+    /// Whether the task is starting for the first time and has not failed yet. Such a task does not
+    /// cause the event `service.degraded`.
     pub fn is_coming_on(&self, node: Option<NodeState>) -> bool {
         let waits = matches!(self.seen.state, TaskState::Pending | TaskState::Starting);
-        waits && !self.started && self.seen.restarts == 0 && self.seen.error.is_empty() && is_present(node)
+        waits
+            && !self.started
+            && self.seen.restarts == 0
+            && self.seen.error.is_empty()
+            && is_present(node)
     }
 
-    /// Whether new connections may be sent to the task. An unhealthy task gets no new connections, even while its processes still run.
+    /// Whether new connections may be sent to the task. An unhealthy task gets no new connections,
+    /// even while its processes still run.
     pub fn takes_connections(&self, node: Option<NodeState>) -> bool {
         self.wanted && self.seen.state == TaskState::Running && is_present(node)
     }
 
-    /// The value of `healthy` in the status, and what `disco apply` waits for. Paused and held tasks are not healthy, because they serve no
-    /// requests. A task that has ended as intended stays healthy even if its node is lost.
+    /// The value of `healthy` in the status, and what `disco apply` waits for. Paused and held
+    /// tasks are not healthy, because they serve no requests. A task that has ended as intended
+    /// stays healthy even if its node is lost.
     pub fn is_healthy(&self, node: Option<NodeState>) -> bool {
         self.seen.state == TaskState::Exited || (self.does_its_job() && is_present(node))
     }
@@ -141,12 +159,21 @@ impl TaskRecord {
 impl TaskRecord {
     /// Whether packets reach its address. That is assumed until it has run.
     pub fn is_routed(&self) -> bool {
-        self.address.is_some() && self.seen.attachment.map_or(!self.has_run(), |attachment| attachment == NetworkAttachment::Routed)
+        self.address.is_some()
+            && self
+                .seen
+                .attachment
+                .map_or(!self.has_run(), |attachment| attachment == NetworkAttachment::Routed)
     }
 
-    /// Whether it can go on if its spec changes from `runs` to `next`. A task that has not reported yet may be starting with a hosts file.
+    /// Whether it can go on if its spec changes from `runs` to `next`. A task that has not reported
+    /// yet may be starting with a hosts file.
     pub fn outlasts(&self, runs: &ServiceSpec, next: &ServiceSpec) -> bool {
-        if self.seen.attachment.is_some() { runs.runs_alike_but_for_links(next) } else { runs.runs_alike(next) }
+        if self.seen.attachment.is_some() {
+            runs.runs_alike_but_for_links(next)
+        } else {
+            runs.runs_alike(next)
+        }
     }
 }
 
@@ -170,23 +197,27 @@ pub struct TaskOrder {
     /// If set, the task is wanted but must not run now, because too few nodes are alive.
     #[n(5)]
     pub hold: Option<TaskHold>,
-    /// The Unix user id of the service. If the spec names no user and the node can switch users, the task runs as this user.
+    /// The Unix user id of the service. If the spec names no user and the node can switch users,
+    /// the task runs as this user.
     #[n(6)]
     pub user: Option<u32>,
-    /// The identifying number of each volume in `ServiceSpec::data`, in the same order. A volume that was removed and created again has a
-    /// new number, and begins empty.
+    /// The identifying number of each volume in `ServiceSpec::data`, in the same order. A volume
+    /// that was removed and created again has a new number, and begins empty.
     #[n(7)]
     #[cbor(default)]
     pub volumes: Vec<u64>,
-    /// Maps the name of each link to the first port that its target declares. Links whose target has no port are left out.
+    /// Maps the name of each link to the first port that its target declares. Links whose target
+    /// has no port are left out.
     #[n(8)]
     #[cbor(default)]
     pub link_ports: BTreeMap<String, u16>,
-    /// The task must stop, but keeps running for `DRAIN_MS` first. Meanwhile, new callers go to other tasks, and visitors may wait for one.
+    /// The task must stop, but keeps running for `DRAIN_MS` first. Meanwhile, new callers go to
+    /// other tasks, and visitors may wait for one.
     #[n(9)]
     #[cbor(default)]
     pub drains: bool,
-    /// The size limit of each volume in bytes, by the volume's number. Volumes without a limit are missing here.
+    /// The size limit of each volume in bytes, by the volume's number. Volumes without a limit are
+    /// missing here.
     #[n(18)]
     #[cbor(default)]
     pub sizes: BTreeMap<u64, u64>,
@@ -209,15 +240,18 @@ pub struct TaskOrder {
     #[n(23)]
     #[cbor(default)]
     pub merges: Vec<VolumeMerge>,
-    /// The numbers of the volumes that already have content. The task must not start if the node lacks one of them.
+    /// The numbers of the volumes that already have content. The task must not start if the node
+    /// lacks one of them.
     #[n(30)]
     #[cbor(default)]
     pub filled: Vec<u64>,
-    /// The numbers of the volumes whose last copy had data. The value says whether it was more than programs clear away by themselves.
+    /// The numbers of the volumes whose last copy had data. The value says whether it was more than
+    /// programs clear away by themselves.
     #[n(31)]
     #[cbor(default)]
     pub had_data: BTreeMap<u64, bool>,
-    /// One of its volumes was renamed. A runner of kind 7 would not find the folder, and would make an empty one.
+    /// One of its volumes was renamed. A runner of kind 7 would not find the folder, and would make
+    /// an empty one.
     #[n(32)]
     #[cbor(default)]
     pub has_renamed_volume: bool,
@@ -227,7 +261,8 @@ pub struct TaskOrder {
     /// The task on this node whose network the container shares (`NetworkMode::Service`).
     #[n(34)]
     pub joins: Option<TaskNumber>,
-    /// The image of the version before the one in force. A node that has it keeps it for a rollback.
+    /// The image of the version before the one in force. A node that has it keeps it for a
+    /// rollback.
     #[n(35)]
     pub earlier_image: Option<crate::base::digest::Digest>,
     /// A start must fail without trying this port.
@@ -247,7 +282,8 @@ pub enum AwaitedPorts {
     Any(#[n(0)] Vec<u16>),
 }
 
-/// The reason of `TaskEvent::Failed` for a task that was running when its machine began to shut down. Such a task starts again.
+/// The reason of `TaskEvent::Failed` for a task that was running when its machine began to shut
+/// down. Such a task starts again.
 pub const SHUT_DOWN: &str = "its machine was shut down";
 
 impl TaskOrder {
@@ -257,7 +293,8 @@ impl TaskOrder {
     }
 }
 
-/// The image of a service's next version. The node of the current task downloads the image before an update stops that task.
+/// The image of a service's next version. The node of the current task downloads the image before
+/// an update stops that task.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct NextImage {
     /// The current task.
@@ -267,7 +304,8 @@ pub struct NextImage {
     pub version: u64,
     #[n(2)]
     pub image: Image,
-    /// The next version needs a runner of kind 8 (`ServiceSpec::needs_newer_runner`). Without one, the current task must go on.
+    /// The next version needs a runner of kind 8 (`ServiceSpec::needs_newer_runner`). Without one,
+    /// the current task must go on.
     #[n(3)]
     #[cbor(default)]
     pub needs_newer_runner: bool,
@@ -293,8 +331,8 @@ pub struct NodeOrders {
     pub index: u64,
     #[n(1)]
     pub tasks: Vec<TaskOrder>,
-    /// The secrets that these tasks need, and no others. They are in plain text, so a node encrypts them before it writes its orders to the
-    /// disk.
+    /// The secrets that these tasks need, and no others. They are in plain text, so a node encrypts
+    /// them before it writes its orders to the disk.
     #[n(2)]
     #[cbor(default)]
     pub secrets: NodeSecrets,
@@ -305,12 +343,14 @@ pub struct NodeOrders {
     #[n(5)]
     #[cbor(default)]
     pub links: Box<LinkTable>,
-    /// The public names that the node serves. The table has keys and passwords in plain text, so the node also encrypts it on the disk.
+    /// The public names that the node serves. The table has keys and passwords in plain text, so
+    /// the node also encrypts it on the disk.
     #[n(6)]
     #[cbor(default)]
     pub ingress: Box<IngressTable>,
-    /// If set, the node gets a lease (`model::volumes::lease`). The value is `wall_ms` of the node's report, and the lease begins when the node sent
-    /// that report. This field is never stored.
+    /// If set, the node gets a lease (`model::volumes::lease`). The value is `wall_ms` of the
+    /// node's report, and the lease begins when the node sent that report. This field is never
+    /// stored.
     #[n(11)]
     pub lease: Option<u64>,
     /// Never stored. `None`: not from a leader, or from one of an earlier release.
@@ -318,7 +358,8 @@ pub struct NodeOrders {
     pub tables: Option<TableEditions>,
 }
 
-/// The edition of `links` and `ingress` in a leader's orders. These tables grow with the cluster, so a node gets each edition once.
+/// The edition of `links` and `ingress` in a leader's orders. These tables grow with the cluster,
+/// so a node gets each edition once.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct TableEditions {
     #[n(0)]
@@ -331,8 +372,9 @@ pub struct TableEditions {
 /// What the runtime driver reports about a process.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub enum TaskEvent {
-    /// The process runs. `ready` is true if the process was already running before this report, for example because the daemon has
-    /// restarted. The task then counts as running at once, without waiting for `grace`.
+    /// The process runs. `ready` is true if the process was already running before this report, for
+    /// example because the daemon has restarted. The task then counts as running at once, without
+    /// waiting for `grace`.
     #[n(0)]
     Up {
         #[n(0)]
@@ -341,8 +383,8 @@ pub enum TaskEvent {
         ports: BTreeMap<u16, u16>,
         #[n(2)]
         ready: bool,
-        /// Set if the runtime checks the task's health; `Checked` follows. In that case, `ready` says whether a check has passed already.
-        /// `None`: no check.
+        /// Set if the runtime checks the task's health; `Checked` follows. In that case, `ready`
+        /// says whether a check has passed already. `None`: no check.
         #[n(3)]
         limits: Option<HealthLimits>,
         #[n(4)]
@@ -357,8 +399,8 @@ pub enum TaskEvent {
         #[n(0)]
         why: String,
     },
-    /// The task has failed, whatever its exit code is: the kernel or the runtime has ended it, for this reason. Nothing of the task runs
-    /// any more.
+    /// The task has failed, whatever its exit code is: the kernel or the runtime has ended it, for
+    /// this reason. Nothing of the task runs any more.
     #[n(3)]
     Failed {
         #[n(0)]
@@ -366,7 +408,8 @@ pub enum TaskEvent {
         #[n(1)]
         why: String,
     },
-    /// Part of the running task's output is missing from its log, because writing to the disk failed. The numbers are lower bounds.
+    /// Part of the running task's output is missing from its log, because writing to the disk
+    /// failed. The numbers are lower bounds.
     #[n(4)]
     OutputLost {
         #[n(0)]
@@ -394,44 +437,51 @@ pub enum TaskEvent {
         #[n(1)]
         image: ImageFetchEvent,
     },
-    /// A health check's result. Every failure is reported. A pass is reported only if it is the first since the start or the last failure.
+    /// A health check's result. Every failure is reported. A pass is reported only if it is the
+    /// first since the start or the last failure.
     #[n(9)]
     Checked {
         /// Why the check failed, as a message for the user. `None`: the check passed.
         #[n(0)]
         failure: Option<String>,
     },
-    /// The task's health check needs the task's secrets. This runtime does not have them, because an earlier runtime started the task. The
-    /// daemon must answer with `TaskCall::Secrets`.
+    /// The task's health check needs the task's secrets. This runtime does not have them, because
+    /// an earlier runtime started the task. The daemon must answer with `TaskCall::Secrets`.
     #[n(10)]
     LacksSecrets,
-    /// The TCP ports on which the running task listens in its own network. The runtime reports them when they have changed.
+    /// The TCP ports on which the running task listens in its own network. The runtime reports them
+    /// when they have changed.
     #[n(20)]
     Listening(#[n(0)] Vec<u16>),
-    /// The changes that the task has started without. The runtime reports them before `Up` or `NotStarted`.
+    /// The changes that the task has started without. The runtime reports them before `Up` or
+    /// `NotStarted`.
     #[n(21)]
     HeldFiles(#[n(0)] Vec<HeldFiles>),
-    /// In place of `Up`: the task is still taking over the files of its predecessor, or of merged volumes.
+    /// In place of `Up`: the task is still taking over the files of its predecessor, or of merged
+    /// volumes.
     #[n(22)]
     Building,
 }
 
-/// Requests to the runtime driver. Except for `Pause`, `Forget`, `Secrets` and `Lease`, the driver answers each request with at least one
-/// `TaskEvent`.
+/// Requests to the runtime driver. Except for `Pause`, `Forget`, `Secrets` and `Lease`, the driver
+/// answers each request with at least one `TaskEvent`.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub enum TaskCall {
-    /// Start the task. Any earlier process has ended. Answered by `NotStarted`, or by `Up` and eventually `Ended` or `Failed`.
+    /// Start the task. Any earlier process has ended. Answered by `NotStarted`, or by `Up` and
+    /// eventually `Ended` or `Failed`.
     #[n(0)]
     Start {
         #[n(0)]
         order: Box<TaskOrder>,
         #[n(1)]
         restarts: u32,
-        /// All secrets that `order.spec` names. They are not part of the order, because the runtime writes the order to the disk.
+        /// All secrets that `order.spec` names. They are not part of the order, because the runtime
+        /// writes the order to the disk.
         #[n(2)]
         secrets: TaskSecrets,
     },
-    /// Send `signal` to the task and wait until all its processes have ended. Kill any that remain after `timeout_ms`. `Ended` follows.
+    /// Send `signal` to the task and wait until all its processes have ended. Kill any that remain
+    /// after `timeout_ms`. `Ended` follows.
     #[n(1)]
     Stop {
         #[n(0)]
@@ -440,11 +490,13 @@ pub enum TaskCall {
         signal: u32,
         #[n(2)]
         timeout_ms: u64,
-        /// If set, the task is stopped because it has failed for this reason, and `Failed` follows instead of `Ended`.
+        /// If set, the task is stopped because it has failed for this reason, and `Failed` follows
+        /// instead of `Ended`.
         #[n(3)]
         failure: Option<String>,
-        /// Before sending the signal, wait until the task's callers have closed their connections. This wait lasts at most `timeout_ms`,
-        /// which is counted separately from the wait after the signal.
+        /// Before sending the signal, wait until the task's callers have closed their connections.
+        /// This wait lasts at most `timeout_ms`, which is counted separately from the wait after
+        /// the signal.
         #[n(4)]
         #[cbor(default)]
         drains: bool,
@@ -494,11 +546,12 @@ pub enum TaskCall {
         #[n(1)]
         secrets: TaskSecrets,
     },
-    /// Renew the leases of all tasks (`model::volumes::lease`). The new leases begin at `since_ms`. If a task's lease has expired, the runtime kills
-    /// the task and refuses to start it.
+    /// Renew the leases of all tasks (`model::volumes::lease`). The new leases begin at `since_ms`.
+    /// If a task's lease has expired, the runtime kills the task and refuses to start it.
     #[n(11)]
     Lease {
-        /// On the daemon's monotonic clock. The daemon converts it to CLOCK_BOOTTIME for the runner.
+        /// On the daemon's monotonic clock. The daemon converts it to CLOCK_BOOTTIME for the
+        /// runner.
         #[n(0)]
         since_ms: u64,
     },

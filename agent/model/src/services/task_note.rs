@@ -1,7 +1,8 @@
 //! Why a task does not run or is not healthy, or what has gone wrong while it runs.
 //!
-//! The replicated state has a note for each such task, so a note holds only numbers. Its sentence travels beside it (`TaskReport::error`),
-//! because earlier releases read only that. The task's node makes the sentence, so all members store the same one, whatever their build.
+//! The replicated state has a note for each such task, so a note holds only numbers. Its sentence
+//! travels beside it (`TaskReport::error`), because earlier releases read only that. The task's
+//! node makes the sentence, so all members store the same one, whatever their build.
 
 use crate::base::{codes::coded, exit::ProcessExit};
 use alloc::{format, string::String};
@@ -14,7 +15,8 @@ coded! {
         #[n(1)] Killed = "killed" { #[n(0)] signal: i32 },
         /// The exit status is unknown.
         #[n(2)] Ended = "ended",
-        /// The kernel or the runner has ended the task, for example because it used too much memory.
+        /// The kernel or the runner has ended the task, for example because it used too much
+        /// memory.
         #[n(3)] Failed = "failed",
         #[n(4)] NotStarted = "not_started",
         #[n(5)] SecretUnusable = "secret_unusable",
@@ -47,10 +49,15 @@ impl TaskNote {
             Ended => "ended, exit code unknown".into(),
             Failed | NotStarted | SecretUnusable | ImageNotFetched | Unhealthy => why.into(),
             NextImageNotFetched { .. } => format!("cannot fetch the next image: {why}"),
-            LeaseLapsed => "stopped because of `on_loss`: its node has not reached the leader in time".into(),
+            LeaseLapsed => {
+                "stopped because of `on_loss`: its node has not reached the leader in time".into()
+            }
             OutputLost { lines, bytes } => {
                 let kib = bytes.div_ceil(1024);
-                format!("at least {lines} lines ({kib} KiB) are missing from its log, because writing to the disk failed")
+                format!(
+                    "at least {lines} lines ({kib} KiB) are missing from its log, because writing \
+                     to the disk failed"
+                )
             }
             NotHealthyYet => format!("not healthy yet: {why}"),
             RestartedUnhealthy => format!("restarted: {why}"),

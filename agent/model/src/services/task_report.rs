@@ -27,22 +27,26 @@ pub struct TaskReport {
     pub restarts: u32,
     #[n(6)]
     pub pid: u32,
-    /// The progress in percent while the node downloads the task's image, or the image of the service's next version.
+    /// The progress in percent while the node downloads the task's image, or the image of the
+    /// service's next version.
     #[n(7)]
     pub fetched: Option<u8>,
-    /// Set to a later version of the service once the node has downloaded that version's image. An update to that version may now stop the
-    /// task.
+    /// Set to a later version of the service once the node has downloaded that version's image. An
+    /// update to that version may now stop the task.
     #[n(8)]
     pub ready_for: Option<u64>,
-    /// The TCP ports on which the task listens in its own network. `None`: it has no such network, or its node has not checked yet.
+    /// The TCP ports on which the task listens in its own network. `None`: it has no such network,
+    /// or its node has not checked yet.
     #[n(9)]
     pub listening: Option<Vec<u16>>,
-    /// The error of a failed health check: why the task does not count as running yet, or why it was last restarted.
+    /// The error of a failed health check: why the task does not count as running yet, or why it
+    /// was last restarted.
     #[n(10)]
     pub unhealthy: Option<String>,
     #[n(11)]
     pub held_files: Option<Vec<HeldFiles>>,
-    /// The code of `error`, or of `unhealthy` if there is no error (kind 8). `None` beside a text: an earlier release has reported it.
+    /// The code of `error`, or of `unhealthy` if there is no error (kind 8). `None` beside a text:
+    /// an earlier release has reported it.
     #[n(12)]
     pub note: Option<TaskNote>,
     /// How the container was connected at its last start (kind 8).
@@ -50,8 +54,8 @@ pub struct TaskReport {
     pub attachment: Option<NetworkAttachment>,
 }
 
-/// Changes of a file or folder beside cluster.js that the node has not brought into its volume, because they would replace or delete what
-/// a service has written there.
+/// Changes of a file or folder beside cluster.js that the node has not brought into its volume,
+/// because they would replace or delete what a service has written there.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct HeldFiles {
     /// As written in cluster.js.
@@ -81,7 +85,10 @@ impl HeldFiles {
 impl TaskReport {
     /// Whether this report uses any of the fields that kind 7 added.
     pub(crate) fn has_new_fields(&self) -> bool {
-        self.fetched.is_some() || self.ready_for.is_some() || self.listening.is_some() || self.unhealthy.is_some()
+        self.fetched.is_some()
+            || self.ready_for.is_some()
+            || self.listening.is_some()
+            || self.unhealthy.is_some()
     }
 
     /// The initial value for a task whose node has not reported it yet.
@@ -113,7 +120,8 @@ pub enum TaskState {
     /// Placed; its node has not reported it yet.
     #[n(0)]
     Pending,
-    /// The task is not healthy yet, or it waits for its next restart. Without a health check, it is healthy once it has run for `grace`.
+    /// The task is not healthy yet, or it waits for its next restart. Without a health check, it is
+    /// healthy once it has run for `grace`.
     #[n(1)]
     Starting,
     #[n(2)]
@@ -121,7 +129,8 @@ pub enum TaskState {
     /// The task was asked to end, perhaps because it is unhealthy.
     #[n(3)]
     Stopping,
-    /// The task ended as intended: it was asked to stop, or it exited with code 0 and no restart is wanted.
+    /// The task ended as intended: it was asked to stop, or it exited with code 0 and no restart is
+    /// wanted.
     #[n(4)]
     Exited,
     /// The task ended and will not be restarted, or it could not be started.

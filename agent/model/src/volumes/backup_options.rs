@@ -1,12 +1,14 @@
-//! The options in cluster.js for a project's volumes and their copies. By default, each volume is copied to another node every night.
+//! The options in cluster.js for a project's volumes and their copies. By default, each volume is
+//! copied to another node every night.
 
 use super::disk::DISK_GIB_MAX;
 use crate::{
     base::{
         ids::ClusterId,
         limits::{
-            COPIES_KEPT_MS, COPIES_KEPT_MS_MAX, COPIES_KEPT_MS_MIN, COPY_EVERY_MS_MIN, COPY_PAUSE_MS, COPY_PAUSE_MS_MAX, COPY_RATE_MIN,
-            RESTORE_AFTER_MS_MIN, VOLUME_BYTES_MAX, VOLUME_BYTES_MIN,
+            COPIES_KEPT_MS, COPIES_KEPT_MS_MAX, COPIES_KEPT_MS_MIN, COPY_EVERY_MS_MIN,
+            COPY_PAUSE_MS, COPY_PAUSE_MS_MAX, COPY_RATE_MIN, RESTORE_AFTER_MS_MIN,
+            VOLUME_BYTES_MAX, VOLUME_BYTES_MIN,
         },
         units::{duration, size},
     },
@@ -22,7 +24,8 @@ pub const FILE: &str = "cluster.age";
 pub const DAY_MS: u64 = 24 * 3_600_000;
 /// How long a bucket that `disco` has made keeps what was deleted or replaced.
 pub const OLD_VERSIONS_DAYS: u32 = 30;
-/// The texts in a `Bucket` must be short, because the record of each repository in the bucket repeats them.
+/// The texts in a `Bucket` must be short, because the record of each repository in the bucket
+/// repeats them.
 const BUCKET_TEXT_BYTES_MAX: usize = 128;
 
 /// The options of `cluster.backups()` and `cluster.volume()`.
@@ -65,18 +68,29 @@ pub struct VolumeBackupOptions {
     /// Patterns of files that copies leave out.
     #[n(3)]
     pub skip: Vec<String>,
-    /// If the volume's node is silent for this long, the volume is restored from its newest copy. `None`: only a user can start a restore.
+    /// If the volume's node is silent for this long, the volume is restored from its newest copy.
+    /// `None`: only a user can start a restore.
     #[n(8)]
     pub restore_after_ms: Option<u64>,
 }
 
 /// The default options, used for volumes that have no options in cluster.js.
-pub static NIGHTLY: VolumeBackupOptions =
-    VolumeBackupOptions { every_ms: Some(DAY_MS), before: Vec::new(), pause_ms: COPY_PAUSE_MS, skip: Vec::new(), restore_after_ms: None };
+pub static NIGHTLY: VolumeBackupOptions = VolumeBackupOptions {
+    every_ms: Some(DAY_MS),
+    before: Vec::new(),
+    pause_ms: COPY_PAUSE_MS,
+    skip: Vec::new(),
+    restore_after_ms: None,
+};
 
 /// The default for a folder of a node. It may be a whole disk, or be copied by other means.
-static ON_REQUEST: VolumeBackupOptions =
-    VolumeBackupOptions { every_ms: None, before: Vec::new(), pause_ms: COPY_PAUSE_MS, skip: Vec::new(), restore_after_ms: None };
+static ON_REQUEST: VolumeBackupOptions = VolumeBackupOptions {
+    every_ms: None,
+    before: Vec::new(),
+    pause_ms: COPY_PAUSE_MS,
+    skip: Vec::new(),
+    restore_after_ms: None,
+};
 
 impl VolumeBackupOptions {
     /// The options of a volume or a node's folder that cluster.js does not name.
@@ -96,7 +110,8 @@ pub struct Bucket {
     pub endpoint: String,
     #[n(2)]
     pub region: String,
-    /// The name of the project secret that holds `ACCESS_KEY_ID:SECRET_ACCESS_KEY`. Empty: see [`Bucket::uses_role`].
+    /// The name of the project secret that holds `ACCESS_KEY_ID:SECRET_ACCESS_KEY`. Empty: see
+    /// [`Bucket::uses_role`].
     #[n(3)]
     pub key: String,
 }
@@ -108,7 +123,8 @@ pub struct PlainBackup {
     pub key: SecretValue,
     /// An encoded `ClusterBackup`.
     pub content: SecretValue,
-    /// The images that go beside it in a bucket (`stored_images`), their passphrase, and how long those stay that are no longer named here.
+    /// The images that go beside it in a bucket (`stored_images`), their passphrase, and how long
+    /// those stay that are no longer named here.
     pub images: Vec<Image>,
     pub images_passphrase: SecretValue,
     pub kept_ms: u64,
@@ -127,7 +143,9 @@ impl BackupOptions {
 
     /// Whether a volume has options that kind 7 would refuse or ignore.
     pub(crate) fn has_volumes_of_kind_8(&self) -> bool {
-        let is_often = |backup: &VolumeBackupOptions| backup.every_ms.is_some_and(|every| every < crate::base::limits::COPY_OFTEN_MS);
+        let is_often = |backup: &VolumeBackupOptions| {
+            backup.every_ms.is_some_and(|every| every < crate::base::limits::COPY_OFTEN_MS)
+        };
         self.volumes.iter().any(|(name, backup)| name.starts_with('/') || is_often(backup))
     }
 
@@ -182,7 +200,8 @@ impl BackupOptions {
 }
 
 impl Bucket {
-    /// Whether the nodes use their role at AWS in place of a key. A script cannot choose the endpoint of such a bucket.
+    /// Whether the nodes use their role at AWS in place of a key. A script cannot choose the
+    /// endpoint of such a bucket.
     pub fn uses_role(&self) -> bool {
         self.key.is_empty()
     }
@@ -195,19 +214,29 @@ impl Bucket {
     /// Allows only characters that need no escaping in a URL.
     fn check(&self) -> Result<(), BackupsError> {
         let is_plain = |text: &str, signs: &str| {
-            (1..=BUCKET_TEXT_BYTES_MAX).contains(&text.len()) && text.chars().all(|c| c.is_ascii_alphanumeric() || signs.contains(c))
+            (1..=BUCKET_TEXT_BYTES_MAX).contains(&text.len())
+                && text.chars().all(|c| c.is_ascii_alphanumeric() || signs.contains(c))
         };
-        if !is_plain(&self.path, "-_./") || self.path.split('/').any(|part| ["", ".", ".."].contains(&part)) {
+        if !is_plain(&self.path, "-_./")
+            || self.path.split('/').any(|part| ["", ".", ".."].contains(&part))
+        {
             return Err(BackupsError::BucketPath);
         }
         if !is_plain(&self.region, "-_") {
             return Err(BackupsError::BucketRegion);
         }
-        let host = self.endpoint.strip_prefix("https://").or_else(|| self.endpoint.strip_prefix("http://"));
+        let host = self
+            .endpoint
+            .strip_prefix("https://")
+            .or_else(|| self.endpoint.strip_prefix("http://"));
         if !host.is_some_and(|host| is_plain(host, "-_.:[]")) {
             return Err(BackupsError::BucketEndpoint);
         }
-        if self.uses_role() || is_secret_name(&self.key) { Ok(()) } else { Err(BackupsError::BucketKey) }
+        if self.uses_role() || is_secret_name(&self.key) {
+            Ok(())
+        } else {
+            Err(BackupsError::BucketKey)
+        }
     }
 }
 
@@ -256,20 +285,48 @@ impl fmt::Display for BackupsError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::TooManyVolumes(max) => write!(f, "the script names more than {max} volumes"),
-            Self::Size => write!(f, "`size` must be between {} and {}", size(VOLUME_BYTES_MIN), size(VOLUME_BYTES_MAX)),
-            Self::DiskSize(name) => write!(f, "volume `{name}`: `disk` must be from \"1GiB\" to \"{DISK_GIB_MAX}GiB\""),
-            Self::DiskWithSize(name) => write!(f, "volume `{name}`: `disk` is a limit already, so leave out `size`"),
-            Self::DiskWithOnLoss(name) => write!(f, "volume `{name}`: a `disk` outlives its node, so leave out `on_loss`"),
+            Self::Size => write!(
+                f,
+                "`size` must be between {} and {}",
+                size(VOLUME_BYTES_MIN),
+                size(VOLUME_BYTES_MAX)
+            ),
+            Self::DiskSize(name) => {
+                write!(f, "volume `{name}`: `disk` must be from \"1GiB\" to \"{DISK_GIB_MAX}GiB\"")
+            }
+            Self::DiskWithSize(name) => {
+                write!(f, "volume `{name}`: `disk` is a limit already, so leave out `size`")
+            }
+            Self::DiskWithOnLoss(name) => {
+                write!(f, "volume `{name}`: a `disk` outlives its node, so leave out `on_loss`")
+            }
             Self::Rate => write!(f, "`rate` must be at least {}", size(COPY_RATE_MIN)),
-            Self::Keep => write!(f, "`keep` must be from \"{}d\" to \"{}d\"", COPIES_KEPT_MS_MIN / DAY_MS, COPIES_KEPT_MS_MAX / DAY_MS),
-            Self::RestoreAfter => write!(f, "`on_loss.restore` must be at least {}", duration(RESTORE_AFTER_MS_MIN)),
-            Self::Every => write!(f, "`backup.every` must be at least {}", duration(COPY_EVERY_MS_MIN)),
-            Self::Pause => write!(f, "`backup.pause` must be at most {}", duration(COPY_PAUSE_MS_MAX)),
+            Self::Keep => write!(
+                f,
+                "`keep` must be from \"{}d\" to \"{}d\"",
+                COPIES_KEPT_MS_MIN / DAY_MS,
+                COPIES_KEPT_MS_MAX / DAY_MS
+            ),
+            Self::RestoreAfter => {
+                write!(f, "`on_loss.restore` must be at least {}", duration(RESTORE_AFTER_MS_MIN))
+            }
+            Self::Every => {
+                write!(f, "`backup.every` must be at least {}", duration(COPY_EVERY_MS_MIN))
+            }
+            Self::Pause => {
+                write!(f, "`backup.pause` must be at most {}", duration(COPY_PAUSE_MS_MAX))
+            }
             Self::BucketPath => {
-                write!(f, "`to` must be like \"s3://bucket/folder\", with at most {BUCKET_TEXT_BYTES_MAX} letters, digits and -_./")
+                write!(
+                    f,
+                    "`to` must be like \"s3://bucket/folder\", with at most \
+                     {BUCKET_TEXT_BYTES_MAX} letters, digits and -_./"
+                )
             }
             Self::BucketRegion => f.write_str("`region` must be like \"eu-central-1\""),
-            Self::BucketEndpoint => f.write_str("`endpoint` must be like \"https://s3.example.com\", without a path"),
+            Self::BucketEndpoint => {
+                f.write_str("`endpoint` must be like \"https://s3.example.com\", without a path")
+            }
             Self::BucketKey => f.write_str("`key` must be a secret, like secret(\"s3\")"),
         }
     }

@@ -1,4 +1,5 @@
-//! Copies of volumes. On a node or in a bucket, the copies of one volume are stored in a folder that is a `restic` repository.
+//! Copies of volumes. On a node or in a bucket, the copies of one volume are stored in a folder
+//! that is a `restic` repository.
 
 use super::backup_options::{Bucket, VolumeBackupOptions};
 pub use super::copy_record::{CopyFacts, CopyRecord, EarlierCopy, restore_command};
@@ -9,7 +10,8 @@ use crate::{
 use alloc::{boxed::Box, format, string::String, vec::Vec};
 use minicbor::{Decode, Encode};
 
-/// The name that `restic` accepts instead of a snapshot's id. It means the newest snapshot in the repository.
+/// The name that `restic` accepts instead of a snapshot's id. It means the newest snapshot in the
+/// repository.
 pub const LATEST: &str = "latest";
 
 /// A repository in the replicated state.
@@ -20,8 +22,8 @@ pub struct Repository {
     pub volume: u64,
     #[n(1)]
     pub keeper: RepositoryLocation,
-    /// The full name that the volume had at its first copy. The password is derived from it, so it is the same for all its repositories.
-    /// See [`Repository::volume_name`].
+    /// The full name that the volume had at its first copy. The password is derived from it, so it
+    /// is the same for all its repositories. See [`Repository::volume_name`].
     #[n(10)]
     pub name: String,
     /// How many copies of the volume have failed since the last good one.
@@ -30,8 +32,8 @@ pub struct Repository {
     /// True if the last copy failed because the keeper has too little free space.
     #[n(12)]
     pub is_full: bool,
-    /// The volumes of linked services are copied as a group, one after the other. This holds the number of the group's first volume, and
-    /// this volume's position in the group.
+    /// The volumes of linked services are copied as a group, one after the other. This holds the
+    /// number of the group's first volume, and this volume's position in the group.
     #[n(13)]
     pub turn: (u64, u32),
     /// The newest copy; `None`: the first one is not ready yet.
@@ -46,8 +48,8 @@ pub struct Repository {
     /// When an operation on this repository was last requested, completed or failed.
     #[n(5)]
     pub changed_ms: u64,
-    /// True if the pending copy was requested by the plan rather than by a user. If such a copy is the first in this repository, it is made
-    /// only if it stays within size limits.
+    /// True if the pending copy was requested by the plan rather than by a user. If such a copy is
+    /// the first in this repository, it is made only if it stays within size limits.
     #[n(7)]
     pub is_planned: bool,
     /// The time of the newest copy that was read back to verify it.
@@ -59,35 +61,42 @@ pub struct Repository {
     /// The repository is no longer needed, and its node will delete it.
     #[n(6)]
     pub is_over: bool,
-    /// Set if the repository came with a restored backup: the id of the cluster that created the repository. That cluster may still be
-    /// running, so this cluster only reads the repository, and never deletes its files.
+    /// Set if the repository came with a restored backup: the id of the cluster that created the
+    /// repository. That cluster may still be running, so this cluster only reads the repository,
+    /// and never deletes its files.
     #[n(14)]
     pub origin: Option<ClusterId>,
-    /// The copies before the newest one, oldest first. If there are too many, not all of them are listed.
+    /// The copies before the newest one, oldest first. If there are too many, not all of them are
+    /// listed.
     #[n(18)]
     #[cbor(default)]
     pub earlier: Vec<EarlierCopy>,
-    /// When a file of the repository was first found missing or changed (kind 8). Such a repository gets no more copies, because they would
-    /// refer to the damaged data instead of storing it again.
+    /// When a file of the repository was first found missing or changed (kind 8). Such a repository
+    /// gets no more copies, because they would refer to the damaged data instead of storing it
+    /// again.
     #[n(19)]
     pub damaged_ms: Option<u64>,
-    /// The volume's name, if it is not `name`: after a rename, and for a folder of a node (kind 8, as are the next fields).
+    /// The volume's name, if it is not `name`: after a rename, and for a folder of a node (kind 8,
+    /// as are the next fields).
     #[n(20)]
     pub owner: Option<String>,
-    /// Set if the volume has got other data since the newest copy: the number of the volume that was copied.
+    /// Set if the volume has got other data since the newest copy: the number of the volume that
+    /// was copied.
     #[n(21)]
     pub former: Option<u64>,
-    /// The last copy before the volume lost most of its data. It stays, with all older ones, until the data is back or a person accepts.
+    /// The last copy before the volume lost most of its data. It stays, with all older ones, until
+    /// the data is back or a person accepts.
     #[n(22)]
     pub held: Option<CopyRecord>,
     /// The shares of the packs have been read back without a gap, up to the share of this time.
     #[n(23)]
     pub read_until_ms: Option<u64>,
-    /// `Some(true)`: a volume with copies of its own was renamed to this name. This repository gets none of its copies, and does not
-    /// follow it to its next name.
+    /// `Some(true)`: a volume with copies of its own was renamed to this name. This repository gets
+    /// none of its copies, and does not follow it to its next name.
     #[n(24)]
     pub is_displaced: Option<bool>,
-    /// Set while the repository has data that no copy needs any more (kind 9, as is the next field).
+    /// Set while the repository has data that no copy needs any more (kind 9, as is the next
+    /// field).
     #[n(25)]
     pub pruning: Option<PruneState>,
     /// For how long leaders have seen that no volume has its name. See `VolumeChange::Waited`.
@@ -115,7 +124,8 @@ pub struct PruneOrder {
     pub retention: Retention,
 }
 
-/// Which snapshots go: `up_to` and all older ones, unless they are `kept` or not newer than `held`. Each is an id, or its first digits.
+/// Which snapshots go: `up_to` and all older ones, unless they are `kept` or not newer than `held`.
+/// Each is an id, or its first digits.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct Retention {
     #[n(0)]
@@ -198,17 +208,21 @@ impl Repository {
         }
     }
 
-    /// The repository's own folder in its bucket. Several clusters may share a bucket. `None`: it is on a node.
+    /// The repository's own folder in its bucket. Several clusters may share a bucket. `None`: it
+    /// is on a node.
     pub fn folder(&self, cluster: ClusterId, number: u64) -> Option<Bucket> {
         let RepositoryLocation::Bucket(bucket) = &self.keeper else { return None };
         let folder = bucket.folder_of(self.origin.unwrap_or(cluster));
         Some(Bucket { path: format!("{}/{}.{number}", folder.path, self.name), ..folder })
     }
 
-    /// Returns the snapshot id of the copy that was made at `at_ms`, or by default of the newest copy. The id may be shortened.
+    /// Returns the snapshot id of the copy that was made at `at_ms`, or by default of the newest
+    /// copy. The id may be shortened.
     pub fn snapshot(&self, at_ms: Option<u64>) -> Option<String> {
-        let newest = self.newest.as_ref().filter(|copy| at_ms.is_none_or(|at_ms| copy.at_ms == at_ms));
-        let earlier = self.earlier.iter().rfind(|copy| Some(copy.at_ms) == at_ms).map(EarlierCopy::snapshot);
+        let newest =
+            self.newest.as_ref().filter(|copy| at_ms.is_none_or(|at_ms| copy.at_ms == at_ms));
+        let earlier =
+            self.earlier.iter().rfind(|copy| Some(copy.at_ms) == at_ms).map(EarlierCopy::snapshot);
         earlier.or_else(|| newest.map(|copy| copy.snapshot.clone()))
     }
 
@@ -332,16 +346,18 @@ pub struct CopySource {
     /// The number of the volume that the new volume replaces. 0: none.
     #[n(2)]
     pub replaces: u64,
-    /// If `on_loss` began the restore: the numbers of all new volumes in that restore. These volumes get their names at the same time.
-    /// Empty if a user began the restore.
+    /// If `on_loss` began the restore: the numbers of all new volumes in that restore. These
+    /// volumes get their names at the same time. Empty if a user began the restore.
     #[n(7)]
     #[cbor(default)]
     pub together: Vec<u64>,
-    /// True once the volume has received all its data. It then waits for the other volumes in `together`.
+    /// True once the volume has received all its data. It then waits for the other volumes in
+    /// `together`.
     #[n(8)]
     #[cbor(default)]
     pub is_filled: bool,
-    /// Set while an older copy may take the place of a damaged one: the repository with which the restore began (kind 8).
+    /// Set while an older copy may take the place of a damaged one: the repository with which the
+    /// restore began (kind 8).
     #[n(9)]
     pub began_with: Option<u64>,
 }
@@ -366,11 +382,13 @@ pub struct CopyOrder {
     pub is_planned: bool,
     /// Verify the finished copy by reading it back.
     pub is_to_prove: bool,
-    /// Also read back the packs whose ids begin with these 16 bits: the first value, and how many follow each other. The range wraps.
+    /// Also read back the packs whose ids begin with these 16 bits: the first value, and how many
+    /// follow each other. The range wraps.
     pub share: Option<(u16, u32)>,
     /// The repository's newest snapshot, on which the copy builds.
     pub parent: Option<String>,
-    /// With `fill_from`: leave the volume unfinished, so that a later order can bring it to another snapshot.
+    /// With `fill_from`: leave the volume unfinished, so that a later order can bring it to another
+    /// snapshot.
     pub is_standby: bool,
     /// The log may record damage, so the node may answer with [`CopyOutcome::Damaged`].
     pub reports_damage: bool,
@@ -399,7 +417,8 @@ pub enum CopyOutcome {
     /// The reason, as text for the user.
     #[n(2)]
     Failed(#[n(0)] String),
-    /// Another process is working on the volume, for example on behalf of an earlier leader. The leader tries again.
+    /// Another process is working on the volume, for example on behalf of an earlier leader. The
+    /// leader tries again.
     #[n(3)]
     Busy,
     /// Like `Failed`, but the reason is that the keeper has too little free space.

@@ -1,4 +1,5 @@
-//! How far a copy, a restore or a step of a move has come. It is only shown: the leader keeps it in memory, and decides nothing by it.
+//! How far a copy, a restore or a step of a move has come. It is only shown: the leader keeps it in
+//! memory, and decides nothing by it.
 
 use minicbor::{Decode, Encode};
 

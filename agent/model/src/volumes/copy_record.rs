@@ -24,10 +24,18 @@ pub struct CopyRecord {
 }
 
 impl CopyRecord {
-    /// Whether this copy lacks most of what `earlier` had. Small volumes vary too much, so they count only when they become empty.
+    /// Whether this copy lacks most of what `earlier` had. Small volumes vary too much, so they
+    /// count only when they become empty.
     pub fn has_lost_most_of(&self, earlier: &CopyRecord) -> bool {
-        let lacks_bytes = if earlier.bytes >= 64 << 10 { self.bytes < earlier.bytes / 2 } else { self.bytes == 0 && earlier.bytes > 0 };
-        lacks_bytes || self.facts.zip(earlier.facts).is_some_and(|(now, earlier)| earlier.files >= 100 && now.files < earlier.files / 10)
+        let lacks_bytes = if earlier.bytes >= 64 << 10 {
+            self.bytes < earlier.bytes / 2
+        } else {
+            self.bytes == 0 && earlier.bytes > 0
+        };
+        lacks_bytes
+            || self.facts.zip(earlier.facts).is_some_and(|(now, earlier)| {
+                earlier.files >= 100 && now.files < earlier.files / 10
+            })
     }
 }
 
@@ -46,7 +54,8 @@ pub struct CopyFacts {
     /// The node has read back `CopyOrder::share`, and all that this copy has stored.
     #[n(3)]
     pub is_share_read: bool,
-    /// The leader sets this: the time for which it had ordered that share. See `Repository::read_until_ms`.
+    /// The leader sets this: the time for which it had ordered that share. See
+    /// `Repository::read_until_ms`.
     #[n(4)]
     pub read_until_ms: Option<u64>,
 }
@@ -65,7 +74,10 @@ pub struct EarlierCopy {
 impl EarlierCopy {
     /// `None`: the id of its snapshot is not hexadecimal.
     pub fn of(copy: &CopyRecord) -> Option<EarlierCopy> {
-        Some(EarlierCopy { at_ms: copy.at_ms, id: u64::from_str_radix(copy.snapshot.get(..16)?, 16).ok()? })
+        Some(EarlierCopy {
+            at_ms: copy.at_ms,
+            id: u64::from_str_radix(copy.snapshot.get(..16)?, 16).ok()?,
+        })
     }
 
     /// The beginning of the snapshot's id.

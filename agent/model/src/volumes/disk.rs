@@ -1,8 +1,10 @@
-//! Disks: volumes on a block device of the provider (EBS). A disk outlives its machine, and can go to another machine in its zone.
+//! Disks: volumes on a block device of the provider (EBS). A disk outlives its machine, and can go
+//! to another machine in its zone.
 //!
-//! A disk passes through the steps of [`DiskStep`]. Each step has one call, either to the provider or to the disk's node, and every leader
-//! may repeat that call. A call may also arrive late, so each one names the situation for which it was made: the provider checks the
-//! [`DiskAttachment`], and the node checks the turn.
+//! A disk passes through the steps of [`DiskStep`]. Each step has one call, either to the provider
+//! or to the disk's node, and every leader may repeat that call. A call may also arrive late, so
+//! each one names the situation for which it was made: the provider checks the [`DiskAttachment`],
+//! and the node checks the turn.
 
 use crate::base::ids::NodeId;
 use alloc::{string::String, vec::Vec};
@@ -10,12 +12,15 @@ use minicbor::{Decode, Encode};
 
 /// The largest `disk`, in GiB. Every region of AWS offers gp3 volumes of this size.
 pub(crate) const DISK_GIB_MAX: u32 = 16 << 10;
-/// The maximum number of disks on a machine. Most Nitro instances have 28 slots, and network interfaces and the root disk need some.
+/// The maximum number of disks on a machine. Most Nitro instances have 28 slots, and network
+/// interfaces and the root disk need some.
 pub const DISKS_PER_NODE_MAX: usize = 24;
-/// How many device names a machine has. A name is used only once, because an attachment under a reused name can get stuck in EC2.
+/// How many device names a machine has. A name is used only once, because an attachment under a
+/// reused name can get stuck in EC2.
 pub const DEVICES_MAX: u32 = 102;
 
-/// The disk of a volume, in the replicated state. `VolumeRecord::node` is the node that has the disk, is getting it, or had it last.
+/// The disk of a volume, in the replicated state. `VolumeRecord::node` is the node that has the
+/// disk, is getting it, or had it last.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct DiskRecord {
     /// The size in GiB. It never changes.
@@ -38,7 +43,8 @@ pub struct DiskRecord {
     /// When the step began.
     #[n(6)]
     pub since_ms: u64,
-    /// Whether a node has created the file system. Until then, no task gets the disk. Afterwards, no node formats it.
+    /// Whether a node has created the file system. Until then, no task gets the disk. Afterwards,
+    /// no node formats it.
     #[n(7)]
     pub is_formatted: bool,
     /// The node to which the user has asked to move the volume.
@@ -62,8 +68,8 @@ pub enum DiskStep {
     /// The only step in which tasks and copies may use the disk.
     #[n(3)]
     Ready,
-    /// The tasks end, and the node confirms that nothing has the disk mounted. If the node does not answer, the provider detaches the disk
-    /// once the machine is stopped or terminated.
+    /// The tasks end, and the node confirms that nothing has the disk mounted. If the node does not
+    /// answer, the provider detaches the disk once the machine is stopped or terminated.
     #[n(4)]
     Close,
     /// The node has confirmed, and the provider detaches the disk.
@@ -114,10 +120,11 @@ pub struct DiskSite {
     pub devices_used: u32,
 }
 
-/// The device name with this index, which is below [`DEVICES_MAX`]: `/dev/xvdaa` to `/dev/xvddx` (EC2 User Guide, "Device names for volumes
-/// on Amazon EC2 instances").
+/// The device name with this index, which is below [`DEVICES_MAX`]: `/dev/xvdaa` to `/dev/xvddx`
+/// (EC2 User Guide, "Device names for volumes on Amazon EC2 instances").
 pub fn device_name(index: u32) -> String {
-    let [first, second] = [index / 26 % 26, index % 26].map(|letter| char::from(b'a' + letter as u8));
+    let [first, second] =
+        [index / 26 % 26, index % 26].map(|letter| char::from(b'a' + letter as u8));
     alloc::format!("/dev/xvd{first}{second}")
 }
 
@@ -148,7 +155,8 @@ pub enum DiskChange {
     /// The provider reports that no machine has the disk.
     #[n(4)]
     Detached,
-    /// The provider reports the disk at another place than the recorded one, for example because a call arrived late.
+    /// The provider reports the disk at another place than the recorded one, for example because a
+    /// call arrived late.
     #[n(5)]
     Found(#[n(0)] DiskAttachment),
     /// The plan takes the disk from its node.
@@ -162,14 +170,16 @@ pub enum DiskChange {
     NotMoved(#[n(0)] String),
 }
 
-/// A call to the provider. `number` is the volume's number, by which the provider finds the disk again.
+/// A call to the provider. `number` is the volume's number, by which the provider finds the disk
+/// again.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum DiskCall {
     /// Creates the disk, once for each number. `name`: the volume's full name.
     Create { number: u64, name: String, gib: u32, zone: String },
     /// Attaches the disk at this place, if no machine has it.
     Attach { id: String, at: DiskAttachment },
-    /// Detaches the disk from exactly this place, and never by force. Unless `is_closed` is set, the machine must be stopped or terminated.
+    /// Detaches the disk from exactly this place, and never by force. Unless `is_closed` is set,
+    /// the machine must be stopped or terminated.
     Detach { id: String, at: DiskAttachment, is_closed: bool },
     /// Deletes the disk, if no machine has it.
     Delete { number: u64 },
@@ -207,7 +217,8 @@ pub struct DiskOrder {
     /// `true`: the step `Open`. `false`: the step `Close`.
     #[n(4)]
     pub opens: bool,
-    /// Set if the log has no record that the disk was formatted. The node may then format the disk if it is blank.
+    /// Set if the log has no record that the disk was formatted. The node may then format the disk
+    /// if it is blank.
     #[n(5)]
     pub may_format: bool,
 }
@@ -218,6 +229,9 @@ mod tests {
 
     #[test]
     fn device_names_stay_in_the_range_of_ec2() {
-        assert_eq!([0, 25, 26, DEVICES_MAX - 1].map(device_name), ["/dev/xvdaa", "/dev/xvdaz", "/dev/xvdba", "/dev/xvddx"]);
+        assert_eq!(
+            [0, 25, 26, DEVICES_MAX - 1].map(device_name),
+            ["/dev/xvdaa", "/dev/xvdaz", "/dev/xvdba", "/dev/xvddx"]
+        );
     }
 }

@@ -1,6 +1,8 @@
-//! The mounts that a container gets without declaring them: the `VOLUME`s of its image, and those of `volumes_from`.
+//! The mounts that a container gets without declaring them: the `VOLUME`s of its image, and those
+//! of `volumes_from`.
 //!
-//! An image names the folders that hold its data. Docker keeps them through updates, so users of databases often declare no volume at all.
+//! An image names the folders that hold its data. Docker keeps them through updates, so users of
+//! databases often declare no volume at all.
 
 use super::{backup_options::BackupOptions, local_files};
 use crate::{
@@ -25,20 +27,40 @@ const OF_KERNEL: [&str; 3] = ["/dev", "/proc", "/sys"];
 
 /// An image's `VOLUME`s as absolute paths without needless parts, outer ones first.
 pub fn plain(declared: &[String]) -> Vec<String> {
-    let plain = |path: &String| path.split('/').filter(|part| !matches!(*part, "" | ".")).map(|part| format!("/{part}")).collect();
-    let mut paths: Vec<String> = declared.iter().filter(|path| !path.split('/').any(|part| part == "..")).map(plain).collect();
+    let plain = |path: &String| {
+        path.split('/')
+            .filter(|part| !matches!(*part, "" | "."))
+            .map(|part| format!("/{part}"))
+            .collect()
+    };
+    let mut paths: Vec<String> = declared
+        .iter()
+        .filter(|path| !path.split('/').any(|part| part == ".."))
+        .map(plain)
+        .collect();
     paths.retain(|path| !path.is_empty());
     paths.sort();
     paths
 }
 
-/// Those of an image's `VOLUME`s that are neither at nor below a mount, a tmpfs or another of them. Docker puts a nameless volume even
-/// below a named one, which hides the data from the user's volume.
+/// Those of an image's `VOLUME`s that are neither at nor below a mount, a tmpfs or another of them.
+/// Docker puts a nameless volume even below a named one, which hides the data from the user's
+/// volume.
 pub fn uncovered(declared: &[String], container: &ContainerSpec) -> Vec<String> {
     let mut found: Vec<String> = Vec::new();
     for path in plain(declared) {
-        let mounted = container.mounts.iter().map(|mount| &mount.path).chain(&container.tmpfs).chain(container.files.keys());
-        if !mounted.chain(&found).map(String::as_str).chain(OF_KERNEL).any(|outer| contains(outer, &path)) {
+        let mounted = container
+            .mounts
+            .iter()
+            .map(|mount| &mount.path)
+            .chain(&container.tmpfs)
+            .chain(container.files.keys());
+        if !mounted
+            .chain(&found)
+            .map(String::as_str)
+            .chain(OF_KERNEL)
+            .any(|outer| contains(outer, &path))
+        {
             found.push(path);
         }
     }
@@ -50,7 +72,8 @@ fn unkept(container: &ContainerSpec) -> Vec<String> {
     uncovered(container.volumes_of_image(), container)
 }
 
-/// The volume for `/var/www/html` of the service `web` is `web--var-www-html`. The two dashes keep it apart from names that people choose.
+/// The volume for `/var/www/html` of the service `web` is `web--var-www-html`. The two dashes keep
+/// it apart from names that people choose.
 pub fn volume_name(service: &str, path: &str) -> String {
     let name = format!("{service}-{}", path.replace(|c: char| !c.is_ascii_alphanumeric(), "-"));
     if name.len() <= NAME_BYTES_MAX && path.chars().all(|c| c.is_ascii_alphanumeric() || c == '/') {
@@ -69,29 +92,46 @@ impl ContainerSpec {
 
     /// The mounted files that it may write to, but that have no volume.
     pub fn own_copies(&self) -> impl Iterator<Item = String> {
-        self.mounts.iter().filter(|mount| !mount.read_only).filter_map(|mount| match &mount.source {
-            MountSource::Local(files) if files.volume.is_none() && files.packed.is_some() => Some(mount.path.clone()),
-            _ => None,
+        self.mounts.iter().filter(|mount| !mount.read_only).filter_map(|mount| {
+            match &mount.source {
+                MountSource::Local(files) if files.volume.is_none() && files.packed.is_some() => {
+                    Some(mount.path.clone())
+                }
+                _ => None,
+            }
         })
     }
 }
 
-/// Adds these mounts to the services of one declaration. Only a service with one permanent task gets volumes for its image. `roaming`:
-/// the services that must be able to leave their node, which a volume without options would prevent.
+/// Adds these mounts to the services of one declaration. Only a service with one permanent task
+/// gets volumes for its image. `roaming`: the services that must be able to leave their node, which
+/// a volume without options would prevent.
 ///
 /// # Errors
 /// `volumes_from` names no container, or leads in a circle.
-pub fn add(services: &mut BTreeMap<&str, &mut ServiceSpec>, roaming: &BTreeSet<String>) -> Result<(), VolumesFromError> {
+pub fn add(
+    services: &mut BTreeMap<&str, &mut ServiceSpec>,
+    roaming: &BTreeSet<String>,
+) -> Result<(), VolumesFromError> {
     let mut open: Vec<&str> = services.keys().copied().collect();
     while !open.is_empty() {
-        let is_ready = |name: &&str| sources(services[name]).iter().all(|source| !open.contains(&source.service.as_str()));
-        let at = open.iter().position(is_ready).ok_or_else(|| VolumesFromError::Circle { service: open[0].into() })?;
+        let is_ready = |name: &&str| {
+            sources(services[name]).iter().all(|source| !open.contains(&source.service.as_str()))
+        };
+        let at = open
+            .iter()
+            .position(is_ready)
+            .ok_or_else(|| VolumesFromError::Circle { service: open[0].into() })?;
         let name = open.remove(at);
         let mut borrowed = Vec::new();
         let mut after = Vec::new();
         for VolumesFrom { service: source, read_only } in sources(services[name]) {
-            let missing = || VolumesFromError::Unknown { service: name.into(), source: source.clone() };
-            let other = services.get(source.as_str()).and_then(|spec| spec.container.as_ref()).ok_or_else(missing)?;
+            let missing =
+                || VolumesFromError::Unknown { service: name.into(), source: source.clone() };
+            let other = services
+                .get(source.as_str())
+                .and_then(|spec| spec.container.as_ref())
+                .ok_or_else(missing)?;
             let borrow = |mount: &Mount| Mount {
                 read_only: read_only || mount.read_only,
                 filling: mount.filling.filter(|filling| *filling == MountContent::Nothing),
@@ -115,30 +155,48 @@ pub fn add(services: &mut BTreeMap<&str, &mut ServiceSpec>, roaming: &BTreeSet<S
         }
         for path in unkept(container).into_iter().filter(|_| keeps) {
             let source = MountSource::Volume(volume_name(name, &path));
-            container.mounts.push(Mount { source, path, read_only: false, filling: Some(MountContent::OfImage) });
+            container.mounts.push(Mount {
+                source,
+                path,
+                read_only: false,
+                filling: Some(MountContent::OfImage),
+            });
         }
     }
     Ok(())
 }
 
-/// The services that leave a lost node, because a volume of theirs has a `disk` or `on_loss`. If the user has given such options to all
-/// volumes of the image too, the service is not among them.
-pub fn roaming<'a>(services: impl Iterator<Item = (&'a String, &'a ServiceSpec)>, backups: &BackupOptions) -> BTreeSet<String> {
-    let roams = |name: &str| backups.disks.contains_key(name) || backups.of(name).restore_after_ms.is_some();
+/// The services that leave a lost node, because a volume of theirs has a `disk` or `on_loss`. If
+/// the user has given such options to all volumes of the image too, the service is not among them.
+pub fn roaming<'a>(
+    services: impl Iterator<Item = (&'a String, &'a ServiceSpec)>,
+    backups: &BackupOptions,
+) -> BTreeSet<String> {
+    let roams = |name: &str| {
+        backups.disks.contains_key(name) || backups.of(name).restore_after_ms.is_some()
+    };
     let name_of = |mount: &Mount| match &mount.source {
         MountSource::Local(files) => local_files::volume_name(&files.path),
         source => source.as_declared().to_owned(),
     };
     let is_roaming = |name: &str, container: &ContainerSpec| {
         let unkept = unkept(container);
-        let has_options = !unkept.is_empty() && unkept.iter().all(|path| roams(&volume_name(name, path)));
+        let has_options =
+            !unkept.is_empty() && unkept.iter().all(|path| roams(&volume_name(name, path)));
         container.mounts.iter().any(|mount| roams(&name_of(mount))) && !has_options
     };
-    services.filter(|(name, spec)| spec.container.as_ref().is_some_and(|one| is_roaming(name, one))).map(|(name, _)| name.clone()).collect()
+    services
+        .filter(|(name, spec)| spec.container.as_ref().is_some_and(|one| is_roaming(name, one)))
+        .map(|(name, _)| name.clone())
+        .collect()
 }
 
 fn sources(spec: &ServiceSpec) -> Vec<VolumesFrom> {
-    spec.container.iter().flat_map(|container| container.volumes_from.iter().flatten()).cloned().collect()
+    spec.container
+        .iter()
+        .flat_map(|container| container.volumes_from.iter().flatten())
+        .cloned()
+        .collect()
 }
 
 /// What is wrong with `volumes_from`.
@@ -151,9 +209,15 @@ pub enum VolumesFromError {
 impl fmt::Display for VolumesFromError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Circle { service } => write!(f, "service `{service}`: `volumes_from` leads in a circle"),
+            Self::Circle { service } => {
+                write!(f, "service `{service}`: `volumes_from` leads in a circle")
+            }
             Self::Unknown { service, source } => {
-                write!(f, "service `{service}`: `volumes_from` names `{source}`, which is no service with an image")
+                write!(
+                    f,
+                    "service `{service}`: `volumes_from` names `{source}`, which is no service \
+                     with an image"
+                )
             }
         }
     }
@@ -184,14 +248,27 @@ mod tests {
         let mut container = ContainerSpec::new(Image { name: "box".into(), digest: None });
         container.image_volumes = Some(ImageVolumes::At(texts(volumes)));
         container.volumes_from = Some(from.split_whitespace().map(VolumesFrom::parse).collect());
-        container.mounts = texts(mounted).into_iter().map(|path| Mount::new(MountSource::Volume("own".into()), path, false)).collect();
-        ServiceSpec { container: Some(container.into()), replicas: Replicas::Count(copies), ..ServiceSpec::default() }
+        container.mounts = texts(mounted)
+            .into_iter()
+            .map(|path| Mount::new(MountSource::Volume("own".into()), path, false))
+            .collect();
+        ServiceSpec {
+            container: Some(container.into()),
+            replicas: Replicas::Count(copies),
+            ..ServiceSpec::default()
+        }
     }
 
     /// The mounts of the service `a`.
     fn mounts(mut a: ServiceSpec, mut b: ServiceSpec) -> Result<String, String> {
         add(&mut BTreeMap::from([("a", &mut a), ("b", &mut b)]), &BTreeSet::new())?;
-        Ok(a.container.expect("it has one").mounts.iter().map(Mount::to_string).collect::<Vec<_>>().join(" "))
+        Ok(a.container
+            .expect("it has one")
+            .mounts
+            .iter()
+            .map(Mount::to_string)
+            .collect::<Vec<_>>()
+            .join(" "))
     }
 
     #[test]
@@ -205,17 +282,25 @@ mod tests {
         ] {
             assert_eq!(mounts(a, spec("/www", "", "", 1)).as_deref(), Ok(expected));
         }
-        assert!(mounts(spec("", "", "b", 1), spec("", "", "a", 1)).is_err_and(|why| why.contains("circle")));
-        assert!(mounts(spec("", "", "c", 1), spec("", "", "", 1)).is_err_and(|why| why.contains("`c`")));
+        assert!(
+            mounts(spec("", "", "b", 1), spec("", "", "a", 1))
+                .is_err_and(|why| why.contains("circle"))
+        );
+        assert!(
+            mounts(spec("", "", "c", 1), spec("", "", "", 1)).is_err_and(|why| why.contains("`c`"))
+        );
     }
 
     #[test]
     fn a_service_whose_volume_has_a_disk_is_not_tied_to_its_node() {
         let name = "a".to_string();
         let mut a = spec("/db /config", "/db", "", 1);
-        let with =
-            |disks: &str| BackupOptions { disks: texts(disks).into_iter().map(|name| (name, 1)).collect(), ..BackupOptions::default() };
-        let [none, own, both] = ["", "own", "own a--config"].map(|disks| roaming([(&name, &a)].into_iter(), &with(disks)));
+        let with = |disks: &str| BackupOptions {
+            disks: texts(disks).into_iter().map(|name| (name, 1)).collect(),
+            ..BackupOptions::default()
+        };
+        let [none, own, both] = ["", "own", "own a--config"]
+            .map(|disks| roaming([(&name, &a)].into_iter(), &with(disks)));
         assert_eq!([none.len(), own.len(), both.len()], [0, 1, 0]);
         add(&mut BTreeMap::from([("a", &mut a)]), &own).expect("it has no `volumes_from`");
         assert_eq!(unkept(&a.container.expect("it has one")), ["/config"]);
@@ -225,7 +310,8 @@ mod tests {
     fn different_paths_get_different_names() {
         assert_eq!(volume_name("web", "/var/www/html"), "web--var-www-html");
         assert_ne!(volume_name("web", "/a/b"), volume_name("web", "/a-b"));
-        let long = ["x", "y"].map(|end| volume_name(&"s".repeat(NAME_BYTES_MAX), &format!("/{end}")));
+        let long =
+            ["x", "y"].map(|end| volume_name(&"s".repeat(NAME_BYTES_MAX), &format!("/{end}")));
         assert!(long[0] != long[1] && long[0].len() == NAME_BYTES_MAX);
     }
 }

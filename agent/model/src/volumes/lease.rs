@@ -1,17 +1,22 @@
-//! Leases for the volume option `on_loss`. A lease is a time-limited permission from the leader to run a task. If the cluster may restore a
-//! task's volumes on another node, the task runs only while its node has a lease.
+//! Leases for the volume option `on_loss`. A lease is a time-limited permission from the leader to
+//! run a task. If the cluster may restore a task's volumes on another node, the task runs only
+//! while its node has a lease.
 //!
-//! The node measures the lease from the moment at which it sent its request. The leader measures it from a later moment: the last time it
-//! heard from the node. The lease therefore expires on the node before it expires on the leader. Both use their own monotonic clocks, which
-//! must run at about the same speed but need not show the same time. `docs/decisions/0015` has the reasons.
+//! The node measures the lease from the moment at which it sent its request. The leader measures it
+//! from a later moment: the last time it heard from the node. The lease therefore expires on the
+//! node before it expires on the leader. Both use their own monotonic clocks, which must run at
+//! about the same speed but need not show the same time. `docs/decisions/0015` has the reasons.
 
 use crate::services::service::ServiceSpec;
 
-/// The code for a lapsed lease in the runner's records and messages. It looks like a sentence because f15b0fb3 shows it as one, and that
-/// release reads and writes it during an upgrade. So it never changes. People see the sentence of `TaskNote::LeaseLapsed`.
-pub const LAPSED: &str = "stopped because of `on_loss`: its node has not reached the leader in time";
+/// The code for a lapsed lease in the runner's records and messages. It looks like a sentence
+/// because f15b0fb3 shows it as one, and that release reads and writes it during an upgrade. So it
+/// never changes. People see the sentence of `TaskNote::LeaseLapsed`.
+pub const LAPSED: &str =
+    "stopped because of `on_loss`: its node has not reached the leader in time";
 
-/// The length of a task's lease in milliseconds. After this time, the cluster may restore the task's volumes on another node.
+/// The length of a task's lease in milliseconds. After this time, the cluster may restore the
+/// task's volumes on another node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Lease(pub u64);
 
@@ -31,7 +36,8 @@ impl Lease {
         self.0 / 3 * 2
     }
 
-    /// The runner kills the task after this much time. The rest of the lease is a margin for clock drift and for the kill itself.
+    /// The runner kills the task after this much time. The rest of the lease is a margin for clock
+    /// drift and for the kill itself.
     pub fn killed_after_ms(self) -> u64 {
         self.0 / 6 * 5
     }

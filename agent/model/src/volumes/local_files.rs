@@ -1,8 +1,10 @@
-//! Files and folders beside cluster.js that are mounted into containers, like `volumes: ["./site:/usr/share/nginx/html:ro"]`.
+//! Files and folders beside cluster.js that are mounted into containers, like
+//! `volumes: ["./site:/usr/share/nginx/html:ro"]`.
 //!
-//! `disco` packs each of them into an image with one layer, and sends the images to the cluster like pushed images. The list of the packed
-//! files is stored as one of the project's modules (`LIST`), so it has the same version as the script. This ensures that `disco plan`, a
-//! new leader and a rollback all get exactly the files that belong to that version.
+//! `disco` packs each of them into an image with one layer, and sends the images to the cluster
+//! like pushed images. The list of the packed files is stored as one of the project's modules
+//! (`LIST`), so it has the same version as the script. This ensures that `disco plan`, a new leader
+//! and a rollback all get exactly the files that belong to that version.
 
 use super::local_volumes::{LocalVolumes, VolumeRoots, below};
 use crate::{
@@ -10,7 +12,8 @@ use crate::{
     projects::project::ProjectName,
     services::{
         container::{
-            ContainerSpec, FILES_SUFFIX, Image, Mount, MountSource, OverwriteConsent, PackedContent, VolumePart, contains, image_name,
+            ContainerSpec, FILES_SUFFIX, Image, Mount, MountSource, OverwriteConsent,
+            PackedContent, VolumePart, contains, image_name,
         },
         image,
         service::ServiceSpec,
@@ -25,8 +28,8 @@ use alloc::{
 };
 use core::fmt;
 
-/// The name of the module that holds the list. It cannot collide with a user's module, because the names of those modules never begin with
-/// a dot.
+/// The name of the module that holds the list. It cannot collide with a user's module, because the
+/// names of those modules never begin with a dot.
 pub const LIST: &str = ".files";
 
 /// Whether this is the name of an image that holds files uploaded with cluster.js.
@@ -60,17 +63,23 @@ pub struct FileList {
     pub fingerprints: BTreeMap<String, Digest>,
     /// See `VolumePart::overwrite`.
     pub overwrite: BTreeMap<String, OverwriteConsent>,
-    /// Where the nodes themselves have a path, because they run on the machine of the project folder. It is not packed then.
+    /// Where the nodes themselves have a path, because they run on the machine of the project
+    /// folder. It is not packed then.
     pub on_node: BTreeMap<String, String>,
     /// The folders with keys below those of `on_node`. Containers find them empty.
     pub hidden: BTreeSet<String>,
 }
 
 impl FileList {
-    /// Reads the list from a project's modules. Lines that this release does not understand are left out, so their paths count as missing.
+    /// Reads the list from a project's modules. Lines that this release does not understand are
+    /// left out, so their paths count as missing.
     pub fn of(modules: &BTreeMap<String, String>) -> FileList {
         let mut list = FileList::default();
-        modules.get(LIST).into_iter().flat_map(|text| text.lines()).for_each(|line| _ = list.read(line));
+        modules
+            .get(LIST)
+            .into_iter()
+            .flat_map(|text| text.lines())
+            .for_each(|line| _ = list.read(line));
         list
     }
 
@@ -80,16 +89,27 @@ impl FileList {
         let image = words.next()?;
         let layer = words.next()?;
         let path = words.next()?.to_owned();
-        let packed = || Some(PackedContent { image: image.parse().ok()?, layer: layer.parse().ok()? });
+        let packed =
+            || Some(PackedContent { image: image.parse().ok()?, layer: layer.parse().ok()? });
         match kind {
             "file" => _ = self.found.insert(path, LocalPathContent::File(packed()?)),
             "folder" if image == "-" => _ = self.found.insert(path, LocalPathContent::Folder(None)),
             "folder" => _ = self.found.insert(path, LocalPathContent::Folder(Some(packed()?))),
-            "on-node" => _ = path.split_once('\t').map(|(path, there)| self.on_node.insert(path.to_owned(), there.to_owned())),
+            "on-node" => {
+                _ = path
+                    .split_once('\t')
+                    .map(|(path, there)| self.on_node.insert(path.to_owned(), there.to_owned()))
+            }
             "hidden" => _ = self.hidden.insert(path),
             "fingerprint" => _ = self.fingerprints.insert(path, layer.parse().ok()?),
             "overwrite" => {
-                _ = self.overwrite.insert(path, OverwriteConsent { id: image.parse().ok()?, newest_volume: layer.parse().ok()? })
+                _ = self.overwrite.insert(
+                    path,
+                    OverwriteConsent {
+                        id: image.parse().ok()?,
+                        newest_volume: layer.parse().ok()?,
+                    },
+                )
             }
             _ => {}
         }
@@ -100,7 +120,10 @@ impl FileList {
     pub fn images(&self, project: &ProjectName) -> Vec<Image> {
         let image = |(path, found): (&String, &LocalPathContent)| match found {
             LocalPathContent::File(packed) | LocalPathContent::Folder(Some(packed)) => {
-                Some(Image { name: project.image_name(&image_name(path)), digest: Some(packed.image) })
+                Some(Image {
+                    name: project.image_name(&image_name(path)),
+                    digest: Some(packed.image),
+                })
             }
             LocalPathContent::Folder(None) => None,
         };
@@ -110,16 +133,33 @@ impl FileList {
     /// Returns the list as the text of the module `LIST`.
     pub fn text(&self) -> String {
         let line = |(path, found): (&String, &LocalPathContent)| match found {
-            LocalPathContent::File(PackedContent { image, layer }) => format!("file {image} {layer} {path}\n"),
-            LocalPathContent::Folder(Some(PackedContent { image, layer })) => format!("folder {image} {layer} {path}\n"),
+            LocalPathContent::File(PackedContent { image, layer }) => {
+                format!("file {image} {layer} {path}\n")
+            }
+            LocalPathContent::Folder(Some(PackedContent { image, layer })) => {
+                format!("folder {image} {layer} {path}\n")
+            }
             LocalPathContent::Folder(None) => format!("folder - - {path}\n"),
         };
-        let fingerprints = self.fingerprints.iter().map(|(path, digest)| format!("fingerprint - {digest} {path}\n"));
+        let fingerprints = self
+            .fingerprints
+            .iter()
+            .map(|(path, digest)| format!("fingerprint - {digest} {path}\n"));
         let overwrite =
-            self.overwrite.iter().map(|(path, OverwriteConsent { id, newest_volume })| format!("overwrite {id} {newest_volume} {path}\n"));
-        let on_node = self.on_node.iter().map(|(path, there)| format!("on-node - - {path}\t{there}\n"));
+            self.overwrite.iter().map(|(path, OverwriteConsent { id, newest_volume })| {
+                format!("overwrite {id} {newest_volume} {path}\n")
+            });
+        let on_node =
+            self.on_node.iter().map(|(path, there)| format!("on-node - - {path}\t{there}\n"));
         let hidden = self.hidden.iter().map(|path| format!("hidden - - {path}\n"));
-        self.found.iter().map(line).chain(fingerprints).chain(overwrite).chain(on_node).chain(hidden).collect()
+        self.found
+            .iter()
+            .map(line)
+            .chain(fingerprints)
+            .chain(overwrite)
+            .chain(on_node)
+            .chain(hidden)
+            .collect()
     }
 
     /// Lets the container mount the paths of `on_node` themselves.
@@ -128,15 +168,18 @@ impl FileList {
             let MountSource::Local(files) = &mount.source else { continue };
             let Some(there) = self.on_node.get(&files.path) else { continue };
             let hidden = self.hidden.iter().filter(|hidden| contains(there, hidden));
-            container.tmpfs.extend(hidden.map(|hidden| format!("{}/{}", mount.path, below(there, hidden))));
+            container
+                .tmpfs
+                .extend(hidden.map(|hidden| format!("{}/{}", mount.path, below(there, hidden))));
             mount.source = MountSource::Node(there.clone());
         }
     }
 
-    /// Adds the packed content from this list to the mounts of one declaration's services, and gives volumes to those that are written
-    /// to. Mounts whose paths are not in the list stay as they are. `existing`: the project's volumes that stand for such paths. `None`:
-    /// the modules were applied with an earlier release, which knows neither shared nor edited folders. `roaming`: see
-    /// `image_volumes::add`.
+    /// Adds the packed content from this list to the mounts of one declaration's services, and
+    /// gives volumes to those that are written to. Mounts whose paths are not in the list stay as
+    /// they are. `existing`: the project's volumes that stand for such paths. `None`: the modules
+    /// were applied with an earlier release, which knows neither shared nor edited folders.
+    /// `roaming`: see `image_volumes::add`.
     ///
     /// # Errors
     /// A sentence that names the service and the mistake.
@@ -147,9 +190,13 @@ impl FileList {
         roaming: &BTreeSet<String>,
     ) -> Result<(), FolderError> {
         let mut services: Vec<_> = services.into_iter().collect();
-        services.iter_mut().flat_map(|(_, spec)| &mut spec.container).for_each(|container| self.mount_on_node(container));
+        services
+            .iter_mut()
+            .flat_map(|(_, spec)| &mut spec.container)
+            .for_each(|container| self.mount_on_node(container));
         let written = written(services.iter().map(|(_, spec)| &**spec));
-        let roots = existing.map(|existing| VolumeRoots::new(services.iter().map(|(_, spec)| &**spec), existing));
+        let roots = existing
+            .map(|existing| VolumeRoots::new(services.iter().map(|(_, spec)| &**spec), existing));
         let mut names: BTreeMap<String, String> = BTreeMap::new();
         for (service, spec) in &mut services {
             let single = spec.has_one_task();
@@ -161,22 +208,40 @@ impl FileList {
                         None => continue,
                     };
                     files.packed = packed;
-                    files.volume = (!is_file && written.contains(&files.path)).then(|| volume_name(&files.path));
+                    files.volume = (!is_file && written.contains(&files.path))
+                        .then(|| volume_name(&files.path));
                     if let Some(roots) = &roots {
                         files.fingerprint = self.fingerprints.get(&files.path).copied();
-                        let stays_a_copy = |part: &VolumePart| is_file && part.root == files.path && roaming.contains(*service);
-                        if let Some(part) = roots.part_of(&files.path, is_file).filter(|part| single && !stays_a_copy(part)) {
+                        let stays_a_copy = |part: &VolumePart| {
+                            is_file && part.root == files.path && roaming.contains(*service)
+                        };
+                        if let Some(part) = roots
+                            .part_of(&files.path, is_file)
+                            .filter(|part| single && !stays_a_copy(part))
+                        {
                             files.volume = Some(volume_name(&part.root));
-                            files.part = Some(VolumePart { overwrite: self.overwrite.get(&files.path).copied(), ..part }.into());
+                            files.part = Some(
+                                VolumePart {
+                                    overwrite: self.overwrite.get(&files.path).copied(),
+                                    ..part
+                                }
+                                .into(),
+                            );
                         }
                     }
                 }
                 let Some(volume) = mount.source.volume() else { continue };
                 let source = mount.part().map_or(mount.source.as_declared(), |part| &part.root);
                 if source != volume && !single {
-                    return Err(FolderError::SeveralWriters { service: (*service).clone(), source: source.to_owned() });
+                    return Err(FolderError::SeveralWriters {
+                        service: (*service).clone(),
+                        source: source.to_owned(),
+                    });
                 }
-                if let Some(other) = names.insert(volume.to_owned(), source.to_owned()).filter(|other| other != source) {
+                if let Some(other) = names
+                    .insert(volume.to_owned(), source.to_owned())
+                    .filter(|other| other != source)
+                {
                     return Err(FolderError::SameVolume {
                         service: (*service).clone(),
                         source: source.to_owned(),
@@ -192,7 +257,8 @@ impl FileList {
 
 /// The paths beside cluster.js that a container may write to.
 pub fn written<'a>(services: impl Iterator<Item = &'a ServiceSpec>) -> BTreeSet<String> {
-    let mounts = services.filter_map(|spec| spec.container.as_ref()).flat_map(|container| &container.mounts);
+    let mounts =
+        services.filter_map(|spec| spec.container.as_ref()).flat_map(|container| &container.mounts);
     let path = |mount: &Mount| match &mount.source {
         MountSource::Local(files) if !mount.read_only => Some(files.path.clone()),
         _ => None,
@@ -222,11 +288,16 @@ impl fmt::Display for FolderError {
         match self {
             Self::SeveralWriters { service, source } => write!(
                 f,
-                "service `{service}`: `replicas` is at most 1 with the folder {source}, because a container writes to it: then it \
-                         is a volume, and only one task may write to a volume; if no service writes to it, add `:ro` in all of them"
+                "service `{service}`: `replicas` is at most 1 with the folder {source}, because a \
+                 container writes to it: then it is a volume, and only one task may write to a \
+                 volume; if no service writes to it, add `:ro` in all of them"
             ),
             Self::SameVolume { service, source, other, volume } => {
-                write!(f, "service `{service}`: {source} and {other} would be the same volume `{volume}`; rename one of them")
+                write!(
+                    f,
+                    "service `{service}`: {source} and {other} would be the same volume \
+                     `{volume}`; rename one of them"
+                )
             }
         }
     }
@@ -246,7 +317,8 @@ mod tests {
     use crate::services::{container::LocalFiles, service::Replicas};
     use alloc::string::ToString;
 
-    const ONE: PackedContent = PackedContent { image: Digest::new([1; 32]), layer: Digest::new([2; 32]) };
+    const ONE: PackedContent =
+        PackedContent { image: Digest::new([1; 32]), layer: Digest::new([2; 32]) };
 
     fn list() -> FileList {
         let found = [
@@ -256,27 +328,43 @@ mod tests {
             ("./", LocalPathContent::Folder(Some(ONE))),
         ];
         let fingerprints = [("./data".into(), ONE.layer)].into();
-        let overwrite = [("./a b.conf".into(), OverwriteConsent { id: 1, newest_volume: 2 })].into();
+        let overwrite =
+            [("./a b.conf".into(), OverwriteConsent { id: 1, newest_volume: 2 })].into();
         let on_node = [("./src".into(), "/home/a b/src".into())].into();
         let hidden = ["/home/a b/src/.disco".into()].into();
-        FileList { found: found.map(|(path, found)| (path.to_owned(), found)).into(), fingerprints, overwrite, on_node, hidden }
+        FileList {
+            found: found.map(|(path, found)| (path.to_owned(), found)).into(),
+            fingerprints,
+            overwrite,
+            on_node,
+            hidden,
+        }
     }
 
     /// The services `a`, `b` and so on, each with one mount: `SOURCE` or `SOURCE:ro`.
     fn services(mounts: &[&str], copies: u32) -> BTreeMap<String, ServiceSpec> {
         let spec = |text: &&str| {
             let name = text.trim_end_matches(":ro").to_owned();
-            let source = if name.starts_with('.') { MountSource::Local(LocalFiles::new(name)) } else { MountSource::Volume(name) };
+            let source = if name.starts_with('.') {
+                MountSource::Local(LocalFiles::new(name))
+            } else {
+                MountSource::Volume(name)
+            };
             let mut container = ContainerSpec::new(Image { name: "nginx".into(), digest: None });
             container.mounts.push(Mount::new(source, "/x".into(), text.ends_with(":ro")));
-            ServiceSpec { container: Some(container.into()), replicas: Replicas::Count(copies), ..ServiceSpec::default() }
+            ServiceSpec {
+                container: Some(container.into()),
+                replicas: Replicas::Count(copies),
+                ..ServiceSpec::default()
+            }
         };
         ('a'..).map(|name| name.to_string()).zip(mounts.iter().map(spec)).collect()
     }
 
     #[test]
     fn the_list_is_read_as_it_was_written() {
-        let modules = BTreeMap::from([(LIST.to_owned(), list().text() + "newer words that are unknown\n")]);
+        let modules =
+            BTreeMap::from([(LIST.to_owned(), list().text() + "newer words that are unknown\n")]);
         assert_eq!(FileList::of(&modules), list());
         assert_eq!(FileList::of(&BTreeMap::new()), FileList::default());
     }
@@ -288,14 +376,19 @@ mod tests {
         for (mounts, expected) in [
             (&["./a b.conf"][..], [file()].to_vec()),
             (&["./a b.conf:ro", "./data:ro"], [file(), file()].to_vec()),
-            (&["./data:ro", "./data"], [volume("data", Some(ONE)), volume("data", Some(ONE))].to_vec()),
+            (
+                &["./data:ro", "./data"],
+                [volume("data", Some(ONE)), volume("data", Some(ONE))].to_vec(),
+            ),
             (&["./empty", "./"], [volume("empty", None), volume("folder", Some(ONE))].to_vec()),
             (&["./unknown"], [Some((None, None))].to_vec()),
             (&["data", "./data:ro"], [None, file()].to_vec()),
         ] {
             let mut services = services(mounts, 1);
             list().resolve(&mut services, None, &BTreeSet::new()).expect("nothing is wrong");
-            let mounts = services.values().flat_map(|spec| &spec.container.as_ref().expect("each service has a container").mounts);
+            let mounts = services.values().flat_map(|spec| {
+                &spec.container.as_ref().expect("each service has a container").mounts
+            });
             let got: Vec<_> = mounts
                 .map(|mount| match &mount.source {
                     MountSource::Local(files) => Some((files.packed, files.volume.clone())),
@@ -310,11 +403,18 @@ mod tests {
     #[test]
     fn two_volumes_never_get_one_name_and_no_two_tasks_write_to_one_folder() {
         for (mounts, copies, words) in [
-            (&["data", "./data"][..], 1, "service `b`: ./data and data would be the same volume `data`"),
+            (
+                &["data", "./data"][..],
+                1,
+                "service `b`: ./data and data would be the same volume `data`",
+            ),
             (&["./data"], 2, "`replicas` is at most 1 with the folder ./data"),
         ] {
             for existing in [None, Some(&LocalVolumes::new())] {
-                let why = list().resolve(&mut services(mounts, copies), existing, &BTreeSet::new()).map_err(String::from).expect_err(words);
+                let why = list()
+                    .resolve(&mut services(mounts, copies), existing, &BTreeSet::new())
+                    .map_err(String::from)
+                    .expect_err(words);
                 assert!(why.contains(words), "{why}");
             }
         }
@@ -323,10 +423,18 @@ mod tests {
     #[test]
     fn paths_that_overlap_are_parts_of_one_volume() {
         let mut list = list();
-        list.found.extend([("./data/media".into(), LocalPathContent::Folder(None)), ("./data/key".into(), LocalPathContent::File(ONE))]);
+        list.found.extend([
+            ("./data/media".into(), LocalPathContent::Folder(None)),
+            ("./data/key".into(), LocalPathContent::File(ONE)),
+        ]);
         list.found.insert("./data2".into(), LocalPathContent::Folder(Some(ONE)));
         for (mounts, existing, copies, expected) in [
-            ("./data ./data/media ./data/key:ro ./data2:ro", None, 1, "data/ data/media data/key -"),
+            (
+                "./data ./data/media ./data/key:ro ./data2:ro",
+                None,
+                1,
+                "data/ data/media data/key -",
+            ),
             ("./data:ro ./data/media ./data/key:ro", None, 1, "data/ data/media data/key"),
             ("./data/media ./data/key", None, 1, "data_media/ data_key/key"),
             ("./data/media", Some("./data"), 1, "data/media"),
@@ -335,11 +443,21 @@ mod tests {
             ("./data/key", None, 2, "-"),
         ] {
             let mut services = services(&mounts.split(' ').collect::<Vec<_>>(), copies);
-            let existing: LocalVolumes = existing.map(|path| (path.to_owned(), false)).into_iter().collect();
-            list.resolve(&mut services, Some(&existing), &BTreeSet::new()).expect("nothing is wrong");
-            let place = |mount: &Mount| Some(format!("{}/{}", mount.source.volume()?, mount.part()?.below));
-            let all = services.values().flat_map(|spec| &spec.container).flat_map(|container| &container.mounts);
-            assert_eq!(all.map(|mount| place(mount).unwrap_or("-".into())).collect::<Vec<_>>().join(" "), expected, "{mounts}");
+            let existing: LocalVolumes =
+                existing.map(|path| (path.to_owned(), false)).into_iter().collect();
+            list.resolve(&mut services, Some(&existing), &BTreeSet::new())
+                .expect("nothing is wrong");
+            let place =
+                |mount: &Mount| Some(format!("{}/{}", mount.source.volume()?, mount.part()?.below));
+            let all = services
+                .values()
+                .flat_map(|spec| &spec.container)
+                .flat_map(|container| &container.mounts);
+            assert_eq!(
+                all.map(|mount| place(mount).unwrap_or("-".into())).collect::<Vec<_>>().join(" "),
+                expected,
+                "{mounts}"
+            );
         }
     }
 }

@@ -4,30 +4,35 @@ use crate::base::digest::Digest;
 use alloc::string::String;
 use minicbor::{Decode, Encode};
 
-/// Where a file or folder beside cluster.js lies in its volume. The node brings changes of the packed content there before a task starts.
+/// Where a file or folder beside cluster.js lies in its volume. The node brings changes of the
+/// packed content there before a task starts.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct VolumePart {
     /// The path for which the volume stands, as written in cluster.js.
     #[n(0)]
     pub root: String,
-    /// The path inside the volume; empty: the whole volume. The volume of a single file has that file under its name.
+    /// The path inside the volume; empty: the whole volume. The volume of a single file has that
+    /// file under its name.
     #[n(1)]
     pub below: String,
     #[n(2)]
     pub is_file: bool,
-    /// The layer from which an earlier release has filled the volume. It tells which files the service has changed since.
+    /// The layer from which an earlier release has filled the volume. It tells which files the
+    /// service has changed since.
     #[n(3)]
     pub first_layer: Option<Digest>,
     #[n(4)]
     pub overwrite: Option<OverwriteConsent>,
 }
 
-/// The user has agreed that a content replaces files that a service has changed. The node uses each agreement once.
+/// The user has agreed that a content replaces files that a service has changed. The node uses each
+/// agreement once.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct OverwriteConsent {
     #[n(0)]
     pub id: u64,
-    /// The number of the newest volume at that time. A volume that is restored later has files that the user has not seen.
+    /// The number of the newest volume at that time. A volume that is restored later has files that
+    /// the user has not seen.
     #[n(1)]
     pub newest_volume: u64,
 }

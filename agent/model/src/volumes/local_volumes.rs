@@ -1,7 +1,7 @@
 //! Decides which files and folders beside cluster.js share a volume.
 //!
-//! On one machine, `./data` and `./data/media` show the same files. So if a container writes to one of them, both are parts of one volume,
-//! which stands for the outermost path.
+//! On one machine, `./data` and `./data/media` show the same files. So if a container writes to one
+//! of them, both are parts of one volume, which stands for the outermost path.
 
 use crate::services::{
     container::{MountSource, VolumePart, contains},
@@ -10,29 +10,55 @@ use crate::services::{
 use alloc::{borrow::ToOwned, collections::BTreeMap, string::String, vec::Vec};
 use minicbor::{Decode, Encode};
 
-/// The paths for which a project has volumes, as written in cluster.js. The value says whether the path is a file.
+/// The paths for which a project has volumes, as written in cluster.js. The value says whether the
+/// path is a file.
 pub type LocalVolumes = BTreeMap<String, bool>;
 
 /// The paths for which the volumes of one declaration stand.
 pub struct VolumeRoots(Vec<String>);
 
 impl VolumeRoots {
-    /// Services with several tasks take no part: they get copies. A volume that exists stays the root when nothing mounts all of it any
-    /// more, because the files of its parts are in it.
-    pub fn new<'a>(services: impl Iterator<Item = &'a ServiceSpec>, existing: &LocalVolumes) -> VolumeRoots {
-        let containers = services.filter(|spec| spec.has_one_task()).filter_map(|spec| spec.container.as_ref());
-        let mounts = containers.flat_map(|container| &container.mounts).filter(|mount| matches!(mount.source, MountSource::Local(_)));
-        let mounts: Vec<(&str, bool)> = mounts.map(|mount| (mount.source.as_declared(), mount.read_only)).collect();
-        let known = || mounts.iter().map(|(path, _)| *path).chain(existing.keys().map(String::as_str));
-        let outermost = |path: &str| known().filter(|outer| contains(outer, path)).min_by_key(|outer| outer.len()).map(str::to_owned);
-        VolumeRoots(mounts.iter().filter(|(_, read_only)| !read_only).filter_map(|(path, _)| outermost(path)).collect())
+    /// Services with several tasks take no part: they get copies. A volume that exists stays the
+    /// root when nothing mounts all of it any more, because the files of its parts are in it.
+    pub fn new<'a>(
+        services: impl Iterator<Item = &'a ServiceSpec>,
+        existing: &LocalVolumes,
+    ) -> VolumeRoots {
+        let containers =
+            services.filter(|spec| spec.has_one_task()).filter_map(|spec| spec.container.as_ref());
+        let mounts = containers
+            .flat_map(|container| &container.mounts)
+            .filter(|mount| matches!(mount.source, MountSource::Local(_)));
+        let mounts: Vec<(&str, bool)> =
+            mounts.map(|mount| (mount.source.as_declared(), mount.read_only)).collect();
+        let known =
+            || mounts.iter().map(|(path, _)| *path).chain(existing.keys().map(String::as_str));
+        let outermost = |path: &str| {
+            known()
+                .filter(|outer| contains(outer, path))
+                .min_by_key(|outer| outer.len())
+                .map(str::to_owned)
+        };
+        VolumeRoots(
+            mounts
+                .iter()
+                .filter(|(_, read_only)| !read_only)
+                .filter_map(|(path, _)| outermost(path))
+                .collect(),
+        )
     }
 
     /// `None`: the path lies in no volume.
     pub fn part_of(&self, path: &str, is_file: bool) -> Option<VolumePart> {
         let root = self.0.iter().find(|root| contains(root, path))?;
-        let below = if is_file && root == path { path.rsplit('/').next()? } else { below(root, path) };
-        Some(VolumePart { root: root.clone(), below: below.to_owned(), is_file, ..VolumePart::default() })
+        let below =
+            if is_file && root == path { path.rsplit('/').next()? } else { below(root, path) };
+        Some(VolumePart {
+            root: root.clone(),
+            below: below.to_owned(),
+            is_file,
+            ..VolumePart::default()
+        })
     }
 }
 
@@ -41,7 +67,8 @@ pub fn below<'a>(root: &str, path: &'a str) -> &'a str {
     path[root.len()..].trim_start_matches('/')
 }
 
-/// A volume whose path has come to lie inside the path of another volume. Its files are copied there before a task uses that volume.
+/// A volume whose path has come to lie inside the path of another volume. Its files are copied
+/// there before a task uses that volume.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct VolumeMerge {
     /// The full name of the inner volume.

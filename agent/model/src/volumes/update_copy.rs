@@ -1,5 +1,5 @@
-//! The copies that are made before a new image starts on a volume. The new program may change the data so that the old one cannot read
-//! it, and going back to the old image does not undo that.
+//! The copies that are made before a new image starts on a volume. The new program may change the
+//! data so that the old one cannot read it, and going back to the old image does not undo that.
 
 use super::copy_record::{EarlierCopy, restore_command};
 use crate::base::units::utc;
@@ -19,7 +19,8 @@ pub struct UpdateCopy {
     pub is_promised: bool,
     #[n(3)]
     pub copy: Option<EarlierCopy>,
-    /// The copy before an earlier update that has failed, or that this one takes back. That update may have changed the data already.
+    /// The copy before an earlier update that has failed, or that this one takes back. That update
+    /// may have changed the data already.
     #[n(4)]
     pub earlier: Option<EarlierCopy>,
 }
@@ -51,9 +52,16 @@ impl UpdateCopy {
             let volume = &self.volume;
             let at = utc(copy?.at_ms);
             let command = restore_command(&self.volume, &copy?.snapshot());
-            Some(format!("volume {volume} was backed up before {update}, at {at}, and {command} brings that data back"))
+            Some(format!(
+                "volume {volume} was backed up before {update}, at {at}, and {command} brings \
+                 that data back"
+            ))
         };
-        self.failure().into_iter().chain([(self.earlier, "the earlier update"), (self.copy, "the update")].into_iter().filter_map(way_back))
+        self.failure().into_iter().chain(
+            [(self.earlier, "the earlier update"), (self.copy, "the update")]
+                .into_iter()
+                .filter_map(way_back),
+        )
     }
 }
 
@@ -64,7 +72,10 @@ pub struct UpdateCopies<'a>(pub &'a [UpdateCopy]);
 impl UpdateCopies<'_> {
     /// Says so while the newest version waits for a copy.
     pub fn awaited(&self) -> Option<String> {
-        self.0.iter().find(|copy| copy.is_awaited()).map(|copy| format!("volume {} is being backed up first", copy.volume))
+        self.0
+            .iter()
+            .find(|copy| copy.is_awaited())
+            .map(|copy| format!("volume {} is being backed up first", copy.volume))
     }
 
     /// Why the update must stop.
@@ -75,9 +86,15 @@ impl UpdateCopies<'_> {
     /// What a person must know about the data if the update fails. Empty, or it begins with `; `.
     pub fn way_back(&self) -> String {
         if self.broken_promise().is_some() {
-            return "; the new image has not run, and when the update begins anew, this failure no longer stops it".into();
+            return "; the new image has not run, and when the update begins anew, this failure \
+                    no longer stops it"
+                .into();
         }
-        self.0.iter().flat_map(UpdateCopy::sentences).map(|sentence| format!("; {sentence}")).collect()
+        self.0
+            .iter()
+            .flat_map(UpdateCopy::sentences)
+            .map(|sentence| format!("; {sentence}"))
+            .collect()
     }
 
     /// What has become of each copy, for the person who watches the update.

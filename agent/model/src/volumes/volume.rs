@@ -1,7 +1,8 @@
 //! Volumes: folders with data, each on one node.
 //!
-//! To *give up* a volume means to remove it from use, for example with `disco volume rm`. Its data is kept for a while afterwards. A *copy*
-//! is a backup of a volume. The copies of a volume are stored in a *repository*, on another node or in a bucket (`copies.rs`).
+//! To *give up* a volume means to remove it from use, for example with `disco volume rm`. Its data
+//! is kept for a while afterwards. A *copy* is a backup of a volume. The copies of a volume are
+//! stored in a *repository*, on another node or in a bucket (`copies.rs`).
 
 use super::{
     copies::{CopyRecord, CopySource, MoveStep, Repository},
@@ -17,25 +18,30 @@ use crate::{
 use alloc::{string::String, vec::Vec};
 use minicbor::{Decode, Encode};
 
-/// A volume in the replicated state. The state stores it under its full name, like `data` or `blog/data`. If a service with one task writes
-/// to a folder of its node, the state records that folder as a volume too, under its path, like `/mnt/photos`.
+/// A volume in the replicated state. The state stores it under its full name, like `data` or
+/// `blog/data`. If a service with one task writes to a folder of its node, the state records that
+/// folder as a volume too, under its path, like `/mnt/photos`.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct VolumeRecord {
-    /// The node that has the data. This changes only if the volume has a disk (`model::volumes::disk`).
+    /// The node that has the data. This changes only if the volume has a disk
+    /// (`model::volumes::disk`).
     #[n(0)]
     pub node: NodeId,
     #[n(1)]
     pub made_ms: u64,
-    /// Identifies the volume. Numbers are never reused, so a new volume with the same name gets its own folder and begins empty.
+    /// Identifies the volume. Numbers are never reused, so a new volume with the same name gets its
+    /// own folder and begins empty.
     #[n(2)]
     pub number: u64,
-    /// `Some(true)` once the volume has got its first content (kind 8). From then on, a missing folder is an error, and not a new volume.
+    /// `Some(true)` once the volume has got its first content (kind 8). From then on, a missing
+    /// folder is an error, and not a new volume.
     #[n(3)]
     pub is_filled: Option<bool>,
     /// If it was restored, or is being restored: the time of the copy (kind 8).
     #[n(4)]
     pub restored_ms: Option<u64>,
-    /// Set once it was renamed (kind 8). A service that still asks for one of these names waits, instead of beginning empty.
+    /// Set once it was renamed (kind 8). A service that still asks for one of these names waits,
+    /// instead of beginning empty.
     #[n(5)]
     pub former_names: Option<Vec<String>>,
     /// Set from a restore by `on_loss` until a person has seen it (kind 9).
@@ -59,7 +65,16 @@ pub struct DroppedWrites {
 
 impl VolumeRecord {
     pub fn new(node: NodeId, made_ms: u64, number: u64) -> VolumeRecord {
-        VolumeRecord { node, made_ms, number, is_filled: None, restored_ms: None, former_names: None, dropped: None, writers: None }
+        VolumeRecord {
+            node,
+            made_ms,
+            number,
+            is_filled: None,
+            restored_ms: None,
+            former_names: None,
+            dropped: None,
+            writers: None,
+        }
     }
 
     pub fn had_name(&self, name: &str) -> bool {
@@ -67,11 +82,12 @@ impl VolumeRecord {
     }
 }
 
-/// A volume that is not in use: either it was given up, or it is new and its data is still arriving. The data stays on the node until it is
-/// deleted.
+/// A volume that is not in use: either it was given up, or it is new and its data is still
+/// arriving. The data stays on the node until it is deleted.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct TrashedVolume {
-    /// The full name that the volume had before it was given up, or that it will get when all data has arrived.
+    /// The full name that the volume had before it was given up, or that it will get when all data
+    /// has arrived.
     #[n(0)]
     pub name: String,
     #[n(1)]
@@ -88,12 +104,13 @@ pub struct TrashedVolume {
     /// If the volume is being restored: the copy from which its data comes.
     #[n(5)]
     pub copy: Option<CopySource>,
-    /// This volume was replaced by a volume that was restored from a copy. Its data may be newer than the copy, so the data is never
-    /// deleted automatically.
+    /// This volume was replaced by a volume that was restored from a copy. Its data may be newer
+    /// than the copy, so the data is never deleted automatically.
     #[n(6)]
     #[cbor(default)]
     pub stays: bool,
-    /// A move or an import has replaced this volume. The user can restore it only by number, not by name.
+    /// A move or an import has replaced this volume. The user can restore it only by number, not by
+    /// name.
     #[n(7)]
     #[cbor(default)]
     pub is_replaced: bool,
@@ -129,7 +146,11 @@ impl TrashedVolume {
 
     /// When the data will be deleted automatically. `None`: never.
     pub fn deleted_ms(&self) -> Option<u64> {
-        if self.is_over { Some(self.since_ms) } else { Some(self.since_ms.saturating_add(self.kept_ms()?)) }
+        if self.is_over {
+            Some(self.since_ms)
+        } else {
+            Some(self.since_ms.saturating_add(self.kept_ms()?))
+        }
     }
 }
 
@@ -180,7 +201,8 @@ pub enum VolumeChange {
     Restore {
         #[n(0)]
         number: u64,
-        /// Bring the volume back even if another volume has the same name. The other volume is then given up.
+        /// Bring the volume back even if another volume has the same name. The other volume is then
+        /// given up.
         #[n(1)]
         replace: bool,
         /// Set if this restore ends an import: all data of the import with this number has arrived.
@@ -202,8 +224,8 @@ pub enum VolumeChange {
         #[n(3)]
         replace: bool,
     },
-    /// Orders the deletion of a given-up volume's data, or from kind 8 on also of a repository. Unless `early` is set, this is refused
-    /// until the retention time is over.
+    /// Orders the deletion of a given-up volume's data, or from kind 8 on also of a repository.
+    /// Unless `early` is set, this is refused until the retention time is over.
     #[n(3)]
     Delete {
         #[n(0)]
@@ -223,7 +245,8 @@ pub enum VolumeChange {
         /// The node that gets the copy; `None`: the cluster chooses.
         #[n(1)]
         node: Option<NodeId>,
-        /// True if the leader's plan requested the copy, false if a user did. See [`Repository::is_planned`].
+        /// True if the leader's plan requested the copy, false if a user did. See
+        /// [`Repository::is_planned`].
         #[n(2)]
         is_planned: bool,
     },
@@ -238,7 +261,8 @@ pub enum VolumeChange {
     /// Prepares a new volume on `node`. The volume gets its data from a copy in `repository`.
     #[n(7)]
     FromCopy {
-        /// The new volume's full name. If the original volume has this name, the new volume replaces the original.
+        /// The new volume's full name. If the original volume has this name, the new volume
+        /// replaces the original.
         #[n(0)]
         name: String,
         #[n(1)]
@@ -255,7 +279,8 @@ pub enum VolumeChange {
     /// The new volume with this number has received all data from the copy.
     #[n(8)]
     Filled(#[n(0)] u64),
-    /// Copying has failed, either into this repository, or from this repository into the new volume with the number `volume`.
+    /// Copying has failed, either into this repository, or from this repository into the new volume
+    /// with the number `volume`.
     #[n(9)]
     CopyFailed {
         #[n(0)]
@@ -270,8 +295,9 @@ pub enum VolumeChange {
         #[n(3)]
         is_full: bool,
     },
-    /// Moves a volume to `node`. If a service uses the volume together with other volumes, those volumes move too. If `node` is the
-    /// volume's current node, this change cancels a move in progress.
+    /// Moves a volume to `node`. If a service uses the volume together with other volumes, those
+    /// volumes move too. If `node` is the volume's current node, this change cancels a move in
+    /// progress.
     #[n(10)]
     Move {
         /// Its full name.
@@ -280,7 +306,8 @@ pub enum VolumeChange {
         #[n(1)]
         node: NodeId,
     },
-    /// One volume of the current move has completed a step. `repository` identifies the volume, because each volume has its own.
+    /// One volume of the current move has completed a step. `repository` identifies the volume,
+    /// because each volume has its own.
     #[n(11)]
     Moved {
         #[n(0)]
@@ -303,7 +330,8 @@ pub enum VolumeChange {
         #[n(2)]
         is_final: bool,
     },
-    /// Records the time zone of a node with volumes, so that the volumes can be copied at night in the node's local time.
+    /// Records the time zone of a node with volumes, so that the volumes can be copied at night in
+    /// the node's local time.
     #[n(13)]
     Zone {
         #[n(0)]
@@ -312,8 +340,9 @@ pub enum VolumeChange {
         #[n(1)]
         rule: String,
     },
-    /// Carries out the `on_loss` option after a volume's node was lost: prepares a new volume on another node, to be filled from a copy. If
-    /// a service uses the volume together with other volumes, those volumes are replaced too.
+    /// Carries out the `on_loss` option after a volume's node was lost: prepares a new volume on
+    /// another node, to be filled from a copy. If a service uses the volume together with other
+    /// volumes, those volumes are replaced too.
     #[n(18)]
     Lost {
         /// Its full name.
@@ -345,7 +374,8 @@ pub enum VolumeChange {
         #[n(1)]
         zone: String,
     },
-    /// Like `CopyFailed`, but the reason is that a file of the repository is missing or was changed.
+    /// Like `CopyFailed`, but the reason is that a file of the repository is missing or was
+    /// changed.
     #[n(21)]
     Damaged {
         #[n(0)]
@@ -371,10 +401,12 @@ pub enum VolumeChange {
         #[n(2)]
         replace: bool,
     },
-    /// A person has seen that this volume has lost data. See [`Repository::held`] and [`VolumeRecord::dropped`].
+    /// A person has seen that this volume has lost data. See [`Repository::held`] and
+    /// [`VolumeRecord::dropped`].
     #[n(23)]
     Accept(#[n(0)] String),
-    /// Chooses the standby node for this volume and those that are used with it. `None`: the volume needs none any more.
+    /// Chooses the standby node for this volume and those that are used with it. `None`: the volume
+    /// needs none any more.
     #[n(24)]
     Standby {
         #[n(0)]
@@ -401,8 +433,8 @@ pub enum VolumeChange {
         #[n(1)]
         round: u64,
     },
-    /// The leader has run for this many more milliseconds. Data that waits for its deletion adds them up, because no monotonic clock
-    /// survives a reboot, and a wall clock may be wrong.
+    /// The leader has run for this many more milliseconds. Data that waits for its deletion adds
+    /// them up, because no monotonic clock survives a reboot, and a wall clock may be wrong.
     #[n(27)]
     Waited(#[n(0)] u64),
 }
@@ -415,8 +447,20 @@ impl VolumeChange {
             Pruned { .. } | Waited(_) => 9,
             Damaged { .. } | Rename { .. } | Accept(_) | Standby { .. } | Unpacked { .. } => 8,
             Copied { copy, .. } if copy.facts.is_some() => 8,
-            Remove { .. } | Restore { .. } | Import { .. } | Delete { .. } | Copy { .. } | FromCopy { .. } | Move { .. } => 7,
-            Forget(_) | Copied { .. } | Filled(_) | CopyFailed { .. } | Moved { .. } | MoveFailed { .. } | Zone { .. } => 7,
+            Remove { .. }
+            | Restore { .. }
+            | Import { .. }
+            | Delete { .. }
+            | Copy { .. }
+            | FromCopy { .. }
+            | Move { .. } => 7,
+            Forget(_)
+            | Copied { .. }
+            | Filled(_)
+            | CopyFailed { .. }
+            | Moved { .. }
+            | MoveFailed { .. }
+            | Zone { .. } => 7,
             Lost { .. } | Disk { .. } | Located { .. } => 7,
         }
     }
@@ -425,15 +469,28 @@ impl VolumeChange {
     pub fn topic(&self) -> CommandTopic {
         use self::VolumeChange::*;
         match self {
-            Remove { .. } | Restore { .. } | Import { .. } | Delete { .. } | Copy { .. } | FromCopy { .. } | Move { .. } => {
-                CommandTopic::Cluster
-            }
+            Remove { .. }
+            | Restore { .. }
+            | Import { .. }
+            | Delete { .. }
+            | Copy { .. }
+            | FromCopy { .. }
+            | Move { .. } => CommandTopic::Cluster,
             Rename { .. } | Accept(_) => CommandTopic::Cluster,
             // The leader proposes these changes when a node reports the result of its work.
-            Forget(_) | Copied { .. } | Filled(_) | CopyFailed { .. } | Moved { .. } | MoveFailed { .. } | Zone { .. } => {
-                CommandTopic::Leader
-            }
-            Lost { .. } | Disk { .. } | Located { .. } | Damaged { .. } | Standby { .. } | Unpacked { .. } => CommandTopic::Leader,
+            Forget(_)
+            | Copied { .. }
+            | Filled(_)
+            | CopyFailed { .. }
+            | Moved { .. }
+            | MoveFailed { .. }
+            | Zone { .. } => CommandTopic::Leader,
+            Lost { .. }
+            | Disk { .. }
+            | Located { .. }
+            | Damaged { .. }
+            | Standby { .. }
+            | Unpacked { .. } => CommandTopic::Leader,
             Pruned { .. } | Waited(_) => CommandTopic::Leader,
         }
     }

@@ -30,9 +30,11 @@ use std::{
 const HANDSHAKE_MS: u64 = 30_000;
 /// How long to wait after accept(2) has failed for lack of resources.
 const ACCEPT_AGAIN_MS: u64 = 100;
-/// If a visitor sends nothing for this long, the kernel checks whether the connection still exists (TCP keepalive).
+/// If a visitor sends nothing for this long, the kernel checks whether the connection still exists
+/// (TCP keepalive).
 const ALIVE: Duration = Duration::from_secs(60);
-/// The kernel ends a connection that takes no byte for this long. It holds room, and a worker of its task.
+/// The kernel ends a connection that takes no byte for this long. It holds room, and a worker of
+/// its task.
 const STALLED_MS: u32 = 15 * 60_000;
 
 /// Sets the options that connections inherit from their listener.
@@ -58,7 +60,10 @@ pub(super) async fn accept(shared: Rc<IngressState>, listener: Rc<Socket>, is_se
                 let from = from.ip().to_canonical();
                 if let Some(ticket) = shared.connect(ResourceCost::CONNECTION, from) {
                     shared.connections.set(shared.connections.get() + 1);
-                    shared.executor.spawn(serve(shared.clone(), socket, from, ticket, is_secure)).detach();
+                    shared
+                        .executor
+                        .spawn(serve(shared.clone(), socket, from, ticket, is_secure))
+                        .detach();
                 }
             }
             Err(error) if error.kind() != io::ErrorKind::ConnectionAborted => {
@@ -72,9 +77,16 @@ pub(super) async fn accept(shared: Rc<IngressState>, listener: Rc<Socket>, is_se
     }
 }
 
-async fn serve(shared: Rc<IngressState>, socket: OwnedFd, from: IpAddr, ticket: CapacityPermit, is_secure: bool) {
+async fn serve(
+    shared: Rc<IngressState>,
+    socket: OwnedFd,
+    from: IpAddr,
+    ticket: CapacityPermit,
+    is_secure: bool,
+) {
     if let Some((front, wire)) = greet(&shared, socket, from, ticket, is_secure).await {
-        // Each future is boxed. Otherwise every connection would need as much memory as the largest future.
+        // Each future is boxed. Otherwise every connection would need as much memory as the largest
+        // future.
         match speaks_http2(&wire) {
             true => Box::pin(connection::serve_http2(&front, &wire)).await,
             false => Box::pin(connection::serve_http1(&front, &wire)).await,
@@ -85,7 +97,10 @@ async fn serve(shared: Rc<IngressState>, socket: OwnedFd, from: IpAddr, ticket: 
 
 /// Without TLS, clients of gRPC just begin with HTTP/2 (RFC 9113, 3.3).
 fn speaks_http2(wire: &WireStream) -> bool {
-    wire.tls.as_ref().map_or_else(|| wire.input.borrow().starts_with(b"PRI "), |tls| tls.borrow().alpn_protocol() == Some(b"h2"))
+    wire.tls.as_ref().map_or_else(
+        || wire.input.borrow().starts_with(b"PRI "),
+        |tls| tls.borrow().alpn_protocol() == Some(b"h2"),
+    )
 }
 
 async fn greet(
@@ -96,16 +111,22 @@ async fn greet(
     is_secure: bool,
 ) -> Option<(Rc<ConnectionContext>, Rc<WireStream>)> {
     let mut wire = WireStream::new(socket).ok()?;
-    let mut peer = ClientPeer { address: from, is_proxy: shared.live.now().trusts(from), secure: None };
+    let mut peer =
+        ClientPeer { address: from, is_proxy: shared.live.now().trusts(from), secure: None };
     // Load balancers open connections before they need them.
     if peer.is_proxy
-        && let Some(visitor) = within(connection::IDLE_MS, |cx| poll_proxy_header(&wire, cx)).await??
+        && let Some(visitor) =
+            within(connection::IDLE_MS, |cx| poll_proxy_header(&wire, cx)).await??
     {
         peer.address = visitor.to_canonical();
         ticket = shared.connect(ResourceCost::CONNECTION, peer.address)?;
     }
     if wire.input.borrow().is_empty() {
-        within(if peer.is_proxy { connection::IDLE_MS } else { HANDSHAKE_MS }, |cx| wire.poll_fill(cx)).await?.ok()?;
+        within(if peer.is_proxy { connection::IDLE_MS } else { HANDSHAKE_MS }, |cx| {
+            wire.poll_fill(cx)
+        })
+        .await?
+        .ok()?;
     }
     if is_secure && wire.input.borrow().first().is_some_and(u8::is_ascii_uppercase) {
         Box::pin(refuse_plain(Rc::new(wire))).await;
@@ -115,18 +136,27 @@ async fn greet(
         wire.secure(ServerConnection::new(shared.tls.clone()).ok()?.into()).ok()?;
         within(HANDSHAKE_MS, |cx| wire.poll_handshake(cx)).await?.ok()?;
         if let Connection::Server(session) = &*wire.tls.as_ref()?.borrow() {
-            peer.secure = Some(session.server_name().unwrap_or_default().to_ascii_lowercase().into());
+            peer.secure =
+                Some(session.server_name().unwrap_or_default().to_ascii_lowercase().into());
         }
     }
     let address = peer.address.to_string().into();
     Some((
-        Rc::new(ConnectionContext { shared: shared.clone(), peer, address, ticket: ticket.into(), must_leave: false.into() }),
+        Rc::new(ConnectionContext {
+            shared: shared.clone(),
+            peer,
+            address,
+            ticket: ticket.into(),
+            must_leave: false.into(),
+        }),
         Rc::new(wire),
     ))
 }
 
 async fn refuse_plain(wire: Rc<WireStream>) {
-    Reply::text(StatusCode::BAD_REQUEST, "this is the port for HTTPS: use https://").send(&mut Responder::http1(&wire, None)).await;
+    Reply::text(StatusCode::BAD_REQUEST, "this is the port for HTTPS: use https://")
+        .send(&mut Responder::http1(&wire, None))
+        .await;
     wire.close(true).await;
 }
 

@@ -1,4 +1,5 @@
-//! Sends one request to a task, and passes its answer on. All of it happens inside the visitor's own async task.
+//! Sends one request to a task, and passes its answer on. All of it happens inside the visitor's
+//! own async task.
 
 use super::{
     protocol::{
@@ -40,7 +41,8 @@ pub(super) enum UpstreamError {
     NoFiles,
     /// The task did not begin to answer in time.
     Late,
-    /// The task has closed the connection without a byte of an answer. It may or may not have carried out the request.
+    /// The task has closed the connection without a byte of an answer. It may or may not have
+    /// carried out the request.
     Closed,
     Unreadable(HeadError),
     BadRequest,
@@ -85,7 +87,8 @@ impl UpstreamCall {
         task: &mut Option<TaskNumber>,
     ) -> Result<(ResponseHead, UpstreamCall), UpstreamError> {
         // A server may close a kept connection just as a request is sent on it.
-        let is_repeatable = matches!(request.method, Method::GET | Method::HEAD | Method::OPTIONS) && !request.has_body();
+        let is_repeatable = matches!(request.method, Method::GET | Method::HEAD | Method::OPTIONS)
+            && !request.has_body();
         for _ in 0..TRIES {
             let mut lease = connect(shared, goal, !is_repeatable, visitor).await?;
             *task = lease.task;
@@ -96,23 +99,37 @@ impl UpstreamCall {
                 Err(UpstreamError::Closed) => continue,
                 sent => sent?,
             };
-            let mut upload = Upload { pump: BodyPump::new(sink, request.has_body()), moved_ms: now_ms(), timeout_ms: goal.quiet_ms };
+            let mut upload = Upload {
+                pump: BodyPump::new(sink, request.has_body()),
+                moved_ms: now_ms(),
+                timeout_ms: goal.quiet_ms,
+            };
             upload.pump.bytes_max = goal.upload_bytes_max.unwrap_or(u64::MAX);
             let mut alarm = DeadlineTimer::default();
             let head = poll_fn(|cx| {
                 // If the task stops reading, it may still have said why.
                 if upload.poll(cx, visitor) == Poll::Ready(BodyStage::SourceBroke) {
                     let is_too_large = upload.pump.sent_bytes > upload.pump.bytes_max;
-                    return Poll::Ready(Err(if is_too_large { UpstreamError::UploadTooLarge } else { UpstreamError::BadRequest }));
+                    return Poll::Ready(Err(if is_too_large {
+                        UpstreamError::UploadTooLarge
+                    } else {
+                        UpstreamError::BadRequest
+                    }));
                 }
                 if let Poll::Ready(head) = awaited.poll(cx, request.method == Method::HEAD) {
                     return Poll::Ready(head);
                 }
-                if (upload.is_over() || request.version == Version::HTTP_2) && visitor.poll_gone(cx).is_ready() {
+                if (upload.is_over() || request.version == Version::HTTP_2)
+                    && visitor.poll_gone(cx).is_ready()
+                {
                     return Poll::Ready(Err(UpstreamError::VisitorGone));
                 }
                 ready!(alarm.poll(cx, upload.deadline_ms()));
-                Poll::Ready(Err(if upload.pump.stage == BodyStage::Reading { UpstreamError::UploadStuck } else { UpstreamError::Late }))
+                Poll::Ready(Err(if upload.pump.stage == BodyStage::Reading {
+                    UpstreamError::UploadStuck
+                } else {
+                    UpstreamError::Late
+                }))
             });
             match head.await {
                 Ok((answer, body, stays)) => {
@@ -130,20 +147,28 @@ impl UpstreamCall {
     pub(super) async fn finish(&mut self, visitor: &mut Responder, download: &mut BodyPump) {
         let is_tunnel = self.status == StatusCode::SWITCHING_PROTOCOLS;
         if is_tunnel && let UpstreamConnection::Http1(wire) = self.lease.line() {
-            self.upload.pump = BodyPump::new(BodySink::Http1(wire.clone(), BodyLength::Unsaid), true);
+            self.upload.pump =
+                BodyPump::new(BodySink::Http1(wire.clone(), BodyLength::Unsaid), true);
         }
         // Some servers accept an upload before they have read it.
-        let awaits_upload = self.status.is_success() && matches!(self.lease.line(), UpstreamConnection::Http1(_));
+        let awaits_upload =
+            self.status.is_success() && matches!(self.lease.line(), UpstreamConnection::Http1(_));
         let mut alarm = DeadlineTimer::default();
         let mut half_closed = None::<(u64, u64)>;
         poll_fn(|cx| match (self.upload.poll(cx, visitor), download.poll(cx, &mut self.body)) {
-            (Poll::Pending, Poll::Ready(BodyStage::Done)) if awaits_upload => alarm.poll(cx, self.upload.deadline_ms()),
+            (Poll::Pending, Poll::Ready(BodyStage::Done)) if awaits_upload => {
+                alarm.poll(cx, self.upload.deadline_ms())
+            }
             (_, Poll::Ready(_)) | (Poll::Ready(BodyStage::SourceBroke), _) => Poll::Ready(()),
-            // The visitor may have closed only its own direction, as `docker exec` does at the end of its input.
+            // The visitor may have closed only its own direction, as `docker exec` does at the end
+            // of its input.
             (Poll::Ready(BodyStage::Done), _) if is_tunnel => {
                 if half_closed.is_none_or(|(sent_bytes, _)| sent_bytes < download.sent_bytes) {
                     self.upload.pump.close_sink(cx);
-                    half_closed = Some((download.sent_bytes, now_ms().saturating_add(self.upload.timeout_ms)));
+                    half_closed = Some((
+                        download.sent_bytes,
+                        now_ms().saturating_add(self.upload.timeout_ms),
+                    ));
                 }
                 alarm.poll(cx, half_closed.map_or(0, |(_, deadline_ms)| deadline_ms))
             }
@@ -168,8 +193,12 @@ async fn connect(
 ) -> Result<LeasedConnection, UpstreamError> {
     let explain = |why| match why {
         NoConnection::WrongProtocol => UpstreamError::Unreadable(HeadError::Malformed),
-        NoConnection::Unreachable(error) if error.kind() == ErrorKind::QuotaExceeded => UpstreamError::LinksFull,
-        NoConnection::Unreachable(error) if matches!(Errno::from_io_error(&error), Some(Errno::MFILE | Errno::NFILE)) => {
+        NoConnection::Unreachable(error) if error.kind() == ErrorKind::QuotaExceeded => {
+            UpstreamError::LinksFull
+        }
+        NoConnection::Unreachable(error)
+            if matches!(Errno::from_io_error(&error), Some(Errno::MFILE | Errno::NFILE)) =>
+        {
             UpstreamError::NoFiles
         }
         NoConnection::Unreachable(error) => {
@@ -178,23 +207,36 @@ async fn connect(
         }
     };
     let mut leasing = pin!(shared.tasks.lease(goal, is_careful, &shared.executor));
-    // A service that sleeps or is being replaced may need this long to start, however short its time for an answer is.
-    let leased = within(goal.timeout_ms.max(HOLD_MS).saturating_add(PATIENCE_MS), |cx| match leasing.as_mut().poll(cx) {
-        Poll::Pending => visitor.poll_gone(cx).map(|()| Err(UpstreamError::VisitorGone)),
-        leased => leased.map_err(explain),
-    });
+    // A service that sleeps or is being replaced may need this long to start, however short its
+    // time for an answer is.
+    let leased =
+        within(goal.timeout_ms.max(HOLD_MS).saturating_add(PATIENCE_MS), |cx| {
+            match leasing.as_mut().poll(cx) {
+                Poll::Pending => visitor.poll_gone(cx).map(|()| Err(UpstreamError::VisitorGone)),
+                leased => leased.map_err(explain),
+            }
+        });
     leased.await.unwrap_or(Err(UpstreamError::Late))
 }
 
-fn send(line: &mut UpstreamConnection, request: &RequestHead, is_secure: bool) -> Result<(BodySink, Awaited), UpstreamError> {
+fn send(
+    line: &mut UpstreamConnection,
+    request: &RequestHead,
+    is_secure: bool,
+) -> Result<(BodySink, Awaited), UpstreamError> {
     match line {
         UpstreamConnection::Http1(wire) => {
             request.write(&mut wire.output.borrow_mut());
-            Ok((BodySink::Http1(wire.clone(), request.length), Awaited::Http1(wire.clone(), HeadScanner::default())))
+            Ok((
+                BodySink::Http1(wire.clone(), request.length),
+                Awaited::Http1(wire.clone(), HeadScanner::default()),
+            ))
         }
         UpstreamConnection::Http2(sender, _) => {
             let head = http2::write_request(request, is_secure).ok_or(UpstreamError::BadRequest)?;
-            let (answer, stream) = sender.send_request(head, !request.has_body()).map_err(|_| UpstreamError::Closed)?;
+            let (answer, stream) = sender
+                .send_request(head, !request.has_body())
+                .map_err(|_| UpstreamError::Closed)?;
             Ok((BodySink::Http2(stream), Awaited::Http2(answer)))
         }
     }
@@ -221,7 +263,11 @@ impl Upload {
 
 impl Awaited {
     /// Gives the head, the body, and whether the task keeps the connection open.
-    fn poll(&mut self, cx: &mut Context<'_>, is_for_head: bool) -> Poll<Result<(ResponseHead, BodySource, bool), UpstreamError>> {
+    fn poll(
+        &mut self,
+        cx: &mut Context<'_>,
+        is_for_head: bool,
+    ) -> Poll<Result<(ResponseHead, BodySource, bool), UpstreamError>> {
         match self {
             Awaited::Http1(wire, arrival) => loop {
                 if !ready!(wire.poll_fill(cx)).unwrap_or(false) {
@@ -232,21 +278,35 @@ impl Awaited {
                         UpstreamError::Closed
                     }));
                 }
-                if let Some((answer, stays)) = arrival.answer(&mut wire.input.borrow_mut()).map_err(UpstreamError::Unreadable)? {
+                if let Some((answer, stays)) = arrival
+                    .answer(&mut wire.input.borrow_mut())
+                    .map_err(UpstreamError::Unreadable)?
+                {
                     let framing = match answer.status {
                         StatusCode::SWITCHING_PROTOCOLS => Framing::UntilClosed,
-                        _ if answer.may_have_body(is_for_head) => answer.length.framing(Framing::UntilClosed),
+                        _ if answer.may_have_body(is_for_head) => {
+                            answer.length.framing(Framing::UntilClosed)
+                        }
                         _ => Framing::Length(0),
                     };
-                    return Poll::Ready(Ok((answer, BodySource::Http1(wire.clone(), framing), stays)));
+                    return Poll::Ready(Ok((
+                        answer,
+                        BodySource::Http1(wire.clone(), framing),
+                        stays,
+                    )));
                 }
             },
             Awaited::Http2(answer) => {
                 let explain = |error: h2::Error| {
-                    if error.is_library() { UpstreamError::Unreadable(HeadError::Malformed) } else { UpstreamError::Closed }
+                    if error.is_library() {
+                        UpstreamError::Unreadable(HeadError::Malformed)
+                    } else {
+                        UpstreamError::Closed
+                    }
                 };
                 let (head, body) = ready!(answer.poll(cx)).map_err(explain)?.into_parts();
-                let answer = http2::read_answer(&head, body.is_end_stream()).map_err(UpstreamError::Unreadable)?;
+                let answer = http2::read_answer(&head, body.is_end_stream())
+                    .map_err(UpstreamError::Unreadable)?;
                 Poll::Ready(Ok((answer, BodySource::Http2(body), true)))
             }
         }

@@ -1,4 +1,5 @@
-//! Decides whether the node has room for a connection or a request. Each has a price in memory and sockets, which it holds while it is open.
+//! Decides whether the node has room for a connection or a request. Each has a price in memory and
+//! sockets, which it holds while it is open.
 
 use crate::share::is_within_share;
 use disco_model::network::ingress::{VisitorLimit, VisitorLoad};
@@ -36,7 +37,10 @@ impl ResourceCost {
     }
 
     fn minus(self, other: ResourceCost) -> ResourceCost {
-        ResourceCost { bytes: self.bytes.saturating_sub(other.bytes), files: self.files.saturating_sub(other.files) }
+        ResourceCost {
+            bytes: self.bytes.saturating_sub(other.bytes),
+            files: self.files.saturating_sub(other.files),
+        }
     }
 
     fn both(self, other: ResourceCost, holds: impl Fn(usize, usize) -> bool) -> bool {
@@ -103,33 +107,55 @@ impl IngressCapacity {
         self.max.bytes / 8
     }
 
-    /// Connections get further than requests, so that a visitor can be told why the request is refused. `address`: `None` has no limit.
+    /// Connections get further than requests, so that a visitor can be told why the request is
+    /// refused. `address`: `None` has no limit.
     ///
     /// # Errors
     /// There is no room.
-    pub(super) fn connect(&self, price: ResourceCost, address: Option<IpAddr>) -> Result<CapacityPermit, VisitorLimit> {
+    pub(super) fn connect(
+        &self,
+        price: ResourceCost,
+        address: Option<IpAddr>,
+    ) -> Result<CapacityPermit, VisitorLimit> {
         let free = self.free(price)?;
-        Ok(CapacityPermit::new(price, [Some(self.all.clone()), None, self.of_address(address, free, 2)?]))
+        Ok(CapacityPermit::new(
+            price,
+            [Some(self.all.clone()), None, self.of_address(address, free, 2)?],
+        ))
     }
 
     /// A service gets seven eighths of what the others leave, and an address a quarter.
     ///
     /// # Errors
     /// There is no room.
-    pub(super) fn admit(&self, price: ResourceCost, service: &str, address: Option<IpAddr>) -> Result<CapacityPermit, VisitorLimit> {
-        let free = self.free(price.plus(ResourceCost { bytes: self.max.bytes / 128, files: self.max.files / 128 }))?;
+    pub(super) fn admit(
+        &self,
+        price: ResourceCost,
+        service: &str,
+        address: Option<IpAddr>,
+    ) -> Result<CapacityPermit, VisitorLimit> {
+        let free = self.free(
+            price.plus(ResourceCost { bytes: self.max.bytes / 128, files: self.max.files / 128 }),
+        )?;
         let mut services = self.services.borrow_mut();
-        let own = services.get(service).cloned().unwrap_or_else(|| services.entry(service.to_owned()).or_default().clone());
+        let own = services
+            .get(service)
+            .cloned()
+            .unwrap_or_else(|| services.entry(service.to_owned()).or_default().clone());
         if !own.get().both(free, is_within_share) {
             return Err(VisitorLimit::Share(service.to_owned()));
         }
-        Ok(CapacityPermit::new(price, [Some(self.all.clone()), Some(own), self.of_address(address, free, 3)?]))
+        Ok(CapacityPermit::new(
+            price,
+            [Some(self.all.clone()), Some(own), self.of_address(address, free, 3)?],
+        ))
     }
 
     pub(super) fn comfort(&self, comfort: OptionalBuffer) -> Option<CapacityPermit> {
         let account = &self.comforts[comfort as usize];
         let price = ResourceCost::of(comfort.bytes());
-        (account.get().bytes + price.bytes <= self.extra_bytes()).then(|| CapacityPermit::new(price, [Some(account.clone()), None, None]))
+        (account.get().bytes + price.bytes <= self.extra_bytes())
+            .then(|| CapacityPermit::new(price, [Some(account.clone()), None, None]))
     }
 
     fn taken(&self) -> ResourceCost {
@@ -145,13 +171,24 @@ impl IngressCapacity {
     }
 
     /// An address must leave `times` as much free as it has.
-    fn of_address(&self, address: Option<IpAddr>, free: ResourceCost, times: usize) -> Result<Option<Account>, VisitorLimit> {
+    fn of_address(
+        &self,
+        address: Option<IpAddr>,
+        free: ResourceCost,
+        times: usize,
+    ) -> Result<Option<Account>, VisitorLimit> {
         let Some(address) = address else { return Ok(None) };
-        let own = self.addresses.borrow_mut().entry(SourceNetwork::of(address)).or_default().clone();
-        if own.get().both(free, |own, free| own * times <= free) { Ok(Some(own)) } else { Err(VisitorLimit::Address(address.to_string())) }
+        let own =
+            self.addresses.borrow_mut().entry(SourceNetwork::of(address)).or_default().clone();
+        if own.get().both(free, |own, free| own * times <= free) {
+            Ok(Some(own))
+        } else {
+            Err(VisitorLimit::Address(address.to_string()))
+        }
     }
 
-    /// Whether idle connections must make room. That begins before one service has used up its share.
+    /// Whether idle connections must make room. That begins before one service has used up its
+    /// share.
     pub(super) fn is_crowded(&self) -> bool {
         !self.taken().both(self.max, |taken, max| taken <= max / 4 * 3)
     }
@@ -214,7 +251,10 @@ impl CapacityPermit {
 
 impl Drop for CapacityPermit {
     fn drop(&mut self) {
-        self.accounts.iter().flatten().for_each(|account| account.set(account.get().minus(self.price)));
+        self.accounts
+            .iter()
+            .flatten()
+            .for_each(|account| account.set(account.get().minus(self.price)));
     }
 }
 
@@ -225,9 +265,14 @@ mod tests {
     /// What the kernel leaves of 1 GiB.
     const SMALL_MACHINE: usize = 900 << 20;
 
-    fn websocket(room: &IngressCapacity, service: &str, address: Option<IpAddr>) -> Result<[CapacityPermit; 2], VisitorLimit> {
+    fn websocket(
+        room: &IngressCapacity,
+        service: &str,
+        address: Option<IpAddr>,
+    ) -> Result<[CapacityPermit; 2], VisitorLimit> {
         let mut connection = room.connect(ResourceCost::CONNECTION, address)?;
-        let request = room.admit(ResourceCost::REQUEST.plus(ResourceCost::of(2048)), service, address)?;
+        let request =
+            room.admit(ResourceCost::REQUEST.plus(ResourceCost::of(2048)), service, address)?;
         connection.follow(&request);
         Ok([connection, request])
     }
@@ -235,11 +280,13 @@ mod tests {
     #[test]
     fn a_small_machine_holds_ten_thousand_connections_without_closing_any() {
         let room = IngressCapacity::new(SMALL_MACHINE, 1 << 19);
-        let websockets: Result<Vec<_>, _> = (0..10_000).map(|_| websocket(&room, "web", None)).collect();
+        let websockets: Result<Vec<_>, _> =
+            (0..10_000).map(|_| websocket(&room, "web", None)).collect();
         assert!(websockets.is_ok() && !room.is_crowded());
         drop(websockets);
-        let browsers: Result<Vec<_>, _> =
-            (0..10_000).map(|_| room.connect(ResourceCost::CONNECTION.plus(ResourceCost::HTTP2), None)).collect();
+        let browsers: Result<Vec<_>, _> = (0..10_000)
+            .map(|_| room.connect(ResourceCost::CONNECTION.plus(ResourceCost::HTTP2), None))
+            .collect();
         assert!(browsers.is_ok() && !room.is_crowded());
     }
 
@@ -253,10 +300,16 @@ mod tests {
             let mut fill = |service, address: Option<IpAddr>| {
                 held.push(websocket(&room, service, address).expect("there is room for another"));
                 held.extend(std::iter::from_fn(|| websocket(&room, service, address).ok()));
-                assert!(room.connect(ResourceCost::CONNECTION, address).is_ok(), "a visitor must get far enough to be told");
+                assert!(
+                    room.connect(ResourceCost::CONNECTION, address).is_ok(),
+                    "a visitor must get far enough to be told"
+                );
                 websocket(&room, service, address).err()
             };
-            assert_eq!(fill("web", Some([203, 0, 113, 7].into())), Some(VisitorLimit::Address("203.0.113.7".into())));
+            assert_eq!(
+                fill("web", Some([203, 0, 113, 7].into())),
+                Some(VisitorLimit::Address("203.0.113.7".into()))
+            );
             assert_eq!(fill("web", None), Some(VisitorLimit::Share("web".into())));
             fill("shop", None);
             held.extend(std::iter::from_fn(|| websocket(&room, "blog", None).ok()));
@@ -265,7 +318,10 @@ mod tests {
             assert_eq!(room.load(0).reached, [last]);
             drop(held);
             room.tidy(REMEMBERED_MS);
-            assert_eq!((room.taken(), room.load(0).reached, room.services.borrow().len()), (ResourceCost::default(), vec![], 0));
+            assert_eq!(
+                (room.taken(), room.load(0).reached, room.services.borrow().len()),
+                (ResourceCost::default(), vec![], 0)
+            );
         }
     }
 }

@@ -26,8 +26,8 @@ use std::{
 
 /// The time for a request's head, from its first byte on.
 const HEAD_MS: u64 = 30_000;
-/// A proxy in front must be the one that closes, or it may send a request just then. AWS's load balancers close after 60 s, Cloudflare
-/// after 900 s.
+/// A proxy in front must be the one that closes, or it may send a request just then. AWS's load
+/// balancers close after 60 s, Cloudflare after 900 s.
 pub(super) const IDLE_MS: u64 = 75_000;
 const IDLE_MS_OF_PROXY: u64 = 960_000;
 const IDLE_MS_WHEN_RETIRED: u64 = 30_000;
@@ -65,7 +65,11 @@ pub(super) async fn serve_http1(front: &ConnectionContext, wire: &Rc<WireStream>
 }
 
 /// `None`: the visitor has left, or has been silent for too long.
-async fn next_request(front: &ConnectionContext, wire: &WireStream, was_answered: bool) -> Option<Result<RequestHead, HeadError>> {
+async fn next_request(
+    front: &ConnectionContext,
+    wire: &WireStream,
+    was_answered: bool,
+) -> Option<Result<RequestHead, HeadError>> {
     let idle_since_ms = now_ms();
     let mut begun_ms = None;
     let mut large_head = None;
@@ -84,12 +88,19 @@ async fn next_request(front: &ConnectionContext, wire: &WireStream, was_answered
         }
         let arrived = wire.input.borrow().len();
         if arrived > SMALL_HEAD_BYTES
-            && large_head.get_or_insert_with(|| front.shared.connect(ResourceCost::WINDOW, front.peer.address)).is_none()
+            && large_head
+                .get_or_insert_with(|| {
+                    front.shared.connect(ResourceCost::WINDOW, front.peer.address)
+                })
+                .is_none()
         {
             return Poll::Ready(None);
         }
-        let end_ms =
-            if arrived > 0 { *begun_ms.get_or_insert_with(now_ms) + HEAD_MS } else { idle_since_ms + idle_ms(front, was_answered) };
+        let end_ms = if arrived > 0 {
+            *begun_ms.get_or_insert_with(now_ms) + HEAD_MS
+        } else {
+            idle_since_ms + idle_ms(front, was_answered)
+        };
         alarm.poll(cx, end_ms).map(|()| None)
     })
     .await
@@ -120,7 +131,10 @@ pub(super) async fn serve_http2(front: &Rc<ConnectionContext>, wire: &Rc<WireStr
                     && let Ok(request) = &request
                     && request.target.len() > UNSENT_BYTES
                 {
-                    let Some(ticket) = front.shared.connect(ResourceCost::of(request.target.len()), front.peer.address) else {
+                    let Some(ticket) = front
+                        .shared
+                        .connect(ResourceCost::of(request.target.len()), front.peer.address)
+                    else {
                         return Poll::Ready(());
                     };
                     unsent_heads.push(ticket);
@@ -129,19 +143,22 @@ pub(super) async fn serve_http2(front: &Rc<ConnectionContext>, wire: &Rc<WireStr
                 let mut visitor = Responder::http2(stream, upload, request.as_ref().ok());
                 let serve = async move {
                     answer(&own, request, &mut visitor).await;
-                    // Dropping an unfinished upload resets the stream, and curl loses an answer that arrives together with the reset.
+                    // Dropping an unfinished upload resets the stream, and curl loses an answer
+                    // that arrives together with the reset.
                     within(FAREWELL_MS, |cx| visitor.upload.poll_drain(cx)).await;
                 };
                 front.shared.executor.spawn(serve).detach();
                 (was_answered, idle_since_ms) = (true, None);
             }
-            if wide_window.is_none() && upload_begin.is_some_and(|begin| wire.received_bytes.get() > begin + SMALL_UPLOAD_BYTES) {
+            if wide_window.is_none()
+                && upload_begin
+                    .is_some_and(|begin| wire.received_bytes.get() > begin + SMALL_UPLOAD_BYTES)
+            {
                 // h2 wakes this task to announce it.
-                wide_window = front
-                    .shared
-                    .room()
-                    .comfort(OptionalBuffer::WideWindow)
-                    .inspect(|_| connection.set_target_window_size(OptionalBuffer::WideWindow.bytes() as u32));
+                wide_window =
+                    front.shared.room().comfort(OptionalBuffer::WideWindow).inspect(|_| {
+                        connection.set_target_window_size(OptionalBuffer::WideWindow.bytes() as u32)
+                    });
             }
             is_blocked = match wire.poll_flush(cx) {
                 Poll::Ready(Err(_)) => return Poll::Ready(()),
@@ -159,8 +176,16 @@ pub(super) async fn serve_http2(front: &Rc<ConnectionContext>, wire: &Rc<WireStr
                 return alarm.poll(cx, end_ms(FAREWELL_MS));
             }
             if !front.is_leaving() {
-                // A window cannot be taken back, so only the connection's end frees it for the next upload.
-                ready!(alarm.poll(cx, end_ms(if wide_window.is_some() { IDLE_MS_WHEN_CROWDED } else { idle_ms(front, was_answered) })));
+                // A window cannot be taken back, so only the connection's end frees it for the next
+                // upload.
+                ready!(alarm.poll(
+                    cx,
+                    end_ms(if wide_window.is_some() {
+                        IDLE_MS_WHEN_CROWDED
+                    } else {
+                        idle_ms(front, was_answered)
+                    })
+                ));
             }
             // GOAWAY tells the visitor which requests were taken, so it can send the others again.
             connection.graceful_shutdown();
@@ -191,7 +216,11 @@ async fn begin_http2(wire: &Rc<WireStream>) -> Option<h2::server::Connection<Fra
     begun.await?.ok()
 }
 
-async fn answer(front: &ConnectionContext, request: Result<RequestHead, HeadError>, visitor: &mut Responder) {
+async fn answer(
+    front: &ConnectionContext,
+    request: Result<RequestHead, HeadError>,
+    visitor: &mut Responder,
+) {
     match request {
         Ok(request) => front.answer(request, visitor).await,
         Err(flaw) => Reply::of_flaw(flaw).send(visitor).await,

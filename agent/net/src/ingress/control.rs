@@ -39,7 +39,12 @@ struct Listener {
 
 impl Control {
     pub(super) fn new(shared: Rc<IngressState>, program: String) -> Rc<Control> {
-        Rc::new(Control { shared, program, listeners: RefCell::default(), followers: RefCell::default() })
+        Rc::new(Control {
+            shared,
+            program,
+            listeners: RefCell::default(),
+            followers: RefCell::default(),
+        })
     }
 
     pub(super) async fn accept(self: Rc<Control>, listener: Async<UnixListener>) {
@@ -65,19 +70,26 @@ impl Control {
         }
     }
 
-    /// If this process loses its connection to `discod links`, it closes the daemon's. The daemon then reconnects, asks which sockets are
-    /// missing, and sends them.
+    /// If this process loses its connection to `discod links`, it closes the daemon's. The daemon
+    /// then reconnects, asks which sockets are missing, and sends them.
     async fn serve(&self, stream: Async<UnixStream>) -> io::Result<()> {
         let shared = &self.shared;
         let links = &self.shared.tasks.links;
-        // That loss must close the daemon's main connection, but no other. Queries arrive as the first message on separate connections, so
-        // do not watch for it until after the first message.
+        // That loss must close the daemon's main connection, but no other. Queries arrive as the
+        // first message on separate connections, so do not watch for it until after the first
+        // message.
         let mut received = frame::receive(&mut &stream).await?;
         while let Some(message) = received {
             match message {
-                Message::Requests(wanted) => return frame::send(&mut &stream, &shared.requests.find(&wanted)).await,
-                Message::Counts => return frame::send(&mut &stream, &shared.requests.counts()).await,
-                Message::Load { follow: false } => return frame::send(&mut &stream, &shared.load()).await,
+                Message::Requests(wanted) => {
+                    return frame::send(&mut &stream, &shared.requests.find(&wanted)).await;
+                }
+                Message::Counts => {
+                    return frame::send(&mut &stream, &shared.requests.counts()).await;
+                }
+                Message::Load { follow: false } => {
+                    return frame::send(&mut &stream, &shared.load()).await;
+                }
                 Message::Load { follow: true } => return self.tell_loads(&stream).await,
                 Message::Table(mut table) => {
                     shared.tasks.held.replace(std::mem::take(&mut table.held));
@@ -86,10 +98,13 @@ impl Control {
                 Message::Links => {
                     let socket = Async::new(UnixStream::from(descriptor::receive(&stream).await?))?;
                     shared.executor.spawn(links.set(socket)).detach();
-                    // Today's connections may lead through a `discod links` that waits for their end.
+                    // Today's connections may lead through a `discod links` that waits for their
+                    // end.
                     shared.tasks.keep(|_| false);
                 }
-                Message::Listener { secure } => self.listen(descriptor::receive(&stream).await?.into(), secure)?,
+                Message::Listener { secure } => {
+                    self.listen(descriptor::receive(&stream).await?.into(), secure)?
+                }
                 Message::Retire => {
                     self.listeners.take();
                     self.followers.take();
@@ -97,18 +112,39 @@ impl Control {
                     events::review_deadlines();
                 }
                 Message::About => {
-                    let about =
-                        ProcessInfo { pid: std::process::id(), program: self.program.clone(), is_ready: !shared.live.now().is_empty() };
+                    let about = ProcessInfo {
+                        pid: std::process::id(),
+                        program: self.program.clone(),
+                        is_ready: !shared.live.now().is_empty(),
+                    };
                     return frame::send(&mut &stream, &about).await;
                 }
                 Message::Listeners => {
-                    let open: Vec<_> = self.listeners.borrow().iter().flatten().map(|listener| listener.socket.clone()).collect();
+                    let open: Vec<_> = self
+                        .listeners
+                        .borrow()
+                        .iter()
+                        .flatten()
+                        .map(|listener| listener.socket.clone())
+                        .collect();
                     lifecycle::send_listeners(&stream, &open).await?;
                 }
                 Message::Look => {
-                    let [http, https] = self.listeners.borrow().each_ref().map(|listener| Some(listener.as_ref()?.address.to_string()));
-                    frame::send(&mut &stream, &ReceivedSockets { has_links: links.is_there(), http, https, knows_options: Some(true) })
-                        .await?;
+                    let [http, https] = self
+                        .listeners
+                        .borrow()
+                        .each_ref()
+                        .map(|listener| Some(listener.as_ref()?.address.to_string()));
+                    frame::send(
+                        &mut &stream,
+                        &ReceivedSockets {
+                            has_links: links.is_there(),
+                            http,
+                            https,
+                            knows_options: Some(true),
+                        },
+                    )
+                    .await?;
                 }
             }
             let lost = async {
@@ -137,8 +173,10 @@ impl Control {
         if is_secure {
             self.shared.secure_port.set(address.port());
         }
-        let _accepting = self.shared.executor.spawn(accept(self.shared.clone(), socket.clone(), is_secure));
-        self.listeners.borrow_mut()[usize::from(is_secure)] = Some(Listener { socket, address, _accepting });
+        let _accepting =
+            self.shared.executor.spawn(accept(self.shared.clone(), socket.clone(), is_secure));
+        self.listeners.borrow_mut()[usize::from(is_secure)] =
+            Some(Listener { socket, address, _accepting });
         Ok(())
     }
 

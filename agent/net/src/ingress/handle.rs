@@ -1,5 +1,6 @@
-//! The daemon's handle for the process `discod ingress`, the HTTP proxy for visitors. It sends the process the table of routes and
-//! certificates, the listening sockets, and a connection to the process `discod links`.
+//! The daemon's handle for the process `discod ingress`, the HTTP proxy for visitors. It sends the
+//! process the table of routes and certificates, the listening sockets, and a connection to the
+//! process `discod links`.
 
 use super::{
     messages::{Message, ReceivedSockets},
@@ -32,12 +33,14 @@ use std::{
     time::Duration,
 };
 
-/// How long to wait before trying again to reach the process `discod links`, which may still be starting.
+/// How long to wait before trying again to reach the process `discod links`, which may still be
+/// starting.
 const LINKS_AGAIN: Duration = Duration::from_millis(100);
 /// How long to wait before trying again to open a port that is in use by another program.
 const PORT_AGAIN: Duration = Duration::from_secs(5);
 
-/// The addresses at which the node serves public names, or the problem that prevents it from serving them.
+/// The addresses at which the node serves public names, or the problem that prevents it from
+/// serving them.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct IngressStatus {
     /// The address and port for HTTP.
@@ -53,7 +56,13 @@ pub struct Ingress {
 
 impl Ingress {
     pub fn new(links: Links, spawner: &Spawner) -> Ingress {
-        Ingress { keeper: ProcessSupervisor::spawn(links.keeper.place.clone(), IngressResources::default(), spawner) }
+        Ingress {
+            keeper: ProcessSupervisor::spawn(
+                links.keeper.place.clone(),
+                IngressResources::default(),
+                spawner,
+            ),
+        }
     }
 
     /// Replaces the table.
@@ -73,8 +82,8 @@ impl Ingress {
         self.keeper.charge.facts().clone()
     }
 
-    /// Returns recent visitor requests, which the process keeps in memory. The batch is empty if the process is not running, or is from an
-    /// older release.
+    /// Returns recent visitor requests, which the process keeps in memory. The batch is empty if
+    /// the process is not running, or is from an older release.
     pub async fn requests(&self, wanted: RequestFilter) -> RequestPage {
         self.ask(Message::Requests(wanted)).await.unwrap_or_default()
     }
@@ -95,7 +104,9 @@ impl Ingress {
     }
 
     async fn ask<T: for<'b> Decode<'b, ()>>(&self, question: Message) -> Option<T> {
-        lifecycle::ask(&self.keeper.place.connect(ResidentProcess::Ingress).await.ok()?, &question).await.ok()
+        lifecycle::ask(&self.keeper.place.connect(ResidentProcess::Ingress).await.ok()?, &question)
+            .await
+            .ok()
     }
 }
 
@@ -110,7 +121,8 @@ impl IngressResources {
         self.facts.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Stores the facts, so that they can be shown to users. Logs each problem once, when it begins.
+    /// Stores the facts, so that they can be shown to users. Logs each problem once, when it
+    /// begins.
     fn learn(&self, facts: IngressStatus) {
         let mut known = self.facts();
         if let Some(problem) = facts.problem.as_ref().filter(|_| known.problem != facts.problem) {
@@ -142,9 +154,14 @@ impl SupervisedProcess for IngressResources {
         });
     }
 
-    /// Also sends the sockets that the process does not have yet. It closes the connection when it has lost the one to `discod links`, and so
-    /// gets a new one.
-    async fn feed(&self, place: &ProcessSetup, table: &IngressTable, to: &Async<UnixStream>) -> io::Result<Option<Duration>> {
+    /// Also sends the sockets that the process does not have yet. It closes the connection when it
+    /// has lost the one to `discod links`, and so gets a new one.
+    async fn feed(
+        &self,
+        place: &ProcessSetup,
+        table: &IngressTable,
+        to: &Async<UnixStream>,
+    ) -> io::Result<Option<Duration>> {
         let is_whole = give_table(to, table.clone()).await?;
         self.watch.set_serving(!table.routes.is_empty());
         if table.routes.is_empty() {
@@ -152,10 +169,13 @@ impl SupervisedProcess for IngressResources {
             return Ok(None);
         }
         let seen: ReceivedSockets = lifecycle::ask(to, &Message::Look).await?;
-        let problem = (!is_whole).then(|| "protected routes are closed until the upgrade has replaced `discod ingress`".into());
+        let problem = (!is_whole).then(|| {
+            "protected routes are closed until the upgrade has replaced `discod ingress`".into()
+        });
         let mut again = None;
         let mut facts = IngressStatus { http: seen.http, https: seen.https, problem };
-        // Open the HTTPS port only if there is a certificate. Without one, every handshake would fail.
+        // Open the HTTPS port only if there is a certificate. Without one, every handshake would
+        // fail.
         for (secure, is_wanted) in [(false, true), (true, !table.certificates.is_empty())] {
             let known = if secure { &mut facts.https } else { &mut facts.http };
             if known.is_some() || !is_wanted {
@@ -180,12 +200,16 @@ impl SupervisedProcess for IngressResources {
     }
 }
 
-/// Returns false if routes were closed, because the process would ignore what protects them. Leaving them out would not do: a route with
-/// a shorter path would get their requests.
-pub(crate) async fn give_table(to: &Async<UnixStream>, mut table: IngressTable) -> io::Result<bool> {
-    let is_protected = |route: &IngressRoute| route.options.as_ref().is_some_and(|options| options.protects());
-    let is_whole =
-        !table.routes.iter().any(is_protected) || lifecycle::ask::<ReceivedSockets>(to, &Message::Look).await?.knows_options == Some(true);
+/// Returns false if routes were closed, because the process would ignore what protects them.
+/// Leaving them out would not do: a route with a shorter path would get their requests.
+pub(crate) async fn give_table(
+    to: &Async<UnixStream>,
+    mut table: IngressTable,
+) -> io::Result<bool> {
+    let is_protected =
+        |route: &IngressRoute| route.options.as_ref().is_some_and(|options| options.protects());
+    let is_whole = !table.routes.iter().any(is_protected)
+        || lifecycle::ask::<ReceivedSockets>(to, &Message::Look).await?.knows_options == Some(true);
     for route in table.routes.iter_mut().filter(|route| !is_whole && is_protected(route)) {
         (route.logins, route.redirect) = (Some(SecretValue::new(Vec::new())), None);
     }
@@ -193,7 +217,11 @@ pub(crate) async fn give_table(to: &Async<UnixStream>, mut table: IngressTable) 
     Ok(is_whole)
 }
 
-pub(crate) async fn give_listener(to: &Async<UnixStream>, secure: bool, socket: impl AsFd) -> io::Result<()> {
+pub(crate) async fn give_listener(
+    to: &Async<UnixStream>,
+    secure: bool,
+    socket: impl AsFd,
+) -> io::Result<()> {
     frame::send(&mut &*to, &Message::Listener { secure }).await?;
     descriptor::send(to, socket).await
 }
@@ -221,15 +249,30 @@ mod tests {
             logins: None,
             timeout_ms: 1,
             tasks: Vec::new(),
-            options: Some(RouteOptions { allow: AddressRange::parse(allowed).into_iter().collect(), ..RouteOptions::default() }.into()),
+            options: Some(
+                RouteOptions {
+                    allow: AddressRange::parse(allowed).into_iter().collect(),
+                    ..RouteOptions::default()
+                }
+                .into(),
+            ),
             auth_tasks: None,
             has_default_timeout: false,
         };
-        let table = |logins| IngressTable { routes: vec![route(""), IngressRoute { logins, ..route("::1") }], ..IngressTable::default() };
+        let table = |logins| IngressTable {
+            routes: vec![route(""), IngressRoute { logins, ..route("::1") }],
+            ..IngressTable::default()
+        };
         smol::block_on(async {
-            for (knows_options, logins) in [(None, Some(SecretValue::new(Vec::new()))), (Some(true), None)] {
+            for (knows_options, logins) in
+                [(None, Some(SecretValue::new(Vec::new()))), (Some(true), None)]
+            {
                 let (daemon, process) = Async::<UnixStream>::pair()?;
-                frame::send(&mut &process, &ReceivedSockets { knows_options, ..ReceivedSockets::default() }).await?;
+                frame::send(
+                    &mut &process,
+                    &ReceivedSockets { knows_options, ..ReceivedSockets::default() },
+                )
+                .await?;
                 assert_eq!(give_table(&daemon, table(None)).await?, logins.is_none());
                 for expected in [Message::Look, Message::Table(table(logins))] {
                     assert_eq!(frame::receive(&mut &process).await?, Some(expected));

@@ -1,10 +1,19 @@
-//! What the headers of a request say about its host and its visitor, and what a task is told about them.
+//! What the headers of a request say about its host and its visitor, and what a task is told about
+//! them.
 
 use super::protocol::fields::{HeaderFields, is_alike};
 use std::net::{IpAddr, SocketAddr};
 
 /// Only this process may set these headers, so any values sent by a visitor are removed.
-const OURS: [&str; 7] = ["host", "x-forwarded-for", "x-forwarded-proto", "x-forwarded-host", "x-forwarded-port", "x-real-ip", "forwarded"];
+const OURS: [&str; 7] = [
+    "host",
+    "x-forwarded-for",
+    "x-forwarded-proto",
+    "x-forwarded-host",
+    "x-forwarded-port",
+    "x-real-ip",
+    "forwarded",
+];
 const FORWARDED: &str = "x-forwarded-";
 /// A name of DNS, and a port.
 const HOST_BYTES_MAX: usize = 260;
@@ -19,16 +28,26 @@ impl Host {
     /// Returns `None` if the request names no host, several hosts, or an invalid host.
     pub(super) fn of(fields: &HeaderFields) -> Option<Host> {
         let mut named = fields.all("host");
-        let text = str::from_utf8(named.next().filter(|text| text.len() <= HOST_BYTES_MAX && named.next().is_none())?).ok()?;
-        let (name, port) = text.rsplit_once(':').filter(|_| !text.ends_with(']')).unwrap_or((text, ""));
+        let text = str::from_utf8(
+            named.next().filter(|text| text.len() <= HOST_BYTES_MAX && named.next().is_none())?,
+        )
+        .ok()?;
+        let (name, port) =
+            text.rsplit_once(':').filter(|_| !text.ends_with(']')).unwrap_or((text, ""));
         let name = name.trim_end_matches('.');
         let is_plain = match name.strip_prefix('[') {
             Some(address) => address.strip_suffix(']')?.parse::<IpAddr>().is_ok(),
-            None => !name.is_empty() && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'.' | b'_')),
+            None => {
+                !name.is_empty()
+                    && name.bytes().all(|byte| {
+                        byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'.' | b'_')
+                    })
+            }
         };
         let mut with_port = [name, if port.is_empty() { "" } else { ":" }, port].concat();
         with_port.make_ascii_lowercase();
-        (is_plain && port.bytes().all(|byte| byte.is_ascii_digit())).then_some(Host { with_port, name_bytes: name.len() })
+        (is_plain && port.bytes().all(|byte| byte.is_ascii_digit()))
+            .then_some(Host { with_port, name_bytes: name.len() })
     }
 
     pub(super) fn name(&self) -> &str {
@@ -41,35 +60,58 @@ impl Host {
     }
 }
 
-/// The visitor's address. Each proxy appends the address that it has seen, so the list is true from its end up to the first stranger.
-pub(super) fn visitor(fields: &HeaderFields, peer: IpAddr, is_trusted: impl Fn(IpAddr) -> bool) -> IpAddr {
+/// The visitor's address. Each proxy appends the address that it has seen, so the list is true from
+/// its end up to the first stranger.
+pub(super) fn visitor(
+    fields: &HeaderFields,
+    peer: IpAddr,
+    is_trusted: impl Fn(IpAddr) -> bool,
+) -> IpAddr {
     if !is_trusted(peer) {
         return peer;
     }
     let read = |item: &[u8]| {
         let item = str::from_utf8(item).ok()?;
-        item.parse().or_else(|_| item.parse().map(|with_port: SocketAddr| with_port.ip())).ok().map(|it| it.to_canonical())
+        item.parse()
+            .or_else(|_| item.parse().map(|with_port: SocketAddr| with_port.ip()))
+            .ok()
+            .map(|it| it.to_canonical())
     };
-    let found =
-        fields.items("x-forwarded-for").fold(None, |before, item| read(item).map(|it| before.filter(|_| is_trusted(it)).unwrap_or(it)));
+    let found = fields.items("x-forwarded-for").fold(None, |before, item| {
+        read(item).map(|it| before.filter(|_| is_trusted(it)).unwrap_or(it))
+    });
     found.unwrap_or(peer)
 }
 
-/// Replaces the headers that tell the task about the visitor. A trusted proxy may send further ones.
-pub(super) fn for_task(fields: &mut HeaderFields, host: &Host, visitor: &str, is_secure: bool, is_from_proxy: bool) {
+/// Replaces the headers that tell the task about the visitor. A trusted proxy may send further
+/// ones.
+pub(super) fn for_task(
+    fields: &mut HeaderFields,
+    host: &Host,
+    visitor: &str,
+    is_secure: bool,
+    is_from_proxy: bool,
+) {
     fields.leave_connection();
-    // HTTP/2 may split the cookies into several headers, but HTTP/1.1 allows only one, so join them (RFC 9113, 8.2.3).
+    // HTTP/2 may split the cookies into several headers, but HTTP/1.1 allows only one, so join them
+    // (RFC 9113, 8.2.3).
     if fields.all("cookie").nth(1).is_some() {
         let whole = fields.all("cookie").collect::<Vec<_>>().join(&b"; "[..]);
         fields.set("cookie", whole);
     }
-    let is_forwarded = |name: &[u8]| name.get(..FORWARDED.len()).is_some_and(|start| is_alike(start, FORWARDED));
-    fields.retain(|name| !OURS.iter().any(|ours| is_alike(name, ours)) && (is_from_proxy || !is_forwarded(name)));
+    let is_forwarded =
+        |name: &[u8]| name.get(..FORWARDED.len()).is_some_and(|start| is_alike(start, FORWARDED));
+    fields.retain(|name| {
+        !OURS.iter().any(|ours| is_alike(name, ours)) && (is_from_proxy || !is_forwarded(name))
+    });
     fields.add("host", &host.with_port);
     fields.add("x-forwarded-host", &host.with_port);
     fields.add("x-forwarded-for", visitor);
     fields.add("x-forwarded-proto", if is_secure { "https" } else { "http" });
-    fields.add("x-forwarded-port", host.port().strip_prefix(':').unwrap_or(if is_secure { "443" } else { "80" }));
+    fields.add(
+        "x-forwarded-port",
+        host.port().strip_prefix(':').unwrap_or(if is_secure { "443" } else { "80" }),
+    );
     fields.add("x-real-ip", visitor);
 }
 
@@ -80,7 +122,12 @@ mod tests {
 
     fn fields(target: &str, lines: &str) -> HeaderFields {
         let mut text = Buffer::of(format!("GET {target} HTTP/1.1\n{lines}\n\n").as_bytes());
-        HeadScanner::default().request(&mut text).ok().flatten().expect("the request is valid").fields
+        HeadScanner::default()
+            .request(&mut text)
+            .ok()
+            .flatten()
+            .expect("the request is valid")
+            .fields
     }
 
     #[test]
@@ -99,7 +146,11 @@ mod tests {
             ("/", "host: a.org:1@b.org", None),
             ("/", "host:", None),
         ] {
-            assert_eq!(Host::of(&fields(target, lines)).map(|host| host.with_port).as_deref(), expected, "{target} {lines}");
+            assert_eq!(
+                Host::of(&fields(target, lines)).map(|host| host.with_port).as_deref(),
+                expected,
+                "{target} {lines}"
+            );
         }
     }
 
@@ -114,19 +165,29 @@ mod tests {
             ("10.0.0.1", "6.6.6.6, unknown", "10.0.0.1"),
         ] {
             let fields = fields("/", &format!("x-forwarded-for: {list}"));
-            let found = visitor(&fields, peer.parse().expect("an address"), |address| address.to_string().starts_with("10."));
+            let found = visitor(&fields, peer.parse().expect("an address"), |address| {
+                address.to_string().starts_with("10.")
+            });
             assert_eq!(found.to_string(), expected, "{peer}: {list}");
         }
     }
 
     #[test]
     fn a_task_hears_about_the_visitor_only_from_this_process() {
-        let lies = "x-forwarded-for: 6.6.6.6\nx_real_ip: 6.6.6.6\nforwarded: for=6.6.6.6\nconnection: host, X-Own, cookie\nx-own: 1\nX_Forwarded_Prefix: /a";
-        let mut fields = fields("/", &format!("host: a.org\n{lies}\ncookie: a=1\ncookie: b=2\nte: trailers\naccept: */*"));
+        let lies = "x-forwarded-for: 6.6.6.6\nx_real_ip: 6.6.6.6\nforwarded: \
+                    for=6.6.6.6\nconnection: host, X-Own, cookie\nx-own: 1\nX_Forwarded_Prefix: /a";
+        let mut fields = fields(
+            "/",
+            &format!("host: a.org\n{lies}\ncookie: a=1\ncookie: b=2\nte: trailers\naccept: */*"),
+        );
         let host = Host::of(&fields).expect("it has one");
         for_task(&mut fields, &host, "10.0.0.1", true, false);
-        let lines: Vec<_> = fields.iter().map(|(name, value)| format!("{}: {}", name.escape_ascii(), value.escape_ascii())).collect();
-        let ours = "host: a.org|x-forwarded-host: a.org|x-forwarded-for: 10.0.0.1|x-forwarded-proto: https|x-forwarded-port: 443|x-real-ip: 10.0.0.1";
+        let lines: Vec<_> = fields
+            .iter()
+            .map(|(name, value)| format!("{}: {}", name.escape_ascii(), value.escape_ascii()))
+            .collect();
+        let ours = "host: a.org|x-forwarded-host: a.org|x-forwarded-for: \
+                    10.0.0.1|x-forwarded-proto: https|x-forwarded-port: 443|x-real-ip: 10.0.0.1";
         assert_eq!(lines.join("|"), format!("accept: */*|cookie: a=1; b=2|{ours}"));
     }
 }

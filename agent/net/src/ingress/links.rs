@@ -22,19 +22,27 @@ pub(super) struct Links {
 
 impl Default for Links {
     fn default() -> Links {
-        Links { stream: RefCell::default(), asking: Mutex::new(()), lost: async_channel::bounded(1) }
+        Links {
+            stream: RefCell::default(),
+            asking: Mutex::new(()),
+            lost: async_channel::bounded(1),
+        }
     }
 }
 
 impl Links {
     /// Uses this connection from now on. The future watches it for `until_lost`.
-    pub(super) fn set(self: &Rc<Links>, stream: Async<UnixStream>) -> impl Future<Output = ()> + use<> {
+    pub(super) fn set(
+        self: &Rc<Links>,
+        stream: Async<UnixStream>,
+    ) -> impl Future<Output = ()> + use<> {
         let links = self.clone();
         let stream = Rc::new(stream);
         self.stream.replace(Some(stream.clone()));
         let _ = self.lost.1.try_recv();
         async move {
-            // `discod links` sends nothing on this connection, so the read returns only when the connection closes.
+            // `discod links` sends nothing on this connection, so the read returns only when the
+            // connection closes.
             let _ = (&*stream).read(&mut [0]).await;
             if links.stream.borrow_mut().take_if(|known| Rc::ptr_eq(known, &stream)).is_some() {
                 let _ = links.lost.0.try_send(());
@@ -54,8 +62,12 @@ impl Links {
     /// Connects to a task, and names it.
     ///
     /// # Errors
-    /// No task accepts a connection, or the process `discod links` is not connected now. `QuotaExceeded`: it has no room.
-    pub(super) async fn connect(&self, visit: &UpstreamRequest) -> io::Result<(Option<TaskNumber>, OwnedFd)> {
+    /// No task accepts a connection, or the process `discod links` is not connected now.
+    /// `QuotaExceeded`: it has no room.
+    pub(super) async fn connect(
+        &self,
+        visit: &UpstreamRequest,
+    ) -> io::Result<(Option<TaskNumber>, OwnedFd)> {
         let turn = self.asking.lock().await;
         let stream = self.stream.borrow().clone().ok_or(ErrorKind::NotConnected)?;
         let (ours, theirs) = UnixStream::pair()?;

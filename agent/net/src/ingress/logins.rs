@@ -1,4 +1,5 @@
-//! Checks the passwords of password-protected services (HTTP Basic authentication, RFC 7617), and limits the number of failed attempts.
+//! Checks the passwords of password-protected services (HTTP Basic authentication, RFC 7617), and
+//! limits the number of failed attempts.
 
 use super::htpasswd;
 use base64::{
@@ -16,10 +17,11 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// When a page sends its own `Authorization: Bearer`, the browser leaves out the password. This cookie proves the login then.
+/// When a page sends its own `Authorization: Bearer`, the browser leaves out the password. This
+/// cookie proves the login then.
 pub(super) const COOKIE: &str = "disco_login";
-/// The maximum number of failed attempts from one address within `PERIOD`. Once the limit is reached, even the right password is refused
-/// until the period is over.
+/// The maximum number of failed attempts from one address within `PERIOD`. Once the limit is
+/// reached, even the right password is refused until the period is over.
 const WRONG_MAX: u32 = 10;
 /// A login that is forgotten is only hashed again.
 const VERIFIED_KEPT: usize = 256;
@@ -42,13 +44,15 @@ pub(super) struct Logins {
     wrong: RefCell<BTreeMap<SourceNetwork, (u32, Instant)>>,
     /// The latest proofs whose passwords have matched a hash, each with that line.
     verified: RefCell<VecDeque<(Vec<u8>, Vec<u8>)>>,
-    /// Hashes take at most one processor, and the requests that a browser sends together need only one hash.
+    /// Hashes take at most one processor, and the requests that a browser sends together need only
+    /// one hash.
     turn: smol::lock::Mutex<()>,
 }
 
 impl Logins {
-    /// Checks a visitor's login. `shown` is the value of the `Authorization` header. `known` lists the valid logins, one `user:password`
-    /// or `user hash` per line. The second form has no colon, so that no release takes the hash for the password.
+    /// Checks a visitor's login. `shown` is the value of the `Authorization` header. `known` lists
+    /// the valid logins, one `user:password` or `user hash` per line. The second form has no colon,
+    /// so that no release takes the hash for the password.
     pub(super) async fn check(
         &self,
         from: IpAddr,
@@ -57,11 +61,19 @@ impl Logins {
         cookie: Option<&[u8]>,
         known: &SecretValue,
     ) -> LoginVerdict {
-        let Some(proof) = shown.and_then(|shown| proof(host, shown, cookie)) else { return LoginVerdict::Ask };
+        let Some(proof) = shown.and_then(|shown| proof(host, shown, cookie)) else {
+            return LoginVerdict::Ask;
+        };
         let source = SourceNetwork::of(from);
         let hashed = || lines(known).filter(|line| !line.contains(&b':'));
-        let is_verified = || self.verified.borrow().iter().any(|(one, line)| *one == proof && hashed().any(|own| own == line));
-        let login = shown.and_then(login_in).filter(|_| hashed().next().is_some() && !is_verified());
+        let is_verified = || {
+            self.verified
+                .borrow()
+                .iter()
+                .any(|(one, line)| *one == proof && hashed().any(|own| own == line))
+        };
+        let login =
+            shown.and_then(login_in).filter(|_| hashed().next().is_some() && !is_verified());
         let _turn = if login.is_some() { Some(self.turn.lock().await) } else { None };
         self.wrong.borrow_mut().retain(|_, (_, since)| since.elapsed() < PERIOD);
         if self.wrong.borrow().get(&source).is_some_and(|(count, _)| *count >= WRONG_MAX) {
@@ -80,7 +92,8 @@ impl Logins {
         let mut wrong = self.wrong.borrow_mut();
         if wrong.len() >= WRONG_LOGINS_KEPT
             && !wrong.contains_key(&source)
-            && let Some(oldest) = wrong.iter().min_by_key(|(_, (_, since))| *since).map(|(source, _)| *source)
+            && let Some(oldest) =
+                wrong.iter().min_by_key(|(_, (_, since))| *since).map(|(source, _)| *source)
         {
             wrong.remove(&oldest);
         }
@@ -92,24 +105,35 @@ impl Logins {
 /// The host, signed with the login. `None`: the request makes no attempt.
 fn proof(host: &str, shown: &[u8], cookie: Option<&[u8]>) -> Option<Vec<u8>> {
     match login_in(shown) {
-        Some(login) => Some(hmac::sign(&Key::new(HMAC_SHA256, &login), host.as_bytes()).as_ref().into()),
+        Some(login) => {
+            Some(hmac::sign(&Key::new(HMAC_SHA256, &login), host.as_bytes()).as_ref().into())
+        }
         None => URL_SAFE_NO_PAD.decode(cookie?).ok(),
     }
 }
 
 fn login_in(shown: &[u8]) -> Option<Vec<u8>> {
-    let (_, login) = shown.split_at_checked(6).filter(|(scheme, _)| scheme.eq_ignore_ascii_case(b"basic "))?;
+    let (_, login) =
+        shown.split_at_checked(6).filter(|(scheme, _)| scheme.eq_ignore_ascii_case(b"basic "))?;
     STANDARD.decode(login.trim_ascii()).ok()
 }
 
 fn lines(known: &SecretValue) -> impl Iterator<Item = &[u8]> {
-    known.as_bytes().split(|byte| *byte == b'\n').map(<[u8]>::trim_ascii).filter(|line| !line.is_empty())
+    known
+        .as_bytes()
+        .split(|byte| *byte == b'\n')
+        .map(<[u8]>::trim_ascii)
+        .filter(|line| !line.is_empty())
 }
 
 /// The line `user hash` that fits `user:password`.
-async fn matching<'a>(mut hashed: impl Iterator<Item = &'a [u8]>, login: &[u8]) -> Option<&'a [u8]> {
+async fn matching<'a>(
+    mut hashed: impl Iterator<Item = &'a [u8]>,
+    login: &[u8],
+) -> Option<&'a [u8]> {
     let (user, password) = login.split_at(login.iter().position(|byte| *byte == b':')?);
-    let (line, hash) = hashed.find_map(|line| Some((line, line.strip_prefix(user)?.strip_prefix(b" ")?)))?;
+    let (line, hash) =
+        hashed.find_map(|line| Some((line, line.strip_prefix(user)?.strip_prefix(b" ")?)))?;
     let password = password[1..].to_vec();
     let hash = String::from_utf8_lossy(hash).into_owned();
     helpers::unblock(move || htpasswd::verify(&password, &hash)).await.then_some(line)
@@ -117,9 +141,9 @@ async fn matching<'a>(mut hashed: impl Iterator<Item = &'a [u8]>, login: &[u8]) 
 
 /// Keeps going after a match, so that the timing reveals nothing about a password.
 fn is_known(host: &str, proof: &[u8], known: &SecretValue) -> bool {
-    lines(known)
-        .filter(|line| line.contains(&b':'))
-        .fold(false, |found, line| found | hmac::verify(&Key::new(HMAC_SHA256, line), host.as_bytes(), proof).is_ok())
+    lines(known).filter(|line| line.contains(&b':')).fold(false, |found, line| {
+        found | hmac::verify(&Key::new(HMAC_SHA256, line), host.as_bytes(), proof).is_ok()
+    })
 }
 
 #[cfg(test)]
@@ -133,19 +157,54 @@ mod tests {
         let known = SecretValue::new(b"anna:one\nben:t:wo\r\n".to_vec());
         let check = |from: &str, login: &str| {
             let shown = format!("Basic {}", STANDARD.encode(login));
-            block_on(logins.check(from.parse().expect("an address"), "a.org", Some(shown.as_bytes()), None, &known))
+            block_on(logins.check(
+                from.parse().expect("an address"),
+                "a.org",
+                Some(shown.as_bytes()),
+                None,
+                &known,
+            ))
         };
         assert!(matches!(check("10.0.0.1", "anna:one"), LoginVerdict::Welcome { .. }));
         assert!(matches!(check("10.0.0.1", "ben:t:wo"), LoginVerdict::Welcome { .. }));
-        assert_eq!(block_on(logins.check("10.0.0.1".parse().expect("an address"), "a.org", None, None, &known)), LoginVerdict::Ask);
-        for wrong in ["", "anna:two", "anna:one\nben:t:wo", "ANNA:one", "anna", "ben:t", "x:y", ":", "a:b", "b:c"] {
+        assert_eq!(
+            block_on(logins.check(
+                "10.0.0.1".parse().expect("an address"),
+                "a.org",
+                None,
+                None,
+                &known
+            )),
+            LoginVerdict::Ask
+        );
+        for wrong in [
+            "",
+            "anna:two",
+            "anna:one\nben:t:wo",
+            "ANNA:one",
+            "anna",
+            "ben:t",
+            "x:y",
+            ":",
+            "a:b",
+            "b:c",
+        ] {
             assert_eq!(check("10.0.0.1", wrong), LoginVerdict::Ask, "{wrong}");
         }
         assert_eq!(check("10.0.0.1", "anna:one"), LoginVerdict::TooManyTries);
-        assert!(matches!(check("10.0.0.2", "anna:one"), LoginVerdict::Welcome { .. }), "other addresses should not be blocked");
+        assert!(
+            matches!(check("10.0.0.2", "anna:one"), LoginVerdict::Welcome { .. }),
+            "other addresses should not be blocked"
+        );
         let nobody = SecretValue::new(Vec::new());
         assert_eq!(
-            block_on(logins.check("10.0.0.3".parse().expect("an address"), "a.org", Some(b"Basic "), None, &nobody)),
+            block_on(logins.check(
+                "10.0.0.3".parse().expect("an address"),
+                "a.org",
+                Some(b"Basic "),
+                None,
+                &nobody
+            )),
             LoginVerdict::Ask
         );
     }
@@ -158,13 +217,23 @@ mod tests {
             let shown = format!("Basic {}", STANDARD.encode(login));
             let known = SecretValue::new(known.into());
             matches!(
-                block_on(logins.check([10, 0, 0, 1].into(), "a.org", Some(shown.as_bytes()), None, &known)),
+                block_on(logins.check(
+                    [10, 0, 0, 1].into(),
+                    "a.org",
+                    Some(shown.as_bytes()),
+                    None,
+                    &known
+                )),
                 LoginVerdict::Welcome { .. }
             )
         };
         let known = format!("ben:plain\nanna {hash}\n");
         assert!(passes("anna:correct horse battery", &known) && passes("ben:plain", &known));
-        assert!([&format!("anna:{hash}"), &format!("anna {hash}"), "ben:correct horse battery"].iter().all(|wrong| !passes(wrong, &known)));
+        assert!(
+            [&format!("anna:{hash}"), &format!("anna {hash}"), "ben:correct horse battery"]
+                .iter()
+                .all(|wrong| !passes(wrong, &known))
+        );
         assert!(!passes("anna:correct horse battery", "anna {SHA}other"));
     }
 
@@ -172,12 +241,25 @@ mod tests {
     fn a_token_of_the_application_is_no_wrong_password_and_passes_after_a_login() {
         let logins = Logins::default();
         let known = SecretValue::new(b"anna:one".to_vec());
-        let check =
-            |host, shown: &[u8], cookie: Option<&[u8]>| block_on(logins.check([10, 0, 0, 1].into(), host, Some(shown), cookie, &known));
-        (0..2 * WRONG_MAX).for_each(|_| assert_eq!(check("a.org", b"Bearer x", None), LoginVerdict::Ask));
-        let LoginVerdict::Welcome { proof } = check("a.org", b"Basic YW5uYTpvbmU=", None) else { panic!("the login is right") };
-        assert!(matches!(check("a.org", b"Bearer x", Some(proof.as_bytes())), LoginVerdict::Welcome { .. }));
-        (0..WRONG_MAX).for_each(|_| assert_eq!(check("b.org", b"Bearer x", Some(proof.as_bytes())), LoginVerdict::Ask));
-        assert_eq!(check("a.org", b"Bearer x", Some(proof.as_bytes())), LoginVerdict::TooManyTries, "a cookie must be no way to guess");
+        let check = |host, shown: &[u8], cookie: Option<&[u8]>| {
+            block_on(logins.check([10, 0, 0, 1].into(), host, Some(shown), cookie, &known))
+        };
+        (0..2 * WRONG_MAX)
+            .for_each(|_| assert_eq!(check("a.org", b"Bearer x", None), LoginVerdict::Ask));
+        let LoginVerdict::Welcome { proof } = check("a.org", b"Basic YW5uYTpvbmU=", None) else {
+            panic!("the login is right")
+        };
+        assert!(matches!(
+            check("a.org", b"Bearer x", Some(proof.as_bytes())),
+            LoginVerdict::Welcome { .. }
+        ));
+        (0..WRONG_MAX).for_each(|_| {
+            assert_eq!(check("b.org", b"Bearer x", Some(proof.as_bytes())), LoginVerdict::Ask)
+        });
+        assert_eq!(
+            check("a.org", b"Bearer x", Some(proof.as_bytes())),
+            LoginVerdict::TooManyTries,
+            "a cookie must be no way to guess"
+        );
     }
 }

@@ -1,4 +1,5 @@
-//! The messages from the daemon to the process `discod ingress`, encoded as described in `disco_os::frame`.
+//! The messages from the daemon to the process `discod ingress`, encoded as described in
+//! `disco_os::frame`.
 
 use super::requests::RequestFilter;
 use disco_model::network::ingress::IngressTable;
@@ -9,10 +10,12 @@ pub enum Message {
     /// The newest table of routes and certificates.
     #[n(0)]
     Table(#[n(0)] IngressTable),
-    /// Announces that the daemon will next pass a connection to `discod links` (see `disco_os::descriptor`).
+    /// Announces that the daemon will next pass a connection to `discod links` (see
+    /// `disco_os::descriptor`).
     #[n(1)]
     Links,
-    /// Announces that the daemon will next pass a listening socket for visitors. `secure`: it is the socket for HTTPS.
+    /// Announces that the daemon will next pass a listening socket for visitors. `secure`: it is
+    /// the socket for HTTPS.
     #[n(2)]
     Listener {
         #[n(0)]
@@ -21,16 +24,20 @@ pub enum Message {
     /// Asks which sockets the process already has. The answer is [`ReceivedSockets`].
     #[n(3)]
     Look,
-    /// Asks for the recent visitor requests. The process answers with a [`super::RequestPage`] and closes the connection.
+    /// Asks for the recent visitor requests. The process answers with a [`super::RequestPage`] and
+    /// closes the connection.
     #[n(4)]
     Requests(#[n(0)] RequestFilter),
-    /// Asks how many requests there were. The process answers with a list of [`super::RequestCount`] and closes the connection.
+    /// Asks how many requests there were. The process answers with a list of
+    /// [`super::RequestCount`] and closes the connection.
     #[n(5)]
     Counts,
-    /// A successor has the listening sockets. The process closes them, and exits when its last visitor has left.
+    /// A successor has the listening sockets. The process closes them, and exits when its last
+    /// visitor has left.
     #[n(6)]
     Retire,
-    /// Asks for the `VisitorLoad`. With `follow`, the process sends it again whenever its list of limits changes.
+    /// Asks for the `VisitorLoad`. With `follow`, the process sends it again whenever its list of
+    /// limits changes.
     #[n(7)]
     Load {
         #[n(0)]
@@ -44,7 +51,8 @@ pub enum Message {
     Listeners,
 }
 
-/// The sockets that the process has received from the daemon. The daemon has to ask, because it may have restarted since it sent them.
+/// The sockets that the process has received from the daemon. The daemon has to ask, because it may
+/// have restarted since it sent them.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct ReceivedSockets {
     #[n(0)]

@@ -1,4 +1,5 @@
-//! Opens the ports for visitors on behalf of the process `discod ingress`, which lacks the privileges to open them itself.
+//! Opens the ports for visitors on behalf of the process `discod ingress`, which lacks the
+//! privileges to open them itself.
 
 use crate::{lifecycle::runner, links::ProcessSetup};
 use disco_model::services::runner::LinkRequest;
@@ -9,14 +10,16 @@ use std::{
     ops::Range,
 };
 
-/// The standard port, and a range of fallback ports that an ordinary user may open. We chose unusual fallback ports, so that common ports
-/// like 8080 stay free for other services on a developer's machine.
+/// The standard port, and a range of fallback ports that an ordinary user may open. We chose
+/// unusual fallback ports, so that common ports like 8080 stay free for other services on a
+/// developer's machine.
 type Ports = (u16, Range<u16>);
 const HTTP: Ports = (80, 8880..8900);
 const HTTPS: Ports = (443, 8843..8863);
 
-/// Opens the port for HTTP or HTTPS. On a developer's machine, this function may use a fallback port if the standard port is not available.
-/// That does no harm, because no public name points to such a machine.
+/// Opens the port for HTTP or HTTPS. On a developer's machine, this function may use a fallback
+/// port if the standard port is not available. That does no harm, because no public name points to
+/// such a machine.
 ///
 /// # Errors
 /// The port cannot be opened. The error names the port, and the program that is using it.
@@ -38,17 +41,20 @@ pub(super) async fn open(place: &ProcessSetup, secure: bool) -> io::Result<TcpLi
     Err(io::Error::other(format!("cannot open port {usual}: {failure}")))
 }
 
-/// The addresses to listen on: normally all addresses of the machine. A node with a loopback address listens only on 127.0.0.1, because
-/// browsers resolve `localhost` to that address. If several such nodes share a machine, each gets a different port.
+/// The addresses to listen on: normally all addresses of the machine. A node with a loopback
+/// address listens only on 127.0.0.1, because browsers resolve `localhost` to that address. If
+/// several such nodes share a machine, each gets a different port.
 fn addresses(host: &str) -> Vec<IpAddr> {
     match host.trim_matches(['[', ']']).parse::<IpAddr>() {
         Ok(host) if host.is_loopback() => vec![Ipv4Addr::LOCALHOST.into()],
-        // The IPv6 address also accepts IPv4 connections. The IPv4 address is a fallback for a kernel without IPv6.
+        // The IPv6 address also accepts IPv4 connections. The IPv4 address is a fallback for a
+        // kernel without IPv6.
         _ => vec![Ipv6Addr::UNSPECIFIED.into(), Ipv4Addr::UNSPECIFIED.into()],
     }
 }
 
-/// Opens the port at the first of the addresses that works. `explain` makes the error of one from bind(2) and the port.
+/// Opens the port at the first of the addresses that works. `explain` makes the error of one from
+/// bind(2) and the port.
 pub(crate) async fn listen(
     place: &ProcessSetup,
     addresses: &[IpAddr],
@@ -60,9 +66,15 @@ pub(crate) async fn listen(
         let address = SocketAddr::new(*address, port);
         last = match TcpListener::bind(address) {
             Ok(socket) => return Ok(socket),
-            // Ask the runner, which may have the right to open ports below 1024 even though the daemon does not.
+            // Ask the runner, which may have the right to open ports below 1024 even though the
+            // daemon does not.
             Err(error) if error.kind() == ErrorKind::PermissionDenied && place.is_service => {
-                match runner::ask(&place.runner, LinkRequest::Listen { address: address.to_string(), only_ipv6: false }).await {
+                match runner::ask(
+                    &place.runner,
+                    LinkRequest::Listen { address: address.to_string(), only_ipv6: false },
+                )
+                .await
+                {
                     Ok((_, Some(socket))) => return Ok(socket.into()),
                     Ok((_, None)) => error,
                     Err(refused) => refused,
@@ -70,7 +82,8 @@ pub(crate) async fn listen(
             }
             Err(error) => explain(error, port),
         };
-        // Do not try the remaining addresses. A program that occupies the port usually occupies it at all addresses.
+        // Do not try the remaining addresses. A program that occupies the port usually occupies it
+        // at all addresses.
         if last.kind() == ErrorKind::AddrInUse {
             break;
         }

@@ -24,11 +24,15 @@ const OOM_SCORE: i32 = 500;
 pub fn drop_privileges() -> io::Result<()> {
     // Set the OOM score before changing the user, because afterwards only root may write the score.
     if let Err(error) = syscall::set_oom_score(OOM_SCORE) {
-        eprintln!("warning: the kernel may end other processes before this one if memory runs out: {error}");
+        eprintln!(
+            "warning: the kernel may end other processes before this one if memory runs out: \
+             {error}"
+        );
     }
     if syscall::effective_uid() == 0 {
         match syscall::become_user(USER_INGRESS) {
-            // In a user namespace, that user may not exist. This is harmless: root there is an ordinary user of the machine.
+            // In a user namespace, that user may not exist. This is harmless: root there is an
+            // ordinary user of the machine.
             Err(error) if error.kind() == ErrorKind::InvalidInput => {}
             done => done?,
         }
@@ -48,16 +52,27 @@ pub fn run(ProcessLifeline { listener, permit, program }: ProcessLifeline) -> io
     if let Err(error) = syscall::confine_to_sockets() {
         log::warn!("this process runs without a filter for system calls: {error}");
     }
-    events::run(shared.executor.run(shared.executor.spawn(until_unneeded(shared.clone(), control, watchdog, move || permit.holds()))))
+    events::run(shared.executor.run(shared.executor.spawn(until_unneeded(
+        shared.clone(),
+        control,
+        watchdog,
+        move || permit.holds(),
+    ))))
 }
 
-async fn until_unneeded(shared: Rc<IngressState>, control: Rc<Control>, watchdog: Option<Watchdog>, is_ours: impl Fn() -> bool) {
+async fn until_unneeded(
+    shared: Rc<IngressState>,
+    control: Rc<Control>,
+    watchdog: Option<Watchdog>,
+    is_ours: impl Fn() -> bool,
+) {
     let mut reached = Vec::new();
     let mut peak_bytes = 0;
     let mut was_quiet = false;
     loop {
         watchdog.iter().for_each(Watchdog::feed);
-        let had_visitor = if was_quiet { shared.until_visitor(LOOK_MS_WHEN_QUIET).await } else { true };
+        let had_visitor =
+            if was_quiet { shared.until_visitor(LOOK_MS_WHEN_QUIET).await } else { true };
         if had_visitor {
             events::pause(LOOK_MS).await;
         }
@@ -79,7 +94,8 @@ async fn until_unneeded(shared: Rc<IngressState>, control: Rc<Control>, watchdog
             peak_bytes = 0;
         }
         peak_bytes = peak_bytes.max(load.bytes);
-        let has_duties = !shared.is_retired.get() && (!shared.live.now().is_empty() || events::now_ms() < FIRST_TABLE_MS);
+        let has_duties = !shared.is_retired.get()
+            && (!shared.live.now().is_empty() || events::now_ms() < FIRST_TABLE_MS);
         if load.connections == 0 && !has_duties || !is_ours() {
             return;
         }

@@ -61,15 +61,30 @@ impl ConnectionContext {
         let found = RouteMatch::find(&self.shared.live.now(), &self.peer, &request);
         let mut passage = match found {
             Ok(routed) => {
-                let record = self.shared.requests.begin(routed.route.clone(), routed.visitor, routed.host.name(), &request);
-                RoutedRequest { front: self, visitor, routed, record, ticket: None, added: HeaderFields::default(), is_abandoned: false }
+                let record = self.shared.requests.begin(
+                    routed.route.clone(),
+                    routed.visitor,
+                    routed.host.name(),
+                    &request,
+                );
+                RoutedRequest {
+                    front: self,
+                    visitor,
+                    routed,
+                    record,
+                    ticket: None,
+                    added: HeaderFields::default(),
+                    is_abandoned: false,
+                }
             }
             Err(reply) => {
                 visitor.stays &= !self.is_leaving();
                 return reply.send(visitor).await;
             }
         };
-        let may_compress = passage.routed.options().compress && request.method != Method::HEAD && gzip::is_accepted(&request.fields);
+        let may_compress = passage.routed.options().compress
+            && request.method != Method::HEAD
+            && gzip::is_accepted(&request.fields);
         let begun = passage.begin(&mut request).await;
         drop(request);
         passage.visitor.stays &= !self.is_leaving();
@@ -84,25 +99,33 @@ impl ConnectionContext {
         }
     }
 
-    /// After an upgrade, each answer sends its visitor to the successor. Closing an idle connection would break a request on its way.
+    /// After an upgrade, each answer sends its visitor to the successor. Closing an idle connection
+    /// would break a request on its way.
     pub(super) fn is_leaving(&self) -> bool {
         self.shared.is_retired.get() || self.must_leave.get()
     }
 }
 
 impl RoutedRequest<'_> {
-    async fn begin(&mut self, request: &mut RequestHead) -> Result<(ResponseHead, UpstreamCall), Box<Reply>> {
+    async fn begin(
+        &mut self,
+        request: &mut RequestHead,
+    ) -> Result<(ResponseHead, UpstreamCall), Box<Reply>> {
         self.admit(request)?;
         if let Some(known) = self.routed.route.logins.clone() {
             // Boxed, so that requests without a password stay small.
             Box::pin(self.check_password(&request.fields, &known)).await?;
         }
-        // After an upgrade this process only copies bytes. So with `h2c`, later requests would reach the service unchecked.
+        // After an upgrade this process only copies bytes. So with `h2c`, later requests would
+        // reach the service unchecked.
         let may_change = |_: &&[u8]| {
-            request.version == Version::HTTP_11 && request.length != BodyLength::Streamed && !request.fields.lists("upgrade", "h2c")
+            request.version == Version::HTTP_11
+                && request.length != BodyLength::Streamed
+                && !request.fields.lists("upgrade", "h2c")
         };
         let upgrade = request.fields.get("upgrade").filter(may_change).map(<[u8]>::to_vec);
-        let forwarded = (self.routed.visitor != self.front.peer.address).then(|| self.routed.visitor.to_string());
+        let forwarded = (self.routed.visitor != self.front.peer.address)
+            .then(|| self.routed.visitor.to_string());
         headers::for_task(
             &mut request.fields,
             &self.routed.host,
@@ -137,12 +160,25 @@ impl RoutedRequest<'_> {
             quiet_ms,
             upload_bytes_max,
         };
-        let begun = UpstreamCall::begin(&self.front.shared, &goal, request, self.visitor, &mut self.record.task).await;
+        let begun = UpstreamCall::begin(
+            &self.front.shared,
+            &goal,
+            request,
+            self.visitor,
+            &mut self.record.task,
+        )
+        .await;
         let (answer, call) = begun.map_err(|failure| self.explain(failure, "the service"))?;
         if answer.status == StatusCode::SWITCHING_PROTOCOLS && upgrade.is_none() {
-            return Err(Reply::text(StatusCode::BAD_GATEWAY, "the service changed the protocol without being asked"));
+            return Err(Reply::text(
+                StatusCode::BAD_GATEWAY,
+                "the service changed the protocol without being asked",
+            ));
         }
-        if let (Some(name), Some(task)) = (&self.routed.options().sticky, self.record.task.filter(|task| remembered != Some(*task))) {
+        if let (Some(name), Some(task)) = (
+            &self.routed.options().sticky,
+            self.record.task.filter(|task| remembered != Some(*task)),
+        ) {
             self.added.add("set-cookie", self.routed.cookie(name, task.0));
         }
         Ok((answer, call))
@@ -152,29 +188,55 @@ impl RoutedRequest<'_> {
         let shared = &self.front.shared;
         let table = self.front.shared.live.now();
         // Behind a proxy, visitors use its ports, not those of this node.
-        self.routed.check(&table, request, if self.front.peer.is_proxy { 0 } else { shared.secure_port.get() })?;
-        let mut price = ResourceCost::REQUEST.plus(ResourceCost::of(request.target.len() + request.fields.bytes()));
+        self.routed.check(
+            &table,
+            request,
+            if self.front.peer.is_proxy { 0 } else { shared.secure_port.get() },
+        )?;
+        let mut price = ResourceCost::REQUEST
+            .plus(ResourceCost::of(request.target.len() + request.fields.bytes()));
         if request.version == Version::HTTP_2 && request.has_body() {
             price = price.plus(ResourceCost::WINDOW);
         }
         if self.routed.options().protocol != TaskProtocol::Http {
             price = price.plus(ResourceCost::TASK_PROTOCOL);
         }
-        let ticket = shared.room().admit(price, &self.routed.route.service, table.limited(self.routed.visitor)).map_err(|limit| {
-            shared.room().note_refusal(&limit, now_ms());
-            self.front.must_leave.set(true);
-            Reply::of_limit(&limit)
-        })?;
+        let ticket = shared
+            .room()
+            .admit(price, &self.routed.route.service, table.limited(self.routed.visitor))
+            .map_err(|limit| {
+                shared.room().note_refusal(&limit, now_ms());
+                self.front.must_leave.set(true);
+                Reply::of_limit(&limit)
+            })?;
         self.front.ticket.borrow_mut().follow(self.ticket.insert(ticket));
         Ok(())
     }
 
-    async fn check_password(&mut self, fields: &HeaderFields, known: &SecretValue) -> Result<(), Box<Reply>> {
+    async fn check_password(
+        &mut self,
+        fields: &HeaderFields,
+        known: &SecretValue,
+    ) -> Result<(), Box<Reply>> {
         if known.as_bytes().is_empty() {
-            return Err(Reply::text(StatusCode::SERVICE_UNAVAILABLE, "the password of this page is not set yet"));
+            return Err(Reply::text(
+                StatusCode::SERVICE_UNAVAILABLE,
+                "the password of this page is not set yet",
+            ));
         }
         let cookie = fields.cookie(logins::COOKIE);
-        match self.front.shared.logins.check(self.routed.visitor, self.routed.host.name(), fields.get("authorization"), cookie, known).await
+        match self
+            .front
+            .shared
+            .logins
+            .check(
+                self.routed.visitor,
+                self.routed.host.name(),
+                fields.get("authorization"),
+                cookie,
+                known,
+            )
+            .await
         {
             LoginVerdict::Welcome { proof } => {
                 if cookie != Some(proof.as_bytes()) {
@@ -184,21 +246,38 @@ impl RoutedRequest<'_> {
                 }
                 Ok(())
             }
-            LoginVerdict::Ask => Err(Reply::text(StatusCode::UNAUTHORIZED, "this page needs a password")
-                .with("www-authenticate", "Basic realm=\"password\", charset=\"UTF-8\"")),
-            LoginVerdict::TooManyTries => {
-                Err(Reply::text(StatusCode::TOO_MANY_REQUESTS, "there were too many wrong passwords: try again in a minute")
-                    .with("retry-after", &logins::PERIOD.as_secs().to_string()))
+            LoginVerdict::Ask => {
+                Err(Reply::text(StatusCode::UNAUTHORIZED, "this page needs a password")
+                    .with("www-authenticate", "Basic realm=\"password\", charset=\"UTF-8\""))
             }
+            LoginVerdict::TooManyTries => Err(Reply::text(
+                StatusCode::TOO_MANY_REQUESTS,
+                "there were too many wrong passwords: try again in a minute",
+            )
+            .with("retry-after", &logins::PERIOD.as_secs().to_string())),
         }
     }
 
-    /// Asks the service for logins, with the headers that Traefik and Caddy send. Returns its answer, unless that lets the visitor in.
-    async fn ask(&mut self, auth: &ForwardAuth, request: &mut RequestHead) -> Result<Option<(ResponseHead, UpstreamCall)>, Box<Reply>> {
+    /// Asks the service for logins, with the headers that Traefik and Caddy send. Returns its
+    /// answer, unless that lets the visitor in.
+    async fn ask(
+        &mut self,
+        auth: &ForwardAuth,
+        request: &mut RequestHead,
+    ) -> Result<Option<(ResponseHead, UpstreamCall)>, Box<Reply>> {
         let is_granted = |name: &[u8]| auth.headers.iter().any(|granted| is_alike(name, granted));
-        let mut question = RequestHead { method: Method::GET, target: auth.path.clone(), length: BodyLength::Unsaid, ..request.clone() };
+        let mut question = RequestHead {
+            method: Method::GET,
+            target: auth.path.clone(),
+            length: BodyLength::Unsaid,
+            ..request.clone()
+        };
         // Some of these services also read the names that nginx uses, and prefer them.
-        question.fields.retain(|name| !["x-original-url", "x-original-uri", "x-original-method"].iter().any(|it| is_alike(name, it)));
+        question.fields.retain(|name| {
+            !["x-original-url", "x-original-uri", "x-original-method"]
+                .iter()
+                .any(|it| is_alike(name, it))
+        });
         question.fields.set("x-forwarded-method", request.method.as_str());
         question.fields.set("x-forwarded-uri", &request.target);
         let route = &self.routed.route;
@@ -214,17 +293,27 @@ impl RoutedRequest<'_> {
             quiet_ms: route.timeout_ms,
             upload_bytes_max: None,
         };
-        let begun = UpstreamCall::begin(&self.front.shared, &goal, &question, self.visitor, &mut None).await;
-        let (mut answer, mut call) = begun.map_err(|failure| self.explain(failure, "the service for logins"))?;
+        let begun =
+            UpstreamCall::begin(&self.front.shared, &goal, &question, self.visitor, &mut None)
+                .await;
+        let (mut answer, mut call) =
+            begun.map_err(|failure| self.explain(failure, "the service for logins"))?;
         if answer.status.is_informational() {
-            return Err(Reply::text(StatusCode::BAD_GATEWAY, "the service for logins changed the protocol"));
+            return Err(Reply::text(
+                StatusCode::BAD_GATEWAY,
+                "the service for logins changed the protocol",
+            ));
         }
         if !answer.status.is_success() {
             return Ok(Some((answer, call)));
         }
         answer.fields.leave_connection();
         request.fields.retain(|name| !is_granted(name));
-        answer.fields.iter().filter(|(name, _)| is_granted(name)).for_each(|(name, value)| request.fields.add(name, value));
+        answer
+            .fields
+            .iter()
+            .filter(|(name, _)| is_granted(name))
+            .for_each(|(name, value)| request.fields.add(name, value));
         // It may have renewed the session.
         answer.fields.all("set-cookie").for_each(|cookie| self.added.add("set-cookie", cookie));
         call.body.discard();
@@ -234,7 +323,9 @@ impl RoutedRequest<'_> {
 
     fn explain(&mut self, failure: UpstreamError, who: &str) -> Box<Reply> {
         match failure {
-            UpstreamError::NoFiles => self.front.shared.room().note_refusal(&VisitorLimit::Files, now_ms()),
+            UpstreamError::NoFiles => {
+                self.front.shared.room().note_refusal(&VisitorLimit::Files, now_ms())
+            }
             UpstreamError::VisitorGone => (self.is_abandoned, self.visitor.stays) = (true, false),
             _ => {}
         }
@@ -243,12 +334,23 @@ impl RoutedRequest<'_> {
 
     /// Adds what each answer of the route gets, and records it.
     fn complete(&mut self, answer: &mut ResponseHead) {
-        self.routed.options().response_headers.iter().for_each(|(name, value)| answer.fields.set(name, value));
-        std::mem::take(&mut self.added).iter().for_each(|(name, value)| answer.fields.add(name, value));
+        self.routed
+            .options()
+            .response_headers
+            .iter()
+            .for_each(|(name, value)| answer.fields.set(name, value));
+        std::mem::take(&mut self.added)
+            .iter()
+            .for_each(|(name, value)| answer.fields.add(name, value));
         self.record.answer(answer.status.as_u16());
     }
 
-    async fn pass_on(&mut self, mut answer: ResponseHead, mut call: UpstreamCall, may_compress: bool) {
+    async fn pass_on(
+        &mut self,
+        mut answer: ResponseHead,
+        mut call: UpstreamCall,
+        may_compress: bool,
+    ) {
         if answer.status != StatusCode::SWITCHING_PROTOCOLS {
             answer.fields.leave_connection();
         }
@@ -257,8 +359,9 @@ impl RoutedRequest<'_> {
         if is_text && !answer.fields.lists("vary", "accept-encoding") {
             answer.fields.add("vary", "Accept-Encoding");
         }
-        let comfort =
-            (is_text && may_compress && !call.body.has_ended()).then(|| self.front.shared.room().comfort(OptionalBuffer::Gzip)).flatten();
+        let comfort = (is_text && may_compress && !call.body.has_ended())
+            .then(|| self.front.shared.room().comfort(OptionalBuffer::Gzip))
+            .flatten();
         let gzip = comfort.is_some().then(|| Gzip::begin(&mut answer));
         let Some(mut download) = self.visitor.begin(answer, &call.body) else { return };
         download.gzip = gzip;

@@ -23,8 +23,12 @@ pub(super) struct Reply {
 
 impl Reply {
     pub(super) fn new(status: StatusCode, kind: &str, body: &str) -> Box<Reply> {
-        let head = ResponseHead { length: BodyLength::Bytes(body.len() as u64), ..ResponseHead::new(status) };
-        Box::new(Reply { head, body: Buffer::of(body.as_bytes()) }).with("content-type", &format!("text/{kind}; charset=utf-8"))
+        let head = ResponseHead {
+            length: BodyLength::Bytes(body.len() as u64),
+            ..ResponseHead::new(status)
+        };
+        Box::new(Reply { head, body: Buffer::of(body.as_bytes()) })
+            .with("content-type", &format!("text/{kind}; charset=utf-8"))
     }
 
     pub(super) fn text(status: StatusCode, line: &str) -> Box<Reply> {
@@ -38,9 +42,15 @@ impl Reply {
 
     pub(super) fn of_flaw(flaw: HeadError) -> Box<Reply> {
         match flaw {
-            HeadError::TooLarge => Reply::text(StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE, &too_large("this request")),
-            HeadError::Malformed => Reply::text(StatusCode::BAD_REQUEST, "this request is not valid HTTP"),
-            HeadError::AmbiguousEnd => Reply::text(StatusCode::BAD_REQUEST, "the end of this request is ambiguous"),
+            HeadError::TooLarge => {
+                Reply::text(StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE, &too_large("this request"))
+            }
+            HeadError::Malformed => {
+                Reply::text(StatusCode::BAD_REQUEST, "this request is not valid HTTP")
+            }
+            HeadError::AmbiguousEnd => {
+                Reply::text(StatusCode::BAD_REQUEST, "the end of this request is ambiguous")
+            }
         }
     }
 
@@ -55,23 +65,37 @@ impl Reply {
 
     /// `who` is what failed. `page` is shown instead of the text while that is down.
     pub(super) fn of_failure(failure: UpstreamError, who: &str, page: Option<&str>) -> Box<Reply> {
-        let down =
-            |status, what| page.map_or_else(|| Reply::text(status, &format!("{who} {what}")), |page| Reply::new(status, "html", page));
+        let down = |status, what| {
+            page.map_or_else(
+                || Reply::text(status, &format!("{who} {what}")),
+                |page| Reply::new(status, "html", page),
+            )
+        };
         match failure {
-            UpstreamError::NoTask => down(StatusCode::SERVICE_UNAVAILABLE, "is not running").with("retry-after", "2"),
+            UpstreamError::NoTask => {
+                down(StatusCode::SERVICE_UNAVAILABLE, "is not running").with("retry-after", "2")
+            }
             UpstreamError::Late => down(StatusCode::GATEWAY_TIMEOUT, "does not answer in time"),
             UpstreamError::Closed => down(StatusCode::BAD_GATEWAY, "has closed the connection"),
-            UpstreamError::LinksFull => Reply::busy("the server has too many connections to other nodes"),
-            UpstreamError::NoFiles => Reply::of_limit(&VisitorLimit::Files),
-            UpstreamError::Unreadable(HeadError::TooLarge) => Reply::text(StatusCode::BAD_GATEWAY, &too_large(&format!("{who}'s answer"))),
-            UpstreamError::Unreadable(_) => {
-                Reply::text(StatusCode::BAD_GATEWAY, &format!("{who} gives no valid answer: does its route have the right `protocol`?"))
+            UpstreamError::LinksFull => {
+                Reply::busy("the server has too many connections to other nodes")
             }
+            UpstreamError::NoFiles => Reply::of_limit(&VisitorLimit::Files),
+            UpstreamError::Unreadable(HeadError::TooLarge) => {
+                Reply::text(StatusCode::BAD_GATEWAY, &too_large(&format!("{who}'s answer")))
+            }
+            UpstreamError::Unreadable(_) => Reply::text(
+                StatusCode::BAD_GATEWAY,
+                &format!("{who} gives no valid answer: does its route have the right `protocol`?"),
+            ),
             UpstreamError::BadRequest | UpstreamError::VisitorGone => {
                 Reply::text(StatusCode::BAD_REQUEST, "this request is malformed, or was broken off")
             }
             UpstreamError::UploadTooLarge => Reply::too_large(),
-            UpstreamError::UploadStuck => Reply::text(StatusCode::REQUEST_TIMEOUT, "the rest of this request did not arrive in time"),
+            UpstreamError::UploadStuck => Reply::text(
+                StatusCode::REQUEST_TIMEOUT,
+                "the rest of this request did not arrive in time",
+            ),
         }
     }
 
@@ -80,7 +104,8 @@ impl Reply {
     }
 
     fn busy(why: &str) -> Box<Reply> {
-        Reply::text(StatusCode::SERVICE_UNAVAILABLE, &format!("{why}: try again soon")).with("retry-after", "5")
+        Reply::text(StatusCode::SERVICE_UNAVAILABLE, &format!("{why}: try again soon"))
+            .with("retry-after", "5")
     }
 
     pub(super) async fn send(self: Box<Reply>, visitor: &mut Responder) {
@@ -93,5 +118,8 @@ impl Reply {
 }
 
 fn too_large(what: &str) -> String {
-    format!("the headers of {what} have more than {} KiB or {HEAD_LINES_MAX} lines", HEAD_BYTES_MAX / 1024)
+    format!(
+        "the headers of {what} have more than {} KiB or {HEAD_LINES_MAX} lines",
+        HEAD_BYTES_MAX / 1024
+    )
 }

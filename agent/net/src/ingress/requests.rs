@@ -1,6 +1,7 @@
 //! Counts visitors' requests, and remembers the newest ones for `disco logs --requests`.
 //!
-//! The requests are kept only in memory, because this process cannot open files. The memory is allocated only when requests arrive.
+//! The requests are kept only in memory, because this process cannot open files. The memory is
+//! allocated only when requests arrive.
 
 use super::{protocol::head::RequestHead, wire::events::now_ms};
 use disco_model::{
@@ -27,8 +28,8 @@ const METHOD_CHARS_MAX: usize = 16;
 /// The record of a request that has been answered.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct RequestRecord {
-    /// The request's sequence number. A service's requests on this node are numbered consecutively. After a restart of this process, the
-    /// numbering jumps to a higher value.
+    /// The request's sequence number. A service's requests on this node are numbered consecutively.
+    /// After a restart of this process, the numbering jumps to a higher value.
     #[n(0)]
     pub number: u64,
     /// When the answer began: milliseconds since 1970.
@@ -46,12 +47,14 @@ pub struct RequestRecord {
     /// `None`: no task of the cluster has answered.
     #[n(5)]
     pub task: Option<TaskNumber>,
-    /// The visitor's address. This and the next two are missing if the process is of an earlier release.
+    /// The visitor's address. This and the next two are missing if the process is of an earlier
+    /// release.
     #[n(6)]
     pub address: Option<String>,
     #[n(7)]
     pub host: Option<String>,
-    /// The size of the answer's body. Also missing for an answer that is still open, such as a WebSocket.
+    /// The size of the answer's body. Also missing for an answer that is still open, such as a
+    /// WebSocket.
     #[n(8)]
     pub bytes: Option<u64>,
 }
@@ -80,7 +83,8 @@ pub struct RequestFilter {
 pub struct RequestPage {
     #[n(0)]
     pub requests: Vec<RequestRecord>,
-    /// How many requests with a number above [`RequestFilter::after`] had already been evicted when the daemon asked.
+    /// How many requests with a number above [`RequestFilter::after`] had already been evicted when
+    /// the daemon asked.
     #[n(1)]
     pub missed: u64,
     /// More wanted requests follow after this batch.
@@ -113,8 +117,9 @@ struct RequestsByService {
 }
 
 struct OfService {
-    /// The first request gets the number `begin + 1`. `begin` is higher than all numbers that were used for this service before, whether in
-    /// an earlier run of this process or during an earlier period in which the service was public.
+    /// The first request gets the number `begin + 1`. `begin` is higher than all numbers that were
+    /// used for this service before, whether in an earlier run of this process or during an earlier
+    /// period in which the service was public.
     begin: u64,
     requests: u64,
     errors: u64,
@@ -141,7 +146,17 @@ impl Record {
         let (host, asked) = self.text.split_once(' ').unwrap_or_default();
         let address = self.address.map(|address| address.to_string());
         let host = Some(host.to_owned());
-        RequestRecord { number, at_ms, asked: asked.to_owned(), status, took_ms: self.took_ms.into(), task, address, host, bytes }
+        RequestRecord {
+            number,
+            at_ms,
+            asked: asked.to_owned(),
+            status,
+            took_ms: self.took_ms.into(),
+            task,
+            address,
+            host,
+            bytes,
+        }
     }
 }
 
@@ -164,32 +179,67 @@ impl RequestLog {
 
     pub(super) fn find(&self, wanted: &RequestFilter) -> RequestPage {
         let known = self.known();
-        let Some(service) = known.services.get(&wanted.service) else { return RequestPage::default() };
+        let Some(service) = known.services.get(&wanted.service) else {
+            return RequestPage::default();
+        };
         let is_wanted = |request: &&Record| {
-            request.number > wanted.after && request.at_ms >= wanted.since_ms && wanted.task.is_none_or(|task| request.task == Some(task))
+            request.number > wanted.after
+                && request.at_ms >= wanted.since_ms
+                && wanted.task.is_none_or(|task| request.task == Some(task))
         };
         let count = service.newest.iter().filter(is_wanted).count();
-        let skipped = if wanted.newest == 0 { 0 } else { count.saturating_sub(wanted.newest as usize) };
-        let requests = service.newest.iter().filter(is_wanted).skip(skipped).take(BATCH).map(Record::answered).collect();
-        // Report no missed requests if `wanted.after` is a number from an earlier run of this process. Also report none if the daemon asks
-        // about a single task, because we do not know which task the evicted requests belonged to.
-        let oldest = service.newest.front().filter(|_| wanted.after > service.begin && wanted.task.is_none());
+        let skipped =
+            if wanted.newest == 0 { 0 } else { count.saturating_sub(wanted.newest as usize) };
+        let requests = service
+            .newest
+            .iter()
+            .filter(is_wanted)
+            .skip(skipped)
+            .take(BATCH)
+            .map(Record::answered)
+            .collect();
+        // Report no missed requests if `wanted.after` is a number from an earlier run of this
+        // process. Also report none if the daemon asks about a single task, because we do not know
+        // which task the evicted requests belonged to.
+        let oldest = service
+            .newest
+            .front()
+            .filter(|_| wanted.after > service.begin && wanted.task.is_none());
         let missed = oldest.map_or(0, |oldest| (oldest.number - 1).saturating_sub(wanted.after));
         RequestPage { requests, missed, has_more: count - skipped > BATCH }
     }
 
-    pub(super) fn begin(&self, route: Arc<IngressRoute>, address: IpAddr, host: &str, request: &RequestHead) -> RunningRequest<'_> {
+    pub(super) fn begin(
+        &self,
+        route: Arc<IngressRoute>,
+        address: IpAddr,
+        host: &str,
+        request: &RequestHead,
+    ) -> RunningRequest<'_> {
         let mut text = self.known().spare.pop().unwrap_or_default();
         let method = request.method.as_str();
         let path = request.path();
         // The rest of the path is a secret, also if no webhook has it.
         let path = if path.starts_with(WEBHOOKS) { WEBHOOKS } else { path };
-        let path = if path.len() > REQUEST_PATH_CHARS_MAX { &path.chars().take(REQUEST_PATH_CHARS_MAX).collect::<String>() } else { path };
+        let path = if path.len() > REQUEST_PATH_CHARS_MAX {
+            &path.chars().take(REQUEST_PATH_CHARS_MAX).collect::<String>()
+        } else {
+            path
+        };
         let parts = [host, " ", &method[..method.len().min(METHOD_CHARS_MAX)], " ", path];
         text.clear();
         text.reserve_exact(parts.iter().map(|part| part.len()).sum());
         text.extend(parts);
-        RunningRequest { requests: self, route, begun_ms: now_ms(), text, address, number: None, task: None, bytes: 0 }
+        RunningRequest {
+            requests: self,
+            route,
+            begun_ms: now_ms(),
+            text,
+            address,
+            number: None,
+            task: None,
+            bytes: 0,
+        }
     }
 
     /// Returns the record's number.
@@ -197,13 +247,16 @@ impl RequestLog {
         let RequestsByService { services, kept, spare } = &mut *self.known();
         let at_ms = wall_ms();
         let average = *kept / services.len().max(1);
-        // `begin` is the current time in microseconds. So it is higher than all earlier numbers, because no service gets more than one
-        // request per microsecond.
+        // `begin` is the current time in microseconds. So it is higher than all earlier numbers,
+        // because no service gets more than one request per microsecond.
         let own = match services.get_mut(service) {
             Some(own) => own,
-            None => {
-                services.entry(service.to_owned()).or_insert(OfService { begin: at_ms * 1_000, requests: 0, errors: 0, newest: [].into() })
-            }
+            None => services.entry(service.to_owned()).or_insert(OfService {
+                begin: at_ms * 1_000,
+                requests: 0,
+                errors: 0,
+                newest: [].into(),
+            }),
         };
         own.requests += 1;
         own.errors += u64::from(record.status >= 500);
@@ -214,8 +267,14 @@ impl RequestLog {
             return number;
         }
         // A busy service must not push out the requests of the others.
-        let most = if own.newest.len() > average.max(1) { Some(own) } else { services.values_mut().max_by_key(|it| it.newest.len()) };
-        let evicted = most.and_then(|service| service.newest.pop_front()).filter(|_| spare.len() < SPARE_TEXTS_MAX);
+        let most = if own.newest.len() > average.max(1) {
+            Some(own)
+        } else {
+            services.values_mut().max_by_key(|it| it.newest.len())
+        };
+        let evicted = most
+            .and_then(|service| service.newest.pop_front())
+            .filter(|_| spare.len() < SPARE_TEXTS_MAX);
         spare.extend(evicted.map(|record| record.text));
         number
     }
@@ -225,7 +284,8 @@ impl RequestLog {
     }
 }
 
-/// A request in progress. It is recorded when its answer begins, and gets its size when this value is dropped.
+/// A request in progress. It is recorded when its answer begins, and gets its size when this value
+/// is dropped.
 pub(super) struct RunningRequest<'a> {
     pub task: Option<TaskNumber>,
     pub bytes: u64,
@@ -241,7 +301,14 @@ impl RunningRequest<'_> {
     pub(super) fn answer(&mut self, status: u16) {
         let text = std::mem::take(&mut self.text);
         let took_ms = (now_ms() - self.begun_ms) as u32;
-        let record = Record { text, status, took_ms, task: self.task, address: Some(self.address), ..Record::default() };
+        let record = Record {
+            text,
+            status,
+            took_ms,
+            task: self.task,
+            address: Some(self.address),
+            ..Record::default()
+        };
         self.number = Some(self.requests.note(&self.route.service, record));
     }
 }
@@ -264,7 +331,8 @@ mod tests {
     use super::*;
 
     fn note(requests: &RequestLog, service: &str, status: u16, task: u64) {
-        requests.note(service, Record { status, task: Some(TaskNumber(task)), ..Record::default() });
+        requests
+            .note(service, Record { status, task: Some(TaskNumber(task)), ..Record::default() });
     }
 
     fn begin(requests: &RequestLog, service: &str) -> u64 {
@@ -276,10 +344,20 @@ mod tests {
         let requests = RequestLog::default();
         note(&requests, "quiet", 503, 1);
         (0..REQUESTS_KEPT * 2).for_each(|_| note(&requests, "busy", 200, 2));
-        let find = |service: &str| requests.find(&RequestFilter { service: service.into(), ..RequestFilter::default() });
+        let find = |service: &str| {
+            requests.find(&RequestFilter { service: service.into(), ..RequestFilter::default() })
+        };
         assert_eq!(find("quiet").requests[0].status, 503);
-        assert_eq!(find("busy").requests[0].number, begin(&requests, "busy") + REQUESTS_KEPT as u64 + 2, "the oldest should be evicted");
-        let count = |service: &str, requests: usize, errors| RequestCount { service: service.into(), requests: requests as u64, errors };
+        assert_eq!(
+            find("busy").requests[0].number,
+            begin(&requests, "busy") + REQUESTS_KEPT as u64 + 2,
+            "the oldest should be evicted"
+        );
+        let count = |service: &str, requests: usize, errors| RequestCount {
+            service: service.into(),
+            requests: requests as u64,
+            errors,
+        };
         assert_eq!(requests.counts(), [count("busy", REQUESTS_KEPT * 2, 0), count("quiet", 1, 1)]);
         requests.keep(|service| service == "quiet");
         assert_eq!((requests.counts().len(), requests.known().kept), (1, 1));
@@ -294,9 +372,23 @@ mod tests {
         assert_eq!((first.requests.len(), first.has_more, first.missed), (BATCH, true, 0));
         let after = first.requests[BATCH - 1].number;
         let rest = requests.find(&RequestFilter { after, ..wanted.clone() });
-        assert_eq!((rest.requests.len(), rest.has_more, rest.requests[0].number), (100 - BATCH, false, after + 1));
-        let newest = requests.find(&RequestFilter { newest: 3, task: Some(TaskNumber(1)), ..wanted.clone() });
-        assert_eq!(newest.requests.iter().map(|request| request.number - begin(&requests, "web")).collect::<Vec<_>>(), [96, 98, 100]);
+        assert_eq!(
+            (rest.requests.len(), rest.has_more, rest.requests[0].number),
+            (100 - BATCH, false, after + 1)
+        );
+        let newest = requests.find(&RequestFilter {
+            newest: 3,
+            task: Some(TaskNumber(1)),
+            ..wanted.clone()
+        });
+        assert_eq!(
+            newest
+                .requests
+                .iter()
+                .map(|request| request.number - begin(&requests, "web"))
+                .collect::<Vec<_>>(),
+            [96, 98, 100]
+        );
         (0..REQUESTS_KEPT).for_each(|_| note(&requests, "web", 200, 1));
         assert_eq!(requests.find(&RequestFilter { after, ..wanted }).missed, 100 - BATCH as u64);
     }

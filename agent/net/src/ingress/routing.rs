@@ -26,7 +26,8 @@ use std::{
     sync::{Arc, LazyLock},
 };
 
-/// The path at which an ACME certificate authority fetches the response to its HTTP challenge (RFC 8555, 8.3).
+/// The path at which an ACME certificate authority fetches the response to its HTTP challenge (RFC
+/// 8555, 8.3).
 const CHALLENGE: &str = "/.well-known/acme-challenge/";
 const TOKEN_BYTES_MAX: usize = 128;
 /// A year, which stands for no limit.
@@ -55,33 +56,58 @@ pub(super) struct RouteMatch {
 impl RouteMatch {
     /// # Errors
     /// The request is for no service.
-    pub(super) fn find(table: &RoutingTable, peer: &ClientPeer, request: &RequestHead) -> Result<RouteMatch, Box<Reply>> {
+    pub(super) fn find(
+        table: &RoutingTable,
+        peer: &ClientPeer,
+        request: &RequestHead,
+    ) -> Result<RouteMatch, Box<Reply>> {
         if request.method == Method::CONNECT {
-            return Err(Reply::text(StatusCode::BAD_REQUEST, "the method CONNECT is not supported"));
+            return Err(Reply::text(
+                StatusCode::BAD_REQUEST,
+                "the method CONNECT is not supported",
+            ));
         }
         if !request.target.starts_with('/') {
             return Err(Reply::text(StatusCode::BAD_REQUEST, "the path must begin with `/`"));
         }
-        let host = Host::of(&request.fields).ok_or_else(|| Reply::text(StatusCode::BAD_REQUEST, "the request must name one host"))?;
+        let host = Host::of(&request.fields).ok_or_else(|| {
+            Reply::text(StatusCode::BAD_REQUEST, "the request must name one host")
+        })?;
         let path = request.path();
-        // Any node can answer, not only the one that ordered the certificate. A CDN may have sent the authority on to HTTPS.
-        if let Some(token) = path.strip_prefix(CHALLENGE).filter(|token| table.answers_challenge(host.name(), path, token)) {
-            let is_plain = token.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-' || byte == b'_');
+        // Any node can answer, not only the one that ordered the certificate. A CDN may have sent
+        // the authority on to HTTPS.
+        if let Some(token) = path
+            .strip_prefix(CHALLENGE)
+            .filter(|token| table.answers_challenge(host.name(), path, token))
+        {
+            let is_plain = token
+                .bytes()
+                .all(|byte| byte.is_ascii_alphanumeric() || byte == b'-' || byte == b'_');
             return Err(match token.len() {
-                1..=TOKEN_BYTES_MAX if is_plain => Reply::new(StatusCode::OK, "plain", &format!("{token}.{}", table.thumbprint)),
+                1..=TOKEN_BYTES_MAX if is_plain => {
+                    Reply::new(StatusCode::OK, "plain", &format!("{token}.{}", table.thumbprint))
+                }
                 _ => Reply::text(StatusCode::NOT_FOUND, ""),
             });
         }
-        // A browser may reuse a connection that it opened for another host name. Status 421 makes the browser open a new connection (RFC
-        // 9110, 15.5.20). A proxy would not do that.
+        // A browser may reuse a connection that it opened for another host name. Status 421 makes
+        // the browser open a new connection (RFC 9110, 15.5.20). A proxy would not do that.
         if !peer.is_proxy && peer.secure.as_deref().is_some_and(|name| name != host.name()) {
-            return Err(Reply::text(StatusCode::MISDIRECTED_REQUEST, "this connection was opened for another host"));
+            return Err(Reply::text(
+                StatusCode::MISDIRECTED_REQUEST,
+                "this connection was opened for another host",
+            ));
         }
-        let visitor = headers::visitor(&request.fields, peer.address, |address| table.trusts(address));
+        let visitor =
+            headers::visitor(&request.fields, peer.address, |address| table.trusts(address));
         let found = table.find(host.name(), path, visitor.is_loopback());
-        let (route, called) = found.ok_or_else(|| Reply::text(StatusCode::NOT_FOUND, "nothing is public here"))?;
-        let says_secure = || request.fields.items("x-forwarded-proto").next().is_some_and(|proto| proto == b"https");
-        let is_secure = peer.secure.is_some() || (peer.is_proxy || table.trusted_proxies.is_none()) && says_secure();
+        let (route, called) =
+            found.ok_or_else(|| Reply::text(StatusCode::NOT_FOUND, "nothing is public here"))?;
+        let says_secure = || {
+            request.fields.items("x-forwarded-proto").next().is_some_and(|proto| proto == b"https")
+        };
+        let is_secure = peer.secure.is_some()
+            || (peer.is_proxy || table.trusted_proxies.is_none()) && says_secure();
         Ok(RouteMatch { route, host, visitor, is_secure, called })
     }
 
@@ -94,24 +120,42 @@ impl RouteMatch {
     ///
     /// # Errors
     /// The request must not reach the service.
-    pub(super) fn check(&self, table: &RoutingTable, request: &RequestHead, secure_port: u16) -> Result<(), Box<Reply>> {
+    pub(super) fn check(
+        &self,
+        table: &RoutingTable,
+        request: &RequestHead,
+        secure_port: u16,
+    ) -> Result<(), Box<Reply>> {
         if self.route.name.path != "/" && leads_up(request.path()) {
             return Err(Reply::text(StatusCode::BAD_REQUEST, "the path must not contain `..`"));
         }
-        if table.guards(&self.route.service).iter().any(|guard| self.passes_by(guard, request.path())) {
-            return Err(Reply::text(StatusCode::BAD_REQUEST, "this path may be another spelling of a protected one"));
+        if table
+            .guards(&self.route.service)
+            .iter()
+            .any(|guard| self.passes_by(guard, request.path()))
+        {
+            return Err(Reply::text(
+                StatusCode::BAD_REQUEST,
+                "this path may be another spelling of a protected one",
+            ));
         }
         let RouteOptions { allow, deny, .. } = self.options();
         if deny.iter().any(|range| range.contains(self.visitor))
-            || !allow.is_empty() && !allow.iter().any(|range| range.means(self.visitor, table.network))
+            || !allow.is_empty()
+                && !allow.iter().any(|range| range.means(self.visitor, table.network))
         {
-            return Err(Reply::text(StatusCode::FORBIDDEN, &format!("this page is not open to the address {}", self.visitor)));
+            return Err(Reply::text(
+                StatusCode::FORBIDDEN,
+                &format!("this page is not open to the address {}", self.visitor),
+            ));
         }
-        if matches!(request.length, BodyLength::Bytes(bytes) if self.options().upload_bytes_max.is_some_and(|max| bytes > max)) {
+        if matches!(request.length, BodyLength::Bytes(bytes) if self.options().upload_bytes_max.is_some_and(|max| bytes > max))
+        {
             return Err(Reply::too_large());
         }
-        self.elsewhere(table, request, secure_port)
-            .map_or(Ok(()), |to| Err(Reply::text(StatusCode::PERMANENT_REDIRECT, "").with("location", &to)))
+        self.elsewhere(table, request, secure_port).map_or(Ok(()), |to| {
+            Err(Reply::text(StatusCode::PERMANENT_REDIRECT, "").with("location", &to))
+        })
     }
 
     /// Whether the service may take the path for one that another of its routes protects.
@@ -122,30 +166,55 @@ impl RouteMatch {
             return false;
         }
         let is_below = !is_same_host || guard.name.path.len() > own.path.len();
-        let meets_stripped = self.options().strip && guard.port == self.route.port && !guard.options.as_ref().is_some_and(|it| it.strip);
-        is_below && may_lead_to(path, &guard.name.path) || meets_stripped && may_lead_to(own.rest(path).unwrap_or(path), &guard.name.path)
+        let meets_stripped = self.options().strip
+            && guard.port == self.route.port
+            && !guard.options.as_ref().is_some_and(|it| it.strip);
+        is_below && may_lead_to(path, &guard.name.path)
+            || meets_stripped && may_lead_to(own.rest(path).unwrap_or(path), &guard.name.path)
     }
 
     /// The URL of a redirect: to the route's other name, or from HTTP to HTTPS.
-    fn elsewhere(&self, table: &RoutingTable, request: &RequestHead, secure_port: u16) -> Option<String> {
+    fn elsewhere(
+        &self,
+        table: &RoutingTable,
+        request: &RequestHead,
+        secure_port: u16,
+    ) -> Option<String> {
         let name = self.route.redirect.as_ref().unwrap_or(&self.route.name);
-        let has_certificate = || table.certificate(&name.host).is_some() && self.called != HostForm::Local;
+        let has_certificate =
+            || table.certificate(&name.host).is_some() && self.called != HostForm::Local;
         if self.route.redirect.is_none() && (self.is_secure || !has_certificate()) {
             return None;
         }
         let start = if has_certificate() {
-            let port = if matches!(secure_port, 0 | 443) { String::new() } else { format!(":{secure_port}") };
-            format!("https://{}{port}", if is_wildcard(&name.host) { self.host.name() } else { &name.host })
+            let port = if matches!(secure_port, 0 | 443) {
+                String::new()
+            } else {
+                format!(":{secure_port}")
+            };
+            format!(
+                "https://{}{port}",
+                if is_wildcard(&name.host) { self.host.name() } else { &name.host }
+            )
         } else {
             let local = if self.called == HostForm::Local { ".localhost" } else { "" };
-            format!("{}://{}{local}{}", if self.is_secure { "https" } else { "http" }, name.host, self.host.port())
+            format!(
+                "{}://{}{local}{}",
+                if self.is_secure { "https" } else { "http" },
+                name.host,
+                self.host.port()
+            )
         };
         Some(start + &self.moved(request, &name.path))
     }
 
     /// The path and the query, with another prefix than the route's.
     fn moved(&self, request: &RequestHead, prefix: &str) -> String {
-        let moved = [prefix.trim_end_matches('/'), &request.target[self.route.name.path.trim_end_matches('/').len()..]].concat();
+        let moved = [
+            prefix.trim_end_matches('/'),
+            &request.target[self.route.name.path.trim_end_matches('/').len()..],
+        ]
+        .concat();
         if moved.starts_with('/') { moved } else { format!("/{moved}") }
     }
 
@@ -155,7 +224,10 @@ impl RouteMatch {
             request.target = self.moved(request, "/");
             request.fields.set("x-forwarded-prefix", &self.route.name.path);
         }
-        self.options().request_headers.iter().for_each(|(name, value)| request.fields.set(name, value));
+        self.options()
+            .request_headers
+            .iter()
+            .for_each(|(name, value)| request.fields.set(name, value));
     }
 
     /// HTTP/2 has no upgrades. Over TLS, only gRPC needs it.
@@ -168,41 +240,63 @@ impl RouteMatch {
         UpstreamPort { port: self.route.port, is_secure, is_http2: is_http2 && !is_upgrade }
     }
 
-    /// How long the task and an upload may be silent. A gRPC server sends its head with its first message, and calls have own deadlines.
+    /// How long the task and an upload may be silent. A gRPC server sends its head with its first
+    /// message, and calls have own deadlines.
     pub(super) fn quiet_ms(&self, fields: &HeaderFields, door: UpstreamPort) -> u64 {
-        if door.is_http2 && self.route.has_default_timeout && is_grpc(fields) { GRPC_QUIET_MS } else { self.route.timeout_ms }
+        if door.is_http2 && self.route.has_default_timeout && is_grpc(fields) {
+            GRPC_QUIET_MS
+        } else {
+            self.route.timeout_ms
+        }
     }
 
     /// The task that the cookie of a sticky route names.
     pub(super) fn remembered_task(&self, fields: &HeaderFields) -> Option<TaskNumber> {
-        Some(TaskNumber(str::from_utf8(fields.cookie(self.options().sticky.as_ref()?)?).ok()?.parse().ok()?))
+        Some(TaskNumber(
+            str::from_utf8(fields.cookie(self.options().sticky.as_ref()?)?).ok()?.parse().ok()?,
+        ))
     }
 
-    /// Many programs keep no cookies, and a browser's first requests have none yet. So the address chooses then: the same task on each
-    /// node, and the same as long as it runs, unless a new task takes over its part of the addresses (rendezvous hashing).
+    /// Many programs keep no cookies, and a browser's first requests have none yet. So the address
+    /// chooses then: the same task on each node, and the same as long as it runs, unless a new task
+    /// takes over its part of the addresses (rendezvous hashing).
     pub(super) fn sticky_task(&self, fields: &HeaderFields) -> Option<TaskNumber> {
         self.options().sticky.as_ref()?;
-        let rank = |task: &TaskNumber| BuildHasherDefault::<DefaultHasher>::default().hash_one((SourceNetwork::of(self.visitor), task.0));
+        let rank = |task: &TaskNumber| {
+            BuildHasherDefault::<DefaultHasher>::default()
+                .hash_one((SourceNetwork::of(self.visitor), task.0))
+        };
         let tasks = &self.route.tasks;
-        self.remembered_task(fields).filter(|task| tasks.contains(task)).or_else(|| tasks.iter().copied().max_by_key(rank))
+        self.remembered_task(fields)
+            .filter(|task| tasks.contains(task))
+            .or_else(|| tasks.iter().copied().max_by_key(rank))
     }
 
     /// The value of `Set-Cookie` for a cookie of this route.
     pub(super) fn cookie(&self, name: &str, value: impl std::fmt::Display) -> String {
-        format!("{name}={value}; Path={}; HttpOnly; SameSite=Lax{}", self.route.name.path, if self.is_secure { "; Secure" } else { "" })
+        format!(
+            "{name}={value}; Path={}; HttpOnly; SameSite=Lax{}",
+            self.route.name.path,
+            if self.is_secure { "; Secure" } else { "" }
+        )
     }
 }
 
 fn is_grpc(fields: &HeaderFields) -> bool {
-    fields.get("content-type").is_some_and(|kind| kind.starts_with(b"application/grpc") && !kind.starts_with(b"application/grpc-web"))
+    fields.get("content-type").is_some_and(|kind| {
+        kind.starts_with(b"application/grpc") && !kind.starts_with(b"application/grpc-web")
+    })
 }
 
-/// The segments of a path as the most lenient server reads them. Servers decode first, ignore case or what follows `;`, and take `\` for `/`.
+/// The segments of a path as the most lenient server reads them. Servers decode first, ignore case
+/// or what follows `;`, and take `\` for `/`.
 fn lenient_parts(path: &str) -> Vec<String> {
     let mut pieces = path.split('%');
     let mut decoded = pieces.next().unwrap_or_default().to_owned();
     for piece in pieces {
-        let code = piece.split_at_checked(2).and_then(|(code, rest)| Some((u8::from_str_radix(code, 16).ok()?, rest)));
+        let code = piece
+            .split_at_checked(2)
+            .and_then(|(code, rest)| Some((u8::from_str_radix(code, 16).ok()?, rest)));
         let (byte, rest) = code.unwrap_or((b'%', piece));
         decoded.push(byte.into());
         decoded.push_str(rest);
@@ -217,8 +311,10 @@ fn leads_up(path: &str) -> bool {
 
 fn may_lead_to(path: &str, prefix: &str) -> bool {
     // Tomcat drops what follows `;` before it decodes.
-    let bare = path.split('/').filter_map(|part| part.split(';').next()).collect::<Vec<_>>().join("/");
-    leads_up(path) || [path, &bare].iter().any(|path| lenient_parts(path).starts_with(&lenient_parts(prefix)))
+    let bare =
+        path.split('/').filter_map(|part| part.split(';').next()).collect::<Vec<_>>().join("/");
+    leads_up(path)
+        || [path, &bare].iter().any(|path| lenient_parts(path).starts_with(&lenient_parts(prefix)))
 }
 
 #[cfg(test)]
@@ -229,7 +325,9 @@ mod tests {
     #[test]
     fn only_a_declared_timeout_ends_a_quiet_grpc_call() {
         let quiet_ms = |kind: &str, has_default_timeout| {
-            let options = Some(RouteOptions { protocol: TaskProtocol::H2c, ..RouteOptions::default() }.into());
+            let options = Some(
+                RouteOptions { protocol: TaskProtocol::H2c, ..RouteOptions::default() }.into(),
+            );
             let name = PublicName::of_nodes();
             let service = "api".into();
             let tasks = Vec::new();
@@ -249,22 +347,55 @@ mod tests {
             fields.add("host", "a.org");
             fields.add("content-type", kind);
             let host = Host::of(&fields).expect("it has one");
-            let routed = RouteMatch { route: route.into(), host, visitor: [0; 4].into(), is_secure: false, called: HostForm::Name };
+            let routed = RouteMatch {
+                route: route.into(),
+                host,
+                visitor: [0; 4].into(),
+                is_secure: false,
+                called: HostForm::Name,
+            };
             routed.quiet_ms(&fields, routed.door(&fields, false))
         };
-        let all = [quiet_ms("application/grpc+proto", true), quiet_ms("application/grpc", false), quiet_ms("text/plain", true)];
+        let all = [
+            quiet_ms("application/grpc+proto", true),
+            quiet_ms("application/grpc", false),
+            quiet_ms("text/plain", true),
+        ];
         assert_eq!(all, [GRPC_QUIET_MS, 60_000, 60_000]);
     }
 
     #[test]
     fn a_path_is_recognized_in_all_its_spellings() {
-        let up = ["/api/../admin", "/api/%2e%2E/admin", "/api/..%2fadmin", "/api/..;a=1/admin", "/api/..\\admin", "/api/.."];
-        for path in
-            up.into_iter().chain(["//admin", "/./admin/x", "/%61dmin", "/ADMIN", "/admin;x", "/admin%2fx", "/;/admin", "/;%2fx/admin"])
-        {
+        let up = [
+            "/api/../admin",
+            "/api/%2e%2E/admin",
+            "/api/..%2fadmin",
+            "/api/..;a=1/admin",
+            "/api/..\\admin",
+            "/api/..",
+        ];
+        for path in up.into_iter().chain([
+            "//admin",
+            "/./admin/x",
+            "/%61dmin",
+            "/ADMIN",
+            "/admin;x",
+            "/admin%2fx",
+            "/;/admin",
+            "/;%2fx/admin",
+        ]) {
             assert!(may_lead_to(path, "/admin"), "{path}");
         }
-        for path in ["/api", "/api/a..b", "/api/...", "/api/.well-known", "/admins", "/x/admin", "/%", "/%é"] {
+        for path in [
+            "/api",
+            "/api/a..b",
+            "/api/...",
+            "/api/.well-known",
+            "/admins",
+            "/x/admin",
+            "/%",
+            "/%é",
+        ] {
             assert!(!may_lead_to(path, "/admin"), "{path}");
         }
     }

@@ -48,7 +48,8 @@ impl IngressState {
         let live = Arc::<LiveTable>::default();
         let room = IngressCapacity::new(share::memory_bytes() as usize, share::files() as usize);
         buffer::allow(room.extra_bytes());
-        let (tasks, logins, requests, executor, connections, secure_port, is_retired, watcher) = Default::default();
+        let (tasks, logins, requests, executor, connections, secure_port, is_retired, watcher) =
+            Default::default();
         Ok(IngressState {
             tls: tls::for_visitors(live.clone())?,
             live,
@@ -72,7 +73,10 @@ impl IngressState {
     /// Takes room for a connection from this address, or notes that there is none.
     pub(super) fn connect(&self, price: ResourceCost, from: IpAddr) -> Option<CapacityPermit> {
         self.watcher.take().into_iter().for_each(Waker::wake);
-        self.room().connect(price, self.live.now().limited(from)).inspect_err(|limit| self.room.note_refusal(limit, now_ms())).ok()
+        self.room()
+            .connect(price, self.live.now().limited(from))
+            .inspect_err(|limit| self.room.note_refusal(limit, now_ms()))
+            .ok()
     }
 
     /// Whether somebody connects within this time.
@@ -80,7 +84,11 @@ impl IngressState {
         let mut is_watching = false;
         let came = within(ms, |cx| {
             let was_woken = self.watcher.replace(Some(cx.waker().clone())).is_none();
-            if std::mem::replace(&mut is_watching, true) && was_woken { Poll::Ready(()) } else { Poll::Pending }
+            if std::mem::replace(&mut is_watching, true) && was_woken {
+                Poll::Ready(())
+            } else {
+                Poll::Pending
+            }
         });
         came.await.is_some()
     }

@@ -1,5 +1,5 @@
-//! The process's routes and certificates, indexed by host name. A new table takes effect immediately, without closing any
-//! connections.
+//! The process's routes and certificates, indexed by host name. A new table takes effect
+//! immediately, without closing any connections.
 
 use disco_model::{
     base::address_range::AddressRange,
@@ -23,8 +23,8 @@ use std::{
     sync::{Arc, PoisonError, RwLock},
 };
 
-/// Browsers resolve all names that end in `.localhost` to the local machine (RFC 6761, 6.3). So a user can test a site as
-/// `example.org.localhost` before `example.org` has a DNS record.
+/// Browsers resolve all names that end in `.localhost` to the local machine (RFC 6761, 6.3). So a
+/// user can test a site as `example.org.localhost` before `example.org` has a DNS record.
 const LOCAL: &str = ".localhost";
 
 #[derive(Default)]
@@ -75,7 +75,10 @@ impl RoutingTable {
             _ => None,
         };
         for route in told.routes.into_iter().map(Arc::new) {
-            let is_guarded = route.options.as_ref().is_some_and(|it| it.auth.is_some() || !it.allow.is_empty() || !it.deny.is_empty());
+            let is_guarded = route
+                .options
+                .as_ref()
+                .is_some_and(|it| it.auth.is_some() || !it.allow.is_empty() || !it.deny.is_empty());
             if route.name.path != "/" && (is_guarded || route.logins.is_some()) {
                 table.guards.entry(route.service.clone()).or_default().push(route.clone());
             }
@@ -86,8 +89,13 @@ impl RoutingTable {
         }
         for certificate in told.certificates {
             match certified(&certificate) {
-                Ok(key) => table.certificates.extend(certificate.names.into_iter().map(|name| (name, key.clone()))),
-                Err(error) => log::error!("cannot use the certificate for {}: {error}", certificate.names.join(", ")),
+                Ok(key) => table
+                    .certificates
+                    .extend(certificate.names.into_iter().map(|name| (name, key.clone()))),
+                Err(error) => log::error!(
+                    "cannot use the certificate for {}: {error}",
+                    certificate.names.join(", ")
+                ),
             }
         }
         table
@@ -105,11 +113,15 @@ impl RoutingTable {
         self.trusted_proxies.iter().flatten().any(|range| range.means(address, self.network))
     }
 
-    /// Whether the cluster answers this ACME challenge itself. A mail server, for example, orders a certificate of its own.
+    /// Whether the cluster answers this ACME challenge itself. A mail server, for example, orders a
+    /// certificate of its own.
     pub(super) fn answers_challenge(&self, host: &str, path: &str, token: &str) -> bool {
-        let is_ordered = self.ordered.as_ref().is_none_or(|hosts| hosts.iter().any(|ordered| ordered == host));
-        let has_service = || self.find(host, path, false).is_some_and(|(_, called)| called == HostForm::Name);
-        !self.thumbprint.is_empty() && (is_ordered || token.starts_with(TEST_TOKEN) || !has_service())
+        let is_ordered =
+            self.ordered.as_ref().is_none_or(|hosts| hosts.iter().any(|ordered| ordered == host));
+        let has_service =
+            || self.find(host, path, false).is_some_and(|(_, called)| called == HostForm::Name);
+        !self.thumbprint.is_empty()
+            && (is_ordered || token.starts_with(TEST_TOKEN) || !has_service())
     }
 
     /// The address, if the limits for one address apply to it.
@@ -121,21 +133,34 @@ impl RoutingTable {
         self.guards.get(service).map_or(&[], Vec::as_slice)
     }
 
-    /// Finds the route for a request. `host` is the host that the request names, in lower case. `is_here` says whether the visitor is on
-    /// this machine.
-    pub(super) fn find(&self, host: &str, path: &str, is_here: bool) -> Option<(Arc<IngressRoute>, HostForm)> {
+    /// Finds the route for a request. `host` is the host that the request names, in lower case.
+    /// `is_here` says whether the visitor is on this machine.
+    pub(super) fn find(
+        &self,
+        host: &str,
+        path: &str,
+        is_here: bool,
+    ) -> Option<(Arc<IngressRoute>, HostForm)> {
         if is_webhook_path(path)
-            && let Some(route) = self.routes.get("").into_iter().flatten().find(|route| route.name.is_webhook() && route.name.covers(path))
+            && let Some(route) = self
+                .routes
+                .get("")
+                .into_iter()
+                .flatten()
+                .find(|route| route.name.is_webhook() && route.name.covers(path))
         {
             return Some((route.clone(), HostForm::Address));
         }
-        let is_address = host.starts_with('[') || host == "localhost" || host.parse::<Ipv4Addr>().is_ok();
+        let is_address =
+            host.starts_with('[') || host == "localhost" || host.parse::<Ipv4Addr>().is_ok();
         let (host, called) = match host.strip_suffix(LOCAL) {
             _ if is_address => (self.of_addresses.as_deref()?, HostForm::Address),
             Some(name) if is_here => (name, HostForm::Local),
             _ => (host, HostForm::Name),
         };
-        let covers = |host: &str| self.routes.get(host)?.iter().find(|route| route.name.covers(path)).cloned();
+        let covers = |host: &str| {
+            self.routes.get(host)?.iter().find(|route| route.name.covers(path)).cloned()
+        };
         Some((covers(host).or_else(|| covers(&any_below(host)?))?, called))
     }
 
@@ -150,11 +175,17 @@ fn any_below(host: &str) -> Option<String> {
 }
 
 fn certified(certificate: &ServedCertificate) -> Result<Arc<CertifiedKey>, String> {
-    let chain = CertificateDer::pem_slice_iter(certificate.chain.as_bytes()).collect::<Result<Vec<_>, _>>();
+    let chain =
+        CertificateDer::pem_slice_iter(certificate.chain.as_bytes()).collect::<Result<Vec<_>, _>>();
     let chain = chain.map_err(|error| error.to_string())?;
-    let key = PrivateKeyDer::from_pem_slice(certificate.key.as_bytes()).map_err(|error| error.to_string())?;
+    let key = PrivateKeyDer::from_pem_slice(certificate.key.as_bytes())
+        .map_err(|error| error.to_string())?;
     let key = any_supported_type(&key).map_err(|error| error.to_string())?;
-    if chain.is_empty() { Err("it has no certificate".into()) } else { Ok(Arc::new(CertifiedKey::new(chain, key))) }
+    if chain.is_empty() {
+        Err("it has no certificate".into())
+    } else {
+        Ok(Arc::new(CertifiedKey::new(chain, key)))
+    }
 }
 
 /// The newest table.
@@ -177,8 +208,8 @@ impl fmt::Debug for LiveTable {
     }
 }
 
-/// If the client sends no server name, or a name for which there is no certificate, the handshake ends with an alert. So the client never
-/// sees a certificate for a different name.
+/// If the client sends no server name, or a name for which there is no certificate, the handshake
+/// ends with an alert. So the client never sees a certificate for a different name.
 impl ResolvesServerCert for LiveTable {
     fn resolve(&self, hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
         self.now().certificate(&hello.server_name()?.to_ascii_lowercase()).cloned()
@@ -191,7 +222,11 @@ mod tests {
 
     fn table(names: &[(&str, &str)]) -> RoutingTable {
         let route = |(service, name): &(&str, &str)| IngressRoute {
-            name: if *name == "true" { PublicName::of_nodes() } else { PublicName::parse(name).expect("a public name") },
+            name: if *name == "true" {
+                PublicName::of_nodes()
+            } else {
+                PublicName::parse(name).expect("a public name")
+            },
             service: (*service).to_owned(),
             port: 80,
             redirect: None,
@@ -202,12 +237,21 @@ mod tests {
             auth_tasks: None,
             has_default_timeout: false,
         };
-        RoutingTable::new(IngressTable { routes: names.iter().map(route).collect(), ..IngressTable::default() })
+        RoutingTable::new(IngressTable {
+            routes: names.iter().map(route).collect(),
+            ..IngressTable::default()
+        })
     }
 
     #[test]
     fn the_longest_path_of_the_host_wins() {
-        let table = table(&[("web", "a.org"), ("api", "a.org/api"), ("old", "a.org/api/v1"), ("other", "b.org/x"), ("any", "*.b.org")]);
+        let table = table(&[
+            ("web", "a.org"),
+            ("api", "a.org/api"),
+            ("old", "a.org/api/v1"),
+            ("other", "b.org/x"),
+            ("any", "*.b.org"),
+        ]);
         for (host, path, expected) in [
             ("a.org", "/", Some("web")),
             ("a.org", "/api", Some("api")),
@@ -223,15 +267,26 @@ mod tests {
             let found = table.find(host, path, true).map(|(route, _)| route.service.clone());
             assert_eq!(found.as_deref(), expected, "{host}{path}");
         }
-        assert!(table.find("a.org.localhost", "/", false).is_none(), "`.localhost` names should work only for local visitors");
+        assert!(
+            table.find("a.org.localhost", "/", false).is_none(),
+            "`.localhost` names should work only for local visitors"
+        );
     }
 
     #[test]
     fn an_address_leads_to_the_only_service_or_to_the_one_that_wants_it() {
-        let found = |names: &[(&str, &str)], host: &str| Some(table(names).find(host, "/", false)?.0.service.clone());
+        let found = |names: &[(&str, &str)], host: &str| {
+            Some(table(names).find(host, "/", false)?.0.service.clone())
+        };
         let one = [("web", "a.org"), ("web", "www.a.org")];
-        assert_eq!([found(&one, "10.0.0.1"), found(&one, "[::1]"), found(&one, "localhost")], [(); 3].map(|()| Some("web".to_owned())));
+        assert_eq!(
+            [found(&one, "10.0.0.1"), found(&one, "[::1]"), found(&one, "localhost")],
+            [(); 3].map(|()| Some("web".to_owned()))
+        );
         let two = [("web", "a.org"), ("home", "true")];
-        assert_eq!((found(&two, "10.0.0.1").as_deref(), found(&two, "a.org").as_deref()), (Some("home"), Some("web")));
+        assert_eq!(
+            (found(&two, "10.0.0.1").as_deref(), found(&two, "a.org").as_deref()),
+            (Some("home"), Some("web"))
+        );
     }
 }

@@ -1,7 +1,8 @@
 //! Chooses the task for a request, and keeps its connection open for the next one.
 //!
-//! An idle connection is kept for only 1.5 s, because servers close idle connections after 2 s (gunicorn) or 5 s (Node.js). A connection
-//! carries one request at a time, also with HTTP/2: so no slow visitor holds up the window of another.
+//! An idle connection is kept for only 1.5 s, because servers close idle connections after 2 s
+//! (gunicorn) or 5 s (Node.js). A connection carries one request at a time, also with HTTP/2: so no
+//! slow visitor holds up the window of another.
 
 use super::{
     links::Links,
@@ -34,8 +35,8 @@ use std::{
 };
 
 const KEPT_MS: u64 = 1_500;
-/// A connection gets no further request at this age. It may lead through another node's `discod links`, which after an upgrade waits for its
-/// end.
+/// A connection gets no further request at this age. It may lead through another node's
+/// `discod links`, which after an upgrade waits for its end.
 const USED_MS: u64 = 20_000;
 /// How long a request waits for a task that is not being replaced, for example after a crash.
 pub(super) const PATIENCE_MS: u64 = 5_000;
@@ -79,7 +80,8 @@ pub(super) enum NoConnection {
 
 /// There is no task if the service is outside the cluster.
 type Pools = BTreeMap<(Option<TaskNumber>, UpstreamPort), Rc<Pool>>;
-/// The idle connections to one task, each with the time since when. Each request in progress holds a reference, which counts them.
+/// The idle connections to one task, each with the time since when. Each request in progress holds
+/// a reference, which counts them.
 type Pool = RefCell<Vec<(Open, u64)>>;
 
 struct Open {
@@ -125,7 +127,8 @@ impl UpstreamPool {
         self.services.borrow_mut().retain(|service, _| stays(service));
     }
 
-    /// `is_careful`: the request cannot be repeated, so ask the kernel whether a kept connection is still open.
+    /// `is_careful`: the request cannot be repeated, so ask the kernel whether a kept connection is
+    /// still open.
     ///
     /// # Errors
     /// No task can be reached.
@@ -138,16 +141,30 @@ impl UpstreamPool {
         let (task, pool) = self.choose(goal, goal.wanted);
         loop {
             let Some((mut open, since_ms)) = pool.borrow_mut().pop() else { break };
-            if now_ms() < since_ms + KEPT_MS && (!goal.door.is_secure || *open.host == *goal.host) && open.line.is_idle(is_careful) {
+            if now_ms() < since_ms + KEPT_MS
+                && (!goal.door.is_secure || *open.host == *goal.host)
+                && open.line.is_idle(is_careful)
+            {
                 return Ok(LeasedConnection { task, open, pool, is_wanted: true });
             }
         }
         // Boxed, because each connection's future would be as large otherwise.
         Box::pin(async move {
-            let visit = UpstreamRequest { target: goal.service.to_owned(), port: goal.door.port, wanted: task };
-            let (found, socket) = self.find(&visit, goal.timeout_ms.max(HOLD_MS)).await.map_err(NoConnection::Unreachable)?;
+            let visit = UpstreamRequest {
+                target: goal.service.to_owned(),
+                port: goal.door.port,
+                wanted: task,
+            };
+            let (found, socket) = self
+                .find(&visit, goal.timeout_ms.max(HOLD_MS))
+                .await
+                .map_err(NoConnection::Unreachable)?;
             let line = UpstreamConnection::open(socket, goal, executor).await?;
-            let open = Open { line, opened_ms: now_ms(), host: if goal.door.is_secure { goal.host } else { "" }.into() };
+            let open = Open {
+                line,
+                opened_ms: now_ms(),
+                host: if goal.door.is_secure { goal.host } else { "" }.into(),
+            };
             Ok(LeasedConnection {
                 task: found,
                 open,
@@ -158,11 +175,20 @@ impl UpstreamPool {
         .await
     }
 
-    async fn find(&self, visit: &UpstreamRequest, hold_ms: u64) -> io::Result<(Option<TaskNumber>, OwnedFd)> {
+    async fn find(
+        &self,
+        visit: &UpstreamRequest,
+        hold_ms: u64,
+    ) -> io::Result<(Option<TaskNumber>, OwnedFd)> {
         let last_ms = now_ms().saturating_add(hold_ms);
         let mut end_ms = now_ms() + PATIENCE_MS;
         loop {
-            if self.held.borrow().iter().any(|(service, port)| *service == visit.target && *port == visit.port) {
+            if self
+                .held
+                .borrow()
+                .iter()
+                .any(|(service, port)| *service == visit.target && *port == visit.port)
+            {
                 // `discod links` may hear of the new task a moment later.
                 end_ms = now_ms() + PATIENCE_MS;
                 if now_ms() >= last_ms {
@@ -179,17 +205,24 @@ impl UpstreamPool {
     }
 
     /// Chooses the task with the fewest requests in progress. Ties are broken by round robin.
-    fn choose(&self, goal: &UpstreamChoice<'_>, wanted: Option<TaskNumber>) -> (Option<TaskNumber>, Rc<Pool>) {
+    fn choose(
+        &self,
+        goal: &UpstreamChoice<'_>,
+        wanted: Option<TaskNumber>,
+    ) -> (Option<TaskNumber>, Rc<Pool>) {
         let mut services = self.services.borrow_mut();
         let (turn, pools) = match services.get_mut(goal.service) {
             Some(known) => known,
             None => services.entry(goal.service.to_owned()).or_default(),
         };
-        let task = wanted.or_else(|| {
-            *turn = (*turn + 1) % goal.tasks.len().max(1);
-            let (before, after) = goal.tasks.split_at(*turn);
-            after.iter().chain(before).copied().min_by_key(|task| pools.get(&(Some(*task), goal.door)).map_or(1, Rc::strong_count))
-        });
+        let task =
+            wanted.or_else(|| {
+                *turn = (*turn + 1) % goal.tasks.len().max(1);
+                let (before, after) = goal.tasks.split_at(*turn);
+                after.iter().chain(before).copied().min_by_key(|task| {
+                    pools.get(&(Some(*task), goal.door)).map_or(1, Rc::strong_count)
+                })
+            });
         (task, pools.entry((task, goal.door)).or_default().clone())
     }
 }
@@ -215,10 +248,12 @@ impl UpstreamConnection {
     ) -> Result<UpstreamConnection, NoConnection> {
         let mut wire = WireStream::new(socket).map_err(NoConnection::Unreachable)?;
         if goal.door.is_secure {
-            let name = ServerName::try_from(goal.host.to_owned()).unwrap_or(Ipv4Addr::LOCALHOST.into());
-            let session =
-                tls::for_tasks(if goal.door.is_http2 { b"h2" } else { b"http/1.1" }).and_then(|it| ClientConnection::new(it, name));
-            wire.secure(session.map_err(|_| NoConnection::WrongProtocol)?.into()).map_err(|_| NoConnection::WrongProtocol)?;
+            let name =
+                ServerName::try_from(goal.host.to_owned()).unwrap_or(Ipv4Addr::LOCALHOST.into());
+            let session = tls::for_tasks(if goal.door.is_http2 { b"h2" } else { b"http/1.1" })
+                .and_then(|it| ClientConnection::new(it, name));
+            wire.secure(session.map_err(|_| NoConnection::WrongProtocol)?.into())
+                .map_err(|_| NoConnection::WrongProtocol)?;
             poll_fn(|cx| wire.poll_handshake(cx)).await.map_err(|_| NoConnection::WrongProtocol)?;
         }
         let wire = Rc::new(wire);
@@ -228,7 +263,10 @@ impl UpstreamConnection {
         let mut settings = h2::client::Builder::new();
         settings.enable_push(false).max_header_list_size(HEAD_BYTES_MAX as u32);
         settings.max_send_buffer_size(UNSENT_BYTES).data_frame_budget(SMALL_FRAMES_BYTES);
-        let (sender, mut connection) = settings.handshake(Frames(wire.clone())).await.map_err(|_| NoConnection::WrongProtocol)?;
+        let (sender, mut connection) = settings
+            .handshake(Frames(wire.clone()))
+            .await
+            .map_err(|_| NoConnection::WrongProtocol)?;
         let drive = poll_fn(move |cx| {
             let ended = connection.poll(cx).map(drop);
             // If this fails, so does the next read.
@@ -238,7 +276,8 @@ impl UpstreamConnection {
         Ok(UpstreamConnection::Http2(sender, executor.spawn(drive)))
     }
 
-    /// A task that has sent anything since its last answer has closed the connection, or is out of step.
+    /// A task that has sent anything since its last answer has closed the connection, or is out of
+    /// step.
     fn is_idle(&mut self, is_careful: bool) -> bool {
         let cx = &mut Context::from_waker(Waker::noop());
         match self {
@@ -246,7 +285,9 @@ impl UpstreamConnection {
                 wire.socket.look_again(is_careful);
                 wire.poll_fill(cx).is_pending() && wire.input.borrow().is_empty()
             }
-            UpstreamConnection::Http2(sender, driver) => !driver.is_finished() && matches!(sender.poll_ready(cx), Poll::Ready(Ok(()))),
+            UpstreamConnection::Http2(sender, driver) => {
+                !driver.is_finished() && matches!(sender.poll_ready(cx), Poll::Ready(Ok(())))
+            }
         }
     }
 }

@@ -25,7 +25,8 @@ pub(super) fn for_visitors(certificates: Arc<LiveTable>) -> io::Result<Arc<Serve
         .with_no_client_auth()
         .with_cert_resolver(certificates);
     config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec(), b"http/1.0".to_vec()];
-    // Sessions are resumed with tickets, which the visitors store. So this process needs no memory for a session cache.
+    // Sessions are resumed with tickets, which the visitors store. So this process needs no memory
+    // for a session cache.
     config.ticketer = Ticketer::new().map_err(io::Error::other)?;
     config.session_storage = Arc::new(NoServerSessionStorage {});
     config.send_tls13_tickets = 1;
@@ -35,13 +36,18 @@ pub(super) fn for_visitors(certificates: Arc<LiveTable>) -> io::Result<Arc<Serve
 /// # Errors
 /// ring lacks a version of TLS.
 pub(super) fn for_tasks(protocol: &[u8]) -> Result<Arc<ClientConfig>, Error> {
-    let config = ClientConfig::builder_with_provider(Arc::new(default_provider())).with_protocol_versions(&[&TLS12, &TLS13])?;
-    let mut config = config.dangerous().with_custom_certificate_verifier(Arc::new(AnyCertificate)).with_no_client_auth();
+    let config = ClientConfig::builder_with_provider(Arc::new(default_provider()))
+        .with_protocol_versions(&[&TLS12, &TLS13])?;
+    let mut config = config
+        .dangerous()
+        .with_custom_certificate_verifier(Arc::new(AnyCertificate))
+        .with_no_client_auth();
     (config.alpn_protocols, config.resumption) = (vec![protocol.to_vec()], Resumption::disabled());
     Ok(Arc::new(config))
 }
 
-/// Tasks sign their own certificates, often in forms that webpki cannot read. It is `discod links` that vouches for the way to a task.
+/// Tasks sign their own certificates, often in forms that webpki cannot read. It is `discod links`
+/// that vouches for the way to a task.
 #[derive(Debug)]
 struct AnyCertificate;
 
@@ -57,11 +63,21 @@ impl ServerCertVerifier for AnyCertificate {
         Ok(ServerCertVerified::assertion())
     }
 
-    fn verify_tls12_signature(&self, _: &[u8], _: &CertificateDer, _: &DigitallySignedStruct) -> Result<HandshakeSignatureValid, Error> {
+    fn verify_tls12_signature(
+        &self,
+        _: &[u8],
+        _: &CertificateDer,
+        _: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
         Ok(HandshakeSignatureValid::assertion())
     }
 
-    fn verify_tls13_signature(&self, _: &[u8], _: &CertificateDer, _: &DigitallySignedStruct) -> Result<HandshakeSignatureValid, Error> {
+    fn verify_tls13_signature(
+        &self,
+        _: &[u8],
+        _: &CertificateDer,
+        _: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
         Ok(HandshakeSignatureValid::assertion())
     }
 

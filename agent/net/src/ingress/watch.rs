@@ -29,7 +29,11 @@ pub(super) struct IngressWatch {
 
 impl Default for IngressWatch {
     fn default() -> IngressWatch {
-        IngressWatch { is_serving: AtomicBool::new(false), fed: async_channel::bounded(1), restarts: async_channel::bounded(1) }
+        IngressWatch {
+            is_serving: AtomicBool::new(false),
+            fed: async_channel::bounded(1),
+            restarts: async_channel::bounded(1),
+        }
     }
 }
 
@@ -65,7 +69,11 @@ impl IngressWatch {
                 set(0, Vec::new());
             }
         };
-        restarts.or(self.follow(place, |limits| set(1, limits.into_iter().map(VisitorProblem::Limit).collect()))).await;
+        restarts
+            .or(self.follow(place, |limits| {
+                set(1, limits.into_iter().map(VisitorProblem::Limit).collect())
+            }))
+            .await;
     }
 
     async fn follow(&self, place: &ProcessSetup, report: impl Fn(Vec<VisitorLimit>)) {

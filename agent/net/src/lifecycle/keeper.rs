@@ -29,7 +29,8 @@ pub(crate) trait SupervisedProcess: Send + Sync + 'static {
     /// Whether the node needs no process with this table.
     fn is_empty(table: &Self::Table) -> bool;
 
-    /// Sends the process the table and whatever else it lacks. If that must be tried again, returns how long to wait.
+    /// Sends the process the table and whatever else it lacks. If that must be tried again, returns
+    /// how long to wait.
     fn feed(
         &self,
         place: &ProcessSetup,
@@ -47,7 +48,8 @@ pub(crate) trait SupervisedProcess: Send + Sync + 'static {
 pub(crate) struct ProcessSupervisor<C: SupervisedProcess> {
     pub place: Arc<ProcessSetup>,
     pub charge: C,
-    /// `None`: the daemon has not got a table yet, and a process that it finds keeps the one that it has.
+    /// `None`: the daemon has not got a table yet, and a process that it finds keeps the one that
+    /// it has.
     table: Mutex<Option<Arc<C::Table>>>,
     changed: Sender<()>,
     /// Whether another process has become the current one.
@@ -57,7 +59,11 @@ pub(crate) struct ProcessSupervisor<C: SupervisedProcess> {
 }
 
 impl<C: SupervisedProcess> ProcessSupervisor<C> {
-    pub(crate) fn spawn(place: Arc<ProcessSetup>, charge: C, spawner: &Spawner) -> Arc<ProcessSupervisor<C>> {
+    pub(crate) fn spawn(
+        place: Arc<ProcessSetup>,
+        charge: C,
+        spawner: &Spawner,
+    ) -> Arc<ProcessSupervisor<C>> {
         let (changed, changes) = async_channel::bounded(1);
         let keeper = Arc::new(ProcessSupervisor {
             place,
@@ -90,7 +96,11 @@ impl<C: SupervisedProcess> ProcessSupervisor<C> {
     pub(crate) async fn ping(&self) -> io::Result<()> {
         if self.is_needed() {
             let failure = || self.failure.lock().unwrap_or_else(PoisonError::into_inner).clone();
-            let stream = self.place.connect(C::ROLE).await.map_err(|error| failure().map_or(error, io::Error::other))?;
+            let stream = self
+                .place
+                .connect(C::ROLE)
+                .await
+                .map_err(|error| failure().map_or(error, io::Error::other))?;
             // One that does not know the question closes the connection, which is an answer too.
             let _ = super::ask::<ProcessInfo>(&stream, &ProcessQuery::About).await;
         }
@@ -117,7 +127,8 @@ impl<C: SupervisedProcess> ProcessSupervisor<C> {
                     self.charge.lacks_process(None);
                     break;
                 }
-                *self.failure.lock().unwrap_or_else(PoisonError::into_inner) = talked.as_ref().err().map(io::Error::to_string);
+                *self.failure.lock().unwrap_or_else(PoisonError::into_inner) =
+                    talked.as_ref().err().map(io::Error::to_string);
                 if let Err(error) = talked {
                     self.charge.lacks_process(Some(error));
                 }
@@ -126,8 +137,8 @@ impl<C: SupervisedProcess> ProcessSupervisor<C> {
         }
     }
 
-    /// Returns when the process closes the connection, or is no longer the current one. A process that is not needed gets the empty table
-    /// too, because an earlier daemon may have started it.
+    /// Returns when the process closes the connection, or is no longer the current one. A process
+    /// that is not needed gets the empty table too, because an earlier daemon may have started it.
     async fn talk(&self, changes: &Receiver<()>) -> io::Result<()> {
         let stream = match self.place.connect(C::ROLE).await {
             Err(_) if self.is_needed() => {
@@ -139,11 +150,14 @@ impl<C: SupervisedProcess> ProcessSupervisor<C> {
         };
         loop {
             let _ = changes.try_recv();
-            let Some(table) = self.table().filter(|_| !self.has_moved.load(Relaxed)) else { return Ok(()) };
+            let Some(table) = self.table().filter(|_| !self.has_moved.load(Relaxed)) else {
+                return Ok(());
+            };
             let again = self.charge.feed(&self.place, &table, &stream).await?;
             drop(table);
             let change = async { changes.recv().await.is_ok() };
-            // The process sends nothing at this point, so the read returns only when the connection closes.
+            // The process sends nothing at this point, so the read returns only when the connection
+            // closes.
             let ended = async {
                 let _ = (&stream).read(&mut [0]).await;
                 false

@@ -1,7 +1,8 @@
-//! The daemon's side of the life cycle of `discod links` and `discod ingress`. `disco_os::resident` describes their files.
+//! The daemon's side of the life cycle of `discod links` and `discod ingress`. `disco_os::resident`
+//! describes their files.
 //!
-//! A `keeper` for each of the two starts the process when it is needed, finds it again, and sends it each new table. `crate::renewal` replaces a
-//! process that runs another program than it should.
+//! A `keeper` for each of the two starts the process when it is needed, finds it again, and sends
+//! it each new table. `crate::renewal` replaces a process that runs another program than it should.
 
 pub(crate) mod keeper;
 pub(crate) mod runner;
@@ -33,8 +34,8 @@ pub struct ProcessSetup {
     pub folder: PathBuf,
     /// The runner's socket.
     pub runner: PathBuf,
-    /// Whether the service manager (systemd) has started the runner. If so, the runner starts these processes too, so that they keep
-    /// running when the service manager restarts the daemon.
+    /// Whether the service manager (systemd) has started the runner. If so, the runner starts these
+    /// processes too, so that they keep running when the service manager restarts the daemon.
     pub is_service: bool,
 }
 
@@ -55,7 +56,9 @@ impl ProcessSetup {
             let runner = text(&self.runner);
             let request = match (rank, role) {
                 (ProcessRole::Successor, _) => LinkRequest::BeginSuccessor { role, folder, runner },
-                (ProcessRole::Current, ResidentProcess::Ingress) => LinkRequest::BeginIngress { folder },
+                (ProcessRole::Current, ResidentProcess::Ingress) => {
+                    LinkRequest::BeginIngress { folder }
+                }
                 (ProcessRole::Current, _) => LinkRequest::Begin { folder, runner },
             };
             return runner::ask(&self.runner, request).await.map(drop);
@@ -75,7 +78,8 @@ impl ProcessSetup {
     }
 }
 
-/// The questions that both processes answer. Each has these two among its own messages, with the same numbers.
+/// The questions that both processes answer. Each has these two among its own messages, with the
+/// same numbers.
 #[derive(Clone, Copy, Debug, Encode)]
 pub(crate) enum ProcessQuery {
     #[n(16)]
@@ -98,7 +102,10 @@ pub struct ProcessInfo {
 }
 
 /// Sends the number of the sockets, and then each of them.
-pub(crate) async fn send_listeners(stream: &Async<UnixStream>, listeners: &[impl AsFd]) -> io::Result<()> {
+pub(crate) async fn send_listeners(
+    stream: &Async<UnixStream>,
+    listeners: &[impl AsFd],
+) -> io::Result<()> {
     frame::send(&mut &*stream, &listeners.len()).await?;
     for listener in listeners {
         descriptor::send(stream, listener).await?;
@@ -106,7 +113,10 @@ pub(crate) async fn send_listeners(stream: &Async<UnixStream>, listeners: &[impl
     Ok(())
 }
 
-pub(crate) async fn receive_listeners(stream: &Async<UnixStream>, count: usize) -> io::Result<Vec<TcpListener>> {
+pub(crate) async fn receive_listeners(
+    stream: &Async<UnixStream>,
+    count: usize,
+) -> io::Result<Vec<TcpListener>> {
     let mut listeners = Vec::new();
     for _ in 0..count {
         listeners.push(descriptor::receive(stream).await?.into());
@@ -115,7 +125,10 @@ pub(crate) async fn receive_listeners(stream: &Async<UnixStream>, count: usize) 
 }
 
 /// Sends a message, and waits for its answer.
-pub(crate) async fn ask<T: for<'b> Decode<'b, ()>>(stream: &Async<UnixStream>, question: &impl Encode<()>) -> io::Result<T> {
+pub(crate) async fn ask<T: for<'b> Decode<'b, ()>>(
+    stream: &Async<UnixStream>,
+    question: &impl Encode<()>,
+) -> io::Result<T> {
     frame::send(&mut &*stream, question).await?;
     frame::receive(&mut &*stream).await?.ok_or_else(|| ErrorKind::UnexpectedEof.into())
 }

@@ -12,20 +12,30 @@ use std::{
 /// Returns the answer, and the socket that comes with [`LinkAnswer::Socket`].
 ///
 /// # Errors
-/// The runner does not answer, or refuses. After a refusal, the error's text is the runner's reason.
-pub(crate) async fn ask(runner: &Path, request: LinkRequest) -> io::Result<(LinkAnswer, Option<OwnedFd>)> {
+/// The runner does not answer, or refuses. After a refusal, the error's text is the runner's
+/// reason.
+pub(crate) async fn ask(
+    runner: &Path,
+    request: LinkRequest,
+) -> io::Result<(LinkAnswer, Option<OwnedFd>)> {
     begin(runner, request).await.map(|(answer, socket, _)| (answer, socket))
 }
 
-/// Like `ask`. Also returns the connection to the runner, because some requests stay in effect until the caller closes that connection.
+/// Like `ask`. Also returns the connection to the runner, because some requests stay in effect
+/// until the caller closes that connection.
 ///
 /// # Errors
 /// As [`ask`].
-pub(crate) async fn begin(runner: &Path, request: LinkRequest) -> io::Result<(LinkAnswer, Option<OwnedFd>, Async<UnixStream>)> {
+pub(crate) async fn begin(
+    runner: &Path,
+    request: LinkRequest,
+) -> io::Result<(LinkAnswer, Option<OwnedFd>, Async<UnixStream>)> {
     let (answer, stream) = send(runner, request).await?;
     match answer {
         LinkAnswer::Refused(why) => Err(io::Error::other(why)),
-        answer @ LinkAnswer::Socket { .. } => Ok((answer, Some(descriptor::receive(&stream).await?), stream)),
+        answer @ LinkAnswer::Socket { .. } => {
+            Ok((answer, Some(descriptor::receive(&stream).await?), stream))
+        }
         answer => Ok((answer, None, stream)),
     }
 }
@@ -34,7 +44,10 @@ pub(crate) async fn begin(runner: &Path, request: LinkRequest) -> io::Result<(Li
 ///
 /// # Errors
 /// The runner does not answer.
-pub(crate) async fn send(runner: &Path, request: LinkRequest) -> io::Result<(LinkAnswer, Async<UnixStream>)> {
+pub(crate) async fn send(
+    runner: &Path,
+    request: LinkRequest,
+) -> io::Result<(LinkAnswer, Async<UnixStream>)> {
     let stream = resident::connect(runner).await?;
     frame::send(&mut &stream, &Request::Link(request)).await?;
     Ok((frame::receive(&mut &stream).await?.ok_or(ErrorKind::UnexpectedEof)?, stream))

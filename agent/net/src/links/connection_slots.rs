@@ -1,4 +1,5 @@
-//! Limits how many connections the proxy carries, and shares these places so that no link can take them all.
+//! Limits how many connections the proxy carries, and shares these places so that no link can take
+//! them all.
 
 use crate::share::{self, is_within_share};
 use disco_model::network::table::NetworkLimit;
@@ -10,7 +11,8 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// There is one place for this much memory. An idle connection needs about a quarter of it, the kernel's part included.
+/// There is one place for this much memory. An idle connection needs about a quarter of it, the
+/// kernel's part included.
 const BYTES_PER_PLACE: u64 = 64 * 1024;
 const PLACES_MIN: u64 = 500;
 /// How long a limit is reported after it has refused a connection.
@@ -35,30 +37,45 @@ impl ConnectionSlots {
     pub(super) fn of_this_machine() -> ConnectionSlots {
         // A connection needs two descriptors. A fifth of them stay for lanes, listeners and DNS.
         let by_descriptors = share::files() / 5 * 2;
-        ConnectionSlots::new((share::memory_bytes() / BYTES_PER_PLACE).min(by_descriptors).max(PLACES_MIN) as usize)
+        ConnectionSlots::new(
+            (share::memory_bytes() / BYTES_PER_PLACE).min(by_descriptors).max(PLACES_MIN) as usize,
+        )
     }
 
     fn new(max: usize) -> ConnectionSlots {
-        ConnectionSlots { max, taken: Cell::new(0), foreign: Cell::new(0), by_link: RefCell::default(), reached: RefCell::default() }
+        ConnectionSlots {
+            max,
+            taken: Cell::new(0),
+            foreign: Cell::new(0),
+            by_link: RefCell::default(),
+            reached: RefCell::default(),
+        }
     }
 
     pub(super) fn taken(&self) -> usize {
         self.taken.get()
     }
 
-    /// `service` is empty for a visitor, and both names are for a connection between two other nodes. These get at most half of the places,
-    /// so that they cannot block the connections between services.
+    /// `service` is empty for a visitor, and both names are for a connection between two other
+    /// nodes. These get at most half of the places, so that they cannot block the connections
+    /// between services.
     ///
     /// # Errors
     /// `QuotaExceeded`: a limit is reached.
     pub(super) fn take(&self, service: &str, target: &str) -> io::Result<ConnectionSlot<'_>> {
         let mut by_link = self.by_link.borrow_mut();
         let link = Rc::new((service.to_owned(), target.to_owned()));
-        let (link, own) = by_link.get_key_value(&link).map_or((link, 0), |(link, own)| (link.clone(), *own));
-        let free = (self.max - self.taken.get()).min(if service.is_empty() { self.max / 2 - self.foreign.get() } else { self.max });
+        let (link, own) =
+            by_link.get_key_value(&link).map_or((link, 0), |(link, own)| (link.clone(), *own));
+        let free = (self.max - self.taken.get()).min(if service.is_empty() {
+            self.max / 2 - self.foreign.get()
+        } else {
+            self.max
+        });
         if !is_within_share(own, free) {
             let link = Some(link).filter(|_| free > 0 && !target.is_empty());
-            let (max, whose) = if link.is_some() { (own, " for this link") } else { (self.max, "") };
+            let (max, whose) =
+                if link.is_some() { (own, " for this link") } else { (self.max, "") };
             self.reached.borrow_mut().insert(link, (max, Instant::now()));
             return Err(io::Error::new(
                 io::ErrorKind::QuotaExceeded,
@@ -103,11 +120,24 @@ mod tests {
     #[test]
     fn no_link_takes_all_places_and_visitors_get_at_most_half() {
         let places = ConnectionSlots::new(640);
-        let fill = |(service, target)| (0..1_000).filter_map(|_| places.take(service, target).ok()).collect::<Vec<_>>();
+        let fill = |(service, target)| {
+            (0..1_000).filter_map(|_| places.take(service, target).ok()).collect::<Vec<_>>()
+        };
         assert_eq!(fill(("web", "db")).len(), 560);
-        assert_eq!(places.reached(), [NetworkLimit::Link { service: "web".into(), target: "db".into(), max: 560 }]);
-        assert_eq!([("web", "db"), ("", "a"), ("web", "mail")].map(fill).map(|all| all.len()), [560, 70, 9]);
-        assert_eq!([("", "a"), ("", "b"), ("", "c"), ("", "d"), ("web", "db")].map(fill).map(|all| all.len()), [280, 35, 5, 0, 280]);
+        assert_eq!(
+            places.reached(),
+            [NetworkLimit::Link { service: "web".into(), target: "db".into(), max: 560 }]
+        );
+        assert_eq!(
+            [("web", "db"), ("", "a"), ("web", "mail")].map(fill).map(|all| all.len()),
+            [560, 70, 9]
+        );
+        assert_eq!(
+            [("", "a"), ("", "b"), ("", "c"), ("", "d"), ("web", "db")]
+                .map(fill)
+                .map(|all| all.len()),
+            [280, 35, 5, 0, 280]
+        );
         assert!(places.reached().contains(&NetworkLimit::Proxy { max: 640 }));
         assert!(places.taken() == 0 && places.by_link.borrow().is_empty());
     }

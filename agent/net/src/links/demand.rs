@@ -1,7 +1,8 @@
-//! Decides which of this node's tasks with `sleep` are idle, and when a connection may pass to one. No I/O.
+//! Decides which of this node's tasks with `sleep` are idle, and when a connection may pass to one.
+//! No I/O.
 //!
-//! Once a task was named as idle, the daemon may be stopping it, whatever it has last said. So no connection passes until the daemon has
-//! answered a later demand.
+//! Once a task was named as idle, the daemon may be stopping it, whatever it has last said. So no
+//! connection passes until the daemon has answered a later demand.
 
 use disco_model::services::{
     sleep::{SleepState, SleepStatus, SleepableTask, WakeDemand},
@@ -12,7 +13,8 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// How long a task stays awake after an errand at most. Nightly backups must not have all services awake at once.
+/// How long a task stays awake after an errand at most. Nightly backups must not have all services
+/// awake at once.
 const AFTER_ERRAND: Duration = Duration::from_secs(60);
 
 #[derive(Clone, Copy)]
@@ -35,13 +37,16 @@ struct Account {
     last_errand: Instant,
     /// What the daemon has last said, and since when the task is in that kind of state.
     heard: Option<(SleepState, Instant)>,
-    /// The number of the last demand that named it as idle, until the daemon has answered a later one.
+    /// The number of the last demand that named it as idle, until the daemon has answered a later
+    /// one.
     named_idle: Option<u64>,
 }
 
 impl Account {
     fn idle_at(&self) -> Option<Instant> {
-        let after = self.after.filter(|_| self.uses == 0 && matches!(self.heard, Some((SleepState::Awake { .. }, _))))?;
+        let after = self.after.filter(|_| {
+            self.uses == 0 && matches!(self.heard, Some((SleepState::Awake { .. }, _)))
+        })?;
         Some(self.last_request.checked_add(after)?.max(self.last_errand + after.min(AFTER_ERRAND)))
     }
 
@@ -53,15 +58,31 @@ impl Account {
 impl DemandTracker {
     /// Each process has numbers of its own, so an answer to its predecessor does not count.
     pub(super) fn new(pid: u32) -> DemandTracker {
-        DemandTracker { told: WakeDemand { number: u64::from(pid) << 32, ..WakeDemand::default() }, ..DemandTracker::default() }
+        DemandTracker {
+            told: WakeDemand { number: u64::from(pid) << 32, ..WakeDemand::default() },
+            ..DemandTracker::default()
+        }
     }
 
-    pub(super) fn handle_table(&mut self, sleepers: &BTreeMap<TaskNumber, SleepableTask>, now: Instant) {
+    pub(super) fn handle_table(
+        &mut self,
+        sleepers: &BTreeMap<TaskNumber, SleepableTask>,
+        now: Instant,
+    ) {
         self.accounts.retain(|task, _| sleepers.contains_key(task));
         for (task, sleeper) in sleepers {
-            let new = Account { uses: 0, after: None, last_request: now, last_errand: now, heard: None, named_idle: None };
+            let new = Account {
+                uses: 0,
+                after: None,
+                last_request: now,
+                last_errand: now,
+                heard: None,
+                named_idle: None,
+            };
             let account = self.accounts.entry(*task).or_insert(new);
-            if std::mem::replace(&mut account.after, sleeper.after_ms.map(Duration::from_millis)).is_none() {
+            if std::mem::replace(&mut account.after, sleeper.after_ms.map(Duration::from_millis))
+                .is_none()
+            {
                 account.last_request = now;
             }
         }
@@ -69,9 +90,13 @@ impl DemandTracker {
 
     pub(super) fn handle_supply(&mut self, supply: &SleepStatus, now: Instant) {
         for (task, account) in &mut self.accounts {
-            account.named_idle.take_if(|named| *named < supply.follows && supply.follows <= self.told.number);
+            account
+                .named_idle
+                .take_if(|named| *named < supply.follows && supply.follows <= self.told.number);
             account.heard = supply.tasks.get(task).map(|state| {
-                let same = account.heard.as_ref().filter(|(known, _)| std::mem::discriminant(known) == std::mem::discriminant(state));
+                let same = account.heard.as_ref().filter(|(known, _)| {
+                    std::mem::discriminant(known) == std::mem::discriminant(state)
+                });
                 (state.clone(), same.map_or(now, |(_, since)| *since))
             });
         }
@@ -102,16 +127,25 @@ impl DemandTracker {
 
     /// Whether the services that the task needs must be awake.
     pub(super) fn is_active(&self, task: TaskNumber) -> bool {
-        let runs = |account: &Account| matches!(account.heard, Some((SleepState::Waking | SleepState::Awake { .. }, _)));
+        let runs = |account: &Account| {
+            matches!(account.heard, Some((SleepState::Waking | SleepState::Awake { .. }, _)))
+        };
         self.accounts.get(&task).is_some_and(|account| account.uses > 0 || runs(account))
     }
 
-    /// The demand that the daemon must have. `is_prepared`: whether the services that a task needs have woken.
-    pub(super) fn poll_demand(&mut self, now: Instant, is_prepared: impl Fn(TaskNumber) -> bool) -> &WakeDemand {
+    /// The demand that the daemon must have. `is_prepared`: whether the services that a task needs
+    /// have woken.
+    pub(super) fn poll_demand(
+        &mut self,
+        now: Instant,
+        is_prepared: impl Fn(TaskNumber) -> bool,
+    ) -> &WakeDemand {
         let mut demand = WakeDemand { number: self.told.number, ..WakeDemand::default() };
         for (task, account) in &self.accounts {
             demand.idle.extend(account.idle_at().filter(|at| *at <= now).map(|_| task));
-            demand.called.extend((account.uses > 0 && account.is_asleep() && is_prepared(*task)).then_some(task));
+            demand.called.extend(
+                (account.uses > 0 && account.is_asleep() && is_prepared(*task)).then_some(task),
+            );
         }
         if demand != self.told {
             demand.number += 1;
@@ -124,7 +158,11 @@ impl DemandTracker {
 
     /// When the next task becomes idle.
     pub(super) fn poll_deadline(&self) -> Option<Instant> {
-        self.accounts.iter().filter(|(task, _)| !self.told.idle.contains(task)).filter_map(|(_, account)| account.idle_at()).min()
+        self.accounts
+            .iter()
+            .filter(|(task, _)| !self.told.idle.contains(task))
+            .filter_map(|(_, account)| account.idle_at())
+            .min()
     }
 }
 
@@ -139,7 +177,10 @@ mod tests {
     fn awake() -> (DemandTracker, impl Fn(u64) -> Instant) {
         let mut book = DemandTracker::new(7);
         let start = Instant::now();
-        book.handle_table(&[(WEB, SleepableTask { after_ms: Some(900_000), ..SleepableTask::default() })].into(), start);
+        book.handle_table(
+            &[(WEB, SleepableTask { after_ms: Some(900_000), ..SleepableTask::default() })].into(),
+            start,
+        );
         book.handle_supply(&supply(0, AWAKE), start);
         (book, move |seconds| start + Duration::from_secs(seconds))
     }
@@ -154,14 +195,19 @@ mod tests {
         assert_eq!(book.poll_deadline(), Some(at(900)));
         assert!(book.begin_use(WEB) && book.begin_use(WEB) && !book.begin_use(TaskNumber(2)));
         book.end_use(WEB, ConnectionPurpose::Request, at(10));
-        assert!(book.poll_demand(at(5_000), |_| true).idle.is_empty() && book.poll_deadline().is_none());
+        assert!(
+            book.poll_demand(at(5_000), |_| true).idle.is_empty() && book.poll_deadline().is_none()
+        );
         book.end_use(WEB, ConnectionPurpose::Request, at(5_000));
         for (errand, idle) in [(5_001, 5_900), (5_890, 5_950)] {
             book.begin_use(WEB);
             book.end_use(WEB, ConnectionPurpose::Errand, at(errand));
             assert_eq!(book.poll_deadline(), Some(at(idle)));
         }
-        assert!(book.poll_demand(at(5_950), |_| true).idle.contains(&WEB) && book.poll_deadline().is_none());
+        assert!(
+            book.poll_demand(at(5_950), |_| true).idle.contains(&WEB)
+                && book.poll_deadline().is_none()
+        );
     }
 
     #[test]
@@ -175,7 +221,10 @@ mod tests {
             assert_eq!(book.state_of(WEB), None);
         }
         book.handle_supply(&supply(used, SleepState::Asleep), at(900));
-        assert!(book.is_active(WEB) && book.poll_demand(at(900), |_| false).called.is_empty(), "its database comes first");
+        assert!(
+            book.is_active(WEB) && book.poll_demand(at(900), |_| false).called.is_empty(),
+            "its database comes first"
+        );
         assert!(book.poll_demand(at(901), |_| true).called.contains(&WEB));
         book.handle_supply(&supply(used + 1, AWAKE), at(902));
         assert_eq!(book.state_of(WEB), Some(&(AWAKE, at(902))));

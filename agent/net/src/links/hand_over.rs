@@ -1,4 +1,5 @@
-//! What `discod links` needs to take over from a predecessor, and to hand over to a successor (see `crate::renewal`).
+//! What `discod links` needs to take over from a predecessor, and to hand over to a successor (see
+//! `crate::renewal`).
 
 use rustix::net::{SocketType, getsockname, sockopt};
 use std::{
@@ -9,9 +10,11 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// How long a successor tries to open all ports before it takes over without some. A task may not have started yet, for example.
+/// How long a successor tries to open all ports before it takes over without some. A task may not
+/// have started yet, for example.
 const OPENS_WITHIN: Duration = Duration::from_secs(2);
-/// For this long after it got ready, a successor may lack the carriers that other nodes have offered to its predecessor.
+/// For this long after it got ready, a successor may lack the carriers that other nodes have
+/// offered to its predecessor.
 const YOUNG: Duration = Duration::from_secs(10);
 
 #[derive(Default)]
@@ -34,13 +37,17 @@ impl ProcessHandOver {
     }
 
     pub(crate) fn take_inherited(&self, address: SocketAddr, kind: SocketType) -> Option<OwnedFd> {
-        let fits = |socket: &mut OwnedFd| getsockname(&socket) == Ok(address.into()) && sockopt::socket_type(&socket) == Ok(kind);
+        let fits = |socket: &mut OwnedFd| {
+            getsockname(&socket) == Ok(address.into()) && sockopt::socket_type(&socket) == Ok(kind)
+        };
         self.inherited.borrow_mut().extract_if(.., fits).next()
     }
 
     /// `lacks_some`: not all ports could be opened.
     pub(crate) fn has_followed_table(&self, lacks_some: bool) {
-        if self.is_ready() || lacks_some && self.since.get().is_some_and(|since| since.elapsed() < OPENS_WITHIN) {
+        if self.is_ready()
+            || lacks_some && self.since.get().is_some_and(|since| since.elapsed() < OPENS_WITHIN)
+        {
             return;
         }
         self.is_ready.set(true);

@@ -1,5 +1,6 @@
-//! The daemon's handle for the process `discod links`, which forwards connections between services. It passes the table of links to the
-//! process, as well as the connections that arrive from other nodes.
+//! The daemon's handle for the process `discod links`, which forwards connections between services.
+//! It passes the table of links to the process, as well as the connections that arrive from other
+//! nodes.
 
 use super::{
     LinkStatistics,
@@ -44,7 +45,10 @@ pub struct Links {
 impl Links {
     pub fn new(place: ProcessSetup, spawner: &Spawner) -> Links {
         let tables = Tables { fed: async_channel::bounded(1), has_warned: AtomicBool::new(false) };
-        Links { keeper: ProcessSupervisor::spawn(Arc::new(place), tables, spawner), spawner: spawner.clone() }
+        Links {
+            keeper: ProcessSupervisor::spawn(Arc::new(place), tables, spawner),
+            spawner: spawner.clone(),
+        }
     }
 
     /// Replaces the table.
@@ -52,7 +56,8 @@ impl Links {
         self.keeper.set(table);
     }
 
-    /// Takes a connection that another node's `discod links` has made to the daemon's port, and passes it to this node's `discod links`.
+    /// Takes a connection that another node's `discod links` has made to the daemon's port, and
+    /// passes it to this node's `discod links`.
     pub fn take(&self, connection: TcpStream) {
         let place = self.keeper.place.clone();
         let pass = async move {
@@ -68,12 +73,16 @@ impl Links {
         self.spawner.0.spawn(pass).detach();
     }
 
-    /// Connects to a port of a local task. The connection is made from inside the task's network, so it works even if the task listens only
-    /// at 127.0.0.1.
+    /// Connects to a port of a local task. The connection is made from inside the task's network,
+    /// so it works even if the task listens only at 127.0.0.1.
     ///
     /// # Errors
     /// A message for the user, for example that nothing listens on the port.
-    pub async fn connect_inside(&self, task: TaskNumber, port: u16) -> io::Result<Async<TcpStream>> {
+    pub async fn connect_inside(
+        &self,
+        task: TaskNumber,
+        port: u16,
+    ) -> io::Result<Async<TcpStream>> {
         match runner::ask(&self.keeper.place.runner, LinkRequest::Connect { task, port }).await? {
             (_, Some(socket)) => Async::new(TcpStream::from(socket)),
             _ => Err(ErrorKind::InvalidData.into()),
@@ -88,11 +97,14 @@ impl Links {
         self.keeper.ping().await
     }
 
-    /// Runs for ever. `report` gets the first and each new list of the limits that the node has reached.
+    /// Runs for ever. `report` gets the first and each new list of the limits that the node has
+    /// reached.
     pub async fn watch_limits(self, report: impl Fn(Vec<NetworkLimit>)) {
         report(Vec::new());
         while self.keeper.charge.fed.1.recv().await.is_ok() {
-            let Ok(stream) = self.keeper.place.connect(ResidentProcess::Links).await else { continue };
+            let Ok(stream) = self.keeper.place.connect(ResidentProcess::Links).await else {
+                continue;
+            };
             // A process that has ended, or does not know the question, closes the connection.
             let _ = frame::send(&mut &stream, &Message::Limits).await;
             let mut has_reported = false;
@@ -106,12 +118,15 @@ impl Links {
         }
     }
 
-    /// Returns the process's statistics for each link. The list is empty if the process is not running.
+    /// Returns the process's statistics for each link. The list is empty if the process is not
+    /// running.
     ///
     /// # Errors
     /// The process does not answer.
     pub async fn facts(&self) -> io::Result<Vec<LinkStatistics>> {
-        let Ok(stream) = self.keeper.place.connect(ResidentProcess::Links).await else { return Ok(Vec::new()) };
+        let Ok(stream) = self.keeper.place.connect(ResidentProcess::Links).await else {
+            return Ok(Vec::new());
+        };
         lifecycle::ask(&stream, &Message::Facts).await
     }
 }
@@ -130,7 +145,12 @@ impl SupervisedProcess for Tables {
         table.is_empty()
     }
 
-    async fn feed(&self, place: &ProcessSetup, table: &LinkTable, to: &Async<UnixStream>) -> io::Result<Option<Duration>> {
+    async fn feed(
+        &self,
+        place: &ProcessSetup,
+        table: &LinkTable,
+        to: &Async<UnixStream>,
+    ) -> io::Result<Option<Duration>> {
         give_table(place, to, table.clone()).await?;
         let _ = self.fed.0.try_send(());
         self.has_warned.store(false, Relaxed);
@@ -144,14 +164,32 @@ impl SupervisedProcess for Tables {
     }
 }
 
-pub(crate) async fn give_table(place: &ProcessSetup, to: &Async<UnixStream>, table: LinkTable) -> io::Result<()> {
-    frame::send(&mut &*to, &Message::Table(Box::new(LinksSettings { node: place.node, host: place.host.clone(), table }))).await
+pub(crate) async fn give_table(
+    place: &ProcessSetup,
+    to: &Async<UnixStream>,
+    table: LinkTable,
+) -> io::Result<()> {
+    frame::send(
+        &mut &*to,
+        &Message::Table(Box::new(LinksSettings {
+            node: place.node,
+            host: place.host.clone(),
+            table,
+        })),
+    )
+    .await
 }
 
-/// The table for a predecessor. It counts as empty, so the process closes its ports and exits after its last connection. But a connection that
-/// was just accepted still finds its task. Another node is refused on a kept carrier, and tries again with a new one.
+/// The table for a predecessor. It counts as empty, so the process closes its ports and exits after
+/// its last connection. But a connection that was just accepted still finds its task. Another node
+/// is refused on a kept carrier, and tries again with a new one.
 pub(crate) fn without_duties(table: &LinkTable) -> LinkTable {
-    LinkTable { targets: table.targets.clone(), relay: table.relay.clone(), containers: table.containers.clone(), ..LinkTable::default() }
+    LinkTable {
+        targets: table.targets.clone(),
+        relay: table.relay.clone(),
+        containers: table.containers.clone(),
+        ..LinkTable::default()
+    }
 }
 
 /// Opens a connection on which the process `discod ingress` can request connections to tasks.

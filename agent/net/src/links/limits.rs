@@ -21,13 +21,26 @@ pub(super) async fn serve(shared: &LinksState, stream: &Async<UnixStream>) -> io
     shared.look_at_limits.replace(Some(look));
     while looks.recv().await.is_ok() {
         let mut limits = shared.places.reached();
-        limits.extend(shared.switch.refusal.borrow().clone().map(|why| NetworkLimit::NoSwitch { why }));
-        let closed = shared.closed_ports.borrow().clone().into_iter().filter(|(_, since)| since.elapsed() >= CLOSED_AFTER);
+        limits.extend(
+            shared.switch.refusal.borrow().clone().map(|why| NetworkLimit::NoSwitch { why }),
+        );
+        let closed = shared
+            .closed_ports
+            .borrow()
+            .clone()
+            .into_iter()
+            .filter(|(_, since)| since.elapsed() >= CLOSED_AFTER);
         limits.extend(closed.map(|(why, _)| NetworkLimit::PortClosed(why)));
         limits.extend(shared.ports_in_use.borrow().iter().cloned().map(NetworkLimit::PortInUse));
         limits.extend(shared.switch.tracked.borrow().as_ref().and_then(full_table));
         limits.extend(
-            shared.setting().table.port_addresses.iter().filter(|at| is_missing(at)).map(|at| NetworkLimit::NoAddress { at: at.clone() }),
+            shared
+                .setting()
+                .table
+                .port_addresses
+                .iter()
+                .filter(|at| is_missing(at))
+                .map(|at| NetworkLimit::NoAddress { at: at.clone() }),
         );
         if limits != told {
             frame::send(&mut &*stream, &limits).await?;
@@ -38,10 +51,13 @@ pub(super) async fn serve(shared: &LinksState, stream: &Async<UnixStream>) -> io
 }
 
 fn is_missing(address: &str) -> bool {
-    address.parse().is_ok_and(|address: IpAddr| UdpSocket::bind((address, 0)).is_err_and(|error| is_foreign_address(&error)))
+    address.parse().is_ok_and(|address: IpAddr| {
+        UdpSocket::bind((address, 0)).is_err_and(|error| is_foreign_address(&error))
+    })
 }
 
-/// The kernel counts connections for each network namespace, and has one limit for each of them. Nine tenths count as full.
+/// The kernel counts connections for each network namespace, and has one limit for each of them.
+/// Nine tenths count as full.
 fn full_table(of_switch: &File) -> Option<NetworkLimit> {
     let of_machine = |path| number(&File::open(path).ok()?);
     let max = of_machine("/proc/sys/net/netfilter/nf_conntrack_max").filter(|max| *max > 0)?;

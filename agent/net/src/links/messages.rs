@@ -1,5 +1,6 @@
-//! The messages from the daemon to the process `discod links`, encoded as described in `disco_os::frame`. Also the messages between the
-//! `discod links` processes of two nodes. These travel over a reusable TLS connection that is called a carrier.
+//! The messages from the daemon to the process `discod links`, encoded as described in
+//! `disco_os::frame`. Also the messages between the `discod links` processes of two nodes. These
+//! travel over a reusable TLS connection that is called a carrier.
 
 use disco_model::{
     base::ids::NodeId,
@@ -14,19 +15,23 @@ pub(crate) enum Message {
     /// The newest table. More tables can follow on the same connection.
     #[n(0)]
     Table(#[n(0)] Box<LinksSettings>),
-    /// Another node's process has connected to this node's port. The socket follows (`disco_os::descriptor`).
+    /// Another node's process has connected to this node's port. The socket follows
+    /// (`disco_os::descriptor`).
     #[n(1)]
     Carrier,
-    /// Asks for statistics about the links of this node. The answer is a list of [`super::LinkStatistics`].
+    /// Asks for statistics about the links of this node. The answer is a list of
+    /// [`super::LinkStatistics`].
     #[n(2)]
     Facts,
-    /// From now on, the process `discod ingress` sends [`UpstreamRequest`] messages on this connection to request connections to tasks.
+    /// From now on, the process `discod ingress` sends [`UpstreamRequest`] messages on this
+    /// connection to request connections to tasks.
     #[n(3)]
     Visits,
     /// This process is a successor. The daemon sends this before the first table.
     #[n(4)]
     Succeed,
-    /// A listening socket of the predecessor follows. The process uses it if its first table asks for that address.
+    /// A listening socket of the predecessor follows. The process uses it if its first table asks
+    /// for that address.
     #[n(5)]
     Listener,
     /// The process sends the list of the `NetworkLimit`s that are reached, whenever it changes.
@@ -35,7 +40,8 @@ pub(crate) enum Message {
     /// From now on, the daemon sends each new `Supply`, and the process each new `Demand`.
     #[n(10)]
     Sleep,
-    /// Wake this task, and keep it awake while the connection is open. The answer is an `Option<String>` with the reason for a failure.
+    /// Wake this task, and keep it awake while the connection is open. The answer is an
+    /// `Option<String>` with the reason for a failure.
     #[n(11)]
     Errand(#[n(0)] TaskNumber),
     /// The answer is [`crate::lifecycle::ProcessInfo`].
@@ -44,7 +50,8 @@ pub(crate) enum Message {
     /// Asks for duplicates of the sockets that listen at addresses of the node.
     #[n(17)]
     Listeners,
-    /// From the relay of a container without root: a DNS question. The answer is an `Option<ByteVec>`, with `None` for an outside name.
+    /// From the relay of a container without root: a DNS question. The answer is an
+    /// `Option<ByteVec>`, with `None` for an outside name.
     #[n(32)]
     Name {
         #[n(0)]
@@ -52,7 +59,8 @@ pub(crate) enum Message {
         #[n(1)]
         question: ByteVec,
     },
-    /// From such a relay: its task has connected to an address of the cluster. The accepted socket follows.
+    /// From such a relay: its task has connected to an address of the cluster. The accepted socket
+    /// follows.
     #[n(33)]
     Call {
         #[n(0)]
@@ -64,8 +72,8 @@ pub(crate) enum Message {
     },
 }
 
-/// Asks for a connection to a task of a public service. The socket for the answer is sent just before this message
-/// (`descriptor::send_with`).
+/// Asks for a connection to a task of a public service. The socket for the answer is sent just
+/// before this message (`descriptor::send_with`).
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct UpstreamRequest {
     /// The full name of the service.
@@ -97,7 +105,8 @@ pub enum UpstreamReply {
     /// The connection failed. Contains the reason, as a message for the user.
     #[n(2)]
     Refused(#[n(0)] String),
-    /// The connection would have to be relayed, and this node or the task's node has no place for it.
+    /// The connection would have to be relayed, and this node or the task's node has no place for
+    /// it.
     #[n(3)]
     Full,
 }
@@ -129,13 +138,14 @@ pub(super) enum FrameKind {
     Refused = 4,
     /// Like `Refused`, because the sender has no place for the connection.
     Full = 16,
-    /// The sender accepts no incoming connections, so it has opened this carrier for the receiver to use. The receiver may send `OpenRequest` on
-    /// it.
+    /// The sender accepts no incoming connections, so it has opened this carrier for the receiver
+    /// to use. The receiver may send `OpenRequest` on it.
     Offer = 5,
-    /// A [`NodeId`] follows. That node accepts no incoming connections, so the sender wants to reach it through the receiver.
+    /// A [`NodeId`] follows. That node accepts no incoming connections, so the sender wants to
+    /// reach it through the receiver.
     Through = 6,
-    /// From now on, the connection leads to another node. The two end nodes start a new TLS session, so the node between them cannot read
-    /// the data.
+    /// From now on, the connection leads to another node. The two end nodes start a new TLS
+    /// session, so the node between them cannot read the data.
     Join = 7,
     /// The number of a lane follows. From now on, the carrier has packets instead of messages.
     Lane = 8,

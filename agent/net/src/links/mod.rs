@@ -1,18 +1,21 @@
-//! Forwards TCP connections between services, on one node or between nodes. A link allows one service to connect to another.
-//! `agent/model/src/network/link.rs` has the table of all links.
+//! Forwards TCP connections between services, on one node or between nodes. A link allows one
+//! service to connect to another. `agent/model/src/network/link.rs` has the table of all links.
 //!
-//! A separate process, `discod links`, does this work. The process runs as long as the node has links or public ports. Because it is
-//! separate from the daemon, connections stay open when the daemon restarts or hangs, and heavy traffic does not delay the daemon's
-//! heartbeats.
+//! A separate process, `discod links`, does this work. The process runs as long as the node has
+//! links or public ports. Because it is separate from the daemon, connections stay open when the
+//! daemon restarts or hangs, and heavy traffic does not delay the daemon's heartbeats.
 //!
-//! The module `entry` receives a connection that a task of this node makes to a link, or that a visitor makes to a public port. If the
-//! target task is on this node too, `relay` copies the bytes between the two sockets. Otherwise the bytes travel over a `carrier`, which is
-//! a TLS connection to the other node's `discod links`. There, the module `exit` connects to the task. A carrier arrives at the daemon's
-//! port, and the daemon passes the socket to `discod links`. If a node accepts no incoming connections, it opens carriers for the other
-//! nodes in advance (`offers`). Two such nodes reach each other through a third node (`join`).
+//! The module `entry` receives a connection that a task of this node makes to a link, or that a
+//! visitor makes to a public port. If the target task is on this node too, `relay` copies the bytes
+//! between the two sockets. Otherwise the bytes travel over a `carrier`, which is a TLS connection
+//! to the other node's `discod links`. There, the module `exit` connects to the task. A carrier
+//! arrives at the daemon's port, and the daemon passes the socket to `discod links`. If a node
+//! accepts no incoming connections, it opens carriers for the other nodes in advance (`offers`).
+//! Two such nodes reach each other through a third node (`join`).
 //!
-//! All that is the proxy. Containers with an address need it only for services that packets cannot reach. The kernel routes their packets in
-//! the node's `switch`, and `routing` moves those for other nodes over `lanes`. `names` is their name server.
+//! All that is the proxy. Containers with an address need it only for services that packets cannot
+//! reach. The kernel routes their packets in the node's `switch`, and `routing` moves those for
+//! other nodes over `lanes`. `names` is their name server.
 
 mod connection_slots;
 mod demand;

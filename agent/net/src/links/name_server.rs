@@ -1,5 +1,6 @@
-//! The name server of containers. Its sockets are in the switch, where the source of a question tells which task asks. `answers` decides
-//! about the cluster's names, and `resolver` asks for the others.
+//! The name server of containers. Its sockets are in the switch, where the source of a question
+//! tells which task asks. `answers` decides about the cluster's names, and `resolver` asks for the
+//! others.
 
 use super::{
     dns::{
@@ -23,7 +24,8 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// How many questions may wait for outside servers, as with Docker, and how many TCP connections may be open.
+/// How many questions may wait for outside servers, as with Docker, and how many TCP connections
+/// may be open.
 const WAITING_MAX: usize = 1024;
 const IDLE: Duration = Duration::from_secs(10);
 /// Questions wait in the socket during a burst, and while this process restarts.
@@ -51,7 +53,9 @@ impl Waiting {
 }
 
 pub(super) async fn serve_udp(shared: Rc<LinksState>, socket: Async<UdpSocket>) {
-    if rustix::net::sockopt::socket_recv_buffer_size(&socket).is_ok_and(|bytes| bytes < SOCKET_BYTES) {
+    if rustix::net::sockopt::socket_recv_buffer_size(&socket)
+        .is_ok_and(|bytes| bytes < SOCKET_BYTES)
+    {
         let _ = rustix::net::sockopt::set_socket_recv_buffer_size(&socket, SOCKET_BYTES);
     }
     let socket = Rc::new(socket);
@@ -62,7 +66,11 @@ pub(super) async fn serve_udp(shared: Rc<LinksState>, socket: Async<UdpSocket>) 
     };
     loop {
         yield_now().await;
-        let Some((question, from)) = socket.read_with(receive).await.ok().filter(|(message, _)| is_question(message)) else { continue };
+        let Some((question, from)) =
+            socket.read_with(receive).await.ok().filter(|(message, _)| is_question(message))
+        else {
+            continue;
+        };
         // An asker repeats a question that gets no answer.
         match decide(&shared, from.ip(), &question, true) {
             Decision::Answer(answer) => drop(socket.get_ref().send_to(&answer, from)),
@@ -73,7 +81,10 @@ pub(super) async fn serve_udp(shared: Rc<LinksState>, socket: Async<UdpSocket>) 
                 let socket = Rc::downgrade(&socket);
                 let pass_on = async move {
                     let answer = ask_outside(&asking, &servers, &question, true).await;
-                    drop((socket.upgrade().map(|socket| socket.get_ref().send_to(&answer, from)), counted));
+                    drop((
+                        socket.upgrade().map(|socket| socket.get_ref().send_to(&answer, from)),
+                        counted,
+                    ));
                 };
                 shared.executor.spawn(pass_on).detach();
             }
@@ -88,13 +99,21 @@ pub(super) async fn serve_tcp(shared: Rc<LinksState>, listener: Async<TcpListene
         if let Ok(from) = stream.get_ref().peer_addr()
             && let Some(counted) = waiting.admit(from.ip())
         {
-            shared.executor.spawn(serve_connection(shared.clone(), stream, from.ip(), counted)).detach();
+            shared
+                .executor
+                .spawn(serve_connection(shared.clone(), stream, from.ip(), counted))
+                .detach();
         }
         yield_now().await;
     }
 }
 
-async fn serve_connection(shared: Rc<LinksState>, stream: Async<TcpStream>, from: IpAddr, _counted: Rc<()>) -> io::Result<()> {
+async fn serve_connection(
+    shared: Rc<LinksState>,
+    stream: Async<TcpStream>,
+    from: IpAddr,
+    _counted: Rc<()>,
+) -> io::Result<()> {
     stream.get_ref().set_nodelay(true)?;
     loop {
         let question = within(IDLE, resolver::receive(&stream, QUESTION_BYTES_MAX)).await?;
@@ -112,10 +131,15 @@ async fn serve_connection(shared: Rc<LinksState>, stream: Async<TcpStream>, from
 }
 
 /// Answers the relay of a container without root. `None`: the relay must ask an outside server.
-pub(super) fn answer_relay(shared: &LinksState, task: TaskNumber, question: &[u8]) -> Option<Vec<u8>> {
+pub(super) fn answer_relay(
+    shared: &LinksState,
+    task: TaskNumber,
+    question: &[u8],
+) -> Option<Vec<u8>> {
     let setting = shared.setting();
-    let asker =
-        DnsClient::find(setting.table.network.as_ref()?, NetworkAccess::Proxy, |seat| seat.task == task && seat.node == setting.node)?;
+    let asker = DnsClient::find(setting.table.network.as_ref()?, NetworkAccess::Proxy, |seat| {
+        seat.task == task && seat.node == setting.node
+    })?;
     shared.answers.borrow_mut().answer(&asker, question, false, Instant::now())
 }
 
@@ -124,14 +148,27 @@ fn decide(shared: &LinksState, from: IpAddr, question: &[u8], is_udp: bool) -> D
     // A new task may ask before this process has read that the runner has applied its table.
     let settings = [shared.switch.applied(), shared.setting()];
     let asker = settings.iter().find_map(|setting| {
-        DnsClient::find(setting.table.network.as_ref()?, way, |seat| seat.address.ip() == from && seat.node == setting.node)
+        DnsClient::find(setting.table.network.as_ref()?, way, |seat| {
+            seat.address.ip() == from && seat.node == setting.node
+        })
     });
-    match asker.as_ref().and_then(|asker| shared.answers.borrow_mut().answer(asker, question, is_udp, Instant::now())) {
+    match asker.as_ref().and_then(|asker| {
+        shared.answers.borrow_mut().answer(asker, question, is_udp, Instant::now())
+    }) {
         Some(answer) => Decision::Answer(answer),
-        None => Decision::Ask(shared.resolver.servers(asker.map_or(&[], |asker| &asker.member.name_servers))),
+        None => Decision::Ask(
+            shared.resolver.servers(asker.map_or(&[], |asker| &asker.member.name_servers)),
+        ),
     }
 }
 
-async fn ask_outside(shared: &LinksState, servers: &[SocketAddr], question: &[u8], is_udp: bool) -> Vec<u8> {
-    resolver::ask(&shared.executor, servers, question, is_udp).await.unwrap_or_else(|| failure(question, RCODE::ServerFailure))
+async fn ask_outside(
+    shared: &LinksState,
+    servers: &[SocketAddr],
+    question: &[u8],
+    is_udp: bool,
+) -> Vec<u8> {
+    resolver::ask(&shared.executor, servers, question, is_udp)
+        .await
+        .unwrap_or_else(|| failure(question, RCODE::ServerFailure))
 }

@@ -4,7 +4,10 @@ use super::{
     limits,
     messages::{LinksSettings, Message},
     name_server,
-    proxy::{entry, exit, listeners::Listeners, offers::CarrierOffers, public_ports::PublicPorts, routing, visits},
+    proxy::{
+        entry, exit, listeners::Listeners, offers::CarrierOffers, public_ports::PublicPorts,
+        routing, visits,
+    },
     sleep,
     state::{LinksState, TABLES_DIFFER},
     switch_client,
@@ -30,27 +33,37 @@ const AGAIN_FIRST: Duration = Duration::from_millis(20);
 const AGAIN_MAX: Duration = Duration::from_millis(250);
 /// How often to check whether this process is still needed.
 const LOOK: Duration = Duration::from_secs(5);
-/// How long the process waits after its start for the daemon's first table of links. If no table arrives, the process exits.
+/// How long the process waits after its start for the daemon's first table of links. If no table
+/// arrives, the process exits.
 const FIRST_TABLE: Duration = Duration::from_secs(10);
 
-/// Runs until the node has neither links nor open connections. `folder` is the daemon's data dir, and `runner` is the runner's socket.
+/// Runs until the node has neither links nor open connections. `folder` is the daemon's data dir,
+/// and `runner` is the runner's socket.
 ///
 /// # Errors
 /// The socket fails.
-pub fn run(ProcessLifeline { listener, permit, program }: ProcessLifeline, folder: &Path, runner: PathBuf) -> io::Result<()> {
-    let nothing = LinksSettings { node: NodeId(0), host: String::new(), table: LinkTable::default() };
+pub fn run(
+    ProcessLifeline { listener, permit, program }: ProcessLifeline,
+    folder: &Path,
+    runner: PathBuf,
+) -> io::Result<()> {
+    let nothing =
+        LinksSettings { node: NodeId(0), host: String::new(), table: LinkTable::default() };
     let (changed, changes) = async_channel::bounded(1);
     let shared = Rc::new(LinksState::new(nothing, folder, runner, changed));
-    let serving = shared.executor.spawn(accept(shared.clone(), program.into(), Async::new(listener)?));
+    let serving =
+        shared.executor.spawn(accept(shared.clone(), program.into(), Async::new(listener)?));
     let switching = shared.executor.spawn(switch_client::run(shared.clone()));
     let watched = shared.executor.spawn(disco_os::syscall::Watchdog::keep_fed());
-    // This thread waits for events itself. With another `block_on`, a second thread would hand each one over.
+    // This thread waits for events itself. With another `block_on`, a second thread would hand each
+    // one over.
     async_io::block_on(shared.executor.run(follow(&shared, &changes, || permit.holds())));
     drop((serving, switching, watched));
     Ok(())
 }
 
-/// Updates the listeners and offers whenever the table changes. Returns when the process is no longer needed, or no longer permitted.
+/// Updates the listeners and offers whenever the table changes. Returns when the process is no
+/// longer needed, or no longer permitted.
 async fn follow(shared: &Rc<LinksState>, changes: &Receiver<()>, is_ours: impl Fn() -> bool) {
     let begun = Instant::now();
     let mut listeners = Listeners::default();
@@ -62,7 +75,8 @@ async fn follow(shared: &Rc<LinksState>, changes: &Receiver<()>, is_ours: impl F
         offers.follow(shared);
         let has_table = !shared.setting().table.is_empty();
         let lacks_ports = public.follow(shared).await | listeners.follow(shared).await;
-        let again = lacks_ports || shared.setting().table.network.is_some() && !shared.switch.is_settled.get();
+        let again = lacks_ports
+            || shared.setting().table.network.is_some() && !shared.switch.is_settled.get();
         if has_table {
             shared.succession.has_followed_table(again);
         }
@@ -89,7 +103,9 @@ async fn follow(shared: &Rc<LinksState>, changes: &Receiver<()>, is_ours: impl F
             shared.close_unused();
             syscall::give_back_memory();
         }
-        let is_needed = !shared.setting().table.is_empty() || shared.places.taken() > 0 || begun.elapsed() < FIRST_TABLE;
+        let is_needed = !shared.setting().table.is_empty()
+            || shared.places.taken() > 0
+            || begun.elapsed() < FIRST_TABLE;
         if !is_needed || !is_ours() {
             return;
         }
@@ -109,22 +125,36 @@ async fn accept(shared: Rc<LinksState>, program: Rc<str>, listener: Async<UnixLi
 }
 
 /// Serves one connection from the daemon, or from the relay of a container.
-async fn serve(shared: Rc<LinksState>, program: Rc<str>, stream: Async<UnixStream>) -> io::Result<()> {
+async fn serve(
+    shared: Rc<LinksState>,
+    program: Rc<str>,
+    stream: Async<UnixStream>,
+) -> io::Result<()> {
     while let Some(message) = frame::receive(&mut &stream).await? {
         match message {
             Message::Table(setting) => {
                 let exists = |service: &str, target: &str| {
-                    let calls = setting.table.links.iter().any(|link| link.service == service && link.target == target);
-                    let is_allowed = setting.table.network.as_ref().is_some_and(|network| network.allows(service, target));
-                    calls || is_allowed || service.is_empty() && setting.table.targets.contains_key(target)
+                    let calls = setting
+                        .table
+                        .links
+                        .iter()
+                        .any(|link| link.service == service && link.target == target);
+                    let is_allowed = setting
+                        .table
+                        .network
+                        .as_ref()
+                        .is_some_and(|network| network.allows(service, target));
+                    calls
+                        || is_allowed
+                        || service.is_empty() && setting.table.targets.contains_key(target)
                 };
                 shared.facts.borrow_mut().keep_only(exists);
                 shared.follow(*setting);
             }
             Message::Carrier => {
                 let socket = Async::new(TcpStream::from(descriptor::receive(&stream).await?))?;
-                // Close the connection to the daemon now, to save a file descriptor. The forwarded connection already needs two descriptors
-                // while it is open.
+                // Close the connection to the daemon now, to save a file descriptor. The forwarded
+                // connection already needs two descriptors while it is open.
                 drop(stream);
                 if let Err(error) = exit::serve(shared.clone(), socket).await {
                     log::debug!("a connection from another node ended: {error}");
@@ -134,17 +164,27 @@ async fn serve(shared: Rc<LinksState>, program: Rc<str>, stream: Async<UnixStrea
             Message::Succeed => shared.succession.begin(),
             Message::Listener => shared.succession.inherit(descriptor::receive(&stream).await?),
             Message::About => {
-                let about = ProcessInfo { pid: std::process::id(), program: (*program).to_owned(), is_ready: shared.succession.is_ready() };
+                let about = ProcessInfo {
+                    pid: std::process::id(),
+                    program: (*program).to_owned(),
+                    is_ready: shared.succession.is_ready(),
+                };
                 frame::send(&mut &stream, &about).await?;
             }
-            Message::Listeners => lifecycle::send_listeners(&stream, &shared.succession.listeners()).await?,
+            Message::Listeners => {
+                lifecycle::send_listeners(&stream, &shared.succession.listeners()).await?
+            }
             Message::Visits => return Box::pin(visits::serve(shared, stream)).await,
             Message::Name { task, question } => {
                 // The relay asks again if the connection closes.
                 if !has_seat(&shared, task) {
                     return Ok(());
                 }
-                frame::send(&mut &stream, &name_server::answer_relay(&shared, task, &question).map(ByteVec::from)).await?;
+                frame::send(
+                    &mut &stream,
+                    &name_server::answer_relay(&shared, task, &question).map(ByteVec::from),
+                )
+                .await?;
             }
             Message::Call { task, to, port } => {
                 let caller = Async::new(TcpStream::from(descriptor::receive(&stream).await?))?;
@@ -157,10 +197,15 @@ async fn serve(shared: Rc<LinksState>, program: Rc<str>, stream: Async<UnixStrea
             }
             Message::Limits => return limits::serve(&shared, &stream).await,
             Message::Sleep => return Box::pin(sleep::serve(&shared, &stream)).await,
-            Message::Errand(task) => return Box::pin(sleep::serve_errand(&shared, &stream, task)).await,
+            Message::Errand(task) => {
+                return Box::pin(sleep::serve_errand(&shared, &stream, task)).await;
+            }
             Message::Facts => {
                 let traffic = shared.switch.traffic(&shared.runner).await;
-                let facts = shared.facts.borrow().list(&shared.setting(), &traffic, |node| shared.switch.failure_of(node));
+                let facts = shared
+                    .facts
+                    .borrow()
+                    .list(&shared.setting(), &traffic, |node| shared.switch.failure_of(node));
                 return frame::send(&mut &stream, &facts).await;
             }
         }

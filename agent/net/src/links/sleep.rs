@@ -1,4 +1,5 @@
-//! Tells the daemon which tasks must sleep or wake (`model::services::sleep`), and keeps the services that they need awake, on any node.
+//! Tells the daemon which tasks must sleep or wake (`model::services::sleep`), and keeps the
+//! services that they need awake, on any node.
 
 use super::{
     demand::ConnectionPurpose,
@@ -41,7 +42,8 @@ async fn tell(shared: &Rc<LinksState>, mut stream: &Async<UnixStream>) -> io::Re
     shared.sleepers.look.replace(Some(look));
     while !shared.setting().table.sleepers.is_empty() && !looks.is_closed() {
         keep_needed_awake(shared, &mut keepers);
-        let is_prepared = |task| keepers.iter().all(|((of, ..), keeper)| *of != task || keeper.has_tried.get());
+        let is_prepared =
+            |task| keepers.iter().all(|((of, ..), keeper)| *of != task || keeper.has_tried.get());
         let demand = book.borrow_mut().poll_demand(Instant::now(), is_prepared).clone();
         if told.replace(demand.number) != Some(demand.number) {
             frame::send(&mut stream, &demand).await?;
@@ -52,7 +54,8 @@ async fn tell(shared: &Rc<LinksState>, mut stream: &Async<UnixStream>) -> io::Re
     Ok(())
 }
 
-/// Wakes a needed task again and again, so that it never becomes idle. Nothing has to be undone if this node fails.
+/// Wakes a needed task again and again, so that it never becomes idle. Nothing has to be undone if
+/// this node fails.
 struct KeepAwake {
     /// A failure counts too: a site without its cache is better than none.
     has_tried: Rc<Cell<bool>>,
@@ -60,12 +63,22 @@ struct KeepAwake {
 }
 
 /// `keepers`: by the task here, the task that it needs, and the `sleep` of that one.
-fn keep_needed_awake(shared: &Rc<LinksState>, keepers: &mut BTreeMap<(TaskNumber, TaskNumber, u64), KeepAwake>) {
+fn keep_needed_awake(
+    shared: &Rc<LinksState>,
+    keepers: &mut BTreeMap<(TaskNumber, TaskNumber, u64), KeepAwake>,
+) {
     let setting = shared.setting();
     let mut before = std::mem::take(keepers);
-    for (task, sleeper) in setting.table.sleepers.iter().filter(|(task, _)| shared.sleepers.book.borrow().is_active(**task)) {
+    for (task, sleeper) in setting
+        .table
+        .sleepers
+        .iter()
+        .filter(|(task, _)| shared.sleepers.book.borrow().is_active(**task))
+    {
         for (target, after_ms) in &sleeper.needs {
-            for endpoint in setting.table.targets.get(target).into_iter().flat_map(|target| &target.endpoints) {
+            for endpoint in
+                setting.table.targets.get(target).into_iter().flat_map(|target| &target.endpoints)
+            {
                 let new = || {
                     let open = OpenRequest {
                         service: sleeper.service.clone(),
@@ -77,7 +90,13 @@ fn keep_needed_awake(shared: &Rc<LinksState>, keepers: &mut BTreeMap<(TaskNumber
                     };
                     let has_tried = Rc::<Cell<bool>>::default();
                     let every = Duration::from_millis(after_ms / 3);
-                    let waking = keep_awake(shared.clone(), endpoint.clone(), open, every, has_tried.clone());
+                    let waking = keep_awake(
+                        shared.clone(),
+                        endpoint.clone(),
+                        open,
+                        every,
+                        has_tried.clone(),
+                    );
                     let impatience = stop_waiting(shared.clone(), has_tried.clone());
                     KeepAwake { has_tried, _waking: shared.executor.spawn(waking.or(impatience)) }
                 };
@@ -88,12 +107,20 @@ fn keep_needed_awake(shared: &Rc<LinksState>, keepers: &mut BTreeMap<(TaskNumber
     }
 }
 
-async fn keep_awake(shared: Rc<LinksState>, endpoint: TaskEndpoint, open: OpenRequest, every: Duration, has_tried: Rc<Cell<bool>>) {
+async fn keep_awake(
+    shared: Rc<LinksState>,
+    endpoint: TaskEndpoint,
+    open: OpenRequest,
+    every: Duration,
+    has_tried: Rc<Cell<bool>>,
+) {
     loop {
         let woken = if endpoint.node == shared.setting().node {
             Box::pin(exit::wake(&shared, open.task, ConnectionPurpose::Request)).await.map(drop)
         } else {
-            Box::pin(entry::over_carrier(&shared, &endpoint, &open, false)).await.map(|carrier| shared.keep(carrier.node, carrier))
+            Box::pin(entry::over_carrier(&shared, &endpoint, &open, false))
+                .await
+                .map(|carrier| shared.keep(carrier.node, carrier))
         };
         if let Err(error) = woken {
             let why = format!("cannot wake task {}.{}: {error}", open.target, open.task.0);
@@ -105,7 +132,8 @@ async fn keep_awake(shared: Rc<LinksState>, endpoint: TaskEndpoint, open: OpenRe
     }
 }
 
-/// Lets the caller start without a service that does not come up, while its visitor still waits. Never ends.
+/// Lets the caller start without a service that does not come up, while its visitor still waits.
+/// Never ends.
 async fn stop_waiting(shared: Rc<LinksState>, has_tried: Rc<Cell<bool>>) {
     Timer::after(Duration::from_secs(30)).await;
     has_tried.set(true);
@@ -114,7 +142,11 @@ async fn stop_waiting(shared: Rc<LinksState>, has_tried: Rc<Cell<bool>>) {
 }
 
 /// Serves `Message::Errand`.
-pub(super) async fn serve_errand(shared: &LinksState, mut stream: &Async<UnixStream>, task: TaskNumber) -> io::Result<()> {
+pub(super) async fn serve_errand(
+    shared: &LinksState,
+    mut stream: &Async<UnixStream>,
+    task: TaskNumber,
+) -> io::Result<()> {
     let used = exit::wake(shared, task, ConnectionPurpose::Errand).await;
     frame::send(&mut stream, &used.as_ref().err().map(io::Error::to_string)).await?;
     stream.read(&mut [0]).await.map(drop)

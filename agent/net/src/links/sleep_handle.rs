@@ -35,7 +35,10 @@ impl SleepHandle {
 }
 
 impl Links {
-    pub fn talk_about_sleep(&self, report: impl Fn(WakeDemand) + Send + Sync + 'static) -> SleepHandle {
+    pub fn talk_about_sleep(
+        &self,
+        report: impl Fn(WakeDemand) + Send + Sync + 'static,
+    ) -> SleepHandle {
         let (supplies, newer) = async_channel::bounded(1);
         let place = self.keeper.place.clone();
         let talking = async move {
@@ -47,7 +50,8 @@ impl Links {
                     has_heard = true;
                     report(demand);
                 };
-                // The process may be starting or being replaced. Its keeper reports lasting trouble.
+                // The process may be starting or being replaced. Its keeper reports lasting
+                // trouble.
                 let _ = talk(&place, &mut supply, &newer, hear).await;
                 if has_heard {
                     // The next process does not know which tasks this one has named as idle.
@@ -60,7 +64,8 @@ impl Links {
         SleepHandle { supplies, _talking: self.spawner.0.spawn(talking) }
     }
 
-    /// Wakes a task of this node. It stays awake until the result is dropped. `None`: the task never sleeps.
+    /// Wakes a task of this node. It stays awake until the result is dropped. `None`: the task
+    /// never sleeps.
     ///
     /// # Errors
     /// Why the task does not wake, as a message for the user.
@@ -70,7 +75,8 @@ impl Links {
         }
         let stream = self.keeper.place.connect(ResidentProcess::Links).await?;
         frame::send(&mut &stream, &Message::Errand(task)).await?;
-        let failure: Option<String> = frame::receive(&mut &stream).await?.ok_or(ErrorKind::UnexpectedEof)?;
+        let failure: Option<String> =
+            frame::receive(&mut &stream).await?.ok_or(ErrorKind::UnexpectedEof)?;
         failure.map_or(Ok(Some(stream)), |why| Err(io::Error::other(why)))
     }
 }

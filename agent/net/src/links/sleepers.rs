@@ -1,4 +1,5 @@
-//! What this process knows about the node's tasks with `sleep`. A connection to one waits here until the task is awake.
+//! What this process knows about the node's tasks with `sleep`. A connection to one waits here
+//! until the task is awake.
 
 use super::{
     demand::{ConnectionPurpose, DemandTracker},
@@ -18,7 +19,8 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// How long a connection waits for a task to wake, and how long after its start a closed port counts as not yet open.
+/// How long a connection waits for a task to wake, and how long after its start a closed port
+/// counts as not yet open.
 pub(super) const WAKES_WITHIN: Duration = Duration::from_secs(120);
 /// The limits of the pause between two tries at a port that is not open yet.
 const AGAIN_MIN: Duration = Duration::from_millis(5);
@@ -44,7 +46,12 @@ pub(crate) struct AwakeGuard {
 impl SleepableTasks {
     pub(super) fn new() -> Rc<SleepableTasks> {
         let book = RefCell::new(DemandTracker::new(std::process::id()));
-        Rc::new(SleepableTasks { book, look: RefCell::default(), supply: RefCell::default(), waiting: RefCell::default() })
+        Rc::new(SleepableTasks {
+            book,
+            look: RefCell::default(),
+            supply: RefCell::default(),
+            waiting: RefCell::default(),
+        })
     }
 
     pub(super) fn handle_table(&self, sleepers: &BTreeMap<TaskNumber, SleepableTask>) {
@@ -65,7 +72,11 @@ impl SleepableTasks {
     }
 
     /// `None`: the task never sleeps.
-    pub(super) fn begin_use(self: &Rc<Self>, task: TaskNumber, purpose: ConnectionPurpose) -> Option<AwakeGuard> {
+    pub(super) fn begin_use(
+        self: &Rc<Self>,
+        task: TaskNumber,
+        purpose: ConnectionPurpose,
+    ) -> Option<AwakeGuard> {
         self.book.borrow_mut().begin_use(task).then(|| {
             self.has_changed();
             AwakeGuard { sleepers: self.clone(), task, purpose }
@@ -74,19 +85,26 @@ impl SleepableTasks {
 
     /// The node's port for a declared one. It may be another than before the task slept.
     pub(super) fn port_on_node(&self, task: TaskNumber, declared: u16) -> Option<u16> {
-        if let SleepState::Awake { ports, .. } = self.supply.borrow().tasks.get(&task)? { ports.get(&declared).copied() } else { None }
+        if let SleepState::Awake { ports, .. } = self.supply.borrow().tasks.get(&task)? {
+            ports.get(&declared).copied()
+        } else {
+            None
+        }
     }
 }
 
 impl AwakeGuard {
-    /// Waits until the task is awake, and a container also listens on `port`. Returns since when it is awake.
+    /// Waits until the task is awake, and a container also listens on `port`. Returns since when it
+    /// is awake.
     pub(super) async fn until_awake(&self, port: Option<u16>) -> io::Result<Instant> {
         loop {
             let state = self.sleepers.book.borrow().state_of(self.task).cloned();
             let is_closed = |open: &Vec<u16>| port.is_some_and(|port| !open.contains(&port));
             match state {
-                // Without root, a relay would accept the connection for a closed port, and then break it.
-                Some((SleepState::Awake { listening: Some(open), .. }, since)) if is_closed(&open) && since.elapsed() < WAKES_WITHIN => {}
+                // Without root, a relay would accept the connection for a closed port, and then
+                // break it.
+                Some((SleepState::Awake { listening: Some(open), .. }, since))
+                    if is_closed(&open) && since.elapsed() < WAKES_WITHIN => {}
                 Some((SleepState::Awake { .. }, since)) => return Ok(since),
                 Some((SleepState::Down, _)) => break,
                 None if !self.sleepers.book.borrow().is_active(self.task) => break,
@@ -96,18 +114,29 @@ impl AwakeGuard {
             self.sleepers.waiting.borrow_mut().push(waiting);
             let _ = news.recv().await;
         }
-        Err(io::Error::new(ErrorKind::ConnectionRefused, "the task cannot wake, because it has ended or is held"))
+        Err(io::Error::new(
+            ErrorKind::ConnectionRefused,
+            "the task cannot wake, because it has ended or is held",
+        ))
     }
 
     /// Calls `dial` once the task is awake, and again while its program may still be starting.
-    pub(super) async fn connect<T>(&self, port: u16, dial: impl AsyncFn() -> io::Result<T>) -> io::Result<T> {
+    pub(super) async fn connect<T>(
+        &self,
+        port: u16,
+        dial: impl AsyncFn() -> io::Result<T>,
+    ) -> io::Result<T> {
         let connect = async {
             loop {
                 let since = self.until_awake(Some(port)).await?;
                 match dial().await {
-                    // `NotFound`: its first start has failed, and the table does not have it again yet.
+                    // `NotFound`: its first start has failed, and the table does not have it again
+                    // yet.
                     Err(error)
-                        if matches!(error.kind(), ErrorKind::ConnectionRefused | ErrorKind::NotFound) && since.elapsed() < WAKES_WITHIN =>
+                        if matches!(
+                            error.kind(),
+                            ErrorKind::ConnectionRefused | ErrorKind::NotFound
+                        ) && since.elapsed() < WAKES_WITHIN =>
                     {
                         Timer::after((since.elapsed() / 10).clamp(AGAIN_MIN, AGAIN_MAX)).await;
                     }

@@ -1,4 +1,5 @@
-//! The state that all connections of the process `discod links` share. A single thread serves all connections.
+//! The state that all connections of the process `discod links` share. A single thread serves all
+//! connections.
 
 use super::{
     connection_slots::ConnectionSlots,
@@ -25,20 +26,20 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// An idle carrier (a TLS connection to another node) stays open for reuse. These constants limit the number of idle carriers per node, and
-/// their idle time.
+/// An idle carrier (a TLS connection to another node) stays open for reuse. These constants limit
+/// the number of idle carriers per node, and their idle time.
 const KEPT_PER_NODE_MAX: usize = 8;
 pub(super) const KEPT_FOR: Duration = Duration::from_secs(60);
-/// A node that accepts no incoming connections opens carriers to this node instead: it "offers" them. `OFFERED` is how long to wait
-/// for such a carrier, and `LOOK` is the polling interval.
+/// A node that accepts no incoming connections opens carriers to this node instead: it "offers"
+/// them. `OFFERED` is how long to wait for such a carrier, and `LOOK` is the polling interval.
 const OFFERED: Duration = Duration::from_secs(3);
 const LOOK: Duration = Duration::from_millis(10);
 /// How long to wait while other connections take the offered carriers.
 const OFFERED_MAX: Duration = Duration::from_secs(60);
 /// For this long after a connection to a node has failed, that node's tasks are tried last.
 const AVOIDED: Duration = Duration::from_secs(5);
-/// How much later than this node another node may learn about a new task. The delay arises because a worker asks the leader for updates
-/// only once per second.
+/// How much later than this node another node may learn about a new task. The delay arises because
+/// a worker asks the leader for updates only once per second.
 pub(super) const TABLES_DIFFER: Duration = Duration::from_secs(2);
 
 /// An idle carrier, and the time at which it became idle.
@@ -54,7 +55,8 @@ pub(super) struct LinksState {
     pub succession: ProcessHandOver,
     pub executor: LocalExecutor<'static>,
     pub facts: RefCell<ProxyStatistics>,
-    /// The public ports that are open, each with its address and the async task that holds its socket.
+    /// The public ports that are open, each with its address and the async task that holds its
+    /// socket.
     pub published: RefCell<BTreeMap<PublishedPort, (IpAddr, Task<()>)>>,
     /// The same for `LinkTable::published_6`.
     pub published_6: RefCell<BTreeMap<PublishedPort, (IpAddr, Task<()>)>>,
@@ -78,7 +80,12 @@ pub(super) struct LinksState {
 
 impl LinksState {
     /// `changed`: gets a message when the listeners may have to change.
-    pub(super) fn new(setting: LinksSettings, folder: &Path, runner: PathBuf, changed: Sender<()>) -> LinksState {
+    pub(super) fn new(
+        setting: LinksSettings,
+        folder: &Path,
+        runner: PathBuf,
+        changed: Sender<()>,
+    ) -> LinksState {
         let setting = Rc::new(setting);
         LinksState {
             setting: RefCell::new(setting.clone()),
@@ -112,9 +119,10 @@ impl LinksState {
         let _ = self.changed.try_send(());
     }
 
-    /// Installs a new table. Immediately closes the public ports that are no longer in the table, because the runner may be waiting for
-    /// such a port to become free before it starts a task. This cannot be left to the loop that updates the listeners: that loop may be
-    /// blocked on a request to the runner, and the runner does not answer while it waits for the port.
+    /// Installs a new table. Immediately closes the public ports that are no longer in the table,
+    /// because the runner may be waiting for such a port to become free before it starts a task.
+    /// This cannot be left to the loop that updates the listeners: that loop may be blocked on a
+    /// request to the runner, and the runner does not answer while it waits for the port.
     pub(super) fn follow(&self, setting: LinksSettings) {
         if setting.table.is_empty() {
             // A node whose offered carrier is closed offers a new one, which a successor gets.
@@ -130,7 +138,9 @@ impl LinksState {
 
     pub(super) fn close_unwanted_ports(&self) {
         let table = &self.setting().table;
-        self.published.borrow_mut().retain(|port, _| table.all_published().any(|wanted| wanted == port));
+        self.published
+            .borrow_mut()
+            .retain(|port, _| table.all_published().any(|wanted| wanted == port));
         self.published_6.borrow_mut().retain(|port, _| table.published_6.contains(port));
     }
 
@@ -151,14 +161,20 @@ impl LinksState {
         (since.elapsed() < KEPT_FOR).then_some(carrier)
     }
 
-    /// Takes an idle carrier to the node. If there is none but the node offers carriers, waits for its next offer.
+    /// Takes an idle carrier to the node. If there is none but the node offers carriers, waits for
+    /// its next offer.
     pub(super) async fn existing(&self, node: NodeId) -> Option<Rc<Carrier>> {
         let begun = Instant::now();
         loop {
             let kept = self.take_kept(node);
-            // Offers come one after the other. As long as they come, one of the next is for this connection.
+            // Offers come one after the other. As long as they come, one of the next is for this
+            // connection.
             let last_offer = self.offered.borrow().get(&node).map_or(begun, |at| begun.max(*at));
-            if kept.is_some() || !self.gets_offers(node) || last_offer.elapsed() >= OFFERED || begun.elapsed() >= OFFERED_MAX {
+            if kept.is_some()
+                || !self.gets_offers(node)
+                || last_offer.elapsed() >= OFFERED
+                || begun.elapsed() >= OFFERED_MAX
+            {
                 return kept;
             }
             async_io::Timer::after(LOOK).await;
@@ -184,7 +200,8 @@ impl LinksState {
         self.keep(carrier.node, Rc::new(carrier));
     }
 
-    /// Whether `node` has recently offered a carrier. If so, this node does not need to open a carrier to `node`.
+    /// Whether `node` has recently offered a carrier. If so, this node does not need to open a
+    /// carrier to `node`.
     pub(crate) fn gets_offers(&self, node: NodeId) -> bool {
         self.offered.borrow().get(&node).is_some_and(|since| since.elapsed() < KEPT_FOR)
     }
@@ -197,8 +214,8 @@ impl LinksState {
         });
     }
 
-    /// Closes the unused carriers to a node that does not answer. Otherwise a new connection would try each of these carriers, and wait for
-    /// a timeout every time.
+    /// Closes the unused carriers to a node that does not answer. Otherwise a new connection would
+    /// try each of these carriers, and wait for a timeout every time.
     pub(crate) fn close_kept(&self, node: NodeId) {
         self.kept.borrow_mut().remove(&node);
     }

@@ -1,4 +1,5 @@
-//! Connection statistics that the process `discod links` keeps for each link from one service to another. `disco link why` shows them.
+//! Connection statistics that the process `discod links` keeps for each link from one service to
+//! another. `disco link why` shows them.
 
 use super::{messages::LinksSettings, transport::lanes::LaneError};
 use disco_model::{
@@ -20,8 +21,8 @@ const REASON_BYTES_MAX: usize = 200;
 /// What one node knows about the connections from one service to another.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct LinkStatistics {
-    /// `service` is the full name of the calling service, and `target` is the full name of the called service. `service` is empty for
-    /// visitors of a public port.
+    /// `service` is the full name of the calling service, and `target` is the full name of the
+    /// called service. `service` is empty for visitors of a public port.
     #[n(0)]
     pub service: String,
     #[n(1)]
@@ -29,8 +30,8 @@ pub struct LinkStatistics {
     /// Connections that are open now.
     #[n(2)]
     pub open: u64,
-    /// `opened` counts the connections that have reached a task since the process started. `failed` counts the connections that reached no
-    /// task.
+    /// `opened` counts the connections that have reached a task since the process started. `failed`
+    /// counts the connections that reached no task.
     #[n(3)]
     pub opened: u64,
     #[n(4)]
@@ -43,7 +44,8 @@ pub struct LinkStatistics {
     pub tasks: u32,
     #[n(7)]
     pub ports: Vec<u16>,
-    /// For how many milliseconds all new connections have been failing. `None`: the latest connection reached a task.
+    /// For how many milliseconds all new connections have been failing. `None`: the latest
+    /// connection reached a task.
     #[n(8)]
     pub failing_ms: Option<u64>,
 }
@@ -90,8 +92,8 @@ impl ProxyStatistics {
         self.0.retain(|(service, target), counts| counts.open > 0 || exists(service, target));
     }
 
-    /// The facts about each link in the table, even if it was never used. Two members of a network are listed once one has called the other.
-    /// `failure_of`: why no lane leads to a node.
+    /// The facts about each link in the table, even if it was never used. Two members of a network
+    /// are listed once one has called the other. `failure_of`: why no lane leads to a node.
     pub(super) fn list(
         &self,
         setting: &LinksSettings,
@@ -101,28 +103,48 @@ impl ProxyStatistics {
         let table = &setting.table;
         let mut all = ProxyStatistics(self.0.clone());
         let members = || table.network.iter().flat_map(|network| &network.members);
-        let here = || members().filter(|(_, member)| member.seats.iter().any(|seat| seat.node == setting.node));
+        let here = || {
+            members()
+                .filter(|(_, member)| member.seats.iter().any(|seat| seat.node == setting.node))
+        };
         let links = table.links.iter().map(|link| (link.service.as_str(), &link.target));
-        let of_members = here().flat_map(|(service, member)| member.links.values().map(|target| (service.as_str(), target)));
-        let published = table.all_published().map(|port| &port.target).chain(&table.ingress).map(|target| ("", target));
+        let of_members = here().flat_map(|(service, member)| {
+            member.links.values().map(|target| (service.as_str(), target))
+        });
+        let published = table
+            .all_published()
+            .map(|port| &port.target)
+            .chain(&table.ingress)
+            .map(|target| ("", target));
         for (service, target) in links.chain(of_members).chain(published) {
             all.of(service, target);
         }
         for traffic in traffic {
             let service = traffic.from.map_or(Some(""), |from| owner(here(), from));
-            let (Some(service), Some(target), Some(network)) = (service, owner(members(), traffic.to), &table.network) else { continue };
+            let (Some(service), Some(target), Some(network)) =
+                (service, owner(members(), traffic.to), &table.network)
+            else {
+                continue;
+            };
             if service.is_empty() || network.allows(service, target) {
                 all.of(service, target).add(traffic, target);
             }
         }
         for ((_, target), counts) in &mut all.0 {
-            if let Some(member) = table.network.as_ref().and_then(|network| network.members.get(target)).filter(|member| !member.is_proxied)
+            if let Some(member) = table
+                .network
+                .as_ref()
+                .and_then(|network| network.members.get(target))
+                .filter(|member| !member.is_proxied)
             {
                 counts.add_lanes(target, member, &failure_of);
             }
         }
-        let endpoints = |target: &str| table.targets.get(target).into_iter().flat_map(|target| &target.endpoints);
-        let ago = |at: Instant| at.elapsed().min(Duration::from_secs(u32::MAX.into())).as_millis() as u64;
+        let endpoints = |target: &str| {
+            table.targets.get(target).into_iter().flat_map(|target| &target.endpoints)
+        };
+        let ago =
+            |at: Instant| at.elapsed().min(Duration::from_secs(u32::MAX.into())).as_millis() as u64;
         let facts = |((service, target), counts): ((String, String), Counts)| LinkStatistics {
             open: counts.open,
             opened: counts.opened,
@@ -130,7 +152,11 @@ impl ProxyStatistics {
             last_failure: counts.last_failure.map(|(why, at)| (why, ago(at))),
             failing_ms: counts.failing_since.map(ago),
             tasks: endpoints(&target).count() as u32,
-            ports: endpoints(&target).flat_map(|endpoint| endpoint.ports.keys().copied()).collect::<BTreeSet<_>>().into_iter().collect(),
+            ports: endpoints(&target)
+                .flat_map(|endpoint| endpoint.ports.keys().copied())
+                .collect::<BTreeSet<_>>()
+                .into_iter()
+                .collect(),
             service,
             target,
         };
@@ -138,14 +164,20 @@ impl ProxyStatistics {
     }
 }
 
-fn owner<'a>(mut members: impl Iterator<Item = (&'a String, &'a NetworkService)>, address: Ipv4Address) -> Option<&'a str> {
-    members.find(|(_, member)| member.blocks.contains(&address.block())).map(|(name, _)| name.as_str())
+fn owner<'a>(
+    mut members: impl Iterator<Item = (&'a String, &'a NetworkService)>,
+    address: Ipv4Address,
+) -> Option<&'a str> {
+    members
+        .find(|(_, member)| member.blocks.contains(&address.block()))
+        .map(|(name, _)| name.as_str())
 }
 
 impl Counts {
     fn note_failure(&mut self, why: &str, at: Instant) {
         if self.last_failure.as_ref().is_none_or(|(_, last)| *last <= at) {
-            self.last_failure = Some((why[..why.floor_char_boundary(REASON_BYTES_MAX)].to_owned(), at));
+            self.last_failure =
+                Some((why[..why.floor_char_boundary(REASON_BYTES_MAX)].to_owned(), at));
         }
     }
 
@@ -153,22 +185,36 @@ impl Counts {
     fn add(&mut self, traffic: &ConnectionCounts, target: &str) {
         let before = |ms| Instant::now().checked_sub(Duration::from_millis(ms));
         if let Some((port, Some(at))) = traffic.last_refusal.map(|(port, ms)| (port, before(ms))) {
-            self.note_failure(&format!("no task of {target} took the connection at port {port}"), at);
+            self.note_failure(
+                &format!("no task of {target} took the connection at port {port}"),
+                at,
+            );
         }
         let works = self.opened > 0 && self.failing_since.is_none();
         self.failing_since = traffic.refused_for_ms.and_then(before).filter(|_| !works);
-        (self.open, self.opened, self.failed) = (self.open + traffic.open, self.opened + traffic.opened, self.failed + traffic.refused);
+        (self.open, self.opened, self.failed) =
+            (self.open + traffic.open, self.opened + traffic.opened, self.failed + traffic.refused);
     }
 
     /// Packets without a lane are lost, so the switch sees no refusal.
-    fn add_lanes(&mut self, target: &str, member: &NetworkService, failure_of: impl Fn(NodeId) -> Option<LaneError>) {
+    fn add_lanes(
+        &mut self,
+        target: &str,
+        member: &NetworkService,
+        failure_of: impl Fn(NodeId) -> Option<LaneError>,
+    ) {
         let takers = member.seats.iter().filter(|seat| member.takers.contains(&seat.address));
-        let failed: Vec<_> = takers.filter_map(|seat| Some((seat.task.0, failure_of(seat.node)?))).collect();
+        let failed: Vec<_> =
+            takers.filter_map(|seat| Some((seat.task.0, failure_of(seat.node)?))).collect();
         for (task, failure) in &failed {
-            self.note_failure(&format!("task {target}.{task}: cannot reach its node: {}", failure.why), failure.last);
+            self.note_failure(
+                &format!("task {target}.{task}: cannot reach its node: {}", failure.why),
+                failure.last,
+            );
         }
         if failed.len() == member.takers.len() {
-            self.failing_since = self.failing_since.or(failed.iter().map(|(_, failure)| failure.since).max());
+            self.failing_since =
+                self.failing_since.or(failed.iter().map(|(_, failure)| failure.since).max());
         }
     }
 }

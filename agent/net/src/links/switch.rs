@@ -1,5 +1,5 @@
-//! What this process has of the node's switch: the network namespace in which the kernel routes the packets of containers.
-//! `switch_client` keeps it up to date.
+//! What this process has of the node's switch: the network namespace in which the kernel routes the
+//! packets of containers. `switch_client` keeps it up to date.
 
 use super::{
     messages::LinksSettings,
@@ -35,7 +35,8 @@ const SOCKETS: u8 = 32;
 pub(super) const AWAY: Duration = Duration::from_secs(2);
 
 pub(super) struct Switch {
-    /// The table that the runner has applied, or that it was away for. At rest, this is the newest one.
+    /// The table that the runner has applied, or that it was away for. At rest, this is the newest
+    /// one.
     pub applied: RefCell<Rc<LinksSettings>>,
     pub owners: RefCell<AddressOwners>,
     /// Whether the runner has taken an order, or cannot.

@@ -1,6 +1,7 @@
 //! Gets the switch's descriptors from the runner, and sends it an order for each change.
 //!
-//! The switch outlives the runner. So while the runner is away, packets and names go on with the descriptors that it has given before.
+//! The switch outlives the runner. So while the runner is away, packets and names go on with the
+//! descriptors that it has given before.
 
 use super::{
     name_server,
@@ -51,7 +52,8 @@ struct Client {
 /// Runs for ever.
 pub(super) async fn run(shared: Rc<LinksState>) {
     let switch = &shared.switch;
-    let mut client = Client { shared: shared.clone(), serving: Vec::new(), pause: None, hosts: None };
+    let mut client =
+        Client { shared: shared.clone(), serving: Vec::new(), pause: None, hosts: None };
     loop {
         until_changed(&shared, client.pause).await;
         client.slow_down();
@@ -80,7 +82,10 @@ async fn until_changed(shared: &LinksState, at_most: Option<Duration>) {
 }
 
 /// Waits for the runner's answer. If that takes long, new tables are used without it.
-async fn patiently<T>(shared: &Rc<LinksState>, answer: impl Future<Output = io::Result<T>>) -> io::Result<T> {
+async fn patiently<T>(
+    shared: &Rc<LinksState>,
+    answer: impl Future<Output = io::Result<T>>,
+) -> io::Result<T> {
     let meanwhile = async {
         while own_address(shared).is_some() {
             Timer::after(AWAY).await;
@@ -99,7 +104,12 @@ impl Client {
     fn give_up(&mut self) {
         let switch = &self.shared.switch;
         (self.serving, self.pause) = (Vec::new(), None);
-        drop((switch.tun.take(), switch.tracked.take(), switch.sockets.take(), switch.refusal.take()));
+        drop((
+            switch.tun.take(),
+            switch.tracked.take(),
+            switch.sockets.take(),
+            switch.refusal.take(),
+        ));
     }
 
     fn note_refusal(&self, why: String) {
@@ -123,20 +133,27 @@ impl Client {
         Ok(())
     }
 
-    async fn take_descriptors(&mut self, stream: &Async<UnixStream>, has_tun: bool) -> io::Result<()> {
+    async fn take_descriptors(
+        &mut self,
+        stream: &Async<UnixStream>,
+        has_tun: bool,
+    ) -> io::Result<()> {
         let shared = &self.shared;
         let next = || descriptor::receive(stream);
         let udp = Async::new(next().await?.into())?;
         let tcp = Async::new(next().await?.into())?;
         let proxy = Async::new(next().await?.into())?;
         let tracked = File::from(next().await?);
-        let tun = if has_tun { Some(Rc::new(Async::new(File::from(next().await?))?)) } else { None };
+        let tun =
+            if has_tun { Some(Rc::new(Async::new(File::from(next().await?))?)) } else { None };
         self.serving = vec![
             shared.executor.spawn(name_server::serve_udp(shared.clone(), udp)),
             shared.executor.spawn(name_server::serve_tcp(shared.clone(), tcp)),
             shared.executor.spawn(accept_proxied(shared.clone(), proxy)),
         ];
-        self.serving.extend(tun.clone().map(|tun| shared.executor.spawn(routing::send_all(shared.clone(), tun))));
+        self.serving.extend(
+            tun.clone().map(|tun| shared.executor.spawn(routing::send_all(shared.clone(), tun))),
+        );
         shared.switch.tun.replace(tun);
         shared.switch.tracked.replace(Some(tracked));
         // They may belong to an earlier switch.
@@ -144,7 +161,11 @@ impl Client {
         Ok(())
     }
 
-    async fn give_orders(&mut self, mut stream: &Async<UnixStream>, own: Ipv4Address) -> io::Result<()> {
+    async fn give_orders(
+        &mut self,
+        mut stream: &Async<UnixStream>,
+        own: Ipv4Address,
+    ) -> io::Result<()> {
         let shared = self.shared.clone();
         // Keep only the digest of the applied order, which is as large as the table.
         let switch = &shared.switch;
@@ -153,13 +174,21 @@ impl Client {
             let setting = shared.setting();
             if self.hosts.as_ref().is_none_or(|(hosts, _)| *hosts != setting.table.node_hosts) {
                 let hosts = setting.table.node_hosts.clone();
-                self.hosts = Some((hosts.clone(), shared.executor.spawn(look_up_nodes(shared.clone(), hosts))));
+                self.hosts = Some((
+                    hosts.clone(),
+                    shared.executor.spawn(look_up_nodes(shared.clone(), hosts)),
+                ));
             }
             let order = {
                 let published = shared.published.borrow();
                 let bound = published.iter().map(|(port, (at, _))| (port, *at));
-                let order = switch_order::order(&setting, switch.has_tun(), bound, |node| switch.failure_of(node).is_some());
-                frame::framed(&SwitchOrder { nodes: switch.nodes.borrow().clone(), ..order.ok_or(ErrorKind::NotFound)? })?
+                let order = switch_order::order(&setting, switch.has_tun(), bound, |node| {
+                    switch.failure_of(node).is_some()
+                });
+                frame::framed(&SwitchOrder {
+                    nodes: switch.nodes.borrow().clone(),
+                    ..order.ok_or(ErrorKind::NotFound)?
+                })?
             };
             let wanted = digest(&SHA256, &order);
             if applied.is_none_or(|applied| applied.as_ref() != wanted.as_ref()) {
@@ -167,7 +196,9 @@ impl Client {
                     stream.write_all(&order).await?;
                     frame::receive(&mut stream).await
                 };
-                if let LinkAnswer::Refused(why) = patiently(&shared, answer).await?.ok_or(ErrorKind::UnexpectedEof)? {
+                if let LinkAnswer::Refused(why) =
+                    patiently(&shared, answer).await?.ok_or(ErrorKind::UnexpectedEof)?
+                {
                     applied = None;
                     self.note_refusal(why);
                     self.slow_down();
@@ -183,7 +214,8 @@ impl Client {
                 until_changed(&shared, self.pause.filter(|_| applied.is_none())).await;
                 Ok(())
             };
-            // The runner sends nothing unasked, so the read returns only when the connection closes.
+            // The runner sends nothing unasked, so the read returns only when the connection
+            // closes.
             changed.or(async { stream.read_exact(&mut [0]).await }).await?;
         }
         Ok(())
@@ -195,7 +227,13 @@ async fn look_up_nodes(shared: Rc<LinksState>, hosts: Vec<String>) {
     loop {
         let mut nodes = Vec::new();
         for host in &hosts {
-            nodes.extend(resolve(host, 0).await.into_iter().flatten().map(|address| AddressRange::of(address.ip(), u8::MAX)));
+            nodes.extend(
+                resolve(host, 0)
+                    .await
+                    .into_iter()
+                    .flatten()
+                    .map(|address| AddressRange::of(address.ip(), u8::MAX)),
+            );
         }
         // Name servers change the order of their answers.
         nodes.sort_by_key(AddressRange::first);
@@ -213,8 +251,16 @@ async fn look_up_nodes(shared: Rc<LinksState>, hosts: Vec<String>) {
 async fn accept_proxied(shared: Rc<LinksState>, listener: Async<TcpListener>) {
     loop {
         let caller = accept_one(&listener).await;
-        if let (Ok(SocketAddr::V4(from)), Ok(to)) = (caller.get_ref().peer_addr(), sockopt::ip_original_dst(&caller)) {
-            entry::serve_member(&shared, caller, |seat| seat.address.ip() == *from.ip(), (*to.ip()).into(), to.port());
+        if let (Ok(SocketAddr::V4(from)), Ok(to)) =
+            (caller.get_ref().peer_addr(), sockopt::ip_original_dst(&caller))
+        {
+            entry::serve_member(
+                &shared,
+                caller,
+                |seat| seat.address.ip() == *from.ip(),
+                (*to.ip()).into(),
+                to.port(),
+            );
         }
     }
 }

@@ -11,7 +11,8 @@ use disco_model::{
 };
 use std::{collections::BTreeSet, net::IpAddr};
 
-/// `bound`: the public ports that this process holds, with their addresses. `has_failed`: whether no lane to a node lives or opens.
+/// `bound`: the public ports that this process holds, with their addresses. `has_failed`: whether
+/// no lane to a node lives or opens.
 pub(super) fn order<'a>(
     setting: &LinksSettings,
     has_tun: bool,
@@ -19,9 +20,18 @@ pub(super) fn order<'a>(
     has_failed: impl Fn(NodeId) -> bool,
 ) -> Option<SwitchOrder> {
     let mut table = setting.table.network.clone()?;
-    let is_gone = |node| table.peers.get(&node).is_some_and(|peer| peer.is_lost) && has_failed(node);
-    // A routed task of a proxied service may sleep. Its packets would then be dropped, so the proxy must see all of them.
-    let sleeps = |name: &str| setting.table.network.iter().flat_map(|table| table.members.get(name)).any(NetworkService::may_sleep);
+    let is_gone =
+        |node| table.peers.get(&node).is_some_and(|peer| peer.is_lost) && has_failed(node);
+    // A routed task of a proxied service may sleep. Its packets would then be dropped, so the proxy
+    // must see all of them.
+    let sleeps = |name: &str| {
+        setting
+            .table
+            .network
+            .iter()
+            .flat_map(|table| table.members.get(name))
+            .any(NetworkService::may_sleep)
+    };
     for member in table.members.values_mut() {
         for gone in member.seats.extract_if(.., |seat| is_gone(seat.node)) {
             member.takers.retain(|taker| *taker != gone.address);
@@ -29,9 +39,21 @@ pub(super) fn order<'a>(
         member.is_proxied |= !has_tun;
         member.seats.iter_mut().for_each(|seat| seat.is_direct &= has_tun);
     }
-    let ports =
-        |name: &str| Vec::from_iter(setting.table.ports_of(name).chain(sleeps(name).then_some(EVERY_PORT)).collect::<BTreeSet<_>>());
-    let proxied = table.members.iter().filter(|(_, member)| member.is_proxied).map(|(name, _)| (name.clone(), ports(name))).collect();
+    let ports = |name: &str| {
+        Vec::from_iter(
+            setting
+                .table
+                .ports_of(name)
+                .chain(sleeps(name).then_some(EVERY_PORT))
+                .collect::<BTreeSet<_>>(),
+        )
+    };
+    let proxied = table
+        .members
+        .iter()
+        .filter(|(_, member)| member.is_proxied)
+        .map(|(name, _)| (name.clone(), ports(name)))
+        .collect();
     let forwarded = bound.filter_map(|(port, at)| {
         table.members.get(&port.target).filter(|member| !member.is_proxied)?;
         let at = match at {
@@ -40,10 +62,22 @@ pub(super) fn order<'a>(
             IpAddr::V6(at) if at.is_unspecified() => Ipv4Address(0),
             IpAddr::V6(_) => return None,
         };
-        Some(ForwardedPort { at, public: ServicePort { number: port.public, udp: port.udp }, target: port.target.clone(), port: port.port })
+        Some(ForwardedPort {
+            at,
+            public: ServicePort { number: port.public, udp: port.udp },
+            target: port.target.clone(),
+            port: port.port,
+        })
     });
     let closed_ports = setting.table.closed_ports.clone();
-    Some(SwitchOrder { node: setting.node, proxied, forwarded: forwarded.collect(), table, closed_ports, nodes: Vec::new() })
+    Some(SwitchOrder {
+        node: setting.node,
+        proxied,
+        forwarded: forwarded.collect(),
+        table,
+        closed_ports,
+        nodes: Vec::new(),
+    })
 }
 
 #[cfg(test)]
@@ -62,20 +96,40 @@ mod tests {
             is_direct: true,
             ..TaskAddress::default()
         });
-        let web = NetworkService { seats: seats.into(), takers: [2, 3, 4].map(Ipv4Address).into(), ..NetworkService::default() };
-        let peers = [2, 3, 4].map(|node| (NodeId(node), NetworkPeer { is_lost: node < 4, ..NetworkPeer::default() })).into();
-        let network = Some(NetworkTable { own: Ipv4Address(1), peers, members: [("web".into(), web)].into() });
-        let setting = LinksSettings { node: NodeId(1), host: String::new(), table: LinkTable { network, ..LinkTable::default() } };
-        let port = PublishedPort { public: 53, target: "web".into(), port: 53, udp: true, at: None };
+        let web = NetworkService {
+            seats: seats.into(),
+            takers: [2, 3, 4].map(Ipv4Address).into(),
+            ..NetworkService::default()
+        };
+        let peers = [2, 3, 4]
+            .map(|node| (NodeId(node), NetworkPeer { is_lost: node < 4, ..NetworkPeer::default() }))
+            .into();
+        let network = Some(NetworkTable {
+            own: Ipv4Address(1),
+            peers,
+            members: [("web".into(), web)].into(),
+        });
+        let setting = LinksSettings {
+            node: NodeId(1),
+            host: String::new(),
+            table: LinkTable { network, ..LinkTable::default() },
+        };
+        let port =
+            PublishedPort { public: 53, target: "web".into(), port: 53, udp: true, at: None };
         let bound = ["0.0.0.9", "::1"].map(|at| (&port, at.parse().expect("an address")));
-        let [routed, proxied] = [true, false].map(|tun| order(&setting, tun, bound.into_iter(), |node| node.0 > 2).expect("a network"));
+        let [routed, proxied] = [true, false].map(|tun| {
+            order(&setting, tun, bound.into_iter(), |node| node.0 > 2).expect("a network")
+        });
         let web = &routed.table.members["web"];
         assert_eq!(
             (web.seats.len(), &web.takers[..]),
             (2, &[Ipv4Address(2), Ipv4Address(4)][..]),
             "only node 3 is both lost and out of reach"
         );
-        assert_eq!((Vec::from_iter(routed.forwarded.iter().map(|port| port.at)), routed.proxied.len()), (vec![Ipv4Address(9)], 0));
+        assert_eq!(
+            (Vec::from_iter(routed.forwarded.iter().map(|port| port.at)), routed.proxied.len()),
+            (vec![Ipv4Address(9)], 0)
+        );
         assert!(proxied.forwarded.is_empty() && proxied.proxied.contains_key("web"));
         assert!(proxied.table.members["web"].seats.iter().all(|seat| !seat.is_direct));
     }

@@ -1,4 +1,5 @@
-//! Retires `discod links` and `discod ingress` of the release f15b0fb3, with the few messages that they know.
+//! Retires `discod links` and `discod ingress` of the release f15b0fb3, with the few messages that
+//! they know.
 
 use super::ResidentProcesses;
 use crate::{
@@ -45,7 +46,9 @@ const STEPS_BACK_WITHIN: Duration = Duration::from_secs(1);
 pub(super) async fn about(role: ResidentProcess, socket: &Path) -> io::Result<ProcessInfo> {
     let stream = resident::connect(socket).await?;
     let pid = match role {
-        ResidentProcess::Ingress => resident::compat::who_answers(&stream, &ingress::Message::Look).await?,
+        ResidentProcess::Ingress => {
+            resident::compat::who_answers(&stream, &ingress::Message::Look).await?
+        }
         _ => resident::compat::who_answers(&stream, &links::Message::Facts).await?,
     };
     Ok(ProcessInfo { pid, program: String::new(), is_ready: true })
@@ -59,7 +62,11 @@ fn inspect(pid: u32) -> io::Result<InspectedProcess> {
 pub(super) async fn listeners(place: &ProcessSetup, pid: u32) -> Option<Vec<TcpListener>> {
     let taken = async {
         if !place.is_service {
-            return Ok(helpers::unblock(move || inspect(pid)?.listeners()).await?.into_iter().map(TcpListener::from).collect());
+            return Ok(helpers::unblock(move || inspect(pid)?.listeners())
+                .await?
+                .into_iter()
+                .map(TcpListener::from)
+                .collect());
         }
         match runner::begin(&place.runner, LinkRequest::ListenersOf { pid }).await? {
             (LinkAnswer::Count(count), _, stream) => receive_listeners(&stream, count).await,
@@ -68,7 +75,12 @@ pub(super) async fn listeners(place: &ProcessSetup, pid: u32) -> Option<Vec<TcpL
     };
     taken
         .await
-        .inspect_err(|error| log::warn!("the ports of process {pid} close for a moment, because it cannot hand them over: {error}"))
+        .inspect_err(|error| {
+            log::warn!(
+                "the ports of process {pid} close for a moment, because it cannot hand them over: \
+                 {error}"
+            )
+        })
         .ok()
 }
 
@@ -82,9 +94,15 @@ async fn tcp_sockets(place: &ProcessSetup, pid: u32) -> io::Result<usize> {
     }
 }
 
-/// An empty table would close the ports and let the process exit, but it would also answer the next request on an open connection with 404.
-/// So the process gets that table only when it has no connection left.
-pub(super) async fn retire_ingress(place: &ProcessSetup, to: &Async<UnixStream>, seen: &ReceivedSockets, pid: u32) -> io::Result<()> {
+/// An empty table would close the ports and let the process exit, but it would also answer the next
+/// request on an open connection with 404. So the process gets that table only when it has no
+/// connection left.
+pub(super) async fn retire_ingress(
+    place: &ProcessSetup,
+    to: &Async<UnixStream>,
+    seen: &ReceivedSockets,
+    pid: u32,
+) -> io::Result<()> {
     for (secure, address) in ports(seen) {
         close_port(to, secure, address).await?;
     }
@@ -99,9 +117,11 @@ fn ports(seen: &ReceivedSockets) -> impl Iterator<Item = (bool, SocketAddr)> + u
     [parse(false, &seen.http), parse(true, &seen.https)].into_iter().flatten()
 }
 
-/// The process closes a port when it gets another socket for it. It gets a UDP socket, which accepts no connection.
+/// The process closes a port when it gets another socket for it. It gets a UDP socket, which
+/// accepts no connection.
 async fn close_port(to: &Async<UnixStream>, secure: bool, address: SocketAddr) -> io::Result<()> {
-    let socket = net::socket_with(AddressFamily::INET, SocketType::DGRAM, SocketFlags::CLOEXEC, None)?;
+    let socket =
+        net::socket_with(AddressFamily::INET, SocketType::DGRAM, SocketFlags::CLOEXEC, None)?;
     // The process uses the socket's port in redirects to HTTPS. An unbound socket means 443.
     if secure
         && ![0, 443].contains(&address.port())
@@ -133,18 +153,35 @@ pub(super) async fn move_ports(
     Ok(())
 }
 
-/// A node that accepts no connections offers a new carrier only when its last one was used, and that one is in the retired `discod links`.
-/// So let that process ask each node for a task that does not exist. The next offer then reaches the current process.
-pub(super) async fn use_up_carriers(place: &ProcessSetup, socket: &Path, table: &LinkTable) -> io::Result<()> {
-    let called = table.targets.values().flat_map(|target| &target.endpoints).map(|endpoint| endpoint.node);
-    let nodes: BTreeSet<_> = called.chain(table.connects.iter().copied()).filter(|node| *node != place.node).collect();
+/// A node that accepts no connections offers a new carrier only when its last one was used, and
+/// that one is in the retired `discod links`. So let that process ask each node for a task that
+/// does not exist. The next offer then reaches the current process.
+pub(super) async fn use_up_carriers(
+    place: &ProcessSetup,
+    socket: &Path,
+    table: &LinkTable,
+) -> io::Result<()> {
+    let called =
+        table.targets.values().flat_map(|target| &target.endpoints).map(|endpoint| endpoint.node);
+    let nodes: BTreeSet<_> =
+        called.chain(table.connects.iter().copied()).filter(|node| *node != place.node).collect();
     let mut errands = links::without_duties(table);
     for node in nodes {
         let ports = BTreeMap::from([(0, 0)]);
-        let endpoints = vec![TaskEndpoint { task: TaskNumber(0), node, address: String::new(), ports, own_network: false, routed: None }];
+        let endpoints = vec![TaskEndpoint {
+            task: TaskNumber(0),
+            node,
+            address: String::new(),
+            ports,
+            own_network: false,
+            routed: None,
+        }];
         // No service has such a name.
         let name = format!(" {node}");
-        errands.targets.insert(name.clone(), LinkDestination { endpoints, public_ports: vec![0], ..LinkDestination::default() });
+        errands.targets.insert(
+            name.clone(),
+            LinkDestination { endpoints, public_ports: vec![0], ..LinkDestination::default() },
+        );
         errands.ingress.push(name);
     }
     let to = resident::connect(socket).await?;
@@ -152,22 +189,30 @@ pub(super) async fn use_up_carriers(place: &ProcessSetup, socket: &Path, table: 
     links::give_table(place, &to, errands).await?;
     frame::send(&mut &to, &links::Message::Visits).await?;
     for target in names {
-        descriptor::send_with(&to, UnixStream::pair()?.0, &frame::framed(&UpstreamRequest { target, port: 0, wanted: None })?).await?;
+        descriptor::send_with(
+            &to,
+            UnixStream::pair()?.0,
+            &frame::framed(&UpstreamRequest { target, port: 0, wanted: None })?,
+        )
+        .await?;
     }
     async_io::Timer::after(ERRANDS_BEGUN).await;
     links::give_table(place, &resident::connect(socket).await?, links::without_duties(table)).await
 }
 
 impl ResidentProcesses {
-    /// Call this before the daemon changes to a program that knows the log commands up to `kinds_known`. A daemon of that release finds only
-    /// the `discod links` at the usual socket. If that is a predecessor, it becomes the current process again.
+    /// Call this before the daemon changes to a program that knows the log commands up to
+    /// `kinds_known`. A daemon of that release finds only the `discod links` at the usual socket.
+    /// If that is a predecessor, it becomes the current process again.
     ///
     /// # Errors
     /// A process does not answer.
     pub async fn prepare_for(&self, kinds_known: u32) -> io::Result<()> {
         let place = self.place();
         let home = self.place().home(ResidentProcess::Links);
-        let Some(table) = self.links.keeper.table().filter(|_| kinds_known <= KINDS_KNOWN) else { return Ok(()) };
+        let Some(table) = self.links.keeper.table().filter(|_| kinds_known <= KINDS_KNOWN) else {
+            return Ok(());
+        };
         home.predecessors()?;
         let Some(socket) = resident::compat::stand_in(&home) else { return Ok(()) };
         let pid = super::about(ResidentProcess::Links, &socket).await?.pid;
@@ -181,9 +226,14 @@ impl ResidentProcesses {
             io::Result::Ok(())
         };
         let stepped = within(STEPS_BACK_WITHIN, step_back).await;
-        // The older process cannot be given sockets. It opens the public ports when these are closed.
+        // The older process cannot be given sockets. It opens the public ports when these are
+        // closed.
         links::give_table(place, &newer, links::without_duties(&table)).await?;
-        let closed = within(STEPS_BACK_WITHIN, ask::<Vec<links::LinkStatistics>>(&newer, &links::Message::Facts)).await;
+        let closed = within(
+            STEPS_BACK_WITHIN,
+            ask::<Vec<links::LinkStatistics>>(&newer, &links::Message::Facts),
+        )
+        .await;
         self.links.keeper.follow_successor();
         stepped.and(closed.map(drop))
     }

@@ -1,10 +1,14 @@
-//! Replaces `discod links` and `discod ingress` by processes of another program, without closing a port or cutting a connection.
+//! Replaces `discod links` and `discod ingress` by processes of another program, without closing a
+//! port or cutting a connection.
 //!
-//! 1. A successor starts, and gets the table and duplicates of the listening sockets. Now both processes accept connections.
-//! 2. When the successor is ready, it becomes the current process. If it fails before that, nothing has changed.
+//! 1. A successor starts, and gets the table and duplicates of the listening sockets. Now both
+//!    processes accept connections.
+//! 2. When the successor is ready, it becomes the current process. If it fails before that, nothing
+//!    has changed.
 //! 3. The predecessor closes its listening sockets. It exits when its last connection has ended.
 //!
-//! Each step may be repeated, and the sockets in the data dir show how far a renewal has come. So the next daemon completes it.
+//! Each step may be repeated, and the sockets in the data dir show how far a renewal has come. So
+//! the next daemon completes it.
 
 mod compat;
 
@@ -66,7 +70,9 @@ impl ResidentProcesses {
 
     /// Whether one of the processes runs.
     pub async fn exist(&self) -> bool {
-        for home in [ResidentProcess::Links, ResidentProcess::Ingress].map(|role| self.place().home(role)) {
+        for home in
+            [ResidentProcess::Links, ResidentProcess::Ingress].map(|role| self.place().home(role))
+        {
             for socket in all_sockets(home) {
                 if resident::connect(&socket).await.is_ok() {
                     return true;
@@ -76,8 +82,9 @@ impl ResidentProcesses {
         false
     }
 
-    /// Renews what needs it, and looks after the predecessors. Returns those, and the processes that do not run `own`, the daemon's program.
-    /// Call it again every few seconds as long as there are any.
+    /// Renews what needs it, and looks after the predecessors. Returns those, and the processes
+    /// that do not run `own`, the daemon's program. Call it again every few seconds as long as
+    /// there are any.
     ///
     /// `available`: the program that a successor would get. `None`: renew nothing now.
     pub async fn tend(&mut self, own: &str, available: Option<&str>) -> Vec<OldProcess> {
@@ -89,35 +96,64 @@ impl ResidentProcesses {
                 if let Err(error) = &tended {
                     log::debug!("the predecessor at {} does not answer: {error}", socket.display());
                 }
-                if role == ResidentProcess::Links && tended.is_ok() && !self.retired.contains(&socket) {
+                if role == ResidentProcess::Links
+                    && tended.is_ok()
+                    && !self.retired.contains(&socket)
+                {
                     self.retired.push(socket);
                 }
-                old.push(OldProcess { role, pid: tended.unwrap_or_default(), why: OldProcessCause::HasConnections });
+                old.push(OldProcess {
+                    role,
+                    pid: tended.unwrap_or_default(),
+                    why: OldProcessCause::HasConnections,
+                });
             }
         }
-        self.retired.retain(|socket| socket.exists() && *socket != self.links.keeper.place.home(ResidentProcess::Links).current());
+        self.retired.retain(|socket| {
+            socket.exists()
+                && *socket != self.links.keeper.place.home(ResidentProcess::Links).current()
+        });
         old
     }
 
-    async fn tend_current(&mut self, role: ResidentProcess, own: &str, available: Option<&str>) -> Option<OldProcess> {
+    async fn tend_current(
+        &mut self,
+        role: ResidentProcess,
+        own: &str,
+        available: Option<&str>,
+    ) -> Option<OldProcess> {
         let home = self.place().home(role);
         let current = match about(role, &home.current()).await {
             Ok(current) => current,
             Err(error) if resident::is_absent(&error) => {
-                // A successor that an earlier daemon has left would keep its ports and its routes for ever.
+                // A successor that an earlier daemon has left would keep its ports and its routes
+                // for ever.
                 dismiss_successor(home, None).await;
                 return None;
             }
-            Err(error) => return Some(OldProcess { role, pid: 0, why: OldProcessCause::Failed(error.to_string()) }),
+            Err(error) => {
+                return Some(OldProcess {
+                    role,
+                    pid: 0,
+                    why: OldProcessCause::Failed(error.to_string()),
+                });
+            }
         };
-        // Never go from the daemon's program to another one: the runner may be the one that is behind.
-        let wanted = available.filter(|program| ![own, *program].contains(&current.program.as_str()));
+        // Never go from the daemon's program to another one: the runner may be the one that is
+        // behind.
+        let wanted =
+            available.filter(|program| ![own, *program].contains(&current.program.as_str()));
         // An earlier daemon may have left one.
         dismiss_successor(home, wanted).await;
-        let old = |why| (current.program != own).then_some(OldProcess { role, pid: current.pid, why });
+        let old =
+            |why| (current.program != own).then_some(OldProcess { role, pid: current.pid, why });
         // A successor must not get a program that is as old, as on a node whose runner is behind.
         let Some(wanted) = wanted.filter(|program| *program == own) else {
-            return old(if available.is_some() { OldProcessCause::FollowsRunner } else { OldProcessCause::Pending });
+            return old(if available.is_some() {
+                OldProcessCause::FollowsRunner
+            } else {
+                OldProcessCause::Pending
+            });
         };
         self.failures.retain(|failure| failure.program == wanted && failure.at.elapsed() < AGAIN);
         if let Some(failure) = self.failures.iter().find(|failure| failure.role == role) {
@@ -129,19 +165,30 @@ impl ResidentProcesses {
             Some(true) => {}
         }
         let Err(error) = Box::pin(self.renew(role, &current)).await else {
-            log::info!("`discod {}` has a successor; process {} ends with its last connection", role.name(), current.pid);
+            log::info!(
+                "`discod {}` has a successor; process {} ends with its last connection",
+                role.name(),
+                current.pid
+            );
             return None;
         };
         log::error!("`discod {}` keeps its program: {error}", role.name());
         dismiss_successor(self.place().home(role), None).await;
-        self.failures.push(Failure { role, program: wanted.to_owned(), why: error.to_string(), at: Instant::now() });
+        self.failures.push(Failure {
+            role,
+            program: wanted.to_owned(),
+            why: error.to_string(),
+            at: Instant::now(),
+        });
         old(OldProcessCause::Failed(error.to_string()))
     }
 
     /// `None`: the daemon has no table yet.
     fn is_needed(&self, role: ResidentProcess) -> Option<bool> {
         match role {
-            ResidentProcess::Ingress => self.ingress.keeper.table().map(|table| !table.routes.is_empty()),
+            ResidentProcess::Ingress => {
+                self.ingress.keeper.table().map(|table| !table.routes.is_empty())
+            }
             _ => self.links.keeper.table().map(|table| !table.is_empty()),
         }
     }
@@ -160,10 +207,16 @@ impl ResidentProcesses {
         };
         let is_handed_over = listeners.is_some();
         if role == ResidentProcess::Ingress {
-            let seen: ReceivedSockets = within(ANSWERS_WITHIN, ask(&from, &ingress::Message::Look)).await?;
-            within(ANSWERS_WITHIN, self.prepare_ingress(&to, &seen, listeners.unwrap_or_default())).await?;
+            let seen: ReceivedSockets =
+                within(ANSWERS_WITHIN, ask(&from, &ingress::Message::Look)).await?;
+            within(ANSWERS_WITHIN, self.prepare_ingress(&to, &seen, listeners.unwrap_or_default()))
+                .await?;
             home.promote(current.pid)?;
-            let moved = if is_handed_over { Ok(()) } else { within(ANSWERS_WITHIN, compat::move_ports(place, &from, &to, &seen)).await };
+            let moved = if is_handed_over {
+                Ok(())
+            } else {
+                within(ANSWERS_WITHIN, compat::move_ports(place, &from, &to, &seen)).await
+            };
             // The keeper opens the ports that are still missing.
             self.ingress.keeper.follow_successor();
             return moved;
@@ -178,7 +231,12 @@ impl ResidentProcesses {
         Ok(())
     }
 
-    async fn prepare_ingress(&self, to: &Async<UnixStream>, seen: &ReceivedSockets, listeners: Vec<TcpListener>) -> io::Result<()> {
+    async fn prepare_ingress(
+        &self,
+        to: &Async<UnixStream>,
+        seen: &ReceivedSockets,
+        listeners: Vec<TcpListener>,
+    ) -> io::Result<()> {
         self.feed_ingress(to).await?;
         for listener in listeners {
             let address = Some(listener.local_addr()?.to_string());
@@ -189,7 +247,8 @@ impl ResidentProcesses {
         ask::<ReceivedSockets>(to, &ingress::Message::Look).await.map(drop)
     }
 
-    /// Sends the table and a connection to `discod links` to an ingress that its keeper does not talk to.
+    /// Sends the table and a connection to `discod links` to an ingress that its keeper does not
+    /// talk to.
     async fn feed_ingress(&self, to: &Async<UnixStream>) -> io::Result<ReceivedSockets> {
         if let Some(table) = self.ingress.keeper.table() {
             ingress::give_table(to, (*table).clone()).await?;
@@ -201,7 +260,11 @@ impl ResidentProcesses {
         Ok(seen)
     }
 
-    async fn prepare_links(&self, to: &Async<UnixStream>, listeners: Vec<TcpListener>) -> io::Result<()> {
+    async fn prepare_links(
+        &self,
+        to: &Async<UnixStream>,
+        listeners: Vec<TcpListener>,
+    ) -> io::Result<()> {
         frame::send(&mut &*to, &links::Message::Succeed).await?;
         for listener in listeners {
             frame::send(&mut &*to, &links::Message::Listener).await?;
@@ -215,13 +278,15 @@ impl ResidentProcesses {
         Ok(())
     }
 
-    /// Makes a predecessor stop accepting connections, and gives it what it needs for its open ones. Returns its id.
+    /// Makes a predecessor stop accepting connections, and gives it what it needs for its open
+    /// ones. Returns its id.
     async fn retire(&self, role: ResidentProcess, socket: &Path) -> io::Result<u32> {
         let process = about(role, socket).await?;
         let to = resident::connect(socket).await?;
         let is_unaware = process.program.is_empty();
         if role == ResidentProcess::Ingress {
-            // Requests still arrive on its connections, and they must follow the routes and passwords of today.
+            // Requests still arrive on its connections, and they must follow the routes and
+            // passwords of today.
             let seen = self.feed_ingress(&to).await?;
             match is_unaware {
                 true => compat::retire_ingress(self.place(), &to, &seen, process.pid).await?,
@@ -229,7 +294,8 @@ impl ResidentProcesses {
             }
             return Ok(process.pid);
         }
-        // It checks whether it may exit only after five seconds without a new table, so it must be left alone.
+        // It checks whether it may exit only after five seconds without a new table, so it must be
+        // left alone.
         if self.retired.iter().any(|retired| retired == socket) {
             return Ok(process.pid);
         }
@@ -237,7 +303,8 @@ impl ResidentProcesses {
         self.lead_visitors_to_current_links().await;
         async_io::Timer::after(ACCEPTED).await;
         links::give_table(self.place(), &to, links::without_duties(&table)).await?;
-        // The answer shows that it has closed its ports. The current process tries at once to open those that it could not take over.
+        // The answer shows that it has closed its ports. The current process tries at once to open
+        // those that it could not take over.
         ask::<Vec<links::LinkStatistics>>(&to, &links::Message::Facts).await?;
         self.links.keeper.follow_successor();
         if is_unaware {
@@ -246,12 +313,14 @@ impl ResidentProcesses {
         Ok(process.pid)
     }
 
-    /// Gives every ingress a connection to the current `discod links`, because a predecessor refuses visitors.
+    /// Gives every ingress a connection to the current `discod links`, because a predecessor
+    /// refuses visitors.
     pub(super) async fn lead_visitors_to_current_links(&self) {
         let home = self.place().home(ResidentProcess::Ingress);
         for socket in all_sockets(home) {
             let Ok(to) = resident::connect(&socket).await else { continue };
-            let given = async { ingress::give_links(&to, links::for_visitors(self.place()).await?).await };
+            let given =
+                async { ingress::give_links(&to, links::for_visitors(self.place()).await?).await };
             if let Err(error) = given.await {
                 log::warn!("cannot connect the process for clients to the one for links: {error}");
             }
@@ -261,7 +330,11 @@ impl ResidentProcesses {
 
 /// The sockets at which processes of this role may listen, whatever their rank.
 fn all_sockets(home: ProcessFiles<'_>) -> Vec<PathBuf> {
-    home.predecessors().unwrap_or_default().into_iter().chain([home.current(), home.next()]).collect()
+    home.predecessors()
+        .unwrap_or_default()
+        .into_iter()
+        .chain([home.current(), home.next()])
+        .collect()
 }
 
 /// Makes the successor a predecessor, if there is one and it does not run the program `wanted`.
@@ -276,7 +349,9 @@ async fn dismiss_successor(home: ProcessFiles<'_>, wanted: Option<&str>) {
 async fn about(role: ResidentProcess, socket: &Path) -> io::Result<ProcessInfo> {
     let asked = async {
         match ask(&resident::connect(socket).await?, &ProcessQuery::About).await {
-            Err(error) if error.kind() == ErrorKind::UnexpectedEof => compat::about(role, socket).await,
+            Err(error) if error.kind() == ErrorKind::UnexpectedEof => {
+                compat::about(role, socket).await
+            }
             answered => answered,
         }
     };

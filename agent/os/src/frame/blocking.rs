@@ -25,7 +25,10 @@ pub fn receive<T: for<'b> Decode<'b, ()>>(stream: &mut impl Read) -> io::Result<
 ///
 /// # Errors
 /// As [`receive`].
-pub fn receive_up_to<T: for<'b> Decode<'b, ()>>(stream: &mut impl Read, bytes_max: usize) -> io::Result<Option<T>> {
+pub fn receive_up_to<T: for<'b> Decode<'b, ()>>(
+    stream: &mut impl Read,
+    bytes_max: usize,
+) -> io::Result<Option<T>> {
     receive_bytes(stream, bytes_max)?.as_deref().map(decode).transpose()
 }
 

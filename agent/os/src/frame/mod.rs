@@ -1,4 +1,5 @@
-//! Messages between the processes of a node. Each is preceded by its length: four bytes, little endian. It is CBOR, except for scripts.
+//! Messages between the processes of a node. Each is preceded by its length: four bytes, little
+//! endian. It is CBOR, except for scripts.
 
 pub mod blocking;
 
@@ -11,7 +12,10 @@ use std::io::{self, ErrorKind};
 ///
 /// # Errors
 /// The connection broke.
-pub async fn send<T: Encode<()>>(stream: &mut (impl AsyncWrite + Unpin), message: &T) -> io::Result<()> {
+pub async fn send<T: Encode<()>>(
+    stream: &mut (impl AsyncWrite + Unpin),
+    message: &T,
+) -> io::Result<()> {
     stream.write_all(&framed(message)?).await
 }
 
@@ -38,7 +42,10 @@ pub fn head(length: usize) -> io::Result<[u8; 4]> {
 /// It is above `bytes_max`.
 pub fn length(head: [u8; 4], bytes_max: usize) -> io::Result<usize> {
     match u32::from_le_bytes(head) as usize {
-        length if length > bytes_max => Err(io::Error::new(ErrorKind::InvalidData, format!("a message of {length} bytes is too long"))),
+        length if length > bytes_max => Err(io::Error::new(
+            ErrorKind::InvalidData,
+            format!("a message of {length} bytes is too long"),
+        )),
         length => Ok(length),
     }
 }
@@ -47,12 +54,14 @@ fn decode<T: for<'b> Decode<'b, ()>>(bytes: &[u8]) -> io::Result<T> {
     codec::decode(bytes).map_err(|error| io::Error::new(ErrorKind::InvalidData, error.to_string()))
 }
 
-/// Receives one message; `None` at the end of the connection. Do not drop the future before it is done: the part of the message that it has
-/// already read would be lost.
+/// Receives one message; `None` at the end of the connection. Do not drop the future before it is
+/// done: the part of the message that it has already read would be lost.
 ///
 /// # Errors
 /// The connection broke, or the message is too long or malformed.
-pub async fn receive<T: for<'b> Decode<'b, ()>>(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<Option<T>> {
+pub async fn receive<T: for<'b> Decode<'b, ()>>(
+    stream: &mut (impl AsyncRead + Unpin),
+) -> io::Result<Option<T>> {
     receive_bytes(stream).await?.as_deref().map(decode).transpose()
 }
 

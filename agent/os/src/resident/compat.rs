@@ -1,8 +1,10 @@
-//! For `discod links` and `discod ingress` of the release f15b0fb3, which know nothing of a successor.
+//! For `discod links` and `discod ingress` of the release f15b0fb3, which know nothing of a
+//! successor.
 //!
-//! They tell neither their id nor their connections, and hand over no socket, so the kernel is asked for these. That `discod links` also exits
-//! as soon as `links.sock` is another file, which would cut its connections. So it keeps this name, and the current process is at
-//! `links.current` meanwhile.
+//! They tell neither their id nor their connections, and hand over no socket, so the kernel is
+//! asked for these. That `discod links` also exits as soon as `links.sock` is another file, which
+//! would cut its connections. So it keeps this name, and the current process is at `links.current`
+//! meanwhile.
 
 use super::{ProcessFiles, listens};
 use crate::syscall::{self, ProcessHandle};
@@ -33,7 +35,8 @@ pub fn stand_in(home: &ProcessFiles<'_>) -> Option<PathBuf> {
 /// The socket of such a predecessor. If it has ended, the current process gets the usual name.
 pub(super) fn predecessor(home: &ProcessFiles<'_>) -> io::Result<Option<PathBuf>> {
     let (Some(stand_in), usual) = (stand_in(home), home.file("sock")) else { return Ok(None) };
-    // The successor has ended, or the machine has started again. Then the process at the usual name is the only one.
+    // The successor has ended, or the machine has started again. Then the process at the usual name
+    // is the only one.
     if !listens(&stand_in) {
         return super::remove(&stand_in).map(|()| None);
     }
@@ -56,21 +59,30 @@ pub fn demote(home: &ProcessFiles<'_>, pid: u32) -> io::Result<()> {
     fs::rename(home.file(STAND_IN), home.file(&format!("{pid}.old")))
 }
 
-/// The id of the process that answers `question`. `SO_PEERCRED` would name the process that made the socket, which is another one.
+/// The id of the process that answers `question`. `SO_PEERCRED` would name the process that made
+/// the socket, which is another one.
 ///
 /// # Errors
 /// The process does not answer.
-pub async fn who_answers(stream: &Async<UnixStream>, question: &impl minicbor::Encode<()>) -> io::Result<u32> {
+pub async fn who_answers(
+    stream: &Async<UnixStream>,
+    question: &impl minicbor::Encode<()>,
+) -> io::Result<u32> {
     sockopt::set_socket_passcred(stream, true)?;
     crate::frame::send(&mut &*stream, question).await?;
     let receive = |stream: &UnixStream| {
         let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmCredentials(1))];
         let mut control = RecvAncillaryBuffer::new(&mut space);
-        if recvmsg(stream, &mut [IoSliceMut::new(&mut [0])], &mut control, RecvFlags::CMSG_CLOEXEC)?.bytes == 0 {
+        if recvmsg(stream, &mut [IoSliceMut::new(&mut [0])], &mut control, RecvFlags::CMSG_CLOEXEC)?
+            .bytes
+            == 0
+        {
             return Err(ErrorKind::UnexpectedEof.into());
         }
         let pid = control.drain().find_map(|message| match message {
-            RecvAncillaryMessage::ScmCredentials(sender) => Some(sender.pid.as_raw_nonzero().get().unsigned_abs()),
+            RecvAncillaryMessage::ScmCredentials(sender) => {
+                Some(sender.pid.as_raw_nonzero().get().unsigned_abs())
+            }
             _ => None,
         });
         pid.ok_or_else(|| ErrorKind::InvalidData.into())
@@ -92,9 +104,15 @@ impl InspectedProcess {
         let status = fs::read_to_string(format!("/proc/{pid}/status"))?;
         // The start time shows that the status was read from this process.
         let handle = ProcessHandle::open(pid, started)?.ok_or(ErrorKind::NotFound)?;
-        let ids = status.lines().find_map(|line| line.strip_prefix("Uid:")).ok_or(ErrorKind::InvalidData)?;
+        let ids = status
+            .lines()
+            .find_map(|line| line.strip_prefix("Uid:"))
+            .ok_or(ErrorKind::InvalidData)?;
         if !ids.split_whitespace().all(|id| id.parse().is_ok_and(|id| users.contains(&id))) {
-            return Err(io::Error::new(ErrorKind::PermissionDenied, format!("process {pid} belongs to another user")));
+            return Err(io::Error::new(
+                ErrorKind::PermissionDenied,
+                format!("process {pid} belongs to another user"),
+            ));
         }
         Ok(InspectedProcess { pid, handle })
     }
@@ -109,11 +127,12 @@ impl InspectedProcess {
             let entry = entry?;
             let mut protocol = [0; 32];
             match rustix::fs::getxattr(entry.path(), "system.sockprotoname", &mut protocol) {
-                Ok(_) if protocol.starts_with(b"TCP") => {
-                    numbers.extend(entry.file_name().to_str().and_then(|name| name.parse::<RawFd>().ok()))
-                }
+                Ok(_) if protocol.starts_with(b"TCP") => numbers
+                    .extend(entry.file_name().to_str().and_then(|name| name.parse::<RawFd>().ok())),
                 // The link of a socket is open to everybody who may look at the process.
-                Err(rustix::io::Errno::ACCESS) if fs::read_link(entry.path()).is_err() => return Err(ErrorKind::PermissionDenied.into()),
+                Err(rustix::io::Errno::ACCESS) if fs::read_link(entry.path()).is_err() => {
+                    return Err(ErrorKind::PermissionDenied.into());
+                }
                 _ => {}
             }
         }
@@ -123,12 +142,16 @@ impl InspectedProcess {
     /// Duplicates its listening sockets (pidfd_getfd(2)).
     ///
     /// # Errors
-    /// `PermissionDenied`: this process may not trace it. Without root, that is so if `kernel.yama.ptrace_scope` is not 0.
+    /// `PermissionDenied`: this process may not trace it. Without root, that is so if
+    /// `kernel.yama.ptrace_scope` is not 0.
     pub fn listeners(&self) -> io::Result<Vec<OwnedFd>> {
         let mut listeners = Vec::new();
         for number in self.tcp_sockets()? {
             match pidfd_getfd(&self.handle, number, PidfdGetfdFlags::empty()) {
-                Ok(socket) if sockopt::socket_acceptconn(&socket) == Ok(true) && sockopt::tcp_nodelay(&socket).is_ok() => {
+                Ok(socket)
+                    if sockopt::socket_acceptconn(&socket) == Ok(true)
+                        && sockopt::tcp_nodelay(&socket).is_ok() =>
+                {
                     listeners.push(socket)
                 }
                 Ok(_) | Err(rustix::io::Errno::BADF) => {}
@@ -150,10 +173,20 @@ mod tests {
         let user = syscall::effective_uid();
         let open = TcpListener::bind("127.0.0.1:0").expect("a free port");
         let address = open.local_addr().expect("it is bound");
-        let _connection = (std::net::TcpStream::connect(address).expect("it listens"), open.accept().expect("a connection waits"));
-        let taken = InspectedProcess::open(pid, &[user]).and_then(|this| this.listeners()).expect("a process may trace itself");
-        let here = taken.into_iter().filter(|socket| rustix::net::getsockname(socket).is_ok_and(|at| at == address.into()));
+        let _connection = (
+            std::net::TcpStream::connect(address).expect("it listens"),
+            open.accept().expect("a connection waits"),
+        );
+        let taken = InspectedProcess::open(pid, &[user])
+            .and_then(|this| this.listeners())
+            .expect("a process may trace itself");
+        let here = taken
+            .into_iter()
+            .filter(|socket| rustix::net::getsockname(socket).is_ok_and(|at| at == address.into()));
         assert_eq!(here.count(), 1);
-        assert!(InspectedProcess::open(pid, &[user + 1]).is_err_and(|error| error.kind() == ErrorKind::PermissionDenied));
+        assert!(
+            InspectedProcess::open(pid, &[user + 1])
+                .is_err_and(|error| error.kind() == ErrorKind::PermissionDenied)
+        );
     }
 }

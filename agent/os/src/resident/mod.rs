@@ -1,9 +1,12 @@
-//! The life cycle of the processes that outlive the daemon: the runner, `discod links` and `discod ingress`.
+//! The life cycle of the processes that outlive the daemon: the runner, `discod links` and
+//! `discod ingress`.
 //!
-//! Each listens on a Unix socket, at which the next daemon finds it again. The runner changes its program in place, because it must stay the
-//! parent of its tasks. The other two hold TLS sessions, which cannot move to another program. So a successor starts beside them, and the
-//! predecessor stays until its connections have ended. The names of the sockets in the data dir say which process is which. They change by
-//! link(2) and rename(2) only, so a daemon that dies leaves a state that the next one can read:
+//! Each listens on a Unix socket, at which the next daemon finds it again. The runner changes its
+//! program in place, because it must stay the parent of its tasks. The other two hold TLS sessions,
+//! which cannot move to another program. So a successor starts beside them, and the predecessor
+//! stays until its connections have ended. The names of the sockets in the data dir say which
+//! process is which. They change by link(2) and rename(2) only, so a daemon that dies leaves a
+//! state that the next one can read:
 //!
 //! | name | process |
 //! |---|---|
@@ -60,14 +63,17 @@ pub fn own_program() -> io::Result<&'static Digest> {
     Ok(OWN.get_or_init(|| own))
 }
 
-/// Replaces the socket at `path`. Only root and `owner` (a user and a group; `None`: ours) may connect.
+/// Replaces the socket at `path`. Only root and `owner` (a user and a group; `None`: ours) may
+/// connect.
 ///
 /// # Errors
 /// The folder cannot be used.
 pub fn listen(path: &Path, owner: Option<(u32, u32)>) -> io::Result<UnixListener> {
     remove(path)?;
-    let socket = net::socket_with(AddressFamily::UNIX, SocketType::STREAM, SocketFlags::CLOEXEC, None)?;
-    // The file gets the socket's mode. Root must not use chmod(2) here: the folder's owner could put a symbolic link at `path`.
+    let socket =
+        net::socket_with(AddressFamily::UNIX, SocketType::STREAM, SocketFlags::CLOEXEC, None)?;
+    // The file gets the socket's mode. Root must not use chmod(2) here: the folder's owner could
+    // put a symbolic link at `path`.
     rustix::fs::fchmod(&socket, Mode::RUSR | Mode::WUSR)?;
     net::bind(&socket, &SocketAddrUnix::new(SocketPath::of(path)?.as_path())?)?;
     net::listen(&socket, WAITING_MAX)?;
@@ -93,7 +99,8 @@ fn listens(path: &Path) -> bool {
     !connected.is_err_and(|error| is_absent(&error))
 }
 
-/// The command that starts a resident process. The caller adds its arguments, and passes it to [`launch`].
+/// The command that starts a resident process. The caller adds its arguments, and passes it to
+/// [`launch`].
 pub fn command(program: &Path, role: ResidentProcess, setup: ChildSetup) -> Command {
     let mut command = Command::new(program);
     // The name that `ps` shows.
@@ -161,12 +168,17 @@ impl ProcessFiles<'_> {
                 continue;
             }
             // The current process has such a name if `promote` was interrupted.
-            if listens(&path) && inode(&path) != inode(&self.current()) { running.push(path) } else { remove(&path)? }
+            if listens(&path) && inode(&path) != inode(&self.current()) {
+                running.push(path)
+            } else {
+                remove(&path)?
+            }
         }
         Ok(running)
     }
 
-    /// Makes the successor the current process, and the current process, whose id is `pid`, a predecessor.
+    /// Makes the successor the current process, and the current process, whose id is `pid`, a
+    /// predecessor.
     ///
     /// # Errors
     /// The folder cannot be used.
@@ -190,22 +202,38 @@ impl ProcessFiles<'_> {
         fs::hard_link(socket, old)
     }
 
-    /// Starts `program`, whose SHA-256 is `digest`, unless the process runs already. `runner`: the runner's socket. `daemon`: the daemon's
-    /// user, who may connect to the process as soon as this function returns.
+    /// Starts `program`, whose SHA-256 is `digest`, unless the process runs already. `runner`: the
+    /// runner's socket. `daemon`: the daemon's user, who may connect to the process as soon as this
+    /// function returns.
     ///
     /// # Errors
     /// The folder cannot be used, or the process does not start.
-    pub fn start(&self, rank: ProcessRole, program: &Path, digest: &str, runner: &Path, daemon: u32) -> io::Result<()> {
+    pub fn start(
+        &self,
+        rank: ProcessRole,
+        program: &Path,
+        digest: &str,
+        runner: &Path,
+        daemon: u32,
+    ) -> io::Result<()> {
         if self.role == ResidentProcess::Runner {
-            return Err(io::Error::new(ErrorKind::InvalidInput, "the runner does not live in the data dir"));
+            return Err(io::Error::new(
+                ErrorKind::InvalidInput,
+                "the runner does not live in the data dir",
+            ));
         }
-        // The daemon has named the folder, and could put another one at that path at any moment. So work only in the one that was checked.
-        let folder = OpenOptions::new().read(true).custom_flags(libc::O_DIRECTORY).open(self.folder)?;
+        // The daemon has named the folder, and could put another one at that path at any moment. So
+        // work only in the one that was checked.
+        let folder =
+            OpenOptions::new().read(true).custom_flags(libc::O_DIRECTORY).open(self.folder)?;
         let about = folder.metadata()?;
         let checked = PathBuf::from(format!("/proc/self/fd/{}", folder.as_raw_fd()));
         let owner = (daemon != syscall::effective_uid()).then(|| (daemon, about.gid()));
         if owner.is_some() && about.uid() != daemon {
-            return Err(io::Error::other(format!("{} does not belong to the daemon", self.folder.display())));
+            return Err(io::Error::other(format!(
+                "{} does not belong to the daemon",
+                self.folder.display()
+            )));
         }
         let home = ProcessFiles { folder: &checked, role: self.role };
         // Ask this first, because it may give the current socket another name.
@@ -215,11 +243,13 @@ impl ProcessFiles<'_> {
             return Ok(());
         }
         if rank == ProcessRole::Current && is_alone {
-            // This ends a process whose socket was deleted, and a successor that has nobody to succeed. Either may hold the ports.
+            // This ends a process whose socket was deleted, and a successor that has nobody to
+            // succeed. Either may hold the ports.
             remove(&home.file("life"))?;
         }
         let life = home.life(owner)?;
-        let setup = ChildSetup { descriptor_3: Some(listen(&socket, owner)?.into()), own_session: false };
+        let setup =
+            ChildSetup { descriptor_3: Some(listen(&socket, owner)?.into()), own_session: false };
         let mut command = command(program, self.role, setup);
         command.stdin(life).arg("--program").arg(digest);
         if self.role == ResidentProcess::Ingress {
@@ -257,8 +287,8 @@ pub struct ProcessLifeline {
     pub program: String,
 }
 
-/// The file `ROLE.life`. Its deletion, usually with the data dir, ends all processes of the role. The ingress has no access to the data dir,
-/// so the file stays open.
+/// The file `ROLE.life`. Its deletion, usually with the data dir, ends all processes of the role.
+/// The ingress has no access to the data dir, so the file stays open.
 #[derive(Debug)]
 pub struct Permit(File);
 
@@ -276,7 +306,8 @@ impl ProcessLifeline {
     pub fn take(program: String) -> io::Result<ProcessLifeline> {
         // This process may outlive its parent, so it must close the other files that it inherited.
         syscall::close_descriptors_from(4)?;
-        let socket = syscall::take_descriptor_3().ok_or_else(|| io::Error::other("this process must be started by the daemon"))?;
+        let socket = syscall::take_descriptor_3()
+            .ok_or_else(|| io::Error::other("this process must be started by the daemon"))?;
         let permit = Permit(io::stdin().as_fd().try_clone_to_owned()?.into());
         // The limit of open files is usually 1024, and each forwarded connection needs two.
         syscall::raise_files_max()?;

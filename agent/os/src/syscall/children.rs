@@ -15,15 +15,18 @@ use std::{
 pub struct ChildSetup {
     /// Becomes descriptor 3 of the child.
     pub descriptor_3: Option<OwnedFd>,
-    /// The child leads its own session, so that it can be killed together with the processes that it started.
+    /// The child leads its own session, so that it can be killed together with the processes that
+    /// it started.
     pub own_session: bool,
 }
 
-/// Applies `setup` in the child before the program starts. This process closes `descriptor_3` when `command` is dropped.
+/// Applies `setup` in the child before the program starts. This process closes `descriptor_3` when
+/// `command` is dropped.
 pub fn prepare_child(command: &mut Command, mut setup: ChildSetup) {
-    // std creates a pipe through which the child reports a failed exec. That pipe must not get descriptor number 3, because our hook
-    // overwrites number 3. So if 3 is free, occupy it now with a duplicate of our descriptor. A duplicate gets the lowest free number that
-    // is at least 3.
+    // std creates a pipe through which the child reports a failed exec. That pipe must not get
+    // descriptor number 3, because our hook overwrites number 3. So if 3 is free, occupy it now
+    // with a duplicate of our descriptor. A duplicate gets the lowest free number that is at
+    // least 3.
     if let Some(Ok(duplicate)) = setup.descriptor_3.as_ref().map(OwnedFd::try_clone)
         && duplicate.as_raw_fd() == 3
     {
@@ -40,7 +43,8 @@ pub fn prepare_child(command: &mut Command, mut setup: ChildSetup) {
         reset_inherited();
         Ok(())
     };
-    // SAFETY: the hook only makes system calls on memory prepared before the fork: no allocation, no lock.
+    // SAFETY: the hook only makes system calls on memory prepared before the fork: no allocation,
+    // no lock.
     unsafe { command.pre_exec(hook) };
 }
 
@@ -50,20 +54,21 @@ fn duplicate_to_3(fd: RawFd) -> io::Result<()> {
         // SAFETY: changes one flag of an open descriptor.
         check(unsafe { libc::fcntl(3, libc::F_SETFD, 0) })?;
     } else {
-        // SAFETY: in the child, right before exec, nothing else uses 3: all our other descriptors are close-on-exec.
+        // SAFETY: in the child, right before exec, nothing else uses 3: all our other descriptors
+        // are close-on-exec.
         check(unsafe { libc::dup2(fd, 3) })?;
     }
     Ok(())
 }
 
-/// Takes descriptor 3, which the parent passed with [`ChildSetup::descriptor_3`]. `None` if it is not open. Call it once, at
-/// the very start: later, 3 may be another descriptor of this process.
+/// Takes descriptor 3, which the parent passed with [`ChildSetup::descriptor_3`]. `None` if it is
+/// not open. Call it once, at the very start: later, 3 may be another descriptor of this process.
 pub fn take_descriptor_3() -> Option<OwnedFd> {
     take_descriptor(3)
 }
 
-/// Takes a descriptor that this process inherited across execve(2). `None` if it is not open. Call it once for each number,
-/// at the very start: later, the number may belong to another descriptor.
+/// Takes a descriptor that this process inherited across execve(2). `None` if it is not open. Call
+/// it once for each number, at the very start: later, the number may belong to another descriptor.
 pub fn take_descriptor(number: RawFd) -> Option<OwnedFd> {
     assert!(number > 2, "0 to 2 belong to std");
     // SAFETY: if the number is not an open descriptor, F_SETFD fails and has no other effect.

@@ -10,7 +10,8 @@ use std::{
     time::Duration,
 };
 
-/// A kqueue(2) that becomes readable when the process ends. Nothing reads the event, so it stays readable.
+/// A kqueue(2) that becomes readable when the process ends. Nothing reads the event, so it stays
+/// readable.
 #[derive(Debug)]
 pub struct ProcessHandle {
     pid: u32,
@@ -24,17 +25,35 @@ impl ProcessHandle {
     }
 
     pub fn of_child(pid: u32) -> io::Result<ProcessHandle> {
-        // SAFETY: kqueue returns a new descriptor that nothing else owns. Children do not inherit it.
+        // SAFETY: kqueue returns a new descriptor that nothing else owns. Children do not inherit
+        // it.
         let queue = unsafe { OwnedFd::from_raw_fd(check(libc::kqueue())?) };
         let watch = |filter, fflags, data| {
-            let event =
-                libc::kevent { ident: pid as usize, filter, flags: libc::EV_ADD | libc::EV_ONESHOT, fflags, data, udata: ptr::null_mut() };
+            let event = libc::kevent {
+                ident: pid as usize,
+                filter,
+                flags: libc::EV_ADD | libc::EV_ONESHOT,
+                fflags,
+                data,
+                udata: ptr::null_mut(),
+            };
             // SAFETY: the kernel reads one event, and writes none.
-            check(unsafe { libc::kevent(queue.as_raw_fd(), &raw const event, 1, ptr::null_mut(), 0, ptr::null()) })
+            check(unsafe {
+                libc::kevent(
+                    queue.as_raw_fd(),
+                    &raw const event,
+                    1,
+                    ptr::null_mut(),
+                    0,
+                    ptr::null(),
+                )
+            })
         };
         match watch(libc::EVFILT_PROC, libc::NOTE_EXIT, 0) {
             // A process that has ended cannot be watched. A timer of a millisecond takes its place.
-            Err(error) if error.raw_os_error() == Some(libc::ESRCH) => watch(libc::EVFILT_TIMER, 0, 1),
+            Err(error) if error.raw_os_error() == Some(libc::ESRCH) => {
+                watch(libc::EVFILT_TIMER, 0, 1)
+            }
             watched => watched,
         }?;
         Ok(ProcessHandle { pid, queue })
@@ -64,7 +83,14 @@ fn info_of(pid: u32) -> Option<libc::proc_taskallinfo> {
     // SAFETY: the structure has only numbers, and the kernel writes at most `size` bytes into it.
     unsafe {
         let mut info: libc::proc_taskallinfo = mem::zeroed();
-        (libc::proc_pidinfo(pid.cast_signed(), libc::PROC_PIDTASKALLINFO, 0, (&raw mut info).cast(), size) == size).then_some(info)
+        (libc::proc_pidinfo(
+            pid.cast_signed(),
+            libc::PROC_PIDTASKALLINFO,
+            0,
+            (&raw mut info).cast(),
+            size,
+        ) == size)
+            .then_some(info)
     }
 }
 
@@ -87,7 +113,9 @@ pub(crate) fn process_ids() -> io::Result<impl Iterator<Item = u32>> {
     // An id has at most five digits.
     let mut ids = vec![0_u32; 100_000];
     // SAFETY: the kernel writes at most as many bytes as `ids` has.
-    let count = check(unsafe { libc::proc_listallpids(ids.as_mut_ptr().cast(), size_of_val(&*ids) as libc::c_int) })?;
+    let count = check(unsafe {
+        libc::proc_listallpids(ids.as_mut_ptr().cast(), size_of_val(&*ids) as libc::c_int)
+    })?;
     Ok(ids.into_iter().take(count as usize))
 }
 
@@ -104,7 +132,10 @@ pub fn peer_uid(socket: impl AsFd) -> io::Result<u32> {
 }
 
 pub fn close_descriptors_from(first: u32) -> io::Result<()> {
-    let open: Vec<u32> = fs::read_dir("/dev/fd")?.flatten().filter_map(|entry| entry.file_name().to_str()?.parse().ok()).collect();
+    let open: Vec<u32> = fs::read_dir("/dev/fd")?
+        .flatten()
+        .filter_map(|entry| entry.file_name().to_str()?.parse().ok())
+        .collect();
     for number in open.into_iter().filter(|number| *number >= first) {
         // SAFETY: the caller guarantees that nothing in this process owns these descriptors yet.
         unsafe { libc::close(number.cast_signed()) };
@@ -112,7 +143,8 @@ pub fn close_descriptors_from(first: u32) -> io::Result<()> {
     Ok(())
 }
 
-// The rest saves or limits the memory of a node. On a person's Mac it does nothing, so client.js has no memory limit there.
+// The rest saves or limits the memory of a node. On a person's Mac it does nothing, so client.js
+// has no memory limit there.
 
 pub const CODE_KEPT: Duration = Duration::from_secs(3600);
 

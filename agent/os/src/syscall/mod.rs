@@ -1,8 +1,9 @@
 //! Wraps system calls that std does not offer. All `unsafe` code of the crate is in this module.
 //!
-//! Most calls go through rustix, and so need no `unsafe` code here. `unsafe` remains only where rustix lacks a call, and between fork and
-//! exec. Most functions wrap one kernel or libc call and make no decisions. A review of the crate's `unsafe` code needs to cover only this
-//! folder: the compiler forbids it elsewhere.
+//! Most calls go through rustix, and so need no `unsafe` code here. `unsafe` remains only where
+//! rustix lacks a call, and between fork and exec. Most functions wrap one kernel or libc call and
+//! make no decisions. A review of the crate's `unsafe` code needs to cover only this folder: the
+//! compiler forbids it elsewhere.
 
 #![allow(unsafe_code)]
 
@@ -35,7 +36,8 @@ use std::{
 pub use libc::{EOPNOTSUPP, O_NONBLOCK, SIGCONT, SIGHUP, SIGINT, SIGKILL, SIGSTOP, SIGTERM};
 pub use rustix::process::{Resource, getrlimit as limit};
 
-/// Converts the return value of a libc call to a `Result`. -1 means that the call failed, and errno holds the error.
+/// Converts the return value of a libc call to a `Result`. -1 means that the call failed, and errno
+/// holds the error.
 fn check(answer: libc::c_int) -> io::Result<libc::c_int> {
     if answer == -1 { Err(io::Error::last_os_error()) } else { Ok(answer) }
 }
@@ -64,7 +66,8 @@ pub fn replace_stdio(fd: impl AsFd, number: RawFd) -> io::Result<()> {
 }
 
 impl ProcessHandle {
-    /// Waits up to `at_most` for the process to end, and returns whether it has ended. A zombie counts as ended.
+    /// Waits up to `at_most` for the process to end, and returns whether it has ended. A zombie
+    /// counts as ended.
     ///
     /// # Errors
     /// As poll(2).
@@ -72,7 +75,10 @@ impl ProcessHandle {
         let deadline = Instant::now() + at_most;
         loop {
             let left = deadline.saturating_duration_since(Instant::now());
-            match event::poll(&mut [PollFd::new(self, PollFlags::IN)], Timespec::try_from(left).ok().as_ref()) {
+            match event::poll(
+                &mut [PollFd::new(self, PollFlags::IN)],
+                Timespec::try_from(left).ok().as_ref(),
+            ) {
                 Ok(ready) => return Ok(ready == 1),
                 Err(Errno::INTR) => {}
                 Err(error) => return Err(error.into()),
@@ -89,12 +95,17 @@ pub fn signal_group(leader: u32, signal: i32) -> io::Result<()> {
     Ok(process::kill_process_group(pid_of(leader)?, signal_of(signal)?)?)
 }
 
-/// Converts a pid. Refuses 0, 1 and values that would be negative as a `pid_t`. These have special meanings (the caller's process group,
-/// init, all processes), and we must not signal those targets by accident.
+/// Converts a pid. Refuses 0, 1 and values that would be negative as a `pid_t`. These have special
+/// meanings (the caller's process group, init, all processes), and we must not signal those targets
+/// by accident.
 fn pid_of(pid: u32) -> io::Result<Pid> {
     let raw = i32::try_from(pid).ok().filter(|pid| *pid > 1);
-    raw.and_then(Pid::from_raw)
-        .ok_or_else(|| io::Error::new(io::ErrorKind::InvalidInput, format!("{pid} is not a process id that can get a signal")))
+    raw.and_then(Pid::from_raw).ok_or_else(|| {
+        io::Error::new(
+            io::ErrorKind::InvalidInput,
+            format!("{pid} is not a process id that can get a signal"),
+        )
+    })
 }
 
 fn signal_of(number: i32) -> io::Result<Signal> {
@@ -106,7 +117,8 @@ pub fn effective_uid() -> u32 {
     process::geteuid().as_raw()
 }
 
-/// Addresses of the network interfaces that are up, with the interface's name, in the kernel's order.
+/// Addresses of the network interfaces that are up, with the interface's name, in the kernel's
+/// order.
 ///
 /// # Errors
 /// As getifaddrs(3).
@@ -116,8 +128,9 @@ pub fn interface_addresses() -> io::Result<Vec<(String, IpAddr)>> {
     check(unsafe { libc::getifaddrs(&raw mut list) })?;
     let mut found = Vec::new();
     let mut next = list;
-    // SAFETY: `next` is null or points to an entry of the list. The name of an entry ends with NUL. If an entry has an address, the address
-    // is a properly aligned sockaddr of the type that its `sa_family` names.
+    // SAFETY: `next` is null or points to an entry of the list. The name of an entry ends with NUL.
+    // If an entry has an address, the address is a properly aligned sockaddr of the type that its
+    // `sa_family` names.
     while let Some(entry) = unsafe { next.as_ref() } {
         next = entry.ifa_next;
         if entry.ifa_addr.is_null() || entry.ifa_flags & libc::IFF_UP as libc::c_uint == 0 {
@@ -130,7 +143,9 @@ pub fn interface_addresses() -> io::Result<Vec<(String, IpAddr)>> {
                     let address = entry.ifa_addr.cast::<libc::sockaddr_in>().read_unaligned();
                     IpAddr::from(u32::from_be(address.sin_addr.s_addr).to_be_bytes())
                 }
-                libc::AF_INET6 => IpAddr::from(entry.ifa_addr.cast::<libc::sockaddr_in6>().read_unaligned().sin6_addr.s6_addr),
+                libc::AF_INET6 => IpAddr::from(
+                    entry.ifa_addr.cast::<libc::sockaddr_in6>().read_unaligned().sin6_addr.s6_addr,
+                ),
                 _ => continue,
             }
         };
@@ -143,14 +158,17 @@ pub fn interface_addresses() -> io::Result<Vec<(String, IpAddr)>> {
     Ok(found)
 }
 
-/// Whether the resolver finds this host, or knows that it has no address. Std does not tell the latter from a resolver that fails.
+/// Whether the resolver finds this host, or knows that it has no address. Std does not tell the
+/// latter from a resolver that fails.
 pub fn is_lookup_answered(host: &str) -> bool {
     let Ok(host) = std::ffi::CString::new(host) else { return false };
-    // SAFETY: all-zero hints are valid, the arguments outlive the call, and the list is freed only if the call has made one.
+    // SAFETY: all-zero hints are valid, the arguments outlive the call, and the list is freed only
+    // if the call has made one.
     unsafe {
         let hints = std::mem::zeroed::<libc::addrinfo>();
         let mut list = std::ptr::null_mut();
-        let code = libc::getaddrinfo(host.as_ptr(), std::ptr::null(), &raw const hints, &raw mut list);
+        let code =
+            libc::getaddrinfo(host.as_ptr(), std::ptr::null(), &raw const hints, &raw mut list);
         if code == 0 {
             libc::freeaddrinfo(list);
         }
@@ -160,8 +178,8 @@ pub fn is_lookup_answered(host: &str) -> bool {
 
 // ---- limits
 
-/// Sets the soft limit of this process; `None` means no limit. The hard limit is unchanged, so the process or a child can raise the soft
-/// limit again.
+/// Sets the soft limit of this process; `None` means no limit. The hard limit is unchanged, so the
+/// process or a child can raise the soft limit again.
 ///
 /// # Errors
 /// As setrlimit(2): a value above the hard limit is refused.
@@ -183,13 +201,15 @@ pub fn ignore_file_size_signal() {
     unsafe { libc::signal(libc::SIGXFSZ, libc::SIG_IGN) };
 }
 
-/// Makes a write to a closed pipe or socket fail with `EPIPE`, instead of ending the process. Normally std does this when a program starts.
+/// Makes a write to a closed pipe or socket fail with `EPIPE`, instead of ending the process.
+/// Normally std does this when a program starts.
 pub(crate) fn ignore_broken_pipes() {
     // SAFETY: SIG_IGN is a disposition that runs no code of ours.
     unsafe { libc::signal(libc::SIGPIPE, libc::SIG_IGN) };
 }
 
-/// Returns how many bytes are available to an unprivileged process on the file system that contains `path`.
+/// Returns how many bytes are available to an unprivileged process on the file system that contains
+/// `path`.
 ///
 /// # Errors
 /// As statvfs(3).
@@ -198,10 +218,12 @@ pub fn free_bytes(path: &Path) -> io::Result<u64> {
     Ok(found.f_bavail.saturating_mul(found.f_frsize))
 }
 
-/// Sets an alarm that ends this process with SIGALRM after `seconds`. The alarm survives execve(2). 0 cancels the alarm.
+/// Sets an alarm that ends this process with SIGALRM after `seconds`. The alarm survives execve(2).
+/// 0 cancels the alarm.
 pub fn end_after(seconds: u32) {
-    // SAFETY: `set` is a local variable that sigemptyset(3) initialises, and no other memory is passed. We unblock the signal and restore
-    // its default action, because our parent may have blocked or ignored it, and execve(2) preserves both settings.
+    // SAFETY: `set` is a local variable that sigemptyset(3) initialises, and no other memory is
+    // passed. We unblock the signal and restore its default action, because our parent may have
+    // blocked or ignored it, and execve(2) preserves both settings.
     unsafe {
         let mut set: libc::sigset_t = std::mem::zeroed();
         libc::sigemptyset(&raw mut set);
@@ -212,17 +234,22 @@ pub fn end_after(seconds: u32) {
     }
 }
 
-/// Returns the local time's offset from UTC, in seconds, at the Unix time `seconds`. The offset comes from `TZ` or /etc/localtime
-/// (tzset(3)), and is 0 if both are missing.
+/// Returns the local time's offset from UTC, in seconds, at the Unix time `seconds`. The offset
+/// comes from `TZ` or /etc/localtime (tzset(3)), and is 0 if both are missing.
 pub fn local_offset(seconds: i64) -> i64 {
     // SAFETY: an all-zero `struct tm` is a valid value, and localtime_r writes only into it.
     unsafe {
         let mut local: libc::tm = std::mem::zeroed();
-        if libc::localtime_r(&raw const seconds, &raw mut local).is_null() { 0 } else { local.tm_gmtoff }
+        if libc::localtime_r(&raw const seconds, &raw mut local).is_null() {
+            0
+        } else {
+            local.tm_gmtoff
+        }
     }
 }
 
-/// Lowers the priority of this thread and of the threads it will start: from 0 (normal) to 19 (lowest).
+/// Lowers the priority of this thread and of the threads it will start: from 0 (normal) to 19
+/// (lowest).
 ///
 /// # Errors
 /// As setpriority(2).
@@ -239,14 +266,23 @@ pub enum PollInterest {
     Write,
 }
 
-/// Waits until one of the descriptors is ready or the timeout expires. Returns which ones are ready. An entry that is `None` is never
-/// ready.
+/// Waits until one of the descriptors is ready or the timeout expires. Returns which ones are
+/// ready. An entry that is `None` is never ready.
 ///
 /// # Errors
 /// As poll(2). A signal is not an error: it only ends the wait early.
-pub fn poll<const N: usize>(wanted: [Option<(BorrowedFd<'_>, PollInterest)>; N], timeout: Duration) -> io::Result<[bool; N]> {
-    let watched = |(fd, ready)| PollFd::from_borrowed_fd(fd, if ready == PollInterest::Read { PollFlags::IN } else { PollFlags::OUT });
-    let mut polled: heapless::Vec<PollFd<'_>, N> = wanted.into_iter().flatten().map(watched).collect();
+pub fn poll<const N: usize>(
+    wanted: [Option<(BorrowedFd<'_>, PollInterest)>; N],
+    timeout: Duration,
+) -> io::Result<[bool; N]> {
+    let watched = |(fd, ready)| {
+        PollFd::from_borrowed_fd(
+            fd,
+            if ready == PollInterest::Read { PollFlags::IN } else { PollFlags::OUT },
+        )
+    };
+    let mut polled: heapless::Vec<PollFd<'_>, N> =
+        wanted.into_iter().flatten().map(watched).collect();
     let timeout = Timespec::try_from(timeout.max(Duration::from_millis(1))).ok();
     match event::poll(&mut polled, timeout.as_ref()) {
         Err(Errno::INTR) => Ok([false; N]),

@@ -1,7 +1,8 @@
 //! The disks of volumes are EBS volumes, which we recognize by their tags.
 //!
-//! Each call first asks EC2 where the disk is, and then makes at most one change. No call waits for EC2 to complete the change: the leader
-//! repeats the call until the answer says that the step is done.
+//! Each call first asks EC2 where the disk is, and then makes at most one change. No call waits for
+//! EC2 to complete the change: the leader repeats the call until the answer says that the step is
+//! done.
 
 use super::{
     AwsProvider,
@@ -12,18 +13,22 @@ use crate::ProviderError;
 use disco_model::volumes::disk::{DiskAnswer, DiskAttachment, DiskCall, DiskChange};
 use sigv4_ec2::{Filter, InstanceState, Volume};
 
-/// The state of a disk whose hardware has failed. EC2 never repairs it (EBS User Guide, "Amazon EBS volume states").
+/// The state of a disk whose hardware has failed. EC2 never repairs it (EBS User Guide, "Amazon EBS
+/// volume states").
 const FAILED: &str = "error";
 
 impl AwsProvider {
     pub(super) fn carry_out_for_disk(&self, call: &DiskCall) -> Result<DiskAnswer, ProviderError> {
         match call {
-            DiskCall::Create { number, name, gib, zone } => self.create_disk(*number, name, *gib, zone),
+            DiskCall::Create { number, name, gib, zone } => {
+                self.create_disk(*number, name, *gib, zone)
+            }
             DiskCall::Attach { id, at } => self.attach_disk(id, at),
             DiskCall::Detach { id, at, is_closed } => self.detach_disk(id, at, *is_closed),
             DiskCall::Delete { number } => self.delete_disk(*number),
             DiskCall::List => {
-                let numbered = |disk: Volume| Some((disk.tags.get(tags::VOLUME)?.parse().ok()?, disk.id));
+                let numbered =
+                    |disk: Volume| Some((disk.tags.get(tags::VOLUME)?.parse().ok()?, disk.id));
                 Ok(DiskAnswer::Listed(self.all_disks()?.into_iter().filter_map(numbered).collect()))
             }
         }
@@ -36,19 +41,35 @@ impl AwsProvider {
 
     /// The cluster's disks that match the filter and are not being deleted.
     pub(super) fn disks(&self, filter: Filter) -> Result<Vec<Volume>, ProviderError> {
-        let found = self.client.describe_volumes(&[self.cluster_filter(), filter]).map_err(|e| aws_error(LIST_DISKS, e))?;
-        Ok(found.into_iter().filter(|disk| !["deleting", "deleted"].contains(&disk.state.as_str())).collect())
+        let found = self
+            .client
+            .describe_volumes(&[self.cluster_filter(), filter])
+            .map_err(|e| aws_error(LIST_DISKS, e))?;
+        Ok(found
+            .into_iter()
+            .filter(|disk| !["deleting", "deleted"].contains(&disk.state.as_str()))
+            .collect())
     }
 
-    fn create_disk(&self, number: u64, name: &str, gib: u32, zone: &str) -> Result<DiskAnswer, ProviderError> {
-        // EC2 forgets a client token after a while, and does not list a new disk at once. So we need both the tag and the token.
+    fn create_disk(
+        &self,
+        number: u64,
+        name: &str,
+        gib: u32,
+        zone: &str,
+    ) -> Result<DiskAnswer, ProviderError> {
+        // EC2 forgets a client token after a while, and does not list a new disk at once. So we
+        // need both the tag and the token.
         let disk = match self.disks(Filter::tag(tags::VOLUME, number.to_string()))?.pop() {
             Some(disk) => disk,
             None => {
-                let mut tags = tags::of_cluster(self.cluster, &format!("{} {name}", self.cluster_name));
+                let mut tags =
+                    tags::of_cluster(self.cluster, &format!("{} {name}", self.cluster_name));
                 tags.insert(tags::VOLUME.into(), number.to_string());
                 let token = format!("{}-disk-{number}", self.cluster);
-                self.client.create_volume(zone, gib, &token, &tags).map_err(|e| aws_error(CREATE_DISK, e))?
+                self.client
+                    .create_volume(zone, gib, &token, &tags)
+                    .map_err(|e| aws_error(CREATE_DISK, e))?
             }
         };
         Ok(DiskAnswer::Changed(DiskChange::Created(disk.id)))
@@ -56,21 +77,31 @@ impl AwsProvider {
 
     fn attach_disk(&self, id: &str, at: &DiskAttachment) -> Result<DiskAnswer, ProviderError> {
         let Some(disk) = self.disks(Filter::new("volume-id", [id]))?.pop() else {
-            return Ok(DiskAnswer::Waits(format!("EC2 does not list {id}; if it was deleted, `disco volume restore` restores a backup")));
+            return Ok(DiskAnswer::Waits(format!(
+                "EC2 does not list {id}; if it was deleted, `disco volume restore` restores a \
+                 backup"
+            )));
         };
         Ok(match (place_of(&disk), state_of(&disk)) {
             (Some(place), _) if place != *at => DiskAnswer::Changed(DiskChange::Found(place)),
             (_, state) if disk.state == FAILED => waits(&disk, state),
             (Some(_), "attached") => DiskAnswer::Changed(DiskChange::Attached),
             (None, "available") => {
-                self.client.attach_volume(id, &at.machine, &at.device).map_err(|e| aws_error(ATTACH_DISK, e))?;
+                self.client
+                    .attach_volume(id, &at.machine, &at.device)
+                    .map_err(|e| aws_error(ATTACH_DISK, e))?;
                 waits(&disk, "attaching")
             }
             (_, state) => waits(&disk, state),
         })
     }
 
-    fn detach_disk(&self, id: &str, at: &DiskAttachment, is_closed: bool) -> Result<DiskAnswer, ProviderError> {
+    fn detach_disk(
+        &self,
+        id: &str,
+        at: &DiskAttachment,
+        is_closed: bool,
+    ) -> Result<DiskAnswer, ProviderError> {
         let disk = self.disks(Filter::new("volume-id", [id]))?.pop();
         let Some((place, disk)) = disk.and_then(|disk| Some((place_of(&disk)?, disk))) else {
             return Ok(DiskAnswer::Changed(DiskChange::Detached));
@@ -82,10 +113,20 @@ impl AwsProvider {
             return Ok(waits(&disk, "detaching"));
         }
         // A machine that is still stopping or shutting down may write.
-        if !is_closed && !matches!(self.instance_of_cluster(&at.machine)?.state, InstanceState::Stopped | InstanceState::Terminated) {
-            return Ok(DiskAnswer::Waits(format!("EC2 does not report {} as stopped or terminated", at.machine)));
+        if !is_closed
+            && !matches!(
+                self.instance_of_cluster(&at.machine)?.state,
+                InstanceState::Stopped | InstanceState::Terminated
+            )
+        {
+            return Ok(DiskAnswer::Waits(format!(
+                "EC2 does not report {} as stopped or terminated",
+                at.machine
+            )));
         }
-        self.client.detach_volume(id, &at.machine, &at.device).map_err(|e| aws_error(DETACH_DISK, e))?;
+        self.client
+            .detach_volume(id, &at.machine, &at.device)
+            .map_err(|e| aws_error(DETACH_DISK, e))?;
         Ok(waits(&disk, if state_of(&disk) == "busy" { "busy" } else { "detaching" }))
     }
 
@@ -101,7 +142,10 @@ impl AwsProvider {
 }
 
 fn place_of(disk: &Volume) -> Option<DiskAttachment> {
-    disk.attachment.as_ref().map(|found| DiskAttachment { machine: found.instance.clone(), device: found.device.clone() })
+    disk.attachment.as_ref().map(|found| DiskAttachment {
+        machine: found.instance.clone(),
+        device: found.device.clone(),
+    })
 }
 
 /// The state of the disk's attachment, or of the disk itself if it is not attached.
@@ -110,6 +154,10 @@ fn state_of(disk: &Volume) -> &str {
 }
 
 fn waits(disk: &Volume, state: &str) -> DiskAnswer {
-    let state = if disk.state == FAILED { "error, so its data is lost: `disco volume restore` puts a backup on a new disk" } else { state };
+    let state = if disk.state == FAILED {
+        "error, so its data is lost: `disco volume restore` puts a backup on a new disk"
+    } else {
+        state
+    };
     DiskAnswer::Waits(format!("EC2 reports {} as {state}", disk.id))
 }

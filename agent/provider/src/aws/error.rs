@@ -15,13 +15,14 @@ pub(crate) fn aws_error(what: impl Into<String>, source: Error) -> ProviderError
     ProviderError::Cloud { what: what.into(), is_final: false, source: Box::new(source) }
 }
 
-/// Classifies a launch error. If EC2 refuses the launch's parameters or has no capacity, the error is final, and the leader decides
-/// about a new launch, perhaps with other parameters. If EC2 did not answer, refused the caller, or has a temporary problem, the leader
-/// repeats the same launch.
+/// Classifies a launch error. If EC2 refuses the launch's parameters or has no capacity, the error
+/// is final, and the leader decides about a new launch, perhaps with other parameters. If EC2 did
+/// not answer, refused the caller, or has a temporary problem, the leader repeats the same launch.
 pub(crate) fn launch_error(source: Error) -> ProviderError {
     use ErrorCode::{
-        ImageMalformed, ImageNotFound, InstanceTypeInvalid, InvalidParameterCombination, InvalidParameterValue, KeyPairNotFound,
-        MissingParameter, SpotRoleMissing, SubnetNotFound, Unsupported,
+        ImageMalformed, ImageNotFound, InstanceTypeInvalid, InvalidParameterCombination,
+        InvalidParameterValue, KeyPairNotFound, MissingParameter, SpotRoleMissing, SubnetNotFound,
+        Unsupported,
     };
     let is_final = source.code().is_some_and(|code| {
         let asks_wrongly = matches!(
@@ -39,20 +40,26 @@ pub(crate) fn launch_error(source: Error) -> ProviderError {
         );
         (asks_wrongly && !is_about_profile(&source)) || code.is_capacity()
     });
-    ProviderError::Cloud { what: LAUNCH.into(), is_final: is_final && !source.is_ambiguous(), source: Box::new(source) }
+    ProviderError::Cloud {
+        what: LAUNCH.into(),
+        is_final: is_final && !source.is_ambiguous(),
+        source: Box::new(source),
+    }
 }
 
-/// A new instance profile takes some seconds to propagate within AWS. EC2 has no code of its own for an unknown profile.
+/// A new instance profile takes some seconds to propagate within AWS. EC2 has no code of its own
+/// for an unknown profile.
 fn is_about_profile(error: &Error) -> bool {
     error.to_string().contains("Instance Profile")
 }
 
-/// Whether a launch was refused because EC2 does not know its security group, key pair or instance profile. If these were created a moment
-/// ago, the same launch succeeds later.
+/// Whether a launch was refused because EC2 does not know its security group, key pair or instance
+/// profile. If these were created a moment ago, the same launch succeeds later.
 pub fn is_too_early(error: &ProviderError) -> bool {
     use ErrorCode::{GroupIdNotFound, GroupNotFound, KeyPairNotFound};
     let ProviderError::Cloud { source, .. } = error else { return false };
-    matches!(source.code(), Some(GroupNotFound | GroupIdNotFound | KeyPairNotFound)) || is_about_profile(source)
+    matches!(source.code(), Some(GroupNotFound | GroupIdNotFound | KeyPairNotFound))
+        || is_about_profile(source)
 }
 
 /// Whether the failed operation `what` is a launch.
@@ -65,11 +72,12 @@ pub(crate) fn is_about_disks(what: &str) -> bool {
     [LIST_DISKS, CREATE_DISK, ATTACH_DISK, DETACH_DISK, DELETE_DISK].contains(&what)
 }
 
-/// Why a launch was refused, and what the user can do about it. `None`: no advice is known for this error.
+/// Why a launch was refused, and what the user can do about it. `None`: no advice is known for this
+/// error.
 pub fn remedy(error: &Error) -> Option<String> {
     use ErrorCode::{
-        InstanceLimitExceeded, InsufficientInstanceCapacity, MaxSpotInstanceCountExceeded, SpotMaxPriceTooLow, SpotRoleMissing,
-        UnauthorizedOperation, VcpuLimitExceeded,
+        InstanceLimitExceeded, InsufficientInstanceCapacity, MaxSpotInstanceCountExceeded,
+        SpotMaxPriceTooLow, SpotRoleMissing, UnauthorizedOperation, VcpuLimitExceeded,
     };
     let code = error.code()?;
     let (why, remedy) = match code {
@@ -77,16 +85,22 @@ pub fn remedy(error: &Error) -> Option<String> {
             "the AWS account may not run more machines of this type",
             "request a higher limit in AWS's Service Quotas, or fewer nodes with `disco scale`",
         ),
-        InsufficientInstanceCapacity => {
-            ("AWS has no more machines of this type in this region now", "wait, or request fewer nodes with `disco scale`")
-        }
-        MaxSpotInstanceCountExceeded | SpotMaxPriceTooLow => {
-            ("AWS has no spot machine for this account now", "the leader tries an on-demand machine next")
-        }
-        SpotRoleMissing => {
-            ("the account has no role for spot machines", "run `aws iam create-service-linked-role --aws-service-name spot.amazonaws.com`")
-        }
-        UnauthorizedOperation => ("the nodes' role may not launch this machine", "`disco apply` updates the role's permissions"),
+        InsufficientInstanceCapacity => (
+            "AWS has no more machines of this type in this region now",
+            "wait, or request fewer nodes with `disco scale`",
+        ),
+        MaxSpotInstanceCountExceeded | SpotMaxPriceTooLow => (
+            "AWS has no spot machine for this account now",
+            "the leader tries an on-demand machine next",
+        ),
+        SpotRoleMissing => (
+            "the account has no role for spot machines",
+            "run `aws iam create-service-linked-role --aws-service-name spot.amazonaws.com`",
+        ),
+        UnauthorizedOperation => (
+            "the nodes' role may not launch this machine",
+            "`disco apply` updates the role's permissions",
+        ),
         _ => return None,
     };
     Some(format!("{why} ({}): {remedy}", code.as_str()))

@@ -8,10 +8,12 @@ use disco_model::{
 use sigv4_ec2::{Client, Error, ErrorCode, Instance, Market, RootDisk, RunInstances};
 use std::collections::BTreeMap;
 
-/// The type of the root disk. The disk is encrypted regardless of the image's settings, and is deleted with its instance.
+/// The type of the root disk. The disk is encrypted regardless of the image's settings, and is
+/// deleted with its instance.
 const DISK_KIND: &str = "gp3";
 
-/// Builds the request. Equal arguments must give equal requests, because EC2 accepts a repeated launch only if nothing in it has changed.
+/// Builds the request. Equal arguments must give equal requests, because EC2 accepts a repeated
+/// launch only if nothing in it has changed.
 ///
 /// # Errors
 /// A parameter is missing or invalid.
@@ -23,14 +25,25 @@ pub(super) fn request(
     user_data: String,
 ) -> Result<RunInstances, ProviderError> {
     let value_of = |name: &str| parameters.get(name).filter(|value| !value.is_empty()).cloned();
-    let needed = |name: &'static str| value_of(name).ok_or(ProviderError::Parameter { name, value: String::new() });
-    let token = value_of(parameter::LAUNCH_ATTEMPT).map_or(operation.to_string(), |attempt| format!("{operation}-{attempt}"));
-    let mut request = RunInstances::new(needed(parameter::IMAGE)?, needed(parameter::INSTANCE_TYPE)?, token);
+    let needed = |name: &'static str| {
+        value_of(name).ok_or(ProviderError::Parameter { name, value: String::new() })
+    };
+    let token = value_of(parameter::LAUNCH_ATTEMPT)
+        .map_or(operation.to_string(), |attempt| format!("{operation}-{attempt}"));
+    let mut request =
+        RunInstances::new(needed(parameter::IMAGE)?, needed(parameter::INSTANCE_TYPE)?, token);
     let size_gib = match value_of(parameter::DISK) {
-        Some(text) => Some(text.parse().map_err(|_| ProviderError::Parameter { name: parameter::DISK, value: text })?),
+        Some(text) => Some(
+            text.parse()
+                .map_err(|_| ProviderError::Parameter { name: parameter::DISK, value: text })?,
+        ),
         None => None,
     };
-    request.root_disk = value_of(parameter::ROOT_DEVICE).map(|device| RootDisk { device, size_gib, kind: DISK_KIND.into() });
+    request.root_disk = value_of(parameter::ROOT_DEVICE).map(|device| RootDisk {
+        device,
+        size_gib,
+        kind: DISK_KIND.into(),
+    });
     request.key_name = value_of(parameter::KEY_NAME);
     request.security_groups = value_of(parameter::GROUP).into_iter().collect();
     request.subnet = value_of(parameter::SUBNET);
@@ -44,8 +57,9 @@ pub(super) fn request(
     Ok(request)
 }
 
-/// Sends the request. The network interface gets the cluster's tag, because a node may move the public address only to resources with that
-/// tag. A role that the user or an earlier `disco` has written may not allow tagging it; the machine is then launched without that tag.
+/// Sends the request. The network interface gets the cluster's tag, because a node may move the
+/// public address only to resources with that tag. A role that the user or an earlier `disco` has
+/// written may not allow tagging it; the machine is then launched without that tag.
 pub(super) fn run(client: &Client, mut request: RunInstances) -> Result<Vec<Instance>, Error> {
     request.tags_interface = true;
     match client.run_instances(&request) {

@@ -1,10 +1,11 @@
 //! The `aws` provider: an instance is an EC2 machine, which we recognize by its tags.
 //!
-//! Each launch has a unique id, called its operation. A launch is one RunInstances call with the operation as its client token (EC2's
-//! idempotency key). So if the call is repeated, EC2 answers with the same instance. Before the call, we search for an instance that is
-//! tagged with the operation. If that instance has already been terminated, we do not launch it again. We trust only tags in our own
-//! namespace, and never touch anything without such tags. Credentials never come from the configuration. We look for them in the same
-//! places as Amazon's own tools.
+//! Each launch has a unique id, called its operation. A launch is one RunInstances call with the
+//! operation as its client token (EC2's idempotency key). So if the call is repeated, EC2 answers
+//! with the same instance. Before the call, we search for an instance that is tagged with the
+//! operation. If that instance has already been terminated, we do not launch it again. We trust
+//! only tags in our own namespace, and never touch anything without such tags. Credentials never
+//! come from the configuration. We look for them in the same places as Amazon's own tools.
 
 mod disks;
 mod error;
@@ -18,7 +19,9 @@ pub use error::{is_denied, is_launch, is_too_early, remedy};
 pub(crate) use user_data::of_any_cloud;
 pub use user_data::{section, user_data};
 
-use super::{Capabilities, Drift, FirstLaunch, LaunchedInstance, Provider, ProviderError, first_operation};
+use super::{
+    Capabilities, Drift, FirstLaunch, LaunchedInstance, Provider, ProviderError, first_operation,
+};
 use disco_model::{
     base::ids::{ClusterId, OperationId},
     cluster::node::PORT,
@@ -46,8 +49,9 @@ pub mod parameter {
     pub(crate) const ROOT_DEVICE: &str = "root_device";
     /// Size of the root disk in GiB; if missing, the disk is as large as the image.
     pub const DISK: &str = "disk_gib";
-    /// Becomes part of the client token when the same operation is launched again with other parameters (on demand instead of spot). This
-    /// is needed because EC2 refuses a known token with changed parameters.
+    /// Becomes part of the client token when the same operation is launched again with other
+    /// parameters (on demand instead of spot). This is needed because EC2 refuses a known token
+    /// with changed parameters.
     pub const LAUNCH_ATTEMPT: &str = "attempt";
     /// The user to log in as on machines of this image.
     pub const USER: &str = "user";
@@ -68,7 +72,8 @@ pub struct AwsProvider {
     endpoint: Option<String>,
     cluster: ClusterId,
     cluster_name: String,
-    /// Bytes of memory by instance type, as EC2 reports them; `None`: `describe` does not report memory.
+    /// Bytes of memory by instance type, as EC2 reports them; `None`: `describe` does not report
+    /// memory.
     memory_by_type: Option<Arc<Mutex<BTreeMap<String, u64>>>>,
 }
 
@@ -87,19 +92,36 @@ impl AwsProvider {
     ///
     /// # Errors
     /// The region or the endpoint is invalid.
-    pub fn new(config: &AwsConfig, cluster: ClusterId, cluster_name: String) -> Result<AwsProvider, ProviderError> {
+    pub fn new(
+        config: &AwsConfig,
+        cluster: ClusterId,
+        cluster_name: String,
+    ) -> Result<AwsProvider, ProviderError> {
         let client = error::client(config).map_err(|source| aws_error("use AWS", source))?;
-        Ok(AwsProvider { client, endpoint: config.endpoint.clone(), cluster, cluster_name, memory_by_type: None })
+        Ok(AwsProvider {
+            client,
+            endpoint: config.endpoint.clone(),
+            cluster,
+            cluster_name,
+            memory_by_type: None,
+        })
     }
 
-    /// From now on [`Provider::describe`] reports how much memory instances have. This costs one more call per instance type.
+    /// From now on [`Provider::describe`] reports how much memory instances have. This costs one
+    /// more call per instance type.
     pub fn with_memory_sizes(self) -> AwsProvider {
         AwsProvider { memory_by_type: Some(Arc::default()), ..self }
     }
 
     /// Like `new`, but with an existing client.
     pub fn with_client(client: Client, cluster: ClusterId, cluster_name: String) -> AwsProvider {
-        AwsProvider { endpoint: Some(client.endpoint().to_owned()), client, cluster, cluster_name, memory_by_type: None }
+        AwsProvider {
+            endpoint: Some(client.endpoint().to_owned()),
+            client,
+            cluster,
+            cluster_name,
+            memory_by_type: None,
+        }
     }
 
     pub fn client(&self) -> &Client {
@@ -114,10 +136,14 @@ impl AwsProvider {
         Filter::tag(tags::CLUSTER, self.cluster.to_string())
     }
 
-    /// The instance that an operation launched, if EC2 shows it. Prefers a live instance to one that has ended.
+    /// The instance that an operation launched, if EC2 shows it. Prefers a live instance to one
+    /// that has ended.
     fn find(&self, operation: OperationId) -> Result<Option<Instance>, ProviderError> {
         let filters = [self.cluster_filter(), Filter::tag(tags::OPERATION, operation.to_string())];
-        let found = self.client.describe_instances(&[], &filters).map_err(|e| aws_error("look for an instance", e))?;
+        let found = self
+            .client
+            .describe_instances(&[], &filters)
+            .map_err(|e| aws_error("look for an instance", e))?;
         Ok(found.into_iter().min_by_key(|instance| instance.state.is_gone()))
     }
 
@@ -131,34 +157,46 @@ impl AwsProvider {
         if let Some(found) = self.find(operation)? {
             return launched(operation, &found);
         }
-        let request = launch::request(operation, ordinal, &self.cluster_name, parameters, user_data)?;
+        let request =
+            launch::request(operation, ordinal, &self.cluster_name, parameters, user_data)?;
         match launch::run(&self.client, request) {
             Ok(made) => match made.first() {
                 Some(instance) => launched(operation, instance),
-                None => Err(ProviderError::Answer { what: "EC2 launched no instance and gave no reason".into() }),
+                None => Err(ProviderError::Answer {
+                    what: "EC2 launched no instance and gave no reason".into(),
+                }),
             },
-            // The client token was already used with different parameters: the instance exists, but the first search did not show it yet.
-            Err(error) if error.code() == Some(&sigv4_ec2::ErrorCode::IdempotentParameterMismatch) => match self.find(operation)? {
-                Some(found) => launched(operation, &found),
-                None => Err(aws_error("launch an instance", error)),
-            },
+            // The client token was already used with different parameters: the instance exists, but
+            // the first search did not show it yet.
+            Err(error)
+                if error.code() == Some(&sigv4_ec2::ErrorCode::IdempotentParameterMismatch) =>
+            {
+                match self.find(operation)? {
+                    Some(found) => launched(operation, &found),
+                    None => Err(aws_error("launch an instance", error)),
+                }
+            }
             Err(source) => Err(error::launch_error(source)),
         }
     }
 
-    /// Returns EC2's reason for terminating one of our instances. Returns `None` if the instance has not ended or EC2 does not list it.
+    /// Returns EC2's reason for terminating one of our instances. Returns `None` if the instance
+    /// has not ended or EC2 does not list it.
     pub fn why_ended(&self, id: &str) -> Result<Option<String>, ProviderError> {
         match self.instance_of_cluster(id) {
-            Ok(found) if found.state.is_gone() => Ok(Some(found.state_reason.unwrap_or_else(|| "EC2 does not say why".into()))),
+            Ok(found) if found.state.is_gone() => {
+                Ok(Some(found.state_reason.unwrap_or_else(|| "EC2 does not say why".into())))
+            }
             Ok(_) | Err(ProviderError::Unknown { .. }) => Ok(None),
             Err(error) => Err(error),
         }
     }
 
-    /// Returns the memory of an instance type in bytes, and caches it. Returns `None` if EC2 does not answer, in which case the next call
-    /// asks again.
+    /// Returns the memory of an instance type in bytes, and caches it. Returns `None` if EC2 does
+    /// not answer, in which case the next call asks again.
     fn memory_of(&self, kind: &str) -> Option<u64> {
-        let mut known = self.memory_by_type.as_ref()?.lock().expect("no code that holds this lock can panic");
+        let mut known =
+            self.memory_by_type.as_ref()?.lock().expect("no code that holds this lock can panic");
         if let Some(bytes) = known.get(kind) {
             return Some(*bytes);
         }
@@ -174,10 +212,13 @@ impl AwsProvider {
         }
         let found = match self.client.describe_instances(&[id.to_owned()], &[]) {
             Ok(found) => found,
-            Err(error) if error::is_unknown_instance(&error) => return Err(ProviderError::Unknown { id: id.into() }),
+            Err(error) if error::is_unknown_instance(&error) => {
+                return Err(ProviderError::Unknown { id: id.into() });
+            }
             Err(source) => return Err(aws_error("look for an instance", source)),
         };
-        let instance = found.into_iter().next().ok_or_else(|| ProviderError::Unknown { id: id.into() })?;
+        let instance =
+            found.into_iter().next().ok_or_else(|| ProviderError::Unknown { id: id.into() })?;
         // A machine that does not belong to this cluster counts as unknown.
         match tags::cluster_of(&instance.tags) {
             Some(cluster) if cluster == self.cluster => Ok(instance),
@@ -186,11 +227,18 @@ impl AwsProvider {
     }
 }
 
-fn launched(operation: OperationId, instance: &Instance) -> Result<LaunchedInstance, ProviderError> {
+fn launched(
+    operation: OperationId,
+    instance: &Instance,
+) -> Result<LaunchedInstance, ProviderError> {
     if instance.state.is_gone() {
         return Err(ProviderError::Terminated { operation: operation.to_string() });
     }
-    Ok(LaunchedInstance { operation, id: instance.id.clone(), address: address(instance.private_address) })
+    Ok(LaunchedInstance {
+        operation,
+        id: instance.id.clone(),
+        address: address(instance.private_address),
+    })
 }
 
 fn address(ip: Option<std::net::Ipv4Addr>) -> String {
@@ -202,7 +250,8 @@ fn state(state: &Ec2State) -> InstanceState {
         Ec2State::Running => InstanceState::Running,
         Ec2State::Stopping => InstanceState::Stopping,
         Ec2State::Stopped => InstanceState::Stopped,
-        // In EC2, `ShuttingDown` means that the machine is being terminated, so it never comes back.
+        // In EC2, `ShuttingDown` means that the machine is being terminated, so it never comes
+        // back.
         Ec2State::ShuttingDown | Ec2State::Terminated => InstanceState::Terminated,
         _ => InstanceState::Pending,
     }
@@ -218,7 +267,12 @@ impl Provider for AwsProvider {
     }
 
     fn launch_first(&self, first: &FirstLaunch) -> Result<LaunchedInstance, ProviderError> {
-        self.find_or_launch(first_operation(self.cluster), 1, &first.parameters, first.user_data.clone())
+        self.find_or_launch(
+            first_operation(self.cluster),
+            1,
+            &first.parameters,
+            first.user_data.clone(),
+        )
     }
 
     fn launch(&self, request: &LaunchRequest) -> Result<LaunchedInstance, ProviderError> {
@@ -227,7 +281,10 @@ impl Provider for AwsProvider {
     }
 
     fn describe(&self) -> Result<Vec<InstanceObservation>, ProviderError> {
-        let found = self.client.describe_instances(&[], &[self.cluster_filter()]).map_err(|e| aws_error("list the instances", e))?;
+        let found = self
+            .client
+            .describe_instances(&[], &[self.cluster_filter()])
+            .map_err(|e| aws_error("list the instances", e))?;
         let mut seen: Vec<(Option<u32>, InstanceObservation)> = found
             .into_iter()
             .map(|instance| {
@@ -252,15 +309,25 @@ impl Provider for AwsProvider {
         let instance = self.instance_of_cluster(id)?;
         match instance.state {
             Ec2State::Running | Ec2State::Pending => Ok(()),
-            Ec2State::ShuttingDown | Ec2State::Terminated => Err(ProviderError::Ended { id: id.to_owned() }),
-            _ => self.client.start_instances(&[id.to_owned()]).map(drop).map_err(|e| aws_error(format!("start instance `{id}`"), e)),
+            Ec2State::ShuttingDown | Ec2State::Terminated => {
+                Err(ProviderError::Ended { id: id.to_owned() })
+            }
+            _ => self
+                .client
+                .start_instances(&[id.to_owned()])
+                .map(drop)
+                .map_err(|e| aws_error(format!("start instance `{id}`"), e)),
         }
     }
 
     fn stop(&self, id: &str) -> Result<(), ProviderError> {
         match self.instance_of_cluster(id)?.state {
             Ec2State::Stopped | Ec2State::Stopping => Ok(()),
-            _ => self.client.stop_instances(&[id.to_owned()]).map(drop).map_err(|e| aws_error(format!("stop instance `{id}`"), e)),
+            _ => self
+                .client
+                .stop_instances(&[id.to_owned()])
+                .map(drop)
+                .map_err(|e| aws_error(format!("stop instance `{id}`"), e)),
         }
     }
 
@@ -269,7 +336,9 @@ impl Provider for AwsProvider {
             Ok(instance) if instance.state.is_gone() => Ok(()),
             Ok(_) => match self.client.terminate_instances(&[id.to_owned()]) {
                 Err(error) if error::is_unknown_instance(&error) => Ok(()),
-                ended => ended.map(drop).map_err(|e| aws_error(format!("terminate instance `{id}`"), e)),
+                ended => {
+                    ended.map(drop).map_err(|e| aws_error(format!("terminate instance `{id}`"), e))
+                }
             },
             // The instance has ended, and EC2 does not list it any more.
             Err(ProviderError::Unknown { .. }) => Ok(()),
@@ -278,16 +347,25 @@ impl Provider for AwsProvider {
     }
 
     fn attach(&self, ids: &[String], allocation: &str) -> Result<AddressLocation, ProviderError> {
-        let looked = self.client.describe_addresses(&[self.cluster_filter()]).map_err(|e| aws_error("look for the public address", e))?;
+        let looked = self
+            .client
+            .describe_addresses(&[self.cluster_filter()])
+            .map_err(|e| aws_error("look for the public address", e))?;
         let found = looked.into_iter().find(|found| found.allocation == allocation);
-        let gone = || ProviderError::Answer { what: format!("the cluster's public address {allocation} does not exist any more") };
+        let gone = || ProviderError::Answer {
+            what: format!("the cluster's public address {allocation} does not exist any more"),
+        };
         let found = found.ok_or_else(gone)?;
         let address = address(Some(found.public));
         if let Some(id) = found.instance.filter(|id| ids.contains(id)) {
             return Ok(AddressLocation { id, address });
         }
-        let id = ids.first().ok_or_else(|| ProviderError::Answer { what: "no instance can take the public address".into() })?;
-        self.client.associate_address(allocation, id).map_err(|e| aws_error("move the public address", e))?;
+        let id = ids.first().ok_or_else(|| ProviderError::Answer {
+            what: "no instance can take the public address".into(),
+        })?;
+        self.client
+            .associate_address(allocation, id)
+            .map_err(|e| aws_error("move the public address", e))?;
         Ok(AddressLocation { id: id.clone(), address })
     }
 

@@ -8,14 +8,17 @@ pub const CLUSTER: &str = "disco:cluster-id";
 /// The operation that launched the instance.
 pub(crate) const OPERATION: &str = "disco:operation";
 pub(crate) const ORDINAL: &str = "disco:ordinal";
-/// The number of the volume that a disk belongs to. The root disks of machines do not have this tag.
+/// The number of the volume that a disk belongs to. The root disks of machines do not have this
+/// tag.
 pub const VOLUME: &str = "disco:volume";
 /// The name that Amazon's console shows.
 pub const NAME: &str = "Name";
 
 /// The tags of every resource of a cluster.
 pub fn of_cluster(cluster: ClusterId, name: &str) -> Tags {
-    [(CLUSTER, cluster.to_string()), (NAME, shown(name))].map(|(key, value)| (key.to_owned(), value)).into()
+    [(CLUSTER, cluster.to_string()), (NAME, shown(name))]
+        .map(|(key, value)| (key.to_owned(), value))
+        .into()
 }
 
 /// The tags of an instance and its disk.
@@ -38,8 +41,11 @@ pub fn ordinal_of(tags: &Tags) -> Option<u32> {
     tags.get(ORDINAL)?.parse().ok()
 }
 
-/// Replaces characters that a tag cannot have. EC2 accepts letters, digits, spaces and `+ - = . _ : / @` (Tag your Amazon
-/// EC2 resources, "Tag restrictions").
+/// Replaces characters that a tag cannot have. EC2 accepts letters, digits, spaces and
+/// `+ - = . _ : / @` (Tag your Amazon EC2 resources, "Tag restrictions").
 pub fn shown(name: &str) -> String {
-    name.chars().map(|c| if c.is_alphanumeric() || " +-=._:/@".contains(c) { c } else { '-' }).take(200).collect()
+    name.chars()
+        .map(|c| if c.is_alphanumeric() || " +-=._:/@".contains(c) { c } else { '-' })
+        .take(200)
+        .collect()
 }

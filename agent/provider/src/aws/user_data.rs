@@ -1,8 +1,10 @@
-//! The script that a launched machine runs at its first start. It installs the node, so the user need not log in to the machine.
+//! The script that a launched machine runs at its first start. It installs the node, so the user
+//! need not log in to the machine.
 //!
-//! It is a shell script, which cloud-init runs once, as root. Any process on the machine can read the script, so it contains nothing
-//! sensitive. It has only the addresses of existing nodes (seeds), the CA's certificate, and a join token that works only for this machine.
-//! The machine gets the program from a node, and checks the program's digest.
+//! It is a shell script, which cloud-init runs once, as root. Any process on the machine can read
+//! the script, so it contains nothing sensitive. It has only the addresses of existing nodes
+//! (seeds), the CA's certificate, and a join token that works only for this machine. The machine
+//! gets the program from a node, and checks the program's digest.
 
 use super::{super::ProviderError, parameter};
 use crate::{
@@ -36,19 +38,28 @@ zone=$(ask -H "X-aws-ec2-metadata-token: $session" "$metadata/latest/meta-data/p
 /// # Errors
 /// A parameter is missing or invalid, or the script is larger than EC2 accepts.
 pub fn user_data(cluster: ClusterId, request: &LaunchRequest) -> Result<String, ProviderError> {
-    let value_of = |name: &str| request.parameters.get(name).map(String::as_str).unwrap_or_default();
-    of_any_cloud(cluster, request, section(value_of(parameter::REGION), value_of(parameter::ENDPOINT)), IDENTIFY)
+    let value_of =
+        |name: &str| request.parameters.get(name).map(String::as_str).unwrap_or_default();
+    of_any_cloud(
+        cluster,
+        request,
+        section(value_of(parameter::REGION), value_of(parameter::ENDPOINT)),
+        IDENTIFY,
+    )
 }
 
-/// Like [`user_data`], with this section `[provider]`. `identify` is shell code that sets the variables.
+/// Like [`user_data`], with this section `[provider]`. `identify` is shell code that sets the
+/// variables.
 pub(crate) fn of_any_cloud(
     cluster: ClusterId,
     request: &LaunchRequest,
     provider: toml::Table,
     identify: &str,
 ) -> Result<String, ProviderError> {
-    let value_of = |name: &str| request.parameters.get(name).map(String::as_str).unwrap_or_default();
-    let seeds: Vec<String> = value_of(SEEDS).split(',').filter(|seed| !seed.is_empty()).map(str::to_owned).collect();
+    let value_of =
+        |name: &str| request.parameters.get(name).map(String::as_str).unwrap_or_default();
+    let seeds: Vec<String> =
+        value_of(SEEDS).split(',').filter(|seed| !seed.is_empty()).map(str::to_owned).collect();
     if seeds.is_empty() || !seeds.iter().all(|seed| is_plain(seed)) {
         return Err(ProviderError::Parameter { name: SEEDS, value: value_of(SEEDS).to_owned() });
     }
@@ -57,7 +68,10 @@ pub(crate) fn of_any_cloud(
         digest if digest.len() == 64 && is_plain(digest) => Ok(digest),
         other => Err(ProviderError::Parameter { name, value: other.to_owned() }),
     };
-    let token: JoinToken = request.token.parse().map_err(|_| ProviderError::Answer { what: "the launch has no join token".into() })?;
+    let token: JoinToken = request
+        .token
+        .parse()
+        .map_err(|_| ProviderError::Answer { what: "the launch has no join token".into() })?;
     let config = NodeConfig {
         name: &format!("n{}", request.ordinal),
         instance: INSTANCE,
@@ -79,10 +93,16 @@ pub(crate) fn of_any_cloud(
         .replace("@AS_NODE@", unit::AS_NODE)
         .replace("@KEEP_PROGRAM@", unit::KEEP_PROGRAM.trim_end())
         // Last, so that nothing in the user's script is replaced.
-        .replace("@ONCE@", &request.parameters.get(SETUP).map(|script| unit::once(script)).unwrap_or_default());
+        .replace(
+            "@ONCE@",
+            &request.parameters.get(SETUP).map(|script| unit::once(script)).unwrap_or_default(),
+        );
     if script.len() > USER_DATA_BYTES_MAX {
         return Err(ProviderError::Answer {
-            what: format!("user data has {} bytes, but EC2 accepts at most {USER_DATA_BYTES_MAX}", script.len()),
+            what: format!(
+                "user data has {} bytes, but EC2 accepts at most {USER_DATA_BYTES_MAX}",
+                script.len()
+            ),
         });
     }
     Ok(script)
@@ -91,7 +111,11 @@ pub(crate) fn of_any_cloud(
 /// `[provider]` of a node's configuration.
 pub fn section(region: &str, endpoint: &str) -> toml::Table {
     let pairs = [("kind", "aws"), ("region", region), ("endpoint", endpoint)];
-    pairs.into_iter().filter(|(_, value)| !value.is_empty()).map(|(key, value)| (key.to_owned(), value.into())).collect()
+    pairs
+        .into_iter()
+        .filter(|(_, value)| !value.is_empty())
+        .map(|(key, value)| (key.to_owned(), value.into()))
+        .collect()
 }
 
 /// Whether a shell takes every character literally.
@@ -110,8 +134,18 @@ mod tests {
         let parameters = [
             (SEEDS, "10.0.0.1:5080,10.0.0.2:5080"),
             (parameter::REGION, "eu-central-1"),
-            (SETUP, &format!("{:'<1$}", "END_OF_SETUP_0\n(", disco_model::base::limits::SETUP_BYTES_MAX)),
-            (parameter::PROGRAM_SHA256_ARM64, "0123456789abcdef0123456789abcdef0123456789abcdef0123456789abcdef"),
+            (
+                SETUP,
+                &format!(
+                    "{:'<1$}",
+                    "END_OF_SETUP_0\n(",
+                    disco_model::base::limits::SETUP_BYTES_MAX
+                ),
+            ),
+            (
+                parameter::PROGRAM_SHA256_ARM64,
+                "0123456789abcdef0123456789abcdef0123456789abcdef0123456789abcdef",
+            ),
         ];
         LaunchRequest {
             operation: OperationId { cluster: ClusterId(7), epoch: 0, index: 42 },
@@ -128,30 +162,61 @@ mod tests {
     fn a_shell_understands_the_script_and_ec2_accepts_its_size() {
         let script = user_data(ClusterId(7), &request()).expect("the request is complete");
         assert!(script.len() < USER_DATA_BYTES_MAX, "{} bytes", script.len());
-        assert!(script.starts_with("#!/bin/sh\n"), "cloud-init recognizes a script by its first line");
-        // The server that provides the program receives this header. The header must not contain the token's secret, because a malicious
-        // server could use the secret to join another machine to the cluster.
-        let shown = script.lines().find(|line| line.starts_with("Authorization: ")).expect("curl sends a pass");
-        assert!(shown.contains("DISCOFETCH1-l0.2a-") && !shown.contains("hidden") && !shown.contains("@"), "{shown}");
+        assert!(
+            script.starts_with("#!/bin/sh\n"),
+            "cloud-init recognizes a script by its first line"
+        );
+        // The server that provides the program receives this header. The header must not contain
+        // the token's secret, because a malicious server could use the secret to join another
+        // machine to the cluster.
+        let shown = script
+            .lines()
+            .find(|line| line.starts_with("Authorization: "))
+            .expect("curl sends a pass");
+        assert!(
+            shown.contains("DISCOFETCH1-l0.2a-")
+                && !shown.contains("hidden")
+                && !shown.contains("@"),
+            "{shown}"
+        );
         assert!(!script.contains("@CA@") && !script.contains("@SETUP@"), "{script}");
-        let mut shell = process::Command::new("sh").arg("-n").stdin(process::Stdio::piped()).spawn().expect("sh starts");
-        shell.stdin.take().expect("the stream is a pipe").write_all(script.as_bytes()).expect("the process reads its input");
+        let mut shell = process::Command::new("sh")
+            .arg("-n")
+            .stdin(process::Stdio::piped())
+            .spawn()
+            .expect("sh starts");
+        shell
+            .stdin
+            .take()
+            .expect("the stream is a pipe")
+            .write_all(script.as_bytes())
+            .expect("the process reads its input");
         assert!(shell.wait().expect("the shell exits").success());
         let from = script.find("data_dir").expect("the script has a config");
         let to = script.find("END_OF_CONFIG\nsed").or(script.rfind("END_OF_CONFIG"));
-        let start = script[..from].rfind("END_OF_CONFIG'\n").expect("the config is in a heredoc") + "END_OF_CONFIG'\n".len();
-        let config: toml::Table = script[start..to.expect("the heredoc ends")].parse().expect("the config is TOML");
+        let start = script[..from].rfind("END_OF_CONFIG'\n").expect("the config is in a heredoc")
+            + "END_OF_CONFIG'\n".len();
+        let config: toml::Table =
+            script[start..to.expect("the heredoc ends")].parse().expect("the config is TOML");
         assert_eq!(config["cluster_name"].as_str(), Some("it's \"mine\""));
-        assert_eq!((config["advertise"].as_str(), config["instance"].as_str()), (Some(ADDRESS), Some(INSTANCE)));
+        assert_eq!(
+            (config["advertise"].as_str(), config["instance"].as_str()),
+            (Some(ADDRESS), Some(INSTANCE))
+        );
         assert_eq!(config["provider"]["region"].as_str(), Some("eu-central-1"));
     }
 
     #[test]
     fn values_with_special_meaning_for_a_shell_are_refused() {
-        for (name, value) in [(SEEDS, "10.0.0.1:5080,$(reboot):1"), (SEEDS, ""), (parameter::PROGRAM_SHA256_X86_64, "`x`")] {
+        for (name, value) in [
+            (SEEDS, "10.0.0.1:5080,$(reboot):1"),
+            (SEEDS, ""),
+            (parameter::PROGRAM_SHA256_X86_64, "`x`"),
+        ] {
             let mut parameters: BTreeMap<String, String> = request().parameters;
             parameters.insert(name.into(), value.into());
-            let refused = user_data(ClusterId(7), &LaunchRequest { parameters, ..request() }).expect_err(value);
+            let refused = user_data(ClusterId(7), &LaunchRequest { parameters, ..request() })
+                .expect_err(value);
             assert!(refused.to_string().contains(name), "{refused}");
         }
     }

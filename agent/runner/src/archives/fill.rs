@@ -1,7 +1,9 @@
-//! The hidden command `discod __fill`: reads a tar archive from standard input and unpacks it into a new volume.
+//! The hidden command `discod __fill`: reads a tar archive from standard input and unpacks it into
+//! a new volume.
 //!
-//! A second process with few privileges reads the archive, in the same way that image layers are unpacked. The files go into a temporary
-//! folder, which is renamed to the volume's path when all files are on the disk.
+//! A second process with few privileges reads the archive, in the same way that image layers are
+//! unpacked. The files go into a temporary folder, which is renamed to the volume's path when all
+//! files are on the disk.
 
 use super::{
     tree::LayerFolder,
@@ -30,12 +32,14 @@ use std::{
     process::{ExitCode, exit},
 };
 
-/// `arguments` are the path of the new volume and, optionally, its size limit in bytes. The parent folder must exist.
+/// `arguments` are the path of the new volume and, optionally, its size limit in bytes. The parent
+/// folder must exist.
 pub fn main(mut arguments: impl Iterator<Item = OsString>) -> ExitCode {
     syscall::tune_memory();
-    let (Ok(mut daemon), Some(path)) =
-        (io::stdin().as_fd().try_clone_to_owned().map(UnixStream::from), arguments.next().map(PathBuf::from))
-    else {
+    let (Ok(mut daemon), Some(path)) = (
+        io::stdin().as_fd().try_clone_to_owned().map(UnixStream::from),
+        arguments.next().map(PathBuf::from),
+    ) else {
         return ExitCode::FAILURE;
     };
     let size = arguments.next().and_then(|bytes| bytes.to_str()?.parse().ok());
@@ -47,9 +51,10 @@ pub fn main(mut arguments: impl Iterator<Item = OsString>) -> ExitCode {
 }
 
 fn fill(volume: &Path, size: Option<u64>, from: &UnixStream) -> io::Result<()> {
-    // The child needs a descriptor on the node's disk to check the free space. Give it a plain file, because the descriptor of a folder
-    // would give the child access to the other volumes.
-    let disk = File::create(beside(volume, COPY_LOCK)).and_then(|_| File::open(beside(volume, COPY_LOCK)))?;
+    // The child needs a descriptor on the node's disk to check the free space. Give it a plain
+    // file, because the descriptor of a folder would give the child access to the other volumes.
+    let disk = File::create(beside(volume, COPY_LOCK))
+        .and_then(|_| File::open(beside(volume, COPY_LOCK)))?;
     let path = &loop_volume::enter(volume, size)?;
     let new = beside(path, "new");
     folder::delete(&new)?;
@@ -68,13 +73,18 @@ fn fill(volume: &Path, size: Option<u64>, from: &UnixStream) -> io::Result<()> {
     let status = syscall::wait_for(child);
     let filled = match message? {
         Some(None) => {
-            rustix::fs::syncfs(&unfinished.folder).map_err(io::Error::from).and_then(|()| fs::rename(&new, path)).and_then(|()| {
-                // Make the volume's name durable, so that it survives a power cut.
-                File::open(path.parent().unwrap_or(path))?.sync_all()
-            })
+            rustix::fs::syncfs(&unfinished.folder)
+                .map_err(io::Error::from)
+                .and_then(|()| fs::rename(&new, path))
+                .and_then(|()| {
+                    // Make the volume's name durable, so that it survives a power cut.
+                    File::open(path.parent().unwrap_or(path))?.sync_all()
+                })
         }
         Some(Some(why)) => Err(io::Error::other(why)),
-        None => Err(io::Error::other(format!("the process that reads the data ended early ({status:?})"))),
+        None => Err(io::Error::other(format!(
+            "the process that reads the data ended early ({status:?})"
+        ))),
     };
     if filled.is_err() {
         folder::delete(&new)?;
@@ -82,8 +92,14 @@ fn fill(volume: &Path, size: Option<u64>, from: &UnixStream) -> io::Result<()> {
     filled
 }
 
-/// The work of the child process. Sends one message to the parent process: the reason for a failure, or `None` on success.
-fn read_archive(unfinished: UnfinishedFolder, from: &UnixStream, disk: File, mut sender: PipeWriter) -> io::Result<()> {
+/// The work of the child process. Sends one message to the parent process: the reason for a
+/// failure, or `None` on success.
+fn read_archive(
+    unfinished: UnfinishedFolder,
+    from: &UnixStream,
+    disk: File,
+    mut sender: PipeWriter,
+) -> io::Result<()> {
     let filled = enter(unfinished).and_then(|root| {
         let archive = BufReader::with_capacity(64 * 1024, LimitedReader::new(from, disk, u64::MAX));
         LayerFolder::of_volume(OwnedFd::from(root), &mut |_| Ok(())).fill(archive)

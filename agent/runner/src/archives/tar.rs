@@ -1,8 +1,9 @@
 //! Reads tar archives: the format of POSIX.1-2017 ("pax"), the older "ustar", and GNU's long names.
 //!
-//! An archive may be hostile. So the size of a file's names and attributes is limited, and everything else is streamed. We do not use the
-//! crate `tar`, because it reads a "long name" of any size into memory. A tiny gzip file can contain a huge name that consists of zeros, so
-//! an attacker could easily exhaust the memory.
+//! An archive may be hostile. So the size of a file's names and attributes is limited, and
+//! everything else is streamed. We do not use the crate `tar`, because it reads a "long name" of
+//! any size into memory. A tiny gzip file can contain a huge name that consists of zeros, so an
+//! attacker could easily exhaust the memory.
 
 use disco_model::base::limits::ARCHIVE_HEADER_BYTES_MAX;
 use std::io::{self, ErrorKind, Read};
@@ -38,7 +39,8 @@ pub struct Entry {
     pub xattrs: Vec<(Vec<u8>, Vec<u8>)>,
 }
 
-/// Reads an archive sequentially. The [`Read`] implementation yields the content of the current entry.
+/// Reads an archive sequentially. The [`Read`] implementation yields the content of the current
+/// entry.
 pub struct Tar<R> {
     from: R,
     /// What is left of the current entry's content.
@@ -74,8 +76,9 @@ impl<R: Read> Tar<R> {
             let Some(header) = self.header()? else { return Ok(None) };
             let size = number(&header[124..136]).ok_or_else(|| bad("a size is not a number"))?;
             match header[156] {
-                // `L`, `K` and `x` hold long names or attributes for the next entry. `g` holds attributes for all entries. We ignore `g`,
-                // because in practice it contains only comments.
+                // `L`, `K` and `x` hold long names or attributes for the next entry. `g` holds
+                // attributes for all entries. We ignore `g`, because in practice it contains only
+                // comments.
                 b'L' => long_path = Some(text(&self.extension(size)?)),
                 b'K' => long_link = Some(text(&self.extension(size)?)),
                 b'x' | b'X' => pax = self.extension(size)?,
@@ -86,7 +89,8 @@ impl<R: Read> Tar<R> {
                     entry.link = long_link.unwrap_or(entry.link);
                     apply(&pax, &mut entry)?;
                     if entry.kind == Kind::File && entry.path.ends_with(b"/") {
-                        // Pre-POSIX archives have no entry type for folders. They mark a folder with a trailing slash.
+                        // Pre-POSIX archives have no entry type for folders. They mark a folder
+                        // with a trailing slash.
                         entry.kind = Kind::Folder;
                     }
                     if entry.kind != Kind::File {
@@ -109,7 +113,8 @@ impl<R: Read> Tar<R> {
         }
     }
 
-    /// Reads the next header. Returns `None` at the end of the archive, which is either a block of zeros or the end of the input.
+    /// Reads the next header. Returns `None` at the end of the archive, which is either a block of
+    /// zeros or the end of the input.
     fn header(&mut self) -> io::Result<Option<[u8; BLOCK]>> {
         let mut header = [0; BLOCK];
         let mut length = 0;
@@ -126,7 +131,9 @@ impl<R: Read> Tar<R> {
             return Ok(None);
         }
         // The checksum is computed as if the checksum field contained spaces.
-        let byte = |(at, byte): (usize, &u8)| u64::from(if (148..156).contains(&at) { b' ' } else { *byte });
+        let byte = |(at, byte): (usize, &u8)| {
+            u64::from(if (148..156).contains(&at) { b' ' } else { *byte })
+        };
         if number(&header[148..156]) != Some(header.iter().enumerate().map(byte).sum()) {
             return Err(bad("a header has a wrong checksum"));
         }
@@ -135,8 +142,11 @@ impl<R: Read> Tar<R> {
 
     /// Reads an extension entry, which holds names or attributes that do not fit into a header.
     fn extension(&mut self, size: u64) -> io::Result<Vec<u8>> {
-        let length = usize::try_from(size).ok().filter(|length| *length <= ARCHIVE_HEADER_BYTES_MAX);
-        let length = length.ok_or_else(|| bad(&format!("a file's names and attributes are too long ({size} bytes)")))?;
+        let length =
+            usize::try_from(size).ok().filter(|length| *length <= ARCHIVE_HEADER_BYTES_MAX);
+        let length = length.ok_or_else(|| {
+            bad(&format!("a file's names and attributes are too long ({size} bytes)"))
+        })?;
         let mut bytes = vec![0; length];
         self.from.read_exact(&mut bytes)?;
         self.padding = padding(size);
@@ -177,7 +187,8 @@ fn kind_of(letter: u8) -> io::Result<Kind> {
     })
 }
 
-/// OCI image specification, "Image Layer Filesystem Changeset": "Sparse files SHOULD NOT be used because they lack consistent support".
+/// OCI image specification, "Image Layer Filesystem Changeset": "Sparse files SHOULD NOT be used
+/// because they lack consistent support".
 fn sparse() -> io::Error {
     bad("it has a sparse file in GNU's own format; make the archive without `--sparse`")
 }
@@ -195,38 +206,58 @@ fn read_header(header: &[u8; BLOCK]) -> Entry {
         mode: small(&header[100..108]) & 0o7777,
         uid: small(&header[108..116]),
         gid: small(&header[116..124]),
-        modified: number(&header[136..148]).and_then(|seconds| seconds.try_into().ok()).unwrap_or_default(),
+        modified: number(&header[136..148])
+            .and_then(|seconds| seconds.try_into().ok())
+            .unwrap_or_default(),
         ..Entry::default()
     }
 }
 
-/// A number in octal digits, or in GNU's format for large numbers (base 256, indicated by the top bit of the first byte).
+/// A number in octal digits, or in GNU's format for large numbers (base 256, indicated by the top
+/// bit of the first byte).
 fn number(field: &[u8]) -> Option<u64> {
     if field[0] & 0x80 != 0 {
         let first = u64::from(field[0] & 0x7f);
-        return field[1..].iter().try_fold(first, |sum, byte| sum.checked_mul(256)?.checked_add(u64::from(*byte)));
+        return field[1..]
+            .iter()
+            .try_fold(first, |sum, byte| sum.checked_mul(256)?.checked_add(u64::from(*byte)));
     }
-    let digits = field.iter().skip_while(|byte| **byte == b' ').take_while(|byte| !matches!(byte, 0 | b' '));
-    digits.into_iter().try_fold(0, |sum, byte| if matches!(byte, b'0'..=b'7') { Some(sum * 8 + u64::from(byte - b'0')) } else { None })
+    let digits =
+        field.iter().skip_while(|byte| **byte == b' ').take_while(|byte| !matches!(byte, 0 | b' '));
+    digits.into_iter().try_fold(0, |sum, byte| {
+        if matches!(byte, b'0'..=b'7') { Some(sum * 8 + u64::from(byte - b'0')) } else { None }
+    })
 }
 
 fn text(field: &[u8]) -> Vec<u8> {
     field.iter().copied().take_while(|byte| *byte != 0).collect()
 }
 
-/// Applies records of the form `LENGTH KEY=VALUE\n`. `LENGTH` is the size of the whole record, including the length field.
+/// Applies records of the form `LENGTH KEY=VALUE\n`. `LENGTH` is the size of the whole record,
+/// including the length field.
 fn apply(mut records: &[u8], entry: &mut Entry) -> io::Result<()> {
     while !records.is_empty() {
         let malformed = || bad("an attribute of a file is malformed");
         let space = records.iter().position(|byte| *byte == b' ').ok_or_else(malformed)?;
-        let length = std::str::from_utf8(&records[..space]).ok().and_then(|text| text.parse::<usize>().ok()).ok_or_else(malformed)?;
-        let record = records.get(space + 1..length).and_then(|record| record.strip_suffix(b"\n")).ok_or_else(malformed)?;
+        let length = std::str::from_utf8(&records[..space])
+            .ok()
+            .and_then(|text| text.parse::<usize>().ok())
+            .ok_or_else(malformed)?;
+        let record = records
+            .get(space + 1..length)
+            .and_then(|record| record.strip_suffix(b"\n"))
+            .ok_or_else(malformed)?;
         records = &records[length..];
         let equals = record.iter().position(|byte| *byte == b'=').ok_or_else(malformed)?;
         let key = &record[..equals];
         let value = &record[equals + 1..];
         // Timestamps may have a fractional part, which we discard.
-        let whole = || std::str::from_utf8(value).ok().and_then(|text| text.split('.').next()?.parse::<i64>().ok()).ok_or_else(malformed);
+        let whole = || {
+            std::str::from_utf8(value)
+                .ok()
+                .and_then(|text| text.split('.').next()?.parse::<i64>().ok())
+                .ok_or_else(malformed)
+        };
         let positive = || whole().and_then(|number| u64::try_from(number).map_err(|_| malformed()));
         // Cut to 32 bits, a number could become that of root.
         let owner = || positive().and_then(|number| u32::try_from(number).map_err(|_| malformed()));
@@ -278,16 +309,21 @@ mod tests {
         let mut posix = header("name", b'0', 0);
         posix[257..263].copy_from_slice(b"ustar\0");
         posix[345..351].copy_from_slice(b"folder");
-        // The size is 2^33. It is written in base 256, because its octal form has too many digits for most tar programs.
+        // The size is 2^33. It is written in base 256, because its octal form has too many digits
+        // for most tar programs.
         posix[124..136].copy_from_slice(&[0x80, 0, 0, 0, 0, 0, 0, 2, 0, 0, 0, 0]);
         sign(&mut posix);
-        let mut long = [header("././@LongLink", b'L', 200), [b'n'; 199].to_vec(), vec![0; 313]].concat();
+        let mut long =
+            [header("././@LongLink", b'L', 200), [b'n'; 199].to_vec(), vec![0; 313]].concat();
         long.extend(header("cut off", 0, 0));
         let archive = [header("old/", 0, 0), long, posix].concat();
-        let found = entries(&archive).expect_err("reading should fail, because the last file has no content");
+        let found = entries(&archive)
+            .expect_err("reading should fail, because the last file has no content");
         assert!(found.to_string().contains("within a file"), "{found}");
         let mut tar = Tar::new(&archive[..]);
-        let mut next = || tar.next_entry().expect("the archive is valid").expect("the archive has another entry");
+        let mut next = || {
+            tar.next_entry().expect("the archive is valid").expect("the archive has another entry")
+        };
         assert_eq!((next().kind, next().path), (Kind::Folder, vec![b'n'; 199]));
         let posix = next();
         assert_eq!((posix.path, posix.size), (b"folder/name".to_vec(), 1 << 33));
@@ -296,13 +332,30 @@ mod tests {
     #[test]
     fn no_damage_makes_the_reader_panic_or_read_for_ever() {
         let records = b"18 path=some/name\n31 SCHILY.xattr.user.name=text\n10 size=9\n";
-        let extended = [header("x", b'x', records.len() as u64), records.to_vec(), vec![0; BLOCK - records.len()]].concat();
-        let whole = [extended, header("a", b'0', 9), vec![7; BLOCK], header("b", b'2', 0), vec![0; 2 * BLOCK]].concat();
+        let extended = [
+            header("x", b'x', records.len() as u64),
+            records.to_vec(),
+            vec![0; BLOCK - records.len()],
+        ]
+        .concat();
+        let whole = [
+            extended,
+            header("a", b'0', 9),
+            vec![7; BLOCK],
+            header("b", b'2', 0),
+            vec![0; 2 * BLOCK],
+        ]
+        .concat();
         let found = entries(&whole).expect("the input is complete");
-        assert_eq!((found.len(), &found[0].path[..], found[0].size, found[0].xattrs.len()), (2, &b"some/name"[..], 9, 1));
+        assert_eq!(
+            (found.len(), &found[0].path[..], found[0].size, found[0].xattrs.len()),
+            (2, &b"some/name"[..], 9, 1)
+        );
         let mut state = 1_u64;
         let mut chance = |below: usize| {
-            state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
+            state = state
+                .wrapping_mul(6_364_136_223_846_793_005)
+                .wrapping_add(1_442_695_040_888_963_407);
             (state >> 33) as usize % below
         };
         let mut understood = 0;
@@ -317,6 +370,9 @@ mod tests {
             damaged.truncate(whole.len() - chance(2) * chance(whole.len()));
             understood += usize::from(entries(&damaged).is_ok());
         }
-        assert!((1..20_000).contains(&understood), "expected some, but not all, archives to parse; {understood} did");
+        assert!(
+            (1..20_000).contains(&understood),
+            "expected some, but not all, archives to parse; {understood} did"
+        );
     }
 }

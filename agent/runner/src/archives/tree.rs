@@ -1,17 +1,23 @@
-//! Writes the files of a tar archive into a folder. The folder is either an image layer for overlayfs or a volume.
+//! Writes the files of a tar archive into a folder. The folder is either an image layer for
+//! overlayfs or a volume.
 //!
-//! The archive may be hostile. The kernel resolves every name inside the folder (`RESOLVE_IN_ROOT` of openat2(2)). So `..`, absolute links
-//! and chains of links cannot escape the folder, even if the links change during unpacking.
+//! The archive may be hostile. The kernel resolves every name inside the folder (`RESOLVE_IN_ROOT`
+//! of openat2(2)). So `..`, absolute links and chains of links cannot escape the folder, even if
+//! the links change during unpacking.
 //!
-//! In a layer's archive, a file named `.wh.x` hides the file `x` of the lower layers. A file named `.wh..wh..opq` hides the contents of its
-//! folder in all lower layers. (See "Whiteouts" in the OCI image specification.) Overlayfs represents whiteouts differently, so this module
-//! converts them: `.wh.x` becomes a character device with the device number 0:0, and `.wh..wh..opq` becomes an extended attribute of the
-//! folder.
+//! In a layer's archive, a file named `.wh.x` hides the file `x` of the lower layers. A file named
+//! `.wh..wh..opq` hides the contents of its folder in all lower layers. (See "Whiteouts" in the OCI
+//! image specification.) Overlayfs represents whiteouts differently, so this module converts them:
+//! `.wh.x` becomes a character device with the device number 0:0, and `.wh..wh..opq` becomes an
+//! extended attribute of the folder.
 
 use super::tar::{Entry, Kind, Tar};
 use disco_model::base::limits::{LAYER_DEPTH_MAX, LAYER_ENTRIES_MAX};
 use rustix::{
-    fs::{self, AtFlags, FileType, Gid, Mode, OFlags, ResolveFlags, Timespec, Timestamps, Uid, XattrFlags},
+    fs::{
+        self, AtFlags, FileType, Gid, Mode, OFlags, ResolveFlags, Timespec, Timestamps, Uid,
+        XattrFlags,
+    },
     io::Errno,
 };
 use std::{
@@ -30,8 +36,8 @@ pub(super) const INSIDE: ResolveFlags = ResolveFlags::IN_ROOT.union(ResolveFlags
 const FOLDER: OFlags = OFlags::RDONLY.union(OFlags::DIRECTORY).union(OFlags::CLOEXEC);
 const PIECE: usize = 64 * 1024;
 
-/// A callback that asks the parent process to finish a folder. This process cannot do that work itself, because it lacks the privileges or
-/// cannot see the lower layers.
+/// A callback that asks the parent process to finish a folder. This process cannot do that work
+/// itself, because it lacks the privileges or cannot see the lower layers.
 pub(super) type Report<'a> = &'a mut dyn FnMut(FolderAction) -> io::Result<()>;
 
 /// What must be done with a folder of the layer. The bytes are its path.
@@ -40,8 +46,8 @@ pub(super) enum FolderAction {
     /// The folder must hide the contents of the same folder in the lower layers.
     #[n(0)]
     Opaque(#[cbor(n(0), with = "minicbor::bytes")] Vec<u8>),
-    /// The archive has files in this folder, but no entry for the folder itself. So the folder's owner and mode must be copied from a lower
-    /// layer.
+    /// The archive has files in this folder, but no entry for the folder itself. So the folder's
+    /// owner and mode must be copied from a lower layer.
     #[n(1)]
     Undescribed(#[cbor(n(0), with = "minicbor::bytes")] Vec<u8>),
 }
@@ -49,23 +55,33 @@ pub(super) enum FolderAction {
 /// The folder of one layer.
 pub(super) struct LayerFolder<'a> {
     root: OwnedFd,
-    /// Whether to give files the owners recorded in the archive. Only root can do this; otherwise the files belong to this process's user.
+    /// Whether to give files the owners recorded in the archive. Only root can do this; otherwise
+    /// the files belong to this process's user.
     owners: bool,
-    /// `true` for a layer and `false` for a volume. In a layer, unlike in a volume, some names and attributes have a special meaning for
-    /// overlayfs.
+    /// `true` for a layer and `false` for a volume. In a layer, unlike in a volume, some names and
+    /// attributes have a special meaning for overlayfs.
     is_layer: bool,
     report: Report<'a>,
-    /// Caches the folder of the previous entry, because consecutive entries are usually in the same folder.
+    /// Caches the folder of the previous entry, because consecutive entries are usually in the same
+    /// folder.
     last: Option<(Vec<u8>, OwnedFd)>,
-    /// The final mode and time of each folder. They are set last, because this process must be able to write into the folder, and each new
-    /// file changes the folder's time. `None`: the archive's entry for the folder has not been seen yet.
+    /// The final mode and time of each folder. They are set last, because this process must be able
+    /// to write into the folder, and each new file changes the folder's time. `None`: the archive's
+    /// entry for the folder has not been seen yet.
     folders: BTreeMap<Vec<u8>, Option<(u32, i64)>>,
 }
 
 impl<'a> LayerFolder<'a> {
     pub(super) fn new(root: OwnedFd, report: Report<'a>) -> LayerFolder<'a> {
         let owners = rustix::process::geteuid().is_root();
-        LayerFolder { root, owners, is_layer: true, report, last: None, folders: BTreeMap::from([(Vec::new(), None)]) }
+        LayerFolder {
+            root,
+            owners,
+            is_layer: true,
+            report,
+            last: None,
+            folders: BTreeMap::from([(Vec::new(), None)]),
+        }
     }
 
     pub(crate) fn of_volume(root: OwnedFd, report: Report<'a>) -> LayerFolder<'a> {
@@ -155,7 +171,9 @@ impl<'a> LayerFolder<'a> {
         }
         match former {
             None => {}
-            Some(FileType::Directory) => return Err(invalid("the same layer already has a folder with this name")),
+            Some(FileType::Directory) => {
+                return Err(invalid("the same layer already has a folder with this name"));
+            }
             Some(_) => {
                 fs::unlinkat(&parent, *name, AtFlags::empty())?;
                 self.last = None;
@@ -163,8 +181,13 @@ impl<'a> LayerFolder<'a> {
         }
         match entry.kind {
             Kind::File => {
-                let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL | OFlags::NOFOLLOW | OFlags::CLOEXEC;
-                let mut file = File::from(fs::openat(&parent, *name, flags, Mode::RUSR | Mode::WUSR)?);
+                let flags = OFlags::WRONLY
+                    | OFlags::CREATE
+                    | OFlags::EXCL
+                    | OFlags::NOFOLLOW
+                    | OFlags::CLOEXEC;
+                let mut file =
+                    File::from(fs::openat(&parent, *name, flags, Mode::RUSR | Mode::WUSR)?);
                 copy(content, &mut file, entry.size, buffer)?;
                 self.describe(&file, entry, entry.mode)?;
                 fs::futimens(&file, &times(entry.modified))?;
@@ -172,8 +195,9 @@ impl<'a> LayerFolder<'a> {
             Kind::Folder => {
                 fs::mkdirat(&parent, *name, Mode::RWXU)?;
                 let folder = fs::openat(&parent, *name, FOLDER | OFlags::NOFOLLOW, Mode::empty())?;
-                // This folder replaces a whiteout: an earlier entry of the archive hid the folder of this name in the lower layers. Make
-                // the new folder opaque, so that the files of the old folder stay hidden.
+                // This folder replaces a whiteout: an earlier entry of the archive hid the folder
+                // of this name in the lower layers. Make the new folder opaque, so that the files
+                // of the old folder stay hidden.
                 if former == Some(FileType::CharacterDevice) {
                     (self.report)(FolderAction::Opaque(path.clone()))?;
                 }
@@ -185,23 +209,30 @@ impl<'a> LayerFolder<'a> {
             }
             Kind::HardLink => {
                 let target = self::parts(&entry.link)?;
-                let (link, folder) = target.split_last().ok_or_else(|| invalid("it links to nothing"))?;
-                let folder = self.open(&folder.join(&b'/'), OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC);
-                let linked = folder.and_then(|folder| fs::linkat(folder, *link, &parent, *name, AtFlags::empty()));
-                linked.map_err(|error| io::Error::other(format!("cannot link it to {}: {error}", shown(&entry.link))))?;
+                let (link, folder) =
+                    target.split_last().ok_or_else(|| invalid("it links to nothing"))?;
+                let folder = self
+                    .open(&folder.join(&b'/'), OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC);
+                let linked = folder
+                    .and_then(|folder| fs::linkat(folder, *link, &parent, *name, AtFlags::empty()));
+                linked.map_err(|error| {
+                    io::Error::other(format!("cannot link it to {}: {error}", shown(&entry.link)))
+                })?;
             }
             Kind::Fifo => {
                 fs::mknodat(&parent, *name, FileType::Fifo, Mode::RUSR, 0)?;
                 fs::chmodat(&parent, *name, Mode::from_raw_mode(entry.mode), AtFlags::empty())?;
                 self.describe_name(&parent, name, entry)?;
             }
-            // Skip device files: containers get their own /dev, and device files elsewhere do not work.
+            // Skip device files: containers get their own /dev, and device files elsewhere do not
+            // work.
             Kind::Device => {}
         }
         Ok(())
     }
 
-    /// Hides the entry `hidden` in the layers below. An entry with that name in this layer stays visible.
+    /// Hides the entry `hidden` in the layers below. An entry with that name in this layer stays
+    /// visible.
     fn hide(&mut self, parent: &OwnedFd, before: &[&[u8]], hidden: &[u8]) -> io::Result<()> {
         // Other files whose names begin with `.wh..wh.` are metadata of the file system AUFS.
         if hidden.starts_with(b".wh.") {
@@ -213,28 +244,38 @@ impl<'a> LayerFolder<'a> {
         }
         match kind_at(parent, hidden)? {
             None => Ok(fs::mknodat(parent, hidden, FileType::CharacterDevice, Mode::empty(), 0)?),
-            Some(FileType::Directory) => (self.report)(FolderAction::Opaque([before, &[hidden]].concat().join(&b'/'))),
+            Some(FileType::Directory) => {
+                (self.report)(FolderAction::Opaque([before, &[hidden]].concat().join(&b'/')))
+            }
             Some(_) => Ok(()),
         }
     }
 
-    fn describe_folder(&mut self, folder: &OwnedFd, entry: &Entry, path: Vec<u8>) -> io::Result<()> {
-        // This process must be able to write into the folder until all files are unpacked. `fill` sets the final mode afterwards.
+    fn describe_folder(
+        &mut self,
+        folder: &OwnedFd,
+        entry: &Entry,
+        path: Vec<u8>,
+    ) -> io::Result<()> {
+        // This process must be able to write into the folder until all files are unpacked. `fill`
+        // sets the final mode afterwards.
         self.describe(folder, entry, entry.mode | 0o700)?;
         self.folders.insert(path, Some((entry.mode, entry.modified)));
         Ok(())
     }
 
-    /// Sets the owner, the mode and the extended attributes of a file. The owner is set first, because a change of the owner removes setuid
-    /// bits and capabilities.
+    /// Sets the owner, the mode and the extended attributes of a file. The owner is set first,
+    /// because a change of the owner removes setuid bits and capabilities.
     fn describe(&self, file: &impl AsFd, entry: &Entry, mode: u32) -> io::Result<()> {
         if self.owners {
             fs::fchown(file, Some(Uid::from_raw(entry.uid)), Some(Gid::from_raw(entry.gid)))?;
         }
         fs::fchmod(file, Mode::from_raw_mode(mode))?;
-        for (name, value) in entry.xattrs.iter().filter(|(name, _)| is_allowed(name, self.is_layer)) {
+        for (name, value) in entry.xattrs.iter().filter(|(name, _)| is_allowed(name, self.is_layer))
+        {
             match fs::fsetxattr(file, name.as_slice(), value, XattrFlags::empty()) {
-                // The file system does not support extended attributes, or only root may set this one.
+                // The file system does not support extended attributes, or only root may set this
+                // one.
                 Err(Errno::OPNOTSUPP | Errno::PERM) => {}
                 set => set?,
             }
@@ -245,7 +286,13 @@ impl<'a> LayerFolder<'a> {
     /// Like `describe`, for links and other files that cannot be opened.
     fn describe_name(&self, parent: &OwnedFd, name: &[u8], entry: &Entry) -> io::Result<()> {
         if self.owners {
-            fs::chownat(parent, name, Some(Uid::from_raw(entry.uid)), Some(Gid::from_raw(entry.gid)), AtFlags::SYMLINK_NOFOLLOW)?;
+            fs::chownat(
+                parent,
+                name,
+                Some(Uid::from_raw(entry.uid)),
+                Some(Gid::from_raw(entry.gid)),
+                AtFlags::SYMLINK_NOFOLLOW,
+            )?;
         }
         Ok(fs::utimensat(parent, name, &times(entry.modified), AtFlags::SYMLINK_NOFOLLOW)?)
     }
@@ -255,19 +302,32 @@ impl<'a> LayerFolder<'a> {
 ///
 /// # Errors
 /// As openat2(2), which needs Linux 5.6.
-pub(crate) fn open_inside(root: impl AsFd, path: &[u8], flags: OFlags) -> rustix::io::Result<OwnedFd> {
-    fs::openat2(root, if path.is_empty() { b"." } else { path }, flags | OFlags::CLOEXEC, Mode::empty(), INSIDE)
+pub(crate) fn open_inside(
+    root: impl AsFd,
+    path: &[u8],
+    flags: OFlags,
+) -> rustix::io::Result<OwnedFd> {
+    fs::openat2(
+        root,
+        if path.is_empty() { b"." } else { path },
+        flags | OFlags::CLOEXEC,
+        Mode::empty(),
+        INSIDE,
+    )
 }
 
-/// Whether an archive may set this extended attribute. The archive of a layer must not set attributes that overlayfs interprets
-/// (`trusted.overlay.*`, `user.overlay.*`). Only Disco itself sets those attributes.
+/// Whether an archive may set this extended attribute. The archive of a layer must not set
+/// attributes that overlayfs interprets (`trusted.overlay.*`, `user.overlay.*`). Only Disco itself
+/// sets those attributes.
 fn is_allowed(attribute: &[u8], is_layer: bool) -> bool {
-    attribute == b"security.capability" || attribute.starts_with(b"user.") && !(is_layer && attribute.starts_with(b"user.overlay."))
+    attribute == b"security.capability"
+        || attribute.starts_with(b"user.") && !(is_layer && attribute.starts_with(b"user.overlay."))
 }
 
 /// Splits a path into its components. Rejects `..`, which a well-formed archive never contains.
 fn parts(path: &[u8]) -> io::Result<Vec<&[u8]>> {
-    let parts: Vec<&[u8]> = path.split(|byte| *byte == b'/').filter(|part| !part.is_empty() && *part != b".").collect();
+    let parts: Vec<&[u8]> =
+        path.split(|byte| *byte == b'/').filter(|part| !part.is_empty() && *part != b".").collect();
     match parts.len() > LAYER_DEPTH_MAX {
         true => Err(invalid("its folders are nested too deeply")),
         false if parts.contains(&&b".."[..]) => Err(invalid("its name has `..`")),
@@ -283,12 +343,14 @@ fn kind_at(folder: &OwnedFd, name: &[u8]) -> io::Result<Option<FileType>> {
     }
 }
 
-/// Copies `size` bytes. All-zero pieces become holes, so a large file of zeros takes almost no disk space.
+/// Copies `size` bytes. All-zero pieces become holes, so a large file of zeros takes almost no disk
+/// space.
 fn copy(from: &mut impl Read, file: &mut File, size: u64, buffer: &mut [u8]) -> io::Result<()> {
     let mut left = size;
     while left > 0 {
         let most = buffer.len().min(usize::try_from(left).unwrap_or(usize::MAX));
-        // Use `read_exact` to fill the buffer, because a single read from the decompressor returns only a few bytes.
+        // Use `read_exact` to fill the buffer, because a single read from the decompressor returns
+        // only a few bytes.
         from.read_exact(&mut buffer[..most])?;
         left -= most as u64;
         if most == buffer.len() && buffer.iter().all(|byte| *byte == 0) {

@@ -1,9 +1,10 @@
 //! The hidden command `discod __unpack`: unpacks one layer that arrives on its standard input.
 //!
-//! The command consists of two processes. The first process has the runner's rights and never looks at the archive. It makes the folder,
-//! starts the second process, and gives the folder its final name when the layer is complete. The second process reads the archive. If the
-//! runner is root, the second process sees only the files of this layer, has no network, and has only the capabilities that it needs to set
-//! owners and modes.
+//! The command consists of two processes. The first process has the runner's rights and never looks
+//! at the archive. It makes the folder, starts the second process, and gives the folder its final
+//! name when the layer is complete. The second process reads the archive. If the runner is root,
+//! the second process sees only the files of this layer, has no network, and has only the
+//! capabilities that it needs to set owners and modes.
 
 use super::{
     inflate::inflate,
@@ -48,7 +49,8 @@ use std::{
     process::{ExitCode, exit},
 };
 
-/// The memory limit of the process that reads the archive. Of all formats, zstd needs the most memory.
+/// The memory limit of the process that reads the archive. Of all formats, zstd needs the most
+/// memory.
 const MEMORY_BYTES_MAX: u64 = 192 * 1024 * 1024;
 /// The number of bytes to unpack between two checks of the free disk space.
 const CHECK_DISK_EVERY: u64 = 16 * 1024 * 1024;
@@ -73,16 +75,22 @@ enum Message {
     Full(#[n(0)] String),
 }
 
-/// `arguments`: the folder that holds all layers, the size of the archive, the digest of the unpacked layer, and the digests of the layers
-/// below it.
+/// `arguments`: the folder that holds all layers, the size of the archive, the digest of the
+/// unpacked layer, and the digests of the layers below it.
 pub fn main(arguments: impl Iterator<Item = OsString>) -> ExitCode {
     syscall::tune_memory();
-    let Ok(mut daemon) = io::stdin().as_fd().try_clone_to_owned().map(UnixStream::from) else { return ExitCode::FAILURE };
-    // Only root can change the owners of files, so an ordinary user becomes root in a user namespace.
-    let entered = if syscall::effective_uid() == 0 { Ok(()) } else { user_namespace::become_root() };
+    let Ok(mut daemon) = io::stdin().as_fd().try_clone_to_owned().map(UnixStream::from) else {
+        return ExitCode::FAILURE;
+    };
+    // Only root can change the owners of files, so an ordinary user becomes root in a user
+    // namespace.
+    let entered =
+        if syscall::effective_uid() == 0 { Ok(()) } else { user_namespace::become_root() };
     let (answer, unsynced) = match entered.and_then(|()| Layer::parse(arguments)?.unpack(&daemon)) {
         Ok(unsynced) => (LayerAnswer::Unpacked, unsynced),
-        Err(error) if error.kind() == ErrorKind::StorageFull => (LayerAnswer::Full { why: error.to_string() }, None),
+        Err(error) if error.kind() == ErrorKind::StorageFull => {
+            (LayerAnswer::Full { why: error.to_string() }, None)
+        }
         Err(error) => (LayerAnswer::Refused(error.to_string()), None),
     };
     let sent = send(&mut daemon, &answer);
@@ -105,13 +113,18 @@ struct Layer {
 impl Layer {
     fn parse(mut arguments: impl Iterator<Item = OsString>) -> io::Result<Layer> {
         let folder = arguments.next().map(PathBuf::from);
-        let texts: Vec<String> = arguments.filter_map(|argument| argument.into_string().ok()).collect();
-        let digests: Result<Vec<Digest>, _> = texts.iter().skip(1).map(|text| text.parse()).collect();
+        let texts: Vec<String> =
+            arguments.filter_map(|argument| argument.into_string().ok()).collect();
+        let digests: Result<Vec<Digest>, _> =
+            texts.iter().skip(1).map(|text| text.parse()).collect();
         match (folder, texts.first().and_then(|bytes| bytes.parse().ok()), digests) {
             (Some(folder), Some(bytes), Ok(digests)) if !digests.is_empty() => {
                 Ok(Layer { folder, bytes, digest: digests[0], below: digests[1..].to_vec() })
             }
-            _ => Err(io::Error::new(ErrorKind::InvalidInput, "`discod __unpack` is for `discod runner` only")),
+            _ => Err(io::Error::new(
+                ErrorKind::InvalidInput,
+                "`discod __unpack` is for `discod runner` only",
+            )),
         }
     }
 
@@ -125,7 +138,10 @@ impl Layer {
         let room = free_space::left(&unfinished.folder)?;
         if too_little.was(room) {
             folder::delete(&unfinished.path)?;
-            let why = format!("it needs more than the {} MiB that are left for images on this node's disk", room >> 20);
+            let why = format!(
+                "it needs more than the {} MiB that are left for images on this node's disk",
+                room >> 20
+            );
             return Err(io::Error::new(ErrorKind::StorageFull, why));
         }
         let (messages, sender) = io::pipe()?;
@@ -154,7 +170,8 @@ impl Layer {
         unpacked
     }
 
-    /// Makes an empty folder for the layer and locks it. `None`: another process has unpacked the layer meanwhile.
+    /// Makes an empty folder for the layer and locks it. `None`: another process has unpacked the
+    /// layer meanwhile.
     fn claim(&self) -> io::Result<Option<UnfinishedFolder>> {
         DirBuilder::new().recursive(true).mode(0o700).create(&self.folder)?;
         let path = layers::path(&self.folder, &self.digest).with_extension(layers::NEW);
@@ -169,20 +186,28 @@ impl Layer {
             let Ok(folder) = File::open(&path) else { continue };
             folder.lock()?;
             // The process that previously held the lock may have renamed or deleted this folder.
-            if !fs::metadata(&path).is_ok_and(|about| folder.metadata().is_ok_and(|ours| ours.ino() == about.ino())) {
+            if !fs::metadata(&path)
+                .is_ok_and(|about| folder.metadata().is_ok_and(|ours| ours.ino() == about.ino()))
+            {
                 continue;
             }
             if fs::read_dir(&path)?.next().is_none() {
                 fs::set_permissions(&path, fs::Permissions::from_mode(0o755))?;
                 return Ok(Some(UnfinishedFolder { path, folder }));
             }
-            // The folder is not empty, so an earlier process was killed while unpacking the layer. Start over.
+            // The folder is not empty, so an earlier process was killed while unpacking the layer.
+            // Start over.
             folder::delete(&path)?;
         }
     }
 
     /// Handles the messages of the process that reads the archive, until that process has ended.
-    fn follow(&self, unfinished: &UnfinishedFolder, mut messages: PipeReader, child: u32) -> io::Result<()> {
+    fn follow(
+        &self,
+        unfinished: &UnfinishedFolder,
+        mut messages: PipeReader,
+        child: u32,
+    ) -> io::Result<()> {
         let mut last = None;
         let marked = loop {
             match receive(&mut messages) {
@@ -196,33 +221,49 @@ impl Layer {
                 Err(error) => break Err(error),
             }
         };
-        // Close the pipe before waiting. If the loop above ended early, the child then gets a write error and exits.
+        // Close the pipe before waiting. If the loop above ended early, the child then gets a write
+        // error and exits.
         drop(messages);
         let status = syscall::wait_for(child);
         marked?;
         match last {
             Some(Message::Filled(digest)) if digest == self.digest => Ok(()),
-            Some(Message::Filled(digest)) => {
-                Err(io::Error::new(ErrorKind::InvalidData, format!("the layer's content has the digest {digest}, and not {}", self.digest)))
-            }
+            Some(Message::Filled(digest)) => Err(io::Error::new(
+                ErrorKind::InvalidData,
+                format!("the layer's content has the digest {digest}, and not {}", self.digest),
+            )),
             Some(Message::Failed(why)) => Err(io::Error::other(why)),
             Some(Message::Full(why)) => Err(io::Error::new(ErrorKind::StorageFull, why)),
-            _ => Err(io::Error::other(format!("the process that unpacks the layer ended early ({status:?})"))),
+            _ => Err(io::Error::other(format!(
+                "the process that unpacks the layer ended early ({status:?})"
+            ))),
         }
     }
 
-    /// Finishes a folder on behalf of the second process, which lacks the privileges to do so and cannot see the lower layers.
+    /// Finishes a folder on behalf of the second process, which lacks the privileges to do so and
+    /// cannot see the lower layers.
     fn mark(&self, unfinished: &UnfinishedFolder, mark: FolderAction) -> io::Result<()> {
-        let open = |root: &File, path: &[u8]| open_inside(root, path, OFlags::RDONLY | OFlags::DIRECTORY);
+        let open =
+            |root: &File, path: &[u8]| open_inside(root, path, OFlags::RDONLY | OFlags::DIRECTORY);
         match mark {
             FolderAction::Opaque(path) => set_opaque(&open(&unfinished.folder, &path)?),
             FolderAction::Undescribed(path) => {
-                let above = self.below.iter().rev().filter_map(|digest| File::open(layers::path(&self.folder, digest)).ok());
-                let Some(like) = above.filter_map(|layer| open(&layer, &path).ok()).next() else { return Ok(()) };
+                let above = self
+                    .below
+                    .iter()
+                    .rev()
+                    .filter_map(|digest| File::open(layers::path(&self.folder, digest)).ok());
+                let Some(like) = above.filter_map(|layer| open(&layer, &path).ok()).next() else {
+                    return Ok(());
+                };
                 let about = files::fstat(&like)?;
                 let folder = open(&unfinished.folder, &path)?;
                 if syscall::effective_uid() == 0 {
-                    files::fchown(&folder, Some(Uid::from_raw(about.st_uid)), Some(Gid::from_raw(about.st_gid)))?;
+                    files::fchown(
+                        &folder,
+                        Some(Uid::from_raw(about.st_uid)),
+                        Some(Gid::from_raw(about.st_gid)),
+                    )?;
                 }
                 Ok(files::fchmod(&folder, Mode::from_raw_mode(about.st_mode))?)
             }
@@ -230,21 +271,36 @@ impl Layer {
     }
 
     /// The work of the second process.
-    fn read_archive(&self, unfinished: UnfinishedFolder, from: &UnixStream, mut sender: PipeWriter) -> io::Result<()> {
-        let filled = enter(unfinished).and_then(|root| self.fill(root, from, &mut |mark| send(&mut sender, &Message::Mark(mark))));
+    fn read_archive(
+        &self,
+        unfinished: UnfinishedFolder,
+        from: &UnixStream,
+        mut sender: PipeWriter,
+    ) -> io::Result<()> {
+        let filled = enter(unfinished).and_then(|root| {
+            self.fill(root, from, &mut |mark| send(&mut sender, &Message::Mark(mark)))
+        });
         let message = match filled {
             Ok(digest) => Message::Filled(digest),
-            Err(error) if error.kind() == ErrorKind::StorageFull => Message::Full(error.to_string()),
+            Err(error) if error.kind() == ErrorKind::StorageFull => {
+                Message::Full(error.to_string())
+            }
             Err(error) => Message::Failed(error.to_string()),
         };
         send(&mut sender, &message)
     }
 
     /// Returns the digest of the unpacked layer.
-    fn fill(&self, root: File, from: &UnixStream, report: &mut dyn FnMut(FolderAction) -> io::Result<()>) -> io::Result<Digest> {
+    fn fill(
+        &self,
+        root: File,
+        from: &UnixStream,
+        report: &mut dyn FnMut(FolderAction) -> io::Result<()>,
+    ) -> io::Result<Digest> {
         let archive = BufReader::with_capacity(64 * 1024, ExactReader { from, left: self.bytes });
         let disk = root.try_clone()?;
-        let mut unpacked = HashingReader::new(LimitedReader::new(inflate(archive)?, disk, LAYER_BYTES_MAX));
+        let mut unpacked =
+            HashingReader::new(LimitedReader::new(inflate(archive)?, disk, LAYER_BYTES_MAX));
         LayerFolder::new(OwnedFd::from(root), report).fill(&mut unpacked)?;
         Ok(unpacked.finish())
     }
@@ -257,21 +313,23 @@ pub(super) struct UnfinishedFolder {
     pub folder: File,
 }
 
-/// Limits the memory of this process. If the process runs as root, also confines it to the folder and drops most of its privileges. Returns
-/// the folder that the process must fill.
+/// Limits the memory of this process. If the process runs as root, also confines it to the folder
+/// and drops most of its privileges. Returns the folder that the process must fill.
 pub(super) fn enter(unfinished: UnfinishedFolder) -> io::Result<File> {
     syscall::set_soft_limit(Resource::Data, Some(MEMORY_BYTES_MAX))?;
     syscall::set_soft_limit(Resource::Core, Some(0))?;
     if syscall::effective_uid() != 0 {
         return Ok(unfinished.folder);
     }
-    confine(&unfinished.path).map_err(|error| io::Error::other(format!("cannot give up rights: {error}")))?;
-    // Open the folder again, as the new root. The old descriptor in `unfinished` must not stay open, because it gives access to the parent
-    // folders. It is closed when this function returns.
+    confine(&unfinished.path)
+        .map_err(|error| io::Error::other(format!("cannot give up rights: {error}")))?;
+    // Open the folder again, as the new root. The old descriptor in `unfinished` must not stay
+    // open, because it gives access to the parent folders. It is closed when this function returns.
     File::open("/")
 }
 
-/// Makes `folder` the root of this process's file system, and drops all capabilities that the process does not need.
+/// Makes `folder` the root of this process's file system, and drops all capabilities that the
+/// process does not need.
 fn confine(folder: &Path) -> io::Result<()> {
     syscall::leave_namespaces()?;
     mount_change("/", MountPropagationFlags::PRIVATE | MountPropagationFlags::REC)?;
@@ -281,12 +339,17 @@ fn confine(folder: &Path) -> io::Result<()> {
     mount_move(".", "/")?;
     rustix::process::chroot(".")?;
     set_no_new_privs(true)?;
-    let rights = CapabilitySets { effective: CAPABILITIES, permitted: CAPABILITIES, inheritable: CapabilitySet::empty() };
+    let rights = CapabilitySets {
+        effective: CAPABILITIES,
+        permitted: CAPABILITIES,
+        inheritable: CapabilitySet::empty(),
+    };
     Ok(set_capabilities(None, rights)?)
 }
 
-/// Marks a folder as opaque, which makes overlayfs hide the lower layers' files in it. Only root can set the attribute
-/// `trusted.overlay.opaque`. Other users set `user.overlay.opaque`, which overlayfs reads if it is mounted with the option `userxattr`.
+/// Marks a folder as opaque, which makes overlayfs hide the lower layers' files in it. Only root
+/// can set the attribute `trusted.overlay.opaque`. Other users set `user.overlay.opaque`, which
+/// overlayfs reads if it is mounted with the option `userxattr`.
 fn set_opaque(folder: &OwnedFd) -> io::Result<()> {
     let set = |name: &str| files::fsetxattr(folder, name, b"y", XattrFlags::empty());
     match set("trusted.overlay.opaque") {
@@ -294,13 +357,15 @@ fn set_opaque(folder: &OwnedFd) -> io::Result<()> {
         set => return Ok(set?),
     }
     let mode = Mode::from_raw_mode(files::fstat(folder)?.st_mode);
-    // Setting this attribute needs write permission, which even the folder's owner may lack. So add the permission temporarily.
+    // Setting this attribute needs write permission, which even the folder's owner may lack. So add
+    // the permission temporarily.
     files::fchmod(folder, mode | Mode::WUSR)?;
     set("user.overlay.opaque")?;
     Ok(files::fchmod(folder, mode)?)
 }
 
-/// A reader that returns exactly `left` bytes from the socket, and fails if the socket closes before then.
+/// A reader that returns exactly `left` bytes from the socket, and fails if the socket closes
+/// before then.
 struct ExactReader<'a> {
     from: &'a UnixStream,
     left: u64,
@@ -310,7 +375,8 @@ impl Read for ExactReader<'_> {
     fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
         let room = into.len().min(usize::try_from(self.left).unwrap_or(usize::MAX));
         if room == 0 {
-            // Return at once: a read from the socket would wait for more data, even with an empty buffer.
+            // Return at once: a read from the socket would wait for more data, even with an empty
+            // buffer.
             return Ok(0);
         }
         match self.from.read(&mut into[..room])? {
@@ -323,7 +389,8 @@ impl Read for ExactReader<'_> {
     }
 }
 
-/// Limits the unpacked size of an archive, because a small archive can expand to a huge amount of data.
+/// Limits the unpacked size of an archive, because a small archive can expand to a huge amount of
+/// data.
 pub(super) struct LimitedReader<R> {
     from: R,
     bytes: u64,
@@ -344,12 +411,18 @@ impl<R: Read> Read for LimitedReader<R> {
         let read = self.from.read(into)?;
         self.bytes += read as u64;
         if self.bytes > self.most {
-            return Err(io::Error::new(ErrorKind::FileTooLarge, format!("it unpacks to more than {} GiB", self.most >> 30)));
+            return Err(io::Error::new(
+                ErrorKind::FileTooLarge,
+                format!("it unpacks to more than {} GiB", self.most >> 30),
+            ));
         }
         if self.bytes >= self.checked {
             self.checked = self.bytes + CHECK_DISK_EVERY;
             if free_space::left(&self.disk)? == 0 {
-                return Err(io::Error::new(ErrorKind::StorageFull, "this node's disk has no room for it"));
+                return Err(io::Error::new(
+                    ErrorKind::StorageFull,
+                    "this node's disk has no room for it",
+                ));
             }
         }
         Ok(read)

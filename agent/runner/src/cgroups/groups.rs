@@ -1,12 +1,15 @@
-//! Creates one control group (cgroup v2) per task, if this node has the permission to create groups.
+//! Creates one control group (cgroup v2) per task, if this node has the permission to create
+//! groups.
 //!
-//! A task's group does two things: it limits memory and CPU, and it contains every process that the task started, including those that left
-//! the task's session. Only the limits need controllers, so the runner creates groups even on nodes where it cannot limit memory or CPU.
+//! A task's group does two things: it limits memory and CPU, and it contains every process that the
+//! task started, including those that left the task's session. Only the limits need controllers, so
+//! the runner creates groups even on nodes where it cannot limit memory or CPU.
 //!
-//! The kernel has a rule (Documentation/admin-guide/cgroup-v2.rst, "No Internal Process Constraint") that a group can enable controllers
-//! for its child groups only if it contains no processes itself. So the runner moves itself, the daemon and their helper processes out of
-//! their group, into a child group next to the tasks' groups. The runner does this only if their group contains no process of another
-//! program.
+//! The kernel has a rule (Documentation/admin-guide/cgroup-v2.rst, "No Internal Process
+//! Constraint") that a group can enable controllers for its child groups only if it contains no
+//! processes itself. So the runner moves itself, the daemon and their helper processes out of their
+//! group, into a child group next to the tasks' groups. The runner does this only if their group
+//! contains no process of another program.
 
 use disco_model::{base::ids::NodeId, cluster::share::ResourceShare};
 use std::{
@@ -24,12 +27,12 @@ pub(super) const OWN_LEAF: &str = "disco-daemon";
 pub(crate) const EXEC: &str = ".exec";
 /// The period of cpu.max, in microseconds.
 const PERIOD_US: u64 = 100_000;
-/// A group may still list a process shortly after the process has exited. These constants say how long to wait for the process to
-/// disappear, and how often to check.
+/// A group may still list a process shortly after the process has exited. These constants say how
+/// long to wait for the process to disappear, and how often to check.
 const SETTLED_WITHIN: Duration = Duration::from_millis(200);
 const SETTLES_IN: Duration = Duration::from_millis(2);
-/// A task that runs as root may create groups inside its own group, to any depth. These constants limit how many levels we search, and how
-/// many processes we list at once.
+/// A task that runs as root may create groups inside its own group, to any depth. These constants
+/// limit how many levels we search, and how many processes we list at once.
 const LEVELS_MAX: usize = 16;
 const MEMBERS_MAX: usize = 4096;
 /// The kernel refuses a smaller quota (`min_cfs_quota_period`).
@@ -40,12 +43,13 @@ const QUOTA_US_MIN: u64 = 1_000;
 pub struct Cgroups {
     base: PathBuf,
     tasks: PathBuf,
-    /// Locked while a task's group is created or the node's empty group is removed: the two must not happen at the same time.
-    /// Holds the limits of the node's group.
+    /// Locked while a task's group is created or the node's empty group is removed: the two must
+    /// not happen at the same time. Holds the limits of the node's group.
     turn: Mutex<ResourceShare>,
 }
 
-/// The controllers for the limits of tasks. A machine may have only one: Raspberry Pi OS turns off the memory controller.
+/// The controllers for the limits of tasks. A machine may have only one: Raspberry Pi OS turns off
+/// the memory controller.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Limits {
     pub memory: bool,
@@ -75,7 +79,8 @@ impl Cgroups {
         Cgroups::below(base, tasks)
     }
 
-    /// Manages the tasks' groups inside `base`, which must contain only tasks and processes of this program. `None`: `base` does not exist.
+    /// Manages the tasks' groups inside `base`, which must contain only tasks and processes of this
+    /// program. `None`: `base` does not exist.
     pub fn inside(base: &Path) -> Option<Cgroups> {
         Cgroups::below(base.to_owned(), base.join("tasks"))
     }
@@ -88,7 +93,8 @@ impl Cgroups {
         Some(cgroups)
     }
 
-    /// Limits the memory and the CPU time of all tasks together. `false`: this machine cannot do it.
+    /// Limits the memory and the CPU time of all tasks together. `false`: this machine cannot do
+    /// it.
     pub(crate) fn set_share(&self, share: ResourceShare) -> bool {
         *self.turn.lock().expect("no code that holds this lock can panic") = share;
         if !share.is_set() {
@@ -105,17 +111,25 @@ impl Cgroups {
 
     /// What can be limited here.
     pub(crate) fn limits(&self) -> Limits {
-        self.with_parent(|_| Ok(Limits::in_file(&self.base, "cgroup.subtree_control"))).unwrap_or_default()
+        self.with_parent(|_| Ok(Limits::in_file(&self.base, "cgroup.subtree_control")))
+            .unwrap_or_default()
     }
 
-    /// Creates a group with these limits, as far as they can be set. Returns the group's path, and whether all limits are in force.
+    /// Creates a group with these limits, as far as they can be set. Returns the group's path, and
+    /// whether all limits are in force.
     ///
     /// # Errors
     /// The group cannot be created.
-    pub fn make(&self, name: &str, memory: Option<u64>, cpus_milli: Option<u32>) -> io::Result<(PathBuf, bool)> {
+    pub fn make(
+        &self,
+        name: &str,
+        memory: Option<u64>,
+        cpus_milli: Option<u32>,
+    ) -> io::Result<(PathBuf, bool)> {
         let leaf = self.tasks.join(name);
         self.with_parent(|_| {
-            // A group left from an earlier start may contain other groups, and then it would accept no process.
+            // A group left from an earlier start may contain other groups, and then it would accept
+            // no process.
             remove_if_empty(&leaf);
             match fs::create_dir(&leaf) {
                 Err(error) if error.kind() != ErrorKind::AlreadyExists => Err(error),
@@ -125,8 +139,8 @@ impl Cgroups {
         let mut limited = true;
         if let Some(bytes) = memory {
             limited &= fs::write(leaf.join("memory.max"), bytes.to_string()).is_ok();
-            // Forbid swap. Otherwise a task at its limit would swap instead of being killed. Ignore errors, because the file does not exist
-            // on a machine without swap.
+            // Forbid swap. Otherwise a task at its limit would swap instead of being killed. Ignore
+            // errors, because the file does not exist on a machine without swap.
             let _ = fs::write(leaf.join("memory.swap.max"), "0");
         }
         if let Some(milli) = cpus_milli {
@@ -139,19 +153,25 @@ impl Cgroups {
     pub(crate) fn limit_processes(&self, leaf: &Path, max: u32) -> bool {
         let _turn = self.turn.lock().expect("no code that holds this lock can panic");
         // The `pids` controller must be enabled in both groups above the leaf.
-        let pass = |group: &PathBuf| vacate(group).and_then(|()| fs::write(group.join("cgroup.subtree_control"), "+pids")).is_ok();
+        let pass = |group: &PathBuf| {
+            vacate(group)
+                .and_then(|()| fs::write(group.join("cgroup.subtree_control"), "+pids"))
+                .is_ok()
+        };
         let passed = [&self.base, &self.tasks].into_iter().all(pass);
         passed && fs::write(leaf.join("pids.max"), max.to_string()).is_ok()
     }
 
-    /// Removes an empty group and the groups inside it. Also removes the node's group if no other group is left in it.
+    /// Removes an empty group and the groups inside it. Also removes the node's group if no other
+    /// group is left in it.
     ///
     /// # Errors
     /// A process still runs in the group.
     pub fn remove(&self, leaf: &Path) -> io::Result<()> {
         let _turn = self.turn.lock().expect("no code that holds this lock can panic");
         remove(leaf)?;
-        // Ignore an error: the kernel refuses this while the node's group contains another task's group, and then the group must stay.
+        // Ignore an error: the kernel refuses this while the node's group contains another task's
+        // group, and then the group must stay.
         let _ = fs::remove_dir(&self.tasks);
         Ok(())
     }
@@ -180,22 +200,26 @@ fn quota(cpus_milli: u32) -> String {
 
 /// Sets or lifts the limits of the node's group. Returns whether those of `share` are in force.
 fn cap(tasks: &Path, share: ResourceShare) -> bool {
-    let set = |file, value: Option<String>| fs::write(tasks.join(file), value.as_deref().unwrap_or("max")).is_ok() || value.is_none();
+    let set = |file, value: Option<String>| {
+        fs::write(tasks.join(file), value.as_deref().unwrap_or("max")).is_ok() || value.is_none()
+    };
     set("memory.swap.max", share.memory.map(|_| "0".into()));
-    set("memory.max", share.memory.map(|bytes| bytes.to_string())) & set("cpu.max", share.cpus_milli.map(quota))
+    set("memory.max", share.memory.map(|bytes| bytes.to_string()))
+        & set("cpu.max", share.cpus_milli.map(quota))
 }
 
 fn name_of(node: NodeId) -> String {
     format!("disco-{node}")
 }
 
-/// Returns the node's group, which is the parent of the task's group `leaf`. Returns `None` if the parent's name shows that it is not this
-/// node's group.
+/// Returns the node's group, which is the parent of the task's group `leaf`. Returns `None` if the
+/// parent's name shows that it is not this node's group.
 pub fn around(leaf: &Path, node: NodeId) -> Option<&Path> {
     leaf.parent().filter(|group| group.ends_with(name_of(node)))
 }
 
-/// Removes the group of a task that has no processes left, and the groups that the task created inside it.
+/// Removes the group of a task that has no processes left, and the groups that the task created
+/// inside it.
 ///
 /// # Errors
 /// A process still runs in the group.
@@ -205,17 +229,23 @@ pub fn remove(leaf: &Path) -> io::Result<()> {
         remove_inside(leaf, LEVELS_MAX);
         match fs::remove_dir(leaf) {
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
-            // A killed process still counts as a member of the group until the kernel has switched away from it for the last time.
-            Err(error) if error.kind() == ErrorKind::ResourceBusy && Instant::now() < deadline => thread::sleep(SETTLES_IN),
+            // A killed process still counts as a member of the group until the kernel has switched
+            // away from it for the last time.
+            Err(error) if error.kind() == ErrorKind::ResourceBusy && Instant::now() < deadline => {
+                thread::sleep(SETTLES_IN)
+            }
             removed => return removed,
         }
     }
 }
 
-/// Removes those task groups of a node that contain no process. Then removes the node's group itself if it is empty.
+/// Removes those task groups of a node that contain no process. Then removes the node's group
+/// itself if it is empty.
 pub fn remove_empty(node: &Path) {
-    // The runner that started these programs (`disco exec`) is gone, so kill them. Only tasks survive their runner.
-    let of_exec = |leaf: &PathBuf| leaf.file_name().is_some_and(|name| name.to_string_lossy().contains(EXEC));
+    // The runner that started these programs (`disco exec`) is gone, so kill them. Only tasks
+    // survive their runner.
+    let of_exec =
+        |leaf: &PathBuf| leaf.file_name().is_some_and(|name| name.to_string_lossy().contains(EXEC));
     for leaf in inside(node).filter(of_exec) {
         let _ = kill(&leaf).and_then(|()| remove(&leaf));
     }
@@ -223,12 +253,13 @@ pub fn remove_empty(node: &Path) {
     let _ = fs::remove_dir(node);
 }
 
-/// Removes a group with all groups inside it, but only if none of them contains a process. A running task therefore keeps even the empty
-/// groups that it has created inside its own group.
+/// Removes a group with all groups inside it, but only if none of them contains a process. A
+/// running task therefore keeps even the empty groups that it has created inside its own group.
 fn remove_if_empty(leaf: &Path) {
     if members(leaf).is_empty() {
         remove_inside(leaf, LEVELS_MAX);
-        // The kernel refuses this if a process has appeared in the group meanwhile, and then the group must stay.
+        // The kernel refuses this if a process has appeared in the group meanwhile, and then the
+        // group must stay.
         let _ = fs::remove_dir(leaf);
     }
 }
@@ -246,7 +277,9 @@ fn remove_inside(group: &Path, levels: usize) {
 /// The groups directly inside a group; none if the group does not exist.
 fn inside(group: &Path) -> impl Iterator<Item = PathBuf> {
     let entries = fs::read_dir(group).into_iter().flatten().flatten();
-    entries.filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_dir())).map(|entry| entry.path())
+    entries
+        .filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_dir()))
+        .map(|entry| entry.path())
 }
 
 /// Gives a group's children the memory and cpu controllers, as far as the group has them.
@@ -256,10 +289,17 @@ fn pass_down(group: &Path) -> io::Result<()> {
         (true, true) => "+memory +cpu",
         (true, false) => "+memory",
         (false, true) => "+cpu",
-        (false, false) => return Err(io::Error::new(ErrorKind::Unsupported, "no memory and cpu controllers here")),
+        (false, false) => {
+            return Err(io::Error::new(
+                ErrorKind::Unsupported,
+                "no memory and cpu controllers here",
+            ));
+        }
     };
     // An earlier release may have turned it into a group for threads.
-    if fs::read_to_string(group.join("cgroup.type")).is_ok_and(|kind| kind.trim() == "domain threaded") {
+    if fs::read_to_string(group.join("cgroup.type"))
+        .is_ok_and(|kind| kind.trim() == "domain threaded")
+    {
         for group in self::inside(group).chain([group.to_owned()]) {
             let _ = fs::write(group.join("cgroup.subtree_control"), "-cpu -pids");
         }
@@ -271,14 +311,23 @@ fn pass_down(group: &Path) -> io::Result<()> {
     fs::write(group.join("cgroup.subtree_control"), wanted)
 }
 
-/// Moves this program's processes into a leaf. This must come before any controller: the kernel takes `+cpu` or `+pids` alone also beside
-/// processes, and turns the group into one for threads, below which no process can run.
+/// Moves this program's processes into a leaf. This must come before any controller: the kernel
+/// takes `+cpu` or `+pids` alone also beside processes, and turns the group into one for threads,
+/// below which no process can run.
 fn vacate(group: &Path) -> io::Result<()> {
     // Only the root of the machine's groups has no type, and it may have processes.
-    let inside = if group.join("cgroup.type").exists() { fs::read_to_string(group.join("cgroup.procs"))? } else { String::new() };
+    let inside = if group.join("cgroup.type").exists() {
+        fs::read_to_string(group.join("cgroup.procs"))?
+    } else {
+        String::new()
+    };
     if !inside.is_empty() {
-        if !inside.lines().all(|pid| is_our_program(pid) || !Path::new("/proc").join(pid).exists()) {
-            return Err(io::Error::new(ErrorKind::ResourceBusy, "the group has processes of other programs"));
+        if !inside.lines().all(|pid| is_our_program(pid) || !Path::new("/proc").join(pid).exists())
+        {
+            return Err(io::Error::new(
+                ErrorKind::ResourceBusy,
+                "the group has processes of other programs",
+            ));
         }
         let leaf = group.join(OWN_LEAF);
         fs::create_dir_all(&leaf)?;
@@ -287,21 +336,26 @@ fn vacate(group: &Path) -> io::Result<()> {
             let _ = fs::write(leaf.join("cgroup.procs"), pid);
         }
         if !fs::read_to_string(group.join("cgroup.procs"))?.is_empty() {
-            return Err(io::Error::new(ErrorKind::ResourceBusy, "a process has just started in the group"));
+            return Err(io::Error::new(
+                ErrorKind::ResourceBusy,
+                "a process has just started in the group",
+            ));
         }
     }
     Ok(())
 }
 
-/// Whether the process `pid` runs the same program as this process. Compares only the file names, because after an upgrade the daemon and
-/// the runner may run different versions.
+/// Whether the process `pid` runs the same program as this process. Compares only the file names,
+/// because after an upgrade the daemon and the runner may run different versions.
 fn is_our_program(pid: &str) -> bool {
     let name = |pid: &str| {
         let path = fs::read_link(format!("/proc/{pid}/exe")).ok()?;
         Some(path.file_name()?.to_string_lossy().trim_end_matches(" (deleted)").to_owned())
     };
     // As the first process of a container, `discod` turns into `syscall::become_init`.
-    name(pid).is_some_and(|program| pid == "1" && program == "memfd:init" || name("self") == Some(program))
+    name(pid).is_some_and(|program| {
+        pid == "1" && program == "memfd:init" || name("self") == Some(program)
+    })
 }
 
 /// The folder of this process's own group; `None` if there is no v2 hierarchy.
@@ -326,7 +380,8 @@ fn mounted_at(mounts: &str, own: &str) -> Option<PathBuf> {
     })
 }
 
-/// Lists the processes of a group and of the groups inside it, up to `MEMBERS_MAX`. The list is empty if the group does not exist.
+/// Lists the processes of a group and of the groups inside it, up to `MEMBERS_MAX`. The list is
+/// empty if the group does not exist.
 pub fn members(group: &Path) -> Vec<u32> {
     let mut found = Vec::new();
     gather(group, LEVELS_MAX, &mut found);
@@ -359,20 +414,27 @@ pub(crate) enum OutOfMemory {
     Machine,
 }
 
-/// Whether the kernel has killed a process of this group because memory ran out, and if so, which limit was reached.
+/// Whether the kernel has killed a process of this group because memory ran out, and if so, which
+/// limit was reached.
 pub(crate) fn ran_out_of_memory(group: &Path) -> Option<OutOfMemory> {
     let events = fs::read_to_string(group.join("memory.events")).unwrap_or_default();
-    let happened = |name: &str| events.lines().filter_map(|line| line.strip_prefix(name)).any(|count| count.trim() != "0");
-    // According to the kernel's cgroup-v2 documentation, `oom_kill` counts every kill for lack of memory, but `oom` increases only when
-    // this group has reached its own limit.
-    let of_all = fs::read_to_string(group.with_file_name("memory.events.local")).unwrap_or_default();
-    let above =
-        if of_all.lines().any(|line| line.starts_with("oom ") && line != "oom 0") { OutOfMemory::Share } else { OutOfMemory::Machine };
+    let happened = |name: &str| {
+        events.lines().filter_map(|line| line.strip_prefix(name)).any(|count| count.trim() != "0")
+    };
+    // According to the kernel's cgroup-v2 documentation, `oom_kill` counts every kill for lack of
+    // memory, but `oom` increases only when this group has reached its own limit.
+    let of_all =
+        fs::read_to_string(group.with_file_name("memory.events.local")).unwrap_or_default();
+    let above = if of_all.lines().any(|line| line.starts_with("oom ") && line != "oom 0") {
+        OutOfMemory::Share
+    } else {
+        OutOfMemory::Machine
+    };
     happened("oom_kill ").then(|| if happened("oom ") { OutOfMemory::Group } else { above })
 }
 
-/// Moves a process into a group. The move takes about 10 ms. For a new process, use `HeldChild::fork`: it is faster, because it starts the
-/// process directly in its group.
+/// Moves a process into a group. The move takes about 10 ms. For a new process, use
+/// `HeldChild::fork`: it is faster, because it starts the process directly in its group.
 ///
 /// # Errors
 /// The group or the process does not exist, or this process may not move it there.
@@ -380,7 +442,8 @@ pub fn enter(group: &Path, pid: u32) -> io::Result<()> {
     fs::write(group.join("cgroup.procs"), pid.to_string())
 }
 
-/// Gives a group a tenth of the usual share of busy processors. `nice` counts only within a group, or without the controller.
+/// Gives a group a tenth of the usual share of busy processors. `nice` counts only within a group,
+/// or without the controller.
 pub(crate) fn give_way(group: &Path) {
     let _ = fs::write(group.join("cpu.weight"), "10");
 }
@@ -399,8 +462,8 @@ mod tests {
 
     #[test]
     fn the_own_group_is_found_under_its_mount() {
-        let mounts =
-            "25 30 0:23 / /sys/fs/cgroup rw - tmpfs tmpfs rw\n42 25 0:39 / /sys/fs/cgroup/unified rw shared:1 - cgroup2 cgroup2 rw\n";
+        let mounts = "25 30 0:23 / /sys/fs/cgroup rw - tmpfs tmpfs rw\n42 25 0:39 / \
+                      /sys/fs/cgroup/unified rw shared:1 - cgroup2 cgroup2 rw\n";
         assert_eq!(mounted_at(mounts, "/a/b"), Some(PathBuf::from("/sys/fs/cgroup/unified/a/b")));
         assert_eq!(mounted_at(mounts, "/"), Some(PathBuf::from("/sys/fs/cgroup/unified/")));
         let in_a_container = "42 25 0:39 /box /sys/fs/cgroup rw - cgroup2 cgroup2 rw\n";
@@ -410,13 +473,19 @@ mod tests {
 
     #[test]
     fn each_controller_is_used_without_the_other() {
-        for (available, passed) in
-            [("cpuset cpu io pids\n", "+cpu"), ("memory pids\n", "+memory"), ("cpu memory\n", "+memory +cpu"), ("pids\n", "")]
-        {
+        for (available, passed) in [
+            ("cpuset cpu io pids\n", "+cpu"),
+            ("memory pids\n", "+memory"),
+            ("cpu memory\n", "+memory +cpu"),
+            ("pids\n", ""),
+        ] {
             let group = tempfile::tempdir().expect("a temporary folder");
             fs::write(group.path().join("cgroup.controllers"), available).expect("the disk works");
             assert_eq!(pass_down(group.path()).is_ok(), !passed.is_empty());
-            assert_eq!(fs::read_to_string(group.path().join("cgroup.subtree_control")).unwrap_or_default(), passed);
+            assert_eq!(
+                fs::read_to_string(group.path().join("cgroup.subtree_control")).unwrap_or_default(),
+                passed
+            );
         }
     }
 
@@ -442,7 +511,8 @@ mod tests {
         for made in ["1/a/b/c", "1/d", "2", "3/a/b", "3/c"] {
             fs::create_dir_all(node.join(made)).expect("the disk works");
         }
-        // The kernel refuses to remove a group that contains a process. The test imitates this with a folder that contains a file.
+        // The kernel refuses to remove a group that contains a process. The test imitates this with
+        // a folder that contains a file.
         fs::write(node.join("3/a/b/cgroup.procs"), "7\n8\n").expect("the disk works");
         assert_eq!(members(&node.join("3")), [7, 8]);
         assert_eq!(members(&node.join("1")), [0; 0]);

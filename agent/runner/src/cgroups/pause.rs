@@ -1,10 +1,11 @@
 //! Pauses and resumes a task's processes.
 //!
-//! The cgroup freezer stops all of the task's processes in a way that they cannot detect. Without a cgroup, the task's process group gets
-//! SIGSTOP, which reaches only the processes that did not leave that group. To resume, we undo both: thaw the cgroup and send SIGCONT.
+//! The cgroup freezer stops all of the task's processes in a way that they cannot detect. Without a
+//! cgroup, the task's process group gets SIGSTOP, which reaches only the processes that did not
+//! leave that group. To resume, we undo both: thaw the cgroup and send SIGCONT.
 //!
-//! According to the kernel's Documentation/admin-guide/cgroup-v2.rst, `cgroup.freeze` accepts 1 and 0, and a frozen group can still be
-//! killed.
+//! According to the kernel's Documentation/admin-guide/cgroup-v2.rst, `cgroup.freeze` accepts 1 and
+//! 0, and a frozen group can still be killed.
 
 use super::groups::EXEC;
 use disco_os::{
@@ -18,16 +19,19 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// How long to wait until all processes are frozen. A process stops only when its system call has ended, and `fsync` can take seconds.
+/// How long to wait until all processes are frozen. A process stops only when its system call has
+/// ended, and `fsync` can take seconds.
 const FROZEN_WITHIN: Duration = Duration::from_secs(5);
 
-/// Pauses the task if `on` is set, and resumes it otherwise. `pid` is the leader of the task's process group, and must not have been reaped
-/// yet. Pausing twice is the same as pausing once.
+/// Pauses the task if `on` is set, and resumes it otherwise. `pid` is the leader of the task's
+/// process group, and must not have been reaped yet. Pausing twice is the same as pausing once.
 ///
 /// # Errors
 /// Neither the freezer nor signals work.
 pub(crate) fn pause(pid: u32, cgroup: Option<&Path>, on: bool) -> io::Result<()> {
-    let frozen = cgroup.is_some_and(|group| fs::write(group.join("cgroup.freeze"), if on { "1" } else { "0" }).is_ok());
+    let frozen = cgroup.is_some_and(|group| {
+        fs::write(group.join("cgroup.freeze"), if on { "1" } else { "0" }).is_ok()
+    });
     match on {
         true if frozen => Ok(()),
         true => syscall::signal_group(pid, SIGSTOP),
@@ -36,18 +40,26 @@ pub(crate) fn pause(pid: u32, cgroup: Option<&Path>, on: bool) -> io::Result<()>
     }
 }
 
-/// Call this after [`pause`] when a task is paused for a volume backup. It also pauses or resumes the programs that `disco exec` and
-/// `disco run` started in the task. These programs have their own cgroups next to the task's. When pausing, it waits until all processes
-/// have stopped, and returns `false` if some are still running after `FROZEN_WITHIN`.
+/// Call this after [`pause`] when a task is paused for a volume backup. It also pauses or resumes
+/// the programs that `disco exec` and `disco run` started in the task. These programs have their
+/// own cgroups next to the task's. When pausing, it waits until all processes have stopped, and
+/// returns `false` if some are still running after `FROZEN_WITHIN`.
 pub(crate) fn for_copy(group: &Path, on: bool) -> bool {
     let prefix = format!("{}{EXEC}", group.file_name().unwrap_or_default().to_string_lossy());
-    let beside = group.parent().and_then(|parent| fs::read_dir(parent).ok()).into_iter().flatten().flatten();
-    let mut groups: Vec<PathBuf> =
-        beside.filter(|entry| entry.file_name().to_string_lossy().starts_with(&prefix)).map(|entry| entry.path()).collect();
+    let beside =
+        group.parent().and_then(|parent| fs::read_dir(parent).ok()).into_iter().flatten().flatten();
+    let mut groups: Vec<PathBuf> = beside
+        .filter(|entry| entry.file_name().to_string_lossy().starts_with(&prefix))
+        .map(|entry| entry.path())
+        .collect();
     // This fails if the program has just ended.
-    groups.retain(|group| fs::write(group.join("cgroup.freeze"), if on { "1" } else { "0" }).is_ok());
+    groups
+        .retain(|group| fs::write(group.join("cgroup.freeze"), if on { "1" } else { "0" }).is_ok());
     groups.push(group.to_owned());
-    let runs = |group: &PathBuf| fs::read_to_string(group.join("cgroup.events")).is_ok_and(|events| events.contains("frozen 0"));
+    let runs = |group: &PathBuf| {
+        fs::read_to_string(group.join("cgroup.events"))
+            .is_ok_and(|events| events.contains("frozen 0"))
+    };
     let until = Instant::now() + FROZEN_WITHIN;
     while on && groups.iter().any(runs) {
         if Instant::now() >= until {

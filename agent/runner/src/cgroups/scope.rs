@@ -1,7 +1,9 @@
-//! The systemd scope that contains the control groups of all tasks, on machines where the service manager starts the runner.
+//! The systemd scope that contains the control groups of all tasks, on machines where the service
+//! manager starts the runner.
 //!
-//! The tasks' groups cannot be inside the runner's own unit, because systemd 252 could not restart the runner while tasks run there. So the
-//! tasks have a separate scope. The scope's first process is the mover. The scope exists as long as it contains a process.
+//! The tasks' groups cannot be inside the runner's own unit, because systemd 252 could not restart
+//! the runner while tasks run there. So the tasks have a separate scope. The scope's first process
+//! is the mover. The scope exists as long as it contains a process.
 
 use super::groups;
 use std::{
@@ -13,15 +15,21 @@ use std::{
 
 const UNIT: &str = "disco-tasks.scope";
 
-/// For the daemon: the group in which the runner makes the node's group. `has_scope`: the service manager starts the runner.
+/// For the daemon: the group in which the runner makes the node's group. `has_scope`: the service
+/// manager starts the runner.
 pub fn group_of_tasks(has_scope: bool) -> Option<PathBuf> {
-    if has_scope { SystemdScope::find().map(|scope| scope.folder().to_owned()) } else { groups::own() }
+    if has_scope {
+        SystemdScope::find().map(|scope| scope.folder().to_owned())
+    } else {
+        groups::own()
+    }
 }
 
 #[derive(Debug)]
 pub struct SystemdScope {
     folder: PathBuf,
-    /// Whether the service manager has failed to create the scope. The tasks then run without control groups.
+    /// Whether the service manager has failed to create the scope. The tasks then run without
+    /// control groups.
     refused: AtomicBool,
 }
 
@@ -46,16 +54,29 @@ impl SystemdScope {
 
     pub fn refuse(&self, why: &io::Error) {
         self.refused.store(true, Ordering::Relaxed);
-        log::warn!("the service manager did not create {UNIT}, so limits apply to each process of a task, not to the whole task: {why}");
+        log::warn!(
+            "the service manager did not create {UNIT}, so limits apply to each process of a \
+             task, not to the whole task: {why}"
+        );
     }
 
-    /// Returns a `systemd-run` command that creates the scope and runs a program in it as the user `uid`. The caller appends the program
-    /// and its arguments. The program replaces `systemd-run` in the same process, so the process id stays the same.
+    /// Returns a `systemd-run` command that creates the scope and runs a program in it as the user
+    /// `uid`. The caller appends the program and its arguments. The program replaces `systemd-run`
+    /// in the same process, so the process id stays the same.
     pub fn starter(&self, uid: u32, gid: u32) -> Command {
         let mut command = Command::new("systemd-run");
-        command.args(["--quiet", "--scope", "--collect", "--unit", UNIT, "--slice", "system.slice"]);
+        command.args([
+            "--quiet",
+            "--scope",
+            "--collect",
+            "--unit",
+            UNIT,
+            "--slice",
+            "system.slice",
+        ]);
         command.args(["--property=Delegate=yes", "--property=TasksMax=infinity"]);
-        // At a shutdown the order is reversed, so the runner can stop the tasks before systemd signals them.
+        // At a shutdown the order is reversed, so the runner can stop the tasks before systemd
+        // signals them.
         command.arg("--property=Before=disco-runner.service");
         command.arg(format!("--uid={uid}")).arg(format!("--gid={gid}")).arg("--");
         command

@@ -1,9 +1,11 @@
 //! The messages from the runner to `discod __container`.
 //!
-//! `discod __container` is the runner's child process that builds or enters a container. The runner sends it one [`ChildCommand`]. For a new
-//! container, the runner later sends one more byte, which lets the program start. It sends this byte once the task's record is on the disk
-//! and the task's links to other services are open. The child sends [`BUILT`] before that. If something fails, it sends an
-//! error message for the user instead. On success, the child executes the image's program, which closes its end of the connection.
+//! `discod __container` is the runner's child process that builds or enters a container. The runner
+//! sends it one [`ChildCommand`]. For a new container, the runner later sends one more byte, which
+//! lets the program start. It sends this byte once the task's record is on the disk and the task's
+//! links to other services are open. The child sends [`BUILT`] before that. If something fails, it
+//! sends an error message for the user instead. On success, the child executes the image's program,
+//! which closes its end of the connection.
 
 use super::plan::{ContainerPlan, ProcessPlan};
 use crate::error::RunnerError;
@@ -23,7 +25,8 @@ use std::{
 const ANSWER_BYTES_MAX: u64 = 4096;
 /// How long the runner waits for the child's answer.
 const PATIENCE: Duration = Duration::from_secs(3);
-/// The size limit of a message. The largest message is a plan, which is no larger than a service declaration plus an image's configuration.
+/// The size limit of a message. The largest message is a plan, which is no larger than a service
+/// declaration plus an image's configuration.
 const ERRAND_BYTES_MAX: usize = 1 << 20;
 
 /// What the child has to do.
@@ -113,13 +116,16 @@ pub(super) fn send(mut to: &UnixStream, errand: &ChildCommand) -> io::Result<()>
 /// # Errors
 /// The runner is gone.
 pub(super) fn receive(mut from: &UnixStream) -> io::Result<ChildCommand> {
-    frame::blocking::receive_up_to(&mut from, ERRAND_BYTES_MAX)?.ok_or_else(|| ErrorKind::UnexpectedEof.into())
+    frame::blocking::receive_up_to(&mut from, ERRAND_BYTES_MAX)?
+        .ok_or_else(|| ErrorKind::UnexpectedEof.into())
 }
 
-/// The child sends this byte when the container's files are complete. No error message begins with it.
+/// The child sends this byte when the container's files are complete. No error message begins with
+/// it.
 pub(crate) const BUILT: u8 = 0;
 
-/// Waits until the child has built the container. There is no time limit: filling a volume takes as long as its data needs.
+/// Waits until the child has built the container. There is no time limit: filling a volume takes as
+/// long as its data needs.
 ///
 /// # Errors
 /// The reason why the child has failed.
@@ -135,8 +141,8 @@ pub(super) async fn built(from: &Async<UnixStream>) -> Result<(), RunnerError> {
     Err(String::from_utf8_lossy(&text).into_owned().into())
 }
 
-/// Waits until the child has executed the program. If that takes very long, the program counts as started. The child then writes any
-/// later error to the task's log.
+/// Waits until the child has executed the program. If that takes very long, the program counts as
+/// started. The child then writes any later error to the task's log.
 ///
 /// # Errors
 /// The reason why the child has failed.
@@ -144,8 +150,8 @@ pub(super) async fn answer(from: UnixStream) -> Result<(), RunnerError> {
     let mut text = Vec::new();
     if let Ok(from) = Async::new(from) {
         let read = async {
-            // If the child exits before it has read everything that we sent, this read ends with an error. Ignore that error, because only
-            // the received text matters.
+            // If the child exits before it has read everything that we sent, this read ends with an
+            // error. Ignore that error, because only the received text matters.
             let _ = (&from).take(ANSWER_BYTES_MAX).read_to_end(&mut text).await;
         };
         let late = async {

@@ -1,7 +1,9 @@
-//! `discod __container`: a child of the runner that sets up a container and then executes a program in it.
+//! `discod __container`: a child of the runner that sets up a container and then executes a program
+//! in it.
 //!
-//! The child either starts in new namespaces and builds the container from the inside, or enters an existing container. It has only one
-//! thread. For `ChildCommand::Relay`, `ChildCommand::Terminal` and `ChildCommand::Try`, it does the work itself and executes no other program.
+//! The child either starts in new namespaces and builds the container from the inside, or enters an
+//! existing container. It has only one thread. For `ChildCommand::Relay`, `ChildCommand::Terminal`
+//! and `ChildCommand::Try`, it does the work itself and executes no other program.
 
 use super::{
     channel,
@@ -33,8 +35,8 @@ use std::{
     process::{ExitCode, exit},
 };
 
-/// The namespaces of a container that a process can enter itself. The PID namespace is left out, because entering it affects only the
-/// process's children.
+/// The namespaces of a container that a process can enter itself. The PID namespace is left out,
+/// because entering it affects only the process's children.
 const ALL: ThreadNameSpaceType = ThreadNameSpaceType::CONTROL_GROUP
     .union(ThreadNameSpaceType::MOUNT)
     .union(ThreadNameSpaceType::NETWORK)
@@ -48,39 +50,52 @@ pub fn main(descriptor: Option<OsString>) -> ExitCode {
         eprintln!("error: only `discod runner` can use this command");
         return ExitCode::from(2);
     };
-    // This process was executed through a file descriptor, so by default `ps` would show that descriptor's number as the process name.
+    // This process was executed through a file descriptor, so by default `ps` would show that
+    // descriptor's number as the process name.
     let _ = set_name(c"disco-container");
     // If no errand arrives, the runner has died.
     let Ok(errand) = channel::receive(&control) else { return ExitCode::FAILURE };
-    let is_root = matches!(&errand, ChildCommand::Build(plan) if !plan.root.is_rootless) || matches!(errand, ChildCommand::Enter { .. });
+    let is_root = matches!(&errand, ChildCommand::Build(plan) if !plan.root.is_rootless)
+        || matches!(errand, ChildCommand::Enter { .. });
     if is_root && let Err(error) = apparmor::leave_profiles() {
-        eprintln!("disco: the AppArmor profiles of this node also apply to programs of this image: {error}");
+        eprintln!(
+            "disco: the AppArmor profiles of this node also apply to programs of this image: \
+             {error}"
+        );
     }
     let done = match errand {
         ChildCommand::Build(plan) => build(&plan, &control),
-        ChildCommand::Enter { first, process } => enter(first, ALL).and_then(|()| Err(become_process(&process))),
-        ChildCommand::EnterAsUser { first, process } => enter_as_user(first).and_then(|()| Err(become_process(&process))),
+        ChildCommand::Enter { first, process } => {
+            enter(first, ALL).and_then(|()| Err(become_process(&process)))
+        }
+        ChildCommand::EnterAsUser { first, process } => {
+            enter_as_user(first).and_then(|()| Err(become_process(&process)))
+        }
         ChildCommand::Relay(order) => relay::run(&order, &control),
         ChildCommand::Terminal => terminal::read(),
         ChildCommand::Try(folder) => attempt(&folder).map(|()| exit(0)),
     };
     let Err(why) = done.map_err(String::from);
-    // The runner waits only a few seconds for an error message. If it has stopped waiting, write to the standard error, which goes to
-    // the task's log.
+    // The runner waits only a few seconds for an error message. If it has stopped waiting, write to
+    // the standard error, which goes to the task's log.
     if (&control).write_all(why.as_bytes()).is_err() {
         eprintln!("disco: {why}");
     }
     ExitCode::from(127)
 }
 
-/// Enters the container and forks. On success, this function returns only in the forked process. The original process, which the runner
-/// tracks, waits until the forked process exits. Without the rights of root, a process must be in the container's user namespace before it
-/// may enter the other namespaces.
+/// Enters the container and forks. On success, this function returns only in the forked process.
+/// The original process, which the runner tracks, waits until the forked process exits. Without the
+/// rights of root, a process must be in the container's user namespace before it may enter the
+/// other namespaces.
 fn enter_as_user(first: u32) -> Result<(), RunnerError> {
     enter(first, ThreadNameSpaceType::USER | ThreadNameSpaceType::PROCESS_ID)?;
-    // Inside the container, its first process has pid 1, but this process still sees the node's pids.
-    let container = i32::try_from(first).ok().and_then(Pid::from_raw).ok_or("the container has no process")?;
-    let container = pidfd_open(container, PidfdFlags::empty()).map_err(cannot("find the container"))?;
+    // Inside the container, its first process has pid 1, but this process still sees the node's
+    // pids.
+    let container =
+        i32::try_from(first).ok().and_then(Pid::from_raw).ok_or("the container has no process")?;
+    let container =
+        pidfd_open(container, PidfdFlags::empty()).map_err(cannot("find the container"))?;
     if let Fork::Parent { child } = syscall::fork().map_err(cannot("start a process"))? {
         return Err(cannot("wait for a program")(syscall::become_init(child)));
     }
@@ -88,10 +103,12 @@ fn enter_as_user(first: u32) -> Result<(), RunnerError> {
 }
 
 fn build(plan: &ContainerPlan, control: &UnixStream) -> Result<Infallible, RunnerError> {
-    // The cgroup namespace cannot be created earlier, because the current group of this process becomes the root of the namespace.
+    // The cgroup namespace cannot be created earlier, because the current group of this process
+    // becomes the root of the namespace.
     syscall::new_cgroup_namespace().map_err(cannot("separate its control group from the node"))?;
     if let Network::Own { address, address_6 } = plan.root.network {
-        veth::configure(address.into(), address_6.map(Into::into)).map_err(cannot("set up its network"))?;
+        veth::configure(address.into(), address_6.map(Into::into))
+            .map_err(cannot("set up its network"))?;
         if plan.root.has_links {
             link_rules::make().map_err(cannot("make the rules for its links (nftables)"))?;
         }
@@ -103,18 +120,23 @@ fn build(plan: &ContainerPlan, control: &UnixStream) -> Result<Infallible, Runne
     for (name, value) in &around.sysctls {
         // The node's /proc shows the settings of this process's namespaces.
         let path = format!("/proc/sys/{}", name.replace('.', "/"));
-        let written = File::options().write(true).open(path).and_then(|mut file| file.write_all(value.as_bytes()));
+        let written = File::options()
+            .write(true)
+            .open(path)
+            .and_then(|mut file| file.write_all(value.as_bytes()));
         written.map_err(cannot(format!("set {name} to `{value}`")))?;
     }
     let silence = around.stdin_open.then(silence).transpose().map_err(cannot("make its input"))?;
     root::build(&plan.root, &plan.process)?;
     if !around.tty {
-        let input = silence.map_or_else(|| File::open("/dev/null"), Ok).map_err(cannot("open /dev/null"))?;
+        let input = silence
+            .map_or_else(|| File::open("/dev/null"), Ok)
+            .map_err(cannot("open /dev/null"))?;
         syscall::replace_stdio(input.as_fd(), 0).map_err(cannot("replace its input"))?;
     }
     let _ = (&*control).write_all(&[channel::BUILT]);
-    // Wait for the byte with which the runner lets the program start. If the connection closes instead, the runner died before the task had
-    // a record.
+    // Wait for the byte with which the runner lets the program start. If the connection closes
+    // instead, the runner died before the task had a record.
     if (&*control).read_exact(&mut [0]).is_err() {
         exit(1);
     }
@@ -129,7 +151,9 @@ fn silence() -> io::Result<File> {
 
 /// `first`: the id of the container's first process, as this process sees it.
 fn enter(first: u32, namespaces: ThreadNameSpaceType) -> Result<(), RunnerError> {
-    let pid = i32::try_from(first).ok().and_then(Pid::from_raw).ok_or("the container has no process")?;
-    let entered = pidfd_open(pid, PidfdFlags::empty()).and_then(|process| move_into_thread_name_spaces(process.as_fd(), namespaces));
+    let pid =
+        i32::try_from(first).ok().and_then(Pid::from_raw).ok_or("the container has no process")?;
+    let entered = pidfd_open(pid, PidfdFlags::empty())
+        .and_then(|process| move_into_thread_name_spaces(process.as_fd(), namespaces));
     entered.map_err(cannot("enter the container"))
 }

@@ -1,4 +1,5 @@
-//! Drops the rights that a process in a container must not have, and then executes the image's program.
+//! Drops the rights that a process in a container must not have, and then executes the image's
+//! program.
 
 use super::{plan::ProcessPlan, security::seccomp, users::ProcessUser};
 use crate::error::{RunnerError, cannot};
@@ -13,8 +14,9 @@ use rustix::{
     process::{Rlimit, chdir, setpriority_process, setrlimit},
     termios::isatty,
     thread::{
-        CapabilitySet, CapabilitySets, capabilities, capability_is_in_bounding_set, clear_ambient_capability_set,
-        remove_capability_from_bounding_set, set_capabilities, set_no_new_privs, set_thread_groups, set_thread_res_gid, set_thread_res_uid,
+        CapabilitySet, CapabilitySets, capabilities, capability_is_in_bounding_set,
+        clear_ambient_capability_set, remove_capability_from_bounding_set, set_capabilities,
+        set_no_new_privs, set_thread_groups, set_thread_res_gid, set_thread_res_uid,
     },
 };
 use std::{
@@ -26,11 +28,14 @@ use std::{
 /// In the order of `LIMITS`.
 const RESOURCES: [Resource; LIMITS.len()] = {
     use Resource::*;
-    [As, Core, Cpu, Data, Fsize, Locks, Memlock, Msgqueue, Nice, Nofile, Nproc, Rss, Rtprio, Rttime, Sigpending, Stack]
+    [
+        As, Core, Cpu, Data, Fsize, Locks, Memlock, Msgqueue, Nice, Nofile, Nproc, Rss, Rtprio,
+        Rttime, Sigpending, Stack,
+    ]
 };
 
-/// No process can have this pid (proc(5), pid_max). If the init process is given this pid as its child, it never sees that child exit, and
-/// only reaps orphaned processes.
+/// No process can have this pid (proc(5), pid_max). If the init process is given this pid as its
+/// child, it never sees that child exit, and only reaps orphaned processes.
 const NO_CHILD: u32 = i32::MAX.cast_unsigned();
 
 /// Returns only if something fails.
@@ -45,7 +50,9 @@ pub(crate) fn become_process(process: &ProcessPlan) -> RunnerError {
     if process.init {
         match syscall::fork() {
             Ok(Fork::Child) => {}
-            Ok(Fork::Parent { child }) => return cannot("start its first process")(become_init(child)),
+            Ok(Fork::Parent { child }) => {
+                return cannot("start its first process")(become_init(child));
+            }
             Err(error) => return cannot("start a process")(error),
         }
     }
@@ -61,13 +68,15 @@ fn confine(process: &ProcessPlan) -> Result<ProcessUser, RunnerError> {
     }
     if process.is_filtered {
         // This needs CAP_SYS_ADMIN, so do it before switching to the program's user.
-        filter_calls(&seccomp::filter(process.capabilities)).map_err(cannot("filter its system calls"))?;
+        filter_calls(&seccomp::filter(process.capabilities))
+            .map_err(cannot("filter its system calls"))?;
     }
     chdir(&*process.cwd).map_err(cannot(format!("enter {}", process.cwd)))?;
     let uid = Uid::from_raw(who.uid);
     let gid = Gid::from_raw(who.gid);
     if isatty(io::stdin()) {
-        // Make the user the terminal's owner, because some programs reopen their terminal by its path.
+        // Make the user the terminal's owner, because some programs reopen their terminal by its
+        // path.
         let _ = fchown(io::stdin(), Some(uid), None);
     }
     let groups: Vec<Gid> = who.groups.iter().map(|group| Gid::from_raw(*group)).collect();
@@ -88,7 +97,8 @@ fn set_limits(process: &ProcessPlan) -> Result<(), RunnerError> {
             setrlimit(resource, Rlimit { current: within(soft), maximum: within(hard) })
         };
         match set((resource == Resource::Nofile).then_some(OPEN_FILES_MAX)) {
-            // Raising a limit needs CAP_SYS_RESOURCE. Root may lack this capability in a virtual machine or a container.
+            // Raising a limit needs CAP_SYS_RESOURCE. Root may lack this capability in a virtual
+            // machine or a container.
             Err(Errno::PERM) => set(syscall::limit(resource).maximum).map_err(wrong())?,
             done => done.map_err(wrong())?,
         }
@@ -99,8 +109,8 @@ fn set_limits(process: &ProcessPlan) -> Result<(), RunnerError> {
     Ok(())
 }
 
-/// Removes all capabilities except `kept` from the bounding set. This is sufficient because after execve(2), root has exactly the
-/// capabilities of the bounding set, and every other user has none.
+/// Removes all capabilities except `kept` from the bounding set. This is sufficient because after
+/// execve(2), root has exactly the capabilities of the bounding set, and every other user has none.
 fn drop_capabilities(kept: u64) -> Result<(), Errno> {
     for number in 0..u64::BITS {
         let one = CapabilitySet::from_bits_retain(1 << number);
@@ -110,21 +120,36 @@ fn drop_capabilities(kept: u64) -> Result<(), Errno> {
         }
     }
     clear_ambient_capability_set()?;
-    set_capabilities(None, CapabilitySets { inheritable: CapabilitySet::empty(), ..capabilities(None)? })
+    set_capabilities(
+        None,
+        CapabilitySets { inheritable: CapabilitySet::empty(), ..capabilities(None)? },
+    )
 }
 
-/// Looks up the program inside the image, as a shell would, and executes it. Returns only if that fails.
+/// Looks up the program inside the image, as a shell would, and executes it. Returns only if that
+/// fails.
 fn run(process: &ProcessPlan, who: &ProcessUser) -> RunnerError {
     let mut environment = process.environment.clone();
     if !environment.iter().any(|variable| variable.starts_with("HOME=")) {
         environment.push(format!("HOME={}", who.home));
     }
     let name = &process.command[0];
-    let path = environment.iter().find_map(|variable| variable.strip_prefix("PATH=")).unwrap_or_default().to_owned();
-    let places: Vec<String> =
-        if name.contains('/') { vec![name.clone()] } else { path.split(':').map(|at| format!("{at}/{name}")).collect() };
-    let strings = |texts: &[String]| texts.iter().map(|text| CString::new(text.as_str())).collect::<Result<Vec<_>, _>>();
-    let (Ok(arguments), Ok(environment), Ok(places)) = (strings(&process.command), strings(&environment), strings(&places)) else {
+    let path = environment
+        .iter()
+        .find_map(|variable| variable.strip_prefix("PATH="))
+        .unwrap_or_default()
+        .to_owned();
+    let places: Vec<String> = if name.contains('/') {
+        vec![name.clone()]
+    } else {
+        path.split(':').map(|at| format!("{at}/{name}")).collect()
+    };
+    let strings = |texts: &[String]| {
+        texts.iter().map(|text| CString::new(text.as_str())).collect::<Result<Vec<_>, _>>()
+    };
+    let (Ok(arguments), Ok(environment), Ok(places)) =
+        (strings(&process.command), strings(&environment), strings(&places))
+    else {
         return "its command or its environment contains a NUL byte".into();
     };
     set_defaults();
@@ -135,13 +160,21 @@ fn run(process: &ProcessPlan, who: &ProcessUser) -> RunnerError {
         match error.kind() {
             ErrorKind::NotFound if !Path::new(&*shown).exists() => {}
             ErrorKind::NotFound => {
-                return format!("cannot run {shown}: the interpreter named in its first line, or its loader, is not in the image").into();
+                return format!(
+                    "cannot run {shown}: the interpreter named in its first line, or its loader, \
+                     is not in the image"
+                )
+                .into();
             }
             // Like a shell, try the next folder, which may have an executable file of that name.
-            ErrorKind::PermissionDenied => failed = failed.or(Some(format!("cannot run {shown}: user {} may not execute it", who.uid))),
+            ErrorKind::PermissionDenied => {
+                failed = failed
+                    .or(Some(format!("cannot run {shown}: user {} may not execute it", who.uid)))
+            }
             _ if error.raw_os_error() == Some(Errno::NOEXEC.raw_os_error()) => {
                 return format!(
-                    "cannot run {shown}: it is made for another kind of processor, or is a script whose first line names no program"
+                    "cannot run {shown}: it is made for another kind of processor, or is a script \
+                     whose first line names no program"
                 )
                 .into();
             }

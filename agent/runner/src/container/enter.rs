@@ -29,24 +29,27 @@ use std::{
     thread,
 };
 
-/// Opens a terminal inside the container, so that programs there can find it by its name. Returns the runner's end and the program's end.
+/// Opens a terminal inside the container, so that programs there can find it by its name. Returns
+/// the runner's end and the program's end.
 ///
 /// # Errors
 /// The container has ended, or has no terminals.
 pub(crate) fn open_terminal(task: &TaskFile) -> io::Result<(OwnedFd, OwnedFd)> {
     let root = File::open(format!("/proc/{}/root", task.pid))?;
-    // Resolve the path inside the container only. Otherwise the container's root user could replace a part of the path with a symbolic link
-    // to a file of the node.
+    // Resolve the path inside the container only. Otherwise the container's root user could replace
+    // a part of the path with a symbolic link to a file of the node.
     let resolve = ResolveFlags::IN_ROOT | ResolveFlags::NO_MAGICLINKS;
     let flags = OFlags::RDWR | OFlags::NOCTTY | OFlags::CLOEXEC;
     let ours = openat2(&root, "dev/pts/ptmx", flags, Mode::empty(), resolve)?;
     unlockpt(&ours)?;
-    let theirs = ioctl_tiocgptpeer(&ours, OpenptFlags::RDWR | OpenptFlags::NOCTTY | OpenptFlags::CLOEXEC)?;
+    let theirs =
+        ioctl_tiocgptpeer(&ours, OpenptFlags::RDWR | OpenptFlags::NOCTTY | OpenptFlags::CLOEXEC)?;
     Ok((ours, theirs))
 }
 
-/// Starts an additional program in a container. The program gets the same user, working directory, environment and capabilities that the
-/// container's main program started with. Returns the new program's process id.
+/// Starts an additional program in a container. The program gets the same user, working directory,
+/// environment and capabilities that the container's main program started with. Returns the new
+/// program's process id.
 pub(crate) fn start_beside(
     node: &NodeInfo,
     task: &TaskFile,
@@ -55,10 +58,18 @@ pub(crate) fn start_beside(
     stdio: [&File; 3],
     group: &mut Option<PathBuf>,
 ) -> Result<u32, RunnerError> {
-    let (Some(container), Some(image)) = (&task.order.spec.container, &task.image) else { return Err("it is not a container".into()) };
-    let process =
-        ContainerPlan::new(image, &task.order, &order.secrets, container, node, &rustix::system::uname().nodename().to_string_lossy())?
-            .process;
+    let (Some(container), Some(image)) = (&task.order.spec.container, &task.image) else {
+        return Err("it is not a container".into());
+    };
+    let process = ContainerPlan::new(
+        image,
+        &task.order,
+        &order.secrets,
+        container,
+        node,
+        &rustix::system::uname().nodename().to_string_lossy(),
+    )?
+    .process;
     let command = match awaits_program(&task.order.service) {
         true => single_command(image, &task.order.spec, &order.secrets, container, &order.command)?,
         false => order.command.clone(),
@@ -70,9 +81,11 @@ pub(crate) fn start_beside(
     let child = thread::scope(|scope| {
         let fork = || {
             if !container.host_pids && !is_rootless {
-                // Entering a PID namespace affects only the future children of this temporary thread. So the program runs in the
-                // container's PID namespace, but is still a direct child of the runner.
-                move_into_thread_name_spaces(first.as_fd(), ThreadNameSpaceType::PROCESS_ID).map_err(cannot("enter the container"))?;
+                // Entering a PID namespace affects only the future children of this temporary
+                // thread. So the program runs in the container's PID namespace, but is still a
+                // direct child of the runner.
+                move_into_thread_name_spaces(first.as_fd(), ThreadNameSpaceType::PROCESS_ID)
+                    .map_err(cannot("enter the container"))?;
             }
             context::fork(&program, stdio, group, false)
         };
@@ -90,8 +103,9 @@ pub(crate) fn start_beside(
         false => ChildCommand::Enter { first, process },
     };
     let sent = channel::send(&control, &errand);
-    let done = block_on(channel::answer(control))
-        .and_then(|()| sent.map_err(|source| RunnerError::Failed { what: "it ended too early".into(), source }));
+    let done = block_on(channel::answer(control)).and_then(|()| {
+        sent.map_err(|source| RunnerError::Failed { what: "it ended too early".into(), source })
+    });
     done.map(|()| pid).inspect_err(|_| {
         wait_for(pid);
     })

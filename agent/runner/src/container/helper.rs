@@ -1,4 +1,5 @@
-//! Starts `discod __container`, a new process of this program that builds a container or enters one.
+//! Starts `discod __container`, a new process of this program that builds a container or enters
+//! one.
 
 use crate::error::{RunnerError, cannot};
 use disco_os::{
@@ -19,19 +20,27 @@ use std::{
 /// The hidden subcommand of `discod` that starts the helper process.
 const WORD: &std::ffi::CStr = c"__container";
 
-/// Returns the program, and the runner's end of the connection to it. `namespaces`: flags of clone(2).
-pub(super) fn program(namespaces: u32, terminal: bool) -> Result<(Program, UnixStream), RunnerError> {
+/// Returns the program, and the runner's end of the connection to it. `namespaces`: flags of
+/// clone(2).
+pub(super) fn program(
+    namespaces: u32,
+    terminal: bool,
+) -> Result<(Program, UnixStream), RunnerError> {
     start(if syscall::effective_uid() == 0 { mounted()? } else { copied()? }, namespaces, terminal)
 }
 
-/// Like [`program`], for a helper that stays outside the container. No program in the container can see such a helper, so its executable
-/// needs no protection.
+/// Like [`program`], for a helper that stays outside the container. No program in the container can
+/// see such a helper, so its executable needs no protection.
 pub(super) fn beside() -> Result<(Program, UnixStream), RunnerError> {
     let file = File::open("/proc/self/exe").map_err(cannot("open the program of this process"))?;
     start(Arc::new(file.into()), 0, false)
 }
 
-fn start(file: Arc<OwnedFd>, namespaces: u32, terminal: bool) -> Result<(Program, UnixStream), RunnerError> {
+fn start(
+    file: Arc<OwnedFd>,
+    namespaces: u32,
+    terminal: bool,
+) -> Result<(Program, UnixStream), RunnerError> {
     let (ours, theirs) = UnixStream::pair().map_err(cannot("make a connection to it"))?;
     let control = OwnedFd::from(theirs);
     let number = std::ffi::CString::new(control.as_raw_fd().to_string()).expect("digits only");
@@ -48,16 +57,23 @@ fn start(file: Arc<OwnedFd>, namespaces: u32, terminal: bool) -> Result<(Program
     Ok((program, ours))
 }
 
-/// Returns a sealed in-memory copy of this program. A container can reach the helper's executable as `/proc/PID/exe`, and must not be able
-/// to overwrite it. A runner that is root prevents that with a read-only mount. An ordinary user cannot create such a mount, so the helper
-/// runs this copy instead. The copy is freed when the helper no longer runs it.
+/// Returns a sealed in-memory copy of this program. A container can reach the helper's executable
+/// as `/proc/PID/exe`, and must not be able to overwrite it. A runner that is root prevents that
+/// with a read-only mount. An ordinary user cannot create such a mount, so the helper runs this
+/// copy instead. The copy is freed when the helper no longer runs it.
 fn copied() -> Result<Arc<OwnedFd>, RunnerError> {
     let copy = || -> io::Result<OwnedFd> {
         let flags = MemfdFlags::CLOEXEC | MemfdFlags::ALLOW_SEALING;
         // Older kernels do not know the flag EXEC (Linux 6.3), and newer ones may require it.
-        let mut copy = File::from(memfd_create("discod", flags | MemfdFlags::EXEC).or_else(|_| memfd_create("discod", flags))?);
+        let mut copy = File::from(
+            memfd_create("discod", flags | MemfdFlags::EXEC)
+                .or_else(|_| memfd_create("discod", flags))?,
+        );
         io::copy(&mut File::open("/proc/self/exe")?, &mut copy)?;
-        fcntl_add_seals(&copy, SealFlags::WRITE | SealFlags::GROW | SealFlags::SHRINK | SealFlags::SEAL)?;
+        fcntl_add_seals(
+            &copy,
+            SealFlags::WRITE | SealFlags::GROW | SealFlags::SHRINK | SealFlags::SEAL,
+        )?;
         Ok(copy.into())
     };
     copy().map(Arc::new).map_err(cannot("copy the program that builds it"))
@@ -69,7 +85,9 @@ fn mounted() -> Result<Arc<OwnedFd>, RunnerError> {
         return Ok(file.clone());
     }
     let opened = own_program().map_err(|error| match error.kind() {
-        io::ErrorKind::PermissionDenied => "containers need mounts, but even root is not allowed to mount on this node".into(),
+        io::ErrorKind::PermissionDenied => {
+            "containers need mounts, but even root is not allowed to mount on this node".into()
+        }
         io::ErrorKind::Unsupported => "containers need Linux 5.12 or newer".into(),
         _ => cannot("open the program that builds it")(error),
     })?;

@@ -1,12 +1,17 @@
-//! Tasks that run in a container: a program with the files of its image, and with namespaces of its own.
+//! Tasks that run in a container: a program with the files of its image, and with namespaces of its
+//! own.
 //!
-//! The runner computes the container's configuration (`plan`) and forks a child into new namespaces. The child runs this same program, as
-//! `discod __container`. The child builds the container's file system (`root`), drops its privileges (`confine`) and executes the image's
-//! program. While the child works, the runner connects the container's network (`wiring`) and writes the task's record. The image's
-//! program starts only after the record has reached the disk. Normally, no Disco process remains for a running container. There are two
-//! exceptions: the `relay` on a node that does not run as root, and an init process if the declaration asks for one.
+//! The runner computes the container's configuration (`plan`) and forks a child into new
+//! namespaces. The child runs this same program, as `discod __container`. The child builds the
+//! container's file system (`root`), drops its privileges (`confine`) and executes the image's
+//! program. While the child works, the runner connects the container's network (`wiring`) and
+//! writes the task's record. The image's program starts only after the record has reached the disk.
+//! Normally, no Disco process remains for a running container. There are two exceptions: the
+//! `relay` on a node that does not run as root, and an init process if the declaration asks for
+//! one.
 //!
-//! The kernel removes mounts, namespaces and interfaces together with the container's last process. `end` removes the rest.
+//! The kernel removes mounts, namespaces and interfaces together with the container's last process.
+//! `end` removes the rest.
 
 mod channel;
 mod child;

@@ -1,7 +1,8 @@
-//! Computes the complete configuration of a container before the container is created: its program, its environment, its files and its
-//! rights.
+//! Computes the complete configuration of a container before the container is created: its program,
+//! its environment, its files and its rights.
 //!
-//! Images rely on Docker's rules for entrypoints, commands and variables, so this module follows the same rules.
+//! Images rely on Docker's rules for entrypoints, commands and variables, so this module follows
+//! the same rules.
 
 use super::{
     planned_mounts::{PlannedMount, PreviousContainer, inside, mounts},
@@ -35,9 +36,11 @@ use std::{collections::BTreeMap, fmt, net::Ipv4Addr};
 const PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 /// Docker's default size of /dev/shm.
 const SHM_BYTES: u64 = 64 << 20;
-/// The default limit on open files. A much larger limit would slow down programs that close all descriptors one by one.
+/// The default limit on open files. A much larger limit would slow down programs that close all
+/// descriptors one by one.
 const FILES_MAX: u64 = 1 << 19;
-/// Placeholders for the node's address in the declared `hosts`. `host-gateway` is the name that Docker uses.
+/// Placeholders for the node's address in the declared `hosts`. `host-gateway` is the name that
+/// Docker uses.
 const NODE: [&str; 2] = ["node", "host-gateway"];
 
 /// Everything that the first process of a container needs to know.
@@ -74,7 +77,8 @@ pub(super) struct RootPlan {
     pub hosts: Vec<(String, String)>,
     #[n(9)]
     pub network: Network,
-    /// The node's folders that the container is built from, and those that the container must not mount.
+    /// The node's folders that the container is built from, and those that the container must not
+    /// mount.
     #[n(10)]
     pub places: HostPaths,
     #[n(11)]
@@ -147,7 +151,8 @@ pub(super) enum Network {
     /// A network namespace whose connections are forwarded by the `relay` process.
     #[n(2)]
     Relayed,
-    /// The container has this address in the cluster's network, and uses the cluster's name server. The runner sets the network up.
+    /// The container has this address in the cluster's network, and uses the cluster's name server.
+    /// The runner sets the network up.
     #[n(3)]
     Member(#[n(0)] Ipv4Address),
     /// Only loopback.
@@ -165,7 +170,8 @@ pub(super) struct ProcessPlan {
     pub environment: Vec<String>,
     #[n(2)]
     pub cwd: String,
-    /// `user`, `user:group`, or their numbers. Names are looked up in the image's /etc/passwd and /etc/group.
+    /// `user`, `user:group`, or their numbers. Names are looked up in the image's /etc/passwd and
+    /// /etc/group.
     #[n(3)]
     pub user: String,
     #[n(4)]
@@ -178,7 +184,8 @@ pub(super) struct ProcessPlan {
     pub limits: BTreeMap<String, Ulimit>,
     #[n(8)]
     pub nice: i32,
-    /// Whether the process is the child of a small init process, which passes signals on to it and reaps orphaned processes.
+    /// Whether the process is the child of a small init process, which passes signals on to it and
+    /// reaps orphaned processes.
     #[n(9)]
     pub init: bool,
     /// There is no program: the process waits until it is killed.
@@ -194,8 +201,12 @@ pub(super) struct ProcessPlan {
 /// Leaves out the arguments and the values of the variables, because they may be secrets.
 impl fmt::Debug for ProcessPlan {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let variables: Vec<&str> = self.environment.iter().filter_map(|variable| variable.split('=').next()).collect();
-        f.debug_struct("Process").field("program", &self.command.first()).field("environment", &variables).finish_non_exhaustive()
+        let variables: Vec<&str> =
+            self.environment.iter().filter_map(|variable| variable.split('=').next()).collect();
+        f.debug_struct("Process")
+            .field("program", &self.command.first())
+            .field("environment", &variables)
+            .finish_non_exhaustive()
     }
 }
 
@@ -223,7 +234,11 @@ impl ContainerPlan {
         let host_name = match &container.hostname {
             Some(name) => name.clone(),
             None if container.host_network => host_name.to_owned(),
-            None => service_network::host_name(&order.service, order.host.unwrap_or(order.number.0), spec),
+            None => service_network::host_name(
+                &order.service,
+                order.host.unwrap_or(order.number.0),
+                spec,
+            ),
         };
         if host_name.len() > HOST_NAME_BYTES_MAX {
             return Err(format!("`hostname` is longer than {HOST_NAME_BYTES_MAX} bytes"));
@@ -233,20 +248,28 @@ impl ContainerPlan {
         // The program of `disco run` gets the user's own terminal.
         surroundings.tty &= !waits;
         for name in surroundings.sysctls.keys() {
-            check_sysctl(name, container.host_network).map_err(|why| format!("cannot set {name}: {why}"))?;
+            check_sysctl(name, container.host_network)
+                .map_err(|why| format!("cannot set {name}: {why}"))?;
         }
         let mut limits = surroundings.limits.clone();
         let files = Some(container.files_max.unwrap_or(FILES_MAX));
         limits.entry("nofile".into()).or_insert(Ulimit { soft: files, hard: files });
         let process = ProcessPlan {
             waits,
-            command: if waits { Vec::new() } else { command(image, &secret::command_of(spec, secrets), container)? },
+            command: if waits {
+                Vec::new()
+            } else {
+                command(image, &secret::command_of(spec, secrets), container)?
+            },
             environment: environment(image, order, secrets, node, &host_name),
             cwd: absolute(spec.cwd.as_ref().unwrap_or(&image.cwd)),
             user: spec.user.as_ref().unwrap_or(&image.user).clone(),
             capabilities: match container.privileged {
                 true => capabilities::ALL,
-                false => capabilities::set(&container.capabilities_added, &container.capabilities_dropped)?,
+                false => capabilities::set(
+                    &container.capabilities_added,
+                    &container.capabilities_dropped,
+                )?,
             },
             is_filtered: !container.privileged && !surroundings.unconfined,
             limits,
@@ -268,7 +291,11 @@ impl ContainerPlan {
             network,
             places: HostPaths::default(),
             has_links: spec.links.is_some(),
-            files: container.files.iter().map(|(path, content)| given(path, content, secrets, &surroundings)).collect::<Result<_, _>>()?,
+            files: container
+                .files
+                .iter()
+                .map(|(path, content)| given(path, content, secrets, &surroundings))
+                .collect::<Result<_, _>>()?,
             is_rootless: false,
             surroundings,
             before: None,
@@ -279,8 +306,8 @@ impl ContainerPlan {
         Ok(ContainerPlan { root, process })
     }
 
-    /// Adapts the plan to a node that does not run as root, where a relay passes on the connections. The links then use addresses of the
-    /// node.
+    /// Adapts the plan to a node that does not run as root, where a relay passes on the
+    /// connections. The links then use addresses of the node.
     pub(super) fn relay(&mut self, order: &TaskOrder) {
         self.root.network = Network::Relayed;
         // `hosts` begins with one entry for each link, in the same order.
@@ -290,17 +317,26 @@ impl ContainerPlan {
         }
     }
 
-    /// Replaces the placeholders for the node in `hosts` with `gateway`, the node's address as the container sees it.
+    /// Replaces the placeholders for the node in `hosts` with `gateway`, the node's address as the
+    /// container sees it.
     pub(crate) fn name_node(&mut self, gateway: &str) {
-        for (address, _) in self.root.hosts.iter_mut().filter(|(address, _)| NODE.contains(&address.as_str())) {
+        for (address, _) in
+            self.root.hosts.iter_mut().filter(|(address, _)| NODE.contains(&address.as_str()))
+        {
             *address = gateway.to_owned();
         }
     }
 }
 
 impl ProcessPlan {
-    /// Describes an additional program in the same container. `terminal` is the value for the program's variable TERM.
-    pub(super) fn beside(self, command: &[String], terminal: Option<&str>, mark: &str) -> ProcessPlan {
+    /// Describes an additional program in the same container. `terminal` is the value for the
+    /// program's variable TERM.
+    pub(super) fn beside(
+        self,
+        command: &[String],
+        terminal: Option<&str>,
+        mark: &str,
+    ) -> ProcessPlan {
         let mut environment = self.environment;
         environment.push(mark.to_owned());
         if let Some(kind) = terminal {
@@ -311,7 +347,8 @@ impl ProcessPlan {
     }
 }
 
-/// The command for a program of `disco run`: `given` takes the place of the service's command, as with `docker compose run`.
+/// The command for a program of `disco run`: `given` takes the place of the service's command, as
+/// with `docker compose run`.
 pub(crate) fn single_command(
     image: &ImageConfig,
     spec: &ServiceSpec,
@@ -323,9 +360,14 @@ pub(crate) fn single_command(
     command(image, &own, container)
 }
 
-/// Docker's rules: a declared command replaces the image's command and keeps its entrypoint. A declared entrypoint replaces both the
-/// image's entrypoint and the image's command. An empty declared entrypoint removes the image's entrypoint but keeps its command.
-fn command(image: &ImageConfig, declared: &[String], container: &ContainerSpec) -> Result<Vec<String>, String> {
+/// Docker's rules: a declared command replaces the image's command and keeps its entrypoint. A
+/// declared entrypoint replaces both the image's entrypoint and the image's command. An empty
+/// declared entrypoint removes the image's entrypoint but keeps its command.
+fn command(
+    image: &ImageConfig,
+    declared: &[String],
+    container: &ContainerSpec,
+) -> Result<Vec<String>, String> {
     let entrypoint = container.entrypoint.as_ref().unwrap_or(&image.entrypoint);
     let replaced = container.entrypoint.as_ref().is_some_and(|entrypoint| !entrypoint.is_empty());
     let arguments = if declared.is_empty() && !replaced { &image.command } else { declared };
@@ -337,14 +379,21 @@ fn command(image: &ImageConfig, declared: &[String], container: &ContainerSpec) 
     }
 }
 
-/// The declaration's variables replace those of the image. PORT and `DISCO_PORT_…` hold the declared ports, which are the ports inside the
-/// container.
-fn environment(image: &ImageConfig, order: &TaskOrder, secrets: &TaskSecrets, node: &NodeInfo, host_name: &str) -> Vec<String> {
+/// The declaration's variables replace those of the image. PORT and `DISCO_PORT_…` hold the
+/// declared ports, which are the ports inside the container.
+fn environment(
+    image: &ImageConfig,
+    order: &TaskOrder,
+    secrets: &TaskSecrets,
+    node: &NodeInfo,
+    host_name: &str,
+) -> Vec<String> {
     let mut variables: BTreeMap<String, String> = BTreeMap::new();
     let mut set = |name: &str, value: &str| variables.insert(name.to_owned(), value.to_owned());
     set("PATH", PATH);
     set("HOSTNAME", host_name);
-    let around = order.spec.container.as_ref().and_then(|container| container.surroundings.as_deref());
+    let around =
+        order.spec.container.as_ref().and_then(|container| container.surroundings.as_deref());
     if around.is_some_and(|around| around.tty) {
         set("TERM", "xterm");
     }
@@ -366,8 +415,8 @@ fn environment(image: &ImageConfig, order: &TaskOrder, secrets: &TaskSecrets, no
         set(name, value);
     }
     for (name, secret) in order.spec.env_secrets.iter().flatten() {
-        // The default is never used, because the cluster logic starts a task only if all its secrets exist, and allows only text secrets in
-        // variables.
+        // The default is never used, because the cluster logic starts a task only if all its
+        // secrets exist, and allows only text secrets in variables.
         set(name, secrets.get(secret).and_then(SecretValue::as_text).unwrap_or_default());
     }
     for (name, value) in marks(node, order) {
@@ -376,16 +425,24 @@ fn environment(image: &ImageConfig, order: &TaskOrder, secrets: &TaskSecrets, no
     variables.into_iter().map(|(name, value)| format!("{name}={value}")).collect()
 }
 
-/// The lines of /etc/hosts for the declared `hosts`, and for the links of a container without an address.
+/// The lines of /etc/hosts for the declared `hosts`, and for the links of a container without an
+/// address.
 fn hosts(order: &TaskOrder, container: &ContainerSpec) -> Vec<(String, String)> {
     let links = order.spec.links.iter().flat_map(BTreeMap::keys).zip(0..);
-    let links =
-        links.filter(|_| order.address.is_none()).map(|(name, index)| (address_of_link(order, container, index).to_string(), name.clone()));
-    links.chain(container.hosts.iter().map(|(name, address)| (address.clone(), name.clone()))).collect()
+    let links = links
+        .filter(|_| order.address.is_none())
+        .map(|(name, index)| (address_of_link(order, container, index).to_string(), name.clone()));
+    links
+        .chain(container.hosts.iter().map(|(name, address)| (address.clone(), name.clone())))
+        .collect()
 }
 
 fn address_of_link(order: &TaskOrder, container: &ContainerSpec, index: u8) -> Ipv4Addr {
-    if container.host_network { link_address_on_node(order.number, index) } else { link_address(index) }
+    if container.host_network {
+        link_address_on_node(order.number, index)
+    } else {
+        link_address(index)
+    }
 }
 
 fn absolute(path: &str) -> String {
@@ -393,11 +450,24 @@ fn absolute(path: &str) -> String {
 }
 
 fn device(path: &str) -> Result<String, String> {
-    let is_device = (path == "/dev" || path.starts_with("/dev/")) && !path.split('/').any(|part| part == "..");
-    is_device.then(|| path.to_owned()).ok_or_else(|| format!("`{path}` is not a device: it must be a path below /dev/"))
+    let is_device =
+        (path == "/dev" || path.starts_with("/dev/")) && !path.split('/').any(|part| part == "..");
+    is_device
+        .then(|| path.to_owned())
+        .ok_or_else(|| format!("`{path}` is not a device: it must be a path below /dev/"))
 }
 
-fn given(path: &str, content: &TextOrSecret, secrets: &TaskSecrets, around: &ContainerOptions) -> Result<DeclaredFile, String> {
-    let bytes = secret::bytes_of(content, secrets).ok_or_else(|| format!("the secret for {path} is missing"))?;
-    Ok(DeclaredFile { path: inside(path)?, bytes: bytes.to_vec(), rights: around.files.get(path).copied().unwrap_or_default() })
+fn given(
+    path: &str,
+    content: &TextOrSecret,
+    secrets: &TaskSecrets,
+    around: &ContainerOptions,
+) -> Result<DeclaredFile, String> {
+    let bytes = secret::bytes_of(content, secrets)
+        .ok_or_else(|| format!("the secret for {path} is missing"))?;
+    Ok(DeclaredFile {
+        path: inside(path)?,
+        bytes: bytes.to_vec(),
+        rights: around.files.get(path).copied().unwrap_or_default(),
+    })
 }

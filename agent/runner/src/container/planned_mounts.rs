@@ -1,4 +1,5 @@
-//! The part of a container's plan that says what is mounted where, and what a new volume begins with.
+//! The part of a container's plan that says what is mounted where, and what a new volume begins
+//! with.
 
 use super::volumes::folders::names_of;
 use disco_model::{
@@ -37,7 +38,8 @@ pub(super) enum VolumeContent {
     Image,
     #[n(1)]
     Nothing,
-    /// A new one gets the files of the layer with this name. Earlier releases declare a folder beside cluster.js in this way.
+    /// A new one gets the files of the layer with this name. Earlier releases declare a folder
+    /// beside cluster.js in this way.
     #[n(2)]
     Once(#[n(0)] String),
     /// The mount is a part of the volume, which follows a file or folder beside cluster.js.
@@ -69,10 +71,12 @@ pub(super) enum MountOrigin {
     /// An absolute path on the node.
     #[n(1)]
     Node(#[n(0)] String),
-    /// A `VOLUME` of the image that is among the container's own files. It stays writable while the rest of the image is read-only.
+    /// A `VOLUME` of the image that is among the container's own files. It stays writable while the
+    /// rest of the image is read-only.
     #[n(2)]
     Image,
-    /// The file or folder in the layer with this name. The layer was packed from local files next to cluster.js.
+    /// The file or folder in the layer with this name. The layer was packed from local files next
+    /// to cluster.js.
     #[n(3)]
     Layer(#[n(0)] String),
     #[n(250)]
@@ -91,71 +95,143 @@ pub(super) struct PreviousContainer {
     /// The layers of its image, the top one first.
     #[n(1)]
     pub layers: Vec<String>,
-    /// The paths of the mounts that continue its files. A file that it had from beside cluster.js has the name of its layer.
+    /// The paths of the mounts that continue its files. A file that it had from beside cluster.js
+    /// has the name of its layer.
     #[n(2)]
     pub paths: BTreeMap<String, Option<String>>,
 }
 
 /// Returns all mounts, sorted so that outer folders come before the folders inside them.
-pub(super) fn mounts(image: &ImageConfig, container: &ContainerSpec, order: &TaskOrder) -> Result<Vec<PlannedMount>, String> {
-    let own =
-        |path| Ok(PlannedMount { source: MountOrigin::Image, path, read_only: false, content: VolumeContent::Nothing, merges: Vec::new() });
-    // What the image asks for comes first. If a link makes it the same place as a declared mount, the declared one then covers it.
-    let (of_image, declared): (Vec<_>, Vec<_>) = container.mounts.iter().partition(|mount| mount.filling == Some(MountContent::OfImage));
+pub(super) fn mounts(
+    image: &ImageConfig,
+    container: &ContainerSpec,
+    order: &TaskOrder,
+) -> Result<Vec<PlannedMount>, String> {
+    let own = |path| {
+        Ok(PlannedMount {
+            source: MountOrigin::Image,
+            path,
+            read_only: false,
+            content: VolumeContent::Nothing,
+            merges: Vec::new(),
+        })
+    };
+    // What the image asks for comes first. If a link makes it the same place as a declared mount,
+    // the declared one then covers it.
+    let (of_image, declared): (Vec<_>, Vec<_>) =
+        container.mounts.iter().partition(|mount| mount.filling == Some(MountContent::OfImage));
     let mounts = of_image.into_iter().chain(declared).map(|mount| attached(mount, order));
-    let mut all = uncovered(&image.volumes, container).into_iter().map(own).chain(mounts).collect::<Result<Vec<_>, String>>()?;
+    let mut all = uncovered(&image.volumes, container)
+        .into_iter()
+        .map(own)
+        .chain(mounts)
+        .collect::<Result<Vec<_>, String>>()?;
     if order.spec.builds_on.is_some() {
-        // It lies among the volumes, under a name that no project can have. The cluster has no record of it.
+        // It lies among the volumes, under a name that no project can have. The cluster has no
+        // record of it.
         let source = MountOrigin::Volume { project: "~builds".into(), name: "cache".into() };
-        all.push(PlannedMount { source, path: CACHE.into(), read_only: false, content: VolumeContent::Nothing, merges: Vec::new() });
+        all.push(PlannedMount {
+            source,
+            path: CACHE.into(),
+            read_only: false,
+            content: VolumeContent::Nothing,
+            merges: Vec::new(),
+        });
     }
     if order.spec.key_access().is_some() || order.spec.mounts_docker_socket() {
         let source = MountOrigin::KeySocket(order.number.0);
         let path = key_socket::INSIDE.into();
-        all.push(PlannedMount { source, path, read_only: true, content: VolumeContent::Nothing, merges: Vec::new() });
+        all.push(PlannedMount {
+            source,
+            path,
+            read_only: true,
+            content: VolumeContent::Nothing,
+            merges: Vec::new(),
+        });
     }
     all.sort_by_key(|one| one.path.split('/').count());
     Ok(all)
 }
 
 fn attached(mount: &Mount, order: &TaskOrder) -> Result<PlannedMount, String> {
-    let volume = |full: &str, number| names_of(full, number).map(|(project, name)| MountOrigin::Volume { project, name });
-    let number = |full: &str| order.spec.data().zip(&order.volumes).find(|(name, _)| *name == full).map(|(_, number)| *number);
+    let volume = |full: &str, number| {
+        names_of(full, number).map(|(project, name)| MountOrigin::Volume { project, name })
+    };
+    let number = |full: &str| {
+        order
+            .spec
+            .data()
+            .zip(&order.volumes)
+            .find(|(name, _)| *name == full)
+            .map(|(_, number)| *number)
+    };
     let own = |full: &str| volume(full, number(full));
     let (source, content) = match &mount.source {
-        MountSource::Volume(full) if mount.filling == Some(MountContent::Nothing) => (own(full)?, VolumeContent::Nothing),
+        MountSource::Volume(full) if mount.filling == Some(MountContent::Nothing) => {
+            (own(full)?, VolumeContent::Nothing)
+        }
         MountSource::Volume(full) => (own(full)?, VolumeContent::Image),
-        MountSource::Node(path) if path.starts_with('/') => (MountOrigin::Node(path.clone()), VolumeContent::Nothing),
-        MountSource::Node(path) => return Err(format!("`{path}` is not a path on the node: it must begin with `/`")),
+        MountSource::Node(path) if path.starts_with('/') => {
+            (MountOrigin::Node(path.clone()), VolumeContent::Nothing)
+        }
+        MountSource::Node(path) => {
+            return Err(format!("`{path}` is not a path on the node: it must begin with `/`"));
+        }
         MountSource::Nfs(share) => (MountOrigin::Nfs(share.clone()), VolumeContent::Nothing),
-        MountSource::Local(files) => match (&files.volume, &files.part, files.packed.map(|packed| packed.layer.hex())) {
-            (Some(full), Some(part), layer) => {
-                let overwrite = part.overwrite.filter(|agreed| number(full) <= Some(agreed.newest_volume));
-                let service = single_of(&order.service).unwrap_or(&order.service).to_owned();
-                let part = VolumePart { below: below(&part.below)?, overwrite, ..(**part).clone() };
-                (own(full)?, VolumeContent::Part { part, written: files.written_path().to_owned(), layer, service })
+        MountSource::Local(files) => {
+            match (&files.volume, &files.part, files.packed.map(|packed| packed.layer.hex())) {
+                (Some(full), Some(part), layer) => {
+                    let overwrite =
+                        part.overwrite.filter(|agreed| number(full) <= Some(agreed.newest_volume));
+                    let service = single_of(&order.service).unwrap_or(&order.service).to_owned();
+                    let part =
+                        VolumePart { below: below(&part.below)?, overwrite, ..(**part).clone() };
+                    (
+                        own(full)?,
+                        VolumeContent::Part {
+                            part,
+                            written: files.written_path().to_owned(),
+                            layer,
+                            service,
+                        },
+                    )
+                }
+                (Some(full), None, layer) => {
+                    (own(full)?, layer.map_or(VolumeContent::Image, VolumeContent::Once))
+                }
+                (None, _, Some(layer)) => (MountOrigin::Layer(layer), VolumeContent::Nothing),
+                (None, _, None) => return Err(format!("the content of {} is missing", files.path)),
             }
-            (Some(full), None, layer) => (own(full)?, layer.map_or(VolumeContent::Image, VolumeContent::Once)),
-            (None, _, Some(layer)) => (MountOrigin::Layer(layer), VolumeContent::Nothing),
-            (None, _, None) => return Err(format!("the content of {} is missing", files.path)),
-        },
+        }
     };
     let merges = order.merges.iter().filter(|merge| mount.source.volume() == Some(&merge.into));
-    let merges =
-        merges.map(|merge| Ok((volume(&merge.from, Some(merge.from_number))?, below(&merge.below)?))).collect::<Result<_, String>>()?;
-    Ok(PlannedMount { source, path: inside(&mount.path)?, read_only: mount.read_only, content, merges })
+    let merges = merges
+        .map(|merge| Ok((volume(&merge.from, Some(merge.from_number))?, below(&merge.below)?)))
+        .collect::<Result<_, String>>()?;
+    Ok(PlannedMount {
+        source,
+        path: inside(&mount.path)?,
+        read_only: mount.read_only,
+        content,
+        merges,
+    })
 }
 
 fn below(path: &str) -> Result<String, String> {
     let is_inside = !path.starts_with('/') && !path.split('/').any(|part| part == "..");
-    is_inside.then(|| path.to_owned()).ok_or_else(|| format!("`{path}` is not a path inside a volume"))
+    is_inside
+        .then(|| path.to_owned())
+        .ok_or_else(|| format!("`{path}` is not a path inside a volume"))
 }
 
 /// Checks that a path can be used as a mount point in the container.
 pub(super) fn inside(path: &str) -> Result<String, String> {
     let path = path.trim_end_matches('/');
     if !path.starts_with('/') || path.split('/').any(|part| part == "..") {
-        return Err(format!("`{path}` is not a path inside the container: it must begin with `/` and name a folder below it"));
+        return Err(format!(
+            "`{path}` is not a path inside the container: it must begin with `/` and name a \
+             folder below it"
+        ));
     }
     Ok(path.to_owned())
 }

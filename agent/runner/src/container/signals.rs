@@ -1,7 +1,9 @@
-//! Which signal asks a container to end, and whether the container's first process handles that signal.
+//! Which signal asks a container to end, and whether the container's first process handles that
+//! signal.
 //!
-//! The kernel delivers a signal to a container's first process only if that process has a handler for the signal (pid_namespaces(7)). So a
-//! program without a handler for SIGTERM would continue to run until it is killed.
+//! The kernel delivers a signal to a container's first process only if that process has a handler
+//! for the signal (pid_namespaces(7)). So a program without a handler for SIGTERM would continue to
+//! run until it is killed.
 
 use crate::record::TaskFile;
 use disco_os::syscall::SIGTERM;
@@ -25,10 +27,14 @@ const NAMES: [(&str, u32); 12] = [
 /// How many threads of a process to look at.
 const THREADS_MAX: usize = 64;
 
-/// Returns the signal with which to stop this task. If `asked` is the default (SIGTERM) and the image names its own stop signal, the
-/// image's signal is used.
+/// Returns the signal with which to stop this task. If `asked` is the default (SIGTERM) and the
+/// image names its own stop signal, the image's signal is used.
 pub(crate) fn to_end(task: &TaskFile, asked: i32) -> i32 {
-    let image = task.image.as_ref().filter(|_| asked == SIGTERM).and_then(|image| parse(&image.stop_signal));
+    let image = task
+        .image
+        .as_ref()
+        .filter(|_| asked == SIGTERM)
+        .and_then(|image| parse(&image.stop_signal));
     image.and_then(|signal| i32::try_from(signal).ok()).unwrap_or(asked)
 }
 
@@ -41,21 +47,30 @@ fn parse(text: &str) -> Option<u32> {
 
 /// Whether a process handles this signal, or waits for signals.
 pub(crate) fn hears(pid: u32, signal: i32) -> bool {
-    // SIGKILL needs no handler, so return `true`, which makes the caller send it to the first process. If we killed the container's other
-    // processes before the first process, the first process would briefly keep running without them.
+    // SIGKILL needs no handler, so return `true`, which makes the caller send it to the first
+    // process. If we killed the container's other processes before the first process, the first
+    // process would briefly keep running without them.
     if signal == libc::SIGKILL {
         return true;
     }
     let read = |path: String| fs::read_to_string(path).unwrap_or_default();
     let threads = fs::read_dir(format!("/proc/{pid}/task")).into_iter().flatten().flatten();
-    // A program may block a signal and wait for it with sigwait(3). During that wait, /proc does not show the signal as blocked, so also
-    // look for threads that are in this system call.
-    let mut calls = threads.take(THREADS_MAX).map(|thread| read(format!("{}/syscall", thread.path().display())));
-    hears_by(&read(format!("/proc/{pid}/status")), signal) || calls.any(|call| call.starts_with(&format!("{} ", libc::SYS_rt_sigtimedwait)))
+    // A program may block a signal and wait for it with sigwait(3). During that wait, /proc does
+    // not show the signal as blocked, so also look for threads that are in this system call.
+    let mut calls = threads
+        .take(THREADS_MAX)
+        .map(|thread| read(format!("{}/syscall", thread.path().display())));
+    hears_by(&read(format!("/proc/{pid}/status")), signal)
+        || calls.any(|call| call.starts_with(&format!("{} ", libc::SYS_rt_sigtimedwait)))
 }
 
 fn hears_by(status: &str, signal: i32) -> bool {
-    let set = |name: &str| status.lines().find_map(|line| u64::from_str_radix(line.strip_prefix(name)?.trim(), 16).ok()).unwrap_or(0);
+    let set = |name: &str| {
+        status
+            .lines()
+            .find_map(|line| u64::from_str_radix(line.strip_prefix(name)?.trim(), 16).ok())
+            .unwrap_or(0)
+    };
     (set("SigCgt:") | set("SigBlk:")) >> (signal - 1) & 1 == 1
 }
 
@@ -70,10 +85,18 @@ mod tests {
 
     #[test]
     fn signals_have_names_and_numbers() {
-        for (text, number) in [("SIGQUIT", Some(3)), ("QUIT", Some(3)), ("3", Some(3)), ("", None), ("SIGRTMIN+3", None), ("0", None)] {
+        for (text, number) in [
+            ("SIGQUIT", Some(3)),
+            ("QUIT", Some(3)),
+            ("3", Some(3)),
+            ("", None),
+            ("SIGRTMIN+3", None),
+            ("0", None),
+        ] {
             assert_eq!(parse(text), number, "{text}");
         }
-        let status = "Name:\tnginx\nSigBlk:\t0000000000000000\nSigIgn:\t0000000040001000\nSigCgt:\t0000000198016a07\n";
+        let status = "Name:\tnginx\nSigBlk:\t0000000000000000\nSigIgn:\t0000000040001000\nSigCgt:\
+                      \t0000000198016a07\n";
         assert!(hears_by(status, 3) && !hears_by(status, 9) && !hears_by("", 15));
     }
 }

@@ -57,7 +57,8 @@ use std::{
     time::Duration,
 };
 
-/// The namespaces that every container gets at the fork. The child creates the cgroup namespace itself.
+/// The namespaces that every container gets at the fork. The child creates the cgroup namespace
+/// itself.
 const ALWAYS: i32 = libc::CLONE_NEWNS | libc::CLONE_NEWUTS | libc::CLONE_NEWIPC;
 
 /// A child process that builds a container. Dropping this value kills the child.
@@ -74,34 +75,51 @@ impl Drop for Builder {
     }
 }
 
-/// A container that the runner's child process is still building. Everything else is done: the container has a record and a network. If
-/// this value is dropped, the child ends.
+/// A container that the runner's child process is still building. Everything else is done: the
+/// container has a record and a network. If this value is dropped, the child ends.
 pub(crate) struct PendingContainer {
     child: Builder,
     control: UnixStream,
     task: TaskFile,
     means: RunnerContext,
-    /// The build order, which is sent to the child when the task's volumes are ready. `None` if it has been sent already.
+    /// The build order, which is sent to the child when the task's volumes are ready. `None` if it
+    /// has been sent already.
     errand: Option<ChildCommand>,
     /// The full name, the number and the path of each volume.
     volumes: Vec<(String, u64, PathBuf)>,
 }
 
 impl PendingContainer {
-    /// Waits until the image's program runs. This can take seconds, for example if a large volume is being filled. `opened`: gets a message
-    /// when the task's links are open.
+    /// Waits until the image's program runs. This can take seconds, for example if a large volume
+    /// is being filled. `opened`: gets a message when the task's links are open.
     ///
     /// # Errors
-    /// A message for the user that says why the program does not run. After an error, only the task's record remains.
-    pub(crate) async fn finish(mut self, opened: Receiver<()>, must_stop: impl Fn() -> bool) -> Result<(), RunnerError> {
+    /// A message for the user that says why the program does not run. After an error, only the
+    /// task's record remains.
+    pub(crate) async fn finish(
+        mut self,
+        opened: Receiver<()>,
+        must_stop: impl Fn() -> bool,
+    ) -> Result<(), RunnerError> {
         let runs = match self.prepare_volumes().await {
-            Ok(()) => let_run(&self.task, &self.means.tasks.folder(self.task.number()), self.control, opened, must_stop).await,
+            Ok(()) => {
+                let_run(
+                    &self.task,
+                    &self.means.tasks.folder(self.task.number()),
+                    self.control,
+                    opened,
+                    must_stop,
+                )
+                .await
+            }
             failed => failed,
         };
         match runs {
             Ok(()) => {
                 self.child.0 = None;
-                if let Some(folders) = HostFolders::of(&self.task, &self.means.tasks.folder(self.task.number())) {
+                if let Some(folders) =
+                    HostFolders::of(&self.task, &self.means.tasks.folder(self.task.number()))
+                {
                     helpers::unblock(move || folders.remember()).await;
                 }
                 Ok(())
@@ -126,7 +144,9 @@ impl PendingContainer {
     async fn prepare_volumes(&mut self) -> Result<(), RunnerError> {
         let Some(errand) = self.errand.take() else { return Ok(()) };
         let order = &self.task.order;
-        for (path, number) in order.spec.data().zip(&order.volumes).filter(|(name, _)| name.starts_with('/')) {
+        for (path, number) in
+            order.spec.data().zip(&order.volumes).filter(|(name, _)| name.starts_with('/'))
+        {
             if let Some(had_much) = order.had_data.get(number) {
                 storage::check_present(path.to_owned(), path.into(), Some(*had_much)).await?;
             }
@@ -137,17 +157,26 @@ impl PendingContainer {
         {
             let service = &order.service;
             return Err(format!(
-                "{path} is missing or empty since the boot: mount its disk or put it back, or run `disco service restart {service}` (start empty)"
-            ).into());
+                "{path} is missing or empty since the boot: mount its disk or put it back, or run \
+                 `disco service restart {service}` (start empty)"
+            )
+            .into());
         }
         for (name, number, path) in std::mem::take(&mut self.volumes) {
             let has_disk = self.task.order.disks.contains(&number);
             if has_disk {
                 let path = path.clone();
-                helpers::unblock(move || storage::disk::check(&path)).await.map_err(cannot(format!("use the volume {name}")))?;
+                helpers::unblock(move || storage::disk::check(&path))
+                    .await
+                    .map_err(cannot(format!("use the volume {name}")))?;
             }
             if self.task.order.filled.contains(&number) {
-                storage::check_present(name.clone(), path.clone(), self.task.order.had_data.get(&number).copied()).await?;
+                storage::check_present(
+                    name.clone(),
+                    path.clone(),
+                    self.task.order.had_data.get(&number).copied(),
+                )
+                .await?;
             }
             if has_disk {
                 continue;
@@ -157,7 +186,9 @@ impl PendingContainer {
                 Some(bytes) => format!("give the volume {name} a size of {}", units::size(bytes)),
                 None => format!("remove the `size` of the volume {name}"),
             };
-            storage::prepare(runner_of(&folder).to_owned(), path, number, size).await.map_err(cannot(what))?;
+            storage::prepare(runner_of(&folder).to_owned(), path, number, size)
+                .await
+                .map_err(cannot(what))?;
         }
         let control = self.control.try_clone().map_err(cannot("tell it what to build"))?;
         helpers::unblock(move || tell(&control, &errand)).await
@@ -195,11 +226,12 @@ async fn let_run(
     channel::answer(control.into_inner().map_err(cannot("wait for its program"))?).await
 }
 
-/// Starts a task in a container. Blocks the thread until the child has a record and a network. `before`: the
-/// record of the task's last run, which has ended.
+/// Starts a task in a container. Blocks the thread until the child has a record and a network.
+/// `before`: the record of the task's last run, which has ended.
 ///
 /// # Errors
-/// A message for the user that says why the container cannot start. In that case, only its own files are left of the container.
+/// A message for the user that says why the container cannot start. In that case, only its own
+/// files are left of the container.
 pub(crate) fn start(
     node: &NodeInfo,
     means: &RunnerContext,
@@ -212,24 +244,34 @@ pub(crate) fn start(
     let (Some(container), Some(image)) = (&order.spec.container, &request.image) else {
         return Err("the configuration of its image is missing".into());
     };
-    let wanted =
-        before.as_ref().and_then(|task| task.network.as_ref()).map_or_else(|| spread(order.number.0, node.node), |network| network.link);
+    let wanted = before
+        .as_ref()
+        .and_then(|task| task.network.as_ref())
+        .map_or_else(|| spread(order.number.0, node.node), |network| network.link);
     if let Some(before) = &mut before {
         // Clean up after the last run, in case the runner was killed before it could do so.
         cleanup::clean(before);
     }
     let host = own_address(&node.host);
-    let address = |port: &PortSpec| if container.host_network { host } else { address_of(port, host) };
+    let address =
+        |port: &PortSpec| if container.host_network { host } else { address_of(port, host) };
     let earlier = before.map(|task| task.ports).unwrap_or_default();
-    if let Some(port) = order.spec.ports.iter().find(|port| container.host_network && port.public.is_some_and(|public| public != port.port))
-    {
-        return Err(format!("it uses the node's network, so its port {} cannot be remapped: leave out `public`", port.port).into());
+    if let Some(port) = order.spec.ports.iter().find(|port| {
+        container.host_network && port.public.is_some_and(|public| public != port.port)
+    }) {
+        return Err(format!(
+            "it uses the node's network, so its port {} cannot be remapped: leave out `public`",
+            port.port
+        )
+        .into());
     }
     let ports = match container.host_network && order.spec.deploy.is_none() {
         // The program binds the declared port itself, so the node cannot assign a different port.
         true => {
-            // Otherwise it would crash until another program lets go of a public port, and take it then.
-            let public: Vec<PortSpec> = order.spec.ports.iter().filter(|port| port.public.is_some()).cloned().collect();
+            // Otherwise it would crash until another program lets go of a public port, and take it
+            // then.
+            let public: Vec<PortSpec> =
+                order.spec.ports.iter().filter(|port| port.public.is_some()).cloned().collect();
             ports::assign(&public, address, &earlier, taken)?;
             order.spec.ports.iter().map(|port| (port.port, port.port)).collect()
         }
@@ -252,12 +294,14 @@ pub(crate) fn start(
     )?;
     plan.root.is_rootless = syscall::effective_uid() != 0;
     if plan.root.is_rootless && container.has_nfs() {
-        return Err("an NFS share needs root on this node: mount it there, and name its folder in `volumes`".into());
+        return Err("an NFS share needs root on this node: mount it there, and name its folder \
+                    in `volumes`"
+            .into());
     }
     if plan.root.is_rootless && container.host_pids && means.cgroups.is_none() {
-        return Err(
-            "`pid: \"host\"` needs root on this node: without control groups, the node cannot end all of the container's processes".into(),
-        );
+        return Err("`pid: \"host\"` needs root on this node: without control groups, the node \
+                    cannot end all of the container's processes"
+            .into());
     }
     if plan.root.is_rootless && matches!(plan.root.network, Network::Own { .. }) {
         plan.relay(order);
@@ -271,13 +315,26 @@ pub(crate) fn start(
     plan.name_node(&gateway.to_string());
 
     let folder = means.tasks.folder(order.number);
-    let named = order.spec.data().zip(order.volumes.iter().copied()).filter(|(name, _)| !name.starts_with('/'));
-    let with_path =
-        |(name, number): (&str, u64)| Ok((name.to_owned(), number, folders::path_of(runner_of(&folder), node.cluster, name, number)?));
+    let named = order
+        .spec
+        .data()
+        .zip(order.volumes.iter().copied())
+        .filter(|(name, _)| !name.starts_with('/'));
+    let with_path = |(name, number): (&str, u64)| {
+        Ok((
+            name.to_owned(),
+            number,
+            folders::path_of(runner_of(&folder), node.cluster, name, number)?,
+        ))
+    };
     let volumes = named.map(with_path).collect::<Result<Vec<_>, RunnerError>>()?;
     if !volumes.is_empty() {
-        // Mount the device before the fork, because the child cannot see mounts that are made after the fork.
-        storage::device::provide(&runner_of(&folder).join(VOLUMES), node.volumes_device.as_deref())?;
+        // Mount the device before the fork, because the child cannot see mounts that are made after
+        // the fork.
+        storage::device::provide(
+            &runner_of(&folder).join(VOLUMES),
+            node.volumes_device.as_deref(),
+        )?;
     }
 
     plan.root.before = hand_over::earlier(&means.tasks, order)?;
@@ -295,35 +352,52 @@ pub(crate) fn start(
     namespaces |= if container.host_network || shared.is_some() { 0 } else { libc::CLONE_NEWNET };
     namespaces |= if plan.root.is_rootless { NEW_USER } else { 0 };
     let doors = doors_of(&order.spec, &ports, host);
-    let begun = begin(&mut stage, &mut plan, namespaces, (host, wanted), &doors, order, shared).and_then(|(child, control, link)| {
-        if let Some(address) = request.order.address.filter(|_| !plan.root.is_rootless) {
-            let plug = SwitchPort { pid: child.0.unwrap_or_default(), address, doors };
-            switched = Some(attachment::plug_in(switch, &stage, &request.order, plug, host)?);
-        }
-        let mut errand = Some(ChildCommand::Build(Box::new(plan)));
-        // Files are taken over only into a folder with a record. The next runner would delete any other.
-        let has_data = !volumes.is_empty() || !request.order.had_data.is_empty() || request.order.spec.host_paths().next().is_some();
-        let is_ready = !has_data && request.order.follows.is_empty();
-        if let Some(errand) = errand.take_if(|_| is_ready) {
-            tell(&control, &errand)?;
-        }
-        let (mut task, process) = stage.describe(node, request, child.0.unwrap_or_default(), ports)?;
-        task.switched = switched;
-        task.network =
-            link.as_ref().map(|link| TaskNetwork { link: link.number, address: host.to_string(), own: Some(link.address.to_string()) });
-        if task.order.takes_over() {
-            std::fs::write(stage.folder.join(TAKES_OVER), []).map_err(unrecorded)?;
-        }
-        means.tasks.write(&task).map_err(unrecorded)?;
-        let reserved = reserve(&task);
-        if let Err(why) = hand_over::take_files(&means.tasks, &task.order).and_then(|()| connect(&stage, &task, link)) {
-            cleanup::clean(&mut task);
-            return Err(why);
-        }
-        Ok((task.clone(), process, reserved, PendingContainer { child, control, task, means: means.clone(), errand, volumes }))
-    });
+    let begun = begin(&mut stage, &mut plan, namespaces, (host, wanted), &doors, order, shared)
+        .and_then(|(child, control, link)| {
+            if let Some(address) = request.order.address.filter(|_| !plan.root.is_rootless) {
+                let plug = SwitchPort { pid: child.0.unwrap_or_default(), address, doors };
+                switched = Some(attachment::plug_in(switch, &stage, &request.order, plug, host)?);
+            }
+            let mut errand = Some(ChildCommand::Build(Box::new(plan)));
+            // Files are taken over only into a folder with a record. The next runner would delete
+            // any other.
+            let has_data = !volumes.is_empty()
+                || !request.order.had_data.is_empty()
+                || request.order.spec.host_paths().next().is_some();
+            let is_ready = !has_data && request.order.follows.is_empty();
+            if let Some(errand) = errand.take_if(|_| is_ready) {
+                tell(&control, &errand)?;
+            }
+            let (mut task, process) =
+                stage.describe(node, request, child.0.unwrap_or_default(), ports)?;
+            task.switched = switched;
+            task.network = link.as_ref().map(|link| TaskNetwork {
+                link: link.number,
+                address: host.to_string(),
+                own: Some(link.address.to_string()),
+            });
+            if task.order.takes_over() {
+                std::fs::write(stage.folder.join(TAKES_OVER), []).map_err(unrecorded)?;
+            }
+            means.tasks.write(&task).map_err(unrecorded)?;
+            let reserved = reserve(&task);
+            if let Err(why) = hand_over::take_files(&means.tasks, &task.order)
+                .and_then(|()| connect(&stage, &task, link))
+            {
+                cleanup::clean(&mut task);
+                return Err(why);
+            }
+            Ok((
+                task.clone(),
+                process,
+                reserved,
+                PendingContainer { child, control, task, means: means.clone(), errand, volumes },
+            ))
+        });
     match begun {
-        Ok((task, process, reserved, building)) => Ok((StartedTask { task, process, output: stage.output, reserved }, building)),
+        Ok((task, process, reserved, building)) => {
+            Ok((StartedTask { task, process, output: stage.output, reserved }, building))
+        }
         Err(why) => {
             stage.strike(means);
             Err(why)
@@ -331,7 +405,8 @@ pub(crate) fn start(
     }
 }
 
-/// Forks the child, and gives it a network. `wanted` is the preferred number for the network interface.
+/// Forks the child, and gives it a network. `wanted` is the preferred number for the network
+/// interface.
 fn begin(
     stage: &mut TaskResources,
     plan: &mut ContainerPlan,
@@ -347,7 +422,8 @@ fn begin(
     }
     let (program, control) = helper::program(namespaces.cast_unsigned(), tty)?;
     let child = match shared {
-        Some(network) => inside(&network, || Ok(stage.fork(&program))).map_err(cannot("enter the network that it shares"))??,
+        Some(network) => inside(&network, || Ok(stage.fork(&program)))
+            .map_err(cannot("enter the network that it shares"))??,
         None => stage.fork(&program)?,
     };
     let builder = Builder(Some(child.pid));
@@ -355,16 +431,23 @@ fn begin(
     if plan.root.is_rootless {
         user_namespace::map(pid)?;
     }
-    child.release().map_err(|failure| cannot(format!("start the process that builds it ({:?})", failure.step))(failure.source))?;
-    // `program` holds our copy of the child's end of the connection. Close that copy, or we would never notice when the child closes its
-    // end.
+    child.release().map_err(|failure| {
+        cannot(format!("start the process that builds it ({:?})", failure.step))(failure.source)
+    })?;
+    // `program` holds our copy of the child's end of the connection. Close that copy, or we would
+    // never notice when the child closes its end.
     drop(program);
     let link = match &mut plan.root.network {
         Network::Node | Network::Off => None,
         Network::Member(_) if !plan.root.is_rootless => None,
         Network::Own { address, address_6 } => {
-            let link = HostInterface::connect_container(&network_of(pid).map_err(cannot("find its network"))?, wanted, host)?;
-            (*address, *address_6) = (link.address.octets(), link.address_6.map(|address| address.octets()));
+            let link = HostInterface::connect_container(
+                &network_of(pid).map_err(cannot("find its network"))?,
+                wanted,
+                host,
+            )?;
+            (*address, *address_6) =
+                (link.address.octets(), link.address_6.map(|address| address.octets()));
             Some(link)
         }
         Network::Relayed | Network::Member(_) => {

@@ -1,8 +1,9 @@
 //! The terminal of a container with `tty`.
 //!
-//! Somebody has to read the other end of a terminal. If the runner did, its restart would hang the terminal up. A process inside the
-//! container would be killed with the program, before it has read the program's last words. So a small process beside the container
-//! copies the output to the task's log, and ends when the container has ended.
+//! Somebody has to read the other end of a terminal. If the runner did, its restart would hang the
+//! terminal up. A process inside the container would be killed with the program, before it has read
+//! the program's last words. So a small process beside the container copies the output to the
+//! task's log, and ends when the container has ended.
 
 use super::{
     channel::{self, ChildCommand},
@@ -29,9 +30,12 @@ pub(super) fn connect(stage: &mut TaskResources) -> Result<(), RunnerError> {
     let (program, control) = helper::beside()?;
     let child = stage.fork_beside(&program, Some(&ours))?;
     let pid = child.pid;
-    child.release().map_err(|failure| cannot("start the reader of its terminal")(failure.source))?;
+    child
+        .release()
+        .map_err(|failure| cannot("start the reader of its terminal")(failure.source))?;
     drop(program);
-    let sent = channel::send(&control, &ChildCommand::Terminal).map_err(cannot("start the reader of its terminal"));
+    let sent = channel::send(&control, &ChildCommand::Terminal)
+        .map_err(cannot("start the reader of its terminal"));
     drop(control);
     // The reader continues in the background, and is no longer a child of this process.
     wait_for(pid);

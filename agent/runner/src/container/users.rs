@@ -1,4 +1,5 @@
-//! Finds the user of a container in the image's own /etc/passwd and /etc/group. The rules are Docker's.
+//! Finds the user of a container in the image's own /etc/passwd and /etc/group. The rules are
+//! Docker's.
 
 use super::plan::ProcessPlan;
 use crate::error::{RunnerError, cannot};
@@ -25,7 +26,9 @@ impl ProcessUser {
     /// A message for the user.
     pub(super) fn of(process: &ProcessPlan) -> Result<ProcessUser, RunnerError> {
         let read = |path| match plain_file::read(Path::new(path), USERS_BYTES_MAX) {
-            Err(error) if error.kind() != ErrorKind::NotFound => Err(cannot(format!("read the image's {path}"))(error)),
+            Err(error) if error.kind() != ErrorKind::NotFound => {
+                Err(cannot(format!("read the image's {path}"))(error))
+            }
             read => Ok(String::from_utf8_lossy(&read.unwrap_or_default()).into_owned()),
         };
         let group = read("/etc/group")?;
@@ -36,51 +39,74 @@ impl ProcessUser {
         Ok(who)
     }
 
-    /// Whether the user has these rights (4: read, 2: write, 1: enter) for a file with this owner, group and mode.
+    /// Whether the user has these rights (4: read, 2: write, 1: enter) for a file with this owner,
+    /// group and mode.
     pub(super) fn may(&self, rights: u32, (uid, gid, mode): (u32, u32, u32)) -> bool {
         let shift = if uid == self.uid { 6 } else { 3 * u32::from(self.groups.contains(&gid)) };
         self.uid == 0 || mode >> shift & rights == rights
     }
 }
 
-/// `wanted` is `user` or `user:group`, where each part is a name or a numeric id; empty means root. A numeric id does not need an entry in
-/// the files.
+/// `wanted` is `user` or `user:group`, where each part is a name or a numeric id; empty means root.
+/// A numeric id does not need an entry in the files.
 ///
 /// # Errors
 /// The files do not contain that name. The error is a message for the user.
 pub(super) fn find(wanted: &str, passwd: &str, group: &str) -> Result<ProcessUser, String> {
-    let (user, named_group) = wanted.split_once(':').map_or((wanted, None), |(user, group)| (user, Some(group)));
+    let (user, named_group) =
+        wanted.split_once(':').map_or((wanted, None), |(user, group)| (user, Some(group)));
     let user = if user.is_empty() { "0" } else { user };
     // name:password:uid:gid:comment:home:shell (passwd(5))
-    let users = passwd.lines().map(|line| line.trim().split(':').collect::<Vec<_>>()).filter(|fields| fields.len() >= 6);
+    let users = passwd
+        .lines()
+        .map(|line| line.trim().split(':').collect::<Vec<_>>())
+        .filter(|fields| fields.len() >= 6);
     let known = users.into_iter().find(|fields| is_of(user, fields[0], fields[2]));
-    let missing =
-        |kind, name: &str, file| format!("there is no {kind} `{name}` in the image's {file}: name another one, or use its number");
+    let missing = |kind, name: &str, file| {
+        format!(
+            "there is no {kind} `{name}` in the image's {file}: name another one, or use its \
+             number"
+        )
+    };
     let uid = match &known {
         Some(fields) => fields[2].parse().ok(),
         None => user.parse().ok(),
     };
     let uid = uid.ok_or_else(|| missing("user", user, "/etc/passwd"))?;
     // name:password:gid:members (group(5))
-    let groups: Vec<Vec<&str>> =
-        group.lines().map(|line| line.trim().split(':').collect::<Vec<_>>()).filter(|fields| fields.len() >= 3).collect();
-    let home = known.as_ref().map(|fields| fields[5]).filter(|home| !home.is_empty()).unwrap_or("/").to_owned();
+    let groups: Vec<Vec<&str>> = group
+        .lines()
+        .map(|line| line.trim().split(':').collect::<Vec<_>>())
+        .filter(|fields| fields.len() >= 3)
+        .collect();
+    let home = known
+        .as_ref()
+        .map(|fields| fields[5])
+        .filter(|home| !home.is_empty())
+        .unwrap_or("/")
+        .to_owned();
     if let Some(name) = named_group.filter(|name| !name.is_empty()) {
-        let number = groups.iter().find(|fields| is_of(name, fields[0], fields[2])).map_or(name, |fields| fields[2]);
+        let number = groups
+            .iter()
+            .find(|fields| is_of(name, fields[0], fields[2]))
+            .map_or(name, |fields| fields[2]);
         let gid = number.parse().map_err(|_| missing("group", name, "/etc/group"))?;
         return Ok(ProcessUser { uid, gid, groups: vec![gid], home });
     }
     let gid = known.as_ref().and_then(|fields| fields[3].parse().ok()).unwrap_or(0);
     let mut belongs = vec![gid];
     if let Some(name) = known.as_ref().map(|fields| fields[0]) {
-        let lists = |fields: &&Vec<&str>| fields.get(3).is_some_and(|members| members.split(',').any(|member| member == name));
+        let lists = |fields: &&Vec<&str>| {
+            fields.get(3).is_some_and(|members| members.split(',').any(|member| member == name))
+        };
         let listed = groups.iter().filter(lists).filter_map(|fields| fields[2].parse::<u32>().ok());
         belongs.extend(listed.filter(|other| *other != gid));
     }
     Ok(ProcessUser { uid, gid, groups: belongs, home })
 }
 
-/// Whether an entry matches `wanted`. A number is always compared with the entry's id, even if some entry has that number as its name.
+/// Whether an entry matches `wanted`. A number is always compared with the entry's id, even if some
+/// entry has that number as its name.
 fn is_of(wanted: &str, name: &str, number: &str) -> bool {
     if wanted.parse::<u32>().is_ok() { wanted == number } else { wanted == name }
 }
@@ -91,9 +117,12 @@ mod tests {
 
     #[test]
     fn users_and_groups_are_those_of_the_image() {
-        let passwd = "root:x:0:0:root:/root:/bin/sh\nbroken\npostgres:x:70:70::/var/lib/postgresql:/bin/sh\n5:x:33:33::/five:/bin/sh\n";
+        let passwd = "root:x:0:0:root:/root:/bin/sh\nbroken\npostgres:x:70:70::/var/lib/\
+                      postgresql:/bin/sh\n5:x:33:33::/five:/bin/sh\n";
         let group = "root:x:0:root\ntls:x:50:mail,postgres\npostgres:x:70:\nbare:x:90\n";
-        let who = |uid, gid, groups: &[u32], home: &str| Ok(ProcessUser { uid, gid, groups: groups.to_vec(), home: home.into() });
+        let who = |uid, gid, groups: &[u32], home: &str| {
+            Ok(ProcessUser { uid, gid, groups: groups.to_vec(), home: home.into() })
+        };
         let cases = [
             ("", who(0, 0, &[0], "/root")),
             ("0", who(0, 0, &[0], "/root")),
@@ -109,8 +138,14 @@ mod tests {
         for (wanted, expected) in cases {
             assert_eq!(find(wanted, passwd, group), expected, "{wanted:?}");
         }
-        assert!(find("nobody", passwd, group).is_err_and(|why| why.contains("`nobody`") && why.contains("/etc/passwd")));
-        assert!(find("root:wheel", passwd, group).is_err_and(|why| why.contains("`wheel`") && why.contains("/etc/group")));
+        assert!(
+            find("nobody", passwd, group)
+                .is_err_and(|why| why.contains("`nobody`") && why.contains("/etc/passwd"))
+        );
+        assert!(
+            find("root:wheel", passwd, group)
+                .is_err_and(|why| why.contains("`wheel`") && why.contains("/etc/group"))
+        );
         assert_eq!(find("", "", ""), who(0, 0, &[0], "/"), "an image without files");
     }
 }

@@ -1,8 +1,9 @@
-//! The hidden command `discod __copy`: backs up a volume into its repository, or restores a backup into a new volume.
+//! The hidden command `discod __copy`: backs up a volume into its repository, or restores a backup
+//! into a new volume.
 //!
-//! The repository is stored by the keeper, which is another node or an S3 bucket. Standard input is a socket over which this process reads
-//! and writes the repository's files. Descriptor 3 is a socket to the runner. This process uses it to ask the runner to pause the volume's
-//! services.
+//! The repository is stored by the keeper, which is another node or an S3 bucket. Standard input is
+//! a socket over which this process reads and writes the repository's files. Descriptor 3 is a
+//! socket to the runner. This process uses it to ask the runner to pause the volume's services.
 
 use super::{
     files::{FOLDER, RemoteRepository},
@@ -38,17 +39,21 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// This process lowers its priority so that copies do not slow down services. The change is small, because at a very low priority a copy
-/// would never finish on a node whose processors are always busy.
+/// This process lowers its priority so that copies do not slow down services. The change is small,
+/// because at a very low priority a copy would never finish on a node whose processors are always
+/// busy.
 const NICE: i32 = 5;
 
-/// `arguments` are the path of the volume, the path of a control group for this process to enter (or an empty one), and those of a
-/// `NodeFolder` if one is to be copied. Then only the lock and the spool are beside the first path.
+/// `arguments` are the path of the volume, the path of a control group for this process to enter
+/// (or an empty one), and those of a `NodeFolder` if one is to be copied. Then only the lock and
+/// the spool are beside the first path.
 pub fn main(mut arguments: impl Iterator<Item = OsString>) -> ExitCode {
     syscall::tune_memory();
-    let (Ok(files), Some(runner), Some(path)) =
-        (io::stdin().as_fd().try_clone_to_owned(), syscall::take_descriptor_3(), arguments.next().map(PathBuf::from))
-    else {
+    let (Ok(files), Some(runner), Some(path)) = (
+        io::stdin().as_fd().try_clone_to_owned(),
+        syscall::take_descriptor_3(),
+        arguments.next().map(PathBuf::from),
+    ) else {
         return ExitCode::FAILURE;
     };
     if let Some(group) = arguments.next().filter(|group| !group.is_empty()) {
@@ -61,16 +66,23 @@ pub fn main(mut arguments: impl Iterator<Item = OsString>) -> ExitCode {
     let mut runner = UnixStream::from(runner);
     let Ok(Some(order)) = receive::<ChildOrder>(&mut stream) else { return ExitCode::FAILURE };
     let mut files = RemoteRepository::new(stream, order.reports_progress);
-    let outcome = carry_out(&order, &path, NodeFolder::from_arguments(arguments), &mut files, &mut runner);
+    let outcome =
+        carry_out(&order, &path, NodeFolder::from_arguments(arguments), &mut files, &mut runner);
     let outcome = outcome.map_err(String::from).unwrap_or_else(|why| match files.is_full {
         _ if files.must_give_way() => CopyOutcome::Busy,
-        _ if files.is_damaged && order.reports_damage => CopyOutcome::Damaged { why, is_filled: false },
+        _ if files.is_damaged && order.reports_damage => {
+            CopyOutcome::Damaged { why, is_filled: false }
+        }
         true => CopyOutcome::Full(why),
         false => CopyOutcome::Failed(why),
     });
     // Release the lock first: sending the last message may block until earlier data has been read.
     files.lock = None;
-    if send(&mut files.stream, &FromChild::Over(outcome)).is_ok() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+    if send(&mut files.stream, &FromChild::Over(outcome)).is_ok() {
+        ExitCode::SUCCESS
+    } else {
+        ExitCode::FAILURE
+    }
 }
 
 fn carry_out(
@@ -80,7 +92,13 @@ fn carry_out(
     files: &mut RemoteRepository,
     runner: &mut UnixStream,
 ) -> Result<CopyOutcome, RunnerError> {
-    let secret = RepositorySecret(order.secret.as_bytes().try_into().map_err(|_| "the secret of the repository has a wrong length")?);
+    let secret = RepositorySecret(
+        order
+            .secret
+            .as_bytes()
+            .try_into()
+            .map_err(|_| "the secret of the repository has a wrong length")?,
+    );
     let around = path.parent().ok_or("the volume has no folder")?;
     // Only one process at a time may work on a volume.
     let lock = File::create(beside(path, COPY_LOCK)).map_err(cannot("lock the volume"))?;
@@ -91,13 +109,19 @@ fn carry_out(
     }
     files.lock = Some(lock);
     let (path, hidden) = &match (&order.fill_from, of_node) {
-        (Some(_), Some(_)) => return Err("a backup never replaces a bind mount: restore it with `--as NAME`".into()),
+        (Some(_), Some(_)) => {
+            return Err("a backup never replaces a bind mount: restore it with `--as NAME`".into());
+        }
         (Some(snapshot), None) => return fill(order, snapshot, path, files, &secret),
         (None, Some(folder)) => folder.enter()?,
         (None, None) => (loop_volume::enter(path, None)?, Vec::new()),
     };
     if !path.exists() {
-        return Err(format!("its folder is gone, or no task has used it yet: there is no {}", path.display()).into());
+        return Err(format!(
+            "its folder is gone, or no task has used it yet: there is no {}",
+            path.display()
+        )
+        .into());
     }
     let room = File::open(around).and_then(free_space::left).map_err(cannot("look at the disk"))?;
     if (order.is_planned || order.is_move) && order.parent.is_none() {
@@ -116,8 +140,9 @@ fn carry_out(
         if on {
             paused_at = Some(began.elapsed());
         }
-        // Run at normal priority while the services are paused, because they are waiting for this process. Ignore errors, because raising
-        // the priority again fails unless this process runs as root.
+        // Run at normal priority while the services are paused, because they are waiting for this
+        // process. Ignore errors, because raising the priority again fails unless this process runs
+        // as root.
         let _ = syscall::lower_priority(if on { 0 } else { NICE });
         ask_runner(runner, on, order.pause_ms)
     };
@@ -131,10 +156,20 @@ fn carry_out(
         parent: order.parent.clone(),
     };
     disco_copies::create(files, &secret).map_err(|error| files.failed(&error))?;
-    let copied = disco_copies::copy(files, &secret, &[(FOLDER, path)], &options, &mut pause).map_err(|error| files.failed(&error))?;
-    let share = order.share.map(|(first, count)| CheckSample { first, count, written: std::mem::take(&mut files.written) });
+    let copied = disco_copies::copy(files, &secret, &[(FOLDER, path)], &options, &mut pause)
+        .map_err(|error| files.failed(&error))?;
+    let share = order.share.map(|(first, count)| CheckSample {
+        first,
+        count,
+        written: std::mem::take(&mut files.written),
+    });
     files.begin(CopyStage::Checking);
-    let read = disco_copies::read_back(files, &secret, order.is_to_prove.then_some(&*copied.snapshot), share.as_ref());
+    let read = disco_copies::read_back(
+        files,
+        &secret,
+        order.is_to_prove.then_some(&*copied.snapshot),
+        share.as_ref(),
+    );
     read.map_err(|error| format!("the backup cannot be read back: {}", files.failed(&error)))?;
     let paused_ms = copied.paused.as_millis() as u64;
     let since = paused_at.unwrap_or_default().as_millis() as u64;
@@ -153,9 +188,14 @@ fn carry_out(
     }))
 }
 
-/// Checks the volume's size if the repository has no snapshot yet. Fails if the volume needs more than half of the keeper's free space.
-/// Also fails if this is the first copy of a large volume and the user has not requested it.
-fn check_size(order: &ChildOrder, path: &Path, files: &mut RemoteRepository) -> Result<(), RunnerError> {
+/// Checks the volume's size if the repository has no snapshot yet. Fails if the volume needs more
+/// than half of the keeper's free space. Also fails if this is the first copy of a large volume and
+/// the user has not requested it.
+fn check_size(
+    order: &ChildOrder,
+    path: &Path,
+    files: &mut RemoteRepository,
+) -> Result<(), RunnerError> {
     let unreached = || cannot("reach the backups");
     if !files.list("snapshots").map_err(unreached())?.is_empty() {
         return Ok(());
@@ -163,20 +203,40 @@ fn check_size(order: &ChildOrder, path: &Path, files: &mut RemoteRepository) -> 
     let room = files.room().map_err(unreached())?;
     let data = look(path)?;
     files.will_copy(&data);
-    let Some((why, is_full)) = size_refusal(&order.name, &data, room, order.is_first) else { return Ok(()) };
+    let Some((why, is_full)) = size_refusal(&order.name, &data, room, order.is_first) else {
+        return Ok(());
+    };
     files.is_full |= is_full;
     Err(why.into())
 }
 
-/// If a new repository must be refused, returns the reason, and whether the cause is a lack of space. `room`: the keeper's free space in
-/// bytes.
-fn size_refusal(name: &str, data: &VolumeData, room: u64, is_first: bool) -> Option<(String, bool)> {
+/// If a new repository must be refused, returns the reason, and whether the cause is a lack of
+/// space. `room`: the keeper's free space in bytes.
+fn size_refusal(
+    name: &str,
+    data: &VolumeData,
+    room: u64,
+    is_first: bool,
+) -> Option<(String, bool)> {
     let [has, free] = [data.bytes, room].map(disco_model::base::units::size);
     if data.bytes > room / 2 {
-        return Some((format!("it has {has}, more than half of the {free} that the other node has for backups (`disco node df`)"), true));
+        return Some((
+            format!(
+                "it has {has}, more than half of the {free} that the other node has for backups \
+                 (`disco node df`)"
+            ),
+            true,
+        ));
     }
     let waits = is_first && (data.bytes > COPY_UNASKED_BYTES_MAX || data.is_partial);
-    waits.then(|| (format!("its first backup transfers {has} or more: `disco volume backup {name}` begins it"), false))
+    waits.then(|| {
+        (
+            format!(
+                "its first backup transfers {has} or more: `disco volume backup {name}` begins it"
+            ),
+            false,
+        )
+    })
 }
 
 /// Pauses the services of the volume, or lets them continue.
@@ -190,9 +250,10 @@ fn ask_runner(runner: &mut UnixStream, on: bool, pause_ms: u64) -> io::Result<()
     match (answer[0], on) {
         (YES, _) => Ok(()),
         (_, true) => Err(io::Error::other("the services of the volume cannot be paused")),
-        (_, false) => {
-            Err(io::Error::other("the services of the volume resumed before their data was backed up: set `backup.pause` to a longer time"))
-        }
+        (_, false) => Err(io::Error::other(
+            "the services of the volume resumed before their data was backed up: set \
+             `backup.pause` to a longer time",
+        )),
     }
 }
 
@@ -203,10 +264,21 @@ mod tests {
     #[test]
     fn a_new_repository_needs_twice_its_size_and_a_large_first_copy_needs_a_person() {
         let refusal = |gib: u64, room_gib: u64, is_first| {
-            size_refusal("data", &VolumeData { bytes: gib << 30, ..VolumeData::default() }, room_gib << 30, is_first)
+            size_refusal(
+                "data",
+                &VolumeData { bytes: gib << 30, ..VolumeData::default() },
+                room_gib << 30,
+                is_first,
+            )
         };
         assert_eq!([refusal(10, 20, true), refusal(11, 22, false)], [None, None]);
-        assert!(refusal(10, 19, false).is_some_and(|(why, is_full)| is_full && why.contains("more than half of the 19 GiB")));
-        assert!(refusal(11, 22, true).is_some_and(|(why, is_full)| !is_full && why.contains("`disco volume backup data` begins it")));
+        assert!(
+            refusal(10, 19, false).is_some_and(
+                |(why, is_full)| is_full && why.contains("more than half of the 19 GiB")
+            )
+        );
+        assert!(refusal(11, 22, true).is_some_and(
+            |(why, is_full)| !is_full && why.contains("`disco volume backup data` begins it")
+        ));
     }
 }

@@ -1,4 +1,5 @@
-//! How the copying process reaches a repository: it sends each request over a socket, and the leader passes it on to the keeper.
+//! How the copying process reaches a repository: it sends each request over a socket, and the
+//! leader passes it on to the keeper.
 
 use super::message::{FileAnswer, FileRequest, FromChild, PIECE_BYTES, PROGRESS_EVERY};
 use crate::{copies::process::memory_bytes_max, storage::is_awaited};
@@ -39,7 +40,15 @@ impl RemoteRepository {
     pub fn new(stream: UnixStream, reports_progress: bool) -> RemoteRepository {
         let progress = CopyProgress { stage: CopyStage::Copying, done_bytes: 0, bytes: 0 };
         let report_at = reports_progress.then(Instant::now);
-        RemoteRepository { stream, is_full: false, is_damaged: false, lock: None, written: Vec::new(), progress, report_at }
+        RemoteRepository {
+            stream,
+            is_full: false,
+            is_damaged: false,
+            lock: None,
+            written: Vec::new(),
+            progress,
+            report_at,
+        }
     }
 
     pub(super) fn will_copy(&mut self, data: &VolumeData) {
@@ -50,8 +59,8 @@ impl RemoteRepository {
         self.progress = CopyProgress { stage, done_bytes: 0, bytes: 0 };
     }
 
-    /// Whether this process must abort because a task needs the volume's lock in order to resize the volume, or because the
-    /// volume's disk must leave this node.
+    /// Whether this process must abort because a task needs the volume's lock in order to resize
+    /// the volume, or because the volume's disk must leave this node.
     pub(super) fn must_give_way(&self) -> bool {
         self.lock.as_ref().is_some_and(is_awaited)
     }
@@ -90,17 +99,31 @@ impl RemoteRepository {
             Some(FileAnswer::Done) => Ok(None),
             Some(FileAnswer::Failed { is_missing, why, is_full }) => {
                 self.is_full |= is_full;
-                Err(io::Error::new(if is_missing { ErrorKind::NotFound } else { ErrorKind::Other }, why))
+                Err(io::Error::new(
+                    if is_missing { ErrorKind::NotFound } else { ErrorKind::Other },
+                    why,
+                ))
             }
             Some(part) => Ok(Some(part)),
-            None => Err(io::Error::new(ErrorKind::UnexpectedEof, "the connection to the node with the backups has ended")),
+            None => Err(io::Error::new(
+                ErrorKind::UnexpectedEof,
+                "the connection to the node with the backups has ended",
+            )),
         }
     }
 }
 
-/// Limits the size of an answer, so that the other node cannot exhaust the memory of this process, which runs as root.
+/// Limits the size of an answer, so that the other node cannot exhaust the memory of this process,
+/// which runs as root.
 fn check_length(length: u64, max: u64) -> io::Result<()> {
-    if length > max { Err(io::Error::new(ErrorKind::InvalidData, "the node that keeps the backups sent too much data")) } else { Ok(()) }
+    if length > max {
+        Err(io::Error::new(
+            ErrorKind::InvalidData,
+            "the node that keeps the backups sent too much data",
+        ))
+    } else {
+        Ok(())
+    }
 }
 
 impl RepositoryStorage for RemoteRepository {
@@ -140,7 +163,8 @@ impl RepositoryStorage for RemoteRepository {
         let bytes_max = memory_bytes_max();
         while let Some(part) = self.next()? {
             if let FileAnswer::Files(some) = part {
-                bytes += some.iter().map(|file| (size_of_val(file) + file.0.len()) as u64).sum::<u64>();
+                bytes +=
+                    some.iter().map(|file| (size_of_val(file) + file.0.len()) as u64).sum::<u64>();
                 check_length(bytes, bytes_max)?;
                 files.extend(some);
             }

@@ -1,7 +1,8 @@
 //! Fills a new volume from a snapshot, or keeps it ready as a standby.
 //!
-//! The unfinished volume lies in a work folder beside its path, in the form that it will have: a folder, or a file if it has a size. It
-//! stays there between orders, and after most failures. One rename finishes it.
+//! The unfinished volume lies in a work folder beside its path, in the form that it will have: a
+//! folder, or a file if it has a size. It stays there between orders, and after most failures. One
+//! rename finishes it.
 
 use super::{
     files::{FOLDER, RemoteRepository},
@@ -42,13 +43,17 @@ pub(super) fn fill(
     // If the volume has its file system already, the work is done in there.
     let size = order.size.filter(|_| !loop_volume::needs_mount(path));
     let path = &loop_volume::enter(path, None)?;
-    let work = Work { folder: beside(path, "new"), size, lost: lost.as_deref(), is_move: order.is_move };
+    let work =
+        Work { folder: beside(path, "new"), size, lost: lost.as_deref(), is_move: order.is_move };
     match (path.exists(), order.is_standby) {
-        (true, true) => return Err("the standby has become a volume, which no backup may change".into()),
+        (true, true) => {
+            return Err("the standby has become a volume, which no backup may change".into());
+        }
         // The leader repeats its order if it did not get the answer.
         (true, false) => {}
         (false, is_standby) => {
-            work.catch_up(files, secret, snapshot).map_err(|why| loop_volume::with_size(why.into(), order.size))?;
+            work.catch_up(files, secret, snapshot)
+                .map_err(|why| loop_volume::with_size(why.into(), order.size))?;
             if is_standby {
                 return Ok(CopyOutcome::Ready);
             }
@@ -57,7 +62,8 @@ pub(super) fn fill(
     }
     sync_folder_of(path).and_then(|()| work.delete()).map_err(unwritten)?;
     lost.map_or(Ok(CopyOutcome::Filled), |lost| {
-        salvaged(&lost).map_err(|source| RunnerError::Failed { what: lost.display().to_string(), source })
+        salvaged(&lost)
+            .map_err(|source| RunnerError::Failed { what: lost.display().to_string(), source })
     })
 }
 
@@ -92,14 +98,22 @@ impl Work<'_> {
         self.size.map(|_| loop_volume::mount(&self.volume())).transpose()
     }
 
-    fn catch_up(&self, files: &mut RemoteRepository, secret: &RepositorySecret, snapshot: &str) -> Result<(), RunnerError> {
-        // The earlier data may be too large for a new size, or its file system may be damaged. It can be fetched again.
-        let mounted = self.open().or_else(|_| self.delete().and_then(|()| self.open())).map_err(unwritten)?;
+    fn catch_up(
+        &self,
+        files: &mut RemoteRepository,
+        secret: &RepositorySecret,
+        snapshot: &str,
+    ) -> Result<(), RunnerError> {
+        // The earlier data may be too large for a new size, or its file system may be damaged. It
+        // can be fetched again.
+        let mounted =
+            self.open().or_else(|_| self.delete().and_then(|()| self.open())).map_err(unwritten)?;
         let data = mounted.as_ref().map_or_else(|| self.volume(), loop_volume::DetachedMount::data);
         let notes = self.notes();
         let on_node = File::open(&self.folder).and_then(free_space::left).map_err(unwritten)?;
         let (_, inside) = free_space::size(data.parent().unwrap_or(&data)).map_err(unwritten)?;
-        let unfinished = UnfinishedRestore { data: &data, notes: &notes, room: on_node.min(inside) };
+        let unfinished =
+            UnfinishedRestore { data: &data, notes: &notes, room: on_node.min(inside) };
         let list = self.lost.map(File::create).transpose().map_err(unwritten)?;
         // A move must go through all files, to count those without an owner.
         if self.is_move {
@@ -112,19 +126,29 @@ impl Work<'_> {
         files.begin(CopyStage::Writing);
         let restored = match list.as_ref() {
             // `{:?}` escapes line breaks, so that each name is one line.
-            Some(mut list) => unfinished.catch_up(files, secret, source, Some(&mut |name| writeln!(list, "{name:?}"))),
+            Some(mut list) => unfinished.catch_up(
+                files,
+                secret,
+                source,
+                Some(&mut |name| writeln!(list, "{name:?}")),
+            ),
             None => unfinished.catch_up(files, secret, source, None),
         };
         match restored {
-            Ok(restored) if self.is_move && restored.without_owner > 0 => {
-                Err(format!("the new node cannot set the owners or extended attributes of {} files", restored.without_owner).into())
-            }
+            Ok(restored) if self.is_move && restored.without_owner > 0 => Err(format!(
+                "the new node cannot set the owners or extended attributes of {} files",
+                restored.without_owner
+            )
+            .into()),
             Ok(_) => list.map_or(Ok(()), |list| list.sync_all()).map_err(unwritten),
-            Err(Error::NoRoom { needed, room }) => Err(no_room(needed, room, self.size.filter(|_| inside < on_node)).into()),
+            Err(Error::NoRoom { needed, room }) => {
+                Err(no_room(needed, room, self.size.filter(|_| inside < on_node)).into())
+            }
             Err(error) => {
                 files.is_damaged |= matches!(error, Error::Missing(_));
                 // Other services need the disk.
-                if matches!(&error, Error::File { source, .. } if source.kind() == ErrorKind::StorageFull) {
+                if matches!(&error, Error::File { source, .. } if source.kind() == ErrorKind::StorageFull)
+                {
                     self.delete().map_err(unwritten)?;
                 }
                 Err(files.failed(&error).into())
@@ -135,11 +159,17 @@ impl Work<'_> {
 
 /// `size`: set if the volume's size is the limit, and not the node's disk.
 fn no_room(needed: u64, room: u64, size: Option<u64>) -> String {
-    let place = size.map_or_else(|| "on the node's disk".into(), |bytes| format!("into the volume's `size` of {}", units::size(bytes)));
+    let place = size.map_or_else(
+        || "on the node's disk".into(),
+        |bytes| format!("into the volume's `size` of {}", units::size(bytes)),
+    );
     let needed = units::size(needed);
     let room = units::size(room);
     let hint = if size.is_none() { " (`disco node df`)" } else { "" };
-    format!("the data does not fit {place}: it needs at least {needed}, perhaps much more, and there is room for {room}{hint}")
+    format!(
+        "the data does not fit {place}: it needs at least {needed}, perhaps much more, and there \
+         is room for {room}{hint}"
+    )
 }
 
 fn unwritten(error: io::Error) -> RunnerError {
@@ -159,7 +189,10 @@ fn salvaged(lost: &Path) -> io::Result<CopyOutcome> {
     }
     let count = lines.try_fold(names.len(), |count, line| line.map(|_| count + 1))?;
     let more = if count > names.len() { ", …" } else { "" };
-    let why = format!("{count} of the backup's files or folders cannot be read: {}{more}", names.join(", "));
+    let why = format!(
+        "{count} of the backup's files or folders cannot be read: {}{more}",
+        names.join(", ")
+    );
     Ok(CopyOutcome::Damaged { why, is_filled: true })
 }
 
@@ -169,7 +202,11 @@ fn whole_id(files: &mut RemoteRepository, beginning: &str) -> Result<String, Run
         return Ok(beginning.to_owned());
     }
     let names = files.list("snapshots").map_err(cannot("reach the backups"))?;
-    let id = names.iter().filter_map(|(name, _)| name.strip_prefix("snapshots/")).find(|id| id.starts_with(beginning));
+    let id = names
+        .iter()
+        .filter_map(|(name, _)| name.strip_prefix("snapshots/"))
+        .find(|id| id.starts_with(beginning));
     files.is_damaged |= id.is_none();
-    id.map(str::to_owned).ok_or_else(|| format!("the repository has no snapshot {beginning}").into())
+    id.map(str::to_owned)
+        .ok_or_else(|| format!("the repository has no snapshot {beginning}").into())
 }

@@ -1,4 +1,5 @@
-//! The messages between the process that copies a volume and the node that keeps the files of its repository.
+//! The messages between the process that copies a volume and the node that keeps the files of its
+//! repository.
 
 use disco_model::{
     projects::secret::SecretValue,
@@ -25,14 +26,15 @@ pub struct ChildOrder {
     /// The repository's password is derived from these 32 bytes.
     #[n(1)]
     pub secret: SecretValue,
-    /// The current time, in milliseconds since 1970. The leader sends it because the node's own clock may be wrong.
+    /// The current time, in milliseconds since 1970. The leader sends it because the node's own
+    /// clock may be wrong.
     #[n(2)]
     pub at_ms: u64,
     /// Fill the volume from this snapshot. `None`: copy the volume.
     #[n(3)]
     pub fill_from: Option<String>,
-    /// The copy is scheduled, not requested by a user. If it is the first copy in its repository, it may use at most half of the free disk
-    /// space on the node that stores the repository.
+    /// The copy is scheduled, not requested by a user. If it is the first copy in its repository,
+    /// it may use at most half of the free disk space on the node that stores the repository.
     #[n(4)]
     pub is_planned: bool,
     /// Verify the finished copy by reading it back.
@@ -70,7 +72,8 @@ pub struct ChildOrder {
     #[n(23)]
     #[cbor(default)]
     pub is_standby: bool,
-    /// Send `FromChild::Progress`, which a leader of an earlier release would pass on to the keeper.
+    /// Send `FromChild::Progress`, which a leader of an earlier release would pass on to the
+    /// keeper.
     #[n(24)]
     #[cbor(default)]
     pub reports_progress: bool,
@@ -78,7 +81,18 @@ pub struct ChildOrder {
 
 impl ChildOrder {
     pub fn of(order: &CopyOrder) -> ChildOrder {
-        let CopyOrder { name, secret, at_ms, fill_from, is_planned, is_to_prove, is_first, step, how, .. } = order.clone();
+        let CopyOrder {
+            name,
+            secret,
+            at_ms,
+            fill_from,
+            is_planned,
+            is_to_prove,
+            is_first,
+            step,
+            how,
+            ..
+        } = order.clone();
         ChildOrder {
             name,
             secret,
@@ -115,7 +129,8 @@ pub enum FromChild {
     Progress(#[n(0)] CopyProgress),
 }
 
-/// A request about a repository's files. The operations are named after the methods of `disco_copies::RepositoryStorage`.
+/// A request about a repository's files. The operations are named after the methods of
+/// `disco_copies::RepositoryStorage`.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub enum FileRequest {
     /// Store a file. Its content follows in `Data` messages. The answer is `Done`.
@@ -145,7 +160,8 @@ pub enum FileRequest {
     List(#[n(0)] String),
     #[n(4)]
     Delete(#[n(0)] String),
-    /// Ask how many more bytes can be stored in the repository. The answer is `Room`, and then `Done`.
+    /// Ask how many more bytes can be stored in the repository. The answer is `Room`, and then
+    /// `Done`.
     #[n(5)]
     Room,
 }

@@ -1,4 +1,5 @@
-//! Opens a folder of the node for a copy. The copy gets what a container that mounts the folder would see: none of Disco's own folders.
+//! Opens a folder of the node for a copy. The copy gets what a container that mounts the folder
+//! would see: none of Disco's own folders.
 
 use crate::error::{RunnerError, cannot};
 use std::{env, ffi::OsString, path::PathBuf};
@@ -16,14 +17,18 @@ impl NodeFolder {
         Some(NodeFolder { path: paths.next()?, own: paths.collect() })
     }
 
-    /// Makes it the current folder of this process, so that a link on its path cannot be changed after the check. Returns the path to copy,
-    /// and the patterns to skip.
+    /// Makes it the current folder of this process, so that a link on its path cannot be changed
+    /// after the check. Returns the path to copy, and the patterns to skip.
     pub(super) fn enter(&self) -> Result<(PathBuf, Vec<String>), RunnerError> {
         let shown = self.path.display();
         let real = env::set_current_dir(&self.path).and_then(|()| env::current_dir());
         let real = real.map_err(cannot(format!("open the folder {shown} on its node")))?;
         if let Some(own) = self.own.iter().find(|own| real.starts_with(own)) {
-            return Err(format!("{shown} is in {}, which holds the keys of this node: no backup can get it", own.display()).into());
+            return Err(format!(
+                "{shown} is in {}, which holds the keys of this node: no backup can get it",
+                own.display()
+            )
+            .into());
         }
         let hidden = self.own.iter().filter_map(|own| own.strip_prefix(&real).ok());
         Ok((".".into(), hidden.map(|below| format!("/{}", below.display())).collect()))

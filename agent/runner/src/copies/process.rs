@@ -1,7 +1,9 @@
-//! Starts the child process that backs up (copies) a volume, and pauses the services that use the volume when the child asks for that.
+//! Starts the child process that backs up (copies) a volume, and pauses the services that use the
+//! volume when the child asks for that.
 //!
-//! The runner does not rely on the copying process: if that process exits or takes too long, the runner resumes the services. If the runner
-//! itself ends meanwhile, the next runner finds a note on the disk and resumes them.
+//! The runner does not rely on the copying process: if that process exits or takes too long, the
+//! runner resumes the services. If the runner itself ends meanwhile, the next runner finds a note
+//! on the disk and resumes them.
 
 use crate::{
     cgroups::{groups, pause},
@@ -26,23 +28,26 @@ use std::{
     time::Duration,
 };
 
-/// The extension of the marker files (notes) that record a pause. A note is named `<volume number>.paused`.
+/// The extension of the marker files (notes) that record a pause. A note is named
+/// `<volume number>.paused`.
 const PAUSED: &str = "paused";
-/// The requests that the child can send. The answer to each is `YES` or `NO`. `PAUSE` is followed by 8 bytes with the maximum length of the
-/// pause in milliseconds.
+/// The requests that the child can send. The answer to each is `YES` or `NO`. `PAUSE` is followed
+/// by 8 bytes with the maximum length of the pause in milliseconds.
 pub const PAUSE: u8 = b'p';
 pub(crate) const RESUME: u8 = b'r';
 pub const YES: u8 = b'y';
 const NO: u8 = b'n';
 
-/// The child's memory limit: a quarter of the machine's memory, and at least 256 MiB. The child itself needs far less, unless a volume has
-/// many terabytes. The limit also covers the child's page cache, so that a large copy leaves most of the services' cached files in memory.
+/// The child's memory limit: a quarter of the machine's memory, and at least 256 MiB. The child
+/// itself needs far less, unless a volume has many terabytes. The limit also covers the child's
+/// page cache, so that a large copy leaves most of the services' cached files in memory.
 pub(crate) fn memory_bytes_max() -> u64 {
     (machine::memory() / 4).max(256 << 20)
 }
 
-/// Lets a child process serve the connection `files`. The child either copies the volume, or restores it from a copy. Returns the child's
-/// exit status if it failed, and `None` on success. `runner`: the runner's folder. `of_node`: a folder of the node to copy instead.
+/// Lets a child process serve the connection `files`. The child either copies the volume, or
+/// restores it from a copy. Returns the child's exit status if it failed, and `None` on success.
+/// `runner`: the runner's folder. `of_node`: a folder of the node to copy instead.
 ///
 /// # Errors
 /// The process cannot be started.
@@ -64,10 +69,12 @@ pub(crate) async fn copy(
         folders.extend(own.recv().await.map_err(io::Error::other)?.into_iter().map(OsString::from));
     }
     let group = make_group(messages).await;
-    let arguments = [path, group.as_ref().map(|(_, leaf)| leaf.into()).unwrap_or_default()].into_iter().chain(folders);
+    let arguments = [path, group.as_ref().map(|(_, leaf)| leaf.into()).unwrap_or_default()]
+        .into_iter()
+        .chain(folders);
     let work = layers::hand_over(files, "__copy", arguments, Some(theirs.into()));
-    // Whether this child has paused the services. The note alone does not show that, because the note may belong to another child that
-    // holds the volume's lock.
+    // Whether this child has paused the services. The note alone does not show that, because the
+    // note may belong to another child that holds the volume's lock.
     let mut has_paused = false;
     let attend = async {
         // The other end closes when the child ends. Then `work` returns.
@@ -92,18 +99,22 @@ pub(crate) async fn copy(
     ended
 }
 
-/// A control group for the child, if this node may make one. The group's name contains `groups::EXEC`, so if this runner leaves the child
-/// behind, the next runner kills it.
+/// A control group for the child, if this node may make one. The group's name contains
+/// `groups::EXEC`, so if this runner leaves the child behind, the next runner kills it.
 async fn make_group(messages: &Sender<Message>) -> Option<(Arc<groups::Cgroups>, PathBuf)> {
     static LAST: AtomicU64 = AtomicU64::new(0);
     let (answer, cgroups) = async_channel::bounded(1);
     messages.send(Message::Cgroups(answer)).await.ok()?;
     let cgroups = cgroups.recv().await.ok()??;
     let name = format!("copy{}{}", groups::EXEC, LAST.fetch_add(1, Ordering::Relaxed));
-    helpers::unblock(move || cgroups.make(&name, Some(memory_bytes_max()), None).ok().map(|(leaf, _)| (cgroups, leaf))).await
+    helpers::unblock(move || {
+        cgroups.make(&name, Some(memory_bytes_max()), None).ok().map(|(leaf, _)| (cgroups, leaf))
+    })
+    .await
 }
 
-/// Moves the child into its control group. A failure is only logged, because a copy without limits is better than no copy.
+/// Moves the child into its control group. A failure is only logged, because a copy without limits
+/// is better than no copy.
 pub(crate) fn enter_group(leaf: &Path) {
     if let Err(error) = groups::enter(leaf, std::process::id()) {
         log::warn!("cannot enter the control group for copies: {error}");
@@ -132,7 +143,10 @@ async fn attend(
         let paused = hold(messages, volume, true).await;
         child.write_all(&[if paused { YES } else { NO }]).await?;
         let late = async {
-            async_io::Timer::after(Duration::from_millis(u64::from_le_bytes(pause_ms).min(COPY_PAUSE_MS_MAX))).await;
+            async_io::Timer::after(Duration::from_millis(
+                u64::from_le_bytes(pause_ms).min(COPY_PAUSE_MS_MAX),
+            ))
+            .await;
             Ok(false)
         };
         let resume = async { child.read_exact(&mut ask).await.map(|()| true) };
@@ -140,14 +154,16 @@ async fn attend(
         let held = hold(messages, volume, false).await;
         *has_paused = false;
         fs::remove_file(note)?;
-        // After a timeout, the child has not sent `RESUME` yet. When it does, the start of this loop answers `NO`.
+        // After a timeout, the child has not sent `RESUME` yet. When it does, the start of this
+        // loop answers `NO`.
         if in_time? {
             child.write_all(&[if paused && held { YES } else { NO }]).await?;
         }
     }
 }
 
-/// Pauses the tasks that use the volume, or lets them continue. Returns whether all of them were paused.
+/// Pauses the tasks that use the volume, or lets them continue. Returns whether all of them were
+/// paused.
 async fn hold(messages: &Sender<Message>, volume: u64, on: bool) -> bool {
     let (answer, held) = async_channel::bounded(1);
     let _ = messages.send(Message::Hold { volume, on, answer }).await;
@@ -163,8 +179,13 @@ pub(crate) async fn resume_all(runner: PathBuf) -> io::Result<()> {
         for entry in fs::read_dir(&runner)? {
             let path = entry?.path();
             let volume = path.file_stem().and_then(|stem| stem.to_str()?.parse::<u64>().ok());
-            let Some(volume) = volume.filter(|_| path.extension().is_some_and(|is| is == PAUSED)) else { continue };
-            let uses = |task: &record::TaskFile| task.exit.is_none() && task.order.volumes.contains(&volume);
+            let Some(volume) = volume.filter(|_| path.extension().is_some_and(|is| is == PAUSED))
+            else {
+                continue;
+            };
+            let uses = |task: &record::TaskFile| {
+                task.exit.is_none() && task.order.volumes.contains(&volume)
+            };
             for task in record::all_in(&runner)?.into_iter().filter(uses) {
                 if task.process().hold()?.is_some() {
                     pause::pause(task.pid, task.cgroup.as_deref().map(Path::new), false)?;

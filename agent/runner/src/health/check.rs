@@ -1,7 +1,8 @@
 //! Runs the periodic health checks of a task.
 //!
-//! The runner only carries out the checks. The daemon decides when a task is unhealthy, because the daemon is also the one that restarts
-//! the task. So no checks run while no daemon is connected. A paused task is not checked either.
+//! The runner only carries out the checks. The daemon decides when a task is unhealthy, because the
+//! daemon is also the one that restarts the task. So no checks run while no daemon is connected. A
+//! paused task is not checked either.
 
 use super::probe;
 use crate::{
@@ -26,10 +27,11 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// While a task starts, the pause between its checks grows from `TaskFile::first_pause` to this. Slow checks get longer pauses.
+/// While a task starts, the pause between its checks grows from `TaskFile::first_pause` to this.
+/// Slow checks get longer pauses.
 const STARTING_PAUSE_MAX: Duration = Duration::from_millis(900);
-/// While a task starts, the pause after a check is at least this many times the check's duration, so that expensive checks do not take too
-/// much processor time from the starting task.
+/// While a task starts, the pause after a check is at least this many times the check's duration,
+/// so that expensive checks do not take too much processor time from the starting task.
 const REST: u32 = 2;
 /// How many bytes are kept from the end of a program's output.
 const OUTPUT_BYTES: usize = 200;
@@ -52,12 +54,13 @@ pub(crate) struct Checks {
     plan: Plan,
     /// They must succeed before the first check.
     hooks: Vec<LifecycleHook>,
-    /// The task's secrets, which a check command needs. `None` if an earlier runner started the task. The daemon must then send the secrets
-    /// again.
+    /// The task's secrets, which a check command needs. `None` if an earlier runner started the
+    /// task. The daemon must then send the secrets again.
     secrets: Option<TaskSecrets>,
     /// Whether a check has passed since the task started.
     pub passed: bool,
-    /// The async task that runs the checks, or `None` while checks are suspended. Dropping it also cancels the current check.
+    /// The async task that runs the checks, or `None` while checks are suspended. Dropping it also
+    /// cancels the current check.
     going_on: Option<smol::Task<()>>,
     task: TaskNumber,
     /// One of the task's processes, if the task has a network of its own.
@@ -68,7 +71,8 @@ pub(crate) struct Checks {
 }
 
 impl Checks {
-    /// `None`: neither the service nor the image has a check, and the task need not wait for a port.
+    /// `None`: neither the service nor the image has a check, and the task need not wait for a
+    /// port.
     pub(crate) fn of(
         task: &TaskFile,
         secrets: Option<TaskSecrets>,
@@ -77,14 +81,22 @@ impl Checks {
         spawner: &Arc<Executor<'static>>,
     ) -> Option<Checks> {
         let spec = &task.order.spec;
-        let health = HealthPlan::of(spec.health.as_ref(), task.image.as_ref().and_then(|image| image.health.as_ref()));
-        let hooks = spec.surroundings().and_then(|around| around.post_start.clone()).unwrap_or_default();
-        let runs_program = health.as_ref().is_some_and(|plan| matches!(plan.check, HealthCheck::Command(_))) || !hooks.is_empty();
+        let health = HealthPlan::of(
+            spec.health.as_ref(),
+            task.image.as_ref().and_then(|image| image.health.as_ref()),
+        );
+        let hooks =
+            spec.surroundings().and_then(|around| around.post_start.clone()).unwrap_or_default();
+        let runs_program =
+            health.as_ref().is_some_and(|plan| matches!(plan.check, HealthCheck::Command(_)))
+                || !hooks.is_empty();
         let needs_none = !runs_program || spec.secrets().next().is_none();
         let plan = health
             .map(|plan| Plan::Health(plan, probe::Headers::of(spec)))
             .or_else(|| task.order.awaited_ports.clone().map(Plan::Ports))
-            .or_else(|| (!hooks.is_empty()).then(|| Plan::Ports(AwaitedPorts::All(Default::default()))))?;
+            .or_else(|| {
+                (!hooks.is_empty()).then(|| Plan::Ports(AwaitedPorts::All(Default::default())))
+            })?;
         let secrets = if needs_none { Some(TaskSecrets::new()) } else { secrets };
         let messages = messages.clone();
         let spawner = spawner.clone();
@@ -117,8 +129,9 @@ impl Checks {
         if let Plan::Health(plan, _) = &self.plan { plan.limits } else { HealthLimits::OF_PORTS }
     }
 
-    /// Returns the events that a newly connected daemon needs in addition to `TaskEvent::Up`. If a check has passed, that result is sent
-    /// again, because it may have been lost with the previous connection.
+    /// Returns the events that a newly connected daemon needs in addition to `TaskEvent::Up`. If a
+    /// check has passed, that result is sent again, because it may have been lost with the previous
+    /// connection.
     pub(crate) fn summary(&self) -> impl Iterator<Item = TaskEvent> {
         let passed = self.passed.then_some(TaskEvent::Checked { failure: None });
         passed.into_iter().chain(self.secrets.is_none().then_some(TaskEvent::LacksSecrets))
@@ -134,14 +147,24 @@ impl Checks {
 
     /// Starts the checks, unless they are already running.
     pub(crate) fn go_on(&mut self) {
-        let Some(secrets) = self.secrets.clone().filter(|_| self.going_on.is_none()) else { return };
+        let Some(secrets) = self.secrets.clone().filter(|_| self.going_on.is_none()) else {
+            return;
+        };
         let plan = (self.plan.clone(), if self.passed { Vec::new() } else { self.hooks.clone() });
-        let checking = keep_checking(plan, (self.task, self.pid), self.first_pause, secrets, self.passed, self.messages.clone());
+        let checking = keep_checking(
+            plan,
+            (self.task, self.pid),
+            self.first_pause,
+            secrets,
+            self.passed,
+            self.messages.clone(),
+        );
         self.going_on = Some(self.spawner.spawn(checking));
     }
 }
 
-/// Reports every failed check. Reports a passed check only if it is the first success since a failure or since the task started.
+/// Reports every failed check. Reports a passed check only if it is the first success since a
+/// failure or since the task started.
 async fn keep_checking(
     (plan, mut hooks): (Plan, Vec<LifecycleHook>),
     (task, pid): (TaskNumber, Option<u32>),
@@ -161,8 +184,9 @@ async fn keep_checking(
         let began = Instant::now();
         if let Some(result) = check((&plan, &mut hooks), (task, pid), &secrets, &messages).await {
             let works = result.is_ok();
-            // Report the task's ports before reporting that it is healthy. Services that wait for this task connect as soon as it is
-            // healthy, and their connections are forwarded only to ports that have been reported.
+            // Report the task's ports before reporting that it is healthy. Services that wait for
+            // this task connect as soon as it is healthy, and their connections are forwarded only
+            // to ports that have been reported.
             if fails
                 && works
                 && let Some(pid) = pid
@@ -175,11 +199,16 @@ async fn keep_checking(
             }
             (passed, fails) = (passed || works, !works);
         }
-        pause = if passed { every } else { (pause * 2).min(STARTING_PAUSE_MAX).max(began.elapsed() * REST) };
+        pause = if passed {
+            every
+        } else {
+            (pause * 2).min(STARTING_PAUSE_MAX).max(began.elapsed() * REST)
+        };
     }
 }
 
-/// Runs the hooks that have yet to succeed, and then one check. Returns `None` if no check can run now.
+/// Runs the hooks that have yet to succeed, and then one check. Returns `None` if no check can run
+/// now.
 async fn check(
     (plan, hooks): (&Plan, &mut Vec<LifecycleHook>),
     (task, pid): (TaskNumber, Option<u32>),
@@ -199,7 +228,9 @@ async fn check(
         signal: None,
     };
     while let Some(LifecycleHook { command, user }) = hooks.first() {
-        if let Err(why) = run(beside.clone().with_user(user.clone()).ok()?, order(command), HOOK_MAX).await? {
+        if let Err(why) =
+            run(beside.clone().with_user(user.clone()).ok()?, order(command), HOOK_MAX).await?
+        {
             return Some(Err(format!("`post_start` has failed: {why}")));
         }
         hooks.remove(0);
@@ -218,7 +249,11 @@ async fn check(
 }
 
 /// Whether the ports accept the connections of other tasks and nodes. `pid`: see `Checks::pid`.
-async fn accept(awaited: &AwaitedPorts, pid: Option<u32>, beside: ExecTarget) -> Option<Result<(), String>> {
+async fn accept(
+    awaited: &AwaitedPorts,
+    pid: Option<u32>,
+    beside: ExecTarget,
+) -> Option<Result<(), String>> {
     let (AwaitedPorts::All(ports) | AwaitedPorts::Any(ports)) = awaited;
     let mut open = Vec::new();
     if let Some(pid) = pid {
@@ -228,8 +263,11 @@ async fn accept(awaited: &AwaitedPorts, pid: Option<u32>, beside: ExecTarget) ->
             open.extend(probe::tcp(beside.clone(), *port, CONNECT_MAX).await?.ok().map(|()| *port));
         }
     }
-    let is_enough = matches!(awaited, AwaitedPorts::Any(_)) && ports.iter().any(|port| open.contains(port));
-    let Some(closed) = ports.iter().find(|port| !is_enough && !open.contains(port)) else { return Some(Ok(())) };
+    let is_enough =
+        matches!(awaited, AwaitedPorts::Any(_)) && ports.iter().any(|port| open.contains(port));
+    let Some(closed) = ports.iter().find(|port| !is_enough && !open.contains(port)) else {
+        return Some(Ok(()));
+    };
     Some(Err(match (open.first(), pid) {
         (Some(other), _) => format!("nothing listens on port {closed}, but on {other}"),
         (None, Some(_)) => format!("nothing listens on port {closed} of 0.0.0.0"),
@@ -248,7 +286,11 @@ impl Drop for ExecOver<'_> {
 }
 
 /// Runs a program in the environment of the task. When this returns, none of its processes is left.
-async fn run(beside: ExecTarget, order: ExecOrder, patience: Duration) -> Option<Result<(), String>> {
+async fn run(
+    beside: ExecTarget,
+    order: ExecOrder,
+    patience: Duration,
+) -> Option<Result<(), String>> {
     let over = beside.over.clone();
     let program = match helpers::unblock(move || exec::start(&beside, &order)).await {
         Ok(program) => program,

@@ -1,7 +1,8 @@
-//! Connects to a task from inside its network, for TCP and HTTP health checks and for `disco forward`.
+//! Connects to a task from inside its network, for TCP and HTTP health checks and for
+//! `disco forward`.
 //!
-//! No helper process is needed. A socket stays in the network namespace in which it was created, even if a thread in another namespace uses
-//! it.
+//! No helper process is needed. A socket stays in the network namespace in which it was created,
+//! even if a thread in another namespace uses it.
 
 use crate::tasks::{exec::ExecTarget, open_ports};
 use disco_model::{
@@ -28,14 +29,25 @@ use std::{
 /// How many bytes of an HTTP response are read. The status line must fit into them.
 const ANSWER_BYTES: usize = 256;
 
-/// Checks whether the task accepts a connection. Returns `None` if the check was cancelled because the runner's program is being replaced.
-pub(crate) async fn tcp(beside: ExecTarget, port: u16, patience: Duration) -> Option<Result<(), String>> {
+/// Checks whether the task accepts a connection. Returns `None` if the check was cancelled because
+/// the runner's program is being replaced.
+pub(crate) async fn tcp(
+    beside: ExecTarget,
+    port: u16,
+    patience: Duration,
+) -> Option<Result<(), String>> {
     within(patience, beside, port, async |_, _| Ok(())).await
 }
 
-/// Opens a connection to a port of the task. Returns `None` if the attempt was cancelled because the runner's program is being replaced.
-pub(crate) async fn connection(beside: ExecTarget, port: u16, patience: Duration) -> Option<Result<TcpStream, String>> {
-    let keep = async |stream: Async<TcpStream>, _| stream.into_inner().map_err(|error| error.to_string());
+/// Opens a connection to a port of the task. Returns `None` if the attempt was cancelled because
+/// the runner's program is being replaced.
+pub(crate) async fn connection(
+    beside: ExecTarget,
+    port: u16,
+    patience: Duration,
+) -> Option<Result<TcpStream, String>> {
+    let keep =
+        async |stream: Async<TcpStream>, _| stream.into_inner().map_err(|error| error.to_string());
     within(patience, beside, port, keep).await
 }
 
@@ -49,33 +61,60 @@ pub(crate) struct Headers {
 
 impl Headers {
     pub(crate) fn of(spec: &ServiceSpec) -> Headers {
-        let declared = spec.health.as_ref().and_then(|health| health.headers.clone()).unwrap_or_default();
-        let name = spec.public_hosts().min_by_key(|host| is_wildcard(host)).filter(|_| !declared.contains_key("host"));
+        let declared =
+            spec.health.as_ref().and_then(|health| health.headers.clone()).unwrap_or_default();
+        let name = spec
+            .public_hosts()
+            .min_by_key(|host| is_wildcard(host))
+            .filter(|_| !declared.contains_key("host"));
         Headers { public_name: name.map(|host| host.replace('*', "www")), declared }
     }
 
     fn lines(&self, address: SocketAddr, is_public: bool) -> String {
         let address = address.to_string();
-        let mut all = BTreeMap::from([("host", &*address), ("user-agent", "disco"), ("accept", "*/*"), ("connection", "close")]);
-        all.extend(self.public_name.iter().filter(|_| is_public).flat_map(|name| [("host", &**name), ("x-forwarded-proto", "https")]));
+        let mut all = BTreeMap::from([
+            ("host", &*address),
+            ("user-agent", "disco"),
+            ("accept", "*/*"),
+            ("connection", "close"),
+        ]);
+        all.extend(
+            self.public_name
+                .iter()
+                .filter(|_| is_public)
+                .flat_map(|name| [("host", &**name), ("x-forwarded-proto", "https")]),
+        );
         all.extend(self.declared.iter().map(|(name, value)| (&**name, &**value)));
-        let line = |(name, value): (&str, &str)| format!("{}{}: {value}\r\n", name[..1].to_ascii_uppercase(), &name[1..]);
+        let line = |(name, value): (&str, &str)| {
+            format!("{}{}: {value}\r\n", name[..1].to_ascii_uppercase(), &name[1..])
+        };
         // RFC 9112, section 3.2: `Host` should be the first field.
         all.remove_entry("host").into_iter().chain(all).map(line).collect()
     }
 }
 
 /// Whether the task answers a GET request with a status from 200 to 399.
-pub(super) async fn http(beside: ExecTarget, request: &HttpCheck, headers: &Headers, patience: Duration) -> Option<Result<(), String>> {
+pub(super) async fn http(
+    beside: ExecTarget,
+    request: &HttpCheck,
+    headers: &Headers,
+    patience: Duration,
+) -> Option<Result<(), String>> {
     let answer = get(beside.clone(), request, (headers, true), patience).await?;
     // Some servers have the path only at their default host, which earlier releases have asked for.
     let is_refused = matches!(answer, Ok((Some(400..=499), _))) && headers.public_name.is_some();
-    let other = if is_refused { get(beside, request, (headers, false), patience).await?.ok() } else { None };
-    Some(
-        answer.and_then(
-            |(status, line)| if is_good(status) || other.is_some_and(|(status, _)| is_good(status)) { Ok(()) } else { Err(line) },
-        ),
-    )
+    let other = if is_refused {
+        get(beside, request, (headers, false), patience).await?.ok()
+    } else {
+        None
+    };
+    Some(answer.and_then(|(status, line)| {
+        if is_good(status) || other.is_some_and(|(status, _)| is_good(status)) {
+            Ok(())
+        } else {
+            Err(line)
+        }
+    }))
 }
 
 fn is_good(status: Option<u16>) -> bool {
@@ -103,7 +142,11 @@ async fn get(
             }
         }
         let (status, line) = status_of(&answer[..length]);
-        let hint = if matches!(status, Some(400 | 403 | 421)) { " (`health.headers` sets `Host` and others)" } else { "" };
+        let hint = if matches!(status, Some(400 | 403 | 421)) {
+            " (`health.headers` sets `Host` and others)"
+        } else {
+            ""
+        };
         Ok((status, format!("{address}{path} answers: {line}{hint}")))
     };
     within(patience, beside, request.port, get).await
@@ -113,8 +156,10 @@ async fn get(
 fn status_of(answer: &[u8]) -> (Option<u16>, String) {
     let line = answer.split(|byte| *byte == b'\n').next().unwrap_or_default();
     // RFC 9112, section 4: HTTP-version SP status-code SP [ reason-phrase ].
-    let status =
-        line.strip_prefix(b"HTTP/1.").and_then(|rest| rest.get(2..5)).and_then(|code| std::str::from_utf8(code).ok()?.parse().ok());
+    let status = line
+        .strip_prefix(b"HTTP/1.")
+        .and_then(|rest| rest.get(2..5))
+        .and_then(|code| std::str::from_utf8(code).ok()?.parse().ok());
     (status, if line.is_empty() { "nothing".into() } else { readable(line) })
 }
 
@@ -146,17 +191,22 @@ async fn within<T>(
     talked.or(late).or(told_to_end).await
 }
 
-/// Makes a socket in the task's network. Returns the socket, and the address of the task's port in that network.
+/// Makes a socket in the task's network. Returns the socket, and the address of the task's port in
+/// that network.
 fn open(beside: &ExecTarget, port: u16) -> io::Result<(OwnedFd, SocketAddr)> {
     let task = &beside.task;
     let family = |ip: IpAddr| if ip.is_ipv4() { AddressFamily::INET } else { AddressFamily::INET6 };
     let socket = move |ip| {
         let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
-        socket_with(family(ip), SocketType::STREAM, flags, Some(ipproto::TCP)).map_err(io::Error::from)
+        socket_with(family(ip), SocketType::STREAM, flags, Some(ipproto::TCP))
+            .map_err(io::Error::from)
     };
-    // On a node without root, a relay process forwards connections to the container. The relay accepts connections even if the container is
-    // not listening, so first check that the container listens on the port.
-    if task.is_relayed() && !(task.ports.contains_key(&port) && open_ports::ports_of(task.pid)?.contains(&port)) {
+    // On a node without root, a relay process forwards connections to the container. The relay
+    // accepts connections even if the container is not listening, so first check that the container
+    // listens on the port.
+    if task.is_relayed()
+        && !(task.ports.contains_key(&port) && open_ports::ports_of(task.pid)?.contains(&port))
+    {
         return Err(io::Error::new(
             ErrorKind::ConnectionRefused,
             format!("the task does not listen on port {port}, or does not declare it"),
@@ -164,17 +214,24 @@ fn open(beside: &ExecTarget, port: u16) -> io::Result<(OwnedFd, SocketAddr)> {
     }
     if !task.has_own_network() || task.is_relayed() {
         let port = task.ports.get(&port).copied().unwrap_or(port);
-        let ip = Some(own_address(&beside.node.host)).filter(|ip| !ip.is_unspecified()).unwrap_or(Ipv4Addr::LOCALHOST.into());
+        let ip = Some(own_address(&beside.node.host))
+            .filter(|ip| !ip.is_unspecified())
+            .unwrap_or(Ipv4Addr::LOCALHOST.into());
         return Ok((socket(ip)?, (ip, port).into()));
     }
-    let first = task.process().hold()?.ok_or_else(|| io::Error::new(ErrorKind::NotFound, "the task has ended"))?;
+    let first = task
+        .process()
+        .hold()?
+        .ok_or_else(|| io::Error::new(ErrorKind::NotFound, "the task has ended"))?;
     let inside = || {
-        // Only this temporary thread enters the task's network namespace, and the thread ends after it has created the socket.
+        // Only this temporary thread enters the task's network namespace, and the thread ends after
+        // it has created the socket.
         move_into_thread_name_spaces(first.as_fd(), ThreadNameSpaceType::NETWORK)?;
         socket(Ipv4Addr::LOCALHOST.into())
     };
     let made = thread::scope(|scope| scope.spawn(inside).join());
-    let made = made.unwrap_or_else(|_| Err(io::Error::other("the thread that creates the socket panicked")))?;
+    let made = made
+        .unwrap_or_else(|_| Err(io::Error::other("the thread that creates the socket panicked")))?;
     Ok((made, (Ipv4Addr::LOCALHOST, port).into()))
 }
 
@@ -191,10 +248,12 @@ async fn connected(socket: OwnedFd, address: SocketAddr) -> io::Result<Async<Tcp
     }
 }
 
-/// Converts a task's output to one line of text without control characters, so that a terminal can show it.
+/// Converts a task's output to one line of text without control characters, so that a terminal can
+/// show it.
 pub(crate) fn readable(bytes: &[u8]) -> String {
     let text = String::from_utf8_lossy(bytes);
-    let words = text.split(|c: char| c.is_whitespace() || c.is_control() || c == char::REPLACEMENT_CHARACTER);
+    let words = text
+        .split(|c: char| c.is_whitespace() || c.is_control() || c == char::REPLACEMENT_CHARACTER);
     words.filter(|word| !word.is_empty()).collect::<Vec<_>>().join(" ")
 }
 
@@ -204,7 +263,12 @@ mod tests {
 
     #[test]
     fn only_a_good_status_line_passes() {
-        for good in ["HTTP/1.1 200 OK\r\nDate: x", "HTTP/1.0 302 Found\r\n", "HTTP/1.1 204\n", "HTTP/1.1 399 x"] {
+        for good in [
+            "HTTP/1.1 200 OK\r\nDate: x",
+            "HTTP/1.0 302 Found\r\n",
+            "HTTP/1.1 204\n",
+            "HTTP/1.1 399 x",
+        ] {
             assert!(is_good(status_of(good.as_bytes()).0), "{good}");
         }
         let bad = [

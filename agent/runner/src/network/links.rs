@@ -1,5 +1,5 @@
-//! What the runner does for the process `discod links`: starts it, connects it with the networks of containers, and opens ports for it.
-//! That process forwards connections between services.
+//! What the runner does for the process `discod links`: starts it, connects it with the networks of
+//! containers, and opens ports for it. That process forwards connections between services.
 
 use super::switch;
 use crate::{
@@ -34,7 +34,8 @@ use std::{
     time::Duration,
 };
 
-/// The listen backlog: how many connections to a port may be waiting until `discod links` accepts them.
+/// The listen backlog: how many connections to a port may be waiting until `discod links` accepts
+/// them.
 const WAITING_MAX: i32 = 512;
 /// How long a task may take to accept a connection from `disco forward`.
 const ACCEPTED: Duration = Duration::from_secs(3);
@@ -52,16 +53,28 @@ pub(crate) async fn serve(
     let mut opens = None;
     let mut listeners = Vec::new();
     let answered = match request {
-        LinkRequest::Begin { folder, runner } => begin(ResidentProcess::Links, ProcessRole::Current, folder, runner, daemon).await,
-        LinkRequest::BeginIngress { folder } => begin(ResidentProcess::Ingress, ProcessRole::Current, folder, String::new(), daemon).await,
-        LinkRequest::BeginSuccessor { role, folder, runner } => begin(role, ProcessRole::Successor, folder, runner, daemon).await,
+        LinkRequest::Begin { folder, runner } => {
+            begin(ResidentProcess::Links, ProcessRole::Current, folder, runner, daemon).await
+        }
+        LinkRequest::BeginIngress { folder } => {
+            begin(ResidentProcess::Ingress, ProcessRole::Current, folder, String::new(), daemon)
+                .await
+        }
+        LinkRequest::BeginSuccessor { role, folder, runner } => {
+            begin(role, ProcessRole::Successor, folder, runner, daemon).await
+        }
         LinkRequest::BindUdp { address, only_ipv6 } => bind_udp(&address, only_ipv6),
-        LinkRequest::ListenersOf { pid } => helpers::unblock(move || inspect(pid, daemon)?.listeners()).await.map(|found| {
-            listeners = found;
-            (LinkAnswer::Count(listeners.len()), None)
-        }),
+        LinkRequest::ListenersOf { pid } => {
+            helpers::unblock(move || inspect(pid, daemon)?.listeners()).await.map(|found| {
+                listeners = found;
+                (LinkAnswer::Count(listeners.len()), None)
+            })
+        }
         LinkRequest::CountSockets { pid } => {
-            helpers::unblock(move || Ok((LinkAnswer::Count(inspect(pid, daemon)?.tcp_sockets()?.len()), None))).await
+            helpers::unblock(move || {
+                Ok((LinkAnswer::Count(inspect(pid, daemon)?.tcp_sockets()?.len()), None))
+            })
+            .await
         }
         LinkRequest::Open { task, ports, listen } => match record_of(task, messages).await {
             Some(task) if task.attachment().is_some() => Ok((LinkAnswer::Done, None)),
@@ -72,17 +85,27 @@ pub(crate) async fn serve(
             None => Ok((LinkAnswer::Refused(format!("task {} does not run", task.0)), None)),
         },
         LinkRequest::Find { task } => Ok((address_of(record_of(task, messages).await), None)),
-        LinkRequest::Listen { address, only_ipv6 } => helpers::unblock(move || listen(&address, only_ipv6)).await,
+        LinkRequest::Listen { address, only_ipv6 } => {
+            helpers::unblock(move || listen(&address, only_ipv6)).await
+        }
         LinkRequest::Holder { address, udp } => holder(&address, udp, messages).await,
-        LinkRequest::Switch { own, host } => return switch::serve(stream, own, host, switch, messages).await,
-        LinkRequest::Sockets { count, for_visitors } => switch.with(move |switch| switch.sockets(count, for_visitors)).await.map(|made| {
-            listeners = made;
-            (LinkAnswer::Count(listeners.len()), None)
-        }),
-        LinkRequest::Traffic => switch.with(|switch| switch.traffic()).await.map(|rows| (LinkAnswer::Traffic(rows), None)),
+        LinkRequest::Switch { own, host } => {
+            return switch::serve(stream, own, host, switch, messages).await;
+        }
+        LinkRequest::Sockets { count, for_visitors } => {
+            switch.with(move |switch| switch.sockets(count, for_visitors)).await.map(|made| {
+                listeners = made;
+                (LinkAnswer::Count(listeners.len()), None)
+            })
+        }
+        LinkRequest::Traffic => switch
+            .with(|switch| switch.traffic())
+            .await
+            .map(|rows| (LinkAnswer::Traffic(rows), None)),
         LinkRequest::Connect { task, port } => connect(task, port, messages).await,
     };
-    let (answer, socket) = answered.unwrap_or_else(|error| (LinkAnswer::Refused(error.to_string()), None));
+    let (answer, socket) =
+        answered.unwrap_or_else(|error| (LinkAnswer::Refused(error.to_string()), None));
     frame::send(&mut &*stream, &answer).await?;
     for socket in socket.into_iter().chain(listeners) {
         descriptor::send(stream, socket).await?;
@@ -105,11 +128,10 @@ async fn running(messages: &Sender<Message>) -> Vec<TaskFile> {
 async fn holder(address: &str, udp: bool, messages: &Sender<Message>) -> io::Result<Answered> {
     let address: SocketAddr = address.parse().map_err(io::Error::other)?;
     // Look at the tasks first, so that one that ends meanwhile is not taken for another program.
-    if running(messages)
-        .await
-        .iter()
-        .any(|task| task.ports.values().any(|port| *port == address.port()) && !task.order.spec.has_own_network())
-    {
+    if running(messages).await.iter().any(|task| {
+        task.ports.values().any(|port| *port == address.port())
+            && !task.order.spec.has_own_network()
+    }) {
         return Ok((LinkAnswer::Done, None));
     }
     Ok(match helpers::unblock(move || PortHolder::of(address, udp)).await {
@@ -119,15 +141,16 @@ async fn holder(address: &str, udp: bool, messages: &Sender<Message>) -> io::Res
 }
 
 async fn record_of(number: TaskNumber, messages: &Sender<Message>) -> Option<TaskFile> {
-    // The supervisor may still list tasks that have ended, so skip those. The records of such tasks have no network any more, so they would
-    // seem to use the node's network.
+    // The supervisor may still list tasks that have ended, so skip those. The records of such tasks
+    // have no network any more, so they would seem to use the node's network.
     running(messages).await.into_iter().find(|task| task.number() == number && task.exit.is_none())
 }
 
 async fn connect(task: TaskNumber, port: u16, messages: &Sender<Message>) -> io::Result<Answered> {
     let (answer, beside) = async_channel::bounded(1);
     let _ = messages.send(Message::Exec { task, answer }).await;
-    let connected = match beside.recv().await.unwrap_or_else(|_| Err("the runner is ending".into())) {
+    let connected = match beside.recv().await.unwrap_or_else(|_| Err("the runner is ending".into()))
+    {
         Ok(beside) => probe::connection(beside, port, ACCEPTED).await,
         Err(why) => Some(Err(why)),
     };
@@ -137,7 +160,13 @@ async fn connect(task: TaskNumber, port: u16, messages: &Sender<Message>) -> io:
     Ok((LinkAnswer::Socket { pid: 0, started: 0 }, Some(socket.into())))
 }
 
-async fn begin(role: ResidentProcess, rank: ProcessRole, folder: String, runner: String, daemon: u32) -> io::Result<Answered> {
+async fn begin(
+    role: ResidentProcess,
+    rank: ProcessRole,
+    folder: String,
+    runner: String,
+    daemon: u32,
+) -> io::Result<Answered> {
     let start = move || {
         ProcessFiles { folder: Path::new(&folder), role }.start(
             rank,
@@ -150,7 +179,8 @@ async fn begin(role: ResidentProcess, rank: ProcessRole, folder: String, runner:
     helpers::unblock(start).await.map(|()| (LinkAnswer::Done, None))
 }
 
-/// The daemon gains no rights by this: it has started the processes of these two users, and may run programs in its tasks anyway.
+/// The daemon gains no rights by this: it has started the processes of these two users, and may run
+/// programs in its tasks anyway.
 fn inspect(pid: u32, daemon: u32) -> io::Result<InspectedProcess> {
     InspectedProcess::open(pid, &[daemon, USER_INGRESS])
 }
@@ -159,7 +189,8 @@ fn open(task: &TaskFile, ports: &[(u8, u16)], listen: bool) -> io::Result<Answer
     if task.network.is_none() {
         return Ok((LinkAnswer::NodeNetwork { pid: task.pid, started: task.started }, None));
     }
-    let ports: Vec<SocketAddrV4> = ports.iter().map(|(index, port)| SocketAddrV4::new(link_address(*index), *port)).collect();
+    let ports: Vec<SocketAddrV4> =
+        ports.iter().map(|(index, port)| SocketAddrV4::new(link_address(*index), *port)).collect();
     Ok(match link_rules::open(task.pid, &ports, listen)? {
         Some(socket) => (LinkAnswer::Socket { pid: task.pid, started: task.started }, Some(socket)),
         None => (LinkAnswer::Done, None),
@@ -176,7 +207,9 @@ fn address_of(task: Option<TaskFile>) -> LinkAnswer {
         None => LinkAnswer::NodeNetwork { pid: task.pid, started: task.started },
         Some(network) => match network.own {
             Some(address) => LinkAnswer::Address(address),
-            None => LinkAnswer::Refused("the task was started by an earlier release: restart its service".into()),
+            None => LinkAnswer::Refused(
+                "the task was started by an earlier release: restart its service".into(),
+            ),
         },
     }
 }
@@ -185,7 +218,8 @@ fn listen(address: &str, only_ipv6: bool) -> io::Result<Answered> {
     let address: SocketAddr = address.parse().map_err(io::Error::other)?;
     let socket = unbound(address, SocketType::STREAM, only_ipv6)?;
     sockopt::set_socket_reuseaddr(&socket, true)?;
-    net::bind(&socket, &address).map_err(|error| port_holder::explain(error.into(), address.port()))?;
+    net::bind(&socket, &address)
+        .map_err(|error| port_holder::explain(error.into(), address.port()))?;
     net::listen(&socket, WAITING_MAX)?;
     Ok((LinkAnswer::Socket { pid: 0, started: 0 }, Some(socket)))
 }

@@ -1,4 +1,5 @@
-//! Keeps the node's switch as it should be: follows the orders of `discod links`, and undoes the effects of a firewall's reload.
+//! Keeps the node's switch as it should be: follows the orders of `discod links`, and undoes the
+//! effects of a firewall's reload.
 
 use crate::{
     container::{
@@ -53,12 +54,17 @@ async fn follow(
 ) -> io::Result<()> {
     let is_root = syscall::effective_uid() == 0;
     let open = move |switch: &mut Switch| {
-        switch.descriptors(own, own_address(&host)).map(|all| (LinkAnswer::Switch { has_tun: switch.has_tun() }, all))
+        switch
+            .descriptors(own, own_address(&host))
+            .map(|all| (LinkAnswer::Switch { has_tun: switch.has_tun() }, all))
     };
-    let (answer, descriptors) = match if is_root { switch.with(open).await } else { Ok((LinkAnswer::Done, Vec::new())) } {
-        Ok(opened) => opened,
-        Err(error) => return frame::send(&mut stream, &LinkAnswer::Refused(error.to_string())).await,
-    };
+    let (answer, descriptors) =
+        match if is_root { switch.with(open).await } else { Ok((LinkAnswer::Done, Vec::new())) } {
+            Ok(opened) => opened,
+            Err(error) => {
+                return frame::send(&mut stream, &LinkAnswer::Refused(error.to_string())).await;
+            }
+        };
     frame::send(&mut stream, &answer).await?;
     for one in descriptors {
         descriptor::send(stream, one).await?;
@@ -66,7 +72,8 @@ async fn follow(
     while let Some(order) = frame::receive::<SwitchOrder>(&mut stream).await? {
         let seats = order.table.members.values().flat_map(|member| &member.seats);
         let seated = seats.filter(|seat| seat.node == order.node).map(|seat| seat.task).collect();
-        match if is_root { switch.with(move |switch| switch.follow(&order)).await } else { Ok(()) } {
+        match if is_root { switch.with(move |switch| switch.follow(&order)).await } else { Ok(()) }
+        {
             Ok(()) => {
                 frame::send(&mut stream, &LinkAnswer::Done).await?;
                 let _ = messages.send(Message::Seated(seated)).await;
@@ -77,7 +84,8 @@ async fn follow(
     Ok(())
 }
 
-/// Checks the machine's rules for containers now, and whenever its nftables rules or its forwarding have changed. `folder`: the runner's.
+/// Checks the machine's rules for containers now, and whenever its nftables rules or its forwarding
+/// have changed. `folder`: the runner's.
 ///
 /// # Errors
 /// The kernel does not report such changes to this process.
@@ -86,27 +94,39 @@ pub(crate) async fn watch_firewall(switch: SharedSwitch, folder: PathBuf) -> io:
     /// RTNLGRP_IPV4_NETCONF and RTNLGRP_IPV6_NETCONF.
     const CHANGES_OF_FORWARDING: u32 = 1 << 23 | 1 << 24;
     let watch = |protocol, groups| {
-        let socket = net::socket_with(AddressFamily::NETLINK, SocketType::RAW, SocketFlags::CLOEXEC, protocol)?;
+        let socket = net::socket_with(
+            AddressFamily::NETLINK,
+            SocketType::RAW,
+            SocketFlags::CLOEXEC,
+            protocol,
+        )?;
         net::bind(&socket, &SocketAddrNetlink::new(0, groups))?;
         Async::new(socket)
     };
-    let sockets = [watch(Some(NETFILTER), CHANGES_OF_NFTABLES)?, watch(None, CHANGES_OF_FORWARDING)?];
+    let sockets =
+        [watch(Some(NETFILTER), CHANGES_OF_NFTABLES)?, watch(None, CHANGES_OF_FORWARDING)?];
     // An earlier release has made other rules.
     let mut is_first = true;
     loop {
         let folder = folder.clone();
         let renews = std::mem::take(&mut is_first);
-        if let Err(error) = switch.with(move |switch| switch.mend().and(reconnect(&folder, renews))).await {
+        if let Err(error) =
+            switch.with(move |switch| switch.mend().and(reconnect(&folder, renews))).await
+        {
             log::warn!("cannot restore the rules for containers on this machine: {error}");
         }
         let again = async {
-            if switch.trouble().is_some() { Timer::after(TROUBLE_AGAIN) } else { Timer::never() }.await;
+            if switch.trouble().is_some() { Timer::after(TROUBLE_AGAIN) } else { Timer::never() }
+                .await;
             Ok(())
         };
         sockets[0].readable().or(sockets[1].readable()).or(again).await?;
         Timer::after(SETTLED).await;
         for socket in &sockets {
-            while matches!(net::recv(socket, &mut [0; 16], RecvFlags::empty()), Ok(_) | Err(Errno::NOBUFS)) {}
+            while matches!(
+                net::recv(socket, &mut [0; 16], RecvFlags::empty()),
+                Ok(_) | Err(Errno::NOBUFS)
+            ) {}
         }
     }
 }

@@ -1,5 +1,6 @@
-//! Prepares what every task needs before its process is forked: a folder, a pipe for its output and a control group. These steps are the
-//! same for containers and for programs that run directly on the node.
+//! Prepares what every task needs before its process is forked: a folder, a pipe for its output and
+//! a control group. These steps are the same for containers and for programs that run directly on
+//! the node.
 
 use super::ports::ReservedPorts;
 use crate::{
@@ -95,17 +96,23 @@ impl TaskResources {
         let limits = means.cgroups.as_ref().map(|cgroups| cgroups.limits()).unwrap_or_default();
         let folder = means.tasks.make_folder(order.number).map_err(unrecorded)?;
         means.tasks.set_passed(order.number, false).map_err(unrecorded)?;
-        let (output, mut log) = pipe::make(&folder.join(pipe::NAME), owner).map_err(cannot("make a pipe for its output"))?;
+        let (output, mut log) = pipe::make(&folder.join(pipe::NAME), owner)
+            .map_err(cannot("make a pipe for its output"))?;
         if restarts == 0 {
             let _ = log.write_all(not_enforced(spec, limits).as_bytes());
         }
         let null = File::open("/dev/null").map_err(cannot("open /dev/null"))?;
         let mut cgroup = None;
         if let Some(cgroups) = &means.cgroups {
-            match cgroups.make(&order.number.0.to_string(), spec.memory.filter(|_| limits.memory), spec.cpus_milli.filter(|_| limits.cpu)) {
+            match cgroups.make(
+                &order.number.0.to_string(),
+                spec.memory.filter(|_| limits.memory),
+                spec.cpus_milli.filter(|_| limits.cpu),
+            ) {
                 Ok((path, limited)) => {
                     if !limited && restarts == 0 {
-                        let _ = log.write_all(b"disco: this node could not set the limits of this task's cgroup: it runs without them\n");
+                        let _ = log
+                            .write_all(b"disco: this node could not set the limits of this task's cgroup: it runs without them\n");
                     }
                     cgroup = Some(path);
                 }
@@ -116,7 +123,8 @@ impl TaskResources {
         Ok(TaskResources { folder, output, limits, log, null, terminal: None, cgroup })
     }
 
-    /// The task's nice value. A lower priority takes the place of a CPU limit that this node cannot enforce.
+    /// The task's nice value. A lower priority takes the place of a CPU limit that this node cannot
+    /// enforce.
     pub(crate) fn nice(&self, spec: &ServiceSpec) -> i32 {
         if spec.cpus_milli.is_some() && !self.limits.cpu { NICE } else { 0 }
     }
@@ -137,21 +145,29 @@ impl TaskResources {
     }
 
     pub(crate) fn fork(&mut self, program: &Program) -> Result<HeldChild, RunnerError> {
-        // Close our copy of the terminal afterwards, so that its other end sees when the task has ended.
+        // Close our copy of the terminal afterwards, so that its other end sees when the task has
+        // ended.
         let terminal = self.terminal.take();
-        let stdio = terminal.as_ref().map_or([&self.null, &self.log, &self.log], |terminal| [terminal; 3]);
+        let stdio =
+            terminal.as_ref().map_or([&self.null, &self.log, &self.log], |terminal| [terminal; 3]);
         let child = fork(program, stdio, &mut self.cgroup, self.limits.any())?;
         spare_nothing(child.pid);
         Ok(child)
     }
 
-    /// Forks one of Disco's helper processes for the task. The helper is outside the task's control group, but its output goes to the
-    /// task's log.
-    pub(crate) fn fork_beside(&self, program: &Program, input: Option<&File>) -> Result<HeldChild, RunnerError> {
-        HeldChild::fork(program, [input.unwrap_or(&self.null), &self.log, &self.log], None).map_err(cannot("fork"))
+    /// Forks one of Disco's helper processes for the task. The helper is outside the task's control
+    /// group, but its output goes to the task's log.
+    pub(crate) fn fork_beside(
+        &self,
+        program: &Program,
+        input: Option<&File>,
+    ) -> Result<HeldChild, RunnerError> {
+        HeldChild::fork(program, [input.unwrap_or(&self.null), &self.log, &self.log], None)
+            .map_err(cannot("fork"))
     }
 
-    /// Builds the task's record, and opens a handle to its first process. That process waits until the record is written.
+    /// Builds the task's record, and opens a handle to its first process. That process waits until
+    /// the record is written.
     pub(crate) fn describe(
         &self,
         node: &NodeInfo,
@@ -192,9 +208,15 @@ impl TaskResources {
     }
 }
 
-/// Forks the child into its cgroup. If the kernel refuses to put it there, `cgroup` becomes `None`, and the child runs without a cgroup.
-/// But on a node where cgroups enforce the limits of tasks (`can_limit`), the function returns an error instead.
-pub(crate) fn fork(program: &Program, stdio: [&File; 3], cgroup: &mut Option<PathBuf>, can_limit: bool) -> Result<HeldChild, RunnerError> {
+/// Forks the child into its cgroup. If the kernel refuses to put it there, `cgroup` becomes `None`,
+/// and the child runs without a cgroup. But on a node where cgroups enforce the limits of tasks
+/// (`can_limit`), the function returns an error instead.
+pub(crate) fn fork(
+    program: &Program,
+    stdio: [&File; 3],
+    cgroup: &mut Option<PathBuf>,
+    can_limit: bool,
+) -> Result<HeldChild, RunnerError> {
     if let Some(group) = cgroup.as_deref().and_then(|path| File::open(path).ok())
         && let Ok(child) = HeldChild::fork(program, stdio, Some(&group))
     {
@@ -209,38 +231,45 @@ pub(crate) fn fork(program: &Program, stdio: [&File; 3], cgroup: &mut Option<Pat
     Ok(child)
 }
 
-/// If memory runs out, the kernel should kill a task before it kills the daemon. But the service manager may protect the daemon with a
-/// negative score (`OOMScoreAdjust=`, proc_pid_oom_score_adj(5)), which its children inherit. So if a task's score is negative, this
-/// function resets it to 0. A positive score stays unchanged, because it only makes the kernel kill the task sooner.
+/// If memory runs out, the kernel should kill a task before it kills the daemon. But the service
+/// manager may protect the daemon with a negative score (`OOMScoreAdjust=`,
+/// proc_pid_oom_score_adj(5)), which its children inherit. So if a task's score is negative, this
+/// function resets it to 0. A positive score stays unchanged, because it only makes the kernel kill
+/// the task sooner.
 pub(crate) fn spare_nothing(pid: u32) {
     let path = format!("/proc/{pid}/oom_score_adj");
-    let spared = fs::read_to_string(&path).is_ok_and(|text| text.trim().parse().is_ok_and(|score: i32| score < 0));
+    let spared = fs::read_to_string(&path)
+        .is_ok_and(|text| text.trim().parse().is_ok_and(|score: i32| score < 0));
     if spared && let Err(error) = fs::write(&path, "0") {
         log::warn!("cannot write {path}: {error}");
     }
 }
 
-/// Lines for the task's log. Nothing takes the place of a memory limit: RLIMIT_DATA counts memory that is only reserved, such as the stacks
-/// of threads, and so breaks programs that use little.
+/// Lines for the task's log. Nothing takes the place of a memory limit: RLIMIT_DATA counts memory
+/// that is only reserved, such as the stacks of threads, and so breaks programs that use little.
 fn not_enforced(spec: &ServiceSpec, limits: Limits) -> String {
     let mut text = String::new();
     if spec.memory.is_some() && !limits.memory {
-        text.push_str("disco: this node has no cgroup that limits memory: `memory` is not enforced; `disco doctor` says more\n");
+        text.push_str(
+            "disco: this node has no cgroup that limits memory: `memory` is not enforced; `disco \
+             doctor` says more\n",
+        );
     }
     if spec.cpus_milli.is_some() && !limits.cpu {
         text.push_str(&format!(
-            "disco: this node has no cgroup that limits CPU time: `cpus` is not enforced, and the task runs with a lower priority (nice {NICE})\n"
+            "disco: this node has no cgroup that limits CPU time: `cpus` is not enforced, and the \
+             task runs with a lower priority (nice {NICE})\n"
         ));
     }
     text
 }
 
-/// This environment variable is set for programs that `disco exec` starts. These programs run in a task's environment, and the variable
-/// shows that they are not processes of the task itself.
+/// This environment variable is set for programs that `disco exec` starts. These programs run in a
+/// task's environment, and the variable shows that they are not processes of the task itself.
 pub(crate) const BESIDE: &str = "DISCO_EXEC=yes";
 
-/// Returns the environment variables by which administrators and the `sweep` module recognize a task's processes. Variables from
-/// other sources must not override them.
+/// Returns the environment variables by which administrators and the `sweep` module recognize a
+/// task's processes. Variables from other sources must not override them.
 pub(crate) fn marks(node: &NodeInfo, order: &TaskOrder) -> [(&'static str, String); 5] {
     [
         ("DISCO_SERVICE", order.service.clone()),
@@ -251,13 +280,19 @@ pub(crate) fn marks(node: &NodeInfo, order: &TaskOrder) -> [(&'static str, Strin
     ]
 }
 
-/// Returns the environment variables that tell the task where to reach each linked service, like `DB_HOST` and `DB_PORT`. `host` takes a
-/// link's name and index, and returns the value of its host variable.
-pub(crate) fn link_variables(order: &TaskOrder, host: impl Fn(&str, u8) -> String) -> Vec<(String, String)> {
+/// Returns the environment variables that tell the task where to reach each linked service, like
+/// `DB_HOST` and `DB_PORT`. `host` takes a link's name and index, and returns the value of its host
+/// variable.
+pub(crate) fn link_variables(
+    order: &TaskOrder,
+    host: impl Fn(&str, u8) -> String,
+) -> Vec<(String, String)> {
     let mut variables = Vec::new();
     for (name, index) in order.spec.links.iter().flat_map(BTreeMap::keys).zip(0..) {
         variables.push((link_variable(name, "HOST"), host(name, index)));
-        variables.extend(order.link_ports.get(name).map(|port| (link_variable(name, "PORT"), port.to_string())));
+        variables.extend(
+            order.link_ports.get(name).map(|port| (link_variable(name, "PORT"), port.to_string())),
+        );
     }
     variables
 }

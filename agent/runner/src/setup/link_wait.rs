@@ -1,5 +1,5 @@
-//! Delays the program of a new task until the task's links (its connections to other services) are open, and its ports are free.
-//! Also cleans up if the program could not be started.
+//! Delays the program of a new task until the task's links (its connections to other services) are
+//! open, and its ports are free. Also cleans up if the program could not be started.
 
 use super::{context::RunnerContext, ports};
 use crate::record::TaskFile;
@@ -12,26 +12,37 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// How long to wait for the links. The process `discod links` normally opens them within a fraction of a second. The limit is much longer
-/// than that, because the daemon may have to restart that process first.
+/// How long to wait for the links. The process `discod links` normally opens them within a fraction
+/// of a second. The limit is much longer than that, because the daemon may have to restart that
+/// process first.
 const LINKS_WITHIN: Duration = Duration::from_secs(5);
-/// How long to wait for a port that closed connections keep, and how often to try it. The kernel keeps a connection for a minute while the
-/// other side has not closed it (`tcp_fin_timeout`), and for another minute afterwards.
+/// How long to wait for a port that closed connections keep, and how often to try it. The kernel
+/// keeps a connection for a minute while the other side has not closed it (`tcp_fin_timeout`), and
+/// for another minute afterwards.
 const PORTS_WITHIN: Duration = Duration::from_secs(130);
 const PORTS_AGAIN: Duration = Duration::from_millis(200);
 
 /// Waits until these ports are free (see [`ports::closing`]), or until the task must stop.
 pub(crate) async fn until_free(closing: &[SocketAddr], must_stop: impl Fn() -> bool) {
     let begun = Instant::now();
-    while closing.iter().any(|address| ports::is_in_use(*address)) && begun.elapsed() < PORTS_WITHIN && !must_stop() {
+    while closing.iter().any(|address| ports::is_in_use(*address))
+        && begun.elapsed() < PORTS_WITHIN
+        && !must_stop()
+    {
         async_io::Timer::after(PORTS_AGAIN).await;
     }
 }
 
-/// Waits until the task's links are open. Returns at once if it has none. `opened` receives a message when the links are open.
+/// Waits until the task's links are open. Returns at once if it has none. `opened` receives a
+/// message when the links are open.
 pub(crate) async fn until_open(task: &TaskFile, opened: Receiver<()>) {
-    // Without root there is no switch to wait for. The relay holds a call until `discod links` knows the task.
-    let waits = if task.order.address.is_some() { !task.is_relayed() } else { task.order.spec.links.is_some() };
+    // Without root there is no switch to wait for. The relay holds a call until `discod links`
+    // knows the task.
+    let waits = if task.order.address.is_some() {
+        !task.is_relayed()
+    } else {
+        task.order.spec.links.is_some()
+    };
     if !waits {
         return;
     }
@@ -40,7 +51,11 @@ pub(crate) async fn until_open(task: &TaskFile, opened: Receiver<()>) {
     };
     let late = async {
         async_io::Timer::after(LINKS_WITHIN).await;
-        log::warn!("task {} starts before its links are open: nothing has opened them within {} s", task.id(), LINKS_WITHIN.as_secs());
+        log::warn!(
+            "task {} starts before its links are open: nothing has opened them within {} s",
+            task.id(),
+            LINKS_WITHIN.as_secs()
+        );
     };
     open.or(late).await;
 }
@@ -50,8 +65,8 @@ pub(crate) fn give_up(means: &RunnerContext, task: &mut TaskFile, why: &str) {
     if let (Some(cgroups), Some(leaf)) = (&means.cgroups, &task.cgroup) {
         let _ = cgroups.remove(Path::new(leaf));
     }
-    // Store the reason in the record. If the daemon misses our answer, it repeats its start call, and the runner then answers from the
-    // record.
+    // Store the reason in the record. If the daemon misses our answer, it repeats its start call,
+    // and the runner then answers from the record.
     (task.exit, task.failure) = (Some(ProcessExit::Unknown), Some(why.to_owned()));
     if let Err(error) = means.tasks.write(task) {
         log::warn!("cannot record why task {} did not start: {error}", task.id());

@@ -1,11 +1,13 @@
 //! Chooses which ports of the node a task gets.
 //!
-//! Only the kernel knows which ports are free, so we test a port by binding it. We must then release the port, so that the task's program
-//! can bind it. Until the program does so, the port looks free although it is assigned. The caller therefore passes the ports of all
-//! running tasks in `taken`, and we never choose one of them as a new port.
+//! Only the kernel knows which ports are free, so we test a port by binding it. We must then
+//! release the port, so that the task's program can bind it. Until the program does so, the port
+//! looks free although it is assigned. The caller therefore passes the ports of all running tasks
+//! in `taken`, and we never choose one of them as a new port.
 //!
-//! A closed connection keeps its port for a minute (TIME-WAIT), unless its program had set SO_REUSEADDR. Such a port is not taken, but no
-//! program can bind it yet. So the task gets the port, and its program is held back until the port is free.
+//! A closed connection keeps its port for a minute (TIME-WAIT), unless its program had set
+//! SO_REUSEADDR. Such a port is not taken, but no program can bind it yet. So the task gets the
+//! port, and its program is held back until the port is free.
 
 use crate::record::TaskFile;
 use disco_model::services::service::PortSpec;
@@ -34,7 +36,11 @@ enum Bound {
 
 impl Bound {
     fn open(ip: IpAddr, port: u16, udp: bool) -> io::Result<Bound> {
-        if udp { UdpSocket::bind((ip, port)).map(Bound::Udp) } else { TcpListener::bind((ip, port)).map(Bound::Tcp) }
+        if udp {
+            UdpSocket::bind((ip, port)).map(Bound::Udp)
+        } else {
+            TcpListener::bind((ip, port)).map(Bound::Tcp)
+        }
     }
 
     fn port(&self) -> io::Result<u16> {
@@ -46,9 +52,10 @@ impl Bound {
     }
 }
 
-/// Maps each port that the service declares to a port of the node. `address` returns the IP address to bind for a port. If the declaration
-/// sets a public port, that port is used. Otherwise the task keeps the port from its previous run (`before`). If there is none, or it is no
-/// longer free, the task gets any free port.
+/// Maps each port that the service declares to a port of the node. `address` returns the IP address
+/// to bind for a port. If the declaration sets a public port, that port is used. Otherwise the task
+/// keeps the port from its previous run (`before`). If there is none, or it is no longer free, the
+/// task gets any free port.
 ///
 /// # Errors
 /// A public port is taken, or no port is free. The message is meant for the user.
@@ -65,24 +72,36 @@ pub(crate) fn assign(
         let ip = address(spec);
         if let Some(public) = spec.public {
             match open_public(ip, public, spec.udp) {
-                Err(error) if error.kind() == ErrorKind::AddrInUse && (spec.udp || !has_only_closed((ip, public).into())) => {
-                    return Err(in_use(public, PortHolder::of((ip, public).into(), spec.udp).unwrap_or(PortHolder::Unknown)));
+                Err(error)
+                    if error.kind() == ErrorKind::AddrInUse
+                        && (spec.udp || !has_only_closed((ip, public).into())) =>
+                {
+                    return Err(in_use(
+                        public,
+                        PortHolder::of((ip, public).into(), spec.udp)
+                            .unwrap_or(PortHolder::Unknown),
+                    ));
                 }
-                // Ignore other errors. For example, the runner may lack permission to bind this port even though the task's program is
-                // allowed to. If the program cannot bind the port either, the program reports the error.
+                // Ignore other errors. For example, the runner may lack permission to bind this
+                // port even though the task's program is allowed to. If the program cannot bind the
+                // port either, the program reports the error.
                 Err(_) => {}
                 Ok(bound) => sockets.push(bound),
             }
             ports.insert(spec.port, public);
             continue;
         }
-        let kept = before.get(&spec.port).filter(|port| !taken.contains(port)).and_then(|port| Bound::open(ip, *port, spec.udp).ok());
+        let kept = before
+            .get(&spec.port)
+            .filter(|port| !taken.contains(port))
+            .and_then(|port| Bound::open(ip, *port, spec.udp).ok());
         let mut found = kept;
         for _ in 0..TRIES {
             if found.is_some() {
                 break;
             }
-            let bound = Bound::open(ip, 0, spec.udp).map_err(|error| format!("no free port on {ip}: {error}"))?;
+            let bound = Bound::open(ip, 0, spec.udp)
+                .map_err(|error| format!("no free port on {ip}: {error}"))?;
             let port = bound.port().map_err(|error| format!("no free port on {ip}: {error}"))?;
             if taken.contains(&port) {
                 // Keep it bound, so that the next try gives another port.
@@ -98,24 +117,32 @@ pub(crate) fn assign(
     Ok(ports)
 }
 
-/// Binds a public port, and retries for a moment if it is in use. The process `discod links` listens on the port as long as the service has
-/// no task on this node, and might not have closed it yet.
+/// Binds a public port, and retries for a moment if it is in use. The process `discod links`
+/// listens on the port as long as the service has no task on this node, and might not have closed
+/// it yet.
 fn open_public(ip: IpAddr, port: u16, udp: bool) -> io::Result<Bound> {
     let end = Instant::now() + PUBLIC_WITHIN;
     loop {
         match Bound::open(ip, port, udp) {
-            Err(error) if error.kind() == ErrorKind::AddrInUse && Instant::now() < end => sleep(PUBLIC_AGAIN),
+            Err(error) if error.kind() == ErrorKind::AddrInUse && Instant::now() < end => {
+                sleep(PUBLIC_AGAIN)
+            }
             opened => return opened,
         }
     }
 }
 
-/// The TCP ports that the task's program will bind on the node at `ip`, and that closed connections still keep.
+/// The TCP ports that the task's program will bind on the node at `ip`, and that closed connections
+/// still keep.
 pub(crate) fn closing(task: &TaskFile, ip: IpAddr) -> Vec<SocketAddr> {
     // The other ports were chosen because they are free.
     let is_fixed = |spec: &&PortSpec| !spec.udp && (spec.public.is_some() || task.image.is_some());
-    let fixed = task.order.spec.ports.iter().filter(is_fixed).filter_map(|spec| task.ports.get(&spec.port));
-    fixed.map(|port| SocketAddr::new(ip, *port)).filter(|address| is_in_use(*address) && has_only_closed(*address)).collect()
+    let fixed =
+        task.order.spec.ports.iter().filter(is_fixed).filter_map(|spec| task.ports.get(&spec.port));
+    fixed
+        .map(|port| SocketAddr::new(ip, *port))
+        .filter(|address| is_in_use(*address) && has_only_closed(*address))
+        .collect()
 }
 
 /// Whether the kernel refuses to bind this TCP port because another socket has it.
@@ -129,7 +156,9 @@ fn has_only_closed(address: SocketAddr) -> bool {
 }
 
 fn only_closed(sockets: impl Iterator<Item = Socket>, address: SocketAddr) -> bool {
-    let there: Vec<Socket> = sockets.filter(|socket| socket.overlaps(address) && (socket.listens || socket.inode == 0)).collect();
+    let there: Vec<Socket> = sockets
+        .filter(|socket| socket.overlaps(address) && (socket.listens || socket.inode == 0))
+        .collect();
     !there.is_empty() && there.iter().all(|socket| !socket.listens)
 }
 
@@ -138,9 +167,9 @@ pub(crate) fn in_use(port: u16, holder: impl Display) -> String {
     format!("port {port} is in use on this node: {holder} uses it")
 }
 
-/// The ports of the node that are forwarded to a container. No program listens on these ports, because the kernel forwards their
-/// connections before it looks for a listener. The ports would therefore look free, so the runner keeps them bound to prevent other
-/// programs from taking them.
+/// The ports of the node that are forwarded to a container. No program listens on these ports,
+/// because the kernel forwards their connections before it looks for a listener. The ports would
+/// therefore look free, so the runner keeps them bound to prevent other programs from taking them.
 #[derive(Debug, Default)]
 pub(crate) struct ReservedPorts {
     _sockets: Vec<OwnedFd>,
@@ -149,12 +178,14 @@ pub(crate) struct ReservedPorts {
 impl ReservedPorts {
     /// Binds the ports. Skips any port that another program has already taken.
     pub(crate) fn new(ports: impl Iterator<Item = (SocketAddr, bool)>) -> ReservedPorts {
-        ReservedPorts { _sockets: ports.filter_map(|(address, udp)| bind(address, udp).ok()).collect() }
+        ReservedPorts {
+            _sockets: ports.filter_map(|(address, udp)| bind(address, udp).ok()).collect(),
+        }
     }
 }
 
-/// Binds a port. Unlike std's listener, this function does not set SO_REUSEADDR, because with that option another program could bind the
-/// port too.
+/// Binds a port. Unlike std's listener, this function does not set SO_REUSEADDR, because with that
+/// option another program could bind the port too.
 fn bind(address: SocketAddr, udp: bool) -> io::Result<OwnedFd> {
     let family = if address.is_ipv4() { AddressFamily::INET } else { AddressFamily::INET6 };
     let kind = if udp { SocketType::DGRAM } else { SocketType::STREAM };
@@ -169,7 +200,9 @@ mod tests {
 
     #[test]
     fn a_port_is_closing_if_it_has_closed_connections_and_no_listener() {
-        let line = |local: &str, state: &str, inode: u32| format!("0: {local} 00000000:0000 {state} 0:0 00:0 0 0 0 {inode} 1");
+        let line = |local: &str, state: &str, inode: u32| {
+            format!("0: {local} 00000000:0000 {state} 0:0 00:0 0 0 0 {inode} 1")
+        };
         let closed = line("0200007F:0050", "06", 0);
         let cases = [
             (vec![], false),
@@ -183,7 +216,10 @@ mod tests {
         ];
         for (table, expected) in cases {
             assert_eq!(
-                only_closed(table.iter().filter_map(|line| Socket::parse(line)), ([127, 0, 0, 2], 80).into()),
+                only_closed(
+                    table.iter().filter_map(|line| Socket::parse(line)),
+                    ([127, 0, 0, 2], 80).into()
+                ),
                 expected,
                 "{table:?}"
             );

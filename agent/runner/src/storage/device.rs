@@ -1,9 +1,9 @@
-//! The block device that holds all volumes of a node (`volumes_device`). The runner mounts it at the volumes' folder when a volume is first
-//! needed.
+//! The block device that holds all volumes of a node (`volumes_device`). The runner mounts it at
+//! the volumes' folder when a volume is first needed.
 //!
-//! The UUID of the device's file system is stored in a small file next to that folder, called the note. While the note exists, volumes can
-//! be used only if that file system is mounted. So if the disk is missing or was replaced, tasks fail to start instead of starting with
-//! empty volumes.
+//! The UUID of the device's file system is stored in a small file next to that folder, called the
+//! note. While the note exists, volumes can be used only if that file system is mounted. So if the
+//! disk is missing or was replaced, tasks fail to start instead of starting with empty volumes.
 
 use super::{
     file_system,
@@ -28,14 +28,16 @@ const NOTE: &str = "device";
 const LABEL: &str = "disco-volumes";
 /// XFS has room for only twelve letters.
 const XFS_LABEL: &str = "disco-volume";
-/// Partition tables, file systems, RAID and LVM keep their signatures within this many bytes of the beginning or the end of a device.
+/// Partition tables, file systems, RAID and LVM keep their signatures within this many bytes of the
+/// beginning or the end of a device.
 const EDGE_BYTES: u64 = 8 << 20;
-/// Some formats, such as plain dm-crypt, have no signature, so we must also look for data in the rest of the device. Reading a whole disk
-/// would take hours, so we read only this many samples.
+/// Some formats, such as plain dm-crypt, have no signature, so we must also look for data in the
+/// rest of the device. Reading a whole disk would take hours, so we read only this many samples.
 const SAMPLES: u64 = 256;
 const PIECE_BYTES: u64 = 64 << 10;
 
-/// Makes sure that the volumes' folder is on the right disk. `device` is the node's setting `volumes_device`.
+/// Makes sure that the volumes' folder is on the right disk. `device` is the node's setting
+/// `volumes_device`.
 ///
 /// # Errors
 /// The right disk is not available, so no volume may be used. The message is meant for the user.
@@ -44,15 +46,21 @@ pub fn provide(folder: &Path, device: Option<&str>) -> Result<(), RunnerError> {
     let note = folder.with_extension(NOTE);
     let Some(device) = device else {
         return match note.exists() {
-            true => Err(format!("this node's volumes are on a device: set `volumes_device` again, or delete {}", note.display()).into()),
+            true => Err(format!(
+                "this node's volumes are on a device: set `volumes_device` again, or delete {}",
+                note.display()
+            )
+            .into()),
             false => Ok(()),
         };
     };
     let _alone = ONE_AT_A_TIME.lock().unwrap_or_else(PoisonError::into_inner);
-    mount_at(folder, Path::new(device), &note).map_err(cannot(format!("use `volumes_device` {device}")))
+    mount_at(folder, Path::new(device), &note)
+        .map_err(cannot(format!("use `volumes_device` {device}")))
 }
 
-/// If the device is mounted, deletes the volumes on it and unmounts it. Call this when a node is removed, after its tasks have ended.
+/// If the device is mounted, deletes the volumes on it and unmounts it. Call this when a node is
+/// removed, after its tasks have ended.
 ///
 /// # Errors
 /// As unlink(2) and umount(2).
@@ -61,7 +69,8 @@ pub fn release(folder: &Path) -> io::Result<()> {
         return Ok(());
     }
     fs::read_dir(folder)?.try_for_each(|entry| remove(&entry?.path()))?;
-    // Unmount lazily, because the kernel may still be freeing the loop device of a volume, which keeps the file system busy.
+    // Unmount lazily, because the kernel may still be freeing the loop device of a volume, which
+    // keeps the file system busy.
     Ok(unmount(folder, UnmountFlags::DETACH)?)
 }
 
@@ -80,7 +89,10 @@ fn mount_at(folder: &Path, device: &Path, note: &Path) -> io::Result<()> {
         return refuse(&format!("something else is mounted at {}", folder.display()));
     }
     if !is_mounted && has_volumes(folder)? {
-        return refuse("this node has volumes on its own disk: remove the setting, move them away, and delete their old data first");
+        return refuse(
+            "this node has volumes on its own disk: remove the setting, move them away, and \
+             delete their old data first",
+        );
     }
     let noted = match fs::read_to_string(note) {
         Err(error) if error.kind() == ErrorKind::NotFound => None,
@@ -88,7 +100,10 @@ fn mount_at(folder: &Path, device: &Path, note: &Path) -> io::Result<()> {
     };
     let found = own_uuid(&File::open(device)?)?;
     if noted.is_some() && noted != found {
-        return refuse(&format!("it is not the device that has this node's volumes; if that one is lost, delete {}", note.display()));
+        return refuse(&format!(
+            "it is not the device that has this node's volumes; if that one is lost, delete {}",
+            note.display()
+        ));
     }
     if noted.is_none() {
         let uuid = found.map_or_else(|| format(device), Ok)?;
@@ -97,16 +112,21 @@ fn mount_at(folder: &Path, device: &Path, note: &Path) -> io::Result<()> {
     if is_mounted {
         return Ok(());
     }
-    // The device is not in /etc/fstab, so it was not checked at boot. Check it now, unless it is in use, for example by containers of an
-    // earlier runner.
+    // The device is not in /etc/fstab, so it was not checked at boot. Check it now, unless it is in
+    // use, for example by containers of an earlier runner.
     if open_unused(device).is_ok() {
         file_system::check(&File::open(device)?, "-p")?;
     }
-    let (kind, options) = if xfs::superblock(&File::open(device)?)?.is_some() { ("xfs", c"") } else { ("ext4", c"errors=remount-ro") };
+    let (kind, options) = if xfs::superblock(&File::open(device)?)?.is_some() {
+        ("xfs", c"")
+    } else {
+        ("ext4", c"errors=remount-ro")
+    };
     Ok(mount(device, folder, kind, MountFlags::NODEV, options)?)
 }
 
-/// Whether any volume exists. Volumes are at `<folder>/<cluster>/<project>/<volume>`. Entries whose names begin with a dot are not volumes.
+/// Whether any volume exists. Volumes are at `<folder>/<cluster>/<project>/<volume>`. Entries whose
+/// names begin with a dot are not volumes.
 fn has_volumes(folder: &Path) -> io::Result<bool> {
     for cluster in fs::read_dir(folder)? {
         for project in fs::read_dir(cluster?.path())? {
@@ -120,25 +140,31 @@ fn has_volumes(folder: &Path) -> io::Result<bool> {
     Ok(false)
 }
 
-/// The UUID of the device's file system, if it is an ext4 file system with this label. The offsets are from "Super Block" in the
-/// kernel's ext4 documentation.
+/// The UUID of the device's file system, if it is an ext4 file system with this label. The offsets
+/// are from "Super Block" in the kernel's ext4 documentation.
 pub(super) fn uuid_of(device: &File, label: &str) -> io::Result<Option<String>> {
     let mut block = [0; 1024];
     device.read_exact_at(&mut block, 1024)?;
-    let is_ours = block[0x38..0x3a] == [0x53, 0xef] && block[0x78..].starts_with(label.as_bytes()) && block[0x78 + label.len()] == 0;
+    let is_ours = block[0x38..0x3a] == [0x53, 0xef]
+        && block[0x78..].starts_with(label.as_bytes())
+        && block[0x78 + label.len()] == 0;
     Ok(is_ours.then(|| uuid_text(&block[0x68..])))
 }
 
 /// The UUID of the device's file system, if that is meant for volumes.
 fn own_uuid(device: &File) -> io::Result<Option<String>> {
     match xfs::superblock(device)? {
-        Some(superblock) => Ok((superblock.label == XFS_LABEL.as_bytes()).then(|| uuid_text(&superblock.uuid))),
+        Some(superblock) => {
+            Ok((superblock.label == XFS_LABEL.as_bytes()).then(|| uuid_text(&superblock.uuid)))
+        }
         None => uuid_of(device, LABEL),
     }
 }
 
 fn uuid_text(uuid: &[u8]) -> String {
-    [0..4, 4..6, 6..8, 8..10, 10..16].map(|part| uuid[part].iter().map(|byte| format!("{byte:02x}")).collect::<String>()).join("-")
+    [0..4, 4..6, 6..8, 8..10, 10..16]
+        .map(|part| uuid[part].iter().map(|byte| format!("{byte:02x}")).collect::<String>())
+        .join("-")
 }
 
 /// Fails if the device or one of its partitions is in use (open(2), O_EXCL).
@@ -150,22 +176,35 @@ pub(super) fn open_unused(device: &Path) -> io::Result<File> {
 fn format(device: &Path) -> io::Result<String> {
     if !is_blank(&open_unused(device)?)? {
         let remedy = format!("`mkfs.ext4 -L {LABEL} {}` erases it for Disco", device.display());
-        return Err(io::Error::other(format!("it is not blank; if you need none of its data, {remedy}")));
+        return Err(io::Error::other(format!(
+            "it is not blank; if you need none of its data, {remedy}"
+        )));
     }
     let file = File::open(device)?;
     let bytes = (&file).seek(SeekFrom::End(0))?;
-    if !xfs::try_format(&file, bytes, &format!("-L {XFS_LABEL}"), || file_system::mount(&file, device).map(drop)) {
-        // Other tasks are waiting, so save time by not discarding blocks, and by not clearing the journal if the device holds only zeros.
+    if !xfs::try_format(&file, bytes, &format!("-L {XFS_LABEL}"), || {
+        file_system::mount(&file, device).map(drop)
+    }) {
+        // Other tasks are waiting, so save time by not discarding blocks, and by not clearing the
+        // journal if the device holds only zeros.
         let lazy = u8::from(is_blank(&file)?);
-        tool::run(tool::command(&format!("mkfs.ext4 -q -F -m 0 -L {LABEL} -E nodiscard,lazy_journal_init={lazy} {INPUT}")), &file, 0)?;
+        tool::run(
+            tool::command(&format!(
+                "mkfs.ext4 -q -F -m 0 -L {LABEL} -E nodiscard,lazy_journal_init={lazy} {INPUT}"
+            )),
+            &file,
+            0,
+        )?;
     }
     own_uuid(&file)?.ok_or_else(|| io::Error::other("`mkfs` did not create a file system"))
 }
 
-/// Whether the device looks blank: its beginning, its end, and evenly spaced samples in between contain only zeros.
+/// Whether the device looks blank: its beginning, its end, and evenly spaced samples in between
+/// contain only zeros.
 fn is_blank(mut device: &File) -> io::Result<bool> {
     let last = device.seek(SeekFrom::End(0))?.saturating_sub(PIECE_BYTES);
-    let edges = (0..EDGE_BYTES.min(last + 1)).step_by(PIECE_BYTES as usize).flat_map(|at| [at, last - at]);
+    let edges =
+        (0..EDGE_BYTES.min(last + 1)).step_by(PIECE_BYTES as usize).flat_map(|at| [at, last - at]);
     let mut piece = vec![0; PIECE_BYTES as usize];
     for at in edges.chain((1..SAMPLES).map(|sample| last / SAMPLES * sample)) {
         device.read_exact_at(&mut piece, at)?;
@@ -183,10 +222,23 @@ mod tests {
     #[test]
     fn a_byte_at_an_edge_or_a_larger_piece_anywhere_is_data() {
         const SIZE: u64 = 64 << 20;
-        for (at, length) in [(0, 0), (510, 1), (EDGE_BYTES - 1, 1), (SIZE - EDGE_BYTES, 1), (SIZE - 1, 1), (29 << 20, 256 << 10)] {
+        for (at, length) in [
+            (0, 0),
+            (510, 1),
+            (EDGE_BYTES - 1, 1),
+            (SIZE - EDGE_BYTES, 1),
+            (SIZE - 1, 1),
+            (29 << 20, 256 << 10),
+        ] {
             let file = tempfile::tempfile().expect("a temporary file");
-            file.set_len(SIZE).and_then(|()| file.write_all_at(&vec![1; length], at)).expect("the disk works");
-            assert_eq!(is_blank(&file).expect("the disk works"), length == 0, "{length} bytes at {at}");
+            file.set_len(SIZE)
+                .and_then(|()| file.write_all_at(&vec![1; length], at))
+                .expect("the disk works");
+            assert_eq!(
+                is_blank(&file).expect("the disk works"),
+                length == 0,
+                "{length} bytes at {at}"
+            );
         }
     }
 }

@@ -1,7 +1,9 @@
-//! A volume on a disk of the provider (`model::volumes::disk`): finds the disk's device, and makes its file system.
+//! A volume on a disk of the provider (`model::volumes::disk`): finds the disk's device, and makes
+//! its file system.
 //!
-//! The volume's path is a symbolic link, so no folder can be created there. The link's target is not a file, but a note that records the
-//! leader's newest order. Each process mounts the disk for itself, as with a `size`, and only while the note says that the disk is open.
+//! The volume's path is a symbolic link, so no folder can be created there. The link's target is
+//! not a file, but a note that records the leader's newest order. Each process mounts the disk for
+//! itself, as with a `size`, and only while the note says that the disk is open.
 
 use super::{
     device::{open_unused, uuid_of},
@@ -41,30 +43,43 @@ impl DiskOrderRecord {
             text => text?.to_string_lossy().into_owned(),
         };
         match text.splitn(3, ':').collect::<Vec<_>>()[..] {
-            [state, turn, id] => {
-                Ok(Some(DiskOrderRecord { turn: turn.parse().map_err(io::Error::other)?, is_open: state == "open", id: id.into() }))
-            }
+            [state, turn, id] => Ok(Some(DiskOrderRecord {
+                turn: turn.parse().map_err(io::Error::other)?,
+                is_open: state == "open",
+                id: id.into(),
+            })),
             _ => Err(io::Error::other(format!("{} is not the note of a disk", path.display()))),
         }
     }
 
     fn write(&self, path: &Path) -> io::Result<()> {
         let new = beside(path, SPARE);
-        // An interrupted order may have left this link. If it cannot be removed, `symlink` below fails.
+        // An interrupted order may have left this link. If it cannot be removed, `symlink` below
+        // fails.
         let _ = fs::remove_file(&new);
-        symlink(format!("{}:{}:{}", if self.is_open { "open" } else { "closed" }, self.turn, self.id), &new)?;
+        symlink(
+            format!("{}:{}:{}", if self.is_open { "open" } else { "closed" }, self.turn, self.id),
+            &new,
+        )?;
         fs::rename(&new, path)?;
         sync_folder_of(path)
     }
 
     /// The note at this path, if the disk is open.
     pub(super) fn of_open(path: &Path) -> io::Result<DiskOrderRecord> {
-        DiskOrderRecord::read(path)?.filter(|note| note.is_open).ok_or_else(|| io::Error::other("its disk is not on this node now"))
+        DiskOrderRecord::read(path)?
+            .filter(|note| note.is_open)
+            .ok_or_else(|| io::Error::other("its disk is not on this node now"))
     }
 
     pub(super) fn device(&self) -> io::Result<PathBuf> {
-        let missing =
-            || format!("this machine has no NVMe device for disk {}: the disk is not attached, or this is not a Nitro instance", self.id);
+        let missing = || {
+            format!(
+                "this machine has no NVMe device for disk {}: the disk is not attached, or this \
+                 is not a Nitro instance",
+                self.id
+            )
+        };
         find(&self.id)?.ok_or_else(|| io::Error::other(missing()))
     }
 }
@@ -77,21 +92,25 @@ pub fn check(path: &Path) -> io::Result<()> {
     DiskOrderRecord::of_open(path)?.device().map(drop)
 }
 
-/// Opens or closes the disk of the volume with this path. Blocks for some seconds, or for as long as a repair of the file system takes.
-/// An order may be repeated.
+/// Opens or closes the disk of the volume with this path. Blocks for some seconds, or for as long
+/// as a repair of the file system takes. An order may be repeated.
 ///
 /// # Errors
-/// The order is outdated, or the device is missing, has unexpected content or is still mounted. The message is meant for the user.
+/// The order is outdated, or the device is missing, has unexpected content or is still mounted. The
+/// message is meant for the user.
 pub fn carry_out(path: &Path, order: &DiskOrder) -> io::Result<()> {
     DirBuilder::new().recursive(true).mode(0o700).create(path.parent().unwrap_or(path))?;
-    let (_locked, true) = try_lock(&beside(path, SIZE_LOCK))? else { return Err(io::Error::other("its file system is being checked")) };
+    let (_locked, true) = try_lock(&beside(path, SIZE_LOCK))? else {
+        return Err(io::Error::other("its file system is being checked"));
+    };
     let old = DiskOrderRecord::read(path)?;
     let new = DiskOrderRecord { turn: order.turn, is_open: order.opens, id: order.id.clone() };
     if old.as_ref().is_some_and(|old| old.turn > new.turn) {
         return Err(io::Error::other("the node has already received a newer order for this disk"));
     }
     if !order.opens {
-        // Write the note first. A process rereads the note after mounting the disk, so either that process gives up, or we see its mount.
+        // Write the note first. A process rereads the note after mounting the disk, so either that
+        // process gives up, or we see its mount.
         new.write(path)?;
         return patiently(|| check_unmounted(path, &new.id));
     }
@@ -118,7 +137,9 @@ fn check_unmounted(path: &Path, id: &str) -> io::Result<()> {
         copy_lock.set_len(1)?;
     }
     match find(id)?.map(|device| open_unused(&device)) {
-        Some(Err(error)) if error.kind() == ErrorKind::ResourceBusy => Err(io::Error::other("a process on its node still has it mounted")),
+        Some(Err(error)) if error.kind() == ErrorKind::ResourceBusy => {
+            Err(io::Error::other("a process on its node still has it mounted"))
+        }
         opened => opened.transpose().map(drop),
     }
 }
@@ -131,22 +152,38 @@ fn prepare(device: &Path, may_format: bool) -> io::Result<()> {
         return file_system::check(&file, "-p");
     }
     if !may_format {
-        return Err(io::Error::other("its file system is gone, and it is not formatted again: `disco volume restore` restores a backup"));
+        return Err(io::Error::other(
+            "its file system is gone, and it is not formatted again: `disco volume restore` \
+             restores a backup",
+        ));
     }
-    // A new encrypted disk returns random bytes, not zeros. So a disk counts as blank if blkid(8) recognizes nothing (exit code 2).
+    // A new encrypted disk returns random bytes, not zeros. So a disk counts as blank if blkid(8)
+    // recognizes nothing (exit code 2).
     if tool::code(tool::command(&format!("blkid -p {INPUT}")), &file, 2)? != 2 {
-        return Err(io::Error::other(format!("it is new, but not blank; to discard its data, run `wipefs -a {}`", device.display())));
+        return Err(io::Error::other(format!(
+            "it is new, but not blank; to discard its data, run `wipefs -a {}`",
+            device.display()
+        )));
     }
     // mkfs writes the superblock last, so an interrupted run leaves a blank disk.
-    tool::run(tool::command(&format!("mkfs.ext4 -q -m 0 -L {LABEL} -E nodiscard {INPUT}")), &file, 0)?;
+    tool::run(
+        tool::command(&format!("mkfs.ext4 -q -m 0 -L {LABEL} -E nodiscard {INPUT}")),
+        &file,
+        0,
+    )?;
     file.sync_all()
 }
 
-/// The device of the disk with this id. The kernel numbers NVMe devices in the order in which they answer, so only the serial number
-/// identifies a disk: it is the id without the dash (EBS User Guide, "Map Amazon EBS volumes to NVMe device names").
+/// The device of the disk with this id. The kernel numbers NVMe devices in the order in which they
+/// answer, so only the serial number identifies a disk: it is the id without the dash (EBS User
+/// Guide, "Map Amazon EBS volumes to NVMe device names").
 fn find(id: &str) -> io::Result<Option<PathBuf>> {
     let has_id = |entry: &fs::DirEntry| {
-        fs::read_to_string(entry.path().join("device/serial")).is_ok_and(|serial| serial.trim().replace('-', "") == id.replace('-', ""))
+        fs::read_to_string(entry.path().join("device/serial"))
+            .is_ok_and(|serial| serial.trim().replace('-', "") == id.replace('-', ""))
     };
-    Ok(fs::read_dir("/sys/block")?.flatten().find(has_id).map(|entry| Path::new("/dev").join(entry.file_name())))
+    Ok(fs::read_dir("/sys/block")?
+        .flatten()
+        .find(has_id)
+        .map(|entry| Path::new("/dev").join(entry.file_name())))
 }

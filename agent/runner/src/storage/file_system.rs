@@ -4,7 +4,10 @@ use super::{
     tool::{self, INPUT},
     xfs,
 };
-use rustix::mount::{FsMountFlags, FsOpenFlags, MountAttrFlags, fsconfig_create, fsconfig_set_flag, fsconfig_set_string, fsmount, fsopen};
+use rustix::mount::{
+    FsMountFlags, FsOpenFlags, MountAttrFlags, fsconfig_create, fsconfig_set_flag,
+    fsconfig_set_string, fsmount, fsopen,
+};
 use std::{
     fs::{self, File},
     io,
@@ -12,7 +15,8 @@ use std::{
     path::Path,
 };
 
-/// Checks and repairs the ext4 file system in a file or on a device. Does nothing for XFS, which the kernel recovers when it mounts it.
+/// Checks and repairs the ext4 file system in a file or on a device. Does nothing for XFS, which
+/// the kernel recovers when it mounts it.
 ///
 /// # Errors
 /// As [`tool::run`], or e2fsck could not repair all errors.
@@ -24,20 +28,31 @@ pub(super) fn check(input: &File, flags: &str) -> io::Result<()> {
     tool::run(tool::command(&format!("e2fsck {flags} {INPUT}")), input, 3)
 }
 
-/// Returns a mount that has no mount point. `path`: the volume or the device, for the error message.
+/// Returns a mount that has no mount point. `path`: the volume or the device, for the error
+/// message.
 pub(super) fn mount(device: &File, path: &Path) -> io::Result<OwnedFd> {
     let name = fs::read_link(format!("/proc/self/fd/{}", device.as_raw_fd()))?;
     let is_xfs = xfs::superblock(device)?.is_some();
     let failed = |error| {
-        let hint = if is_xfs { "; it needs a kernel with XFS, and `xfs_repair` if it is damaged" } else { "" };
+        let hint = if is_xfs {
+            "; it needs a kernel with XFS, and `xfs_repair` if it is damaged"
+        } else {
+            ""
+        };
         io::Error::other(format!("cannot mount {}: {error}{hint}", path.display()))
     };
-    let context = fsopen(if is_xfs { "xfs" } else { "ext4" }, FsOpenFlags::FSOPEN_CLOEXEC).map_err(failed)?;
+    let context =
+        fsopen(if is_xfs { "xfs" } else { "ext4" }, FsOpenFlags::FSOPEN_CLOEXEC).map_err(failed)?;
     fsconfig_set_string(&context, "source", &name)?;
     // With `discard`, deleting files in the volume frees space on the node's disk.
     fsconfig_set_flag(&context, "discard")?;
-    // Without `nouuid`, XFS refuses the volume while an administrator has a copy of its file mounted.
-    if is_xfs { fsconfig_set_flag(&context, "nouuid") } else { fsconfig_set_string(&context, "errors", "remount-ro") }?;
+    // Without `nouuid`, XFS refuses the volume while an administrator has a copy of its file
+    // mounted.
+    if is_xfs {
+        fsconfig_set_flag(&context, "nouuid")
+    } else {
+        fsconfig_set_string(&context, "errors", "remount-ro")
+    }?;
     fsconfig_create(&context).map_err(failed)?;
     Ok(fsmount(&context, FsMountFlags::FSMOUNT_CLOEXEC, MountAttrFlags::MOUNT_ATTR_NODEV)?)
 }

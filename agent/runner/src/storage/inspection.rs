@@ -17,23 +17,33 @@ use std::{
 /// The time limit for counting. It is short, because the user is waiting for the answer.
 const COUNT_FOR: Duration = Duration::from_secs(10);
 
-/// Checks that this node still has a volume that was filled earlier. `name`: its full name. `had_much`: see `TaskOrder::had_data`.
+/// Checks that this node still has a volume that was filled earlier. `name`: its full name.
+/// `had_much`: see `TaskOrder::had_data`.
 ///
 /// # Errors
-/// Nothing is at its path, or only an empty folder. The message is meant for the user. The path comes last, because the status shortens
-/// long messages.
-pub(crate) async fn check_present(name: String, path: PathBuf, had_much: Option<bool>) -> Result<(), RunnerError> {
+/// Nothing is at its path, or only an empty folder. The message is meant for the user. The path
+/// comes last, because the status shortens long messages.
+pub(crate) async fn check_present(
+    name: String,
+    path: PathBuf,
+    had_much: Option<bool>,
+) -> Result<(), RunnerError> {
     let restore = restore_command(&name, LATEST);
     helpers::unblock(move || match fs::symlink_metadata(&path) {
-        Ok(about) if had_much.is_some_and(|had_much| had_much || is_untouched(&about)) && is_empty(&name, &path) => Err(format!(
-            "volume {name} is empty, but its backup has data: put the files back, or run {restore} or \
-             `disco volume backup {name} --accept` (start empty)"
-        )
-        .into()),
+        Ok(about)
+            if had_much.is_some_and(|had_much| had_much || is_untouched(&about))
+                && is_empty(&name, &path) =>
+        {
+            Err(format!(
+                "volume {name} is empty, but its backup has data: put the files back, or run \
+                 {restore} or `disco volume backup {name} --accept` (start empty)"
+            )
+            .into())
+        }
         Ok(_) => Ok(()),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Err(format!(
-            "the folder of volume {name} is gone: put it back, or run {restore} or \
-             `disco volume rm {name}` (start empty); it was {}",
+            "the folder of volume {name} is gone: put it back, or run {restore} or `disco volume \
+             rm {name}` (start empty); it was {}",
             path.display()
         )
         .into()),
@@ -44,17 +54,23 @@ pub(crate) async fn check_present(name: String, path: PathBuf, had_much: Option<
 
 /// A volume that cannot be mounted does not count: the task's own attempt says why.
 fn is_empty(name: &str, path: &Path) -> bool {
-    let mounted = (!name.starts_with('/') && loop_volume::needs_mount(path)).then(|| loop_volume::mount(path).ok()).flatten();
+    let mounted = (!name.starts_with('/') && loop_volume::needs_mount(path))
+        .then(|| loop_volume::mount(path).ok())
+        .flatten();
     fs::read_dir(mounted.as_ref().map_or_else(|| path.to_owned(), loop_volume::DetachedMount::data))
         .is_ok_and(|mut entries| entries.next().is_none())
 }
 
-/// Whether nothing was ever added to this folder or removed from it. Then no service has emptied it: it has replaced the real one.
+/// Whether nothing was ever added to this folder or removed from it. Then no service has emptied
+/// it: it has replaced the real one.
 fn is_untouched(folder: &fs::Metadata) -> bool {
-    folder.created().is_ok_and(|created| folder.modified().is_ok_and(|modified| modified == created))
+    folder
+        .created()
+        .is_ok_and(|created| folder.modified().is_ok_and(|modified| modified == created))
 }
 
-/// Returns how much data a volume has. If there are very many files, stops after `COUNT_FOR` and marks the result as partial.
+/// Returns how much data a volume has. If there are very many files, stops after `COUNT_FOR` and
+/// marks the result as partial.
 ///
 /// # Errors
 /// The volume is a file system image (because it has a `size`) and cannot be mounted.
@@ -66,7 +82,11 @@ pub fn look(path: &Path) -> io::Result<VolumeData> {
 pub(super) fn count(path: &Path, until: Option<Instant>) -> io::Result<VolumeData> {
     let mounted = loop_volume::needs_mount(path).then(|| loop_volume::mount(path)).transpose()?;
     let top = mounted.as_ref().map_or_else(|| path.to_owned(), loop_volume::DetachedMount::data);
-    let mut data = VolumeData { path: path.to_string_lossy().into_owned(), exists: top.exists(), ..VolumeData::default() };
+    let mut data = VolumeData {
+        path: path.to_string_lossy().into_owned(),
+        exists: top.exists(),
+        ..VolumeData::default()
+    };
     let mut folders = vec![top];
     while let Some(folder) = folders.pop() {
         // Ignore errors, because a running service may delete files at any time.
@@ -77,8 +97,10 @@ pub(super) fn count(path: &Path, until: Option<Instant>) -> io::Result<VolumeDat
             } else {
                 data.files += 1;
             }
-            // Divide by the number of hard links, so that a file with several links is counted only once in total.
-            data.bytes += about.blocks() * 512 / if about.is_dir() { 1 } else { about.nlink().max(1) };
+            // Divide by the number of hard links, so that a file with several links is counted only
+            // once in total.
+            data.bytes +=
+                about.blocks() * 512 / if about.is_dir() { 1 } else { about.nlink().max(1) };
         }
         if until.is_some_and(|until| Instant::now() >= until) && !folders.is_empty() {
             data.is_partial = true;
@@ -100,6 +122,9 @@ mod tests {
         fs::create_dir_all(path.join("inner")).expect("the disk works");
         fs::write(path.join("inner/file"), vec![7; 10_000]).expect("the disk works");
         let data = look(&path).expect("it is a folder");
-        assert!(data.exists && !data.is_partial && data.files == 1 && data.bytes >= 10_000, "{data:?}");
+        assert!(
+            data.exists && !data.is_partial && data.files == 1 && data.bytes >= 10_000,
+            "{data:?}"
+        );
     }
 }

@@ -1,11 +1,14 @@
-//! A volume with a size is a sparse file that contains a file system (XFS or ext4) and is mounted through a loop device.
+//! A volume with a size is a sparse file that contains a file system (XFS or ext4) and is mounted
+//! through a loop device.
 //!
-//! The volume is never mounted for the whole node. Each process that needs the data mounts it for itself, and the kernel lets all of them
-//! share one file system. When the last of them ends, the kernel unmounts it and frees the loop device. So a crash leaves no mounts behind,
-//! a restart has nothing to mount again, and it does not matter which mounts are visible to a systemd unit.
+//! The volume is never mounted for the whole node. Each process that needs the data mounts it for
+//! itself, and the kernel lets all of them share one file system. When the last of them ends, the
+//! kernel unmounts it and frees the loop device. So a crash leaves no mounts behind, a restart has
+//! nothing to mount again, and it does not matter which mounts are visible to a systemd unit.
 //!
-//! Two loop devices on one file would destroy the data. So the file is locked with flock(2) before it is attached to a loop device, and the
-//! kernel keeps that lock as long as the file is attached. Programs that work on the file itself hold the same lock.
+//! Two loop devices on one file would destroy the data. So the file is locked with flock(2) before
+//! it is attached to a loop device, and the kernel keeps that lock as long as the file is attached.
+//! Programs that work on the file itself hold the same lock.
 
 use super::{
     disk::DiskOrderRecord,
@@ -32,19 +35,22 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// The folder that holds the data, inside the volume's file system. The root folder is not used, because it contains `lost+found`, and
-/// PostgreSQL refuses a folder that is not empty.
+/// The folder that holds the data, inside the volume's file system. The root folder is not used,
+/// because it contains `lost+found`, and PostgreSQL refuses a folder that is not empty.
 pub const DATA: &str = "data";
 const BLOCK_BYTES: u32 = 4096;
-/// How long to wait for a loop device that is being detached, or for a program that works on the file.
+/// How long to wait for a loop device that is being detached, or for a program that works on the
+/// file.
 const PATIENCE: Duration = Duration::from_secs(30);
 const LOOK_AGAIN: Duration = Duration::from_millis(10);
 
-/// A mount that has no mount point and is reachable only through this descriptor. Dropping this value unmounts it.
+/// A mount that has no mount point and is reachable only through this descriptor. Dropping this
+/// value unmounts it.
 pub struct DetachedMount(OwnedFd);
 
 impl DetachedMount {
-    /// The path by which this process reaches the folder with the data. A volume that was never filled has no such folder.
+    /// The path by which this process reaches the folder with the data. A volume that was never
+    /// filled has no such folder.
     pub fn data(&self) -> PathBuf {
         format!("/proc/self/fd/{}/{DATA}", self.0.as_raw_fd()).into()
     }
@@ -56,7 +62,10 @@ pub(super) fn need_root() -> io::Result<()> {
     if syscall::effective_uid() == 0 {
         return Ok(());
     }
-    Err(io::Error::other("`size` needs root, and this node runs without it: leave out `size`, or make the cluster with `sudo`"))
+    Err(io::Error::other(
+        "`size` needs root, and this node runs without it: leave out `size`, or make the cluster \
+         with `sudo`",
+    ))
 }
 
 /// Creates an empty volume. `path` must not exist yet.
@@ -67,22 +76,34 @@ pub(super) fn create(path: &Path, bytes: u64) -> io::Result<()> {
     sync_folder_of(path)
 }
 
-/// Creates a file that contains an empty file system. Anything that is already at `path` is deleted first.
+/// Creates a file that contains an empty file system. Anything that is already at `path` is deleted
+/// first.
 pub(super) fn format(path: &Path, bytes: u64) -> io::Result<()> {
     need_root()?;
     let blank = || {
         remove(path)?;
-        let file = File::options().read(true).write(true).create_new(true).mode(0o600).open(path)?;
+        let file =
+            File::options().read(true).write(true).create_new(true).mode(0o600).open(path)?;
         file.set_len(bytes).map(|()| file)
     };
     let file = blank()?;
-    if xfs::try_format(&file, bytes, &format!("-b size={BLOCK_BYTES} -s size={BLOCK_BYTES}"), || mount(path).map(drop)) {
+    if xfs::try_format(
+        &file,
+        bytes,
+        &format!("-b size={BLOCK_BYTES} -s size={BLOCK_BYTES}"),
+        || mount(path).map(drop),
+    ) {
         return file.sync_all();
     }
     let file = blank()?;
-    // Set block size, inode ratio and inode size explicitly: mkfs has different defaults for a small file system, and these values cannot
-    // change when it grows. No space is reserved for root.
-    tool::run(tool::command(&format!("mkfs.ext4 -q -F -m 0 -b {BLOCK_BYTES} -i 8192 -I 256 {INPUT}")), &file, 0)?;
+    // Set block size, inode ratio and inode size explicitly: mkfs has different defaults for a
+    // small file system, and these values cannot change when it grows. No space is reserved for
+    // root.
+    tool::run(
+        tool::command(&format!("mkfs.ext4 -q -F -m 0 -b {BLOCK_BYTES} -i 8192 -I 256 {INPUT}")),
+        &file,
+        0,
+    )?;
     file.sync_all()
 }
 
@@ -90,19 +111,31 @@ pub(super) fn format(path: &Path, bytes: u64) -> io::Result<()> {
 pub(super) fn try_lock(path: &Path) -> io::Result<Option<File>> {
     let file = File::options().read(true).write(true).open(path)?;
     match file.try_lock() {
-        // Also check for a loop device, because an administrator may have mounted the file by hand without taking the lock.
+        // Also check for a loop device, because an administrator may have mounted the file by hand
+        // without taking the lock.
         Ok(()) => Ok(device_of(&file.metadata()?)?.is_none().then_some(file)),
         Err(TryLockError::WouldBlock) => Ok(None),
         Err(TryLockError::Error(error)) => Err(error),
     }
 }
 
-/// Opens the loop device to which this file is attached. The file stays attached as long as the device is open.
+/// Opens the loop device to which this file is attached. The file stays attached as long as the
+/// device is open.
 fn device_of(file: &fs::Metadata) -> io::Result<Option<File>> {
-    let is_loop =
-        |entry: &fs::DirEntry| entry.file_name().to_str().and_then(|name| name.strip_prefix("loop")?.parse::<u32>().ok()).is_some();
-    let mut devices = fs::read_dir("/dev")?.flatten().filter(is_loop).filter_map(|entry| File::open(entry.path()).ok());
-    Ok(devices.find(|device| syscall::file_of_loop_device(device).is_ok_and(|its| its == (file.dev(), file.ino()))))
+    let is_loop = |entry: &fs::DirEntry| {
+        entry
+            .file_name()
+            .to_str()
+            .and_then(|name| name.strip_prefix("loop")?.parse::<u32>().ok())
+            .is_some()
+    };
+    let mut devices = fs::read_dir("/dev")?
+        .flatten()
+        .filter(is_loop)
+        .filter_map(|entry| File::open(entry.path()).ok());
+    Ok(devices.find(|device| {
+        syscall::file_of_loop_device(device).is_ok_and(|its| its == (file.dev(), file.ino()))
+    }))
 }
 
 /// Opens the file's loop device. If there is none, first attaches the file to a free device.
@@ -115,12 +148,22 @@ fn device_for(path: &Path) -> io::Result<File> {
 
 /// Attaches a locked file to a free loop device.
 fn try_bind(file: &File) -> io::Result<Option<File>> {
-    let no_device = |error| io::Error::other(format!("this node has no loop device for it ({error}): `modprobe loop` may help"));
-    let number = File::open("/dev/loop-control").and_then(|control| syscall::free_loop_device(&control)).map_err(no_device)?;
+    let no_device = |error| {
+        io::Error::other(format!(
+            "this node has no loop device for it ({error}): `modprobe loop` may help"
+        ))
+    };
+    let number = File::open("/dev/loop-control")
+        .and_then(|control| syscall::free_loop_device(&control))
+        .map_err(no_device)?;
     let device = File::options().read(true).write(true).open(format!("/dev/loop{number}"));
-    match device.and_then(|device| syscall::bind_loop_device(&device, file, BLOCK_BYTES).map(|()| device)) {
+    match device
+        .and_then(|device| syscall::bind_loop_device(&device, file, BLOCK_BYTES).map(|()| device))
+    {
         // Another process took the device first, and may already have released it. Try again.
-        Err(error) if [Some(libc::EBUSY), Some(libc::ENXIO)].contains(&error.raw_os_error()) => Ok(None),
+        Err(error) if [Some(libc::EBUSY), Some(libc::ENXIO)].contains(&error.raw_os_error()) => {
+            Ok(None)
+        }
         bound => bound.map(Some).map_err(no_device),
     }
 }
@@ -133,10 +176,14 @@ fn patiently(attempt: impl Fn() -> io::Result<Option<File>>) -> io::Result<File>
         }
         thread::sleep(LOOK_AGAIN);
     }
-    Err(io::Error::new(ErrorKind::ResourceBusy, "its file system is being checked or enlarged: try again later"))
+    Err(io::Error::new(
+        ErrorKind::ResourceBusy,
+        "its file system is being checked or enlarged: try again later",
+    ))
 }
 
-/// Whether the volume has a file system of its own, which a process must mount: it has a size or a disk.
+/// Whether the volume has a file system of its own, which a process must mount: it has a size or a
+/// disk.
 pub(crate) fn needs_mount(path: &Path) -> bool {
     path.is_file() || path.is_symlink()
 }
@@ -144,11 +191,13 @@ pub(crate) fn needs_mount(path: &Path) -> bool {
 /// Mounts the volume for this process.
 ///
 /// # Errors
-/// This process is not root, the node has no loop devices or lacks the volume's disk, or the file system is damaged.
+/// This process is not root, the node has no loop devices or lacks the volume's disk, or the file
+/// system is damaged.
 pub fn mount(path: &Path) -> io::Result<DetachedMount> {
     need_root()?;
     let disk = path.is_symlink().then(|| DiskOrderRecord::of_open(path)).transpose()?;
-    let device = disk.as_ref().map_or_else(|| device_for(path), |note| File::open(note.device()?))?;
+    let device =
+        disk.as_ref().map_or_else(|| device_for(path), |note| File::open(note.device()?))?;
     if beside(path, GROWS).exists() {
         return Err(io::Error::new(
             ErrorKind::ResourceBusy,
@@ -156,22 +205,29 @@ pub fn mount(path: &Path) -> io::Result<DetachedMount> {
         ));
     }
     let mounted = DetachedMount(file_system::mount(&device, path)?);
-    // The node may have closed the disk since we first read the note, and the provider may then detach it.
+    // The node may have closed the disk since we first read the note, and the provider may then
+    // detach it.
     if disk.is_some() && disk != Some(DiskOrderRecord::of_open(path)?) {
         return Err(io::Error::other("its disk was closed on this node in the meantime"));
     }
-    // A damaged volume must not be mistaken for one that was never filled: a task would start without its data, and a resize would delete
-    // the volume's file.
+    // A damaged volume must not be mistaken for one that was never filled: a task would start
+    // without its data, and a resize would delete the volume's file.
     let found = mounted.data().with_file_name("lost+found");
-    if !mounted.data().try_exists()? && found.try_exists()? && fs::read_dir(found)?.next().is_some() {
-        return Err(io::Error::other(format!("a repair has moved the files of {} to lost+found: move them to `{DATA}`", path.display())));
+    if !mounted.data().try_exists()? && found.try_exists()? && fs::read_dir(found)?.next().is_some()
+    {
+        return Err(io::Error::other(format!(
+            "a repair has moved the files of {} to lost+found: move them to `{DATA}`",
+            path.display()
+        )));
     }
     Ok(mounted)
 }
 
 /// Makes the file system fill its file, which the caller has locked and enlarged.
 pub(super) fn fill_file(file: &File, path: &Path) -> io::Result<()> {
-    let Some(superblock) = xfs::superblock(file)? else { return tool::run(tool::command(&format!("resize2fs {INPUT}")), file, 0) };
+    let Some(superblock) = xfs::superblock(file)? else {
+        return tool::run(tool::command(&format!("resize2fs {INPUT}")), file, 0);
+    };
     let blocks = file.metadata()?.len() / u64::from(BLOCK_BYTES);
     // XFS cannot use a remainder of less than 64 blocks.
     if blocks < superblock.blocks + 64 {
@@ -184,7 +240,8 @@ pub(super) fn fill_file(file: &File, path: &Path) -> io::Result<()> {
     Ok(syncfs(root)?)
 }
 
-/// Mounts the volume and returns the mount point, which contains [`DATA`]. This process must have its own mount namespace.
+/// Mounts the volume and returns the mount point, which contains [`DATA`]. This process must have
+/// its own mount namespace.
 ///
 /// # Errors
 /// As [`mount`].
@@ -196,9 +253,10 @@ pub fn attach(path: &Path) -> io::Result<PathBuf> {
     Ok(folder)
 }
 
-/// Returns the path of the volume's data folder, which the caller may have to create. If the volume has a size, this process enters new
-/// namespaces and mounts the volume there. So call this function only in a short-lived, single-threaded process that needs no network.
-/// `size`: the size to give the volume if it does not exist yet.
+/// Returns the path of the volume's data folder, which the caller may have to create. If the volume
+/// has a size, this process enters new namespaces and mounts the volume there. So call this
+/// function only in a short-lived, single-threaded process that needs no network. `size`: the size
+/// to give the volume if it does not exist yet.
 ///
 /// # Errors
 /// As [`mount`].
@@ -215,10 +273,14 @@ pub fn enter(path: &Path, size: Option<u64>) -> io::Result<PathBuf> {
     Ok(attach(path)?.join(DATA))
 }
 
-/// If the error text says that no space is left, adds the volume's size to the text. Only the wording depends on this.
+/// If the error text says that no space is left, adds the volume's size to the text. Only the
+/// wording depends on this.
 pub fn with_size(why: String, size: Option<u64>) -> String {
     match size.filter(|_| why.contains(&io::Error::from_raw_os_error(libc::ENOSPC).to_string())) {
-        Some(bytes) => format!("the data does not fit into the volume's `size` of {}: {why}", units::size(bytes)),
+        Some(bytes) => format!(
+            "the data does not fit into the volume's `size` of {}: {why}",
+            units::size(bytes)
+        ),
         None => why,
     }
 }

@@ -1,9 +1,12 @@
-//! How a node stores a volume: as a folder, or, if it has a `size`, as a file with a file system in it.
+//! How a node stores a volume: as a folder, or, if it has a `size`, as a file with a file system in
+//! it.
 //!
-//! Both forms use the same path, which has two advantages. A single rename switches a volume from one form to the other. And code that
-//! expects a folder fails when it finds the file, instead of treating the volume as empty.
+//! Both forms use the same path, which has two advantages. A single rename switches a volume from
+//! one form to the other. And code that expects a folder fails when it finds the file, instead of
+//! treating the volume as empty.
 //!
-//! A volume with a `disk` is on a device of its own, and its path is a symbolic link (see `disk.rs`).
+//! A volume with a `disk` is on a device of its own, and its path is a symbolic link (see
+//! `disk.rs`).
 
 pub mod device;
 pub mod disk;

@@ -1,4 +1,5 @@
-//! Names the auxiliary files that are stored next to a volume, and deletes a volume together with these files.
+//! Names the auxiliary files that are stored next to a volume, and deletes a volume together with
+//! these files.
 
 use disco_os::folder;
 use std::{
@@ -11,25 +12,32 @@ use std::{
 pub(crate) const COPY_LOCK: &str = "lock";
 /// Extension of the list of the files that a restore from a damaged copy has left out.
 pub const LOST: &str = "lost";
-/// Extension of the folder in which the node notes what it has brought into the volume from beside cluster.js.
+/// Extension of the folder in which the node notes what it has brought into the volume from beside
+/// cluster.js.
 pub(crate) const NOTES: &str = "notes";
 /// Extension of the file that the runner locks while it checks or changes the volume's size.
 pub(super) const SIZE_LOCK: &str = "size-lock";
-/// Extension of the second copy that exists while a volume is created or resized. The new volume is written under this name. After the two
-/// copies are swapped, the old volume has this name until it is deleted.
+/// Extension of the second copy that exists while a volume is created or resized. The new volume is
+/// written under this name. After the two copies are swapped, the old volume has this name until it
+/// is deleted.
 pub(super) const SPARE: &str = "spare";
-/// Extension of a marker file that exists while the volume is being enlarged. During that time, the volume's file may be larger than the
-/// file system in it.
+/// Extension of a marker file that exists while the volume is being enlarged. During that time, the
+/// volume's file may be larger than the file system in it.
 pub(super) const GROWS: &str = "grows";
 /// Extension of the mount point for a volume that has a `size`.
 pub(super) const MOUNT: &str = "mount";
 
-/// Returns the path of the volume's auxiliary file with this extension. The name begins with a dot, so it cannot be the name of a volume.
+/// Returns the path of the volume's auxiliary file with this extension. The name begins with a dot,
+/// so it cannot be the name of a volume.
 pub fn beside(path: &Path, extension: &str) -> PathBuf {
-    path.with_file_name(format!(".{}.{extension}", path.file_name().unwrap_or_default().to_string_lossy()))
+    path.with_file_name(format!(
+        ".{}.{extension}",
+        path.file_name().unwrap_or_default().to_string_lossy()
+    ))
 }
 
-/// Opens a lock file and tries to lock it. The returned flag says whether this process got the lock.
+/// Opens a lock file and tries to lock it. The returned flag says whether this process got the
+/// lock.
 pub(super) fn try_lock(path: &Path) -> io::Result<(File, bool)> {
     let file = File::options().create(true).truncate(false).write(true).open(path)?;
     match file.try_lock() {
@@ -44,14 +52,17 @@ pub(super) fn try_lock(path: &Path) -> io::Result<(File, bool)> {
 /// # Errors
 /// As unlink(2).
 pub fn delete(path: &Path) -> io::Result<()> {
-    // Rename the volume first, so that a crash cannot leave half-deleted data under the volume's name.
+    // Rename the volume first, so that a crash cannot leave half-deleted data under the volume's
+    // name.
     let old = beside(path, "old");
     remove(&old)?;
     match fs::rename(path, &old) {
         Err(error) if error.kind() != ErrorKind::NotFound => return Err(error),
         _ => {}
     }
-    ["old", "new", SPARE, GROWS, MOUNT, SIZE_LOCK, COPY_LOCK, LOST, NOTES].iter().try_for_each(|extension| remove(&beside(path, extension)))
+    ["old", "new", SPARE, GROWS, MOUNT, SIZE_LOCK, COPY_LOCK, LOST, NOTES]
+        .iter()
+        .try_for_each(|extension| remove(&beside(path, extension)))
 }
 
 /// Deletes a file or a folder, if there is one.
@@ -75,7 +86,11 @@ mod tests {
         }
         for _ in 0..2 {
             delete(&path).expect("the disk works");
-            let left: Vec<_> = fs::read_dir(folder.path()).expect("it is there").flatten().map(|entry| entry.file_name()).collect();
+            let left: Vec<_> = fs::read_dir(folder.path())
+                .expect("it is there")
+                .flatten()
+                .map(|entry| entry.file_name())
+                .collect();
             assert_eq!(left, ["data.4"]);
             fs::write(&path, "a volume with a size").expect("the disk works");
         }

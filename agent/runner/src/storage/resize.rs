@@ -1,8 +1,9 @@
 //! Resizes a task's volume to the size that cluster.js declares, before the task starts.
 //!
-//! A volume that grows is enlarged in place. For any other change, the files are copied to a new volume next to the old one, and one rename
-//! swaps the two volumes. So an interruption or a failure leaves the volume as it was. If growing is interrupted, the next start repairs
-//! the file system and finishes the job.
+//! A volume that grows is enlarged in place. For any other change, the files are copied to a new
+//! volume next to the old one, and one rename swaps the two volumes. So an interruption or a
+//! failure leaves the volume as it was. If growing is interrupted, the next start repairs the file
+//! system and finishes the job.
 
 use super::{
     file_system,
@@ -27,24 +28,32 @@ use std::{
 /// How long to wait for other processes to stop using the volume.
 const PATIENCE: Duration = Duration::from_secs(60);
 const LOOK_AGAIN: Duration = Duration::from_millis(100);
-/// The largest factor by which a volume may grow in place in one step. Beyond it, the files are copied to a new volume, because the old
-/// journal would be too small and resize2fs might have to move data.
+/// The largest factor by which a volume may grow in place in one step. Beyond it, the files are
+/// copied to a new volume, because the old journal would be too small and resize2fs might have to
+/// move data.
 const GROWTH_MAX: u64 = 16;
 
 enum Attempt {
     Done,
-    /// Another task is starting, and the volume is being checked or resized for it. This may take a long time, but it always finishes.
+    /// Another task is starting, and the volume is being checked or resized for it. This may take a
+    /// long time, but it always finishes.
     Locked,
     /// The volume is in use. The text says what uses it.
     InUse(String),
 }
 
-/// Creates or resizes the volume if necessary. Call this after the task's record has been written to the disk, and before the task opens
-/// the volume. `runner`: the runner's folder. `size`: in bytes; `None`: no limit.
+/// Creates or resizes the volume if necessary. Call this after the task's record has been written
+/// to the disk, and before the task opens the volume. `runner`: the runner's folder. `size`: in
+/// bytes; `None`: no limit.
 ///
 /// # Errors
 /// The volume could not be given this size. The message is meant for the user.
-pub async fn prepare(runner: PathBuf, path: PathBuf, number: u64, size: Option<u64>) -> io::Result<()> {
+pub async fn prepare(
+    runner: PathBuf,
+    path: PathBuf,
+    number: u64,
+    size: Option<u64>,
+) -> io::Result<()> {
     let mut since = Instant::now();
     loop {
         let runner = runner.clone();
@@ -52,7 +61,9 @@ pub async fn prepare(runner: PathBuf, path: PathBuf, number: u64, size: Option<u
         match helpers::unblock(move || attempt(&path, size, Some((&runner, number)))).await? {
             Attempt::Done => return Ok(()),
             Attempt::Locked => since = Instant::now(),
-            Attempt::InUse(by) if since.elapsed() > PATIENCE => return Err(io::Error::other(format!("{by} still uses it"))),
+            Attempt::InUse(by) if since.elapsed() > PATIENCE => {
+                return Err(io::Error::other(format!("{by} still uses it")));
+            }
             Attempt::InUse(_) => {}
         }
         async_io::Timer::after(LOOK_AGAIN).await;
@@ -72,16 +83,17 @@ pub(crate) fn prepare_unfinished(path: &Path, size: Option<u64>) -> io::Result<(
     Ok(())
 }
 
-/// Whether a task is waiting for this lock. A process holds the lock while it copies the volume (see [`COPY_LOCK`]). A waiting task makes
-/// the lock file non-empty, to ask that process to stop.
+/// Whether a task is waiting for this lock. A process holds the lock while it copies the volume
+/// (see [`COPY_LOCK`]). A waiting task makes the lock file non-empty, to ask that process to stop.
 pub(crate) fn is_awaited(copy_lock: &File) -> bool {
     copy_lock.metadata().is_ok_and(|about| about.len() > 0)
 }
 
 /// `users`: the runner's folder and the volume's number, if tasks may use the volume.
 fn attempt(path: &Path, size: Option<u64>, users: Option<(&Path, u64)>) -> io::Result<Attempt> {
-    // A plain folder that stays a plain folder needs no work and no lock, unless another task is resizing it. A resize creates the lock
-    // file before it reads the task records. So if there is no lock file yet, any later resize will see this task's record and wait.
+    // A plain folder that stays a plain folder needs no work and no lock, unless another task is
+    // resizing it. A resize creates the lock file before it reads the task records. So if there is
+    // no lock file yet, any later resize will see this task's record and wait.
     if size.is_none() && !beside(path, SIZE_LOCK).exists() && !path.is_file() {
         return Ok(Attempt::Done);
     }
@@ -98,16 +110,19 @@ fn attempt(path: &Path, size: Option<u64>, users: Option<(&Path, u64)>) -> io::R
     };
     let grows = beside(path, GROWS).exists();
     if present == size && !grows {
-        // Check the file system, as a machine does at boot. This is quick, unless the kernel has recorded an error.
+        // Check the file system, as a machine does at boot. This is quick, unless the kernel has
+        // recorded an error.
         if let Some(file) = size.map(|_| loop_volume::try_lock(path)).transpose()?.flatten() {
             check(&file, path, "-p")?;
         }
         return Ok(Attempt::Done);
     }
-    // Wait for other tasks that use the volume. Ignore tasks that ask for the same size: they also need this resize, so they cannot have
-    // opened the volume yet.
+    // Wait for other tasks that use the volume. Ignore tasks that ask for the same size: they also
+    // need this resize, so they cannot have opened the volume yet.
     let uses = |task: &record::TaskFile, number| {
-        task.exit.is_none() && task.order.volumes.contains(&number) && task.order.sizes.get(&number).copied() != size
+        task.exit.is_none()
+            && task.order.volumes.contains(&number)
+            && task.order.sizes.get(&number).copied() != size
     };
     if let Some((runner, number)) = users
         && let Some(task) = record::all_in(runner)?.into_iter().find(|task| uses(task, number))
@@ -116,14 +131,18 @@ fn attempt(path: &Path, size: Option<u64>, users: Option<(&Path, u64)>) -> io::R
     }
     let (copy_lock, is_free) = try_lock(&beside(path, COPY_LOCK))?;
     if !is_free {
-        // Another process is copying the volume. That may take hours, and the service would be down all that time. So ask the process to
-        // stop, by making the lock file non-empty. The copy is started again later.
+        // Another process is copying the volume. That may take hours, and the service would be down
+        // all that time. So ask the process to stop, by making the lock file non-empty. The copy is
+        // started again later.
         copy_lock.set_len(1)?;
         return Ok(Attempt::InUse("a copy".into()));
     }
     if let Some(present) = present {
-        let Some(file) = loop_volume::try_lock(path)? else { return Ok(Attempt::InUse("a process that has it mounted".into())) };
-        let larger = size.filter(|size| (present..=present.saturating_mul(GROWTH_MAX)).contains(size));
+        let Some(file) = loop_volume::try_lock(path)? else {
+            return Ok(Attempt::InUse("a process that has it mounted".into()));
+        };
+        let larger =
+            size.filter(|size| (present..=present.saturating_mul(GROWTH_MAX)).contains(size));
         if larger.is_some() || grows {
             grow(&file, path, larger.unwrap_or(present))?;
         }
@@ -143,20 +162,24 @@ fn attempt(path: &Path, size: Option<u64>, users: Option<(&Path, u64)>) -> io::R
 }
 
 fn check(file: &File, path: &Path, flags: &str) -> io::Result<()> {
-    file_system::check(file, flags)
-        .map_err(|error| io::Error::other(format!("{error}; to repair it, run `flock {0} e2fsck -f {0}` on its node", path.display())))
+    file_system::check(file, flags).map_err(|error| {
+        io::Error::other(format!(
+            "{error}; to repair it, run `flock {0} e2fsck -f {0}` on its node",
+            path.display()
+        ))
+    })
 }
 
 fn grow(file: &File, path: &Path, bytes: u64) -> io::Result<()> {
-    // resize2fs requires a full check first. If an earlier resize2fs was interrupted, it has left errors in its own tables. `e2fsck -p`
-    // does not repair these errors, so use `-y` in that case.
+    // resize2fs requires a full check first. If an earlier resize2fs was interrupted, it has left
+    // errors in its own tables. `e2fsck -p` does not repair these errors, so use `-y` in that case.
     check(file, path, if beside(path, GROWS).exists() { "-f -y" } else { "-f -p" })?;
     File::create(beside(path, GROWS))?;
     sync_folder_of(path)?;
     file.set_len(bytes)?;
     loop_volume::fill_file(file, path)?;
-    // resize2fs truncates the file if ext4 cannot use a small remainder at its end. Restore the length, because it records the volume's
-    // size.
+    // resize2fs truncates the file if ext4 cannot use a small remainder at its end. Restore the
+    // length, because it records the volume's size.
     file.set_len(bytes)?;
     file.sync_all()?;
     fs::remove_file(beside(path, GROWS))
@@ -171,24 +194,38 @@ fn rewrite(path: &Path, size: Option<u64>) -> io::Result<()> {
         fs::remove_file(path)?;
         return size.map_or(Ok(()), |bytes| loop_volume::create(path, bytes));
     }
-    let too_small = || io::Error::other(format!("its data ({}) does not fit: choose a larger `size`", units::size(data.bytes)));
+    let too_small = || {
+        io::Error::other(format!(
+            "its data ({}) does not fit: choose a larger `size`",
+            units::size(data.bytes)
+        ))
+    };
     if size.is_some_and(|size| data.bytes > size) {
         return Err(too_small());
     }
     if data.bytes > free_space::left(File::open(path)?)? {
-        return Err(io::Error::other(format!("the change needs {} of free disk on its node", units::size(data.bytes))));
+        return Err(io::Error::other(format!(
+            "the change needs {} of free disk on its node",
+            units::size(data.bytes)
+        )));
     }
     let old = path.is_file().then(|| loop_volume::mount(path)).transpose()?;
-    let new = size.map(|bytes| loop_volume::format(&spare, bytes).and_then(|()| loop_volume::mount(&spare))).transpose()?;
-    let from = File::open(old.as_ref().map_or_else(|| path.to_owned(), loop_volume::DetachedMount::data))?;
+    let new = size
+        .map(|bytes| loop_volume::format(&spare, bytes).and_then(|()| loop_volume::mount(&spare)))
+        .transpose()?;
+    let from =
+        File::open(old.as_ref().map_or_else(|| path.to_owned(), loop_volume::DetachedMount::data))?;
     let to = new.as_ref().map_or_else(|| spare.clone(), loop_volume::DetachedMount::data);
     fs::create_dir(&to)?;
     let target = File::open(&to)?;
-    // Add `--preserve=xattr`, because with `--archive` alone, cp silently skips extended attributes that it cannot set.
+    // Add `--preserve=xattr`, because with `--archive` alone, cp silently skips extended attributes
+    // that it cannot set.
     let mut copy = tool::command(&format!("cp --archive --preserve=xattr {INPUT}/. ."));
     copy.current_dir(&to);
-    // `cp` exits with 1 for every error, so only its words tell. It runs without a locale, so they are always these.
-    let is_full = |error: &io::Error| size.is_some() && error.to_string().contains("No space left on device");
+    // `cp` exits with 1 for every error, so only its words tell. It runs without a locale, so they
+    // are always these.
+    let is_full =
+        |error: &io::Error| size.is_some() && error.to_string().contains("No space left on device");
     tool::run(copy, &from, 0).map_err(|error| if is_full(&error) { too_small() } else { error })?;
     syncfs(target)?;
     renameat_with(CWD, &spare, CWD, path, RenameFlags::EXCHANGE)?;

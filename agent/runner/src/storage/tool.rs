@@ -1,4 +1,5 @@
-//! Runs the file system tools that are installed on the node: the programs of e2fsprogs, `mkfs.xfs`, `blkid` and `cp`.
+//! Runs the file system tools that are installed on the node: the programs of e2fsprogs,
+//! `mkfs.xfs`, `blkid` and `cp`.
 
 use std::{
     fs::File,
@@ -20,11 +21,13 @@ pub(super) fn command(line: &str) -> Command {
     command
 }
 
-/// Runs a program and waits for it to exit. The program gets `input` as its standard input. If `input` is locked, the lock therefore stays
-/// in force while the program runs, even if this process dies.
+/// Runs a program and waits for it to exit. The program gets `input` as its standard input. If
+/// `input` is locked, the lock therefore stays in force while the program runs, even if this
+/// process dies.
 ///
 /// # Errors
-/// The program is missing, or its exit code is greater than the argument `fine`. The message is meant for the user.
+/// The program is missing, or its exit code is greater than the argument `fine`. The message is
+/// meant for the user.
 pub(super) fn run(command: Command, input: &File, fine: i32) -> io::Result<()> {
     code(command, input, fine).map(drop)
 }
@@ -35,17 +38,23 @@ pub(super) fn run(command: Command, input: &File, fine: i32) -> io::Result<()> {
 /// As [`run`].
 pub(super) fn code(mut command: Command, input: &File, fine: i32) -> io::Result<i32> {
     let name = command.get_program().display().to_string();
-    let started = command.stdin(input.try_clone()?).stdout(Stdio::null()).stderr(Stdio::piped()).spawn();
+    let started =
+        command.stdin(input.try_clone()?).stdout(Stdio::null()).stderr(Stdio::piped()).spawn();
     let mut child = started.map_err(|error| match error.kind() {
-        ErrorKind::NotFound if name == "mkfs.xfs" => io::Error::other("this node lacks the package xfsprogs"),
-        ErrorKind::NotFound => {
-            io::Error::other(format!("this node lacks `{name}`: install the packages e2fsprogs, util-linux and coreutils"))
+        ErrorKind::NotFound if name == "mkfs.xfs" => {
+            io::Error::other("this node lacks the package xfsprogs")
         }
+        ErrorKind::NotFound => io::Error::other(format!(
+            "this node lacks `{name}`: install the packages e2fsprogs, util-linux and coreutils"
+        )),
         _ => io::Error::other(format!("cannot run `{name}`: {error}")),
     })?;
     let mut errors = child.stderr.take().expect("the stream is a pipe");
     let mut said = Vec::new();
-    let read = (&mut errors).take(SAID_BYTES_MAX).read_to_end(&mut said).and_then(|_| io::copy(&mut errors, &mut io::sink()));
+    let read = (&mut errors)
+        .take(SAID_BYTES_MAX)
+        .read_to_end(&mut said)
+        .and_then(|_| io::copy(&mut errors, &mut io::sink()));
     let status = child.wait()?;
     read?;
     if let Some(code) = status.code().filter(|code| *code <= fine) {

@@ -1,17 +1,21 @@
 //! Tells the runner that its mover has been busy with the disk for too long.
 //!
-//! The runner and the mover share this timer. The mover starts the timer before each disk access and stops it afterwards. If the disk does
-//! not answer in time, the timer expires and wakes the runner. As long as the disk answers in time, the runner is not woken at all.
+//! The runner and the mover share this timer. The mover starts the timer before each disk access
+//! and stops it afterwards. If the disk does not answer in time, the timer expires and wakes the
+//! runner. As long as the disk answers in time, the runner is not woken at all.
 
-use rustix::time::{Itimerspec, TimerfdClockId, TimerfdFlags, TimerfdTimerFlags, Timespec, timerfd_create, timerfd_settime};
+use rustix::time::{
+    Itimerspec, TimerfdClockId, TimerfdFlags, TimerfdTimerFlags, Timespec, timerfd_create,
+    timerfd_settime,
+};
 use std::{
     io,
     os::fd::{AsFd, BorrowedFd, OwnedFd},
     time::Duration,
 };
 
-/// How long a disk access may take before the timer wakes the runner. While the disk hangs, a service that writes a lot is blocked for
-/// slightly longer than this.
+/// How long a disk access may take before the timer wakes the runner. While the disk hangs, a
+/// service that writes a lot is blocked for slightly longer than this.
 pub(crate) const PATIENCE: Duration = Duration::from_millis(400);
 
 #[derive(Debug)]
@@ -21,7 +25,10 @@ impl StallAlarm {
     /// # Errors
     /// As timerfd_create(2).
     pub(crate) fn new() -> io::Result<StallAlarm> {
-        Ok(StallAlarm(timerfd_create(TimerfdClockId::Monotonic, TimerfdFlags::CLOEXEC | TimerfdFlags::NONBLOCK)?))
+        Ok(StallAlarm(timerfd_create(
+            TimerfdClockId::Monotonic,
+            TimerfdFlags::CLOEXEC | TimerfdFlags::NONBLOCK,
+        )?))
     }
 
     pub(crate) fn of(timer: OwnedFd) -> StallAlarm {
@@ -46,7 +53,11 @@ impl StallAlarm {
     fn change(&self, after: Duration) -> io::Result<Itimerspec> {
         let never = Timespec { tv_sec: 0, tv_nsec: 0 };
         let at = Timespec { tv_sec: after.as_secs() as _, tv_nsec: after.subsec_nanos() as _ };
-        Ok(timerfd_settime(&self.0, TimerfdTimerFlags::empty(), &Itimerspec { it_interval: never, it_value: at })?)
+        Ok(timerfd_settime(
+            &self.0,
+            TimerfdTimerFlags::empty(),
+            &Itimerspec { it_interval: never, it_value: at },
+        )?)
     }
 
     /// Clears an alarm that has gone off, so that the descriptor no longer polls as readable.

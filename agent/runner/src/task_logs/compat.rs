@@ -1,5 +1,5 @@
-//! Limits the size of the logs of tasks that the release 69c97c8 started. Such a task writes directly to its log file, not through the
-//! runner.
+//! Limits the size of the logs of tasks that the release 69c97c8 started. Such a task writes
+//! directly to its log file, not through the runner.
 
 use crate::task_logs::file::LogFile;
 use disco_os::{helpers, wall_clock::wall_ms};

@@ -1,9 +1,11 @@
-//! One task's log. The mover appends to the file `log`. From time to time it looks at the log's length. If the length has changed, the
-//! mover adds a record to the file `times`. Such a record is called a look, and holds the time and the length at that time.
+//! One task's log. The mover appends to the file `log`. From time to time it looks at the log's
+//! length. If the length has changed, the mover adds a record to the file `times`. Such a record is
+//! called a look, and holds the time and the length at that time.
 //!
-//! Lines have no timestamps of their own. Instead, a line gets the time of the first look at which the log contained the complete line. For
-//! recent lines, this time is at most a fraction of a second too late. For older lines it is less accurate, because some of the older looks
-//! are deleted.
+//! Lines have no timestamps of their own. Instead, a line gets the time of the first look at which
+//! the log contained the complete line. For recent lines, this time is at most a fraction of a
+//! second too late. For older lines it is less accurate, because some of the older looks are
+//! deleted.
 
 use disco_model::base::limits;
 use disco_os::{plain_file, process, syscall};
@@ -14,11 +16,12 @@ use std::{
     path::{Path, PathBuf},
 };
 
-/// The maximum number of looks to keep. When it is reached, every other look in the older half is deleted.
+/// The maximum number of looks to keep. When it is reached, every other look in the older half is
+/// deleted.
 const LOOKS_MAX: usize = 1024;
 const LOOK_BYTES: usize = 16;
-/// Readers see at most the last `WINDOW_BYTES` of a log. The window is larger than a log's size limit, because a log may grow a lot between
-/// two looks.
+/// Readers see at most the last `WINDOW_BYTES` of a log. The window is larger than a log's size
+/// limit, because a log may grow a lot between two looks.
 const WINDOW_BYTES: u64 = 2 * limits::TASK_LOG_BYTES_MAX;
 
 /// One record in `times`: the log's length at one time.
@@ -41,7 +44,8 @@ impl LogFile {
         LogFile { log: folder.join("log"), times: folder.join("times") }
     }
 
-    /// Returns whether the log has grown. If it has, records its new length, and shortens the log if it exceeds the size limit.
+    /// Returns whether the log has grown. If it has, records its new length, and shortens the log
+    /// if it exceeds the size limit.
     pub fn look(&self, now_ms: u64) -> io::Result<bool> {
         let length = self.length()?;
         let (count, last) = self.last_look()?;
@@ -51,10 +55,17 @@ impl LogFile {
         if count >= LOOKS_MAX {
             let looks = self.looks()?;
             let (older, newer) = looks.split_at(looks.len() / 2);
-            let kept: Vec<u8> = older.iter().skip(1).step_by(2).chain(newer).flat_map(|look| bytes(*look)).collect();
+            let kept: Vec<u8> = older
+                .iter()
+                .skip(1)
+                .step_by(2)
+                .chain(newer)
+                .flat_map(|look| bytes(*look))
+                .collect();
             process::replace_unsynced(&self.times, &kept, 0o600)?;
         }
-        let mut times = plain_file::open_with(OpenOptions::new().append(true).create(true), &self.times)?;
+        let mut times =
+            plain_file::open_with(OpenOptions::new().append(true).create(true), &self.times)?;
         times.write_all(&bytes(TimeMark { at_ms: now_ms, length }))?;
         self.shorten()?;
         Ok(true)
@@ -65,7 +76,10 @@ impl LogFile {
         if let Some(folder) = self.log.parent() {
             DirBuilder::new().recursive(true).mode(0o700).create(folder)?;
         }
-        plain_file::open_with(OpenOptions::new().read(true).write(true).create(true).mode(0o600), &self.log)
+        plain_file::open_with(
+            OpenOptions::new().read(true).write(true).create(true).mode(0o600),
+            &self.log,
+        )
     }
 
     /// The length of the log in bytes; 0 if there is no log.
@@ -101,7 +115,8 @@ impl LogFile {
         Ok((count, Some(look_of(&last))))
     }
 
-    /// Returns the offset at which readers start to read. Earlier bytes were freed, or are outside the newest `WINDOW_BYTES`.
+    /// Returns the offset at which readers start to read. Earlier bytes were freed, or are outside
+    /// the newest `WINDOW_BYTES`.
     pub fn begin(&self) -> io::Result<u64> {
         match plain_file::open(&self.log) {
             Err(error) if error.kind() == ErrorKind::NotFound => Ok(0),
@@ -112,19 +127,26 @@ impl LogFile {
     fn shorten(&self) -> io::Result<()> {
         let file = plain_file::open_with(OpenOptions::new().read(true).write(true), &self.log)?;
         let length = file.metadata()?.len();
-        // Measure from the first byte that still takes disk space. Readers may start later than that (see `WINDOW_BYTES`).
-        if length - syscall::data_from(&file, 0)?.unwrap_or(length).min(length) <= limits::TASK_LOG_BYTES_MAX {
+        // Measure from the first byte that still takes disk space. Readers may start later than
+        // that (see `WINDOW_BYTES`).
+        if length - syscall::data_from(&file, 0)?.unwrap_or(length).min(length)
+            <= limits::TASK_LOG_BYTES_MAX
+        {
             return Ok(());
         }
         let half = length - limits::TASK_LOG_BYTES_MAX / 2;
         let mut piece = vec![0; limits::TASK_LOG_LINE_BYTES_MAX];
         let read = file.read_at(&mut piece, half)?;
-        // Cut after the next line feed. If there is none within the maximum line length, cut in the middle of the line.
-        let cut = piece[..read].iter().position(|byte| *byte == b'\n').map_or(half, |line| half + line as u64 + 1);
+        // Cut after the next line feed. If there is none within the maximum line length, cut in the
+        // middle of the line.
+        let cut = piece[..read]
+            .iter()
+            .position(|byte| *byte == b'\n')
+            .map_or(half, |line| half + line as u64 + 1);
         match syscall::punch(&file, cut) {
             Ok(()) => Ok(()),
-            // This file system cannot punch holes, so empty the whole log. Also delete the looks, because their lengths refer to the old
-            // content.
+            // This file system cannot punch holes, so empty the whole log. Also delete the looks,
+            // because their lengths refer to the old content.
             Err(error) if error.raw_os_error() == Some(syscall::EOPNOTSUPP) => {
                 file.set_len(0)?;
                 process::replace_unsynced(&self.times, &[], 0o600)
@@ -146,7 +168,8 @@ fn look_of(bytes: &[u8]) -> TimeMark {
     TimeMark { at_ms: number(&bytes[..8]), length: number(&bytes[8..]) }
 }
 
-/// The offset at which readers start to read a log. It is after the part that was punched out, and within the newest `WINDOW_BYTES`.
+/// The offset at which readers start to read a log. It is after the part that was punched out, and
+/// within the newest `WINDOW_BYTES`.
 pub fn begin(file: &File) -> io::Result<u64> {
     let length = file.metadata()?.len();
     let window = length.saturating_sub(WINDOW_BYTES);
@@ -157,6 +180,7 @@ pub fn begin(file: &File) -> io::Result<u64> {
     }
     let mut block = vec![0; 4096];
     let read = file.read_at(&mut block, at)?;
-    // The kernel frees only whole blocks. If the punched range ends inside a block, that block begins with zeros, so skip these zeros.
+    // The kernel frees only whole blocks. If the punched range ends inside a block, that block
+    // begins with zeros, so skip these zeros.
     Ok(at + block[..read].iter().take_while(|byte| **byte == 0).count() as u64)
 }

@@ -1,8 +1,10 @@
-//! Reads the logs that a service's tasks have written on this node, and merges their lines in time order.
+//! Reads the logs that a service's tasks have written on this node, and merges their lines in time
+//! order.
 //!
-//! The reader uses only the files on disk. So it also works on a node without a copy of the cluster's state, and for tasks that the cluster
-//! has already forgotten but whose logs still exist. It holds only one piece of each file in memory. Because it reads the disk, it runs on
-//! a helper thread (`Logs::on_disk`).
+//! The reader uses only the files on disk. So it also works on a node without a copy of the
+//! cluster's state, and for tasks that the cluster has already forgotten but whose logs still
+//! exist. It holds only one piece of each file in memory. Because it reads the disk, it runs on a
+//! helper thread (`Logs::on_disk`).
 
 use super::{
     KeptLog, Logs,
@@ -46,7 +48,8 @@ pub struct LogLine {
     pub text: Vec<u8>,
     /// The offset at which the line ends in the log. It is the same each time the line is read.
     pub end: u64,
-    /// If not 0, the line is not the task's: it says that this many bytes were deleted before they were read.
+    /// If not 0, the line is not the task's: it says that this many bytes were deleted before they
+    /// were read.
     pub deleted: u64,
 }
 
@@ -66,19 +69,29 @@ impl LogReader {
         Ok(reader)
     }
 
-    /// Opens the logs of new tasks. Closes deleted logs that were read to their end, because a deleted file occupies disk space for as long
-    /// as it is open.
+    /// Opens the logs of new tasks. Closes deleted logs that were read to their end, because a
+    /// deleted file occupies disk space for as long as it is open.
     pub fn find_new(&mut self) -> io::Result<()> {
         self.cursors.retain(|cursor| !cursor.is_over());
         for kept in self.logs.list(&self.known)? {
             let id = format!("{}.{}", kept.service, kept.number.0);
-            let asked = self.wanted.task.is_empty() || self.wanted.task == id || self.wanted.task == kept.number.0.to_string();
+            let asked = self.wanted.task.is_empty()
+                || self.wanted.task == id
+                || self.wanted.task == kept.number.0.to_string();
             if kept.service == self.wanted.service && asked {
                 match Cursor::open(id, &kept, &self.wanted) {
                     Ok(cursor) => self.cursors.push(cursor),
-                    // The task was forgotten after its log was listed, has not written anything yet, or has put something else in the place
-                    // of its log. The next listing may find the log.
-                    Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::InvalidInput) => continue,
+                    // The task was forgotten after its log was listed, has not written anything
+                    // yet, or has put something else in the place of its log. The next listing may
+                    // find the log.
+                    Err(error)
+                        if matches!(
+                            error.kind(),
+                            io::ErrorKind::NotFound | io::ErrorKind::InvalidInput
+                        ) =>
+                    {
+                        continue;
+                    }
                     Err(error) => return Err(error),
                 }
             }
@@ -112,9 +125,13 @@ impl LogReader {
     }
 }
 
-/// The next lines of one log for a receiver outside the cluster, from the `LogLine::end` of an earlier one. See `LineFilter::follow`.
+/// The next lines of one log for a receiver outside the cluster, from the `LogLine::end` of an
+/// earlier one. See `LineFilter::follow`.
 pub fn from_offset(kept: &KeptLog, offset: u64, follow: bool) -> io::Result<Vec<LogLine>> {
-    let mut cursor = Cursor { offset, ..Cursor::open(format!("{}.{}", kept.service, kept.number.0), kept, &LineFilter::default())? };
+    let mut cursor = Cursor {
+        offset,
+        ..Cursor::open(format!("{}.{}", kept.service, kept.number.0), kept, &LineFilter::default())?
+    };
     let mut lines = Vec::new();
     let mut bytes = 0;
     // Larger than a reader's batch, because each one costs a round trip.
@@ -134,7 +151,8 @@ struct Cursor {
     /// The file offset of the first byte that is not in `piece` yet.
     offset: u64,
     piece: Vec<u8>,
-    /// How many bytes were deleted before this reader could read them. The reader reports this number in an extra line before it continues.
+    /// How many bytes were deleted before this reader could read them. The reader reports this
+    /// number in an extra line before it continues.
     missed: u64,
     looks: Vec<TimeMark>,
     head: Option<LogLine>,
@@ -146,34 +164,56 @@ impl Cursor {
         let file = plain_file::open(&source.log)?;
         let looks = source.looks()?;
         let begin = file::begin(&file)?;
-        let mut offset = if wanted.tail == 0 { begin } else { tail(&file, begin, file.metadata()?.len(), wanted.tail)? };
-        // Skip lines that ended before `since_ms`. A `TimeMark` records how long the log was at a certain time. Stop at the first look at or
-        // after `since_ms`, because if the clock was set back, looks further on in the list may have earlier times.
+        let mut offset = if wanted.tail == 0 {
+            begin
+        } else {
+            tail(&file, begin, file.metadata()?.len(), wanted.tail)?
+        };
+        // Skip lines that ended before `since_ms`. A `TimeMark` records how long the log was at a
+        // certain time. Stop at the first look at or after `since_ms`, because if the clock was set
+        // back, looks further on in the list may have earlier times.
         if let Some(old) = looks.iter().take_while(|look| look.at_ms < wanted.since_ms).last() {
-            // `+ 1`: if the log ended with a line feed at that look, the next line begins right after it.
+            // `+ 1`: if the log ended with a line feed at that look, the next line begins right
+            // after it.
             offset = offset.max(tail(&file, begin, old.length + 1, 1)?);
         }
         Ok(Cursor { id, looks, source, file, offset, piece: Vec::new(), missed: 0, head: None })
     }
 
-    /// Whether the log was deleted and has been read to its end. If so, an unfinished last line will never get its line feed.
+    /// Whether the log was deleted and has been read to its end. If so, an unfinished last line
+    /// will never get its line feed.
     fn is_over(&self) -> bool {
-        self.head.is_none() && self.file.metadata().is_ok_and(|about| about.nlink() == 0 && about.len() <= self.offset)
+        self.head.is_none()
+            && self
+                .file
+                .metadata()
+                .is_ok_and(|about| about.nlink() == 0 && about.len() <= self.offset)
     }
 
     fn fill(&mut self, since_ms: u64, follow: bool) -> io::Result<()> {
         while self.head.is_none() {
             if self.missed > 0 {
                 let deleted = std::mem::take(&mut self.missed);
-                let text = format!("disco: {deleted} bytes of this log were deleted before they were read");
+                let text = format!(
+                    "disco: {deleted} bytes of this log were deleted before they were read"
+                );
                 let at_ms = self.time_of(self.offset)?;
-                self.head = Some(LogLine { at_ms, task: self.id.clone(), text: text.into_bytes(), end: self.offset, deleted });
+                self.head = Some(LogLine {
+                    at_ms,
+                    task: self.id.clone(),
+                    text: text.into_bytes(),
+                    end: self.offset,
+                    deleted,
+                });
                 return Ok(());
             }
-            let end = self.piece.iter().take(TASK_LOG_LINE_BYTES_MAX).position(|byte| *byte == b'\n');
+            let end =
+                self.piece.iter().take(TASK_LOG_LINE_BYTES_MAX).position(|byte| *byte == b'\n');
             let (text, rest) = match end {
                 Some(end) => (end, end + 1),
-                None if self.piece.len() >= TASK_LOG_LINE_BYTES_MAX => (TASK_LOG_LINE_BYTES_MAX, TASK_LOG_LINE_BYTES_MAX),
+                None if self.piece.len() >= TASK_LOG_LINE_BYTES_MAX => {
+                    (TASK_LOG_LINE_BYTES_MAX, TASK_LOG_LINE_BYTES_MAX)
+                }
                 None if self.read_more()? => continue,
                 None if follow || self.piece.is_empty() => return Ok(()),
                 None => (self.piece.len(), self.piece.len()),
@@ -181,7 +221,13 @@ impl Cursor {
             let ends_at = self.offset - (self.piece.len() - rest) as u64;
             let at_ms = self.time_of(ends_at)?;
             if at_ms >= since_ms {
-                self.head = Some(LogLine { at_ms, task: self.id.clone(), text: self.piece[..text].to_vec(), end: ends_at, deleted: 0 });
+                self.head = Some(LogLine {
+                    at_ms,
+                    task: self.id.clone(),
+                    text: self.piece[..text].to_vec(),
+                    end: ends_at,
+                    deleted: 0,
+                });
             }
             self.piece.drain(..rest);
         }
@@ -196,8 +242,8 @@ impl Cursor {
         }
         let mut piece = vec![0; PIECE];
         let read = self.file.read_at(&mut piece, self.offset)?;
-        // Find the log's beginning only after reading. The log's oldest part may be deleted during our read. In that case we have read
-        // zeros, and must discard them.
+        // Find the log's beginning only after reading. The log's oldest part may be deleted during
+        // our read. In that case we have read zeros, and must discard them.
         let begin = file::begin(&self.file)?.min(length);
         if begin > self.offset {
             self.missed += begin - self.offset + self.piece.len() as u64;
@@ -209,8 +255,8 @@ impl Cursor {
         Ok(read > 0)
     }
 
-    /// Returns the time of the first `TimeMark` at which the log was at least `end` bytes long. Returns the current time if there is no such
-    /// look yet.
+    /// Returns the time of the first `TimeMark` at which the log was at least `end` bytes long.
+    /// Returns the current time if there is no such look yet.
     fn time_of(&mut self, end: u64) -> io::Result<u64> {
         if self.looks.last().is_none_or(|look| look.length < end) {
             self.looks = self.source.looks()?;
@@ -220,7 +266,8 @@ impl Cursor {
     }
 }
 
-/// Returns the offset at which the last `lines` lines begin. Considers only the part of the file from offset `begin` to offset `length`.
+/// Returns the offset at which the last `lines` lines begin. Considers only the part of the file
+/// from offset `begin` to offset `length`.
 fn tail(file: &File, begin: u64, length: u64, lines: u32) -> io::Result<u64> {
     let mut at = length;
     let mut left = u64::from(lines);
@@ -250,7 +297,8 @@ mod tests {
 
     /// Returns the offset at which the reader started, and the lines.
     fn read(folder: &Path, since_ms: u64, tail: u32) -> (u64, Vec<LogLine>) {
-        let kept = KeptLog { number: TaskNumber(1), service: "web".into(), folder: folder.to_owned() };
+        let kept =
+            KeptLog { number: TaskNumber(1), service: "web".into(), folder: folder.to_owned() };
         let wanted = LineFilter { since_ms, tail, ..LineFilter::default() };
         let mut cursor = Cursor::open("web.1".into(), &kept, &wanted).expect("the disk works");
         let begin = cursor.offset;
@@ -266,8 +314,13 @@ mod tests {
         let folder = tempfile::tempdir().expect("a temporary folder");
         let log = LogFile::in_folder(folder.path());
         fs::write(&log.log, "first\n").expect("the disk works");
-        let kept = KeptLog { number: TaskNumber(1), service: "web".into(), folder: folder.path().to_owned() };
-        let mut cursor = Cursor::open("web.1".into(), &kept, &LineFilter::default()).expect("the disk works");
+        let kept = KeptLog {
+            number: TaskNumber(1),
+            service: "web".into(),
+            folder: folder.path().to_owned(),
+        };
+        let mut cursor =
+            Cursor::open("web.1".into(), &kept, &LineFilter::default()).expect("the disk works");
         fs::write(&log.log, "a line\n".repeat(1_500_000)).expect("the disk works");
         cursor.fill(0, false).expect("the disk works");
         let deleted = cursor.head.expect("there is a line").deleted;
@@ -300,12 +353,20 @@ mod tests {
         for tail in [0, 1, 3, 5_003, 5_005] {
             let (_, all) = read(folder.path(), 0, tail);
             for since_ms in (0..=75).step_by(5) {
-                let newer: Vec<&LogLine> = all.iter().filter(|line| line.at_ms >= since_ms).collect();
-                assert!(read(folder.path(), since_ms, tail).1.iter().eq(newer), "the newest {tail} since {since_ms}");
+                let newer: Vec<&LogLine> =
+                    all.iter().filter(|line| line.at_ms >= since_ms).collect();
+                assert!(
+                    read(folder.path(), since_ms, tail).1.iter().eq(newer),
+                    "the newest {tail} since {since_ms}"
+                );
             }
         }
         assert_eq!(read(folder.path(), 0, 0).1[2].text, b"three");
-        assert_eq!(read(folder.path(), 30, 0).0, 8, "reading must start at the line that was unfinished at the previous look");
+        assert_eq!(
+            read(folder.path(), 30, 0).0,
+            8,
+            "reading must start at the line that was unfinished at the previous look"
+        );
         assert!(read(folder.path(), 70, 0).0 > 35_000, "older lines must not be read");
     }
 }

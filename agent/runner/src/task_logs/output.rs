@@ -1,8 +1,10 @@
 //! Keeps the mover running, and discards output while the disk hangs.
 //!
-//! The runner keeps every pipe's reading end open, so a pipe's content is not lost when the mover dies. If the mover waits too long for the
-//! disk, the runner itself reads from any pipe that is getting full, discards the output and counts the bytes. Otherwise a service would
-//! block when it writes to its full pipe. When the disk works again, the mover notes in the log how much output is missing.
+//! The runner keeps every pipe's reading end open, so a pipe's content is not lost when the mover
+//! dies. If the mover waits too long for the disk, the runner itself reads from any pipe that is
+//! getting full, discards the output and counts the bytes. Otherwise a service would block when it
+//! writes to its full pipe. When the disk works again, the mover notes in the log how much output
+//! is missing.
 
 use super::{
     alarm::{PATIENCE, StallAlarm},
@@ -38,8 +40,8 @@ use std::{
 
 /// While the disk hangs, the runner looks for nearly full pipes at this interval.
 const DISCARD_EVERY: Duration = Duration::from_millis(20);
-/// How many times to ask systemd to create the scope (a systemd unit with the control group for all tasks). systemd briefly refuses while
-/// it is still removing an earlier scope of the same name.
+/// How many times to ask systemd to create the scope (a systemd unit with the control group for all
+/// tasks). systemd briefly refuses while it is still removing an earlier scope of the same name.
 const SCOPE_TRIES: u32 = 5;
 const SCOPE_AGAIN: Duration = Duration::from_millis(200);
 /// How often to check whether the scope exists.
@@ -92,7 +94,8 @@ struct Pipe {
 pub(crate) struct TaskOutput(Receiver<()>);
 
 impl TaskOutput {
-    /// Waits until all output is in the log, but no longer than `at_most`, because the disk may hang.
+    /// Waits until all output is in the log, but no longer than `at_most`, because the disk may
+    /// hang.
     pub(crate) async fn ended(self, at_most: Duration) {
         let over = async {
             let _ = self.0.recv().await;
@@ -118,29 +121,43 @@ impl LogWriterHandle {
             Users::OnePerService { daemon } => Some(daemon.identity.clone()),
         };
         if scope.is_some() {
-            // Start the mover now, without waiting for a pipe: it makes the scope, which must exist before the first task.
+            // Start the mover now, without waiting for a pipe: it makes the scope, which must exist
+            // before the first task.
             let _ = wake.try_send(());
         }
         let is_heard = AtomicBool::new(false);
-        let output = Arc::new(LogWriterHandle { logs, user, scope, is_heard, pipes: Mutex::default(), wake, report_lost });
+        let output = Arc::new(LogWriterHandle {
+            logs,
+            user,
+            scope,
+            is_heard,
+            pipes: Mutex::default(),
+            wake,
+            report_lost,
+        });
         (output.clone(), output.run(woken))
     }
 
-    /// Moves everything from this pipe to the task's log, until no process can write to the pipe any more.
+    /// Moves everything from this pipe to the task's log, until no process can write to the pipe
+    /// any more.
     pub(crate) fn attend(&self, task: &TaskOrder, reader: OwnedFd) -> TaskOutput {
         let (moving, over) = async_channel::bounded(1);
         let mut pipes = self.pipes();
         pipes.last += 1;
         let number = pipes.last;
         let (task, log, lost) = (task.number, task_logs::folder_name(task), LostOutput::default());
-        pipes.open.insert(number, Pipe { task, reader: Arc::new(reader), log, attended: false, lost, _moving: moving });
+        pipes.open.insert(
+            number,
+            Pipe { task, reader: Arc::new(reader), log, attended: false, lost, _moving: moving },
+        );
         drop(pipes);
         // If the channel is full, it already contains this message.
         let _ = self.wake.try_send(());
         TaskOutput(over)
     }
 
-    /// Waits until the mover has made the tasks' scope, and returns its folder. `None`: there will be no scope.
+    /// Waits until the mover has made the tasks' scope, and returns its folder. `None`: there will
+    /// be no scope.
     pub async fn scope(&self) -> Option<&Path> {
         let scope = self.scope.as_ref()?;
         while !scope.exists() {
@@ -152,21 +169,30 @@ impl LogWriterHandle {
         Some(scope.folder())
     }
 
-    /// Whether the runner may replace its program now. That is the case if the mover has received every pipe, and has been told about all
-    /// discarded output.
+    /// Whether the runner may replace its program now. That is the case if the mover has received
+    /// every pipe, and has been told about all discarded output.
     pub fn is_settled(&self) -> bool {
         let pipes = self.pipes();
         let is_known = |pipe: &Pipe| pipe.attended && pipe.lost.bytes == 0;
-        pipes.open.is_empty() || self.is_heard.load(Ordering::Relaxed) && pipes.open.values().all(is_known)
+        pipes.open.is_empty()
+            || self.is_heard.load(Ordering::Relaxed) && pipes.open.values().all(is_known)
     }
 
-    /// The reading ends of all pipes, and the mover's socket. A pipe's content survives as long as one of its ends is open, and the mover
-    /// works as long as its socket is open. The returned descriptors are duplicates, which the kernel closes at execve(2).
+    /// The reading ends of all pipes, and the mover's socket. A pipe's content survives as long as
+    /// one of its ends is open, and the mover works as long as its socket is open. The returned
+    /// descriptors are duplicates, which the kernel closes at execve(2).
     pub fn descriptors(&self) -> Vec<OwnedFd> {
         let pipes = self.pipes();
         let mover = pipes.mover.iter().map(|mover| mover.as_fd());
-        // Skip a descriptor that cannot be duplicated. The only effect is a longer gap until the next mover takes over.
-        pipes.open.values().map(|pipe| pipe.reader.as_fd()).chain(mover).filter_map(|fd| fd.try_clone_to_owned().ok()).collect()
+        // Skip a descriptor that cannot be duplicated. The only effect is a longer gap until the
+        // next mover takes over.
+        pipes
+            .open
+            .values()
+            .map(|pipe| pipe.reader.as_fd())
+            .chain(mover)
+            .filter_map(|fd| fd.try_clone_to_owned().ok())
+            .collect()
     }
 
     fn pipes(&self) -> MutexGuard<'_, Pipes> {
@@ -201,10 +227,12 @@ impl LogWriterHandle {
                     let mover = Arc::new(mover);
                     self.pipes().mover = Some(mover.clone());
                     let why = self.work_with(&mover, &alarm, &woken).await;
-                    // The mover ends when its socket is closed, so drop both references to the socket.
+                    // The mover ends when its socket is closed, so drop both references to the
+                    // socket.
                     self.pipes().mover = None;
                     drop(mover);
-                    // Reap the mover on a helper thread, because a process that waits for the disk cannot exit until the disk responds.
+                    // Reap the mover on a helper thread, because a process that waits for the disk
+                    // cannot exit until the disk responds.
                     drop(helpers::unblock(move || reap(child)));
                     why
                 }
@@ -219,8 +247,14 @@ impl LogWriterHandle {
                 continue;
             }
             scope_failures = 0;
-            failures = if self.is_heard.load(Ordering::Relaxed) { 0 } else { (failures + 1).min(FAILURES_MAX) };
-            log::warn!("the process that moves the tasks' output has ended and will be restarted: {why}");
+            failures = if self.is_heard.load(Ordering::Relaxed) {
+                0
+            } else {
+                (failures + 1).min(FAILURES_MAX)
+            };
+            log::warn!(
+                "the process that moves the tasks' output has ended and will be restarted: {why}"
+            );
             // While no mover runs, discard output from full pipes, so that no task is blocked.
             for _ in 0..1 << failures {
                 async_io::Timer::after(RESTART_AFTER).await;
@@ -231,8 +265,14 @@ impl LogWriterHandle {
         }
     }
 
-    /// `scope`: the scope that the mover must make. `None`: the mover joins the existing scope, if there is one.
-    fn start_mover(&self, hold: &OwnedFd, alarm: &StallAlarm, scope: Option<&SystemdScope>) -> io::Result<(Async<PacketSocket>, Child)> {
+    /// `scope`: the scope that the mover must make. `None`: the mover joins the existing scope, if
+    /// there is one.
+    fn start_mover(
+        &self,
+        hold: &OwnedFd,
+        alarm: &StallAlarm,
+        scope: Option<&SystemdScope>,
+    ) -> io::Result<(Async<PacketSocket>, Child)> {
         let (ours, theirs) = PacketSocket::pair()?;
         let mut command = match (scope, &self.user) {
             (Some(scope), Some(user)) => {
@@ -252,18 +292,28 @@ impl LogWriterHandle {
         command.arg("__mover").current_dir("/").stdin(Stdio::null()).stdout(Stdio::null());
         prepare_child(&mut command, ChildSetup { descriptor_3: Some(theirs), own_session: true });
         let child = command.spawn()?;
-        if let Some(existing) = self.scope.as_ref().filter(|existing| scope.is_none() && existing.exists()) {
+        if let Some(existing) =
+            self.scope.as_ref().filter(|existing| scope.is_none() && existing.exists())
+        {
             existing.take_in(child.id())?;
         }
         alarm.set()?;
-        ours.send(&ToLogWriter::Begin { logs: self.logs.to_string_lossy().into_owned() }, &[hold.as_fd(), alarm.as_fd()])?;
+        ours.send(
+            &ToLogWriter::Begin { logs: self.logs.to_string_lossy().into_owned() },
+            &[hold.as_fd(), alarm.as_fd()],
+        )?;
         Ok((Async::new_nonblocking(ours)?, child))
     }
 
     /// Works with one mover until it ends, and returns the reason.
-    async fn work_with(&self, mover: &Async<PacketSocket>, alarm: &Async<StallAlarm>, woken: &Receiver<()>) -> io::Error {
-        // Whether the runner must discard output because the disk hangs. A new mover may first have to wait for an earlier one that still
-        // waits for the disk.
+    async fn work_with(
+        &self,
+        mover: &Async<PacketSocket>,
+        alarm: &Async<StallAlarm>,
+        woken: &Receiver<()>,
+    ) -> io::Error {
+        // Whether the runner must discard output because the disk hangs. A new mover may first have
+        // to wait for an earlier one that still waits for the disk.
         let mut hangs = false;
         loop {
             if let Err(error) = self.hand_over(mover).await {
@@ -292,7 +342,9 @@ impl LogWriterHandle {
                 Err(error) => return error,
                 Ok(Event::Gone) => return ErrorKind::UnexpectedEof.into(),
                 Ok(Event::NewPipe) => {}
-                Ok(Event::Said(FromLogWriter::Ended(number))) => drop(self.pipes().open.remove(&number)),
+                Ok(Event::Said(FromLogWriter::Ended(number))) => {
+                    drop(self.pipes().open.remove(&number))
+                }
                 Ok(Event::Said(FromLogWriter::Lost { pipe, lost })) => {
                     let task = self.pipes().open.get(&pipe).map(|pipe| pipe.task);
                     task.into_iter().for_each(|task| (self.report_lost)(task, lost));
@@ -308,7 +360,8 @@ impl LogWriterHandle {
                 Ok(Event::Late) => {
                     if !hangs {
                         log::warn!(
-                            "the disk has not accepted the tasks' output for {} ms: output that does not fit into memory is discarded",
+                            "the disk has not accepted the tasks' output for {} ms: output that \
+                             does not fit into memory is discarded",
                             PATIENCE.as_millis()
                         );
                     }
@@ -328,7 +381,10 @@ impl LogWriterHandle {
                 let next = pipes.open.iter_mut().find(|(_, pipe)| !pipe.attended);
                 next.map(|(number, pipe)| {
                     pipe.attended = true;
-                    (ToLogWriter::Attend { pipe: *number, log: pipe.log.clone() }, pipe.reader.clone())
+                    (
+                        ToLogWriter::Attend { pipe: *number, log: pipe.log.clone() },
+                        pipe.reader.clone(),
+                    )
                 })
             };
             let Some((message, reader)) = next else { return Ok(()) };
@@ -365,7 +421,8 @@ enum Event {
     Late,
 }
 
-/// The path of this program's file. If an upgrade has replaced the file, this is the path of the newer program.
+/// The path of this program's file. If an upgrade has replaced the file, this is the path of the
+/// newer program.
 fn own_program() -> io::Result<PathBuf> {
     let path = std::env::current_exe()?;
     Ok(path.to_string_lossy().trim_end_matches(" (deleted)").into())

@@ -1,4 +1,5 @@
-//! The socket between the runner and its mover. Each packet is one message, and may carry descriptors.
+//! The socket between the runner and its mover. Each packet is one message, and may carry
+//! descriptors.
 
 use super::pipe;
 use disco_model::base::codec;
@@ -6,8 +7,8 @@ use minicbor::{Decode, Encode};
 use rustix::{
     io::Errno,
     net::{
-        AddressFamily, RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer, SendAncillaryMessage, SendFlags,
-        SocketFlags, SocketType,
+        AddressFamily, RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer,
+        SendAncillaryMessage, SendFlags, SocketFlags, SocketType,
     },
 };
 use std::{
@@ -24,8 +25,8 @@ const PACKET_BYTES_MAX: usize = 1024;
 /// From the runner to the mover.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub(crate) enum ToLogWriter {
-    /// The first message. It carries two descriptors: the hold (the mover's in-memory buffer file, see `mover`) and the timer that detects
-    /// a hanging disk (see `alarm`).
+    /// The first message. It carries two descriptors: the hold (the mover's in-memory buffer file,
+    /// see `mover`) and the timer that detects a hanging disk (see `alarm`).
     #[n(0)]
     Begin {
         /// The folder with all logs.
@@ -49,7 +50,8 @@ pub(crate) enum ToLogWriter {
         #[n(1)]
         lost: LostOutput,
     },
-    /// The answer to `Ready`. The runner has stopped reading and discarding output from the pipes, so the mover may continue.
+    /// The answer to `Ready`. The runner has stopped reading and discarding output from the pipes,
+    /// so the mover may continue.
     #[n(3)]
     GoOn,
 }
@@ -84,7 +86,10 @@ pub struct LostOutput {
 
 impl LostOutput {
     pub fn of(output: &[u8]) -> LostOutput {
-        LostOutput { lines: output.iter().filter(|byte| **byte == b'\n').count() as u64, bytes: output.len() as u64 }
+        LostOutput {
+            lines: output.iter().filter(|byte| **byte == b'\n').count() as u64,
+            bytes: output.len() as u64,
+        }
     }
 
     pub fn add(&mut self, more: LostOutput) {
@@ -104,7 +109,8 @@ impl PacketSocket {
     /// As socketpair(2).
     pub(crate) fn pair() -> io::Result<(PacketSocket, OwnedFd)> {
         let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
-        let (ours, theirs) = rustix::net::socketpair(AddressFamily::UNIX, SocketType::SEQPACKET, flags, None)?;
+        let (ours, theirs) =
+            rustix::net::socketpair(AddressFamily::UNIX, SocketType::SEQPACKET, flags, None)?;
         Ok((PacketSocket(ours), theirs))
     }
 
@@ -114,11 +120,18 @@ impl PacketSocket {
 
     /// # Errors
     /// `WouldBlock`: the other end has not read earlier messages yet.
-    pub(crate) fn send(&self, message: &impl Encode<()>, descriptors: &[BorrowedFd<'_>]) -> io::Result<()> {
+    pub(crate) fn send(
+        &self,
+        message: &impl Encode<()>,
+        descriptors: &[BorrowedFd<'_>],
+    ) -> io::Result<()> {
         let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(DESCRIPTORS_MAX))];
         let mut control = SendAncillaryBuffer::new(&mut space);
         if !descriptors.is_empty() {
-            assert!(control.push(SendAncillaryMessage::ScmRights(descriptors)), "at most {DESCRIPTORS_MAX} descriptors fit");
+            assert!(
+                control.push(SendAncillaryMessage::ScmRights(descriptors)),
+                "at most {DESCRIPTORS_MAX} descriptors fit"
+            );
         }
         let bytes = codec::encode(message);
         rustix::net::sendmsg(&self.0, &[IoSlice::new(&bytes)], &mut control, SendFlags::NOSIGNAL)?;
@@ -129,11 +142,18 @@ impl PacketSocket {
     ///
     /// # Errors
     /// `WouldBlock` if no message has arrived.
-    pub(crate) fn receive<T: for<'b> Decode<'b, ()>>(&self) -> io::Result<Option<(T, Vec<OwnedFd>)>> {
+    pub(crate) fn receive<T: for<'b> Decode<'b, ()>>(
+        &self,
+    ) -> io::Result<Option<(T, Vec<OwnedFd>)>> {
         let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(DESCRIPTORS_MAX))];
         let mut control = RecvAncillaryBuffer::new(&mut space);
         let mut bytes = [0; PACKET_BYTES_MAX];
-        let received = match rustix::net::recvmsg(&self.0, &mut [IoSliceMut::new(&mut bytes)], &mut control, RecvFlags::CMSG_CLOEXEC) {
+        let received = match rustix::net::recvmsg(
+            &self.0,
+            &mut [IoSliceMut::new(&mut bytes)],
+            &mut control,
+            RecvFlags::CMSG_CLOEXEC,
+        ) {
             // The other end was closed before it had read everything.
             Err(Errno::CONNRESET) => return Ok(None),
             received => received?,
@@ -148,7 +168,9 @@ impl PacketSocket {
             }
         }
         let message = codec::decode(&bytes[..received.bytes]);
-        message.map(|message| Some((message, descriptors))).map_err(|error| io::Error::new(ErrorKind::InvalidData, error.to_string()))
+        message
+            .map(|message| Some((message, descriptors)))
+            .map_err(|error| io::Error::new(ErrorKind::InvalidData, error.to_string()))
     }
 
     /// Like [`PacketSocket::receive`], but waits for a message.
@@ -158,7 +180,9 @@ impl PacketSocket {
     pub(crate) fn wait<T: for<'b> Decode<'b, ()>>(&self) -> io::Result<Option<(T, Vec<OwnedFd>)>> {
         loop {
             match self.receive() {
-                Err(error) if error.kind() == ErrorKind::WouldBlock => drop(pipe::wait_readable(&[self.as_fd()], None)?),
+                Err(error) if error.kind() == ErrorKind::WouldBlock => {
+                    drop(pipe::wait_readable(&[self.as_fd()], None)?)
+                }
                 received => return received,
             }
         }

@@ -1,9 +1,10 @@
 //! The pipe that a task writes its output to.
 //!
-//! It is a named pipe, and the task has it open for reading and writing. So the pipe always has a reader, even while no mover runs. The
-//! task therefore never gets SIGPIPE, and can always reopen `/dev/stderr`. The pipe's mode lets all users write to it, because a program
-//! may switch to another user and then open `/dev/stderr` again. Other processes of these users cannot open the pipe by its name, because
-//! they have no access to its folder.
+//! It is a named pipe, and the task has it open for reading and writing. So the pipe always has a
+//! reader, even while no mover runs. The task therefore never gets SIGPIPE, and can always reopen
+//! `/dev/stderr`. The pipe's mode lets all users write to it, because a program may switch to
+//! another user and then open `/dev/stderr` again. Other processes of these users cannot open the
+//! pipe by its name, because they have no access to its folder.
 //!
 //! A task may also read from its pipe. So the mover may find less output than the task has written.
 
@@ -30,7 +31,8 @@ pub(crate) const NAME: &str = "out";
 /// The owner may read and write; all other users may only write.
 const MODE: u32 = 0o622;
 
-/// Creates the pipe of a task that will run as `owner`. Returns the end for the mover, and the one for the task.
+/// Creates the pipe of a task that will run as `owner`. Returns the end for the mover, and the one
+/// for the task.
 ///
 /// # Errors
 /// As mkfifo(3), chown(2) and open(2).
@@ -43,10 +45,17 @@ pub(crate) fn make(path: &Path, owner: Option<&Identity>) -> io::Result<(OwnedFd
     // Set the mode in a separate step, because the process's umask applies to mkfifo.
     fs::set_permissions(path, Permissions::from_mode(MODE))?;
     if let Some(owner) = owner {
-        rustix::fs::chownat(CWD, path, Some(Uid::from_raw(owner.uid)), Some(Gid::from_raw(owner.gid)), rustix::fs::AtFlags::empty())?;
+        rustix::fs::chownat(
+            CWD,
+            path,
+            Some(Uid::from_raw(owner.uid)),
+            Some(Gid::from_raw(owner.gid)),
+            rustix::fs::AtFlags::empty(),
+        )?;
     }
     let reader = open(path)?;
-    // Open the task's end for reading too. With a write-only end, the task would get SIGPIPE whenever the pipe has no reader.
+    // Open the task's end for reading too. With a write-only end, the task would get SIGPIPE
+    // whenever the pipe has no reader.
     let writer = OpenOptions::new().read(true).write(true).open(path)?;
     Ok((reader, writer))
 }
@@ -70,12 +79,18 @@ pub(crate) enum PipeRead {
     End,
 }
 
-/// Moves at most `bytes_max` bytes out of the pipe into `file`, starting at `offset`. The kernel moves the bytes atomically, so each byte
-/// is either in the pipe or in the file, even if this process is killed.
+/// Moves at most `bytes_max` bytes out of the pipe into `file`, starting at `offset`. The kernel
+/// moves the bytes atomically, so each byte is either in the pipe or in the file, even if this
+/// process is killed.
 ///
 /// # Errors
 /// As splice(2).
-pub(crate) fn take(pipe: impl AsFd, file: impl AsFd, offset: u64, bytes_max: usize) -> io::Result<PipeRead> {
+pub(crate) fn take(
+    pipe: impl AsFd,
+    file: impl AsFd,
+    offset: u64,
+    bytes_max: usize,
+) -> io::Result<PipeRead> {
     let mut at = offset;
     match splice(pipe, None, file, Some(&mut at), bytes_max, SpliceFlags::NONBLOCK) {
         Ok(0) => Ok(PipeRead::End),
@@ -85,20 +100,26 @@ pub(crate) fn take(pipe: impl AsFd, file: impl AsFd, offset: u64, bytes_max: usi
     }
 }
 
-/// Whether the pipe is more than half full, so that a task writing to it may soon block. Asks the kernel for the pipe's capacity, which is
-/// smaller if the user has very many pipes.
+/// Whether the pipe is more than half full, so that a task writing to it may soon block. Asks the
+/// kernel for the pipe's capacity, which is smaller if the user has very many pipes.
 pub(crate) fn is_half_full(pipe: impl AsFd) -> bool {
     let content = rustix::io::ioctl_fionread(&pipe).unwrap_or(0);
     content > rustix::pipe::fcntl_getpipe_size(&pipe).map_or(0, |size| size as u64 / 2)
 }
 
-/// Waits until a descriptor is readable, its other end is closed, or the timeout is over. Returns for each descriptor whether it is ready.
+/// Waits until a descriptor is readable, its other end is closed, or the timeout is over. Returns
+/// for each descriptor whether it is ready.
 ///
 /// # Errors
 /// As poll(2). A signal only ends the wait early.
-pub(crate) fn wait_readable(descriptors: &[BorrowedFd<'_>], timeout: Option<Duration>) -> io::Result<Vec<bool>> {
-    let mut polled: Vec<PollFd<'_>> = descriptors.iter().map(|descriptor| PollFd::new(descriptor, PollFlags::IN)).collect();
-    let timeout = timeout.map(|time| Timespec { tv_sec: time.as_secs() as _, tv_nsec: time.subsec_nanos() as _ });
+pub(crate) fn wait_readable(
+    descriptors: &[BorrowedFd<'_>],
+    timeout: Option<Duration>,
+) -> io::Result<Vec<bool>> {
+    let mut polled: Vec<PollFd<'_>> =
+        descriptors.iter().map(|descriptor| PollFd::new(descriptor, PollFlags::IN)).collect();
+    let timeout = timeout
+        .map(|time| Timespec { tv_sec: time.as_secs() as _, tv_nsec: time.subsec_nanos() as _ });
     match poll(&mut polled, timeout.as_ref()) {
         Err(Errno::INTR) => Ok(vec![false; descriptors.len()]),
         Err(error) => Err(error.into()),
@@ -119,7 +140,11 @@ mod tests {
         let mut file = tempfile::tempfile().expect("a temporary file");
         assert_eq!(take(&reader, &file, 3, 100).expect("it is open"), PipeRead::Nothing);
         // Open the pipe in the same way as `echo two >/dev/stderr`.
-        let mut again = OpenOptions::new().write(true).truncate(true).open(&path).expect("it can be opened again");
+        let mut again = OpenOptions::new()
+            .write(true)
+            .truncate(true)
+            .open(&path)
+            .expect("it can be opened again");
         writer.write_all(b"one\n").and_then(|()| again.write_all(b"two\n")).expect("there is room");
         assert!(!is_half_full(&reader));
         drop(writer);

@@ -1,11 +1,13 @@
 //! The process that moves the tasks' output from their pipes to their logs.
 //!
-//! Only this process writes the logs. A disk may hang, and a process that waits for a disk cannot be killed. The runner does not access the
-//! logs, so it continues to work meanwhile. The mover has the rights of the daemon's user, who owns the logs.
+//! Only this process writes the logs. A disk may hang, and a process that waits for a disk cannot
+//! be killed. The runner does not access the logs, so it continues to work meanwhile. The mover has
+//! the rights of the daemon's user, who owns the logs.
 //!
-//! The mover moves output in two steps: from a pipe to the *hold*, and from the hold to the log. The hold is an in-memory file that the
-//! runner keeps open, so it survives the mover. The hold also records the log offset at which its content belongs. If the mover is killed,
-//! the next mover writes the hold's content at that offset again. So no line is lost, and no line appears twice.
+//! The mover moves output in two steps: from a pipe to the *hold*, and from the hold to the log.
+//! The hold is an in-memory file that the runner keeps open, so it survives the mover. The hold
+//! also records the log offset at which its content belongs. If the mover is killed, the next mover
+//! writes the hold's content at that offset again. So no line is lost, and no line appears twice.
 
 use super::{
     alarm::StallAlarm,
@@ -30,7 +32,8 @@ use std::{
 
 /// How many bytes the mover takes out of a pipe at once: the capacity of a pipe.
 const PIECE: usize = 64 * 1024;
-/// After a pass that moved fewer bytes than this, the mover waits for a moment. This lets the next pass handle many small writes together.
+/// After a pass that moved fewer bytes than this, the mover waits for a moment. This lets the next
+/// pass handle many small writes together.
 const FEW: usize = 16 * 1024;
 const REST: Duration = Duration::from_millis(1);
 /// How long after new output arrives the mover records the time and the log's new length.
@@ -40,7 +43,9 @@ const LOOK_AFTER: Duration = Duration::from_millis(200);
 pub fn main() -> ExitCode {
     syscall::tune_memory();
     let Some(socket) = syscall::take_descriptor_3() else { return ExitCode::FAILURE };
-    match LogWriter::begin(PacketSocket::of(socket)).and_then(|mover| mover.map_or(Ok(()), LogWriter::run)) {
+    match LogWriter::begin(PacketSocket::of(socket))
+        .and_then(|mover| mover.map_or(Ok(()), LogWriter::run))
+    {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             eprintln!("disco: cannot move the tasks' output: {error}");
@@ -55,30 +60,50 @@ struct LogWriter {
     alarm: StallAlarm,
     logs: PathBuf,
     sources: Vec<LoggedPipe>,
-    /// When to release the memory pages that hold recently executed code. `None`: they have already been released.
+    /// When to release the memory pages that hold recently executed code. `None`: they have already
+    /// been released.
     tidy_at: Option<Instant>,
     /// Messages that came while the mover waited for the runner's answer.
     waiting: VecDeque<(ToLogWriter, Vec<OwnedFd>)>,
-    /// This process keeps the lock until it ends, so that only one mover writes at a time. An earlier mover may still be blocked in a
-    /// write. Without the lock, that write could overwrite lines of the new mover.
+    /// This process keeps the lock until it ends, so that only one mover writes at a time. An
+    /// earlier mover may still be blocked in a write. Without the lock, that write could overwrite
+    /// lines of the new mover.
     _lock: File,
 }
 
-/// Whether the runner is still alive. If not, the mover ends. Output that is still in the pipes stays there for the next mover.
+/// Whether the runner is still alive. If not, the mover ends. Output that is still in the pipes
+/// stays there for the next mover.
 type Alive = bool;
 
 impl LogWriter {
     /// `None`: the runner is gone already.
     fn begin(runner: PacketSocket) -> io::Result<Option<LogWriter>> {
-        let Some((ToLogWriter::Begin { logs }, descriptors)) = runner.wait()? else { return Ok(None) };
-        let [hold, alarm] = <[OwnedFd; 2]>::try_from(descriptors).map_err(|_| io::Error::other("the first message lacks descriptors"))?;
+        let Some((ToLogWriter::Begin { logs }, descriptors)) = runner.wait()? else {
+            return Ok(None);
+        };
+        let [hold, alarm] = <[OwnedFd; 2]>::try_from(descriptors)
+            .map_err(|_| io::Error::other("the first message lacks descriptors"))?;
         let logs = PathBuf::from(logs);
         DirBuilder::new().recursive(true).mode(0o700).create(&logs)?;
-        let lock = OpenOptions::new().create(true).truncate(false).write(true).mode(0o600).open(logs.join(".mover"))?;
+        let lock = OpenOptions::new()
+            .create(true)
+            .truncate(false)
+            .write(true)
+            .mode(0o600)
+            .open(logs.join(".mover"))?;
         lock.lock()?;
         let hold = Hold(hold.into());
         let alarm = StallAlarm::of(alarm);
-        let mut mover = LogWriter { runner, hold, alarm, logs, sources: Vec::new(), tidy_at: None, waiting: VecDeque::new(), _lock: lock };
+        let mut mover = LogWriter {
+            runner,
+            hold,
+            alarm,
+            logs,
+            sources: Vec::new(),
+            tidy_at: None,
+            waiting: VecDeque::new(),
+            _lock: lock,
+        };
         // The runner set the alarm when it started this process.
         mover.alarm.stop()?;
         // If the runner is gone by now, `work` notices it too.
@@ -93,10 +118,11 @@ impl LogWriter {
                 self.attend(pipe, &log, descriptors)?;
             }
         }
-        // The next runner opens the pipes of running tasks again. But if a task has ended, only this process still has its pipe open, and
-        // the last output would be lost.
+        // The next runner opens the pipes of running tasks again. But if a task has ended, only
+        // this process still has its pipe open, and the last output would be lost.
         for index in 0..self.sources.len() {
-            // Move at most twice the capacity of a pipe, because the next mover cannot start before this one has ended.
+            // Move at most twice the capacity of a pipe, because the next mover cannot start before
+            // this one has ended.
             if self.move_from(index)? == PIECE {
                 self.move_from(index)?;
             }
@@ -111,7 +137,11 @@ impl LogWriter {
             let pipes = self.sources.iter().map(|source| source.pipe.as_fd());
             let watched: Vec<_> = [self.runner.as_fd()].into_iter().chain(pipes).collect();
             let tidy = self.tidy_at.map(|at| at.saturating_duration_since(Instant::now()));
-            let timeout = if self.waiting.is_empty() { self.time_to_look().into_iter().chain(tidy).min() } else { Some(Duration::ZERO) };
+            let timeout = if self.waiting.is_empty() {
+                self.time_to_look().into_iter().chain(tidy).min()
+            } else {
+                Some(Duration::ZERO)
+            };
             let ready = pipe::wait_readable(&watched, timeout)?;
             if ready.contains(&true) || !self.waiting.is_empty() {
                 self.tidy_at = Some(Instant::now() + syscall::CODE_KEPT);
@@ -147,7 +177,9 @@ impl LogWriter {
             match message {
                 ToLogWriter::Attend { pipe, log } => self.attend(pipe, &log, descriptors)?,
                 ToLogWriter::Lost { pipe, lost } => {
-                    if let Some(source) = self.sources.iter_mut().find(|source| source.number == pipe) {
+                    if let Some(source) =
+                        self.sources.iter_mut().find(|source| source.number == pipe)
+                    {
                         source.lose(lost);
                         source.tell_lost();
                     }
@@ -172,7 +204,8 @@ impl LogWriter {
         Ok(())
     }
 
-    /// Moves what is in one pipe, and returns the number of bytes. Leaves the alarm set, so the caller must stop it.
+    /// Moves what is in one pipe, and returns the number of bytes. Leaves the alarm set, so the
+    /// caller must stop it.
     fn move_from(&mut self, index: usize) -> io::Result<usize> {
         let source = &mut self.sources[index];
         self.alarm.set()?;
@@ -199,7 +232,9 @@ impl LogWriter {
 
     /// Records the length of logs that have grown, and shortens logs that are too long.
     fn look(&mut self) -> io::Result<Alive> {
-        let due = |source: &LoggedPipe| source.grown.is_some_and(|since| source.ended || since.elapsed() >= LOOK_AFTER);
+        let due = |source: &LoggedPipe| {
+            source.grown.is_some_and(|since| source.ended || since.elapsed() >= LOOK_AFTER)
+        };
         if !self.sources.iter().any(due) {
             return Ok(true);
         }
@@ -207,7 +242,8 @@ impl LogWriter {
         for source in self.sources.iter_mut().filter(|source| due(source)) {
             source.look();
             if let Some(news) = source.news() {
-                // Ignore a full or closed socket here: sending the next message finds the same error.
+                // Ignore a full or closed socket here: sending the next message finds the same
+                // error.
                 let _ = self.runner.send(&news, &[]);
             }
         }
@@ -217,7 +253,8 @@ impl LogWriter {
     fn drop_ended(&mut self) -> io::Result<Alive> {
         for ended in self.sources.extract_if(.., |source| source.ended) {
             match self.runner.send(&FromLogWriter::Ended(ended.number), &[]) {
-                // The socket is full only if the runner hangs. The next mover will then report that this pipe has ended.
+                // The socket is full only if the runner hangs. The next mover will then report that
+                // this pipe has ended.
                 Err(error) if error.kind() != ErrorKind::WouldBlock => return Ok(false),
                 _ => {}
             }
@@ -225,8 +262,8 @@ impl LogWriter {
         Ok(true)
     }
 
-    /// Stops the alarm. If the alarm has gone off, the runner is discarding output. In that case, this function waits until the runner has
-    /// stopped discarding.
+    /// Stops the alarm. If the alarm has gone off, the runner is discarding output. In that case,
+    /// this function waits until the runner has stopped discarding.
     fn disk_answered(&mut self) -> io::Result<Alive> {
         if self.alarm.stop()? { self.report_ready() } else { Ok(true) }
     }
@@ -243,8 +280,8 @@ impl LogWriter {
     }
 }
 
-/// Output that the mover has taken out of a pipe, and perhaps not written to the log yet. The file begins with the pipe's number and the
-/// offset in the log.
+/// Output that the mover has taken out of a pipe, and perhaps not written to the log yet. The file
+/// begins with the pipe's number and the offset in the log.
 struct Hold(File);
 
 impl Hold {
@@ -252,7 +289,10 @@ impl Hold {
 
     fn fill(&self, source: &LoggedPipe) -> io::Result<PipeRead> {
         self.clear()?;
-        self.0.write_all_at(&[source.number.to_le_bytes(), source.length.to_le_bytes()].concat(), 0)?;
+        self.0.write_all_at(
+            &[source.number.to_le_bytes(), source.length.to_le_bytes()].concat(),
+            0,
+        )?;
         pipe::take(&source.pipe, &self.0, Self::HEADER as u64, PIECE)
     }
 
@@ -262,7 +302,8 @@ impl Hold {
         Ok(piece)
     }
 
-    /// Returns the output that an earlier mover took out of this pipe, together with its offset in the log.
+    /// Returns the output that an earlier mover took out of this pipe, together with its offset in
+    /// the log.
     fn content_of(&self, number: u64) -> io::Result<Option<(u64, Vec<u8>)>> {
         let bytes = (self.0.metadata()?.len() as usize).saturating_sub(Self::HEADER);
         if bytes == 0 {
@@ -325,12 +366,15 @@ impl LoggedPipe {
         }
     }
 
-    /// Appends to the log. If `offset` is given, writes at that offset instead, to repeat the write of a mover that was killed. Output that
-    /// cannot be written, for example because the disk is full, is dropped and counted as lost, because the task must not be blocked.
+    /// Appends to the log. If `offset` is given, writes at that offset instead, to repeat the write
+    /// of a mover that was killed. Output that cannot be written, for example because the disk is
+    /// full, is dropped and counted as lost, because the task must not be blocked.
     fn write(&mut self, output: &[u8], offset: Option<u64>) {
         let offset = offset.unwrap_or(self.length);
         match &self.file {
-            Some(file) if file.write_all_at(output, offset).is_ok() => self.length = self.length.max(offset + output.len() as u64),
+            Some(file) if file.write_all_at(output, offset).is_ok() => {
+                self.length = self.length.max(offset + output.len() as u64)
+            }
             _ => self.lose(LostOutput::of(output)),
         }
         self.grown.get_or_insert_with(Instant::now);
@@ -341,7 +385,8 @@ impl LoggedPipe {
         self.lost_in_total.add(lost);
     }
 
-    /// The message that tells the runner about lost output, if one is due: after the first loss, and each time the amount has doubled.
+    /// The message that tells the runner about lost output, if one is due: after the first loss,
+    /// and each time the amount has doubled.
     fn news(&mut self) -> Option<FromLogWriter> {
         let total = self.lost_in_total;
         let reported = self.lost_reported;
@@ -352,15 +397,21 @@ impl LoggedPipe {
         Some(FromLogWriter::Lost { pipe: self.number, lost: total })
     }
 
-    /// Writes a line into the log that says how much output is missing. If that fails, the mover tries again at the next output.
+    /// Writes a line into the log that says how much output is missing. If that fails, the mover
+    /// tries again at the next output.
     fn tell_lost(&mut self) {
-        let (LostOutput { lines, bytes: bytes @ 1.. }, Some(file)) = (self.lost, &self.file) else { return };
+        let (LostOutput { lines, bytes: bytes @ 1.. }, Some(file)) = (self.lost, &self.file) else {
+            return;
+        };
         let mut last = [b'\n'];
         if self.length > 0 {
             let _ = file.read_exact_at(&mut last, self.length - 1);
         }
         let begin = if last == [b'\n'] { "" } else { "\n" };
-        let note = format!("{begin}disco: {lines} lines ({bytes} bytes) are missing here, because writing to the disk failed\n");
+        let note = format!(
+            "{begin}disco: {lines} lines ({bytes} bytes) are missing here, because writing to the \
+             disk failed\n"
+        );
         if file.write_all_at(note.as_bytes(), self.length).is_ok() {
             self.length += note.len() as u64;
             self.lost = LostOutput::default();
@@ -370,9 +421,11 @@ impl LoggedPipe {
 
     fn look(&mut self) {
         self.grown = None;
-        // `LogFile::look` records the time of the new lines. If it fails, these lines get the time of the next successful call.
+        // `LogFile::look` records the time of the new lines. If it fails, these lines get the time
+        // of the next successful call.
         if let (Ok(_), Some(file)) = (self.log.look(wall_ms()), &self.file) {
-            // Read the length again, because on some file systems `LogFile::look` shortens a long log by truncating it to zero.
+            // Read the length again, because on some file systems `LogFile::look` shortens a long
+            // log by truncating it to zero.
             self.length = file.metadata().map_or(self.length, |about| about.len());
         }
     }

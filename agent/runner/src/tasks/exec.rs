@@ -1,9 +1,10 @@
-//! Runs a program beside a running task: with the task's user, working directory and environment. This is for `disco exec` and for health
-//! checks.
+//! Runs a program beside a running task: with the task's user, working directory and environment.
+//! This is for `disco exec` and for health checks.
 //!
-//! The program is not part of the task: the task may end while the program runs. (But when a container ends, so do all programs in it.)
-//! When the connection to the daemon closes, the runner kills the program with all that it has started. If a program of `disco exec` ends
-//! by itself, what it has started in the background stays (see `background`).
+//! The program is not part of the task: the task may end while the program runs. (But when a
+//! container ends, so do all programs in it.) When the connection to the daemon closes, the runner
+//! kills the program with all that it has started. If a program of `disco exec` ends by itself,
+//! what it has started in the background stays (see `background`).
 
 use super::{background, start};
 use crate::{
@@ -56,12 +57,13 @@ use std::{
 
 /// Bytes of output in one message.
 const PIECE: usize = 16 * 1024;
-/// After the program's end, at most this much more than a pipe holds is forwarded, because its descendants may write for ever. A terminal
-/// holds less than this.
+/// After the program's end, at most this much more than a pipe holds is forwarded, because its
+/// descendants may write for ever. A terminal holds less than this.
 const LATE_BYTES_MAX: usize = 1024 * 1024;
 /// How many output messages may be queued.
 const AHEAD: usize = 4;
-/// How long to wait in total for the output of a program's descendants after the program has ended. Docker waits as long.
+/// How long to wait in total for the output of a program's descendants after the program has ended.
+/// Docker waits as long.
 const LAST_OUTPUT: Duration = Duration::from_secs(2);
 /// The same for a health check, whose time limit includes this wait.
 const LAST_OUTPUT_OF_CHECK: Duration = Duration::from_millis(200);
@@ -86,7 +88,8 @@ impl ExecTarget {
         awaits_program(&self.task.order.service)
     }
 
-    /// Replaces the user in this copy of the task's declaration. So the same rules apply as for a user that a service declares.
+    /// Replaces the user in this copy of the task's declaration. So the same rules apply as for a
+    /// user that a service declares.
     pub(crate) fn with_user(mut self, user: Option<String>) -> Result<ExecTarget, String> {
         if self.task.image.is_none() && user.as_ref().is_some_and(|user| user.contains(':')) {
             return Err("a group can be chosen only in a container: name the user alone".into());
@@ -96,7 +99,8 @@ impl ExecTarget {
     }
 }
 
-/// Runs the program and forwards its input and output, until the program has ended or the connection is closed.
+/// Runs the program and forwards its input and output, until the program has ended or the
+/// connection is closed.
 /// `user`: the program runs as this user, and not as the task's.
 pub(crate) async fn serve(
     stream: &Async<UnixStream>,
@@ -104,10 +108,15 @@ pub(crate) async fn serve(
     order: ExecOrder,
     user: Option<String>,
 ) -> io::Result<()> {
-    let beside = beside.and_then(|beside| if beside.has_begun { Ok(beside) } else { Err("the task has not started yet".into()) });
+    let beside = beside.and_then(|beside| {
+        if beside.has_begun { Ok(beside) } else { Err("the task has not started yet".into()) }
+    });
     if let Some(signal) = order.signal {
         let send = |beside: ExecTarget| {
-            let sent = beside.task.process().hold().and_then(|held| held.map_or(Ok(false), |process| process.signal(signal.into())));
+            let sent =
+                beside.task.process().hold().and_then(|held| {
+                    held.map_or(Ok(false), |process| process.signal(signal.into()))
+                });
             sent.map_err(|error| format!("cannot send the signal {signal}: {error}"))
         };
         if let Err(why) = beside.and_then(send) {
@@ -117,9 +126,11 @@ pub(crate) async fn serve(
         return frame::send(&mut &*stream, &ExecOutput::Ended(ProcessExit::Code(0))).await;
     }
     let started = match beside.and_then(|beside| beside.with_user(user)) {
-        Ok(beside) => {
-            helpers::unblock(move || start(&beside, &order).map(|running| (running, Box::new(beside)))).await.map_err(String::from)
-        }
+        Ok(beside) => helpers::unblock(move || {
+            start(&beside, &order).map(|running| (running, Box::new(beside)))
+        })
+        .await
+        .map_err(String::from),
         Err(why) => Err(why),
     };
     let (running, beside) = match started {
@@ -143,9 +154,13 @@ pub(crate) struct Running {
 }
 
 impl Running {
-    /// Reaps the program. The processes that it left behind go to the task `heir`; without one, they are killed. Only the first call does
-    /// this. The work continues even if the caller drops the future.
-    fn finish(&self, heir: Option<Arc<TaskFile>>) -> impl Future<Output = ProcessExit> + Send + 'static {
+    /// Reaps the program. The processes that it left behind go to the task `heir`; without one,
+    /// they are killed. Only the first call does this. The work continues even if the caller drops
+    /// the future.
+    fn finish(
+        &self,
+        heir: Option<Arc<TaskFile>>,
+    ) -> impl Future<Output = ProcessExit> + Send + 'static {
         let pid = self.pid;
         let group = self.group.clone();
         let first = !self.is_over.swap(true, Ordering::Relaxed);
@@ -164,10 +179,18 @@ impl Running {
                 }
                 status
             };
-            // A program with unsent writes to a silent NFS server outlives SIGKILL. It must not keep one of the few helper threads.
-            let lingers =
-                matches!(ProcessHandle::of_child(pid).and_then(|process| process.wait(std::time::Duration::from_secs(2))), Ok(false));
-            if lingers && std::thread::Builder::new().spawn(reap.clone()).is_ok() { None } else { reap() }
+            // A program with unsent writes to a silent NFS server outlives SIGKILL. It must not
+            // keep one of the few helper threads.
+            let lingers = matches!(
+                ProcessHandle::of_child(pid)
+                    .and_then(|process| process.wait(std::time::Duration::from_secs(2))),
+                Ok(false)
+            );
+            if lingers && std::thread::Builder::new().spawn(reap.clone()).is_ok() {
+                None
+            } else {
+                reap()
+            }
         });
         async { status.await.map_or(ProcessExit::Unknown, ProcessExit::from) }
     }
@@ -183,14 +206,19 @@ impl Drop for Running {
 /// Starts a program, but does not wait for it to exit. Starting it blocks the calling thread.
 pub(crate) fn start(beside: &ExecTarget, order: &ExecOrder) -> Result<Running, RunnerError> {
     let task = &beside.task;
-    // The program gets the same limits as the task, but its own control group. In the task's group, the program would keep the task from
-    // ending.
+    // The program gets the same limits as the task, but its own control group. In the task's group,
+    // the program would keep the task from ending.
     static LAST: AtomicU64 = AtomicU64::new(0);
     let name = format!("{}{EXEC}{}", task.number().0, LAST.fetch_add(1, Ordering::Relaxed));
     let limits = (task.order.spec.memory, task.order.spec.cpus_milli);
     let cgroups = beside.means.cgroups.as_ref();
-    let mut group = cgroups.and_then(|cgroups| cgroups.make(&name, limits.0, limits.1).ok()).map(|(path, _)| path);
-    group.iter().filter(|_| task.order.spec.builds_on.is_some()).for_each(|group| groups::give_way(group));
+    let mut group = cgroups
+        .and_then(|cgroups| cgroups.make(&name, limits.0, limits.1).ok())
+        .map(|(path, _)| path);
+    group
+        .iter()
+        .filter(|_| task.order.spec.builds_on.is_some())
+        .for_each(|group| groups::give_way(group));
     let begun = match task.image {
         None => start_on_node(beside, order, &mut group),
         Some(_) => start_in_container(beside, order, &mut group),
@@ -215,10 +243,15 @@ fn failed(error: io::Error) -> RunnerError {
     cannot("run it")(error)
 }
 
-fn start_on_node(beside: &ExecTarget, order: &ExecOrder, group: &mut Option<PathBuf>) -> Result<(u32, Ours), RunnerError> {
+fn start_on_node(
+    beside: &ExecTarget,
+    order: &ExecOrder,
+    group: &mut Option<PathBuf>,
+) -> Result<(u32, Ours), RunnerError> {
     let task = &beside.task;
     let user = beside.means.users.user_of(&task.order)?;
-    let mut environment = start::environment(&beside.node, &task.order, &order.secrets, user.as_ref(), &task.ports);
+    let mut environment =
+        start::environment(&beside.node, &task.order, &order.secrets, user.as_ref(), &task.ports);
     environment.extend(BESIDE.split_once('=').map(owned));
     if order.terminal.is_some() {
         environment.insert("TERM".into(), order.terminal_kind.clone());
@@ -242,13 +275,20 @@ fn start_on_node(beside: &ExecTarget, order: &ExecOrder, group: &mut Option<Path
     Ok((pid, ours))
 }
 
-fn start_in_container(beside: &ExecTarget, order: &ExecOrder, group: &mut Option<PathBuf>) -> Result<(u32, Ours), RunnerError> {
+fn start_in_container(
+    beside: &ExecTarget,
+    order: &ExecOrder,
+    group: &mut Option<PathBuf>,
+) -> Result<(u32, Ours), RunnerError> {
     let (theirs, ours) = match order.terminal {
-        Some(size) => container::open_terminal(&beside.task).and_then(|ends| terminal(ends, size)).map_err(failed)?,
+        Some(size) => container::open_terminal(&beside.task)
+            .and_then(|ends| terminal(ends, size))
+            .map_err(failed)?,
         None => pipes().map_err(failed)?,
     };
     let kind = order.terminal.is_some().then_some(order.terminal_kind.as_str());
-    let pid = container::start_beside(&beside.node, &beside.task, order, kind, theirs.each_ref(), group)?;
+    let pid =
+        container::start_beside(&beside.node, &beside.task, order, kind, theirs.each_ref(), group)?;
     Ok((pid, ours))
 }
 
@@ -270,8 +310,8 @@ fn pipes() -> io::Result<Ends> {
     Ok((theirs, (file(to.into()), file(from.into()), Some(file(errors.into())))))
 }
 
-/// Opens a terminal on the node. Returns the runner's end and the program's end. `uid`: the user that will own the terminal. `None`: the
-/// runner's user owns it.
+/// Opens a terminal on the node. Returns the runner's end and the program's end. `uid`: the user
+/// that will own the terminal. `None`: the runner's user owns it.
 fn new_terminal(uid: Option<u32>) -> io::Result<(OwnedFd, OwnedFd)> {
     let ours = openpt(OpenptFlags::RDWR | OpenptFlags::NOCTTY | OpenptFlags::CLOEXEC)?;
     grantpt(&ours)?;
@@ -279,7 +319,8 @@ fn new_terminal(uid: Option<u32>) -> io::Result<(OwnedFd, OwnedFd)> {
     let path = ptsname(&ours, Vec::new())?;
     let no_terminal_of_ours = OFlags::NOCTTY.bits().cast_signed();
     let path = std::ffi::OsStr::from_bytes(path.as_bytes());
-    let theirs = OpenOptions::new().read(true).write(true).custom_flags(no_terminal_of_ours).open(path)?;
+    let theirs =
+        OpenOptions::new().read(true).write(true).custom_flags(no_terminal_of_ours).open(path)?;
     if let Some(uid) = uid {
         rustix::fs::fchown(&theirs, Some(Uid::from_raw(uid)), None::<Gid>)?;
     }
@@ -295,12 +336,20 @@ fn terminal((ours, theirs): (OwnedFd, OwnedFd), size: TerminalSize) -> io::Resul
 }
 
 fn resize(terminal: impl std::os::fd::AsFd, size: TerminalSize) -> io::Result<()> {
-    Ok(tcsetwinsize(terminal, Winsize { ws_row: size.rows, ws_col: size.columns, ws_xpixel: 0, ws_ypixel: 0 })?)
+    Ok(tcsetwinsize(
+        terminal,
+        Winsize { ws_row: size.rows, ws_col: size.columns, ws_xpixel: 0, ws_ypixel: 0 },
+    )?)
 }
 
 impl Running {
     /// When this returns, the program has ended.
-    async fn relay(mut self, stream: &Async<UnixStream>, task: Arc<TaskFile>, over: &Receiver<()>) -> io::Result<()> {
+    async fn relay(
+        mut self,
+        stream: &Async<UnixStream>,
+        task: Arc<TaskFile>,
+        over: &Receiver<()>,
+    ) -> io::Result<()> {
         let (outputs, written) = async_channel::bounded(AHEAD);
         let mut input = self.input.take();
         let program = async {
@@ -309,8 +358,12 @@ impl Running {
                     copy(error, ExecOutput::Err, &outputs, &self.process, PIECE, LAST_OUTPUT).await;
                 }
             };
-            let copied = zip(copy(&self.output, ExecOutput::Out, &outputs, &self.process, PIECE, LAST_OUTPUT), errors);
-            // Reap at once, however slowly the output is read: a container cannot end while one of its processes is not reaped.
+            let copied = zip(
+                copy(&self.output, ExecOutput::Out, &outputs, &self.process, PIECE, LAST_OUTPUT),
+                errors,
+            );
+            // Reap at once, however slowly the output is read: a container cannot end while one of
+            // its processes is not reaped.
             let reaped = async {
                 let _ = self.process.readable().await;
                 self.finish(Some(task)).await
@@ -329,7 +382,8 @@ impl Running {
         let read = async {
             while let Some(message) = frame::receive::<ExecInput>(&mut &*stream).await? {
                 match (message, &mut input) {
-                    // Ignore a write error, because a program may close its input without reading everything.
+                    // Ignore a write error, because a program may close its input without reading
+                    // everything.
                     (ExecInput::Data(data), Some(open)) => drop(open.write_all(&data).await),
                     (ExecInput::Resize(size), Some(open)) => resize(open.get_ref(), size)?,
                     (ExecInput::End, _) => input = None,
@@ -342,7 +396,11 @@ impl Running {
             let _ = over.recv().await;
             Ok(())
         };
-        let relayed = async { try_zip(program, write).await.map(drop) }.or(read).or(hang_up(stream)).or(told_to_end).await;
+        let relayed = async { try_zip(program, write).await.map(drop) }
+            .or(read)
+            .or(hang_up(stream))
+            .or(told_to_end)
+            .await;
         let _ = self.process.get_ref().signal(SIGKILL);
         self.finish(None).await;
         relayed
@@ -350,9 +408,10 @@ impl Running {
 }
 
 impl Running {
-    /// Waits until the program has ended, and kills it if that takes too long. Returns its exit status (`None` if it was killed) and the
-    /// last `kept` bytes of its output. The whole result is `None` if the wait was aborted because the runner is being upgraded. When this
-    /// returns, none of the program's processes is left.
+    /// Waits until the program has ended, and kills it if that takes too long. Returns its exit
+    /// status (`None` if it was killed) and the last `kept` bytes of its output. The whole result
+    /// is `None` if the wait was aborted because the runner is being upgraded. When this returns,
+    /// none of the program's processes is left.
     pub(crate) async fn until_ended(
         mut self,
         patience: Duration,
@@ -365,10 +424,29 @@ impl Running {
         let program = async {
             let errors = async {
                 if let Some(error) = &self.error {
-                    copy(error, ExecOutput::Err, &outputs, &self.process, kept, LAST_OUTPUT_OF_CHECK).await;
+                    copy(
+                        error,
+                        ExecOutput::Err,
+                        &outputs,
+                        &self.process,
+                        kept,
+                        LAST_OUTPUT_OF_CHECK,
+                    )
+                    .await;
                 }
             };
-            zip(copy(&self.output, ExecOutput::Out, &outputs, &self.process, kept, LAST_OUTPUT_OF_CHECK), errors).await;
+            zip(
+                copy(
+                    &self.output,
+                    ExecOutput::Out,
+                    &outputs,
+                    &self.process,
+                    kept,
+                    LAST_OUTPUT_OF_CHECK,
+                ),
+                errors,
+            )
+            .await;
             outputs.close();
             let _ = self.process.readable().await;
         };
@@ -399,8 +477,9 @@ impl Running {
     }
 }
 
-/// Returns when the other side has closed the connection. This check is needed because `relay` stops reading from the connection whenever
-/// the program is not reading its input. `relay` would then not notice that the connection has closed.
+/// Returns when the other side has closed the connection. This check is needed because `relay`
+/// stops reading from the connection whenever the program is not reading its input. `relay` would
+/// then not notice that the connection has closed.
 async fn hang_up(stream: &Async<UnixStream>) -> io::Result<()> {
     while !syscall::is_hung_up(stream)? {
         async_io::Timer::after(HANG_UP_LOOK).await;
@@ -408,8 +487,9 @@ async fn hang_up(stream: &Async<UnixStream>) -> io::Result<()> {
     Ok(())
 }
 
-/// Forwards the program's output until it is closed. The program's descendants may keep it open, so after the program's end this function
-/// waits at most `patience` in total for more. The time that a slow reader takes does not count.
+/// Forwards the program's output until it is closed. The program's descendants may keep it open, so
+/// after the program's end this function waits at most `patience` in total for more. The time that
+/// a slow reader takes does not count.
 async fn copy(
     mut from: &Async<File>,
     message: fn(Vec<u8>) -> ExecOutput,
@@ -419,8 +499,9 @@ async fn copy(
     mut patience: Duration,
 ) {
     let mut piece = vec![0; piece];
-    // How much more to forward. `None` until the program's end is seen, which is always before a read: so the count begins when all that is
-    // left of the program's own output is in the pipe. A program may have enlarged its pipe.
+    // How much more to forward. `None` until the program's end is seen, which is always before a
+    // read: so the count begins when all that is left of the program's own output is in the pipe. A
+    // program may have enlarged its pipe.
     let mut left: Option<usize> = None;
     loop {
         if left.is_none() && process.get_ref().wait(Duration::ZERO).unwrap_or(false) {

@@ -1,9 +1,11 @@
 //! Finds and ends all processes of a task.
 //!
-//! If the task has a cgroup, the cgroup lists all its processes. Otherwise we search /proc for three kinds of processes. First, processes
-//! in the task's session; we rely on the session id only while it cannot have been reused. Second, processes with the task's values of
-//! `DISCO_TASK` and `DISCO_NODE`, two environment variables that all descendants of the task inherit. Third, processes in the task's
-//! container. A running program of `disco exec` is not part of the task, but what it leaves behind is.
+//! If the task has a cgroup, the cgroup lists all its processes. Otherwise we search /proc for
+//! three kinds of processes. First, processes in the task's session; we rely on the session id only
+//! while it cannot have been reused. Second, processes with the task's values of `DISCO_TASK` and
+//! `DISCO_NODE`, two environment variables that all descendants of the task inherit. Third,
+//! processes in the task's container. A running program of `disco exec` is not part of the task,
+//! but what it leaves behind is.
 
 use crate::{cgroups::groups, record::TaskFile, setup::context::BESIDE};
 use disco_os::{
@@ -18,7 +20,8 @@ use std::{
     time::Duration,
 };
 
-/// How many times to search and kill. One round may not be enough, because a process may fork while we search.
+/// How many times to search and kill. One round may not be enough, because a process may fork while
+/// we search.
 const ROUNDS: usize = 100;
 const PATIENCE: Duration = Duration::from_millis(500);
 /// The largest environment that the kernel passes to a program (execve(2)).
@@ -28,12 +31,14 @@ const ANCESTORS_MAX: usize = 64;
 /// If a search finds no process, search once more after this pause.
 const LOOK_AGAIN: Duration = Duration::from_millis(2);
 
-/// Kills all remaining processes of a task and waits until they are gone. Set `leader_held` if the task's first process is alive or not
-/// reaped yet. In that case its pid, which is also the id of the task's session and process group, cannot have been reused. This function
-/// blocks the calling thread.
+/// Kills all remaining processes of a task and waits until they are gone. Set `leader_held` if the
+/// task's first process is alive or not reaped yet. In that case its pid, which is also the id of
+/// the task's session and process group, cannot have been reused. This function blocks the calling
+/// thread.
 ///
 /// # Errors
-/// None of the remaining processes can be killed (for example, for lack of permission), or some still run after SIGKILL.
+/// None of the remaining processes can be killed (for example, for lack of permission), or some
+/// still run after SIGKILL.
 pub fn sweep(task: &TaskFile, leader_held: bool) -> io::Result<()> {
     let mut empty = 0;
     for _ in 0..ROUNDS {
@@ -44,8 +49,8 @@ pub fn sweep(task: &TaskFile, leader_held: bool) -> io::Result<()> {
         }
         let left = living(task, leader_held)?;
         if left.is_empty() {
-            // Without a cgroup, one search may miss a process: during execve(2), a process has no environment for a moment. So search
-            // twice.
+            // Without a cgroup, one search may miss a process: during execve(2), a process has no
+            // environment for a moment. So search twice.
             empty += 1;
             if empty == 2 || group_of(task).is_some() {
                 return Ok(());
@@ -56,7 +61,10 @@ pub fn sweep(task: &TaskFile, leader_held: bool) -> io::Result<()> {
         empty = 0;
         // If one of the processes cannot be killed, still kill the others.
         let count = left.len();
-        let failed: Vec<(u32, io::Error)> = left.into_iter().filter_map(|(pid, started)| Some((pid, kill(pid, started).err()?))).collect();
+        let failed: Vec<(u32, io::Error)> = left
+            .into_iter()
+            .filter_map(|(pid, started)| Some((pid, kill(pid, started).err()?)))
+            .collect();
         if let Some((pid, error)) = failed.first().filter(|_| failed.len() == count) {
             return Err(io::Error::new(error.kind(), format!("cannot end process {pid}: {error}")));
         }
@@ -64,8 +72,9 @@ pub fn sweep(task: &TaskFile, leader_held: bool) -> io::Result<()> {
     Err(io::Error::new(io::ErrorKind::TimedOut, "some of its processes still run after SIGKILL"))
 }
 
-/// Kills what is left of the task's previous run, before the task starts again. Otherwise two copies would write to the same files. If the
-/// first process has ended and the cgroup is empty, there is no further search. This function blocks the calling thread.
+/// Kills what is left of the task's previous run, before the task starts again. Otherwise two
+/// copies would write to the same files. If the first process has ended and the cgroup is empty,
+/// there is no further search. This function blocks the calling thread.
 ///
 /// # Errors
 /// As [`sweep`].
@@ -74,7 +83,11 @@ pub(crate) fn end_last_run(task: &TaskFile) -> io::Result<()> {
     if first.is_none() && group_of(task).is_none_or(|group| groups::members(group).is_empty()) {
         return Ok(());
     }
-    log::warn!("task {} must start again, and process {} of its last run has not ended: killing it", task.id(), task.pid);
+    log::warn!(
+        "task {} must start again, and process {} of its last run has not ended: killing it",
+        task.id(),
+        task.pid
+    );
     sweep(task, first.is_some())?;
     if task.process().is_child() {
         syscall::collect(task.pid);
@@ -88,14 +101,20 @@ pub(crate) fn end_last_run(task: &TaskFile) -> io::Result<()> {
 /// /proc cannot be listed.
 pub fn living(task: &TaskFile, leader_held: bool) -> io::Result<Vec<(u32, u64)>> {
     match group_of(task) {
-        Some(group) => Ok(groups::members(group).into_iter().filter_map(|pid| Some((pid, syscall::process_started(pid)?))).collect()),
+        Some(group) => Ok(groups::members(group)
+            .into_iter()
+            .filter_map(|pid| Some((pid, syscall::process_started(pid)?)))
+            .collect()),
         None => strays(task, leader_held),
     }
 }
 
 /// Sends a signal to those of `processes` that are not in the process group `except`.
 pub(crate) fn signal_each(processes: &[(u32, u64)], signal: i32, except: Option<u32>) {
-    for (pid, started) in processes.iter().filter(|(pid, _)| except.is_none_or(|group| process::group_of(*pid) != Some(group))) {
+    for (pid, started) in processes
+        .iter()
+        .filter(|(pid, _)| except.is_none_or(|group| process::group_of(*pid) != Some(group)))
+    {
         // A process that has just ended needs no signal.
         if let Ok(Some(process)) = ProcessHandle::open(*pid, *started) {
             let _ = process.signal(signal);
@@ -115,20 +134,32 @@ fn kill(pid: u32, started: u64) -> io::Result<()> {
     Ok(())
 }
 
-/// Searches /proc for the live processes of a task that has no cgroup. Returns them with their start times.
+/// Searches /proc for the live processes of a task that has no cgroup. Returns them with their
+/// start times.
 fn strays(task: &TaskFile, leader_held: bool) -> io::Result<Vec<(u32, u64)>> {
     let marks = [format!("DISCO_TASK={}", task.id()), format!("DISCO_NODE={}", task.node)];
-    // A runner that is not root cannot read the environments of a container's processes, because they may belong to other users. So
-    // recognize these processes by the container's PID namespace instead.
+    // A runner that is not root cannot read the environments of a container's processes, because
+    // they may belong to other users. So recognize these processes by the container's PID namespace
+    // instead.
     let namespace_of = |pid: u32| fs::read_link(format!("/proc/{pid}/ns/pid")).ok();
     let is_first = leader_held || syscall::process_started(task.pid) == Some(task.started);
     let own = namespace_of(std::process::id());
-    let of_container =
-        task.image.as_ref().filter(|_| is_first).and_then(|_| namespace_of(task.pid)).filter(|its| Some(its) != own.as_ref());
+    let of_container = task
+        .image
+        .as_ref()
+        .filter(|_| is_first)
+        .and_then(|_| namespace_of(task.pid))
+        .filter(|its| Some(its) != own.as_ref());
     let is_left = |(pid, started): &(u32, u64)| {
-        let of_its_session = leader_held && *started >= task.started && process::session_of(*pid) == Some(task.pid);
-        let of_its_container = || of_container.is_some() && namespace_of(*pid) == of_container && !carries(*pid, &[BESIDE]);
-        *pid != std::process::id() && (of_its_session || of_its_container() || is_marked(*pid, &marks, task))
+        let of_its_session =
+            leader_held && *started >= task.started && process::session_of(*pid) == Some(task.pid);
+        let of_its_container = || {
+            of_container.is_some()
+                && namespace_of(*pid) == of_container
+                && !carries(*pid, &[BESIDE])
+        };
+        *pid != std::process::id()
+            && (of_its_session || of_its_container() || is_marked(*pid, &marks, task))
     };
     Ok(process::all()?.filter(is_left).collect())
 }
@@ -137,20 +168,26 @@ fn is_marked(pid: u32, marks: &[String; 2], task: &TaskFile) -> bool {
     carries(pid, &[&marks[0], &marks[1]]) && !(carries(pid, &[BESIDE]) && is_attended(pid, task))
 }
 
-/// Whether a process with the mark of `disco exec` belongs to a program that still runs. Such a program is a child of this runner. A process
-/// that it has left behind is not below the runner any more, or only by way of the first process of the task's container.
+/// Whether a process with the mark of `disco exec` belongs to a program that still runs. Such a
+/// program is a child of this runner. A process that it has left behind is not below the runner any
+/// more, or only by way of the first process of the task's container.
 fn is_attended(pid: u32, task: &TaskFile) -> bool {
-    let ancestors = std::iter::successors(Some(pid), |pid| process::parent_of(*pid)).take(ANCESTORS_MAX);
+    let ancestors =
+        std::iter::successors(Some(pid), |pid| process::parent_of(*pid)).take(ANCESTORS_MAX);
     ancestors.take_while(|pid| *pid != task.pid).any(|pid| pid == std::process::id())
 }
 
 /// Whether the environment of a process has all these variables.
 fn carries(pid: u32, variables: &[&str]) -> bool {
     let mut environment = Vec::new();
-    // Limit the read, because a process can make its environment look very long (PR_SET_MM in prctl(2)).
+    // Limit the read, because a process can make its environment look very long (PR_SET_MM in
+    // prctl(2)).
     let file = File::open(format!("/proc/{pid}/environ"));
-    if file.and_then(|file| file.take(ENVIRONMENT_BYTES_MAX).read_to_end(&mut environment)).is_err() {
+    if file.and_then(|file| file.take(ENVIRONMENT_BYTES_MAX).read_to_end(&mut environment)).is_err()
+    {
         return false;
     }
-    variables.iter().all(|wanted| environment.split(|byte| *byte == 0).any(|variable| variable == wanted.as_bytes()))
+    variables.iter().all(|wanted| {
+        environment.split(|byte| *byte == 0).any(|variable| variable == wanted.as_bytes())
+    })
 }

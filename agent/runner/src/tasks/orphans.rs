@@ -1,4 +1,5 @@
-//! Ends a node's tasks once the node's daemon has exited. The tasks are found through their records on disk.
+//! Ends a node's tasks once the node's daemon has exited. The tasks are found through their records
+//! on disk.
 
 use super::kill;
 use crate::{cgroups::groups, container, record};
@@ -19,22 +20,27 @@ use std::{
 const RUNNER_ENDS_WITHIN: Duration = Duration::from_secs(5);
 const LOOK_AGAIN: Duration = Duration::from_millis(10);
 
-/// Ends all tasks recorded in a folder, and then ends their runner. Sends each task its stop signal, waits at most `patience`, and then
-/// kills the processes that still run. When this function returns, none of these processes runs, and the node has no control groups any
-/// more. The daemon must have ended before the call. The function blocks the calling thread.
+/// Ends all tasks recorded in a folder, and then ends their runner. Sends each task its stop
+/// signal, waits at most `patience`, and then kills the processes that still run. When this
+/// function returns, none of these processes runs, and the node has no control groups any more. The
+/// daemon must have ended before the call. The function blocks the calling thread.
 ///
 /// # Errors
-/// This process lacks the permission to signal a task's process, or a process still runs after SIGKILL.
+/// This process lacks the permission to signal a task's process, or a process still runs after
+/// SIGKILL.
 pub fn end_recorded(folder: &Path, patience: Duration) -> io::Result<()> {
     let tasks = record::all_in(folder)?;
     let leaf = |task: &record::TaskFile| task.cgroup.clone().map(PathBuf::from);
     // Include tasks that have ended: the runner may have died before it removed their groups.
-    let nodes: BTreeSet<PathBuf> = tasks.iter().filter_map(|task| groups::around(&leaf(task)?, task.node).map(Path::to_owned)).collect();
+    let nodes: BTreeSet<PathBuf> = tasks
+        .iter()
+        .filter_map(|task| groups::around(&leaf(task)?, task.node).map(Path::to_owned))
+        .collect();
     let running = tasks.into_iter().filter(|task| task.exit.is_none());
     let ending = running.map(Ending::begin).collect::<io::Result<Vec<_>>>()?;
     let deadline = Instant::now() + patience;
-    // Use `count` and not `any`, so that `runs` is called for every task. `runs` has a side effect: it kills a container's first process if
-    // that process ignores the signal.
+    // Use `count` and not `any`, so that `runs` is called for every task. `runs` has a side effect:
+    // it kills a container's first process if that process ignores the signal.
     while Instant::now() < deadline && ending.iter().filter(|task| task.runs()).count() > 0 {
         thread::sleep(LOOK_AGAIN);
     }
@@ -47,7 +53,8 @@ pub fn end_recorded(folder: &Path, patience: Duration) -> io::Result<()> {
             failed = Err(error);
             continue;
         }
-        // The group is empty. If it cannot be removed, continue anyway: the other tasks must still be ended.
+        // The group is empty. If it cannot be removed, continue anyway: the other tasks must still
+        // be ended.
         let _ = leaf(&task).map(|leaf| groups::remove(&leaf));
         container::clean(&mut task);
     }
@@ -62,19 +69,21 @@ pub fn end_recorded(folder: &Path, patience: Duration) -> io::Result<()> {
 /// A task that was asked to end.
 struct Ending {
     task: record::TaskFile,
-    /// A handle to the task's first process. The task's session has the id of that process. As long as the process runs, no other session
-    /// can get this id.
+    /// A handle to the task's first process. The task's session has the id of that process. As long
+    /// as the process runs, no other session can get this id.
     first: Option<ProcessHandle>,
     /// Whether the task is a container whose first process ignores the stop signal.
     ignores: bool,
 }
 
 impl Ending {
-    /// Sends the stop signal to the task's processes. In a container, only the first process gets the signal, as with Docker. But if that
-    /// process ignores the signal, the container's other processes get it instead.
+    /// Sends the stop signal to the task's processes. In a container, only the first process gets
+    /// the signal, as with Docker. But if that process ignores the signal, the container's other
+    /// processes get it instead.
     fn begin(task: record::TaskFile) -> io::Result<Ending> {
         let first = task.process().hold()?;
-        let signal = container::to_end(&task, i32::try_from(task.order.spec.stop_signal).unwrap_or(SIGTERM));
+        let signal =
+            container::to_end(&task, i32::try_from(task.order.spec.stop_signal).unwrap_or(SIGTERM));
         let mut processes = kill::living(&task, first.is_some())?;
         let hears = task.image.is_none() || container::hears(task.pid, signal);
         if task.image.is_some() {
@@ -88,12 +97,16 @@ impl Ending {
         self.first.as_ref().is_some_and(|first| !first.wait(Duration::ZERO).unwrap_or(true))
     }
 
-    /// Whether a process of the task still runs. As a side effect, kills a container's first process if that process ignores the stop
-    /// signal and no other process is left.
+    /// Whether a process of the task still runs. As a side effect, kills a container's first
+    /// process if that process ignores the stop signal and no other process is left.
     fn runs(&self) -> bool {
         let runs = self.first_runs();
         let Ok(left) = kill::living(&self.task, false) else { return runs };
-        if let Some(first) = self.first.as_ref().filter(|_| self.ignores && left.iter().all(|(pid, _)| *pid == self.task.pid)) {
+        if let Some(first) = self
+            .first
+            .as_ref()
+            .filter(|_| self.ignores && left.iter().all(|(pid, _)| *pid == self.task.pid))
+        {
             let _ = first.signal(SIGKILL);
         }
         runs || !left.is_empty()

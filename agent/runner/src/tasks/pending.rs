@@ -1,7 +1,8 @@
 //! Tasks that have a process and a record, but whose program is not running yet.
 //!
-//! A program may connect to another service as soon as it starts. So the runner delays the program until the task's links (its local ports
-//! that lead to other services) are open. It also delays a program until the program can bind its ports.
+//! A program may connect to another service as soon as it starts. So the runner delays the program
+//! until the task's links (its local ports that lead to other services) are open. It also delays a
+//! program until the program can bind its ports.
 
 use crate::{
     container,
@@ -33,8 +34,13 @@ impl PendingTask {
     /// Waits until the program runs. `opened`: gets a message when the task's links are open.
     ///
     /// # Errors
-    /// A message for the user that says why the program does not run. After an error, only the task's record remains.
-    pub(crate) async fn finish(self, opened: Receiver<()>, must_stop: impl Fn() -> bool) -> Result<(), RunnerError> {
+    /// A message for the user that says why the program does not run. After an error, only the
+    /// task's record remains.
+    pub(crate) async fn finish(
+        self,
+        opened: Receiver<()>,
+        must_stop: impl Fn() -> bool,
+    ) -> Result<(), RunnerError> {
         let (PendingTask::Container(_, closing) | PendingTask::Program(_, closing)) = &self;
         until_free(closing, &must_stop).await;
         match self {
@@ -43,7 +49,8 @@ impl PendingTask {
                 until_open(&program.task, opened).await;
                 let release = move || {
                     let HeldProgram { child, path, mut task, means } = program;
-                    let released = child.release().map_err(|failure| words(failure, &task.order.spec, &path));
+                    let released =
+                        child.release().map_err(|failure| words(failure, &task.order.spec, &path));
                     released.inspect_err(|error| give_up(&means, &mut task, &with_causes(error)))
                 };
                 helpers::unblock(release).await

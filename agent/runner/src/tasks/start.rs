@@ -1,8 +1,8 @@
-//! Starts a task's program. The steps are: choose ports, user and environment; make the pipe for the output; fork; write the record; run
-//! the program.
+//! Starts a task's program. The steps are: choose ports, user and environment; make the pipe for
+//! the output; fork; write the record; run the program.
 //!
-//! The forked child waits until its pid, its start time and the current boot id are on the disk. So even after a crash, there is a record
-//! of every program that was started.
+//! The forked child waits until its pid, its start time and the current boot id are on the disk. So
+//! even after a crash, there is a record of every program that was started.
 
 use super::{
     kill::end_last_run,
@@ -13,7 +13,10 @@ use crate::{
     container::network::switch::SharedSwitch,
     error::{RunnerError, cannot},
     setup::{
-        context::{RunnerContext, StartRequest, StartedTask, TaskResources, link_variables, marks, unrecorded},
+        context::{
+            RunnerContext, StartRequest, StartedTask, TaskResources, link_variables, marks,
+            unrecorded,
+        },
         ports,
         ports::ReservedPorts,
     },
@@ -26,7 +29,9 @@ use disco_model::{
     },
     services::{migration::awaits_program, runner::NodeInfo, task::TaskOrder},
 };
-use disco_os::{own_address::own_address, reserve::DiskReserve, syscall, syscall::Program, user::User};
+use disco_os::{
+    own_address::own_address, reserve::DiskReserve, syscall, syscall::Program, user::User,
+};
 use std::{
     collections::{BTreeMap, BTreeSet},
     env,
@@ -37,16 +42,18 @@ use std::{
     path::{Path, PathBuf},
 };
 
-/// The command of a task that `disco run` creates. The task only sleeps. The user's program is started separately in the task's
-/// environment, as with `disco exec`.
+/// The command of a task that `disco run` creates. The task only sleeps. The user's program is
+/// started separately in the task's environment, as with `disco exec`.
 const WAITING: [&str; 2] = ["sleep", "2147483647"];
 const PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 
-/// Starts a task's program. Blocks the thread until the record is on the disk and exec has succeeded or failed. If the result contains a
-/// `PendingTask`, the program is not running yet, and the caller starts it with `PendingTask::finish`.
+/// Starts a task's program. Blocks the thread until the record is on the disk and exec has
+/// succeeded or failed. If the result contains a `PendingTask`, the program is not running yet, and
+/// the caller starts it with `PendingTask::finish`.
 ///
 /// # Errors
-/// The program could not be started. The error is a message for the user. No process of the task is left running.
+/// The program could not be started. The error is a message for the user. No process of the task is
+/// left running.
 pub(crate) fn start(
     node: &NodeInfo,
     means: &RunnerContext,
@@ -54,9 +61,15 @@ pub(crate) fn start(
     request: StartRequest,
     taken: &BTreeSet<u16>,
 ) -> Result<(StartedTask, Option<PendingTask>), RunnerError> {
-    let before = means.tasks.read(request.order.number).map_err(cannot("read the record of its last run"))?;
+    let before = means
+        .tasks
+        .read(request.order.number)
+        .map_err(cannot("read the record of its last run"))?;
     if let Some(before) = &before {
-        end_last_run(before).map_err(|source| RunnerError::Failed { what: "its last run has not ended".into(), source })?;
+        end_last_run(before).map_err(|source| RunnerError::Failed {
+            what: "its last run has not ended".into(),
+            source,
+        })?;
     }
     if let Some(found) = &request.order.port_in_use {
         return Err(ports::in_use(found.port.public, &found.holder).into());
@@ -65,8 +78,18 @@ pub(crate) fn start(
     means.lease.check(&request.order.spec)?;
     if request.order.spec.container.is_some() {
         let (started, building) = container::start(node, means, switch, request, before, taken)?;
-        let binds_on_node = started.task.order.spec.container.as_ref().is_some_and(|container| container.host_network);
-        let closing = if binds_on_node { ports::closing(&started.task, own_address(&node.host)) } else { Vec::new() };
+        let binds_on_node = started
+            .task
+            .order
+            .spec
+            .container
+            .as_ref()
+            .is_some_and(|container| container.host_network);
+        let closing = if binds_on_node {
+            ports::closing(&started.task, own_address(&node.host))
+        } else {
+            Vec::new()
+        };
         return Ok((started, Some(PendingTask::Container(building, closing))));
     }
     let order = &request.order;
@@ -91,11 +114,15 @@ pub(crate) fn start(
         let closing = ports::closing(&task, address);
         for port in closing.iter().map(SocketAddr::port) {
             stage.note(&format!(
-                "closed connections keep port {port} for about a minute, so the program starts later; SO_REUSEADDR avoids this"
+                "closed connections keep port {port} for about a minute, so the program starts \
+                 later; SO_REUSEADDR avoids this"
             ));
         }
         let held = if task.order.spec.links.is_some() || !closing.is_empty() {
-            Some(PendingTask::Program(HeldProgram { child, path, task: task.clone(), means: means.clone() }, closing))
+            Some(PendingTask::Program(
+                HeldProgram { child, path, task: task.clone(), means: means.clone() },
+                closing,
+            ))
         } else {
             child.release().map_err(|failure| words(failure, &task.order.spec, &path))?;
             None
@@ -103,7 +130,10 @@ pub(crate) fn start(
         Ok((task, process, held))
     });
     match started {
-        Ok((task, process, held)) => Ok((StartedTask { task, process, output: stage.output, reserved: ReservedPorts::default() }, held)),
+        Ok((task, process, held)) => Ok((
+            StartedTask { task, process, output: stage.output, reserved: ReservedPorts::default() },
+            held,
+        )),
         Err(why) => {
             stage.strike(means);
             Err(why)
@@ -112,21 +142,30 @@ pub(crate) fn start(
 }
 
 /// Finds the program like `execvp`, but with the task's own PATH and folder.
-pub(crate) fn resolve(command: &[String], environment: &BTreeMap<String, String>, cwd: &Path) -> Result<PathBuf, String> {
+pub(crate) fn resolve(
+    command: &[String],
+    environment: &BTreeMap<String, String>,
+    cwd: &Path,
+) -> Result<PathBuf, String> {
     let name = command.first().filter(|name| !name.is_empty()).ok_or("its command is empty")?;
     if name.contains('/') {
         return Ok(cwd.join(name));
     }
     let path = environment.get("PATH").map_or(PATH, String::as_str);
-    let runs = |file: &PathBuf| fs::metadata(file).is_ok_and(|about| about.is_file() && about.permissions().mode() & 0o111 != 0);
-    path.split(':')
-        .map(|folder| cwd.join(folder).join(name))
-        .find(runs)
-        .ok_or_else(|| format!("`{name}` is in none of the {} folders of this node's PATH", path.split(':').count()))
+    let runs = |file: &PathBuf| {
+        fs::metadata(file)
+            .is_ok_and(|about| about.is_file() && about.permissions().mode() & 0o111 != 0)
+    };
+    path.split(':').map(|folder| cwd.join(folder).join(name)).find(runs).ok_or_else(|| {
+        format!(
+            "`{name}` is in none of the {} folders of this node's PATH",
+            path.split(':').count()
+        )
+    })
 }
 
-/// Builds a task's complete environment. The task inherits only PATH and LANG from the runner, plus HOME if the task has no user of its
-/// own.
+/// Builds a task's complete environment. The task inherits only PATH and LANG from the runner, plus
+/// HOME if the task has no user of its own.
 pub(crate) fn environment(
     node: &NodeInfo,
     order: &TaskOrder,
@@ -136,7 +175,8 @@ pub(crate) fn environment(
 ) -> BTreeMap<String, String> {
     let mut variables = BTreeMap::new();
     let mut set = |name: &str, value: String| variables.insert(name.to_owned(), value);
-    let inherited = |name: &str, otherwise: &str| env::var(name).unwrap_or_else(|_| otherwise.to_owned());
+    let inherited =
+        |name: &str, otherwise: &str| env::var(name).unwrap_or_else(|_| otherwise.to_owned());
     set("PATH", inherited("PATH", PATH));
     set("LANG", inherited("LANG", "C.UTF-8"));
     match user {
@@ -147,15 +187,21 @@ pub(crate) fn environment(
             set("HOME", user.home.clone())
         }
     };
-    for (name, value) in link_variables(order, |_, index| link_address_on_node(order.number, index).to_string()) {
+    for (name, value) in
+        link_variables(order, |_, index| link_address_on_node(order.number, index).to_string())
+    {
         set(&name, value);
     }
     for (name, value) in &order.spec.env {
         set(name, value.clone());
     }
     for (name, secret) in order.spec.env_secrets.iter().flatten() {
-        // The secret is available, because the core starts a task only when all its secrets are. A variable can hold only text.
-        set(name, secrets.get(secret).and_then(SecretValue::as_text).unwrap_or_default().to_owned());
+        // The secret is available, because the core starts a task only when all its secrets are. A
+        // variable can hold only text.
+        set(
+            name,
+            secrets.get(secret).and_then(SecretValue::as_text).unwrap_or_default().to_owned(),
+        );
     }
     for (declared, port) in ports {
         set(&format!("DISCO_PORT_{declared}"), port.to_string());
@@ -189,7 +235,8 @@ pub(crate) fn program(
 
 /// The error does not show the value, which may be a secret.
 fn variable((name, value): (&String, &String)) -> Result<CString, String> {
-    CString::new(format!("{name}={value}")).map_err(|_| format!("the variable {name:?} contains a NUL byte"))
+    CString::new(format!("{name}={value}"))
+        .map_err(|_| format!("the variable {name:?} contains a NUL byte"))
 }
 
 fn c_strings(texts: impl Iterator<Item = String>) -> Result<Vec<CString>, String> {
@@ -197,5 +244,7 @@ fn c_strings(texts: impl Iterator<Item = String>) -> Result<Vec<CString>, String
 }
 
 fn c_string(text: String) -> Result<CString, String> {
-    CString::new(text).map_err(|error| format!("{:?} contains a NUL byte", String::from_utf8_lossy(&error.into_vec())))
+    CString::new(text).map_err(|error| {
+        format!("{:?} contains a NUL byte", String::from_utf8_lossy(&error.into_vec()))
+    })
 }

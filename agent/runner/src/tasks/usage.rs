@@ -1,7 +1,8 @@
 //! How much memory and processor time the running tasks use. This is for `disco top`.
 //!
-//! Normally we read both values from the task's control group. If the task has no group, or the group does not report a value, we add up
-//! the values of the task's processes instead. This sum does not include the processor time of processes that have already ended.
+//! Normally we read both values from the task's control group. If the task has no group, or the
+//! group does not report a value, we add up the values of the task's processes instead. This sum
+//! does not include the processor time of processes that have already ended.
 
 use super::kill;
 use crate::record::TaskFile;
@@ -16,14 +17,19 @@ pub(crate) fn of_tasks(tasks: Vec<TaskFile>) -> NodeUsage {
 fn of_task(task: &TaskFile) -> TaskUsage {
     let group = task.cgroup.as_deref().map(Path::new);
     let processes = || kill::living(task, false).unwrap_or_default();
-    let memory = group.and_then(memory_of).unwrap_or_else(|| processes().iter().map(|(pid, _)| resident(*pid)).sum());
-    let busy_us = group.and_then(time_of).unwrap_or_else(|| processes().iter().map(|(pid, _)| time(*pid)).sum());
+    let memory = group
+        .and_then(memory_of)
+        .unwrap_or_else(|| processes().iter().map(|(pid, _)| resident(*pid)).sum());
+    let busy_us = group
+        .and_then(time_of)
+        .unwrap_or_else(|| processes().iter().map(|(pid, _)| time(*pid)).sum());
     TaskUsage { task: task.id(), memory, busy_us }
 }
 
 /// The group's memory without its inactive page cache, which the kernel reclaims first.
 fn memory_of(group: &Path) -> Option<u64> {
-    let current: u64 = fs::read_to_string(group.join("memory.current")).ok()?.trim().parse().ok()?;
+    let current: u64 =
+        fs::read_to_string(group.join("memory.current")).ok()?.trim().parse().ok()?;
     Some(current.saturating_sub(field(&group.join("memory.stat"), "inactive_file")?))
 }
 

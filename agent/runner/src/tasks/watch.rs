@@ -1,10 +1,11 @@
-//! Watches one running task until the last of its processes has ended. The watch begins when the task starts, or when a new runner finds
-//! it.
+//! Watches one running task until the last of its processes has ended. The watch begins when the
+//! task starts, or when a new runner finds it.
 //!
-//! A task is over when none of its processes is left, not when its first one has ended. For example, with `sh -c "server; true"`, the shell
-//! exits as soon as it gets the stop signal, but the server that it started may still have to save its data. So every process gets the
-//! stop signal once, and then has time to end. Containers are an exception: if the first process of a container handles the signal, only
-//! that process gets the signal.
+//! A task is over when none of its processes is left, not when its first one has ended. For
+//! example, with `sh -c "server; true"`, the shell exits as soon as it gets the stop signal, but
+//! the server that it started may still have to save its data. So every process gets the stop
+//! signal once, and then has time to end. Containers are an exception: if the first process of a
+//! container handles the signal, only that process gets the signal.
 
 use super::{kill, kill::sweep, open_ports};
 use crate::{
@@ -38,21 +39,25 @@ use std::{
 
 /// The pause between two attempts to end a task's remaining processes.
 const SWEEP_AGAIN: Duration = Duration::from_secs(5);
-/// While a task ends, we search repeatedly for its remaining processes. These are the initial and the maximum pause between two searches.
+/// While a task ends, we search repeatedly for its remaining processes. These are the initial and
+/// the maximum pause between two searches.
 const LOOK_FIRST: Duration = Duration::from_millis(5);
 const LOOK_MAX: Duration = Duration::from_millis(200);
-/// If the first process of a container does not handle the stop signal, we kill it after the container's other processes have ended. This
-/// constant is the number of consecutive searches that must find no other process before we do so. One search is not enough, because a
-/// shell has no children for a moment between two commands.
+/// If the first process of a container does not handle the stop signal, we kill it after the
+/// container's other processes have ended. This constant is the number of consecutive searches that
+/// must find no other process before we do so. One search is not enough, because a shell has no
+/// children for a moment between two commands.
 const ALONE_LOOKS: u32 = 2;
-/// The longest time to wait for an ended task's last output to reach its log. The task's end is reported after this wait.
+/// The longest time to wait for an ended task's last output to reach its log. The task's end is
+/// reported after this wait.
 const LAST_WORDS: Duration = Duration::from_millis(500);
-/// Limits how many searches for a task's processes run at the same time. The limit keeps helper threads free for other work.
+/// Limits how many searches for a task's processes run at the same time. The limit keeps helper
+/// threads free for other work.
 static SEARCHES: Semaphore = Semaphore::new(SEARCHES_MAX);
 const SEARCHES_MAX: usize = 8;
 
-/// The value of `StopRecord::signal` while the task is draining. A draining task gets no signal until its clients have closed their
-/// connections.
+/// The value of `StopRecord::signal` while the task is draining. A draining task gets no signal
+/// until its clients have closed their connections.
 const NO_SIGNAL_YET: i32 = 0;
 
 /// A request to end the task.
@@ -60,14 +65,17 @@ const NO_SIGNAL_YET: i32 = 0;
 pub(crate) struct StopRequest {
     pub signal: u32,
     pub timeout_ms: u64,
-    /// If set, the task is reported as failed with this reason, whatever its exit code is. `None`: this is an ordinary stop.
+    /// If set, the task is reported as failed with this reason, whatever its exit code is. `None`:
+    /// this is an ordinary stop.
     pub failure: Option<String>,
-    /// Whether to wait, before sending the signal, until the task's clients have closed their connections. See `TaskCall::Stop`.
+    /// Whether to wait, before sending the signal, until the task's clients have closed their
+    /// connections. See `TaskCall::Stop`.
     pub drains: bool,
 }
 
 impl StopRequest {
-    pub(crate) const KILL: StopRequest = StopRequest { signal: SIGKILL as u32, timeout_ms: 0, failure: None, drains: false };
+    pub(crate) const KILL: StopRequest =
+        StopRequest { signal: SIGKILL as u32, timeout_ms: 0, failure: None, drains: false };
 }
 
 pub(crate) struct WatchedTask {
@@ -75,8 +83,8 @@ pub(crate) struct WatchedTask {
     pub tasks: TaskRecords,
     pub cgroups: Option<Arc<Cgroups>>,
     pub wishes: Receiver<StopRequest>,
-    /// Whether the task's first process is a child of this process. If so, its pid cannot be reused until we reap it. If an earlier runner
-    /// process started the task, its parent is init instead.
+    /// Whether the task's first process is a child of this process. If so, its pid cannot be reused
+    /// until we reap it. If an earlier runner process started the task, its parent is init instead.
     pub is_child: bool,
     /// `None`: the task was started by an older release and writes to its log by itself.
     pub output: Option<TaskOutput>,
@@ -100,9 +108,12 @@ struct Stop {
 }
 
 impl Stop {
-    /// Continues a stop that was begun by an earlier runner, or by this runner before its program was replaced.
+    /// Continues a stop that was begun by an earlier runner, or by this runner before its program
+    /// was replaced.
     fn resume(begun: Option<StopRecord>, failure: Option<String>) -> Stop {
-        let Some(StopRecord { signal, until_ms }) = begun.filter(|begun| begun.signal != NO_SIGNAL_YET) else {
+        let Some(StopRecord { signal, until_ms }) =
+            begun.filter(|begun| begun.signal != NO_SIGNAL_YET)
+        else {
             return Stop { failure, ..Stop::default() };
         };
         let left = Duration::from_millis(until_ms).saturating_sub(monotonic());
@@ -123,8 +134,9 @@ fn monotonic() -> Duration {
     Duration::new(now.tv_sec.unsigned_abs(), now.tv_nsec as u32)
 }
 
-/// Waits until no task is being reaped, and blocks further reaping until the returned guards are dropped. If the runner replaced its
-/// program after reaping a task but before updating the task's record, the exit code would be lost.
+/// Waits until no task is being reaped, and blocks further reaping until the returned guards are
+/// dropped. If the runner replaced its program after reaping a task but before updating the task's
+/// record, the exit code would be lost.
 pub(crate) async fn pause_reaping() -> Vec<SemaphoreGuard<'static>> {
     let mut all = Vec::new();
     for _ in 0..SEARCHES_MAX {
@@ -134,7 +146,8 @@ pub(crate) async fn pause_reaping() -> Vec<SemaphoreGuard<'static>> {
 }
 
 impl WatchedTask {
-    /// `process`: the task's first process. `None`: it has ended already. Also returns whether the end is in doubt (`shutdown.rs`).
+    /// `process`: the task's first process. `None`: it has ended already. Also returns whether the
+    /// end is in doubt (`shutdown.rs`).
     pub(crate) async fn until_ended(mut self, process: Option<ProcessHandle>) -> (TaskEvent, bool) {
         let has_run = process.is_some();
         let mut stop = Stop::resume(self.task.stopping, self.task.failure.clone());
@@ -143,10 +156,12 @@ impl WatchedTask {
             match Async::new_nonblocking(process) {
                 Ok(process) => {
                     self.first_process(&process, &mut stop).await;
-                    exit = if self.is_child { None } else { exit_of_other(process.get_ref()).await };
+                    exit =
+                        if self.is_child { None } else { exit_of_other(process.get_ref()).await };
                 }
                 Err(error) => {
-                    // This can happen if no file descriptor is free. A task that we cannot watch must not keep running.
+                    // This can happen if no file descriptor is free. A task that we cannot watch
+                    // must not keep running.
                     let failure = format!("killed: the runner cannot watch it: {error}");
                     log::error!("task {} is {failure}", self.task.id());
                     stop.ask(&StopRequest { failure: Some(failure), ..StopRequest::KILL });
@@ -171,7 +186,8 @@ impl WatchedTask {
     /// Waits until the task's first process has ended.
     async fn first_process(&mut self, process: &Async<ProcessHandle>, stop: &mut Stop) {
         let was_draining = self.task.stopping.is_some_and(|begun| begun.signal == NO_SIGNAL_YET);
-        let mut known = was_draining.then(|| Event::Wish(StopRequest { drains: true, ..self.declared_stop() }));
+        let mut known =
+            was_draining.then(|| Event::Wish(StopRequest { drains: true, ..self.declared_stop() }));
         loop {
             let event = match known.take() {
                 Some(event) => event,
@@ -179,7 +195,9 @@ impl WatchedTask {
             };
             match event {
                 Event::Ended => return,
-                Event::Wish(wish) if wish.drains && stop.deadline.is_none() => known = Some(self.drain(process, wish).await),
+                Event::Wish(wish) if wish.drains && stop.deadline.is_none() => {
+                    known = Some(self.drain(process, wish).await)
+                }
                 Event::Wish(wish) if self.task.image.is_some() => {
                     let signal = container::to_end(&self.task, stop.ask(&wish));
                     self.record_stop(stop, signal).await;
@@ -188,7 +206,8 @@ impl WatchedTask {
                 Event::Wish(wish) => {
                     let signal = stop.ask(&wish);
                     stop.told_group = Some(signal);
-                    // The first process is alive or not reaped yet, so its pid is still the id of the task's process group.
+                    // The first process is alive or not reaped yet, so its pid is still the id of
+                    // the task's process group.
                     if let Err(error) = signal_group(self.task.pid, signal).await {
                         log::warn!("cannot signal task {}: {error}", self.task.id());
                     }
@@ -208,17 +227,25 @@ impl WatchedTask {
 
     fn declared_stop(&self) -> StopRequest {
         let spec = &self.task.order.spec;
-        StopRequest { signal: spec.stop_signal, timeout_ms: spec.stop_timeout_ms, failure: None, drains: false }
+        StopRequest {
+            signal: spec.stop_signal,
+            timeout_ms: spec.stop_timeout_ms,
+            failure: None,
+            drains: false,
+        }
     }
 
-    /// Waits until the task's clients have closed their connections or the timeout has expired. Then returns a stop request without
-    /// `drains`, so that the signal is sent. If another event ends the wait earlier, returns that event.
+    /// Waits until the task's clients have closed their connections or the timeout has expired.
+    /// Then returns a stop request without `drains`, so that the signal is sent. If another event
+    /// ends the wait earlier, returns that event.
     async fn drain(&mut self, process: &Async<ProcessHandle>, wish: StopRequest) -> Event {
         let end = Instant::now() + Duration::from_millis(wish.timeout_ms);
         self.record_stop(&Stop { deadline: Some(end), ..Stop::default() }, NO_SIGNAL_YET).await;
         loop {
             let task = self.task.clone();
-            if Instant::now() >= end || !search(move || open_ports::has_callers(&task)).await.unwrap_or(false) {
+            if Instant::now() >= end
+                || !search(move || open_ports::has_callers(&task)).await.unwrap_or(false)
+            {
                 return Event::Wish(StopRequest { drains: false, ..wish });
             }
             match self.next(process, Some(Instant::now() + LOOK_MAX)).await {
@@ -228,8 +255,9 @@ impl WatchedTask {
         }
     }
 
-    /// As with Docker, only the first process of a container gets the signal. If that process does not handle the signal, we signal the
-    /// processes that it has started instead. The first process is killed when they have all ended.
+    /// As with Docker, only the first process of a container gets the signal. If that process does
+    /// not handle the signal, we signal the processes that it has started instead. The first
+    /// process is killed when they have all ended.
     async fn end_container(&self, process: &Async<ProcessHandle>, signal: i32, stop: &mut Stop) {
         if container::hears(self.task.pid, signal) {
             if let Err(error) = process.get_ref().signal(signal) {
@@ -243,17 +271,21 @@ impl WatchedTask {
         while alone < ALONE_LOOKS {
             let task = self.task.clone();
             let is_child = self.is_child;
-            let mut others = search(move || kill::living(&task, is_child)).await.unwrap_or_default();
+            let mut others =
+                search(move || kill::living(&task, is_child)).await.unwrap_or_default();
             others.retain(|(pid, _)| *pid != self.task.pid);
             alone = if others.is_empty() { alone + 1 } else { 0 };
             if !signalled {
                 kill::signal_each(&others, signal, None);
                 signalled = true;
             }
-            // Return if the deadline has passed, the process has ended, or there is another request. The caller detects and handles each
-            // case.
+            // Return if the deadline has passed, the process has ended, or there is another
+            // request. The caller detects and handles each case.
             let over = stop.deadline.is_some_and(|deadline| Instant::now() >= deadline);
-            if over || process.get_ref().wait(Duration::ZERO).unwrap_or(true) || !self.wishes.is_empty() {
+            if over
+                || process.get_ref().wait(Duration::ZERO).unwrap_or(true)
+                || !self.wishes.is_empty()
+            {
                 return;
             }
             async_io::Timer::after(pause).await;
@@ -300,13 +332,16 @@ impl WatchedTask {
         }
     }
 
-    /// After the first process has ended, gives the task's other processes time to end. Sends the stop signal to each of them, except those
-    /// that already received it through the task's process group.
+    /// After the first process has ended, gives the task's other processes time to end. Sends the
+    /// stop signal to each of them, except those that already received it through the task's
+    /// process group.
     async fn other_processes(&self, stop: &mut Stop) {
         let mut wish = self.declared_stop();
         let mut signalled = BTreeSet::new();
         let mut pause = LOOK_FIRST;
-        while stop.told_group != Some(SIGKILL) && stop.deadline.is_none_or(|deadline| Instant::now() < deadline) {
+        while stop.told_group != Some(SIGKILL)
+            && stop.deadline.is_none_or(|deadline| Instant::now() < deadline)
+        {
             let task = self.task.clone();
             let is_child = self.is_child;
             let left = search(move || kill::living(&task, is_child)).await.unwrap_or_default();
@@ -316,7 +351,8 @@ impl WatchedTask {
             if stop.deadline.is_none() {
                 stop.ask(&wish);
             }
-            let new: Vec<(u32, u64)> = left.into_iter().filter(|process| signalled.insert(*process)).collect();
+            let new: Vec<(u32, u64)> =
+                left.into_iter().filter(|process| signalled.insert(*process)).collect();
             let signal = i32::try_from(wish.signal).unwrap_or(SIGTERM);
             let except = stop.told_group.map(|_| self.task.pid);
             kill::signal_each(&new, signal, except);
@@ -326,7 +362,8 @@ impl WatchedTask {
             };
             if let Event::Wish(another) = self.wish().or(look).await {
                 stop.ask(&another);
-                // Send the signal to all processes again, because the new request may name another signal.
+                // Send the signal to all processes again, because the new request may name another
+                // signal.
                 (wish, stop.told_group) = (another, None);
                 signalled.clear();
             }
@@ -334,15 +371,19 @@ impl WatchedTask {
         }
     }
 
-    /// Kills the remaining processes, reaps the task and records how it ended. Repeats this until no process is left, however long that
-    /// takes. Once a task is reported as ended, the cluster starts it again, and any remaining processes would run alongside the new copy.
+    /// Kills the remaining processes, reaps the task and records how it ended. Repeats this until
+    /// no process is left, however long that takes. Once a task is reported as ended, the cluster
+    /// starts it again, and any remaining processes would run alongside the new copy.
     async fn finish(&self, seen: Option<ProcessExit>) -> TaskEvent {
         loop {
             let mut task = self.task.clone();
             let tasks = self.tasks.clone();
             let cgroups = self.cgroups.clone();
             let is_child = self.is_child;
-            if let Some(event) = search(move || try_finish(&mut task, is_child, seen, &tasks, cgroups.as_deref())).await {
+            if let Some(event) =
+                search(move || try_finish(&mut task, is_child, seen, &tasks, cgroups.as_deref()))
+                    .await
+            {
                 return event;
             }
             async_io::Timer::after(SWEEP_AGAIN).await;
@@ -355,13 +396,14 @@ async fn search<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) ->
     helpers::unblock(work).await
 }
 
-/// Signals a process group on a helper thread. This can be slow, because the kernel must visit every process of the group, and a task may
-/// have very many.
+/// Signals a process group on a helper thread. This can be slow, because the kernel must visit
+/// every process of the group, and a task may have very many.
 async fn signal_group(leader: u32, signal: i32) -> io::Result<()> {
     helpers::unblock(move || syscall::signal_group(leader, signal)).await
 }
 
-/// The exit status of a process that is not our child. The kernel reports it only after the parent has reaped the process.
+/// The exit status of a process that is not our child. The kernel reports it only after the parent
+/// has reaped the process.
 async fn exit_of_other(process: &ProcessHandle) -> Option<ProcessExit> {
     for wait_ms in [0, 1, 4, 16, 64] {
         async_io::Timer::after(Duration::from_millis(wait_ms)).await;
@@ -372,7 +414,8 @@ async fn exit_of_other(process: &ProcessHandle) -> Option<ProcessExit> {
     None
 }
 
-/// Makes one attempt to kill the remaining processes, clean up and record the exit. Returns `None` if some processes of the task are left.
+/// Makes one attempt to kill the remaining processes, clean up and record the exit. Returns `None`
+/// if some processes of the task are left.
 fn try_finish(
     task: &mut TaskFile,
     is_child: bool,
@@ -384,16 +427,25 @@ fn try_finish(
         log::error!("task {} has not ended yet: {error}", task.id());
         return None;
     }
-    let exit =
-        seen.or_else(|| is_child.then(|| syscall::collect(task.pid)).flatten().map(ProcessExit::from)).unwrap_or(ProcessExit::Unknown);
+    let exit = seen
+        .or_else(|| is_child.then(|| syscall::collect(task.pid)).flatten().map(ProcessExit::from))
+        .unwrap_or(ProcessExit::Unknown);
     if let (Some(cgroups), Some(leaf)) = (cgroups, &task.cgroup) {
         if exit == ProcessExit::Signal(SIGKILL)
             && let Some(reason) = groups::ran_out_of_memory(Path::new(leaf))
         {
-            let limit = task.order.spec.memory.map_or_else(String::new, |bytes| format!(" of {}", units::size(bytes)));
+            let limit = task
+                .order
+                .spec
+                .memory
+                .map_or_else(String::new, |bytes| format!(" of {}", units::size(bytes)));
             task.failure = Some(match reason {
-                groups::OutOfMemory::Group => format!("killed: it needed more memory than its limit{limit}"),
-                groups::OutOfMemory::Share => "killed: the node's tasks together needed more than `memory` in its disco.toml".to_owned(),
+                groups::OutOfMemory::Group => {
+                    format!("killed: it needed more memory than its limit{limit}")
+                }
+                groups::OutOfMemory::Share => "killed: the node's tasks together needed more than \
+                                               `memory` in its disco.toml"
+                    .to_owned(),
                 groups::OutOfMemory::Machine => "killed: the machine had no memory left".to_owned(),
             });
         }

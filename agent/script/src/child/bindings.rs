@@ -1,8 +1,10 @@
-//! The native functions from which `prelude.js` builds the objects that scripts see: for example timers, `fetch`, `run`, and requests to
-//! the host. The host is the parent process, which started this process to run the script. Boa is the JavaScript engine.
+//! The native functions from which `prelude.js` builds the objects that scripts see: for example
+//! timers, `fetch`, `run`, and requests to the host. The host is the parent process, which started
+//! this process to run the script. Boa is the JavaScript engine.
 //!
-//! Each asynchronous request gets a number, and the script gets a promise for it. The `BindingState` stores the promise's resolve and reject
-//! functions under that number. The answer arrives later as an [`Event`] with the same number. So while a request is open, no Rust future
+//! Each asynchronous request gets a number, and the script gets a promise for it. The
+//! `BindingState` stores the promise's resolve and reject functions under that number. The answer
+//! arrives later as an [`Event`] with the same number. So while a request is open, no Rust future
 //! is pending and nothing borrows the engine.
 
 use std::{
@@ -42,13 +44,17 @@ use crate::{
 use disco_model::{
     base::{
         duration::duration_ms,
-        limits::{EVERY_MS_MIN, FETCHES_MAX, NODES_MAX, REGISTRATIONS_MAX, SCRIPT_REQUESTS_MAX, SCRIPT_VALUE_DEPTH_MAX, TASKS_MAX},
+        limits::{
+            EVERY_MS_MIN, FETCHES_MAX, NODES_MAX, REGISTRATIONS_MAX, SCRIPT_REQUESTS_MAX,
+            SCRIPT_VALUE_DEPTH_MAX, TASKS_MAX,
+        },
     },
     event,
     projects::permissions::Permission,
 };
 
-/// The state that all native functions share. There is one per process, and it is stored in Boa's context, where each function looks it up.
+/// The state that all native functions share. There is one per process, and it is stored in Boa's
+/// context, where each function looks it up.
 pub(super) struct BindingState {
     pub jobs: Rc<Jobs>,
     pub line: HostChannel,
@@ -100,19 +106,29 @@ impl BindingState {
         }
     }
 
-    /// Whether the script is waiting for an answer from the host, or for the result of a `fetch` or `run`.
+    /// Whether the script is waiting for an answer from the host, or for the result of a `fetch` or
+    /// `run`.
     pub(crate) fn waits_for_requests(&self) -> bool {
         !self.requests.borrow().is_empty()
     }
 
-    /// Resolves or rejects the promise of request `id`. Does nothing if the request was forgotten meanwhile.
-    pub(super) fn settle(&self, id: u64, result: Result<Value, String>, context: &mut Context) -> JsResult<()> {
-        let waiting = self.requests.borrow_mut().get_mut(&id).and_then(|request| request.fetch.take());
+    /// Resolves or rejects the promise of request `id`. Does nothing if the request was forgotten
+    /// meanwhile.
+    pub(super) fn settle(
+        &self,
+        id: u64,
+        result: Result<Value, String>,
+        context: &mut Context,
+    ) -> JsResult<()> {
+        let waiting =
+            self.requests.borrow_mut().get_mut(&id).and_then(|request| request.fetch.take());
         if let (Some(request), Ok(secrets)) = (waiting, &result) {
             self.fetch(id, request, secrets.clone());
             return Ok(());
         }
-        let Some(Request { resolvers, .. }) = self.requests.borrow_mut().remove(&id) else { return Ok(()) };
+        let Some(Request { resolvers, .. }) = self.requests.borrow_mut().remove(&id) else {
+            return Ok(());
+        };
         let (function, value) = match result {
             Ok(value) => (resolvers.resolve, JsValue::from_json(&value, context)?),
             Err(reason) => (resolvers.reject, JsString::from(reason.as_str()).into()),
@@ -144,7 +160,8 @@ impl BindingState {
             let first = requests.values().next().map_or("", |r| r.what.as_str());
             return Err(JsNativeError::range()
                 .with_message(format!(
-                    "{what}: too many calls at once: {SCRIPT_REQUESTS_MAX} others still wait for their result (the first is {first})"
+                    "{what}: too many calls at once: {SCRIPT_REQUESTS_MAX} others still wait for \
+                     their result (the first is {first})"
                 ))
                 .into());
         }
@@ -159,7 +176,10 @@ impl BindingState {
 type Native = fn(&JsValue, &[JsValue], &mut Context) -> JsResult<JsValue>;
 
 fn bridge(context: &Context) -> Rc<BindingState> {
-    context.get_data::<Rc<BindingState>>().expect("engine.rs inserts the bridge before any script runs").clone()
+    context
+        .get_data::<Rc<BindingState>>()
+        .expect("engine.rs inserts the bridge before any script runs")
+        .clone()
 }
 
 /// Creates the object `native` for `prelude.js`.
@@ -184,15 +204,32 @@ pub(super) fn native(context: &mut Context) -> JsResult<JsObject> {
         ("duration_ms", duration),
     ];
     for (name, function) in functions {
-        let function = FunctionObjectBuilder::new(context.realm(), NativeFunction::from_fn_ptr(function)).name(js_string!(name)).build();
+        let function =
+            FunctionObjectBuilder::new(context.realm(), NativeFunction::from_fn_ptr(function))
+                .name(js_string!(name))
+                .build();
         native.set(js_string!(name), function, true, context)?;
     }
-    for (name, limit) in [("nodes_max", NODES_MAX), ("tasks_max", TASKS_MAX), ("registrations_max", REGISTRATIONS_MAX)] {
-        native.set(js_string!(name), i32::try_from(limit).expect("limits.rs keeps it small"), true, context)?;
+    for (name, limit) in [
+        ("nodes_max", NODES_MAX),
+        ("tasks_max", TASKS_MAX),
+        ("registrations_max", REGISTRATIONS_MAX),
+    ] {
+        native.set(
+            js_string!(name),
+            i32::try_from(limit).expect("limits.rs keeps it small"),
+            true,
+            context,
+        )?;
     }
     native.set(js_string!("every_ms_min"), EVERY_MS_MIN, true, context)?;
     native.set(js_string!("events"), JsString::from(event::NAMES), true, context)?;
-    native.set(js_string!("service_options"), JsString::from(spec::options().join(" ").as_str()), true, context)?;
+    native.set(
+        js_string!("service_options"),
+        JsString::from(spec::options().join(" ").as_str()),
+        true,
+        context,
+    )?;
     let bridge = bridge(context);
     let project = bridge.home.as_ref().map_or("", |home| home.project.as_str());
     native.set(js_string!("project"), JsString::from(project), true, context)?;
@@ -211,12 +248,21 @@ fn host(_: &JsValue, args: &[JsValue], context: &mut Context) -> JsResult<JsValu
     Ok(promise.into())
 }
 
-/// Starts an operation that this process carries out without the host (`fetch`, `run`). Returns a promise of its result.
-fn outside(what: &str, context: &mut Context, begin: impl FnOnce(&BindingState, u64) -> Result<(), String>) -> JsResult<JsValue> {
+/// Starts an operation that this process carries out without the host (`fetch`, `run`). Returns a
+/// promise of its result.
+fn outside(
+    what: &str,
+    context: &mut Context,
+    begin: impl FnOnce(&BindingState, u64) -> Result<(), String>,
+) -> JsResult<JsValue> {
     let bridge = bridge(context);
     let (id, promise) = bridge.request(what.to_owned(), context)?;
     if bridge.rehearsal {
-        bridge.settle(id, Err(format!("{what} does not run in `disco plan`, because it could change something")), context)?;
+        bridge.settle(
+            id,
+            Err(format!("{what} does not run in `disco plan`, because it could change something")),
+            context,
+        )?;
     } else if let Err(why) = begin(&bridge, id) {
         bridge.settle(id, Err(why), context)?;
     }
@@ -224,15 +270,19 @@ fn outside(what: &str, context: &mut Context, begin: impl FnOnce(&BindingState, 
 }
 
 fn fetch_url(_: &JsValue, args: &[JsValue], context: &mut Context) -> JsResult<JsValue> {
-    let request: fetch::Request =
-        serde_json::from_value(json(args, 0, context)?).map_err(|e| JsNativeError::typ().with_message(format!("fetch(): {e}")))?;
+    let request: fetch::Request = serde_json::from_value(json(args, 0, context)?)
+        .map_err(|e| JsNativeError::typ().with_message(format!("fetch(): {e}")))?;
     outside("fetch()", context, |bridge, id| {
         let names = request.secrets();
         if names.is_empty() {
             bridge.fetch(id, request, Value::Null);
             return Ok(());
         }
-        let asked = ToHost::Operation { id, op: "fetch.secrets".into(), args: serde_json::json!({ "names": names }) };
+        let asked = ToHost::Operation {
+            id,
+            op: "fetch.secrets".into(),
+            args: serde_json::json!({ "names": names }),
+        };
         bridge.line.try_send(&asked).map_err(|e| format!("fetch(): {e}"))?;
         if let Some(open) = bridge.requests.borrow_mut().get_mut(&id) {
             open.fetch = Some(request);
@@ -248,14 +298,18 @@ fn run_program(_: &JsValue, args: &[JsValue], context: &mut Context) -> JsResult
             return Err(Permission::Run.missing("run() starts a program on the leader"));
         }
         let events = bridge.events.clone();
-        bridge.commands.start(Box::new(move || run::start(request, move |result| drop(events.send(Event::Ran { id, result })))));
+        bridge.commands.start(Box::new(move || {
+            run::start(request, move |result| drop(events.send(Event::Ran { id, result })))
+        }));
         Ok(())
     })
 }
 
 fn set_timer(_: &JsValue, args: &[JsValue], context: &mut Context) -> JsResult<JsValue> {
     let body = args.get_or_undefined(0).as_object().and_then(JsFunction::from_object);
-    let body = body.ok_or_else(|| JsNativeError::typ().with_message("the first argument of a timer must be a function"))?;
+    let body = body.ok_or_else(|| {
+        JsNativeError::typ().with_message("the first argument of a timer must be a function")
+    })?;
     let ms = args.get_or_undefined(1).to_number(context)?;
     // NaN and negative numbers mean "now", as in browsers. The longest delay is a year.
     let delay = Duration::from_secs_f64((ms / 1000.0).clamp(0.0, 366.0 * 86_400.0).max(0.0));
@@ -294,7 +348,11 @@ fn shown(value: &JsValue, context: &mut Context) -> String {
     }
     if value.as_object().is_some_and(|object| object.is::<boa_engine::builtins::error::Error>()) {
         let trouble = describe(JsError::from_opaque(value.clone()), context);
-        return if trouble.stack.is_empty() { trouble.message } else { format!("{}\n{}", trouble.message, trouble.stack) };
+        return if trouble.stack.is_empty() {
+            trouble.message
+        } else {
+            format!("{}\n{}", trouble.message, trouble.stack)
+        };
     }
     value.display().to_string()
 }
@@ -304,7 +362,11 @@ fn environment(_: &JsValue, _: &[JsValue], context: &mut Context) -> JsResult<Js
     for (name, value) in env::vars_os() {
         // Skip variables whose name or value is not valid UTF-8.
         if let (Ok(name), Ok(value)) = (name.into_string(), value.into_string()) {
-            variables.create_data_property(JsString::from(name.as_str()), JsString::from(value.as_str()), context)?;
+            variables.create_data_property(
+                JsString::from(name.as_str()),
+                JsString::from(value.as_str()),
+                context,
+            )?;
         }
     }
     Ok(variables.into())
@@ -320,8 +382,9 @@ fn mode(_: &JsValue, _: &[JsValue], context: &mut Context) -> JsResult<JsValue> 
     Ok(mode.into())
 }
 
-/// `check_service(name, JSON of the spec)`: throws if the spec is wrong. The check happens while the script's call is still on the stack,
-/// so that the exception points to the script's line. Returns a normalized text, which is identical for equivalent specs.
+/// `check_service(name, JSON of the spec)`: throws if the spec is wrong. The check happens while
+/// the script's call is still on the stack, so that the exception points to the script's line.
+/// Returns a normalized text, which is identical for equivalent specs.
 fn check_service(_: &JsValue, args: &[JsValue], context: &mut Context) -> JsResult<JsValue> {
     let name = string(args, 0, context)?;
     let spec = json(args, 1, context)?;
@@ -331,19 +394,23 @@ fn check_service(_: &JsValue, args: &[JsValue], context: &mut Context) -> JsResu
 
 /// `check_builds(JSON)`: throws if the options of `cluster.builds()` are wrong.
 fn check_builds(_: &JsValue, args: &[JsValue], context: &mut Context) -> JsResult<JsValue> {
-    spec::builds::read(&json(args, 0, context)?).map_err(|why| JsNativeError::typ().with_message(why))?;
+    spec::builds::read(&json(args, 0, context)?)
+        .map_err(|why| JsNativeError::typ().with_message(why))?;
     Ok(JsValue::undefined())
 }
 
-/// `check_backups(JSON)`: throws if the options of `cluster.volume()` or `cluster.backups()` are wrong.
+/// `check_backups(JSON)`: throws if the options of `cluster.volume()` or `cluster.backups()` are
+/// wrong.
 fn check_backups(_: &JsValue, args: &[JsValue], context: &mut Context) -> JsResult<JsValue> {
-    spec::backups::read(&json(args, 0, context)?).map_err(|why| JsNativeError::typ().with_message(why))?;
+    spec::backups::read(&json(args, 0, context)?)
+        .map_err(|why| JsNativeError::typ().with_message(why))?;
     Ok(JsValue::undefined())
 }
 
 /// `check_deploy(project, JSON)`: throws if the arguments of `cluster.deploy()` are wrong.
 fn check_deploy(_: &JsValue, args: &[JsValue], context: &mut Context) -> JsResult<JsValue> {
-    spec::deploy::read(&string(args, 0, context)?, &json(args, 1, context)?).map_err(|why| JsNativeError::typ().with_message(why))?;
+    spec::deploy::read(&string(args, 0, context)?, &json(args, 1, context)?)
+        .map_err(|why| JsNativeError::typ().with_message(why))?;
     Ok(JsValue::undefined())
 }
 
@@ -372,11 +439,13 @@ fn string(args: &[JsValue], index: usize, context: &mut Context) -> JsResult<Str
     Ok(args.get_or_undefined(index).to_string(context)?.to_std_string_lossy())
 }
 
-/// Parses an argument that is JSON text. The nesting depth is checked here, before the value is sent, so that the script gets an exception
-/// that it can catch.
+/// Parses an argument that is JSON text. The nesting depth is checked here, before the value is
+/// sent, so that the script gets an exception that it can catch.
 fn json(args: &[JsValue], index: usize, context: &mut Context) -> JsResult<Value> {
     let text = string(args, index, context)?;
-    let value = serde_json::from_str(&text).map_err(|e| JsNativeError::typ().with_message(format!("cannot pass these arguments: {e}")))?;
+    let value = serde_json::from_str(&text).map_err(|e| {
+        JsNativeError::typ().with_message(format!("cannot pass these arguments: {e}"))
+    })?;
     check_depth(&value, 0).map_err(|why| JsNativeError::range().with_message(why))?;
     Ok(value)
 }

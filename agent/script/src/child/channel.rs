@@ -1,5 +1,5 @@
-//! A script runs in a child process, and the parent process is called its host. This module defines the child's end of the socket to the
-//! host, and the events that wake the script.
+//! A script runs in a child process, and the parent process is called its host. This module defines
+//! the child's end of the socket to the host, and the events that wake the script.
 
 use std::{cell::Cell, io, os::unix::net::UnixStream, process};
 
@@ -18,8 +18,8 @@ pub(super) enum Event {
     Ran { id: u64, result: Result<Value, String> },
 }
 
-/// The stack size of all threads except the main thread. It is enough for a TLS connection, but small compared with the process's memory
-/// limit.
+/// The stack size of all threads except the main thread. It is enough for a TLS connection, but
+/// small compared with the process's memory limit.
 pub(crate) const THREAD_STACK_BYTES: usize = 512 * 1024;
 
 /// The socket to the host, and whether the host currently believes that the script is running.
@@ -33,7 +33,8 @@ impl HostChannel {
         HostChannel { socket, busy: Cell::new(true) }
     }
 
-    /// Sends a frame that is known to be within the size limit. If the host is gone, ends this process, because nothing is left to do.
+    /// Sends a frame that is known to be within the size limit. If the host is gone, ends this
+    /// process, because nothing is left to do.
     pub(super) fn send(&self, frame: &ToHost) {
         if self.try_send(frame).is_err() {
             end_all();

@@ -1,13 +1,16 @@
 //! Limits how much a script may print.
 //!
-//! A person can read about ten lines a second, and a terminal shows about fifty lines at once. But a script in a loop prints ten thousand
-//! lines a second. So only the first [`SCRIPT_CONSOLE_LINES_PER_SECOND_MAX`] lines of each second are passed on. The others are counted,
-//! and the count is printed at the end of the second, or when the run ends. A run is one load of a module or one call of a function. The
-//! total output of a run is also limited in bytes.
+//! A person can read about ten lines a second, and a terminal shows about fifty lines at once. But
+//! a script in a loop prints ten thousand lines a second. So only the first
+//! [`SCRIPT_CONSOLE_LINES_PER_SECOND_MAX`] lines of each second are passed on. The others are
+//! counted, and the count is printed at the end of the second, or when the run ends. A run is one
+//! load of a module or one call of a function. The total output of a run is also limited in bytes.
 
 use std::time::{Duration, Instant};
 
-use disco_model::base::limits::{SCRIPT_CONSOLE_BYTES_MAX, SCRIPT_CONSOLE_LINE_BYTES_MAX, SCRIPT_CONSOLE_LINES_PER_SECOND_MAX};
+use disco_model::base::limits::{
+    SCRIPT_CONSOLE_BYTES_MAX, SCRIPT_CONSOLE_LINE_BYTES_MAX, SCRIPT_CONSOLE_LINES_PER_SECOND_MAX,
+};
 
 const WINDOW: Duration = Duration::from_secs(1);
 
@@ -25,7 +28,12 @@ pub(super) struct Console {
 pub(super) type Lines = Vec<(&'static str, String)>;
 
 impl Console {
-    pub(crate) fn handle_line(&mut self, level: &'static str, mut text: String, now: Instant) -> Lines {
+    pub(crate) fn handle_line(
+        &mut self,
+        level: &'static str,
+        mut text: String,
+        now: Instant,
+    ) -> Lines {
         let mut lines = Lines::new();
         if self.window_end().is_none_or(|end| now >= end) {
             if !self.full {
@@ -46,7 +54,10 @@ impl Console {
             self.dropped += 1;
             lines.push((
                 "warn",
-                format!("… more than {} KiB were printed: the rest of this run's output is dropped", SCRIPT_CONSOLE_BYTES_MAX / 1024),
+                format!(
+                    "… more than {} KiB were printed: the rest of this run's output is dropped",
+                    SCRIPT_CONSOLE_BYTES_MAX / 1024
+                ),
             ));
         } else {
             lines.push((level, text));
@@ -60,7 +71,11 @@ impl Console {
     }
 
     pub(crate) fn handle_tick(&mut self, now: Instant) -> Lines {
-        if self.poll_deadline().is_some_and(|at| now >= at) { self.take_dropped() } else { Lines::new() }
+        if self.poll_deadline().is_some_and(|at| now >= at) {
+            self.take_dropped()
+        } else {
+            Lines::new()
+        }
     }
 
     /// Ends this run; the next one starts with fresh limits.
@@ -116,12 +131,19 @@ mod tests {
     fn too_many_lines_are_replaced_by_their_number() {
         let mut console = Console::default();
         let start = Instant::now();
-        let shown: usize = (0..10_000).map(|i| console.handle_line("log", format!("line {i}"), start).len()).sum();
+        let shown: usize =
+            (0..10_000).map(|i| console.handle_line("log", format!("line {i}"), start).len()).sum();
         assert_eq!(shown, SCRIPT_CONSOLE_LINES_PER_SECOND_MAX);
         assert_eq!(console.handle_tick(start + WINDOW / 2), Lines::new());
         assert_eq!(console.poll_deadline(), Some(start + WINDOW));
-        assert_eq!(console.handle_tick(start + WINDOW), [("warn", "… 9,800 lines dropped".to_owned())]);
-        assert_eq!(console.handle_line("log", "again".into(), start + WINDOW), [("log", "again".to_owned())]);
+        assert_eq!(
+            console.handle_tick(start + WINDOW),
+            [("warn", "… 9,800 lines dropped".to_owned())]
+        );
+        assert_eq!(
+            console.handle_line("log", "again".into(), start + WINDOW),
+            [("log", "again".to_owned())]
+        );
         assert_eq!(console.finish(), Lines::new());
     }
 
@@ -132,11 +154,16 @@ mod tests {
         let mut bytes = 0;
         for _ in 0..1000 {
             now += WINDOW;
-            for (level, text) in console.handle_line("log", "ü".repeat(SCRIPT_CONSOLE_LINE_BYTES_MAX), now) {
+            for (level, text) in
+                console.handle_line("log", "ü".repeat(SCRIPT_CONSOLE_LINE_BYTES_MAX), now)
+            {
                 bytes += if level == "log" { text.len() } else { 0 };
             }
         }
-        assert!(bytes <= SCRIPT_CONSOLE_BYTES_MAX && bytes > SCRIPT_CONSOLE_BYTES_MAX / 2, "{bytes}");
+        assert!(
+            bytes <= SCRIPT_CONSOLE_BYTES_MAX && bytes > SCRIPT_CONSOLE_BYTES_MAX / 2,
+            "{bytes}"
+        );
         assert!(console.finish()[0].1.ends_with("lines dropped"));
         assert_eq!(console.handle_line("log", "next run".into(), now).len(), 1);
     }

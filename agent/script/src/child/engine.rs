@@ -1,8 +1,9 @@
-//! Runs one script in one context of Boa, the JavaScript engine. Loads the module, calls its hooks (exported functions), and reports errors
-//! with their source location.
+//! Runs one script in one context of Boa, the JavaScript engine. Loads the module, calls its hooks
+//! (exported functions), and reports errors with their source location.
 //!
-//! A process has one engine and never drops it: Boa frees the memory of a loaded module only when the process ends. Boa also cannot limit
-//! a script's memory and time. So this process runs with a memory limit, and its parent process (the host) limits the time.
+//! A process has one engine and never drops it: Boa frees the memory of a loaded module only when
+//! the process ends. Boa also cannot limit a script's memory and time. So this process runs with a
+//! memory limit, and its parent process (the host) limits the time.
 
 use std::{path::Path, rc::Rc};
 
@@ -75,8 +76,10 @@ impl Engine {
             .build()?;
         context.insert_data(Rc::clone(&bridge));
         let native = bindings::native(&mut context)?;
-        let prelude = context.eval(Source::from_bytes(PRELUDE).with_path(Path::new(PRELUDE_NAME)))?;
-        let made = function(&prelude)?.call(&JsValue::undefined(), &[native.into()], &mut context)?;
+        let prelude =
+            context.eval(Source::from_bytes(PRELUDE).with_path(Path::new(PRELUDE_NAME)))?;
+        let made =
+            function(&prelude)?.call(&JsValue::undefined(), &[native.into()], &mut context)?;
         let made = object(&made)?;
         let modules = object(&made.get(js_string!("modules"), &mut context)?)?;
         for key in modules.own_property_keys(&mut context)? {
@@ -97,13 +100,16 @@ impl Engine {
         Ok(Engine { context, bridge, loader, prelude, exports: None, cluster: None })
     }
 
-    /// Starts to evaluate a module. Pass the returned promise to `progress` until it settles; afterwards `exported_names` names the
-    /// exports.
+    /// Starts to evaluate a module. Pass the returned promise to `progress` until it settles;
+    /// afterwards `exported_names` names the exports.
     ///
     /// # Errors
     /// The file cannot be read or parsed, or a timer's function has thrown an exception.
     pub(super) fn load(&mut self, file: &str) -> Result<JsPromise, ScriptException> {
-        let module = self.loader.load(file, &mut self.context).map_err(|e| describe(e, &mut self.context))?;
+        let module = self
+            .loader
+            .load(file, &mut self.context)
+            .map_err(|e| describe(e, &mut self.context))?;
         let promise = module.load_link_evaluate(&mut self.context);
         self.exports = None;
         self.cluster = None;
@@ -114,25 +120,47 @@ impl Engine {
         Ok(promise)
     }
 
-    /// Checks that the `project` exported by cluster.js names the project to which the script was applied. Without this check, a script
-    /// that is applied to the wrong project would replace that project's services.
+    /// Checks that the `project` exported by cluster.js names the project to which the script was
+    /// applied. Without this check, a script that is applied to the wrong project would replace
+    /// that project's services.
     ///
     /// # Errors
-    /// The exported `project` is not a string, or does not name the project to which cluster.js was applied.
+    /// The exported `project` is not a string, or does not name the project to which cluster.js was
+    /// applied.
     pub(crate) fn check_project(&mut self) -> Result<(), ScriptException> {
-        let (Some(home), Some(exports)) = (self.bridge.home.clone(), &self.exports) else { return Ok(()) };
-        let exported = exports.get(js_string!("project"), &mut self.context).map_err(|e| describe(e, &mut self.context))?;
+        let (Some(home), Some(exports)) = (self.bridge.home.clone(), &self.exports) else {
+            return Ok(());
+        };
+        let exported = exports
+            .get(js_string!("project"), &mut self.context)
+            .map_err(|e| describe(e, &mut self.context))?;
         let exported = match exported.as_string() {
             Some(project) => project.to_std_string_lossy(),
             None if exported.is_undefined() => String::new(),
-            None => return Err(ScriptException::new("`project` must be a string, like `export const project = \"blog\";`")),
+            None => {
+                return Err(ScriptException::new(
+                    "`project` must be a string, like `export const project = \"blog\";`",
+                ));
+            }
         };
         if exported == home.project {
             return Ok(());
         }
-        let says = if exported.is_empty() { "exports no `project`".to_owned() } else { format!("exports the project `{exported}`") };
-        let to = if home.project.is_empty() { "the cluster's first project".to_owned() } else { format!("project `{}`", home.project) };
-        let way = if exported.is_empty() { format!("; add `export const project = \"{}\";`", home.project) } else { String::new() };
+        let says = if exported.is_empty() {
+            "exports no `project`".to_owned()
+        } else {
+            format!("exports the project `{exported}`")
+        };
+        let to = if home.project.is_empty() {
+            "the cluster's first project".to_owned()
+        } else {
+            format!("project `{}`", home.project)
+        };
+        let way = if exported.is_empty() {
+            format!("; add `export const project = \"{}\";`", home.project)
+        } else {
+            String::new()
+        };
         Err(ScriptException::new(format!("cluster.js {says}, but it was applied to {to}{way}")))
     }
 
@@ -140,9 +168,13 @@ impl Engine {
     pub(super) fn exported_names(&mut self) -> (Vec<String>, Vec<String>) {
         let Some(exports) = self.exports.clone() else { return Default::default() };
         let keys = exports.own_property_keys(&mut self.context).unwrap_or_default();
-        let mut is_function = |key: &PropertyKey| exports.get(key.clone(), &mut self.context).is_ok_and(|v| v.is_callable());
-        let (hooks, values): (Vec<_>, Vec<_>) =
-            keys.iter().filter(|key| matches!(key, PropertyKey::String(_))).partition(|key| is_function(key));
+        let mut is_function = |key: &PropertyKey| {
+            exports.get(key.clone(), &mut self.context).is_ok_and(|v| v.is_callable())
+        };
+        let (hooks, values): (Vec<_>, Vec<_>) = keys
+            .iter()
+            .filter(|key| matches!(key, PropertyKey::String(_)))
+            .partition(|key| is_function(key));
         let names = |keys: Vec<&PropertyKey>| keys.iter().map(ToString::to_string).collect();
         let mut hooks: Vec<String> = names(hooks);
         for name in HOOKS.map(String::from) {
@@ -153,17 +185,25 @@ impl Engine {
         (hooks, names(values))
     }
 
-    /// Calls `target`. Call `progress` with the returned promise until the promise settles. Then pass its value to `result`.
+    /// Calls `target`. Call `progress` with the returned promise until the promise settles. Then
+    /// pass its value to `result`.
     ///
     /// # Errors
-    /// A required function is missing, there is no cluster to pass, the expression cannot be parsed, or a function that is not `async` has
-    /// thrown an exception.
-    pub(super) fn call(&mut self, target: &CallTarget, args: Vec<Arg>, mode: ScriptMode) -> Result<JsPromise, ScriptException> {
+    /// A required function is missing, there is no cluster to pass, the expression cannot be
+    /// parsed, or a function that is not `async` has thrown an exception.
+    pub(super) fn call(
+        &mut self,
+        target: &CallTarget,
+        args: Vec<Arg>,
+        mode: ScriptMode,
+    ) -> Result<JsPromise, ScriptException> {
         let function = match target {
             CallTarget::Hook(name) => match self.exported(name)? {
                 None if name == "init" && self.is_further_project() => return self.known_cluster(),
                 None if mode == ScriptMode::Client || name == "init" => {
-                    return Err(ScriptException::new(format!("there is no exported function {name}()")));
+                    return Err(ScriptException::new(format!(
+                        "there is no exported function {name}()"
+                    )));
                 }
                 function => function,
             },
@@ -176,14 +216,23 @@ impl Engine {
         for arg in args {
             values.push(match arg {
                 Arg::Json(json) => {
-                    let value = JsValue::from_json(&json, context).map_err(|e| describe(e, context))?;
-                    self.prelude.named.call(&JsValue::undefined(), &[value], context).map_err(|e| describe(e, context))?
+                    let value =
+                        JsValue::from_json(&json, context).map_err(|e| describe(e, context))?;
+                    self.prelude
+                        .named
+                        .call(&JsValue::undefined(), &[value], context)
+                        .map_err(|e| describe(e, context))?
                 }
-                Arg::Handle => self.cluster.clone().ok_or_else(|| ScriptException::new("init() has not returned a cluster yet"))?,
+                Arg::Handle => self
+                    .cluster
+                    .clone()
+                    .ok_or_else(|| ScriptException::new("init() has not returned a cluster yet"))?,
             });
         }
         let returned = match function {
-            Some(function) => function.call(&JsValue::undefined(), &values, context).map_err(|e| describe(e, context))?,
+            Some(function) => function
+                .call(&JsValue::undefined(), &values, context)
+                .map_err(|e| describe(e, context))?,
             None => JsValue::undefined(),
         };
         JsPromise::resolve(returned, context).map_err(|e| describe(e, context))
@@ -193,30 +242,50 @@ impl Engine {
         self.bridge.home.as_ref().is_some_and(|home| !home.project.is_empty())
     }
 
-    /// The cluster object for a script without init(). Only the first project may set options of the cluster, so all other projects may
-    /// omit init().
+    /// The cluster object for a script without init(). Only the first project may set options of
+    /// the cluster, so all other projects may omit init().
     fn known_cluster(&mut self) -> Result<JsPromise, ScriptException> {
         let name = self.bridge.home.as_ref().map_or("", |home| home.cluster.as_str());
         let context = &mut self.context;
-        let cluster = self.prelude.plain_cluster.call(&JsValue::undefined(), &[JsString::from(name).into()], context);
-        cluster.and_then(|cluster| JsPromise::resolve(cluster, context)).map_err(|e| describe(e, context))
+        let cluster = self.prelude.plain_cluster.call(
+            &JsValue::undefined(),
+            &[JsString::from(name).into()],
+            context,
+        );
+        cluster
+            .and_then(|cluster| JsPromise::resolve(cluster, context))
+            .map_err(|e| describe(e, context))
     }
 
     fn exported(&mut self, name: &str) -> Result<Option<JsFunction>, ScriptException> {
-        let exports = self.exports.clone().ok_or_else(|| ScriptException::new("no module is loaded"))?;
+        let exports =
+            self.exports.clone().ok_or_else(|| ScriptException::new("no module is loaded"))?;
         let context = &mut self.context;
-        let arguments = [JsString::from(name).into(), exports.get(js_string!(name), context).unwrap_or_default()];
-        let hook = self.prelude.hook.call(&JsValue::undefined(), &arguments, context).map_err(|e| describe(e, context))?;
+        let arguments = [
+            JsString::from(name).into(),
+            exports.get(js_string!(name), context).unwrap_or_default(),
+        ];
+        let hook = self
+            .prelude
+            .hook
+            .call(&JsValue::undefined(), &arguments, context)
+            .map_err(|e| describe(e, context))?;
         Ok(hook.as_object().and_then(JsFunction::from_object))
     }
 
     fn registered(&mut self, number: u32) -> Result<JsFunction, ScriptException> {
         let context = &mut self.context;
-        let body = self.prelude.registered.call(&JsValue::undefined(), &[number.into()], context).map_err(|e| describe(e, context))?;
-        function(&body).map_err(|_| ScriptException::new("the script registers fewer functions than before"))
+        let body = self
+            .prelude
+            .registered
+            .call(&JsValue::undefined(), &[number.into()], context)
+            .map_err(|e| describe(e, context))?;
+        function(&body)
+            .map_err(|_| ScriptException::new("the script registers fewer functions than before"))
     }
 
-    /// Runs the text as an expression if it can be parsed as one, otherwise as statements (`return` gives their value).
+    /// Runs the text as an expression if it can be parsed as one, otherwise as statements (`return`
+    /// gives their value).
     fn evaluate(&mut self, text: &str, cluster: &str) -> Result<JsPromise, ScriptException> {
         let context = &mut self.context;
         let mut names = vec!["cluster".to_owned()];
@@ -224,56 +293,81 @@ impl Engine {
             Some(cluster) => cluster.clone(),
             None => {
                 let name = JsString::from(cluster).into();
-                self.prelude.plain_cluster.call(&JsValue::undefined(), &[name], context).map_err(|e| describe(e, context))?
+                self.prelude
+                    .plain_cluster
+                    .call(&JsValue::undefined(), &[name], context)
+                    .map_err(|e| describe(e, context))?
             }
         }];
         if let Some(exports) = &self.exports {
             for key in exports.own_property_keys(context).map_err(|e| describe(e, context))? {
                 let PropertyKey::String(name) = &key else { continue };
                 let name = name.to_std_string_lossy();
-                // Skip exports whose names cannot be parameter names, as in `export { x as class }`.
-                if name != "cluster" && context.eval(Source::from_bytes(&format!("(async ({name}) => 0)"))).is_ok() {
-                    values.push(exports.get(key.clone(), context).map_err(|e| describe(e, context))?);
+                // Skip exports whose names cannot be parameter names, as in
+                // `export { x as class }`.
+                if name != "cluster"
+                    && context.eval(Source::from_bytes(&format!("(async ({name}) => 0)"))).is_ok()
+                {
+                    values
+                        .push(exports.get(key.clone(), context).map_err(|e| describe(e, context))?);
                     names.push(name);
                 }
             }
         }
         let names = names.join(", ");
-        let mut parse = |source: String| context.eval(Source::from_bytes(&source).with_path(Path::new(EXPRESSION_NAME)));
+        let mut parse = |source: String| {
+            context.eval(Source::from_bytes(&source).with_path(Path::new(EXPRESSION_NAME)))
+        };
         let function = match parse(format!("(async ({names}) => (\n{text}\n))")) {
             Ok(expression) => Ok(expression),
             Err(_) => parse(format!("(async ({names}) => {{\n{text}\n}})")),
         };
-        let function = function.map_err(|e| describe(e, context)).map_err(|trouble| misspelt(trouble, text))?;
+        let function = function
+            .map_err(|e| describe(e, context))
+            .map_err(|trouble| misspelt(trouble, text))?;
         let function = self::function(&function).map_err(|e| describe(e, context))?;
-        let returned = function.call(&JsValue::undefined(), &values, context).map_err(|e| describe(e, context))?;
+        let returned = function
+            .call(&JsValue::undefined(), &values, context)
+            .map_err(|e| describe(e, context))?;
         JsPromise::resolve(returned, context).map_err(|e| describe(e, context))
     }
 
-    /// Runs everything that can run now, then reports the state of `own`, the promise of the current load or call. Also reports `Failed` if
-    /// another promise was rejected and has no handler.
+    /// Runs everything that can run now, then reports the state of `own`, the promise of the
+    /// current load or call. Also reports `Failed` if another promise was rejected and has no
+    /// handler.
     pub(super) fn progress(&mut self, own: &JsPromise) -> Progress {
         if let Err(trouble) = self.run_jobs() {
             return Progress::Failed(trouble);
         }
         if let Some(reason) = self.bridge.jobs.take_unhandled(Some(own)) {
             let mut trouble = describe(JsError::from_opaque(reason), &mut self.context);
-            trouble.message = format!("a promise was rejected and nothing handles it (is an `await` missing?): {}", trouble.message);
+            trouble.message = format!(
+                "a promise was rejected and nothing handles it (is an `await` missing?): {}",
+                trouble.message
+            );
             return Progress::Failed(trouble);
         }
         match own.state() {
             PromiseState::Pending => Progress::Running,
             PromiseState::Fulfilled(value) => Progress::Returned(value),
-            PromiseState::Rejected(reason) => Progress::Failed(describe(JsError::from_opaque(reason), &mut self.context)),
+            PromiseState::Rejected(reason) => {
+                Progress::Failed(describe(JsError::from_opaque(reason), &mut self.context))
+            }
         }
     }
 
-    /// Converts a call's result to JSON. Returns null if there is no result or the host does not use it. For init(), the result is the
-    /// options of the returned cluster, and the engine keeps the cluster itself for [`Arg::Handle`].
+    /// Converts a call's result to JSON. Returns null if there is no result or the host does not
+    /// use it. For init(), the result is the options of the returned cluster, and the engine keeps
+    /// the cluster itself for [`Arg::Handle`].
     ///
     /// # Errors
     /// init() returned something other than a cluster, or the value cannot be written as JSON.
-    pub(super) fn result(&mut self, target: &CallTarget, value: JsValue, mode: ScriptMode) -> Result<Value, ScriptException> {
+    pub(super) fn result(
+        &mut self,
+        target: &CallTarget,
+        value: JsValue,
+        mode: ScriptMode,
+    ) -> Result<Value, ScriptException> {
         let is_init = matches!(target, CallTarget::Hook(name) if name == "init");
         let encoder = match target {
             CallTarget::Hook(_) if is_init => &self.prelude.options_of,
@@ -293,18 +387,26 @@ impl Engine {
         }
         if is_init {
             if text.is_none() {
-                return Err(ScriptException::new(format!("init() must return a Cluster, not {}", shortened(value.display().to_string()))));
+                return Err(ScriptException::new(format!(
+                    "init() must return a Cluster, not {}",
+                    shortened(value.display().to_string())
+                )));
             }
             self.cluster = Some(value);
         }
-        let json: Value = serde_json::from_str(text.as_deref().unwrap_or("null"))
-            .map_err(|e| ScriptException::new(format!("the result cannot be converted to JSON: {e}")))?;
+        let json: Value = serde_json::from_str(text.as_deref().unwrap_or("null")).map_err(|e| {
+            ScriptException::new(format!("the result cannot be converted to JSON: {e}"))
+        })?;
         bindings::check_depth(&json, 0).map_err(ScriptException::new)?;
         Ok(json)
     }
 
     /// Resolves or rejects the promise of request `id`.
-    pub(super) fn settle(&mut self, id: u64, result: Result<Value, String>) -> Result<(), ScriptException> {
+    pub(super) fn settle(
+        &mut self,
+        id: u64,
+        result: Result<Value, String>,
+    ) -> Result<(), ScriptException> {
         let bridge = Rc::clone(&self.bridge);
         bridge.settle(id, result, &mut self.context).map_err(|e| describe(e, &mut self.context))
     }
@@ -315,27 +417,35 @@ impl Engine {
     }
 }
 
-/// Corrects the line number of a syntax error in an expression. `evaluate` wraps the expression in a function, which adds one line before
-/// it.
+/// Corrects the line number of a syntax error in an expression. `evaluate` wraps the expression in
+/// a function, which adds one line before it.
 fn misspelt(trouble: ScriptException, text: &str) -> ScriptException {
     let place = trouble.message.rsplit_once(" at line ").and_then(|(what, place)| {
         let (line, column) = place.split_once(", col ")?;
         Some((what.trim_end_matches(','), line.parse::<usize>().ok()?.checked_sub(1)?, column))
     });
     match place {
-        Some((_, line, _)) if line > text.lines().count() => ScriptException::new("SyntaxError: the expression is not complete"),
+        Some((_, line, _)) if line > text.lines().count() => {
+            ScriptException::new("SyntaxError: the expression is not complete")
+        }
         Some((what, 1, column)) => ScriptException::new(format!("{what} (column {column})")),
-        Some((what, line, column)) => ScriptException::new(format!("{what} (line {line}, column {column})")),
+        Some((what, line, column)) => {
+            ScriptException::new(format!("{what} (line {line}, column {column})"))
+        }
         None => trouble,
     }
 }
 
 fn object(value: &JsValue) -> JsResult<JsObject> {
-    value.as_object().ok_or_else(|| JsNativeError::typ().with_message("prelude.js: an object was expected").into())
+    value.as_object().ok_or_else(|| {
+        JsNativeError::typ().with_message("prelude.js: an object was expected").into()
+    })
 }
 
 fn function(value: &JsValue) -> JsResult<JsFunction> {
     object(value).and_then(|f| {
-        JsFunction::from_object(f).ok_or_else(|| JsNativeError::typ().with_message("prelude.js: a function was expected").into())
+        JsFunction::from_object(f).ok_or_else(|| {
+            JsNativeError::typ().with_message("prelude.js: a function was expected").into()
+        })
     })
 }

@@ -4,7 +4,8 @@ use boa_engine::{Context, JsError, JsObject, js_string};
 
 use super::{console, loader::Loader};
 
-/// The file name of `prelude.js` in stack traces. We use it to tell the prelude's lines from the user's.
+/// The file name of `prelude.js` in stack traces. We use it to tell the prelude's lines from the
+/// user's.
 pub(crate) const PRELUDE_NAME: &str = "disco:prelude";
 /// The file name of an expression that `disco eval` runs.
 pub(crate) const EXPRESSION_NAME: &str = "disco:eval";
@@ -26,25 +27,36 @@ impl ScriptException {
     }
 }
 
-/// The message, like `TypeError: x is not a function`, and the stack lines that refer to the user's own files.
+/// The message, like `TypeError: x is not a function`, and the stack lines that refer to the user's
+/// own files.
 pub(super) fn describe(error: JsError, context: &mut Context) -> ScriptException {
     let value = match error.into_opaque(context) {
         Ok(value) => value,
-        // An error of the engine itself, such as the recursion limit, cannot become a JavaScript value. Its text already includes the
-        // stack.
+        // An error of the engine itself, such as the recursion limit, cannot become a JavaScript
+        // value. Its text already includes the stack.
         Err(engine) => {
             let text = engine.to_string();
             let (message, stack) = text.split_once('\n').unwrap_or((&text, ""));
-            return ScriptException { message: shortened(message.to_owned()), stack: own_lines(stack) };
+            return ScriptException {
+                message: shortened(message.to_owned()),
+                stack: own_lines(stack),
+            };
         }
     };
-    let Some(error) = value.as_object().filter(JsObject::is::<boa_engine::builtins::error::Error>) else {
-        let thrown = value.as_string().map_or_else(|| value.display().to_string(), |text| text.to_std_string_lossy());
+    let Some(error) = value.as_object().filter(JsObject::is::<boa_engine::builtins::error::Error>)
+    else {
+        let thrown = value
+            .as_string()
+            .map_or_else(|| value.display().to_string(), |text| text.to_std_string_lossy());
         return ScriptException::new(shortened(thrown));
     };
     // The script's getters may throw or return anything here. In that case, use an empty text.
     let mut word = |key: &str| {
-        error.get(js_string!(key), context).ok().and_then(|v| v.as_string().map(|s| s.to_std_string_lossy())).unwrap_or_default()
+        error
+            .get(js_string!(key), context)
+            .ok()
+            .and_then(|v| v.as_string().map(|s| s.to_std_string_lossy()))
+            .unwrap_or_default()
     };
     let name = word("name");
     let message = word("message");
@@ -61,17 +73,27 @@ pub(super) fn describe(error: JsError, context: &mut Context) -> ScriptException
     trouble
 }
 
-/// Corrects the position in the error for an undefined name. Boa reports a position that is too early, namely that of the preceding code in
-/// the same function. Undefined names are the most common mistake, so the correction is worth the effort. We search the source for the
-/// name, starting at the reported position, and use the first match.
+/// Corrects the position in the error for an undefined name. Boa reports a position that is too
+/// early, namely that of the preceding code in the same function. Undefined names are the most
+/// common mistake, so the correction is worth the effort. We search the source for the name,
+/// starting at the reported position, and use the first match.
 fn place_unknown_name(trouble: &mut ScriptException, context: &Context) {
-    let word = trouble.message.strip_prefix("ReferenceError: ").and_then(|m| m.strip_suffix(" is not defined"));
+    let word = trouble
+        .message
+        .strip_prefix("ReferenceError: ")
+        .and_then(|m| m.strip_suffix(" is not defined"));
     let first = trouble.stack.lines().next().unwrap_or_default();
-    let place = first.rsplit_once('(').map_or(first.trim_start().trim_start_matches("at "), |(_, place)| place.trim_end_matches(')'));
+    let place = first
+        .rsplit_once('(')
+        .map_or(first.trim_start().trim_start_matches("at "), |(_, place)| {
+            place.trim_end_matches(')')
+        });
     let mut parts = place.split(':');
     let file = parts.next().unwrap_or_default();
     let from = (number(parts.next()), number(parts.next()));
-    let found = word.zip(context.downcast_module_loader::<Loader>()).and_then(|(word, loader)| loader.find(file, word, from));
+    let found = word
+        .zip(context.downcast_module_loader::<Loader>())
+        .and_then(|(word, loader)| loader.find(file, word, from));
     if let Some((line, column)) = found {
         trouble.stack = trouble.stack.replacen(place, &format!("{file}:{line}:{column}"), 1);
     }
@@ -81,12 +103,16 @@ fn number(text: Option<&str>) -> usize {
     text.and_then(|text| text.parse().ok()).unwrap_or(1)
 }
 
-/// Keeps only the stack lines that refer to the user's own files. If there are many, keeps only the innermost ones.
+/// Keeps only the stack lines that refer to the user's own files. If there are many, keeps only the
+/// innermost ones.
 fn own_lines(stack: &str) -> String {
     let own: Vec<String> = stack
         .lines()
         .filter(|line| {
-            !line.contains("(native") && !line.contains(PRELUDE_NAME) && !line.contains(EXPRESSION_NAME) && !line.trim().is_empty()
+            !line.contains("(native")
+                && !line.contains(PRELUDE_NAME)
+                && !line.contains(EXPRESSION_NAME)
+                && !line.trim().is_empty()
         })
         .map(without_name)
         .collect();
@@ -97,8 +123,9 @@ fn own_lines(stack: &str) -> String {
     shown
 }
 
-/// Simplifies a stack line. Boa shows both the module's top level and unnamed functions as `<main> (file:line:column)`, so we drop the name
-/// and keep only the location. If Boa does not know the line and column (`:?:?`), we keep only the file.
+/// Simplifies a stack line. Boa shows both the module's top level and unnamed functions as
+/// `<main> (file:line:column)`, so we drop the name and keep only the location. If Boa does not
+/// know the line and column (`:?:?`), we keep only the file.
 fn without_name(line: &str) -> String {
     let line = line.replace(":?:?", "");
     match line.split_once("<main> (") {

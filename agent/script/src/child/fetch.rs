@@ -1,4 +1,5 @@
-//! Implements `fetch` for scripts. Each HTTP(S) request runs in its own thread, with limits on time and size.
+//! Implements `fetch` for scripts. Each HTTP(S) request runs in its own thread, with limits on time
+//! and size.
 
 use std::{
     collections::BTreeMap,
@@ -47,17 +48,28 @@ impl Request {
     /// The names of the secrets in its headers.
     pub(super) fn secrets(&self) -> Vec<&str> {
         let parts = self.headers.iter().flat_map(|(_, parts)| parts);
-        parts.filter_map(|part| if let Part::Secret { secret } = part { Some(secret.as_str()) } else { None }).collect()
+        parts
+            .filter_map(|part| {
+                if let Part::Secret { secret } = part { Some(secret.as_str()) } else { None }
+            })
+            .collect()
     }
 }
 
-/// Starts a request. `secrets` has the values of its secrets by their names. `done` is called with `{ status, headers, body }`, or with the
-/// reason why the request failed.
-pub(super) fn start(request: Request, secrets: Value, confined: bool, done: impl FnOnce(Result<Value, String>) + Clone + Send + 'static) {
+/// Starts a request. `secrets` has the values of its secrets by their names. `done` is called with
+/// `{ status, headers, body }`, or with the reason why the request failed.
+pub(super) fn start(
+    request: Request,
+    secrets: Value,
+    confined: bool,
+    done: impl FnOnce(Result<Value, String>) + Clone + Send + 'static,
+) {
     let spare = done.clone();
     let spawned = thread::Builder::new().stack_size(THREAD_STACK_BYTES).spawn(move || {
         let url = request.url.clone();
-        done(fetch(request, &secrets, confined).map_err(|why| format!("cannot fetch {url}: {why}")));
+        done(
+            fetch(request, &secrets, confined).map_err(|why| format!("cannot fetch {url}: {why}")),
+        );
     });
     if let Err(e) = spawned {
         spare(Err(format!("cannot fetch: {e}")));
@@ -77,15 +89,22 @@ fn fetch(request: Request, secrets: &Value, confined: bool) -> Result<Value, Str
     }
     let agent = match confined {
         // A proxy would resolve the name itself.
-        true => ureq::Agent::with_parts(config.proxy(None).build(), DefaultConnector::default(), Confined(DefaultResolver::default())),
+        true => ureq::Agent::with_parts(
+            config.proxy(None).build(),
+            DefaultConnector::default(),
+            Confined(DefaultResolver::default()),
+        ),
         false => config.build().new_agent(),
     };
-    let mut described = ureq::http::Request::builder().method(request.method.as_str()).uri(&request.url);
+    let mut described =
+        ureq::http::Request::builder().method(request.method.as_str()).uri(&request.url);
     for (name, parts) in &request.headers {
         let texts = parts.iter().map(|part| match part {
             Part::Text(text) => text.as_str(),
             // A value from a file or a pipe often ends with a newline, which no header can have.
-            Part::Secret { secret } => secrets[secret].as_str().unwrap_or_default().trim_end_matches(['\r', '\n']),
+            Part::Secret { secret } => {
+                secrets[secret].as_str().unwrap_or_default().trim_end_matches(['\r', '\n'])
+            }
         });
         described = described.header(name, texts.collect::<String>());
     }
@@ -95,7 +114,12 @@ fn fetch(request: Request, secrets: &Value, confined: bool) -> Result<Value, Str
     };
     let mut answer = answer.map_err(|e| reason(&e))?;
     let mut body = Vec::new();
-    answer.body_mut().as_reader().take(FETCH_BODY_BYTES_MAX as u64 + 1).read_to_end(&mut body).map_err(|e| e.to_string())?;
+    answer
+        .body_mut()
+        .as_reader()
+        .take(FETCH_BODY_BYTES_MAX as u64 + 1)
+        .read_to_end(&mut body)
+        .map_err(|e| e.to_string())?;
     if body.len() > FETCH_BODY_BYTES_MAX {
         return Err(format!("the answer is larger than {} KiB", FETCH_BODY_BYTES_MAX / 1024));
     }
@@ -103,32 +127,47 @@ fn fetch(request: Request, secrets: &Value, confined: bool) -> Result<Value, Str
     for (name, value) in answer.headers() {
         let value = String::from_utf8_lossy(value.as_bytes());
         // RFC 9110, 5.3: lines with the same name are one list.
-        headers.entry(name.as_str()).and_modify(|known| *known = format!("{known}, {value}")).or_insert_with(|| value.to_string());
+        headers
+            .entry(name.as_str())
+            .and_modify(|known| *known = format!("{known}, {value}"))
+            .or_insert_with(|| value.to_string());
     }
-    Ok(json!({ "status": answer.status().as_u16(), "headers": headers, "body": String::from_utf8_lossy(&body) }))
+    Ok(
+        json!({ "status": answer.status().as_u16(), "headers": headers, "body": String::from_utf8_lossy(&body) }),
+    )
 }
 
-/// Refuses the addresses that only this machine reaches. The check is in the resolver, because it then sees the very addresses that are
-/// connected to: behind any name, in any notation, and after each redirect.
+/// Refuses the addresses that only this machine reaches. The check is in the resolver, because it
+/// then sees the very addresses that are connected to: behind any name, in any notation, and after
+/// each redirect.
 #[derive(Debug)]
 struct Confined<R>(R);
 
 impl<R: Resolver> Resolver for Confined<R> {
-    fn resolve(&self, uri: &Uri, config: &Config, timeout: NextTimeout) -> Result<ResolvedSocketAddrs, ureq::Error> {
+    fn resolve(
+        &self,
+        uri: &Uri,
+        config: &Config,
+        timeout: NextTimeout,
+    ) -> Result<ResolvedSocketAddrs, ureq::Error> {
         let addresses = self.0.resolve(uri, config, timeout)?;
-        check(addresses.iter().map(|address| address.ip())).map_err(|why| ureq::Error::Io(io::Error::other(why)))?;
+        check(addresses.iter().map(|address| address.ip()))
+            .map_err(|why| ureq::Error::Io(io::Error::other(why)))?;
         Ok(addresses)
     }
 }
 
 fn check(mut addresses: impl Iterator<Item = IpAddr>) -> Result<(), String> {
     match addresses.find(|address| is_of_node(*address)) {
-        Some(address) => Err(Permission::Run.missing(&format!("only the leader itself reaches {address}"))),
+        Some(address) => {
+            Err(Permission::Run.missing(&format!("only the leader itself reaches {address}")))
+        }
         None => Ok(()),
     }
 }
 
-/// Formats an error. ureq prints I/O errors like `io: Connection refused (os error 111)`, and this function omits the prefix `io: `.
+/// Formats an error. ureq prints I/O errors like `io: Connection refused (os error 111)`, and this
+/// function omits the prefix `io: `.
 fn reason(e: &ureq::Error) -> String {
     match e {
         ureq::Error::Io(e) => e.to_string(),
@@ -142,8 +181,14 @@ mod tests {
 
     #[test]
     fn one_address_of_the_node_among_those_of_a_name_is_enough_to_refuse_it() {
-        let checked = |addresses: &[&str]| check(addresses.iter().map(|address| address.parse().expect("it is an address")));
+        let checked = |addresses: &[&str]| {
+            check(addresses.iter().map(|address| address.parse().expect("it is an address")))
+        };
         assert_eq!(checked(&["203.0.113.7", "10.0.0.9"]), Ok(()));
-        assert!(checked(&["203.0.113.7", "::1"]).expect_err("one is the node's").starts_with("only the leader itself reaches ::1"));
+        assert!(
+            checked(&["203.0.113.7", "::1"])
+                .expect_err("one is the node's")
+                .starts_with("only the leader itself reaches ::1")
+        );
     }
 }

@@ -7,8 +7,9 @@ use std::{
 
 type Job = Box<dyn FnOnce()>;
 
-/// Starts up to `max` jobs at once. The caller must call `handle_finished` when a job has finished. The queue needs no limit of its own,
-/// because each job belongs to a request of the script, and `Bridge` limits the number of open requests.
+/// Starts up to `max` jobs at once. The caller must call `handle_finished` when a job has finished.
+/// The queue needs no limit of its own, because each job belongs to a request of the script, and
+/// `Bridge` limits the number of open requests.
 pub(super) struct JobQueue {
     max: usize,
     running: Cell<usize>,

@@ -1,11 +1,12 @@
-//! The jobs that a script still has to run: promise reactions, module loads and timers. This file also tracks rejected promises that have
-//! no handler.
+//! The jobs that a script still has to run: promise reactions, module loads and timers. This file
+//! also tracks rejected promises that have no handler.
 //!
-//! Boa, the JavaScript engine, only enqueues jobs, and a job executor runs them. Boa's own job executor busy-waits while a job is pending.
-//! Our executor runs all jobs that are ready and then returns, so that the process can sleep until the next timer or event. We never have
-//! to wait for one of Boa's futures, because Boa uses futures only to load modules, and a load completes at its first poll. Slow operations
-//! (requests to the parent process, `fetch`, `run`) use no futures. Each of them returns a promise, which is resolved when the event with
-//! its result arrives.
+//! Boa, the JavaScript engine, only enqueues jobs, and a job executor runs them. Boa's own job
+//! executor busy-waits while a job is pending. Our executor runs all jobs that are ready and then
+//! returns, so that the process can sleep until the next timer or event. We never have to wait for
+//! one of Boa's futures, because Boa uses futures only to load modules, and a load completes at its
+//! first poll. Slow operations (requests to the parent process, `fetch`, `run`) use no futures.
+//! Each of them returns a promise, which is resolved when the event with its result arrives.
 
 use std::{
     cell::{Cell, RefCell},
@@ -29,8 +30,8 @@ use boa_engine::{
 
 use disco_model::base::limits::SCRIPT_TIMERS_MAX;
 
-/// How many rejected promises we keep. We report only one of them, and a script that rejects thousands of promises must not fill our
-/// memory.
+/// How many rejected promises we keep. We report only one of them, and a script that rejects
+/// thousands of promises must not fill our memory.
 const REJECTIONS_KEPT: usize = 64;
 
 #[derive(Default)]
@@ -50,8 +51,8 @@ impl JobExecutor for Jobs {
             Job::PromiseJob(job) => self.reactions.borrow_mut().push_back(job),
             Job::GenericJob(job) => self.generic.borrow_mut().push_back(job),
             Job::AsyncJob(job) => self.loads.borrow_mut().push_back(job),
-            // Ignore all other kinds of jobs. Clean-up jobs never complete, and Boa itself creates no timer jobs: scripts set timers with
-            // `set_timer`.
+            // Ignore all other kinds of jobs. Clean-up jobs never complete, and Boa itself creates
+            // no timer jobs: scripts set timers with `set_timer`.
             _ => {}
         }
     }
@@ -62,11 +63,12 @@ impl JobExecutor for Jobs {
 }
 
 impl Jobs {
-    /// Runs until no job is left that can run now. With an endless promise chain, `run` never returns, and the host kills the process
-    /// after a time limit.
+    /// Runs until no job is left that can run now. With an endless promise chain, `run` never
+    /// returns, and the host kills the process after a time limit.
     ///
     /// # Errors
-    /// A timer's callback threw an exception. The script cannot catch such an exception outside the callback.
+    /// A timer's callback threw an exception. The script cannot catch such an exception outside the
+    /// callback.
     pub(super) fn run(&self, context: &mut Context) -> JsResult<()> {
         loop {
             self.run_ready(context)?;
@@ -77,8 +79,8 @@ impl Jobs {
 
     fn run_ready(&self, context: &mut Context) -> JsResult<()> {
         loop {
-            // Take the job out in a separate statement, so that the borrow of the queue ends before the job runs: the job may enqueue more
-            // jobs.
+            // Take the job out in a separate statement, so that the borrow of the queue ends before
+            // the job runs: the job may enqueue more jobs.
             let reaction = self.reactions.borrow_mut().pop_front();
             if let Some(job) = reaction {
                 job.call(context)?;
@@ -105,10 +107,17 @@ impl Jobs {
     ///
     /// # Errors
     /// A `RangeError` if too many timers are pending.
-    pub(crate) fn set_timer(&self, body: JsFunction, delay: Duration, now: Instant) -> JsResult<u32> {
+    pub(crate) fn set_timer(
+        &self,
+        body: JsFunction,
+        delay: Duration,
+        now: Instant,
+    ) -> JsResult<u32> {
         let mut timers = self.timers.borrow_mut();
         if timers.len() == SCRIPT_TIMERS_MAX {
-            return Err(JsNativeError::range().with_message(format!("more than {SCRIPT_TIMERS_MAX} timers are pending")).into());
+            return Err(JsNativeError::range()
+                .with_message(format!("more than {SCRIPT_TIMERS_MAX} timers are pending"))
+                .into());
         }
         self.last_timer.set(self.last_timer.get().wrapping_add(1));
         let id = self.last_timer.get();
@@ -132,8 +141,9 @@ impl Jobs {
 
     // ---- rejections
 
-    /// If a promise was rejected and has no handler, returns the rejection reason. Call this only when no pending job could still add a
-    /// handler. Skips the promise `own`, because the caller checks it.
+    /// If a promise was rejected and has no handler, returns the rejection reason. Call this only
+    /// when no pending job could still add a handler. Skips the promise `own`, because the caller
+    /// checks it.
     pub(crate) fn take_unhandled(&self, own: Option<&JsPromise>) -> Option<JsValue> {
         self.rejections.take().into_iter().map(JsObject::upcast).find_map(|object| {
             let promise = JsPromise::from_object(object).ok()?;
@@ -147,7 +157,8 @@ impl Jobs {
         })
     }
 
-    /// Deletes all jobs. Called when a load or a call has ended, so that none of its jobs runs during the next one.
+    /// Deletes all jobs. Called when a load or a call has ended, so that none of its jobs runs
+    /// during the next one.
     pub(super) fn clear(&self) {
         self.reactions.take();
         self.generic.take();
@@ -163,19 +174,29 @@ fn poll_load(job: NativeAsyncJob, context: &mut Context) -> JsResult<()> {
     let future = pin!(job.call(&context));
     match future.poll(&mut TaskContext::from_waker(Waker::noop())) {
         Poll::Ready(result) => result.map(|_| ()),
-        Poll::Pending => Err(JsError::from(JsNativeError::error().with_message("a module load did not complete immediately"))),
+        Poll::Pending => Err(JsError::from(
+            JsNativeError::error().with_message("a module load did not complete immediately"),
+        )),
     }
 }
 
-/// Tells [`Jobs`] about rejected promises. If a handler is added later, the promise is removed from the list of rejections.
+/// Tells [`Jobs`] about rejected promises. If a handler is added later, the promise is removed from
+/// the list of rejections.
 pub(crate) struct Hooks(pub Rc<Jobs>);
 
 impl HostHooks for Hooks {
-    fn promise_rejection_tracker(&self, promise: &JsObject<Promise>, operation: OperationType, _: &mut Context) {
+    fn promise_rejection_tracker(
+        &self,
+        promise: &JsObject<Promise>,
+        operation: OperationType,
+        _: &mut Context,
+    ) {
         let mut rejections = self.0.rejections.borrow_mut();
         match operation {
             OperationType::Handle => rejections.retain(|known| !JsObject::equals(known, promise)),
-            OperationType::Reject if rejections.len() < REJECTIONS_KEPT => rejections.push(promise.clone()),
+            OperationType::Reject if rejections.len() < REJECTIONS_KEPT => {
+                rejections.push(promise.clone())
+            }
             OperationType::Reject => {}
         }
     }

@@ -1,9 +1,10 @@
-//! The executor is the child process that runs a script. Its parent process is called the host. The executor answers the host's requests,
-//! and exits when it is idle.
+//! The executor is the child process that runs a script. Its parent process is called the host. The
+//! executor answers the host's requests, and exits when it is idle.
 //!
-//! The main thread runs the script, and otherwise sleeps on a queue of [`Event`]s. A second thread reads the socket. When the host exits,
-//! that thread notices the closed socket and ends the executor, even while the script is in an endless loop. The executor limits its
-//! address space and lowers its priority before it runs the first line of a script.
+//! The main thread runs the script, and otherwise sleeps on a queue of [`Event`]s. A second thread
+//! reads the socket. When the host exits, that thread notices the closed socket and ends the
+//! executor, even while the script is in an endless loop. The executor limits its address space and
+//! lowers its priority before it runs the first line of a script.
 
 mod bindings;
 mod channel;
@@ -41,28 +42,32 @@ use crate::{
 };
 use disco_os::{syscall, syscall::Resource};
 
-/// When a script has waited this long, the executor releases memory. Such a script may wait much longer, for example for a machine to boot
-/// or for the user to answer a question.
+/// When a script has waited this long, the executor releases memory. Such a script may wait much
+/// longer, for example for a machine to boot or for the user to answer a question.
 const REST_AFTER: Duration = Duration::from_millis(300);
-/// A script that is called frequently never waits as long as `REST_AFTER`. So the executor also releases memory after a call, but at most
-/// once in this interval.
+/// A script that is called frequently never waits as long as `REST_AFTER`. So the executor also
+/// releases memory after a call, but at most once in this interval.
 const CODE_KEPT: Duration = Duration::from_secs(1);
 /// Scripts have a lower priority than normal processes (nice(2)).
 const NICE: i32 = 10;
 
-/// The main function of `disco` and `discod` when their first argument is `__script`. It never returns. The process exits with 0 when it is
-/// idle or its host has ended, with 1 if the executor cannot start, and with 2 if no host started it. Otherwise it ends only by a signal,
-/// which the host turns into an error message.
+/// The main function of `disco` and `discod` when their first argument is `__script`. It never
+/// returns. The process exits with 0 when it is idle or its host has ended, with 1 if the executor
+/// cannot start, and with 2 if no host started it. Otherwise it ends only by a signal, which the
+/// host turns into an error message.
 pub fn child_main() -> ! {
     let Some(descriptor) = syscall::take_descriptor_3() else {
-        eprintln!("error: `__script` is an internal command: disco and discod use it to start their script executor");
+        eprintln!(
+            "error: `__script` is an internal command: disco and discod use it to start their \
+             script executor"
+        );
         process::exit(2);
     };
-    // Use only one malloc arena. A separate arena for the second thread would reserve 64 MiB of the address space that we are about to
-    // limit.
+    // Use only one malloc arena. A separate arena for the second thread would reserve 64 MiB of the
+    // address space that we are about to limit.
     syscall::tune_memory();
-    // Split the memory mapping of the binary into small blocks, so that each page fault maps fewer pages. This step only saves memory, and
-    // scripts also work without it.
+    // Split the memory mapping of the binary into small blocks, so that each page fault maps fewer
+    // pages. This step only saves memory, and scripts also work without it.
     syscall::give_back_memory();
     panic::set_hook(Box::new(|info| {
         // The host reads this text after this process has died.
@@ -80,8 +85,9 @@ pub fn child_main() -> ! {
     }
 }
 
-/// Closes stray descriptors, makes this process the first victim of the OOM killer, and disables core dumps. Failures are ignored, because
-/// scripts also run without these settings. `Executor::start` sets the limits that matter.
+/// Closes stray descriptors, makes this process the first victim of the OOM killer, and disables
+/// core dumps. Failures are ignored, because scripts also run without these settings.
+/// `Executor::start` sets the limits that matter.
 fn harmless() {
     let _ = syscall::close_descriptors_from(4);
     let _ = syscall::set_oom_score(1000);
@@ -115,24 +121,55 @@ enum Task {
 impl Executor {
     fn start(socket: UnixStream) -> io::Result<Executor> {
         let first = frame::read(&socket)?.ok_or(io::ErrorKind::UnexpectedEof)?;
-        let ToChild::Start { modules, home, memory_bytes, idle_ms, commands_max, rehearsal, confined } = first else {
-            return Err(io::Error::new(io::ErrorKind::InvalidData, "the first frame is not `start`"));
+        let ToChild::Start {
+            modules,
+            home,
+            memory_bytes,
+            idle_ms,
+            commands_max,
+            rehearsal,
+            confined,
+        } = first
+        else {
+            return Err(io::Error::new(
+                io::ErrorKind::InvalidData,
+                "the first frame is not `start`",
+            ));
         };
         let (sender, events) = mpsc::channel();
         let reading = socket.try_clone()?;
         let to_main = sender.clone();
-        thread::Builder::new().stack_size(THREAD_STACK_BYTES).spawn(move || read_frames(&reading, &to_main))?;
+        thread::Builder::new()
+            .stack_size(THREAD_STACK_BYTES)
+            .spawn(move || read_frames(&reading, &to_main))?;
         let line = HostChannel::new(socket);
-        let bridge = Rc::new(BindingState::new(Rc::new(Jobs::default()), line, sender, home, commands_max, rehearsal, confined));
-        let engine = Engine::new(Rc::clone(&bridge), modules).map_err(|e| io::Error::other(e.to_string()))?;
+        let bridge = Rc::new(BindingState::new(
+            Rc::new(Jobs::default()),
+            line,
+            sender,
+            home,
+            commands_max,
+            rehearsal,
+            confined,
+        ));
+        let engine = Engine::new(Rc::clone(&bridge), modules)
+            .map_err(|e| io::Error::other(e.to_string()))?;
         syscall::limit_growth(memory_bytes)?;
-        // Unmap the code pages, because much of the code that created the engine will not run again.
+        // Unmap the code pages, because much of the code that created the engine will not run
+        // again.
         let _ = syscall::release_code_pages();
-        // Lower the priority only now: on a busy machine, starting at low priority could exceed the host's timeout. Ignore a failure, as
-        // in `harmless`.
+        // Lower the priority only now: on a busy machine, starting at low priority could exceed the
+        // host's timeout. Ignore a failure, as in `harmless`.
         let _ = syscall::lower_priority(NICE);
         bridge.line.send(&ToHost::Ready);
-        Ok(Executor { engine, bridge, events, current: None, idle: Duration::from_millis(idle_ms), released: Instant::now() })
+        Ok(Executor {
+            engine,
+            bridge,
+            events,
+            current: None,
+            idle: Duration::from_millis(idle_ms),
+            released: Instant::now(),
+        })
     }
 
     fn run(mut self) -> ! {
@@ -188,17 +225,23 @@ impl Executor {
         let waits = self.bridge.waits_for_requests();
         match progress {
             Progress::Failed(trouble) => self.finish(Err(trouble)),
-            // A hook ends only when all its requests have ended. This ensures that a call like `cluster.scale(3)` is carried out even
-            // without `await`.
-            Progress::Returned(_) | Progress::Running if waits => self.current = Some((task, promise)),
+            // A hook ends only when all its requests have ended. This ensures that a call like
+            // `cluster.scale(3)` is carried out even without `await`.
+            Progress::Returned(_) | Progress::Running if waits => {
+                self.current = Some((task, promise))
+            }
             Progress::Returned(value) => {
                 let answer = self.answer(&task, value);
                 self.finish(answer);
             }
-            Progress::Running if self.bridge.jobs.poll_deadline().is_some() => self.current = Some((task, promise)),
+            Progress::Running if self.bridge.jobs.poll_deadline().is_some() => {
+                self.current = Some((task, promise))
+            }
             Progress::Running => {
                 self.finish(Err(ScriptException {
-                    message: "it waits for a promise that never resolves: no timer and no request is pending".to_owned(),
+                    message: "it waits for a promise that never resolves: no timer and no request \
+                              is pending"
+                        .to_owned(),
                     stack: String::new(),
                 }));
             }
@@ -212,11 +255,14 @@ impl Executor {
                 let (hooks, values) = self.engine.exported_names();
                 Ok(ToHost::Loaded { hooks, values })
             }
-            Task::Call { target, mode } => Ok(ToHost::Done { value: self.engine.result(target, value, *mode)? }),
+            Task::Call { target, mode } => {
+                Ok(ToHost::Done { value: self.engine.result(target, value, *mode)? })
+            }
         }
     }
 
-    /// Ends the current task and sends its answer. Also drops the task's remaining jobs and requests.
+    /// Ends the current task and sends its answer. Also drops the task's remaining jobs and
+    /// requests.
     fn finish(&mut self, answer: Result<ToHost, ScriptException>) {
         self.current = None;
         self.bridge.jobs.clear();
@@ -225,12 +271,19 @@ impl Executor {
         self.bridge.commands.clear();
         let last = self.bridge.console.borrow_mut().finish();
         self.bridge.show(last);
-        let failed = |trouble: ScriptException| ToHost::Failed { message: trouble.message, stack: trouble.stack };
+        let failed = |trouble: ScriptException| ToHost::Failed {
+            message: trouble.message,
+            stack: trouble.stack,
+        };
         let answer = answer.unwrap_or_else(failed);
         if let Err(e) = self.bridge.line.try_send(&answer) {
-            self.bridge.line.send(&ToHost::Failed { message: format!("the result is too large: {e}"), stack: String::new() });
+            self.bridge.line.send(&ToHost::Failed {
+                message: format!("the result is too large: {e}"),
+                stack: String::new(),
+            });
         }
-        // The host stops measuring the script's run time when it gets the answer, so it needs no `Waiting` frame.
+        // The host stops measuring the script's run time when it gets the answer, so it needs no
+        // `Waiting` frame.
         self.bridge.line.note_busy(false);
         if self.released.elapsed() >= CODE_KEPT {
             self.released = Instant::now();
@@ -238,8 +291,8 @@ impl Executor {
         }
     }
 
-    /// Sleeps until an event arrives, and returns it. Returns `None` if a deadline comes first: a timer is due, the console must report
-    /// dropped lines, or the idle timeout has expired.
+    /// Sleeps until an event arrives, and returns it. Returns `None` if a deadline comes first: a
+    /// timer is due, the console must report dropped lines, or the idle timeout has expired.
     fn wait(&mut self) -> Option<Event> {
         let deadline = match self.current {
             None => Some(Instant::now() + self.idle),
@@ -255,14 +308,15 @@ impl Executor {
             let lines = self.bridge.console.borrow_mut().handle_tick(Instant::now());
             self.bridge.show(lines);
         } else {
-            // An event now means a new load or call. The host started measuring the run time when it sent that request, so it needs no
-            // `Busy` frame.
+            // An event now means a new load or call. The host started measuring the run time when
+            // it sent that request, so it needs no `Busy` frame.
             self.bridge.line.note_busy(event.is_ok());
         }
         match event {
             Ok(event) => Some(event),
             Err(RecvTimeoutError::Timeout) => None,
-            // Does not happen in practice: the reader thread ends the whole process instead of dropping its sender.
+            // Does not happen in practice: the reader thread ends the whole process instead of
+            // dropping its sender.
             Err(RecvTimeoutError::Disconnected) => end_all(),
         }
     }
@@ -282,8 +336,9 @@ impl Executor {
     }
 }
 
-/// Releases memory that a waiting script does not need: garbage (Boa itself collects only once a megabyte has accumulated), free
-/// heap memory, stack pages that only deep calls needed, and pages of the interpreter's code.
+/// Releases memory that a waiting script does not need: garbage (Boa itself collects only once a
+/// megabyte has accumulated), free heap memory, stack pages that only deep calls needed, and pages
+/// of the interpreter's code.
 fn rest() {
     boa_gc::force_collect();
     syscall::trim_allocator();

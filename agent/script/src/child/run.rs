@@ -1,11 +1,13 @@
-//! Implements `run` for scripts: runs a native program without a shell, with limits on time and output.
+//! Implements `run` for scripts: runs a native program without a shell, with limits on time and
+//! output.
 //!
-//! The program must not inherit the script's limit on address space, so we lift that limit for our own process while the program starts.
-//! The script cannot exploit the lifted limit, because the script's own thread is busy starting the program during that time.
+//! The program must not inherit the script's limit on address space, so we lift that limit for our
+//! own process while the program starts. The script cannot exploit the lifted limit, because the
+//! script's own thread is busy starting the program during that time.
 //!
-//! Each program has a process group of its own. When the program ends, the rest of its group is killed. All groups are in the session of
-//! this process, the executor. When the parent process ends the executor, it kills the whole session. So the script's programs end with the
-//! executor.
+//! Each program has a process group of its own. When the program ends, the rest of its group is
+//! killed. All groups are in the session of this process, the executor. When the parent process
+//! ends the executor, it kills the whole session. So the script's programs end with the executor.
 
 use std::{
     io::{self, Read, Write},
@@ -29,10 +31,11 @@ use disco_os::{
     syscall::{PollInterest, ProcessHandle, Resource, SIGKILL},
 };
 
-/// When poll(2) reports a pipe as writable, this many bytes can be written without blocking (POSIX PIPE_BUF).
+/// When poll(2) reports a pipe as writable, this many bytes can be written without blocking (POSIX
+/// PIPE_BUF).
 const PIPE_BUF: usize = if cfg!(target_os = "macos") { 512 } else { 4096 };
-/// How long to keep reading output after a program has ended. After that, only a process that has left the program's group can still have
-/// the output open.
+/// How long to keep reading output after a program has ended. After that, only a process that has
+/// left the program's group can still have the output open.
 const LAST_OUTPUT: Duration = Duration::from_millis(100);
 
 #[derive(Deserialize)]
@@ -44,8 +47,12 @@ struct Request {
     timeout_ms: Option<u64>,
 }
 
-/// Starts the program that `prelude.js` described. `done` gets `{ status, signal, stdout, stderr }`, or the reason why there is no result.
-pub(super) fn start(request: Value, done: impl FnOnce(Result<Value, String>) + Clone + Send + 'static) {
+/// Starts the program that `prelude.js` described. `done` gets
+/// `{ status, signal, stdout, stderr }`, or the reason why there is no result.
+pub(super) fn start(
+    request: Value,
+    done: impl FnOnce(Result<Value, String>) + Clone + Send + 'static,
+) {
     let request: Request = match serde_json::from_value(request) {
         Ok(request) => request,
         Err(e) => return done(Err(format!("run(): {e}"))),
@@ -57,8 +64,12 @@ pub(super) fn start(request: Value, done: impl FnOnce(Result<Value, String>) + C
     let spare = done.clone();
     let program = request.program.clone();
     let spawned = thread::Builder::new().stack_size(THREAD_STACK_BYTES).spawn(move || {
-        let timeout = Duration::from_millis(request.timeout_ms.unwrap_or(EXTERNAL_COMMAND_TIMEOUT_MS));
-        done(watch(child, request.stdin.unwrap_or_default().into_bytes(), timeout).map_err(|why| format!("`{}` {why}", request.program)));
+        let timeout =
+            Duration::from_millis(request.timeout_ms.unwrap_or(EXTERNAL_COMMAND_TIMEOUT_MS));
+        done(
+            watch(child, request.stdin.unwrap_or_default().into_bytes(), timeout)
+                .map_err(|why| format!("`{}` {why}", request.program)),
+        );
     });
     if let Err(e) = spawned {
         spare(Err(format!("cannot watch `{program}`: {e}")));
@@ -80,17 +91,25 @@ fn spawn(request: &Request) -> io::Result<Child> {
 }
 
 fn watch(mut child: Child, input: Vec<u8>, timeout: Duration) -> Result<Value, String> {
-    let result = talk(&mut child, &input, Instant::now() + timeout).and_then(|output| Ok((output, end(&mut child)?)));
+    let result = talk(&mut child, &input, Instant::now() + timeout)
+        .and_then(|output| Ok((output, end(&mut child)?)));
     match result {
         Ok(((stdout, stderr), status)) => {
             let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
-            Ok(json!({ "status": status.code(), "signal": status.signal(), "stdout": text(&stdout), "stderr": text(&stderr) }))
+            Ok(
+                json!({ "status": status.code(), "signal": status.signal(), "stdout": text(&stdout), "stderr": text(&stderr) }),
+            )
         }
         Err(trouble) => {
             let _ = end(&mut child);
             Err(match trouble {
-                RunError::TooLong => format!("took longer than {} and was stopped", seconds(timeout)),
-                RunError::TooMuch => format!("wrote more than {} KiB and was stopped", EXTERNAL_COMMAND_OUTPUT_BYTES_MAX / 1024),
+                RunError::TooLong => {
+                    format!("took longer than {} and was stopped", seconds(timeout))
+                }
+                RunError::TooMuch => format!(
+                    "wrote more than {} KiB and was stopped",
+                    EXTERNAL_COMMAND_OUTPUT_BYTES_MAX / 1024
+                ),
                 RunError::Io(e) => format!("could not be watched: {e}"),
             })
         }
@@ -103,7 +122,8 @@ fn end(child: &mut Child) -> io::Result<ExitStatus> {
     child.wait()
 }
 
-/// Kills the program's process group. The program is not reaped yet, so its pid cannot have been reused as the id of another group.
+/// Kills the program's process group. The program is not reaped yet, so its pid cannot have been
+/// reused as the id of another group.
 fn kill_group(child: &Child) {
     let _ = syscall::signal_group(child.id(), SIGKILL);
 }
@@ -120,9 +140,13 @@ impl From<io::Error> for RunError {
     }
 }
 
-/// Writes the program's input and reads its output at the same time, until the program has ended. Then reads the rest of the output, for at
-/// most [`LAST_OUTPUT`].
-fn talk(child: &mut Child, mut input: &[u8], deadline: Instant) -> Result<(Vec<u8>, Vec<u8>), RunError> {
+/// Writes the program's input and reads its output at the same time, until the program has ended.
+/// Then reads the rest of the output, for at most [`LAST_OUTPUT`].
+fn talk(
+    child: &mut Child,
+    mut input: &[u8],
+    deadline: Instant,
+) -> Result<(Vec<u8>, Vec<u8>), RunError> {
     let mut stdin = child.stdin.take();
     let mut out = child.stdout.take();
     let mut err = child.stderr.take();
@@ -139,7 +163,8 @@ fn talk(child: &mut Child, mut input: &[u8], deadline: Instant) -> Result<(Vec<u
             return if process.is_some() { Err(RunError::TooLong) } else { Ok((stdout, stderr)) };
         }
         let can_write = stdin.as_ref().map(|s| (s.as_fd(), PollInterest::Write));
-        let wanted = [can_write, readable(out.as_ref()), readable(err.as_ref()), readable(process.as_ref())];
+        let wanted =
+            [can_write, readable(out.as_ref()), readable(err.as_ref()), readable(process.as_ref())];
         let [can_write, out_ready, err_ready, ended] = syscall::poll(wanted, left)?;
         if can_write {
             feed(&mut stdin, &mut input);
@@ -165,7 +190,8 @@ fn readable<P: AsFd>(pipe: Option<&P>) -> Option<(BorrowedFd<'_>, PollInterest)>
     pipe.map(|pipe| (pipe.as_fd(), PollInterest::Read))
 }
 
-/// A program may stop reading before its input ends (`head -1`). Then we stop writing, and that is not an error.
+/// A program may stop reading before its input ends (`head -1`). Then we stop writing, and that is
+/// not an error.
 fn feed(stdin: &mut Option<ChildStdin>, input: &mut &[u8]) {
     let Some(pipe) = stdin else { return };
     match pipe.write(&input[..input.len().min(PIPE_BUF)]) {

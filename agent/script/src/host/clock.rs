@@ -1,18 +1,20 @@
-//! Measures how long a script has run, and decides when that is too long. This code runs in the host, which is the parent of the child
-//! process that runs the script.
+//! Measures how long a script has run, and decides when that is too long. This code runs in the
+//! host, which is the parent of the child process that runs the script.
 //!
-//! A script's bootstrap() may take half an hour, but it spends nearly all of that time waiting for machines, timers or the user. The limits
-//! therefore count only the time in which the script is running. The exception is `TimeLimits::whole`, which limits the elapsed time. The child
-//! reports when it starts to wait and when it continues. If a script runs for too long without a pause, we assume that it is in an endless
-//! loop.
+//! A script's bootstrap() may take half an hour, but it spends nearly all of that time waiting for
+//! machines, timers or the user. The limits therefore count only the time in which the script is
+//! running. The exception is `TimeLimits::whole`, which limits the elapsed time. The child reports
+//! when it starts to wait and when it continues. If a script runs for too long without a pause, we
+//! assume that it is in an endless loop.
 //!
-//! Scripts have low priority, and may have to wait for a processor on a busy machine. This waiting must not count as an endless loop, so we
-//! measure the CPU time of the script's process. A much longer limit in wall time covers the case where the script gets almost no CPU time.
+//! Scripts have low priority, and may have to wait for a processor on a busy machine. This waiting
+//! must not count as an endless loop, so we measure the CPU time of the script's process. A much
+//! longer limit in wall time covers the case where the script gets almost no CPU time.
 
 use std::time::{Duration, Instant};
 
-/// The wall-time limit for running without a pause is `TimeLimits::busy` multiplied by this factor. At that limit the host stops the script,
-/// however little CPU time the script got.
+/// The wall-time limit for running without a pause is `TimeLimits::busy` multiplied by this factor.
+/// At that limit the host stops the script, however little CPU time the script got.
 const STARVED_FACTOR: u32 = 6;
 
 /// Time limits of one load or hook.
@@ -24,8 +26,9 @@ pub(super) struct TimeLimits {
     pub total: Duration,
     /// How much wall time may pass from start to end. `None`: no limit.
     pub whole: Option<Duration>,
-    /// Whether time in which the script waits for the host counts towards `whole`. In cluster.js it does, because a node answers within a
-    /// bounded time. In client.js it does not, because the host may be waiting for the user to answer a question.
+    /// Whether time in which the script waits for the host counts towards `whole`. In cluster.js it
+    /// does, because a node answers within a bounded time. In client.js it does not, because the
+    /// host may be waiting for the user to answer a question.
     pub asking_counts: bool,
 }
 
@@ -36,7 +39,8 @@ pub(super) enum Verdict {
     TooLong,
 }
 
-/// A stopwatch. `spent` is the time measured up to the last stop, and `since` is the last start if the watch is running.
+/// A stopwatch. `spent` is the time measured up to the last stop, and `since` is the last start if
+/// the watch is running.
 #[derive(Clone, Copy, Debug, Default)]
 struct Watch {
     spent: Duration,
@@ -86,7 +90,8 @@ impl Clock {
         Clock { bounds, turn: Some(look), spent: Duration::ZERO, last: look, whole }
     }
 
-    /// Call this when the script reports that it is running, or when the host has sent it a message that wakes it.
+    /// Call this when the script reports that it is running, or when the host has sent it a message
+    /// that wakes it.
     pub(crate) fn handle_busy(&mut self, look: ExecutorSample) {
         self.last = look;
         self.turn.get_or_insert(look);
@@ -101,32 +106,42 @@ impl Clock {
 
     /// `asked`: whether the script is waiting for an answer from the host.
     pub(crate) fn handle_asked(&mut self, asked: bool, now: Instant) {
-        if asked && !self.bounds.asking_counts { self.whole.stop(now) } else { self.whole.start(now) }
+        if asked && !self.bounds.asking_counts {
+            self.whole.stop(now)
+        } else {
+            self.whole.start(now)
+        }
     }
 
-    /// Whether a limit is really exceeded. Reaching the deadline does not prove this, because the script may have used less CPU time than
-    /// the wall time that has passed.
+    /// Whether a limit is really exceeded. Reaching the deadline does not prove this, because the
+    /// script may have used less CPU time than the wall time that has passed.
     pub(super) fn is_over(&mut self, look: ExecutorSample) -> bool {
         self.last = look;
         self.poll_deadline().is_some_and(|(at, _)| at <= look.now)
     }
 
-    /// The earliest time at which the script can exceed a limit, and which limit that is. This assumes that the script has a processor to
-    /// itself from now on.
+    /// The earliest time at which the script can exceed a limit, and which limit that is. This
+    /// assumes that the script has a processor to itself from now on.
     pub(super) fn poll_deadline(&self) -> Option<(Instant, Verdict)> {
         let ExecutorSample { now, cpu } = self.last;
         let running = self.turn.map(|turn| {
             let so_far = cpu.saturating_sub(turn.cpu);
-            let hung = (now + left(self.bounds.busy, so_far)).min(turn.now + self.bounds.busy * STARVED_FACTOR);
+            let hung = (now + left(self.bounds.busy, so_far))
+                .min(turn.now + self.bounds.busy * STARVED_FACTOR);
             let greedy = now + left(self.bounds.total, self.spent + so_far);
             [(hung, Verdict::Hung), (greedy, Verdict::Greedy)]
         });
-        let too_long = self.bounds.whole.and_then(|limit| self.whole.reaches(limit)).map(|at| (at, Verdict::TooLong));
+        let too_long = self
+            .bounds
+            .whole
+            .and_then(|limit| self.whole.reaches(limit))
+            .map(|at| (at, Verdict::TooLong));
         running.into_iter().flatten().chain(too_long).min_by_key(|(at, _)| *at)
     }
 }
 
-/// The remaining part of a limit. If at most a hundredth of the limit remains, returns zero, to avoid one more check.
+/// The remaining part of a limit. If at most a hundredth of the limit remains, returns zero, to
+/// avoid one more check.
 fn left(bound: Duration, spent: Duration) -> Duration {
     let left = bound.saturating_sub(spent);
     if left <= bound / 100 { Duration::ZERO } else { left }
@@ -143,9 +158,18 @@ mod tests {
         let start = Instant::now();
         // In this test, the script has a processor to itself: it gets CPU time whenever it runs.
         let at = |ms: u64, cpu: u64| ExecutorSample { now: start + MS(ms), cpu: MS(cpu) };
-        let mut clock = Clock::new(TimeLimits { busy: MS(100), total: MS(250), whole: Some(MS(10_000)), asking_counts: false }, at(0, 0));
+        let mut clock = Clock::new(
+            TimeLimits {
+                busy: MS(100),
+                total: MS(250),
+                whole: Some(MS(10_000)),
+                asking_counts: false,
+            },
+            at(0, 0),
+        );
         assert_eq!(clock.poll_deadline(), Some((start + MS(100), Verdict::Hung)));
-        // Let the script run for 90 ms, wait an hour for the host, and run for another 90 ms. That leaves 70 ms of the total.
+        // Let the script run for 90 ms, wait an hour for the host, and run for another 90 ms. That
+        // leaves 70 ms of the total.
         clock.handle_waiting(at(90, 90));
         clock.handle_asked(true, start + MS(90));
         assert_eq!(clock.poll_deadline(), None);
@@ -154,7 +178,10 @@ mod tests {
         clock.handle_busy(at(later, 90));
         clock.handle_busy(at(later + 5, 95));
         clock.handle_waiting(at(later + 90, 180));
-        assert_eq!(clock.poll_deadline(), Some((start + MS(later + 10_000 - 90), Verdict::TooLong)));
+        assert_eq!(
+            clock.poll_deadline(),
+            Some((start + MS(later + 10_000 - 90), Verdict::TooLong))
+        );
         clock.handle_busy(at(later + 200, 180));
         assert_eq!(clock.poll_deadline(), Some((start + MS(later + 270), Verdict::Greedy)));
         assert!(clock.is_over(at(later + 270, 250)));
@@ -164,13 +191,16 @@ mod tests {
     fn a_script_that_gets_little_processor_time_may_take_longer() {
         let start = Instant::now();
         let at = |ms: u64, cpu: u64| ExecutorSample { now: start + MS(ms), cpu: MS(cpu) };
-        let bounds = TimeLimits { busy: MS(100), total: MS(1000), whole: None, asking_counts: false };
-        // First case: the script shares a processor with other processes, and gets a fifth of the CPU time.
+        let bounds =
+            TimeLimits { busy: MS(100), total: MS(1000), whole: None, asking_counts: false };
+        // First case: the script shares a processor with other processes, and gets a fifth of the
+        // CPU time.
         let mut clock = Clock::new(bounds, at(0, 7));
         assert!(!clock.is_over(at(100, 27)));
         assert_eq!(clock.poll_deadline(), Some((start + MS(180), Verdict::Hung)));
         assert!(!clock.is_over(at(180, 43)) && clock.is_over(at(500, 107)));
-        // Second case: the script gets almost no CPU time. Its process is stopped, or it is blocked and cannot report the pause.
+        // Second case: the script gets almost no CPU time. Its process is stopped, or it is blocked
+        // and cannot report the pause.
         let mut clock = Clock::new(bounds, at(0, 7));
         assert!(!clock.is_over(at(599, 8)) && clock.is_over(at(600, 8)));
     }

@@ -1,10 +1,12 @@
 //! Runs cluster.js for a node: configure(), then its hooks and the functions that it registered.
 //!
-//! The script runs in a child process, the executor, and this code runs in the parent, the host. The executor may end between two calls.
-//! Then the functions that the script passed to `every` and `on` are lost. So the next call starts a new executor and evaluates the module
-//! again, which registers the functions again. The host ignores the console output and the declarations of this second evaluation. The host
-//! identifies each function by its position in the order of registration. So a script must register the same functions in the same order
-//! each time, or the host cannot call them.
+//! The script runs in a child process, the executor, and this code runs in the parent, the host.
+//! The executor may end between two calls. Then the functions that the script passed to `every` and
+//! `on` are lost. So the next call starts a new executor and evaluates the module again, which
+//! registers the functions again. The host ignores the console output and the declarations of this
+//! second evaluation. The host identifies each function by its position in the order of
+//! registration. So a script must register the same functions in the same order each time, or the
+//! host cannot call them.
 
 use std::{pin::Pin, time::Duration};
 
@@ -27,12 +29,22 @@ pub(super) const FILE: &str = "cluster.js";
 impl ScriptHost {
     /// Creates a host for cluster.js. Starts no process yet.
     pub fn for_cluster(options: ScriptOptions) -> ScriptHost {
-        ScriptHost { options, executor: None, file: Some(FILE.to_owned()), declared: None, exports: None }
+        ScriptHost {
+            options,
+            executor: None,
+            file: Some(FILE.to_owned()),
+            declared: None,
+            exports: None,
+        }
     }
 
-    /// Evaluates the modules and calls init() and configure(). Any functions registered during this evaluation replace all earlier ones.
-    /// Returns the name of the cluster that init() returned, and everything that was declared.
-    pub async fn configure(&mut self, ops: &dyn HostOps) -> Result<(String, Declarations), ScriptError> {
+    /// Evaluates the modules and calls init() and configure(). Any functions registered during this
+    /// evaluation replace all earlier ones. Returns the name of the cluster that init() returned,
+    /// and everything that was declared.
+    pub async fn configure(
+        &mut self,
+        ops: &dyn HostOps,
+    ) -> Result<(String, Declarations), ScriptError> {
         let mut attempt = 0;
         loop {
             attempt += 1;
@@ -49,17 +61,28 @@ impl ScriptHost {
         }
     }
 
-    /// Like `configure`, but for modules that are not stored yet: also checks their exports. Stored modules must keep running as they are.
+    /// Like `configure`, but for modules that are not stored yet: also checks their exports. Stored
+    /// modules must keep running as they are.
     pub async fn plan(&mut self, ops: &dyn HostOps) -> Result<(String, Declarations), ScriptError> {
         let (name, mut declared) = self.configure(ops).await?;
         let warnings = self.exports.as_ref().expect("configure() has loaded the module").check();
-        let failed = |message| ScriptError::Failed { place: self.place(None), message, stack: String::new() };
+        let failed = |message| ScriptError::Failed {
+            place: self.place(None),
+            message,
+            stack: String::new(),
+        };
         declared.warnings.extend(warnings.map_err(failed)?);
         Ok((name, declared))
     }
 
-    /// Calls `leader(cluster, node)` or another hook. Does nothing if the script does not export it.
-    pub async fn hook(&mut self, name: &str, argument: Value, ops: &dyn HostOps) -> Result<(), ScriptError> {
+    /// Calls `leader(cluster, node)` or another hook. Does nothing if the script does not export
+    /// it.
+    pub async fn hook(
+        &mut self,
+        name: &str,
+        argument: Value,
+        ops: &dyn HostOps,
+    ) -> Result<(), ScriptError> {
         if self.exports.as_ref().is_some_and(|exports| !exports.has(name)) {
             // The exports are known from the last load, so we need not start a process.
             return Ok(());
@@ -69,27 +92,45 @@ impl ScriptHost {
     }
 
     /// Calls the function that was registered as `number`. Timers get no argument.
-    pub async fn registered(&mut self, number: u32, argument: Value, ops: &dyn HostOps) -> Result<(), ScriptError> {
+    pub async fn registered(
+        &mut self,
+        number: u32,
+        argument: Value,
+        ops: &dyn HostOps,
+    ) -> Result<(), ScriptError> {
         let is_timer = matches!(self.kind(number), Some(RegistrationKind::Every { .. }));
         let args = if is_timer { Vec::new() } else { vec![Arg::Json(argument)] };
         self.live(CallTarget::Registered(number), args, State::Configured, ops).await.map(drop)
     }
 
-    /// Evaluates an expression (or statements) and returns the printed value. Without a cluster.js, the expression sees a cluster that is
-    /// named by the argument `cluster` and has no options.
-    pub async fn evaluate(&mut self, text: &str, cluster: &str, ops: &dyn HostOps) -> Result<String, ScriptError> {
+    /// Evaluates an expression (or statements) and returns the printed value. Without a cluster.js,
+    /// the expression sees a cluster that is named by the argument `cluster` and has no options.
+    pub async fn evaluate(
+        &mut self,
+        text: &str,
+        cluster: &str,
+        ops: &dyn HostOps,
+    ) -> Result<String, ScriptError> {
         let target = CallTarget::Expression { text: text.to_owned(), cluster: cluster.to_owned() };
         let needed = if self.options.modules.has(FILE) { State::Initialized } else { State::Fresh };
         let value = self.live(target, Vec::new(), needed, ops).await?;
         Ok(value.as_str().unwrap_or_default().to_owned())
     }
 
-    async fn live(&mut self, target: CallTarget, args: Vec<Arg>, needed: State, ops: &dyn HostOps) -> Result<Value, ScriptError> {
+    async fn live(
+        &mut self,
+        target: CallTarget,
+        args: Vec<Arg>,
+        needed: State,
+        ops: &dyn HostOps,
+    ) -> Result<Value, ScriptError> {
         let mut attempt = 0;
         loop {
             attempt += 1;
             let outcome = match self.get_ready(needed, ops).await {
-                Ok(()) => self.call_target(target.clone(), args.clone(), ScriptMode::Live, ops).await,
+                Ok(()) => {
+                    self.call_target(target.clone(), args.clone(), ScriptMode::Live, ops).await
+                }
                 Err(why) => Err(why),
             };
             match outcome {
@@ -115,13 +156,16 @@ impl ScriptHost {
             self.stop();
         }
         if needed < State::Configured {
-            return self.prepare(needed, ScriptMode::Recording, &quiet).await.map_err(NoAnswer::Error);
+            return self
+                .prepare(needed, ScriptMode::Recording, &quiet)
+                .await
+                .map_err(NoAnswer::Error);
         }
         if self.state() == Some(State::Configured) {
             return Ok(());
         }
-        // If the executor has loaded the module but has not finished configure(), the script may have registered some of its functions
-        // already. So start a new executor.
+        // If the executor has loaded the module but has not finished configure(), the script may
+        // have registered some of its functions already. So start a new executor.
         self.make_fresh();
         let (_, declared) = self.configure_once(&quiet).await?;
         let known = self.declared.get_or_insert_with(|| declared.clone());
@@ -130,15 +174,32 @@ impl ScriptHost {
         }
         self.stop();
         let place = ScriptLocation { file: FILE.to_owned(), hook: Some("configure()".to_owned()) };
-        Err(NoAnswer::Error(ScriptError::Failed { place, message: OTHER_REGISTRATIONS.to_owned(), stack: String::new() }))
+        Err(NoAnswer::Error(ScriptError::Failed {
+            place,
+            message: OTHER_REGISTRATIONS.to_owned(),
+            stack: String::new(),
+        }))
     }
 
-    async fn configure_once(&mut self, ops: &dyn HostOps) -> Result<(String, Declarations), NoAnswer> {
+    async fn configure_once(
+        &mut self,
+        ops: &dyn HostOps,
+    ) -> Result<(String, Declarations), NoAnswer> {
         self.prepare(State::Loaded, ScriptMode::Recording, ops).await.map_err(NoAnswer::Error)?;
-        let options = self.call_target(CallTarget::Hook("init".to_owned()), Vec::new(), ScriptMode::Recording, ops).await?;
-        let value = self.call_target(CallTarget::Configure, vec![Arg::Handle], ScriptMode::Recording, ops).await?;
+        let options = self
+            .call_target(
+                CallTarget::Hook("init".to_owned()),
+                Vec::new(),
+                ScriptMode::Recording,
+                ops,
+            )
+            .await?;
+        let value = self
+            .call_target(CallTarget::Configure, vec![Arg::Handle], ScriptMode::Recording, ops)
+            .await?;
         let declared = Declarations::read(&value, &options).map_err(|message| {
-            let place = ScriptLocation { file: FILE.to_owned(), hook: Some("configure()".to_owned()) };
+            let place =
+                ScriptLocation { file: FILE.to_owned(), hook: Some("configure()".to_owned()) };
             NoAnswer::Error(ScriptError::Failed { place, message, stack: String::new() })
         })?;
         Ok((options["name"].as_str().unwrap_or_default().to_owned(), declared))
@@ -151,7 +212,9 @@ impl ScriptHost {
     /// The registration as the script's author wrote it, for error messages.
     pub(super) fn label(&self, number: u32) -> String {
         match self.kind(number) {
-            Some(RegistrationKind::Every { interval_ms }) => format!("every({})", seconds(Duration::from_millis(*interval_ms))),
+            Some(RegistrationKind::Every { interval_ms }) => {
+                format!("every({})", seconds(Duration::from_millis(*interval_ms)))
+            }
             Some(RegistrationKind::On { event }) => format!("on(\"{event}\")"),
             Some(RegistrationKind::Key { name }) => format!("key(\"{name}\").on(\"change\")"),
             None => format!("registration {number}"),
@@ -160,14 +223,20 @@ impl ScriptHost {
 }
 
 const OTHER_REGISTRATIONS: &str = "it registered different functions than last time (every, on): \
-    the script executor has restarted meanwhile, and Disco finds the functions again by their order, so this order must always be the same";
+                                   the script executor has restarted meanwhile, and Disco finds \
+                                   the functions again by their order, so this order must always \
+                                   be the same";
 
-/// Discards console output. Used when a script is evaluated again to restore its registered functions. The first evaluation has already
-/// printed the same output.
+/// Discards console output. Used when a script is evaluated again to restore its registered
+/// functions. The first evaluation has already printed the same output.
 struct SilentConsole<'a>(&'a dyn HostOps);
 
 impl HostOps for SilentConsole<'_> {
-    fn call<'a>(&'a self, op: &'a str, args: Value) -> Pin<Box<dyn Future<Output = Result<Value, String>> + 'a>> {
+    fn call<'a>(
+        &'a self,
+        op: &'a str,
+        args: Value,
+    ) -> Pin<Box<dyn Future<Output = Result<Value, String>> + 'a>> {
         self.0.call(op, args)
     }
 

@@ -1,5 +1,6 @@
-//! Reads what `configure()` declared. The executor (the child process that runs the script) has already validated the declarations. This
-//! process validates them again, because the user's script may have tampered with them.
+//! Reads what `configure()` declared. The executor (the child process that runs the script) has
+//! already validated the declarations. This process validates them again, because the user's script
+//! may have tampered with them.
 
 use serde_json::Value;
 use std::collections::BTreeMap;
@@ -23,7 +24,8 @@ pub struct Declarations {
     pub declaration: Declaration,
     /// See `ScriptReport::builds`.
     pub builds: BTreeMap<String, String>,
-    /// In the order in which they were registered; `None` stands for a timer that the script has stopped.
+    /// In the order in which they were registered; `None` stands for a timer that the script has
+    /// stopped.
     pub registrations: Vec<Option<RegistrationKind>>,
     /// What has no effect, for the plan.
     pub warnings: Vec<String>,
@@ -35,7 +37,8 @@ impl Declarations {
     /// # Errors
     /// A declaration is invalid. The message names the mistake.
     pub fn read(value: &Value, options: &Value) -> Result<Declarations, String> {
-        let mut declaration = Declaration { settings: settings(options)?, ..Declaration::default() };
+        let mut declaration =
+            Declaration { settings: settings(options)?, ..Declaration::default() };
         let mut builds = BTreeMap::new();
         for (name, service) in value["services"].as_object().into_iter().flatten() {
             declaration.services.insert(name.clone(), spec::parse(name, service)?);
@@ -45,7 +48,9 @@ impl Declarations {
         }
         spec::container::network::check_owners(&declaration.services)?;
         for (key, value) in value["keys"].as_object().into_iter().flatten() {
-            let value = value.as_str().ok_or_else(|| format!("the value of key `{key}` is not a string"))?;
+            let value = value
+                .as_str()
+                .ok_or_else(|| format!("the value of key `{key}` is not a string"))?;
             declaration.keys.insert(key.clone(), value.to_owned());
         }
         declaration.backups = spec::backups::with_storage(value, &options["storage"])?;
@@ -53,24 +58,43 @@ impl Declarations {
         for (project, options) in value["deploys"].as_object().into_iter().flatten() {
             let (name, mut spec) = spec::deploy::read(project, options)?;
             // Nodes that never build need no builder image.
-            spec.labels = declaration.builds.as_ref().map(|builds| builds.labels.clone()).unwrap_or_default();
+            spec.labels =
+                declaration.builds.as_ref().map(|builds| builds.labels.clone()).unwrap_or_default();
             if declaration.services.insert(name.clone(), spec).is_some() {
-                return Err(format!("cluster.deploy(\"{project}\") needs the name `{name}` for its service: rename yours"));
+                return Err(format!(
+                    "cluster.deploy(\"{project}\") needs the name `{name}` for its service: \
+                     rename yours"
+                ));
             }
         }
         let registrations = value["registrations"].as_array().map_or(&[][..], Vec::as_slice);
         if registrations.len() > REGISTRATIONS_MAX {
             return Err(format!("a script may register at most {REGISTRATIONS_MAX} functions"));
         }
-        let kinds = registrations.iter().map(|one| registration(one).ok_or_else(|| "a registration is malformed".to_owned()));
-        let warnings = value["warnings"].as_array().into_iter().flatten().filter_map(Value::as_str).map(String::from).collect();
-        Ok(Declarations { declaration, builds, registrations: kinds.collect::<Result<_, _>>()?, warnings })
+        let kinds = registrations
+            .iter()
+            .map(|one| registration(one).ok_or_else(|| "a registration is malformed".to_owned()));
+        let warnings = value["warnings"]
+            .as_array()
+            .into_iter()
+            .flatten()
+            .filter_map(Value::as_str)
+            .map(String::from)
+            .collect();
+        Ok(Declarations {
+            declaration,
+            builds,
+            registrations: kinds.collect::<Result<_, _>>()?,
+            warnings,
+        })
     }
 
     /// The registrations that were not stopped, with their numbers.
     pub fn to_be_called(&self) -> Vec<HookRegistration> {
         let numbered = (0..).zip(&self.registrations);
-        numbered.filter_map(|(number, kind)| Some(HookRegistration { number, kind: kind.clone()? })).collect()
+        numbered
+            .filter_map(|(number, kind)| Some(HookRegistration { number, kind: kind.clone()? }))
+            .collect()
     }
 }
 
@@ -86,25 +110,38 @@ fn registration(value: &Value) -> Option<Option<RegistrationKind>> {
 
 fn node_range(value: &Value) -> Option<NodeRange> {
     let number = |field: &str| u32::try_from(value[field].as_u64()?).ok();
-    Some(NodeRange { min: number("min")?, max: number("max")?, down_after_ms: value["down_after"].as_u64()? })
+    Some(NodeRange {
+        min: number("min")?,
+        max: number("max")?,
+        down_after_ms: value["down_after"].as_u64()?,
+    })
 }
 
 fn read_seeds(value: &Value) -> Result<Seeds, String> {
     let Some(text) = value["at"].as_str() else { return Ok(Seeds::default()) };
     // A file would be read on the machine of each administrator.
     let at = seeds::parse(text).filter(|at| !at.starts_with("file://"));
-    let at = at.ok_or_else(|| format!("`seeds` is a name like \"hub.example.org\" or the https URL of a list, not {text:?}"))?;
+    let at = at.ok_or_else(|| {
+        format!(
+            "`seeds` is a name like \"hub.example.org\" or the https URL of a list, not {text:?}"
+        )
+    })?;
     Ok(Seeds { at, has_function: value["has_function"] == true })
 }
 
 fn certificates(value: &Value) -> Option<CertificateAuthority> {
-    Some(CertificateAuthority::new(value["url"].as_str()?, value["root"].as_str().map(str::to_owned)))
+    Some(CertificateAuthority::new(
+        value["url"].as_str()?,
+        value["root"].as_str().map(str::to_owned),
+    ))
 }
 
-/// Reads the cluster's settings from the options. The result contains only the settings that the script has set. `prelude.js` has already
-/// checked their types. The cluster's state checks later whether the numbers are allowed.
+/// Reads the cluster's settings from the options. The result contains only the settings that the
+/// script has set. `prelude.js` has already checked their types. The cluster's state checks later
+/// whether the numbers are allowed.
 fn settings(options: &Value) -> Result<SettingsChange, String> {
-    let number = |field: &str| options.get(field)?.as_u64().and_then(|number| u32::try_from(number).ok());
+    let number =
+        |field: &str| options.get(field)?.as_u64().and_then(|number| u32::try_from(number).ok());
     Ok(SettingsChange {
         managers: number("managers"),
         min_nodes: number("min_nodes"),
@@ -130,11 +167,18 @@ fn settings(options: &Value) -> Result<SettingsChange, String> {
         certificates: options.get("certificates").and_then(certificates),
         // Null turns notifications off.
         notify: options.get("notify").map(|url| url.as_str().unwrap_or_default().to_owned()),
-        network_range: options["network_range"].as_str().map(Ipv4Address::parse_range).transpose().map_err(|error| error.to_string())?,
+        network_range: options["network_range"]
+            .as_str()
+            .map(Ipv4Address::parse_range)
+            .transpose()
+            .map_err(|error| error.to_string())?,
         trusted_proxies: match options.get("trusted_proxies") {
             None => None,
             Some(Value::Null) => Some(TrustedProxies(None)),
-            Some(list) => Some(TrustedProxies(Some(crate::spec::network::address_ranges::read("trusted_proxies", list)?))),
+            Some(list) => Some(TrustedProxies(Some(crate::spec::network::address_ranges::read(
+                "trusted_proxies",
+                list,
+            )?))),
         },
     })
 }

@@ -1,5 +1,5 @@
-//! Controls the executor, which is the child process that runs a script. Starts the executor, exchanges messages (frames) with it, enforces
-//! time limits and cleans up after it.
+//! Controls the executor, which is the child process that runs a script. Starts the executor,
+//! exchanges messages (frames) with it, enforces time limits and cleans up after it.
 
 use std::{
     io::{self, Read},
@@ -28,13 +28,14 @@ use crate::{
 use disco_model::base::limits::SCRIPT_REQUESTS_MAX;
 use disco_os::{process, syscall, syscall::ChildSetup};
 
-/// How long a new executor may take to report that it is ready, and how long any executor may take to read a frame.
+/// How long a new executor may take to report that it is ready, and how long any executor may take
+/// to read a frame.
 const START_MAX: Duration = Duration::from_secs(10);
 /// How much of a dead executor's stderr is read.
 const STDERR_BYTES_MAX: usize = 4096;
 
-/// What the executor has done so far. If a caller drops a call before it is done, the state stays `Working`, and the executor cannot be
-/// used any more.
+/// What the executor has done so far. If a caller drops a call before it is done, the state stays
+/// `Working`, and the executor cannot be used any more.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum State {
     /// No module is loaded yet.
@@ -67,7 +68,9 @@ pub(super) enum KillCause {
 impl From<io::Error> for KillCause {
     fn from(e: io::Error) -> KillCause {
         match e.kind() {
-            io::ErrorKind::BrokenPipe | io::ErrorKind::ConnectionReset | io::ErrorKind::UnexpectedEof => KillCause::Gone,
+            io::ErrorKind::BrokenPipe
+            | io::ErrorKind::ConnectionReset
+            | io::ErrorKind::UnexpectedEof => KillCause::Gone,
             _ => KillCause::Talk(e),
         }
     }
@@ -93,18 +96,30 @@ impl Executor {
         if let Modules::Folder(folder) = &options.modules {
             if !folder.is_dir() {
                 // Without this check, the error message would say that the binary is missing.
-                return Err(io::Error::new(io::ErrorKind::NotFound, format!("there is no folder {}", folder.display())));
+                return Err(io::Error::new(
+                    io::ErrorKind::NotFound,
+                    format!("there is no folder {}", folder.display()),
+                ));
             }
             command.current_dir(folder);
         }
         if let Some(environment) = &options.environment {
             command.env_clear().envs(environment);
         }
-        syscall::prepare_child(&mut command, ChildSetup { descriptor_3: Some(OwnedFd::from(child_end)), own_session: true });
-        // Do this before the spawn. If it failed after the spawn, we would return without an `Executor`, and nothing would end the new
-        // process.
+        syscall::prepare_child(
+            &mut command,
+            ChildSetup { descriptor_3: Some(OwnedFd::from(child_end)), own_session: true },
+        );
+        // Do this before the spawn. If it failed after the spawn, we would return without an
+        // `Executor`, and nothing would end the new process.
         let socket = Async::new(own_end)?;
-        Ok(Executor { child: command.spawn()?, ended: None, socket, decoder: Decoder::default(), state: State::Fresh })
+        Ok(Executor {
+            child: command.spawn()?,
+            ended: None,
+            socket,
+            decoder: Decoder::default(),
+            state: State::Fresh,
+        })
     }
 
     pub(super) fn pid(&self) -> u32 {
@@ -113,7 +128,10 @@ impl Executor {
 
     /// The current time, and the CPU time used so far.
     pub(super) fn look(&self) -> ExecutorSample {
-        ExecutorSample { now: Instant::now(), cpu: syscall::processor_time(self.pid()).unwrap_or_default() }
+        ExecutorSample {
+            now: Instant::now(),
+            cpu: syscall::processor_time(self.pid()).unwrap_or_default(),
+        }
     }
 
     /// Sends the start frame and waits until the executor's limits are in force.
@@ -144,18 +162,27 @@ impl Executor {
     ///
     /// # Errors
     /// The executor cannot be used any more: it must be killed and reaped.
-    pub(super) async fn serve<'a>(&mut self, request: &ToChild, clock: &mut Clock, ops: &'a dyn HostOps) -> Result<ToHost, KillCause> {
+    pub(super) async fn serve<'a>(
+        &mut self,
+        request: &ToChild,
+        clock: &mut Clock,
+        ops: &'a dyn HostOps,
+    ) -> Result<ToHost, KillCause> {
         let mut operations: Vec<Operation<'a>> = Vec::new();
         self.send_in_time(request).await?;
         loop {
             let timeout = timeout(clock.poll_deadline());
             let frame = async { Step::Frame(self.next_frame().await) };
-            // Read frames first. If a frame is already waiting at the deadline, the executor must not be treated as hung.
+            // Read frames first. If a frame is already waiting at the deadline, the executor must
+            // not be treated as hung.
             let step = frame.or(answered(&mut operations)).or(timeout).await;
             let look = self.look();
             match step {
-                // The script may have used less CPU time than the wall time that has passed, so check again with the new measurement.
-                Step::Late(verdict) if clock.is_over(look) => return Err(KillCause::Bound(verdict)),
+                // The script may have used less CPU time than the wall time that has passed, so
+                // check again with the new measurement.
+                Step::Late(verdict) if clock.is_over(look) => {
+                    return Err(KillCause::Bound(verdict));
+                }
                 Step::Late(_) => {}
                 Step::Frame(Err(e)) => return Err(e.into()),
                 Step::Frame(Ok(None)) => return Err(KillCause::Gone),
@@ -169,8 +196,12 @@ impl Executor {
                     ToHost::Operation { id, op, args } => {
                         operations.push((id, Box::pin(async move { ops.call(&op, args).await })));
                     }
-                    answer @ (ToHost::Loaded { .. } | ToHost::Done { .. } | ToHost::Failed { .. }) => return Ok(answer),
-                    ToHost::Ready => return Err(KillCause::Talk(io::ErrorKind::InvalidData.into())),
+                    answer @ (ToHost::Loaded { .. }
+                    | ToHost::Done { .. }
+                    | ToHost::Failed { .. }) => return Ok(answer),
+                    ToHost::Ready => {
+                        return Err(KillCause::Talk(io::ErrorKind::InvalidData.into()));
+                    }
                 },
                 Step::Answer(id, result) => {
                     self.answer(id, result).await?;
@@ -184,14 +215,19 @@ impl Executor {
     async fn answer(&mut self, id: u64, result: Result<Value, String>) -> Result<(), KillCause> {
         match self.send_in_time(&ToChild::Answer { id, result }).await {
             Err(KillCause::Talk(e)) if e.kind() == io::ErrorKind::InvalidData => {
-                self.send_in_time(&ToChild::Answer { id, result: Err(format!("the answer is too large: {e}")) }).await
+                self.send_in_time(&ToChild::Answer {
+                    id,
+                    result: Err(format!("the answer is too large: {e}")),
+                })
+                .await
             }
             other => other,
         }
     }
 
-    /// Sends a frame, and fails if the executor does not read it in time. The executor has a separate thread that reads frames even while
-    /// the script is busy. So a timeout means that the process is stopped or dead.
+    /// Sends a frame, and fails if the executor does not read it in time. The executor has a
+    /// separate thread that reads frames even while the script is busy. So a timeout means that the
+    /// process is stopped or dead.
     async fn send_in_time(&mut self, frame: &ToChild) -> Result<(), KillCause> {
         let timeout = async {
             Timer::after(START_MAX).await;
@@ -202,10 +238,13 @@ impl Executor {
     }
 
     async fn send(&mut self, frame: &ToChild) -> io::Result<()> {
-        self.socket.write_all(&frame::encode(frame, disco_model::base::limits::SCRIPT_INPUT_BYTES_MAX)?).await
+        self.socket
+            .write_all(&frame::encode(frame, disco_model::base::limits::SCRIPT_INPUT_BYTES_MAX)?)
+            .await
     }
 
-    /// The next frame; `None` when the executor is gone. Dropping this future at any time loses no bytes.
+    /// The next frame; `None` when the executor is gone. Dropping this future at any time loses no
+    /// bytes.
     async fn next_frame(&mut self) -> io::Result<Option<ToHost>> {
         loop {
             if let Some(frame) = self.decoder.poll_frame()? {
@@ -219,14 +258,16 @@ impl Executor {
         }
     }
 
-    /// Kills the whole session. Returns the executor's exit status and the end of its output on stderr.
+    /// Kills the whole session. Returns the executor's exit status and the end of its output on
+    /// stderr.
     pub(super) fn reap(mut self) -> (ExitStatus, String) {
         let status = self.end();
         let mut words = Vec::new();
         if let Some(mut stderr) = self.child.stderr.take() {
-            // This read does not block, because no process has the other end of the pipe open any more. The script's programs have their
-            // own pipes.
-            // The read is bounded by the pipe's small capacity. Keep the end, because the last line says why the executor has ended.
+            // This read does not block, because no process has the other end of the pipe open any
+            // more. The script's programs have their own pipes.
+            // The read is bounded by the pipe's small capacity. Keep the end, because the last line
+            // says why the executor has ended.
             let _ = stderr.read_to_end(&mut words);
             words.drain(..words.len().saturating_sub(STDERR_BYTES_MAX));
         }
@@ -237,16 +278,16 @@ impl Executor {
     fn end(&mut self) -> ExitStatus {
         *self.ended.get_or_insert_with(|| {
             let _ = self.child.kill();
-            // The script's programs are in the same session. We have not reaped the executor yet, so its pid cannot have been reused as the
-            // id of another session.
+            // The script's programs are in the same session. We have not reaped the executor yet,
+            // so its pid cannot have been reused as the id of another session.
             process::end_session(self.child.id());
             self.child.wait().unwrap_or_default()
         })
     }
 }
 
-/// The future of a call may be dropped at any time, even while the executor is starting. Dropping std's `Child` would leave the process
-/// running, so we end the process here.
+/// The future of a call may be dropped at any time, even while the executor is starting. Dropping
+/// std's `Child` would leave the process running, so we end the process here.
 impl Drop for Executor {
     fn drop(&mut self) {
         self.end();
@@ -286,7 +327,10 @@ mod tests {
     #[test]
     fn dropping_an_executor_during_its_start_ends_its_process() {
         // `yes` runs, but it never reports that it is ready.
-        let options = ScriptOptions { exe: "yes".into(), ..ScriptOptions::new(Modules::Memory(BTreeMap::new())) };
+        let options = ScriptOptions {
+            exe: "yes".into(),
+            ..ScriptOptions::new(Modules::Memory(BTreeMap::new()))
+        };
         let mut executor = Executor::spawn(&options).expect("yes(1) is everywhere");
         let process = format!("/proc/{}", executor.pid());
         let start = ToChild::Start {

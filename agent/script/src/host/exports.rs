@@ -5,8 +5,10 @@ use disco_model::base::spelling::nearest;
 const CONFIGURE: &str = "configure";
 /// The exports of cluster.js that Disco uses.
 const OF_CLUSTER: [&str; 5] = ["init", CONFIGURE, "leader", "follower", "project"];
-/// Hooks of `disco.start`. Exports with these names are not called, because scripts of earlier releases may have them for `disco eval`.
-const OF_START: [&str; 9] = ["start", "stop", "scale", "deploy", "undeploy", "status", "metrics", "events", "teardown"];
+/// Hooks of `disco.start`. Exports with these names are not called, because scripts of earlier
+/// releases may have them for `disco eval`.
+const OF_START: [&str; 9] =
+    ["start", "stop", "scale", "deploy", "undeploy", "status", "metrics", "events", "teardown"];
 
 /// The names that a module exports.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -24,28 +26,48 @@ impl Exports {
     /// Returns a warning for each export of cluster.js that Disco does not use.
     ///
     /// # Errors
-    /// There is no `configure`, but an export that seems meant as one. Such a script would remove all services.
+    /// There is no `configure`, but an export that seems meant as one. Such a script would remove
+    /// all services.
     pub(super) fn check(&self) -> Result<Vec<String>, String> {
-        let unknown = || self.hooks.iter().chain(&self.values).filter(|name| !OF_CLUSTER.contains(&name.as_str()));
-        let meant = |name: &str| nearest(&name.to_lowercase(), OF_CLUSTER.into_iter().map(String::from));
+        let unknown = || {
+            self.hooks
+                .iter()
+                .chain(&self.values)
+                .filter(|name| !OF_CLUSTER.contains(&name.as_str()))
+        };
+        let meant =
+            |name: &str| nearest(&name.to_lowercase(), OF_CLUSTER.into_iter().map(String::from));
         if !self.has(CONFIGURE) {
             if self.values.iter().any(|name| name == CONFIGURE) {
-                return Err("`configure` must be a function: `export function configure(cluster) { … }`".into());
+                return Err("`configure` must be a function: `export function configure(cluster) \
+                            { … }`"
+                    .into());
             }
-            if let Some(name) = unknown().find(|name| *name == "default" || self.has(name) && meant(name).as_deref() == Some(CONFIGURE)) {
+            if let Some(name) = unknown().find(|name| {
+                *name == "default" || self.has(name) && meant(name).as_deref() == Some(CONFIGURE)
+            }) {
                 return Err(format!(
-                    "it exports `{name}` but no `configure`, so it would declare no service: write `export function configure(cluster)`"
+                    "it exports `{name}` but no `configure`, so it would declare no service: \
+                     write `export function configure(cluster)`"
                 ));
             }
         }
-        let warning = |name: &String| match meant(name).filter(|meant| !self.has(meant) && !self.values.contains(meant)) {
+        let warning = |name: &String| match meant(name)
+            .filter(|meant| !self.has(meant) && !self.values.contains(meant))
+        {
             _ if OF_START.contains(&name.as_str()) => {
                 format!(
-                    "cluster.js exports `{name}`, which only `disco eval` can use; for a hook, write `disco.start(cluster, {{ {name} }})`"
+                    "cluster.js exports `{name}`, which only `disco eval` can use; for a hook, \
+                     write `disco.start(cluster, {{ {name} }})`"
                 )
             }
-            Some(meant) => format!("cluster.js exports `{name}`, which Disco does not use; did you mean `{meant}`?"),
-            None => format!("cluster.js exports `{name}`, which only `disco eval` can use; Disco knows {}", OF_CLUSTER.join(", ")),
+            Some(meant) => format!(
+                "cluster.js exports `{name}`, which Disco does not use; did you mean `{meant}`?"
+            ),
+            None => format!(
+                "cluster.js exports `{name}`, which only `disco eval` can use; Disco knows {}",
+                OF_CLUSTER.join(", ")
+            ),
         };
         Ok(unknown().map(warning).collect())
     }
@@ -73,7 +95,9 @@ mod tests {
             let names = |text: &str| text.split_whitespace().map(String::from).collect();
             match (Exports { hooks: names(hooks), values: names(values) }.check(), expected) {
                 (Ok(warnings), Ok("")) => assert!(warnings.is_empty(), "{warnings:?}"),
-                (Ok(warnings), Ok(part)) => assert!(warnings.len() == 1 && warnings[0].contains(part), "{warnings:?}"),
+                (Ok(warnings), Ok(part)) => {
+                    assert!(warnings.len() == 1 && warnings[0].contains(part), "{warnings:?}")
+                }
                 (Err(why), Err(part)) => assert!(why.contains(part), "{why}"),
                 (found, _) => panic!("{hooks} {values}: {found:?}"),
             }

@@ -1,8 +1,9 @@
-//! The interface through which the rest of the program loads a script and calls its hooks (exported functions). Each call returns a value
-//! or an error message for the user.
+//! The interface through which the rest of the program loads a script and calls its hooks (exported
+//! functions). Each call returns a value or an error message for the user.
 //!
-//! The script runs in a child process, the executor. The executor may end at any time, because it was idle, it was killed, or its script
-//! crashed it. A call uses the running process, or starts a new one and evaluates the module again.
+//! The script runs in a child process, the executor. The executor may end at any time, because it
+//! was idle, it was killed, or its script crashed it. A call uses the running process, or starts a
+//! new one and evaluates the module again.
 
 mod clock;
 mod cluster;
@@ -50,12 +51,14 @@ enum NoAnswer {
 }
 
 impl ScriptHost {
-    /// Starts the executor, so that a binary that can't be executed is reported before anything else happens.
+    /// Starts the executor, so that a binary that can't be executed is reported before anything
+    /// else happens.
     ///
     /// # Errors
     /// [`ScriptError::Start`].
     pub async fn start(options: ScriptOptions) -> Result<ScriptHost, ScriptError> {
-        let mut host = ScriptHost { options, executor: None, file: None, declared: None, exports: None };
+        let mut host =
+            ScriptHost { options, executor: None, file: None, declared: None, exports: None };
         host.spawn().await?;
         Ok(host)
     }
@@ -70,18 +73,25 @@ impl ScriptHost {
         self.load_again(ScriptMode::Client, ops).await
     }
 
-    /// Calls the exported function `hook`. If the executor has ended since the last call, this function first evaluates the module again.
-    /// If the hook takes the cluster as an argument, init() is then called again too. So scripts must keep their state in the cluster, not
-    /// in variables.
+    /// Calls the exported function `hook`. If the executor has ended since the last call, this
+    /// function first evaluates the module again. If the hook takes the cluster as an argument,
+    /// init() is then called again too. So scripts must keep their state in the cluster, not in
+    /// variables.
     ///
     /// Returns the hook's result as JSON; for `init`, the options of the cluster that it returned.
     ///
     /// # Errors
-    /// Any [`ScriptError`]. The next call then starts a new executor, except after [`ScriptError::Failed`].
+    /// Any [`ScriptError`]. The next call then starts a new executor, except after
+    /// [`ScriptError::Failed`].
     ///
     /// # Panics
     /// If no module was loaded before.
-    pub async fn call(&mut self, hook: &str, args: Vec<Arg>, ops: &dyn HostOps) -> Result<Value, ScriptError> {
+    pub async fn call(
+        &mut self,
+        hook: &str,
+        args: Vec<Arg>,
+        ops: &dyn HostOps,
+    ) -> Result<Value, ScriptError> {
         assert!(self.file.is_some(), "load() must be called before call()");
         let needed = if args.contains(&Arg::Handle) { State::Initialized } else { State::Loaded };
         let mut attempt = 0;
@@ -103,7 +113,8 @@ impl ScriptHost {
         self.executor.as_ref().map(Executor::pid)
     }
 
-    /// Resolves when the executor has ended by itself (idle, or killed), and reaps it. Resolves at once if there is none.
+    /// Resolves when the executor has ended by itself (idle, or killed), and reaps it. Resolves at
+    /// once if there is none.
     pub async fn gone(&mut self) {
         if let Some(executor) = &mut self.executor {
             executor.gone().await;
@@ -122,15 +133,22 @@ impl ScriptHost {
         self.executor.as_ref().map(|executor| executor.state)
     }
 
-    /// Ends the executor if it has already loaded something, because an executor can load only one module graph.
+    /// Ends the executor if it has already loaded something, because an executor can load only one
+    /// module graph.
     fn make_fresh(&mut self) {
         if self.state().is_some_and(|state| state != State::Fresh) {
             self.stop();
         }
     }
 
-    /// Makes sure that an executor is running and has loaded the module. Also calls init() if `needed` requires it.
-    async fn prepare(&mut self, needed: State, mode: ScriptMode, ops: &dyn HostOps) -> Result<(), ScriptError> {
+    /// Makes sure that an executor is running and has loaded the module. Also calls init() if
+    /// `needed` requires it.
+    async fn prepare(
+        &mut self,
+        needed: State,
+        mode: ScriptMode,
+        ops: &dyn HostOps,
+    ) -> Result<(), ScriptError> {
         if self.state() == Some(State::Working) {
             self.stop();
         }
@@ -138,9 +156,11 @@ impl ScriptHost {
             self.load_again(mode, ops).await?;
         }
         if needed >= State::Initialized && self.state() == Some(State::Loaded) {
-            match self.call_target(CallTarget::Hook("init".to_owned()), Vec::new(), mode, ops).await {
+            match self.call_target(CallTarget::Hook("init".to_owned()), Vec::new(), mode, ops).await
+            {
                 Ok(_) => {}
-                // The executor has just exited because it was idle. The next call notices this too, and retries once.
+                // The executor has just exited because it was idle. The next call notices this too,
+                // and retries once.
                 Err(NoAnswer::Idled) => {}
                 Err(NoAnswer::Error(e)) => return Err(e),
             }
@@ -148,7 +168,11 @@ impl ScriptHost {
         Ok(())
     }
 
-    async fn load_again(&mut self, mode: ScriptMode, ops: &dyn HostOps) -> Result<Exports, ScriptError> {
+    async fn load_again(
+        &mut self,
+        mode: ScriptMode,
+        ops: &dyn HostOps,
+    ) -> Result<Exports, ScriptError> {
         let file = self.file.clone().expect("load() or for_cluster() set it");
         let bounds = self.bounds(mode, Some(self.options.limits.init));
         let mut attempt = 0;
@@ -157,7 +181,8 @@ impl ScriptHost {
             if self.executor.is_none() {
                 self.spawn().await?;
             }
-            match self.exchange(ToChild::Load { file: file.clone(), mode }, bounds, None, ops).await {
+            match self.exchange(ToChild::Load { file: file.clone(), mode }, bounds, None, ops).await
+            {
                 Ok(ToHost::Loaded { hooks, values }) => {
                     self.set_state(State::Loaded);
                     let exports = Exports { hooks, values };
@@ -168,7 +193,8 @@ impl ScriptHost {
                 Err(NoAnswer::Idled) if attempt == 1 => self.stop(),
                 Err(NoAnswer::Idled) => return Err(self.gone_error(None)),
                 Err(NoAnswer::Error(e)) => {
-                    // A module that failed to evaluate cannot be evaluated again in the same context.
+                    // A module that failed to evaluate cannot be evaluated again in the same
+                    // context.
                     self.stop();
                     return Err(e);
                 }
@@ -176,7 +202,13 @@ impl ScriptHost {
         }
     }
 
-    async fn call_target(&mut self, target: CallTarget, args: Vec<Arg>, mode: ScriptMode, ops: &dyn HostOps) -> Result<Value, NoAnswer> {
+    async fn call_target(
+        &mut self,
+        target: CallTarget,
+        args: Vec<Arg>,
+        mode: ScriptMode,
+        ops: &dyn HostOps,
+    ) -> Result<Value, NoAnswer> {
         let label = match &target {
             CallTarget::Hook(name) => format!("{name}()"),
             CallTarget::Configure => "configure()".to_owned(),
@@ -185,13 +217,18 @@ impl ScriptHost {
         };
         let before = self.state().unwrap_or(State::Fresh);
         let (whole, after) = match (&target, mode) {
-            (CallTarget::Hook(name), _) if name == "init" => (Some(self.options.limits.init), State::Initialized),
+            (CallTarget::Hook(name), _) if name == "init" => {
+                (Some(self.options.limits.init), State::Initialized)
+            }
             (CallTarget::Configure, _) => (Some(self.options.limits.configure), State::Configured),
             (_, ScriptMode::Client) => (None, before),
             _ => (Some(self.options.limits.hook), before),
         };
         let bounds = self.bounds(mode, whole);
-        match self.exchange(ToChild::Call { target, args, mode }, bounds, Some(label.clone()), ops).await {
+        match self
+            .exchange(ToChild::Call { target, args, mode }, bounds, Some(label.clone()), ops)
+            .await
+        {
             Ok(ToHost::Done { value }) => {
                 self.set_state(after);
                 Ok(value)
@@ -218,22 +255,32 @@ impl ScriptHost {
         executor.state = State::Working;
         let mut clock = Clock::new(bounds, executor.look());
         let ended = match executor.serve(&request, &mut clock, ops).await {
-            Ok(ToHost::Failed { message, stack }) => return Err(NoAnswer::Error(ScriptError::Failed { place, message, stack })),
+            Ok(ToHost::Failed { message, stack }) => {
+                return Err(NoAnswer::Error(ScriptError::Failed { place, message, stack }));
+            }
             Ok(answer) => return Ok(answer),
             Err(ended) => ended,
         };
         let (status, words) = self.executor.take().map(Executor::reap).unwrap_or_default();
         Err(match ended {
-            KillCause::Bound(Verdict::Hung) => NoAnswer::Error(ScriptError::Hung { place, limit: bounds.busy }),
-            KillCause::Bound(Verdict::Greedy) => NoAnswer::Error(ScriptError::Greedy { place, limit: bounds.total }),
-            KillCause::Bound(Verdict::TooLong) => NoAnswer::Error(ScriptError::TooLong { place, limit: bounds.whole.unwrap_or_default() }),
+            KillCause::Bound(Verdict::Hung) => {
+                NoAnswer::Error(ScriptError::Hung { place, limit: bounds.busy })
+            }
+            KillCause::Bound(Verdict::Greedy) => {
+                NoAnswer::Error(ScriptError::Greedy { place, limit: bounds.total })
+            }
+            KillCause::Bound(Verdict::TooLong) => NoAnswer::Error(ScriptError::TooLong {
+                place,
+                limit: bounds.whole.unwrap_or_default(),
+            }),
             KillCause::Talk(source) => NoAnswer::Error(ScriptError::Talk { place, source }),
             KillCause::Gone => exit_reason(place, status, words, self.options.limits.memory_bytes),
         })
     }
 
     async fn spawn(&mut self) -> Result<(), ScriptError> {
-        let failed = |source| ScriptError::Start { exe: self.options.exe.display().to_string(), source };
+        let failed =
+            |source| ScriptError::Start { exe: self.options.exe.display().to_string(), source };
         let limits = &self.options.limits;
         let start = ToChild::Start {
             modules: self.options.modules.clone(),
@@ -254,7 +301,12 @@ impl ScriptHost {
     }
 
     fn bounds(&self, mode: ScriptMode, whole: Option<Duration>) -> TimeLimits {
-        TimeLimits { busy: self.options.limits.busy, total: self.options.limits.total, whole, asking_counts: mode != ScriptMode::Client }
+        TimeLimits {
+            busy: self.options.limits.busy,
+            total: self.options.limits.total,
+            whole,
+            asking_counts: mode != ScriptMode::Client,
+        }
     }
 
     fn set_state(&mut self, state: State) {
@@ -269,13 +321,19 @@ impl ScriptHost {
 
     fn unexpected_answer(&mut self, hook: Option<String>) -> ScriptError {
         self.stop();
-        ScriptError::Talk { place: self.place(hook), source: io::Error::new(io::ErrorKind::InvalidData, "it answered a different request") }
+        ScriptError::Talk {
+            place: self.place(hook),
+            source: io::Error::new(io::ErrorKind::InvalidData, "it answered a different request"),
+        }
     }
 
     fn gone_error(&mut self, hook: Option<String>) -> ScriptError {
         ScriptError::Talk {
             place: self.place(hook),
-            source: io::Error::new(io::ErrorKind::UnexpectedEof, "it exits immediately after starting"),
+            source: io::Error::new(
+                io::ErrorKind::UnexpectedEof,
+                "it exits immediately after starting",
+            ),
         }
     }
 }
@@ -287,15 +345,28 @@ impl Drop for ScriptHost {
 }
 
 /// Turns a dead executor's exit status and its output on stderr into an error.
-fn exit_reason(place: ScriptLocation, status: ExitStatus, words: String, limit_bytes: u64) -> NoAnswer {
-    // Rust prints one of these texts when memory runs out. "capacity overflow" comes from a collection that gets too large, and the other
-    // two come from the allocator.
-    let out_of_memory = ["memory allocation of", "capacity overflow", "out of memory"].iter().any(|sign| words.contains(sign));
+fn exit_reason(
+    place: ScriptLocation,
+    status: ExitStatus,
+    words: String,
+    limit_bytes: u64,
+) -> NoAnswer {
+    // Rust prints one of these texts when memory runs out. "capacity overflow" comes from a
+    // collection that gets too large, and the other two come from the allocator.
+    let out_of_memory = ["memory allocation of", "capacity overflow", "out of memory"]
+        .iter()
+        .any(|sign| words.contains(sign));
     NoAnswer::Error(match status.signal() {
         None if status.success() => return NoAnswer::Idled,
         _ if out_of_memory => ScriptError::Memory { place, limit_bytes },
         _ if words.contains("overflowed its stack") => ScriptError::Stack { place },
-        Some(signal @ (syscall::SIGKILL | syscall::SIGTERM | syscall::SIGINT | syscall::SIGHUP)) => ScriptError::Killed { place, signal },
-        _ => ScriptError::Crashed { place, status, words: words.lines().last().unwrap_or("no error message").to_owned() },
+        Some(
+            signal @ (syscall::SIGKILL | syscall::SIGTERM | syscall::SIGINT | syscall::SIGHUP),
+        ) => ScriptError::Killed { place, signal },
+        _ => ScriptError::Crashed {
+            place,
+            status,
+            words: words.lines().last().unwrap_or("no error message").to_owned(),
+        },
     })
 }

@@ -6,15 +6,20 @@ use serde_json::Value;
 
 use crate::frame::{Modules, ProjectContext};
 use disco_model::base::limits::{
-    EXTERNAL_COMMANDS_MAX, SCRIPT_BUSY_MS_MAX, SCRIPT_CONFIGURE_MS_MAX, SCRIPT_HOOK_MS_MAX, SCRIPT_IDLE_MS, SCRIPT_INIT_MS_MAX,
-    SCRIPT_MEMORY_BYTES_MAX, SCRIPT_TIME_MS_MAX,
+    EXTERNAL_COMMANDS_MAX, SCRIPT_BUSY_MS_MAX, SCRIPT_CONFIGURE_MS_MAX, SCRIPT_HOOK_MS_MAX,
+    SCRIPT_IDLE_MS, SCRIPT_INIT_MS_MAX, SCRIPT_MEMORY_BYTES_MAX, SCRIPT_TIME_MS_MAX,
 };
 
 /// The functions that the caller provides for the script.
 pub trait HostOps {
-    /// Carries out an operation for the script. `op` is its name, like `cluster.scale`, `key.get` or `ask`. `args` is an object like `{
-    /// cluster: options, … }`. The text of an error becomes the message of the script's exception.
-    fn call<'a>(&'a self, op: &'a str, args: Value) -> Pin<Box<dyn Future<Output = Result<Value, String>> + 'a>>;
+    /// Carries out an operation for the script. `op` is its name, like `cluster.scale`, `key.get`
+    /// or `ask`. `args` is an object like `{ cluster: options, … }`. The text of an error becomes
+    /// the message of the script's exception.
+    fn call<'a>(
+        &'a self,
+        op: &'a str,
+        args: Value,
+    ) -> Pin<Box<dyn Future<Output = Result<Value, String>> + 'a>>;
     /// Prints a line of the script's console; `level`: log, info, warn, error, debug.
     fn console(&self, level: &str, text: &str);
 }
@@ -30,9 +35,11 @@ pub struct ScriptOptions {
     /// The script's `ENV`; `None`: the environment of this process.
     pub environment: Option<BTreeMap<String, String>>,
     pub limits: Limits,
-    /// Run the script only to collect its declarations. Refuse `run` and `fetch`, because they would have real effects.
+    /// Run the script only to collect its declarations. Refuse `run` and `fetch`, because they
+    /// would have real effects.
     pub rehearsal: bool,
-    /// Keep the script from the machine that runs it: refuse `run`, and `fetch` of the addresses that only this machine reaches.
+    /// Keep the script from the machine that runs it: refuse `run`, and `fetch` of the addresses
+    /// that only this machine reaches.
     pub confined: bool,
 }
 
@@ -58,14 +65,15 @@ impl ScriptOptions {
 /// The limits of a script; the defaults are in `agent/model/src/base/limits.rs`.
 #[derive(Clone, Copy, Debug)]
 pub struct Limits {
-    /// How much memory the script may use, in addition to what the executor (the process that runs it) needs without a script.
+    /// How much memory the script may use, in addition to what the executor (the process that runs
+    /// it) needs without a script.
     pub memory_bytes: u64,
     /// How much CPU time the script may use without a pause.
     pub busy: Duration,
     /// How much CPU time one hook may use in total.
     pub total: Duration,
-    /// The wall-time limit for loading the module. The same limit applies to init(). In client.js, time in which the script waits for
-    /// the host does not count.
+    /// The wall-time limit for loading the module. The same limit applies to init(). In client.js,
+    /// time in which the script waits for the host does not count.
     pub init: Duration,
     /// The wall-time limit for configure() in cluster.js.
     pub configure: Duration,

@@ -1,7 +1,8 @@
 //! Calls the functions of a provider's script, for `disco` and for the leader.
 //!
-//! The script is one module that is loaded alone. So machines are repaired even while cluster.js is broken, and the cloud's token is never
-//! in a process with code that a deploy certificate can change.
+//! The script is one module that is loaded alone. So machines are repaired even while cluster.js is
+//! broken, and the cloud's token is never in a process with code that a deploy certificate can
+//! change.
 
 use std::{
     collections::BTreeMap,
@@ -25,7 +26,8 @@ use crate::{
 /// Shorter than the three minutes after which the leader makes a call again.
 const CALL_MAX: Duration = Duration::from_secs(120);
 
-/// Everything that a call needs. As JSON, it is the value of the secret `secret::PROVIDER`. It has no `Debug`, because of the token.
+/// Everything that a call needs. As JSON, it is the value of the secret `secret::PROVIDER`. It has
+/// no `Debug`, because of the token.
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ProviderModule {
@@ -39,7 +41,8 @@ pub struct ProviderModule {
     pub token: String,
 }
 
-/// A provider's script. The first call starts an executor, which ends when it is idle or this value is dropped.
+/// A provider's script. The first call starts an executor, which ends when it is idle or this value
+/// is dropped.
 pub struct ProviderScript {
     module: ProviderModule,
     host: Mutex<ScriptHost>,
@@ -49,7 +52,8 @@ pub struct ProviderScript {
 /// Why a function of a provider's script has no result.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ProviderScriptError {
-    /// The script does not load, throws or exceeds a limit. The cause is not kept, because it may quote the token.
+    /// The script does not load, throws or exceeds a limit. The cause is not kept, because it may
+    /// quote the token.
     #[error("{0}")]
     Failed(String),
     #[error("{file}: {function}() must not return the token")]
@@ -64,32 +68,52 @@ impl ProviderScript {
 
     /// Like `new`, with this program as the executor.
     pub fn run_by(exe: PathBuf, module: ProviderModule, console: fn(&str)) -> ProviderScript {
-        // The script must do the same on the person's machine and on the leader, so it sees only the variables that its requests need.
-        let is_needed = |name: &str| name == "PATH" || name.to_ascii_lowercase().ends_with("_proxy");
-        let variables = env::vars_os().filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)));
+        // The script must do the same on the person's machine and on the leader, so it sees only
+        // the variables that its requests need.
+        let is_needed =
+            |name: &str| name == "PATH" || name.to_ascii_lowercase().ends_with("_proxy");
+        let variables = env::vars_os().filter_map(|(name, value)| {
+            Some((name.into_string().ok()?, value.into_string().ok()?))
+        });
         let modules = Modules::Memory(BTreeMap::from([(module.file.clone(), module.text.clone())]));
         let environment = Some(variables.filter(|(name, _)| is_needed(name)).collect());
         let options = ScriptOptions { exe, environment, ..ScriptOptions::new(modules) };
-        let host = ScriptHost { options, executor: None, file: None, declared: None, exports: None };
+        let host =
+            ScriptHost { options, executor: None, file: None, declared: None, exports: None };
         ProviderScript { module, host: Mutex::new(host), console }
     }
 
-    /// Calls `function(cloud, ...args)`, and blocks until it has ended. `None`: the script does not export it.
+    /// Calls `function(cloud, ...args)`, and blocks until it has ended. `None`: the script does not
+    /// export it.
     ///
     /// # Errors
-    /// The script does not load, throws or exceeds a limit. The message is for the user, and does not have the token.
-    pub fn call(&self, function: &str, args: Vec<Value>) -> Result<Option<Value>, ProviderScriptError> {
+    /// The script does not load, throws or exceeds a limit. The message is for the user, and does
+    /// not have the token.
+    pub fn call(
+        &self,
+        function: &str,
+        args: Vec<Value>,
+    ) -> Result<Option<Value>, ProviderScriptError> {
         let ProviderModule { file, cluster, options, token, .. } = &self.module;
         let cloud = json!({ "cluster": cluster, "options": options, "token": token });
         let args = [cloud].into_iter().chain(args).map(Arg::Json).collect();
-        let value = self.with_host(async |host| match host.exports.as_ref().is_some_and(|exports| exports.has(function)) {
-            true => host.call(function, args, self).await.map(Some).map_err(|error| error.in_words()),
-            false => Ok(None),
+        let value = self.with_host(async |host| {
+            match host.exports.as_ref().is_some_and(|exports| exports.has(function)) {
+                true => host
+                    .call(function, args, self)
+                    .await
+                    .map(Some)
+                    .map_err(|error| error.in_words()),
+                false => Ok(None),
+            }
         })?;
         // Results go into the cluster's log and into user data.
         match value.as_ref().map(Value::to_string) {
             Some(text) if self.without_token(&text) != text => {
-                Err(ProviderScriptError::ReturnsToken { file: file.clone(), function: function.into() })
+                Err(ProviderScriptError::ReturnsToken {
+                    file: file.clone(),
+                    function: function.into(),
+                })
             }
             _ => Ok(value),
         }
@@ -100,10 +124,15 @@ impl ProviderScript {
     /// # Errors
     /// The script does not load.
     pub fn has(&self, function: &str) -> Result<bool, ProviderScriptError> {
-        self.with_host(async |host| Ok(host.exports.as_ref().is_some_and(|exports| exports.has(function))))
+        self.with_host(async |host| {
+            Ok(host.exports.as_ref().is_some_and(|exports| exports.has(function)))
+        })
     }
 
-    fn with_host<T>(&self, work: impl AsyncFnOnce(&mut ScriptHost) -> Result<T, String>) -> Result<T, ProviderScriptError> {
+    fn with_host<T>(
+        &self,
+        work: impl AsyncFnOnce(&mut ScriptHost) -> Result<T, String>,
+    ) -> Result<T, ProviderScriptError> {
         let host = &mut *self.host.lock().unwrap_or_else(PoisonError::into_inner);
         let file = &self.module.file;
         let worked = async {
@@ -116,22 +145,37 @@ impl ProviderScript {
             async_io::Timer::after(CALL_MAX).await;
             Err(format!("{file} did not answer within {}", seconds(CALL_MAX)))
         };
-        let first_line = |why: String| self.without_token(&why).lines().next().unwrap_or_default().to_owned();
-        async_io::block_on(or(worked, late)).map_err(|why| ProviderScriptError::Failed(first_line(why)))
+        let first_line =
+            |why: String| self.without_token(&why).lines().next().unwrap_or_default().to_owned();
+        async_io::block_on(or(worked, late))
+            .map_err(|why| ProviderScriptError::Failed(first_line(why)))
     }
 
     fn without_token(&self, text: &str) -> String {
         let token = &self.module.token;
         // As `encodeURIComponent` writes it.
-        let escape =
-            |b: u8| if b.is_ascii_alphanumeric() || b"-_.!~*'()".contains(&b) { char::from(b).into() } else { format!("%{b:02X}") };
+        let escape = |b: u8| {
+            if b.is_ascii_alphanumeric() || b"-_.!~*'()".contains(&b) {
+                char::from(b).into()
+            } else {
+                format!("%{b:02X}")
+            }
+        };
         let in_url: String = token.bytes().map(escape).collect();
-        if token.is_empty() { text.to_owned() } else { text.replace(token, "(the token)").replace(&in_url, "(the token)") }
+        if token.is_empty() {
+            text.to_owned()
+        } else {
+            text.replace(token, "(the token)").replace(&in_url, "(the token)")
+        }
     }
 }
 
 impl HostOps for ProviderScript {
-    fn call<'a>(&'a self, op: &'a str, _: Value) -> Pin<Box<dyn Future<Output = Result<Value, String>> + 'a>> {
+    fn call<'a>(
+        &'a self,
+        op: &'a str,
+        _: Value,
+    ) -> Pin<Box<dyn Future<Output = Result<Value, String>> + 'a>> {
         Box::pin(std::future::ready(Err(format!("{op} does not work in a provider's script"))))
     }
 

@@ -1,4 +1,5 @@
-//! Reads the field `after` of a service's spec: the services that this service waits for before it starts.
+//! Reads the field `after` of a service's spec: the services that this service waits for before it
+//! starts.
 
 use super::fields::{Fields, cut, one_of, shown};
 use disco_model::services::{health::WaitCondition, service::ServiceSpec};
@@ -7,14 +8,21 @@ use serde_json::Value;
 pub(super) fn read(fields: &Fields, spec: &mut ServiceSpec) -> Result<(), String> {
     let Some(value) = fields.get("after") else { return Ok(()) };
     let Value::Object(entries) = value else {
-        return Err(format!("`after` must be an object like {{ db: \"healthy\" }}, not {}", shown(value)));
+        return Err(format!(
+            "`after` must be an object like {{ db: \"healthy\" }}, not {}",
+            shown(value)
+        ));
     };
     let words = WaitCondition::ALL.map(WaitCondition::as_str);
     let mut after = std::collections::BTreeMap::new();
     for (name, value) in entries {
         let word = one_of(&format!("after.{}", cut(name)), value, &words)?;
-        after
-            .extend(WaitCondition::ALL.into_iter().find(|milestone| milestone.as_str() == word).map(|milestone| (name.clone(), milestone)));
+        after.extend(
+            WaitCondition::ALL
+                .into_iter()
+                .find(|milestone| milestone.as_str() == word)
+                .map(|milestone| (name.clone(), milestone)),
+        );
     }
     spec.after = Some(after).filter(|after| !after.is_empty());
     Ok(())
@@ -28,13 +36,26 @@ mod tests {
 
     #[test]
     fn after_names_services_and_what_they_must_have_reached() {
-        let read = |after: Value| parse("web", &json!({ "command": ["/bin/web"], "after": after })).map(|spec| spec.after);
-        let after = read(json!({ "db": "healthy", "migrate": "done" })).expect("it is valid").expect("it is set");
-        assert_eq!(after.into_values().collect::<Vec<_>>(), [WaitCondition::Healthy, WaitCondition::Done]);
+        let read = |after: Value| {
+            parse("web", &json!({ "command": ["/bin/web"], "after": after })).map(|spec| spec.after)
+        };
+        let after = read(json!({ "db": "healthy", "migrate": "done" }))
+            .expect("it is valid")
+            .expect("it is set");
+        assert_eq!(
+            after.into_values().collect::<Vec<_>>(),
+            [WaitCondition::Healthy, WaitCondition::Done]
+        );
         assert_eq!(read(json!({})), Ok(None));
-        assert!(read(json!(["db"])).expect_err("a list").contains("`after` must be an object like { db: \"healthy\" }, not a list"));
         assert!(
-            read(json!({ "db": "up" })).expect_err("no such word").contains("`after.db` must be one of \"started\", \"healthy\", \"done\"")
+            read(json!(["db"]))
+                .expect_err("a list")
+                .contains("`after` must be an object like { db: \"healthy\" }, not a list")
+        );
+        assert!(
+            read(json!({ "db": "up" }))
+                .expect_err("no such word")
+                .contains("`after.db` must be one of \"started\", \"healthy\", \"done\"")
         );
     }
 }

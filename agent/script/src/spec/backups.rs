@@ -17,25 +17,37 @@ const KEY: &str = "s3";
 /// The value of `to` for the cluster's own bucket at AWS.
 const OWN: &str = "s3";
 
-/// `declared` may have two fields: `backups`, and `volumes`, which maps each volume's name to its options. Returns `None` if all options
-/// have their default values. For `to: "s3"`, the bucket is empty: the daemon completes it.
+/// `declared` may have two fields: `backups`, and `volumes`, which maps each volume's name to its
+/// options. Returns `None` if all options have their default values. For `to: "s3"`, the bucket is
+/// empty: the daemon completes it.
 ///
 /// # Errors
 /// A sentence that names the option and its allowed values.
 pub(crate) fn read(declared: &Value) -> Result<Option<Box<BackupOptions>>, String> {
-    let mut backups =
-        declared.get("backups").map(target).transpose().map_err(|why| format!("cluster.backups(): {why}"))?.unwrap_or_default();
+    let mut backups = declared
+        .get("backups")
+        .map(target)
+        .transpose()
+        .map_err(|why| format!("cluster.backups(): {why}"))?
+        .unwrap_or_default();
     for (name, options) in declared["volumes"].as_object().into_iter().flatten() {
         let is_folder = name.trim_end_matches('/').starts_with('/');
         if !is_name(name) && !is_folder {
             return Err(format!("`{}` is not a valid name for a volume", cut(name)));
         }
         let named = |why| format!("volume `{name}`: {why}");
-        let known: &[&str] = if is_folder { &["backup"] } else { &["backup", "size", "disk", "on_loss"] };
+        let known: &[&str] =
+            if is_folder { &["backup"] } else { &["backup", "size", "disk", "on_loss"] };
         let fields = Fields::of(options, "", known, &[]).map_err(named)?;
-        backups.volumes.insert(name.trim_end_matches('/').to_owned(), volume(&fields).map_err(named)?);
-        backups.sizes.extend(fields.read("size", size).map_err(named)?.map(|bytes| (name.clone(), bytes)));
-        backups.disks.extend(fields.read("disk", disk).map_err(named)?.map(|gib| (name.clone(), gib)));
+        backups
+            .volumes
+            .insert(name.trim_end_matches('/').to_owned(), volume(&fields).map_err(named)?);
+        backups
+            .sizes
+            .extend(fields.read("size", size).map_err(named)?.map(|bytes| (name.clone(), bytes)));
+        backups
+            .disks
+            .extend(fields.read("disk", disk).map_err(named)?.map(|gib| (name.clone(), gib)));
     }
     backups.volumes.retain(|name, backup| name.starts_with('/') || *backup != NIGHTLY);
     backups.check(disco_model::base::limits::VOLUMES_MAX)?;
@@ -45,8 +57,12 @@ pub(crate) fn read(declared: &Value) -> Result<Option<Box<BackupOptions>>, Strin
     Ok((backups != BackupOptions::default()).then(|| Box::new(backups)))
 }
 
-/// Like [`read`], with the option `storage` of the cluster: it names the bucket of `to: "s3"`, and makes that the default.
-pub(crate) fn with_storage(declared: &Value, storage: &Value) -> Result<Option<Box<BackupOptions>>, String> {
+/// Like [`read`], with the option `storage` of the cluster: it names the bucket of `to: "s3"`, and
+/// makes that the default.
+pub(crate) fn with_storage(
+    declared: &Value,
+    storage: &Value,
+) -> Result<Option<Box<BackupOptions>>, String> {
     let mut backups = read(declared)?;
     let to = &declared["backups"]["to"];
     if storage.is_object() && (to.is_null() || to == OWN) {
@@ -57,29 +73,40 @@ pub(crate) fn with_storage(declared: &Value, storage: &Value) -> Result<Option<B
 }
 
 fn volume(fields: &Fields) -> Result<VolumeBackupOptions, String> {
-    Ok(VolumeBackupOptions { restore_after_ms: fields.read("on_loss", on_loss)?.flatten(), ..backup(fields)? })
+    Ok(VolumeBackupOptions {
+        restore_after_ms: fields.read("on_loss", on_loss)?.flatten(),
+        ..backup(fields)?
+    })
 }
 
 /// Reads the option `disk`. Returns the size in GiB.
 fn disk(at: &str, value: &Value) -> Result<u32, String> {
-    let gib = Some(size(at, value)?).filter(|bytes| bytes.is_multiple_of(1 << 30)).and_then(|bytes| u32::try_from(bytes >> 30).ok());
+    let gib = Some(size(at, value)?)
+        .filter(|bytes| bytes.is_multiple_of(1 << 30))
+        .and_then(|bytes| u32::try_from(bytes >> 30).ok());
     gib.ok_or_else(|| "`disk` must be a whole number of GiB, like \"10GiB\"".into())
 }
 
-/// Reads the option `on_loss`. Returns the delay in milliseconds before a lost volume is restored, or `None` for the value "wait".
+/// Reads the option `on_loss`. Returns the delay in milliseconds before a lost volume is restored,
+/// or `None` for the value "wait".
 fn on_loss(_: &str, value: &Value) -> Result<Option<u64>, String> {
     if value == "wait" {
         return Ok(None);
     }
-    let fields = value.is_object().then(|| Fields::of(value, "on_loss.", &["restore"], &[])).transpose()?;
+    let fields =
+        value.is_object().then(|| Fields::of(value, "on_loss.", &["restore"], &[])).transpose()?;
     let after_ms = fields.map(|fields| fields.read("restore", duration)).transpose()?.flatten();
-    after_ms.map(Some).ok_or_else(|| "`on_loss` must be \"wait\" or like { restore: \"15m\" }".into())
+    after_ms
+        .map(Some)
+        .ok_or_else(|| "`on_loss` must be \"wait\" or like { restore: \"15m\" }".into())
 }
 
 fn backup(volume: &Fields) -> Result<VolumeBackupOptions, String> {
     let fields = match volume.get("backup") {
         None | Some(Value::Bool(true)) => return Ok(NIGHTLY.clone()),
-        Some(Value::Bool(false)) => return Ok(VolumeBackupOptions { every_ms: None, ..NIGHTLY.clone() }),
+        Some(Value::Bool(false)) => {
+            return Ok(VolumeBackupOptions { every_ms: None, ..NIGHTLY.clone() });
+        }
         Some(backup) => Fields::of(backup, "backup.", &["every", "before", "pause", "skip"], &[])?,
     };
     Ok(VolumeBackupOptions {
@@ -92,9 +119,17 @@ fn backup(volume: &Fields) -> Result<VolumeBackupOptions, String> {
 }
 
 fn target(options: &Value) -> Result<BackupOptions, String> {
-    let fields = Fields::of(options, "", &["to", "endpoint", "region", "key", "rate", "keep"], &[])?;
-    let bucket = fields.read("to", text)?.filter(|to| to != "node" && to != OWN).map(|to| bucket(&to, &fields)).transpose()?;
-    match ["endpoint", "region", "key"].into_iter().find(|field| bucket.is_none() && fields.get(field).is_some()) {
+    let fields =
+        Fields::of(options, "", &["to", "endpoint", "region", "key", "rate", "keep"], &[])?;
+    let bucket = fields
+        .read("to", text)?
+        .filter(|to| to != "node" && to != OWN)
+        .map(|to| bucket(&to, &fields))
+        .transpose()?;
+    match ["endpoint", "region", "key"]
+        .into_iter()
+        .find(|field| bucket.is_none() && fields.get(field).is_some())
+    {
         Some(field) => Err(format!("`{field}` needs a bucket in `to`, like \"s3://bucket\"")),
         None => Ok(BackupOptions {
             bucket,
@@ -106,16 +141,25 @@ fn target(options: &Value) -> Result<BackupOptions, String> {
 }
 
 fn bucket(to: &str, fields: &Fields) -> Result<Bucket, String> {
-    let path = to.strip_prefix("s3://").ok_or("`to` must be \"node\", \"s3\" or like \"s3://bucket/folder\"")?;
+    let path = to
+        .strip_prefix("s3://")
+        .ok_or("`to` must be \"node\", \"s3\" or like \"s3://bucket/folder\"")?;
     let region = fields.read("region", text)?.unwrap_or_else(|| REGION.into());
-    let endpoint = fields.read("endpoint", text)?.unwrap_or_else(|| format!("https://s3.{region}.amazonaws.com"));
-    // `key` must have the form `secret("name")`. If the user wrote a plain string instead, that string may be the secret key itself, so no
-    // error message may show it.
+    let endpoint = fields
+        .read("endpoint", text)?
+        .unwrap_or_else(|| format!("https://s3.{region}.amazonaws.com"));
+    // `key` must have the form `secret("name")`. If the user wrote a plain string instead, that
+    // string may be the secret key itself, so no error message may show it.
     let key = fields.get("key").map_or(KEY, |key| key["secret"].as_str().unwrap_or_default());
     if key.is_empty() {
         return Err(BackupsError::BucketKey.into());
     }
-    Ok(Bucket { path: path.trim_end_matches('/').into(), endpoint: endpoint.trim_end_matches('/').into(), region, key: key.into() })
+    Ok(Bucket {
+        path: path.trim_end_matches('/').into(),
+        endpoint: endpoint.trim_end_matches('/').into(),
+        region,
+        key: key.into(),
+    })
 }
 
 #[cfg(test)]
@@ -125,11 +169,22 @@ mod tests {
 
     #[test]
     fn options_have_defaults() {
-        assert_eq!(read(&json!({ "volumes": { "data": { "backup": true, "on_loss": "wait" } }, "backups": { "to": "node" } })), Ok(None));
+        assert_eq!(
+            read(
+                &json!({ "volumes": { "data": { "backup": true, "on_loss": "wait" } }, "backups": { "to": "node" } })
+            ),
+            Ok(None)
+        );
         let volumes = json!({ "a": { "backup": false }, "b": { "backup": { "every": "6h", "before": ["sync"], "skip": ["*.tmp"] } } });
-        let read = read(&json!({ "volumes": volumes, "backups": { "to": "s3://b/f/", "region": "eu-west-1" } }));
-        let backups = read.expect("the options are valid").expect("the options differ from the defaults");
-        assert_eq!(["a", "b", "c"].map(|name| backups.of(name).every_ms), [None, Some(21_600_000), Some(86_400_000)]);
+        let read = read(
+            &json!({ "volumes": volumes, "backups": { "to": "s3://b/f/", "region": "eu-west-1" } }),
+        );
+        let backups =
+            read.expect("the options are valid").expect("the options differ from the defaults");
+        assert_eq!(
+            ["a", "b", "c"].map(|name| backups.of(name).every_ms),
+            [None, Some(21_600_000), Some(86_400_000)]
+        );
         let Bucket { path, endpoint, key, .. } = backups.bucket.expect("`to` names a bucket");
         assert_eq!([path, endpoint, key], ["b/f", "https://s3.eu-west-1.amazonaws.com", "s3"]);
     }
@@ -139,13 +194,22 @@ mod tests {
         let volume = |options| json!({ "volumes": { "data": options } });
         let backups = |options| json!({ "backups": options });
         for (declared, expected) in [
-            (volume(json!({ "disk": "1.5GiB" })), "volume `data`: `disk` must be a whole number of GiB"),
+            (
+                volume(json!({ "disk": "1.5GiB" })),
+                "volume `data`: `disk` must be a whole number of GiB",
+            ),
             (volume(json!({ "disk": "17TiB" })), "`disk` must be from \"1GiB\" to"),
             (volume(json!({ "disk": "1GiB", "size": "1GiB" })), "leave out `size`"),
-            (volume(json!({ "disk": "1GiB", "on_loss": { "restore": "1h" } })), "leave out `on_loss`"),
+            (
+                volume(json!({ "disk": "1GiB", "on_loss": { "restore": "1h" } })),
+                "leave out `on_loss`",
+            ),
             (volume(json!({ "size": "1MiB" })), "`size` must be between 16 MiB and"),
             (volume(json!({ "size": "large" })), "volume `data`: `size` must be a size like"),
-            (volume(json!({ "on_loss": { "restore": "5s" } })), "`on_loss.restore` must be at least 20 s"),
+            (
+                volume(json!({ "on_loss": { "restore": "5s" } })),
+                "`on_loss.restore` must be at least 20 s",
+            ),
             (volume(json!({ "on_loss": "restore" })), "`on_loss` must be \"wait\" or"),
             (volume(json!({ "on_loss": {} })), "`on_loss` must be \"wait\" or"),
             (volume(json!({ "backup": { "every": "59s" } })), "`backup.every` must be at least"),
@@ -157,8 +221,14 @@ mod tests {
             (backups(json!({ "to": "bucket" })), "`to` must be"),
             (backups(json!({ "to": "s3://a/../b" })), "`to` must be"),
             (backups(json!({ "endpoint": "https://s3.example.com" })), "`endpoint` needs a bucket"),
-            (backups(json!({ "to": "s3://a", "endpoint": "s3.example.com" })), "`endpoint` must be"),
-            (backups(json!({ "to": "s3", "endpoint": "https://s3.example.com" })), "`endpoint` needs a bucket"),
+            (
+                backups(json!({ "to": "s3://a", "endpoint": "s3.example.com" })),
+                "`endpoint` must be",
+            ),
+            (
+                backups(json!({ "to": "s3", "endpoint": "https://s3.example.com" })),
+                "`endpoint` needs a bucket",
+            ),
             (backups(json!({ "to": "s3://a", "key": { "secret": "" } })), "`key` must be a secret"),
             (backups(json!({ "to": "s3://a", "key": "id:word" })), "`key` must be a secret"),
         ] {

@@ -1,15 +1,29 @@
 //! Reads the option `build`: how `disco apply` makes a service's image.
 //!
-//! The cluster stores only the name of the image. With options, that name ends with a digest of them, as in `./web#3fa85f641c2b`, so one
-//! folder can give several images. The options go back to `disco` with the plan.
+//! The cluster stores only the name of the image. With options, that name ends with a digest of
+//! them, as in `./web#3fa85f641c2b`, so one folder can give several images. The options go back to
+//! `disco` with the plan.
 
 use super::fields::{Fields, boolean, cut, map, one_of, plain_path, shown, text, texts};
 use disco_os::digest::digest_of;
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 
-const KNOWN: &[&str] =
-    &["context", "dockerfile", "inline", "target", "args", "secrets", "contexts", "ssh", "hosts", "network", "pull", "cache", "on"];
+const KNOWN: &[&str] = &[
+    "context",
+    "dockerfile",
+    "inline",
+    "target",
+    "args",
+    "secrets",
+    "contexts",
+    "ssh",
+    "hosts",
+    "network",
+    "pull",
+    "cache",
+    "on",
+];
 /// A size limit for all options of one build, as JSON.
 const BYTES_MAX: usize = 64 * 1024;
 
@@ -75,27 +89,38 @@ impl BuildSpec {
             inline: fields.read("inline", text)?,
             target: fields.read("target", line)?,
             args: fields.read("args", |at, value| values(at, value, false))?.unwrap_or_default(),
-            secrets: fields.read("secrets", |at, value| values(at, value, true))?.unwrap_or_default(),
+            secrets: fields
+                .read("secrets", |at, value| values(at, value, true))?
+                .unwrap_or_default(),
             contexts: fields.read("contexts", contexts)?.unwrap_or_default(),
             ssh: fields.read("ssh", texts)?.unwrap_or_default(),
             hosts: fields.read("hosts", map)?.unwrap_or_default(),
-            network: fields.read("network", |at, value| one_of(at, value, &["host", "none"]))?.map(str::to_owned),
+            network: fields
+                .read("network", |at, value| one_of(at, value, &["host", "none"]))?
+                .map(str::to_owned),
             pull: fields.read("pull", boolean)?.unwrap_or(false),
             no_cache: fields.read("cache", boolean)? == Some(false),
-            on_node: fields.read("on", |at, value| one_of(at, value, &["here", "cluster"]))?.map(|on| on == "cluster"),
+            on_node: fields
+                .read("on", |at, value| one_of(at, value, &["here", "cluster"]))?
+                .map(|on| on == "cluster"),
         };
         if build.dockerfile.is_some() && build.inline.is_some() {
             return Err("`build.inline` is the Dockerfile, so leave out `build.dockerfile`".into());
         }
         if build.on_node == Some(false) && build.has_cluster_secrets() {
-            return Err(
-                "`build.secrets`: secrets of the cluster do not reach your machine; leave out `build.on`, or use { env: \"NAME\" }".into(),
-            );
+            return Err("`build.secrets`: secrets of the cluster do not reach your machine; \
+                        leave out `build.on`, or use { env: \"NAME\" }"
+                .into());
         }
         let inside = plain_path(&build.context).filter(|_| !BuildSpec::is_address(&build.context));
-        if let Some(folder) =
-            inside.clone().filter(|_| build == BuildSpec { context: build.context.clone(), on_node: build.on_node, ..BuildSpec::default() })
-        {
+        if let Some(folder) = inside.clone().filter(|_| {
+            build
+                == BuildSpec {
+                    context: build.context.clone(),
+                    on_node: build.on_node,
+                    ..BuildSpec::default()
+                }
+        }) {
             return Ok((folder, build));
         }
         value["context"] = json!(inside.as_ref().unwrap_or(&build.context));
@@ -103,10 +128,15 @@ impl BuildSpec {
         value.sort_all_objects();
         let json = value.to_string();
         if json.len() > BYTES_MAX {
-            return Err(format!("`build` has {} bytes, but at most {BYTES_MAX} are allowed: put the Dockerfile into a file", json.len()));
+            return Err(format!(
+                "`build` has {} bytes, but at most {BYTES_MAX} are allowed: put the Dockerfile \
+                 into a file",
+                json.len()
+            ));
         }
-        let last =
-            build.context.split('#').next().and_then(|place| place.rsplit(['/', ':']).find(|part| !matches!(*part, "" | "." | "..")));
+        let last = build.context.split('#').next().and_then(|place| {
+            place.rsplit(['/', ':']).find(|part| !matches!(*part, "" | "." | ".."))
+        });
         let label = inside.or_else(|| plain_path(last?)).unwrap_or_else(|| "./".into());
         Ok((format!("{label}#{}", &digest_of(json.as_bytes()).hex()[..12]), build))
     }
@@ -114,47 +144,76 @@ impl BuildSpec {
 
 fn line(at: &str, value: &Value) -> Result<String, String> {
     let line = text(at, value)?;
-    let is_plain = (1..=1024).contains(&line.len()) && !line.starts_with('-') && !line.contains(char::is_control);
-    if is_plain { Ok(line) } else { Err(format!("`{at}` must be one line that does not begin with `-`, not {}", shown(value))) }
+    let is_plain = (1..=1024).contains(&line.len())
+        && !line.starts_with('-')
+        && !line.contains(char::is_control);
+    if is_plain {
+        Ok(line)
+    } else {
+        Err(format!("`{at}` must be one line that does not begin with `-`, not {}", shown(value)))
+    }
 }
 
 fn context(at: &str, value: &Value) -> Result<String, String> {
     let context = line(at, value)?;
     let rest = context.strip_prefix("https://").or(context.strip_prefix("http://"));
     if rest.is_some_and(|rest| rest.split('/').next().is_some_and(|host| host.contains('@'))) {
-        return Err(format!("`{at}` has a login, which the cluster and other programs would see: use an address for SSH, or a clone"));
+        return Err(format!(
+            "`{at}` has a login, which the cluster and other programs would see: use an address \
+             for SSH, or a clone"
+        ));
     }
     Ok(context)
 }
 
 fn contexts(at: &str, value: &Value) -> Result<BTreeMap<String, String>, String> {
-    let read = |(name, place): (String, String)| Ok((named(at, &name, "=")?, context(&format!("{at}.{}", cut(&name)), &json!(place))?));
+    let read = |(name, place): (String, String)| {
+        Ok((named(at, &name, "=")?, context(&format!("{at}.{}", cut(&name)), &json!(place))?))
+    };
     map(at, value)?.into_iter().map(read).collect()
 }
 
 /// Refuses the characters with which a builder's command line separates a name from what follows.
 fn named(at: &str, name: &str, separators: &str) -> Result<String, String> {
     match name.is_empty() || name.contains(|c: char| c.is_control() || separators.contains(c)) {
-        true => Err(format!("`{at}` has the invalid name `{}`", cut(&name.escape_debug().to_string()))),
+        true => {
+            Err(format!("`{at}` has the invalid name `{}`", cut(&name.escape_debug().to_string())))
+        }
         false => Ok(name.to_owned()),
     }
 }
 
-fn values(at: &str, value: &Value, are_secrets: bool) -> Result<BTreeMap<String, BuildValue>, String> {
-    let Value::Object(entries) = value else { return Err(format!("`{at}` must be an object, not {}", shown(value))) };
+fn values(
+    at: &str,
+    value: &Value,
+    are_secrets: bool,
+) -> Result<BTreeMap<String, BuildValue>, String> {
+    let Value::Object(entries) = value else {
+        return Err(format!("`{at}` must be an object, not {}", shown(value)));
+    };
     let read = |(name, value): (&String, &Value)| {
         let name = named(at, name, if are_secrets { "=,\"" } else { "=" })?;
         let at = format!("{at}.{}", cut(&name));
-        let only = value.as_object().filter(|fields| fields.len() == 1).and_then(|fields| fields.iter().next());
+        let only = value
+            .as_object()
+            .filter(|fields| fields.len() == 1)
+            .and_then(|fields| fields.iter().next());
         let value = match only.map(|(field, value)| (field.as_str(), value)) {
             Some(("env", variable)) => BuildValue::Variable(line(&at, variable)?),
-            Some(("file", path)) if are_secrets => BuildValue::File(named(&at, &line(&at, path)?, ",\"")?),
+            Some(("file", path)) if are_secrets => {
+                BuildValue::File(named(&at, &line(&at, path)?, ",\"")?)
+            }
             Some(("secret", name)) if are_secrets => BuildValue::Secret(line(&at, name)?),
             Some(("secret", _)) => {
-                return Err(format!("`{at}`: an image shows its arguments, so pass a secret in `build.secrets`"));
+                return Err(format!(
+                    "`{at}`: an image shows its arguments, so pass a secret in `build.secrets`"
+                ));
             }
             _ if are_secrets => {
-                return Err(format!("`{at}` must be {{ file: \"./path\" }}, {{ env: \"NAME\" }} or cluster.secret(\"name\")"));
+                return Err(format!(
+                    "`{at}` must be {{ file: \"./path\" }}, {{ env: \"NAME\" }} or \
+                     cluster.secret(\"name\")"
+                ));
             }
             _ => BuildValue::Text(text(&at, value)?),
         };
@@ -170,8 +229,15 @@ mod tests {
     #[test]
     fn builds_have_the_same_name_exactly_if_they_are_the_same() {
         let name = |value: Value| BuildSpec::read(&value).unwrap().0;
-        assert_eq!(name(json!({ "context": "web/", "args": {} })), "./web", "the name that earlier releases gave it");
-        assert_eq!(name(json!({ "context": "web/", "target": "a" })), name(json!({ "target": "a", "context": "./web" })));
+        assert_eq!(
+            name(json!({ "context": "web/", "args": {} })),
+            "./web",
+            "the name that earlier releases gave it"
+        );
+        assert_eq!(
+            name(json!({ "context": "web/", "target": "a" })),
+            name(json!({ "target": "a", "context": "./web" }))
+        );
         let names = [
             (json!({ "context": "web", "target": "a" }), "./web#"),
             (json!({ "context": "web", "target": "b" }), "./web#"),
@@ -181,7 +247,9 @@ mod tests {
             (json!("https://example.org/me/web.git#main:a"), "./web.git#"),
             (json!("git@example.org:web.git"), "./web.git#"),
         ];
-        let names = names.map(|(value, begin)| Some(name(value)).filter(|name| name.starts_with(begin)).expect(begin));
+        let names = names.map(|(value, begin)| {
+            Some(name(value)).filter(|name| name.starts_with(begin)).expect(begin)
+        });
         assert_eq!(std::collections::BTreeSet::from(names.clone()).len(), names.len(), "{names:?}");
     }
 
@@ -194,7 +262,10 @@ mod tests {
             (json!({ "inline": "FROM a", "dockerfile": "b" }), "leave out `build.dockerfile`"),
             (json!({ "args": { "A": 1 } }), "`build.args.A` must be a string"),
             (json!({ "args": { "A": { "secret": "a" } } }), "an image shows its arguments"),
-            (json!({ "on": "here", "secrets": { "a": { "secret": "a" } } }), "secrets of the cluster do not reach your machine"),
+            (
+                json!({ "on": "here", "secrets": { "a": { "secret": "a" } } }),
+                "secrets of the cluster do not reach your machine",
+            ),
             (json!({ "secrets": { "a": "plain" } }), "`build.secrets.a` must be { file"),
             (json!({ "secrets": { "a,src=.disco/admin.key": { "env": "A" } } }), "invalid name"),
             (json!({ "secrets": { "a": { "file": "a,src=.disco/admin.key" } } }), "invalid name"),

@@ -15,18 +15,24 @@ use serde_json::Value;
 const MEMORY_MIN: u64 = 64 << 20;
 
 pub(crate) fn read(value: &Value) -> Result<BuildOptions, String> {
-    let fields = Fields::of(value, "builds.", &["image", "place", "memory", "deadline", "cache"], &[])?;
+    let fields =
+        Fields::of(value, "builds.", &["image", "place", "memory", "deadline", "cache"], &[])?;
     let usual = BuildOptions::default();
     let options = BuildOptions {
         image: fields.read("image", text)?.map_or(usual.image, |name| full_name(&name)),
-        labels: fields.inner("place", &["labels"], &[])?.map_or(Ok(None), |place| place.read("labels", labels))?.unwrap_or_default(),
+        labels: fields
+            .inner("place", &["labels"], &[])?
+            .map_or(Ok(None), |place| place.read("labels", labels))?
+            .unwrap_or_default(),
         memory: fields.read("memory", size)?,
         deadline_ms: fields.read("deadline", duration)?.unwrap_or(usual.deadline_ms),
         cache_bytes: fields.read("cache", size)?.unwrap_or(usual.cache_bytes),
     };
     // A deploy certificate can replace the images of its project.
     if owner(&options.image).is_some() {
-        return Err("`builds.image` must be a name under which `disco image push` sends the image, not a path".into());
+        return Err("`builds.image` must be a name under which `disco image push` sends the \
+                    image, not a path"
+            .into());
     }
     if options.memory.is_some_and(|memory| memory < MEMORY_MIN) {
         return Err("`builds.memory` must be at least \"64MiB\"".into());

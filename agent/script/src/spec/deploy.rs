@@ -10,7 +10,10 @@ use disco_model::{
     network::public::{PublicName, PublicSpec},
     projects::{
         builds::BUILDER,
-        deploy::{APPLY_PREFIX, DeploySource, LOGIN_VARIABLE, SERVICE_PREFIX, WEBHOOK_VARIABLE, service_of},
+        deploy::{
+            APPLY_PREFIX, DeploySource, LOGIN_VARIABLE, SERVICE_PREFIX, WEBHOOK_VARIABLE,
+            service_of,
+        },
         permissions::{Permission, Permissions},
         project::ProjectName,
     },
@@ -21,7 +24,10 @@ use disco_model::{
 };
 use serde_json::{Value, json};
 
-const KNOWN: &[&str] = &["git", "branch", "folder", "compose", "login", "host_key", "ca", "every", "webhook", "env", "allow"];
+const KNOWN: &[&str] = &[
+    "git", "branch", "folder", "compose", "login", "host_key", "ca", "every", "webhook", "env",
+    "allow",
+];
 const URL_BYTES_MAX: usize = 512;
 
 /// Returns the name and the spec of the service.
@@ -34,8 +40,13 @@ pub(crate) fn read(project: &str, options: &Value) -> Result<(String, ServiceSpe
 
 fn service(project: &str, options: &Value) -> Result<(String, ServiceSpec), String> {
     let most = NAME_BYTES_MAX - SERVICE_PREFIX.len();
-    let project = ProjectName::parse(project).filter(|_| is_new_name(project) && project.len() <= most);
-    let project = project.ok_or_else(|| format!("name a project other than the first, with 1 to {most} letters, digits, `-` and `_`"))?;
+    let project =
+        ProjectName::parse(project).filter(|_| is_new_name(project) && project.len() <= most);
+    let project = project.ok_or_else(|| {
+        format!(
+            "name a project other than the first, with 1 to {most} letters, digits, `-` and `_`"
+        )
+    })?;
     let name = service_of(&project);
     let fields = Fields::of(options, "", KNOWN, &[])?;
     // It calls the managers at their own addresses, which may be loopback addresses.
@@ -50,12 +61,17 @@ fn service(project: &str, options: &Value) -> Result<(String, ServiceSpec), Stri
     if let Some(webhook) = fields.read("webhook", secret)? {
         variables.push((WEBHOOK_VARIABLE.into(), webhook));
         spec.ports.push(PortSpec { port: 80, public: None, udp: false, at: None, scope: None });
-        spec.public = Some(Box::new(PublicSpec { names: vec![PublicName::webhook(&project)], ..PublicSpec::default() }));
+        spec.public = Some(Box::new(PublicSpec {
+            names: vec![PublicName::webhook(&project)],
+            ..PublicSpec::default()
+        }));
     }
     for (variable, value) in variables {
         match value {
             TextOrSecret::Text(text) => spec.env.insert(variable, text),
-            TextOrSecret::Secret(secret) => spec.env_secrets.get_or_insert_default().insert(variable, secret),
+            TextOrSecret::Secret(secret) => {
+                spec.env_secrets.get_or_insert_default().insert(variable, secret)
+            }
         };
     }
     spec.deploy = Some(Box::new(source(project, &fields)?));
@@ -63,17 +79,35 @@ fn service(project: &str, options: &Value) -> Result<(String, ServiceSpec), Stri
 }
 
 fn source(project: ProjectName, fields: &Fields) -> Result<DeploySource, String> {
-    let git = fields.read("git", text)?.ok_or("`git` is missing: give the URL of the repository")?;
+    let git =
+        fields.read("git", text)?.ok_or("`git` is missing: give the URL of the repository")?;
     let has = |field| fields.get(field).is_some();
     match is_ssh(&git)? {
-        true if !has("login") => return Err("SSH needs `login`: a secret with a private key that has no passphrase".into()),
-        true if !has("host_key") => return Err("SSH needs `host_key`: the server's public key, as `ssh-keyscan HOST` prints it".into()),
-        false if has("host_key") => return Err("`host_key` is for SSH; for HTTPS with a private authority, use `ca`".into()),
-        _ if has("ca") && !git.starts_with("https://") => return Err("`ca` is for a URL that begins with https://".into()),
+        true if !has("login") => {
+            return Err(
+                "SSH needs `login`: a secret with a private key that has no passphrase".into()
+            );
+        }
+        true if !has("host_key") => {
+            return Err("SSH needs `host_key`: the server's public key, as `ssh-keyscan HOST` \
+                        prints it"
+                .into());
+        }
+        false if has("host_key") => {
+            return Err(
+                "`host_key` is for SSH; for HTTPS with a private authority, use `ca`".into()
+            );
+        }
+        _ if has("ca") && !git.starts_with("https://") => {
+            return Err("`ca` is for a URL that begins with https://".into());
+        }
         _ => {}
     }
     let ca = fields.read("ca", text)?;
-    if ca.as_ref().is_some_and(|ca| !ca.contains("-----BEGIN CERTIFICATE-----") || ca.contains("PRIVATE KEY")) {
+    if ca
+        .as_ref()
+        .is_some_and(|ca| !ca.contains("-----BEGIN CERTIFICATE-----") || ca.contains("PRIVATE KEY"))
+    {
         return Err("`ca` must be the text of a certificate in PEM, without a key".into());
     }
     let every_ms = fields.read("every", duration)?.unwrap_or(60_000);
@@ -81,12 +115,18 @@ fn source(project: ProjectName, fields: &Fields) -> Result<DeploySource, String>
         return Err("`every` must be at least \"1s\"".into());
     }
     let folder = plain_path(&fields.read("folder", text)?.unwrap_or(".".into()));
-    let allowed = [fields.read("allow", texts)?.unwrap_or_default(), vec![Permission::Builds.as_str().into()]].concat();
+    let allowed = [
+        fields.read("allow", texts)?.unwrap_or_default(),
+        vec![Permission::Builds.as_str().into()],
+    ]
+    .concat();
     let permissions = || Permission::ALL.map(Permission::as_str).join(", ");
     let is_yaml = |path: &String| path.ends_with(".yaml") || path.ends_with(".yml");
-    let compose = fields
-        .read("compose", text)?
-        .map(|path| plain_path(&path).filter(is_yaml).ok_or("`compose` must be a path like \"ops/compose.yaml\""));
+    let compose = fields.read("compose", text)?.map(|path| {
+        plain_path(&path)
+            .filter(is_yaml)
+            .ok_or("`compose` must be a path like \"ops/compose.yaml\"")
+    });
     Ok(DeploySource {
         project: project.name().into(),
         compose: compose.transpose()?.unwrap_or_default(),
@@ -96,22 +136,35 @@ fn source(project: ProjectName, fields: &Fields) -> Result<DeploySource, String>
         host_keys: fields.read("host_key", host_keys)?.unwrap_or_default(),
         ca: ca.unwrap_or_default(),
         every_ms,
-        allow: Permissions::parse(&allowed.join(",")).ok_or_else(|| format!("`allow` may list {}", permissions()))?.to_string(),
+        allow: Permissions::parse(&allowed.join(","))
+            .ok_or_else(|| format!("`allow` may list {}", permissions()))?
+            .to_string(),
     })
 }
 
 /// The errors leave the URL out, because it may have a token.
 fn is_ssh(url: &str) -> Result<bool, String> {
     let parts = match url.split_once("://") {
-        Some((scheme @ ("https" | "http" | "ssh"), rest)) => rest.split_once('/').map(|parts| (scheme == "ssh", parts)),
+        Some((scheme @ ("https" | "http" | "ssh"), rest)) => {
+            rest.split_once('/').map(|parts| (scheme == "ssh", parts))
+        }
         Some(_) => None,
         None => url.split_once(':').map(|parts| (true, parts)),
     };
-    let is_plain = |part: &str| !part.is_empty() && !part.starts_with(['-', ':']) && part.chars().all(|c| c.is_ascii_graphic());
-    let parts = parts.filter(|(_, (host, path))| is_plain(host) && is_plain(path) && !host.contains('/') && url.len() <= URL_BYTES_MAX);
-    let (is_ssh, (host, _)) = parts.ok_or("`git` must be like https://HOST/PATH, ssh://git@HOST/PATH or git@HOST:PATH")?;
+    let is_plain = |part: &str| {
+        !part.is_empty()
+            && !part.starts_with(['-', ':'])
+            && part.chars().all(|c| c.is_ascii_graphic())
+    };
+    let parts = parts.filter(|(_, (host, path))| {
+        is_plain(host) && is_plain(path) && !host.contains('/') && url.len() <= URL_BYTES_MAX
+    });
+    let (is_ssh, (host, _)) = parts
+        .ok_or("`git` must be like https://HOST/PATH, ssh://git@HOST/PATH or git@HOST:PATH")?;
     if host.rsplit_once('@').is_some_and(|(user, _)| !is_ssh || user.contains(':')) {
-        return Err("`git` must not contain a login: put USER:TOKEN into a secret, and name that in `login`".into());
+        return Err("`git` must not contain a login: put USER:TOKEN into a secret, and name that \
+                    in `login`"
+            .into());
     }
     Ok(is_ssh)
 }
@@ -119,8 +172,14 @@ fn is_ssh(url: &str) -> Result<bool, String> {
 fn branch(at: &str, value: &Value) -> Result<String, String> {
     let name = text(at, value)?;
     // git-check-ref-format(1).
-    let is_wrong = name.is_empty() || name.contains("..") || name.contains(|c: char| c.is_control() || " ~^:?*[\\".contains(c));
-    if is_wrong { Err(format!("`{at}` must be the name of one branch, like \"main\", not `{}`", cut(&name))) } else { Ok(name) }
+    let is_wrong = name.is_empty()
+        || name.contains("..")
+        || name.contains(|c: char| c.is_control() || " ~^:?*[\\".contains(c));
+    if is_wrong {
+        Err(format!("`{at}` must be the name of one branch, like \"main\", not `{}`", cut(&name)))
+    } else {
+        Ok(name)
+    }
 }
 
 /// Takes lines of `ssh-keyscan` and of `.pub` files.
@@ -129,14 +188,23 @@ fn host_keys(at: &str, value: &Value) -> Result<String, String> {
         let words: Vec<&str> = line.split_whitespace().collect();
         words.windows(2).find(|pair| pair[1].starts_with("AAAA")).map(|pair| pair.join(" ") + "\n")
     };
-    let keys: Option<String> =
-        text(at, value)?.lines().map(str::trim).filter(|line| !line.is_empty() && !line.starts_with('#')).map(key).collect();
-    keys.filter(|keys| !keys.is_empty())
-        .ok_or_else(|| format!("`{at}` must be like \"ssh-ed25519 AAAA…\", as `ssh-keyscan HOST` prints it"))
+    let keys: Option<String> = text(at, value)?
+        .lines()
+        .map(str::trim)
+        .filter(|line| !line.is_empty() && !line.starts_with('#'))
+        .map(key)
+        .collect();
+    keys.filter(|keys| !keys.is_empty()).ok_or_else(|| {
+        format!("`{at}` must be like \"ssh-ed25519 AAAA…\", as `ssh-keyscan HOST` prints it")
+    })
 }
 
 fn secret(at: &str, value: &Value) -> Result<TextOrSecret, String> {
-    if value.is_object() { content(at, value) } else { Err(format!("`{at}` must be a secret, like secret(\"{at}\")")) }
+    if value.is_object() {
+        content(at, value)
+    } else {
+        Err(format!("`{at}` must be a secret, like secret(\"{at}\")"))
+    }
 }
 
 #[cfg(test)]
@@ -145,11 +213,22 @@ mod tests {
 
     #[test]
     fn each_form_of_an_ssh_server_is_read() {
-        for (git, key) in [("git@a.org:me/b.git", "ssh-rsa AAAAB root@a"), ("ssh://git@[::1]:22/b", "# a\nssh-a.org ssh-rsa AAAAB\n")] {
-            let (name, spec) = read("blog", &json!({ "git": git, "login": { "secret": "key" }, "host_key": key })).expect(git);
-            assert_eq!((name.as_str(), spec.secrets().collect::<Vec<_>>()), ("deploy-blog", vec!["key"]));
+        for (git, key) in [
+            ("git@a.org:me/b.git", "ssh-rsa AAAAB root@a"),
+            ("ssh://git@[::1]:22/b", "# a\nssh-a.org ssh-rsa AAAAB\n"),
+        ] {
+            let (name, spec) =
+                read("blog", &json!({ "git": git, "login": { "secret": "key" }, "host_key": key }))
+                    .expect(git);
+            assert_eq!(
+                (name.as_str(), spec.secrets().collect::<Vec<_>>()),
+                ("deploy-blog", vec!["key"])
+            );
             let source = spec.deploy.expect("it deploys");
-            assert_eq!((source.host_keys.as_str(), source.rights().words()), ("ssh-rsa AAAAB\n", vec!["builds"]));
+            assert_eq!(
+                (source.host_keys.as_str(), source.rights().words()),
+                ("ssh-rsa AAAAB\n", vec!["builds"])
+            );
         }
     }
 
@@ -165,7 +244,10 @@ mod tests {
             (json!({ "git": "a.org/b" }), "`git` must be like"),
             (json!({ "git": "git@a.org:b" }), "SSH needs `login`"),
             (json!({ "git": "git@a.org:b", "login": login }), "SSH needs `host_key`"),
-            (json!({ "git": "git@a.org:b", "login": login, "host_key": "SHA256:abc" }), "`host_key` must be like"),
+            (
+                json!({ "git": "git@a.org:b", "login": login, "host_key": "SHA256:abc" }),
+                "`host_key` must be like",
+            ),
             (json!({ "login": "me:hunter2" }), "`login` must be a secret"),
             (json!({ "branch": "v*" }), "one branch"),
             (json!({ "folder": "../a" }), "inside the repository"),
@@ -174,7 +256,11 @@ mod tests {
             (json!({ "allow": ["all"] }), "may list run"),
             (json!({ "tag": "v1" }), "no field `tag`"),
         ] {
-            options.as_object_mut().expect("it is an object").entry("git").or_insert(json!("https://a.org/b"));
+            options
+                .as_object_mut()
+                .expect("it is an object")
+                .entry("git")
+                .or_insert(json!("https://a.org/b"));
             let error = read("blog", &options).expect_err(expected);
             assert!(error.contains(expected) && !error.contains("hunter2"), "{error}");
         }

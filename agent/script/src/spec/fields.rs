@@ -1,4 +1,5 @@
-//! Reads the fields of an object that a script wrote, and refuses each wrong value with an error that names the field.
+//! Reads the fields of an object that a script wrote, and refuses each wrong value with an error
+//! that names the field.
 
 use std::collections::BTreeMap;
 
@@ -10,8 +11,8 @@ const DURATION_MS_MAX: f64 = 3650.0 * 86_400_000.0;
 /// Messages show at most this much of a wrong value.
 const SHOWN_CHARS_MAX: usize = 60;
 
-/// An object inside a service's spec, with the path that error messages use for it. The path is a prefix like `stop.`, and is empty for the
-/// spec itself.
+/// An object inside a service's spec, with the path that error messages use for it. The path is a
+/// prefix like `stop.`, and is empty for the spec itself.
 pub(super) struct Fields<'a> {
     values: &'a Map<String, Value>,
     path: String,
@@ -19,10 +20,26 @@ pub(super) struct Fields<'a> {
 
 impl<'a> Fields<'a> {
     /// `replaced`: fields that people may expect, each with what to do instead.
-    pub(super) fn of(value: &'a Value, path: &str, known: &[&str], replaced: &[(&str, &str)]) -> Result<Fields<'a>, String> {
-        let what = || if path.is_empty() { "the spec".to_owned() } else { format!("`{}`", path.trim_end_matches('.')) };
+    pub(super) fn of(
+        value: &'a Value,
+        path: &str,
+        known: &[&str],
+        replaced: &[(&str, &str)],
+    ) -> Result<Fields<'a>, String> {
+        let what = || {
+            if path.is_empty() {
+                "the spec".to_owned()
+            } else {
+                format!("`{}`", path.trim_end_matches('.'))
+            }
+        };
         let Value::Object(values) = value else {
-            return Err(format!("{} must be an object with {}, not {}", what(), known.join(", "), shown(value)));
+            return Err(format!(
+                "{} must be an object with {}, not {}",
+                what(),
+                known.join(", "),
+                shown(value)
+            ));
         };
         for field in values.keys() {
             if let Some((_, instead)) = replaced.iter().find(|(name, _)| name == field) {
@@ -30,8 +47,14 @@ impl<'a> Fields<'a> {
             }
             if !known.contains(&field.as_str()) {
                 let near = nearest(field, known.iter().copied().map(String::from));
-                let question = near.map(|near| format!("; did you mean `{near}`?")).unwrap_or_default();
-                return Err(format!("{} has no field `{}` (it knows {}){question}", what(), cut(field), known.join(", ")));
+                let question =
+                    near.map(|near| format!("; did you mean `{near}`?")).unwrap_or_default();
+                return Err(format!(
+                    "{} has no field `{}` (it knows {}){question}",
+                    what(),
+                    cut(field),
+                    known.join(", ")
+                ));
             }
         }
         Ok(Fields { values, path: path.to_owned() })
@@ -41,62 +64,98 @@ impl<'a> Fields<'a> {
         self.values.get(field)
     }
 
-    pub(super) fn read<T>(&self, field: &str, parse: impl FnOnce(&str, &'a Value) -> Result<T, String>) -> Result<Option<T>, String> {
+    pub(super) fn read<T>(
+        &self,
+        field: &str,
+        parse: impl FnOnce(&str, &'a Value) -> Result<T, String>,
+    ) -> Result<Option<T>, String> {
         self.get(field).map(|value| parse(&format!("{}{field}", self.path), value)).transpose()
     }
 
-    pub(super) fn inner(&self, field: &str, known: &[&str], replaced: &[(&str, &str)]) -> Result<Option<Fields<'a>>, String> {
-        self.get(field).map(|value| Fields::of(value, &format!("{}{field}.", self.path), known, replaced)).transpose()
+    pub(super) fn inner(
+        &self,
+        field: &str,
+        known: &[&str],
+        replaced: &[(&str, &str)],
+    ) -> Result<Option<Fields<'a>>, String> {
+        self.get(field)
+            .map(|value| Fields::of(value, &format!("{}{field}.", self.path), known, replaced))
+            .transpose()
     }
 }
 
 pub(super) fn text(at: &str, value: &Value) -> Result<String, String> {
     match value.as_str() {
         // The kernel treats NUL as the end of an argument or environment variable (execve(2)).
-        Some(text) if text.contains('\0') => Err(format!("`{at}` contains a NUL character, which a program cannot receive")),
+        Some(text) if text.contains('\0') => {
+            Err(format!("`{at}` contains a NUL character, which a program cannot receive"))
+        }
         Some(text) => Ok(text.to_owned()),
         None => Err(format!("`{at}` must be a string, not {}", shown(value))),
     }
 }
 
 pub(super) fn texts(at: &str, value: &Value) -> Result<Vec<String>, String> {
-    let Value::Array(items) = value else { return Err(format!("`{at}` must be a list of strings, not {}", shown(value))) };
+    let Value::Array(items) = value else {
+        return Err(format!("`{at}` must be a list of strings, not {}", shown(value)));
+    };
     items.iter().enumerate().map(|(i, item)| text(&format!("{at}[{i}]"), item)).collect()
 }
 
 pub(super) fn map(at: &str, value: &Value) -> Result<BTreeMap<String, String>, String> {
     let Value::Object(entries) = value else {
-        return Err(format!("`{at}` must be an object whose values are strings, not {}", shown(value)));
+        return Err(format!(
+            "`{at}` must be an object whose values are strings, not {}",
+            shown(value)
+        ));
     };
-    entries.iter().map(|(name, value)| Ok((name.clone(), text(&format!("{at}.{}", cut(name)), value)?))).collect()
+    entries
+        .iter()
+        .map(|(name, value)| Ok((name.clone(), text(&format!("{at}.{}", cut(name)), value)?)))
+        .collect()
 }
 
-pub(super) fn integer<T: TryFrom<u64> + Into<u64> + Copy>(at: &str, value: &Value, min: T, max: T) -> Result<T, String> {
+pub(super) fn integer<T: TryFrom<u64> + Into<u64> + Copy>(
+    at: &str,
+    value: &Value,
+    min: T,
+    max: T,
+) -> Result<T, String> {
     let least: u64 = min.into();
     let most: u64 = max.into();
     let number = whole(value).filter(|number| (least..=most).contains(number));
     let number = number.and_then(|number| T::try_from(number).ok());
-    number.ok_or_else(|| format!("`{at}` must be a whole number from {least} to {most}, not {}", shown(value)))
+    number.ok_or_else(|| {
+        format!("`{at}` must be a whole number from {least} to {most}, not {}", shown(value))
+    })
 }
 
 /// JavaScript has only one type of number: 3, 3.0 and 3e0 are the same.
 fn whole(value: &Value) -> Option<u64> {
-    value.as_u64().or_else(|| value.as_f64().filter(|n| n.fract() == 0.0 && (0.0..9e15).contains(n)).map(|n| n as u64))
+    value.as_u64().or_else(|| {
+        value.as_f64().filter(|n| n.fract() == 0.0 && (0.0..9e15).contains(n)).map(|n| n as u64)
+    })
 }
 
 /// An absolute path inside the container.
 pub(super) fn inside(at: &str, path: &str) -> Result<String, String> {
     match path.starts_with('/') && path != "/" && !path.split('/').any(|part| part == "..") {
         true => Ok(path.trim_end_matches('/').to_owned()),
-        false => Err(format!("`{at}`: `{}` is not an absolute path inside the container", cut(path))),
+        false => {
+            Err(format!("`{at}`: `{}` is not an absolute path inside the container", cut(path)))
+        }
     }
 }
 
-/// Normalizes a path: both `web/` and `./web` become `./web`. `None`: it is not a valid path inside the folder of cluster.js.
+/// Normalizes a path: both `web/` and `./web` become `./web`. `None`: it is not a valid path inside
+/// the folder of cluster.js.
 pub(super) fn plain_path(path: &str) -> Option<String> {
     let parts: Vec<&str> = path.split('/').filter(|part| !matches!(*part, "" | ".")).collect();
-    let good =
-        !path.is_empty() && !path.starts_with('/') && !parts.contains(&"..") && path.len() <= 256 && !path.contains(char::is_control);
+    let good = !path.is_empty()
+        && !path.starts_with('/')
+        && !parts.contains(&"..")
+        && path.len() <= 256
+        && !path.contains(char::is_control);
     good.then(|| format!("./{}", parts.join("/")))
 }
 
@@ -107,14 +166,23 @@ pub(super) fn boolean(at: &str, value: &Value) -> Result<bool, String> {
 pub(super) fn one_of<'a>(at: &str, value: &Value, choices: &[&'a str]) -> Result<&'a str, String> {
     let found = choices.iter().find(|choice| value.as_str() == Some(choice));
     let listed: Vec<String> = choices.iter().map(|choice| format!("\"{choice}\"")).collect();
-    found.copied().ok_or_else(|| format!("`{at}` must be one of {}, not {}", listed.join(", "), shown(value)))
+    found
+        .copied()
+        .ok_or_else(|| format!("`{at}` must be one of {}, not {}", listed.join(", "), shown(value)))
 }
 
 /// Reads a duration, and returns it in milliseconds.
 pub(super) fn duration(at: &str, value: &Value) -> Result<u64, String> {
-    let ms = value.as_f64().or_else(|| duration_ms(value.as_str()?).map(|ms| ms as f64)).filter(|ms| (0.0..=DURATION_MS_MAX).contains(ms));
-    ms.map(|ms| ms.round() as u64)
-        .ok_or_else(|| format!("`{at}` must be a duration like \"30s\" or a number of milliseconds, not {}", shown(value)))
+    let ms = value
+        .as_f64()
+        .or_else(|| duration_ms(value.as_str()?).map(|ms| ms as f64))
+        .filter(|ms| (0.0..=DURATION_MS_MAX).contains(ms));
+    ms.map(|ms| ms.round() as u64).ok_or_else(|| {
+        format!(
+            "`{at}` must be a duration like \"30s\" or a number of milliseconds, not {}",
+            shown(value)
+        )
+    })
 }
 
 pub(super) fn shown(value: &Value) -> String {

@@ -1,4 +1,5 @@
-//! Reads the field `health` of a service's spec: how the node finds out whether a task of the service is healthy.
+//! Reads the field `health` of a service's spec: how the node finds out whether a task of the
+//! service is healthy.
 
 use serde_json::Value;
 use std::collections::BTreeMap;
@@ -12,10 +13,12 @@ use disco_model::{
     },
 };
 
-const REPLACED: &[(&str, &str)] = &[("script", "use `health.command`, or check in every() and call the service's restart()")];
+const REPLACED: &[(&str, &str)] =
+    &[("script", "use `health.command`, or check in every() and call the service's restart()")];
 /// The largest allowed value of `failures`. A higher value is assumed to be a mistake.
 const FAILURES_MAX: u32 = 10_000;
-/// The shortest allowed interval between checks. There is a minimum because each `command` check starts a process.
+/// The shortest allowed interval between checks. There is a minimum because each `command` check
+/// starts a process.
 const EVERY_MS_MIN: u64 = 100;
 const PATH_BYTES_MAX: usize = 1_024;
 
@@ -26,18 +29,27 @@ pub(super) fn read(fields: &Fields, spec: &mut ServiceSpec) -> Result<(), String
     }
     let known = ["command", "http", "tcp", "every", "timeout", "failures", "grace", "headers"];
     let Some(health) = fields.inner("health", &known, REPLACED)? else { return Ok(()) };
-    let checks: Vec<&str> = ["command", "http", "tcp"].into_iter().filter(|field| health.get(field).is_some()).collect();
+    let checks: Vec<&str> = ["command", "http", "tcp"]
+        .into_iter()
+        .filter(|field| health.get(field).is_some())
+        .collect();
     if let [one, other, ..] = checks[..] {
-        return Err(format!("`health` has both `{one}` and `{other}`, but a service has only one check"));
+        return Err(format!(
+            "`health` has both `{one}` and `{other}`, but a service has only one check"
+        ));
     }
     let check = match checks.first() {
         Some(&"command") => health.read("command", command)?,
         Some(&"http") => health.read("http", |at, value| http(at, value, spec))?,
-        Some(_) => health.read("tcp", |at, value| integer(at, value, 1, u16::MAX))?.map(HealthCheck::Tcp),
+        Some(_) => {
+            health.read("tcp", |at, value| integer(at, value, 1, u16::MAX))?.map(HealthCheck::Tcp)
+        }
         None => None,
     };
     let positive = |at: &str, value: &Value| match duration(at, value)? {
-        ms if ms < EVERY_MS_MIN => Err(format!("`{at}` must be at least {EVERY_MS_MIN} ms, not {}", shown(value))),
+        ms if ms < EVERY_MS_MIN => {
+            Err(format!("`{at}` must be at least {EVERY_MS_MIN} ms, not {}", shown(value)))
+        }
         ms => Ok(ms),
     };
     let read = HealthSpec {
@@ -51,59 +63,91 @@ pub(super) fn read(fields: &Fields, spec: &mut ServiceSpec) -> Result<(), String
     if read.headers.is_some() && !matches!(read.check, Some(HealthCheck::Http(_))) {
         return Err("`health.headers` needs `health.http`".into());
     }
-    // An image may define its own health check. If the spec names no check, these values apply to the image's check.
+    // An image may define its own health check. If the spec names no check, these values apply to
+    // the image's check.
     let may_have_check = fields.get("image").is_some() || fields.get("build").is_some();
     if read.check.is_none() {
-        if let Some(field) = ["every", "timeout", "failures"].iter().find(|field| health.get(field).is_some() && !may_have_check) {
+        if let Some(field) = ["every", "timeout", "failures"]
+            .iter()
+            .find(|field| health.get(field).is_some() && !may_have_check)
+        {
             return Err(format!("`health.{field}` needs a check: add `command`, `http` or `tcp`"));
         }
         spec.grace_ms = read.grace_ms.unwrap_or(spec.grace_ms);
     }
-    spec.health = (read.check.is_some() || (may_have_check && read != HealthSpec::default())).then_some(read);
+    spec.health =
+        (read.check.is_some() || (may_have_check && read != HealthSpec::default())).then_some(read);
     Ok(())
 }
 
 fn command(at: &str, value: &Value) -> Result<HealthCheck, String> {
     let command = texts(at, value)?;
     if command.first().is_none_or(String::is_empty) || command.len() > COMMAND_ARGUMENTS_MAX {
-        return Err(format!("`{at}` must have 1 to {COMMAND_ARGUMENTS_MAX} parts; the first one is the program"));
+        return Err(format!(
+            "`{at}` must have 1 to {COMMAND_ARGUMENTS_MAX} parts; the first one is the program"
+        ));
     }
     Ok(HealthCheck::Command(command))
 }
 
 /// They become lines of the request.
 fn headers(at: &str, value: &Value) -> Result<BTreeMap<String, String>, String> {
-    let all = value.as_object().ok_or_else(|| format!("`{at}` must be like {{ Host: \"example.org\" }}, not {}", shown(value)))?;
+    let all = value.as_object().ok_or_else(|| {
+        format!("`{at}` must be like {{ Host: \"example.org\" }}, not {}", shown(value))
+    })?;
     let header = |(name, value): (&String, &Value)| {
         let value = text(&format!("{at}.{}", cut(name)), value)?;
-        let is_name = !name.is_empty() && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte));
+        let is_name = !name.is_empty()
+            && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte));
         if !is_name || value.chars().any(char::is_control) {
-            return Err(format!("`{at}` needs names of letters, digits, `-` and `_`, and values of one line, unlike `{}`", cut(name)));
+            return Err(format!(
+                "`{at}` needs names of letters, digits, `-` and `_`, and values of one line, \
+                 unlike `{}`",
+                cut(name)
+            ));
         }
         Ok((name.to_ascii_lowercase(), value))
     };
     all.iter().map(header).collect()
 }
 
-/// Reads an HTTP check like `:8080/health` or `/health`. Without a port, the check uses the first TCP port of the service.
+/// Reads an HTTP check like `:8080/health` or `/health`. Without a port, the check uses the first
+/// TCP port of the service.
 fn http(at: &str, value: &Value, spec: &ServiceSpec) -> Result<HealthCheck, String> {
     let written = text(at, value)?;
-    let wrong = || format!("`{at}` must be a path like \"/health\" or a port and a path like \":8080/health\", not {}", shown(value));
+    let wrong = || {
+        format!(
+            "`{at}` must be a path like \"/health\" or a port and a path like \":8080/health\", \
+             not {}",
+            shown(value)
+        )
+    };
     let start = written.find('/').unwrap_or(written.len());
     let (port, path) = written.split_at(start);
     let port = match port.strip_prefix(':') {
         Some(port) => port.parse().ok().filter(|port| *port != 0).ok_or_else(wrong)?,
         None if port.is_empty() && !path.is_empty() => {
             let first = spec.ports.iter().find(|port| !port.udp);
-            first.ok_or_else(|| format!("`{at}` needs a port: write \":8080{path}\", or declare `ports`"))?.port
+            first
+                .ok_or_else(|| {
+                    format!("`{at}` needs a port: write \":8080{path}\", or declare `ports`")
+                })?
+                .port
         }
         None => return Err(wrong()),
     };
     // The path becomes a part of the request's first line.
     if path.len() > PATH_BYTES_MAX || path.bytes().any(|byte| !byte.is_ascii_graphic()) {
-        return Err(format!("`{at}` must have at most {PATH_BYTES_MAX} printable ASCII characters without spaces, not {}", shown(value)));
+        return Err(format!(
+            "`{at}` must have at most {PATH_BYTES_MAX} printable ASCII characters without spaces, \
+             not {}",
+            shown(value)
+        ));
     }
-    Ok(HealthCheck::Http(HttpCheck { port, path: if path.is_empty() { "/".into() } else { path.into() } }))
+    Ok(HealthCheck::Http(HttpCheck {
+        port,
+        path: if path.is_empty() { "/".into() } else { path.into() },
+    }))
 }
 
 #[cfg(test)]
@@ -114,33 +158,64 @@ mod tests {
 
     #[test]
     fn each_check_is_read_and_mistakes_are_named() {
-        let read = |health: Value| parse("web", &json!({ "command": ["/bin/web"], "ports": [80], "health": health }));
-        let check = |health: Value| read(health).map(|spec| spec.health.and_then(|health| health.check));
-        assert_eq!(read(json!({ "grace": 250 })).map(|spec| (spec.grace_ms, spec.health)), Ok((250, None)));
-        assert_eq!(check(json!({ "command": ["pg_isready"] })), Ok(Some(HealthCheck::Command(vec!["pg_isready".into()]))));
-        assert_eq!(check(json!({ "http": "/up?full=1" })), Ok(Some(HealthCheck::Http(HttpCheck { port: 80, path: "/up?full=1".into() }))));
-        assert_eq!(check(json!({ "http": ":8080" })), Ok(Some(HealthCheck::Http(HttpCheck { port: 8080, path: "/".into() }))));
+        let read = |health: Value| {
+            parse("web", &json!({ "command": ["/bin/web"], "ports": [80], "health": health }))
+        };
+        let check =
+            |health: Value| read(health).map(|spec| spec.health.and_then(|health| health.check));
+        assert_eq!(
+            read(json!({ "grace": 250 })).map(|spec| (spec.grace_ms, spec.health)),
+            Ok((250, None))
+        );
+        assert_eq!(
+            check(json!({ "command": ["pg_isready"] })),
+            Ok(Some(HealthCheck::Command(vec!["pg_isready".into()])))
+        );
+        assert_eq!(
+            check(json!({ "http": "/up?full=1" })),
+            Ok(Some(HealthCheck::Http(HttpCheck { port: 80, path: "/up?full=1".into() })))
+        );
+        assert_eq!(
+            check(json!({ "http": ":8080" })),
+            Ok(Some(HealthCheck::Http(HttpCheck { port: 8080, path: "/".into() })))
+        );
         assert_eq!(check(json!({ "tcp": 5432 })), Ok(Some(HealthCheck::Tcp(5432))));
         assert_eq!(check(json!(false)), Ok(Some(HealthCheck::Off)));
-        let all = read(json!({ "tcp": 80, "every": "5s", "timeout": "2s", "failures": 5, "grace": "1m" })).expect("all fields are valid");
+        let all = read(
+            json!({ "tcp": 80, "every": "5s", "timeout": "2s", "failures": 5, "grace": "1m" }),
+        )
+        .expect("all fields are valid");
         let check = Some(HealthCheck::Tcp(80));
-        let expected =
-            HealthSpec { check, every_ms: Some(5_000), timeout_ms: Some(2_000), failures: Some(5), grace_ms: Some(60_000), headers: None };
+        let expected = HealthSpec {
+            check,
+            every_ms: Some(5_000),
+            timeout_ms: Some(2_000),
+            failures: Some(5),
+            grace_ms: Some(60_000),
+            headers: None,
+        };
         assert_eq!((all.health, all.grace_ms), (Some(expected), 1_000));
         let mistakes = [
             (json!({ "tcp": 80, "http": "/" }), "`health` has both `http` and `tcp`"),
             (json!({ "http": "health" }), "`health.http` must be a path like \"/health\""),
             (json!({ "http": ":0/" }), "`health.http` must be a path like"),
             (json!({ "http": "/a b" }), "without spaces"),
-            (json!({ "tcp": 80, "headers": { "Host": "a" } }), "`health.headers` needs `health.http`"),
+            (
+                json!({ "tcp": 80, "headers": { "Host": "a" } }),
+                "`health.headers` needs `health.http`",
+            ),
             (json!({ "http": "/", "headers": { "Host": "a\r\nb: c" } }), "values of one line"),
             (json!({ "command": [] }), "`health.command` must have 1 to 128 parts"),
             (json!({ "every": "5s" }), "`health.every` needs a check"),
             (json!({ "tcp": 80, "every": 5 }), "`health.every` must be at least 100 ms, not 5"),
-            (json!({ "tcp": 80, "failures": 0 }), "`health.failures` must be a whole number from 1 to"),
+            (
+                json!({ "tcp": 80, "failures": 0 }),
+                "`health.failures` must be a whole number from 1 to",
+            ),
             (
                 json!({ "script": "x" }),
-                "there is no `health.script`: use `health.command`, or check in every() and call the service's restart()",
+                "there is no `health.script`: use `health.command`, or check in every() and call \
+                 the service's restart()",
             ),
         ];
         for (health, expected) in mistakes {
@@ -148,12 +223,27 @@ mod tests {
             assert!(error.contains(expected), "{error}\n--- not\n{expected}");
         }
         let portless = parse("web", &json!({ "command": ["/bin/web"], "health": { "http": "/" } }));
-        assert!(portless.expect_err("no port").contains("`health.http` needs a port: write \":8080/\", or declare `ports`"));
+        assert!(
+            portless
+                .expect_err("no port")
+                .contains("`health.http` needs a port: write \":8080/\", or declare `ports`")
+        );
     }
 
     #[test]
     fn single_values_change_the_check_of_an_image() {
-        let spec = parse("db", &json!({ "image": "postgres:16", "health": { "every": "1s", "grace": "10m" } })).expect("it is valid");
-        assert_eq!(spec.health, Some(HealthSpec { every_ms: Some(1_000), grace_ms: Some(600_000), ..HealthSpec::default() }));
+        let spec = parse(
+            "db",
+            &json!({ "image": "postgres:16", "health": { "every": "1s", "grace": "10m" } }),
+        )
+        .expect("it is valid");
+        assert_eq!(
+            spec.health,
+            Some(HealthSpec {
+                every_ms: Some(1_000),
+                grace_ms: Some(600_000),
+                ..HealthSpec::default()
+            })
+        );
     }
 }

@@ -19,36 +19,57 @@ use disco_model::services::{
 };
 
 pub(super) fn read(fields: &Fields, spec: &mut ServiceSpec) -> Result<(), String> {
-    let Some(logs) = fields.inner("logs", &["to", "headers", "tag", "facility", "root", "requests"], &[])? else { return Ok(()) };
+    let Some(logs) =
+        fields.inner("logs", &["to", "headers", "tag", "facility", "root", "requests"], &[])?
+    else {
+        return Ok(());
+    };
     if fields.get("external").is_some() {
         return Err("an `external` service has no output: remove `logs`".into());
     }
     let drain = LogDrain {
-        to: logs.read("to", content)?.ok_or_else(|| format!("`logs.to` is missing: {}", LogReceiver::FORMS))?,
+        to: logs
+            .read("to", content)?
+            .ok_or_else(|| format!("`logs.to` is missing: {}", LogReceiver::FORMS))?,
         headers: logs.read("headers", headers)?.unwrap_or_default(),
         tag: logs.read("tag", text)?,
-        facility: logs.read("facility", |at, value| one_of(at, value, &FACILITIES))?.map(String::from),
+        facility: logs
+            .read("facility", |at, value| one_of(at, value, &FACILITIES))?
+            .map(String::from),
         root: logs.read("root", text)?,
         requests: logs.read("requests", boolean)?.filter(|is_on| *is_on),
     };
     if drain.requests.is_some() && fields.get("public").is_none() {
-        return Err("`logs.requests` needs `public`: only the requests to a public name are known".into());
+        return Err(
+            "`logs.requests` needs `public`: only the requests to a public name are known".into()
+        );
     }
     if drain.tag.as_deref().is_some_and(|tag| !is_tag(tag)) {
-        return Err(format!("`logs.tag` must have 1 to {TAG_BYTES_MAX} ASCII characters, without spaces"));
+        return Err(format!(
+            "`logs.tag` must have 1 to {TAG_BYTES_MAX} ASCII characters, without spaces"
+        ));
     }
     if drain.root.as_ref().is_some_and(|root| Certificate::from_pem(root.as_bytes()).is_err()) {
-        return Err("`logs.root` must be the text of a certificate: \"-----BEGIN CERTIFICATE-----…\"".into());
+        return Err("`logs.root` must be the text of a certificate: \"-----BEGIN \
+                    CERTIFICATE-----…\""
+            .into());
     }
     if let TextOrSecret::Text(url) = &drain.to {
-        let unused: &[&str] = match LogReceiver::parse(url).ok_or_else(|| format!("`logs.to` must be {}", LogReceiver::FORMS))? {
+        let unused: &[&str] = match LogReceiver::parse(url)
+            .ok_or_else(|| format!("`logs.to` must be {}", LogReceiver::FORMS))?
+        {
             LogReceiver::Web if url.starts_with("https:") => &["facility"],
             LogReceiver::Web => &["facility", "root"],
             LogReceiver::Tls(..) => &["headers"],
-            LogReceiver::Tcp(..) | LogReceiver::Udp(..) | LogReceiver::Unix(_) => &["headers", "root"],
+            LogReceiver::Tcp(..) | LogReceiver::Udp(..) | LogReceiver::Unix(_) => {
+                &["headers", "root"]
+            }
         };
         if let Some(field) = unused.iter().find(|field| logs.get(field).is_some()) {
-            return Err(format!("`logs.{field}` has no effect with {}://", url.split(':').next().unwrap_or_default()));
+            return Err(format!(
+                "`logs.{field}` has no effect with {}://",
+                url.split(':').next().unwrap_or_default()
+            ));
         }
     }
     spec.logs = Some(Box::new(drain));
@@ -56,14 +77,22 @@ pub(super) fn read(fields: &Fields, spec: &mut ServiceSpec) -> Result<(), String
 }
 
 fn headers(at: &str, value: &Value) -> Result<BTreeMap<String, Vec<TextOrSecret>>, String> {
-    let Value::Object(entries) = value else { return Err(format!("`{at}` must be an object, not {}", shown(value))) };
+    let Value::Object(entries) = value else {
+        return Err(format!("`{at}` must be an object, not {}", shown(value)));
+    };
     let header = |(name, value): (&String, &Value)| {
         let at = format!("{at}.{}", cut(name));
-        let name = HeaderName::try_from(name).map_err(|_| format!("`{at}`: no header can have this name"))?;
+        let name = HeaderName::try_from(name)
+            .map_err(|_| format!("`{at}`: no header can have this name"))?;
         let parts = if value.is_array() { words(&at, value)? } else { vec![content(&at, value)?] };
-        let is_wrong = |text: &String| HeaderValue::try_from(text).is_err() || text.contains("[object Object]");
+        let is_wrong = |text: &String| {
+            HeaderValue::try_from(text).is_err() || text.contains("[object Object]")
+        };
         if parts.iter().any(|part| matches!(part, TextOrSecret::Text(text) if is_wrong(text))) {
-            return Err(format!("`{at}` must be one line of text, a secret, or a list like [\"Bearer \", secret(\"token\")]"));
+            return Err(format!(
+                "`{at}` must be one line of text, a secret, or a list like [\"Bearer \", \
+                 secret(\"token\")]"
+            ));
         }
         Ok((name.to_string(), parts))
     };

@@ -1,9 +1,10 @@
 //! Parses and strictly validates the services and keys that a script declares.
 //!
-//! A spec is the object that declares a service. An unknown field in it is probably a typo, which would be hard to find if we ignored it.
-//! So we refuse the field, and name it in the error. The child process that runs
-//! the script checks each spec as soon as the script declares it, so that an error can point to the line in the script. The parent process
-//! then checks the spec again. Each part of a spec has its own file.
+//! A spec is the object that declares a service. An unknown field in it is probably a typo, which
+//! would be hard to find if we ignored it. So we refuse the field, and name it in the error. The
+//! child process that runs the script checks each spec as soon as the script declares it, so that
+//! an error can point to the line in the script. The parent process then checks the spec again.
+//! Each part of a spec has its own file.
 
 mod after;
 pub(crate) mod backups;
@@ -38,7 +39,8 @@ use disco_model::{
 
 const REPLACED: &[(&str, &str)] = &[("log_drain", "write `logs: { to: \"https://…\" }`")];
 
-/// A service's declaration is wrong. The text names the service, the field and its allowed values; callers only show it.
+/// A service's declaration is wrong. The text names the service, the field and its allowed values;
+/// callers only show it.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub struct SpecError(String);
@@ -61,17 +63,18 @@ pub fn read_service(name: &str, value: &Value) -> Result<ServiceSpec, SpecError>
 /// The spec is invalid. The message names the service, the field, and the field's allowed values.
 pub(crate) fn parse(name: &str, value: &Value) -> Result<ServiceSpec, String> {
     if !service::is_new_name(name) {
-        let rule = format!("1 to {NAME_BYTES_MAX} letters, digits, `-` and `_`, and not begin with `-`");
+        let rule =
+            format!("1 to {NAME_BYTES_MAX} letters, digits, `-` and `_`, and not begin with `-`");
         return Err(format!("a service's name must have {rule}, not `{}`", cut(name)));
     }
-    let spec = Fields::of(value, "", &options(), REPLACED).and_then(|fields| read(name, &fields)).and_then(|spec| {
-        match codec::encode(&spec).len() {
-            bytes if bytes > SERVICE_SPEC_BYTES_MAX => {
-                Err(format!("it has {bytes} bytes, but at most {SERVICE_SPEC_BYTES_MAX} are allowed"))
-            }
+    let spec = Fields::of(value, "", &options(), REPLACED)
+        .and_then(|fields| read(name, &fields))
+        .and_then(|spec| match codec::encode(&spec).len() {
+            bytes if bytes > SERVICE_SPEC_BYTES_MAX => Err(format!(
+                "it has {bytes} bytes, but at most {SERVICE_SPEC_BYTES_MAX} are allowed"
+            )),
             _ => Ok(spec),
-        }
-    });
+        });
     spec.map_err(|why| format!("service `{name}`: {why}"))
 }
 
@@ -84,7 +87,10 @@ pub(crate) fn options() -> Vec<&'static str> {
 /// The key is invalid. The message says which keys are allowed.
 pub(crate) fn check_key(key: &str) -> Result<(), String> {
     if key.is_empty() || key.len() > KEY_BYTES_MAX || key.chars().any(char::is_control) {
-        return Err(format!("a key must have 1 to {KEY_BYTES_MAX} printable bytes, not `{}`", cut(&key.escape_debug().to_string())));
+        return Err(format!(
+            "a key must have 1 to {KEY_BYTES_MAX} printable bytes, not `{}`",
+            cut(&key.escape_debug().to_string())
+        ));
     }
     Ok(())
 }
@@ -93,7 +99,11 @@ pub(crate) fn check_key(key: &str) -> Result<(), String> {
 /// The value is too long.
 pub(crate) fn check_value(key: &str, value: &str) -> Result<(), String> {
     if value.len() > VALUE_BYTES_MAX {
-        return Err(format!("key `{}`: a value may have at most {VALUE_BYTES_MAX} bytes, not {}", cut(key), value.len()));
+        return Err(format!(
+            "key `{}`: a value may have at most {VALUE_BYTES_MAX} bytes, not {}",
+            cut(key),
+            value.len()
+        ));
     }
     Ok(())
 }
@@ -117,7 +127,8 @@ fn read(name: &str, fields: &Fields) -> Result<ServiceSpec, String> {
     spec.check_sleep()?;
     spec.check_replica_range()?;
     if spec.container.as_ref().is_some_and(|container| container.is_of_compose()) {
-        // To Compose, a limit is only a ceiling, and an update never runs two copies of a single program.
+        // To Compose, a limit is only a ceiling, and an update never runs two copies of a single
+        // program.
         spec.reserve.get_or_insert_default();
         if fields.get("update").and_then(|update| update.get("order")).is_none() {
             spec.update.start_first = !spec.has_one_task() || spec.public.is_some();
@@ -129,13 +140,17 @@ fn read(name: &str, fields: &Fields) -> Result<ServiceSpec, String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use disco_model::services::service::{PortSpec, Replicas, RestartPolicy, RestartSpec, UpdateSpec};
+    use disco_model::services::service::{
+        PortSpec, Replicas, RestartPolicy, RestartSpec, UpdateSpec,
+    };
     use serde_json::json;
     use std::collections::BTreeMap;
 
     fn with(more: &Value) -> Value {
         let mut spec = json!({ "command": ["/bin/web"] });
-        spec.as_object_mut().expect("the spec is an object").extend(more.as_object().expect("the spec is an object").clone());
+        spec.as_object_mut()
+            .expect("the spec is an object")
+            .extend(more.as_object().expect("the spec is an object").clone());
         spec
     }
 
@@ -165,7 +180,11 @@ mod tests {
             cpus_milli: Some(250),
             labels: BTreeMap::from([map("disk", "ssd")]),
             avoid: vec!["db".into()],
-            restart: RestartSpec { policy: RestartPolicy::OnFailure, backoff_ms: 1_000, max: Some(5) },
+            restart: RestartSpec {
+                policy: RestartPolicy::OnFailure,
+                backoff_ms: 1_000,
+                max: Some(5),
+            },
             update: UpdateSpec {
                 start_first: false,
                 parallel: 2,
@@ -177,72 +196,144 @@ mod tests {
             ..ServiceSpec::default()
         };
         assert_eq!(parse("web", &spec), Ok(expected));
-        assert_eq!(parse("web", &with(&json!({}))), Ok(ServiceSpec { command: vec!["/bin/web".into()], ..ServiceSpec::default() }));
-        assert_eq!(parse("web", &with(&json!({ "place": { "spread": "zone" } }))).map(|spec| spec.spread_zones), Ok(Some(true)));
+        assert_eq!(
+            parse("web", &with(&json!({}))),
+            Ok(ServiceSpec { command: vec!["/bin/web".into()], ..ServiceSpec::default() })
+        );
+        assert_eq!(
+            parse("web", &with(&json!({ "place": { "spread": "zone" } })))
+                .map(|spec| spec.spread_zones),
+            Ok(Some(true))
+        );
         let never = parse("web", &with(&json!({ "restart": "never" }))).expect("the short form");
-        assert_eq!(never.restart, RestartSpec { policy: RestartPolicy::Never, ..ServiceSpec::default().restart });
-        assert_eq!(parse("web", &with(&json!({ "replicas": "every-node" }))).map(|spec| spec.replicas), Ok(Replicas::EveryNode));
+        assert_eq!(
+            never.restart,
+            RestartSpec { policy: RestartPolicy::Never, ..ServiceSpec::default().restart }
+        );
+        assert_eq!(
+            parse("web", &with(&json!({ "replicas": "every-node" }))).map(|spec| spec.replicas),
+            Ok(Replicas::EveryNode)
+        );
     }
 
     #[test]
     fn an_error_names_the_field_and_the_allowed_values() {
         let table = [
             (json!("web"), "service `web`: the spec must be an object with command, cwd, user,"),
-            (json!({}), "service `web`: `command` is missing: list the program and its arguments, or name an `image`"),
+            (
+                json!({}),
+                "service `web`: `command` is missing: list the program and its arguments, or name \
+                 an `image`",
+            ),
             (json!({ "command": "web" }), "`command` must be a list of strings, not \"web\""),
-            (json!({ "command": [] }), "`command` must have 1 to 128 parts; the first one is the program"),
+            (
+                json!({ "command": [] }),
+                "`command` must have 1 to 128 parts; the first one is the program",
+            ),
             (json!({ "command": ["web", 8080] }), "`command[1]` must be a string, not 8080"),
             (json!({ "command": ["a\u{0}b"] }), "`command[0]` contains a NUL character"),
             (with(&json!({ "port": 80 })), "did you mean `ports`?"),
-            (with(&json!({ "replica": 3 })), "the spec has no field `replica` (it knows command, cwd,"),
-            (with(&json!({ "replicas": 2.5 })), "`replicas` must be a whole number from 0 to 4096, or \"every-node\", not 2.5"),
+            (
+                with(&json!({ "replica": 3 })),
+                "the spec has no field `replica` (it knows command, cwd,",
+            ),
+            (
+                with(&json!({ "replicas": 2.5 })),
+                "`replicas` must be a whole number from 0 to 4096, or \"every-node\", not 2.5",
+            ),
             (with(&json!({ "replicas": -1 })), "`replicas` must be"),
-            (with(&json!({ "replicas": null })), "`replicas` must be a whole number from 0 to 4096, or \"every-node\", not null"),
+            (
+                with(&json!({ "replicas": null })),
+                "`replicas` must be a whole number from 0 to 4096, or \"every-node\", not null",
+            ),
             (with(&json!({ "env": { "PORT": 8080 } })), "`env.PORT` must be a string, not 8080"),
             (with(&json!({ "env": { "A=B": "" } })), "`env` has a variable `A=B`"),
             (
                 with(&json!({ "env": { "DISCO_TASK": "x" } })),
-                "`env.DISCO_TASK` cannot be set: the node sets all variables that begin with DISCO_",
+                "`env.DISCO_TASK` cannot be set: the node sets all variables that begin with \
+                 DISCO_",
             ),
-            (with(&json!({ "env": { "PORT": "1" }, "ports": [80] })), "`env.PORT` cannot be set: the node sets it to the first of `ports`"),
-            (with(&json!({ "ports": [0] })), "`ports[0]` must be a whole number from 1 to 65535, not 0"),
+            (
+                with(&json!({ "env": { "PORT": "1" }, "ports": [80] })),
+                "`env.PORT` cannot be set: the node sets it to the first of `ports`",
+            ),
+            (
+                with(&json!({ "ports": [0] })),
+                "`ports[0]` must be a whole number from 1 to 65535, not 0",
+            ),
             (with(&json!({ "ports": [80, { "port": 80 }] })), "`ports` has port 80 twice"),
             (with(&json!({ "ports": [{ "public": 80 }] })), "`ports[0].port` is missing"),
             (
                 with(&json!({ "ports": [{ "port": 80, "protocol": "sctp" }] })),
                 "`ports[0].protocol` must be one of \"tcp\", \"udp\", not \"sctp\"",
             ),
-            (with(&json!({ "memory": "64MB" })), "`memory` must be a size like \"64MiB\" or a number of bytes, not \"64MB\""),
+            (
+                with(&json!({ "memory": "64MB" })),
+                "`memory` must be a size like \"64MiB\" or a number of bytes, not \"64MB\"",
+            ),
             (with(&json!({ "memory": 0 })), "`memory` must be a size"),
             (with(&json!({ "cpus": 0 })), "`cpus` must be a number of cores like 0.5 or 2, not 0"),
             (with(&json!({ "cwd": "work" })), "`cwd` must be an absolute path, not work"),
-            (with(&json!({ "stop": { "signal": "SIGFOO" } })), "`stop.signal` must be one of SIGHUP, SIGINT,"),
+            (
+                with(&json!({ "stop": { "signal": "SIGFOO" } })),
+                "`stop.signal` must be one of SIGHUP, SIGINT,",
+            ),
             (
                 with(&json!({ "stop": { "timeout": "ten" } })),
-                "`stop.timeout` must be a duration like \"30s\" or a number of milliseconds, not \"ten\"",
+                "`stop.timeout` must be a duration like \"30s\" or a number of milliseconds, not \
+                 \"ten\"",
             ),
             (with(&json!({ "stop": { "timeout": "1.s" } })), "`stop.timeout` must be a duration"),
             (with(&json!({ "stop": 5 })), "`stop` must be an object with signal, timeout, not 5"),
-            (with(&json!({ "stop": { "after": 5 } })), "`stop` has no field `after` (it knows signal, timeout)"),
+            (
+                with(&json!({ "stop": { "after": 5 } })),
+                "`stop` has no field `after` (it knows signal, timeout)",
+            ),
             (
                 with(&json!({ "restart": { "policy": "sometimes" } })),
                 "`restart.policy` must be one of \"always\", \"on-failure\", \"never\"",
             ),
-            (with(&json!({ "restart": "no" })), "`restart` must be one of \"always\", \"on-failure\", \"never\", not \"no\""),
-            (with(&json!({ "update": { "parallel": 0 } })), "`update.parallel` must be a whole number from 1 to 4096, not 0"),
-            (with(&json!({ "update": { "before": "rake db:migrate" } })), "`update.before` must be a list of strings"),
-            (with(&json!({ "update": { "before": [] } })), "`update.before` must have 1 to 128 parts"),
-            (with(&json!({ "update": { "before": ["x"] }, "schedule": "@daily" })), "declare a job instead of `update.before`"),
-            (with(&json!({ "update": { "rollback": "yes" } })), "`update.rollback` must be true or false, not \"yes\""),
+            (
+                with(&json!({ "restart": "no" })),
+                "`restart` must be one of \"always\", \"on-failure\", \"never\", not \"no\"",
+            ),
+            (
+                with(&json!({ "update": { "parallel": 0 } })),
+                "`update.parallel` must be a whole number from 1 to 4096, not 0",
+            ),
+            (
+                with(&json!({ "update": { "before": "rake db:migrate" } })),
+                "`update.before` must be a list of strings",
+            ),
+            (
+                with(&json!({ "update": { "before": [] } })),
+                "`update.before` must have 1 to 128 parts",
+            ),
+            (
+                with(&json!({ "update": { "before": ["x"] }, "schedule": "@daily" })),
+                "declare a job instead of `update.before`",
+            ),
+            (
+                with(&json!({ "update": { "rollback": "yes" } })),
+                "`update.rollback` must be true or false, not \"yes\"",
+            ),
         ];
         let long = with(&json!({ "env": { "A": "x".repeat(SERVICE_SPEC_BYTES_MAX) } }));
-        assert!(parse("web", &long).expect_err("a long value is refused").starts_with("service `web`: it has 1311"));
+        assert!(
+            parse("web", &long)
+                .expect_err("a long value is refused")
+                .starts_with("service `web`: it has 1311")
+        );
         assert!(
             parse("w b", &with(&json!({})))
                 .expect_err("a name with a space is refused")
                 .starts_with("a service's name must have 1 to 64 letters")
         );
-        assert!(parse("-x", &with(&json!({}))).expect_err("`disco` would take it for a flag").contains("not begin with `-`, not `-x`"));
+        assert!(
+            parse("-x", &with(&json!({})))
+                .expect_err("`disco` would take it for a flag")
+                .contains("not begin with `-`, not `-x`")
+        );
         for (spec, expected) in table {
             let error = parse("web", &spec).expect_err(expected);
             assert!(error.contains(expected), "{spec}\n--- gave\n{error}\n--- not\n{expected}");

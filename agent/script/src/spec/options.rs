@@ -89,6 +89,10 @@ const fn any(name: &'static str, scalars: ScalarKind, example: &'static str) -> 
     ServiceOption { name, needs_image: false, scalars, example }
 }
 
-const fn container(name: &'static str, scalars: ScalarKind, example: &'static str) -> ServiceOption {
+const fn container(
+    name: &'static str,
+    scalars: ScalarKind,
+    example: &'static str,
+) -> ServiceOption {
     ServiceOption { needs_image: true, ..any(name, scalars, example) }
 }

@@ -1,4 +1,5 @@
-//! Reads the fields that describe the process that each task runs: its program, folder, user and environment, and how to stop it.
+//! Reads the fields that describe the process that each task runs: its program, folder, user and
+//! environment, and how to stop it.
 
 use std::collections::BTreeMap;
 
@@ -17,8 +18,10 @@ use disco_model::{
 };
 
 pub(super) fn read(fields: &Fields, spec: &mut ServiceSpec) -> Result<(), String> {
-    // `command` is optional in two cases: an image has a default command, and an external service runs no program.
-    let has_image = fields.get("image").or(fields.get("build")).or(fields.get("external")).is_some();
+    // `command` is optional in two cases: an image has a default command, and an external service
+    // runs no program.
+    let has_image =
+        fields.get("image").or(fields.get("build")).or(fields.get("external")).is_some();
     match fields.get("command") {
         Some(command) => {
             for (at, argument) in words("command", command)?.into_iter().enumerate() {
@@ -33,10 +36,18 @@ pub(super) fn read(fields: &Fields, spec: &mut ServiceSpec) -> Result<(), String
             }
         }
         None if has_image => {}
-        None => return Err("`command` is missing: list the program and its arguments, or name an `image`".into()),
+        None => {
+            return Err("`command` is missing: list the program and its arguments, or name an \
+                        `image`"
+                .into());
+        }
     }
-    if (spec.command.first().is_none_or(String::is_empty) && !has_image) || spec.command.len() > COMMAND_ARGUMENTS_MAX {
-        return Err(format!("`command` must have 1 to {COMMAND_ARGUMENTS_MAX} parts; the first one is the program"));
+    if (spec.command.first().is_none_or(String::is_empty) && !has_image)
+        || spec.command.len() > COMMAND_ARGUMENTS_MAX
+    {
+        return Err(format!(
+            "`command` must have 1 to {COMMAND_ARGUMENTS_MAX} parts; the first one is the program"
+        ));
     }
     spec.cwd = fields.read("cwd", text)?;
     if let Some(cwd) = spec.cwd.as_ref().filter(|cwd| !cwd.starts_with('/')) {
@@ -58,13 +69,22 @@ pub(super) fn read(fields: &Fields, spec: &mut ServiceSpec) -> Result<(), String
     Ok(())
 }
 
-pub(super) fn environment(at: &str, value: &Value) -> Result<BTreeMap<String, TextOrSecret>, String> {
+pub(super) fn environment(
+    at: &str,
+    value: &Value,
+) -> Result<BTreeMap<String, TextOrSecret>, String> {
     let variables = contents(at, value)?;
     // environ(7): the name ends at the first `=`.
     match variables.keys().find(|name| name.is_empty() || name.contains(['=', '\0'])) {
-        Some(name) => Err(format!("`{at}` has a variable `{}`: a name must not be empty or contain `=`", cut(name))),
+        Some(name) => Err(format!(
+            "`{at}` has a variable `{}`: a name must not be empty or contain `=`",
+            cut(name)
+        )),
         None => match variables.keys().find(|name| name.starts_with("DISCO_")) {
-            Some(name) => Err(format!("`{at}.{}` cannot be set: the node sets all variables that begin with DISCO_", cut(name))),
+            Some(name) => Err(format!(
+                "`{at}.{}` cannot be set: the node sets all variables that begin with DISCO_",
+                cut(name)
+            )),
             None => Ok(variables),
         },
     }

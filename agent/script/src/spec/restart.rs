@@ -1,4 +1,5 @@
-//! Reads the field `restart` of a service's spec: what happens when one of its tasks ends by itself.
+//! Reads the field `restart` of a service's spec: what happens when one of its tasks ends by
+//! itself.
 
 use serde_json::Value;
 
@@ -10,7 +11,9 @@ pub(super) fn read(fields: &Fields, spec: &mut ServiceSpec) -> Result<(), String
         spec.restart.policy = policy("restart", word)?;
         return Ok(());
     }
-    let Some(restart) = fields.inner("restart", &["policy", "backoff", "max", "with"], &[])? else { return Ok(()) };
+    let Some(restart) = fields.inner("restart", &["policy", "backoff", "max", "with"], &[])? else {
+        return Ok(());
+    };
     spec.restart_with = restart.read("with", texts)?.filter(|names| !names.is_empty());
     spec.restart = RestartSpec {
         policy: restart.read("policy", policy)?.unwrap_or(spec.restart.policy),
@@ -22,5 +25,8 @@ pub(super) fn read(fields: &Fields, spec: &mut ServiceSpec) -> Result<(), String
 
 fn policy(at: &str, value: &Value) -> Result<RestartPolicy, String> {
     let word = one_of(at, value, &RestartPolicy::ALL.map(RestartPolicy::as_str))?;
-    Ok(RestartPolicy::ALL.into_iter().find(|policy| policy.as_str() == word).expect("the policy is in the list"))
+    Ok(RestartPolicy::ALL
+        .into_iter()
+        .find(|policy| policy.as_str() == word)
+        .expect("the policy is in the list"))
 }

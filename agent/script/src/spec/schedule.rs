@@ -13,28 +13,41 @@ use serde_json::Value;
 pub(super) fn read(fields: &Fields, spec: &mut ServiceSpec) -> Result<(), String> {
     let schedule = match fields.get("schedule") {
         None => return Ok(()),
-        Some(cron @ Value::String(_)) => Schedule { cron: expression("schedule", cron)?, zone: None, overlap: false },
+        Some(cron @ Value::String(_)) => {
+            Schedule { cron: expression("schedule", cron)?, zone: None, overlap: false }
+        }
         Some(_) => {
-            let inner = fields.inner("schedule", &["cron", "zone", "overlap"], &[])?.expect("the field is there");
-            let cron = inner.read("cron", expression)?.ok_or("`schedule.cron` is missing: five fields like \"0 3 * * *\"")?;
-            let zone = inner.read("zone", |at, value| zone::find(&text(at, value)?).map_err(|why| format!("`{at}`: {why}")))?;
+            let inner = fields
+                .inner("schedule", &["cron", "zone", "overlap"], &[])?
+                .expect("the field is there");
+            let cron = inner
+                .read("cron", expression)?
+                .ok_or("`schedule.cron` is missing: five fields like \"0 3 * * *\"")?;
+            let zone = inner.read("zone", |at, value| {
+                zone::find(&text(at, value)?).map_err(|why| format!("`{at}`: {why}"))
+            })?;
             Schedule { cron, zone, overlap: inner.read("overlap", boolean)?.unwrap_or_default() }
         }
     };
     schedule.check().map_err(|why| format!("`schedule`: {why}"))?;
     if spec.replicas != Replicas::Count(1) {
-        return Err("`replicas` cannot be used together with `schedule`: each run is one task".into());
+        return Err(
+            "`replicas` cannot be used together with `schedule`: each run is one task".into()
+        );
     }
     if fields.get("restart").is_none() {
         spec.restart.policy = RestartPolicy::Never;
     } else if spec.restart.policy == RestartPolicy::Always {
-        return Err("`restart` must be \"never\" or \"on-failure\" together with `schedule`, so that a run can end".into());
+        return Err("`restart` must be \"never\" or \"on-failure\" together with `schedule`, so \
+                    that a run can end"
+            .into());
     }
     spec.schedule = Some(Box::new(schedule));
     Ok(())
 }
 
-/// Reads a cron expression. A short form of crontab(5) becomes its five fields, which every release can read.
+/// Reads a cron expression. A short form of crontab(5) becomes its five fields, which every release
+/// can read.
 fn expression(at: &str, value: &Value) -> Result<String, String> {
     let cron = text(at, value)?;
     let fields = match cron.trim() {
@@ -45,13 +58,16 @@ fn expression(at: &str, value: &Value) -> Result<String, String> {
         "@yearly" | "@annually" => "0 0 1 1 *",
         "@reboot" => {
             return Err(format!(
-                "`{at}` cannot be \"@reboot\": a cluster does not boot as a whole; for a job that runs once, leave out `schedule` and set \
-                 `restart: \"never\"`"
+                "`{at}` cannot be \"@reboot\": a cluster does not boot as a whole; for a job that \
+                 runs once, leave out `schedule` and set `restart: \"never\"`"
             ));
         }
         other if other.starts_with('@') => {
             let known = "@hourly, @daily, @midnight, @weekly, @monthly, @yearly and @annually";
-            return Err(format!("`{at}` cannot be \"{}\": the short forms are {known}", cut(other)));
+            return Err(format!(
+                "`{at}` cannot be \"{}\": the short forms are {known}",
+                cut(other)
+            ));
         }
         _ => return Ok(cron),
     };
@@ -66,29 +82,52 @@ mod tests {
 
     fn read(more: &Value) -> Result<ServiceSpec, String> {
         let mut spec = json!({ "command": ["/bin/backup"] });
-        spec.as_object_mut().expect("an object").extend(more.as_object().expect("an object").clone());
+        spec.as_object_mut()
+            .expect("an object")
+            .extend(more.as_object().expect("an object").clone());
         parse("backup", &spec)
     }
 
     #[test]
     fn a_schedule_is_an_expression_or_an_object_and_its_runs_end() {
         let short = read(&json!({ "schedule": "0 3 * * *" })).expect("it is valid");
-        assert_eq!(short.schedule, Some(Box::new(Schedule { cron: "0 3 * * *".into(), zone: None, overlap: false })));
+        assert_eq!(
+            short.schedule,
+            Some(Box::new(Schedule { cron: "0 3 * * *".into(), zone: None, overlap: false }))
+        );
         assert_eq!(short.restart.policy, RestartPolicy::Never);
         let long = read(&json!({ "schedule": { "cron": "*/5 * * * *", "overlap": true }, "restart": "on-failure" })).expect("it is valid");
-        assert!(long.schedule.is_some_and(|schedule| schedule.overlap) && long.restart.policy == RestartPolicy::OnFailure);
+        assert!(
+            long.schedule.is_some_and(|schedule| schedule.overlap)
+                && long.restart.policy == RestartPolicy::OnFailure
+        );
         for (more, expected) in [
             (json!({ "schedule": "0 3 * *" }), "`schedule`: a schedule has five fields"),
             (json!({ "schedule": { "zone": "UTC" } }), "`schedule.cron` is missing"),
-            (json!({ "schedule": "0 3 * * *", "replicas": 2 }), "`replicas` cannot be used together with `schedule`"),
+            (
+                json!({ "schedule": "0 3 * * *", "replicas": 2 }),
+                "`replicas` cannot be used together with `schedule`",
+            ),
             (
                 json!({ "schedule": "0 3 * * *", "restart": "always" }),
                 "`restart` must be \"never\" or \"on-failure\" together with `schedule`",
             ),
-            (json!({ "schedule": { "cron": "0 3 * * *", "zone": "../passwd" } }), "`schedule.zone`: `../passwd` is not a time zone"),
-            (json!({ "schedule": "@reboot" }), "`schedule` cannot be \"@reboot\": a cluster does not boot as a whole"),
-            (json!({ "schedule": { "cron": "@often" } }), "`schedule.cron` cannot be \"@often\": the short forms are @hourly"),
-            (json!({ "schedule": 5 }), "`schedule` must be an object with cron, zone, overlap, not 5"),
+            (
+                json!({ "schedule": { "cron": "0 3 * * *", "zone": "../passwd" } }),
+                "`schedule.zone`: `../passwd` is not a time zone",
+            ),
+            (
+                json!({ "schedule": "@reboot" }),
+                "`schedule` cannot be \"@reboot\": a cluster does not boot as a whole",
+            ),
+            (
+                json!({ "schedule": { "cron": "@often" } }),
+                "`schedule.cron` cannot be \"@often\": the short forms are @hourly",
+            ),
+            (
+                json!({ "schedule": 5 }),
+                "`schedule` must be an object with cron, zone, overlap, not 5",
+            ),
         ] {
             let error = read(&more).expect_err(expected);
             assert!(error.contains(expected), "{error}");
@@ -114,8 +153,15 @@ mod tests {
 
     #[test]
     fn only_a_zone_without_a_yearly_rule_needs_kind_8() {
-        for (zone, kind) in [("Europe/Berlin", 7), ("America/Sao_Paulo", 7), ("UTC", 7), ("Asia/Gaza", 8)] {
-            assert_eq!(read(&json!({ "schedule": { "cron": "@daily", "zone": zone } })).map(|spec| spec.kind()), Ok(kind), "{zone}");
+        for (zone, kind) in
+            [("Europe/Berlin", 7), ("America/Sao_Paulo", 7), ("UTC", 7), ("Asia/Gaza", 8)]
+        {
+            assert_eq!(
+                read(&json!({ "schedule": { "cron": "@daily", "zone": zone } }))
+                    .map(|spec| spec.kind()),
+                Ok(kind),
+                "{zone}"
+            );
         }
     }
 }

@@ -8,13 +8,20 @@ use super::fields::{Fields, cut, shown, text};
 use disco_model::{projects::secret::is_secret_name, services::container::TextOrSecret};
 
 pub(super) fn contents(at: &str, value: &Value) -> Result<BTreeMap<String, TextOrSecret>, String> {
-    let Value::Object(entries) = value else { return Err(format!("`{at}` must be an object of strings, not {}", shown(value))) };
-    entries.iter().map(|(name, value)| Ok((name.clone(), content(&format!("{at}.{}", cut(name)), value)?))).collect()
+    let Value::Object(entries) = value else {
+        return Err(format!("`{at}` must be an object of strings, not {}", shown(value)));
+    };
+    entries
+        .iter()
+        .map(|(name, value)| Ok((name.clone(), content(&format!("{at}.{}", cut(name)), value)?)))
+        .collect()
 }
 
 /// Reads a list whose items are strings or secrets.
 pub(super) fn words(at: &str, value: &Value) -> Result<Vec<TextOrSecret>, String> {
-    let Value::Array(items) = value else { return Err(format!("`{at}` must be a list of strings, not {}", shown(value))) };
+    let Value::Array(items) = value else {
+        return Err(format!("`{at}` must be a list of strings, not {}", shown(value)));
+    };
     items.iter().enumerate().map(|(i, item)| content(&format!("{at}[{i}]"), item)).collect()
 }
 
@@ -22,7 +29,9 @@ pub(super) fn content(at: &str, value: &Value) -> Result<TextOrSecret, String> {
     if !value.is_object() {
         return text(at, value).map(TextOrSecret::Text);
     }
-    let name = Fields::of(value, &format!("{at}."), &["secret"], &[])?.read("secret", text)?.unwrap_or_default();
+    let name = Fields::of(value, &format!("{at}."), &["secret"], &[])?
+        .read("secret", text)?
+        .unwrap_or_default();
     if is_secret_name(&name) {
         Ok(TextOrSecret::Secret(name))
     } else {
@@ -38,19 +47,35 @@ mod tests {
 
     #[test]
     fn a_secret_can_take_the_place_of_a_text() {
-        let read = |env: Value| parse("web", &json!({ "command": ["/bin/web"], "env": env, "ports": [80] }));
-        let spec = read(json!({ "MODE": "x", "PASSWORD": { "secret": "db" } })).expect("the spec is valid");
+        let read = |env: Value| {
+            parse("web", &json!({ "command": ["/bin/web"], "env": env, "ports": [80] }))
+        };
+        let spec = read(json!({ "MODE": "x", "PASSWORD": { "secret": "db" } }))
+            .expect("the spec is valid");
         assert_eq!(spec.env, [("MODE".to_owned(), "x".to_owned())].into());
         assert_eq!(spec.env_secrets, Some([("PASSWORD".to_owned(), "db".to_owned())].into()));
         assert_eq!(read(json!({ "MODE": "x" })).map(|spec| spec.env_secrets), Ok(None));
-        let spec = parse("db", &json!({ "command": ["redis-server", "--requirepass", { "secret": "db" }] })).expect("it is right");
-        assert_eq!((spec.command.len(), spec.command_secrets), (3, Some([(2, "db".to_owned())].into())));
+        let spec = parse(
+            "db",
+            &json!({ "command": ["redis-server", "--requirepass", { "secret": "db" }] }),
+        )
+        .expect("it is right");
+        assert_eq!(
+            (spec.command.len(), spec.command_secrets),
+            (3, Some([(2, "db".to_owned())].into()))
+        );
         for (env, expected) in [
             (json!({ "A": { "secret": "a b" } }), "`env.A`: no secret can have the name `a b`"),
             (json!({ "A": { "secret": 3 } }), "`env.A.secret` must be a string, not 3"),
             (json!({ "A": { "key": "db" } }), "`env.A` has no field `key` (it knows secret)"),
-            (json!({ "DISCO_TASK": { "secret": "db" } }), "`env.DISCO_TASK` cannot be set: the node sets all variables"),
-            (json!({ "PORT": { "secret": "db" } }), "`env.PORT` cannot be set: the node sets it to the first of `ports`"),
+            (
+                json!({ "DISCO_TASK": { "secret": "db" } }),
+                "`env.DISCO_TASK` cannot be set: the node sets all variables",
+            ),
+            (
+                json!({ "PORT": { "secret": "db" } }),
+                "`env.PORT` cannot be set: the node sets it to the first of `ports`",
+            ),
         ] {
             let error = read(env).expect_err(expected);
             assert!(error.contains(expected), "{error}");
@@ -59,15 +84,23 @@ mod tests {
 
     #[test]
     fn files_need_an_image() {
-        let files = json!({ "/run/secrets/db": { "secret": "db" }, "/etc/app.conf": "debug = true" });
-        let spec = parse("web", &json!({ "image": "web:1", "files": files })).expect("the spec is valid");
+        let files =
+            json!({ "/run/secrets/db": { "secret": "db" }, "/etc/app.conf": "debug = true" });
+        let spec =
+            parse("web", &json!({ "image": "web:1", "files": files })).expect("the spec is valid");
         let expected = [
             ("/etc/app.conf".to_owned(), TextOrSecret::Text("debug = true".into())),
             ("/run/secrets/db".to_owned(), TextOrSecret::Secret("db".into())),
         ];
         assert_eq!(spec.container.expect("the service has an image").files, expected.into());
         let refused = |spec: Value| parse("web", &spec).expect_err("the spec is refused");
-        assert!(refused(json!({ "command": ["web"], "files": files })).contains("`files` needs `image`"));
-        assert!(refused(json!({ "image": "web:1", "files": { "app.conf": "" } })).contains("`app.conf` is not an absolute path"));
+        assert!(
+            refused(json!({ "command": ["web"], "files": files }))
+                .contains("`files` needs `image`")
+        );
+        assert!(
+            refused(json!({ "image": "web:1", "files": { "app.conf": "" } }))
+                .contains("`app.conf` is not an absolute path")
+        );
     }
 }

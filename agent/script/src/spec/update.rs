@@ -1,4 +1,5 @@
-//! Reads the field `update` of a service's spec: how tasks of a new version replace those of the old version.
+//! Reads the field `update` of a service's spec: how tasks of a new version replace those of the
+//! old version.
 
 use super::fields::{Fields, boolean, duration, integer, one_of, texts};
 use disco_model::{
@@ -10,25 +11,42 @@ use disco_model::{
 };
 
 pub(super) fn read(fields: &Fields, spec: &mut ServiceSpec) -> Result<(), String> {
-    spec.update.rollback = spec.health.as_ref().and_then(|health| health.check.as_ref()).is_some_and(|check| *check != HealthCheck::Off);
-    let Some(update) = fields.inner("update", &["order", "parallel", "rollback", "deadline", "before"], &[])? else { return Ok(()) };
-    let order: Option<&str> = update.read("order", |at, value| one_of(at, value, &["start-first", "stop-first"]))?;
+    spec.update.rollback = spec
+        .health
+        .as_ref()
+        .and_then(|health| health.check.as_ref())
+        .is_some_and(|check| *check != HealthCheck::Off);
+    let Some(update) =
+        fields.inner("update", &["order", "parallel", "rollback", "deadline", "before"], &[])?
+    else {
+        return Ok(());
+    };
+    let order: Option<&str> =
+        update.read("order", |at, value| one_of(at, value, &["start-first", "stop-first"]))?;
     let written_rollback = update.read("rollback", boolean)?;
     spec.update = UpdateSpec {
         written_rollback,
         shares_data: order.is_some_and(|order| order == "start-first").then_some(true),
         start_first: order.map_or(spec.update.start_first, |order| order == "start-first"),
-        parallel: update.read("parallel", |at, value| integer(at, value, 1, TASKS_MAX as u32))?.unwrap_or(spec.update.parallel),
+        parallel: update
+            .read("parallel", |at, value| integer(at, value, 1, TASKS_MAX as u32))?
+            .unwrap_or(spec.update.parallel),
         rollback: written_rollback.unwrap_or(spec.update.rollback),
         deadline_ms: update.read("deadline", duration)?.unwrap_or(spec.update.deadline_ms),
     };
     spec.before = update.read("before", texts)?;
     let Some(before) = &spec.before else { return Ok(()) };
     if before.first().is_none_or(String::is_empty) || before.len() > COMMAND_ARGUMENTS_MAX {
-        return Err(format!("`update.before` must have 1 to {COMMAND_ARGUMENTS_MAX} parts; the first one is the program"));
+        return Err(format!(
+            "`update.before` must have 1 to {COMMAND_ARGUMENTS_MAX} parts; the first one is the \
+             program"
+        ));
     }
     match ["schedule", "external"].into_iter().find(|option| fields.get(option).is_some()) {
-        Some(option) => Err(format!("a service with `{option}` has no tasks to replace: declare a job instead of `update.before`")),
+        Some(option) => Err(format!(
+            "a service with `{option}` has no tasks to replace: declare a job instead of \
+             `update.before`"
+        )),
         None => Ok(()),
     }
 }
@@ -45,7 +63,10 @@ mod tests {
             (json!({ "grace": "1s" }), json!({}), false),
             (json!(false), json!({}), false),
         ] {
-            let spec = super::super::parse("web", &json!({ "command": ["x"], "health": health, "update": update }));
+            let spec = super::super::parse(
+                "web",
+                &json!({ "command": ["x"], "health": health, "update": update }),
+            );
             assert_eq!(spec.map(|spec| spec.update.rollback), Ok(wanted), "{health}, {update}");
         }
     }

@@ -1,4 +1,5 @@
-//! Configuration errors. The message says what is wrong, and `hint` says what the user can do about it.
+//! Configuration errors. The message says what is wrong, and `hint` says what the user can do about
+//! it.
 
 use std::{
     fmt, io,
@@ -36,7 +37,10 @@ pub enum ConfigError {
     Conflict { one: SettingOrigin, other: SettingOrigin, why: &'static str },
     #[error("{origin} needs `{other}`")]
     Needs { origin: SettingOrigin, other: &'static str },
-    #[error("heartbeat {heartbeat_ms}ms and election timeouts {min_ms}ms to {max_ms}ms are incompatible")]
+    #[error(
+        "heartbeat {heartbeat_ms}ms and election timeouts {min_ms}ms to {max_ms}ms are \
+         incompatible"
+    )]
     Timings { heartbeat_ms: u64, min_ms: u64, max_ms: u64 },
     #[error("no data dir is given")]
     NoDataDir,
@@ -53,9 +57,12 @@ pub enum ConfigError {
 }
 
 impl ConfigError {
-    /// Makes a syntax error from the TOML parser's error. The text of the faulty line is left out, because it may contain the join token.
+    /// Makes a syntax error from the TOML parser's error. The text of the faulty line is left out,
+    /// because it may contain the join token.
     pub(super) fn syntax(path: &Path, text: &str, error: &toml::de::Error) -> ConfigError {
-        let line = error.span().map_or(1, |span| text.get(..span.start).map_or(0, |before| before.matches('\n').count()) + 1);
+        let line = error.span().map_or(1, |span| {
+            text.get(..span.start).map_or(0, |before| before.matches('\n').count()) + 1
+        });
         ConfigError::Syntax { path: path.into(), why: format!("line {line}: {}", error.message()) }
     }
 

@@ -1,5 +1,5 @@
-//! The table of all configuration keys. Each key's flag, environment variable and help line are derived from this table. Error messages
-//! also take the allowed values from it.
+//! The table of all configuration keys. Each key's flag, environment variable and help line are
+//! derived from this table. Error messages also take the allowed values from it.
 
 use crate::daemon::process::telemetry::FILTER_ALLOWED;
 use disco_model::{base::duration::TIME_HELP, roff::ManualPage};
@@ -14,7 +14,12 @@ pub(super) struct Key {
     pub allowed: &'static str,
 }
 
-const fn row(name: &'static str, value: &'static str, help: &'static str, allowed: &'static str) -> Key {
+const fn row(
+    name: &'static str,
+    value: &'static str,
+    help: &'static str,
+    allowed: &'static str,
+) -> Key {
     Key { name, value, help, allowed }
 }
 
@@ -27,8 +32,18 @@ pub(crate) const KEYS: &[Key] = &[
         "where this node listens for all connections (default 0.0.0.0:5080, or [::]:5080 if the machine has only IPv6)",
         "an IP address and a port, like 0.0.0.0:5080 or [::]:5080",
     ),
-    row("advertise", "HOST:PORT", "where others reach this node", "a host that others can reach and a port, like 10.0.0.5:5080"),
-    row("bind_interface", "NAME", "advertise this network interface's address", "the name of a network interface, like eth0"),
+    row(
+        "advertise",
+        "HOST:PORT",
+        "where others reach this node",
+        "a host that others can reach and a port, like 10.0.0.5:5080",
+    ),
+    row(
+        "bind_interface",
+        "NAME",
+        "advertise this network interface's address",
+        "the name of a network interface, like eth0",
+    ),
     row(
         "seeds",
         "HOST:PORT,…",
@@ -37,9 +52,24 @@ pub(crate) const KEYS: &[Key] = &[
     ),
     row("token", "TOKEN", "the join token, from `disco token create`", TOKEN),
     row("token_file", "FILE", "a file that holds the token", "a path"),
-    row("originate", "", "start a new cluster, unless this node is in one or can join one through a seed", "true or false"),
-    row("originate_after", "TIME", "with seeds: how long to look for an existing cluster first (default 10s)", "1s to 3600s"),
-    row("image", "DIR", "the folder that `disco init --image` wrote: nodes with the same folder form one cluster", "a path"),
+    row(
+        "originate",
+        "",
+        "start a new cluster, unless this node is in one or can join one through a seed",
+        "true or false",
+    ),
+    row(
+        "originate_after",
+        "TIME",
+        "with seeds: how long to look for an existing cluster first (default 10s)",
+        "1s to 3600s",
+    ),
+    row(
+        "image",
+        "DIR",
+        "the folder that `disco init --image` wrote: nodes with the same folder form one cluster",
+        "a path",
+    ),
     row(
         "labels",
         "KEY=VALUE,…",
@@ -47,18 +77,78 @@ pub(crate) const KEYS: &[Key] = &[
         "up to 16 key=value pairs; each key and value has up to 64 characters from A-Z a-z 0-9 . _ -",
     ),
     row("cluster_name", "NAME", "name of the cluster that this node starts", NAME),
-    row("cluster_id", "ID", "id of the cluster that this node starts (default: random)", "16 lower-case hex digits"),
-    row("heartbeat_interval", "TIME", "pause between two heartbeats of a leader (default 200ms)", "50ms to 5s"),
-    row("election_timeout_min", "TIME", "shortest silence of the leader before an election (default 1000ms)", "200ms to 60s"),
-    row("election_timeout_max", "TIME", "longest silence of the leader before an election (default 2000ms)", "200ms to 60s"),
-    row("lost_after", "TIME", "silence after which the leader declares a node lost (default 5s)", "1s to 600s"),
-    row("alone_after", "TIME", "time to wait for a manager at startup before following the stored orders (default 30s)", "1s to 3600s"),
-    row("on_stop", "WHAT", "at SIGTERM: keep the tasks (default), stop them, or leave: also hand over the vote", "keep, stop or leave"),
-    row("runner", "SOCKET", "where the process that runs tasks listens (default: this node starts one)", "a path"),
-    row("memory", "SIZE", "the memory for all tasks together (default: all)", "a size like \"2GiB\", at least 16MiB"),
-    row("cpus", "NUMBER", "the processors for all tasks together (default: all)", "a number like 0.5 or 2, at least 0.01"),
-    row("disk", "SIZE", "the disk space for this node's files (default: all)", "a size like \"20GiB\", at least 16MiB"),
-    row("docker", "SOCKET", "list the containers of this Docker, and let services link to them", "a path, like /var/run/docker.sock"),
+    row(
+        "cluster_id",
+        "ID",
+        "id of the cluster that this node starts (default: random)",
+        "16 lower-case hex digits",
+    ),
+    row(
+        "heartbeat_interval",
+        "TIME",
+        "pause between two heartbeats of a leader (default 200ms)",
+        "50ms to 5s",
+    ),
+    row(
+        "election_timeout_min",
+        "TIME",
+        "shortest silence of the leader before an election (default 1000ms)",
+        "200ms to 60s",
+    ),
+    row(
+        "election_timeout_max",
+        "TIME",
+        "longest silence of the leader before an election (default 2000ms)",
+        "200ms to 60s",
+    ),
+    row(
+        "lost_after",
+        "TIME",
+        "silence after which the leader declares a node lost (default 5s)",
+        "1s to 600s",
+    ),
+    row(
+        "alone_after",
+        "TIME",
+        "time to wait for a manager at startup before following the stored orders (default 30s)",
+        "1s to 3600s",
+    ),
+    row(
+        "on_stop",
+        "WHAT",
+        "at SIGTERM: keep the tasks (default), stop them, or leave: also hand over the vote",
+        "keep, stop or leave",
+    ),
+    row(
+        "runner",
+        "SOCKET",
+        "where the process that runs tasks listens (default: this node starts one)",
+        "a path",
+    ),
+    row(
+        "memory",
+        "SIZE",
+        "the memory for all tasks together (default: all)",
+        "a size like \"2GiB\", at least 16MiB",
+    ),
+    row(
+        "cpus",
+        "NUMBER",
+        "the processors for all tasks together (default: all)",
+        "a number like 0.5 or 2, at least 0.01",
+    ),
+    row(
+        "disk",
+        "SIZE",
+        "the disk space for this node's files (default: all)",
+        "a size like \"20GiB\", at least 16MiB",
+    ),
+    row(
+        "docker",
+        "SOCKET",
+        "list the containers of this Docker, and let services link to them",
+        "a path, like /var/run/docker.sock",
+    ),
     row(
         "volumes_device",
         "DEVICE",
@@ -71,14 +161,29 @@ pub(crate) const KEYS: &[Key] = &[
         "registries to ask for the images of Docker Hub, before Docker Hub itself",
         "up to 8 URLs like https://mirror.example; http:// only for a mirror on this machine",
     ),
-    row("external_commands_max", "N", "programs that scripts may run at once (default 16)", "1 to 16"),
+    row(
+        "external_commands_max",
+        "N",
+        "programs that scripts may run at once (default 16)",
+        "1 to 16",
+    ),
     row("log", "FILTER", "which messages to write to stderr (default info)", FILTER_ALLOWED),
     row("instance", "ID", "the provider's id of this machine", NAME),
     row("provider.kind", "KIND", "where new machines come from", "local, aws or script"),
     row("provider.root", "DIR", "local: the project's .disco folder", "a path"),
     row("provider.binary", "FILE", "local: the discod program for new instances", "a path"),
-    row("provider.region", "NAME", "aws: where new machines are created", "a region, like eu-central-1"),
-    row("provider.endpoint", "URL", "aws: the server to use instead of Amazon's", "http://… or https://…"),
+    row(
+        "provider.region",
+        "NAME",
+        "aws: where new machines are created",
+        "a region, like eu-central-1",
+    ),
+    row(
+        "provider.endpoint",
+        "URL",
+        "aws: the server to use instead of Amazon's",
+        "http://… or https://…",
+    ),
 ];
 
 const NAME: &str = "1 to 64 of A-Z a-z 0-9 . _ -, starting with a letter or digit";
@@ -86,7 +191,9 @@ const TOKEN: &str = "a join token, DISCO1-…";
 
 /// Returns the key with this name.
 pub(crate) fn key_named(name: &str) -> &'static Key {
-    KEYS.iter().find(|key| key.name == name).expect("the config module looks up only names that are in the table")
+    KEYS.iter()
+        .find(|key| key.name == name)
+        .expect("the config module looks up only names that are in the table")
 }
 
 impl Key {
@@ -111,8 +218,7 @@ const USAGE: &str = "discod --data-dir DIR [--config FILE] [flags]";
 const SOURCES: &str = "Every flag is also a key of FILE (--heartbeat-interval: heartbeat_interval; --provider-kind: kind in
 [provider]) and a variable (DISCO_HEARTBEAT_INTERVAL). A flag wins over a variable, a variable over FILE.
 Paths in FILE are relative to its folder.";
-const SIGNALS: &str =
-    "SIGTERM transfers leadership and ends discod (for its tasks, see on_stop). SIGHUP (systemctl reload disco) reads `log`
+const SIGNALS: &str = "SIGTERM transfers leadership and ends discod (for its tasks, see on_stop). SIGHUP (systemctl reload disco) reads `log`
 again and, if this node is the leader, runs cluster.js again; other keys take effect at the next start.";
 const OTHER_FLAGS: [(&str, &str); 6] = [
     ("--config FILE", "the file to read (DISCO_CONFIG)"),
@@ -125,7 +231,9 @@ const OTHER_FLAGS: [(&str, &str); 6] = [
 
 /// Returns the text of `discod --help`.
 pub fn help() -> String {
-    let mut text = format!("discod: one node of a Disco cluster\n\nusage: {USAGE}\n\n{SOURCES}\n{TIME_HELP}\n\n");
+    let mut text = format!(
+        "discod: one node of a Disco cluster\n\nusage: {USAGE}\n\n{SOURCES}\n{TIME_HELP}\n\n"
+    );
     let mut line = |flag: &str, help: &str| {
         let _ = writeln!(text, "  {flag:<34}{help}");
     };
@@ -141,7 +249,8 @@ pub(crate) fn manual() -> String {
     let mut page = ManualPage::new("discod", 8, "one node of a Disco cluster");
     page.section("Synopsis");
     page.text(&format!(
-        "`{USAGE}`\n\nOn a machine that `disco` has installed, FILE is `/etc/disco/disco.toml`.\n\n{SOURCES}\n\n{TIME_HELP}"
+        "`{USAGE}`\n\nOn a machine that `disco` has installed, FILE is \
+         `/etc/disco/disco.toml`.\n\n{SOURCES}\n\n{TIME_HELP}"
     ));
     page.section("Settings");
     for key in KEYS {

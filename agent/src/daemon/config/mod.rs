@@ -1,7 +1,9 @@
-//! The configuration of `discod`: flags, `DISCO_*` variables and `disco.toml`. `keys.rs` lists the names of all settings.
+//! The configuration of `discod`: flags, `DISCO_*` variables and `disco.toml`. `keys.rs` lists the
+//! names of all settings.
 //!
-//! A flag overrides a variable, and a variable overrides the file. This module checks all values once, and passes them on as typed values.
-//! An unknown key is an error, because a typo that is silently ignored is hard to find.
+//! A flag overrides a variable, and a variable overrides the file. This module checks all values
+//! once, and passes them on as typed values. An unknown key is an error, because a typo that is
+//! silently ignored is hard to find.
 
 mod error;
 mod keys;
@@ -45,8 +47,8 @@ pub enum Invocation {
     Help,
     Manual,
     Version,
-    /// Print the program's version and the kinds of log commands that it understands. During an upgrade, a node tests the new program by
-    /// running it with `--check`.
+    /// Print the program's version and the kinds of log commands that it understands. During an
+    /// upgrade, a node tests the new program by running it with `--check`.
     Check,
 }
 
@@ -65,15 +67,19 @@ pub struct Config {
     pub listen: SocketAddr,
     pub advertise: Option<String>,
     pub bind_interface: Option<String>,
-    /// The nodes to ask when this node joins. Each seed is `host:port`, or the URL of a list of such addresses.
+    /// The nodes to ask when this node joins. Each seed is `host:port`, or the URL of a list of
+    /// such addresses.
     pub seeds: Vec<String>,
     pub token: Option<Secret>,
-    /// The absolute path of a file with the join token. The file is read only when the token is needed: see `Config::join_token`.
+    /// The absolute path of a file with the join token. The file is read only when the token is
+    /// needed: see `Config::join_token`.
     pub token_file: Option<PathBuf>,
     pub originate: bool,
-    /// If the node has seeds: how long it looks for an existing cluster before it creates a new one.
+    /// If the node has seeds: how long it looks for an existing cluster before it creates a new
+    /// one.
     pub originate_after_ms: u64,
-    /// For a prebuilt machine image: the absolute path of the folder that holds the CA and the join token (see `startup/image.rs`).
+    /// For a prebuilt machine image: the absolute path of the folder that holds the CA and the join
+    /// token (see `startup/image.rs`).
     pub image: Option<PathBuf>,
     pub labels: BTreeMap<String, String>,
     pub cluster_name: Option<String>,
@@ -81,11 +87,13 @@ pub struct Config {
     pub heartbeat_interval_ms: u64,
     pub election_timeout_min_ms: u64,
     pub election_timeout_max_ms: u64,
-    /// While this node is the leader: how long another node may be silent before it is declared lost.
+    /// While this node is the leader: how long another node may be silent before it is declared
+    /// lost.
     pub lost_after_ms: u64,
     pub alone_after_ms: u64,
     pub on_stop: OnStop,
-    /// The absolute path of the runner's socket, if the service manager starts the runner. `None`: the daemon starts the runner itself.
+    /// The absolute path of the runner's socket, if the service manager starts the runner. `None`:
+    /// the daemon starts the runner itself.
     pub runner: Option<PathBuf>,
     /// The absolute path of the socket of the Docker to watch.
     pub docker: Option<PathBuf>,
@@ -105,11 +113,13 @@ pub struct Config {
 /// `[provider]`: where this node creates machines while it is the leader.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ProviderConfig {
-    /// `root` is the project's `.disco` folder; new instances get a copy of `binary`. Both are absolute.
+    /// `root` is the project's `.disco` folder; new instances get a copy of `binary`. Both are
+    /// absolute.
     Local { root: PathBuf, binary: PathBuf },
     /// Credentials come from the places where Amazon's own tools look for them.
     Aws { region: String, endpoint: Option<String> },
-    /// The script and its token are a secret of the cluster. `own_address` is `advertise`, by which the leader finds itself in a list.
+    /// The script and its token are a secret of the cluster. `own_address` is `advertise`, by which
+    /// the leader finds itself in a list.
     Script { own_address: Option<String> },
 }
 
@@ -130,8 +140,8 @@ impl fmt::Debug for Secret {
 }
 
 impl Config {
-    /// Reads the command line, the `DISCO_…` environment variables, and the configuration file, if a flag or a variable names one. The
-    /// function `variable` looks up an environment variable.
+    /// Reads the command line, the `DISCO_…` environment variables, and the configuration file, if
+    /// a flag or a variable names one. The function `variable` looks up an environment variable.
     ///
     /// # Errors
     /// A setting is unknown, invalid or missing, two settings conflict, or the file cannot be read.
@@ -153,11 +163,17 @@ impl Config {
         for key in KEYS {
             if let Some(value) = variable(&key.variable()).filter(|v| !v.is_empty()) {
                 let origin = SettingOrigin::Variable(key.variable());
-                let value = value.into_string().map_err(|_| ConfigError::NotText { origin: origin.clone() })?;
-                settings.entry(key.name).or_insert(Setting { origin, value: RawValue::Text(value) });
+                let value = value
+                    .into_string()
+                    .map_err(|_| ConfigError::NotText { origin: origin.clone() })?;
+                settings
+                    .entry(key.name)
+                    .or_insert(Setting { origin, value: RawValue::Text(value) });
             }
         }
-        line.file = line.file.or_else(|| variable("DISCO_CONFIG").filter(|v| !v.is_empty()).map(PathBuf::from));
+        line.file = line
+            .file
+            .or_else(|| variable("DISCO_CONFIG").filter(|v| !v.is_empty()).map(PathBuf::from));
         let file = line.file.as_deref().map(absolute);
         if let Some(path) = &file {
             from_file(path, &mut settings)?;
@@ -169,9 +185,11 @@ impl Config {
         Ok(Invocation::Run(Box::new(config)))
     }
 
-    /// Returns the `host:port` at which other nodes reach this node. `bound` is the address at which this node listens. The result is
-    /// `advertise` if that is set, or else an address of `bind_interface`. If neither is set, the result is `bound`, unless `bound` is a
-    /// wildcard address like 0.0.0.0. In that case, the result is the machine's first address that is not a loopback address.
+    /// Returns the `host:port` at which other nodes reach this node. `bound` is the address at
+    /// which this node listens. The result is `advertise` if that is set, or else an address of
+    /// `bind_interface`. If neither is set, the result is `bound`, unless `bound` is a wildcard
+    /// address like 0.0.0.0. In that case, the result is the machine's first address that is not a
+    /// loopback address.
     ///
     /// # Errors
     /// No interface has a usable address.
@@ -189,11 +207,17 @@ impl Config {
             None => !ip.is_loopback() && !is_link_local(*ip) && bound.is_ipv4() == ip.is_ipv4(),
         };
         let best = all.into_iter().filter(usable).min_by_key(|(_, ip)| ip.is_ipv6());
-        let interface = || self.bind_interface.as_ref().map_or_else(|| "this machine".into(), |name| format!("network interface `{name}`"));
-        best.map(|(_, ip)| SocketAddr::new(ip, bound.port()).to_string()).ok_or_else(|| ConfigError::NoAddress { interface: interface() })
+        let interface = || {
+            self.bind_interface
+                .as_ref()
+                .map_or_else(|| "this machine".into(), |name| format!("network interface `{name}`"))
+        };
+        best.map(|(_, ip)| SocketAddr::new(ip, bound.port()).to_string())
+            .ok_or_else(|| ConfigError::NoAddress { interface: interface() })
     }
 
-    /// The token to join with. Only this function reads the token file, so the file can safely be deleted after the node has joined.
+    /// The token to join with. Only this function reads the token file, so the file can safely be
+    /// deleted after the node has joined.
     ///
     /// # Errors
     /// The file cannot be read, or contains no token.
@@ -203,17 +227,24 @@ impl Config {
         let read = fs::File::open(path).and_then(|f| f.take(1024).read_to_string(&mut text));
         read.map_err(|source| ConfigError::File { path: path.clone(), source })?;
         let token = RawValue::Text(text.trim().to_owned()).token();
-        token.map(|token| Some(Secret(token))).ok_or_else(|| ConfigError::TokenFile { path: path.clone() })
+        token
+            .map(|token| Some(Secret(token)))
+            .ok_or_else(|| ConfigError::TokenFile { path: path.clone() })
     }
 }
 
-/// The default for `listen`: all IPv4 addresses. If the machine has only IPv6 addresses or advertises an IPv6 address, the default includes
-/// all IPv6 addresses too.
+/// The default for `listen`: all IPv4 addresses. If the machine has only IPv6 addresses or
+/// advertises an IPv6 address, the default includes all IPv6 addresses too.
 fn listens_by_default(advertise: Option<&str>, addresses: &[(String, IpAddr)]) -> SocketAddr {
-    let advertises_ipv6 = advertise.and_then(|text| text.parse().ok()).is_some_and(|address: SocketAddr| address.is_ipv6());
-    let has = |is_it: fn(&IpAddr) -> bool| addresses.iter().any(|(_, ip)| is_it(ip) && !ip.is_loopback() && !is_link_local(*ip));
+    let advertises_ipv6 = advertise
+        .and_then(|text| text.parse().ok())
+        .is_some_and(|address: SocketAddr| address.is_ipv6());
+    let has = |is_it: fn(&IpAddr) -> bool| {
+        addresses.iter().any(|(_, ip)| is_it(ip) && !ip.is_loopback() && !is_link_local(*ip))
+    };
     let only_ipv6 = advertises_ipv6 || has(IpAddr::is_ipv6) && !has(IpAddr::is_ipv4);
-    let all = if only_ipv6 { Ipv6Addr::UNSPECIFIED.into() } else { IpAddr::from(Ipv4Addr::UNSPECIFIED) };
+    let all =
+        if only_ipv6 { Ipv6Addr::UNSPECIFIED.into() } else { IpAddr::from(Ipv4Addr::UNSPECIFIED) };
     (all, PORT).into()
 }
 
@@ -221,16 +252,20 @@ fn is_link_local(ip: IpAddr) -> bool {
     matches!(ip, IpAddr::V6(ip) if ip.is_unicast_link_local())
 }
 
-/// Checks whether a node that listens at `listen` can be reached at `advertised`. Returns the reason if it cannot. `None`: the combination
-/// can work, for example through a NAT.
+/// Checks whether a node that listens at `listen` can be reached at `advertised`. Returns the
+/// reason if it cannot. `None`: the combination can work, for example through a NAT.
 fn unserved(listen: SocketAddr, advertised: &str) -> Option<&'static str> {
     let ip = advertised.parse::<SocketAddr>().ok()?.ip();
     match listen.ip() {
-        own if own.is_loopback() && !ip.is_loopback() => Some("the node listens only for callers on this machine"),
-        own if own.is_ipv4() && ip.is_ipv6() => {
-            Some("the node listens only on IPv4 addresses; `listen = \"[::]:5080\"` means all addresses")
+        own if own.is_loopback() && !ip.is_loopback() => {
+            Some("the node listens only for callers on this machine")
         }
-        own if own.is_ipv6() && !own.is_unspecified() && ip.is_ipv4() => Some("the node listens only on an IPv6 address"),
+        own if own.is_ipv4() && ip.is_ipv6() => Some(
+            "the node listens only on IPv4 addresses; `listen = \"[::]:5080\"` means all addresses",
+        ),
+        own if own.is_ipv6() && !own.is_unspecified() && ip.is_ipv4() => {
+            Some("the node listens only on an IPv6 address")
+        }
         _ => None,
     }
 }
@@ -289,18 +324,37 @@ fn flags(
                 continue;
             }
             Arg::Long(name) => name.to_owned(),
-            Arg::Short(letter) => return Err(ConfigError::UnknownFlag { flag: format!("-{letter}"), nearest: None }),
-            Arg::Value(value) => return Err(ConfigError::Arguments { why: format!("unexpected argument `{}`", value.to_string_lossy()) }),
+            Arg::Short(letter) => {
+                return Err(ConfigError::UnknownFlag { flag: format!("-{letter}"), nearest: None });
+            }
+            Arg::Value(value) => {
+                return Err(ConfigError::Arguments {
+                    why: format!("unexpected argument `{}`", value.to_string_lossy()),
+                });
+            }
         };
         let Some(key) = KEYS.iter().find(|key| key.flag() == name) else {
-            let known = KEYS.iter().map(Key::flag).chain(["check", "config", "detach", "help", "man", "version"].map(String::from));
-            return Err(ConfigError::UnknownFlag { flag: format!("--{name}"), nearest: nearest(&name, known).map(|n| format!("--{n}")) });
+            let known = KEYS
+                .iter()
+                .map(Key::flag)
+                .chain(["check", "config", "detach", "help", "man", "version"].map(String::from));
+            return Err(ConfigError::UnknownFlag {
+                flag: format!("--{name}"),
+                nearest: nearest(&name, known).map(|n| format!("--{n}")),
+            });
         };
         let origin = SettingOrigin::Flag(format!("--{name}"));
+        let value = if key.is_switch() {
+            parser.optional_value().unwrap_or_else(|| "true".into())
+        } else {
+            parser.value().map_err(invalid)?
+        };
         let value =
-            if key.is_switch() { parser.optional_value().unwrap_or_else(|| "true".into()) } else { parser.value().map_err(invalid)? };
-        let value = value.into_string().map_err(|_| ConfigError::NotText { origin: origin.clone() })?;
-        if settings.insert(key.name, Setting { origin: origin.clone(), value: RawValue::Text(value) }).is_some() {
+            value.into_string().map_err(|_| ConfigError::NotText { origin: origin.clone() })?;
+        if settings
+            .insert(key.name, Setting { origin: origin.clone(), value: RawValue::Text(value) })
+            .is_some()
+        {
             return Err(ConfigError::Arguments { why: format!("{origin} is given twice") });
         }
     }
@@ -308,12 +362,20 @@ fn flags(
 }
 
 /// Adds the settings from the file, except those that a flag or a variable has already set.
-fn from_file(path: &Path, settings: &mut BTreeMap<&'static str, Setting>) -> Result<(), ConfigError> {
+fn from_file(
+    path: &Path,
+    settings: &mut BTreeMap<&'static str, Setting>,
+) -> Result<(), ConfigError> {
     let unreadable = |source| ConfigError::File { path: path.into(), source };
     let mut text = String::new();
-    fs::File::open(path).and_then(|f| f.take(limits::CONFIG_BYTES_MAX + 1).read_to_string(&mut text)).map_err(unreadable)?;
+    fs::File::open(path)
+        .and_then(|f| f.take(limits::CONFIG_BYTES_MAX + 1).read_to_string(&mut text))
+        .map_err(unreadable)?;
     if text.len() as u64 > limits::CONFIG_BYTES_MAX {
-        return Err(ConfigError::Syntax { path: path.into(), why: format!("it is larger than {} bytes", limits::CONFIG_BYTES_MAX) });
+        return Err(ConfigError::Syntax {
+            path: path.into(),
+            why: format!("it is larger than {} bytes", limits::CONFIG_BYTES_MAX),
+        });
     }
     let table: toml::Table = text.parse().map_err(|e| ConfigError::syntax(path, &text, &e))?;
     let mut flat = Vec::new();
@@ -327,8 +389,11 @@ fn from_file(path: &Path, settings: &mut BTreeMap<&'static str, Setting>) -> Res
     }
     for (name, value) in flat {
         let Some(key) = KEYS.iter().find(|key| key.name == name) else {
-            if let Some(key) = KEYS.iter().find(|key| name.strip_prefix("provider.") == Some(key.name)) {
-                let why = format!("`{}` is below [provider]; move it to the top of the file", key.name);
+            if let Some(key) =
+                KEYS.iter().find(|key| name.strip_prefix("provider.") == Some(key.name))
+            {
+                let why =
+                    format!("`{}` is below [provider]; move it to the top of the file", key.name);
                 return Err(ConfigError::Syntax { path: path.into(), why });
             }
             let nearest = nearest(&name, KEYS.iter().map(|key| key.name.to_owned()));
@@ -347,7 +412,11 @@ struct Sources {
 
 impl Sources {
     /// Parses a key's value. If `parse` returns `None`, the value is not allowed.
-    fn take<T>(&self, name: &'static str, parse: impl Fn(&RawValue) -> Option<T>) -> Result<Option<T>, ConfigError> {
+    fn take<T>(
+        &self,
+        name: &'static str,
+        parse: impl Fn(&RawValue) -> Option<T>,
+    ) -> Result<Option<T>, ConfigError> {
         let Some(setting) = self.settings.get(name) else { return Ok(None) };
         let key = keys::key_named(name);
         parse(&setting.value).map(Some).ok_or_else(|| ConfigError::Value {
@@ -357,19 +426,31 @@ impl Sources {
         })
     }
 
-    /// Parses a path and makes it absolute. A relative path from the configuration file is relative to the file's folder. A relative path
-    /// from a flag or a variable is relative to the working directory.
+    /// Parses a path and makes it absolute. A relative path from the configuration file is relative
+    /// to the file's folder. A relative path from a flag or a variable is relative to the working
+    /// directory.
     fn take_path(&self, name: &'static str) -> Result<Option<PathBuf>, ConfigError> {
         let path = self.take(name, RawValue::path)?;
         Ok(path.map(|path| match &self.settings[name].origin {
-            SettingOrigin::File { path: file, .. } => absolute(&file.parent().unwrap_or(Path::new("/")).join(path)),
+            SettingOrigin::File { path: file, .. } => {
+                absolute(&file.parent().unwrap_or(Path::new("/")).join(path))
+            }
             _ => absolute(&path),
         }))
     }
 
-    fn conflict(&self, one: &'static str, other: &'static str, why: &'static str) -> Result<(), ConfigError> {
+    fn conflict(
+        &self,
+        one: &'static str,
+        other: &'static str,
+        why: &'static str,
+    ) -> Result<(), ConfigError> {
         match (self.settings.get(one), self.settings.get(other)) {
-            (Some(one), Some(other)) => Err(ConfigError::Conflict { one: one.origin.clone(), other: other.origin.clone(), why }),
+            (Some(one), Some(other)) => Err(ConfigError::Conflict {
+                one: one.origin.clone(),
+                other: other.origin.clone(),
+                why,
+            }),
             _ => Ok(()),
         }
     }
@@ -381,16 +462,23 @@ impl Sources {
         self.conflict("image", "token_file", "an image holds a token")?;
         self.conflict("advertise", "bind_interface", "both set the address that other nodes use")?;
         if originate {
-            // With `originate`, a node tries to join an existing cluster only if it has seeds. Without seeds, it would never use the token.
+            // With `originate`, a node tries to join an existing cluster only if it has seeds.
+            // Without seeds, it would never use the token.
             let tokens = ["token", "token_file"].iter().find_map(|name| self.settings.get(name));
             if let Some(setting) = tokens.filter(|_| !self.settings.contains_key("seeds")) {
                 return Err(ConfigError::Needs { origin: setting.origin.clone(), other: "seeds" });
             }
         }
         let advertise = self.take("advertise", RawValue::advertised)?;
-        let by_default = || listens_by_default(advertise.as_deref(), &syscall::interface_addresses().unwrap_or_default());
+        let by_default = || {
+            listens_by_default(
+                advertise.as_deref(),
+                &syscall::interface_addresses().unwrap_or_default(),
+            )
+        };
         let listen = self.take("listen", RawValue::socket)?.unwrap_or_else(by_default);
-        if let Some(why) = advertise.as_deref().and_then(|advertised| unserved(listen, advertised)) {
+        if let Some(why) = advertise.as_deref().and_then(|advertised| unserved(listen, advertised))
+        {
             self.conflict("advertise", "listen", why)?;
         }
         let mut config = Config {
@@ -406,40 +494,65 @@ impl Sources {
             token: self.take("token", RawValue::token)?.map(Secret),
             token_file: self.take_path("token_file")?,
             originate,
-            originate_after_ms: self.take("originate_after", |raw| raw.duration_ms(1_000, 3_600_000))?.unwrap_or(10_000),
+            originate_after_ms: self
+                .take("originate_after", |raw| raw.duration_ms(1_000, 3_600_000))?
+                .unwrap_or(10_000),
             image: self.take_path("image")?,
             registry_mirrors: self.take("registry_mirrors", RawValue::mirrors)?.unwrap_or_default(),
             labels: self.take("labels", RawValue::labels)?.unwrap_or_default(),
             cluster_name: self.take("cluster_name", RawValue::name)?,
             cluster_id: self.take("cluster_id", RawValue::cluster)?,
-            heartbeat_interval_ms: self.take("heartbeat_interval", |raw| raw.duration_ms(50, 5_000))?.unwrap_or(200),
-            election_timeout_min_ms: self.take("election_timeout_min", |raw| raw.duration_ms(200, 60_000))?.unwrap_or(1000),
-            election_timeout_max_ms: self.take("election_timeout_max", |raw| raw.duration_ms(200, 60_000))?.unwrap_or(2000),
-            lost_after_ms: self.take("lost_after", |raw| raw.duration_ms(1_000, 600_000))?.unwrap_or(limits::LOST_AFTER_MS),
-            alone_after_ms: self.take("alone_after", |raw| raw.duration_ms(1_000, 3_600_000))?.unwrap_or(limits::ALONE_AFTER_MS),
+            heartbeat_interval_ms: self
+                .take("heartbeat_interval", |raw| raw.duration_ms(50, 5_000))?
+                .unwrap_or(200),
+            election_timeout_min_ms: self
+                .take("election_timeout_min", |raw| raw.duration_ms(200, 60_000))?
+                .unwrap_or(1000),
+            election_timeout_max_ms: self
+                .take("election_timeout_max", |raw| raw.duration_ms(200, 60_000))?
+                .unwrap_or(2000),
+            lost_after_ms: self
+                .take("lost_after", |raw| raw.duration_ms(1_000, 600_000))?
+                .unwrap_or(limits::LOST_AFTER_MS),
+            alone_after_ms: self
+                .take("alone_after", |raw| raw.duration_ms(1_000, 3_600_000))?
+                .unwrap_or(limits::ALONE_AFTER_MS),
             on_stop: self.take("on_stop", RawValue::on_stop)?.unwrap_or_default(),
             runner: self.take_path("runner")?,
             // DOCKER_HOST has a URL, which would pass for a relative path.
-            docker: self.take("docker", |raw| raw.text().filter(|path| !path.contains("://")).map(drop))?.and(self.take_path("docker")?),
+            docker: self
+                .take("docker", |raw| raw.text().filter(|path| !path.contains("://")).map(drop))?
+                .and(self.take_path("docker")?),
             volumes_device: self.take_path("volumes_device")?,
             share: ResourceShare {
                 memory: self.take("memory", RawValue::size)?,
                 cpus_milli: self.take("cpus", RawValue::cpus_milli)?,
                 disk: self.take("disk", RawValue::size)?,
             },
-            external_commands_max: self.take("external_commands_max", |raw| raw.count(1, COMMANDS_MAX))?.unwrap_or(COMMANDS_MAX),
+            external_commands_max: self
+                .take("external_commands_max", |raw| raw.count(1, COMMANDS_MAX))?
+                .unwrap_or(COMMANDS_MAX),
             log: self.take("log", |raw| LogFilter::parse(raw.text()?))?.unwrap_or_default(),
             instance: self.take("instance", RawValue::name)?,
             provider: self.provider()?,
         };
-        if config.image.as_ref().is_some_and(|image| image.join(node_image::VOLUNTEER_TOKEN).exists()) {
+        if config
+            .image
+            .as_ref()
+            .is_some_and(|image| image.join(node_image::VOLUNTEER_TOKEN).exists())
+        {
             config.labels.insert(node_image::LABEL.into(), node_image::OWN.into());
         }
-        // Without seeds, each machine that starts from the image would originate a cluster of its own.
+        // Without seeds, each machine that starts from the image would originate a cluster of its
+        // own.
         if let Some(setting) = self.settings.get("image").filter(|_| config.seeds.is_empty()) {
             return Err(ConfigError::Needs { origin: setting.origin.clone(), other: "seeds" });
         }
-        let timings = [config.heartbeat_interval_ms * 2, config.election_timeout_min_ms, config.election_timeout_max_ms - 1];
+        let timings = [
+            config.heartbeat_interval_ms * 2,
+            config.election_timeout_min_ms,
+            config.election_timeout_max_ms - 1,
+        ];
         if !timings.is_sorted() {
             return Err(ConfigError::Timings {
                 heartbeat_ms: config.heartbeat_interval_ms,
@@ -451,7 +564,9 @@ impl Sources {
     }
 
     fn provider(&self) -> Result<Option<ProviderConfig>, ConfigError> {
-        let kind = self.take("provider.kind", |raw| ["local", "aws", "script"].into_iter().find(|kind| raw.text() == Some(kind)))?;
+        let kind = self.take("provider.kind", |raw| {
+            ["local", "aws", "script"].into_iter().find(|kind| raw.text() == Some(kind))
+        })?;
         let root = self.take_path("provider.root")?;
         let binary = self.take_path("provider.binary")?;
         let region = self.take("provider.region", RawValue::region)?;
@@ -459,14 +574,24 @@ impl Sources {
         let Some(kind) = kind else {
             let keys = ["provider.root", "provider.binary", "provider.region", "provider.endpoint"];
             let stray = keys.iter().find_map(|name| self.settings.get(name));
-            return stray.map_or(Ok(None), |setting| Err(ConfigError::Needs { origin: setting.origin.clone(), other: "provider.kind" }));
+            return stray.map_or(Ok(None), |setting| {
+                Err(ConfigError::Needs { origin: setting.origin.clone(), other: "provider.kind" })
+            });
         };
-        let needs = |other| ConfigError::Needs { origin: self.settings["provider.kind"].origin.clone(), other };
+        let needs = |other| ConfigError::Needs {
+            origin: self.settings["provider.kind"].origin.clone(),
+            other,
+        };
         if kind == "script" {
-            return Ok(Some(ProviderConfig::Script { own_address: self.take("advertise", |raw| raw.text().map(str::to_owned))? }));
+            return Ok(Some(ProviderConfig::Script {
+                own_address: self.take("advertise", |raw| raw.text().map(str::to_owned))?,
+            }));
         }
         if kind == "aws" {
-            return Ok(Some(ProviderConfig::Aws { region: region.ok_or_else(|| needs("provider.region"))?, endpoint }));
+            return Ok(Some(ProviderConfig::Aws {
+                region: region.ok_or_else(|| needs("provider.region"))?,
+                endpoint,
+            }));
         }
         Ok(Some(ProviderConfig::Local {
             root: root.ok_or_else(|| needs("provider.root"))?,
@@ -476,6 +601,7 @@ impl Sources {
 }
 
 fn absolute(path: &Path) -> PathBuf {
-    // This fails if the path is empty or the working directory was deleted. Ignore the error here, because opening the file fails too.
+    // This fails if the path is empty or the working directory was deleted. Ignore the error here,
+    // because opening the file fails too.
     std::path::absolute(path).unwrap_or_else(|_| path.to_owned())
 }

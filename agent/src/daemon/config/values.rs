@@ -24,7 +24,8 @@ impl RawValue {
             RawValue::Text(text) | RawValue::Toml(toml::Value::String(text)) => text.clone(),
             RawValue::Toml(value) => value.to_string(),
         };
-        let mut shown: String = text.chars().take(SHOWN_CHARS_MAX).flat_map(char::escape_debug).collect();
+        let mut shown: String =
+            text.chars().take(SHOWN_CHARS_MAX).flat_map(char::escape_debug).collect();
         if text.chars().count() > SHOWN_CHARS_MAX {
             shown.push('…');
         }
@@ -75,7 +76,9 @@ impl RawValue {
 
     /// The least size catches a forgotten unit.
     pub(super) fn size(&self) -> Option<u64> {
-        self.number().or_else(|| Some(units::parse_size(self.text()?)? as u64)).filter(|bytes| (16 << 20..1 << 60).contains(bytes))
+        self.number()
+            .or_else(|| Some(units::parse_size(self.text()?)? as u64))
+            .filter(|bytes| (16 << 20..1 << 60).contains(bytes))
     }
 
     pub(super) fn cpus_milli(&self) -> Option<u32> {
@@ -92,14 +95,17 @@ impl RawValue {
     }
 
     pub(super) fn name(&self) -> Option<String> {
-        self.text().filter(|text| is_name(text) && text.starts_with(|c: char| c.is_ascii_alphanumeric())).map(str::to_owned)
+        self.text()
+            .filter(|text| is_name(text) && text.starts_with(|c: char| c.is_ascii_alphanumeric()))
+            .map(str::to_owned)
     }
 
     pub(super) fn socket(&self) -> Option<SocketAddr> {
         self.text()?.parse().ok()
     }
 
-    /// A `host:port` that other nodes can connect to: neither an unspecified address like 0.0.0.0 nor port 0.
+    /// A `host:port` that other nodes can connect to: neither an unspecified address like 0.0.0.0
+    /// nor port 0.
     pub(super) fn advertised(&self) -> Option<String> {
         let text = self.text()?;
         let any = text.parse::<SocketAddr>().is_ok_and(|a| a.ip().is_unspecified());
@@ -107,29 +113,40 @@ impl RawValue {
     }
 
     pub(super) fn interface(&self) -> Option<String> {
-        // An interface name has at most 15 bytes, because IFNAMSIZ is 16 and includes the terminating NUL (netdevice(7)).
+        // An interface name has at most 15 bytes, because IFNAMSIZ is 16 and includes the
+        // terminating NUL (netdevice(7)).
         self.text()
-            .filter(|text| (1..16).contains(&text.len()) && text.bytes().all(|b| b.is_ascii_graphic() && b != b'/'))
+            .filter(|text| {
+                (1..16).contains(&text.len())
+                    && text.bytes().all(|b| b.is_ascii_graphic() && b != b'/')
+            })
             .map(str::to_owned)
     }
 
     /// The name of a cloud region, like `eu-central-1`.
     pub(super) fn region(&self) -> Option<String> {
         let plain = |b: u8| b.is_ascii_lowercase() || b.is_ascii_digit() || b == b'-';
-        self.text().filter(|text| (1..=32).contains(&text.len()) && text.bytes().all(plain)).map(str::to_owned)
+        self.text()
+            .filter(|text| (1..=32).contains(&text.len()) && text.bytes().all(plain))
+            .map(str::to_owned)
     }
 
     pub(super) fn endpoint(&self) -> Option<String> {
         let text = self.text()?;
         let host = text.strip_prefix("https://").or_else(|| text.strip_prefix("http://"))?;
-        (!host.is_empty() && text.len() <= URL_BYTES_MAX && text.bytes().all(|b| b.is_ascii_graphic())).then(|| text.to_owned())
+        (!host.is_empty()
+            && text.len() <= URL_BYTES_MAX
+            && text.bytes().all(|b| b.is_ascii_graphic()))
+        .then(|| text.to_owned())
     }
 
     fn list(&self) -> Option<Vec<&str>> {
         match self {
             RawValue::Text(text) if text.is_empty() => Some(Vec::new()),
             RawValue::Text(text) => Some(text.split(',').map(str::trim).collect()),
-            RawValue::Toml(toml::Value::Array(values)) => values.iter().map(toml::Value::as_str).collect(),
+            RawValue::Toml(toml::Value::Array(values)) => {
+                values.iter().map(toml::Value::as_str).collect()
+            }
             RawValue::Toml(_) => None,
         }
     }
@@ -141,7 +158,11 @@ impl RawValue {
 
     pub(super) fn mirrors(&self) -> Option<Vec<String>> {
         const MIRRORS_MAX: usize = 8;
-        self.list().filter(|list| list.len() <= MIRRORS_MAX)?.into_iter().map(crate::drivers::images::mirror).collect()
+        self.list()
+            .filter(|list| list.len() <= MIRRORS_MAX)?
+            .into_iter()
+            .map(crate::drivers::images::mirror)
+            .collect()
     }
 
     pub(super) fn labels(&self) -> Option<BTreeMap<String, String>> {
@@ -149,11 +170,15 @@ impl RawValue {
             RawValue::Toml(toml::Value::Table(table)) => {
                 table.iter().map(|(k, v)| Some((k.as_str(), v.as_str()?))).collect::<Option<_>>()?
             }
-            RawValue::Text(_) => self.list()?.into_iter().map(|pair| pair.split_once('=')).collect::<Option<_>>()?,
+            RawValue::Text(_) => {
+                self.list()?.into_iter().map(|pair| pair.split_once('=')).collect::<Option<_>>()?
+            }
             RawValue::Toml(_) => return None,
         };
-        let well = pairs.len() <= limits::LABELS_MAX && pairs.iter().all(|(k, v)| is_name(k) && is_name(v));
-        let labels: BTreeMap<String, String> = pairs.iter().map(|(k, v)| ((*k).to_owned(), (*v).to_owned())).collect();
+        let well = pairs.len() <= limits::LABELS_MAX
+            && pairs.iter().all(|(k, v)| is_name(k) && is_name(v));
+        let labels: BTreeMap<String, String> =
+            pairs.iter().map(|(k, v)| ((*k).to_owned(), (*v).to_owned())).collect();
         (well && labels.len() == pairs.len()).then_some(labels)
     }
 
@@ -163,11 +188,14 @@ impl RawValue {
 
     pub(super) fn token(&self) -> Option<String> {
         let text = self.text()?;
-        let plain = text.len() <= 256 && text.bytes().all(|b| b.is_ascii_alphanumeric() || b"-_.".contains(&b));
-        (plain && text.strip_prefix("DISCO1-").is_some_and(|rest| rest.contains('-'))).then(|| text.to_owned())
+        let plain = text.len() <= 256
+            && text.bytes().all(|b| b.is_ascii_alphanumeric() || b"-_.".contains(&b));
+        (plain && text.strip_prefix("DISCO1-").is_some_and(|rest| rest.contains('-')))
+            .then(|| text.to_owned())
     }
 }
 
 fn is_name(text: &str) -> bool {
-    (1..=limits::NAME_BYTES_MAX).contains(&text.len()) && text.bytes().all(|b| b.is_ascii_alphanumeric() || b"-_.".contains(&b))
+    (1..=limits::NAME_BYTES_MAX).contains(&text.len())
+        && text.bytes().all(|b| b.is_ascii_alphanumeric() || b"-_.".contains(&b))
 }

@@ -1,8 +1,9 @@
 //! `discod --detach`: continue in the background, and print the pid of the background process.
 //!
-//! With `--await-record` the background process first waits for one byte on stdin. The process that started `discod` (the starter) sends
-//! this byte after it has recorded the pid. If the starter dies before that, the background process exits too, because otherwise it would
-//! keep running although its pid was never recorded.
+//! With `--await-record` the background process first waits for one byte on stdin. The process that
+//! started `discod` (the starter) sends this byte after it has recorded the pid. If the starter
+//! dies before that, the background process exits too, because otherwise it would keep running
+//! although its pid was never recorded.
 
 use disco_os::{syscall, syscall::Fork};
 use std::{
@@ -14,7 +15,8 @@ use std::{
 pub enum Detached {
     /// The parent: it has printed the child's pid and must exit with 0.
     Done,
-    /// The child: it continues in its own session. Its stdout goes to stderr, and its stdin is /dev/null.
+    /// The child: it continues in its own session. Its stdout goes to stderr, and its stdin is
+    /// /dev/null.
     Background,
     /// The child, if the starter died before recording the pid. The child must exit.
     StarterGone,

@@ -28,7 +28,8 @@ mod tests {
     #[test]
     fn an_error_is_printed_with_its_causes_and_a_hint() {
         let error = Outer(io::Error::other("permission denied"));
-        let expected = "error: cannot listen on 127.0.0.1:80\n  caused by: permission denied\nhint: use a port above 1023\n";
+        let expected = "error: cannot listen on 127.0.0.1:80\n  caused by: permission \
+                        denied\nhint: use a port above 1023\n";
         assert_eq!(text(&error, Some("use a port above 1023")), expected);
     }
 }

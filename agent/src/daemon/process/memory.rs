@@ -5,14 +5,17 @@ use disco_os::syscall;
 use futures_lite::future::or;
 use std::time::Duration;
 
-/// After a request, wait this long before returning free memory: more requests are likely to follow.
+/// After a request, wait this long before returning free memory: more requests are likely to
+/// follow.
 const TRIM_AFTER: Duration = Duration::from_secs(10);
-/// Return memory at least this often, because some work that uses memory is not reported to `Activity`.
+/// Return memory at least this often, because some work that uses memory is not reported to
+/// `Activity`.
 const TRIM_AT_LEAST_EVERY: Duration = Duration::from_secs(60);
 
-/// Returns unused memory to the kernel after each burst of work. Without this function, the process would stay at its peak size for two
-/// reasons. First, the allocator keeps the memory that the burst needed. Second, code that ran only once, for example during startup or the
-/// join, stays mapped.
+/// Returns unused memory to the kernel after each burst of work. Without this function, the process
+/// would stay at its peak size for two reasons. First, the allocator keeps the memory that the
+/// burst needed. Second, code that ran only once, for example during startup or the join, stays
+/// mapped.
 pub(crate) async fn give_back(activity: Activity) {
     let mut work = ActivityKind::Asked;
     loop {

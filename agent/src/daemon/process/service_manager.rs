@@ -14,15 +14,18 @@ impl ServiceManager {
     pub(in crate::daemon) fn find(now_ms: u64) -> Option<ServiceManager> {
         let socket = env::var_os("NOTIFY_SOCKET")?;
         let number = |name: &str| env::var(name).ok()?.parse::<u64>().ok();
-        // Child processes inherit these variables. So check that they are for this process, not for one of its parents
-        // (sd_watchdog_enabled(3)).
+        // Child processes inherit these variables. So check that they are for this process, not for
+        // one of its parents (sd_watchdog_enabled(3)).
         let is_meant = number("WATCHDOG_PID").is_none_or(|pid| pid == u64::from(process::id()));
         let limit_us = number("WATCHDOG_USEC").filter(|us| is_meant && *us > 0);
-        Some(ServiceManager { socket, pulse: limit_us.map(|us| WatchdogTimer::new(us / 1000, now_ms)) })
+        Some(ServiceManager {
+            socket,
+            pulse: limit_us.map(|us| WatchdogTimer::new(us / 1000, now_ms)),
+        })
     }
 
-    /// Reports that the node is listening. Also resets the watchdog's timer, because during an upgrade the previous program may have used
-    /// up part of the time limit while shutting down.
+    /// Reports that the node is listening. Also resets the watchdog's timer, because during an
+    /// upgrade the previous program may have used up part of the time limit while shutting down.
     pub(in crate::daemon) fn ready(&self) {
         if let Err(error) = self.send(b"READY=1\nWATCHDOG=1") {
             log::warn!("cannot tell the service manager that this node is ready: {error}");

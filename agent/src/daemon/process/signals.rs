@@ -1,5 +1,5 @@
-//! Receives signals through a file descriptor (signalfd(2)). Signals are queued there until the daemon reads them, so no signal handler
-//! runs.
+//! Receives signals through a file descriptor (signalfd(2)). Signals are queued there until the
+//! daemon reads them, so no signal handler runs.
 
 use disco_os::{
     syscall,
@@ -18,8 +18,8 @@ pub(in crate::daemon) enum Signal {
 
 pub(in crate::daemon) struct Signals(Async<File>);
 
-/// Blocks the signals, so that they are queued and can be read from the returned descriptor. Call this before the first thread starts: new
-/// threads inherit the set of blocked signals.
+/// Blocks the signals, so that they are queued and can be read from the returned descriptor. Call
+/// this before the first thread starts: new threads inherit the set of blocked signals.
 pub(crate) fn block_signals() -> io::Result<File> {
     Ok(syscall::signals(&[SIGTERM, SIGINT, SIGHUP])?.into())
 }

@@ -1,8 +1,10 @@
-//! Writes the daemon's human-readable log to stderr. A line looks like this: `2026-08-01T10:00:00.123Z INFO  crate::daemon: text`.
+//! Writes the daemon's human-readable log to stderr. A line looks like this:
+//! `2026-08-01T10:00:00.123Z INFO  crate::daemon: text`.
 //!
-//! Other machines can cause a node to write many log lines. So there are limits on the length of a line, on the rate of lines, and on the
-//! size of the log file (an instance's `discod.log`). Control characters are escaped, so that a message cannot forge another log line. The
-//! daemon never waits for the reader of stderr. If the reader is too slow, lines are lost.
+//! Other machines can cause a node to write many log lines. So there are limits on the length of a
+//! line, on the rate of lines, and on the size of the log file (an instance's `discod.log`).
+//! Control characters are escaped, so that a message cannot forge another log line. The daemon
+//! never waits for the reader of stderr. If the reader is too slow, lines are lost.
 
 use crate::drivers::compat::log_targets;
 use disco_model::base::limits;
@@ -27,7 +29,8 @@ pub struct LogFilter {
 }
 
 /// The syntax of a filter, for error messages and help.
-pub(crate) const FILTER_ALLOWED: &str = "off, error, warn, info, debug or trace, then any number of `,target=level`";
+pub(crate) const FILTER_ALLOWED: &str =
+    "off, error, warn, info, debug or trace, then any number of `,target=level`";
 
 impl LogFilter {
     /// `None` if the text does not have the syntax of `FILTER_ALLOWED`.
@@ -36,7 +39,9 @@ impl LogFilter {
         for part in text.split(',').map(str::trim) {
             match part.split_once('=') {
                 None => filter.default = part.parse().ok()?,
-                Some((target, level)) if !target.is_empty() => filter.targets.push((target.to_owned(), level.parse().ok()?)),
+                Some((target, level)) if !target.is_empty() => {
+                    filter.targets.push((target.to_owned(), level.parse().ok()?))
+                }
                 Some(_) => return None,
             }
         }
@@ -44,7 +49,8 @@ impl LogFilter {
         Some(filter)
     }
 
-    /// Returns the filter in `DISCO_LOG`, or the default filter if the variable is missing or invalid.
+    /// Returns the filter in `DISCO_LOG`, or the default filter if the variable is missing or
+    /// invalid.
     pub(crate) fn from_environment() -> LogFilter {
         std::env::var("DISCO_LOG").ok().and_then(|text| LogFilter::parse(&text)).unwrap_or_default()
     }
@@ -55,9 +61,16 @@ impl LogFilter {
         }
         let [older, newer] = log_targets::former(target);
         let names = [target, &newer, &older];
-        let under =
-            |prefix: &str| names.iter().filter_map(|name| name.strip_prefix(prefix)).any(|rest| rest.is_empty() || rest.starts_with("::"));
-        self.targets.iter().find(|(prefix, _)| under(prefix)).map_or(self.default, |(_, level)| *level)
+        let under = |prefix: &str| {
+            names
+                .iter()
+                .filter_map(|name| name.strip_prefix(prefix))
+                .any(|rest| rest.is_empty() || rest.starts_with("::"))
+        };
+        self.targets
+            .iter()
+            .find(|(prefix, _)| under(prefix))
+            .map_or(self.default, |(_, level)| *level)
     }
 
     fn max_level(&self) -> LevelFilter {
@@ -74,13 +87,19 @@ impl Default for LogFilter {
 /// Sends the process's log to stderr from here on. A second call changes nothing.
 pub fn start(filter: LogFilter) {
     let max_level = filter.max_level();
-    let colour = io::stderr().is_terminal() && std::env::var_os("NO_COLOR").is_none_or(|v| v.is_empty());
+    let colour =
+        io::stderr().is_terminal() && std::env::var_os("NO_COLOR").is_none_or(|v| v.is_empty());
     let flows = Flows {
         own: Flow::new(limits::LOG_LINES_BURST, limits::LOG_LINES_PER_SECOND),
         script: Flow::new(limits::SCRIPT_LOG_LINES_BURST, limits::SCRIPT_LOG_LINES_PER_SECOND),
     };
-    let new_logger =
-        Logger { filter: RwLock::new(filter), colour, into_file: is_file(), flows: Mutex::new(flows), started: Instant::now() };
+    let new_logger = Logger {
+        filter: RwLock::new(filter),
+        colour,
+        into_file: is_file(),
+        flows: Mutex::new(flows),
+        started: Instant::now(),
+    };
     let logger = LOGGER.get_or_init(|| new_logger);
     if log::set_logger(logger).is_ok() {
         log::set_max_level(max_level);
@@ -94,7 +113,8 @@ pub(crate) fn set_filter(filter: LogFilter) {
     *logger.filter.write().unwrap_or_else(PoisonError::into_inner) = filter;
 }
 
-/// The log target of cluster.js. It can be filtered (`log = "script=warn"`), and it has its own rate limit.
+/// The log target of cluster.js. It can be filtered (`log = "script=warn"`), and it has its own
+/// rate limit.
 pub(crate) const SCRIPT: &str = "script";
 
 static LOGGER: OnceLock<Logger> = OnceLock::new();
@@ -115,7 +135,12 @@ struct Flows {
 
 impl Log for Logger {
     fn enabled(&self, metadata: &Metadata) -> bool {
-        metadata.level() <= self.filter.read().unwrap_or_else(PoisonError::into_inner).level_of(metadata.target())
+        metadata.level()
+            <= self
+                .filter
+                .read()
+                .unwrap_or_else(PoisonError::into_inner)
+                .level_of(metadata.target())
     }
 
     fn log(&self, record: &Record) {
@@ -125,14 +150,28 @@ impl Log for Logger {
         // A poisoned lock is safe to use: no panic leaves this state half changed.
         let mut flows = self.flows.lock().unwrap_or_else(PoisonError::into_inner);
         let flow = if record.target() == SCRIPT { &mut flows.script } else { &mut flows.own };
-        let Some(dropped) = flow.admit(Instant::now().duration_since(self.started).as_millis() as u64) else { return };
+        let Some(dropped) =
+            flow.admit(Instant::now().duration_since(self.started).as_millis() as u64)
+        else {
+            return;
+        };
         let wall_ms = wall_ms();
         let mut lines = String::new();
         if dropped > 0 {
-            let text = format!("{dropped} log lines were dropped: too many at once, or stderr was not read in time");
+            let text = format!(
+                "{dropped} log lines were dropped: too many at once, or stderr was not read in \
+                 time"
+            );
             line(&mut lines, wall_ms, Level::Warn, record.target(), &text, self.colour);
         }
-        line(&mut lines, wall_ms, record.level(), record.target(), &record.args().to_string(), self.colour);
+        line(
+            &mut lines,
+            wall_ms,
+            record.level(),
+            record.target(),
+            &record.args().to_string(),
+            self.colour,
+        );
         if !write_without_waiting(lines.as_bytes(), self.into_file) {
             flow.dropped += dropped + 1;
         }
@@ -144,17 +183,21 @@ impl Log for Logger {
     fn flush(&self) {}
 }
 
-/// The number of bytes that a pipe accepts without blocking when poll(2) reports it as writable (pipe(7), PIPE_BUF).
+/// The number of bytes that a pipe accepts without blocking when poll(2) reports it as writable
+/// (pipe(7), PIPE_BUF).
 const PIPE_BYTES: usize = 4096;
 
-/// Writes as much as possible to stderr without blocking. Returns false if nothing could be written.
+/// Writes as much as possible to stderr without blocking. Returns false if nothing could be
+/// written.
 fn write_without_waiting(bytes: &[u8], into_file: bool) -> bool {
     let mut stderr = io::stderr();
-    // If stderr is a file, write the whole line with one call. Together with O_APPEND, this keeps the lines of two processes from being
-    // interleaved.
+    // If stderr is a file, write the whole line with one call. Together with O_APPEND, this keeps
+    // the lines of two processes from being interleaved.
     let piece_bytes = if into_file { bytes.len().max(1) } else { PIPE_BYTES };
     for (number, piece) in bytes.chunks(piece_bytes).enumerate() {
-        let takes_more = syscall::poll([Some((stderr.as_fd(), PollInterest::Write))], Duration::ZERO).is_ok_and(|[ready]| ready);
+        let takes_more =
+            syscall::poll([Some((stderr.as_fd(), PollInterest::Write))], Duration::ZERO)
+                .is_ok_and(|[ready]| ready);
         if !takes_more {
             return number > 0;
         }
@@ -166,7 +209,11 @@ fn write_without_waiting(bytes: &[u8], into_file: bool) -> bool {
 
 /// Whether stderr is a regular file.
 fn is_file() -> bool {
-    io::stderr().as_fd().try_clone_to_owned().and_then(|fd| File::from(fd).metadata()).is_ok_and(|metadata| metadata.is_file())
+    io::stderr()
+        .as_fd()
+        .try_clone_to_owned()
+        .and_then(|fd| File::from(fd).metadata())
+        .is_ok_and(|metadata| metadata.is_file())
 }
 
 /// Appends one line in the format shown at the top of this file.
@@ -196,7 +243,8 @@ struct Stamp(u64);
 
 impl std::fmt::Display for Stamp {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let at = UtcDateTime::UNIX_EPOCH.saturating_add(time::Duration::milliseconds(self.0.cast_signed()));
+        let at = UtcDateTime::UNIX_EPOCH
+            .saturating_add(time::Duration::milliseconds(self.0.cast_signed()));
         let date = at.date();
         let (hour, minute, second, ms) = at.as_hms_milli();
         write!(f, "{date}T{hour:02}:{minute:02}:{second:02}.{ms:03}Z")
@@ -218,7 +266,8 @@ impl Flow {
         Flow { burst, per_second, left: burst, refilled_ms: 0, dropped: 0, written: 0 }
     }
 
-    /// `None`: drop this line. Otherwise write it; the number says how many lines were dropped since the last written one.
+    /// `None`: drop this line. Otherwise write it; the number says how many lines were dropped
+    /// since the last written one.
     fn admit(&mut self, now_ms: u64) -> Option<u64> {
         let gained = now_ms.saturating_sub(self.refilled_ms) * self.per_second / 1000;
         if gained > 0 {
@@ -239,8 +288,9 @@ impl Flow {
     }
 }
 
-/// If stderr is a file that grew too large, keeps only its newest part. This works only if the file was opened with O_APPEND. Otherwise the
-/// next write would go to the old offset and leave a hole in the file.
+/// If stderr is a file that grew too large, keeps only its newest part. This works only if the file
+/// was opened with O_APPEND. Otherwise the next write would go to the old offset and leave a hole
+/// in the file.
 fn shorten_log() -> io::Result<()> {
     let mut log = File::from(io::stderr().as_fd().try_clone_to_owned()?);
     let metadata = log.metadata()?;
@@ -260,7 +310,9 @@ fn shorten_log() -> io::Result<()> {
 fn appends() -> io::Result<bool> {
     let info = std::fs::read_to_string("/proc/self/fdinfo/2")?;
     let flags = info.lines().find_map(|line| line.strip_prefix("flags:"));
-    Ok(flags.and_then(|text| u32::from_str_radix(text.trim(), 8).ok()).is_some_and(|flags| flags & 0o2000 != 0))
+    Ok(flags
+        .and_then(|text| u32::from_str_radix(text.trim(), 8).ok())
+        .is_some_and(|flags| flags & 0o2000 != 0))
 }
 
 #[cfg(test)]
@@ -269,19 +321,32 @@ mod tests {
 
     #[test]
     fn a_filter_may_name_a_module_as_f15b0fb3_did() {
-        let filter = LogFilter::parse("warn,agent=info,agent::drivers::links=debug,disco_net::ingress=off").expect("the filter is valid");
-        let levels = ["disco_runner::tasks::start", "disco_net::links::proxy::exit", "disco_net::ingress"]
-            .map(|target| filter.level_of(target).as_str());
+        let filter =
+            LogFilter::parse("warn,agent=info,agent::drivers::links=debug,disco_net::ingress=off")
+                .expect("the filter is valid");
+        let levels =
+            ["disco_runner::tasks::start", "disco_net::links::proxy::exit", "disco_net::ingress"]
+                .map(|target| filter.level_of(target).as_str());
         assert_eq!(levels, ["INFO", "DEBUG", "OFF"]);
-        let filter = LogFilter::parse("warn,agent::daemon::pump=debug,agent::drivers::runner::check=off").expect("the filter is valid");
-        let levels = ["agent::daemon::main_loop", "disco_runner::health::check"].map(|target| filter.level_of(target));
+        let filter =
+            LogFilter::parse("warn,agent::daemon::pump=debug,agent::drivers::runner::check=off")
+                .expect("the filter is valid");
+        let levels = ["agent::daemon::main_loop", "disco_runner::health::check"]
+            .map(|target| filter.level_of(target));
         assert_eq!(levels, [LevelFilter::Debug, LevelFilter::Off]);
     }
 
     #[test]
     fn a_filter_sets_a_level_for_each_target() {
-        let filter = LogFilter::parse("warn, agent::logic=debug,agent=info").expect("the filter is valid");
-        let cases = [("hyper", "WARN"), ("agent", "INFO"), ("agent::daemon", "INFO"), ("agent::logic::raft", "DEBUG"), ("agentx", "WARN")];
+        let filter =
+            LogFilter::parse("warn, agent::logic=debug,agent=info").expect("the filter is valid");
+        let cases = [
+            ("hyper", "WARN"),
+            ("agent", "INFO"),
+            ("agent::daemon", "INFO"),
+            ("agent::logic::raft", "DEBUG"),
+            ("agentx", "WARN"),
+        ];
         for (target, level) in cases {
             assert_eq!(filter.level_of(target).as_str(), level, "{target}");
         }
@@ -299,7 +364,10 @@ mod tests {
             line(&mut out, ms, Level::Info, "agent::x", text, false);
             out
         };
-        assert_eq!(line_of(0, "a\nb\x1b[0m"), "1970-01-01T00:00:00.000Z INFO  agent::x: a\\nb\\u{1b}[0m\n");
+        assert_eq!(
+            line_of(0, "a\nb\x1b[0m"),
+            "1970-01-01T00:00:00.000Z INFO  agent::x: a\\nb\\u{1b}[0m\n"
+        );
         assert!(line_of(1_709_210_096_789, "").starts_with("2024-02-29T12:34:56.789Z "));
         assert!(line_of(4_102_444_799_999, "").starts_with("2099-12-31T23:59:59.999Z "));
         assert!(line_of(0, &"ä".repeat(100_000)).len() < limits::LOG_LINE_BYTES_MAX + 100);
@@ -314,7 +382,11 @@ mod tests {
         for _ in 0..10 {
             assert_eq!(flow.admit(1), None);
         }
-        assert_eq!(flow.admit(1000), Some(10), "after a second, a line should pass and report the dropped lines");
+        assert_eq!(
+            flow.admit(1000),
+            Some(10),
+            "after a second, a line should pass and report the dropped lines"
+        );
         assert_eq!(flow.admit(1000), Some(0));
     }
 }

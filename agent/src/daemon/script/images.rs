@@ -1,9 +1,12 @@
-//! Resolves the image names in a declaration to digests, so that all nodes run exactly the same images.
+//! Resolves the image names in a declaration to digests, so that all nodes run exactly the same
+//! images.
 //!
-//! The replicated state has the digests of images that users have pushed to the cluster. For all other images, this module asks a registry.
-//! A tag like `nginx:1` can point to a newer image at any time, but only `disco apply` and `disco plan` look for newer images.
-//! A new leader also runs the script's `configure`, and this must not update any service. So a new leader reuses the digests of the last
-//! declaration (`ScriptCall::images`). A stored version has the digests that its plan showed.
+//! The replicated state has the digests of images that users have pushed to the cluster. For all
+//! other images, this module asks a registry. A tag like `nginx:1` can point to a newer image at
+//! any time, but only `disco apply` and `disco plan` look for newer images. A new leader also runs
+//! the script's `configure`, and this must not update any service. So a new leader reuses the
+//! digests of the last declaration (`ScriptCall::images`). A stored version has the digests that
+//! its plan showed.
 
 use crate::drivers::{
     images::{Images, RegistryLogin, ResolveError},
@@ -29,8 +32,8 @@ pub(super) struct Registries<'a> {
     pub images: &'a Images,
     pub replica: &'a ReplicaHandle,
     pub project: &'a ProjectName,
-    /// Whether this is `disco plan`, which uploads nothing. In that case, it is not an error if the cluster lacks images and files that
-    /// `disco apply` would upload.
+    /// Whether this is `disco plan`, which uploads nothing. In that case, it is not an error if the
+    /// cluster lacks images and files that `disco apply` would upload.
     pub is_plan: bool,
     /// See `Scope::keeps_images`.
     pub keeps_images: bool,
@@ -45,40 +48,71 @@ impl Registries<'_> {
 
     /// If the replica does not return a login, the caller tries without one: most images need none.
     async fn login(&self, image: &Image) -> Option<RegistryLogin> {
-        self.replica.registry_login(self.project, image.registry()).await.ok().flatten().as_ref().and_then(RegistryLogin::of)
+        self.replica
+            .registry_login(self.project, image.registry())
+            .await
+            .ok()
+            .flatten()
+            .as_ref()
+            .and_then(RegistryLogin::of)
     }
 
     /// The `VOLUME`s of an image whose name is a full name.
     async fn volumes(&self, image: &Image, known: &KnownImages) -> Result<Vec<String>, String> {
         match known.volumes.get(&image.name) {
-            // `disco service update` may have changed the digest. Modules that were applied before must declare what they declared then.
-            Some((digest, paths)) if known.stay || Some(*digest) == image.digest => Ok(paths.clone()),
+            // `disco service update` may have changed the digest. Modules that were applied before
+            // must declare what they declared then.
+            Some((digest, paths)) if known.stay || Some(*digest) == image.digest => {
+                Ok(paths.clone())
+            }
             _ => Ok(self.describe(image, known, |_| true).await?.volumes),
         }
     }
 
     /// The port that an image with a full name has for a service.
-    async fn port(&self, service: &str, image: &Image, known: &KnownImages) -> Result<Option<u16>, String> {
+    async fn port(
+        &self,
+        service: &str,
+        image: &Image,
+        known: &KnownImages,
+    ) -> Result<Option<u16>, String> {
         let before = known.ports.get(service).copied();
         match before {
             Some(port) if known.stay => Ok(port),
-            _ => {
-                self.describe(image, known, |config| config.port.is_some()).await.map(|config| config.port).or_else(|why| before.ok_or(why))
-            }
+            _ => self
+                .describe(image, known, |config| config.port.is_some())
+                .await
+                .map(|config| config.port)
+                .or_else(|why| before.ok_or(why)),
         }
     }
 
-    async fn describe(&self, image: &Image, known: &KnownImages, is_enough: fn(&ImageConfig) -> bool) -> Result<ImageConfig, String> {
-        Ok(self.images.describe(image, self.login(image).await, known.pushed.contains_key(&full_name(&image.name)), is_enough).await?)
+    async fn describe(
+        &self,
+        image: &Image,
+        known: &KnownImages,
+        is_enough: fn(&ImageConfig) -> bool,
+    ) -> Result<ImageConfig, String> {
+        Ok(self
+            .images
+            .describe(
+                image,
+                self.login(image).await,
+                known.pushed.contains_key(&full_name(&image.name)),
+                is_enough,
+            )
+            .await?)
     }
 }
 
-/// Fills in the digests of the services' images and local files (files from the folder that contains cluster.js), and adds
-/// the volumes that follow from them. If a registry does not
-/// answer, an image that was resolved before keeps its previous digest. Returns a warning for each such image.
+/// Fills in the digests of the services' images and local files (files from the folder that
+/// contains cluster.js), and adds the volumes that follow from them. If a registry does not answer,
+/// an image that was resolved before keeps its previous digest. Returns a warning for each such
+/// image.
 ///
 /// # Errors
-/// The cluster does not have a file or an image, or a registry does not know the image. The error is a message for the user.
+/// The cluster does not have a file or an image, or a registry does not know the image. The error
+/// is a message for the user.
 pub(super) async fn resolve<'a>(
     registries: &Registries<'_>,
     known: &KnownImages,
@@ -98,37 +132,61 @@ pub(super) async fn resolve<'a>(
         let before = known.by_name.get(&name).copied();
         let pushed = || known.pushed.get(&full_name(&name)).copied();
         let is_sent = owner(&name).is_some() || name == BUILDER;
-        let fixed = found.get(&name).copied().or(before.filter(|_| known.stay)).or(known.pinned.get(&name).copied()).or_else(pushed);
+        let fixed = found
+            .get(&name)
+            .copied()
+            .or(before.filter(|_| known.stay))
+            .or(known.pinned.get(&name).copied())
+            .or_else(pushed);
         let now = match fixed.or(before.filter(|_| registries.keeps_images && !is_sent)) {
             Some(digest) => digest,
             None if is_sent && registries.is_plan => continue,
             None if is_sent => {
                 return Err(format!(
-                    "service `{service}`: the cluster does not have the image {name} yet; `disco apply` makes and sends it"
+                    "service `{service}`: the cluster does not have the image {name} yet; `disco \
+                     apply` makes and sends it"
                 ));
             }
             None => match (registries.resolve(image).await, before) {
                 (Ok(digest), Some(before)) if digest == before => digest,
                 (Ok(digest), _) => {
-                    let checked = registries.images.check_processor(&name, digest, registries.login(image).await).await;
+                    let checked = registries
+                        .images
+                        .check_processor(&name, digest, registries.login(image).await)
+                        .await;
                     checked.map(|()| digest).map_err(|why| format!("service `{service}`: {why}"))?
                 }
-                // The tag may have moved, so keeping the image would claim an update that has not happened.
+                // The tag may have moved, so keeping the image would claim an update that has not
+                // happened.
                 (Err(ResolveError::LoginRefused(why)), _) => {
-                    return Err(format!("service `{service}`: {why}; `disco secret set registry/{}` stores a new login", image.registry()));
+                    return Err(format!(
+                        "service `{service}`: {why}; `disco secret set registry/{}` stores a new \
+                         login",
+                        image.registry()
+                    ));
                 }
                 (Err(ResolveError::Other(why)), Some(before)) => {
                     log::warn!("service {service} keeps its image {name}: {why}");
-                    warnings.push(format!("service `{service}` keeps its image, because the registry names none for {name}: {why}"));
+                    warnings.push(format!(
+                        "service `{service}` keeps its image, because the registry names none for \
+                         {name}: {why}"
+                    ));
                     before
                 }
                 (Err(ResolveError::Other(why)), None) => {
                     if registries.login(image).await.is_none() {
                         let _ = registries.without_login.set(image.registry().to_owned());
                     }
-                    // A name without a registry may refer to an image that exists only on the user's machine. Tell the user how to push it.
-                    let push = format!("; if the image is only on your machine: docker save {name} | disco image push {name}");
-                    return Err(format!("service `{service}`: {why}{}", if image.registry() == HUB { &push } else { "" }));
+                    // A name without a registry may refer to an image that exists only on the
+                    // user's machine. Tell the user how to push it.
+                    let push = format!(
+                        "; if the image is only on your machine: docker save {name} | disco image \
+                         push {name}"
+                    );
+                    return Err(format!(
+                        "service `{service}`: {why}{}",
+                        if image.registry() == HUB { &push } else { "" }
+                    ));
                 }
             },
         };
@@ -137,10 +195,27 @@ pub(super) async fn resolve<'a>(
         let image = Image { name, digest: Some(now) };
         if lacks_port {
             let port = registries.port(service, &image, known).await;
-            match port.map_err(|why| format!("service `{service}`: cannot find out the port of the image {}: {why}", image.name))? {
-                Some(port) => spec.ports.insert(0, PortSpec { port, public: None, udp: false, at: None, scope: Some(PortScope::Closed) }),
+            match port.map_err(|why| {
+                format!(
+                    "service `{service}`: cannot find out the port of the image {}: {why}",
+                    image.name
+                )
+            })? {
+                Some(port) => spec.ports.insert(
+                    0,
+                    PortSpec {
+                        port,
+                        public: None,
+                        udp: false,
+                        at: None,
+                        scope: Some(PortScope::Closed),
+                    },
+                ),
                 None => {
-                    warnings.push(format!("service `{service}` is not public: its image has no `EXPOSE`; name its port in `expose`"));
+                    warnings.push(format!(
+                        "service `{service}` is not public: its image has no `EXPOSE`; name its \
+                         port in `expose`"
+                    ));
                     spec.public = None;
                 }
             }
@@ -149,7 +224,11 @@ pub(super) async fn resolve<'a>(
             let paths = match volumes.get(&now) {
                 Some(paths) => paths.clone(),
                 None => registries.volumes(&image, known).await.map_err(|why| {
-                    format!("service `{service}`: cannot find out which folders of the image {} hold data: {why}", image.name)
+                    format!(
+                        "service `{service}`: cannot find out which folders of the image {} hold \
+                         data: {why}",
+                        image.name
+                    )
                 })?,
             };
             volumes.insert(now, paths.clone());
@@ -158,11 +237,23 @@ pub(super) async fn resolve<'a>(
     }
     let specs = services.iter().map(|(name, spec)| (*name, &**spec));
     let roaming = backups.map(|backups| image_volumes::roaming(specs, backups)).unwrap_or_default();
-    image_volumes::add(&mut services.iter_mut().map(|(name, spec)| (name.as_str(), &mut **spec)).collect(), &roaming)?;
-    files.resolve(services.iter_mut().map(|(name, spec)| (*name, &mut **spec)), known.local_volumes.as_ref(), &roaming)?;
+    image_volumes::add(
+        &mut services.iter_mut().map(|(name, spec)| (name.as_str(), &mut **spec)).collect(),
+        &roaming,
+    )?;
+    files.resolve(
+        services.iter_mut().map(|(name, spec)| (*name, &mut **spec)),
+        known.local_volumes.as_ref(),
+        &roaming,
+    )?;
     for (service, spec) in services.iter().filter(|_| !registries.is_plan) {
-        if let Some(path) = spec.container.iter().flat_map(|container| container.missing_files()).next() {
-            return Err(format!("service `{service}`: the cluster does not have the files of {path} yet; `disco apply` sends them"));
+        if let Some(path) =
+            spec.container.iter().flat_map(|container| container.missing_files()).next()
+        {
+            return Err(format!(
+                "service `{service}`: the cluster does not have the files of {path} yet; `disco \
+                 apply` sends them"
+            ));
         }
     }
     Ok(warnings)

@@ -1,13 +1,15 @@
-//! Runs the projects' scripts. Each call to a script runs in a child process, the *executor*. After a call, the executor stays idle for a
-//! few seconds and then exits.
+//! Runs the projects' scripts. Each call to a script runs in a child process, the *executor*. After
+//! a call, the executor stays idle for a few seconds and then exits.
 //!
-//! A *lane* is a queue that runs one call at a time. Each project has two lanes: one for its hooks, and one for calls that a user waits for
-//! (`disco plan` and `disco eval`). The lanes are separate because a hook may take minutes, and the user should not have to wait for it.
-//! When a lane starts a call, the idle executors of all other lanes exit. As a result, only one executor exists unless calls overlap. The
-//! replica decides when calls may overlap.
+//! A *lane* is a queue that runs one call at a time. Each project has two lanes: one for its hooks,
+//! and one for calls that a user waits for (`disco plan` and `disco eval`). The lanes are separate
+//! because a hook may take minutes, and the user should not have to wait for it. When a lane starts
+//! a call, the idle executors of all other lanes exit. As a result, only one executor exists unless
+//! calls overlap. The replica decides when calls may overlap.
 //!
-//! The main loop (`main_loop.rs`) sends calls and does not wait for their results. If this node stops leading or the project's modules change,
-//! we cancel the running call and kill its executor, because the replica no longer needs the result.
+//! The main loop (`main_loop.rs`) sends calls and does not wait for their results. If this node
+//! stops leading or the project's modules change, we cancel the running call and kill its executor,
+//! because the replica no longer needs the result.
 
 mod images;
 mod ops;
@@ -34,7 +36,8 @@ use ops::ScriptFunctions;
 use smol::LocalExecutor;
 use std::{collections::BTreeMap, env, path::PathBuf, sync::Arc};
 
-/// Environment variables of this process that scripts must not see: the join token, and the service manager's socket.
+/// Environment variables of this process that scripts must not see: the join token, and the service
+/// manager's socket.
 const HIDDEN_VARIABLES: [&str; 2] = ["DISCO_TOKEN", "NOTIFY_SOCKET"];
 
 /// The error of a call whose executor was ended because the node had too little memory.
@@ -61,19 +64,23 @@ type Key = (ProjectName, bool);
 pub(super) struct ScriptHandle(Sender<(Option<Key>, LaneMessage)>);
 
 impl ScriptHandle {
-    /// Submits a call. Its result is reported as `Input::Scripted { id }`, unless `end` cancels the call first.
+    /// Submits a call. Its result is reported as `Input::Scripted { id }`, unless `end` cancels the
+    /// call first.
     pub(super) fn call(&self, id: u64, call: ScriptCall) {
         let asked = is_plan(&call) || matches!(call.hook, ScriptHook::Eval { .. });
         // A closed channel means that the daemon is stopping.
-        let _ = self.0.try_send((Some((call.project.clone(), asked)), LaneMessage::Call { id, call: Box::new(call) }));
+        let _ = self.0.try_send((
+            Some((call.project.clone(), asked)),
+            LaneMessage::Call { id, call: Box::new(call) },
+        ));
     }
 
     /// Cancels the running calls and ends the executors, either of one project or of all projects.
     pub(super) fn end(&self, project: Option<ProjectName>) {
         match project {
-            Some(project) => {
-                [false, true].into_iter().for_each(|asked| drop(self.0.try_send((Some((project.clone(), asked)), LaneMessage::End))))
-            }
+            Some(project) => [false, true].into_iter().for_each(|asked| {
+                drop(self.0.try_send((Some((project.clone(), asked)), LaneMessage::End)))
+            }),
             None => drop(self.0.try_send((None, LaneMessage::End))),
         }
     }
@@ -113,8 +120,9 @@ pub(super) struct NodeFacts {
     /// Set if the cluster is on AWS, where it can have disks and a bucket of its own.
     pub aws: Option<(AwsConfig, ClusterId)>,
     pub images: Arc<Images>,
-    /// The folder with this node's tasks. Set only if all nodes are processes of the same user on this machine. In that case, either all
-    /// nodes can run containers or none can, so a check on this node is enough.
+    /// The folder with this node's tasks. Set only if all nodes are processes of the same user on
+    /// this machine. In that case, either all nodes can run containers or none can, so a check on
+    /// this node is enough.
     pub tasks_of_all: Option<PathBuf>,
 }
 
@@ -123,9 +131,11 @@ impl NodeFacts {
     fn complete_bucket(&self, declaration: &mut Declaration) -> Result<(), String> {
         let bucket = declaration.backups.as_mut().and_then(|backups| backups.bucket.as_mut());
         let Some(bucket) = bucket.filter(|bucket| bucket.uses_role()) else { return Ok(()) };
-        let elsewhere = "cluster.backups(): `to: \"s3\"` needs a cluster on AWS; make a bucket yourself, and write \"s3://BUCKET\"";
+        let elsewhere = "cluster.backups(): `to: \"s3\"` needs a cluster on AWS; make a bucket \
+                         yourself, and write \"s3://BUCKET\"";
         let (config, id) = self.aws.as_ref().ok_or(elsewhere)?;
-        let aws = AwsProvider::new(config, *id, self.cluster.clone()).map_err(|error| error.to_string())?;
+        let aws = AwsProvider::new(config, *id, self.cluster.clone())
+            .map_err(|error| error.to_string())?;
         *bucket = aws.bucket(Some(bucket.path.as_str()).filter(|name| !name.is_empty()));
         Ok(())
     }
@@ -142,19 +152,25 @@ struct Runner {
     loaded: Option<LoadedScript>,
 }
 
-/// The script host for the current modules. The host outlives its executor process, because it holds the list of functions
-/// that the script has registered.
+/// The script host for the current modules. The host outlives its executor process, because it
+/// holds the list of functions that the script has registered.
 struct LoadedScript {
     /// The version of the modules, and their rights.
     version: (u64, Option<Permissions>),
     host: ScriptHost,
 }
 
-/// Returns the handle for the main loop, and a future that runs the scripts for the lifetime of the daemon.
-pub(super) fn open<T>(replica: ReplicaHandle, node_facts: NodeFacts) -> (ScriptHandle, impl Future<Output = T>) {
+/// Returns the handle for the main loop, and a future that runs the scripts for the lifetime of the
+/// daemon.
+pub(super) fn open<T>(
+    replica: ReplicaHandle,
+    node_facts: NodeFacts,
+) -> (ScriptHandle, impl Future<Output = T>) {
     let (sender, words) = async_channel::unbounded();
     let lanes = LocalExecutor::new();
-    (ScriptHandle(sender), async move { lanes.run(dispatch(&lanes, &words, &replica, &node_facts)).await })
+    (ScriptHandle(sender), async move {
+        lanes.run(dispatch(&lanes, &words, &replica, &node_facts)).await
+    })
 }
 
 /// Passes each message to its lane. A lane is created when its first call arrives.
@@ -173,12 +189,15 @@ async fn dispatch<T>(
                 }
                 let lane = lanes.entry(key).or_insert_with(|| {
                     let (lane, words) = async_channel::unbounded();
-                    executor.spawn(Runner::new(words, replica.clone(), node_facts.clone()).run()).detach();
+                    executor
+                        .spawn(Runner::new(words, replica.clone(), node_facts.clone()).run())
+                        .detach();
                     lane
                 });
                 let _ = lane.try_send(call);
             }
-            // The project's modules have changed, or the project is gone. Dropping the sender shuts the lane down.
+            // The project's modules have changed, or the project is gone. Dropping the sender shuts
+            // the lane down.
             Ok((Some(key), _)) => drop(lanes.remove(&key)),
             Ok((None, message)) => {
                 for lane in lanes.values() {
@@ -197,7 +216,14 @@ async fn dispatch<T>(
 
 impl Runner {
     fn new(words: Receiver<LaneMessage>, replica: ReplicaHandle, node_facts: NodeFacts) -> Runner {
-        Runner { words, replica, node_facts, client: u64::from_be_bytes(disco_pki::random_bytes()), sequence: 0, loaded: None }
+        Runner {
+            words,
+            replica,
+            node_facts,
+            client: u64::from_be_bytes(disco_pki::random_bytes()),
+            sequence: 0,
+            loaded: None,
+        }
     }
 
     /// Handles one message after the other until the lane is closed.
@@ -205,17 +231,25 @@ impl Runner {
         while let Some(message) = self.next_message().await {
             match message {
                 LaneMessage::Call { id, call } => self.call(id, &call).await,
-                LaneMessage::End | LaneMessage::EndForMemory | LaneMessage::EndIfIdle => self.stop(),
+                LaneMessage::End | LaneMessage::EndForMemory | LaneMessage::EndIfIdle => {
+                    self.stop()
+                }
             }
         }
         self.stop();
     }
 
-    /// Waits for the next message. Meanwhile, reaps the executor process if it exits after being idle.
+    /// Waits for the next message. Meanwhile, reaps the executor process if it exits after being
+    /// idle.
     async fn next_message(&mut self) -> Option<LaneMessage> {
         loop {
             let message = async { Some(self.words.recv().await.ok()) };
-            match self.loaded.as_mut().map(|loaded| &mut loaded.host).filter(|host| host.pid().is_some()) {
+            match self
+                .loaded
+                .as_mut()
+                .map(|loaded| &mut loaded.host)
+                .filter(|host| host.pid().is_some())
+            {
                 None => return self.words.recv().await.ok(),
                 Some(host) => {
                     let executor_ended = async {
@@ -237,7 +271,13 @@ impl Runner {
     }
 
     async fn call(&mut self, id: u64, call: &ScriptCall) {
-        let ops = ScriptFunctions::new(self.replica.clone(), &self.node_facts, call, self.client, self.sequence);
+        let ops = ScriptFunctions::new(
+            self.replica.clone(),
+            &self.node_facts,
+            call,
+            self.client,
+            self.sequence,
+        );
         let replica = self.replica.clone();
         let words = self.words.clone();
         let interrupted = async {
@@ -247,7 +287,10 @@ impl Runner {
                     Ok(LaneMessage::EndForMemory) => return Err(LaneMessage::EndForMemory),
                     Ok(LaneMessage::EndIfIdle) => {}
                     Ok(LaneMessage::Call { id, .. }) => {
-                        replica.report(Input::Scripted { id, outcome: Err("another call of this script has not ended yet".into()) });
+                        replica.report(Input::Scripted {
+                            id,
+                            outcome: Err("another call of this script has not ended yet".into()),
+                        });
                     }
                 }
             }
@@ -264,12 +307,20 @@ impl Runner {
         }
     }
 
-    async fn carry_out(&mut self, call: &ScriptCall, ops: &ScriptFunctions) -> Result<ScriptReport, String> {
+    async fn carry_out(
+        &mut self,
+        call: &ScriptCall,
+        ops: &ScriptFunctions,
+    ) -> Result<ScriptReport, String> {
         if is_plan(call) {
             // End this lane's executor first, so that only one process runs at a time.
             self.stop();
             let mut host = self.host_of(call);
-            return self.once(&mut host, call, ops).await.map_err(|error| error.in_words()).and_then(|outcome| outcome);
+            return self
+                .once(&mut host, call, ops)
+                .await
+                .map_err(|error| error.in_words())
+                .and_then(|outcome| outcome);
         }
         let version = (call.modules.version, call.modules.rights);
         let mut loaded = match self.loaded.take() {
@@ -278,9 +329,12 @@ impl Runner {
         };
         let mut outcome = self.once(&mut loaded.host, call, ops).await;
         if let Err(ScriptError::Killed { .. }) = outcome {
-            // Another process or the kernel has killed the executor. Repeat the call once, because the script may not be the cause. If the
-            // executor is killed again, report the error, because the script may be using too much memory.
-            log::warn!("another process or the kernel killed the script executor; the call is repeated");
+            // Another process or the kernel has killed the executor. Repeat the call once, because
+            // the script may not be the cause. If the executor is killed again, report the error,
+            // because the script may be using too much memory.
+            log::warn!(
+                "another process or the kernel killed the script executor; the call is repeated"
+            );
             outcome = self.once(&mut loaded.host, call, ops).await;
         }
         self.loaded = Some(loaded);
@@ -296,9 +350,13 @@ impl Runner {
         let mut report = ScriptReport::default();
         match &call.hook {
             ScriptHook::Configure => {
-                let (name, declared) = if is_plan(call) { host.plan(ops).await? } else { host.configure(ops).await? };
+                let (name, declared) =
+                    if is_plan(call) { host.plan(ops).await? } else { host.configure(ops).await? };
                 if name != self.node_facts.cluster {
-                    let why = format!("cluster.js: init() returned the cluster `{name}`, but this one is `{}`", self.node_facts.cluster);
+                    let why = format!(
+                        "cluster.js: init() returned the cluster `{name}`, but this one is `{}`",
+                        self.node_facts.cluster
+                    );
                     return Ok(Err(why));
                 }
                 report.warnings = declared.warnings.clone();
@@ -307,9 +365,15 @@ impl Runner {
                 let mut declaration = declared.declaration;
                 let scope = call.modules.scope();
                 scope.narrow(&mut declaration.services);
-                if let Some(name) = declaration.backups.iter().flat_map(|all| all.disks.keys()).find(|_| self.node_facts.aws.is_none()) {
+                if let Some(name) = declaration
+                    .backups
+                    .iter()
+                    .flat_map(|all| all.disks.keys())
+                    .find(|_| self.node_facts.aws.is_none())
+                {
                     return Ok(Err(format!(
-                        "volume `{name}`: `disk` needs a cluster on AWS; leave it out, or limit the volume with `size`"
+                        "volume `{name}`: `disk` needs a cluster on AWS; leave it out, or limit \
+                         the volume with `size`"
                     )));
                 }
                 if let Err(why) = self.node_facts.complete_bucket(&mut declaration) {
@@ -330,15 +394,26 @@ impl Runner {
                     keeps_images: scope.keeps_images,
                     without_login: Default::default(),
                 };
-                match images::resolve(&registries, &call.images, &files, declaration.backups.as_deref(), declaration.services.iter_mut())
-                    .await
+                match images::resolve(
+                    &registries,
+                    &call.images,
+                    &files,
+                    declaration.backups.as_deref(),
+                    declaration.services.iter_mut(),
+                )
+                .await
                 {
                     Ok(warnings) => report.warnings.extend(warnings),
                     Err(why) => {
-                        return Ok(match registries.without_login.into_inner().filter(|_| is_plan) {
-                            Some(registry) => Ok(ScriptReport { unresolved: Some((registry, why)), ..ScriptReport::default() }),
-                            None => Err(why),
-                        });
+                        return Ok(
+                            match registries.without_login.into_inner().filter(|_| is_plan) {
+                                Some(registry) => Ok(ScriptReport {
+                                    unresolved: Some((registry, why)),
+                                    ..ScriptReport::default()
+                                }),
+                                None => Err(why),
+                            },
+                        );
                     }
                 }
                 report.declared = Some(declaration);
@@ -349,30 +424,43 @@ impl Runner {
                 let argument = serde_json::from_str(argument).unwrap_or_default();
                 host.registered(*number, argument, ops).await?;
             }
-            ScriptHook::Eval { expression } => report.value = host.evaluate(expression, &self.node_facts.cluster, ops).await?,
+            ScriptHook::Eval { expression } => {
+                report.value = host.evaluate(expression, &self.node_facts.cluster, ops).await?
+            }
         }
         report.stopped = ops.take_stopped_timers();
         Ok(Ok(report))
     }
 
-    /// Fails if the declaration has containers but this machine cannot run containers. This gives the user the error at once, rather than
-    /// later when a task fails.
+    /// Fails if the declaration has containers but this machine cannot run containers. This gives
+    /// the user the error at once, rather than later when a task fails.
     async fn can_run_containers(&self, declaration: &Declaration) -> Result<(), String> {
         let first = declaration.services.iter().find(|(_, spec)| spec.container.is_some());
-        let (Some((service, _)), Some(tasks)) = (first, self.node_facts.tasks_of_all.clone()) else { return Ok(()) };
-        helpers::unblock(move || container::check(&tasks)).await.map_err(|why| format!("service `{service}`: {why}"))
+        let (Some((service, _)), Some(tasks)) = (first, self.node_facts.tasks_of_all.clone())
+        else {
+            return Ok(());
+        };
+        helpers::unblock(move || container::check(&tasks))
+            .await
+            .map_err(|why| format!("service `{service}`: {why}"))
     }
 
     fn host_of(&self, call: &ScriptCall) -> ScriptHost {
         // The daemon's variables may hold the credentials of a cloud.
         let confined = is_confined(call);
-        let variables = env::vars_os().filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)));
-        let environment: BTreeMap<String, String> =
-            variables.filter(|(name, _)| !confined && !HIDDEN_VARIABLES.contains(&name.as_str())).collect();
+        let variables = env::vars_os().filter_map(|(name, value)| {
+            Some((name.into_string().ok()?, value.into_string().ok()?))
+        });
+        let environment: BTreeMap<String, String> = variables
+            .filter(|(name, _)| !confined && !HIDDEN_VARIABLES.contains(&name.as_str()))
+            .collect();
         ScriptHost::for_cluster(ScriptOptions {
             confined,
             environment: Some(environment),
-            home: Some(ProjectContext { cluster: self.node_facts.cluster.clone(), project: call.project.name().to_owned() }),
+            home: Some(ProjectContext {
+                cluster: self.node_facts.cluster.clone(),
+                project: call.project.name().to_owned(),
+            }),
             limits: Limits { commands_max: self.node_facts.commands_max, ..Limits::default() },
             ..ScriptOptions::new(Modules::Memory(call.modules.files.clone()))
         })

@@ -1,5 +1,6 @@
-//! Carries out the functions that a running script calls, for example `cluster.nodes()`. Each write contains the Raft term in which the
-//! script was started, so the cluster refuses the write if another node has become the leader in the meantime.
+//! Carries out the functions that a running script calls, for example `cluster.nodes()`. Each write
+//! contains the Raft term in which the script was started, so the cluster refuses the write if
+//! another node has become the leader in the meantime.
 
 use super::{
     NodeFacts,
@@ -51,7 +52,8 @@ pub(super) struct ScriptFunctions {
     term: u64,
     project: ProjectName,
     has_provider: bool,
-    /// Whether the script's `configure()` is running. `configure()` may read the cluster's state, but must not change it.
+    /// Whether the script's `configure()` is running. `configure()` may read the cluster's state,
+    /// but must not change it.
     in_configure: bool,
     /// The state checks them too, but by then an administrator may have applied other modules.
     rights: Option<Permissions>,
@@ -66,7 +68,8 @@ pub(super) struct ScriptFunctions {
 }
 
 impl ScriptFunctions {
-    /// `sequence` is the sequence number of the previous write request. New requests continue counting from there.
+    /// `sequence` is the sequence number of the previous write request. New requests continue
+    /// counting from there.
     pub(super) fn new(
         replica: ReplicaHandle,
         node_facts: &NodeFacts,
@@ -113,25 +116,46 @@ impl ScriptFunctions {
     async fn answer(&self, function: &str, args: &Value) -> Result<Value, String> {
         let text_argument = |name: &str| args[name].as_str().unwrap_or_default().to_owned();
         let service = || self.project.full_name(&text_argument("name"));
-        let number_argument = |name: &str| args[name].as_u64().and_then(|number| u32::try_from(number).ok()).unwrap_or(0);
+        let number_argument = |name: &str| {
+            args[name].as_u64().and_then(|number| u32::try_from(number).ok()).unwrap_or(0)
+        };
         match function {
-            "cluster.healthy" => self.status().await.map(|status| status.problems.is_empty().into()),
+            "cluster.healthy" => {
+                self.status().await.map(|status| status.problems.is_empty().into())
+            }
             "cluster.nodes" => Ok(json::nodes(&to_proto::status(self.status().await?)).into()),
             "cluster.leader" => Ok(json::leader(&to_proto::status(self.status().await?))),
             "cluster.services" => self.services().await.map(Value::from),
-            "cluster.usage" | "service.logs" if self.in_configure => {
-                Err(format!("{function}() does not work in configure(), which must declare the same each time: call it in every()"))
-            }
+            "cluster.usage" | "service.logs" if self.in_configure => Err(format!(
+                "{function}() does not work in configure(), which must declare the same each \
+                 time: call it in every()"
+            )),
             "cluster.usage" => script_queries::usage(&self.api, &self.project).await,
-            "service.logs" => script_queries::logs(&self.api, self.principal(), &self.project, args).await,
+            "service.logs" => {
+                script_queries::logs(&self.api, self.principal(), &self.project, args).await
+            }
             "service.status" => {
                 let services = self.services().await?;
                 let name = text_argument("name");
-                services.into_iter().find(|service| service["name"] == name).ok_or_else(|| format!("there is no service `{name}`"))
+                services
+                    .into_iter()
+                    .find(|service| service["name"] == name)
+                    .ok_or_else(|| format!("there is no service `{name}`"))
             }
-            "key.get" => match self.read(Query::ProjectKey { project: self.project.clone(), key: text_argument("key") }).await? {
+            "key.get" => match self
+                .read(Query::ProjectKey {
+                    project: self.project.clone(),
+                    key: text_argument("key"),
+                })
+                .await?
+            {
                 QueryResult::Kv { value: Some(bytes), .. } => {
-                    String::from_utf8(bytes).map(Value::from).map_err(|_| format!("the value of key `{}` is not valid UTF-8 text", text_argument("key")))
+                    String::from_utf8(bytes).map(Value::from).map_err(|_| {
+                        format!(
+                            "the value of key `{}` is not valid UTF-8 text",
+                            text_argument("key")
+                        )
+                    })
                 }
                 _ => Ok(Value::Null),
             },
@@ -139,28 +163,69 @@ impl ScriptFunctions {
                 self.stopped_timers.borrow_mut().push(number_argument("number"));
                 Ok(Value::Null)
             }
-            "fetch.secrets" if self.hides_secrets => Err(Permission::Run.missing("fetch() sends a secret while the plan is made")),
+            "fetch.secrets" if self.hides_secrets => {
+                Err(Permission::Run.missing("fetch() sends a secret while the plan is made"))
+            }
             "fetch.secrets" => self.secrets(&args["names"]).await,
-            "ask" => Err("ask() works only in client.js: cluster.js runs on a node, where no user can answer".into()),
-            _ if self.in_configure => Err(format!("{function} changes the cluster, so it does not work in configure()")),
-            "cluster.scale" if self.rights.is_some_and(|rights| !rights.has(Permission::Cluster)) => Err(Permission::Cluster.missing(SCALES)),
-            // Only a node with a provider can create machines. Without a provider, the call would wait until the hook times out.
+            "ask" => Err("ask() works only in client.js: cluster.js runs on a node, where no \
+                          user can answer"
+                .into()),
+            _ if self.in_configure => {
+                Err(format!("{function} changes the cluster, so it does not work in configure()"))
+            }
+            "cluster.scale"
+                if self.rights.is_some_and(|rights| !rights.has(Permission::Cluster)) =>
+            {
+                Err(Permission::Cluster.missing(SCALES))
+            }
+            // Only a node with a provider can create machines. Without a provider, the call would
+            // wait until the hook times out.
             "cluster.scale" if !self.has_provider => {
-                Err("cluster.scale() does not work in this cluster, because its nodes cannot create machines; run `disco scale` on your own machine instead".into())
+                Err("cluster.scale() does not work in this cluster, because its nodes cannot \
+                     create machines; run `disco scale` on your own machine instead"
+                    .into())
             }
             "cluster.scale" => self.scale(number_argument("nodes")).await,
-            "key.set" => self.change(ProjectChange::KvSet { key: text_argument("key"), value: text_argument("value").into_bytes() }).await,
+            "key.set" => {
+                self.change(ProjectChange::KvSet {
+                    key: text_argument("key"),
+                    value: text_argument("value").into_bytes(),
+                })
+                .await
+            }
             "key.delete" => self.change(ProjectChange::KvDelete(text_argument("key"))).await,
             "service.set" => {
                 let name = text_argument("name");
                 let mut spec = Box::new(read_service(&text_argument("name"), &args["spec"])?);
-                let registries = Registries { images: &self.images, replica: &self.replica, project: &self.project, is_plan: false, keeps_images: false, without_login: Default::default() };
-                images::resolve(&registries, &self.known_images, &self.files, None, [(&name, &mut *spec)].into_iter()).await?;
+                let registries = Registries {
+                    images: &self.images,
+                    replica: &self.replica,
+                    project: &self.project,
+                    is_plan: false,
+                    keeps_images: false,
+                    without_login: Default::default(),
+                };
+                images::resolve(
+                    &registries,
+                    &self.known_images,
+                    &self.files,
+                    None,
+                    [(&name, &mut *spec)].into_iter(),
+                )
+                .await?;
                 self.project.use_full_names(&mut spec);
-                self.rights.into_iter().try_for_each(|rights| rights.check_service(&service(), &spec, spec.external.as_deref()))?;
+                self.rights.into_iter().try_for_each(|rights| {
+                    rights.check_service(&service(), &spec, spec.external.as_deref())
+                })?;
                 self.change(ProjectChange::ServiceSet { name: service(), spec }).await
             }
-            "service.scale" => self.write(Command::ServiceScale { name: service(), replicas: number_argument("replicas") }).await,
+            "service.scale" => {
+                self.write(Command::ServiceScale {
+                    name: service(),
+                    replicas: number_argument("replicas"),
+                })
+                .await
+            }
             "service.restart" => self.write(Command::ServiceRestart(service())).await,
             "service.rollback" => self.write(Command::ServiceRollback(service())).await,
             "service.remove" => self.write(Command::ServiceRemove(service())).await,
@@ -173,16 +238,21 @@ impl ScriptFunctions {
         let mut values = serde_json::Map::new();
         for name in names.as_array().into_iter().flatten().filter_map(Value::as_str) {
             let value = match self.ask(Request::ScriptSecret(name.to_owned())).await {
-                Answer::ScriptSecret(value) => value.ok_or_else(|| SecretName::new(self.project.clone(), name).missing())?,
+                Answer::ScriptSecret(value) => {
+                    value.ok_or_else(|| SecretName::new(self.project.clone(), name).missing())?
+                }
                 other => return Err(refusal(other)),
             };
-            let text = value.as_text().ok_or_else(|| format!("the secret `{name}` is not text, so it cannot be in a header"))?;
+            let text = value.as_text().ok_or_else(|| {
+                format!("the secret `{name}` is not text, so it cannot be in a header")
+            })?;
             values.insert(name.to_owned(), text.into());
         }
         Ok(values.into())
     }
 
-    /// Resolves when the cluster has exactly `nodes` ready nodes. There is no timeout here: the hook's own time limit applies.
+    /// Resolves when the cluster has exactly `nodes` ready nodes. There is no timeout here: the
+    /// hook's own time limit applies.
     async fn scale(&self, nodes: u32) -> Result<Value, String> {
         self.write(Command::Scale(nodes)).await?;
         loop {
@@ -206,14 +276,17 @@ impl ScriptFunctions {
         }
     }
 
-    /// Reads the leader's state. If this node is not the leader, or no leader can answer, reads this node's own copy, which may be stale.
+    /// Reads the leader's state. If this node is not the leader, or no leader can answer, reads
+    /// this node's own copy, which may be stale.
     async fn read(&self, query: Query) -> Result<QueryResult, String> {
         match self.ask(Request::Read { stale: false, query: query.clone() }).await {
             Answer::Read { view, .. } => Ok(view),
-            Answer::AskLeader { .. } | Answer::Unavailable { .. } => match self.ask(Request::Read { stale: true, query }).await {
-                Answer::Read { view, .. } => Ok(view),
-                other => Err(refusal(other)),
-            },
+            Answer::AskLeader { .. } | Answer::Unavailable { .. } => {
+                match self.ask(Request::Read { stale: true, query }).await {
+                    Answer::Read { view, .. } => Ok(view),
+                    other => Err(refusal(other)),
+                }
+            }
             other => Err(refusal(other)),
         }
     }
@@ -247,7 +320,11 @@ impl ScriptFunctions {
 }
 
 impl HostOps for ScriptFunctions {
-    fn call<'a>(&'a self, function: &'a str, args: Value) -> Pin<Box<dyn Future<Output = Result<Value, String>> + 'a>> {
+    fn call<'a>(
+        &'a self,
+        function: &'a str,
+        args: Value,
+    ) -> Pin<Box<dyn Future<Output = Result<Value, String>> + 'a>> {
         Box::pin(async move { self.answer(function, &args).await })
     }
 

@@ -10,22 +10,37 @@ pub(in crate::daemon) fn of(config: &Config) -> ShareOffer {
     let group = disco_runner::group_of_tasks(config.runner.is_some());
     let groups = || group.iter().flat_map(|group| group.ancestors());
     let of_v1 = config.runner.is_none().then(memory_of_v1).flatten();
-    let memory = groups().filter_map(|group| number(&group.join("memory.max"))).chain(of_v1).chain(lent.memory).min();
-    let cpus_milli =
-        groups().filter_map(|group| quota_milli(&fs::read_to_string(group.join("cpu.max")).ok()?)).chain(lent.cpus_milli).min();
+    let memory = groups()
+        .filter_map(|group| number(&group.join("memory.max")))
+        .chain(of_v1)
+        .chain(lent.memory)
+        .min();
+    let cpus_milli = groups()
+        .filter_map(|group| quota_milli(&fs::read_to_string(group.join("cpu.max")).ok()?))
+        .chain(lent.cpus_milli)
+        .min();
     let disk = match &config.volumes_device {
         Some(device) => size_of_device(device),
-        None => free_space::size(&config.data_dir).ok().map(|(all, _)| all).into_iter().chain(lent.disk).min(),
+        None => free_space::size(&config.data_dir)
+            .ok()
+            .map(|(all, _)| all)
+            .into_iter()
+            .chain(lent.disk)
+            .min(),
     };
     let memory = memory.filter(|bytes| *bytes < machine::memory());
     let cpus_milli = cpus_milli.filter(|milli| *milli < machine::busy().cpus * 1000);
     ShareOffer { lent, room: ResourceShare { memory, cpus_milli, disk }, ..ShareOffer::default() }
 }
 
-/// A line at the end of disco.toml may land in `[labels]`. It is no error, because such a label may be meant.
+/// A line at the end of disco.toml may land in `[labels]`. It is no error, because such a label may
+/// be meant.
 pub(super) fn warn_of_labels(config: &Config) {
     for (key, value) in config.labels.iter().filter(|(key, value)| looks_like_share(key, value)) {
-        log::warn!("{key}={value} is a label and limits nothing; for a share, set `{key}` at the top of disco.toml");
+        log::warn!(
+            "{key}={value} is a label and limits nothing; for a share, set `{key}` at the top of \
+             disco.toml"
+        );
     }
 }
 
@@ -55,13 +70,20 @@ fn quota_milli(text: &str) -> Option<u32> {
 /// A container sees its own group at the top. `machine::cpus` knows the quota of cgroup v1.
 fn memory_of_v1() -> Option<u64> {
     let groups = fs::read_to_string("/proc/self/cgroup").ok()?;
-    let own = Path::new("/sys/fs/cgroup/memory").join(groups.lines().find_map(|line| line.split_once(":memory:/"))?.1);
+    let own = Path::new("/sys/fs/cgroup/memory")
+        .join(groups.lines().find_map(|line| line.split_once(":memory:/"))?.1);
     own.ancestors().filter_map(|group| number(&group.join("memory.limit_in_bytes"))).min()
 }
 
 /// The daemon may not open the device. Sysfs counts sectors of 512 bytes.
 fn size_of_device(device: &Path) -> Option<u64> {
-    Some(512 * number(&Path::new("/sys/class/block").join(fs::canonicalize(device).ok()?.file_name()?).join("size"))?)
+    Some(
+        512 * number(
+            &Path::new("/sys/class/block")
+                .join(fs::canonicalize(device).ok()?.file_name()?)
+                .join("size"),
+        )?,
+    )
 }
 
 #[cfg(test)]
@@ -69,11 +91,17 @@ mod tests {
     #[test]
     fn only_an_amount_looks_like_a_share() {
         let labels = [("memory", "2GiB"), ("disk", "ssd"), ("rack", "2")];
-        assert_eq!(labels.map(|(key, value)| super::looks_like_share(key, value)), [true, false, false]);
+        assert_eq!(
+            labels.map(|(key, value)| super::looks_like_share(key, value)),
+            [true, false, false]
+        );
     }
 
     #[test]
     fn a_quota_is_a_part_of_its_period() {
-        assert_eq!(["150000 100000\n", "max 100000\n", "5 0", ""].map(super::quota_milli), [Some(1500), None, None, None]);
+        assert_eq!(
+            ["150000 100000\n", "max 100000\n", "5 0", ""].map(super::quota_milli),
+            [Some(1500), None, None, None]
+        );
     }
 }

@@ -1,7 +1,8 @@
 //! Creates a new cluster, with this node as its first member (the code calls this "originate").
 //!
-//! `identity.toml` is written last, and no other node can learn of the cluster before this file exists. If the process exits before that,
-//! it is therefore safe to start over: the next attempt keeps only the node's key and creates everything else anew.
+//! `identity.toml` is written last, and no other node can learn of the cluster before this file
+//! exists. If the process exits before that, it is therefore safe to start over: the next attempt
+//! keeps only the node's key and creates everything else anew.
 
 use super::image::Image;
 use crate::{
@@ -27,7 +28,8 @@ pub(in crate::daemon) enum CreateClusterError {
     DataDir(#[from] DataDirError),
 }
 
-/// Creates the CA (or uses the CA from the machine image), this node's certificate, an empty store and the identity.
+/// Creates the CA (or uses the CA from the machine image), this node's certificate, an empty store
+/// and the identity.
 ///
 /// # Errors
 /// The data dir already holds another node's state, or a file cannot be written.
@@ -48,7 +50,9 @@ pub(in crate::daemon) fn originate(
     let authority = match image {
         Some(image) => &image.authority,
         None => {
-            let cluster = config.cluster_id.unwrap_or_else(|| ClusterId(u64::from_be_bytes(disco_pki::random_bytes())));
+            let cluster = config
+                .cluster_id
+                .unwrap_or_else(|| ClusterId(u64::from_be_bytes(disco_pki::random_bytes())));
             made = Authority::create(cluster, now_ms);
             &made
         }
@@ -62,7 +66,10 @@ pub(in crate::daemon) fn originate(
         next: None,
     };
     files.save_keyring(Some(&keyring))?;
-    files.save_certificates(&authority.sign_node(node, &public_key, now_ms)?, authority.certificate())?;
+    files.save_certificates(
+        &authority.sign_node(node, &public_key, now_ms)?,
+        authority.certificate(),
+    )?;
     let cluster_name = config.cluster_name.clone().unwrap_or_else(|| "disco".into());
     let identity = Identity { node, cluster, cluster_name, name, originating: true };
     data_dir.save_identity(&identity)?;

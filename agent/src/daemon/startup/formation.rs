@@ -1,12 +1,14 @@
 //! How nodes form a single cluster when all they have is a config file.
 //!
-//! If a node is allowed to originate a cluster and has seeds, it first spends `originate_after` looking for an existing cluster.
-//! `logic/formation.rs` decides when the search ends. During the search, the node answers each join request with "not formed yet" and its own
-//! id. A node does not originate a cluster while it gets this answer from a node with a lower id. As a result, only the node with the
-//! lowest id originates one.
+//! If a node is allowed to originate a cluster and has seeds, it first spends `originate_after`
+//! looking for an existing cluster. `logic/formation.rs` decides when the search ends. During the
+//! search, the node answers each join request with "not formed yet" and its own id. A node does not
+//! originate a cluster while it gets this answer from a node with a lower id. As a result, only the
+//! node with the lowest id originates one.
 //!
-//! This works only if the nodes trust each other from the start, which they do if they were started from the same prebuilt machine image
-//! (`image.rs`). Without an image, a node does not answer other nodes, and it originates a cluster unless it finds one.
+//! This works only if the nodes trust each other from the start, which they do if they were started
+//! from the same prebuilt machine image (`image.rs`). Without an image, a node does not answer
+//! other nodes, and it originates a cluster unless it finds one.
 
 use super::{
     image::Image,
@@ -37,8 +39,8 @@ pub(crate) enum FormationResult {
 /// Looks for a cluster until one admits this node, or until this node must originate one.
 ///
 /// # Errors
-/// A seed refused this node permanently or sent an invalid reply, a seed belongs to a cluster for which this node has no token, or a file
-/// cannot be written.
+/// A seed refused this node permanently or sent an invalid reply, a seed belongs to a cluster for
+/// which this node has no token, or a file cannot be written.
 pub(crate) async fn look_around(
     mut applicant: JoinApplicant<'_>,
     config: &Config,
@@ -59,11 +61,13 @@ pub(crate) async fn look_around(
         let mut has_told = false;
         loop {
             // A machine may boot before its network is up.
-            let is_blind = image.is_some_and(Image::has_project) && !disco_provider::seeds::any_answers(&config.seeds).await;
+            let is_blind = image.is_some_and(Image::has_project)
+                && !disco_provider::seeds::any_answers(&config.seeds).await;
             let mut seen = match applicant.round(&config.seeds).await? {
                 SeedRound::In(identity) => return Ok(FormationResult::Joined(identity)),
                 SeedRound::Out { others, seen, .. } => {
-                    // A seed belongs to another cluster. Report this as an error, instead of silently creating one more cluster.
+                    // A seed belongs to another cluster. Report this as an error, instead of
+                    // silently creating one more cluster.
                     if let Some(address) = others.into_iter().next() {
                         return Err(JoinError::OtherCluster { address });
                     }
@@ -72,9 +76,17 @@ pub(crate) async fn look_around(
             };
             let now = u64::try_from(began.elapsed().as_millis()).unwrap_or(u64::MAX);
             // Other configurations may list only the other nodes.
-            seen.is_outsider = is_blind || (seen.is_outsider && image.is_some_and(Image::has_project));
-            if seen.is_outsider && now >= config.originate_after_ms && !std::mem::replace(&mut has_told, true) {
-                let why = if is_blind { "cannot be looked up" } else { "leads to other machines only. To start one, add this node there" };
+            seen.is_outsider =
+                is_blind || (seen.is_outsider && image.is_some_and(Image::has_project));
+            if seen.is_outsider
+                && now >= config.originate_after_ms
+                && !std::mem::replace(&mut has_told, true)
+            {
+                let why = if is_blind {
+                    "cannot be looked up"
+                } else {
+                    "leads to other machines only. To start one, add this node there"
+                };
                 log::warn!("this node waits, and starts no cluster: `seeds` {why}");
             }
             if forming.looked(&seen, now) == FormationStep::Originate {
@@ -89,16 +101,26 @@ pub(crate) async fn look_around(
 /// A certificate, its key and the CA's certificate, all DER.
 type NodeCredentials = (Vec<u8>, Vec<u8>, Vec<u8>);
 
-/// Makes the certificate that this node presents before it is in a cluster. `None` if the certificate cannot be made.
+/// Makes the certificate that this node presents before it is in a cluster. `None` if the
+/// certificate cannot be made.
 fn applicant_certificate(applicant: &JoinApplicant<'_>, image: &Image) -> Option<NodeCredentials> {
-    // Joining nodes talk only to managers, so this node needs a manager's certificate. It can sign one, because the image has the CA's key.
-    let certificate = image.authority.sign_manager(applicant.node(), &disco_pki::public_key(applicant.key()).ok()?, wall_ms()).ok()?;
+    // Joining nodes talk only to managers, so this node needs a manager's certificate. It can sign
+    // one, because the image has the CA's key.
+    let certificate = image
+        .authority
+        .sign_manager(applicant.node(), &disco_pki::public_key(applicant.key()).ok()?, wall_ms())
+        .ok()?;
     Some((certificate, applicant.key().to_vec(), image.authority.certificate().to_vec()))
 }
 
-/// Answers join requests with "not formed yet". Returns only after an error, which it logs. The search for a cluster continues in that
-/// case.
-async fn answer_joiners(node: NodeId, (certificate, key, ca): NodeCredentials, config: &Config, spawner: Spawner) {
+/// Answers join requests with "not formed yet". Returns only after an error, which it logs. The
+/// search for a cluster continues in that case.
+async fn answer_joiners(
+    node: NodeId,
+    (certificate, key, ca): NodeCredentials,
+    config: &Config,
+    spawner: Spawner,
+) {
     let trust = TlsTrust::new();
     if let Err(error) = trust.install(&certificate, &key, &ca) {
         return log::warn!("cannot answer join requests while looking for a cluster: {error}");
@@ -106,10 +128,14 @@ async fn answer_joiners(node: NodeId, (certificate, key, ca): NodeCredentials, c
     let limits = ServerLimits::default();
     match Listener::tcp(config.listen, trust.server_tls()) {
         Ok(port) => {
-            if let Err(error) = proto::serve(spawner, port, before_join::routes(node, &limits), limits).await {
+            if let Err(error) =
+                proto::serve(spawner, port, before_join::routes(node, &limits), limits).await
+            {
                 log::warn!("cannot answer join requests while looking for a cluster: {error}");
             }
         }
-        Err(error) => log::warn!("cannot listen on {} before there is a cluster: {error}", config.listen),
+        Err(error) => {
+            log::warn!("cannot listen on {} before there is a cluster: {error}", config.listen)
+        }
     }
 }

@@ -1,8 +1,9 @@
-//! Reads the files of a prebuilt machine image: the CA of the future cluster (`ca.crt`, `ca.key`) and a join token for its workers
-//! (`token`). `disco init --image` writes these files. Machines that boot from the same image share the CA, so they trust each other at
-//! once.
+//! Reads the files of a prebuilt machine image: the CA of the future cluster (`ca.crt`, `ca.key`)
+//! and a join token for its workers (`token`). `disco init --image` writes these files. Machines
+//! that boot from the same image share the CA, so they trust each other at once.
 //!
-//! An image with a project (`drivers/api/first_apply.rs`) needs no command at all: its token is for managers, and a second one is for volunteers.
+//! An image with a project (`drivers/api/first_apply.rs`) needs no command at all: its token is for
+//! managers, and a second one is for volunteers.
 
 use crate::daemon::config::Config;
 use disco_model::{
@@ -66,8 +67,9 @@ impl Image {
         self.volunteers.is_some()
     }
 
-    /// The image's tokens in the new cluster's state. Its own token admits any number of nodes with any labels. Limits would add
-    /// no security, because every machine with the image also has the CA's key.
+    /// The image's tokens in the new cluster's state. Its own token admits any number of nodes with
+    /// any labels. Limits would add no security, because every machine with the image also has the
+    /// CA's key.
     pub(crate) fn token_records(&self, now_ms: u64) -> Vec<TokenRecord> {
         let own = TokenRecord {
             id: "image".into(),

@@ -1,10 +1,13 @@
-//! How a node joins a cluster. The node asks one seed after the other, until a seed admits it or refuses it permanently.
+//! How a node joins a cluster. The node asks one seed after the other, until a seed admits it or
+//! refuses it permanently.
 //!
-//! The node saves its key before the first request, so after a crash it asks again as the same node. If the first request has already used
-//! up the token, the cluster sends the same certificate again.
+//! The node saves its key before the first request, so after a crash it asks again as the same
+//! node. If the first request has already used up the token, the cluster sends the same certificate
+//! again.
 //!
-//! The token identifies the cluster's CA. Before the node sends a request, it uses this CA to check that the server is a manager. The token
-//! is never sent; the node only uses it to sign the request.
+//! The token identifies the cluster's CA. Before the node sends a request, it uses this CA to check
+//! that the server is a manager. The token is never sent; the node only uses it to sign the
+//! request.
 
 use super::capacity;
 use crate::{
@@ -32,7 +35,10 @@ const PAUSE_MAX: Duration = Duration::from_secs(5);
 
 #[derive(Debug, thiserror::Error)]
 pub(in crate::daemon) enum JoinError {
-    #[error("no seed belongs to the token's cluster: each has a certificate of another CA (last asked: `{address}`)")]
+    #[error(
+        "no seed belongs to the token's cluster: each has a certificate of another CA (last \
+         asked: `{address}`)"
+    )]
     OtherCluster { address: String },
     #[error("`{address}` refused to admit this node: {why}")]
     Refused { address: String, why: String },
@@ -53,16 +59,23 @@ pub(in crate::daemon) enum JoinError {
 /// Asks until a cluster admits the node, and saves the certificate and the identity.
 ///
 /// # Errors
-/// A seed refused this node permanently or sent an invalid reply, all seeds belong to another cluster, or a file cannot be written.
-pub(in crate::daemon) async fn join(mut applicant: JoinApplicant<'_>, seeds: &[String]) -> Result<Identity, JoinError> {
+/// A seed refused this node permanently or sent an invalid reply, all seeds belong to another
+/// cluster, or a file cannot be written.
+pub(in crate::daemon) async fn join(
+    mut applicant: JoinApplicant<'_>,
+    seeds: &[String],
+) -> Result<Identity, JoinError> {
     let mut pause = PAUSE_MIN;
     loop {
         match applicant.round(seeds).await? {
             SeedRound::In(identity) => return Ok(*identity),
-            // If every seed has a different CA from the one in the token, the token is wrong. If only some seeds have a different CA, keep
-            // trying, because another cluster may have taken over their addresses.
+            // If every seed has a different CA from the one in the token, the token is wrong. If
+            // only some seeds have a different CA, keep trying, because another cluster may have
+            // taken over their addresses.
             SeedRound::Out { others, asked, .. } if others.len() == asked && asked > 0 => {
-                return Err(JoinError::OtherCluster { address: others.into_iter().next_back().unwrap_or_default() });
+                return Err(JoinError::OtherCluster {
+                    address: others.into_iter().next_back().unwrap_or_default(),
+                });
             }
             SeedRound::Out { .. } => {}
         }
@@ -122,7 +135,16 @@ impl<'a> JoinApplicant<'a> {
             instance: config.instance.clone(),
         };
         let node = disco_pki::node_of(&disco_pki::public_key(&key)?);
-        Ok(JoinApplicant { data_dir, files, token, key, node, join_request, spawner, logged: BTreeMap::new() })
+        Ok(JoinApplicant {
+            data_dir,
+            files,
+            token,
+            key,
+            node,
+            join_request,
+            spawner,
+            logged: BTreeMap::new(),
+        })
     }
 
     pub(in crate::daemon) fn node(&self) -> NodeId {
@@ -134,24 +156,34 @@ impl<'a> JoinApplicant<'a> {
         &self.key
     }
 
-    /// Asks each seed once, and stops as soon as one admits this node. Skips this node's own address.
+    /// Asks each seed once, and stops as soon as one admits this node. Skips this node's own
+    /// address.
     ///
     /// # Errors
     /// A seed refused this node permanently or sent an invalid reply, or a file cannot be written.
-    pub(in crate::daemon) async fn round(&mut self, seeds: &[String]) -> Result<SeedRound, JoinError> {
+    pub(in crate::daemon) async fn round(
+        &mut self,
+        seeds: &[String],
+    ) -> Result<SeedRound, JoinError> {
         let mut asked = 0;
         let mut others = Vec::new();
         let mut seen = SeedSearchResult::default();
         let addresses = disco_provider::seeds::resolve(seeds).await;
-        let is_unlisted = addresses.iter().any(|one| one.parse::<SocketAddr>().is_ok()) && !addresses.contains(&self.join_request.address);
+        let is_unlisted = addresses.iter().any(|one| one.parse::<SocketAddr>().is_ok())
+            && !addresses.contains(&self.join_request.address);
         for address in addresses {
             if address == self.join_request.address {
                 continue;
             }
             asked += 1;
-            let tls = disco_pki::joiner_tls(self.token.as_ref().map_or([0; 32], |token| token.ca_digest));
+            let tls =
+                disco_pki::joiner_tls(self.token.as_ref().map_or([0; 32], |token| token.ca_digest));
             match ask(&self.spawner, &address, tls, self.token.as_ref(), &self.join_request).await {
-                Answer::Admitted(admitted) => return self.take(&address, *admitted).map(|identity| SeedRound::In(Box::new(identity))),
+                Answer::Admitted(admitted) => {
+                    return self
+                        .take(&address, *admitted)
+                        .map(|identity| SeedRound::In(Box::new(identity)));
+                }
                 Answer::Unformed(id) => seen.unformed.extend(id),
                 Answer::Never(why) => return Err(JoinError::Refused { address, why }),
                 Answer::OtherCa => others.push(address),
@@ -172,7 +204,8 @@ impl<'a> JoinApplicant<'a> {
     fn tell(&mut self, address: String, why: String) {
         if self.logged.get(&address) != Some(&why) {
             log::warn!("cannot join yet: {why}");
-            // Limit the size of the map, because a list of seeds may contain new addresses each time it is read.
+            // Limit the size of the map, because a list of seeds may contain new addresses each
+            // time it is read.
             if self.logged.len() >= SEEDS_MAX {
                 self.logged.clear();
             }
@@ -186,25 +219,40 @@ impl<'a> JoinApplicant<'a> {
         self.files.save_certificates(&admitted.certificate, &admitted.ca)?;
         self.data_dir.save_managers(&admitted.managers)?;
         let name = self.join_request.name.clone();
-        let identity = Identity { node: self.node, cluster, cluster_name: admitted.cluster_name, name, originating: false };
+        let identity = Identity {
+            node: self.node,
+            cluster,
+            cluster_name: admitted.cluster_name,
+            name,
+            originating: false,
+        };
         self.data_dir.save_identity(&identity)?;
         Ok(identity)
     }
 }
 
 /// Checks that the certificate is for our key and is signed by the CA that the token names.
-fn check(seed: &str, admitted: &JoinAccepted, token: &JoinToken, node: NodeId, key: &[u8]) -> Result<ClusterId, JoinError> {
-    let bad_reply = |why: &str| JoinError::BadReply { address: seed.to_owned(), why: why.to_owned() };
+fn check(
+    seed: &str,
+    admitted: &JoinAccepted,
+    token: &JoinToken,
+    node: NodeId,
+    key: &[u8],
+) -> Result<ClusterId, JoinError> {
+    let bad_reply =
+        |why: &str| JoinError::BadReply { address: seed.to_owned(), why: why.to_owned() };
     if disco_pki::ca_digest(&admitted.ca) != token.ca_digest {
         return Err(bad_reply("its CA is not the one in the token"));
     }
     if admitted.node != node.to_string() {
         return Err(bad_reply("it is for a different node"));
     }
-    // Install the certificate in a temporary `Trust`. This runs the checks that TLS will make later, so a bad certificate is noticed before
-    // any file is written.
+    // Install the certificate in a temporary `Trust`. This runs the checks that TLS will make
+    // later, so a bad certificate is noticed before any file is written.
     let trust = disco_pki::TlsTrust::new();
-    trust.install(&admitted.certificate, key, &admitted.ca).map_err(|source| JoinError::Reply { address: seed.to_owned(), source })?;
+    trust
+        .install(&admitted.certificate, key, &admitted.ca)
+        .map_err(|source| JoinError::Reply { address: seed.to_owned(), source })?;
     let identity = trust.identity().expect("the lines above have installed it");
     if identity.subject != disco_pki::Subject::Node(node) {
         return Err(bad_reply("the certificate belongs to another node"));

@@ -14,13 +14,17 @@ use disco_core::logic::{
     replica,
     replica::{Genesis, Timings},
 };
-use disco_model::{base::limits, cluster::node::TaskUsers, io::Keyring, network::certificate::CertificateAuthority, query::ManagerAddress};
+use disco_model::{
+    base::limits, cluster::node::TaskUsers, io::Keyring,
+    network::certificate::CertificateAuthority, query::ManagerAddress,
+};
 use disco_os::{machine, wall_clock, wall_clock::wall_ms};
 use disco_pki::TlsTrust;
 use disco_provider::unit;
 use std::path::Path;
 
-/// The node's certificate must already be installed in `trust`. `advertised`: where other nodes reach this node.
+/// The node's certificate must already be installed in `trust`. `advertised`: where other nodes
+/// reach this node.
 ///
 /// # Errors
 /// This node originates a cluster from an image, and the image cannot be read.
@@ -58,7 +62,8 @@ pub(crate) fn replica_config(
             Some(ProviderConfig::Script { .. }) => ProviderPolling::Script,
             Some(ProviderConfig::Local { .. }) | None => ProviderPolling::Free,
         },
-        // The nodes of the `local` provider have loopback addresses, which no certificate authority can reach.
+        // The nodes of the `local` provider have loopback addresses, which no certificate authority
+        // can reach.
         authority: match &config.provider {
             Some(ProviderConfig::Local { .. }) => None,
             _ => Some(CertificateAuthority::lets_encrypt()),
@@ -69,19 +74,27 @@ pub(crate) fn replica_config(
         build: program.build,
         on_trial: program.store.trial().map(|trial| trial.before_knows),
         task_users: task_users(config),
-        lacks_memory_controller: machine::controllers().is_some_and(|all| !all.split_whitespace().any(|name| name == "memory")),
+        lacks_memory_controller: machine::controllers()
+            .is_some_and(|all| !all.split_whitespace().any(|name| name == "memory")),
         architecture: std::env::consts::ARCH.into(),
         time_zone: wall_clock::zone_rule(),
         sign_deploy: |ca_key, ca, key, source, stamp_ms| {
-            disco_pki::Authority::open(ca_key, ca).ok()?.sign_deploy(key, &source.project(), Some(source.rights()), stamp_ms).ok()
+            disco_pki::Authority::open(ca_key, ca)
+                .ok()?
+                .sign_deploy(key, &source.project(), Some(source.rights()), stamp_ms)
+                .ok()
         },
     })
 }
 
-/// Which Unix users this node's tasks run as. A runner can give each service its own user only if it has root privileges. `disco` installs
-/// such a runner on each machine, but earlier releases of `disco` did not.
+/// Which Unix users this node's tasks run as. A runner can give each service its own user only if
+/// it has root privileges. `disco` installs such a runner on each machine, but earlier releases of
+/// `disco` did not.
 fn task_users(config: &Config) -> TaskUsers {
-    let is_installed = || config.data_dir == Path::new(unit::DATA_DIR) && Path::new(unit::UNIT_FOLDER).join(unit::UNIT).exists();
+    let is_installed = || {
+        config.data_dir == Path::new(unit::DATA_DIR)
+            && Path::new(unit::UNIT_FOLDER).join(unit::UNIT).exists()
+    };
     match &config.runner {
         Some(_) => TaskUsers::Own,
         None if is_installed() => TaskUsers::Former,

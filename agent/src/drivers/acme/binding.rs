@@ -1,5 +1,6 @@
-//! Registers the cluster's key with an authority that serves only its customers (RFC 8555, 7.3.4). `instant_acme` can bind only a key that
-//! it has just made, but the cluster has one key for all authorities.
+//! Registers the cluster's key with an authority that serves only its customers (RFC 8555, 7.3.4).
+//! `instant_acme` can bind only a key that it has just made, but the cluster has one key for all
+//! authorities.
 
 use super::{http::Http, jwk};
 use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine};
@@ -18,23 +19,43 @@ use serde_json::{Value, json};
 /// What the user must do.
 pub(super) fn read(secret: Option<&SecretValue>) -> Result<(&str, hmac::Key), String> {
     let parts = secret.and_then(|secret| secret.as_text()?.trim().rsplit_once(':'));
-    let decode = |key: &str| BASE64_URL_SAFE_NO_PAD.decode(key.trim_end_matches('=').replace('+', "-").replace('/', "_")).ok();
-    parts.and_then(|(id, key)| Some((id, hmac::Key::new(hmac::HMAC_SHA256, &decode(key)?)))).ok_or_else(|| {
-        format!("it needs the credentials of your account there (EAB): give KEY_ID:HMAC_KEY to `disco secret set {BINDING}`")
-    })
+    let decode = |key: &str| {
+        BASE64_URL_SAFE_NO_PAD
+            .decode(key.trim_end_matches('=').replace('+', "-").replace('/', "_"))
+            .ok()
+    };
+    parts
+        .and_then(|(id, key)| Some((id, hmac::Key::new(hmac::HMAC_SHA256, &decode(key)?))))
+        .ok_or_else(|| {
+            format!(
+                "it needs the credentials of your account there (EAB): give KEY_ID:HMAC_KEY to \
+                 `disco secret set {BINDING}`"
+            )
+        })
 }
 
 /// # Errors
 /// The authority does not answer, or refuses.
-pub(super) fn register(http: &Http, directory: &str, account: &SecretValue, (id, mac): (&str, hmac::Key)) -> Result<(), Error> {
+pub(super) fn register(
+    http: &Http,
+    directory: &str,
+    account: &SecretValue,
+    (id, mac): (&str, hmac::Key),
+) -> Result<(), Error> {
     let random = SystemRandom::new();
-    let key = EcdsaKeyPair::from_pkcs8(&ECDSA_P256_SHA256_FIXED_SIGNING, account.as_bytes(), &random).map_err(|_| Error::KeyRejected)?;
+    let key =
+        EcdsaKeyPair::from_pkcs8(&ECDSA_P256_SHA256_FIXED_SIGNING, account.as_bytes(), &random)
+            .map_err(|_| Error::KeyRejected)?;
     let public: Value = serde_json::from_str(&jwk(key.public_key().as_ref()))?;
     let directory = http.get_json(directory)?;
-    let (Some(url), Some(nonces)) = (directory["newAccount"].as_str(), directory["newNonce"].as_str()) else {
+    let (Some(url), Some(nonces)) =
+        (directory["newAccount"].as_str(), directory["newNonce"].as_str())
+    else {
         return Err(Error::Str("the directory has no newAccount or newNonce"));
     };
-    let bound = signed(&json!({ "alg": "HS256", "kid": id, "url": url }), &public, |text| Ok(hmac::sign(&mac, text)))?;
+    let bound = signed(&json!({ "alg": "HS256", "kid": id, "url": url }), &public, |text| {
+        Ok(hmac::sign(&mac, text))
+    })?;
     let request = signed(
         &json!({ "alg": "ES256", "jwk": public, "nonce": http.nonce(nonces)?, "url": url }),
         &json!({ "termsOfServiceAgreed": true, "externalAccountBinding": bound }),
@@ -47,8 +68,13 @@ pub(super) fn register(http: &Http, directory: &str, account: &SecretValue, (id,
 }
 
 /// A JSON Web Signature (RFC 7515, 7.2.2).
-fn signed<S: AsRef<[u8]>>(header: &Value, payload: &Value, sign: impl Fn(&[u8]) -> Result<S, Error>) -> Result<Value, Error> {
-    let [header, payload] = [header, payload].map(|part| BASE64_URL_SAFE_NO_PAD.encode(part.to_string()));
+fn signed<S: AsRef<[u8]>>(
+    header: &Value,
+    payload: &Value,
+    sign: impl Fn(&[u8]) -> Result<S, Error>,
+) -> Result<Value, Error> {
+    let [header, payload] =
+        [header, payload].map(|part| BASE64_URL_SAFE_NO_PAD.encode(part.to_string()));
     let signature = BASE64_URL_SAFE_NO_PAD.encode(sign(format!("{header}.{payload}").as_bytes())?);
     Ok(json!({ "protected": header, "payload": payload, "signature": signature }))
 }

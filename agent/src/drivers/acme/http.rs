@@ -1,4 +1,5 @@
-//! The HTTP client for `instant_acme`. The client blocks its thread, so its futures are ready at the first poll and need no async runtime.
+//! The HTTP client for `instant_acme`. The client blocks its thread, so its futures are ready at
+//! the first poll and need no async runtime.
 
 use bytes::Bytes;
 use http_body_util::BodyExt;
@@ -22,23 +23,29 @@ const ANSWER_BYTES_MAX: u64 = 256 * 1024;
 #[derive(Clone)]
 pub(super) struct Http {
     agent: Agent,
-    /// The `Retry-After` header of the last response. We keep it here, because the errors of `instant_acme` do not include it.
+    /// The `Retry-After` header of the last response. We keep it here, because the errors of
+    /// `instant_acme` do not include it.
     retry_after: Arc<Mutex<Option<Duration>>>,
 }
 
 impl Http {
-    /// `root`: the root certificate (PEM) that is used to verify the server. `None`: trust the root certificates that browsers trust.
+    /// `root`: the root certificate (PEM) that is used to verify the server. `None`: trust the root
+    /// certificates that browsers trust.
     ///
     /// # Errors
     /// The certificate cannot be read.
     pub(super) fn new(root: Option<&str>) -> Result<Http, String> {
         let mut tls = TlsConfig::builder();
         if let Some(root) = root {
-            let root =
-                Certificate::from_pem(root.as_bytes()).map_err(|error| format!("`root` of `certificates` cannot be read: {error}"))?;
+            let root = Certificate::from_pem(root.as_bytes())
+                .map_err(|error| format!("`root` of `certificates` cannot be read: {error}"))?;
             tls = tls.root_certs(RootCerts::new_with_certs(&[root]));
         }
-        let config = Agent::config_builder().tls_config(tls.build()).https_only(true).http_status_as_error(false).max_redirects(0);
+        let config = Agent::config_builder()
+            .tls_config(tls.build())
+            .https_only(true)
+            .http_status_as_error(false)
+            .max_redirects(0);
         let agent = config.timeout_global(Some(REQUEST_MAX)).build().new_agent();
         Ok(Http { agent, retry_after: Arc::default() })
     }
@@ -77,16 +84,27 @@ fn read(body: &mut Body) -> Result<Vec<u8>, Error> {
 }
 
 impl HttpClient for Http {
-    fn request(&self, request: Request<BodyWrapper<Bytes>>) -> Pin<Box<dyn Future<Output = Result<BytesResponse, Error>> + Send>> {
+    fn request(
+        &self,
+        request: Request<BodyWrapper<Bytes>>,
+    ) -> Pin<Box<dyn Future<Output = Result<BytesResponse, Error>> + Send>> {
         let http = self.clone();
         Box::pin(async move {
             let (parts, body) = request.into_parts();
             let Ok(body) = body.collect().await;
-            let answer = http.agent.run(Request::from_parts(parts, body.to_bytes().to_vec())).map_err(other)?;
+            let answer = http
+                .agent
+                .run(Request::from_parts(parts, body.to_bytes().to_vec()))
+                .map_err(other)?;
             let (parts, mut body) = answer.into_parts();
-            // Parse only a number of seconds. RFC 9110, section 10.2.3 also allows a date, but we know of no authority that sends a date.
-            let seconds = parts.headers.get(RETRY_AFTER).and_then(|value| value.to_str().ok()?.trim().parse().ok());
-            *http.retry_after.lock().unwrap_or_else(PoisonError::into_inner) = seconds.map(Duration::from_secs);
+            // Parse only a number of seconds. RFC 9110, section 10.2.3 also allows a date, but we
+            // know of no authority that sends a date.
+            let seconds = parts
+                .headers
+                .get(RETRY_AFTER)
+                .and_then(|value| value.to_str().ok()?.trim().parse().ok());
+            *http.retry_after.lock().unwrap_or_else(PoisonError::into_inner) =
+                seconds.map(Duration::from_secs);
             let bytes = read(&mut body)?;
             Ok(BytesResponse { parts, body: Box::new(Bytes::from(bytes)) })
         })

@@ -1,8 +1,10 @@
-//! Gets certificates from certificate authorities with the ACME protocol (RFC 8555). Also reads certificates that users supply themselves
-//! (`user_certificate.rs`). Getting a certificate takes several steps, and `logic/plan/network/certificates.rs` decides which step comes next.
+//! Gets certificates from certificate authorities with the ACME protocol (RFC 8555). Also reads
+//! certificates that users supply themselves (`user_certificate.rs`). Getting a certificate takes
+//! several steps, and `logic/plan/network/certificates.rs` decides which step comes next.
 //!
-//! Each step blocks its thread until the authority has answered. No state is kept in memory between steps. It is always safe to repeat a
-//! step, because a step first asks the authority for the order's state.
+//! Each step blocks its thread until the authority has answered. No state is kept in memory between
+//! steps. It is always safe to repeat a step, because a step first asks the authority for the
+//! order's state.
 
 mod advice;
 mod binding;
@@ -20,7 +22,8 @@ use disco_model::{
 };
 use futures_lite::future::block_on;
 use instant_acme::{
-    Account, AuthorizationStatus, ChallengeStatus, ChallengeType, Error, Identifier, Key, NewOrder, Order, OrderStatus, Problem,
+    Account, AuthorizationStatus, ChallengeStatus, ChallengeType, Error, Identifier, Key, NewOrder,
+    Order, OrderStatus, Problem,
 };
 use rcgen::{CertificateParams, DistinguishedName, KeyPair};
 use rustls::pki_types::{PrivateKeyDer, PrivatePkcs8KeyDer};
@@ -29,42 +32,51 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// How long one step may wait for the authority. If this time is not enough, the leader repeats the step later.
+/// How long one step may wait for the authority. If this time is not enough, the leader repeats the
+/// step later.
 const PATIENCE: Duration = Duration::from_secs(15);
 const LOOK_AGAIN: Duration = Duration::from_secs(1);
 
-/// Carries out one step. Returns the domain name from `call` (empty if there is none) and the result. `evaluate` calls the DNS functions of
-/// cluster.js: see `drivers/dns`.
+/// Carries out one step. Returns the domain name from `call` (empty if there is none) and the
+/// result. `evaluate` calls the DNS functions of cluster.js: see `drivers/dns`.
 pub fn carry_out(call: &CertificateCall, evaluate: ScriptEvaluator) -> (String, CertificateResult) {
     match call {
         CertificateCall::MakeAccount => (String::new(), make_account()),
         CertificateCall::Order { name, authority, account, binding, thumbprint, insists, dns } => {
             let found = if dns.is_some() { Ok(()) } else { reach::leads_here(name, thumbprint) };
             let ordered = match found {
-                Err(trouble) if !(trouble.has_address && *insists) => Err(CertificateResult::NotNow { why: trouble.why, wait_ms: None }),
-                _ => Session::open(authority, account, binding.as_ref()).and_then(|session| session.order(name)),
+                Err(trouble) if !(trouble.has_address && *insists) => {
+                    Err(CertificateResult::NotNow { why: trouble.why, wait_ms: None })
+                }
+                _ => Session::open(authority, account, binding.as_ref())
+                    .and_then(|session| session.order(name)),
             };
             (name.clone(), ordered.unwrap_or_else(|failed| failed))
         }
         CertificateCall::Continue { name, authority, account, url, key, dns } => {
             let proof = dns.as_ref().map(|access| DnsChallenge::new(access, name, evaluate));
-            let went_on =
-                Session::open(authority, account, None).and_then(|session| session.go_on(name, url, key.as_ref(), proof.as_ref()));
+            let went_on = Session::open(authority, account, None)
+                .and_then(|session| session.go_on(name, url, key.as_ref(), proof.as_ref()));
             (name.clone(), went_on.unwrap_or_else(|failed| failed))
         }
-        CertificateCall::Read { name, source, value } => (name.clone(), user_certificate::read(name, source, value)),
-        CertificateCall::Ask { name, authority, chain } => {
-            (name.clone(), CertificateResult::Advised { renew_from_ms: advice::renew_from_ms(authority, chain) })
+        CertificateCall::Read { name, source, value } => {
+            (name.clone(), user_certificate::read(name, source, value))
         }
+        CertificateCall::Ask { name, authority, chain } => (
+            name.clone(),
+            CertificateResult::Advised { renew_from_ms: advice::renew_from_ms(authority, chain) },
+        ),
     }
 }
 
-/// Generates the account's key. The account itself is registered later, when the first order is placed with each authority.
+/// Generates the account's key. The account itself is registered later, when the first order is
+/// placed with each authority.
 fn make_account() -> CertificateResult {
     match KeyPair::generate() {
-        Ok(key) => {
-            CertificateResult::AccountMade { thumbprint: thumbprint(key.public_key_raw()), key: SecretValue::new(key.serialize_der()) }
-        }
+        Ok(key) => CertificateResult::AccountMade {
+            thumbprint: thumbprint(key.public_key_raw()),
+            key: SecretValue::new(key.serialize_der()),
+        },
         Err(error) => not_now(&format!("cannot make a key: {error}")),
     }
 }
@@ -74,16 +86,19 @@ fn thumbprint(point: &[u8]) -> String {
     BASE64_URL_SAFE_NO_PAD.encode(disco_pki::sha256(jwk(point).as_bytes()))
 }
 
-/// A P-256 key as JSON. `point` is the uncompressed public key: the byte 0x04, followed by both coordinates.
+/// A P-256 key as JSON. `point` is the uncompressed public key: the byte 0x04, followed by both
+/// coordinates.
 fn jwk(point: &[u8]) -> String {
-    let [x, y] = [&point[1..33], &point[33..65]].map(|coordinate| BASE64_URL_SAFE_NO_PAD.encode(coordinate));
+    let [x, y] =
+        [&point[1..33], &point[33..65]].map(|coordinate| BASE64_URL_SAFE_NO_PAD.encode(coordinate));
     format!(r#"{{"crv":"P-256","kty":"EC","x":"{x}","y":"{y}"}}"#)
 }
 
 /// Whether the authority has answered with this type of problem (RFC 8555, 6.7).
 fn is_problem(error: &Error, name: &str) -> bool {
     let Error::Api(problem) = error else { return false };
-    problem.r#type.as_deref().and_then(|kind| kind.strip_prefix("urn:ietf:params:acme:error:")) == Some(name)
+    problem.r#type.as_deref().and_then(|kind| kind.strip_prefix("urn:ietf:params:acme:error:"))
+        == Some(name)
 }
 
 fn not_now(why: &str) -> CertificateResult {
@@ -99,22 +114,35 @@ struct Session {
 
 impl Session {
     /// Opens a session. Registers the account if the authority does not know the account's key yet.
-    fn open(authority: &CertificateAuthority, key: &SecretValue, binding: Option<&SecretValue>) -> Result<Session, CertificateResult> {
+    fn open(
+        authority: &CertificateAuthority,
+        key: &SecretValue,
+        binding: Option<&SecretValue>,
+    ) -> Result<Session, CertificateResult> {
         let http = Http::new(authority.root.as_deref()).map_err(|why| not_now(&why))?;
         let pkcs8 = || PrivatePkcs8KeyDer::from(key.as_bytes().to_vec());
-        Key::from_pkcs8_der(pkcs8()).map_err(|error| not_now(&format!("the account's key cannot be used: {error}")))?;
+        Key::from_pkcs8_der(pkcs8())
+            .map_err(|error| not_now(&format!("the account's key cannot be used: {error}")))?;
         let open = |may_register: bool| {
             let keys = (Key::from_pkcs8_der(pkcs8())?, PrivateKeyDer::Pkcs8(pkcs8()));
             let url = authority.url.clone();
             let builder = Account::builder_with_http(Box::new(http.clone()));
-            if may_register { block_on(builder.create_from_key(keys, url)) } else { block_on(builder.from_key(keys, url)) }
+            if may_register {
+                block_on(builder.create_from_key(keys, url))
+            } else {
+                block_on(builder.from_key(keys, url))
+            }
         };
-        // Some of these authorities want the binding in each registration, also for a key that they know.
+        // Some of these authorities want the binding in each registration, also for a key that they
+        // know.
         let made = match open(true) {
             Err(error) if is_problem(&error, "externalAccountRequired") => match open(false) {
                 Err(error) if is_problem(&error, "accountDoesNotExist") => {
-                    let binding = binding::read(binding).map_err(|why| not_now(&format!("{} refuses: {why}", host_of(&authority.url))))?;
-                    binding::register(&http, &authority.url, key, binding).and_then(|()| open(false))
+                    let binding = binding::read(binding).map_err(|why| {
+                        not_now(&format!("{} refuses: {why}", host_of(&authority.url)))
+                    })?;
+                    binding::register(&http, &authority.url, key, binding)
+                        .and_then(|()| open(false))
                 }
                 found => found,
             },
@@ -129,15 +157,22 @@ impl Session {
     }
 
     fn order(&self, name: &str) -> Result<CertificateResult, CertificateResult> {
-        let key = KeyPair::generate().map_err(|error| not_now(&format!("cannot make a key: {error}")))?;
+        let key =
+            KeyPair::generate().map_err(|error| not_now(&format!("cannot make a key: {error}")))?;
         let names = [Identifier::Dns(name.to_owned())];
-        let order = block_on(self.account.new_order(&NewOrder::new(&names))).map_err(|error| self.failed(error))?;
+        let order = block_on(self.account.new_order(&NewOrder::new(&names)))
+            .map_err(|error| self.failed(error))?;
         let key = SecretValue::new(key.serialize_pem().into_bytes());
-        Ok(CertificateResult::Ordered { authority: self.authority.clone(), url: order.url().to_owned(), key })
+        Ok(CertificateResult::Ordered {
+            authority: self.authority.clone(),
+            url: order.url().to_owned(),
+            key,
+        })
     }
 
-    /// Advances the order. `key` is the private key for the certificate. Without `key`, this function stops when the order is ready to be
-    /// finalized. With `key`, it continues until the certificate is issued.
+    /// Advances the order. `key` is the private key for the certificate. Without `key`, this
+    /// function stops when the order is ready to be finalized. With `key`, it continues until the
+    /// certificate is issued.
     fn go_on(
         &self,
         name: &str,
@@ -146,8 +181,11 @@ impl Session {
         proof: Option<&DnsChallenge>,
     ) -> Result<CertificateResult, CertificateResult> {
         let failed = |error| match self.failed(error) {
-            // If the authority only asks us to slow down, keep the order, because a new order would need even more requests.
-            CertificateResult::Refused { why, wait_ms: Some(wait_ms) } => CertificateResult::NotNow { why, wait_ms: Some(wait_ms) },
+            // If the authority only asks us to slow down, keep the order, because a new order would
+            // need even more requests.
+            CertificateResult::Refused { why, wait_ms: Some(wait_ms) } => {
+                CertificateResult::NotNow { why, wait_ms: Some(wait_ms) }
+            }
             other => other,
         };
         let mut order = block_on(self.account.order(url.to_owned())).map_err(failed)?;
@@ -159,20 +197,33 @@ impl Session {
                 block_on(proof.remove(&mut order));
             }
             match (status, key) {
-                (OrderStatus::Invalid, _) => return Ok(CertificateResult::Refused { why: self.reason(&mut order), wait_ms: None }),
+                (OrderStatus::Invalid, _) => {
+                    return Ok(CertificateResult::Refused {
+                        why: self.reason(&mut order),
+                        wait_ms: None,
+                    });
+                }
                 (OrderStatus::Pending, _) => {
                     match proof {
-                        // Setting the DNS records may take a minute. Restart the time limit, so that the authority has time to check them.
-                        Some(proof) if block_on(proof.give(&mut order)).map_err(failed)?.map_err(|why| not_now(&why))? => {
+                        // Setting the DNS records may take a minute. Restart the time limit, so
+                        // that the authority has time to check them.
+                        Some(proof)
+                            if block_on(proof.give(&mut order))
+                                .map_err(failed)?
+                                .map_err(|why| not_now(&why))? =>
+                        {
                             until = Instant::now() + PATIENCE;
                         }
                         Some(_) => {}
                         None => block_on(answer_challenges(&mut order)).map_err(failed)?,
                     }
                 }
-                (OrderStatus::Ready | OrderStatus::Processing | OrderStatus::Valid, None) => return Ok(CertificateResult::Ready),
+                (OrderStatus::Ready | OrderStatus::Processing | OrderStatus::Valid, None) => {
+                    return Ok(CertificateResult::Ready);
+                }
                 (OrderStatus::Ready, Some(key)) => {
-                    let request = signing_request(name, key).map_err(|why| CertificateResult::Refused { why, wait_ms: None })?;
+                    let request = signing_request(name, key)
+                        .map_err(|why| CertificateResult::Refused { why, wait_ms: None })?;
                     block_on(order.finalize_csr(&request)).map_err(failed)?;
                     if order.state().status == OrderStatus::Valid {
                         continue;
@@ -186,7 +237,9 @@ impl Session {
             }
             let wait = self.http.retry_after().unwrap_or(LOOK_AGAIN).max(LOOK_AGAIN);
             if Instant::now() + wait > until {
-                return Ok(CertificateResult::Pending { wait_ms: self.http.retry_after().map(milliseconds) });
+                return Ok(CertificateResult::Pending {
+                    wait_ms: self.http.retry_after().map(milliseconds),
+                });
             }
             thread::sleep(wait);
             block_on(order.refresh()).map_err(failed)?;
@@ -199,7 +252,9 @@ impl Session {
         let of_challenge = block_on(async {
             let mut authorizations = order.authorizations();
             while let Some(Ok(authorization)) = authorizations.next().await {
-                if let Some(error) = authorization.challenges.iter().find_map(|challenge| challenge.error.as_ref()) {
+                if let Some(error) =
+                    authorization.challenges.iter().find_map(|challenge| challenge.error.as_ref())
+                {
                     return Some(text_of(error));
                 }
             }
@@ -210,7 +265,8 @@ impl Session {
     }
 }
 
-/// Tells the authority that it can now verify the order's HTTP challenges. Every node that serves public names can answer these challenges.
+/// Tells the authority that it can now verify the order's HTTP challenges. Every node that serves
+/// public names can answer these challenges.
 async fn answer_challenges(order: &mut Order) -> Result<(), Error> {
     let mut authorizations = order.authorizations();
     while let Some(authorization) = authorizations.next().await {
@@ -218,7 +274,8 @@ async fn answer_challenges(order: &mut Order) -> Result<(), Error> {
         if authorization.status != AuthorizationStatus::Pending {
             continue;
         }
-        let mut challenge = authorization.challenge(ChallengeType::Http01).ok_or(Error::Unsupported("http-01"))?;
+        let mut challenge =
+            authorization.challenge(ChallengeType::Http01).ok_or(Error::Unsupported("http-01"))?;
         if challenge.status == ChallengeStatus::Pending {
             challenge.set_ready().await?;
         }
@@ -235,7 +292,8 @@ fn signing_request(name: &str, key: &SecretValue) -> Result<Vec<u8>, String> {
 }
 
 fn issued(chain: String) -> Result<CertificateResult, CertificateResult> {
-    let first = pem::parse(&chain).map_err(|error| not_now(&format!("the certificate cannot be read: {error}")))?;
+    let first = pem::parse(&chain)
+        .map_err(|error| not_now(&format!("the certificate cannot be read: {error}")))?;
     let (from_ms, until_ms) = validity(first.contents()).map_err(|why| not_now(&why))?;
     Ok(CertificateResult::Issued { chain, from_ms, until_ms })
 }
@@ -244,31 +302,45 @@ fn issued(chain: String) -> Result<CertificateResult, CertificateResult> {
 fn validity(certificate: &[u8]) -> Result<(u64, u64), String> {
     let parsed = x509_parser::parse_x509_certificate(certificate);
     let (_, parsed) = parsed.map_err(|error| format!("the certificate cannot be read: {error}"))?;
-    let at = |time: x509_parser::time::ASN1Time| u64::try_from(time.timestamp()).unwrap_or(0) * 1000;
+    let at =
+        |time: x509_parser::time::ASN1Time| u64::try_from(time.timestamp()).unwrap_or(0) * 1000;
     Ok((at(parsed.validity().not_before), at(parsed.validity().not_after)))
 }
 
-/// Converts an error to a step result. The result says whether the order has failed for good or can be tried again.
+/// Converts an error to a step result. The result says whether the order has failed for good or can
+/// be tried again.
 fn failure(authority: &str, http: &Http, error: Error) -> CertificateResult {
     let host = host_of(authority);
     let wait_ms = http.retry_after().map(milliseconds);
     match error {
-        // After `badNonce`, the same request may be sent again (RFC 8555, section 6.5). `instant_acme` has already tried three times, so
-        // leave the next attempt to the leader.
+        // After `badNonce`, the same request may be sent again (RFC 8555, section 6.5).
+        // `instant_acme` has already tried three times, so leave the next attempt to the leader.
         error if is_problem(&error, "badNonce") => CertificateResult::Pending { wait_ms: None },
         // RFC 8555, section 6.7: the server itself has a problem, so the order may still succeed.
         Error::Api(problem) if problem.status.is_some_and(|status| status >= 500) => {
-            CertificateResult::NotNow { why: format!("{host} has a problem: {}", text_of(&problem)), wait_ms }
+            CertificateResult::NotNow {
+                why: format!("{host} has a problem: {}", text_of(&problem)),
+                wait_ms,
+            }
         }
-        Error::Api(problem) => CertificateResult::Refused { why: format!("{host} refuses: {}", text_of(&problem)), wait_ms },
-        Error::Other(error) => CertificateResult::NotNow { why: format!("cannot reach {host}: {error}"), wait_ms },
-        other => CertificateResult::NotNow { why: format!("{host} sent an invalid answer: {other}"), wait_ms },
+        Error::Api(problem) => CertificateResult::Refused {
+            why: format!("{host} refuses: {}", text_of(&problem)),
+            wait_ms,
+        },
+        Error::Other(error) => {
+            CertificateResult::NotNow { why: format!("cannot reach {host}: {error}"), wait_ms }
+        }
+        other => CertificateResult::NotNow {
+            why: format!("{host} sent an invalid answer: {other}"),
+            wait_ms,
+        },
     }
 }
 
 fn text_of(problem: &Problem) -> String {
     let own = problem.detail.clone().or_else(|| problem.r#type.clone());
-    own.or_else(|| problem.status.map(|status| format!("status {status}"))).unwrap_or_else(|| "no reason given".into())
+    own.or_else(|| problem.status.map(|status| format!("status {status}")))
+        .unwrap_or_else(|| "no reason given".into())
 }
 
 fn milliseconds(duration: Duration) -> u64 {
@@ -289,13 +361,19 @@ mod tests {
         let coordinate = |text| BASE64_URL_SAFE_NO_PAD.decode(text).expect("it is base64");
         let x = coordinate("f83OJ3D2xF1Bg8vub9tLe1gHMzV76e8Tus9uPHvRVEU");
         let y = coordinate("x_FEzRu9m36HLN_tue659LNpXW6pCyStikYjKIWI5a0");
-        assert_eq!(thumbprint(&[vec![4], x, y].concat()), "oKIywvGUpTVTyxMQ3bwIIeQUudfr_CkLMjCE19ECD-U");
+        assert_eq!(
+            thumbprint(&[vec![4], x, y].concat()),
+            "oKIywvGUpTVTyxMQ3bwIIeQUudfr_CkLMjCE19ECD-U"
+        );
     }
 
     #[test]
     fn an_unusable_account_key_is_not_blamed_on_the_authority() {
-        let authority = CertificateAuthority { url: "https://127.0.0.1:1/directory".into(), root: None };
-        let Err(CertificateResult::NotNow { why, .. }) = Session::open(&authority, &SecretValue::new(b"no key".to_vec()), None) else {
+        let authority =
+            CertificateAuthority { url: "https://127.0.0.1:1/directory".into(), root: None };
+        let Err(CertificateResult::NotNow { why, .. }) =
+            Session::open(&authority, &SecretValue::new(b"no key".to_vec()), None)
+        else {
             panic!("the session does not fail for now");
         };
         assert!(why.starts_with("the account's key cannot be used"), "{why}");

@@ -1,4 +1,5 @@
-//! Uses DNS records to prove to an authority that the cluster controls a name (dns-01, RFC 8555, 8.4).
+//! Uses DNS records to prove to an authority that the cluster controls a name (dns-01, RFC 8555,
+//! 8.4).
 
 use crate::drivers::{dns, dns::ScriptEvaluator};
 use disco_model::network::dns::DnsAccess;
@@ -10,18 +11,29 @@ pub(super) struct DnsChallenge<'a> {
     /// The name of the record.
     record: String,
     evaluate: ScriptEvaluator<'a>,
-    /// The values of the TXT records that are already set. The status of a challenge does not show whether its record is set, because the
-    /// challenge may stay pending until the authority has checked the record.
+    /// The values of the TXT records that are already set. The status of a challenge does not show
+    /// whether its record is set, because the challenge may stay pending until the authority has
+    /// checked the record.
     given: RefCell<Vec<String>>,
 }
 
 impl<'a> DnsChallenge<'a> {
-    pub(super) fn new(access: &'a DnsAccess, name: &str, evaluate: ScriptEvaluator<'a>) -> DnsChallenge<'a> {
-        DnsChallenge { access, record: format!("_acme-challenge.{}", name.trim_start_matches("*.")), evaluate, given: RefCell::default() }
+    pub(super) fn new(
+        access: &'a DnsAccess,
+        name: &str,
+        evaluate: ScriptEvaluator<'a>,
+    ) -> DnsChallenge<'a> {
+        DnsChallenge {
+            access,
+            record: format!("_acme-challenge.{}", name.trim_start_matches("*.")),
+            evaluate,
+            given: RefCell::default(),
+        }
     }
 
-    /// Sets the DNS records, and then asks the authority to check them. Returns whether any record had to be set. The inner error is a
-    /// message for the user that says why a record cannot be set.
+    /// Sets the DNS records, and then asks the authority to check them. Returns whether any record
+    /// had to be set. The inner error is a message for the user that says why a record cannot be
+    /// set.
     pub(super) async fn give(&self, order: &mut Order) -> Result<Result<bool, String>, Error> {
         let before = self.given.borrow().len();
         let mut authorizations = order.authorizations();
@@ -30,7 +42,9 @@ impl<'a> DnsChallenge<'a> {
             if authorization.status != AuthorizationStatus::Pending {
                 continue;
             }
-            let mut challenge = authorization.challenge(ChallengeType::Dns01).ok_or(Error::Unsupported("dns-01"))?;
+            let mut challenge = authorization
+                .challenge(ChallengeType::Dns01)
+                .ok_or(Error::Unsupported("dns-01"))?;
             if challenge.status != ChallengeStatus::Pending {
                 continue;
             }
@@ -38,7 +52,9 @@ impl<'a> DnsChallenge<'a> {
             if self.given.borrow().contains(&text) {
                 continue;
             }
-            if let Err(why) = dns::set_text(self.access, &self.record, &text, true, self.evaluate).map_err(String::from) {
+            if let Err(why) = dns::set_text(self.access, &self.record, &text, true, self.evaluate)
+                .map_err(String::from)
+            {
                 return Ok(Err(format!("cannot set the DNS record {}: {why}", self.record)));
             }
             challenge.set_ready().await?;
@@ -53,7 +69,9 @@ impl<'a> DnsChallenge<'a> {
         while let Some(Ok(mut authorization)) = authorizations.next().await {
             let Some(challenge) = authorization.challenge(ChallengeType::Dns01) else { continue };
             let text = challenge.key_authorization().dns_value();
-            if let Err(why) = dns::set_text(self.access, &self.record, &text, false, self.evaluate).map_err(String::from) {
+            if let Err(why) = dns::set_text(self.access, &self.record, &text, false, self.evaluate)
+                .map_err(String::from)
+            {
                 log::warn!("cannot remove the DNS record {}: {why}", self.record);
             }
         }

@@ -1,8 +1,9 @@
-//! Checks whether a domain name points to this cluster. The check sends the same request that a certificate authority would send (http-01,
-//! RFC 8555, 8.3).
+//! Checks whether a domain name points to this cluster. The check sends the same request that a
+//! certificate authority would send (http-01, RFC 8555, 8.3).
 //!
-//! We check this ourselves before we order a certificate, because an authority allows only a few failed validations per hour. Our check
-//! also reports which address is wrong. Often the cause is a forgotten AAAA record.
+//! We check this ourselves before we order a certificate, because an authority allows only a few
+//! failed validations per hour. Our check also reports which address is wrong. Often the cause is a
+//! forgotten AAAA record.
 
 use disco_model::network::ingress::TEST_TOKEN;
 use std::{
@@ -27,19 +28,32 @@ pub(crate) struct NameProblem {
     pub has_address: bool,
 }
 
-/// Sends a challenge with a random token to every address of the name. Any node of the cluster can answer the challenge, because the answer
-/// consists only of the token and the thumbprint of the account's key.
+/// Sends a challenge with a random token to every address of the name. Any node of the cluster can
+/// answer the challenge, because the answer consists only of the token and the thumbprint of the
+/// account's key.
 ///
 /// # Errors
-/// An address does not give the right answer. The error names the first such address, and the DNS record to correct.
+/// An address does not give the right answer. The error names the first such address, and the DNS
+/// record to correct.
 pub(crate) fn leads_here(name: &str, thumbprint: &str) -> Result<(), NameProblem> {
-    let found = (name, PORT).to_socket_addrs().map(|addresses| addresses.map(|address| address.ip()).collect()).unwrap_or_default();
+    let found = (name, PORT)
+        .to_socket_addrs()
+        .map(|addresses| addresses.map(|address| address.ip()).collect())
+        .unwrap_or_default();
     check(name, found, PORT, thumbprint)
 }
 
-fn check(name: &str, addresses: BTreeSet<IpAddr>, port: u16, thumbprint: &str) -> Result<(), NameProblem> {
+fn check(
+    name: &str,
+    addresses: BTreeSet<IpAddr>,
+    port: u16,
+    thumbprint: &str,
+) -> Result<(), NameProblem> {
     if addresses.is_empty() {
-        let why = format!("DNS has no address for {name}: set an A record for it with the public address of this cluster");
+        let why = format!(
+            "DNS has no address for {name}: set an A record for it with the public address of \
+             this cluster"
+        );
         return Err(NameProblem { why, has_address: false });
     }
     for address in addresses.into_iter().take(ADDRESSES_MAX) {
@@ -47,11 +61,20 @@ fn check(name: &str, addresses: BTreeSet<IpAddr>, port: u16, thumbprint: &str) -
         let record = if address.is_ipv4() { "A" } else { "AAAA" };
         let what = match ask((address, port).into(), name, &token) {
             Ok(answer) if answer.trim_end().ends_with(&format!("{token}.{thumbprint}")) => continue,
-            // The authority follows redirects. A node does not, because a stranger could send it anywhere.
-            Ok(answer) if answer.split(' ').nth(1).is_some_and(|status| status.starts_with("30")) => {
-                format!("that redirects: let your CDN or proxy pass /.well-known/acme-challenge/ on to port {port}")
+            // The authority follows redirects. A node does not, because a stranger could send it
+            // anywhere.
+            Ok(answer)
+                if answer.split(' ').nth(1).is_some_and(|status| status.starts_with("30")) =>
+            {
+                format!(
+                    "that redirects: let your CDN or proxy pass /.well-known/acme-challenge/ on \
+                     to port {port}"
+                )
             }
-            Ok(_) => format!("something other than this cluster answers there: let your router or proxy pass port {port} on"),
+            Ok(_) => format!(
+                "something other than this cluster answers there: let your router or proxy pass \
+                 port {port} on"
+            ),
             Err(error) => format!("port {port} cannot be reached there ({error}): open it"),
         };
         let why = format!("{name} leads to {address}, but {what}, or correct the {record} record");
@@ -65,8 +88,11 @@ fn ask(address: SocketAddr, name: &str, token: &str) -> io::Result<String> {
     stream.set_read_timeout(Some(PATIENCE))?;
     stream.set_write_timeout(Some(PATIENCE))?;
     let path = format!("/.well-known/acme-challenge/{token}");
-    // Use HTTP/1.0: its responses are never chunked (RFC 9112, 6.1), so the response ends with the last byte of the body.
-    stream.write_all(format!("GET {path} HTTP/1.0\r\nHost: {name}\r\nUser-Agent: disco\r\n\r\n").as_bytes())?;
+    // Use HTTP/1.0: its responses are never chunked (RFC 9112, 6.1), so the response ends with the
+    // last byte of the body.
+    stream.write_all(
+        format!("GET {path} HTTP/1.0\r\nHost: {name}\r\nUser-Agent: disco\r\n\r\n").as_bytes(),
+    )?;
     let mut answer = Vec::new();
     stream.take(ANSWER_BYTES_MAX).read_to_end(&mut answer)?;
     Ok(String::from_utf8_lossy(&answer).into_owned())
@@ -81,20 +107,27 @@ mod tests {
         thread,
     };
 
-    /// A web server for one request, which answers with the request's token and this thumbprint. Like some proxies, it uses chunked
-    /// encoding if the client supports it.
+    /// A web server for one request, which answers with the request's token and this thumbprint.
+    /// Like some proxies, it uses chunked encoding if the client supports it.
     fn server(thumbprint: &'static str) -> u16 {
-        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).expect("loopback has free ports");
+        let listener =
+            TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).expect("loopback has free ports");
         let port = listener.local_addr().expect("it is bound").port();
         thread::spawn(move || {
             let (mut stream, _) = listener.accept().expect("the test connects");
-            let lines = BufReader::new(stream.try_clone().expect("it is open")).lines().map_while(Result::ok);
+            let lines = BufReader::new(stream.try_clone().expect("it is open"))
+                .lines()
+                .map_while(Result::ok);
             let head: Vec<String> = lines.take_while(|line| !line.is_empty()).collect();
             assert!(head.contains(&"Host: example.org".to_owned()), "{head:?}");
-            let token = head[0].split([' ', '/']).nth(4).expect("the path ends with the token").to_owned();
+            let token =
+                head[0].split([' ', '/']).nth(4).expect("the path ends with the token").to_owned();
             let answer = match head[0].ends_with("HTTP/1.0") {
                 true => format!("\r\n{token}.{thumbprint}"),
-                false => format!("Transfer-Encoding: chunked\r\n\r\n20\r\n{token}\r\n5\r\n.{thumbprint}\r\n0\r\n\r\n"),
+                false => format!(
+                    "Transfer-Encoding: \
+                     chunked\r\n\r\n20\r\n{token}\r\n5\r\n.{thumbprint}\r\n0\r\n\r\n"
+                ),
             };
             write!(stream, "HTTP/1.1 200 OK\r\n{answer}").expect("the test reads");
         });
@@ -106,18 +139,24 @@ mod tests {
         let local = || BTreeSet::from([IpAddr::from(Ipv4Addr::LOCALHOST)]);
         assert_eq!(check("example.org", local(), server("mine"), "mine"), Ok(()));
 
-        let trouble = check("example.org", local(), server("other"), "mine").expect_err("it is another cluster");
+        let trouble = check("example.org", local(), server("other"), "mine")
+            .expect_err("it is another cluster");
         assert!(
-            trouble.why.contains("127.0.0.1, but something other than this cluster answers there") && trouble.why.ends_with("the A record"),
+            trouble.why.contains("127.0.0.1, but something other than this cluster answers there")
+                && trouble.why.ends_with("the A record"),
             "{trouble:?}"
         );
         assert!(trouble.has_address);
 
-        let free = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).and_then(|listener| listener.local_addr()).expect("loopback has free ports");
-        let trouble = check("example.org", local(), free.port(), "mine").expect_err("nothing listens there");
+        let free = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))
+            .and_then(|listener| listener.local_addr())
+            .expect("loopback has free ports");
+        let trouble =
+            check("example.org", local(), free.port(), "mine").expect_err("nothing listens there");
         assert!(trouble.has_address && trouble.why.contains("cannot be reached"), "{trouble:?}");
 
-        let trouble = check("example.org", BTreeSet::new(), PORT, "mine").expect_err("there is no address");
+        let trouble =
+            check("example.org", BTreeSet::new(), PORT, "mine").expect_err("there is no address");
         assert!(!trouble.has_address && trouble.why.contains("set an A record"), "{trouble:?}");
     }
 }

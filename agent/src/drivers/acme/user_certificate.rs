@@ -1,5 +1,6 @@
-//! Reads a certificate that a user has stored as a secret. The secret is PEM text with the certificate, the certificates of its issuers,
-//! and the private key. The key may come before or after the certificates.
+//! Reads a certificate that a user has stored as a secret. The secret is PEM text with the
+//! certificate, the certificates of its issuers, and the private key. The key may come before or
+//! after the certificates.
 
 use disco_model::{network::certificate::CertificateResult, projects::secret::SecretValue};
 use pem::Pem;
@@ -15,7 +16,9 @@ use rustls::{
 pub(super) fn read(name: &str, source: &str, value: &SecretValue) -> CertificateResult {
     let source = source.to_owned();
     match parse(name, value) {
-        Ok((chain, key, (from_ms, until_ms))) => CertificateResult::Brought { source, chain, key, from_ms, until_ms },
+        Ok((chain, key, (from_ms, until_ms))) => {
+            CertificateResult::Brought { source, chain, key, from_ms, until_ms }
+        }
         Err(why) => CertificateResult::Unusable { source, why },
     }
 }
@@ -23,27 +26,45 @@ pub(super) fn read(name: &str, source: &str, value: &SecretValue) -> Certificate
 type Parsed = (String, SecretValue, (u64, u64));
 
 fn parse(name: &str, value: &SecretValue) -> Result<Parsed, String> {
-    // Leave out the libraries' error messages. They quote the input, which would leak the private key into the cluster's status.
-    let parts = pem::parse_many(value.as_bytes()).map_err(|_| "it is not PEM, or a part of it is damaged")?;
-    let (chain, others): (Vec<Pem>, Vec<Pem>) = parts.into_iter().partition(|part| part.tag() == "CERTIFICATE");
-    let first = chain.first().ok_or("it has no certificate (a block that begins with -----BEGIN CERTIFICATE-----)")?.contents();
-    let key = others.iter().find(|part| part.tag().ends_with("PRIVATE KEY")).ok_or("it has no private key")?;
-    if key.tag() == "ENCRYPTED PRIVATE KEY" || key.headers().iter().any(|(header, _)| header == "DEK-Info") {
+    // Leave out the libraries' error messages. They quote the input, which would leak the private
+    // key into the cluster's status.
+    let parts = pem::parse_many(value.as_bytes())
+        .map_err(|_| "it is not PEM, or a part of it is damaged")?;
+    let (chain, others): (Vec<Pem>, Vec<Pem>) =
+        parts.into_iter().partition(|part| part.tag() == "CERTIFICATE");
+    let first = chain
+        .first()
+        .ok_or("it has no certificate (a block that begins with -----BEGIN CERTIFICATE-----)")?
+        .contents();
+    let key = others
+        .iter()
+        .find(|part| part.tag().ends_with("PRIVATE KEY"))
+        .ok_or("it has no private key")?;
+    if key.tag() == "ENCRYPTED PRIVATE KEY"
+        || key.headers().iter().any(|(header, _)| header == "DEK-Info")
+    {
         return Err("its private key has a passphrase: `openssl pkey` removes it".into());
     }
     let key = SecretValue::new(pem::encode(key).into_bytes());
-    let usable = PrivateKeyDer::from_pem_slice(key.as_bytes()).map_err(|_| "its private key cannot be read")?;
+    let usable = PrivateKeyDer::from_pem_slice(key.as_bytes())
+        .map_err(|_| "its private key cannot be read")?;
     let ders = chain.iter().map(|part| CertificateDer::from(part.contents().to_vec())).collect();
     CertifiedKey::from_der(ders, usable, &default_provider()).map_err(|error| match error {
-        Error::InconsistentKeys(InconsistentKeys::KeyMismatch) => "its private key does not belong to its first certificate".to_owned(),
+        Error::InconsistentKeys(InconsistentKeys::KeyMismatch) => {
+            "its private key does not belong to its first certificate".to_owned()
+        }
         other => format!("it cannot be read: {other}"),
     })?;
     let certificate = CertificateDer::from(first);
-    let certificate = ParsedCertificate::try_from(&certificate).map_err(|error| format!("it cannot be read: {error}"))?;
+    let certificate = ParsedCertificate::try_from(&certificate)
+        .map_err(|error| format!("it cannot be read: {error}"))?;
     // A server name cannot contain `*`, so for a wildcard, check a sample name that it matches.
-    let server = ServerName::try_from(name.replace('*', "any")).map_err(|error| error.to_string())?;
+    let server =
+        ServerName::try_from(name.replace('*', "any")).map_err(|error| error.to_string())?;
     verify_server_name(&certificate, &server).map_err(|error| match error {
-        Error::InvalidCertificate(CertificateError::NotValidForNameContext { presented, .. }) => {
+        Error::InvalidCertificate(CertificateError::NotValidForNameContext {
+            presented, ..
+        }) => {
             format!("its certificate is not for {name}, but for {}", presented.join(", "))
         }
         other => format!("its certificate is not for {name}: {other}"),
@@ -61,14 +82,24 @@ mod tests {
         let make = |names: &[&str]| {
             let key = KeyPair::generate().expect("ring makes keys");
             let names: Vec<String> = names.iter().map(|name| (*name).to_owned()).collect();
-            let signed = CertificateParams::new(names).and_then(|wanted| wanted.self_signed(&key)).expect("the names are right");
+            let signed = CertificateParams::new(names)
+                .and_then(|wanted| wanted.self_signed(&key))
+                .expect("the names are right");
             (signed.pem(), key.serialize_pem())
         };
         let (chain, key) = make(&["example.org", "*.example.org"]);
         let (other, _) = make(&["example.com"]);
-        let read = |name: &str, text: String| match read(name, "secret 1", &SecretValue::new(text.into_bytes())) {
+        let read = |name: &str, text: String| match read(
+            name,
+            "secret 1",
+            &SecretValue::new(text.into_bytes()),
+        ) {
             CertificateResult::Brought { chain, key, from_ms, until_ms, .. } => {
-                assert!(from_ms < until_ms && !chain.contains("PRIVATE") && !key.as_text().expect("PEM is text").contains("CERTIFICATE"));
+                assert!(
+                    from_ms < until_ms
+                        && !chain.contains("PRIVATE")
+                        && !key.as_text().expect("PEM is text").contains("CERTIFICATE")
+                );
                 Ok(pem::parse_many(chain).expect("it is PEM").len())
             }
             CertificateResult::Unusable { why, .. } => Err(why),
@@ -76,7 +107,10 @@ mod tests {
         };
         // The second certificate is the issuer's.
         for text in [format!("{chain}{other}{key}"), format!("{key}\n{chain}{other}")] {
-            assert_eq!([read("example.org", text.clone()), read("www.example.org", text)], [Ok(2), Ok(2)]);
+            assert_eq!(
+                [read("example.org", text.clone()), read("www.example.org", text)],
+                [Ok(2), Ok(2)]
+            );
         }
         for (name, text, expected) in [
             ("example.com", format!("{chain}{key}"), "not for example.com, but for"),
@@ -84,17 +118,28 @@ mod tests {
             ("example.org", chain.clone(), "no private key"),
             ("example.org", key.clone(), "no certificate"),
             ("example.org", "hunter2".into(), "no certificate"),
-            ("example.org", format!("{chain}{}", key.replace("PRIVATE KEY", "ENCRYPTED PRIVATE KEY")), "has a passphrase"),
-            ("example.org", format!("{}{chain}", key.replacen("\n-----END", "\n\n-----END", 1)), "it"),
+            (
+                "example.org",
+                format!("{chain}{}", key.replace("PRIVATE KEY", "ENCRYPTED PRIVATE KEY")),
+                "has a passphrase",
+            ),
+            (
+                "example.org",
+                format!("{}{chain}", key.replacen("\n-----END", "\n\n-----END", 1)),
+                "it",
+            ),
             ("example.org", format!("{}{chain}", key.replacen("KEY-----", "KEY----", 1)), "it"),
         ] {
-            // The last two cases have damaged PEM lines, which the parser may tolerate. These cases check only that no error message
-            // reveals the key.
+            // The last two cases have damaged PEM lines, which the parser may tolerate. These cases
+            // check only that no error message reveals the key.
             let why = match read(name, text) {
                 Ok(_) if expected == "it" => continue,
                 read => read.expect_err(expected),
             };
-            let shows_key = key.lines().filter(|line| !line.starts_with('-')).any(|line| why.contains(&line[..16.min(line.len())]));
+            let shows_key = key
+                .lines()
+                .filter(|line| !line.starts_with('-'))
+                .any(|line| why.contains(&line[..16.min(line.len())]));
             assert!(why.contains(expected) && !why.contains("hunter2") && !shows_key, "{why}");
         }
     }

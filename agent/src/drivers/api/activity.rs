@@ -11,7 +11,8 @@ use std::sync::{
 pub enum ActivityKind {
     /// Work caused by a request. More requests are likely to follow.
     Asked,
-    /// Occasional work that the node does on its own, for example applying a change or reading a response from the provider.
+    /// Occasional work that the node does on its own, for example applying a change or reading a
+    /// response from the provider.
     Routine,
 }
 
@@ -40,10 +41,15 @@ impl Activity {
         let _ = self.note.try_send(());
     }
 
-    /// Waits for the next signal. Signals since the last call are combined: the result is `Asked` if any of them was `Asked`.
+    /// Waits for the next signal. Signals since the last call are combined: the result is `Asked`
+    /// if any of them was `Asked`.
     pub async fn wait(&self) -> ActivityKind {
         self.noted.recv().await.expect("`self` also holds the sender");
-        if self.asked.swap(false, Ordering::Acquire) { ActivityKind::Asked } else { ActivityKind::Routine }
+        if self.asked.swap(false, Ordering::Acquire) {
+            ActivityKind::Asked
+        } else {
+            ActivityKind::Routine
+        }
     }
 }
 

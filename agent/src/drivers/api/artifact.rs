@@ -1,9 +1,11 @@
-//! `GET /artifact/<sha256>`: a machine that is about to join downloads the daemon's program from an existing node.
+//! `GET /artifact/<sha256>`: a machine that is about to join downloads the daemon's program from an
+//! existing node.
 //!
-//! As with the gRPC call `Join`, the caller needs no certificate. Instead it sends a *pass*, a credential that it derives from its join
-//! token. The pass allows only this download, and stays valid for as long as the token does. A download does not use up the token. Requests
-//! with a wrong pass are rate-limited, like `Join` requests with a wrong token. Only a few downloads run at once, and each has a time
-//! limit.
+//! As with the gRPC call `Join`, the caller needs no certificate. Instead it sends a *pass*, a
+//! credential that it derives from its join token. The pass allows only this download, and stays
+//! valid for as long as the token does. A download does not use up the token. Requests with a wrong
+//! pass are rate-limited, like `Join` requests with a wrong token. Only a few downloads run at
+//! once, and each has a time limit.
 
 use super::{
     Api,
@@ -60,19 +62,35 @@ async fn answer(api: &Arc<Api>, request: &Request<()>) -> Result<Response<Body>,
     }
     let named = request.uri().path().strip_prefix("/artifact/").and_then(Digest::parse);
     let wanted = named.ok_or_else(|| {
-        refusal(StatusCode::BAD_REQUEST, "the path must be /artifact/ followed by the program's SHA-256 in lower-case hex digits")
+        refusal(
+            StatusCode::BAD_REQUEST,
+            "the path must be /artifact/ followed by the program's SHA-256 in lower-case hex \
+             digits",
+        )
     })?;
     admit(api, request).await?;
     let busy = || {
-        refusal(StatusCode::TOO_MANY_REQUESTS, "this node already sends as many programs as it can; ask another node, or try again later")
+        refusal(
+            StatusCode::TOO_MANY_REQUESTS,
+            "this node already sends as many programs as it can; ask another node, or try again \
+             later",
+        )
     };
     let place = api.fetches.clone().try_acquire_arc().ok_or_else(busy)?;
     api.activity.note(ActivityKind::Asked);
-    let unreadable = |error: io::Error| (StatusCode::INTERNAL_SERVER_ERROR, format!("cannot read the program: {error}"));
+    let unreadable = |error: io::Error| {
+        (StatusCode::INTERNAL_SERVER_ERROR, format!("cannot read the program: {error}"))
+    };
     let outgoing = api.artifacts.send(wanted).await.map_err(unreadable)?;
-    let outgoing = outgoing.ok_or_else(|| refusal(StatusCode::NOT_FOUND, "this node does not have that program"))?;
+    let outgoing = outgoing
+        .ok_or_else(|| refusal(StatusCode::NOT_FOUND, "this node does not have that program"))?;
     let length = outgoing.length;
-    let sending = ArtifactStream::begin(api.peers.spawner(), outgoing.chunks, place, Duration::from_millis(ARTIFACT_FETCH_MS_MAX));
+    let sending = ArtifactStream::begin(
+        api.peers.spawner(),
+        outgoing.chunks,
+        place,
+        Duration::from_millis(ARTIFACT_FETCH_MS_MAX),
+    );
     Ok(download(length, sending))
 }
 
@@ -81,19 +99,27 @@ async fn admit(api: &Arc<Api>, request: &Request<()>) -> Result<(), Refused> {
     if api.authorizer.admin_or_manager(&bare(request), "fetch programs").is_ok() {
         return Ok(());
     }
-    let too_many = || (StatusCode::TOO_MANY_REQUESTS, "too many requests at once; try again in a second".to_owned());
+    let too_many = || {
+        (
+            StatusCode::TOO_MANY_REQUESTS,
+            "too many requests at once; try again in a second".to_owned(),
+        )
+    };
     let throttle: &Throttle = &api.throttle;
     if !throttle.may_check(source_of(request.extensions()), Instant::now()) {
         return Err(too_many());
     }
-    let shown = request.headers().get(http::header::AUTHORIZATION).and_then(|value| value.to_str().ok());
-    let text = shown.and_then(|text| text.strip_prefix("Bearer ")).filter(|text| text.len() <= PASS_BYTES_MAX);
+    let shown =
+        request.headers().get(http::header::AUTHORIZATION).and_then(|value| value.to_str().ok());
+    let text = shown
+        .and_then(|text| text.strip_prefix("Bearer "))
+        .filter(|text| text.len() <= PASS_BYTES_MAX);
     let why = match text.and_then(|text| token_of(&api.trust, text)) {
         None => "this download needs the header `Authorization: Bearer DISCOFETCH1-…`".to_owned(),
         Some(token) => match api.replica.ask(Principal::Joiner, Ask::Fetch { token }).await {
             Answer::Written { .. } => {
-                // The caller has a valid token. Mark its connection as accepted, so that the server does not close it to make room for
-                // unknown callers.
+                // The caller has a valid token. Mark its connection as accepted, so that the server
+                // does not close it to make room for unknown callers.
                 if let Some(standing) = request.extensions().get::<CallerStatusHandle>() {
                     standing.set(true);
                 }
@@ -102,7 +128,10 @@ async fn admit(api: &Arc<Api>, request: &Request<()>) -> Result<(), Refused> {
             Answer::Refused { code: "token_unknown", why, .. } => why,
             other => {
                 let status = into_status(other);
-                return Err((StatusCode::SERVICE_UNAVAILABLE, format!("{} ({})", status.message(), code_of(&status))));
+                return Err((
+                    StatusCode::SERVICE_UNAVAILABLE,
+                    format!("{} ({})", status.message(), code_of(&status)),
+                ));
             }
         },
     };
@@ -110,12 +139,14 @@ async fn admit(api: &Arc<Api>, request: &Request<()>) -> Result<(), Refused> {
         return Err(too_many());
     }
     let _refusal = throttle.refusals.try_acquire().ok_or_else(too_many)?;
-    async_io::Timer::after(REFUSAL_DELAY + REFUSAL_DELAY.mul_f32(disco_pki::random_fraction())).await;
+    async_io::Timer::after(REFUSAL_DELAY + REFUSAL_DELAY.mul_f32(disco_pki::random_fraction()))
+        .await;
     Err((StatusCode::FORBIDDEN, why))
 }
 
-/// Returns the token from which the pass was derived. Also accepts a plain token, because machines launched by release 69c97c8 send the
-/// token instead of a pass. The replica refuses it once the upgrade is finished (`logic/compat/tokens.rs`).
+/// Returns the token from which the pass was derived. Also accepts a plain token, because machines
+/// launched by release 69c97c8 send the token instead of a pass. The replica refuses it once the
+/// upgrade is finished (`logic/compat/tokens.rs`).
 fn token_of(trust: &disco_pki::TlsTrust, text: &str) -> Option<PresentedToken> {
     match text.parse::<disco_pki::FetchToken>() {
         Ok(pass) => pass.0.check(&trust.authorities(), SignaturePurpose::Fetch),
@@ -123,13 +154,15 @@ fn token_of(trust: &disco_pki::TlsTrust, text: &str) -> Option<PresentedToken> {
     }
 }
 
-/// Returns a request that holds only the information about the caller, without the request's body, method and path.
+/// Returns a request that holds only the information about the caller, without the request's body,
+/// method and path.
 fn bare(request: &Request<()>) -> tonic::Request<()> {
     tonic::Request::from_parts(Default::default(), request.extensions().clone(), ())
 }
 
-/// The chunks of one download, with a time limit. The stream cannot enforce the limit itself, because it is not polled if the client stops
-/// reading. So when the time is up, a separate timer task stops reading the file and frees the slot for the next download.
+/// The chunks of one download, with a time limit. The stream cannot enforce the limit itself,
+/// because it is not polled if the client stops reading. So when the time is up, a separate timer
+/// task stops reading the file and frees the slot for the next download.
 pub(super) struct ArtifactStream {
     chunks: futures_lite::stream::Boxed<io::Result<Bytes>>,
     ends_at: Instant,
@@ -166,9 +199,14 @@ impl ArtifactStream {
 impl Stream for ArtifactStream {
     type Item = io::Result<Bytes>;
 
-    fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<io::Result<Bytes>>> {
+    fn poll_next(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<io::Result<Bytes>>> {
         match self.chunks.poll_next(cx) {
-            Poll::Ready(None) if Instant::now() >= self.ends_at => Poll::Ready(Some(Err(io::ErrorKind::TimedOut.into()))),
+            Poll::Ready(None) if Instant::now() >= self.ends_at => {
+                Poll::Ready(Some(Err(io::ErrorKind::TimedOut.into())))
+            }
             polled => polled,
         }
     }
@@ -188,12 +226,24 @@ mod tests {
         let mut sending = ArtifactStream::begin(&spawner, chunks, place, Duration::from_millis(50));
         block_on(spawner.0.run(async {
             file.send(Ok(Bytes::from_static(b"piece"))).await.expect("the channel has a receiver");
-            // The slot should become free, even though `sending` still exists and has never been polled.
+            // The slot should become free, even though `sending` still exists and has never been
+            // polled.
             let _next = places.acquire().await;
             assert!(file.is_closed(), "the file should no longer be read");
-            assert_eq!(sending.next().await.expect("the stream has a first piece").expect("the first piece is data"), "piece");
-            let ended = sending.next().await.expect("the stream should report an error, not just end");
-            assert_eq!(ended.expect_err("the download should have timed out").kind(), io::ErrorKind::TimedOut);
+            assert_eq!(
+                sending
+                    .next()
+                    .await
+                    .expect("the stream has a first piece")
+                    .expect("the first piece is data"),
+                "piece"
+            );
+            let ended =
+                sending.next().await.expect("the stream should report an error, not just end");
+            assert_eq!(
+                ended.expect_err("the download should have timed out").kind(),
+                io::ErrorKind::TimedOut
+            );
         }));
     }
 }

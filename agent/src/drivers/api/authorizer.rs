@@ -1,8 +1,9 @@
 //! Authorization: identifies the caller of each service method and checks what that caller may do.
 //!
-//! TLS has already proved that the caller holds the key of its certificate. `CallerVerifier` knows whether the certificate's owner still
-//! belongs to the cluster, and in which role. A manager has the rights of an administrator, because it holds the CA keys and could issue an
-//! administrator's certificate to itself anyway.
+//! TLS has already proved that the caller holds the key of its certificate. `CallerVerifier` knows
+//! whether the certificate's owner still belongs to the cluster, and in which role. A manager has
+//! the rights of an administrator, because it holds the CA keys and could issue an administrator's
+//! certificate to itself anyway.
 
 use disco_model::{
     base::ids::NodeId,
@@ -45,27 +46,32 @@ impl Authorizer {
         self.callers.access().nodes.len().saturating_sub(1)
     }
 
-    /// A number that identifies the caller if this node accepts its certificate; `None` for all other callers.
+    /// A number that identifies the caller if this node accepts its certificate; `None` for all
+    /// other callers.
     pub fn knows(&self, caller: &Caller) -> Option<u64> {
         match self.callers.check(caller).ok()?.principal {
             Principal::Node(node) => Some(node.0),
             // Administrators have no id number: derive one from the hash of the certificate.
             Principal::Admin | Principal::Deploy(..) | Principal::Reader => {
-                disco_pki::sha256(caller.certificate.as_deref()?).first_chunk().map(|first| u64::from_be_bytes(*first))
+                disco_pki::sha256(caller.certificate.as_deref()?)
+                    .first_chunk()
+                    .map(|first| u64::from_be_bytes(*first))
             }
             Principal::Joiner | Principal::Task(..) | Principal::Script { .. } => None,
         }
     }
 
-    /// Returns the leader's address if the caller has a certificate of this cluster but is missing from this node's list of nodes. This
-    /// happens when this node used to be a manager and is now a worker. The caller still has this node's address, but a worker has no
-    /// current list of nodes. The caller learns only the leader's address. The leader then decides whether the caller still belongs to the
-    /// cluster.
+    /// Returns the leader's address if the caller has a certificate of this cluster but is missing
+    /// from this node's list of nodes. This happens when this node used to be a manager and is now
+    /// a worker. The caller still has this node's address, but a worker has no current list of
+    /// nodes. The caller learns only the leader's address. The leader then decides whether the
+    /// caller still belongs to the cluster.
     pub(crate) fn leader_for_unlisted<T>(&self, request: &Request<T>) -> Option<(NodeId, String)> {
         self.unlisted(request).and_then(|_| self.leader())
     }
 
-    /// The caller, if it has a node's certificate of this cluster but is missing from this node's list of nodes.
+    /// The caller, if it has a node's certificate of this cluster but is missing from this node's
+    /// list of nodes.
     pub(crate) fn unlisted<T>(&self, request: &Request<T>) -> Option<NodeId> {
         match self.callers.check(request.extensions().get::<Caller>()?) {
             Err(Refusal::Unknown(node)) => Some(node),
@@ -73,16 +79,23 @@ impl Authorizer {
         }
     }
 
-    /// Accepts an administrator or a manager. `what` completes "only administrators and managers may …".
+    /// Accepts an administrator or a manager. `what` completes "only administrators and managers
+    /// may …".
     ///
     /// # Errors
     /// `denied`, or the reason why this node does not accept the caller at all.
-    pub(crate) fn admin_or_manager<T>(&self, request: &Request<T>, what: &str) -> Result<Principal, Status> {
+    pub(crate) fn admin_or_manager<T>(
+        &self,
+        request: &Request<T>,
+        what: &str,
+    ) -> Result<Principal, Status> {
         let admitted = self.check(request)?;
         match admitted.principal {
             Principal::Admin => Ok(Principal::Admin),
             Principal::Node(_) if admitted.manager => Ok(Principal::Admin),
-            Principal::Node(node) => Err(denied(format!("node {node} is a worker; only administrators and managers may {what}"))),
+            Principal::Node(node) => Err(denied(format!(
+                "node {node} is a worker; only administrators and managers may {what}"
+            ))),
             Principal::Deploy(project, _) => Err(denied(only_deploys(&project))),
             Principal::Reader => Err(denied(ONLY_READS)),
             Principal::Joiner | Principal::Task(..) | Principal::Script { .. } => {
@@ -91,9 +104,13 @@ impl Authorizer {
         }
     }
 
-    /// Like `admin_or_manager`, but also accepts a deploy certificate, which is limited to one project. The replica decides what
-    /// the holder of such a certificate may do.
-    pub(crate) fn admin_manager_or_deployer<T>(&self, request: &Request<T>, what: &str) -> Result<Principal, Status> {
+    /// Like `admin_or_manager`, but also accepts a deploy certificate, which is limited to one
+    /// project. The replica decides what the holder of such a certificate may do.
+    pub(crate) fn admin_manager_or_deployer<T>(
+        &self,
+        request: &Request<T>,
+        what: &str,
+    ) -> Result<Principal, Status> {
         match self.check(request)?.principal {
             deploys @ Principal::Deploy(..) => Ok(deploys),
             _ => self.admin_or_manager(request, what),
@@ -101,38 +118,65 @@ impl Authorizer {
     }
 
     /// Like `admin_or_manager`, but also accepts a certificate for monitoring.
-    pub(crate) fn admin_manager_or_reader<T>(&self, request: &Request<T>, what: &str) -> Result<Principal, Status> {
+    pub(crate) fn admin_manager_or_reader<T>(
+        &self,
+        request: &Request<T>,
+        what: &str,
+    ) -> Result<Principal, Status> {
         match self.check(request)?.principal {
             Principal::Reader => Ok(Principal::Reader),
             _ => self.admin_or_manager(request, what),
         }
     }
 
-    /// Accepts managers, and every certificate of the list of administrators. The replica decides what its holder may read.
-    pub(crate) fn listed_or_manager<T>(&self, request: &Request<T>, what: &str) -> Result<Principal, Status> {
+    /// Accepts managers, and every certificate of the list of administrators. The replica decides
+    /// what its holder may read.
+    pub(crate) fn listed_or_manager<T>(
+        &self,
+        request: &Request<T>,
+        what: &str,
+    ) -> Result<Principal, Status> {
         match self.check(request)?.principal {
             limited @ (Principal::Deploy(..) | Principal::Reader) => Ok(limited),
             _ => self.admin_or_manager(request, what),
         }
     }
 
-    /// Accepts those who may read the logs of this service: `disco apply` shows the last lines of a task that has crashed.
-    pub(crate) fn reader_of_logs<T>(&self, request: &Request<T>, service: &str) -> Result<Principal, Status> {
+    /// Accepts those who may read the logs of this service: `disco apply` shows the last lines of a
+    /// task that has crashed.
+    pub(crate) fn reader_of_logs<T>(
+        &self,
+        request: &Request<T>,
+        service: &str,
+    ) -> Result<Principal, Status> {
         match self.admin_manager_or_deployer(request, "read logs")? {
-            Principal::Deploy(project, _) if service.is_empty() || !project.owns(service) => Err(denied(only_deploys(&project))),
+            Principal::Deploy(project, _) if service.is_empty() || !project.owns(service) => {
+                Err(denied(only_deploys(&project)))
+            }
             principal => Ok(principal),
         }
     }
 
-    /// Accepts an administrator or a manager, and returns the caller as an `CertificateRequester`. The list of administrators records the issuer of each
-    /// certificate. `here` is the id of this node.
-    pub fn issuer<T>(&self, request: &Request<T>, what: &str, here: NodeId) -> Result<CertificateRequester, Status> {
+    /// Accepts an administrator or a manager, and returns the caller as an `CertificateRequester`.
+    /// The list of administrators records the issuer of each certificate. `here` is the id of this
+    /// node.
+    pub fn issuer<T>(
+        &self,
+        request: &Request<T>,
+        what: &str,
+        here: NodeId,
+    ) -> Result<CertificateRequester, Status> {
         self.admin_or_manager(request, what)?;
-        let Some(certificate) = caller(request).certificate.as_ref() else { return Ok(CertificateRequester::Socket(here)) };
-        let identity = Identity::read(certificate).map_err(|error| unknown_caller(error.to_string()))?;
+        let Some(certificate) = caller(request).certificate.as_ref() else {
+            return Ok(CertificateRequester::Socket(here));
+        };
+        let identity =
+            Identity::read(certificate).map_err(|error| unknown_caller(error.to_string()))?;
         Ok(match identity.subject {
             Subject::Node(node) => CertificateRequester::Node(node),
-            Subject::Admin(_) | Subject::Deploy(..) | Subject::Read(_) => CertificateRequester::Admin(PublicKey(identity.public_key)),
+            Subject::Admin(_) | Subject::Deploy(..) | Subject::Read(_) => {
+                CertificateRequester::Admin(PublicKey(identity.public_key))
+            }
         })
     }
 
@@ -142,13 +186,15 @@ impl Authorizer {
         (!matches!(identity.subject, Subject::Node(_))).then_some(identity.public_key)
     }
 
-    /// Whether this node has received the cluster's lists of nodes and administrators. Right after startup, the node does not have the
-    /// lists yet. Until it does, a caller may belong to the cluster although this node has no entry for it.
+    /// Whether this node has received the cluster's lists of nodes and administrators. Right after
+    /// startup, the node does not have the lists yet. Until it does, a caller may belong to the
+    /// cluster although this node has no entry for it.
     pub(crate) fn has_learned(&self) -> bool {
         !self.callers.access().authorities.trusted.is_empty()
     }
 
-    /// The administrators whose certificates are accepted; `None` while the cluster keeps no list of them.
+    /// The administrators whose certificates are accepted; `None` while the cluster keeps no list
+    /// of them.
     pub fn admins(&self) -> Option<AdminAccess> {
         self.callers.access().authorities.admins.clone()
     }
@@ -160,7 +206,9 @@ impl Authorizer {
     pub fn node<T>(&self, request: &Request<T>) -> Result<NodeId, Status> {
         match self.check(request)?.principal {
             Principal::Node(node) => Ok(node),
-            Principal::Admin | Principal::Deploy(..) | Principal::Reader => Err(denied("only nodes may do this, not administrators")),
+            Principal::Admin | Principal::Deploy(..) | Principal::Reader => {
+                Err(denied("only nodes may do this, not administrators"))
+            }
             Principal::Joiner | Principal::Task(..) | Principal::Script { .. } => {
                 Err(unknown_caller("only nodes of the cluster may do this"))
             }
@@ -168,11 +216,20 @@ impl Authorizer {
     }
 
     /// Like `node`, and also returns the raw public key of that node.
-    pub(crate) fn node_and_key<T>(&self, request: &Request<T>) -> Result<(NodeId, Vec<u8>), Status> {
+    pub(crate) fn node_and_key<T>(
+        &self,
+        request: &Request<T>,
+    ) -> Result<(NodeId, Vec<u8>), Status> {
         let node = self.node(request)?;
         let access = self.callers.access();
-        let key = access.nodes.iter().find(|(known, _, _)| *known == node).map(|(_, key, _)| key.clone());
-        Ok((node, key.ok_or_else(|| unknown_caller(format!("node {node} is not a node of this cluster")))?))
+        let key =
+            access.nodes.iter().find(|(known, _, _)| *known == node).map(|(_, key, _)| key.clone());
+        Ok((
+            node,
+            key.ok_or_else(|| {
+                unknown_caller(format!("node {node} is not a node of this cluster"))
+            })?,
+        ))
     }
 
     /// Accepts a manager. `what` completes "only managers may …".
@@ -185,21 +242,26 @@ impl Authorizer {
             AdmittedCaller { principal: Principal::Node(node), .. } => {
                 Err(denied(format!("node {node} is a worker; only managers may {what}")))
             }
-            AdmittedCaller { principal: Principal::Admin | Principal::Deploy(..) | Principal::Reader, .. } => {
-                Err(denied(format!("only managers may {what}, not administrators")))
-            }
-            AdmittedCaller { principal: Principal::Joiner | Principal::Task(..) | Principal::Script { .. }, .. } => {
-                Err(unknown_caller(format!("only managers may {what}")))
-            }
+            AdmittedCaller {
+                principal: Principal::Admin | Principal::Deploy(..) | Principal::Reader,
+                ..
+            } => Err(denied(format!("only managers may {what}, not administrators"))),
+            AdmittedCaller {
+                principal: Principal::Joiner | Principal::Task(..) | Principal::Script { .. },
+                ..
+            } => Err(unknown_caller(format!("only managers may {what}"))),
         }
     }
 
     fn check<T>(&self, request: &Request<T>) -> Result<AdmittedCaller, Status> {
         let admitted = self.callers.check(caller(request));
         if let Some(standing) = request.extensions().get::<CallerStatusHandle>() {
-            // Tell the server whether the caller is accepted. A removed node still has a valid certificate, but the server must not close
-            // an accepted caller's connection to make room for a removed node.
-            standing.set(admitted.as_ref().is_ok_and(|admitted| admitted.principal != Principal::Joiner));
+            // Tell the server whether the caller is accepted. A removed node still has a valid
+            // certificate, but the server must not close an accepted caller's connection to make
+            // room for a removed node.
+            standing.set(
+                admitted.as_ref().is_ok_and(|admitted| admitted.principal != Principal::Joiner),
+            );
         }
         admitted.map_err(|refusal| match refusal {
             Refusal::Removed(_) => refuse("removed", refusal.to_string()),
@@ -241,13 +303,22 @@ mod tests {
             ..AllowedCallers::default()
         }));
         let from = |node: Option<u64>, uid| {
-            let certificate = node.map(|id| Arc::from(authority.sign_node(NodeId(id), &key, 1).expect("32 bytes")));
+            let certificate = node
+                .map(|id| Arc::from(authority.sign_node(NodeId(id), &key, 1).expect("32 bytes")));
             let mut request = Request::new(());
-            request.extensions_mut().insert(Caller { certificate, address: "127.0.0.1:1".into(), uid, session: None });
+            request.extensions_mut().insert(Caller {
+                certificate,
+                address: "127.0.0.1:1".into(),
+                uid,
+                session: None,
+            });
             request
         };
-        let code = |result: Result<(), Status>| result.err().map_or("ok".to_owned(), |status| code_of(&status).to_owned());
-        // Each row has a caller and the expected result codes of `admin_or_manager`, `node` and `manager`.
+        let code = |result: Result<(), Status>| {
+            result.err().map_or("ok".to_owned(), |status| code_of(&status).to_owned())
+        };
+        // Each row has a caller and the expected result codes of `admin_or_manager`, `node` and
+        // `manager`.
         let table = [
             (from(None, Some(0)), ["ok", "denied", "denied"]),
             (from(None, Some(1001)), ["unauthenticated"; 3]),

@@ -1,5 +1,5 @@
-//! Handles backups of the cluster's state. Encrypts backups for download by a user or for upload to the bucket. Also receives the backups
-//! that users want to restore.
+//! Handles backups of the cluster's state. Encrypts backups for download by a user or for upload to
+//! the bucket. Also receives the backups that users want to restore.
 
 use super::{Api, programs, tasks::logs::Replies};
 use crate::drivers::copies::bucket::BucketFiles;
@@ -23,20 +23,28 @@ use proto::{
 use std::{io, sync::Arc};
 use tonic::{Status, Streaming};
 
-/// Makes the encrypted backup file, and returns it as a stream of pieces. The backup must include the log entry at `index`.
+/// Makes the encrypted backup file, and returns it as a stream of pieces. The backup must include
+/// the log entry at `index`.
 ///
 /// # Errors
-/// This node has not applied the entry at `index` yet, or the cluster has no passphrase for backups.
+/// This node has not applied the entry at `index` yet, or the cluster has no passphrase for
+/// backups.
 pub(super) async fn make(api: &Api, index: u64) -> Result<Replies<v1::BackupPiece>, Status> {
     let answer = api.replica.ask(Principal::Admin, Request::Backup { index }).await;
     let Answer::Backup(backup) = answer else { return Err(into_status(answer)) };
-    let file = helpers::unblock(move || sealed(*backup)).await.map_err(|error| refuse("invalid", error.to_string()))?;
+    let file = helpers::unblock(move || sealed(*backup))
+        .await
+        .map_err(|error| refuse("invalid", error.to_string()))?;
     let starts = (0..file.len()).step_by(BACKUP_PIECE_BYTES);
-    let piece = move |from: usize| v1::BackupPiece { data: file[from..file.len().min(from + BACKUP_PIECE_BYTES)].to_vec(), nodes: 0 };
+    let piece = move |from: usize| v1::BackupPiece {
+        data: file[from..file.len().min(from + BACKUP_PIECE_BYTES)].to_vec(),
+        nodes: 0,
+    };
     Ok(Box::pin(stream::iter(starts.map(piece).map(Ok))))
 }
 
-/// Stores the backup and its images in the bucket, and reports the result to the replica as `BackupUploaded`.
+/// Stores the backup and its images in the bucket, and reports the result to the replica as
+/// `BackupUploaded`.
 pub fn upload(api: &Arc<Api>, id: u64, (access, backup): (BucketAccess, PlainBackup)) {
     let spawner = api.peers.spawner();
     let api = api.clone();
@@ -47,16 +55,25 @@ pub fn upload(api: &Arc<Api>, id: u64, (access, backup): (BucketAccess, PlainBac
     spawner.0.spawn(upload).detach();
 }
 
-/// The images go first, so that the file in the bucket names none that is still on its way. If one fails, the file is stored without it.
+/// The images go first, so that the file in the bucket names none that is still on its way. If one
+/// fails, the file is stored without it.
 async fn store(api: &Api, access: &BucketAccess, backup: PlainBackup) -> Result<(), String> {
-    let bucket = Arc::new(BucketFiles::new(access, api.copies.clone()).map_err(|error| error.to_string())?);
+    let bucket =
+        Arc::new(BucketFiles::new(access, api.copies.clone()).map_err(|error| error.to_string())?);
     let images = api.images.back_up(&backup, bucket.clone()).await;
-    helpers::unblock(move || bucket.put_object(FILE, &sealed(backup)?)).await.map_err(|error| error.to_string()).and(images)
+    helpers::unblock(move || bucket.put_object(FILE, &sealed(backup)?))
+        .await
+        .map_err(|error| error.to_string())
+        .and(images)
 }
 
 fn sealed(PlainBackup { key, content, .. }: PlainBackup) -> io::Result<Vec<u8>> {
     let key = age::Key::from_bytes(key.as_bytes());
-    let key = key.ok_or_else(|| io::Error::other(format!("the secret `{BACKUP_KEY}` is not a valid key; `disco backup FILE` sets it")))?;
+    let key = key.ok_or_else(|| {
+        io::Error::other(format!(
+            "the secret `{BACKUP_KEY}` is not a valid key; `disco backup FILE` sets it"
+        ))
+    })?;
     Ok(key.seal(content.as_bytes()))
 }
 
@@ -64,9 +81,14 @@ fn sealed(PlainBackup { key, content, .. }: PlainBackup) -> io::Result<Vec<u8>> 
 ///
 /// # Errors
 /// The content is too large or incomplete, or the cluster is not new.
-pub(super) async fn restore(api: &Api, mut pieces: Streaming<v1::BackupPiece>) -> Result<v1::Done, Status> {
-    let _one_at_a_time =
-        api.snapshots.try_lock().ok_or_else(|| refuse("busy", "this node is already receiving a program or a snapshot"))?;
+pub(super) async fn restore(
+    api: &Api,
+    mut pieces: Streaming<v1::BackupPiece>,
+) -> Result<v1::Done, Status> {
+    let _one_at_a_time = api
+        .snapshots
+        .try_lock()
+        .ok_or_else(|| refuse("busy", "this node is already receiving a program or a snapshot"))?;
     let mut content = Vec::new();
     let mut nodes = 0;
     while let Some(piece) = programs::next(&mut pieces).await? {
@@ -76,7 +98,11 @@ pub(super) async fn restore(api: &Api, mut pieces: Streaming<v1::BackupPiece>) -
         content.extend(piece.data);
         nodes = piece.nodes;
     }
-    match api.replica.ask(Principal::Admin, Request::Restore { content: SecretValue::new(content), nodes }).await {
+    match api
+        .replica
+        .ask(Principal::Admin, Request::Restore { content: SecretValue::new(content), nodes })
+        .await
+    {
         Answer::Written { .. } => Ok(v1::Done {}),
         other => Err(into_status(other)),
     }

@@ -1,7 +1,7 @@
 //! Has a node build the archive of a push (`disco_model::projects::builds`).
 //!
-//! This manager passes the client's sources to `disco-build`, and its log back. A build that has begun needs no leader. The code
-//! `unavailable` tells the client that another try may succeed.
+//! This manager passes the client's sources to `disco-build`, and its log back. A build that has
+//! begun needs no leader. The code `unavailable` tells the client that another try may succeed.
 
 use super::{
     Api,
@@ -25,8 +25,8 @@ use disco_model::{
 use futures_lite::{StreamExt, stream};
 use proto::{
     v1::{
-        self, exec_input::Input, exec_output::Output, forward_reply::Reply, forward_request::Request as Wire, push_progress::Progress,
-        write_request::Op,
+        self, exec_input::Input, exec_output::Output, forward_reply::Reply,
+        forward_request::Request as Wire, push_progress::Progress, write_request::Op,
     },
     wire::{
         from_proto,
@@ -59,17 +59,26 @@ impl Build {
     ///
     /// # Errors
     /// It may not build, or the order is malformed.
-    pub(super) fn allowed(principal: &Principal, name: &str, start: &v1::BuildStart) -> Result<BuildOrder, Status> {
+    pub(super) fn allowed(
+        principal: &Principal,
+        name: &str,
+        start: &v1::BuildStart,
+    ) -> Result<BuildOrder, Status> {
         let order = from_proto::build_order(start)?;
         match principal {
-            _ if owner(name).as_ref() != Some(&order.project) => Err(refuse("invalid", "a build makes an image of its own project")),
+            _ if owner(name).as_ref() != Some(&order.project) => {
+                Err(refuse("invalid", "a build makes an image of its own project"))
+            }
             Principal::Admin => Ok(order),
-            Principal::Deploy(_, rights) if rights.is_none_or(Permissions::may_build) => Ok(BuildOrder { options: None, ..order }),
+            Principal::Deploy(_, rights) if rights.is_none_or(Permissions::may_build) => {
+                Ok(BuildOrder { options: None, ..order })
+            }
             _ => Err(denied(Permission::Builds.missing(GIVES))),
         }
     }
 
-    /// Waits for the build's turn, and returns the archive of the image `name`. If the build fails, the archive ends with an error.
+    /// Waits for the build's turn, and returns the archive of the image `name`. If the build fails,
+    /// the archive ends with an error.
     ///
     /// # Errors
     /// The build cannot begin.
@@ -80,23 +89,38 @@ impl Build {
         sources: Streaming<v1::ImagePiece>,
         progress: Sender<Result<v1::PushProgress, Status>>,
     ) -> Result<Replies<Vec<u8>>, Status> {
-        let index = write(api, Op::BuildStart(v1::BuildStart { order: codec::encode(&order) })).await?;
-        let build = Build { api: api.clone(), service: service_name(&order.project, index), progress };
+        let index =
+            write(api, Op::BuildStart(v1::BuildStart { order: codec::encode(&order) })).await?;
+        let build =
+            Build { api: api.clone(), service: service_name(&order.project, index), progress };
         let (task, status) = build.until_started().await?;
         let node = status.nodes.iter().find(|node| node.id == task.node).ok_or_else(gone)?;
         build.log(format!("building on {} ({})\n", node.name, order.architecture).into()).await;
-        let earlier = status.images.iter().find(|image| image.name == name).and_then(|image| image.digest.parse().ok());
+        let earlier = status
+            .images
+            .iter()
+            .find(|image| image.name == name)
+            .and_then(|image| image.digest.parse().ok());
         let given = api.images.files_for_build(logins(api, &order.project).await?, earlier).await;
         let given: Vec<Vec<u8>> = given.chunks(PIECE).map(<[u8]>::to_vec).collect();
         // The program notices if the sources are not complete.
-        let data = stream::iter(given).chain(sources.map_while(|piece| Some(piece.ok()?.data))).map(Input::Data);
+        let data = stream::iter(given)
+            .chain(sources.map_while(|piece| Some(piece.ok()?.data)))
+            .map(Input::Data);
         let (open, closed) = async_channel::bounded(1);
-        let input = data.chain(stream::once(Input::End(v1::Done {}))).map(|input| v1::ExecInput { input: Some(input) }).chain(closed);
+        let input = data
+            .chain(stream::once(Input::End(v1::Done {})))
+            .map(|input| v1::ExecInput { input: Some(input) })
+            .chain(closed);
         let start = v1::ExecStart { task: task.id, ..Default::default() };
-        let outputs = exec::on_node(api, from_proto::node_id(&node.id)?, &node.address, start, input).await?;
-        Ok(Box::pin(stream::try_unfold((build, outputs, open), |(build, mut outputs, open)| async {
-            Ok(build.next(&mut outputs).await?.map(|piece| (piece, (build, outputs, open))))
-        })))
+        let outputs =
+            exec::on_node(api, from_proto::node_id(&node.id)?, &node.address, start, input).await?;
+        Ok(Box::pin(stream::try_unfold(
+            (build, outputs, open),
+            |(build, mut outputs, open)| async {
+                Ok(build.next(&mut outputs).await?.map(|piece| (piece, (build, outputs, open))))
+            },
+        )))
     }
 
     async fn until_started(&self) -> Result<(v1::Task, v1::Status), Status> {
@@ -112,7 +136,9 @@ impl Build {
                 .ok_or_else(|| not_started(&self.service, &status.events))?;
             let news = match service.tasks.first() {
                 Some(task) if task.pid != 0 => return Ok((task.clone(), status)),
-                Some(v1::Task { fetched: Some(_), .. }) => "the node fetches the builder image".into(),
+                Some(v1::Task { fetched: Some(_), .. }) => {
+                    "the node fetches the builder image".into()
+                }
                 Some(task) => task.last_error.clone(),
                 None => service.unplaced.concat(),
             };
@@ -128,7 +154,9 @@ impl Build {
         loop {
             let Some(next) = with_timeout(SILENCE, outputs.next()).await else {
                 let status = self.api.leaders_status(Principal::Admin).await;
-                if status.is_ok_and(|status| status.services.iter().all(|service| service.name != self.service)) {
+                if status.is_ok_and(|status| {
+                    status.services.iter().all(|service| service.name != self.service)
+                }) {
                     return Err(gone());
                 }
                 continue;
@@ -137,7 +165,12 @@ impl Build {
                 Some(Output::Out(piece)) => return Ok(Some(piece)),
                 Some(Output::Err(text)) => self.log(text).await,
                 Some(Output::ExitCode(0)) => return Ok(None),
-                Some(Output::ExitCode(code)) => return Err(refuse("invalid", format!("the build ended with exit code {code}"))),
+                Some(Output::ExitCode(code)) => {
+                    return Err(refuse(
+                        "invalid",
+                        format!("the build ended with exit code {code}"),
+                    ));
+                }
                 Some(Output::ExitSignal(_)) | None => return Err(gone()),
             }
         }
@@ -145,13 +178,15 @@ impl Build {
 
     async fn log(&self, text: Vec<u8>) {
         // If this fails, the client has gone, and the work is cancelled.
-        let _ = self.progress.send(Ok(v1::PushProgress { progress: Some(Progress::Log(text)) })).await;
+        let _ =
+            self.progress.send(Ok(v1::PushProgress { progress: Some(Progress::Log(text)) })).await;
     }
 }
 
 impl Drop for Build {
     fn drop(&mut self) {
-        // If this fails, the node still ends the task: with its program, or when none has come for a minute.
+        // If this fails, the node still ends the task: with its program, or when none has come for
+        // a minute.
         let api = self.api.clone();
         let remove = Op::ServiceRemove(v1::ServiceName { name: self.service.clone() });
         self.api.peers.spawner().0.spawn(async move { write(&api, remove).await }).detach();
@@ -160,17 +195,25 @@ impl Drop for Build {
 
 fn not_started(service: &str, events: &[v1::Event]) -> Status {
     let task = format!("{service}.");
-    let end = events.iter().find(|event| event.name == "task.exited" && event.subject.starts_with(&task));
-    end.map_or_else(gone, |end| refuse("unavailable", format!("the builder did not start {}", end.text)))
+    let end =
+        events.iter().find(|event| event.name == "task.exited" && event.subject.starts_with(&task));
+    end.map_or_else(gone, |end| {
+        refuse("unavailable", format!("the builder did not start {}", end.text))
+    })
 }
 
 fn gone() -> Status {
     refuse("unavailable", "the build's task or its node is gone; `disco events` says why")
 }
 
-/// Writes with an administrator's rights, so the caller's must have been checked. Returns the index of the log entry.
+/// Writes with an administrator's rights, so the caller's must have been checked. Returns the index
+/// of the log entry.
 pub(super) async fn write(api: &Api, op: Op) -> Result<u64, Status> {
-    let write = v1::WriteRequest { client: u64::from_be_bytes(disco_pki::random_bytes()), sequence: 1, op: Some(op) };
+    let write = v1::WriteRequest {
+        client: u64::from_be_bytes(disco_pki::random_bytes()),
+        sequence: 1,
+        op: Some(op),
+    };
     match api.settle(Principal::Admin, Wire::Write(write)).await? {
         Reply::Write(reply) => Ok(reply.index),
         _ => Err(wrong_reply()),
@@ -182,10 +225,16 @@ async fn logins(api: &Api, project: &ProjectName) -> Result<Vec<(String, Registr
     let mut logins = Vec::new();
     for holder in [&ProjectName::FIRST, project] {
         let read = Request::Read { stale: true, query: Query::Secrets(holder.clone()) };
-        let Answer::Read { view: QueryResult::Secrets(secrets), .. } = api.replica.ask(Principal::Admin, read).await else { continue };
+        let Answer::Read { view: QueryResult::Secrets(secrets), .. } =
+            api.replica.ask(Principal::Admin, read).await
+        else {
+            continue;
+        };
         for host in secrets.iter().filter_map(|secret| secret.name.strip_prefix(REGISTRY)) {
             let login = api.replica.registry_login(project, host).await.map_err(into_status)?;
-            logins.extend(login.as_ref().and_then(RegistryLogin::of).map(|login| (host.to_owned(), login)));
+            logins.extend(
+                login.as_ref().and_then(RegistryLogin::of).map(|login| (host.to_owned(), login)),
+            );
         }
     }
     Ok(logins)

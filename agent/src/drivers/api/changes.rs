@@ -13,7 +13,9 @@ pub struct StateWatchers(Arc<Mutex<Vec<Sender<()>>>>);
 impl StateWatchers {
     /// Wakes all watchers. Called after each change of the replicated state.
     pub fn notify(&self) {
-        self.watchers().retain(|watcher| !watcher.is_closed() && (watcher.try_send(()).is_ok() || watcher.is_full()));
+        self.watchers().retain(|watcher| {
+            !watcher.is_closed() && (watcher.try_send(()).is_ok() || watcher.is_full())
+        });
     }
 
     /// Registers a watcher. `None`: there are already `WATCHERS_MAX`.
@@ -40,7 +42,8 @@ mod tests {
     #[test]
     fn the_number_of_watchers_is_limited_until_some_leave() {
         let changes = StateWatchers::default();
-        let mut watching: Vec<_> = (0..WATCHERS_MAX).map(|_| changes.subscribe().expect("the list has space")).collect();
+        let mut watching: Vec<_> =
+            (0..WATCHERS_MAX).map(|_| changes.subscribe().expect("the list has space")).collect();
         assert!(changes.subscribe().is_none());
         watching.pop();
         assert!(changes.subscribe().is_some());

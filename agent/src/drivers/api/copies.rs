@@ -1,8 +1,9 @@
-//! Makes and restores backup copies of volumes. The leader connects two sides: a process on the volume's node, which reads or fills the
-//! volume, and the node or bucket that stores the volume's repository of copies.
+//! Makes and restores backup copies of volumes. The leader connects two sides: a process on the
+//! volume's node, which reads or fills the volume, and the node or bucket that stores the volume's
+//! repository of copies.
 //!
-//! All data passes through the leader, so the two nodes never connect to each other. A node therefore does not need to trust anyone but the
-//! managers, as with all other work on volumes.
+//! All data passes through the leader, so the two nodes never connect to each other. A node
+//! therefore does not need to trust anyone but the managers, as with all other work on volumes.
 
 use super::{
     Api,
@@ -42,18 +43,20 @@ use tonic::Status;
 
 /// The answers to a request about a volume.
 pub type VolumeReplies = Replies<v1::VolumeOutput>;
-/// The messages that follow the first message of a request. For an import, they are the pieces of an archive, followed by `end`. For a
-/// copy, they are the messages that the leader forwards from the other side.
+/// The messages that follow the first message of a request. For an import, they are the pieces of
+/// an archive, followed by `end`. For a copy, they are the messages that the leader forwards from
+/// the other side.
 pub(super) type RequestStream = Receiver<v1::VolumeInput>;
 
-/// Values of `VolumeAsk.work`: `COPY` for the node with the volume, and `KEEP` for the node that keeps the copies. `PRUNE` is like `KEEP`, but
-/// lets files be deleted.
+/// Values of `VolumeAsk.work`: `COPY` for the node with the volume, and `KEEP` for the node that
+/// keeps the copies. `PRUNE` is like `KEEP`, but lets files be deleted.
 pub(super) const COPY: &str = "copy";
 pub(super) const KEEP: &str = "keep";
 pub(super) const PRUNE: &str = "prune";
 /// How many messages may be queued in a channel. Each message has at most `PIECE_BYTES` of data.
 const AHEAD: usize = 4;
-/// How often an idle node sends a keepalive message, and how long a node may be silent before the leader aborts the copy.
+/// How often an idle node sends a keepalive message, and how long a node may be silent before the
+/// leader aborts the copy.
 const SIGN_EVERY: Duration = Duration::from_secs(5);
 const SILENCE_MAX: Duration = Duration::from_secs(60);
 /// How long a copy may go on without a request. A search for changes in a large volume makes none.
@@ -61,7 +64,8 @@ const STILL_MAX: Duration = Duration::from_secs(24 * 3600);
 /// How long the command `backup.before` may take.
 const BEFORE_MAX: Duration = Duration::from_secs(3600);
 
-/// Carries out the order, and reports the result to the replica as `VolumeCopied`. Dropping the task stops the work.
+/// Carries out the order, and reports the result to the replica as `VolumeCopied`. Dropping the
+/// task stops the work.
 pub fn carry_out(api: &Arc<Api>, order: CopyOrder) -> smol::Task<()> {
     let api = api.clone();
     let spawner = api.peers.spawner().clone();
@@ -70,8 +74,16 @@ pub fn carry_out(api: &Arc<Api>, order: CopyOrder) -> smol::Task<()> {
             async_io::Timer::after(Duration::from_millis(COPY_MS_MAX)).await;
             Err(refuse("unavailable", "the backup has taken too long"))
         };
-        let outcome = connect(&api, &order).or(late).await.unwrap_or_else(|status| CopyOutcome::Failed(status.message().to_owned()));
-        api.replica.report(Input::VolumeCopied { repository: order.repository, volume: order.volume, step: order.step, outcome });
+        let outcome = connect(&api, &order)
+            .or(late)
+            .await
+            .unwrap_or_else(|status| CopyOutcome::Failed(status.message().to_owned()));
+        api.replica.report(Input::VolumeCopied {
+            repository: order.repository,
+            volume: order.volume,
+            step: order.step,
+            outcome,
+        });
     };
     spawner.0.spawn(work)
 }
@@ -80,7 +92,11 @@ pub fn carry_out(api: &Arc<Api>, order: CopyOrder) -> smol::Task<()> {
 ///
 /// # Errors
 /// The runner does not answer.
-pub(super) async fn here(api: &Arc<Api>, ask: v1::VolumeAsk, pieces: RequestStream) -> Result<VolumeReplies, Status> {
+pub(super) async fn here(
+    api: &Arc<Api>,
+    ask: v1::VolumeAsk,
+    pieces: RequestStream,
+) -> Result<VolumeReplies, Status> {
     if ask.work == COPY {
         return copy(api, ask, pieces).await.map(with_signs);
     }
@@ -102,7 +118,8 @@ fn with_signs(outputs: VolumeReplies) -> VolumeReplies {
     }))
 }
 
-/// Returns the password that a user needs in order to open a repository with `restic`. Only managers can derive the password.
+/// Returns the password that a user needs in order to open a repository with `restic`. Only
+/// managers can derive the password.
 ///
 /// # Errors
 /// There is no such repository, or this node is no longer a manager.
@@ -110,7 +127,9 @@ pub(super) async fn password(api: &Api, repository: u64) -> Result<String, Statu
     let answer = api.replica.ask(Principal::Admin, Request::CopiesSecret(repository)).await;
     let Answer::CopiesSecret(secret) = answer else { return Err(into_status(answer)) };
     let secret = secret.and_then(|secret| secret.as_bytes().try_into().ok());
-    let secret = secret.ok_or_else(|| refuse("not_found", format!("there are no backups with the number {repository}")))?;
+    let secret = secret.ok_or_else(|| {
+        refuse("not_found", format!("there are no backups with the number {repository}"))
+    })?;
     Ok(disco_copies::RepositorySecret(secret).password())
 }
 
@@ -128,11 +147,16 @@ pub(crate) fn delete_from_bucket(api: &Arc<Api>, number: u64, access: BucketAcce
     let (api, spool) = (api.clone(), api.copies.clone());
     let spawner = api.peers.spawner().clone();
     let work = async move {
-        // Delete from only one bucket at a time, so that a storage service that does not answer cannot block all helper threads.
+        // Delete from only one bucket at a time, so that a storage service that does not answer
+        // cannot block all helper threads.
         static TURN: smol::lock::Mutex<()> = smol::lock::Mutex::new(());
-        let Some(_turn) = TURN.try_lock() else { return api.replica.report(Input::VolumeDeleted { number, ok: false }) };
+        let Some(_turn) = TURN.try_lock() else {
+            return api.replica.report(Input::VolumeDeleted { number, ok: false });
+        };
         let done = helpers::unblock(move || BucketFiles::new(&access, spool)?.delete_all()).await;
-        let ok = done.inspect_err(|error| log::warn!("cannot delete old backups of a volume: {error}")).is_ok();
+        let ok = done
+            .inspect_err(|error| log::warn!("cannot delete old backups of a volume: {error}"))
+            .is_ok();
         api.replica.report(Input::VolumeDeleted { number, ok });
     };
     spawner.0.spawn(work).detach();
@@ -143,7 +167,12 @@ fn output(piece: Vec<u8>) -> v1::VolumeOutput {
 }
 
 /// Serves requests for the files of a repository.
-fn keep(api: &Api, mut files: Box<dyn RepositoryStore + Send>, prunes: bool, pieces: RequestStream) -> VolumeReplies {
+fn keep(
+    api: &Api,
+    mut files: Box<dyn RepositoryStore + Send>,
+    prunes: bool,
+    pieces: RequestStream,
+) -> VolumeReplies {
     let (asks, asked) = async_channel::bounded(AHEAD);
     let (answers, answered) = async_channel::bounded(AHEAD);
     let pass = async move {
@@ -159,14 +188,31 @@ fn keep(api: &Api, mut files: Box<dyn RepositoryStore + Send>, prunes: bool, pie
     Box::pin(answered.map(|piece| Ok(output(piece))))
 }
 
-/// Starts the process that copies or fills a volume, and forwards the messages to and from that process.
-async fn copy(api: &Api, ask: v1::VolumeAsk, pieces: RequestStream) -> Result<VolumeReplies, Status> {
-    let broken =
-        |error: std::io::Error| refuse("unavailable", format!("the runner (the process that runs tasks) does not answer: {error}"));
-    Ok(talk_to_child(api, api.runner.volume(ask.name, ask.number, VolumeWork::Copy, None).await.map_err(broken)?, pieces))
+/// Starts the process that copies or fills a volume, and forwards the messages to and from that
+/// process.
+async fn copy(
+    api: &Api,
+    ask: v1::VolumeAsk,
+    pieces: RequestStream,
+) -> Result<VolumeReplies, Status> {
+    let broken = |error: std::io::Error| {
+        refuse(
+            "unavailable",
+            format!("the runner (the process that runs tasks) does not answer: {error}"),
+        )
+    };
+    Ok(talk_to_child(
+        api,
+        api.runner.volume(ask.name, ask.number, VolumeWork::Copy, None).await.map_err(broken)?,
+        pieces,
+    ))
 }
 
-pub(super) fn talk_to_child(api: &Api, child: VolumeConnection, pieces: RequestStream) -> VolumeReplies {
+pub(super) fn talk_to_child(
+    api: &Api,
+    child: VolumeConnection,
+    pieces: RequestStream,
+) -> VolumeReplies {
     let child = Arc::new(child);
     let writer = child.clone();
     let pass = async move {
@@ -183,17 +229,22 @@ pub(super) fn talk_to_child(api: &Api, child: VolumeConnection, pieces: RequestS
         let child = child?;
         match child.read_message().await {
             Ok(Some(piece)) => match codec::decode(&piece) {
-                // The runner refused to start the process. No message from the process itself decodes as `Refused`.
+                // The runner refused to start the process. No message from the process itself
+                // decodes as `Refused`.
                 Ok(VolumeAnswer::Refused(why)) => Some((Err(refuse("invalid", why)), None)),
                 _ => Some((Ok(output(piece)), Some(child))),
             },
             Ok(None) => None,
-            Err(error) => Some((Err(refuse("unavailable", format!("the backup process has failed: {error}"))), None)),
+            Err(error) => Some((
+                Err(refuse("unavailable", format!("the backup process has failed: {error}"))),
+                None,
+            )),
         }
     }))
 }
 
-/// One side of a copy, as the leader sees it: the node with the volume, or the node or bucket with the repository.
+/// One side of a copy, as the leader sees it: the node with the volume, or the node or bucket with
+/// the repository.
 pub(super) struct CopyEndpoint {
     /// The name of this side in error messages.
     what: &'static str,
@@ -203,8 +254,16 @@ pub(super) struct CopyEndpoint {
 }
 
 impl CopyEndpoint {
-    async fn open(api: &Arc<Api>, (node, address): &(NodeId, String), ask: v1::VolumeAsk) -> Result<CopyEndpoint, Status> {
-        let what = if ask.work == COPY { "the node of the volume" } else { "the node that keeps the backups" };
+    async fn open(
+        api: &Arc<Api>,
+        (node, address): &(NodeId, String),
+        ask: v1::VolumeAsk,
+    ) -> Result<CopyEndpoint, Status> {
+        let what = if ask.work == COPY {
+            "the node of the volume"
+        } else {
+            "the node that keeps the backups"
+        };
         let (input, pieces) = async_channel::bounded(AHEAD);
         let outputs = if *node == api.node {
             here(api, ask, pieces).await?
@@ -216,20 +275,36 @@ impl CopyEndpoint {
     }
 
     /// A side in this process.
-    pub(super) fn new(what: &'static str, serve: impl FnOnce(RequestStream) -> VolumeReplies) -> CopyEndpoint {
+    pub(super) fn new(
+        what: &'static str,
+        serve: impl FnOnce(RequestStream) -> VolumeReplies,
+    ) -> CopyEndpoint {
         let (input, pieces) = async_channel::bounded(AHEAD);
         CopyEndpoint { what, input, outputs: with_signs(serve(pieces)), heard: Instant::now() }
     }
 
     /// `work`: `KEEP` or `PRUNE`.
-    pub(super) async fn of_keeper(api: &Arc<Api>, access: &RepositoryAccess, number: u64, work: &str) -> Result<CopyEndpoint, Status> {
+    pub(super) async fn of_keeper(
+        api: &Arc<Api>,
+        access: &RepositoryAccess,
+        number: u64,
+        work: &str,
+    ) -> Result<CopyEndpoint, Status> {
         match access {
             RepositoryAccess::Node(node) => {
-                CopyEndpoint::open(api, node, v1::VolumeAsk { number, work: work.into(), ..Default::default() }).await
+                CopyEndpoint::open(
+                    api,
+                    node,
+                    v1::VolumeAsk { number, work: work.into(), ..Default::default() },
+                )
+                .await
             }
             RepositoryAccess::Bucket(access) => {
-                let files = BucketFiles::new(access, api.copies.clone()).map_err(|error| refuse("invalid", error.to_string()))?;
-                Ok(CopyEndpoint::new("the bucket", |pieces| keep(api, Box::new(files), work == PRUNE, pieces)))
+                let files = BucketFiles::new(access, api.copies.clone())
+                    .map_err(|error| refuse("invalid", error.to_string()))?;
+                Ok(CopyEndpoint::new("the bucket", |pieces| {
+                    keep(api, Box::new(files), work == PRUNE, pieces)
+                }))
             }
         }
     }
@@ -260,7 +335,11 @@ impl CopyEndpoint {
     }
 
     fn check(&self) -> Result<(), Status> {
-        if self.heard.elapsed() > SILENCE_MAX { Err(gone(self.what, "does not answer any more")) } else { Ok(()) }
+        if self.heard.elapsed() > SILENCE_MAX {
+            Err(gone(self.what, "does not answer any more"))
+        } else {
+            Ok(())
+        }
     }
 }
 
@@ -276,38 +355,56 @@ async fn prepare(api: &Arc<Api>, order: &CopyOrder) -> Result<(), Status> {
         Err(refuse("unavailable", "it has not ended within an hour"))
     };
     let done = exec::to_its_end(api, &order.holder, task, &order.how.before).or(late).await;
-    done.map_err(|why| refuse("unavailable", format!("`backup.before` has failed in {task}: {}", why.message())))
+    done.map_err(|why| {
+        refuse("unavailable", format!("`backup.before` has failed in {task}: {}", why.message()))
+    })
 }
 
-/// Limits the transfer rate: waits as long as it would take to send `bytes` at `rate` bytes per second. `free_at` is the time at which
-/// the wait for the previous bytes ended.
+/// Limits the transfer rate: waits as long as it would take to send `bytes` at `rate` bytes per
+/// second. `free_at` is the time at which the wait for the previous bytes ended.
 async fn pace(free_at: &mut Instant, bytes: usize, rate: u64) {
     // Timers can fire late. Let the transfer catch up afterwards, but by no more than 50 ms.
     let earliest = Instant::now().checked_sub(Duration::from_millis(50)).unwrap_or(*free_at);
-    *free_at = earliest.max(*free_at) + Duration::from_micros(bytes as u64 * 1_000_000 / rate.max(1));
+    *free_at =
+        earliest.max(*free_at) + Duration::from_micros(bytes as u64 * 1_000_000 / rate.max(1));
     async_io::Timer::at(*free_at).await;
 }
 
 async fn connect(api: &Arc<Api>, order: &CopyOrder) -> Result<CopyOutcome, Status> {
     prepare(api, order).await?;
     let keeper = CopyEndpoint::of_keeper(api, &order.keeper, order.repository, KEEP).await?;
-    let ask = v1::VolumeAsk { name: order.name.clone(), number: order.volume, work: COPY.into(), ..Default::default() };
+    let ask = v1::VolumeAsk {
+        name: order.name.clone(),
+        number: order.volume,
+        work: COPY.into(),
+        ..Default::default()
+    };
     let mut holder = CopyEndpoint::open(api, &order.holder, ask).await?;
     holder.send(codec::encode(&ChildOrder::of(order))).await?;
-    let advance = |progress| api.replica.report(Input::CopyAdvanced { volume: order.step.map_or(order.volume, |(new, _)| new), progress });
+    let advance = |progress| {
+        api.replica.report(Input::CopyAdvanced {
+            volume: order.step.map_or(order.volume, |(new, _)| new),
+            progress,
+        })
+    };
     Ok(match (relay(holder, keeper, order.rate, advance).await?, order.fill_from.is_some()) {
-        // The copy's timestamp must not be earlier than the order's. Otherwise a compromised node could report an old timestamp and make
-        // the leader order new copies endlessly.
-        (CopyOutcome::Copied(copy), false) => CopyOutcome::Copied(CopyRecord { at_ms: copy.at_ms.max(order.at_ms), ..copy }),
+        // The copy's timestamp must not be earlier than the order's. Otherwise a compromised node
+        // could report an old timestamp and make the leader order new copies endlessly.
+        (CopyOutcome::Copied(copy), false) => {
+            CopyOutcome::Copied(CopyRecord { at_ms: copy.at_ms.max(order.at_ms), ..copy })
+        }
         (CopyOutcome::Copied(_), true) | (CopyOutcome::Filled, false) => {
             CopyOutcome::Failed("the node's answer does not match the request".into())
         }
-        (CopyOutcome::Damaged { why, is_filled }, _) => CopyOutcome::Damaged { why, is_filled: is_filled && order.may_lack_files },
+        (CopyOutcome::Damaged { why, is_filled }, _) => {
+            CopyOutcome::Damaged { why, is_filled: is_filled && order.may_lack_files }
+        }
         (other, _) => other,
     })
 }
 
-/// Passes the requests of `holder`'s process to the keeper, and the answers back, until the process has an outcome.
+/// Passes the requests of `holder`'s process to the keeper, and the answers back, until the process
+/// has an outcome.
 pub(super) async fn relay(
     mut holder: CopyEndpoint,
     mut keeper: CopyEndpoint,
@@ -328,11 +425,15 @@ pub(super) async fn relay(
         };
         let from_holder = async { Some((true, holder.next().await)) };
         let from_keeper = async { Some((false, keeper.next().await)) };
-        let next: Option<(bool, Result<Vec<u8>, Status>)> = from_holder.or(from_keeper).or(late).await;
+        let next: Option<(bool, Result<Vec<u8>, Status>)> =
+            from_holder.or(from_keeper).or(late).await;
         match next {
             Some((_, Ok(piece))) if piece.is_empty() => {}
             Some((from_holder, Ok(piece))) => {
-                let for_leader = from_holder.then(|| codec::decode(&piece).ok()).flatten().filter(|it| !matches!(it, FromChild::Ask(_)));
+                let for_leader = from_holder
+                    .then(|| codec::decode(&piece).ok())
+                    .flatten()
+                    .filter(|it| !matches!(it, FromChild::Ask(_)));
                 if let Some(FromChild::Progress(progress)) = for_leader {
                     // A node must not be able to flood the replica.
                     if told.elapsed() > PROGRESS_EVERY / 2 {
@@ -352,7 +453,8 @@ pub(super) async fn relay(
                 } else {
                     holder.send(piece).await?
                 }
-                // This loop did not read from either side while it was waiting above. So reset the timeouts of both sides.
+                // This loop did not read from either side while it was waiting above. So reset the
+                // timeouts of both sides.
                 moved = Instant::now();
                 (keeper.heard, holder.heard) = (moved, moved);
             }

@@ -18,15 +18,23 @@ const LOOK_MAX: Duration = Duration::from_secs(3);
 /// The runner does not answer.
 pub(super) async fn here(api: &Api) -> Result<Vec<v1::DiskUse>, Status> {
     let of_runner = api.runner.disk_use().await;
-    let of_runner = of_runner.map_err(|error| refuse("unavailable", format!("its runner does not answer, or is too old: {error}")))?;
+    let of_runner = of_runner.map_err(|error| {
+        refuse("unavailable", format!("its runner does not answer, or is too old: {error}"))
+    })?;
     let folder = api.programs.data_dir().to_owned();
     let all = helpers::unblock(move || of_daemon(&folder)).await.into_iter().chain(of_runner);
-    Ok(all.filter(|item| item.bytes > 0).map(|DiskUse { kind, name, bytes, files }| v1::DiskUse { kind, name, bytes, files }).collect())
+    Ok(all
+        .filter(|item| item.bytes > 0)
+        .map(|DiskUse { kind, name, bytes, files }| v1::DiskUse { kind, name, bytes, files })
+        .collect())
 }
 
 fn of_daemon(data_dir: &Path) -> Vec<DiskUse> {
     let item = |kind: &str, name: &str, path: &Path| disk::usage(kind, name.into(), path);
-    let mut found = vec![item("images", "packed", &data_dir.join("images")), item("logs", "", &data_dir.join("logs"))];
+    let mut found = vec![
+        item("images", "packed", &data_dir.join("images")),
+        item("logs", "", &data_dir.join("logs")),
+    ];
     for repository in fs::read_dir(data_dir.join("copies")).into_iter().flatten().flatten() {
         found.push(item("copies", &repository.file_name().to_string_lossy(), &repository.path()));
     }
@@ -42,7 +50,8 @@ pub(super) async fn filled(api: &Api, paths: &[String]) -> Vec<String> {
         let turn = TURN.lock().await;
         let owned = PathBuf::from(path);
         let seen = helpers::unblock(move || (disk::is_filled(&owned), turn).0).await;
-        // What the daemon may not read, the runner may. If neither can tell, the path at least is not known to be missing.
+        // What the daemon may not read, the runner may. If neither can tell, the path at least is
+        // not known to be missing.
         if match seen {
             Ok(is_filled) => is_filled,
             Err(_) => api.runner.is_filled(path).await.unwrap_or(true),

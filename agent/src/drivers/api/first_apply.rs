@@ -1,7 +1,7 @@
 //! Gives a cluster that has never had a cluster.js the project that this node's image carries.
 //!
-//! The leader does it, through its own control.sock, as `disco apply` would. The version comes last, so the next leader repeats an
-//! attempt that was cut short.
+//! The leader does it, through its own control.sock, as `disco apply` would. The version comes
+//! last, so the next leader repeats an attempt that was cut short.
 
 use disco_model::{
     base::ids::NodeId,
@@ -12,7 +12,10 @@ use disco_os::helpers;
 use futures_lite::{StreamExt as _, stream};
 use proto::{
     Channel, ChannelLimits, Message as _, Spawner,
-    v1::{self, project_write::Change, push_progress::Progress, read_reply, read_request, write_request::Op},
+    v1::{
+        self, project_write::Change, push_progress::Progress, read_reply, read_request,
+        write_request::Op,
+    },
 };
 use std::{
     fs::{self, File},
@@ -28,7 +31,10 @@ const PIECE_BYTES: u64 = 64 * 1024;
 
 /// Ends when the cluster has a cluster.js. A worker cannot see that, so it keeps asking.
 pub(crate) async fn run(node: NodeId, image: Option<PathBuf>, socket: PathBuf, spawner: Spawner) {
-    let Some(folder) = image.map(|image| image.join(PROJECT)).filter(|folder| folder.exists()) else { return };
+    let Some(folder) = image.map(|image| image.join(PROJECT)).filter(|folder| folder.exists())
+    else {
+        return;
+    };
     let mut pause = PAUSE_MIN;
     loop {
         async_io::Timer::after(pause).await;
@@ -42,13 +48,20 @@ pub(crate) async fn run(node: NodeId, image: Option<PathBuf>, socket: PathBuf, s
         if status.leader == Some(node.to_string())
             && let Err(error) = Box::pin(apply(&channel, &folder)).await
         {
-            log::error!("cannot apply the project in {} yet: {}", folder.display(), error.message());
+            log::error!(
+                "cannot apply the project in {} yet: {}",
+                folder.display(),
+                error.message()
+            );
         }
     }
 }
 
 async fn status(channel: &Channel) -> Option<v1::Status> {
-    let request = v1::ReadRequest { stale: false, query: Some(read_request::Query::Status(v1::StatusQuery {})) };
+    let request = v1::ReadRequest {
+        stale: false,
+        query: Some(read_request::Query::Status(v1::StatusQuery {})),
+    };
     match channel.admin_client().read(request).await.ok()?.into_inner().result? {
         read_reply::Result::Status(status) => Some(status),
         _ => None,
@@ -58,20 +71,31 @@ async fn status(channel: &Channel) -> Option<v1::Status> {
 async fn apply(channel: &Channel, folder: &Path) -> Result<(), Status> {
     let path = folder.join(CONTENTS);
     let bytes = helpers::unblock(move || fs::read(path)).await?;
-    let carried = v1::CarriedProject::decode(&bytes[..]).map_err(|error| Status::data_loss(error.to_string()))?;
+    let carried = v1::CarriedProject::decode(&bytes[..])
+        .map_err(|error| Status::data_loss(error.to_string()))?;
     let client = u64::from_be_bytes(disco_pki::random_bytes());
     let mut version = carried.version.unwrap_or_default();
     if let Some(admin) = carried.admin {
-        channel.admin_client().issue_admin(v1::IssueAdminRequest { client, sequence: 1, ..admin }).await?;
+        channel
+            .admin_client()
+            .issue_admin(v1::IssueAdminRequest { client, sequence: 1, ..admin })
+            .await?;
     }
     for (place, name) in carried.archives.into_iter().enumerate() {
-        let digest = push(channel, name.clone(), File::open(folder.join(place.to_string()))?).await?;
+        let digest =
+            push(channel, name.clone(), File::open(folder.join(place.to_string()))?).await?;
         version.images.extend((!is_image_name(&name)).then_some((name, digest)));
     }
     // An administrator may have been faster.
     if status(channel).await.is_some_and(|status| status.script_version == 0) {
-        let op = Op::Project(v1::ProjectWrite { project: String::new(), change: Some(Change::Apply(version)) });
-        channel.admin_client().write(v1::WriteRequest { client, sequence: 2, op: Some(op) }).await?;
+        let op = Op::Project(v1::ProjectWrite {
+            project: String::new(),
+            change: Some(Change::Apply(version)),
+        });
+        channel
+            .admin_client()
+            .write(v1::WriteRequest { client, sequence: 2, op: Some(op) })
+            .await?;
         log::info!("applied the project of this node's image");
     }
     Ok(())

@@ -1,4 +1,5 @@
-//! Implements the lookup for `disco service update`: finds the newest image for the image name that a service uses.
+//! Implements the lookup for `disco service update`: finds the newest image for the image name that
+//! a service uses.
 
 use super::Api;
 use crate::drivers::images::RegistryLogin;
@@ -18,26 +19,42 @@ use tonic::Status;
 
 /// # Errors
 /// There is no such service, it uses no image, or the registry does not know the image.
-pub(super) async fn newest_image(api: &Api, principal: Principal, service: &str) -> Result<v1::NewestImageReply, Status> {
+pub(super) async fn newest_image(
+    api: &Api,
+    principal: Principal,
+    service: &str,
+) -> Result<v1::NewestImageReply, Status> {
     if !api.authorizer.is_manager(api.node) {
-        return Err(refuse("not_a_manager", "this node is a worker; only managers query registries"));
+        return Err(refuse(
+            "not_a_manager",
+            "this node is a worker; only managers query registries",
+        ));
     }
     let status = api.leaders_status(principal).await?;
     let known = status.services.iter().find(|known| known.name == service);
-    let known = known
-        .ok_or_else(|| proto::wire::refusal::because(&disco_model::refusal::RefusalReason::NoService { service: service.to_owned() }))?;
+    let known = known.ok_or_else(|| {
+        proto::wire::refusal::because(&disco_model::refusal::RefusalReason::NoService {
+            service: service.to_owned(),
+        })
+    })?;
     let name = &known.image_name;
     if name.is_empty() {
         return Err(invalid("service", service));
     }
     let pushed = status.images.iter().find(|image| image.name == full_name(name));
     let digest = match pushed {
-        // Only `disco apply` makes this image. A newer one is from an apply that was declined or rolled back.
+        // Only `disco apply` makes this image. A newer one is from an apply that was declined or
+        // rolled back.
         _ if owner(name).is_some() => known.image_digest.clone(),
         Some(image) => image.digest.clone(),
         None => {
             let image = Image { name: name.clone(), digest: None };
-            let login = api.replica.registry_login(&ProjectName::of(service), image.registry()).await.ok().flatten();
+            let login = api
+                .replica
+                .registry_login(&ProjectName::of(service), image.registry())
+                .await
+                .ok()
+                .flatten();
             let found = api.images.resolve(name, login.as_ref().and_then(RegistryLogin::of)).await;
             found.map_err(|why| refuse("unresolved", why))?.to_string()
         }

@@ -1,7 +1,7 @@
 //! Serves container images to other nodes.
 //!
-//! A worker knows only the managers, so it always asks a manager for an image. If the manager lacks the image, the manager fetches it from
-//! another node and forwards it to the worker.
+//! A worker knows only the managers, so it always asks a manager for an image. If the manager lacks
+//! the image, the manager fetches it from another node and forwards it to the worker.
 
 use super::{Api, artifact::ArtifactStream, tasks::logs::Replies};
 use crate::drivers::{
@@ -30,17 +30,23 @@ use tonic::Status;
 /// How often a node reports its progress while it copies an image.
 const TELL_EVERY: Duration = Duration::from_millis(500);
 
-/// Returns the digests and sizes of an image's documents (its JSON files). If this node lacks the image, it may ask other nodes.
+/// Returns the digests and sizes of an image's documents (its JSON files). If this node lacks the
+/// image, it may ask other nodes.
 ///
 /// # Errors
 /// The digest is malformed.
-pub(super) async fn documents(api: &Api, asked: v1::ImageQuery) -> Result<v1::ImageDocumentsReply, Status> {
+pub(super) async fn documents(
+    api: &Api,
+    asked: v1::ImageQuery,
+) -> Result<v1::ImageDocumentsReply, Status> {
     let image = digest(&asked.digest)?;
     let neighbours = neighbours(api);
     let sources = neighbours.sources(image).await;
     let mut pushed = sources.is_pushed;
     let documents: Vec<(Digest, u64)> = match api.images.documents(image).await {
-        Some(documents) => documents.into_iter().map(|Blob { digest, bytes }| (digest, bytes)).collect(),
+        Some(documents) => {
+            documents.into_iter().map(|Blob { digest, bytes }| (digest, bytes)).collect()
+        }
         None if may_ask_others(api, &asked) => {
             let (_, found) = neighbours.ask(image, &sources.nodes, true).await;
             pushed |= found.is_pushed;
@@ -48,28 +54,42 @@ pub(super) async fn documents(api: &Api, asked: v1::ImageQuery) -> Result<v1::Im
         }
         None => Vec::new(),
     };
-    let documents = documents.into_iter().map(|(digest, bytes)| v1::FileInfo { digest: digest.bytes().to_vec(), bytes }).collect();
+    let documents = documents
+        .into_iter()
+        .map(|(digest, bytes)| v1::FileInfo { digest: digest.bytes().to_vec(), bytes })
+        .collect();
     Ok(v1::ImageDocumentsReply { documents, pushed })
 }
 
 /// Streams one file of an image. The file comes from this node, or is forwarded from another node.
 ///
 /// # Errors
-/// `busy`: this node is already sending the maximum number of files. `not_found`: no node has the file.
-pub(super) async fn file(api: &Api, asked: v1::ImageFileRequest) -> Result<Replies<v1::FilePiece>, Status> {
+/// `busy`: this node is already sending the maximum number of files. `not_found`: no node has the
+/// file.
+pub(super) async fn file(
+    api: &Api,
+    asked: v1::ImageFileRequest,
+) -> Result<Replies<v1::FilePiece>, Status> {
     let query = asked.image.unwrap_or_default();
     let image = digest(&query.digest)?;
     let file = digest(&asked.digest)?;
     let place = api.image_files.clone().try_acquire_arc();
-    let place = place.ok_or_else(|| refuse("busy", "this node is already sending as many image files as it can"))?;
+    let place = place.ok_or_else(|| {
+        refuse("busy", "this node is already sending as many image files as it can")
+    })?;
     let chunks = match api.images.open_file(file, asked.offset).await {
         Some(opened) => artifacts::chunks(opened),
         None if may_ask_others(api, &query) => relay(api, image, file, asked.offset).await?,
         None => return Err(refuse("not_found", "this node does not have that file")),
     };
-    // Limit the stream's duration, so that a caller that stops reading does not block other callers. If the time runs out, the caller asks
-    // again for the rest of the file.
-    let sending = ArtifactStream::begin(api.peers.spawner(), chunks, place, Duration::from_millis(ARTIFACT_FETCH_MS_MAX));
+    // Limit the stream's duration, so that a caller that stops reading does not block other
+    // callers. If the time runs out, the caller asks again for the rest of the file.
+    let sending = ArtifactStream::begin(
+        api.peers.spawner(),
+        chunks,
+        place,
+        Duration::from_millis(ARTIFACT_FETCH_MS_MAX),
+    );
     Ok(Box::pin(sending.map(|chunk| match chunk {
         Ok(chunk) => Ok(v1::FilePiece { data: chunk.to_vec() }),
         Err(error) => Err(refuse("unavailable", format!("the file cannot be read: {error}"))),
@@ -77,7 +97,12 @@ pub(super) async fn file(api: &Api, asked: v1::ImageFileRequest) -> Result<Repli
 }
 
 /// Passes on a file that another node has.
-async fn relay(api: &Api, image: Digest, file: Digest, offset: u64) -> Result<Receiver<io::Result<Bytes>>, Status> {
+async fn relay(
+    api: &Api,
+    image: Digest,
+    file: Digest,
+    offset: u64,
+) -> Result<Receiver<io::Result<Bytes>>, Status> {
     let neighbours = neighbours(api);
     let sources = neighbours.sources(image).await;
     let (source, _) = neighbours.ask(image, &sources.nodes, true).await;
@@ -86,7 +111,9 @@ async fn relay(api: &Api, image: Digest, file: Digest, offset: u64) -> Result<Re
     let (sender, chunks) = async_channel::bounded(1);
     let pass_on = async move {
         while let Some(piece) = pieces.next().await {
-            let piece = piece.map(Bytes::from).map_err(|status| io::Error::other(status.message().to_owned()));
+            let piece = piece
+                .map(Bytes::from)
+                .map_err(|status| io::Error::other(status.message().to_owned()));
             let is_broken = piece.is_err();
             if sender.send(piece).await.is_err() || is_broken {
                 return;
@@ -97,8 +124,9 @@ async fn relay(api: &Api, image: Digest, file: Digest, offset: u64) -> Result<Re
     Ok(chunks)
 }
 
-/// Whether this node may ask other nodes on the caller's behalf. Only a manager does so. For a worker it would be pointless: a worker knows
-/// only the managers, and they already ask the other nodes themselves.
+/// Whether this node may ask other nodes on the caller's behalf. Only a manager does so. For a
+/// worker it would be pointless: a worker knows only the managers, and they already ask the other
+/// nodes themselves.
 fn may_ask_others(api: &Api, asked: &v1::ImageQuery) -> bool {
     !asked.only_here && api.authorizer.is_manager(api.node)
 }
@@ -107,21 +135,31 @@ fn may_ask_others(api: &Api, asked: &v1::ImageQuery) -> bool {
 ///
 /// # Errors
 /// The request is malformed. The stream ends with an error if the image cannot be copied.
-pub(super) fn copy(api: &Arc<Api>, asked: v1::CopyImageRequest) -> Result<Replies<v1::CopyProgress>, Status> {
+pub(super) fn copy(
+    api: &Arc<Api>,
+    asked: v1::CopyImageRequest,
+) -> Result<Replies<v1::CopyProgress>, Status> {
     let image = digest(&asked.digest)?;
     let from = from_proto::node_id(&asked.node)?;
     let percent = Arc::new(AtomicU32::new(0));
     let images = api.images.clone();
     let shared_percent = percent.clone();
     let copying = api.peers.spawner().0.spawn(async move {
-        images.copy(image, (from, &asked.address), |percent| shared_percent.store(percent.into(), Ordering::Relaxed)).await
+        images
+            .copy(image, (from, &asked.address), |percent| {
+                shared_percent.store(percent.into(), Ordering::Relaxed)
+            })
+            .await
     });
     Ok(Box::pin(stream::unfold(Some(copying), move |copying| {
         let percent = percent.clone();
         async move {
             let mut copying = copying?;
             match with_timeout(TELL_EVERY, &mut copying).await {
-                None => Some((Ok(v1::CopyProgress { percent: percent.load(Ordering::Relaxed) }), Some(copying))),
+                None => Some((
+                    Ok(v1::CopyProgress { percent: percent.load(Ordering::Relaxed) }),
+                    Some(copying),
+                )),
                 Some(Ok(())) => None,
                 Some(Err(error)) => Some((Err(refuse("unavailable", String::from(error))), None)),
             }
@@ -134,5 +172,6 @@ fn neighbours(api: &Api) -> Neighbours {
 }
 
 fn digest(bytes: &[u8]) -> Result<Digest, Status> {
-    Digest::read(bytes).ok_or_else(|| refuse("invalid", format!("a digest has 32 bytes, not {}", bytes.len())))
+    Digest::read(bytes)
+        .ok_or_else(|| refuse("invalid", format!("a digest has 32 bytes, not {}", bytes.len())))
 }

@@ -1,15 +1,18 @@
 //! Answers a request if this node is the leader, and otherwise forwards it to the leader.
 //!
-//! A manager that is not the leader forwards the request unchanged, together with the original caller's identity. The leader either answers
-//! the request or replies that it is no longer the leader. If it is no longer the leader or cannot be reached, we keep looking for the
-//! leader until the request times out.
+//! A manager that is not the leader forwards the request unchanged, together with the original
+//! caller's identity. The leader either answers the request or replies that it is no longer the
+//! leader. If it is no longer the leader or cannot be reached, we keep looking for the leader until
+//! the request times out.
 
 use super::Api;
 use crate::drivers::file_access;
 use disco_model::{
     base::{
         ids::NodeId,
-        limits::{REQUEST_TIMEOUT_MS, SCRIPT_CONFIGURE_MS_MAX, SCRIPT_HOOK_MS_MAX, SCRIPT_INIT_MS_MAX},
+        limits::{
+            REQUEST_TIMEOUT_MS, SCRIPT_CONFIGURE_MS_MAX, SCRIPT_HOOK_MS_MAX, SCRIPT_INIT_MS_MAX,
+        },
     },
     projects::plan_line::PlannedChange,
     query::{Answer, Principal, Request, UserChange},
@@ -24,7 +27,8 @@ use tonic::{Code, Status};
 
 /// Time between two attempts to find the new leader.
 const PAUSE: Duration = Duration::from_millis(100);
-/// The replica (this node's cluster logic) has its own time limit for each request. We wait this much longer for the replica's answer.
+/// The replica (this node's cluster logic) has its own time limit for each request. We wait this
+/// much longer for the replica's answer.
 const GRACE: Duration = Duration::from_secs(2);
 
 impl Api {
@@ -32,7 +36,11 @@ impl Api {
     ///
     /// # Errors
     /// The request was refused. The status is `UNAVAILABLE` if no leader could be reached in time.
-    pub(crate) async fn settle(&self, principal: Principal, request: Wire) -> Result<Reply, Status> {
+    pub(crate) async fn settle(
+        &self,
+        principal: Principal,
+        request: Wire,
+    ) -> Result<Reply, Status> {
         let deadline = Instant::now() + Duration::from_millis(REQUEST_TIMEOUT_MS);
         loop {
             let moved = match self.try_once(&principal, &request).await {
@@ -40,7 +48,10 @@ impl Api {
                 settled => return settled,
             };
             if Instant::now() + PAUSE >= deadline {
-                return Err(refusal::refuse("unavailable", format!("no leader accepted the request in time: {}", moved.message())));
+                return Err(refusal::refuse(
+                    "unavailable",
+                    format!("no leader accepted the request in time: {}", moved.message()),
+                ));
             }
             async_io::Timer::after(PAUSE).await;
         }
@@ -54,7 +65,10 @@ impl Api {
         let query = v1::read_request::Query::Status(v1::StatusQuery {});
         let read = Wire::Read(v1::ReadRequest { stale: false, query: Some(query) });
         match self.settle(principal, read).await? {
-            Reply::Read(v1::ReadReply { result: Some(v1::read_reply::Result::Status(status)), .. }) => Ok(status),
+            Reply::Read(v1::ReadReply {
+                result: Some(v1::read_reply::Result::Status(status)),
+                ..
+            }) => Ok(status),
             _ => Err(refusal::wrong_reply()),
         }
     }
@@ -66,9 +80,12 @@ impl Api {
             return Err(refusal::into_status(Answer::AskLeader { leader, address }));
         }
         if !self.authorizer.is_manager(self.node) && !matches!(principal, Principal::Task(..)) {
-            // A worker must not forward requests on behalf of other callers. Otherwise an attacker who controls one worker could act
-            // as an administrator.
-            return Err(refusal::refuse("not_a_manager", format!("this node is a worker; ask the leader, node {leader} at {address}")));
+            // A worker must not forward requests on behalf of other callers. Otherwise an attacker
+            // who controls one worker could act as an administrator.
+            return Err(refusal::refuse(
+                "not_a_manager",
+                format!("this node is a worker; ask the leader, node {leader} at {address}"),
+            ));
         }
         self.ask_there(leader, &address, principal, request).await
     }
@@ -77,7 +94,11 @@ impl Api {
     ///
     /// # Errors
     /// The request was refused. The error code is `elsewhere` if another node is the leader.
-    pub(crate) async fn settle_here(&self, principal: &Principal, request: &Wire) -> Result<Reply, Status> {
+    pub(crate) async fn settle_here(
+        &self,
+        principal: &Principal,
+        request: &Wire,
+    ) -> Result<Reply, Status> {
         let answer = self.ask_here(principal, request).await?;
         self.reply(answer).await
     }
@@ -91,15 +112,23 @@ impl Api {
         };
         let request = match request.clone() {
             Wire::Write(write) => {
-                let (id, op) = from_proto::write(write, || self.trust.new_keys().map_err(super::signing_error))?;
+                let (id, op) = from_proto::write(write, || {
+                    self.trust.new_keys().map_err(super::signing_error)
+                })?;
                 Request::Write { id, op }
             }
-            Wire::Read(read) => Request::Read { stale: read.stale, query: from_proto::query(read)? },
+            Wire::Read(read) => {
+                Request::Read { stale: read.stale, query: from_proto::query(read)? }
+            }
             Wire::Plan(plan) => projects::plan(plan)?,
-            Wire::Eval(eval) => Request::Eval { project: projects::named(&eval.project)?, expression: eval.expression },
+            Wire::Eval(eval) => Request::Eval {
+                project: projects::named(&eval.project)?,
+                expression: eval.expression,
+            },
             Wire::AdminIssue(issue) => admins::question(issue)?,
             Wire::Join(v1::JoinForward { request, session }) => {
-                let request = request.ok_or_else(|| refusal::refuse("invalid", "`request` is missing"))?;
+                let request =
+                    request.ok_or_else(|| refusal::refuse("invalid", "`request` is missing"))?;
                 self.joining(request, &session)?
             }
         };
@@ -107,31 +136,56 @@ impl Api {
         let timeout = Duration::from_millis(timeout_ms) + GRACE;
         let timeout = async move {
             async_io::Timer::after(timeout).await;
-            Err(refusal::refuse("unavailable", "this node did not answer in time; the outcome is unknown"))
+            Err(refusal::refuse(
+                "unavailable",
+                "this node did not answer in time; the outcome is unknown",
+            ))
         };
         answer.or(timeout).await
     }
 
-    async fn ask_there(&self, leader: NodeId, address: &str, principal: &Principal, request: &Wire) -> Result<Reply, Status> {
-        let forward = v1::ForwardRequest { principal: to_proto::principal(principal), request: Some(request.clone()) };
+    async fn ask_there(
+        &self,
+        leader: NodeId,
+        address: &str,
+        principal: &Principal,
+        request: &Wire,
+    ) -> Result<Reply, Status> {
+        let forward = v1::ForwardRequest {
+            principal: to_proto::principal(principal),
+            request: Some(request.clone()),
+        };
         let answer = self.peers.forward(leader, address, forward);
-        // A hung or partitioned leader never answers, and TCP reports no error. So stop waiting when another node becomes the leader.
-        let reply = if may_be_repeated(request) { answer.or(self.until_another_leads(leader)).await } else { answer.await };
-        reply.map_err(blame_this_node)?.reply.ok_or_else(|| refusal::refuse("internal", "the leader sent an empty answer"))
+        // A hung or partitioned leader never answers, and TCP reports no error. So stop waiting
+        // when another node becomes the leader.
+        let reply = if may_be_repeated(request) {
+            answer.or(self.until_another_leads(leader)).await
+        } else {
+            answer.await
+        };
+        reply
+            .map_err(blame_this_node)?
+            .reply
+            .ok_or_else(|| refusal::refuse("internal", "the leader sent an empty answer"))
     }
 
     async fn until_another_leads(&self, asked: NodeId) -> Result<v1::ForwardReply, Status> {
         loop {
             async_io::Timer::after(PAUSE).await;
             if self.authorizer.leader().is_some_and(|(leader, _)| leader != asked) {
-                return Err(refusal::refuse("elsewhere", format!("node {asked} did not answer before another node became the leader")));
+                return Err(refusal::refuse(
+                    "elsewhere",
+                    format!("node {asked} did not answer before another node became the leader"),
+                ));
             }
         }
     }
 
     async fn reply(&self, answer: Answer) -> Result<Reply, Status> {
         match answer {
-            Answer::Written { index, result } => Ok(Reply::Write(to_proto::write_reply(index, result))),
+            Answer::Written { index, result } => {
+                Ok(Reply::Write(to_proto::write_reply(index, result)))
+            }
             Answer::Read { index, view } => Ok(Reply::Read(to_proto::read_reply(index, view))),
             Answer::Planned(mut plan) => {
                 for user in std::mem::take(&mut plan.users) {
@@ -146,24 +200,29 @@ impl Api {
     }
 }
 
-/// Describes a planned change of a service's Unix user, and lists the files to which the service would lose access. Only
-/// the files on this node are checked, because other nodes usually have the same files.
+/// Describes a planned change of a service's Unix user, and lists the files to which the service
+/// would lose access. Only the files on this node are checked, because other nodes usually have the
+/// same files.
 async fn with_files(change: UserChange) -> PlannedChange {
     let UserChange { service, detail, paths } = change;
     let lost = file_access::lost(paths).await;
-    PlannedChange::UserChanges { service, when: detail, cannot: Some(lost).filter(|lost| !lost.is_empty()) }
+    PlannedChange::UserChanges {
+        service,
+        when: detail,
+        cannot: Some(lost).filter(|lost| !lost.is_empty()),
+    }
 }
 
-/// Whether the leader has changed or could not be reached. Repeating the request is safe: the state recognises a repeated
-/// write by its id, and all other requests can safely run twice.
+/// Whether the leader has changed or could not be reached. Repeating the request is safe: the state
+/// recognises a repeated write by its id, and all other requests can safely run twice.
 fn may_succeed_at_another_node(status: &Status) -> bool {
     let not_taken = refusal::code_of(status) == "elsewhere";
     let lost = status.code() == Code::Unavailable && refusal::code_of(status).is_empty();
     not_taken || lost
 }
 
-/// Whether it is safe to send the request to a new leader while the previous leader might still carry it out. Reads and joins are safe to
-/// repeat, and the state recognises repeated writes.
+/// Whether it is safe to send the request to a new leader while the previous leader might still
+/// carry it out. Reads and joins are safe to repeat, and the state recognises repeated writes.
 fn may_be_repeated(request: &Wire) -> bool {
     match request {
         Wire::Read(_) | Wire::Join(_) | Wire::Write(_) | Wire::AdminIssue(_) => true,
@@ -171,11 +230,17 @@ fn may_be_repeated(request: &Wire) -> bool {
     }
 }
 
-/// Rewrites the error if the leader has rejected this node rather than the request. That happens if this node was removed, is unknown or is
-/// no longer a manager. The original caller is not at fault, so the new error tells the caller to ask another node.
+/// Rewrites the error if the leader has rejected this node rather than the request. That happens if
+/// this node was removed, is unknown or is no longer a manager. The original caller is not at
+/// fault, so the new error tells the caller to ask another node.
 fn blame_this_node(status: Status) -> Status {
-    if refusal::is_of_forwarding_node(&status) || matches!(refusal::code_of(&status), "removed" | "unauthenticated") {
-        return refusal::refuse("not_a_manager", format!("this node may not forward requests any more: {}", status.message()));
+    if refusal::is_of_forwarding_node(&status)
+        || matches!(refusal::code_of(&status), "removed" | "unauthenticated")
+    {
+        return refusal::refuse(
+            "not_a_manager",
+            format!("this node may not forward requests any more: {}", status.message()),
+        );
     }
     status
 }
@@ -186,20 +251,40 @@ mod tests {
 
     #[test]
     fn a_removed_or_demoted_node_tells_the_caller_to_ask_another_node() {
-        let refused = blame_this_node(refusal::refuse("removed", "node 7 was removed from the cluster"));
-        assert_eq!((refusal::code_of(&refused), refused.code()), ("not_a_manager", Code::Unavailable));
+        let refused =
+            blame_this_node(refusal::refuse("removed", "node 7 was removed from the cluster"));
+        assert_eq!(
+            (refusal::code_of(&refused), refused.code()),
+            ("not_a_manager", Code::Unavailable)
+        );
         assert!(refused.message().ends_with("node 7 was removed from the cluster"));
-        assert_eq!(refusal::code_of(&blame_this_node(refusal::refuse("not_found", "no such key"))), "not_found");
-        let demoted = refusal::of_forwarding_node(refusal::refuse("denied", "node 7 is a worker; only managers may forward requests"));
+        assert_eq!(
+            refusal::code_of(&blame_this_node(refusal::refuse("not_found", "no such key"))),
+            "not_found"
+        );
+        let demoted = refusal::of_forwarding_node(refusal::refuse(
+            "denied",
+            "node 7 is a worker; only managers may forward requests",
+        ));
         assert_eq!(refusal::code_of(&blame_this_node(demoted)), "not_a_manager");
         let denied = refusal::refuse("denied", "services are declared in cluster.js");
-        assert_eq!(refusal::code_of(&blame_this_node(denied)), "denied", "the request itself caused this refusal");
+        assert_eq!(
+            refusal::code_of(&blame_this_node(denied)),
+            "denied",
+            "the request itself caused this refusal"
+        );
     }
 
     #[test]
     fn a_request_is_repeated_after_a_lost_answer_but_not_after_a_refusal() {
         assert!(may_succeed_at_another_node(&Status::unavailable("connection refused")));
-        assert!(may_succeed_at_another_node(&refusal::refuse("elsewhere", "")), "the other node did not process the request");
-        assert!(!may_succeed_at_another_node(&refusal::refuse("unavailable", "no quorum")), "the replica has already waited");
+        assert!(
+            may_succeed_at_another_node(&refusal::refuse("elsewhere", "")),
+            "the other node did not process the request"
+        );
+        assert!(
+            !may_succeed_at_another_node(&refusal::refuse("unavailable", "no quorum")),
+            "the replica has already waited"
+        );
     }
 }

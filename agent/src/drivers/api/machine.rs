@@ -13,34 +13,55 @@ const COUNT_MAX: Duration = Duration::from_secs(600);
 /// A longer list of containers comes in pages.
 const PAGE_BYTES: usize = WIRE_MESSAGE_BYTES_MAX / 8;
 
-pub(super) async fn anywhere(api: &Api, asked: v1::MachineRequest) -> Result<v1::MachineReply, Status> {
+pub(super) async fn anywhere(
+    api: &Api,
+    asked: v1::MachineRequest,
+) -> Result<v1::MachineReply, Status> {
     // A reader may not learn which files a machine has.
     let asked = v1::MachineRequest { paths: Vec::new(), ..asked };
     let patience = if asked.disk_use { COUNT_MAX } else { NODE_MAX };
     if asked.node.is_empty() || asked.node == api.node.to_string() {
         return here(api, &asked).await;
     }
-    let node = api.own_status().await?.nodes.into_iter().find(|node| node.id.to_string() == asked.node);
+    let node =
+        api.own_status().await?.nodes.into_iter().find(|node| node.id.to_string() == asked.node);
     let node = node.ok_or_else(|| refuse("not_found", "no node has this id"))?;
     // An error would make the client try all other managers.
-    Ok(with_timeout(patience, api.peers.machine(node.id, &node.address, asked)).await.and_then(Result::ok).unwrap_or_default())
+    Ok(with_timeout(patience, api.peers.machine(node.id, &node.address, asked))
+        .await
+        .and_then(Result::ok)
+        .unwrap_or_default())
 }
 
-pub(super) async fn here(api: &Api, asked: &v1::MachineRequest) -> Result<v1::MachineReply, Status> {
-    let addresses = syscall::interface_addresses().map_err(|error| refuse("unavailable", error.to_string()))?.into_iter();
+pub(super) async fn here(
+    api: &Api,
+    asked: &v1::MachineRequest,
+) -> Result<v1::MachineReply, Status> {
+    let addresses = syscall::interface_addresses()
+        .map_err(|error| refuse("unavailable", error.to_string()))?
+        .into_iter();
     // Each container adds an interface that has only such an address.
     let is_local = |ip: &IpAddr| match ip {
         IpAddr::V4(ip) => ip.is_loopback() || ip.is_link_local(),
         IpAddr::V6(ip) => ip.is_loopback() || ip.is_unicast_link_local(),
     };
-    let addresses = addresses.filter(|(_, ip)| !is_local(ip)).map(|(interface, ip)| v1::InterfaceAddress { interface, ip: ip.to_string() });
-    let mut reply = v1::MachineReply { node: api.node.to_string(), addresses: addresses.collect(), ..Default::default() };
+    let addresses = addresses
+        .filter(|(_, ip)| !is_local(ip))
+        .map(|(interface, ip)| v1::InterfaceAddress { interface, ip: ip.to_string() });
+    let mut reply = v1::MachineReply {
+        node: api.node.to_string(),
+        addresses: addresses.collect(),
+        ..Default::default()
+    };
     reply.filled_paths = super::disk_use::filled(api, &asked.paths).await;
     if asked.disk_use {
         reply.disk_use = super::disk_use::here(api).await?;
-        (reply.disk, reply.disk_free) = disco_os::free_space::size(api.programs.data_dir()).unwrap_or_default();
+        (reply.disk, reply.disk_free) =
+            disco_os::free_space::size(api.programs.data_dir()).unwrap_or_default();
     }
-    let Some((docker, after)) = api.docker.as_ref().zip(asked.containers_after.as_ref()) else { return Ok(reply) };
+    let Some((docker, after)) = api.docker.as_ref().zip(asked.containers_after.as_ref()) else {
+        return Ok(reply);
+    };
     let (containers, trouble) = docker.containers();
     let mut left = containers.into_iter().filter(|container| container.name > *after).map(shown);
     let mut bytes = 0;

@@ -1,7 +1,8 @@
 //! The gRPC services.
 //!
-//! Each request is first authorized, then converted from protobuf (`proto::wire`) and sent to the replica. The answer is converted back to
-//! protobuf. If this node is a follower, it forwards the request to the leader.
+//! Each request is first authorized, then converted from protobuf (`proto::wire`) and sent to the
+//! replica. The answer is converted back to protobuf. If this node is a follower, it forwards the
+//! request to the leader.
 
 pub(crate) mod activity;
 mod artifact;
@@ -78,7 +79,8 @@ pub struct Api {
     tunnels: Arc<smol::lock::Semaphore>,
     /// Limits how many image files are sent at once.
     image_files: Arc<smol::lock::Semaphore>,
-    /// Locked while this node receives a snapshot or a program. Each needs megabytes of memory, so the node receives only one at a time.
+    /// Locked while this node receives a snapshot or a program. Each needs megabytes of memory, so
+    /// the node receives only one at a time.
     snapshots: Mutex<()>,
     throttle: Throttle,
     artifacts: Artifacts,
@@ -124,7 +126,10 @@ impl Api {
             logs,
             runner,
             images,
-            renewals: Arc::new(Renewals::new(ResidentProcesses::new(links.clone(), ingress.clone()))),
+            renewals: Arc::new(Renewals::new(ResidentProcesses::new(
+                links.clone(),
+                ingress.clone(),
+            ))),
             links,
             ingress,
             docker,
@@ -139,7 +144,8 @@ impl Api {
         })
     }
 
-    /// The routes of the three gRPC services and of the program download. Both the TCP port and `control.sock` have them.
+    /// The routes of the three gRPC services and of the program download. Both the TCP port and
+    /// `control.sock` have them.
     pub fn routes(self: &Arc<Api>, limits: &ServerLimits) -> Routes {
         let api = self.clone();
         let doorman = self.clone();
@@ -155,17 +161,20 @@ impl Api {
     }
 }
 
-/// Splits a request into its caller information and its message. A stream keeps the caller information, so that it can check the
-/// caller's rights again later.
+/// Splits a request into its caller information and its message. A stream keeps the caller
+/// information, so that it can check the caller's rights again later.
 fn split_caller<T>(request: tonic::Request<T>) -> (tonic::Request<()>, T) {
     let (metadata, extensions, asked) = request.into_parts();
     (tonic::Request::from_parts(metadata, extensions, ()), asked)
 }
 
-/// Converts a certificate-signing error to a gRPC status. Either the request is invalid, or this node is unable to sign.
+/// Converts a certificate-signing error to a gRPC status. Either the request is invalid, or this
+/// node is unable to sign.
 fn signing_error(error: PkiError) -> tonic::Status {
     match error {
-        PkiError::NoKeyring | PkiError::NoCluster => refuse("unavailable", format!("{error}; ask a manager")),
+        PkiError::NoKeyring | PkiError::NoCluster => {
+            refuse("unavailable", format!("{error}; ask a manager"))
+        }
         bad => refuse("invalid", bad.to_string()),
     }
 }

@@ -1,8 +1,9 @@
 //! Upgrades: which program a node runs, and how a node gets a new one.
 //!
-//! `disco upgrade` uploads a program to one manager. Through this manager, it then starts a *trial* on each node in turn. During a
-//! trial, the node runs the new program, but can still return to the previous one. `disco upgrade` either confirms or aborts each trial.
-//! The manager sends the program to each node that does not have it.
+//! `disco upgrade` uploads a program to one manager. Through this manager, it then starts a *trial*
+//! on each node in turn. During a trial, the node runs the new program, but can still return to the
+//! previous one. `disco upgrade` either confirms or aborts each trial. The manager sends the
+//! program to each node that does not have it.
 
 use super::{Api, activity::ActivityKind};
 use crate::{VERSION, drivers::programs::ProgramStore};
@@ -25,12 +26,14 @@ use proto::{
 use std::{io, time::Duration};
 use tonic::{Status, Streaming};
 
-/// Time limit for the next piece of a program. Only one program is received at a time, so a slow sender would block the others.
+/// Time limit for the next piece of a program. Only one program is received at a time, so a slow
+/// sender would block the others.
 const PIECE_TIMEOUT: Duration = Duration::from_secs(30);
 /// How many received pieces may be queued for writing to the disk.
 const AHEAD: usize = 4;
 const WITHIN_S: std::ops::RangeInclusive<u32> = 10..=3600;
-/// Refusal code: the node does not have the program. The caller can send it with `KeepProgram` and try again.
+/// Refusal code: the node does not have the program. The caller can send it with `KeepProgram` and
+/// try again.
 pub(crate) const NO_PROGRAM: &str = "no_program";
 
 impl Api {
@@ -38,17 +41,29 @@ impl Api {
     ///
     /// # Errors
     /// The program is too large, is incomplete or does not match its digest, or the disk fails.
-    pub(super) async fn keep_program(&self, mut pieces: Streaming<v1::ProgramPiece>) -> Result<Done, Status> {
-        let first = next(&mut pieces).await?.ok_or_else(|| refuse("invalid", "the stream with the program is empty"))?;
+    pub(super) async fn keep_program(
+        &self,
+        mut pieces: Streaming<v1::ProgramPiece>,
+    ) -> Result<Done, Status> {
+        let first = next(&mut pieces)
+            .await?
+            .ok_or_else(|| refuse("invalid", "the stream with the program is empty"))?;
         let digest = digest(&first.sha256)?;
         if first.total > PROGRAM_BYTES_MAX {
-            return Err(refuse("limit", format!("a program may have at most {PROGRAM_BYTES_MAX} bytes, not {}", first.total)));
+            return Err(refuse(
+                "limit",
+                format!(
+                    "a program may have at most {PROGRAM_BYTES_MAX} bytes, not {}",
+                    first.total
+                ),
+            ));
         }
         if self.has_program(digest.clone()).await {
             return Ok(Done {});
         }
-        let _one_at_a_time =
-            self.snapshots.try_lock().ok_or_else(|| refuse("busy", "this node is already receiving a program or a snapshot"))?;
+        let _one_at_a_time = self.snapshots.try_lock().ok_or_else(|| {
+            refuse("busy", "this node is already receiving a program or a snapshot")
+        })?;
         self.activity.note(ActivityKind::Asked);
         let (sender, received) = async_channel::bounded(AHEAD);
         let programs = self.programs.clone();
@@ -57,8 +72,11 @@ impl Api {
         let mut left = first.total;
         let mut piece = Some(first);
         while let Some(v1::ProgramPiece { data, .. }) = piece {
-            left = left.checked_sub(data.len() as u64).ok_or_else(|| refuse("invalid", "the program is longer than announced"))?;
-            // The channel is closed only if storing the program has failed. `taken` returns that error.
+            left = left
+                .checked_sub(data.len() as u64)
+                .ok_or_else(|| refuse("invalid", "the program is longer than announced"))?;
+            // The channel is closed only if storing the program has failed. `taken` returns that
+            // error.
             if sender.send(data).await.is_err() {
                 break;
             }
@@ -72,17 +90,26 @@ impl Api {
     /// Passes an administrator's request on to a node, or carries it out if it is for this node.
     ///
     /// # Errors
-    /// The node refuses the request, or cannot be reached. [`NO_PROGRAM`]: neither the node nor this manager has the program.
-    pub(super) async fn program(&self, asked: v1::ProgramRequest) -> Result<v1::ProgramReply, Status> {
+    /// The node refuses the request, or cannot be reached. [`NO_PROGRAM`]: neither the node nor
+    /// this manager has the program.
+    pub(super) async fn program(
+        &self,
+        asked: v1::ProgramRequest,
+    ) -> Result<v1::ProgramReply, Status> {
         let node = from_proto::node_id(&asked.node)?;
-        let asked = v1::ProgramRequest { commands_needed: self.member().await?.kinds_allowed, ..asked };
-        // Only the step `look` needs to know whether this manager has the program. The check reads the whole file, so skip it for the other
-        // steps.
+        let asked =
+            v1::ProgramRequest { commands_needed: self.member().await?.kinds_allowed, ..asked };
+        // Only the step `look` needs to know whether this manager has the program. The check reads
+        // the whole file, so skip it for the other steps.
         let manager_has = match Digest::parse(&asked.sha256).filter(|_| asked.step == "look") {
             Some(digest) => self.has_program(digest).await,
             None => false,
         };
-        let reply = if node == self.node { self.program_here(asked).await? } else { self.program_there(node, asked).await? };
+        let reply = if node == self.node {
+            self.program_here(asked).await?
+        } else {
+            self.program_there(node, asked).await?
+        };
         Ok(v1::ProgramReply { manager_has, ..reply })
     }
 
@@ -91,10 +118,16 @@ impl Api {
         helpers::unblock(move || programs.has(&digest)).await
     }
 
-    async fn program_there(&self, node: NodeId, asked: v1::ProgramRequest) -> Result<v1::ProgramReply, Status> {
+    async fn program_there(
+        &self,
+        node: NodeId,
+        asked: v1::ProgramRequest,
+    ) -> Result<v1::ProgramReply, Status> {
         let status = self.own_status().await?;
-        let address = status.nodes.into_iter().find(|known| known.id == node).map(|known| known.address);
-        let address = address.ok_or_else(|| refuse("not_found", format!("there is no node {node}")))?;
+        let address =
+            status.nodes.into_iter().find(|known| known.id == node).map(|known| known.address);
+        let address =
+            address.ok_or_else(|| refuse("not_found", format!("there is no node {node}")))?;
         match self.peers.program(node, &address, asked.clone()).await {
             Err(status) if code_of(&status) == NO_PROGRAM => {
                 self.send_program(node, &address, digest(&asked.sha256)?).await?;
@@ -104,19 +137,29 @@ impl Api {
         }
     }
 
-    async fn send_program(&self, node: NodeId, address: &str, digest: Digest) -> Result<(), Status> {
+    async fn send_program(
+        &self,
+        node: NodeId,
+        address: &str,
+        digest: Digest,
+    ) -> Result<(), Status> {
         let sha256 = digest.as_str().to_owned();
         let outgoing = self.artifacts.send(digest).await.map_err(refused)?;
-        let outgoing = outgoing.ok_or_else(|| refuse(NO_PROGRAM, "this manager does not have that program"))?;
+        let outgoing = outgoing
+            .ok_or_else(|| refuse(NO_PROGRAM, "this manager does not have that program"))?;
         self.peers.keep_program(node, address, sha256, outgoing).await
     }
 
     /// Carries out a request on this node.
     ///
     /// # Errors
-    /// [`NO_PROGRAM`]: this node does not have the program. `invalid`: the request is malformed, the node cannot run the program, or this
-    /// program is not on trial. `busy_upgrading`: another program is on trial. `internal`: the disk failed.
-    pub(super) async fn program_here(&self, asked: v1::ProgramRequest) -> Result<v1::ProgramReply, Status> {
+    /// [`NO_PROGRAM`]: this node does not have the program. `invalid`: the request is malformed,
+    /// the node cannot run the program, or this program is not on trial. `busy_upgrading`: another
+    /// program is on trial. `internal`: the disk failed.
+    pub(super) async fn program_here(
+        &self,
+        asked: v1::ProgramRequest,
+    ) -> Result<v1::ProgramReply, Status> {
         let follows = match asked.step.as_str() {
             "look" => {
                 // Root may just have renewed the runner.
@@ -124,9 +167,14 @@ impl Api {
                 None
             }
             "try" => self.try_program(asked).await?,
-            // The node has already confirmed this program. The client must be repeating the request because it did not get the first
-            // answer.
-            "confirm" if self.programs.trial().is_none() && self.programs.record().proven() == asked.sha256 => Some(Input::Confirmed),
+            // The node has already confirmed this program. The client must be repeating the request
+            // because it did not get the first answer.
+            "confirm"
+                if self.programs.trial().is_none()
+                    && self.programs.record().proven() == asked.sha256 =>
+            {
+                Some(Input::Confirmed)
+            }
             "confirm" => {
                 self.expect_trial_of(&asked.sha256)?;
                 self.change_programs(ProgramStore::confirm).await?;
@@ -149,26 +197,38 @@ impl Api {
         reply
     }
 
-    /// Starts the trial of a program. If the answer is lost, the client can repeat the request without starting a second trial.
+    /// Starts the trial of a program. If the answer is lost, the client can repeat the request
+    /// without starting a second trial.
     async fn try_program(&self, asked: v1::ProgramRequest) -> Result<Option<Input>, Status> {
         let wanted = digest(&asked.sha256)?;
         if !WITHIN_S.contains(&asked.within_s) {
             return Err(refuse(
                 "invalid",
-                format!("`within_s` must be {} to {}, not {}", WITHIN_S.start(), WITHIN_S.end(), asked.within_s),
+                format!(
+                    "`within_s` must be {} to {}, not {}",
+                    WITHIN_S.start(),
+                    WITHIN_S.end(),
+                    asked.within_s
+                ),
             ));
         }
         if let Some(trial) = self.programs.record().trial {
             if trial.program == wanted.as_str() {
-                // If the trial has not begun, the node has not restarted yet. Perhaps the first request was cancelled before it asked for
-                // the restart, so ask again.
+                // If the trial has not begun, the node has not restarted yet. Perhaps the first
+                // request was cancelled before it asked for the restart, so ask again.
                 return Ok((!trial.begun).then_some(Input::Restart));
             }
             let program = crate::drivers::programs::short(&trial.program).to_owned();
-            return Err(refuse("busy_upgrading", format!("program {program} is on trial on this node; one upgrade at a time")));
+            return Err(refuse(
+                "busy_upgrading",
+                format!("program {program} is on trial on this node; one upgrade at a time"),
+            ));
         }
-        let next =
-            self.change_programs(move |programs| programs.try_next(&wanted, asked.within_s, asked.commands_needed, asked.returns)).await?;
+        let next = self
+            .change_programs(move |programs| {
+                programs.try_next(&wanted, asked.within_s, asked.commands_needed, asked.returns)
+            })
+            .await?;
         self.renewals.prepare_for(next.commands_known).await;
         Ok(Some(Input::Restart))
     }
@@ -221,7 +281,11 @@ impl Api {
     }
 
     pub(super) async fn own_status(&self) -> Result<Box<StatusView>, Status> {
-        match self.replica.ask(Principal::Admin, Ask::Read { stale: true, query: Query::Facts }).await {
+        match self
+            .replica
+            .ask(Principal::Admin, Ask::Read { stale: true, query: Query::Facts })
+            .await
+        {
             Answer::Read { view: QueryResult::Status(status), .. } => Ok(status),
             Answer::Read { .. } => Err(wrong_reply()),
             other => Err(into_status(other)),
@@ -229,7 +293,11 @@ impl Api {
     }
 
     async fn member(&self) -> Result<MemberView, Status> {
-        match self.replica.ask(Principal::Admin, Ask::Read { stale: true, query: Query::Member }).await {
+        match self
+            .replica
+            .ask(Principal::Admin, Ask::Read { stale: true, query: Query::Member })
+            .await
+        {
             Answer::Read { view: QueryResult::Member(member), .. } => Ok(member),
             Answer::Read { .. } => Err(wrong_reply()),
             other => Err(into_status(other)),
@@ -244,7 +312,9 @@ fn digest(text: &str) -> Result<Digest, Status> {
 fn refused(error: io::Error) -> Status {
     match error.kind() {
         io::ErrorKind::NotFound => refuse(NO_PROGRAM, error.to_string()),
-        io::ErrorKind::InvalidInput | io::ErrorKind::InvalidData => refuse("invalid", error.to_string()),
+        io::ErrorKind::InvalidInput | io::ErrorKind::InvalidData => {
+            refuse("invalid", error.to_string())
+        }
         _ => refuse("internal", format!("the node's disk failed: {error}")),
     }
 }

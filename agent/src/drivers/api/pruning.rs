@@ -1,4 +1,5 @@
-//! Prunes a repository: connects a child process of the leader with the node or bucket that stores the repository.
+//! Prunes a repository: connects a child process of the leader with the node or bucket that stores
+//! the repository.
 
 use super::{
     Api,
@@ -26,7 +27,8 @@ use std::{
 };
 use tonic::Status;
 
-/// Carries out the order, and reports the result to the replica as `Pruned`. Dropping the task stops the work.
+/// Carries out the order, and reports the result to the replica as `Pruned`. Dropping the task
+/// stops the work.
 pub(crate) fn carry_out(api: &Arc<Api>, order: PruneOrder) -> smol::Task<()> {
     let (api, spawner) = (api.clone(), api.peers.spawner().clone());
     spawner.0.spawn(async move {
@@ -38,15 +40,22 @@ pub(crate) fn carry_out(api: &Arc<Api>, order: PruneOrder) -> smol::Task<()> {
             Ok(other) => failed(format!("the process has answered {other:?}"), false),
             Err(status) => failed(status.message().into(), false),
         };
-        api.replica.report(Input::Pruned { repository: order.repository, round: order.round, outcome });
+        api.replica.report(Input::Pruned {
+            repository: order.repository,
+            round: order.round,
+            outcome,
+        });
     })
 }
 
 async fn connect(api: &Arc<Api>, order: &PruneOrder) -> Result<CopyOutcome, Status> {
     let keeper = CopyEndpoint::of_keeper(api, &order.keeper, order.repository, PRUNE).await?;
-    let stream = start().await.map_err(|error| refuse("unavailable", format!("cannot start the process that prunes: {error}")))?;
-    let mut child =
-        CopyEndpoint::new("the process that prunes", |pieces| -> VolumeReplies { copies::talk_to_child(api, stream.into(), pieces) });
+    let stream = start().await.map_err(|error| {
+        refuse("unavailable", format!("cannot start the process that prunes: {error}"))
+    })?;
+    let mut child = CopyEndpoint::new("the process that prunes", |pieces| -> VolumeReplies {
+        copies::talk_to_child(api, stream.into(), pieces)
+    });
     child.send(codec::encode(&(&order.secret, &order.retention))).await?;
     copies::relay(child, keeper, None, |_| {}).await
 }
@@ -55,7 +64,12 @@ async fn connect(api: &Arc<Api>, order: &PruneOrder) -> Result<CopyOutcome, Stat
 async fn start() -> io::Result<Async<UnixStream>> {
     let (own_end, child_end) = UnixStream::pair()?;
     let mut command = Command::new("/proc/self/exe");
-    command.arg0("discod").arg("__prune").current_dir("/").stdin(OwnedFd::from(child_end)).stdout(Stdio::null());
+    command
+        .arg0("discod")
+        .arg("__prune")
+        .current_dir("/")
+        .stdin(OwnedFd::from(child_end))
+        .stdout(Stdio::null());
     prepare_child(&mut command, ChildSetup::default());
     let mut child = helpers::unblock(move || command.spawn()).await?;
     drop(helpers::unblock(move || child.wait()));

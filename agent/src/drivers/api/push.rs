@@ -1,8 +1,9 @@
 //! `disco image push`: stores an image on the managers, without a registry.
 //!
-//! The archive arrives at one manager, from the client or from a build, and the other managers copy the image from that manager. Only then is the image's name added to the
-//! replicated state. So an image that has a name survives the loss of a node, provided that at least one other manager has copied it
-//! successfully.
+//! The archive arrives at one manager, from the client or from a build, and the other managers copy
+//! the image from that manager. Only then is the image's name added to the replicated state. So an
+//! image that has a name survives the loss of a node, provided that at least one other manager has
+//! copied it successfully.
 
 use super::{
     Api,
@@ -41,7 +42,8 @@ use std::{
 };
 use tonic::{Status, Streaming};
 
-/// Time limit for the next part of the archive. A stalled upload would block other pushes, because only one image is received at a time.
+/// Time limit for the next part of the archive. A stalled upload would block other pushes, because
+/// only one image is received at a time.
 const PIECE_WAIT: Duration = Duration::from_secs(60);
 /// How long a manager that is copying the image may go without reporting progress.
 const SILENCE_MAX: Duration = Duration::from_secs(20);
@@ -61,31 +63,43 @@ struct Push {
 }
 
 /// # Errors
-/// This node is not a manager, the name is malformed, or the caller may not push this image. All other errors end the stream.
+/// This node is not a manager, the name is malformed, or the caller may not push this image. All
+/// other errors end the stream.
 pub(super) async fn push(
     api: &Arc<Api>,
     principal: Principal,
     mut pieces: Streaming<v1::ImagePiece>,
 ) -> Result<Replies<v1::PushProgress>, Status> {
-    let first = next(&mut pieces).await?.ok_or_else(|| refuse("invalid", "the first message must have the image's name"))?;
+    let first = next(&mut pieces)
+        .await?
+        .ok_or_else(|| refuse("invalid", "the first message must have the image's name"))?;
     let owner = owner(&first.name);
     if let Principal::Deploy(project, _) = &principal
         && owner.as_ref() != Some(project)
     {
-        return Err(denied(format!("this certificate may apply project `{project}`, and push only the images that its cluster.js makes")));
+        return Err(denied(format!(
+            "this certificate may apply project `{project}`, and push only the images that its \
+             cluster.js makes"
+        )));
     }
     if owner.is_none() {
         match first.name.parse::<ImageName>() {
             Ok(name) if name.digest.is_none() => {}
-            Ok(_) => return Err(refuse("invalid", "leave out the digest: the cluster computes it")),
+            Ok(_) => {
+                return Err(refuse("invalid", "leave out the digest: the cluster computes it"));
+            }
             Err(why) => return Err(refuse("invalid", why)),
         }
     }
     if !api.authorizer.is_manager(api.node) {
         return Err(refuse("not_a_manager", "this node is a worker; managers keep pushed images"));
     }
-    let order = first.build.map(|start| Build::allowed(&principal, &first.name, &start)).transpose()?;
-    let joins = first.joins.map(|digest| digest.split_whitespace().take(1).map(str::parse).collect()).transpose();
+    let order =
+        first.build.map(|start| Build::allowed(&principal, &first.name, &start)).transpose()?;
+    let joins = first
+        .joins
+        .map(|digest| digest.split_whitespace().take(1).map(str::parse).collect())
+        .transpose();
     let joins = joins.map_err(|error: DigestError| refuse("invalid", error.to_string()))?;
     let (progress_sender, progress_receiver) = async_channel::bounded(AHEAD);
     let push = Push { api: api.clone(), name: full_name(&first.name), joins, progress_sender };
@@ -96,9 +110,12 @@ pub(super) async fn push(
         }
     });
     // The stream owns the async task, so dropping the stream cancels the task.
-    Ok(Box::pin(stream::unfold((progress_receiver, work), |(progress_receiver, work)| async move {
-        Some((progress_receiver.recv().await.ok()?, (progress_receiver, work)))
-    })))
+    Ok(Box::pin(stream::unfold(
+        (progress_receiver, work),
+        |(progress_receiver, work)| async move {
+            Some((progress_receiver.recv().await.ok()?, (progress_receiver, work)))
+        },
+    )))
 }
 
 impl Push {
@@ -107,19 +124,37 @@ impl Push {
         let _ = self.progress_sender.send(Ok(v1::PushProgress { progress: Some(progress) })).await;
     }
 
-    async fn run(&self, order: Option<BuildOrder>, pieces: Streaming<v1::ImagePiece>) -> Result<v1::ImagePushed, Status> {
+    async fn run(
+        &self,
+        order: Option<BuildOrder>,
+        pieces: Streaming<v1::ImagePiece>,
+    ) -> Result<v1::ImagePushed, Status> {
         let archive: Replies<Vec<u8>> = match order {
-            Some(order) => Box::pin(Build::start(&self.api, order, &self.name, pieces, self.progress_sender.clone())).await?,
-            None => {
-                Box::pin(stream::try_unfold(pieces, |mut pieces| async { Ok(next(&mut pieces).await?.map(|piece| (piece.data, pieces))) }))
+            Some(order) => {
+                Box::pin(Build::start(
+                    &self.api,
+                    order,
+                    &self.name,
+                    pieces,
+                    self.progress_sender.clone(),
+                ))
+                .await?
             }
+            None => Box::pin(stream::try_unfold(pieces, |mut pieces| async {
+                Ok(next(&mut pieces).await?.map(|piece| (piece.data, pieces)))
+            })),
         };
         self.tell(Progress::Ready(v1::Done {})).await;
         let image = self.receive(archive).await?;
         let (managers, missing) = self.copy_to_managers(&image).await?;
         let digest = image.digest.to_string();
         let bytes = image.bytes;
-        let set = v1::ImageSet { name: self.name.clone(), digest: digest.clone(), bytes, architectures: image.architectures.clone() };
+        let set = v1::ImageSet {
+            name: self.name.clone(),
+            digest: digest.clone(),
+            bytes,
+            architectures: image.architectures.clone(),
+        };
         let index = write(&self.api, Op::ImageSet(set)).await?;
         Ok(v1::ImagePushed { name: self.name.clone(), digest, bytes, managers, missing, index })
     }
@@ -128,13 +163,15 @@ impl Push {
     async fn receive(&self, mut archive: Replies<Vec<u8>>) -> Result<NewImage, Status> {
         // A build takes long to send its first piece, and must not hold up other pushes meanwhile.
         let mut piece = archive.next().await.transpose()?;
-        let failed = |error: io::Error| refuse("internal", format!("cannot read the archive: {error}"));
+        let failed =
+            |error: io::Error| refuse("internal", format!("cannot read the archive: {error}"));
         let (own_end, child_end) = UnixStream::pair().map_err(failed)?;
         let mut own_end = Async::new(own_end).map_err(failed)?;
         let feed = async {
             while let Some(data) = &piece {
                 if own_end.write_all(data).await.is_err() {
-                    // The child process has ended. Keep waiting, because `take` will return the reason.
+                    // The child process has ended. Keep waiting, because `take` will return the
+                    // reason.
                     return pending().await;
                 }
                 piece = archive.next().await.transpose()?;
@@ -147,7 +184,12 @@ impl Push {
                 .images
                 .take(child_end.into(), self.name.clone(), self.joins.clone())
                 .await
-                .map_err(|error| refuse(if self.api.images.lacks_room() { "limit" } else { "invalid" }, String::from(error)))
+                .map_err(|error| {
+                    refuse(
+                        if self.api.images.lacks_room() { "limit" } else { "invalid" },
+                        String::from(error),
+                    )
+                })
         };
         let image = taken.or(feed).await?;
         // Read the rest of the upload, because the archive may have padding after its last file.
@@ -155,14 +197,21 @@ impl Push {
         Ok(image)
     }
 
-    /// Tells the other managers to copy the image. Returns the names of the managers that now have the image, and an error message for each
-    /// manager that does not.
-    async fn copy_to_managers(&self, image: &NewImage) -> Result<(Vec<String>, Vec<String>), Status> {
+    /// Tells the other managers to copy the image. Returns the names of the managers that now have
+    /// the image, and an error message for each manager that does not.
+    async fn copy_to_managers(
+        &self,
+        image: &NewImage,
+    ) -> Result<(Vec<String>, Vec<String>), Status> {
         let nodes = self.api.own_status().await?.nodes;
-        let (here, others): (Vec<_>, Vec<_>) =
-            nodes.into_iter().filter(|node| node.member.is_some()).partition(|node| node.id == self.api.node);
-        let from =
-            here.first().map(|node| (node.id, node.address.clone())).ok_or_else(|| refuse("not_a_manager", "this node is a worker"))?;
+        let (here, others): (Vec<_>, Vec<_>) = nodes
+            .into_iter()
+            .filter(|node| node.member.is_some())
+            .partition(|node| node.id == self.api.node);
+        let from = here
+            .first()
+            .map(|node| (node.id, node.address.clone()))
+            .ok_or_else(|| refuse("not_a_manager", "this node is a worker"))?;
         let mut managers = here.into_iter().map(|node| node.name).collect::<Vec<_>>();
         let mut missing = Vec::new();
         let mut copying = Vec::new();
@@ -172,10 +221,17 @@ impl Push {
                 continue;
             }
             let percent = Arc::new(AtomicU32::new(0));
-            let copy = copy(self.api.clone(), (node.id, node.address), image.digest, from.clone(), percent.clone());
+            let copy = copy(
+                self.api.clone(),
+                (node.id, node.address),
+                image.digest,
+                from.clone(),
+                percent.clone(),
+            );
             copying.push((node.name, percent, self.api.peers.spawner().0.spawn(copy)));
         }
-        let percents: Vec<Arc<AtomicU32>> = copying.iter().map(|(_, percent, _)| percent.clone()).collect();
+        let percents: Vec<Arc<AtomicU32>> =
+            copying.iter().map(|(_, percent, _)| percent.clone()).collect();
         let all = async {
             for (name, _, copy) in copying {
                 match copy.await {
@@ -205,10 +261,13 @@ async fn copy(
     percent: Arc<AtomicU32>,
 ) -> Result<(), String> {
     let words = |status: Status| status.message().to_owned();
-    let mut progress = api.peers.copy_image((manager, &address), image, (from.0, &from.1)).await.map_err(words)?;
+    let mut progress =
+        api.peers.copy_image((manager, &address), image, (from.0, &from.1)).await.map_err(words)?;
     loop {
         match with_timeout(SILENCE_MAX, progress.next()).await {
-            None => return Err(format!("it has reported no progress for {} s", SILENCE_MAX.as_secs())),
+            None => {
+                return Err(format!("it has reported no progress for {} s", SILENCE_MAX.as_secs()));
+            }
             Some(None) => break,
             Some(Some(copied)) => percent.store(copied.map_err(words)?, Ordering::Relaxed),
         }
@@ -218,6 +277,11 @@ async fn copy(
 }
 
 async fn next(pieces: &mut Streaming<v1::ImagePiece>) -> Result<Option<v1::ImagePiece>, Status> {
-    let timeout = || refuse("unavailable", format!("no more data of the archive arrived for {} s", PIECE_WAIT.as_secs()));
+    let timeout = || {
+        refuse(
+            "unavailable",
+            format!("no more data of the archive arrived for {} s", PIECE_WAIT.as_secs()),
+        )
+    };
     with_timeout(PIECE_WAIT, pieces.message()).await.ok_or_else(timeout)?
 }

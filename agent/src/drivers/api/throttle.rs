@@ -1,9 +1,10 @@
 //! Limits the work that callers without a certificate can cause.
 //!
-//! Each source (the network address of a caller) has its own token bucket, so a source that sends too many requests slows down only itself.
-//! No other limit applies to requests with a valid join token. A request with a wrong join token is called a guess, and the guesses of all
-//! sources share one additional bucket. The limits exist only to reduce load. They are not needed for security, because a join token has at
-//! least 128 random bits and cannot be guessed.
+//! Each source (the network address of a caller) has its own token bucket, so a source that sends
+//! too many requests slows down only itself. No other limit applies to requests with a valid join
+//! token. A request with a wrong join token is called a guess, and the guesses of all sources share
+//! one additional bucket. The limits exist only to reduce load. They are not needed for security,
+//! because a join token has at least 128 random bits and cannot be guessed.
 
 use proto::{Caller, SourceNetwork};
 use std::{
@@ -14,7 +15,8 @@ use std::{
 
 /// How many join tokens are checked per second for each source. This is also the burst size.
 const CHECKS_PER_SECOND: u32 = 20;
-/// How many guesses are processed per second, for all sources together. This is also the burst size.
+/// How many guesses are processed per second, for all sources together. This is also the burst
+/// size.
 const GUESSES_PER_SECOND: u32 = 10;
 /// The maximum number of sources that have their own bucket.
 const SOURCES_MAX: usize = 64;
@@ -35,7 +37,8 @@ struct Buckets {
     sources: Vec<(Option<SourceNetwork>, Bucket)>,
 }
 
-/// A token bucket for rate limiting. Its capacity is one second's worth of requests, and it refills at a constant rate.
+/// A token bucket for rate limiting. Its capacity is one second's worth of requests, and it refills
+/// at a constant rate.
 #[derive(Clone, Copy)]
 struct Bucket {
     left: u32,
@@ -70,27 +73,37 @@ impl Default for Throttle {
 impl Throttle {
     /// Whether the rate limit of this source allows another token check now.
     pub(super) fn may_check(&self, source: Option<SourceNetwork>, now: Instant) -> bool {
-        let sources = &mut self.buckets.lock().expect("no code that holds this lock can panic").sources;
+        let sources =
+            &mut self.buckets.lock().expect("no code that holds this lock can panic").sources;
         bucket_of(sources, source, now).try_take(CHECKS_PER_SECOND, now)
     }
 
     /// Whether the shared rate limit allows another guess (a request without a valid token) now.
     pub(super) fn may_guess(&self, now: Instant) -> bool {
-        let guesses = &mut self.buckets.lock().expect("no code that holds this lock can panic").guesses;
-        guesses.get_or_insert(Bucket::full(GUESSES_PER_SECOND, now)).try_take(GUESSES_PER_SECOND, now)
+        let guesses =
+            &mut self.buckets.lock().expect("no code that holds this lock can panic").guesses;
+        guesses
+            .get_or_insert(Bucket::full(GUESSES_PER_SECOND, now))
+            .try_take(GUESSES_PER_SECOND, now)
     }
 }
 
-/// Returns the bucket of a source, and creates it if necessary. If the list is full, the new source replaces the source that has been idle
-/// longest.
-fn bucket_of(sources: &mut Vec<(Option<SourceNetwork>, Bucket)>, source: Option<SourceNetwork>, now: Instant) -> &mut Bucket {
+/// Returns the bucket of a source, and creates it if necessary. If the list is full, the new source
+/// replaces the source that has been idle longest.
+fn bucket_of(
+    sources: &mut Vec<(Option<SourceNetwork>, Bucket)>,
+    source: Option<SourceNetwork>,
+    now: Instant,
+) -> &mut Bucket {
     let place = sources.iter().position(|(known, _)| *known == source).unwrap_or_else(|| {
         let fresh = (source, Bucket::full(CHECKS_PER_SECOND, now));
         if sources.len() < SOURCES_MAX {
             sources.push(fresh);
             return sources.len() - 1;
         }
-        let oldest = (0..sources.len()).min_by_key(|place| sources[*place].1.since).expect("the list is full");
+        let oldest = (0..sources.len())
+            .min_by_key(|place| sources[*place].1.since)
+            .expect("the list is full");
         sources[oldest] = fresh;
         oldest
     });
@@ -116,7 +129,8 @@ mod tests {
     fn guesses_are_limited_to_the_rate_of_their_bucket() {
         let throttle = Throttle::default();
         let start = Instant::now();
-        let taken = |ms| (0..100).filter(|_| throttle.may_guess(start + Duration::from_millis(ms))).count();
+        let taken =
+            |ms| (0..100).filter(|_| throttle.may_guess(start + Duration::from_millis(ms))).count();
         // (Milliseconds since the start, accepted guesses out of 100.)
         for (ms, expected) in [(0, 10), (99, 0), (300, 3), (60_000, 10)] {
             assert_eq!(taken(ms), expected, "after {ms} ms");
@@ -129,7 +143,11 @@ mod tests {
         let start = Instant::now();
         for second in 0..100 {
             let now = start + Duration::from_secs(second);
-            assert_eq!((0..1000).filter(|_| throttle.may_check(source(1), now)).count(), 20, "second {second}");
+            assert_eq!(
+                (0..1000).filter(|_| throttle.may_check(source(1), now)).count(),
+                20,
+                "second {second}"
+            );
             assert!(throttle.may_check(source(2), now) && throttle.may_check(source(3), now));
         }
         for n in 0..=255 {

@@ -1,9 +1,11 @@
-//! Serves requests about the data of volumes: shows where the data is and how large it is, imports new data, and deletes the data of
-//! removed volumes. (The code calls a removed volume "given up". Its data is kept for some days.)
+//! Serves requests about the data of volumes: shows where the data is and how large it is, imports
+//! new data, and deletes the data of removed volumes. (The code calls a removed volume "given up".
+//! Its data is kept for some days.)
 //!
-//! A manager forwards a request to the node that holds the volume. For an import, the manager first creates a volume that no service can
-//! use yet. When all data has arrived, the manager makes the volume available under its name. If the manager or the node stops during the
-//! import, the cluster deletes the partial data.
+//! A manager forwards a request to the node that holds the volume. For an import, the manager first
+//! creates a volume that no service can use yet. When all data has arrived, the manager makes the
+//! volume available under its name. If the manager or the node stops during the import, the cluster
+//! deletes the partial data.
 
 pub use super::copies::VolumeReplies;
 
@@ -22,8 +24,8 @@ use disco_model::{
 use futures_lite::{StreamExt, future, stream};
 use proto::{
     v1::{
-        self, forward_reply::Reply, forward_request::Request as Wire, volume_input::Input as In, volume_output::Output as Out,
-        write_request::Op,
+        self, forward_reply::Reply, forward_request::Request as Wire, volume_input::Input as In,
+        volume_output::Output as Out, write_request::Op,
     },
     wire::{
         from_proto,
@@ -51,19 +53,30 @@ const DISK_WAIT_S: u32 = 180;
 ///
 /// # Errors
 /// There is no such volume, or its node cannot be reached. Errors of an import end the stream.
-pub(super) async fn anywhere(api: &Arc<Api>, principal: Principal, mut input: Streaming<v1::VolumeInput>) -> Result<VolumeReplies, Status> {
+pub(super) async fn anywhere(
+    api: &Arc<Api>,
+    principal: Principal,
+    mut input: Streaming<v1::VolumeInput>,
+) -> Result<VolumeReplies, Status> {
     let ask = ask_of(&mut input).await?;
     match ask.work.as_str() {
         LOOK => {
             let status = api.leaders_status(principal).await?;
-            let named = status.volumes.iter().chain(&status.given_up_volumes).find(|v| v.name == ask.name && v.number == ask.number);
-            let volume = named.ok_or_else(|| refuse("not_found", format!("there is no volume `{}`", ask.name)))?;
+            let named = status
+                .volumes
+                .iter()
+                .chain(&status.given_up_volumes)
+                .find(|v| v.name == ask.name && v.number == ask.number);
+            let volume = named
+                .ok_or_else(|| refuse("not_found", format!("there is no volume `{}`", ask.name)))?;
             let place = place_of(&status, &volume.node)?;
             let api = api.clone();
-            // A reply must begin within a time limit, and counting the files can take longer than that. So return the stream at once, and
-            // send the result on it later.
+            // A reply must begin within a time limit, and counting the files can take longer than
+            // that. So return the stream at once, and send the result on it later.
             let look = on_node(api, place, ask, nothing());
-            Ok(Box::pin(stream::once_future(look).map(|data| data.map(|data| output(Out::Data(data))))))
+            Ok(Box::pin(
+                stream::once_future(look).map(|data| data.map(|data| output(Out::Data(data)))),
+            ))
         }
         PASSWORD => {
             let password = copies::password(api, ask.number).await?;
@@ -74,15 +87,15 @@ pub(super) async fn anywhere(api: &Arc<Api>, principal: Principal, mut input: St
             let api = api.clone();
             let spawner = api.peers.spawner().clone();
             let work = async move {
-                // The client waits for this reply before it sends the data, because the data may come from a pipe, which can be read only
-                // once.
+                // The client waits for this reply before it sends the data, because the data may
+                // come from a pipe, which can be read only once.
                 let _ = sender.send(Ok(output(Out::Ready(v1::Done {})))).await;
                 let pieces = pass_on(&api, input);
                 let imported = import(api, principal, ask, pieces).await;
                 let _ = sender.send(imported.map(|data| output(Out::Data(data)))).await;
             };
-            // If the user cancels the import, the input ends early. The async task is detached so that it can still delete the partial
-            // data.
+            // If the user cancels the import, the input ends early. The async task is detached so
+            // that it can still delete the partial data.
             spawner.0.spawn(work).detach();
             Ok(Box::pin(replies))
         }
@@ -94,7 +107,10 @@ pub(super) async fn anywhere(api: &Arc<Api>, principal: Principal, mut input: St
 ///
 /// # Errors
 /// The runner refuses, or does not answer.
-pub(super) async fn here(api: &Arc<Api>, mut input: Streaming<v1::VolumeInput>) -> Result<VolumeReplies, Status> {
+pub(super) async fn here(
+    api: &Arc<Api>,
+    mut input: Streaming<v1::VolumeInput>,
+) -> Result<VolumeReplies, Status> {
     let ask = ask_of(&mut input).await?;
     let pieces = pass_on(api, input);
     if [copies::COPY, copies::KEEP, copies::PRUNE].contains(&ask.work.as_str()) {
@@ -104,23 +120,32 @@ pub(super) async fn here(api: &Arc<Api>, mut input: Streaming<v1::VolumeInput>) 
     Ok(Box::pin(stream::once(Ok(output(Out::Data(data))))))
 }
 
-/// Deletes the data of a removed volume. If `name` is `None`, deletes a backup repository instead. Reports the result to the replica as
-/// `VolumeDeleted`.
+/// Deletes the data of a removed volume. If `name` is `None`, deletes a backup repository instead.
+/// Reports the result to the replica as `VolumeDeleted`.
 pub fn delete(api: &Arc<Api>, node: NodeId, address: String, name: Option<String>, number: u64) {
     let api = api.clone();
     let spawner = api.peers.spawner().clone();
     let work = async move {
-        let ask = v1::VolumeAsk { name: name.unwrap_or_default(), number, work: DELETE.into(), ..Default::default() };
+        let ask = v1::VolumeAsk {
+            name: name.unwrap_or_default(),
+            number,
+            work: DELETE.into(),
+            ..Default::default()
+        };
         let done = on_node(api.clone(), (node, address), ask, nothing()).await;
         if let Err(why) = &done {
-            log::warn!("cannot delete the data or the backups of a volume in the trash: {}", why.message());
+            log::warn!(
+                "cannot delete the data or the backups of a volume in the trash: {}",
+                why.message()
+            );
         }
         api.replica.report(Input::VolumeDeleted { number, ok: done.is_ok() });
     };
     spawner.0.spawn(work).detach();
 }
 
-/// Tells a node to open or close a disk. Reports the result to the replica as `ProviderResult { id }`.
+/// Tells a node to open or close a disk. Reports the result to the replica as
+/// `ProviderResult { id }`.
 pub(crate) fn order_disk(api: &Arc<Api>, id: u64, to: (NodeId, String), order: DiskOrder) {
     let api = api.clone();
     let spawner = api.peers.spawner().clone();
@@ -129,8 +154,14 @@ pub(crate) fn order_disk(api: &Arc<Api>, id: u64, to: (NodeId, String), order: D
         let disk = Some(v1::DiskOrder { id: disk, turn, opens, may_format });
         let ask = v1::VolumeAsk { name, number, work: DISK.into(), disk, ..Default::default() };
         let outcome = match on_node(api.clone(), to, ask, nothing()).await {
-            Ok(_) => ProviderResult::Disk(DiskAnswer::Changed(if opens { DiskChange::Opened } else { DiskChange::Closed })),
-            Err(status) => ProviderResult::Failed { why: status.message().to_owned(), final_: false },
+            Ok(_) => ProviderResult::Disk(DiskAnswer::Changed(if opens {
+                DiskChange::Opened
+            } else {
+                DiskChange::Closed
+            })),
+            Err(status) => {
+                ProviderResult::Failed { why: status.message().to_owned(), final_: false }
+            }
         };
         api.replica.report(Input::Provided { id, outcome });
     };
@@ -173,7 +204,12 @@ fn place_of(status: &v1::Status, node: &str) -> Result<(NodeId, String), Status>
     Ok((from_proto::node_id(&found.id)?, found.address.clone()))
 }
 
-fn on_node(api: Arc<Api>, (node, address): (NodeId, String), ask: v1::VolumeAsk, pieces: RequestStream) -> Answer {
+fn on_node(
+    api: Arc<Api>,
+    (node, address): (NodeId, String),
+    ask: v1::VolumeAsk,
+    pieces: RequestStream,
+) -> Answer {
     if node == api.node {
         return of_runner(api, ask, pieces);
     }
@@ -190,20 +226,35 @@ fn of_runner(api: Arc<Api>, ask: v1::VolumeAsk, pieces: RequestStream) -> Answer
     Box::pin(async move {
         if ask.work == DELETE && ask.name.is_empty() {
             let deleted = copies::delete(&api, ask.number).await;
-            return deleted.map(|()| v1::VolumeData::default()).map_err(|error| refuse("unavailable", error.to_string()));
+            return deleted
+                .map(|()| v1::VolumeData::default())
+                .map_err(|error| refuse("unavailable", error.to_string()));
         }
         let work = match ask.work.as_str() {
             LOOK => VolumeWork::Look,
             FILL => VolumeWork::Fill,
             DELETE => VolumeWork::Delete,
             DISK if ask.disk.is_some() => VolumeWork::Disk,
-            other => return Err(refuse("invalid", format!("`work` has the unknown value `{other}`"))),
+            other => {
+                return Err(refuse("invalid", format!("`work` has the unknown value `{other}`")));
+            }
         };
-        let broken =
-            |error: std::io::Error| refuse("unavailable", format!("the runner (the process that runs tasks) does not answer: {error}"));
-        let connection = api.runner.volume(ask.name.clone(), ask.number, work, ask.size).await.map_err(broken)?;
-        if let (VolumeWork::Disk, Some(v1::DiskOrder { id, turn, opens, may_format })) = (work, ask.disk) {
-            let order = DiskOrder { name: ask.name, number: ask.number, id, turn, opens, may_format };
+        let broken = |error: std::io::Error| {
+            refuse(
+                "unavailable",
+                format!("the runner (the process that runs tasks) does not answer: {error}"),
+            )
+        };
+        let connection = api
+            .runner
+            .volume(ask.name.clone(), ask.number, work, ask.size)
+            .await
+            .map_err(broken)?;
+        if let (VolumeWork::Disk, Some(v1::DiskOrder { id, turn, opens, may_format })) =
+            (work, ask.disk)
+        {
+            let order =
+                DiskOrder { name: ask.name, number: ask.number, id, turn, opens, may_format };
             connection.write_message(&codec::encode(&order)).await.map_err(broken)?;
         }
         if work == VolumeWork::Fill {
@@ -223,7 +274,8 @@ fn of_runner(api: Arc<Api>, ask: v1::VolumeAsk, pieces: RequestStream) -> Answer
                 }
             }
             if !is_complete {
-                // The caller will delete the partial data, so first wait until the runner has stopped writing it.
+                // The caller will delete the partial data, so first wait until the runner has
+                // stopped writing it.
                 let _ = connection.answer().await;
                 return Err(refuse("unavailable", "the data ended early"));
             }
@@ -240,22 +292,40 @@ fn of_runner(api: Arc<Api>, ask: v1::VolumeAsk, pieces: RequestStream) -> Answer
 fn refused(answer: VolumeAnswer) -> Status {
     match answer {
         VolumeAnswer::Refused(why) => refuse("invalid", why),
-        VolumeAnswer::Data(_) => refuse("invalid", "the runner answered before all data had arrived"),
+        VolumeAnswer::Data(_) => {
+            refuse("invalid", "the runner answered before all data had arrived")
+        }
     }
 }
 
-async fn import(api: Arc<Api>, principal: Principal, ask: v1::VolumeAsk, pieces: RequestStream) -> Result<v1::VolumeData, Status> {
+async fn import(
+    api: Arc<Api>,
+    principal: Principal,
+    ask: v1::VolumeAsk,
+    pieces: RequestStream,
+) -> Result<v1::VolumeData, Status> {
     let import = u64::from_be_bytes(disco_pki::random_bytes());
     let status = api.leaders_status(principal.clone()).await?;
-    let (node, address) = if ask.node.is_empty() { roomiest(&status)? } else { place_of(&status, &ask.node)? };
+    let (node, address) =
+        if ask.node.is_empty() { roomiest(&status)? } else { place_of(&status, &ask.node)? };
     let replace = ask.work == REPLACE;
-    let begin = v1::VolumeImport { name: ask.name.clone(), node: node.to_string(), import, replace };
+    let begin =
+        v1::VolumeImport { name: ask.name.clone(), node: node.to_string(), import, replace };
     write(&api, principal.clone(), Op::VolumeImport(begin)).await?;
     let status = api.leaders_status(principal.clone()).await?;
     let new = status.given_up_volumes.iter().find(|volume| volume.import == Some(import));
-    let v1::Volume { number, size, .. } = *new.ok_or_else(|| refuse("not_found", "the new volume was deleted meanwhile"))?;
+    let v1::Volume { number, size, .. } =
+        *new.ok_or_else(|| refuse("not_found", "the new volume was deleted meanwhile"))?;
     let arrived = match until_usable(&api, &principal, status, number).await {
-        Ok(()) => on_node(api.clone(), (node, address), v1::VolumeAsk { number, size, work: FILL.into(), ..ask }, pieces).await,
+        Ok(()) => {
+            on_node(
+                api.clone(),
+                (node, address),
+                v1::VolumeAsk { number, size, work: FILL.into(), ..ask },
+                pieces,
+            )
+            .await
+        }
         Err(status) => Err(status),
     };
     let done = match arrived {
@@ -266,7 +336,8 @@ async fn import(api: Arc<Api>, principal: Principal, ask: v1::VolumeAsk, pieces:
         Err(status) => Err(status),
     };
     if done.is_err()
-        && let Err(why) = write(&api, principal.clone(), Op::VolumeDelete(v1::VolumeDelete { number })).await
+        && let Err(why) =
+            write(&api, principal.clone(), Op::VolumeDelete(v1::VolumeDelete { number })).await
     {
         log::warn!("cannot yet delete the data of a failed import: {}", why.message());
     }
@@ -274,7 +345,12 @@ async fn import(api: Arc<Api>, principal: Principal, ask: v1::VolumeAsk, pieces:
 }
 
 /// Waits until the new volume with this number has its disk, if it needs one.
-async fn until_usable(api: &Arc<Api>, principal: &Principal, mut status: v1::Status, number: u64) -> Result<(), Status> {
+async fn until_usable(
+    api: &Arc<Api>,
+    principal: &Principal,
+    mut status: v1::Status,
+    number: u64,
+) -> Result<(), Status> {
     for _ in 0..DISK_WAIT_S {
         let new = status.given_up_volumes.iter().find(|volume| volume.number == number);
         let new = new.ok_or_else(|| refuse("not_found", "the new volume was deleted meanwhile"))?;
@@ -288,7 +364,11 @@ async fn until_usable(api: &Arc<Api>, principal: &Principal, mut status: v1::Sta
 }
 
 async fn write(api: &Arc<Api>, principal: Principal, op: Op) -> Result<(), Status> {
-    let write = v1::WriteRequest { client: u64::from_be_bytes(disco_pki::random_bytes()), sequence: 1, op: Some(op) };
+    let write = v1::WriteRequest {
+        client: u64::from_be_bytes(disco_pki::random_bytes()),
+        sequence: 1,
+        op: Some(op),
+    };
     match api.settle(principal, Wire::Write(write)).await? {
         Reply::Write(_) => Ok(()),
         _ => Err(wrong_reply()),
@@ -298,7 +378,9 @@ async fn write(api: &Arc<Api>, principal: Principal, op: Op) -> Result<(), Statu
 /// The ready node with the fewest volumes.
 fn roomiest(status: &v1::Status) -> Result<(NodeId, String), Status> {
     let ready = status.nodes.iter().filter(|node| node.state == NodeState::Ready.as_str());
-    let volumes = |node: &&v1::Node| status.volumes.iter().filter(|volume| volume.node == node.id).count();
-    let node = ready.min_by_key(volumes).ok_or_else(|| refuse("unavailable", "no node is ready"))?;
+    let volumes =
+        |node: &&v1::Node| status.volumes.iter().filter(|volume| volume.node == node.id).count();
+    let node =
+        ready.min_by_key(volumes).ok_or_else(|| refuse("unavailable", "no node is ready"))?;
     place_of(status, &node.id)
 }

@@ -1,5 +1,5 @@
-//! Serves `Watch` streams. After each change of the cluster's state, the stream repeats the client's read request, and sends the result if
-//! it differs from the previous result.
+//! Serves `Watch` streams. After each change of the cluster's state, the stream repeats the
+//! client's read request, and sends the result if it differs from the previous result.
 
 use super::Api;
 use async_channel::Receiver;
@@ -13,8 +13,9 @@ use tonic::{Request, Status};
 
 /// Changes that occur within this time are combined into one message.
 const GAP: Duration = Duration::from_millis(100);
-/// The read is repeated after this time even if no change was signalled. There are two reasons. Some results, such as the current leader or
-/// a missing member, can change while the replicated state stays the same. And a node without a copy of the state gets no signals at all.
+/// The read is repeated after this time even if no change was signalled. There are two reasons.
+/// Some results, such as the current leader or a missing member, can change while the replicated
+/// state stays the same. And a node without a copy of the state gets no signals at all.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 struct Watcher {
@@ -29,8 +30,8 @@ struct Watcher {
 /// Completes the error message "only administrators and managers may …".
 pub(super) const WHAT: &str = "watch the cluster's state";
 
-/// The stream of results; it ends with the first error. The caller is authorized again before each answer, because the caller may have been
-/// removed from the cluster in the meantime.
+/// The stream of results; it ends with the first error. The caller is authorized again before each
+/// answer, because the caller may have been removed from the cluster in the meantime.
 pub(super) fn stream(
     api: Arc<Api>,
     caller: Request<()>,

@@ -14,15 +14,18 @@ use std::{
 const FORMER_PATIENCE: Duration = Duration::from_secs(10);
 const FORMER_AGAIN: Duration = Duration::from_secs(5);
 
-/// Ends the tasks that an earlier release started. In that release the daemon, not the service manager, started the runner, so these
-/// tasks still run with the daemon's rights.
+/// Ends the tasks that an earlier release started. In that release the daemon, not the service
+/// manager, started the runner, so these tasks still run with the daemon's rights.
 pub(crate) async fn end(tasks: PathBuf) {
     let end = move || {
         if !tasks.exists() {
             return Ok(());
         }
         if has_records(&tasks)? {
-            log::info!("ending the tasks that an earlier release has started; they start again, each service with its own user");
+            log::info!(
+                "ending the tasks that an earlier release has started; they start again, each \
+                 service with its own user"
+            );
         }
         end_recorded(&tasks, FORMER_PATIENCE)?;
         delete_except_volumes(&tasks)
@@ -34,12 +37,16 @@ pub(crate) async fn end(tasks: PathBuf) {
     }
 }
 
-/// Deletes a runner's folder, except for the volumes in it. They are kept because data is deleted only at the user's request.
+/// Deletes a runner's folder, except for the volumes in it. They are kept because data is deleted
+/// only at the user's request.
 fn delete_except_volumes(tasks: &Path) -> io::Result<()> {
     for entry in fs::read_dir(tasks)? {
         let entry = entry?;
         if entry.file_name() == VOLUMES {
-            log::info!("keeping {}: it has data of containers that an earlier release ran", entry.path().display());
+            log::info!(
+                "keeping {}: it has data of containers that an earlier release ran",
+                entry.path().display()
+            );
         } else if entry.file_type()?.is_dir() {
             folder::delete(&entry.path())?;
         } else {
@@ -60,14 +67,24 @@ mod tests {
     fn the_folder_of_a_former_runner_is_deleted_but_not_its_volumes() {
         let folder = tempfile::tempdir().expect("a temporary folder");
         let tasks = folder.path().join("tasks");
-        let make = |path: &str| fs::create_dir_all(tasks.join(path)).and_then(|()| fs::write(tasks.join(path).join("file"), "x"));
+        let make = |path: &str| {
+            fs::create_dir_all(tasks.join(path))
+                .and_then(|()| fs::write(tasks.join(path).join("file"), "x"))
+        };
         for path in ["1", "layers/ab", "volumes/c1/_/db.1"] {
             make(path).expect("the disk works");
         }
         for _ in 0..2 {
             delete_except_volumes(&tasks).expect("the disk works");
-            let left: Vec<_> = fs::read_dir(&tasks).expect("it is there").flatten().map(|entry| entry.file_name()).collect();
-            assert!(left == ["volumes"] && tasks.join("volumes/c1/_/db.1/file").exists(), "{left:?}");
+            let left: Vec<_> = fs::read_dir(&tasks)
+                .expect("it is there")
+                .flatten()
+                .map(|entry| entry.file_name())
+                .collect();
+            assert!(
+                left == ["volumes"] && tasks.join("volumes/c1/_/db.1/file").exists(),
+                "{left:?}"
+            );
         }
         make("2").and_then(|()| fs::remove_dir_all(tasks.join("volumes"))).expect("the disk works");
         delete_except_volumes(&tasks).expect("the disk works");

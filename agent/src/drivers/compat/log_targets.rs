@@ -1,10 +1,15 @@
-//! The setting `log` names modules. Settings with the names that modules had in earlier releases still work.
+//! The setting `log` names modules. Settings with the names that modules had in earlier releases
+//! still work.
 
-/// The beginning of a log target, and the same part of its name in 4d8bea39. The first row that fits counts.
+/// The beginning of a log target, and the same part of its name in 4d8bea39. The first row that
+/// fits counts.
 const IN_4D8BEA39: [(&str, &str); 23] = [
     ("disco_net::links::proxy", "disco_net::links"),
     ("disco_net::links::dns", "disco_net::links"),
-    ("disco_runner::container::network::switch::port_mappings", "disco_runner::container::switch::doors"),
+    (
+        "disco_runner::container::network::switch::port_mappings",
+        "disco_runner::container::switch::doors",
+    ),
     ("disco_runner::container::network", "disco_runner::container"),
     ("disco_runner::copies::process", "disco_runner::copying"),
     ("disco_runner::network::switch", "disco_runner::switching"),
@@ -43,7 +48,8 @@ const IN_F15B0FB3: [(&str, &str); 9] = [
 /// The names of this log target in the two releases.
 pub(crate) fn former(target: &str) -> [String; 2] {
     let rename = |rows: &[(&str, &str)], name: &str| {
-        let found = rows.iter().find_map(|(now, then)| Some(format!("{then}{}", name.strip_prefix(now)?)));
+        let found =
+            rows.iter().find_map(|(now, then)| Some(format!("{then}{}", name.strip_prefix(now)?)));
         found.unwrap_or_else(|| name.to_owned())
     };
     let newer = rename(&IN_4D8BEA39, target);

@@ -1,4 +1,5 @@
-//! What the daemon needs only for earlier releases. Each module names the newest release that needs it.
+//! What the daemon needs only for earlier releases. Each module names the newest release that needs
+//! it.
 
 pub(crate) mod config;
 pub(crate) mod former_tasks;

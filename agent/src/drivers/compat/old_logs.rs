@@ -1,7 +1,8 @@
-//! The release 69c97c8 kept logs next to the tasks' records (`tasks/<number>/log`). This module moves them to the log folder.
+//! The release 69c97c8 kept logs next to the tasks' records (`tasks/<number>/log`). This module
+//! moves them to the log folder.
 //!
-//! A task started by that release writes to its log directly. The task has the file open, so it keeps writing to the file after the
-//! move.
+//! A task started by that release writes to its log directly. The task has the file open, so it
+//! keeps writing to the file after the move.
 
 use disco_runner::{record, task_logs::folder_name};
 use std::{fs, io, path::Path};

@@ -1,8 +1,9 @@
 //! Stores the files of a backup repository in an S3 bucket.
 //!
-//! Only the leader talks to S3. The process that copies a volume has no access to S3, for two reasons: it runs as root, and a
-//! hijacked worker with the bucket's key could delete the backups of all volumes. The leader keeps each file on its own disk until S3 has
-//! stored it, so that a failed upload can be repeated.
+//! Only the leader talks to S3. The process that copies a volume has no access to S3, for two
+//! reasons: it runs as root, and a hijacked worker with the bucket's key could delete the backups
+//! of all volumes. The leader keeps each file on its own disk until S3 has stored it, so that a
+//! failed upload can be repeated.
 
 use super::keeper::RepositoryStore;
 use disco_copies::{GET_BYTES_MAX, RepositoryStorage, is_name};
@@ -16,7 +17,8 @@ use std::{
     path::PathBuf,
 };
 
-/// `PAGES_MAX` limits the number of pages in one S3 listing. `FILES_MAX` limits the number of file names that `list` holds in memory.
+/// `PAGES_MAX` limits the number of pages in one S3 listing. `FILES_MAX` limits the number of file
+/// names that `list` holds in memory.
 const PAGES_MAX: usize = 10_000;
 const FILES_MAX: usize = 2_000_000;
 /// An object with a longer name is not ours.
@@ -33,15 +35,37 @@ impl BucketFiles {
     /// `spool`: a folder for files that are waiting to be uploaded.
     ///
     /// # Errors
-    /// The secret does not have the form `ACCESS_KEY_ID:SECRET_ACCESS_KEY`, or the path has no folder after the bucket.
-    pub(crate) fn new(BucketAccess { folder, key }: &BucketAccess, spool: PathBuf) -> io::Result<BucketFiles> {
-        let (bucket, prefix) = folder.path.split_once('/').ok_or_else(|| io::Error::other("a repository needs a folder of its own"))?;
+    /// The secret does not have the form `ACCESS_KEY_ID:SECRET_ACCESS_KEY`, or the path has no
+    /// folder after the bucket.
+    pub(crate) fn new(
+        BucketAccess { folder, key }: &BucketAccess,
+        spool: PathBuf,
+    ) -> io::Result<BucketFiles> {
+        let (bucket, prefix) = folder
+            .path
+            .split_once('/')
+            .ok_or_else(|| io::Error::other("a repository needs a folder of its own"))?;
         let s3 = if folder.uses_role() {
-            S3::new(&folder.endpoint, &folder.region, bucket, Client::builder(&folder.region).build().map_err(io::Error::other)?)
+            S3::new(
+                &folder.endpoint,
+                &folder.region,
+                bucket,
+                Client::builder(&folder.region).build().map_err(io::Error::other)?,
+            )
         } else {
-            let wrong = || io::Error::other(format!("the secret `{}` must be ACCESS_KEY_ID:SECRET_ACCESS_KEY", folder.key));
+            let wrong = || {
+                io::Error::other(format!(
+                    "the secret `{}` must be ACCESS_KEY_ID:SECRET_ACCESS_KEY",
+                    folder.key
+                ))
+            };
             let (id, secret) = key.as_login().ok_or_else(wrong)?;
-            S3::new(&folder.endpoint, &folder.region, bucket, Credentials::new(id.trim(), secret.trim(), None))
+            S3::new(
+                &folder.endpoint,
+                &folder.region,
+                bucket,
+                Credentials::new(id.trim(), secret.trim(), None),
+            )
         };
         Ok(BucketFiles { s3, prefix: format!("{prefix}/"), spool })
     }
@@ -51,13 +75,17 @@ impl BucketFiles {
     /// # Errors
     /// The storage refuses, or cannot be reached.
     pub(crate) fn delete_all(&self) -> io::Result<()> {
-        self.each_object("", |name, _| if is_name(name) { self.delete_object(name) } else { Ok(()) })
+        self.each_object(
+            "",
+            |name, _| if is_name(name) { self.delete_object(name) } else { Ok(()) },
+        )
     }
 
     /// Stores an object that is no file of a repository, like the cluster's own backup.
     ///
     /// # Errors
-    /// The storage refuses, or cannot be reached. An earlier object of this name then stays in place.
+    /// The storage refuses, or cannot be reached. An earlier object of this name then stays in
+    /// place.
     pub(crate) fn put_object(&self, name: &str, mut content: &[u8]) -> io::Result<()> {
         let (file, digest) = self.spooled(&mut content)?;
         self.s3.put(&format!("{}{name}", self.prefix), &file, &digest)
@@ -92,15 +120,26 @@ impl BucketFiles {
 
     fn key(&self, name: &str) -> io::Result<String> {
         let key = is_name(name).then(|| format!("{}{name}", self.prefix));
-        key.ok_or_else(|| io::Error::new(ErrorKind::InvalidInput, "no file of a repository has this name"))
+        key.ok_or_else(|| {
+            io::Error::new(ErrorKind::InvalidInput, "no file of a repository has this name")
+        })
     }
 
-    fn each_object(&self, below: &str, mut visit: impl FnMut(&str, u64) -> io::Result<()>) -> io::Result<()> {
+    fn each_object(
+        &self,
+        below: &str,
+        mut visit: impl FnMut(&str, u64) -> io::Result<()>,
+    ) -> io::Result<()> {
         let mut next = None;
         for _ in 0..PAGES_MAX {
             let page = self.s3.list(&format!("{}{below}", self.prefix), next.as_deref())?;
-            let names = page.objects.iter().filter_map(|(key, length)| Some((key.strip_prefix(&self.prefix)?, *length)));
-            names.filter(|(name, _)| name.len() <= NAME_BYTES_MAX).try_for_each(|(name, length)| visit(name, length))?;
+            let names = page
+                .objects
+                .iter()
+                .filter_map(|(key, length)| Some((key.strip_prefix(&self.prefix)?, *length)));
+            names
+                .filter(|(name, _)| name.len() <= NAME_BYTES_MAX)
+                .try_for_each(|(name, length)| visit(name, length))?;
             next = page.next;
             if next.is_none() {
                 return Ok(());
@@ -115,8 +154,8 @@ fn too_many() -> io::Error {
 }
 
 impl RepositoryStore for BucketFiles {
-    /// `config` is the only file that needs protection against overwriting. Every other file is named after the digest of its content, so
-    /// `put` cannot change it.
+    /// `config` is the only file that needs protection against overwriting. Every other file is
+    /// named after the digest of its content, so `put` cannot change it.
     fn protects(&mut self, name: &str) -> io::Result<bool> {
         match (name == "config").then(|| self.get(name, 0, 1)) {
             Some(Ok(_)) => Ok(true),
@@ -135,7 +174,10 @@ impl RepositoryStorage for BucketFiles {
         let key = self.key(name)?;
         let (file, digest) = self.spooled(content)?;
         if name != "config" && !name.ends_with(&digest) {
-            return Err(io::Error::new(ErrorKind::InvalidData, "the file's content does not match its name"));
+            return Err(io::Error::new(
+                ErrorKind::InvalidData,
+                "the file's content does not match its name",
+            ));
         }
         self.s3.put(&key, &file, &digest)
     }
@@ -163,7 +205,12 @@ mod tests {
     #[test]
     fn a_node_can_neither_change_a_file_nor_leave_its_repository() {
         let spool = tempfile::tempdir().expect("a temporary folder");
-        let folder = Bucket { path: "b/data.2".into(), endpoint: "http://127.0.0.1:1".into(), region: "r".into(), key: "s3".into() };
+        let folder = Bucket {
+            path: "b/data.2".into(),
+            endpoint: "http://127.0.0.1:1".into(),
+            region: "r".into(),
+            key: "s3".into(),
+        };
         let access = BucketAccess { folder, key: SecretValue::new(b"id:word".to_vec()) };
         let mut files = BucketFiles::new(&access, spool.path().into()).expect("the key is valid");
         let mut put = |name: &str| files.put(name, 1, &mut &b"x"[..]).map_err(|error| error.kind());

@@ -1,5 +1,5 @@
-//! Stores backup repositories on this node, each in the folder `copies/NUMBER` of the data dir. The files are encrypted, and this node does
-//! not need the key to store them.
+//! Stores backup repositories on this node, each in the folder `copies/NUMBER` of the data dir. The
+//! files are encrypted, and this node does not need the key to store them.
 
 use crate::drivers::disk_space::SpaceRequests;
 use async_channel::{Receiver, Sender};
@@ -22,19 +22,22 @@ pub(crate) fn folder_of(copies: &Path, repository: u64) -> PathBuf {
 
 /// The storage that holds the files of a repository: a local folder or a bucket.
 pub(crate) trait RepositoryStore: RepositoryStorage {
-    /// Whether to skip `put` for this file. That is necessary if the file exists and `put` could change its content.
+    /// Whether to skip `put` for this file. That is necessary if the file exists and `put` could
+    /// change its content.
     ///
     /// # Errors
     /// The storage failed, or cannot be reached.
     fn protects(&mut self, name: &str) -> io::Result<bool>;
 
-    /// Returns how many more bytes may be stored. Pruning may use all that is free, because it gives back more.
+    /// Returns how many more bytes may be stored. Pruning may use all that is free, because it
+    /// gives back more.
     ///
     /// # Errors
     /// The storage failed.
     fn room(&self, prunes: bool) -> io::Result<u64>;
 
-    /// Waits until nobody prunes the repository, or with `prunes` until nobody else uses it. That holds while the result exists.
+    /// Waits until nobody prunes the repository, or with `prunes` until nobody else uses it. That
+    /// holds while the result exists.
     ///
     /// # Errors
     /// The storage failed.
@@ -95,7 +98,11 @@ impl RepositoryStore for NodeFiles {
 
     fn room(&self, prunes: bool) -> io::Result<u64> {
         let left = free_space::left(self.open()?)?;
-        if prunes { Ok(free_space::size(&self.folder.0)?.1) } else { Ok(left.saturating_sub(self.spared()?)) }
+        if prunes {
+            Ok(free_space::size(&self.folder.0)?.1)
+        } else {
+            Ok(left.saturating_sub(self.spared()?))
+        }
     }
 
     fn lock(&self, prunes: bool) -> io::Result<Option<File>> {
@@ -108,18 +115,27 @@ impl RepositoryStore for NodeFiles {
         Ok(Some(folder))
     }
 
-    /// How much the copy needs is not known. The next attempt stores all again, so it asks for more than this one has got.
+    /// How much the copy needs is not known. The next attempt stores all again, so it asks for more
+    /// than this one has got.
     fn lacks_room(&self, length: u64) {
         self.room.want(self.spared().unwrap_or(0) + self.written + length);
     }
 }
 
-/// Answers the requests of a copying process until `asks` is closed. This function blocks, so it needs a thread of its own.
-pub(crate) fn serve(files: &mut dyn RepositoryStore, prunes: bool, asks: &Receiver<Vec<u8>>, answers: &Sender<Vec<u8>>) {
+/// Answers the requests of a copying process until `asks` is closed. This function blocks, so it
+/// needs a thread of its own.
+pub(crate) fn serve(
+    files: &mut dyn RepositoryStore,
+    prunes: bool,
+    asks: &Receiver<Vec<u8>>,
+    answers: &Sender<Vec<u8>>,
+) {
     let lock = files.lock(prunes);
     while let Ok(ask) = asks.recv_blocking() {
         let answered = match codec::decode::<FromChild>(&ask) {
-            _ if prunes && lock.is_err() => Err(io::Error::other("the repository cannot be locked")),
+            _ if prunes && lock.is_err() => {
+                Err(io::Error::other("the repository cannot be locked"))
+            }
             Ok(FromChild::Ask(ask)) => answer(files, prunes, ask, asks, answers),
             _ => Err(io::Error::new(ErrorKind::InvalidData, "an unknown request")),
         };
@@ -127,7 +143,8 @@ pub(crate) fn serve(files: &mut dyn RepositoryStore, prunes: bool, asks: &Receiv
             Ok(()) => FileAnswer::Done,
             Err(error) => FileAnswer::Failed {
                 // A file on a bad sector is lost like a missing one.
-                is_missing: error.kind() == ErrorKind::NotFound || error.raw_os_error() == Some(libc::EIO),
+                is_missing: error.kind() == ErrorKind::NotFound
+                    || error.raw_os_error() == Some(libc::EIO),
                 is_full: error.kind() == ErrorKind::StorageFull,
                 why: error.to_string(),
             },
@@ -148,32 +165,53 @@ fn answer(
     match ask {
         FileRequest::Put { name, length } => {
             let mut content = Content { asks, left: length, piece: Vec::new(), read: 0 };
-            // The list of a large folder is one blob, so a pack may be as long as its offsets allow. Other files are read in one piece.
-            let length_max = if name.starts_with("data/") { u32::MAX.into() } else { GET_BYTES_MAX };
-            // Never overwrite an existing file, so that even the node that holds the volume cannot damage earlier backups.
+            // The list of a large folder is one blob, so a pack may be as long as its offsets
+            // allow. Other files are read in one piece.
+            let length_max =
+                if name.starts_with("data/") { u32::MAX.into() } else { GET_BYTES_MAX };
+            // Never overwrite an existing file, so that even the node that holds the volume cannot
+            // damage earlier backups.
             let stored = match files.protects(&name) {
                 Err(error) => Err(error),
                 Ok(true) => Ok(()),
-                _ if length <= length_max => has_room(files, prunes, length).and_then(|()| files.put(&name, length, &mut content)),
-                _ => Err(io::Error::new(ErrorKind::InvalidInput, format!("a file of {length} bytes is too large"))),
+                _ if length <= length_max => has_room(files, prunes, length)
+                    .and_then(|()| files.put(&name, length, &mut content)),
+                _ => Err(io::Error::new(
+                    ErrorKind::InvalidInput,
+                    format!("a file of {length} bytes is too large"),
+                )),
             };
-            // Discard any unread data: the sender reads the answer only after it has sent the whole file.
+            // Discard any unread data: the sender reads the answer only after it has sent the whole
+            // file.
             let rest = io::copy(&mut content, &mut io::sink());
             stored.and(rest.map(drop))
         }
         FileRequest::Get { name, from, length } => {
             // A `length` of 0 means: read to the end of the file.
-            let bytes = files.get(&name, from, if length == 0 { GET_BYTES_MAX } else { length.min(GET_BYTES_MAX) })?;
-            bytes.chunks(PIECE_BYTES).try_for_each(|piece| send(answers, &FileAnswer::Data(piece.to_vec())))
+            let bytes = files.get(
+                &name,
+                from,
+                if length == 0 { GET_BYTES_MAX } else { length.min(GET_BYTES_MAX) },
+            )?;
+            bytes
+                .chunks(PIECE_BYTES)
+                .try_for_each(|piece| send(answers, &FileAnswer::Data(piece.to_vec())))
         }
         FileRequest::List(folder) => {
             let found = files.list(&folder)?;
-            found.chunks(NAMES_MAX).try_for_each(|some| send(answers, &FileAnswer::Files(some.to_vec())))
+            found
+                .chunks(NAMES_MAX)
+                .try_for_each(|some| send(answers, &FileAnswer::Files(some.to_vec())))
         }
         FileRequest::Delete(name) if prunes => files.delete(&name),
-        FileRequest::Delete(name) => Err(io::Error::new(ErrorKind::PermissionDenied, format!("deleting {name} is not allowed"))),
+        FileRequest::Delete(name) => Err(io::Error::new(
+            ErrorKind::PermissionDenied,
+            format!("deleting {name} is not allowed"),
+        )),
         FileRequest::Room => send(answers, &FileAnswer::Room(files.room(prunes)?)),
-        FileRequest::Data(_) => Err(io::Error::new(ErrorKind::InvalidData, "data that belongs to no file")),
+        FileRequest::Data(_) => {
+            Err(io::Error::new(ErrorKind::InvalidData, "data that belongs to no file"))
+        }
     }
 }
 
@@ -184,7 +222,10 @@ fn send(answers: &Sender<Vec<u8>>, answer: &FileAnswer) -> io::Result<()> {
 fn has_room(files: &dyn RepositoryStore, prunes: bool, length: u64) -> io::Result<()> {
     if files.room(prunes)? < length {
         files.lacks_room(length);
-        return Err(io::Error::new(ErrorKind::StorageFull, "the disk of the node that keeps the backups is full"));
+        return Err(io::Error::new(
+            ErrorKind::StorageFull,
+            "the disk of the node that keeps the backups is full",
+        ));
     }
     Ok(())
 }
@@ -204,15 +245,23 @@ impl Read for Content<'_> {
             if self.left == 0 {
                 return Ok(0);
             }
-            let next = self.asks.recv_blocking().map_err(|_| io::Error::from(ErrorKind::UnexpectedEof))?;
+            let next =
+                self.asks.recv_blocking().map_err(|_| io::Error::from(ErrorKind::UnexpectedEof))?;
             self.piece = match codec::decode::<FromChild>(&next) {
-                Ok(FromChild::Ask(FileRequest::Data(piece))) if !piece.is_empty() && piece.len() as u64 <= self.left => piece,
+                Ok(FromChild::Ask(FileRequest::Data(piece)))
+                    if !piece.is_empty() && piece.len() as u64 <= self.left =>
+                {
+                    piece
+                }
                 // The sender cannot read the rest of its file, or does not follow the protocol.
                 _ => {
                     self.left = 0;
                     self.piece.clear();
                     self.read = 0;
-                    return Err(io::Error::new(ErrorKind::InvalidData, "the file's data ended early"));
+                    return Err(io::Error::new(
+                        ErrorKind::InvalidData,
+                        "the file's data ended early",
+                    ));
                 }
             };
             (self.left, self.read) = (self.left - self.piece.len() as u64, 0);
@@ -237,7 +286,10 @@ mod tests {
         let data: Vec<u8> = (0..PIECE_BYTES * 2 + 7).map(|number| number as u8).collect();
         let put = |name: &str| {
             let pieces = data.chunks(PIECE_BYTES).map(|piece| FileRequest::Data(piece.to_vec()));
-            [FileRequest::Put { name: name.into(), length: data.len() as u64 }].into_iter().chain(pieces).collect::<Vec<_>>()
+            [FileRequest::Put { name: name.into(), length: data.len() as u64 }]
+                .into_iter()
+                .chain(pieces)
+                .collect::<Vec<_>>()
         };
         let rest = [
             FileRequest::Get { name: name.clone(), from: 5, length: 0 },
@@ -257,13 +309,20 @@ mod tests {
         while let Ok(answer) = from_keeper.try_recv() {
             match codec::decode(&answer).expect("an answer") {
                 FileAnswer::Data(piece) => got.extend(piece),
-                FileAnswer::Failed { is_missing, .. } => others.push(if is_missing { "missing" } else { "failed" }.to_owned()),
+                FileAnswer::Failed { is_missing, .. } => {
+                    others.push(if is_missing { "missing" } else { "failed" }.to_owned())
+                }
                 FileAnswer::Done => others.push("done".into()),
                 FileAnswer::Room(bytes) => others.push(format!("room {}", bytes > 0)),
-                FileAnswer::Files(files) => others.push(format!("{}", files == [(name.clone(), data.len() as u64)])),
+                FileAnswer::Files(files) => {
+                    others.push(format!("{}", files == [(name.clone(), data.len() as u64)]))
+                }
             }
         }
         assert!(got == data[5..], "{} bytes", got.len());
-        assert_eq!(others, ["failed", "done", "done", "room true", "done", "true", "done", "failed", "missing"]);
+        assert_eq!(
+            others,
+            ["failed", "done", "done", "room true", "done", "true", "done", "failed", "missing"]
+        );
     }
 }

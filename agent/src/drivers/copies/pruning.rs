@@ -1,7 +1,8 @@
-//! The hidden command `discod __prune`, which deletes old copies from a repository. Standard input is a socket over which it reaches the
-//! repository's files.
+//! The hidden command `discod __prune`, which deletes old copies from a repository. Standard input
+//! is a socket over which it reaches the repository's files.
 //!
-//! The leader runs it, without privileges. The node of a volume may only add files, so that a hijacked one cannot delete its copies.
+//! The leader runs it, without privileges. The node of a volume may only add files, so that a
+//! hijacked one cannot delete its copies.
 
 use disco_copies::{Error, ExpiredSnapshots, RepositorySecret};
 use disco_model::{
@@ -28,17 +29,31 @@ const OOM_SCORE: i32 = 1000;
 pub(crate) fn main() -> ExitCode {
     syscall::tune_memory();
     let _ = (syscall::lower_priority(NICE), syscall::set_oom_score(OOM_SCORE));
-    let Ok(mut stream) = io::stdin().as_fd().try_clone_to_owned().map(UnixStream::from) else { return ExitCode::FAILURE };
-    let Ok(Some((secret, Retention { up_to, held, kept }))) = receive::<(SecretValue, Retention)>(&mut stream) else {
+    let Ok(mut stream) = io::stdin().as_fd().try_clone_to_owned().map(UnixStream::from) else {
         return ExitCode::FAILURE;
     };
-    let Ok(secret) = secret.as_bytes().try_into().map(RepositorySecret) else { return ExitCode::FAILURE };
+    let Ok(Some((secret, Retention { up_to, held, kept }))) =
+        receive::<(SecretValue, Retention)>(&mut stream)
+    else {
+        return ExitCode::FAILURE;
+    };
+    let Ok(secret) = secret.as_bytes().try_into().map(RepositorySecret) else {
+        return ExitCode::FAILURE;
+    };
     let mut files = RemoteRepository::new(stream, false);
     let expired = ExpiredSnapshots { up_to: up_to.as_deref(), held: held.as_deref(), kept: &kept };
-    let outcome = match disco_copies::prune(&mut files, &secret, expired, |files| files.room().unwrap_or(0)) {
+    let outcome = match disco_copies::prune(&mut files, &secret, expired, |files| {
+        files.room().unwrap_or(0)
+    }) {
         Ok(_) => CopyOutcome::Ready,
-        Err(error @ Error::Damaged { .. }) => CopyOutcome::Damaged { why: with_causes(&error), is_filled: false },
+        Err(error @ Error::Damaged { .. }) => {
+            CopyOutcome::Damaged { why: with_causes(&error), is_filled: false }
+        }
         Err(error) => CopyOutcome::Failed(with_causes(&error)),
     };
-    if send(&mut files.stream, &FromChild::Over(outcome)).is_ok() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+    if send(&mut files.stream, &FromChild::Over(outcome)).is_ok() {
+        ExitCode::SUCCESS
+    } else {
+        ExitCode::FAILURE
+    }
 }

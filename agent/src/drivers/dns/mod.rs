@@ -1,5 +1,5 @@
-//! Sets DNS records, either in Amazon's Route 53 or at another DNS provider. For another provider, this module calls functions defined in
-//! cluster.js, or in the script of the machines' provider.
+//! Sets DNS records, either in Amazon's Route 53 or at another DNS provider. For another provider,
+//! this module calls functions defined in cluster.js, or in the script of the machines' provider.
 
 mod route53;
 
@@ -43,7 +43,8 @@ impl From<DnsError> for String {
     }
 }
 
-/// Evaluates an expression in cluster.js, and waits until the evaluation has finished. The error is a message for the user.
+/// Evaluates an expression in cluster.js, and waits until the evaluation has finished. The error is
+/// a message for the user.
 pub type ScriptEvaluator<'a> = &'a dyn Fn(String) -> Result<(), String>;
 
 /// Sets the addresses of a public name. Blocks its thread.
@@ -55,32 +56,59 @@ pub fn carry_out(call: &DnsCall, evaluate: ScriptEvaluator) -> Result<(), DnsErr
     match access.provider {
         DnsProvider::People => Err(DnsError::NoProvider),
         DnsProvider::Route53 => route53::set_addresses(access, name, addresses),
-        DnsProvider::Provider => of_provider(access, "set_addresses", name, addresses.iter().map(IpAddr::to_string).collect()),
+        DnsProvider::Provider => of_provider(
+            access,
+            "set_addresses",
+            name,
+            addresses.iter().map(IpAddr::to_string).collect(),
+        ),
         DnsProvider::Script => {
             let addresses: Vec<String> = addresses.iter().map(IpAddr::to_string).collect();
-            evaluate(format!("cluster.set_addresses({}, {})", json!(name), json!(addresses))).map_err(DnsError::Other)
+            evaluate(format!("cluster.set_addresses({}, {})", json!(name), json!(addresses)))
+                .map_err(DnsError::Other)
         }
     }
 }
 
-/// If `is_wanted`, adds a TXT record and waits until the provider's servers have it. Otherwise removes the record. Blocks its thread.
+/// If `is_wanted`, adds a TXT record and waits until the provider's servers have it. Otherwise
+/// removes the record. Blocks its thread.
 ///
 /// # Errors
 /// Why the change failed.
-pub fn set_text(access: &DnsAccess, name: &str, text: &str, is_wanted: bool, evaluate: ScriptEvaluator) -> Result<(), DnsError> {
+pub fn set_text(
+    access: &DnsAccess,
+    name: &str,
+    text: &str,
+    is_wanted: bool,
+    evaluate: ScriptEvaluator,
+) -> Result<(), DnsError> {
     match access.provider {
         DnsProvider::People => Err(DnsError::NoProvider),
         DnsProvider::Route53 => route53::set_text(access, name, text, is_wanted),
-        DnsProvider::Provider => of_provider(access, "set_text", name, is_wanted.then(|| text.to_owned()).into_iter().collect()),
+        DnsProvider::Provider => of_provider(
+            access,
+            "set_text",
+            name,
+            is_wanted.then(|| text.to_owned()).into_iter().collect(),
+        ),
         DnsProvider::Script => {
             let texts = if is_wanted { vec![text] } else { Vec::new() };
-            evaluate(format!("cluster.set_text({}, {})", json!(name), json!(texts))).map_err(DnsError::Other)
+            evaluate(format!("cluster.set_text({}, {})", json!(name), json!(texts)))
+                .map_err(DnsError::Other)
         }
     }
 }
 
-fn of_provider(access: &DnsAccess, function: &str, name: &str, values: Vec<String>) -> Result<(), DnsError> {
-    let called =
-        provider_script::with(access.login.as_ref(), access.cluster, |script| script.call(function, vec![name.into(), values.into()]))?;
-    called?.map(drop).ok_or_else(|| format!("the provider's script has no function `{function}`").into())
+fn of_provider(
+    access: &DnsAccess,
+    function: &str,
+    name: &str,
+    values: Vec<String>,
+) -> Result<(), DnsError> {
+    let called = provider_script::with(access.login.as_ref(), access.cluster, |script| {
+        script.call(function, vec![name.into(), values.into()])
+    })?;
+    called?
+        .map(drop)
+        .ok_or_else(|| format!("the provider's script has no function `{function}`").into())
 }

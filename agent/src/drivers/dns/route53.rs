@@ -1,8 +1,9 @@
 //! DNS records in Amazon's Route 53.
 //!
-//! Along with the addresses of a name, the cluster sets a TXT record (the marker) with the cluster's id and a digest of these addresses.
-//! The marker shows which addresses the cluster has set itself. The cluster never changes address records that do not match the marker.
-//! This also holds if someone has replaced the cluster's own records with others.
+//! Along with the addresses of a name, the cluster sets a TXT record (the marker) with the
+//! cluster's id and a digest of these addresses. The marker shows which addresses the cluster has
+//! set itself. The cluster never changes address records that do not match the marker. This also
+//! holds if someone has replaced the cluster's own records with others.
 
 use super::DnsError;
 use disco_model::{
@@ -16,22 +17,31 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// How long resolvers may cache an address. This is also how long visitors can still be sent to a node after its address is removed.
+/// How long resolvers may cache an address. This is also how long visitors can still be sent to a
+/// node after its address is removed.
 const TTL_SECS: u32 = 30;
-/// How long to wait until all servers of Route 53 serve a new TXT value. This usually takes a few seconds.
+/// How long to wait until all servers of Route 53 serve a new TXT value. This usually takes a few
+/// seconds.
 const KNOWN_MAX: Duration = Duration::from_secs(90);
 const LOOK_AGAIN: Duration = Duration::from_secs(2);
 const NO_ZONE: &str = "the AWS account has no public zone for it in Route 53";
 
-pub(crate) fn set_addresses(access: &DnsAccess, name: &str, addresses: &[IpAddr]) -> Result<(), DnsError> {
+pub(crate) fn set_addresses(
+    access: &DnsAccess,
+    name: &str,
+    addresses: &[IpAddr],
+) -> Result<(), DnsError> {
     let client = client(access)?;
     let Some(zone) = zone_of(&client, name)? else {
         return if addresses.is_empty() { Ok(()) } else { Err(DnsError::Other(NO_ZONE.into())) };
     };
     let mut known = client.record_sets(&zone, name)?;
     known.retain(|set| ["A", "AAAA", "CNAME"].contains(&set.kind.as_str()));
-    // A wildcard name has its own marker, because `*.example.org` and `example.org` can belong to different clusters.
-    let marker_name = name.strip_prefix("*.").map_or_else(|| format!("_disco.{name}"), |rest| format!("_disco-any.{rest}"));
+    // A wildcard name has its own marker, because `*.example.org` and `example.org` can belong to
+    // different clusters.
+    let marker_name = name
+        .strip_prefix("*.")
+        .map_or_else(|| format!("_disco.{name}"), |rest| format!("_disco-any.{rest}"));
     let marker_of = |sets: &[RecordSet]| RecordSet {
         name: marker_name.clone(),
         kind: "TXT".into(),
@@ -39,21 +49,27 @@ pub(crate) fn set_addresses(access: &DnsAccess, name: &str, addresses: &[IpAddr]
         values: vec![quoted(&format!("{} {}", access.mark(), digest(sets)))],
     };
     let markers = client.record_sets(&zone, &marker_name)?;
-    let marker = markers.into_iter().find(|set| set.kind == "TXT" && set.values.iter().any(|value| value.contains(&access.mark())));
+    let marker = markers.into_iter().find(|set| {
+        set.kind == "TXT" && set.values.iter().any(|value| value.contains(&access.mark()))
+    });
     let is_own = marker.as_ref().is_some_and(|marker| marker.values == marker_of(&known).values);
     let wanted = sets_of(name, addresses);
     let mut changes = Vec::new();
     if let Some(other) = known.first().filter(|_| !is_own) {
         if !wanted.is_empty() {
             let kind = &other.kind;
-            return Err(
-                format!("it has a record of type {kind} that this cluster has not made: delete it to let the cluster set its own").into()
-            );
+            return Err(format!(
+                "it has a record of type {kind} that this cluster has not made: delete it to let \
+                 the cluster set its own"
+            )
+            .into());
         }
     } else {
         let is_left = |set: &&RecordSet| wanted.iter().all(|other| other.kind != set.kind);
         changes.extend(known.iter().filter(is_left).cloned().map(RecordChange::Delete));
-        changes.extend(wanted.iter().filter(|set| !known.contains(set)).cloned().map(RecordChange::Upsert));
+        changes.extend(
+            wanted.iter().filter(|set| !known.contains(set)).cloned().map(RecordChange::Upsert),
+        );
     }
     let new = marker_of(&wanted);
     match marker {
@@ -63,27 +79,42 @@ pub(crate) fn set_addresses(access: &DnsAccess, name: &str, addresses: &[IpAddr]
         _ => changes.push(RecordChange::Upsert(new)),
     }
     // Route 53 applies the changes atomically, so the marker always matches the addresses.
-    if changes.is_empty() { Ok(()) } else { client.change_record_sets(&zone, &changes).map(drop).map_err(DnsError::from) }
+    if changes.is_empty() {
+        Ok(())
+    } else {
+        client.change_record_sets(&zone, &changes).map(drop).map_err(DnsError::from)
+    }
 }
 
 /// The records that give the name these addresses.
 fn sets_of(name: &str, addresses: &[IpAddr]) -> Vec<RecordSet> {
     let of_kind = |(kind, is_v4): (&str, bool)| {
-        let values = addresses.iter().filter(|address| address.is_ipv4() == is_v4).map(IpAddr::to_string);
+        let values =
+            addresses.iter().filter(|address| address.is_ipv4() == is_v4).map(IpAddr::to_string);
         RecordSet { name: name.into(), kind: kind.into(), ttl: TTL_SECS, values: values.collect() }
     };
-    [("A", true), ("AAAA", false)].map(of_kind).into_iter().filter(|set| !set.values.is_empty()).collect()
+    [("A", true), ("AAAA", false)]
+        .map(of_kind)
+        .into_iter()
+        .filter(|set| !set.values.is_empty())
+        .collect()
 }
 
 fn digest(sets: &[RecordSet]) -> String {
-    let mut values: Vec<&str> = sets.iter().flat_map(|set| &set.values).map(String::as_str).collect();
+    let mut values: Vec<&str> =
+        sets.iter().flat_map(|set| &set.values).map(String::as_str).collect();
     values.sort_unstable();
     format!("{:016x}", codec::fingerprint(values.join(" ").as_bytes()))
 }
 
-/// Adds `text` to the values of the name's TXT record if `is_wanted`, and otherwise removes it. Keeps the other values, because other
-/// clients may be requesting certificates for the same name.
-pub(super) fn set_text(access: &DnsAccess, name: &str, text: &str, is_wanted: bool) -> Result<(), DnsError> {
+/// Adds `text` to the values of the name's TXT record if `is_wanted`, and otherwise removes it.
+/// Keeps the other values, because other clients may be requesting certificates for the same name.
+pub(super) fn set_text(
+    access: &DnsAccess,
+    name: &str,
+    text: &str,
+    is_wanted: bool,
+) -> Result<(), DnsError> {
     let client = client(access)?;
     let zone = zone_of(&client, name)?.ok_or_else(|| NO_ZONE.to_owned())?;
     let known = client.record_sets(&zone, name)?.into_iter().find(|set| set.kind == "TXT");
@@ -96,7 +127,12 @@ pub(super) fn set_text(access: &DnsAccess, name: &str, text: &str, is_wanted: bo
     let change = match known {
         Some(known) if values.is_empty() => RecordChange::Delete(known),
         None if values.is_empty() => return Ok(()),
-        _ => RecordChange::Upsert(RecordSet { name: name.into(), kind: "TXT".into(), ttl: TTL_SECS, values }),
+        _ => RecordChange::Upsert(RecordSet {
+            name: name.into(),
+            kind: "TXT".into(),
+            ttl: TTL_SECS,
+            values,
+        }),
     };
     let change = client.change_record_sets(&zone, &[change])?;
     let begun = Instant::now();
@@ -114,7 +150,8 @@ fn client(access: &DnsAccess) -> Result<Client, DnsError> {
     let builder = Client::builder("us-east-1");
     let builder = match &access.login {
         Some(login) => {
-            let wrong = || format!("the secret `{ROUTE53}` must be ACCESS_KEY_ID:SECRET_ACCESS_KEY");
+            let wrong =
+                || format!("the secret `{ROUTE53}` must be ACCESS_KEY_ID:SECRET_ACCESS_KEY");
             let (id, secret) = login.as_login().ok_or_else(wrong)?;
             builder.credentials(Credentials::new(id, secret, None))
         }

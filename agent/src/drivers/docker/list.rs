@@ -1,6 +1,9 @@
-//! Reads Docker's answer to `GET /containers/json`. Commands, labels and mounts are skipped: they may have secrets.
+//! Reads Docker's answer to `GET /containers/json`. Commands, labels and mounts are skipped: they
+//! may have secrets.
 
-use disco_model::services::docker::{ContainerAddress, ContainerObservation, ContainerPresence, EXPOSED_PORTS_MAX};
+use disco_model::services::docker::{
+    ContainerAddress, ContainerObservation, ContainerPresence, EXPOSED_PORTS_MAX,
+};
 use serde::Deserialize;
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -87,11 +90,19 @@ fn runs(state: &str) -> bool {
 impl Listed {
     /// `docker run --link` adds names like `/web/db`.
     fn name(&self) -> &str {
-        self.names.iter().flatten().map(|name| name.trim_start_matches('/')).find(|name| !name.contains('/')).unwrap_or(&self.id)
+        self.names
+            .iter()
+            .flatten()
+            .map(|name| name.trim_start_matches('/'))
+            .find(|name| !name.contains('/'))
+            .unwrap_or(&self.id)
     }
 
     fn mode(&self) -> &str {
-        self.host_config.as_ref().and_then(|config| config.network_mode.as_deref()).unwrap_or_default()
+        self.host_config
+            .as_ref()
+            .and_then(|config| config.network_mode.as_deref())
+            .unwrap_or_default()
     }
 
     /// The node always reaches `bridge`, but not a network of the driver `overlay` or `macvlan`.
@@ -100,7 +111,12 @@ impl Listed {
             return Some(ContainerAddress::Node);
         }
         let networks = self.network_settings.as_ref()?.networks.as_ref()?;
-        let in_order = networks.get("bridge").into_iter().chain(networks.get(self.mode())).chain(networks.values()).flatten();
+        let in_order = networks
+            .get("bridge")
+            .into_iter()
+            .chain(networks.get(self.mode()))
+            .chain(networks.values())
+            .flatten();
         let mut addresses = in_order.flat_map(|network| [&network.v4, &network.v6]).flatten();
         addresses.find(|ip| ip.parse::<IpAddr>().is_ok()).cloned().map(ContainerAddress::Ip)
     }
@@ -114,6 +130,9 @@ impl Container {
             None => ContainerPresence::Stopped,
         };
         let tcp = self.ports.iter().filter(|port| port.r#type == "tcp");
-        ContainerObservation { presence, ports: tcp.map(|port| port.private_port).take(EXPOSED_PORTS_MAX).collect() }
+        ContainerObservation {
+            presence,
+            ports: tcp.map(|port| port.private_port).take(EXPOSED_PORTS_MAX).collect(),
+        }
     }
 }

@@ -1,7 +1,8 @@
-//! Watches the node's Docker, which is the truth about its containers. An event only says that it is time for a new list.
+//! Watches the node's Docker, which is the truth about its containers. An event only says that it
+//! is time for a new list.
 //!
-//! The replica learns about the containers that services name. Their addresses go straight into this node's link table, so links follow a
-//! restart without a leader.
+//! The replica learns about the containers that services name. Their addresses go straight into
+//! this node's link table, so links follow a restart without a leader.
 
 pub(crate) mod list;
 
@@ -33,7 +34,8 @@ use std::{
 
 const LIST_EVERY: Duration = Duration::from_secs(30);
 const PATIENCE: Duration = Duration::from_secs(10);
-/// After a failure, and once after each event: Docker may send an event before its list has changed.
+/// After a failure, and once after each event: Docker may send an event before its list has
+/// changed.
 const AGAIN: Duration = Duration::from_secs(1);
 /// The least time between two lists.
 const REST: Duration = Duration::from_millis(200);
@@ -52,15 +54,28 @@ pub struct DockerWatch {
 
 #[derive(Default)]
 struct KnownContainers {
-    /// Docker's last list. It stays while Docker hangs, but not when it ends: the next one may give the addresses to other containers.
+    /// Docker's last list. It stays while Docker hangs, but not when it ends: the next one may give
+    /// the addresses to other containers.
     containers: Option<BTreeMap<String, Container>>,
     trouble: Option<String>,
     table: Option<LinkTable>,
 }
 
 impl DockerWatch {
-    pub(crate) fn new(socket: PathBuf, runner: Option<PathBuf>, links: Links, replica: ReplicaHandle) -> Arc<DockerWatch> {
-        Arc::new(DockerWatch { socket, runner, links, replica, due: async_channel::bounded(1), known: Mutex::default() })
+    pub(crate) fn new(
+        socket: PathBuf,
+        runner: Option<PathBuf>,
+        links: Links,
+        replica: ReplicaHandle,
+    ) -> Arc<DockerWatch> {
+        Arc::new(DockerWatch {
+            socket,
+            runner,
+            links,
+            replica,
+            due: async_channel::bounded(1),
+            known: Mutex::default(),
+        })
     }
 
     /// Passes the table on to `discod links`, now and whenever an address in it changes.
@@ -74,8 +89,14 @@ impl DockerWatch {
     pub(crate) fn containers(&self) -> (Vec<Container>, Option<String>) {
         let _ = self.due.0.try_send(());
         let known = self.known();
-        let trouble = known.trouble.clone().or_else(|| known.containers.is_none().then(|| "it has not answered yet".into()));
-        (known.containers.iter().flatten().map(|(_, container)| container.clone()).collect(), trouble)
+        let trouble = known
+            .trouble
+            .clone()
+            .or_else(|| known.containers.is_none().then(|| "it has not answered yet".into()));
+        (
+            known.containers.iter().flatten().map(|(_, container)| container.clone()).collect(),
+            trouble,
+        )
     }
 
     /// Runs for ever.
@@ -90,8 +111,13 @@ impl DockerWatch {
             };
             let pause = if trouble.is_some() { AGAIN } else { REST };
             self.change(|known| {
-                // Something that ends each stream of events at once must not pass for a Docker without news.
-                let never_listed = known.containers.take().is_none().then(|| "it ends the connection for its events".into());
+                // Something that ends each stream of events at once must not pass for a Docker
+                // without news.
+                let never_listed = known
+                    .containers
+                    .take()
+                    .is_none()
+                    .then(|| "it ends the connection for its events".into());
                 known.trouble = trouble.or(never_listed);
             });
             Timer::after(pause).await;
@@ -120,16 +146,36 @@ impl DockerWatch {
 
     async fn list(&self) -> io::Result<BTreeMap<String, Container>> {
         let mut json = Vec::new();
-        if self.ask(DockerQuery::Containers).await?.take(LIST_BYTES_MAX).read_to_end(&mut json).await? as u64 == LIST_BYTES_MAX {
-            return Err(io::Error::other(format!("its list has over {} MiB: remove stopped containers", LIST_BYTES_MAX >> 20)));
+        if self
+            .ask(DockerQuery::Containers)
+            .await?
+            .take(LIST_BYTES_MAX)
+            .read_to_end(&mut json)
+            .await? as u64
+            == LIST_BYTES_MAX
+        {
+            return Err(io::Error::other(format!(
+                "its list has over {} MiB: remove stopped containers",
+                LIST_BYTES_MAX >> 20
+            )));
         }
-        helpers::unblock(move || list::read(&json)).await.map_err(|error| io::Error::other(format!("its list is not valid: {error}")))
+        helpers::unblock(move || list::read(&json))
+            .await
+            .map_err(|error| io::Error::other(format!("its list is not valid: {error}")))
     }
 
     async fn ask(&self, query: DockerQuery) -> io::Result<Async<UnixStream>> {
-        let Some(runner) = &self.runner else { return disco_runner::docker::ask(&self.socket, query).await };
-        let mut stream = resident::connect(runner).await.map_err(|error| io::Error::other(format!("cannot reach the runner: {error}")))?;
-        frame::send(&mut stream, &Request::Docker { socket: self.socket.display().to_string(), query }).await?;
+        let Some(runner) = &self.runner else {
+            return disco_runner::docker::ask(&self.socket, query).await;
+        };
+        let mut stream = resident::connect(runner)
+            .await
+            .map_err(|error| io::Error::other(format!("cannot reach the runner: {error}")))?;
+        frame::send(
+            &mut stream,
+            &Request::Docker { socket: self.socket.display().to_string(), query },
+        )
+        .await?;
         match frame::receive(&mut stream).await? {
             Some(LinkAnswer::Done) => Ok(stream),
             Some(LinkAnswer::Refused(why)) => Err(io::Error::other(why)),
@@ -147,12 +193,21 @@ impl DockerWatch {
         self.publish(&mut known, false);
     }
 
-    fn publish(&self, KnownContainers { containers, trouble, table }: &mut KnownContainers, mut is_new_table: bool) {
-        let mut seen =
-            DockerObservation { socket: self.socket.display().to_string(), trouble: trouble.clone(), containers: BTreeMap::new() };
+    fn publish(
+        &self,
+        KnownContainers { containers, trouble, table }: &mut KnownContainers,
+        mut is_new_table: bool,
+    ) {
+        let mut seen = DockerObservation {
+            socket: self.socket.display().to_string(),
+            trouble: trouble.clone(),
+            containers: BTreeMap::new(),
+        };
         for (name, address) in table.iter_mut().flat_map(|table| &mut table.containers) {
             let found = containers.as_ref().map(|all| all.get(name));
-            seen.containers.extend(found.map(|found| (name.clone(), found.map(Container::seen).unwrap_or_default())));
+            seen.containers.extend(
+                found.map(|found| (name.clone(), found.map(Container::seen).unwrap_or_default())),
+            );
             let present = found.flatten().and_then(|container| container.address.clone());
             is_new_table |= *address != present;
             *address = present;
@@ -163,5 +218,7 @@ impl DockerWatch {
 }
 
 async fn in_time<T>(work: impl Future<Output = io::Result<T>>) -> io::Result<T> {
-    with_timeout(PATIENCE, work).await.unwrap_or_else(|| Err(io::Error::other(format!("no answer within {} s", PATIENCE.as_secs()))))
+    with_timeout(PATIENCE, work).await.unwrap_or_else(|| {
+        Err(io::Error::other(format!("no answer within {} s", PATIENCE.as_secs())))
+    })
 }

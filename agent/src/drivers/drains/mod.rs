@@ -1,7 +1,8 @@
 //! Sends the output of services to receivers outside the cluster (the option `logs`).
 //!
-//! The queue is the task's log on the disk, so a slow receiver never holds up a task and costs no memory. Each service has a thread, so it
-//! does not hold up other services either. A node without such a service has none.
+//! The queue is the task's log on the disk, so a slow receiver never holds up a task and costs no
+//! memory. Each service has a thread, so it does not hold up other services either. A node without
+//! such a service has none.
 
 mod queue;
 mod requests;
@@ -56,17 +57,29 @@ impl Drains {
             let drains = self.clone();
             let name = service.clone();
             let node = node.to_owned();
-            match thread::Builder::new().name("drain".into()).stack_size(STACK_BYTES).spawn(move || drains.run(&name, node, order)) {
+            match thread::Builder::new()
+                .name("drain".into())
+                .stack_size(STACK_BYTES)
+                .spawn(move || drains.run(&name, node, order))
+            {
                 Ok(_) => drop(mail.insert(service, Vec::new())),
-                Err(error) => self.report(&service, vec![DrainProblem::Fails { why: format!("cannot start a thread: {error}") }]),
+                Err(error) => self.report(
+                    &service,
+                    vec![DrainProblem::Fails { why: format!("cannot start a thread: {error}") }],
+                ),
             }
         }
     }
 
     fn run(&self, service: &str, node: String, order: DrainOrder) {
         self.report(service, Vec::new());
-        let mut sending =
-            DrainSender::new(self.logs.clone(), Requests::new(self.ingress.clone(), service), service.to_owned(), node, order);
+        let mut sending = DrainSender::new(
+            self.logs.clone(),
+            Requests::new(self.ingress.clone(), service),
+            service.to_owned(),
+            node,
+            order,
+        );
         loop {
             let pause = sending.send_some();
             if let Some(troubles) = sending.poll_troubles() {

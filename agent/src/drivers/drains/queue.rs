@@ -1,6 +1,7 @@
 //! The lines of one task that its receiver does not have yet.
 //!
-//! The file `sent` beside the log says how far they have arrived, so the next daemon continues there.
+//! The file `sent` beside the log says how far they have arrived, so the next daemon continues
+//! there.
 
 use disco_os::{plain_file, process};
 use disco_runner::task_logs::{
@@ -29,13 +30,17 @@ impl Queue {
 
     pub(super) fn open(kept: KeptLog) -> io::Result<Queue> {
         let log = plain_file::open(&LogFile::in_folder(&kept.folder).log)?;
-        let sent = plain_file::read(&kept.folder.join(SENT), 8).ok().and_then(|bytes| bytes.try_into().ok()).map_or(0, u64::from_le_bytes);
+        let sent = plain_file::read(&kept.folder.join(SENT), 8)
+            .ok()
+            .and_then(|bytes| bytes.try_into().ok())
+            .map_or(0, u64::from_le_bytes);
         let mut queue = Queue { kept, log, sent, length: sent };
         queue.advance(sent);
         Ok(queue)
     }
 
-    /// Notes the log's length. Returns how many unsent bytes were lost because the whole log was deleted or emptied.
+    /// Notes the log's length. Returns how many unsent bytes were lost because the whole log was
+    /// deleted or emptied.
     pub(super) fn look(&mut self) -> io::Result<u64> {
         let about = self.log.metadata()?;
         let mut lost = 0;
@@ -51,16 +56,22 @@ impl Queue {
         self.length.saturating_sub(self.sent)
     }
 
-    /// How many of the waiting bytes the full log has pushed out. The next batch begins with a line that says so.
+    /// How many of the waiting bytes the full log has pushed out. The next batch begins with a line
+    /// that says so.
     pub(super) fn overflow_bytes(&self) -> u64 {
-        if self.waiting_bytes() == 0 { 0 } else { file::begin(&self.log).unwrap_or(0).saturating_sub(self.sent) }
+        if self.waiting_bytes() == 0 {
+            0
+        } else {
+            file::begin(&self.log).unwrap_or(0).saturating_sub(self.sent)
+        }
     }
 
     pub(super) fn batch(&self) -> io::Result<Vec<LogLine>> {
         if self.waiting_bytes() == 0 {
             return Ok(Vec::new());
         }
-        let is_growing = self.log.metadata()?.modified()?.elapsed().is_ok_and(|age| age < UNFINISHED_MAX);
+        let is_growing =
+            self.log.metadata()?.modified()?.elapsed().is_ok_and(|age| age < UNFINISHED_MAX);
         lines::from_offset(&self.kept, self.sent, is_growing)
     }
 

@@ -1,4 +1,5 @@
-//! The requests of a service's visitors that its receiver does not have yet. Their queue is the list that the ingress keeps in memory.
+//! The requests of a service's visitors that its receiver does not have yet. Their queue is the
+//! list that the ingress keeps in memory.
 
 use disco_net::ingress::{Ingress, RequestFilter, RequestRecord};
 use disco_runner::task_logs::lines::LogLine;
@@ -15,18 +16,28 @@ pub(super) struct Requests {
 
 impl Requests {
     pub(super) fn new(ingress: Ingress, service: &str) -> Requests {
-        Requests { ingress, wanted: RequestFilter { service: service.into(), ..RequestFilter::default() } }
+        Requests {
+            ingress,
+            wanted: RequestFilter { service: service.into(), ..RequestFilter::default() },
+        }
     }
 
-    /// The next lines. The `deleted` of each stands for the requests before it that the ingress has forgotten.
+    /// The next lines. The `deleted` of each stands for the requests before it that the ingress has
+    /// forgotten.
     pub(super) fn batch(&self) -> Vec<LogLine> {
         let mut lines = Vec::new();
         let mut wanted = self.wanted.clone();
         loop {
             let mut batch = block_on(self.ingress.requests(wanted.clone()));
-            lines.extend(batch.requests.iter().map(|request| self.line(request, std::mem::take(&mut batch.missed) * LINE_BYTES)));
+            lines.extend(
+                batch.requests.iter().map(|request| {
+                    self.line(request, std::mem::take(&mut batch.missed) * LINE_BYTES)
+                }),
+            );
             match lines.last() {
-                Some(last) if batch.has_more && lines.len() < BATCH_LINES => wanted.after = last.end,
+                Some(last) if batch.has_more && lines.len() < BATCH_LINES => {
+                    wanted.after = last.end
+                }
                 _ => return lines,
             }
         }
@@ -37,14 +48,17 @@ impl Requests {
     }
 
     fn line(&self, request: &RequestRecord, deleted: u64) -> LogLine {
-        let RequestRecord { number, at_ms, asked, status, took_ms, task, address, host, bytes } = request;
+        let RequestRecord { number, at_ms, asked, status, took_ms, task, address, host, bytes } =
+            request;
         let service = &self.wanted.service;
         let (method, path) = asked.split_once(' ').unwrap_or_default();
         let address = address.as_deref().unwrap_or("-");
         let host = host.as_deref().unwrap_or("-");
         let bytes = bytes.unwrap_or(0);
-        let text =
-            format!("request address={address} host={host} method={method} path={path:?} status={status} bytes={bytes} ms={took_ms}");
+        let text = format!(
+            "request address={address} host={host} method={method} path={path:?} status={status} \
+             bytes={bytes} ms={took_ms}"
+        );
         let task = task.map_or_else(|| service.clone(), |task| format!("{service}.{}", task.0));
         LogLine { at_ms: *at_ms, task, text: text.into_bytes(), end: *number, deleted }
     }

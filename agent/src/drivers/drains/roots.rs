@@ -9,5 +9,9 @@ use ureq::tls::{Certificate, PemItem, parse_pem};
 pub(super) fn of(drain: &LogDrain) -> Vec<Certificate<'static>> {
     let installed = || INSTALLED_ROOTS.iter().find_map(|path| fs::read(path).ok());
     let text = drain.root.clone().map(String::into_bytes).or_else(installed).unwrap_or_default();
-    parse_pem(&text).filter_map(|item| if let Ok(PemItem::Certificate(certificate)) = item { Some(certificate) } else { None }).collect()
+    parse_pem(&text)
+        .filter_map(|item| {
+            if let Ok(PemItem::Certificate(certificate)) = item { Some(certificate) } else { None }
+        })
+        .collect()
 }

@@ -1,4 +1,5 @@
-//! Sends the logs of one service's tasks in turns, tries again after failures, and counts what is lost.
+//! Sends the logs of one service's tasks in turns, tries again after failures, and counts what is
+//! lost.
 
 use super::{
     queue::Queue,
@@ -28,7 +29,8 @@ const FAILURE_HIDDEN: Duration = Duration::from_secs(3);
 const REPORT_EVERY: Duration = Duration::from_secs(2);
 /// How long the last output of an ended task may take to reach its log.
 const LAST_OUTPUT: Duration = Duration::from_secs(5);
-/// How long the node tries after the service's last task there has ended, and how long it shows a loss.
+/// How long the node tries after the service's last task there has ended, and how long it shows a
+/// loss.
 const REMEMBERED: Duration = Duration::from_secs(15 * 60);
 
 enum Connection {
@@ -43,7 +45,8 @@ pub(super) struct DrainSender {
     node: String,
     order: DrainOrder,
     ordered_at: Instant,
-    /// The tasks whose logs are not found yet. `None` until the first search, which also finds what an earlier daemon has left.
+    /// The tasks whose logs are not found yet. `None` until the first search, which also finds what
+    /// an earlier daemon has left.
     awaited: Option<BTreeSet<TaskNumber>>,
     queues: BTreeMap<TaskNumber, Queue>,
     connection: Option<Connection>,
@@ -55,7 +58,13 @@ pub(super) struct DrainSender {
 }
 
 impl DrainSender {
-    pub(super) fn new(logs: Arc<Logs>, requests: Requests, service: String, node: String, order: DrainOrder) -> DrainSender {
+    pub(super) fn new(
+        logs: Arc<Logs>,
+        requests: Requests,
+        service: String,
+        node: String,
+        order: DrainOrder,
+    ) -> DrainSender {
         let ordered_at = Instant::now();
         let queues = BTreeMap::new();
         let reported = (Instant::now(), Vec::new());
@@ -82,7 +91,9 @@ impl DrainSender {
                 self.awaited.iter_mut().for_each(|awaited| awaited.extend(&order.tasks));
                 (self.order, self.connection) = (order, None);
             }
-            None if self.is_ordered() => (self.order.tasks, self.order.has_requests) = Default::default(),
+            None if self.is_ordered() => {
+                (self.order.tasks, self.order.has_requests) = Default::default()
+            }
             _ => return,
         }
         self.ordered_at = Instant::now();
@@ -99,7 +110,9 @@ impl DrainSender {
                 self.connection = None;
                 self.note_failure(error.to_string()).clamp(LOOK_EVERY, RETRY_MAX)
             }
-            Ok(_) if self.queues.values().any(|queue| queue.waiting_bytes() > BEHIND_BYTES) => Duration::ZERO,
+            Ok(_) if self.queues.values().any(|queue| queue.waiting_bytes() > BEHIND_BYTES) => {
+                Duration::ZERO
+            }
             // The busier the site, the sooner the ingress forgets a request.
             Ok(requests) => LOOK_EVERY / (1 + requests as u32 / 8),
         }
@@ -111,18 +124,25 @@ impl DrainSender {
             return None;
         }
         if let Some((_, bytes)) = self.dropped.take_if(|(at, _)| at.elapsed() > REMEMBERED) {
-            log::warn!("{bytes} bytes of the output of {} have not reached `logs.to`", self.service);
+            log::warn!(
+                "{bytes} bytes of the output of {} have not reached `logs.to`",
+                self.service
+            );
         }
-        let bytes = self.dropped.map_or(0, |(_, bytes)| bytes) + self.queues.values().map(Queue::overflow_bytes).sum::<u64>();
+        let bytes = self.dropped.map_or(0, |(_, bytes)| bytes)
+            + self.queues.values().map(Queue::overflow_bytes).sum::<u64>();
         let lasting = self.failure.iter().filter(|(since, _)| since.elapsed() >= FAILURE_HIDDEN);
-        let mut troubles: Vec<_> = lasting.map(|(_, why)| DrainProblem::Fails { why: why.clone() }).collect();
+        let mut troubles: Vec<_> =
+            lasting.map(|(_, why)| DrainProblem::Fails { why: why.clone() }).collect();
         troubles.extend((bytes > 0).then_some(DrainProblem::Dropped { bytes }));
         let (_, before) = std::mem::replace(&mut self.reported, (Instant::now(), troubles.clone()));
         (troubles != before).then_some(troubles)
     }
 
     pub(super) fn is_over(&self) -> bool {
-        let has_work = self.is_ordered() || !self.queues.is_empty() || self.ordered_at.elapsed() <= LAST_OUTPUT;
+        let has_work = self.is_ordered()
+            || !self.queues.is_empty()
+            || self.ordered_at.elapsed() <= LAST_OUTPUT;
         !has_work && self.dropped.is_none() && self.reported.1.is_empty()
     }
 
@@ -138,11 +158,18 @@ impl DrainSender {
         }
         self.count_dropped(lost);
         if age > LAST_OUTPUT {
-            self.awaited.iter_mut().for_each(|awaited| awaited.retain(|number| self.order.tasks.contains(number)));
-            self.queues.retain(|number, queue| self.order.tasks.contains(number) || queue.waiting_bytes() > 0);
+            self.awaited
+                .iter_mut()
+                .for_each(|awaited| awaited.retain(|number| self.order.tasks.contains(number)));
+            self.queues.retain(|number, queue| {
+                self.order.tasks.contains(number) || queue.waiting_bytes() > 0
+            });
         }
         // After a refusal, nothing waits, but the reason stays beside the count.
-        if self.dropped.is_none() && !self.order.has_requests && self.queues.values().all(|queue| queue.waiting_bytes() == 0) {
+        if self.dropped.is_none()
+            && !self.order.has_requests
+            && self.queues.values().all(|queue| queue.waiting_bytes() == 0)
+        {
             self.failure = None;
         }
         Ok(())
@@ -155,7 +182,9 @@ impl DrainSender {
         let mut awaited = self.awaited.clone().unwrap_or_else(|| self.order.tasks.clone());
         for kept in self.logs.list(&self.queues.keys().copied().collect())? {
             let number = kept.number;
-            if kept.service == self.service && (awaited.contains(&number) || self.awaited.is_none() && Queue::was_begun(&kept)) {
+            if kept.service == self.service
+                && (awaited.contains(&number) || self.awaited.is_none() && Queue::was_begun(&kept))
+            {
                 match Queue::open(kept) {
                     Err(error) if error.kind() == io::ErrorKind::NotFound => {}
                     queue => drop(self.queues.insert(number, queue?)),
@@ -204,19 +233,29 @@ impl DrainSender {
     }
 
     fn send(&mut self, task: TaskNumber, lines: &[LogLine]) -> io::Result<Posted> {
-        self.connection.take_if(|connection| if let Connection::Syslog(syslog) = connection { syslog.is_closed() } else { false });
+        self.connection.take_if(|connection| {
+            if let Connection::Syslog(syslog) = connection { syslog.is_closed() } else { false }
+        });
         let drain = &self.order.drain;
         let connection = match &mut self.connection {
             Some(connection) => connection,
             none => none.insert(match LogReceiver::parse(self.order.text(&drain.to)) {
-                None => return Err(io::Error::other(format!("the value of {} must be {}", drain.to, LogReceiver::FORMS))),
+                None => {
+                    return Err(io::Error::other(format!(
+                        "the value of {} must be {}",
+                        drain.to,
+                        LogReceiver::FORMS
+                    )));
+                }
                 Some(LogReceiver::Web) => Connection::Web(HttpDrain::new(&self.order)),
                 Some(receiver) => Connection::Syslog(Syslog::connect(receiver, drain)?),
             }),
         };
         let tag = drain.tag.as_ref().unwrap_or(&self.service);
         match connection {
-            Connection::Syslog(syslog) => syslog.send(&self.node, tag, task, lines).map(|()| Posted::Taken),
+            Connection::Syslog(syslog) => {
+                syslog.send(&self.node, tag, task, lines).map(|()| Posted::Taken)
+            }
             Connection::Web(web) => web.post(&self.node, tag, lines),
         }
     }
@@ -237,7 +276,8 @@ impl DrainSender {
             if self.dropped.is_none() {
                 log::warn!("output of {} is lost to `logs.to`: {bytes} bytes so far", self.service);
             }
-            self.dropped = Some((Instant::now(), self.dropped.map_or(0, |(_, before)| before) + bytes));
+            self.dropped =
+                Some((Instant::now(), self.dropped.map_or(0, |(_, before)| before) + bytes));
         }
     }
 }

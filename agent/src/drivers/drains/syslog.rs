@@ -1,4 +1,5 @@
-//! Sends lines as messages of syslog (RFC 5424): over TLS (RFC 5425), TCP (RFC 6587), UDP (RFC 5426), or to a socket of the machine.
+//! Sends lines as messages of syslog (RFC 5424): over TLS (RFC 5425), TCP (RFC 6587), UDP (RFC
+//! 5426), or to a socket of the machine.
 
 use super::roots;
 use disco_model::{
@@ -22,7 +23,8 @@ use std::{
 const SILENCE_MAX: Duration = Duration::from_secs(15);
 /// Routers forget idle connections without a word, and the next lines would vanish.
 const IDLE_MAX: Duration = Duration::from_secs(60);
-/// A proxy without a server behind it accepts a connection, and closes it within this time. The first batch is then sent again.
+/// A proxy without a server behind it accepts a connection, and closes it within this time. The
+/// first batch is then sent again.
 const REFUSED_WITHIN: Duration = Duration::from_millis(500);
 /// A log does not say which lines were errors, so all have the severity "informational".
 const SEVERITY: usize = 6;
@@ -49,7 +51,9 @@ impl Syslog {
         let socket = match receiver {
             LogReceiver::Web => return Err(ErrorKind::Unsupported.into()),
             LogReceiver::Tcp(host, port) => Socket::Tcp(at_any(host, port, tcp)?),
-            LogReceiver::Tls(host, port) => Socket::Tls(Box::new(StreamOwned::new(tls(host, drain)?, at_any(host, port, tcp)?))),
+            LogReceiver::Tls(host, port) => {
+                Socket::Tls(Box::new(StreamOwned::new(tls(host, drain)?, at_any(host, port, tcp)?)))
+            }
             LogReceiver::Udp(host, port) => Socket::Udp(at_any(host, port, udp)?),
             LogReceiver::Unix(path) => {
                 let socket = UnixDatagram::unbound()?;
@@ -58,11 +62,20 @@ impl Syslog {
                 Socket::Unix(socket)
             }
         };
-        let facility = FACILITIES.iter().position(|name| *name == drain.facility.as_deref().unwrap_or("daemon")).unwrap_or_default();
-        Ok(Syslog { socket, priority: facility * 8 + SEVERITY, used_at: Instant::now(), is_new: true })
+        let facility = FACILITIES
+            .iter()
+            .position(|name| *name == drain.facility.as_deref().unwrap_or("daemon"))
+            .unwrap_or_default();
+        Ok(Syslog {
+            socket,
+            priority: facility * 8 + SEVERITY,
+            used_at: Instant::now(),
+            is_new: true,
+        })
     }
 
-    /// Syslog has no answers, and the first write to a closed connection succeeds. So ask before each batch.
+    /// Syslog has no answers, and the first write to a closed connection succeeds. So ask before
+    /// each batch.
     pub(super) fn is_closed(&mut self) -> bool {
         self.used_at.elapsed() > IDLE_MAX || self.check().is_err()
     }
@@ -82,28 +95,46 @@ impl Syslog {
         }
     }
 
-    pub(super) fn send(&mut self, node: &str, tag: &str, task: TaskNumber, lines: &[LogLine]) -> io::Result<()> {
+    pub(super) fn send(
+        &mut self,
+        node: &str,
+        tag: &str,
+        task: TaskNumber,
+        lines: &[LogLine],
+    ) -> io::Result<()> {
         let priority = self.priority;
         let node = node.replace(|c: char| !c.is_ascii_graphic(), "-");
         let task = task.0;
         let message = |line: &LogLine| {
-            let head = format!("<{priority}>1 {} {node} {tag:.TAG_BYTES_MAX$} {task} - - ", rfc3339(line.at_ms));
+            let head = format!(
+                "<{priority}>1 {} {node} {tag:.TAG_BYTES_MAX$} {task} - - ",
+                rfc3339(line.at_ms)
+            );
             [head.as_bytes(), &line.text].concat()
         };
         let counted = |message: Vec<u8>| [format!("{} ", message.len()).into_bytes(), message];
         let sent = match &mut self.socket {
             Socket::Tls(stream) => write(stream, lines.iter().map(message).flat_map(counted)),
-            Socket::Tcp(stream) => write(stream, lines.iter().flat_map(|line| [message(line), vec![b'\n']])),
+            Socket::Tcp(stream) => {
+                write(stream, lines.iter().flat_map(|line| [message(line), vec![b'\n']]))
+            }
             Socket::Udp(socket) => lines.chunks(BURST_LINES).try_for_each(|burst| {
-                burst.iter().try_for_each(|line| socket.send(&message(line)).map(drop)).map(|()| thread::sleep(BURST_PAUSE))
+                burst
+                    .iter()
+                    .try_for_each(|line| socket.send(&message(line)).map(drop))
+                    .map(|()| thread::sleep(BURST_PAUSE))
             }),
             // The machine's own socket takes the form of syslog(3).
             Socket::Unix(socket) => {
                 let head = format!("<{priority}>{tag}[{task}]: ");
-                lines.iter().try_for_each(|line| socket.send(&[head.as_bytes(), &line.text].concat()).map(drop))
+                lines.iter().try_for_each(|line| {
+                    socket.send(&[head.as_bytes(), &line.text].concat()).map(drop)
+                })
             }
         };
-        sent.map_err(|error| if error.kind() == ErrorKind::WouldBlock { ErrorKind::TimedOut.into() } else { error })?;
+        sent.map_err(|error| {
+            if error.kind() == ErrorKind::WouldBlock { ErrorKind::TimedOut.into() } else { error }
+        })?;
         self.used_at = Instant::now();
         if std::mem::take(&mut self.is_new) {
             thread::sleep(REFUSED_WITHIN);
@@ -122,7 +153,8 @@ fn at_any<T>(host: &str, port: u16, connect: fn(SocketAddr) -> io::Result<T>) ->
     let mut addresses: Vec<SocketAddr> = (host, port).to_socket_addrs()?.collect();
     addresses.sort_by_key(SocketAddr::is_ipv6);
     let (first, others) = addresses.split_first().ok_or(ErrorKind::AddrNotAvailable)?;
-    connect(*first).or_else(|error| others.iter().find_map(|address| connect(*address).ok()).ok_or(error))
+    connect(*first)
+        .or_else(|error| others.iter().find_map(|address| connect(*address).ok()).ok_or(error))
 }
 
 fn tcp(address: SocketAddr) -> io::Result<TcpStream> {
@@ -143,10 +175,16 @@ fn tls(host: &str, drain: &LogDrain) -> io::Result<ClientConnection> {
     let mut trusted = RootCertStore::empty();
     trusted.add_parsable_certificates(roots::of(drain).iter().map(|root| root.der().into()));
     if trusted.is_empty() {
-        return Err(io::Error::other("the node trusts no authority: install ca-certificates there, or set `logs.root`"));
+        return Err(io::Error::other(
+            "the node trusts no authority: install ca-certificates there, or set `logs.root`",
+        ));
     }
-    let config = ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()));
-    let config = config.with_safe_default_protocol_versions().map_err(io::Error::other)?.with_root_certificates(trusted);
+    let config =
+        ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()));
+    let config = config
+        .with_safe_default_protocol_versions()
+        .map_err(io::Error::other)?
+        .with_root_certificates(trusted);
     let name = ServerName::try_from(host.to_owned()).map_err(io::Error::other)?;
     ClientConnection::new(Arc::new(config.with_no_client_auth()), name).map_err(io::Error::other)
 }

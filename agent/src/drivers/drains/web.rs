@@ -1,7 +1,9 @@
 //! Posts lines as JSON.
 
 use super::roots;
-use disco_model::{base::units::rfc3339, cluster::notice::shown, services::drain_order::DrainOrder};
+use disco_model::{
+    base::units::rfc3339, cluster::notice::shown, services::drain_order::DrainOrder,
+};
 use disco_runner::task_logs::lines::LogLine;
 use serde_json::json;
 use std::{collections::BTreeMap, io, time::Duration};
@@ -30,11 +32,21 @@ impl HttpDrain {
     pub(super) fn new(order: &DrainOrder) -> HttpDrain {
         let url = order.text(&order.drain.to).to_owned();
         let roots = if url.starts_with("https:") { roots::of(&order.drain) } else { Vec::new() };
-        let tls = TlsConfig::builder().root_certs(if roots.is_empty() { RootCerts::WebPki } else { roots.into() }).build();
+        let tls = TlsConfig::builder()
+            .root_certs(if roots.is_empty() { RootCerts::WebPki } else { roots.into() })
+            .build();
         // A redirect would take the secrets to a server that the service has not named.
-        let config = Agent::config_builder().max_redirects(0).http_status_as_error(false).timeout_global(Some(ANSWER_WITHIN));
-        let config = config.tls_config(tls).user_agent("disco").input_buffer_size(BUFFER_BYTES).output_buffer_size(BUFFER_BYTES);
-        let mut headers = BTreeMap::from([(CONTENT_TYPE.to_owned(), "application/json".to_owned())]);
+        let config = Agent::config_builder()
+            .max_redirects(0)
+            .http_status_as_error(false)
+            .timeout_global(Some(ANSWER_WITHIN));
+        let config = config
+            .tls_config(tls)
+            .user_agent("disco")
+            .input_buffer_size(BUFFER_BYTES)
+            .output_buffer_size(BUFFER_BYTES);
+        let mut headers =
+            BTreeMap::from([(CONTENT_TYPE.to_owned(), "application/json".to_owned())]);
         for (name, parts) in &order.drain.headers {
             headers.insert(name.clone(), parts.iter().map(|part| order.text(part)).collect());
         }
@@ -47,10 +59,18 @@ impl HttpDrain {
             json!({ "timestamp": rfc3339(line.at_ms), "host": node, "service": service, "task": line.task, "message": message }).to_string()
         };
         let objects: Vec<String> = lines.iter().map(object).collect();
-        let body =
-            if self.headers[CONTENT_TYPE].contains("ndjson") { objects.join("\n") + "\n" } else { format!("[{}]", objects.join(",")) };
-        let request = self.headers.iter().fold(self.agent.post(&self.url), |request, (name, value)| request.header(name, value));
-        let mut answer = request.send(body).map_err(|error| io::Error::other(error.to_string().replace(&self.url, &shown(&self.url))))?;
+        let body = if self.headers[CONTENT_TYPE].contains("ndjson") {
+            objects.join("\n") + "\n"
+        } else {
+            format!("[{}]", objects.join(","))
+        };
+        let request = self
+            .headers
+            .iter()
+            .fold(self.agent.post(&self.url), |request, (name, value)| request.header(name, value));
+        let mut answer = request.send(body).map_err(|error| {
+            io::Error::other(error.to_string().replace(&self.url, &shown(&self.url)))
+        })?;
         // The connection is used again only if the answer was read.
         let _ = answer.body_mut().with_config().limit(BUFFER_BYTES as u64).read_to_vec();
         let why = format!("it answers {}", answer.status());

@@ -1,7 +1,8 @@
-//! Reads an image from an archive into the store. The archive is from `docker save` or `podman save`, or it is an OCI layout.
+//! Reads an image from an archive into the store. The archive is from `docker save` or
+//! `podman save`, or it is an OCI layout.
 //!
-//! The table of contents is often the archive's last file. So each file is stored before its purpose is known. Files that no image needs
-//! are deleted later, together with unused images.
+//! The table of contents is often the archive's last file. So each file is stored before its
+//! purpose is known. Files that no image needs are deleted later, together with unused images.
 
 use super::{
     blobs::BlobStore,
@@ -32,12 +33,13 @@ const LINKS_MAX: usize = 4;
 #[derive(Default)]
 struct Contents {
     files: BTreeMap<String, Blob>,
-    /// The target of each link. If a layer occurs several times, archives often store the repetitions as links to the first file.
+    /// The target of each link. If a layer occurs several times, archives often store the
+    /// repetitions as links to the first file.
     links: BTreeMap<String, String>,
 }
 
-/// Returns the digest of the image. If the archive contains several images, `wanted` is the name of the image to read.
-/// `joins`: see `Work::Import`.
+/// Returns the digest of the image. If the archive contains several images, `wanted` is the name of
+/// the image to read. `joins`: see `Work::Import`.
 ///
 /// # Errors
 /// The archive has no such image, or it cannot be read or stored.
@@ -59,7 +61,11 @@ pub(super) fn read(
             Manifest::Image { .. } => return Err("its index.json is not an index".into()),
         },
         (None, Some(list)) => contents.old_image(store, &list, wanted)?,
-        (None, None) => return Err("it is not an image archive; `docker save` or `podman save` makes one".into()),
+        (None, None) => {
+            return Err(
+                "it is not an image archive; `docker save` or `podman save` makes one".into()
+            );
+        }
     };
     let digest = joins.map_or(Ok(digest), |others| join(store, digest, others))?;
     let record = store.learn(&digest)?;
@@ -74,7 +80,8 @@ fn join(store: &BlobStore, image: Digest, others: &[Digest]) -> Result<Digest, I
     for other in others {
         parts.extend(store.learn(other)?.manifests);
     }
-    let own = ImageRecord::read_one(image, true, &mut |document| store.document(document))?.manifests;
+    let own =
+        ImageRecord::read_one(image, true, &mut |document| store.document(document))?.manifests;
     if own.is_empty() {
         return Err("the image does not name its architecture".into());
     }
@@ -83,7 +90,12 @@ fn join(store: &BlobStore, image: Digest, others: &[Digest]) -> Result<Digest, I
 }
 
 impl Contents {
-    fn add(&mut self, entry: &Entry, content: &mut impl Read, store: &BlobStore) -> Result<(), ImageStoreError> {
+    fn add(
+        &mut self,
+        entry: &Entry,
+        content: &mut impl Read,
+        store: &BlobStore,
+    ) -> Result<(), ImageStoreError> {
         let name = plain(&String::from_utf8_lossy(&entry.path));
         if self.files.len() + self.links.len() == IMAGE_ARCHIVE_FILES_MAX {
             return Err(format!("the archive has more than {IMAGE_ARCHIVE_FILES_MAX} files").into());
@@ -121,9 +133,14 @@ impl Contents {
         store.read(&self.find(name)?.digest, IMAGE_MANIFEST_BYTES_MAX)
     }
 
-    /// Reads an image in the format that `docker save` wrote before Docker 25. This format has no OCI manifest, so this function creates
-    /// one.
-    fn old_image(&self, store: &BlobStore, list: &[u8], wanted: Option<&str>) -> Result<Digest, ImageStoreError> {
+    /// Reads an image in the format that `docker save` wrote before Docker 25. This format has no
+    /// OCI manifest, so this function creates one.
+    fn old_image(
+        &self,
+        store: &BlobStore,
+        list: &[u8],
+        wanted: Option<&str>,
+    ) -> Result<Digest, ImageStoreError> {
         #[derive(Deserialize)]
         #[serde(rename_all = "PascalCase")]
         struct Listed {
@@ -131,12 +148,17 @@ impl Contents {
             repo_tags: Option<Vec<String>>,
             layers: Vec<String>,
         }
-        let listed: Vec<Listed> = serde_json::from_slice(list).map_err(|error| format!("its manifest.json is malformed: {error}"))?;
-        let blob = |name: &String| self.find(name).ok_or_else(|| format!("the archive lacks {name}"));
+        let listed: Vec<Listed> = serde_json::from_slice(list)
+            .map_err(|error| format!("its manifest.json is malformed: {error}"))?;
+        let blob =
+            |name: &String| self.find(name).ok_or_else(|| format!("the archive lacks {name}"));
         let mut choices = Vec::new();
         for image in listed {
             let described = |kind: &str, Blob { digest, bytes }: Blob| json!({ "mediaType": format!("application/vnd.oci.image.{kind}"), "digest": digest.to_string(), "size": bytes });
-            let layers = image.layers.iter().map(|name| blob(name).map(|blob| described("layer.v1.tar", blob)));
+            let layers = image
+                .layers
+                .iter()
+                .map(|name| blob(name).map(|blob| described("layer.v1.tar", blob)));
             let manifest = json!({
                 "schemaVersion": 2,
                 "mediaType": "application/vnd.oci.image.manifest.v1+json",
@@ -144,7 +166,11 @@ impl Contents {
                 "layers": layers.collect::<Result<Vec<_>, String>>()?,
             });
             let blob = store.add(manifest.to_string().as_bytes()).map_err(ImageStoreError::Disk)?;
-            choices.push(IndexEntry { blob, platform: None, names: image.repo_tags.unwrap_or_default() });
+            choices.push(IndexEntry {
+                blob,
+                platform: None,
+                names: image.repo_tags.unwrap_or_default(),
+            });
         }
         Ok(choose(choices, wanted)?)
     }
@@ -163,11 +189,18 @@ fn choose(mut choices: Vec<IndexEntry>, wanted: Option<&str>) -> Result<Digest, 
         return Ok(only.blob.digest);
     }
     let full = |name: &str| name.parse::<ImageName>().ok();
-    let is_wanted =
-        |name: &String| wanted.is_some_and(|wanted| name == wanted || full(name).is_some_and(|name| Some(name) == full(wanted)));
-    let found = choices.iter().find(|choice| choice.names.iter().any(is_wanted)).map(|choice| choice.blob.digest);
+    let is_wanted = |name: &String| {
+        wanted.is_some_and(|wanted| {
+            name == wanted || full(name).is_some_and(|name| Some(name) == full(wanted))
+        })
+    };
+    let found = choices
+        .iter()
+        .find(|choice| choice.names.iter().any(is_wanted))
+        .map(|choice| choice.blob.digest);
     found.ok_or_else(|| {
-        let names: Vec<&str> = choices.iter().filter_map(|choice| choice.names.first()).map(String::as_str).collect();
+        let names: Vec<&str> =
+            choices.iter().filter_map(|choice| choice.names.first()).map(String::as_str).collect();
         format!("the archive has {} images, so name one: {:.500}", choices.len(), names.join(", "))
     })
 }
@@ -207,7 +240,10 @@ mod tests {
         let both = join(&store, own, &[join(&store, other, &[]).unwrap()]).unwrap();
         assert_eq!(join(&store, other, &[own]).map_err(String::from), Ok(both));
         let record = store.learn(&both).unwrap();
-        assert_eq!((record.layers, record.manifests.len(), record.documents.len()), (vec![own_layer], 2, 5));
+        assert_eq!(
+            (record.layers, record.manifests.len(), record.documents.len()),
+            (vec![own_layer], 2, 5)
+        );
         assert!(store.complete(&both).is_some());
         fs::remove_file(store.path(&other_layer.digest)).unwrap();
         assert!(store.complete(&both).is_none());

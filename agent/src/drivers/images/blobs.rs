@@ -1,11 +1,13 @@
-//! The node's store of images: a folder with all blobs, named by their digests, and a small record for each image.
+//! The node's store of images: a folder with all blobs, named by their digests, and a small record
+//! for each image.
 //!
-//! `blobs/HEX` is a complete blob whose SHA-256 is `HEX`. `blobs/HEX.part` is the beginning of a blob; the next process that fetches this
-//! blob appends to it. `records/HEX` is the record of the image whose index or manifest has the digest `HEX`. A record holds the parsed
-//! form of the image's JSON documents, so that the daemon need not parse JSON.
+//! `blobs/HEX` is a complete blob whose SHA-256 is `HEX`. `blobs/HEX.part` is the beginning of a
+//! blob; the next process that fetches this blob appends to it. `records/HEX` is the record of the
+//! image whose index or manifest has the digest `HEX`. A record holds the parsed form of the
+//! image's JSON documents, so that the daemon need not parse JSON.
 //!
-//! Only an image that exists nowhere else is synced. A power cut can damage the newest files of others. Readers detect the damage by
-//! checking the digest, and the file is fetched again.
+//! Only an image that exists nowhere else is synced. A power cut can damage the newest files of
+//! others. Readers detect the damage by checking the digest, and the file is fetched again.
 
 use super::{
     error::{ImageStoreError, cannot},
@@ -38,7 +40,8 @@ const PART: &str = "part";
 const ROOM_GROWS_WITHIN: Duration = Duration::from_secs(8);
 const LOOK_AGAIN: Duration = Duration::from_millis(200);
 /// The size limit of a record. A record contains the image's configuration and some digests.
-const RECORD_BYTES_MAX: u64 = (IMAGE_CONFIG_BYTES_MAX + PARTS_MAX * (IMAGE_LAYERS_MAX + 8) * 64) as u64;
+const RECORD_BYTES_MAX: u64 =
+    (IMAGE_CONFIG_BYTES_MAX + PARTS_MAX * (IMAGE_LAYERS_MAX + 8) * 64) as u64;
 
 /// The folder with all images of this node.
 #[derive(Clone)]
@@ -55,8 +58,14 @@ impl BlobStore {
     /// # Errors
     /// As mkdir(2).
     pub(super) fn open(folder: &Path) -> io::Result<BlobStore> {
-        let store = BlobStore { blobs: folder.join("blobs"), records: folder.join("records"), asks_for_room: None };
-        [&store.blobs, &store.records].into_iter().try_for_each(|folder| DirBuilder::new().recursive(true).mode(0o700).create(folder))?;
+        let store = BlobStore {
+            blobs: folder.join("blobs"),
+            records: folder.join("records"),
+            asks_for_room: None,
+        };
+        [&store.blobs, &store.records]
+            .into_iter()
+            .try_for_each(|folder| DirBuilder::new().recursive(true).mode(0o700).create(folder))?;
         Ok(store)
     }
 
@@ -74,7 +83,9 @@ impl BlobStore {
 
     /// Reads a small blob; `None` if it is not here or damaged.
     pub(super) fn read(&self, digest: &Digest, bytes_max: usize) -> Option<Vec<u8>> {
-        plain_file::read(&self.path(digest), bytes_max as u64).ok().filter(|bytes| digest_of(bytes) == *digest)
+        plain_file::read(&self.path(digest), bytes_max as u64)
+            .ok()
+            .filter(|bytes| digest_of(bytes) == *digest)
     }
 
     /// Deletes a blob if its content does not match its digest. Returns whether it was deleted.
@@ -92,10 +103,13 @@ impl BlobStore {
     }
 
     pub(super) fn room(&self) -> Result<u64, ImageStoreError> {
-        File::open(&self.blobs).and_then(free_space::left).map_err(cannot("read the free disk space"))
+        File::open(&self.blobs)
+            .and_then(free_space::left)
+            .map_err(cannot("read the free disk space"))
     }
 
-    /// Checks that the disk has room for this many more bytes. If not, asks for it, and waits while the node makes some.
+    /// Checks that the disk has room for this many more bytes. If not, asks for it, and waits while
+    /// the node makes some.
     ///
     /// # Errors
     /// There is not enough room.
@@ -104,7 +118,11 @@ impl BlobStore {
         let mut room = self.room()?;
         let mut most = free();
         let mut grown_at = Instant::now();
-        while let Some(ask) = self.asks_for_room.as_ref().filter(|_| room < bytes && grown_at.elapsed() < ROOM_GROWS_WITHIN) {
+        while let Some(ask) = self
+            .asks_for_room
+            .as_ref()
+            .filter(|_| room < bytes && grown_at.elapsed() < ROOM_GROWS_WITHIN)
+        {
             ask(bytes);
             std::thread::sleep(LOOK_AGAIN);
             if free() > most {
@@ -114,10 +132,12 @@ impl BlobStore {
         }
         match room < bytes {
             true => Err(format!(
-                "the node's disk is too full: this image needs {} MiB, but images may take only {} MiB more; `disco node df` shows what takes the space",
+                "the node's disk is too full: this image needs {} MiB, but images may take only \
+                 {} MiB more; `disco node df` shows what takes the space",
                 bytes >> 20,
                 room >> 20
-            ).into()),
+            )
+            .into()),
             false => Ok(()),
         }
     }
@@ -139,7 +159,8 @@ impl BlobStore {
     pub(super) fn take(&self, from: impl Read) -> io::Result<Blob> {
         let path = self.blobs.join(format!("{}.{PART}", std::process::id()));
         let mut from = HashingReader::new(from);
-        let mut file = OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(&path)?;
+        let mut file =
+            OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(&path)?;
         let copied = io::copy(&mut from, &mut file);
         let blob = Blob { digest: from.finish(), bytes: *copied.as_ref().unwrap_or(&0) };
         let stored = copied.and_then(|_| fs::rename(&path, self.path(&blob.digest)));
@@ -149,23 +170,37 @@ impl BlobStore {
         stored.map(|()| blob)
     }
 
-    /// Starts or resumes storing a blob. Waits while another process is storing the same blob. Returns `None` if the store already has
-    /// the complete blob.
+    /// Starts or resumes storing a blob. Waits while another process is storing the same blob.
+    /// Returns `None` if the store already has the complete blob.
     ///
     /// # Errors
     /// As open(2) and read(2).
     pub(super) fn begin(&self, blob: Blob) -> io::Result<Option<PartialBlob>> {
         let path = self.path(&blob.digest).with_extension(PART);
         let end = self.path(&blob.digest);
-        let mut file = OpenOptions::new().read(true).write(true).create(true).truncate(false).mode(0o600).open(&path)?;
+        let mut file = OpenOptions::new()
+            .read(true)
+            .write(true)
+            .create(true)
+            .truncate(false)
+            .mode(0o600)
+            .open(&path)?;
         file.lock()?;
         if self.has(&blob) {
-            // The blob is complete. If another process finished it while we waited for the lock, that process has renamed the `.part` file,
-            // and there is nothing to delete. Otherwise the `open` call above has created an empty `.part` file, so delete it.
+            // The blob is complete. If another process finished it while we waited for the lock,
+            // that process has renamed the `.part` file, and there is nothing to delete. Otherwise
+            // the `open` call above has created an empty `.part` file, so delete it.
             let _ = fs::remove_file(&path);
             return Ok(None);
         }
-        let mut part = PartialBlob { path, end, blob, at: 0, hash: Context::new(&SHA256), file: file.try_clone()? };
+        let mut part = PartialBlob {
+            path,
+            end,
+            blob,
+            at: 0,
+            hash: Context::new(&SHA256),
+            file: file.try_clone()?,
+        };
         if file.metadata()?.len() > blob.bytes {
             part.restart()?;
         }
@@ -194,11 +229,17 @@ impl BlobStore {
     /// # Errors
     /// As fsync(2).
     pub(super) fn sync(&self, digest: &Digest, record: &ImageRecord) -> io::Result<()> {
-        let files = record.files().map(|blob| self.path(&blob.digest)).chain([self.records.join(digest.hex())]);
-        files.chain([self.blobs.clone(), self.records.clone()]).try_for_each(|path| File::open(path)?.sync_all())
+        let files = record
+            .files()
+            .map(|blob| self.path(&blob.digest))
+            .chain([self.records.join(digest.hex())]);
+        files
+            .chain([self.blobs.clone(), self.records.clone()])
+            .try_for_each(|path| File::open(path)?.sync_all())
     }
 
-    /// Reads the documents that describe an image, and stores its record. All documents must already be in the store.
+    /// Reads the documents that describe an image, and stores its record. All documents must
+    /// already be in the store.
     ///
     /// # Errors
     /// A document is missing or malformed, or the record cannot be written.
@@ -210,17 +251,22 @@ impl BlobStore {
 
     pub(super) fn document(&self, document: Document) -> Result<Vec<u8>, ImageStoreError> {
         let (Document::Manifest(digest) | Document::Config(digest)) = document;
-        self.read(&digest, IMAGE_MANIFEST_BYTES_MAX).ok_or_else(|| match self.path(&digest).metadata().map(|about| about.len()) {
-            Ok(bytes) if bytes > IMAGE_MANIFEST_BYTES_MAX as u64 => {
-                format!("the document {digest} has {bytes} bytes, but at most {IMAGE_MANIFEST_BYTES_MAX} are allowed").into()
+        self.read(&digest, IMAGE_MANIFEST_BYTES_MAX).ok_or_else(|| {
+            match self.path(&digest).metadata().map(|about| about.len()) {
+                Ok(bytes) if bytes > IMAGE_MANIFEST_BYTES_MAX as u64 => format!(
+                    "the document {digest} has {bytes} bytes, but at most \
+                     {IMAGE_MANIFEST_BYTES_MAX} are allowed"
+                )
+                .into(),
+                _ => format!("the document {digest} is missing").into(),
             }
-            _ => format!("the document {digest} is missing").into(),
         })
     }
 
     /// The record of an image, or `None` if the record is missing or damaged.
     pub(super) fn record(&self, digest: &Digest) -> Option<ImageRecord> {
-        codec::decode(&plain_file::read(&self.records.join(digest.hex()), RECORD_BYTES_MAX).ok()?).ok()
+        codec::decode(&plain_file::read(&self.records.join(digest.hex()), RECORD_BYTES_MAX).ok()?)
+            .ok()
     }
 
     /// Like `record`, but also `None` if a blob of the image is missing.
@@ -228,8 +274,8 @@ impl BlobStore {
         self.record(digest).filter(|record| record.files().all(|blob| self.has(blob)))
     }
 
-    /// Deletes everything except what these images need, and what has arrived since `new_since`. Returns the digests of the layers of those
-    /// remaining images that stay unpacked.
+    /// Deletes everything except what these images need, and what has arrived since `new_since`.
+    /// Returns the digests of the layers of those remaining images that stay unpacked.
     ///
     /// # Errors
     /// Some files cannot be deleted.
@@ -241,14 +287,21 @@ impl BlobStore {
     ) -> io::Result<BTreeSet<Digest>> {
         // A time far ahead is from a wrong clock.
         let new = new_since..SystemTime::now() + Duration::from_secs(60);
-        let is_new = |entry: &DirEntry| entry.metadata().and_then(|about| about.modified()).is_ok_and(|changed| new.contains(&changed));
+        let is_new = |entry: &DirEntry| {
+            entry
+                .metadata()
+                .and_then(|about| about.modified())
+                .is_ok_and(|changed| new.contains(&changed))
+        };
         let mut blobs = BTreeSet::new();
         let mut layers = BTreeSet::new();
         for entry in fs::read_dir(&self.records)? {
             let entry = entry?;
-            let digest = format!("sha256:{}", entry.file_name().to_string_lossy()).parse::<Digest>();
+            let digest =
+                format!("sha256:{}", entry.file_name().to_string_lossy()).parse::<Digest>();
             if digest.is_err() && is_new(&entry) {
-                // Another process is still writing this record, and will rename the file when it is done.
+                // Another process is still writing this record, and will rename the file when it is
+                // done.
                 continue;
             }
             match digest
@@ -258,7 +311,8 @@ impl BlobStore {
             {
                 Some((digest, record)) => {
                     blobs.extend(record.files().map(|blob| blob.digest.hex()));
-                    layers.extend(record.config.layers.into_iter().filter(|_| is_unpacked(&digest)));
+                    layers
+                        .extend(record.config.layers.into_iter().filter(|_| is_unpacked(&digest)));
                 }
                 None => fs::remove_file(entry.path())?,
             }
@@ -266,7 +320,11 @@ impl BlobStore {
         for entry in fs::read_dir(&self.blobs)? {
             let entry = entry?;
             // Ignore the extension: an incomplete blob is named `HEX.part`.
-            let name = entry.path().file_stem().map(|name| name.to_string_lossy().into_owned()).unwrap_or_default();
+            let name = entry
+                .path()
+                .file_stem()
+                .map(|name| name.to_string_lossy().into_owned())
+                .unwrap_or_default();
             if !blobs.contains(&name) && !is_new(&entry) {
                 fs::remove_file(entry.path())?;
             }
@@ -313,7 +371,10 @@ impl PartialBlob {
     /// The bytes cannot be written, or they exceed the blob's size.
     pub(super) fn write(&mut self, bytes: &[u8]) -> io::Result<()> {
         if bytes.len() as u64 > self.left() {
-            return Err(io::Error::new(ErrorKind::InvalidData, "there are more bytes than the manifest says"));
+            return Err(io::Error::new(
+                ErrorKind::InvalidData,
+                "there are more bytes than the manifest says",
+            ));
         }
         self.file.write_all(bytes)?;
         self.hash.update(bytes);
@@ -321,8 +382,8 @@ impl PartialBlob {
         Ok(())
     }
 
-    /// Gives the blob its final name. Returns `false` if the content does not match the digest. The content is then discarded and must be
-    /// fetched again.
+    /// Gives the blob its final name. Returns `false` if the content does not match the digest. The
+    /// content is then discarded and must be fetched again.
     ///
     /// # Errors
     /// The file cannot be written.

@@ -1,6 +1,8 @@
-//! Stores pushed images beside the cluster's backup in its bucket, in the form of [`disco_model::services::image_backup`].
+//! Stores pushed images beside the cluster's backup in its bucket, in the form of
+//! [`disco_model::services::image_backup`].
 //!
-//! The bucket's listing is the only record of what is stored. So a new leader sends nothing twice, and a lost object is sent again.
+//! The bucket's listing is the only record of what is stored. So a new leader sends nothing twice,
+//! and a lost object is sent again.
 
 use super::{Images, blobs::BlobStore, manifest::Blob};
 use crate::drivers::copies::bucket::BucketFiles;
@@ -35,14 +37,21 @@ struct Folder {
 }
 
 impl Images {
-    /// Stores what the bucket lacks of the backup's images, and deletes what no backup has needed for long.
+    /// Stores what the bucket lacks of the backup's images, and deletes what no backup has needed
+    /// for long.
     ///
     /// # Errors
     /// A message for the user. An image that this node lacks does not hold up the others.
-    pub(crate) async fn back_up(&self, backup: &PlainBackup, bucket: Arc<BucketFiles>) -> Result<(), String> {
+    pub(crate) async fn back_up(
+        &self,
+        backup: &PlainBackup,
+        bucket: Arc<BucketFiles>,
+    ) -> Result<(), String> {
         let store = self.store.clone();
         let key = Key::new(backup.images_passphrase.as_bytes(), WORK);
-        let mut folder = helpers::unblock(move || Folder::open(bucket, store, key)).await.map_err(|error| error.to_string())?;
+        let mut folder = helpers::unblock(move || Folder::open(bucket, store, key))
+            .await
+            .map_err(|error| error.to_string())?;
         let mut lacking = Ok(());
         for image in &backup.images {
             let (digest, files) = match self.files_to_store(image, lacking.is_ok()).await {
@@ -52,7 +61,8 @@ impl Images {
                     continue;
                 }
             };
-            let stored = helpers::unblock(move || folder.add_image(digest, &files).map(|()| folder)).await;
+            let stored =
+                helpers::unblock(move || folder.add_image(digest, &files).map(|()| folder)).await;
             folder = stored.map_err(|error| format!("image {}: {error}", image.name))?;
         }
         lacking?;
@@ -66,7 +76,11 @@ impl Images {
     }
 
     /// A new leader may still have to get the image from another manager.
-    async fn files_to_store(&self, image: &Image, may_wait: bool) -> Result<(Digest, Vec<Blob>), String> {
+    async fn files_to_store(
+        &self,
+        image: &Image,
+        may_wait: bool,
+    ) -> Result<(Digest, Vec<Blob>), String> {
         let digest = image.digest.ok_or("its digest is unknown")?;
         if may_wait {
             self.fetch(image, None, |_| {}).await?;
@@ -77,20 +91,26 @@ impl Images {
 
 impl Folder {
     fn open(bucket: Arc<BucketFiles>, store: BlobStore, key: Key) -> io::Result<Folder> {
-        let objects = bucket.objects(FOLDER)?.into_iter().filter_map(|(name, bytes)| Some((name.strip_prefix(FOLDER)?.to_owned(), bytes)));
+        let objects = bucket
+            .objects(FOLDER)?
+            .into_iter()
+            .filter_map(|(name, bytes)| Some((name.strip_prefix(FOLDER)?.to_owned(), bytes)));
         Ok(Folder { objects: objects.collect(), bucket, store, key, needed: BTreeSet::new() })
     }
 
     fn add_image(&mut self, image: Digest, files: &[Blob]) -> io::Result<()> {
         files.iter().try_for_each(|file| self.add_file(file))?;
         let name = list_name(image);
-        let list = codec::encode(&Vec::from_iter(files.iter().map(|file| (file.digest, file.bytes))));
+        let list =
+            codec::encode(&Vec::from_iter(files.iter().map(|file| (file.digest, file.bytes))));
         if self.has(&name, list.len() as u64) { Ok(()) } else { self.put(name, &list) }
     }
 
     fn add_file(&mut self, file: &Blob) -> io::Result<()> {
         self.needed.insert(file.digest);
-        let missing: Vec<_> = pieces(file.digest, file.bytes).filter(|(name, _, bytes)| !self.has(name, *bytes)).collect();
+        let missing: Vec<_> = pieces(file.digest, file.bytes)
+            .filter(|(name, _, bytes)| !self.has(name, *bytes))
+            .collect();
         // A piece is never replaced, so it must be right.
         if !missing.is_empty() && self.store.delete_damaged(&file.digest)? {
             return Err(io::Error::other("a file of it was damaged on the leader's disk"));
@@ -103,9 +123,13 @@ impl Folder {
         Ok(())
     }
 
-    /// `bytes`: the length before encryption. `age` adds a tag of 16 bytes to each 64 KiB, and an empty file has one tag.
+    /// `bytes`: the length before encryption. `age` adds a tag of 16 bytes to each 64 KiB, and an
+    /// empty file has one tag.
     fn has(&self, name: &str, bytes: u64) -> bool {
-        self.objects.get(name) == Some(&(self.key.seal(&[]).len() as u64 + bytes + 16 * (bytes.saturating_sub(1) >> 16)))
+        self.objects.get(name)
+            == Some(
+                &(self.key.seal(&[]).len() as u64 + bytes + 16 * (bytes.saturating_sub(1) >> 16)),
+            )
     }
 
     fn put(&mut self, name: String, content: &[u8]) -> io::Result<()> {
@@ -117,8 +141,11 @@ impl Folder {
 
     fn sweep(mut self, now_ms: u64, kept_ms: u64) -> io::Result<()> {
         let objects = std::mem::take(&mut self.objects);
-        let (marks, deleted) = sweep(objects.keys().map(String::as_str), &self.needed, now_ms, kept_ms);
+        let (marks, deleted) =
+            sweep(objects.keys().map(String::as_str), &self.needed, now_ms, kept_ms);
         marks.into_iter().try_for_each(|mark| self.put(mark, &[]))?;
-        deleted.into_iter().try_for_each(|name| self.bucket.delete_object(&format!("{FOLDER}{name}")))
+        deleted
+            .into_iter()
+            .try_for_each(|name| self.bucket.delete_object(&format!("{FOLDER}{name}")))
     }
 }

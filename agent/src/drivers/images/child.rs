@@ -22,8 +22,8 @@ pub(super) struct FetchChild {
     _child: Running,
 }
 
-/// Dropping this value kills the process. So the process is killed even if the caller drops the future of `FetchChild::start` while a
-/// helper thread is still starting the process.
+/// Dropping this value kills the process. So the process is killed even if the caller drops the
+/// future of `FetchChild::start` while a helper thread is still starting the process.
 struct Running(Option<Child>);
 
 impl FetchChild {
@@ -31,14 +31,22 @@ impl FetchChild {
     ///
     /// # Errors
     /// The process cannot be started.
-    pub(super) async fn start(program: &Path, order: &FetchOrder, input: Stdio) -> io::Result<FetchChild> {
+    pub(super) async fn start(
+        program: &Path,
+        order: &FetchOrder,
+        input: Stdio,
+    ) -> io::Result<FetchChild> {
         let (own_end, child_end) = UnixStream::pair()?;
         let mut socket = Async::new(own_end)?;
         let mut command = Command::new(program);
         // The child inherits the environment, which may name a proxy.
         command.arg0("discod").arg("__fetch").current_dir("/").stdin(input).stdout(Stdio::null());
-        prepare_child(&mut command, ChildSetup { descriptor_3: Some(OwnedFd::from(child_end)), own_session: true });
-        let child = helpers::unblock(move || command.spawn().map(|child| Running(Some(child)))).await?;
+        prepare_child(
+            &mut command,
+            ChildSetup { descriptor_3: Some(OwnedFd::from(child_end)), own_session: true },
+        );
+        let child =
+            helpers::unblock(move || command.spawn().map(|child| Running(Some(child)))).await?;
         frame::send(&mut socket, order).await?;
         Ok(FetchChild { socket, _child: child })
     }
@@ -55,7 +63,8 @@ impl FetchChild {
 impl Drop for Running {
     fn drop(&mut self) {
         let Some(mut child) = self.0.take() else { return };
-        // Wait on a helper thread, because a process that is blocked in disk I/O does not exit until the I/O completes.
+        // Wait on a helper thread, because a process that is blocked in disk I/O does not exit
+        // until the I/O completes.
         drop(helpers::unblock(move || {
             let _ = child.kill();
             child.wait()

@@ -1,6 +1,8 @@
-//! Logs in to Amazon's private registries (ECR) with this machine's credentials, which on AWS are those of the nodes' role.
+//! Logs in to Amazon's private registries (ECR) with this machine's credentials, which on AWS are
+//! those of the nodes' role.
 //!
-//! A token is valid for 12 hours, and is never stored: each download asks for one when the registry demands a login.
+//! A token is valid for 12 hours, and is never stored: each download asks for one when the registry
+//! demands a login.
 
 use super::http::HttpError;
 use disco_model::base::error_chain::with_causes;
@@ -9,7 +11,8 @@ use std::time::Duration;
 
 const CALL_MAX: Duration = Duration::from_secs(5);
 
-/// The region of a private registry of ECR; `None` for every other host, which must never get a token.
+/// The region of a private registry of ECR; `None` for every other host, which must never get a
+/// token.
 pub(super) fn region_of(host: &str) -> Option<&str> {
     let parts: Vec<&str> = host.split('.').collect();
     let (account, region) = match parts[..] {
@@ -18,24 +21,34 @@ pub(super) fn region_of(host: &str) -> Option<&str> {
         | [account, "dkr-ecr" | "dkr-ecr-fips", region, "on", "aws"] => (account, region),
         _ => return None,
     };
-    // A bucket of S3 can have such a name too, like `123456789012.dkr.ecr.s3-eu-west-1.amazonaws.com`.
+    // A bucket of S3 can have such a name too, like
+    // `123456789012.dkr.ecr.s3-eu-west-1.amazonaws.com`.
     let is_region = region.contains('-') && !region.starts_with("s3");
-    (account.len() == 12 && account.bytes().all(|byte| byte.is_ascii_digit()) && is_region).then_some(region)
+    (account.len() == 12 && account.bytes().all(|byte| byte.is_ascii_digit()) && is_region)
+        .then_some(region)
 }
 
 /// The value for HTTP's `Basic` scheme.
 pub(super) fn token(host: &str, region: &str) -> Result<String, HttpError> {
-    Client::builder(region).time_limit(CALL_MAX).build().and_then(|client| client.registry_token()).map_err(|error| {
-        let why = with_causes(&error);
-        let is_busy = error.is_ambiguous() || error.code().is_some_and(ErrorCode::is_throttling);
-        if is_busy || matches!(error, Error::Transport { .. } | Error::TimeLimit { .. }) {
-            return HttpError::temporary(format!("cannot get a token for {host}: {why}"));
-        }
-        HttpError::LoginRefused(format!("login needed: this node gets no token for {host} ({why}); {RIGHTS}"))
-    })
+    Client::builder(region)
+        .time_limit(CALL_MAX)
+        .build()
+        .and_then(|client| client.registry_token())
+        .map_err(|error| {
+            let why = with_causes(&error);
+            let is_busy =
+                error.is_ambiguous() || error.code().is_some_and(ErrorCode::is_throttling);
+            if is_busy || matches!(error, Error::Transport { .. } | Error::TimeLimit { .. }) {
+                return HttpError::temporary(format!("cannot get a token for {host}: {why}"));
+            }
+            HttpError::LoginRefused(format!(
+                "login needed: this node gets no token for {host} ({why}); {RIGHTS}"
+            ))
+        })
 }
 
-pub(super) const RIGHTS: &str = "on AWS, the nodes' role needs ecr:GetAuthorizationToken, ecr:BatchGetImage and ecr:GetDownloadUrlForLayer";
+pub(super) const RIGHTS: &str = "on AWS, the nodes' role needs ecr:GetAuthorizationToken, \
+                                 ecr:BatchGetImage and ecr:GetDownloadUrlForLayer";
 
 #[cfg(test)]
 mod tests {

@@ -3,7 +3,8 @@
 use disco_model::base::error_chain::with_causes;
 use std::{fmt::Display, io};
 
-/// Says which step has failed. `String::from` gives the whole message with its causes, for an event, an answer or another process.
+/// Says which step has failed. `String::from` gives the whole message with its causes, for an
+/// event, an answer or another process.
 #[derive(Debug, thiserror::Error)]
 pub enum ImageStoreError {
     #[error("cannot {what}")]
@@ -12,7 +13,8 @@ pub enum ImageStoreError {
     Disk(#[source] io::Error),
     #[error("the process that fetches images has failed")]
     Child(#[source] io::Error),
-    /// What is wrong with the image, or what a registry, a node or another process has reported. It is only shown.
+    /// What is wrong with the image, or what a registry, a node or another process has reported. It
+    /// is only shown.
     #[error("{0}")]
     Other(String),
 }

@@ -1,8 +1,9 @@
-//! The hidden command `discod __fetch`: does one job for the daemon, such as downloading or importing an image, and then exits.
+//! The hidden command `discod __fetch`: does one job for the daemon, such as downloading or
+//! importing an image, and then exits.
 //!
-//! This is a separate process because TLS and JSON need memory that the daemon would not release afterwards. Descriptor 3 is a socket, on
-//! which the daemon sends one order. When the daemon exits, this process exits too. A later `__fetch` process resumes the unfinished
-//! downloads.
+//! This is a separate process because TLS and JSON need memory that the daemon would not release
+//! afterwards. Descriptor 3 is a socket, on which the daemon sends one order. When the daemon
+//! exits, this process exits too. A later `__fetch` process resumes the unfinished downloads.
 
 use super::{
     archive,
@@ -41,27 +42,37 @@ use std::{
 
 const STACK_BYTES: usize = 512 * 1024;
 const BUFFER_BYTES: usize = 64 * 1024;
-/// How long to keep retrying if a mirror fails. It is short, because the registry itself can answer instead.
+/// How long to keep retrying if a mirror fails. It is short, because the registry itself can answer
+/// instead.
 const MIRROR_PATIENCE: Duration = Duration::from_millis(500);
 /// How often this process reports its progress to the daemon.
 const REPORT_EVERY: Duration = Duration::from_millis(500);
 
 pub fn main() -> ExitCode {
     syscall::tune_memory();
-    let Some(mut socket) = syscall::take_descriptor_3().map(UnixStream::from) else { return ExitCode::FAILURE };
-    let Ok(Some(order)) = blocking::receive::<FetchOrder>(&mut socket) else { return ExitCode::FAILURE };
+    let Some(mut socket) = syscall::take_descriptor_3().map(UnixStream::from) else {
+        return ExitCode::FAILURE;
+    };
+    let Ok(Some(order)) = blocking::receive::<FetchOrder>(&mut socket) else {
+        return ExitCode::FAILURE;
+    };
     if end_with_the_daemon(&socket).is_err() {
         return ExitCode::FAILURE;
     }
-    let daemon = Arc::new(Daemon { socket: Mutex::new((socket, Instant::now())), done: AtomicU64::new(0), total: AtomicU64::new(0) });
+    let daemon = Arc::new(Daemon {
+        socket: Mutex::new((socket, Instant::now())),
+        done: AtomicU64::new(0),
+        total: AtomicU64::new(0),
+    });
     let report = Job::new(&order, daemon.clone()).and_then(|job| job.run(order.work));
     daemon.report(&report.unwrap_or_else(|error| FetchReport::Failed(error.into())));
     // Exiting also stops any threads that are still fetching other layers.
     ExitCode::SUCCESS
 }
 
-/// Starts a thread that ends this process when the daemon closes the socket. The daemon sends nothing after the order, so a read returns
-/// only when the daemon has ended, or wants this process to end.
+/// Starts a thread that ends this process when the daemon closes the socket. The daemon sends
+/// nothing after the order, so a read returns only when the daemon has ended, or wants this process
+/// to end.
 fn end_with_the_daemon(socket: &UnixStream) -> io::Result<()> {
     let mut socket = socket.try_clone()?;
     let watch = move || {
@@ -91,7 +102,9 @@ impl Daemon {
     fn report_percent(&self) {
         let done = self.done.load(Ordering::Relaxed);
         let total = self.total.load(Ordering::Relaxed).max(1);
-        self.report(&FetchReport::Percent((u128::from(done.min(total)) * 100 / u128::from(total)) as u8));
+        self.report(&FetchReport::Percent(
+            (u128::from(done.min(total)) * 100 / u128::from(total)) as u8,
+        ));
     }
 
     fn add(&self, bytes: u64) {
@@ -116,7 +129,8 @@ impl Job {
     fn new(order: &FetchOrder, daemon: Arc<Daemon>) -> Result<Job, ImageStoreError> {
         let store = BlobStore::open(Path::new(&order.folder)).map_err(ImageStoreError::Disk)?;
         let asked = daemon.clone();
-        let store = store.asking_for_room(move |bytes| asked.report(&FetchReport::LacksRoom(bytes)));
+        let store =
+            store.asking_for_room(move |bytes| asked.report(&FetchReport::LacksRoom(bytes)));
         Ok(Job {
             store,
             mirrors: order.mirrors.clone(),
@@ -130,27 +144,39 @@ impl Job {
         match work {
             FetchWork::Resolve { name, login } => self.resolve(name.parse()?, login),
             FetchWork::Fetch { name, digest, login } => {
-                self.ask_sources(pinned(&name, digest)?, login, |job, registry| job.fetch(registry, digest).map(|()| FetchReport::Done))
+                self.ask_sources(pinned(&name, digest)?, login, |job, registry| {
+                    job.fetch(registry, digest).map(|()| FetchReport::Done)
+                })
             }
-            FetchWork::Volumes { name, digest, login } => self.ask_sources(pinned(&name, digest)?, login, |job, registry| {
-                config_of(digest, |document| job.document(&registry, document))
-                    .map(|config| FetchReport::Volumes(config.volumes, config.port))
-            }),
-            FetchWork::Platforms { name, digest, login } => self.ask_sources(pinned(&name, digest)?, login, |job, registry| {
-                platforms_of(digest, |document| job.document(&registry, document)).map(FetchReport::Platforms)
-            }),
+            FetchWork::Volumes { name, digest, login } => {
+                self.ask_sources(pinned(&name, digest)?, login, |job, registry| {
+                    config_of(digest, |document| job.document(&registry, document))
+                        .map(|config| FetchReport::Volumes(config.volumes, config.port))
+                })
+            }
+            FetchWork::Platforms { name, digest, login } => {
+                self.ask_sources(pinned(&name, digest)?, login, |job, registry| {
+                    platforms_of(digest, |document| job.document(&registry, document))
+                        .map(FetchReport::Platforms)
+                })
+            }
             FetchWork::Import { name, joins } => {
-                archive::read(io::stdin().lock(), &self.store, name.as_deref(), joins.as_deref()).map(FetchReport::Resolved)
+                archive::read(io::stdin().lock(), &self.store, name.as_deref(), joins.as_deref())
+                    .map(FetchReport::Resolved)
             }
             FetchWork::Read { digest } => self.store.learn(&digest).map(|_| FetchReport::Done),
-            FetchWork::Unpack { runner, layers, blobs, missing } => {
-                self.unpack(Path::new(&runner), &layers, &blobs, &missing).map(|()| FetchReport::Done)
-            }
+            FetchWork::Unpack { runner, layers, blobs, missing } => self
+                .unpack(Path::new(&runner), &layers, &blobs, &missing)
+                .map(|()| FetchReport::Done),
         }
     }
 
-    /// Repeats `attempt` until it succeeds or fails permanently, or until `self.patience` has passed.
-    fn retry<T>(&self, mut attempt: impl FnMut() -> Result<T, HttpError>) -> Result<T, ImageStoreError> {
+    /// Repeats `attempt` until it succeeds or fails permanently, or until `self.patience` has
+    /// passed.
+    fn retry<T>(
+        &self,
+        mut attempt: impl FnMut() -> Result<T, HttpError>,
+    ) -> Result<T, ImageStoreError> {
         let mut patience = RetryBudget::new(self.patience);
         loop {
             match attempt() {
@@ -160,7 +186,8 @@ impl Job {
         }
     }
 
-    /// Does the work with each mirror of the image's registry, and then with the registry, until it succeeds.
+    /// Does the work with each mirror of the image's registry, and then with the registry, until it
+    /// succeeds.
     fn ask_sources(
         &self,
         name: ImageName,
@@ -174,19 +201,24 @@ impl Job {
             match work(&hasty, Registry::mirror(url, &name, authorities)).map_err(String::from) {
                 Ok(FetchReport::LoginRefused(why)) | Err(why) => {
                     // Standard error is the daemon's log.
-                    let _ = writeln!(io::stderr(), "the mirror {url} does not deliver {name}: {why}");
+                    let _ =
+                        writeln!(io::stderr(), "the mirror {url} does not deliver {name}: {why}");
                     failures.push_str(&format!("; the mirror {url} has failed too: {why}"));
                 }
                 Ok(done) => return Ok(done),
             }
         }
         let registry = self.retry(|| Registry::open(name.clone(), login.clone(), authorities));
-        registry
-            .and_then(|registry| work(self, registry))
-            .map_err(|error| if failures.is_empty() { error } else { (String::from(error) + &failures).into() })
+        registry.and_then(|registry| work(self, registry)).map_err(|error| {
+            if failures.is_empty() { error } else { (String::from(error) + &failures).into() }
+        })
     }
 
-    fn resolve(&self, name: ImageName, login: Option<RegistryLogin>) -> Result<FetchReport, ImageStoreError> {
+    fn resolve(
+        &self,
+        name: ImageName,
+        login: Option<RegistryLogin>,
+    ) -> Result<FetchReport, ImageStoreError> {
         if let Some(digest) = name.digest {
             return Ok(FetchReport::Resolved(digest));
         }
@@ -227,19 +259,27 @@ impl Job {
             let work = move || {
                 let next = || queue.lock().unwrap_or_else(PoisonError::into_inner).next();
                 while let Some(blob) = next() {
-                    // `send` fails if the download of another layer has failed. Then leave the remaining layers to the next source.
+                    // `send` fails if the download of another layer has failed. Then leave the
+                    // remaining layers to the next source.
                     if report.send(job.layer(&registry, blob)).is_err() {
                         break;
                     }
                 }
             };
-            thread::Builder::new().stack_size(STACK_BYTES).spawn(work).map_err(cannot("start a thread"))?;
+            thread::Builder::new()
+                .stack_size(STACK_BYTES)
+                .spawn(work)
+                .map_err(cannot("start a thread"))?;
         }
         drop(report);
         reports.into_iter().collect()
     }
 
-    fn document(&self, registry: &Registry, document: Document) -> Result<Vec<u8>, ImageStoreError> {
+    fn document(
+        &self,
+        registry: &Registry,
+        document: Document,
+    ) -> Result<Vec<u8>, ImageStoreError> {
         let (Document::Manifest(digest) | Document::Config(digest)) = document;
         if let Some(json) = self.store.read(&digest, IMAGE_MANIFEST_BYTES_MAX) {
             return Ok(json);
@@ -249,7 +289,9 @@ impl Job {
             Document::Config(digest) => {
                 let mut json = Vec::new();
                 let (body, _) = registry.blob(digest, 0)?;
-                body.take(IMAGE_MANIFEST_BYTES_MAX as u64).read_to_end(&mut json).map_err(HttpError::temporary)?;
+                body.take(IMAGE_MANIFEST_BYTES_MAX as u64)
+                    .read_to_end(&mut json)
+                    .map_err(HttpError::temporary)?;
                 Ok(json)
             }
         })?;
@@ -271,8 +313,8 @@ impl Job {
         loop {
             match self.copy(registry, blob.digest, &mut part)? {
                 None if part.finish().map_err(ImageStoreError::Disk)? => return Ok(()),
-                // The digest is wrong. Bytes that an earlier process stored may be damaged, for example by a power cut, so download the
-                // whole blob once more.
+                // The digest is wrong. Bytes that an earlier process stored may be damaged, for
+                // example by a power cut, so download the whole blob once more.
                 None if !is_second_try => is_second_try = true,
                 None => return Err(other_bytes(&blob.digest)),
                 Some(failure) => thread::sleep(patience.next_wait(failure, part.at())?),
@@ -280,8 +322,14 @@ impl Job {
         }
     }
 
-    /// Downloads the missing part of a blob. Returns `None` if all bytes have arrived, and otherwise the failure that stopped the download.
-    fn copy(&self, registry: &Registry, digest: Digest, part: &mut PartialBlob) -> Result<Option<HttpError>, ImageStoreError> {
+    /// Downloads the missing part of a blob. Returns `None` if all bytes have arrived, and
+    /// otherwise the failure that stopped the download.
+    fn copy(
+        &self,
+        registry: &Registry,
+        digest: Digest,
+        part: &mut PartialBlob,
+    ) -> Result<Option<HttpError>, ImageStoreError> {
         if part.left() == 0 {
             return Ok(None);
         }
@@ -296,26 +344,52 @@ impl Job {
         loop {
             match body.read(&mut buffer) {
                 Ok(0) if part.left() == 0 => return Ok(None),
-                Ok(0) => return Ok(Some(HttpError::temporary("the registry sends only a part of a layer"))),
+                Ok(0) => {
+                    return Ok(Some(HttpError::temporary(
+                        "the registry sends only a part of a layer",
+                    )));
+                }
                 Ok(read) if read as u64 > part.left() => return Err(other_bytes(&digest)),
                 Ok(read) => {
                     part.write(&buffer[..read]).map_err(ImageStoreError::Disk)?;
                     self.daemon.add(read as u64);
                 }
-                Err(error) => return Ok(Some(HttpError::temporary(format!("the connection to the registry broke: {error}")))),
+                Err(error) => {
+                    return Ok(Some(HttpError::temporary(format!(
+                        "the connection to the registry broke: {error}"
+                    ))));
+                }
             }
         }
     }
 
-    fn unpack(&self, runner: &Path, layers: &[Digest], blobs: &[Blob], missing: &[Digest]) -> Result<(), ImageStoreError> {
-        let total = layers.iter().zip(blobs).filter(|(layer, _)| missing.contains(layer)).map(|(_, blob)| blob.bytes).sum();
+    fn unpack(
+        &self,
+        runner: &Path,
+        layers: &[Digest],
+        blobs: &[Blob],
+        missing: &[Digest],
+    ) -> Result<(), ImageStoreError> {
+        let total = layers
+            .iter()
+            .zip(blobs)
+            .filter(|(layer, _)| missing.contains(layer))
+            .map(|(_, blob)| blob.bytes)
+            .sum();
         self.daemon.total.store(total, Ordering::Relaxed);
-        for (index, (layer, blob)) in layers.iter().zip(blobs).enumerate().filter(|(_, (layer, _))| missing.contains(layer)) {
-            let request = Request::Layer { digest: *layer, bytes: blob.bytes, below: layers[..index].to_vec() };
+        for (index, (layer, blob)) in
+            layers.iter().zip(blobs).enumerate().filter(|(_, (layer, _))| missing.contains(layer))
+        {
+            let request = Request::Layer {
+                digest: *layer,
+                bytes: blob.bytes,
+                below: layers[..index].to_vec(),
+            };
             match self.hand_over(runner, &request, &blob.digest) {
                 Ok(Some(LayerAnswer::Unpacked)) => self.daemon.add(blob.bytes),
                 Ok(Some(LayerAnswer::Full { why })) => {
-                    // The task's next attempt finds the room. Few layers grow to more than four times their size.
+                    // The task's next attempt finds the room. Few layers grow to more than four
+                    // times their size.
                     let _ = self.store.check_space(4 * blob.bytes);
                     return Err(format!("cannot unpack the layer {}: {why}", blob.digest).into());
                 }
@@ -324,22 +398,31 @@ impl Job {
                         Ok(true) => "; it was damaged on this node, and will be fetched again",
                         _ => "",
                     };
-                    return Err(format!("cannot unpack the layer {}: {why}{again}", blob.digest).into());
+                    return Err(
+                        format!("cannot unpack the layer {}: {why}{again}", blob.digest).into()
+                    );
                 }
                 Ok(None) => return Err("the process that runs tasks has ended".into()),
-                Err(error) => return Err(cannot("give a layer to the process that runs tasks")(error)),
+                Err(error) => {
+                    return Err(cannot("give a layer to the process that runs tasks")(error));
+                }
             }
         }
         Ok(())
     }
 
-    fn hand_over(&self, runner: &Path, request: &Request, blob: &Digest) -> io::Result<Option<LayerAnswer>> {
+    fn hand_over(
+        &self,
+        runner: &Path,
+        request: &Request,
+        blob: &Digest,
+    ) -> io::Result<Option<LayerAnswer>> {
         let mut layer = File::open(self.store.path(blob))?;
         let mut stream = UnixStream::connect(SocketPath::of(runner)?.as_path())?;
         blocking::send(&mut stream, request)?;
         let sent = io::copy(&mut layer, &mut stream);
-        // If the runner refuses the layer, it sends the reason and closes the connection, which makes `copy` fail. So prefer the runner's
-        // answer to the error from `copy`.
+        // If the runner refuses the layer, it sends the reason and closes the connection, which
+        // makes `copy` fail. So prefer the runner's answer to the error from `copy`.
         match blocking::receive(&mut stream) {
             Ok(None) | Err(_) if sent.is_err() => Err(sent.expect_err("this was just checked")),
             answer => answer,

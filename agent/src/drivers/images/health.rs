@@ -1,5 +1,5 @@
-//! Reads the health check of an image (HEALTHCHECK in a Dockerfile). OCI defines no format for health checks; all image builders use
-//! Docker's.
+//! Reads the health check of an image (HEALTHCHECK in a Dockerfile). OCI defines no format for
+//! health checks; all image builders use Docker's.
 
 use disco_model::services::health::{GRACE_MS, HealthCheck, HealthSpec};
 use serde::Deserialize;
@@ -16,8 +16,8 @@ pub(crate) struct Healthcheck {
 }
 
 impl Healthcheck {
-    /// Converts the check to a `HealthSpec`, or returns `None` if the image has no check. `shell` is the image's shell for `CMD-SHELL`. If
-    /// `shell` is empty, `/bin/sh -c` is used.
+    /// Converts the check to a `HealthSpec`, or returns `None` if the image has no check. `shell`
+    /// is the image's shell for `CMD-SHELL`. If `shell` is empty, `/bin/sh -c` is used.
     pub(super) fn read(self, shell: &[String]) -> Option<HealthSpec> {
         let test = self.test.unwrap_or_default();
         let (form, rest) = test.split_first()?;
@@ -30,14 +30,20 @@ impl Healthcheck {
             }
             _ => return None,
         };
-        let ms = |nanoseconds: i64| u64::try_from(nanoseconds).ok().filter(|some| *some > 0).map(|some| some.div_ceil(1_000_000));
+        let ms = |nanoseconds: i64| {
+            u64::try_from(nanoseconds)
+                .ok()
+                .filter(|some| *some > 0)
+                .map(|some| some.div_ceil(1_000_000))
+        };
         Some(HealthSpec {
             check: Some(check),
             every_ms: ms(self.interval),
             timeout_ms: ms(self.timeout),
             failures: u32::try_from(self.retries).ok().filter(|some| *some > 0),
-            // Unlike Disco, Docker does not stop unhealthy containers, so image authors often do not notice that their start period is too
-            // short. Therefore use the image's start period only if it is longer than our default.
+            // Unlike Disco, Docker does not stop unhealthy containers, so image authors often do
+            // not notice that their start period is too short. Therefore use the image's start
+            // period only if it is longer than our default.
             grace_ms: ms(self.start_period).filter(|period| *period > GRACE_MS),
             headers: None,
         })
@@ -50,8 +56,12 @@ mod tests {
 
     #[test]
     fn each_form_of_dockers_health_check_is_read() {
-        let read = |json: &str, shell: &[String]| serde_json::from_str::<Healthcheck>(json).expect("it is JSON").read(shell);
-        let command = |parts: &[&str]| Some(HealthCheck::Command(parts.iter().map(|part| (*part).to_owned()).collect()));
+        let read = |json: &str, shell: &[String]| {
+            serde_json::from_str::<Healthcheck>(json).expect("it is JSON").read(shell)
+        };
+        let command = |parts: &[&str]| {
+            Some(HealthCheck::Command(parts.iter().map(|part| (*part).to_owned()).collect()))
+        };
         let full = r#"{"Test":["CMD","curl","-f"],"Interval":5000000000,"Timeout":1500000,"StartPeriod":600000000000,"StartInterval":1,"Retries":7}"#;
         let expected = HealthSpec {
             check: command(&["curl", "-f"]),
@@ -63,10 +73,22 @@ mod tests {
         };
         assert_eq!(read(full, &[]), Some(expected));
         let shell = r#"{"Test":["CMD-SHELL","a || b"],"StartPeriod":1000000000}"#;
-        assert_eq!(read(shell, &[]), Some(HealthSpec { check: command(&["/bin/sh", "-c", "a || b"]), ..HealthSpec::default() }));
+        assert_eq!(
+            read(shell, &[]),
+            Some(HealthSpec {
+                check: command(&["/bin/sh", "-c", "a || b"]),
+                ..HealthSpec::default()
+            })
+        );
         let bash = read(shell, &["/bin/bash".into(), "-ec".into()]).expect("it has a check");
         assert_eq!(bash.check, command(&["/bin/bash", "-ec", "a || b"]));
-        for none in [r#"{"Test":["NONE"]}"#, r#"{"Test":[]}"#, r#"{"Test":null}"#, r#"{"Test":["CMD"]}"#, "{}"] {
+        for none in [
+            r#"{"Test":["NONE"]}"#,
+            r#"{"Test":[]}"#,
+            r#"{"Test":null}"#,
+            r#"{"Test":["CMD"]}"#,
+            "{}",
+        ] {
             assert_eq!(read(none, &[]), None, "{none}");
         }
     }

@@ -1,7 +1,8 @@
 //! HTTP requests to registries, and to the servers that they redirect to.
 //!
-//! Registries often keep their blobs on separate storage servers and redirect to them. The storage servers reject requests that carry the
-//! registry's `Authorization` header, so each server gets only the header that is meant for it.
+//! Registries often keep their blobs on separate storage servers and redirect to them. The storage
+//! servers reject requests that carry the registry's `Authorization` header, so each server gets
+//! only the header that is meant for it.
 
 use super::name::is_loopback;
 use std::{
@@ -20,7 +21,8 @@ use ureq::{
 const CONNECT_MAX: Duration = Duration::from_secs(10);
 /// A request fails if the server sends nothing for this long.
 const SILENCE_MAX: Duration = Duration::from_secs(30);
-/// The files in which Debian, Red Hat and Alpine keep the certificates that are installed on the machine.
+/// The files in which Debian, Red Hat and Alpine keep the certificates that are installed on the
+/// machine.
 pub(crate) const INSTALLED_ROOTS: [&str; 3] =
     ["/etc/ssl/certs/ca-certificates.crt", "/etc/pki/tls/certs/ca-bundle.crt", "/etc/ssl/cert.pem"];
 const REDIRECTS_MAX: usize = 5;
@@ -61,8 +63,9 @@ pub(super) struct Http {
     public: Agent,
     /// Files that may contain the certificates of additional authorities.
     authorities: Vec<PathBuf>,
-    /// An HTTP client that trusts the additional authorities, which are installed on this machine or named in the settings. It is `None` if
-    /// there are no such authorities. This client uses extra memory, so it is created only when `public` rejects a server's certificate.
+    /// An HTTP client that trusts the additional authorities, which are installed on this machine
+    /// or named in the settings. It is `None` if there are no such authorities. This client uses
+    /// extra memory, so it is created only when `public` rejects a server's certificate.
     private: OnceLock<Option<Agent>>,
     /// Hosts that need `private`.
     private_hosts: Mutex<BTreeSet<String>>,
@@ -71,8 +74,8 @@ pub(super) struct Http {
 }
 
 impl Http {
-    /// `authorities` is a file with the certificates of additional authorities. If it is `None`, the certificates installed on this machine
-    /// are used.
+    /// `authorities` is a file with the certificates of additional authorities. If it is `None`,
+    /// the certificates installed on this machine are used.
     pub(super) fn new(host: &str, authorities: Option<&Path>) -> Http {
         let is_local = is_loopback(host);
         Http {
@@ -90,26 +93,41 @@ impl Http {
     /// It cannot be reached, or its certificate is not trusted.
     pub(super) fn is_encrypted(&self, host: &str) -> Result<bool, HttpError> {
         let url = format!("https://{host}/v2/");
-        match self.run(&HttpRequest { method: &Method::HEAD, url: &url, accept: "*/*", authorizations: &BTreeMap::new(), from: 0 }, &url) {
+        match self.run(
+            &HttpRequest {
+                method: &Method::HEAD,
+                url: &url,
+                accept: "*/*",
+                authorizations: &BTreeMap::new(),
+                from: 0,
+            },
+            &url,
+        ) {
             Ok(_) => Ok(true),
-            Err(error) if certificate_error(&error).is_some() || is_unreachable(&error) => Err(failure(host, &error)),
+            Err(error) if certificate_error(&error).is_some() || is_unreachable(&error) => {
+                Err(failure(host, &error))
+            }
             Err(_) => Ok(false),
         }
     }
 
-    /// Sends a request and follows redirects. A response with an HTTP error status is returned as `Ok`. Also returns the URL that
-    /// has answered.
+    /// Sends a request and follows redirects. A response with an HTTP error status is returned as
+    /// `Ok`. Also returns the URL that has answered.
     ///
     /// # Errors
     /// A server does not answer, or a redirect cannot be followed.
     pub(super) fn send(&self, outgoing: &HttpRequest) -> Result<(Response<Body>, Uri), HttpError> {
         let mut url = outgoing.url.to_owned();
         for _ in 0..=REDIRECTS_MAX {
-            let uri: Uri = url.parse().map_err(|_| HttpError::Permanent(format!("`{url:.200}` is not a URL")))?;
+            let uri: Uri = url
+                .parse()
+                .map_err(|_| HttpError::Permanent(format!("`{url:.200}` is not a URL")))?;
             let host = host_of(&uri);
             let is_plain = uri.scheme_str() == Some("http") && self.is_local && is_loopback(&host);
             if !is_plain && uri.scheme_str() != Some("https") {
-                return Err(HttpError::Permanent(format!("a registry redirects to {host} without encryption")));
+                return Err(HttpError::Permanent(format!(
+                    "a registry redirects to {host} without encryption"
+                )));
             }
             let response = self.run(outgoing, &url).map_err(|error| failure(&host, &error))?;
             let Some(next) = redirect(&response, &uri) else { return Ok((response, uri)) };
@@ -119,14 +137,22 @@ impl Http {
     }
 
     fn private(&self) -> Option<&Agent> {
-        let make = || self.authorities.iter().find_map(|path| read_roots(path)).map(|roots| agent(roots, self.is_local));
+        let make = || {
+            self.authorities
+                .iter()
+                .find_map(|path| read_roots(path))
+                .map(|roots| agent(roots, self.is_local))
+        };
         self.private.get_or_init(make).as_ref()
     }
 
     fn run(&self, outgoing: &HttpRequest, url: &str) -> Result<Response<Body>, ureq::Error> {
         let host = url.parse().map(|uri| host_of(&uri)).unwrap_or_default();
         let request = {
-            let mut request = Request::builder().method(outgoing.method).uri(url).header(header::ACCEPT, outgoing.accept);
+            let mut request = Request::builder()
+                .method(outgoing.method)
+                .uri(url)
+                .header(header::ACCEPT, outgoing.accept);
             if let Some(authorization) = outgoing.authorizations.get(&host) {
                 request = request.header(header::AUTHORIZATION, authorization);
             }
@@ -150,18 +176,27 @@ impl Http {
     }
 }
 
-/// Where to look for the certificates of additional authorities. The first file that can be read counts.
+/// Where to look for the certificates of additional authorities. The first file that can be read
+/// counts.
 pub(super) fn authority_files(given: Option<&Path>) -> Vec<PathBuf> {
-    given.map_or_else(|| INSTALLED_ROOTS.iter().map(PathBuf::from).collect(), |path| vec![path.to_owned()])
+    given.map_or_else(
+        || INSTALLED_ROOTS.iter().map(PathBuf::from).collect(),
+        |path| vec![path.to_owned()],
+    )
 }
 
 fn agent(roots: RootCerts, is_local: bool) -> Agent {
     let tls = TlsConfig::builder().root_certs(roots).build();
-    let config = Agent::config_builder().tls_config(tls).user_agent("disco").http_status_as_error(false);
-    // We follow redirects ourselves, because one server may need the agent `public` and the next server may need the agent `private`.
+    let config =
+        Agent::config_builder().tls_config(tls).user_agent("disco").http_status_as_error(false);
+    // We follow redirects ourselves, because one server may need the agent `public` and the next
+    // server may need the agent `private`.
     let config = config.max_redirects(0).max_redirects_will_error(false).https_only(!is_local);
     let config = config.proxy(if is_local { None } else { Proxy::try_from_env() });
-    let config = config.timeout_connect(Some(CONNECT_MAX)).timeout_per_read(Some(SILENCE_MAX)).timeout_per_write(Some(SILENCE_MAX));
+    let config = config
+        .timeout_connect(Some(CONNECT_MAX))
+        .timeout_per_read(Some(SILENCE_MAX))
+        .timeout_per_write(Some(SILENCE_MAX));
     config.input_buffer_size(BUFFER_BYTES).output_buffer_size(BUFFER_BYTES).build().new_agent()
 }
 
@@ -218,7 +253,10 @@ fn certificate_error(error: &ureq::Error) -> Option<&rustls::CertificateError> {
 fn is_unreachable(error: &ureq::Error) -> bool {
     use io::ErrorKind::{ConnectionRefused, HostUnreachable, NetworkUnreachable, TimedOut};
     match error {
-        ureq::Error::Io(error) => matches!(error.kind(), ConnectionRefused | HostUnreachable | NetworkUnreachable | TimedOut),
+        ureq::Error::Io(error) => matches!(
+            error.kind(),
+            ConnectionRefused | HostUnreachable | NetworkUnreachable | TimedOut
+        ),
         ureq::Error::Timeout(_) | ureq::Error::HostNotFound | ureq::Error::ConnectionFailed => true,
         _ => false,
     }
@@ -227,17 +265,23 @@ fn is_unreachable(error: &ureq::Error) -> bool {
 fn failure(host: &str, error: &ureq::Error) -> HttpError {
     if let Some(error) = certificate_error(error) {
         return HttpError::Permanent(format!(
-            "{host} has a certificate that this node does not trust ({error}); if its authority is a private one, install the authority's \
-             certificate on the nodes (update-ca-certificates)"
+            "{host} has a certificate that this node does not trust ({error}); if its authority \
+             is a private one, install the authority's certificate on the nodes \
+             (update-ca-certificates)"
         ));
     }
     if let Some(rustls::Error::InvalidMessage(_)) = tls_error(error) {
-        return HttpError::Permanent(format!("{host} does not speak HTTPS; plain HTTP is allowed only for a registry on the node itself"));
+        return HttpError::Permanent(format!(
+            "{host} does not speak HTTPS; plain HTTP is allowed only for a registry on the node \
+             itself"
+        ));
     }
     match error {
         ureq::Error::Io(error) => HttpError::temporary(format!("cannot reach {host}: {error}")),
         ureq::Error::Timeout(_) => HttpError::temporary(format!("{host} does not answer in time")),
-        ureq::Error::HostNotFound | ureq::Error::ConnectionFailed | ureq::Error::ConnectProxyFailed(_) => {
+        ureq::Error::HostNotFound
+        | ureq::Error::ConnectionFailed
+        | ureq::Error::ConnectProxyFailed(_) => {
             HttpError::temporary(format!("cannot reach {host}: {error}"))
         }
         other => HttpError::Permanent(format!("{host} sent an invalid answer: {other}")),

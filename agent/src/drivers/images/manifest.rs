@@ -1,15 +1,17 @@
-//! Parses the documents that describe an image: its index, its manifest and its configuration. Both the OCI format and the Docker format
-//! are supported.
+//! Parses the documents that describe an image: its index, its manifest and its configuration. Both
+//! the OCI format and the Docker format are supported.
 //!
-//! An index names one manifest for each platform. A manifest names the configuration and the layers. All these documents are JSON, and each
-//! is identified by its digest.
+//! An index names one manifest for each platform. A manifest names the configuration and the
+//! layers. All these documents are JSON, and each is identified by its digest.
 
 use super::health::Healthcheck;
 use disco_model::{
     base::{
         codec,
         digest::Digest,
-        limits::{IMAGE_CONFIG_BYTES_MAX, IMAGE_LAYERS_MAX, IMAGE_MANIFEST_BYTES_MAX, LAYER_BYTES_MAX},
+        limits::{
+            IMAGE_CONFIG_BYTES_MAX, IMAGE_LAYERS_MAX, IMAGE_MANIFEST_BYTES_MAX, LAYER_BYTES_MAX,
+        },
     },
     services::container::ImageConfig,
 };
@@ -80,7 +82,8 @@ impl Platform {
 
     /// Its name without the variant. `None`: it names no processor, like that of a signature.
     pub(super) fn family(&self) -> Option<String> {
-        (self.os != "unknown" && !self.architecture.is_empty()).then(|| format!("{}/{}", self.os, self.architecture))
+        (self.os != "unknown" && !self.architecture.is_empty())
+            .then(|| format!("{}/{}", self.os, self.architecture))
     }
 
     fn is_like(&self, other: &Platform) -> bool {
@@ -99,7 +102,10 @@ impl Platform {
 impl fmt::Display for Platform {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}/{}", self.os, self.architecture)?;
-        self.variant.as_ref().filter(|_| !self.is_basic()).map_or(Ok(()), |variant| write!(f, "/{variant}"))
+        self.variant
+            .as_ref()
+            .filter(|_| !self.is_basic())
+            .map_or(Ok(()), |variant| write!(f, "/{variant}"))
     }
 }
 
@@ -107,24 +113,35 @@ impl fmt::Display for Platform {
 ///
 /// # Errors
 /// There is no image for this platform. The error names the platforms that the index offers.
-pub(crate) fn choose<'a>(choices: &'a [IndexEntry], wanted: &Platform) -> Result<&'a IndexEntry, String> {
-    let fits = |choice: &&IndexEntry| choice.platform.as_ref().is_none_or(|platform| platform.is_like(wanted));
+pub(crate) fn choose<'a>(
+    choices: &'a [IndexEntry],
+    wanted: &Platform,
+) -> Result<&'a IndexEntry, String> {
+    let fits = |choice: &&IndexEntry| {
+        choice.platform.as_ref().is_none_or(|platform| platform.is_like(wanted))
+    };
     let is_basic = |choice: &&IndexEntry| choice.platform.as_ref().is_none_or(Platform::is_basic);
-    choices.iter().filter(fits).find(is_basic).or_else(|| choices.iter().find(fits)).ok_or_else(|| {
-        // Signatures and build attestations have the platform `unknown/unknown`.
-        let real = choices.iter().filter_map(|choice| choice.platform.as_ref()).filter(|platform| platform.os != "unknown");
-        let mut others: Vec<String> = real.map(Platform::to_string).collect();
-        others.dedup();
-        others.truncate(20);
-        no_image_for(wanted, &others.join(", "))
-    })
+    choices.iter().filter(fits).find(is_basic).or_else(|| choices.iter().find(fits)).ok_or_else(
+        || {
+            // Signatures and build attestations have the platform `unknown/unknown`.
+            let real = choices
+                .iter()
+                .filter_map(|choice| choice.platform.as_ref())
+                .filter(|platform| platform.os != "unknown");
+            let mut others: Vec<String> = real.map(Platform::to_string).collect();
+            others.dedup();
+            others.truncate(20);
+            no_image_for(wanted, &others.join(", "))
+        },
+    )
 }
 
 fn no_image_for(wanted: &Platform, others: &str) -> String {
     format!("no image for {wanted}; there are {}", if others.is_empty() { "none" } else { others })
 }
 
-/// A bundle is an index that the cluster has made of images for several processors. No registry has them, so a node stores all of them.
+/// A bundle is an index that the cluster has made of images for several processors. No registry has
+/// them, so a node stores all of them.
 const BUNDLE: &str = r#"{"annotations":{"disco.bundle":"1"},"schemaVersion":2,"manifests":["#;
 
 pub(super) fn is_bundle(json: &[u8]) -> bool {
@@ -135,7 +152,9 @@ pub(super) fn is_bundle(json: &[u8]) -> bool {
 pub(super) fn bundle(parts: &BTreeMap<String, Blob>) -> String {
     let entry = |(arch, Blob { digest, bytes }): (&String, &Blob)| {
         let architecture = Platform::of(arch).architecture;
-        format!(r#"{{"digest":"{digest}","size":{bytes},"platform":{{"os":"linux","architecture":"{architecture}"}}}}"#)
+        format!(
+            r#"{{"digest":"{digest}","size":{bytes},"platform":{{"os":"linux","architecture":"{architecture}"}}}}"#
+        )
     };
     format!("{BUNDLE}{}]}}", parts.iter().map(entry).collect::<Vec<_>>().join(","))
 }
@@ -160,7 +179,8 @@ impl Descriptor {
 /// Reads an index or a manifest.
 ///
 /// # Errors
-/// The document is neither an index nor a manifest, or it has more layers than a container can have.
+/// The document is neither an index nor a manifest, or it has more layers than a container can
+/// have.
 pub(super) fn parse(json: &[u8]) -> Result<Manifest, String> {
     #[derive(Deserialize)]
     #[serde(rename_all = "camelCase")]
@@ -171,11 +191,15 @@ pub(super) fn parse(json: &[u8]) -> Result<Manifest, String> {
         /// Present only in manifests written by Docker before version 1.10.
         fs_layers: Option<IgnoredAny>,
     }
-    let document: Document = serde_json::from_slice(json).map_err(|error| format!("its manifest is malformed: {error}"))?;
+    let document: Document = serde_json::from_slice(json)
+        .map_err(|error| format!("its manifest is malformed: {error}"))?;
     match document {
-        Document { fs_layers: Some(_), .. } => Err("it has the old format \"schema 1\"; push it again with a current program".into()),
+        Document { fs_layers: Some(_), .. } => {
+            Err("it has the old format \"schema 1\"; push it again with a current program".into())
+        }
         Document { manifests: Some(choices), config: None, layers: None, .. } => {
-            const NAMES: [&str; 2] = ["io.containerd.image.name", "org.opencontainers.image.ref.name"];
+            const NAMES: [&str; 2] =
+                ["io.containerd.image.name", "org.opencontainers.image.ref.name"];
             let choice = |descriptor: Descriptor| {
                 let mut notes = descriptor.annotations.clone().unwrap_or_default();
                 let names = NAMES.iter().filter_map(|name| notes.remove(*name)).collect();
@@ -185,10 +209,17 @@ pub(super) fn parse(json: &[u8]) -> Result<Manifest, String> {
         }
         Document { manifests: None, config: Some(config), layers: Some(layers), .. } => {
             if layers.len() > IMAGE_LAYERS_MAX {
-                return Err(format!("it has {} layers, but a container can have at most {IMAGE_LAYERS_MAX}", layers.len()));
+                return Err(format!(
+                    "it has {} layers, but a container can have at most {IMAGE_LAYERS_MAX}",
+                    layers.len()
+                ));
             }
             if config.size > IMAGE_MANIFEST_BYTES_MAX as u64 {
-                return Err(format!("its configuration has {} bytes, but at most {IMAGE_MANIFEST_BYTES_MAX} are allowed", config.size));
+                return Err(format!(
+                    "its configuration has {} bytes, but at most {IMAGE_MANIFEST_BYTES_MAX} are \
+                     allowed",
+                    config.size
+                ));
             }
             let layers = layers.iter().map(Descriptor::blob).collect::<Result<_, String>>()?;
             Ok(Manifest::Image { config: config.blob()?, layers })
@@ -201,7 +232,11 @@ pub(super) fn parse(json: &[u8]) -> Result<Manifest, String> {
 ///
 /// # Errors
 /// The configuration is for another platform, does not match the manifest, or is too large.
-pub(crate) fn parse_config(json: &[u8], layers: usize, wanted: Option<&Platform>) -> Result<ImageConfig, String> {
+pub(crate) fn parse_config(
+    json: &[u8],
+    layers: usize,
+    wanted: Option<&Platform>,
+) -> Result<ImageConfig, String> {
     #[derive(Deserialize)]
     struct Document {
         os: Option<String>,
@@ -227,9 +262,12 @@ pub(crate) fn parse_config(json: &[u8], layers: usize, wanted: Option<&Platform>
         healthcheck: Option<Healthcheck>,
         shell: Option<Vec<String>>,
     }
-    let document: Document = serde_json::from_slice(json).map_err(|error| format!("its configuration is malformed: {error}"))?;
+    let document: Document = serde_json::from_slice(json)
+        .map_err(|error| format!("its configuration is malformed: {error}"))?;
     // Some old builders leave the platform out.
-    if let (Some(os), Some(architecture), Some(wanted)) = (document.os, document.architecture, wanted) {
+    if let (Some(os), Some(architecture), Some(wanted)) =
+        (document.os, document.architecture, wanted)
+    {
         let platform = Platform { os, architecture, variant: None };
         if !platform.architecture.is_empty() && !platform.is_like(wanted) {
             return Err(no_image_for(wanted, &platform.to_string()));
@@ -237,7 +275,10 @@ pub(crate) fn parse_config(json: &[u8], layers: usize, wanted: Option<&Platform>
     }
     let digests = document.rootfs.ok_or("it is not an image of a container")?.diff_ids;
     if digests.len() != layers || layers == 0 {
-        return Err(format!("its manifest names {layers} layers, but its configuration names {}", digests.len()));
+        return Err(format!(
+            "its manifest names {layers} layers, but its configuration names {}",
+            digests.len()
+        ));
     }
     let settings = document.config.unwrap_or_default();
     let config = ImageConfig {
@@ -256,11 +297,16 @@ pub(crate) fn parse_config(json: &[u8], layers: usize, wanted: Option<&Platform>
             .filter_map(|(port, _)| port.trim_end_matches("/tcp").parse().ok())
             .filter(|port| *port != 0)
             .min(),
-        health: settings.healthcheck.and_then(|check| check.read(&settings.shell.unwrap_or_default())),
+        health: settings
+            .healthcheck
+            .and_then(|check| check.read(&settings.shell.unwrap_or_default())),
     };
     match codec::encode(&config).len() {
         0..=IMAGE_CONFIG_BYTES_MAX => Ok(config),
-        bytes => Err(format!("its environment, command and volumes have {bytes} bytes, but at most {IMAGE_CONFIG_BYTES_MAX} are allowed")),
+        bytes => Err(format!(
+            "its environment, command and volumes have {bytes} bytes, but at most \
+             {IMAGE_CONFIG_BYTES_MAX} are allowed"
+        )),
     }
 }
 
@@ -285,13 +331,30 @@ mod tests {
                 {{{three},"platform":{{"os":"linux","architecture":"arm64","variant":"v8"}}}},
                 {{{one},"platform":{{"os":"unknown","architecture":"unknown"}}}}]}}"#
         );
-        let Ok(Manifest::Index(choices)) = parse(index.as_bytes()) else { panic!("expected an index") };
-        let platform = |architecture: &str| Platform { os: "linux".into(), architecture: architecture.into(), variant: None };
-        assert_eq!(choose(&choices, &platform("amd64")).map(|choice| choice.blob), Ok(second), "the basic variant should win");
+        let Ok(Manifest::Index(choices)) = parse(index.as_bytes()) else {
+            panic!("expected an index")
+        };
+        let platform = |architecture: &str| Platform {
+            os: "linux".into(),
+            architecture: architecture.into(),
+            variant: None,
+        };
+        assert_eq!(
+            choose(&choices, &platform("amd64")).map(|choice| choice.blob),
+            Ok(second),
+            "the basic variant should win"
+        );
         assert_eq!(choose(&choices, &platform("arm64")).map(|choice| choice.blob), Ok(third));
-        assert_eq!(choose(&choices[..1], &platform("amd64")).map(|choice| choice.blob), Ok(first), "v3 is the only choice");
+        assert_eq!(
+            choose(&choices[..1], &platform("amd64")).map(|choice| choice.blob),
+            Ok(first),
+            "v3 is the only choice"
+        );
         let why = choose(&choices, &platform("riscv64")).expect_err("no image fits this platform");
-        assert_eq!(why, "no image for linux/riscv64; there are linux/amd64/v3, linux/amd64, linux/arm64");
+        assert_eq!(
+            why,
+            "no image for linux/riscv64; there are linux/amd64/v3, linux/amd64, linux/arm64"
+        );
     }
 
     #[test]
@@ -304,9 +367,18 @@ mod tests {
             (r#"{"schemaVersion":1,"fsLayers":[]}"#.to_owned(), "schema 1"),
             (format!(r#"{{"manifests":[],"config":{{{one}}},"layers":[]}}"#), "neither"),
             (format!(r#"{{"config":{{{one}}},"layers":[{many}]}}"#), "128 layers"),
-            (r#"{"config":{"digest":"sha512:00","size":1},"layers":[]}"#.to_owned(), "not a SHA-256 digest"),
-            (format!(r#"{{"config":{{{one}}},"layers":[{{{}}}]}}"#, blob(1, u64::MAX).1), "too much"),
-            (format!(r#"{{"config":{{{}}},"layers":[]}}"#, blob(1, 5 << 20).1), "its configuration has 5242880 bytes"),
+            (
+                r#"{"config":{"digest":"sha512:00","size":1},"layers":[]}"#.to_owned(),
+                "not a SHA-256 digest",
+            ),
+            (
+                format!(r#"{{"config":{{{one}}},"layers":[{{{}}}]}}"#, blob(1, u64::MAX).1),
+                "too much",
+            ),
+            (
+                format!(r#"{{"config":{{{}}},"layers":[]}}"#, blob(1, 5 << 20).1),
+                "its configuration has 5242880 bytes",
+            ),
         ];
         for (json, words) in table {
             let why = parse(json.as_bytes()).expect_err(&json);
@@ -315,7 +387,10 @@ mod tests {
         let here = Platform::here();
         let config = |settings: &str, layers: usize| {
             let digests = vec![format!("\"{}\"", Digest::new([7; 32])); layers].join(",");
-            format!(r#"{{"architecture":"{}","os":"linux","config":{settings},"rootfs":{{"diff_ids":[{digests}]}}}}"#, here.architecture)
+            format!(
+                r#"{{"architecture":"{}","os":"linux","config":{settings},"rootfs":{{"diff_ids":[{digests}]}}}}"#,
+                here.architecture
+            )
         };
         let long = format!(r#"{{"Env":["{}"]}}"#, "x".repeat(IMAGE_CONFIG_BYTES_MAX));
         let table = [
@@ -329,8 +404,16 @@ mod tests {
             assert!(why.contains(words), "{why}");
         }
         let settings = r#"{"User":"app","Env":["A=1"],"Entrypoint":null,"Cmd":["run"],"WorkingDir":"/x","Volumes":{"/data":{}},"StopSignal":"SIGINT","Healthcheck":{"Test":["CMD","up"]}}"#;
-        let read = parse_config(config(settings, 1).as_bytes(), 1, Some(&here)).expect("the configuration is valid");
-        let texts = [&read.user, &read.env[0], &read.command[0], &read.cwd, &read.volumes[0], &read.stop_signal];
+        let read = parse_config(config(settings, 1).as_bytes(), 1, Some(&here))
+            .expect("the configuration is valid");
+        let texts = [
+            &read.user,
+            &read.env[0],
+            &read.command[0],
+            &read.cwd,
+            &read.volumes[0],
+            &read.stop_signal,
+        ];
         assert_eq!(texts, ["app", "A=1", "run", "/x", "/data", "SIGINT"]);
         assert!(read.health.is_some());
     }

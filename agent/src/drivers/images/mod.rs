@@ -1,8 +1,9 @@
-//! Fetches container images into this node's store, and passes their layers to the runner, which unpacks them. An image can come from
-//! another node, from a registry or from an archive.
+//! Fetches container images into this node's store, and passes their layers to the runner, which
+//! unpacks them. An image can come from another node, from a registry or from an archive.
 //!
-//! The daemon only coordinates this. Short-lived child processes do the work that needs a lot of memory or parses untrusted data: `fetch`
-//! talks to registries, and `unpack` reads archives and writes their files.
+//! The daemon only coordinates this. Short-lived child processes do the work that needs a lot of
+//! memory or parses untrusted data: `fetch` talks to registries, and `unpack` reads archives and
+//! writes their files.
 
 mod archive;
 mod blobs;
@@ -80,13 +81,15 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-/// How long to keep retrying if a registry does not answer. The limit for `resolve` is shorter, because a user waits for the result.
+/// How long to keep retrying if a registry does not answer. The limit for `resolve` is shorter,
+/// because a user waits for the result.
 const FETCH_PATIENCE: Duration = Duration::from_secs(30);
 const RESOLVE_PATIENCE: Duration = Duration::from_secs(5);
 /// How often to report progress to a caller that is waiting for another caller's download.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
 
-/// An image is kept for this long after its arrival, because a user may be about to declare a service that uses it.
+/// An image is kept for this long after its arrival, because a user may be about to declare a
+/// service that uses it.
 const NEW_FOR: Duration = Duration::from_secs(3_600);
 /// The times of files lag behind the clock.
 const FILE_TIMES_LAG: Duration = Duration::from_secs(2);
@@ -106,9 +109,11 @@ pub struct ImageSettings {
     pub folder: PathBuf,
     /// The `discod` program to start as a child.
     pub program: PathBuf,
-    /// A PEM file with the certificates of additional authorities. If `None`, the certificates installed on this machine are used.
+    /// A PEM file with the certificates of additional authorities. If `None`, the certificates
+    /// installed on this machine are used.
     pub authorities: Option<PathBuf>,
-    /// How long to keep retrying if a registry does not answer. If `None`, `FETCH_PATIENCE` or `RESOLVE_PATIENCE` applies.
+    /// How long to keep retrying if a registry does not answer. If `None`, `FETCH_PATIENCE` or
+    /// `RESOLVE_PATIENCE` applies.
     pub patience: Option<Duration>,
     /// The URLs of registries to ask before Docker Hub.
     pub mirrors: Vec<String>,
@@ -141,10 +146,12 @@ pub struct Images {
 /// The state of the work on one image, shared by all callers that want the image.
 #[derive(Default)]
 struct Transfer {
-    /// The caller that holds this lock does the work. If that caller is cancelled, the next waiting caller continues the work.
+    /// The caller that holds this lock does the work. If that caller is cancelled, the next waiting
+    /// caller continues the work.
     turn: AsyncMutex<()>,
     percent: AtomicU8,
-    /// The error, if the work has failed. The callers that were waiting for the lock return this error too.
+    /// The error, if the work has failed. The callers that were waiting for the lock return this
+    /// error too.
     failed: Mutex<Option<String>>,
 }
 
@@ -159,11 +166,15 @@ impl Images {
     ///
     /// # Errors
     /// The folder cannot be made.
-    pub(crate) fn among(setting: ImageSettings, neighbours: Option<Neighbours>) -> io::Result<Arc<Images>> {
+    pub(crate) fn among(
+        setting: ImageSettings,
+        neighbours: Option<Neighbours>,
+    ) -> io::Result<Arc<Images>> {
         let room = Arc::<SpaceRequests>::default();
         let places = Semaphore::new(IMAGES_FETCHED_MAX);
         let asked = room.clone();
-        let store = BlobStore::open(&setting.folder)?.asking_for_room(move |bytes| asked.want(bytes));
+        let store =
+            BlobStore::open(&setting.folder)?.asking_for_room(move |bytes| asked.want(bytes));
         Ok(Arc::new(Images {
             setting,
             store,
@@ -181,12 +192,22 @@ impl Images {
     ///
     /// # Errors
     /// A message for the user that says why the name could not be resolved.
-    pub async fn resolve(&self, name: &str, login: Option<RegistryLogin>) -> Result<Digest, String> {
-        self.look_up(name, login).await.map_err(|(ResolveError::LoginRefused(why) | ResolveError::Other(why))| why)
+    pub async fn resolve(
+        &self,
+        name: &str,
+        login: Option<RegistryLogin>,
+    ) -> Result<Digest, String> {
+        self.look_up(name, login)
+            .await
+            .map_err(|(ResolveError::LoginRefused(why) | ResolveError::Other(why))| why)
     }
 
     /// Like [`Images::resolve`], for a caller that tells the errors apart.
-    pub(crate) async fn look_up(&self, name: &str, login: Option<RegistryLogin>) -> Result<Digest, ResolveError> {
+    pub(crate) async fn look_up(
+        &self,
+        name: &str,
+        login: Option<RegistryLogin>,
+    ) -> Result<Digest, ResolveError> {
         if let Some(digest) = name.parse::<ImageName>().map_err(ResolveError::Other)?.digest {
             return Ok(digest);
         }
@@ -201,8 +222,9 @@ impl Images {
         }
     }
 
-    /// Returns at least an image's `volumes` and `port`. `is_pushed`: no registry has the image, but every manager will.
-    /// `is_enough`: whether a stored record will do, which may be from an earlier release.
+    /// Returns at least an image's `volumes` and `port`. `is_pushed`: no registry has the image,
+    /// but every manager will. `is_enough`: whether a stored record will do, which may be from an
+    /// earlier release.
     ///
     /// # Errors
     /// The image cannot be fetched, or its registry does not describe it.
@@ -215,22 +237,42 @@ impl Images {
     ) -> Result<ImageConfig, ImageStoreError> {
         let store = self.store.clone();
         let digest = image.digest.ok_or("the digest of the image is unknown")?;
-        if let Some(record) = helpers::unblock(move || store.record(&digest)).await.filter(|record| is_enough(&record.config)) {
+        if let Some(record) = helpers::unblock(move || store.record(&digest))
+            .await
+            .filter(|record| is_enough(&record.config))
+        {
             return Ok(record.config);
         }
         if is_pushed {
             return self.fetch(image, None, |_| {}).await;
         }
-        match self.child(RESOLVE_PATIENCE, FetchWork::Volumes { name: image.name.clone(), digest, login }, |_| {}).await? {
-            FetchReport::Volumes(volumes, port) => Ok(ImageConfig { volumes, port, ..ImageConfig::default() }),
+        match self
+            .child(
+                RESOLVE_PATIENCE,
+                FetchWork::Volumes { name: image.name.clone(), digest, login },
+                |_| {},
+            )
+            .await?
+        {
+            FetchReport::Volumes(volumes, port) => {
+                Ok(ImageConfig { volumes, port, ..ImageConfig::default() })
+            }
             _ => Err("its registry does not describe it".into()),
         }
     }
 
-    /// Gets an image from another node or from its registry, unless this node already has it. Resumes where an earlier call left off. To
-    /// cancel the download, drop the future. `progress` is called with the percentage that is done.
-    pub async fn fetch(&self, image: &Image, login: Option<RegistryLogin>, progress: impl Fn(u8)) -> Result<ImageConfig, ImageStoreError> {
-        let digest = image.digest.ok_or_else(|| format!("the digest of the image `{}` is unknown", image.name))?;
+    /// Gets an image from another node or from its registry, unless this node already has it.
+    /// Resumes where an earlier call left off. To cancel the download, drop the future. `progress`
+    /// is called with the percentage that is done.
+    pub async fn fetch(
+        &self,
+        image: &Image,
+        login: Option<RegistryLogin>,
+        progress: impl Fn(u8),
+    ) -> Result<ImageConfig, ImageStoreError> {
+        let digest = image
+            .digest
+            .ok_or_else(|| format!("the digest of the image `{}` is unknown", image.name))?;
         if let Some(config) = self.config(digest).await {
             return Ok(config);
         }
@@ -244,22 +286,35 @@ impl Images {
                 };
                 if !self.copy_from_any(image, digest, &progress).await? {
                     if owner(&image.name).is_some() {
-                        return Err(format!("no reachable node has {}; `disco apply` sends it again", image.name).into());
+                        return Err(format!(
+                            "no reachable node has {}; `disco apply` sends it again",
+                            image.name
+                        )
+                        .into());
                     }
                     self.child(FETCH_PATIENCE, work, progress).await?;
                 }
-                self.config(digest).await.ok_or_else(|| "some of its files are missing after the download".into())
+                self.config(digest)
+                    .await
+                    .ok_or_else(|| "some of its files are missing after the download".into())
             }
         };
         self.share(digest, &progress, fetch).await
     }
 
-    /// Passes the layers of a fetched image to the runner, except for layers that the runner already has. `runner` is the path of the
-    /// runner's socket.
-    pub async fn unpack(&self, digest: Digest, runner: &Path, progress: impl Fn(u8)) -> Result<(), ImageStoreError> {
+    /// Passes the layers of a fetched image to the runner, except for layers that the runner
+    /// already has. `runner` is the path of the runner's socket.
+    pub async fn unpack(
+        &self,
+        digest: Digest,
+        runner: &Path,
+        progress: impl Fn(u8),
+    ) -> Result<(), ImageStoreError> {
         let record = self.complete(digest).await.ok_or("the image is not on this node")?;
         if !record.manifests.is_empty() && !record.manifests.contains_key(ARCH) {
-            return Err(format!("the image was not built for {ARCH}; `disco apply` builds it").into());
+            return Err(
+                format!("the image was not built for {ARCH}; `disco apply` builds it").into()
+            );
         }
         let missing = async || {
             let request = Request::Layers { wanted: record.config.layers.clone(), keep: None };
@@ -273,14 +328,20 @@ impl Images {
             missing => {
                 let layers = record.config.layers.clone();
                 let blobs = record.layers.clone();
-                let work = FetchWork::Unpack { runner: runner.to_string_lossy().into_owned(), layers, blobs, missing };
+                let work = FetchWork::Unpack {
+                    runner: runner.to_string_lossy().into_owned(),
+                    layers,
+                    blobs,
+                    missing,
+                };
                 self.child(FETCH_PATIENCE, work, &progress).await.map(drop)
             }
         };
         self.share(digest, &progress, unpack).await
     }
 
-    /// Returns the configuration of an image, or `None` if any part of the image is missing on this node.
+    /// Returns the configuration of an image, or `None` if any part of the image is missing on this
+    /// node.
     pub async fn config(&self, digest: Digest) -> Option<ImageConfig> {
         self.complete(digest).await.map(|record| record.config)
     }
@@ -290,24 +351,40 @@ impl Images {
         helpers::unblock(move || store.complete(&digest)).await
     }
 
-    /// Deletes unused files. Keeps those of the `used` and `earlier` images, of pushed images, and of new ones. If the runner's socket is
-    /// given, deletes unpacked layers too.
+    /// Deletes unused files. Keeps those of the `used` and `earlier` images, of pushed images, and
+    /// of new ones. If the runner's socket is given, deletes unpacked layers too.
     ///
     /// # Errors
     /// Some files cannot be deleted.
-    pub async fn keep(&self, mut used: Vec<Digest>, earlier: Vec<Digest>, kind: CleanUp, runner: Option<&Path>) -> io::Result<()> {
+    pub async fn keep(
+        &self,
+        mut used: Vec<Digest>,
+        earlier: Vec<Digest>,
+        kind: CleanUp,
+        runner: Option<&Path>,
+    ) -> io::Result<()> {
         let now = SystemTime::now();
-        let arriving_since = self.arriving_since.lock().unwrap_or_else(PoisonError::into_inner).upgrade().map_or(now, |since| *since);
-        let new_since = if kind == CleanUp::Routine { now - NEW_FOR } else { arriving_since - FILE_TIMES_LAG };
+        let arriving_since = self
+            .arriving_since
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .upgrade()
+            .map_or(now, |since| *since);
+        let new_since =
+            if kind == CleanUp::Routine { now - NEW_FOR } else { arriving_since - FILE_TIMES_LAG };
         used.extend(self.in_transfer());
         let store = self.store.clone();
         let kept = [used.clone(), earlier, self.pushed.digests()].concat();
         let is_unpacked = move |digest: &Digest| kind == CleanUp::Routine || used.contains(digest);
-        let layers = helpers::unblock(move || store.keep_only(&kept, new_since, is_unpacked)).await?;
+        let layers =
+            helpers::unblock(move || store.keep_only(&kept, new_since, is_unpacked)).await?;
         match runner {
-            Some(runner) if layers.len() < NODE_LAYERS_MAX => {
-                ask(runner, Request::Layers { wanted: Vec::new(), keep: Some(layers.into_iter().collect()) }).await.map(drop)
-            }
+            Some(runner) if layers.len() < NODE_LAYERS_MAX => ask(
+                runner,
+                Request::Layers { wanted: Vec::new(), keep: Some(layers.into_iter().collect()) },
+            )
+            .await
+            .map(drop),
             _ => Ok(()),
         }
     }
@@ -337,8 +414,8 @@ impl Images {
         transfer
     }
 
-    /// Waits until no other caller works on this image, and then does the `work`. If another caller's work on the image failed during the
-    /// wait, returns that caller's error instead.
+    /// Waits until no other caller works on this image, and then does the `work`. If another
+    /// caller's work on the image failed during the wait, returns that caller's error instead.
     async fn share<T>(
         &self,
         digest: Digest,
@@ -370,20 +447,34 @@ impl Images {
         done
     }
 
-    /// Imports an image from the output of `docker save` or `podman save`, or from an OCI layout. The archive may be compressed. `archive`
-    /// is a file, a pipe or a socket. `name` selects the image if the archive contains several. Returns the image's digest.
-    pub async fn import(&self, archive: OwnedFd, name: Option<String>) -> Result<Digest, ImageStoreError> {
+    /// Imports an image from the output of `docker save` or `podman save`, or from an OCI layout.
+    /// The archive may be compressed. `archive` is a file, a pipe or a socket. `name` selects the
+    /// image if the archive contains several. Returns the image's digest.
+    pub async fn import(
+        &self,
+        archive: OwnedFd,
+        name: Option<String>,
+    ) -> Result<Digest, ImageStoreError> {
         self.import_with(archive, FetchWork::Import { name, joins: None }).await
     }
 
-    async fn import_with(&self, archive: OwnedFd, work: FetchWork) -> Result<Digest, ImageStoreError> {
+    async fn import_with(
+        &self,
+        archive: OwnedFd,
+        work: FetchWork,
+    ) -> Result<Digest, ImageStoreError> {
         match self.child_with(Duration::ZERO, work, archive.into(), |_| {}).await? {
             FetchReport::Resolved(digest) => Ok(digest),
             _ => Err("the archive has no image".into()),
         }
     }
 
-    async fn child(&self, patience: Duration, work: FetchWork, progress: impl Fn(u8)) -> Result<FetchReport, ImageStoreError> {
+    async fn child(
+        &self,
+        patience: Duration,
+        work: FetchWork,
+        progress: impl Fn(u8),
+    ) -> Result<FetchReport, ImageStoreError> {
         self.child_with(patience, work, Stdio::null(), progress).await
     }
 
@@ -404,7 +495,9 @@ impl Images {
             mirrors: self.setting.mirrors.clone(),
         };
         let _arriving = self.arriving();
-        let mut child = FetchChild::start(&self.setting.program, &order, input).await.map_err(ImageStoreError::Child)?;
+        let mut child = FetchChild::start(&self.setting.program, &order, input)
+            .await
+            .map_err(ImageStoreError::Child)?;
         loop {
             match child.next().await.map_err(ImageStoreError::Child)? {
                 FetchReport::Percent(percent) => progress(percent),

@@ -1,7 +1,8 @@
-//! Names of images as users write them: `nginx`, `postgres:16`, `ghcr.io/acme/app`, `registry.lan:5000/app@sha256:…`.
+//! Names of images as users write them: `nginx`, `postgres:16`, `ghcr.io/acme/app`,
+//! `registry.lan:5000/app@sha256:…`.
 //!
-//! The rules are those of Docker. A name without a registry refers to an image on Docker Hub. If such a name has no folder either, the
-//! image is in `library/`.
+//! The rules are those of Docker. A name without a registry refers to an image on Docker Hub. If
+//! such a name has no folder either, the image is in `library/`.
 
 use disco_model::base::digest::Digest;
 use std::{fmt, net::Ipv4Addr, str::FromStr};
@@ -9,7 +10,8 @@ use std::{fmt, net::Ipv4Addr, str::FromStr};
 const HUB: &str = "docker.io";
 /// The folder on Docker Hub for the images that Docker itself maintains.
 const HUB_FOLDER: &str = "library/";
-/// The maximum lengths of a name (excluding its tag and digest) and of a tag (OCI distribution specification, "Pulling manifests").
+/// The maximum lengths of a name (excluding its tag and digest) and of a tag (OCI distribution
+/// specification, "Pulling manifests").
 const NAME_BYTES_MAX: usize = 255;
 const TAG_BYTES_MAX: usize = 128;
 
@@ -49,16 +51,21 @@ pub(crate) fn is_loopback(host: &str) -> bool {
         Some((name, port)) if port.bytes().all(|byte| byte.is_ascii_digit()) => name,
         _ => host,
     };
-    name == "localhost" || name == "[::1]" || name.parse::<Ipv4Addr>().is_ok_and(|address| address.is_loopback())
+    name == "localhost"
+        || name == "[::1]"
+        || name.parse::<Ipv4Addr>().is_ok_and(|address| address.is_loopback())
 }
 
-/// Checks the URL of a mirror, and removes a final `/`. As for a registry, plain HTTP is allowed only on this machine: whoever can change the
-/// answer about a tag chooses the image.
+/// Checks the URL of a mirror, and removes a final `/`. As for a registry, plain HTTP is allowed
+/// only on this machine: whoever can change the answer about a tag chooses the image.
 pub(crate) fn mirror(url: &str) -> Option<String> {
     let (scheme, rest) = url.trim_end_matches('/').split_once("://")?;
     let mut parts = rest.split('/');
     let host = parts.next().filter(|host| is_host(host))?;
-    let is_folder = |part: &str| !part.is_empty() && part.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._-".contains(&byte));
+    let is_folder = |part: &str| {
+        !part.is_empty()
+            && part.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._-".contains(&byte))
+    };
     let is_safe = scheme == "https" || scheme == "http" && is_loopback(host);
     (is_safe && parts.all(is_folder)).then(|| format!("{scheme}://{rest}"))
 }
@@ -68,16 +75,21 @@ impl FromStr for ImageName {
 
     fn from_str(text: &str) -> Result<ImageName, String> {
         let shown = |text: &str| text.escape_debug().take(300).collect::<String>();
-        let invalid = |why: &str| format!("`{}` is not a valid image name: {}", shown(text), shown(why));
+        let invalid =
+            |why: &str| format!("`{}` is not a valid image name: {}", shown(text), shown(why));
         if let Some((scheme, rest)) = text.split_once("://") {
             return Err(invalid(&format!("leave out `{scheme}://`: `{rest}`")));
         }
         let (name, digest) = match text.split_once('@') {
-            Some((name, digest)) => (name, Some(digest.parse::<Digest>().map_err(|error| invalid(&error.to_string()))?)),
+            Some((name, digest)) => {
+                (name, Some(digest.parse::<Digest>().map_err(|error| invalid(&error.to_string()))?))
+            }
             None => (text, None),
         };
         let (registry, rest) = match name.split_once('/') {
-            Some((first, rest)) if first.contains(['.', ':']) || first == "localhost" => (first, rest),
+            Some((first, rest)) if first.contains(['.', ':']) || first == "localhost" => {
+                (first, rest)
+            }
             _ => (HUB, name),
         };
         let (path, tag) = match rest.split_once(':') {
@@ -91,15 +103,26 @@ impl FromStr for ImageName {
             return Err(invalid("names of images have no capital letters"));
         }
         if path.len() > NAME_BYTES_MAX || !path.split('/').all(is_part) {
-            return Err(invalid("expected something like `nginx`, `postgres:16` or `ghcr.io/acme/app:1.2`"));
+            return Err(invalid(
+                "expected something like `nginx`, `postgres:16` or `ghcr.io/acme/app:1.2`",
+            ));
         }
         if let Some(tag) = tag.filter(|tag| !is_tag(tag)) {
             return Err(invalid(&format!("`{tag}` is not a tag")));
         }
-        let registry = if matches!(registry, "index.docker.io" | "registry-1.docker.io") { HUB } else { registry };
+        let registry = if matches!(registry, "index.docker.io" | "registry-1.docker.io") {
+            HUB
+        } else {
+            registry
+        };
         let folder = if registry == HUB && !path.contains('/') { HUB_FOLDER } else { "" };
         let tag = tag.or(digest.is_none().then_some("latest")).map(str::to_owned);
-        Ok(ImageName { registry: registry.to_owned(), repository: format!("{folder}{path}"), tag, digest })
+        Ok(ImageName {
+            registry: registry.to_owned(),
+            repository: format!("{folder}{path}"),
+            tag,
+            digest,
+        })
     }
 }
 
@@ -107,9 +130,18 @@ impl FromStr for ImageName {
 impl fmt::Display for ImageName {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         // Without `docker.io`, a first part like `a.b` would be a host.
-        let seems_host = self.repository.split('/').next().is_some_and(|first| first.contains('.') || first == "localhost");
+        let seems_host = self
+            .repository
+            .split('/')
+            .next()
+            .is_some_and(|first| first.contains('.') || first == "localhost");
         if self.registry == HUB && !seems_host {
-            f.write_str(self.repository.strip_prefix(HUB_FOLDER).filter(|rest| !rest.contains('/')).unwrap_or(&self.repository))?;
+            f.write_str(
+                self.repository
+                    .strip_prefix(HUB_FOLDER)
+                    .filter(|rest| !rest.contains('/'))
+                    .unwrap_or(&self.repository),
+            )?;
         } else {
             write!(f, "{}/{}", self.registry, self.repository)?;
         }
@@ -129,18 +161,24 @@ fn is_host(text: &str) -> bool {
         name.starts_with(|first: char| first.is_ascii_alphanumeric())
             && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || matches!(byte, b'.' | b'-'))
     };
-    let is_address =
-        name.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')).is_some_and(|address| address.parse::<std::net::Ipv6Addr>().is_ok());
-    (is_name(name) || is_address) && port.is_none_or(|port| port.parse::<u16>().is_ok() && !port.starts_with('+'))
+    let is_address = name
+        .strip_prefix('[')
+        .and_then(|rest| rest.strip_suffix(']'))
+        .is_some_and(|address| address.parse::<std::net::Ipv6Addr>().is_ok());
+    (is_name(name) || is_address)
+        && port.is_none_or(|port| port.parse::<u16>().is_ok() && !port.starts_with('+'))
 }
 
-/// Whether `text` is a valid path component: lower-case letters and digits, with `.`, `_`, `__` or any number of `-` between them.
+/// Whether `text` is a valid path component: lower-case letters and digits, with `.`, `_`, `__` or
+/// any number of `-` between them.
 fn is_part(text: &str) -> bool {
     let is_plain = |byte: &u8| byte.is_ascii_lowercase() || byte.is_ascii_digit();
     let bytes = text.as_bytes();
     let ends_plain = bytes.first().is_some_and(is_plain) && bytes.last().is_some_and(is_plain);
     let mut between = bytes.split(is_plain).filter(|run| !run.is_empty());
-    ends_plain && between.all(|run| matches!(run, b"." | b"_" | b"__") || run.iter().all(|byte| *byte == b'-'))
+    ends_plain
+        && between
+            .all(|run| matches!(run, b"." | b"_" | b"__") || run.iter().all(|byte| *byte == b'-'))
 }
 
 fn is_tag(text: &str) -> bool {
@@ -165,18 +203,33 @@ mod tests {
             ("localhost/app", "localhost app latest", "localhost/app:latest"),
             ("localhost:5000/a/b/c:x", "localhost:5000 a/b/c x", "localhost:5000/a/b/c:x"),
             ("[::1]:5000/app", "[::1]:5000 app latest", "[::1]:5000/app:latest"),
-            ("ghcr.io/acme/my--app_x__y.z", "ghcr.io acme/my--app_x__y.z latest", "ghcr.io/acme/my--app_x__y.z:latest"),
+            (
+                "ghcr.io/acme/my--app_x__y.z",
+                "ghcr.io acme/my--app_x__y.z latest",
+                "ghcr.io/acme/my--app_x__y.z:latest",
+            ),
         ];
         for (text, meaning, shown) in table {
             let name: ImageName = text.parse().expect(text);
-            assert_eq!(format!("{} {} {}", name.registry, name.repository, name.reference()), meaning);
+            assert_eq!(
+                format!("{} {} {}", name.registry, name.repository, name.reference()),
+                meaning
+            );
             assert_eq!(name.to_string(), shown);
         }
-        let name: ImageName = format!("r.lan:80/app:1@{digest}").parse().expect("a tag and a digest");
-        assert_eq!((name.reference(), name.tag.as_deref()), (digest.clone(), Some("1")), "the digest should override the tag");
+        let name: ImageName =
+            format!("r.lan:80/app:1@{digest}").parse().expect("a tag and a digest");
+        assert_eq!(
+            (name.reference(), name.tag.as_deref()),
+            (digest.clone(), Some("1")),
+            "the digest should override the tag"
+        );
         let name: ImageName = format!("app@{digest}").parse().expect("a valid name");
         assert_eq!((name.tag.as_deref(), name.to_string()), (None, format!("app@{digest}")));
-        assert_eq!("nginx".parse::<ImageName>().expect("a valid name").host(), "registry-1.docker.io");
+        assert_eq!(
+            "nginx".parse::<ImageName>().expect("a valid name").host(),
+            "registry-1.docker.io"
+        );
     }
 
     #[test]
@@ -205,10 +258,19 @@ mod tests {
 
     #[test]
     fn only_this_machine_is_loopback() {
-        for host in ["localhost", "localhost:5000", "127.0.0.1", "127.9.8.7:1", "[::1]", "[::1]:5000"] {
+        for host in
+            ["localhost", "localhost:5000", "127.0.0.1", "127.9.8.7:1", "[::1]", "[::1]:5000"]
+        {
             assert!(is_loopback(host), "{host}");
         }
-        for host in ["localhost.evil.example", "128.0.0.1", "127.0.0.1.example:80", "10.0.0.1", "[::2]", "[::1]x"] {
+        for host in [
+            "localhost.evil.example",
+            "128.0.0.1",
+            "127.0.0.1.example:80",
+            "10.0.0.1",
+            "[::2]",
+            "[::1]x",
+        ] {
             assert!(!is_loopback(host), "{host}");
         }
     }

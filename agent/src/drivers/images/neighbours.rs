@@ -1,9 +1,13 @@
 //! Gets images from other nodes of the cluster. A node tries this before it asks a registry.
 //!
-//! The documents (index, manifest, configuration) that another node sends for an image cannot be trusted. So this node verifies their
-//! digests. Its child process `discod __fetch` then parses the documents to find out which layers the image has.
+//! The documents (index, manifest, configuration) that another node sends for an image cannot be
+//! trusted. So this node verifies their digests. Its child process `discod __fetch` then parses the
+//! documents to find out which layers the image has.
 
-use super::{Images, blobs::PartialBlob, error::ImageStoreError, manifest::Blob, order::FetchWork, record::PARTS_MAX};
+use super::{
+    Images, blobs::PartialBlob, error::ImageStoreError, manifest::Blob, order::FetchWork,
+    record::PARTS_MAX,
+};
 use crate::drivers::{
     inbox::ReplicaHandle,
     peers::{ImageDocuments, ImageSource, Peers},
@@ -24,17 +28,19 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// How long the nodes may take to say whether they have an image. So nodes that are down delay the start of a task by at most this time.
+/// How long the nodes may take to say whether they have an image. So nodes that are down delay the
+/// start of a task by at most this time.
 const ASKED_WITHIN: Duration = Duration::from_millis(700);
 /// Like `ASKED_WITHIN`, for nodes that may have to ask other nodes first.
 const LOOKED_WITHIN: Duration = Duration::from_millis(1_500);
 /// A download fails if the other node sends nothing for this long.
 const SILENCE_MAX: Duration = Duration::from_secs(20);
-/// How long to retry if a pushed image (one that a user uploaded to the cluster) cannot be copied. The nodes that have the image might just
-/// be busy, and there is no registry to fall back on.
+/// How long to retry if a pushed image (one that a user uploaded to the cluster) cannot be copied.
+/// The nodes that have the image might just be busy, and there is no registry to fall back on.
 const PATIENCE: Duration = Duration::from_secs(30);
 const PAUSE: Duration = Duration::from_secs(1);
-/// The maximum number of documents that describe an image: an index, and a manifest and a configuration for each part of a bundle.
+/// The maximum number of documents that describe an image: an index, and a manifest and a
+/// configuration for each part of a bundle.
 const DOCUMENTS_MAX: usize = 1 + 2 * PARTS_MAX;
 /// How many received pieces of a file may be queued for writing.
 const AHEAD: usize = 4;
@@ -48,12 +54,19 @@ pub(crate) struct Neighbours {
 impl Neighbours {
     /// Returns the nodes that may have an image, as far as this node knows.
     pub(crate) async fn sources(&self, image: Digest) -> ImageSources {
-        // If the replica does not answer, this node is busy or is shutting down. In that case, return an empty list.
+        // If the replica does not answer, this node is busy or is shutting down. In that case,
+        // return an empty list.
         self.replica.image_sources(image).await.unwrap_or_default()
     }
 
-    /// Asks all of `nodes` concurrently. Returns the first node that can provide the image, together with the image's documents.
-    pub(crate) async fn ask(&self, image: Digest, nodes: &[(NodeId, String)], only_here: bool) -> (Option<ImageSource>, ImageDocuments) {
+    /// Asks all of `nodes` concurrently. Returns the first node that can provide the image,
+    /// together with the image's documents.
+    pub(crate) async fn ask(
+        &self,
+        image: Digest,
+        nodes: &[(NodeId, String)],
+        only_here: bool,
+    ) -> (Option<ImageSource>, ImageDocuments) {
         let (sender, answers) = async_channel::bounded(nodes.len().max(1));
         let ask = |(node, address): &(NodeId, String)| {
             let source = self.peers.image_source(*node, address, image, only_here);
@@ -64,7 +77,8 @@ impl Neighbours {
                 }
             })
         };
-        // When this function returns, it drops these async tasks, which cancels the unanswered requests.
+        // When this function returns, it drops these async tasks, which cancels the unanswered
+        // requests.
         let _asking: Vec<smol::Task<()>> = nodes.iter().map(ask).collect();
         drop(sender);
         let mut none = ImageDocuments::default();
@@ -77,7 +91,10 @@ impl Neighbours {
             }
             None
         };
-        match with_timeout(if only_here { ASKED_WITHIN } else { LOOKED_WITHIN }, first).await.flatten() {
+        match with_timeout(if only_here { ASKED_WITHIN } else { LOOKED_WITHIN }, first)
+            .await
+            .flatten()
+        {
             Some((source, documents)) => (Some(source), documents),
             None => (None, none),
         }
@@ -85,11 +102,17 @@ impl Neighbours {
 }
 
 impl Images {
-    /// Copies an image from another node. Returns `false` if no other node provides the image. The caller must then ask a registry.
+    /// Copies an image from another node. Returns `false` if no other node provides the image. The
+    /// caller must then ask a registry.
     ///
     /// # Errors
     /// No node can provide the image now, and no registry has it because it was pushed by a user.
-    pub(super) async fn copy_from_any(&self, image: &Image, digest: Digest, progress: &impl Fn(u8)) -> Result<bool, ImageStoreError> {
+    pub(super) async fn copy_from_any(
+        &self,
+        image: &Image,
+        digest: Digest,
+        progress: &impl Fn(u8),
+    ) -> Result<bool, ImageStoreError> {
         let Some(neighbours) = &self.neighbours else { return Ok(false) };
         let since = Instant::now();
         let mut failed = BTreeSet::new();
@@ -97,12 +120,20 @@ impl Images {
         loop {
             let mut sources = neighbours.sources(digest).await;
             sources.nodes.retain(|(node, _)| !failed.contains(node));
-            let (source, documents) = neighbours.ask(digest, &sources.nodes, sources.is_complete).await;
+            let (source, documents) =
+                neighbours.ask(digest, &sources.nodes, sources.is_complete).await;
             if let Some(source) = source {
-                match self.copy_files(&source, &documents.documents, digest, progress).await.map_err(String::from) {
+                match self
+                    .copy_files(&source, &documents.documents, digest, progress)
+                    .await
+                    .map_err(String::from)
+                {
                     Ok(()) => return Ok(true),
                     Err(why) => {
-                        log::info!("cannot copy the image {image} from node {}: {why}", source.node);
+                        log::info!(
+                            "cannot copy the image {image} from node {}: {why}",
+                            source.node
+                        );
                         failed.insert(source.node);
                         last = Some(why);
                         continue;
@@ -115,8 +146,16 @@ impl Images {
             if since.elapsed() > PATIENCE {
                 let name = &image.name;
                 let why = last.unwrap_or_else(|| "no reachable manager has it".into());
-                let again = if owner(name).is_some() { "disco apply".into() } else { format!("disco image push {name}") };
-                return Err(format!("cannot get the pushed image `{name}` from another node: {why}; `{again}` sends it again").into());
+                let again = if owner(name).is_some() {
+                    "disco apply".into()
+                } else {
+                    format!("disco image push {name}")
+                };
+                return Err(format!(
+                    "cannot get the pushed image `{name}` from another node: {why}; `{again}` \
+                     sends it again"
+                )
+                .into());
             }
             failed.clear();
             Timer::after(PAUSE).await;
@@ -124,13 +163,19 @@ impl Images {
     }
 
     /// Copies an image from the node `from`, unless the local store already has it.
-    pub async fn copy(&self, digest: Digest, from: (NodeId, &str), progress: impl Fn(u8)) -> Result<(), ImageStoreError> {
+    pub async fn copy(
+        &self,
+        digest: Digest,
+        from: (NodeId, &str),
+        progress: impl Fn(u8),
+    ) -> Result<(), ImageStoreError> {
         let neighbours = self.neighbours.as_ref().ok_or("this node knows no other nodes")?;
         let source = neighbours.peers.image_source(from.0, from.1, digest, true);
         let copy = async |_: &_| match self.config(digest).await {
             Some(_) => Ok(()),
             None => {
-                let reply = source.documents().await.map_err(|status| status.message().to_owned())?;
+                let reply =
+                    source.documents().await.map_err(|status| status.message().to_owned())?;
                 self.copy_files(&source, &reply.documents, digest, &progress).await
             }
         };
@@ -145,7 +190,10 @@ impl Images {
         progress: &impl Fn(u8),
     ) -> Result<(), ImageStoreError> {
         let is_small = |(_, bytes): &(Digest, u64)| *bytes <= IMAGE_MANIFEST_BYTES_MAX as u64;
-        if documents.is_empty() || documents.len() > DOCUMENTS_MAX || !documents.iter().all(is_small) {
+        if documents.is_empty()
+            || documents.len() > DOCUMENTS_MAX
+            || !documents.iter().all(is_small)
+        {
             return Err("it does not have the image".into());
         }
         for (digest, bytes) in documents {
@@ -155,8 +203,11 @@ impl Images {
         let store = self.store.clone();
         let missing = helpers::unblock(move || {
             let known = store.record(&digest).ok_or("its record is missing")?;
-            let missing: BTreeSet<(Digest, u64)> =
-                known.files().filter(|layer| !store.has(layer)).map(|layer| (layer.digest, layer.bytes)).collect();
+            let missing: BTreeSet<(Digest, u64)> = known
+                .files()
+                .filter(|layer| !store.has(layer))
+                .map(|layer| (layer.digest, layer.bytes))
+                .collect();
             store.check_space(missing.iter().map(|(_, bytes)| bytes).sum())?;
             Ok::<_, ImageStoreError>(missing)
         });
@@ -174,19 +225,31 @@ impl Images {
         Ok(())
     }
 
-    /// Copies one file. Reports progress by calling `tell` with the number of bytes that this node has so far.
-    async fn copy_file(&self, source: &ImageSource, piece: Blob, tell: &impl Fn(u64)) -> Result<(), ImageStoreError> {
+    /// Copies one file. Reports progress by calling `tell` with the number of bytes that this node
+    /// has so far.
+    async fn copy_file(
+        &self,
+        source: &ImageSource,
+        piece: Blob,
+        tell: &impl Fn(u64),
+    ) -> Result<(), ImageStoreError> {
         let store = self.store.clone();
-        let Some(mut part) = helpers::unblock(move || store.begin(piece)).await.map_err(ImageStoreError::Disk)? else { return Ok(()) };
-        // The bytes from an earlier try may be damaged, for example by a power cut. In that case, the second iteration downloads the whole
-        // file again.
+        let Some(mut part) =
+            helpers::unblock(move || store.begin(piece)).await.map_err(ImageStoreError::Disk)?
+        else {
+            return Ok(());
+        };
+        // The bytes from an earlier try may be damaged, for example by a power cut. In that case,
+        // the second iteration downloads the whole file again.
         for _ in 0..2 {
             while part.left() > 0 {
                 let before = part.at();
                 let (now, ended) = copy_some(source, piece.digest, part, tell).await?;
                 part = now;
                 if part.at() == before {
-                    return Err(ended.unwrap_or_else(|| "it sends only a part of a file".into()).into());
+                    return Err(ended
+                        .unwrap_or_else(|| "it sends only a part of a file".into())
+                        .into());
                 }
             }
             let (now, is_whole) = helpers::unblock(move || {
@@ -203,7 +266,8 @@ impl Images {
     }
 }
 
-/// Copies the next bytes of a file until the stream ends. If the stream failed, also returns the reason.
+/// Copies the next bytes of a file until the stream ends. If the stream failed, also returns the
+/// reason.
 async fn copy_some(
     source: &ImageSource,
     file: Digest,
@@ -228,7 +292,8 @@ async fn copy_some(
             Some(Some(Ok(piece))) => {
                 at += piece.len() as u64;
                 tell(at);
-                // The channel is closed only if `PartialBlob::write` has failed. `writing` returns that error.
+                // The channel is closed only if `PartialBlob::write` has failed. `writing` returns
+                // that error.
                 if sender.send(piece).await.is_err() {
                     break None;
                 }

@@ -36,10 +36,12 @@ pub struct FetchOrder {
     /// The folder with the images.
     #[n(0)]
     pub folder: String,
-    /// A PEM file with the certificates of additional authorities. If `None`, the certificates installed on this machine are used.
+    /// A PEM file with the certificates of additional authorities. If `None`, the certificates
+    /// installed on this machine are used.
     #[n(1)]
     pub authorities: Option<String>,
-    /// How long the child retries after a network failure, in milliseconds. The timer is reset whenever a download makes progress.
+    /// How long the child retries after a network failure, in milliseconds. The timer is reset
+    /// whenever a download makes progress.
     #[n(2)]
     pub patience_ms: u64,
     #[n(3)]
@@ -95,14 +97,15 @@ pub enum FetchWork {
         #[n(1)]
         joins: Option<Vec<Digest>>,
     },
-    /// Parse the documents that describe an image, and store the image's record. The documents must already be in the store. The answer is
-    /// `Done`.
+    /// Parse the documents that describe an image, and store the image's record. The documents must
+    /// already be in the store. The answer is `Done`.
     #[n(4)]
     Read {
         #[n(0)]
         digest: Digest,
     },
-    /// Ask a registry which `VOLUME`s and port an image declares, without fetching its layers. The answer is `Volumes`.
+    /// Ask a registry which `VOLUME`s and port an image declares, without fetching its layers. The
+    /// answer is `Volumes`.
     #[n(5)]
     Volumes {
         #[n(0)]

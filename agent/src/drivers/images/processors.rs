@@ -22,14 +22,22 @@ impl Images {
     ///
     /// # Errors
     /// No node has a processor for which there is an image. The error is a message for the user.
-    pub(crate) async fn check_processor(&self, name: &str, digest: Digest, login: Option<RegistryLogin>) -> Result<(), String> {
+    pub(crate) async fn check_processor(
+        &self,
+        name: &str,
+        digest: Digest,
+        login: Option<RegistryLogin>,
+    ) -> Result<(), String> {
         let store = self.store.clone();
         // Only an image for this node has a record here.
         if helpers::unblock(move || store.record(&digest)).await.is_some() {
             return Ok(());
         }
         let work = FetchWork::Platforms { name: name.to_owned(), digest, login };
-        let Ok(FetchReport::Platforms(offered)) = self.child(RESOLVE_PATIENCE, work, |_| {}).await else { return Ok(()) };
+        let Ok(FetchReport::Platforms(offered)) = self.child(RESOLVE_PATIENCE, work, |_| {}).await
+        else {
+            return Ok(());
+        };
         let mut needed = vec![Platform::here().to_string()];
         if offered.is_empty() || offered.contains(&needed[0]) {
             return Ok(());
@@ -45,7 +53,10 @@ impl Images {
         needed.dedup();
         let needed = needed.join(" or ");
         let offered = offered.join(", ");
-        Err(format!("{name} has no image for {needed}, which the nodes need; there are {offered}. Use another tag, or `build`"))
+        Err(format!(
+            "{name} has no image for {needed}, which the nodes need; there are {offered}. Use \
+             another tag, or `build`"
+        ))
     }
 }
 
@@ -53,13 +64,23 @@ impl Neighbours {
     /// The platforms of the other nodes that can get tasks. `None`: one of them does not answer.
     async fn platforms(&self) -> Option<Vec<String>> {
         let read = Request::Read { stale: true, query: Query::Facts };
-        let Answer::Read { view: QueryResult::Status(status), .. } = self.replica.ask(Principal::Admin, read).await else { return None };
+        let Answer::Read { view: QueryResult::Status(status), .. } =
+            self.replica.ask(Principal::Admin, read).await
+        else {
+            return None;
+        };
         let mut asked = Vec::new();
-        for node in status.nodes.iter().filter(|node| node.id != status.answered_by && node.state != NodeState::Lost) {
+        for node in status
+            .nodes
+            .iter()
+            .filter(|node| node.id != status.answered_by && node.state != NodeState::Lost)
+        {
             let peers = self.peers.clone();
             let id = node.id;
             let address = node.address.clone();
-            asked.push(self.peers.spawner().0.spawn(async move { with_timeout(ASKED_WITHIN, peers.architecture(id, &address)).await? }));
+            asked.push(self.peers.spawner().0.spawn(async move {
+                with_timeout(ASKED_WITHIN, peers.architecture(id, &address)).await?
+            }));
         }
         let mut platforms = Vec::new();
         for reply in asked {

@@ -1,5 +1,5 @@
-//! Images that users have uploaded (pushed) to the cluster. Every manager keeps a copy of each such image, so that no image is lost if one
-//! node fails.
+//! Images that users have uploaded (pushed) to the cluster. Every manager keeps a copy of each such
+//! image, so that no image is lost if one node fails.
 
 use super::{
     Images, Transfer,
@@ -26,7 +26,8 @@ const ASK_AGAIN: Duration = Duration::from_millis(200);
 #[derive(Default)]
 pub(super) struct PushedImages(Mutex<(BTreeSet<Digest>, Option<smol::Task<()>>)>);
 
-/// A newly imported image. As long as this value exists, the image is protected from deletion, even though no task needs it yet.
+/// A newly imported image. As long as this value exists, the image is protected from deletion, even
+/// though no task needs it yet.
 pub struct NewImage {
     pub digest: Digest,
     /// The size of its files.
@@ -37,15 +38,23 @@ pub struct NewImage {
 }
 
 impl Images {
-    /// Imports an image from an archive, like `import`. Concurrent calls run one after the other. `joins`: see `FetchWork::Import`.
-    pub async fn take(&self, archive: OwnedFd, name: String, joins: Option<Vec<Digest>>) -> Result<NewImage, ImageStoreError> {
+    /// Imports an image from an archive, like `import`. Concurrent calls run one after the other.
+    /// `joins`: see `FetchWork::Import`.
+    pub async fn take(
+        &self,
+        archive: OwnedFd,
+        name: String,
+        joins: Option<Vec<Digest>>,
+    ) -> Result<NewImage, ImageStoreError> {
         let _turn = self.importing.lock().await;
         let _arriving = self.arriving();
-        let digest = self.import_with(archive, FetchWork::Import { name: Some(name), joins }).await?;
+        let digest =
+            self.import_with(archive, FetchWork::Import { name: Some(name), joins }).await?;
         let transfer = self.transfer(digest);
         let record = self.complete(digest).await.ok_or("some of its files are missing")?;
         let store = self.store.clone();
-        let synced = disco_os::helpers::unblock(move || store.sync(&digest, &record).map(|()| record)).await;
+        let synced =
+            disco_os::helpers::unblock(move || store.sync(&digest, &record).map(|()| record)).await;
         let record = synced.map_err(cannot("store it"))?;
         Ok(NewImage {
             digest,
@@ -55,17 +64,19 @@ impl Images {
         })
     }
 
-    /// Returns all files of an image, or `None` if this node lacks any of them. The documents that describe the image come first, followed
-    /// by its layers.
+    /// Returns all files of an image, or `None` if this node lacks any of them. The documents that
+    /// describe the image come first, followed by its layers.
     pub(super) async fn files(&self, digest: Digest) -> Option<Vec<Blob>> {
         self.complete(digest).await.map(|known| known.files().copied().collect())
     }
 
-    /// Replaces the list of images that this node must have, and starts to copy the missing images from other nodes.
+    /// Replaces the list of images that this node must have, and starts to copy the missing images
+    /// from other nodes.
     pub fn have(self: &Arc<Images>, images: Vec<Image>) {
         let digests = images.iter().filter_map(|image| image.digest).collect();
         let neighbours = self.neighbours.as_ref().filter(|_| !images.is_empty());
-        let copying = neighbours.map(|neighbours| neighbours.peers.spawner().0.spawn(self.clone().get(images)));
+        let copying = neighbours
+            .map(|neighbours| neighbours.peers.spawner().0.spawn(self.clone().get(images)));
         // The assignment drops, and thereby cancels, the async task that the previous call started.
         *self.pushed.lock() = (digests, copying);
         self.room.look_again();
@@ -88,10 +99,13 @@ impl Images {
         }
     }
 
-    /// Call it before this node departs. Reports `Input::ImagesAwaited` at once, and then keeps the replica up to date in the background.
+    /// Call it before this node departs. Reports `Input::ImagesAwaited` at once, and then keeps the
+    /// replica up to date in the background.
     pub(crate) fn watch_handover(self: &Arc<Images>) {
         let mut left: Vec<Digest> = self.pushed.lock().0.iter().copied().collect();
-        let Some(neighbours) = self.neighbours.as_ref().filter(|_| !left.is_empty()) else { return };
+        let Some(neighbours) = self.neighbours.as_ref().filter(|_| !left.is_empty()) else {
+            return;
+        };
         neighbours.replica.report(Input::ImagesAwaited(true));
         let images = self.clone();
         let replica = neighbours.replica.clone();
@@ -108,14 +122,16 @@ impl Images {
         neighbours.peers.spawner().0.spawn(watching).detach();
     }
 
-    /// Drops the last images of `left` while another node has them. Returns whether a manager needs the next one. `None`: none answers.
+    /// Drops the last images of `left` while another node has them. Returns whether a manager needs
+    /// the next one. `None`: none answers.
     async fn are_awaited(&self, left: &mut Vec<Digest>) -> Option<bool> {
         let neighbours = self.neighbours.as_ref()?;
         while let Some(digest) = left.last().copied() {
             if self.complete(digest).await.is_some() {
                 let sources = neighbours.sources(digest).await;
                 if let (None, answers) = neighbours.ask(digest, &sources.nodes, true).await {
-                    return (answers.is_pushed || sources.nodes.is_empty()).then_some(answers.is_pushed);
+                    return (answers.is_pushed || sources.nodes.is_empty())
+                        .then_some(answers.is_pushed);
                 }
             }
             left.pop();
@@ -124,7 +140,11 @@ impl Images {
     }
 
     pub(super) fn in_transfer(&self) -> Vec<Digest> {
-        self.transfers().iter().filter(|(_, transfer)| transfer.strong_count() > 0).map(|(digest, _)| *digest).collect()
+        self.transfers()
+            .iter()
+            .filter(|(_, transfer)| transfer.strong_count() > 0)
+            .map(|(digest, _)| *digest)
+            .collect()
     }
 }
 

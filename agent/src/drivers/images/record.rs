@@ -11,7 +11,8 @@ use disco_model::{
 use minicbor::{Decode, Encode};
 use std::collections::BTreeMap;
 
-/// An index may name another index instead of a manifest. This is the maximum length of such a chain, including the manifest at its end.
+/// An index may name another index instead of a manifest. This is the maximum length of such a
+/// chain, including the manifest at its end.
 const MANIFESTS_MAX: usize = 3;
 /// The most architectures in a bundle.
 pub(super) const PARTS_MAX: usize = 4;
@@ -24,14 +25,16 @@ pub(super) struct ImageRecord {
     /// The layers in the form in which the registry stores them, in the order of `config.layers`.
     #[n(1)]
     pub layers: Vec<Blob>,
-    /// The index, the manifest and the configuration. Other nodes need these documents in order to copy the image from this node.
+    /// The index, the manifest and the configuration. Other nodes need these documents in order to
+    /// copy the image from this node.
     #[n(2)]
     pub documents: Vec<Blob>,
     /// In a bundle: the layers for other processors.
     #[n(3)]
     #[cbor(default)]
     pub other_layers: Vec<Blob>,
-    /// The manifest for each architecture. Empty: the image names none, or an earlier release has made the record.
+    /// The manifest for each architecture. Empty: the image names none, or an earlier release has
+    /// made the record.
     #[n(4)]
     #[cbor(default)]
     pub manifests: BTreeMap<String, Blob>,
@@ -46,8 +49,9 @@ pub(super) enum Document {
 }
 
 impl ImageRecord {
-    /// Builds the record from the documents that describe an image. `digest` is the digest of the image's index or manifest. The callback
-    /// `read` loads one document, and must verify the document's digest.
+    /// Builds the record from the documents that describe an image. `digest` is the digest of the
+    /// image's index or manifest. The callback `read` loads one document, and must verify the
+    /// document's digest.
     ///
     /// # Errors
     /// The documents cannot be read, or there is no image for this platform.
@@ -57,7 +61,11 @@ impl ImageRecord {
     ) -> Result<ImageRecord, ImageStoreError> {
         let json = read(Document::Manifest(digest))?;
         let choices = match parse(&json)? {
-            Manifest::Index(choices) if is_bundle(&json) && (1..=PARTS_MAX).contains(&choices.len()) => choices,
+            Manifest::Index(choices)
+                if is_bundle(&json) && (1..=PARTS_MAX).contains(&choices.len()) =>
+            {
+                choices
+            }
             _ => return ImageRecord::read_one(digest, false, &mut read),
         };
         let own = choose(&choices, &Platform::here()).unwrap_or(&choices[0]);
@@ -86,16 +94,31 @@ impl ImageRecord {
             documents.push(manifest);
             match parse(&json)? {
                 Manifest::Index(choices) => {
-                    digest = choose(&choices, &platform).or_else(|why| choices.first().filter(|_| takes_any).ok_or(why))?.blob.digest;
+                    digest = choose(&choices, &platform)
+                        .or_else(|why| choices.first().filter(|_| takes_any).ok_or(why))?
+                        .blob
+                        .digest;
                 }
                 Manifest::Image { config, layers } => {
                     let json = read(Document::Config(config.digest))?;
                     documents.push(Blob { digest: config.digest, bytes: json.len() as u64 });
-                    let config = parse_config(&json, layers.len(), (!takes_any).then_some(&platform))?;
+                    let config =
+                        parse_config(&json, layers.len(), (!takes_any).then_some(&platform))?;
                     let named = serde_json::from_slice::<Platform>(&json).ok();
-                    let manifests =
-                        named.iter().filter_map(Platform::arch).filter(|arch| is_name(arch)).map(|arch| (arch.into(), manifest)).collect();
-                    return Ok(ImageRecord { config, layers, documents, other_layers: Vec::new(), manifests }.without_repetitions());
+                    let manifests = named
+                        .iter()
+                        .filter_map(Platform::arch)
+                        .filter(|arch| is_name(arch))
+                        .map(|arch| (arch.into(), manifest))
+                        .collect();
+                    return Ok(ImageRecord {
+                        config,
+                        layers,
+                        documents,
+                        other_layers: Vec::new(),
+                        manifests,
+                    }
+                    .without_repetitions());
                 }
             }
         }
@@ -107,19 +130,30 @@ impl ImageRecord {
         self.documents.iter().chain(&self.layers).chain(&self.other_layers)
     }
 
-    /// If a layer occurs several times, keeps only its topmost occurrence, because overlayfs refuses to use a folder twice. (Builders often
-    /// produce the same empty layer several times.) The topmost occurrence repeats the changes of the lower ones, so the container's files
-    /// stay the same.
+    /// If a layer occurs several times, keeps only its topmost occurrence, because overlayfs
+    /// refuses to use a folder twice. (Builders often produce the same empty layer several times.)
+    /// The topmost occurrence repeats the changes of the lower ones, so the container's files stay
+    /// the same.
     fn without_repetitions(mut self) -> ImageRecord {
         let digests = std::mem::take(&mut self.config.layers);
         let is_last = |index: usize| !digests[index + 1..].contains(&digests[index]);
-        self.layers = self.layers.into_iter().enumerate().filter(|(index, _)| is_last(*index)).map(|(_, blob)| blob).collect();
-        self.config.layers = (0..digests.len()).filter(|index| is_last(*index)).map(|index| digests[index]).collect();
+        self.layers = self
+            .layers
+            .into_iter()
+            .enumerate()
+            .filter(|(index, _)| is_last(*index))
+            .map(|(_, blob)| blob)
+            .collect();
+        self.config.layers = (0..digests.len())
+            .filter(|index| is_last(*index))
+            .map(|index| digests[index])
+            .collect();
         self
     }
 }
 
-/// The settings of an image. The leader asks this for all nodes, so an image for another processor than its own must do as well.
+/// The settings of an image. The leader asks this for all nodes, so an image for another processor
+/// than its own must do as well.
 ///
 /// # Errors
 /// A document cannot be read, or is malformed.
@@ -129,9 +163,18 @@ pub(crate) fn config_of(
 ) -> Result<ImageConfig, ImageStoreError> {
     for _ in 0..MANIFESTS_MAX {
         match parse(&read(Document::Manifest(digest))?)? {
-            Manifest::Index(choices) => digest = choose(&choices, &Platform::here()).or_else(|why| choices.first().ok_or(why))?.blob.digest,
+            Manifest::Index(choices) => {
+                digest = choose(&choices, &Platform::here())
+                    .or_else(|why| choices.first().ok_or(why))?
+                    .blob
+                    .digest
+            }
             Manifest::Image { config, layers } => {
-                return Ok(parse_config(&read(Document::Config(config.digest))?, layers.len(), None)?);
+                return Ok(parse_config(
+                    &read(Document::Config(config.digest))?,
+                    layers.len(),
+                    None,
+                )?);
             }
         }
     }
@@ -148,8 +191,13 @@ pub(crate) fn platforms_of(
 ) -> Result<Vec<String>, ImageStoreError> {
     let platforms: Option<Vec<Platform>> = match parse(&read(Document::Manifest(digest))?)? {
         Manifest::Index(choices) => choices.into_iter().map(|choice| choice.platform).collect(),
-        Manifest::Image { config, .. } => serde_json::from_slice(&read(Document::Config(config.digest))?).ok().map(|one| vec![one]),
+        Manifest::Image { config, .. } => {
+            serde_json::from_slice(&read(Document::Config(config.digest))?)
+                .ok()
+                .map(|one| vec![one])
+        }
     };
-    let families: std::collections::BTreeSet<String> = platforms.iter().flatten().filter_map(Platform::family).collect();
+    let families: std::collections::BTreeSet<String> =
+        platforms.iter().flatten().filter_map(Platform::family).collect();
     Ok(families.into_iter().collect())
 }

@@ -1,7 +1,8 @@
 //! Reads from a registry (OCI distribution specification).
 //!
-//! Most registries require a bearer token even for public images. A registry answers the first request with 401, and names the server that
-//! issues tokens. If we send a login to that server, the token also gives access to the private images of that account.
+//! Most registries require a bearer token even for public images. A registry answers the first
+//! request with 401, and names the server that issues tokens. If we send a login to that server,
+//! the token also gives access to the private images of that account.
 //!
 //! A registry may redirect to another one, which then asks for a token of its own.
 
@@ -26,8 +27,10 @@ use ureq::{
     http::{HeaderMap, Method, Response, Uri, header},
 };
 
-const MANIFESTS: &str = "application/vnd.oci.image.index.v1+json, application/vnd.oci.image.manifest.v1+json, \
-    application/vnd.docker.distribution.manifest.list.v2+json, application/vnd.docker.distribution.manifest.v2+json";
+const MANIFESTS: &str = "application/vnd.oci.image.index.v1+json, \
+                         application/vnd.oci.image.manifest.v1+json, \
+                         application/vnd.docker.distribution.manifest.list.v2+json, \
+                         application/vnd.docker.distribution.manifest.v2+json";
 const TOKEN_BYTES_MAX: u64 = 256 * 1024;
 /// The time limit for downloading a complete manifest or token.
 const SMALL_ANSWER_MAX: Duration = Duration::from_secs(60);
@@ -60,7 +63,11 @@ impl Registry {
     ///
     /// # Errors
     /// A registry on this machine does not answer.
-    pub(super) fn open(name: ImageName, login: Option<RegistryLogin>, authorities: Option<&Path>) -> Result<Registry, HttpError> {
+    pub(super) fn open(
+        name: ImageName,
+        login: Option<RegistryLogin>,
+        authorities: Option<&Path>,
+    ) -> Result<Registry, HttpError> {
         let host = name.host();
         let http = Http::new(host, authorities);
         let scheme = if is_loopback(host) && !http.is_encrypted(host)? { "http" } else { "https" };
@@ -68,7 +75,8 @@ impl Registry {
         Ok(Registry { http, name, login, base, authorizations: Mutex::default() })
     }
 
-    /// A mirror of the image's registry. `url` has passed `name::mirror`. It never gets the registry's login.
+    /// A mirror of the image's registry. `url` has passed `name::mirror`. It never gets the
+    /// registry's login.
     pub(super) fn mirror(url: &str, name: &ImageName, authorities: Option<&Path>) -> Registry {
         let host = url.split('/').nth(2).unwrap_or_default();
         let http = Http::new(host, authorities);
@@ -82,13 +90,15 @@ impl Registry {
         }
     }
 
-    /// Returns the digest to which the image's tag currently refers, or `None` if the registry's answer does not include it. This is a HEAD
-    /// request, which does not count against the download limit of Docker Hub.
+    /// Returns the digest to which the image's tag currently refers, or `None` if the registry's
+    /// answer does not include it. This is a HEAD request, which does not count against the
+    /// download limit of Docker Hub.
     ///
     /// # Errors
     /// The registry does not answer, or refuses the request.
     pub(super) fn resolve(&self) -> Result<Option<Digest>, HttpError> {
-        let response = self.ask(&Method::HEAD, &format!("manifests/{}", self.name.reference()), MANIFESTS, 0)?;
+        let response =
+            self.ask(&Method::HEAD, &format!("manifests/{}", self.name.reference()), MANIFESTS, 0)?;
         let name = header::HeaderName::from_static("docker-content-digest");
         Ok(text(response.headers(), name).and_then(|digest| digest.parse().ok()))
     }
@@ -98,47 +108,84 @@ impl Registry {
     /// # Errors
     /// The registry does not answer, or refuses the request.
     pub(super) fn manifest(&self, reference: &str) -> Result<Vec<u8>, HttpError> {
-        let mut response = self.ask(&Method::GET, &format!("manifests/{reference}"), MANIFESTS, 0)?;
+        let mut response =
+            self.ask(&Method::GET, &format!("manifests/{reference}"), MANIFESTS, 0)?;
         let most = IMAGE_MANIFEST_BYTES_MAX as u64;
         let json = read(&mut response, most + 1).map_err(HttpError::temporary)?;
-        if json.len() as u64 > most { Err(HttpError::Permanent(format!("its manifest has more than {most} bytes"))) } else { Ok(json) }
+        if json.len() as u64 > most {
+            Err(HttpError::Permanent(format!("its manifest has more than {most} bytes")))
+        } else {
+            Ok(json)
+        }
     }
 
-    /// Starts to download a blob at the offset `from`. Also returns how many bytes were actually skipped: `from`, or 0 if the registry
-    /// ignored the range.
+    /// Starts to download a blob at the offset `from`. Also returns how many bytes were actually
+    /// skipped: `from`, or 0 if the registry ignored the range.
     ///
     /// # Errors
     /// The registry does not answer, or refuses the request.
-    pub(super) fn blob(&self, digest: Digest, from: u64) -> Result<(BodyReader<'static>, u64), HttpError> {
+    pub(super) fn blob(
+        &self,
+        digest: Digest,
+        from: u64,
+    ) -> Result<(BodyReader<'static>, u64), HttpError> {
         let response = self.ask(&Method::GET, &format!("blobs/{digest}"), "*/*", from)?;
         let range = text(response.headers(), header::CONTENT_RANGE).unwrap_or_default();
-        let begins = range.strip_prefix("bytes ").and_then(|range| range.split('-').next()?.parse::<u64>().ok());
+        let begins = range
+            .strip_prefix("bytes ")
+            .and_then(|range| range.split('-').next()?.parse::<u64>().ok());
         let left_out = match (response.status().as_u16(), begins) {
             (206, Some(begins)) if begins == from => from,
             (206, _) => {
-                return Err(HttpError::temporary(format!("{} sent the wrong part of a blob", self.name.registry)));
+                return Err(HttpError::temporary(format!(
+                    "{} sent the wrong part of a blob",
+                    self.name.registry
+                )));
             }
             _ => 0,
         };
         Ok((response.into_body().into_reader(), left_out))
     }
 
-    fn send(&self, method: &Method, path: &str, accept: &str, from: u64) -> Result<(Response<Body>, Uri), HttpError> {
-        let authorizations = self.authorizations.lock().unwrap_or_else(PoisonError::into_inner).clone();
-        self.http.send(&HttpRequest { method, url: &format!("{}/{path}", self.base), accept, authorizations: &authorizations, from })
+    fn send(
+        &self,
+        method: &Method,
+        path: &str,
+        accept: &str,
+        from: u64,
+    ) -> Result<(Response<Body>, Uri), HttpError> {
+        let authorizations =
+            self.authorizations.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        self.http.send(&HttpRequest {
+            method,
+            url: &format!("{}/{path}", self.base),
+            accept,
+            authorizations: &authorizations,
+            from,
+        })
     }
 
-    fn ask(&self, method: &Method, path: &str, accept: &str, from: u64) -> Result<Response<Body>, HttpError> {
+    fn ask(
+        &self,
+        method: &Method,
+        path: &str,
+        accept: &str,
+        from: u64,
+    ) -> Result<Response<Body>, HttpError> {
         let mut logged_in = Vec::new();
         loop {
             let (mut response, at) = self.send(method, path, accept, from)?;
             let host = host_of(&at);
             match response.status().as_u16() {
                 200 | 206 => return Ok(response),
-                // Tokens expire after a few minutes. So the first 401 of a server might just mean that we need a new token.
+                // Tokens expire after a few minutes. So the first 401 of a server might just mean
+                // that we need a new token.
                 401 if !logged_in.contains(&host) && logged_in.len() < LOGINS_MAX => {
                     let new = self.log_in(response.headers(), &at, self.basic(&host, path)?)?;
-                    self.authorizations.lock().unwrap_or_else(PoisonError::into_inner).insert(host.clone(), new);
+                    self.authorizations
+                        .lock()
+                        .unwrap_or_else(PoisonError::into_inner)
+                        .insert(host.clone(), new);
                     logged_in.push(host);
                 }
                 status => return Err(self.refusal(status, path, &mut response)),
@@ -146,12 +193,15 @@ impl Registry {
         }
     }
 
-    /// The login for the server at which a request for `path` has ended. The stored login is for the registry, and for a server to which it
-    /// leaves its manifests. A server that only stores blobs does not get it.
+    /// The login for the server at which a request for `path` has ended. The stored login is for
+    /// the registry, and for a server to which it leaves its manifests. A server that only stores
+    /// blobs does not get it.
     fn basic(&self, host: &str, path: &str) -> Result<Option<String>, HttpError> {
         let Some(RegistryLogin { user, password }) = &self.login else {
             let region = ecr::region_of(host).filter(|_| host == self.name.registry);
-            return region.map(|region| Ok(format!("Basic {}", ecr::token(host, region)?))).transpose();
+            return region
+                .map(|region| Ok(format!("Basic {}", ecr::token(host, region)?)))
+                .transpose();
         };
         let manifest = format!("manifests/{}", self.name.reference());
         let is_registry = host == self.name.host()
@@ -161,21 +211,43 @@ impl Registry {
     }
 
     /// Returns the value of the `Authorization` header that the server at this URL asks for.
-    fn log_in(&self, headers: &HeaderMap, at: &Uri, basic: Option<String>) -> Result<String, HttpError> {
-        let offered = headers.get_all(header::WWW_AUTHENTICATE).into_iter().filter_map(|offer| Challenge::parse(offer.to_str().ok()?));
-        let challenge = offered.max_by_key(|offer| offer.is_bearer).ok_or_else(|| self.needs_login())?;
+    fn log_in(
+        &self,
+        headers: &HeaderMap,
+        at: &Uri,
+        basic: Option<String>,
+    ) -> Result<String, HttpError> {
+        let offered = headers
+            .get_all(header::WWW_AUTHENTICATE)
+            .into_iter()
+            .filter_map(|offer| Challenge::parse(offer.to_str().ok()?));
+        let challenge =
+            offered.max_by_key(|offer| offer.is_bearer).ok_or_else(|| self.needs_login())?;
         if !challenge.is_bearer {
             return basic.ok_or_else(|| self.needs_login());
         }
         // After a redirect, the repository may have another name.
-        let repository = at.path().strip_prefix("/v2/").and_then(|path| path.rsplitn(3, '/').nth(2)).unwrap_or(&self.name.repository);
+        let repository = at
+            .path()
+            .strip_prefix("/v2/")
+            .and_then(|path| path.rsplitn(3, '/').nth(2))
+            .unwrap_or(&self.name.repository);
         let scope = challenge.scope.unwrap_or_else(|| format!("repository:{repository}:pull"));
-        let service = challenge.service.map(|service| format!("service={}&", encode(&service))).unwrap_or_default();
+        let service = challenge
+            .service
+            .map(|service| format!("service={}&", encode(&service)))
+            .unwrap_or_default();
         let sign = if challenge.realm.contains('?') { '&' } else { '?' };
         let url = format!("{}{sign}{service}scope={}", challenge.realm, encode(&scope));
-        let authorizations = &url.parse().ok().map(|uri| host_of(&uri)).zip(basic).into_iter().collect();
-        let (mut response, _) =
-            self.http.send(&HttpRequest { method: &Method::GET, url: &url, accept: "application/json", authorizations, from: 0 })?;
+        let authorizations =
+            &url.parse().ok().map(|uri| host_of(&uri)).zip(basic).into_iter().collect();
+        let (mut response, _) = self.http.send(&HttpRequest {
+            method: &Method::GET,
+            url: &url,
+            accept: "application/json",
+            authorizations,
+            from: 0,
+        })?;
         match response.status().as_u16() {
             200 => {}
             400 | 401 | 403 => return Err(self.needs_login()),
@@ -187,21 +259,30 @@ impl Registry {
             access_token: Option<String>,
         }
         let json = read(&mut response, TOKEN_BYTES_MAX).map_err(HttpError::temporary)?;
-        let answer = serde_json::from_slice::<Answer>(&json).ok().and_then(|answer| answer.token.or(answer.access_token));
-        answer.map(|token| format!("Bearer {token}")).ok_or_else(|| HttpError::Permanent(format!("{} sent no token", self.name.registry)))
+        let answer = serde_json::from_slice::<Answer>(&json)
+            .ok()
+            .and_then(|answer| answer.token.or(answer.access_token));
+        answer
+            .map(|token| format!("Bearer {token}"))
+            .ok_or_else(|| HttpError::Permanent(format!("{} sent no token", self.name.registry)))
     }
 
     fn needs_login(&self) -> HttpError {
         let ImageName { registry, .. } = &self.name;
         match &self.login {
-            Some(login) => HttpError::LoginRefused(format!("login refused: {registry} does not let `{}` read {}", login.user, self.name)),
-            None if ecr::region_of(registry).is_some() => {
-                HttpError::LoginRefused(format!("login refused: {registry} does not let this node read {}; {}", self.name, ecr::RIGHTS))
-            }
+            Some(login) => HttpError::LoginRefused(format!(
+                "login refused: {registry} does not let `{}` read {}",
+                login.user, self.name
+            )),
+            None if ecr::region_of(registry).is_some() => HttpError::LoginRefused(format!(
+                "login refused: {registry} does not let this node read {}; {}",
+                self.name,
+                ecr::RIGHTS
+            )),
             // Registries do not tell anonymous clients which private images exist.
             None => HttpError::Permanent(format!(
-                "login needed: {registry} does not show {} to everyone, or there is no such image; `disco secret set registry/{registry}` \
-                 stores a login",
+                "login needed: {registry} does not show {} to everyone, or there is no such \
+                 image; `disco secret set registry/{registry}` stores a login",
                 self.name
             )),
         }
@@ -210,24 +291,37 @@ impl Registry {
     fn refusal(&self, status: u16, path: &str, response: &mut Response<Body>) -> HttpError {
         let name = &self.name;
         let registry = &self.name.registry;
-        let wait = text(response.headers(), header::RETRY_AFTER).and_then(|seconds| seconds.parse().ok()).map(Duration::from_secs);
+        let wait = text(response.headers(), header::RETRY_AFTER)
+            .and_then(|seconds| seconds.parse().ok())
+            .map(Duration::from_secs);
         match status {
             401 | 403 => self.needs_login(),
-            404 if path.starts_with("manifests/") => HttpError::Permanent(match (&name.digest, &name.tag) {
-                (None, Some(tag)) => format!("no such tag: {registry} has no `{tag}` of {}", name.repository),
-                _ => format!("no such image: {registry} has no {name}"),
-            }),
+            404 if path.starts_with("manifests/") => {
+                HttpError::Permanent(match (&name.digest, &name.tag) {
+                    (None, Some(tag)) => {
+                        format!("no such tag: {registry} has no `{tag}` of {}", name.repository)
+                    }
+                    _ => format!("no such image: {registry} has no {name}"),
+                })
+            }
             429 => HttpError::Temporary {
-                why: format!("{registry} limits how much this address may fetch (rate limit); wait, or use a login to get a higher limit"),
+                why: format!(
+                    "{registry} limits how much this address may fetch (rate limit); wait, or use \
+                     a login to get a higher limit"
+                ),
                 wait,
             },
-            408 | 500..=599 => HttpError::Temporary { why: format!("{registry} answers {status}{}", reason(response)), wait },
+            408 | 500..=599 => HttpError::Temporary {
+                why: format!("{registry} answers {status}{}", reason(response)),
+                wait,
+            },
             _ => HttpError::Permanent(format!("{registry} answers {status}{}", reason(response))),
         }
     }
 }
 
-/// Returns the registry's error message with the prefix `: `, or an empty string if the response has no message.
+/// Returns the registry's error message with the prefix `: `, or an empty string if the response
+/// has no message.
 fn reason(response: &mut Response<Body>) -> String {
     #[derive(Deserialize)]
     struct Answer {
@@ -237,7 +331,9 @@ fn reason(response: &mut Response<Body>) -> String {
     struct Reason {
         message: String,
     }
-    let answer = read(response, ERROR_BYTES_MAX).ok().and_then(|json| serde_json::from_slice::<Answer>(&json).ok());
+    let answer = read(response, ERROR_BYTES_MAX)
+        .ok()
+        .and_then(|json| serde_json::from_slice::<Answer>(&json).ok());
     let reason = answer.and_then(|answer| answer.errors.into_iter().next());
     reason.map(|reason| format!(": {:.200}", reason.message.escape_debug())).unwrap_or_default()
 }
@@ -262,7 +358,8 @@ impl Challenge {
     /// Reads `Bearer realm="…",service="…",scope="…"`, or the same with `Basic`.
     fn parse(text: &str) -> Option<Challenge> {
         let (scheme, mut rest) = text.trim().split_once(' ').unwrap_or((text, ""));
-        let mut challenge = Challenge { is_bearer: scheme.eq_ignore_ascii_case("bearer"), ..Challenge::default() };
+        let mut challenge =
+            Challenge { is_bearer: scheme.eq_ignore_ascii_case("bearer"), ..Challenge::default() };
         if !challenge.is_bearer && !scheme.eq_ignore_ascii_case("basic") {
             return None;
         }
@@ -286,7 +383,9 @@ impl Challenge {
 /// Encodes a value for the query of a URL (RFC 3986, section 2.1).
 fn encode(text: &str) -> String {
     let letter = |byte: u8| match byte {
-        b'a'..=b'z' | b'A'..=b'Z' | b'0'..=b'9' | b'-' | b'.' | b'_' | b'~' => char::from(byte).to_string(),
+        b'a'..=b'z' | b'A'..=b'Z' | b'0'..=b'9' | b'-' | b'.' | b'_' | b'~' => {
+            char::from(byte).to_string()
+        }
         _ => format!("%{byte:02X}"),
     };
     text.bytes().map(letter).collect()
@@ -298,8 +397,7 @@ mod tests {
 
     #[test]
     fn a_registry_says_how_to_log_in() {
-        let bearer =
-            r#"Bearer realm="https://auth.example/token",service="registry, main",scope="repository:a/b:pull,push",error="invalid_token""#;
+        let bearer = r#"Bearer realm="https://auth.example/token",service="registry, main",scope="repository:a/b:pull,push",error="invalid_token""#;
         let expected = Challenge {
             is_bearer: true,
             realm: "https://auth.example/token".into(),
@@ -308,11 +406,16 @@ mod tests {
         };
         assert_eq!(Challenge::parse(bearer), Some(expected));
         assert_eq!(
-            Challenge::parse("basic realm=x, charset=\"UTF-8\"").map(|challenge| (challenge.is_bearer, challenge.realm)),
+            Challenge::parse("basic realm=x, charset=\"UTF-8\"")
+                .map(|challenge| (challenge.is_bearer, challenge.realm)),
             Some((false, "x".into()))
         );
         assert_eq!(Challenge::parse("Digest realm=\"x\""), None);
-        assert_eq!(Challenge::parse("Bearer realm=\"x"), None, "a truncated challenge should be rejected");
+        assert_eq!(
+            Challenge::parse("Bearer realm=\"x"),
+            None,
+            "a truncated challenge should be rejected"
+        );
         assert_eq!(encode("repository:a/b:pull"), "repository%3Aa%2Fb%3Apull");
     }
 }

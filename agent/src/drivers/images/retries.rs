@@ -1,7 +1,7 @@
 //! Decides how long to keep retrying when the network fails.
 //!
-//! The time limit starts at the first failure, and is reset whenever the download makes progress. So a large layer eventually arrives even
-//! if the connection breaks repeatedly.
+//! The time limit starts at the first failure, and is reset whenever the download makes progress.
+//! So a large layer eventually arrives even if the connection breaks repeatedly.
 
 use super::http::HttpError;
 use std::time::{Duration, Instant};
@@ -27,7 +27,11 @@ impl RetryBudget {
     ///
     /// # Errors
     /// There is no point in trying again. The error is the reason for the last failure.
-    pub(crate) fn next_wait(&mut self, failure: HttpError, progress: u64) -> Result<Duration, String> {
+    pub(crate) fn next_wait(
+        &mut self,
+        failure: HttpError,
+        progress: u64,
+    ) -> Result<Duration, String> {
         let (why, wanted) = match failure {
             HttpError::Permanent(why) | HttpError::LoginRefused(why) => return Err(why),
             HttpError::Temporary { why, wait } => (why, wait),
@@ -51,10 +55,22 @@ mod tests {
         let most = Duration::from_secs(60);
         let mut patience = RetryBudget::new(most);
         let passing = |wait| HttpError::Temporary { why: "cut off".into(), wait };
-        let waits: Vec<_> = [1, 2, 2, 2, 3].map(|progress| patience.next_wait(passing(None), progress).map(|wait| wait.as_millis())).into();
+        let waits: Vec<_> = [1, 2, 2, 2, 3]
+            .map(|progress| {
+                patience.next_wait(passing(None), progress).map(|wait| wait.as_millis())
+            })
+            .into();
         assert_eq!(waits, [Ok(200), Ok(200), Ok(400), Ok(800), Ok(200)]);
-        assert_eq!(patience.next_wait(passing(Some(Duration::from_secs(9))), 3), Ok(Duration::from_secs(9)), "the server asked for 9 s");
-        assert_eq!(patience.next_wait(passing(Some(most * 2)), 3), Err("cut off".into()), "the requested wait exceeds the time limit");
+        assert_eq!(
+            patience.next_wait(passing(Some(Duration::from_secs(9))), 3),
+            Ok(Duration::from_secs(9)),
+            "the server asked for 9 s"
+        );
+        assert_eq!(
+            patience.next_wait(passing(Some(most * 2)), 3),
+            Err("cut off".into()),
+            "the requested wait exceeds the time limit"
+        );
         assert_eq!(patience.next_wait(HttpError::Permanent("gone".into()), 4), Err("gone".into()));
     }
 }

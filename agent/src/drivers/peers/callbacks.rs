@@ -1,9 +1,11 @@
-//! Lets managers send requests to a node that accepts no incoming connections, for example because it is behind a NAT router. We say that
-//! such a node "cannot be called". These requests are for logs, `disco exec`, upgrades and the data of volumes.
+//! Lets managers send requests to a node that accepts no incoming connections, for example because
+//! it is behind a NAT router. We say that such a node "cannot be called". These requests are for
+//! logs, `disco exec`, upgrades and the data of volumes.
 //!
-//! Such a node keeps a stream open to each manager. When a manager needs a connection, it sends a request on that stream, and the node
-//! opens a new connection to the manager (a callback, see `proto::Callbacks`). Raft messages and the reachability test never use callbacks.
-//! So the node keeps the state `unreachable` and is never made a manager.
+//! Such a node keeps a stream open to each manager. When a manager needs a connection, it sends a
+//! request on that stream, and the node opens a new connection to the manager (a callback, see
+//! `proto::Callbacks`). Raft messages and the reachability test never use callbacks. So the node
+//! keeps the state `unreachable` and is never made a manager.
 
 use super::Peers;
 use async_channel::{Receiver, Sender};
@@ -20,11 +22,11 @@ use tonic::Status;
 
 /// How many callback requests may be queued for one node.
 const WAITING_MAX: usize = 8;
-/// The streams are idle most of the time. Pings at this interval detect a lost manager, and keep the router's NAT entry for the connection
-/// alive.
+/// The streams are idle most of the time. Pings at this interval detect a lost manager, and keep
+/// the router's NAT entry for the connection alive.
 const PING_INTERVAL: Duration = Duration::from_secs(15);
-/// How long the streams stay open after a leader last asked for them. This bridges a change of leader, because a new leader needs some
-/// seconds to notice that it cannot call this node.
+/// How long the streams stay open after a leader last asked for them. This bridges a change of
+/// leader, because a new leader needs some seconds to notice that it cannot call this node.
 const KEPT_FOR: Duration = Duration::from_secs(60);
 
 #[derive(Default)]
@@ -32,7 +34,8 @@ pub(super) struct CallbackStreams {
     port: Callbacks,
     /// On a manager: the nodes that it reaches by callback.
     nodes: Mutex<BTreeMap<NodeId, Sender<CallbackId>>>,
-    /// On a node that cannot be called: the managers and their addresses, each with the future that reads its stream.
+    /// On a node that cannot be called: the managers and their addresses, each with the future that
+    /// reads its stream.
     managers: Mutex<BTreeMap<(NodeId, String), Task<()>>>,
     /// The last time a leader said that it cannot call this node.
     asked: Mutex<Option<Instant>>,
@@ -44,8 +47,9 @@ impl Peers {
         self.0.callbacks.port.clone()
     }
 
-    /// Returns the stream of callback requests for `node`. This manager reaches the node by callback until the receiver is dropped. If the
-    /// node already has a stream, that stream is closed.
+    /// Returns the stream of callback requests for `node`. This manager reaches the node by
+    /// callback until the receiver is dropped. If the node already has a stream, that stream is
+    /// closed.
     pub(crate) fn callback_requests(&self, node: NodeId) -> Receiver<CallbackId> {
         let (sender, requests) = async_channel::bounded(WAITING_MAX);
         let mut nodes = locked(&self.0.callbacks.nodes);
@@ -56,33 +60,62 @@ impl Peers {
         requests
     }
 
-    /// Returns a new channel that reaches the node by callback. Returns `None` if the node has no callback stream, in which case the caller
-    /// must connect to the node's address.
+    /// Returns a new channel that reaches the node by callback. Returns `None` if the node has no
+    /// callback stream, in which case the caller must connect to the node's address.
     pub(super) fn channel_by_callback(&self, node: NodeId, address: &str) -> Option<Channel> {
-        let requests = locked(&self.0.callbacks.nodes).get(&node).filter(|requests| !requests.is_closed())?.clone();
+        let requests = locked(&self.0.callbacks.nodes)
+            .get(&node)
+            .filter(|requests| !requests.is_closed())?
+            .clone();
         let tls = (self.0.tls)(ExpectedServer::Node(node));
-        Some(Channel::by_callback(self.0.spawner.clone(), address.to_owned(), tls, self.callbacks(), requests))
+        Some(Channel::by_callback(
+            self.0.spawner.clone(),
+            address.to_owned(),
+            tls,
+            self.callbacks(),
+            requests,
+        ))
     }
 
-    /// Opens or closes the streams to the managers, as instructed by the leader's answer to a report. This runs after each report, so a
-    /// broken stream is soon reopened.
+    /// Opens or closes the streams to the managers, as instructed by the leader's answer to a
+    /// report. This runs after each report, so a broken stream is soon reopened.
     ///
-    /// `reports`: the channel to the leader. The stream to the leader shares this channel, because the leader budgets for only one
-    /// connection per node.
-    pub(super) fn offer_callbacks(&self, own: NodeId, leader: NodeId, reports: &Channel, reply: &v1::ReportReply) {
+    /// `reports`: the channel to the leader. The stream to the leader shares this channel, because
+    /// the leader budgets for only one connection per node.
+    pub(super) fn offer_callbacks(
+        &self,
+        own: NodeId,
+        leader: NodeId,
+        reports: &Channel,
+        reply: &v1::ReportReply,
+    ) {
         let mut asked = locked(&self.0.callbacks.asked);
-        *asked = if reply.calls_back { Some(Instant::now()) } else { asked.filter(|at| at.elapsed() < KEPT_FOR) };
-        let managers = asked.and_then(|_| from_proto::peers(reply.managers.clone()).ok()).unwrap_or_default();
-        let others = managers.into_iter().filter(|manager| manager.node != own).map(|manager| (manager.node, manager.address));
+        *asked = if reply.calls_back {
+            Some(Instant::now())
+        } else {
+            asked.filter(|at| at.elapsed() < KEPT_FOR)
+        };
+        let managers =
+            asked.and_then(|_| from_proto::peers(reply.managers.clone()).ok()).unwrap_or_default();
+        let others = managers
+            .into_iter()
+            .filter(|manager| manager.node != own)
+            .map(|manager| (manager.node, manager.address));
         let managers: Vec<(NodeId, String)> = others.collect();
         let mut open = locked(&self.0.callbacks.managers);
         open.retain(|manager, reading| managers.contains(manager) && !reading.is_finished());
         for (manager, address) in managers {
             open.entry((manager, address.clone())).or_insert_with(|| {
-                let limits = ChannelLimits { ping_interval: PING_INTERVAL, ..ChannelLimits::default() };
+                let limits =
+                    ChannelLimits { ping_interval: PING_INTERVAL, ..ChannelLimits::default() };
                 let channel = match manager == leader {
                     true => reports.clone(),
-                    false => Channel::tcp(self.0.spawner.clone(), address, (self.0.tls)(ExpectedServer::Node(manager)), limits),
+                    false => Channel::tcp(
+                        self.0.spawner.clone(),
+                        address,
+                        (self.0.tls)(ExpectedServer::Node(manager)),
+                        limits,
+                    ),
                 };
                 let port = self.callbacks();
                 self.0.spawner.0.spawn(async move {
@@ -99,8 +132,15 @@ impl Peers {
 async fn answer(manager: &Channel, port: &Callbacks) -> Result<(), Status> {
     let mut requests = manager.peer_client().callbacks(v1::Done {}).await?.into_inner();
     while let Some(request) = requests.message().await? {
-        let id = request.id.as_slice().try_into().map_err(|_| Status::invalid_argument("the id of a callback has the wrong length"))?;
-        let called = with_timeout(ChannelLimits::default().connect_timeout, port.call_back(manager.address(), id)).await;
+        let id =
+            request.id.as_slice().try_into().map_err(|_| {
+                Status::invalid_argument("the id of a callback has the wrong length")
+            })?;
+        let called = with_timeout(
+            ChannelLimits::default().connect_timeout,
+            port.call_back(manager.address(), id),
+        )
+        .await;
         if let Err(why) = called.unwrap_or_else(|| Err("no answer".to_owned().into())) {
             log::debug!("cannot call {} back: {why}", manager.address());
         }

@@ -1,6 +1,7 @@
 //! Gets images from other nodes, and tells other managers to copy images.
 //!
-//! Each image has a connection of its own. If images shared the connection with Raft messages, a large file would delay those messages.
+//! Each image has a connection of its own. If images shared the connection with Raft messages, a
+//! large file would delay those messages.
 
 use super::{Peers, keeping};
 use disco_model::base::{digest::Digest, ids::NodeId};
@@ -22,7 +23,8 @@ pub struct ImageSource {
 /// What a node says about an image.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ImageDocuments {
-    /// The digests and sizes of the image's index, manifest and configuration. Empty if the node cannot get the image.
+    /// The digests and sizes of the image's index, manifest and configuration. Empty if the node
+    /// cannot get the image.
     pub documents: Vec<(Digest, u64)>,
     /// Whether a user has pushed the image, in which case no registry has it.
     pub is_pushed: bool,
@@ -30,12 +32,23 @@ pub struct ImageDocuments {
 
 impl Peers {
     /// `only_here`: the node must not ask others for the image.
-    pub(crate) fn image_source(&self, node: NodeId, address: &str, image: Digest, only_here: bool) -> ImageSource {
-        ImageSource { node, image, only_here, channel: self.channel(address, ExpectedServer::Node(node)) }
+    pub(crate) fn image_source(
+        &self,
+        node: NodeId,
+        address: &str,
+        image: Digest,
+        only_here: bool,
+    ) -> ImageSource {
+        ImageSource {
+            node,
+            image,
+            only_here,
+            channel: self.channel(address, ExpectedServer::Node(node)),
+        }
     }
 
-    /// Makes a manager copy an image from another node. `from` is that node's id and address. The stream ends when the manager has the
-    /// whole image.
+    /// Makes a manager copy an image from another node. `from` is that node's id and address. The
+    /// stream ends when the manager has the whole image.
     ///
     /// # Errors
     /// The node's refusal, or `UNAVAILABLE` if it cannot be reached.
@@ -45,7 +58,11 @@ impl Peers {
         image: Digest,
         from: (NodeId, &str),
     ) -> Result<impl Stream<Item = Result<u32, Status>> + Send + 'static, Status> {
-        let request = v1::CopyImageRequest { digest: image.bytes().to_vec(), node: from.0.to_string(), address: from.1.to_owned() };
+        let request = v1::CopyImageRequest {
+            digest: image.bytes().to_vec(),
+            node: from.0.to_string(),
+            address: from.1.to_owned(),
+        };
         let progress = self.client(manager, address).copy_image(request).await?.into_inner();
         Ok(progress.map(|progress| progress.map(|progress| progress.percent)))
     }
@@ -57,15 +74,27 @@ impl ImageSource {
     pub async fn documents(&self) -> Result<ImageDocuments, Status> {
         let reply = self.channel.peer_client().image_documents(self.query()).await?.into_inner();
         let piece = |file: v1::FileInfo| Some((Digest::read(&file.digest)?, file.bytes));
-        Ok(ImageDocuments { documents: reply.documents.into_iter().filter_map(piece).collect(), is_pushed: reply.pushed })
+        Ok(ImageDocuments {
+            documents: reply.documents.into_iter().filter_map(piece).collect(),
+            is_pushed: reply.pushed,
+        })
     }
 
-    /// Downloads a file of the image, starting at `offset`. The stream may end before the end of the file.
+    /// Downloads a file of the image, starting at `offset`. The stream may end before the end of
+    /// the file.
     ///
     /// # Errors
     /// The node's refusal, or `UNAVAILABLE` if it cannot be reached.
-    pub async fn file(&self, file: Digest, offset: u64) -> Result<impl Stream<Item = Result<Vec<u8>, Status>> + Send + 'static, Status> {
-        let request = v1::ImageFileRequest { image: Some(self.query()), digest: file.bytes().to_vec(), offset };
+    pub async fn file(
+        &self,
+        file: Digest,
+        offset: u64,
+    ) -> Result<impl Stream<Item = Result<Vec<u8>, Status>> + Send + 'static, Status> {
+        let request = v1::ImageFileRequest {
+            image: Some(self.query()),
+            digest: file.bytes().to_vec(),
+            offset,
+        };
         let pieces = self.channel.peer_client().image_file(request).await?.into_inner();
         Ok(keeping(self.channel.clone(), pieces).map(|piece| piece.map(|piece| piece.data)))
     }

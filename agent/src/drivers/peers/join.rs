@@ -1,5 +1,5 @@
-//! Asks a seed node (a node whose address this node was given) to let this node join the cluster: builds the request and interprets the
-//! answer.
+//! Asks a seed node (a node whose address this node was given) to let this node join the cluster:
+//! builds the request and interprets the answer.
 
 use disco_model::{base::ids::NodeId, command::KINDS_KNOWN, query::ManagerAddress};
 use disco_pki::{JoinToken, PkiError, SignaturePurpose, TokenProof};
@@ -52,7 +52,8 @@ pub enum Answer {
     Silent(String),
 }
 
-/// Sends one join request. Without a token, it only finds out whether a server answers: the result is `OtherCa` or `Silent`.
+/// Sends one join request. Without a token, it only finds out whether a server answers: the result
+/// is `OtherCa` or `Silent`.
 pub async fn ask(
     spawner: &Spawner,
     address: &str,
@@ -88,16 +89,29 @@ pub async fn ask(
 /// Signs the request with the token, for this connection only.
 pub fn sign(token: &JoinToken, session: &Session, request: &v1::JoinRequest) -> v1::JoinRequest {
     let request = request.encode_to_vec();
-    let TokenProof { shown, signature } = token.sign(SignaturePurpose::Join { session, request: &request });
+    let TokenProof { shown, signature } =
+        token.sign(SignaturePurpose::Join { session, request: &request });
     let proof = v1::TokenProof { key: shown.key.0, signature, launch: shown.launch };
-    v1::JoinRequest { signed: Some(v1::SignedJoin { request, proof: Some(proof) }), ..Default::default() }
+    v1::JoinRequest {
+        signed: Some(v1::SignedJoin { request, proof: Some(proof) }),
+        ..Default::default()
+    }
 }
 
 fn admitted(reply: v1::JoinReply) -> JoinAccepted {
     // An invalid node id is not fatal: we can still try the address.
-    let address_of = |peer: v1::PeerAddress| ManagerAddress { node: peer.node.parse().ok(), address: peer.address };
+    let address_of = |peer: v1::PeerAddress| ManagerAddress {
+        node: peer.node.parse().ok(),
+        address: peer.address,
+    };
     let managers = reply.peers.into_iter().map(address_of).collect();
-    JoinAccepted { node: reply.node, cluster_name: reply.cluster, certificate: reply.certificate, ca: reply.ca, managers }
+    JoinAccepted {
+        node: reply.node,
+        cluster_name: reply.cluster,
+        certificate: reply.certificate,
+        ca: reply.ca,
+        managers,
+    }
 }
 
 fn refused(status: &Status) -> Answer {
@@ -106,18 +120,29 @@ fn refused(status: &Status) -> Answer {
         _ if is_final(status) => Answer::Never(status.message().to_owned()),
         _ if TransportError::verdict(status) == Some(&PkiError::OtherCa) => Answer::OtherCa,
         // A worker proves that the cluster exists, even if its managers are off.
-        _ if matches!(TransportError::verdict(status), Some(PkiError::NotAManager(_))) => Answer::NotNow(status.message().to_owned()),
+        _ if matches!(TransportError::verdict(status), Some(PkiError::NotAManager(_))) => {
+            Answer::NotNow(status.message().to_owned())
+        }
         "" => Answer::Silent(status.message().to_owned()),
         _ => Answer::NotNow(status.message().to_owned()),
     }
 }
 
-/// Whether the same request will never be accepted: the token is invalid, or the cluster does not want this node or its build. Two other
-/// failures are not final. One is a server with another CA, which never received the request. The other is a full cluster, which may have
-/// room later.
+/// Whether the same request will never be accepted: the token is invalid, or the cluster does not
+/// want this node or its build. Two other failures are not final. One is a server with another CA,
+/// which never received the request. The other is a full cluster, which may have room later.
 fn is_final(status: &Status) -> bool {
-    matches!(code_of(status), "token_unknown" | "token_expired" | "token_used" | "denied" | "invalid" | "removed" | "taken" | "too_old")
-        || matches!(status.code(), Code::InvalidArgument | Code::Unimplemented)
+    matches!(
+        code_of(status),
+        "token_unknown"
+            | "token_expired"
+            | "token_used"
+            | "denied"
+            | "invalid"
+            | "removed"
+            | "taken"
+            | "too_old"
+    ) || matches!(status.code(), Code::InvalidArgument | Code::Unimplemented)
 }
 
 #[cfg(test)]
@@ -127,7 +152,15 @@ mod tests {
 
     #[test]
     fn only_a_permanent_refusal_is_final() {
-        for code in ["token_expired", "token_used", "token_unknown", "removed", "taken", "too_old", "invalid"] {
+        for code in [
+            "token_expired",
+            "token_used",
+            "token_unknown",
+            "removed",
+            "taken",
+            "too_old",
+            "invalid",
+        ] {
             assert!(is_final(&refuse(code, "no")), "{code}");
         }
         for code in ["busy", "limit", "unavailable", "elsewhere", "internal", "stale"] {

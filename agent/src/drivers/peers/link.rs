@@ -1,8 +1,9 @@
 //! The stream of Raft messages to one node, with a short queue.
 //!
-//! The stream opens with the first message and stays open. When it breaks (for example, the kernel of a killed peer resets
-//! the connection), the link reports this to the replica at once and drops the queued messages. The next message opens the stream again,
-//! after a pause that doubles from 50 ms to 500 ms. Dropping is safe, because Raft repeats important messages.
+//! The stream opens with the first message and stays open. When it breaks (for example, the kernel
+//! of a killed peer resets the connection), the link reports this to the replica at once and drops
+//! the queued messages. The next message opens the stream again, after a pause that doubles from 50
+//! ms to 500 ms. Dropping is safe, because Raft repeats important messages.
 
 use crate::drivers::inbox::ReplicaHandle;
 use async_channel::{Receiver, Sender};
@@ -28,9 +29,11 @@ const QUEUE_BATCHES: usize = 64;
 const QUEUE_BYTES: usize = 512 * 1024;
 const PAUSE_MIN: Duration = Duration::from_millis(50);
 const PAUSE_MAX: Duration = Duration::from_millis(500);
-/// A stream that stayed open for this long counts as healthy. When such a stream breaks, the pause is reset to its minimum.
+/// A stream that stayed open for this long counts as healthy. When such a stream breaks, the pause
+/// is reset to its minimum.
 const HEALTHY: Duration = Duration::from_secs(1);
-/// The same reason is logged again only after a stream of this age. A call to a machine that is off takes seconds to fail.
+/// The same reason is logged again only after a stream of this age. A call to a machine that is off
+/// takes seconds to fail.
 const LOG_AGAIN: Duration = Duration::from_secs(30);
 
 /// The connection to one node. Dropping it closes the stream.
@@ -45,10 +48,22 @@ pub(super) struct PeerLink {
 }
 
 impl PeerLink {
-    pub(super) fn open(spawner: &Spawner, replica: ReplicaHandle, node: NodeId, address: &str, channel: Channel) -> PeerLink {
+    pub(super) fn open(
+        spawner: &Spawner,
+        replica: ReplicaHandle,
+        node: NodeId,
+        address: &str,
+        channel: Channel,
+    ) -> PeerLink {
         let (queue, waiting) = async_channel::bounded(QUEUE_BATCHES);
         let queued_bytes = Arc::new(AtomicUsize::new(0));
-        let carrier = Carrier { node, replica, channel: channel.clone(), waiting, queued_bytes: queued_bytes.clone() };
+        let carrier = Carrier {
+            node,
+            replica,
+            channel: channel.clone(),
+            waiting,
+            queued_bytes: queued_bytes.clone(),
+        };
         PeerLink {
             address: address.to_owned(),
             channel,
@@ -59,8 +74,8 @@ impl PeerLink {
         }
     }
 
-    /// Queues messages in batches, each small enough for one gRPC message. Returns `false` if the queue was full and at least one message
-    /// was dropped.
+    /// Queues messages in batches, each small enough for one gRPC message. Returns `false` if the
+    /// queue was full and at least one message was dropped.
     pub(super) fn push(&self, to: MemberId, messages: Vec<Vec<u8>>, clocks: ClockReadings) -> bool {
         let mut all_taken = true;
         let empty = || RaftBatch {
@@ -76,7 +91,8 @@ impl PeerLink {
         };
         let mut batch = empty();
         for message in messages {
-            if !batch.messages.is_empty() && bytes(&batch) + message.len() > RAFT_MESSAGE_BYTES_MAX {
+            if !batch.messages.is_empty() && bytes(&batch) + message.len() > RAFT_MESSAGE_BYTES_MAX
+            {
                 let full = std::mem::replace(&mut batch, empty());
                 all_taken &= self.push_batch(full);
             }
@@ -90,7 +106,8 @@ impl PeerLink {
         if self.queued_bytes.load(Ordering::Relaxed) + size > QUEUE_BYTES {
             return false;
         }
-        // Increase the counter before queueing the batch, because `Carrier` may take the batch and decrease the counter immediately.
+        // Increase the counter before queueing the batch, because `Carrier` may take the batch and
+        // decrease the counter immediately.
         self.queued_bytes.fetch_add(size, Ordering::Relaxed);
         let taken = self.queue.try_send(batch).is_ok();
         if !taken {
@@ -117,7 +134,10 @@ impl Carrier {
             self.queued_bytes.fetch_sub(bytes(&first), Ordering::Relaxed);
             let started = Instant::now();
             let ended = self.channel.peer_client().raft(self.stream(first)).await;
-            let why = ended.err().map_or_else(|| "the node ended the stream".to_owned(), |status| status.message().to_owned());
+            let why = ended.err().map_or_else(
+                || "the node ended the stream".to_owned(),
+                |status| status.message().to_owned(),
+            );
             if started.elapsed() > HEALTHY {
                 pause = PAUSE_MIN;
             }

@@ -1,8 +1,11 @@
-//! The gRPC connections (links) to other nodes: all requests and messages from this node to other nodes pass through here.
+//! The gRPC connections (links) to other nodes: all requests and messages from this node to other
+//! nodes pass through here.
 //!
-//! There is one channel to each node. It opens with the first message and closes after `IDLE_MAX` without traffic. Raft messages have their
-//! own stream with a short queue (`link`). When the queue is full, messages are dropped: Raft tolerates lost messages. Slow calls run as
-//! async tasks. When such a call finishes, it reports its result as exactly one `Input` to the replica (this node's cluster logic).
+//! There is one channel to each node. It opens with the first message and closes after `IDLE_MAX`
+//! without traffic. Raft messages have their own stream with a short queue (`link`). When the queue
+//! is full, messages are dropped: Raft tolerates lost messages. Slow calls run as async tasks. When
+//! such a call finishes, it reports its result as exactly one `Input` to the replica (this node's
+//! cluster logic).
 
 mod callbacks;
 mod images;
@@ -44,7 +47,8 @@ use tonic::Status;
 /// A link without traffic for this long is closed.
 const IDLE_MAX: Duration = Duration::from_secs(30);
 
-/// Time limit for the `program` call. It is long because the node test-runs a new program before accepting it.
+/// Time limit for the `program` call. It is long because the node test-runs a new program before
+/// accepting it.
 const PROGRAM_CHECKED_WITHIN: Duration = Duration::from_secs(40);
 
 /// Creates the TLS settings that accept only the expected peer.
@@ -98,21 +102,31 @@ impl Peers {
         }))
     }
 
-    /// Logs a warning once if `rejected` is set. That means that every node that we asked has rejected our certificate, or we have rejected
-    /// theirs. In that situation, this node cannot rejoin without an administrator's help.
+    /// Logs a warning once if `rejected` is set. That means that every node that we asked has
+    /// rejected our certificate, or we have rejected theirs. In that situation, this node cannot
+    /// rejoin without an administrator's help.
     fn note_rejected(&self, rejected: bool, why: &str) {
         let was = self.0.rejected.swap(rejected, Ordering::Relaxed);
         if rejected && !was {
             log::warn!(
-                "this node and the other nodes do not accept each other's certificates: {why}. If the certificate authority was replaced \
-                 while this node was down, remove the node with `disco node rm`, then let it join again with an empty data dir"
+                "this node and the other nodes do not accept each other's certificates: {why}. If \
+                 the certificate authority was replaced while this node was down, remove the node \
+                 with `disco node rm`, then let it join again with an empty data dir"
             );
         }
     }
 
-    /// Queues Raft messages for a member, together with the current readings of this node's clocks. If the queue is full, the messages that
-    /// do not fit are dropped, and the node is reported unreachable.
-    pub fn send(&self, node: NodeId, address: &str, to: MemberId, messages: Vec<Vec<u8>>, clocks: ClockReadings) {
+    /// Queues Raft messages for a member, together with the current readings of this node's clocks.
+    /// If the queue is full, the messages that do not fit are dropped, and the node is reported
+    /// unreachable.
+    pub fn send(
+        &self,
+        node: NodeId,
+        address: &str,
+        to: MemberId,
+        messages: Vec<Vec<u8>>,
+        clocks: ClockReadings,
+    ) {
         let all_taken = self.with_link(node, address, |link| link.push(to, messages, clocks));
         if !all_taken {
             self.0.replica.report(Input::Unreachable { node });
@@ -120,7 +134,14 @@ impl Peers {
     }
 
     /// Streams a snapshot. Reports the result as `SnapshotSent`.
-    pub fn send_snapshot(&self, node: NodeId, address: &str, to: MemberId, message: Vec<u8>, data: Arc<Vec<u8>>) {
+    pub fn send_snapshot(
+        &self,
+        node: NodeId,
+        address: &str,
+        to: MemberId,
+        message: Vec<u8>,
+        data: Arc<Vec<u8>>,
+    ) {
         let client = self.client(node, address);
         let replica = self.0.replica.clone();
         self.spawn(async move {
@@ -148,7 +169,11 @@ impl Peers {
         let mut client = self.client(node, address);
         let replica = self.0.replica.clone();
         self.spawn(async move {
-            let ok = accepted("take the seat from", node, client.discharge(v1::RemoveMemberRequest { member: member.0 }).await);
+            let ok = accepted(
+                "take the seat from",
+                node,
+                client.discharge(v1::RemoveMemberRequest { member: member.0 }).await,
+            );
             replica.report(Input::MemberRemoved { node, member, ok });
         });
     }
@@ -157,14 +182,21 @@ impl Peers {
     pub(crate) fn invite(&self, node: NodeId, address: &str, to: String) {
         let channel = self.channel(address, ExpectedServer::Node(node));
         self.spawn(async move {
-            if let Err(status) = channel.peer_client().invite(v1::Invitation { address: to }).await {
+            if let Err(status) = channel.peer_client().invite(v1::Invitation { address: to }).await
+            {
                 log::debug!("cannot invite node {node}: {}", status.message());
             }
         });
     }
 
-    /// Sends this node's regular report to the first manager that answers. Reports the result as `ReportAnswered` or `Removed`.
-    pub fn report(&self, report: NodeReport, try_in_order: Vec<ManagerAddress>, others: Vec<ManagerAddress>) {
+    /// Sends this node's regular report to the first manager that answers. Reports the result as
+    /// `ReportAnswered` or `Removed`.
+    pub fn report(
+        &self,
+        report: NodeReport,
+        try_in_order: Vec<ManagerAddress>,
+        others: Vec<ManagerAddress>,
+    ) {
         let peers = self.clone();
         self.spawn(async move {
             let outcome = report::send(&peers, &report, try_in_order, others).await;
@@ -176,11 +208,20 @@ impl Peers {
     ///
     /// # Errors
     /// The leader's refusal, or `UNAVAILABLE` if it cannot be reached.
-    pub async fn forward(&self, leader: NodeId, address: &str, request: v1::ForwardRequest) -> Result<v1::ForwardReply, Status> {
-        let runs_a_script = matches!(request.request, Some(v1::forward_request::Request::Plan(_) | v1::forward_request::Request::Eval(_)));
+    pub async fn forward(
+        &self,
+        leader: NodeId,
+        address: &str,
+        request: v1::ForwardRequest,
+    ) -> Result<v1::ForwardReply, Status> {
+        let runs_a_script = matches!(
+            request.request,
+            Some(v1::forward_request::Request::Plan(_) | v1::forward_request::Request::Eval(_))
+        );
         let mut request = tonic::Request::new(request);
         if runs_a_script {
-            // Extend the timeout, because the leader lets a script run longer than the link's default timeout.
+            // Extend the timeout, because the leader lets a script run longer than the link's
+            // default timeout.
             request.set_timeout(Duration::from_millis(SCRIPT_HOOK_MS_MAX));
         }
         Ok(self.client(leader, address).forward(request).await?.into_inner())
@@ -190,7 +231,12 @@ impl Peers {
     ///
     /// # Errors
     /// The manager's refusal, or `UNAVAILABLE` if it cannot be reached.
-    pub async fn renew(&self, manager: NodeId, address: &str, csr: Vec<u8>) -> Result<Vec<u8>, Status> {
+    pub async fn renew(
+        &self,
+        manager: NodeId,
+        address: &str,
+        csr: Vec<u8>,
+    ) -> Result<Vec<u8>, Status> {
         let mut client = self.client(manager, address);
         Ok(client.renew(v1::RenewRequest { csr }).await?.into_inner().certificate)
     }
@@ -199,7 +245,12 @@ impl Peers {
     ///
     /// # Errors
     /// The node's refusal, or `UNAVAILABLE` if it cannot be reached.
-    pub async fn program(&self, node: NodeId, address: &str, asked: v1::ProgramRequest) -> Result<v1::ProgramReply, Status> {
+    pub async fn program(
+        &self,
+        node: NodeId,
+        address: &str,
+        asked: v1::ProgramRequest,
+    ) -> Result<v1::ProgramReply, Status> {
         let mut request = tonic::Request::new(asked);
         request.set_timeout(PROGRAM_CHECKED_WITHIN);
         Ok(self.request_client(node, address).program(request).await?.into_inner())
@@ -207,7 +258,11 @@ impl Peers {
 
     /// The processor of a node, as Rust names it. `None`: the node does not answer.
     pub(crate) async fn architecture(&self, node: NodeId, address: &str) -> Option<String> {
-        let look = v1::ProgramRequest { node: node.to_string(), step: "look".into(), ..Default::default() };
+        let look = v1::ProgramRequest {
+            node: node.to_string(),
+            step: "look".into(),
+            ..Default::default()
+        };
         Some(self.program(node, address, look).await.ok()?.arch)
     }
 
@@ -215,11 +270,24 @@ impl Peers {
     ///
     /// # Errors
     /// The node's refusal, or `UNAVAILABLE` if it cannot be reached.
-    pub async fn keep_program(&self, node: NodeId, address: &str, sha256: String, program: OutgoingArtifact) -> Result<(), Status> {
+    pub async fn keep_program(
+        &self,
+        node: NodeId,
+        address: &str,
+        sha256: String,
+        program: OutgoingArtifact,
+    ) -> Result<(), Status> {
         let first = v1::ProgramPiece { sha256, total: program.length, data: Vec::new() };
-        // If a piece cannot be read, end the stream: the node then refuses the program because it is incomplete.
-        let rest = program.chunks.map_while(Result::ok).map(|piece| v1::ProgramPiece { data: piece.to_vec(), ..Default::default() });
-        self.request_client(node, address).keep_program(stream::once(first).chain(rest)).await.map(drop)
+        // If a piece cannot be read, end the stream: the node then refuses the program because it
+        // is incomplete.
+        let rest = program
+            .chunks
+            .map_while(Result::ok)
+            .map(|piece| v1::ProgramPiece { data: piece.to_vec(), ..Default::default() });
+        self.request_client(node, address)
+            .keep_program(stream::once(first).chain(rest))
+            .await
+            .map(drop)
     }
 
     /// Returns the spawner on which the links run their async tasks.
@@ -237,13 +305,19 @@ impl Peers {
         address: &str,
         wanted: v1::LogsRequest,
     ) -> Result<impl Stream<Item = Result<v1::LogLine, Status>> + Send + 'static, Status> {
-        // A separate connection, as in `task_exec`: the lines that a slow reader leaves unread would block all other answers of the node.
+        // A separate connection, as in `task_exec`: the lines that a slow reader leaves unread
+        // would block all other answers of the node.
         let channel = self.separate_channel(node, address);
         let lines = channel.peer_client().task_logs(wanted).await?.into_inner();
         Ok(keeping(channel, lines))
     }
 
-    pub(crate) async fn machine(&self, node: NodeId, address: &str, asked: v1::MachineRequest) -> Result<v1::MachineReply, Status> {
+    pub(crate) async fn machine(
+        &self,
+        node: NodeId,
+        address: &str,
+        asked: v1::MachineRequest,
+    ) -> Result<v1::MachineReply, Status> {
         Ok(self.request_client(node, address).node_machine(asked).await?.into_inner())
     }
 
@@ -255,7 +329,8 @@ impl Peers {
         Ok(self.request_client(node, address).node_usage(v1::Done {}).await?.into_inner())
     }
 
-    /// Works on the data of a volume on another node. This uses a separate connection, as `task_exec` does.
+    /// Works on the data of a volume on another node. This uses a separate connection, as
+    /// `task_exec` does.
     ///
     /// # Errors
     /// The node's refusal, or `UNAVAILABLE` if it cannot be reached.
@@ -287,8 +362,8 @@ impl Peers {
 
     /// Runs a program in the environment of a task on another node.
     ///
-    /// This uses a separate connection. On a shared connection, unread input or output would block the Raft messages between
-    /// these nodes.
+    /// This uses a separate connection. On a shared connection, unread input or output would block
+    /// the Raft messages between these nodes.
     ///
     /// # Errors
     /// The node's refusal, or `UNAVAILABLE` if it cannot be reached.
@@ -303,7 +378,8 @@ impl Peers {
         Ok(keeping(channel, output))
     }
 
-    /// Connects to a port of a task on another node. This uses a separate connection, as `task_exec` does.
+    /// Connects to a port of a task on another node. This uses a separate connection, as
+    /// `task_exec` does.
     ///
     /// # Errors
     /// The node's refusal, or `UNAVAILABLE` if it cannot be reached.
@@ -329,14 +405,17 @@ impl Peers {
         channel.peer_client()
     }
 
-    /// Like `client`, but this also reaches a node that accepts no incoming connections (see `callbacks`).
+    /// Like `client`, but this also reaches a node that accepts no incoming connections (see
+    /// `callbacks`).
     fn request_client(&self, node: NodeId, address: &str) -> PeerClient<Channel> {
-        self.channel_by_callback(node, address).map_or_else(|| self.client(node, address), |channel| channel.peer_client())
+        self.channel_by_callback(node, address)
+            .map_or_else(|| self.client(node, address), |channel| channel.peer_client())
     }
 
     /// Opens a new channel to a node. Uses a callback if the node accepts no incoming connections.
     fn separate_channel(&self, node: NodeId, address: &str) -> Channel {
-        self.channel_by_callback(node, address).unwrap_or_else(|| self.channel(address, ExpectedServer::Node(node)))
+        self.channel_by_callback(node, address)
+            .unwrap_or_else(|| self.channel(address, ExpectedServer::Node(node)))
     }
 
     /// The link to a node. Opens a new one if there is none, or if the node's address has changed.
@@ -357,7 +436,8 @@ impl Peers {
 
     /// The channel for reports. It is kept until a report goes to another node.
     fn channel_to(&self, visit: &ReportTarget) -> Channel {
-        let mut reporting = self.0.reporting.lock().expect("no code that holds this lock can panic");
+        let mut reporting =
+            self.0.reporting.lock().expect("no code that holds this lock can panic");
         match &*reporting {
             Some((known, channel)) if known == visit => channel.clone(),
             _ => {
@@ -369,7 +449,12 @@ impl Peers {
     }
 
     fn channel(&self, address: &str, expected: ExpectedServer) -> Channel {
-        Channel::tcp(self.0.spawner.clone(), address.to_owned(), (self.0.tls)(expected), ChannelLimits::default())
+        Channel::tcp(
+            self.0.spawner.clone(),
+            address.to_owned(),
+            (self.0.tls)(expected),
+            ChannelLimits::default(),
+        )
     }
 
     fn links(&self) -> MutexGuard<'_, BTreeMap<NodeId, PeerLink>> {

@@ -1,8 +1,8 @@
 //! Tests whether a node accepts connections at its address.
 //!
-//! Each test makes a new connection, because an existing connection would not prove that the port is still reachable. The test sends a
-//! small request and then a large request. The large request detects a wrong MTU on the path, which lets small packets through but drops
-//! large ones.
+//! Each test makes a new connection, because an existing connection would not prove that the port
+//! is still reachable. The test sends a small request and then a large request. The large request
+//! detects a wrong MTU on the path, which lets small packets through but drops large ones.
 
 use super::Peers;
 use disco_model::{
@@ -26,7 +26,10 @@ impl Peers {
         self.spawn(async move {
             let obstacle = match echo(&channel, 0).await {
                 Err(status) => obstacle_of(&status, UnreachableCause::NoConnection),
-                Ok(()) => echo(&channel, LARGE_BYTES).await.err().and_then(|status| obstacle_of(&status, UnreachableCause::LargePackets)),
+                Ok(()) => echo(&channel, LARGE_BYTES)
+                    .await
+                    .err()
+                    .and_then(|status| obstacle_of(&status, UnreachableCause::LargePackets)),
             };
             if let Some(obstacle) = obstacle {
                 log::debug!("node {node} cannot be called at {address}: {obstacle:?}");
@@ -42,13 +45,16 @@ async fn echo(channel: &Channel, bytes: usize) -> Result<(), Status> {
     channel.peer_client().echo(request).await.map(drop)
 }
 
-/// A refusal is not an obstacle, because it shows that the request has arrived. For example, an older release refuses this request because
-/// it does not have the `echo` method.
+/// A refusal is not an obstacle, because it shows that the request has arrived. For example, an
+/// older release refuses this request because it does not have the `echo` method.
 fn obstacle_of(status: &Status, if_silent: UnreachableCause) -> Option<UnreachableCause> {
-    let is_answer = !code_of(status).is_empty() || !matches!(status.code(), Code::Unavailable | Code::DeadlineExceeded);
+    let is_answer = !code_of(status).is_empty()
+        || !matches!(status.code(), Code::Unavailable | Code::DeadlineExceeded);
     match is_answer {
         true => None,
-        false if matches!(TransportError::rejected(status), Some(RejectedSide::Theirs(_))) => Some(UnreachableCause::OtherNode),
+        false if matches!(TransportError::rejected(status), Some(RejectedSide::Theirs(_))) => {
+            Some(UnreachableCause::OtherNode)
+        }
         false => Some(if_silent),
     }
 }

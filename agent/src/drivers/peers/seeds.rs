@@ -1,5 +1,5 @@
-//! The addresses behind the names and lists among this node's seeds. They are looked up only while no known manager leads, and in the
-//! background, so that a dead name server delays no election.
+//! The addresses behind the names and lists among this node's seeds. They are looked up only while
+//! no known manager leads, and in the background, so that a dead name server delays no election.
 
 use super::Peers;
 use disco_model::{cluster::seeds::is_list, query::ManagerAddress};
@@ -27,7 +27,13 @@ impl Peers {
         }
         let seed = way.address.clone();
         let now = Instant::now();
-        let is_due = self.found().entry(seed.clone()).or_insert((Vec::new(), Some(now))).1.take_if(|due| *due <= now).is_some();
+        let is_due = self
+            .found()
+            .entry(seed.clone())
+            .or_insert((Vec::new(), Some(now)))
+            .1
+            .take_if(|due| *due <= now)
+            .is_some();
         if is_due {
             let peers = self.clone();
             let mut lookup = self.0.spawner.0.spawn(async move {

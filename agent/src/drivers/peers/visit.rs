@@ -1,5 +1,5 @@
-//! Decides which certificate a server must present before this node sends it a report. The requirement depends on how this node learned the
-//! server's address.
+//! Decides which certificate a server must present before this node sends it a report. The
+//! requirement depends on how this node learned the server's address.
 
 use disco_model::query::ManagerAddress;
 use disco_pki::ExpectedServer;
@@ -13,8 +13,9 @@ pub(super) struct ReportTarget {
 }
 
 impl ReportTarget {
-    /// A node that was already known as a manager must show its own key. Any other server must prove that it is a manager:
-    /// otherwise a worker could name itself or another worker as the leader, and give orders to this node.
+    /// A node that was already known as a manager must show its own key. Any other server must
+    /// prove that it is a manager: otherwise a worker could name itself or another worker as the
+    /// leader, and give orders to this node.
     pub(super) fn expected(&self) -> ExpectedServer {
         match self.way.node {
             Some(node) if self.known => ExpectedServer::Node(node),

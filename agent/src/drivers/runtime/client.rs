@@ -1,7 +1,8 @@
 //! Talks to the runner, and starts it when there is work for it.
 //!
-//! The runner is a separate process, and both the daemon and the runner may restart at any time. So calls that the runner has not confirmed
-//! are repeated on the next connection, and the runner begins each connection by reporting the state of all tasks.
+//! The runner is a separate process, and both the daemon and the runner may restart at any time. So
+//! calls that the runner has not confirmed are repeated on the next connection, and the runner
+//! begins each connection by reporting the state of all tasks.
 
 use super::{
     EventCallback, RunnerLocation,
@@ -31,10 +32,12 @@ use std::{
     time::Duration,
 };
 
-/// How long to wait before connecting to the runner again: `RECONNECT` after a connection has ended, `TRY_AGAIN` after a failed attempt.
+/// How long to wait before connecting to the runner again: `RECONNECT` after a connection has
+/// ended, `TRY_AGAIN` after a failed attempt.
 const RECONNECT: Duration = Duration::from_millis(20);
 const TRY_AGAIN: Duration = Duration::from_millis(200);
-/// After this many failures in a row, report waiting tasks as not started. One or two failures are normal while an old runner is exiting.
+/// After this many failures in a row, report waiting tasks as not started. One or two failures are
+/// normal while an old runner is exiting.
 const FAILURES_MAX: u32 = 5;
 /// How many replies from the runner may be queued before the client handles them.
 const AHEAD: usize = 64;
@@ -70,7 +73,8 @@ enum DisconnectCause {
 }
 
 impl Client {
-    /// `some_recorded`: there may be records of tasks on the disk, so the client must ask the runner for the state of these tasks.
+    /// `some_recorded`: there may be records of tasks on the disk, so the client must ask the
+    /// runner for the state of these tasks.
     pub(super) fn new(
         place: RunnerLocation,
         node: NodeInfo,
@@ -80,8 +84,8 @@ impl Client {
         fetches: Arc<Fetches>,
         some_recorded: bool,
     ) -> Client {
-        // Begin at a random id, not at 0. The runner remembers the call ids of earlier daemons, and would mistake a new call with the same
-        // id for a repeated call.
+        // Begin at a random id, not at 0. The runner remembers the call ids of earlier daemons, and
+        // would mistake a new call with the same id for a repeated call.
         let last_id = u64::from_be_bytes(disco_pki::random_bytes());
         let known = BTreeMap::new();
         let open = BTreeMap::new();
@@ -151,7 +155,9 @@ impl Client {
         match &call {
             TaskCall::Start { order, .. } => drop(self.known.entry(order.number).or_insert(false)),
             // A new lease supersedes all earlier ones, so drop the unconfirmed `Lease` calls.
-            TaskCall::Lease { .. } => self.open.retain(|_, open| !matches!(open, TaskCall::Lease { .. })),
+            TaskCall::Lease { .. } => {
+                self.open.retain(|_, open| !matches!(open, TaskCall::Lease { .. }))
+            }
             _ => {}
         }
         self.last_id = self.last_id.wrapping_add(1);
@@ -159,24 +165,37 @@ impl Client {
         self.last_id
     }
 
-    /// Reports all waiting tasks as not started, because the node must not wait for them for ever. If the runner did start one of them, the
-    /// next call to start it finds the running task.
+    /// Reports all waiting tasks as not started, because the node must not wait for them for ever.
+    /// If the runner did start one of them, the next call to start it finds the running task.
     fn give_up_starts(&mut self, error: &io::Error) {
         if self.failures == FAILURES_MAX {
-            log::error!("cannot reach the runner (the process that runs this node's tasks): {error}");
+            log::error!(
+                "cannot reach the runner (the process that runs this node's tasks): {error}"
+            );
         }
-        let starts: Vec<TaskCall> =
-            self.open.extract_if(.., |_, call| matches!(call, TaskCall::Start { .. })).map(|(_, call)| call).collect();
+        let starts: Vec<TaskCall> = self
+            .open
+            .extract_if(.., |_, call| matches!(call, TaskCall::Start { .. }))
+            .map(|(_, call)| call)
+            .collect();
         for call in starts {
             let TaskCall::Start { order, .. } = call else { continue };
             self.tell(
                 order.number,
-                TaskEvent::NotStarted { why: format!("the runner (the process that runs tasks) does not answer: {error}") },
+                TaskEvent::NotStarted {
+                    why: format!(
+                        "the runner (the process that runs tasks) does not answer: {error}"
+                    ),
+                },
             );
         }
     }
 
-    async fn talk(&mut self, stream: Async<UnixStream>, called: &Receiver<TaskCall>) -> io::Result<DisconnectCause> {
+    async fn talk(
+        &mut self,
+        stream: Async<UnixStream>,
+        called: &Receiver<TaskCall>,
+    ) -> io::Result<DisconnectCause> {
         let stream = Arc::new(stream);
         let (heard, replies) = async_channel::bounded(AHEAD);
         // Dropping this task at the end of this function cancels it.
@@ -205,10 +224,16 @@ impl Client {
         }
     }
 
-    async fn send(&mut self, writer: &mut &Async<UnixStream>, id: u64, call: TaskCall) -> io::Result<()> {
+    async fn send(
+        &mut self,
+        writer: &mut &Async<UnixStream>,
+        id: u64,
+        call: TaskCall,
+    ) -> io::Result<()> {
         match &call {
             TaskCall::Start { order, .. }
-                if self.fetches.has_old_runner.load(Ordering::Relaxed) && (order.has_renamed_volume || order.spec.needs_newer_runner()) =>
+                if self.fetches.has_old_runner.load(Ordering::Relaxed)
+                    && (order.has_renamed_volume || order.spec.needs_newer_runner()) =>
             {
                 self.open.remove(&id);
                 self.tell(order.number, TaskEvent::NotStarted { why: OLD_RUNNER.into() });
@@ -219,9 +244,17 @@ impl Client {
                 self.open.remove(&id);
                 return Ok(());
             }
-            TaskCall::Start { order, .. } if order.spec.container.as_ref().is_some_and(|container| container.lease_ms.is_some()) => {
+            TaskCall::Start { order, .. }
+                if order
+                    .spec
+                    .container
+                    .as_ref()
+                    .is_some_and(|container| container.lease_ms.is_some()) =>
+            {
                 self.open.remove(&id);
-                let why = "the runner (the process that runs tasks) is too old for `on_loss`: `disco upgrade` replaces it".into();
+                let why = "the runner (the process that runs tasks) is too old for `on_loss`: \
+                           `disco upgrade` replaces it"
+                    .into();
                 self.tell(order.number, TaskEvent::NotStarted { why });
                 return Ok(());
             }
@@ -231,7 +264,8 @@ impl Client {
         frame::send(writer, &Request::Call { id, call, image }).await
     }
 
-    /// Receives the state of all tasks. `false`: the connection ended before all tasks were reported.
+    /// Receives the state of all tasks. `false`: the connection ended before all tasks were
+    /// reported.
     async fn learn(&mut self, replies: &Receiver<Reply>) -> bool {
         let mut orders = Vec::new();
         let mut states = BTreeMap::new();
@@ -242,7 +276,10 @@ impl Client {
                     self.fetches.has_old_runner.store(!keeps_files, Ordering::Relaxed);
                     self.has_leases = has_leases;
                     if !keeps_files && self.node.share.is_set() {
-                        (self.report)(Input::ShareTrouble(ShareProblem { is_uncapped: true, is_full: false }));
+                        (self.report)(Input::ShareTrouble(ShareProblem {
+                            is_uncapped: true,
+                            is_full: false,
+                        }));
                     }
                     break;
                 }
@@ -265,10 +302,11 @@ impl Client {
         true
     }
 
-    /// After a reconnection, reports only tasks whose state has changed meanwhile. Unconfirmed calls need no handling here: they are
-    /// repeated, and the runner answers them.
+    /// After a reconnection, reports only tasks whose state has changed meanwhile. Unconfirmed
+    /// calls need no handling here: they are repeated, and the runner answers them.
     fn compare(&mut self, states: &BTreeMap<TaskNumber, TaskEvent>) {
-        let running: Vec<TaskNumber> = self.known.iter().filter(|(_, runs)| **runs).map(|(number, _)| *number).collect();
+        let running: Vec<TaskNumber> =
+            self.known.iter().filter(|(_, runs)| **runs).map(|(number, _)| *number).collect();
         for number in running {
             match states.get(&number) {
                 Some(TaskEvent::Up { .. }) => {}
@@ -277,10 +315,15 @@ impl Client {
             }
         }
         for number in self.building.clone() {
-            self.tell(number, states.get(&number).cloned().unwrap_or(TaskEvent::Ended(ProcessExit::Unknown)));
+            self.tell(
+                number,
+                states.get(&number).cloned().unwrap_or(TaskEvent::Ended(ProcessExit::Unknown)),
+            );
         }
-        // The daemon has already forgotten these tasks, but the previous runner ended before it deleted their records.
-        let forgotten: Vec<TaskNumber> = states.keys().filter(|number| !self.known.contains_key(number)).copied().collect();
+        // The daemon has already forgotten these tasks, but the previous runner ended before it
+        // deleted their records.
+        let forgotten: Vec<TaskNumber> =
+            states.keys().filter(|number| !self.known.contains_key(number)).copied().collect();
         for number in forgotten {
             self.open(TaskCall::Forget { number });
         }
@@ -314,20 +357,34 @@ impl Client {
     }
 
     fn tell(&mut self, number: TaskNumber, event: TaskEvent) {
-        if matches!(event, TaskEvent::Up { .. } | TaskEvent::Ended(_) | TaskEvent::Failed { .. } | TaskEvent::NotStarted { .. }) {
+        if matches!(
+            event,
+            TaskEvent::Up { .. }
+                | TaskEvent::Ended(_)
+                | TaskEvent::Failed { .. }
+                | TaskEvent::NotStarted { .. }
+        ) {
             self.building.remove(&number);
         }
         match event {
             TaskEvent::Up { .. } => drop(self.known.insert(number, true)),
-            TaskEvent::Ended(_) | TaskEvent::Failed { .. } | TaskEvent::NotStarted { .. } => drop(self.known.insert(number, false)),
+            TaskEvent::Ended(_) | TaskEvent::Failed { .. } | TaskEvent::NotStarted { .. } => {
+                drop(self.known.insert(number, false))
+            }
             // The other events do not say whether the task runs.
-            TaskEvent::OutputLost { .. } | TaskEvent::Checked { .. } | TaskEvent::LacksSecrets | TaskEvent::Listening(_) => {}
+            TaskEvent::OutputLost { .. }
+            | TaskEvent::Checked { .. }
+            | TaskEvent::LacksSecrets
+            | TaskEvent::Listening(_) => {}
             TaskEvent::HeldFiles(_) => {}
             TaskEvent::Building => {
                 self.known.insert(number, false);
                 self.building.insert(number);
             }
-            TaskEvent::Fetching(_) | TaskEvent::Fetched | TaskEvent::NotFetched { .. } | TaskEvent::Next { .. } => {}
+            TaskEvent::Fetching(_)
+            | TaskEvent::Fetched
+            | TaskEvent::NotFetched { .. }
+            | TaskEvent::Next { .. } => {}
         }
         (self.report)(Input::Task { number, event });
     }
@@ -338,8 +395,8 @@ enum Next {
     Call(Option<TaskCall>),
 }
 
-/// Reads the runner's replies into a channel. This is a separate async task, because `talk` cancels its wait whenever a call arrives, and a
-/// cancelled socket read could lose part of a message.
+/// Reads the runner's replies into a channel. This is a separate async task, because `talk` cancels
+/// its wait whenever a call arrives, and a cancelled socket read could lose part of a message.
 async fn read(stream: Arc<Async<UnixStream>>, heard: Sender<Reply>) {
     let mut reader = &*stream;
     loop {
@@ -351,7 +408,11 @@ async fn read(stream: Arc<Async<UnixStream>>, heard: Sender<Reply>) {
             }
             Ok(None) => return,
             Err(error) if error.kind() == ErrorKind::ConnectionReset => return,
-            Err(error) => return log::warn!("lost the connection to the runner (the process that runs tasks): {error}"),
+            Err(error) => {
+                return log::warn!(
+                    "lost the connection to the runner (the process that runs tasks): {error}"
+                );
+            }
         }
     }
 }

@@ -6,7 +6,8 @@ use disco_os::{helpers, resident, syscall::ChildSetup};
 use smol::Async;
 use std::{io, os::unix::net::UnixStream};
 
-/// Connects to the runner. If the runner is not running, starts it first, unless the service manager is responsible for starting it.
+/// Connects to the runner. If the runner is not running, starts it first, unless the service
+/// manager is responsible for starting it.
 ///
 /// # Errors
 /// The runner cannot be started, or does not listen.
@@ -16,9 +17,17 @@ pub(super) async fn connect(place: &RunnerLocation, node: NodeId) -> io::Result<
         Err(_) if place.service.is_none() => {}
         connected => return connected,
     }
-    let mut command = resident::command(&place.program, ResidentProcess::Runner, ChildSetup::default());
-    command.arg("--folder").arg(&place.tasks).arg("--logs").arg(&place.logs).arg("--node").arg(node.to_string());
-    // The command exits as soon as the new runner listens on its socket, or when it finds that another runner is already listening.
+    let mut command =
+        resident::command(&place.program, ResidentProcess::Runner, ChildSetup::default());
+    command
+        .arg("--folder")
+        .arg(&place.tasks)
+        .arg("--logs")
+        .arg(&place.logs)
+        .arg("--node")
+        .arg(node.to_string());
+    // The command exits as soon as the new runner listens on its socket, or when it finds that
+    // another runner is already listening.
     helpers::unblock(move || resident::launch(command, ResidentProcess::Runner)).await?;
     resident::connect(&socket).await
 }

@@ -1,11 +1,15 @@
-//! Opens a separate connection to the runner for a single request. The requests are: run a program in a task's environment (`disco exec`),
-//! get the memory and processor time of tasks (`disco top`), work on a volume, and name the runner's program (`disco upgrade`).
+//! Opens a separate connection to the runner for a single request. The requests are: run a program
+//! in a task's environment (`disco exec`), get the memory and processor time of tasks
+//! (`disco top`), work on a volume, and name the runner's program (`disco upgrade`).
 
 use super::{RunnerLocation, connect::connect, renew};
 use disco_model::{
     base::{digest::Digest, limits::EXECS_MAX},
     cluster::condition::DiskState,
-    services::runner::{DiskUse, ExecInput, ExecOrder, ExecOutput, NodeInfo, NodeUsage, Request, VolumeAnswer, VolumeWork},
+    services::runner::{
+        DiskUse, ExecInput, ExecOrder, ExecOutput, NodeInfo, NodeUsage, Request, VolumeAnswer,
+        VolumeWork,
+    },
 };
 use disco_os::{frame, resident};
 use futures_lite::AsyncWriteExt;
@@ -27,7 +31,8 @@ use std::{
 /// Makes short connections to the runner.
 pub struct RunnerHandle {
     runner: PathBuf,
-    /// The service manager has started the runner, so its privileges differ from those of this process.
+    /// The service manager has started the runner, so its privileges differ from those of this
+    /// process.
     is_service: bool,
     places: Arc<Semaphore>,
     place: RunnerLocation,
@@ -45,7 +50,8 @@ pub struct ExecConnection {
     _place: SemaphoreGuardArc,
 }
 
-/// Writes to the program of an [`ExecConnection`]. Another future may read from the connection at the same time.
+/// Writes to the program of an [`ExecConnection`]. Another future may read from the connection at
+/// the same time.
 pub struct ExecWriter(Arc<Async<UnixStream>>);
 
 impl RunnerHandle {
@@ -66,11 +72,17 @@ impl RunnerHandle {
         &self.runner
     }
 
-    /// Returns once the program has started. `None`: `EXECS_MAX` programs are already running. `user`: see [`Request::ExecAs`].
+    /// Returns once the program has started. `None`: `EXECS_MAX` programs are already running.
+    /// `user`: see [`Request::ExecAs`].
     ///
     /// # Errors
-    /// `InvalidInput`: the program cannot run, and the message tells the user why. Other errors: the runner does not answer.
-    pub async fn start(&self, order: ExecOrder, user: Option<String>) -> io::Result<Option<ExecConnection>> {
+    /// `InvalidInput`: the program cannot run, and the message tells the user why. Other errors:
+    /// the runner does not answer.
+    pub async fn start(
+        &self,
+        order: ExecOrder,
+        user: Option<String>,
+    ) -> io::Result<Option<ExecConnection>> {
         let Some(place) = self.places.try_acquire_arc() else { return Ok(None) };
         let stream = resident::connect(&self.runner).await?;
         let has_user = user.is_some();
@@ -80,16 +92,21 @@ impl RunnerHandle {
         };
         frame::send(&mut &stream, &request).await?;
         match frame::receive(&mut &stream).await? {
-            Some(ExecOutput::Started) => Ok(Some(ExecConnection { stream: Arc::new(stream), _place: place })),
+            Some(ExecOutput::Started) => {
+                Ok(Some(ExecConnection { stream: Arc::new(stream), _place: place }))
+            }
             Some(ExecOutput::Refused(why)) => Err(io::Error::new(ErrorKind::InvalidInput, why)),
-            None if has_user => Err(io::Error::other("it may be too old for `--user`; `disco upgrade` replaces it")),
+            None if has_user => {
+                Err(io::Error::other("it may be too old for `--user`; `disco upgrade` replaces it"))
+            }
             _ => Err(ErrorKind::UnexpectedEof.into()),
         }
     }
 }
 
 impl RunnerHandle {
-    /// The memory and processor time that this node's tasks use. If the runner is not running, there are no tasks either.
+    /// The memory and processor time that this node's tasks use. If the runner is not running,
+    /// there are no tasks either.
     ///
     /// # Errors
     /// The runner does not answer.
@@ -108,7 +125,10 @@ impl RunnerHandle {
     /// The service manager does not keep it running.
     pub(crate) async fn ping(&self) -> io::Result<()> {
         match resident::connect(&self.runner).await {
-            Ok(stream) => drop(ask::<Vec<Digest>>(&stream, &Request::Layers { wanted: Vec::new(), keep: None }).await),
+            Ok(stream) => drop(
+                ask::<Vec<Digest>>(&stream, &Request::Layers { wanted: Vec::new(), keep: None })
+                    .await,
+            ),
             Err(error) if self.is_service => return Err(error),
             Err(_) => {}
         }
@@ -122,12 +142,18 @@ impl RunnerHandle {
         if self.skipped.fetch_update(Relaxed, Relaxed, |left| left.checked_sub(1)).is_ok() {
             return Vec::new();
         }
-        ask(&stream, &Request::Disks).await.inspect_err(|_| self.skipped.store(SKIPPED_TESTS, Relaxed)).unwrap_or_default()
+        ask(&stream, &Request::Disks)
+            .await
+            .inspect_err(|_| self.skipped.store(SKIPPED_TESTS, Relaxed))
+            .unwrap_or_default()
     }
 
     /// `None` also if the runner rests, or is too old.
     pub(crate) async fn network_trouble(&self) -> Option<String> {
-        let stream = resident::connect(&self.runner).await.ok().filter(|_| self.skipped.load(Relaxed) == 0)?;
+        let stream = resident::connect(&self.runner)
+            .await
+            .ok()
+            .filter(|_| self.skipped.load(Relaxed) == 0)?;
         ask(&stream, &Request::NetworkTrouble).await.ok()?
     }
 
@@ -140,23 +166,36 @@ impl RunnerHandle {
     }
 }
 
-async fn ask<T: for<'b> minicbor::Decode<'b, ()>>(stream: &Async<UnixStream>, request: &Request) -> io::Result<T> {
+async fn ask<T: for<'b> minicbor::Decode<'b, ()>>(
+    stream: &Async<UnixStream>,
+    request: &Request,
+) -> io::Result<T> {
     frame::send(&mut &*stream, request).await?;
     frame::receive(&mut &*stream).await?.ok_or_else(|| ErrorKind::UnexpectedEof.into())
 }
 
 impl RunnerHandle {
-    /// Asks the runner to work on the data of the volume with this full name and number. Starts the runner if necessary. `size`: see
-    /// [`Request::Volume`].
+    /// Asks the runner to work on the data of the volume with this full name and number. Starts the
+    /// runner if necessary. `size`: see [`Request::Volume`].
     ///
     /// # Errors
     /// The runner does not answer.
-    pub async fn volume(&self, name: String, number: u64, work: VolumeWork, size: Option<u64>) -> io::Result<VolumeConnection> {
+    pub async fn volume(
+        &self,
+        name: String,
+        number: u64,
+        work: VolumeWork,
+        size: Option<u64>,
+    ) -> io::Result<VolumeConnection> {
         // A runner without tasks may have exited, so start it if necessary.
         let _runner = connect(&self.place, self.node.node).await?;
         let stream = resident::connect(&self.runner).await?;
         let device = self.node.volumes_device.clone();
-        frame::send(&mut &stream, &Request::Volume { cluster: self.node.cluster, name, number, work, size, device }).await?;
+        frame::send(
+            &mut &stream,
+            &Request::Volume { cluster: self.node.cluster, name, number, work, size, device },
+        )
+        .await?;
         Ok(VolumeConnection(stream))
     }
 }
@@ -205,8 +244,8 @@ impl VolumeConnection {
     /// # Errors
     /// The runner is gone.
     pub async fn answer(self) -> io::Result<VolumeAnswer> {
-        // Ignore a failure. The shutdown fails if the runner has closed the connection, but the runner may have sent its answer before
-        // closing.
+        // Ignore a failure. The shutdown fails if the runner has closed the connection, but the
+        // runner may have sent its answer before closing.
         let _ = self.0.get_ref().shutdown(Shutdown::Write);
         frame::receive(&mut &self.0).await?.ok_or_else(|| ErrorKind::UnexpectedEof.into())
     }
@@ -218,14 +257,21 @@ impl RunnerHandle {
         self.is_service
     }
 
-    /// If the service manager started the runner, returns the SHA-256 of the runner's program, in hex. Only root may replace the program of
-    /// such a runner. Otherwise returns `None`, because this process replaces the runner's program itself.
+    /// If the service manager started the runner, returns the SHA-256 of the runner's program, in
+    /// hex. Only root may replace the program of such a runner. Otherwise returns `None`, because
+    /// this process replaces the runner's program itself.
     pub(crate) async fn program_of_service(&self) -> Option<String> {
         if !self.is_service {
             return None;
         }
         // If the runner cannot answer, assume that its program differs from ours.
-        Some(renew::program_of(&self.runner).await.ok().flatten().unwrap_or_else(|| "unknown".into()))
+        Some(
+            renew::program_of(&self.runner)
+                .await
+                .ok()
+                .flatten()
+                .unwrap_or_else(|| "unknown".into()),
+        )
     }
 }
 
@@ -234,7 +280,8 @@ impl ExecConnection {
         ExecWriter(self.stream.clone())
     }
 
-    /// The program's next output. The last message says how the program ended; after it comes `None`.
+    /// The program's next output. The last message says how the program ended; after it comes
+    /// `None`.
     ///
     /// # Errors
     /// The runner is gone.

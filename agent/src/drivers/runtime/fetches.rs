@@ -1,4 +1,5 @@
-//! Fetches the images of tasks, and hands their layers to the runner. Removes images that no task needs any more.
+//! Fetches the images of tasks, and hands their layers to the runner. Removes images that no task
+//! needs any more.
 
 use super::{EventCallback, RunnerLocation, connect::connect};
 use crate::drivers::images::{CleanUp, ImageStoreError, Images, RegistryLogin, cannot};
@@ -26,12 +27,15 @@ use std::{
     time::Duration,
 };
 
-/// The minimum time for which an image is kept after its last use by a task, so that a rollback need not fetch it again.
+/// The minimum time for which an image is kept after its last use by a task, so that a rollback
+/// need not fetch it again.
 const KEPT_FOR: Duration = Duration::from_secs(3_600);
-/// Progress is reported only in steps of this many percent, because each report becomes an entry of the replicated log.
+/// Progress is reported only in steps of this many percent, because each report becomes an entry of
+/// the replicated log.
 const STEP: u8 = 20;
 
-pub(super) const OLD_RUNNER: &str = "the runner (the process that runs tasks) is too old for this service: `disco upgrade` replaces it";
+pub(super) const OLD_RUNNER: &str = "the runner (the process that runs tasks) is too old for this \
+                                     service: `disco upgrade` replaces it";
 
 pub(crate) struct Fetches {
     /// Whether the runner would skip options of containers that are newer than itself.
@@ -49,7 +53,13 @@ pub(crate) struct Fetches {
 }
 
 impl Fetches {
-    pub(super) fn new(images: Arc<Images>, place: RunnerLocation, node: NodeInfo, spawner: Spawner, report: EventCallback) -> Arc<Fetches> {
+    pub(super) fn new(
+        images: Arc<Images>,
+        place: RunnerLocation,
+        node: NodeInfo,
+        spawner: Spawner,
+        report: EventCallback,
+    ) -> Arc<Fetches> {
         Arc::new(Fetches {
             has_old_runner: Default::default(),
             knows_tasks: Default::default(),
@@ -64,18 +74,23 @@ impl Fetches {
         })
     }
 
-    /// Like `begin`, for the next version of a running task. That task is stopped only once this has succeeded.
+    /// Like `begin`, for the next version of a running task. That task is stopped only once this
+    /// has succeeded.
     pub(crate) fn begin_next(self: &Arc<Fetches>, next: NextImage, login: Option<SecretValue>) {
         if next.needs_newer_runner && self.has_old_runner.load(Ordering::Relaxed) {
-            let event = TaskEvent::Next { version: next.version, image: ImageFetchEvent::Failed(OLD_RUNNER.into()) };
+            let event = TaskEvent::Next {
+                version: next.version,
+                image: ImageFetchEvent::Failed(OLD_RUNNER.into()),
+            };
             return (self.report)(Input::Task { number: next.task, event });
         }
         self.begin(next.task, Some(next.version), next.image, login, Vec::new());
     }
 
-    /// Starts to fetch an image in the background. Later reports either that the image is ready for the runner, or why the fetch failed. If
-    /// `version` is set, the image is fetched in advance for that upcoming version of the task's service, not for the task itself. `files`
-    /// lists additional images that the container needs; they hold files from the folder of cluster.js.
+    /// Starts to fetch an image in the background. Later reports either that the image is ready for
+    /// the runner, or why the fetch failed. If `version` is set, the image is fetched in advance
+    /// for that upcoming version of the task's service, not for the task itself. `files` lists
+    /// additional images that the container needs; they hold files from the folder of cluster.js.
     pub(super) fn begin(
         self: &Arc<Fetches>,
         number: TaskNumber,
@@ -97,11 +112,16 @@ impl Fetches {
                 (fetches.report)(Input::Task { number, event });
             };
             let all = async {
-                // The images in `files` are small, so only the progress of the main image is reported.
+                // The images in `files` are small, so only the progress of the main image is
+                // reported.
                 for image in &files {
                     fetches.fetch(image, None, |_| {}).await?;
                 }
-                fetches.fetch(&image, login.as_ref().and_then(RegistryLogin::of), |percent| tell(ImageFetchEvent::Percent(percent))).await
+                fetches
+                    .fetch(&image, login.as_ref().and_then(RegistryLogin::of), |percent| {
+                        tell(ImageFetchEvent::Percent(percent))
+                    })
+                    .await
             };
             let fetched = all.await.map_err(String::from);
             tell(fetched.map_or_else(ImageFetchEvent::Failed, |()| ImageFetchEvent::There));
@@ -110,7 +130,12 @@ impl Fetches {
         self.begun().insert((number, version.is_some()), fetch);
     }
 
-    async fn fetch(&self, image: &Image, login: Option<RegistryLogin>, report: impl Fn(u8)) -> Result<(), ImageStoreError> {
+    async fn fetch(
+        &self,
+        image: &Image,
+        login: Option<RegistryLogin>,
+        report: impl Fn(u8),
+    ) -> Result<(), ImageStoreError> {
         let reported = AtomicU8::new(0);
         let progress = |percent: u8| {
             let step = percent.min(99) / STEP * STEP;
@@ -120,7 +145,9 @@ impl Fetches {
         };
         if self.place.service.is_none() {
             let tasks = self.place.tasks.clone();
-            helpers::unblock(move || container::check(&tasks)).await.map_err(|error| error.to_string())?;
+            helpers::unblock(move || container::check(&tasks))
+                .await
+                .map_err(|error| error.to_string())?;
         }
         // The download takes most of the time, so it counts as the first 80 percent.
         self.images.fetch(image, login, |percent| progress(percent / 5 * 4)).await?;
@@ -139,7 +166,10 @@ impl Fetches {
     }
 
     pub(super) fn uses_images_of(&self, order: &TaskOrder) {
-        self.uses(order.number, order.spec.container.iter().flat_map(|container| container.digests()));
+        self.uses(
+            order.number,
+            order.spec.container.iter().flat_map(|container| container.digests()),
+        );
         self.used().earlier.extend(order.earlier_image.map(|digest| (order.number, digest)));
     }
 
@@ -149,8 +179,8 @@ impl Fetches {
         images.for_each(|digest| used.add(number, digest));
     }
 
-    /// Forgets which images a task needs. Also cancels its fetches, because a node fetches only a few images at a time, and other fetches
-    /// may be waiting.
+    /// Forgets which images a task needs. Also cancels its fetches, because a node fetches only a
+    /// few images at a time, and other fetches may be waiting.
     pub(crate) fn forget(&self, number: TaskNumber) {
         self.begun().retain(|(task, _), _| *task != number);
         let mut used = self.used();
@@ -158,7 +188,8 @@ impl Fetches {
         used.earlier.remove(&number);
     }
 
-    /// Starts to remove unused images at regular intervals. Call this only when all tasks on this node are known.
+    /// Starts to remove unused images at regular intervals. Call this only when all tasks on this
+    /// node are known.
     pub(crate) fn begin_to_clean_up(self: &Arc<Fetches>) {
         self.knows_tasks.store(true, Ordering::Relaxed);
         let fetches = self.clone();
@@ -180,7 +211,8 @@ impl Fetches {
         }
     }
 
-    /// For a node without its store: it does not know which images were pushed, and may have their only files.
+    /// For a node without its store: it does not know which images were pushed, and may have their
+    /// only files.
     pub(crate) fn keep_all(&self) {
         self.keeps_all.store(true, Ordering::Relaxed);
     }
@@ -189,19 +221,30 @@ impl Fetches {
         if self.keeps_all.load(Ordering::Relaxed) {
             return;
         }
-        // The runner deletes the unpacked layers. But if the daemon started the runner, the runner exits when no task is running, and its
-        // layers stay on the disk. So start the runner again if necessary.
-        let runner = if self.may_have_layers() { connect(&self.place, self.node.node).await.ok() } else { None };
+        // The runner deletes the unpacked layers. But if the daemon started the runner, the runner
+        // exits when no task is running, and its layers stay on the disk. So start the runner again
+        // if necessary.
+        let runner = if self.may_have_layers() {
+            connect(&self.place, self.node.node).await.ok()
+        } else {
+            None
+        };
         let socket = self.place.socket();
         let earlier = self.used().earlier.values().copied().collect();
-        if let Err(error) = self.images.keep(used, earlier, kind, runner.is_some().then_some(socket.as_path())).await {
+        if let Err(error) = self
+            .images
+            .keep(used, earlier, kind, runner.is_some().then_some(socket.as_path()))
+            .await
+        {
             log::warn!("cannot delete images that no task uses: {error}");
         }
     }
 
-    /// Always true if the service manager started the runner, because the daemon cannot read that runner's folder.
+    /// Always true if the service manager started the runner, because the daemon cannot read that
+    /// runner's folder.
     fn may_have_layers(&self) -> bool {
-        let has_some = |folder| fs::read_dir(folder).is_ok_and(|mut entries| entries.next().is_some());
+        let has_some =
+            |folder| fs::read_dir(folder).is_ok_and(|mut entries| entries.next().is_some());
         self.place.service.is_some() || has_some(self.place.tasks.join(layers::FOLDER))
     }
 
@@ -214,15 +257,15 @@ impl Fetches {
     }
 }
 
-/// The latest fetches of each task. The flag is `false` for the task's own image, and `true` for the image of its service's next version.
-/// Dropping a fetch cancels it.
+/// The latest fetches of each task. The flag is `false` for the task's own image, and `true` for
+/// the image of its service's next version. Dropping a fetch cancels it.
 type Begun = BTreeMap<(TaskNumber, bool), smol::Task<()>>;
 
 /// The images that tasks need.
 #[derive(Default)]
 struct Used {
-    /// A task can need several images: its own, images with files from the folder of cluster.js, and the image of the version that will
-    /// replace it.
+    /// A task can need several images: its own, images with files from the folder of cluster.js,
+    /// and the image of the version that will replace it.
     by_task: BTreeSet<(TaskNumber, Digest)>,
     /// See `TaskOrder::earlier_image`.
     earlier: BTreeMap<TaskNumber, Digest>,
@@ -254,7 +297,11 @@ mod tests {
         used.add(TaskNumber(1), one);
         used.add(TaskNumber(2), two);
         used.by_task.remove(&(TaskNumber(2), two));
-        assert_eq!(used.take_recent(), [one, two], "the image of a task that has just ended should still be kept");
+        assert_eq!(
+            used.take_recent(),
+            [one, two],
+            "the image of a task that has just ended should still be kept"
+        );
         assert_eq!(used.take_recent(), [one]);
         used.by_task.clear();
         assert_eq!((used.take_recent(), used.take_recent()), (vec![one], vec![]));

@@ -1,4 +1,5 @@
-//! The daemon's side of the runner: forwards task calls to the runner, and reports the state of the tasks.
+//! The daemon's side of the runner: forwards task calls to the runner, and reports the state of the
+//! tasks.
 
 mod client;
 mod connect;
@@ -45,19 +46,22 @@ pub struct RunnerLocation {
     pub logs: PathBuf,
     /// The `discod` program to start as the runner.
     pub program: PathBuf,
-    /// The socket of a runner that the service manager has started. The daemon then does not start a runner itself.
+    /// The socket of a runner that the service manager has started. The daemon then does not start
+    /// a runner itself.
     pub service: Option<PathBuf>,
 }
 
 impl RunnerLocation {
     fn socket(&self) -> PathBuf {
-        self.service.clone().unwrap_or_else(|| self.tasks.join(disco_model::services::runner::SOCKET))
+        self.service
+            .clone()
+            .unwrap_or_else(|| self.tasks.join(disco_model::services::runner::SOCKET))
     }
 }
 
 impl TaskRuntime {
-    /// Starts the runtime. It first reports the state of each task that an earlier daemon started, followed by `TasksFound`. After that, it
-    /// carries out calls.
+    /// Starts the runtime. It first reports the state of each task that an earlier daemon started,
+    /// followed by `TasksFound`. After that, it carries out calls.
     ///
     /// # Errors
     /// The folders cannot be used.
@@ -75,20 +79,37 @@ impl TaskRuntime {
         let some_recorded = place.service.is_some() || has_records(&place.tasks)?;
         let runner = Arc::new(RunnerHandle::new(&place, &node));
         let (calls, called) = async_channel::unbounded();
-        let fetches = Fetches::new(images.clone(), place.clone(), node.clone(), spawner.clone(), report.clone());
-        let client = Client::new(place, node, spawner.clone(), report, logs.clone(), fetches.clone(), some_recorded);
+        let fetches = Fetches::new(
+            images.clone(),
+            place.clone(),
+            node.clone(),
+            spawner.clone(),
+            report.clone(),
+        );
+        let client = Client::new(
+            place,
+            node,
+            spawner.clone(),
+            report,
+            logs.clone(),
+            fetches.clone(),
+            some_recorded,
+        );
         let (needs_switch, switch_needs) = async_channel::bounded(1);
         spawner.0.spawn(client.run(called, switch_needs)).detach();
         Ok(TaskRuntime { calls, needs_switch, logs, runner, images, fetches })
     }
 
-    /// While the node is part of a network, a runner with root must run even without tasks, because it keeps the switch.
+    /// While the node is part of a network, a runner with root must run even without tasks, because
+    /// it keeps the switch.
     pub(crate) fn set_has_network(&self, has_network: bool) {
         // Sending fails only when the daemon is stopping.
-        let _ = self.needs_switch.force_send(has_network && disco_os::syscall::effective_uid() == 0);
+        let _ =
+            self.needs_switch.force_send(has_network && disco_os::syscall::effective_uid() == 0);
     }
 
-    /// Closes the connection to the runner for good. The runner then knows that no daemon has seen what ends from now on.
+    /// Closes the connection to the runner for good. The runner then knows that no daemon has seen
+    /// what ends from now on.
     pub(crate) fn leave(&self) {
         self.calls.close();
     }
@@ -96,12 +117,14 @@ impl TaskRuntime {
     /// Forwards a call without waiting. The runtime reports the result later, as an input.
     pub fn carry_out(&self, call: TaskCall) {
         let call = match call {
-            TaskCall::Fetch { number, image, login, files } => return self.fetches.begin(number, None, image, login, files),
+            TaskCall::Fetch { number, image, login, files } => {
+                return self.fetches.begin(number, None, image, login, files);
+            }
             TaskCall::FetchNext { next, login } => return self.fetches.begin_next(next, login),
             call => call,
         };
-        // Sending fails only if the client's async task has ended. That happens only when the daemon is stopping, so the call no longer
-        // matters.
+        // Sending fails only if the client's async task has ended. That happens only when the
+        // daemon is stopping, so the call no longer matters.
         let _ = self.calls.try_send(call);
     }
 }

@@ -12,8 +12,8 @@ use std::{
     time::Duration,
 };
 
-/// The time limit for replacing the program. In this time, the runner test-runs the new program, and then the new program must find all
-/// tasks.
+/// The time limit for replacing the program. In this time, the runner test-runs the new program,
+/// and then the new program must find all tasks.
 const ANSWERS_WITHIN: Duration = Duration::from_secs(60);
 /// The time limit for a request that needs no disk access.
 const TELLS_WITHIN: Duration = Duration::from_secs(5);
@@ -28,15 +28,22 @@ pub enum RenewOutcome {
     NoRunner,
 }
 
-/// Asks the runner that listens on `socket` to switch to the program that this process runs. `own` returns that program's digest. `own`
-/// runs on a helper thread, because its first call has to hash the file.
+/// Asks the runner that listens on `socket` to switch to the program that this process runs. `own`
+/// returns that program's digest. `own` runs on a helper thread, because its first call has to hash
+/// the file.
 ///
 /// # Errors
 /// The runner refuses, or the new program exited before it found the tasks.
-pub async fn renew(socket: &Path, own: impl FnOnce() -> io::Result<Digest> + Send + 'static) -> io::Result<RenewOutcome> {
+pub async fn renew(
+    socket: &Path,
+    own: impl FnOnce() -> io::Result<Digest> + Send + 'static,
+) -> io::Result<RenewOutcome> {
     let Some(stream) = connect(socket).await? else { return Ok(RenewOutcome::NoRunner) };
     let own = helpers::unblock(own).await?;
-    if program_of(socket).await.is_ok_and(|program| program.is_some_and(|program| program == own.as_str())) {
+    if program_of(socket)
+        .await
+        .is_ok_and(|program| program.is_some_and(|program| program == own.as_str()))
+    {
         return Ok(RenewOutcome::Before);
     }
     let program = env::current_exe()?.to_string_lossy().into_owned();
@@ -44,7 +51,10 @@ pub async fn renew(socket: &Path, own: impl FnOnce() -> io::Result<Digest> + Sen
     match in_time(ANSWERS_WITHIN, frame::receive(&mut &stream)).await? {
         Some(RenewResult::Done) => Ok(RenewOutcome::Now),
         Some(RenewResult::Refused(why)) => Err(io::Error::other(why)),
-        None => Err(io::Error::new(ErrorKind::UnexpectedEof, "the runner has ended, or it is too old to be replaced while tasks run")),
+        None => Err(io::Error::new(
+            ErrorKind::UnexpectedEof,
+            "the runner has ended, or it is too old to be replaced while tasks run",
+        )),
     }
 }
 
@@ -55,7 +65,10 @@ pub async fn renew(socket: &Path, own: impl FnOnce() -> io::Result<Digest> + Sen
 pub async fn program_of(socket: &Path) -> io::Result<Option<String>> {
     let Some(stream) = connect(socket).await? else { return Ok(None) };
     frame::send(&mut &stream, &Request::Program).await?;
-    in_time(TELLS_WITHIN, frame::receive(&mut &stream)).await?.ok_or_else(|| ErrorKind::UnexpectedEof.into()).map(Some)
+    in_time(TELLS_WITHIN, frame::receive(&mut &stream))
+        .await?
+        .ok_or_else(|| ErrorKind::UnexpectedEof.into())
+        .map(Some)
 }
 
 async fn connect(socket: &Path) -> io::Result<Option<Async<UnixStream>>> {

@@ -1,7 +1,9 @@
-//! Brings the runner, `discod links` and `discod ingress` to the daemon's program, and knows which of them still run another one.
+//! Brings the runner, `discod links` and `discod ingress` to the daemon's program, and knows which
+//! of them still run another one.
 //!
-//! Nothing is renewed while a program is on trial, so a program that fails its trial has touched no connection. When all processes have the
-//! daemon's program, nothing here runs until the next upgrade.
+//! Nothing is renewed while a program is on trial, so a program that fails its trial has touched no
+//! connection. When all processes have the daemon's program, nothing here runs until the next
+//! upgrade.
 
 use super::{exec::RunnerHandle, renew};
 use crate::drivers::programs::ProgramStore;
@@ -16,8 +18,8 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// How often to look: while a renewal waits for the daemon's first tables, while predecessors run, after a failure, and while only root can
-/// help, which may last for months.
+/// How often to look: while a renewal waits for the daemon's first tables, while predecessors run,
+/// after a failure, and while only root can help, which may last for months.
 const SOON: Duration = Duration::from_millis(200);
 const OFTEN: Duration = Duration::from_secs(2);
 const SELDOM: Duration = Duration::from_secs(10);
@@ -36,10 +38,15 @@ pub struct Renewals {
 
 impl Renewals {
     pub fn new(residents: ResidentProcesses) -> Renewals {
-        Renewals { residents: smol::lock::Mutex::new(residents), asked: async_channel::bounded(1), old: Mutex::default() }
+        Renewals {
+            residents: smol::lock::Mutex::new(residents),
+            asked: async_channel::bounded(1),
+            old: Mutex::default(),
+        }
     }
 
-    /// Looks at the processes now, because the daemon's program is confirmed or the runner may have a new one.
+    /// Looks at the processes now, because the daemon's program is confirmed or the runner may have
+    /// a new one.
     pub(crate) fn wake(&self) {
         // If the channel is full, a wake-up is already pending.
         let _ = self.asked.0.try_send(());
@@ -50,7 +57,8 @@ impl Renewals {
         self.old.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// Waits for a renewal that is under way. Call this before the daemon changes to a program that knows the commands up to `kinds_known`.
+    /// Waits for a renewal that is under way. Call this before the daemon changes to a program that
+    /// knows the commands up to `kinds_known`.
     pub(crate) async fn prepare_for(&self, kinds_known: u32) {
         if let Err(error) = self.residents.lock().await.prepare_for(kinds_known).await {
             log::warn!("cannot prepare the process for links for an earlier release: {error}");
@@ -58,15 +66,27 @@ impl Renewals {
     }
 
     /// Runs for ever. `report` gets the first and each new list of old processes.
-    pub async fn run(self: Arc<Self>, runner: Arc<RunnerHandle>, programs: ProgramStore, report: impl Fn(Vec<OldProcess>)) {
+    pub async fn run(
+        self: Arc<Self>,
+        runner: Arc<RunnerHandle>,
+        programs: ProgramStore,
+        report: impl Fn(Vec<OldProcess>),
+    ) {
         let mut memory = Memory { waits_since: None, failure: None };
         let mut woken = Instant::now();
         loop {
             let looked = Box::pin(self.look(&runner, &programs, &mut memory)).await;
             let again = looked.is_err().then_some(SELDOM);
             let old = looked.unwrap_or_else(|error| {
-                let level = if error.kind() == io::ErrorKind::NotConnected { log::Level::Debug } else { log::Level::Warn };
-                log::log!(level, "cannot find out which programs this node's processes run: {error}");
+                let level = if error.kind() == io::ErrorKind::NotConnected {
+                    log::Level::Debug
+                } else {
+                    log::Level::Warn
+                };
+                log::log!(
+                    level,
+                    "cannot find out which programs this node's processes run: {error}"
+                );
                 Vec::new()
             });
             let is_on_trial = programs.record().trial.is_some();
@@ -78,7 +98,8 @@ impl Renewals {
                 _ => SELDOM,
             });
             let pause = pause.chain(again).min();
-            let before = self.old.lock().unwrap_or_else(PoisonError::into_inner).replace(old.clone());
+            let before =
+                self.old.lock().unwrap_or_else(PoisonError::into_inner).replace(old.clone());
             if before.as_ref() != Some(&old) {
                 report(old);
             }
@@ -93,10 +114,16 @@ impl Renewals {
         }
     }
 
-    async fn look(&self, runner: &RunnerHandle, programs: &ProgramStore, memory: &mut Memory) -> io::Result<Vec<OldProcess>> {
+    async fn look(
+        &self,
+        runner: &RunnerHandle,
+        programs: &ProgramStore,
+        memory: &mut Memory,
+    ) -> io::Result<Vec<OldProcess>> {
         let mut residents = self.residents.lock().await;
         // A runner that does not know the question is old.
-        let of_runner = renew::program_of(runner.socket()).await.unwrap_or_else(|_| Some(String::new()));
+        let of_runner =
+            renew::program_of(runner.socket()).await.unwrap_or_else(|_| Some(String::new()));
         // After a reboot, the service manager may not have started the runner yet.
         if of_runner.is_none() && runner.is_service() {
             return Err(io::ErrorKind::NotConnected.into());
@@ -113,7 +140,8 @@ impl Renewals {
         if of_runner.is_none_or(|program| program == own) {
             return Ok(old);
         }
-        // An older `discod links` does not repeat a question that the runner drops when it changes its program.
+        // An older `discod links` does not repeat a question that the runner drops when it changes
+        // its program.
         let mut links_first = || {
             old.iter().any(|process| process.why == OldProcessCause::Pending)
                 && memory.waits_since.get_or_insert_with(Instant::now).elapsed() < LINKS_FIRST
@@ -123,7 +151,9 @@ impl Renewals {
             Some((why, at)) if at.elapsed() < AGAIN => OldProcessCause::Failed(why.clone()),
             _ if !may_renew || links_first() => OldProcessCause::Pending,
             _ => {
-                let Err(error) = renew::renew(runner.socket(), move || Ok(digest)).await else { return Ok(old) };
+                let Err(error) = renew::renew(runner.socket(), move || Ok(digest)).await else {
+                    return Ok(old);
+                };
                 log::warn!("the process that runs the tasks keeps its program: {error}");
                 memory.failure = Some((error.to_string(), Instant::now()));
                 OldProcessCause::Failed(error.to_string())

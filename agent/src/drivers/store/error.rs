@@ -33,7 +33,10 @@ pub enum StoreError {
 impl StoreError {
     /// Whether the node's Raft data is gone.
     pub fn is_damage(&self) -> bool {
-        matches!(self, StoreError::Corrupt { .. } | StoreError::Missing { .. } | StoreError::Foreign { .. })
+        matches!(
+            self,
+            StoreError::Corrupt { .. } | StoreError::Missing { .. } | StoreError::Foreign { .. }
+        )
     }
 
     pub(super) fn io(operation: &'static str, path: &Path, source: io::Error) -> StoreError {
@@ -44,16 +47,26 @@ impl StoreError {
         StoreError::Corrupt { path: path.into(), what: what.into() }
     }
 
-    pub(super) fn engine(operation: &'static str, path: &Path, error: impl Into<redb::Error>) -> StoreError {
+    pub(super) fn engine(
+        operation: &'static str,
+        path: &Path,
+        error: impl Into<redb::Error>,
+    ) -> StoreError {
         match error.into() {
             redb::Error::Corrupted(what) => StoreError::corrupt(path, what),
-            // Only our own callback in `verify` aborts a repair. It does so when the newest transaction is damaged and redb would roll it
-            // back.
-            redb::Error::RepairAborted => StoreError::corrupt(path, "the checksums of its newest transaction are wrong"),
-            redb::Error::UpgradeRequired(version) => StoreError::corrupt(path, format!("redb file format {version}")),
+            // Only our own callback in `verify` aborts a repair. It does so when the newest
+            // transaction is damaged and redb would roll it back.
+            redb::Error::RepairAborted => {
+                StoreError::corrupt(path, "the checksums of its newest transaction are wrong")
+            }
+            redb::Error::UpgradeRequired(version) => {
+                StoreError::corrupt(path, format!("redb file format {version}"))
+            }
             redb::Error::DatabaseAlreadyOpen => StoreError::InUse { path: path.into() },
             // `Overlay` returns this error when redb reads past the end of a truncated file.
-            redb::Error::Io(source) if source.kind() == io::ErrorKind::UnexpectedEof => StoreError::corrupt(path, "the file is incomplete"),
+            redb::Error::Io(source) if source.kind() == io::ErrorKind::UnexpectedEof => {
+                StoreError::corrupt(path, "the file is incomplete")
+            }
             redb::Error::Io(source) => StoreError::io(operation, path, source),
             other => StoreError::Engine { operation, path: path.into(), what: other.to_string() },
         }

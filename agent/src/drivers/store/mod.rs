@@ -1,14 +1,18 @@
-//! The node's durable Raft state: log, hard state and snapshot, in one redb file. A node must not forget its votes and the entries that it
-//! has confirmed, so it needs this file after a restart.
+//! The node's durable Raft state: log, hard state and snapshot, in one redb file. A node must not
+//! forget its votes and the entries that it has confirmed, so it needs this file after a restart.
 //!
 //! The rest of the daemon relies on these rules:
-//! - One `StorageBatch` is one durable transaction: after kill -9 or a power cut, the file has either the whole batch or none of it.
-//! - Commits have two phases. With its cheaper one-phase commit, redb would "repair" a damaged newest transaction by going back to
-//!   the one before, which could undo a vote. With two phases, the damage is reported as an error.
-//! - If the file is missing or does not hold what was written, that is an error: a node that starts again with an empty
-//!   store could vote twice. So `Store::open` first checks every page through `Overlay`, which keeps all writes in memory.
-//!   Only then does it open the file itself: a damaged file stays unchanged.
-//! - After a failed write it is unknown what reached the disk, so the node stops (`Input::StoreFailed`).
+//! - One `StorageBatch` is one durable transaction: after kill -9 or a power cut, the file has
+//!   either the whole batch or none of it.
+//! - Commits have two phases. With its cheaper one-phase commit, redb would "repair" a damaged
+//!   newest transaction by going back to the one before, which could undo a vote. With two phases,
+//!   the damage is reported as an error.
+//! - If the file is missing or does not hold what was written, that is an error: a node that starts
+//!   again with an empty store could vote twice. So `Store::open` first checks every page through
+//!   `Overlay`, which keeps all writes in memory. Only then does it open the file itself: a damaged
+//!   file stays unchanged.
+//! - After a failed write it is unknown what reached the disk, so the node stops
+//!   (`Input::StoreFailed`).
 
 mod error;
 mod overlay;
@@ -29,7 +33,8 @@ use disco_os::{
 };
 use overlay::Overlay;
 use redb::{
-    Database, Durability, ReadTransaction, ReadableDatabase, ReadableTable, StorageBackend, TableDefinition, TableError, WriteTransaction,
+    Database, Durability, ReadTransaction, ReadableDatabase, ReadableTable, StorageBackend,
+    TableDefinition, TableError, WriteTransaction,
 };
 use std::{
     fs::{self, File},
@@ -50,24 +55,29 @@ const SNAPSHOT_HEAD: &str = "snapshot";
 
 /// The file format that this build reads and writes.
 const FORMAT_KNOWN: u8 = 1;
-/// Size of redb's page cache. It can be small: the replica keeps the log it needs in memory, and reads the store only once, at start.
+/// Size of redb's page cache. It can be small: the replica keeps the log it needs in memory, and
+/// reads the store only once, at start.
 const CACHE_BYTES: usize = 64 * 1024;
-/// A snapshot is stored in pieces, so that neither writing nor reading needs a second copy in memory. A piece and redb's own
-/// header fit in a 64 KiB page.
+/// A snapshot is stored in pieces, so that neither writing nor reading needs a second copy in
+/// memory. A piece and redb's own header fit in a 64 KiB page.
 const PIECE_BYTES: usize = 60 * 1024;
 /// The exit code of the child in `Store::try_in_child`.
 const PANICKED: i32 = 101;
 /// The first bytes of a redb file.
 const MAGIC: [u8; 9] = *b"redb\x1A\x0A\xA9\x0D\x0A";
 
-// The byte after the magic ("god byte" in redb's design.md). Its bit 0 says which of redb's two commit slots is newer.
+// The byte after the magic ("god byte" in redb's design.md). Its bit 0 says which of redb's two
+// commit slots is newer.
 const STATE_AT: u64 = MAGIC.len() as u64;
-/// If this bit is set, the file was not closed cleanly. redb then checks all pages, checksums first, before it trusts any of them.
+/// If this bit is set, the file was not closed cleanly. redb then checks all pages, checksums
+/// first, before it trusts any of them.
 const STATE_UNCLEAN: u8 = 2;
-/// If this bit is set, the last commit had two phases. redb then does not fall back to the previous commit if the last one is damaged.
+/// If this bit is set, the last commit had two phases. redb then does not fall back to the previous
+/// commit if the last one is damaged.
 const STATE_TWO_PHASE: u8 = 4;
 
-/// Whether a store must exist. This depends on whether the node already has an identity, not on whether the file is present.
+/// Whether a store must exist. This depends on whether the node already has an identity, not on
+/// whether the file is present.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum OpenMode {
     /// The node has no identity yet: there must be no store, or an empty one.
@@ -89,12 +99,15 @@ impl Store {
     /// Checks the whole store at `path` and opens it. `OpenMode::New` creates it if it is missing.
     ///
     /// # Errors
-    /// Any variant of [`StoreError`] except `StorageBatch` and `Broken`. On error, an existing file is left unchanged.
+    /// Any variant of [`StoreError`] except `StorageBatch` and `Broken`. On error, an existing file
+    /// is left unchanged.
     pub fn open(path: &Path, expect: OpenMode) -> Result<Store, StoreError> {
         match (fs::symlink_metadata(path), expect) {
             (Ok(_), _) => {}
             (Err(e), OpenMode::New) if e.kind() == ErrorKind::NotFound => create(path)?,
-            (Err(e), OpenMode::Existing) if e.kind() == ErrorKind::NotFound => return Err(StoreError::Missing { path: path.into() }),
+            (Err(e), OpenMode::Existing) if e.kind() == ErrorKind::NotFound => {
+                return Err(StoreError::Missing { path: path.into() });
+            }
             (Err(e), _) => return Err(StoreError::io("look at", path, e)),
         }
         let restored = verify(path)?;
@@ -107,7 +120,8 @@ impl Store {
         Ok(Store { path: path.into(), database, restored, broken: false })
     }
 
-    /// redb panics at some kinds of damage, which would end the daemon. So a child reads the store first. Call this before any thread starts.
+    /// redb panics at some kinds of damage, which would end the daemon. So a child reads the store
+    /// first. Call this before any thread starts.
     ///
     /// # Errors
     /// `Corrupt` if the child has died. All other errors are left to [`Store::open`].
@@ -118,15 +132,17 @@ impl Store {
                 let _ = verify(path);
                 std::process::exit(0)
             }
-            Some(Ok(Fork::Parent { child })) if syscall::wait_for(child) == Some(syscall::ChildStatus::Code(PANICKED)) => {
+            Some(Ok(Fork::Parent { child }))
+                if syscall::wait_for(child) == Some(syscall::ChildStatus::Code(PANICKED)) =>
+            {
                 Err(StoreError::corrupt(path, "some of its pages cannot be read"))
             }
             _ => Ok(()),
         }
     }
 
-    /// Returns what the file contained when it was opened. Call this once, before the first write. A second call returns an empty
-    /// state.
+    /// Returns what the file contained when it was opened. Call this once, before the first write.
+    /// A second call returns an empty state.
     pub fn load(&mut self) -> StoredState {
         std::mem::take(&mut self.restored)
     }
@@ -134,20 +150,24 @@ impl Store {
     /// Writes the whole `batch` durably before it returns.
     ///
     /// # Errors
-    /// `StorageBatch`: the batch would leave a gap in the log. Nothing was written, and the caller has a bug. Any other error: the disk failed,
-    /// and the file holds the state either before or after this batch. After any error, all later calls fail too.
+    /// `StorageBatch`: the batch would leave a gap in the log. Nothing was written, and the caller
+    /// has a bug. Any other error: the disk failed, and the file holds the state either before or
+    /// after this batch. After any error, all later calls fail too.
     pub fn write(&mut self, batch: &StorageBatch) -> Result<(), StoreError> {
         if self.broken {
             return Err(StoreError::Broken { path: self.path.clone() });
         }
         let copied = if batch.sets_aside { self.set_aside() } else { Ok(()) };
-        let result = copied.and_then(|()| transact(&self.database, &self.path, |transaction| apply(transaction, batch)));
+        let result = copied.and_then(|()| {
+            transact(&self.database, &self.path, |transaction| apply(transaction, batch))
+        });
         self.broken = result.is_err();
         result
     }
 
     fn set_aside(&self) -> Result<(), StoreError> {
-        let copy = safety_copy::copy(&self.path).map_err(|e| StoreError::io("keep a copy of", &self.path, e))?;
+        let copy = safety_copy::copy(&self.path)
+            .map_err(|e| StoreError::io("keep a copy of", &self.path, e))?;
         log::warn!("the former content of the store is in {}", copy.display());
         Ok(())
     }
@@ -159,14 +179,18 @@ fn builder() -> redb::Builder {
     builder
 }
 
-/// Creates an empty store under another name and then renames it, so `path` never holds an incomplete store.
+/// Creates an empty store under another name and then renames it, so `path` never holds an
+/// incomplete store.
 fn create(path: &Path) -> Result<(), StoreError> {
     let unfinished = path.with_extension("new");
     match fs::remove_file(&unfinished) {
-        Err(e) if e.kind() != ErrorKind::NotFound => return Err(StoreError::io("remove", &unfinished, e)),
+        Err(e) if e.kind() != ErrorKind::NotFound => {
+            return Err(StoreError::io("remove", &unfinished, e));
+        }
         _ => {}
     }
-    let database = builder().create(&unfinished).map_err(|e| StoreError::engine("create", &unfinished, e))?;
+    let database =
+        builder().create(&unfinished).map_err(|e| StoreError::engine("create", &unfinished, e))?;
     transact(&database, &unfinished, |transaction| {
         transaction.open_table(LOG)?;
         transaction.open_table(SNAPSHOT)?;
@@ -179,7 +203,11 @@ fn create(path: &Path) -> Result<(), StoreError> {
 }
 
 /// Runs one durable transaction with a two-phase commit (see the top of this file).
-fn transact(database: &Database, path: &Path, work: impl FnOnce(&WriteTransaction) -> Result<(), StoreProblem>) -> Result<(), StoreError> {
+fn transact(
+    database: &Database,
+    path: &Path,
+    work: impl FnOnce(&WriteTransaction) -> Result<(), StoreProblem>,
+) -> Result<(), StoreError> {
     let in_engine = |e: redb::Error| StoreError::engine("write", path, e);
     let mut transaction = database.begin_write().map_err(|e| in_engine(e.into()))?;
     transaction.set_durability(Durability::Immediate).map_err(|e| in_engine(e.into()))?;
@@ -208,7 +236,8 @@ impl<E: Into<redb::Error>> From<E> for StoreProblem {
     }
 }
 
-/// Applies the parts in the order that `StorageBatch` defines: seat (Raft membership), snapshot, entries, hard state.
+/// Applies the parts in the order that `StorageBatch` defines: seat (Raft membership), snapshot,
+/// entries, hard state.
 fn apply(transaction: &WriteTransaction, batch: &StorageBatch) -> Result<(), StoreProblem> {
     let mut meta = transaction.open_table(META)?;
     let mut log = transaction.open_table(LOG)?;
@@ -237,12 +266,20 @@ fn apply(transaction: &WriteTransaction, batch: &StorageBatch) -> Result<(), Sto
     }
     if let Some(first) = batch.entries.first() {
         log.retain_in(first.index.., |_, _| false)?;
-        let stands_at = meta.get(SNAPSHOT_HEAD)?.and_then(|head| SnapshotHead::parse(head.value()).map(|head| head.index));
+        let stands_at = meta
+            .get(SNAPSHOT_HEAD)?
+            .and_then(|head| SnapshotHead::parse(head.value()).map(|head| head.index));
         let mut last = log.last()?.map(|(index, _)| index.value()).or(stands_at);
         // Entries that the snapshot covers are not needed.
-        for entry in batch.entries.iter().filter(|entry| stands_at.is_none_or(|index| entry.index > index)) {
+        for entry in
+            batch.entries.iter().filter(|entry| stands_at.is_none_or(|index| entry.index > index))
+        {
             if last.is_some_and(|last| last + 1 != entry.index) {
-                return Err(StoreProblem::Batch(format!("entry {} does not follow {}", entry.index, last.unwrap_or_default())));
+                return Err(StoreProblem::Batch(format!(
+                    "entry {} does not follow {}",
+                    entry.index,
+                    last.unwrap_or_default()
+                )));
             }
             log.insert(entry.index, entry.bytes.as_slice())?;
             last = Some(entry.index);
@@ -269,26 +306,38 @@ fn verify(path: &Path) -> Result<StoredState, StoreError> {
         Ok(()) if magic.starts_with(&MAGIC) => {}
         Ok(()) => return Err(StoreError::Foreign { path: path.into() }),
         Err(e) if e.kind() == ErrorKind::UnexpectedEof => {
-            return Err(StoreError::corrupt(path, format!("it is cut off after {} bytes", metadata.len())));
+            return Err(StoreError::corrupt(
+                path,
+                format!("it is cut off after {} bytes", metadata.len()),
+            ));
         }
         Err(e) => return Err(StoreError::io("read", path, e)),
     }
     let state = magic[MAGIC.len()];
     if state & STATE_UNCLEAN == 0 {
-        // redb does not check a file that was closed cleanly, and would find damage only later. So mark the file as unclean in the overlay,
-        // which makes redb check it now. If a page is damaged, redb would roll back the newest transaction. The callback below aborts the
+        // redb does not check a file that was closed cleanly, and would find damage only later. So
+        // mark the file as unclean in the overlay, which makes redb check it now. If a page is
+        // damaged, redb would roll back the newest transaction. The callback below aborts the
         // repair in that case.
         let overlay = overlay_of(path)?;
-        overlay.write(STATE_AT, &[(state | STATE_UNCLEAN) & !STATE_TWO_PHASE]).map_err(|e| StoreError::io("read", path, e))?;
+        overlay
+            .write(STATE_AT, &[(state | STATE_UNCLEAN) & !STATE_TWO_PHASE])
+            .map_err(|e| StoreError::io("read", path, e))?;
         let mut builder = builder();
         builder.set_repair_callback(|repair| {
             if repair.progress() > 0.0 && repair.progress() < 0.5 {
                 repair.abort();
             }
         });
-        drop(builder.create_with_backend(overlay).map_err(|e| StoreError::engine("check", path, e))?);
+        drop(
+            builder
+                .create_with_backend(overlay)
+                .map_err(|e| StoreError::engine("check", path, e))?,
+        );
     }
-    let database = builder().create_with_backend(overlay_of(path)?).map_err(|e| StoreError::engine("check", path, e))?;
+    let database = builder()
+        .create_with_backend(overlay_of(path)?)
+        .map_err(|e| StoreError::engine("check", path, e))?;
     let transaction = database.begin_read().map_err(|e| StoreError::engine("read", path, e))?;
     read(&transaction, path)
 }
@@ -301,7 +350,8 @@ fn overlay_of(path: &Path) -> Result<Overlay, StoreError> {
 fn read(transaction: &ReadTransaction, path: &Path) -> Result<StoredState, StoreError> {
     let table_trouble = |e: TableError| match e {
         TableError::Storage(e) => StoreError::engine("read", path, e),
-        // The tables are missing or belong to another program: it is a redb file, but not one that discod wrote.
+        // The tables are missing or belong to another program: it is a redb file, but not one that
+        // discod wrote.
         _ => StoreError::Foreign { path: path.into() },
     };
     let read_error = |e: redb::StorageError| StoreError::engine("read", path, e);
@@ -310,26 +360,44 @@ fn read(transaction: &ReadTransaction, path: &Path) -> Result<StoredState, Store
 
     match value(FORMAT)?.as_deref() {
         Some([FORMAT_KNOWN]) => {}
-        Some([found]) => return Err(StoreError::Version { path: path.into(), found: *found, known: FORMAT_KNOWN }),
+        Some([found]) => {
+            return Err(StoreError::Version {
+                path: path.into(),
+                found: *found,
+                known: FORMAT_KNOWN,
+            });
+        }
         _ => return Err(StoreError::Foreign { path: path.into() }),
     }
     let member = match value(MEMBER)? {
         None => None,
-        Some(bytes) => Some(MemberId(number(&bytes).ok_or_else(|| StoreError::corrupt(path, "its member id is malformed"))?)),
+        Some(bytes) => Some(MemberId(
+            number(&bytes)
+                .ok_or_else(|| StoreError::corrupt(path, "its member id is malformed"))?,
+        )),
     };
     let snapshot = match value(SNAPSHOT_HEAD)? {
         None => None,
         Some(bytes) => {
-            let head = SnapshotHead::parse(&bytes).ok_or_else(|| StoreError::corrupt(path, "its snapshot's head is malformed"))?;
+            let head = SnapshotHead::parse(&bytes)
+                .ok_or_else(|| StoreError::corrupt(path, "its snapshot's head is malformed"))?;
             let pieces = transaction.open_table(SNAPSHOT).map_err(table_trouble)?;
             let mut data = Vec::with_capacity(head.bytes);
             for piece in pieces.iter().map_err(read_error)? {
                 data.extend_from_slice(piece.map_err(read_error)?.1.value());
             }
             if data.len() != head.bytes {
-                return Err(StoreError::corrupt(path, format!("its snapshot has {} bytes instead of {}", data.len(), head.bytes)));
+                return Err(StoreError::corrupt(
+                    path,
+                    format!("its snapshot has {} bytes instead of {}", data.len(), head.bytes),
+                ));
             }
-            Some(SnapshotRecord { index: head.index, meta: head.meta.to_vec(), data: Arc::new(data), reset_log: false })
+            Some(SnapshotRecord {
+                index: head.index,
+                meta: head.meta.to_vec(),
+                data: Arc::new(data),
+                reset_log: false,
+            })
         }
     };
     let log = transaction.open_table(LOG).map_err(table_trouble)?;
@@ -339,7 +407,10 @@ fn read(transaction: &ReadTransaction, path: &Path) -> Result<StoredState, Store
         let (index, bytes) = record.map_err(read_error)?;
         let index = index.value();
         if last.is_some_and(|last| last + 1 != index) {
-            return Err(StoreError::corrupt(path, format!("entry {index} follows {} in its log", last.unwrap_or_default())));
+            return Err(StoreError::corrupt(
+                path,
+                format!("entry {index} follows {} in its log", last.unwrap_or_default()),
+            ));
         }
         last = Some(index);
         entries.push(LogRecord { index, bytes: bytes.value().to_vec() });
@@ -358,7 +429,9 @@ impl SnapshotHead<'_> {
     fn parse(head: &[u8]) -> Option<SnapshotHead<'_>> {
         let (index, rest) = head.split_at_checked(8)?;
         let (bytes, meta) = rest.split_at_checked(8)?;
-        let bytes = usize::try_from(number(bytes)?).ok().filter(|bytes| *bytes <= limits::SNAPSHOT_BYTES_MAX)?;
+        let bytes = usize::try_from(number(bytes)?)
+            .ok()
+            .filter(|bytes| *bytes <= limits::SNAPSHOT_BYTES_MAX)?;
         Some(SnapshotHead { index: number(index)?, bytes, meta })
     }
 }

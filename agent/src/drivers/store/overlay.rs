@@ -1,8 +1,9 @@
 //! A copy-on-write view of a store file: reads come from the file, writes stay in memory.
 //!
-//! When redb opens a file that was not closed cleanly, it immediately repairs the file in place. That is risky, because the file is the
-//! only copy of this node's Raft state. So the store first lets redb repair this view instead. The store checks the result, and then
-//! discards redb's writes.
+//! When redb opens a file that was not closed cleanly, it immediately repairs the file in place.
+//! That is risky, because the file is the only copy of this node's Raft state. So the store first
+//! lets redb repair this view instead. The store checks the result, and then discards redb's
+//! writes.
 
 use redb::StorageBackend;
 use std::{
@@ -14,8 +15,8 @@ use std::{
 };
 
 const PAGE: u64 = 4096;
-/// A normal repair writes only the header and the allocator's state. If redb writes more pages than this, it is doing more than a normal
-/// repair, so the overlay refuses the write.
+/// A normal repair writes only the header and the allocator's state. If redb writes more pages than
+/// this, it is doing more than a normal repair, so the overlay refuses the write.
 const PAGES_MAX: usize = 1024;
 
 #[derive(Debug)]
@@ -27,8 +28,8 @@ pub(super) struct Overlay {
 #[derive(Debug)]
 struct Written {
     len: u64,
-    /// Only bytes before this position are read from the file. Truncating the view lowers this value, so that bytes added later read as
-    /// zeros.
+    /// Only bytes before this position are read from the file. Truncating the view lowers this
+    /// value, so that bytes added later read as zeros.
     file_len: u64,
     pages: BTreeMap<u64, Box<[u8; PAGE as usize]>>,
 }
@@ -38,17 +39,22 @@ impl Overlay {
     /// The file's length cannot be read.
     pub(super) fn over(file: File) -> io::Result<Overlay> {
         let len = file.metadata()?.len();
-        Ok(Overlay { file, written: Mutex::new(Written { len, file_len: len, pages: BTreeMap::new() }) })
+        Ok(Overlay {
+            file,
+            written: Mutex::new(Written { len, file_len: len, pages: BTreeMap::new() }),
+        })
     }
 
     fn written(&self) -> MutexGuard<'_, Written> {
-        // No method panics in the middle of a change, so the data behind a poisoned lock is still consistent.
+        // No method panics in the middle of a change, so the data behind a poisoned lock is still
+        // consistent.
         self.written.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Reads `[offset, offset + out.len())` from the file itself; bytes after `file_len` are zeros.
     fn read_below(&self, file_len: u64, offset: u64, out: &mut [u8]) -> io::Result<()> {
-        let in_file = usize::try_from(file_len.saturating_sub(offset)).unwrap_or(usize::MAX).min(out.len());
+        let in_file =
+            usize::try_from(file_len.saturating_sub(offset)).unwrap_or(usize::MAX).min(out.len());
         let (from_file, past_end) = out.split_at_mut(in_file);
         self.file.read_exact_at(from_file, offset)?;
         past_end.fill(0);
@@ -56,8 +62,8 @@ impl Overlay {
     }
 }
 
-/// Splits `[offset, offset + len)` at page boundaries. Each part has the page number, the position in the page, and the range in the
-/// buffer.
+/// Splits `[offset, offset + len)` at page boundaries. Each part has the page number, the position
+/// in the page, and the range in the buffer.
 fn by_page(offset: u64, len: usize) -> impl Iterator<Item = (u64, usize, std::ops::Range<usize>)> {
     let mut at = 0;
     std::iter::from_fn(move || {

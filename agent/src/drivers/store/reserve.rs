@@ -1,7 +1,9 @@
-//! The store's file, with disk space of its own beyond its end, so that a manager can write when others have filled the disk.
+//! The store's file, with disk space of its own beyond its end, so that a manager can write when
+//! others have filled the disk.
 //!
-//! Freeing a file in that moment would not do: on ext4, a container's root has then also used the blocks that the daemon's user may never
-//! take, and the freed ones would only go back to those. So this file also keeps its blocks for as long as room is short.
+//! Freeing a file in that moment would not do: on ext4, a container's root has then also used the
+//! blocks that the daemon's user may never take, and the freed ones would only go back to those. So
+//! this file also keeps its blocks for as long as room is short.
 
 use disco_model::base::limits::DISK_RESERVE_BYTES;
 use disco_os::{free_space, reserve::DiskReserve};
@@ -19,7 +21,8 @@ use std::{
 pub(super) struct ReservingFile {
     inner: FileBackend,
     file: File,
-    /// The length that redb has set. The file may have a former, greater one, as after a crash while it shrinks.
+    /// The length that redb has set. The file may have a former, greater one, as after a crash
+    /// while it shrinks.
     length: AtomicU64,
     /// For a file system that copies on write, and so needs new blocks anyway.
     reserve: DiskReserve,
@@ -30,7 +33,8 @@ impl ReservingFile {
         let file = OpenOptions::new().read(true).write(true).open(path)?;
         let length = file.metadata()?.len().into();
         let reserve = DiskReserve::of(path.parent().unwrap_or(path));
-        let reserved = ReservingFile { inner: FileBackend::new(file.try_clone()?)?, file, length, reserve };
+        let reserved =
+            ReservingFile { inner: FileBackend::new(file.try_clone()?)?, file, length, reserve };
         reserved.allocate();
         Ok(reserved)
     }
@@ -42,7 +46,12 @@ impl ReservingFile {
     /// Not every file system can do this, and the store works without it.
     fn allocate(&self) {
         if self.has_room() {
-            let _ = fallocate(&self.file, FallocateFlags::KEEP_SIZE, 0, self.length.load(Relaxed) + DISK_RESERVE_BYTES);
+            let _ = fallocate(
+                &self.file,
+                FallocateFlags::KEEP_SIZE,
+                0,
+                self.length.load(Relaxed) + DISK_RESERVE_BYTES,
+            );
         }
     }
 
@@ -96,7 +105,11 @@ impl StorageBackend for ReservingFile {
         self.inner.try_lock_range(start, end)
     }
 
-    fn try_lock_shared_range(&self, start: Bound<u64>, end: Bound<u64>) -> Result<bool, BackendError> {
+    fn try_lock_shared_range(
+        &self,
+        start: Bound<u64>,
+        end: Bound<u64>,
+    ) -> Result<bool, BackendError> {
         self.inner.try_lock_shared_range(start, end)
     }
 

@@ -1,4 +1,5 @@
-//! Keeps a copy of a store whose content is about to be replaced, because it may have writes that no other node has.
+//! Keeps a copy of a store whose content is about to be replaced, because it may have writes that
+//! no other node has.
 
 use disco_model::cluster::state_comparison::SET_ASIDE;
 use disco_os::process::sync_folder_of;
@@ -8,7 +9,8 @@ use std::{
     path::{Path, PathBuf},
 };
 
-/// After this many copies, each new one replaces the last, so that a node that differs again and again does not fill its disk.
+/// After this many copies, each new one replaces the last, so that a node that differs again and
+/// again does not fill its disk.
 const COPIES_MAX: u32 = 8;
 
 /// Call it between two transactions. Returns the path of the durable copy.
@@ -17,7 +19,10 @@ pub(super) fn copy(store: &Path) -> io::Result<PathBuf> {
     fs::create_dir_all(&folder)?;
     sync_folder_of(&folder)?;
     let numbered = |number| folder.join(format!("store-{number}.redb"));
-    let path = (1..COPIES_MAX).map(numbered).find(|path| !path.exists()).unwrap_or_else(|| numbered(COPIES_MAX));
+    let path = (1..COPIES_MAX)
+        .map(numbered)
+        .find(|path| !path.exists())
+        .unwrap_or_else(|| numbered(COPIES_MAX));
     let unfinished = folder.join("unfinished");
     fs::copy(store, &unfinished).inspect_err(|_| drop(fs::remove_file(&unfinished)))?;
     File::open(&unfinished)?.sync_all()?;
@@ -38,8 +43,10 @@ mod tests {
             fs::write(&store, [content]).expect("the disk works");
             copy(&store).expect("the disk works");
         }
-        let files = fs::read_dir(folder.path().join(SET_ASIDE)).expect("the folder exists").flatten();
-        let mut kept: Vec<u8> = files.flat_map(|file| fs::read(file.path()).expect("the copy is readable")).collect();
+        let files =
+            fs::read_dir(folder.path().join(SET_ASIDE)).expect("the folder exists").flatten();
+        let mut kept: Vec<u8> =
+            files.flat_map(|file| fs::read(file.path()).expect("the copy is readable")).collect();
         kept.sort_unstable();
         assert_eq!(kept, [0, 1, 2, 3, 4, 5, 6, 9]);
     }

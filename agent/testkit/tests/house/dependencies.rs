@@ -1,8 +1,10 @@
 //! Checks the build's dependencies against `deny.toml`, without network access.
 //!
-//! cargo-deny performs these checks and more, but that tool would have to be built first. `cargo metadata` is always available, and is
-//! enough to check licences, duplicate versions and sources. Checking security advisories would need a database from the internet. So for
-//! each advisory that `deny.toml` ignores, this test only checks that Cargo.lock still contains the affected crate.
+//! cargo-deny performs these checks and more, but that tool would have to be built first.
+//! `cargo metadata` is always available, and is enough to check licences, duplicate versions and
+//! sources. Checking security advisories would need a database from the internet. So for each
+//! advisory that `deny.toml` ignores, this test only checks that Cargo.lock still contains the
+//! affected crate.
 
 use serde::Deserialize;
 use std::{
@@ -75,22 +77,34 @@ struct Node {
 const ROOT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../..");
 
 fn policy() -> Policy {
-    let text = std::fs::read_to_string(Path::new(ROOT).join("deny.toml")).expect("deny.toml is in the top folder");
+    let text = std::fs::read_to_string(Path::new(ROOT).join("deny.toml"))
+        .expect("deny.toml is in the top folder");
     toml::from_str(&text).expect("deny.toml has the format of cargo-deny")
 }
 
-/// All packages that are built for the policy's first target, including our own packages and build tools.
+/// All packages that are built for the policy's first target, including our own packages and build
+/// tools.
 fn packages(policy: &Policy) -> Vec<Package> {
     let mut cargo = Command::new(env!("CARGO"));
-    let args = ["metadata", "--locked", "--offline", "--format-version", "1", "--filter-platform", &policy.graph.targets[0]];
+    let args = [
+        "metadata",
+        "--locked",
+        "--offline",
+        "--format-version",
+        "1",
+        "--filter-platform",
+        &policy.graph.targets[0],
+    ];
     let output = cargo.args(args).current_dir(ROOT).output().expect("cargo runs this test");
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
-    let metadata: Metadata = serde_json::from_slice(&output.stdout).expect("cargo prints format version 1");
+    let metadata: Metadata =
+        serde_json::from_slice(&output.stdout).expect("cargo prints format version 1");
     let used: BTreeSet<String> = metadata.resolve.nodes.into_iter().map(|node| node.id).collect();
     metadata.packages.into_iter().filter(|package| used.contains(&package.id)).collect()
 }
 
-/// Whether an SPDX expression can be satisfied with allowed licences. `A/B` is an old spelling of `A OR B`.
+/// Whether an SPDX expression can be satisfied with allowed licences. `A/B` is an old spelling of
+/// `A OR B`.
 fn is_allowed(expression: &str, allowed: &BTreeSet<String>) -> bool {
     let spaced = expression.replace('(', " ( ").replace(')', " ) ").replace('/', " OR ");
     let words: Vec<&str> = spaced.split_whitespace().collect();
@@ -125,7 +139,9 @@ fn one<'a>(words: &'a [&'a str], allowed: &BTreeSet<String>) -> (bool, &'a [&'a 
             (satisfied, [")", rest @ ..]) => (satisfied, rest),
             (_, rest) => (false, rest),
         },
-        [name, "WITH", exception, rest @ ..] => (allowed.contains(&format!("{name} WITH {exception}")), rest),
+        [name, "WITH", exception, rest @ ..] => {
+            (allowed.contains(&format!("{name} WITH {exception}")), rest)
+        }
         [name, rest @ ..] => (allowed.contains(*name), rest),
         [] => (false, words),
     }
@@ -165,22 +181,32 @@ fn licence_expressions_are_evaluated_as_spdx_defines() {
 #[test]
 fn every_duplicate_crate_has_a_reason_in_deny_toml() {
     let policy = policy();
-    let mut skipped: BTreeSet<&str> = policy.bans.skip.iter().map(|skip| skip.name.as_str()).collect();
+    let mut skipped: BTreeSet<&str> =
+        policy.bans.skip.iter().map(|skip| skip.name.as_str()).collect();
     let mut copies: BTreeMap<String, Vec<String>> = BTreeMap::new();
     for package in packages(&policy) {
         copies.entry(package.name).or_default().push(package.version);
     }
     let mut unexplained = Vec::new();
     for (name, versions) in copies {
-        // Versions that differ only in their build metadata (`+spec-1.1.0`) count as the same version.
+        // Versions that differ only in their build metadata (`+spec-1.1.0`) count as the same
+        // version.
         let plain = |version: &String| version.split('+').next().unwrap_or_default().to_owned();
-        let kept = versions.iter().filter(|version| !skipped.remove(format!("{name}@{}", plain(version)).as_str()));
+        let kept = versions
+            .iter()
+            .filter(|version| !skipped.remove(format!("{name}@{}", plain(version)).as_str()));
         if kept.count() > 1 {
             unexplained.push(format!("{name} {versions:?}"));
         }
     }
-    assert!(unexplained.is_empty(), "these crates have several versions, but no `skip` in deny.toml: {unexplained:#?}");
-    assert!(skipped.is_empty(), "deny.toml skips crates that the build no longer uses: {skipped:?}");
+    assert!(
+        unexplained.is_empty(),
+        "these crates have several versions, but no `skip` in deny.toml: {unexplained:#?}"
+    );
+    assert!(
+        skipped.is_empty(),
+        "deny.toml skips crates that the build no longer uses: {skipped:?}"
+    );
 }
 
 #[test]
@@ -191,12 +217,17 @@ fn every_exception_has_a_reason_and_is_still_needed() {
         assert!(!accepted.reason.trim().is_empty(), "{} has no reason", accepted.name);
     }
     for accepted in &policy.advisories.ignore {
-        assert!(names.contains(&accepted.name), "the build no longer uses {}: remove its advisory from deny.toml", accepted.name);
+        assert!(
+            names.contains(&accepted.name),
+            "the build no longer uses {}: remove its advisory from deny.toml",
+            accepted.name
+        );
     }
 }
 
 fn locked_names() -> BTreeSet<String> {
-    let lock = std::fs::read_to_string(Path::new(ROOT).join("Cargo.lock")).expect("Cargo.lock is in the top folder");
+    let lock = std::fs::read_to_string(Path::new(ROOT).join("Cargo.lock"))
+        .expect("Cargo.lock is in the top folder");
     let names = lock.lines().filter_map(|line| line.strip_prefix("name = \"")?.strip_suffix('"'));
     names.map(str::to_owned).collect()
 }
@@ -212,9 +243,16 @@ fn every_package_comes_from_the_registry_or_this_repository() {
 /// `cargo install --git` reads the workspace's manifest, but not its `.cargo/config.toml`.
 #[test]
 fn the_build_needs_no_settings_for_cargo_and_no_protoc() {
-    assert!(!Path::new(ROOT).join(".cargo").exists(), "`cargo install --git` would build without these settings");
-    let generator = packages(&policy()).into_iter().find(|package| package.name == "protobuf-build");
-    assert!(generator.is_none_or(|package| package.source.is_none()), "the real protobuf-build needs a protoc; proto/raft replaces it");
+    assert!(
+        !Path::new(ROOT).join(".cargo").exists(),
+        "`cargo install --git` would build without these settings"
+    );
+    let generator =
+        packages(&policy()).into_iter().find(|package| package.name == "protobuf-build");
+    assert!(
+        generator.is_none_or(|package| package.source.is_none()),
+        "the real protobuf-build needs a protoc; proto/raft replaces it"
+    );
 }
 
 #[test]
@@ -225,8 +263,19 @@ fn the_stated_rust_version_is_the_newest_that_a_dependency_needs() {
         parts
     };
     let all = packages(&policy());
-    let asked = all.iter().filter(|package| package.source.is_some()).filter_map(|package| package.rust_version.as_deref());
-    let newest = asked.max_by_key(|version| number(version)).expect("many packages state a Rust version");
-    let ours = all.iter().find(|package| package.name == "agent").and_then(|package| package.rust_version.clone());
-    assert_eq!(number(&ours.expect("Cargo.toml states a Rust version")), number(newest), "dependencies ask for {newest}");
+    let asked = all
+        .iter()
+        .filter(|package| package.source.is_some())
+        .filter_map(|package| package.rust_version.as_deref());
+    let newest =
+        asked.max_by_key(|version| number(version)).expect("many packages state a Rust version");
+    let ours = all
+        .iter()
+        .find(|package| package.name == "agent")
+        .and_then(|package| package.rust_version.clone());
+    assert_eq!(
+        number(&ours.expect("Cargo.toml states a Rust version")),
+        number(newest),
+        "dependencies ask for {newest}"
+    );
 }

@@ -1,6 +1,9 @@
-//! Tests correct cluster.js scripts on real nodes: declared services run, registered functions are called, and a new leader takes over.
+//! Tests correct cluster.js scripts on real nodes: declared services run, registered functions are
+//! called, and a new leader takes over.
 
-use crate::cluster_script::rig::{eval, executors, leader, load, plan, script, until_key, until_runs};
+use crate::cluster_script::rig::{
+    eval, executors, leader, load, plan, script, until_key, until_runs,
+};
 use disco_os::{
     syscall,
     syscall::{ProcessHandle, SIGHUP, SIGKILL},
@@ -29,8 +32,18 @@ fn declared_services_run_and_registered_functions_are_called() {
         export const twice = (n) => 2 * n;
         "#,
     );
-    let changes: Vec<_> = plan(&node, &source).changes.into_iter().map(|c| format!("{} {}: {}", c.sign, c.subject, c.detail)).collect();
-    assert_eq!(changes, ["+ service sleeper: 2 of `sleep 1000`; it runs outside a container", "+ key greeting: hello"]);
+    let changes: Vec<_> = plan(&node, &source)
+        .changes
+        .into_iter()
+        .map(|c| format!("{} {}: {}", c.sign, c.subject, c.detail))
+        .collect();
+    assert_eq!(
+        changes,
+        [
+            "+ service sleeper: 2 of `sleep 1000`; it runs outside a container",
+            "+ key greeting: hello"
+        ]
+    );
     load(&node, &source);
     until_runs(&node, "sleeper", 2);
     until_key(&node, "greeting", "hello");
@@ -38,11 +51,16 @@ fn declared_services_run_and_registered_functions_are_called() {
     node.set("ask", "who").expect("the leader answers");
     until_key(&node, "answer", "who!");
     until_key(&node, "ticks", "3");
-    assert_eq!(plan(&node, &source).changes.len(), 0, "everything is as declared, so the plan must be empty");
+    assert_eq!(
+        plan(&node, &source).changes.len(),
+        0,
+        "everything is as declared, so the plan must be empty"
+    );
 
     assert_eq!(eval(&node, "1 + 1").value, "2");
     assert_eq!(
-        eval(&node, "(await cluster.services()).map((s) => `${s.name} ${s.running}/${s.desired}`)").value,
+        eval(&node, "(await cluster.services()).map((s) => `${s.name} ${s.running}/${s.desired}`)")
+            .value,
         "[\n  \"sleeper 2/2\"\n]"
     );
     assert_eq!(eval(&node, "const x = twice(4); return `${x}`").value, "\"8\"");
@@ -119,7 +137,10 @@ fn an_executor_that_is_killed_in_the_middle_of_a_hook_is_started_again() {
 #[test]
 fn requests_are_answered_while_a_hook_waits() {
     let node = leader();
-    let source = script("export async function leader(cluster) { await cluster.key('began').set('yes'); await delay(60000); }");
+    let source = script(
+        "export async function leader(cluster) { await cluster.key('began').set('yes'); await \
+         delay(60000); }",
+    );
     load(&node, &source);
     until_key(&node, "began", "yes");
     assert_eq!(eval(&node, "await cluster.key('began').get()").value, "\"yes\"");
@@ -133,26 +154,43 @@ fn requests_are_answered_while_a_hook_waits() {
 #[test]
 fn tasks_continue_when_the_executor_or_the_daemon_ends() {
     let mut node = leader();
-    let source = script("export function configure(cluster) { cluster.service('sleeper', { command: ['sleep', '1000'], replicas: 2 }); }");
+    let source = script(
+        "export function configure(cluster) { cluster.service('sleeper', { command: ['sleep', \
+         '1000'], replicas: 2 }); }",
+    );
     load(&node, &source);
-    let pids = |node: &Daemon| until_runs(node, "sleeper", 2).tasks.iter().map(|task| task.pid).collect::<Vec<_>>();
+    let pids = |node: &Daemon| {
+        until_runs(node, "sleeper", 2).tasks.iter().map(|task| task.pid).collect::<Vec<_>>()
+    };
     let before = pids(&node);
     eval(&node, "1");
     let executors = executors(&node);
     assert!(!executors.is_empty());
     node.kill();
-    until("no executor outlives its daemon", BOUND, || executors.iter().all(|pid| syscall::process_started(*pid).is_none()).then_some(()));
+    until("no executor outlives its daemon", BOUND, || {
+        executors.iter().all(|pid| syscall::process_started(*pid).is_none()).then_some(())
+    });
     node.start();
-    node.until("the node leads again", |status| status.leader.is_some() && status.script_applied > 0);
+    node.until("the node leads again", |status| {
+        status.leader.is_some() && status.script_applied > 0
+    });
     assert_eq!(pids(&node), before);
-    node.write(proto::v1::write_request::Op::ServiceRemove(proto::v1::ServiceName { name: "sleeper".into() })).expect("the leader answers");
-    until("both tasks have ended", BOUND, || before.iter().all(|pid| syscall::process_started(*pid).is_none()).then_some(()));
+    node.write(proto::v1::write_request::Op::ServiceRemove(proto::v1::ServiceName {
+        name: "sleeper".into(),
+    }))
+    .expect("the leader answers");
+    until("both tasks have ended", BOUND, || {
+        before.iter().all(|pid| syscall::process_started(*pid).is_none()).then_some(())
+    });
 }
 
 #[test]
 fn each_new_leader_starts_the_script_and_the_old_leader_stops_it() {
     let first = leader();
-    let others: Vec<Daemon> = ["n2", "n3"].iter().map(|name| Daemon::join(name, &first.token("manager"), &[&first.address])).collect();
+    let others: Vec<Daemon> = ["n2", "n3"]
+        .iter()
+        .map(|name| Daemon::join(name, &first.token("manager"), &[&first.address]))
+        .collect();
     first.until("three managers", |status| status.voters.len() == 3);
     let source = script(
         r#"
@@ -174,21 +212,33 @@ fn each_new_leader_starts_the_script_and_the_old_leader_stops_it() {
     load(&first, &source);
     until_runs(&first, "everywhere", 3);
     until_key(&first, "leader", "n1");
-    assert_eq!(eval(&others[0], "`${await cluster.leader()}`").value, "\"n1\"", "a follower must forward the request");
+    assert_eq!(
+        eval(&others[0], "`${await cluster.leader()}`").value,
+        "\"n1\"",
+        "a follower must forward the request"
+    );
     assert_eq!(plan(&others[1], &source).error, "");
-    // Suspend the leader, so that the others elect a new one. When the suspended node resumes, it learns of the new leader and becomes a
-    // follower.
+    // Suspend the leader, so that the others elect a new one. When the suspended node resumes, it
+    // learns of the new leader and becomes a follower.
     signal(first.pid(), SIGSTOP);
     let name = until("another node leads", BOUND, || {
         let status = others[0].status().ok()?;
-        let leader = status.nodes.iter().find(|node| Some(&node.id) == status.leader.as_ref())?.name.clone();
-        (leader != "n1" && others[0].value("leader").ok()?.as_deref() == Some(&leader)).then_some(leader)
+        let leader =
+            status.nodes.iter().find(|node| Some(&node.id) == status.leader.as_ref())?.name.clone();
+        (leader != "n1" && others[0].value("leader").ok()?.as_deref() == Some(&leader))
+            .then_some(leader)
     });
     signal(first.pid(), SIGCONT);
     first.until_it_says("script: follower n1");
     first.until_it_says("script: the script belongs to term");
     first.until_it_says("script: event follower n1");
-    assert_eq!(others[0].value("leader").expect("the node forwards the request").as_deref(), Some(&*name));
-    let new = others.iter().find(|node| node.log().contains(&format!("script: leader {name}"))).expect("the new leader was reported");
+    assert_eq!(
+        others[0].value("leader").expect("the node forwards the request").as_deref(),
+        Some(&*name)
+    );
+    let new = others
+        .iter()
+        .find(|node| node.log().contains(&format!("script: leader {name}")))
+        .expect("the new leader was reported");
     new.until_it_says(&format!("script: event leader {name}"));
 }

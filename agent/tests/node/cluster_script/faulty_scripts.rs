@@ -1,6 +1,9 @@
-//! Tests faulty and harmful cluster.js scripts: the user sees the error, the cluster does not change, and the node keeps answering.
+//! Tests faulty and harmful cluster.js scripts: the user sees the error, the cluster does not
+//! change, and the node keeps answering.
 
-use crate::cluster_script::rig::{eval, executors, leader, load, plan, push, script, status_kb, until_key, until_runs};
+use crate::cluster_script::rig::{
+    eval, executors, leader, load, plan, push, script, status_kb, until_key, until_runs,
+};
 use proto::v1;
 use std::time::{Duration, Instant};
 use testkit::{
@@ -8,8 +11,8 @@ use testkit::{
     wait::{BOUND, until},
 };
 
-/// The node stops a script that uses 10 s of CPU time without pausing. This timeout is long enough for that to happen even on a slow
-/// machine.
+/// The node stops a script that uses 10 s of CPU time without pausing. This timeout is long enough
+/// for that to happen even on a slow machine.
 const PATIENCE: Duration = Duration::from_secs(300);
 
 fn until_error(node: &Daemon, words: &str) -> v1::Status {
@@ -21,11 +24,18 @@ fn until_error(node: &Daemon, words: &str) -> v1::Status {
 #[test]
 fn the_error_of_a_script_names_its_line_and_the_cluster_does_not_change() {
     let node = leader();
-    load(&node, &script("export function configure(cluster) { cluster.service('web', { command: ['sleep', '1000'] }); }"));
+    load(
+        &node,
+        &script(
+            "export function configure(cluster) { cluster.service('web', { command: ['sleep', \
+             '1000'] }); }",
+        ),
+    );
     let before = until_runs(&node, "web", 1);
     let table = [
         (
-            "export function configure(cluster) {\n  cluster.key('new').set('x');\n  nonsense();\n}",
+            "export function configure(cluster) {\n  cluster.key('new').set('x');\n  \
+             nonsense();\n}",
             "cluster.js:4:3: in configure(): ReferenceError: nonsense is not defined",
         ),
         (
@@ -45,7 +55,12 @@ fn the_error_of_a_script_names_its_line_and_the_cluster_does_not_change() {
         push(&node, &source);
         let status = until_error(&node, words);
         assert!(planned.error.contains(words), "{}", planned.error);
-        let event = status.events.iter().rev().find(|event| event.name == "script.failed").expect("the log names the error");
+        let event = status
+            .events
+            .iter()
+            .rev()
+            .find(|event| event.name == "script.failed")
+            .expect("the log names the error");
         assert!(words.starts_with(&event.text) || event.text.contains(words), "{}", event.text);
         assert_eq!(node.value("new").expect("the leader answers"), None);
         assert_eq!(until_runs(&node, "web", 1).tasks[0].pid, before.tasks[0].pid);
@@ -62,18 +77,23 @@ fn the_error_of_a_script_names_its_line_and_the_cluster_does_not_change() {
 fn a_script_over_its_limits_is_stopped_and_reported_while_the_node_answers() {
     let node = leader();
     load(&node, &script(""));
-    // Not VmRSS: how much of the program's code is mapped depends on the page cache, and on when the node last gave pages back.
+    // Not VmRSS: how much of the program's code is mapped depends on the page cache, and on when
+    // the node last gave pages back.
     let before = status_kb(node.pid(), "RssAnon");
     let table = [
         (
             "every('100ms', () => { for (;;); });",
-            "cluster.js: every(100 ms) ran for 10 s without a pause and was stopped (is there an endless loop?)",
+            "cluster.js: every(100 ms) ran for 10 s without a pause and was stopped (is there an \
+             endless loop?)",
         ),
         (
             "every('100ms', () => { const a = []; for (;;) a.push('x'.repeat(1e6)); });",
             "cluster.js: every(100 ms) used more than 64 MiB of memory and was stopped",
         ),
-        ("every('100ms', async () => { await fetch('http://127.0.0.1:1/'); });", "in every(100 ms): Error: "),
+        (
+            "every('100ms', async () => { await fetch('http://127.0.0.1:1/'); });",
+            "in every(100 ms): Error: ",
+        ),
         ("const f = () => f() + f(); every('100ms', f);", "maximum number of recursive calls"),
     ];
     for (rest, words) in table {
@@ -87,7 +107,11 @@ fn a_script_over_its_limits_is_stopped_and_reported_while_the_node_answers() {
             if status.script_error.contains(words) {
                 break;
             }
-            assert!(Instant::now() < deadline, "timed out waiting for: {words}; last error: {}", status.script_error);
+            assert!(
+                Instant::now() < deadline,
+                "timed out waiting for: {words}; last error: {}",
+                status.script_error
+            );
             std::thread::park_timeout(Duration::from_millis(50));
         }
         println!("the slowest answer took {slowest:?}: {rest}");
@@ -111,29 +135,42 @@ fn too_much_output_and_too_many_writes_are_limited() {
     load(&node, &source);
     node.until_it_says("256 others still wait for their result");
     node.until_it_says("log lines were dropped: too many at once");
-    // The executor (the process that runs the script) forwards at most 200 lines a second. The node logs 20 of these lines a second,
-    // although it allows a larger burst after a quiet period.
+    // The executor (the process that runs the script) forwards at most 200 lines a second. The node
+    // logs 20 of these lines a second, although it allows a larger burst after a quiet period.
     let shown = || node.log().matches("spam").count();
     let lines = shown();
     let began = Instant::now();
     until("the script still runs", PATIENCE, || (shown() >= lines + 80).then_some(()));
-    assert!(began.elapsed() > Duration::from_secs(2), "80 lines were logged in only {:?}", began.elapsed());
+    assert!(
+        began.elapsed() > Duration::from_secs(2),
+        "80 lines were logged in only {:?}",
+        began.elapsed()
+    );
     assert!(node.set("k", "v").is_ok(), "the node must still accept writes");
 }
 
 #[test]
 fn a_crashing_timer_pauses_and_expressions_are_evaluated_meanwhile() {
     let node = leader();
-    // The script has no function to kill its own process. Instead, it starts a shell, and the shell kills its parent: the executor that
-    // runs the script.
-    let source = script("every('100ms', async () => { await run('sh', ['-c', 'kill -ABRT $PPID']); await delay(10000); });");
+    // The script has no function to kill its own process. Instead, it starts a shell, and the shell
+    // kills its parent: the executor that runs the script.
+    let source = script(
+        "every('100ms', async () => { await run('sh', ['-c', 'kill -ABRT $PPID']); await \
+         delay(10000); });",
+    );
     load(&node, &source);
     until_error(&node, "the script executor ended unexpectedly");
     let crashes = || node.log().matches("ended unexpectedly").count();
     let began = Instant::now();
     let before = crashes().max(1);
-    until("the executor has crashed three more times", PATIENCE, || (crashes() >= before + 3).then_some(()));
-    assert!(began.elapsed() > Duration::from_millis(1_000), "the executor crashed three times in only {:?}", began.elapsed());
+    until("the executor has crashed three more times", PATIENCE, || {
+        (crashes() >= before + 3).then_some(())
+    });
+    assert!(
+        began.elapsed() > Duration::from_millis(1_000),
+        "the executor crashed three times in only {:?}",
+        began.elapsed()
+    );
     let reply = eval(&node, "6 * 7");
     assert_eq!((reply.value.as_str(), reply.error.as_str()), ("42", ""));
     load(&node, &script("export function configure(cluster) { cluster.key('well').set('yes'); }"));

@@ -1,4 +1,5 @@
-//! Tests cluster.js on real nodes: the tests upload it over the control socket, and the leader runs it.
+//! Tests cluster.js on real nodes: the tests upload it over the control socket, and the leader runs
+//! it.
 
 mod correct_scripts;
 mod faulty_scripts;

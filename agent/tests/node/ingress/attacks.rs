@@ -1,5 +1,5 @@
-//! Tests attacks on the ingress (the HTTP proxy in front of public services): request smuggling, forged headers, mismatched host names,
-//! slow requests and password guessing.
+//! Tests attacks on the ingress (the HTTP proxy in front of public services): request smuggling,
+//! forged headers, mismatched host names, slow requests and password guessing.
 
 use crate::ingress::{
     frame, has,
@@ -25,7 +25,8 @@ fn forged_headers_with_a_visitors_address_are_removed() {
     let rig = Rig::new();
     let task = Task::start(LONG);
     rig.serve(&[&task]);
-    let lies = "X-Forwarded-For: 6.6.6.6\r\nX_Forwarded_For: 6.6.6.6\r\nX-Real-IP: 6.6.6.6\r\nConnection: host, x-own\r\nX-Own: 1\r\n";
+    let lies = "X-Forwarded-For: 6.6.6.6\r\nX_Forwarded_For: 6.6.6.6\r\nX-Real-IP: \
+                6.6.6.6\r\nConnection: host, x-own\r\nX-Own: 1\r\n";
     let answer = ask(&mut rig.tls(), &get("/", "example.org", lies));
     has(&answer, &["x-forwarded-for: 127.0.0.1\r\n", "host: example.org\r\n"]);
     assert!(!answer.contains("6.6.6.6") && !answer.contains("x-own"), "{answer}");
@@ -38,7 +39,10 @@ fn a_tls_connection_for_one_name_gets_no_answers_for_another() {
     rig.serve(&[&task]);
     has(&ask(&mut rig.tls(), &get("/", "closed.example.org", "")), &["HTTP/1.1 421"]);
     for name in ["plain.example.org", "other.example"] {
-        assert!(rig.try_tls(name, "http/1.1").is_err(), "{name} has no certificate, so the handshake must fail");
+        assert!(
+            rig.try_tls(name, "http/1.1").is_err(),
+            "{name} has no certificate, so the handshake must fail"
+        );
     }
 }
 
@@ -49,9 +53,15 @@ fn malformed_requests_are_refused() {
     rig.serve(&[&task]);
     let many: String = (0..HEAD_LINES_MAX).map(|n| format!("A{n}: 1\r\n")).collect();
     for (request, expected) in [
-        ("GET / HTTP/1.1\r\nHost: example.org\r\nHost: internal\r\n\r\n".to_owned(), "HTTP/1.1 400"),
+        (
+            "GET / HTTP/1.1\r\nHost: example.org\r\nHost: internal\r\n\r\n".to_owned(),
+            "HTTP/1.1 400",
+        ),
         ("GET / HTTP/1.1\r\n\r\n".to_owned(), "HTTP/1.1 400"),
-        (get("/", "example.org", &format!("A: {}\r\n", "x".repeat(HEAD_BYTES_MAX))), "HTTP/1.1 431"),
+        (
+            get("/", "example.org", &format!("A: {}\r\n", "x".repeat(HEAD_BYTES_MAX))),
+            "HTTP/1.1 431",
+        ),
         (get("/", "example.org", &many), "HTTP/1.1 431"),
     ] {
         has(&ask(&mut rig.tls(), &request), &[expected]);
@@ -59,8 +69,8 @@ fn malformed_requests_are_refused() {
     assert_eq!(task.connections.load(std::sync::atomic::Ordering::SeqCst), 0);
 }
 
-/// Request smuggling: if the proxy and the task disagree about where a request ends, the task treats the rest as another request, which the
-/// proxy has not checked.
+/// Request smuggling: if the proxy and the task disagree about where a request ends, the task
+/// treats the rest as another request, which the proxy has not checked.
 #[test]
 fn no_request_can_be_smuggled_to_a_task() {
     let rig = Rig::new();
@@ -69,15 +79,30 @@ fn no_request_can_be_smuggled_to_a_task() {
     let body = format!("0\r\n\r\n{}", get("/inner", "example.org", ""));
     let length = body.len();
     for (what, head) in [
-        ("length, then chunked", format!("Content-Length: {length}\r\nTransfer-Encoding: chunked\r\n")),
-        ("chunked, then length", format!("Transfer-Encoding: chunked\r\nContent-Length: {length}\r\n")),
+        (
+            "length, then chunked",
+            format!("Content-Length: {length}\r\nTransfer-Encoding: chunked\r\n"),
+        ),
+        (
+            "chunked, then length",
+            format!("Transfer-Encoding: chunked\r\nContent-Length: {length}\r\n"),
+        ),
         ("two lengths", format!("Content-Length: 0\r\nContent-Length: {length}\r\n")),
-        ("chunked with a tab", format!("Transfer-Encoding: chunked\t\r\nContent-Length: {length}\r\n")),
+        (
+            "chunked with a tab",
+            format!("Transfer-Encoding: chunked\t\r\nContent-Length: {length}\r\n"),
+        ),
         ("xchunked", format!("Transfer-Encoding: xchunked\r\nContent-Length: {length}\r\n")),
-        ("a space before the colon", format!("Transfer-Encoding : chunked\r\nContent-Length: {length}\r\n")),
+        (
+            "a space before the colon",
+            format!("Transfer-Encoding : chunked\r\nContent-Length: {length}\r\n"),
+        ),
         ("two codings", "Transfer-Encoding: chunked\r\nTransfer-Encoding: identity\r\n".to_owned()),
         ("a plus sign", format!("Content-Length: +{length}\r\n")),
-        ("a folded line", format!("X: 1\r\n Transfer-Encoding: chunked\r\nContent-Length: {length}\r\n")),
+        (
+            "a folded line",
+            format!("X: 1\r\n Transfer-Encoding: chunked\r\nContent-Length: {length}\r\n"),
+        ),
     ] {
         let mut visitor = rig.tls();
         let request = format!("POST /outer HTTP/1.1\r\nHost: example.org\r\n{head}\r\n{body}");
@@ -87,17 +112,24 @@ fn no_request_can_be_smuggled_to_a_task() {
         let answers = read(&mut visitor, Some("no answer has this"));
         for seen in answers.split("POST /outer").skip(1) {
             let seen = seen.split("\r\n\r\n").next().unwrap_or_default().to_ascii_lowercase();
-            assert!(!(seen.contains("content-length") && seen.contains("transfer-encoding")), "{what}: the task got both headers\n{seen}");
+            assert!(
+                !(seen.contains("content-length") && seen.contains("transfer-encoding")),
+                "{what}: the task got both headers\n{seen}"
+            );
         }
-        // The proxy itself may treat the inner request as the next one. That is safe, because it then checks that request too, and adds the
-        // visitor's address.
+        // The proxy itself may treat the inner request as the next one. That is safe, because it
+        // then checks that request too, and adds the visitor's address.
         let count = |line: &str| answers.matches(&format!("\r\n{line}: ")).count();
         let is_refused = answers.starts_with("HTTP/1.1 400") && !answers.contains("/outer");
         assert!(is_refused || count("host") == count("x-forwarded-for"), "{what}:\n{answers}");
     }
-    // No answer may be left over from the attacks: each visitor must get the answer to its own request.
+    // No answer may be left over from the attacks: each visitor must get the answer to its own
+    // request.
     for n in 0..5 {
-        has(&ask(&mut rig.tls(), &get(&format!("/own{n}"), "example.org", "")), &[&format!("GET /own{n} HTTP/1.1")]);
+        has(
+            &ask(&mut rig.tls(), &get(&format!("/own{n}"), "example.org", "")),
+            &[&format!("GET /own{n} HTTP/1.1")],
+        );
     }
 }
 
@@ -110,15 +142,17 @@ fn slow_requests_do_not_block_other_visitors() {
     raise_files_max().expect("the soft limit can be raised");
     for _ in 0..3_000 {
         let mut stream = rig.plain();
-        stream.write_all(b"GET / HTTP/1.1\r\nHost: plain.example.org\r\nA: ").expect("the process reads");
+        stream
+            .write_all(b"GET / HTTP/1.1\r\nHost: plain.example.org\r\nA: ")
+            .expect("the process reads");
         slow.push(stream);
     }
     has(&ask(&mut rig.tls(), &get("/", "example.org", "")), &["HTTP/1.1 200"]);
     has(&ask(&mut slow[0], "1\r\n\r\n"), &["HTTP/1.1 200"]);
 }
 
-/// Over HTTP/2, each connection carries several requests. In this test, the visitors ask for responses that never end, and announce the
-/// largest flow-control window, but never read.
+/// Over HTTP/2, each connection carries several requests. In this test, the visitors ask for
+/// responses that never end, and announce the largest flow-control window, but never read.
 #[test]
 fn answers_that_no_visitor_reads_need_little_memory() {
     const VISITORS: usize = 60;
@@ -129,10 +163,17 @@ fn answers_that_no_visitor_reads_need_little_memory() {
     // The setting with id 4 is SETTINGS_INITIAL_WINDOW_SIZE.
     let settings = frame(4, 0, 0, &[&[0, 4][..], &most].concat());
     let window = frame(8, 0, 0, &(i32::MAX as u32 - 65_535).to_be_bytes());
-    // HPACK-encoded headers: GET and https from the static table, then `:path` (index 4) and `:authority` (index 1) with literal values.
+    // HPACK-encoded headers: GET and https from the static table, then `:path` (index 4) and
+    // `:authority` (index 1) with literal values.
     let headers = [&[0x82, 0x87, 0x04, 8][..], b"/endless", &[0x01, 11], b"example.org"].concat();
     let requests = (0..8).flat_map(|n| frame(1, 5, 2 * n + 1, &headers));
-    let all: Vec<u8> = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n".iter().copied().chain(settings).chain(window).chain(requests).collect();
+    let all: Vec<u8> = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
+        .iter()
+        .copied()
+        .chain(settings)
+        .chain(window)
+        .chain(requests)
+        .collect();
     let visitor = |_| {
         let mut visitor = rig.try_tls("example.org", "h2").expect("the certificate is valid");
         visitor.write_all(&all).expect("the process reads");
@@ -153,17 +194,29 @@ fn answers_that_no_visitor_reads_need_little_memory() {
 fn an_idle_visitor_takes_no_more_than_its_price() {
     const SAMPLE: usize = 400;
     let headers = [&[0x82, 0x87, 0x84, 0x01, 15][..], b"www.example.org"].concat();
-    let http2 = [&b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"[..], &frame(4, 0, 0, &[]), &frame(1, 5, 1, &headers)].concat();
-    for (protocol, request) in [("http/1.1", get("/", "www.example.org", "").into_bytes()), ("h2", http2)] {
+    let http2 =
+        [&b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"[..], &frame(4, 0, 0, &[]), &frame(1, 5, 1, &headers)]
+            .concat();
+    for (protocol, request) in
+        [("http/1.1", get("/", "www.example.org", "").into_bytes()), ("h2", http2)]
+    {
         let rig = Rig::new();
         rig.serve(&[]);
         let visitor = |_| {
-            let mut visitor = rig.try_tls("www.example.org", protocol).expect("the certificate has this name");
-            visitor.sock.set_nodelay(true).and_then(|()| visitor.write_all(&request)).expect("the process reads");
+            let mut visitor =
+                rig.try_tls("www.example.org", protocol).expect("the certificate has this name");
+            visitor
+                .sock
+                .set_nodelay(true)
+                .and_then(|()| visitor.write_all(&request))
+                .expect("the process reads");
             visitor
         };
-        let answered =
-            |n| Some(visitor(n)).and_then(|mut visitor| visitor.read_exact(&mut [0]).is_ok().then_some(visitor)).expect("it is answered");
+        let answered = |n| {
+            Some(visitor(n))
+                .and_then(|mut visitor| visitor.read_exact(&mut [0]).is_ok().then_some(visitor))
+                .expect("it is answered")
+        };
         let _first = answered(0);
         let before = rig.memory_bytes();
         let _visitors: Vec<_> = (0..SAMPLE).map(answered).collect();
@@ -179,7 +232,8 @@ fn wrong_passwords_are_limited() {
     let rig = Rig::new();
     let task = Task::start(LONG);
     rig.serve(&[&task]);
-    let mut visitor = rig.try_tls("closed.example.org", "http/1.1").expect("the certificate has this name");
+    let mut visitor =
+        rig.try_tls("closed.example.org", "http/1.1").expect("the certificate has this name");
     let mut try_login = |login: &str| {
         let header = format!("Authorization: Basic {}\r\n", STANDARD.encode(login));
         ask(&mut visitor, &get("/", "closed.example.org", &header))
@@ -196,7 +250,8 @@ fn no_other_spelling_of_a_path_passes_by_its_protection() {
     let rig = Rig::new();
     let task = Task::start(LONG);
     rig.serve_with(&[task.address], |routes| {
-        [routes[2].name, routes[3].name] = ["example.org/admin", "example.org/api"].map(|name| PublicName::parse(name).expect("a name"));
+        [routes[2].name, routes[3].name] = ["example.org/admin", "example.org/api"]
+            .map(|name| PublicName::parse(name).expect("a name"));
         routes[3].options.get_or_insert_default().strip = true;
     });
     for (path, status) in [

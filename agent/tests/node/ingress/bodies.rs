@@ -1,4 +1,5 @@
-//! Tests where bodies end: nobody may take a part for the whole, and no connection may get out of step.
+//! Tests where bodies end: nobody may take a part for the whole, and no connection may get out of
+//! step.
 
 use crate::ingress::{
     LONG, has,
@@ -30,9 +31,16 @@ fn serve(rig: &Rig, then: impl Fn(BufReader<&TcpStream>) + Send + 'static) {
 #[test]
 fn each_visitor_can_tell_whether_an_answer_is_whole() {
     let rig = Rig::new();
-    let (cut, sized) = ("HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n2\r\nab\r\n", "HTTP/1.1 200 OK\r\nContent-Length: 9\r\n\r\n");
+    let (cut, sized) = (
+        "HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n2\r\nab\r\n",
+        "HTTP/1.1 200 OK\r\nContent-Length: 9\r\n\r\n",
+    );
     for (asked, answered, end) in [
-        ("GET / HTTP/1.1", "HTTP/1.0 200 OK\r\n\r\nab".to_owned(), Some("chunked\r\n\r\n2\r\nab\r\n0\r\n\r\n")),
+        (
+            "GET / HTTP/1.1",
+            "HTTP/1.0 200 OK\r\n\r\nab".to_owned(),
+            Some("chunked\r\n\r\n2\r\nab\r\n0\r\n\r\n"),
+        ),
         ("GET / HTTP/1.1", format!("{cut}0\r\nSum: 1\r\n\r\n"), Some("ab\r\n0\r\nsum: 1\r\n\r\n")),
         ("GET / HTTP/1.0", format!("{cut}0\r\n\r\n"), Some("close\r\n\r\nab")),
         ("GET / HTTP/1.1", cut.to_owned(), Some("\r\n2\r\nab\r\n")),
@@ -40,15 +48,23 @@ fn each_visitor_can_tell_whether_an_answer_is_whole() {
         ("GET / HTTP/1.1", format!("{sized}ab"), Some("content-length: 9\r\n\r\nab")),
         ("GET / HTTP/1.1", format!("{sized}123456789 and more"), Some("\r\n\r\n123456789")),
         ("HEAD / HTTP/1.1", format!("{sized}123456789"), Some("content-length: 9\r\n\r\n")),
-        ("GET / HTTP/1.1", sized.replace("200 OK", "304 Not Modified"), Some("content-length: 9\r\n\r\n")),
+        (
+            "GET / HTTP/1.1",
+            sized.replace("200 OK", "304 Not Modified"),
+            Some("content-length: 9\r\n\r\n"),
+        ),
     ] {
         let sent = answered.clone();
         serve(&rig, move |mut task| drop(task.get_mut().write_all(sent.as_bytes())));
         let mut visitor = rig.plain();
         let mut got = String::new();
-        write!(visitor, "{asked}\r\nHost: {HOST}\r\nConnection: close\r\n\r\n").expect("the process reads");
+        write!(visitor, "{asked}\r\nHost: {HOST}\r\nConnection: close\r\n\r\n")
+            .expect("the process reads");
         let is_clean = visitor.read_to_string(&mut got).is_ok();
-        assert!(end.map_or(!is_clean, |end| is_clean && got.ends_with(end)), "{asked}, {answered:?}: {got:?}");
+        assert!(
+            end.map_or(!is_clean, |end| is_clean && got.ends_with(end)),
+            "{asked}, {answered:?}: {got:?}"
+        );
     }
 }
 
@@ -58,13 +74,21 @@ fn an_upload_arrives_whole_after_an_early_answer_and_a_broken_one_has_no_end() {
     let (tell, bodies) = mpsc::channel();
     serve(&rig, move |mut task| {
         let mut body = String::new();
-        let _ = task.get_mut().write_all(b"HTTP/1.1 202 Accepted\r\nConnection: close\r\nContent-Length: 0\r\n\r\n");
+        let _ = task
+            .get_mut()
+            .write_all(b"HTTP/1.1 202 Accepted\r\nConnection: close\r\nContent-Length: 0\r\n\r\n");
         let _ = task.read_to_string(&mut body);
         let _ = tell.send(body);
     });
     for body in ["2\r\nab\r\n0\r\n\r\n", "2\r\nab\r\n"] {
         let mut visitor = rig.plain();
-        has(&ask(&mut visitor, &format!("PUT / HTTP/1.1\r\nHost: {HOST}\r\nTransfer-Encoding: chunked\r\n\r\n")), &["HTTP/1.1 202"]);
+        has(
+            &ask(
+                &mut visitor,
+                &format!("PUT / HTTP/1.1\r\nHost: {HOST}\r\nTransfer-Encoding: chunked\r\n\r\n"),
+            ),
+            &["HTTP/1.1 202"],
+        );
         visitor.write_all(body.as_bytes()).expect("the process reads");
         drop(visitor);
         assert_eq!(bodies.recv_timeout(LONG).as_deref(), Ok(body));
@@ -76,12 +100,17 @@ fn requests_that_are_sent_at_once_are_answered_in_order() {
     let rig = Rig::new();
     let task = Task::start(LONG);
     rig.serve(&[&task]);
-    let post = |host: &str, n| format!("POST /{n} HTTP/1.1\r\nHost: {host}\r\nContent-Length: 3\r\n\r\nabc");
+    let post = |host: &str, n| {
+        format!("POST /{n} HTTP/1.1\r\nHost: {host}\r\nContent-Length: 3\r\n\r\nabc")
+    };
     let all: String = (0..20).map(|n| post("other.example", n) + &post(HOST, n)).collect();
     let mut visitor = rig.plain();
     visitor.write_all(all.as_bytes()).expect("the process reads");
     let answers = read(&mut visitor, Some("POST /19 "));
-    let order: Vec<u32> = answers.split("bytes 3\nPOST /").filter_map(|rest| rest.split(' ').next()?.parse().ok()).collect();
+    let order: Vec<u32> = answers
+        .split("bytes 3\nPOST /")
+        .filter_map(|rest| rest.split(' ').next()?.parse().ok())
+        .collect();
     assert_eq!((order, answers.matches("HTTP/1.1 404").count()), ((0..20).collect(), 20));
 }
 
@@ -89,7 +118,9 @@ fn requests_that_are_sent_at_once_are_answered_in_order() {
 fn a_task_that_is_silent_gets_its_time_and_one_request() {
     let rig = Rig::new();
     let silent = TcpListener::bind("127.0.0.1:0").expect("loopback has free ports");
-    rig.serve_with(&[silent.local_addr().expect("the socket is bound")], |routes| routes[3].timeout_ms = 200);
+    rig.serve_with(&[silent.local_addr().expect("the socket is bound")], |routes| {
+        routes[3].timeout_ms = 200
+    });
     has(&ask(&mut rig.plain(), &get("/", HOST, "")), &["HTTP/1.1 504"]);
     silent.set_nonblocking(true).expect("it is a socket");
     assert_eq!(silent.incoming().map_while(Result::ok).count(), 1);

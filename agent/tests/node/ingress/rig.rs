@@ -1,5 +1,6 @@
-//! Starts the real process `discod ingress`, the HTTP proxy in front of public services. The test stands in for the two processes that the
-//! ingress talks to: the daemon, and `discod links`, which opens connections to tasks.
+//! Starts the real process `discod ingress`, the HTTP proxy in front of public services. The test
+//! stands in for the two processes that the ingress talks to: the daemon, and `discod links`, which
+//! opens connections to tasks.
 
 use super::task::Task;
 use disco_model::{
@@ -64,14 +65,20 @@ impl Rig {
         let daemon = UnixStream::connect(home.current()).expect("the process listens");
         let names = ["example.org", "www.example.org", "closed.example.org"].map(str::to_owned);
         let key = rcgen::KeyPair::generate().expect("ring makes keys");
-        let signed =
-            rcgen::CertificateParams::new(names.to_vec()).and_then(|wanted| wanted.self_signed(&key)).expect("the names are right");
+        let signed = rcgen::CertificateParams::new(names.to_vec())
+            .and_then(|wanted| wanted.self_signed(&key))
+            .expect("the names are right");
         let mut roots = RootCertStore::empty();
         roots.add(signed.der().clone()).expect("the certificate is valid");
-        let client = ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()));
-        let client = client.with_safe_default_protocol_versions().expect("ring has TLS 1.2 and 1.3");
-        let sockets = [false, true].map(|secure| (secure, TcpListener::bind("127.0.0.1:0").expect("loopback has free ports")));
-        let [http, https] = sockets.each_ref().map(|(_, socket)| socket.local_addr().expect("the socket is bound"));
+        let client =
+            ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()));
+        let client =
+            client.with_safe_default_protocol_versions().expect("ring has TLS 1.2 and 1.3");
+        let sockets = [false, true].map(|secure| {
+            (secure, TcpListener::bind("127.0.0.1:0").expect("loopback has free ports"))
+        });
+        let [http, https] =
+            sockets.each_ref().map(|(_, socket)| socket.local_addr().expect("the socket is bound"));
         let rig = Rig {
             folder,
             daemon: Async::new(daemon).expect("a socket can be asynchronous"),
@@ -100,20 +107,31 @@ impl Rig {
     /// Waits until the ingress process has handled all earlier messages.
     pub fn look(&self) -> ReceivedSockets {
         self.tell(&Message::Look);
-        block_on(frame::receive(&mut &self.daemon)).expect("the process answers").expect("the process runs")
+        block_on(frame::receive(&mut &self.daemon))
+            .expect("the process answers")
+            .expect("the process runs")
     }
 
     /// Sends a query on a separate connection, as the daemon does, and returns the answer.
     fn ask<T: for<'b> minicbor::Decode<'b, ()>>(&self, question: &Message) -> T {
-        let stream = UnixStream::connect(self.folder.path().join("ingress.sock")).expect("the process listens");
+        let stream = UnixStream::connect(self.folder.path().join("ingress.sock"))
+            .expect("the process listens");
         let stream = Async::new(stream).expect("a socket can be asynchronous");
         block_on(frame::send(&mut &stream, question)).expect("the process listens");
-        block_on(frame::receive(&mut &stream)).expect("the process answers").expect("the process runs")
+        block_on(frame::receive(&mut &stream))
+            .expect("the process answers")
+            .expect("the process runs")
     }
 
     /// Returns the recent requests that the ingress process has recorded, and its request counters.
     pub fn requests(&self) -> (RequestPage, Vec<RequestCount>) {
-        (self.ask(&Message::Requests(RequestFilter { service: "web".into(), ..RequestFilter::default() })), self.ask(&Message::Counts))
+        (
+            self.ask(&Message::Requests(RequestFilter {
+                service: "web".into(),
+                ..RequestFilter::default()
+            })),
+            self.ask(&Message::Counts),
+        )
     }
 
     pub fn load(&self) -> VisitorLoad {
@@ -121,12 +139,16 @@ impl Rig {
     }
 
     pub fn memory_bytes(&self) -> usize {
-        let status = std::fs::read_to_string(format!("/proc/{}/status", self.pid())).expect("the process runs");
-        let kib = status.lines().find_map(|line| line.strip_prefix("RssAnon:")?.trim().strip_suffix(" kB")?.parse::<usize>().ok());
+        let status = std::fs::read_to_string(format!("/proc/{}/status", self.pid()))
+            .expect("the process runs");
+        let kib = status.lines().find_map(|line| {
+            line.strip_prefix("RssAnon:")?.trim().strip_suffix(" kB")?.parse::<usize>().ok()
+        });
         kib.expect("Linux 4.5 and later report RssAnon") * 1024
     }
 
-    /// Starts a thread that simulates `discod links`: it answers the ingress process's requests for connections to tasks.
+    /// Starts a thread that simulates `discod links`: it answers the ingress process's requests for
+    /// connections to tasks.
     fn give_links(&self) {
         let (ours, theirs) = UnixStream::pair().expect("there are free descriptors");
         self.tell(&Message::Links);
@@ -136,16 +158,25 @@ impl Rig {
         thread::spawn(move || {
             let serve = || -> io::Result<()> {
                 let answer = Async::new(UnixStream::from(block_on(descriptor::receive(&ours))?))?;
-                let visit: UpstreamRequest = block_on(frame::receive(&mut &ours))?.ok_or(io::ErrorKind::UnexpectedEof)?;
+                let visit: UpstreamRequest =
+                    block_on(frame::receive(&mut &ours))?.ok_or(io::ErrorKind::UnexpectedEof)?;
                 let known = tasks.lock().expect("no test panics with it").clone();
                 let wanted = known.iter().filter(|task| visit.wanted == Some(number(task)));
-                let found = wanted.chain(&known).find_map(|task| Some((number(task), TcpStream::connect(task).ok()?)));
+                let found = wanted
+                    .chain(&known)
+                    .find_map(|task| Some((number(task), TcpStream::connect(task).ok()?)));
                 match found {
                     Some((task, stream)) => {
-                        block_on(frame::send(&mut &answer, &UpstreamReply::Direct { task: Some(task) }))?;
+                        block_on(frame::send(
+                            &mut &answer,
+                            &UpstreamReply::Direct { task: Some(task) },
+                        ))?;
                         block_on(descriptor::send(&answer, stream))
                     }
-                    None => block_on(frame::send(&mut &answer, &UpstreamReply::Refused("no task".into()))),
+                    None => block_on(frame::send(
+                        &mut &answer,
+                        &UpstreamReply::Refused("no task".into()),
+                    )),
                 }
             };
             while serve().is_ok() {}
@@ -206,11 +237,16 @@ impl Rig {
     ///
     /// # Errors
     /// The handshake fails, for example because there is no certificate for the name.
-    pub fn try_tls(&self, name: &str, protocol: &str) -> io::Result<StreamOwned<ClientConnection, TcpStream>> {
+    pub fn try_tls(
+        &self,
+        name: &str,
+        protocol: &str,
+    ) -> io::Result<StreamOwned<ClientConnection, TcpStream>> {
         let mut config = (*self.client).clone();
         config.alpn_protocols = vec![protocol.into()];
         let name = ServerName::try_from(name.to_owned()).expect("a DNS name");
-        let mut session = ClientConnection::new(Arc::new(config), name).map_err(io::Error::other)?;
+        let mut session =
+            ClientConnection::new(Arc::new(config), name).map_err(io::Error::other)?;
         let mut socket = TcpStream::connect(self.https)?;
         socket.set_read_timeout(Some(BOUND))?;
         while session.is_handshaking() {
@@ -223,14 +259,22 @@ impl Rig {
         self.try_tls("example.org", "http/1.1").expect("the certificate is valid")
     }
 
-    /// Returns the id of the ingress process. Finds it by looking for the process that has the file `ingress.life` open.
+    /// Returns the id of the ingress process. Finds it by looking for the process that has the file
+    /// `ingress.life` open.
     pub fn pid(&self) -> u32 {
         let of_folder = |pid: &u32| {
-            let files = std::fs::read_dir(format!("/proc/{pid}/fd")).into_iter().flatten().flatten();
+            let files =
+                std::fs::read_dir(format!("/proc/{pid}/fd")).into_iter().flatten().flatten();
             let life = self.folder.path().join("ingress.life");
-            *pid != std::process::id() && files.filter_map(|file| std::fs::read_link(file.path()).ok()).any(|target| target == life)
+            *pid != std::process::id()
+                && files
+                    .filter_map(|file| std::fs::read_link(file.path()).ok())
+                    .any(|target| target == life)
         };
-        let all = std::fs::read_dir("/proc").expect("Linux has it").flatten().filter_map(|entry| entry.file_name().to_str()?.parse().ok());
+        let all = std::fs::read_dir("/proc")
+            .expect("Linux has it")
+            .flatten()
+            .filter_map(|entry| entry.file_name().to_str()?.parse().ok());
         all.into_iter().find(of_folder).expect("the process runs")
     }
 }
@@ -246,8 +290,8 @@ pub fn number(task: &SocketAddr) -> TaskNumber {
     TaskNumber(task.port().into())
 }
 
-/// Reads one complete HTTP response. If `until` is set, instead reads until that text has arrived. If the connection ends earlier,
-/// returns what was read.
+/// Reads one complete HTTP response. If `until` is set, instead reads until that text has arrived.
+/// If the connection ends earlier, returns what was read.
 pub fn read(stream: &mut dyn Stream, until: Option<&str>) -> String {
     let mut got = Vec::new();
     let mut piece = [0; 16 * 1024];
@@ -255,7 +299,9 @@ pub fn read(stream: &mut dyn Stream, until: Option<&str>) -> String {
     while begun.elapsed() < BOUND {
         let text = String::from_utf8_lossy(&got).into_owned();
         let is_complete = text.split_once("\r\n\r\n").is_some_and(|(head, body)| {
-            let length = head.lines().find_map(|line| line.to_ascii_lowercase().strip_prefix("content-length: ")?.parse::<usize>().ok());
+            let length = head.lines().find_map(|line| {
+                line.to_ascii_lowercase().strip_prefix("content-length: ")?.parse::<usize>().ok()
+            });
             length.is_some_and(|length| body.len() >= length)
         });
         if until.map_or(is_complete, |until| text.contains(until)) {

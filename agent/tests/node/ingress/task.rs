@@ -1,4 +1,5 @@
-//! A small web server that takes the place of a task. Its usual answer echoes the request line and the request's headers.
+//! A small web server that takes the place of a task. Its usual answer echoes the request line and
+//! the request's headers.
 
 use std::{
     io::{self, BufRead, BufReader, Read, Write},
@@ -22,14 +23,18 @@ impl Task {
     /// `idle`: how long the server keeps an unused connection.
     pub fn start(idle: Duration) -> Task {
         let listener = TcpListener::bind("127.0.0.1:0").expect("loopback has free ports");
-        let task = Task { address: listener.local_addr().expect("the socket is bound"), connections: Arc::default() };
+        let task = Task {
+            address: listener.local_addr().expect("the socket is bound"),
+            connections: Arc::default(),
+        };
         let connections = task.connections.clone();
         // The thread ends with the test's process.
         thread::spawn(move || {
             for stream in listener.incoming().flatten() {
                 connections.fetch_add(1, SeqCst);
                 thread::spawn(move || {
-                    // Ignore an error: the visitor or the ingress may close the connection at any time.
+                    // Ignore an error: the visitor or the ingress may close the connection at any
+                    // time.
                     let _ = serve(&stream, idle);
                 });
             }
@@ -53,7 +58,10 @@ fn serve(stream: &TcpStream, idle: Duration) -> io::Result<()> {
         stream.set_read_timeout(Some(Duration::from_secs(60)))?;
         let value = |name: &str| {
             let lines = head.lines().filter_map(|line| line.split_once(": "));
-            lines.filter(|(key, _)| key.eq_ignore_ascii_case(name)).map(|(_, value)| value.to_owned()).next()
+            lines
+                .filter(|(key, _)| key.eq_ignore_ascii_case(name))
+                .map(|(_, value)| value.to_owned())
+                .next()
         };
         if value("upgrade").is_some() {
             out.write_all(b"HTTP/1.1 101 Switching Protocols\r\nConnection: upgrade\r\nUpgrade: websocket\r\n\r\n")?;
@@ -62,14 +70,15 @@ fn serve(stream: &TcpStream, idle: Duration) -> io::Result<()> {
         let bytes = match value("transfer-encoding") {
             Some(_) => chunks(&mut reader)?,
             None => {
-                let length = value("content-length").and_then(|length| length.parse().ok()).unwrap_or(0);
+                let length =
+                    value("content-length").and_then(|length| length.parse().ok()).unwrap_or(0);
                 io::copy(&mut (&mut reader).take(length), &mut io::sink())?
             }
         };
         if head.starts_with("GET /events ") {
             out.write_all(b"HTTP/1.1 200 OK\r\nContent-Type: text/event-stream\r\nTransfer-Encoding: chunked\r\n\r\n8\r\ndata: 0\n\r\n")?;
-            // Wait until the visitor has seen the first event before sending the next one. The visitor signals this by creating the file
-            // named in the `X-Seen` header.
+            // Wait until the visitor has seen the first event before sending the next one. The
+            // visitor signals this by creating the file named in the `X-Seen` header.
             let seen = value("x-seen").unwrap_or_default();
             while !std::path::Path::new(&seen).exists() {
                 thread::sleep(Duration::from_millis(10));

@@ -1,4 +1,5 @@
-//! Tests the connections between nodes over real sockets and TLS. The test code stands in for the `Replica` of each node.
+//! Tests the connections between nodes over real sockets and TLS. The test code stands in for the
+//! `Replica` of each node.
 
 mod status;
 
@@ -57,14 +58,22 @@ impl End {
         let key = disco_pki::public_key(&secret).expect("the authority was just created");
         let node = disco_pki::node_of(&key);
         let trust = TlsTrust::new();
-        let certificate = authority.sign_node(node, &key, 1_700_000_000_000).expect("a key has 32 bytes");
-        trust.install(&certificate, &secret, authority.certificate()).expect("the key belongs to the certificate");
+        let certificate =
+            authority.sign_node(node, &key, 1_700_000_000_000).expect("a key has 32 bytes");
+        trust
+            .install(&certificate, &secret, authority.certificate())
+            .expect("the key belongs to the certificate");
         let (replica, inbox) = inbox::open();
         let shown = trust.clone();
-        let peers = Peers::new(spawner.clone(), replica.clone(), Box::new(move |expected| shown.client_tls(expected)));
+        let peers = Peers::new(
+            spawner.clone(),
+            replica.clone(),
+            Box::new(move |expected| shown.client_tls(expected)),
+        );
         let folder = tempfile::tempdir().expect("a temporary folder");
         let (report, tasks) = async_channel::unbounded();
-        let report = Arc::new(move |input| report.try_send(input).expect("the channel is unbounded"));
+        let report =
+            Arc::new(move |input| report.try_send(input).expect("the channel is unbounded"));
         let at = NodeInfo {
             node,
             name: "n".into(),
@@ -87,13 +96,27 @@ impl End {
             mirrors: Vec::new(),
         };
         let images = Images::open(setting).expect("the folder can be created");
-        let runtime = TaskRuntime::start(place, at, images, spawner, report).expect("the folder can be created");
-        let keyring = Keyring { ca_key: authority.key(), join_key: vec![2; 32], secrets_key: vec![3; 32], epoch: 0, next: None };
+        let runtime = TaskRuntime::start(place, at, images, spawner, report)
+            .expect("the folder can be created");
+        let keyring = Keyring {
+            ca_key: authority.key(),
+            join_key: vec![2; 32],
+            secrets_key: vec![3; 32],
+            epoch: 0,
+            next: None,
+        };
         End { node, key, trust, replica, inbox, peers, runtime, keyring, tasks, _folder: folder }
     }
 
-    /// Serves this node's API until the returned task is dropped. `manager` says whether this node regards `caller` as a manager.
-    fn serve(&self, spawner: &Spawner, at: SocketAddr, caller: &End, manager: bool) -> (SocketAddr, smol::Task<()>) {
+    /// Serves this node's API until the returned task is dropped. `manager` says whether this node
+    /// regards `caller` as a manager.
+    fn serve(
+        &self,
+        spawner: &Spawner,
+        at: SocketAddr,
+        caller: &End,
+        manager: bool,
+    ) -> (SocketAddr, smol::Task<()>) {
         let callers = CallerVerifier::new(ClusterId(1), self.trust.clone(), 0);
         let folder = self._folder.path().to_owned();
         let place = links::ProcessSetup {
@@ -136,16 +159,27 @@ impl End {
         let listener = Listener::tcp(at, self.trust.server_tls()).expect("the address is free");
         let address = listener.address().expect("a TCP socket has an address");
         let serving = proto::serve(spawner.clone(), listener, api.routes(&limits), limits);
-        (address, spawner.0.spawn(async move { serving.await.expect("the socket accepts connections") }))
+        (
+            address,
+            spawner.0.spawn(async move { serving.await.expect("the socket accepts connections") }),
+        )
     }
 
     /// Runs a task of the service `web` to its end.
     async fn run(&self, number: u64, script: &str) {
-        let spec = ServiceSpec { command: ["/bin/sh", "-c", script].map(str::to_owned).into(), ..ServiceSpec::default() };
+        let spec = ServiceSpec {
+            command: ["/bin/sh", "-c", script].map(str::to_owned).into(),
+            ..ServiceSpec::default()
+        };
         let number = TaskNumber(number);
         let service = "web".into();
-        let order = TaskOrder { number, service, version: 1, wanted: true, spec, ..TaskOrder::default() };
-        self.runtime.carry_out(TaskCall::Start { order: Box::new(order), restarts: 0, secrets: Default::default() });
+        let order =
+            TaskOrder { number, service, version: 1, wanted: true, spec, ..TaskOrder::default() };
+        self.runtime.carry_out(TaskCall::Start {
+            order: Box::new(order),
+            restarts: 0,
+            secrets: Default::default(),
+        });
         loop {
             if let Ok(Input::Task { event: TaskEvent::Ended(exit), .. }) = self.tasks.recv().await {
                 return assert_eq!(exit, ProcessExit::Code(0));
@@ -165,7 +199,13 @@ impl End {
     async fn send_until_heard(&self, to: &End, address: SocketAddr) {
         let deadline = Instant::now() + BOUND;
         loop {
-            self.peers.send(to.node, &address.to_string(), SEAT, vec![b"again".to_vec()], ClockReadings::default());
+            self.peers.send(
+                to.node,
+                &address.to_string(),
+                SEAT,
+                vec![b"again".to_vec()],
+                ClockReadings::default(),
+            );
             let pause = async {
                 async_io::Timer::after(Duration::from_millis(50)).await;
                 None
@@ -197,11 +237,22 @@ fn messages_arrive_in_order_and_with_the_sender_from_the_certificate() {
     play(async |spawner, here, there| {
         let (address, _serving) = there.serve(&spawner, any_port(), &here, true);
         for number in 0..5u8 {
-            here.peers.send(there.node, &address.to_string(), SEAT, vec![vec![number], vec![number, number]], ClockReadings::default());
+            here.peers.send(
+                there.node,
+                &address.to_string(),
+                SEAT,
+                vec![vec![number], vec![number, number]],
+                ClockReadings::default(),
+            );
         }
         for number in 0..5u8 {
-            let Input::Raft { from, to, messages, .. } = there.heard().await else { panic!("expected Raft messages") };
-            assert_eq!((from, to, messages), (here.node, SEAT, vec![vec![number], vec![number, number]]));
+            let Input::Raft { from, to, messages, .. } = there.heard().await else {
+                panic!("expected Raft messages")
+            };
+            assert_eq!(
+                (from, to, messages),
+                (here.node, SEAT, vec![vec![number], vec![number, number]])
+            );
         }
     });
 }
@@ -211,8 +262,16 @@ fn a_snapshot_arrives_complete() {
     play(async |spawner, here, there| {
         let (address, _serving) = there.serve(&spawner, any_port(), &here, true);
         let sent: Arc<Vec<u8>> = Arc::new((0..3_000_001u32).map(|i| (i % 251) as u8).collect());
-        here.peers.send_snapshot(there.node, &address.to_string(), SEAT, b"head".to_vec(), sent.clone());
-        let Input::Snapshot { from, to, message, data } = there.heard().await else { panic!("expected a snapshot") };
+        here.peers.send_snapshot(
+            there.node,
+            &address.to_string(),
+            SEAT,
+            b"head".to_vec(),
+            sent.clone(),
+        );
+        let Input::Snapshot { from, to, message, data } = there.heard().await else {
+            panic!("expected a snapshot")
+        };
         assert_eq!((from, to, message.as_slice()), (here.node, SEAT, b"head".as_slice()));
         assert!(data == *sent, "the snapshot must arrive unchanged");
         assert!(matches!(here.heard().await, Input::SnapshotSent { to: SEAT, ok: true }));
@@ -234,8 +293,13 @@ fn a_lost_peer_is_noticed_at_once_and_reconnected() {
     });
 }
 
-/// Forwards one connection until the task is cancelled. Then the connection is closed for both ends, as if a process had died.
-async fn cuttable(at: SocketAddr, behind: SocketAddr, spawner: &Spawner) -> (SocketAddr, smol::Task<()>) {
+/// Forwards one connection until the task is cancelled. Then the connection is closed for both
+/// ends, as if a process had died.
+async fn cuttable(
+    at: SocketAddr,
+    behind: SocketAddr,
+    spawner: &Spawner,
+) -> (SocketAddr, smol::Task<()>) {
     let listener = smol::net::TcpListener::bind(at).await.expect("the address is free");
     let address = listener.local_addr().expect("the socket is bound");
     let pass = async move {
@@ -243,7 +307,8 @@ async fn cuttable(at: SocketAddr, behind: SocketAddr, spawner: &Spawner) -> (Soc
         let far = smol::net::TcpStream::connect(behind).await.expect("the target listens");
         let there = smol::io::copy(near.clone(), far.clone());
         let back = smol::io::copy(far, near);
-        // Ignore the result. The test only checks how the two nodes notice that the connection is closed.
+        // Ignore the result. The test only checks how the two nodes notice that the connection is
+        // closed.
         let _ = there.or(back).await;
     };
     (address, spawner.0.spawn(pass))
@@ -253,7 +318,13 @@ async fn cuttable(at: SocketAddr, behind: SocketAddr, spawner: &Spawner) -> (Soc
 fn an_address_without_a_node_is_unreachable_at_once() {
     play(async |_, here, there| {
         let asked = Instant::now();
-        here.peers.send(there.node, "127.0.0.1:1", SEAT, vec![b"hello".to_vec()], ClockReadings::default());
+        here.peers.send(
+            there.node,
+            "127.0.0.1:1",
+            SEAT,
+            vec![b"hello".to_vec()],
+            ClockReadings::default(),
+        );
         assert!(matches!(here.heard().await, Input::Unreachable { node } if node == there.node));
         println!("unreachable after {:?}", asked.elapsed());
     });
@@ -264,7 +335,13 @@ fn another_node_at_the_address_of_a_peer_receives_no_messages() {
     play(async |spawner, here, there| {
         let (address, _serving) = there.serve(&spawner, any_port(), &here, true);
         let expected = NodeId(42);
-        here.peers.send(expected, &address.to_string(), SEAT, vec![b"secret".to_vec()], ClockReadings::default());
+        here.peers.send(
+            expected,
+            &address.to_string(),
+            SEAT,
+            vec![b"secret".to_vec()],
+            ClockReadings::default(),
+        );
         assert!(matches!(here.heard().await, Input::Unreachable { node } if node == expected));
         assert!(there.inbox.try_next().is_none());
     });
@@ -308,7 +385,11 @@ fn a_node_reports_only_to_managers_even_if_another_node_claims_to_lead() {
         log: Default::default(),
         leader: there.node,
         leader_address: address.to_owned(),
-        managers: vec![ManagerContact { node: there.node, address: address.to_owned(), public_key: there.key.clone() }],
+        managers: vec![ManagerContact {
+            node: there.node,
+            address: address.to_owned(),
+            public_key: there.key.clone(),
+        }],
         removed: vec![],
         orders: Box::default(),
         authorities: Default::default(),
@@ -326,22 +407,33 @@ fn a_node_reports_only_to_managers_even_if_another_node_claims_to_lead() {
             }
         };
         let reporting = async {
-            // Report three times: to an unknown node that is not a manager, to a node that is already known as a manager, and to an unknown
-            // node that proves that it is a manager. The reporter must believe only the last two answers.
+            // Report three times: to an unknown node that is not a manager, to a node that is
+            // already known as a manager, and to an unknown node that proves that it is a manager.
+            // The reporter must believe only the last two answers.
             let ways = [
                 ManagerAddress::unknown(address.clone()),
                 ManagerAddress::to(there.node, address.clone()),
                 ManagerAddress::unknown(address.clone()),
             ];
-            for (way, is_manager, believed) in
-                ways.into_iter().zip([false, false, true]).zip([false, true, true]).map(|((a, b), c)| (a, b, c))
+            for (way, is_manager, believed) in ways
+                .into_iter()
+                .zip([false, false, true])
+                .zip([false, true, true])
+                .map(|((a, b), c)| (a, b, c))
             {
-                there.trust.set_keyring(is_manager.then_some(&there.keyring)).expect("the node belongs to this cluster");
+                there
+                    .trust
+                    .set_keyring(is_manager.then_some(&there.keyring))
+                    .expect("the node belongs to this cluster");
                 here.peers.report(report(here.node), vec![way.clone()], Vec::new());
                 if believed {
-                    assert!(matches!(here.heard().await, Input::LogSeen(node, _) if node == there.node));
+                    assert!(
+                        matches!(here.heard().await, Input::LogSeen(node, _) if node == there.node)
+                    );
                 }
-                let Input::ReportAnswered { leader, managers, .. } = here.heard().await else { panic!("expected a report answer") };
+                let Input::ReportAnswered { leader, managers, .. } = here.heard().await else {
+                    panic!("expected a report answer")
+                };
                 assert_eq!(
                     (leader.map(|(node, _)| node), managers.len()),
                     (believed.then_some(there.node), usize::from(believed)),
@@ -358,9 +450,21 @@ fn a_worker_cannot_assign_seats_and_its_raft_messages_are_dropped() {
     play(async |spawner, here, there| {
         let (address, _serving) = there.serve(&spawner, any_port(), &here, false);
         let address = address.to_string();
-        here.peers.send(there.node, &address, SEAT, vec![b"vote for me".to_vec()], ClockReadings::default());
+        here.peers.send(
+            there.node,
+            &address,
+            SEAT,
+            vec![b"vote for me".to_vec()],
+            ClockReadings::default(),
+        );
         assert!(matches!(here.heard().await, Input::Unreachable { .. }));
-        let keyring = Keyring { ca_key: vec![1], join_key: vec![2], secrets_key: vec![3], epoch: 0, next: None };
+        let keyring = Keyring {
+            ca_key: vec![1],
+            join_key: vec![2],
+            secrets_key: vec![3],
+            epoch: 0,
+            next: None,
+        };
         here.peers.add_member(there.node, &address, SEAT, &keyring);
         assert!(matches!(here.heard().await, Input::MemberAdded { ok: false, member: SEAT, .. }));
         here.peers.send_snapshot(there.node, &address, SEAT, vec![1], Arc::new(vec![2]));
@@ -374,12 +478,19 @@ fn a_slow_peer_uses_a_queue_of_limited_size() {
     play(async |spawner, here, there| {
         let (address, _serving) = there.serve(&spawner, any_port(), &here, true);
         let address = address.to_string();
-        // Nothing reads the other node's inbox. So its inbox, the connection and our queue fill up, and then messages are dropped.
+        // Nothing reads the other node's inbox. So its inbox, the connection and our queue fill up,
+        // and then messages are dropped.
         let mut dropped = 0;
         let mut sent = 0;
         while dropped == 0 {
             assert!(sent < 1000, "64 MB were queued for a peer that reads nothing");
-            here.peers.send(there.node, &address, SEAT, vec![vec![0; 64 * 1024]], ClockReadings::default());
+            here.peers.send(
+                there.node,
+                &address,
+                SEAT,
+                vec![vec![0; 64 * 1024]],
+                ClockReadings::default(),
+            );
             sent += 1;
             smol::future::yield_now().await;
             while let Some(input) = here.inbox.try_next() {
@@ -399,8 +510,14 @@ fn logs_of_all_nodes_are_merged_and_a_missing_node_is_reported_in_a_line() {
         here.run(4, "echo three; printf four").await;
         let (address, _serving) = here.serve(&spawner, any_port(), &there, true);
         let (beyond, _serving_too) = there.serve(&spawner, any_port(), &here, true);
-        let nobody = std::net::TcpListener::bind("127.0.0.1:0").and_then(|socket| socket.local_addr()).expect("loopback has free ports");
-        let places = [(here.node, address.to_string()), (there.node, beyond.to_string()), (NodeId(3), nobody.to_string())];
+        let nobody = std::net::TcpListener::bind("127.0.0.1:0")
+            .and_then(|socket| socket.local_addr())
+            .expect("loopback has free ports");
+        let places = [
+            (here.node, address.to_string()),
+            (there.node, beyond.to_string()),
+            (NodeId(3), nobody.to_string()),
+        ];
         let channel = proto::Channel::tcp(
             spawner.clone(),
             address.to_string(),
@@ -410,12 +527,19 @@ fn logs_of_all_nodes_are_merged_and_a_missing_node_is_reported_in_a_line() {
         let replica = async {
             loop {
                 if let Some(Input::Request { ticket, .. }) = here.inbox.next().await {
-                    here.replica.answer(ticket, Answer::Read { index: 1, view: QueryResult::Status(Box::new(status(&places))) });
+                    here.replica.answer(
+                        ticket,
+                        Answer::Read {
+                            index: 1,
+                            view: QueryResult::Status(Box::new(status(&places))),
+                        },
+                    );
                 }
             }
         };
         let ask = |service: &str, follow| {
-            let request = proto::v1::LogsRequest { service: service.into(), follow, ..Default::default() };
+            let request =
+                proto::v1::LogsRequest { service: service.into(), follow, ..Default::default() };
             let channel = channel.clone();
             async move { channel.admin_client().logs(request).await.map(tonic::Response::into_inner) }
         };
@@ -427,16 +551,26 @@ fn logs_of_all_nodes_are_merged_and_a_missing_node_is_reported_in_a_line() {
             let mut times = Vec::new();
             while let Some(line) = lines.message().await.expect("the stream continues to its end") {
                 times.push(line.at_ms);
-                texts.push((line.task, line.node, String::from_utf8_lossy(&line.text).into_owned()));
+                texts.push((
+                    line.task,
+                    line.node,
+                    String::from_utf8_lossy(&line.text).into_owned(),
+                ));
             }
             let ours = here.node.to_string();
             let theirs = there.node.to_string();
-            let line = |task: &str, node: &str, text: &str| (task.to_owned(), node.to_owned(), text.to_owned());
-            let expected =
-                [line("web.1", &ours, "one"), line("web.2", &theirs, "two"), line("web.4", &ours, "three"), line("web.4", &ours, "four")];
+            let line = |task: &str, node: &str, text: &str| {
+                (task.to_owned(), node.to_owned(), text.to_owned())
+            };
+            let expected = [
+                line("web.1", &ours, "one"),
+                line("web.2", &theirs, "two"),
+                line("web.4", &ours, "three"),
+                line("web.4", &ours, "four"),
+            ];
             assert!(times[..4].is_sorted(), "{texts:#?} at {times:?}");
-            // A line's timestamp is the moment when its node noticed that the log had grown, and is accurate only to 0.2 s. So the order is
-            // guaranteed only within one task.
+            // A line's timestamp is the moment when its node noticed that the log had grown, and is
+            // accurate only to 0.2 s. So the order is guaranteed only within one task.
             let of_tasks = |texts: &[(String, String, String)]| {
                 let mut texts = texts.to_vec();
                 texts.sort_by_key(|(task, ..)| task.clone());
@@ -446,10 +580,18 @@ fn logs_of_all_nodes_are_merged_and_a_missing_node_is_reported_in_a_line() {
             assert!(texts.len() == 5 && texts[4].2.contains(&nobody.to_string()), "{texts:#?}");
             let mut followed = ask("web", true).await.expect("the node answers");
             for _ in 0..4 {
-                followed.message().await.expect("the stream continues").expect("a followed log does not end");
+                followed
+                    .message()
+                    .await
+                    .expect("the stream continues")
+                    .expect("a followed log does not end");
             }
             there.run(5, "echo five").await;
-            let five = followed.message().await.expect("the stream continues").expect("a followed log does not end");
+            let five = followed
+                .message()
+                .await
+                .expect("the stream continues")
+                .expect("a followed log does not end");
             assert_eq!((five.task.as_str(), five.text.as_slice()), ("web.5", &b"five"[..]));
         };
         let late = async {

@@ -7,7 +7,9 @@ use disco_model::{
     network::{
         link::{AllowedCaller, LinkDestination, LinkTable, RelayNode, TaskEndpoint},
         switch::ConnectionCounts,
-        table::{Ipv4Address, NetworkLimit, NetworkPeer, NetworkService, NetworkTable, TaskAddress},
+        table::{
+            Ipv4Address, NetworkLimit, NetworkPeer, NetworkService, NetworkTable, TaskAddress,
+        },
     },
 };
 use disco_net::links::{UpstreamReply, UpstreamRequest};
@@ -41,7 +43,8 @@ enum Message {
 fn play<const N: usize>(play: impl AsyncFnOnce(&Spawner, [Node; N]) -> io::Result<()>) {
     let authority = Authority::create(ClusterId(1), 1_700_000_000_000);
     let spawner = Spawner(Arc::new(smol::Executor::new()));
-    let nodes = std::array::from_fn(|_| Node::new(&authority, &spawner).expect("loopback has free ports"));
+    let nodes =
+        std::array::from_fn(|_| Node::new(&authority, &spawner).expect("loopback has free ports"));
     let late = async {
         Timer::after(BOUND).await;
         panic!("not done within {BOUND:?}")
@@ -53,13 +56,19 @@ fn seat(node: usize) -> Ipv4Address {
     Ipv4Address(RANGE + 0x402 + 16 * node as u32)
 }
 
-/// The table of node `here`. Node N runs task N of the service `sN`, and all services share a network.
+/// The table of node `here`. Node N runs task N of the service `sN`, and all services share a
+/// network.
 fn table(nodes: &[Node], here: usize, change: impl FnOnce(&mut NetworkTable)) -> LinkTable {
     let address = |node: usize| Ipv4Address(RANGE + 1 + node as u32);
     let mut network = NetworkTable { own: address(here), ..NetworkTable::default() };
     for (at, node) in nodes.iter().enumerate() {
-        let seats =
-            vec![TaskAddress { task: TaskNumber(at as u64), node: node.id, address: seat(at), is_direct: true, ..TaskAddress::default() }];
+        let seats = vec![TaskAddress {
+            task: TaskNumber(at as u64),
+            node: node.id,
+            address: seat(at),
+            is_direct: true,
+            ..TaskAddress::default()
+        }];
         let networks = [("all".into(), vec![format!("s{at}")])].into();
         let member = NetworkService {
             blocks: vec![seat(at).block()],
@@ -70,9 +79,9 @@ fn table(nodes: &[Node], here: usize, change: impl FnOnce(&mut NetworkTable)) ->
             ..NetworkService::default()
         };
         network.members.insert(format!("s{at}"), member);
-        network
-            .peers
-            .extend((at != here).then(|| (node.id, NetworkPeer { address: address(at), at: node.at.to_string(), is_lost: false })));
+        network.peers.extend((at != here).then(|| {
+            (node.id, NetworkPeer { address: address(at), at: node.at.to_string(), is_lost: false })
+        }));
     }
     change(&mut network);
     LinkTable { network: Some(network), ..LinkTable::default() }
@@ -81,13 +90,24 @@ fn table(nodes: &[Node], here: usize, change: impl FnOnce(&mut NetworkTable)) ->
 fn packet(from: usize, to: usize, port: u16, length: u16) -> Vec<u8> {
     let from = seat(from).0.to_be_bytes();
     let to = seat(to).0.to_be_bytes();
-    let head = [&[0; 10][..], &[0x45, 0], &length.to_be_bytes(), &[0, 0, 0, 0, 64, 6, 0, 0], &from, &to, &port.to_be_bytes()].concat();
+    let head = [
+        &[0; 10][..],
+        &[0x45, 0],
+        &length.to_be_bytes(),
+        &[0, 0, 0, 0, 64, 6, 0, 0],
+        &from,
+        &to,
+        &port.to_be_bytes(),
+    ]
+    .concat();
     head.into_iter().chain((22..length).map(|at| (at % 251) as u8)).collect()
 }
 
 /// Sends packets of many flows and sizes, each until it has arrived.
 async fn pass(nodes: &[Node], from: usize, to: usize, first_port: u16) -> io::Result<()> {
-    for (port, length) in (first_port..first_port + 32).zip([40, 1500, 20_000, u16::MAX].into_iter().cycle()) {
+    for (port, length) in
+        (first_port..first_port + 32).zip([40, 1500, 20_000, u16::MAX].into_iter().cycle())
+    {
         let sent = packet(from, to, port, length);
         'again: loop {
             nodes[from].tun.send(&sent).await?;
@@ -111,13 +131,22 @@ fn packets_and_names_go_on_without_daemons_and_runners() {
         nodes[1].tun.send(&packet(2, 0, 0, 40)).await?;
         pass(&nodes, 1, 0, 200).await?;
 
-        let link =
-            |network: &mut NetworkTable| network.members.values_mut().for_each(|one| one.links = [("db".into(), "s1".into())].into());
+        let link = |network: &mut NetworkTable| {
+            network
+                .members
+                .values_mut()
+                .for_each(|one| one.links = [("db".into(), "s1".into())].into())
+        };
         nodes[0].links.set(table(&nodes, 0, link));
         let asker = Async::<UdpSocket>::bind((seat(0).ip(), 0))?;
         let mut answer = [0; 36];
         while !answer.ends_with(&(seat(1).0 - 1).to_be_bytes()) {
-            asker.send_to(b"id\x01\0\0\x01\0\0\0\0\0\0\x02db\0\0\x01\0\x01", nodes[0].runner.names.local_addr()?).await?;
+            asker
+                .send_to(
+                    b"id\x01\0\0\x01\0\0\0\0\0\0\x02db\0\0\x01\0\x01",
+                    nodes[0].runner.names.local_addr()?,
+                )
+                .await?;
             asker.recv(&mut answer).await?;
         }
         nodes[0].running = Some(nodes[0].runner.start(spawner)?);
@@ -135,8 +164,13 @@ fn packets_reach_nodes_that_accept_no_connections() {
         nodes[0].links.set(LinkTable { connects: hidden.clone(), ..table(&nodes, 0, |_| {}) });
         for at in [1, 2] {
             nodes[at].accepting = None;
-            let relay = Some(RelayNode { node, address: address.clone(), leads_to: hidden.clone() });
-            nodes[at].links.set(LinkTable { calls: [(node, address.clone())].into(), relay, ..table(&nodes, at, |_| {}) });
+            let relay =
+                Some(RelayNode { node, address: address.clone(), leads_to: hidden.clone() });
+            nodes[at].links.set(LinkTable {
+                calls: [(node, address.clone())].into(),
+                relay,
+                ..table(&nodes, at, |_| {})
+            });
         }
         for (from, to) in [(0, 1), (2, 0), (1, 2), (2, 1)] {
             pass(&nodes, from, to, 100).await?;
@@ -150,9 +184,14 @@ fn a_lost_node_keeps_its_seats_only_while_a_lane_leads_there() {
     play(async |_, mut nodes: [Node; 3]| {
         nodes[2].accepting = None;
         nodes[1].links.set(table(&nodes, 1, |_| {}));
-        nodes[0].links.set(table(&nodes, 0, |network| network.peers.values_mut().for_each(|peer| peer.is_lost = true)));
-        let until_seats =
-            |counts: [usize; 3]| nodes[0].until_ordered(move |order| order.table.members.values().map(|one| one.seats.len()).eq(counts));
+        nodes[0].links.set(table(&nodes, 0, |network| {
+            network.peers.values_mut().for_each(|peer| peer.is_lost = true)
+        }));
+        let until_seats = |counts: [usize; 3]| {
+            nodes[0].until_ordered(move |order| {
+                order.table.members.values().map(|one| one.seats.len()).eq(counts)
+            })
+        };
         pass(&nodes, 0, 1, 100).await?;
         until_seats([1, 1, 0]).await;
 
@@ -162,9 +201,13 @@ fn a_lost_node_keeps_its_seats_only_while_a_lane_leads_there() {
             opened: 7,
             ..ConnectionCounts::default()
         };
-        *nodes[0].runner.traffic.lock().expect("no test panics with it") = [(0, 1), (0, 2), (1, 0)].map(traffic).into();
+        *nodes[0].runner.traffic.lock().expect("no test panics with it") =
+            [(0, 1), (0, 2), (1, 0)].map(traffic).into();
         let facts = nodes[0].links.facts().await?;
-        let rows = Vec::from_iter(facts.iter().map(|link| (&*link.service, &*link.target, link.opened, link.failing_ms.is_some())));
+        let rows =
+            Vec::from_iter(facts.iter().map(|link| {
+                (&*link.service, &*link.target, link.opened, link.failing_ms.is_some())
+            }));
         assert_eq!(rows, [("s0", "s1", 7, false), ("s0", "s2", 7, true)]);
 
         // A predecessor gets such a table.
@@ -195,23 +238,37 @@ fn a_large_pool_leaves_the_sites_up() {
             ("new".into(), LinkDestination { is_starting: true, ..target }),
         ]
         .into();
-        node.links.set(LinkTable { targets, ingress: vec!["site".into(), "new".into()], ..table(&nodes, 0, |_| {}) });
+        node.links.set(LinkTable {
+            targets,
+            ingress: vec!["site".into(), "new".into()],
+            ..table(&nodes, 0, |_| {})
+        });
         node.until_ordered(|_| true).await;
         let mut pool = Vec::new();
         for _ in 0..600 {
             let mut caller = Async::<TcpStream>::connect(relay.get_ref().local_addr()?).await?;
-            descriptor::send(&node.tell(&Message::Call(TaskNumber(0), seat(1), 80)).await?, relay.accept().await?.0).await?;
+            descriptor::send(
+                &node.tell(&Message::Call(TaskNumber(0), seat(1), 80)).await?,
+                relay.accept().await?.0,
+            )
+            .await?;
             let (mut called, _) = server.accept().await?;
             caller.write_all(b"?").await?;
             called.read_exact(&mut [0]).await?;
             pool.push((caller, called));
         }
-        for (target, expected) in
-            [("site", UpstreamReply::Direct { task: None }), ("new", UpstreamReply::Refused("no task is healthy yet".into()))]
-        {
+        for (target, expected) in [
+            ("site", UpstreamReply::Direct { task: None }),
+            ("new", UpstreamReply::Refused("no task is healthy yet".into())),
+        ] {
             let (mut ours, theirs) = Async::<UnixStream>::pair()?;
             let visit = UpstreamRequest { target: target.into(), port: 80, wanted: None };
-            descriptor::send_with(&node.tell(&Message::Visits).await?, theirs, &frame::framed(&visit)?).await?;
+            descriptor::send_with(
+                &node.tell(&Message::Visits).await?,
+                theirs,
+                &frame::framed(&visit)?,
+            )
+            .await?;
             assert_eq!(frame::receive(&mut ours).await?, Some(expected));
         }
         assert!(node.links.facts().await?.iter().any(|link| link.open == 600));
@@ -236,7 +293,14 @@ fn a_burst_of_visits_fills_the_places_of_either_node_and_goes_on_to_a_local_task
                 let task = TaskNumber(at as u64);
                 let node = nodes[at].id;
                 let address = nodes[at].at.to_string();
-                TaskEndpoint { task, node, address, ports: [(80, port)].into(), own_network: false, routed: None }
+                TaskEndpoint {
+                    task,
+                    node,
+                    address,
+                    ports: [(80, port)].into(),
+                    own_network: false,
+                    routed: None,
+                }
             };
             let target = |first| LinkDestination {
                 endpoints: (first..2).map(endpoint).collect(),
@@ -246,18 +310,33 @@ fn a_burst_of_visits_fills_the_places_of_either_node_and_goes_on_to_a_local_task
             for (at, node) in nodes.iter().enumerate() {
                 let targets = [("both".into(), target(0)), ("far".into(), target(1))].into();
                 let ingress = vec!["both".into(), "far".into()];
-                let callers =
-                    ["both", "far"].map(|target| AllowedCaller { service: String::new(), target: target.into(), nodes: vec![] }).into();
-                node.links.set(LinkTable { targets, ingress, callers, ..table(&nodes, at, |_| {}) });
+                let callers = ["both", "far"]
+                    .map(|target| AllowedCaller {
+                        service: String::new(),
+                        target: target.into(),
+                        nodes: vec![],
+                    })
+                    .into();
+                node.links.set(LinkTable {
+                    targets,
+                    ingress,
+                    callers,
+                    ..table(&nodes, at, |_| {})
+                });
                 node.until_ordered(|_| true).await;
             }
             let links = nodes[0].tell(&Message::Visits).await?;
             let mut open = Vec::new();
             // Of 250 places, each service gets seven eighths of those that are left.
-            for (target, count, relayed, others) in
-                [("both", 3_000, 219, UpstreamReply::Direct { task: Some(TaskNumber(0)) }), ("far", 100, 28, UpstreamReply::Full)]
-            {
-                let visit = frame::framed(&UpstreamRequest { target: target.into(), port: 80, wanted: Some(TaskNumber(1)) })?;
+            for (target, count, relayed, others) in [
+                ("both", 3_000, 219, UpstreamReply::Direct { task: Some(TaskNumber(0)) }),
+                ("far", 100, 28, UpstreamReply::Full),
+            ] {
+                let visit = frame::framed(&UpstreamRequest {
+                    target: target.into(),
+                    port: 80,
+                    wanted: Some(TaskNumber(1)),
+                })?;
                 let mut answers = Vec::new();
                 for _ in 0..count {
                     let (ours, theirs) = Async::<UnixStream>::pair()?;
@@ -283,7 +362,9 @@ fn a_burst_of_visits_fills_the_places_of_either_node_and_goes_on_to_a_local_task
 fn the_daemon_learns_of_a_refused_order_and_of_its_end() {
     play(async |spawner, nodes: [Node; 1]| {
         let (report, reports) = async_channel::unbounded();
-        let _watching = spawner.0.spawn(nodes[0].links.clone().watch_limits(move |limits| drop(report.try_send(limits))));
+        let _watching = spawner.0.spawn(
+            nodes[0].links.clone().watch_limits(move |limits| drop(report.try_send(limits))),
+        );
         let refusal = NetworkLimit::NoSwitch { why: "no members".into() };
         nodes[0].links.set(table(&nodes, 0, |network| network.members.clear()));
         while !reports.recv().await.expect("it watches").contains(&refusal) {}

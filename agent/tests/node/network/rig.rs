@@ -1,4 +1,5 @@
-//! A node with the real process `discod links`. The test stands in for its runner, and a pair of datagram sockets for the TUN device.
+//! A node with the real process `discod links`. The test stands in for its runner, and a pair of
+//! datagram sockets for the TUN device.
 
 use disco_model::{
     base::ids::NodeId,
@@ -60,12 +61,23 @@ impl Node {
         let _folder = tempfile::tempdir()?;
         let folder = _folder.path().to_owned();
         let host = IpAddr::from([127, 0, 0, 1]);
-        let key = disco_pki::public_key(&KeyFiles::new(&folder).key_or_new().expect("the folder is ours")).expect("it is a key");
+        let key = disco_pki::public_key(
+            &KeyFiles::new(&folder).key_or_new().expect("the folder is ours"),
+        )
+        .expect("it is a key");
         let id = disco_pki::node_of(&key);
-        let certificate = authority.sign_node(id, &key, 1_700_000_000_000).expect("a key has 32 bytes");
-        KeyFiles::new(&folder).save_certificates(&certificate, authority.certificate()).expect("the folder is ours");
-        let place =
-            ProcessSetup { node: id, host: host.to_string(), runner: folder.join("runner.sock"), folder: folder.clone(), is_service: true };
+        let certificate =
+            authority.sign_node(id, &key, 1_700_000_000_000).expect("a key has 32 bytes");
+        KeyFiles::new(&folder)
+            .save_certificates(&certificate, authority.certificate())
+            .expect("the folder is ours");
+        let place = ProcessSetup {
+            node: id,
+            host: host.to_string(),
+            runner: folder.join("runner.sock"),
+            folder: folder.clone(),
+            is_service: true,
+        };
         let links = Links::new(place, spawner);
         let port = Async::<TcpListener>::bind((host, 0))?;
         let at = port.get_ref().local_addr()?;
@@ -78,7 +90,12 @@ impl Node {
         let (tun, queue) = UnixDatagram::pair()?;
         let listener = || TcpListener::bind((host, 0));
         fs::write(folder.join("count"), "0\n")?;
-        let others = [listener()?.into(), listener()?.into(), File::open(folder.join("count"))?.into(), queue.into()];
+        let others = [
+            listener()?.into(),
+            listener()?.into(),
+            File::open(folder.join("count"))?.into(),
+            queue.into(),
+        ];
         let runner = Arc::new(Runner {
             folder,
             names: UdpSocket::bind((host, 0))?,
@@ -92,7 +109,14 @@ impl Node {
     }
 
     pub async fn until_ordered(&self, is_wanted: impl Fn(&SwitchOrder) -> bool) {
-        while !self.runner.order.lock().expect("no test panics with it").as_ref().is_some_and(&is_wanted) {
+        while !self
+            .runner
+            .order
+            .lock()
+            .expect("no test panics with it")
+            .as_ref()
+            .is_some_and(&is_wanted)
+        {
             Timer::after(PAUSE).await;
         }
     }
@@ -118,7 +142,10 @@ impl Node {
 
 impl Runner {
     pub fn start(self: &Arc<Runner>, spawner: &Spawner) -> io::Result<Task<io::Result<()>>> {
-        let listener = Async::<UnixListener>::new(disco_os::resident::listen(&self.folder.join("runner.sock"), None)?)?;
+        let listener = Async::<UnixListener>::new(disco_os::resident::listen(
+            &self.folder.join("runner.sock"),
+            None,
+        )?)?;
         let runner = self.clone();
         let executor = spawner.0.clone();
         Ok(spawner.0.spawn(async move {
@@ -130,7 +157,9 @@ impl Runner {
     }
 
     async fn serve(self: Arc<Runner>, stream: Async<UnixStream>) -> io::Result<()> {
-        let Some(Request::Link(request)) = frame::receive(&mut &stream).await? else { return Ok(()) };
+        let Some(Request::Link(request)) = frame::receive(&mut &stream).await? else {
+            return Ok(());
+        };
         let answer = match request {
             LinkRequest::Begin { runner, .. } => {
                 let home = ProcessFiles { folder: &self.folder, role: ResidentProcess::Links };
@@ -138,12 +167,23 @@ impl Runner {
                 let small = self.folder.join("small");
                 // Written by a child, so that no fork of this process holds it open.
                 let write = r#"printf '#!/bin/sh\nulimit -d 32000; exec "%s" "$@"' "$1" >"$0"; chmod +x "$0""#;
-                std::process::Command::new("sh").args(["-c", write]).args([&small, program]).status()?;
+                std::process::Command::new("sh")
+                    .args(["-c", write])
+                    .args([&small, program])
+                    .status()?;
                 let program = if self.is_small.load(Ordering::Relaxed) { &small } else { program };
-                home.start(ProcessRole::Current, program, "program", Path::new(&runner), syscall::effective_uid())?;
+                home.start(
+                    ProcessRole::Current,
+                    program,
+                    "program",
+                    Path::new(&runner),
+                    syscall::effective_uid(),
+                )?;
                 LinkAnswer::Done
             }
-            LinkRequest::Traffic => LinkAnswer::Traffic(self.traffic.lock().expect("no test panics with it").clone()),
+            LinkRequest::Traffic => {
+                LinkAnswer::Traffic(self.traffic.lock().expect("no test panics with it").clone())
+            }
             LinkRequest::Switch { .. } => {
                 frame::send(&mut &stream, &LinkAnswer::Switch { has_tun: true }).await?;
                 descriptor::send(&stream, &self.names).await?;
@@ -151,7 +191,11 @@ impl Runner {
                     descriptor::send(&stream, other.as_fd()).await?;
                 }
                 while let Some(order) = frame::receive::<SwitchOrder>(&mut &stream).await? {
-                    let answer = if order.table.members.is_empty() { LinkAnswer::Refused("no members".into()) } else { LinkAnswer::Done };
+                    let answer = if order.table.members.is_empty() {
+                        LinkAnswer::Refused("no members".into())
+                    } else {
+                        LinkAnswer::Done
+                    };
                     frame::send(&mut &stream, &answer).await?;
                     *self.order.lock().expect("no test panics with it") = Some(order);
                 }

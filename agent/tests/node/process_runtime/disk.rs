@@ -38,14 +38,15 @@ impl Drop for Disk {
 }
 
 fn run(program: &str, arguments: &[&Path]) {
-    let output = Command::new(program).args(arguments).env("PATH", "/usr/sbin:/usr/bin:/sbin:/bin").output();
+    let output =
+        Command::new(program).args(arguments).env("PATH", "/usr/sbin:/usr/bin:/sbin:/bin").output();
     let output = output.unwrap_or_else(|error| panic!("{program}: {error}"));
     assert!(output.status.success(), "{program}: {}", String::from_utf8_lossy(&output.stderr));
 }
 
-/// A Perl script that writes a line of 1000 bytes every millisecond for seven seconds. Then it prints a summary line once a second. The
-/// summary has three numbers: how many lines were written, how many milliseconds the longest write took, and how many summaries have been
-/// printed.
+/// A Perl script that writes a line of 1000 bytes every millisecond for seven seconds. Then it
+/// prints a summary line once a second. The summary has three numbers: how many lines were written,
+/// how many milliseconds the longest write took, and how many summaries have been printed.
 const WRITER: &str = r#"
 use POSIX; $| = 1;
 my $ticks = POSIX::sysconf(POSIX::_SC_CLK_TCK);
@@ -85,19 +86,35 @@ fn a_hanging_disk_stops_no_task_and_lost_output_is_counted() {
         async_io::Timer::after(FROZEN).await;
         disk.freeze(false);
         let last = rig.line(1, |line| line.starts_with("wrote "));
-        let numbers: Vec<usize> = last.split([' ', ',']).filter_map(|word| word.parse().ok()).collect();
+        let numbers: Vec<usize> =
+            last.split([' ', ',']).filter_map(|word| word.parse().ok()).collect();
         let [wrote, longest_ms, times] = numbers[..] else { panic!("{last}") };
-        // The runtime begins to discard output after 400 ms. The limit below is much higher, to leave a margin for a busy machine.
+        // The runtime begins to discard output after 400 ms. The limit below is much higher, to
+        // leave a margin for a busy machine.
         assert!(longest_ms < FROZEN.as_millis() as usize * 3 / 4, "{last}");
         let lines = rig.lines(LineFilter { service: "web".into(), ..LineFilter::default() }).await;
-        let text: Vec<String> = lines.iter().map(|line| String::from_utf8_lossy(&line.text).into_owned()).collect();
-        let missing: usize = text.iter().filter_map(|line| line.strip_prefix("disco: ")?.split(' ').next()?.parse::<usize>().ok()).sum();
-        let present = text.iter().filter(|line| line.starts_with(|first: char| first.is_ascii_digit())).count();
-        assert!(missing > 100, "too few lines were reported lost ({missing}), given that the pipe holds only 64");
+        let text: Vec<String> =
+            lines.iter().map(|line| String::from_utf8_lossy(&line.text).into_owned()).collect();
+        let missing: usize = text
+            .iter()
+            .filter_map(|line| {
+                line.strip_prefix("disco: ")?.split(' ').next()?.parse::<usize>().ok()
+            })
+            .sum();
+        let present = text
+            .iter()
+            .filter(|line| line.starts_with(|first: char| first.is_ascii_digit()))
+            .count();
+        assert!(
+            missing > 100,
+            "too few lines were reported lost ({missing}), given that the pipe holds only 64"
+        );
         // If the disk is still slow, earlier summary lines may have been discarded too.
         assert_eq!(present + missing, wrote + times - 1, "{last}");
         match rig.event().await {
-            (1, TaskEvent::OutputLost { lines, .. }) => assert!(lines > 0 && lines <= missing as u64, "{lines} of {missing}"),
+            (1, TaskEvent::OutputLost { lines, .. }) => {
+                assert!(lines > 0 && lines <= missing as u64, "{lines} of {missing}")
+            }
             other => panic!("expected a report of lost output, got {other:?}"),
         }
         rig.stop(1, 9, 0).await;

@@ -1,4 +1,5 @@
-//! Tests renewal: the runner replaces its own program with execve(2) while its tasks keep running (`disco upgrade`).
+//! Tests renewal: the runner replaces its own program with execve(2) while its tasks keep running
+//! (`disco upgrade`).
 
 use crate::process_runtime::rig::{Ground, Rig, fresh_node, lives, on_a_node, shell};
 use disco_model::{
@@ -44,7 +45,10 @@ fn program_of(pid: u32) -> PathBuf {
 
 fn parent_of(pid: u32) -> u32 {
     let status = fs::read_to_string(format!("/proc/{pid}/status")).expect("the process runs");
-    status.lines().find_map(|line| line.strip_prefix("PPid:")?.trim().parse().ok()).expect("each process has a parent")
+    status
+        .lines()
+        .find_map(|line| line.strip_prefix("PPid:")?.trim().parse().ok())
+        .expect("each process has a parent")
 }
 
 fn script(folder: &Path, name: &str, text: &str) -> PathBuf {
@@ -54,14 +58,20 @@ fn script(folder: &Path, name: &str, text: &str) -> PathBuf {
     path
 }
 
-/// Returns the last number that a task prints; each task counts up from 1. The task then exits with `number` as its exit code.
+/// Returns the last number that a task prints; each task counts up from 1. The task then exits with
+/// `number` as its exit code.
 fn last_of(number: u64) -> u64 {
     number * 400_000
 }
 
 /// How many bytes `seq last` prints.
 fn length_of_seq(last: u64) -> u64 {
-    (1..=8).map(|digits| (10_u64.pow(digits).min(last + 1).saturating_sub(10_u64.pow(digits - 1))) * u64::from(digits + 1)).sum()
+    (1..=8)
+        .map(|digits| {
+            (10_u64.pow(digits).min(last + 1).saturating_sub(10_u64.pow(digits - 1)))
+                * u64::from(digits + 1)
+        })
+        .sum()
 }
 
 #[test]
@@ -82,7 +92,8 @@ fn a_renewed_runner_keeps_its_process_its_tasks_and_all_their_output() {
         let mut renewals = 0;
         while ends.len() < TASKS as usize || renewals < 6 {
             let program = if renewals % 2 == 0 { second.join("discod") } else { DISCOD.into() };
-            // On a busy machine, the output may not settle in time. The runner then refuses, and must lose nothing by that either.
+            // On a busy machine, the output may not settle in time. The runner then refuses, and
+            // must lose nothing by that either.
             let began = std::time::Instant::now();
             let mut answer = ask(ground, &program).await;
             while matches!(answer, Some(RenewResult::Refused(_))) && began.elapsed() < BOUND {
@@ -90,32 +101,60 @@ fn a_renewed_runner_keeps_its_process_its_tasks_and_all_their_output() {
             }
             assert_eq!(answer, Some(RenewResult::Done));
             renewals += 1;
-            assert_eq!((ground.runner().pid, program_of(runner), parent_of(steady)), (runner, program, runner));
+            assert_eq!(
+                (ground.runner().pid, program_of(runner), parent_of(steady)),
+                (runner, program, runner)
+            );
             while let Ok(input) = rig.inputs.try_recv() {
                 match input {
                     Input::Task { event: TaskEvent::Up { .. }, .. } => {}
-                    Input::Task { number, event: TaskEvent::Ended(exit) } => drop(ends.insert(number.0, exit)),
+                    Input::Task { number, event: TaskEvent::Ended(exit) } => {
+                        drop(ends.insert(number.0, exit))
+                    }
                     other => panic!("expected the task to run to its end, got {other:?}"),
                 }
             }
         }
         println!("{renewals} renewals");
-        assert_eq!(ends, (1..=TASKS).map(|number| (number, ProcessExit::Code(number as i32))).collect());
+        assert_eq!(
+            ends,
+            (1..=TASKS).map(|number| (number, ProcessExit::Code(number as i32))).collect()
+        );
         for number in 1..=TASKS {
             let log = LogFile::in_folder(&rig.logs.join(format!("{number}.web")));
             let wanted = length_of_seq(last_of(number));
             until("all output", BOUND, || (log.length().ok()? >= wanted).then_some(()));
             assert_eq!(log.length().expect("the log can be read"), wanted, "task {number}");
-            let lines = rig.lines(LineFilter { service: "web".into(), task: number.to_string(), ..LineFilter::default() }).await;
-            let numbers: Vec<u64> = lines.iter().filter_map(|line| std::str::from_utf8(&line.text).ok()?.parse().ok()).collect();
-            assert!(numbers.len() == lines.len() && numbers.last() == Some(&last_of(number)), "{:?}", lines.last());
-            assert!(numbers.windows(2).all(|pair| pair[0] + 1 == pair[1]), "a line is missing or repeated");
+            let lines = rig
+                .lines(LineFilter {
+                    service: "web".into(),
+                    task: number.to_string(),
+                    ..LineFilter::default()
+                })
+                .await;
+            let numbers: Vec<u64> = lines
+                .iter()
+                .filter_map(|line| std::str::from_utf8(&line.text).ok()?.parse().ok())
+                .collect();
+            assert!(
+                numbers.len() == lines.len() && numbers.last() == Some(&last_of(number)),
+                "{:?}",
+                lines.last()
+            );
+            assert!(
+                numbers.windows(2).all(|pair| pair[0] + 1 == pair[1]),
+                "a line is missing or repeated"
+            );
         }
         // The runner must also reap the processes that it started before a renewal.
-        let is_zombie = |pid: &u32| fs::read_to_string(format!("/proc/{pid}/status")).is_ok_and(|status| status.contains("State:\tZ"));
+        let is_zombie = |pid: &u32| {
+            fs::read_to_string(format!("/proc/{pid}/status"))
+                .is_ok_and(|status| status.contains("State:\tZ"))
+        };
         let children = || {
             let all = fs::read_dir("/proc").expect("/proc exists").flatten();
-            let pids: Vec<u32> = all.filter_map(|entry| entry.file_name().to_str()?.parse().ok()).collect();
+            let pids: Vec<u32> =
+                all.filter_map(|entry| entry.file_name().to_str()?.parse().ok()).collect();
             pids.into_iter().filter(is_zombie).filter(|pid| parent_of(*pid) == runner).count()
         };
         until("no zombie to be left", BOUND, || (children() == 0).then_some(()));
@@ -126,11 +165,20 @@ fn a_renewed_runner_keeps_its_process_its_tasks_and_all_their_output() {
 #[test]
 fn a_task_that_is_being_stopped_gets_one_signal_and_its_time_also_from_a_renewed_runner() {
     on_a_node(async |rig, ground| {
-        rig.start(shell(1, "trap 'echo asked' TERM; echo ready; while :; do sleep 0.05; done")).await;
+        rig.start(shell(1, "trap 'echo asked' TERM; echo ready; while :; do sleep 0.05; done"))
+            .await;
         rig.line(1, |line| line == "ready");
-        rig.runtime.carry_out(TaskCall::Stop { number: TaskNumber(1), signal: 15, timeout_ms: 3_000, failure: None, drains: false });
-        // Do not use `until` here. It would block this thread, and the daemon's code needs the thread to send the call to the runner.
-        while !fs::read_to_string(rig.logs.join("1.web/log")).is_ok_and(|log| log.contains("asked")) {
+        rig.runtime.carry_out(TaskCall::Stop {
+            number: TaskNumber(1),
+            signal: 15,
+            timeout_ms: 3_000,
+            failure: None,
+            drains: false,
+        });
+        // Do not use `until` here. It would block this thread, and the daemon's code needs the
+        // thread to send the call to the runner.
+        while !fs::read_to_string(rig.logs.join("1.web/log")).is_ok_and(|log| log.contains("asked"))
+        {
             async_io::Timer::after(Duration::from_millis(5)).await;
         }
         assert_eq!(ask(ground, Path::new(DISCOD)).await, Some(RenewResult::Done));
@@ -147,7 +195,8 @@ fn a_renewal_is_refused_while_the_runner_unpacks_an_image() {
         let socket = ground.path().join("tasks").join(disco_model::services::runner::SOCKET);
         let path = SocketPath::of(&socket).expect("the folder is there");
         let layer = Async::<UnixStream>::connect(path.as_path()).await.expect("the runner listens");
-        let request = Request::Layer { digest: Digest::new([1; 32]), bytes: 1_000, below: Vec::new() };
+        let request =
+            Request::Layer { digest: Digest::new([1; 32]), bytes: 1_000, below: Vec::new() };
         frame::send(&mut &layer, &request).await.expect("the runner reads");
         match ask(ground, Path::new(DISCOD)).await {
             Some(RenewResult::Refused(why)) => assert!(why.contains("unpacking an image"), "{why}"),
@@ -169,9 +218,19 @@ fn a_program_that_cannot_take_over_changes_nothing_and_one_that_crashes_ends_no_
         let runner = ground.runner();
         let bad = [
             (ground.path().join("missing"), "No such file"),
-            (script(ground.path(), "older", "echo 'unexpected argument' >&2; exit 2"), "unexpected argument"),
+            (
+                script(ground.path(), "older", "echo 'unexpected argument' >&2; exit 2"),
+                "unexpected argument",
+            ),
             (script(ground.path(), "other", "echo renewal 0"), "cannot take over"),
-            (script(ground.path(), "gone", &format!("printf '{}'; rm \"$0\"", FORM.escape_default())), "No such file"),
+            (
+                script(
+                    ground.path(),
+                    "gone",
+                    &format!("printf '{}'; rm \"$0\"", FORM.escape_default()),
+                ),
+                "No such file",
+            ),
         ];
         for (program, reason) in bad {
             match ask(&ground, &program).await {
@@ -180,18 +239,34 @@ fn a_program_that_cannot_take_over_changes_nothing_and_one_that_crashes_ends_no_
             }
             assert!(ground.runner() == runner && parent_of(task) == runner.pid);
         }
-        // After a failed execve(2), the runner must still ignore SIGPIPE (signal 13), or a closed connection would kill it.
-        let status = fs::read_to_string(format!("/proc/{}/status", runner.pid)).expect("the process runs");
-        let ignored = status.lines().find_map(|line| line.strip_prefix("SigIgn:")).expect("the kernel reports SigIgn");
-        assert_eq!(u64::from_str_radix(ignored.trim(), 16).expect("a mask") >> 12 & 1, 1, "{ignored}");
-        let crashes = script(ground.path(), "crashes", &format!("[ \"$2\" = --check ] && printf '{}'", FORM.escape_default()));
+        // After a failed execve(2), the runner must still ignore SIGPIPE (signal 13), or a closed
+        // connection would kill it.
+        let status =
+            fs::read_to_string(format!("/proc/{}/status", runner.pid)).expect("the process runs");
+        let ignored = status
+            .lines()
+            .find_map(|line| line.strip_prefix("SigIgn:"))
+            .expect("the kernel reports SigIgn");
+        assert_eq!(
+            u64::from_str_radix(ignored.trim(), 16).expect("a mask") >> 12 & 1,
+            1,
+            "{ignored}"
+        );
+        let crashes = script(
+            ground.path(),
+            "crashes",
+            &format!("[ \"$2\" = --check ] && printf '{}'", FORM.escape_default()),
+        );
         assert_eq!(ask(&ground, &crashes).await, None);
         while ground.runner() == runner {
             async_io::Timer::after(Duration::from_millis(5)).await;
         }
         assert!(lives(task));
-        // The task is not a child of the new runner. Linux before 6.15 does not report how such a process has ended.
-        assert!([ProcessExit::Signal(15), ProcessExit::Unknown].contains(&rig.stop(1, 15, 5_000).await));
+        // The task is not a child of the new runner. Linux before 6.15 does not report how such a
+        // process has ended.
+        assert!(
+            [ProcessExit::Signal(15), ProcessExit::Unknown].contains(&rig.stop(1, 15, 5_000).await)
+        );
     });
 }
 
@@ -200,12 +275,21 @@ fn discod_runner_renew_replaces_the_program_of_the_runner() {
     on_a_node(async |rig, ground| {
         let newer = ground.path().join("discod");
         fs::copy(DISCOD, &newer).expect("there is room");
-        // Append some bytes, so that the copy has another digest and the runner treats it as a different program.
-        OpenOptions::new().append(true).open(&newer).and_then(|mut file| file.write_all(b"newer")).expect("the file was just created");
+        // Append some bytes, so that the copy has another digest and the runner treats it as a
+        // different program.
+        OpenOptions::new()
+            .append(true)
+            .open(&newer)
+            .and_then(|mut file| file.write_all(b"newer"))
+            .expect("the file was just created");
         rig.start(shell(1, "exec sleep 1000")).await;
         let socket = ground.path().join("tasks").join(disco_model::services::runner::SOCKET);
         let renew = |socket: &Path| {
-            let output = Command::new(&newer).args(["runner", "--renew"]).arg(socket).output().expect("the program starts");
+            let output = Command::new(&newer)
+                .args(["runner", "--renew"])
+                .arg(socket)
+                .output()
+                .expect("the program starts");
             assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
             String::from_utf8_lossy(&output.stdout).into_owned()
         };

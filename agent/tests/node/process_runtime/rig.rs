@@ -1,5 +1,5 @@
-//! Helpers for tests of the runtime, which is the daemon's interface to the runner. The helpers start the runtime in a temporary folder,
-//! send it calls, and wait for its events.
+//! Helpers for tests of the runtime, which is the daemon's interface to the runner. The helpers
+//! start the runtime in a temporary folder, send it calls, and wait for its events.
 
 use agent::drivers::{
     images::{ImageSettings, Images},
@@ -44,7 +44,12 @@ pub struct Rig {
 
 /// Returns the paths that the runner uses for a node in `folder`.
 pub fn place(folder: &Path) -> RunnerLocation {
-    RunnerLocation { tasks: folder.join("tasks"), logs: folder.join("logs"), program: env!("CARGO_BIN_EXE_discod").into(), service: None }
+    RunnerLocation {
+        tasks: folder.join("tasks"),
+        logs: folder.join("logs"),
+        program: env!("CARGO_BIN_EXE_discod").into(),
+        service: None,
+    }
 }
 
 /// A node id that no other test uses, not even in another test process.
@@ -64,7 +69,8 @@ impl Rig {
             volumes_device: None,
             share: Default::default(),
         };
-        let report = Arc::new(move |input| report.try_send(input).expect("the channel is unbounded"));
+        let report =
+            Arc::new(move |input| report.try_send(input).expect("the channel is unbounded"));
         let place = place(folder);
         let tasks = place.tasks.clone();
         let logs = place.logs.clone();
@@ -76,7 +82,8 @@ impl Rig {
             mirrors: Vec::new(),
         };
         let images = Images::open(setting).expect("the folder can be made");
-        let runtime = TaskRuntime::start(place, here, images, spawner, report).expect("the folder can be made");
+        let runtime = TaskRuntime::start(place, here, images, spawner, report)
+            .expect("the folder can be made");
         Rig { runtime, inputs, tasks, logs }
     }
 
@@ -104,7 +111,11 @@ impl Rig {
     }
 
     pub fn call_start(&self, order: TaskOrder) {
-        self.runtime.carry_out(TaskCall::Start { order: Box::new(order), restarts: 0, secrets: TaskSecrets::new() });
+        self.runtime.carry_out(TaskCall::Start {
+            order: Box::new(order),
+            restarts: 0,
+            secrets: TaskSecrets::new(),
+        });
     }
 
     pub async fn start(&self, order: TaskOrder) -> (u32, BTreeMap<u16, u16>) {
@@ -123,7 +134,13 @@ impl Rig {
     }
 
     pub async fn stop(&self, number: u64, signal: u32, timeout_ms: u64) -> ProcessExit {
-        self.runtime.carry_out(TaskCall::Stop { number: TaskNumber(number), signal, timeout_ms, failure: None, drains: false });
+        self.runtime.carry_out(TaskCall::Stop {
+            number: TaskNumber(number),
+            signal,
+            timeout_ms,
+            failure: None,
+            drains: false,
+        });
         self.ended().await
     }
 
@@ -132,7 +149,10 @@ impl Rig {
         let log = self.logs.join(format!("{number}.web")).join("log");
         until("a line of the task", BOUND, || {
             let text = fs::read_to_string(&log).ok()?;
-            text.lines().filter(|_| text.ends_with('\n')).find(|line| wanted(line)).map(str::to_owned)
+            text.lines()
+                .filter(|_| text.ends_with('\n'))
+                .find(|line| wanted(line))
+                .map(str::to_owned)
         })
     }
 
@@ -170,7 +190,8 @@ fn on_the_node(test: impl AsyncFnOnce(Rig, &Ground)) {
     });
 }
 
-/// The folder of a node. Dropping this value ends all of the node's processes, even if the test has failed.
+/// The folder of a node. Dropping this value ends all of the node's processes, even if the test has
+/// failed.
 pub struct Ground(tempfile::TempDir);
 
 impl Ground {
@@ -184,7 +205,9 @@ impl Ground {
 
     pub fn runner(&self) -> ProcessRecord {
         let record = self.path().join("tasks").join(runner::RUNNER_PID);
-        ProcessRecord::read(&record).expect("the disk works").expect("the runner has written its record")
+        ProcessRecord::read(&record)
+            .expect("the disk works")
+            .expect("the runner has written its record")
     }
 
     /// Kills the runner. Its tasks continue.
@@ -206,7 +229,14 @@ impl Drop for Ground {
 pub fn order(number: u64, command: &[&str]) -> TaskOrder {
     let command = command.iter().map(|word| (*word).to_owned()).collect();
     let spec = ServiceSpec { command, ..ServiceSpec::default() };
-    TaskOrder { number: TaskNumber(number), service: "web".into(), version: 1, wanted: true, spec, ..TaskOrder::default() }
+    TaskOrder {
+        number: TaskNumber(number),
+        service: "web".into(),
+        version: 1,
+        wanted: true,
+        spec,
+        ..TaskOrder::default()
+    }
 }
 
 pub fn shell(number: u64, script: &str) -> TaskOrder {

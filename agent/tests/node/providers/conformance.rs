@@ -6,7 +6,9 @@ use disco_model::{
     machines::instance::{InstanceObservation, InstanceState},
     query::LaunchRequest,
 };
-use disco_provider::{FirstLaunch, LaunchedInstance, Provider, ProviderError, carry_out, first_operation};
+use disco_provider::{
+    FirstLaunch, LaunchedInstance, Provider, ProviderError, carry_out, first_operation,
+};
 use std::collections::BTreeMap;
 use testkit::wait::eventually;
 
@@ -28,14 +30,20 @@ pub trait Stage: Sync {
     /// Arranges that the next launch succeeds but its answer is lost.
     fn lose_next_answer(&self);
 
-    /// Whether the cloud forgets a launch once its machine has ended. The leader then ends the machine of a late repetition.
+    /// Whether the cloud forgets a launch once its machine has ended. The leader then ends the
+    /// machine of a late repetition.
     fn forgets_ended_launches(&self) -> bool {
         false
     }
 }
 
 /// A request from which a cloud's provider can write user data.
-pub fn cloud_request(cluster: ClusterId, ordinal: u32, ca: &[u8], parameters: &BTreeMap<String, String>) -> LaunchRequest {
+pub fn cloud_request(
+    cluster: ClusterId,
+    ordinal: u32,
+    ca: &[u8],
+    parameters: &BTreeMap<String, String>,
+) -> LaunchRequest {
     LaunchRequest {
         operation: OperationId { cluster, epoch: 0, index: u64::from(ordinal) * 10 },
         ordinal,
@@ -62,14 +70,22 @@ pub fn hold_to_it<S: Stage>(stage: impl Fn() -> S) {
 }
 
 fn seen(stage: &impl Stage, id: &str) -> Option<InstanceObservation> {
-    stage.provider().describe().expect("the provider answers").into_iter().find(|seen| seen.id == id)
+    stage
+        .provider()
+        .describe()
+        .expect("the provider answers")
+        .into_iter()
+        .find(|seen| seen.id == id)
 }
 
 fn is(stage: &impl Stage, id: &str, state: InstanceState) {
-    eventually(&format!("{id} is {state:?}"), || seen(stage, id).is_some_and(|seen| seen.state == state));
+    eventually(&format!("{id} is {state:?}"), || {
+        seen(stage, id).is_some_and(|seen| seen.state == state)
+    });
 }
 
-/// Repeats a launch until its answer has an address. Some clouds assign it a moment after the launch.
+/// Repeats a launch until its answer has an address. Some clouds assign it a moment after the
+/// launch.
 fn with_address(launch: impl Fn() -> Result<LaunchedInstance, ProviderError>) -> LaunchedInstance {
     let mut launched = launch().expect("the instance is launched");
     let id = launched.id.clone();
@@ -107,8 +123,18 @@ pub fn a_launch_whose_answer_was_lost_can_be_repeated(stage: &impl Stage) {
 
 pub fn simultaneous_launches_create_one_instance(stage: &impl Stage) {
     let launched: Vec<_> = std::thread::scope(|scope| {
-        let launches: Vec<_> = (0..4).map(|_| scope.spawn(|| stage.provider().launch(&stage.request(2)))).collect();
-        launches.into_iter().map(|launch| launch.join().expect("the thread does not panic").expect("the instance is launched").id).collect()
+        let launches: Vec<_> =
+            (0..4).map(|_| scope.spawn(|| stage.provider().launch(&stage.request(2)))).collect();
+        launches
+            .into_iter()
+            .map(|launch| {
+                launch
+                    .join()
+                    .expect("the thread does not panic")
+                    .expect("the instance is launched")
+                    .id
+            })
+            .collect()
     });
     assert!(launched.iter().all(|id| *id == launched[0]), "{launched:?}");
     eventually("one instance is billed", || stage.billed() == 1);
@@ -120,7 +146,10 @@ fn a_new_provider_lists_existing_instances(stage: &impl Stage) {
     is(stage, &first.id, InstanceState::Running);
     is(stage, &second.id, InstanceState::Running);
     let found = stage.provider().describe().expect("the provider answers");
-    let found_instances: Vec<_> = found.iter().map(|seen| (seen.operation, seen.id.as_str(), seen.address.as_str())).collect();
+    let found_instances: Vec<_> = found
+        .iter()
+        .map(|seen| (seen.operation, seen.id.as_str(), seen.address.as_str()))
+        .collect();
     let cluster = first.operation.cluster;
     assert_eq!(first.operation, first_operation(cluster));
     assert_eq!(
@@ -131,14 +160,21 @@ fn a_new_provider_lists_existing_instances(stage: &impl Stage) {
         ],
         "instances must be sorted by ordinal and name their operation"
     );
-    assert_eq!(stage.provider().drift(&BTreeMap::new()).expect("the provider answers"), [], "the instances must be unchanged");
+    assert_eq!(
+        stage.provider().drift(&BTreeMap::new()).expect("the provider answers"),
+        [],
+        "the instances must be unchanged"
+    );
 }
 
 fn a_repeated_stop_or_start_succeeds(stage: &impl Stage) {
     let launched = stage.provider().launch(&stage.request(2)).expect("the instance is launched");
     is(stage, &launched.id, InstanceState::Running);
     if !stage.provider().capabilities().stops {
-        assert!(matches!(stage.provider().stop(&launched.id), Err(ProviderError::Unsupported { .. })));
+        assert!(matches!(
+            stage.provider().stop(&launched.id),
+            Err(ProviderError::Unsupported { .. })
+        ));
         return;
     }
     for _ in 0..2 {
@@ -149,7 +185,10 @@ fn a_repeated_stop_or_start_succeeds(stage: &impl Stage) {
         stage.provider().start(&launched.id).expect("the instance is started");
     }
     is(stage, &launched.id, InstanceState::Running);
-    assert_eq!(stage.provider().launch(&stage.request(2)).expect("the instance exists").id, launched.id);
+    assert_eq!(
+        stage.provider().launch(&stage.request(2)).expect("the instance exists").id,
+        launched.id
+    );
     eventually("one instance is billed", || stage.billed() == 1);
 }
 
@@ -160,21 +199,36 @@ fn a_terminated_instance_cannot_be_started(stage: &impl Stage) {
         stage.provider().terminate(&launched.id).expect("the instance is terminated");
     }
     eventually("no instance is billed", || stage.billed() == 0);
-    eventually("the instance has ended", || seen(stage, &launched.id).is_none_or(|seen| seen.state == InstanceState::Terminated));
+    eventually("the instance has ended", || {
+        seen(stage, &launched.id).is_none_or(|seen| seen.state == InstanceState::Terminated)
+    });
     let again = (!stage.forgets_ended_launches()).then(|| ProviderCall::Launch(stage.request(2)));
     for call in again.into_iter().chain([ProviderCall::Start { id: launched.id.clone() }]) {
         let outcome = carry_out(&*stage.provider(), &call);
-        assert!(matches!(outcome, ProviderResult::Failed { final_: true, .. }), "{call:?}: {outcome:?}");
+        assert!(
+            matches!(outcome, ProviderResult::Failed { final_: true, .. }),
+            "{call:?}: {outcome:?}"
+        );
     }
     assert_eq!(stage.billed(), 0, "a finished operation must not launch another instance");
 }
 
-/// Tests a provider that cannot launch machines and only uses existing ones. Such a provider lists the machines, and refuses all other
-/// requests with a permanent error, so that the leader does not repeat them.
+/// Tests a provider that cannot launch machines and only uses existing ones. Such a provider lists
+/// the machines, and refuses all other requests with a permanent error, so that the leader does not
+/// repeat them.
 fn unsupported_calls_fail_permanently(stage: &impl Stage) {
     let provider = stage.provider();
-    assert!(matches!(provider.launch_first(&stage.first()), Err(ProviderError::Unsupported { .. })));
-    let id = provider.describe().expect("the provider answers").first().expect("the provider lists a machine").id.clone();
+    assert!(matches!(
+        provider.launch_first(&stage.first()),
+        Err(ProviderError::Unsupported { .. })
+    ));
+    let id = provider
+        .describe()
+        .expect("the provider answers")
+        .first()
+        .expect("the provider lists a machine")
+        .id
+        .clone();
     is(stage, &id, InstanceState::Running);
     let calls = [
         ProviderCall::Launch(stage.request(2)),
@@ -185,11 +239,17 @@ fn unsupported_calls_fail_permanently(stage: &impl Stage) {
     ];
     for call in calls {
         let outcome = carry_out(&*provider, &call);
-        let ProviderResult::Failed { why, final_: true } = outcome else { panic!("{call:?}: {outcome:?}") };
+        let ProviderResult::Failed { why, final_: true } = outcome else {
+            panic!("{call:?}: {outcome:?}")
+        };
         assert!(why.contains(provider.kind()), "{why}");
     }
-    for call in [ProviderCall::Start { id: format!("{id}7") }, ProviderCall::Stop { id: format!("{id}7") }] {
-        let ProviderResult::Failed { why, final_: true } = carry_out(&*provider, &call) else { panic!("{call:?} succeeded") };
+    for call in
+        [ProviderCall::Start { id: format!("{id}7") }, ProviderCall::Stop { id: format!("{id}7") }]
+    {
+        let ProviderResult::Failed { why, final_: true } = carry_out(&*provider, &call) else {
+            panic!("{call:?} succeeded")
+        };
         assert!(why.contains(&format!("{id}7")), "{why}");
     }
     assert_eq!(
@@ -205,9 +265,15 @@ fn an_unknown_instance_is_named_in_the_error(stage: &impl Stage) {
     let launched = stage.provider().launch(&stage.request(2)).expect("the instance is launched");
     // A valid id that belongs to no instance.
     let last = launched.id.chars().last().expect("an id has characters");
-    let other = format!("{}{}", &launched.id[..launched.id.len() - 1], if last == '7' { '8' } else { '7' });
-    for call in [ProviderCall::Start { id: other.clone() }, ProviderCall::Stop { id: other.clone() }] {
-        let ProviderResult::Failed { why, final_: true } = carry_out(&*stage.provider(), &call) else { panic!("{call:?} succeeded") };
+    let other =
+        format!("{}{}", &launched.id[..launched.id.len() - 1], if last == '7' { '8' } else { '7' });
+    for call in
+        [ProviderCall::Start { id: other.clone() }, ProviderCall::Stop { id: other.clone() }]
+    {
+        let ProviderResult::Failed { why, final_: true } = carry_out(&*stage.provider(), &call)
+        else {
+            panic!("{call:?} succeeded")
+        };
         assert!(why.contains(&other), "{why}");
     }
     assert_eq!(

@@ -1,4 +1,5 @@
-//! Tests the script provider with the script for Hetzner, against the test cloud that stands in for Hetzner.
+//! Tests the script provider with the script for Hetzner, against the test cloud that stands in for
+//! Hetzner.
 
 use crate::providers::{conformance, conformance::Stage};
 use disco_model::{
@@ -40,14 +41,26 @@ fn script_of(module: ProviderModule) -> ProviderScript {
 impl There {
     fn new() -> There {
         let cloud = Running::hetzner(&[]);
-        let options = json!({ "location": ["fsn1", "nbg1"], "endpoint": cloud.variable("HCLOUD_ENDPOINT") });
+        let options =
+            json!({ "location": ["fsn1", "nbg1"], "endpoint": cloud.variable("HCLOUD_ENDPOINT") });
         let token = cloud.variable("HCLOUD_TOKEN").into();
-        let module = ProviderModule { file: "hetzner.js".into(), text: SCRIPT.into(), cluster: CLUSTER.to_string(), options, token };
+        let module = ProviderModule {
+            file: "hetzner.js".into(),
+            text: SCRIPT.into(),
+            cluster: CLUSTER.to_string(),
+            options,
+            token,
+        };
         let ca = Authority::create(CLUSTER, 1_700_000_000_000).certificate().to_vec();
-        let mut there = There { cloud, scripts: Arc::default(), module, parameters: BTreeMap::new(), ca };
+        let mut there =
+            There { cloud, scripts: Arc::default(), module, parameters: BTreeMap::new(), ca };
         let settings = json!({ "locations": ["fsn1", "nbg1"], "zone": "eu-central", "server_type": "cx23", "image": "debian-12" });
-        let settings = there.call("set_up", [json!({ "settings": settings, "public_key": "ssh-ed25519 AAAA me" })]).expect("it is set up");
-        there.parameters = [(SETTINGS.into(), settings.to_string()), (SEEDS.into(), "10.0.0.1:5080".into())].into();
+        let settings = there
+            .call("set_up", [json!({ "settings": settings, "public_key": "ssh-ed25519 AAAA me" })])
+            .expect("it is set up");
+        there.parameters =
+            [(SETTINGS.into(), settings.to_string()), (SEEDS.into(), "10.0.0.1:5080".into())]
+                .into();
         there
     }
 
@@ -64,7 +77,9 @@ impl There {
     }
 
     fn call<const N: usize>(&self, function: &str, args: [Value; N]) -> Result<Value, String> {
-        self.functions()(function, args.into()).map(|value| value.expect("the script has the function")).map_err(|error| error.to_string())
+        self.functions()(function, args.into())
+            .map(|value| value.expect("the script has the function"))
+            .map_err(|error| error.to_string())
     }
 
     fn state(&self) -> Value {
@@ -82,7 +97,11 @@ impl There {
 
 impl Drop for There {
     fn drop(&mut self) {
-        assert!(std::thread::panicking() || self.state()["fouls"] == json!([]), "{}", self.state()["fouls"]);
+        assert!(
+            std::thread::panicking() || self.state()["fouls"] == json!([]),
+            "{}",
+            self.state()["fouls"]
+        );
     }
 }
 
@@ -104,7 +123,10 @@ impl Stage for There {
     }
 
     fn lose_next_answer(&self) {
-        self.order("/faults", json!({ "action": "POST /servers", "kind": "lose_reply", "times": 4 }));
+        self.order(
+            "/faults",
+            json!({ "action": "POST /servers", "kind": "lose_reply", "times": 4 }),
+        );
     }
 
     fn forgets_ended_launches(&self) -> bool {
@@ -121,32 +143,58 @@ fn the_script_for_hetzner_gives_the_guarantees_of_a_provider() {
 fn only_a_clear_refusal_ends_a_launch_and_a_list_is_whole_or_fails() {
     let there = There::new();
     let fails = |outcome: ProviderResult, is_final: bool, part: &str| {
-        assert!(matches!(&outcome, ProviderResult::Failed { why, final_ } if *final_ == is_final && why.contains(part)), "{outcome:?}");
+        assert!(
+            matches!(&outcome, ProviderResult::Failed { why, final_ } if *final_ == is_final && why.contains(part)),
+            "{outcome:?}"
+        );
     };
     there.order("/settings", json!({ "full": ["fsn1", "nbg1"] }));
     fails(there.launch(2), true, "add a `location`");
-    // The answer is lost, and the repetition finds the account full, because of the very machine that it is looking for.
+    // The answer is lost, and the repetition finds the account full, because of the very machine
+    // that it is looking for.
     there.order("/settings", json!({ "full": [], "servers_max": 1 }));
     let ProviderResult::Launched { id, .. } = there.launch(2) else { panic!("the machine exists") };
     fails(there.launch(3), true, "raise the limits");
     there.order("/settings", json!({ "servers_max": 3 }));
     there.order("/faults", json!({ "action": "POST /servers", "kind": "throttle", "times": 4 }));
     fails(there.launch(3), false, "3600 requests");
-    [3, 4].into_iter().for_each(|ordinal| assert!(matches!(there.launch(ordinal), ProviderResult::Launched { .. })));
+    [3, 4].into_iter().for_each(|ordinal| {
+        assert!(matches!(there.launch(ordinal), ProviderResult::Launched { .. }))
+    });
 
-    let list = |provider: &dyn Provider| carry_out(provider, &ProviderCall::Describe { silent: vec![id.clone()] });
-    eventually("both pages are listed", || matches!(list(&*there.provider()), ProviderResult::Described(seen) if seen.len() == 3));
+    let list = |provider: &dyn Provider| {
+        carry_out(provider, &ProviderCall::Describe { silent: vec![id.clone()] })
+    };
+    eventually(
+        "both pages are listed",
+        || matches!(list(&*there.provider()), ProviderResult::Described(seen) if seen.len() == 3),
+    );
     there.order("/server", json!({ "id": id, "do": "deleting" }));
     eventually("the server leaves no trace", || there.billed() == 2);
-    let ProviderResult::Described(seen) = list(&*there.provider()) else { panic!("the cloud answers") };
-    assert!(seen.iter().any(|seen| seen.id == id && seen.state == InstanceState::Terminated), "{seen:?}");
+    let ProviderResult::Described(seen) = list(&*there.provider()) else {
+        panic!("the cloud answers")
+    };
+    assert!(
+        seen.iter().any(|seen| seen.id == id && seen.state == InstanceState::Terminated),
+        "{seen:?}"
+    );
 
     // With the token of another project, a leader must conclude nothing about any machine.
-    let other = script_of(ProviderModule { token: there.cloud.variable("OTHER_TOKEN").into(), ..there.module.clone() });
-    let leader =
-        ScriptProvider::new(Box::new(move |function, args| Ok(other.call(function, args)?)), CLUSTER, Some(seen[0].address.clone()));
+    let other = script_of(ProviderModule {
+        token: there.cloud.variable("OTHER_TOKEN").into(),
+        ..there.module.clone()
+    });
+    let leader = ScriptProvider::new(
+        Box::new(move |function, args| Ok(other.call(function, args)?)),
+        CLUSTER,
+        Some(seen[0].address.clone()),
+    );
     fails(list(&leader), false, "another project");
-    fails(carry_out(&leader, &ProviderCall::Terminate { id: seen[1].id.clone() }), false, "another project");
+    fails(
+        carry_out(&leader, &ProviderCall::Terminate { id: seen[1].id.clone() }),
+        false,
+        "another project",
+    );
     there.order("/settings", json!({ "revoked": true }));
     fails(there.launch(5), false, "was revoked");
 }
@@ -155,34 +203,67 @@ fn only_a_clear_refusal_ends_a_launch_and_a_list_is_whole_or_fails() {
 fn dns_records_are_set_in_the_longest_zone_and_only_the_clusters_own_are_changed() {
     let there = There::new();
     let records = || {
-        let line = |set: &Value| format!("{} {} {}", set["zone"], set["id"].as_str().unwrap_or_default(), set["records"][0]["value"]);
+        let line = |set: &Value| {
+            format!(
+                "{} {} {}",
+                set["zone"],
+                set["id"].as_str().unwrap_or_default(),
+                set["records"][0]["value"]
+            )
+        };
         there.state()["rrsets"].as_array().into_iter().flatten().map(line).collect::<Vec<_>>()
     };
-    there.call("set_addresses", [json!("example.org"), json!(["203.0.113.1", "2001:db8::1"])]).expect("the zone exists");
-    there.call("set_addresses", [json!("example.org"), json!(["203.0.113.2"])]).expect("the records are the cluster's");
-    there.call("set_text", [json!("_acme-challenge.a.example.org"), json!(["proof"])]).expect("the zone exists");
+    there
+        .call("set_addresses", [json!("example.org"), json!(["203.0.113.1", "2001:db8::1"])])
+        .expect("the zone exists");
+    there
+        .call("set_addresses", [json!("example.org"), json!(["203.0.113.2"])])
+        .expect("the records are the cluster's");
+    there
+        .call("set_text", [json!("_acme-challenge.a.example.org"), json!(["proof"])])
+        .expect("the zone exists");
     assert_eq!(records(), [r#"3 @/A "203.0.113.2""#, r#"3 _acme-challenge.a/TXT "\"proof\"""#]);
-    assert!(there.call("set_addresses", [json!("example.com"), json!([])]).is_err_and(|why| why.contains("no DNS zone for example.com")));
+    assert!(
+        there
+            .call("set_addresses", [json!("example.com"), json!([])])
+            .is_err_and(|why| why.contains("no DNS zone for example.com"))
+    );
 
-    let other = script_of(ProviderModule { cluster: ClusterId(1).to_string(), ..there.module.clone() });
+    let other =
+        script_of(ProviderModule { cluster: ClusterId(1).to_string(), ..there.module.clone() });
     let taken = other.call("set_addresses", vec![json!("example.org"), json!(["203.0.113.3"])]);
     assert!(taken.is_err_and(|why| why.to_string().contains("has not made")));
     assert_eq!((other.call("clean_up", Vec::new()), records().len()), (Ok(Some(json!(true))), 2));
     assert_eq!(there.call("clean_up", []), Ok(json!(true)));
-    assert_eq!(there.state(), json!({ "servers": [], "firewalls": [], "networks": [], "ssh_keys": [], "rrsets": [], "fouls": [] }));
+    assert_eq!(
+        there.state(),
+        json!({ "servers": [], "firewalls": [], "networks": [], "ssh_keys": [], "rrsets": [], "fouls": [] })
+    );
 }
 
 #[test]
 fn rules_that_others_have_added_stay_and_so_does_a_key_that_another_cluster_uses() {
     let there = There::new();
-    let rules = |port: u16| json!([{ "port": port, "protocol": "tcp", "from": ["203.0.113.7/32"] }]);
-    let person = script_of(ProviderModule { text: SCRIPT.replace("RULE = \"disco\"", "RULE = \"mine\""), ..there.module.clone() });
+    let rules =
+        |port: u16| json!([{ "port": port, "protocol": "tcp", "from": ["203.0.113.7/32"] }]);
+    let person = script_of(ProviderModule {
+        text: SCRIPT.replace("RULE = \"disco\"", "RULE = \"mine\""),
+        ..there.module.clone()
+    });
     person.call("set_firewall", vec![rules(8000)]).expect("the firewall exists");
-    [22, 5080].into_iter().for_each(|port| drop(there.call("set_firewall", [rules(port)]).expect("the firewall exists")));
-    let ports: Vec<_> = there.state()["firewalls"][0]["rules"].as_array().into_iter().flatten().map(|rule| rule["port"].clone()).collect();
+    [22, 5080].into_iter().for_each(|port| {
+        drop(there.call("set_firewall", [rules(port)]).expect("the firewall exists"))
+    });
+    let ports: Vec<_> = there.state()["firewalls"][0]["rules"]
+        .as_array()
+        .into_iter()
+        .flatten()
+        .map(|rule| rule["port"].clone())
+        .collect();
     assert_eq!(ports, ["8000", "5080"]);
 
-    let other = script_of(ProviderModule { cluster: ClusterId(1).to_string(), ..there.module.clone() });
+    let other =
+        script_of(ProviderModule { cluster: ClusterId(1).to_string(), ..there.module.clone() });
     let given = json!({ "settings": { "zone": "eu-central" }, "public_key": "ssh-ed25519 AAAA another comment" });
     other.call("set_up", vec![given]).expect("the project's key is used");
     let keys = || there.state()["ssh_keys"].as_array().map(Vec::len);
@@ -192,15 +273,17 @@ fn rules_that_others_have_added_stay_and_so_does_a_key_that_another_cluster_uses
 
 #[test]
 fn a_script_cannot_put_the_token_into_a_message_or_a_result_by_mistake() {
-    let text = "export function list(cloud) { throw new Error(`no ${cloud.token} ${encodeURIComponent(cloud.token)}`); }\nexport const set_up = (cloud) => cloud;";
-    let script =
-        script_of(ProviderModule { file: "p.js".into(), text: text.into(), token: "hid/den=".into(), ..ProviderModule::default() });
-    assert!(
-        script
-            .call("list", Vec::new())
-            .map_err(|error| error.to_string())
-            .is_err_and(|why| why.starts_with("p.js:1:") && why.ends_with("no (the token) (the token)"))
-    );
+    let text = "export function list(cloud) { throw new Error(`no ${cloud.token} \
+                ${encodeURIComponent(cloud.token)}`); }\nexport const set_up = (cloud) => cloud;";
+    let script = script_of(ProviderModule {
+        file: "p.js".into(),
+        text: text.into(),
+        token: "hid/den=".into(),
+        ..ProviderModule::default()
+    });
+    assert!(script.call("list", Vec::new()).map_err(|error| error.to_string()).is_err_and(|why| {
+        why.starts_with("p.js:1:") && why.ends_with("no (the token) (the token)")
+    }));
     assert_eq!(
         script.call("set_up", Vec::new()).map_err(|error| error.to_string()),
         Err("p.js: set_up() must not return the token".into())

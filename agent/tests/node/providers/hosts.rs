@@ -1,4 +1,5 @@
-//! Tests the hosts provider, which uses existing machines. A listening socket simulates the node on each machine.
+//! Tests the hosts provider, which uses existing machines. A listening socket simulates the node on
+//! each machine.
 
 use crate::providers::{conformance, conformance::Stage};
 use disco_model::{

@@ -1,5 +1,6 @@
-//! Tests behaviour that is specific to the local provider. A shell script stands in for `discod`: it detaches, waits until the provider has
-//! recorded its pid, appends the pid to the file `started`, and sleeps.
+//! Tests behaviour that is specific to the local provider. A shell script stands in for `discod`:
+//! it detaches, waits until the provider has recorded its pid, appends the pid to the file
+//! `started`, and sleeps.
 
 use crate::providers::{conformance, conformance::Stage};
 use disco_model::{
@@ -9,7 +10,9 @@ use disco_model::{
     query::LaunchRequest,
 };
 use disco_os::process::ProcessRecord;
-use disco_provider::{FirstLaunch, LaunchedInstance, LocalProvider, Provider, address_of, carry_out};
+use disco_provider::{
+    FirstLaunch, LaunchedInstance, LocalProvider, Provider, address_of, carry_out,
+};
 use std::{
     env, fs,
     os::unix::fs::PermissionsExt,
@@ -33,15 +36,18 @@ impl Project {
     /// `task` is the shell command that the script runs once the provider has recorded its pid.
     fn with_task(task: &str) -> Project {
         let folder = tempfile::tempdir().expect("a temporary folder");
-        // sh redirects the stdin of a background job to /dev/null. So the script passes its own stdin to the job as file descriptor 3.
+        // sh redirects the stdin of a background job to /dev/null. So the script passes its own
+        // stdin to the job as file descriptor 3.
         let script = format!(
-            "#!/bin/sh\n[ \"$1 $2 $3\" = '--detach --await-record --config' ] || exit 9\n[ -r \"$4\" ] || exit 8\nexec 3<&0\n\
-             (read go <&3 || exit 0; exec 3<&-; cd {}; exec sh -c 'echo $$ >>started; {task}') >/dev/null &\necho $!\n",
+            "#!/bin/sh\n[ \"$1 $2 $3\" = '--detach --await-record --config' ] || exit 9\n[ -r \
+             \"$4\" ] || exit 8\nexec 3<&0\n(read go <&3 || exit 0; exec 3<&-; cd {}; exec sh -c \
+             'echo $$ >>started; {task}') >/dev/null &\necho $!\n",
             folder.path().display()
         );
         let program = folder.path().join("stand-in");
         fs::write(&program, script).expect("the file can be written");
-        fs::set_permissions(&program, fs::Permissions::from_mode(0o755)).expect("this test made the file");
+        fs::set_permissions(&program, fs::Permissions::from_mode(0o755))
+            .expect("this test made the file");
         Project { folder }
     }
 
@@ -68,7 +74,10 @@ impl Project {
     }
 
     fn alive(&self) -> Vec<u32> {
-        self.started().into_iter().filter(|pid| ProcessRecord::of(*pid).expect("/proc works").is_some()).collect()
+        self.started()
+            .into_iter()
+            .filter(|pid| ProcessRecord::of(*pid).expect("/proc works").is_some())
+            .collect()
     }
 }
 
@@ -97,7 +106,13 @@ fn request(ordinal: u32) -> LaunchRequest {
 }
 
 fn states(project: &Project) -> Vec<(String, InstanceState)> {
-    project.provider().describe().expect("the provider answers").into_iter().map(|seen| (seen.id, seen.state)).collect()
+    project
+        .provider()
+        .describe()
+        .expect("the provider answers")
+        .into_iter()
+        .map(|seen| (seen.id, seen.state))
+        .collect()
 }
 
 #[test]
@@ -105,26 +120,41 @@ fn addresses_are_loopback_and_differ_by_cluster_and_ordinal() {
     let mut seen = std::collections::BTreeSet::new();
     for cluster in [0, 1, 190, 191, 0x0123_4567_89ab_cdef, u64::MAX].map(ClusterId) {
         for ordinal in [1, 2, 249] {
-            let address: std::net::SocketAddrV4 = address_of(cluster, ordinal).parse().expect("an address");
+            let address: std::net::SocketAddrV4 =
+                address_of(cluster, ordinal).parse().expect("an address");
             let [first, a, _, c] = address.ip().octets();
-            assert!(first == 127 && (64..=254).contains(&a) && (1..=250).contains(&c) && address.port() == 5080, "{address}");
+            assert!(
+                first == 127
+                    && (64..=254).contains(&a)
+                    && (1..=250).contains(&c)
+                    && address.port() == 5080,
+                "{address}"
+            );
             assert!(seen.insert(address), "{address} twice");
         }
     }
-    let many: std::collections::BTreeSet<String> = (1..=2000).map(|ordinal| address_of(CLUSTER, ordinal)).collect();
+    let many: std::collections::BTreeSet<String> =
+        (1..=2000).map(|ordinal| address_of(CLUSTER, ordinal)).collect();
     assert_eq!(many.len(), 2000);
 }
 
 #[test]
 fn the_first_instance_originates_and_the_others_join() {
     let project = Project::new();
-    let first = project.provider().launch_first(&FirstLaunch::default()).expect("the instance is launched");
+    let first =
+        project.provider().launch_first(&FirstLaunch::default()).expect("the instance is launched");
     let operation = OperationId { cluster: CLUSTER, epoch: 0, index: 0 };
-    assert_eq!(first, LaunchedInstance { operation, id: "i-1".into(), address: address_of(CLUSTER, 1) });
+    assert_eq!(
+        first,
+        LaunchedInstance { operation, id: "i-1".into(), address: address_of(CLUSTER, 1) }
+    );
     project.provider().launch(&request(2)).expect("the instance is launched");
 
     let config = |id: &str| {
-        fs::read_to_string(project.instance(id).join("disco.toml")).expect("the file can be read").parse::<toml::Table>().expect("TOML")
+        fs::read_to_string(project.instance(id).join("disco.toml"))
+            .expect("the file can be read")
+            .parse::<toml::Table>()
+            .expect("TOML")
     };
     let first = config("i-1");
     let second = config("i-2");
@@ -138,9 +168,15 @@ fn the_first_instance_originates_and_the_others_join() {
         assert_eq!(config["listen"].as_str(), Some(address_of(CLUSTER, n).as_str()));
         assert_eq!(config["cluster_id"].as_str(), Some("0123456789abcdef"));
     }
-    let mode = fs::metadata(project.instance("i-2").join("disco.toml")).expect("the file exists").permissions().mode();
+    let mode = fs::metadata(project.instance("i-2").join("disco.toml"))
+        .expect("the file exists")
+        .permissions()
+        .mode();
     assert_eq!(mode & 0o777, 0o600, "the file must be private, because it contains a token");
-    assert_eq!(states(&project), [("i-1".into(), InstanceState::Running), ("i-2".into(), InstanceState::Running)]);
+    assert_eq!(
+        states(&project),
+        [("i-1".into(), InstanceState::Running), ("i-2".into(), InstanceState::Running)]
+    );
 }
 
 #[test]
@@ -153,8 +189,13 @@ fn repeating_a_call_changes_nothing() {
     provider.start("i-2").expect("starting a running instance succeeds");
     assert_eq!(project.process("i-2"), process, "the instance was started twice");
 
-    let other = LaunchRequest { operation: OperationId { index: 99, ..request(2).operation }, ..request(2) };
-    let ProviderResult::Failed { why, final_: true } = carry_out(&provider, &ProviderCall::Launch(other)) else {
+    let other = LaunchRequest {
+        operation: OperationId { index: 99, ..request(2).operation },
+        ..request(2)
+    };
+    let ProviderResult::Failed { why, final_: true } =
+        carry_out(&provider, &ProviderCall::Launch(other))
+    else {
         panic!("another operation must not reuse the ordinal")
     };
     assert!(why.contains("i-2") && why.contains(&request(2).operation.to_string()), "{why}");
@@ -172,7 +213,9 @@ fn repeating_a_call_changes_nothing() {
         assert_eq!(states(&project), []);
     }
     assert_eq!(project.alive(), [0u32; 0]);
-    let ProviderResult::Failed { why, final_: true } = carry_out(&provider, &ProviderCall::Launch(request(2))) else {
+    let ProviderResult::Failed { why, final_: true } =
+        carry_out(&provider, &ProviderCall::Launch(request(2)))
+    else {
         panic!("launching a terminated instance must fail permanently")
     };
     assert!(why.contains("terminated"), "{why}");
@@ -183,8 +226,11 @@ fn repeating_a_call_changes_nothing() {
 fn bad_names_and_unknown_instances_are_refused_by_name() {
     let project = Project::new();
     for id in ["", "i-", "i-02", "../i-1", "i-1/..", "n1"] {
-        for call in [ProviderCall::Start { id: id.into() }, ProviderCall::Stop { id: id.into() }, ProviderCall::Terminate { id: id.into() }]
-        {
+        for call in [
+            ProviderCall::Start { id: id.into() },
+            ProviderCall::Stop { id: id.into() },
+            ProviderCall::Terminate { id: id.into() },
+        ] {
             assert!(
                 matches!(carry_out(&project.provider(), &call), ProviderResult::Failed { final_: true, why } if why.contains(&format!("`{id}`"))),
                 "{id}"
@@ -212,9 +258,10 @@ fn a_call_completes_the_work_of_a_killed_one() {
     provider.launch(&request(2)).expect("a folder without a process gets one");
     assert_eq!(states(&project), [("i-2".into(), InstanceState::Running)]);
 
-    // Simulate a `terminate` call that was killed after it had marked the instance as terminated. The provider must refuse launches, and a
-    // second `terminate` must finish the work.
-    fs::write(project.root().join("instances/i-2.terminated"), request(2).operation.to_string()).expect("the file can be written");
+    // Simulate a `terminate` call that was killed after it had marked the instance as terminated.
+    // The provider must refuse launches, and a second `terminate` must finish the work.
+    fs::write(project.root().join("instances/i-2.terminated"), request(2).operation.to_string())
+        .expect("the file can be written");
     provider.launch(&request(2)).expect_err("a terminated instance cannot be launched");
     provider.start("i-2").expect_err("a terminated instance cannot be started");
     provider.terminate("i-2").expect("the instance is terminated");
@@ -232,20 +279,31 @@ fn a_pid_that_another_process_has_now_is_not_killed() {
     let provider = project.provider();
     provider.launch(&request(2)).expect("the instance is launched");
     provider.stop("i-2").expect("the instance is stopped");
-    let mut bystander = Bystander(Command::new("sleep").arg("1000").spawn().expect("sleep(1) exists"));
-    let living = ProcessRecord::of(bystander.0.id()).expect("/proc works").expect("the process still runs");
-    for record in [ProcessRecord { started: living.started + 1, ..living.clone() }, ProcessRecord { boot: "another".into(), ..living }] {
+    let mut bystander =
+        Bystander(Command::new("sleep").arg("1000").spawn().expect("sleep(1) exists"));
+    let living =
+        ProcessRecord::of(bystander.0.id()).expect("/proc works").expect("the process still runs");
+    for record in [
+        ProcessRecord { started: living.started + 1, ..living.clone() },
+        ProcessRecord { boot: "another".into(), ..living },
+    ] {
         record.write(&project.instance("i-2").join("pid")).expect("the file can be written");
         assert_eq!(states(&project), [("i-2".into(), InstanceState::Stopped)]);
         provider.stop("i-2").expect("the instance has no process");
     }
-    assert!(bystander.0.try_wait().expect("this test started the process").is_none(), "another process was killed");
+    assert!(
+        bystander.0.try_wait().expect("this test started the process").is_none(),
+        "another process was killed"
+    );
 
-    // The kernel may reuse the process id of an ended instance for the leader's own process. The provider must not mistake the leader's
-    // process for this instance.
-    let us = ProcessRecord::of(std::process::id()).expect("/proc works").expect("this process exists");
+    // The kernel may reuse the process id of an ended instance for the leader's own process. The
+    // provider must not mistake the leader's process for this instance.
+    let us =
+        ProcessRecord::of(std::process::id()).expect("/proc works").expect("this process exists");
     assert!(us.is_ours());
-    ProcessRecord { started: us.started - 1, ..us }.write(&project.instance("i-2").join("pid")).expect("the file can be written");
+    ProcessRecord { started: us.started - 1, ..us }
+        .write(&project.instance("i-2").join("pid"))
+        .expect("the file can be written");
     provider.terminate("i-2").expect("the instance has no process");
     assert!(!project.instance("i-2").exists(), "the instance's folder still exists");
 }
@@ -271,19 +329,28 @@ fn an_instance_that_ignores_sigterm_is_killed() {
         std::thread::yield_now();
     }
     provider.stop("i-2").expect("the instance is killed");
-    assert_eq!((states(&project), project.alive()), (vec![("i-2".into(), InstanceState::Stopped)], vec![]));
+    assert_eq!(
+        (states(&project), project.alive()),
+        (vec![("i-2".into(), InstanceState::Stopped)], vec![])
+    );
 }
 
 #[test]
 fn a_program_that_fails_is_reported_with_the_path_of_its_log() {
     let project = Project::new();
-    fs::write(project.folder.path().join("stand-in"), "#!/bin/sh\necho 'unknown key `nam`' >&2\nexit 2\n")
-        .expect("the file can be written");
-    let ProviderResult::Failed { why, final_: false } = carry_out(&project.provider(), &ProviderCall::Launch(request(3))) else {
+    fs::write(
+        project.folder.path().join("stand-in"),
+        "#!/bin/sh\necho 'unknown key `nam`' >&2\nexit 2\n",
+    )
+    .expect("the file can be written");
+    let ProviderResult::Failed { why, final_: false } =
+        carry_out(&project.provider(), &ProviderCall::Launch(request(3)))
+    else {
         panic!("expected a temporary failure")
     };
     assert!(why.contains("i-3/discod") && why.contains("discod.log"), "{why}");
-    let log = fs::read_to_string(project.instance("i-3").join("discod.log")).expect("the file can be read");
+    let log = fs::read_to_string(project.instance("i-3").join("discod.log"))
+        .expect("the file can be read");
     assert!(log.contains("unknown key"), "{log}");
 }
 
@@ -297,14 +364,21 @@ fn a_log_that_grew_too_large_keeps_its_newest_half() {
     fs::write(&log, &lines).expect("the file can be written");
     project.provider().start("i-2").expect("the instance is started");
     let kept = fs::read_to_string(&log).expect("the file can be read");
-    assert!(kept.len() <= 512 * 1024 && kept.starts_with("line ") && lines.ends_with(&kept), "{} bytes", kept.len());
+    assert!(
+        kept.len() <= 512 * 1024 && kept.starts_with("line ") && lines.ends_with(&kept),
+        "{} bytes",
+        kept.len()
+    );
 }
 
 fn start_launcher(project: &Project) -> std::process::Child {
     let program = env::current_exe().expect("a test knows the path of its program");
     let mut command = Command::new(program);
     command
-        .args([testkit::test_name!(a_launch_killed_at_any_moment_and_repeated_leaves_one_instance), "--exact"])
+        .args([
+            testkit::test_name!(a_launch_killed_at_any_moment_and_repeated_leaves_one_instance),
+            "--exact",
+        ])
         .env(LAUNCHER, project.folder.path())
         .stdout(Stdio::null())
         .stderr(Stdio::null());
@@ -325,10 +399,15 @@ fn a_launch_killed_at_any_moment_and_repeated_leaves_one_instance() {
         // Wait for a random time before the kill. The random numbers are the same in every run.
         seed = seed.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
         std::thread::park_timeout(std::time::Duration::from_micros((seed >> 33) % 30_000));
-        launcher.kill().and_then(|()| launcher.wait().map(|_| ())).expect("this test started the process");
+        launcher
+            .kill()
+            .and_then(|()| launcher.wait().map(|_| ()))
+            .expect("this test started the process");
         project.provider().launch(&request(2)).expect("the repeated launch succeeds");
         let recorded = project.process("i-2").expect("the process id was recorded").pid;
-        testkit::wait::eventually("the recorded process to start", || project.started().contains(&recorded));
+        testkit::wait::eventually("the recorded process to start", || {
+            project.started().contains(&recorded)
+        });
         assert_eq!(project.alive(), [recorded], "round {round}");
         assert_eq!(states(&project), [("i-2".into(), InstanceState::Running)]);
     }
@@ -366,7 +445,8 @@ impl Stage for LocalStage {
     }
 
     fn lose_next_answer(&self) {
-        // There is no network that could lose an answer. So launch the instance and ignore the answer, which has the same effect.
+        // There is no network that could lose an answer. So launch the instance and ignore the
+        // answer, which has the same effect.
         let _ = self.provider().launch(&self.request(2));
     }
 }

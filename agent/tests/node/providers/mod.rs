@@ -1,4 +1,5 @@
-//! Tests each provider: the guarantees that all providers must give, and the features that are specific to each provider.
+//! Tests each provider: the guarantees that all providers must give, and the features that are
+//! specific to each provider.
 
 mod aws;
 mod cloud;

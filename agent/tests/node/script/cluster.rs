@@ -1,5 +1,5 @@
-//! Tests cluster.js as a node runs it: what configure() declares, which functions work in which phase, and how the node later calls the
-//! script's functions.
+//! Tests cluster.js as a node runs it: what configure() declares, which functions work in which
+//! phase, and how the node later calls the script's functions.
 
 use std::time::Duration;
 
@@ -13,13 +13,15 @@ use serde_json::{Value, json};
 
 use crate::script::session::{Session, is_dead, memory, options, wait_until};
 
-const INIT: &str = "export function init() { return new Cluster({ name: 'c', provider: new Provider.Local({ name: 'l' }) }); }\n";
+const INIT: &str = "export function init() { return new Cluster({ name: 'c', provider: new \
+                    Provider.Local({ name: 'l' }) }); }\n";
 
 fn host(source: &str) -> ScriptHost {
     ScriptHost::for_cluster(options(memory(&[("cluster.js", &format!("{INIT}{source}"))])))
 }
 
-/// Runs a configure() that consists of these statements, and returns its error message. The statements begin on line 3 of the script.
+/// Runs a configure() that consists of these statements, and returns its error message. The
+/// statements begin on line 3 of the script.
 fn configure_fails(statements: &str) -> String {
     let source = format!("export async function configure(cluster) {{\n  {statements}\n}}");
     smol::block_on(host(&source).configure(&Session::default())).expect_err(statements).in_words()
@@ -48,16 +50,24 @@ fn configure_only_collects_declarations() {
         }
     "#;
     let session = Session::default();
-    let (name, declared) = smol::block_on(host(source).configure(&session)).expect("the script succeeds");
+    let (name, declared) =
+        smol::block_on(host(source).configure(&session)).expect("the script succeeds");
     assert_eq!(name, "c");
-    let web = ServiceSpec { command: vec!["/bin/web".into()], replicas: Replicas::Count(3), ..ServiceSpec::default() };
+    let web = ServiceSpec {
+        command: vec!["/bin/web".into()],
+        replicas: Replicas::Count(3),
+        ..ServiceSpec::default()
+    };
     let db = ServiceSpec { command: vec!["/bin/db".into()], ..ServiceSpec::default() };
     let backups = declared.declaration.backups.as_ref().expect("the script names volumes");
     assert_eq!(["cache", "data"].map(|name| backups.of(name).every_ms), [None, Some(86_400_000)]);
     assert_eq!(backups.bucket.as_ref().map(|bucket| bucket.key.as_str()), Some("mine"));
     let services: Vec<_> = declared.declaration.services.into_iter().collect();
     assert_eq!(services, [("blog-db".to_owned(), db), ("web".to_owned(), web)]);
-    assert_eq!(declared.declaration.keys.into_iter().collect::<Vec<_>>(), [("mode".to_owned(), "fast".to_owned())]);
+    assert_eq!(
+        declared.declaration.keys.into_iter().collect::<Vec<_>>(),
+        [("mode".to_owned(), "fast".to_owned())]
+    );
     assert_eq!(declared.declaration.settings, SettingsChange::default());
     let expected = [
         Some(RegistrationKind::Every { interval_ms: 60_000 }),
@@ -79,7 +89,9 @@ fn stack_with(options: &str, more: &str) -> Result<Declarations, String> {
           cluster.on("image.pushed", () => {{}});
         }}"#
     );
-    smol::block_on(host(&source).plan(&Session::default())).map(|(_, declared)| declared).map_err(|error| error.in_words())
+    smol::block_on(host(&source).plan(&Session::default()))
+        .map(|(_, declared)| declared)
+        .map_err(|error| error.in_words())
 }
 
 #[test]
@@ -90,8 +102,14 @@ fn the_second_argument_of_stack_is_merged_into_its_services() {
     let web = json!({ "image": "web", "ports": [8080], "public": "example.org", "env": { "B": { "secret": "b" }, "S": "plain", "secret": "x" },
         "links": { "db": "app-db-1", "mail": "mail" }, "after": { "app-db-1": "started" }, "health": { "http": "/up", "every": "5s" },
         "restart": { "policy": "never", "with": ["app-db-1"] }, "compose": true });
-    for (name, spec) in [("app-web", web), ("app-db-1", json!({ "build": "./db", "env": { "secret": "y" }, "compose": true }))] {
-        assert_eq!(Ok(&declared.declaration.services[name]), disco_script::read_service(name, &spec).as_ref());
+    for (name, spec) in [
+        ("app-web", web),
+        ("app-db-1", json!({ "build": "./db", "env": { "secret": "y" }, "compose": true })),
+    ] {
+        assert_eq!(
+            Ok(&declared.declaration.services[name]),
+            disco_script::read_service(name, &spec).as_ref()
+        );
     }
     for (options, expected) in [
         ("{ wbe: {} }", "app.yaml has no service `wbe` (it has web, db-1)"),
@@ -107,7 +125,9 @@ fn the_second_argument_of_stack_is_merged_into_its_services() {
 #[test]
 fn public_in_the_second_argument_of_stack_leads_to_the_exposed_port() {
     for (more, port) in [("", 81), ("ports: [82]", 82)] {
-        let declared = stack_with(&format!("{{ 'db.1': {{ public: 'a.org', {more} }} }}"), "compose: true").expect("it has a port");
+        let declared =
+            stack_with(&format!("{{ 'db.1': {{ public: 'a.org', {more} }} }}"), "compose: true")
+                .expect("it has a port");
         assert_eq!(declared.declaration.services["app-db-1"].ports[0].port, port);
     }
 }
@@ -115,34 +135,60 @@ fn public_in_the_second_argument_of_stack_leads_to_the_exposed_port() {
 #[test]
 fn the_second_argument_of_stack_drops_no_protection_of_a_route_in_silence() {
     let declare = |public: &str| {
-        let options = format!("{{ web: {{ ports: [80], public: {public} }}, 'db.1': {{ public: null }} }}");
-        stack_with(&options, "compose: true, public: { names: 'a.org', allow: ['::1'] }").expect("the options are valid")
+        let options =
+            format!("{{ web: {{ ports: [80], public: {public} }}, 'db.1': {{ public: null }} }}");
+        stack_with(&options, "compose: true, public: { names: 'a.org', allow: ['::1'] }")
+            .expect("the options are valid")
     };
-    let kept = declare("{ routes: ['b.org'], auth: { service: 'db.1' }, headers: { response: { Server: null } } }");
-    let public =
-        json!({ "routes": ["b.org"], "allow": ["::1"], "auth": { "service": "app-db-1" }, "headers": { "response": { "server": "" } } });
-    let expected = disco_script::read_service("app-web", &json!({ "image": "web", "ports": [80], "public": public })).expect("it is valid");
-    assert_eq!((&kept.declaration.services["app-web"].public, kept.warnings.len()), (&expected.public, 0));
-    assert_eq!(declare("'b.org'").declaration.services, declare("{ names: 'b.org', allow: ['::1'] }").declaration.services);
+    let kept = declare(
+        "{ routes: ['b.org'], auth: { service: 'db.1' }, headers: { response: { Server: null } } }",
+    );
+    let public = json!({ "routes": ["b.org"], "allow": ["::1"], "auth": { "service": "app-db-1" }, "headers": { "response": { "server": "" } } });
+    let expected = disco_script::read_service(
+        "app-web",
+        &json!({ "image": "web", "ports": [80], "public": public }),
+    )
+    .expect("it is valid");
+    assert_eq!(
+        (&kept.declaration.services["app-web"].public, kept.warnings.len()),
+        (&expected.public, 0)
+    );
+    assert_eq!(
+        declare("'b.org'").declaration.services,
+        declare("{ names: 'b.org', allow: ['::1'] }").declaration.services
+    );
     assert!(declare("true").warnings[0].contains("replaces routes that app.yaml protects"));
 }
 
 #[test]
 fn modules_of_an_earlier_release_declare_what_they_did() {
-    let declared = stack_with("{ web: { public: 'example.org' }, gone: 1 }", "").expect("that release ignored the options");
-    assert!(declared.declaration.services["app-web"].public.is_none() && declared.warnings[0].contains("have no effect"));
+    let declared = stack_with("{ web: { public: 'example.org' }, gone: 1 }", "")
+        .expect("that release ignored the options");
+    assert!(
+        declared.declaration.services["app-web"].public.is_none()
+            && declared.warnings[0].contains("have no effect")
+    );
     let mut misspelt = host("export function confgure() {}");
-    assert!(smol::block_on(misspelt.configure(&Session::default())).is_ok(), "stored modules keep running");
-    let error = smol::block_on(misspelt.plan(&Session::default())).expect_err("a plan refuses them").in_words();
+    assert!(
+        smol::block_on(misspelt.configure(&Session::default())).is_ok(),
+        "stored modules keep running"
+    );
+    let error = smol::block_on(misspelt.plan(&Session::default()))
+        .expect_err("a plan refuses them")
+        .in_words();
     assert!(error.contains("exports `confgure` but no `configure`"), "{error}");
 }
 
 /// The links of all services that these statements declare, like `a-web:db>a-db`.
 fn links_after(statements: &str) -> Vec<String> {
     let source = format!("export function configure(cluster) {{ {statements} }}");
-    let (_, declared) = smol::block_on(host(&source).configure(&Session::default())).expect("the script succeeds");
+    let (_, declared) =
+        smol::block_on(host(&source).configure(&Session::default())).expect("the script succeeds");
     let links = |(service, spec): (String, ServiceSpec)| {
-        spec.links.into_iter().flatten().map(move |(name, target)| format!("{service}:{name}>{target}"))
+        spec.links
+            .into_iter()
+            .flatten()
+            .map(move |(name, target)| format!("{service}:{name}>{target}"))
     };
     declared.declaration.services.into_iter().flat_map(links).collect()
 }
@@ -169,8 +215,15 @@ fn stacks_get_links_only_where_networks_do_not_suffice() {
 fn the_range_of_the_network_is_a_setting() {
     let read = |range: &str| {
         let source = INIT.replace("name: 'c'", &format!("name: 'c', network_range: '{range}'"));
-        let declared = smol::block_on(ScriptHost::for_cluster(options(memory(&[("cluster.js", &source)]))).configure(&Session::default()));
-        declared.map(|(_, declared)| declared.declaration.settings.network_range.map(|range| range.to_string())).map_err(|e| e.in_words())
+        let declared = smol::block_on(
+            ScriptHost::for_cluster(options(memory(&[("cluster.js", &source)])))
+                .configure(&Session::default()),
+        );
+        declared
+            .map(|(_, declared)| {
+                declared.declaration.settings.network_range.map(|range| range.to_string())
+            })
+            .map_err(|e| e.in_words())
     };
     assert_eq!(read("10.88.0.0/16"), Ok(Some("10.88.0.0".into())));
     assert!(read("10.88.0.0/24").expect_err("it is too small").contains("/16"));
@@ -183,19 +236,30 @@ fn configure_may_read_the_cluster_and_may_be_missing() {
         if (await cluster.key("seen").get() !== "yes") throw new Error("what was just declared is not read");
     }"#;
     let session = Session::default();
-    let (_, declared) = smol::block_on(host(source).configure(&session)).expect("the script succeeds");
+    let (_, declared) =
+        smol::block_on(host(source).configure(&session)).expect("the script succeeds");
     assert_eq!(declared.declaration.keys["seen"], "yes");
     assert_eq!(session.operations(), ["key.get", "cluster.nodes"]);
-    let (_, declared) = smol::block_on(host("").configure(&Session::default())).expect("a missing configure() is not an error");
+    let (_, declared) = smol::block_on(host("").configure(&Session::default()))
+        .expect("a missing configure() is not an error");
     assert!(declared.declaration.services.is_empty() && declared.registrations.is_empty());
 }
 
 #[test]
 fn options_of_the_cluster_are_declared_with_it() {
-    let source = "export const init = () => new Cluster({ name: 'c', provider: new Provider.Local({ name: 'l' }), managers: 5, replace_after: null });";
+    let source = "export const init = () => new Cluster({ name: 'c', provider: new \
+                  Provider.Local({ name: 'l' }), managers: 5, replace_after: null });";
     let mut host = ScriptHost::for_cluster(options(memory(&[("cluster.js", source)])));
-    let (_, declared) = smol::block_on(host.configure(&Session::default())).expect("the script succeeds");
-    assert_eq!(declared.declaration.settings, SettingsChange { managers: Some(5), replace_after_ms: Some(0), ..SettingsChange::default() });
+    let (_, declared) =
+        smol::block_on(host.configure(&Session::default())).expect("the script succeeds");
+    assert_eq!(
+        declared.declaration.settings,
+        SettingsChange {
+            managers: Some(5),
+            replace_after_ms: Some(0),
+            ..SettingsChange::default()
+        }
+    );
 }
 
 #[test]
@@ -203,11 +267,13 @@ fn mistakes_in_configure_are_named_with_their_line() {
     let table = [
         (
             "cluster.service('web', { comand: ['x'] });",
-            "cluster.js:3:18: in configure(): TypeError: service `web`: the spec has no field `comand` (it knows command, cwd,",
+            "cluster.js:3:18: in configure(): TypeError: service `web`: the spec has no field \
+             `comand` (it knows command, cwd,",
         ),
         (
             "cluster.service('web', { command: ['x'], memory: 'lots' });",
-            "cluster.js:3:18: in configure(): TypeError: service `web`: `memory` must be a size like",
+            "cluster.js:3:18: in configure(): TypeError: service `web`: `memory` must be a size \
+             like",
         ),
         (
             "cluster.service('web', { command: ['x'], links: 'db' });",
@@ -215,57 +281,121 @@ fn mistakes_in_configure_are_named_with_their_line() {
         ),
         (
             "cluster.service('web', { command: ['x'], health: { script: () => true } });",
-            "there is no `health.script`: use `health.command`, or check in every() and call the service's restart()",
+            "there is no `health.script`: use `health.command`, or check in every() and call the \
+             service's restart()",
         ),
-        ("cluster.service('web', { command: ['x'], env: { A: () => 1 } });", "TypeError: `A` of a service cannot be a function"),
+        (
+            "cluster.service('web', { command: ['x'], env: { A: () => 1 } });",
+            "TypeError: `A` of a service cannot be a function",
+        ),
         (
             "cluster.service('web', { command: ['x'], env: { A: ENV.NO_SUCH_VARIABLE } });",
             "TypeError: `env.A` of a service is undefined: give it a value, or leave it out",
         ),
-        ("cluster.service('web', { command: ['x'], place: { labels: { a: undefined } } });", "`place.labels.a` of a service is undefined"),
-        ("cluster.service('web', { command: ['x', undefined] });", "a list in a service's spec has an undefined value at position 1"),
-        ("cluster.service('web', { command: ['x'], replicas: Number('x') });", "TypeError: `replicas` of a service cannot be NaN"),
-        ("cluster.service('web', 'x');", "TypeError: a service's spec must be an object like { command: [\"…\"] }, not \"x\""),
+        (
+            "cluster.service('web', { command: ['x'], place: { labels: { a: undefined } } });",
+            "`place.labels.a` of a service is undefined",
+        ),
+        (
+            "cluster.service('web', { command: ['x', undefined] });",
+            "a list in a service's spec has an undefined value at position 1",
+        ),
+        (
+            "cluster.service('web', { command: ['x'], replicas: Number('x') });",
+            "TypeError: `replicas` of a service cannot be NaN",
+        ),
+        (
+            "cluster.service('web', 'x');",
+            "TypeError: a service's spec must be an object like { command: [\"…\"] }, not \"x\"",
+        ),
         (
             "cluster.service('a', { command: ['x'] }); cluster.service('a', { command: ['y'] });",
-            "cluster.js:3:60: in configure(): Error: service `a` is declared twice with different specs",
+            "cluster.js:3:60: in configure(): Error: service `a` is declared twice with different \
+             specs",
         ),
         (
             "await cluster.scale(3);",
-            "cluster.js:3:22: in configure(): Error: cluster.scale() changes the cluster at once, so it does not work in configure() or before it: call it in leader(), or in what every() and on() call",
+            "cluster.js:3:22: in configure(): Error: cluster.scale() changes the cluster at once, \
+             so it does not work in configure() or before it: call it in leader(), or in what \
+             every() and on() call",
         ),
-        ("await cluster.key('k').delete();", "Error: the key's delete() changes the cluster at once"),
-        ("await cluster.service('a').restart();", "Error: the service's restart() changes the cluster at once"),
-        ("await cluster.destroy();", "cluster.js:3:24: in configure(): Error: cluster.destroy() works only in client.js"),
-        ("await cluster.start_instance();", "Error: cluster.start_instance() works only in client.js"),
+        (
+            "await cluster.key('k').delete();",
+            "Error: the key's delete() changes the cluster at once",
+        ),
+        (
+            "await cluster.service('a').restart();",
+            "Error: the service's restart() changes the cluster at once",
+        ),
+        (
+            "await cluster.destroy();",
+            "cluster.js:3:24: in configure(): Error: cluster.destroy() works only in client.js",
+        ),
+        (
+            "await cluster.start_instance();",
+            "Error: cluster.start_instance() works only in client.js",
+        ),
         (
             "cluster.on('node.died', () => {});",
-            "TypeError: the event of cluster.on() must be one of \"leader\", \"follower\", \"node.joined\"",
+            "TypeError: the event of cluster.on() must be one of \"leader\", \"follower\", \
+             \"node.joined\"",
         ),
-        ("new Cluster({ name: 'c', provider: new Provider.Local({ name: 'l' }), replace_after: 0 });", "null means never"),
+        (
+            "new Cluster({ name: 'c', provider: new Provider.Local({ name: 'l' }), replace_after: \
+             0 });",
+            "null means never",
+        ),
         ("cluster.on('leader');", "TypeError: cluster.on() needs a function, not undefined"),
-        ("cluster.key('k').on('set', () => {});", "TypeError: the event of a key's on() must be one of \"change\", not \"set\""),
-        ("every('10ms', () => {});", "cluster.js:3:8: in configure(): RangeError: every()'s interval is at least 100 ms, not 10"),
-        ("every('soon', () => {});", "TypeError: every()'s interval must be a duration like \"30s\""),
-        ("for (let i = 0; i < 65; i++) every('1s', () => {});", "RangeError: every(): a script may register at most 64 functions"),
+        (
+            "cluster.key('k').on('set', () => {});",
+            "TypeError: the event of a key's on() must be one of \"change\", not \"set\"",
+        ),
+        (
+            "every('10ms', () => {});",
+            "cluster.js:3:8: in configure(): RangeError: every()'s interval is at least 100 ms, \
+             not 10",
+        ),
+        (
+            "every('soon', () => {});",
+            "TypeError: every()'s interval must be a duration like \"30s\"",
+        ),
+        (
+            "for (let i = 0; i < 65; i++) every('1s', () => {});",
+            "RangeError: every(): a script may register at most 64 functions",
+        ),
         (
             "cluster.service('w b', { command: ['x'] });",
-            "TypeError: a service's name must have 1 to 64 letters, digits, `-` and `_`, and not begin with `-`, not `w b`",
+            "TypeError: a service's name must have 1 to 64 letters, digits, `-` and `_`, and not \
+             begin with `-`, not `w b`",
         ),
-        ("cluster.key('a\\nb');", "RangeError: a key must have 1 to 256 printable bytes, not `a\\nb`"),
-        ("cluster.key('a').set('x'.repeat(70000));", "RangeError: key `a`: a value may have at most 65536 bytes, not 70000"),
+        (
+            "cluster.key('a\\nb');",
+            "RangeError: a key must have 1 to 256 printable bytes, not `a\\nb`",
+        ),
+        (
+            "cluster.key('a').set('x'.repeat(70000));",
+            "RangeError: key `a`: a value may have at most 65536 bytes, not 70000",
+        ),
         (
             "cluster.stack('blog');",
-            "TypeError: cluster.stack() needs an imported Compose file (import stack from \"./compose.yaml\"), not \"blog\"",
+            "TypeError: cluster.stack() needs an imported Compose file (import stack from \
+             \"./compose.yaml\"), not \"blog\"",
         ),
         (
-            "for (const file of ['a.yaml', 'b.yaml']) cluster.stack({ stack: 'blog', file, services: {}, networks: {} });",
+            "for (const file of ['a.yaml', 'b.yaml']) cluster.stack({ stack: 'blog', file, \
+             services: {}, networks: {} });",
             "Error: a.yaml and b.yaml are both the stack `blog`: give one of them another `name`",
         ),
         ("cluster.volume('a', { disk: '1MiB' });", "`disk` must be a whole number of GiB"),
-        ("cluster.link('a', 'b');", "Error: there is no cluster.link(): give the calling service the option `links`"),
+        (
+            "cluster.link('a', 'b');",
+            "Error: there is no cluster.link(): give the calling service the option `links`",
+        ),
         ("secret();", "TypeError: secret()'s name must be a string, not undefined"),
-        ("cluster.service('a', { command: ['x'], files: { '/a': secret('a') } });", "service `a`: `files` needs `image`"),
+        (
+            "cluster.service('a', { command: ['x'], files: { '/a': secret('a') } });",
+            "service `a`: `files` needs `image`",
+        ),
         ("throw new Error('no');", "cluster.js:3:9: in configure(): Error: no"),
         ("helper();", "cluster.js:3:3: in configure(): ReferenceError: helper is not defined"),
     ];
@@ -273,19 +403,25 @@ fn mistakes_in_configure_are_named_with_their_line() {
         let error = configure_fails(statements);
         assert!(error.contains(expected), "{statements}\n--- gave\n{error}\n--- not\n{expected}");
     }
-    let without = ScriptHost::for_cluster(options(memory(&[("cluster.js", "export const x = 1;")])));
+    let without =
+        ScriptHost::for_cluster(options(memory(&[("cluster.js", "export const x = 1;")])));
     let mut without = without;
-    let error = smol::block_on(without.configure(&Session::default())).expect_err("a script without init() is refused").in_words();
+    let error = smol::block_on(without.configure(&Session::default()))
+        .expect_err("a script without init() is refused")
+        .in_words();
     assert_eq!(error, "cluster.js: init() failed: there is no exported function init()");
 }
 
 #[test]
 fn cluster_services_belong_in_cluster_js() {
-    let source = "export async function bootstrap() {\n  new Cluster({ name: 'x', provider: new Provider.Local({ name: 'l' }) }).service('web', { command: ['x'] });\n}";
-    let error = crate::script::session::seen(source).0.expect_err("client.js cannot declare services");
+    let source = "export async function bootstrap() {\n  new Cluster({ name: 'x', provider: new \
+                  Provider.Local({ name: 'l' }) }).service('web', { command: ['x'] });\n}";
+    let error =
+        crate::script::session::seen(source).0.expect_err("client.js cannot declare services");
     assert!(
         error.contains(
-            "Error: cluster.service() belongs in cluster.js, which `disco apply` sends to the nodes\n    at bootstrap (client.js:2:"
+            "Error: cluster.service() belongs in cluster.js, which `disco apply` sends to the \
+             nodes\n    at bootstrap (client.js:2:"
         ),
         "{error}"
     );
@@ -308,11 +444,23 @@ fn after_configure_every_call_takes_effect_at_once() {
     smol::block_on(async {
         let mut host = host(source);
         host.configure(&session).await.expect("the script succeeds");
-        host.hook("leader", json!({ "id": "0a", "name": "n1" }), &session).await.expect("the script succeeds");
+        host.hook("leader", json!({ "id": "0a", "name": "n1" }), &session)
+            .await
+            .expect("the script succeeds");
         host.hook("follower", Value::Null, &session).await.expect("a missing function is allowed");
         host.registered(0, Value::Null, &session).await.expect("the script succeeds");
     });
-    assert_eq!(session.operations(), ["cluster.scale", "service.set", "service.scale", "service.restart", "key.set", "every.stop"]);
+    assert_eq!(
+        session.operations(),
+        [
+            "cluster.scale",
+            "service.set",
+            "service.scale",
+            "service.restart",
+            "key.set",
+            "every.stop"
+        ]
+    );
     assert_eq!(session.lines(), ["log: n1 leads"]);
     assert_eq!(session.asked.borrow()[1].1["spec"], json!({ "command": ["/bin/web"] }));
     assert_eq!(session.asked.borrow()[5].1["number"], json!(0));
@@ -323,22 +471,28 @@ fn mistakes_after_configure_are_named_too() {
     let table = [
         (
             "every('1s', () => {});",
-            "cluster.js:3:8: in leader(): Error: every() works while cluster.js loads, in init() and in configure(), not later",
+            "cluster.js:3:8: in leader(): Error: every() works while cluster.js loads, in init() \
+             and in configure(), not later",
         ),
         ("cluster.on('leader', () => {});", "Error: cluster.on() works while cluster.js loads"),
         (
             "cluster.service('web', { command: [] });",
-            "cluster.js:3:18: in leader(): TypeError: service `web`: `command` must have 1 to 128 parts",
+            "cluster.js:3:18: in leader(): TypeError: service `web`: `command` must have 1 to 128 \
+             parts",
         ),
         ("await cluster.ssh_install();", "Error: cluster.ssh_install() works only in client.js"),
         (
             "await cluster.service('web').scale('many');",
-            "TypeError: scale()'s number of replicas must be a whole number from 0 to 4096, not \"many\"",
+            "TypeError: scale()'s number of replicas must be a whole number from 0 to 4096, not \
+             \"many\"",
         ),
     ];
     for (statements, expected) in table {
-        let mut host = host(&format!("export async function leader(cluster) {{\n  {statements}\n}}"));
-        let error = smol::block_on(host.hook("leader", Value::Null, &Session::default())).expect_err(statements).in_words();
+        let mut host =
+            host(&format!("export async function leader(cluster) {{\n  {statements}\n}}"));
+        let error = smol::block_on(host.hook("leader", Value::Null, &Session::default()))
+            .expect_err(statements)
+            .in_words();
         assert!(error.contains(expected), "{statements}\n--- gave\n{error}\n--- not\n{expected}");
     }
 }
@@ -363,28 +517,39 @@ fn registered_functions_are_found_again_after_the_executor_has_ended() {
         host.stop();
         wait_until(|| is_dead(pid));
         host.registered(1, Value::Null, &session).await.expect("the script succeeds");
-        host.registered(2, json!({ "subject": "n2" }), &session).await.expect("the script succeeds");
+        host.registered(2, json!({ "subject": "n2" }), &session)
+            .await
+            .expect("the script succeeds");
         host.registered(0, Value::Null, &session).await.expect("the script succeeds");
     });
-    let lines = ["log: loads", "log: configures", "log: mode fast", "log: mode null", "log: lost n2"];
+    let lines =
+        ["log: loads", "log: configures", "log: mode fast", "log: mode null", "log: lost n2"];
     assert_eq!(session.lines(), lines, "the output of the second registration must not be shown");
     assert_eq!(session.operations(), ["key.set"]);
 }
 
 #[test]
 fn a_script_that_registers_other_functions_the_second_time_gets_an_error() {
-    // configure() calls every() only if the cluster has no leader. Only the session `second` reports a leader, so configure() registers
-    // different functions with that session.
-    let source = "export async function configure(cluster) {\n  if ((await cluster.leader()) === null) every('1s', () => {});\n  cluster.on('leader', () => {});\n}";
+    // configure() calls every() only if the cluster has no leader. Only the session `second`
+    // reports a leader, so configure() registers different functions with that session.
+    let source = "export async function configure(cluster) {\n  if ((await cluster.leader()) === \
+                  null) every('1s', () => {});\n  cluster.on('leader', () => {});\n}";
     let first = Session::default();
     let second = Session { leader: Some("n1"), ..Session::default() };
     smol::block_on(async {
         let mut host = host(source);
         host.configure(&first).await.expect("the script succeeds");
         host.stop();
-        let error = host.registered(1, Value::Null, &second).await.expect_err("function 1 differs from the registered one").in_words();
+        let error = host
+            .registered(1, Value::Null, &second)
+            .await
+            .expect_err("function 1 differs from the registered one")
+            .in_words();
         assert!(
-            error.starts_with("cluster.js: configure() failed: it registered different functions than last time (every, on)"),
+            error.starts_with(
+                "cluster.js: configure() failed: it registered different functions than last time \
+                 (every, on)"
+            ),
             "{error}"
         );
         host.registered(1, Value::Null, &first).await.expect("the same registration succeeds");
@@ -393,17 +558,25 @@ fn a_script_that_registers_other_functions_the_second_time_gets_an_error() {
 
 #[test]
 fn a_failing_function_is_reported_with_the_call_that_registered_it() {
-    let source = "export function configure(cluster) {\n  every('90s', () => { throw new Error('tick'); });\n  cluster.key('mode').on('change', async () => { await delay(1); null.x; });\n}";
+    let source = "export function configure(cluster) {\n  every('90s', () => { throw new \
+                  Error('tick'); });\n  cluster.key('mode').on('change', async () => { await \
+                  delay(1); null.x; });\n}";
     let session = Session::default();
     smol::block_on(async {
         let mut host = host(source);
         host.configure(&session).await.expect("the script succeeds");
         let pid = host.pid();
-        let mut fails = async |number| host.registered(number, Value::Null, &session).await.expect_err("the function throws").in_words();
+        let mut fails = async |number| {
+            host.registered(number, Value::Null, &session)
+                .await
+                .expect_err("the function throws")
+                .in_words()
+        };
         assert_eq!(fails(0).await, "cluster.js:3:30: in every(90 s): Error: tick");
         let error = fails(1).await;
         assert!(
-            error.starts_with("cluster.js:4:") && error.contains(": in key(\"mode\").on(\"change\"): TypeError: cannot convert"),
+            error.starts_with("cluster.js:4:")
+                && error.contains(": in key(\"mode\").on(\"change\"): TypeError: cannot convert"),
             "{error}"
         );
         assert_eq!(host.pid(), pid, "an exception must not end the executor");
@@ -412,7 +585,8 @@ fn a_failing_function_is_reported_with_the_call_that_registered_it() {
 
 #[test]
 fn expressions_are_evaluated_and_printed() {
-    let source = "export const twice = (n) => 2 * n;\nexport const list = [1];\nexport { twice as class };";
+    let source =
+        "export const twice = (n) => 2 * n;\nexport const list = [1];\nexport { twice as class };";
     let table = [
         ("1 + 1", Ok("2")),
         ("'a\"b'", Ok("\"a\\\"b\"")),
@@ -420,7 +594,10 @@ fn expressions_are_evaluated_and_printed() {
         ("", Ok("undefined")),
         ("null", Ok("null")),
         ("10n ** 20n", Ok("100000000000000000000n")),
-        ("({ a: [1, 'x'], b: { c: null } })", Ok("{\n  \"a\": [\n    1,\n    \"x\"\n  ],\n  \"b\": {\n    \"c\": null\n  }\n}")),
+        (
+            "({ a: [1, 'x'], b: { c: null } })",
+            Ok("{\n  \"a\": [\n    1,\n    \"x\"\n  ],\n  \"b\": {\n    \"c\": null\n  }\n}"),
+        ),
         ("twice(21)", Ok("42")),
         ("twice", Ok("[function twice]")),
         ("cluster", Ok("Cluster \"c\"")),
@@ -448,21 +625,40 @@ fn expressions_are_evaluated_and_printed() {
             match (host.evaluate(expression, "c", &session).await, expected) {
                 (Ok(printed), Ok("[cycle]")) => assert!(printed.contains("loop"), "{printed}"),
                 (Ok(printed), Ok(expected)) => assert_eq!(printed, expected, "{expression}"),
-                (Err(e), Err(part)) => assert!(e.in_words().contains(part), "{expression}: {}", e.in_words()),
+                (Err(e), Err(part)) => {
+                    assert!(e.in_words().contains(part), "{expression}: {}", e.in_words())
+                }
                 (got, expected) => panic!("{expression}: {got:?}, not {expected:?}"),
             }
         }
-        let long = host.evaluate("'x'.repeat(900000)", "c", &session).await.expect("a long value is truncated");
+        let long = host
+            .evaluate("'x'.repeat(900000)", "c", &session)
+            .await
+            .expect("a long value is truncated");
         assert!(long.len() < 200_000, "{}", long.len());
         let mut bare = ScriptHost::for_cluster(options(memory(&[])));
-        assert_eq!(bare.evaluate("cluster", "plain", &session).await.expect("an expression needs no script"), "Cluster \"plain\"");
-        assert_eq!(bare.evaluate("await cluster.key('k').get()", "plain", &session).await.expect("the expression succeeds"), "\"value\"");
+        assert_eq!(
+            bare.evaluate("cluster", "plain", &session)
+                .await
+                .expect("an expression needs no script"),
+            "Cluster \"plain\""
+        );
+        assert_eq!(
+            bare.evaluate("await cluster.key('k').get()", "plain", &session)
+                .await
+                .expect("the expression succeeds"),
+            "\"value\""
+        );
     });
 }
 
 #[test]
 fn a_hook_that_waits_for_ever_is_stopped_and_the_next_one_runs() {
-    let limits = Limits { hook: Duration::from_millis(700), configure: Duration::from_millis(900), ..Limits::default() };
+    let limits = Limits {
+        hook: Duration::from_millis(700),
+        configure: Duration::from_millis(900),
+        ..Limits::default()
+    };
     let source = r#"
         export async function configure(cluster) { if ((await cluster.leader())?.name === "slow") await delay(600000); }
         export async function leader(cluster, node) { if (node === null) await cluster.healthy(); else await delay(600000); }
@@ -473,10 +669,16 @@ fn a_hook_that_waits_for_ever_is_stopped_and_the_next_one_runs() {
     let slow = Session { leader: Some("slow"), ..Session::default() };
     smol::block_on(async {
         let too_long = |error: ScriptError| error.in_words();
-        let error = too_long(host.configure(&slow).await.expect_err("a hook that waits for ever is stopped"));
+        let error = too_long(
+            host.configure(&slow).await.expect_err("a hook that waits for ever is stopped"),
+        );
         assert_eq!(error, "cluster.js: configure() did not finish within 900 ms and was stopped");
         host.configure(&session).await.expect("the script succeeds");
-        let error = too_long(host.hook("leader", json!({}), &session).await.expect_err("a hook that waits for ever is stopped"));
+        let error = too_long(
+            host.hook("leader", json!({}), &session)
+                .await
+                .expect_err("a hook that waits for ever is stopped"),
+        );
         assert_eq!(error, "cluster.js: leader() did not finish within 700 ms and was stopped");
         host.hook("leader", Value::Null, &session).await.expect("the next one runs");
     });
@@ -492,15 +694,17 @@ fn the_option_storage_names_the_own_bucket_and_makes_it_the_default() {
         ("await provider.storage()", "{ to: 'node' }", None),
         ("await provider.storage()", "{ to: 's3://other' }", None),
     ] {
-        let source = format!(
-            "export async function init() {{
+        let source = format!("export async function init() {{
                const provider = new Provider.AWS({{ name: 'a' }}), role = await provider.role({{ name: 'r' }});
                return new Cluster({{ name: 'c', provider, role, storage: {storage} }});
              }}
-             export function configure(cluster) {{ cluster.backups({backups}) }}"
-        );
+             export function configure(cluster) {{ cluster.backups({backups}) }}");
         let mut host = ScriptHost::for_cluster(options(memory(&[("cluster.js", &source)])));
         let (_, declared) = smol::block_on(host.configure(&Session::default())).expect(&source);
-        assert_eq!(declared.declaration.own_bucket().map(|bucket| bucket.path.as_str()), expected, "{source}");
+        assert_eq!(
+            declared.declaration.own_bucket().map(|bucket| bucket.path.as_str()),
+            expected,
+            "{source}"
+        );
     }
 }

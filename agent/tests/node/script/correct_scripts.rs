@@ -5,22 +5,34 @@ use std::{collections::BTreeMap, path::PathBuf, time::Duration};
 use disco_script::{Arg, Modules, ScriptHost};
 use serde_json::json;
 
-use crate::script::session::{Session, body, bootstrap, is_dead, memory, options, returns, seen, wait_until};
+use crate::script::session::{
+    Session, body, bootstrap, is_dead, memory, options, returns, seen, wait_until,
+};
 
 #[test]
 fn the_example_bootstraps_with_the_steps_it_names() {
     let folder = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("../scripts/examples/local");
     let session = Session::default();
     smol::block_on(async {
-        let mut host = ScriptHost::start(options(Modules::Folder(folder))).await.expect("the executor starts");
+        let mut host =
+            ScriptHost::start(options(Modules::Folder(folder))).await.expect("the executor starts");
         let exports = host.load("client.js", &session).await.expect("the script loads");
         assert!(exports.has("init") && exports.has("bootstrap") && !exports.has("configure"));
         let cluster = host.call("init", Vec::new(), &session).await.expect("init() succeeds");
-        assert_eq!(cluster, json!({ "name": "example", "provider": { "kind": "local", "name": "local" } }));
+        assert_eq!(
+            cluster,
+            json!({ "name": "example", "provider": { "kind": "local", "name": "local" } })
+        );
         host.call("bootstrap", vec![Arg::Handle], &session).await.expect("bootstrap() succeeds");
         assert_eq!(
             session.operations(),
-            ["cluster.healthy", "cluster.start_instance", "cluster.attach_ip", "cluster.ssh_install", "cluster.scale"]
+            [
+                "cluster.healthy",
+                "cluster.start_instance",
+                "cluster.attach_ip",
+                "cluster.ssh_install",
+                "cluster.scale"
+            ]
         );
         let (_, scale) = session.asked.borrow().last().cloned().expect("the host was called");
         assert_eq!(scale, json!({ "cluster": cluster, "nodes": 3 }));
@@ -49,18 +61,29 @@ fn both_import_styles_and_the_globals_are_the_same_objects() {
           return [...same, cluster.greeting(), String((await cluster.nodes())[0]), await cluster.key("k").get()];
         }
     "#;
-    let files = [("client.js", source), ("lib/names.js", "export { name } from '../base.js';"), ("base.js", "export const name = 'home';")];
+    let files = [
+        ("client.js", source),
+        ("lib/names.js", "export { name } from '../base.js';"),
+        ("base.js", "export const name = 'home';"),
+    ];
     let session = Session::default();
     smol::block_on(async {
-        let mut host = ScriptHost::start(options(memory(&files))).await.expect("the executor starts");
+        let mut host =
+            ScriptHost::start(options(memory(&files))).await.expect("the executor starts");
         host.load("client.js", &session).await.expect("the script loads");
         let cluster = host.call("init", Vec::new(), &session).await.expect("init() succeeds");
         assert_eq!(
             cluster,
             json!({ "name": "home", "provider": { "kind": "local", "name": "home" }, "managers": 3, "replace_after": 120_000 })
         );
-        let value = host.call("bootstrap", vec![Arg::Handle], &session).await.expect("bootstrap() succeeds");
-        assert_eq!(value, json!([true, true, true, true, true, "function", "this is home", "one", "value"]));
+        let value = host
+            .call("bootstrap", vec![Arg::Handle], &session)
+            .await
+            .expect("bootstrap() succeeds");
+        assert_eq!(
+            value,
+            json!([true, true, true, true, true, "function", "this is home", "one", "value"])
+        );
     });
 }
 
@@ -94,7 +117,9 @@ fn console_prints_words_objects_and_errors() {
 
 #[test]
 fn env_is_the_environment_and_read_only() {
-    let source = body("try { ENV.COLOUR = 'blue'; } catch (e) { return [ENV.COLOUR, Object.keys(ENV), e.name]; }");
+    let source = body(
+        "try { ENV.COLOUR = 'blue'; } catch (e) { return [ENV.COLOUR, Object.keys(ENV), e.name]; }",
+    );
     let mut options = options(memory(&[("client.js", &source)]));
     options.environment = Some(BTreeMap::from([("COLOUR".to_owned(), "red".to_owned())]));
     assert_eq!(
@@ -118,23 +143,41 @@ fn a_cluster_object_survives_the_idle_exit_of_its_executor() {
         export function bootstrap(cluster) { return [cluster.name, ++calls]; }
     "#;
     let mut options = options(memory(&[("client.js", source)]));
-    // The idle limit must be long enough that the executor does not exit between two consecutive calls, even on a busy machine.
+    // The idle limit must be long enough that the executor does not exit between two consecutive
+    // calls, even on a busy machine.
     options.limits.idle = Duration::from_millis(1000);
     let session = Session::default();
     smol::block_on(async {
         let mut host = ScriptHost::start(options).await.expect("the executor starts");
         host.load("client.js", &session).await.expect("the script loads");
         host.call("init", Vec::new(), &session).await.expect("init() succeeds");
-        assert_eq!(host.call("bootstrap", vec![Arg::Handle], &session).await.expect("the script succeeds"), json!(["c", 1]));
-        assert_eq!(host.call("bootstrap", vec![Arg::Handle], &session).await.expect("the script succeeds"), json!(["c", 2]));
+        assert_eq!(
+            host.call("bootstrap", vec![Arg::Handle], &session).await.expect("the script succeeds"),
+            json!(["c", 1])
+        );
+        assert_eq!(
+            host.call("bootstrap", vec![Arg::Handle], &session).await.expect("the script succeeds"),
+            json!(["c", 2])
+        );
         let pid = host.pid().expect("the process runs");
         host.gone().await;
-        assert!(!PathBuf::from(format!("/proc/{pid}")).exists(), "the idle executor must have ended");
-        // A new executor evaluates the module again, so the module's variables have their initial values.
-        assert_eq!(host.call("bootstrap", vec![Arg::Handle], &session).await.expect("the script succeeds"), json!(["c", 1]));
-        // Wait until the idle executor exits again. This time the host notices only at the next call.
+        assert!(
+            !PathBuf::from(format!("/proc/{pid}")).exists(),
+            "the idle executor must have ended"
+        );
+        // A new executor evaluates the module again, so the module's variables have their initial
+        // values.
+        assert_eq!(
+            host.call("bootstrap", vec![Arg::Handle], &session).await.expect("the script succeeds"),
+            json!(["c", 1])
+        );
+        // Wait until the idle executor exits again. This time the host notices only at the next
+        // call.
         wait_until(|| host.pid().is_none_or(is_dead));
-        assert_eq!(host.call("bootstrap", vec![Arg::Handle], &session).await.expect("the script succeeds"), json!(["c", 1]));
+        assert_eq!(
+            host.call("bootstrap", vec![Arg::Handle], &session).await.expect("the script succeeds"),
+            json!(["c", 1])
+        );
     });
 }
 
@@ -142,18 +185,29 @@ fn a_cluster_object_survives_the_idle_exit_of_its_executor() {
 fn a_waiting_executor_releases_its_code_pages() {
     let session = Session::default();
     smol::block_on(async {
-        let mut host =
-            ScriptHost::start(options(memory(&[("client.js", "export const bootstrap = () => 42;")]))).await.expect("the executor starts");
+        let mut host = ScriptHost::start(options(memory(&[(
+            "client.js",
+            "export const bootstrap = () => 42;",
+        )])))
+        .await
+        .expect("the executor starts");
         host.load("client.js", &session).await.expect("the script loads");
         let pid = host.pid().expect("the process runs");
         let mapped_kb = || {
-            let status = std::fs::read_to_string(format!("/proc/{pid}/status")).expect("the process runs");
-            let line = status.lines().find_map(|line| line.strip_prefix("RssFile:")).expect("a line of proc_pid_status(5)");
+            let status =
+                std::fs::read_to_string(format!("/proc/{pid}/status")).expect("the process runs");
+            let line = status
+                .lines()
+                .find_map(|line| line.strip_prefix("RssFile:"))
+                .expect("a line of proc_pid_status(5)");
             line.trim().trim_end_matches(" kB").parse::<u64>().expect("a number")
         };
         let awake = mapped_kb();
         wait_until(|| mapped_kb() < awake / 2);
-        assert_eq!(host.call("bootstrap", Vec::new(), &session).await.expect("the executor answers again"), json!(42));
+        assert_eq!(
+            host.call("bootstrap", Vec::new(), &session).await.expect("the executor answers again"),
+            json!(42)
+        );
         assert_eq!(host.pid(), Some(pid), "the process must be the same");
     });
 }

@@ -1,4 +1,5 @@
-//! Tests correct and faulty scripts in the real executor process: what the user sees, and whether the next script still works.
+//! Tests correct and faulty scripts in the real executor process: what the user sees, and whether
+//! the next script still works.
 
 mod cluster;
 mod correct_scripts;

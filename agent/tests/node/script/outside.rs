@@ -1,4 +1,5 @@
-//! Tests `fetch` and `run`, which let scripts reach other programs, and their limits. The tests use real sockets and real programs.
+//! Tests `fetch` and `run`, which let scripts reach other programs, and their limits. The tests use
+//! real sockets and real programs.
 
 use std::{
     future::Future,
@@ -18,8 +19,14 @@ use crate::script::session::{Session, memory, options};
 struct Nobody;
 
 impl HostOps for Nobody {
-    fn call<'a>(&'a self, op: &'a str, _: Value) -> Pin<Box<dyn Future<Output = Result<Value, String>> + 'a>> {
-        Box::pin(async move { Err(format!("this test expects no call, but the script called {op}")) })
+    fn call<'a>(
+        &'a self,
+        op: &'a str,
+        _: Value,
+    ) -> Pin<Box<dyn Future<Output = Result<Value, String>> + 'a>> {
+        Box::pin(
+            async move { Err(format!("this test expects no call, but the script called {op}")) },
+        )
     }
 
     fn console(&self, _: &str, _: &str) {}
@@ -28,7 +35,11 @@ impl HostOps for Nobody {
 fn bootstrap_within(limits: Limits, statements: &str) -> Result<Value, String> {
     let source = format!("export async function bootstrap() {{\n  {statements}\n}}");
     let modules = Modules::Memory([("client.js".to_owned(), source)].into());
-    let options = ScriptOptions { exe: PathBuf::from(env!("CARGO_BIN_EXE_discod")), limits, ..ScriptOptions::new(modules) };
+    let options = ScriptOptions {
+        exe: PathBuf::from(env!("CARGO_BIN_EXE_discod")),
+        limits,
+        ..ScriptOptions::new(modules)
+    };
     let run = async {
         let mut host = ScriptHost::start(options).await?;
         host.load("client.js", &Nobody).await?;
@@ -46,7 +57,9 @@ fn check(table: &[(&str, Result<Value, &str>)]) {
     for (statements, expected) in table {
         match (bootstrap(statements), expected) {
             (Ok(value), Ok(expected)) => assert_eq!(value, *expected, "{statements}"),
-            (Err(error), Err(part)) => assert!(error.contains(part), "{statements}\n--- gave\n{error}\n--- not\n{part}"),
+            (Err(error), Err(part)) => {
+                assert!(error.contains(part), "{statements}\n--- gave\n{error}\n--- not\n{part}")
+            }
             (got, expected) => panic!("{statements}: {got:?}, not {expected:?}"),
         }
     }
@@ -70,15 +83,26 @@ fn serve(listener: &TcpListener) {
             "/json" => ("200 OK", r#"{"answer":42}"#.to_owned()),
             "/echo" => (
                 "201 Created",
-                format!("{method} {} {}", request.contains("x-test: yes"), request.rsplit("\r\n\r\n").next().unwrap_or_default()),
+                format!(
+                    "{method} {} {}",
+                    request.contains("x-test: yes"),
+                    request.rsplit("\r\n\r\n").next().unwrap_or_default()
+                ),
             ),
-            "/login" => ("200 OK\r\nX-Many: 1\r\nx-many: 2", request.contains(": Bearer hunter2\r\n").to_string()),
+            "/login" => (
+                "200 OK\r\nX-Many: 1\r\nx-many: 2",
+                request.contains(": Bearer hunter2\r\n").to_string(),
+            ),
             "/moved" => ("302 Found\r\nlocation: /login", String::new()),
             "/large" => ("200 OK", "x".repeat(1024 * 1024 + 1)),
             _ => ("404 Not Found", "nothing here".to_owned()),
         };
         // The client may close the connection before it has read a large answer.
-        let _ = write!(connection, "HTTP/1.1 {status}\r\ncontent-length: {}\r\nconnection: close\r\n\r\n{body}", body.len());
+        let _ = write!(
+            connection,
+            "HTTP/1.1 {status}\r\ncontent-length: {}\r\nconnection: close\r\n\r\n{body}",
+            body.len()
+        );
     }
 }
 
@@ -90,7 +114,11 @@ fn read_request(connection: &mut TcpStream) -> String {
         request.extend_from_slice(&buffer[..n]);
         let text = String::from_utf8_lossy(&request).to_ascii_lowercase();
         let body_at = text.find("\r\n\r\n").map(|at| at + 4);
-        let length = text.split("content-length: ").nth(1).and_then(|rest| rest.split("\r\n").next()?.parse::<usize>().ok()).unwrap_or(0);
+        let length = text
+            .split("content-length: ")
+            .nth(1)
+            .and_then(|rest| rest.split("\r\n").next()?.parse::<usize>().ok())
+            .unwrap_or(0);
         if n == 0 || body_at.is_some_and(|at| request.len() >= at + length) {
             return String::from_utf8_lossy(&request).into_owned();
         }
@@ -104,24 +132,49 @@ fn fetch_sends_a_secret_only_where_the_script_says_and_a_confined_script_stays_o
     let server = thread::spawn(move || serve(&listener));
     let evaluate = |confined, text: &str| {
         let mut host = ScriptHost::for_cluster(ScriptOptions { confined, ..options(memory(&[])) });
-        smol::block_on(host.evaluate(text, "c", &Session::default())).unwrap_or_else(|error| error.in_words())
+        smol::block_on(host.evaluate(text, "c", &Session::default()))
+            .unwrap_or_else(|error| error.in_words())
     };
     let get = |path: &str, value: &str, then: &str| {
-        format!("const r = await fetch('http://{address}{path}', {{ headers: {{ 'x-key': {value} }} }}); return String({then});")
+        format!(
+            "const r = await fetch('http://{address}{path}', {{ headers: {{ 'x-key': {value} }} \
+             }}); return String({then});"
+        )
     };
     let bearer = "['Bearer ', secret('token')]";
     for (confined, text, expected) in [
-        (false, get("/login", bearer, "[await r.text(), r.headers.get('X-MANY'), r.headers.get('none') === null]"), "true,1, 2,true"),
+        (
+            false,
+            get(
+                "/login",
+                bearer,
+                "[await r.text(), r.headers.get('X-MANY'), r.headers.get('none') === null]",
+            ),
+            "true,1, 2,true",
+        ),
         (false, get("/moved", bearer, "[r.status, r.headers.get('location')]"), "302,/login"),
         (false, get("/moved", "'plain'", "r.status"), "200"),
-        (false, get("/login", "'Bearer ' + secret('token')", "1"), "join a text and a secret with a list"),
-        (true, get("/json", "'plain'", "1"), "only the leader itself reaches 127.0.0.1; a deploy certificate needs"),
-        (true, "await run('true')".into(), "run() starts a program on the leader; a deploy certificate needs"),
+        (
+            false,
+            get("/login", "'Bearer ' + secret('token')", "1"),
+            "join a text and a secret with a list",
+        ),
+        (
+            true,
+            get("/json", "'plain'", "1"),
+            "only the leader itself reaches 127.0.0.1; a deploy certificate needs",
+        ),
+        (
+            true,
+            "await run('true')".into(),
+            "run() starts a program on the leader; a deploy certificate needs",
+        ),
     ] {
         let found = evaluate(confined, &text);
         assert!(found.contains(expected), "{text}: {found}");
     }
-    write!(TcpStream::connect(address).expect("the server listens"), "GET /stop HTTP/1.1\r\n\r\n").expect("the server reads");
+    write!(TcpStream::connect(address).expect("the server listens"), "GET /stop HTTP/1.1\r\n\r\n")
+        .expect("the server reads");
     server.join().expect("the server ends");
 }
 
@@ -129,13 +182,18 @@ fn fetch_sends_a_secret_only_where_the_script_says_and_a_confined_script_stays_o
 fn fetch_reads_answers_within_its_bounds() {
     let listener = TcpListener::bind("127.0.0.1:0").expect("the socket is bound");
     let address = listener.local_addr().expect("the socket is bound");
-    let dead = TcpListener::bind("127.0.0.1:0").and_then(|l| l.local_addr()).expect("the address is free");
+    let dead =
+        TcpListener::bind("127.0.0.1:0").and_then(|l| l.local_addr()).expect("the address is free");
     let server = thread::spawn(move || serve(&listener));
     let at = |path: &str| format!("`http://{address}{path}`");
     let statements = [
-        format!("const r = await fetch({}); return [r.status, r.ok, (await r.json()).answer];", at("/json")),
         format!(
-            "const r = await fetch({}, {{ method: 'post', headers: {{ 'x-test': 'yes' }}, body: 'hello' }}); return [r.status, await r.text()];",
+            "const r = await fetch({}); return [r.status, r.ok, (await r.json()).answer];",
+            at("/json")
+        ),
+        format!(
+            "const r = await fetch({}, {{ method: 'post', headers: {{ 'x-test': 'yes' }}, body: \
+             'hello' }}); return [r.status, await r.text()];",
             at("/echo")
         ),
         format!("const r = await fetch({}); return [r.status, r.ok, await r.text()];", at("/none")),
@@ -144,9 +202,16 @@ fn fetch_reads_answers_within_its_bounds() {
         format!("await fetch('http://{dead}/');"),
         "await fetch('ftp://127.0.0.1/');".to_owned(),
         "await fetch('http://127.0.0.1/', { tiemout: 1 });".to_owned(),
-        format!("return (await Promise.all(Array.from({{ length: 20 }}, () => fetch({})))).map(r => r.status).join('');", at("/json")),
+        format!(
+            "return (await Promise.all(Array.from({{ length: 20 }}, () => fetch({})))).map(r => \
+             r.status).join('');",
+            at("/json")
+        ),
     ];
-    let refused = format!("Error: cannot fetch http://{dead}/: Connection refused (os error 111)\n    at bootstrap (client.js:2:");
+    let refused = format!(
+        "Error: cannot fetch http://{dead}/: Connection refused (os error 111)\n    at bootstrap \
+         (client.js:2:"
+    );
     check(&[
         (&statements[0], Ok(json!([200, true, 42]))),
         (&statements[1], Ok(json!([201, "POST true hello"]))),
@@ -157,11 +222,14 @@ fn fetch_reads_answers_within_its_bounds() {
         (&statements[6], Err("cannot fetch ftp://127.0.0.1/: ")),
         (
             &statements[7],
-            Err("TypeError: fetch() has no option `tiemout` (it knows method, headers, body, timeout)\n    at bootstrap (client.js:2:"),
+            Err("TypeError: fetch() has no option `tiemout` (it knows method, headers, body, \
+                 timeout)\n    at bootstrap (client.js:2:"),
         ),
         (&statements[8], Ok(json!("200".repeat(20)))),
     ]);
-    TcpStream::connect(address).and_then(|mut c| c.write_all(b"GET /stop HTTP/1.1\r\n\r\n")).expect("the server gets the last request");
+    TcpStream::connect(address)
+        .and_then(|mut c| c.write_all(b"GET /stop HTTP/1.1\r\n\r\n"))
+        .expect("the server gets the last request");
     server.join().expect("the server has ended");
 }
 
@@ -177,44 +245,71 @@ fn run_gives_output_and_status_within_its_bounds() {
         ("return (await run('echo', ['$HOME; ls', '*'])).stdout;", Ok(json!("$HOME; ls *\n"))),
         ("return (await run('pwd', [], { cwd: '/' })).stdout;", Ok(json!("/\n"))),
         // More data than a pipe holds, in both directions at once.
-        ("return (await run('cat', [], { stdin: 'x'.repeat(1024).repeat(500) })).stdout.length;", Ok(json!(512_000))),
+        (
+            "return (await run('cat', [], { stdin: 'x'.repeat(1024).repeat(500) })).stdout.length;",
+            Ok(json!(512_000)),
+        ),
         // A program that does not read its input, and one that closes its output first.
-        ("return (await run('true', [], { stdin: 'x'.repeat(1024).repeat(500) })).status;", Ok(json!(0))),
+        (
+            "return (await run('true', [], { stdin: 'x'.repeat(1024).repeat(500) })).status;",
+            Ok(json!(0)),
+        ),
         ("return (await run('sh', ['-c', 'exec >&- 2>&-; exit 4'])).status;", Ok(json!(4))),
         (
             "await run('sleep', ['600'], { timeout: '100ms' });",
-            Err("Error: `sleep` took longer than 100 ms and was stopped\n    at bootstrap (client.js:2:"),
+            Err("Error: `sleep` took longer than 100 ms and was stopped\n    at bootstrap \
+                 (client.js:2:"),
         ),
         ("await run('yes');", Err("Error: `yes` wrote more than 1024 KiB and was stopped")),
-        ("await run('/none/such');", Err("Error: cannot run `/none/such`: No such file or directory (os error 2)\n    at bootstrap")),
-        ("await run('true', 'all');", Err("TypeError: run()'s arguments must be a list of strings, not \"all\"")),
-        ("await run('true', [], { shell: true });", Err("TypeError: run() has no option `shell` (it knows stdin, timeout, cwd)")),
-        // The limit on the script's address space does not apply to the program. When memory runs out, the kernel kills the program first.
-        ("return (await run('sh', ['-c', 'ulimit -v; cat /proc/self/oom_score_adj'])).stdout;", Ok(json!("unlimited\n1000\n"))),
+        (
+            "await run('/none/such');",
+            Err("Error: cannot run `/none/such`: No such file or directory (os error 2)\n    at \
+                 bootstrap"),
+        ),
+        (
+            "await run('true', 'all');",
+            Err("TypeError: run()'s arguments must be a list of strings, not \"all\""),
+        ),
+        (
+            "await run('true', [], { shell: true });",
+            Err("TypeError: run() has no option `shell` (it knows stdin, timeout, cwd)"),
+        ),
+        // The limit on the script's address space does not apply to the program. When memory runs
+        // out, the kernel kills the program first.
+        (
+            "return (await run('sh', ['-c', 'ulimit -v; cat /proc/self/oom_score_adj'])).stdout;",
+            Ok(json!("unlimited\n1000\n")),
+        ),
         // Programs do not inherit the executor's socket.
         ("return (await run('ls', ['/proc/self/fd'])).stdout;", Ok(json!("0\n1\n2\n3\n"))),
-        ("return (await run('ls', ['-l', '/proc/self/fd'])).stdout.includes('socket');", Ok(json!(false))),
-        // `run` returns when the program's first process ends, even if another process still has the program's output open.
+        (
+            "return (await run('ls', ['-l', '/proc/self/fd'])).stdout.includes('socket');",
+            Ok(json!(false)),
+        ),
+        // `run` returns when the program's first process ends, even if another process still has
+        // the program's output open.
         ("return (await run('sh', ['-c', 'sleep 600 & echo done'])).stdout;", Ok(json!("done\n"))),
     ]);
 }
 
 #[test]
 fn background_processes_of_a_program_end_with_it() {
-    check(&[(
-        "const left = (await run('sh', ['-c', 'sleep 600 >/dev/null 2>&1 & echo $!'])).stdout.trim();
+    check(&[("const left = (await run('sh', ['-c', 'sleep 600 >/dev/null 2>&1 & echo $!'])).stdout.trim();
          const state = () => run('sh', ['-c', `grep State: /proc/${left}/status`]);
          for (let i = 0; i < 1000; i++) { if (!/[RSD] /.test((await state()).stdout)) return 'gone'; }
-         return left;",
-        Ok(json!("gone")),
-    )]);
+         return left;", Ok(json!("gone")))]);
 }
 
-/// The daemon blocks signals so that it can read them from a file descriptor. Programs must not inherit this signal mask.
+/// The daemon blocks signals so that it can read them from a file descriptor. Programs must not
+/// inherit this signal mask.
 #[test]
 fn a_program_gets_the_signals_that_this_process_blocks() {
-    let _signals = syscall::signals(&[syscall::SIGTERM, syscall::SIGHUP]).expect("signals can be blocked");
-    check(&[("return (await run('grep', ['SigBlk', '/proc/self/status'])).stdout;", Ok(json!("SigBlk:\t0000000000000000\n")))]);
+    let _signals =
+        syscall::signals(&[syscall::SIGTERM, syscall::SIGHUP]).expect("signals can be blocked");
+    check(&[(
+        "return (await run('grep', ['SigBlk', '/proc/self/status'])).stdout;",
+        Ok(json!("SigBlk:\t0000000000000000\n")),
+    )]);
 }
 
 #[test]
@@ -228,6 +323,9 @@ fn no_more_programs_run_at_once_than_allowed() {
            return Math.max(...all.map((r) => Number(r.stdout)));"#,
         folder.path()
     );
-    let seen = bootstrap_within(limits, &statements).expect("the programs run").as_u64().expect("a number");
+    let seen = bootstrap_within(limits, &statements)
+        .expect("the programs run")
+        .as_u64()
+        .expect("a number");
     assert!((1..=2).contains(&seen), "{seen} at once");
 }

@@ -21,17 +21,23 @@ pub struct Session {
 }
 
 impl HostOps for Session {
-    fn call<'a>(&'a self, op: &'a str, args: Value) -> Pin<Box<dyn Future<Output = Result<Value, String>> + 'a>> {
+    fn call<'a>(
+        &'a self,
+        op: &'a str,
+        args: Value,
+    ) -> Pin<Box<dyn Future<Output = Result<Value, String>> + 'a>> {
         self.asked.borrow_mut().push((op.to_owned(), args));
         Box::pin(async move {
             match op {
                 "cluster.healthy" => Ok(json!(false)),
-                "cluster.start_instance" => {
-                    Ok(json!({ "id": "i-1", "address": "127.64.0.1:5080", "private_address": "127.64.0.1:5080", "state": "running" }))
-                }
+                "cluster.start_instance" => Ok(
+                    json!({ "id": "i-1", "address": "127.64.0.1:5080", "private_address": "127.64.0.1:5080", "state": "running" }),
+                ),
                 "cluster.attach_ip" => Ok(json!("127.64.0.1")),
                 "cluster.nodes" => Ok(json!([{ "id": "n1", "name": "one" }])),
-                "cluster.leader" => Ok(self.leader.map_or(Value::Null, |name| json!({ "id": "0a", "name": name }))),
+                "cluster.leader" => {
+                    Ok(self.leader.map_or(Value::Null, |name| json!({ "id": "0a", "name": name })))
+                }
                 "cluster.never" => futures_lite::future::pending().await,
                 "fetch.secrets" => Ok(json!({ "token": "hunter2\n" })),
                 "ask" => Ok(json!(true)),
@@ -58,11 +64,16 @@ impl Session {
 }
 
 pub fn options(modules: Modules) -> ScriptOptions {
-    ScriptOptions { exe: PathBuf::from(env!("CARGO_BIN_EXE_discod")), ..ScriptOptions::new(modules) }
+    ScriptOptions {
+        exe: PathBuf::from(env!("CARGO_BIN_EXE_discod")),
+        ..ScriptOptions::new(modules)
+    }
 }
 
 pub fn memory(files: &[(&str, &str)]) -> Modules {
-    Modules::Memory(files.iter().map(|(name, text)| ((*name).to_owned(), (*text).to_owned())).collect())
+    Modules::Memory(
+        files.iter().map(|(name, text)| ((*name).to_owned(), (*text).to_owned())).collect(),
+    )
 }
 
 /// Loads client.js and calls `bootstrap()`.
@@ -72,7 +83,8 @@ pub async fn bootstrap(options: ScriptOptions, session: &Session) -> Result<Valu
     host.call("bootstrap", Vec::new(), session).await
 }
 
-/// Runs a client.js with this source. Returns the script's result or error message, together with the host that recorded its calls.
+/// Runs a client.js with this source. Returns the script's result or error message, together with
+/// the host that recorded its calls.
 pub fn seen(source: &str) -> (Result<Value, String>, Session) {
     let session = Session::default();
     let result = smol::block_on(bootstrap(options(memory(&[("client.js", source)])), &session));
@@ -105,9 +117,11 @@ pub fn children(parent: u32) -> Vec<u32> {
     let is_child = |pid: &u32| {
         let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
         // The name in parentheses is followed by the state and the parent's id (proc_pid_stat(5)).
-        stat.rsplit_once(") ").and_then(|(_, rest)| rest.split(' ').nth(1)?.parse().ok()) == Some(parent)
+        stat.rsplit_once(") ").and_then(|(_, rest)| rest.split(' ').nth(1)?.parse().ok())
+            == Some(parent)
     };
-    let pids =
-        std::fs::read_dir("/proc").expect("/proc can be read").filter_map(|entry| entry.ok()?.file_name().into_string().ok()?.parse().ok());
+    let pids = std::fs::read_dir("/proc")
+        .expect("/proc can be read")
+        .filter_map(|entry| entry.ok()?.file_name().into_string().ok()?.parse().ok());
     pids.filter(is_child).collect()
 }

@@ -1,4 +1,5 @@
-//! Checks that `docs/disco.d.ts` declares exactly the names that scripts can use. Editors use those declarations for completion.
+//! Checks that `docs/disco.d.ts` declares exactly the names that scripts can use. Editors use those
+//! declarations for completion.
 
 use std::{collections::BTreeSet, future::Future, path::PathBuf, pin::Pin};
 
@@ -7,17 +8,24 @@ use serde_json::Value;
 
 const TYPES: &str = include_str!("../../../../docs/disco.d.ts");
 
-/// Names that exist only to give a clear error when a script uses them (see cluster.rs and mistakes.rs). `disco.d.ts` does not declare
-/// these names.
+/// Names that exist only to give a clear error when a script uses them (see cluster.rs and
+/// mistakes.rs). `disco.d.ts` does not declare these names.
 const REFUSED: [&str; 1] = ["Cluster.link"];
 
-const INIT: &str = "export function init() { return new Cluster({ name: 'c', provider: new Provider.Local({ name: 'l' }) }); }\n";
+const INIT: &str = "export function init() { return new Cluster({ name: 'c', provider: new \
+                    Provider.Local({ name: 'l' }) }); }\n";
 
 struct Nobody;
 
 impl HostOps for Nobody {
-    fn call<'a>(&'a self, op: &'a str, _: Value) -> Pin<Box<dyn Future<Output = Result<Value, String>> + 'a>> {
-        Box::pin(async move { Err(format!("this test expects no call, but the script called {op}")) })
+    fn call<'a>(
+        &'a self,
+        op: &'a str,
+        _: Value,
+    ) -> Pin<Box<dyn Future<Output = Result<Value, String>> + 'a>> {
+        Box::pin(
+            async move { Err(format!("this test expects no call, but the script called {op}")) },
+        )
     }
 
     fn console(&self, _: &str, text: &str) {
@@ -25,7 +33,8 @@ impl HostOps for Nobody {
     }
 }
 
-/// The names that a script can use: `delay`, `Cluster`, `Cluster.scale`, `Provider.Local`, `console.log`, …
+/// The names that a script can use: `delay`, `Cluster`, `Cluster.scale`, `Provider.Local`,
+/// `console.log`, …
 fn bound() -> BTreeSet<String> {
     let source = r#"
         import * as disco from "disco";
@@ -51,9 +60,13 @@ fn bound() -> BTreeSet<String> {
         }
     "#;
     let modules = Modules::Memory([("cluster.js".to_owned(), format!("{INIT}{source}"))].into());
-    let options = ScriptOptions { exe: PathBuf::from(env!("CARGO_BIN_EXE_discod")), ..ScriptOptions::new(modules) };
+    let options = ScriptOptions {
+        exe: PathBuf::from(env!("CARGO_BIN_EXE_discod")),
+        ..ScriptOptions::new(modules)
+    };
     let list = smol::block_on(ScriptHost::for_cluster(options).evaluate("list()", "c", &Nobody));
-    let list: String = serde_json::from_str(&list.expect("the bindings can be listed")).expect("the output is a JSON string");
+    let list: String = serde_json::from_str(&list.expect("the bindings can be listed"))
+        .expect("the output is a JSON string");
     serde_json::from_str(&list).expect("a list of names")
 }
 
@@ -62,20 +75,32 @@ fn declared() -> BTreeSet<String> {
     let mut names = BTreeSet::new();
     let mut inside: Option<String> = None;
     for line in TYPES.lines() {
-        let word = |text: &str| text.chars().take_while(|c| c.is_alphanumeric() || *c == '_').collect::<String>();
-        if let Some(declaration) = ["declare function ", "declare const ", "declare class "].iter().find_map(|d| line.strip_prefix(d)) {
+        let word = |text: &str| {
+            text.chars().take_while(|c| c.is_alphanumeric() || *c == '_').collect::<String>()
+        };
+        if let Some(declaration) = ["declare function ", "declare const ", "declare class "]
+            .iter()
+            .find_map(|d| line.strip_prefix(d))
+        {
             names.insert(word(declaration));
             inside = line.ends_with('{').then(|| word(declaration));
-        } else if let Some((owner, rest)) =
-            ["Key", "Service"].iter().find_map(|o| Some((o, line.strip_prefix(&format!("interface {o} {{ "))?)))
+        } else if let Some((owner, rest)) = ["Key", "Service"]
+            .iter()
+            .find_map(|o| Some((o, line.strip_prefix(&format!("interface {o} {{ "))?)))
         {
-            let members = rest.split("; ").map(|member| word(member.trim_start_matches("readonly ")));
-            names.extend(members.filter(|name| !name.is_empty()).map(|name| format!("{owner}.{name}")));
+            let members =
+                rest.split("; ").map(|member| word(member.trim_start_matches("readonly ")));
+            names.extend(
+                members.filter(|name| !name.is_empty()).map(|name| format!("{owner}.{name}")),
+            );
         } else if line.starts_with('}') {
             inside = None;
         } else if let (Some(owner), Some(member)) = (&inside, line.strip_prefix("  ")) {
             let member = member.trim_start_matches("static ").trim_start_matches("readonly ");
-            if !member.starts_with([' ', '/', '}', '*']) && !member.starts_with("private ") && !member.starts_with("constructor") {
+            if !member.starts_with([' ', '/', '}', '*'])
+                && !member.starts_with("private ")
+                && !member.starts_with("constructor")
+            {
                 names.insert(format!("{owner}.{}", word(member)));
             }
         }
@@ -85,22 +110,40 @@ fn declared() -> BTreeSet<String> {
 
 #[test]
 fn the_types_declare_exactly_what_the_bindings_have() {
-    let refused = |name: &String| !REFUSED.iter().any(|r| name == r || name.strip_prefix(r).is_some_and(|rest| rest.starts_with('.')));
+    let refused = |name: &String| {
+        !REFUSED
+            .iter()
+            .any(|r| name == r || name.strip_prefix(r).is_some_and(|rest| rest.starts_with('.')))
+    };
     let bound = bound();
     let declared = declared();
-    assert!(declared.contains("Cluster.scale") && declared.contains("Key.set") && declared.len() > 30, "names are missing: {declared:?}");
+    assert!(
+        declared.contains("Cluster.scale") && declared.contains("Key.set") && declared.len() > 30,
+        "names are missing: {declared:?}"
+    );
     for name in REFUSED {
-        assert!(bound.contains(name) && !declared.contains(name), "{name} exists only to be refused, so the types must not declare it");
+        assert!(
+            bound.contains(name) && !declared.contains(name),
+            "{name} exists only to be refused, so the types must not declare it"
+        );
     }
     let bound: BTreeSet<String> = bound.into_iter().filter(refused).collect();
     let undeclared: Vec<_> = bound.difference(&declared).collect();
     let unbound: Vec<_> = declared.difference(&bound).collect();
-    assert!(undeclared.is_empty() && unbound.is_empty(), "not declared: {undeclared:?}; not bound: {unbound:?}");
+    assert!(
+        undeclared.is_empty() && unbound.is_empty(),
+        "not declared: {undeclared:?}; not bound: {unbound:?}"
+    );
 }
 
 #[test]
 fn the_types_list_exactly_the_events_that_a_script_can_wait_for() {
-    let listed = TYPES.split_once("type EventName =").and_then(|(_, rest)| rest.split_once("\n\n")).expect("the type exists").0;
-    let listed: BTreeSet<&str> = listed.split("| \"").skip(1).filter_map(|name| Some(name.split_once('"')?.0)).collect();
+    let listed = TYPES
+        .split_once("type EventName =")
+        .and_then(|(_, rest)| rest.split_once("\n\n"))
+        .expect("the type exists")
+        .0;
+    let listed: BTreeSet<&str> =
+        listed.split("| \"").skip(1).filter_map(|name| Some(name.split_once('"')?.0)).collect();
     assert_eq!(listed, disco_model::event::NAMES.split(' ').collect());
 }

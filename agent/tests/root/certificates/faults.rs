@@ -1,5 +1,6 @@
-//! Tests ordering certificates from an authority that is slow, refuses requests, forgets orders or applies rate limits. The authority is
-//! pebble, a test server for the ACME protocol. A proxy in front of pebble injects these faults.
+//! Tests ordering certificates from an authority that is slow, refuses requests, forgets orders or
+//! applies rate limits. The authority is pebble, a test server for the ACME protocol. A proxy in
+//! front of pebble injects these faults.
 
 use crate::certificates::{answer_challenges, is_accepted, no_script};
 use agent::drivers::acme;
@@ -26,26 +27,41 @@ enum Fault {
     Problem(u16, &'static str),
     /// Pebble carries the request out, but the answer does not come within the client's time limit.
     Slow,
-    /// The proxy itself answers, as an authority that advises on one certificate. Debian's pebble gives no advice.
+    /// The proxy itself answers, as an authority that advises on one certificate. Debian's pebble
+    /// gives no advice.
     Advises,
 }
 
-/// A search string and the current fault. The fault applies to each request whose first line contains the string.
+/// A search string and the current fault. The fault applies to each request whose first line
+/// contains the string.
 static FAULT: Mutex<Option<(&str, Fault)>> = Mutex::new(None);
 
-/// Starts the proxy. Pebble builds its URLs from the header `Host`, so the URLs in its answers point to the proxy, and all later requests
-/// also go through the proxy.
+/// Starts the proxy. Pebble builds its URLs from the header `Host`, so the URLs in its answers
+/// point to the proxy, and all later requests also go through the proxy.
 fn proxy(pebble: &Pebble) -> CertificateAuthority {
-    let CertifiedKey { cert, signing_key } = generate_simple_self_signed(["127.0.0.1".to_owned()]).expect("a valid name");
+    let CertifiedKey { cert, signing_key } =
+        generate_simple_self_signed(["127.0.0.1".to_owned()]).expect("a valid name");
     let key = PrivateKeyDer::Pkcs8(signing_key.serialize_der().into());
-    let server = Arc::new(ServerConfig::builder().with_no_client_auth().with_single_cert(vec![cert.der().clone()], key).expect("they fit"));
+    let server = Arc::new(
+        ServerConfig::builder()
+            .with_no_client_auth()
+            .with_single_cert(vec![cert.der().clone()], key)
+            .expect("they fit"),
+    );
     let mut roots = RootCertStore::empty();
-    roots.add(pem::parse(&pebble.root).expect("it is PEM").into_contents().into()).expect("it is a certificate");
-    let client = Arc::new(ClientConfig::builder().with_root_certificates(roots).with_no_client_auth());
-    let listener = TcpListener::bind("127.0.0.1:14001").expect("the port is free in these namespaces");
+    roots
+        .add(pem::parse(&pebble.root).expect("it is PEM").into_contents().into())
+        .expect("it is a certificate");
+    let client =
+        Arc::new(ClientConfig::builder().with_root_certificates(roots).with_no_client_auth());
+    let listener =
+        TcpListener::bind("127.0.0.1:14001").expect("the port is free in these namespaces");
     thread::spawn(move || {
         for socket in listener.incoming().map_while(Result::ok) {
-            let caller = StreamOwned::new(ServerConnection::new(server.clone()).expect("the settings are valid"), socket);
+            let caller = StreamOwned::new(
+                ServerConnection::new(server.clone()).expect("the settings are valid"),
+                socket,
+            );
             // Ignore an error: the caller may have closed the connection.
             let _ = pass_on(BufReader::new(caller), &client);
         }
@@ -54,31 +70,56 @@ fn proxy(pebble: &Pebble) -> CertificateAuthority {
 }
 
 fn pass_on(mut caller: BufReader<impl Read + Write>, tls: &Arc<ClientConfig>) -> io::Result<()> {
-    let head: Vec<String> = caller.by_ref().lines().map_while(Result::ok).take_while(|line| !line.is_empty()).collect();
-    let length = head.iter().find_map(|line| line.to_lowercase().strip_prefix("content-length: ")?.parse().ok());
+    let head: Vec<String> =
+        caller.by_ref().lines().map_while(Result::ok).take_while(|line| !line.is_empty()).collect();
+    let length = head
+        .iter()
+        .find_map(|line| line.to_lowercase().strip_prefix("content-length: ")?.parse().ok());
     let mut body = vec![0; length.unwrap_or(0)];
     caller.read_exact(&mut body)?;
-    let fault = FAULT.lock().expect("no holder panics").filter(|(path, _)| head.first().is_some_and(|line| line.contains(path)));
+    let fault = FAULT
+        .lock()
+        .expect("no holder panics")
+        .filter(|(path, _)| head.first().is_some_and(|line| line.contains(path)));
     if let Some((_, Fault::Problem(status, kind))) = fault {
-        let body = format!(r#"{{"type": "urn:ietf:params:acme:error:{kind}", "status": {status}}}"#);
+        let body =
+            format!(r#"{{"type": "urn:ietf:params:acme:error:{kind}", "status": {status}}}"#);
         let wait = if status == 429 { "Retry-After: 600\r\n" } else { "" };
-        return write!(caller.get_mut(), "HTTP/1.1 {status} No\r\n{wait}Connection: close\r\nContent-Length: {}\r\n\r\n{body}", body.len());
+        return write!(
+            caller.get_mut(),
+            "HTTP/1.1 {status} No\r\n{wait}Connection: close\r\nContent-Length: {}\r\n\r\n{body}",
+            body.len()
+        );
     }
     if let Some((_, Fault::Advises)) = fault {
         let body = match head[0].split(' ').nth(1) {
             Some("/dir") => r#"{"renewalInfo": "https://127.0.0.1:14001/advice"}"#,
             // The example of RFC 9773, 4.1.
-            Some("/advice/aYhba4dGQEHhs3uEe6CuLN4ByNQ.AIdlQyE") => r#"{"suggestedWindow": {"start": "1970-01-02T01:00:00.5+01:00"}}"#,
+            Some("/advice/aYhba4dGQEHhs3uEe6CuLN4ByNQ.AIdlQyE") => {
+                r#"{"suggestedWindow": {"start": "1970-01-02T01:00:00.5+01:00"}}"#
+            }
             _ => "{}",
         };
-        return write!(caller.get_mut(), "HTTP/1.1 200 OK\r\nConnection: close\r\nContent-Length: {}\r\n\r\n{body}", body.len());
+        return write!(
+            caller.get_mut(),
+            "HTTP/1.1 200 OK\r\nConnection: close\r\nContent-Length: {}\r\n\r\n{body}",
+            body.len()
+        );
     }
-    let session = ClientConnection::new(tls.clone(), ServerName::try_from("127.0.0.1").expect("an address")).map_err(io::Error::other)?;
-    let mut pebble = StreamOwned::new(session, TcpStream::connect(Pebble::url().split('/').nth(2).expect("the URL has a host"))?);
-    pebble.write_all(&[head.join("\r\n").as_bytes(), b"\r\nConnection: close\r\n\r\n", &body].concat())?;
+    let session =
+        ClientConnection::new(tls.clone(), ServerName::try_from("127.0.0.1").expect("an address"))
+            .map_err(io::Error::other)?;
+    let mut pebble = StreamOwned::new(
+        session,
+        TcpStream::connect(Pebble::url().split('/').nth(2).expect("the URL has a host"))?,
+    );
+    pebble.write_all(
+        &[head.join("\r\n").as_bytes(), b"\r\nConnection: close\r\n\r\n", &body].concat(),
+    )?;
     let mut answer = Vec::new();
     pebble.read_to_end(&mut answer)?;
-    // Hold back only successful answers. Pebble refuses some nonces at random, and the client must see these refusals so that it retries.
+    // Hold back only successful answers. Pebble refuses some nonces at random, and the client must
+    // see these refusals so that it retries.
     if fault.is_some() && answer.starts_with(b"HTTP/1.1 200") {
         return caller.read(&mut [0]).map(drop);
     }
@@ -89,20 +130,26 @@ fn pass_on(mut caller: BufReader<impl Read + Write>, tls: &Arc<ClientConfig>) ->
 fn with(fault: Option<(&'static str, Fault)>, call: &CertificateCall) -> CertificateResult {
     *FAULT.lock().expect("no holder panics") = fault;
     until("a result", BOUND, || {
-        Some(acme::carry_out(call, &no_script).1).filter(|result| !matches!(result, CertificateResult::Pending { .. }))
+        Some(acme::carry_out(call, &no_script).1)
+            .filter(|result| !matches!(result, CertificateResult::Pending { .. }))
     })
 }
 
 #[test]
 fn only_a_refusal_ends_an_order_and_nothing_is_issued_twice() {
     let name = "example.org".to_owned();
-    if !inside(testkit::test_name!(only_a_refusal_ends_an_order_and_nothing_is_issued_twice), std::slice::from_ref(&name)) {
+    if !inside(
+        testkit::test_name!(only_a_refusal_ends_an_order_and_nothing_is_issued_twice),
+        std::slice::from_ref(&name),
+    ) {
         return;
     }
     let pebble = Pebble::start(LONG_SECS);
     let issuer = until("pebble answers", BOUND, || pebble.issuer());
     let authority = proxy(&pebble);
-    let CertificateResult::AccountMade { key: account, thumbprint } = with(None, &CertificateCall::MakeAccount) else {
+    let CertificateResult::AccountMade { key: account, thumbprint } =
+        with(None, &CertificateCall::MakeAccount)
+    else {
         panic!("no account")
     };
     answer_challenges(thumbprint.clone());
@@ -119,10 +166,17 @@ fn only_a_refusal_ends_an_order_and_nothing_is_issued_twice() {
         CertificateResult::Ordered { url, key, .. } => (url, key),
         other => panic!("{other:?}"),
     };
-    let go_on = CertificateCall::Continue { name: name.clone(), authority, account, url, key: Some(key), dns: None };
+    let go_on = CertificateCall::Continue {
+        name: name.clone(),
+        authority,
+        account,
+        url,
+        key: Some(key),
+        dns: None,
+    };
 
-    // The outcome "refused" ends the order, and counts towards the leader's limits on failed orders. After "again", the leader repeats the
-    // same step.
+    // The outcome "refused" ends the order, and counts towards the leader's limits on failed
+    // orders. After "again", the leader repeats the same step.
     for (call, path, fault, wanted) in [
         (&order, "/order-plz", Fault::Problem(403, "rejectedIdentifier"), ("refused", None)),
         (&order, "/order-plz", Fault::Problem(429, "rateLimited"), ("refused", Some(600_000))),
@@ -138,23 +192,36 @@ fn only_a_refusal_ends_an_order_and_nothing_is_issued_twice() {
         };
         assert_eq!(result, wanted, "{fault:?} at {path}");
     }
-    assert!(matches!(with(None, &go_on), CertificateResult::Issued { chain, .. } if is_accepted(&issuer, &chain, &name)));
+    assert!(
+        matches!(with(None, &go_on), CertificateResult::Issued { chain, .. } if is_accepted(&issuer, &chain, &name))
+    );
     assert_eq!((pebble.log().matches("Added order").count(), pebble.issued()), (1, 1));
 }
 
 #[test]
 fn the_advice_on_a_certificate_is_found_by_its_issuer_and_serial_number() {
-    if !inside(testkit::test_name!(the_advice_on_a_certificate_is_found_by_its_issuer_and_serial_number), &[]) {
+    if !inside(
+        testkit::test_name!(the_advice_on_a_certificate_is_found_by_its_issuer_and_serial_number),
+        &[],
+    ) {
         return;
     }
     let pebble = Pebble::start(LONG_SECS);
     until("pebble answers", BOUND, || pebble.issuer());
     let mut params = rcgen::CertificateParams::default();
     params.serial_number = Some(vec![0x87, 0x65, 0x43, 0x21].into());
-    params.key_identifier_method = rcgen::KeyIdMethod::PreSpecified(hex::decode("69885b6b87464041e1b37b847ba0ae2cde01c8d4").expect("hex"));
+    params.key_identifier_method = rcgen::KeyIdMethod::PreSpecified(
+        hex::decode("69885b6b87464041e1b37b847ba0ae2cde01c8d4").expect("hex"),
+    );
     params.use_authority_key_identifier_extension = true;
-    let chain = params.self_signed(&rcgen::KeyPair::generate().expect("a key")).expect("a certificate").pem();
+    let chain = params
+        .self_signed(&rcgen::KeyPair::generate().expect("a key"))
+        .expect("a certificate")
+        .pem();
     let ask = CertificateCall::Ask { name: "example.org".into(), authority: proxy(&pebble), chain };
-    assert_eq!(with(Some(("GET", Fault::Advises)), &ask), CertificateResult::Advised { renew_from_ms: Some(86_400_000) });
+    assert_eq!(
+        with(Some(("GET", Fault::Advises)), &ask),
+        CertificateResult::Advised { renew_from_ms: Some(86_400_000) }
+    );
     assert_eq!(with(None, &ask), CertificateResult::Advised { renew_from_ms: None });
 }

@@ -1,4 +1,5 @@
-//! Orders certificates from pebble, a test server that behaves like Let's Encrypt. Needs the programs `pebble`, `ip` and `unshare`.
+//! Orders certificates from pebble, a test server that behaves like Let's Encrypt. Needs the
+//! programs `pebble`, `ip` and `unshare`.
 
 mod faults;
 
@@ -27,18 +28,26 @@ use testkit::{
     wait::{BOUND, until},
 };
 
-/// Starts a web server that answers the authority's HTTP challenges. Like a node of a real cluster, the server knows only the thumbprint of
-/// the account's key.
+/// Starts a web server that answers the authority's HTTP challenges. Like a node of a real cluster,
+/// the server knows only the thumbprint of the account's key.
 fn answer_challenges(thumbprint: String) {
     let listener = TcpListener::bind("127.0.0.1:80").expect("port 80 is free in these namespaces");
     thread::spawn(move || {
         for mut stream in listener.incoming().map_while(Result::ok) {
-            let lines = BufReader::new(stream.try_clone().expect("the descriptor can be copied")).lines().map_while(Result::ok);
+            let lines = BufReader::new(stream.try_clone().expect("the descriptor can be copied"))
+                .lines()
+                .map_while(Result::ok);
             let head: Vec<String> = lines.take_while(|line| !line.is_empty()).collect();
-            let token = head.first().and_then(|line| line.strip_prefix("GET /.well-known/acme-challenge/")?.split(' ').next());
+            let token = head.first().and_then(|line| {
+                line.strip_prefix("GET /.well-known/acme-challenge/")?.split(' ').next()
+            });
             let body = token.map(|token| format!("{token}.{thumbprint}")).unwrap_or_default();
             // Ignore an error: the caller may have closed the connection.
-            let _ = write!(stream, "HTTP/1.1 200 OK\r\nContent-Length: {}\r\nConnection: close\r\n\r\n{body}", body.len());
+            let _ = write!(
+                stream,
+                "HTTP/1.1 200 OK\r\nContent-Length: {}\r\nConnection: close\r\n\r\n{body}",
+                body.len()
+            );
         }
     });
 }
@@ -56,23 +65,29 @@ fn is_accepted(issuer: &str, chain: &str, name: &str) -> bool {
     let mut roots = RootCertStore::empty();
     roots.add_parsable_certificates(of_pem(issuer));
     let provider = Arc::new(rustls::crypto::ring::default_provider());
-    let verifier = WebPkiServerVerifier::builder_with_provider(Arc::new(roots), provider).build().expect("there is a root");
+    let verifier = WebPkiServerVerifier::builder_with_provider(Arc::new(roots), provider)
+        .build()
+        .expect("there is a root");
     let chain = of_pem(chain);
     let name = ServerName::try_from(name.to_owned()).expect("a valid name");
     verifier.verify_server_cert(&chain[0], &chain[1..], &name, &[], UnixTime::now()).is_ok()
 }
 
-/// The test runs the steps of each order twice. This simulates a leader that dies after a step, before the result is in the replicated log.
-/// The next leader then repeats the step.
+/// The test runs the steps of each order twice. This simulates a leader that dies after a step,
+/// before the result is in the replicated log. The next leader then repeats the step.
 #[test]
 fn fifteen_orders_go_on_although_each_leader_dies_after_one_step() {
     let names: Vec<String> = (0..15).map(|n| format!("n{n}.example.org")).collect();
-    if !inside(testkit::test_name!(fifteen_orders_go_on_although_each_leader_dies_after_one_step), &names) {
+    if !inside(
+        testkit::test_name!(fifteen_orders_go_on_although_each_leader_dies_after_one_step),
+        &names,
+    ) {
         return;
     }
     let pebble = Pebble::start(LONG_SECS);
     let issuer = until("pebble answers", BOUND, || pebble.issuer());
-    let (_, CertificateResult::AccountMade { key: account, thumbprint }) = acme::carry_out(&CertificateCall::MakeAccount, &no_script)
+    let (_, CertificateResult::AccountMade { key: account, thumbprint }) =
+        acme::carry_out(&CertificateCall::MakeAccount, &no_script)
     else {
         panic!("creating an account key must not need the authority")
     };
@@ -108,7 +123,11 @@ fn fifteen_orders_go_on_although_each_leader_dies_after_one_step() {
         let key = may_finalize.then(|| key.clone());
         let authority = authority.clone();
         let account = account.clone();
-        acme::carry_out(&CertificateCall::Continue { name, authority, account, url, key, dns: None }, &no_script).1
+        acme::carry_out(
+            &CertificateCall::Continue { name, authority, account, url, key, dns: None },
+            &no_script,
+        )
+        .1
     };
     for order in &orders {
         for _ in 0..2 {
@@ -122,14 +141,19 @@ fn fifteen_orders_go_on_although_each_leader_dies_after_one_step() {
     for order in &orders {
         let issued = || {
             until("the certificate arrives", BOUND, || match go_on(order, true) {
-                CertificateResult::Issued { chain, from_ms, until_ms } if from_ms < until_ms => Some(chain),
+                CertificateResult::Issued { chain, from_ms, until_ms } if from_ms < until_ms => {
+                    Some(chain)
+                }
                 CertificateResult::Pending { .. } => None,
                 other => panic!("{}: {other:?}", order.0),
             })
         };
         let chain = issued();
         assert_eq!(issued(), chain, "the next leader must get the same certificate");
-        assert!(is_accepted(&issuer, &chain, &order.0) && !is_accepted(&issuer, &chain, "example.org"), "{chain}");
+        assert!(
+            is_accepted(&issuer, &chain, &order.0) && !is_accepted(&issuer, &chain, "example.org"),
+            "{chain}"
+        );
     }
     assert_eq!(pebble.issued(), names.len(), "each certificate must be issued only once");
 }
@@ -137,12 +161,16 @@ fn fifteen_orders_go_on_although_each_leader_dies_after_one_step() {
 #[test]
 fn an_authority_that_serves_only_its_customers_gets_their_credentials() {
     const KEY: &str = "zWNDZM6eQGHWpSRTPal5eIUYFTu7EajVIoguysqZ9wG44nMEtx3MUAsUDkMTQ12W";
-    if !inside(testkit::test_name!(an_authority_that_serves_only_its_customers_gets_their_credentials), &["example.org".into()]) {
+    if !inside(
+        testkit::test_name!(an_authority_that_serves_only_its_customers_gets_their_credentials),
+        &["example.org".into()],
+    ) {
         return;
     }
     let pebble = Pebble::for_customer(LONG_SECS, Some(("me", KEY)));
     until("pebble answers", BOUND, || pebble.issuer());
-    let (_, CertificateResult::AccountMade { key: account, thumbprint }) = acme::carry_out(&CertificateCall::MakeAccount, &no_script)
+    let (_, CertificateResult::AccountMade { key: account, thumbprint }) =
+        acme::carry_out(&CertificateCall::MakeAccount, &no_script)
     else {
         panic!("creating an account key must not need the authority")
     };
@@ -158,12 +186,16 @@ fn an_authority_that_serves_only_its_customers_gets_their_credentials() {
             dns: None,
         };
         until("an answer", BOUND, || {
-            Some(acme::carry_out(&call, &no_script).1).filter(|said| !matches!(said, CertificateResult::Pending { .. }))
+            Some(acme::carry_out(&call, &no_script).1)
+                .filter(|said| !matches!(said, CertificateResult::Pending { .. }))
         })
     };
     for binding in [None, Some(KEY.to_owned())] {
         let said = order(binding);
-        assert!(matches!(&said, CertificateResult::NotNow { why, .. } if why.contains("disco secret set acme-binding")), "{said:?}");
+        assert!(
+            matches!(&said, CertificateResult::NotNow { why, .. } if why.contains("disco secret set acme-binding")),
+            "{said:?}"
+        );
     }
     let said = order(Some(format!("me:{}", KEY.to_lowercase())));
     assert!(matches!(said, CertificateResult::Refused { .. }), "{said:?}");
@@ -182,20 +214,32 @@ fn a_name_with_an_asterisk_is_proved_by_a_dns_record() {
     }
     let pebble = Pebble::start(LONG_SECS);
     let issuer = until("pebble answers", BOUND, || pebble.issuer());
-    let (_, CertificateResult::AccountMade { key: account, thumbprint }) = acme::carry_out(&CertificateCall::MakeAccount, &no_script)
+    let (_, CertificateResult::AccountMade { key: account, thumbprint }) =
+        acme::carry_out(&CertificateCall::MakeAccount, &no_script)
     else {
         panic!("creating an account key must not need the authority")
     };
     let authority = CertificateAuthority::new(&Pebble::url(), Some(pebble.root.clone()));
-    let dns = Some(DnsAccess { provider: DnsProvider::Script, login: None, cluster: disco_model::base::ids::ClusterId(1) });
+    let dns = Some(DnsAccess {
+        provider: DnsProvider::Script,
+        login: None,
+        cluster: disco_model::base::ids::ClusterId(1),
+    });
     // The closure `script` stands in for the DNS function that cluster.js would provide.
     let set = RefCell::new(Vec::new());
     let script = |expression: String| {
-        let arguments = expression.strip_prefix("cluster.set_text(").and_then(|rest| rest.strip_suffix(')')).expect("it sets a text");
-        let (name, texts): (String, Vec<String>) = serde_json::from_str(&format!("[{arguments}]")).expect("the arguments are JSON");
+        let arguments = expression
+            .strip_prefix("cluster.set_text(")
+            .and_then(|rest| rest.strip_suffix(')'))
+            .expect("it sets a text");
+        let (name, texts): (String, Vec<String>) =
+            serde_json::from_str(&format!("[{arguments}]")).expect("the arguments are JSON");
         let order = |verb: &str, text: &str| {
             let body = serde_json::json!({ "host": format!("{name}."), "value": text }).to_string();
-            ureq::post(format!("http://{RECORDS}/{verb}")).send(body).map(drop).map_err(|error| error.to_string())
+            ureq::post(format!("http://{RECORDS}/{verb}"))
+                .send(body)
+                .map(drop)
+                .map_err(|error| error.to_string())
         };
         set.borrow_mut().push((name.clone(), texts.len()));
         texts.first().map_or_else(|| order("clear-txt", ""), |text| order("set-txt", text))
@@ -223,7 +267,11 @@ fn a_name_with_an_asterisk_is_proved_by_a_dns_record() {
             let account = account.clone();
             let url = url.clone();
             let dns = dns.clone();
-            acme::carry_out(&CertificateCall::Continue { name, authority, account, url, key, dns }, &script).1
+            acme::carry_out(
+                &CertificateCall::Continue { name, authority, account, url, key, dns },
+                &script,
+            )
+            .1
         };
         match step(None) {
             CertificateResult::Ready => {}
@@ -236,17 +284,27 @@ fn a_name_with_an_asterisk_is_proved_by_a_dns_record() {
             other => panic!("{other:?}"),
         }
     });
-    assert!(is_accepted(&issuer, &chain, "www.example.org") && !is_accepted(&issuer, &chain, "example.org"), "{chain}");
+    assert!(
+        is_accepted(&issuer, &chain, "www.example.org")
+            && !is_accepted(&issuer, &chain, "example.org"),
+        "{chain}"
+    );
     let set = set.into_inner();
     assert_eq!(set.first(), Some(&("_acme-challenge.example.org".to_owned(), 1)));
-    assert_eq!(set.last(), Some(&("_acme-challenge.example.org".to_owned(), 0)), "the record must be removed afterwards");
+    assert_eq!(
+        set.last(),
+        Some(&("_acme-challenge.example.org".to_owned(), 0)),
+        "the record must be removed afterwards"
+    );
 }
 
 #[test]
 fn a_name_gets_its_certificate_although_the_node_sees_a_routers_page_there() {
     let name = "example.org".to_owned();
     if !inside(
-        testkit::test_name!(a_name_gets_its_certificate_although_the_node_sees_a_routers_page_there),
+        testkit::test_name!(
+            a_name_gets_its_certificate_although_the_node_sees_a_routers_page_there
+        ),
         &[format!("\n127.0.0.2 {name}")],
     ) {
         return;
@@ -255,15 +313,24 @@ fn a_name_gets_its_certificate_although_the_node_sees_a_routers_page_there() {
     let issuer = until("pebble answers", BOUND, || pebble.issuer());
     let step = |call: CertificateCall| {
         until("an answer", BOUND, || {
-            Some(acme::carry_out(&call, &no_script).1).filter(|said| !matches!(said, CertificateResult::Pending { .. }))
+            Some(acme::carry_out(&call, &no_script).1)
+                .filter(|said| !matches!(said, CertificateResult::Pending { .. }))
         })
     };
-    let CertificateResult::AccountMade { key: account, thumbprint } = step(CertificateCall::MakeAccount) else { panic!("no account") };
+    let CertificateResult::AccountMade { key: account, thumbprint } =
+        step(CertificateCall::MakeAccount)
+    else {
+        panic!("no account")
+    };
     answer_challenges(thumbprint.clone());
     let router = TcpListener::bind("127.0.0.2:80").expect("port 80 is free in these namespaces");
     thread::spawn(move || {
         for mut stream in router.incoming().map_while(Result::ok) {
-            BufReader::new(&stream).lines().map_while(Result::ok).take_while(|line| !line.is_empty()).for_each(drop);
+            BufReader::new(&stream)
+                .lines()
+                .map_while(Result::ok)
+                .take_while(|line| !line.is_empty())
+                .for_each(drop);
             let _ = write!(stream, "HTTP/1.1 302 Found\r\nLocation: /login\r\n\r\n");
         }
     });
@@ -273,10 +340,31 @@ fn a_name_gets_its_certificate_although_the_node_sees_a_routers_page_there() {
         let authority = authority.clone();
         let account = account.clone();
         let thumbprint = thumbprint.clone();
-        step(CertificateCall::Order { name, authority, account, binding: None, thumbprint, insists, dns: None })
+        step(CertificateCall::Order {
+            name,
+            authority,
+            account,
+            binding: None,
+            thumbprint,
+            insists,
+            dns: None,
+        })
     });
-    assert!(matches!(&checked, CertificateResult::NotNow { why, .. } if why.contains("127.0.0.2, but that redirects")), "{checked:?}");
+    assert!(
+        matches!(&checked, CertificateResult::NotNow { why, .. } if why.contains("127.0.0.2, but that redirects")),
+        "{checked:?}"
+    );
     let CertificateResult::Ordered { url, key, .. } = insisted else { panic!("{insisted:?}") };
-    let said = step(CertificateCall::Continue { name: name.clone(), authority, account, url, key: Some(key), dns: None });
-    assert!(matches!(&said, CertificateResult::Issued { chain, .. } if is_accepted(&issuer, chain, &name)), "{said:?}");
+    let said = step(CertificateCall::Continue {
+        name: name.clone(),
+        authority,
+        account,
+        url,
+        key: Some(key),
+        dns: None,
+    });
+    assert!(
+        matches!(&said, CertificateResult::Issued { chain, .. } if is_accepted(&issuer, chain, &name)),
+        "{said:?}"
+    );
 }

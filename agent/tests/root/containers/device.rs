@@ -14,7 +14,8 @@ use std::{
     process::Command,
 };
 
-/// Creates a blank loop device. Returns the open device and its path. The device exists as long as it is open.
+/// Creates a blank loop device. Returns the open device and its path. The device exists as long as
+/// it is open.
 pub fn disk() -> (File, String) {
     disk_of(128 << 20)
 }
@@ -36,9 +37,13 @@ pub fn make_ext4(device: &str) {
     make_labelled_ext4(device, "other");
 }
 
-/// Formats a device. Sets `PATH`, because the tests inherit that of an ordinary user, which may lack /usr/sbin.
+/// Formats a device. Sets `PATH`, because the tests inherit that of an ordinary user, which may
+/// lack /usr/sbin.
 fn make_labelled_ext4(device: &str, label: &str) {
-    let status = Command::new("mkfs.ext4").args(["-q", "-L", label, device]).env("PATH", "/usr/sbin:/usr/bin:/sbin:/bin").status();
+    let status = Command::new("mkfs.ext4")
+        .args(["-q", "-L", label, device])
+        .env("PATH", "/usr/sbin:/usr/bin:/sbin:/bin")
+        .status();
     assert!(status.as_ref().is_ok_and(|status| status.success()), "mkfs.ext4 failed: {status:?}");
 }
 
@@ -62,7 +67,8 @@ fn only_a_blank_device_is_formatted_and_no_task_starts_without_it() {
     let volume = ground.volumes().join("_/db.7");
     let note = folder.with_extension("device");
     let mut number = 0;
-    // Keep all connections open, because the runner exits if it has no tasks and no daemon is connected.
+    // Keep all connections open, because the runner exits if it has no tasks and no daemon is
+    // connected.
     let mut daemons = Vec::new();
     let mut run = |device: Option<&str>, mib| {
         ground.volumes_device = device.map(str::to_owned);
@@ -73,10 +79,12 @@ fn only_a_blank_device_is_formatted_and_no_task_starts_without_it() {
         rig.ended();
         Ok::<_, String>(rig.output(number).join(" "))
     };
-    let refused =
-        |result: Result<String, String>, words: &str| assert!(result.as_ref().is_err_and(|why| why.contains(words)), "{result:?}");
+    let refused = |result: Result<String, String>, words: &str| {
+        assert!(result.as_ref().is_err_and(|why| why.contains(words)), "{result:?}")
+    };
 
-    // The device is refused while the node has volumes on its own disk, because mounting the device would hide them.
+    // The device is refused while the node has volumes on its own disk, because mounting the device
+    // would hide them.
     assert_eq!(run(None, None).as_deref(), Ok("1"));
     refused(run(Some(&own), None), "has volumes on its own disk");
     fs::remove_dir_all(&volume).expect("the disk works");
@@ -91,9 +99,12 @@ fn only_a_blank_device_is_formatted_and_no_task_starts_without_it() {
     assert!(start() == before && !note.exists());
 
     assert_eq!(run(Some(&own), None).as_deref(), Ok("1"));
-    assert_eq!(fs::metadata(&volume).map(|about| about.dev()).ok(), blank.metadata().map(|about| about.rdev()).ok());
-    // Simulate a reboot by unmounting the device. After a reboot, the setting may be missing, or the device's name may refer to another
-    // disk.
+    assert_eq!(
+        fs::metadata(&volume).map(|about| about.dev()).ok(),
+        blank.metadata().map(|about| about.rdev()).ok()
+    );
+    // Simulate a reboot by unmounting the device. After a reboot, the setting may be missing, or
+    // the device's name may refer to another disk.
     unmount(&folder, UnmountFlags::DETACH).expect("it is mounted");
     refused(run(None, None), "set `volumes_device` again");
     refused(run(Some("/dev/none"), None), "No such file");
@@ -102,8 +113,13 @@ fn only_a_blank_device_is_formatted_and_no_task_starts_without_it() {
     assert_eq!(run(Some(&own), Some(16)).as_deref(), Ok("2"));
 
     release(&folder).expect("the tasks have ended");
-    assert!(!fs::read_to_string("/proc/self/mountinfo").expect("/proc is mounted").contains(&*folder.to_string_lossy()));
-    // Simulate a new node by removing the record of the device. That node must be able to use the device.
+    assert!(
+        !fs::read_to_string("/proc/self/mountinfo")
+            .expect("/proc is mounted")
+            .contains(&*folder.to_string_lossy())
+    );
+    // Simulate a new node by removing the record of the device. That node must be able to use the
+    // device.
     fs::remove_file(&note).expect("the disk works");
     assert_eq!(run(Some(&own), None).as_deref(), Ok("1"));
 }
@@ -124,6 +140,10 @@ fn a_large_blank_device_can_clone_files_and_one_with_ext4_stays_as_it_is() {
         provide(&folder, Some(&device)).expect("the device is recognized");
         let rows = File::open(folder.join("rows")).expect("it is kept");
         let clone = File::create(folder.join("clone")).expect("a file");
-        assert_eq!(rustix::fs::ioctl_ficlone(clone, rows).is_ok(), !has_ext4, "this test needs xfsprogs and a kernel with XFS");
+        assert_eq!(
+            rustix::fs::ioctl_ficlone(clone, rows).is_ok(),
+            !has_ext4,
+            "this test needs xfsprogs and a kernel with XFS"
+        );
     }
 }

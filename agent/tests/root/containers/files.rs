@@ -1,4 +1,5 @@
-//! Tests what a container can mount: volumes, the node's folders, and temporary files that are deleted with the container.
+//! Tests what a container can mount: volumes, the node's folders, and temporary files that are
+//! deleted with the container.
 
 use crate::containers::rig::{Ground, HOST, busybox, layer, order, shell};
 use disco_model::{
@@ -20,24 +21,40 @@ fn volume(name: &str, path: &str, read_only: bool) -> Mount {
 }
 
 fn folder(source: &Path, path: &str, read_only: bool) -> Mount {
-    Mount { source: MountSource::Node(source.display().to_string()), path: path.into(), read_only, filling: None }
+    Mount {
+        source: MountSource::Node(source.display().to_string()),
+        path: path.into(),
+        read_only,
+        filling: None,
+    }
 }
 
 fn with_mounts(number: u64, script: &str, mounts: Vec<Mount>) -> TaskOrder {
-    order(number, &["sh", "-c", script], |_: &mut ServiceSpec, container: &mut ContainerSpec| container.mounts = mounts)
+    order(number, &["sh", "-c", script], |_: &mut ServiceSpec, container: &mut ContainerSpec| {
+        container.mounts = mounts
+    })
 }
 
-/// Returns a mount for local files, which come from the folder that contains cluster.js. These files are packed in `layer`. If `volume` is
-/// set, they become the initial content of that volume.
+/// Returns a mount for local files, which come from the folder that contains cluster.js. These
+/// files are packed in `layer`. If `volume` is set, they become the initial content of that volume.
 fn local(layer: Digest, volume: Option<&str>, path: &str, read_only: bool) -> Mount {
     let packed = Some(PackedContent { image: layer, layer });
-    let files = LocalFiles { path: "./files".into(), packed, volume: volume.map(str::to_owned), fingerprint: None, part: None };
+    let files = LocalFiles {
+        path: "./files".into(),
+        packed,
+        volume: volume.map(str::to_owned),
+        fingerprint: None,
+        part: None,
+    };
     Mount { source: MountSource::Local(files), path: path.into(), read_only, filling: None }
 }
 
-/// A typical entrypoint of a database image: it begins as root, makes another user the owner of the data, and continues as that user.
-const DATABASE: &str = "test -s /data/version || { echo 1 >/data/version; echo created; }; chown -R app /data && chmod 700 /data && \
-                        exec su app -c 'echo $(id -un) $(cat /data/version) $(ls /data | wc -l); echo row >>/data/rows; wc -l </data/rows'";
+/// A typical entrypoint of a database image: it begins as root, makes another user the owner of the
+/// data, and continues as that user.
+const DATABASE: &str = "test -s /data/version || { echo 1 >/data/version; echo created; }; chown \
+                        -R app /data && chmod 700 /data && exec su app -c 'echo $(id -un) $(cat \
+                        /data/version) $(ls /data | wc -l); echo row >>/data/rows; wc -l \
+                        </data/rows'";
 
 #[test]
 fn a_volume_gets_the_images_content_once_and_keeps_what_is_written() {
@@ -50,11 +67,20 @@ fn a_volume_gets_the_images_content_once_and_keeps_what_is_written() {
         chown(root.join("data"), Some(1000), Some(1001)).expect("this process is root");
     }));
     let mut rig = ground.connect();
-    let mounts = || vec![volume("shop/db", "/data", false), volume("shop/other", "/empty/place", false)];
-    let look = with_mounts(1, "stat -c '%u:%g %a' /data; cat /data/link; ls /empty/place | wc -l", mounts());
+    let mounts =
+        || vec![volume("shop/db", "/data", false), volume("shop/other", "/empty/place", false)];
+    let look = with_mounts(
+        1,
+        "stat -c '%u:%g %a' /data; cat /data/link; ls /empty/place | wc -l",
+        mounts(),
+    );
     assert_eq!(rig.script(&look, &image), ["1000:1001 755", "from the image", "0"]);
-    assert_eq!(rig.script(&with_mounts(2, DATABASE, mounts()), &image), ["created", "app 1 3", "1"]);
-    // Start another task, as an update would. Its image has no folder /data. That does not matter, because the volume is already filled.
+    assert_eq!(
+        rig.script(&with_mounts(2, DATABASE, mounts()), &image),
+        ["created", "app 1 3", "1"]
+    );
+    // Start another task, as an update would. Its image has no folder /data. That does not matter,
+    // because the volume is already filled.
     image.layers.pop();
     assert_eq!(rig.script(&with_mounts(3, DATABASE, mounts()), &image), ["app 1 4", "2"]);
     let read = with_mounts(
@@ -66,7 +92,11 @@ fn a_volume_gets_the_images_content_once_and_keeps_what_is_written() {
     assert!(ground.volumes().join("shop/db/rows").exists());
     let mut other = ground.connect_in(ClusterId(0xc2), HOST);
     let look = with_mounts(5, "ls /data", vec![volume("shop/db", "/data", false)]);
-    assert_eq!(other.script(&look, &image), Vec::<String>::new(), "clusters must not share volumes");
+    assert_eq!(
+        other.script(&look, &image),
+        Vec::<String>::new(),
+        "clusters must not share volumes"
+    );
     ground.assert_clean();
 }
 
@@ -78,7 +108,9 @@ fn local_files_are_mounted_as_a_folder_as_a_file_or_as_the_content_of_a_volume()
         fs::create_dir_all(root.join("content/inner")).expect("the disk works");
         fs::write(root.join("content/inner/page"), "welcome\n").expect("the disk works");
     });
-    let settings = layer(&ground, 3, |root| fs::write(root.join("content"), "mode=1\n").expect("the disk works"));
+    let settings = layer(&ground, 3, |root| {
+        fs::write(root.join("content"), "mode=1\n").expect("the disk works")
+    });
     image.layers.push(layer(&ground, 4, |root| {
         fs::create_dir(root.join("data")).expect("the disk works");
         fs::write(root.join("data/of-image"), "").expect("the disk works");
@@ -93,15 +125,24 @@ fn local_files_are_mounted_as_a_folder_as_a_file_or_as_the_content_of_a_volume()
         ]
     };
     let mut rig = ground.connect();
-    let script = "cat /site/inner/page; (echo x >/site/new) 2>/dev/null || echo refused; (echo x >/etc/fixed.conf) 2>/dev/null || echo refused; \
-                  cat /etc/app.conf; echo mode=2 >/etc/app.conf; cat /etc/app.conf; ls /data; stat -c %u:%g /data /data/inner/page; \
-                  echo changed >/data/inner/page";
-    let expected = ["welcome", "refused", "refused", "mode=1", "mode=2", "inner", "1000:1001", "1000:1001"];
+    let script = "cat /site/inner/page; (echo x >/site/new) 2>/dev/null || echo refused; (echo x \
+                  >/etc/fixed.conf) 2>/dev/null || echo refused; cat /etc/app.conf; echo mode=2 \
+                  >/etc/app.conf; cat /etc/app.conf; ls /data; stat -c %u:%g /data \
+                  /data/inner/page; echo changed >/data/inner/page";
+    let expected =
+        ["welcome", "refused", "refused", "mode=1", "mode=2", "inner", "1000:1001", "1000:1001"];
     assert_eq!(rig.script(&with_mounts(1, script, mounts()), &image), expected);
-    // The next container gets the original file, but the volume keeps the first container's changes.
+    // The next container gets the original file, but the volume keeps the first container's
+    // changes.
     let script = "cat /etc/app.conf /data/inner/page /site/inner/page";
-    assert_eq!(rig.script(&with_mounts(2, script, mounts()), &image), ["mode=1", "changed", "welcome"]);
-    let why = rig.try_start(&with_mounts(3, "ls", vec![local(Digest::new([9; 32]), None, "/x", true)]), &image);
+    assert_eq!(
+        rig.script(&with_mounts(2, script, mounts()), &image),
+        ["mode=1", "changed", "welcome"]
+    );
+    let why = rig.try_start(
+        &with_mounts(3, "ls", vec![local(Digest::new([9; 32]), None, "/x", true)]),
+        &image,
+    );
     assert!(why.as_ref().is_err_and(|why| why.contains("is not on this node")), "{why:?}");
     ground.assert_clean();
 }
@@ -111,22 +152,37 @@ fn no_link_in_an_image_leads_to_files_of_the_node() {
     let ground = Ground::new();
     let mut image = busybox(&ground);
     image.layers.push(layer(&ground, 2, |root| {
-        // A runner that followed these links would mount /proc at /p, and leave the kernel's settings there unprotected.
-        fs::create_dir_all(root.join("p")).and_then(|()| fs::create_dir_all(root.join("sys"))).expect("the disk works");
-        symlink("/p", root.join("sys/l")).and_then(|()| symlink("/sys/l", root.join("proc"))).expect("the disk works");
-        // These numbers cover the file descriptors that are open in the process that builds the container.
+        // A runner that followed these links would mount /proc at /p, and leave the kernel's
+        // settings there unprotected.
+        fs::create_dir_all(root.join("p"))
+            .and_then(|()| fs::create_dir_all(root.join("sys")))
+            .expect("the disk works");
+        symlink("/p", root.join("sys/l"))
+            .and_then(|()| symlink("/sys/l", root.join("proc")))
+            .expect("the disk works");
+        // These numbers cover the file descriptors that are open in the process that builds the
+        // container.
         for number in 3..32 {
-            symlink(format!("/proc/self/fd/{number}"), root.join(format!("c{number}"))).expect("the disk works");
+            symlink(format!("/proc/self/fd/{number}"), root.join(format!("c{number}")))
+                .expect("the disk works");
         }
-        fs::create_dir_all(root.join("run/inner")).and_then(|()| fs::create_dir_all(root.join("var"))).expect("the disk works");
+        fs::create_dir_all(root.join("run/inner"))
+            .and_then(|()| fs::create_dir_all(root.join("var")))
+            .expect("the disk works");
         symlink("/run", root.join("var/run")).expect("the disk works");
     }));
-    let mut mounts: Vec<Mount> = (3..32).map(|number| volume(&format!("shop/c{number}"), &format!("/c{number}"), false)).collect();
+    let mut mounts: Vec<Mount> = (3..32)
+        .map(|number| volume(&format!("shop/c{number}"), &format!("/c{number}"), false))
+        .collect();
     mounts.push(volume("shop/run", "/var/run", false));
-    let script = "ls /p | wc -l; ls -d /c*/* 2>/dev/null | wc -l; now=$(cat /proc/sys/vm/page-cluster); \
-                  (echo $now >/proc/sys/vm/page-cluster) 2>/dev/null || echo protected; ls /run";
+    let script = "ls /p | wc -l; ls -d /c*/* 2>/dev/null | wc -l; now=$(cat \
+                  /proc/sys/vm/page-cluster); (echo $now >/proc/sys/vm/page-cluster) 2>/dev/null \
+                  || echo protected; ls /run";
     let mut rig = ground.connect();
-    assert_eq!(rig.script(&with_mounts(1, script, mounts), &image), ["0", "0", "protected", "inner"]);
+    assert_eq!(
+        rig.script(&with_mounts(1, script, mounts), &image),
+        ["0", "0", "protected", "inner"]
+    );
     ground.assert_clean();
 }
 
@@ -137,8 +193,17 @@ fn a_container_that_mounts_the_nodes_etc_changes_no_file_there() {
     let etc = tempfile::tempdir().expect("a temporary folder");
     fs::write(etc.path().join("hosts"), "10.0.0.7 fileserver\n").expect("the disk works");
     let mut rig = ground.connect();
-    assert_eq!(rig.script(&with_mounts(1, "cat /etc/hosts", vec![folder(etc.path(), "/etc", false)]), &image), ["10.0.0.7 fileserver"]);
-    assert_eq!(fs::read_to_string(etc.path().join("hosts")).expect("the file exists"), "10.0.0.7 fileserver\n");
+    assert_eq!(
+        rig.script(
+            &with_mounts(1, "cat /etc/hosts", vec![folder(etc.path(), "/etc", false)]),
+            &image
+        ),
+        ["10.0.0.7 fileserver"]
+    );
+    assert_eq!(
+        fs::read_to_string(etc.path().join("hosts")).expect("the file exists"),
+        "10.0.0.7 fileserver\n"
+    );
     assert_eq!(fs::read_dir(etc.path()).expect("the folder exists").count(), 1);
     ground.assert_clean();
 }
@@ -149,7 +214,9 @@ fn the_runner_repeats_an_interrupted_copy_into_a_volume() {
     let mut image = busybox(&ground);
     image.layers.push(layer(&ground, 2, |root| {
         fs::create_dir(root.join("data")).expect("the disk works");
-        (0..3000).for_each(|file| fs::write(root.join(format!("data/{file}")), "x").expect("the disk works"));
+        (0..3000).for_each(|file| {
+            fs::write(root.join(format!("data/{file}")), "x").expect("the disk works")
+        });
     }));
     // Create the files that an interrupted copy would leave behind.
     let cut = ground.volumes().join("_/.db.new");
@@ -157,7 +224,10 @@ fn the_runner_repeats_an_interrupted_copy_into_a_volume() {
     fs::write(cut.join("part"), "old").expect("the disk works");
     let mut rig = ground.connect();
     let script = "ls /data | wc -l; cat /data/* | wc -c; test -e /data/part || echo clean";
-    assert_eq!(rig.script(&with_mounts(1, script, vec![volume("db", "/data", false)]), &image), ["3000", "3000", "clean"]);
+    assert_eq!(
+        rig.script(&with_mounts(1, script, vec![volume("db", "/data", false)]), &image),
+        ["3000", "3000", "clean"]
+    );
     assert!(!cut.exists());
     ground.assert_clean();
 }
@@ -167,11 +237,22 @@ fn a_task_counts_as_started_only_when_it_has_the_files_of_its_predecessor() {
     for ground in [Ground::new(), Ground::of_person()] {
         let image = busybox(&ground);
         let mut rig = ground.connect();
-        rig.script(&shell(1, "mkdir /data; echo rows >/data/table; chown -R app /data; chmod 700 /data"), &image);
-        let restarted = TaskOrder { follows: vec![(TaskNumber(1), HandOver::All)], ..shell(2, "cat /data/table") };
+        rig.script(
+            &shell(1, "mkdir /data; echo rows >/data/table; chown -R app /data; chmod 700 /data"),
+            &image,
+        );
+        let restarted = TaskOrder {
+            follows: vec![(TaskNumber(1), HandOver::All)],
+            ..shell(2, "cat /data/table")
+        };
         assert_eq!(rig.script(&restarted, &image), ["rows"]);
-        let mut updated = with_mounts(3, "cat /data/table; stat -c '%U %a' /data", vec![volume("db", "/data", false)]);
-        updated.spec.container.as_mut().expect("it has one").image_volumes = Some(ImageVolumes::At(vec!["/data".into()]));
+        let mut updated = with_mounts(
+            3,
+            "cat /data/table; stat -c '%U %a' /data",
+            vec![volume("db", "/data", false)],
+        );
+        updated.spec.container.as_mut().expect("it has one").image_volumes =
+            Some(ImageVolumes::At(vec!["/data".into()]));
         updated.follows = vec![(TaskNumber(2), HandOver::Volumes)];
         // This lock delays the copy. A daemon that connects meanwhile repeats its call.
         let before = fs::File::open(ground.tasks().join("2")).expect("the files are kept");
@@ -181,7 +262,10 @@ fn a_task_counts_as_started_only_when_it_has_the_files_of_its_predecessor() {
         assert_eq!(rig.event(), (3, TaskEvent::Building));
         drop(before);
         assert!(matches!(rig.event(), (3, TaskEvent::Up { .. })));
-        assert_eq!((rig.ended(), rig.output(3)), (ProcessExit::Code(0), vec!["rows".to_owned(), "app 700".to_owned()]));
+        assert_eq!(
+            (rig.ended(), rig.output(3)),
+            (ProcessExit::Code(0), vec!["rows".to_owned(), "app 700".to_owned()])
+        );
         ground.assert_clean();
     }
 }
@@ -201,7 +285,10 @@ fn other_tasks_start_and_stop_while_a_volume_is_filled() {
     assert_eq!(rig.stop(2, 9, 0), ProcessExit::Signal(9));
     drop(filling);
     let (number, event) = rig.event();
-    assert!(number == 1 && matches!(event, TaskEvent::Up { ready: false, .. }), "{number} {event:?}");
+    assert!(
+        number == 1 && matches!(event, TaskEvent::Up { ready: false, .. }),
+        "{number} {event:?}"
+    );
     rig.stop(1, 9, 0);
     ground.assert_clean();
 }
@@ -214,22 +301,30 @@ fn folders_of_the_node_are_attached_without_those_of_disco() {
     fs::create_dir_all(ground.path().join("data/keys")).expect("the disk works");
     fs::write(ground.path().join("data/keys/ca.key"), "secret").expect("the disk works");
     fs::write(ground.path().join("settings"), "mode=1\n").expect("the disk works");
-    // Mount three things: the test's top folder (which contains Disco's own folders), a single file, and a folder that does not exist yet.
+    // Mount three things: the test's top folder (which contains Disco's own folders), a single
+    // file, and a folder that does not exist yet.
     let new = ground.path().join("photos/2026");
     let mounts = vec![
         folder(ground.path(), "/all", true),
         folder(&ground.path().join("settings"), "/etc/settings", false),
         folder(&new, "/photos", false),
     ];
-    let script = "ls /all; find /all -name '*.key' -o -name runner.sock; cat /etc/settings; echo mode=2 >/etc/settings; touch /photos/a; \
-                  (echo x >/all/new) 2>/dev/null || echo refused";
+    let script = "ls /all; find /all -name '*.key' -o -name runner.sock; cat /etc/settings; echo \
+                  mode=2 >/etc/settings; touch /photos/a; (echo x >/all/new) 2>/dev/null || echo \
+                  refused";
     let output = rig.script(&with_mounts(1, script, mounts), &image);
     assert_eq!(output, ["data", "photos", "settings", "tasks", "mode=1", "refused"]);
-    assert_eq!(fs::read_to_string(ground.path().join("settings")).expect("the file exists"), "mode=2\n");
+    assert_eq!(
+        fs::read_to_string(ground.path().join("settings")).expect("the file exists"),
+        "mode=2\n"
+    );
     assert!(new.join("a").exists());
     // The runner also refuses a link that leads to one of Disco's folders.
     symlink(ground.tasks(), ground.path().join("link")).expect("the disk works");
-    let why = rig.try_start(&with_mounts(2, "ls /x", vec![folder(&ground.path().join("link/volumes"), "/x", true)]), &image);
+    let why = rig.try_start(
+        &with_mounts(2, "ls /x", vec![folder(&ground.path().join("link/volumes"), "/x", true)]),
+        &image,
+    );
     assert!(why.as_ref().is_err_and(|why| why.contains("no container can get it")), "{why:?}");
 }
 
@@ -239,7 +334,9 @@ fn a_read_only_image_has_places_to_write() {
     let mut image = busybox(&ground);
     image.volumes = vec!["/data".into()];
     let mut rig = ground.connect();
-    let script = "for path in / /data /run /tmp /dev/shm; do touch $path/a 2>/dev/null && echo $path; done; stat -c %a /run; df -k /dev/shm | tail -n1 | tr -s ' ' | cut -d' ' -f2";
+    let script = "for path in / /data /run /tmp /dev/shm; do touch $path/a 2>/dev/null && echo \
+                  $path; done; stat -c %a /run; df -k /dev/shm | tail -n1 | tr -s ' ' | cut -d' ' \
+                  -f2";
     let wanted = order(1, &["sh", "-c", script], |_, container| {
         (container.read_only, container.shm_bytes) = (true, Some(1 << 20));
         container.tmpfs = vec!["/run".into()];
@@ -254,9 +351,14 @@ fn a_folder_in_memory_can_be_inside_a_volume() {
     let ground = Ground::new();
     let image = busybox(&ground);
     let mut rig = ground.connect();
-    let wanted = order(1, &["sh", "-c", "touch /data/kept /data/cache/gone; ls /data/cache"], |_, container| {
-        (container.mounts, container.tmpfs) = (vec![volume("db", "/data", false)], vec!["/data/cache".into()]);
-    });
+    let wanted = order(
+        1,
+        &["sh", "-c", "touch /data/kept /data/cache/gone; ls /data/cache"],
+        |_, container| {
+            (container.mounts, container.tmpfs) =
+                (vec![volume("db", "/data", false)], vec!["/data/cache".into()]);
+        },
+    );
     assert_eq!(rig.script(&wanted, &image), ["gone"]);
     let data = ground.volumes().join("_/db");
     assert!(data.join("kept").exists() && !data.join("cache/gone").exists());

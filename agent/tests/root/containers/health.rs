@@ -1,4 +1,5 @@
-//! Tests that health checks run inside the container, with the container's files, environment variables and network.
+//! Tests that health checks run inside the container, with the container's files, environment
+//! variables and network.
 
 use crate::containers::rig::{Ground, Rig, busybox, order, shell};
 use disco_model::services::{
@@ -11,7 +12,8 @@ fn often(check: HealthCheck) -> Option<HealthSpec> {
     Some(HealthSpec { check: Some(check), every_ms: Some(200), ..HealthSpec::default() })
 }
 
-/// Waits for the next reported result of a check. Returns the reason if the check failed, and `None` if it passed.
+/// Waits for the next reported result of a check. Returns the reason if the check failed, and
+/// `None` if it passed.
 fn result(rig: &mut Rig) -> Option<String> {
     loop {
         match rig.event().1 {
@@ -27,7 +29,16 @@ fn until_passed(rig: &mut Rig) {
 }
 
 fn end(rig: &mut Rig, number: u64) {
-    rig.call(TaskCall::Stop { number: TaskNumber(number), signal: 9, timeout_ms: 0, failure: None, drains: false }, None);
+    rig.call(
+        TaskCall::Stop {
+            number: TaskNumber(number),
+            signal: 9,
+            timeout_ms: 0,
+            failure: None,
+            drains: false,
+        },
+        None,
+    );
     while !matches!(rig.event().1, TaskEvent::Ended(_)) {}
 }
 
@@ -44,8 +55,9 @@ fn the_check_of_an_image_runs_in_its_container_unless_the_service_turns_it_off()
     until_passed(&mut rig);
     end(&mut rig, 1);
 
-    let unchecked =
-        order(2, &["sleep", "1000"], |spec, _| spec.health = Some(HealthSpec { check: Some(HealthCheck::Off), ..HealthSpec::default() }));
+    let unchecked = order(2, &["sleep", "1000"], |spec, _| {
+        spec.health = Some(HealthSpec { check: Some(HealthCheck::Off), ..HealthSpec::default() })
+    });
     rig.call_start(&unchecked, &image);
     assert!(matches!(rig.event().1, TaskEvent::Up { ready: false, limits: None, .. }));
     end(&mut rig, 2);
@@ -57,7 +69,11 @@ fn ports_that_only_the_container_can_reach_are_checked() {
     let ground = Ground::new();
     let image = busybox(&ground);
     let mut rig = ground.connect();
-    let serve = ["sh", "-c", "mkdir /www; echo welcome >/www/index.html; exec httpd -f -p 127.0.0.1:81 -h /www"];
+    let serve = [
+        "sh",
+        "-c",
+        "mkdir /www; echo welcome >/www/index.html; exec httpd -f -p 127.0.0.1:81 -h /www",
+    ];
     let page = |path: &str| HealthCheck::Http(HttpCheck { port: 81, path: path.into() });
     for (number, check) in (1..).zip([page("/"), HealthCheck::Tcp(81)]) {
         rig.start(&order(number, &serve, |spec, _| spec.health = often(check)), &image);

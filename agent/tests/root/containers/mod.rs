@@ -1,5 +1,5 @@
-//! Tests containers with real processes. Also tests a node whose IP address changes. The tests need root, and fail on a machine that cannot
-//! run containers.
+//! Tests containers with real processes. Also tests a node whose IP address changes. The tests need
+//! root, and fail on a machine that cannot run containers.
 
 mod address;
 mod copies;
@@ -28,8 +28,12 @@ fn a_container_prints_ends_and_answers_at_its_port() {
     assert_eq!(rig.ended(), ProcessExit::Code(7));
     assert_eq!(rig.output(1), ["hello from web-1"]);
     let serve = "mkdir /www; echo welcome >/www/index.html; exec httpd -f -p $PORT -h /www";
-    let (_, ports) = rig.start(&order(2, &["sh", "-c", serve], |spec, _| spec.ports = vec![port(80, None, false)]), &image);
-    let page = format!("until busybox wget -q -O - http://{HOST}:{}/; do sleep 0.05; done", ports[&80]);
+    let (_, ports) = rig.start(
+        &order(2, &["sh", "-c", serve], |spec, _| spec.ports = vec![port(80, None, false)]),
+        &image,
+    );
+    let page =
+        format!("until busybox wget -q -O - http://{HOST}:{}/; do sleep 0.05; done", ports[&80]);
     assert_eq!(ground.network.text(&page), "welcome\n");
     rig.stop(2, 9, 0);
     ground.assert_clean();

@@ -1,4 +1,5 @@
-//! Helpers for tests of containers: a runner in a network of its own, busybox images, and functions that send messages to the runner.
+//! Helpers for tests of containers: a runner in a network of its own, busybox images, and functions
+//! that send messages to the runner.
 
 use disco_model::{
     base::{
@@ -56,23 +57,35 @@ pub struct Network {
 impl Network {
     pub fn new() -> Network {
         let script = "ip link set lo up && echo ready && exec cat >/dev/null";
-        let child = Command::new("unshare").args(["--net", "sh", "-c", script]).stdin(Stdio::piped()).stdout(Stdio::piped()).spawn();
+        let child = Command::new("unshare")
+            .args(["--net", "sh", "-c", script])
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .spawn();
         let mut child = child.expect("this test needs root");
         let mut line = String::new();
-        BufReader::new(child.stdout.take().expect("the output is piped")).read_line(&mut line).expect("the process prints a line");
+        BufReader::new(child.stdout.take().expect("the output is piped"))
+            .read_line(&mut line)
+            .expect("the process prints a line");
         assert_eq!(line, "ready\n", "this test needs root, and the programs `unshare` and `ip`");
         Network { process: child }
     }
 
-    /// The pid of a process in this network namespace. `ip` accepts this pid as a name for the namespace.
+    /// The pid of a process in this network namespace. `ip` accepts this pid as a name for the
+    /// namespace.
     pub fn id(&self) -> u32 {
         self.process.id()
     }
 
-    /// Runs a function in this network namespace. Sockets that the function creates stay in the namespace after it returns.
+    /// Runs a function in this network namespace. Sockets that the function creates stay in the
+    /// namespace after it returns.
     pub fn inside<T: Send>(&self, work: impl FnOnce() -> T + Send) -> T {
-        let namespace = File::open(format!("/proc/{}/ns/net", self.process.id())).expect("the process still runs");
-        let enter = || move_into_link_name_space(namespace.as_fd(), Some(LinkNameSpaceType::Network)).expect("this process is root");
+        let namespace = File::open(format!("/proc/{}/ns/net", self.process.id()))
+            .expect("the process still runs");
+        let enter = || {
+            move_into_link_name_space(namespace.as_fd(), Some(LinkNameSpaceType::Network))
+                .expect("this process is root")
+        };
         std::thread::scope(|scope| {
             let thread = scope.spawn(|| {
                 enter();
@@ -127,7 +140,10 @@ impl Person {
     pub fn new() -> Person {
         static NEXT: AtomicU64 = AtomicU64::new(1);
         let name = format!("disco-{}-{}", std::process::id(), NEXT.fetch_add(1, Ordering::Relaxed));
-        let made = Command::new("useradd").args(["--no-create-home", &name]).status().expect("this test needs the package passwd");
+        let made = Command::new("useradd")
+            .args(["--no-create-home", &name])
+            .status()
+            .expect("this test needs the package passwd");
         assert!(made.success(), "this test needs root");
         Person(name)
     }
@@ -140,7 +156,8 @@ impl Drop for Person {
     }
 }
 
-/// A node with its folder and its network. When this value is dropped, all processes of the node end, even if the test has failed.
+/// A node with its folder and its network. When this value is dropped, all processes of the node
+/// end, even if the test has failed.
 pub struct Ground {
     folder: tempfile::TempDir,
     pub network: Arc<Network>,
@@ -162,15 +179,23 @@ impl Ground {
 
     fn on(network: Arc<Network>, person: Option<Person>) -> Ground {
         static NEXT: AtomicU64 = AtomicU64::new(1);
-        let node = NodeId(u64::from(std::process::id()) << 32 | NEXT.fetch_add(1, Ordering::Relaxed));
-        Ground { folder: tempfile::tempdir().expect("a temporary folder"), network, node, person, volumes_device: None }
+        let node =
+            NodeId(u64::from(std::process::id()) << 32 | NEXT.fetch_add(1, Ordering::Relaxed));
+        Ground {
+            folder: tempfile::tempdir().expect("a temporary folder"),
+            network,
+            node,
+            person,
+            volumes_device: None,
+        }
     }
 
     /// A node that belongs to an ordinary user.
     pub fn of_person() -> Ground {
         let ground = Ground::on(Arc::new(Network::new()), Some(Person::new()));
         // Copy the program, because the user may lack access to the folder in which it was built.
-        fs::copy(env!("CARGO_BIN_EXE_discod"), ground.path().join("discod")).expect("the disk works");
+        fs::copy(env!("CARGO_BIN_EXE_discod"), ground.path().join("discod"))
+            .expect("the disk works");
         ground
     }
 
@@ -180,7 +205,9 @@ impl Ground {
             None => self.network.command(env!("CARGO_BIN_EXE_discod")),
             Some(Person(name)) => {
                 let mut command = self.network.command("setpriv");
-                command.args(["--reuid", name, "--regid", name, "--init-groups"]).arg(self.path().join("discod"));
+                command
+                    .args(["--reuid", name, "--regid", name, "--init-groups"])
+                    .arg(self.path().join("discod"));
                 command
             }
         };
@@ -211,7 +238,8 @@ impl Ground {
     }
 
     pub fn kill_runner(&self) {
-        if let Some(runner) = self.runner().and_then(|runner| runner.hold().expect("/proc exists")) {
+        if let Some(runner) = self.runner().and_then(|runner| runner.hold().expect("/proc exists"))
+        {
             runner.signal(SIGKILL).expect("this test started the process");
             assert!(runner.wait(BOUND).expect("the runner can be waited for"));
         }
@@ -229,17 +257,34 @@ impl Ground {
 
     /// Like `connect_as`, for a node of another cluster.
     pub fn connect_in(&self, cluster: ClusterId, host: &str) -> Rig {
-        if let Some(Person(name)) = self.person.as_ref().filter(|_| !self.tasks().join("runner.lock").exists()) {
-            let given = Command::new("chown").arg("--recursive").arg(format!("{name}:")).arg(self.path()).status();
+        if let Some(Person(name)) =
+            self.person.as_ref().filter(|_| !self.tasks().join("runner.lock").exists())
+        {
+            let given = Command::new("chown")
+                .arg("--recursive")
+                .arg(format!("{name}:"))
+                .arg(self.path())
+                .status();
             assert!(given.expect("the program starts").success());
         }
         let mut command = self.runner_command();
         command.args(["--node", &self.node.to_string(), "--folder"]).arg(self.tasks());
-        command.arg("--logs").arg(self.path().join("data/logs")).stdin(Stdio::null()).stdout(Stdio::null());
+        command
+            .arg("--logs")
+            .arg(self.path().join("data/logs"))
+            .stdin(Stdio::null())
+            .stdout(Stdio::null());
         assert!(command.status().expect("the process runs").success());
-        let stream = UnixStream::connect(self.tasks().join(disco_model::services::runner::SOCKET)).expect("the runner listens");
+        let stream = UnixStream::connect(self.tasks().join(disco_model::services::runner::SOCKET))
+            .expect("the runner listens");
         stream.set_read_timeout(Some(BOUND)).expect("the time limit is not zero");
-        let mut rig = Rig { stream, last: 0, logs: self.path().join("data/logs"), found: BTreeMap::new(), switch: None };
+        let mut rig = Rig {
+            stream,
+            last: 0,
+            logs: self.path().join("data/logs"),
+            found: BTreeMap::new(),
+            switch: None,
+        };
         let volumes_device = self.volumes_device.clone();
         rig.send(&Request::Hello(NodeInfo {
             node: self.node,
@@ -262,7 +307,8 @@ impl Ground {
         command: &[&str],
         terminal: Option<disco_model::services::runner::TerminalSize>,
     ) -> Result<(String, ProcessExit), String> {
-        let stream = UnixStream::connect(self.tasks().join(disco_model::services::runner::SOCKET)).expect("the runner listens");
+        let stream = UnixStream::connect(self.tasks().join(disco_model::services::runner::SOCKET))
+            .expect("the runner listens");
         stream.set_read_timeout(Some(BOUND)).expect("the time limit is not zero");
         let order = ExecOrder {
             signal: None,
@@ -278,11 +324,17 @@ impl Ground {
             frame::send(&mut stream, &ExecInput::End).await.expect("the runner listens");
             let mut text = Vec::new();
             loop {
-                match frame::receive::<ExecOutput>(&mut stream).await.expect("the node answers").expect("the node answers") {
+                match frame::receive::<ExecOutput>(&mut stream)
+                    .await
+                    .expect("the node answers")
+                    .expect("the node answers")
+                {
                     ExecOutput::Started => {}
                     ExecOutput::Refused(why) => return Err(why),
                     ExecOutput::Out(more) | ExecOutput::Err(more) => text.extend(more),
-                    ExecOutput::Ended(exit) => return Ok((String::from_utf8_lossy(&text).into_owned(), exit)),
+                    ExecOutput::Ended(exit) => {
+                        return Ok((String::from_utf8_lossy(&text).into_owned(), exit));
+                    }
                 }
             }
         })
@@ -290,20 +342,37 @@ impl Ground {
 
     /// Ends the node's runner and all its tasks, as `disco destroy` does.
     pub fn end(&self) {
-        let status = self.runner_command().arg("--end").arg(self.tasks()).status().expect("the process runs");
+        let status = self
+            .runner_command()
+            .arg("--end")
+            .arg(self.tasks())
+            .status()
+            .expect("the process runs");
         assert!(status.success() || std::thread::panicking());
     }
 
-    /// Panics if a task that has ended has left behind anything other than its record, its own files and its log.
+    /// Panics if a task that has ended has left behind anything other than its record, its own
+    /// files and its log.
     pub fn assert_ended(&self) {
         let left = || {
-            let mut left: Vec<String> = self.network.text("ip -o link; nft list tables").lines().map(str::to_owned).collect();
+            let mut left: Vec<String> = self
+                .network
+                .text("ip -o link; nft list tables")
+                .lines()
+                .map(str::to_owned)
+                .collect();
             left.retain(|line| line.contains("disco"));
-            left.extend(self.recorded().into_iter().filter_map(|task| task.cgroup).filter(|group| Path::new(group).exists()));
+            left.extend(
+                self.recorded()
+                    .into_iter()
+                    .filter_map(|task| task.cgroup)
+                    .filter(|group| Path::new(group).exists()),
+            );
             left
         };
         let mut last = Vec::new();
-        // Poll, because the kernel removes a network namespace only a moment after its last process has ended.
+        // Poll, because the kernel removes a network namespace only a moment after its last process
+        // has ended.
         until("the remains of the tasks to be removed", BOUND, || {
             let now = left();
             if now != last && !now.is_empty() {
@@ -314,7 +383,8 @@ impl Ground {
         });
     }
 
-    /// Like `assert_ended`, and then checks that a forgotten task leaves only its log. Earlier connections to the runner end.
+    /// Like `assert_ended`, and then checks that a forgotten task leaves only its log. Earlier
+    /// connections to the runner end.
     pub fn assert_clean(&self) {
         self.assert_ended();
         let mut rig = self.connect();
@@ -324,7 +394,9 @@ impl Ground {
             rig.call(TaskCall::Forget { number }, None);
         }
         for number in numbers {
-            until("the files of a task to be deleted", BOUND, || (!self.tasks().join(number.0.to_string()).exists()).then_some(()));
+            until("the files of a task to be deleted", BOUND, || {
+                (!self.tasks().join(number.0.to_string()).exists()).then_some(())
+            });
         }
     }
 }
@@ -348,17 +420,22 @@ pub struct Rig {
 
 impl Rig {
     fn send(&self, request: &Request) {
-        block_on(frame::send(&mut AssertAsync::new(&self.stream), request)).expect("the runner lives");
+        block_on(frame::send(&mut AssertAsync::new(&self.stream), request))
+            .expect("the runner lives");
     }
 
     fn receive(&self) -> Reply {
-        block_on(frame::receive(&mut AssertAsync::new(&self.stream))).expect("the runner lives").expect("the runner lives")
+        block_on(frame::receive(&mut AssertAsync::new(&self.stream)))
+            .expect("the runner lives")
+            .expect("the runner lives")
     }
 
     pub fn call(&mut self, call: TaskCall, image: Option<&ImageConfig>) {
-        // Mix the pid and this value's address into the call id, so that different connections to the same runner use different ids.
+        // Mix the pid and this value's address into the call id, so that different connections to
+        // the same runner use different ids.
         self.last += 1;
-        let id = self.last | u64::from(std::process::id()) << 32 | (self as *const Rig as u64) << 40;
+        let id =
+            self.last | u64::from(std::process::id()) << 32 | (self as *const Rig as u64) << 40;
         self.send(&Request::Call { id, call, image: image.cloned().map(Box::new) });
     }
 
@@ -376,13 +453,21 @@ impl Rig {
     pub fn call_start(&mut self, order: &TaskOrder, image: &ImageConfig) {
         let address = self.switch.as_ref().map(|_| address_of(order.number.0)).or(order.address);
         self.call(
-            TaskCall::Start { order: Box::new(TaskOrder { address, ..order.clone() }), restarts: 0, secrets: TaskSecrets::new() },
+            TaskCall::Start {
+                order: Box::new(TaskOrder { address, ..order.clone() }),
+                restarts: 0,
+                secrets: TaskSecrets::new(),
+            },
             Some(image),
         );
     }
 
     /// Starts a container. Returns the process id and the ports, or why it did not start.
-    pub fn try_start(&mut self, order: &TaskOrder, image: &ImageConfig) -> Result<(u32, BTreeMap<u16, u16>), String> {
+    pub fn try_start(
+        &mut self,
+        order: &TaskOrder,
+        image: &ImageConfig,
+    ) -> Result<(u32, BTreeMap<u16, u16>), String> {
         self.call_start(order, image);
         match self.event().1 {
             TaskEvent::Up { pid, ports, .. } => Ok((pid, ports)),
@@ -392,7 +477,8 @@ impl Rig {
     }
 
     pub fn start(&mut self, order: &TaskOrder, image: &ImageConfig) -> (u32, BTreeMap<u16, u16>) {
-        self.try_start(order, image).unwrap_or_else(|why| panic!("the container did not start: {why}"))
+        self.try_start(order, image)
+            .unwrap_or_else(|why| panic!("the container did not start: {why}"))
     }
 
     pub fn ended(&mut self) -> ProcessExit {
@@ -403,7 +489,16 @@ impl Rig {
     }
 
     pub fn stop(&mut self, number: u64, signal: u32, timeout_ms: u64) -> ProcessExit {
-        self.call(TaskCall::Stop { number: TaskNumber(number), signal, timeout_ms, failure: None, drains: false }, None);
+        self.call(
+            TaskCall::Stop {
+                number: TaskNumber(number),
+                signal,
+                timeout_ms,
+                failure: None,
+                drains: false,
+            },
+            None,
+        );
         self.ended()
     }
 
@@ -421,7 +516,10 @@ impl Rig {
     pub fn line(&self, number: u64, wanted: impl Fn(&str) -> bool) -> String {
         until("a line of the task", BOUND, || {
             let text = fs::read_to_string(self.log(number)).ok()?;
-            text.lines().filter(|_| text.ends_with('\n')).find(|line| wanted(line)).map(str::to_owned)
+            text.lines()
+                .filter(|_| text.ends_with('\n'))
+                .find(|line| wanted(line))
+                .map(str::to_owned)
         })
     }
 
@@ -460,19 +558,30 @@ pub fn busybox(ground: &Ground) -> ImageConfig {
             fs::create_dir(root.join(folder)).expect("the disk works");
         }
         fs::copy(testkit::image::busybox(), root.join("bin/busybox")).expect("the disk works");
-        let names = "sh cat echo env id ls mount mkdir touch chown chmod stat hostname sleep httpd wget nc ps grep kill readlink tty head su \
-                     mknod cut wc ping ip true rm udpsvd sed tr unshare df tail find stty";
+        let names = "sh cat echo env id ls mount mkdir touch chown chmod stat hostname sleep \
+                     httpd wget nc ps grep kill readlink tty head su mknod cut wc ping ip true rm \
+                     udpsvd sed tr unshare df tail find stty";
         for name in names.split_whitespace() {
             symlink("busybox", root.join("bin").join(name)).expect("the disk works");
         }
-        fs::set_permissions(root.join("tmp"), fs::Permissions::from_mode(0o1777)).expect("the disk works");
-        fs::write(root.join("etc/passwd"), "root:x:0:0:root:/root:/bin/sh\napp:x:1000:1000::/home/app:/bin/sh\n").expect("the disk works");
-        fs::write(root.join("etc/group"), "root:x:0:\napp:x:1000:\nextra:x:1001:app\n").expect("the disk works");
+        fs::set_permissions(root.join("tmp"), fs::Permissions::from_mode(0o1777))
+            .expect("the disk works");
+        fs::write(
+            root.join("etc/passwd"),
+            "root:x:0:0:root:/root:/bin/sh\napp:x:1000:1000::/home/app:/bin/sh\n",
+        )
+        .expect("the disk works");
+        fs::write(root.join("etc/group"), "root:x:0:\napp:x:1000:\nextra:x:1001:app\n")
+            .expect("the disk works");
     });
     ImageConfig { layers: vec![digest], command: words(&["sh"]), ..ImageConfig::default() }
 }
 
-pub fn order(number: u64, command: &[&str], change: impl FnOnce(&mut ServiceSpec, &mut ContainerSpec)) -> TaskOrder {
+pub fn order(
+    number: u64,
+    command: &[&str],
+    change: impl FnOnce(&mut ServiceSpec, &mut ContainerSpec),
+) -> TaskOrder {
     let mut container = ContainerSpec::new(Image { name: "busybox".into(), digest: None });
     let mut spec = ServiceSpec { command: words(command), ..ServiceSpec::default() };
     change(&mut spec, &mut container);

@@ -19,13 +19,22 @@ fn a_container_outlives_its_runner_with_its_port() {
     let image = busybox(&ground);
     let mut rig = ground.connect();
     let serve =
-        order(1, &["sh", "-c", "echo fine >/index.html; exec httpd -f -p 80 -h /"], |spec, _| spec.ports = vec![port(80, None, false)]);
+        order(1, &["sh", "-c", "echo fine >/index.html; exec httpd -f -p 80 -h /"], |spec, _| {
+            spec.ports = vec![port(80, None, false)]
+        });
     let (pid, ports) = rig.start(&serve, &image);
     rig.start(&shell(2, "sleep 0.3; exit 7"), &image);
     ground.kill_runner();
     let mut rig = ground.connect();
-    assert_eq!(rig.found[&1], TaskEvent::Up { pid, ports: ports.clone(), ready: true, limits: None, attachment: None });
-    let page = format!("until busybox wget -q -O - http://{}:{}/; do sleep 0.05; done", crate::containers::rig::HOST, ports[&80]);
+    assert_eq!(
+        rig.found[&1],
+        TaskEvent::Up { pid, ports: ports.clone(), ready: true, limits: None, attachment: None }
+    );
+    let page = format!(
+        "until busybox wget -q -O - http://{}:{}/; do sleep 0.05; done",
+        crate::containers::rig::HOST,
+        ports[&80]
+    );
     assert_eq!(ground.network.text(&page), "fine\n");
     if matches!(rig.found[&2], TaskEvent::Up { .. }) {
         assert!([ProcessExit::Code(7), ProcessExit::Unknown].contains(&rig.ended()));
@@ -66,16 +75,23 @@ fn runners_killed_during_many_starts_leave_nothing_unrecorded_and_nothing_behind
     const STARTS: u64 = 15;
     let ground = Ground::new();
     let mut image = busybox(&ground);
-    image.layers.push(layer(&ground, 2, |root| fs::create_dir(root.join("data")).expect("the disk works")));
+    image
+        .layers
+        .push(layer(&ground, 2, |root| fs::create_dir(root.join("data")).expect("the disk works")));
     let mut before = BTreeSet::new();
     for round in 0..10 {
         let mut rig = ground.connect();
         for number in 0..STARTS {
-            let volume =
-                Mount { source: MountSource::Volume(format!("v{round}-{number}")), path: "/data".into(), read_only: false, filling: None };
-            let wanted = order(1 + round * STARTS + number, &["sleep", "1000"], |spec, container| {
-                (container.mounts, spec.ports) = (vec![volume], vec![port(80, None, false)]);
-            });
+            let volume = Mount {
+                source: MountSource::Volume(format!("v{round}-{number}")),
+                path: "/data".into(),
+                read_only: false,
+                filling: None,
+            };
+            let wanted =
+                order(1 + round * STARTS + number, &["sleep", "1000"], |spec, container| {
+                    (container.mounts, spec.ports) = (vec![volume], vec![port(80, None, false)]);
+                });
             rig.call_start(&wanted, &image);
         }
         // Each round kills the runner a little later, so that a different start is interrupted.
@@ -83,9 +99,11 @@ fn runners_killed_during_many_starts_leave_nothing_unrecorded_and_nothing_behind
         std::thread::park_timeout(Duration::from_millis(3 * round));
         ground.kill_runner();
         let recorded = || ground.recorded().iter().map(|task| task.pid).collect::<BTreeSet<_>>();
-        // The runner may have been killed after it forked a process, but before it wrote the task's record. Such a process must exit
-        // without running the task's program.
-        until("all processes to be recorded", BOUND, || processes_of(&ground).is_subset(&recorded()).then_some(()));
+        // The runner may have been killed after it forked a process, but before it wrote the task's
+        // record. Such a process must exit without running the task's program.
+        until("all processes to be recorded", BOUND, || {
+            processes_of(&ground).is_subset(&recorded()).then_some(())
+        });
         let now = processes_of(&ground);
         assert!(before.is_subset(&now), "tasks were lost in round {round}: {before:?}, {now:?}");
         before = now;

@@ -25,7 +25,8 @@ pub enum Way {
 impl Way {
     pub fn connect(self, ground: &Ground, host: &str) -> Rig {
         let mut rig = ground.connect_as(host);
-        rig.switch = (self == Way::Switch).then(|| smol::block_on(hold(ground, host)).expect("the runner makes a switch"));
+        rig.switch = (self == Way::Switch)
+            .then(|| smol::block_on(hold(ground, host)).expect("the runner makes a switch"));
         rig
     }
 
@@ -40,20 +41,41 @@ impl Way {
 async fn hold(ground: &Ground, host: &str) -> io::Result<UnixStream> {
     let mut stream = Async::<UnixStream>::connect(ground.tasks().join(SOCKET)).await?;
     let own = Ipv4Address(address_of(0).range().0 + 1);
-    frame::send(&mut stream, &Request::Link(LinkRequest::Switch { own, host: host.into() })).await?;
+    frame::send(&mut stream, &Request::Link(LinkRequest::Switch { own, host: host.into() }))
+        .await?;
     assert_eq!(frame::receive(&mut stream).await?, Some(LinkAnswer::Switch { has_tun: true }));
     for _ in 0..5 {
         descriptor::receive(&stream).await?;
     }
     let member = |task: u64| {
-        let seat =
-            TaskAddress { task: TaskNumber(task), node: ground.node, address: address_of(task), is_direct: true, ..TaskAddress::default() };
-        (task.to_string(), NetworkService { blocks: vec![seat.address.block()], seats: vec![seat], ..NetworkService::default() })
+        let seat = TaskAddress {
+            task: TaskNumber(task),
+            node: ground.node,
+            address: address_of(task),
+            is_direct: true,
+            ..TaskAddress::default()
+        };
+        (
+            task.to_string(),
+            NetworkService {
+                blocks: vec![seat.address.block()],
+                seats: vec![seat],
+                ..NetworkService::default()
+            },
+        )
     };
-    let table = NetworkTable { own, members: (1..=3).map(member).collect(), ..NetworkTable::default() };
+    let table =
+        NetworkTable { own, members: (1..=3).map(member).collect(), ..NetworkTable::default() };
     frame::send(
         &mut stream,
-        &SwitchOrder { node: ground.node, table, proxied: [].into(), closed_ports: [].into(), nodes: Vec::new(), forwarded: vec![] },
+        &SwitchOrder {
+            node: ground.node,
+            table,
+            proxied: [].into(),
+            closed_ports: [].into(),
+            nodes: Vec::new(),
+            forwarded: vec![],
+        },
     )
     .await?;
     assert_eq!(frame::receive(&mut stream).await?, Some(LinkAnswer::Done));

@@ -24,7 +24,8 @@ pub struct Entry<'a> {
     pub size: Option<u64>,
 }
 
-pub const PLAIN: Entry<'static> = Entry { path: "", kind: FILE, to: "", mode: 0o644, owner: 0, content: b"", size: None };
+pub const PLAIN: Entry<'static> =
+    Entry { path: "", kind: FILE, to: "", mode: 0o644, owner: 0, content: b"", size: None };
 
 #[derive(Clone, Default)]
 pub struct Archive(pub Vec<u8>);
@@ -34,8 +35,19 @@ impl Archive {
         let mut header = [0; 512];
         let mut put = |at: usize, bytes: &[u8]| header[at..at + bytes.len()].copy_from_slice(bytes);
         put(0, &entry.path.as_bytes()[..entry.path.len().min(100)]);
-        put(100, format!("{:07o}\0{:07o}\0{:07o}\0", entry.mode, entry.owner, entry.owner).as_bytes());
-        put(124, format!("{:011o}\0{:011o}\0", entry.size.unwrap_or(entry.content.len() as u64), 1_600_000_000).as_bytes());
+        put(
+            100,
+            format!("{:07o}\0{:07o}\0{:07o}\0", entry.mode, entry.owner, entry.owner).as_bytes(),
+        );
+        put(
+            124,
+            format!(
+                "{:011o}\0{:011o}\0",
+                entry.size.unwrap_or(entry.content.len() as u64),
+                1_600_000_000
+            )
+            .as_bytes(),
+        );
         put(148, b"        ");
         put(156, &[entry.kind]);
         put(157, &entry.to.as_bytes()[..entry.to.len().min(100)]);
@@ -68,7 +80,9 @@ impl Archive {
     pub fn with(self, attributes: &[(&str, &str)]) -> Archive {
         let record = |(name, value): &(&str, &str)| {
             let rest = name.len() + value.len() + 3;
-            let length = (1..9).map(|digits| rest + digits).find(|length| length.to_string().len() + rest == *length);
+            let length = (1..9)
+                .map(|digits| rest + digits)
+                .find(|length| length.to_string().len() + rest == *length);
             format!("{} {name}={value}\n", length.expect("the length is short"))
         };
         let text: String = attributes.iter().map(record).collect();

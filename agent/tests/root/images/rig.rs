@@ -40,18 +40,29 @@ impl Rig {
     pub fn trusting(authorities: Option<PathBuf>) -> Rig {
         let folder = tempfile::tempdir().expect("a temporary folder");
         let program = env!("CARGO_BIN_EXE_discod").into();
-        let setting =
-            ImageSettings { folder: folder.path().join("images"), program, authorities, patience: Some(PATIENCE), mirrors: Vec::new() };
+        let setting = ImageSettings {
+            folder: folder.path().join("images"),
+            program,
+            authorities,
+            patience: Some(PATIENCE),
+            mirrors: Vec::new(),
+        };
         Rig { images: Images::open(setting).expect("the disk works"), folder }
     }
 
-    /// A node whose downloads have only these environment variables, given as `NAME=VALUE NAME=VALUE`.
+    /// A node whose downloads have only these environment variables, given as
+    /// `NAME=VALUE NAME=VALUE`.
     pub fn with_environment(variables: &str, authorities: PathBuf, mirrors: Vec<String>) -> Rig {
         let folder = tempfile::tempdir().expect("a temporary folder");
         let program = folder.path().join("discod");
-        // A shell writes the program: a file that this process has open while another test forks cannot be executed.
-        let script = format!("#!/bin/sh\nexec env -i {variables} {} \"$@\"", env!("CARGO_BIN_EXE_discod"));
-        let written = Command::new("sh").args(["-c", r#"echo "$0" >"$1" && chmod +x "$1""#, &script]).arg(&program).status();
+        // A shell writes the program: a file that this process has open while another test forks
+        // cannot be executed.
+        let script =
+            format!("#!/bin/sh\nexec env -i {variables} {} \"$@\"", env!("CARGO_BIN_EXE_discod"));
+        let written = Command::new("sh")
+            .args(["-c", r#"echo "$0" >"$1" && chmod +x "$1""#, &script])
+            .arg(&program)
+            .status();
         assert!(written.expect("sh runs").success());
         let setting = ImageSettings {
             folder: folder.path().join("images"),
@@ -71,7 +82,13 @@ impl Rig {
     pub fn runner(&self) -> PathBuf {
         let folder = self.path().join("tasks");
         let mut command = Command::new(env!("CARGO_BIN_EXE_discod"));
-        command.arg("runner").arg("--folder").arg(&folder).arg("--logs").arg(self.path().join("logs")).args(["--node", "00000000000000c1"]);
+        command
+            .arg("runner")
+            .arg("--folder")
+            .arg(&folder)
+            .arg("--logs")
+            .arg(self.path().join("logs"))
+            .args(["--node", "00000000000000c1"]);
         command.stdout(Stdio::null());
         assert!(command.status().expect("discod runs").success());
         folder.join(disco_model::services::runner::SOCKET)
@@ -79,15 +96,29 @@ impl Rig {
 
     /// Returns the pids of the test's child processes that are fetching images.
     pub fn children(&self) -> Vec<u32> {
-        processes(|about| about.contains("discod\0__fetch\0") && about.ends_with(&format!("\n{}", std::process::id())))
+        processes(|about| {
+            about.contains("discod\0__fetch\0")
+                && about.ends_with(&format!("\n{}", std::process::id()))
+        })
     }
 
-    /// Sends a layer to the runner as the daemon does, but stops after `most` bytes. `digest` is the digest of the uncompressed layer.
-    pub fn unpack(&self, packed: &[u8], digest: Digest, below: &[Digest], most: usize) -> Result<(), String> {
+    /// Sends a layer to the runner as the daemon does, but stops after `most` bytes. `digest` is
+    /// the digest of the uncompressed layer.
+    pub fn unpack(
+        &self,
+        packed: &[u8],
+        digest: Digest,
+        below: &[Digest],
+        most: usize,
+    ) -> Result<(), String> {
         let socket = self.runner();
         let answer = block_on(async {
             let mut stream = Async::<UnixStream>::connect(&socket).await?;
-            frame::send(&mut stream, &Request::Layer { digest, bytes: packed.len() as u64, below: below.to_vec() }).await?;
+            frame::send(
+                &mut stream,
+                &Request::Layer { digest, bytes: packed.len() as u64, below: below.to_vec() },
+            )
+            .await?;
             // This fails if the runner refuses the layer early.
             let _ = stream.write_all(&packed[..packed.len().min(most)]).await;
             if most < packed.len() {
@@ -106,7 +137,8 @@ impl Rig {
     pub fn hang(&self, packed: &[u8], digest: Digest, most: usize) -> Async<UnixStream> {
         let socket = self.runner();
         block_on(async {
-            let mut stream = Async::<UnixStream>::connect(&socket).await.expect("the runner listens");
+            let mut stream =
+                Async::<UnixStream>::connect(&socket).await.expect("the runner listens");
             let request = Request::Layer { digest, bytes: packed.len() as u64, below: Vec::new() };
             frame::send(&mut stream, &request).await.expect("the runner listens");
             stream.write_all(&packed[..most]).await.expect("the runner accepts the data");
@@ -118,8 +150,14 @@ impl Rig {
     pub fn age_images(&self) {
         let then = SystemTime::now() - Duration::from_secs(7_200);
         for folder in ["blobs", "records"] {
-            for entry in fs::read_dir(self.path().join("images").join(folder)).expect("the folder exists").flatten() {
-                let file = fs::OpenOptions::new().append(true).open(entry.path()).expect("the file exists");
+            for entry in fs::read_dir(self.path().join("images").join(folder))
+                .expect("the folder exists")
+                .flatten()
+            {
+                let file = fs::OpenOptions::new()
+                    .append(true)
+                    .open(entry.path())
+                    .expect("the file exists");
                 file.set_modified(then).expect("this test made the file");
             }
         }
@@ -127,8 +165,14 @@ impl Rig {
 
     /// Lists the folder that holds the layers. Leaves out names that end with `.unsynced`.
     pub fn layers(&self) -> BTreeSet<String> {
-        let entries = fs::read_dir(self.path().join("tasks").join(layers::FOLDER)).into_iter().flatten().flatten();
-        entries.map(|entry| entry.file_name().to_string_lossy().into_owned()).filter(|name| !name.ends_with(".unsynced")).collect()
+        let entries = fs::read_dir(self.path().join("tasks").join(layers::FOLDER))
+            .into_iter()
+            .flatten()
+            .flatten();
+        entries
+            .map(|entry| entry.file_name().to_string_lossy().into_owned())
+            .filter(|name| !name.ends_with(".unsynced"))
+            .collect()
     }
 
     /// The folder of an unpacked layer.
@@ -153,8 +197,8 @@ pub fn block_on<T>(work: impl Future<Output = T>) -> T {
     testkit::daemon::block_on(async |_| work.await)
 }
 
-/// Returns the running processes for which `wanted` is true. `wanted` receives a string that consists of the process's command line, a line
-/// break and the parent's process id.
+/// Returns the running processes for which `wanted` is true. `wanted` receives a string that
+/// consists of the process's command line, a line break and the parent's process id.
 pub fn processes(wanted: impl Fn(&str) -> bool) -> Vec<u32> {
     let about = |pid: &u32| {
         let command = fs::read(format!("/proc/{pid}/cmdline")).ok()?;

@@ -1,4 +1,5 @@
-//! Tests importing images from archives, and the handling of images that are damaged or no longer needed.
+//! Tests importing images from archives, and the handling of images that are damaged or no longer
+//! needed.
 
 use crate::images::{
     archive::{Archive, Entry, PLAIN, gzip},
@@ -21,48 +22,67 @@ fn import(rig: &Rig, archive: &[u8], name: Option<&str>) -> Result<Digest, Strin
 #[test]
 fn an_image_comes_from_an_archive_of_any_common_program() {
     let layer = Archive::default().file("a", "a").end();
-    // The image lists the same layer twice. The node must use the layer only once, because overlayfs refuses a folder that is listed twice.
+    // The image lists the same layer twice. The node must use the layer only once, because
+    // overlayfs refuses a folder that is listed twice.
     let settings = config(&[layer.clone(), layer.clone()], json!({ "Cmd": ["a"] })).to_string();
     let rig = Rig::new();
 
-    // An archive in the format of Docker before version 25: a repeated layer is a symlink, and manifest.json comes last.
+    // An archive in the format of Docker before version 25: a repeated layer is a symlink, and
+    // manifest.json comes last.
     let list = json!([{ "Config": "c.json", "RepoTags": ["app:1"], "Layers": ["one/layer.tar", "two/layer.tar"] }]).to_string();
     let archive = Archive::default()
         .folder("one/", 0o755, 0)
         .add(Entry { path: "one/layer.tar", content: &layer, ..PLAIN })
         .link("two/layer.tar", "../one/layer.tar")
         .file("c.json", &settings);
-    let old = import(&rig, &archive.clone().file("manifest.json", &list).end(), None).expect("the archive is complete");
-    let known = block_on(rig.images.fetch(&image("app:1".into(), old), None, |_| {})).expect("an image from an archive needs no registry");
+    let old = import(&rig, &archive.clone().file("manifest.json", &list).end(), None)
+        .expect("the archive is complete");
+    let known = block_on(rig.images.fetch(&image("app:1".into(), old), None, |_| {}))
+        .expect("an image from an archive needs no registry");
     assert_eq!((known.command, known.layers), (vec!["a".to_owned()], vec![digest(&layer)]));
     block_on(rig.images.unpack(old, &rig.runner(), |_| {})).expect("the runner accepts the image");
-    assert_eq!(fs::read(rig.layer(&digest(&layer)).join("a")).expect("the layer was unpacked"), b"a");
+    assert_eq!(
+        fs::read(rig.layer(&digest(&layer)).join("a")).expect("the layer was unpacked"),
+        b"a"
+    );
 
     // An OCI layout with two images, compressed as a whole.
     let mut archive = Archive::default();
     let mut add = |blob: &[u8]| -> Value {
         let name = digest(blob);
-        archive = std::mem::take(&mut archive).add(Entry { path: &format!("blobs/sha256/{}", name.hex()), content: blob, ..PLAIN });
+        archive = std::mem::take(&mut archive).add(Entry {
+            path: &format!("blobs/sha256/{}", name.hex()),
+            content: blob,
+            ..PLAIN
+        });
         json!({ "digest": name.to_string(), "size": blob.len() })
     };
     let packed = add(&gzip(&layer));
     let mut images = Vec::new();
     for command in ["one", "two"] {
-        let settings = add(config(std::slice::from_ref(&layer), json!({ "Cmd": [command] })).to_string().as_bytes());
-        let mut described = add(json!({ "config": settings, "layers": [packed] }).to_string().as_bytes());
-        described["annotations"] = json!({ "io.containerd.image.name": format!("docker.io/library/{command}:latest") });
+        let settings = add(config(std::slice::from_ref(&layer), json!({ "Cmd": [command] }))
+            .to_string()
+            .as_bytes());
+        let mut described =
+            add(json!({ "config": settings, "layers": [packed] }).to_string().as_bytes());
+        described["annotations"] =
+            json!({ "io.containerd.image.name": format!("docker.io/library/{command}:latest") });
         images.push(described);
     }
-    let archive = gzip(&archive.file("index.json", &json!({ "manifests": images }).to_string()).end());
-    let why = import(&rig, &archive, None).expect_err("the archive has two images, so the caller must name one");
+    let archive =
+        gzip(&archive.file("index.json", &json!({ "manifests": images }).to_string()).end());
+    let why = import(&rig, &archive, None)
+        .expect_err("the archive has two images, so the caller must name one");
     assert!(why.contains("has 2 images") && why.contains("docker.io/library/two:latest"), "{why}");
     let two = import(&rig, &archive, Some("two")).expect("the archive has the image");
     assert_eq!(block_on(rig.images.config(two)).expect("the image is complete").command, ["two"]);
 
     let lacking = Archive::default().file("c.json", &settings).file("manifest.json", &list).end();
-    for (archive, words) in
-        [(lacking, "lacks one/layer.tar"), (Archive::default().file("x", "").end(), "docker save"), (b"text".to_vec(), "cannot read")]
-    {
+    for (archive, words) in [
+        (lacking, "lacks one/layer.tar"),
+        (Archive::default().file("x", "").end(), "docker save"),
+        (b"text".to_vec(), "cannot read"),
+    ] {
         let why = import(&rig, &archive, None).expect_err(words);
         assert!(why.contains(words), "{why}");
     }
@@ -80,9 +100,15 @@ fn a_damaged_layer_is_fetched_again_and_what_no_image_needs_is_deleted() {
     let images = [push("one", one), push("two", two)];
     let digests = [0, 1].map(|index: usize| images[index].digest.expect("the image was pushed"));
     let rig = Rig::new();
-    let blob = |layer: &Vec<u8>| -> PathBuf { rig.path().join("images/blobs").join(digest(&gzip(layer)).hex()) };
-    let fetch = |index: usize| block_on(rig.images.fetch(&images[index], None, |_| {})).map(drop).map_err(String::from);
-    let unpack = |index: usize| block_on(rig.images.unpack(digests[index], &rig.runner(), |_| {})).map_err(String::from);
+    let blob = |layer: &Vec<u8>| -> PathBuf {
+        rig.path().join("images/blobs").join(digest(&gzip(layer)).hex())
+    };
+    let fetch = |index: usize| {
+        block_on(rig.images.fetch(&images[index], None, |_| {})).map(drop).map_err(String::from)
+    };
+    let unpack = |index: usize| {
+        block_on(rig.images.unpack(digests[index], &rig.runner(), |_| {})).map_err(String::from)
+    };
 
     fetch(0).expect("the registry has the image");
     let length = fs::metadata(blob(one)).expect("the image was fetched").len();
@@ -92,20 +118,28 @@ fn a_damaged_layer_is_fetched_again_and_what_no_image_needs_is_deleted() {
     for index in [0, 1] {
         fetch(index).and_then(|()| unpack(index)).expect("the image is fetched again");
     }
-    let unpacked = || layers.each_ref().map(|layer| (blob(layer).exists(), rig.layer(&digest(layer)).exists()));
-    block_on(rig.images.keep(Vec::new(), Vec::new(), CleanUp::Routine, Some(&rig.runner()))).expect("the disk works");
+    let unpacked = || {
+        layers.each_ref().map(|layer| (blob(layer).exists(), rig.layer(&digest(layer)).exists()))
+    };
+    block_on(rig.images.keep(Vec::new(), Vec::new(), CleanUp::Routine, Some(&rig.runner())))
+        .expect("the disk works");
     assert_eq!(unpacked(), [(true, true); 3], "new files must not be deleted");
     rig.age_images();
     // Create this file to simulate another process that is still writing the record.
-    let unfinished = rig.path().join("images/records").join(digests[0].hex()).with_extension("unfinished");
+    let unfinished =
+        rig.path().join("images/records").join(digests[0].hex()).with_extension("unfinished");
     fs::write(&unfinished, "").expect("the disk works");
-    block_on(rig.images.keep(vec![digests[1]], Vec::new(), CleanUp::Routine, Some(&rig.runner()))).expect("the disk works");
+    block_on(rig.images.keep(vec![digests[1]], Vec::new(), CleanUp::Routine, Some(&rig.runner())))
+        .expect("the disk works");
     assert_eq!(unpacked(), [(true, true), (false, false), (true, true)]);
     fs::remove_file(&unfinished).expect("the file was not deleted");
     assert_eq!(block_on(rig.images.config(digests[0])), None);
     assert!(block_on(rig.images.config(digests[1])).is_some());
-    block_on(rig.images.keep(Vec::new(), Vec::new(), CleanUp::Routine, Some(&rig.runner()))).expect("the disk works");
-    let left = ["blobs", "records"].map(|folder| fs::read_dir(rig.path().join("images").join(folder)).expect("the folder exists").count());
+    block_on(rig.images.keep(Vec::new(), Vec::new(), CleanUp::Routine, Some(&rig.runner())))
+        .expect("the disk works");
+    let left = ["blobs", "records"].map(|folder| {
+        fs::read_dir(rig.path().join("images").join(folder)).expect("the folder exists").count()
+    });
     assert_eq!((left, rig.layers().len()), ([0, 0], 0));
 }
 
@@ -116,8 +150,10 @@ fn a_layer_that_a_power_cut_may_have_damaged_is_not_used() {
     let boot = fs::read_to_string("/proc/sys/kernel/random/boot_id").expect("Linux has a boot id");
     for (layer, boot) in [(damaged, "an-earlier-boot"), (whole, boot.trim())] {
         fs::create_dir_all(rig.layer(&layer)).expect("the disk works");
-        fs::write(rig.layer(&layer).with_extension(format!("{boot}.unsynced")), "").expect("the disk works");
+        fs::write(rig.layer(&layer).with_extension(format!("{boot}.unsynced")), "")
+            .expect("the disk works");
     }
-    rig.unpack(&Archive::default().end(), digest(&Archive::default().end()), &[], usize::MAX).expect("the runner answers");
+    rig.unpack(&Archive::default().end(), digest(&Archive::default().end()), &[], usize::MAX)
+        .expect("the runner answers");
     assert_eq!((rig.layer(&damaged).exists(), rig.layer(&whole).exists()), (false, true));
 }

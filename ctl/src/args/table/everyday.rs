@@ -118,7 +118,9 @@ pub(super) const QUIET_PULL: Flag = switch("quiet-pull", "accepted: only a termi
 const QUIET: Flag = Flag { short: Some('q'), ..switch("quiet", "accepted") };
 
 fn up(w: &ParsedArguments) -> Result<UpArgs, Failure> {
-    let seconds = |text: &str| text.parse().map_err(|_| Failure::error(format!("`{text}` is not a number of seconds")));
+    let seconds = |text: &str| {
+        text.parse().map_err(|_| Failure::error(format!("`{text}` is not a number of seconds")))
+    };
     let up = UpArgs {
         files: typed_files(w, None),
         services: w.rest(0),
@@ -132,34 +134,61 @@ fn up(w: &ParsedArguments) -> Result<UpArgs, Failure> {
         scale: w.values("scale").iter().map(|word| count(word)).collect::<Result<_, _>>()?,
         exit_code_from: w.value("exit-code-from").map(str::to_owned),
         aborts: w.switch("abort-on-container-exit"),
-        timeout: w.value("wait-timeout").map(seconds).transpose()?.filter(|seconds| *seconds > 0).map(Duration::from_secs),
+        timeout: w
+            .value("wait-timeout")
+            .map(seconds)
+            .transpose()?
+            .filter(|seconds| *seconds > 0)
+            .map(Duration::from_secs),
         watches: w.switch("watch"),
     };
-    if [up.detach, up.watches, up.aborts || up.exit_code_from.is_some()].iter().filter(|is_set| **is_set).count() > 1 {
-        return Err(Failure::error("--detach, --watch and waiting for a service's end exclude each other").hint("leave all but one out"));
+    if [up.detach, up.watches, up.aborts || up.exit_code_from.is_some()]
+        .iter()
+        .filter(|is_set| **is_set)
+        .count()
+        > 1
+    {
+        return Err(Failure::error(
+            "--detach, --watch and waiting for a service's end exclude each other",
+        )
+        .hint("leave all but one out"));
     }
     Ok(up)
 }
 
 /// Reads a word like `web=3`.
 pub(super) fn count(word: &str) -> Result<(String, u32), Failure> {
-    let read = word.split_once('=').and_then(|(name, count)| Some((name.to_owned(), count.parse().ok()?)));
-    read.ok_or_else(|| Failure::error(format!("`{word}` is not a number of tasks")).hint("write it as web=3"))
+    let read =
+        word.split_once('=').and_then(|(name, count)| Some((name.to_owned(), count.parse().ok()?)));
+    read.ok_or_else(|| {
+        Failure::error(format!("`{word}` is not a number of tasks")).hint("write it as web=3")
+    })
 }
 
-/// Reads words like `NAME=VALUE`. A name alone takes its value from the environment, and is left out if that has none.
+/// Reads words like `NAME=VALUE`. A name alone takes its value from the environment, and is left
+/// out if that has none.
 pub(super) fn variables(words: &[String]) -> BTreeMap<String, String> {
     let pair = |word: &String| {
-        word.split_once('=').map(|(name, value)| (name.into(), value.into())).or_else(|| Some((word.clone(), std::env::var(word).ok()?)))
+        word.split_once('=')
+            .map(|(name, value)| (name.into(), value.into()))
+            .or_else(|| Some((word.clone(), std::env::var(word).ok()?)))
     };
     words.iter().filter_map(pair).collect()
 }
 
 fn signal(text: &str) -> Result<u32, Failure> {
     let name = text.to_ascii_uppercase();
-    let named = STOP_SIGNALS.iter().find(|(known, _)| known.trim_start_matches("SIG") == name.trim_start_matches("SIG"));
-    let number = named.map(|(_, number)| *number).or(text.parse().ok()).filter(|number| (1..=64).contains(number));
-    number.ok_or_else(|| Failure::error(format!("`{text}` is not a signal")).hint("give its number, or a name like HUP"))
+    let named = STOP_SIGNALS
+        .iter()
+        .find(|(known, _)| known.trim_start_matches("SIG") == name.trim_start_matches("SIG"));
+    let number = named
+        .map(|(_, number)| *number)
+        .or(text.parse().ok())
+        .filter(|number| (1..=64).contains(number));
+    number.ok_or_else(|| {
+        Failure::error(format!("`{text}` is not a signal"))
+            .hint("give its number, or a name like HUP")
+    })
 }
 
 pub const SPECS: &[Spec] = &[
@@ -167,7 +196,10 @@ pub const SPECS: &[Spec] = &[
         words: &["up"],
         operands: &[SERVICES],
         flags: &[
-            Flag { short: Some('d'), ..switch("detach", "end when the services run, instead of following their logs") },
+            Flag {
+                short: Some('d'),
+                ..switch("detach", "end when the services run, instead of following their logs")
+            },
             FILE,
             ENV_FILE,
             PROFILE,
@@ -181,17 +213,24 @@ pub const SPECS: &[Spec] = &[
                 ..valued("pull", "WHEN", "other than always: running services keep their images")
             },
             valued("scale", "SERVICE=N...", "this number of tasks, until the next `up`"),
-            valued("exit-code-from", "SERVICE", "follow the logs until this service ends, stop all, and end with its exit code"),
+            valued(
+                "exit-code-from",
+                "SERVICE",
+                "follow the logs until this service ends, stop all, and end with its exit code",
+            ),
             switch("abort-on-container-exit", "the same for the first service that ends"),
             Flag { short: Some('w'), ..switch("watch", "send each edit to the services") },
-            switch("build", "forget the --build-arg of `disco build`; an image is built whenever its source has changed"),
+            switch(
+                "build",
+                "forget the --build-arg of `disco build`; an image is built whenever its source \
+                 has changed",
+            ),
             switch("remove-orphans", "remove the services that the Compose file no longer has"),
             QUIET_PULL,
             NO_COLOR,
         ],
         summary: "run this folder's services, and start a node if needed",
-        about:
-            "In a folder with only a Compose file, writes a cluster.js, and runs it as a project on this machine's node. In a folder with
+        about: "In a folder with only a Compose file, writes a cluster.js, and runs it as a project on this machine's node. In a folder with
 a client.js, creates that cluster if there is none. Then works like `disco apply`, but without a question if it only adds or updates
 services, and loses no data. With SERVICE, all others stay as they are. On a terminal it then follows the logs. Ctrl-C leaves the
 services running.",
@@ -203,13 +242,24 @@ services running.",
         flags: &[YES],
         summary: "the same as `up --watch`",
         about: "",
-        parse: |w| Ok(Command::Up(UpArgs { services: w.rest(0), yes: w.switch("yes"), watches: true, ..UpArgs::default() })),
+        parse: |w| {
+            Ok(Command::Up(UpArgs {
+                services: w.rest(0),
+                yes: w.switch("yes"),
+                watches: true,
+                ..UpArgs::default()
+            }))
+        },
     },
     Spec {
         words: &["build"],
         operands: &[SERVICES],
         flags: &[
-            valued("build-arg", "NAME=VALUE...", "set an argument, until the next `build` or `up --build`"),
+            valued(
+                "build-arg",
+                "NAME=VALUE...",
+                "set an argument, until the next `build` or `up --build`",
+            ),
             switch("no-cache", "run each step again"),
             switch("pull", "look for newer base images"),
             QUIET,
@@ -221,7 +271,13 @@ services running.",
             let no_cache = w.switch("no-cache");
             let pull = w.switch("pull");
             let yes = w.switch("yes");
-            Ok(Command::Build(BuildArgs { services: w.rest(0), arguments: variables(w.values("build-arg")), no_cache, pull, yes }))
+            Ok(Command::Build(BuildArgs {
+                services: w.rest(0),
+                arguments: variables(w.values("build-arg")),
+                no_cache,
+                pull,
+                yes,
+            }))
         },
     },
     Spec {
@@ -239,8 +295,15 @@ services running.",
         summary: "check the Compose files, and print them as one",
         about: "Variables are replaced, so the output may contain passwords. It needs no cluster.",
         parse: |w| {
-            let section = ["services", "volumes", "networks"].into_iter().find(|section| w.switch(section)).map(ConfigOutput::Names);
-            let others = [("quiet", ConfigOutput::Nothing), ("images", ConfigOutput::Images), ("profiles", ConfigOutput::Profiles)];
+            let section = ["services", "volumes", "networks"]
+                .into_iter()
+                .find(|section| w.switch(section))
+                .map(ConfigOutput::Names);
+            let others = [
+                ("quiet", ConfigOutput::Nothing),
+                ("images", ConfigOutput::Images),
+                ("profiles", ConfigOutput::Profiles),
+            ];
             let other = others.into_iter().find(|(flag, _)| w.switch(flag)).map(|(_, wish)| wish);
             Ok(Command::Config(other.or(section).unwrap_or(if w.value("format") == Some("json") {
                 ConfigOutput::Json
@@ -255,26 +318,42 @@ services running.",
         flags: &[
             Flag { short: Some('f'), ..switch("force", "do not ask") },
             Flag { short: Some('s'), ..switch("stop", "also remove running services") },
-            Flag { short: Some('v'), ..switch("volumes", "accepted: only `down -v` removes volumes") },
+            Flag {
+                short: Some('v'),
+                ..switch("volumes", "accepted: only `down -v` removes volumes")
+            },
         ],
         summary: "remove stopped and ended services",
         about: "",
-        parse: |w| Ok(Command::Everyday(EverydayCommand::Rm { services: w.rest(0), stops: w.switch("stop"), yes: w.switch("force") })),
+        parse: |w| {
+            Ok(Command::Everyday(EverydayCommand::Rm {
+                services: w.rest(0),
+                stops: w.switch("stop"),
+                yes: w.switch("force"),
+            }))
+        },
     },
     Spec {
         words: &["kill"],
         operands: &[SERVICES],
         flags: &[Flag { short: Some('s'), ..valued("signal", "SIGNAL", "default: KILL") }],
         summary: "send a signal to services",
-        about: "After KILL, they stay stopped. A task that ends at another signal starts again as its `restart` says.",
-        parse: |w| Ok(Command::Everyday(EverydayCommand::Kill { services: w.rest(0), signal: signal(w.value("signal").unwrap_or("9"))? })),
+        about: "After KILL, they stay stopped. A task that ends at another signal starts again as \
+                its `restart` says.",
+        parse: |w| {
+            Ok(Command::Everyday(EverydayCommand::Kill {
+                services: w.rest(0),
+                signal: signal(w.value("signal").unwrap_or("9"))?,
+            }))
+        },
     },
     Spec {
         words: &["autostart"],
         operands: &[],
         flags: &[switch("off", "undo it"), switch("now", "only start the node, as the unit does")],
         summary: "start this machine's node at boot",
-        about: "Installs a systemd unit: of the system for root, and otherwise of your user, who may then linger.",
+        about: "Installs a systemd unit: of the system for root, and otherwise of your user, who \
+                may then linger.",
         parse: |w| {
             Ok(Command::Autostart(if w.switch("off") {
                 Autostart::Off
@@ -289,13 +368,21 @@ services running.",
         words: &["down"],
         operands: &[SERVICES],
         flags: &[
-            Flag { short: Some('v'), ..switch("volumes", "also put the volumes of the Compose files into the trash; asks first") },
+            Flag {
+                short: Some('v'),
+                ..switch(
+                    "volumes",
+                    "also put the volumes of the Compose files into the trash; asks first",
+                )
+            },
             YES,
-            switch("remove-orphans", "with -f: also remove the services that are not in those files"),
+            switch(
+                "remove-orphans",
+                "with -f: also remove the services that are not in those files",
+            ),
         ],
         summary: "remove services, and keep their volumes",
-        about:
-            "What containers have written outside of volumes is deleted; `disco stop` keeps it. Asks first if a service does not come from
+        about: "What containers have written outside of volumes is deleted; `disco stop` keeps it. Asks first if a service does not come from
 this folder's Compose files. `disco up` brings the services back. The nodes keep running until `disco destroy`.",
         parse: |w| {
             Ok(Command::Everyday(EverydayCommand::Down {
@@ -311,10 +398,23 @@ this folder's Compose files. `disco up` brings the services back. The nodes keep
         operands: &[SERVICES],
         flags: &[
             Flag { short: Some('q'), ..switch("quiet", "print only the ids of the tasks") },
-            Flag { short: Some('a'), ..switch("all", "accepted: stopped and ended tasks are always listed") },
+            Flag {
+                short: Some('a'),
+                ..switch("all", "accepted: stopped and ended tasks are always listed")
+            },
             switch("services", "print only the names of the services"),
-            Flag { choices: &["running", "exited", "restarting", "created"], ..valued("status", "STATE...", "only tasks in this state") },
-            Flag { choices: &["table", "json"], ..valued("format", "FORMAT", "json: a line for each task, with the fields of Compose") },
+            Flag {
+                choices: &["running", "exited", "restarting", "created"],
+                ..valued("status", "STATE...", "only tasks in this state")
+            },
+            Flag {
+                choices: &["table", "json"],
+                ..valued(
+                    "format",
+                    "FORMAT",
+                    "json: a line for each task, with the fields of Compose",
+                )
+            },
             STALE,
         ],
         summary: "list the project's tasks, with their states and ports",
@@ -339,8 +439,14 @@ this folder's Compose files. `disco up` brings the services back. The nodes keep
         operands: &[SERVICES],
         flags: &[NO_WAIT],
         summary: "stop services, and keep all their files",
-        about: "A service ends before those that it depends on. It stays stopped until `disco start`, `disco up` or `disco apply`.",
-        parse: |w| Ok(Command::Everyday(EverydayCommand::Stop { services: w.rest(0), wait: !w.switch("no-wait") })),
+        about: "A service ends before those that it depends on. It stays stopped until `disco \
+                start`, `disco up` or `disco apply`.",
+        parse: |w| {
+            Ok(Command::Everyday(EverydayCommand::Stop {
+                services: w.rest(0),
+                wait: !w.switch("no-wait"),
+            }))
+        },
     },
     Spec {
         words: &["start"],
@@ -348,15 +454,26 @@ this folder's Compose files. `disco up` brings the services back. The nodes keep
         flags: &[NO_WAIT],
         summary: "start stopped services, and those that they depend on",
         about: "",
-        parse: |w| Ok(Command::Everyday(EverydayCommand::Start { services: w.rest(0), wait: !w.switch("no-wait") })),
+        parse: |w| {
+            Ok(Command::Everyday(EverydayCommand::Start {
+                services: w.rest(0),
+                wait: !w.switch("no-wait"),
+            }))
+        },
     },
     Spec {
         words: &["restart"],
         operands: &[SERVICES],
         flags: &[NO_WAIT],
         summary: "restart services, a few tasks at a time",
-        about: "Containers keep their files. Your edits take effect only with `disco up`. A service with a schedule runs only if you name it.",
-        parse: |w| Ok(Command::Everyday(EverydayCommand::Restart { services: w.rest(0), wait: !w.switch("no-wait") })),
+        about: "Containers keep their files. Your edits take effect only with `disco up`. A \
+                service with a schedule runs only if you name it.",
+        parse: |w| {
+            Ok(Command::Everyday(EverydayCommand::Restart {
+                services: w.rest(0),
+                wait: !w.switch("no-wait"),
+            }))
+        },
     },
     Spec {
         words: &["pull"],

@@ -39,7 +39,8 @@ const TAKE_OVER: Flag = Flag {
     required: false,
     help: "take over a cluster that runs on your machines but has lost its project folder",
 };
-const EJECT: Flag = switch("eject", "write the services of the Compose file as JavaScript, which you can change");
+const EJECT: Flag =
+    switch("eject", "write the services of the Compose file as JavaScript, which you can change");
 pub(super) const FILE: Flag = Flag {
     long: "file",
     short: Some('f'),
@@ -67,9 +68,17 @@ pub const SPECS: &[Spec] = &[
             FILE,
             ENV_FILE,
             EJECT,
-            switch("image", "write the files for a machine image into image/ instead; machines booted from it form a cluster"),
+            switch(
+                "image",
+                "write the files for a machine image into image/ instead; machines booted from it \
+                 form a cluster",
+            ),
             switch("oci", "with --image: also write an image for Docker or Podman"),
-            switch("volunteer", "with --image: write an image without keys into volunteer/, whose nodes only run tasks"),
+            switch(
+                "volunteer",
+                "with --image: write an image without keys into volunteer/, whose nodes only run \
+                 tasks",
+            ),
             ARCH,
         ],
         summary: "write the files of a new project",
@@ -88,10 +97,13 @@ disco.toml and this folder's project for the image of a node; a second call rene
                 names_provider: image && w.value("provider").is_some(),
             };
             match compose {
-                None if eject => Err(Failure::error("--eject needs a Compose file").hint("name it: `disco init compose.yaml --eject`")),
+                None if eject => Err(Failure::error("--eject needs a Compose file")
+                    .hint("name it: `disco init compose.yaml --eject`")),
                 Some(_) if image => Err(Failure::error("--image takes no Compose file")),
                 None if image => Ok(Command::InitImage(wish)),
-                _ if wish != NodeImage::default() => Err(Failure::error("--oci, --volunteer and --arch need --image")),
+                _ if wish != NodeImage::default() => {
+                    Err(Failure::error("--oci, --volunteer and --arch need --image"))
+                }
                 compose => Ok(Command::Init { provider, compose, eject }),
             }
         },
@@ -101,10 +113,17 @@ disco.toml and this folder's project for the image of a node; a second call rene
         operands: &[may_have("COMPOSE_FILE")],
         flags: &[FILE, ENV_FILE, EJECT],
         summary: "add the services of a Compose file to cluster.js",
-        about: "cluster.js then imports the file, so later changes to the file take effect, too. Run `disco apply` afterwards.",
+        about: "cluster.js then imports the file, so later changes to the file take effect, too. \
+                Run `disco apply` afterwards.",
         parse: |w| {
-            let missing = || Failure::error("`disco add` needs COMPOSE_FILE").hint("name it: `disco add compose.yaml`");
-            Ok(Command::Add { files: compose_files(w)?.ok_or_else(missing)?, eject: w.switch("eject") })
+            let missing = || {
+                Failure::error("`disco add` needs COMPOSE_FILE")
+                    .hint("name it: `disco add compose.yaml`")
+            };
+            Ok(Command::Add {
+                files: compose_files(w)?.ok_or_else(missing)?,
+                eject: w.switch("eject"),
+            })
         },
     },
     Spec {
@@ -117,14 +136,20 @@ waits until all declared services run. Run it again to continue after an interru
 or to start the stopped instances after a reboot.
 If another folder created the cluster (on the same hosts, or with the same name in the AWS account), `disco` offers to take it over.
 Without a terminal, --yes is not enough for this: add --take-over with the cluster's id.",
-        parse: |w| Ok(Command::Bootstrap { yes: w.switch("yes"), take_over: w.value("take-over").map(str::to_owned) }),
+        parse: |w| {
+            Ok(Command::Bootstrap {
+                yes: w.switch("yes"),
+                take_over: w.value("take-over").map(str::to_owned),
+            })
+        },
     },
     Spec {
         words: &["status"],
         operands: &[],
         flags: &[switch("watch", "update the display at every change"), STALE],
         summary: "show problems, public addresses, nodes, services and last events",
-        about: "The exit status is 1 if the cluster cannot be reached, has a problem, or is still starting or ending a machine.",
+        about: "The exit status is 1 if the cluster cannot be reached, has a problem, or is still \
+                starting or ending a machine.",
         parse: |w| Ok(Command::Status { watch: w.switch("watch"), stale: w.switch("stale") }),
     },
     Spec {
@@ -152,7 +177,10 @@ others have changed in the cluster's AWS resources.",
         operands: &[may_have("VERSION")],
         flags: &[
             YES,
-            switch("rollback", "bring back the version that was in force before, or VERSION of `disco history`"),
+            switch(
+                "rollback",
+                "bring back the version that was in force before, or VERSION of `disco history`",
+            ),
             switch("overwrite", "let changed files replace what services have written to them"),
             NO_WAIT,
         ],
@@ -167,8 +195,10 @@ service has failed or the script fails; a failed script changes nothing. If you 
                 }
                 text => text
                     .map(|text| {
-                        text.parse()
-                            .map_err(|_| Failure::error(format!("`{text}` is no version")).hint("`disco history` lists the versions"))
+                        text.parse().map_err(|_| {
+                            Failure::error(format!("`{text}` is no version"))
+                                .hint("`disco history` lists the versions")
+                        })
                     })
                     .transpose()?,
             };
@@ -186,7 +216,8 @@ service has failed or the script fails; a failed script changes nothing. If you 
         operands: &[],
         flags: &[STALE],
         summary: "list the versions that were applied",
-        about: "A version has the modules, files, images and Compose secrets of one apply. `disco apply --rollback VERSION` brings it back.",
+        about: "A version has the modules, files, images and Compose secrets of one apply. `disco \
+                apply --rollback VERSION` brings it back.",
         parse: |w| Ok(Command::History { stale: w.switch("stale") }),
     },
     Spec {
@@ -203,8 +234,7 @@ If cluster.js names a bucket, the cluster will also store such a file there ever
         operands: &[needs("FILE")],
         flags: &[YES],
         summary: "create a new cluster from a backup",
-        about:
-            "Checks the whole file, creates the cluster that client.js describes, gives it the backup, fills the volumes from their newest
+        about: "Checks the whole file, creates the cluster that client.js describes, gives it the backup, fills the volumes from their newest
 backups in the bucket, and waits until the services run. Asks for the passphrase, or reads it from standard input. Use a folder that
 has no cluster. Run it again to continue after an interruption. The exit status is 1 if a volume or an image is missing.",
         parse: |w| Ok(Command::Restore { file: w.required(0), yes: w.switch("yes") }),
@@ -214,7 +244,8 @@ has no cluster. Run it again to continue after an interruption. The exit status 
         operands: &[],
         flags: &[YES],
         summary: "end the cluster, and delete every instance and all data",
-        about: "Runs destroy(cluster) of client.js first, if client.js exports it. Does not delete your own files.",
+        about: "Runs destroy(cluster) of client.js first, if client.js exports it. Does not \
+                delete your own files.",
         parse: |w| Ok(Command::Destroy { yes: w.switch("yes") }),
     },
 ];
@@ -246,33 +277,88 @@ mod tests {
     use crate::args::tests::each_line_means;
 
     fn files(first: &str) -> ComposeFiles {
-        ComposeFiles { first: first.into(), merge: None, env_files: Vec::new(), at_localhost: false }
+        ComposeFiles {
+            first: first.into(),
+            merge: None,
+            env_files: Vec::new(),
+            at_localhost: false,
+        }
     }
 
     #[test]
     fn each_line_means_its_command() {
         each_line_means([
             ("bootstrap --yes", Command::Bootstrap { yes: true, take_over: None }),
-            ("bootstrap --take-over 00ff", Command::Bootstrap { yes: false, take_over: Some("00ff".into()) }),
+            (
+                "bootstrap --take-over 00ff",
+                Command::Bootstrap { yes: false, take_over: Some("00ff".into()) },
+            ),
             ("status", Command::Status { watch: false, stale: false }),
             ("status --watch --stale", Command::Status { watch: true, stale: true }),
             ("plan", Command::Plan),
             ("doctor", Command::Doctor),
-            ("apply", Command::Apply { version: None, yes: false, rollback: false, wait: true, overwrite: false }),
+            (
+                "apply",
+                Command::Apply {
+                    version: None,
+                    yes: false,
+                    rollback: false,
+                    wait: true,
+                    overwrite: false,
+                },
+            ),
             (
                 "apply --yes --rollback --no-wait",
-                Command::Apply { version: None, yes: true, rollback: true, wait: false, overwrite: false },
+                Command::Apply {
+                    version: None,
+                    yes: true,
+                    rollback: true,
+                    wait: false,
+                    overwrite: false,
+                },
             ),
-            ("apply --rollback 3", Command::Apply { version: Some(3), yes: false, rollback: true, wait: true, overwrite: false }),
+            (
+                "apply --rollback 3",
+                Command::Apply {
+                    version: Some(3),
+                    yes: false,
+                    rollback: true,
+                    wait: true,
+                    overwrite: false,
+                },
+            ),
             ("history", Command::History { stale: false }),
-            ("apply --overwrite", Command::Apply { version: None, yes: false, rollback: false, wait: true, overwrite: true }),
+            (
+                "apply --overwrite",
+                Command::Apply {
+                    version: None,
+                    yes: false,
+                    rollback: false,
+                    wait: true,
+                    overwrite: true,
+                },
+            ),
             ("init --image", Command::InitImage(NodeImage::default())),
-            ("init compose.yaml --eject", Command::Init { provider: "local".into(), compose: Some(files("compose.yaml")), eject: true }),
-            ("add web/compose.yaml", Command::Add { files: files("web/compose.yaml"), eject: false }),
+            (
+                "init compose.yaml --eject",
+                Command::Init {
+                    provider: "local".into(),
+                    compose: Some(files("compose.yaml")),
+                    eject: true,
+                },
+            ),
+            (
+                "add web/compose.yaml",
+                Command::Add { files: files("web/compose.yaml"), eject: false },
+            ),
             (
                 "add -f a.yaml -f b.yaml --env-file c",
                 Command::Add {
-                    files: ComposeFiles { merge: Some(vec!["b.yaml".into()]), env_files: vec!["c".into()], ..files("a.yaml") },
+                    files: ComposeFiles {
+                        merge: Some(vec!["b.yaml".into()]),
+                        env_files: vec!["c".into()],
+                        ..files("a.yaml")
+                    },
                     eject: false,
                 },
             ),

@@ -55,7 +55,9 @@ mod tests {
 
     #[test]
     fn each_line_means_its_command() {
-        let push = |file: Option<&str>| Command::Image(ImageCommand::Push { name: "app".into(), file: file.map(str::to_owned) });
+        let push = |file: Option<&str>| {
+            Command::Image(ImageCommand::Push { name: "app".into(), file: file.map(str::to_owned) })
+        };
         each_line_means([
             ("image push app", push(None)),
             ("image push app -", push(None)),

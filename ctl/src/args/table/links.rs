@@ -22,8 +22,10 @@ const TO: Flag = Flag {
     help: "[NAME=]TARGET[:PORT], like db=postgres:5432; may be repeated",
 };
 
-const IMAGE: Flag = Flag { short: Some('i'), ..valued("image", "IMAGE", "start a new service from this image") };
-const NAME: Flag = Flag { short: Some('n'), ..valued("name", "NAME", "the name of the new service") };
+const IMAGE: Flag =
+    Flag { short: Some('i'), ..valued("image", "IMAGE", "start a new service from this image") };
+const NAME: Flag =
+    Flag { short: Some('n'), ..valued("name", "NAME", "the name of the new service") };
 
 pub const SPECS: &[Spec] = &[
     Spec {
@@ -33,14 +35,17 @@ pub const SPECS: &[Spec] = &[
         summary: "list all tasks and Docker's containers, with ports and links",
         about: "Shows the containers of the nodes that have `docker` in their disco.toml. NAME is a service, a task or a container.
 Exits with 1 if such a node or its Docker does not answer.",
-        parse: |w| Ok(Command::List { name: w.operand(0).map(str::to_owned), stale: w.switch("stale") }),
+        parse: |w| {
+            Ok(Command::List { name: w.operand(0).map(str::to_owned), stale: w.switch("stale") })
+        },
     },
     Spec {
         words: &["link", "ls"],
         operands: &[],
         flags: &[],
         summary: "list the links between services",
-        about: "For each node and link, shows the connection count of the node's tasks. `public` stands for the clients of a public port.",
+        about: "For each node and link, shows the connection count of the node's tasks. `public` \
+                stands for the clients of a public port.",
         parse: |_| Ok(Command::Link(LinkCommand::Ls)),
     },
     Spec {
@@ -51,7 +56,9 @@ Exits with 1 if such a node or its Docker does not answer.",
         about: "Replaces the tasks of SERVICE. The new ones reach TARGET as NAME, and have the variables NAME_HOST and NAME_PORT.
 With -i and -n instead of SERVICE, starts a new service; TARGET may then also be a container of a node's Docker.
 The word `add` may be left out. To keep a link, declare it in cluster.js with `links`.",
-        parse: |w| change(w, w.values("to").iter().map(|text| link(text)).collect::<Result<_, _>>()?),
+        parse: |w| {
+            change(w, w.values("to").iter().map(|text| link(text)).collect::<Result<_, _>>()?)
+        },
     },
     Spec {
         words: &["link", "rm"],
@@ -66,8 +73,11 @@ The word `add` may be left out. To keep a link, declare it in cluster.js with `l
         operands: &[needs("SERVICE"), needs("TARGET")],
         flags: &[],
         summary: "say why a service cannot reach another one",
-        about: "For each node that runs SERVICE, shows whether TARGET accepts connections, on which ports, and what failed last.",
-        parse: |w| Ok(Command::Link(LinkCommand::Why { service: w.required(0), target: w.required(1) })),
+        about: "For each node that runs SERVICE, shows whether TARGET accepts connections, on \
+                which ports, and what failed last.",
+        parse: |w| {
+            Ok(Command::Link(LinkCommand::Why { service: w.required(0), target: w.required(1) }))
+        },
     },
     Spec {
         words: &["forward"],
@@ -83,25 +93,43 @@ SERVICE may also be one task, like db.3. Ctrl-C ends `disco`.",
 
 fn change(words: &ParsedArguments, links: Vec<LinkChange>) -> Result<Command, Failure> {
     if links.is_empty() {
-        return Err(Failure::error("`disco link add` needs a link").hint("for example: disco link -t db=postgres:5432 web"));
+        return Err(Failure::error("`disco link add` needs a link")
+            .hint("for example: disco link -t db=postgres:5432 web"));
     }
     let wait = !words.switch("no-wait");
     match (words.operand(0), words.value("image"), words.value("name")) {
-        (Some(service), None, None) => Ok(Command::Link(LinkCommand::Change { service: service.into(), links, wait })),
-        (None, Some(image), Some(name)) => Ok(Command::Link(LinkCommand::Start { name: name.into(), image: image.into(), links, wait })),
+        (Some(service), None, None) => {
+            Ok(Command::Link(LinkCommand::Change { service: service.into(), links, wait }))
+        }
+        (None, Some(image), Some(name)) => Ok(Command::Link(LinkCommand::Start {
+            name: name.into(),
+            image: image.into(),
+            links,
+            wait,
+        })),
         _ => Err(Failure::error("`disco link add` needs either SERVICE, or both -i and -n")
             .hint("for example: disco link -t db=postgres:5432 -i adminer -n admin")),
     }
 }
 
 fn link(text: &str) -> Result<LinkChange, Failure> {
-    let wrong = || Failure::error(format!("`{text}` is not a link")).hint("write [NAME=]TARGET[:PORT], like db=postgres:5432");
+    let wrong = || {
+        Failure::error(format!("`{text}` is not a link"))
+            .hint("write [NAME=]TARGET[:PORT], like db=postgres:5432")
+    };
     let (names, port) = match text.split_once(':') {
-        Some((names, port)) => (names, Some(port.parse::<std::num::NonZeroU16>().map_err(|_| wrong())?.get().into())),
+        Some((names, port)) => {
+            (names, Some(port.parse::<std::num::NonZeroU16>().map_err(|_| wrong())?.get().into()))
+        }
         None => (text, None),
     };
-    let (name, target) = names.split_once('=').unwrap_or((names.rsplit('/').next().unwrap_or(names), names));
-    if name.is_empty() || target.is_empty() { Err(wrong()) } else { Ok(LinkChange { name: name.into(), target: target.into(), port }) }
+    let (name, target) =
+        names.split_once('=').unwrap_or((names.rsplit('/').next().unwrap_or(names), names));
+    if name.is_empty() || target.is_empty() {
+        Err(wrong())
+    } else {
+        Ok(LinkChange { name: name.into(), target: target.into(), port })
+    }
 }
 
 fn forward(words: &ParsedArguments) -> Result<Command, Failure> {
@@ -109,8 +137,11 @@ fn forward(words: &ParsedArguments) -> Result<Command, Failure> {
     let (port, local) = text.split_once(':').unwrap_or((&text, &text));
     let number = |text: &str| text.parse::<u16>().ok();
     match (number(port).filter(|port| *port > 0), number(local)) {
-        (Some(port), Some(local)) => Ok(Command::Forward { service: words.required(0), port, local }),
-        _ => Err(Failure::error(format!("`{text}` is not a port")).hint("write `5432`, or `5432:6000` for port 6000 of this machine")),
+        (Some(port), Some(local)) => {
+            Ok(Command::Forward { service: words.required(0), port, local })
+        }
+        _ => Err(Failure::error(format!("`{text}` is not a port"))
+            .hint("write `5432`, or `5432:6000` for port 6000 of this machine")),
     }
 }
 
@@ -121,16 +152,30 @@ mod tests {
 
     #[test]
     fn each_line_means_its_command() {
-        let to = |name: &str, target: &str, port| LinkChange { name: name.into(), target: target.into(), port };
-        let web = |links| Command::Link(LinkCommand::Change { service: "web".into(), links, wait: true });
+        let to = |name: &str, target: &str, port| LinkChange {
+            name: name.into(),
+            target: target.into(),
+            port,
+        };
+        let web =
+            |links| Command::Link(LinkCommand::Change { service: "web".into(), links, wait: true });
         assert!(["db=", "=db", "db:0", "db:x", ""].iter().all(|wrong| link(wrong).is_err()));
         each_line_means([
-            ("link -t DB=pg:5432 -t blog/cache web", web(vec![to("DB", "pg", Some(5432)), to("cache", "blog/cache", None)])),
+            (
+                "link -t DB=pg:5432 -t blog/cache web",
+                web(vec![to("DB", "pg", Some(5432)), to("cache", "blog/cache", None)]),
+            ),
             ("link rm web db", web(vec![to("db", "", None)])),
             ("link ls", Command::Link(LinkCommand::Ls)),
-            ("link why web db", Command::Link(LinkCommand::Why { service: "web".into(), target: "db".into() })),
+            (
+                "link why web db",
+                Command::Link(LinkCommand::Why { service: "web".into(), target: "db".into() }),
+            ),
             ("forward db 5432", Command::Forward { service: "db".into(), port: 5432, local: 5432 }),
-            ("forward db.3 80:8080", Command::Forward { service: "db.3".into(), port: 80, local: 8080 }),
+            (
+                "forward db.3 80:8080",
+                Command::Forward { service: "db.3".into(), port: 80, local: 8080 },
+            ),
             ("forward db 80:0", Command::Forward { service: "db".into(), port: 80, local: 0 }),
         ]);
         for wrong in ["0", "70000", "x", "80:", ":80", "80:x", "80:1:2", "-1"] {

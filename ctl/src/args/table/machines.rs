@@ -1,4 +1,5 @@
-//! The commands for nodes, instances and join tokens, for administrators and their certificates, and for upgrades.
+//! The commands for nodes, instances and join tokens, for administrators and their certificates,
+//! and for upgrades.
 
 use super::{Command, STALE, Spec, YES, may_have, needs, switch, valued};
 use crate::{
@@ -83,8 +84,8 @@ pub enum TokenCommand {
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum CaCommand {
-    /// Print a certificate, its key and the nodes' addresses as one line. `name`: the administrator's name, or `None` to choose one
-    /// automatically.
+    /// Print a certificate, its key and the nodes' addresses as one line. `name`: the
+    /// administrator's name, or `None` to choose one automatically.
     IssueLine {
         name: Option<String>,
         scope: AdminScope,
@@ -97,13 +98,14 @@ pub enum CaCommand {
     Ls {
         stale: bool,
     },
-    /// `name`: the administrator's name. If `disco ca ls` does not list the administrator, `name` is the id in the administrator's
-    /// certificate.
+    /// `name`: the administrator's name. If `disco ca ls` does not list the administrator, `name`
+    /// is the id in the administrator's certificate.
     Revoke {
         name: String,
         yes: bool,
     },
-    /// `force`: after `wait_ms`, continue without the nodes that do not answer. Those nodes must join the cluster again.
+    /// `force`: after `wait_ms`, continue without the nodes that do not answer. Those nodes must
+    /// join the cluster again.
     Rotate {
         force: bool,
         wait_ms: u64,
@@ -114,7 +116,8 @@ pub enum CaCommand {
 /// What `disco upgrade` installs.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct UpgradeArgs {
-    /// Paths of programs, one for each architecture. Empty: the programs that `disco bootstrap` would install.
+    /// Paths of programs, one for each architecture. Empty: the programs that `disco bootstrap`
+    /// would install.
     pub binaries: Vec<String>,
     /// Return to the programs from before the last upgrade.
     pub back: bool,
@@ -142,10 +145,12 @@ pub const SPECS: &[Spec] = &[
         parse: |w| {
             let text = w.required(0);
             match text.parse::<u32>() {
-                Ok(n) if (1..=limits::NODES_MAX as u32).contains(&n) => Ok(Command::Scale { nodes: n, yes: w.switch("yes") }),
-                _ if text.contains('=') => {
-                    super::everyday::count(&text).map(|(name, count)| Command::Everyday(super::EverydayCommand::Scale(name, count)))
+                Ok(n) if (1..=limits::NODES_MAX as u32).contains(&n) => {
+                    Ok(Command::Scale { nodes: n, yes: w.switch("yes") })
                 }
+                _ if text.contains('=') => super::everyday::count(&text).map(|(name, count)| {
+                    Command::Everyday(super::EverydayCommand::Scale(name, count))
+                }),
                 _ => Err(Failure::error(format!("`{text}` is not a number of nodes"))
                     .hint(format!("give a whole number from 1 to {}", limits::NODES_MAX))),
             }
@@ -156,7 +161,8 @@ pub const SPECS: &[Spec] = &[
         operands: &[may_have("NODE")],
         flags: &[],
         summary: "print the id of a node",
-        about: "Without NODE, asks the node that is installed on this machine, or the one at --socket.",
+        about: "Without NODE, asks the node that is installed on this machine, or the one at \
+                --socket.",
         parse: |w| Ok(Command::NodeId(w.operand(0).map(str::to_owned))),
     },
     Spec {
@@ -172,7 +178,8 @@ pub const SPECS: &[Spec] = &[
         operands: &[may_have("NODE")],
         flags: &[],
         summary: "show what takes the disks of nodes",
-        about: "It counts volumes, the containers' own files, images, backups of volumes and logs, which can take a while.",
+        about: "It counts volumes, the containers' own files, images, backups of volumes and \
+                logs, which can take a while.",
         parse: |w| Ok(Command::Node(NodeCommand::Df { node: w.operand(0).map(str::to_owned) })),
     },
     Spec {
@@ -181,7 +188,12 @@ pub const SPECS: &[Spec] = &[
         flags: &[STALE],
         summary: "show everything that the cluster knows about a node",
         about: "NODE is a name, an id, or an id prefix that matches only one node.",
-        parse: |w| Ok(Command::Node(NodeCommand::Inspect { node: w.required(0), stale: w.switch("stale") })),
+        parse: |w| {
+            Ok(Command::Node(NodeCommand::Inspect {
+                node: w.required(0),
+                stale: w.switch("stale"),
+            }))
+        },
     },
     Spec {
         words: &["node", "drain"],
@@ -190,7 +202,13 @@ pub const SPECS: &[Spec] = &[
         summary: "move a node's tasks to other nodes, and give it no new ones",
         about: "The node stays in the cluster. Waits until its last task has ended.
 A task with a volume stays, because its data is on the node.",
-        parse: |w| Ok(Command::Node(NodeCommand::Drain { node: w.required(0), off: w.switch("off"), wait: !w.switch("no-wait") })),
+        parse: |w| {
+            Ok(Command::Node(NodeCommand::Drain {
+                node: w.required(0),
+                off: w.switch("off"),
+                wait: !w.switch("no-wait"),
+            }))
+        },
     },
     Spec {
         words: &["node", "promote"],
@@ -199,28 +217,38 @@ A task with a volume stays, because its data is on the node.",
         summary: "make a node a manager permanently",
         about: "The node replaces another manager, which becomes a worker. The exit status is 1 if no manager can be replaced. Usually the
 cluster chooses its managers by itself; use this command only to override its choice.",
-        parse: |w| Ok(Command::Node(NodeCommand::Prefer { node: w.required(0), role: Role::Manager })),
+        parse: |w| {
+            Ok(Command::Node(NodeCommand::Prefer { node: w.required(0), role: Role::Manager }))
+        },
     },
     Spec {
         words: &["node", "demote"],
         operands: &[needs("NODE")],
         flags: &[],
         summary: "make a node a worker permanently",
-        about: "Another node becomes a manager instead. The exit status is 1 if no other node can become one.",
-        parse: |w| Ok(Command::Node(NodeCommand::Prefer { node: w.required(0), role: Role::Worker })),
+        about: "Another node becomes a manager instead. The exit status is 1 if no other node can \
+                become one.",
+        parse: |w| {
+            Ok(Command::Node(NodeCommand::Prefer { node: w.required(0), role: Role::Worker }))
+        },
     },
     Spec {
         words: &["node", "rm"],
         operands: &[needs("NODE")],
         flags: &[YES],
         summary: "remove a node from the cluster permanently",
-        about: "From then on, all nodes refuse its certificate. If a provider made its instance, the cluster terminates the instance.",
+        about: "From then on, all nodes refuse its certificate. If a provider made its instance, \
+                the cluster terminates the instance.",
         parse: |w| Ok(Command::Node(NodeCommand::Rm { node: w.required(0), yes: w.switch("yes") })),
     },
     Spec {
         words: &["recover"],
         operands: &[],
-        flags: &[valued("consent", "CLUSTER", "the cluster's name, to confirm that the lost managers will never come back")],
+        flags: &[valued(
+            "consent",
+            "CLUSTER",
+            "the cluster's name, to confirm that the lost managers will never come back",
+        )],
         summary: "continue after most managers were lost permanently",
         about: "The manager with the newest log continues alone. The lost managers are removed, and data that only they had is lost.
 Asks you to confirm that they are lost, unless the provider confirms it. If some managers are only stopped, start them instead.",
@@ -238,10 +266,25 @@ Asks you to confirm that they are lost, unless the provider confirms it. If some
         words: &["ca", "issue"],
         operands: &[may_have("DIR")],
         flags: &[
-            valued("name", "NAME", "the administrator's name in `disco ca ls` (default: the last part of DIR)"),
-            valued("deploy", "PROJECT", "print a line that lets a CI job plan and apply this project, and nothing else"),
-            valued("allow", "LIST", "with --deploy: allow more than ordinary containers, like node,projects"),
-            switch("read", "print a line for monitoring: status, events, metrics, top and ui, without logs"),
+            valued(
+                "name",
+                "NAME",
+                "the administrator's name in `disco ca ls` (default: the last part of DIR)",
+            ),
+            valued(
+                "deploy",
+                "PROJECT",
+                "print a line that lets a CI job plan and apply this project, and nothing else",
+            ),
+            valued(
+                "allow",
+                "LIST",
+                "with --deploy: allow more than ordinary containers, like node,projects",
+            ),
+            switch(
+                "read",
+                "print a line for monitoring: status, events, metrics, top and ui, without logs",
+            ),
         ],
         summary: "give an administrator's certificate to another person or folder",
         about: "With `-` as DIR, prints one line for `disco connect` on another machine.
@@ -275,7 +318,10 @@ release appears in that list only after its next use. Until then, identify it by
         operands: &[],
         flags: &[
             valued("wait", "TIME", "how long to wait for nodes that do not answer (default: 60s)"),
-            switch("force", "continue without nodes that do not answer in that time: they must join again"),
+            switch(
+                "force",
+                "continue without nodes that do not answer in that time: they must join again",
+            ),
             YES,
         ],
         summary: "replace the cluster's certificate authority without an interruption",
@@ -284,7 +330,11 @@ stolen. Every node and this folder get new certificates before the cluster drops
 run the command again. Existing join tokens become invalid.",
         parse: |w| {
             let wait_ms = w.value("wait").map_or(Ok(60_000), units::duration)?;
-            Ok(Command::Ca(CaCommand::Rotate { force: w.switch("force"), wait_ms, yes: w.switch("yes") }))
+            Ok(Command::Ca(CaCommand::Rotate {
+                force: w.switch("force"),
+                wait_ms,
+                yes: w.switch("yes"),
+            }))
         },
     },
     Spec {
@@ -292,8 +342,16 @@ run the command again. Existing join tokens become invalid.",
         operands: &[may_have("BINARY"), may_have("BINARY")],
         flags: &[
             switch("back", "return to the programs from before the last upgrade"),
-            switch("finish", "use the features of the new release; after that, --back is not possible"),
-            valued("within", "TIME", "how long a node tries the new program before it returns to the old one (default: 90s)"),
+            switch(
+                "finish",
+                "use the features of the new release; after that, --back is not possible",
+            ),
+            valued(
+                "within",
+                "TIME",
+                "how long a node tries the new program before it returns to the old one (default: \
+                 90s)",
+            ),
             YES,
         ],
         summary: "replace discod on every node without an interruption",
@@ -333,9 +391,12 @@ features yet. --finish skips the rest of that hour.",
         operands: &[super::may_have("INSTANCE...")],
         flags: &[YES],
         summary: "replace instances one by one, with their volumes",
-        about: "Without a name, it replaces all. For each, the cluster has one machine more for a while.\n\
-                To change the type, the location, the image or the disk, edit client.js and run `disco bootstrap` first.",
-        parse: |w| Ok(Command::Instance(InstanceCommand::Replace { ids: w.rest(0), yes: w.switch("yes") })),
+        about: "Without a name, it replaces all. For each, the cluster has one machine more for a \
+                while.\nTo change the type, the location, the image or the disk, edit client.js \
+                and run `disco bootstrap` first.",
+        parse: |w| {
+            Ok(Command::Instance(InstanceCommand::Replace { ids: w.rest(0), yes: w.switch("yes") }))
+        },
     },
     Spec {
         words: &["instance", "terminate"],
@@ -355,7 +416,8 @@ features yet. --finish skips the rest of that hour.",
             valued(
                 "labels",
                 "KEY=VALUE,…",
-                "labels of the nodes that join with it; for a KEY without a value, each node chooses the value (default: none)",
+                "labels of the nodes that join with it; for a KEY without a value, each node \
+                 chooses the value (default: none)",
             ),
         ],
         summary: "create a join token, and show it once",
@@ -392,9 +454,12 @@ Nodes that joined with it stay.",
 fn upgrade(words: &ParsedArguments) -> Result<Command, Failure> {
     let back = words.switch("back");
     let finish = words.switch("finish");
-    let binaries: Vec<String> = (0..2).filter_map(|index| words.operand(index)).map(str::to_owned).collect();
+    let binaries: Vec<String> =
+        (0..2).filter_map(|index| words.operand(index)).map(str::to_owned).collect();
     if back && finish || (back || finish) && !binaries.is_empty() {
-        return Err(Failure::error("`disco upgrade` takes BINARY, --back or --finish, not two of them"));
+        return Err(Failure::error(
+            "`disco upgrade` takes BINARY, --back or --finish, not two of them",
+        ));
     }
     if finish {
         return Ok(Command::UpgradeFinish { yes: words.switch("yes") });
@@ -407,14 +472,21 @@ fn upgrade(words: &ParsedArguments) -> Result<Command, Failure> {
 }
 
 fn instance(words: &ParsedArguments, desired: InstanceDesired) -> Result<Command, Failure> {
-    Ok(Command::Instance(InstanceCommand::Set { id: words.required(0), desired, yes: words.switch("yes") }))
+    Ok(Command::Instance(InstanceCommand::Set {
+        id: words.required(0),
+        desired,
+        yes: words.switch("yes"),
+    }))
 }
 
 fn token_create(words: &ParsedArguments) -> Result<Command, Failure> {
     let role = match words.value("role") {
         Some("manager") => Role::Manager,
         Some(_) => Role::Worker,
-        None => return Err(Failure::error("`disco token create` needs --role").hint(format!("it is one of: {}", ROLE.choices.join(", ")))),
+        None => {
+            return Err(Failure::error("`disco token create` needs --role")
+                .hint(format!("it is one of: {}", ROLE.choices.join(", "))));
+        }
     };
     let ttl_ms = match words.value("ttl") {
         None => limits::TOKEN_TTL_DEFAULT_MS,
@@ -422,19 +494,22 @@ fn token_create(words: &ParsedArguments) -> Result<Command, Failure> {
     };
     let uses = match words.value("uses") {
         None => 1,
-        Some(text) => text
-            .parse::<u32>()
-            .ok()
-            .filter(|n| *n > 0)
-            .ok_or_else(|| Failure::error(format!("`{text}` is not a number of uses")).hint("give a whole number, 1 or more"))?,
+        Some(text) => text.parse::<u32>().ok().filter(|n| *n > 0).ok_or_else(|| {
+            Failure::error(format!("`{text}` is not a number of uses"))
+                .hint("give a whole number, 1 or more")
+        })?,
     };
     let labels = words.value("labels").map(labels).transpose()?.unwrap_or_default();
     Ok(Command::Token(TokenCommand::Create { role, ttl_ms, uses, labels }))
 }
 
 fn labels(text: &str) -> Result<Vec<String>, Failure> {
-    let plain = |part: &str| !part.is_empty() && part.bytes().all(|b| b.is_ascii_alphanumeric() || b"._-".contains(&b));
-    let label = |label: &&str| label.split_once('=').map_or(plain(label), |(key, value)| plain(key) && plain(value));
+    let plain = |part: &str| {
+        !part.is_empty() && part.bytes().all(|b| b.is_ascii_alphanumeric() || b"._-".contains(&b))
+    };
+    let label = |label: &&str| {
+        label.split_once('=').map_or(plain(label), |(key, value)| plain(key) && plain(value))
+    };
     match text.split(',').find(|part| !label(part)) {
         None => Ok(text.split(',').map(str::to_owned).collect()),
         Some(wrong) => Err(Failure::error(format!("`{wrong}` is not a label"))
@@ -447,13 +522,17 @@ fn issue(words: &ParsedArguments) -> Result<Command, Failure> {
     let name = value("name");
     Ok(Command::Ca(match (words.operand(0), scope(words)?) {
         (None, AdminScope::Admin) => {
-            return Err(Failure::error("`disco ca issue` needs DIR").hint("`-` prints a line for `disco connect` instead"));
+            return Err(Failure::error("`disco ca issue` needs DIR")
+                .hint("`-` prints a line for `disco connect` instead"));
         }
         (Some("-") | None, scope) => CaCommand::IssueLine { name, scope },
-        (Some(folder), AdminScope::Admin) => CaCommand::IssueFolder { folder: folder.to_owned(), name },
+        (Some(folder), AdminScope::Admin) => {
+            CaCommand::IssueFolder { folder: folder.to_owned(), name }
+        }
         (Some(_), scope) => {
             let flag = if scope == AdminScope::Read { "--read" } else { "--deploy" };
-            return Err(Failure::error(format!("`{flag}` prints a line, and writes no folder")).hint("leave DIR out"));
+            return Err(Failure::error(format!("`{flag}` prints a line, and writes no folder"))
+                .hint("leave DIR out"));
         }
     }))
 }
@@ -462,13 +541,19 @@ fn scope(words: &ParsedArguments) -> Result<AdminScope, Failure> {
     match (words.value("deploy"), words.switch("read"), words.value("allow")) {
         (None, _, Some(_)) => Err(Failure::error("`--allow` needs `--deploy PROJECT`")),
         (None, read, None) => Ok(if read { AdminScope::Read } else { AdminScope::Admin }),
-        (Some(_), true, _) => Err(Failure::error("a certificate is either for `--deploy` or for `--read`")),
+        (Some(_), true, _) => {
+            Err(Failure::error("a certificate is either for `--deploy` or for `--read`"))
+        }
         (Some(project), false, allow) => {
-            let project = ProjectName::parse(project).ok_or_else(|| Failure::error(format!("`{project}` is not a valid project name")))?;
+            let project = ProjectName::parse(project).ok_or_else(|| {
+                Failure::error(format!("`{project}` is not a valid project name"))
+            })?;
             let allow = allow.unwrap_or_default();
             let known = Permission::ALL.map(Permission::as_str).join(", ");
-            let unknown =
-                || Failure::error(format!("`--allow` cannot be `{allow}`")).hint(format!("choose from {known}, with commas between them"));
+            let unknown = || {
+                Failure::error(format!("`--allow` cannot be `{allow}`"))
+                    .hint(format!("choose from {known}, with commas between them"))
+            };
             Ok(AdminScope::Deploy(project, Permissions::parse(allow).ok_or_else(unknown)?))
         }
     }
@@ -484,25 +569,48 @@ mod tests {
         each_line_means([
             ("scale 3", Command::Scale { nodes: 3, yes: false }),
             ("node ls", Command::Node(NodeCommand::Ls { stale: false })),
-            ("node inspect n1", Command::Node(NodeCommand::Inspect { node: "n1".into(), stale: false })),
+            (
+                "node inspect n1",
+                Command::Node(NodeCommand::Inspect { node: "n1".into(), stale: false }),
+            ),
             ("node df", Command::Node(NodeCommand::Df { node: None })),
             ("node rm n1", Command::Node(NodeCommand::Rm { node: "n1".into(), yes: false })),
             (
                 "instance stop i-2",
-                Command::Instance(InstanceCommand::Set { id: "i-2".into(), desired: InstanceDesired::Stopped, yes: false }),
+                Command::Instance(InstanceCommand::Set {
+                    id: "i-2".into(),
+                    desired: InstanceDesired::Stopped,
+                    yes: false,
+                }),
             ),
             (
                 "instance start i-2",
-                Command::Instance(InstanceCommand::Set { id: "i-2".into(), desired: InstanceDesired::Running, yes: false }),
+                Command::Instance(InstanceCommand::Set {
+                    id: "i-2".into(),
+                    desired: InstanceDesired::Running,
+                    yes: false,
+                }),
             ),
-            ("instance replace i-2", Command::Instance(InstanceCommand::Replace { ids: vec!["i-2".into()], yes: false })),
+            (
+                "instance replace i-2",
+                Command::Instance(InstanceCommand::Replace { ids: vec!["i-2".into()], yes: false }),
+            ),
             (
                 "instance terminate i-2",
-                Command::Instance(InstanceCommand::Set { id: "i-2".into(), desired: InstanceDesired::Terminated, yes: false }),
+                Command::Instance(InstanceCommand::Set {
+                    id: "i-2".into(),
+                    desired: InstanceDesired::Terminated,
+                    yes: false,
+                }),
             ),
             (
                 "token create --role worker",
-                Command::Token(TokenCommand::Create { role: Role::Worker, ttl_ms: 3_600_000, uses: 1, labels: vec![] }),
+                Command::Token(TokenCommand::Create {
+                    role: Role::Worker,
+                    ttl_ms: 3_600_000,
+                    uses: 1,
+                    labels: vec![],
+                }),
             ),
             (
                 "token create --role=manager --ttl 7d --uses 3 --labels disk=ssd,zone",
@@ -513,28 +621,77 @@ mod tests {
                     labels: vec!["disk=ssd".into(), "zone".into()],
                 }),
             ),
-            ("node drain n1", Command::Node(NodeCommand::Drain { node: "n1".into(), off: false, wait: true })),
-            ("ca issue /home/b/lab", Command::Ca(CaCommand::IssueFolder { folder: "/home/b/lab".into(), name: None })),
-            ("ca issue lab --name anna", Command::Ca(CaCommand::IssueFolder { folder: "lab".into(), name: Some("anna".into()) })),
-            ("ca issue - --name anna", Command::Ca(CaCommand::IssueLine { name: Some("anna".into()), scope: AdminScope::Admin })),
+            (
+                "node drain n1",
+                Command::Node(NodeCommand::Drain { node: "n1".into(), off: false, wait: true }),
+            ),
+            (
+                "ca issue /home/b/lab",
+                Command::Ca(CaCommand::IssueFolder { folder: "/home/b/lab".into(), name: None }),
+            ),
+            (
+                "ca issue lab --name anna",
+                Command::Ca(CaCommand::IssueFolder {
+                    folder: "lab".into(),
+                    name: Some("anna".into()),
+                }),
+            ),
+            (
+                "ca issue - --name anna",
+                Command::Ca(CaCommand::IssueLine {
+                    name: Some("anna".into()),
+                    scope: AdminScope::Admin,
+                }),
+            ),
             (
                 "ca issue --deploy /",
-                Command::Ca(CaCommand::IssueLine { name: None, scope: AdminScope::Deploy(ProjectName::FIRST, Permissions::default()) }),
+                Command::Ca(CaCommand::IssueLine {
+                    name: None,
+                    scope: AdminScope::Deploy(ProjectName::FIRST, Permissions::default()),
+                }),
             ),
-            ("ca issue --read", Command::Ca(CaCommand::IssueLine { name: None, scope: AdminScope::Read })),
+            (
+                "ca issue --read",
+                Command::Ca(CaCommand::IssueLine { name: None, scope: AdminScope::Read }),
+            ),
             ("ca ls", Command::Ca(CaCommand::Ls { stale: false })),
-            ("ca revoke anna --yes", Command::Ca(CaCommand::Revoke { name: "anna".into(), yes: true })),
-            ("ca rotate --force --yes", Command::Ca(CaCommand::Rotate { force: true, wait_ms: 60_000, yes: true })),
-            ("ca rotate --wait 5s", Command::Ca(CaCommand::Rotate { force: false, wait_ms: 5_000, yes: false })),
+            (
+                "ca revoke anna --yes",
+                Command::Ca(CaCommand::Revoke { name: "anna".into(), yes: true }),
+            ),
+            (
+                "ca rotate --force --yes",
+                Command::Ca(CaCommand::Rotate { force: true, wait_ms: 60_000, yes: true }),
+            ),
+            (
+                "ca rotate --wait 5s",
+                Command::Ca(CaCommand::Rotate { force: false, wait_ms: 5_000, yes: false }),
+            ),
             ("token rotate t1", Command::Token(TokenCommand::Rotate("t1".into()))),
-            ("node promote n1", Command::Node(NodeCommand::Prefer { node: "n1".into(), role: Role::Manager })),
-            ("node demote n1", Command::Node(NodeCommand::Prefer { node: "n1".into(), role: Role::Worker })),
-            ("node drain n1 --off", Command::Node(NodeCommand::Drain { node: "n1".into(), off: true, wait: true })),
+            (
+                "node promote n1",
+                Command::Node(NodeCommand::Prefer { node: "n1".into(), role: Role::Manager }),
+            ),
+            (
+                "node demote n1",
+                Command::Node(NodeCommand::Prefer { node: "n1".into(), role: Role::Worker }),
+            ),
+            (
+                "node drain n1 --off",
+                Command::Node(NodeCommand::Drain { node: "n1".into(), off: true, wait: true }),
+            ),
             ("upgrade --finish --yes", Command::UpgradeFinish { yes: true }),
-            ("upgrade --back", Command::Upgrade(UpgradeArgs { binaries: vec![], back: true, within_ms: 90_000 })),
+            (
+                "upgrade --back",
+                Command::Upgrade(UpgradeArgs { binaries: vec![], back: true, within_ms: 90_000 }),
+            ),
             (
                 "upgrade a b --within 2m",
-                Command::Upgrade(UpgradeArgs { binaries: vec!["a".into(), "b".into()], back: false, within_ms: 120_000 }),
+                Command::Upgrade(UpgradeArgs {
+                    binaries: vec!["a".into(), "b".into()],
+                    back: false,
+                    within_ms: 120_000,
+                }),
             ),
         ]);
     }

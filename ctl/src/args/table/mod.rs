@@ -1,8 +1,8 @@
 //! The table of all commands. Add a command to the table only after it is implemented and works.
 //!
-//! Each file in this folder covers one topic. It has the table rows for that topic's commands, the types that the parser returns for them,
-//! and tests. `mod.rs` itself defines the flags that several commands share, and the functions that
-//! find a command.
+//! Each file in this folder covers one topic. It has the table rows for that topic's commands, the
+//! types that the parser returns for them, and tests. `mod.rs` itself defines the flags that
+//! several commands share, and the functions that find a command.
 
 mod everyday;
 mod folder;
@@ -33,8 +33,8 @@ use std::net::SocketAddr;
 /// A row of the table: one command.
 pub type Spec = spec::Spec<Command>;
 
-/// A command with its operands and flags. Commands that begin with the same word, like `node ls` and `node rm`, share an enum. That enum is
-/// defined in the same file as their rows.
+/// A command with its operands and flags. Commands that begin with the same word, like `node ls`
+/// and `node rm`, share an enum. That enum is defined in the same file as their rows.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Command {
     /// The words typed before `--help`. Empty: help for all commands.
@@ -53,12 +53,14 @@ pub enum Command {
         compose: Option<ComposeFiles>,
         eject: bool,
     },
-    /// Adds the services of a Compose file to cluster.js. `eject`: declare them in JavaScript instead of importing the file.
+    /// Adds the services of a Compose file to cluster.js. `eject`: declare them in JavaScript
+    /// instead of importing the file.
     Add {
         files: ComposeFiles,
         eject: bool,
     },
-    /// `take_over`: the id of a cluster that was created from another project folder. This folder takes control of that cluster.
+    /// `take_over`: the id of a cluster that was created from another project folder. This folder
+    /// takes control of that cluster.
     Bootstrap {
         yes: bool,
         take_over: Option<String>,
@@ -81,7 +83,8 @@ pub enum Command {
     UpgradeFinish {
         yes: bool,
     },
-    /// `consent`: the cluster's name. The user types it to confirm that the lost managers will never come back.
+    /// `consent`: the cluster's name. The user types it to confirm that the lost managers will
+    /// never come back.
     Recover {
         consent: Option<String>,
     },
@@ -154,7 +157,8 @@ pub enum Command {
         from: String,
         to: String,
     },
-    /// `command`: empty for a shell. `terminal`: the program gets a terminal if `disco` itself runs in a terminal.
+    /// `command`: empty for a shell. `terminal`: the program gets a terminal if `disco` itself runs
+    /// in a terminal.
     Exec {
         task: String,
         command: Vec<String>,
@@ -207,14 +211,30 @@ pub(super) const fn takes_rest(name: &'static str) -> Operand {
     Operand { name, required: false, takes_rest: true }
 }
 
-pub(super) const STALE: Flag = switch("stale", "use the answering node's own copy of the state, even without a leader");
+pub(super) const STALE: Flag =
+    switch("stale", "use the answering node's own copy of the state, even without a leader");
 pub(super) const ALL: Flag = switch("all", "show all projects");
-pub(super) const YES: Flag = Flag { short: Some('y'), ..switch("yes", "answer yes to every question") };
-pub(super) const FOLLOW: Flag =
-    Flag { long: "follow", short: Some('f'), value: None, choices: &[], required: false, help: "keep printing new entries" };
-pub(super) const PROFILE: Flag = valued("profile", "NAME...", "also the services with this profile");
+pub(super) const YES: Flag =
+    Flag { short: Some('y'), ..switch("yes", "answer yes to every question") };
+pub(super) const FOLLOW: Flag = Flag {
+    long: "follow",
+    short: Some('f'),
+    value: None,
+    choices: &[],
+    required: false,
+    help: "keep printing new entries",
+};
+pub(super) const PROFILE: Flag =
+    valued("profile", "NAME...", "also the services with this profile");
 const OTHERS: &[Spec] = &[
-    Spec { words: &["version"], operands: &[], flags: &[], summary: "print the version", about: "", parse: |_| Ok(Command::Version) },
+    Spec {
+        words: &["version"],
+        operands: &[],
+        flags: &[],
+        summary: "print the version",
+        about: "",
+        parse: |_| Ok(Command::Version),
+    },
     Spec {
         words: &["man"],
         operands: &[],
@@ -235,7 +255,8 @@ fish: `disco completions fish > ~/.config/fish/completions/disco.fish`.",
             "bash" => Ok(Command::Completions(Shell::Bash)),
             "zsh" => Ok(Command::Completions(Shell::Zsh)),
             "fish" => Ok(Command::Completions(Shell::Fish)),
-            other => Err(Failure::error(format!("there are no completions for `{other}`")).hint("they exist for bash, zsh and fish")),
+            other => Err(Failure::error(format!("there are no completions for `{other}`"))
+                .hint("they exist for bash, zsh and fish")),
         },
     },
     Spec {
@@ -259,9 +280,21 @@ fish: `disco completions fish > ~/.config/fish/completions/disco.fish`.",
 pub const GLOBAL: &[Flag] = &[
     valued("dir", "D", "the project folder (default: $DISCO_DIR, or the current one)"),
     valued("socket", "PATH", "connect to a node on this machine through its control.sock"),
-    valued("discod", "PATH", "the discod program (default: $DISCO_DISCOD, or the one beside disco)"),
-    valued("binaries", "DIR", "the folder with discod programs, like discod-aarch64 (default: $DISCO_BINARIES)"),
-    valued("project", "NAME", "the project to use (default: the one that cluster.js names; /: the first project)"),
+    valued(
+        "discod",
+        "PATH",
+        "the discod program (default: $DISCO_DISCOD, or the one beside disco)",
+    ),
+    valued(
+        "binaries",
+        "DIR",
+        "the folder with discod programs, like discod-aarch64 (default: $DISCO_BINARIES)",
+    ),
+    valued(
+        "project",
+        "NAME",
+        "the project to use (default: the one that cluster.js names; /: the first project)",
+    ),
     switch("json", "print JSON (docs/json.md)"),
 ];
 
@@ -270,7 +303,10 @@ pub const COMPOSE: &[Flag] = &[
     folder::FILE,
     folder::ENV_FILE,
     PROFILE,
-    Flag { short: Some('p'), ..valued("project-name", "NAME", "run the Compose file as this project") },
+    Flag {
+        short: Some('p'),
+        ..valued("project-name", "NAME", "run the Compose file as this project")
+    },
     valued("project-directory", "D", "the same as --dir"),
     valued("progress", "HOW", "accepted: only a terminal gets bars"),
     valued("ansi", "WHEN", "accepted: NO_COLOR turns colours off"),
@@ -305,7 +341,14 @@ const HIDDEN: &[Spec] = &[
         about: "",
         parse: |w| Ok(Command::Names(w.required(0))),
     },
-    Spec { words: &["__deploy"], operands: &[], flags: &[], summary: "", about: "", parse: |_| Ok(Command::DeployTask) },
+    Spec {
+        words: &["__deploy"],
+        operands: &[],
+        flags: &[],
+        summary: "",
+        about: "",
+        parse: |_| Ok(Command::DeployTask),
+    },
 ];
 
 /// The command with exactly these words.
@@ -313,9 +356,11 @@ pub fn find(words: &[String]) -> Option<&'static Spec> {
     commands().chain(HIDDEN).find(|s| s.words.iter().eq(words.iter()))
 }
 
-/// Whether these words are a prefix of longer commands. For example, `node` is a prefix of `node ls`.
+/// Whether these words are a prefix of longer commands. For example, `node` is a prefix of
+/// `node ls`.
 pub fn is_group(words: &[String]) -> bool {
-    commands().any(|s| s.words.len() > words.len() && s.words.iter().zip(words).all(|(a, b)| a == b))
+    commands()
+        .any(|s| s.words.len() > words.len() && s.words.iter().zip(words).all(|(a, b)| a == b))
 }
 
 /// The flags of the command, and then those that every command takes.
@@ -327,7 +372,8 @@ pub fn flag(spec: Option<&'static Spec>, is: impl Fn(&Flag) -> bool) -> Option<&
     flags(spec).find(|f| is(f))
 }
 
-/// The error for words that do not name a command. If there is a similar command, the hint suggests it.
+/// The error for words that do not name a command. If there is a similar command, the hint suggests
+/// it.
 pub fn unknown_command(typed: &[String]) -> Failure {
     let all = typed.join(" ");
     let failure = Failure::error(format!("there is no command `{all}`"));
@@ -335,8 +381,12 @@ pub fn unknown_command(typed: &[String]) -> Failure {
         return failure.hint(hint);
     }
     let names = || commands().map(|s| s.words.join(" "));
-    // Swapped letters are the likeliest slip: `stauts` is as many edits from `start` as from `status`.
-    let is_shuffled = |name: &String| name.len() == all.len() && name.chars().all(|c| name.matches(c).count() == all.matches(c).count());
+    // Swapped letters are the likeliest slip: `stauts` is as many edits from `start` as from
+    // `status`.
+    let is_shuffled = |name: &String| {
+        name.len() == all.len()
+            && name.chars().all(|c| name.matches(c).count() == all.matches(c).count())
+    };
     match nearest(&all, names().filter(is_shuffled)).or_else(|| nearest(&all, names())) {
         Some(near) => failure.hint(format!("did you mean `disco {near}`?")),
         None => failure.hint("see `disco --help`"),

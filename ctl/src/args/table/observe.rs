@@ -24,11 +24,20 @@ machine, and only programs that know the printed address can read it. Nothing on
         words: &["metrics"],
         operands: &[],
         flags: &[
-            valued("listen", "ADDRESS", "serve the metrics until Ctrl-C, for example at 127.0.0.1:9464"),
-            valued("health", "ADDRESS", "answer gRPC health checks (grpc.health.v1, without TLS) until Ctrl-C"),
+            valued(
+                "listen",
+                "ADDRESS",
+                "serve the metrics until Ctrl-C, for example at 127.0.0.1:9464",
+            ),
+            valued(
+                "health",
+                "ADDRESS",
+                "answer gRPC health checks (grpc.health.v1, without TLS) until Ctrl-C",
+            ),
         ],
         summary: "print the cluster's metrics for Prometheus",
-        about: "With --listen, Prometheus can read them at http://ADDRESS/metrics. Anyone who can reach the address can read them, too.",
+        about: "With --listen, Prometheus can read them at http://ADDRESS/metrics. Anyone who can \
+                reach the address can read them, too.",
         parse: metrics,
     },
 ];
@@ -58,11 +67,20 @@ mod tests {
             ("ui", Command::Ui { port: 0, open: true }),
             ("ui --port 8080 --no-open", Command::Ui { port: 8080, open: false }),
             ("metrics", Command::Metrics { listen: None, health: None }),
-            ("metrics --listen 127.0.0.1:9464", Command::Metrics { listen: Some(([127, 0, 0, 1], 9464).into()), health: None }),
-            ("metrics --health 127.0.0.1:9465", Command::Metrics { listen: None, health: Some(([127, 0, 0, 1], 9465).into()) }),
+            (
+                "metrics --listen 127.0.0.1:9464",
+                Command::Metrics { listen: Some(([127, 0, 0, 1], 9464).into()), health: None },
+            ),
+            (
+                "metrics --health 127.0.0.1:9465",
+                Command::Metrics { listen: None, health: Some(([127, 0, 0, 1], 9465).into()) },
+            ),
         ]);
         for wrong in [["ui", "--port", "70000"], ["metrics", "--listen", "9464"]] {
-            assert!(crate::args::parse(wrong.map(std::ffi::OsString::from).into_iter()).is_err(), "{wrong:?}");
+            assert!(
+                crate::args::parse(wrong.map(std::ffi::OsString::from).into_iter()).is_err(),
+                "{wrong:?}"
+            );
         }
     }
 }

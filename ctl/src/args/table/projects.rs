@@ -16,7 +16,8 @@ pub const SPECS: &[Spec] = &[
         operands: &[needs("FILE")],
         flags: &[],
         summary: "connect this folder to a running cluster",
-        about: "FILE contains the line that `disco ca issue -` printed. With `-`, reads the line from standard input.",
+        about: "FILE contains the line that `disco ca issue -` printed. With `-`, reads the line \
+                from standard input.",
         parse: |w| Ok(Command::Connect(w.required(0))),
     },
     Spec {
@@ -38,7 +39,8 @@ or if new commits cannot arrive.",
         operands: &[],
         flags: &[STALE],
         summary: "list the projects that share the cluster",
-        about: "`/` is the first project. It belongs to the folder that created the cluster. That folder's cluster.js names no project.",
+        about: "`/` is the first project. It belongs to the folder that created the cluster. That \
+                folder's cluster.js names no project.",
         parse: |w| Ok(Command::Project(ProjectCommand::Ls { stale: w.switch("stale") })),
     },
     Spec {
@@ -46,16 +48,23 @@ or if new commits cannot arrive.",
         operands: &[needs("NAME")],
         flags: &[YES],
         summary: "remove a project with its services and keys",
-        about: "Its folder stays. `disco apply` in that folder creates the project again, but without the keys that were set by hand.",
-        parse: |w| Ok(Command::Project(ProjectCommand::Rm { name: w.required(0), yes: w.switch("yes") })),
+        about: "Its folder stays. `disco apply` in that folder creates the project again, but \
+                without the keys that were set by hand.",
+        parse: |w| {
+            Ok(Command::Project(ProjectCommand::Rm { name: w.required(0), yes: w.switch("yes") }))
+        },
     },
 ];
 
 fn deploy(words: &ParsedArguments) -> Result<Command, Failure> {
     let pin = words.value("commit").map(|commit| DeployRequest::Pin(commit.into()));
-    let mut wishes = [words.switch("retry").then_some(DeployRequest::Retry), pin, words.switch("unpin").then_some(DeployRequest::Unpin)]
-        .into_iter()
-        .flatten();
+    let mut wishes = [
+        words.switch("retry").then_some(DeployRequest::Retry),
+        pin,
+        words.switch("unpin").then_some(DeployRequest::Unpin),
+    ]
+    .into_iter()
+    .flatten();
     match (wishes.next(), wishes.next()) {
         (wish, None) => Ok(Command::Deploy { wish, wait: !words.switch("no-wait") }),
         _ => Err(Failure::error("give only one of --retry, --commit and --unpin")),
@@ -71,8 +80,14 @@ mod tests {
     fn each_line_means_its_command() {
         each_line_means([
             ("project ls", Command::Project(ProjectCommand::Ls { stale: false })),
-            ("project rm blog --yes", Command::Project(ProjectCommand::Rm { name: "blog".into(), yes: true })),
-            ("deploy --commit ab12", Command::Deploy { wish: Some(DeployRequest::Pin("ab12".into())), wait: true }),
+            (
+                "project rm blog --yes",
+                Command::Project(ProjectCommand::Rm { name: "blog".into(), yes: true }),
+            ),
+            (
+                "deploy --commit ab12",
+                Command::Deploy { wish: Some(DeployRequest::Pin("ab12".into())), wait: true },
+            ),
             ("connect -", Command::Connect("-".into())),
         ]);
     }

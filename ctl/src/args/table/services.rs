@@ -91,9 +91,18 @@ pub struct LogsArgs {
     pub requests: bool,
 }
 
-const NO_TERMINAL: Flag = Flag { short: Some('T'), ..switch("no-terminal", "give the program pipes, even if `disco` runs in a terminal") };
-const INTERACTIVE: Flag = Flag { short: Some('i'), ..switch("interactive", "accepted: the program always gets your input") };
-const TTY: Flag = Flag { short: Some('t'), ..switch("tty", "accepted: the program gets a terminal if `disco` runs in one") };
+const NO_TERMINAL: Flag = Flag {
+    short: Some('T'),
+    ..switch("no-terminal", "give the program pipes, even if `disco` runs in a terminal")
+};
+const INTERACTIVE: Flag = Flag {
+    short: Some('i'),
+    ..switch("interactive", "accepted: the program always gets your input")
+};
+const TTY: Flag = Flag {
+    short: Some('t'),
+    ..switch("tty", "accepted: the program gets a terminal if `disco` runs in one")
+};
 
 pub const SPECS: &[Spec] = &[
     Spec {
@@ -102,7 +111,12 @@ pub const SPECS: &[Spec] = &[
         flags: &[ALL, STALE],
         summary: "list the services",
         about: "",
-        parse: |w| Ok(Command::Service(ServiceCommand::Ls { all: w.switch("all"), stale: w.switch("stale") })),
+        parse: |w| {
+            Ok(Command::Service(ServiceCommand::Ls {
+                all: w.switch("all"),
+                stale: w.switch("stale"),
+            }))
+        },
     },
     Spec {
         words: &["service", "inspect"],
@@ -111,23 +125,41 @@ pub const SPECS: &[Spec] = &[
         summary: "show a service and its tasks",
         about: "SERVICE is the name of a service in this folder's project. For a service of another project, add the project as a prefix:
 `blog/web`. `/web` is a service of the first project (the folder that created the cluster). This applies to all commands for services.",
-        parse: |w| Ok(Command::Service(ServiceCommand::Inspect { name: w.required(0), stale: w.switch("stale") })),
+        parse: |w| {
+            Ok(Command::Service(ServiceCommand::Inspect {
+                name: w.required(0),
+                stale: w.switch("stale"),
+            }))
+        },
     },
     Spec {
         words: &["service", "scale"],
         operands: &[needs("SERVICE"), needs("N")],
         flags: &[NO_WAIT],
         summary: "set how many tasks a service runs, until the next apply",
-        about: "Waits until this number of tasks runs. `disco status` marks the service as scaled by hand.",
-        parse: |w| Ok(Command::Service(ServiceCommand::Scale { name: w.required(0), replicas: replicas(w)?, wait: !w.switch("no-wait") })),
+        about: "Waits until this number of tasks runs. `disco status` marks the service as scaled \
+                by hand.",
+        parse: |w| {
+            Ok(Command::Service(ServiceCommand::Scale {
+                name: w.required(0),
+                replicas: replicas(w)?,
+                wait: !w.switch("no-wait"),
+            }))
+        },
     },
     Spec {
         words: &["service", "restart"],
         operands: &[needs("SERVICE")],
         flags: &[NO_WAIT],
         summary: "replace a service's tasks, a few at a time",
-        about: "Replaces the tasks in the same way as an update, and stops if a new task does not keep running.",
-        parse: |w| Ok(Command::Service(ServiceCommand::Restart { name: w.required(0), wait: !w.switch("no-wait") })),
+        about: "Replaces the tasks in the same way as an update, and stops if a new task does not \
+                keep running.",
+        parse: |w| {
+            Ok(Command::Service(ServiceCommand::Restart {
+                name: w.required(0),
+                wait: !w.switch("no-wait"),
+            }))
+        },
     },
     Spec {
         words: &["service", "update"],
@@ -144,7 +176,12 @@ image has a newer version, and changes nothing else. `disco apply` does the same
         flags: &[NO_WAIT],
         summary: "run a service's previous version again, until the next apply",
         about: "",
-        parse: |w| Ok(Command::Service(ServiceCommand::Rollback { name: w.required(0), wait: !w.switch("no-wait") })),
+        parse: |w| {
+            Ok(Command::Service(ServiceCommand::Rollback {
+                name: w.required(0),
+                wait: !w.switch("no-wait"),
+            }))
+        },
     },
     Spec {
         words: &["service", "rm"],
@@ -152,16 +189,25 @@ image has a newer version, and changes nothing else. `disco apply` does the same
         flags: &[YES],
         summary: "stop and remove a service",
         about: "A service that cluster.js declares comes back with the next `disco apply`.",
-        parse: |w| Ok(Command::Service(ServiceCommand::Rm { name: w.required(0), yes: w.switch("yes") })),
+        parse: |w| {
+            Ok(Command::Service(ServiceCommand::Rm { name: w.required(0), yes: w.switch("yes") }))
+        },
     },
     Spec {
         words: &["logs"],
         operands: &[super::everyday::SERVICES],
         flags: &[
             FOLLOW,
-            valued("since", "TIME", "only lines since TIME: 5m (5 minutes ago), 14:30 or '2026-12-22 14:30'"),
+            valued(
+                "since",
+                "TIME",
+                "only lines since TIME: 5m (5 minutes ago), 14:30 or '2026-12-22 14:30'",
+            ),
             valued("task", "ID", "only this task: web.3, or 3"),
-            Flag { short: Some('n'), ..valued("tail", "N", "only the newest N lines of each task") },
+            Flag {
+                short: Some('n'),
+                ..valued("tail", "N", "only the newest N lines of each task")
+            },
             Flag { short: Some('t'), ..switch("times", "begin each line with its time") },
             switch("timestamps", "the same as --times"),
             NO_COLOR,
@@ -182,9 +228,18 @@ without its query, the status, and the time until the answer began.",
             INTERACTIVE,
             TTY,
             NO_TERMINAL,
-            Flag { short: Some('e'), ..valued("env", "NAME=VALUE...", "set a variable; needs /bin/sh in the task") },
-            Flag { short: Some('w'), ..valued("workdir", "DIR", "run it in this folder; needs /bin/sh in the task") },
-            Flag { short: Some('u'), ..valued("user", "USER[:GROUP]", "run it as this user, by name or number") },
+            Flag {
+                short: Some('e'),
+                ..valued("env", "NAME=VALUE...", "set a variable; needs /bin/sh in the task")
+            },
+            Flag {
+                short: Some('w'),
+                ..valued("workdir", "DIR", "run it in this folder; needs /bin/sh in the task")
+            },
+            Flag {
+                short: Some('u'),
+                ..valued("user", "USER[:GROUP]", "run it as this user, by name or number")
+            },
         ],
         summary: "run a program in the environment of a task (default: a shell)",
         about: "TASK is web.3, or web for any of its tasks. The program runs on the task's node, with the task's user, folder and
@@ -220,11 +275,24 @@ On that side, files are read and written as the task's user. Both machines need 
             NO_TERMINAL,
             Flag { short: Some('e'), ..valued("env", "NAME=VALUE...", "set a variable") },
             Flag { short: Some('w'), ..valued("workdir", "DIR", "run it in this folder") },
-            Flag { short: Some('u'), ..valued("user", "USER[:GROUP]", "run it as this user, by name or number") },
-            Flag { short: Some('v'), ..valued("volume", "SOURCE:PATH...", "one more mount, for a service of a Compose file") },
+            Flag {
+                short: Some('u'),
+                ..valued("user", "USER[:GROUP]", "run it as this user, by name or number")
+            },
+            Flag {
+                short: Some('v'),
+                ..valued(
+                    "volume",
+                    "SOURCE:PATH...",
+                    "one more mount, for a service of a Compose file",
+                )
+            },
             valued("entrypoint", "PROGRAM", "instead of the service's entrypoint and command"),
             switch("privileged", "with all privileges on the node"),
-            Flag { short: Some('P'), ..switch("service-ports", "open the public ports of the service") },
+            Flag {
+                short: Some('P'),
+                ..switch("service-ports", "open the public ports of the service")
+            },
             NO_DEPS,
             YES,
             switch("rm", "accepted: the task is always removed"),
@@ -244,8 +312,7 @@ and its own tasks stay as they are. Flags of `disco` go before SERVICE.",
         operands: &[needs("EXPR")],
         flags: &[],
         summary: "evaluate an expression against the live cluster",
-        about:
-            "The leader evaluates EXPR, for example `disco eval 'cluster.nodes()'`. EXPR can use `cluster` and everything that cluster.js
+        about: "The leader evaluates EXPR, for example `disco eval 'cluster.nodes()'`. EXPR can use `cluster` and everything that cluster.js
 exports. If the result is a promise, `disco` waits for its value. An EXPR that begins with a dash goes after `--`.",
         parse: |w| Ok(Command::Eval(w.required(0))),
     },
@@ -293,20 +360,36 @@ fn run(w: &ParsedArguments) -> Result<Command, Failure> {
     let terminal = !w.switch("no-terminal");
     let no_deps = w.switch("no-deps");
     let yes = w.switch("yes");
-    Ok(Command::Run(RunArgs { service: w.required(0), command: w.rest(1), terminal, no_deps, yes, changes }))
+    Ok(Command::Run(RunArgs {
+        service: w.required(0),
+        command: w.rest(1),
+        terminal,
+        no_deps,
+        yes,
+        changes,
+    }))
 }
 
 fn user(words: &ParsedArguments) -> Result<Option<String>, Failure> {
     let user = words.value("user").map(str::to_owned);
     // An empty name would mean root, and is usually a variable that is not set.
-    if let Some(wrong) = user.as_ref().filter(|user| user.split(':').count() > 2 || user.split(':').any(str::is_empty)) {
-        return Err(Failure::error(format!("`{wrong}` is not a user")).hint("write USER or USER:GROUP, like `www-data` or `33:33`"));
+    if let Some(wrong) = user
+        .as_ref()
+        .filter(|user| user.split(':').count() > 2 || user.split(':').any(str::is_empty))
+    {
+        return Err(Failure::error(format!("`{wrong}` is not a user"))
+            .hint("write USER or USER:GROUP, like `www-data` or `33:33`"));
     }
     Ok(user)
 }
 
 fn exec(words: &ParsedArguments) -> Result<Command, Failure> {
-    Ok(Command::Exec { task: words.required(0), command: program(words)?, terminal: !words.switch("no-terminal"), user: user(words)? })
+    Ok(Command::Exec {
+        task: words.required(0),
+        command: program(words)?,
+        terminal: !words.switch("no-terminal"),
+        user: user(words)?,
+    })
 }
 
 /// The program of `exec`, inside a shell that sets its folder and variables if there are any.
@@ -316,9 +399,11 @@ fn program(words: &ParsedArguments) -> Result<Vec<String>, Failure> {
         return Ok(words.rest(1));
     }
     if let Some(wrong) = words.values("env").iter().find(|pair| !pair.contains('=')) {
-        return Err(Failure::error(format!("the variable `{wrong}` has no value")).hint(format!("write `-e {wrong}=VALUE`")));
+        return Err(Failure::error(format!("the variable `{wrong}` has no value"))
+            .hint(format!("write `-e {wrong}=VALUE`")));
     }
-    let shell = ["/bin/sh", "-c", SCRIPT, "sh", words.value("workdir").unwrap_or(".")].map(str::to_owned);
+    let shell =
+        ["/bin/sh", "-c", SCRIPT, "sh", words.value("workdir").unwrap_or(".")].map(str::to_owned);
     Ok([&shell[..], words.values("env"), &["--".to_owned()], &words.rest(1)].concat())
 }
 
@@ -326,7 +411,10 @@ fn logs(words: &ParsedArguments) -> Result<Command, Failure> {
     let since = words.value("since").map(units::since).transpose()?;
     let tail = words.value("tail").filter(|text| *text != "all").map(|text| {
         let lines = text.parse::<u32>().ok().filter(|n| *n > 0);
-        lines.ok_or_else(|| Failure::error(format!("`{text}` is not a number of lines")).hint("give a whole number, 1 or more"))
+        lines.ok_or_else(|| {
+            Failure::error(format!("`{text}` is not a number of lines"))
+                .hint("give a whole number, 1 or more")
+        })
     });
     let wanted = LogsArgs {
         service: String::new(),
@@ -339,9 +427,14 @@ fn logs(words: &ParsedArguments) -> Result<Command, Failure> {
     };
     match (&words.operands[..], words.switch("build")) {
         ([], true) => Ok(Command::BuildLogs(wanted)),
-        (_, true) => Err(Failure::error("`--build` takes no service").hint("name the project with `--project`")),
+        (_, true) => {
+            Err(Failure::error("`--build` takes no service")
+                .hint("name the project with `--project`"))
+        }
         ([service], _) => Ok(Command::Logs(LogsArgs { service: service.clone(), ..wanted })),
-        _ if wanted.task.is_some() || wanted.requests => Err(Failure::error("--task and --requests need exactly one SERVICE")),
+        _ if wanted.task.is_some() || wanted.requests => {
+            Err(Failure::error("--task and --requests need exactly one SERVICE"))
+        }
         (services, _) => Ok(Command::LogsOfMany(services.to_vec(), wanted)),
     }
 }
@@ -352,7 +445,15 @@ mod tests {
     use crate::{args::tests::each_line_means, terminal::local_time::LocalTime};
 
     fn web() -> LogsArgs {
-        LogsArgs { service: "web".into(), task: None, follow: false, since: None, tail: None, times: false, requests: false }
+        LogsArgs {
+            service: "web".into(),
+            task: None,
+            follow: false,
+            since: None,
+            tail: None,
+            times: false,
+            requests: false,
+        }
     }
 
     #[test]
@@ -360,13 +461,38 @@ mod tests {
         each_line_means([
             ("service ls", Command::Service(ServiceCommand::Ls { all: false, stale: false })),
             ("service ls --all", Command::Service(ServiceCommand::Ls { all: true, stale: false })),
-            ("service inspect web", Command::Service(ServiceCommand::Inspect { name: "web".into(), stale: false })),
-            ("service scale web 5", Command::Service(ServiceCommand::Scale { name: "web".into(), replicas: 5, wait: true })),
-            ("service restart web --no-wait", Command::Service(ServiceCommand::Restart { name: "web".into(), wait: false })),
-            ("service update web", Command::Service(ServiceCommand::Update { name: Some("web".into()), wait: true })),
-            ("service update --all --no-wait", Command::Service(ServiceCommand::Update { name: None, wait: false })),
-            ("service rollback web", Command::Service(ServiceCommand::Rollback { name: "web".into(), wait: true })),
-            ("service rm web", Command::Service(ServiceCommand::Rm { name: "web".into(), yes: false })),
+            (
+                "service inspect web",
+                Command::Service(ServiceCommand::Inspect { name: "web".into(), stale: false }),
+            ),
+            (
+                "service scale web 5",
+                Command::Service(ServiceCommand::Scale {
+                    name: "web".into(),
+                    replicas: 5,
+                    wait: true,
+                }),
+            ),
+            (
+                "service restart web --no-wait",
+                Command::Service(ServiceCommand::Restart { name: "web".into(), wait: false }),
+            ),
+            (
+                "service update web",
+                Command::Service(ServiceCommand::Update { name: Some("web".into()), wait: true }),
+            ),
+            (
+                "service update --all --no-wait",
+                Command::Service(ServiceCommand::Update { name: None, wait: false }),
+            ),
+            (
+                "service rollback web",
+                Command::Service(ServiceCommand::Rollback { name: "web".into(), wait: true }),
+            ),
+            (
+                "service rm web",
+                Command::Service(ServiceCommand::Rm { name: "web".into(), yes: false }),
+            ),
             ("logs web", Command::Logs(web())),
             (
                 "logs -f web --since 5m --task web.3 --tail 10 --times",
@@ -381,13 +507,31 @@ mod tests {
             ),
             (
                 "logs web --since 14:30 -n 3",
-                Command::Logs(LogsArgs { since: LocalTime::parse("14:30").map(Since::At), tail: Some(3), ..web() }),
+                Command::Logs(LogsArgs {
+                    since: LocalTime::parse("14:30").map(Since::At),
+                    tail: Some(3),
+                    ..web()
+                }),
             ),
             ("logs web --requests", Command::Logs(LogsArgs { requests: true, ..web() })),
             ("top", Command::Top),
-            ("cp notes web.3:/srv/", Command::Copy { from: "notes".into(), to: "web.3:/srv/".into() }),
-            ("exec -u 33:33 web", Command::Exec { task: "web".into(), command: vec![], terminal: true, user: Some("33:33".into()) }),
-            ("exec web", Command::Exec { task: "web".into(), command: vec![], terminal: true, user: None }),
+            (
+                "cp notes web.3:/srv/",
+                Command::Copy { from: "notes".into(), to: "web.3:/srv/".into() },
+            ),
+            (
+                "exec -u 33:33 web",
+                Command::Exec {
+                    task: "web".into(),
+                    command: vec![],
+                    terminal: true,
+                    user: Some("33:33".into()),
+                },
+            ),
+            (
+                "exec web",
+                Command::Exec { task: "web".into(), command: vec![], terminal: true, user: None },
+            ),
             (
                 "exec web.3 ls -l --json",
                 Command::Exec {
@@ -399,12 +543,29 @@ mod tests {
             ),
             (
                 "exec web -- ls -- a",
-                Command::Exec { task: "web".into(), command: ["ls", "--", "a"].map(str::to_owned).into(), terminal: true, user: None },
+                Command::Exec {
+                    task: "web".into(),
+                    command: ["ls", "--", "a"].map(str::to_owned).into(),
+                    terminal: true,
+                    user: None,
+                },
             ),
-            ("run web", Command::Run(RunArgs { service: "web".into(), command: vec![], terminal: true, ..RunArgs::default() })),
+            (
+                "run web",
+                Command::Run(RunArgs {
+                    service: "web".into(),
+                    command: vec![],
+                    terminal: true,
+                    ..RunArgs::default()
+                }),
+            ),
             (
                 "run -T web -- ls -T",
-                Command::Run(RunArgs { service: "web".into(), command: ["ls", "-T"].map(str::to_owned).into(), ..RunArgs::default() }),
+                Command::Run(RunArgs {
+                    service: "web".into(),
+                    command: ["ls", "-T"].map(str::to_owned).into(),
+                    ..RunArgs::default()
+                }),
             ),
             ("eval cluster.name", Command::Eval("cluster.name".into())),
             ("repl", Command::Repl),

@@ -38,16 +38,29 @@ pub const SPECS: &[Spec] = &[
         operands: &[needs("KEY")],
         flags: &[switch("raw", "print only the value's bytes, without a trailing newline"), STALE],
         summary: "print a key's value",
-        about: "Keys belong to a project; this applies to all `kv` commands. The exit status is 1 if the key does not exist.",
-        parse: |w| Ok(Command::Kv(KvCommand::Get { key: w.required(0), raw: w.switch("raw"), stale: w.switch("stale") })),
+        about: "Keys belong to a project; this applies to all `kv` commands. The exit status is 1 \
+                if the key does not exist.",
+        parse: |w| {
+            Ok(Command::Kv(KvCommand::Get {
+                key: w.required(0),
+                raw: w.switch("raw"),
+                stale: w.switch("stale"),
+            }))
+        },
     },
     Spec {
         words: &["kv", "set"],
         operands: &[needs("KEY"), needs("VALUE")],
         flags: &[],
         summary: "set a key",
-        about: "If VALUE is `-`, reads the value from standard input. A VALUE that begins with a dash goes after `--`.",
-        parse: |w| Ok(Command::Kv(KvCommand::Set { key: w.required(0), value: Some(w.required(1)).filter(|v| v != "-") })),
+        about: "If VALUE is `-`, reads the value from standard input. A VALUE that begins with a \
+                dash goes after `--`.",
+        parse: |w| {
+            Ok(Command::Kv(KvCommand::Set {
+                key: w.required(0),
+                value: Some(w.required(1)).filter(|v| v != "-"),
+            }))
+        },
     },
     Spec {
         words: &["kv", "del"],
@@ -63,7 +76,12 @@ pub const SPECS: &[Spec] = &[
         flags: &[STALE],
         summary: "list keys and values",
         about: "",
-        parse: |w| Ok(Command::Kv(KvCommand::Ls { prefix: w.operand(0).unwrap_or_default().to_owned(), stale: w.switch("stale") })),
+        parse: |w| {
+            Ok(Command::Kv(KvCommand::Ls {
+                prefix: w.operand(0).unwrap_or_default().to_owned(),
+                stale: w.switch("stale"),
+            }))
+        },
     },
     Spec {
         words: &["kv", "watch"],
@@ -77,7 +95,12 @@ pub const SPECS: &[Spec] = &[
         words: &["secret", "set"],
         operands: &[may_have("NAME")],
         flags: &[
-            valued("env-file", "FILE", "set one secret for each NAME=VALUE of this file, all at once; `-` is standard input"),
+            valued(
+                "env-file",
+                "FILE",
+                "set one secret for each NAME=VALUE of this file, all at once; `-` is standard \
+                 input",
+            ),
             NO_WAIT,
         ],
         summary: "set a secret, like a password, for the services that name it",
@@ -93,7 +116,12 @@ The login for an image registry is a secret, too: `disco secret set registry/ghc
         flags: &[NO_WAIT],
         summary: "give secrets the values that `disco secret set` has replaced",
         about: "A second rollback takes the first one back.",
-        parse: |w| Ok(Command::Secret(SecretCommand::Rollback { names: w.rest(0), wait: !w.switch("no-wait") })),
+        parse: |w| {
+            Ok(Command::Secret(SecretCommand::Rollback {
+                names: w.rest(0),
+                wait: !w.switch("no-wait"),
+            }))
+        },
     },
     Spec {
         words: &["secret", "ls"],
@@ -117,7 +145,13 @@ The login for an image registry is a secret, too: `disco secret set registry/ghc
         flags: &[ALL, FOLLOW, STALE],
         summary: "show what happened in the cluster and in this project",
         about: "",
-        parse: |w| Ok(Command::Events { all: w.switch("all"), follow: w.switch("follow"), stale: w.switch("stale") }),
+        parse: |w| {
+            Ok(Command::Events {
+                all: w.switch("all"),
+                follow: w.switch("follow"),
+                stale: w.switch("stale"),
+            })
+        },
     },
 ];
 
@@ -125,8 +159,12 @@ fn secret_set(words: &ParsedArguments) -> Result<Command, Failure> {
     let wait = !words.switch("no-wait");
     Ok(Command::Secret(match (words.operand(0), words.value("env-file")) {
         (Some(name), _) if name.contains('=') => {
-            let failure = Failure::error("a value on the command line would stay in your shell's history");
-            return Err(failure.hint("`disco secret set NAME` asks for it, and `--env-file FILE` reads lines of NAME=VALUE"));
+            let failure =
+                Failure::error("a value on the command line would stay in your shell's history");
+            return Err(failure.hint(
+                "`disco secret set NAME` asks for it, and `--env-file FILE` reads lines of \
+                 NAME=VALUE",
+            ));
         }
         (Some(name), None) => SecretCommand::Set { name: name.into(), wait },
         (None, Some(file)) => SecretCommand::SetAll { env_file: file.into(), wait },
@@ -142,13 +180,31 @@ mod tests {
     #[test]
     fn each_line_means_its_command() {
         each_line_means([
-            ("kv get a/b --stale", Command::Kv(KvCommand::Get { key: "a/b".into(), raw: false, stale: true })),
-            ("kv set a -- --dashed", Command::Kv(KvCommand::Set { key: "a".into(), value: Some("--dashed".into()) })),
+            (
+                "kv get a/b --stale",
+                Command::Kv(KvCommand::Get { key: "a/b".into(), raw: false, stale: true }),
+            ),
+            (
+                "kv set a -- --dashed",
+                Command::Kv(KvCommand::Set { key: "a".into(), value: Some("--dashed".into()) }),
+            ),
             ("kv set a -", Command::Kv(KvCommand::Set { key: "a".into(), value: None })),
             ("kv ls", Command::Kv(KvCommand::Ls { prefix: String::new(), stale: false })),
-            ("secret set registry/ghcr.io", Command::Secret(SecretCommand::Set { name: "registry/ghcr.io".into(), wait: true })),
-            ("secret set --env-file .env --no-wait", Command::Secret(SecretCommand::SetAll { env_file: ".env".into(), wait: false })),
-            ("secret rollback a b", Command::Secret(SecretCommand::Rollback { names: vec!["a".into(), "b".into()], wait: true })),
+            (
+                "secret set registry/ghcr.io",
+                Command::Secret(SecretCommand::Set { name: "registry/ghcr.io".into(), wait: true }),
+            ),
+            (
+                "secret set --env-file .env --no-wait",
+                Command::Secret(SecretCommand::SetAll { env_file: ".env".into(), wait: false }),
+            ),
+            (
+                "secret rollback a b",
+                Command::Secret(SecretCommand::Rollback {
+                    names: vec!["a".into(), "b".into()],
+                    wait: true,
+                }),
+            ),
             ("secret ls", Command::Secret(SecretCommand::Ls { stale: false })),
             ("secret rm db", Command::Secret(SecretCommand::Rm("db".into()))),
             ("events -f", Command::Events { all: false, follow: true, stale: false }),

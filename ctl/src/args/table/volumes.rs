@@ -88,7 +88,11 @@ pub const SPECS: &[Spec] = &[
     Spec {
         words: &["volume", "import"],
         operands: &[needs("NAME"), needs("FROM")],
-        flags: &[valued("node", "NODE", "the node that gets the data (default: the cluster chooses)")],
+        flags: &[valued(
+            "node",
+            "NODE",
+            "the node that gets the data (default: the cluster chooses)",
+        )],
         summary: "fill a new volume from a folder or a Docker volume",
         about: "disco volume import data ./data
 disco volume import data docker:app_data
@@ -97,7 +101,11 @@ First stop the program that has used the data so far. Import the data before the
 Owners (as numbers), modes, links and extended attributes stay the same. To read files of other users, run this as root.",
         parse: |w| {
             let node = w.value("node").map(str::to_owned);
-            Ok(Command::Volume(VolumeCommand::Import { name: w.required(0), from: w.required(1), node }))
+            Ok(Command::Volume(VolumeCommand::Import {
+                name: w.required(0),
+                from: w.required(1),
+                node,
+            }))
         },
     },
     Spec {
@@ -109,7 +117,9 @@ Owners (as numbers), modes, links and extended attributes stay the same. To read
 its machine, until you remove these volumes. `disco volume restore` brings a volume back as long as its data or backups exist.
 To delete the data of a volume in the trash at once, name it as NAME.NUMBER, as `disco volume ls` shows it.
 A volume with `disk` does not keep its machine from ending. AWS charges for the disk until its data is deleted.",
-        parse: |w| Ok(Command::Volume(VolumeCommand::Rm { name: w.required(0), yes: w.switch("yes") })),
+        parse: |w| {
+            Ok(Command::Volume(VolumeCommand::Rm { name: w.required(0), yes: w.switch("yes") }))
+        },
     },
     Spec {
         words: &["volume", "restore"],
@@ -118,32 +128,64 @@ A volume with `disk` does not keep its machine from ending. AWS charges for the 
             valued(
                 "to",
                 "NODE",
-                "the node that gets the backup (default: the volume's node; if that node is lost, the one with the backup)",
+                "the node that gets the backup (default: the volume's node; if that node is lost, \
+                 the one with the backup)",
             ),
             valued("as", "NEW", "restore the backup as a separate volume with this name"),
-            valued("at", "TIME", "use the last backup made at or before TIME: 3d (3 days ago), 14:30 or '2026-12-22 14:30'"),
-            valued("snapshot", "ID", "use the backup with this id, as `disco volume copies` shows it, or `latest`"),
+            valued(
+                "at",
+                "TIME",
+                "use the last backup made at or before TIME: 3d (3 days ago), 14:30 or \
+                 '2026-12-22 14:30'",
+            ),
+            valued(
+                "snapshot",
+                "ID",
+                "use the backup with this id, as `disco volume copies` shows it, or `latest`",
+            ),
             valued("from", "FOLDER", "use the files in a local folder instead of a backup"),
             YES,
         ],
         summary: "bring back a volume from the trash, or restore it from a backup",
-        about: "disco volume restore data --to n3     # n1, which had the volume, is lost\ndisco volume restore data --as old    # to compare the backup with the volume\ndisco volume restore data --at 3d     # `disco volume copies data` lists the times\ndisco volume restore data --from ./saved\n\nIf a volume of this name is in the trash, it comes back with its data; NAME.NUMBER chooses one of\nseveral, as `disco volume ls` shows them. Otherwise, and with --to, --as, --at or --snapshot, it is restored from a backup\n(the newest sound one, unless you choose one). The replaced data stays on its node; with --from, it stays for 7 days.",
+        about: "disco volume restore data --to n3     # n1, which had the volume, is lost\ndisco \
+                volume restore data --as old    # to compare the backup with the volume\ndisco \
+                volume restore data --at 3d     # `disco volume copies data` lists the \
+                times\ndisco volume restore data --from ./saved\n\nIf a volume of this name is in \
+                the trash, it comes back with its data; NAME.NUMBER chooses one of\nseveral, as \
+                `disco volume ls` shows them. Otherwise, and with --to, --as, --at or --snapshot, \
+                it is restored from a backup\n(the newest sound one, unless you choose one). The \
+                replaced data stays on its node; with --from, it stays for 7 days.",
         parse: |w| {
-            let [to, new_name, snapshot] = ["to", "as", "snapshot"].map(|flag| w.value(flag).map(str::to_owned));
+            let [to, new_name, snapshot] =
+                ["to", "as", "snapshot"].map(|flag| w.value(flag).map(str::to_owned));
             let at = w.value("at").map(units::since).transpose()?;
             if snapshot.is_some() && (at.is_some() || w.value("from").is_some()) {
-                return Err(
-                    Failure::error("--snapshot chooses a backup, so it goes with neither --at nor --from").hint("leave out one of them")
-                );
+                return Err(Failure::error(
+                    "--snapshot chooses a backup, so it goes with neither --at nor --from",
+                )
+                .hint("leave out one of them"));
             }
             if let Some(from) = w.value("from").map(str::to_owned) {
                 if at.is_some() {
-                    return Err(Failure::error("--at chooses a backup, but --from takes a folder").hint("leave out one of them"));
+                    return Err(Failure::error("--at chooses a backup, but --from takes a folder")
+                        .hint("leave out one of them"));
                 }
                 let name = new_name.unwrap_or_else(|| w.required(0));
-                return Ok(Command::Volume(VolumeCommand::Refill { name, from, to, yes: w.switch("yes") }));
+                return Ok(Command::Volume(VolumeCommand::Refill {
+                    name,
+                    from,
+                    to,
+                    yes: w.switch("yes"),
+                }));
             }
-            Ok(Command::Volume(VolumeCommand::Restore { name: w.required(0), to, new_name, at, snapshot, yes: w.switch("yes") }))
+            Ok(Command::Volume(VolumeCommand::Restore {
+                name: w.required(0),
+                to,
+                new_name,
+                at,
+                snapshot,
+                yes: w.switch("yes"),
+            }))
         },
     },
     Spec {
@@ -155,7 +197,13 @@ A volume with `disk` does not keep its machine from ending. AWS charges for the 
 The cluster completes the move even if you interrupt this command. To cancel the move, give the volume's current node as NODE.
 If the move fails, the services continue on the old node. If it succeeds, the old data is deleted after 7 days.
 A volume with `disk` is not transferred: its disk is attached to the new node, which must be in the same zone.",
-        parse: |w| Ok(Command::Volume(VolumeCommand::Move { name: w.required(0), node: w.required(1), yes: w.switch("yes") })),
+        parse: |w| {
+            Ok(Command::Volume(VolumeCommand::Move {
+                name: w.required(0),
+                node: w.required(1),
+                yes: w.switch("yes"),
+            }))
+        },
     },
     Spec {
         words: &["volume", "rename"],
@@ -164,22 +212,32 @@ A volume with `disk` is not transferred: its disk is attached to the new node, w
         summary: "give a volume and its backups another name",
         about: "Services that use the old name stop, and wait until you have applied the new one. No data is transferred.
 A volume that has the new name already goes into the trash, as by `disco volume rm`.",
-        parse: |w| Ok(Command::Volume(VolumeCommand::Rename { name: w.required(0), to: w.required(1), yes: w.switch("yes") })),
+        parse: |w| {
+            Ok(Command::Volume(VolumeCommand::Rename {
+                name: w.required(0),
+                to: w.required(1),
+                yes: w.switch("yes"),
+            }))
+        },
     },
     Spec {
         words: &["volume", "forget"],
         operands: &[needs("NAME")],
         flags: &[YES],
         summary: "delete old backups of a volume before their time",
-        about: "Of a removed volume, all backups are deleted. Any other is backed up first, and keeps the repository with that backup.",
-        parse: |w| Ok(Command::Volume(VolumeCommand::Forget { name: w.required(0), yes: w.switch("yes") })),
+        about: "Of a removed volume, all backups are deleted. Any other is backed up first, and \
+                keeps the repository with that backup.",
+        parse: |w| {
+            Ok(Command::Volume(VolumeCommand::Forget { name: w.required(0), yes: w.switch("yes") }))
+        },
     },
     Spec {
         words: &["volume", "copies"],
         operands: &[needs("NAME")],
         flags: &[],
         summary: "list the backups of a volume, the oldest first",
-        about: "`disco volume restore NAME --at TIME` takes one of them. Times are in this machine's time zone.",
+        about: "`disco volume restore NAME --at TIME` takes one of them. Times are in this \
+                machine's time zone.",
         parse: |w| Ok(Command::Volume(VolumeCommand::Copies { name: w.required(0) })),
     },
     Spec {
@@ -187,7 +245,9 @@ A volume that has the new name already goes into the trash, as by `disco volume 
         operands: &[needs("NAME")],
         flags: &[],
         summary: "show the password of a volume's backups, for the program `restic`",
-        about: "The backups are in the folder copies/NUMBER in the data dir of the node that keeps them, or in a bucket.\nThe password stays the same for all later backups of the volume. See docs/backups.md.",
+        about: "The backups are in the folder copies/NUMBER in the data dir of the node that \
+                keeps them, or in a bucket.\nThe password stays the same for all later backups of \
+                the volume. See docs/backups.md.",
         parse: |w| Ok(Command::Volume(VolumeCommand::Password { name: w.required(0) })),
     },
     Spec {
@@ -195,7 +255,8 @@ A volume that has the new name already goes into the trash, as by `disco volume 
         operands: &[needs("NAME")],
         flags: &[],
         summary: "say that you have seen that a volume has lost data",
-        about: "This ends the problem in `disco status`. Data that `on_loss` has set aside stays, and held backups expire as usual.",
+        about: "This ends the problem in `disco status`. Data that `on_loss` has set aside stays, \
+                and held backups expire as usual.",
         parse: |w| Ok(Command::Volume(VolumeCommand::Accept { name: w.required(0) })),
     },
     Spec {
@@ -203,10 +264,16 @@ A volume that has the new name already goes into the trash, as by `disco volume 
         operands: &[needs("NAME")],
         flags: &[
             valued("to", "NODE", "the node that gets the backup (default: the cluster chooses)"),
-            switch("accept", "the volume has lost its data on purpose: let the older backups expire"),
+            switch(
+                "accept",
+                "the volume has lost its data on purpose: let the older backups expire",
+            ),
         ],
         summary: "back up a volume now, to another node or to the bucket in cluster.js",
-        about: "The services that use the volume are paused for a moment, so that the saved files are consistent.\nLater backups only transfer what has changed. The volumes of linked services are backed up too.\nWithout this command, each volume is backed up every night. NAME may be a bind mount, like /mnt/photos.",
+        about: "The services that use the volume are paused for a moment, so that the saved files \
+                are consistent.\nLater backups only transfer what has changed. The volumes of \
+                linked services are backed up too.\nWithout this command, each volume is backed \
+                up every night. NAME may be a bind mount, like /mnt/photos.",
         parse: |w| {
             Ok(Command::Volume(VolumeCommand::Backup {
                 name: w.required(0),
@@ -226,10 +293,17 @@ mod tests {
     fn each_line_means_its_command() {
         each_line_means([
             ("volume ls", Command::Volume(VolumeCommand::Ls { stale: false })),
-            ("volume inspect data", Command::Volume(VolumeCommand::Inspect { name: "data".into() })),
+            (
+                "volume inspect data",
+                Command::Volume(VolumeCommand::Inspect { name: "data".into() }),
+            ),
             (
                 "volume import data ./old --node n2",
-                Command::Volume(VolumeCommand::Import { name: "data".into(), from: "./old".into(), node: Some("n2".into()) }),
+                Command::Volume(VolumeCommand::Import {
+                    name: "data".into(),
+                    from: "./old".into(),
+                    node: Some("n2".into()),
+                }),
             ),
             (
                 "volume restore data.3",
@@ -253,18 +327,53 @@ mod tests {
                     yes: true,
                 }),
             ),
-            ("volume move data n2", Command::Volume(VolumeCommand::Move { name: "data".into(), node: "n2".into(), yes: false })),
+            (
+                "volume move data n2",
+                Command::Volume(VolumeCommand::Move {
+                    name: "data".into(),
+                    node: "n2".into(),
+                    yes: false,
+                }),
+            ),
             (
                 "volume restore data --from old",
-                Command::Volume(VolumeCommand::Refill { name: "data".into(), from: "old".into(), to: None, yes: false }),
+                Command::Volume(VolumeCommand::Refill {
+                    name: "data".into(),
+                    from: "old".into(),
+                    to: None,
+                    yes: false,
+                }),
             ),
             ("volume copies data", Command::Volume(VolumeCommand::Copies { name: "data".into() })),
-            ("volume password data", Command::Volume(VolumeCommand::Password { name: "data".into() })),
+            (
+                "volume password data",
+                Command::Volume(VolumeCommand::Password { name: "data".into() }),
+            ),
             ("volume accept data", Command::Volume(VolumeCommand::Accept { name: "data".into() })),
-            ("volume backup data", Command::Volume(VolumeCommand::Backup { name: "data".into(), to: None, accept: false })),
-            ("volume rename data rows", Command::Volume(VolumeCommand::Rename { name: "data".into(), to: "rows".into(), yes: false })),
-            ("volume forget data", Command::Volume(VolumeCommand::Forget { name: "data".into(), yes: false })),
-            ("volume rm data --yes", Command::Volume(VolumeCommand::Rm { name: "data".into(), yes: true })),
+            (
+                "volume backup data",
+                Command::Volume(VolumeCommand::Backup {
+                    name: "data".into(),
+                    to: None,
+                    accept: false,
+                }),
+            ),
+            (
+                "volume rename data rows",
+                Command::Volume(VolumeCommand::Rename {
+                    name: "data".into(),
+                    to: "rows".into(),
+                    yes: false,
+                }),
+            ),
+            (
+                "volume forget data",
+                Command::Volume(VolumeCommand::Forget { name: "data".into(), yes: false }),
+            ),
+            (
+                "volume rm data --yes",
+                Command::Volume(VolumeCommand::Rm { name: "data".into(), yes: true }),
+            ),
         ]);
     }
 }

@@ -1,11 +1,14 @@
-//! Sends requests to the cluster's managers. The client tries their addresses in turn until a manager answers or a time limit expires.
+//! Sends requests to the cluster's managers. The client tries their addresses in turn until a
+//! manager answers or a time limit expires.
 //!
-//! TLS accepts only the managers that the folder knows, so each answer comes from a known manager. The folder learns of other managers,
-//! addresses and certificate authorities only from these answers. `seeds.rs` has the one exception.
+//! TLS accepts only the managers that the folder knows, so each answer comes from a known manager.
+//! The folder learns of other managers, addresses and certificate authorities only from these
+//! answers. `seeds.rs` has the one exception.
 //!
-//! Each write has a client id and a sequence number. The cluster uses them to recognise a repeated write, and applies it only once. So the
-//! client can repeat a write after every temporary failure: no connection, a lost answer, a busy node, no leader. It does not repeat a
-//! request that was refused.
+//! Each write has a client id and a sequence number. The cluster uses them to recognise a repeated
+//! write, and applies it only once. So the client can repeat a write after every temporary failure:
+//! no connection, a lost answer, a busy node, no leader. It does not repeat a request that was
+//! refused.
 
 mod compat;
 pub mod projects;
@@ -37,16 +40,19 @@ use std::{
 };
 use tonic::{Code, Response, Status};
 
-/// Time limit for one attempt at one address. Without this limit, a node that hangs would use up the time for all other addresses.
+/// Time limit for one attempt at one address. Without this limit, a node that hangs would use up
+/// the time for all other addresses.
 const ATTEMPT_MAX: Duration = Duration::from_secs(4);
 const PAUSE_FIRST: Duration = Duration::from_millis(50);
-/// Maximum pause between two attempts. It is kept short, because the client is usually waiting for an election, and a request is cheap.
+/// Maximum pause between two attempts. It is kept short, because the client is usually waiting for
+/// an election, and a request is cheap.
 const PAUSE_MAX: Duration = Duration::from_millis(200);
 
 /// How long to keep retrying a request.
 #[derive(Clone, Copy, Debug)]
 pub struct TimeLimits {
-    /// The time limit that applies once a node has answered, even if the answer is only "busy" or "no leader now".
+    /// The time limit that applies once a node has answered, even if the answer is only "busy" or
+    /// "no leader now".
     pub answered: Duration,
     /// The time limit if no node can be reached.
     pub unreached: Duration,
@@ -66,7 +72,8 @@ impl TimeLimits {
 
 #[derive(Debug, thiserror::Error)]
 pub enum CallError {
-    /// Either the request was refused and nothing was changed, or it failed and is not safe to repeat (`eval`, `exec`).
+    /// Either the request was refused and nothing was changed, or it failed and is not safe to
+    /// repeat (`eval`, `exec`).
     #[error("{why}")]
     Refused { code: Code, why: String, coded: ErrorCode },
     /// No node answered in time. If the request was a write, the cluster may have applied it.
@@ -74,13 +81,15 @@ pub enum CallError {
     Unanswered { tried: Vec<(String, String)>, remedy: ConnectionHint },
 }
 
-/// What the user can do if no node answers. If the nodes fail in different ways, the last of their remedies applies.
+/// What the user can do if no node answers. If the nodes fail in different ways, the last of their
+/// remedies applies.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum ConnectionHint {
     Start,
     /// Like `Start`, in a folder that knows no manager yet.
     Seeds,
-    /// A node can be reached, but the node rejects our certificate, or we reject the node's certificate.
+    /// A node can be reached, but the node rejects our certificate, or we reject the node's
+    /// certificate.
     Certificate,
     /// A manager can be reached, but this folder does not know it.
     Managers,
@@ -93,7 +102,9 @@ impl ConnectionHint {
         match TransportError::verdict(status) {
             Some(PkiError::UnknownManager(_)) => ConnectionHint::Managers,
             Some(PkiError::NotAManager(_)) => ConnectionHint::Start,
-            _ if TransportError::rejected(status).is_some() || code_of(status) == "unlisted" => ConnectionHint::Certificate,
+            _ if TransportError::rejected(status).is_some() || code_of(status) == "unlisted" => {
+                ConnectionHint::Certificate
+            }
             _ => ConnectionHint::Start,
         }
     }
@@ -101,22 +112,30 @@ impl ConnectionHint {
     fn hint(self) -> &'static str {
         match self {
             ConnectionHint::Start => {
-                "`disco bootstrap` starts stopped instances again; if managers are off for good, `disco recover` continues without them"
+                "`disco bootstrap` starts stopped instances again; if managers are off for good, \
+                 `disco recover` continues without them"
             }
             ConnectionHint::Seeds => {
-                "start a node; if the name in .disco/seeds does not lead to it from here, write HOST:PORT into .disco/addresses"
+                "start a node; if the name in .disco/seeds does not lead to it from here, write \
+                 HOST:PORT into .disco/addresses"
             }
             ConnectionHint::Certificate => {
-                "a folder needs a new certificate after `disco ca rotate` or `disco ca revoke`, or after a year without use: run \
-                 `disco ca issue DIR` in a folder that still has access, or `disco ca issue DIR --socket DATA_DIR/control.sock` on a manager. \
-                 A wrong clock has the same effect: `disco doctor` compares them"
+                "a folder needs a new certificate after `disco ca rotate` or `disco ca revoke`, or \
+                 after a year without use: run `disco ca issue DIR` in a folder that still has \
+                 access, or `disco ca issue DIR --socket DATA_DIR/control.sock` on a manager. A \
+                 wrong clock has the same effect: `disco doctor` compares them"
             }
             ConnectionHint::Managers => {
-                "if all managers were replaced since this folder was last used, `disco ca issue DIR` writes the new ones into DIR: run it \
-                 in a folder that still has access, or on a manager with `--socket DATA_DIR/control.sock`; if neither is possible, remove \
-                 .disco/managers, and `disco` trusts the first manager of the cluster that answers"
+                "if all managers were replaced since this folder was last used, `disco ca issue \
+                 DIR` writes the new ones into DIR: run it in a folder that still has access, or \
+                 on a manager with `--socket DATA_DIR/control.sock`; if neither is possible, \
+                 remove .disco/managers, and `disco` trusts the first manager of the cluster that \
+                 answers"
             }
-            ConnectionHint::OtherSocket => "--socket must name the control.sock of a running discod; most commands need a manager",
+            ConnectionHint::OtherSocket => {
+                "--socket must name the control.sock of a running discod; most commands need a \
+                 manager"
+            }
         }
     }
 }
@@ -126,13 +145,24 @@ impl CallError {
     pub fn failure(self, what: impl Into<String>) -> Failure {
         match self {
             CallError::Refused { code: Code::Unauthenticated, why, coded } => {
-                Failure::negative(what).coded(coded).because(why).hint(ConnectionHint::Certificate.hint())
+                Failure::negative(what)
+                    .coded(coded)
+                    .because(why)
+                    .hint(ConnectionHint::Certificate.hint())
             }
-            CallError::Refused { why, coded, .. } => Failure::negative(what).coded(coded).because(why),
+            CallError::Refused { why, coded, .. } => {
+                Failure::negative(what).coded(coded).because(why)
+            }
             CallError::Unanswered { tried, remedy } => {
                 let failure = Failure::negative(what).coded(ErrorCode::own("unanswered"));
-                let failure = if tried.is_empty() { failure.because("this folder does not know any node's address") } else { failure };
-                let failure = tried.into_iter().fold(failure, |f, (address, why)| f.because(format!("{address}: {why}")));
+                let failure = if tried.is_empty() {
+                    failure.because("this folder does not know any node's address")
+                } else {
+                    failure
+                };
+                let failure = tried
+                    .into_iter()
+                    .fold(failure, |f, (address, why)| f.because(format!("{address}: {why}")));
                 failure.hint(remedy.hint())
             }
         }
@@ -160,15 +190,21 @@ impl CallError {
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct ManagerList {
     pub ids: Vec<NodeId>,
-    /// The addresses, in the order in which to try them. The leader comes first, and lost nodes come last.
+    /// The addresses, in the order in which to try them. The leader comes first, and lost nodes
+    /// come last.
     pub addresses: Vec<String>,
 }
 
 impl ManagerList {
-    /// Lists the managers in `status`. Raft learners count as managers, too, because each member of the Raft group has the cluster's keys.
-    /// The result is empty if the node that answered knows no leader, because that node's list may be out of date.
+    /// Lists the managers in `status`. Raft learners count as managers, too, because each member of
+    /// the Raft group has the cluster's keys. The result is empty if the node that answered knows
+    /// no leader, because that node's list may be out of date.
     pub fn of(status: &v1::Status) -> ManagerList {
-        let mut nodes: Vec<&v1::Node> = status.nodes.iter().filter(|node| node.member != 0 && !node.address.is_empty()).collect();
+        let mut nodes: Vec<&v1::Node> = status
+            .nodes
+            .iter()
+            .filter(|node| node.member != 0 && !node.address.is_empty())
+            .collect();
         if status.leader.is_none() {
             nodes.clear();
         }
@@ -183,18 +219,27 @@ impl ManagerList {
 /// Removes empty and duplicate addresses, and keeps the order of the others.
 pub fn distinct(addresses: impl IntoIterator<Item = String>) -> Vec<String> {
     let mut seen = BTreeSet::new();
-    addresses.into_iter().filter(|address| !address.is_empty() && seen.insert(address.clone())).collect()
+    addresses
+        .into_iter()
+        .filter(|address| !address.is_empty() && seen.insert(address.clone()))
+        .collect()
 }
 
-/// The addresses at which a client outside the provider's network reaches these managers. `None`: the leader does not know all of these
-/// addresses yet.
+/// The addresses at which a client outside the provider's network reaches these managers. `None`:
+/// the leader does not know all of these addresses yet.
 ///
-/// The cluster's public address is the only address that never changes. So the list includes it too, even if it is currently attached to a
-/// worker.
+/// The cluster's public address is the only address that never changes. So the list includes it
+/// too, even if it is currently attached to a worker.
 fn public_addresses(status: &v1::Status, managers: &[NodeId]) -> Option<Vec<String>> {
-    let of_managers: Option<Vec<String>> = managers.iter().map(|id| status.public_node_addresses.get(&id.to_string()).cloned()).collect();
-    let lacks_own = status.launch.contains_key(parameter::ADDRESS) && status.public_address.is_none();
-    Some(distinct(of_managers.filter(|_| !lacks_own)?.into_iter().chain(status.public_address.clone())))
+    let of_managers: Option<Vec<String>> = managers
+        .iter()
+        .map(|id| status.public_node_addresses.get(&id.to_string()).cloned())
+        .collect();
+    let lacks_own =
+        status.launch.contains_key(parameter::ADDRESS) && status.public_address.is_none();
+    Some(distinct(
+        of_managers.filter(|_| !lacks_own)?.into_iter().chain(status.public_address.clone()),
+    ))
 }
 
 struct Endpoint {
@@ -218,7 +263,8 @@ pub struct Client {
     time_limits: TimeLimits,
     client: u64,
     sequence: u64,
-    /// True if this machine cannot reach the addresses that nodes advertise. The client then ignores those addresses.
+    /// True if this machine cannot reach the addresses that nodes advertise. The client then
+    /// ignores those addresses.
     outside: bool,
     /// Where to look if no known manager answers.
     seeds: Vec<String>,
@@ -226,7 +272,8 @@ pub struct Client {
 }
 
 impl Client {
-    /// A client for the cluster of `context`. The client uses `--socket`, or the folder's addresses and certificate.
+    /// A client for the cluster of `context`. The client uses `--socket`, or the folder's addresses
+    /// and certificate.
     ///
     /// # Errors
     /// The folder has no cluster yet, or its files are damaged.
@@ -237,15 +284,25 @@ impl Client {
         let shown = context.folder.display();
         let Some(cluster) = context.cluster()? else {
             let hint = if context.folder.join("client.js").exists() {
-                "`disco bootstrap` creates the one that client.js describes; use `--dir` for another folder"
+                "`disco bootstrap` creates the one that client.js describes; use `--dir` for \
+                 another folder"
             } else {
-                "`disco up` creates one for a Compose file; otherwise run `disco init`, then `disco bootstrap`; use `--dir` for another folder"
+                "`disco up` creates one for a Compose file; otherwise run `disco init`, then \
+                 `disco bootstrap`; use `--dir` for another folder"
             };
-            return Err(Failure::negative(format!("there is no cluster in {shown}")).coded(ErrorCode::own("no_cluster")).hint(hint));
+            return Err(Failure::negative(format!("there is no cluster in {shown}"))
+                .coded(ErrorCode::own("no_cluster"))
+                .hint(hint));
         };
         let (Some(identity), addresses) = (context.identity()?, context.addresses()?) else {
-            return Err(Failure::negative(format!("the creation of cluster `{}` was interrupted", cluster.name))
-                .hint("`disco bootstrap` continues; `disco destroy` ends its machines, which in a cloud cost money"));
+            return Err(Failure::negative(format!(
+                "the creation of cluster `{}` was interrupted",
+                cluster.name
+            ))
+            .hint(
+                "`disco bootstrap` continues; `disco destroy` ends its machines, which in a cloud \
+                 cost money",
+            ));
         };
         let seeds = context.seeds()?;
         let client = Client {
@@ -259,15 +316,24 @@ impl Client {
     /// A client for the node with this `control.sock`, and for no other node.
     pub fn through_socket(path: PathBuf, spawner: &Spawner) -> Client {
         let channel = Channel::unix(spawner.clone(), path, ChannelLimits::default());
-        let endpoint = Endpoint { address: channel.address().to_owned(), grpc: channel.admin_client() };
+        let endpoint =
+            Endpoint { address: channel.address().to_owned(), grpc: channel.admin_client() };
         Client::new(spawner, Key::Socket, vec![endpoint])
     }
 
     /// # Errors
     /// The certificate, its key or the CA is damaged.
-    pub fn with_certificate(identity: &Identity, addresses: &[String], spawner: &Spawner) -> Result<Client, Failure> {
+    pub fn with_certificate(
+        identity: &Identity,
+        addresses: &[String],
+        spawner: &Spawner,
+    ) -> Result<Client, Failure> {
         let managers = KnownManagers::new(identity.managers.clone());
-        let mut client = Client::new(spawner, Key::Certificate(crate::cluster::certificate::trust(identity)?, managers), Vec::new());
+        let mut client = Client::new(
+            spawner,
+            Key::Certificate(crate::cluster::certificate::trust(identity)?, managers),
+            Vec::new(),
+        );
         client.know(addresses);
         Ok(client)
     }
@@ -287,7 +353,8 @@ impl Client {
         }
     }
 
-    /// From now on, the client ignores the addresses that nodes advertise, and uses the public ones that the provider reports.
+    /// From now on, the client ignores the addresses that nodes advertise, and uses the public ones
+    /// that the provider reports.
     pub fn called_from_outside(mut self) -> Client {
         self.outside = true;
         self
@@ -306,10 +373,12 @@ impl Client {
         self.time_limits
     }
 
-    /// The error for a request that no node has answered. `tried`: each address, and why it did not answer.
+    /// The error for a request that no node has answered. `tried`: each address, and why it did not
+    /// answer.
     pub fn unanswered(&self, tried: Vec<(String, String)>, remedy: ConnectionHint) -> CallError {
         let remedy = if self.knows_only_seeds { remedy.max(ConnectionHint::Seeds) } else { remedy };
-        let remedy = if matches!(self.key, Key::Socket) { ConnectionHint::OtherSocket } else { remedy };
+        let remedy =
+            if matches!(self.key, Key::Socket) { ConnectionHint::OtherSocket } else { remedy };
         CallError::Unanswered { tried, remedy }
     }
 
@@ -337,21 +406,32 @@ impl Client {
         }
     }
 
-    /// Replaces the list of addresses. If an address is in both the old and the new list, its connection is kept.
+    /// Replaces the list of addresses. If an address is in both the old and the new list, its
+    /// connection is kept.
     pub fn reach(&mut self, addresses: &[String]) {
         let Key::Certificate(trust, managers) = &self.key else { return };
         let last_good = self.endpoints.get(self.good).map(|known| known.address.clone());
         let mut old = std::mem::take(&mut self.endpoints);
         for address in addresses.iter().take(limits::NODES_MAX) {
-            let kept = old.iter().position(|known| known.address == *address).map(|i| old.swap_remove(i));
+            let kept =
+                old.iter().position(|known| known.address == *address).map(|i| old.swap_remove(i));
             let made = || {
                 let tls = trust.client_tls(ExpectedServer::Listed(managers.clone()));
-                let channel = Channel::tcp(self.spawner.clone(), address.clone(), tls, ChannelLimits::default());
+                let channel = Channel::tcp(
+                    self.spawner.clone(),
+                    address.clone(),
+                    tls,
+                    ChannelLimits::default(),
+                );
                 Endpoint { address: address.clone(), grpc: channel.admin_client() }
             };
             self.endpoints.push(kept.unwrap_or_else(made));
         }
-        self.good = self.endpoints.iter().position(|known| Some(&known.address) == last_good.as_ref()).unwrap_or(0);
+        self.good = self
+            .endpoints
+            .iter()
+            .position(|known| Some(&known.address) == last_good.as_ref())
+            .unwrap_or(0);
     }
 
     /// The known addresses, in the order in which the next request tries them.
@@ -367,15 +447,19 @@ impl Client {
         }
     }
 
-    async fn call<T, F>(&mut self, attempt: impl Fn(DiscoClient<Channel>) -> F) -> Result<T, CallError>
+    async fn call<T, F>(
+        &mut self,
+        attempt: impl Fn(DiscoClient<Channel>) -> F,
+    ) -> Result<T, CallError>
     where
         F: Future<Output = Result<Response<T>, Status>>,
     {
         self.call_for(ATTEMPT_MAX, worth_another_try, attempt).await
     }
 
-    /// Tries `attempt` at each address until a node answers. `again` decides whether an error allows another attempt. If `attempt_max` is
-    /// longer than `ATTEMPT_MAX`, the request is not repeated after a timeout, because the node may have carried it out.
+    /// Tries `attempt` at each address until a node answers. `again` decides whether an error
+    /// allows another attempt. If `attempt_max` is longer than `ATTEMPT_MAX`, the request is not
+    /// repeated after a timeout, because the node may have carried it out.
     async fn call_for<T, F>(
         &mut self,
         attempt_max: Duration,
@@ -395,12 +479,16 @@ impl Client {
             let mut remedy = ConnectionHint::Start;
             for turn in 0..count {
                 let index = (self.good + turn) % count;
-                let left = self.time_limits.answered.saturating_sub(started.elapsed()).max(PAUSE_FIRST);
-                let limit = if attempt_max > ATTEMPT_MAX { attempt_max } else { attempt_max.min(left) };
-                let mut answer = with_timeout(limit, attempt(self.endpoints[index].grpc.clone())).await;
+                let left =
+                    self.time_limits.answered.saturating_sub(started.elapsed()).max(PAUSE_FIRST);
+                let limit =
+                    if attempt_max > ATTEMPT_MAX { attempt_max } else { attempt_max.min(left) };
+                let mut answer =
+                    with_timeout(limit, attempt(self.endpoints[index].grpc.clone())).await;
                 if let Some(Err(status)) = &answer
                     && is_not_a_manager(status)
-                    && let Some(grpc) = self.reach_older(&self.endpoints[index].address, limit).await
+                    && let Some(grpc) =
+                        self.reach_older(&self.endpoints[index].address, limit).await
                 {
                     answer = with_timeout(limit, attempt(grpc.clone())).await;
                     self.endpoints[index].grpc = grpc;
@@ -421,18 +509,30 @@ impl Client {
                     }
                     Some(Err(status)) => {
                         let unsent = TransportError::of(&status).filter(|error| error.is_unsent);
-                        // If the only address is a worker's socket, do not wait long: the worker is unlikely to become a manager soon. If
-                        // there are several addresses, another one may belong to a manager.
-                        let is_worker = matches!(self.key, Key::Socket) && code_of(&status) == "not_a_manager";
+                        // If the only address is a worker's socket, do not wait long: the worker is
+                        // unlikely to become a manager soon. If there are several addresses,
+                        // another one may belong to a manager.
+                        let is_worker =
+                            matches!(self.key, Key::Socket) && code_of(&status) == "not_a_manager";
                         reached |= unsent.is_none() && !is_worker;
                         remedy = remedy.max(ConnectionHint::of(&status));
-                        let why = unsent.map_or_else(|| status.message().to_owned(), ToString::to_string);
-                        tried.push((endpoint.address.clone(), if is_not_a_manager(&status) { self.with_way_out(why) } else { why }));
+                        let why =
+                            unsent.map_or_else(|| status.message().to_owned(), ToString::to_string);
+                        tried.push((
+                            endpoint.address.clone(),
+                            if is_not_a_manager(&status) { self.with_way_out(why) } else { why },
+                        ));
                     }
                     None if attempt_max > ATTEMPT_MAX => {
-                        let why =
-                            format!("no answer within {} s; it is unknown whether the request was carried out", attempt_max.as_secs());
-                        return Err(CallError::Unanswered { tried: vec![(endpoint.address.clone(), why)], remedy: ConnectionHint::Start });
+                        let why = format!(
+                            "no answer within {} s; it is unknown whether the request was carried \
+                             out",
+                            attempt_max.as_secs()
+                        );
+                        return Err(CallError::Unanswered {
+                            tried: vec![(endpoint.address.clone(), why)],
+                            remedy: ConnectionHint::Start,
+                        });
                     }
                     None => {
                         reached = true;
@@ -440,7 +540,8 @@ impl Client {
                     }
                 }
             }
-            let time_limits = if reached { self.time_limits.answered } else { self.time_limits.unreached };
+            let time_limits =
+                if reached { self.time_limits.answered } else { self.time_limits.unreached };
             if count == 0 || started.elapsed() + pause > time_limits {
                 if !std::mem::replace(&mut has_asked_seeds, true) && self.turn_to_seeds().await {
                     started = Instant::now();
@@ -459,9 +560,17 @@ fn is_not_a_manager(status: &Status) -> bool {
 }
 
 fn worth_another_try(status: &Status) -> bool {
-    // gRPC has the same code for "too much to do now" and "more than is allowed". Our own codes (`disco-code`) tell them apart.
+    // gRPC has the same code for "too much to do now" and "more than is allowed". Our own codes
+    // (`disco-code`) tell them apart.
     let limit = code_of(status) == "limit";
-    let passing = [Code::Unavailable, Code::ResourceExhausted, Code::DeadlineExceeded, Code::Cancelled, Code::Aborted, Code::Unknown];
+    let passing = [
+        Code::Unavailable,
+        Code::ResourceExhausted,
+        Code::DeadlineExceeded,
+        Code::Cancelled,
+        Code::Aborted,
+        Code::Unknown,
+    ];
     passing.contains(&status.code()) && !limit
 }
 

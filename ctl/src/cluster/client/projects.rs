@@ -1,35 +1,53 @@
 //! Requests about one project.
 //!
-//! Requests for the first project's keys and modules use separate message types that have no project field. Nodes of an older release know
-//! only one project, and understand only these message types.
+//! Requests for the first project's keys and modules use separate message types that have no
+//! project field. Nodes of an older release know only one project, and understand only these
+//! message types.
 
 use super::{CallError, Client, ErrorCode};
 use disco_model::{projects::project::ProjectName, refusal::RefusalReason};
-use proto::v1::{self, project_read::Query, project_write::Change, read_reply, read_request, write_request::Op};
+use proto::v1::{
+    self, project_read::Query, project_write::Change, read_reply, read_request, write_request::Op,
+};
 
-const ONLY_ONE: &str = "the cluster's nodes run an older release, which knows one project only; upgrade them first";
-const TOO_OLD: &str = "the cluster's nodes run an older release, which cannot do this; upgrade them first";
+const ONLY_ONE: &str =
+    "the cluster's nodes run an older release, which knows one project only; upgrade them first";
+const TOO_OLD: &str =
+    "the cluster's nodes run an older release, which cannot do this; upgrade them first";
 
 impl Client {
-    pub async fn change(&mut self, project: &ProjectName, change: Change) -> Result<v1::WriteReply, CallError> {
+    pub async fn change(
+        &mut self,
+        project: &ProjectName,
+        change: Change,
+    ) -> Result<v1::WriteReply, CallError> {
         let op = match change {
             Change::KvSet(set) if project.is_first() => Op::KvSet(set),
             Change::KvDelete(delete) if project.is_first() => Op::KvDelete(delete),
             Change::ModulesPut(put) if project.is_first() => Op::ModulesPut(put),
             Change::ModulesRollback(back) if project.is_first() => Op::ModulesRollback(back),
-            change => Op::Project(v1::ProjectWrite { project: project.name().to_owned(), change: Some(change) }),
+            change => Op::Project(v1::ProjectWrite {
+                project: project.name().to_owned(),
+                change: Some(change),
+            }),
         };
         let of_project = matches!(op, Op::Project(_));
         self.write(op).await.map_err(|error| if of_project { explained(error) } else { error })
     }
 
-    pub async fn look_up(&mut self, stale: bool, project: &ProjectName, asked: Query) -> Result<read_reply::Result, CallError> {
+    pub async fn look_up(
+        &mut self,
+        stale: bool,
+        project: &ProjectName,
+        asked: Query,
+    ) -> Result<read_reply::Result, CallError> {
         let answer = self.read(stale, query(project, asked)).await;
         answer.map_err(explained)
     }
 
-    /// Checks that the cluster supports several projects. Skips the check if `project` is the first project. An older release would ignore
-    /// the project in some requests, and apply those requests to its only project. So call this function before sending one.
+    /// Checks that the cluster supports several projects. Skips the check if `project` is the first
+    /// project. An older release would ignore the project in some requests, and apply those
+    /// requests to its only project. So call this function before sending one.
     ///
     /// # Errors
     /// The cluster knows only one project, or no node answers.
@@ -49,19 +67,29 @@ pub fn query(project: &ProjectName, asked: Query) -> read_request::Query {
     match asked {
         Query::KvGet(get) if project.is_first() => read_request::Query::KvGet(get),
         Query::KvList(list) if project.is_first() => read_request::Query::KvList(list),
-        asked => read_request::Query::Project(v1::ProjectRead { project: project.name().to_owned(), query: Some(asked) }),
+        asked => read_request::Query::Project(v1::ProjectRead {
+            project: project.name().to_owned(),
+            query: Some(asked),
+        }),
     }
 }
 
-/// An older node does not know the protobuf field that holds the request, so it reports the request as missing. This function replaces the
-/// node's message with the real reason.
+/// An older node does not know the protobuf field that holds the request, so it reports the request
+/// as missing. This function replaces the node's message with the real reason.
 fn explained(error: CallError) -> CallError {
     let is_missing = |reason| matches!(RefusalReason::read(reason), Some(RefusalReason::BadField { value, .. }) if value == "missing");
     match &error {
         CallError::Refused { code, why, coded }
-            if coded.reason.as_ref().map_or_else(|| proto::compat::is_unknown_request(why), is_missing) =>
+            if coded
+                .reason
+                .as_ref()
+                .map_or_else(|| proto::compat::is_unknown_request(why), is_missing) =>
         {
-            CallError::Refused { code: *code, why: TOO_OLD.into(), coded: ErrorCode::own("too_old") }
+            CallError::Refused {
+                code: *code,
+                why: TOO_OLD.into(),
+                coded: ErrorCode::own("too_old"),
+            }
         }
         _ => error,
     }

@@ -27,21 +27,35 @@ const WRITE_BYTES_PER_SECOND: usize = 96 * 1024;
 const COUNT_MAX: std::time::Duration = std::time::Duration::from_secs(610);
 
 impl Client {
-    /// Sends a write request. The cluster applies the change only once, even if the client repeats the request.
+    /// Sends a write request. The cluster applies the change only once, even if the client repeats
+    /// the request.
     pub async fn write(&mut self, op: write_request::Op) -> Result<v1::WriteReply, CallError> {
         self.sequence += 1;
-        let request = v1::WriteRequest { client: self.client, sequence: self.sequence, op: Some(op) };
+        let request =
+            v1::WriteRequest { client: self.client, sequence: self.sequence, op: Some(op) };
         // A large version needs time on a slow line, and the cluster stores it in many pieces.
         let seconds = (request.encoded_len() / WRITE_BYTES_PER_SECOND) as u64;
-        let limit = if seconds == 0 { ATTEMPT_MAX } else { TimeLimits::default().answered + Duration::from_secs(seconds) };
+        let limit = if seconds == 0 {
+            ATTEMPT_MAX
+        } else {
+            TimeLimits::default().answered + Duration::from_secs(seconds)
+        };
         self.call_for(limit, worth_another_try, |mut grpc| {
-            let request = if seconds == 0 { tonic::Request::new(request.clone()) } else { slow(request.clone(), limit) };
+            let request = if seconds == 0 {
+                tonic::Request::new(request.clone())
+            } else {
+                slow(request.clone(), limit)
+            };
             async move { grpc.write(request).await }
         })
         .await
     }
 
-    pub async fn read(&mut self, stale: bool, query: read_request::Query) -> Result<read_reply::Result, CallError> {
+    pub async fn read(
+        &mut self,
+        stale: bool,
+        query: read_request::Query,
+    ) -> Result<read_reply::Result, CallError> {
         let request = v1::ReadRequest { stale, query: Some(query) };
         let reply = self
             .call(|mut grpc| {
@@ -63,8 +77,9 @@ impl Client {
         }
     }
 
-    /// Asks a manager to continue without the managers in `lost`, after the cluster has lost its majority. If `lost` is empty, the manager
-    /// only reports the state from which it would continue. After a successful recovery the manager has a leader again, so it refuses a
+    /// Asks a manager to continue without the managers in `lost`, after the cluster has lost its
+    /// majority. If `lost` is empty, the manager only reports the state from which it would
+    /// continue. After a successful recovery the manager has a leader again, so it refuses a
     /// repeated request.
     pub async fn recover(&mut self, lost: Vec<String>) -> Result<v1::RecoverReply, CallError> {
         self.call(|mut grpc| {
@@ -74,14 +89,19 @@ impl Client {
         .await
     }
 
-    /// Opens a stream with a backup of the cluster's state. The backup includes the log entry `index`.
+    /// Opens a stream with a backup of the cluster's state. The backup includes the log entry
+    /// `index`.
     pub async fn backup(&mut self, index: u64) -> Result<Streaming<v1::BackupPiece>, CallError> {
         self.call(|mut grpc| async move { grpc.backup(v1::BackupRequest { index }).await }).await
     }
 
-    /// Sends the content of a backup to a new cluster. `nodes` is the size that the cluster shall have. The request is safe to repeat.
+    /// Sends the content of a backup to a new cluster. `nodes` is the size that the cluster shall
+    /// have. The request is safe to repeat.
     pub async fn restore(&mut self, content: &[u8], nodes: u32) -> Result<(), CallError> {
-        let pieces: Vec<_> = content.chunks(BACKUP_PIECE_BYTES).map(|data| v1::BackupPiece { data: data.to_vec(), nodes }).collect();
+        let pieces: Vec<_> = content
+            .chunks(BACKUP_PIECE_BYTES)
+            .map(|data| v1::BackupPiece { data: data.to_vec(), nodes })
+            .collect();
         self.call_for(PROGRAM_MAX, worth_another_try, |mut grpc| {
             let pieces = stream::iter(pieces.clone());
             async move { grpc.restore(slow(pieces, PROGRAM_MAX)).await }
@@ -91,7 +111,11 @@ impl Client {
     }
 
     /// Opens a stream on which the node sends the answer to `query` now and after each change.
-    pub async fn watch(&mut self, stale: bool, query: read_request::Query) -> Result<Streaming<v1::ReadReply>, CallError> {
+    pub async fn watch(
+        &mut self,
+        stale: bool,
+        query: read_request::Query,
+    ) -> Result<Streaming<v1::ReadReply>, CallError> {
         let request = v1::ReadRequest { stale, query: Some(query) };
         self.call(|mut grpc| {
             let request = request.clone();
@@ -100,8 +124,8 @@ impl Client {
         .await
     }
 
-    /// Asks what would change if the cluster applied these modules, or rolled back to the previous ones. The request changes nothing, so
-    /// the client can repeat it.
+    /// Asks what would change if the cluster applied these modules, or rolled back to the previous
+    /// ones. The request changes nothing, so the client can repeat it.
     pub async fn plan(&mut self, asked: v1::PlanRequest) -> Result<v1::PlanReply, CallError> {
         self.call_for(PLAN_MAX, worth_another_try, |mut grpc| {
             let request = slow(asked.clone(), PLAN_MAX);
@@ -110,8 +134,8 @@ impl Client {
         .await
     }
 
-    /// Evaluates an expression on the leader. The expression may change something, so the client does not repeat the request if
-    /// the leader may have evaluated it.
+    /// Evaluates an expression on the leader. The expression may change something, so the client
+    /// does not repeat the request if the leader may have evaluated it.
     pub async fn eval(&mut self, asked: v1::EvalRequest) -> Result<v1::EvalReply, CallError> {
         self.call_for(EVAL_MAX, was_not_taken, |mut grpc| {
             let request = slow(asked.clone(), EVAL_MAX);
@@ -121,7 +145,10 @@ impl Client {
     }
 
     /// Opens a stream of a service's log lines.
-    pub async fn logs(&mut self, request: &v1::LogsRequest) -> Result<Streaming<v1::LogLine>, CallError> {
+    pub async fn logs(
+        &mut self,
+        request: &v1::LogsRequest,
+    ) -> Result<Streaming<v1::LogLine>, CallError> {
         self.call(|mut grpc| {
             let request = request.clone();
             async move { grpc.logs(request).await }
@@ -130,15 +157,24 @@ impl Client {
     }
 
     /// `node`: an id, or empty for the node that answers.
-    pub async fn machine(&mut self, node: &str, containers_after: Option<String>) -> Result<v1::MachineReply, CallError> {
-        let asked = &v1::MachineRequest { node: node.to_owned(), containers_after, ..Default::default() };
+    pub async fn machine(
+        &mut self,
+        node: &str,
+        containers_after: Option<String>,
+    ) -> Result<v1::MachineReply, CallError> {
+        let asked =
+            &v1::MachineRequest { node: node.to_owned(), containers_after, ..Default::default() };
         self.call(|mut grpc| async move { grpc.machine(asked.clone()).await }).await
     }
 
     /// What takes the disks of the node with this id.
     pub async fn disk_use(&mut self, node: &str) -> Result<v1::MachineReply, CallError> {
-        let asked = &v1::MachineRequest { node: node.to_owned(), disk_use: true, ..Default::default() };
-        self.call_for(COUNT_MAX, super::worth_another_try, |mut grpc| async move { grpc.machine(asked.clone()).await }).await
+        let asked =
+            &v1::MachineRequest { node: node.to_owned(), disk_use: true, ..Default::default() };
+        self.call_for(COUNT_MAX, super::worth_another_try, |mut grpc| async move {
+            grpc.machine(asked.clone()).await
+        })
+        .await
     }
 
     /// How much memory and processor time nodes and tasks use.
@@ -146,7 +182,8 @@ impl Client {
         self.call(|mut grpc| async move { grpc.usage(v1::Done {}).await }).await
     }
 
-    /// Asks a node to resolve the service's image name in the registry, to find the newest image with that name.
+    /// Asks a node to resolve the service's image name in the registry, to find the newest image
+    /// with that name.
     pub async fn newest_image(&mut self, service: &str) -> Result<v1::NewestImageReply, CallError> {
         self.call_for(REGISTRY_MAX, worth_another_try, |mut grpc| {
             let request = slow(v1::ServiceName { name: service.to_owned() }, REGISTRY_MAX);
@@ -155,14 +192,15 @@ impl Client {
         .await
     }
 
-    /// Runs a program in the environment of a task. `inputs`: the messages after `start`. The program ends when `inputs` ends.
+    /// Runs a program in the environment of a task. `inputs`: the messages after `start`. The
+    /// program ends when `inputs` ends.
     pub async fn exec(
         &mut self,
         start: v1::exec_input::Input,
         inputs: async_channel::Receiver<v1::exec_input::Input>,
     ) -> Result<Streaming<v1::ExecOutput>, CallError> {
-        // The program may already be running when the connection breaks. So repeat the request only if it is certain that the node has
-        // not started the program.
+        // The program may already be running when the connection breaks. So repeat the request only
+        // if it is certain that the node has not started the program.
         self.call_for(EVAL_MAX, was_not_taken, |mut grpc| {
             let first = stream::once(start.clone());
             let all = first.chain(inputs.clone()).map(|input| v1::ExecInput { input: Some(input) });
@@ -171,8 +209,8 @@ impl Client {
         .await
     }
 
-    /// Opens a connection to a port of a task. `start` names the task and the port. Put nothing into `pieces` before the first reply,
-    /// because the client may repeat the request until then.
+    /// Opens a connection to a port of a task. `start` names the task and the port. Put nothing
+    /// into `pieces` before the first reply, because the client may repeat the request until then.
     pub async fn tunnel(
         &mut self,
         start: &v1::TunnelPiece,
@@ -185,8 +223,8 @@ impl Client {
         .await
     }
 
-    /// Inspects or changes the data of a volume, as `ask` specifies. Put nothing into `inputs` before the first reply, because the client
-    /// may repeat the request until then.
+    /// Inspects or changes the data of a volume, as `ask` specifies. Put nothing into `inputs`
+    /// before the first reply, because the client may repeat the request until then.
     pub async fn volume(
         &mut self,
         ask: v1::VolumeAsk,
@@ -194,14 +232,16 @@ impl Client {
     ) -> Result<Streaming<v1::VolumeOutput>, CallError> {
         self.call(|mut grpc| {
             let first = stream::once(v1::volume_input::Input::Ask(ask.clone()));
-            let all = first.chain(inputs.clone()).map(|input| v1::VolumeInput { input: Some(input) });
+            let all =
+                first.chain(inputs.clone()).map(|input| v1::VolumeInput { input: Some(input) });
             async move { grpc.volume(all).await }
         })
         .await
     }
 
-    /// Pushes an image to the cluster. The archive may come from a pipe, which can be read only once. So do not put anything into `pieces`
-    /// before the first reply: until then, the client may repeat the request.
+    /// Pushes an image to the cluster. The archive may come from a pipe, which can be read only
+    /// once. So do not put anything into `pieces` before the first reply: until then, the client
+    /// may repeat the request.
     pub async fn push_image(
         &mut self,
         first: &v1::ImagePiece,
@@ -209,7 +249,8 @@ impl Client {
     ) -> Result<Streaming<v1::PushProgress>, CallError> {
         self.call(|mut grpc| {
             let first = stream::once(first.clone());
-            let all = first.chain(pieces.clone().map(|data| v1::ImagePiece { data, ..Default::default() }));
+            let all = first
+                .chain(pieces.clone().map(|data| v1::ImagePiece { data, ..Default::default() }));
             async move { grpc.push_image(all).await }
         })
         .await
@@ -218,9 +259,16 @@ impl Client {
     /// Sends a program to a manager, which passes it on to the nodes.
     pub async fn keep_program(&mut self, sha256: &str, bytes: &[u8]) -> Result<(), CallError> {
         const PIECE_BYTES: usize = 32 * 1024;
-        let first = v1::ProgramPiece { sha256: sha256.to_owned(), total: bytes.len() as u64, data: Vec::new() };
-        let rest = bytes.chunks(PIECE_BYTES).map(|piece| v1::ProgramPiece { data: piece.to_vec(), ..Default::default() });
-        let pieces: Arc<Vec<v1::ProgramPiece>> = Arc::new(std::iter::once(first).chain(rest).collect());
+        let first = v1::ProgramPiece {
+            sha256: sha256.to_owned(),
+            total: bytes.len() as u64,
+            data: Vec::new(),
+        };
+        let rest = bytes
+            .chunks(PIECE_BYTES)
+            .map(|piece| v1::ProgramPiece { data: piece.to_vec(), ..Default::default() });
+        let pieces: Arc<Vec<v1::ProgramPiece>> =
+            Arc::new(std::iter::once(first).chain(rest).collect());
         self.call_for(PROGRAM_MAX, worth_another_try, |mut grpc| {
             let (pieces, count) = (pieces.clone(), pieces.len());
             let pieces = stream::iter((0..count).map(move |index| pieces[index].clone()));
@@ -231,8 +279,12 @@ impl Client {
     }
 
     /// Asks which program a node runs, or tells the node to take a step of an upgrade.
-    pub async fn program(&mut self, asked: v1::ProgramRequest) -> Result<v1::ProgramReply, CallError> {
-        // The step `look` only reads, so it is quick. Before any other step, a manager may have to send a program to the node.
+    pub async fn program(
+        &mut self,
+        asked: v1::ProgramRequest,
+    ) -> Result<v1::ProgramReply, CallError> {
+        // The step `look` only reads, so it is quick. Before any other step, a manager may have to
+        // send a program to the node.
         let limit = if asked.step == "look" { ATTEMPT_MAX } else { PROGRAM_MAX };
         self.call_for(limit, worth_another_try, |mut grpc| {
             let request = slow(asked.clone(), limit);
@@ -241,16 +293,32 @@ impl Client {
         .await
     }
 
-    /// Gets a certificate for the key in the certificate signing request `csr`. `name`: the name of a new administrator.
-    pub async fn issue_admin(&mut self, csr: Vec<u8>, name: &str, scope: &AdminScope) -> Result<v1::IssueAdminReply, CallError> {
+    /// Gets a certificate for the key in the certificate signing request `csr`. `name`: the name of
+    /// a new administrator.
+    pub async fn issue_admin(
+        &mut self,
+        csr: Vec<u8>,
+        name: &str,
+        scope: &AdminScope,
+    ) -> Result<v1::IssueAdminReply, CallError> {
         self.sequence += 1;
         let (deploy, allow) = match scope {
-            AdminScope::Deploy(project, rights) => (Some(project.name().to_owned()), rights.to_string()),
+            AdminScope::Deploy(project, rights) => {
+                (Some(project.name().to_owned()), rights.to_string())
+            }
             AdminScope::Admin | AdminScope::Read => Default::default(),
         };
         let name = name.to_owned();
         let read = *scope == AdminScope::Read;
-        let request = v1::IssueAdminRequest { csr, name, client: self.client, sequence: self.sequence, deploy, allow, read };
+        let request = v1::IssueAdminRequest {
+            csr,
+            name,
+            client: self.client,
+            sequence: self.sequence,
+            deploy,
+            allow,
+            read,
+        };
         self.call(|mut grpc| {
             let request = request.clone();
             async move { grpc.issue_admin(request).await }

@@ -1,6 +1,8 @@
-//! Finds the managers by the cluster's option `seeds`, when none of those that the folder knows has answered.
+//! Finds the managers by the cluster's option `seeds`, when none of those that the folder knows has
+//! answered.
 //!
-//! A server there need not be in the folder's list, but must prove that it has the key of the folder's CA (decision 0027).
+//! A server there need not be in the folder's list, but must prove that it has the key of the
+//! folder's CA (decision 0027).
 
 use super::{Client, Endpoint, Key};
 use disco_pki::ExpectedServer;
@@ -17,7 +19,16 @@ impl Client {
         self.endpoints.retain(|known| !addresses.contains(&known.address));
         let endpoint = |address: String| {
             let tls = trust.client_tls(ExpectedServer::Manager(None));
-            Endpoint { grpc: Channel::tcp(self.spawner.clone(), address.clone(), tls, ChannelLimits::default()).admin_client(), address }
+            Endpoint {
+                grpc: Channel::tcp(
+                    self.spawner.clone(),
+                    address.clone(),
+                    tls,
+                    ChannelLimits::default(),
+                )
+                .admin_client(),
+                address,
+            }
         };
         self.endpoints.splice(..0, addresses.into_iter().map(endpoint));
         self.good = 0;

@@ -1,4 +1,5 @@
-//! Tests the client with a fake node: which requests the client sends, and how it interprets the answers.
+//! Tests the client with a fake node: which requests the client sends, and how it interprets the
+//! answers.
 
 use super::*;
 use crate::terminal::out::now_ms;
@@ -17,7 +18,8 @@ use std::{
 };
 use tonic::Request;
 
-/// A fake node. It answers writes with the prepared answers, in order, and records the client id and the sequence number of each write.
+/// A fake node. It answers writes with the prepared answers, in order, and records the client id
+/// and the sequence number of each write.
 #[derive(Clone, Default)]
 pub struct FalseNode {
     answers: Arc<Mutex<VecDeque<Result<u64, Status>>>>,
@@ -28,27 +30,37 @@ pub struct FalseNode {
     pub status: Arc<Mutex<Option<v1::Status>>>,
     /// If set, the answer to reads instead of `status`.
     pub admins: Arc<Mutex<Option<v1::Admins>>>,
-    /// For each watch stream, the statuses that it sends, in order. After a `None`, the stream stays open and sends
-    /// nothing. Without a `None`, the stream ends after the last status.
+    /// For each watch stream, the statuses that it sends, in order. After a `None`, the stream
+    /// stays open and sends nothing. Without a `None`, the stream ends after the last status.
     pub streams: Arc<Mutex<VecDeque<Vec<Option<v1::Status>>>>>,
     /// If set, the node signs administrators' certificates with this CA.
     pub authority: Arc<Mutex<Option<Authority>>>,
-    /// If true, simulates a worker that gets its callers' keys signed by a manager, by pretending that the callers are new nodes. The
-    /// resulting certificates are for nodes, not for administrators.
+    /// If true, simulates a worker that gets its callers' keys signed by a manager, by pretending
+    /// that the callers are new nodes. The resulting certificates are for nodes, not for
+    /// administrators.
     signs_as_joiner: bool,
 }
 
 #[tonic::async_trait]
 impl Disco for FalseNode {
-    type WatchStream = Pin<Box<dyn futures_lite::Stream<Item = Result<v1::ReadReply, Status>> + Send>>;
+    type WatchStream =
+        Pin<Box<dyn futures_lite::Stream<Item = Result<v1::ReadReply, Status>> + Send>>;
     type LogsStream = Pin<Box<dyn futures_lite::Stream<Item = Result<v1::LogLine, Status>> + Send>>;
-    type BackupStream = Pin<Box<dyn futures_lite::Stream<Item = Result<v1::BackupPiece, Status>> + Send>>;
-    type ExecStream = Pin<Box<dyn futures_lite::Stream<Item = Result<v1::ExecOutput, Status>> + Send>>;
-    type VolumeStream = Pin<Box<dyn futures_lite::Stream<Item = Result<v1::VolumeOutput, Status>> + Send>>;
-    type TunnelStream = Pin<Box<dyn futures_lite::Stream<Item = Result<v1::TunnelPiece, Status>> + Send>>;
-    type PushImageStream = Pin<Box<dyn futures_lite::Stream<Item = Result<v1::PushProgress, Status>> + Send>>;
+    type BackupStream =
+        Pin<Box<dyn futures_lite::Stream<Item = Result<v1::BackupPiece, Status>> + Send>>;
+    type ExecStream =
+        Pin<Box<dyn futures_lite::Stream<Item = Result<v1::ExecOutput, Status>> + Send>>;
+    type VolumeStream =
+        Pin<Box<dyn futures_lite::Stream<Item = Result<v1::VolumeOutput, Status>> + Send>>;
+    type TunnelStream =
+        Pin<Box<dyn futures_lite::Stream<Item = Result<v1::TunnelPiece, Status>> + Send>>;
+    type PushImageStream =
+        Pin<Box<dyn futures_lite::Stream<Item = Result<v1::PushProgress, Status>> + Send>>;
 
-    async fn write(&self, request: Request<v1::WriteRequest>) -> Result<Response<v1::WriteReply>, Status> {
+    async fn write(
+        &self,
+        request: Request<v1::WriteRequest>,
+    ) -> Result<Response<v1::WriteReply>, Status> {
         let request = request.into_inner();
         self.asked.lock().unwrap().push((request.client, request.sequence));
         let answer = self.answers.lock().unwrap().pop_front().expect("no more writes than answers");
@@ -56,70 +68,140 @@ impl Disco for FalseNode {
     }
     async fn read(&self, _: Request<v1::ReadRequest>) -> Result<Response<v1::ReadReply>, Status> {
         if let Some(admins) = self.admins.lock().unwrap().clone() {
-            return Ok(Response::new(v1::ReadReply { index: 1, result: Some(v1::read_reply::Result::Admins(admins)) }));
+            return Ok(Response::new(v1::ReadReply {
+                index: 1,
+                result: Some(v1::read_reply::Result::Admins(admins)),
+            }));
         }
         Ok(Response::new(status_reply(self.status.lock().unwrap().clone())))
     }
-    async fn watch(&self, _: Request<v1::ReadRequest>) -> Result<Response<Self::WatchStream>, Status> {
-        let Some(sends) = self.streams.lock().unwrap().pop_front() else { return Err(Status::unimplemented("not here")) };
+    async fn watch(
+        &self,
+        _: Request<v1::ReadRequest>,
+    ) -> Result<Response<Self::WatchStream>, Status> {
+        let Some(sends) = self.streams.lock().unwrap().pop_front() else {
+            return Err(Status::unimplemented("not here"));
+        };
         let stays_open = sends.contains(&None);
-        let sent = stream::iter(sends.into_iter().flatten().map(|status| Ok(status_reply(Some(status)))));
-        Ok(Response::new(if stays_open { Box::pin(sent.chain(stream::pending())) } else { Box::pin(sent) }))
+        let sent =
+            stream::iter(sends.into_iter().flatten().map(|status| Ok(status_reply(Some(status)))));
+        Ok(Response::new(if stays_open {
+            Box::pin(sent.chain(stream::pending()))
+        } else {
+            Box::pin(sent)
+        }))
     }
     async fn plan(&self, _: Request<v1::PlanRequest>) -> Result<Response<v1::PlanReply>, Status> {
-        let change = |subject: &str| v1::PlannedChange { sign: "+".into(), subject: subject.into(), ..Default::default() };
-        self.next_scripted().map(|subject| Response::new(v1::PlanReply { changes: vec![change(subject)], ..Default::default() }))
+        let change = |subject: &str| v1::PlannedChange {
+            sign: "+".into(),
+            subject: subject.into(),
+            ..Default::default()
+        };
+        self.next_scripted().map(|subject| {
+            Response::new(v1::PlanReply { changes: vec![change(subject)], ..Default::default() })
+        })
     }
-    async fn eval(&self, request: Request<v1::EvalRequest>) -> Result<Response<v1::EvalReply>, Status> {
-        assert!(request.metadata().contains_key("grpc-timeout"), "the request must have its own time limit");
-        self.next_scripted().map(|value| Response::new(v1::EvalReply { value: value.into(), error: String::new() }))
+    async fn eval(
+        &self,
+        request: Request<v1::EvalRequest>,
+    ) -> Result<Response<v1::EvalReply>, Status> {
+        assert!(
+            request.metadata().contains_key("grpc-timeout"),
+            "the request must have its own time limit"
+        );
+        self.next_scripted()
+            .map(|value| Response::new(v1::EvalReply { value: value.into(), error: String::new() }))
     }
-    async fn recover(&self, _: Request<v1::RecoverRequest>) -> Result<Response<v1::RecoverReply>, Status> {
+    async fn recover(
+        &self,
+        _: Request<v1::RecoverRequest>,
+    ) -> Result<Response<v1::RecoverReply>, Status> {
         Err(Status::unimplemented("not here"))
     }
-    async fn logs(&self, _: Request<v1::LogsRequest>) -> Result<Response<Self::LogsStream>, Status> {
+    async fn logs(
+        &self,
+        _: Request<v1::LogsRequest>,
+    ) -> Result<Response<Self::LogsStream>, Status> {
         Err(Status::unimplemented("not here"))
     }
-    async fn keep_program(&self, _: Request<tonic::Streaming<v1::ProgramPiece>>) -> Result<Response<v1::Done>, Status> {
+    async fn keep_program(
+        &self,
+        _: Request<tonic::Streaming<v1::ProgramPiece>>,
+    ) -> Result<Response<v1::Done>, Status> {
         Err(Status::unimplemented("not here"))
     }
-    async fn exec(&self, _: Request<tonic::Streaming<v1::ExecInput>>) -> Result<Response<Self::ExecStream>, Status> {
+    async fn exec(
+        &self,
+        _: Request<tonic::Streaming<v1::ExecInput>>,
+    ) -> Result<Response<Self::ExecStream>, Status> {
         Err(Status::unimplemented("not here"))
     }
-    async fn volume(&self, _: Request<tonic::Streaming<v1::VolumeInput>>) -> Result<Response<Self::VolumeStream>, Status> {
+    async fn volume(
+        &self,
+        _: Request<tonic::Streaming<v1::VolumeInput>>,
+    ) -> Result<Response<Self::VolumeStream>, Status> {
         Err(Status::unimplemented("not here"))
     }
-    async fn tunnel(&self, _: Request<tonic::Streaming<v1::TunnelPiece>>) -> Result<Response<Self::TunnelStream>, Status> {
+    async fn tunnel(
+        &self,
+        _: Request<tonic::Streaming<v1::TunnelPiece>>,
+    ) -> Result<Response<Self::TunnelStream>, Status> {
         Err(Status::unimplemented("not here"))
     }
-    async fn push_image(&self, _: Request<tonic::Streaming<v1::ImagePiece>>) -> Result<Response<Self::PushImageStream>, Status> {
+    async fn push_image(
+        &self,
+        _: Request<tonic::Streaming<v1::ImagePiece>>,
+    ) -> Result<Response<Self::PushImageStream>, Status> {
         Err(Status::unimplemented("not here"))
     }
-    async fn backup(&self, _: Request<v1::BackupRequest>) -> Result<Response<Self::BackupStream>, Status> {
+    async fn backup(
+        &self,
+        _: Request<v1::BackupRequest>,
+    ) -> Result<Response<Self::BackupStream>, Status> {
         Err(Status::unimplemented("not here"))
     }
-    async fn restore(&self, _: Request<tonic::Streaming<v1::BackupPiece>>) -> Result<Response<v1::Done>, Status> {
+    async fn restore(
+        &self,
+        _: Request<tonic::Streaming<v1::BackupPiece>>,
+    ) -> Result<Response<v1::Done>, Status> {
         Err(Status::unimplemented("not here"))
     }
-    async fn newest_image(&self, _: Request<v1::ServiceName>) -> Result<Response<v1::NewestImageReply>, Status> {
+    async fn newest_image(
+        &self,
+        _: Request<v1::ServiceName>,
+    ) -> Result<Response<v1::NewestImageReply>, Status> {
         Err(Status::unimplemented("not here"))
     }
-    async fn machine(&self, _: Request<v1::MachineRequest>) -> Result<Response<v1::MachineReply>, Status> {
+    async fn machine(
+        &self,
+        _: Request<v1::MachineRequest>,
+    ) -> Result<Response<v1::MachineReply>, Status> {
         Err(Status::unimplemented("not here"))
     }
     async fn usage(&self, _: Request<v1::Done>) -> Result<Response<v1::UsageReply>, Status> {
         Err(Status::unimplemented("not here"))
     }
-    async fn program(&self, _: Request<v1::ProgramRequest>) -> Result<Response<v1::ProgramReply>, Status> {
+    async fn program(
+        &self,
+        _: Request<v1::ProgramRequest>,
+    ) -> Result<Response<v1::ProgramReply>, Status> {
         Err(Status::unimplemented("not here"))
     }
-    async fn issue_admin(&self, request: Request<v1::IssueAdminRequest>) -> Result<Response<v1::IssueAdminReply>, Status> {
+    async fn issue_admin(
+        &self,
+        request: Request<v1::IssueAdminRequest>,
+    ) -> Result<Response<v1::IssueAdminReply>, Status> {
         let authority = self.authority.lock().unwrap();
-        let Some(authority) = authority.as_ref() else { return Err(Status::permission_denied("user 7 may not administer this node")) };
-        let key = check_csr(&request.into_inner().csr).map_err(|e| Status::invalid_argument(e.to_string()))?;
+        let Some(authority) = authority.as_ref() else {
+            return Err(Status::permission_denied("user 7 may not administer this node"));
+        };
+        let key = check_csr(&request.into_inner().csr)
+            .map_err(|e| Status::invalid_argument(e.to_string()))?;
         Ok(Response::new(v1::IssueAdminReply {
             certificate: match self.signs_as_joiner {
-                true => authority.sign_node(NodeId(9), &key, now_ms()).expect("the key was checked"),
+                true => {
+                    authority.sign_node(NodeId(9), &key, now_ms()).expect("the key was checked")
+                }
                 false => authority.sign_admin(&key, now_ms()).expect("the key was checked"),
             },
             ca: authority.certificate().to_vec(),
@@ -150,8 +232,12 @@ fn scale() -> write_request::Op {
     write_request::Op::Scale(v1::ScaleRequest { nodes: 3 })
 }
 
-/// Runs `play` with a client that knows two sockets. Nothing listens on the first one; the fake node listens on the second one.
-pub fn with_node<T>(answers: Vec<Result<u64, Status>>, play: impl AsyncFnOnce(&mut Client, &FalseNode) -> T) -> T {
+/// Runs `play` with a client that knows two sockets. Nothing listens on the first one; the fake
+/// node listens on the second one.
+pub fn with_node<T>(
+    answers: Vec<Result<u64, Status>>,
+    play: impl AsyncFnOnce(&mut Client, &FalseNode) -> T,
+) -> T {
     let dir = tempfile::tempdir().unwrap();
     let executor = Arc::new(smol::Executor::new());
     let spawner = Spawner(executor.clone());
@@ -160,7 +246,12 @@ pub fn with_node<T>(answers: Vec<Result<u64, Status>>, play: impl AsyncFnOnce(&m
         let path = dir.path().join("live.sock");
         let listener = Listener::unix(&path).unwrap();
         let service = Routes::new(&ServerLimits::default()).disco(Arc::new(node.clone()));
-        let serving = executor.spawn(proto::serve(spawner.clone(), listener, service, ServerLimits::default()));
+        let serving = executor.spawn(proto::serve(
+            spawner.clone(),
+            listener,
+            service,
+            ServerLimits::default(),
+        ));
         let endpoint = |path: &Path| {
             let channel = Channel::unix(spawner.clone(), path.to_owned(), ChannelLimits::default());
             Endpoint { address: channel.address().to_owned(), grpc: channel.admin_client() }
@@ -173,8 +264,8 @@ pub fn with_node<T>(answers: Vec<Result<u64, Status>>, play: impl AsyncFnOnce(&m
     }))
 }
 
-/// Starts `node` with the TLS identity `server`, and sends it a write from a client with the identity `folder`. Returns the result of the
-/// write.
+/// Starts `node` with the TLS identity `server`, and sends it a write from a client with the
+/// identity `folder`. Returns the result of the write.
 fn write_to(server: &Arc<TlsTrust>, node: &FalseNode, folder: &Identity) -> Result<u64, String> {
     let executor = Arc::new(smol::Executor::new());
     let spawner = Spawner(executor.clone());
@@ -183,11 +274,21 @@ fn write_to(server: &Arc<TlsTrust>, node: &FalseNode, folder: &Identity) -> Resu
         let listener = Listener::tcp(([127, 0, 0, 1], 0).into(), server.server_tls()).unwrap();
         let address = listener.address().unwrap().to_string();
         let service = Routes::new(&ServerLimits::default()).disco(Arc::new(node.clone()));
-        let _serving = executor.spawn(proto::serve(spawner.clone(), listener, service, ServerLimits::default()));
+        let _serving = executor.spawn(proto::serve(
+            spawner.clone(),
+            listener,
+            service,
+            ServerLimits::default(),
+        ));
         let mut client = Client::with_certificate(folder, &[address], &spawner).unwrap();
-        client.set_time_limits(TimeLimits { answered: Duration::from_secs(10), unreached: Duration::ZERO });
+        client.set_time_limits(TimeLimits {
+            answered: Duration::from_secs(10),
+            unreached: Duration::ZERO,
+        });
         let written = client.write(scale()).await;
-        written.map(|reply| reply.index).map_err(|error| error.failure("cannot write").in_one_line())
+        written
+            .map(|reply| reply.index)
+            .map_err(|error| error.failure("cannot write").in_one_line())
     }))
 }
 
@@ -195,11 +296,19 @@ fn write_to(server: &Arc<TlsTrust>, node: &FalseNode, folder: &Identity) -> Resu
 fn a_write_goes_only_to_a_manager_that_the_folder_knows() {
     let authority = Authority::create(ClusterId(7), now_ms());
     let again = || Authority::open(&authority.key(), authority.certificate()).unwrap();
-    let keyring = Keyring { ca_key: authority.key(), join_key: vec![0; 32], secrets_key: vec![0; 32], epoch: 0, next: None };
+    let keyring = Keyring {
+        ca_key: authority.key(),
+        join_key: vec![0; 32],
+        secrets_key: vec![0; 32],
+        epoch: 0,
+        next: None,
+    };
     let key = new_key();
     let folder = |managers: &[u64]| Identity {
         ca_pem: pem::certificate_to_pem(authority.certificate()),
-        certificate_pem: pem::certificate_to_pem(&authority.sign_admin(&public_key(&key).unwrap(), now_ms()).unwrap()),
+        certificate_pem: pem::certificate_to_pem(
+            &authority.sign_admin(&public_key(&key).unwrap(), now_ms()).unwrap(),
+        ),
         key_pem: pem::key_to_pem(&key),
         managers: managers.iter().copied().map(NodeId).collect(),
         is_upgraded: false,
@@ -208,14 +317,16 @@ fn a_write_goes_only_to_a_manager_that_the_folder_knows() {
     enum Is {
         Manager,
         Worker,
-        /// A worker that gets its callers' keys signed by a manager, by pretending that the callers are new nodes.
+        /// A worker that gets its callers' keys signed by a manager, by pretending that the callers
+        /// are new nodes.
         Forger,
         /// A manager of an earlier release, whose certificate does not say that it is a manager.
         Older,
     }
     let unproven = Some("does not prove that it is a manager");
     let unknown = Some("is not one of the managers that this folder knows");
-    // The server is node 1. An empty list of managers means that an earlier release wrote the folder.
+    // The server is node 1. An empty list of managers means that an earlier release wrote the
+    // folder.
     for (who, managers, refused) in [
         (Is::Manager, &[1, 2][..], None),
         (Is::Manager, &[], None),
@@ -230,17 +341,26 @@ fn a_write_goes_only_to_a_manager_that_the_folder_knows() {
     ] {
         let own = new_key();
         let server = TlsTrust::new();
-        let certificate = authority.sign_node(NodeId(1), &public_key(&own).unwrap(), now_ms()).unwrap();
+        let certificate =
+            authority.sign_node(NodeId(1), &public_key(&own).unwrap(), now_ms()).unwrap();
         server.install(&certificate, &own, authority.certificate()).unwrap();
         server.set_keyring((who == Is::Manager).then_some(&keyring)).unwrap();
         let node = FalseNode { signs_as_joiner: who == Is::Forger, ..FalseNode::default() };
         *node.authority.lock().unwrap() = matches!(who, Is::Older | Is::Forger).then(again);
         if who == Is::Older && refused.is_none() {
             let upgraded = Identity { is_upgraded: true, ..folder(managers) };
-            let error = write_to(&server, &node, &upgraded).expect_err("an upgraded cluster has no such manager");
-            assert!(error.contains("install the cluster's release") && node.asked.lock().unwrap().is_empty(), "{error}");
+            let error = write_to(&server, &node, &upgraded)
+                .expect_err("an upgraded cluster has no such manager");
+            assert!(
+                error.contains("install the cluster's release")
+                    && node.asked.lock().unwrap().is_empty(),
+                "{error}"
+            );
         } else if who == Is::Manager && refused.is_none() {
-            assert_eq!(write_to(&server, &node, &Identity { is_upgraded: true, ..folder(managers) }), Ok(7));
+            assert_eq!(
+                write_to(&server, &node, &Identity { is_upgraded: true, ..folder(managers) }),
+                Ok(7)
+            );
         }
         let outcome = write_to(&server, &node, &folder(managers));
         match refused {
@@ -265,17 +385,31 @@ fn managers_are_learned_from_a_node_with_a_leader() {
         leader,
         ..Default::default()
     };
-    let nodes = vec![node("a", 1, "lost", false), node("b", 3, "ready", false), node("c", 2, "ready", true), node("d", 0, "ready", false)];
+    let nodes = vec![
+        node("a", 1, "lost", false),
+        node("b", 3, "ready", false),
+        node("c", 2, "ready", true),
+        node("d", 0, "ready", false),
+    ];
     let status = v1::Status { leader: Some("c".repeat(16)), nodes, ..Default::default() };
     let roster = ManagerList::of(&status);
-    assert_eq!(roster.addresses, ["c:5080", "b:5080", "a:5080"], "a learner must count as a manager, a worker must not");
+    assert_eq!(
+        roster.addresses,
+        ["c:5080", "b:5080", "a:5080"],
+        "a learner must count as a manager, a worker must not"
+    );
     assert_eq!(roster.ids.len(), 3);
     assert_eq!(ManagerList::of(&v1::Status { leader: None, ..status }), ManagerList::default());
 }
 
 #[test]
 fn a_repeated_write_keeps_its_id() {
-    let answers = vec![Err(Status::unavailable("no leader now")), Err(Status::resource_exhausted("busy")), Ok(7), Ok(8)];
+    let answers = vec![
+        Err(Status::unavailable("no leader now")),
+        Err(Status::resource_exhausted("busy")),
+        Ok(7),
+        Ok(8),
+    ];
     with_node(answers, async |client, node| {
         assert_eq!(client.write(scale()).await.unwrap().index, 7);
         assert_eq!(client.write(scale()).await.unwrap().index, 8);
@@ -292,17 +426,27 @@ fn an_expression_is_evaluated_only_once_even_if_the_answer_is_lost() {
         let busy = || Err(coded(Status::resource_exhausted("too much to do"), "busy"));
         *node.scripted.lock().unwrap() = [busy(), busy(), Ok("2")].into();
         assert_eq!(
-            client.eval(v1::EvalRequest { expression: "1 + 1".into(), ..Default::default() }).await.unwrap().value,
+            client
+                .eval(v1::EvalRequest { expression: "1 + 1".into(), ..Default::default() })
+                .await
+                .unwrap()
+                .value,
             "2",
             "a busy node has not evaluated the expression, so the client may repeat it"
         );
-        let lost = Err(coded(Status::unavailable("this node is no longer the leader; ask again"), "unavailable"));
+        let lost = Err(coded(
+            Status::unavailable("this node is no longer the leader; ask again"),
+            "unavailable",
+        ));
         *node.scripted.lock().unwrap() = [lost, Ok("never asked")].into();
         let error = client
             .eval(v1::EvalRequest { expression: "1 + 1".into(), ..Default::default() })
             .await
             .expect_err("an expression that may have been evaluated must not be sent again");
-        assert_eq!(error.failure("cannot evaluate").in_one_line(), "cannot evaluate: this node is no longer the leader; ask again");
+        assert_eq!(
+            error.failure("cannot evaluate").in_one_line(),
+            "cannot evaluate: this node is no longer the leader; ask again"
+        );
         assert_eq!(node.scripted.lock().unwrap().len(), 1);
     });
 }
@@ -310,19 +454,30 @@ fn an_expression_is_evaluated_only_once_even_if_the_answer_is_lost() {
 #[test]
 fn a_plan_is_requested_until_a_node_answers() {
     with_node(vec![], async |client, node| {
-        *node.scripted.lock().unwrap() = [Err(Status::unavailable("no leader now")), Ok("service web")].into();
-        assert_eq!(client.plan(v1::PlanRequest::default()).await.unwrap().changes[0].subject, "service web");
+        *node.scripted.lock().unwrap() =
+            [Err(Status::unavailable("no leader now")), Ok("service web")].into();
+        assert_eq!(
+            client.plan(v1::PlanRequest::default()).await.unwrap().changes[0].subject,
+            "service web"
+        );
     });
 }
 
 #[test]
 fn a_refused_request_is_not_repeated() {
-    with_node(vec![Err(Status::failed_precondition("there are never more than 16 instances"))], async |client, node| {
-        let error = client.write(scale()).await.expect_err("the node refuses the write");
-        let text = error.failure("cannot scale to 99").render(crate::terminal::text::Paint::off());
-        assert_eq!(text, "error: cannot scale to 99\n  caused by: there are never more than 16 instances\n");
-        assert_eq!(node.asked.lock().unwrap().len(), 1);
-    });
+    with_node(
+        vec![Err(Status::failed_precondition("there are never more than 16 instances"))],
+        async |client, node| {
+            let error = client.write(scale()).await.expect_err("the node refuses the write");
+            let text =
+                error.failure("cannot scale to 99").render(crate::terminal::text::Paint::off());
+            assert_eq!(
+                text,
+                "error: cannot scale to 99\n  caused by: there are never more than 16 instances\n"
+            );
+            assert_eq!(node.asked.lock().unwrap().len(), 1);
+        },
+    );
 }
 
 #[test]
@@ -341,7 +496,13 @@ fn the_hint_depends_on_why_no_node_answered() {
         (refuse("unlisted", "in any words"), ConnectionHint::Certificate),
         (theirs(PkiError::NotAManager(NodeId(1))), ConnectionHint::Start),
         (theirs(PkiError::UnknownManager(NodeId(1))), ConnectionHint::Managers),
-        (refuse("unavailable", "no leader accepted the request in time: it refuses our certificate"), ConnectionHint::Start),
+        (
+            refuse(
+                "unavailable",
+                "no leader accepted the request in time: it refuses our certificate",
+            ),
+            ConnectionHint::Start,
+        ),
     ] {
         assert_eq!(ConnectionHint::of(&status), remedy, "{status:?}");
     }
@@ -351,7 +512,10 @@ fn the_hint_depends_on_why_no_node_answered() {
 fn a_workers_own_socket_is_not_retried_for_long() {
     let worker = || Err(coded(Status::unavailable("this node is a worker"), "not_a_manager"));
     with_node(vec![worker(), worker(), worker(), worker(), worker()], async |client, node| {
-        client.set_time_limits(TimeLimits { answered: Duration::from_secs(3600), unreached: Duration::from_millis(200) });
+        client.set_time_limits(TimeLimits {
+            answered: Duration::from_secs(3600),
+            unreached: Duration::from_millis(200),
+        });
         client.write(scale()).await.expect_err("a worker does not become a manager");
         assert!(!node.asked.lock().unwrap().is_empty());
     });
@@ -362,14 +526,18 @@ fn if_no_node_answers_the_error_names_every_address_and_reason() {
     with_node(vec![], async |client, _| {
         client.endpoints.remove(1);
         let dead = client.endpoints[0].address.clone();
-        client.set_time_limits(TimeLimits { answered: Duration::from_secs(10), unreached: Duration::ZERO });
+        client.set_time_limits(TimeLimits {
+            answered: Duration::from_secs(10),
+            unreached: Duration::ZERO,
+        });
         let error = client.write(scale()).await.expect_err("nothing listens there");
         assert!(error.is_unanswered());
         let text = error.failure("cannot scale to 3").render(crate::terminal::text::Paint::off());
         assert_eq!(
             text,
             format!(
-                "error: cannot scale to 3\n  caused by: {dead}: no such file\nhint: --socket must name the control.sock of a running discod; most commands need a manager\n"
+                "error: cannot scale to 3\n  caused by: {dead}: no such file\nhint: --socket must \
+                 name the control.sock of a running discod; most commands need a manager\n"
             )
         );
     });

@@ -1,4 +1,5 @@
-//! `disco ca ls | issue | revoke`: the cluster's administrators, each with a key and a certificate of their own.
+//! `disco ca ls | issue | revoke`: the cluster's administrators, each with a key and a certificate
+//! of their own.
 
 use crate::{
     args::GlobalFlags,
@@ -26,33 +27,58 @@ pub async fn list(mut session: ClusterSession, stale: bool) -> Result<Exit, Fail
     let own = own_key(&session)?;
     let mut admins = listed(&mut session.client, stale, CANNOT_LIST).await?;
     let keeps_list = admins.unlisted_until_ms != u64::MAX;
-    if own.as_ref().is_some_and(|key| keeps_list && !stale && admins.listed.iter().all(|admin| admin.key != *key)) {
-        // This folder's certificate was issued before the cluster kept a list of administrators. Renewing it adds the folder to the list.
+    if own.as_ref().is_some_and(|key| {
+        keeps_list && !stale && admins.listed.iter().all(|admin| admin.key != *key)
+    }) {
+        // This folder's certificate was issued before the cluster kept a list of administrators.
+        // Renewing it adds the folder to the list.
         identity::renew(&session.context, &mut session.client).await?;
         admins = listed(&mut session.client, stale, CANNOT_LIST).await?;
     }
     let is_own = |admin: &v1::Admin| own.as_ref() == Some(&admin.key);
     if session.out.json {
-        session.out.document(&admins.listed.iter().map(|admin| json::admin(admin, is_own(admin))).collect())?;
+        session.out.document(
+            &admins.listed.iter().map(|admin| json::admin(admin, is_own(admin))).collect(),
+        )?;
         return Ok(Exit::Done);
     }
     let now = now_ms();
-    let mut table = Table::new(&["ADMINISTRATOR", "SINCE", "RENEWED", "EXPIRES", "ISSUED BY", "MAY", ""]);
+    let mut table =
+        Table::new(&["ADMINISTRATOR", "SINCE", "RENEWED", "EXPIRES", "ISSUED BY", "MAY", ""]);
     for admin in &admins.listed {
-        let expires = if admin.expires_ms <= now { "expired".to_owned() } else { format!("in {}", age(admin.expires_ms, now)) };
+        let expires = if admin.expires_ms <= now {
+            "expired".to_owned()
+        } else {
+            format!("in {}", age(admin.expires_ms, now))
+        };
         let note = if is_own(admin) { "this folder" } else { "" };
-        table.row(&[&admin.name, &age(now, admin.issued_ms), &age(now, admin.renewed_ms), &expires, &admin.issued_by, &may(admin), note]);
+        table.row(&[
+            &admin.name,
+            &age(now, admin.issued_ms),
+            &age(now, admin.renewed_ms),
+            &expires,
+            &admin.issued_by,
+            &may(admin),
+            note,
+        ]);
     }
     session.out.data(table.render(|h| session.out.paint.dim(h), |_, cell| cell.to_owned()))?;
     if admins.listed.iter().any(|admin| admin.scope.is_empty()) {
-        session.out.say("an older certificate can do everything, also if it was issued with --deploy: replace such a one, and revoke it");
+        session.out.say(
+            "an older certificate can do everything, also if it was issued with --deploy: replace \
+             such a one, and revoke it",
+        );
     }
     if !keeps_list {
-        session.out.say("the cluster has no list of administrators until its upgrade is finished (`disco upgrade --finish`); until then it accepts every certificate that it has issued");
+        session.out.say(
+            "the cluster has no list of administrators until its upgrade is finished (`disco \
+             upgrade --finish`); until then it accepts every certificate that it has issued",
+        );
     } else if admins.unlisted_until_ms > now {
         let left = age(admins.unlisted_until_ms, now);
         session.out.say(format!(
-            "certificates that are older than this list are accepted for another {left}; they appear in the list when they are renewed"
+            "certificates that are older than this list are accepted for another {left}; they \
+             appear in the list when they are renewed"
         ));
     }
     Ok(Exit::Done)
@@ -68,23 +94,33 @@ fn may(admin: &v1::Admin) -> String {
     }
 }
 
-/// Gives another folder an administrator's certificate. If the folder already has a key, that key is reused, so that a repeated call does
-/// not add a second administrator.
-pub async fn issue(mut session: ClusterSession, folder: String, name: Option<String>) -> Result<Exit, Failure> {
-    let cluster = session.client.status(true).await.map_err(|e| e.failure(identity::CANNOT_ISSUE))?;
-    std::fs::create_dir_all(&folder).map_err(|e| Failure::error(format!("cannot make the folder {folder}")).caused_by(&e))?;
-    let other = Context::new(&GlobalFlags { dir: Some(PathBuf::from(folder)), ..GlobalFlags::default() })?;
+/// Gives another folder an administrator's certificate. If the folder already has a key, that key
+/// is reused, so that a repeated call does not add a second administrator.
+pub async fn issue(
+    mut session: ClusterSession,
+    folder: String,
+    name: Option<String>,
+) -> Result<Exit, Failure> {
+    let cluster =
+        session.client.status(true).await.map_err(|e| e.failure(identity::CANNOT_ISSUE))?;
+    std::fs::create_dir_all(&folder)
+        .map_err(|e| Failure::error(format!("cannot make the folder {folder}")).caused_by(&e))?;
+    let other =
+        Context::new(&GlobalFlags { dir: Some(PathBuf::from(folder)), ..GlobalFlags::default() })?;
     other.make_disco()?;
     let of_folder = || other.folder.file_name().map(|name| name.to_string_lossy().into_owned());
     let name = name.or_else(of_folder).unwrap_or_else(identity::own_name);
     let (identity, addresses) = identity::issue(&other, &mut session.client, &name).await?;
     let known = session.client.addresses();
-    // Write `cluster.json` last, because `disco` assumes that a folder with this file has all the other files, too.
+    // Write `cluster.json` last, because `disco` assumes that a folder with this file has all the
+    // other files, too.
     other.write_seeds(cluster.seeds.as_slice())?;
     other.write_identity(&identity)?;
     other.write_addresses(if session.context.socket.is_some() { &addresses } else { &known })?;
     if other.cluster()?.is_none() {
-        let provider = if session.context.socket.is_some() { None } else { session.context.cluster()? }.map(|here| here.provider);
+        let provider =
+            if session.context.socket.is_some() { None } else { session.context.cluster()? }
+                .map(|here| here.provider);
         other.write_cluster(&ClusterFile {
             id: cluster.cluster_id,
             name: cluster.cluster.clone(),
@@ -93,18 +129,21 @@ pub async fn issue(mut session: ClusterSession, folder: String, name: Option<Str
     }
     let shown = other.folder.display();
     if session.out.json {
-        session.out.document(&serde_json::json!({ "folder": shown.to_string(), "cluster": cluster.cluster }))?;
+        session.out.document(
+            &serde_json::json!({ "folder": shown.to_string(), "cluster": cluster.cluster }),
+        )?;
     } else {
         session.out.say(format!(
-            "{shown} administers cluster {}: `disco --dir {shown} status`; keep its .disco as secret as a password; `disco ca ls` shows its name",
+            "{shown} administers cluster {}: `disco --dir {shown} status`; keep its .disco as \
+             secret as a password; `disco ca ls` shows its name",
             cluster.cluster
         ));
     }
     Ok(Exit::Done)
 }
 
-/// Revokes an administrator. Asks for confirmation first if `name` is the last administrator, or if the current folder uses the certificate
-/// that is being revoked.
+/// Revokes an administrator. Asks for confirmation first if `name` is the last administrator, or if
+/// the current folder uses the certificate that is being revoked.
 pub async fn revoke(mut session: ClusterSession, name: String, yes: bool) -> Result<Exit, Failure> {
     let shown = plain(&name);
     let what = format!("cannot revoke `{shown}`");
@@ -113,14 +152,18 @@ pub async fn revoke(mut session: ClusterSession, name: String, yes: bool) -> Res
     let now = now_ms();
     let target = admins.iter().find(|admin| admin.name == name);
     let is_full = |admin: &&v1::Admin| matches!(admin.scope.as_str(), "" | "admin");
-    let last = target.filter(is_full).is_some() && admins.iter().filter(is_full).filter(|admin| admin.expires_ms > now).count() <= 1;
+    let last = target.filter(is_full).is_some()
+        && admins.iter().filter(is_full).filter(|admin| admin.expires_ms > now).count() <= 1;
     let is_own = target.is_some_and(|admin| own.as_ref() == Some(&admin.key));
     let question = match (last, is_own) {
         (true, _) => Some(format!(
-            "`{shown}` is the last administrator. After this, only root on a manager's machine can add one: \
-             `disco ca issue DIR --socket DATA_DIR/control.sock`. Revoke it?"
+            "`{shown}` is the last administrator. After this, only root on a manager's machine \
+             can add one: `disco ca issue DIR --socket DATA_DIR/control.sock`. Revoke it?"
         )),
-        (false, true) => Some(format!("`{shown}` is this folder's own certificate. The cluster will refuse this folder. Revoke it?")),
+        (false, true) => Some(format!(
+            "`{shown}` is this folder's own certificate. The cluster will refuse this folder. \
+             Revoke it?"
+        )),
         (false, false) => None,
     };
     if let Some(question) = question
@@ -128,19 +171,37 @@ pub async fn revoke(mut session: ClusterSession, name: String, yes: bool) -> Res
     {
         return Err(Failure::negative("nothing was changed"));
     }
-    let reply = session.client.write(Op::AdminRevoke(v1::AdminRevoke { name: name.clone(), last })).await.map_err(|e| e.failure(what))?;
-    let let_in: Vec<String> = admins.iter().filter(|admin| admin.issued_by == name).map(|admin| plain(&admin.name)).collect();
+    let reply = session
+        .client
+        .write(Op::AdminRevoke(v1::AdminRevoke { name: name.clone(), last }))
+        .await
+        .map_err(|e| e.failure(what))?;
+    let let_in: Vec<String> = admins
+        .iter()
+        .filter(|admin| admin.issued_by == name)
+        .map(|admin| plain(&admin.name))
+        .collect();
     if !let_in.is_empty() {
-        session.out.say(format!("`{shown}` has given certificates to {}; these certificates stay valid", let_in.join(", ")));
+        session.out.say(format!(
+            "`{shown}` has given certificates to {}; these certificates stay valid",
+            let_in.join(", ")
+        ));
     }
     session.changed(
         &reply,
-        format!("`{shown}` is revoked: every node refuses it within seconds; also check the join tokens with `disco token ls`"),
+        format!(
+            "`{shown}` is revoked: every node refuses it within seconds; also check the join \
+             tokens with `disco token ls`"
+        ),
     )
 }
 
 async fn listed(client: &mut Client, stale: bool, what: &str) -> Result<v1::Admins, Failure> {
-    match client.read(stale, read_request::Query::Admins(v1::AdminList {})).await.map_err(|e| e.failure(what))? {
+    match client
+        .read(stale, read_request::Query::Admins(v1::AdminList {}))
+        .await
+        .map_err(|e| e.failure(what))?
+    {
         read_reply::Result::Admins(admins) => Ok(admins),
         _ => Err(mismatched().failure(what)),
     }

@@ -1,4 +1,5 @@
-//! `disco bootstrap`: creates the cluster that client.js describes, or continues an interrupted bootstrap.
+//! `disco bootstrap`: creates the cluster that client.js describes, or continues an interrupted
+//! bootstrap.
 
 use crate::args::GlobalFlags;
 use crate::folder::context::Context;
@@ -16,7 +17,12 @@ use crate::terminal::out::Out;
 use crate::terminal::text::Paint;
 use proto::Spawner;
 
-pub async fn run(global: &GlobalFlags, out: Out, spawner: &Spawner, consent: ConsentFlags) -> Result<Exit, Failure> {
+pub async fn run(
+    global: &GlobalFlags,
+    out: Out,
+    spawner: &Spawner,
+    consent: ConsentFlags,
+) -> Result<Exit, Failure> {
     let context = Context::new(global)?;
     // Before creating anything, even the lock file, check that client.js exists.
     Script::must_be_there(&context)?;
@@ -26,7 +32,10 @@ pub async fn run(global: &GlobalFlags, out: Out, spawner: &Spawner, consent: Con
 }
 
 /// Runs client.js. If `loads` is true, also sends cluster.js to the cluster afterwards.
-pub(in crate::commands) async fn run_scripts(project: Project, loads: bool) -> Result<Project, Failure> {
+pub(in crate::commands) async fn run_scripts(
+    project: Project,
+    loads: bool,
+) -> Result<Project, Failure> {
     let context = project.context.clone();
     let yes = project.consent.yes;
     let ops = Ops::new(project, yes);
@@ -55,9 +64,11 @@ pub(in crate::commands) async fn show(mut project: Project) -> Result<Exit, Fail
     Ok(Exit::Done)
 }
 
-/// Reads all scripts and calls `init()` in client.js before anything is created, so that a faulty script changes nothing.
+/// Reads all scripts and calls `init()` in client.js before anything is created, so that a faulty
+/// script changes nothing.
 async fn work(context: &Context, ops: &Ops, loads: bool) -> Result<(), Failure> {
-    let modules = if loads && Modules::are_there(context) { Some(Modules::collect(context)?) } else { None };
+    let modules =
+        if loads && Modules::are_there(context) { Some(Modules::collect(context)?) } else { None };
     if let Some(modules) = &modules {
         modules.warn(ops.project().await.out);
     }
@@ -74,7 +85,10 @@ async fn work(context: &Context, ops: &Ops, loads: bool) -> Result<(), Failure> 
         project.begin_restore()?;
         project.kind()?.revive(&mut project).await?;
         // A healthy cluster's client.js does not get to `start_instance`.
-        if project.kind()?.launches_machines() && project.backup.is_none() && project.client()?.is_some() {
+        if project.kind()?.launches_machines()
+            && project.backup.is_none()
+            && project.client()?.is_some()
+        {
             let wish = rehearsal::foresee(context).await.wish;
             if !wish.is_null() {
                 project.kind()?.change_machines(&mut project, &options, &wish).await?;

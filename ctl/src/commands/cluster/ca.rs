@@ -1,9 +1,11 @@
-//! `disco ca`: manages who may administer the cluster (`admins.rs`, `connect.rs`). This file also implements `disco ca rotate`, which
-//! replaces the cluster's certificate authority (CA) while everything keeps running.
+//! `disco ca`: manages who may administer the cluster (`admins.rs`, `connect.rs`). This file also
+//! implements `disco ca rotate`, which replaces the cluster's certificate authority (CA) while
+//! everything keeps running.
 //!
-//! The replacement has several stages. The cluster reports when every node is ready for the next stage, and this command then starts that
-//! stage. Because the command controls the stages, it can get a new certificate for its own folder before the old CA is dropped. After an
-//! interruption, run the command again: it continues at the same stage.
+//! The replacement has several stages. The cluster reports when every node is ready for the next
+//! stage, and this command then starts that stage. Because the command controls the stages, it can
+//! get a new certificate for its own folder before the old CA is dropped. After an interruption,
+//! run the command again: it continues at the same stage.
 
 use super::{admins, connect};
 use crate::{
@@ -26,11 +28,13 @@ const WHAT: &str = "cannot replace the certificate authority";
 /// With `--force`, a node that is slow but not lost gets this much extra time for a stage.
 const SLOW_MAX: Duration = Duration::from_secs(60);
 
-/// Which nodes each stage waits for, and for how long. A node that is not lost completes a stage within seconds.
+/// Which nodes each stage waits for, and for how long. A node that is not lost completes a stage
+/// within seconds.
 struct Wait {
     time_limit: Duration,
     force: bool,
-    /// The nodes that an earlier stage has skipped because of `--force`. Later stages do not wait for these nodes either.
+    /// The nodes that an earlier stage has skipped because of `--force`. Later stages do not wait
+    /// for these nodes either.
     left_behind: Vec<String>,
 }
 
@@ -40,30 +44,50 @@ impl Wait {
     }
 
     fn is_over(&self, began: Instant, missing: &[String]) -> bool {
-        began.elapsed() > self.time_limit || missing.iter().all(|node| self.left_behind.contains(node))
+        began.elapsed() > self.time_limit
+            || missing.iter().all(|node| self.left_behind.contains(node))
     }
 }
 
-pub async fn run(session: ClusterSession, spawner: &Spawner, command: CaCommand) -> Result<Exit, Failure> {
+pub async fn run(
+    session: ClusterSession,
+    spawner: &Spawner,
+    command: CaCommand,
+) -> Result<Exit, Failure> {
     match command {
         CaCommand::IssueLine { name, scope } => connect::issue(session, name, scope).await,
         CaCommand::IssueFolder { folder, name } => admins::issue(session, folder, name).await,
         CaCommand::Ls { stale } => admins::list(session, stale).await,
         CaCommand::Revoke { name, yes } => admins::revoke(session, name, yes).await,
-        CaCommand::Rotate { force, wait_ms, yes } => rotate(session, spawner, Wait::new(wait_ms, force), yes).await,
+        CaCommand::Rotate { force, wait_ms, yes } => {
+            rotate(session, spawner, Wait::new(wait_ms, force), yes).await
+        }
     }
 }
 
-async fn rotate(mut session: ClusterSession, spawner: &Spawner, wait: Wait, yes: bool) -> Result<Exit, Failure> {
+async fn rotate(
+    mut session: ClusterSession,
+    spawner: &Spawner,
+    wait: Wait,
+    yes: bool,
+) -> Result<Exit, Failure> {
     let status = session.client.status(false).await.map_err(|e| e.failure(WHAT))?;
     if status.ca.is_none() {
         if trusts_two(&session)? {
-            // An earlier run was interrupted before its last step. The change is complete, but this folder still trusts the old CA, too.
+            // An earlier run was interrupted before its last step. The change is complete, but this
+            // folder still trusts the old CA, too.
             certify(&mut session, spawner).await?;
-            let done = "the previous replacement is complete, and this folder now trusts only the new authority";
-            return session.changed(&v1::WriteReply::default(), format!("{done}; run the command again to replace that authority too"));
+            let done = "the previous replacement is complete, and this folder now trusts only the \
+                        new authority";
+            return session.changed(
+                &v1::WriteReply::default(),
+                format!("{done}; run the command again to replace that authority too"),
+            );
         }
-        let question = format!("Replace the certificate authority of cluster {}? Existing join tokens become invalid.", status.cluster);
+        let question = format!(
+            "Replace the certificate authority of cluster {}? Existing join tokens become invalid.",
+            status.cluster
+        );
         if !ask(session.out, yes, &question).await? {
             return Err(Failure::negative("nothing was changed"));
         }
@@ -72,11 +96,13 @@ async fn rotate(mut session: ClusterSession, spawner: &Spawner, wait: Wait, yes:
     let progress = Progress::new(session.out);
     progress.line("every manager has the new keys");
     let index = lead(&mut session, spawner, &progress, wait).await?;
-    // Get another certificate: the new CA is the only one now, so this folder can stop trusting the old one.
+    // Get another certificate: the new CA is the only one now, so this folder can stop trusting the
+    // old one.
     certify(&mut session, spawner).await?;
     session.changed(
         &v1::WriteReply { index, ..Default::default() },
-        "only the new certificate authority is trusted now; run `disco ca issue DIR` for other administrators' folders",
+        "only the new certificate authority is trusted now; run `disco ca issue DIR` for other \
+         administrators' folders",
     )
 }
 
@@ -89,8 +115,14 @@ fn trusts_two(session: &ClusterSession) -> Result<bool, Failure> {
     Ok(crate::cluster::certificate::authorities(&identity)?.len() > 1)
 }
 
-/// Starts one stage after the other until the change is complete. Returns the log index of the last step.
-async fn lead(session: &mut ClusterSession, spawner: &Spawner, progress: &Progress, mut wait: Wait) -> Result<u64, Failure> {
+/// Starts one stage after the other until the change is complete. Returns the log index of the last
+/// step.
+async fn lead(
+    session: &mut ClusterSession,
+    spawner: &Spawner,
+    progress: &Progress,
+    mut wait: Wait,
+) -> Result<u64, Failure> {
     let mut began = Instant::now();
     let mut told = String::new();
     let mut index = 0;
@@ -101,7 +133,9 @@ async fn lead(session: &mut ClusterSession, spawner: &Spawner, progress: &Progre
         let waits = change.waits_for.join(", ");
         let late = wait.is_over(began, &change.waits_for);
         // `--force` skips only lost nodes. Any other node is merely slow, so keep waiting for it.
-        let lost = |name: &String| status.nodes.iter().any(|node| node.name == *name && node.state == "lost");
+        let lost = |name: &String| {
+            status.nodes.iter().any(|node| node.name == *name && node.state == "lost")
+        };
         let all_lost = change.waits_for.iter().all(lost);
         if waits.is_empty() || wait.force && late && all_lost {
             if change.waits_for.iter().any(|node| !wait.left_behind.contains(node)) {
@@ -117,9 +151,15 @@ async fn lead(session: &mut ClusterSession, spawner: &Spawner, progress: &Progre
                 _ => progress.line("every node uses its new certificate"),
             }
             let advance = v1::CaAdvance { from: change.stage, force: !waits.is_empty() };
-            index = session.client.write(Op::CaAdvance(advance)).await.map_err(|e| e.failure(WHAT))?.index;
+            index = session
+                .client
+                .write(Op::CaAdvance(advance))
+                .await
+                .map_err(|e| e.failure(WHAT))?
+                .index;
             began = Instant::now();
-            // Open a new stream, because the old one may still deliver a status from before this step.
+            // Open a new stream, because the old one may still deliver a status from before this
+            // step.
             watch = StatusWatch::default();
         } else if late && (!wait.force || began.elapsed() > wait.time_limit + SLOW_MAX) {
             return Err(Failure::negative("the certificate authority is not replaced yet")
@@ -127,7 +167,10 @@ async fn lead(session: &mut ClusterSession, spawner: &Spawner, progress: &Progre
                     "{waits} {} not ready; the cluster works normally meanwhile",
                     if change.waits_for.len() == 1 { "is" } else { "are" }
                 ))
-                .hint("start the missing nodes, or remove them with `disco node rm`, and run the command again; --force continues without them"));
+                .hint(
+                    "start the missing nodes, or remove them with `disco node rm`, and run the \
+                     command again; --force continues without them",
+                ));
         } else if waits != told {
             progress.line(format!("waiting for {waits}"));
             told = waits;
@@ -135,7 +178,8 @@ async fn lead(session: &mut ClusterSession, spawner: &Spawner, progress: &Progre
     }
 }
 
-/// Gets a new certificate for this folder. It comes from the newest CA that has started issuing certificates.
+/// Gets a new certificate for this folder. It comes from the newest CA that has started issuing
+/// certificates.
 async fn certify(session: &mut ClusterSession, spawner: &Spawner) -> Result<(), Failure> {
     if session.context.socket.is_some() {
         return Ok(());

@@ -1,5 +1,5 @@
-//! `disco ca issue -` prints a line with a new certificate and the cluster's addresses. With that line, `disco connect` gives
-//! another folder access to the cluster.
+//! `disco ca issue -` prints a line with a new certificate and the cluster's addresses. With that
+//! line, `disco connect` gives another folder access to the cluster.
 
 use crate::{
     args::GlobalFlags,
@@ -25,28 +25,55 @@ use std::{io::Read as _, path::Path};
 const LINE_BYTES_MAX: u64 = 64 * 1024;
 
 /// `file`: the file that contains the line; `-`: standard input.
-pub async fn run(global: &GlobalFlags, out: Out, spawner: &Spawner, file: &str) -> Result<Exit, Failure> {
+pub async fn run(
+    global: &GlobalFlags,
+    out: Out,
+    spawner: &Spawner,
+    file: &str,
+) -> Result<Exit, Failure> {
     let context = Context::new(global)?;
     let access = Access::read(&read(file)?)?;
     access.write(&context)?;
     let mut session = ClusterSession::open(global, out, spawner)?;
-    let what = format!("this folder has a certificate of cluster `{}` now, but cannot reach it", access.cluster());
+    let what = format!(
+        "this folder has a certificate of cluster `{}` now, but cannot reach it",
+        access.cluster()
+    );
     let status = session.client.status(false).await.map_err(|e| e.failure(what))?;
     session.remember(&status).await;
     let project = session.project()?;
     if out.json {
-        out.document(&serde_json::json!({ "cluster": access.cluster(), "project": project.to_string() }))?;
-    } else if !context.folder.join("cluster.js").exists() && DEFAULTS.iter().any(|name| context.folder.join(name).is_file()) {
-        out.say(format!("connected to cluster {}: `disco up --project NAME` runs this folder's Compose file there", access.cluster()));
+        out.document(
+            &serde_json::json!({ "cluster": access.cluster(), "project": project.to_string() }),
+        )?;
+    } else if !context.folder.join("cluster.js").exists()
+        && DEFAULTS.iter().any(|name| context.folder.join(name).is_file())
+    {
+        out.say(format!(
+            "connected to cluster {}: `disco up --project NAME` runs this folder's Compose file \
+             there",
+            access.cluster()
+        ));
     } else {
-        let name = if project.is_first() { "its first project".to_owned() } else { format!("project {project}") };
-        out.say(format!("connected to cluster {}: `disco plan` shows what this folder would change in {name}", access.cluster()));
+        let name = if project.is_first() {
+            "its first project".to_owned()
+        } else {
+            format!("project {project}")
+        };
+        out.say(format!(
+            "connected to cluster {}: `disco plan` shows what this folder would change in {name}",
+            access.cluster()
+        ));
     }
     Ok(Exit::Done)
 }
 
 /// Prints a line with a new key and its certificate. `name`: the name that `disco ca ls` shows.
-pub async fn issue(mut session: ClusterSession, name: Option<String>, scope: AdminScope) -> Result<Exit, Failure> {
+pub async fn issue(
+    mut session: ClusterSession,
+    name: Option<String>,
+    scope: AdminScope,
+) -> Result<Exit, Failure> {
     let name = name.unwrap_or_else(|| match &scope {
         AdminScope::Admin => String::new(),
         AdminScope::Deploy(project, _) => format!("deploy {project}"),
@@ -55,45 +82,84 @@ pub async fn issue(mut session: ClusterSession, name: Option<String>, scope: Adm
     let broken = |e: &PkiError| Failure::error(CANNOT_ISSUE).caused_by(e);
     let key = disco_pki::new_key();
     let csr = disco_pki::new_csr(&key).map_err(|e| broken(&e))?;
-    let reply = session.client.issue_admin(csr, &name, &scope).await.map_err(|e| e.failure(CANNOT_ISSUE))?;
-    // A node with an older release ignores the limits that it does not know. So check what the node signed.
+    let reply = session
+        .client
+        .issue_admin(csr, &name, &scope)
+        .await
+        .map_err(|e| e.failure(CANNOT_ISSUE))?;
+    // A node with an older release ignores the limits that it does not know. So check what the node
+    // signed.
     let signed = disco_pki::Identity::read(&reply.certificate).map_err(|e| broken(&e))?;
     let rights = match (&scope, &signed.subject) {
         (AdminScope::Admin, Subject::Admin(_)) => "administers the cluster".to_owned(),
-        (AdminScope::Read, Subject::Read(_)) => "may read the cluster's status, events and metrics".to_owned(),
-        (AdminScope::Deploy(project, asked), Subject::Deploy(_, of, Some(rights))) if (project, asked) == (of, rights) => {
+        (AdminScope::Read, Subject::Read(_)) => {
+            "may read the cluster's status, events and metrics".to_owned()
+        }
+        (AdminScope::Deploy(project, asked), Subject::Deploy(_, of, Some(rights)))
+            if (project, asked) == (of, rights) =>
+        {
             match rights.words()[..] {
                 [] => format!("may apply project {project}, with ordinary containers only"),
-                _ => format!("may apply project {project}, with the permissions {}", rights.words().join(", ")),
+                _ => format!(
+                    "may apply project {project}, with the permissions {}",
+                    rights.words().join(", ")
+                ),
             }
         }
         (AdminScope::Deploy(project, _), Subject::Deploy(_, of, None)) if project == of => {
-            session.out.say("warning: the cluster cannot limit this certificate before its upgrade is finished: `disco upgrade`");
+            session.out.say(
+                "warning: the cluster cannot limit this certificate before its upgrade is \
+                 finished: `disco upgrade`",
+            );
             format!("may apply project {project}, which lets them run any program on your nodes")
         }
-        _ => return Err(Failure::negative(CANNOT_ISSUE).because("the node that answered runs an older release; upgrade it first")),
+        _ => {
+            return Err(Failure::negative(CANNOT_ISSUE)
+                .because("the node that answered runs an older release; upgrade it first"));
+        }
     };
     let seeds = session.client.status(true).await.map_err(|e| e.failure(CANNOT_ISSUE))?.seeds;
     let identity = issued(&reply, &key);
-    // With `--socket`, the folder's addresses are not in use, so take the nodes' addresses from the reply. Otherwise use this folder's
-    // addresses, which are known to be reachable.
+    // With `--socket`, the folder's addresses are not in use, so take the nodes' addresses from the
+    // reply. Otherwise use this folder's addresses, which are known to be reachable.
     let (provider, addresses) = match &session.context.socket {
         Some(_) => (String::new(), reply.addresses),
-        None => (session.context.cluster()?.map(|here| here.provider).unwrap_or_default(), session.client.addresses()),
+        None => (
+            session.context.cluster()?.map(|here| here.provider).unwrap_or_default(),
+            session.client.addresses(),
+        ),
     };
     let cluster = ClusterFile { id: reply.cluster_id, name: reply.cluster, provider };
-    session.out.say(format!("everybody who has this line {rights}: keep it as secret as a password; use it with `disco connect FILE`"));
+    session.out.say(format!(
+        "everybody who has this line {rights}: keep it as secret as a password; use it with \
+         `disco connect FILE`"
+    ));
     if !reply.name.is_empty() {
         let quote = if reply.name.contains(' ') { "'" } else { "" };
-        session.out.say(format!("`disco ca revoke {quote}{}{quote}` revokes it", plain(&reply.name)));
+        session
+            .out
+            .say(format!("`disco ca revoke {quote}{}{quote}` revokes it", plain(&reply.name)));
     }
-    session.out.data(Access::new(cluster, addresses, identity).with_seeds(Vec::from_iter(seeds)).line() + "\n").map(|()| Exit::Done)
+    session
+        .out
+        .data(
+            Access::new(cluster, addresses, identity).with_seeds(Vec::from_iter(seeds)).line()
+                + "\n",
+        )
+        .map(|()| Exit::Done)
 }
 
 fn read(file: &str) -> Result<String, Failure> {
     if file != "-" {
-        let line = read_small(Path::new(file)).and_then(|line| line.ok_or_else(|| Failure::negative(format!("there is no file {file}"))));
-        return line.map_err(|e| e.hint("get access from a folder that has it: `disco --dir FOLDER ca issue - | disco connect -`"));
+        let line = read_small(Path::new(file)).and_then(|line| {
+            line.ok_or_else(|| Failure::negative(format!("there is no file {file}")))
+        });
+        return line.map_err(|e| {
+            e.hint(
+                "get access from a folder that has it: `disco --dir FOLDER ca issue - | disco \
+                 connect -`",
+            )
+        });
     }
     let mut line = String::new();
     let read = std::io::stdin().lock().take(LINE_BYTES_MAX).read_to_string(&mut line);

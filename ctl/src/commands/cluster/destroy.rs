@@ -16,7 +16,12 @@ use crate::terminal::text::plain;
 use proto::{Spawner, v1};
 use std::time::Duration;
 
-pub async fn run(global: &GlobalFlags, out: Out, spawner: &Spawner, yes: bool) -> Result<Exit, Failure> {
+pub async fn run(
+    global: &GlobalFlags,
+    out: Out,
+    spawner: &Spawner,
+    yes: bool,
+) -> Result<Exit, Failure> {
     let context = Context::new(global)?;
     if !context.disco().exists() || context.node.is_some() {
         out.say(format!("there is no cluster in {}: nothing to destroy", context.folder.display()));
@@ -27,23 +32,38 @@ pub async fn run(global: &GlobalFlags, out: Out, spawner: &Spawner, yes: bool) -
     let name = project.settled.as_ref().map(|site| site.cluster.name.clone());
     let mut left = Vec::new();
     if let Some(name) = &name {
-        let status = project.status(TimeLimits { answered: Duration::from_secs(5), unreached: Duration::from_secs(1) }).await;
-        // Continue without a status if necessary: there may be no leader, or this folder may never have received a certificate.
+        let status = project
+            .status(TimeLimits {
+                answered: Duration::from_secs(5),
+                unreached: Duration::from_secs(1),
+            })
+            .await;
+        // Continue without a status if necessary: there may be no leader, or this folder may never
+        // have received a certificate.
         let status = status.ok().flatten();
-        let data = status
-            .as_ref()
-            .map_or_else(|| "all data, with all volumes (the cluster does not answer, so their names are unknown)".into(), all_data);
+        let data = status.as_ref().map_or_else(
+            || {
+                "all data, with all volumes (the cluster does not answer, so their names are \
+                 unknown)"
+                    .into()
+            },
+            all_data,
+        );
         left = runs_on(&mut project, status.as_ref())?;
         left.iter().for_each(|line| out.say(line));
         if let Some(status) = status.as_ref().filter(|status| status.bucket_lacks_images) {
             let names: Vec<&str> = status.images.iter().map(|image| image.name.as_str()).collect();
             out.say(format!(
-                "warning: the bucket may lack these images and files, so a restore needs their sources: {}",
+                "warning: the bucket may lack these images and files, so a restore needs their \
+                 sources: {}",
                 plain(&names.join(", "))
             ));
             out.say("`disco status` says why they are not stored yet");
         }
-        let question = format!("Destroy cluster `{name}` in {}, every instance and {data}?", context.folder.display());
+        let question = format!(
+            "Destroy cluster `{name}` in {}, every instance and {data}?",
+            context.folder.display()
+        );
         if !ask(out, yes, &question).await? {
             return Err(Failure::negative("nothing was destroyed"));
         }
@@ -59,7 +79,9 @@ pub async fn run(global: &GlobalFlags, out: Out, spawner: &Spawner, yes: bool) -
     let project = ops.into_project();
     let progress = project.progress;
     project.remove()?;
-    if let Some(Err(failure)) = unit.as_deref().map(crate::commands::projects::everyday::autostart::remove) {
+    if let Some(Err(failure)) =
+        unit.as_deref().map(crate::commands::projects::everyday::autostart::remove)
+    {
         out.say(format!("warning: {}", failure.in_one_line()));
     }
     let Some(name) = name else { return Ok(Exit::Done) };
@@ -67,7 +89,10 @@ pub async fn run(global: &GlobalFlags, out: Out, spawner: &Spawner, yes: bool) -
         progress.line(format!("cluster {name} is destroyed"));
     } else {
         left.iter().for_each(|line| progress.line(line));
-        progress.line(format!("`disco` has ended the machines of this folder, and removed cluster {name} from the folder"));
+        progress.line(format!(
+            "`disco` has ended the machines of this folder, and removed cluster {name} from the \
+             folder"
+        ));
     }
     Ok(Exit::Done)
 }
@@ -79,24 +104,33 @@ fn runs_on(project: &mut Project, status: Option<&v1::Status>) -> Result<Vec<Str
     let may_run = |node: &&v1::Node| !["left", "lost"].contains(&node.state.as_str());
     for node in status.into_iter().flat_map(|status| &status.nodes).filter(may_run) {
         if !kind.ends(&project.context, node)? {
-            left.push(format!("node {} at {} keeps running: it was not installed from this folder", node.name, node.address));
+            left.push(format!(
+                "node {} at {} keeps running: it was not installed from this folder",
+                node.name, node.address
+            ));
         }
     }
     Ok(left)
 }
 
-/// Describes the data that will be deleted, for the confirmation question. The user must see the names of the volumes.
+/// Describes the data that will be deleted, for the confirmation question. The user must see the
+/// names of the volumes.
 fn all_data(status: &v1::Status) -> String {
-    // A volume whose name begins with `/` is a folder of the node's machine (a bind mount). `disco destroy` does not delete such folders.
+    // A volume whose name begins with `/` is a folder of the node's machine (a bind mount).
+    // `disco destroy` does not delete such folders.
     let volumes = status.volumes.iter().filter(|volume| !volume.name.starts_with('/'));
     let disks = status.given_up_volumes.iter().filter(|old| old.disk.is_some());
-    let disks = disks.map(|old| format!("{} on {} (in the trash)", volumes::numbered(old), volumes::place_of(old, status)));
-    let named: Vec<String> = volumes.map(|volume| volumes::sentence(volume, status)).chain(disks).collect();
+    let disks = disks.map(|old| {
+        format!("{} on {} (in the trash)", volumes::numbered(old), volumes::place_of(old, status))
+    });
+    let named: Vec<String> =
+        volumes.map(|volume| volumes::sentence(volume, status)).chain(disks).collect();
     if named.is_empty() { "all data".into() } else { format!("all data: {}", named.join(", ")) }
 }
 
-/// Calls the `destroy(cluster)` hook in client.js, if there is one. The hook runs before `disco` terminates any machine, so that after a
-/// failure of the hook, the next `disco destroy` can call it again.
+/// Calls the `destroy(cluster)` hook in client.js, if there is one. The hook runs before `disco`
+/// terminates any machine, so that after a failure of the hook, the next `disco destroy` can call
+/// it again.
 async fn run_hook(context: &Context, ops: &Ops) -> Result<(), Failure> {
     if !Script::is_there(context) {
         return Ok(());
@@ -124,7 +158,11 @@ mod tests {
         };
         let mut status = v1::Status::default();
         assert_eq!(all_data(&status), "all data");
-        status.volumes = vec![volume("/mnt/photos", &["web"]), volume("data", &["db"]), volume("old", &[])];
-        assert_eq!(all_data(&status), "all data: volume data on n1 (used by db), volume old on n1 (not used)");
+        status.volumes =
+            vec![volume("/mnt/photos", &["web"]), volume("data", &["db"]), volume("old", &[])];
+        assert_eq!(
+            all_data(&status),
+            "all data: volume data on n1 (used by db), volume old on n1 (not used)"
+        );
     }
 }

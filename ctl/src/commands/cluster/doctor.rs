@@ -1,6 +1,8 @@
-//! `disco doctor`: checks this machine, the account and the hosts before a bootstrap, and the nodes of a running cluster.
+//! `disco doctor`: checks this machine, the account and the hosts before a bootstrap, and the nodes
+//! of a running cluster.
 //!
-//! People paste the output into bug reports. So it never repeats what a script or a task has said, which may contain a secret.
+//! People paste the output into bug reports. So it never repeats what a script or a task has said,
+//! which may contain a secret.
 
 use super::upgrade::node::look;
 use crate::{
@@ -29,8 +31,10 @@ const VERSION: &str = env!("DISCO_VERSION");
 /// A script may wait for something that never happens in a rehearsal.
 const REHEARSAL_MAX: Duration = Duration::from_secs(10);
 /// How the codes of problems begin whose sentence comes only from Disco or the provider.
-const OWN_WORDS: [&str; 8] = ["no_leader", "node_", "leader_", "writes_", "second_", "too_few_", "ca_", "disk"];
-/// An environment variable with one of these in its name is a secret, if its value has at least `SECRET_BYTES_MIN` bytes.
+const OWN_WORDS: [&str; 8] =
+    ["no_leader", "node_", "leader_", "writes_", "second_", "too_few_", "ca_", "disk"];
+/// An environment variable with one of these in its name is a secret, if its value has at least
+/// `SECRET_BYTES_MIN` bytes.
 const SECRET_NAMES: [&str; 4] = ["SECRET", "TOKEN", "PASSWORD", "API_KEY"];
 const SECRET_BYTES_MIN: usize = 8;
 
@@ -53,7 +57,8 @@ struct Node {
 pub async fn run(global: &GlobalFlags, out: Out, spawner: &Spawner) -> Result<Exit, Failure> {
     let context = Context::new(global)?;
     let mut diagnosis = Diagnosis::default();
-    // A folder gets its certificate from the first node. Until then, the bootstrap has not got far enough.
+    // A folder gets its certificate from the first node. Until then, the bootstrap has not got far
+    // enough.
     let has_cluster = context.socket.is_some() || !matches!(context.identity(), Ok(None));
     let mut answers = false;
     if has_cluster {
@@ -65,10 +70,12 @@ pub async fn run(global: &GlobalFlags, out: Out, spawner: &Spawner) -> Result<Ex
     if context.socket.is_none() && Script::is_there(&context) {
         diagnosis.of_provider(&context, spawner, has_cluster, answers).await;
     } else if !has_cluster {
-        let failure = Failure::negative("this folder has neither a client.js nor a cluster").hint("`disco init` writes a new project");
+        let failure = Failure::negative("this folder has neither a client.js nor a cluster")
+            .hint("`disco init` writes a new project");
         diagnosis.findings.push(Finding::stop("no_project", failure));
     }
-    let variables = std::env::vars_os().filter_map(|(name, value)| name.into_string().ok().zip(value.into_string().ok()));
+    let variables = std::env::vars_os()
+        .filter_map(|(name, value)| name.into_string().ok().zip(value.into_string().ok()));
     let secrets = secrets(variables);
     if out.json {
         out.document(&diagnosis.json(&secrets))?;
@@ -79,10 +86,23 @@ pub async fn run(global: &GlobalFlags, out: Out, spawner: &Spawner) -> Result<Ex
 }
 
 impl Diagnosis {
-    async fn of_provider(&mut self, context: &Context, spawner: &Spawner, has_cluster: bool, answers: bool) {
-        let Some(Ok((options, intent))) = with_timeout(REHEARSAL_MAX, rehearse(context, None)).await else {
-            let failure = Failure::negative("the provider is not checked, because client.js does not get through a rehearsal")
-                .hint("before the first bootstrap, `disco plan` shows the script's error; a rehearsal allows neither `run` nor `fetch`");
+    async fn of_provider(
+        &mut self,
+        context: &Context,
+        spawner: &Spawner,
+        has_cluster: bool,
+        answers: bool,
+    ) {
+        let Some(Ok((options, intent))) =
+            with_timeout(REHEARSAL_MAX, rehearse(context, None)).await
+        else {
+            let failure = Failure::negative(
+                "the provider is not checked, because client.js does not get through a rehearsal",
+            )
+            .hint(
+                "before the first bootstrap, `disco plan` shows the script's error; a rehearsal \
+                 allows neither `run` nor `fetch`",
+            );
             return self.findings.push(Finding { code: "client_js", stops: !has_cluster, failure });
         };
         self.provider = Some(options.provider.clone());
@@ -91,11 +111,21 @@ impl Diagnosis {
             Err(failure) => return self.findings.push(Finding::stop("client_js", failure)),
         };
         // A running cluster buys nothing more, so only the credentials matter.
-        let found = site.examine(context, &options, &if has_cluster { PlannedSteps::default() } else { intent.clone() }).await;
+        let found = site
+            .examine(
+                context,
+                &options,
+                &if has_cluster { PlannedSteps::default() } else { intent.clone() },
+            )
+            .await;
         if has_cluster && found.findings.is_empty() {
             let changed = |line| Failure::negative(line).hint("`disco apply` corrects what it can");
-            let drift = site.drift(context).map_or_else(|failure| vec![failure], |lines| lines.into_iter().map(changed).collect());
-            self.findings.extend(drift.into_iter().map(|failure| Finding::warning("drift", failure)));
+            let drift = site.drift(context).map_or_else(
+                |failure| vec![failure],
+                |lines| lines.into_iter().map(changed).collect(),
+            );
+            self.findings
+                .extend(drift.into_iter().map(|failure| Finding::warning("drift", failure)));
         }
         (self.account, self.region) = (found.account, found.region);
         self.findings.extend(found.findings);
@@ -109,7 +139,10 @@ impl Diagnosis {
         let status = match client.status(false).await {
             Ok(status) => status,
             // Without a leader, a node's own view says why there is none.
-            Err(error) => client.status(true).await.map_err(|_| error.failure("the cluster does not answer"))?,
+            Err(error) => client
+                .status(true)
+                .await
+                .map_err(|_| error.failure("the cluster does not answer"))?,
         };
         let before = now_ms();
         let usage = client.usage().await.map_err(|error| error.failure("cannot ask the nodes"))?;
@@ -120,8 +153,16 @@ impl Diagnosis {
         }
         for node in status.nodes.iter().filter(|node| node.state != "left") {
             let used = usage.nodes.iter().find(|used| used.node == node.id && used.answered);
-            let version = if used.is_some() { look(&mut client, node, "").await.ok().map(|seen| seen.version) } else { None };
-            self.nodes.push(Node { name: node.name.clone(), version, kernel: used.and_then(|used| Some(used.host.clone()?.kernel)) });
+            let version = if used.is_some() {
+                look(&mut client, node, "").await.ok().map(|seen| seen.version)
+            } else {
+                None
+            };
+            self.nodes.push(Node {
+                name: node.name.clone(),
+                version,
+                kernel: used.and_then(|used| Some(used.host.clone()?.kernel)),
+            });
         }
         self.findings.extend(versions(&self.nodes, VERSION));
         Ok(())
@@ -142,18 +183,27 @@ impl Diagnosis {
     fn text(&self, secrets: &[String], paint: Paint) -> String {
         let system = if cfg!(target_os = "macos") { "Darwin" } else { "Linux" };
         let mut text = format!("disco {VERSION} on {system} {}\n", machine::kernel());
-        for (name, value) in [("provider", &self.provider), ("account", &self.account), ("region", &self.region)] {
+        for (name, value) in
+            [("provider", &self.provider), ("account", &self.account), ("region", &self.region)]
+        {
             text.extend(value.iter().map(|value| format!("{name} {}\n", plain(value))));
         }
         for Node { name, version, kernel } in &self.nodes {
-            let [version, kernel] = [version, kernel].map(|known| plain(known.as_deref().unwrap_or("(unknown)")));
+            let [version, kernel] =
+                [version, kernel].map(|known| plain(known.as_deref().unwrap_or("(unknown)")));
             let _ = writeln!(text, "node {}: discod {version} on Linux {kernel}", plain(name));
         }
         for finding in &self.findings {
             let label = format!("{} {}:", severity(finding), finding.code);
             let (message, hint) = words(finding, secrets);
             let label = if finding.stops { paint.red(&label) } else { paint.yellow(&label) };
-            let _ = writeln!(text, "\n{label} {}\n  {} {}", plain(&message), paint.green("hint:"), plain(&hint));
+            let _ = writeln!(
+                text,
+                "\n{label} {}\n  {} {}",
+                plain(&message),
+                paint.green("hint:"),
+                plain(&hint)
+            );
         }
         let errors = self.findings.iter().filter(|finding| finding.stops).count();
         let _ = writeln!(text, "\nerrors: {errors}, warnings: {}", self.findings.len() - errors);
@@ -167,36 +217,62 @@ fn severity(finding: &Finding) -> &'static str {
 
 /// The message and the remedy, without secrets.
 fn words(finding: &Finding, secrets: &[String]) -> (String, String) {
-    let hide = |text: &str| secrets.iter().fold(text.to_owned(), |text, secret| text.replace(secret, "(hidden)"));
-    (hide(&finding.failure.in_one_line()), hide(finding.failure.remedy().unwrap_or("remove this cause, and run `disco doctor` again")))
+    let hide = |text: &str| {
+        secrets.iter().fold(text.to_owned(), |text, secret| text.replace(secret, "(hidden)"))
+    };
+    (
+        hide(&finding.failure.in_one_line()),
+        hide(finding.failure.remedy().unwrap_or("remove this cause, and run `disco doctor` again")),
+    )
 }
 
 /// A program that `disco` runs may quote its environment in an error.
 fn secrets(variables: impl Iterator<Item = (String, String)>) -> Vec<String> {
     let is_secret = |name: &str| SECRET_NAMES.iter().any(|part| name.to_uppercase().contains(part));
-    variables.filter(|(name, value)| is_secret(name) && value.len() >= SECRET_BYTES_MIN).map(|(_, value)| value).collect()
+    variables
+        .filter(|(name, value)| is_secret(name) && value.len() >= SECRET_BYTES_MIN)
+        .map(|(_, value)| value)
+        .collect()
 }
 
 /// The problems of `disco status`, with their codes.
 fn problems(status: &v1::Status) -> Vec<Finding> {
     let finding = |(at, text): (usize, &String)| {
         let coded = status.problem_codes.get(at);
-        let known = disco_model::problem::Problem::CODES.iter().find(|(code, _)| coded.is_some_and(|coded| coded.code == *code));
+        let known = disco_model::problem::Problem::CODES
+            .iter()
+            .find(|(code, _)| coded.is_some_and(|coded| coded.code == *code));
         let code = known.map_or("unknown", |(code, _)| *code);
         let failure = if OWN_WORDS.iter().any(|start| code.starts_with(start)) {
             Failure::negative(text).hint(match code {
-                "no_leader" => "start the missing managers; if they are lost for good, `disco recover` continues without them",
+                "no_leader" => {
+                    "start the missing managers; if they are lost for good, `disco recover` \
+                     continues without them"
+                }
                 "node_lost" => "start its machine, or remove the node with `disco node rm`",
-                "node_disk_slow" => "replace the disk, or make another node a manager with `disco node promote`",
+                "node_disk_slow" => {
+                    "replace the disk, or make another node a manager with `disco node promote`"
+                }
                 _ => "do what the message says; `disco events` shows when it began",
             })
         } else {
-            let subject = coded.iter().flat_map(|coded| &coded.fields).find_map(|field| match (field.name.as_str(), &field.value) {
-                ("service" | "volume" | "project", Some(v1::coded_field::Value::Text(name))) => Some(format!("{} {name}", field.name)),
-                _ => None,
+            let subject = coded.iter().flat_map(|coded| &coded.fields).find_map(|field| {
+                match (field.name.as_str(), &field.value) {
+                    (
+                        "service" | "volume" | "project",
+                        Some(v1::coded_field::Value::Text(name)),
+                    ) => Some(format!("{} {name}", field.name)),
+                    _ => None,
+                }
             });
-            Failure::negative(format!("{} has a problem", subject.as_deref().unwrap_or("the cluster")))
-                .hint("`disco status` has the reason and the remedy; they may quote your programs, so read them before you share them")
+            Failure::negative(format!(
+                "{} has a problem",
+                subject.as_deref().unwrap_or("the cluster")
+            ))
+            .hint(
+                "`disco status` has the reason and the remedy; they may quote your programs, so \
+                 read them before you share them",
+            )
         };
         Finding::stop(code, failure)
     };
@@ -204,13 +280,26 @@ fn problems(status: &v1::Status) -> Vec<Finding> {
 }
 
 /// `asked_ms`: this machine's time before and after it asked for `usage`.
-fn machines(status: &v1::Status, usage: &v1::UsageReply, asked_ms: &RangeInclusive<u64>) -> Vec<Finding> {
+fn machines(
+    status: &v1::Status,
+    usage: &v1::UsageReply,
+    asked_ms: &RangeInclusive<u64>,
+) -> Vec<Finding> {
     let mut found = Vec::new();
-    for node in status.nodes.iter().filter(|node| crate::commands::volumes::backup::is_alive(node)) {
+    for node in status.nodes.iter().filter(|node| crate::commands::volumes::backup::is_alive(node))
+    {
         let name = format!("node {}", node.name);
-        let Some(used) = usage.nodes.iter().find(|used| used.node == node.id && used.answered) else {
-            let remedy = format!("check that the managers reach {}, and read `journalctl -u disco -u disco-runner` there", node.address);
-            found.push(Finding::stop("node_silent", Failure::negative(format!("{name} does not answer")).hint(remedy)));
+        let Some(used) = usage.nodes.iter().find(|used| used.node == node.id && used.answered)
+        else {
+            let remedy = format!(
+                "check that the managers reach {}, and read `journalctl -u disco -u disco-runner` \
+                 there",
+                node.address
+            );
+            found.push(Finding::stop(
+                "node_silent",
+                Failure::negative(format!("{name} does not answer")).hint(remedy),
+            ));
             continue;
         };
         let host = used.host.clone().unwrap_or_default();
@@ -226,22 +315,37 @@ fn machines(status: &v1::Status, usage: &v1::UsageReply, asked_ms: &RangeInclusi
         };
         found.extend(facts.findings(&name));
         if let Some(public) = used.public.as_ref().filter(|public| !public.problem.is_empty()) {
-            let failure = Failure::negative(format!("{name} does not take all clients of public services")).because(&public.problem);
-            found.push(Finding::warning("public_ports", failure.hint("`ss -ltnp` there shows which program has the port")));
+            let failure =
+                Failure::negative(format!("{name} does not take all clients of public services"))
+                    .because(&public.problem);
+            found.push(Finding::warning(
+                "public_ports",
+                failure.hint("`ss -ltnp` there shows which program has the port"),
+            ));
         }
     }
-    let old = old_processes::lines(status.nodes.iter().map(|node| (node.name.as_str(), &node.old_processes[..])));
-    found.extend(old.into_iter().map(|line| Finding::warning("old_process", Failure::negative(line).hint("see docs/upgrades.md"))));
+    let old = old_processes::lines(
+        status.nodes.iter().map(|node| (node.name.as_str(), &node.old_processes[..])),
+    );
+    found.extend(old.into_iter().map(|line| {
+        Finding::warning("old_process", Failure::negative(line).hint("see docs/upgrades.md"))
+    }));
     found
 }
 
 fn versions(nodes: &[Node], own: &str) -> Option<Finding> {
     // A version is like `0.1.0 (commit, target)`, and the target may differ.
     let release = |version: &str| version.split(',').next().map(str::to_owned);
-    let differs = |node: &&Node| node.version.as_deref().is_some_and(|version| release(version) != release(own));
+    let differs = |node: &&Node| {
+        node.version.as_deref().is_some_and(|version| release(version) != release(own))
+    };
     let names: Vec<&str> = nodes.iter().filter(differs).map(|node| node.name.as_str()).collect();
-    let failure = Failure::negative(format!("the release of this disco is not that of {}", names.join(", ")))
-        .hint("run `disco upgrade` with the newer release, or install the disco of the cluster's release");
+    let failure =
+        Failure::negative(format!("the release of this disco is not that of {}", names.join(", ")))
+            .hint(
+                "run `disco upgrade` with the newer release, or install the disco of the \
+                 cluster's release",
+            );
     (!names.is_empty()).then(|| Finding::warning("version_differs", failure))
 }
 
@@ -255,39 +359,98 @@ mod tests {
 
     #[test]
     fn what_scripts_tasks_and_the_environment_hold_is_not_repeated() {
-        let service = v1::CodedField { name: "service".into(), value: Some(v1::coded_field::Value::Text("web".into())) };
+        let service = v1::CodedField {
+            name: "service".into(),
+            value: Some(v1::coded_field::Value::Text("web".into())),
+        };
         let coded = |code: &str| v1::Coded { code: code.into(), fields: vec![service.clone()] };
         let status = v1::Status {
             problems: ["n2 is lost: 12345678", "hush", "hush", "hush"].map(String::from).into(),
-            problem_codes: vec![coded("node_lost"), coded("tasks_missing"), coded("node_of_a_later_release")],
+            problem_codes: vec![
+                coded("node_lost"),
+                coded("tasks_missing"),
+                coded("node_of_a_later_release"),
+            ],
             ..Default::default()
         };
         let diagnosis = Diagnosis { findings: problems(&status), ..Default::default() };
-        assert_eq!(codes(&diagnosis.findings), ["node_lost", "tasks_missing", "unknown", "unknown"]);
+        assert_eq!(
+            codes(&diagnosis.findings),
+            ["node_lost", "tasks_missing", "unknown", "unknown"]
+        );
         let variables = [("HCLOUD_TOKEN", "12345678"), ("A_TOKEN", "n2"), ("PLAIN", "is lost: ")];
-        let secrets = secrets(variables.into_iter().map(|(name, value)| (name.into(), value.into())));
-        for shown in [diagnosis.text(&secrets, Paint::off()), diagnosis.json(&secrets).to_string()] {
-            assert!(shown.contains("n2 is lost: (hidden)") && shown.contains("service web has") && !shown.contains("hush"), "{shown}");
+        let secrets =
+            secrets(variables.into_iter().map(|(name, value)| (name.into(), value.into())));
+        for shown in [diagnosis.text(&secrets, Paint::off()), diagnosis.json(&secrets).to_string()]
+        {
+            assert!(
+                shown.contains("n2 is lost: (hidden)")
+                    && shown.contains("service web has")
+                    && !shown.contains("hush"),
+                "{shown}"
+            );
         }
     }
 
     #[test]
     fn nodes_are_judged_by_what_they_tell() {
-        let node = |id: &str, state: &str| v1::Node { id: id.into(), name: id.into(), state: state.into(), ..Default::default() };
-        let old = vec![v1::OldProcess { role: "runner".into(), code: "needs_root".into(), ..Default::default() }];
-        let nodes =
-            vec![node("pi", "ready"), v1::Node { old_processes: old, ..node("old", "ready") }, node("mute", "ready"), node("x", "lost")];
+        let node = |id: &str, state: &str| v1::Node {
+            id: id.into(),
+            name: id.into(),
+            state: state.into(),
+            ..Default::default()
+        };
+        let old = vec![v1::OldProcess {
+            role: "runner".into(),
+            code: "needs_root".into(),
+            ..Default::default()
+        }];
+        let nodes = vec![
+            node("pi", "ready"),
+            v1::Node { old_processes: old, ..node("old", "ready") },
+            node("mute", "ready"),
+            node("x", "lost"),
+        ];
         let status = v1::Status { leader: Some("pi".into()), nodes, ..Default::default() };
-        let used = |id: &str| v1::NodeUsage { node: id.into(), answered: true, ..Default::default() };
-        let host = Some(v1::Host { kernel: "6.6.31".into(), controllers: Some("cpu io\n".into()), wall_ms: 60_000 });
-        let public = Some(v1::PublicPorts { problem: "port 80 is in use".into(), ..Default::default() });
-        let usage = v1::UsageReply { nodes: vec![v1::NodeUsage { host, public, disk: 9, ..used("pi") }, used("old")] };
+        let used =
+            |id: &str| v1::NodeUsage { node: id.into(), answered: true, ..Default::default() };
+        let host = Some(v1::Host {
+            kernel: "6.6.31".into(),
+            controllers: Some("cpu io\n".into()),
+            wall_ms: 60_000,
+        });
+        let public =
+            Some(v1::PublicPorts { problem: "port 80 is in use".into(), ..Default::default() });
+        let usage = v1::UsageReply {
+            nodes: vec![v1::NodeUsage { host, public, disk: 9, ..used("pi") }, used("old")],
+        };
         let found = machines(&status, &usage, &(0..=1));
-        assert_eq!(codes(&found), ["memory_controller", "disk_low", "clock_differs", "public_ports", "node_silent", "old_process"]);
+        assert_eq!(
+            codes(&found),
+            [
+                "memory_controller",
+                "disk_low",
+                "clock_differs",
+                "public_ports",
+                "node_silent",
+                "old_process"
+            ]
+        );
 
-        let runs = |name: &str, version: Option<&str>| Node { name: name.into(), version: version.map(String::from), kernel: None };
-        let nodes = [runs("n1", Some("1.0 (abc, arm)")), runs("n2", None), runs("n3", Some("1.0 (def, x86)"))];
+        let runs = |name: &str, version: Option<&str>| Node {
+            name: name.into(),
+            version: version.map(String::from),
+            kernel: None,
+        };
+        let nodes = [
+            runs("n1", Some("1.0 (abc, arm)")),
+            runs("n2", None),
+            runs("n3", Some("1.0 (def, x86)")),
+        ];
         assert!(versions(&nodes[..2], "1.0 (abc, x86)").is_none());
-        assert!(versions(&nodes, "1.0 (abc, x86)").is_some_and(|finding| finding.failure.what().ends_with("that of n3")));
+        assert!(
+            versions(&nodes, "1.0 (abc, x86)")
+                .is_some_and(|finding| finding.failure.what().ends_with("that of n3"))
+        );
     }
 }

@@ -1,4 +1,5 @@
-//! The part of `disco doctor` that tries the nodes' TCP ports from this machine, as a visitor or a stranger would.
+//! The part of `disco doctor` that tries the nodes' TCP ports from this machine, as a visitor or a
+//! stranger would.
 
 use crate::{
     project::intent::Finding,
@@ -25,53 +26,107 @@ enum Expected {
     Closed(String),
 }
 
-pub(in crate::commands) async fn check(status: &v1::Status, usage: &v1::UsageReply, spawner: &Spawner) -> Vec<Finding> {
+pub(in crate::commands) async fn check(
+    status: &v1::Status,
+    usage: &v1::UsageReply,
+    spawner: &Spawner,
+) -> Vec<Finding> {
     let mut calls = Vec::new();
     for node in status.nodes.iter().filter(|node| is_ready(node) && !node.cannot_be_called) {
-        let host = host_of(status.public_node_addresses.get(&node.id).unwrap_or(&node.address)).trim_matches(['[', ']']).to_owned();
-        let found = smol::unblock(move || (host, 0).to_socket_addrs().ok()?.map(|address| address.ip()).min_by_key(IpAddr::is_ipv6)).await;
-        // A cloud's private addresses are out of this machine's reach, which the node's own port shows.
+        let host = host_of(status.public_node_addresses.get(&node.id).unwrap_or(&node.address))
+            .trim_matches(['[', ']'])
+            .to_owned();
+        let found = smol::unblock(move || {
+            (host, 0)
+                .to_socket_addrs()
+                .ok()?
+                .map(|address| address.ip())
+                .min_by_key(IpAddr::is_ipv6)
+        })
+        .await;
+        // A cloud's private addresses are out of this machine's reach, which the node's own port
+        // shows.
         let Some(ip) = found.filter(|ip| !ip.is_loopback()) else { continue };
-        let own = node.address.rsplit(':').next().and_then(|port| port.parse().ok()).unwrap_or_default();
+        let own =
+            node.address.rsplit(':').next().and_then(|port| port.parse().ok()).unwrap_or_default();
         if !is_private_caller(ip) || answers(ip, own).await {
             let is_stranger = !is_private_caller(ip) && !disco_os::own_address::is_own(ip);
-            let ports = expected(status, usage, node).into_iter().filter(|(_, what)| is_stranger || matches!(what, Expected::Open(_)));
+            let ports = expected(status, usage, node)
+                .into_iter()
+                .filter(|(_, what)| is_stranger || matches!(what, Expected::Open(_)));
             calls.extend(ports.map(|(port, what)| (node, ip, port, what)));
         }
     }
     let mut findings = Vec::new();
     for some in calls.chunks(AT_ONCE) {
-        let tries: Vec<_> = some.iter().map(|(_, ip, port, _)| spawner.0.spawn(answers(*ip, *port))).collect();
+        let tries: Vec<_> =
+            some.iter().map(|(_, ip, port, _)| spawner.0.spawn(answers(*ip, *port))).collect();
         for ((node, ip, port, what), answer) in some.iter().zip(tries) {
-            findings.extend(judge(&format!("port {port} of node {} ({ip})", node.name), *port, what, answer.await));
+            findings.extend(judge(
+                &format!("port {port} of node {} ({ip})", node.name),
+                *port,
+                what,
+                answer.await,
+            ));
         }
     }
     findings
 }
 
 async fn answers(ip: IpAddr, port: u16) -> bool {
-    with_timeout(CONNECT_MAX, Async::<TcpStream>::connect((ip, port))).await.is_some_and(|connected| connected.is_ok())
+    with_timeout(CONNECT_MAX, Async::<TcpStream>::connect((ip, port)))
+        .await
+        .is_some_and(|connected| connected.is_ok())
 }
 
-/// A public port is expected at the nodes that run its service. The others may be meant not to open it.
-fn expected(status: &v1::Status, usage: &v1::UsageReply, node: &v1::Node) -> BTreeMap<u16, Expected> {
+/// A public port is expected at the nodes that run its service. The others may be meant not to open
+/// it.
+fn expected(
+    status: &v1::Status,
+    usage: &v1::UsageReply,
+    node: &v1::Node,
+) -> BTreeMap<u16, Expected> {
     let mut ports = BTreeMap::new();
     for service in &status.services {
         let is_udp = |inside: u32| {
             service.ports.iter().any(|port| port.port == inside)
-                && service.ports.iter().filter(|port| port.port == inside).all(|port| port.protocol == "udp")
+                && service
+                    .ports
+                    .iter()
+                    .filter(|port| port.port == inside)
+                    .all(|port| port.protocol == "udp")
         };
-        for task in service.tasks.iter().filter(|task| task.node == node.id && task.state == "running") {
-            for (_, port) in task.ports.iter().filter(|(inside, _)| !task.ports_at.contains_key(inside) && !is_udp(**inside)) {
-                let is_public = status.open_ports.iter().flat_map(|open| &open.ports).any(|open| open.port == *port);
-                let what =
-                    if is_public { Expected::Open(format!("service {}", service.name)) } else { Expected::Closed(service.name.clone()) };
+        for task in
+            service.tasks.iter().filter(|task| task.node == node.id && task.state == "running")
+        {
+            for (_, port) in task
+                .ports
+                .iter()
+                .filter(|(inside, _)| !task.ports_at.contains_key(inside) && !is_udp(**inside))
+            {
+                let is_public = status
+                    .open_ports
+                    .iter()
+                    .flat_map(|open| &open.ports)
+                    .any(|open| open.port == *port);
+                let what = if is_public {
+                    Expected::Open(format!("service {}", service.name))
+                } else {
+                    Expected::Closed(service.name.clone())
+                };
                 ports.extend(u16::try_from(*port).ok().map(|port| (port, what)));
             }
         }
     }
-    let ingress = usage.nodes.iter().filter(|used| used.node == node.id).flat_map(|used| &used.public).flat_map(|it| [&it.http, &it.https]);
-    ports.extend(ingress.filter_map(|address| Some((address.rsplit_once(':')?.1.parse().ok()?, Expected::Open("a public name".into())))));
+    let ingress = usage
+        .nodes
+        .iter()
+        .filter(|used| used.node == node.id)
+        .flat_map(|used| &used.public)
+        .flat_map(|it| [&it.http, &it.https]);
+    ports.extend(ingress.filter_map(|address| {
+        Some((address.rsplit_once(':')?.1.parse().ok()?, Expected::Open("a public name".into())))
+    }));
     ports
 }
 
@@ -79,13 +134,23 @@ fn judge(which: &str, port: u16, expected: &Expected, answers: bool) -> Option<F
     match expected {
         Expected::Open(user) if !answers => {
             let hint = format!(
-                "check that the task listens, and that the firewalls of the machine and its provider allow the port (`ufw allow {port}/tcp`)"
+                "check that the task listens, and that the firewalls of the machine and its \
+                 provider allow the port (`ufw allow {port}/tcp`)"
             );
-            Some(Finding::stop("port_closed", Failure::negative(format!("{which} does not answer, but {user} needs it")).hint(hint)))
+            Some(Finding::stop(
+                "port_closed",
+                Failure::negative(format!("{which} does not answer, but {user} needs it"))
+                    .hint(hint),
+            ))
         }
         Expected::Closed(service) if answers => {
-            let hint = "close it in the machine's firewall, or let the program listen at a private address; `public` in `ports` says that it is meant";
-            Some(Finding::stop("port_open", Failure::negative(format!("{which} leads to {service} without being public")).hint(hint)))
+            let hint = "close it in the machine's firewall, or let the program listen at a \
+                        private address; `public` in `ports` says that it is meant";
+            Some(Finding::stop(
+                "port_open",
+                Failure::negative(format!("{which} leads to {service} without being public"))
+                    .hint(hint),
+            ))
         }
         _ => None,
     }

@@ -19,7 +19,12 @@ fn question(after: u64) -> read_request::Query {
     read_request::Query::Events(v1::EventsQuery { after, limit: PAGE })
 }
 
-pub async fn run(mut session: ClusterSession, all: bool, follow: bool, stale: bool) -> Result<Exit, Failure> {
+pub async fn run(
+    mut session: ClusterSession,
+    all: bool,
+    follow: bool,
+    stale: bool,
+) -> Result<Exit, Failure> {
     let project = if all { None } else { Some(session.project()?) };
     let mut last = 0;
     let answer = session.client.read(stale, question(last)).await.map_err(|e| e.failure(CANNOT))?;
@@ -29,24 +34,35 @@ pub async fn run(mut session: ClusterSession, all: bool, follow: bool, stale: bo
     }
     let mut watcher = Watcher::new(stale, question(last)).after_first_answer();
     loop {
-        let answer = watcher.next(&mut session.client, session.out).await.map_err(|e| e.failure(CANNOT))?;
+        let answer =
+            watcher.next(&mut session.client, session.out).await.map_err(|e| e.failure(CANNOT))?;
         let many = print(&session, project.as_ref(), answer, &mut last)?;
-        // Each answer contains the events that follow the id in the request, but at most `PAGE` of them. So renew the request with a later
-        // id before the answers reach this limit.
+        // Each answer contains the events that follow the id in the request, but at most `PAGE` of
+        // them. So renew the request with a later id before the answers reach this limit.
         if many >= PAGE as usize / 2 {
             watcher.ask(question(last));
         }
     }
 }
 
-/// Prints the events that are newer than `last` and concern `project` or the whole cluster. If `project` is `None`, prints the events of
-/// all projects. Returns how many events the answer had.
-fn print(session: &ClusterSession, project: Option<&ProjectName>, answer: read_reply::Result, last: &mut u64) -> Result<usize, Failure> {
-    let read_reply::Result::Events(v1::Events { events }) = answer else { return Err(mismatched().failure(CANNOT)) };
-    let is_meant = |event: &v1::Event| match (project, event::project_of(&event.name, &event.subject)) {
-        (Some(project), Some(of)) => *project == of || project.is_first() && event::is_also_for_first(&event.name),
-        _ => true,
+/// Prints the events that are newer than `last` and concern `project` or the whole cluster. If
+/// `project` is `None`, prints the events of all projects. Returns how many events the answer had.
+fn print(
+    session: &ClusterSession,
+    project: Option<&ProjectName>,
+    answer: read_reply::Result,
+    last: &mut u64,
+) -> Result<usize, Failure> {
+    let read_reply::Result::Events(v1::Events { events }) = answer else {
+        return Err(mismatched().failure(CANNOT));
     };
+    let is_meant =
+        |event: &v1::Event| match (project, event::project_of(&event.name, &event.subject)) {
+            (Some(project), Some(of)) => {
+                *project == of || project.is_first() && event::is_also_for_first(&event.name)
+            }
+            _ => true,
+        };
     for event in events.iter().filter(|event| event.id > *last && is_meant(event)) {
         if session.out.json {
             session.out.line(&json::event(event))?;

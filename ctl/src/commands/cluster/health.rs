@@ -1,5 +1,6 @@
-//! Serves `grpc.health.v1` for `disco metrics --health`. A health check with an empty service name asks about the whole cluster. A check
-//! with any other name asks about the service that has this name.
+//! Serves `grpc.health.v1` for `disco metrics --health`. A health check with an empty service name
+//! asks about the whole cluster. A check with any other name asks about the service that has this
+//! name.
 
 use super::status::healthy;
 use crate::{commands::session::ClusterSession, web};
@@ -26,12 +27,14 @@ use std::{
 };
 use tonic::{Request, Response, Status, codegen::Service as _};
 
-/// How often to read the cluster's status. Callers get the newest result at once, so more callers do not put more load on the cluster.
+/// How often to read the cluster's status. Callers get the newest result at once, so more callers
+/// do not put more load on the cluster.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
 const CONNECTIONS_MAX: usize = 64;
 const STREAMS_MAX: u32 = 64;
 const REQUEST_BYTES_MAX: usize = 1024;
-/// How long a new connection may take to send its first request. This is also the interval between keep-alive pings.
+/// How long a new connection may take to send its first request. This is also the interval between
+/// keep-alive pings.
 const SILENCE_MAX: Duration = Duration::from_secs(10);
 
 /// The newest status. `None`: no leader has answered.
@@ -39,7 +42,11 @@ const SILENCE_MAX: Duration = Duration::from_secs(10);
 struct Newest(Arc<Mutex<Option<v1::Status>>>);
 
 /// Serves until the process ends.
-pub async fn serve(listener: Async<TcpListener>, spawner: &Spawner, session: &Mutex<ClusterSession>) {
+pub async fn serve(
+    listener: Async<TcpListener>,
+    spawner: &Spawner,
+    session: &Mutex<ClusterSession>,
+) {
     let newest = Newest(Arc::new(Mutex::new(look(session).await)));
     let server = HealthServer::new(newest.clone()).max_decoding_message_size(REQUEST_BYTES_MAX);
     let mut http = http2::Builder::new(spawner.clone());
@@ -52,9 +59,11 @@ pub async fn serve(listener: Async<TcpListener>, spawner: &Spawner, session: &Mu
             asked.store(true, Relaxed);
             server.clone().call(request)
         });
-        let mut connection: future::Boxed<_> = Box::pin(http.serve_connection(HyperIo(socket), service));
+        let mut connection: future::Boxed<_> =
+            Box::pin(http.serve_connection(HyperIo(socket), service));
         async move {
-            if with_timeout(SILENCE_MAX, &mut connection).await.is_none() && has_asked.load(Relaxed) {
+            if with_timeout(SILENCE_MAX, &mut connection).await.is_none() && has_asked.load(Relaxed)
+            {
                 // An error ends only this connection.
                 let _ = connection.await;
             }
@@ -79,14 +88,17 @@ async fn look(session: &Mutex<ClusterSession>) -> Option<v1::Status> {
 
 impl Newest {
     async fn of(&self, name: &str) -> ServingStatus {
-        let serving = |is_serving| if is_serving { ServingStatus::Serving } else { ServingStatus::NotServing };
+        let serving = |is_serving| {
+            if is_serving { ServingStatus::Serving } else { ServingStatus::NotServing }
+        };
         match (&*self.0.lock().await, name) {
             (status, "") => serving(status.as_ref().is_some_and(healthy)),
             // Tasks keep running when there is no leader, so the service may still work.
             (None, _) => ServingStatus::Unknown,
             (Some(status), name) => {
                 let service = status.services.iter().find(|service| service.name == name);
-                service.map_or(ServingStatus::ServiceUnknown, |service| serving(service.healthy > 0))
+                service
+                    .map_or(ServingStatus::ServiceUnknown, |service| serving(service.healthy > 0))
             }
         }
     }
@@ -96,23 +108,37 @@ impl Newest {
 impl Health for Newest {
     type WatchStream = stream::Boxed<Result<HealthCheckResponse, Status>>;
 
-    async fn check(&self, request: Request<HealthCheckRequest>) -> Result<Response<HealthCheckResponse>, Status> {
+    async fn check(
+        &self,
+        request: Request<HealthCheckRequest>,
+    ) -> Result<Response<HealthCheckResponse>, Status> {
         match self.of(&request.get_ref().service).await {
-            ServingStatus::ServiceUnknown => Err(Status::not_found("the cluster has no such service")),
+            ServingStatus::ServiceUnknown => {
+                Err(Status::not_found("the cluster has no such service"))
+            }
             status => Ok(Response::new(HealthCheckResponse { status: status.into() })),
         }
     }
 
-    async fn watch(&self, request: Request<HealthCheckRequest>) -> Result<Response<Self::WatchStream>, Status> {
-        let changes = stream::unfold((self.clone(), request.into_inner().service, None), |(newest, name, sent)| async move {
-            loop {
-                let status = newest.of(&name).await;
-                if sent != Some(status) {
-                    return Some((Ok(HealthCheckResponse { status: status.into() }), (newest, name, Some(status))));
+    async fn watch(
+        &self,
+        request: Request<HealthCheckRequest>,
+    ) -> Result<Response<Self::WatchStream>, Status> {
+        let changes = stream::unfold(
+            (self.clone(), request.into_inner().service, None),
+            |(newest, name, sent)| async move {
+                loop {
+                    let status = newest.of(&name).await;
+                    if sent != Some(status) {
+                        return Some((
+                            Ok(HealthCheckResponse { status: status.into() }),
+                            (newest, name, Some(status)),
+                        ));
+                    }
+                    Timer::after(LOOK_EVERY).await;
                 }
-                Timer::after(LOOK_EVERY).await;
-            }
-        });
+            },
+        );
         Ok(Response::new(changes.boxed()))
     }
 }

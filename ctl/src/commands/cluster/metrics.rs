@@ -1,4 +1,5 @@
-//! `disco metrics`: prints the cluster's metrics once in the Prometheus format, or serves them at an address.
+//! `disco metrics`: prints the cluster's metrics once in the Prometheus format, or serves them at
+//! an address.
 
 use crate::{
     commands::session::ClusterSession,
@@ -22,7 +23,9 @@ pub async fn run(
 ) -> Result<Exit, Failure> {
     if session.out.json {
         let failure = Failure::error("`disco metrics` prints Prometheus text, not JSON");
-        return Err(failure.hint("`disco status --json` and `disco top --json` have the same numbers"));
+        return Err(
+            failure.hint("`disco status --json` and `disco top --json` have the same numbers")
+        );
     }
     let (status, usage) = session.look().await.map_err(|error| error.failure(CANNOT))?;
     if listen.is_none() && health.is_none() {
@@ -31,11 +34,18 @@ pub async fn run(
     }
     let open = |address, shown: fn(SocketAddr) -> String| {
         let listener = web::listen(address)?;
-        session.out.say(format!("{}; Ctrl-C ends this", shown(listener.get_ref().local_addr().unwrap_or(address))));
+        session.out.say(format!(
+            "{}; Ctrl-C ends this",
+            shown(listener.get_ref().local_addr().unwrap_or(address))
+        ));
         Ok::<_, Failure>(listener)
     };
-    let listen = listen.map(|address| open(address, |at| format!("the metrics are at http://{at}/metrics"))).transpose()?;
-    let health = health.map(|address| open(address, |at| format!("grpc.health.v1 is at {at}"))).transpose()?;
+    let listen = listen
+        .map(|address| open(address, |at| format!("the metrics are at http://{at}/metrics")))
+        .transpose()?;
+    let health = health
+        .map(|address| open(address, |at| format!("grpc.health.v1 is at {at}")))
+        .transpose()?;
     let site = Arc::new(Metrics(Mutex::new(session)));
     let metrics = async {
         if let Some(listener) = listen {

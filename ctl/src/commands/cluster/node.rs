@@ -42,7 +42,8 @@ async fn df(mut session: ClusterSession, wanted: Option<&str>) -> Result<Exit, F
 }
 
 async fn list(mut session: ClusterSession, stale: bool) -> Result<Exit, Failure> {
-    let status = session.client.status(stale).await.map_err(|e| e.failure("cannot list the nodes"))?;
+    let status =
+        session.client.status(stale).await.map_err(|e| e.failure("cannot list the nodes"))?;
     session.remember(&status).await;
     if session.out.json {
         session.out.document(&status.nodes.iter().map(json::node).collect())?;
@@ -53,48 +54,73 @@ async fn list(mut session: ClusterSession, stale: bool) -> Result<Exit, Failure>
 }
 
 async fn inspect(mut session: ClusterSession, wanted: &str, stale: bool) -> Result<Exit, Failure> {
-    let status = session.client.status(stale).await.map_err(|e| e.failure(format!("cannot show node `{wanted}`")))?;
+    let status = session
+        .client
+        .status(stale)
+        .await
+        .map_err(|e| e.failure(format!("cannot show node `{wanted}`")))?;
     let node = find(&status.nodes, wanted)?;
     // A node that is down, or of an earlier release, does not say.
-    let machine = if node.state == "lost" { None } else { session.client.machine(&node.id, None).await.ok() };
-    let addresses = machine.filter(|machine| !machine.node.is_empty()).map(|machine| machine.addresses);
+    let machine =
+        if node.state == "lost" { None } else { session.client.machine(&node.id, None).await.ok() };
+    let addresses =
+        machine.filter(|machine| !machine.node.is_empty()).map(|machine| machine.addresses);
     if session.out.json {
         let mut object = json::node(node);
-        let address = |one: v1::InterfaceAddress| json!({ "interface": one.interface, "ip": one.ip });
-        object["addresses"] = addresses.map(|all| Value::from_iter(all.into_iter().map(address))).into();
+        let address =
+            |one: v1::InterfaceAddress| json!({ "interface": one.interface, "ip": one.ip });
+        object["addresses"] =
+            addresses.map(|all| Value::from_iter(all.into_iter().map(address))).into();
         object["docker"] = node.docker.clone().into();
         session.out.document(&object)?;
     } else {
         session.out.data(screen::node(&status, node, now_ms(), session.out.paint))?;
         for one in addresses.iter().flatten() {
-            session.out.data(format!("{} {} {}\n", session.out.paint.dim("interface"), plain(&one.interface), plain(&one.ip)))?;
+            session.out.data(format!(
+                "{} {} {}\n",
+                session.out.paint.dim("interface"),
+                plain(&one.interface),
+                plain(&one.ip)
+            ))?;
         }
     }
     Ok(Exit::Done)
 }
 
 /// `disco node-id`.
-pub async fn id(global: &GlobalFlags, out: Out, spawner: &Spawner, wanted: Option<&str>) -> Result<Exit, Failure> {
+pub async fn id(
+    global: &GlobalFlags,
+    out: Out,
+    spawner: &Spawner,
+    wanted: Option<&str>,
+) -> Result<Exit, Failure> {
     let what = "cannot ask for the node's id";
     let mut global = global.clone();
     if wanted.is_none() && global.socket.is_none() {
         if !Path::new(DATA_DIR).exists() {
-            return Err(
-                Failure::negative("no node is installed on this machine").hint("name one, like `disco node-id n1`, or use --socket")
-            );
+            return Err(Failure::negative("no node is installed on this machine")
+                .hint("name one, like `disco node-id n1`, or use --socket"));
         }
         global.socket = Some(Path::new(DATA_DIR).join("control.sock"));
     }
     let mut client = ClusterSession::open(&global, out, spawner)?.client;
     let id = match wanted {
-        Some(wanted) => find(&client.status(true).await.map_err(|e| e.failure(what))?.nodes, wanted)?.id.clone(),
+        Some(wanted) => {
+            find(&client.status(true).await.map_err(|e| e.failure(what))?.nodes, wanted)?.id.clone()
+        }
         None => client.machine("", None).await.map_err(|e| e.failure(what))?.node,
     };
-    if out.json { out.document(&json!({ "id": id })) } else { out.data(plain(&id) + "\n") }.map(|()| Exit::Done)
+    if out.json { out.document(&json!({ "id": id })) } else { out.data(plain(&id) + "\n") }
+        .map(|()| Exit::Done)
 }
 
 /// Moves the node's tasks to other nodes; with `off`, lets the node take tasks again.
-async fn drain(mut session: ClusterSession, wanted: &str, off: bool, wait: bool) -> Result<Exit, Failure> {
+async fn drain(
+    mut session: ClusterSession,
+    wanted: &str,
+    off: bool,
+    wait: bool,
+) -> Result<Exit, Failure> {
     let what = format!("cannot drain node `{wanted}`");
     let status = session.client.status(false).await.map_err(|e| e.failure(what.as_str()))?;
     let node = find(&status.nodes, wanted)?.clone();
@@ -103,27 +129,40 @@ async fn drain(mut session: ClusterSession, wanted: &str, off: bool, wait: bool)
     if off {
         return session.changed(&reply, format!("node {} takes tasks again", node.name));
     }
-    for service in status.services.iter().filter(|service| service.stopped && !service.image.is_empty()) {
+    for service in
+        status.services.iter().filter(|service| service.stopped && !service.image.is_empty())
+    {
         for task in service.tasks.iter().filter(|task| task.wanted && task.node == node.id) {
-            session.out.say(format!("warning: the stopped container {} loses its files outside of volumes when it moves", plain(&task.id)));
+            session.out.say(format!(
+                "warning: the stopped container {} loses its files outside of volumes when it \
+                 moves",
+                plain(&task.id)
+            ));
         }
     }
     let ends = format!("`disco node drain {} --off` lets it take tasks again", node.name);
     if !wait {
-        return session.changed(&reply, format!("node {} is draining: its tasks move to other nodes; {ends}", node.name));
+        return session.changed(
+            &reply,
+            format!("node {} is draining: its tasks move to other nodes; {ends}", node.name),
+        );
     }
     let progress = Progress::new(session.out);
     rollout::until_drained(&mut session.client, &node, |words| progress.line(words)).await?;
     session.changed(&reply, format!("node {} is drained: {ends}", node.name))
 }
 
-/// `disco node promote | demote`: makes the node a manager or a worker, overriding the cluster's own choice.
+/// `disco node promote | demote`: makes the node a manager or a worker, overriding the cluster's
+/// own choice.
 async fn prefer(mut session: ClusterSession, wanted: &str, role: Role) -> Result<Exit, Failure> {
     let verb = if role == Role::Manager { "promote" } else { "demote" };
     let what = format!("cannot {verb} node `{wanted}`");
     let status = session.client.status(false).await.map_err(|e| e.failure(what.as_str()))?;
     let node = find(&status.nodes, wanted)?;
-    let op = write_request::Op::NodePrefer(v1::NodePrefer { node: node.id.clone(), role: role.as_str().into() });
+    let op = write_request::Op::NodePrefer(v1::NodePrefer {
+        node: node.id.clone(),
+        role: role.as_str().into(),
+    });
     let reply = session.client.write(op).await.map_err(|e| e.failure(what))?;
     let words = if node.role == role.as_str() { "is already" } else { "becomes" };
     session.changed(&reply, format!("node {} {words} a {}", node.name, role.as_str()))
@@ -135,62 +174,126 @@ async fn remove(mut session: ClusterSession, wanted: &str, yes: bool) -> Result<
     let node = find(&status.nodes, wanted)?;
     let is_there = crate::commands::volumes::backup::is_alive;
     let is_away = !is_there(node);
-    if let Some((volume, copies)) = volumes::on(&status, &node.id).filter(|_| is_away).find_map(|v| Some((v, volumes::newest(v)?))) {
-        let because = format!("volume {} can be restored from its backup on {}", volume.name, volumes::keeper_of(copies, &status));
-        let hint = format!("`disco volume restore {0}` does this, and `disco volume rm {0}` puts the volume into the trash", volume.name);
+    if let Some((volume, copies)) = volumes::on(&status, &node.id)
+        .filter(|_| is_away)
+        .find_map(|v| Some((v, volumes::newest(v)?)))
+    {
+        let because = format!(
+            "volume {} can be restored from its backup on {}",
+            volume.name,
+            volumes::keeper_of(copies, &status)
+        );
+        let hint = format!(
+            "`disco volume restore {0}` does this, and `disco volume rm {0}` puts the volume into \
+             the trash",
+            volume.name
+        );
         return Err(Failure::negative(what).because(because).hint(hint));
     }
-    // Refuse the removal if this node holds the newest copy of a volume whose own node is lost. The cluster makes the same check, but too
-    // late: by then, the code below would have deleted this node's volumes.
-    let is_lost =
-        |id: &str| id != node.id && !status.nodes.iter().any(|other| other.id == id && (is_there(other) || other.cannot_be_called));
-    let needs_node = |volume: &&v1::Volume| is_lost(&volume.node) && volumes::newest(volume).is_some_and(|copies| copies.node == node.id);
+    // Refuse the removal if this node holds the newest copy of a volume whose own node is lost. The
+    // cluster makes the same check, but too late: by then, the code below would have deleted this
+    // node's volumes.
+    let is_lost = |id: &str| {
+        id != node.id
+            && !status
+                .nodes
+                .iter()
+                .any(|other| other.id == id && (is_there(other) || other.cannot_be_called))
+    };
+    let needs_node = |volume: &&v1::Volume| {
+        is_lost(&volume.node)
+            && volumes::newest(volume).is_some_and(|copies| copies.node == node.id)
+    };
     if let Some(volume) = status.volumes.iter().find(needs_node) {
-        let because = format!("it has the newest backup of volume {}, whose node is lost", volume.name);
+        let because =
+            format!("it has the newest backup of volume {}, whose node is lost", volume.name);
         let hint = match (&volume.disk, status.nodes.iter().find(|lost| lost.id == volume.node)) {
             (Some(_), Some(lost)) => {
-                format!("the volume's disk is intact: `disco node rm {}` or `disco scale` lets it move; then try again", lost.name)
+                format!(
+                    "the volume's disk is intact: `disco node rm {}` or `disco scale` lets it \
+                     move; then try again",
+                    lost.name
+                )
             }
-            (Some(_), None) => "the volume's disk is intact: `disco scale` lets it move to a new machine; then try again".to_owned(),
+            (Some(_), None) => "the volume's disk is intact: `disco scale` lets it move to a new \
+                                machine; then try again"
+                .to_owned(),
             (None, _) => {
                 format!(
-                    "`disco volume restore {0}` restores that backup, and `disco volume rm {0}` puts the volume into the trash",
+                    "`disco volume restore {0}` restores that backup, and `disco volume rm {0}` \
+                     puts the volume into the trash",
                     volume.name
                 )
             }
         };
         return Err(Failure::negative(what).because(because).hint(hint));
     }
-    if let Some(volume) = status.volumes.iter().find(|volume| volumes::held(volume).is_some_and(|held| held.place.node == node.id)) {
-        let because = format!("it has the last backup of the data that volume {} has lost", volume.name);
-        let hint =
-            format!("restore that data if you need it, as `disco status` says; then run `disco volume backup {} --accept`", volume.name);
+    if let Some(volume) = status
+        .volumes
+        .iter()
+        .find(|volume| volumes::held(volume).is_some_and(|held| held.place.node == node.id))
+    {
+        let because =
+            format!("it has the last backup of the data that volume {} has lost", volume.name);
+        let hint = format!(
+            "restore that data if you need it, as `disco status` says; then run `disco volume \
+             backup {} --accept`",
+            volume.name
+        );
         return Err(Failure::negative(what).because(because).hint(hint));
     }
-    let instance = node.instance.as_ref().map(|id| format!(" and terminate instance {id}")).unwrap_or_default();
-    let aside = volumes::aside_on(&status, &node.id).map(|old| format!("{} (may be newer than its backup)", volumes::numbered(old)));
+    let instance = node
+        .instance
+        .as_ref()
+        .map(|id| format!(" and terminate instance {id}"))
+        .unwrap_or_default();
+    let aside = volumes::aside_on(&status, &node.id)
+        .map(|old| format!("{} (may be newer than its backup)", volumes::numbered(old)));
     let data: Vec<String> = volumes::on(&status, &node.id)
         .map(|volume| volumes::sentence(volume, &status))
         .chain(aside)
         .chain(volumes::copies_on(&status, &node.id))
         .collect();
-    let data = if data.is_empty() { String::new() } else { format!(" This deletes {}.", data.join(", ")) };
-    if !ask(session.out, yes, &format!("Remove node {} ({}){instance}?{data}", node.name, screen::standing(&status, node))).await? {
+    let data =
+        if data.is_empty() { String::new() } else { format!(" This deletes {}.", data.join(", ")) };
+    if !ask(
+        session.out,
+        yes,
+        &format!(
+            "Remove node {} ({}){instance}?{data}",
+            node.name,
+            screen::standing(&status, node)
+        ),
+    )
+    .await?
+    {
         return Err(Failure::negative("nothing was removed"));
     }
     for volume in volumes::on(&status, &node.id) {
         give_up(&mut session, volume).await.map_err(|e| e.failure(what.as_str()))?;
     }
     // The copies of removed volumes would keep the node in the cluster.
-    let left = status.left_copies.iter().chain(volumes::on(&status, &node.id).filter(|volume| volume.kept_ms > 0));
-    let left = left.flat_map(|volume| &volume.copies).filter(|copies| copies.node == node.id && copies.at_ms > 0);
-    for number in volumes::aside_on(&status, &node.id).map(|old| old.number).chain(left.map(|copies| copies.repository)) {
+    let left = status
+        .left_copies
+        .iter()
+        .chain(volumes::on(&status, &node.id).filter(|volume| volume.kept_ms > 0));
+    let left = left
+        .flat_map(|volume| &volume.copies)
+        .filter(|copies| copies.node == node.id && copies.at_ms > 0);
+    for number in volumes::aside_on(&status, &node.id)
+        .map(|old| old.number)
+        .chain(left.map(|copies| copies.repository))
+    {
         let op = write_request::Op::VolumeDelete(v1::VolumeDelete { number });
         session.client.write(op).await.map_err(|e| e.failure(what.as_str()))?;
     }
     let op = write_request::Op::NodeRemove(v1::NodeRemove { node: node.id.clone() });
     let reply = session.client.write(op).await.map_err(|e| e.failure(what))?;
-    let keys = if node.member == 0 { "" } else { "; it had the cluster's keys: replace them with `disco ca rotate`" };
+    let keys = if node.member == 0 {
+        ""
+    } else {
+        "; it had the cluster's keys: replace them with `disco ca rotate`"
+    };
     session.changed(&reply, format!("node {} is removed{keys}", node.name))
 }
 
@@ -200,7 +303,8 @@ fn find<'a>(nodes: &'a [v1::Node], wanted: &str) -> Result<&'a v1::Node, Failure
         return Ok(node);
     }
     let named: Vec<_> = nodes.iter().filter(|n| n.name == wanted).collect();
-    let begun: Vec<_> = nodes.iter().filter(|n| wanted.len() >= 4 && n.id.starts_with(wanted)).collect();
+    let begun: Vec<_> =
+        nodes.iter().filter(|n| wanted.len() >= 4 && n.id.starts_with(wanted)).collect();
     match (named.as_slice(), begun.as_slice()) {
         ([node], _) | ([], [node]) => Ok(node),
         ([], []) => Err(Failure::negative(format!("there is no node `{wanted}`"))
@@ -220,10 +324,22 @@ mod tests {
 
     #[test]
     fn a_node_is_found_by_name_id_or_a_unique_prefix_of_its_id() {
-        let node = |id: &str, name: &str| v1::Node { id: id.into(), name: name.into(), ..Default::default() };
-        let nodes = [node("00ab000000000001", "n1"), node("00ab100000000002", "n2"), node("ff00000000000003", "n2")];
+        let node = |id: &str, name: &str| v1::Node {
+            id: id.into(),
+            name: name.into(),
+            ..Default::default()
+        };
+        let nodes = [
+            node("00ab000000000001", "n1"),
+            node("00ab100000000002", "n2"),
+            node("ff00000000000003", "n2"),
+        ];
         for (wanted, found) in [("n1", 0), ("00ab100000000002", 1), ("00ab1", 1), ("ff00", 2)] {
-            assert_eq!(find(&nodes, wanted).map(|n| n.id.as_str()), Ok(nodes[found].id.as_str()), "{wanted}");
+            assert_eq!(
+                find(&nodes, wanted).map(|n| n.id.as_str()),
+                Ok(nodes[found].id.as_str()),
+                "{wanted}"
+            );
         }
         for (wanted, refused) in [
             ("n9", "there is no node `n9`"),

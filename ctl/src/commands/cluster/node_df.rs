@@ -24,12 +24,17 @@ struct Item {
     remedy: String,
 }
 
-pub(in crate::commands) async fn show(mut session: ClusterSession, status: &v1::Status, nodes: &[v1::Node]) -> Result<Exit, Failure> {
+pub(in crate::commands) async fn show(
+    mut session: ClusterSession,
+    status: &v1::Status,
+    nodes: &[v1::Node],
+) -> Result<Exit, Failure> {
     let mut table = Table::new(&["NODE", "KIND", "NAME", "SIZE", "FILES", "TO FREE IT"]);
     let mut list = Vec::new();
     let mut silent = Vec::new();
     for node in nodes {
-        let reply = if node.state == "lost" { None } else { session.client.disk_use(&node.id).await.ok() };
+        let reply =
+            if node.state == "lost" { None } else { session.client.disk_use(&node.id).await.ok() };
         let Some(reply) = reply.filter(|reply| reply.disk > 0) else {
             silent.push(node.name.as_str());
             continue;
@@ -37,9 +42,23 @@ pub(in crate::commands) async fn show(mut session: ClusterSession, status: &v1::
         let items = items(status, &reply);
         for item in &items {
             let files = item.files.map(|files| files.to_string()).unwrap_or_default();
-            table.row(&[&node.name, &item.kind, &item.name, &size(item.bytes), &files, &item.remedy]);
+            table.row(&[
+                &node.name,
+                &item.kind,
+                &item.name,
+                &size(item.bytes),
+                &files,
+                &item.remedy,
+            ]);
         }
-        table.row(&[&node.name, "free", "", &size(reply.disk_free), "", &format!("(of {})", size(reply.disk))]);
+        table.row(&[
+            &node.name,
+            "free",
+            "",
+            &size(reply.disk_free),
+            "",
+            &format!("(of {})", size(reply.disk)),
+        ]);
         let items = Vec::from_iter(
             items.iter().map(|item| json!({ "kind": item.kind, "name": item.name, "bytes": item.bytes, "files": item.files })),
         );
@@ -48,7 +67,9 @@ pub(in crate::commands) async fn show(mut session: ClusterSession, status: &v1::
     if session.out.json {
         session.out.document(&Value::from(list))?;
     } else if !list.is_empty() {
-        session.out.data(table.render(|heading| session.out.paint.dim(heading), |_, cell| cell.to_owned()))?;
+        session.out.data(
+            table.render(|heading| session.out.paint.dim(heading), |_, cell| cell.to_owned()),
+        )?;
     }
     match silent[..] {
         [] => Ok(Exit::Done),
@@ -62,10 +83,9 @@ pub(in crate::commands) async fn show(mut session: ClusterSession, status: &v1::
 fn items(status: &v1::Status, reply: &v1::MachineReply) -> Vec<Item> {
     let mut items: Vec<Item> = reply.disk_use.iter().map(|used| item(status, used)).collect();
     items.sort_by_key(|item| Reverse(item.bytes));
-    let rest = reply
-        .disk
-        .saturating_sub(reply.disk_free)
-        .saturating_sub(items.iter().filter(|item| item.kind != "disk").map(|item| item.bytes).sum());
+    let rest = reply.disk.saturating_sub(reply.disk_free).saturating_sub(
+        items.iter().filter(|item| item.kind != "disk").map(|item| item.bytes).sum(),
+    );
     items.push(Item {
         kind: "other".into(),
         name: String::new(),
@@ -80,28 +100,51 @@ fn item(status: &v1::Status, used: &v1::DiskUse) -> Item {
     let number = used.name.rsplit('.').next().and_then(|number| number.parse::<u64>().ok());
     let (name, remedy) = match used.kind.as_str() {
         "volume" => {
-            let find = |volumes: &'_ [v1::Volume]| volumes.iter().find(|volume| Some(volume.number) == number).map(|one| one.name.clone());
+            let find = |volumes: &'_ [v1::Volume]| {
+                volumes
+                    .iter()
+                    .find(|volume| Some(volume.number) == number)
+                    .map(|one| one.name.clone())
+            };
             match (find(&status.volumes), find(&status.given_up_volumes).zip(number)) {
-                (Some(name), _) => (name.clone(), format!("let its service delete data, or `disco volume move {name} NODE`")),
+                (Some(name), _) => (
+                    name.clone(),
+                    format!("let its service delete data, or `disco volume move {name} NODE`"),
+                ),
                 (_, Some((name, number))) => (
                     format!("{name}.{number}"),
-                    format!("`disco volume rm {name}.{number}` deletes it for good, with any write that {name} lacks"),
+                    format!(
+                        "`disco volume rm {name}.{number}` deletes it for good, with any write \
+                         that {name} lacks"
+                    ),
                 ),
                 _ => (used.name.clone(), String::new()),
             }
         }
         "copies" => {
             let mut volumes = status.volumes.iter().chain(&status.left_copies);
-            let volume = volumes.find(|volume| volume.copies.iter().any(|copies| Some(copies.repository) == number));
-            (volume.map_or_else(|| used.name.clone(), |volume| volume.name.clone()), "the oldest go when room is short".into())
+            let volume = volumes.find(|volume| {
+                volume.copies.iter().any(|copies| Some(copies.repository) == number)
+            });
+            (
+                volume.map_or_else(|| used.name.clone(), |volume| volume.name.clone()),
+                "the oldest go when room is short".into(),
+            )
         }
         "container" => {
             let service = used.name.rsplit_once('.').map_or("", |(service, _)| service);
-            (used.name.clone(), format!("delete files with `disco exec`, or `disco service rm {service}`"))
+            (
+                used.name.clone(),
+                format!("delete files with `disco exec`, or `disco service rm {service}`"),
+            )
         }
         "folder" => (used.name.clone(), "let its service delete data".into()),
-        "disk" => (used.name.clone(), "another disk: `du -xh` on the node shows what takes it".into()),
-        "images" => (used.name.clone(), "unused ones go when room is short; `disco image rm`".into()),
+        "disk" => {
+            (used.name.clone(), "another disk: `du -xh` on the node shows what takes it".into())
+        }
+        "images" => {
+            (used.name.clone(), "unused ones go when room is short; `disco image rm`".into())
+        }
         _ => (used.name.clone(), String::new()),
     };
     Item { kind: used.kind.clone(), name, bytes: used.bytes, files: Some(used.files), remedy }

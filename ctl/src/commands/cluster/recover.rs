@@ -1,11 +1,12 @@
 //! `disco recover`: lets the cluster continue after a majority of its managers was lost for good.
 //!
-//! The command asks every known manager where its log ends and which managers it cannot reach. The manager with the newest log (the
-//! survivor) continues alone.
+//! The command asks every known manager where its log ends and which managers it cannot reach. The
+//! manager with the newest log (the survivor) continues alone.
 //!
-//! Managers that do not answer may still be running. If they formed a majority again later, there would be two clusters. So the provider
-//! must confirm two things: that their instances are terminated, and that the survivor's instance is running. If the provider cannot
-//! confirm both, the user must type the cluster's name to confirm that those managers are gone.
+//! Managers that do not answer may still be running. If they formed a majority again later, there
+//! would be two clusters. So the provider must confirm two things: that their instances are
+//! terminated, and that the survivor's instance is running. If the provider cannot confirm both,
+//! the user must type the cluster's name to confirm that those managers are gone.
 
 use crate::{
     cluster::client::{Client, TimeLimits},
@@ -36,11 +37,17 @@ const WHAT: &str = "cannot recover the cluster";
 /// The step's name in the journal.
 const STEP: &str = "recover";
 /// The time limit for one node. A node that takes longer counts as unreachable.
-const TIME_LIMITS: TimeLimits = TimeLimits { unreached: Duration::from_secs(2), answered: Duration::from_secs(12) };
+const TIME_LIMITS: TimeLimits =
+    TimeLimits { unreached: Duration::from_secs(2), answered: Duration::from_secs(12) };
 const CONSENT_BYTES_MAX: u64 = 256;
 
-pub async fn run(mut session: ClusterSession, spawner: &Spawner, consent: Option<String>) -> Result<Exit, Failure> {
-    // Hold the folder's lock, so that neither a bootstrap (which starts instances) nor a second recovery can run at the same time.
+pub async fn run(
+    mut session: ClusterSession,
+    spawner: &Spawner,
+    consent: Option<String>,
+) -> Result<Exit, Failure> {
+    // Hold the folder's lock, so that neither a bootstrap (which starts instances) nor a second
+    // recovery can run at the same time.
     let _lock = if session.context.socket.is_none() { Some(session.context.lock()?) } else { None };
     let (mut clients, asked) = clients(&session, spawner)?;
     let mut found = Vec::new();
@@ -49,35 +56,51 @@ pub async fn run(mut session: ClusterSession, spawner: &Spawner, consent: Option
         match client.recover(Vec::new()).await {
             Ok(reply) => found.push((place, reply)),
             Err(error) if error.has_leader() => return Err(error.failure(WHAT)),
-            Err(error) => silent.push(format!("{}: {}", asked[place], error.failure(WHAT).in_one_line())),
+            Err(error) => {
+                silent.push(format!("{}: {}", asked[place], error.failure(WHAT).in_one_line()))
+            }
         }
     }
-    let survivors: Vec<SurvivingManager<String>> = found.iter().map(|(_, reply)| survivor_of(reply)).collect();
+    let survivors: Vec<SurvivingManager<String>> =
+        found.iter().map(|(_, reply)| survivor_of(reply)).collect();
     let Some((chosen, lost)) = find_survivor(&survivors) else {
         let failure = silent.into_iter().fold(Failure::negative(WHAT), Failure::because);
-        return Err(failure.hint("run `disco --socket DATA_DIR/control.sock recover` on the machine of a manager that still runs"));
+        return Err(failure.hint(
+            "run `disco --socket DATA_DIR/control.sock recover` on the machine of a manager that \
+             still runs",
+        ));
     };
     let (place, survivor) = found.swap_remove(chosen);
-    let lost: Vec<v1::Node> = survivor.missing.iter().filter(|n| lost.contains(&n.id)).cloned().collect();
+    let lost: Vec<v1::Node> =
+        survivor.missing.iter().filter(|n| lost.contains(&n.id)).cloned().collect();
     if lost.is_empty() {
-        return Err(Failure::negative(WHAT).because(format!("{} can reach enough managers; a leader is being elected", survivor.name)));
+        return Err(Failure::negative(WHAT).because(format!(
+            "{} can reach enough managers; a leader is being elected",
+            survivor.name
+        )));
     }
     let names: Vec<String> = lost.iter().map(|n| format!("{} ({})", n.name, n.address)).collect();
     silent.iter().for_each(|who| session.out.say(format!("no answer from {who}")));
-    session.out.say(format!("{} has the newest log of those that answer: it ends at index {}", survivor.name, survivor.last_index));
+    session.out.say(format!(
+        "{} has the newest log of those that answer: it ends at index {}",
+        survivor.name, survivor.last_index
+    ));
     session.out.say("newer changes are lost if only the lost managers had them");
     session.out.say(format!("lost managers, which will be removed: {}", names.join(", ")));
     if let Ok(status) = clients[place].status(true).await {
         for node in &lost {
-            copies_on(&status, &node.id).for_each(|copies| session.out.say(format!("warning: {copies} are forgotten with {}", node.name)));
+            copies_on(&status, &node.id).for_each(|copies| {
+                session.out.say(format!("warning: {copies} are forgotten with {}", node.name))
+            });
         }
     }
-    if let Some(words) = confirmed_by_provider(&session, &mut clients[place], &survivor.node, &lost).await? {
+    if let Some(words) =
+        confirmed_by_provider(&session, &mut clients[place], &survivor.node, &lost).await?
+    {
         session.out.say(words);
     } else if !consented(&mut session, spawner, consent, &asked[place]).await? {
-        return Err(
-            Failure::negative("nothing was changed").hint("if the lost managers are gone for good, confirm with --consent CLUSTER_NAME")
-        );
+        return Err(Failure::negative("nothing was changed")
+            .hint("if the lost managers are gone for good, confirm with --consent CLUSTER_NAME"));
     }
     let mut note = Note::begin(&session, &survivor.name, &names)?;
     let done = match clients[place].recover(lost.into_iter().map(|n| n.id).collect()).await {
@@ -95,18 +118,27 @@ pub async fn run(mut session: ClusterSession, spawner: &Spawner, consent: Option
     if session.out.json {
         session.out.document(&serde_json::json!({ "node": survivor.node, "last_index": survivor.last_index, "index": done.index }))?;
     } else {
-        session.out.say(format!("{} continues alone; the other nodes join it again by themselves", survivor.name));
+        session.out.say(format!(
+            "{} continues alone; the other nodes join it again by themselves",
+            survivor.name
+        ));
     }
     Ok(Exit::Done)
 }
 
 fn survivor_of(reply: &v1::RecoverReply) -> SurvivingManager<String> {
     let missing = reply.missing.iter().map(|n| n.id.clone()).collect();
-    SurvivingManager { node: reply.node.clone(), last_term: reply.last_term, last_index: reply.last_index, missing }
+    SurvivingManager {
+        node: reply.node.clone(),
+        last_term: reply.last_term,
+        last_index: reply.last_index,
+        missing,
+    }
 }
 
-/// The folder's journal. Before the recovery begins, the command records there which managers it is going to remove. The journal is `None`
-/// with `--socket`, and in a folder that did not create the cluster.
+/// The folder's journal. Before the recovery begins, the command records there which managers it is
+/// going to remove. The journal is `None` with `--socket`, and in a folder that did not create the
+/// cluster.
 struct Note(Option<Journal>);
 
 impl Note {
@@ -132,63 +164,104 @@ impl Note {
 }
 
 /// One client for each node, because each node must answer for itself.
-fn clients(session: &ClusterSession, spawner: &Spawner) -> Result<(Vec<Client>, Vec<String>), Failure> {
+fn clients(
+    session: &ClusterSession,
+    spawner: &Spawner,
+) -> Result<(Vec<Client>, Vec<String>), Failure> {
     if let Some(path) = &session.context.socket {
-        return Ok((vec![Client::through_socket(path.clone(), spawner).with_time_limits(TIME_LIMITS)], vec![path.display().to_string()]));
+        return Ok((
+            vec![Client::through_socket(path.clone(), spawner).with_time_limits(TIME_LIMITS)],
+            vec![path.display().to_string()],
+        ));
     }
     let Some(identity) = session.context.identity()? else {
         return Err(Failure::negative(WHAT).because("this folder has no certificate".to_owned()));
     };
     let addresses = session.client.addresses();
-    let one = |address: &String| Client::with_certificate(&identity, std::slice::from_ref(address), spawner);
-    let clients = addresses.iter().map(|address| Ok(one(address)?.with_time_limits(TIME_LIMITS))).collect::<Result<_, Failure>>()?;
+    let one = |address: &String| {
+        Client::with_certificate(&identity, std::slice::from_ref(address), spawner)
+    };
+    let clients = addresses
+        .iter()
+        .map(|address| Ok(one(address)?.with_time_limits(TIME_LIMITS)))
+        .collect::<Result<_, Failure>>()?;
     Ok((clients, addresses))
 }
 
-/// Returns a message for the user if the provider confirms that the instances of all lost managers are gone; otherwise `None`.
+/// Returns a message for the user if the provider confirms that the instances of all lost managers
+/// are gone; otherwise `None`.
 async fn confirmed_by_provider(
     session: &ClusterSession,
     client: &mut Client,
     survivor: &str,
     lost: &[v1::Node],
 ) -> Result<Option<String>, Failure> {
-    let Some((cluster, id)) = session.context.own_cluster()?.and_then(|c| Some((c.clone(), c.cluster_id()?))) else { return Ok(None) };
+    let Some((cluster, id)) =
+        session.context.own_cluster()?.and_then(|c| Some((c.clone(), c.cluster_id()?)))
+    else {
+        return Ok(None);
+    };
     let provider = machines_of(&session.context, id, &cluster)?;
     let seen = provider.describe().map_err(|e| Failure::error(WHAT).caused_by(&e))?;
-    // The provider must show the survivor's own instance, too: with another account's credentials, it would show no instances, even if they
-    // were all running.
+    // The provider must show the survivor's own instance, too: with another account's credentials,
+    // it would show no instances, even if they were all running.
     let status = client.status(true).await.ok();
-    let own_instance = status.and_then(|status| status.nodes.into_iter().find(|node| node.id == survivor)?.instance);
+    let own_instance = status
+        .and_then(|status| status.nodes.into_iter().find(|node| node.id == survivor)?.instance);
     let gone = own_instance.is_some_and(|own_instance| are_gone(&seen, &own_instance, lost));
     Ok(gone.then(|| "the provider confirms that their instances do not exist any more".to_owned()))
 }
 
-/// Whether the survivor's instance `own_instance` runs, and the instances of all `lost` nodes are gone. A node without an instance does not
-/// count as gone, because the provider knows nothing about its machine.
+/// Whether the survivor's instance `own_instance` runs, and the instances of all `lost` nodes are
+/// gone. A node without an instance does not count as gone, because the provider knows nothing
+/// about its machine.
 fn are_gone(seen: &[InstanceObservation], own_instance: &str, lost: &[v1::Node]) -> bool {
-    let state = |id: &str| seen.iter().find(|instance| instance.id == id).map(|instance| instance.state);
-    let gone = |node: &v1::Node| node.instance.as_deref().is_some_and(|id| state(id).is_none_or(|s| s == InstanceState::Terminated));
+    let state =
+        |id: &str| seen.iter().find(|instance| instance.id == id).map(|instance| instance.state);
+    let gone = |node: &v1::Node| {
+        node.instance
+            .as_deref()
+            .is_some_and(|id| state(id).is_none_or(|s| s == InstanceState::Terminated))
+    };
     state(own_instance) == Some(InstanceState::Running) && lost.iter().all(gone)
 }
 
-async fn consented(session: &mut ClusterSession, spawner: &Spawner, consent: Option<String>, asked: &str) -> Result<bool, Failure> {
-    let name = match session.context.socket.is_none().then(|| session.context.cluster()).transpose()?.flatten() {
+async fn consented(
+    session: &mut ClusterSession,
+    spawner: &Spawner,
+    consent: Option<String>,
+    asked: &str,
+) -> Result<bool, Failure> {
+    let name = match session
+        .context
+        .socket
+        .is_none()
+        .then(|| session.context.cluster())
+        .transpose()?
+        .flatten()
+    {
         Some(cluster) => cluster.name,
         None => {
-            let mut client = Client::through_socket(PathBuf::from(asked), spawner).with_time_limits(TIME_LIMITS);
+            let mut client =
+                Client::through_socket(PathBuf::from(asked), spawner).with_time_limits(TIME_LIMITS);
             client.status(true).await.map_err(|e| e.failure(WHAT))?.cluster
         }
     };
     if let Some(typed) = consent {
         return match typed == name {
             true => Ok(true),
-            false => Err(Failure::negative(format!("the cluster is called `{name}`, not `{typed}`: nothing was changed"))),
+            false => Err(Failure::negative(format!(
+                "the cluster is called `{name}`, not `{typed}`: nothing was changed"
+            ))),
         };
     }
     if !io::stdin().is_terminal() {
         return Ok(false);
     }
-    session.out.say("If these managers come back together, there will be two clusters. Type the cluster's name to continue without them:");
+    session.out.say(
+        "If these managers come back together, there will be two clusters. Type the cluster's \
+         name to continue without them:",
+    );
     let mut typed = String::new();
     let read = io::stdin().lock().take(CONSENT_BYTES_MAX).read_line(&mut typed);
     read.map_err(|e| Failure::error("cannot read the answer").caused_by(&e))?;
@@ -202,7 +275,10 @@ mod tests {
     #[test]
     fn a_provider_is_trusted_only_if_it_lists_the_remaining_manager() {
         use InstanceState::{Running, Stopped, Terminated};
-        let lost = |instance: Option<&str>| v1::Node { instance: instance.map(str::to_owned), ..Default::default() };
+        let lost = |instance: Option<&str>| v1::Node {
+            instance: instance.map(str::to_owned),
+            ..Default::default()
+        };
         let both = [lost(Some("i-2")), lost(Some("i-3"))];
         let cases: [(&[(&str, InstanceState)], bool); 7] = [
             (&[("i-1", Running)], true),
@@ -225,7 +301,10 @@ mod tests {
             };
             let seen: Vec<InstanceObservation> = listed.iter().map(seen).collect();
             assert_eq!(are_gone(&seen, "i-1", &both), expected, "{listed:?}");
-            assert!(!are_gone(&seen, "i-1", &[lost(None)]), "the provider knows nothing about a node without an instance");
+            assert!(
+                !are_gone(&seen, "i-1", &[lost(None)]),
+                "the provider knows nothing about a node without an instance"
+            );
         }
     }
 }

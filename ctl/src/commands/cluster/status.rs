@@ -31,12 +31,18 @@ use std::{
 };
 
 const CANNOT: &str = "cannot show the status";
-/// How often to redraw the terminal if nothing changes. This keeps the elapsed times on the screen up to date.
+/// How often to redraw the terminal if nothing changes. This keeps the elapsed times on the screen
+/// up to date.
 const REDRAW: Duration = Duration::from_secs(1);
 /// How often to read the request counts of the public services.
 const MEASURE: Duration = Duration::from_secs(2);
 
-pub async fn run(mut session: ClusterSession, spawner: &Spawner, watch: bool, stale: bool) -> Result<Exit, Failure> {
+pub async fn run(
+    mut session: ClusterSession,
+    spawner: &Spawner,
+    watch: bool,
+    stale: bool,
+) -> Result<Exit, Failure> {
     if watch {
         return follow(session, spawner, stale).await;
     }
@@ -46,14 +52,18 @@ pub async fn run(mut session: ClusterSession, spawner: &Spawner, watch: bool, st
     if session.out.json {
         session.out.document(&to_json(&status, &public))?;
     } else {
-        let logs = crate::commands::projects::deploy::command::logs_of_failed(&mut session.client, &status).await;
+        let logs = crate::commands::projects::deploy::command::logs_of_failed(
+            &mut session.client,
+            &status,
+        )
+        .await;
         session.out.data(to_text(&status, &public, session.out.paint) + &logs)?;
     }
     Ok(if healthy(&status) { Exit::Done } else { Exit::No })
 }
 
-/// The addresses of the public services. If the nodes do not report the addresses, the result is empty, and the command still shows the
-/// rest of the status.
+/// The addresses of the public services. If the nodes do not report the addresses, the result is
+/// empty, and the command still shows the rest of the status.
 pub async fn public(session: &mut ClusterSession, status: &v1::Status) -> PublicSection {
     if !PublicSection::is_needed(status) {
         return PublicSection::default();
@@ -72,14 +82,19 @@ fn to_json(status: &v1::Status, public: &PublicSection) -> Value {
 }
 
 pub fn healthy(status: &v1::Status) -> bool {
-    // A machine that is being launched, started or ended is not a problem, but the cluster has not reached its desired state yet.
+    // A machine that is being launched, started or ended is not a problem, but the cluster has not
+    // reached its desired state yet.
     let as_wanted = |instance: &v1::Instance| instance.state == instance.desired;
     status.leader.is_some() && status.problems.is_empty() && status.instances.iter().all(as_wanted)
 }
 
-/// Prints each new status until the user interrupts the command. On a terminal, each status replaces the previous one. In a file or pipe,
-/// each status is appended.
-async fn follow(mut session: ClusterSession, spawner: &Spawner, stale: bool) -> Result<Exit, Failure> {
+/// Prints each new status until the user interrupts the command. On a terminal, each status
+/// replaces the previous one. In a file or pipe, each status is appended.
+async fn follow(
+    mut session: ClusterSession,
+    spawner: &Spawner,
+    stale: bool,
+) -> Result<Exit, Failure> {
     let mut watcher = Watcher::new(stale, read_request::Query::Status(v1::StatusQuery {}));
     let terminal = std::io::stdout().is_terminal() && !session.out.json;
     let visitors = Visitors::default();
@@ -91,7 +106,13 @@ async fn follow(mut session: ClusterSession, spawner: &Spawner, stale: bool) -> 
         }
         std::future::pending().await
     };
-    let mut shown = StatusScreen { out: session.out, terminal, last: None, public: PublicSection::default(), visitors: &visitors };
+    let mut shown = StatusScreen {
+        out: session.out,
+        terminal,
+        last: None,
+        public: PublicSection::default(),
+        visitors: &visitors,
+    };
     let showing = async {
         loop {
             match shown.until(watcher.next(&mut session.client, session.out)).await? {
@@ -152,8 +173,9 @@ struct StatusScreen<'a> {
 }
 
 impl StatusScreen<'_> {
-    /// Waits for `news`, and redraws the terminal meanwhile. The request in `news` keeps running across redraws. If each redraw restarted
-    /// the request, an attempt to reach an unresponsive address would never time out, and the client would never try the next address.
+    /// Waits for `news`, and redraws the terminal meanwhile. The request in `news` keeps running
+    /// across redraws. If each redraw restarted the request, an attempt to reach an unresponsive
+    /// address would never time out, and the client would never try the next address.
     async fn until<T>(&self, news: impl Future<Output = T>) -> Result<T, Failure> {
         let mut news = std::pin::pin!(news);
         loop {
@@ -178,7 +200,11 @@ impl StatusScreen<'_> {
         }
         let sites = self.public.screen(self.visitors.traffic().as_ref(), self.out.paint);
         let blocks = screen::blocks(status, sites, now_ms(), self.out.paint);
-        self.out.data(if self.terminal { frame(blocks, &screen::EXPENDABLE) } else { blocks.concat() + "\n" })
+        self.out.data(if self.terminal {
+            frame(blocks, &screen::EXPENDABLE)
+        } else {
+            blocks.concat() + "\n"
+        })
     }
 }
 
@@ -190,9 +216,16 @@ mod tests {
     fn a_request_that_takes_longer_than_a_redraw_is_not_repeated() {
         let out = Out { json: false, paint: Paint::off() };
         let visitors = Visitors::default();
-        let shown = StatusScreen { out, terminal: true, last: None, public: PublicSection::default(), visitors: &visitors };
+        let shown = StatusScreen {
+            out,
+            terminal: true,
+            last: None,
+            public: PublicSection::default(),
+            visitors: &visitors,
+        };
         let mut looks = 0;
-        // This future is ready at its second poll. If `until` dropped this future after the first poll, there would be no answer.
+        // This future is ready at its second poll. If `until` dropped this future after the first
+        // poll, there would be no answer.
         let slow = std::future::poll_fn(|_| {
             looks += 1;
             if looks == 2 { std::task::Poll::Ready(7) } else { std::task::Poll::Pending }

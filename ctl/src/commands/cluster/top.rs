@@ -1,4 +1,5 @@
-//! `disco top`: how much memory and processor time nodes and tasks use, and how many requests public services get.
+//! `disco top`: how much memory and processor time nodes and tasks use, and how many requests
+//! public services get.
 
 use crate::{
     commands::session::ClusterSession,
@@ -33,42 +34,69 @@ pub async fn run(mut session: ClusterSession) -> Result<Exit, Failure> {
         } else {
             let blocks = screen(&reply, &now, &before, session.out.paint);
             // A small terminal shows fewer tasks.
-            session.out.data(if live { frame(blocks.into(), &[First(0), First(2), First(1)]) } else { blocks.concat() })?;
+            session.out.data(if live {
+                frame(blocks.into(), &[First(0), First(2), First(1)])
+            } else {
+                blocks.concat()
+            })?;
         }
         if !live {
-            return Ok(if reply.nodes.iter().all(|node| node.answered) { Exit::Done } else { Exit::No });
+            return Ok(if reply.nodes.iter().all(|node| node.answered) {
+                Exit::Done
+            } else {
+                Exit::No
+            });
         }
         before = now;
     }
 }
 
 /// The tables of nodes, of tasks, and of public services.
-fn screen(reply: &v1::UsageReply, now: &UsageSample, before: &UsageSample, paint: Paint) -> [String; 3] {
-    let percent = |name: &str| now.percent(before, name).map_or_else(|| "-".into(), |percent| format!("{percent}%"));
+fn screen(
+    reply: &v1::UsageReply,
+    now: &UsageSample,
+    before: &UsageSample,
+    paint: Paint,
+) -> [String; 3] {
+    let percent = |name: &str| {
+        now.percent(before, name).map_or_else(|| "-".into(), |percent| format!("{percent}%"))
+    };
     let mut nodes = Table::new(&["NODE", "CPU", "OF", "MEMORY", "OF"]);
     let mut tasks = Vec::new();
     for node in &reply.nodes {
         if node.answered {
-            let cells = [&node.name, &percent(&node.node), &format!("{}%", node.cpus * 100), &size(node.memory_used), &size(node.memory)];
+            let cells = [
+                &node.name,
+                &percent(&node.node),
+                &format!("{}%", node.cpus * 100),
+                &size(node.memory_used),
+                &size(node.memory),
+            ];
             nodes.row(&cells.map(String::as_str));
         } else {
             nodes.row(&[&node.name, "does not answer", "", "", ""]);
         }
-        tasks.extend(node.tasks.iter().map(|task| (now.percent(before, &task.task), task, &node.name)));
+        tasks.extend(
+            node.tasks.iter().map(|task| (now.percent(before, &task.task), task, &node.name)),
+        );
     }
-    tasks.sort_by_key(|(percent, task, _)| (std::cmp::Reverse(*percent), std::cmp::Reverse(task.memory)));
+    tasks.sort_by_key(|(percent, task, _)| {
+        (std::cmp::Reverse(*percent), std::cmp::Reverse(task.memory))
+    });
     let mut table = Table::new(&["TASK", "NODE", "CPU", "MEMORY"]);
     for (_, task, node) in tasks {
         table.row(&[&task.task, node, &percent(&task.task), &size(task.memory)]);
     }
-    let render = |table: Table| table.render(|heading| paint.dim(heading), |_, cell| cell.to_owned());
+    let render =
+        |table: Table| table.render(|heading| paint.dim(heading), |_, cell| cell.to_owned());
     let traffic = now.requests.since(&before.requests, None);
     let mut services = Table::new(&["PUBLIC SERVICE", "REQUESTS", "ERRORS"]);
     for (service, traffic) in &traffic {
         let [requests, errors] = traffic.cells();
         services.row(&[service, &requests, &errors]);
     }
-    let services = if traffic.is_empty() { String::new() } else { format!("\n{}", render(services)) };
+    let services =
+        if traffic.is_empty() { String::new() } else { format!("\n{}", render(services)) };
     [render(nodes), format!("\n{}", render(table)), services]
 }
 
@@ -79,7 +107,11 @@ mod tests {
     #[test]
     fn the_busiest_task_comes_first_and_a_new_one_has_no_time_yet() {
         let reply = |tasks: &[(&str, u64)]| {
-            let task = |(name, busy_us): &(&str, u64)| v1::TaskUsage { task: (*name).into(), busy_us: *busy_us, memory: 1 << 20 };
+            let task = |(name, busy_us): &(&str, u64)| v1::TaskUsage {
+                task: (*name).into(),
+                busy_us: *busy_us,
+                memory: 1 << 20,
+            };
             let node = v1::NodeUsage {
                 node: "1".into(),
                 name: "n1".into(),
@@ -89,8 +121,14 @@ mod tests {
                 memory_used: 1 << 30,
                 ..Default::default()
             };
-            let silent = v1::NodeUsage { node: "2".into(), name: "n2".into(), ..Default::default() };
-            v1::UsageReply { nodes: vec![v1::NodeUsage { tasks: tasks.iter().map(task).collect(), ..node }, silent] }
+            let silent =
+                v1::NodeUsage { node: "2".into(), name: "n2".into(), ..Default::default() };
+            v1::UsageReply {
+                nodes: vec![
+                    v1::NodeUsage { tasks: tasks.iter().map(task).collect(), ..node },
+                    silent,
+                ],
+            }
         };
         let before = UsageSample::of(&reply(&[("web.1", 0), ("db.2", 1_000_000)]));
         let second = reply(&[("web.1", 100_000), ("db.2", 2_500_000), ("new.3", 7)]);
@@ -100,6 +138,9 @@ mod tests {
         let lines: Vec<&str> = text.lines().collect();
         assert_eq!(lines[1], "n1    0%               200%  1GiB    4GiB");
         assert_eq!(lines[2], "n2    does not answer");
-        assert_eq!(lines[5..], ["db.2   n1    150%  1MiB", "web.1  n1    10%   1MiB", "new.3  n1    -     1MiB"]);
+        assert_eq!(
+            lines[5..],
+            ["db.2   n1    150%  1MiB", "web.1  n1    10%   1MiB", "new.3  n1    -     1MiB"]
+        );
     }
 }

@@ -21,15 +21,30 @@ use proto::{
 
 const CANNOT_LIST: &str = "cannot list the instances";
 
-pub async fn run(global: &GlobalFlags, out: Out, spawner: &Spawner, command: InstanceCommand) -> Result<Exit, Failure> {
+pub async fn run(
+    global: &GlobalFlags,
+    out: Out,
+    spawner: &Spawner,
+    command: InstanceCommand,
+) -> Result<Exit, Failure> {
     match command {
         InstanceCommand::Ls { stale } => list(global, out, spawner, stale).await,
-        InstanceCommand::Replace { ids, yes } => super::instance_replace::run(ClusterSession::open(global, out, spawner)?, ids, yes).await,
-        InstanceCommand::Set { id, desired, yes } => set(ClusterSession::open(global, out, spawner)?, id, desired, yes).await,
+        InstanceCommand::Replace { ids, yes } => {
+            super::instance_replace::run(ClusterSession::open(global, out, spawner)?, ids, yes)
+                .await
+        }
+        InstanceCommand::Set { id, desired, yes } => {
+            set(ClusterSession::open(global, out, spawner)?, id, desired, yes).await
+        }
     }
 }
 
-async fn list(global: &GlobalFlags, out: Out, spawner: &Spawner, stale: bool) -> Result<Exit, Failure> {
+async fn list(
+    global: &GlobalFlags,
+    out: Out,
+    spawner: &Spawner,
+    stale: bool,
+) -> Result<Exit, Failure> {
     let context = Context::new(global)?;
     let (instances, nodes) = match ClusterSession::open(global, out, spawner) {
         Ok(mut session) => match session.client.status(stale).await {
@@ -37,7 +52,9 @@ async fn list(global: &GlobalFlags, out: Out, spawner: &Spawner, stale: bool) ->
                 session.remember(&status).await;
                 (status.instances, status.nodes)
             }
-            Err(error) if error.is_unanswered() => (from_provider(&context, out, error.failure(CANNOT_LIST))?, Vec::new()),
+            Err(error) if error.is_unanswered() => {
+                (from_provider(&context, out, error.failure(CANNOT_LIST))?, Vec::new())
+            }
             Err(error) => return Err(error.failure(CANNOT_LIST)),
         },
         Err(failure) => (from_provider(&context, out, failure)?, Vec::new()),
@@ -50,9 +67,14 @@ async fn list(global: &GlobalFlags, out: Out, spawner: &Spawner, stale: bool) ->
     Ok(Exit::Done)
 }
 
-/// The instances as the provider reports them. The provider knows neither the desired state of an instance nor its node. Only the folder
-/// that created the cluster or took it over can ask the provider. In any other folder, this function returns `failure`.
-fn from_provider(context: &Context, out: Out, failure: Failure) -> Result<Vec<v1::Instance>, Failure> {
+/// The instances as the provider reports them. The provider knows neither the desired state of an
+/// instance nor its node. Only the folder that created the cluster or took it over can ask the
+/// provider. In any other folder, this function returns `failure`.
+fn from_provider(
+    context: &Context,
+    out: Out,
+    failure: Failure,
+) -> Result<Vec<v1::Instance>, Failure> {
     let cluster = context.own_cluster()?;
     let Some(cluster) = cluster else { return Err(failure) };
     let Some(id) = cluster.cluster_id() else { return Err(failure) };
@@ -60,7 +82,11 @@ fn from_provider(context: &Context, out: Out, failure: Failure) -> Result<Vec<v1
     let seen = provider.describe().map_err(|e| Failure::error(CANNOT_LIST).caused_by(&e))?;
     out.say("the cluster does not answer: this is what the provider reports");
     let instance = |seen: InstanceObservation| v1::Instance {
-        address: if seen.public_address.is_empty() { seen.address.clone() } else { seen.public_address.clone() },
+        address: if seen.public_address.is_empty() {
+            seen.address.clone()
+        } else {
+            seen.public_address.clone()
+        },
         private_address: seen.address,
         id: seen.id,
         state: seen.state.as_str().to_owned(),
@@ -69,12 +95,25 @@ fn from_provider(context: &Context, out: Out, failure: Failure) -> Result<Vec<v1
     Ok(seen.into_iter().map(instance).collect())
 }
 
-async fn set(mut session: ClusterSession, id: String, desired: InstanceDesired, yes: bool) -> Result<Exit, Failure> {
+async fn set(
+    mut session: ClusterSession,
+    id: String,
+    desired: InstanceDesired,
+    yes: bool,
+) -> Result<Exit, Failure> {
     let mut question = format!("Terminate instance {} and delete its data?", plain(&id));
     if desired == InstanceDesired::Terminated {
-        let status = session.client.status(false).await.map_err(|e| e.failure(format!("cannot terminate instance `{id}`")))?;
+        let status = session
+            .client
+            .status(false)
+            .await
+            .map_err(|e| e.failure(format!("cannot terminate instance `{id}`")))?;
         let nodes = status.nodes.iter().filter(|node| node.instance.as_ref() == Some(&id));
-        question.extend(nodes.flat_map(|node| copies_on(&status, &node.id)).map(|copies| format!(" This deletes {copies}.")));
+        question.extend(
+            nodes
+                .flat_map(|node| copies_on(&status, &node.id))
+                .map(|copies| format!(" This deletes {copies}.")),
+        );
     }
     if desired == InstanceDesired::Terminated && !ask(session.out, yes, &question).await? {
         return Err(Failure::negative("nothing was terminated"));
@@ -84,10 +123,18 @@ async fn set(mut session: ClusterSession, id: String, desired: InstanceDesired, 
         InstanceDesired::Stopped => "stop",
         InstanceDesired::Terminated => "terminate",
     };
-    let op = write_request::Op::InstanceSet(v1::InstanceSet { instance: id.clone(), desired: desired.as_str().into() });
-    let reply = session.client.write(op).await.map_err(|e| e.failure(format!("cannot {verb} instance `{id}`")))?;
+    let op = write_request::Op::InstanceSet(v1::InstanceSet {
+        instance: id.clone(),
+        desired: desired.as_str().into(),
+    });
+    let reply = session
+        .client
+        .write(op)
+        .await
+        .map_err(|e| e.failure(format!("cannot {verb} instance `{id}`")))?;
     if session.context.socket.is_none() {
-        // Store which instances are stopped: `disco bootstrap` must not start them, even if no node answers at that time.
+        // Store which instances are stopped: `disco bootstrap` must not start them, even if no node
+        // answers at that time.
         let mut stopped = session.context.wanted_stopped()?;
         stopped.retain(|s| *s != id);
         if desired == InstanceDesired::Stopped {

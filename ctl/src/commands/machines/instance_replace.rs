@@ -1,6 +1,7 @@
 //! `disco instance replace`: replaces machines one by one, with their volumes.
 //!
-//! For each machine the cluster grows by one, the volumes and tasks move, and it shrinks again. The leader ends a drained machine first.
+//! For each machine the cluster grows by one, the volumes and tasks move, and it shrinks again. The
+//! leader ends a drained machine first.
 
 use crate::{
     cluster::{node_count, rollout},
@@ -21,8 +22,18 @@ use proto::v1::{self, write_request::Op};
 
 const CANNOT: &str = "cannot replace machines";
 
-pub(in crate::commands) async fn run(mut session: ClusterSession, ids: Vec<String>, yes: bool) -> Result<Exit, Failure> {
-    if session.context.cluster()?.map(|cluster| site_of(&cluster.provider)).transpose()?.is_some_and(|site| site.scales_from_here()) {
+pub(in crate::commands) async fn run(
+    mut session: ClusterSession,
+    ids: Vec<String>,
+    yes: bool,
+) -> Result<Exit, Failure> {
+    if session
+        .context
+        .cluster()?
+        .map(|cluster| site_of(&cluster.provider))
+        .transpose()?
+        .is_some_and(|site| site.scales_from_here())
+    {
         return Err(Failure::negative(CANNOT)
             .because("the cluster launches none")
             .hint("list the new host in hosts.js, and run `disco bootstrap`"));
@@ -30,13 +41,26 @@ pub(in crate::commands) async fn run(mut session: ClusterSession, ids: Vec<Strin
     let status = session.client.status(false).await.map_err(|e| e.failure(CANNOT))?;
     let old = chosen(&status, &ids)?;
     let names: Vec<String> = old.iter().map(|(id, node)| format!("{id} ({})", node.name)).collect();
-    let mut question = format!("Replace {} one by one? Services with volumes stop while their data moves.", names.join(", "));
-    let copies: Vec<String> = old.iter().flat_map(|(_, node)| copies_on(&status, &node.id)).collect();
+    let mut question = format!(
+        "Replace {} one by one? Services with volumes stop while their data moves.",
+        names.join(", ")
+    );
+    let copies: Vec<String> =
+        old.iter().flat_map(|(_, node)| copies_on(&status, &node.id)).collect();
     if !copies.is_empty() {
-        question += &format!(" This deletes {}; each volume gets a new backup on another node, if there is one.", copies.join(", "));
+        question += &format!(
+            " This deletes {}; each volume gets a new backup on another node, if there is one.",
+            copies.join(", ")
+        );
     }
-    let given_up = status.given_up_volumes.iter().filter(|volume| old.iter().any(|(_, node)| node.id == volume.node));
-    question.extend(given_up.map(|volume| format!(" This deletes the former data {}.", volumes::numbered(volume))));
+    let given_up = status
+        .given_up_volumes
+        .iter()
+        .filter(|volume| old.iter().any(|(_, node)| node.id == volume.node));
+    question.extend(
+        given_up
+            .map(|volume| format!(" This deletes the former data {}.", volumes::numbered(volume))),
+    );
     if !ask(session.out, yes, &question).await? {
         return Err(Failure::negative("nothing was replaced"));
     }
@@ -47,82 +71,150 @@ pub(in crate::commands) async fn run(mut session: ClusterSession, ids: Vec<Strin
         node_count::set(&mut session.client, nodes + 1)
             .await
             .map_err(|e| e.failure("cannot add a machine for the time of the replacement"))?;
-        let way_back = format!("`disco node drain {} --off` and `disco scale {nodes}` undo this step", node.name);
+        let way_back = format!(
+            "`disco node drain {} --off` and `disco scale {nodes}` undo this step",
+            node.name
+        );
         session.out.say(format!("replacing {id}; after an interruption, {way_back}"));
         reply = replace(&mut session, &before, node).await.map_err(|failure| {
             let left: Vec<&str> = old[done..].iter().map(|(id, _)| id.as_str()).collect();
-            failure
-                .inside(format!("cannot replace {id}"))
-                .hint(format!("{way_back}; `disco instance replace {}` tries again", left.join(" ")))
+            failure.inside(format!("cannot replace {id}")).hint(format!(
+                "{way_back}; `disco instance replace {}` tries again",
+                left.join(" ")
+            ))
         })?;
     }
     session.changed(&reply, format!("replaced {}", names.join(", ")))
 }
 
-/// The instances with their nodes. The leader's comes last, so that the cluster elects as seldom as possible.
+/// The instances with their nodes. The leader's comes last, so that the cluster elects as seldom as
+/// possible.
 fn chosen(status: &v1::Status, ids: &[String]) -> Result<Vec<(String, v1::Node)>, Failure> {
-    let all = status.nodes.iter().filter(|node| node.state != "left").filter_map(|node| Some((node.instance.clone()?, node.clone())));
-    let is_named = |name: &String, (id, node): &(String, v1::Node)| name == id || *name == node.name;
-    let mut old: Vec<_> = all.filter(|one| ids.is_empty() || ids.iter().any(|name| is_named(name, one))).collect();
-    let unknown =
-        ids.iter().find(|name| !old.iter().any(|one| is_named(name, one))).map(|name| format!("there is no instance `{}`", plain(name)));
+    let all = status
+        .nodes
+        .iter()
+        .filter(|node| node.state != "left")
+        .filter_map(|node| Some((node.instance.clone()?, node.clone())));
+    let is_named =
+        |name: &String, (id, node): &(String, v1::Node)| name == id || *name == node.name;
+    let mut old: Vec<_> =
+        all.filter(|one| ids.is_empty() || ids.iter().any(|name| is_named(name, one))).collect();
+    let unknown = ids
+        .iter()
+        .find(|name| !old.iter().any(|one| is_named(name, one)))
+        .map(|name| format!("there is no instance `{}`", plain(name)));
     if let Some(why) = unknown.or(old.is_empty().then(|| "the cluster has launched none".into())) {
         return Err(Failure::negative(CANNOT).because(why).hint("`disco instance ls` lists them"));
     }
     // The data in a folder of a node cannot move.
-    if let Some(folder) = old.iter().flat_map(|(_, node)| volumes::on(status, &node.id)).find(|volume| volume.name.starts_with('/')) {
+    if let Some(folder) = old
+        .iter()
+        .flat_map(|(_, node)| volumes::on(status, &node.id))
+        .find(|volume| volume.name.starts_with('/'))
+    {
         let hint = "keep that data in a volume: `disco volume import` brings it there";
-        return Err(Failure::negative(CANNOT).because(format!("a service writes to the folder {} of its node", folder.name)).hint(hint));
+        return Err(Failure::negative(CANNOT)
+            .because(format!("a service writes to the folder {} of its node", folder.name))
+            .hint(hint));
     }
     old.iter().try_for_each(|(_, node)| check_can_end(status, node, ""))?;
     old.sort_by_key(|(_, node)| node.leader);
     Ok(old)
 }
 
-/// The leader ends another machine if this one has data that must stay, or if another node is not ready. `drained`: that node's id.
+/// The leader ends another machine if this one has data that must stay, or if another node is not
+/// ready. `drained`: that node's id.
 fn check_can_end(status: &v1::Status, old: &v1::Node, drained: &str) -> Result<(), Failure> {
     let refuse = |why: String, hint: &str| Err(Failure::negative(CANNOT).because(why).hint(hint));
-    if let Some(node) = status.nodes.iter().find(|node| !is_ready(node) && node.state != "left" && node.id != drained) {
-        return refuse(format!("node {} is {}", node.name, node.state), "all nodes must be ready; see `disco status`");
+    if let Some(node) = status
+        .nodes
+        .iter()
+        .find(|node| !is_ready(node) && node.state != "left" && node.id != drained)
+    {
+        return refuse(
+            format!("node {} is {}", node.name, node.state),
+            "all nodes must be ready; see `disco status`",
+        );
     }
-    let is_here = |volume: &&v1::Volume| volume.copies.iter().any(|copies| copies.node == old.id && copies.at_ms > 0);
+    let is_here = |volume: &&v1::Volume| {
+        volume.copies.iter().any(|copies| copies.node == old.id && copies.at_ms > 0)
+    };
     if let Some(left) = status.left_copies.iter().find(is_here) {
-        return refuse(format!("{} has backups of the removed volume {}", old.name, left.name), "`disco volume forget` deletes them");
+        return refuse(
+            format!("{} has backups of the removed volume {}", old.name, left.name),
+            "`disco volume forget` deletes them",
+        );
     }
     if let Some(aside) = volumes::aside_on(status, &old.id).next() {
-        return refuse(format!("{} keeps the data {} aside", old.name, volumes::numbered(aside)), "`disco volume rm` deletes it");
+        return refuse(
+            format!("{} keeps the data {} aside", old.name, volumes::numbered(aside)),
+            "`disco volume rm` deletes it",
+        );
     }
-    match status.volumes.iter().find(|volume| volumes::held(volume).is_some_and(|held| held.place.node == old.id)) {
-        Some(volume) => refuse(format!("{} has the last backup of what volume {} has lost", old.name, volume.name), "see `disco status`"),
+    match status
+        .volumes
+        .iter()
+        .find(|volume| volumes::held(volume).is_some_and(|held| held.place.node == old.id))
+    {
+        Some(volume) => refuse(
+            format!("{} has the last backup of what volume {} has lost", old.name, volume.name),
+            "see `disco status`",
+        ),
         None => Ok(()),
     }
 }
 
 /// `before`: the status from before the cluster was asked for one more node.
-async fn replace(session: &mut ClusterSession, before: &v1::Status, old: &v1::Node) -> Result<v1::WriteReply, Failure> {
+async fn replace(
+    session: &mut ClusterSession,
+    before: &v1::Status,
+    old: &v1::Node,
+) -> Result<v1::WriteReply, Failure> {
     let progress = Progress::new(session.out);
     let nodes = before.desired_nodes;
     let mut status = until_ready(session, nodes + 1).await?;
-    let is_new = |node: &&v1::Node| node.state == "ready" && before.nodes.iter().all(|known| known.id != node.id);
-    let new = status.nodes.iter().find(is_new).ok_or_else(|| Failure::negative("the cluster has launched no machine"))?.clone();
+    let is_new = |node: &&v1::Node| {
+        node.state == "ready" && before.nodes.iter().all(|known| known.id != node.id)
+    };
+    let new = status
+        .nodes
+        .iter()
+        .find(is_new)
+        .ok_or_else(|| Failure::negative("the cluster has launched no machine"))?
+        .clone();
     // Volumes that a service uses together move together, so look again after each.
     loop {
-        let Some(name) = volumes::on(&status, &old.id).next().map(|volume| volume.name.clone()) else { break };
+        let Some(name) = volumes::on(&status, &old.id).next().map(|volume| volume.name.clone())
+        else {
+            break;
+        };
         progress.line(volume::move_to(session, &name, &new).await?.1);
         status = session.client.status(false).await.map_err(|e| e.failure(CANNOT))?;
     }
     let drain = Op::NodeDrain(v1::NodeDrain { node: old.id.clone(), drain: true });
     session.client.write(drain).await.map_err(|e| e.failure(CANNOT))?;
     rollout::until_drained(&mut session.client, old, |words| progress.line(words)).await?;
-    let has_copies = |volume: &&v1::Volume| volume.copies.iter().any(|copies| copies.node == old.id && copies.at_ms > 0);
+    let has_copies = |volume: &&v1::Volume| {
+        volume.copies.iter().any(|copies| copies.node == old.id && copies.at_ms > 0)
+    };
     for volume in status.volumes.iter().filter(has_copies) {
-        let keeper = status.nodes.iter().rev().find(|node| node.state == "ready" && node.id != old.id && node.id != volume.node);
+        let keeper = status
+            .nodes
+            .iter()
+            .rev()
+            .find(|node| node.state == "ready" && node.id != old.id && node.id != volume.node);
         let Some(keeper) = keeper else { continue };
         let name = session.project()?.short_name(&volume.name).into_owned();
         progress.line(backup::make(session, &name, Some(&keeper.name), false).await?.1);
     }
-    check_can_end(&session.client.status(false).await.map_err(|e| e.failure(CANNOT))?, old, &old.id)?;
-    let reply = node_count::set(&mut session.client, nodes).await.map_err(|e| e.failure(format!("cannot scale to {nodes}")))?;
+    check_can_end(
+        &session.client.status(false).await.map_err(|e| e.failure(CANNOT))?,
+        old,
+        &old.id,
+    )?;
+    let reply = node_count::set(&mut session.client, nodes)
+        .await
+        .map_err(|e| e.failure(format!("cannot scale to {nodes}")))?;
     let status = until_ready(session, nodes).await?;
     if status.nodes.iter().any(|node| node.id == old.id && node.state != "left") {
         return Err(Failure::negative(format!("node {} is still in the cluster", old.name)));
@@ -133,7 +225,9 @@ async fn replace(session: &mut ClusterSession, before: &v1::Status, old: &v1::No
 
 async fn until_ready(session: &mut ClusterSession, nodes: u32) -> Result<v1::Status, Failure> {
     let progress = Progress::new(session.out);
-    let status = node_count::until_ready(&mut session.client, nodes, |words| progress.line(words)).await.map_err(|e| e.failure(nodes))?;
+    let status = node_count::until_ready(&mut session.client, nodes, |words| progress.line(words))
+        .await
+        .map_err(|e| e.failure(nodes))?;
     session.remember(&status).await;
     Ok(status)
 }

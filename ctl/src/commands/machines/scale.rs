@@ -16,14 +16,31 @@ use crate::{
 };
 use proto::{Spawner, v1};
 
-/// With the `hosts` provider, `disco` itself installs the nodes. With other providers the leader launches machines.
-pub async fn run(global: &GlobalFlags, out: Out, spawner: &Spawner, nodes: u32, yes: bool) -> Result<Exit, Failure> {
+/// With the `hosts` provider, `disco` itself installs the nodes. With other providers the leader
+/// launches machines.
+pub async fn run(
+    global: &GlobalFlags,
+    out: Out,
+    spawner: &Spawner,
+    nodes: u32,
+    yes: bool,
+) -> Result<Exit, Failure> {
     let context = Context::new(global)?;
     let cluster = if context.socket.is_some() { None } else { context.cluster()? };
-    if cluster.map(|cluster| site_of(&cluster.provider)).transpose()?.is_some_and(|site| site.scales_from_here()) {
+    if cluster
+        .map(|cluster| site_of(&cluster.provider))
+        .transpose()?
+        .is_some_and(|site| site.scales_from_here())
+    {
         let mut project = Project::open(context, out, spawner, site_of)?;
         if let Some(status) = project.status(BRIEFLY).await? {
-            scale_down::confirm(out, yes, &status, &project.kind()?.endangered(&project.context, &status, nodes)?).await?;
+            scale_down::confirm(
+                out,
+                yes,
+                &status,
+                &project.kind()?.endangered(&project.context, &status, nodes)?,
+            )
+            .await?;
         }
         let reply = project.kind()?.scale(&mut project, None, nodes).await?;
         return at(out, &reply).map(|()| Exit::Done);
@@ -40,8 +57,11 @@ async fn ask(mut session: ClusterSession, nodes: u32, yes: bool) -> Result<Exit,
     let reached = until_ready(&mut session.client, nodes, |words| progress.line(words)).await;
     let status = reached.map_err(|e| e.failure(nodes))?;
     session.remember(&status).await;
-    for gone in before.nodes.iter().filter(|old| status.nodes.iter().all(|node| node.id != old.id)) {
-        copies_on(&before, &gone.id).for_each(|copies| session.out.say(format!("warning: {copies} are gone with {}", gone.name)));
+    for gone in before.nodes.iter().filter(|old| status.nodes.iter().all(|node| node.id != old.id))
+    {
+        copies_on(&before, &gone.id).for_each(|copies| {
+            session.out.say(format!("warning: {copies} are gone with {}", gone.name))
+        });
     }
     if let Some(note) = more_than_wanted(&status) {
         session.out.say(note);
@@ -49,15 +69,22 @@ async fn ask(mut session: ClusterSession, nodes: u32, yes: bool) -> Result<Exit,
     at(session.out, &reply).map(|()| Exit::Done)
 }
 
-/// Returns a note if nodes that were started by hand make the cluster larger than requested. The cluster never removes such nodes.
+/// Returns a note if nodes that were started by hand make the cluster larger than requested. The
+/// cluster never removes such nodes.
 fn more_than_wanted(status: &v1::Status) -> Option<String> {
     let has_machine = |node: &v1::Node| status.instances.iter().any(|i| i.node == node.id);
-    let by_hand: Vec<&str> = status.nodes.iter().filter(|node| !has_machine(node)).map(|node| node.name.as_str()).collect();
+    let by_hand: Vec<&str> = status
+        .nodes
+        .iter()
+        .filter(|node| !has_machine(node))
+        .map(|node| node.name.as_str())
+        .collect();
     let present = status.nodes.len();
     let wanted = status.desired_nodes as usize;
     (present > wanted && !by_hand.is_empty()).then(|| {
         format!(
-            "{present} nodes are in the cluster, because a person started {}; remove such a node with `disco node rm`",
+            "{present} nodes are in the cluster, because a person started {}; remove such a node \
+             with `disco node rm`",
             by_hand.join(", ")
         )
     })
@@ -75,6 +102,9 @@ mod tests {
         status.instances[0].state = "running".into();
         status.desired_nodes = 1;
         let note = more_than_wanted(&status).expect("two nodes are there");
-        assert!(note.starts_with("2 nodes are in the cluster, because a person started n1;"), "{note}");
+        assert!(
+            note.starts_with("2 nodes are in the cluster, because a person started n1;"),
+            "{note}"
+        );
     }
 }

@@ -1,6 +1,8 @@
-//! `disco forward SERVICE PORT[:LOCALPORT]`: makes a service's port available at 127.0.0.1 on this machine.
+//! `disco forward SERVICE PORT[:LOCALPORT]`: makes a service's port available at 127.0.0.1 on this
+//! machine.
 //!
-//! For each local connection, `disco` opens a separate connection to the cluster, so that a stalled connection does not block the others.
+//! For each local connection, `disco` opens a separate connection to the cluster, so that a stalled
+//! connection does not block the others.
 
 use crate::{
     cluster::client::Client,
@@ -23,7 +25,8 @@ use std::{
     time::Duration,
 };
 
-/// `PIECE` is the number of bytes in one message. `AHEAD` is the number of messages that may be queued.
+/// `PIECE` is the number of bytes in one message. `AHEAD` is the number of messages that may be
+/// queued.
 const PIECE: usize = 16 * 1024;
 const AHEAD: usize = 4;
 /// The maximum number of simultaneous connections. Further connections wait until one ends.
@@ -38,31 +41,53 @@ struct Forward {
     port: u16,
 }
 
-pub async fn run(mut session: ClusterSession, spawner: &Spawner, service: &str, port: u16, local: u16) -> Result<Exit, Failure> {
+pub async fn run(
+    mut session: ClusterSession,
+    spawner: &Spawner,
+    service: &str,
+    port: u16,
+    local: u16,
+) -> Result<Exit, Failure> {
     let task = session.service_name(service).await?;
     let cannot = format!("cannot forward port {port} of `{}`", plain(&task));
-    let status = session.client.status(false).await.map_err(|error| error.failure(cannot.as_str()))?;
+    let status =
+        session.client.status(false).await.map_err(|error| error.failure(cannot.as_str()))?;
     session.remember(&status).await;
-    let is_task = status.services.iter().flat_map(|service| &service.tasks).any(|known| known.id == task);
+    let is_task =
+        status.services.iter().flat_map(|service| &service.tasks).any(|known| known.id == task);
     if !is_task {
         find(&status.services, &task)?;
     }
     let listener = listen(port, local).map_err(|failure| failure.inside(&cannot))?;
-    let address = listener.get_ref().local_addr().map_err(|error| Failure::error(cannot.as_str()).because(error.to_string()))?;
-    let forward = Arc::new(Forward { context: session.context, spawner: spawner.clone(), out: session.out, task, port });
-    // Find out now whether the port answers, instead of failing later when the first local program connects.
+    let address = listener
+        .get_ref()
+        .local_addr()
+        .map_err(|error| Failure::error(cannot.as_str()).because(error.to_string()))?;
+    let forward = Arc::new(Forward {
+        context: session.context,
+        spawner: spawner.clone(),
+        out: session.out,
+        task,
+        port,
+    });
+    // Find out now whether the port answers, instead of failing later when the first local program
+    // connects.
     forward.open().await.map_err(|failure| failure.inside(&cannot))?;
     if session.out.json {
         session.out.line(&serde_json::json!({ "address": address.to_string(), "service": forward.task, "port": port }))?;
     } else {
-        session.out.say(format!("{address} on this machine leads to port {port} of `{}`; Ctrl-C ends it", plain(&forward.task)));
+        session.out.say(format!(
+            "{address} on this machine leads to port {port} of `{}`; Ctrl-C ends it",
+            plain(&forward.task)
+        ));
     }
     let carry = |socket: Async<TcpStream>| {
         let forward = forward.clone();
         async move {
             if let Err(failure) = forward.carry(&socket).await {
                 forward.out.say(format!("a connection was closed: {}", failure.in_one_line()));
-                // Reset the connection instead of closing it: the local program must not mistake a truncated answer for a complete one.
+                // Reset the connection instead of closing it: the local program must not mistake a
+                // truncated answer for a complete one.
                 let _ = rustix::net::sockopt::set_socket_linger(&socket, Some(Duration::ZERO));
             }
         }
@@ -72,11 +97,17 @@ pub async fn run(mut session: ClusterSession, spawner: &Spawner, service: &str, 
 
 fn listen(port: u16, local: u16) -> Result<Async<TcpListener>, Failure> {
     Async::<TcpListener>::bind((Ipv4Addr::LOCALHOST, local)).map_err(|error| {
-        let other = if port < 1024 { port + 8000 } else { port.checked_add(10_000).unwrap_or_else(|| port - 10_000) };
+        let other = if port < 1024 {
+            port + 8000
+        } else {
+            port.checked_add(10_000).unwrap_or_else(|| port - 10_000)
+        };
         let hint = format!("choose another port of this machine, like `{port}:{other}`");
         let why = match error.kind() {
             ErrorKind::AddrInUse => format!("another program of this machine uses port {local}"),
-            ErrorKind::PermissionDenied => format!("only root may open port {local} of this machine"),
+            ErrorKind::PermissionDenied => {
+                format!("only root may open port {local} of this machine")
+            }
             _ => error.to_string(),
         };
         Failure::error(why).hint(hint)
@@ -89,9 +120,13 @@ type Ends = (async_channel::Sender<v1::TunnelPiece>, tonic::Streaming<v1::Tunnel
 impl Forward {
     async fn open(&self) -> Result<Ends, Failure> {
         let mut client = Client::open(&self.context, &self.spawner)?;
-        let start = v1::TunnelPiece { task: self.task.clone(), port: self.port.into(), data: Vec::new() };
+        let start =
+            v1::TunnelPiece { task: self.task.clone(), port: self.port.into(), data: Vec::new() };
         let (to, pieces) = async_channel::bounded(AHEAD);
-        let from = client.tunnel(&start, pieces).await.map_err(|error| error.failure("the task cannot be reached"))?;
+        let from = client
+            .tunnel(&start, pieces)
+            .await
+            .map_err(|error| error.failure("the task cannot be reached"))?;
         Ok((to, from))
     }
 
@@ -100,8 +135,8 @@ impl Forward {
         let mut reader = socket;
         let send = async {
             let mut data = vec![0; PIECE];
-            // A message without data tells the task that the local program has finished sending. The channel stays open until the task has
-            // finished sending, too.
+            // A message without data tells the task that the local program has finished sending.
+            // The channel stays open until the task has finished sending, too.
             while let Ok(bytes) = reader.read(&mut data).await {
                 let piece = v1::TunnelPiece { data: data[..bytes].to_vec(), ..Default::default() };
                 if to.send(piece).await.is_err() || bytes == 0 {
@@ -119,7 +154,9 @@ impl Forward {
                         return Ok(());
                     }
                     // The local program may close the connection before it has read everything.
-                    Ok(Some(piece)) if socket.write_all(&piece.data).await.is_err() => return Ok(()),
+                    Ok(Some(piece)) if socket.write_all(&piece.data).await.is_err() => {
+                        return Ok(());
+                    }
                     Ok(Some(_)) => {}
                     Ok(None) => {
                         let _ = socket.get_ref().shutdown(Shutdown::Both);
@@ -127,7 +164,8 @@ impl Forward {
                     }
                     Err(status) => {
                         let _ = socket.get_ref().shutdown(Shutdown::Read);
-                        return Err(Failure::negative("lost the connection to the task").because_of(&status));
+                        return Err(Failure::negative("lost the connection to the task")
+                            .because_of(&status));
                     }
                 }
             }

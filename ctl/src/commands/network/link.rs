@@ -1,4 +1,5 @@
-//! `disco link ls | add | rm | why`: shows and changes the links between services, and explains why a link does not work.
+//! `disco link ls | add | rm | why`: shows and changes the links between services, and explains why
+//! a link does not work.
 
 use crate::{
     args::table::LinkCommand,
@@ -19,13 +20,21 @@ pub async fn run(mut session: ClusterSession, command: LinkCommand) -> Result<Ex
     match command {
         LinkCommand::Ls => list(&mut session).await,
         LinkCommand::Why { service, target } => why(&mut session, &service, &target).await,
-        LinkCommand::Change { service, links, wait } => change(&mut session, &service, links, wait).await,
-        LinkCommand::Start { name, image, links, wait } => super::link_start::run(&mut session, &name, &image, &links, wait).await,
+        LinkCommand::Change { service, links, wait } => {
+            change(&mut session, &service, links, wait).await
+        }
+        LinkCommand::Start { name, image, links, wait } => {
+            super::link_start::run(&mut session, &name, &image, &links, wait).await
+        }
     }
 }
 
 async fn usage(session: &mut ClusterSession) -> Result<v1::UsageReply, Failure> {
-    session.client.usage().await.map_err(|error| error.failure("cannot ask the nodes about their links"))
+    session
+        .client
+        .usage()
+        .await
+        .map_err(|error| error.failure("cannot ask the nodes about their links"))
 }
 
 fn links(usage: &v1::UsageReply) -> impl Iterator<Item = (&v1::NodeUsage, &v1::LinkUsage)> {
@@ -37,7 +46,10 @@ async fn list(session: &mut ClusterSession) -> Result<Exit, Failure> {
     if session.out.json {
         session.out.document(&links(&usage).map(|(node, link)| to_json(node, link)).collect())?;
     } else {
-        session.out.data(table(links(&usage)).render(|heading| session.out.paint.dim(heading), |_, cell| cell.to_owned()))?;
+        session.out.data(
+            table(links(&usage))
+                .render(|heading| session.out.paint.dim(heading), |_, cell| cell.to_owned()),
+        )?;
     }
     Ok(Exit::Done)
 }
@@ -48,24 +60,38 @@ async fn why(session: &mut ClusterSession, service: &str, name: &str) -> Result<
     let service = session.service_name(service).await?;
     let target = project.full_name(name);
     let status = session.client.status(true).await;
-    let found = find(status.as_ref().map_or(&[], |status| &status.services), &usage, &service, name, &target);
+    let found = find(
+        status.as_ref().map_or(&[], |status| &status.services),
+        &usage,
+        &service,
+        name,
+        &target,
+    );
     if found.is_empty() {
         status.map_err(|error| error.failure("cannot ask for the services"))?;
         let service = plain(&service);
         let target = plain(&target);
-        let failure = Failure::negative(format!("no running task of `{service}` has a link to `{target}`"));
-        return Err(failure.hint(format!("declare it in cluster.js with `links: [\"{target}\"]`, and look at `disco status`")));
+        let failure =
+            Failure::negative(format!("no running task of `{service}` has a link to `{target}`"));
+        return Err(failure.hint(format!(
+            "declare it in cluster.js with `links: [\"{target}\"]`, and look at `disco status`"
+        )));
     }
     if session.out.json {
         session.out.document(&found.iter().map(|(node, link)| to_json(node, link)).collect())?;
     } else {
-        session.out.data(found.iter().map(|(node, link)| reason(&node.name, link) + "\n").collect::<String>())?;
+        session.out.data(
+            found.iter().map(|(node, link)| reason(&node.name, link) + "\n").collect::<String>(),
+        )?;
     }
-    let works = found.iter().all(|(_, link)| link.tasks > 0 && !link.ports.is_empty() && link.failing_ms.is_none());
+    let works = found
+        .iter()
+        .all(|(_, link)| link.tasks > 0 && !link.ports.is_empty() && link.failing_ms.is_none());
     Ok(if works { Exit::Done } else { Exit::No })
 }
 
-/// What each node of `service` knows about its calls to `target`. If it may not call such a service, about its calls to the host `name`.
+/// What each node of `service` knows about its calls to `target`. If it may not call such a
+/// service, about its calls to the host `name`.
 fn find<'a>(
     services: &[v1::Service],
     usage: &'a v1::UsageReply,
@@ -73,46 +99,98 @@ fn find<'a>(
     name: &str,
     target: &str,
 ) -> Vec<(&'a v1::NodeUsage, v1::LinkUsage)> {
-    let declared = |name: &str| services.iter().find(|one| one.name == name).and_then(|one| Some((one, one.network.as_ref()?)));
-    let owner =
-        |name: &str| declared(name).map(|(_, network)| network.owner.as_str()).filter(|owner| !owner.is_empty()).unwrap_or(name).to_owned();
+    let declared = |name: &str| {
+        services
+            .iter()
+            .find(|one| one.name == name)
+            .and_then(|one| Some((one, one.network.as_ref()?)))
+    };
+    let owner = |name: &str| {
+        declared(name)
+            .map(|(_, network)| network.owner.as_str())
+            .filter(|owner| !owner.is_empty())
+            .unwrap_or(name)
+            .to_owned()
+    };
     let service = owner(service);
     let caller = declared(&service);
-    let is_common =
-        |theirs: &v1::Membership| caller.is_some_and(|(_, own)| own.memberships.iter().any(|ours| ours.network == theirs.network));
+    let is_common = |theirs: &v1::Membership| {
+        caller.is_some_and(|(_, own)| {
+            own.memberships.iter().any(|ours| ours.network == theirs.network)
+        })
+    };
     let rows = |target: &str| -> Vec<_> {
         let target = owner(target);
         // A node lists two members of a network only once one has called the other.
         let unused = |node: &v1::NodeUsage| {
-            let (called, network) = declared(&target).filter(|(_, network)| network.memberships.iter().any(is_common))?;
-            caller?.0.tasks.iter().find(|task| node.answered && task.node == node.node && task.wanted && !task.ip.is_empty())?;
+            let (called, network) = declared(&target)
+                .filter(|(_, network)| network.memberships.iter().any(is_common))?;
+            caller?.0.tasks.iter().find(|task| {
+                node.answered && task.node == node.node && task.wanted && !task.ip.is_empty()
+            })?;
             let service = service.clone();
             let target = target.clone();
             let ports = network.listening.clone();
-            Some(v1::LinkUsage { service, target, tasks: called.running + called.asleep, ports, ..Default::default() })
+            Some(v1::LinkUsage {
+                service,
+                target,
+                tasks: called.running + called.asleep,
+                ports,
+                ..Default::default()
+            })
         };
-        let listed = |node: &v1::NodeUsage| node.links.iter().find(|link| link.service == service && link.target == target).cloned();
-        usage.nodes.iter().filter_map(|node| Some((node, listed(node).or_else(|| unused(node))?))).collect()
+        let listed = |node: &v1::NodeUsage| {
+            node.links.iter().find(|link| link.service == service && link.target == target).cloned()
+        };
+        usage
+            .nodes
+            .iter()
+            .filter_map(|node| Some((node, listed(node).or_else(|| unused(node))?)))
+            .collect()
     };
-    let linked = caller.and_then(|(_, own)| own.links.get(name)).map(|target| rows(target)).unwrap_or_default();
-    let has_name = |theirs: &v1::Membership| is_common(theirs) && theirs.names.iter().any(|other| other.eq_ignore_ascii_case(name));
-    let named = services.iter().filter(|one| one.network.iter().flat_map(|network| &network.memberships).any(has_name));
-    [rows(target), linked, named.flat_map(|one| rows(&one.name)).collect()].into_iter().find(|rows| !rows.is_empty()).unwrap_or_default()
+    let linked = caller
+        .and_then(|(_, own)| own.links.get(name))
+        .map(|target| rows(target))
+        .unwrap_or_default();
+    let has_name = |theirs: &v1::Membership| {
+        is_common(theirs) && theirs.names.iter().any(|other| other.eq_ignore_ascii_case(name))
+    };
+    let named = services
+        .iter()
+        .filter(|one| one.network.iter().flat_map(|network| &network.memberships).any(has_name));
+    [rows(target), linked, named.flat_map(|one| rows(&one.name)).collect()]
+        .into_iter()
+        .find(|rows| !rows.is_empty())
+        .unwrap_or_default()
 }
 
-async fn change(session: &mut ClusterSession, service: &str, mut links: Vec<v1::LinkChange>, wait: bool) -> Result<Exit, Failure> {
+async fn change(
+    session: &mut ClusterSession,
+    service: &str,
+    mut links: Vec<v1::LinkChange>,
+    wait: bool,
+) -> Result<Exit, Failure> {
     let service = session.service_name(service).await?;
     let progress = Progress::new(session.out);
     for link in links.iter_mut().filter(|link| !link.target.is_empty()) {
         link.target = session.service_name(&link.target).await?;
     }
-    let change = v1::project_write::Change::Links(v1::LinksChange { service: service.clone(), links });
+    let change =
+        v1::project_write::Change::Links(v1::LinksChange { service: service.clone(), links });
     let reply = session.client.change(&ProjectName::of(&service), change).await;
-    let reply = reply.map_err(|error| error.failure(format!("cannot change the links of `{}`", plain(&service))))?;
+    let reply = reply.map_err(|error| {
+        error.failure(format!("cannot change the links of `{}`", plain(&service)))
+    })?;
     if wait {
-        rollout::until_rolled(&mut session.client, std::slice::from_ref(&service), |words| progress.line(words)).await?;
+        rollout::until_rolled(&mut session.client, std::slice::from_ref(&service), |words| {
+            progress.line(words)
+        })
+        .await?;
     }
-    session.changed(&reply, format!("the links of {service} are changed, until the next `disco apply`"))
+    session.changed(
+        &reply,
+        format!("the links of {service} are changed, until the next `disco apply`"),
+    )
 }
 
 fn table<'a>(links: impl Iterator<Item = (&'a v1::NodeUsage, &'a v1::LinkUsage)>) -> Table {
@@ -127,25 +205,49 @@ fn table<'a>(links: impl Iterator<Item = (&'a v1::NodeUsage, &'a v1::LinkUsage)>
 }
 
 fn ports(link: &v1::LinkUsage) -> String {
-    if link.ports.is_empty() { "none".into() } else { link.ports.iter().map(u32::to_string).collect::<Vec<_>>().join(", ") }
+    if link.ports.is_empty() {
+        "none".into()
+    } else {
+        link.ports.iter().map(u32::to_string).collect::<Vec<_>>().join(", ")
+    }
 }
 
 /// Describes the state of the target service's tasks, and the link's last failure.
 fn reason(node: &str, link: &v1::LinkUsage) -> String {
     let target = &link.target;
     let now = match (link.tasks, link.ports.is_empty()) {
-        (0, _) => format!("no task of {target} takes connections now: `disco service inspect {target}` says why"),
-        (1, true) => format!("the task of {target} runs, but listens on no port that others can reach (it may listen at 127.0.0.1 only)"),
-        (tasks, true) => format!("{tasks} tasks of {target} run, but listen on no port that others can reach"),
+        (0, _) => format!(
+            "no task of {target} takes connections now: `disco service inspect {target}` says why"
+        ),
+        (1, true) => format!(
+            "the task of {target} runs, but listens on no port that others can reach (it may \
+             listen at 127.0.0.1 only)"
+        ),
+        (tasks, true) => {
+            format!("{tasks} tasks of {target} run, but listen on no port that others can reach")
+        }
         (1, false) => format!("the task of {target} takes connections at port {}", ports(link)),
-        (tasks, false) => format!("{tasks} tasks of {target} take connections at port {}", ports(link)),
+        (tasks, false) => {
+            format!("{tasks} tasks of {target} take connections at port {}", ports(link))
+        }
     };
     let failure = match link.failure.is_empty() {
         true => String::new(),
-        false => format!("\n  the last failure, {} s ago: {}", link.failure_ms / 1000, plain(&link.failure)),
+        false => format!(
+            "\n  the last failure, {} s ago: {}",
+            link.failure_ms / 1000,
+            plain(&link.failure)
+        ),
     };
-    let since = link.failing_ms.map(|ms| format!("\n  each connection of the last {} s has failed", ms.div_ceil(1000))).unwrap_or_default();
-    format!("{node}: {now}; {} connections so far, {} failed{since}{failure}", link.opened + link.failed, link.failed)
+    let since = link
+        .failing_ms
+        .map(|ms| format!("\n  each connection of the last {} s has failed", ms.div_ceil(1000)))
+        .unwrap_or_default();
+    format!(
+        "{node}: {now}; {} connections so far, {} failed{since}{failure}",
+        link.opened + link.failed,
+        link.failed
+    )
 }
 
 pub(in crate::commands) fn to_json(node: &v1::NodeUsage, link: &v1::LinkUsage) -> Value {
@@ -167,29 +269,64 @@ mod tests {
             tasks: vec![v1::Task { wanted: true, ip: "10.77.4.2".into(), ..Default::default() }],
             network: Some(v1::ServiceNetwork {
                 links: [("smtp".into(), "s-mail".into())].into(),
-                memberships: vec![v1::Membership { network: network.into(), names: vec![name.into()] }],
+                memberships: vec![v1::Membership {
+                    network: network.into(),
+                    names: vec![name.into()],
+                }],
                 ..Default::default()
             }),
             ..Default::default()
         };
-        let services = [("web", "back"), ("db", "back"), ("mail", "out"), ("ads", "out")].map(service);
-        let links = vec![v1::LinkUsage { service: "s-web".into(), target: "s-mail".into(), ..Default::default() }];
-        let usage = v1::UsageReply { nodes: vec![v1::NodeUsage { answered: true, links, ..Default::default() }] };
-        let found = |name| String::from_iter(find(&services, &usage, "s-web", name, name).into_iter().map(|(_, link)| link.target));
-        assert_eq!(["s-mail", "smtp", "s-db", "db", "s-ads", "ads", "mail"].map(found), ["s-mail", "s-mail", "s-db", "s-db", "", "", ""]);
+        let services =
+            [("web", "back"), ("db", "back"), ("mail", "out"), ("ads", "out")].map(service);
+        let links = vec![v1::LinkUsage {
+            service: "s-web".into(),
+            target: "s-mail".into(),
+            ..Default::default()
+        }];
+        let usage = v1::UsageReply {
+            nodes: vec![v1::NodeUsage { answered: true, links, ..Default::default() }],
+        };
+        let found = |name| {
+            String::from_iter(
+                find(&services, &usage, "s-web", name, name)
+                    .into_iter()
+                    .map(|(_, link)| link.target),
+            )
+        };
+        assert_eq!(
+            ["s-mail", "smtp", "s-db", "db", "s-ads", "ads", "mail"].map(found),
+            ["s-mail", "s-mail", "s-db", "s-db", "", "", ""]
+        );
     }
 
     #[test]
     fn the_reason_says_what_a_person_can_do() {
-        let link = v1::LinkUsage { service: "web".into(), target: "db".into(), opened: 2, failed: 1, ..Default::default() };
+        let link = v1::LinkUsage {
+            service: "web".into(),
+            target: "db".into(),
+            opened: 2,
+            failed: 1,
+            ..Default::default()
+        };
         assert_eq!(
             reason("n1", &link),
-            "n1: no task of db takes connections now: `disco service inspect db` says why; 3 connections so far, 1 failed"
+            "n1: no task of db takes connections now: `disco service inspect db` says why; 3 \
+             connections so far, 1 failed"
         );
-        let listens = v1::LinkUsage { tasks: 1, ports: vec![5432], failure: "gone".into(), failure_ms: 2_500, ..link };
-        let expected =
-            "n1: the task of db takes connections at port 5432; 3 connections so far, 1 failed\n  the last failure, 2 s ago: gone";
+        let listens = v1::LinkUsage {
+            tasks: 1,
+            ports: vec![5432],
+            failure: "gone".into(),
+            failure_ms: 2_500,
+            ..link
+        };
+        let expected = "n1: the task of db takes connections at port 5432; 3 connections so far, \
+                        1 failed\n  the last failure, 2 s ago: gone";
         assert_eq!(reason("n1", &listens), expected);
-        assert!(reason("n1", &v1::LinkUsage { failing_ms: Some(9_000), ..listens }).contains("each connection of the last 9 s has failed"));
+        assert!(
+            reason("n1", &v1::LinkUsage { failing_ms: Some(9_000), ..listens })
+                .contains("each connection of the last 9 s has failed")
+        );
     }
 }

@@ -1,4 +1,5 @@
-//! `disco link -i IMAGE -n NAME`: starts a service with links to services and to Docker's containers.
+//! `disco link -i IMAGE -n NAME`: starts a service with links to services and to Docker's
+//! containers.
 
 use crate::{
     cluster::{docker, rollout},
@@ -14,14 +15,23 @@ use proto::v1;
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 
-pub async fn run(session: &mut ClusterSession, name: &str, image: &str, links: &[v1::LinkChange], wait: bool) -> Result<Exit, Failure> {
+pub async fn run(
+    session: &mut ClusterSession,
+    name: &str,
+    image: &str,
+    links: &[v1::LinkChange],
+    wait: bool,
+) -> Result<Exit, Failure> {
     let project = session.project()?;
     let what = format!("cannot start `{}`", plain(name));
     let refused = |why: String| Failure::negative(what.as_str()).because(plain(&why));
-    let status = session.client.status(false).await.map_err(|error| error.failure(what.as_str()))?;
-    let service = |name: &str| status.services.iter().find(|service| service.name == project.full_name(name));
+    let status =
+        session.client.status(false).await.map_err(|error| error.failure(what.as_str()))?;
+    let service =
+        |name: &str| status.services.iter().find(|service| service.name == project.full_name(name));
     if service(name).is_some() {
-        return Err(refused("a service has this name".into()).hint("`disco link -t LINK SERVICE` adds a link to it"));
+        return Err(refused("a service has this name".into())
+            .hint("`disco link -t LINK SERVICE` adds a link to it"));
     }
     let containers = docker::containers(&mut session.client, &status).await?;
     let mut spec = json!({ "image": image });
@@ -30,50 +40,83 @@ pub async fn run(session: &mut ClusterSession, name: &str, image: &str, links: &
         let meant = project.short_name(&session.service_name(&link.target).await?).to_string();
         let mut target = if service(&meant).is_some() { meant } else { link.target.clone() };
         if service(&target).is_none() {
-            let (node, container) = only_one(&containers, &target).map_err(|why| refused(why).hint("`disco list` shows what runs"))?;
+            let (node, container) = only_one(&containers, &target)
+                .map_err(|why| refused(why).hint("`disco list` shows what runs"))?;
             target = target.replace('.', "-");
-            if target == name || service(&target).is_some_and(|other| !docker::stands_for(other, node, container)) {
-                return Err(refused(format!("the container `{}` needs the service name `{target}`, which is taken", link.target)));
+            if target == name
+                || service(&target).is_some_and(|other| !docker::stands_for(other, node, container))
+            {
+                return Err(refused(format!(
+                    "the container `{}` needs the service name `{target}`, which is taken",
+                    link.target
+                )));
             }
-            let mut ports = Vec::from_iter(links.iter().filter(|other| other.target == link.target).filter_map(|other| other.port));
+            let mut ports = Vec::from_iter(
+                links
+                    .iter()
+                    .filter(|other| other.target == link.target)
+                    .filter_map(|other| other.port),
+            );
             ports.sort_unstable();
             ports.dedup();
             if service(&target).is_none() {
                 outside.insert(target.clone(), json!({ "external": { "docker": link.target, "node": node.name }, "ports": ports }));
             }
         }
-        link.port.iter().for_each(|port| spec["env"][link_variable(&link.name, "PORT")] = port.to_string().into());
+        link.port.iter().for_each(|port| {
+            spec["env"][link_variable(&link.name, "PORT")] = port.to_string().into()
+        });
         spec["links"][&link.name] = target.into();
     }
     // The leader checks these and finds the image, as for cluster.js.
     let all = outside.iter().map(|(name, spec)| (name.as_str(), spec)).chain([(name, &spec)]);
-    let calls: Vec<String> = all.map(|(name, spec)| format!("cluster.service({}, {spec})", json!(name))).collect();
+    let calls: Vec<String> =
+        all.map(|(name, spec)| format!("cluster.service({}, {spec})", json!(name))).collect();
     for (made, call) in calls.iter().enumerate() {
         if let Err(failure) = evaluate(&mut session.client, &project, call).await {
             for name in outside.keys().take(made) {
-                evaluate(&mut session.client, &project, &format!("cluster.service({}).remove()", json!(name))).await?;
+                evaluate(
+                    &mut session.client,
+                    &project,
+                    &format!("cluster.service({}).remove()", json!(name)),
+                )
+                .await?;
             }
             return Err(refused(failure.in_one_line()));
         }
     }
     if wait {
         let progress = Progress::new(session.out);
-        rollout::until_rolled(&mut session.client, &[project.full_name(name)], |words| progress.line(words)).await?;
+        rollout::until_rolled(&mut session.client, &[project.full_name(name)], |words| {
+            progress.line(words)
+        })
+        .await?;
     }
     if session.out.json {
-        session.out.document(&json!({ "service": project.full_name(name), "declarations": calls }))?;
+        session
+            .out
+            .document(&json!({ "service": project.full_name(name), "declarations": calls }))?;
     } else {
-        session.out.say(format!("{name} exists until the next `disco apply`; to keep it, add this to configure() in cluster.js:"));
+        session.out.say(format!(
+            "{name} exists until the next `disco apply`; to keep it, add this to configure() in \
+             cluster.js:"
+        ));
         session.out.data(calls.join(";\n") + ";\n")?;
     }
     Ok(Exit::Done)
 }
 
-fn only_one<'a>(containers: &'a docker::Containers, name: &str) -> Result<(&'a v1::Node, &'a v1::DockerContainer), String> {
+fn only_one<'a>(
+    containers: &'a docker::Containers,
+    name: &str,
+) -> Result<(&'a v1::Node, &'a v1::DockerContainer), String> {
     let mut named = containers.all.iter().filter(|(_, container)| container.name == name);
     match (named.next(), named.next(), containers.gaps.first()) {
         (Some((node, container)), None, _) => Ok((node, container)),
-        (Some(_), Some(_), _) => Err(format!("several nodes have a container `{name}`: declare a service with `external.node` for it")),
+        (Some(_), Some(_), _) => Err(format!(
+            "several nodes have a container `{name}`: declare a service with `external.node` for \
+             it"
+        )),
         (None, _, Some(gap)) => Err(format!("there is no service `{name}`, and {gap}")),
         (None, _, None) => Err(format!("there is no service or container `{name}`")),
     }

@@ -1,5 +1,5 @@
-//! `disco add COMPOSE_FILE` and `disco init COMPOSE_FILE`: add the services of a Compose file to the cluster.js of an existing or a new
-//! project folder.
+//! `disco add COMPOSE_FILE` and `disco init COMPOSE_FILE`: add the services of a Compose file to
+//! the cluster.js of an existing or a new project folder.
 
 use super::init;
 use crate::{
@@ -33,11 +33,17 @@ struct Addition {
     /// The identifier under which cluster.js imports the stack.
     name: String,
     import: String,
-    /// With `--eject`: the name and text of a new module that declares the services in JavaScript. It is written beside cluster.js.
+    /// With `--eject`: the name and text of a new module that declares the services in JavaScript.
+    /// It is written beside cluster.js.
     module: Option<(String, String)>,
 }
 
-pub fn run(global: &GlobalFlags, out: Out, given: &ComposeFiles, eject: bool) -> Result<Exit, Failure> {
+pub fn run(
+    global: &GlobalFlags,
+    out: Out,
+    given: &ComposeFiles,
+    eject: bool,
+) -> Result<Exit, Failure> {
     let context = Context::new(global)?;
     let path = context.folder.join(ENTRY);
     let text = fs::read_to_string(&path).map_err(|e| {
@@ -45,38 +51,68 @@ pub fn run(global: &GlobalFlags, out: Out, given: &ComposeFiles, eject: bool) ->
         failure.hint(format!("`disco init {}` makes a new project folder", plain(&given.first)))
     })?;
     let addition = Addition::new(&context, out, given, eject, &text)?;
-    if text.contains(&addition.import) || !eject && modules::is_imported(&text, &addition.stack.file) {
-        return Err(Failure::negative(format!("{ENTRY} has the stack `{}` already", addition.stack.name)));
+    if text.contains(&addition.import)
+        || !eject && modules::is_imported(&text, &addition.stack.file)
+    {
+        return Err(Failure::negative(format!(
+            "{ENTRY} has the stack `{}` already",
+            addition.stack.name
+        )));
     }
     let call = |cluster: &str| match addition.module {
         Some(_) => format!("  {}({cluster});", addition.name),
         None => format!("  {cluster}.stack({});", addition.name),
     };
     let changed = with_lines(&text, &addition.import, &call).ok_or_else(|| {
-        let failure = Failure::negative(format!("cannot find the function configure(cluster) in {ENTRY}"));
-        failure.hint(format!("add these lines yourself: `{}` at the top, and `{}` in configure()", addition.import, call("cluster").trim()))
+        let failure =
+            Failure::negative(format!("cannot find the function configure(cluster) in {ENTRY}"));
+        failure.hint(format!(
+            "add these lines yourself: `{}` at the top, and `{}` in configure()",
+            addition.import,
+            call("cluster").trim()
+        ))
     })?;
     if let Some((name, text)) = &addition.module {
         write_new(&context.folder.join(name), text)?;
         out.say(format!("wrote {name}"));
     }
-    replace_file(&path, changed.as_bytes(), 0o644).map_err(|e| Failure::error(format!("cannot write {}", path.display())).caused_by(&e))?;
-    out.say(format!("{ENTRY} now declares the stack `{}`: {}", addition.stack.name, services(&addition.stack)));
+    replace_file(&path, changed.as_bytes(), 0o644)
+        .map_err(|e| Failure::error(format!("cannot write {}", path.display())).caused_by(&e))?;
+    out.say(format!(
+        "{ENTRY} now declares the stack `{}`: {}",
+        addition.stack.name,
+        services(&addition.stack)
+    ));
     name_secrets(out, &addition);
     out.say("next: `disco apply` shows what would change, and asks for confirmation");
     Ok(Exit::Done)
 }
 
-pub fn init(global: &GlobalFlags, out: Out, provider: &str, given: &ComposeFiles, eject: bool) -> Result<Exit, Failure> {
+pub fn init(
+    global: &GlobalFlags,
+    out: Out,
+    provider: &str,
+    given: &ComposeFiles,
+    eject: bool,
+) -> Result<Exit, Failure> {
     let (files, next) = init::files(global, provider)?;
     write_with_stack(global, out, files, next, given, eject)
 }
 
 fn reading(context: &Context, given: &ComposeFiles) -> Result<ReadOptions, Failure> {
-    let paths = |paths: &[String]| paths.iter().map(|path| from_project(context, path)).collect::<Result<Vec<_>, _>>();
+    let paths = |paths: &[String]| {
+        paths.iter().map(|path| from_project(context, path)).collect::<Result<Vec<_>, _>>()
+    };
     let merge = given.merge.as_deref().map(paths).transpose()?;
     let env_files = paths(&given.env_files)?;
-    Ok(ReadOptions { name: Naming::New, merge, env_files, traefik: true, at_localhost: given.at_localhost, ..ReadOptions::default() })
+    Ok(ReadOptions {
+        name: Naming::New,
+        merge,
+        env_files,
+        traefik: true,
+        at_localhost: given.at_localhost,
+        ..ReadOptions::default()
+    })
 }
 
 /// Writes the files of an example, with the services of the Compose file.
@@ -93,11 +129,18 @@ pub fn write_with_stack(
     files.retain(|(name, _)| *name != "server.js");
     let addition = Addition::new(&context, out, given, eject, "")?;
     for (_, text) in files.iter_mut().filter(|(name, _)| *name == ENTRY) {
-        let head = text.split(CONFIGURE).next().unwrap_or_default().replace("import { server } from \"./server.js\";\n\n", "");
+        let head = text
+            .split(CONFIGURE)
+            .next()
+            .unwrap_or_default()
+            .replace("import { server } from \"./server.js\";\n\n", "");
         let empty = format!("{head}{CONFIGURE}}}\n");
         *text = match eject {
             true => format!("{head}{CONFIGURE}{}}}\n", script::declarations(&addition.stack)),
-            false => with_lines(&empty, &addition.import, &|cluster| format!("  {cluster}.stack({});", addition.name)).unwrap_or(empty),
+            false => with_lines(&empty, &addition.import, &|cluster| {
+                format!("  {cluster}.stack({});", addition.name)
+            })
+            .unwrap_or(empty),
         };
     }
     let done = init::write(global, out, &files, next)?;
@@ -107,26 +150,45 @@ pub fn write_with_stack(
 
 impl Addition {
     /// `text`: the current content of cluster.js.
-    fn new(context: &Context, out: Out, given: &ComposeFiles, eject: bool, text: &str) -> Result<Addition, Failure> {
+    fn new(
+        context: &Context,
+        out: Out,
+        given: &ComposeFiles,
+        eject: bool,
+        text: &str,
+    ) -> Result<Addition, Failure> {
         let file = inside(context, &given.first)?;
         if !eject && !is_compose(&file) {
-            return Err(Failure::negative(format!("cannot use {}", plain(&file))).because("its name must end with .yaml or .yml"));
+            return Err(Failure::negative(format!("cannot use {}", plain(&file)))
+                .because("its name must end with .yaml or .yml"));
         }
         let reading = reading(context, given)?;
         let stack = modules::stack(context, &file, &reading)?;
         if let Some((_, why)) = stack.unprotected.first() {
-            return Err(Failure::negative(format!("cannot use {file}")).because(why.clone()).hint(modules::DO_WITHOUT));
+            return Err(Failure::negative(format!("cannot use {file}"))
+                .because(why.clone())
+                .hint(modules::DO_WITHOUT));
         }
         // `disco up` goes on, and says them then.
-        stack.warnings.iter().filter(|_| !given.at_localhost).for_each(|warning| out.say(format!("warning: {}", plain(warning))));
-        let mut name: String = stack.name.chars().map(|c| if c.is_ascii_alphanumeric() { c } else { '_' }).collect();
-        // Add a prefix if the name begins with a digit, already occurs in cluster.js, or is reserved by JavaScript or Disco.
-        if name.starts_with(|c: char| c.is_ascii_digit()) || text.contains(&name) || !is_free(&name) {
+        stack
+            .warnings
+            .iter()
+            .filter(|_| !given.at_localhost)
+            .for_each(|warning| out.say(format!("warning: {}", plain(warning))));
+        let mut name: String =
+            stack.name.chars().map(|c| if c.is_ascii_alphanumeric() { c } else { '_' }).collect();
+        // Add a prefix if the name begins with a digit, already occurs in cluster.js, or is
+        // reserved by JavaScript or Disco.
+        if name.starts_with(|c: char| c.is_ascii_digit()) || text.contains(&name) || !is_free(&name)
+        {
             name = format!("stack_{name}");
         }
         if !eject {
-            let import =
-                format!("import {name} from {} {};", serde_json::Value::from(format!("./{file}")), reading.attributes(&stack.name));
+            let import = format!(
+                "import {name} from {} {};",
+                serde_json::Value::from(format!("./{file}")),
+                reading.attributes(&stack.name)
+            );
             return Ok(Addition { stack, name, import, module: None });
         }
         let module = format!("{}.js", stack.name);
@@ -142,25 +204,28 @@ impl Addition {
 
 fn is_free(name: &str) -> bool {
     const OF_DISCO: &str = "cluster init configure project console run fetch every secret delay";
-    const OF_JAVASCRIPT: &str = "arguments await break case catch class const continue debugger default delete do else enum eval export \
-        extends false finally for function if implements import in instanceof interface let new null package private protected public \
-        return static super switch this throw true try typeof undefined var void while with yield";
+    const OF_JAVASCRIPT: &str = "arguments await break case catch class const continue debugger default delete do else \
+         enum eval export extends false finally for function if implements import in instanceof \
+         interface let new null package private protected public return static super switch this \
+         throw true try typeof undefined var void while with yield";
     !OF_DISCO.split(' ').chain(OF_JAVASCRIPT.split(' ')).any(|word| word == name)
 }
 
 fn write_new(path: &Path, text: &str) -> Result<(), Failure> {
     if path.symlink_metadata().is_ok() {
-        return Err(Failure::negative(format!("{} exists already", path.display())).hint("remove or rename it, then run this again"));
+        return Err(Failure::negative(format!("{} exists already", path.display()))
+            .hint("remove or rename it, then run this again"));
     }
-    fs::write(path, text).map_err(|e| Failure::error(format!("cannot write {}", path.display())).caused_by(&e))
+    fs::write(path, text)
+        .map_err(|e| Failure::error(format!("cannot write {}", path.display())).caused_by(&e))
 }
 
 fn services(stack: &Stack) -> String {
     stack.services.iter().map(|(name, _)| name.as_str()).collect::<Vec<_>>().join(", ")
 }
 
-/// With `--eject`, prints the names of the secrets, because the user must set them. Without `--eject`, cluster.js imports the Compose file,
-/// and `disco apply` sets the secrets.
+/// With `--eject`, prints the names of the secrets, because the user must set them. Without
+/// `--eject`, cluster.js imports the Compose file, and `disco apply` sets the secrets.
 fn name_secrets(out: Out, addition: &Addition) {
     if addition.module.is_none() {
         return;
@@ -178,10 +243,14 @@ mod tests {
     #[test]
     fn later_commands_read_what_init_has_read_also_in_a_renamed_folder() {
         let dir = tempfile::tempdir().unwrap();
-        let at = |name: &str| GlobalFlags { dir: Some(dir.path().join(name)), ..GlobalFlags::default() };
+        let at =
+            |name: &str| GlobalFlags { dir: Some(dir.path().join(name)), ..GlobalFlags::default() };
         fs::create_dir(dir.path().join("static")).unwrap();
         for (name, text) in [
-            ("static/compose.yaml", "services: { db: { image: a, volumes: ['data:/data'] } }\nvolumes: { data: }"),
+            (
+                "static/compose.yaml",
+                "services: { db: { image: a, volumes: ['data:/data'] } }\nvolumes: { data: }",
+            ),
             ("static/compose.override.yaml", "services: { unwanted: { image: a } }"),
             ("static/prod.yaml", "services: { db: { user: $WHO } }"),
             ("static/a\"b.yaml", "services: { web: { image: a } }"),
@@ -198,13 +267,26 @@ mod tests {
             at_localhost: false,
         };
         init(&at("static"), out, "local", &files, false).unwrap();
-        let other = ComposeFiles { first: "a\"b.yaml".into(), merge: None, env_files: Vec::new(), at_localhost: false };
+        let other = ComposeFiles {
+            first: "a\"b.yaml".into(),
+            merge: None,
+            env_files: Vec::new(),
+            at_localhost: false,
+        };
         run(&at("static"), out, &other, false).unwrap();
-        assert_eq!(run(&at("static"), out, &other, false).unwrap_err().what(), "cluster.js has the stack `blog` already");
+        assert_eq!(
+            run(&at("static"), out, &other, false).unwrap_err().what(),
+            "cluster.js has the stack `blog` already"
+        );
         fs::rename(dir.path().join("static"), dir.path().join("moved")).unwrap();
         let texts = Modules::collect(&Context::new(&at("moved")).unwrap()).unwrap().texts;
         let stack = &texts["compose.yaml"];
-        assert!(stack.contains("\"static-data:/data\"") && stack.contains("user: \"ann\"") && !stack.contains("unwanted"), "{stack}");
+        assert!(
+            stack.contains("\"static-data:/data\"")
+                && stack.contains("user: \"ann\"")
+                && !stack.contains("unwanted"),
+            "{stack}"
+        );
         assert!(texts["a\"b.yaml"].contains("\"blog-web\""), "{texts:?}");
     }
 }

@@ -1,8 +1,11 @@
-//! `disco apply`: sends cluster.js to the cluster, and waits until the declared services are running.
+//! `disco apply`: sends cluster.js to the cluster, and waits until the declared services are
+//! running.
 
 use super::{history, overwritten_files, plan};
 use crate::{
-    cluster::{client::CallError, local_files::LocalFiles, local_images::send_changed, rollout, version},
+    cluster::{
+        client::CallError, local_files::LocalFiles, local_images::send_changed, rollout, version,
+    },
     commands::session::ClusterSession,
     folder::modules::Modules,
     provider,
@@ -24,9 +27,16 @@ use std::collections::BTreeSet;
 
 const CANNOT: &str = "cannot apply";
 
-pub async fn run(mut session: ClusterSession, yes: bool, waits: bool, overwrites: bool) -> Result<Exit, Failure> {
+pub async fn run(
+    mut session: ClusterSession,
+    yes: bool,
+    waits: bool,
+    overwrites: bool,
+) -> Result<Exit, Failure> {
     let modules = Modules::collect(&session.context)?;
-    run_with(&mut session, modules, ApplyStyle { waits, overwrites, ..ApplyStyle::default() }, yes).await.map(|_| Exit::Done)
+    run_with(&mut session, modules, ApplyStyle { waits, overwrites, ..ApplyStyle::default() }, yes)
+        .await
+        .map(|_| Exit::Done)
 }
 
 /// What differs between `disco apply` and the commands of Compose.
@@ -38,13 +48,20 @@ pub struct ApplyStyle {
     pub retries: bool,
     pub waits: bool,
     pub overwrites: bool,
-    /// It is a step of another command: it prints no document, and stores no version that changes nothing.
+    /// It is a step of another command: it prints no document, and stores no version that changes
+    /// nothing.
     pub is_step: bool,
 }
 
 impl Default for ApplyStyle {
     fn default() -> ApplyStyle {
-        ApplyStyle { asks: |_| true, retries: false, waits: true, overwrites: false, is_step: false }
+        ApplyStyle {
+            asks: |_| true,
+            retries: false,
+            waits: true,
+            overwrites: false,
+            is_step: false,
+        }
     }
 }
 
@@ -57,18 +74,34 @@ pub struct Applied {
 /// Like `is_weighty`, for a person who has asked to remove services.
 pub fn loses_data(change: &v1::PlannedChange) -> bool {
     let read = change.coded.as_ref().and_then(|coded| PlannedChange::read(&coded.into()));
-    difference::is_weighty(change) && !matches!(read, Some(PlannedChange::ServiceRemoved { lost: None, .. }))
+    difference::is_weighty(change)
+        && !matches!(read, Some(PlannedChange::ServiceRemoved { lost: None, .. }))
 }
 
-pub async fn run_with(session: &mut ClusterSession, mut modules: Modules, manner: ApplyStyle, yes: bool) -> Result<Applied, Failure> {
+pub async fn run_with(
+    session: &mut ClusterSession,
+    mut modules: Modules,
+    manner: ApplyStyle,
+    yes: bool,
+) -> Result<Applied, Failure> {
     let project = session.project()?;
     let ApplyStyle { asks, retries, waits: wait, overwrites: overwrite, is_step } = manner;
     if !is_step {
         modules.warn(session.out);
     }
-    let mut planned = plan::ask_with_logins(&mut session.client, session.out, &project, &modules).await?;
+    let mut planned =
+        plan::ask_with_logins(&mut session.client, session.out, &project, &modules).await?;
     let files = LocalFiles::pack(&session.context, session.out, &planned, &mut modules).await?;
-    if send_changed(&mut session.client, &session.context, session.out, &project, &modules, &planned, yes).await?
+    if send_changed(
+        &mut session.client,
+        &session.context,
+        session.out,
+        &project,
+        &modules,
+        &planned,
+        yes,
+    )
+    .await?
         || !planned.local_files.is_empty()
     {
         planned = plan::ask(&mut session.client, &project, &modules).await?;
@@ -81,7 +114,12 @@ pub async fn run_with(session: &mut ClusterSession, mut modules: Modules, manner
     modules.check_protections(session.out, |service| !plan::is_added(&changes, service))?;
     let ports = planned.open_ports.as_ref();
     let role = provider::disk_change_or_warning(&session.context, session.out, planned.disks);
-    let shown = [&changes[..], &provider::port_changes_or_warning(&session.context, session.out, ports), role.as_slice()].concat();
+    let shown = [
+        &changes[..],
+        &provider::port_changes_or_warning(&session.context, session.out, ports),
+        role.as_slice(),
+    ]
+    .concat();
     let drift = provider::drift_or_warning(&session.context, session.out);
     drift.iter().for_each(|line| session.out.say(format!("drift: {line}")));
     plan::say_reads(session.out, &modules);
@@ -90,7 +128,10 @@ pub async fn run_with(session: &mut ClusterSession, mut modules: Modules, manner
     let has_unseen_secrets = !planned.knows_versions && !modules.secrets.is_empty();
     if has_unseen_secrets {
         let names = modules.secrets.keys().map(String::as_str).collect::<Vec<_>>().join(", ");
-        session.out.say(format!("this sets the secrets of the Compose files: {names}; a service restarts if one of its secrets changes"));
+        session.out.say(format!(
+            "this sets the secrets of the Compose files: {names}; a service restarts if one of \
+             its secrets changes"
+        ));
     }
     if shown.is_empty() {
         session.out.say("nothing to change; loading the script again");
@@ -104,16 +145,20 @@ pub async fn run_with(session: &mut ClusterSession, mut modules: Modules, manner
             return Err(Failure::negative("nothing was applied"));
         }
     }
-    // Give only the permissions that the user has seen. Give them first, because IAM needs some seconds to spread them.
+    // Give only the permissions that the user has seen. Give them first, because IAM needs some
+    // seconds to spread them.
     provider::make_bucket(&session.context, session.out, &changes)?;
     if let Some(disks) = role.and(planned.disks) {
         provider::permit_disks(&session.context, session.out, disks);
     }
     files.send(&mut session.client, session.out, &project).await?;
-    let index = version::send(&mut session.client, &project, &modules, &planned).await.map_err(not_stored)?;
+    let index = version::send(&mut session.client, &project, &modules, &planned)
+        .await
+        .map_err(not_stored)?;
     session.note_pushed(&modules);
     let document = serde_json::json!({ "index": index, "changes": shown.iter().map(json::planned).collect::<Vec<_>>() });
-    // Nobody reads the warnings of a commit, or answers its questions. Files that are held back are a problem in the status.
+    // Nobody reads the warnings of a commit, or answers its questions. Files that are held back are
+    // a problem in the status.
     let is_commit = std::env::var_os(version::COMMIT_VARIABLE).is_some();
     if !wait {
         if !is_commit && let Ok(status) = session.client.status(false).await {
@@ -121,7 +166,8 @@ pub async fn run_with(session: &mut ClusterSession, mut modules: Modules, manner
         }
         provider::change_ports(&session.context, session.out, ports);
         provider::repair_or_warning(&session.context, session.out);
-        return done(session, &document, &format!("sent {} to the cluster", modules.summary())).map(|_| Applied { index, modules });
+        return done(session, &document, &format!("sent {} to the cluster", modules.summary()))
+            .map(|_| Applied { index, modules });
     }
     let progress = Progress::new(session.out);
     let status = rollout::until_loaded(&mut session.client, &project, index).await?;
@@ -131,30 +177,54 @@ pub async fn run_with(session: &mut ClusterSession, mut modules: Modules, manner
     let is_concerned = |name: &String| modules.concerns(&project.short_name(name));
     let mut names = awaited(&project, &changes, &status);
     names.retain(|name| !changes.is_empty() || is_concerned(name));
-    names.extend(unfinished(&project, &status).into_iter().filter(|name| is_commit && !names.contains(name)).collect::<Vec<_>>());
-    for name in stalled(&project, &changes, &status).into_iter().filter(|name| retries && is_concerned(name)) {
+    names.extend(
+        unfinished(&project, &status)
+            .into_iter()
+            .filter(|name| is_commit && !names.contains(name))
+            .collect::<Vec<_>>(),
+    );
+    for name in stalled(&project, &changes, &status)
+        .into_iter()
+        .filter(|name| retries && is_concerned(name))
+    {
         progress.line(format!("trying the update of {name} again"));
-        session.client.write(Op::ServiceRestart(v1::ServiceName { name: name.clone() })).await.map_err(|e| e.failure(CANNOT))?;
+        session
+            .client
+            .write(Op::ServiceRestart(v1::ServiceName { name: name.clone() }))
+            .await
+            .map_err(|e| e.failure(CANNOT))?;
         names.extend(Some(name).filter(|name| !names.contains(name)));
     }
     if !is_commit {
         let retried = retry_ports(session, &project, &status).await?;
-        names.extend(retried.into_iter().filter(|name| !names.contains(name)).collect::<BTreeSet<_>>());
+        names.extend(
+            retried.into_iter().filter(|name| !names.contains(name)).collect::<BTreeSet<_>>(),
+        );
     }
-    let rolled = rollout::until_applied(&mut session.client, Some((&project, index)), &names, |words| progress.line(words)).await;
-    // Repair the provider's resources after the rollout of the services. Do so even if the rollout has failed.
+    let rolled =
+        rollout::until_applied(&mut session.client, Some((&project, index)), &names, |words| {
+            progress.line(words)
+        })
+        .await;
+    // Repair the provider's resources after the rollout of the services. Do so even if the rollout
+    // has failed.
     provider::repair_or_warning(&session.context, session.out);
     // A service may fail just because it lacks its new files.
     let status = match &rolled {
         Ok(status) => Some(status.clone()),
         Err(_) => session.client.status(false).await.ok(),
     };
-    if let Some(status) = status.as_ref().filter(|status| rollout::script_of(status, &project).failed.is_some()) {
+    if let Some(status) =
+        status.as_ref().filter(|status| rollout::script_of(status, &project).failed.is_some())
+    {
         provider::change_ports(&session.context, session.out, status.open_ports.as_ref());
     }
-    let mut held = status.map(|status| overwritten_files::of(&project, &status)).unwrap_or_default();
+    let mut held =
+        status.map(|status| overwritten_files::of(&project, &status)).unwrap_or_default();
     if is_commit {
-        held.drain(..).for_each(|held| session.out.say(format!("warning: {}", overwritten_files::describe(&held))));
+        held.drain(..).for_each(|held| {
+            session.out.say(format!("warning: {}", overwritten_files::describe(&held)))
+        });
     }
     if let Some(failure) = rolled.as_ref().err().filter(|_| !held.is_empty()) {
         session.out.say(format!("warning: {}", failure.in_one_line()));
@@ -162,13 +232,17 @@ pub async fn run_with(session: &mut ClusterSession, mut modules: Modules, manner
     let status = if held.is_empty() {
         rolled?
     } else {
-        overwritten_files::settle(session, &project, &mut modules, &planned, held, overwrite).await?
+        overwritten_files::settle(session, &project, &mut modules, &planned, held, overwrite)
+            .await?
     };
-    ports_in_use(&project, &status).for_each(|problem| session.out.say(format!("warning: {problem}")));
+    ports_in_use(&project, &status)
+        .for_each(|problem| session.out.say(format!("warning: {problem}")));
     let names = unfinished(&project, &status);
     if !names.is_empty() {
         let names = names.join(", ");
-        session.out.say(format!("warning: other services do not run as declared: {names}; see `disco status`"));
+        session.out.say(format!(
+            "warning: other services do not run as declared: {names}; see `disco status`"
+        ));
     }
     if !is_step {
         done(session, &document, "applied")?;
@@ -178,16 +252,31 @@ pub async fn run_with(session: &mut ClusterSession, mut modules: Modules, manner
 
 fn ports_in_use(project: &ProjectName, status: &v1::Status) -> impl Iterator<Item = Problem> {
     let problems = status.problem_codes.iter().filter_map(|coded| Problem::read(&coded.into()));
-    problems.filter(|problem| matches!(problem, Problem::PortInUse { service, .. } if project.owns(service)))
+    problems.filter(
+        |problem| matches!(problem, Problem::PortInUse { service, .. } if project.owns(service)),
+    )
 }
 
-/// A node that has found a public port in use tries it again only when a person asks. Returns the services with such ports.
-async fn retry_ports(session: &mut ClusterSession, project: &ProjectName, status: &v1::Status) -> Result<Vec<String>, Failure> {
-    let service = |problem| if let Problem::PortInUse { service, .. } = problem { Some(service) } else { None };
+/// A node that has found a public port in use tries it again only when a person asks. Returns the
+/// services with such ports.
+async fn retry_ports(
+    session: &mut ClusterSession,
+    project: &ProjectName,
+    status: &v1::Status,
+) -> Result<Vec<String>, Failure> {
+    let service = |problem| {
+        if let Problem::PortInUse { service, .. } = problem { Some(service) } else { None }
+    };
     let services: Vec<String> = ports_in_use(project, status).filter_map(service).collect();
     if !services.is_empty() {
-        session.out.say("trying the public ports again that were in use; `disco status` shows the result");
-        session.client.change(project, Change::PortsRetry(v1::Done {})).await.map_err(|e| e.failure(CANNOT))?;
+        session
+            .out
+            .say("trying the public ports again that were in use; `disco status` shows the result");
+        session
+            .client
+            .change(project, Change::PortsRetry(v1::Done {}))
+            .await
+            .map_err(|e| e.failure(CANNOT))?;
     }
     Ok(services)
 }
@@ -195,18 +284,38 @@ async fn retry_ports(session: &mut ClusterSession, project: &ProjectName, status
 fn not_stored(error: CallError) -> Failure {
     let is_open = error.is_unanswered();
     let failure = error.failure(CANNOT);
-    if is_open { failure.because("the cluster may have got this version nevertheless; `disco history` shows that") } else { failure }
+    if is_open {
+        failure.because(
+            "the cluster may have got this version nevertheless; `disco history` shows that",
+        )
+    } else {
+        failure
+    }
 }
 
-/// The services to wait for: those that change now, and those whose volume is resized. If nothing changes, returns the services that an
-/// earlier apply left unfinished. Otherwise a second apply would report success even though an update has stopped partway.
-fn awaited(project: &ProjectName, changes: &[v1::PlannedChange], status: &v1::Status) -> Vec<String> {
+/// The services to wait for: those that change now, and those whose volume is resized. If nothing
+/// changes, returns the services that an earlier apply left unfinished. Otherwise a second apply
+/// would report success even though an update has stopped partway.
+fn awaited(
+    project: &ProjectName,
+    changes: &[v1::PlannedChange],
+    status: &v1::Status,
+) -> Vec<String> {
     if changes.is_empty() {
         return unfinished(project, status);
     }
-    let resized: Vec<String> = changes.iter().filter_map(difference::resized_volume).map(|name| project.full_name(&name)).collect();
-    let users = status.volumes.iter().filter(|volume| resized.contains(&volume.name)).flat_map(|volume| volume.used_by.clone());
-    let mut names: Vec<String> = difference::services(changes).iter().map(|name| project.full_name(name)).collect();
+    let resized: Vec<String> = changes
+        .iter()
+        .filter_map(difference::resized_volume)
+        .map(|name| project.full_name(&name))
+        .collect();
+    let users = status
+        .volumes
+        .iter()
+        .filter(|volume| resized.contains(&volume.name))
+        .flat_map(|volume| volume.used_by.clone());
+    let mut names: Vec<String> =
+        difference::services(changes).iter().map(|name| project.full_name(name)).collect();
     // Services with `restart.with` restart without a change of their own.
     let restarted = rollout::restarted_with(status, &names);
     for user in users.chain(restarted) {
@@ -218,52 +327,100 @@ fn awaited(project: &ProjectName, changes: &[v1::PlannedChange], status: &v1::St
 }
 
 /// The project's services whose update has stopped, and that do not change now.
-fn stalled(project: &ProjectName, changes: &[v1::PlannedChange], status: &v1::Status) -> Vec<String> {
-    let changed: Vec<String> = difference::services(changes).iter().map(|name| project.full_name(name)).collect();
-    let has_stopped = |name: &String| status.services.iter().any(|service| service.name == *name && service.roll == "stopped");
-    unfinished(project, status).into_iter().filter(|name| has_stopped(name) && !changed.contains(name)).collect()
+fn stalled(
+    project: &ProjectName,
+    changes: &[v1::PlannedChange],
+    status: &v1::Status,
+) -> Vec<String> {
+    let changed: Vec<String> =
+        difference::services(changes).iter().map(|name| project.full_name(name)).collect();
+    let has_stopped = |name: &String| {
+        status.services.iter().any(|service| service.name == *name && service.roll == "stopped")
+    };
+    unfinished(project, status)
+        .into_iter()
+        .filter(|name| has_stopped(name) && !changed.contains(name))
+        .collect()
 }
 
 /// The project's services whose last update is not complete.
 fn unfinished(project: &ProjectName, status: &v1::Status) -> Vec<String> {
-    let own = status.services.iter().filter(|service| project.owns(&service.name) && single_of(&service.name).is_none());
+    let own = status
+        .services
+        .iter()
+        .filter(|service| project.owns(&service.name) && single_of(&service.name).is_none());
     own.filter(|service| service.roll != "done").map(|service| service.name.clone()).collect()
 }
 
-/// `disco apply --rollback`: brings back the version with this number, or else the one that was in force before the present one.
-pub async fn rollback(mut session: ClusterSession, number: Option<u32>, yes: bool, wait: bool) -> Result<Exit, Failure> {
+/// `disco apply --rollback`: brings back the version with this number, or else the one that was in
+/// force before the present one.
+pub async fn rollback(
+    mut session: ClusterSession,
+    number: Option<u32>,
+    yes: bool,
+    wait: bool,
+) -> Result<Exit, Failure> {
     let what = "cannot return to the previous modules";
     let project = session.project()?;
-    let before = rollout::script_of(&session.client.status(false).await.map_err(|e| e.failure(what))?, &project).version;
+    let before = rollout::script_of(
+        &session.client.status(false).await.map_err(|e| e.failure(what))?,
+        &project,
+    )
+    .version;
     if before == 0 {
-        return Err(Failure::negative(what).because(format!("no modules were ever applied to project `{project}`")));
+        return Err(Failure::negative(what)
+            .because(format!("no modules were ever applied to project `{project}`")));
     }
-    let asked = v1::PlanRequest { rollback: true, version: number, project: project.name().to_owned(), ..Default::default() };
+    let asked = v1::PlanRequest {
+        rollback: true,
+        version: number,
+        project: project.name().to_owned(),
+        ..Default::default()
+    };
     let mut reply = session.client.plan(asked).await.map_err(|e| e.failure(what).into_no())?;
     reply.changes.retain(|change| change.sign != plan::LATER);
     // The write names the version, so that an apply in the meantime does not change where it leads.
     let number = match number {
-        Some(_) if !reply.knows_versions => return Err(Failure::negative(what).because(history::TOO_OLD)),
-        None if reply.knows_versions => history::previous(&history::read(&mut session.client, &project, false).await?),
+        Some(_) if !reply.knows_versions => {
+            return Err(Failure::negative(what).because(history::TOO_OLD));
+        }
+        None if reply.knows_versions => {
+            history::previous(&history::read(&mut session.client, &project, false).await?)
+        }
         number => number,
     };
     plan::warn(session.out, &reply);
     provider::say_highest_price(&session.context, session.out, &reply);
-    let role = provider::disk_change_or_warning(&session.context, session.out, reply.disks.filter(|_| reply.error.is_empty()));
+    let role = provider::disk_change_or_warning(
+        &session.context,
+        session.out,
+        reply.disks.filter(|_| reply.error.is_empty()),
+    );
     if reply.error.is_empty() {
         reply.changes.extend(role.clone());
-        reply.changes.extend(provider::port_changes_or_warning(&session.context, session.out, reply.open_ports.as_ref()));
+        reply.changes.extend(provider::port_changes_or_warning(
+            &session.context,
+            session.out,
+            reply.open_ports.as_ref(),
+        ));
         session.out.say(match reply.changes.is_empty() {
             true => "the declarations stay the same".to_owned(),
             false => difference::lines(&reply.changes, Paint::stderr()).trim_end().to_owned(),
         });
     } else {
-        // Only warn that the plan has failed. A user who asks for a rollback is already in trouble, and must be able to roll back without a
-        // plan.
-        session.out.say(format!("warning: cannot find out what would change: {}", crate::terminal::text::plain(&reply.error)));
+        // Only warn that the plan has failed. A user who asks for a rollback is already in trouble,
+        // and must be able to roll back without a plan.
+        session.out.say(format!(
+            "warning: cannot find out what would change: {}",
+            crate::terminal::text::plain(&reply.error)
+        ));
     }
-    let question = number.map_or("Return to the previous modules?".to_owned(), |number| format!("Return to version {number}?"));
-    let words = number.map_or("the previous modules are in force again".to_owned(), |number| format!("version {number} is in force again"));
+    let question = number.map_or("Return to the previous modules?".to_owned(), |number| {
+        format!("Return to version {number}?")
+    });
+    let words = number.map_or("the previous modules are in force again".to_owned(), |number| {
+        format!("version {number} is in force again")
+    });
     if !ask(session.out, yes, &question).await? {
         return Err(Failure::negative("nothing was changed"));
     }
@@ -276,7 +433,9 @@ pub async fn rollback(mut session: ClusterSession, number: Option<u32>, yes: boo
     if let Some(disks) = role.and(reply.disks) {
         provider::permit_disks(&session.context, session.out, disks);
     }
-    let back = number.map_or(Change::ModulesRollback(v1::ModulesRollback {}), |version| Change::ReturnTo(v1::ReturnTo { version }));
+    let back = number.map_or(Change::ModulesRollback(v1::ModulesRollback {}), |version| {
+        Change::ReturnTo(v1::ReturnTo { version })
+    });
     let written = session.client.change(&project, back).await.map_err(|e| e.failure(what))?;
     let document = serde_json::json!({ "index": written.index, "changes": reply.changes.iter().map(json::planned).collect::<Vec<_>>() });
     if !wait {
@@ -287,20 +446,35 @@ pub async fn rollback(mut session: ClusterSession, number: Option<u32>, yes: boo
         return done(&session, &document, &words);
     }
     let progress = Progress::new(session.out);
-    let version = rollout::script_of(&session.client.status(false).await.map_err(|e| e.failure(what))?, &project).version;
+    let version = rollout::script_of(
+        &session.client.status(false).await.map_err(|e| e.failure(what))?,
+        &project,
+    )
+    .version;
     let status = rollout::until_loaded(&mut session.client, &project, version).await?;
-    progress.line(number.map_or("loaded the previous modules".to_owned(), |number| format!("loaded version {number} again")));
+    progress.line(number.map_or("loaded the previous modules".to_owned(), |number| {
+        format!("loaded version {number} again")
+    }));
     provider::change_ports(&session.context, session.out, status.open_ports.as_ref());
-    let names: Vec<String> =
-        status.services.into_iter().map(|s| s.name).filter(|name| project.owns(name) && single_of(name).is_none()).collect();
-    let status = rollout::until_rolled(&mut session.client, &names, |words| progress.line(words)).await?;
-    overwritten_files::of(&project, &status)
-        .iter()
-        .for_each(|held| session.out.say(format!("warning: {}", overwritten_files::describe(held))));
+    let names: Vec<String> = status
+        .services
+        .into_iter()
+        .map(|s| s.name)
+        .filter(|name| project.owns(name) && single_of(name).is_none())
+        .collect();
+    let status =
+        rollout::until_rolled(&mut session.client, &names, |words| progress.line(words)).await?;
+    overwritten_files::of(&project, &status).iter().for_each(|held| {
+        session.out.say(format!("warning: {}", overwritten_files::describe(held)))
+    });
     done(&session, &document, &words)
 }
 
-fn done(session: &ClusterSession, document: &serde_json::Value, words: &str) -> Result<Exit, Failure> {
+fn done(
+    session: &ClusterSession,
+    document: &serde_json::Value,
+    words: &str,
+) -> Result<Exit, Failure> {
     if session.out.json {
         session.out.document(document)?;
     } else {
@@ -317,10 +491,21 @@ mod tests {
     #[test]
     fn a_failing_service_does_not_delay_the_apply_of_another_one() {
         let flapping = samples::service("flapping", 1, "going", &[("starting", 1, true)]);
-        let status = v1::Status { services: vec![flapping, samples::service("web", 1, "going", &[])], ..samples::status() };
-        let change = |subject: &str| v1::PlannedChange { sign: "~".into(), subject: subject.into(), ..Default::default() };
+        let status = v1::Status {
+            services: vec![flapping, samples::service("web", 1, "going", &[])],
+            ..samples::status()
+        };
+        let change = |subject: &str| v1::PlannedChange {
+            sign: "~".into(),
+            subject: subject.into(),
+            ..Default::default()
+        };
         assert_eq!(awaited(&ProjectName::FIRST, &[change("service web")], &status), ["web"]);
-        assert_eq!(awaited(&ProjectName::FIRST, &[], &status), ["flapping", "web"], "a second apply must not report success");
+        assert_eq!(
+            awaited(&ProjectName::FIRST, &[], &status),
+            ["flapping", "web"],
+            "a second apply must not report success"
+        );
         assert!(awaited(&ProjectName::FIRST, &[change("key motd")], &status).is_empty());
     }
 }

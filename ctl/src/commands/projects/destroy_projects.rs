@@ -1,4 +1,5 @@
-//! `disco destroy` in a folder of the machine's node: ends the folder's projects, and the node with its last one.
+//! `disco destroy` in a folder of the machine's node: ends the folder's projects, and the node with
+//! its last one.
 
 use super::everyday::{prepare, selection};
 use crate::{
@@ -21,67 +22,128 @@ use std::collections::BTreeSet;
 
 /// Without flags, these are all that the folder has started.
 pub fn of(context: &Context) -> Vec<ProjectName> {
-    let owners = Machine::of_user().ok().filter(|_| context.is_for_machine()).map(|machine| machine.owners()).unwrap_or_default();
+    let owners = Machine::of_user()
+        .ok()
+        .filter(|_| context.is_for_machine())
+        .map(|machine| machine.owners())
+        .unwrap_or_default();
     let named = modules::project(context).ok().filter(|_| context.node.is_some());
     let is_all = !context.call.flags.choose_files() && context.project.is_none();
-    let own = owners
-        .iter()
-        .filter(|(name, owner)| is_all && owner.is(&context.folder) || named.as_ref().is_some_and(|named| named.name() == *name));
+    let own = owners.iter().filter(|(name, owner)| {
+        is_all && owner.is(&context.folder)
+            || named.as_ref().is_some_and(|named| named.name() == *name)
+    });
     own.filter_map(|(name, _)| ProjectName::parse(name)).collect()
 }
 
-pub async fn run(global: &GlobalFlags, out: Out, spawner: &Spawner, projects: &[ProjectName], yes: bool) -> Result<Exit, Failure> {
+pub async fn run(
+    global: &GlobalFlags,
+    out: Out,
+    spawner: &Spawner,
+    projects: &[ProjectName],
+    yes: bool,
+) -> Result<Exit, Failure> {
     let machine = Machine::of_user()?;
     let folder = Context::new(global)?.folder;
     let _lock = machine.lock()?;
-    let home = GlobalFlags { dir: Some(machine.folder.clone()), compose: Default::default(), project: None, ..global.clone() };
+    let home = GlobalFlags {
+        dir: Some(machine.folder.clone()),
+        compose: Default::default(),
+        project: None,
+        ..global.clone()
+    };
     let is_other = |name: &str| projects.iter().all(|project| project.name() != name);
     // A folder that has used `disco connect` is no owner, so only the node knows all projects.
     let is_needed = async || {
         prepare::start(Context::new(&home)?, out, spawner, yes).await?;
         let status = ClusterSession::open(&home, out, spawner)?.client.status(true).await;
-        let known = status.map_err(|e| e.failure("cannot list the projects of this machine's node"))?.projects;
-        let has_guests = known.iter().any(|project| project.version != 0 && is_other(&project.name));
+        let known = status
+            .map_err(|e| e.failure("cannot list the projects of this machine's node"))?
+            .projects;
+        let has_guests =
+            known.iter().any(|project| project.version != 0 && is_other(&project.name));
         Ok::<_, Failure>(has_guests || machine.owners().keys().any(|name| is_other(name)))
     };
-    let way = format!("`disco --dir {} destroy` ends the node with ALL its projects", machine.folder.display());
-    if Context::new(&home)?.cluster()?.is_some() && is_needed().await.map_err(|failure| failure.hint(way))? {
-        let external = modules::Modules::collect(&Context::new(global)?).map(|modules| modules.scope.volumes).unwrap_or_default();
+    let way = format!(
+        "`disco --dir {} destroy` ends the node with ALL its projects",
+        machine.folder.display()
+    );
+    if Context::new(&home)?.cluster()?.is_some()
+        && is_needed().await.map_err(|failure| failure.hint(way))?
+    {
+        let external = modules::Modules::collect(&Context::new(global)?)
+            .map(|modules| modules.scope.volumes)
+            .unwrap_or_default();
         remove(ClusterSession::open(&home, out, spawner)?, projects, &external, yes).await?;
     } else {
         destroy::run(&home, out, spawner, yes).await?;
     }
-    projects.iter().try_for_each(|project| machine.release(project.name(), &folder)).map(|()| Exit::Done)
+    projects
+        .iter()
+        .try_for_each(|project| machine.release(project.name(), &folder))
+        .map(|()| Exit::Done)
 }
 
 /// `external`: the volumes that other folders may want, even if none uses them now.
-async fn remove(mut session: ClusterSession, projects: &[ProjectName], external: &BTreeSet<String>, yes: bool) -> Result<(), Failure> {
+async fn remove(
+    mut session: ClusterSession,
+    projects: &[ProjectName],
+    external: &BTreeSet<String>,
+    yes: bool,
+) -> Result<(), Failure> {
     let out = session.out;
-    let names = projects.iter().map(|project| format!("`{project}`")).collect::<Vec<_>>().join(" and ");
+    let names =
+        projects.iter().map(|project| format!("`{project}`")).collect::<Vec<_>>().join(" and ");
     let what = format!("cannot destroy project {names}");
     let mut status = session.client.status(false).await.map_err(|e| e.failure(what.as_str()))?;
-    let is_own = |name: &String| !name.starts_with('/') && projects.iter().any(|project| project.owns(name));
-    let (going, shared): (Vec<_>, Vec<_>) = status.volumes.iter().filter(|volume| is_own(&volume.name)).partition(|volume| {
-        volume.used_by.iter().all(is_own) && !external.contains(&*ProjectName::of(&volume.name).short_name(&volume.name))
-    });
-    let data: String = going.iter().map(|volume| format!(", {}", volumes::sentence(volume, &status))).collect();
+    let is_own =
+        |name: &String| !name.starts_with('/') && projects.iter().any(|project| project.owns(name));
+    let (going, shared): (Vec<_>, Vec<_>) =
+        status.volumes.iter().filter(|volume| is_own(&volume.name)).partition(|volume| {
+            volume.used_by.iter().all(is_own)
+                && !external.contains(&*ProjectName::of(&volume.name).short_name(&volume.name))
+        });
+    let data: String =
+        going.iter().map(|volume| format!(", {}", volumes::sentence(volume, &status))).collect();
     if !ask(out, yes, &format!("Destroy project {names}{data}?")).await? {
         return Err(Failure::negative("nothing was destroyed"));
     }
-    shared.iter().for_each(|volume| out.say(format!("{} stays", volumes::sentence(volume, &status))));
+    shared
+        .iter()
+        .for_each(|volume| out.say(format!("{} stays", volumes::sentence(volume, &status))));
     // The record of a mounted folder goes too. Its files stay.
-    let is_only_ours =
-        |volume: &&v1::Volume| volume.name.starts_with('/') && !volume.used_by.is_empty() && volume.used_by.iter().all(is_own);
-    let going: Vec<String> =
-        going.into_iter().chain(status.volumes.iter().filter(is_only_ours)).map(|volume| volume.name.clone()).collect();
-    for project in projects.iter().filter(|project| status.projects.iter().any(|known| known.name == project.name())) {
-        session.client.change(project, Change::Remove(v1::ProjectRemove {})).await.map_err(|e| e.failure(what.as_str()))?;
+    let is_only_ours = |volume: &&v1::Volume| {
+        volume.name.starts_with('/')
+            && !volume.used_by.is_empty()
+            && volume.used_by.iter().all(is_own)
+    };
+    let going: Vec<String> = going
+        .into_iter()
+        .chain(status.volumes.iter().filter(is_only_ours))
+        .map(|volume| volume.name.clone())
+        .collect();
+    for project in projects
+        .iter()
+        .filter(|project| status.projects.iter().any(|known| known.name == project.name()))
+    {
+        session
+            .client
+            .change(project, Change::Remove(v1::ProjectRemove {}))
+            .await
+            .map_err(|e| e.failure(what.as_str()))?;
     }
     status.services.retain(|service| is_own(&service.name));
     selection::until_ended(&mut session, &status, |status| status.ending_tasks as usize).await?;
     for name in going {
-        session.client.write(Op::VolumeRemove(v1::VolumeRemove { name, used: false })).await.map_err(|e| e.failure(what.as_str()))?;
+        session
+            .client
+            .write(Op::VolumeRemove(v1::VolumeRemove { name, used: false }))
+            .await
+            .map_err(|e| e.failure(what.as_str()))?;
     }
-    out.say(format!("project {names} is destroyed; the node runs on for other folders, and deletes the data after 7 days"));
+    out.say(format!(
+        "project {names} is destroyed; the node runs on for other folders, and deletes the data \
+         after 7 days"
+    ));
     Ok(())
 }

@@ -18,14 +18,15 @@ pub async fn run(mut session: ClusterSession, expression: &str) -> Result<Exit, 
     if session.out.json {
         session.out.document(&json!({ "value": to_json(value)? }))?;
     } else {
-        // The leader prints a string with quotes. Remove the quotes, so that a shell script can use the output.
+        // The leader prints a string with quotes. Remove the quotes, so that a shell script can use
+        // the output.
         session.out.data(serde_json::from_str(&value).unwrap_or(value) + "\n")?;
     }
     Ok(Exit::Done)
 }
 
-/// Converts the text that the leader prints to a JSON value. If JSON cannot express the value (a function, for example), the text is
-/// returned as a string.
+/// Converts the text that the leader prints to a JSON value. If JSON cannot express the value (a
+/// function, for example), the text is returned as a string.
 ///
 /// # Errors
 /// The value is so long that the leader has truncated it.
@@ -34,7 +35,9 @@ pub fn to_json(printed: String) -> Result<Value, Failure> {
         Ok(value) => Ok(value),
         Err(_) if printed == "undefined" || printed == "NaN" => Ok(Value::Null),
         Err(_) if printed.len() > SCRIPT_PRINTED_BYTES_MAX => {
-            let failure = Failure::negative(format!("the value is longer than {SCRIPT_PRINTED_BYTES_MAX} bytes"));
+            let failure = Failure::negative(format!(
+                "the value is longer than {SCRIPT_PRINTED_BYTES_MAX} bytes"
+            ));
             Err(failure.hint("let the expression return less, for example with `slice` or `map`"))
         }
         Err(_) => Ok(Value::String(printed)),
@@ -45,8 +48,13 @@ pub fn to_json(printed: String) -> Result<Value, Failure> {
 ///
 /// # Errors
 /// The expression throws, cluster.js does not load, or no leader answers.
-pub async fn evaluate(client: &mut Client, project: &ProjectName, expression: &str) -> Result<String, Failure> {
-    let asked = EvalRequest { expression: expression.to_owned(), project: project.name().to_owned() };
+pub async fn evaluate(
+    client: &mut Client,
+    project: &ProjectName,
+    expression: &str,
+) -> Result<String, Failure> {
+    let asked =
+        EvalRequest { expression: expression.to_owned(), project: project.name().to_owned() };
     let reply = client.eval(asked).await.map_err(|e| e.failure(CANNOT))?;
     if reply.error.is_empty() {
         return Ok(reply.value);

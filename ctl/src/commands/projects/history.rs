@@ -14,8 +14,8 @@ use disco_model::projects::project::ProjectName;
 use proto::v1::{self, project_read::Query, read_reply};
 use serde_json::json;
 
-pub const TOO_OLD: &str =
-    "a rollback to a chosen version needs the cluster on this release: run `disco upgrade`, and then `disco upgrade --finish`";
+pub const TOO_OLD: &str = "a rollback to a chosen version needs the cluster on this release: run \
+                           `disco upgrade`, and then `disco upgrade --finish`";
 /// A line names at most this many changes.
 const NAMED_MAX: usize = 6;
 
@@ -34,31 +34,59 @@ pub async fn run(mut session: ClusterSession, stale: bool) -> Result<Exit, Failu
         return Ok(Exit::Done);
     }
     let commits = usize::from(versions.iter().any(|version| version.commit.is_some()));
-    let mut table = Table::new(&[&["VERSION", "APPLIED", "BY", "STATE"], &["COMMIT"][..commits], &["CHANGES"]].concat());
+    let mut table = Table::new(
+        &[&["VERSION", "APPLIED", "BY", "STATE"], &["COMMIT"][..commits], &["CHANGES"]].concat(),
+    );
     for version in &versions {
         let applied = format!("{} ago", age(now_ms(), version.applied_ms));
         let is_gone = |previous: &u32| versions.iter().all(|other| other.number != *previous);
-        let changes =
-            version.previous.filter(is_gone).map_or_else(|| changes(version), |gone| format!("(version {gone} is no longer kept)"));
-        let commit = format!("{:.12} {:.50}", version.commit.as_deref().unwrap_or("-"), version.subject.as_deref().unwrap_or_default());
+        let changes = version
+            .previous
+            .filter(is_gone)
+            .map_or_else(|| changes(version), |gone| format!("(version {gone} is no longer kept)"));
+        let commit = format!(
+            "{:.12} {:.50}",
+            version.commit.as_deref().unwrap_or("-"),
+            version.subject.as_deref().unwrap_or_default()
+        );
         let number = version.number.to_string();
         let state = version.state.replace('_', " ");
-        let state = if version.failure.is_some() && version.state != "failed" { format!("{state}, failed") } else { state };
+        let state = if version.failure.is_some() && version.state != "failed" {
+            format!("{state}, failed")
+        } else {
+            state
+        };
         let by = version.author.as_deref().unwrap_or("-");
-        table.row(&[&[&*number, &*applied, by, &*state], &[commit.trim_end()][..commits], &[&*changes]].concat());
+        table.row(
+            &[&[&*number, &*applied, by, &*state], &[commit.trim_end()][..commits], &[&*changes]]
+                .concat(),
+        );
     }
     session.out.data(table.render(|h| session.out.paint.dim(h), |_, cell| cell.to_owned()))?;
-    for (number, why) in versions.iter().filter_map(|version| Some((version.number, version.failure.as_ref()?))) {
-        session.out.say(format!("version {number} failed: {}", plain(why.lines().next().unwrap_or_default())));
+    for (number, why) in
+        versions.iter().filter_map(|version| Some((version.number, version.failure.as_ref()?)))
+    {
+        session.out.say(format!(
+            "version {number} failed: {}",
+            plain(why.lines().next().unwrap_or_default())
+        ));
     }
     Ok(Exit::Done)
 }
 
 /// # Errors
 /// No node answers, or the cluster runs an earlier release.
-pub async fn read(client: &mut Client, project: &ProjectName, stale: bool) -> Result<Vec<v1::Version>, Failure> {
+pub async fn read(
+    client: &mut Client,
+    project: &ProjectName,
+    stale: bool,
+) -> Result<Vec<v1::Version>, Failure> {
     let what = "cannot list the versions";
-    match client.look_up(stale, project, Query::History(v1::HistoryQuery {})).await.map_err(|e| e.failure(what))? {
+    match client
+        .look_up(stale, project, Query::History(v1::HistoryQuery {}))
+        .await
+        .map_err(|e| e.failure(what))?
+    {
         read_reply::Result::History(history) => Ok(history.versions),
         _ => Err(mismatched().failure(what)),
     }
@@ -74,7 +102,9 @@ pub fn changes(version: &v1::Version) -> String {
     let secrets = version.secrets.iter().map(|name| format!("secret {name}"));
     let all: Vec<String> = version.files.iter().cloned().chain(images).chain(secrets).collect();
     match all.split_at_checked(NAMED_MAX) {
-        Some((named, more)) if !more.is_empty() => format!("{} and {} more", named.join(", "), more.len()),
+        Some((named, more)) if !more.is_empty() => {
+            format!("{} and {} more", named.join(", "), more.len())
+        }
         _ => all.join(", "),
     }
 }

@@ -1,5 +1,5 @@
-//! `disco init`: writes the files of a new project folder. The files are copies of the examples in `scripts/examples/`. The tests run those
-//! examples.
+//! `disco init`: writes the files of a new project folder. The files are copies of the examples in
+//! `scripts/examples/`. The tests run those examples.
 
 use crate::{
     args::GlobalFlags,
@@ -40,11 +40,13 @@ const HOSTS: Files = &[
     ("cluster.js", include_str!("../../../../scripts/examples/hosts/cluster.js")),
     ("hosts.js", include_str!("../../../../scripts/examples/hosts/hosts.js")),
 ];
-/// The cluster.js for an additional project in an existing cluster. The project's name replaces `PROJECT_NAME` in this text.
+/// The cluster.js for an additional project in an existing cluster. The project's name replaces
+/// `PROJECT_NAME` in this text.
 const PROJECT: &str = include_str!("../../../../scripts/examples/project/cluster.js");
 const PROJECT_NAME: &str = "\"blog\"";
 /// The files that `disco init` writes for every provider.
-const COMMON: [(&str, &str); 2] = [("disco.d.ts", include_str!("../../../../docs/disco.d.ts")), (GITIGNORE, ".disco/\n")];
+const COMMON: [(&str, &str); 2] =
+    [("disco.d.ts", include_str!("../../../../docs/disco.d.ts")), (GITIGNORE, ".disco/\n")];
 const GITIGNORE: &str = ".gitignore";
 
 pub fn run(global: &GlobalFlags, out: Out, provider: &str) -> Result<Exit, Failure> {
@@ -62,20 +64,37 @@ type Prepared = (Vec<(&'static str, String)>, &'static str);
 pub fn files(global: &GlobalFlags, provider: &str) -> Result<Prepared, Failure> {
     if let Some(name) = &global.project {
         let project = ProjectName::parse(name).filter(|project| !project.is_first());
-        let project = project.ok_or_else(|| Failure::error(format!("`{}` is not a valid project name", plain(name))))?;
+        let project = project.ok_or_else(|| {
+            Failure::error(format!("`{}` is not a valid project name", plain(name)))
+        })?;
         let text = PROJECT.replace(PROJECT_NAME, &format!("\"{project}\""));
         return Ok((
             vec![("cluster.js", text)],
-            "ask an administrator of the cluster for the line that `disco ca issue -` prints, and save it in FILE; run `disco connect FILE`, then \
-             `disco apply`",
+            "ask an administrator of the cluster for the line that `disco ca issue -` prints, and \
+             save it in FILE; run `disco connect FILE`, then `disco apply`",
         ));
     }
     let (own, next) = match provider {
-        "aws" => (AWS, "`disco plan` shows account and region; then `disco bootstrap` creates the cluster, which costs money"),
-        "hetzner" => (HETZNER, "set HCLOUD_TOKEN; then `disco plan` shows the price, and `disco bootstrap` creates the cluster"),
-        "hosts" => (HOSTS, "list your machines in hosts.js; then `disco bootstrap` creates the cluster"),
+        "aws" => (
+            AWS,
+            "`disco plan` shows account and region; then `disco bootstrap` creates the cluster, \
+             which costs money",
+        ),
+        "hetzner" => (
+            HETZNER,
+            "set HCLOUD_TOKEN; then `disco plan` shows the price, and `disco bootstrap` creates \
+             the cluster",
+        ),
+        "hosts" => {
+            (HOSTS, "list your machines in hosts.js; then `disco bootstrap` creates the cluster")
+        }
         "local" => (LOCAL, "`disco bootstrap` creates the cluster"),
-        other => return Err(Failure::error(format!("there are no example files for the provider `{}`", plain(other)))),
+        other => {
+            return Err(Failure::error(format!(
+                "there are no example files for the provider `{}`",
+                plain(other)
+            )));
+        }
     };
     Ok((own.iter().map(|(name, text)| (*name, (*text).to_owned())).collect(), next))
 }
@@ -84,37 +103,66 @@ pub fn files(global: &GlobalFlags, provider: &str) -> Result<Prepared, Failure> 
 ///
 /// # Errors
 /// One of the files already exists. In that case, the folder stays unchanged.
-pub fn write(global: &GlobalFlags, out: Out, own: &[(&str, String)], next: &str) -> Result<Exit, Failure> {
+pub fn write(
+    global: &GlobalFlags,
+    out: Out,
+    own: &[(&str, String)],
+    next: &str,
+) -> Result<Exit, Failure> {
     if let Some(folder) = &global.dir {
-        fs::create_dir_all(folder).map_err(|e| Failure::error(format!("cannot make the folder {}", folder.display())).caused_by(&e))?;
+        fs::create_dir_all(folder).map_err(|e| {
+            Failure::error(format!("cannot make the folder {}", folder.display())).caused_by(&e)
+        })?;
     }
     let context = Context::new(global)?;
-    let own: Vec<(&str, String)> = own.iter().map(|(name, text)| (*name, for_own_programs(&context, name, text))).collect();
-    let files: Vec<(&str, &str)> = own.iter().map(|(name, text)| (*name, text.as_str())).chain(COMMON).collect();
+    let own: Vec<(&str, String)> =
+        own.iter().map(|(name, text)| (*name, for_own_programs(&context, name, text))).collect();
+    let files: Vec<(&str, &str)> =
+        own.iter().map(|(name, text)| (*name, text.as_str())).chain(COMMON).collect();
     // If the folder has a .gitignore already, that file stays as it is.
     let ignored = fs::read_to_string(context.folder.join(GITIGNORE)).ok();
     if ignored.as_ref().is_some_and(|text| !text.contains(".disco")) {
-        out.say(format!("add the line `.disco/` to {GITIGNORE}: that folder has the key to the cluster"));
+        out.say(format!(
+            "add the line `.disco/` to {GITIGNORE}: that folder has the key to the cluster"
+        ));
     }
-    let files: Vec<(&str, &str)> = files.into_iter().filter(|(name, _)| *name != GITIGNORE || ignored.is_none()).collect();
+    let files: Vec<(&str, &str)> =
+        files.into_iter().filter(|(name, _)| *name != GITIGNORE || ignored.is_none()).collect();
     let paths: Vec<PathBuf> = files.iter().map(|(name, _)| context.folder.join(name)).collect();
     // Check all files before writing the first one, so that a folder in use stays unchanged.
     if let Some(there) = paths.iter().find(|p| p.symlink_metadata().is_ok()) {
-        let all: Vec<&str> =
-            files.iter().map(|(name, _)| *name).filter(|name| context.folder.join(name).symlink_metadata().is_ok()).collect();
-        return Err(Failure::negative(format!("{} exists already", there.display()))
-            .hint(format!("`disco init` never overwrites a file; choose another folder with --dir, or move away {}", all.join(", "))));
+        let all: Vec<&str> = files
+            .iter()
+            .map(|(name, _)| *name)
+            .filter(|name| context.folder.join(name).symlink_metadata().is_ok())
+            .collect();
+        return Err(Failure::negative(format!("{} exists already", there.display())).hint(
+            format!(
+                "`disco init` never overwrites a file; choose another folder with --dir, or move \
+                 away {}",
+                all.join(", ")
+            ),
+        ));
     }
     for ((_, text), path) in files.iter().zip(&paths) {
-        let write = || -> io::Result<()> { OpenOptions::new().write(true).create_new(true).open(path)?.write_all(text.as_bytes()) };
-        write().map_err(|e| Failure::error(format!("cannot write {}", path.display())).caused_by(&e))?;
+        let write = || -> io::Result<()> {
+            OpenOptions::new().write(true).create_new(true).open(path)?.write_all(text.as_bytes())
+        };
+        write().map_err(|e| {
+            Failure::error(format!("cannot write {}", path.display())).caused_by(&e)
+        })?;
     }
-    out.say(format!("wrote {} in {}", files.iter().map(|(name, _)| *name).collect::<Vec<_>>().join(", "), context.folder.display()));
+    out.say(format!(
+        "wrote {} in {}",
+        files.iter().map(|(name, _)| *name).collect::<Vec<_>>().join(", "),
+        context.folder.display()
+    ));
     out.say(format!("next: {next}"));
     Ok(Exit::Done)
 }
 
-/// The example for AWS has ARM machines, which cost least. A user who has no `discod` for them gets another instance type.
+/// The example for AWS has ARM machines, which cost least. A user who has no `discod` for them gets
+/// another instance type.
 fn for_own_programs(context: &Context, name: &str, text: &str) -> String {
     let option = |kind: &str| format!("instance_type: \"{kind}\"");
     match type_with_program(context) {

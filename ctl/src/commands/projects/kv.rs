@@ -32,10 +32,19 @@ pub async fn run(session: ClusterSession, command: KvCommand) -> Result<Exit, Fa
     }
 }
 
-async fn get(mut session: ClusterSession, key: String, raw: bool, stale: bool) -> Result<Exit, Failure> {
+async fn get(
+    mut session: ClusterSession,
+    key: String,
+    raw: bool,
+    stale: bool,
+) -> Result<Exit, Failure> {
     let what = format!("cannot read key `{key}`");
     let query = Query::KvGet(v1::KvGet { key: key.clone() });
-    let answer = session.client.look_up(stale, &session.project()?, query).await.map_err(|e| e.failure(what.as_str()))?;
+    let answer = session
+        .client
+        .look_up(stale, &session.project()?, query)
+        .await
+        .map_err(|e| e.failure(what.as_str()))?;
     let read_reply::Result::KvValue(found) = answer else { return Err(mismatched().failure(what)) };
     if session.out.json {
         session.out.document(&json::kv(&key, found.value.as_deref(), found.version))?;
@@ -53,18 +62,27 @@ async fn get(mut session: ClusterSession, key: String, raw: bool, stale: bool) -
     }
 }
 
-async fn set(mut session: ClusterSession, key: String, value: Option<String>) -> Result<Exit, Failure> {
+async fn set(
+    mut session: ClusterSession,
+    key: String,
+    value: Option<String>,
+) -> Result<Exit, Failure> {
     let value = match value {
         Some(value) => value.into_bytes(),
         None => from_stdin()?,
     };
     let change = Change::KvSet(v1::KvSet { key: key.clone(), value });
-    let reply = session.client.change(&session.project()?, change).await.map_err(|e| e.failure(format!("cannot set key `{key}`")))?;
+    let reply = session
+        .client
+        .change(&session.project()?, change)
+        .await
+        .map_err(|e| e.failure(format!("cannot set key `{key}`")))?;
     session.changed(&reply, format!("key {key} is set"))
 }
 
-/// Reads a value from standard input, up to one byte more than the size limit. With this extra byte, an oversized value is not silently
-/// truncated: the cluster refuses the value with an error that states the limit.
+/// Reads a value from standard input, up to one byte more than the size limit. With this extra
+/// byte, an oversized value is not silently truncated: the cluster refuses the value with an error
+/// that states the limit.
 fn from_stdin() -> Result<Vec<u8>, Failure> {
     let mut value = Vec::new();
     let most = limits::VALUE_BYTES_MAX as u64 + 1;
@@ -78,7 +96,11 @@ fn from_stdin() -> Result<Vec<u8>, Failure> {
 
 async fn delete(mut session: ClusterSession, key: String) -> Result<Exit, Failure> {
     let change = Change::KvDelete(v1::KvDelete { key: key.clone() });
-    let reply = session.client.change(&session.project()?, change).await.map_err(|e| e.failure(format!("cannot delete key `{key}`")))?;
+    let reply = session
+        .client
+        .change(&session.project()?, change)
+        .await
+        .map_err(|e| e.failure(format!("cannot delete key `{key}`")))?;
     if let Some(write_reply::Result::Existed(v1::Existed { existed: false })) = reply.result {
         return Err(Failure::negative(format!("there is no key `{key}`")));
     }
@@ -92,8 +114,11 @@ async fn list(mut session: ClusterSession, prefix: String, stale: bool) -> Resul
     loop {
         let after = entries.last().map(|e| e.key.clone()).unwrap_or_default();
         let query = Query::KvList(v1::KvList { prefix: prefix.clone(), after, limit: PAGE });
-        let answer = session.client.look_up(stale, &project, query).await.map_err(|e| e.failure(what))?;
-        let read_reply::Result::KvPage(page) = answer else { return Err(mismatched().failure(what)) };
+        let answer =
+            session.client.look_up(stale, &project, query).await.map_err(|e| e.failure(what))?;
+        let read_reply::Result::KvPage(page) = answer else {
+            return Err(mismatched().failure(what));
+        };
         let more = page.more && !page.entries.is_empty();
         entries.extend(page.entries);
         if !more || entries.len() > limits::KEYS_MAX {
@@ -101,7 +126,9 @@ async fn list(mut session: ClusterSession, prefix: String, stale: bool) -> Resul
         }
     }
     if session.out.json {
-        session.out.document(&entries.iter().map(|e| json::kv(&e.key, Some(&e.value), e.version)).collect())?;
+        session.out.document(
+            &entries.iter().map(|e| json::kv(&e.key, Some(&e.value), e.version)).collect(),
+        )?;
         return Ok(Exit::Done);
     }
     let mut table = Table::new(&["KEY", "VALUE"]);
@@ -114,22 +141,32 @@ async fn list(mut session: ClusterSession, prefix: String, stale: bool) -> Resul
 
 /// The beginning of a value, for the table.
 fn shown(value: &[u8]) -> String {
-    let Ok(text) = std::str::from_utf8(value) else { return format!("({} bytes, binary)", value.len()) };
+    let Ok(text) = std::str::from_utf8(value) else {
+        return format!("({} bytes, binary)", value.len());
+    };
     match text.char_indices().nth(SHOWN_MAX) {
         Some((end, _)) => format!("{}… ({} bytes)", &text[..end], value.len()),
         None => text.to_owned(),
     }
 }
 
-/// Prints the current value, and then the new value after each change, each on a line of its own. If the key does not exist, a message on
-/// stderr says so.
+/// Prints the current value, and then the new value after each change, each on a line of its own.
+/// If the key does not exist, a message on stderr says so.
 async fn watch(mut session: ClusterSession, key: String) -> Result<Exit, Failure> {
     let what = format!("cannot watch key `{key}`");
-    let mut watcher = Watcher::new(false, query(&session.project()?, Query::KvGet(v1::KvGet { key: key.clone() })));
+    let mut watcher = Watcher::new(
+        false,
+        query(&session.project()?, Query::KvGet(v1::KvGet { key: key.clone() })),
+    );
     let mut last: Option<v1::KvValue> = None;
     loop {
-        let answer = watcher.next(&mut session.client, session.out).await.map_err(|e| e.failure(what.as_str()))?;
-        let read_reply::Result::KvValue(found) = answer else { return Err(mismatched().failure(what)) };
+        let answer = watcher
+            .next(&mut session.client, session.out)
+            .await
+            .map_err(|e| e.failure(what.as_str()))?;
+        let read_reply::Result::KvValue(found) = answer else {
+            return Err(mismatched().failure(what));
+        };
         if last.as_ref() == Some(&found) {
             continue;
         }

@@ -19,12 +19,18 @@ use disco_model::projects::{plan_line::PlannedChange, project::ProjectName};
 use proto::{Spawner, v1};
 use std::{collections::BTreeSet, io::IsTerminal as _};
 
-/// In a plan, this sign marks a change that happens later rather than during `disco apply`, such as a change of a service's Unix user.
+/// In a plan, this sign marks a change that happens later rather than during `disco apply`, such as
+/// a change of a service's Unix user.
 pub const LATER: &str = "!";
 const NO_SCOPES: &str = "too_old";
 
-/// Shows what `disco apply` would change. If there is no cluster yet, shows what `disco bootstrap` would create.
-pub async fn before_or_after(global: &GlobalFlags, out: Out, spawner: &Spawner) -> Result<Exit, Failure> {
+/// Shows what `disco apply` would change. If there is no cluster yet, shows what `disco bootstrap`
+/// would create.
+pub async fn before_or_after(
+    global: &GlobalFlags,
+    out: Out,
+    spawner: &Spawner,
+) -> Result<Exit, Failure> {
     let context = Context::new(global)?;
     if context.socket.is_none() && context.cluster()?.is_none() && Script::is_there(&context) {
         return rehearsal::run(&context, out).await;
@@ -38,29 +44,53 @@ async fn run(mut session: ClusterSession) -> Result<Exit, Failure> {
     modules.warn(session.out);
     let mut reply = ask_for_all(&mut session.client, &project, &modules).await?;
     if !reply.local_files.is_empty() {
-        LocalFiles::pack(&session.context, session.out, &reply, &mut modules).await.map_err(Failure::into_no)?;
+        LocalFiles::pack(&session.context, session.out, &reply, &mut modules)
+            .await
+            .map_err(Failure::into_no)?;
         reply = ask_for_all(&mut session.client, &project, &modules).await?;
     }
     modules.check_protections(session.out, |service| !is_added(&reply.changes, service))?;
-    let sources = local_images::changed(&mut session.client, &session.context, session.out, &project, &modules, &reply).await;
+    let sources = local_images::changed(
+        &mut session.client,
+        &session.context,
+        session.out,
+        &project,
+        &modules,
+        &reply,
+    )
+    .await;
     reply.changes.extend(sources.map_err(Failure::into_no)?);
     warn(session.out, &reply);
     let price = provider::say_highest_price(&session.context, session.out, &reply);
     let v1::PlanReply { changes: all, open_ports, disks, .. } = reply;
-    let (later, mut changes): (Vec<_>, Vec<_>) = all.into_iter().partition(|change| change.sign == LATER);
-    changes.extend(provider::port_changes_or_warning(&session.context, session.out, open_ports.as_ref()));
+    let (later, mut changes): (Vec<_>, Vec<_>) =
+        all.into_iter().partition(|change| change.sign == LATER);
+    changes.extend(provider::port_changes_or_warning(
+        &session.context,
+        session.out,
+        open_ports.as_ref(),
+    ));
     changes.extend(provider::disk_change_or_warning(&session.context, session.out, disks));
     let drift = provider::drift_or_warning(&session.context, session.out);
     say_other_machines(&session.context, session.out).await;
     if session.out.json {
         let drift = drift.iter().map(|line| json::drift(line));
-        session
-            .out
-            .document(&changes.iter().chain(&later).chain(&price).chain(&reads(&modules)).map(json::planned).chain(drift).collect())?;
+        session.out.document(
+            &changes
+                .iter()
+                .chain(&later)
+                .chain(&price)
+                .chain(&reads(&modules))
+                .map(json::planned)
+                .chain(drift)
+                .collect(),
+        )?;
     } else {
         session.out.data(difference::lines(&changes, session.out.paint))?;
         say_reads(session.out, &modules);
-        later.iter().for_each(|change| session.out.say(format!("later: {} {}", plain(&change.subject), plain(&change.detail))));
+        later.iter().for_each(|change| {
+            session.out.say(format!("later: {} {}", plain(&change.subject), plain(&change.detail)))
+        });
         drift.iter().for_each(|line| session.out.say(format!("drift: {line}")));
     }
     if changes.is_empty() && drift.is_empty() {
@@ -77,32 +107,57 @@ async fn run(mut session: ClusterSession) -> Result<Exit, Failure> {
 ///
 /// # Errors
 /// The script fails, or no leader answers.
-pub async fn ask(client: &mut Client, project: &ProjectName, modules: &Modules) -> Result<v1::PlanReply, Failure> {
+pub async fn ask(
+    client: &mut Client,
+    project: &ProjectName,
+    modules: &Modules,
+) -> Result<v1::PlanReply, Failure> {
     let mut reply = ask_for_all(client, project, modules).await?;
     reply.changes.retain(|change| change.sign != LATER);
     Ok(reply)
 }
 
-/// Like [`ask`]. If an image needs a login that Docker has on this machine, offers to store that in the cluster. `--yes` does not answer
-/// this: a script may have a personal login, or one that ends in an hour.
-pub async fn ask_with_logins(client: &mut Client, out: Out, project: &ProjectName, modules: &Modules) -> Result<v1::PlanReply, Failure> {
+/// Like [`ask`]. If an image needs a login that Docker has on this machine, offers to store that in
+/// the cluster. `--yes` does not answer this: a script may have a personal login, or one that ends
+/// in an hour.
+pub async fn ask_with_logins(
+    client: &mut Client,
+    out: Out,
+    project: &ProjectName,
+    modules: &Modules,
+) -> Result<v1::PlanReply, Failure> {
     let mut offered = BTreeSet::from([String::new()]);
     loop {
         let mut reply = send(client, project, modules).await?;
         let registry = reply.registry_without_login.clone();
-        let login = offered.insert(registry.clone()).then(|| docker_logins::find(&registry)).flatten();
-        if let Some((login, (user, _))) = login.as_ref().and_then(|login| Some((login, login.split_once(':')?))) {
+        let login =
+            offered.insert(registry.clone()).then(|| docker_logins::find(&registry)).flatten();
+        if let Some((login, (user, _))) =
+            login.as_ref().and_then(|login| Some((login, login.split_once(':')?)))
+        {
             if !std::io::stdin().is_terminal() {
-                out.say(plain(&format!("on a terminal, `disco` offers to give the cluster your `docker login` as {user} at {registry}")));
+                out.say(plain(&format!(
+                    "on a terminal, `disco` offers to give the cluster your `docker login` as \
+                     {user} at {registry}"
+                )));
             } else if prompt::ask(
                 out,
                 false,
-                &format!("An image of {registry} cannot be read. Give the cluster your `docker login` as {user}?"),
+                &format!(
+                    "An image of {registry} cannot be read. Give the cluster your `docker login` \
+                     as {user}?"
+                ),
             )
             .await?
             {
-                let set = v1::SecretSet { name: format!("registry/{registry}"), value: login.clone().into_bytes() };
-                client.change(project, v1::project_write::Change::SecretSet(set)).await.map_err(|e| e.failure("cannot store the login"))?;
+                let set = v1::SecretSet {
+                    name: format!("registry/{registry}"),
+                    value: login.clone().into_bytes(),
+                };
+                client
+                    .change(project, v1::project_write::Change::SecretSet(set))
+                    .await
+                    .map_err(|e| e.failure("cannot store the login"))?;
                 continue;
             }
         }
@@ -112,11 +167,19 @@ pub async fn ask_with_logins(client: &mut Client, out: Out, project: &ProjectNam
 }
 
 /// Like [`ask`], but also returns the changes that happen later ([`LATER`]).
-async fn ask_for_all(client: &mut Client, project: &ProjectName, modules: &Modules) -> Result<v1::PlanReply, Failure> {
+async fn ask_for_all(
+    client: &mut Client,
+    project: &ProjectName,
+    modules: &Modules,
+) -> Result<v1::PlanReply, Failure> {
     checked(send(client, project, modules).await?, modules)
 }
 
-async fn send(client: &mut Client, project: &ProjectName, modules: &Modules) -> Result<v1::PlanReply, Failure> {
+async fn send(
+    client: &mut Client,
+    project: &ProjectName,
+    modules: &Modules,
+) -> Result<v1::PlanReply, Failure> {
     client.must_know(project).await.map_err(|e| e.failure("cannot plan").into_no())?;
     // Exit code 2 means "there are changes", so a failed plan must exit with 1.
     client.plan(modules.request(project)).await.map_err(|e| e.failure("cannot plan").into_no())
@@ -124,28 +187,48 @@ async fn send(client: &mut Client, project: &ProjectName, modules: &Modules) -> 
 
 fn checked(reply: v1::PlanReply, modules: &Modules) -> Result<v1::PlanReply, Failure> {
     if !modules.scope.only.is_empty() && !reply.knows_scopes {
-        let failure = Failure::negative("this cluster takes only all services at once").coded(ErrorCode::own(NO_SCOPES));
+        let failure = Failure::negative("this cluster takes only all services at once")
+            .coded(ErrorCode::own(NO_SCOPES));
         return Err(failure.hint("name none, or run `disco upgrade` and `disco upgrade --finish`"));
     }
     if reply.error.is_empty() {
-        let is_unknown = |name: &&String| !reply.chosen.keys().any(|full| ProjectName::of(full).short_name(full) == **name);
-        return modules.scope.only.iter().find(is_unknown).map_or(Ok(()), |name| Err(modules.no_service(name))).map(|()| reply);
+        let is_unknown = |name: &&String| {
+            !reply.chosen.keys().any(|full| ProjectName::of(full).short_name(full) == **name)
+        };
+        return modules
+            .scope
+            .only
+            .iter()
+            .find(is_unknown)
+            .map_or(Ok(()), |name| Err(modules.no_service(name)))
+            .map(|()| reply);
     }
     let failure = Failure::negative("the script failed").because(reply.error);
     // An earlier release does not know the options into which Compose files are turned.
     let is_older = modules.has_stacks && !reply.knows_compose;
-    Err(failure.hint(if is_older { "Compose files need the cluster on this release: run `disco upgrade`" } else { "nothing was changed" }))
+    Err(failure.hint(if is_older {
+        "Compose files need the cluster on this release: run `disco upgrade`"
+    } else {
+        "nothing was changed"
+    }))
 }
 
 /// Says if client.js asks for other machines than the cluster launches.
 async fn say_other_machines(context: &Context, out: Out) {
-    let Some(site) = provider::of_folder(context).ok().filter(|site| site.launches_machines() && Script::is_there(context)) else { return };
-    if let Some(Ok((options, intent))) = proto::with_timeout(rehearsal::SILENT_MAX, rehearsal::rehearse(context, None)).await
+    let Some(site) = provider::of_folder(context)
+        .ok()
+        .filter(|site| site.launches_machines() && Script::is_there(context))
+    else {
+        return;
+    };
+    if let Some(Ok((options, intent))) =
+        proto::with_timeout(rehearsal::SILENT_MAX, rehearsal::rehearse(context, None)).await
         && !intent.wish.is_null()
         && site.wants_other_machines(context, &options, &intent.wish)
     {
         out.say(format!(
-            "warning: client.js asks for other machines: `disco bootstrap` chooses them for new launches, and {}",
+            "warning: client.js asks for other machines: `disco bootstrap` chooses them for new \
+             launches, and {}",
             provider::REPLACE
         ));
     }
@@ -159,15 +242,22 @@ pub fn warn(out: Out, planned: &v1::PlanReply) {
 fn reads(modules: &Modules) -> Vec<v1::PlannedChange> {
     let variables: Vec<String> = modules.shell_variables.iter().cloned().collect();
     let shell = (!variables.is_empty()).then_some(PlannedChange::ShellRead { variables });
-    let files = modules.outside_files.iter().map(|path| PlannedChange::FileRead { path: path.display().to_string() });
+    let files = modules
+        .outside_files
+        .iter()
+        .map(|path| PlannedChange::FileRead { path: path.display().to_string() });
     shell.into_iter().chain(files).map(|read| proto::wire::to_proto::planned(&read)).collect()
 }
 
 pub fn say_reads(out: Out, modules: &Modules) {
-    reads(modules).iter().for_each(|read| out.say(format!("{}: {}", read.subject, plain(&read.detail))));
+    reads(modules)
+        .iter()
+        .for_each(|read| out.say(format!("{}: {}", read.subject, plain(&read.detail))));
 }
 
 /// Whether the plan adds this service.
 pub fn is_added(changes: &[v1::PlannedChange], service: &str) -> bool {
-    changes.iter().any(|change| change.sign == "+" && difference::service(change).as_deref() == Some(service))
+    changes
+        .iter()
+        .any(|change| change.sign == "+" && difference::service(change).as_deref() == Some(service))
 }

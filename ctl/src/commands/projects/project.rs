@@ -10,7 +10,9 @@ use crate::{
         text::plain,
     },
 };
-use disco_model::{base::spelling::nearest, projects::project::ProjectName, refusal::RefusalReason};
+use disco_model::{
+    base::spelling::nearest, projects::project::ProjectName, refusal::RefusalReason,
+};
 use proto::v1::{self, project_write::Change};
 
 pub async fn run(session: ClusterSession, command: ProjectCommand) -> Result<Exit, Failure> {
@@ -21,7 +23,8 @@ pub async fn run(session: ClusterSession, command: ProjectCommand) -> Result<Exi
 }
 
 async fn list(mut session: ClusterSession, stale: bool) -> Result<Exit, Failure> {
-    let status = session.client.status(stale).await.map_err(|e| e.failure("cannot list the projects"))?;
+    let status =
+        session.client.status(stale).await.map_err(|e| e.failure("cannot list the projects"))?;
     session.remember(&status).await;
     if session.out.json {
         session.out.document(&status.projects.iter().map(json::project).collect())?;
@@ -34,25 +37,48 @@ async fn list(mut session: ClusterSession, stale: bool) -> Result<Exit, Failure>
 async fn remove(mut session: ClusterSession, name: &str, yes: bool) -> Result<Exit, Failure> {
     let cannot = format!("cannot remove project `{}`", plain(name));
     let status = session.client.status(false).await.map_err(|e| e.failure(cannot.as_str()))?;
-    let Some(project) = ProjectName::parse(name).filter(|project| status.projects.iter().any(|known| known.name == project.name())) else {
+    let Some(project) = ProjectName::parse(name)
+        .filter(|project| status.projects.iter().any(|known| known.name == project.name()))
+    else {
         let failure = Failure::negative(format!("there is no project `{}`", plain(name)))
             .not_found(Some(RefusalReason::NoProject { project: name.into() }));
-        return Err(match nearest(name, status.projects.iter().map(|known| known.name.clone()).filter(|known| !known.is_empty())) {
-            Some(near) => failure.hint(format!("did you mean `{near}`?")),
-            None => failure.hint("`disco project ls` lists them"),
-        });
+        return Err(
+            match nearest(
+                name,
+                status
+                    .projects
+                    .iter()
+                    .map(|known| known.name.clone())
+                    .filter(|known| !known.is_empty()),
+            ) {
+                Some(near) => failure.hint(format!("did you mean `{near}`?")),
+                None => failure.hint("`disco project ls` lists them"),
+            },
+        );
     };
     if !project.is_first() {
-        for volume in status.volumes.iter().filter(|volume| volume.disk.is_some() && project.owns(&volume.name)) {
+        for volume in status
+            .volumes
+            .iter()
+            .filter(|volume| volume.disk.is_some() && project.owns(&volume.name))
+        {
             let name = &volume.name;
             let disk = volumes::place_of(volume, &status);
-            session.out.say(format!("volume {name} stays on {disk}, which costs money; `disco volume rm {name}` puts it into the trash"));
+            session.out.say(format!(
+                "volume {name} stays on {disk}, which costs money; `disco volume rm {name}` puts \
+                 it into the trash"
+            ));
         }
-        let question = format!("Remove project `{project}` ({})?", screen::contents(&status, &project));
+        let question =
+            format!("Remove project `{project}` ({})?", screen::contents(&status, &project));
         if !ask(session.out, yes, &question).await? {
             return Err(Failure::negative("nothing was removed"));
         }
     }
-    let reply = session.client.change(&project, Change::Remove(v1::ProjectRemove {})).await.map_err(|e| e.failure(cannot))?;
+    let reply = session
+        .client
+        .change(&project, Change::Remove(v1::ProjectRemove {}))
+        .await
+        .map_err(|e| e.failure(cannot))?;
     session.changed(&reply, format!("project {project} is removed; its tasks end"))
 }

@@ -1,4 +1,5 @@
-//! `disco secret set | rollback | ls | rm`: values like passwords, which the cluster gives only to the services that name them.
+//! `disco secret set | rollback | ls | rm`: values like passwords, which the cluster gives only to
+//! the services that name them.
 
 use crate::{
     args::table::SecretCommand,
@@ -27,14 +28,20 @@ use std::{
 };
 
 pub async fn run(session: ClusterSession, command: SecretCommand) -> Result<Exit, Failure> {
-    // Disable core dumps, because they would contain the values. The result can be ignored: a process is always allowed to lower its own
-    // limit.
+    // Disable core dumps, because they would contain the values. The result can be ignored: a
+    // process is always allowed to lower its own limit.
     let _ = set_soft_limit(Resource::Core, Some(0));
     match command {
         SecretCommand::Set { name, wait } => set(session, name, wait).await,
         SecretCommand::SetAll { env_file, wait } => set_all(session, &env_file, wait).await,
         SecretCommand::Rollback { names, wait } => {
-            change(session, Change::SecretsRollback(v1::SecretNames { names: names.clone() }), &names, wait).await
+            change(
+                session,
+                Change::SecretsRollback(v1::SecretNames { names: names.clone() }),
+                &names,
+                wait,
+            )
+            .await
         }
         SecretCommand::Ls { stale } => list(session, stale).await,
         SecretCommand::Rm(name) => remove(session, name).await,
@@ -48,13 +55,15 @@ async fn set(session: ClusterSession, name: String, wait: bool) -> Result<Exit, 
     } else {
         from_stdin()?
     };
-    change(session, Change::SecretSet(v1::SecretSet { name: name.clone(), value }), &[name], wait).await
+    change(session, Change::SecretSet(v1::SecretSet { name: name.clone(), value }), &[name], wait)
+        .await
 }
 
 async fn set_all(session: ClusterSession, path: &str, wait: bool) -> Result<Exit, Failure> {
     let cannot = || Failure::negative(format!("cannot read {path}"));
     let text = if path == "-" { io::read_to_string(stdin()) } else { fs::read_to_string(path) };
-    let mut values = read_env_file(&text.map_err(|e| cannot().caused_by(&e))?).map_err(|why| cannot().because(why))?;
+    let mut values = read_env_file(&text.map_err(|e| cannot().caused_by(&e))?)
+        .map_err(|why| cannot().because(why))?;
     for (name, _) in values.extract_if(.., |_, value| value.is_empty()) {
         session.out.say(format!("warning: {name} is left out, because it has no value"));
     }
@@ -62,12 +71,21 @@ async fn set_all(session: ClusterSession, path: &str, wait: bool) -> Result<Exit
         return Err(Failure::negative(format!("{path} has no line like NAME=VALUE")));
     }
     let names: Vec<String> = values.keys().cloned().collect();
-    let secrets = values.into_iter().map(|(name, value)| v1::SecretSet { name, value: value.into() }).collect();
+    let secrets = values
+        .into_iter()
+        .map(|(name, value)| v1::SecretSet { name, value: value.into() })
+        .collect();
     change(session, Change::SecretsSet(v1::SecretsSet { secrets }), &names, wait).await
 }
 
-/// Sends a change of these secrets, and waits until the services that use them run with the new values.
-async fn change(mut session: ClusterSession, change: Change, names: &[String], wait: bool) -> Result<Exit, Failure> {
+/// Sends a change of these secrets, and waits until the services that use them run with the new
+/// values.
+async fn change(
+    mut session: ClusterSession,
+    change: Change,
+    names: &[String],
+    wait: bool,
+) -> Result<Exit, Failure> {
     let project = session.project()?;
     let listed = names.join(", ");
     let (what, done) = if names.len() == 1 { ("secret", "is set") } else { ("secrets", "are set") };
@@ -76,32 +94,58 @@ async fn change(mut session: ClusterSession, change: Change, names: &[String], w
     let reply = session.client.change(&project, change).await.map_err(cannot)?;
     if wait && before.services.iter().any(|service| project.owns(&service.name)) {
         let secrets = read(&mut session, false).await?;
-        let users = secrets.iter().filter(|secret| names.contains(&secret.name)).flat_map(|secret| &secret.used_by);
+        let users = secrets
+            .iter()
+            .filter(|secret| names.contains(&secret.name))
+            .flat_map(|secret| &secret.used_by);
         let users: Vec<String> = users.map(|name| project.full_name(name)).collect();
-        let status = session.client.status(false).await.map_err(|e| e.failure("cannot read the cluster's progress"))?;
+        let status = session
+            .client
+            .status(false)
+            .await
+            .map_err(|e| e.failure("cannot read the cluster's progress"))?;
         let is_awaited = |now: &&v1::Service| {
-            let old = before.services.iter().find(|old| old.name == now.name).filter(|_| users.contains(&now.name));
+            let old = before
+                .services
+                .iter()
+                .find(|old| old.name == now.name)
+                .filter(|_| users.contains(&now.name));
             // A service that lacks another secret too is no fault of this one.
             old.is_some_and(|old| {
-                (old.version != now.version || now.roll != "done") && (old.unplaced.is_empty() || now.unplaced.is_empty())
+                (old.version != now.version || now.roll != "done")
+                    && (old.unplaced.is_empty() || now.unplaced.is_empty())
             })
         };
-        let mut awaited: Vec<String> = status.services.iter().filter(is_awaited).map(|service| service.name.clone()).collect();
+        let mut awaited: Vec<String> =
+            status.services.iter().filter(is_awaited).map(|service| service.name.clone()).collect();
         awaited.extend(rollout::restarted_with(&status, &awaited));
         let progress = Progress::new(session.out);
-        let hint = format!("if the previous value is not back yet, `disco secret rollback {}` brings it back", names.join(" "));
-        let status = rollout::until_rolled(&mut session.client, &awaited, |words| progress.line(words)).await.map_err(|e| e.hint(&hint))?;
+        let hint = format!(
+            "if the previous value is not back yet, `disco secret rollback {}` brings it back",
+            names.join(" ")
+        );
+        let status =
+            rollout::until_rolled(&mut session.client, &awaited, |words| progress.line(words))
+                .await
+                .map_err(|e| e.hint(&hint))?;
         // It may have gone back before the wait began.
-        if let Some(service) = status.services.iter().find(|service| awaited.contains(&service.name) && !service.roll_problem.is_empty()) {
-            return Err(Failure::negative(format!("service `{}` went back", service.name)).because(&service.roll_problem).hint(hint));
+        if let Some(service) = status
+            .services
+            .iter()
+            .find(|service| awaited.contains(&service.name) && !service.roll_problem.is_empty())
+        {
+            return Err(Failure::negative(format!("service `{}` went back", service.name))
+                .because(&service.roll_problem)
+                .hint(hint));
         }
     }
     session.changed(&reply, format!("{what} {listed} {done}"))
 }
 
-/// Reads a value from standard input, up to two bytes more than the size limit. One extra byte leaves room for a final newline, which is
-/// removed. The second extra byte prevents silent truncation: an oversized value stays too long, so the cluster refuses it with an error
-/// that states the limit.
+/// Reads a value from standard input, up to two bytes more than the size limit. One extra byte
+/// leaves room for a final newline, which is removed. The second extra byte prevents silent
+/// truncation: an oversized value stays too long, so the cluster refuses it with an error that
+/// states the limit.
 pub(in crate::commands) fn from_stdin() -> Result<Vec<u8>, Failure> {
     let mut value = Vec::new();
     let read = stdin().lock().take(SECRET_BYTES_MAX as u64 + 2).read_to_end(&mut value);
@@ -116,8 +160,14 @@ pub(in crate::commands) fn from_stdin() -> Result<Vec<u8>, Failure> {
 async fn read(session: &mut ClusterSession, stale: bool) -> Result<Vec<v1::SecretInfo>, Failure> {
     let what = "cannot list the secrets";
     let project = session.project()?;
-    let answer = session.client.look_up(stale, &project, Query::Secrets(v1::SecretList {})).await.map_err(|e| e.failure(what))?;
-    let read_reply::Result::Secrets(v1::Secrets { secrets }) = answer else { return Err(mismatched().failure(what)) };
+    let answer = session
+        .client
+        .look_up(stale, &project, Query::Secrets(v1::SecretList {}))
+        .await
+        .map_err(|e| e.failure(what))?;
+    let read_reply::Result::Secrets(v1::Secrets { secrets }) = answer else {
+        return Err(mismatched().failure(what));
+    };
     Ok(secrets)
 }
 
@@ -129,7 +179,11 @@ async fn list(mut session: ClusterSession, stale: bool) -> Result<Exit, Failure>
     }
     let mut table = Table::new(&["SECRET", "SET", "USED BY"]);
     for secret in &secrets {
-        table.row(&[&secret.name, &format!("{} ago", age(now_ms(), secret.changed_ms)), &secret.used_by.join(" ")]);
+        table.row(&[
+            &secret.name,
+            &format!("{} ago", age(now_ms(), secret.changed_ms)),
+            &secret.used_by.join(" "),
+        ]);
     }
     session.out.data(table.render(|h| session.out.paint.dim(h), |_, cell| cell.to_owned()))?;
     Ok(Exit::Done)
@@ -138,9 +192,15 @@ async fn list(mut session: ClusterSession, stale: bool) -> Result<Exit, Failure>
 async fn remove(mut session: ClusterSession, name: String) -> Result<Exit, Failure> {
     let change = Change::SecretRemove(v1::SecretRemove { name: name.clone() });
     let project = session.project()?;
-    let reply = session.client.change(&project, change).await.map_err(|e| e.failure(format!("cannot remove secret `{name}`")))?;
+    let reply = session
+        .client
+        .change(&project, change)
+        .await
+        .map_err(|e| e.failure(format!("cannot remove secret `{name}`")))?;
     if let Some(write_reply::Result::Existed(v1::Existed { existed: false })) = reply.result {
-        return Err(Failure::negative(format!("there is no secret `{name}`")).not_found(None).hint("`disco secret ls` lists them"));
+        return Err(Failure::negative(format!("there is no secret `{name}`"))
+            .not_found(None)
+            .hint("`disco secret ls` lists them"));
     }
     session.changed(&reply, format!("secret {name} is removed"))
 }

@@ -1,7 +1,9 @@
-//! `disco cp FROM TO`: copies a file or a folder to or from a task's environment (for example, its container).
+//! `disco cp FROM TO`: copies a file or a folder to or from a task's environment (for example, its
+//! container).
 //!
-//! `tar` packs the data on one side and unpacks it on the other, so both sides need `tar`. On the task's side, `tar` runs with the rights
-//! of the task. As in `exec`, whatever may block runs on another thread.
+//! `tar` packs the data on one side and unpacks it on the other, so both sides need `tar`. On the
+//! task's side, `tar` runs with the rights of the task. As in `exec`, whatever may block runs on
+//! another thread.
 
 use super::exec::send_all;
 use crate::{
@@ -25,10 +27,11 @@ const AHEAD: usize = 4;
 /// How much of an archive may wait for the program that unpacks it.
 const WAITING_BYTES: usize = 256 * 1024;
 
-/// A shell script that extracts the entry `$2` from the archive on standard input. If `$1` is a folder, the entry goes into that folder.
-/// Otherwise it is saved under the name `$1`.
+/// A shell script that extracts the entry `$2` from the archive on standard input. If `$1` is a
+/// folder, the entry goes into that folder. Otherwise it is saved under the name `$1`.
 ///
-/// The script first unpacks the archive into an empty folder, because a hostile sender could add files that were not requested.
+/// The script first unpacks the archive into an empty folder, because a hostile sender could add
+/// files that were not requested.
 const UNPACK: &str = r#"set -eu
 if [ "$2" = . ]; then mkdir -p "$1"; exec tar -xf - --no-same-owner --no-same-permissions -C "$1"; fi
 if [ -d "$1" ]; then folder=$1 to=$1/$2; else folder=$(dirname "$1") to=$1; fi
@@ -54,7 +57,9 @@ impl CopyOperand {
     /// A text that begins with `.` or `/` is always a path on this machine.
     fn parse(text: &str) -> CopyOperand {
         match text.split_once(':') {
-            Some((task, path)) if !task.is_empty() && !task.starts_with(['.', '/']) && !path.is_empty() => {
+            Some((task, path))
+                if !task.is_empty() && !task.starts_with(['.', '/']) && !path.is_empty() =>
+            {
                 CopyOperand::Beside { task: task.into(), path: path.into() }
             }
             _ => CopyOperand::Here(text.into()),
@@ -66,14 +71,28 @@ pub async fn run(session: ClusterSession, from: &str, to: &str) -> Result<Exit, 
     copy(session, (from, to), (CopyOperand::parse(from), CopyOperand::parse(to))).await
 }
 
-pub async fn into_task(session: ClusterSession, file: &Path, task: &str, path: &Path) -> Result<Exit, Failure> {
-    let places = (CopyOperand::Here(file.into()), CopyOperand::Beside { task: task.into(), path: path.into() });
+pub async fn into_task(
+    session: ClusterSession,
+    file: &Path,
+    task: &str,
+    path: &Path,
+) -> Result<Exit, Failure> {
+    let places = (
+        CopyOperand::Here(file.into()),
+        CopyOperand::Beside { task: task.into(), path: path.into() },
+    );
     copy(session, (&file.to_string_lossy(), task), places).await
 }
 
-async fn copy(mut session: ClusterSession, (from, to): (&str, &str), places: (CopyOperand, CopyOperand)) -> Result<Exit, Failure> {
+async fn copy(
+    mut session: ClusterSession,
+    (from, to): (&str, &str),
+    places: (CopyOperand, CopyOperand),
+) -> Result<Exit, Failure> {
     let cannot = format!("cannot copy `{from}` to `{to}`");
-    let start = |task: String, command: Vec<String>| Input::Start(v1::ExecStart { task, command, ..Default::default() });
+    let start = |task: String, command: Vec<String>| {
+        Input::Start(v1::ExecStart { task, command, ..Default::default() })
+    };
     let meter = ProgressBar::default();
     let label = format!("copying {from}");
     let failed = |error: ProgramError| Failure::negative(cannot.as_str()).because(error);
@@ -81,10 +100,15 @@ async fn copy(mut session: ClusterSession, (from, to): (&str, &str), places: (Co
         (CopyOperand::Here(file), CopyOperand::Beside { task, path }) => {
             let (folder, name) = parts(&file).map_err(|why| failed(why.into()))?;
             let packed = pack(&folder, &name);
-            let local = spawn("tar", &packed[1..], Stdio::null(), Stdio::piped()).map_err(failed)?;
+            let local =
+                spawn("tar", &packed[1..], Stdio::null(), Stdio::piped()).map_err(failed)?;
             let start = start(session.service_name(&task).await?, unpack(&path, &name));
             let (input, inputs) = async_channel::bounded(AHEAD);
-            let outputs = session.client.exec(start, inputs).await.map_err(|error| error.failure(cannot.as_str()))?;
+            let outputs = session
+                .client
+                .exec(start, inputs)
+                .await
+                .map_err(|error| error.failure(cannot.as_str()))?;
             // The request stays open until `input` is dropped.
             let to = input.clone();
             let received = async {
@@ -99,33 +123,42 @@ async fn copy(mut session: ClusterSession, (from, to): (&str, &str), places: (Co
         (CopyOperand::Beside { task, path }, CopyOperand::Here(file)) => {
             let (folder, name) = parts(&path).map_err(|why| failed(why.into()))?;
             let unpacked = unpack(&file, &name);
-            let mut local = spawn(&unpacked[0], &unpacked[1..], Stdio::piped(), Stdio::null()).map_err(failed)?;
+            let mut local = spawn(&unpacked[0], &unpacked[1..], Stdio::piped(), Stdio::null())
+                .map_err(failed)?;
             // The request stays open until `_input` is dropped.
             let (_input, inputs) = async_channel::bounded(AHEAD);
             let start = start(session.service_name(&task).await?, pack(&folder, &name));
             let outputs = session.client.exec(start, inputs).await;
             let outputs = outputs.map_err(|error| error.failure(cannot.as_str()))?;
-            let archive = local.stdin.take().map(|input| Unblock::with_capacity(WAITING_BYTES, input));
+            let archive =
+                local.stdin.take().map(|input| Unblock::with_capacity(WAITING_BYTES, input));
             let received = meter.during(&label, receive(outputs, archive)).await;
             received.map_err(ProgramError::Other).and(end(&mut local)).map_err(failed)?;
         }
         (CopyOperand::Here(_), CopyOperand::Here(_)) => {
-            return Err(Failure::error("neither side is a task").hint("write one of them as web.3:/srv/file"));
+            return Err(Failure::error("neither side is a task")
+                .hint("write one of them as web.3:/srv/file"));
         }
         (CopyOperand::Beside { .. }, CopyOperand::Beside { .. }) => {
-            return Err(Failure::error("both sides are tasks").hint("copy it to this machine first"));
+            return Err(
+                Failure::error("both sides are tasks").hint("copy it to this machine first")
+            );
         }
     }
     Ok(Exit::Done)
 }
 
-/// Splits a path into its parent folder and its last component. `folder/.` means the content of the folder.
+/// Splits a path into its parent folder and its last component. `folder/.` means the content of the
+/// folder.
 fn parts(path: &Path) -> Result<(String, String), String> {
     if path.to_string_lossy().ends_with("/.") {
         return Ok((path.to_string_lossy().into_owned(), ".".into()));
     }
-    let name = path.file_name().ok_or_else(|| format!("{} does not end with the name of a file or folder", path.display()))?;
-    let folder = path.parent().filter(|folder| !folder.as_os_str().is_empty()).unwrap_or(Path::new("."));
+    let name = path.file_name().ok_or_else(|| {
+        format!("{} does not end with the name of a file or folder", path.display())
+    })?;
+    let folder =
+        path.parent().filter(|folder| !folder.as_os_str().is_empty()).unwrap_or(Path::new("."));
     Ok((folder.to_string_lossy().into_owned(), name.to_string_lossy().into_owned()))
 }
 
@@ -137,7 +170,12 @@ fn unpack(at: &Path, name: &str) -> Vec<String> {
     ["/bin/sh", "-c", UNPACK, "sh", &at.to_string_lossy(), name].map(str::to_owned).into()
 }
 
-fn spawn(program: &str, arguments: &[String], input: Stdio, output: Stdio) -> Result<Child, ProgramError> {
+fn spawn(
+    program: &str,
+    arguments: &[String],
+    input: Stdio,
+    output: Stdio,
+) -> Result<Child, ProgramError> {
     Command::new(program)
         .args(arguments)
         .stdin(input)
@@ -166,9 +204,14 @@ fn end(local: &mut Child) -> Result<(), ProgramError> {
 }
 
 /// Receives output from the program in the task's environment until that program exits.
-async fn receive(mut outputs: tonic::Streaming<v1::ExecOutput>, mut archive: Option<Unblock<ChildStdin>>) -> Result<(), String> {
+async fn receive(
+    mut outputs: tonic::Streaming<v1::ExecOutput>,
+    mut archive: Option<Unblock<ChildStdin>>,
+) -> Result<(), String> {
     let unwritten = |_| "`tar` on this machine has stopped reading the archive".to_owned();
-    while let Some(v1::ExecOutput { output: Some(output) }) = outputs.message().await.map_err(|status| status.message().to_owned())? {
+    while let Some(v1::ExecOutput { output: Some(output) }) =
+        outputs.message().await.map_err(|status| status.message().to_owned())?
+    {
         match output {
             Output::Out(data) => {
                 if let Some(archive) = &mut archive {
@@ -182,8 +225,14 @@ async fn receive(mut outputs: tonic::Streaming<v1::ExecOutput>, mut archive: Opt
                 }
                 return Ok(());
             }
-            Output::ExitCode(code) => return Err(format!("`tar` in the task's environment ended with exit code {code}")),
-            Output::ExitSignal(signal) => return Err(format!("`tar` in the task's environment was ended by signal {signal}")),
+            Output::ExitCode(code) => {
+                return Err(format!("`tar` in the task's environment ended with exit code {code}"));
+            }
+            Output::ExitSignal(signal) => {
+                return Err(format!(
+                    "`tar` in the task's environment was ended by signal {signal}"
+                ));
+            }
         }
     }
     Err("`tar` in the task's environment ended with an unknown exit code".into())
@@ -195,7 +244,8 @@ mod tests {
 
     #[test]
     fn a_path_of_a_task_begins_with_the_tasks_name() {
-        let beside = |task: &str, path: &str| CopyOperand::Beside { task: task.into(), path: path.into() };
+        let beside =
+            |task: &str, path: &str| CopyOperand::Beside { task: task.into(), path: path.into() };
         assert_eq!(CopyOperand::parse("web.3:/srv/file"), beside("web.3", "/srv/file"));
         assert_eq!(CopyOperand::parse("blog/web:notes"), beside("blog/web", "notes"));
         for here in ["file", "./a:b", "/a:b", "../x", ":x", "a:"] {

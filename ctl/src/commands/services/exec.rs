@@ -1,10 +1,10 @@
 //! `disco exec TASK [COMMAND…]`: runs a program in the environment of a task, on the task's node.
 //!
-//! If `disco` runs in a terminal, the program gets a terminal of the same size. Otherwise it gets pipes, so that data goes through
-//! unchanged.
+//! If `disco` runs in a terminal, the program gets a terminal of the same size. Otherwise it gets
+//! pipes, so that data goes through unchanged.
 //!
-//! Other threads read the input and write the output. If a slow reader blocked the main thread, the connection would not answer pings, and
-//! the node would close it.
+//! Other threads read the input and write the output. If a slow reader blocked the main thread, the
+//! connection would not answer pings, and the node would close it.
 
 use crate::{
     cluster::client::CallError,
@@ -47,8 +47,9 @@ pub async fn run(
     attach(session, task, command, terminal, user, &what).await
 }
 
-/// Runs a program in the environment of a task, and connects it with this process. `terminal`: the program gets a terminal if `disco`
-/// itself runs in a terminal. `what`: the first line of an error message.
+/// Runs a program in the environment of a task, and connects it with this process. `terminal`: the
+/// program gets a terminal if `disco` itself runs in a terminal. `what`: the first line of an error
+/// message.
 pub async fn attach(
     mut session: ClusterSession,
     task: String,
@@ -68,7 +69,9 @@ pub async fn attach(
     };
     let mut outputs = session.client.exec(start, inputs).await.map_err(|error| match error {
         CallError::Refused { code: Code::InvalidArgument, .. } if has_user => {
-            Failure::negative(what).because("a node's release is too old for `--user`").hint("`disco upgrade` replaces it")
+            Failure::negative(what)
+                .because("a node's release is too old for `--user`")
+                .hint("`disco upgrade` replaces it")
         }
         error => error.failure(what),
     })?;
@@ -79,10 +82,14 @@ pub async fn attach(
     let typed = input.clone();
     // This thread cannot be ended while it waits for input. It ends with the process.
     let (failed, failure) = async_channel::bounded(1);
-    std::thread::spawn(move || send_all(stdin().lock(), &typed).map_err(|error| failed.try_send(error)).is_ok());
+    std::thread::spawn(move || {
+        send_all(stdin().lock(), &typed).map_err(|error| failed.try_send(error)).is_ok()
+    });
     let unreadable = async {
         match failure.recv().await {
-            Ok(error) => Err(Failure::error("cannot read the program's input").because(error.to_string())),
+            Ok(error) => {
+                Err(Failure::error("cannot read the program's input").because(error.to_string()))
+            }
             Err(_) => std::future::pending().await,
         }
     };
@@ -95,8 +102,14 @@ pub async fn attach(
                         return Ok(exit);
                     }
                 }
-                Ok(_) => return Err(Failure::negative("the program ended with an unknown exit code")),
-                Err(status) => return Err(Failure::negative("lost the connection to the program").because_of(&status)),
+                Ok(_) => {
+                    return Err(Failure::negative("the program ended with an unknown exit code"));
+                }
+                Err(status) => {
+                    return Err(
+                        Failure::negative("lost the connection to the program").because_of(&status)
+                    );
+                }
             }
         }
     };
@@ -109,12 +122,21 @@ pub async fn attach(
 ///
 /// # Errors
 /// It cannot run, or has failed.
-pub async fn without_input(mut session: ClusterSession, task: &str, command: Vec<String>) -> Result<(), Failure> {
+pub async fn without_input(
+    mut session: ClusterSession,
+    task: &str,
+    command: Vec<String>,
+) -> Result<(), Failure> {
     let what = format!("`{}` has failed in {task}", command.join(" "));
-    let start = v1::ExecStart { task: session.service_name(task).await?, command, ..Default::default() };
+    let start =
+        v1::ExecStart { task: session.service_name(task).await?, command, ..Default::default() };
     let (input, inputs) = async_channel::bounded(1);
     let _ = input.try_send(Input::End(v1::Done {}));
-    let mut outputs = session.client.exec(Input::Start(start), inputs).await.map_err(|error| error.failure(what.as_str()))?;
+    let mut outputs = session
+        .client
+        .exec(Input::Start(start), inputs)
+        .await
+        .map_err(|error| error.failure(what.as_str()))?;
     while let Ok(Some(v1::ExecOutput { output: Some(output) })) = outputs.message().await {
         match print(output)? {
             Some(Exit::Program(0)) => return Ok(()),
@@ -125,7 +147,8 @@ pub async fn without_input(mut session: ClusterSession, task: &str, command: Vec
     Err(Failure::negative(what))
 }
 
-/// Prints the output in this message. If the message reports the end of the program, returns the exit status instead.
+/// Prints the output in this message. If the message reports the end of the program, returns the
+/// exit status instead.
 fn print(output: Output) -> Result<Option<Exit>, Failure> {
     let printed = match output {
         Output::Out(data) => stdout().write_all(&data).and_then(|()| stdout().flush()),
@@ -133,36 +156,45 @@ fn print(output: Output) -> Result<Option<Exit>, Failure> {
         Output::ExitCode(code) => return Ok(Some(Exit::Program(code as u8))),
         Output::ExitSignal(signal) => return Ok(Some(Exit::Program((SIGNAL_CODE + signal) as u8))),
     };
-    printed.map(|()| None).map_err(|error| Failure::error("cannot write the program's output").because(error.to_string()))
+    printed.map(|()| None).map_err(|error| {
+        Failure::error("cannot write the program's output").because(error.to_string())
+    })
 }
 
 /// Sends all of `from` as a program's input. Blocks the calling thread.
 ///
 /// # Errors
-/// `from` cannot be read. The input is not ended then, so that the program cannot take a part for the whole.
+/// `from` cannot be read. The input is not ended then, so that the program cannot take a part for
+/// the whole.
 pub fn send_all(mut from: impl Read, to: &Sender<Input>) -> io::Result<()> {
     let mut piece = vec![0; PIECE];
     loop {
         let input = match from.read(&mut piece) {
             Ok(0) => Input::End(v1::Done {}),
             Ok(bytes) => Input::Data(piece[..bytes].to_vec()),
-            Err(error) if matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::Interrupted) => {
+            Err(error)
+                if matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::Interrupted) =>
+            {
                 std::thread::sleep(READ_AGAIN);
                 continue;
             }
             Err(error) => return Err(error),
         };
         let is_end = matches!(input, Input::End(_));
-        // The channel closes when the program has ended. Its exit code then says whether it has read enough.
+        // The channel closes when the program has ended. Its exit code then says whether it has
+        // read enough.
         if to.send_blocking(input).is_err() || is_end {
             return Ok(());
         }
     }
 }
 
-/// Tells the program when the size of the terminal changes. This function never returns, which keeps the request open after the input has
-/// ended.
-async fn follow_size(to: Sender<Input>, mut known: Option<v1::TerminalSize>) -> Result<Exit, Failure> {
+/// Tells the program when the size of the terminal changes. This function never returns, which
+/// keeps the request open after the input has ended.
+async fn follow_size(
+    to: Sender<Input>,
+    mut known: Option<v1::TerminalSize>,
+) -> Result<Exit, Failure> {
     loop {
         async_io::Timer::after(RESIZE_LOOK).await;
         let now = raw::size().map(size);

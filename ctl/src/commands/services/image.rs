@@ -23,10 +23,18 @@ pub async fn run(session: ClusterSession, command: ImageCommand) -> Result<Exit,
     }
 }
 
-async fn push(mut session: ClusterSession, name: &str, file: Option<&str>) -> Result<Exit, Failure> {
+async fn push(
+    mut session: ClusterSession,
+    name: &str,
+    file: Option<&str>,
+) -> Result<Exit, Failure> {
     let archive = Archive::open(name, file).await?;
     let pushed = archive.send(&mut session.client, session.out, name).await?;
-    let short = pushed.digest.strip_prefix("sha256:").and_then(|digits| digits.get(..12)).unwrap_or_default();
+    let short = pushed
+        .digest
+        .strip_prefix("sha256:")
+        .and_then(|digits| digits.get(..12))
+        .unwrap_or_default();
     if session.out.json {
         let v1::ImagePushed { name, digest, bytes, managers, missing, index } = pushed;
         let document = serde_json::json!({
@@ -39,7 +47,11 @@ async fn push(mut session: ClusterSession, name: &str, file: Option<&str>) -> Re
         1 => format!("1 manager: {}", pushed.managers[0]),
         count => format!("{count} managers: {}", pushed.managers.join(", ")),
     };
-    session.out.say(format!("image {} ({short}, {}) is on {managers}", pushed.name, size(pushed.bytes)));
+    session.out.say(format!(
+        "image {} ({short}, {}) is on {managers}",
+        pushed.name,
+        size(pushed.bytes)
+    ));
     for why in &pushed.missing {
         session.out.say(format!("warning: {why}; this manager gets the image later by itself"));
     }
@@ -47,7 +59,8 @@ async fn push(mut session: ClusterSession, name: &str, file: Option<&str>) -> Re
 }
 
 async fn list(mut session: ClusterSession, stale: bool) -> Result<Exit, Failure> {
-    let status = session.client.status(stale).await.map_err(|e| e.failure("cannot list the images"))?;
+    let status =
+        session.client.status(stale).await.map_err(|e| e.failure("cannot list the images"))?;
     session.remember(&status).await;
     if session.out.json {
         session.out.document(&status.images.iter().map(json::image).collect())?;
@@ -55,7 +68,11 @@ async fn list(mut session: ClusterSession, stale: bool) -> Result<Exit, Failure>
     }
     let mut table = Table::new(&["IMAGE", "DIGEST", "SIZE", "PUSHED", "USED BY"]);
     for image in &status.images {
-        let digest = image.digest.strip_prefix("sha256:").and_then(|digits| digits.get(..12)).unwrap_or_default();
+        let digest = image
+            .digest
+            .strip_prefix("sha256:")
+            .and_then(|digits| digits.get(..12))
+            .unwrap_or_default();
         let pushed = format!("{} ago", age(now_ms(), image.pushed_ms));
         table.row(&[&image.name, digest, &size(image.bytes), &pushed, &image.used_by.join(" ")]);
     }
@@ -66,9 +83,14 @@ async fn list(mut session: ClusterSession, stale: bool) -> Result<Exit, Failure>
 async fn remove(mut session: ClusterSession, name: &str) -> Result<Exit, Failure> {
     let name = full_name(name);
     let op = write_request::Op::ImageRemove(v1::ImageRemove { name: name.clone() });
-    let reply = session.client.write(op).await.map_err(|e| e.failure(format!("cannot remove image `{name}`")))?;
+    let reply = session
+        .client
+        .write(op)
+        .await
+        .map_err(|e| e.failure(format!("cannot remove image `{name}`")))?;
     if let Some(write_reply::Result::Existed(v1::Existed { existed: false })) = reply.result {
-        return Err(Failure::negative(format!("there is no image `{name}`")).hint("`disco image ls` lists them"));
+        return Err(Failure::negative(format!("there is no image `{name}`"))
+            .hint("`disco image ls` lists them"));
     }
     session.changed(&reply, format!("image {name} is removed"))
 }

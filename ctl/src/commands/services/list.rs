@@ -1,4 +1,5 @@
-//! `disco list`: the tasks of all projects beside Docker's containers, with their nodes, ports and links.
+//! `disco list`: the tasks of all projects beside Docker's containers, with their nodes, ports and
+//! links.
 
 use crate::{
     cluster::docker,
@@ -20,30 +21,59 @@ struct Row<'a> {
     services: Vec<&'a v1::Service>,
 }
 
-pub async fn run(mut session: ClusterSession, name: Option<&str>, stale: bool) -> Result<Exit, Failure> {
-    let status = session.client.status(stale).await.map_err(|error| error.failure("cannot list the tasks"))?;
+pub async fn run(
+    mut session: ClusterSession,
+    name: Option<&str>,
+    stale: bool,
+) -> Result<Exit, Failure> {
+    let status = session
+        .client
+        .status(stale)
+        .await
+        .map_err(|error| error.failure("cannot list the tasks"))?;
     session.remember(&status).await;
     let containers = docker::containers(&mut session.client, &status).await?;
     containers.gaps.iter().for_each(|gap| session.out.say(format!("warning: {}", plain(gap))));
     let mut rows = Vec::new();
     for service in &status.services {
-        rows.extend(service.tasks.iter().filter(|task| task.wanted).map(|task| of_task(&status, service, task)));
+        rows.extend(
+            service
+                .tasks
+                .iter()
+                .filter(|task| task.wanted)
+                .map(|task| of_task(&status, service, task)),
+        );
     }
     for (node, what) in containers.all {
-        let services = status.services.iter().filter(|service| docker::stands_for(service, node, &what)).collect();
+        let services = status
+            .services
+            .iter()
+            .filter(|service| docker::stands_for(service, node, &what))
+            .collect();
         rows.push(Row { what, node: &node.name, services });
     }
     if let Some(name) = name {
         let full = session.service_name(name).await?;
-        rows.retain(|row| row.what.name == name || row.what.name == full || row.services.iter().any(|service| service.name == full));
+        rows.retain(|row| {
+            row.what.name == name
+                || row.what.name == full
+                || row.services.iter().any(|service| service.name == full)
+        });
         if rows.is_empty() {
-            return Err(Failure::negative(format!("there is no task or container `{}`", plain(name))).hint("`disco list` shows all"));
+            return Err(Failure::negative(format!(
+                "there is no task or container `{}`",
+                plain(name)
+            ))
+            .hint("`disco list` shows all"));
         }
     }
     if session.out.json {
         session.out.document(&rows.iter().map(|row| row.to_json(&status)).collect())?;
     } else {
-        session.out.data(table(&rows, &status).render(|heading| session.out.paint.dim(heading), |_, cell| cell.to_owned()))?;
+        session.out.data(
+            table(&rows, &status)
+                .render(|heading| session.out.paint.dim(heading), |_, cell| cell.to_owned()),
+        )?;
     }
     Ok(if containers.gaps.is_empty() { Exit::Done } else { Exit::No })
 }
@@ -52,9 +82,18 @@ fn of_task<'a>(status: &'a v1::Status, service: &'a v1::Service, task: &'a v1::T
     let node = status.nodes.iter().find(|node| node.id == task.node);
     let mut ports = service.ports.clone();
     let listening = service.network.iter().flat_map(|network| &network.listening);
-    let undeclared = listening.filter(|port| service.ports.iter().all(|declared| declared.port != **port));
-    ports.extend(undeclared.map(|port| v1::ContainerPort { port: *port, published: None, protocol: "tcp".into() }));
-    let state = node.map(|node| &node.state).filter(|state| *state == "lost").unwrap_or(&task.state).clone();
+    let undeclared =
+        listening.filter(|port| service.ports.iter().all(|declared| declared.port != **port));
+    ports.extend(undeclared.map(|port| v1::ContainerPort {
+        port: *port,
+        published: None,
+        protocol: "tcp".into(),
+    }));
+    let state = node
+        .map(|node| &node.state)
+        .filter(|state| *state == "lost")
+        .unwrap_or(&task.state)
+        .clone();
     let name = task.id.clone();
     let image = service.image_name.clone();
     let ip = task.ip.clone();
@@ -72,13 +111,16 @@ impl Row<'_> {
     }
 
     fn linked_from<'a>(&self, status: &'a v1::Status) -> BTreeSet<&'a str> {
-        let calls = |other: &&v1::Service| targets(other).any(|target| self.services.iter().any(|service| service.name == target));
+        let calls = |other: &&v1::Service| {
+            targets(other).any(|target| self.services.iter().any(|service| service.name == target))
+        };
         status.services.iter().filter(calls).map(|other| other.name.as_str()).collect()
     }
 
     fn to_json(&self, status: &v1::Status) -> Value {
         let v1::DockerContainer { name, id, image, state, ip, ports } = &self.what;
-        let [id, image, ip] = [id, image, ip].map(|text| Some(text).filter(|text| !text.is_empty()));
+        let [id, image, ip] =
+            [id, image, ip].map(|text| Some(text).filter(|text| !text.is_empty()));
         let ports = ports.iter().map(|port| json!({ "port": port.port, "published": port.published, "protocol": port.protocol }));
         json!({
             "name": name, "node": self.node, "docker_id": id, "image": image, "state": state, "ip": ip, "ports": Value::from_iter(ports),
@@ -95,11 +137,17 @@ fn table(rows: &[Row], status: &v1::Status) -> Table {
     };
     let mut table = Table::new(&["NAME", "NODE", "DOCKER ID", "STATE", "PORTS", "LINKS"]);
     for row in rows {
-        let links = [("to", row.links_to()), ("from", row.linked_from(status))].into_iter().filter(|(_, names)| !names.is_empty());
-        let links = Vec::from_iter(links.map(|(way, names)| format!("{way} {}", Vec::from_iter(names).join(", ")))).join("; ");
+        let links = [("to", row.links_to()), ("from", row.linked_from(status))]
+            .into_iter()
+            .filter(|(_, names)| !names.is_empty());
+        let links = Vec::from_iter(
+            links.map(|(way, names)| format!("{way} {}", Vec::from_iter(names).join(", "))),
+        )
+        .join("; ");
         let id = String::from_iter(row.what.id.chars().take(12));
         let ports = Vec::from_iter(row.what.ports.iter().map(port)).join(", ");
-        let cells = [row.what.name.as_str(), row.node, &id, &row.what.state, &ports, &links].map(plain);
+        let cells =
+            [row.what.name.as_str(), row.node, &id, &row.what.state, &ports, &links].map(plain);
         table.row(&cells.each_ref().map(|cell| if cell.is_empty() { "-" } else { cell.as_str() }));
     }
     table

@@ -1,11 +1,13 @@
-//! `disco logs SERVICE`: prints the output of the service's tasks from all nodes, in chronological order. With `--requests`, it prints the
-//! requests that visitors send to the service.
+//! `disco logs SERVICE`: prints the output of the service's tasks from all nodes, in chronological
+//! order. With `--requests`, it prints the requests that visitors send to the service.
 //!
-//! `disco` asks one node, and that node merges the lines of all nodes. With `-f`, the command keeps running even if a node fails. It then
-//! requests the last few seconds again, and skips the lines that it has printed already. To make this possible, the node sends each line
-//! with its position in the task's log.
+//! `disco` asks one node, and that node merges the lines of all nodes. With `-f`, the command keeps
+//! running even if a node fails. It then requests the last few seconds again, and skips the lines
+//! that it has printed already. To make this possible, the node sends each line with its position
+//! in the task's log.
 //!
-//! Nodes keep the logs of a removed service for a while. So the command can still print them, and `-f` prints their rest and ends.
+//! Nodes keep the logs of a removed service for a while. So the command can still print them, and
+//! `-f` prints their rest and ends.
 
 use super::service;
 use crate::{
@@ -32,8 +34,9 @@ use std::{
 };
 
 const CANNOT: &str = "cannot show the logs";
-/// After a lost connection, the command requests the logs again, starting this long before the newest printed line. The overlap is needed
-/// because a slower node may not have sent all its lines from that period yet.
+/// After a lost connection, the command requests the logs again, starting this long before the
+/// newest printed line. The overlap is needed because a slower node may not have sent all its lines
+/// from that period yet.
 const OVERLAP_MS: u64 = 30_000;
 const PAUSE: Duration = Duration::from_millis(500);
 /// How long to wait before retrying if a node's log could not be read.
@@ -43,7 +46,8 @@ const UNWRITTEN_MAX: usize = 32 * 1024;
 
 fn logs_request(project: &ProjectName, wanted: &LogsArgs, now_ms: u64) -> v1::LogsRequest {
     // `--task` is a number (`3`) or a name (`web.3`). Only a name needs the project as a prefix.
-    let full_name = |task: String| if task.parse::<u64>().is_ok() { task } else { project.full_name(&task) };
+    let full_name =
+        |task: String| if task.parse::<u64>().is_ok() { task } else { project.full_name(&task) };
     v1::LogsRequest {
         service: project.full_name(&wanted.service),
         task: wanted.task.clone().map(full_name).unwrap_or_default(),
@@ -92,17 +96,29 @@ pub async fn run(mut session: ClusterSession, wanted: LogsArgs) -> Result<Exit, 
             session.out.say(format!("service `{}` was removed", request.service));
         }
         match printed {
-            Ok(()) if !request.follow && !task_is_known && printer.seen.printed_to.is_empty() => return Err(nothing_left(&request)),
-            Ok(()) if !request.follow => return Ok(if printer.missing.is_empty() && !printer.has_gap { Exit::Done } else { Exit::No }),
+            Ok(()) if !request.follow && !task_is_known && printer.seen.printed_to.is_empty() => {
+                return Err(nothing_left(&request));
+            }
+            Ok(()) if !request.follow => {
+                return Ok(if printer.missing.is_empty() && !printer.has_gap {
+                    Exit::Done
+                } else {
+                    Exit::No
+                });
+            }
             Err(StreamError::Failed(failure)) => return Err(failure),
-            Err(StreamError::ConnectionLost(why)) if !request.follow => return Err(Failure::negative("the logs ended early").because(why)),
+            Err(StreamError::ConnectionLost(why)) if !request.follow => {
+                return Err(Failure::negative("the logs ended early").because(why));
+            }
             Err(StreamError::NodeUnreadable) => {
                 async_io::Timer::after(PAUSE_MISSING).await;
             }
             // With `-f`, the stream ends only if the node fails or the service is removed.
             other => {
                 if let Err(StreamError::ConnectionLost(why)) = other {
-                    session.out.say(format!("lost the connection to the node ({why}); trying another one"));
+                    session.out.say(format!(
+                        "lost the connection to the node ({why}); trying another one"
+                    ));
                 }
                 session.client.try_next_address();
                 async_io::Timer::after(PAUSE).await;
@@ -110,7 +126,8 @@ pub async fn run(mut session: ClusterSession, wanted: LogsArgs) -> Result<Exit, 
         }
         if let Ok(status) = session.client.status(false).await {
             if service::find(&status.services, &request.service).is_err() {
-                // Ask once more, for the lines that had not arrived yet, and for a last line without a line feed.
+                // Ask once more, for the lines that had not arrived yet, and for a last line
+                // without a line feed.
                 (request.follow, request.removed) = (false, true);
             }
             printer.nodes = status.nodes;
@@ -119,8 +136,8 @@ pub async fn run(mut session: ClusterSession, wanted: LogsArgs) -> Result<Exit, 
     }
 }
 
-/// Whether the cluster knows the task that `request` names. The log of an unknown task may still exist, because nodes keep the log of a
-/// forgotten task for a while.
+/// Whether the cluster knows the task that `request` names. The log of an unknown task may still
+/// exist, because nodes keep the log of a forgotten task for a while.
 ///
 /// # Errors
 /// There is no such service, or the service cannot have a task with this name.
@@ -128,7 +145,8 @@ fn is_known_task(status: &v1::Status, request: &v1::LogsRequest) -> Result<bool,
     let service = service::find(&status.services, &request.service)?;
     // A webhook is not among the public names.
     if request.requests && service.public.is_empty() && !service.name.starts_with(SERVICE_PREFIX) {
-        let failure = Failure::negative(format!("service `{}` has no clients from outside", service.name));
+        let failure =
+            Failure::negative(format!("service `{}` has no clients from outside", service.name));
         return Err(failure.hint("the option `public` in cluster.js opens a service to them"));
     }
     let wanted = &request.task;
@@ -141,14 +159,24 @@ fn is_known_task(status: &v1::Status, request: &v1::LogsRequest) -> Result<bool,
         return Ok(service.tasks.iter().any(|task| task.id == id));
     }
     let ids: Vec<&str> = service.tasks.iter().map(|t| t.id.as_str()).collect();
-    let hint = if ids.is_empty() { "it has no tasks now".to_owned() } else { format!("its tasks are: {}", ids.join(", ")) };
+    let hint = if ids.is_empty() {
+        "it has no tasks now".to_owned()
+    } else {
+        format!("its tasks are: {}", ids.join(", "))
+    };
     Err(Failure::negative(format!("service `{}` has no task `{wanted}`", service.name)).hint(hint))
 }
 
 fn nothing_left(request: &v1::LogsRequest) -> Failure {
     let since = if request.since_ms > 0 { " since the requested time" } else { "" };
-    let why = format!("the cluster does not list this task, and no node that answered has a log of it{since}");
-    Failure::negative(format!("there is no log of task `{}` of service `{}`", request.task, request.service)).because(why)
+    let why = format!(
+        "the cluster does not list this task, and no node that answered has a log of it{since}"
+    );
+    Failure::negative(format!(
+        "there is no log of task `{}` of service `{}`",
+        request.task, request.service
+    ))
+    .because(why)
 }
 
 /// Why a stream of log lines ended too early.
@@ -160,10 +188,19 @@ enum StreamError {
     Failed(Failure),
 }
 
-async fn print_all(session: &mut ClusterSession, request: &v1::LogsRequest, printer: &mut Printer) -> Result<(), StreamError> {
+async fn print_all(
+    session: &mut ClusterSession,
+    request: &v1::LogsRequest,
+    printer: &mut Printer,
+) -> Result<(), StreamError> {
     let opened = session.client.logs(request).await;
-    let mut lines = opened
-        .map_err(|e| if e.is_unanswered() { StreamError::ConnectionLost(e.to_string()) } else { StreamError::Failed(e.failure(CANNOT)) })?;
+    let mut lines = opened.map_err(|e| {
+        if e.is_unanswered() {
+            StreamError::ConnectionLost(e.to_string())
+        } else {
+            StreamError::Failed(e.failure(CANNOT))
+        }
+    })?;
     loop {
         let next = match poll_once(lines.message()).await {
             Some(next) => next,
@@ -175,7 +212,8 @@ async fn print_all(session: &mut ClusterSession, request: &v1::LogsRequest, prin
         match next {
             Ok(None) => return Ok(()),
             Ok(Some(line)) => {
-                // The cluster sends a line without a task to report that it cannot read a node's log.
+                // The cluster sends a line without a task to report that it cannot read a node's
+                // log.
                 if line.task.is_empty() {
                     printer.write(session.out).await.map_err(StreamError::Failed)?;
                     printer.warn_missing(session, &line);
@@ -208,16 +246,20 @@ struct Printer {
 }
 
 impl Printer {
-    /// Warns that a node's log cannot be read, unless this warning was already printed for that node.
+    /// Warns that a node's log cannot be read, unless this warning was already printed for that
+    /// node.
     fn warn_missing(&mut self, session: &ClusterSession, line: &v1::LogLine) {
         if self.missing.insert(line.node.clone()) {
             let text = String::from_utf8_lossy(&line.text);
-            session.out.say(format!("warning: {}", crate::terminal::text::plain(text.strip_prefix("disco: ").unwrap_or(&text))));
+            session.out.say(format!(
+                "warning: {}",
+                crate::terminal::text::plain(text.strip_prefix("disco: ").unwrap_or(&text))
+            ));
         }
     }
 
-    /// Writes the waiting lines on another thread. If a slow reader blocked this one, the connection would not answer pings, and the node
-    /// would close it.
+    /// Writes the waiting lines on another thread. If a slow reader blocked this one, the
+    /// connection would not answer pings, and the node would close it.
     async fn write(&mut self, out: Out) -> Result<(), Failure> {
         let bytes = std::mem::take(&mut self.unwritten);
         if bytes.is_empty() { Ok(()) } else { smol::unblock(move || out.data(bytes)).await }
@@ -230,24 +272,42 @@ impl Printer {
         if line.deleted > 0 {
             self.has_gap = true;
             let task = crate::terminal::text::plain(&line.task);
-            session.out.say(format!("warning: {} bytes of the log of {task} were deleted before they were read", line.deleted));
+            session.out.say(format!(
+                "warning: {} bytes of the log of {task} were deleted before they were read",
+                line.deleted
+            ));
         }
         if session.out.json {
             self.unwritten.extend(format!("{}\n", json::log_line(line)).into_bytes());
             return Ok(());
         }
-        if let Some(missed) = line.request.as_ref().map(|request| request.missed).filter(|missed| *missed > 0) {
+        if let Some(missed) =
+            line.request.as_ref().map(|request| request.missed).filter(|missed| *missed > 0)
+        {
             self.write(session.out).await?;
             let node = crate::terminal::text::plain(name_of(&line.node, &self.nodes));
-            session.out.say(format!("warning: {missed} requests are missing here: node {node} remembers only the newest ones"));
+            session.out.say(format!(
+                "warning: {missed} requests are missing here: node {node} remembers only the \
+                 newest ones"
+            ));
         }
         let prefix = prefix(line, &self.nodes);
         self.width = self.width.max(prefix.chars().count());
-        let mut bytes =
-            if self.times { local_time::written(line.at_ms, local_time::zone(line.at_ms)) + " " } else { String::new() }.into_bytes();
-        bytes.extend(painted(session.out.paint, line, &format!("{prefix:width$}", width = self.width)).into_bytes());
+        let mut bytes = if self.times {
+            local_time::written(line.at_ms, local_time::zone(line.at_ms)) + " "
+        } else {
+            String::new()
+        }
+        .into_bytes();
+        bytes.extend(
+            painted(session.out.paint, line, &format!("{prefix:width$}", width = self.width))
+                .into_bytes(),
+        );
         bytes.extend_from_slice(b" | ");
-        let text = line.request.as_ref().map_or_else(|| line.text.clone(), |request| request_text(request).into_bytes());
+        let text = line
+            .request
+            .as_ref()
+            .map_or_else(|| line.text.clone(), |request| request_text(request).into_bytes());
         bytes.extend(if std::io::stdout().is_terminal() { for_terminal(&text) } else { text });
         bytes.push(b'\n');
         self.unwritten.extend(bytes);
@@ -260,7 +320,9 @@ fn request_text(request: &v1::VisitorRequest) -> String {
     let v1::VisitorRequest { method, path, status, took_ms, bytes, host, address, .. } = request;
     let status = if *status == 0 { "left".to_owned() } else { status.to_string() };
     let size = bytes.map(|bytes| format!("{bytes}B"));
-    let more = [&size, host, address].map(|part| part.as_deref().filter(|part| !part.is_empty()).unwrap_or("-")).join(" ");
+    let more = [&size, host, address]
+        .map(|part| part.as_deref().filter(|part| !part.is_empty()).unwrap_or("-"))
+        .join(" ");
     format!("{method} {path} {status} {took_ms}ms {more}")
 }
 
@@ -279,15 +341,20 @@ fn painted(paint: Paint, line: &v1::LogLine, text: &str) -> String {
 /// Replaces control characters except tabs with `?`, so that a log cannot control the terminal.
 fn for_terminal(text: &[u8]) -> Vec<u8> {
     let text = String::from_utf8_lossy(text);
-    text.trim_end_matches('\r').chars().map(|c| if c.is_control() && c != '\t' { '?' } else { c }).collect::<String>().into_bytes()
+    text.trim_end_matches('\r')
+        .chars()
+        .map(|c| if c.is_control() && c != '\t' { '?' } else { c })
+        .collect::<String>()
+        .into_bytes()
 }
 
-/// Records how much of each task's log was printed, so that the command can skip lines that arrive a second time. For visitors' requests,
-/// the position is kept per node, not per task.
+/// Records how much of each task's log was printed, so that the command can skip lines that arrive
+/// a second time. For visitors' requests, the position is kept per node, not per task.
 #[derive(Default)]
 struct PrintedOffsets {
     printed_to: BTreeMap<String, u64>,
-    /// Set when a request is repeated. Lines up to this position in each task's log were already printed, and are skipped.
+    /// Set when a request is repeated. Lines up to this position in each task's log were already
+    /// printed, and are skipped.
     skip_to: BTreeMap<String, u64>,
     newest_ms: u64,
 }
@@ -310,7 +377,11 @@ impl PrintedOffsets {
         if self.newest_ms == 0 {
             return request.clone();
         }
-        v1::LogsRequest { since_ms: self.newest_ms.saturating_sub(OVERLAP_MS).max(request.since_ms), tail: 0, ..request.clone() }
+        v1::LogsRequest {
+            since_ms: self.newest_ms.saturating_sub(OVERLAP_MS).max(request.since_ms),
+            tail: 0,
+            ..request.clone()
+        }
     }
 }
 
@@ -345,36 +416,72 @@ mod tests {
     #[test]
     fn lines_that_are_sent_again_after_a_lost_connection_are_skipped() {
         let mut seen = PrintedOffsets::default();
-        let request = logs_request(&ProjectName::FIRST, &LogsArgs { follow: true, tail: Some(10), ..wanted(None) }, 0);
-        assert_eq!(seen.prepare_repeated_request(&request), request, "the request must stay the same while nothing has been printed");
-        assert!([("web.1", 6), ("web.2", 6), ("web.1", 12)].iter().all(|(task, end)| seen.is_new(&line(task, *end))));
+        let request = logs_request(
+            &ProjectName::FIRST,
+            &LogsArgs { follow: true, tail: Some(10), ..wanted(None) },
+            0,
+        );
+        assert_eq!(
+            seen.prepare_repeated_request(&request),
+            request,
+            "the request must stay the same while nothing has been printed"
+        );
+        assert!(
+            [("web.1", 6), ("web.2", 6), ("web.1", 12)]
+                .iter()
+                .all(|(task, end)| seen.is_new(&line(task, *end)))
+        );
         let again = seen.prepare_repeated_request(&request);
         assert_eq!((again.since_ms, again.tail, again.follow), (20_012, 0, true));
-        let came = [("web.1", 6), ("web.2", 6), ("web.3", 6), ("web.1", 12), ("web.1", 18), ("web.2", 12)];
-        let new: Vec<_> = came.into_iter().filter(|(task, end)| seen.is_new(&line(task, *end))).collect();
+        let came =
+            [("web.1", 6), ("web.2", 6), ("web.3", 6), ("web.1", 12), ("web.1", 18), ("web.2", 12)];
+        let new: Vec<_> =
+            came.into_iter().filter(|(task, end)| seen.is_new(&line(task, *end))).collect();
         assert_eq!(new, [("web.3", 6), ("web.1", 18), ("web.2", 12)]);
-        assert!(seen.is_new(&line("web.1", 6)), "after a log was emptied, its lines must count as new");
+        assert!(
+            seen.is_new(&line("web.1", 6)),
+            "after a log was emptied, its lines must count as new"
+        );
     }
 
     #[test]
     fn requests_are_skipped_by_node_because_a_node_counts_those_of_all_tasks() {
-        let request = v1::VisitorRequest { method: "GET".into(), path: "/a".into(), status: 200, took_ms: 12, ..Default::default() };
+        let request = v1::VisitorRequest {
+            method: "GET".into(),
+            path: "/a".into(),
+            status: 200,
+            took_ms: 12,
+            ..Default::default()
+        };
         let address = Some("::1".into());
         let host = Some("a.org".into());
-        assert_eq!(request_text(&v1::VisitorRequest { address, host, bytes: Some(5), ..request.clone() }), "GET /a 200 12ms 5B a.org ::1");
-        assert_eq!(request_text(&v1::VisitorRequest { status: 0, ..request.clone() }), "GET /a left 12ms - - -");
-        let line = |task: &str, end| v1::LogLine { request: Some(request.clone()), ..line(task, end) };
+        assert_eq!(
+            request_text(&v1::VisitorRequest { address, host, bytes: Some(5), ..request.clone() }),
+            "GET /a 200 12ms 5B a.org ::1"
+        );
+        assert_eq!(
+            request_text(&v1::VisitorRequest { status: 0, ..request.clone() }),
+            "GET /a left 12ms - - -"
+        );
+        let line =
+            |task: &str, end| v1::LogLine { request: Some(request.clone()), ..line(task, end) };
         let mut seen = PrintedOffsets::default();
         assert!(seen.is_new(&line("web.1", 8)));
         seen.prepare_repeated_request(&v1::LogsRequest::default());
-        assert_eq!([line("web.2", 7), line("web.2", 8), line("web.2", 9)].map(|line| seen.is_new(&line)), [false, false, true]);
+        assert_eq!(
+            [line("web.2", 7), line("web.2", 8), line("web.2", 9)].map(|line| seen.is_new(&line)),
+            [false, false, true]
+        );
     }
 
     #[test]
     fn a_line_says_which_task_on_which_node() {
         let nodes = samples::status().nodes;
         assert_eq!(prefix(&line("web.3", 1), &nodes), "web.3@n1");
-        assert_eq!(prefix(&v1::LogLine { node: "00ab000000000007".into(), ..line("web.3", 1) }, &nodes), "web.3@00ab0000");
+        assert_eq!(
+            prefix(&v1::LogLine { node: "00ab000000000007".into(), ..line("web.3", 1) }, &nodes),
+            "web.3@00ab0000"
+        );
         assert_eq!(for_terminal(b"a\tb\x1b[2J\xff\r"), "a\tb?[2J\u{fffd}".as_bytes());
     }
 
@@ -386,7 +493,11 @@ mod tests {
         for (task, task_is_known) in [("web.1", true), ("1", true), ("web.77", false), ("", true)] {
             assert_eq!(is_known_task(&status, &ask(task)), Ok(task_is_known), "{task}");
         }
-        let failure = is_known_task(&status, &ask("api.1")).expect_err("api.1 belongs to another service");
-        assert_eq!(failure, Failure::negative("service `web` has no task `api.1`").hint("its tasks are: web.1"));
+        let failure =
+            is_known_task(&status, &ask("api.1")).expect_err("api.1 belongs to another service");
+        assert_eq!(
+            failure,
+            Failure::negative("service `web` has no task `api.1`").hint("its tasks are: web.1")
+        );
     }
 }

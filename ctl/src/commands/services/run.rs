@@ -1,8 +1,9 @@
-//! `disco run SERVICE [COMMAND…]`: runs a program in a new task of a service, and removes the task afterwards.
+//! `disco run SERVICE [COMMAND…]`: runs a program in a new task of a service, and removes the task
+//! afterwards.
 //!
-//! The cluster chooses a node for the task, as it does for any other task. The program itself runs in the environment of this task, as with
-//! `disco exec`. The task ends when the program has ended, when the connection from `disco` closes, or if no program is started within a
-//! minute.
+//! The cluster chooses a node for the task, as it does for any other task. The program itself runs
+//! in the environment of this task, as with `disco exec`. The task ends when the program has ended,
+//! when the connection from `disco` closes, or if no program is started within a minute.
 
 use super::{exec, service::find};
 use crate::{
@@ -36,13 +37,25 @@ use proto::{
 use serde_json::json;
 use std::collections::BTreeMap;
 
-pub async fn run(global: &GlobalFlags, out: Out, spawner: &Spawner, wish: RunArgs) -> Result<Exit, Failure> {
+pub async fn run(
+    global: &GlobalFlags,
+    out: Out,
+    spawner: &Spawner,
+    wish: RunArgs,
+) -> Result<Exit, Failure> {
     let mut global = global.clone();
     let adjustments = &mut global.compose.adjustments;
     adjustments.named.push(wish.service.clone());
-    adjustments.overrides.extend(wish.changes.volumes.iter().map(|mount| (wish.service.clone(), json!({ "volumes": [mount] }))));
+    adjustments.overrides.extend(
+        wish.changes
+            .volumes
+            .iter()
+            .map(|mount| (wish.service.clone(), json!({ "volumes": [mount] }))),
+    );
     let context = Context::new(&global)?;
-    if context.is_for_machine() || Modules::collect(&context).is_ok_and(|modules| modules.has_stacks) {
+    if context.is_for_machine()
+        || Modules::collect(&context).is_ok_and(|modules| modules.has_stacks)
+    {
         prepare::cluster(&global, out, spawner, Default::default(), wish.yes).await?;
     }
     let mut session = ClusterSession::open(&global, out, spawner)?;
@@ -53,7 +66,14 @@ pub async fn run(global: &GlobalFlags, out: Out, spawner: &Spawner, wish: RunArg
     let project = session.project()?;
     let reply = match declared(&mut session, &service, &wish).await? {
         Some(run) => session.client.change(&project, Change::Run(run)).await,
-        None => session.client.write(Op::ServiceRun(v1::ServiceName { name: find(&status.services, &service)?.name.clone() })).await,
+        None => {
+            session
+                .client
+                .write(Op::ServiceRun(v1::ServiceName {
+                    name: find(&status.services, &service)?.name.clone(),
+                }))
+                .await
+        }
     };
     let name = single_name(&service, reply.map_err(|e| e.failure(cannot.as_str()))?.index);
     if let Err(failure) = until_started(&mut session, &name, &cannot).await {
@@ -64,9 +84,14 @@ pub async fn run(global: &GlobalFlags, out: Out, spawner: &Spawner, wish: RunArg
     exec::attach(session, name, wish.command, wish.terminal, None, &cannot).await
 }
 
-/// Starts what the service depends on, sends what it needs, and returns it as the folder declares it now. `None`: the cluster's own
-/// declaration counts, as for a service of cluster.js without flags.
-async fn declared(session: &mut ClusterSession, service: &str, wish: &RunArgs) -> Result<Option<v1::RunTask>, Failure> {
+/// Starts what the service depends on, sends what it needs, and returns it as the folder declares
+/// it now. `None`: the cluster's own declaration counts, as for a service of cluster.js without
+/// flags.
+async fn declared(
+    session: &mut ClusterSession,
+    service: &str,
+    wish: &RunArgs,
+) -> Result<Option<v1::RunTask>, Failure> {
     let project = session.project()?;
     let out = session.out;
     let has_flags = wish.changes != Default::default();
@@ -76,45 +101,88 @@ async fn declared(session: &mut ClusterSession, service: &str, wish: &RunArgs) -
         std::fs::read_to_string(session.context.folder.join("cluster.js"))
             .map_or(true, |text| !crate::folder::modules::stacks_of(&text).is_empty())
     };
-    if !has_flags && !(is_own && (session.context.call.project.is_some() || Modules::are_there(&session.context) && has_stacks())) {
+    if !has_flags
+        && !(is_own
+            && (session.context.call.project.is_some()
+                || Modules::are_there(&session.context) && has_stacks()))
+    {
         return Ok(None);
     }
     let mut modules = Modules::collect(&session.context)?;
     let needs = modules.needs.get(&name).cloned();
     if needs.is_none() && !wish.changes.volumes.is_empty() || !is_own {
-        return Err(Failure::negative(format!("these flags need a service of this folder's Compose file, which `{name}` is not")));
+        return Err(Failure::negative(format!(
+            "these flags need a service of this folder's Compose file, which `{name}` is not"
+        )));
     } else if needs.is_none() && !has_flags {
         return Ok(None);
     }
     let mut others = modules.clone();
     // An empty script fails at once, and shows what the cluster knows.
-    let probe =
-        v1::PlanRequest { files: [("cluster.js".into(), "throw 0".into())].into(), project: project.name().into(), ..Default::default() };
+    let probe = v1::PlanRequest {
+        files: [("cluster.js".into(), "throw 0".into())].into(),
+        project: project.name().into(),
+        ..Default::default()
+    };
     if !has_flags && !session.client.plan(probe).await.is_ok_and(|reply| reply.knows_scopes) {
-        out.say(format!("warning: {name} runs as it was applied, not as its file is now: that needs `disco upgrade --finish`"));
+        out.say(format!(
+            "warning: {name} runs as it was applied, not as its file is now: that needs `disco \
+             upgrade --finish`"
+        ));
         return Ok(None);
     }
     if let Some(needs) = needs.filter(|needs| !wish.no_deps && !needs.after.is_empty()) {
         others.choose(needs.after, true);
         others.scope.keeps_images = true;
-        apply::run_with(session, others, ApplyStyle { asks: is_weighty, is_step: true, ..ApplyStyle::default() }, wish.yes).await?;
+        apply::run_with(
+            session,
+            others,
+            ApplyStyle { asks: is_weighty, is_step: true, ..ApplyStyle::default() },
+            wish.yes,
+        )
+        .await?;
     }
     modules.choose([name], false);
     modules.check_protections(out, |_| false)?;
     let planned = plan::ask_with_logins(&mut session.client, out, &project, &modules).await?;
     let files = LocalFiles::pack(&session.context, out, &planned, &mut modules).await?;
-    let is_sent = send_changed(&mut session.client, &session.context, out, &project, &modules, &planned, wish.yes).await?;
+    let is_sent = send_changed(
+        &mut session.client,
+        &session.context,
+        out,
+        &project,
+        &modules,
+        &planned,
+        wish.yes,
+    )
+    .await?;
     files.send(&mut session.client, out, &project).await?;
-    let planned =
-        if is_sent || !planned.local_files.is_empty() { plan::ask(&mut session.client, &project, &modules).await? } else { planned };
+    let planned = if is_sent || !planned.local_files.is_empty() {
+        plan::ask(&mut session.client, &project, &modules).await?
+    } else {
+        planned
+    };
     let spec = planned.chosen.get(service).and_then(|bytes| codec::decode(bytes).ok());
-    let mut spec = spec.ok_or_else(|| Failure::negative("cannot read the plan").hint("use a `disco` that is as new as the cluster"))?;
+    let mut spec = spec.ok_or_else(|| {
+        Failure::negative("cannot read the plan")
+            .hint("use a `disco` that is as new as the cluster")
+    })?;
     let secrets = change(&mut spec, wish, modules.secrets);
-    Ok(Some(v1::RunTask { service: service.into(), spec: codec::encode(&spec), secrets, has_ports: wish.changes.has_ports }))
+    Ok(Some(v1::RunTask {
+        service: service.into(),
+        spec: codec::encode(&spec),
+        secrets,
+        has_ports: wish.changes.has_ports,
+    }))
 }
 
-/// Applies the flags. The secrets get new names, so that the service's own tasks keep their values. Returns them.
-fn change(spec: &mut ServiceSpec, RunArgs { changes, .. }: &RunArgs, mut values: BTreeMap<String, Vec<u8>>) -> Vec<v1::SecretSet> {
+/// Applies the flags. The secrets get new names, so that the service's own tasks keep their values.
+/// Returns them.
+fn change(
+    spec: &mut ServiceSpec,
+    RunArgs { changes, .. }: &RunArgs,
+    mut values: BTreeMap<String, Vec<u8>>,
+) -> Vec<v1::SecretSet> {
     for (name, value) in &changes.env {
         let secrets = spec.env_secrets.get_or_insert_default();
         (_, _) = (spec.env.remove(name), secrets.remove(name));
@@ -125,21 +193,32 @@ fn change(spec: &mut ServiceSpec, RunArgs { changes, .. }: &RunArgs, mut values:
             values.insert(format!("={name}"), value.clone().into_bytes());
         }
     }
-    (spec.user, spec.cwd) = (changes.user.clone().or(spec.user.take()), changes.workdir.clone().or(spec.cwd.take()));
+    (spec.user, spec.cwd) =
+        (changes.user.clone().or(spec.user.take()), changes.workdir.clone().or(spec.cwd.take()));
     if let Some(container) = &mut spec.container {
         container.privileged |= changes.privileged;
         if let Some(entrypoint) = &changes.entrypoint {
-            (container.entrypoint, spec.command, spec.command_secrets) = (Some(crate::compose::words(entrypoint)), Vec::new(), None);
+            (container.entrypoint, spec.command, spec.command_secrets) =
+                (Some(crate::compose::words(entrypoint)), Vec::new(), None);
         }
     }
     let run = hex::encode(disco_pki::random_bytes::<8>());
     let mut renamed = BTreeMap::new();
     let files = spec.container.iter_mut().flat_map(|container| container.files.values_mut());
-    let files = files.filter_map(|content| if let TextOrSecret::Secret(name) = content { Some(name) } else { None });
-    let others =
-        spec.env_secrets.iter_mut().flat_map(BTreeMap::values_mut).chain(spec.command_secrets.iter_mut().flat_map(BTreeMap::values_mut));
+    let files =
+        files.filter_map(
+            |content| if let TextOrSecret::Secret(name) = content { Some(name) } else { None },
+        );
+    let others = spec
+        .env_secrets
+        .iter_mut()
+        .flat_map(BTreeMap::values_mut)
+        .chain(spec.command_secrets.iter_mut().flat_map(BTreeMap::values_mut));
     for name in files.chain(others) {
-        if let Some((number, value)) = values.iter().enumerate().find_map(|(number, (own, value))| (own == name).then_some((number, value)))
+        if let Some((number, value)) = values
+            .iter()
+            .enumerate()
+            .find_map(|(number, (own, value))| (own == name).then_some((number, value)))
         {
             *name = format!("run-{run}-{number}");
             renamed.insert(name.clone(), value.clone());
@@ -148,7 +227,11 @@ fn change(spec: &mut ServiceSpec, RunArgs { changes, .. }: &RunArgs, mut values:
     renamed.into_iter().map(|(name, value)| v1::SecretSet { name, value }).collect()
 }
 
-async fn until_started(session: &mut ClusterSession, name: &str, cannot: &str) -> Result<(), Failure> {
+async fn until_started(
+    session: &mut ClusterSession,
+    name: &str,
+    cannot: &str,
+) -> Result<(), Failure> {
     let progress = Progress::new(session.out);
     let mut told = String::new();
     let mut watch = StatusWatch::default();
@@ -156,7 +239,11 @@ async fn until_started(session: &mut ClusterSession, name: &str, cannot: &str) -
     loop {
         let status = watch.next(&mut session.client).await.map_err(|e| e.failure(cannot))?;
         let Some(service) = status.services.iter().find(|service| service.name == name) else {
-            return Err(Failure::negative(cannot).because(if told.is_empty() { "its task has ended".to_owned() } else { told }));
+            return Err(Failure::negative(cannot).because(if told.is_empty() {
+                "its task has ended".to_owned()
+            } else {
+                told
+            }));
         };
         let task = service.tasks.iter().find(|task| task.wanted);
         if task.is_some_and(|task| task.pid != 0) {
@@ -166,7 +253,9 @@ async fn until_started(session: &mut ClusterSession, name: &str, cannot: &str) -
             return Err(Failure::negative(cannot).because(plain(why)));
         }
         let news = match task {
-            Some(v1::Task { fetched: Some(percent), .. }) => format!("the node fetches the image: {percent} %"),
+            Some(v1::Task { fetched: Some(percent), .. }) => {
+                format!("the node fetches the image: {percent} %")
+            }
             Some(task) => plain(&task.last_error),
             None => String::new(),
         };

@@ -1,4 +1,5 @@
-//! `disco service ls | inspect | scale | restart | update | rollback | rm`: the services that a project declares.
+//! `disco service ls | inspect | scale | restart | update | rollback | rm`: the services that a
+//! project declares.
 
 use super::update;
 use crate::{
@@ -19,7 +20,9 @@ pub async fn run(session: ClusterSession, command: ServiceCommand) -> Result<Exi
     match command {
         ServiceCommand::Ls { all, stale } => list(session, all, stale).await,
         ServiceCommand::Inspect { name, stale } => inspect(session, &name, stale).await,
-        ServiceCommand::Scale { name, replicas, wait } => scale(session, name, replicas, wait).await,
+        ServiceCommand::Scale { name, replicas, wait } => {
+            scale(session, name, replicas, wait).await
+        }
         ServiceCommand::Restart { name, wait } => restart(session, name, wait).await,
         ServiceCommand::Update { name, wait } => update(session, name, wait).await,
         ServiceCommand::Rollback { name, wait } => rollback(session, name, wait).await,
@@ -29,7 +32,8 @@ pub async fn run(session: ClusterSession, command: ServiceCommand) -> Result<Exi
 
 async fn list(mut session: ClusterSession, all: bool, stale: bool) -> Result<Exit, Failure> {
     let project = session.project()?;
-    let mut status = session.client.status(stale).await.map_err(|e| e.failure("cannot list the services"))?;
+    let mut status =
+        session.client.status(stale).await.map_err(|e| e.failure("cannot list the services"))?;
     session.remember(&status).await;
     status.services.retain(|service| all || project.owns(&service.name));
     if session.out.json {
@@ -42,7 +46,11 @@ async fn list(mut session: ClusterSession, all: bool, stale: bool) -> Result<Exi
 
 async fn inspect(mut session: ClusterSession, name: &str, stale: bool) -> Result<Exit, Failure> {
     let name = session.service_name(name).await?;
-    let status = session.client.status(stale).await.map_err(|e| e.failure(format!("cannot show service `{name}`")))?;
+    let status = session
+        .client
+        .status(stale)
+        .await
+        .map_err(|e| e.failure(format!("cannot show service `{name}`")))?;
     let service = find(&status.services, &name)?;
     if session.out.json {
         session.out.document(&json::service(service))?;
@@ -52,36 +60,71 @@ async fn inspect(mut session: ClusterSession, name: &str, stale: bool) -> Result
     Ok(Exit::Done)
 }
 
-async fn scale(mut session: ClusterSession, name: String, replicas: u32, wait: bool) -> Result<Exit, Failure> {
+async fn scale(
+    mut session: ClusterSession,
+    name: String,
+    replicas: u32,
+    wait: bool,
+) -> Result<Exit, Failure> {
     let name = session.service_name(&name).await?;
     let op = write_request::Op::ServiceScale(v1::ServiceScale { name: name.clone(), replicas });
-    change(session, name.clone(), op, wait, &format!("cannot scale service `{name}`"), &format!("service {name} is scaled to {replicas}"))
-        .await
+    change(
+        session,
+        name.clone(),
+        op,
+        wait,
+        &format!("cannot scale service `{name}`"),
+        &format!("service {name} is scaled to {replicas}"),
+    )
+    .await
 }
 
 async fn restart(mut session: ClusterSession, name: String, wait: bool) -> Result<Exit, Failure> {
     let name = session.service_name(&name).await?;
     let op = write_request::Op::ServiceRestart(v1::ServiceName { name: name.clone() });
-    change(session, name.clone(), op, wait, &format!("cannot restart service `{name}`"), &format!("service {name} is restarted")).await
+    change(
+        session,
+        name.clone(),
+        op,
+        wait,
+        &format!("cannot restart service `{name}`"),
+        &format!("service {name} is restarted"),
+    )
+    .await
 }
 
 /// `name`: `None` for all services of the project that have an image.
-async fn update(mut session: ClusterSession, name: Option<String>, wait: bool) -> Result<Exit, Failure> {
+async fn update(
+    mut session: ClusterSession,
+    name: Option<String>,
+    wait: bool,
+) -> Result<Exit, Failure> {
     let project = session.project()?;
-    let status = session.client.status(false).await.map_err(|e| e.failure("cannot look for newer images"))?;
+    let status = session
+        .client
+        .status(false)
+        .await
+        .map_err(|e| e.failure("cannot look for newer images"))?;
     session.remember(&status).await;
     let names = match name {
         Some(name) => {
             let service = find(&status.services, &session.service_name(&name).await?)?;
             if service.image_name.is_empty() {
                 let failure = Failure::negative(format!("service `{}` has no image", service.name));
-                return Err(failure.because("its program is on the nodes").hint("`disco service restart` starts the program again"));
+                return Err(failure
+                    .because("its program is on the nodes")
+                    .hint("`disco service restart` starts the program again"));
             }
             vec![service.name.clone()]
         }
         None => {
-            let own = status.services.iter().filter(|service| project.owns(&service.name) && !service.image_name.is_empty());
-            own.map(|service| service.name.clone()).filter(|name| single_of(name).is_none()).collect()
+            let own = status
+                .services
+                .iter()
+                .filter(|service| project.owns(&service.name) && !service.image_name.is_empty());
+            own.map(|service| service.name.clone())
+                .filter(|name| single_of(name).is_none())
+                .collect()
         }
     };
     update::run(session, names, wait).await
@@ -112,8 +155,8 @@ async fn change(
     let progress = Progress::new(session.out);
     let reply = match session.client.write(op).await {
         Ok(reply) => reply,
-        // There is no such service: read the status to suggest the most similar name. Only this error needs the status, so the status is
-        // not read before the write.
+        // There is no such service: read the status to suggest the most similar name. Only this
+        // error needs the status, so the status is not read before the write.
         Err(error) if error.is_not_found() => {
             known(&mut session, &name, cannot).await?;
             return Err(error.failure(cannot));
@@ -122,13 +165,20 @@ async fn change(
     };
     let status = match wait {
         true => {
-            let status = session.client.status(false).await.map_err(|e| e.failure("cannot read the cluster's status"))?;
+            let status = session
+                .client
+                .status(false)
+                .await
+                .map_err(|e| e.failure("cannot read the cluster's status"))?;
             let mut names = vec![name];
             names.extend(rollout::restarted_with(&status, &names));
-            Some(rollout::until_rolled(&mut session.client, &names, |words| progress.line(words)).await?)
+            Some(
+                rollout::until_rolled(&mut session.client, &names, |words| progress.line(words))
+                    .await?,
+            )
         }
-        // The command has already succeeded, so ignore an error here. The status is read only so that `remember` can update the folder's
-        // files.
+        // The command has already succeeded, so ignore an error here. The status is read only so
+        // that `remember` can update the folder's files.
         false => session.client.status(false).await.ok(),
     };
     if let Some(status) = status {
@@ -142,7 +192,9 @@ async fn remove(mut session: ClusterSession, name: String, yes: bool) -> Result<
     let cannot = format!("cannot remove service `{name}`");
     let service = known(&mut session, &name, &cannot).await?;
     let tasks = service.tasks.iter().filter(|t| t.wanted).count();
-    if !ask(session.out, yes, &format!("Remove service `{name}` and stop its tasks ({tasks})?")).await? {
+    if !ask(session.out, yes, &format!("Remove service `{name}` and stop its tasks ({tasks})?"))
+        .await?
+    {
         return Err(Failure::negative("nothing was removed"));
     }
     let op = write_request::Op::ServiceRemove(v1::ServiceName { name: name.clone() });
@@ -150,7 +202,11 @@ async fn remove(mut session: ClusterSession, name: String, yes: bool) -> Result<
     session.changed(&reply, format!("service {name} is removed; its tasks end"))
 }
 
-async fn known(session: &mut ClusterSession, name: &str, cannot: &str) -> Result<v1::Service, Failure> {
+async fn known(
+    session: &mut ClusterSession,
+    name: &str,
+    cannot: &str,
+) -> Result<v1::Service, Failure> {
     let status = session.client.status(false).await.map_err(|e| e.failure(cannot))?;
     let service = find(&status.services, name)?.clone();
     session.remember(&status).await;
@@ -161,8 +217,11 @@ async fn known(session: &mut ClusterSession, name: &str, cannot: &str) -> Result
 /// There is no service with this name. The error suggests the most similar name.
 pub fn find<'a>(services: &'a [v1::Service], name: &str) -> Result<&'a v1::Service, Failure> {
     services.iter().find(|s| s.name == name).ok_or_else(|| {
-        let failure = Failure::negative(format!("there is no service `{}`", crate::terminal::text::plain(name)))
-            .not_found(Some(RefusalReason::NoService { service: name.into() }));
+        let failure = Failure::negative(format!(
+            "there is no service `{}`",
+            crate::terminal::text::plain(name)
+        ))
+        .not_found(Some(RefusalReason::NoService { service: name.into() }));
         match nearest(name, services.iter().map(|s| s.name.clone())) {
             Some(near) => failure.hint(format!("did you mean `{near}`?")),
             None => failure.hint("`disco service ls` lists them"),
@@ -176,11 +235,15 @@ mod tests {
 
     #[test]
     fn an_unknown_service_is_reported_with_the_most_similar_one() {
-        let services: Vec<v1::Service> = ["web", "worker"].map(|name| v1::Service { name: name.into(), ..Default::default() }).into();
+        let services: Vec<v1::Service> = ["web", "worker"]
+            .map(|name| v1::Service { name: name.into(), ..Default::default() })
+            .into();
         assert_eq!(find(&services, "web").map(|s| s.name.as_str()), Ok("web"));
-        for (wanted, hint) in
-            [("wbe", "did you mean `web`?"), ("wroker", "did you mean `worker`?"), ("database", "`disco service ls` lists them")]
-        {
+        for (wanted, hint) in [
+            ("wbe", "did you mean `web`?"),
+            ("wroker", "did you mean `worker`?"),
+            ("database", "`disco service ls` lists them"),
+        ] {
             let expected = Failure::negative(format!("there is no service `{wanted}`"))
                 .hint(hint)
                 .not_found(Some(RefusalReason::NoService { service: wanted.into() }));

@@ -1,5 +1,5 @@
-//! `disco service update`: makes each service run the image that its image name currently refers to. From time to time, a registry points a
-//! name like `nginx:1` at a newer image.
+//! `disco service update`: makes each service run the image that its image name currently refers
+//! to. From time to time, a registry points a name like `nginx:1` at a newer image.
 
 use crate::{
     cluster::rollout,
@@ -14,18 +14,27 @@ use proto::v1::{self, write_request::Op};
 use serde_json::{Value, json};
 
 /// `services` are the full names of the services to update. Each of them has an image.
-pub async fn run(mut session: ClusterSession, services: Vec<String>, wait: bool) -> Result<Exit, Failure> {
+pub async fn run(
+    mut session: ClusterSession,
+    services: Vec<String>,
+    wait: bool,
+) -> Result<Exit, Failure> {
     let mut updated = Vec::new();
     let mut document = Vec::new();
     for name in services {
         let cannot = format!("cannot update service `{name}`");
-        let newest = session.client.newest_image(&name).await.map_err(|e| e.failure(cannot.as_str()))?;
+        let newest =
+            session.client.newest_image(&name).await.map_err(|e| e.failure(cannot.as_str()))?;
         document.push(shown(&name, &newest));
         if !newest.is_new {
             session.out.say(format!("{name}: {} is unchanged", plain(&newest.name)));
             continue;
         }
-        let op = Op::ServiceImage(v1::ServiceImage { service: name.clone(), name: newest.name.clone(), digest: newest.digest });
+        let op = Op::ServiceImage(v1::ServiceImage {
+            service: name.clone(),
+            name: newest.name.clone(),
+            digest: newest.digest,
+        });
         session.client.write(op).await.map_err(|e| e.failure(cannot))?;
         session.out.say(format!("{name}: found a newer {}", plain(&newest.name)));
         updated.push(name);

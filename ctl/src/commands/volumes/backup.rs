@@ -1,6 +1,7 @@
 //! `disco volume backup` and `disco volume restore`: copies of volumes on other nodes.
 //!
-//! The cluster does the work, and continues even if this process ends. This process only waits for the result.
+//! The cluster does the work, and continues even if this process ends. This process only waits for
+//! the result.
 
 use crate::{
     cluster::status_watch::StatusWatch,
@@ -18,29 +19,63 @@ use crate::{
 use disco_model::{refusal::RefusalReason, volumes::copies::LATEST};
 use proto::v1::{self, write_request::Op};
 
-/// Copies the volume to another node, or to the project's bucket. `accept`: it may have lost most of its data.
-pub async fn run(mut session: ClusterSession, name: &str, to: Option<&str>, accept: bool) -> Result<Exit, Failure> {
+/// Copies the volume to another node, or to the project's bucket. `accept`: it may have lost most
+/// of its data.
+pub async fn run(
+    mut session: ClusterSession,
+    name: &str,
+    to: Option<&str>,
+    accept: bool,
+) -> Result<Exit, Failure> {
     let (reply, words) = make(&mut session, name, to, accept).await?;
     session.changed(&reply, words)
 }
 
 /// Does the work of `run`, and returns what it prints.
-pub async fn make(session: &mut ClusterSession, name: &str, to: Option<&str>, accept: bool) -> Result<(v1::WriteReply, String), Failure> {
+pub async fn make(
+    session: &mut ClusterSession,
+    name: &str,
+    to: Option<&str>,
+    accept: bool,
+) -> Result<(v1::WriteReply, String), Failure> {
     let what = format!("cannot back up volume `{name}`");
     let status = session.client.status(false).await.map_err(|e| e.failure(what.as_str()))?;
-    let named = |full: &str| status.volumes.iter().find(|volume| volume.name.trim_end_matches('/') == full.trim_end_matches('/'));
+    let named = |full: &str| {
+        status
+            .volumes
+            .iter()
+            .find(|volume| volume.name.trim_end_matches('/') == full.trim_end_matches('/'))
+    };
     // `/data` also means the first project's volume `data`.
-    let [full, of_first] = [session.project()?.volume_name(name), session.project()?.full_name(name)];
-    let exact = status.volumes.iter().find(|volume| volume.name == of_first).or(status.volumes.iter().find(|volume| volume.name == full));
+    let [full, of_first] =
+        [session.project()?.volume_name(name), session.project()?.full_name(name)];
+    let exact = status
+        .volumes
+        .iter()
+        .find(|volume| volume.name == of_first)
+        .or(status.volumes.iter().find(|volume| volume.name == full));
     let full = exact.or(named(&full)).map_or(full, |volume| volume.name.clone());
-    let before: Vec<&str> = named(&full).iter().flat_map(|volume| &volume.copies).map(|copies| copies.snapshot.as_str()).collect();
-    let pause = named(&full).and_then(volumes::pause).map(|pause| format!("; the last backup paused its services for {pause}"));
-    let node = to.map(|to| node_named(&status, to)).transpose()?.map(|node| node.id.clone()).unwrap_or_default();
-    // Before the copy, because it may fail, and after it, because it may be the first to notice the loss.
+    let before: Vec<&str> = named(&full)
+        .iter()
+        .flat_map(|volume| &volume.copies)
+        .map(|copies| copies.snapshot.as_str())
+        .collect();
+    let pause = named(&full)
+        .and_then(volumes::pause)
+        .map(|pause| format!("; the last backup paused its services for {pause}"));
+    let node = to
+        .map(|to| node_named(&status, to))
+        .transpose()?
+        .map(|node| node.id.clone())
+        .unwrap_or_default();
+    // Before the copy, because it may fail, and after it, because it may be the first to notice the
+    // loss.
     let acceptance = || Op::VolumeAccept(v1::VolumeAccept { name: full.clone() });
     if accept && named(&full).and_then(volumes::held).is_some() {
         session.client.write(acceptance()).await.map_err(|e| e.failure(what.as_str()))?;
-        session.out.say(format!("the loss is accepted: the older backups of {full} expire as usual"));
+        session
+            .out
+            .say(format!("the loss is accepted: the older backups of {full} expire as usual"));
     }
     let op = Op::VolumeCopy(v1::VolumeCopy { name: full.clone(), node });
     let reply = session.client.write(op).await.map_err(|e| e.failure(what.as_str()))?;
@@ -56,39 +91,65 @@ pub async fn make(session: &mut ClusterSession, name: &str, to: Option<&str>, ac
         let due = copies.iter().find(|copies| copies.due);
         if let Some(due) = due {
             waits_for = Some(due.repository);
-            if let Some(away) = status.nodes.iter().find(|node| node.id == due.node && !is_alive(node)) {
+            if let Some(away) =
+                status.nodes.iter().find(|node| node.id == due.node && !is_alive(node))
+            {
                 return Err(Failure::negative(what)
                     .because(format!("the target node {} is {}", away.name, away.state))
                     .hint("try again: the cluster then sends the backup to another node"));
             }
-            if let Some(away) = status.nodes.iter().find(|node| volume.is_some_and(|volume| volume.node == node.id) && !is_alive(node)) {
+            if let Some(away) = status
+                .nodes
+                .iter()
+                .find(|node| volume.is_some_and(|volume| volume.node == node.id) && !is_alive(node))
+            {
                 let why = format!("{}, which has the volume, is {}", away.name, away.state);
-                return Err(Failure::negative(what).because(why).hint("the cluster makes the backup when the node is back"));
+                return Err(Failure::negative(what)
+                    .because(why)
+                    .hint("the cluster makes the backup when the node is back"));
             }
             if !std::mem::replace(&mut told, true) {
-                progress.line(format!("{full} is being backed up to {}{}", keeper_of(due, status), pause.as_deref().unwrap_or_default()));
+                progress.line(format!(
+                    "{full} is being backed up to {}{}",
+                    keeper_of(due, status),
+                    pause.as_deref().unwrap_or_default()
+                ));
             }
             volumes::show_progress(&meter, status, "copying", &[&full]);
             continue;
         }
-        // The copy may have finished before this process saw it in progress. In that case `waits_for` is `None`, so use the most recently
-        // changed repository. After damage, the copy has gone into a new repository, which has a higher number.
-        let done = copies.iter().filter(|copies| waits_for.is_none_or(|number| copies.repository >= number)).max_by_key(|c| c.changed_ms);
-        let done = done.ok_or_else(|| Failure::negative(what.as_str()).because("the volume was removed meanwhile"))?;
+        // The copy may have finished before this process saw it in progress. In that case
+        // `waits_for` is `None`, so use the most recently changed repository. After damage, the
+        // copy has gone into a new repository, which has a higher number.
+        let done = copies
+            .iter()
+            .filter(|copies| waits_for.is_none_or(|number| copies.repository >= number))
+            .max_by_key(|c| c.changed_ms);
+        let done = done.ok_or_else(|| {
+            Failure::negative(what.as_str()).because("the volume was removed meanwhile")
+        })?;
         if !done.problem.is_empty() {
             return Err(Failure::negative(what).because(done.problem.as_str()));
         }
         if done.damaged || done.snapshot.is_empty() || before.contains(&done.snapshot.as_str()) {
-            return Err(Failure::negative(what).because("the volume or its backups have changed meanwhile").hint("try again"));
+            return Err(Failure::negative(what)
+                .because("the volume or its backups have changed meanwhile")
+                .hint("try again"));
         }
         match volume.and_then(volumes::shrunk) {
             _ if accept => {
                 session.client.write(acceptance()).await.map_err(|e| e.failure(what))?;
             }
-            Some(shrunk) => session.out.say(format!("warning: {full} {shrunk}, and --accept says that it is meant")),
+            Some(shrunk) => session
+                .out
+                .say(format!("warning: {full} {shrunk}, and --accept says that it is meant")),
             None => {}
         }
-        let words = format!("volume {full} is backed up to {} ({})", keeper_of(done, status), size(done.bytes));
+        let words = format!(
+            "volume {full} is backed up to {} ({})",
+            keeper_of(done, status),
+            size(done.bytes)
+        );
         return Ok((reply, words));
     }
 }
@@ -110,40 +171,69 @@ impl RestoreTarget<'_> {
     }
 }
 
-/// Chooses the copy to restore. The flag says that it must be this one; otherwise the cluster goes back from it to a sound one.
-fn choose<'a>(volume: &'a v1::Volume, status: &v1::Status, target: &RestoreTarget, what: &str) -> Result<(ListedCopy<'a>, bool), Failure> {
+/// Chooses the copy to restore. The flag says that it must be this one; otherwise the cluster goes
+/// back from it to a sound one.
+fn choose<'a>(
+    volume: &'a v1::Volume,
+    status: &v1::Status,
+    target: &RestoreTarget,
+    what: &str,
+) -> Result<(ListedCopy<'a>, bool), Failure> {
     let all = volumes::copies(volume);
     let oldest_ms = all.first().map(|oldest| oldest.at_ms).ok_or_else(|| {
-        Failure::negative(what).because("it has no backups").hint(format!("`disco volume backup {}` makes one", volume.name))
+        Failure::negative(what)
+            .because("it has no backups")
+            .hint(format!("`disco volume backup {}` makes one", volume.name))
     })?;
-    let lacks = |why: String| Failure::negative(what).because(why).hint(format!("`disco volume copies {}` lists them", volume.name));
+    let lacks = |why: String| {
+        Failure::negative(what)
+            .because(why)
+            .hint(format!("`disco volume copies {}` lists them", volume.name))
+    };
     if let Some(id) = target.snapshot.filter(|id| *id != LATEST) {
-        let mut fitting = all.into_iter().filter(|copy| copy.snapshot.starts_with(id) || id.starts_with(copy.snapshot));
+        let mut fitting = all
+            .into_iter()
+            .filter(|copy| copy.snapshot.starts_with(id) || id.starts_with(copy.snapshot));
         return match (fitting.next(), fitting.next()) {
             (Some(copy), None) if !id.is_empty() => Ok((copy, true)),
             _ => Err(lacks(format!("`{id}` is not the id of exactly one of its backups"))),
         };
     }
-    // Take the last copy up to a time even if it is unreachable, because the user would not expect a much older copy from another node.
+    // Take the last copy up to a time even if it is unreachable, because the user would not expect
+    // a much older copy from another node.
     if let Some(at_ms) = target.at_ms {
-        let why = format!("it has no backup from that time or before: the oldest one is {} old", age(now_ms(), oldest_ms));
-        return all.into_iter().rfind(|copy| copy.at_ms <= at_ms).map(|copy| (copy, true)).ok_or_else(|| lacks(why));
+        let why = format!(
+            "it has no backup from that time or before: the oldest one is {} old",
+            age(now_ms(), oldest_ms)
+        );
+        return all
+            .into_iter()
+            .rfind(|copy| copy.at_ms <= at_ms)
+            .map(|copy| (copy, true))
+            .ok_or_else(|| lacks(why));
     }
-    let is_reachable = |id: &str| id.is_empty() || status.nodes.iter().any(|node| node.id == id && is_alive(node));
+    let is_reachable =
+        |id: &str| id.is_empty() || status.nodes.iter().any(|node| node.id == id && is_alive(node));
     let newest = all
         .into_iter()
         .max_by_key(|copy| (is_reachable(&copy.place.node), !copy.place.of_other_data, copy.at_ms))
         .expect("there is an oldest one");
-    // A lost volume that had gone back to an earlier copy continues from that one, and not from the data that it has replaced.
+    // A lost volume that had gone back to an earlier copy continues from that one, and not from the
+    // data that it has replaced.
     if newest.place.of_other_data && !is_reachable(&volume.node) {
-        let source = volumes::copies(volume).into_iter().find(|copy| copy.at_ms == volume.restored_ms && is_reachable(&copy.place.node));
+        let source = volumes::copies(volume)
+            .into_iter()
+            .find(|copy| copy.at_ms == volume.restored_ms && is_reachable(&copy.place.node));
         return Ok(source.map_or((newest, false), |source| (source, true)));
     }
     // Nobody restores a volume to get nothing.
-    Ok(volumes::held(volume).filter(|_| newest.place.bytes == 0).map_or((newest, false), |held| (held, true)))
+    Ok(volumes::held(volume)
+        .filter(|_| newest.place.bytes == 0)
+        .map_or((newest, false), |held| (held, true)))
 }
 
-/// Creates a volume from a copy. Unless `target` gives a different name, the new volume replaces the existing one.
+/// Creates a volume from a copy. Unless `target` gives a different name, the new volume replaces
+/// the existing one.
 pub async fn restore(
     mut session: ClusterSession,
     volume: &v1::Volume,
@@ -157,19 +247,32 @@ pub async fn restore(
     let name = match target.name {
         Some(name) => session.project()?.full_name(name),
         None if volume.name.starts_with('/') => {
-            let hint = "`--as NAME` restores it into a volume, and `disco volume inspect NAME` shows where its files are";
-            return Err(Failure::negative(what).because("the cluster never writes into a bind mount").hint(hint));
+            let hint = "`--as NAME` restores it into a volume, and `disco volume inspect NAME` \
+                        shows where its files are";
+            return Err(Failure::negative(what)
+                .because("the cluster never writes into a bind mount")
+                .hint(hint));
         }
         None => volume.name.clone(),
     };
     let node = match target.to {
         Some(to) => node_named(status, to)?,
         None => {
-            // If the volume's node is down, prefer a node that has another volume of the same service. The other volume may have been
-            // restored already, and a service needs all its volumes on one node.
-            let shared = status.volumes.iter().filter(|other| other.used_by.iter().any(|user| volume.used_by.contains(user)));
-            let ready = status.nodes.iter().filter(|node| node.state == "ready").map(|node| &node.id);
-            let mut nodes = [volume].into_iter().chain(shared).map(|volume| &volume.node).chain([&copies.node]).chain(ready);
+            // If the volume's node is down, prefer a node that has another volume of the same
+            // service. The other volume may have been restored already, and a service needs all its
+            // volumes on one node.
+            let shared = status
+                .volumes
+                .iter()
+                .filter(|other| other.used_by.iter().any(|user| volume.used_by.contains(user)));
+            let ready =
+                status.nodes.iter().filter(|node| node.state == "ready").map(|node| &node.id);
+            let mut nodes = [volume]
+                .into_iter()
+                .chain(shared)
+                .map(|volume| &volume.node)
+                .chain([&copies.node])
+                .chain(ready);
             node_named(status, nodes.find(|id| is_alive(id)).unwrap_or(&volume.node))?
         }
     };
@@ -178,19 +281,40 @@ pub async fn restore(
         session.out.say(warning);
     }
     if name == volume.name && !volume.node.is_empty() {
-        let lost = format!("Later writes to {name} are not in the backup; they stay on {}", volumes::place_of(volume, status));
+        let lost = format!(
+            "Later writes to {name} are not in the backup; they stay on {}",
+            volumes::place_of(volume, status)
+        );
         let older = if is_chosen { "" } else { " (if it is damaged, an older one is taken)" };
-        let question = format!("The backup is {old} old{older}. {lost}. Continue with the backup on {}?", node.name);
+        let question = format!(
+            "The backup is {old} old{older}. {lost}. Continue with the backup on {}?",
+            node.name
+        );
         if !ask(session.out, target.yes, &question).await? {
             return Err(Failure::negative("nothing was changed"));
         }
     }
     let import = u64::from_be_bytes(disco_pki::random_bytes());
     let at_ms = is_chosen.then_some(copy.at_ms);
-    let request = v1::VolumeFromCopy { name: name.clone(), node: node.id.clone(), repository: copies.repository, import, at_ms };
-    let reply = session.client.write(Op::VolumeFromCopy(request)).await.map_err(|e| e.failure(what.as_str()))?;
+    let request = v1::VolumeFromCopy {
+        name: name.clone(),
+        node: node.id.clone(),
+        repository: copies.repository,
+        import,
+        at_ms,
+    };
+    let reply = session
+        .client
+        .write(Op::VolumeFromCopy(request))
+        .await
+        .map_err(|e| e.failure(what.as_str()))?;
     let progress = Progress::new(session.out);
-    progress.line(format!("{} gets the backup of {} from {}", node.name, volume.name, keeper_of(copies, status)));
+    progress.line(format!(
+        "{} gets the backup of {} from {}",
+        node.name,
+        volume.name,
+        keeper_of(copies, status)
+    ));
     let mut watch = StatusWatch::default();
     let meter = ProgressBar::default();
     let repository = copies.repository;
@@ -198,39 +322,83 @@ pub async fn restore(
     loop {
         let status = watch.next(&mut session.client).await.map_err(|e| e.failure(what.as_str()))?;
         let arriving = status.given_up_volumes.iter().find(|volume| volume.import == Some(import));
-        // While its data arrives, the new volume is listed among the removed volumes, with a deletion time after its creation time. If the
-        // transfer fails, the cluster deletes the data at once, and the condition below becomes false.
+        // While its data arrives, the new volume is listed among the removed volumes, with a
+        // deletion time after its creation time. If the transfer fails, the cluster deletes the
+        // data at once, and the condition below becomes false.
         if arriving.is_some_and(|volume| volume.deleted_ms > volume.made_ms) {
             volumes::show_progress(&meter, status, "restoring", &[&name]);
             continue;
         }
-        let now = status.volumes.iter().chain(&status.left_copies).find(|now| now.name == volume.name).unwrap_or(volume);
+        let now = status
+            .volumes
+            .iter()
+            .chain(&status.left_copies)
+            .find(|now| now.name == volume.name)
+            .unwrap_or(volume);
         let source = now.copies.iter().find(|copies| copies.repository == repository);
         let why = source.map(|copies| copies.problem.as_str()).filter(|why| !why.is_empty());
         let is_damaged = source.is_some_and(|copies| copies.damaged);
-        // Volume numbers only increase, so the restored volume has a higher number than the volume that it replaces.
-        if let Some(new) = status.volumes.iter().find(|new| new.name == name && new.number > newest_number && new.node == node.id) {
-            let taken = volumes::copies(now).into_iter().find(|taken| taken.at_ms == new.restored_ms);
+        // Volume numbers only increase, so the restored volume has a higher number than the volume
+        // that it replaces.
+        if let Some(new) = status
+            .volumes
+            .iter()
+            .find(|new| new.name == name && new.number > newest_number && new.node == node.id)
+        {
+            let taken =
+                volumes::copies(now).into_iter().find(|taken| taken.at_ms == new.restored_ms);
             let taken = taken.as_ref().unwrap_or(&copy);
             if taken.at_ms < copy.at_ms {
-                session.out.say(format!("warning: the newest backup ({old} old) is damaged, so this is the newest sound one"));
+                session.out.say(format!(
+                    "warning: the newest backup ({old} old) is damaged, so this is the newest \
+                     sound one"
+                ));
             } else if let Some(why) = why.filter(|_| is_damaged && name != volume.name) {
-                let list = format!(".{}.lost", volumes::numbered(new).rsplit('/').next().unwrap_or_default());
-                let hint =
-                    format!("the file {list} on {} lists them, beside the folder that `disco volume inspect {name}` shows", node.name);
-                return Err(Failure::negative(format!("volume {name} has only a part of the backup")).because(why).hint(hint));
+                let list = format!(
+                    ".{}.lost",
+                    volumes::numbered(new).rsplit('/').next().unwrap_or_default()
+                );
+                let hint = format!(
+                    "the file {list} on {} lists them, beside the folder that `disco volume \
+                     inspect {name}` shows",
+                    node.name
+                );
+                return Err(Failure::negative(format!(
+                    "volume {name} has only a part of the backup"
+                ))
+                .because(why)
+                .hint(hint));
             }
             let old = age(now_ms(), taken.at_ms);
             let which = taken.describe();
             drop(meter);
-            return session.changed(&reply, format!("volume {name} is on {} now, with data that is {old} old ({which})", node.name));
+            return session.changed(
+                &reply,
+                format!(
+                    "volume {name} is on {} now, with data that is {old} old ({which})",
+                    node.name
+                ),
+            );
         }
         // The last attempt may have been with another repository.
-        let failed = now.copies.iter().filter(|copies| !copies.problem.is_empty()).max_by_key(|copies| copies.changed_ms);
+        let failed = now
+            .copies
+            .iter()
+            .filter(|copies| !copies.problem.is_empty())
+            .max_by_key(|copies| copies.changed_ms);
         let why = why.or(failed.map(|copies| copies.problem.as_str()));
-        let failure = Failure::negative(what).because(why.unwrap_or("the new volume was removed meanwhile"));
-        let salvage = if name == volume.name { ", and `--as NAME` restores the readable files into another volume" } else { "" };
-        let other = if is_chosen { "`--at TIME` takes another backup" } else { "no older backup could take its place" };
+        let failure =
+            Failure::negative(what).because(why.unwrap_or("the new volume was removed meanwhile"));
+        let salvage = if name == volume.name {
+            ", and `--as NAME` restores the readable files into another volume"
+        } else {
+            ""
+        };
+        let other = if is_chosen {
+            "`--at TIME` takes another backup"
+        } else {
+            "no older backup could take its place"
+        };
         return Err(if is_damaged { failure.hint(format!("{other}{salvage}")) } else { failure });
     }
 }

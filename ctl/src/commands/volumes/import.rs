@@ -1,7 +1,8 @@
-//! `disco volume import NAME FROM`: fills a new volume with the contents of a local folder or a Docker volume.
+//! `disco volume import NAME FROM`: fills a new volume with the contents of a local folder or a
+//! Docker volume.
 //!
-//! `tar` or Docker packs the data, and a node unpacks it. The data is streamed, so `disco` and the node each keep only a few chunks in
-//! memory.
+//! `tar` or Docker packs the data, and a node unpacks it. The data is streamed, so `disco` and the
+//! node each keep only a few chunks in memory.
 
 use crate::{
     commands::session::ClusterSession,
@@ -34,11 +35,18 @@ const AHEAD: usize = 4;
 const SHOW_EVERY: Duration = Duration::from_millis(200);
 /// The prefix of `from` that marks a Docker volume.
 const DOCKER: &str = "docker:";
-/// An archive without files (POSIX.1-2017, "ustar Interchange Format": it ends with two blocks of zeros).
+/// An archive without files (POSIX.1-2017, "ustar Interchange Format": it ends with two blocks of
+/// zeros).
 const NO_FILES: [u8; 1024] = [0; 1024];
 
 /// If `replace` is true, the new volume replaces an existing volume with the same name.
-pub async fn run(mut session: ClusterSession, name: &str, from: &str, node: Option<&str>, replace: bool) -> Result<Exit, Failure> {
+pub async fn run(
+    mut session: ClusterSession,
+    name: &str,
+    from: &str,
+    node: Option<&str>,
+    replace: bool,
+) -> Result<Exit, Failure> {
     let what = format!("cannot import {from} into volume `{name}`");
     let name = session.project()?.full_name(name);
     let packer = match from.strip_prefix(DOCKER) {
@@ -50,10 +58,16 @@ pub async fn run(mut session: ClusterSession, name: &str, from: &str, node: Opti
         true => ("replace", "the volume changes only when all data has arrived; try again"),
         false => ("fill", "no partial volume was kept; run the import again"),
     };
-    let ask =
-        v1::VolumeAsk { name: name.clone(), number: 0, work: work.into(), node: node.unwrap_or_default().into(), ..Default::default() };
+    let ask = v1::VolumeAsk {
+        name: name.clone(),
+        number: 0,
+        work: work.into(),
+        node: node.unwrap_or_default().into(),
+        ..Default::default()
+    };
     let (pieces, sent) = async_channel::bounded(AHEAD);
-    let mut replies = session.client.volume(ask, sent).await.map_err(|error| error.failure(what.as_str()))?;
+    let mut replies =
+        session.client.volume(ask, sent).await.map_err(|error| error.failure(what.as_str()))?;
     let meter = ProgressBar::default();
     let done = Arc::new(AtomicU64::new(0));
     let mut packer = Some((packer, pieces));
@@ -65,7 +79,9 @@ pub async fn run(mut session: ClusterSession, name: &str, from: &str, node: Opti
             None
         };
         match reply.or(look).await {
-            None => meter.show(&format!("sending {from}: {}", size(done.load(Ordering::Relaxed))), None),
+            None => {
+                meter.show(&format!("sending {from}: {}", size(done.load(Ordering::Relaxed))), None)
+            }
             Some(Ok(Some(v1::VolumeOutput { output: Some(Output::Ready(_)) }))) => {
                 if let Some((packer, pieces)) = packer.take() {
                     let done = done.clone();
@@ -74,14 +90,20 @@ pub async fn run(mut session: ClusterSession, name: &str, from: &str, node: Opti
             }
             Some(Ok(Some(v1::VolumeOutput { output: Some(Output::Data(data)) }))) => break data,
             Some(reply) => {
-                let why = reply.map_or_else(|status| status.message().to_owned(), |_| "the node has ended the connection".into());
-                // If packing failed, the node knows only that the data ended early. So prefer the error of the packing program.
+                let why = reply.map_or_else(
+                    |status| status.message().to_owned(),
+                    |_| "the node has ended the connection".into(),
+                );
+                // If packing failed, the node knows only that the data ended early. So prefer the
+                // error of the packing program.
                 drop(replies);
                 let own = match packing {
                     Some(packing) => packing.await.err(),
                     None => None,
                 };
-                return Err(Failure::negative(what).because(own.map_or(why, String::from)).hint(hint));
+                return Err(Failure::negative(what)
+                    .because(own.map_or(why, String::from))
+                    .hint(hint));
             }
         }
     };
@@ -98,7 +120,8 @@ pub async fn run(mut session: ClusterSession, name: &str, from: &str, node: Opti
 /// A program that writes an archive.
 struct Packer {
     program: Child,
-    /// Dropping this field removes the Docker image and container that were created for this import.
+    /// Dropping this field removes the Docker image and container that were created for this
+    /// import.
     _docker: Option<DockerObjects>,
 }
 
@@ -108,19 +131,32 @@ impl Packer {
             return Err(format!("{} is not a folder on this machine", folder.display()).into());
         }
         let mut tar = Command::new("tar");
-        // The attributes of a Mac's files mean nothing to Linux, and its tar would add a `._` file for each.
-        let attributes = if cfg!(target_os = "macos") { ["--no-xattrs", "--no-mac-metadata"] } else { ["--xattrs", "--xattrs-include=*"] };
-        tar.args(["--create", "--file=-", "--numeric-owner"]).args(attributes).arg("--directory").arg(folder).arg(".");
+        // The attributes of a Mac's files mean nothing to Linux, and its tar would add a `._` file
+        // for each.
+        let attributes = if cfg!(target_os = "macos") {
+            ["--no-xattrs", "--no-mac-metadata"]
+        } else {
+            ["--xattrs", "--xattrs-include=*"]
+        };
+        tar.args(["--create", "--file=-", "--numeric-owner"])
+            .args(attributes)
+            .arg("--directory")
+            .arg(folder)
+            .arg(".");
         Packer::start(tar, None)
     }
 
-    /// `docker cp` can read the volumes of a container that has never run. So this function creates a container from an empty image, with
-    /// the volume mounted, but does not start it.
+    /// `docker cp` can read the volumes of a container that has never run. So this function creates
+    /// a container from an empty image, with the volume mounted, but does not start it.
     fn of_docker(volume: &str) -> Result<Packer, ProgramError> {
         // Check first that the volume exists: `docker create` would create a missing one.
         docker(&["volume", "inspect", volume], b"")?;
-        let mut objects = DockerObjects { image: docker(&["import", "-"], &NO_FILES)?, container: None };
-        let container = docker(&["create", "--volume", &format!("{volume}:/data:ro"), &objects.image, "none"], b"")?;
+        let mut objects =
+            DockerObjects { image: docker(&["import", "-"], &NO_FILES)?, container: None };
+        let container = docker(
+            &["create", "--volume", &format!("{volume}:/data:ro"), &objects.image, "none"],
+            b"",
+        )?;
         let mut copy = Command::new("docker");
         copy.args(["cp", &format!("{container}:/data/."), "-"]);
         objects.container = Some(container);
@@ -129,13 +165,15 @@ impl Packer {
 
     fn start(mut command: Command, docker: Option<DockerObjects>) -> Result<Packer, ProgramError> {
         let program = command.stdin(Stdio::null()).stdout(Stdio::piped()).spawn();
-        let program =
-            program.map_err(|source| ProgramError::Start { program: format!("`{}`", command.get_program().display()), source })?;
+        let program = program.map_err(|source| ProgramError::Start {
+            program: format!("`{}`", command.get_program().display()),
+            source,
+        })?;
         Ok(Packer { program, _docker: docker })
     }
 
-    /// Sends the archive. Only if the packing program succeeds does this function tell the node that the archive is complete. This prevents
-    /// the node from keeping incomplete data.
+    /// Sends the archive. Only if the packing program succeeds does this function tell the node
+    /// that the archive is complete. This prevents the node from keeping incomplete data.
     fn send(mut self, pieces: &Sender<Input>, done: &AtomicU64) -> Result<(), ProgramError> {
         let mut output = self.program.stdout.take().ok_or_else(|| "it has no output".to_owned())?;
         loop {
@@ -152,7 +190,9 @@ impl Packer {
         }
         match self.program.wait() {
             Ok(status) if status.success() => drop(pieces.send_blocking(Input::End(v1::Done {}))),
-            Ok(status) => return Err(format!("the program that packs the data ended with {status}").into()),
+            Ok(status) => {
+                return Err(format!("the program that packs the data ended with {status}").into());
+            }
             Err(error) => return Err(error.into()),
         }
         Ok(())
@@ -166,7 +206,8 @@ impl Drop for Packer {
     }
 }
 
-/// The image and the container that Docker has made for one import. Dropping this value removes both.
+/// The image and the container that Docker has made for one import. Dropping this value removes
+/// both.
 struct DockerObjects {
     image: String,
     container: Option<String>,
@@ -183,15 +224,26 @@ impl Drop for DockerObjects {
 
 /// Runs Docker and returns the last line of its output.
 fn docker(arguments: &[&str], input: &[u8]) -> Result<String, ProgramError> {
-    let command = Command::new("docker").args(arguments).stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn();
-    let mut program = command.map_err(|source| ProgramError::Start { program: "`docker`".into(), source })?;
+    let command = Command::new("docker")
+        .args(arguments)
+        .stdin(Stdio::piped())
+        .stdout(Stdio::piped())
+        .stderr(Stdio::piped())
+        .spawn();
+    let mut program =
+        command.map_err(|source| ProgramError::Start { program: "`docker`".into(), source })?;
     if let Some(mut stdin) = program.stdin.take() {
         // A failed write means that Docker has exited. Its error output is reported below.
         let _ = stdin.write_all(input);
     }
     let output = program.wait_with_output()?;
     if !output.status.success() {
-        return Err(format!("`docker {}`: {}", arguments.join(" "), String::from_utf8_lossy(&output.stderr).trim()).into());
+        return Err(format!(
+            "`docker {}`: {}",
+            arguments.join(" "),
+            String::from_utf8_lossy(&output.stderr).trim()
+        )
+        .into());
     }
     Ok(String::from_utf8_lossy(&output.stdout).lines().last().unwrap_or_default().trim().to_owned())
 }

@@ -1,5 +1,6 @@
-//! `disco volume ls | inspect | rm | restore | move | rename`: folders with data, each on one node. To "give up" a volume means to remove it from
-//! the cluster. Its node keeps the data for a time (normally 7 days), so that the user can bring the volume back.
+//! `disco volume ls | inspect | rm | restore | move | rename`: folders with data, each on one node.
+//! To "give up" a volume means to remove it from the cluster. Its node keeps the data for a time
+//! (normally 7 days), so that the user can bring the volume back.
 
 use super::{backup, backup::RestoreTarget, import};
 use crate::{
@@ -16,7 +17,9 @@ use crate::{
         text::age,
     },
 };
-use disco_model::{base::spelling::nearest, projects::project::ProjectName, refusal::RefusalReason};
+use disco_model::{
+    base::spelling::nearest, projects::project::ProjectName, refusal::RefusalReason,
+};
 use proto::v1::{self, volume_output::Output, write_request};
 use std::path::Path;
 
@@ -24,12 +27,18 @@ pub async fn run(session: ClusterSession, command: VolumeCommand) -> Result<Exit
     match command {
         VolumeCommand::Ls { stale } => list(session, stale).await,
         VolumeCommand::Inspect { name } => inspect(session, &name).await,
-        VolumeCommand::Import { name, from, node } => import::run(session, &name, &from, node.as_deref(), false).await,
+        VolumeCommand::Import { name, from, node } => {
+            import::run(session, &name, &from, node.as_deref(), false).await
+        }
         VolumeCommand::Move { name, node, yes } => relocate(session, &name, &node, yes).await,
-        VolumeCommand::Refill { name, from, to, yes } => refill(session, &name, &from, to.as_deref(), yes).await,
+        VolumeCommand::Refill { name, from, to, yes } => {
+            refill(session, &name, &from, to.as_deref(), yes).await
+        }
         VolumeCommand::Rm { name, yes } => remove(session, &name, yes).await,
         VolumeCommand::Accept { name } => accept(session, &name).await,
-        VolumeCommand::Backup { name, to, accept } => backup::run(session, &name, to.as_deref(), accept).await,
+        VolumeCommand::Backup { name, to, accept } => {
+            backup::run(session, &name, to.as_deref(), accept).await
+        }
         VolumeCommand::Rename { name, to, yes } => rename(session, &name, &to, yes).await,
         VolumeCommand::Forget { name, yes } => forget(session, &name, yes).await,
         VolumeCommand::Copies { name } => copies(session, &name).await,
@@ -39,7 +48,13 @@ pub async fn run(session: ClusterSession, command: VolumeCommand) -> Result<Exit
             restore(
                 session,
                 &name,
-                RestoreTarget { to: to.as_deref(), name: new_name.as_deref(), at_ms, snapshot: snapshot.as_deref(), yes },
+                RestoreTarget {
+                    to: to.as_deref(),
+                    name: new_name.as_deref(),
+                    at_ms,
+                    snapshot: snapshot.as_deref(),
+                    yes,
+                },
             )
             .await
         }
@@ -50,15 +65,24 @@ async fn accept(mut session: ClusterSession, name: &str) -> Result<Exit, Failure
     let what = format!("cannot accept the loss of volume `{name}`");
     let status = session.client.status(false).await.map_err(|e| e.failure(what.as_str()))?;
     let name = with_copies(&status, &session.project()?, name)?.name.clone();
-    let reply = session.client.write(write_request::Op::VolumeAccept(v1::VolumeAccept { name: name.clone() })).await;
-    session.changed(&reply.map_err(|e| e.failure(what))?, format!("volume {name} counts as complete, as it is now"))
+    let reply = session
+        .client
+        .write(write_request::Op::VolumeAccept(v1::VolumeAccept { name: name.clone() }))
+        .await;
+    session.changed(
+        &reply.map_err(|e| e.failure(what))?,
+        format!("volume {name} counts as complete, as it is now"),
+    )
 }
 
 async fn list(mut session: ClusterSession, stale: bool) -> Result<Exit, Failure> {
-    let status = session.client.status(stale).await.map_err(|e| e.failure("cannot list the volumes"))?;
+    let status =
+        session.client.status(stale).await.map_err(|e| e.failure("cannot list the volumes"))?;
     session.remember(&status).await;
     if session.out.json {
-        session.out.document(&status.volumes.iter().chain(&status.given_up_volumes).map(json::volume).collect())?;
+        session.out.document(
+            &status.volumes.iter().chain(&status.given_up_volumes).map(json::volume).collect(),
+        )?;
     } else {
         session.out.data(screen::table(&status, now_ms(), session.out.paint))?;
     }
@@ -69,10 +93,11 @@ async fn inspect(mut session: ClusterSession, name: &str) -> Result<Exit, Failur
     let what = format!("cannot inspect volume `{name}`");
     let status = session.client.status(false).await.map_err(|e| e.failure(what.as_str()))?;
     let project = session.project()?;
-    let volume = find(&status.volumes, &project, name).or_else(|| find_given_up(&status.given_up_volumes, &project, name));
+    let volume = find(&status.volumes, &project, name)
+        .or_else(|| find_given_up(&status.given_up_volumes, &project, name));
     let volume = volume.ok_or_else(|| unknown(&status, name))?;
-    // A volume whose name begins with `/` is a folder of the node's machine (a bind mount). The cluster does not manage such folders, so it
-    // does not measure their data.
+    // A volume whose name begins with `/` is a folder of the node's machine (a bind mount). The
+    // cluster does not manage such folders, so it does not measure their data.
     let data = if volume.name.starts_with('/') || !screen::is_usable(volume) {
         None
     } else {
@@ -93,11 +118,16 @@ async fn inspect(mut session: ClusterSession, name: &str) -> Result<Exit, Failur
 }
 
 async fn copies(mut session: ClusterSession, name: &str) -> Result<Exit, Failure> {
-    let status = session.client.status(false).await.map_err(|e| e.failure(format!("cannot list the backups of volume `{name}`")))?;
+    let status = session
+        .client
+        .status(false)
+        .await
+        .map_err(|e| e.failure(format!("cannot list the backups of volume `{name}`")))?;
     let volume = with_copies(&status, &session.project()?, name)?;
     if session.out.json {
         let one = |copy: screen::ListedCopy| {
-            let [node, bucket] = [&copy.place.node, &copy.place.bucket].map(|text| Some(text).filter(|text| !text.is_empty()));
+            let [node, bucket] = [&copy.place.node, &copy.place.bucket]
+                .map(|text| Some(text).filter(|text| !text.is_empty()));
             serde_json::json!({ "at_ms": copy.at_ms, "node": node, "bucket": bucket, "snapshot": copy.snapshot, "damaged": copy.place.damaged })
         };
         session.out.document(&screen::copies(volume).into_iter().map(one).collect())?;
@@ -117,9 +147,18 @@ async fn password(mut session: ClusterSession, name: &str) -> Result<Exit, Failu
     }
     let mut found = Vec::new();
     for copies in &volume.copies {
-        let ask = v1::VolumeAsk { name: volume.name.clone(), number: copies.repository, work: "password".into(), ..Default::default() };
+        let ask = v1::VolumeAsk {
+            name: volume.name.clone(),
+            number: copies.repository,
+            work: "password".into(),
+            ..Default::default()
+        };
         let (_input, inputs) = async_channel::bounded(1);
-        let mut replies = session.client.volume(ask, inputs).await.map_err(|error| error.failure(what.as_str()))?;
+        let mut replies = session
+            .client
+            .volume(ask, inputs)
+            .await
+            .map_err(|error| error.failure(what.as_str()))?;
         match replies.message().await {
             Ok(Some(v1::VolumeOutput { output: Some(Output::Piece(password)) })) => {
                 found.push((copies, String::from_utf8_lossy(&password).into_owned()));
@@ -130,13 +169,18 @@ async fn password(mut session: ClusterSession, name: &str) -> Result<Exit, Failu
     }
     if session.out.json {
         let one = |(copies, password): &(&v1::VolumeCopies, String)| {
-            let [node, bucket] = [&copies.node, &copies.bucket].map(|text| Some(text).filter(|text| !text.is_empty()));
+            let [node, bucket] = [&copies.node, &copies.bucket]
+                .map(|text| Some(text).filter(|text| !text.is_empty()));
             serde_json::json!({ "node": node, "bucket": bucket, "repository": copies.repository, "password": password })
         };
         session.out.document(&found.iter().map(one).collect())?;
     } else {
         let line = |(copies, password): &(&v1::VolumeCopies, String)| match copies.bucket.as_str() {
-            "" => format!("{password}  copies/{} on {}\n", copies.repository, name_of(&copies.node, &status.nodes)),
+            "" => format!(
+                "{password}  copies/{} on {}\n",
+                copies.repository,
+                name_of(&copies.node, &status.nodes)
+            ),
             bucket => format!("{password}  {bucket}\n"),
         };
         session.out.data(found.iter().map(line).collect::<String>())?;
@@ -144,12 +188,21 @@ async fn password(mut session: ClusterSession, name: &str) -> Result<Exit, Failu
     Ok(Exit::Done)
 }
 
-async fn look(session: &mut ClusterSession, volume: &v1::Volume) -> Result<v1::VolumeData, Failure> {
-    let ask = v1::VolumeAsk { name: volume.name.clone(), number: volume.number, work: "look".into(), ..Default::default() };
+async fn look(
+    session: &mut ClusterSession,
+    volume: &v1::Volume,
+) -> Result<v1::VolumeData, Failure> {
+    let ask = v1::VolumeAsk {
+        name: volume.name.clone(),
+        number: volume.number,
+        work: "look".into(),
+        ..Default::default()
+    };
     // The request stays open until `_input` is dropped.
     let (_input, inputs) = async_channel::bounded(1);
     let failed = "its node does not report the size of the data";
-    let mut replies = session.client.volume(ask, inputs).await.map_err(|error| error.failure(failed))?;
+    let mut replies =
+        session.client.volume(ask, inputs).await.map_err(|error| error.failure(failed))?;
     match replies.message().await {
         Ok(Some(v1::VolumeOutput { output: Some(Output::Data(data)) })) => Ok(data),
         Ok(_) => Err(Failure::negative(failed)),
@@ -163,21 +216,36 @@ async fn remove(mut session: ClusterSession, name: &str, yes: bool) -> Result<Ex
     let project = session.project()?;
     let Some(volume) = find(&status.volumes, &project, name) else {
         let full = project.volume_name(name);
-        if let Some(renamed) = status.volumes.iter().find(|volume| volume.former_names.contains(&full)) {
-            if !ask(session.out, yes, &format!("{full} was renamed to {}, which stays. Let {full} begin empty?", renamed.name)).await? {
+        if let Some(renamed) =
+            status.volumes.iter().find(|volume| volume.former_names.contains(&full))
+        {
+            if !ask(
+                session.out,
+                yes,
+                &format!(
+                    "{full} was renamed to {}, which stays. Let {full} begin empty?",
+                    renamed.name
+                ),
+            )
+            .await?
+            {
                 return Err(Failure::negative("nothing was changed"));
             }
             let reply =
-                give_up(&mut session, &v1::Volume { name: full.clone(), ..Default::default() }).await.map_err(|e| e.failure(what))?;
-            return session.changed(&reply, format!("services that use {full} get an empty volume"));
+                give_up(&mut session, &v1::Volume { name: full.clone(), ..Default::default() })
+                    .await
+                    .map_err(|e| e.failure(what))?;
+            return session
+                .changed(&reply, format!("services that use {full} get an empty volume"));
         }
-        let volume = find_given_up(&status.given_up_volumes, &project, name).filter(|_| name.contains('.'));
+        let volume =
+            find_given_up(&status.given_up_volumes, &project, name).filter(|_| name.contains('.'));
         return delete(session, volume.ok_or_else(|| unknown(&status, name))?, &status, yes).await;
     };
     // The cluster never deletes a bind-mounted folder.
     let stays = volume.name.starts_with('/');
-    // After `disco restore`, a volume has no data until it is filled from a copy. Until then, the volume refers to a node of the old
-    // cluster, and the status does not list that node.
+    // After `disco restore`, a volume has no data until it is filled from a copy. Until then, the
+    // volume refers to a node of the old cluster, and the status does not list that node.
     let has_data = volume.disk.is_some() || status.nodes.iter().any(|node| node.id == volume.node);
     let then = match (stays, has_data) {
         (true, _) => "The folder stays",
@@ -189,42 +257,70 @@ async fn remove(mut session: ClusterSession, name: &str, yes: bool) -> Result<Ex
     if !ask(
         session.out,
         yes,
-        &format!("{then}{}. Put {} into the trash?", screen::fate_of_copies(volume), screen::sentence(volume, &status)),
+        &format!(
+            "{then}{}. Put {} into the trash?",
+            screen::fate_of_copies(volume),
+            screen::sentence(volume, &status)
+        ),
     )
     .await?
     {
         return Err(Failure::negative("nothing was removed"));
     }
     let reply = give_up(&mut session, volume).await.map_err(|e| e.failure(what))?;
-    let back =
-        if stays || !has_data { String::new() } else { format!("; `disco volume restore {}` brings it back", screen::numbered(volume)) };
+    let back = if stays || !has_data {
+        String::new()
+    } else {
+        format!("; `disco volume restore {}` brings it back", screen::numbered(volume))
+    };
     session.changed(&reply, format!("volume {} is removed{back}", volume.name))
 }
 
 /// Deletes the data of a volume that has already been given up.
-async fn delete(mut session: ClusterSession, volume: &v1::Volume, status: &v1::Status, yes: bool) -> Result<Exit, Failure> {
+async fn delete(
+    mut session: ClusterSession,
+    volume: &v1::Volume,
+    status: &v1::Status,
+    yes: bool,
+) -> Result<Exit, Failure> {
     let name = screen::numbered(volume);
-    let question = format!("Delete the data of {name} on {} now? Nothing brings it back.", screen::place_of(volume, status));
+    let question = format!(
+        "Delete the data of {name} on {} now? Nothing brings it back.",
+        screen::place_of(volume, status)
+    );
     if !ask(session.out, yes, &question).await? {
         return Err(Failure::negative("nothing was deleted"));
     }
     let op = write_request::Op::VolumeDelete(v1::VolumeDelete { number: volume.number });
-    let reply = session.client.write(op).await.map_err(|e| e.failure(format!("cannot delete the data of {name}")))?;
+    let reply = session
+        .client
+        .write(op)
+        .await
+        .map_err(|e| e.failure(format!("cannot delete the data of {name}")))?;
     session.changed(&reply, format!("the data of {name} is deleted"))
 }
 
 /// Brings back a volume that was given up, or else restores a volume from a copy.
-async fn restore(mut session: ClusterSession, name: &str, target: RestoreTarget<'_>) -> Result<Exit, Failure> {
+async fn restore(
+    mut session: ClusterSession,
+    name: &str,
+    target: RestoreTarget<'_>,
+) -> Result<Exit, Failure> {
     let what = format!("cannot bring volume `{name}` back");
     let status = session.client.status(false).await.map_err(|e| e.failure(what.as_str()))?;
     let project = session.project()?;
     // The status recommends this command for a volume on a lost node, and means its copy.
     let needs_its_copy = |volume: &v1::Volume| {
-        let is_lost = !status.nodes.iter().any(|node| node.id == volume.node && backup::is_alive(node));
+        let is_lost =
+            !status.nodes.iter().any(|node| node.id == volume.node && backup::is_alive(node));
         is_lost && screen::newest(volume).is_some_and(|copies| !copies.of_other_data)
     };
     let given_up = find_given_up(&status.given_up_volumes, &project, name)
-        .filter(|old| name.contains('.') || !(old.ending || find(&status.volumes, &project, name).is_some_and(needs_its_copy)))
+        .filter(|old| {
+            name.contains('.')
+                || !(old.ending
+                    || find(&status.volumes, &project, name).is_some_and(needs_its_copy))
+        })
         .filter(|_| target.to.is_none() && target.name.is_none() && !target.names_copy());
     let Some(volume) = given_up else {
         let copied = with_copies(&status, &project, name)?;
@@ -233,58 +329,108 @@ async fn restore(mut session: ClusterSession, name: &str, target: RestoreTarget<
     let yes = target.yes;
     let present = status.volumes.iter().find(|present| present.name == volume.name);
     if let Some(present) = present {
-        let question = format!("There is another {}. Put it into the trash and restore the old one?", screen::sentence(present, &status));
+        let question = format!(
+            "There is another {}. Put it into the trash and restore the old one?",
+            screen::sentence(present, &status)
+        );
         if !ask(session.out, yes, &question).await? {
             return Err(Failure::negative("nothing was changed"));
         }
     }
-    let op = write_request::Op::VolumeRestore(v1::VolumeRestore { number: volume.number, replace: present.is_some(), import: None });
+    let op = write_request::Op::VolumeRestore(v1::VolumeRestore {
+        number: volume.number,
+        replace: present.is_some(),
+        import: None,
+    });
     let reply = session.client.write(op).await.map_err(|e| e.failure(what))?;
-    session.changed(&reply, format!("volume {} has the data of {} again", volume.name, screen::numbered(volume)))
+    session.changed(
+        &reply,
+        format!("volume {} has the data of {} again", volume.name, screen::numbered(volume)),
+    )
 }
 
 /// Replaces the data of a volume with the files of a folder.
-async fn refill(mut session: ClusterSession, name: &str, from: &str, to: Option<&str>, yes: bool) -> Result<Exit, Failure> {
+async fn refill(
+    mut session: ClusterSession,
+    name: &str,
+    from: &str,
+    to: Option<&str>,
+    yes: bool,
+) -> Result<Exit, Failure> {
     let what = format!("cannot restore volume `{name}` from {from}");
-    if ["config", "keys", "snapshots", "index"].iter().all(|part| Path::new(from).join(part).exists()) {
-        let hint = format!("`restic -r {from} restore latest --target saved` unpacks it; then use `--from saved/data`");
-        return Err(Failure::negative(what).because("this folder is a repository of restic").hint(hint));
+    if ["config", "keys", "snapshots", "index"]
+        .iter()
+        .all(|part| Path::new(from).join(part).exists())
+    {
+        let hint = format!(
+            "`restic -r {from} restore latest --target saved` unpacks it; then use `--from \
+             saved/data`"
+        );
+        return Err(Failure::negative(what)
+            .because("this folder is a repository of restic")
+            .hint(hint));
     }
     let status = session.client.status(false).await.map_err(|e| e.failure(what))?;
     let present = find(&status.volumes, &session.project()?, name);
     if let Some(present) = present {
-        let deleted = if present.kept_ms > 0 { "Its data is" } else { "Its data and its backups are" };
-        let question = format!("Replace {} with {from}? {deleted} deleted after 7 days.", screen::sentence(present, &status));
+        let deleted =
+            if present.kept_ms > 0 { "Its data is" } else { "Its data and its backups are" };
+        let question = format!(
+            "Replace {} with {from}? {deleted} deleted after 7 days.",
+            screen::sentence(present, &status)
+        );
         if !ask(session.out, yes, &question).await? {
             return Err(Failure::negative("nothing was changed"));
         }
     }
-    let own =
-        present.map(|volume| volume.node.as_str()).filter(|id| status.nodes.iter().any(|node| node.id == *id && backup::is_alive(node)));
+    let own = present
+        .map(|volume| volume.node.as_str())
+        .filter(|id| status.nodes.iter().any(|node| node.id == *id && backup::is_alive(node)));
     import::run(session, name, from, to.or(own), present.is_some()).await
 }
 
-async fn rename(mut session: ClusterSession, name: &str, to: &str, yes: bool) -> Result<Exit, Failure> {
+async fn rename(
+    mut session: ClusterSession,
+    name: &str,
+    to: &str,
+    yes: bool,
+) -> Result<Exit, Failure> {
     let what = format!("cannot rename volume `{name}`");
     let status = session.client.status(false).await.map_err(|e| e.failure(what.as_str()))?;
     let project = session.project()?;
     let volume = find(&status.volumes, &project, name).ok_or_else(|| unknown(&status, name))?;
     let other = find(&status.volumes, &project, to).filter(|other| other.number != volume.number);
-    let waits = (!volume.used_by.is_empty()).then(|| format!("{} cannot run until you apply the new name", volume.used_by.join(", ")));
+    let waits = (!volume.used_by.is_empty())
+        .then(|| format!("{} cannot run until you apply the new name", volume.used_by.join(", ")));
     let replaces = other.map(|other| {
         format!(
-            "{} is in the trash, its data is deleted after 7 days, and its backups stay with the name",
+            "{} is in the trash, its data is deleted after 7 days, and its backups stay with the \
+             name",
             screen::sentence(other, &status)
         )
     });
     let effects: Vec<String> = replaces.into_iter().chain(waits.clone()).collect();
-    if !effects.is_empty() && !ask(session.out, yes, &format!("Rename {name} to {to}? Then {}.", effects.join("; "))).await? {
+    if !effects.is_empty()
+        && !ask(session.out, yes, &format!("Rename {name} to {to}? Then {}.", effects.join("; ")))
+            .await?
+    {
         return Err(Failure::negative("nothing was changed"));
     }
-    let rename = v1::VolumeRename { name: volume.name.clone(), to: project.volume_name(to), replace: other.is_some() };
-    let reply = session.client.write(write_request::Op::VolumeRename(rename)).await.map_err(|e| e.failure(what))?;
-    let aside = other.map(|other| format!("the data that had this name is {} for 7 days", screen::numbered(other)));
-    let words: Vec<String> = [format!("volume {name} is {to} now")].into_iter().chain(aside).chain(waits).collect();
+    let rename = v1::VolumeRename {
+        name: volume.name.clone(),
+        to: project.volume_name(to),
+        replace: other.is_some(),
+    };
+    let reply = session
+        .client
+        .write(write_request::Op::VolumeRename(rename))
+        .await
+        .map_err(|e| e.failure(what))?;
+    let aside = other.map(|other| {
+        format!("the data that had this name is {} for 7 days", screen::numbered(other))
+    });
+    let words: Vec<String> =
+        [format!("volume {name} is {to} now")].into_iter().chain(aside).chain(waits).collect();
     session.changed(&reply, words.join("; "))
 }
 
@@ -292,29 +438,52 @@ async fn rename(mut session: ClusterSession, name: &str, to: &str, yes: bool) ->
 async fn forget(mut session: ClusterSession, name: &str, yes: bool) -> Result<Exit, Failure> {
     let what = format!("cannot delete backups of volume `{name}`");
     let status = session.client.status(false).await.map_err(|e| e.failure(what.as_str()))?;
-    // A new copy shows that what stays is sound. It may fail for lack of the room that this command is to make.
-    let has_older = find(&status.volumes, &session.project()?, name).is_some_and(|volume| volume.copies.len() > 1);
-    let failure = if has_older { backup::make(&mut session, name, None, false).await.err() } else { None };
-    let doubt = failure.map(|why| format!("The backups that stay could NOT be checked ({}). ", why.in_one_line())).unwrap_or_default();
+    // A new copy shows that what stays is sound. It may fail for lack of the room that this command
+    // is to make.
+    let has_older = find(&status.volumes, &session.project()?, name)
+        .is_some_and(|volume| volume.copies.len() > 1);
+    let failure =
+        if has_older { backup::make(&mut session, name, None, false).await.err() } else { None };
+    let doubt = failure
+        .map(|why| format!("The backups that stay could NOT be checked ({}). ", why.in_one_line()))
+        .unwrap_or_default();
     let status = session.client.status(false).await.map_err(|e| e.failure(what.as_str()))?;
     let volume = with_copies(&status, &session.project()?, name)?;
     let is_removed = volume.node.is_empty();
-    let is_safe =
-        |id: &str| id.is_empty() || (id != volume.node && status.nodes.iter().any(|node| node.id == id && backup::is_alive(node)));
-    let sound = volume.copies.iter().filter(|copies| !copies.damaged && !copies.of_other_data && is_safe(&copies.node));
-    // Only what is older than a sound copy goes. If the volume has lost data, that must be the copy that still has it.
+    let is_safe = |id: &str| {
+        id.is_empty()
+            || (id != volume.node
+                && status.nodes.iter().any(|node| node.id == id && backup::is_alive(node)))
+    };
+    let sound = volume
+        .copies
+        .iter()
+        .filter(|copies| !copies.damaged && !copies.of_other_data && is_safe(&copies.node));
+    // Only what is older than a sound copy goes. If the volume has lost data, that must be the copy
+    // that still has it.
     let is_held = screen::held(volume).is_some();
     let sound_ms = sound.map(|copies| if is_held { copies.held_ms } else { copies.at_ms }).max();
     let before_ms = if is_removed { u64::MAX } else { sound_ms.unwrap_or(0) };
-    let old: Vec<_> = volume.copies.iter().filter(|copies| (1..before_ms).contains(&copies.at_ms) && !copies.due).collect();
+    let old: Vec<_> = volume
+        .copies
+        .iter()
+        .filter(|copies| (1..before_ms).contains(&copies.at_ms) && !copies.due)
+        .collect();
     let Some(newest_ms) = old.iter().map(|copies| copies.at_ms).max() else {
-        let hint = "its oldest backups go when their node is short of room, and a shorter `keep` in `cluster.backups()` ends them at the next backup";
-        return Err(Failure::negative(what).because("it has no repository before that of its newest sound backup").hint(hint));
+        let hint = "its oldest backups go when their node is short of room, and a shorter `keep` \
+                    in `cluster.backups()` ends them at the next backup";
+        return Err(Failure::negative(what)
+            .because("it has no repository before that of its newest sound backup")
+            .hint(hint));
     };
     let which = match is_removed {
         true => format!("ALL backups of the removed volume {}", volume.name),
         false => {
-            format!("the backups of volume {} in earlier repositories, which are {} old or older", volume.name, age(now_ms(), newest_ms))
+            format!(
+                "the backups of volume {} in earlier repositories, which are {} old or older",
+                volume.name,
+                age(now_ms(), newest_ms)
+            )
         }
     };
     if !ask(session.out, yes, &format!("{doubt}Delete {which}? Nothing brings them back.")).await? {
@@ -329,14 +498,25 @@ async fn forget(mut session: ClusterSession, name: &str, yes: bool) -> Result<Ex
 }
 
 /// Tells the cluster to move a volume, and waits for the result.
-async fn relocate(mut session: ClusterSession, name: &str, to: &str, yes: bool) -> Result<Exit, Failure> {
+async fn relocate(
+    mut session: ClusterSession,
+    name: &str,
+    to: &str,
+    yes: bool,
+) -> Result<Exit, Failure> {
     let what = format!("cannot move volume `{name}`");
     let status = session.client.status(false).await.map_err(|e| e.failure(what.as_str()))?;
-    let volume = find(&status.volumes, &session.project()?, name).ok_or_else(|| unknown(&status, name))?;
+    let volume =
+        find(&status.volumes, &session.project()?, name).ok_or_else(|| unknown(&status, name))?;
     let name = &volume.name;
     let to = backup::node_named(&status, to)?;
-    let question = format!("Move {} to {}? Its services stop until the data is there.", screen::sentence(volume, &status), to.name);
-    if to.id != volume.node && to.id != volume.moves_to && !ask(session.out, yes, &question).await? {
+    let question = format!(
+        "Move {} to {}? Its services stop until the data is there.",
+        screen::sentence(volume, &status),
+        to.name
+    );
+    if to.id != volume.node && to.id != volume.moves_to && !ask(session.out, yes, &question).await?
+    {
         return Err(Failure::negative("nothing was moved"));
     }
     let (reply, words) = move_to(&mut session, name, to).await?;
@@ -350,7 +530,8 @@ pub(in crate::commands) async fn move_to(
     to: &v1::Node,
 ) -> Result<(v1::WriteReply, String), Failure> {
     let what = format!("cannot move volume `{}`", session.project()?.short_name(name));
-    let op = write_request::Op::VolumeMove(v1::VolumeMove { name: name.into(), node: to.id.clone() });
+    let op =
+        write_request::Op::VolumeMove(v1::VolumeMove { name: name.into(), node: to.id.clone() });
     let reply = session.client.write(op).await.map_err(|e| e.failure(what.as_str()))?;
     let mut watch = StatusWatch::default();
     let progress = Progress::new(session.out);
@@ -358,18 +539,32 @@ pub(in crate::commands) async fn move_to(
     let meter = ProgressBar::default().unless(session.out.json);
     loop {
         let status = watch.next(&mut session.client).await;
-        let status =
-            status.map_err(|e| e.failure("cannot follow the move").hint("the cluster continues it; `disco volume ls` shows it"))?;
-        let volume = status.volumes.iter().find(|volume| volume.name == *name).ok_or_else(|| unknown(status, name))?;
+        let status = status.map_err(|e| {
+            e.failure("cannot follow the move")
+                .hint("the cluster continues it; `disco volume ls` shows it")
+        })?;
+        let volume = status
+            .volumes
+            .iter()
+            .find(|volume| volume.name == *name)
+            .ok_or_else(|| unknown(status, name))?;
         if volume.node == to.id && screen::is_usable(volume) {
             return Ok((reply, format!("volume {name} is on {}", to.name)));
         }
         if volume.moves_to != to.id {
-            let ends = status.events.iter().filter(|event| event.name == "volume.not_moved" && event.subject == *name);
-            let why = ends.max_by_key(|event| event.id).map_or("`disco events` shows the reason", |event| &event.text);
-            return Err(Failure::negative(what).because(why).hint(format!("the volume stays on {}", screen::node_of(volume, status))));
+            let ends = status
+                .events
+                .iter()
+                .filter(|event| event.name == "volume.not_moved" && event.subject == *name);
+            let why = ends
+                .max_by_key(|event| event.id)
+                .map_or("`disco events` shows the reason", |event| &event.text);
+            return Err(Failure::negative(what)
+                .because(why)
+                .hint(format!("the volume stays on {}", screen::node_of(volume, status))));
         }
-        // Stop waiting if the disk is stuck: the user may have to act, and the problem's text says how.
+        // Stop waiting if the disk is stuck: the user may have to act, and the problem's text says
+        // how.
         if let Some(problem) = screen::disk_problem(status, name) {
             return Err(Failure::negative(format!("volume `{name}` has not moved yet"))
                 .because(problem)
@@ -384,48 +579,84 @@ pub(in crate::commands) async fn move_to(
 }
 
 fn unknown(status: &v1::Status, name: &str) -> Failure {
-    let failure =
-        Failure::negative(format!("there is no volume `{name}`")).not_found(Some(RefusalReason::NoVolume { volume: name.into() }));
+    let failure = Failure::negative(format!("there is no volume `{name}`"))
+        .not_found(Some(RefusalReason::NoVolume { volume: name.into() }));
     if status.left_copies.iter().any(|left| left.name == name) {
-        return failure.hint(format!("`disco volume restore {name}` brings it back, and `disco volume forget {name}` deletes its backups"));
+        return failure.hint(format!(
+            "`disco volume restore {name}` brings it back, and `disco volume forget {name}` \
+             deletes its backups"
+        ));
     }
-    let others = status.volumes.iter().map(|volume| volume.name.clone()).filter(|other| other != name);
+    let others =
+        status.volumes.iter().map(|volume| volume.name.clone()).filter(|other| other != name);
     // The volumes of a stack begin with its name.
-    match others.clone().find(|other| other.ends_with(&format!("-{name}"))).or_else(|| nearest(name, others)) {
+    match others
+        .clone()
+        .find(|other| other.ends_with(&format!("-{name}")))
+        .or_else(|| nearest(name, others))
+    {
         Some(near) => failure.hint(format!("did you mean `{near}`?")),
         None => failure.hint("`disco volume ls` lists them"),
     }
 }
 
-/// Finds a volume by the short name that this project uses for it, or by its full name. A short name never matches another project's
-/// volume, because otherwise a command could delete the wrong data. For a bind-mounted folder, the name is its absolute path.
-fn find<'a>(volumes: &'a [v1::Volume], project: &ProjectName, name: &str) -> Option<&'a v1::Volume> {
+/// Finds a volume by the short name that this project uses for it, or by its full name. A short
+/// name never matches another project's volume, because otherwise a command could delete the wrong
+/// data. For a bind-mounted folder, the name is its absolute path.
+fn find<'a>(
+    volumes: &'a [v1::Volume],
+    project: &ProjectName,
+    name: &str,
+) -> Option<&'a v1::Volume> {
     let full = project.volume_name(name);
     volumes.iter().find(|volume| volume.name == full)
 }
 
-/// Finds the copies of a name. Those of a removed volume come without a node. `NAME.NUMBER` means the copies of `NAME`.
-fn with_copies<'a>(status: &'a v1::Status, project: &ProjectName, name: &str) -> Result<&'a v1::Volume, Failure> {
-    let full = find_given_up(&status.given_up_volumes, project, name).map_or_else(|| project.volume_name(name), |old| old.name.clone());
-    status.volumes.iter().chain(&status.left_copies).find(|volume| volume.name == full).ok_or_else(|| unknown(status, name))
+/// Finds the copies of a name. Those of a removed volume come without a node. `NAME.NUMBER` means
+/// the copies of `NAME`.
+fn with_copies<'a>(
+    status: &'a v1::Status,
+    project: &ProjectName,
+    name: &str,
+) -> Result<&'a v1::Volume, Failure> {
+    let full = find_given_up(&status.given_up_volumes, project, name)
+        .map_or_else(|| project.volume_name(name), |old| old.name.clone());
+    status
+        .volumes
+        .iter()
+        .chain(&status.left_copies)
+        .find(|volume| volume.name == full)
+        .ok_or_else(|| unknown(status, name))
 }
 
-/// Finds a given-up volume by `NAME.NUMBER`. Without a number, finds the most recently given-up volume of that name.
-fn find_given_up<'a>(volumes: &'a [v1::Volume], project: &ProjectName, name: &str) -> Option<&'a v1::Volume> {
+/// Finds a given-up volume by `NAME.NUMBER`. Without a number, finds the most recently given-up
+/// volume of that name.
+fn find_given_up<'a>(
+    volumes: &'a [v1::Volume],
+    project: &ProjectName,
+    name: &str,
+) -> Option<&'a v1::Volume> {
     let (name, number) = match name.rsplit_once('.') {
         Some((name, number)) => (name, Some(number.parse::<u64>().ok()?)),
         None => (name, None),
     };
     let full = project.full_name(name);
     let named = volumes.iter().filter(|volume| volume.name == full && volume.import.is_none());
-    // Data left behind by a move or a replacement is outdated, so it can be selected only by its number.
-    let is_meant = |volume: &&v1::Volume| number.map_or(volume.deleted_ms > 0 && !volume.replaced, |number| volume.number == number);
+    // Data left behind by a move or a replacement is outdated, so it can be selected only by its
+    // number.
+    let is_meant = |volume: &&v1::Volume| {
+        number.map_or(volume.deleted_ms > 0 && !volume.replaced, |number| volume.number == number)
+    };
     named.filter(is_meant).max_by_key(|volume| volume.deleted_ms)
 }
 
 /// Gives up a volume, even if services use it. Call this only after the user has agreed.
-pub async fn give_up(session: &mut ClusterSession, volume: &v1::Volume) -> Result<v1::WriteReply, CallError> {
-    let op = write_request::Op::VolumeRemove(v1::VolumeRemove { name: volume.name.clone(), used: true });
+pub async fn give_up(
+    session: &mut ClusterSession,
+    volume: &v1::Volume,
+) -> Result<v1::WriteReply, CallError> {
+    let op =
+        write_request::Op::VolumeRemove(v1::VolumeRemove { name: volume.name.clone(), used: true });
     session.client.write(op).await
 }
 
@@ -435,7 +666,8 @@ mod tests {
 
     #[test]
     fn a_volume_of_another_project_needs_its_full_name() {
-        let volumes = ["/mnt/photos", "data", "logs", "shop/data"].map(|name| v1::Volume { name: name.into(), ..Default::default() });
+        let volumes = ["/mnt/photos", "data", "logs", "shop/data"]
+            .map(|name| v1::Volume { name: name.into(), ..Default::default() });
         let shop = ProjectName::of("shop/web");
         let cases = [
             (&ProjectName::FIRST, "data", Some("data")),
@@ -445,13 +677,22 @@ mod tests {
             (&shop, "/mnt/photos", Some("/mnt/photos")),
         ];
         for (project, name, expected) in cases {
-            assert_eq!(find(&volumes, project, name).map(|volume| volume.name.as_str()), expected, "{name}");
+            assert_eq!(
+                find(&volumes, project, name).map(|volume| volume.name.as_str()),
+                expected,
+                "{name}"
+            );
         }
     }
 
     #[test]
     fn a_given_up_volume_is_the_newest_of_its_name_or_the_one_with_the_number() {
-        let volume = |name: &str, number, deleted_ms| v1::Volume { name: name.into(), number, deleted_ms, ..Default::default() };
+        let volume = |name: &str, number, deleted_ms| v1::Volume {
+            name: name.into(),
+            number,
+            deleted_ms,
+            ..Default::default()
+        };
         let arriving = v1::Volume { import: Some(7), ..volume("data", 9, 90) };
         let volumes = [
             volume("data", 3, 50),
@@ -469,8 +710,16 @@ mod tests {
             ("data.9", None),
             ("logs", None),
         ] {
-            assert_eq!(find_given_up(&volumes, &ProjectName::FIRST, name).map(|volume| volume.number), expected, "{name}");
+            assert_eq!(
+                find_given_up(&volumes, &ProjectName::FIRST, name).map(|volume| volume.number),
+                expected,
+                "{name}"
+            );
         }
-        assert_eq!(find_given_up(&volumes, &ProjectName::of("shop/web"), "data").map(|volume| volume.number), Some(6));
+        assert_eq!(
+            find_given_up(&volumes, &ProjectName::of("shop/web"), "data")
+                .map(|volume| volume.number),
+            Some(6)
+        );
     }
 }

@@ -1,4 +1,5 @@
-//! Checks a declaration with the cluster's own code, so that the error names the line in the Compose file and not one in cluster.js.
+//! Checks a declaration with the cluster's own code, so that the error names the line in the
+//! Compose file and not one in cluster.js.
 
 use super::{Service, full_name};
 use crate::compose::yaml::{FilePosition, Value};
@@ -32,7 +33,9 @@ const SOURCES: [(&str, &[&str]); 18] = [
 pub fn declaration(service: &Service) -> Result<(), String> {
     for (option, value) in &service.options {
         if let Some(name) = service.shared.secrets.longer_than(SECRET_BYTES_MAX, value) {
-            let why = format!("the secret `{name}` has more than {SECRET_BYTES_MAX} bytes: mount it as a file");
+            let why = format!(
+                "the secret `{name}` has more than {SECRET_BYTES_MAX} bytes: mount it as a file"
+            );
             return Err(place(service, option).error(why));
         }
     }
@@ -54,25 +57,44 @@ pub fn declaration(service: &Service) -> Result<(), String> {
 
 /// Refuses services that wait for each other.
 pub fn order(services: &[Service]) -> Result<(), String> {
-    let mut waiting: BTreeMap<String, &Service> =
-        services.iter().map(|service| (full_name(service.shared.stack, service.name), service)).collect();
+    let mut waiting: BTreeMap<String, &Service> = services
+        .iter()
+        .map(|service| (full_name(service.shared.stack, service.name), service))
+        .collect();
     let awaited = |service: &Service, waiting: &BTreeMap<String, &Service>| {
-        service.options.get("after")?.as_object()?.keys().find(|name| waiting.contains_key(*name)).cloned()
+        service
+            .options
+            .get("after")?
+            .as_object()?
+            .keys()
+            .find(|name| waiting.contains_key(*name))
+            .cloned()
     };
     loop {
-        let free: Vec<String> =
-            waiting.iter().filter(|(_, service)| awaited(service, &waiting).is_none()).map(|(name, _)| name.clone()).collect();
+        let free: Vec<String> = waiting
+            .iter()
+            .filter(|(_, service)| awaited(service, &waiting).is_none())
+            .map(|(name, _)| name.clone())
+            .collect();
         if free.is_empty() {
             break;
         }
         free.iter().for_each(|name| _ = waiting.remove(name));
     }
     // Each one that is left waits for another one, so this way ends in a circle.
-    let way = successors(waiting.values().next().copied(), |service| waiting.get(&awaited(service, &waiting)?).copied());
+    let way = successors(waiting.values().next().copied(), |service| {
+        waiting.get(&awaited(service, &waiting)?).copied()
+    });
     let mut way = way.skip(waiting.len());
     let Some(first) = way.next() else { return Ok(()) };
-    let others: String = way.take_while(|other| other.name != first.name).flat_map(|other| [other.name, " -> "]).collect();
-    Err(place(first, "after").error(format!("these services would wait for each other for ever: {0} -> {others}{0}", first.name)))
+    let others: String = way
+        .take_while(|other| other.name != first.name)
+        .flat_map(|other| [other.name, " -> "])
+        .collect();
+    Err(place(first, "after").error(format!(
+        "these services would wait for each other for ever: {0} -> {others}{0}",
+        first.name
+    )))
 }
 
 fn place<'a>(service: &Service<'a>, option: &str) -> &'a FilePosition {
@@ -81,6 +103,7 @@ fn place<'a>(service: &Service<'a>, option: &str) -> &'a FilePosition {
     {
         return &entry.place;
     }
-    let fields = SOURCES.iter().filter(|(known, _)| *known == option).flat_map(|(_, fields)| *fields);
+    let fields =
+        SOURCES.iter().filter(|(known, _)| *known == option).flat_map(|(_, fields)| *fields);
     service.place_of(fields.copied().find(|field| service.get(field).is_some()).unwrap_or(option))
 }

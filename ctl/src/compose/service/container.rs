@@ -9,7 +9,11 @@ pub fn read(service: &mut Service) -> Result<(), String> {
     match (build::of(service), service.get("image")) {
         (Some(node), _) => build::read(service, node)?,
         (None, Some(image)) => service.set("image", image.string()?),
-        (None, None) => return Err(service.place.error(format!("the service `{}` has neither `image` nor `build`", service.name))),
+        (None, None) => {
+            return Err(service
+                .place
+                .error(format!("the service `{}` has neither `image` nor `build`", service.name)));
+        }
     }
     for option in ["init", "privileged", "read_only"] {
         if let Some(node) = service.get(option)
@@ -32,7 +36,10 @@ pub fn read(service: &mut Service) -> Result<(), String> {
         for item in node.items()? {
             let (path, rights) = device(item)?;
             if rights.is_some_and(|rights| !rights.contains('w')) {
-                service.unprotected.push(item.place.error(format!("`{}` can write to {path}: a device cannot be read-only", service.name)));
+                service.unprotected.push(item.place.error(format!(
+                    "`{}` can write to {path}: a device cannot be read-only",
+                    service.name
+                )));
             }
             devices.push(path);
         }
@@ -50,7 +57,9 @@ pub fn read(service: &mut Service) -> Result<(), String> {
     }
     match service.get("pid").map(|node| Ok::<_, String>((node, node.string()?))).transpose()? {
         Some((_, pid)) if pid == "host" => service.set("pid", "host"),
-        Some((node, pid)) => return Err(node.place.error(format!("`pid: {pid}` is not supported: only `host` is"))),
+        Some((node, pid)) => {
+            return Err(node.place.error(format!("`pid: {pid}` is not supported: only `host` is")));
+        }
         None => {}
     }
     if let Some(node) = service.get("post_start") {
@@ -64,35 +73,56 @@ pub fn read(service: &mut Service) -> Result<(), String> {
 
 fn hook(node: &Node) -> Result<Json, String> {
     let mut hook = Options::new();
-    for (field, value) in node.fields(&["command", "user", "privileged", "working_dir", "environment"])? {
+    for (field, value) in
+        node.fields(&["command", "user", "privileged", "working_dir", "environment"])?
+    {
         match field {
-            "command" => _ = hook.insert(field.into(), value.words()?.0.into_iter().map(|word| word.text).collect()),
+            "command" => {
+                _ = hook.insert(
+                    field.into(),
+                    value.words()?.0.into_iter().map(|word| word.text).collect(),
+                )
+            }
             "user" => _ = hook.insert(field.into(), value.string()?.into()),
             _ if super::is_empty(value) => {}
             _ => {
-                return Err(value.place.error(format!("`{field}` of `post_start` is not supported: the command gets that of its service")));
+                return Err(value.place.error(format!(
+                    "`{field}` of `post_start` is not supported: the command gets that of its \
+                     service"
+                )));
             }
         }
     }
     Ok(hook.into())
 }
 
-/// Browsers and numeric libraries ask for `ipc: host` to get a large /dev/shm. Only if two services ask for it do they share memory.
+/// Browsers and numeric libraries ask for `ipc: host` to get a large /dev/shm. Only if two services
+/// ask for it do they share memory.
 fn ipc(service: &mut Service, node: &Node) -> Result<(), String> {
     let is_host = |name: &&String| {
-        service.shared.top.get("services").and_then(|all| all.field(name)?.field("ipc")?.string().ok()).is_some_and(|ipc| ipc == "host")
+        service
+            .shared
+            .top
+            .get("services")
+            .and_then(|all| all.field(name)?.field("ipc")?.string().ok())
+            .is_some_and(|ipc| ipc == "host")
     };
     match node.string()?.as_str() {
         "private" | "shareable" => Ok(()),
         "host" if service.shared.active.iter().filter(is_host).count() == 1 => {
-            service
-                .shared
-                .notes
-                .warn(&node.place, format!("`{}` shares no memory with its node: it gets a large /dev/shm of its own", service.name));
+            service.shared.notes.warn(
+                &node.place,
+                format!(
+                    "`{}` shares no memory with its node: it gets a large /dev/shm of its own",
+                    service.name
+                ),
+            );
             service.options.entry("shm").or_insert(json!("2GiB"));
             Ok(())
         }
-        _ => Err(node.place.error("`ipc` is not supported: no container shares its memory with others")),
+        _ => Err(node
+            .place
+            .error("`ipc` is not supported: no container shares its memory with others")),
     }
 }
 
@@ -103,7 +133,8 @@ pub fn size(bytes: u64) -> Json {
     unit.map_or_else(|| json!(bytes), |(length, unit)| json!(format!("{}{unit}", bytes / length)))
 }
 
-/// Builds the declaration's `restart` option, which corresponds to `restart` and `deploy.restart_policy` in the Compose file.
+/// Builds the declaration's `restart` option, which corresponds to `restart` and
+/// `deploy.restart_policy` in the Compose file.
 pub fn restart(policy: &str, max: Option<u64>, backoff_ms: Option<u64>) -> Json {
     let mut restart = Options::from_iter([("policy".to_owned(), json!(policy))]);
     restart.extend(max.map(|max| ("max".to_owned(), json!(max))));
@@ -111,23 +142,32 @@ pub fn restart(policy: &str, max: Option<u64>, backoff_ms: Option<u64>) -> Json 
     restart.into()
 }
 
-/// People write `device_cgroup_rules` to make a mounted folder of devices usable, which `devices` does. Call this after `volumes`.
+/// People write `device_cgroup_rules` to make a mounted folder of devices usable, which `devices`
+/// does. Call this after `volumes`.
 pub fn device_rules(service: &mut Service) -> Result<(), String> {
-    let Some(node) = service.get("device_cgroup_rules").filter(|node| !is_empty(node)) else { return Ok(()) };
+    let Some(node) = service.get("device_cgroup_rules").filter(|node| !is_empty(node)) else {
+        return Ok(());
+    };
     let as_device = |mount: &Json| match mount.as_str()?.split(':').collect::<Vec<_>>()[..] {
         [source, path, ..] if source.starts_with("/dev/") && path.starts_with("/dev/") => {
             Some(if source == path { source.to_owned() } else { format!("{source}:{path}") })
         }
         _ => None,
     };
-    let [mut mounts, mut devices] =
-        ["volumes", "devices"].map(|option| service.options.get(option).and_then(Json::as_array).cloned().unwrap_or_default());
+    let [mut mounts, mut devices] = ["volumes", "devices"].map(|option| {
+        service.options.get(option).and_then(Json::as_array).cloned().unwrap_or_default()
+    });
     let name = service.name;
     let more = mounts.iter().filter_map(as_device).collect::<Vec<_>>();
     if more.is_empty() {
-        return Err(node.place.error(format!("`device_cgroup_rules` of `{name}` is not supported: name the devices with `devices`")));
+        return Err(node.place.error(format!(
+            "`device_cgroup_rules` of `{name}` is not supported: name the devices with `devices`"
+        )));
     }
-    service.shared.notes.warn(&node.place, format!("instead of these rules, `{name}` may use all devices of {}", more.join(" and ")));
+    service.shared.notes.warn(
+        &node.place,
+        format!("instead of these rules, `{name}` may use all devices of {}", more.join(" and ")),
+    );
     mounts.retain(|mount| as_device(mount).is_none());
     devices.extend(more.into_iter().map(Json::from));
     service.set("volumes", mounts);
@@ -135,19 +175,22 @@ pub fn device_rules(service: &mut Service) -> Result<(), String> {
     Ok(())
 }
 
-/// `/dev/ttyUSB0`, `/dev/ttyUSB0:/dev/ttyUSB0:rwm`, or the long form. Returns its path and its rights.
+/// `/dev/ttyUSB0`, `/dev/ttyUSB0:/dev/ttyUSB0:rwm`, or the long form. Returns its path and its
+/// rights.
 fn device(node: &Node) -> Result<(String, Option<String>), String> {
     let (source, target, rights) = match &node.value {
         Value::Map(map) => {
             let text = |name: &str| map.get(name).map(Node::string).transpose();
-            let source = text("source")?.ok_or_else(|| node.place.error("a device needs a `source`"))?;
+            let source =
+                text("source")?.ok_or_else(|| node.place.error("a device needs a `source`"))?;
             (source.clone(), text("target")?.unwrap_or(source), text("permissions")?)
         }
         _ => {
             let text = node.string()?;
             let mut parts = text.split(':');
             let source = parts.next().unwrap_or_default().to_owned();
-            let (targets, rights): (Vec<&str>, Vec<&str>) = parts.partition(|part| part.starts_with('/'));
+            let (targets, rights): (Vec<&str>, Vec<&str>) =
+                parts.partition(|part| part.starts_with('/'));
             (
                 source.clone(),
                 targets.first().map_or(source, |target| (*target).to_owned()),
@@ -156,7 +199,9 @@ fn device(node: &Node) -> Result<(String, Option<String>), String> {
         }
     };
     if !source.starts_with("/dev/") && source != "/dev" {
-        return Err(node.place.error(format!("`{source}` is not supported: a device is a path like /dev/ttyUSB0")));
+        return Err(node
+            .place
+            .error(format!("`{source}` is not supported: a device is a path like /dev/ttyUSB0")));
     }
     Ok((if source == target { source } else { format!("{source}:{target}") }, rights))
 }

@@ -1,4 +1,5 @@
-//! What a service's program finds around itself: kernel settings, limits, a terminal, groups, and the options of `security_opt`.
+//! What a service's program finds around itself: kernel settings, limits, a terminal, groups, and
+//! the options of `security_opt`.
 
 use super::Service;
 use crate::compose::yaml::{Node, Value};
@@ -18,10 +19,15 @@ pub fn read(service: &mut Service) -> Result<(), String> {
     if let Some(node) = service.get("sysctls") {
         for pair in node.pairs(&['='])? {
             let value = pair.value.map(|value| value.text).filter(|value| !value.is_empty());
-            let value = value.ok_or_else(|| node.place.error(format!("`{}` in `sysctls` needs a value", pair.name)))?;
+            let value = value.ok_or_else(|| {
+                node.place.error(format!("`{}` in `sysctls` needs a value", pair.name))
+            })?;
             match check_sysctl(&pair.name, service.is_on_host()) {
                 Ok(()) => service.set_in("sysctls", &pair.name, value),
-                Err(why) => service.shared.notes.warn(&node.place, format!("`{}` of `{}` has no effect: {why}", pair.name, service.name)),
+                Err(why) => service.shared.notes.warn(
+                    &node.place,
+                    format!("`{}` of `{}` has no effect: {why}", pair.name, service.name),
+                ),
             }
         }
     }
@@ -37,7 +43,11 @@ pub fn read(service: &mut Service) -> Result<(), String> {
 fn limit(name: &str, node: &Node) -> Result<Json, String> {
     let one = |node: &Node| {
         let limit = u64::try_from(node.number::<i64>()?).ok();
-        Ok::<_, String>(if name == "nofile" { Some(limit.map_or(OPEN_FILES_MAX, |files| files.min(OPEN_FILES_MAX))) } else { limit })
+        Ok::<_, String>(if name == "nofile" {
+            Some(limit.map_or(OPEN_FILES_MAX, |files| files.min(OPEN_FILES_MAX)))
+        } else {
+            limit
+        })
     };
     let (soft, hard) = match &node.value {
         Value::Map(both) => {
@@ -62,12 +72,19 @@ fn security(service: &mut Service) -> Result<(), String> {
         match option.split_once([':', '=']).unwrap_or((option, "true")) {
             ("no-new-privileges", "true" | "True" | "1") => service.set("no_new_privileges", true),
             ("seccomp", "unconfined") => service.set("seccomp", false),
-            // Disco uses neither AppArmor nor SELinux, and its own filter for system calls is Docker's default.
-            ("no-new-privileges", "false" | "False" | "0") | ("label", _) | ("apparmor", "unconfined") | ("seccomp", "builtin") => {}
-            ("systempaths" | "writable-cgroups", _) => {
-                service.shared.notes.warn(place, format!("`security_opt: {option}` of `{name}` has no effect"))
-            }
-            _ => service.unprotected.push(place.error(format!("`{name}` does not get `security_opt: {option}`, which Disco cannot give"))),
+            // Disco uses neither AppArmor nor SELinux, and its own filter for system calls is
+            // Docker's default.
+            ("no-new-privileges", "false" | "False" | "0")
+            | ("label", _)
+            | ("apparmor", "unconfined")
+            | ("seccomp", "builtin") => {}
+            ("systempaths" | "writable-cgroups", _) => service
+                .shared
+                .notes
+                .warn(place, format!("`security_opt: {option}` of `{name}` has no effect")),
+            _ => service.unprotected.push(place.error(format!(
+                "`{name}` does not get `security_opt: {option}`, which Disco cannot give"
+            ))),
         }
     }
     Ok(())

@@ -1,5 +1,5 @@
-//! Converts the Compose fields that set the number of copies of a service, the nodes on which the copies run, and how they are restarted
-//! and updated.
+//! Converts the Compose fields that set the number of copies of a service, the nodes on which the
+//! copies run, and how they are restarted and updated.
 
 use super::Service;
 use super::container::{restart, size};
@@ -7,8 +7,9 @@ use crate::compose::yaml::{Node, Value};
 use serde_json::{Map as Options, Value as Json, json};
 
 pub fn read(service: &mut Service) -> Result<(), String> {
-    // Without `restart`, Compose never restarts a container. A cluster, however, must restart a container whose node is lost. So the
-    // default is `on-failure`, which allows that restart but does not rerun a program that has finished successfully.
+    // Without `restart`, Compose never restarts a container. A cluster, however, must restart a
+    // container whose node is lost. So the default is `on-failure`, which allows that restart but
+    // does not rerun a program that has finished successfully.
     let policy = match service.get("restart") {
         None => Some(restart("on-failure", None, None)),
         Some(node) => {
@@ -18,8 +19,15 @@ pub fn read(service: &mut Service) -> Result<(), String> {
                 ("no" | "false", "") => Some(restart("never", None, None)),
                 ("always" | "unless-stopped", "") => None,
                 ("on-failure", "") => Some(restart("on-failure", None, None)),
-                ("on-failure", max) if max.parse::<u64>().is_ok() => Some(restart("on-failure", max.parse().ok(), None)),
-                _ => return Err(node.place.error(format!("`{text}` must be one of no, always, on-failure, on-failure:3, unless-stopped"))),
+                ("on-failure", max) if max.parse::<u64>().is_ok() => {
+                    Some(restart("on-failure", max.parse().ok(), None))
+                }
+                _ => {
+                    return Err(node.place.error(format!(
+                        "`{text}` must be one of no, always, on-failure, on-failure:3, \
+                         unless-stopped"
+                    )));
+                }
             }
         }
     };
@@ -30,9 +38,19 @@ pub fn read(service: &mut Service) -> Result<(), String> {
         service.set("replicas", node.number::<u32>()?);
     }
     if let Some(node) = service.get("deploy") {
-        let known =
-            ["replicas", "mode", "resources", "restart_policy", "update_config", "placement", "labels", "rollback_config", "endpoint_mode"];
-        for (field, value) in node.fields(&known)?.into_iter().filter(|(_, value)| !value.is_null()) {
+        let known = [
+            "replicas",
+            "mode",
+            "resources",
+            "restart_policy",
+            "update_config",
+            "placement",
+            "labels",
+            "rollback_config",
+            "endpoint_mode",
+        ];
+        for (field, value) in node.fields(&known)?.into_iter().filter(|(_, value)| !value.is_null())
+        {
             match field {
                 "replicas" => service.set("replicas", value.number::<u32>()?),
                 "mode" => mode(service, value)?,
@@ -40,7 +58,10 @@ pub fn read(service: &mut Service) -> Result<(), String> {
                 "restart_policy" => restart_policy(service, value)?,
                 "update_config" => update(service, value)?,
                 "placement" => placement(service, value)?,
-                _ => service.shared.notes.warn(&value.place, format!("`deploy.{field}` of `{}` has no effect", service.name)),
+                _ => service.shared.notes.warn(
+                    &value.place,
+                    format!("`deploy.{field}` of `{}` has no effect", service.name),
+                ),
             }
         }
     }
@@ -48,12 +69,23 @@ pub fn read(service: &mut Service) -> Result<(), String> {
     Ok(())
 }
 
-/// Some programs, like Kafka, connect to themselves by the name of their service. So that is the host name of a service's only copy.
+/// Some programs, like Kafka, connect to themselves by the name of their service. So that is the
+/// host name of a service's only copy.
 fn name_host(service: &mut Service) {
-    let is_one = service.options.get("replicas").is_none_or(|replicas| replicas.as_u64().is_some_and(|count| count <= 1));
-    let is_host_name =
-        |name: &str| name.chars().all(|c| c.is_ascii_alphanumeric() || c == '-') && !name.starts_with('-') && name.len() <= 63;
-    if is_one && !service.options.contains_key("hostname") && !service.options.contains_key("network") && is_host_name(service.name) {
+    let is_one = service
+        .options
+        .get("replicas")
+        .is_none_or(|replicas| replicas.as_u64().is_some_and(|count| count <= 1));
+    let is_host_name = |name: &str| {
+        name.chars().all(|c| c.is_ascii_alphanumeric() || c == '-')
+            && !name.starts_with('-')
+            && name.len() <= 63
+    };
+    if is_one
+        && !service.options.contains_key("hostname")
+        && !service.options.contains_key("network")
+        && is_host_name(service.name)
+    {
         service.set("hostname", service.name);
     }
 }
@@ -77,13 +109,19 @@ fn mode(service: &mut Service, node: &Node) -> Result<(), String> {
             set_restart(service, restart("on-failure", None, None));
             Ok(())
         }
-        other => Err(node.place.error(format!("`mode: {other}` is not supported: only replicated, global and replicated-job are"))),
+        other => Err(node.place.error(format!(
+            "`mode: {other}` is not supported: only replicated, global and replicated-job are"
+        ))),
     }
 }
 
 fn resources(service: &mut Service, node: &Node) -> Result<(), String> {
-    for (kind, values) in node.fields(&["limits", "reservations"])?.into_iter().filter(|(_, value)| !value.is_null()) {
-        for (field, value) in values.fields(&["cpus", "memory", "pids", "devices", "generic_resources"])? {
+    for (kind, values) in
+        node.fields(&["limits", "reservations"])?.into_iter().filter(|(_, value)| !value.is_null())
+    {
+        for (field, value) in
+            values.fields(&["cpus", "memory", "pids", "devices", "generic_resources"])?
+        {
             match (kind, field) {
                 _ if value.is_null() => {}
                 // 0 stands for no limit.
@@ -93,10 +131,17 @@ fn resources(service: &mut Service, node: &Node) -> Result<(), String> {
                 ("limits", "memory") => service.set("memory", size(value.size()?)),
                 ("limits", "cpus") => service.set("cpus", value.number::<f64>()?),
                 ("limits", "pids") => service.set("pids", value.number::<u32>()?),
-                ("reservations", "memory") => service.set_in("reserve", "memory", size(value.size()?)),
-                ("reservations", "cpus") => service.set_in("reserve", "cpus", value.number::<f64>()?),
+                ("reservations", "memory") => {
+                    service.set_in("reserve", "memory", size(value.size()?))
+                }
+                ("reservations", "cpus") => {
+                    service.set_in("reserve", "cpus", value.number::<f64>()?)
+                }
                 (_, "devices") => {
-                    return Err(value.place.error(format!("`{}` needs a graphics processor, which containers cannot use", service.name)));
+                    return Err(value.place.error(format!(
+                        "`{}` needs a graphics processor, which containers cannot use",
+                        service.name
+                    )));
                 }
                 _ => {
                     let why = format!("`{kind}.{field}` of `{}` has no effect", service.name);
@@ -112,7 +157,10 @@ fn restart_policy(service: &mut Service, node: &Node) -> Result<(), String> {
     let mut policy = "always";
     let mut max = None;
     let mut delay = None;
-    for (field, value) in node.fields(&["condition", "delay", "max_attempts", "window"])?.into_iter().filter(|(_, value)| !value.is_null())
+    for (field, value) in node
+        .fields(&["condition", "delay", "max_attempts", "window"])?
+        .into_iter()
+        .filter(|(_, value)| !value.is_null())
     {
         match field {
             "condition" => {
@@ -120,12 +168,19 @@ fn restart_policy(service: &mut Service, node: &Node) -> Result<(), String> {
                     "none" | "no" => "never",
                     "on-failure" => "on-failure",
                     "any" | "always" | "unless-stopped" => "always",
-                    other => return Err(value.place.error(format!("`{other}` must be one of none, on-failure, any"))),
+                    other => {
+                        return Err(value
+                            .place
+                            .error(format!("`{other}` must be one of none, on-failure, any")));
+                    }
                 }
             }
             "delay" => delay = Some(value.duration_ms()?),
             "max_attempts" => max = Some(value.number()?),
-            _ => service.shared.notes.warn(&value.place, format!("`restart_policy.{field}` of `{}` has no effect", service.name)),
+            _ => service.shared.notes.warn(
+                &value.place,
+                format!("`restart_policy.{field}` of `{}` has no effect", service.name),
+            ),
         }
     }
     set_restart(service, restart(policy, max, delay));
@@ -138,11 +193,23 @@ fn update(service: &mut Service, node: &Node) -> Result<(), String> {
     for (field, value) in node.fields(&known)?.into_iter().filter(|(_, value)| !value.is_null()) {
         match field {
             // In Compose, 0 means that all copies are updated at once.
-            "parallelism" => _ = update.insert("parallel".into(), json!(Some(value.number::<u32>()?).filter(|n| *n > 0).unwrap_or(1024))),
+            "parallelism" => {
+                _ = update.insert(
+                    "parallel".into(),
+                    json!(Some(value.number::<u32>()?).filter(|n| *n > 0).unwrap_or(1024)),
+                )
+            }
             "order" => _ = update.insert("order".into(), json!(value.string()?)),
-            "failure_action" if value.string()? == "rollback" => _ = update.insert("rollback".into(), json!(true)),
-            "failure_action" if value.string()? == "pause" => _ = update.insert("rollback".into(), json!(false)),
-            _ => service.shared.notes.warn(&value.place, format!("`update_config.{field}` of `{}` has no effect", service.name)),
+            "failure_action" if value.string()? == "rollback" => {
+                _ = update.insert("rollback".into(), json!(true))
+            }
+            "failure_action" if value.string()? == "pause" => {
+                _ = update.insert("rollback".into(), json!(false))
+            }
+            _ => service.shared.notes.warn(
+                &value.place,
+                format!("`update_config.{field}` of `{}` has no effect", service.name),
+            ),
         }
     }
     if !update.is_empty() {
@@ -151,22 +218,31 @@ fn update(service: &mut Service, node: &Node) -> Result<(), String> {
     Ok(())
 }
 
-/// Converts constraints like `node.labels.disk == ssd`, which restrict a service to nodes with certain labels.
+/// Converts constraints like `node.labels.disk == ssd`, which restrict a service to nodes with
+/// certain labels.
 fn placement(service: &mut Service, node: &Node) -> Result<(), String> {
     let mut labels = Options::new();
     for (field, value) in node.fields(&["constraints", "preferences", "max_replicas_per_node"])? {
         if field != "constraints" {
-            service.shared.notes.warn(&value.place, format!("`placement.{field}` has no effect: replicas are spread over all nodes"));
+            service.shared.notes.warn(
+                &value.place,
+                format!("`placement.{field}` has no effect: replicas are spread over all nodes"),
+            );
             continue;
         }
         for item in if let Value::List(items) = &value.value { items.as_slice() } else { &[] } {
             let text = item.string()?;
-            match text.split_once("==").map(|(name, wanted)| (name.trim().strip_prefix("node.labels."), wanted.trim())) {
+            match text
+                .split_once("==")
+                .map(|(name, wanted)| (name.trim().strip_prefix("node.labels."), wanted.trim()))
+            {
                 Some((Some(name), wanted)) => _ = labels.insert(name.to_owned(), json!(wanted)),
-                _ => service
-                    .shared
-                    .notes
-                    .warn(&item.place, format!("`{text}` has no effect: only labels of nodes decide where a service runs")),
+                _ => service.shared.notes.warn(
+                    &item.place,
+                    format!(
+                        "`{text}` has no effect: only labels of nodes decide where a service runs"
+                    ),
+                ),
             }
         }
     }

@@ -30,7 +30,10 @@ fn file(service: &Service, section: &str, item: &Node) -> Result<(String, Json),
                 match field {
                     "source" => source = value.string()?,
                     "target" => target = Some(value.string()?),
-                    "mode" => _ = rights.insert(field.to_owned(), json!(format!("{:o}", value.mode()? & 0o777))),
+                    "mode" => {
+                        _ = rights
+                            .insert(field.to_owned(), json!(format!("{:o}", value.mode()? & 0o777)))
+                    }
                     _ => _ = rights.insert(field.to_owned(), json!(value.number::<u32>()?)),
                 }
             }
@@ -43,19 +46,29 @@ fn file(service: &Service, section: &str, item: &Node) -> Result<(String, Json),
         name => format!("{folder}{}", name.as_deref().unwrap_or(&source)),
     };
     let secrets = service.shared.secrets;
-    for (field, value) in
-        service.defined(section, &source, place)?.fields(&["file", "environment", "content", "external", "name", "labels"])?
-    {
+    for (field, value) in service.defined(section, &source, place)?.fields(&[
+        "file",
+        "environment",
+        "content",
+        "external",
+        "name",
+        "labels",
+    ])? {
         let content = match field {
             _ if value.is_null() => continue,
             "file" => {
                 let path = value.string()?;
-                let file = plain_path(&value.place.file.folder.join(service.at_home(&path, &value.place)?));
+                let file = plain_path(
+                    &value.place.file.folder.join(service.at_home(&path, &value.place)?),
+                );
                 let text = service.shared.files.bytes(&file);
-                let is_declared = |name: &String| rights.contains_key(if name == "adapt" { "uid" } else { name });
-                let own: Vec<_> = rights_of(&file).into_iter().filter(|(name, _)| !is_declared(name)).collect();
+                let is_declared =
+                    |name: &String| rights.contains_key(if name == "adapt" { "uid" } else { name });
+                let own: Vec<_> =
+                    rights_of(&file).into_iter().filter(|(name, _)| !is_declared(name)).collect();
                 rights.extend(own);
-                let text = text.map_err(|e| value.place.error(format!("cannot read {path}: {e}")))?;
+                let text =
+                    text.map_err(|e| value.place.error(format!("cannot read {path}: {e}")))?;
                 // A declaration holds only text.
                 str::from_utf8(&text)
                     .ok()
@@ -64,11 +77,15 @@ fn file(service: &Service, section: &str, item: &Node) -> Result<(String, Json),
             }
             "environment" => {
                 let name = value.string()?;
-                let text = service.variable(&name)?.ok_or_else(|| value.place.error(format!("the variable {name} is not set")))?;
+                let text = service
+                    .variable(&name)?
+                    .ok_or_else(|| value.place.error(format!("the variable {name} is not set")))?;
                 secrets.keep(&name, service.name, text)
             }
             "content" => secrets.value(value.text()?, service.name, &source),
-            "external" if section == "secrets" && value.external()?.0 => json!({ "secret": source }),
+            "external" if section == "secrets" && value.external()?.0 => {
+                json!({ "secret": source })
+            }
             _ => continue,
         };
         if rights.is_empty() {
@@ -77,18 +94,26 @@ fn file(service: &Service, section: &str, item: &Node) -> Result<(String, Json),
         rights.insert("content".to_owned(), content);
         return Ok((path, rights.into()));
     }
-    Err(place.error(format!("`{source}` in `{section}` needs a `file`, `environment` or `content`")))
+    Err(place
+        .error(format!("`{source}` in `{section}` needs a `file`, `environment` or `content`")))
 }
 
-/// Docker mounts such a file, so it has its own rights. They are left out if all may read it and none may run it, because they would
-/// differ between two checkouts, and restart the service.
+/// Docker mounts such a file, so it has its own rights. They are left out if all may read it and
+/// none may run it, because they would differ between two checkouts, and restart the service.
 fn rights_of(file: &Path) -> Options<String, Json> {
-    let Some(about) = fs::metadata(file).ok().filter(|about| about.mode() & 0o115 != 0o004) else { return Options::new() };
-    let mut rights = Options::from_iter([("mode".to_owned(), json!(format!("{:o}", about.mode() & 0o777)))]);
+    let Some(about) = fs::metadata(file).ok().filter(|about| about.mode() & 0o115 != 0o004) else {
+        return Options::new();
+    };
+    let mut rights =
+        Options::from_iter([("mode".to_owned(), json!(format!("{:o}", about.mode() & 0o777)))]);
     if about.mode() & 0o004 == 0 {
         // A container without root has no larger numbers.
         let [uid, gid] = [about.uid(), about.gid()].map(|id| json!(u16::try_from(id).unwrap_or(0)));
-        rights.extend([("uid".to_owned(), uid), ("gid".to_owned(), gid), ("adapt".to_owned(), json!(true))]);
+        rights.extend([
+            ("uid".to_owned(), uid),
+            ("gid".to_owned(), gid),
+            ("adapt".to_owned(), json!(true)),
+        ]);
     }
     rights
 }

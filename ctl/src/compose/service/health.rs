@@ -5,13 +5,22 @@ use crate::compose::yaml::{Node, Text, Value};
 use disco_model::services::health::GRACE_MS;
 use serde_json::{Map as Options, Value as Json, json};
 
-/// The environment variable that holds the health check's command if that command contains private values.
+/// The environment variable that holds the health check's command if that command contains private
+/// values.
 const VARIABLE: &str = "HEALTHCHECK";
 
 pub fn read(service: &mut Service) -> Result<(), String> {
     let Some(node) = service.get("healthcheck") else { return Ok(()) };
     let mut health = Options::new();
-    for (field, value) in node.fields(&["test", "interval", "timeout", "retries", "start_period", "start_interval", "disable"])? {
+    for (field, value) in node.fields(&[
+        "test",
+        "interval",
+        "timeout",
+        "retries",
+        "start_period",
+        "start_interval",
+        "disable",
+    ])? {
         match field {
             _ if value.is_null() => {}
             "disable" if value.boolean()? => {
@@ -23,7 +32,9 @@ pub fn read(service: &mut Service) -> Result<(), String> {
             "interval" | "timeout" if value.duration_ms()? == 0 => {}
             "retries" if value.number::<u32>()? == 0 => {}
             "test" => match test(value)? {
-                Some(command) => _ = health.insert("command".into(), without_secrets(service, command)),
+                Some(command) => {
+                    _ = health.insert("command".into(), without_secrets(service, command))
+                }
                 None => {
                     service.set("health", false);
                     return Ok(());
@@ -32,8 +43,9 @@ pub fn read(service: &mut Service) -> Result<(), String> {
             "interval" => _ = health.insert("every".into(), duration(value.duration_ms()?)),
             "timeout" => _ = health.insert("timeout".into(), duration(value.duration_ms()?)),
             "retries" => _ = health.insert("failures".into(), json!(value.number::<u32>()?)),
-            // If checks still fail after this period, Compose only marks the container as unhealthy, but Disco ends the task. A short
-            // period could therefore end a database that is still creating its files. So use the period only if it is longer than Disco's
+            // If checks still fail after this period, Compose only marks the container as
+            // unhealthy, but Disco ends the task. A short period could therefore end a database
+            // that is still creating its files. So use the period only if it is longer than Disco's
             // default, `GRACE_MS`.
             "start_period" => match value.duration_ms()? {
                 0..=GRACE_MS => {}
@@ -60,20 +72,26 @@ fn test(node: &Node) -> Result<Option<Vec<Text>>, String> {
         (Some("NONE"), _) => Ok(None),
         (Some("CMD"), [_, command @ ..]) if !command.is_empty() => Ok(Some(command.to_vec())),
         // Docker gives all words to `sh -c`, so only the first one is the script.
-        (Some("CMD-SHELL"), [_, script, more @ ..]) => Ok(shell(script).map(|words| [&words, more].concat())),
-        _ => Err(node.place.error("`test` must be a string, or a list that begins with CMD, CMD-SHELL or NONE")),
+        (Some("CMD-SHELL"), [_, script, more @ ..]) => {
+            Ok(shell(script).map(|words| [&words, more].concat()))
+        }
+        _ => Err(node
+            .place
+            .error("`test` must be a string, or a list that begins with CMD, CMD-SHELL or NONE")),
     }
 }
 
-/// A check's command is visible to all users of the cluster. So if the command contains private values, the whole command becomes a secret.
-/// The container gets that secret in an environment variable, and the check runs the variable's content as a shell command.
+/// A check's command is visible to all users of the cluster. So if the command contains private
+/// values, the whole command becomes a secret. The container gets that secret in an environment
+/// variable, and the check runs the variable's content as a shell command.
 fn without_secrets(service: &mut Service, command: Vec<Text>) -> Json {
     if !command.iter().any(Text::is_private) {
         return command.into_iter().map(|word| word.text).collect();
     }
     let quoted = command.iter().map(|word| format!("'{}'", word.text.replace('\'', r"'\''")));
     let script = format!("exec {}", quoted.collect::<Vec<_>>().join(" "));
-    let secret = service.shared.secrets.keep(&format!("{}-{VARIABLE}", service.name), service.name, &script);
+    let secret =
+        service.shared.secrets.keep(&format!("{}-{VARIABLE}", service.name), service.name, &script);
     let environment = service.options.entry("env").or_insert_with(|| Json::Object(Options::new()));
     environment[VARIABLE] = secret;
     json!(["/bin/sh", "-c", format!("eval \"${VARIABLE}\"")])

@@ -1,4 +1,5 @@
-//! `logging`: Docker's driver `syslog` becomes the option `logs`. What cannot be carried over is a warning, because the service still works.
+//! `logging`: Docker's driver `syslog` becomes the option `logs`. What cannot be carried over is a
+//! warning, because the service still works.
 
 use super::{Service, entries, is_empty};
 use disco_model::services::log_drain::{FACILITIES, LogReceiver, is_tag};
@@ -10,34 +11,64 @@ pub fn read(service: &mut Service) {
     let name = service.name;
     let place = service.place_of("logging");
     if node.field("driver").is_none_or(|driver| driver.string().as_deref() != Ok("syslog")) {
-        return notes.warn(place, format!("`logging` of `{name}` has no effect: `disco logs` keeps the last 4 MiB of each task"));
+        return notes.warn(
+            place,
+            format!(
+                "`logging` of `{name}` has no effect: `disco logs` keeps the last 4 MiB of each \
+                 task"
+            ),
+        );
     }
     let mut logs = json!({ "to": "syslog+unix:///dev/log" });
-    for option in node.field("options").map_or(&[][..], entries).iter().filter(|option| !is_empty(&option.value)) {
+    for option in node
+        .field("options")
+        .map_or(&[][..], entries)
+        .iter()
+        .filter(|option| !is_empty(&option.value))
+    {
         let value = option.value.string().unwrap_or_default();
-        let lost = |why: &str| notes.warn(&option.place, format!("`logging.options.{}` of `{name}` has no effect: {why}", option.name));
+        let lost = |why: &str| {
+            notes.warn(
+                &option.place,
+                format!("`logging.options.{}` of `{name}` has no effect: {why}", option.name),
+            )
+        };
         match option.name.as_str() {
             "syslog-address" => match address(&value) {
                 Some(to) if option.value.text().is_ok_and(|text| text.is_private()) => {
-                    logs["to"] = service.shared.secrets.keep(&format!("{name}-syslog-address"), name, &to);
+                    logs["to"] =
+                        service.shared.secrets.keep(&format!("{name}-syslog-address"), name, &to);
                 }
                 Some(to) => logs["to"] = to.into(),
-                None => return lost("nothing is sent, because it is not like tcp://HOST:PORT, udp://…, tcp+tls://… or unixgram:///PATH"),
+                None => {
+                    return lost(
+                        "nothing is sent, because it is not like tcp://HOST:PORT, udp://…, \
+                         tcp+tls://… or unixgram:///PATH",
+                    );
+                }
             },
             "syslog-facility" => {
-                match FACILITIES.iter().enumerate().find(|(number, known)| **known == value || value.parse() == Ok(*number)) {
+                match FACILITIES
+                    .iter()
+                    .enumerate()
+                    .find(|(number, known)| **known == value || value.parse() == Ok(*number))
+                {
                     Some((_, facility)) => logs["facility"] = json!(facility),
                     None => lost("there is no such facility"),
                 }
             }
-            "tag" => match value.replace("{{.Name}}", &super::full_name(service.shared.stack, name)) {
-                tag if is_tag(&tag) && !tag.contains("{{") => logs["tag"] = tag.into(),
-                _ => lost("a tag is one short word, and its only template is {{.Name}}"),
-            },
+            "tag" => {
+                match value.replace("{{.Name}}", &super::full_name(service.shared.stack, name)) {
+                    tag if is_tag(&tag) && !tag.contains("{{") => logs["tag"] = tag.into(),
+                    _ => lost("a tag is one short word, and its only template is {{.Name}}"),
+                }
+            }
             "syslog-format" if value.starts_with("rfc5424") => {}
             "syslog-format" => lost("messages have the format rfc5424"),
             "mode" if value == "non-blocking" => {}
-            "mode" | "max-buffer-size" => lost("the task never waits, and its log of 4 MiB is the buffer"),
+            "mode" | "max-buffer-size" => {
+                lost("the task never waits, and its log of 4 MiB is the buffer")
+            }
             "syslog-tls-ca-cert" | "syslog-tls-skip-verify" => {
                 lost("the receiver needs a certificate that the nodes trust, or `logs.root`")
             }
@@ -51,7 +82,9 @@ fn address(given: &str) -> Option<String> {
     let (scheme, rest) = given.split_once("://")?;
     let to = match scheme {
         // Docker's default port is 514 for TLS too.
-        "tcp+tls" if rest.ends_with(']') || !rest.contains(':') => format!("syslog+tls://{rest}:514"),
+        "tcp+tls" if rest.ends_with(']') || !rest.contains(':') => {
+            format!("syslog+tls://{rest}:514")
+        }
         "tcp+tls" => format!("syslog+tls://{rest}"),
         "unixgram" => format!("syslog+unix://{rest}"),
         "tcp" | "udp" | "unix" => format!("syslog+{given}"),

@@ -1,7 +1,9 @@
-//! Converts a Compose service into a Disco service declaration. Each file in this folder handles one group of fields.
+//! Converts a Compose service into a Disco service declaration. Each file in this folder handles
+//! one group of fields.
 //!
-//! `FIELDS` lists every field of the Compose specification, so no field is ignored by mistake. An unsupported field is an error if the
-//! service would not work without it. If the service would still work, but differently, the field causes only a warning.
+//! `FIELDS` lists every field of the Compose specification, so no field is ignored by mistake. An
+//! unsupported field is an error if the service would not work without it. If the service would
+//! still work, but differently, the field causes only a warning.
 
 mod build;
 mod check;
@@ -49,7 +51,8 @@ enum Effect {
     None,
     /// The field has no effect. A warning with this text says why.
     Lost(&'static str),
-    /// The field is refused, because the service would not work without it. This text gives the reason.
+    /// The field is refused, because the service would not work without it. This text gives the
+    /// reason.
     Refused(&'static str),
 }
 use Effect::{Lost, None as NoEffect, Read, Refused};
@@ -157,7 +160,8 @@ pub struct StackContext<'a> {
     pub top: &'a Map,
     pub variables: &'a Variables,
     pub files: &'a Files<'a>,
-    /// The services to start. A service is started if it has no profile, or if one of its profiles is active.
+    /// The services to start. A service is started if it has no profile, or if one of its profiles
+    /// is active.
     pub active: BTreeSet<String>,
     /// The side services whose work Disco does.
     pub left_out: BTreeSet<String>,
@@ -198,10 +202,15 @@ pub struct Service<'a> {
 pub fn description(stack: &str, service: &Entry) -> String {
     let field = |name: &str| service.value.field(name);
     let pairs = field("labels").and_then(|labels| labels.pairs(&['=']).ok()).unwrap_or_default();
-    let mut labels: Json = pairs.into_iter().map(|pair| (pair.name, pair.value.map(|value| value.text).unwrap_or_default())).collect();
-    (labels["com.docker.compose.project"], labels["com.docker.compose.service"]) = (stack.into(), service.name.clone().into());
+    let mut labels: Json = pairs
+        .into_iter()
+        .map(|pair| (pair.name, pair.value.map(|value| value.text).unwrap_or_default()))
+        .collect();
+    (labels["com.docker.compose.project"], labels["com.docker.compose.service"]) =
+        (stack.into(), service.name.clone().into());
     let exposed = field("expose").and_then(|ports| ports.strings().ok()).unwrap_or_default();
-    let exposed: Vec<u16> = exposed.iter().filter_map(|port| port.trim_end_matches("/tcp").parse().ok()).collect();
+    let exposed: Vec<u16> =
+        exposed.iter().filter_map(|port| port.trim_end_matches("/tcp").parse().ok()).collect();
     serde_json::json!({ "name": field("container_name").and_then(|name| name.string().ok()), "labels": labels, "expose": exposed })
         .to_string()
 }
@@ -210,7 +219,9 @@ pub fn description(stack: &str, service: &Entry) -> String {
 /// A field is invalid or refused. The message names the file and line.
 pub fn declare<'a>(shared: &'a StackContext<'a>, entry: &'a Entry) -> Result<Service<'a>, String> {
     let Value::Map(fields) = &entry.value.value else {
-        return Err(entry.place.error(format!("the service `{}` needs fields like `image`", entry.name)));
+        return Err(entry
+            .place
+            .error(format!("the service `{}` needs fields like `image`", entry.name)));
     };
     let mut service = Service {
         shared,
@@ -256,15 +267,25 @@ impl<'a> Service<'a> {
     }
 
     fn check(&self) -> Result<(), String> {
-        for Entry { name, place, value } in self.fields.0.iter().filter(|entry| !entry.name.starts_with("x-")) {
+        for Entry { name, place, value } in
+            self.fields.0.iter().filter(|entry| !entry.name.starts_with("x-"))
+        {
             match FIELDS.iter().find(|(known, _)| known == name) {
                 Some((_, Read | NoEffect)) => {}
                 Some(_) if is_empty(value) => {}
-                Some((_, Lost(why))) => self.shared.notes.warn(place, format!("`{name}` of `{}` has no effect: {why}", self.name)),
-                Some((_, Refused(why))) => return Err(place.error(format!("`{name}` of `{}` is not supported: {why}", self.name))),
+                Some((_, Lost(why))) => self
+                    .shared
+                    .notes
+                    .warn(place, format!("`{name}` of `{}` has no effect: {why}", self.name)),
+                Some((_, Refused(why))) => {
+                    return Err(
+                        place.error(format!("`{name}` of `{}` is not supported: {why}", self.name))
+                    );
+                }
                 None => {
                     let near = nearest(name, FIELDS.iter().map(|(known, _)| String::from(*known)));
-                    let near = near.map_or(String::new(), |near| format!("; did you mean `{near}`?"));
+                    let near =
+                        near.map_or(String::new(), |near| format!("; did you mean `{near}`?"));
                     return Err(place.error(format!("a service has no field `{name}`{near}")));
                 }
             }
@@ -272,16 +293,24 @@ impl<'a> Service<'a> {
         Ok(())
     }
 
-    /// Returns the field, unless it is missing, null or an empty text, as an unset variable leaves it.
+    /// Returns the field, unless it is missing, null or an empty text, as an unset variable leaves
+    /// it.
     fn get(&self, name: &str) -> Option<&'a Node> {
-        let is_set =
-            |node: &&Node| !node.is_null() && (["command", "entrypoint", "build"].contains(&name) || node.string() != Ok(String::new()));
+        let is_set = |node: &&Node| {
+            !node.is_null()
+                && (["command", "entrypoint", "build"].contains(&name)
+                    || node.string() != Ok(String::new()))
+        };
         self.fields.get(name).filter(is_set)
     }
 
     /// The place of a field, or else that of the service.
     fn place_of(&self, field: &str) -> &'a FilePosition {
-        self.fields.0.iter().find(|entry| entry.name == field).map_or(self.place, |entry| &entry.place)
+        self.fields
+            .0
+            .iter()
+            .find(|entry| entry.name == field)
+            .map_or(self.place, |entry| &entry.place)
     }
 
     /// Pays for work that the size of the file does not bound.
@@ -309,11 +338,16 @@ impl<'a> Service<'a> {
         self.options.get("network").is_some_and(|network| network == "host")
     }
 
-    /// Like `get`, for a field that has an effect only in the service's own network or that of its node. Warns of it otherwise.
+    /// Like `get`, for a field that has an effect only in the service's own network or that of its
+    /// node. Warns of it otherwise.
     fn network_field(&self, field: &str) -> Option<&'a Node> {
         let node = self.get(field).filter(|node| !is_empty(node))?;
         if self.options.contains_key("network") && !self.is_on_host() {
-            let why = format!("`{field}` of `{}` has no effect: with its `network_mode`, it has no network of its own", self.name);
+            let why = format!(
+                "`{field}` of `{}` has no effect: with its `network_mode`, it has no network of \
+                 its own",
+                self.name
+            );
             self.shared.notes.warn(self.place_of(field), why);
             return None;
         }
@@ -325,7 +359,8 @@ impl<'a> Service<'a> {
         self.shared.top.get("services").map_or(&[], entries)
     }
 
-    /// Lets this service start after another one of the stack, unless `depends_on` says more. Returns whether that is new.
+    /// Lets this service start after another one of the stack, unless `depends_on` says more.
+    /// Returns whether that is new.
     fn start_after(&mut self, other: &str) -> bool {
         let other = full_name(self.shared.stack, other);
         let is_new = self.options.get("after").is_none_or(|after| after.get(&other).is_none());
@@ -341,40 +376,66 @@ impl<'a> Service<'a> {
             return Ok(());
         }
         if self.shared.left_out.contains(name) {
-            return Err(place.error(format!("`{}` needs the service `{name}`, which cannot run: {NO_DOCKER}", self.name)));
+            return Err(place.error(format!(
+                "`{}` needs the service `{name}`, which cannot run: {NO_DOCKER}",
+                self.name
+            )));
         }
         self.defined("services", name, place)?;
-        Err(place.error(format!("`{}` needs the service `{name}`, whose profile is not active (COMPOSE_PROFILES)", self.name)))
+        Err(place.error(format!(
+            "`{}` needs the service `{name}`, whose profile is not active (COMPOSE_PROFILES)",
+            self.name
+        )))
     }
 
     /// An entry of one of the file's sections, like `volumes`.
     fn defined(&self, section: &str, name: &str, place: &FilePosition) -> Result<&'a Node, String> {
         let Some(Value::Map(all)) = self.shared.top.get(section).map(|node| &node.value) else {
-            return Err(place.error(format!("`{name}` is not defined: the file has no `{section}`")));
+            return Err(
+                place.error(format!("`{name}` is not defined: the file has no `{section}`"))
+            );
         };
-        let node = all.get(name).ok_or_else(|| place.error(format!("`{name}` is not defined in `{section}`")))?;
+        let node = all
+            .get(name)
+            .ok_or_else(|| place.error(format!("`{name}` is not defined in `{section}`")))?;
         self.spend(all.0.len() + node.weight()).map(|()| node)
     }
 
     /// Replaces a `~` at the start of a path.
     fn at_home(&self, given: &str, place: &FilePosition) -> Result<String, String> {
-        let Some(rest) = given.strip_prefix('~').filter(|rest| rest.is_empty() || rest.starts_with('/')) else {
+        let Some(rest) =
+            given.strip_prefix('~').filter(|rest| rest.is_empty() || rest.starts_with('/'))
+        else {
             return Ok(given.to_owned());
         };
-        Ok(self.variable("HOME")?.ok_or_else(|| place.error("`~` needs the variable HOME"))?.to_owned() + rest)
+        Ok(self
+            .variable("HOME")?
+            .ok_or_else(|| place.error("`~` needs the variable HOME"))?
+            .to_owned()
+            + rest)
     }
 
-    /// Converts a path in the Compose file to the path for the declaration. In the result, `./data` is relative to the folder of
-    /// cluster.js, and `/srv/data` is a path on the node.
+    /// Converts a path in the Compose file to the path for the declaration. In the result, `./data`
+    /// is relative to the folder of cluster.js, and `/srv/data` is a path on the node.
     fn path(&self, given: &str, place: &FilePosition) -> Result<String, String> {
         let path = plain_path(&place.file.folder.join(self.at_home(given, place)?));
         match path.strip_prefix(self.shared.project) {
             Ok(inside) => Ok(format!("./{}", inside.display())),
             Err(_) if given.starts_with(['/', '~']) => Ok(path.display().to_string()),
             Err(_) => {
-                let way =
-                    |(up, folder): (usize, &Path)| Some(format!("./{}{}", "../".repeat(up), path.strip_prefix(folder).ok()?.display()));
-                self.shared.project.ancestors().enumerate().find_map(way).ok_or_else(|| place.error(format!("`{given}` leads nowhere")))
+                let way = |(up, folder): (usize, &Path)| {
+                    Some(format!(
+                        "./{}{}",
+                        "../".repeat(up),
+                        path.strip_prefix(folder).ok()?.display()
+                    ))
+                };
+                self.shared
+                    .project
+                    .ancestors()
+                    .enumerate()
+                    .find_map(way)
+                    .ok_or_else(|| place.error(format!("`{given}` leads nowhere")))
             }
         }
     }

@@ -21,7 +21,8 @@ struct Mount {
     /// Empty: a volume without a name.
     source: String,
     target: String,
-    /// The mount's `type`. If it is `None`, the form of `source` decides whether the mount is a volume or a folder.
+    /// The mount's `type`. If it is `None`, the form of `source` decides whether the mount is a
+    /// volume or a folder.
     kind: Option<String>,
     read_only: bool,
     no_copy: bool,
@@ -47,32 +48,54 @@ pub fn read(service: &mut Service) -> Result<(), String> {
     for item in service.get("volumes").map_or(Ok(&[][..]), Node::items)? {
         mounts.push((
             item,
-            if let Value::Map(_) = item.value { long(service, item)? } else { short(service, &item.place, &item.string()?)? },
+            if let Value::Map(_) = item.value {
+                long(service, item)?
+            } else {
+                short(service, &item.place, &item.string()?)?
+            },
         ));
     }
     // Of two mounts at one path, the last one counts.
-    let last: BTreeMap<&Path, usize> = mounts.iter().enumerate().map(|(at, (_, mount))| (Path::new(&mount.target), at)).collect();
-    for (_, (item, mount)) in mounts.iter().enumerate().filter(|(at, (_, mount))| last[Path::new(&mount.target)] == *at) {
+    let last: BTreeMap<&Path, usize> =
+        mounts.iter().enumerate().map(|(at, (_, mount))| (Path::new(&mount.target), at)).collect();
+    for (_, (item, mount)) in
+        mounts.iter().enumerate().filter(|(at, (_, mount))| last[Path::new(&mount.target)] == *at)
+    {
         if !mount.target.starts_with('/') {
-            return Err(item.place.error(format!("`{}` is not an absolute path in the container", mount.target)));
+            return Err(item
+                .place
+                .error(format!("`{}` is not an absolute path in the container", mount.target)));
         }
         if mount.kind.as_deref() == Some("tmpfs") {
-            let options: Vec<&str> = mount.options.iter().map(String::as_str).chain(mount.read_only.then_some("ro")).collect();
+            let options: Vec<&str> = mount
+                .options
+                .iter()
+                .map(String::as_str)
+                .chain(mount.read_only.then_some("ro"))
+                .collect();
             tmpfs.push(in_memory(&mount.target, &options.join(","), &item.place)?);
             continue;
         }
-        let is_path = mount.source.starts_with(['.', '/', '~']) || mount.kind.as_deref() == Some("bind");
+        let is_path =
+            mount.source.starts_with(['.', '/', '~']) || mount.kind.as_deref() == Some("bind");
         let mut binds = mount.binds.clone();
         let source = match &*mount.source {
             path if is_socket(path) && path.starts_with('/') => {
-                let why = "where it can only read about Disco's tasks; a node with Docker gives Docker's own, unless `x-disco` has `docker_api: true`";
-                service.shared.notes.warn(&item.place, format!("`{}` mounts {path}, {why}", service.name));
-                // A socket works alike if it is read-only, and then does not count as data that binds the service to its node.
+                let why = "where it can only read about Disco's tasks; a node with Docker gives \
+                           Docker's own, unless `x-disco` has `docker_api: true`";
+                service
+                    .shared
+                    .notes
+                    .warn(&item.place, format!("`{}` mounts {path}, {why}", service.name));
+                // A socket works alike if it is read-only, and then does not count as data that
+                // binds the service to its node.
                 volumes.push(json!(format!("{path}:{}:ro", mount.target)));
                 continue;
             }
             path if is_path => service.path(path, &item.place)?,
-            "" => fitting(full_name(service.shared.stack, service.name) + &plain_name(&mount.target)),
+            "" => {
+                fitting(full_name(service.shared.stack, service.name) + &plain_name(&mount.target))
+            }
             name => match volume(service, name, &item.place)? {
                 Named::Folder(path) => {
                     binds.extend((!mount.no_copy && !mount.read_only).then_some(BindOption::Copy));
@@ -88,11 +111,16 @@ pub fn read(service: &mut Service) -> Result<(), String> {
                     continue;
                 }
                 Named::InMemory(options) => {
-                    let mounts_it =
-                        |other: &&Entry| texts_in(other, &["volumes"]).iter().any(|text| text.split([':', '=']).any(|part| part == name));
+                    let mounts_it = |other: &&Entry| {
+                        texts_in(other, &["volumes"])
+                            .iter()
+                            .any(|text| text.split([':', '=']).any(|part| part == name))
+                    };
                     if service.all().iter().filter(mounts_it).count() > 1 {
-                        let why =
-                            format!("each service gets a tmpfs of its own for `{name}`: without `driver_opts`, they share the volume");
+                        let why = format!(
+                            "each service gets a tmpfs of its own for `{name}`: without \
+                             `driver_opts`, they share the volume"
+                        );
                         service.shared.notes.warn_once(&why, &item.place, &why);
                     }
                     tmpfs.push(in_memory(&mount.target, &options, &item.place)?);
@@ -103,13 +131,29 @@ pub fn read(service: &mut Service) -> Result<(), String> {
         if source.starts_with('.') {
             service.mounts.push((source.clone(), item.place.to_string()));
         }
-        if binds.contains(&BindOption::NoCreate) && source.starts_with('.') && !service.shared.project.join(&source).exists() {
-            return Err(item.place.error(format!("{} does not exist, and `create_host_path` is false", mount.source)));
+        if binds.contains(&BindOption::NoCreate)
+            && source.starts_with('.')
+            && !service.shared.project.join(&source).exists()
+        {
+            return Err(item.place.error(format!(
+                "{} does not exist, and `create_host_path` is false",
+                mount.source
+            )));
         }
-        let flags = [(mount.read_only, "ro"), (mount.no_copy, "nocopy")].into_iter().filter_map(|(is_set, word)| is_set.then_some(word));
-        let options: Vec<&str> =
-            flags.chain(binds.iter().filter(|_| source.starts_with(['.', '/'])).map(|option| option.as_str())).collect();
-        volumes.push(format!("{source}:{}:{}", mount.target, options.join(",")).trim_end_matches(':').into());
+        let flags = [(mount.read_only, "ro"), (mount.no_copy, "nocopy")]
+            .into_iter()
+            .filter_map(|(is_set, word)| is_set.then_some(word));
+        let options: Vec<&str> = flags
+            .chain(
+                binds
+                    .iter()
+                    .filter(|_| source.starts_with(['.', '/']))
+                    .map(|option| option.as_str()),
+            )
+            .collect();
+        volumes.push(
+            format!("{source}:{}:{}", mount.target, options.join(",")).trim_end_matches(':').into(),
+        );
     }
     for (place, text) in service.get("tmpfs").map_or(Ok(Vec::new()), Node::texts)? {
         let (path, options) = text.text.split_once(':').unwrap_or((&text.text, ""));
@@ -130,7 +174,12 @@ fn volumes_from(service: &mut Service, node: &Node) -> Result<(), String> {
         let (name, mode) = match text.text.split(':').collect::<Vec<_>>()[..] {
             [name] | [name, "rw"] => (name, ""),
             [name, "ro"] => (name, ":ro"),
-            _ => return Err(place.error(format!("`{}` is not a service of this file, like `app` or `app:ro`", text.text))),
+            _ => {
+                return Err(place.error(format!(
+                    "`{}` is not a service of this file, like `app` or `app:ro`",
+                    text.text
+                )));
+            }
         };
         service.must_run(name, place)?;
         service.start_after(name);
@@ -153,21 +202,33 @@ fn short(service: &Service, place: &FilePosition, text: &str) -> Result<Mount, S
         [target] => ("", target, ""),
         [source, target] => (source, target, ""),
         [source, target, options] => (source, target, options),
-        _ => return Err(place.error(format!("`{text}` is not a volume like \"data:/var/lib/data\""))),
+        _ => {
+            return Err(
+                place.error(format!("`{text}` is not a volume like \"data:/var/lib/data\""))
+            );
+        }
     };
-    let mut mount = Mount { source: source.to_owned(), target: target.to_owned(), ..Mount::default() };
+    let mut mount =
+        Mount { source: source.to_owned(), target: target.to_owned(), ..Mount::default() };
     for option in options.split(',') {
         match option {
             "ro" => mount.read_only = true,
-            // These options can safely be ignored: Disco has no SELinux labels, and `cached` and `delegated` are for Docker on a Mac.
-            "" | "rw" | "z" | "Z" | "cached" | "delegated" | "consistent" | "private" | "rprivate" => {}
+            // These options can safely be ignored: Disco has no SELinux labels, and `cached` and
+            // `delegated` are for Docker on a Mac.
+            "" | "rw" | "z" | "Z" | "cached" | "delegated" | "consistent" | "private"
+            | "rprivate" => {}
             "nocopy" => mount.no_copy = true,
-            "shared" | "rshared" | "slave" | "rslave" => propagate(service, place, option, &mut mount),
+            "shared" | "rshared" | "slave" | "rslave" => {
+                propagate(service, place, option, &mut mount)
+            }
             // Docker skips it too, so the mount can be written.
-            other => service
-                .shared
-                .notes
-                .warn(place, format!("`{other}` of {target} in `{}` is no volume option, and has no effect", service.name)),
+            other => service.shared.notes.warn(
+                place,
+                format!(
+                    "`{other}` of {target} in `{}` is no volume option, and has no effect",
+                    service.name
+                ),
+            ),
         }
     }
     Ok(mount)
@@ -175,14 +236,30 @@ fn short(service: &Service, place: &FilePosition, text: &str) -> Result<Mount, S
 
 fn propagate(service: &Service, place: &FilePosition, how: &str, mount: &mut Mount) {
     if how.ends_with("shared") {
-        service.shared.notes.warn(place, format!("`{how}` is only `rslave`: what `{}` mounts does not appear on the node", service.name));
+        service.shared.notes.warn(
+            place,
+            format!(
+                "`{how}` is only `rslave`: what `{}` mounts does not appear on the node",
+                service.name
+            ),
+        );
     }
     mount.binds.extend((!how.ends_with("private")).then_some(BindOption::Slave));
 }
 
 fn long(service: &Service, node: &Node) -> Result<Mount, String> {
     let mut mount = Mount::default();
-    let known = ["type", "source", "target", "read_only", "consistency", "bind", "volume", "tmpfs", "image"];
+    let known = [
+        "type",
+        "source",
+        "target",
+        "read_only",
+        "consistency",
+        "bind",
+        "volume",
+        "tmpfs",
+        "image",
+    ];
     for (field, value) in node.fields(&known)? {
         match field {
             _ if value.is_null() => {}
@@ -203,14 +280,25 @@ fn long(service: &Service, node: &Node) -> Result<Mount, String> {
                     "mode",
                 ])? {
                     match option {
-                        "subpath" => return Err(value.place.error("`subpath` is not supported: use a volume of its own")),
+                        "subpath" => {
+                            return Err(value
+                                .place
+                                .error("`subpath` is not supported: use a volume of its own"));
+                        }
                         "selinux" => {}
-                        "create_host_path" => mount.binds.extend((!value.boolean()?).then_some(BindOption::NoCreate)),
-                        "propagation" => propagate(service, &value.place, &value.string()?, &mut mount),
+                        "create_host_path" => {
+                            mount.binds.extend((!value.boolean()?).then_some(BindOption::NoCreate))
+                        }
+                        "propagation" => {
+                            propagate(service, &value.place, &value.string()?, &mut mount)
+                        }
                         "nocopy" => mount.no_copy = value.boolean()?,
                         "size" => mount.options.push(format!("size={}", value.size()?)),
                         "mode" => mount.options.push(format!("mode={:o}", value.mode()?)),
-                        _ => service.shared.notes.warn(&value.place, format!("`{option}` of a volume of `{}` has no effect", service.name)),
+                        _ => service.shared.notes.warn(
+                            &value.place,
+                            format!("`{option}` of a volume of `{}` has no effect", service.name),
+                        ),
                     }
                 }
             }
@@ -219,7 +307,9 @@ fn long(service: &Service, node: &Node) -> Result<Mount, String> {
     }
     match mount.kind.as_deref() {
         Some("volume" | "bind" | "tmpfs") => Ok(mount),
-        Some(other) => Err(node.place.error(format!("a volume of the type `{other}` is not supported"))),
+        Some(other) => {
+            Err(node.place.error(format!("a volume of the type `{other}` is not supported")))
+        }
         None => Err(node.place.error("a volume needs a `type`: volume, bind or tmpfs")),
     }
 }
@@ -243,41 +333,66 @@ fn volume(service: &Service, name: &str, place: &FilePosition) -> Result<Named, 
                 (is_external, named) = (external, name.map(|name| plain_name(&name)).or(named));
             }
             "driver" if value.string()? != "local" => {
-                return Err(value
-                    .place
-                    .error(format!("the volume `{name}` needs the driver `{}`, which is not supported", value.string()?)));
+                return Err(value.place.error(format!(
+                    "the volume `{name}` needs the driver `{}`, which is not supported",
+                    value.string()?
+                )));
             }
             "driver_opts" => {
-                options = value.pairs(&['='])?.into_iter().map(|pair| (pair.name, json!(pair.value.map(|text| text.text)))).collect()
+                options = value
+                    .pairs(&['='])?
+                    .into_iter()
+                    .map(|pair| (pair.name, json!(pair.value.map(|text| text.text))))
+                    .collect()
             }
-            "labels" => service.shared.notes.warn_once(&format!("volume {name}"), &value.place, "labels have no effect"),
+            "labels" => service.shared.notes.warn_once(
+                &format!("volume {name}"),
+                &value.place,
+                "labels have no effect",
+            ),
             _ => {}
         }
     }
-    // An external volume exists before the stack, so its name does not get the stack's name as a prefix.
+    // An external volume exists before the stack, so its name does not get the stack's name as a
+    // prefix.
     let is_shared = is_external || named.is_some() && service.shared.is_on_machine;
     let full = named.unwrap_or_else(|| if is_external { plain_name(name) } else { own });
     let option = |name: &str| options.get(name).and_then(Json::as_str).unwrap_or_default();
     match (option("type"), option("device")) {
         ("", "") => Ok(Named::Volume(full, is_shared)),
         // Unlike `tmpfs`, such a volume may hold programs.
-        ("tmpfs", _) => Ok(Named::InMemory(format!("exec,{}", option("o")).trim_end_matches(',').to_owned())),
-        ("none" | "", device) if option("o").contains("bind") => service.path(device, &node.place).map(Named::Folder),
-        (kind @ ("nfs" | "nfs4"), device) => nfs(kind, device, option("o")).map(Named::Nfs).ok_or_else(|| {
-            node.place.error(format!("the volume `{name}` needs a server and a path, like `o: addr=10.0.0.9` and `device: \":/photos\"`"))
-        }),
-        (kind, _) => Err(node
-            .place
-            .error(format!("the volume `{name}` is on `{kind}`, which is not supported: mount it on the node, and name its folder"))),
+        ("tmpfs", _) => {
+            Ok(Named::InMemory(format!("exec,{}", option("o")).trim_end_matches(',').to_owned()))
+        }
+        ("none" | "", device) if option("o").contains("bind") => {
+            service.path(device, &node.place).map(Named::Folder)
+        }
+        (kind @ ("nfs" | "nfs4"), device) => {
+            nfs(kind, device, option("o")).map(Named::Nfs).ok_or_else(|| {
+                node.place.error(format!(
+                    "the volume `{name}` needs a server and a path, like `o: addr=10.0.0.9` and \
+                     `device: \":/photos\"`"
+                ))
+            })
+        }
+        (kind, _) => Err(node.place.error(format!(
+            "the volume `{name}` is on `{kind}`, which is not supported: mount it on the node, \
+             and name its folder"
+        ))),
     }
 }
 
-/// Docker gives these to the kernel as they are. There, `addr` names the server, and the type decides the default version.
+/// Docker gives these to the kernel as they are. There, `addr` names the server, and the type
+/// decides the default version.
 fn nfs(kind: &str, device: &str, options: &str) -> Option<NfsShare> {
     let (named, path) = device.split_once(":/")?;
     let options = || options.split(',').map(str::trim).filter(|option| !option.is_empty());
-    let host = options().find_map(|option| option.strip_prefix("addr=")).unwrap_or(named).trim_matches(['[', ']']);
-    let source = if host.contains(':') { format!("[{host}]:/{path}") } else { format!("{host}:/{path}") };
+    let host = options()
+        .find_map(|option| option.strip_prefix("addr="))
+        .unwrap_or(named)
+        .trim_matches(['[', ']']);
+    let source =
+        if host.contains(':') { format!("[{host}]:/{path}") } else { format!("{host}:/{path}") };
     let mut others: Vec<&str> = options().filter(|option| !option.starts_with("addr=")).collect();
     let mut share = NfsShare { source, options: others.join(",") };
     if !share.names_version() {

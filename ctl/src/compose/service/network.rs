@@ -24,7 +24,8 @@ pub fn read<'a>(service: &mut Service<'a>) -> Result<Option<&'a str>, String> {
     let mode = node.string()?;
     match mode.as_str() {
         "host" | "none" => service.set("network", mode),
-        // In Docker's default network, containers cannot find each other by name. In Disco they can, which does no harm.
+        // In Docker's default network, containers cannot find each other by name. In Disco they
+        // can, which does no harm.
         "bridge" | "default" => join(service)?,
         _ => return share(service, node).map(Some),
     }
@@ -36,7 +37,11 @@ fn share<'a>(service: &mut Service<'a>, mode: &Node) -> Result<&'a str, String> 
     let first = named(service, mode)?;
     let mut owner = first;
     for _ in service.all() {
-        let network = match owner.value.field("network_mode").map(|node| (node, node.string().unwrap_or_default())) {
+        let network = match owner
+            .value
+            .field("network_mode")
+            .map(|node| (node, node.string().unwrap_or_default()))
+        {
             Some((node, mode)) if mode.contains(':') => {
                 owner = named(service, node)?;
                 continue;
@@ -45,13 +50,13 @@ fn share<'a>(service: &mut Service<'a>, mode: &Node) -> Result<&'a str, String> 
             _ => format!("service:{}", full_name(service.shared.stack, &owner.name)),
         };
         if network != "host"
-            && owner
-                .value
-                .field("cap_add")
-                .is_some_and(|all| all.strings().is_ok_and(|all| all.iter().any(|one| one.ends_with("NET_ADMIN"))))
+            && owner.value.field("cap_add").is_some_and(|all| {
+                all.strings().is_ok_and(|all| all.iter().any(|one| one.ends_with("NET_ADMIN")))
+            })
         {
             let why = format!(
-                "`{}` has a resolv.conf of its own: its questions for names leave from the node, not through a tunnel of `{}`",
+                "`{}` has a resolv.conf of its own: its questions for names leave from the node, \
+                 not through a tunnel of `{}`",
                 service.name, owner.name
             );
             service.shared.notes.warn(&mode.place, why);
@@ -59,7 +64,10 @@ fn share<'a>(service: &mut Service<'a>, mode: &Node) -> Result<&'a str, String> 
         service.set("network", network);
         return Ok(&first.name);
     }
-    Err(mode.place.error(format!("`network_mode` of `{}` leads in a circle: one service must have the network", service.name)))
+    Err(mode.place.error(format!(
+        "`network_mode` of `{}` leads in a circle: one service must have the network",
+        service.name
+    )))
 }
 
 /// The service that `service:NAME` or `container:NAME` stands for.
@@ -68,31 +76,52 @@ fn named<'a>(service: &Service<'a>, node: &Node) -> Result<&'a Entry, String> {
     let stack = service.shared.stack;
     service.spend(service.all().iter().map(|other| other.name.len()).sum())?;
     let container = |other: &Entry| {
-        other.value.field("container_name").and_then(|name| name.string().ok()).unwrap_or_else(|| format!("{stack}-{}-1", other.name))
+        other
+            .value
+            .field("container_name")
+            .and_then(|name| name.string().ok())
+            .unwrap_or_else(|| format!("{stack}-{}-1", other.name))
     };
     let found = match mode.split_once(':') {
         Some(("service", name)) => service.all().iter().find(|other| other.name == name),
         Some(("container", name)) => service.all().iter().find(|other| container(other) == name),
-        _ => return Err(node.place.error(format!("`network_mode: {mode}` is not supported: list that network in `networks`"))),
+        _ => {
+            return Err(node.place.error(format!(
+                "`network_mode: {mode}` is not supported: list that network in `networks`"
+            )));
+        }
     };
-    let owner = found.ok_or_else(|| node.place.error(format!("`network_mode: {mode}` names nothing in this stack: put both into one")))?;
+    let owner = found.ok_or_else(|| {
+        node.place
+            .error(format!("`network_mode: {mode}` names nothing in this stack: put both into one"))
+    })?;
     service.must_run(&owner.name, &node.place).map(|()| owner)
 }
 
 fn join(service: &mut Service) -> Result<(), String> {
-    let listed: Vec<(&str, &FilePosition, &[Entry])> = match service.get("networks").filter(|node| !is_empty(node)) {
+    let listed: Vec<(&str, &FilePosition, &[Entry])> = match service
+        .get("networks")
+        .filter(|node| !is_empty(node))
+    {
         None => vec![(DEFAULT, service.place, &[])],
         Some(Node { value: Value::Map(map), .. }) => {
             map.0.iter().map(|entry| (&*entry.name, &entry.place, entries(&entry.value))).collect()
         }
-        Some(node) => node.texts()?.into_iter().map(|(place, name)| (&*name.text, place, &[][..])).collect(),
+        Some(node) => {
+            node.texts()?.into_iter().map(|(place, name)| (&*name.text, place, &[][..])).collect()
+        }
     };
     let mut networks = Vec::new();
     for (name, place, options) in listed {
         let network = network(service, name, place)?;
         service.set_in("networks", &network.name, names(service, place, options)?);
-        service.shared_networks.extend((network.is_external || service.shared.is_on_machine).then(|| network.name.clone()));
-        service.named_network = service.named_network.take().or((network.is_external || network.is_named).then(|| network.name.clone()));
+        service.shared_networks.extend(
+            (network.is_external || service.shared.is_on_machine).then(|| network.name.clone()),
+        );
+        service.named_network = service
+            .named_network
+            .take()
+            .or((network.is_external || network.is_named).then(|| network.name.clone()));
         networks.push(network);
     }
     // A container has one interface for all its networks.
@@ -106,7 +135,11 @@ fn join(service: &mut Service) -> Result<(), String> {
 }
 
 /// The names of the service in a network that it joins with these options.
-fn names(service: &Service, place: &FilePosition, options: &[Entry]) -> Result<Vec<String>, String> {
+fn names(
+    service: &Service,
+    place: &FilePosition,
+    options: &[Entry],
+) -> Result<Vec<String>, String> {
     let notes = service.shared.notes;
     let mut names = vec![service.name.to_owned()];
     for field in ["container_name", "hostname"] {
@@ -116,7 +149,14 @@ fn names(service: &Service, place: &FilePosition, options: &[Entry]) -> Result<V
         match name.as_str() {
             "aliases" => names.extend(value.strings()?),
             "ipv4_address" | "ipv6_address" => {
-                notes.warn(place, format!("the address {} of `{}` has no effect: call it by its name", value.string()?, service.name));
+                notes.warn(
+                    place,
+                    format!(
+                        "the address {} of `{}` has no effect: call it by its name",
+                        value.string()?,
+                        service.name
+                    ),
+                );
             }
             name if name.starts_with("x-") => {}
             name => notes.warn(place, format!("`{name}` of a network has no effect")),
@@ -126,7 +166,11 @@ fn names(service: &Service, place: &FilePosition, options: &[Entry]) -> Result<V
     let mut kept = Vec::new();
     for name in names.into_iter().filter(|name| !name.is_empty()) {
         if !is_link_name(&name) {
-            notes.warn_once(&format!("host {name}"), place, format!("other services cannot call `{name}`: choose another host name"));
+            notes.warn_once(
+                &format!("host {name}"),
+                place,
+                format!("other services cannot call `{name}`: choose another host name"),
+            );
         } else if !kept.contains(&name) {
             kept.push(name);
         }
@@ -157,14 +201,21 @@ fn network(service: &Service, name: &str, place: &FilePosition) -> Result<Networ
             }
             "name" => named = Some(value.string()?),
             "driver" if ["macvlan", "ipvlan"].contains(&value.string()?.as_str()) => {
-                let why = format!("the network `{name}` is not supported: containers have no address in the network of their node");
-                return Err(value.place.error(format!("{why}; `network_mode: host` uses the node's address")));
+                let why = format!(
+                    "the network `{name}` is not supported: containers have no address in the \
+                     network of their node"
+                );
+                return Err(value
+                    .place
+                    .error(format!("{why}; `network_mode: host` uses the node's address")));
             }
             "internal" => is_internal = value.boolean()?,
             "driver_opts" => {
                 for option in entries(value) {
                     match option.name.as_str() {
-                        MTU if !is_empty(&option.value) => mtu = Some(option.value.number()?).filter(|mtu| *mtu > 0),
+                        MTU if !is_empty(&option.value) => {
+                            mtu = Some(option.value.number()?).filter(|mtu| *mtu > 0)
+                        }
                         other => lost(other, &option.place),
                     }
                 }
@@ -175,10 +226,23 @@ fn network(service: &Service, name: &str, place: &FilePosition) -> Result<Networ
             option => lost(option, place),
         }
     }
-    let unnamed = || if is_external { name.to_owned() } else { format!("{}_{name}", service.shared.stack) };
+    let unnamed =
+        || if is_external { name.to_owned() } else { format!("{}_{name}", service.shared.stack) };
     let is_named = named.is_some();
     let name = named.filter(|name| !name.is_empty()).unwrap_or_else(unnamed);
     // Docker takes any name. The code of a character keeps different names apart.
-    let plain = |c: char| if c.is_ascii_alphanumeric() || "-_.".contains(c) { c.to_string() } else { format!(".{:x}.", u32::from(c)) };
-    Ok(Network { name: fitting(name.chars().map(plain).collect()), is_external, is_named, is_internal, mtu })
+    let plain = |c: char| {
+        if c.is_ascii_alphanumeric() || "-_.".contains(c) {
+            c.to_string()
+        } else {
+            format!(".{:x}.", u32::from(c))
+        }
+    };
+    Ok(Network {
+        name: fitting(name.chars().map(plain).collect()),
+        is_external,
+        is_named,
+        is_internal,
+        mtu,
+    })
 }

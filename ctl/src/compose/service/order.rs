@@ -1,4 +1,5 @@
-//! The services that a service waits for and restarts with: `depends_on`, `links`, and the one whose network it shares.
+//! The services that a service waits for and restarts with: `depends_on`, `links`, and the one
+//! whose network it shares.
 
 use super::{Service, full_name};
 use crate::compose::yaml::{Entry, Node, Value};
@@ -34,20 +35,32 @@ pub fn read(service: &mut Service, owner: Option<&str>) -> Result<(), String> {
 fn after(service: &mut Service) -> Result<Vec<String>, String> {
     let Some(node) = service.get("depends_on") else { return Ok(Vec::new()) };
     let is_off = |other: &Entry| {
-        let count = other.value.field("deploy").and_then(|deploy| deploy.field("replicas")).or(other.value.field("scale"));
+        let count = other
+            .value
+            .field("deploy")
+            .and_then(|deploy| deploy.field("replicas"))
+            .or(other.value.field("scale"));
         count.is_some_and(|count| count.number() == Ok(0))
     };
-    let is_kept =
-        |name: &str| !service.shared.left_out.contains(name) && !service.all().iter().any(|other| other.name == name && is_off(other));
+    let is_kept = |name: &str| {
+        !service.shared.left_out.contains(name)
+            && !service.all().iter().any(|other| other.name == name && is_off(other))
+    };
     let mut after = Options::new();
     let mut with = Vec::new();
-    let mut add = |name: &str, condition: &str| after.insert(full_name(service.shared.stack, name), json!(condition));
+    let mut add = |name: &str, condition: &str| {
+        after.insert(full_name(service.shared.stack, name), json!(condition))
+    };
     if let Value::Map(entries) = &node.value {
         for Entry { name, place, value } in entries.0.iter().filter(|entry| is_kept(&entry.name)) {
             let mut condition = "started";
             let mut required = true;
             let mut restarts = false;
-            for (field, value) in if value.is_null() { Vec::new() } else { value.fields(&["condition", "required", "restart"])? } {
+            for (field, value) in if value.is_null() {
+                Vec::new()
+            } else {
+                value.fields(&["condition", "required", "restart"])?
+            } {
                 match field {
                     "condition" => condition = self::condition(value)?,
                     "required" => required = value.boolean()?,
@@ -59,7 +72,14 @@ fn after(service: &mut Service) -> Result<Vec<String>, String> {
                 Err(_) if !required => {}
                 known => {
                     known?;
-                    add(name, &if required || condition == "started" { condition.to_owned() } else { format!("{condition}-or-failed") });
+                    add(
+                        name,
+                        &if required || condition == "started" {
+                            condition.to_owned()
+                        } else {
+                            format!("{condition}-or-failed")
+                        },
+                    );
                     with.extend(restarts.then(|| full_name(service.shared.stack, name)));
                 }
             }
@@ -81,8 +101,9 @@ fn condition(node: &Node) -> Result<&'static str, String> {
         "service_started" => Ok("started"),
         "service_healthy" => Ok("healthy"),
         "service_completed_successfully" => Ok("done"),
-        other => Err(node
-            .place
-            .error(format!("`{other}` is not a condition: use one of service_started, service_healthy, service_completed_successfully"))),
+        other => Err(node.place.error(format!(
+            "`{other}` is not a condition: use one of service_started, service_healthy, \
+             service_completed_successfully"
+        ))),
     }
 }

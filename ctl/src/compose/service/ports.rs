@@ -49,17 +49,24 @@ pub fn read(service: &mut Service) -> Result<(), String> {
     for item in node.items()? {
         let entry = published(item)?;
         let address = entry.address.as_deref().map(|address| {
-            address.trim_matches(['[', ']']).parse::<IpAddr>().map_err(|_| entry.place.error(format!("`{address}` is not an IP address")))
+            address
+                .trim_matches(['[', ']'])
+                .parse::<IpAddr>()
+                .map_err(|_| entry.place.error(format!("`{address}` is not an IP address")))
         });
         let at = address.transpose()?.filter(|address| !address.is_unspecified());
         if !is_kept(service, &entry, at) {
             continue;
         }
-        let is_local = service.shared.at_localhost && entry.outside.is_some() && !service.is_on_host();
+        let is_local =
+            service.shared.at_localhost && entry.outside.is_some() && !service.is_on_host();
         if is_local && at.is_none() && entry.address.is_some() {
             let port = entry.inside.start();
             let name = service.name;
-            let why = format!("port {port} of `{name}` is open at localhost only, because its import has `ports: \"localhost\"`");
+            let why = format!(
+                "port {port} of `{name}` is open at localhost only, because its import has \
+                 `ports: \"localhost\"`"
+            );
             service.shared.notes.warn(entry.place, why);
         }
         is_confined |= at.is_some_and(|at| at.is_loopback());
@@ -67,24 +74,38 @@ pub fn read(service: &mut Service) -> Result<(), String> {
         let inside = entry.inside.clone();
         let outside = entry.outside.clone();
         // For one port, Docker takes a free one of the range. We take the first.
-        if inside.len() > 1 && outside.as_ref().is_some_and(|outside| outside.len() != inside.len()) {
+        if inside.len() > 1 && outside.as_ref().is_some_and(|outside| outside.len() != inside.len())
+        {
             return Err(entry.place.error("both ranges of ports must have the same length"));
         }
         if inside.len() > PORTS_PER_SERVICE_MAX {
-            return Err(entry
-                .place
-                .error(format!("`{}` has more than {PORTS_PER_SERVICE_MAX} ports: use `network_mode: host`", service.name)));
+            return Err(entry.place.error(format!(
+                "`{}` has more than {PORTS_PER_SERVICE_MAX} ports: use `network_mode: host`",
+                service.name
+            )));
         }
         service.spend(inside.len() * PORT_BYTES)?;
-        let public = |inside: u16| outside.as_ref().map(|range| range.start() + (inside - entry.inside.start()));
-        let all = inside.map(|inside| Port { inside, public: public(inside), is_udp: entry.is_udp, at, is_host_mode: entry.is_host_mode });
+        let public = |inside: u16| {
+            outside.as_ref().map(|range| range.start() + (inside - entry.inside.start()))
+        };
+        let all = inside.map(|inside| Port {
+            inside,
+            public: public(inside),
+            is_udp: entry.is_udp,
+            at,
+            is_host_mode: entry.is_host_mode,
+        });
         ports.extend(all.filter(|port| seen.insert(*port)));
     }
     // A port that is not published says only that the service has it, so it counts once.
-    let mut named: BTreeSet<u16> = ports.iter().filter(|port| port.public.is_some()).map(|port| port.inside).collect();
+    let mut named: BTreeSet<u16> =
+        ports.iter().filter(|port| port.public.is_some()).map(|port| port.inside).collect();
     ports.retain(|port| port.public.is_some() || named.insert(port.inside));
     ports.retain(|port| port.at.is_none() || !seen.contains(&Port { at: None, ..*port }));
-    if service.shared.is_on_machine && !is_confined && ports.iter().any(|port| port.at.is_some_and(|at| at.is_loopback())) {
+    if service.shared.is_on_machine
+        && !is_confined
+        && ports.iter().any(|port| port.at.is_some_and(|at| at.is_loopback()))
+    {
         service.set("hairpin", true);
     }
     if !ports.is_empty() {
@@ -98,16 +119,26 @@ fn is_kept(service: &Service, entry: &Published, at: Option<IpAddr>) -> bool {
     let name = service.name;
     let port = entry.inside.start();
     let warn = |why: String| service.shared.notes.warn(entry.place, why);
-    if service.is_on_host() && (at.is_some() || entry.outside.as_ref().is_some_and(|outside| *outside != entry.inside)) {
-        warn(format!("`ports` of `{name}` has no effect: in the node's network, its own ports are the node's"));
+    if service.is_on_host()
+        && (at.is_some() || entry.outside.as_ref().is_some_and(|outside| *outside != entry.inside))
+    {
+        warn(format!(
+            "`ports` of `{name}` has no effect: in the node's network, its own ports are the \
+             node's"
+        ));
         return false;
     }
     if let (Some(at), None) = (at, &entry.outside) {
-        warn(format!("port {port} of `{name}` is not published: name the port that it gets at {at}"));
+        warn(format!(
+            "port {port} of `{name}` is not published: name the port that it gets at {at}"
+        ));
         return false;
     }
     if entry.is_udp && MULTICAST.contains(port) && !service.is_on_host() {
-        warn(format!("multicast does not reach port {port} of `{name}`: use `network_mode: host` if devices must discover it"));
+        warn(format!(
+            "multicast does not reach port {port} of `{name}`: use `network_mode: host` if \
+             devices must discover it"
+        ));
     }
     true
 }
@@ -117,16 +148,25 @@ fn option(Port { inside, public, is_udp, at, is_host_mode }: Port) -> Json {
         return json!(inside);
     }
     let at = at.map(|at| at.to_string());
-    let fields = [("port", json!(inside)), ("public", json!(public)), ("protocol", json!(is_udp.then_some("udp"))), ("at", json!(at))];
+    let fields = [
+        ("port", json!(inside)),
+        ("public", json!(public)),
+        ("protocol", json!(is_udp.then_some("udp"))),
+        ("at", json!(at)),
+    ];
     let mode = ("mode", json!(public.filter(|_| is_host_mode).map(|_| "host")));
     fields.into_iter().chain([mode]).filter(|(_, value)| !value.is_null()).collect()
 }
 
 /// The TCP port in the container, if `expose` and `ports` name exactly one.
 pub fn only(service: &Service) -> Option<u16> {
-    let items = ["expose", "ports"].into_iter().filter_map(|field| service.get(field)?.items().ok()).flatten();
+    let items = ["expose", "ports"]
+        .into_iter()
+        .filter_map(|field| service.get(field)?.items().ok())
+        .flatten();
     let all = items.filter_map(|item| published(item).ok()).filter(|entry| !entry.is_udp);
-    let ends: BTreeSet<u16> = all.flat_map(|entry| [*entry.inside.start(), *entry.inside.end()]).collect();
+    let ends: BTreeSet<u16> =
+        all.flat_map(|entry| [*entry.inside.start(), *entry.inside.end()]).collect();
     ends.first().copied().filter(|_| ends.len() == 1)
 }
 
@@ -138,12 +178,16 @@ fn published(item: &Node) -> Result<Published<'_>, String> {
 fn short<'a>(place: &'a FilePosition, text: &str) -> Result<Published<'a>, String> {
     let wrong = || place.error(format!("`{text}` is not a port like \"8080:80\""));
     let (ports, protocol) = text.split_once('/').unwrap_or((text, "tcp"));
-    let (before, inside) = ports.rsplit_once(':').map_or((None, ports), |(before, inside)| (Some(before), inside));
-    let (address, outside) =
-        match before.map(|before| before.rsplit_once(':').map_or((None, before), |(address, port)| (Some(address), port))) {
-            Some((address, port)) => (address.map(str::to_owned), Some(port).filter(|port| !ANY.contains(port))),
-            None => (None, None),
-        };
+    let (before, inside) =
+        ports.rsplit_once(':').map_or((None, ports), |(before, inside)| (Some(before), inside));
+    let (address, outside) = match before.map(|before| {
+        before.rsplit_once(':').map_or((None, before), |(address, port)| (Some(address), port))
+    }) {
+        Some((address, port)) => {
+            (address.map(str::to_owned), Some(port).filter(|port| !ANY.contains(port)))
+        }
+        None => (None, None),
+    };
     Ok(Published {
         place,
         inside: range(inside).ok_or_else(wrong)?,
@@ -155,13 +199,31 @@ fn short<'a>(place: &'a FilePosition, text: &str) -> Result<Published<'a>, Strin
 }
 
 fn long(node: &Node) -> Result<Published<'_>, String> {
-    let mut port = Published { place: &node.place, inside: 0..=0, outside: None, address: None, is_udp: false, is_host_mode: false };
-    for (field, value) in node.fields(&["target", "published", "host_ip", "protocol", "mode", "name", "app_protocol"])? {
-        let ports = || range(&value.string()?).ok_or_else(|| value.place.error("this is not a valid port"));
+    let mut port = Published {
+        place: &node.place,
+        inside: 0..=0,
+        outside: None,
+        address: None,
+        is_udp: false,
+        is_host_mode: false,
+    };
+    for (field, value) in node.fields(&[
+        "target",
+        "published",
+        "host_ip",
+        "protocol",
+        "mode",
+        "name",
+        "app_protocol",
+    ])? {
+        let ports =
+            || range(&value.string()?).ok_or_else(|| value.place.error("this is not a valid port"));
         match field {
             _ if value.is_null() => {}
             "target" => port.inside = ports()?,
-            "published" if !ANY.contains(&value.string()?.as_str()) => port.outside = Some(ports()?),
+            "published" if !ANY.contains(&value.string()?.as_str()) => {
+                port.outside = Some(ports()?)
+            }
             "host_ip" => port.address = Some(value.string()?).filter(|address| !address.is_empty()),
             "protocol" => port.is_udp = is_udp(&value.place, &value.string()?)?,
             "mode" => port.is_host_mode = value.string()? == "host",
@@ -169,14 +231,21 @@ fn long(node: &Node) -> Result<Published<'_>, String> {
             _ => {}
         }
     }
-    if *port.inside.start() == 0 { Err(node.place.error("a port needs a `target`")) } else { Ok(port) }
+    if *port.inside.start() == 0 {
+        Err(node.place.error("a port needs a `target`"))
+    } else {
+        Ok(port)
+    }
 }
 
 fn is_udp(place: &FilePosition, protocol: &str) -> Result<bool, String> {
     match protocol.to_ascii_lowercase().as_str() {
         "tcp" | "" => Ok(false),
         "udp" => Ok(true),
-        other => Err(place.error(format!("the protocol `{other}` is not supported: only tcp and udp are"))),
+        other => {
+            Err(place
+                .error(format!("the protocol `{other}` is not supported: only tcp and udp are")))
+        }
     }
 }
 

@@ -19,8 +19,8 @@ pub fn read(service: &mut Service) -> Result<(), String> {
         let name = &pair.name;
         let value = match pair.value {
             Some(text) => Some(secrets.value(&text, service.name, name)),
-            // An entry without a value takes its value from the variables that `disco` knows. If there is no variable of that name, the
-            // container does not get one.
+            // An entry without a value takes its value from the variables that `disco` knows. If
+            // there is no variable of that name, the container does not get one.
             None => service.variable(name)?.map(|value| secrets.keep(name, service.name, value)),
         };
         match value {
@@ -52,13 +52,24 @@ pub fn read(service: &mut Service) -> Result<(), String> {
 
 /// Few people expect that `PIN: 0123` gives `83`.
 fn warn_of_numbers(service: &Service) {
-    let Some(Value::Map(variables)) = service.get("environment").map(|node| &node.value) else { return };
+    let Some(Value::Map(variables)) = service.get("environment").map(|node| &node.value) else {
+        return;
+    };
     for Entry { name, place, value } in &variables.0 {
-        let Some(text) = value.text().ok().filter(|text| text.form == TextStyle::Plain) else { continue };
-        if let Some(number) = scalar::typed(&text.text).filter(Json::is_number).map(|number| scalar::printed(&number))
+        let Some(text) = value.text().ok().filter(|text| text.form == TextStyle::Plain) else {
+            continue;
+        };
+        if let Some(number) =
+            scalar::typed(&text.text).filter(Json::is_number).map(|number| scalar::printed(&number))
             && number != text.text
         {
-            service.shared.notes.warn(place, format!("{name} is `{number}`, as with Compose: for `{}`, put it in quotes", text.text));
+            service.shared.notes.warn(
+                place,
+                format!(
+                    "{name} is `{number}`, as with Compose: for `{}`, put it in quotes",
+                    text.text
+                ),
+            );
         }
     }
 }
@@ -70,7 +81,12 @@ fn read_command(service: &mut Service) -> Result<(), String> {
         service.spend(node.text().map_or(0, |line| line.text.len() * VALUE_BYTES / 8))?;
         let (words, operator) = node.words()?;
         if let Some(operator) = operator {
-            service.shared.notes.warn(&node.place, format!("`{name}` ends before the `{operator}`, as with Compose: no shell reads it"));
+            service.shared.notes.warn(
+                &node.place,
+                format!(
+                    "`{name}` ends before the `{operator}`, as with Compose: no shell reads it"
+                ),
+            );
         }
         Ok::<_, String>(Some((&node.place, words)))
     };
@@ -79,17 +95,24 @@ fn read_command(service: &mut Service) -> Result<(), String> {
     if let (None, Some((place, words))) = (&entrypoint, &command)
         && words.is_empty()
     {
-        service.shared.notes.warn(place, "an empty `command` has no effect: the image's command runs");
+        service
+            .shared
+            .notes
+            .warn(place, "an empty `command` has no effect: the image's command runs");
         command = None;
     }
-    // Only `command` can contain secrets. So if `entrypoint` has a private value, keep only its first word, and move its other words to the
-    // start of `command`. The command line stays the same, because the container runs `entrypoint` followed by `command`.
+    // Only `command` can contain secrets. So if `entrypoint` has a private value, keep only its
+    // first word, and move its other words to the start of `command`. The command line stays the
+    // same, because the container runs `entrypoint` followed by `command`.
     if let Some((place, words)) = &mut entrypoint
         && words.iter().any(Text::is_private)
     {
         let mut arguments = words.split_off(1);
         if !std::mem::take(&mut words[0].private).is_empty() {
-            service.shared.notes.warn(place, "the program's name comes from a variable; it is not kept as a secret");
+            service.shared.notes.warn(
+                place,
+                "the program's name comes from a variable; it is not kept as a secret",
+            );
         }
         arguments.extend(command.into_iter().flat_map(|(_, words)| words));
         command = Some((place, arguments));
@@ -107,9 +130,12 @@ fn words_of(service: &Service, words: &[Text], option: &str) -> Vec<Json> {
     let StackContext { secrets, variables, .. } = service.shared;
     let word = |(at, word): (usize, &Text)| {
         let name = format!("{}-{option}-{at}", service.name);
-        // `disco` may have split the value of a variable into several words. In that case, each word needs a secret of its own.
+        // `disco` may have split the value of a variable into several words. In that case, each
+        // word needs a secret of its own.
         match word.variable() {
-            Some(variable) if variables.get(variable) != Some(&word.text) => secrets.keep(&name, service.name, &word.text),
+            Some(variable) if variables.get(variable) != Some(&word.text) => {
+                secrets.keep(&name, service.name, &word.text)
+            }
             _ => secrets.value(word, service.name, &format!("{option}-{at}")),
         }
     };
@@ -120,12 +146,22 @@ fn words_of(service: &Service, words: &[Text], option: &str) -> Vec<Json> {
 pub fn duration(ms: u64) -> Json {
     let units = [(3_600_000, "h"), (60_000, "m"), (1_000, "s")];
     let unit = units.into_iter().find(|(length, _)| ms > 0 && ms.is_multiple_of(*length));
-    unit.map_or_else(|| json!(format!("{ms}ms")), |(length, unit)| json!(format!("{}{unit}", ms / length)))
+    unit.map_or_else(
+        || json!(format!("{ms}ms")),
+        |(length, unit)| json!(format!("{}{unit}", ms / length)),
+    )
 }
 
 fn signal(node: &Node) -> Result<String, String> {
-    const NUMBERS: [(&str, &str); 7] =
-        [("1", "SIGHUP"), ("2", "SIGINT"), ("3", "SIGQUIT"), ("9", "SIGKILL"), ("10", "SIGUSR1"), ("12", "SIGUSR2"), ("15", "SIGTERM")];
+    const NUMBERS: [(&str, &str); 7] = [
+        ("1", "SIGHUP"),
+        ("2", "SIGINT"),
+        ("3", "SIGQUIT"),
+        ("9", "SIGKILL"),
+        ("10", "SIGUSR1"),
+        ("12", "SIGUSR2"),
+        ("15", "SIGTERM"),
+    ];
     let name = node.string()?.to_ascii_uppercase();
     Ok(match NUMBERS.iter().find(|(number, _)| *number == name) {
         Some((_, known)) => (*known).to_owned(),
@@ -135,10 +171,19 @@ fn signal(node: &Node) -> Result<String, String> {
 }
 
 /// `own`: the service's `environment`, whose values the files can use.
-fn read_files(service: &Service, node: &Node, own: &[Pair], environment: &mut Options<String, Json>) -> Result<(), String> {
+fn read_files(
+    service: &Service,
+    node: &Node,
+    own: &[Pair],
+    environment: &mut Options<String, Json>,
+) -> Result<(), String> {
     let StackContext { variables, files, secrets, .. } = service.shared;
-    let own: BTreeMap<&str, &str> = own.iter().filter_map(|pair| Some((pair.name.as_str(), pair.value.as_ref()?.text.as_str()))).collect();
-    let known = |name: &str| variables.get(name).or_else(|| own.get(name).copied()).map(str::to_owned);
+    let own: BTreeMap<&str, &str> = own
+        .iter()
+        .filter_map(|pair| Some((pair.name.as_str(), pair.value.as_ref()?.text.as_str())))
+        .collect();
+    let known =
+        |name: &str| variables.get(name).or_else(|| own.get(name).copied()).map(str::to_owned);
     let mut env_files = EnvFiles::new(&known, files.budget);
     let items = match &node.value {
         Value::List(items) => items.as_slice(),
@@ -161,11 +206,15 @@ fn read_files(service: &Service, node: &Node, own: &[Pair], environment: &mut Op
             }
         }
         let path = path.ok_or_else(|| item.place.error("an `env_file` needs a `path`"))?;
-        let text = match files.text(&plain_path(&item.place.file.folder.join(service.at_home(&path, &item.place)?))) {
+        let text = match files
+            .text(&plain_path(&item.place.file.folder.join(service.at_home(&path, &item.place)?)))
+        {
             Err(e) if e.kind() == ErrorKind::NotFound && !required => continue,
             text => text.map_err(|e| item.place.error(format!("cannot read {path}: {e}")))?,
         };
-        for (name, value) in env_files.read(&text, raw).map_err(|why| item.place.error(format!("{path}:{why}")))? {
+        for (name, value) in
+            env_files.read(&text, raw).map_err(|why| item.place.error(format!("{path}:{why}")))?
+        {
             let secret = secrets.keep(&name, service.name, &value);
             environment.insert(name, secret);
         }

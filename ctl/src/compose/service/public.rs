@@ -11,10 +11,16 @@ pub fn read(service: &mut Service) -> Result<(), String> {
     let name = service.name;
     let notes = service.shared.notes;
     let place = service.place_of("labels");
-    if service.shared.traefik.runs || !labels.iter().any(|label| label.name.starts_with("traefik.") && label.name.contains(".routers.")) {
+    if service.shared.traefik.runs
+        || !labels
+            .iter()
+            .any(|label| label.name.starts_with("traefik.") && label.name.contains(".routers."))
+    {
         return Ok(());
     }
-    let names_no_port = ["ports", "expose", "network_mode"].iter().all(|field| service.get(field).is_none())
+    let names_no_port = ["ports", "expose", "network_mode"]
+        .iter()
+        .all(|field| service.get(field).is_none())
         && labels.iter().all(|label| !label.name.to_ascii_lowercase().ends_with(".server.port"));
     let labelled = LabelledService {
         name: &full_name(service.shared.stack, name),
@@ -26,7 +32,13 @@ pub fn read(service: &mut Service) -> Result<(), String> {
     // What the user says for Disco replaces the labels.
     if service.get("x-disco").is_some_and(|options| options.field("public").is_some()) {
         if service.shared.traefik.protects(&labelled)? {
-            notes.warn(place, format!("Traefik's middlewares do not protect `{name}`: `public` in `x-disco` replaces its labels"));
+            notes.warn(
+                place,
+                format!(
+                    "Traefik's middlewares do not protect `{name}`: `public` in `x-disco` \
+                     replaces its labels"
+                ),
+            );
         }
         return Ok(());
     }
@@ -34,18 +46,27 @@ pub fn read(service: &mut Service) -> Result<(), String> {
         notes.warn(place, format!("Traefik's labels do not make `{name}` public: {why}"));
         return Ok(());
     }
-    if let Some(network) = service.named_network.as_ref().filter(|_| service.shared.is_on_machine && !service.shared.traefik.is_left_out) {
+    if let Some(network) = service
+        .named_network
+        .as_ref()
+        .filter(|_| service.shared.is_on_machine && !service.shared.traefik.is_left_out)
+    {
         notes.warn(
             place,
-            format!("the labels of `{name}` are left to a Traefik in the network `{network}`; `public` in `x-disco` needs none"),
+            format!(
+                "the labels of `{name}` are left to a Traefik in the network `{network}`; \
+                 `public` in `x-disco` needs none"
+            ),
         );
         return Ok(());
     }
     let routes = service.shared.traefik.routes(&labelled)?;
-    let mut ports: Vec<u16> = routes.iter().filter_map(|route| route["port"].as_u64()?.try_into().ok()).collect();
+    let mut ports: Vec<u16> =
+        routes.iter().filter_map(|route| route["port"].as_u64()?.try_into().ok()).collect();
     ports.dedup();
     ports.iter().rev().for_each(|port| put_first(service, *port));
-    let routes: Vec<Json> = routes.into_iter().map(|route| shortened(route, ports.first())).collect();
+    let routes: Vec<Json> =
+        routes.into_iter().map(|route| shortened(route, ports.first())).collect();
     service.at_port_of_image = names_no_port;
     match &routes[..] {
         [] => {}
@@ -62,23 +83,37 @@ fn shortened(mut route: Json, first_port: Option<&u16>) -> Json {
     if fields.len() == 1 { route["names"].take() } else { route }
 }
 
-/// Prepares `public` of `x-disco`, or one of its routes. `full` gives the name of a service in the project.
+/// Prepares `public` of `x-disco`, or one of its routes. `full` gives the name of a service in the
+/// project.
 pub fn prepare(public: &mut Json, full: &dyn Fn(&str) -> String) {
     if let Some(Json::String(service)) = public.pointer_mut("/auth/service") {
         *service = full(service);
     }
     // Here a null removes the header from the message, so it must outlast the merge.
-    let sides = public.get_mut("headers").and_then(Json::as_object_mut).into_iter().flat_map(|sides| sides.values_mut());
+    let sides = public
+        .get_mut("headers")
+        .and_then(Json::as_object_mut)
+        .into_iter()
+        .flat_map(|sides| sides.values_mut());
     let values = sides.filter_map(Json::as_object_mut).flat_map(|headers| headers.values_mut());
     values.filter(|value| value.is_null()).for_each(|value| *value = json!(""));
-    public.get_mut("routes").and_then(Json::as_array_mut).into_iter().flatten().for_each(|route| prepare(route, full));
+    public
+        .get_mut("routes")
+        .and_then(Json::as_array_mut)
+        .into_iter()
+        .flatten()
+        .for_each(|route| prepare(route, full));
 }
 
-/// Visitors reach the first of `ports`. A port that only routes need is closed to other machines, as it is with Docker.
+/// Visitors reach the first of `ports`. A port that only routes need is closed to other machines,
+/// as it is with Docker.
 pub fn put_first(service: &mut Service, port: u16) {
-    let mut all = service.options.get("ports").and_then(Json::as_array).cloned().unwrap_or_default();
-    let is_it = |known: &Json| *known == port || known["port"] == port && known.get("protocol").is_none();
-    let added = if service.is_on_host() { json!(port) } else { json!({ "port": port, "private": false }) };
+    let mut all =
+        service.options.get("ports").and_then(Json::as_array).cloned().unwrap_or_default();
+    let is_it =
+        |known: &Json| *known == port || known["port"] == port && known.get("protocol").is_none();
+    let added =
+        if service.is_on_host() { json!(port) } else { json!({ "port": port, "private": false }) };
     let first = all.iter().position(is_it).map_or(added, |at| all.remove(at));
     all.insert(0, first);
     service.set("ports", all);

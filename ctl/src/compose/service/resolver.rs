@@ -16,7 +16,9 @@ pub fn read(service: &mut Service) -> Result<(), String> {
             service.set(option, node.string()?);
         }
     }
-    for (field, option) in [("dns", "dns"), ("dns_search", "dns_search"), ("dns_opt", "dns_options")] {
+    for (field, option) in
+        [("dns", "dns"), ("dns_search", "dns_search"), ("dns_opt", "dns_options")]
+    {
         let texts = service.network_field(field).map_or(Ok(Vec::new()), Node::strings)?;
         let mut words = Vec::new();
         // An unset variable leaves an empty text.
@@ -32,20 +34,35 @@ pub fn read(service: &mut Service) -> Result<(), String> {
     service.get("extra_hosts").map_or(Ok(()), |node| hosts(service, node))
 }
 
-/// The node asks for the container, so it would wait in vain for a server that only the container reaches.
+/// The node asks for the container, so it would wait in vain for a server that only the container
+/// reaches.
 fn can_ask(service: &Service, server: &str) -> Result<bool, String> {
-    let networks = service.all().iter().filter_map(|other| other.value.field("networks")).flat_map(entries);
-    service.spend(service.all().len() + networks.clone().map(|network| network.value.weight()).sum::<usize>())?;
-    let mut fixed = networks.flat_map(|network| ["ipv4_address", "ipv6_address"].map(|field| network.value.field(field))).flatten();
+    let networks =
+        service.all().iter().filter_map(|other| other.value.field("networks")).flat_map(entries);
+    service.spend(
+        service.all().len() + networks.clone().map(|network| network.value.weight()).sum::<usize>(),
+    )?;
+    let mut fixed = networks
+        .flat_map(|network| {
+            ["ipv4_address", "ipv6_address"].map(|field| network.value.field(field))
+        })
+        .flatten();
     let why = match server.parse::<IpAddr>() {
         // That one is always asked first.
         Ok(address) if address == NAME_SERVER => return Ok(false),
-        Ok(address) if address.is_loopback() && !service.is_on_host() => "the node asks for the container",
-        _ if fixed.any(|address| address.string().is_ok_and(|address| address == server)) => "services have no fixed addresses",
+        Ok(address) if address.is_loopback() && !service.is_on_host() => {
+            "the node asks for the container"
+        }
+        _ if fixed.any(|address| address.string().is_ok_and(|address| address == server)) => {
+            "services have no fixed addresses"
+        }
         _ => return Ok(true),
     };
-    let why =
-        format!("`dns: {server}` of `{}` has no effect: {why}; publish the server's port 53, and name a node's address", service.name);
+    let why = format!(
+        "`dns: {server}` of `{}` has no effect: {why}; publish the server's port 53, and name a \
+         node's address",
+        service.name
+    );
     service.shared.notes.warn(service.place_of("dns"), why);
     Ok(false)
 }
@@ -67,10 +84,17 @@ fn hosts(service: &mut Service, node: &Node) -> Result<(), String> {
     let mut hosts = Options::new();
     for Pair { name, place, value } in pairs {
         let address = value.ok_or_else(|| place.error("this must be like \"name:10.0.0.9\""))?.text;
-        let address = if address == "host-gateway" { "node" } else { address.trim().trim_matches(['[', ']']) };
+        let address = if address == "host-gateway" {
+            "node"
+        } else {
+            address.trim().trim_matches(['[', ']'])
+        };
         // Programs take the first address of a name.
         if *hosts.entry(&name).or_insert(json!(address)) != address {
-            service.shared.notes.warn(&place, format!("{address} has no effect: `{name}` has an address already"));
+            service
+                .shared
+                .notes
+                .warn(&place, format!("{address} has no effect: `{name}` has an address already"));
         }
     }
     service.set("hosts", hosts);

@@ -1,4 +1,5 @@
-//! `x-disco`: options of `cluster.service()` inside the Compose file. They are merged as the second argument of `cluster.stack()` is.
+//! `x-disco`: options of `cluster.service()` inside the Compose file. They are merged as the second
+//! argument of `cluster.stack()` is.
 
 use super::{Service, full_name, public};
 use crate::compose::{
@@ -17,7 +18,9 @@ const INNER_TEXTS: [&str; 2] = ["before", "labels"];
 /// Call this last: it changes what all other fields have set.
 pub fn read(service: &mut Service) -> Result<(), String> {
     let Some(node) = service.get("x-disco") else { return Ok(()) };
-    let Value::Map(options) = &node.value else { return Err(node.place.error("`x-disco` must have options, like `public: example.org`")) };
+    let Value::Map(options) = &node.value else {
+        return Err(node.place.error("`x-disco` must have options, like `public: example.org`"));
+    };
     for entry in &options.0 {
         let option = entry.name.as_str();
         let mut value = json_of(service, &entry.value, option, option, false);
@@ -29,12 +32,23 @@ pub fn read(service: &mut Service) -> Result<(), String> {
                 service.options.retain(|option, _| option != "networks" && option != "mtu")
             }
             ("networks", Json::Array(networks)) if networks.iter().all(Json::is_string) => {
-                let is_new = |network: &&str| service.options.get("networks").is_none_or(|known| known.get(network).is_none());
-                value = networks.iter().filter_map(Json::as_str).filter(is_new).map(|network| (network, json!([]))).collect();
+                let is_new = |network: &&str| {
+                    service.options.get("networks").is_none_or(|known| known.get(network).is_none())
+                };
+                value = networks
+                    .iter()
+                    .filter_map(Json::as_str)
+                    .filter(is_new)
+                    .map(|network| (network, json!([])))
+                    .collect();
             }
             ("restart", Json::String(policy)) => value = json!({ "policy": policy }),
             ("health", _) if ["http", "tcp"].iter().any(|check| value.get(check).is_some()) => {
-                service.options.get_mut("health").and_then(Json::as_object_mut).map(|health| health.remove("command"));
+                service
+                    .options
+                    .get_mut("health")
+                    .and_then(Json::as_object_mut)
+                    .map(|health| health.remove("command"));
             }
             _ => {}
         }
@@ -59,31 +73,55 @@ fn has_texts(name: &str) -> bool {
 /// `name` is the path to the value, for the name of a secret.
 fn json_of(service: &Service, node: &Node, option: &str, name: &str, is_text: bool) -> Json {
     let inner = |node: &Node, key: &str| {
-        let is_text = is_text || has_texts(option) || option != "files" && has_texts(key) || key == "mode" || key == "headers";
+        let is_text = is_text
+            || has_texts(option)
+            || option != "files" && has_texts(key)
+            || key == "mode"
+            || key == "headers";
         json_of(service, node, option, &format!("{name}-{key}"), is_text)
     };
     match &node.value {
         Value::Null => Json::Null,
-        Value::List(items) => items.iter().enumerate().map(|(at, item)| inner(item, &at.to_string())).collect(),
-        Value::Map(map) => map.0.iter().map(|entry| (entry.name.clone(), inner(&entry.value, &entry.name))).collect(),
-        Value::Text(text) if matches!(scalars(option), Some(TextOrSecret | TypedOrSecret)) && text.is_private() => {
+        Value::List(items) => {
+            items.iter().enumerate().map(|(at, item)| inner(item, &at.to_string())).collect()
+        }
+        Value::Map(map) => map
+            .0
+            .iter()
+            .map(|entry| (entry.name.clone(), inner(&entry.value, &entry.name)))
+            .collect(),
+        Value::Text(text)
+            if matches!(scalars(option), Some(TextOrSecret | TypedOrSecret))
+                && text.is_private() =>
+        {
             service.shared.secrets.value(text, service.name, name)
         }
-        Value::Text(text) if is_text || has_texts(option) || text.form == TextStyle::Quoted => json!(text.text),
+        Value::Text(text) if is_text || has_texts(option) || text.form == TextStyle::Quoted => {
+            json!(text.text)
+        }
         Value::Text(text) => scalar::typed(&text.text).unwrap_or_else(|| json!(text.text)),
     }
 }
 
 /// Replaces the short names of the stack's services with their names in the project.
 fn name_services(service: &Service, option: &str, value: &mut Json) {
-    let full = |name: &str| if service.shared.active.contains(name) { full_name(service.shared.stack, name) } else { name.to_owned() };
+    let full = |name: &str| {
+        if service.shared.active.contains(name) {
+            full_name(service.shared.stack, name)
+        } else {
+            name.to_owned()
+        }
+    };
     if let ("links", Json::Array(names)) = (option, &*value) {
-        let short = |name: &Json| name.as_str().and_then(|name| name.rsplit('/').next()).unwrap_or_default().to_owned();
+        let short = |name: &Json| {
+            name.as_str().and_then(|name| name.rsplit('/').next()).unwrap_or_default().to_owned()
+        };
         *value = names.iter().map(|name| (short(name), name.clone())).collect();
     }
     let names: Vec<&mut Json> = match (option, value) {
         ("after", Json::Object(all)) => {
-            *all = std::mem::take(all).into_iter().map(|(name, state)| (full(&name), state)).collect();
+            *all =
+                std::mem::take(all).into_iter().map(|(name, state)| (full(&name), state)).collect();
             return;
         }
         ("network", Json::String(network)) => {
@@ -95,7 +133,9 @@ fn name_services(service: &Service, option: &str, value: &mut Json) {
         ("public", value) => return public::prepare(value, &full),
         ("links", Json::Object(all)) => all.values_mut().collect(),
         ("volumes_from", Json::Array(all)) => all.iter_mut().collect(),
-        ("restart" | "place", Json::Object(all)) => all.values_mut().filter_map(Json::as_array_mut).flatten().collect(),
+        ("restart" | "place", Json::Object(all)) => {
+            all.values_mut().filter_map(Json::as_array_mut).flatten().collect()
+        }
         _ => return,
     };
     for name in names {
@@ -108,11 +148,18 @@ fn name_services(service: &Service, option: &str, value: &mut Json) {
 
 /// Objects are merged, null removes an entry, and all else replaces what was there.
 fn merge(options: &mut Options<String, Json>, name: &str, new: Json) {
-    let is_secret = |fields: &Options<String, Json>| name != "env" && fields.len() == 1 && fields.contains_key("secret");
+    let is_secret = |fields: &Options<String, Json>| {
+        name != "env" && fields.len() == 1 && fields.contains_key("secret")
+    };
     match (options.remove(name), new) {
         (_, Json::Null) => {}
         (known, Json::Object(more)) if !is_secret(&more) => {
-            let mut fields = known.as_ref().and_then(Json::as_object).filter(|known| !is_secret(known)).cloned().unwrap_or_default();
+            let mut fields = known
+                .as_ref()
+                .and_then(Json::as_object)
+                .filter(|known| !is_secret(known))
+                .cloned()
+                .unwrap_or_default();
             more.into_iter().for_each(|(name, value)| merge(&mut fields, &name, value));
             options.insert(name.to_owned(), fields.into());
         }

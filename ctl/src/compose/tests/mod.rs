@@ -1,14 +1,17 @@
-//! Runs the test cases in the `.txt` files of this folder. They check how each construct in the Compose specification is converted.
+//! Runs the test cases in the `.txt` files of this folder. They check how each construct in the
+//! Compose specification is converted.
 //!
-//! An empty line ends a case. A case begins with the text of a whole Compose file, or with only the fields of a service named `app`. The
-//! expected results follow:
-//! - `=>` the declaration; for a whole file, one line for each service. If the case has only fields, the result omits the default options
-//!   of `app`. A service that is only in the default network, under its own name, is shown without `networks`.
+//! An empty line ends a case. A case begins with the text of a whole Compose file, or with only the
+//! fields of a service named `app`. The expected results follow:
+//! - `=>` the declaration; for a whole file, one line for each service. If the case has only
+//!   fields, the result omits the default options of `app`. A service that is only in the default
+//!   network, under its own name, is shown without `networks`.
 //! - `$$` a secret and its value
-//! - `??` a warning, `!?` a missing protection, and `!!` the error. They begin with a line number in the case, or with `FILE:LINE` for another file.
+//! - `??` a warning, `!?` a missing protection, and `!!` the error. They begin with a line number
+//!   in the case, or with `FILE:LINE` for another file.
 //!
-//! A line `-- NAME` begins another file of the case. The file `environment` lists the environment variables of `disco`, and
-//! the file `attributes` those of the import in cluster.js.
+//! A line `-- NAME` begins another file of the case. The file `environment` lists the environment
+//! variables of `disco`, and the file `attributes` those of the import in cluster.js.
 
 mod hostile;
 mod options;
@@ -54,7 +57,10 @@ impl<'a> Case<'a> {
     }
 
     fn is_whole_file(&self) -> bool {
-        self.files[0].1.iter().any(|line| ["services:", "include:"].iter().any(|name| line.starts_with(name)))
+        self.files[0]
+            .1
+            .iter()
+            .any(|line| ["services:", "include:"].iter().any(|name| line.starts_with(name)))
     }
 
     fn compose_file(&self) -> String {
@@ -62,16 +68,23 @@ impl<'a> Case<'a> {
             return self.files[0].1.join("\n");
         }
         let fields: String = self.files[0].1.iter().map(|line| format!("    {line}\n")).collect();
-        let image = if ["image:", "build:"].iter().any(|field| fields.contains(field)) { "" } else { "    image: app\n" };
+        let image = if ["image:", "build:"].iter().any(|field| fields.contains(field)) {
+            ""
+        } else {
+            "    image: app\n"
+        };
         format!("services:\n  app:\n{fields}{image}volumes: {{ data: }}")
     }
 
     fn read(&self) -> Result<Stack, String> {
-        let mut files: BTreeMap<&str, String> = self.files.iter().map(|(name, lines)| (*name, lines.join("\n"))).collect();
+        let mut files: BTreeMap<&str, String> =
+            self.files.iter().map(|(name, lines)| (*name, lines.join("\n"))).collect();
         files.insert(FILE, self.compose_file());
         let environment = files.remove("environment").unwrap_or_default();
-        let environment =
-            environment.lines().filter_map(|line| line.split_once('=')).map(|(name, value)| (name.to_owned(), value.to_owned()));
+        let environment = environment
+            .lines()
+            .filter_map(|line| line.split_once('='))
+            .map(|(name, value)| (name.to_owned(), value.to_owned()));
         let text_of = |path: &Path| {
             let name = path.strip_prefix("/project").unwrap_or(path).to_string_lossy().into_owned();
             files
@@ -79,15 +92,23 @@ impl<'a> Case<'a> {
                 .map(|text| text.clone().into_bytes())
                 .ok_or_else(|| io::Error::new(io::ErrorKind::NotFound, "there is no such file"))
         };
-        let attributes = files.get("attributes").into_iter().flat_map(|text| text.lines()).filter_map(|line| line.split_once('='));
-        let reading = ReadOptions::of_attributes(&attributes.map(|(key, value)| (key.to_owned(), value.to_owned())).collect::<Vec<_>>())?;
+        let attributes = files
+            .get("attributes")
+            .into_iter()
+            .flat_map(|text| text.lines())
+            .filter_map(|line| line.split_once('='));
+        let reading = ReadOptions::of_attributes(
+            &attributes.map(|(key, value)| (key.to_owned(), value.to_owned())).collect::<Vec<_>>(),
+        )?;
         read(Path::new("/project"), FILE, &reading, environment.collect(), &text_of)
     }
 
     /// Replaces the prefix `s.yaml:LINE` of a message with the line number inside the case.
     fn message(&self, text: &str) -> String {
         let place = text.strip_prefix("s.yaml:").and_then(|rest| rest.split_once(':'));
-        let Some((Ok(line), why)) = place.map(|(line, why)| (line.parse::<usize>(), why)) else { return text.to_owned() };
+        let Some((Ok(line), why)) = place.map(|(line, why)| (line.parse::<usize>(), why)) else {
+            return text.to_owned();
+        };
         let before = if self.is_whole_file() { 0 } else { 2 };
         format!("{}:{why}", line - before)
     }
@@ -97,8 +118,11 @@ impl<'a> Case<'a> {
             Err(why) => return vec![format!("!! {}", self.message(&why))],
             Ok(stack) => stack,
         };
-        let mut lines: Vec<String> = stack.services.iter().map(|(name, options)| self.declaration(name, options)).collect();
-        lines.extend(stack.secrets.iter().map(|(name, value)| format!("$$ {name} = {}", String::from_utf8_lossy(value).escape_debug())));
+        let mut lines: Vec<String> =
+            stack.services.iter().map(|(name, options)| self.declaration(name, options)).collect();
+        lines.extend(stack.secrets.iter().map(|(name, value)| {
+            format!("$$ {name} = {}", String::from_utf8_lossy(value).escape_debug())
+        }));
         lines.extend(stack.warnings.iter().map(|warning| format!("?? {}", self.message(warning))));
         lines.extend(stack.unprotected.iter().map(|(_, why)| format!("!? {}", self.message(why))));
         lines
@@ -107,8 +131,14 @@ impl<'a> Case<'a> {
     fn declaration(&self, name: &str, options: &Map<String, Value>) -> String {
         if self.is_whole_file() {
             let mut options = options.clone();
-            assert_eq!(options.remove("compose"), Some(true.into()), "each service has Compose's defaults");
-            options.retain(|option, value| option != "networks" || *value != json!({ "s_default": [name.strip_prefix("s-")] }));
+            assert_eq!(
+                options.remove("compose"),
+                Some(true.into()),
+                "each service has Compose's defaults"
+            );
+            options.retain(|option, value| {
+                option != "networks" || *value != json!({ "s_default": [name.strip_prefix("s-")] })
+            });
             return format!("=> {name}: {}", one_line(&options.into()));
         }
         let bare = Case::new("").read().expect("a service needs only an image");

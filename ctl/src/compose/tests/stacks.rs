@@ -1,4 +1,5 @@
-//! Tests the Compose files in `ctl/tests/stacks/`. A comment at the top of each file describes the expected result.
+//! Tests the Compose files in `ctl/tests/stacks/`. A comment at the top of each file describes the
+//! expected result.
 
 use crate::compose::{Stack, read, read_options::ReadOptions, script::one_line};
 use std::{collections::BTreeMap, fs, path::Path};
@@ -6,7 +7,8 @@ use std::{collections::BTreeMap, fs, path::Path};
 const FOLDER: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/stacks");
 
 fn stack(name: &str, environment: &[(&str, &str)]) -> Result<Stack, String> {
-    let environment = environment.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect();
+    let environment =
+        environment.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect();
     read(Path::new(FOLDER), name, &ReadOptions::default(), environment, &|path| fs::read(path))
 }
 
@@ -18,25 +20,50 @@ fn what_the_stacks_ask_for_is_declared() {
     let key = [("FLOWS_KEY", "long and random")];
     // The stack, and options of its services.
     let table: [(&str, &[ServiceOption]); 9] = [
-        ("vault", &[("vault", "ports", "[{ port: 80, public: 8081 }]"), ("vault", "volumes", "[\"vault-vault:/data\"]")]),
+        (
+            "vault",
+            &[
+                ("vault", "ports", "[{ port: 80, public: 8081 }]"),
+                ("vault", "volumes", "[\"vault-vault:/data\"]"),
+            ],
+        ),
         (
             "media",
             &[
                 ("media", "user", "\"1000:1000\""),
-                ("media", "volumes", "[\"./media/config:/config\", \"./media/cache:/cache\", \"./media/library:/media:ro\"]"),
-                ("media", "ports", "[{ port: 8096, public: 8096 }, { port: 7359, protocol: \"udp\", public: 7359 }]"),
+                (
+                    "media",
+                    "volumes",
+                    "[\"./media/config:/config\", \"./media/cache:/cache\", \
+                     \"./media/library:/media:ro\"]",
+                ),
+                (
+                    "media",
+                    "ports",
+                    "[{ port: 8096, public: 8096 }, { port: 7359, protocol: \"udp\", public: 7359 \
+                     }]",
+                ),
             ],
         ),
         (
             "names",
             &[
-                ("filter", "ports", "[{ port: 53, public: 53 }, { port: 53, protocol: \"udp\", public: 53 }, { port: 80, public: 8053 }]"),
+                (
+                    "filter",
+                    "ports",
+                    "[{ port: 53, public: 53 }, { port: 53, protocol: \"udp\", public: 53 }, { \
+                     port: 80, public: 8053 }]",
+                ),
                 ("filter", "capabilities", "{ add: [\"NET_ADMIN\"] }"),
             ],
         ),
         (
             "blog",
-            &[("site", "after", "{ \"blog-db\": \"healthy\" }"), ("site", "networks", "{ blog_default: [\"site\"] }"), ("db", "ports", "")],
+            &[
+                ("site", "after", "{ \"blog-db\": \"healthy\" }"),
+                ("site", "networks", "{ blog_default: [\"site\"] }"),
+                ("db", "ports", ""),
+            ],
         ),
         (
             "code",
@@ -44,7 +71,8 @@ fn what_the_stacks_ask_for_is_declared() {
                 (
                     "database",
                     "health",
-                    "{ command: [\"/bin/sh\", \"-c\", \"pg_isready -U ${POSTGRES_USER} -d ${POSTGRES_DB}\"], every: \"5s\", failures: 10 }",
+                    "{ command: [\"/bin/sh\", \"-c\", \"pg_isready -U ${POSTGRES_USER} -d \
+                     ${POSTGRES_DB}\"], every: \"5s\", failures: 10 }",
                 ),
                 ("forge", "ports", "[{ port: 3000, public: 3001 }, { port: 22, public: 2222 }]"),
             ],
@@ -80,7 +108,11 @@ fn what_the_stacks_ask_for_is_declared() {
         (
             "flows",
             &[
-                ("page", "after", "{ \"flows-database\": \"healthy\", \"flows-queue\": \"healthy\" }"),
+                (
+                    "page",
+                    "after",
+                    "{ \"flows-database\": \"healthy\", \"flows-queue\": \"healthy\" }",
+                ),
                 ("worker", "after", "{ \"flows-page\": \"healthy\" }"),
                 ("worker", "replicas", "2"),
                 ("worker", "memory", "\"512MiB\""),
@@ -93,7 +125,11 @@ fn what_the_stacks_ask_for_is_declared() {
         let services: BTreeMap<_, _> = stack.services.into_iter().collect();
         for (service, option, expected) in facts {
             let value = services[&format!("{name}-{service}")].get(*option);
-            assert_eq!(value.map(one_line).unwrap_or_default(), *expected, "{name}: {option} of {service}");
+            assert_eq!(
+                value.map(one_line).unwrap_or_default(),
+                *expected,
+                "{name}: {option} of {service}"
+            );
         }
     }
 }
@@ -101,9 +137,16 @@ fn what_the_stacks_ask_for_is_declared() {
 #[test]
 fn the_stacks_warn_and_refuse_as_their_comments_say() {
     let refused = stack("flows.yaml", &[]).expect_err("the key is missing");
-    assert_eq!(refused, "flows.yaml:16: the variable FLOWS_KEY is required: set FLOWS_KEY to a long random text");
+    assert_eq!(
+        refused,
+        "flows.yaml:16: the variable FLOWS_KEY is required: set FLOWS_KEY to a long random text"
+    );
     let media = stack("media.yaml", &[]).expect("the stack is valid");
-    assert!(media.warnings.iter().any(|warning| warning.contains("the variable MEDIA_URL is not set")), "{:?}", media.warnings);
+    assert!(
+        media.warnings.iter().any(|warning| warning.contains("the variable MEDIA_URL is not set")),
+        "{:?}",
+        media.warnings
+    );
     let code = stack("code.yaml", &[]).expect("the stack is valid");
     assert_eq!(
         (
@@ -113,8 +156,13 @@ fn the_stacks_warn_and_refuse_as_their_comments_say() {
         ("four$five", "four$five")
     );
     let joined = |name: &str| {
-        let services: BTreeMap<_, _> = stack(name, &[]).expect("the stack is valid").services.into_iter().collect();
-        services.into_iter().filter(|(_, options)| options["networks"].get("front").is_some()).map(|(name, _)| name).collect::<Vec<_>>()
+        let services: BTreeMap<_, _> =
+            stack(name, &[]).expect("the stack is valid").services.into_iter().collect();
+        services
+            .into_iter()
+            .filter(|(_, options)| options["networks"].get("front").is_some())
+            .map(|(name, _)| name)
+            .collect::<Vec<_>>()
     };
     assert_eq!(joined("files.yaml"), ["files-cloud"]);
     assert_eq!(joined("gateway.yaml"), ["gateway-hello", "gateway-pages", "gateway-proxy"]);

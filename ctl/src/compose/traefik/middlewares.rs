@@ -1,4 +1,5 @@
-//! Turns middlewares into the options of a route. A middleware with a setting that is not known here is not translated at all.
+//! Turns middlewares into the options of a route. A middleware with a setting that is not known
+//! here is not translated at all.
 
 use super::redirect::Redirect;
 use crate::compose::{
@@ -12,7 +13,8 @@ use std::collections::BTreeMap;
 /// Of one router, with the members of its chains.
 const STEPS_MAX: usize = 32;
 const SETTINGS_BYTES_MAX: usize = 32 * 1024;
-/// Settings of `headers` that set one header of the answer: to the value here if they are true, or else to their own.
+/// Settings of `headers` that set one header of the answer: to the value here if they are true, or
+/// else to their own.
 const HEADERS: [(&str, &str, Option<&str>); 10] = [
     ("framedeny", "x-frame-options", Some("DENY")),
     ("contenttypenosniff", "x-content-type-options", Some("nosniff")),
@@ -54,21 +56,43 @@ pub struct Effects {
 }
 
 impl Middlewares {
-    pub fn of(kept: &[&Entry], left_out: &[&Entry], secrets: &Secrets, full_name: &dyn Fn(&str) -> String) -> Middlewares {
+    pub fn of(
+        kept: &[&Entry],
+        left_out: &[&Entry],
+        secrets: &Secrets,
+        full_name: &dyn Fn(&str) -> String,
+    ) -> Middlewares {
         let mut all = Middlewares::default();
-        for label in kept.iter().chain(left_out).filter_map(|service| service.value.field("labels")?.pairs(&['=']).ok()).flatten() {
+        for label in kept
+            .iter()
+            .chain(left_out)
+            .filter_map(|service| service.value.field("labels")?.pairs(&['=']).ok())
+            .flatten()
+        {
             let key = label.name.to_ascii_lowercase();
-            let Some((name, key)) = key.strip_prefix("traefik.http.middlewares.").and_then(|rest| rest.split_once('.')) else { continue };
+            let Some((name, key)) =
+                key.strip_prefix("traefik.http.middlewares.").and_then(|rest| rest.split_once('.'))
+            else {
+                continue;
+            };
             let known = all.defined.entry(name.into()).or_insert(Some(Settings::new()));
             let value = label.value.unwrap_or_default();
             if let Some(lines) = logins(&value.text).filter(|_| key == "basicauth.users") {
-                all.passwords.insert(value.text.clone(), secrets.keep(&format!("{name}-users"), name, lines));
+                all.passwords.insert(
+                    value.text.clone(),
+                    secrets.keep(&format!("{name}-users"), name, lines),
+                );
             }
-            known.take_if(|settings| settings.insert(key.into(), value.clone()).is_some_and(|other| other.text != value.text));
+            known.take_if(|settings| {
+                settings
+                    .insert(key.into(), value.clone())
+                    .is_some_and(|other| other.text != value.text)
+            });
         }
         for service in kept.iter().filter(|service| service.value.field("network_mode").is_none()) {
             all.hosts.insert(service.name.clone(), full_name(&service.name));
-            if let Some(Ok(host)) = service.value.field("container_name").map(|name| name.string()) {
+            if let Some(Ok(host)) = service.value.field("container_name").map(|name| name.string())
+            {
                 all.hosts.entry(host).or_insert_with(|| full_name(&service.name));
             }
         }
@@ -77,15 +101,27 @@ impl Middlewares {
 
     /// Also returns why a middleware cannot be translated. `names` has commas.
     pub fn effects(&self, names: &str) -> (Effects, Option<String>) {
-        let mut effects = Effects { options: json!({}), needs_https: false, prefixes: Vec::new(), redirect: None, steps: 0, bytes: 0 };
+        let mut effects = Effects {
+            options: json!({}),
+            needs_https: false,
+            prefixes: Vec::new(),
+            redirect: None,
+            steps: 0,
+            bytes: 0,
+        };
         let obstacle = list(names).try_for_each(|name| self.add(name, &mut effects)).err();
         (effects, obstacle)
     }
 
     fn add(&self, name: &str, effects: &mut Effects) -> Result<(), String> {
         effects.steps += 1;
-        let settings = self.defined.get(name.to_ascii_lowercase().trim_end_matches("@docker")).and_then(Option::as_ref);
-        let settings = settings.filter(|_| effects.steps <= STEPS_MAX).ok_or_else(|| format!("its middleware `{name}` may be a login"))?;
+        let settings = self
+            .defined
+            .get(name.to_ascii_lowercase().trim_end_matches("@docker"))
+            .and_then(Option::as_ref);
+        let settings = settings
+            .filter(|_| effects.steps <= STEPS_MAX)
+            .ok_or_else(|| format!("its middleware `{name}` may be a login"))?;
         for (key, value) in settings {
             effects.bytes += key.len() + value.text.len();
             if effects.bytes > SETTINGS_BYTES_MAX {
@@ -94,14 +130,24 @@ impl Middlewares {
             if key == "chain.middlewares" {
                 list(&value.text).try_for_each(|name| self.add(name, effects))?;
             } else if self.translate(key, value, settings, effects).is_none() {
-                let way_out = if key.starts_with("basicauth.") { "`public.password`" } else { "`public`" };
-                return Err(format!("`{key}` of its middleware `{name}` cannot be translated; use {way_out} in `x-disco`"));
+                let way_out =
+                    if key.starts_with("basicauth.") { "`public.password`" } else { "`public`" };
+                return Err(format!(
+                    "`{key}` of its middleware `{name}` cannot be translated; use {way_out} in \
+                     `x-disco`"
+                ));
             }
         }
         Ok(())
     }
 
-    fn translate(&self, key: &str, value: &Text, settings: &Settings, effects: &mut Effects) -> Option<()> {
+    fn translate(
+        &self,
+        key: &str,
+        value: &Text,
+        settings: &Settings,
+        effects: &mut Effects,
+    ) -> Option<()> {
         let text = value.text.as_str();
         let options = &mut effects.options;
         let other = |key: &str| settings.get(key).map(|value| value.text.as_str());
@@ -109,20 +155,35 @@ impl Middlewares {
             ("redirectscheme", _) => effects.needs_https = true,
             // The nodes try another task anyway.
             ("retry", _) => {}
-            ("basicauth", "users") => set_once(&mut options["password"], self.passwords.get(text)?.clone())?,
+            ("basicauth", "users") => {
+                set_once(&mut options["password"], self.passwords.get(text)?.clone())?
+            }
             ("basicauth", "realm" | "removeheader") => _ = other("basicauth.users")?,
             ("compress", "") => options["compress"] = json!(is_true(text)),
             ("compress", _) => options["compress"] = json!(true),
-            ("stripprefix", "prefixes") if effects.prefixes.is_empty() => effects.prefixes = list(text).map(String::from).collect(),
+            ("stripprefix", "prefixes") if effects.prefixes.is_empty() => {
+                effects.prefixes = list(text).map(String::from).collect()
+            }
             ("stripprefix", "forceslash") => {}
-            ("ipallowlist" | "ipwhitelist", "sourcerange") => set_once(&mut options["allow"], list(text).collect())?,
+            ("ipallowlist" | "ipwhitelist", "sourcerange") => {
+                set_once(&mut options["allow"], list(text).collect())?
+            }
             // Otherwise the auth service would judge another path than it does with Traefik.
             ("forwardauth", "address") if effects.prefixes.is_empty() => {
-                set_once(&mut options["auth"], self.auth(text, other("forwardauth.authresponseheaders"))?)?;
+                set_once(
+                    &mut options["auth"],
+                    self.auth(text, other("forwardauth.authresponseheaders"))?,
+                )?;
             }
-            ("forwardauth", "authresponseheaders" | "trustforwardheader" | "maxresponsebodysize") => _ = other("forwardauth.address")?,
-            ("redirectregex", "regex") if effects.redirect.is_none() && effects.prefixes.is_empty() => {
-                effects.redirect = Some(Redirect::parse(text, other("redirectregex.replacement")?)?);
+            (
+                "forwardauth",
+                "authresponseheaders" | "trustforwardheader" | "maxresponsebodysize",
+            ) => _ = other("forwardauth.address")?,
+            ("redirectregex", "regex")
+                if effects.redirect.is_none() && effects.prefixes.is_empty() =>
+            {
+                effects.redirect =
+                    Some(Redirect::parse(text, other("redirectregex.replacement")?)?);
             }
             ("redirectregex", "replacement" | "permanent") => _ = other("redirectregex.regex")?,
             ("headers", key) => header(key, value, settings, options)?,
@@ -136,7 +197,9 @@ impl Middlewares {
         let (host, path) = address.find('/').map_or((address, "/"), |at| address.split_at(at));
         let (host, port) = host.split_once(':').unwrap_or((host, "80"));
         let headers: Json = list(headers.unwrap_or_default()).collect();
-        Some(json!({ "service": self.hosts.get(host)?, "port": port.parse::<u16>().ok()?, "path": path, "headers": headers }))
+        Some(
+            json!({ "service": self.hosts.get(host)?, "port": port.parse::<u16>().ok()?, "path": path, "headers": headers }),
+        )
     }
 }
 
@@ -148,12 +211,20 @@ impl Effects {
     /// The entry of `routes` for one name.
     pub fn route(&self, name: &PublicName) -> Result<Json, String> {
         let mut route = self.options.clone();
-        let target = self.redirect.as_ref().map_or(Some(name.clone()), |redirect| redirect.target(name));
+        let target =
+            self.redirect.as_ref().map_or(Some(name.clone()), |redirect| redirect.target(name));
         let target = target.ok_or_else(|| format!("it redirects only a part of {name}"))?;
         if target != *name {
-            route = ["allow", "headers"].into_iter().filter_map(|option| Some((option, route.get(option)?.clone()))).collect();
+            route = ["allow", "headers"]
+                .into_iter()
+                .filter_map(|option| Some((option, route.get(option)?.clone())))
+                .collect();
             route["redirect"] = json!(target.to_string());
-        } else if let Some(prefix) = self.prefixes.iter().find(|prefix| name.covers(prefix) || name.path.starts_with(*prefix)) {
+        } else if let Some(prefix) = self
+            .prefixes
+            .iter()
+            .find(|prefix| name.covers(prefix) || name.path.starts_with(*prefix))
+        {
             if prefix.trim_end_matches('/') != name.path.trim_end_matches('/') {
                 return Err(format!("it strips {prefix}, which is not the path of {name}"));
             }
@@ -167,15 +238,34 @@ impl Effects {
 fn header(key: &str, value: &Text, settings: &Settings, options: &mut Json) -> Option<()> {
     let other = |key: &str| settings.get(&format!("headers.{key}")).map_or("", |value| &value.text);
     let (side, name, text) = match key.split_once('.').unwrap_or((key, "")) {
-        // A variable may hold a token, and everybody who reads the plan sees the options of a route.
-        ("customrequestheaders", name) if !value.is_private() => ("request", name, value.text.clone()),
+        // A variable may hold a token, and everybody who reads the plan sees the options of a
+        // route.
+        ("customrequestheaders", name) if !value.is_private() => {
+            ("request", name, value.text.clone())
+        }
         ("customresponseheaders", name) => ("response", name, value.text.clone()),
         ("stsseconds", _) if value.text != "0" => {
             let flag = |key, text| if is_true(other(key)) { text } else { "" };
-            let flags = [flag("stsincludesubdomains", "; includeSubDomains"), flag("stspreload", "; preload")].concat();
-            ("response", "strict-transport-security", format!("max-age={}{flags}", value.text.parse::<u64>().ok()?))
+            let flags = [
+                flag("stsincludesubdomains", "; includeSubDomains"),
+                flag("stspreload", "; preload"),
+            ]
+            .concat();
+            (
+                "response",
+                "strict-transport-security",
+                format!("max-age={}{flags}", value.text.parse::<u64>().ok()?),
+            )
         }
-        ("stsseconds" | "stsincludesubdomains" | "stspreload" | "forcestsheader" | "sslredirect" | "sslproxyheaders", _) => return Some(()),
+        (
+            "stsseconds"
+            | "stsincludesubdomains"
+            | "stspreload"
+            | "forcestsheader"
+            | "sslredirect"
+            | "sslproxyheaders",
+            _,
+        ) => return Some(()),
         ("framedeny", _) if !other("customframeoptionsvalue").is_empty() => return Some(()),
         _ => match HEADERS.iter().find(|(known, ..)| *known == key)? {
             (_, name, Some(fixed)) if is_true(&value.text) => ("response", *name, (*fixed).into()),
@@ -189,9 +279,13 @@ fn header(key: &str, value: &Text, settings: &Settings, options: &mut Json) -> O
 
 /// The lines of a secret for `password`. `None`: a user has no hash that the nodes know.
 fn logins(users: &str) -> Option<String> {
-    let is_hash = |hash: &str| ["$apr1$", "$1$", "$2a$", "$2b$", "$2y$", "{SHA}"].iter().any(|kind| hash.starts_with(kind));
+    let is_hash = |hash: &str| {
+        ["$apr1$", "$1$", "$2a$", "$2b$", "$2y$", "{SHA}"].iter().any(|kind| hash.starts_with(kind))
+    };
     let line = |user: &str| {
-        user.split_once(':').filter(|(_, hash)| is_hash(hash) && !hash.contains(':')).map(|(name, hash)| format!("{name} {hash}\n"))
+        user.split_once(':')
+            .filter(|(_, hash)| is_hash(hash) && !hash.contains(':'))
+            .map(|(name, hash)| format!("{name} {hash}\n"))
     };
     list(users).map(line).collect::<Option<String>>().filter(|lines| !lines.is_empty())
 }

@@ -1,4 +1,5 @@
-//! The forms of `redirectregex` that replace the beginning of an address, like `^https?://www\.(.*)` by `https://${1}`.
+//! The forms of `redirectregex` that replace the beginning of an address, like
+//! `^https?://www\.(.*)` by `https://${1}`.
 
 use disco_model::network::public::PublicName;
 
@@ -11,17 +12,26 @@ pub struct Redirect {
 
 impl Redirect {
     pub fn parse(regex: &str, replacement: &str) -> Option<Redirect> {
-        let regex = regex.trim_start_matches('^').trim_end_matches('$').replace("\\.", ".").replace("\\/", "/");
-        let from = ["https?://", "https://"].iter().find_map(|scheme| regex.strip_prefix(scheme))?;
+        let regex = regex
+            .trim_start_matches('^')
+            .trim_end_matches('$')
+            .replace("\\.", ".")
+            .replace("\\/", "/");
+        let from =
+            ["https?://", "https://"].iter().find_map(|scheme| regex.strip_prefix(scheme))?;
         let from = ["(.*)", "(.+)"].iter().find_map(|rest| from.strip_suffix(rest))?;
         let bare = from.strip_prefix("(?:www.)?");
-        let to = ["${1}", "$1"].iter().find_map(|rest| replacement.strip_prefix("https://")?.strip_suffix(rest))?;
+        let to = ["${1}", "$1"]
+            .iter()
+            .find_map(|rest| replacement.strip_prefix("https://")?.strip_suffix(rest))?;
         let from = bare.unwrap_or(from);
-        let is_literal = from.chars().chain(to.chars()).all(|c| c.is_ascii_alphanumeric() || "-_./".contains(c));
+        let is_literal =
+            from.chars().chain(to.chars()).all(|c| c.is_ascii_alphanumeric() || "-_./".contains(c));
         is_literal.then(|| Redirect { skips_www: bare.is_some(), from: from.into(), to: to.into() })
     }
 
-    /// Where the requests for this name go, which may be the name itself. `None`: they do not all go to one name.
+    /// Where the requests for this name go, which may be the name itself. `None`: they do not all
+    /// go to one name.
     pub fn target(&self, name: &PublicName) -> Option<PublicName> {
         let address = format!("{name}/");
         let address = address.strip_prefix("www.").filter(|_| self.skips_www).unwrap_or(&address);

@@ -5,12 +5,15 @@ use disco_model::network::public::PublicName;
 /// The most routers of a service, and the most names in a rule. They are compared with each other.
 pub const ROUTES_MAX: usize = 32;
 
-/// The hosts and paths of a rule like ``(Host(`a`) || Host(`b`)) && PathPrefix(`/c`)``. `None`: it asks for anything else.
+/// The hosts and paths of a rule like ``(Host(`a`) || Host(`b`)) && PathPrefix(`/c`)``. `None`: it
+/// asks for anything else.
 pub fn names_in(rule: &str) -> Option<Vec<PublicName>> {
     let rule: String = rule.chars().filter(|c| !c.is_whitespace()).collect();
     let mut rest = rule.as_str();
     let matches = any_of(&mut rest, 0).filter(|_| rest.is_empty())?;
-    let name = |(host, path): Match| PublicName::parse(&format!("{}{}", host?, path.unwrap_or_default())).ok();
+    let name = |(host, path): Match| {
+        PublicName::parse(&format!("{}{}", host?, path.unwrap_or_default())).ok()
+    };
     matches.into_iter().map(name).collect()
 }
 
@@ -23,8 +26,13 @@ fn any_of<'a>(rest: &mut &'a str, depth: usize) -> Option<Vec<Match<'a>>> {
         let mut all = matcher(rest, depth)?;
         while skip(rest, "&&") {
             let more = matcher(rest, depth)?;
-            let both = |a: &Match<'a>, b: &Match<'a>| (a.0.and(b.0).or(a.1.and(b.1)).is_none()).then_some((a.0.or(b.0), a.1.or(b.1)));
-            all = all.iter().flat_map(|a| more.iter().map(move |b| both(a, b))).collect::<Option<_>>()?;
+            let both = |a: &Match<'a>, b: &Match<'a>| {
+                (a.0.and(b.0).or(a.1.and(b.1)).is_none()).then_some((a.0.or(b.0), a.1.or(b.1)))
+            };
+            all = all
+                .iter()
+                .flat_map(|a| more.iter().map(move |b| both(a, b)))
+                .collect::<Option<_>>()?;
         }
         any.extend(all);
         if any.len() > ROUTES_MAX {
@@ -43,7 +51,10 @@ fn matcher<'a>(rest: &mut &'a str, depth: usize) -> Option<Vec<Match<'a>>> {
     let (function, arguments) = rest.split_once('(')?;
     let (arguments, after) = arguments.split_once(')')?;
     *rest = after;
-    let one = |argument: &'a str| match (function, argument.strip_prefix(['`', '"'])?.strip_suffix(['`', '"'])?) {
+    let one = |argument: &'a str| match (
+        function,
+        argument.strip_prefix(['`', '"'])?.strip_suffix(['`', '"'])?,
+    ) {
         ("Host", host) if !host.contains(['/', '*']) => Some((Some(host), None)),
         ("PathPrefix", path) if path.starts_with('/') => Some((None, Some(path))),
         _ => None,

@@ -19,7 +19,10 @@ pub struct ServiceDependencies {
 }
 
 impl ServiceDependencies {
-    pub(super) fn of(options: &Map<String, Value>, secrets: BTreeSet<String>) -> ServiceDependencies {
+    pub(super) fn of(
+        options: &Map<String, Value>,
+        secrets: BTreeSet<String>,
+    ) -> ServiceDependencies {
         let after = || options.get("after").and_then(Value::as_object).into_iter().flatten();
         let sources = options.get("volumes_from").and_then(Value::as_array).into_iter().flatten();
         ServiceDependencies {
@@ -28,7 +31,9 @@ impl ServiceDependencies {
                 .filter(|(_, until)| until.as_str().is_some_and(|until| until.starts_with("done")))
                 .map(|(name, _)| name.clone())
                 .collect(),
-            mounts_of: sources.filter_map(|source| Some(source.as_str()?.split(':').next()?.to_owned())).collect(),
+            mounts_of: sources
+                .filter_map(|source| Some(source.as_str()?.split(':').next()?.to_owned()))
+                .collect(),
             secrets,
             builds: options.contains_key("build"),
         }
@@ -41,41 +46,57 @@ impl Modules {
     /// # Errors
     /// Several stacks have such a service.
     pub fn stack_service(&self, typed: &str) -> Result<Option<String>, Failure> {
-        let meant = self.stack_services.iter().filter(|(name, stack)| *name == typed || **name == full_name(stack, typed));
+        let meant = self
+            .stack_services
+            .iter()
+            .filter(|(name, stack)| *name == typed || **name == full_name(stack, typed));
         match &meant.map(|(name, _)| name.as_str()).collect::<Vec<_>>()[..] {
             [] => Ok(None),
             [only] => Ok(Some((*only).to_owned())),
             all if all.contains(&typed) => Ok(Some(typed.to_owned())),
-            all => Err(Failure::negative(format!("several stacks have a service `{typed}`")).hint(format!("name one: {}", all.join(", ")))),
+            all => Err(Failure::negative(format!("several stacks have a service `{typed}`"))
+                .hint(format!("name one: {}", all.join(", ")))),
         }
     }
 
-    /// Like [`Modules::stack_service`]. Any other name may be that of a service in cluster.js, which only the plan can tell.
+    /// Like [`Modules::stack_service`]. Any other name may be that of a service in cluster.js,
+    /// which only the plan can tell.
     pub fn service(&self, typed: &str) -> Result<String, Failure> {
         Ok(self.stack_service(typed)?.unwrap_or_else(|| typed.to_owned()))
     }
 
     pub fn no_service(&self, name: &str) -> Failure {
         let failure = Failure::negative(format!("this folder declares no service `{name}`"));
-        let short = self.stack_services.iter().map(|(name, stack)| name.get(stack.len() + 1..).unwrap_or(name).to_owned());
+        let short = self
+            .stack_services
+            .iter()
+            .map(|(name, stack)| name.get(stack.len() + 1..).unwrap_or(name).to_owned());
         match nearest(name, short) {
             Some(near) => failure.hint(format!("did you mean `{near}`?")),
             None => failure.hint("`disco config --services` lists those of the Compose file"),
         }
     }
 
-    /// All other services stay as they are. `with_dependencies`: the choice includes the services that these wait for.
+    /// All other services stay as they are. `with_dependencies`: the choice includes the services
+    /// that these wait for.
     pub fn choose(&mut self, names: impl IntoIterator<Item = String>, with_dependencies: bool) {
         let mut open = Vec::from_iter(names);
         let mut chosen = BTreeSet::new();
         while let Some(name) = open.pop() {
             if let Some(needs) = self.needs.get(&name).filter(|_| !chosen.contains(&name)) {
-                let after = needs.after.iter().filter(|other| with_dependencies && self.needs.contains_key(*other));
+                let after = needs
+                    .after
+                    .iter()
+                    .filter(|other| with_dependencies && self.needs.contains_key(*other));
                 open.extend(after.chain(&needs.mounts_of).cloned());
             }
             chosen.insert(name);
         }
-        let used: BTreeSet<&String> = chosen.iter().filter_map(|name| self.needs.get(name)).flat_map(|needs| &needs.secrets).collect();
+        let used: BTreeSet<&String> = chosen
+            .iter()
+            .filter_map(|name| self.needs.get(name))
+            .flat_map(|needs| &needs.secrets)
+            .collect();
         self.secrets.retain(|name, _| used.contains(name));
         self.unprotected.retain(|(service, _)| chosen.contains(service));
         (self.scope.only, self.scope.ignores_order) = (chosen, !with_dependencies);
@@ -84,7 +105,9 @@ impl Modules {
     /// Whether a Compose file of the folder has the service, or has had it.
     pub fn is_of_stack(&self, project: &ProjectName, service: &v1::Service) -> bool {
         let name = project.short_name(&service.name);
-        let has_prefix = |stack: &String| name.strip_prefix(stack).is_some_and(|rest| rest.starts_with('-'));
-        self.stack_services.contains_key(&*name) || service.of_compose && self.stack_services.values().any(has_prefix)
+        let has_prefix =
+            |stack: &String| name.strip_prefix(stack).is_some_and(|rest| rest.starts_with('-'));
+        self.stack_services.contains_key(&*name)
+            || service.of_compose && self.stack_services.values().any(has_prefix)
     }
 }

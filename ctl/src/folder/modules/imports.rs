@@ -1,12 +1,14 @@
 //! Finds the modules that a source text imports, without running it.
 //!
-//! The search misses an `import(name)` whose argument is computed at run time. Unless `disco` sends that module anyway, the import fails on
-//! the leader, with an error that names the module.
+//! The search misses an `import(name)` whose argument is computed at run time. Unless `disco` sends
+//! that module anyway, the import fails on the leader, with an error that names the module.
 
 use super::syntax::{SyntaxError, line_of, parse};
 use boa_ast::{
     Expression, Spanned,
-    declaration::{ExportDeclaration, ImportAttribute, ImportDeclaration, ImportKind, ReExportKind},
+    declaration::{
+        ExportDeclaration, ImportAttribute, ImportDeclaration, ImportKind, ReExportKind,
+    },
     expression::ImportCall,
     visitor::{VisitWith, Visitor},
 };
@@ -19,15 +21,18 @@ pub struct Import {
     pub line: usize,
     /// The text between the quotes.
     pub specifier: String,
-    /// What is imported: `TAG` for `{ TAG as tag }`. `None`: the import does not list its names, like `import * as all`.
+    /// What is imported: `TAG` for `{ TAG as tag }`. `None`: the import does not list its names,
+    /// like `import * as all`.
     pub names: Option<Vec<String>>,
     /// The keys and values of `with { … }`.
     pub attributes: Vec<(String, String)>,
 }
 
-/// All imports of these forms, in order: `import … from "x"`, `import "x"`, `import("x")` and `export … from "x"`.
+/// All imports of these forms, in order: `import … from "x"`, `import "x"`, `import("x")` and
+/// `export … from "x"`.
 ///
-/// A module with a syntax error imports nothing. The script engine reports that error when it loads the module, with the line's text.
+/// A module with a syntax error imports nothing. The script engine reports that error when it loads
+/// the module, with the line's text.
 ///
 /// # Errors
 /// The text is nested too deeply to be parsed.
@@ -50,13 +55,26 @@ struct Search<'a> {
 }
 
 impl Search<'_> {
-    fn add(&mut self, specifier: Sym, names: Option<Vec<Sym>>, attributes: &[ImportAttribute], line: Option<usize>) {
+    fn add(
+        &mut self,
+        specifier: Sym,
+        names: Option<Vec<Sym>>,
+        attributes: &[ImportAttribute],
+        line: Option<usize>,
+    ) {
         let text = |symbol| self.interner.resolve_expect(symbol).to_string();
         let specifier = text(specifier);
         let quoted = [format!("\"{specifier}\""), format!("'{specifier}'")];
-        let line = line.or_else(|| line_of(self.source, |line| quoted.iter().any(|quoted| line.contains(quoted)))).unwrap_or(1);
+        let line = line
+            .or_else(|| {
+                line_of(self.source, |line| quoted.iter().any(|quoted| line.contains(quoted)))
+            })
+            .unwrap_or(1);
         let names = names.map(|names| names.into_iter().map(text).collect());
-        let attributes = attributes.iter().map(|attribute| (text(attribute.key()), text(attribute.value()))).collect();
+        let attributes = attributes
+            .iter()
+            .map(|attribute| (text(attribute.key()), text(attribute.value())))
+            .collect();
         self.found.push(Import { line, specifier, names, attributes });
     }
 }
@@ -64,9 +82,14 @@ impl Search<'_> {
 impl<'ast> Visitor<'ast> for Search<'_> {
     type BreakTy = Infallible;
 
-    fn visit_import_declaration(&mut self, import: &'ast ImportDeclaration) -> ControlFlow<Infallible> {
+    fn visit_import_declaration(
+        &mut self,
+        import: &'ast ImportDeclaration,
+    ) -> ControlFlow<Infallible> {
         let names = match (import.default(), import.kind()) {
-            (None, ImportKind::Named { names }) => Some(names.iter().map(|name| name.export_name()).collect()),
+            (None, ImportKind::Named { names }) => {
+                Some(names.iter().map(|name| name.export_name()).collect())
+            }
             (None, ImportKind::DefaultOrUnnamed) => Some(Vec::new()),
             _ => None,
         };
@@ -74,10 +97,15 @@ impl<'ast> Visitor<'ast> for Search<'_> {
         ControlFlow::Continue(())
     }
 
-    fn visit_export_declaration(&mut self, export: &'ast ExportDeclaration) -> ControlFlow<Infallible> {
+    fn visit_export_declaration(
+        &mut self,
+        export: &'ast ExportDeclaration,
+    ) -> ControlFlow<Infallible> {
         if let ExportDeclaration::ReExport { kind, specifier, attributes } = export {
             let names = match kind {
-                ReExportKind::Named { names } => Some(names.iter().map(|name| name.private_name()).collect()),
+                ReExportKind::Named { names } => {
+                    Some(names.iter().map(|name| name.private_name()).collect())
+                }
                 ReExportKind::Namespaced { .. } => None,
             };
             self.add(specifier.sym(), names, attributes, None);
@@ -100,7 +128,11 @@ mod tests {
     use super::*;
 
     fn found(source: &str) -> Vec<(usize, String)> {
-        imports(source).expect("it is not deep").into_iter().map(|i| (i.line, i.specifier)).collect()
+        imports(source)
+            .expect("it is not deep")
+            .into_iter()
+            .map(|i| (i.line, i.specifier))
+            .collect()
     }
 
     #[test]
@@ -108,7 +140,10 @@ mod tests {
         let table = [
             ("import \"./a.js\"", vec![(1, "./a.js")]),
             ("\n\nimport a from './a.js';", vec![(3, "./a.js")]),
-            ("import { a, b as c } from \"./a.js\"\nimport * as d from './b.js'", vec![(1, "./a.js"), (2, "./b.js")]),
+            (
+                "import { a, b as c } from \"./a.js\"\nimport * as d from './b.js'",
+                vec![(1, "./a.js"), (2, "./b.js")],
+            ),
             ("import {\n  a,\n} from './a.js';", vec![(3, "./a.js")]),
             ("import d, { from } from './a.js'", vec![(1, "./a.js")]),
             (
@@ -116,9 +151,15 @@ mod tests {
                 vec![(1, "./a.js"), (1, "./b.js"), (1, "./c.js")],
             ),
             ("const m = await import('./a.js')", vec![(1, "./a.js")]),
-            ("export default class { async m() { return `${await import('./a.js')}` } }", vec![(1, "./a.js")]),
+            (
+                "export default class { async m() { return `${await import('./a.js')}` } }",
+                vec![(1, "./a.js")],
+            ),
             ("export const f = async () => ({ a: [await import('./a.js')] })", vec![(1, "./a.js")]),
-            ("export async function f() {\n try { await import('./a.js') } catch {} }", vec![(2, "./a.js")]),
+            (
+                "export async function f() {\n try { await import('./a.js') } catch {} }",
+                vec![(2, "./a.js")],
+            ),
             ("// import './a.js'\nimport './a.js'", vec![(2, "./a.js")]),
             ("if (a) /'/.test(b); import './\\x61.js'", vec![(1, "./a.js")]),
             ("x/2; import './a.js'", vec![(1, "./a.js")]),
@@ -127,7 +168,8 @@ mod tests {
             ("s.replace(/[/'\"]/g, '')\nimport './a.js'", vec![(2, "./a.js")]),
         ];
         for (source, expected) in table {
-            let expected: Vec<_> = expected.into_iter().map(|(line, s)| (line, s.to_owned())).collect();
+            let expected: Vec<_> =
+                expected.into_iter().map(|(line, s)| (line, s.to_owned())).collect();
             assert_eq!(found(source), expected, "{source}");
         }
     }
@@ -136,7 +178,10 @@ mod tests {
     fn the_names_of_an_import_are_found() {
         let table: [(&str, Result<&[&str], usize>); 8] = [
             ("import { TAG, HOST as host, } from 'env'", Ok(&["TAG", "HOST"])),
-            ("import {\n A } from \"env\"; import { no } from './env'; import { B } from 'env'", Ok(&["A", "B"])),
+            (
+                "import {\n A } from \"env\"; import { no } from './env'; import { B } from 'env'",
+                Ok(&["A", "B"]),
+            ),
             ("import 'env'; log('env')", Ok(&[])),
             ("export { A } from 'env'", Ok(&["A"])),
             ("\nimport * as all from 'env'", Err(2)),
@@ -145,8 +190,12 @@ mod tests {
             ("// import { A } from 'env'", Ok(&[])),
         ];
         for (source, expected) in table {
-            let of_env = imports(source).expect("it is not deep").into_iter().filter(|import| import.specifier == "env");
-            let names: Result<Vec<_>, _> = of_env.map(|import| import.names.ok_or(import.line)).collect();
+            let of_env = imports(source)
+                .expect("it is not deep")
+                .into_iter()
+                .filter(|import| import.specifier == "env");
+            let names: Result<Vec<_>, _> =
+                of_env.map(|import| import.names.ok_or(import.line)).collect();
             assert_eq!(
                 names.map(|names| names.concat()),
                 expected.map(|names| names.iter().map(|name| (*name).to_owned()).collect()),

@@ -1,7 +1,9 @@
-//! Collects the modules of a cluster's script: cluster.js, and the modules and Compose files that it imports.
+//! Collects the modules of a cluster's script: cluster.js, and the modules and Compose files that
+//! it imports.
 //!
-//! Only these files, and the files that services refer to, are sent to the cluster. All other files in the folder stay on this machine.
-//! Errors, such as a missing file or oversized modules, are found here, before anything is sent.
+//! Only these files, and the files that services refer to, are sent to the cluster. All other files
+//! in the folder stay on this machine. Errors, such as a missing file or oversized modules, are
+//! found here, before anything is sent.
 
 mod choice;
 mod environment;
@@ -32,11 +34,13 @@ use std::{
 
 /// The entry module of a cluster's script.
 pub const ENTRY: &str = "cluster.js";
-/// `cluster.deploy` passes the texts of cluster.js and of a missing `.env` in these. As files, they would get into images.
+/// `cluster.deploy` passes the texts of cluster.js and of a missing `.env` in these. As files, they
+/// would get into images.
 pub const ENTRY_VARIABLE: &str = "DISCO_DEPLOY_SCRIPT";
 pub const ENV_FILE_VARIABLE: &str = "DISCO_DEPLOY_ENV_FILE";
 /// The way out if a service asks for a protection that Disco cannot give.
-pub const DO_WITHOUT: &str = "if the service can do without this protection, take it out of the Compose file";
+pub const DO_WITHOUT: &str =
+    "if the service can do without this protection, take it out of the Compose file";
 /// Size limit for a Compose file, and for each file that it names.
 const COMPOSE_BYTES_MAX: u64 = 1024 * 1024;
 /// If the modules are too large, the error names this many of the largest ones.
@@ -44,14 +48,16 @@ const NAMED: usize = 3;
 
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Modules {
-    /// The source text of each module. The key is the module's path inside the folder, or its built-in name (`disco/env`). A Compose file
-    /// is converted to a JavaScript module that describes the file's services.
+    /// The source text of each module. The key is the module's path inside the folder, or its
+    /// built-in name (`disco/env`). A Compose file is converted to a JavaScript module that
+    /// describes the file's services.
     pub texts: BTreeMap<String, String>,
     /// The secrets that the Compose files need. Maps the name of each secret to its value.
     pub secrets: BTreeMap<String, Vec<u8>>,
     /// Maps the name of each of these secrets to the name of its stack.
     pub secret_owners: BTreeMap<String, String>,
-    /// The names of the variables whose values came from the environment of `disco`, for a Compose file or for `disco/env`.
+    /// The names of the variables whose values came from the environment of `disco`, for a Compose
+    /// file or for `disco/env`.
     pub shell_variables: BTreeSet<String>,
     /// See `Stack::build_values`.
     pub build_values: BTreeMap<String, String>,
@@ -72,7 +78,8 @@ pub struct Modules {
     pub needs: BTreeMap<String, choice::ServiceDependencies>,
     /// See `Stack::restarts`.
     pub restarts: bool,
-    /// Maps the name of each service of the Compose files, whatever its profile, to the name of its stack.
+    /// Maps the name of each service of the Compose files, whatever its profile, to the name of its
+    /// stack.
     pub stack_services: BTreeMap<String, String>,
     /// See `Stack::private_volumes`.
     pub private_volumes: Vec<String>,
@@ -84,7 +91,8 @@ impl Modules {
     }
 
     /// # Errors
-    /// There is no cluster.js, an imported file is missing, hidden or outside of the folder, or the modules are too many or too large.
+    /// There is no cluster.js, an imported file is missing, hidden or outside of the folder, or the
+    /// modules are too many or too large.
     pub fn collect(context: &Context) -> Result<Modules, Failure> {
         let modules = Modules::read(context, false)?;
         if modules.stacks.len() > 1 && modules.stacks.iter().any(|stack| stack.runs_traefik) {
@@ -96,9 +104,13 @@ impl Modules {
 
     /// `has_traefik`: see `CommandOverrides::has_traefik`.
     fn read(context: &Context, has_traefik: bool) -> Result<Modules, Failure> {
-        let given = context.call.script(&project(context).unwrap_or_default()).map_or_else(|| env::var(ENTRY_VARIABLE), Ok);
+        let given = context
+            .call
+            .script(&project(context).unwrap_or_default())
+            .map_or_else(|| env::var(ENTRY_VARIABLE), Ok);
         let mut adjustments = context.call.flags.adjustments.clone();
-        (adjustments.has_traefik, adjustments.is_on_machine) = (has_traefik, context.is_for_machine());
+        (adjustments.has_traefik, adjustments.is_on_machine) =
+            (has_traefik, context.is_for_machine());
         adjustments.overrides.extend(
             context
                 .build_arguments(&project(context).unwrap_or_default())?
@@ -106,11 +118,17 @@ impl Modules {
                 .map(|(name, all)| (name, serde_json::json!({ "build": { "args": all } }))),
         );
         if given.is_err() && !Modules::are_there(context) {
-            return Err(Failure::negative(format!("there is no {ENTRY} in {}", context.folder.display()))
-                .hint("`disco init` writes the files of a new project; use `--dir` for another folder"));
+            return Err(Failure::negative(format!(
+                "there is no {ENTRY} in {}",
+                context.folder.display()
+            ))
+            .hint(
+                "`disco init` writes the files of a new project; use `--dir` for another folder",
+            ));
         }
-        let text =
-            given.or_else(|_| module(context, ENTRY)).map_err(|why| Failure::negative(format!("cannot send {ENTRY}")).because(why))?;
+        let text = given
+            .or_else(|_| module(context, ENTRY))
+            .map_err(|why| Failure::negative(format!("cannot send {ENTRY}")).because(why))?;
         let mut modules = BTreeMap::from([(ENTRY.to_owned(), text)]);
         let mut found = Modules::default();
         let mut volumes = BTreeMap::new();
@@ -118,17 +136,26 @@ impl Modules {
         let mut open = VecDeque::from([ENTRY.to_owned()]);
         while let Some(importer) = open.pop_front() {
             check(&modules)?;
-            let unparsed = |why| Failure::negative(format!("cannot send {ENTRY}")).because(format!("{importer}: {why}"));
+            let unparsed = |why| {
+                Failure::negative(format!("cannot send {ENTRY}"))
+                    .because(format!("{importer}: {why}"))
+            };
             for import in imports::imports(&modules[&importer]).map_err(unparsed)? {
                 if is_built_in(&import.specifier) {
                     continue;
                 }
                 let refuse = |why: String| {
-                    Failure::negative(format!("cannot send {ENTRY}: {importer} has an invalid import"))
-                        .because(format!("{importer}:{}: import of \"{}\"", import.line, import.specifier))
-                        .because(why)
+                    Failure::negative(format!(
+                        "cannot send {ENTRY}: {importer} has an invalid import"
+                    ))
+                    .because(format!(
+                        "{importer}:{}: import of \"{}\"",
+                        import.line, import.specifier
+                    ))
+                    .because(why)
                 };
-                let name = resolve(&import.specifier, Some(Path::new(&importer))).map_err(|why| refuse(why.into()))?;
+                let name = resolve(&import.specifier, Some(Path::new(&importer)))
+                    .map_err(|why| refuse(why.into()))?;
                 if name == CALLERS_ENV {
                     environment::add(&mut modules, &importer, &import, |name| env::var(name).ok())?;
                     found.shell_variables.extend(import.names.into_iter().flatten());
@@ -138,20 +165,39 @@ impl Modules {
                     let reading = ReadOptions::of_attributes(&import.attributes).map_err(refuse)?;
                     match readings.insert(name.clone(), reading.clone()) {
                         Some(earlier) if earlier == reading => continue,
-                        Some(_) => return Err(refuse(format!("another import of {name} has other attributes, and a file is one stack"))),
+                        Some(_) => {
+                            return Err(refuse(format!(
+                                "another import of {name} has other attributes, and a file is one \
+                                 stack"
+                            )));
+                        }
                         None => {}
                     }
-                    let replacement = context.call.replacement.as_ref().filter(|replacement| replacement.import == name);
-                    let (file, reading) = replacement.map_or((&name, reading), |other| (&other.file, other.reading.clone()));
+                    let replacement = context
+                        .call
+                        .replacement
+                        .as_ref()
+                        .filter(|replacement| replacement.import == name);
+                    let (file, reading) = replacement
+                        .map_or((&name, reading), |other| (&other.file, other.reading.clone()));
                     if !context.folder.join(file).exists() {
                         return Err(refuse(format!("cannot read {file}: there is no such file")));
                     }
-                    let stack = stack(context, file, &ReadOptions { adjustments: adjustments.clone(), ..reading })?;
+                    let stack = stack(
+                        context,
+                        file,
+                        &ReadOptions { adjustments: adjustments.clone(), ..reading },
+                    )?;
                     claim(&mut volumes, &stack)?;
                     modules.insert(name, found.add_stack(stack));
                 } else if !modules.contains_key(&name) {
-                    if Path::new(&name).components().any(|part| part.as_os_str().to_string_lossy().starts_with('.')) {
-                        return Err(refuse(format!("{name} is hidden, and hidden files are not sent")));
+                    if Path::new(&name)
+                        .components()
+                        .any(|part| part.as_os_str().to_string_lossy().starts_with('.'))
+                    {
+                        return Err(refuse(format!(
+                            "{name} is hidden, and hidden files are not sent"
+                        )));
                     }
                     modules.insert(name.clone(), module(context, &name).map_err(refuse)?);
                     open.push_back(name);
@@ -168,18 +214,17 @@ impl Modules {
         stack.avoid_secrets(|name| self.secrets.contains_key(name));
         let text = compose::script::module(&stack);
         self.stacks.push(stack.clone());
-        self.needs.extend(
-            stack
-                .services
-                .iter()
-                .map(|(name, options)| (name.clone(), choice::ServiceDependencies::of(options, compose::secrets_of(options)))),
-        );
+        self.needs.extend(stack.services.iter().map(|(name, options)| {
+            (name.clone(), choice::ServiceDependencies::of(options, compose::secrets_of(options)))
+        }));
         self.scope.networks.extend(stack.shared_networks);
         self.scope.volumes.extend(stack.shared_volumes);
         self.scope.descriptions.extend(stack.descriptions);
         self.restarts |= stack.restarts;
-        self.stack_services.extend(stack.inactive.into_iter().map(|service| (service, stack.name.clone())));
-        self.secret_owners.extend(stack.secrets.keys().map(|secret| (secret.clone(), stack.name.clone())));
+        self.stack_services
+            .extend(stack.inactive.into_iter().map(|service| (service, stack.name.clone())));
+        self.secret_owners
+            .extend(stack.secrets.keys().map(|secret| (secret.clone(), stack.name.clone())));
         self.secrets.extend(stack.secrets);
         self.build_values.extend(stack.build_values);
         self.mounts.extend(stack.mounts);
@@ -188,14 +233,19 @@ impl Modules {
         self.warnings.extend(stack.warnings);
         self.unprotected.extend(stack.unprotected);
         self.has_stacks = true;
-        self.stack_services.extend(stack.services.into_iter().map(|(service, _)| (service, stack.name.clone())));
+        self.stack_services
+            .extend(stack.services.into_iter().map(|(service, _)| (service, stack.name.clone())));
         self.private_volumes.extend(stack.private_volumes);
         text
     }
 
     /// Whether an apply of these modules is about this service of the project.
     pub fn concerns(&self, service: &str) -> bool {
-        if self.scope.only.is_empty() { !self.scope.stay.contains(service) } else { self.scope.only.contains(service) }
+        if self.scope.only.is_empty() {
+            !self.scope.stay.contains(service)
+        } else {
+            self.scope.only.contains(service)
+        }
     }
 
     /// Prints the warnings about the parts of the Compose files that have no effect.
@@ -203,15 +253,18 @@ impl Modules {
         self.warnings.iter().for_each(|warning| out.say(format!("warning: {}", plain(warning))));
     }
 
-    /// Refuses a new service that asks for a protection which Disco cannot give. A service that runs already is no safer for a refusal, so
-    /// it gets a warning. `runs` takes the name of a service.
+    /// Refuses a new service that asks for a protection which Disco cannot give. A service that
+    /// runs already is no safer for a refusal, so it gets a warning. `runs` takes the name of a
+    /// service.
     ///
     /// # Errors
     /// There is such a new service.
     pub fn check_protections(&self, out: Out, runs: impl Fn(&str) -> bool) -> Result<(), Failure> {
         for (service, why) in &self.unprotected {
             if !runs(service) {
-                let failure = Failure::negative(format!("service `{service}` would run without a protection that it asks for"));
+                let failure = Failure::negative(format!(
+                    "service `{service}` would run without a protection that it asks for"
+                ));
                 return Err(failure.because(why.clone()).hint(DO_WITHOUT));
             }
             out.say(format!("warning: {}", plain(why)));
@@ -225,14 +278,18 @@ impl Modules {
     }
 
     /// Notes in that list that the content of these paths may replace what services have written.
-    pub fn overwrite(&mut self, paths: impl IntoIterator<Item = String>, agreement: OverwriteConsent) {
+    pub fn overwrite(
+        &mut self,
+        paths: impl IntoIterator<Item = String>,
+        agreement: OverwriteConsent,
+    ) {
         let mut files = FileList::of(&self.texts);
         files.overwrite.extend(paths.into_iter().map(|path| (path, agreement)));
         self.name_files(&files);
     }
 
-    /// A digest of the names and source texts, which identifies this set of modules. The digest does not include the list of the packed
-    /// files.
+    /// A digest of the names and source texts, which identifies this set of modules. The digest
+    /// does not include the list of the packed files.
     pub fn digest(&self) -> String {
         let mut bytes = Vec::new();
         for (name, text) in self.texts.iter().filter(|(name, _)| *name != LIST) {
@@ -259,31 +316,41 @@ impl Modules {
             stack: self.secret_owners.get(name).cloned().unwrap_or_default(),
             value: value.clone(),
         };
-        let scope = Some((scope::MODULE.to_owned(), self.scope.text())).filter(|(_, text)| !text.is_empty());
+        let scope = Some((scope::MODULE.to_owned(), self.scope.text()))
+            .filter(|(_, text)| !text.is_empty());
         let files = self.texts.clone().into_iter().chain(scope).collect();
         let secrets = self.secrets.iter().map(secret).collect();
-        proto::v1::PlanRequest { files, secrets, project: project.name().to_owned(), ..Default::default() }
+        proto::v1::PlanRequest {
+            files,
+            secrets,
+            project: project.name().to_owned(),
+            ..Default::default()
+        }
     }
 }
 
 /// Reads a JavaScript module.
 fn module(context: &Context, name: &str) -> Result<String, String> {
     let text = read_file(&context.folder, name)?;
-    guard::outside(&context.folder, &context.folder.join(name)).map_err(|error| format!("cannot read {name}: {error}"))?;
+    guard::outside(&context.folder, &context.folder.join(name))
+        .map_err(|error| format!("cannot read {name}: {error}"))?;
     Ok(text)
 }
 
-/// Records the volumes that this stack owns. `volumes` maps each volume name seen so far to the Compose file that owns the volume.
+/// Records the volumes that this stack owns. `volumes` maps each volume name seen so far to the
+/// Compose file that owns the volume.
 ///
 /// # Errors
-/// Volumes of two stacks have the same full name, so they would share their data. An example is volume `staging-db` of stack `blog` and
-/// volume `db` of stack `blog-staging`.
+/// Volumes of two stacks have the same full name, so they would share their data. An example is
+/// volume `staging-db` of stack `blog` and volume `db` of stack `blog-staging`.
 fn claim(volumes: &mut BTreeMap<String, String>, stack: &Stack) -> Result<(), Failure> {
     for volume in stack.own_volumes() {
         let owner = volumes.entry(volume.to_owned()).or_insert_with(|| stack.file.clone());
         if *owner != stack.file {
             return Err(Failure::negative(format!("cannot use {}", stack.file))
-                .because(format!("{owner} has a volume `{volume}` too, and both stacks would write to it"))
+                .because(format!(
+                    "{owner} has a volume `{volume}` too, and both stacks would write to it"
+                ))
                 .hint("rename the volume, or give one of the stacks another `name`"));
         }
     }
@@ -293,23 +360,34 @@ fn claim(volumes: &mut BTreeMap<String, String>, stack: &Stack) -> Result<(), Fa
 /// Reads the stack of a Compose file in the project folder.
 ///
 /// # Errors
-/// The file is invalid, or needs a feature that Disco does not have. The message names the file and line.
+/// The file is invalid, or needs a feature that Disco does not have. The message names the file and
+/// line.
 pub fn stack(context: &Context, name: &str, reading: &ReadOptions) -> Result<Stack, Failure> {
-    let (mut stack, others) =
-        with_files(context, name, |environment, read| compose::read(&context.folder, name, reading, environment, read))?;
+    let (mut stack, others) = with_files(context, name, |environment, read| {
+        compose::read(&context.folder, name, reading, environment, read)
+    })?;
     stack.outside_files = others;
-    let named = |path: &PathBuf| format!("{name} reads {}, which is outside of the project folder", path.display());
+    let named = |path: &PathBuf| {
+        format!("{name} reads {}, which is outside of the project folder", path.display())
+    };
     stack.warnings.extend(stack.outside_files.iter().map(named));
     Ok(stack)
 }
 
 /// The name that the files or their variables give to the stack.
-pub fn stack_name_in(context: &Context, name: &str, reading: &ReadOptions) -> Result<Option<String>, Failure> {
-    with_files(context, name, |environment, read| compose::wanted_name(&context.folder, name, reading, environment, read))
-        .map(|(name, _)| name)
+pub fn stack_name_in(
+    context: &Context,
+    name: &str,
+    reading: &ReadOptions,
+) -> Result<Option<String>, Failure> {
+    with_files(context, name, |environment, read| {
+        compose::wanted_name(&context.folder, name, reading, environment, read)
+    })
+    .map(|(name, _)| name)
 }
 
-/// Gives `work` the environment and a way to read files. Also returns the files outside of the project folder that it has read.
+/// Gives `work` the environment and a way to read files. Also returns the files outside of the
+/// project folder that it has read.
 fn with_files<T>(
     context: &Context,
     name: &str,
@@ -317,16 +395,21 @@ fn with_files<T>(
 ) -> Result<(T, BTreeSet<PathBuf>), Failure> {
     let others = RefCell::new(BTreeSet::new());
     let read = |path: &Path| {
-        if let Some(text) = env::var(ENV_FILE_VARIABLE).ok().filter(|_| path.ends_with(".env") && !path.exists()) {
+        if let Some(text) =
+            env::var(ENV_FILE_VARIABLE).ok().filter(|_| path.ends_with(".env") && !path.exists())
+        {
             return Ok(text.into_bytes());
         }
         let (bytes, outside) = guard::read(&context.folder, path, COMPOSE_BYTES_MAX)?;
         others.borrow_mut().extend(outside);
         Ok(bytes)
     };
-    let variable = |(name, value): (OsString, OsString)| Some((name.into_string().ok()?, value.into_string().ok()?));
+    let variable = |(name, value): (OsString, OsString)| {
+        Some((name.into_string().ok()?, value.into_string().ok()?))
+    };
     let environment = env::vars_os().filter_map(variable).collect();
-    let found = work(environment, &read).map_err(|why| Failure::negative(format!("cannot use {name}")).because(why))?;
+    let found = work(environment, &read)
+        .map_err(|why| Failure::negative(format!("cannot use {name}")).because(why))?;
     Ok((found, others.into_inner()))
 }
 
@@ -338,49 +421,70 @@ pub fn is_imported(text: &str, name: &str) -> bool {
 /// The Compose files that the text of cluster.js imports, and how it reads them.
 pub fn stacks_of(text: &str) -> Vec<(String, ReadOptions)> {
     let stack = |import: imports::Import| {
-        let name = resolve(&import.specifier, Some(Path::new(ENTRY))).ok().filter(|name| is_compose(name))?;
+        let name = resolve(&import.specifier, Some(Path::new(ENTRY)))
+            .ok()
+            .filter(|name| is_compose(name))?;
         Some((name, ReadOptions::of_attributes(&import.attributes).ok()?))
     };
     imports::imports(text).into_iter().flatten().filter_map(stack).collect()
 }
 
 fn import_of(text: &str, name: &str) -> Option<imports::Import> {
-    let is_it = |import: &imports::Import| resolve(&import.specifier, Some(Path::new(ENTRY))).is_ok_and(|found| found == name);
+    let is_it = |import: &imports::Import| {
+        resolve(&import.specifier, Some(Path::new(ENTRY))).is_ok_and(|found| found == name)
+    };
     imports::imports(text).ok()?.into_iter().find(is_it)
 }
 
-/// Returns the project that a command applies to. This is the value of `--project` if given, and otherwise the project of this folder's
-/// cluster.js.
+/// Returns the project that a command applies to. This is the value of `--project` if given, and
+/// otherwise the project of this folder's cluster.js.
 ///
 /// # Errors
 /// The name is not valid, or cluster.js exports it as something other than a plain string.
 pub fn project(context: &Context) -> Result<ProjectName, Failure> {
-    let rule = "a project's name has 1 to 64 letters, digits, `-` and `_`; `/` means the cluster's first project";
+    let rule = "a project's name has 1 to 64 letters, digits, `-` and `_`; `/` means the \
+                cluster's first project";
     if let Some(given) = &context.project {
-        return ProjectName::parse(given)
-            .ok_or_else(|| Failure::error(format!("`{}` is not a valid project name", plain(given))).hint(rule));
+        return ProjectName::parse(given).ok_or_else(|| {
+            Failure::error(format!("`{}` is not a valid project name", plain(given))).hint(rule)
+        });
     }
     if context.call.project.is_some() || !Modules::are_there(context) {
         return Ok(context.call.project.clone().unwrap_or(ProjectName::FIRST));
     }
-    let unreadable = |why| Failure::negative(format!("cannot tell which project this folder is: {ENTRY} cannot be read")).because(why);
+    let unreadable = |why| {
+        Failure::negative(format!(
+            "cannot tell which project this folder is: {ENTRY} cannot be read"
+        ))
+        .because(why)
+    };
     let text = read_file(&context.folder, ENTRY).map_err(unreadable)?;
-    let unclear = |why: String| Failure::negative("cannot tell which project this folder is").because(why).hint(rule);
+    let unclear = |why: String| {
+        Failure::negative("cannot tell which project this folder is").because(why).hint(rule)
+    };
     match project::exported(&text) {
         Ok(None) => Ok(ProjectName::FIRST),
-        Ok(Some(name)) => ProjectName::parse(&name)
-            .filter(|project| project.name() == name)
-            .ok_or_else(|| unclear(format!("{ENTRY} exports the project `{}`, which is not a valid name", plain(&name)))),
-        Err(project::ProjectScanError::Unparsed(why)) => Err(Failure::negative("cannot tell which project this folder is")
-            .because(format!("{ENTRY}: {why}"))
-            .hint("correct the file, or name the project with `--project`")),
+        Ok(Some(name)) => {
+            ProjectName::parse(&name).filter(|project| project.name() == name).ok_or_else(|| {
+                unclear(format!(
+                    "{ENTRY} exports the project `{}`, which is not a valid name",
+                    plain(&name)
+                ))
+            })
+        }
+        Err(project::ProjectScanError::Unparsed(why)) => {
+            Err(Failure::negative("cannot tell which project this folder is")
+                .because(format!("{ENTRY}: {why}"))
+                .hint("correct the file, or name the project with `--project`"))
+        }
         Err(project::ProjectScanError::NotPlain(line)) => {
             Err(unclear(format!("{ENTRY}:{line}: write it as `export const project = \"blog\";`")))
         }
     }
 }
 
-/// Checks the number and size of the modules. The cluster enforces the same limits, but here the error can name the largest files.
+/// Checks the number and size of the modules. The cluster enforces the same limits, but here the
+/// error can name the largest files.
 fn check(modules: &BTreeMap<String, String>) -> Result<(), Failure> {
     if modules.len() > SCRIPT_MODULES_MAX {
         return Err(Failure::negative(format!("{ENTRY} imports too much"))
@@ -390,12 +494,17 @@ fn check(modules: &BTreeMap<String, String>) -> Result<(), Failure> {
     if bytes <= SCRIPT_SOURCE_BYTES_MAX {
         return Ok(());
     }
-    let mut sizes: Vec<(usize, &str)> = modules.iter().map(|(name, text)| (text.len(), name.as_str())).collect();
+    let mut sizes: Vec<(usize, &str)> =
+        modules.iter().map(|(name, text)| (text.len(), name.as_str())).collect();
     sizes.sort_by_key(|(size, _)| usize::MAX - size);
-    let largest: Vec<String> = sizes.iter().take(NAMED).map(|(size, name)| format!("{name} {size}")).collect();
-    Err(Failure::negative(format!("{ENTRY} and its imports have {bytes} bytes, but at most {SCRIPT_SOURCE_BYTES_MAX} are allowed"))
-        .because(format!("the largest are, in bytes: {}", largest.join(", ")))
-        .hint("store data for scripts in keys instead: `disco kv set`"))
+    let largest: Vec<String> =
+        sizes.iter().take(NAMED).map(|(size, name)| format!("{name} {size}")).collect();
+    Err(Failure::negative(format!(
+        "{ENTRY} and its imports have {bytes} bytes, but at most {SCRIPT_SOURCE_BYTES_MAX} are \
+         allowed"
+    ))
+    .because(format!("the largest are, in bytes: {}", largest.join(", ")))
+    .hint("store data for scripts in keys instead: `disco kv set`"))
 }
 
 #[cfg(test)]
@@ -412,7 +521,11 @@ mod tests {
             fs::create_dir_all(path.parent().unwrap()).unwrap();
             fs::write(path, text).unwrap();
         }
-        let context = Context::new(&GlobalFlags { dir: Some(dir.path().to_owned()), ..GlobalFlags::default() }).unwrap();
+        let context = Context::new(&GlobalFlags {
+            dir: Some(dir.path().to_owned()),
+            ..GlobalFlags::default()
+        })
+        .unwrap();
         (dir, context)
     }
 
@@ -426,44 +539,88 @@ mod tests {
             ("secret.js", "export const password = 'x'"),
         ]);
         let modules = Modules::collect(&context).unwrap();
-        assert_eq!(modules.texts.keys().collect::<Vec<_>>(), ["cluster.js", "lib/web.js", "names.js"]);
-        assert_eq!((modules.summary().as_str(), modules.digest().len()), ("cluster.js and 2 more", 64));
+        assert_eq!(
+            modules.texts.keys().collect::<Vec<_>>(),
+            ["cluster.js", "lib/web.js", "names.js"]
+        );
+        assert_eq!(
+            (modules.summary().as_str(), modules.digest().len()),
+            ("cluster.js and 2 more", 64)
+        );
     }
 
     #[test]
     fn two_stacks_cannot_have_one_volume_by_accident() {
         let stack = |name: &str, volume: &str, more: &str| {
-            format!("name: {name}\nservices: {{ db: {{ image: db, volumes: ['{volume}:/data'] }} }}\nvolumes: {{ {volume}: {more} }}")
+            format!(
+                "name: {name}\nservices: {{ db: {{ image: db, volumes: ['{volume}:/data'] }} \
+                 }}\nvolumes: {{ {volume}: {more} }}"
+            )
         };
         let import = "import a from './a.yaml'; import b from './b.yaml';";
         let blog = stack("blog", "staging-db", "{}");
-        let collect = |other: &str| Modules::collect(&folder(&[("cluster.js", import), ("a.yaml", &blog), ("b.yaml", other)]).1).map(drop);
-        let why = collect(&stack("blog-staging", "db", "{}")).expect_err("both volumes are called blog-staging-db").in_one_line();
-        assert!(why.contains("cannot use b.yaml: a.yaml has a volume `blog-staging-db` too"), "{why}");
-        collect(&stack("shop", "db", "{ external: true, name: blog-staging-db }")).expect("this stack shares the volume on purpose");
+        let collect = |other: &str| {
+            Modules::collect(
+                &folder(&[("cluster.js", import), ("a.yaml", &blog), ("b.yaml", other)]).1,
+            )
+            .map(drop)
+        };
+        let why = collect(&stack("blog-staging", "db", "{}"))
+            .expect_err("both volumes are called blog-staging-db")
+            .in_one_line();
+        assert!(
+            why.contains("cannot use b.yaml: a.yaml has a volume `blog-staging-db` too"),
+            "{why}"
+        );
+        collect(&stack("shop", "db", "{ external: true, name: blog-staging-db }"))
+            .expect("this stack shares the volume on purpose");
     }
 
     #[test]
     fn two_stacks_never_get_one_secret() {
         let (_dir, context) = folder(&[
-            ("cluster.js", "import a from './shop-api.yaml'; import b from './shop.yaml'; import { PATH } from 'disco/env';"),
-            ("shop.yaml", "services: { api: { image: a, environment: { URL: 'db:${WORD}', FROM: $CARGO_MANIFEST_DIR } } }"),
+            (
+                "cluster.js",
+                "import a from './shop-api.yaml'; import b from './shop.yaml'; import { PATH } \
+                 from 'disco/env';",
+            ),
+            (
+                "shop.yaml",
+                "services: { api: { image: a, environment: { URL: 'db:${WORD}', FROM: \
+                 $CARGO_MANIFEST_DIR } } }",
+            ),
             ("shop-api.yaml", "services: { web: { image: a, env_file: api.env } }"),
             (".env", "WORD=own"),
             ("api.env", "URL=other"),
         ]);
         let modules = Modules::collect(&context).unwrap();
-        let secret = |name: &str| (str::from_utf8(&modules.secrets[name]).unwrap(), modules.secret_owners[name].as_str());
-        assert_eq!([secret("shop-api-URL"), secret("shop.api-URL")], [("other", "shop-api"), ("db:own", "shop")]);
-        assert!(modules.texts["shop.yaml"].contains("URL: secret(\"shop.api-URL\")"), "{}", modules.texts["shop.yaml"]);
+        let secret = |name: &str| {
+            (str::from_utf8(&modules.secrets[name]).unwrap(), modules.secret_owners[name].as_str())
+        };
+        assert_eq!(
+            [secret("shop-api-URL"), secret("shop.api-URL")],
+            [("other", "shop-api"), ("db:own", "shop")]
+        );
+        assert!(
+            modules.texts["shop.yaml"].contains("URL: secret(\"shop.api-URL\")"),
+            "{}",
+            modules.texts["shop.yaml"]
+        );
         assert_eq!(Vec::from_iter(modules.shell_variables), ["CARGO_MANIFEST_DIR", "PATH"]);
     }
 
     #[test]
     fn no_field_reads_the_keys_and_each_names_a_file_outside() {
-        let (dir, _) = folder(&[("app/keys/admin.key", "A=1"), ("shared", "{}"), ("shared.env", "A=1"), ("app/.env/python", "")]);
+        let (dir, _) = folder(&[
+            ("app/keys/admin.key", "A=1"),
+            ("shared", "{}"),
+            ("shared.env", "A=1"),
+            ("app/.env/python", ""),
+        ]);
         let app = dir.path().join("app");
-        let context = Context::new(&GlobalFlags { dir: Some(app.clone()), ..GlobalFlags::default() }).unwrap();
+        let context =
+            Context::new(&GlobalFlags { dir: Some(app.clone()), ..GlobalFlags::default() })
+                .unwrap();
         for (link, target) in [(".disco", "keys"), ("key.js", "keys/admin.key")] {
             std::os::unix::fs::symlink(target, app.join(link)).unwrap();
         }
@@ -477,66 +634,124 @@ mod tests {
         ];
         for (field, top, attributes, outside) in table {
             let collect = |path: &str| {
-                fs::write(app.join("s.yaml"), format!("services: {{ a: {{ image: a, {field} }} }}\n{top}").replace("PATH", path)).unwrap();
-                fs::write(app.join(ENTRY), format!("import s from './s.yaml' {attributes};").replace("PATH", path)).unwrap();
+                fs::write(
+                    app.join("s.yaml"),
+                    format!("services: {{ a: {{ image: a, {field} }} }}\n{top}")
+                        .replace("PATH", path),
+                )
+                .unwrap();
+                fs::write(
+                    app.join(ENTRY),
+                    format!("import s from './s.yaml' {attributes};").replace("PATH", path),
+                )
+                .unwrap();
                 Modules::collect(&context).map_err(|failure| failure.in_one_line())
             };
             let named = collect(&format!("../{outside}")).unwrap().outside_files;
             assert_eq!(Vec::from_iter(named), [dir.path().canonicalize().unwrap().join(outside)]);
-            for (path, why) in [(".disco/admin.key", "holds the keys"), ("keys/admin.key", "holds the keys"), ("/dev/zero", "not a file")] {
-                assert!(collect(path).is_err_and(|error| error.contains(why)), "{field}{top}{attributes}: {path}");
+            for (path, why) in [
+                (".disco/admin.key", "holds the keys"),
+                ("keys/admin.key", "holds the keys"),
+                ("/dev/zero", "not a file"),
+            ] {
+                assert!(
+                    collect(path).is_err_and(|error| error.contains(why)),
+                    "{field}{top}{attributes}: {path}"
+                );
             }
         }
         fs::write(app.join(ENTRY), "import './key.js'").unwrap();
-        assert!(Modules::collect(&context).is_err_and(|failure| failure.in_one_line().contains("holds the keys")));
+        assert!(
+            Modules::collect(&context)
+                .is_err_and(|failure| failure.in_one_line().contains("holds the keys"))
+        );
     }
 
     #[test]
     fn an_invalid_import_is_reported_with_its_line() {
         let table = [
-            ("\nimport './lib/a.js'", "cluster.js:2: import of \"./lib/a.js\": cannot read lib/a.js: there is no such file"),
+            (
+                "\nimport './lib/a.js'",
+                "cluster.js:2: import of \"./lib/a.js\": cannot read lib/a.js: there is no such \
+                 file",
+            ),
             (
                 "import '../a.js'",
-                "cluster.js:1: import of \"../a.js\": cluster.js cannot import \"../a.js\": it is outside the script's folder",
+                "cluster.js:1: import of \"../a.js\": cluster.js cannot import \"../a.js\": it is \
+                 outside the script's folder",
             ),
-            ("import 'lodash'", "cluster.js:1: import of \"lodash\": cluster.js cannot import \"lodash\": a module is"),
-            ("import './.disco/x.js'", "cluster.js:1: import of \"./.disco/x.js\": .disco/x.js is hidden, and hidden files are not sent"),
-            ("import './lib'", "cluster.js:1: import of \"./lib\": cannot read lib: it is not a file"),
+            (
+                "import 'lodash'",
+                "cluster.js:1: import of \"lodash\": cluster.js cannot import \"lodash\": a \
+                 module is",
+            ),
+            (
+                "import './.disco/x.js'",
+                "cluster.js:1: import of \"./.disco/x.js\": .disco/x.js is hidden, and hidden \
+                 files are not sent",
+            ),
+            (
+                "import './lib'",
+                "cluster.js:1: import of \"./lib\": cannot read lib: it is not a file",
+            ),
         ];
         for (source, why) in table {
-            let (_dir, context) = folder(&[("cluster.js", source), (".disco/x.js", ""), ("lib/other.js", "")]);
+            let (_dir, context) =
+                folder(&[("cluster.js", source), (".disco/x.js", ""), ("lib/other.js", "")]);
             let failure = Modules::collect(&context).expect_err(source);
-            let expected = format!("cannot send cluster.js: cluster.js has an invalid import: {why}");
+            let expected =
+                format!("cannot send cluster.js: cluster.js has an invalid import: {why}");
             assert!(failure.in_one_line().starts_with(&expected), "{}", failure.in_one_line());
         }
         let (_dir, context) = folder(&[]);
-        assert!(Modules::collect(&context).expect_err("a missing file is an error").what().starts_with("there is no cluster.js in /"));
+        assert!(
+            Modules::collect(&context)
+                .expect_err("a missing file is an error")
+                .what()
+                .starts_with("there is no cluster.js in /")
+        );
     }
 
     #[test]
     fn modules_over_the_size_limit_are_refused_with_the_largest_ones() {
         let large = "x".repeat(SCRIPT_SOURCE_BYTES_MAX);
-        let (_dir, context) = folder(&[("cluster.js", "import './large.js'; import './small.js'"), ("large.js", &large), ("small.js", "")]);
+        let (_dir, context) = folder(&[
+            ("cluster.js", "import './large.js'; import './small.js'"),
+            ("large.js", &large),
+            ("small.js", ""),
+        ]);
         let failure = Modules::collect(&context).expect_err("a large folder is refused");
         let line = failure.in_one_line();
-        assert!(line.contains("at most 4194304 are allowed: the largest are, in bytes: large.js 4194304, cluster.js 40"), "{line}");
+        assert!(
+            line.contains(
+                "at most 4194304 are allowed: the largest are, in bytes: large.js 4194304, \
+                 cluster.js 40"
+            ),
+            "{line}"
+        );
 
-        let many: String = (0..SCRIPT_MODULES_MAX).map(|n| format!("import './m{n}.js';\n")).collect();
+        let many: String =
+            (0..SCRIPT_MODULES_MAX).map(|n| format!("import './m{n}.js';\n")).collect();
         let names: Vec<String> = (0..SCRIPT_MODULES_MAX).map(|n| format!("m{n}.js")).collect();
         let mut files: Vec<(&str, &str)> = names.iter().map(|name| (name.as_str(), "")).collect();
         files.push(("cluster.js", &many));
         let (_dir, context) = folder(&files);
         let failure = Modules::collect(&context).expect_err("too many files are refused");
-        assert_eq!(failure.in_one_line(), "cluster.js imports too much: with its imports, it has more than 1024 modules");
+        assert_eq!(
+            failure.in_one_line(),
+            "cluster.js imports too much: with its imports, it has more than 1024 modules"
+        );
     }
 
     #[test]
     fn a_digest_changes_with_every_name_and_text() {
         let of = |files: &[(&str, &str)]| {
-            let texts = files.iter().map(|(name, text)| ((*name).to_owned(), (*text).to_owned())).collect();
+            let texts =
+                files.iter().map(|(name, text)| ((*name).to_owned(), (*text).to_owned())).collect();
             Modules { texts, ..Modules::default() }.digest()
         };
-        let digests = [of(&[("a", "b")]), of(&[("ab", "")]), of(&[("a", "c")]), of(&[("a", ""), ("b", "")])];
+        let digests =
+            [of(&[("a", "b")]), of(&[("ab", "")]), of(&[("a", "c")]), of(&[("a", ""), ("b", "")])];
         assert!((1..digests.len()).all(|i| !digests[..i].contains(&digests[i])));
         assert_eq!(digests[0], of(&[("a", "b")]));
     }

@@ -1,7 +1,8 @@
-//! Finds the name of the project in the source text of cluster.js (`export const project = "blog";`), without running the script.
+//! Finds the name of the project in the source text of cluster.js
+//! (`export const project = "blog";`), without running the script.
 //!
-//! Commands need to know the project before they contact the cluster. When the leader runs the module later, it refuses the module if the
-//! exported name differs from the name found here.
+//! Commands need to know the project before they contact the cluster. When the leader runs the
+//! module later, it refuses the module if the exported name differs from the name found here.
 
 use super::syntax::{SyntaxError, line_of, parse};
 use boa_ast::{
@@ -22,14 +23,22 @@ pub enum ProjectScanError {
 
 /// The name of the project. `None`: the source text does not export one.
 pub fn exported(source: &str) -> Result<Option<String>, ProjectScanError> {
-    let has = |line: &str, word| line.split(|c: char| !c.is_alphanumeric() && c != '_' && c != '$').any(|other| other == word);
-    let Some(first) = line_of(source, |line| line.contains(NAME)).or_else(|| source.contains(NAME).then_some(1)) else { return Ok(None) };
+    let has = |line: &str, word| {
+        line.split(|c: char| !c.is_alphanumeric() && c != '_' && c != '$')
+            .any(|other| other == word)
+    };
+    let Some(first) =
+        line_of(source, |line| line.contains(NAME)).or_else(|| source.contains(NAME).then_some(1))
+    else {
+        return Ok(None);
+    };
     let line = line_of(source, |line| has(line, "export") && has(line, NAME));
     let found = match (parse(source, find), line) {
         (Ok(found), _) => found,
         // Commands like `disco logs` must work while a later part of the file is unfinished.
         (Err(why), Some(line)) => {
-            parse(&source.split_inclusive('\n').take(line).collect::<String>(), find).map_err(|_| ProjectScanError::Unparsed(why))?
+            parse(&source.split_inclusive('\n').take(line).collect::<String>(), find)
+                .map_err(|_| ProjectScanError::Unparsed(why))?
         }
         (Err(why), None) if declares(source) => return Err(ProjectScanError::Unparsed(why)),
         (Err(_), None) => None,
@@ -37,9 +46,13 @@ pub fn exported(source: &str) -> Result<Option<String>, ProjectScanError> {
     found.map(|name| name.ok_or(ProjectScanError::NotPlain(line.unwrap_or(first)))).transpose()
 }
 
-/// Whether the words `export`, `const` or the like, and `project` follow each other, in whatever lines.
+/// Whether the words `export`, `const` or the like, and `project` follow each other, in whatever
+/// lines.
 fn declares(text: &str) -> bool {
-    text.split_whitespace().collect::<Vec<_>>().windows(3).any(|words| words[0] == "export" && words[2].starts_with(NAME))
+    text.split_whitespace()
+        .collect::<Vec<_>>()
+        .windows(3)
+        .any(|words| words[0] == "export" && words[2].starts_with(NAME))
 }
 
 /// `None`: the module does not export the name. `Some(None)`: it does, but not as a plain string.
@@ -47,15 +60,23 @@ fn find(module: &Module, interner: &Interner) -> Option<Option<String>> {
     let name = interner.get(NAME).filter(|name| module.items().exported_names().contains(name))?;
     let lists = module.items().items().iter().filter_map(|item| match item {
         ModuleItem::ExportDeclaration(export) => match &**export {
-            ExportDeclaration::Declaration(Declaration::Lexical(declaration)) => Some(declaration.variable_list()),
+            ExportDeclaration::Declaration(Declaration::Lexical(declaration)) => {
+                Some(declaration.variable_list())
+            }
             ExportDeclaration::VarStatement(declaration) => Some(&declaration.0),
             _ => None,
         },
         _ => None,
     });
-    let text = lists.flat_map(AsRef::as_ref).find_map(|variable| match (variable.binding(), variable.init()) {
-        (Binding::Identifier(bound), Some(Expression::Literal(value))) if bound.sym() == name => value.as_string(),
-        _ => None,
+    let text = lists.flat_map(AsRef::as_ref).find_map(|variable| {
+        match (variable.binding(), variable.init()) {
+            (Binding::Identifier(bound), Some(Expression::Literal(value)))
+                if bound.sym() == name =>
+            {
+                value.as_string()
+            }
+            _ => None,
+        }
     });
     Some(text.map(|text| interner.resolve_expect(text).to_string()))
 }
@@ -90,8 +111,14 @@ mod tests {
 
     #[test]
     fn a_syntax_error_before_the_name_never_leads_to_another_project() {
-        for source in ["let = = 1;\nexport const project = 'blog';", "export const\nproject = 'blog';\nlet = = 1;"] {
-            assert!(matches!(exported(source), Err(ProjectScanError::Unparsed(SyntaxError::Syntax(_)))), "{source}");
+        for source in [
+            "let = = 1;\nexport const project = 'blog';",
+            "export const\nproject = 'blog';\nlet = = 1;",
+        ] {
+            assert!(
+                matches!(exported(source), Err(ProjectScanError::Unparsed(SyntaxError::Syntax(_)))),
+                "{source}"
+            );
         }
     }
 }

@@ -7,8 +7,8 @@ use std::{panic, thread};
 
 /// The script engine runs out of stack long before this depth of brackets.
 const DEPTH_MAX: usize = 2_000;
-/// The parser is recursive and has no limit, so its stack must fit the text. Brackets cost the most, but chains like `a = b = c` nest too.
-/// Only the part of a stack that is used takes memory.
+/// The parser is recursive and has no limit, so its stack must fit the text. Brackets cost the
+/// most, but chains like `a = b = c` nest too. Only the part of a stack that is used takes memory.
 const STACK_BYTES: usize = 8 << 20;
 const STACK_BYTES_A_BRACKET: usize = 256 << 10;
 const STACK_BYTES_A_SIGN: usize = 16 << 10;
@@ -22,20 +22,27 @@ pub enum SyntaxError {
 }
 
 /// Parses `source`, and returns what `look` finds in it.
-pub fn parse<T: Send>(source: &str, look: impl Fn(&Module, &Interner) -> T + Sync) -> Result<T, SyntaxError> {
+pub fn parse<T: Send>(
+    source: &str,
+    look: impl Fn(&Module, &Interner) -> T + Sync,
+) -> Result<T, SyntaxError> {
     // Without a token after it, Boa takes a last `export { a }` for incomplete.
     let ended = format!("{source}\n;");
     let work = || {
         let mut interner = Interner::new();
-        let module = Parser::new(Source::from_bytes(&ended)).parse_module(&Scope::new_global(), &mut interner);
+        let module = Parser::new(Source::from_bytes(&ended))
+            .parse_module(&Scope::new_global(), &mut interner);
         Ok(look(&module.map_err(|error| SyntaxError::Syntax(error.to_string()))?, &interner))
     };
     let mut bytes = stack_bytes(source).ok_or(SyntaxError::TooDeep)?;
     thread::scope(|scope| {
         loop {
             match thread::Builder::new().stack_size(bytes).spawn_scoped(scope, work) {
-                Ok(thread) => return thread.join().unwrap_or_else(|cause| panic::resume_unwind(cause)),
-                // A small machine does not promise that much memory, and ordinary texts do not need it.
+                Ok(thread) => {
+                    return thread.join().unwrap_or_else(|cause| panic::resume_unwind(cause));
+                }
+                // A small machine does not promise that much memory, and ordinary texts do not need
+                // it.
                 Err(_) if bytes > STACK_BYTES => bytes /= 2,
                 Err(_) => return work(),
             }
@@ -55,13 +62,15 @@ fn stack_bytes(source: &str) -> Option<usize> {
         deepest = deepest.max(depth);
     }
     let signs = source.bytes().filter(|byte| !byte.is_ascii_alphanumeric()).count();
-    (deepest <= DEPTH_MAX).then_some(STACK_BYTES + deepest * STACK_BYTES_A_BRACKET + signs * STACK_BYTES_A_SIGN)
+    (deepest <= DEPTH_MAX)
+        .then_some(STACK_BYTES + deepest * STACK_BYTES_A_BRACKET + signs * STACK_BYTES_A_SIGN)
 }
 
-/// The number of the first line that `has` accepts and that does not begin like a comment. The syntax tree knows no lines of `import` and
-/// `export` declarations, and messages need them.
+/// The number of the first line that `has` accepts and that does not begin like a comment. The
+/// syntax tree knows no lines of `import` and `export` declarations, and messages need them.
 pub fn line_of(source: &str, has: impl Fn(&str) -> bool) -> Option<usize> {
-    let is_comment = |line: &str| ["//", "/*", "* "].iter().any(|sign| line.trim_start().starts_with(sign));
+    let is_comment =
+        |line: &str| ["//", "/*", "* "].iter().any(|sign| line.trim_start().starts_with(sign));
     source.lines().position(|line| has(line) && !is_comment(line)).map(|index| index + 1)
 }
 
@@ -71,10 +80,21 @@ mod tests {
 
     #[test]
     fn deep_nesting_does_not_overflow_the_stack() {
-        let nested = |open: &str, close: &str, depth| parse(&format!("{}a{}", open.repeat(depth), close.repeat(depth)), |_, _| ());
+        let nested = |open: &str, close: &str, depth| {
+            parse(&format!("{}a{}", open.repeat(depth), close.repeat(depth)), |_, _| ())
+        };
         assert_eq!(nested("(", ")", DEPTH_MAX + 1), Err(SyntaxError::TooDeep));
         assert_eq!(nested("(", ")", DEPTH_MAX), Ok(()));
-        for (open, close) in [("!", ""), ("a=", ""), ("a=>", ""), ("a+", ""), ("new ", ""), ("if(a)", ""), ("[", "]"), ("`${", "}`")] {
+        for (open, close) in [
+            ("!", ""),
+            ("a=", ""),
+            ("a=>", ""),
+            ("a+", ""),
+            ("new ", ""),
+            ("if(a)", ""),
+            ("[", "]"),
+            ("`${", "}`"),
+        ] {
             assert_eq!(nested(open, close, 1_500), Ok(()), "{open}");
         }
     }

@@ -4,7 +4,8 @@ use super::{AwsRecord, failed, host, provider};
 use crate::{project::Project, terminal::message::Failure};
 use disco_model::machines::instance::parameter as shared;
 
-/// `cluster.attach_ip()`: a public address that stays the same. The address points to the first machine until the leader reassigns it.
+/// `cluster.attach_ip()`: a public address that stays the same. The address points to the first
+/// machine until the leader reassigns it.
 pub fn attach_ip(project: &mut Project) -> Result<String, Failure> {
     project.begin("attach_ip")?;
     let outcome = attach(project);
@@ -14,13 +15,15 @@ pub fn attach_ip(project: &mut Project) -> Result<String, Failure> {
 fn attach(project: &mut Project) -> Result<String, Failure> {
     let aws = provider(project)?;
     let known = AwsRecord::read(&project.context)?.parameters.remove(shared::ADDRESS);
-    let address = aws.ensure_address(known.as_deref()).map_err(failed("cannot get a public address"))?;
+    let address =
+        aws.ensure_address(known.as_deref()).map_err(failed("cannot get a public address"))?;
     AwsRecord::change(&project.context, |notes| {
         notes.parameters.insert(shared::ADDRESS.into(), address.allocation.clone());
     })?;
     if address.instance.is_none() {
         let first = project.first_instance()?;
-        aws.point_address(&address.allocation, &first.id).map_err(failed("cannot attach the public address"))?;
+        aws.point_address(&address.allocation, &first.id)
+            .map_err(failed("cannot attach the public address"))?;
     }
     if known != Some(address.allocation) {
         project.progress.line(format!("public address {} now points to the cluster", address.ip));
@@ -28,13 +31,17 @@ fn attach(project: &mut Project) -> Result<String, Failure> {
     Ok(address.ip.to_string())
 }
 
-/// `cluster.primary_ip()`: the address from `attach_ip()`, or the first machine's own address if there is none.
+/// `cluster.primary_ip()`: the address from `attach_ip()`, or the first machine's own address if
+/// there is none.
 pub fn primary_ip(project: &mut Project) -> Result<String, Failure> {
     let aws = provider(project)?;
     if let Some(known) = AwsRecord::read(&project.context)?.parameters.get(shared::ADDRESS) {
-        let address = aws.ensure_address(Some(known)).map_err(failed("cannot look for the public address"))?;
+        let address = aws
+            .ensure_address(Some(known))
+            .map_err(failed("cannot look for the public address"))?;
         return Ok(address.ip.to_string());
     }
     let seen = project.first_instance()?;
-    Ok(host(if seen.public_address.is_empty() { &seen.address } else { &seen.public_address }).to_owned())
+    Ok(host(if seen.public_address.is_empty() { &seen.address } else { &seen.public_address })
+        .to_owned())
 }

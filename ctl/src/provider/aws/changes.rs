@@ -1,5 +1,6 @@
-//! Compares the cluster's AWS resources with their desired state, and corrects any differences. This covers the ports that services
-//! request, the permissions for disks, and any changes that were made outside of Disco.
+//! Compares the cluster's AWS resources with their desired state, and corrects any differences.
+//! This covers the ports that services request, the permissions for disks, and any changes that
+//! were made outside of Disco.
 
 use super::{failed, notes::AwsRecord, of_folder};
 use crate::{folder::context::Context, project::disks::Mode, terminal::message::Failure};
@@ -14,7 +15,11 @@ use std::collections::BTreeSet;
 pub fn drift(context: &Context) -> Result<Vec<String>, Failure> {
     let Some((aws, notes)) = of_folder(context)? else { return Ok(Vec::new()) };
     let found = aws.drift(&notes.parameters);
-    Ok([lines(found.map_err(failed("cannot find out what others have changed in AWS"))?), lacks(&notes)].concat())
+    Ok([
+        lines(found.map_err(failed("cannot find out what others have changed in AWS"))?),
+        lacks(&notes),
+    ]
+    .concat())
 }
 
 pub fn repair(context: &Context) -> Result<Vec<String>, Failure> {
@@ -33,7 +38,9 @@ pub fn repair(context: &Context) -> Result<Vec<String>, Failure> {
 
 /// Whether this folder decides on the rights of the nodes' role.
 pub(super) fn sets_role(notes: &AwsRecord) -> bool {
-    notes.role.is_none() && !notes.keeps_role && notes.parameters.contains_key(parameter::INSTANCE_PROFILE)
+    notes.role.is_none()
+        && !notes.keeps_role
+        && notes.parameters.contains_key(parameter::INSTANCE_PROFILE)
 }
 
 /// What the next repair adds to the role of a cluster that an earlier release has made.
@@ -46,11 +53,12 @@ fn lines(found: Vec<Drift>) -> Vec<String> {
     found.into_iter().map(|drift| format!("{} {}", drift.what, drift.detail)).collect()
 }
 
-/// Returns the changes to the open ports as lines of a plan. The callback `ask` computes the changes. Some callers pass a callback that
-/// also applies them.
+/// Returns the changes to the open ports as lines of a plan. The callback `ask` computes the
+/// changes. Some callers pass a callback that also applies them.
 ///
 /// # Errors
-/// AWS does not answer, or the cluster runs an earlier release that does not report the wanted ports.
+/// AWS does not answer, or the cluster runs an earlier release that does not report the wanted
+/// ports.
 pub fn ports(
     context: &Context,
     ports: Option<&v1::OpenPorts>,
@@ -58,29 +66,52 @@ pub fn ports(
 ) -> Result<Vec<v1::PlannedChange>, Failure> {
     let Some((aws, _)) = of_folder(context)? else { return Ok(Vec::new()) };
     let cannot = "cannot compare the open ports with those that the services want";
-    let port = |open: &v1::OpenPort| Some(OpenPort { port: u16::try_from(open.port).ok()?, udp: open.udp });
-    let wanted: Option<BTreeSet<OpenPort>> = ports.map(|ports| ports.ports.iter().filter_map(port).collect());
+    let port = |open: &v1::OpenPort| {
+        Some(OpenPort { port: u16::try_from(open.port).ok()?, udp: open.udp })
+    };
+    let wanted: Option<BTreeSet<OpenPort>> =
+        ports.map(|ports| ports.ports.iter().filter_map(port).collect());
     let wanted = wanted.ok_or_else(|| {
-        Failure::error(cannot).because("the cluster runs an earlier release of Disco").hint("run `disco upgrade`, then `disco apply`")
+        Failure::error(cannot)
+            .because("the cluster runs an earlier release of Disco")
+            .hint("run `disco upgrade`, then `disco apply`")
     })?;
     let site::PortChanges { open, close } = ask(&aws, &wanted).map_err(failed(cannot))?;
-    let opens = open.into_iter().map(|OpenPort { port, udp }| planned(&PlannedChange::PortOpened { port, udp }));
-    Ok(opens.chain(close.into_iter().map(|OpenPort { port, udp }| planned(&PlannedChange::PortClosed { port, udp }))).collect())
+    let opens = open
+        .into_iter()
+        .map(|OpenPort { port, udp }| planned(&PlannedChange::PortOpened { port, udp }));
+    Ok(opens
+        .chain(
+            close
+                .into_iter()
+                .map(|OpenPort { port, udp }| planned(&PlannedChange::PortClosed { port, udp })),
+        )
+        .collect())
 }
 
-/// Compares the disks that the nodes' role may create with the wanted ones. Returns the change as a line of a plan.
+/// Compares the disks that the nodes' role may create with the wanted ones. Returns the change as a
+/// line of a plan.
 ///
 /// # Errors
 /// AWS refuses or does not answer, or the role is the user's own and may need more permissions.
-pub fn disks(context: &Context, wanted: v1::WantedDisks, mode: Mode) -> Result<Option<v1::PlannedChange>, Failure> {
+pub fn disks(
+    context: &Context,
+    wanted: v1::WantedDisks,
+    mode: Mode,
+) -> Result<Option<v1::PlannedChange>, Failure> {
     let Some((aws, notes)) = of_folder(context)? else { return Ok(None) };
     let gib = wanted.largest_gib;
-    // This policy does not depend on the launch parameters, so `disco` sets it even after a takeover.
+    // This policy does not depend on the launch parameters, so `disco` sets it even after a
+    // takeover.
     if notes.parameters.get(parameter::INSTANCE_PROFILE) != Some(&aws.name()) {
-        let advice = format!("the nodes have a role of yours: let it create and move disks of up to {gib} GiB (docs/aws.md)");
+        let advice = format!(
+            "the nodes have a role of yours: let it create and move disks of up to {gib} GiB \
+             (docs/aws.md)"
+        );
         return if wanted.grows { Err(Failure::error(advice)) } else { Ok(None) };
     }
-    let cannot = "cannot change which disks the nodes may create; run `disco apply` again with the credentials of the cluster's account";
+    let cannot = "cannot change which disks the nodes may create; run `disco apply` again with \
+                  the credentials of the cluster's account";
     let before = match aws.disk_limit() {
         // Do not warn about disks in a cluster that has never had any.
         Err(_) if gib == 0 && !notes.had_disks => return Ok(None),

@@ -1,9 +1,11 @@
 //! Deletes all AWS resources of a cluster. The resources are found only by their tags.
 //!
-//! With another account's credentials or another endpoint, AWS shows no resources, as if all were gone. Then `disco` would forget machines
-//! that still cost money, or launch them a second time. So if this folder has created resources, AWS must show at least one of them before
-//! `disco` does anything. `disco` ends the machines first and deletes their security group last. Because of this order, the check also
-//! passes after an interrupted `disco destroy`: AWS still shows a machine or the security group.
+//! With another account's credentials or another endpoint, AWS shows no resources, as if all were
+//! gone. Then `disco` would forget machines that still cost money, or launch them a second time. So
+//! if this folder has created resources, AWS must show at least one of them before `disco` does
+//! anything. `disco` ends the machines first and deletes their security group last. Because of this
+//! order, the check also passes after an interrupted `disco destroy`: AWS still shows a machine or
+//! the security group.
 
 use super::{AwsRecord, account::ADVICE_MAX, bucket, failed, pause, provider};
 use crate::{folder::context::Context, project::Project, terminal::message::Failure};
@@ -13,20 +15,23 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// The time limit for removing everything. It allows for the minute or two during which terminating machines still use their security
-/// group.
+/// The time limit for removing everything. It allows for the minute or two during which terminating
+/// machines still use their security group.
 const REMOVED_MAX: Duration = Duration::from_secs(600);
-/// How long to wait for the security group to become unused after the cluster's last machine has ended.
+/// How long to wait for the security group to become unused after the cluster's last machine has
+/// ended.
 const GROUP_FREE_MAX: Duration = Duration::from_secs(120);
 /// How long to wait for a new resource to appear in AWS's listings.
 const LISTED_MAX: Duration = Duration::from_secs(5);
-/// AWS may leave a new resource out of a list, so nothing counts as left only after this many looks in a row.
+/// AWS may leave a new resource out of a list, so nothing counts as left only after this many looks
+/// in a row.
 const EMPTY_LOOKS: u32 = 3;
 
 /// Checks that the credentials and the endpoint are those of the cluster's account.
 ///
 /// # Errors
-/// This folder has created resources, and AWS shows none of them. It is also an error if AWS refuses the request.
+/// This folder has created resources, and AWS shows none of them. It is also an error if AWS
+/// refuses the request.
 pub async fn check_is_visible(project: &mut Project) -> Result<(), Failure> {
     let notes = AwsRecord::read(&project.context)?;
     let made = notes.made();
@@ -37,43 +42,60 @@ pub async fn check_is_visible(project: &mut Project) -> Result<(), Failure> {
     let started = Instant::now();
     while !aws.sees_anything().map_err(failed("cannot list the cluster's resources in AWS"))? {
         if started.elapsed() > LISTED_MAX {
-            let whom = notes.profile.map(|profile| format!(" of profile {profile}")).unwrap_or_default();
+            let whom =
+                notes.profile.map(|profile| format!(" of profile {profile}")).unwrap_or_default();
             let place = format!("in {} at {}", notes.region, aws.client().endpoint());
-            return Err(Failure::negative(format!("the credentials{whom} show no resources of this cluster {place}"))
-                .because(format!("it has {}", made.join(", ")))
-                .hint("use the credentials of the cluster's AWS account; if you have removed all its resources by hand, remove .disco"));
+            return Err(Failure::negative(format!(
+                "the credentials{whom} show no resources of this cluster {place}"
+            ))
+            .because(format!("it has {}", made.join(", ")))
+            .hint(
+                "use the credentials of the cluster's AWS account; if you have removed all its \
+                 resources by hand, remove .disco",
+            ));
         }
         pause(started).await;
     }
     Ok(())
 }
 
-/// Builds the error for the case in which all machines have ended but something else still uses the security group.
+/// Builds the error for the case in which all machines have ended but something else still uses the
+/// security group.
 fn still_used(notes: &AwsRecord, strangers: &[String]) -> Failure {
     let group = notes.parameters.get(parameter::GROUP).map_or("of the cluster", String::as_str);
-    let failure = Failure::negative(format!("all machines have ended, but security group {group} cannot be deleted"));
+    let failure = Failure::negative(format!(
+        "all machines have ended, but security group {group} cannot be deleted"
+    ));
     match strangers {
-        [] => {
-            failure.because("something that is not part of the cluster uses it, for example a load balancer or a database").hint(format!(
-                "`aws ec2 describe-network-interfaces --region {} --filters Name=group-id,Values={group}` shows what uses the group; \
-                 move that resource to another group, then run `disco destroy` again",
+        [] => failure
+            .because(
+                "something that is not part of the cluster uses it, for example a load balancer \
+                 or a database",
+            )
+            .hint(format!(
+                "`aws ec2 describe-network-interfaces --region {} --filters \
+                 Name=group-id,Values={group}` shows what uses the group; move that resource to \
+                 another group, then run `disco destroy` again",
                 notes.region
-            ))
-        }
+            )),
         _ => failure
             .because(format!("{} uses it and is not part of the cluster", strangers.join(", ")))
-            .hint("give it another security group, or remove its rule that refers to the cluster's group; then run `disco destroy` again"),
+            .hint(
+                "give it another security group, or remove its rule that refers to the cluster's \
+                 group; then run `disco destroy` again",
+            ),
     }
 }
 
-/// Whether the nodes may ever have been allowed to create disks. `disco` does not know the past of the user's own role, or of a cluster
-/// that it has taken over.
+/// Whether the nodes may ever have been allowed to create disks. `disco` does not know the past of
+/// the user's own role, or of a cluster that it has taken over.
 fn may_have_disks(context: &Context, aws: &AwsProvider) -> Result<bool, Failure> {
     let notes = AwsRecord::read(context)?;
     if notes.had_disks || notes.role.is_some() || notes.keeps_role || notes.taking_over {
         return Ok(true);
     }
-    // Another folder may have given the permissions. Store the answer for a later run, which may find no role.
+    // Another folder may have given the permissions. Store the answer for a later run, which may
+    // find no role.
     let Ok(limit) = aws.disk_limit() else { return Ok(true) };
     Ok(AwsRecord::change(context, |notes| notes.had_disks = limit > 0)?.had_disks)
 }
@@ -84,7 +106,8 @@ pub fn billed(project: &mut Project) -> Vec<String> {
     if notes.made().is_empty() {
         return Vec::new();
     }
-    let listed = provider(project).ok().and_then(|aws| aws.with_time_limit(ADVICE_MAX).billed().ok());
+    let listed =
+        provider(project).ok().and_then(|aws| aws.with_time_limit(ADVICE_MAX).billed().ok());
     listed.unwrap_or_else(|| notes.bought())
 }
 
@@ -127,17 +150,21 @@ async fn delete(project: &mut Project) -> Result<(), Failure> {
                 progress.line(line);
             }
         };
-        if aws.delete_billed(&mut tell).map_err(wrong)? && aws.delete_disks(may_have_disks, &mut tell).map_err(wrong)? {
-            // Store `ended` before deleting the security group. Afterwards AWS shows no resource of the cluster, so `check_is_visible`
-            // would fail without this flag.
+        if aws.delete_billed(&mut tell).map_err(wrong)?
+            && aws.delete_disks(may_have_disks, &mut tell).map_err(wrong)?
+        {
+            // Store `ended` before deleting the security group. Afterwards AWS shows no resource of
+            // the cluster, so `check_is_visible` would fail without this flag.
             AwsRecord::change(&project.context, |notes| notes.ended = true)?;
             aws.delete_identities(names_role, &mut tell).map_err(wrong)?;
-            // A machine that was still being launched may appear only now, and block the deletion of the group. The next iteration of the
-            // loop terminates that machine.
+            // A machine that was still being launched may appear only now, and block the deletion
+            // of the group. The next iteration of the loop terminates that machine.
             is_done = aws.remove_groups(&mut tell).map_err(wrong)?;
             if !is_done {
                 let strangers = aws.strangers_in_groups().map_err(wrong)?;
-                if !strangers.is_empty() || ended.get_or_insert_with(Instant::now).elapsed() > GROUP_FREE_MAX {
+                if !strangers.is_empty()
+                    || ended.get_or_insert_with(Instant::now).elapsed() > GROUP_FREE_MAX
+                {
                     return Err(still_used(&AwsRecord::read(&project.context)?, &strangers));
                 }
             }

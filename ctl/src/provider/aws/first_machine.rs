@@ -25,39 +25,57 @@ use std::time::Duration;
 const BOOT_MAX: Duration = Duration::from_secs(240);
 /// The step's name in the journal.
 const STEP: &str = "ssh_install";
-pub const ARCHITECTURES: [(&str, &str); 2] = [("aarch64", parameter::PROGRAM_SHA256_ARM64), ("x86_64", parameter::PROGRAM_SHA256_X86_64)];
+pub const ARCHITECTURES: [(&str, &str); 2] =
+    [("aarch64", parameter::PROGRAM_SHA256_ARM64), ("x86_64", parameter::PROGRAM_SHA256_X86_64)];
 
-/// `cluster.ssh_install()`: installs a node on the first machine. That node creates the cluster. Installs nothing if this folder has a
-/// certificate.
+/// `cluster.ssh_install()`: installs a node on the first machine. That node creates the cluster.
+/// Installs nothing if this folder has a certificate.
 pub async fn ssh_install(project: &mut Project) -> Result<(), Failure> {
     let notes = AwsRecord::read(&project.context)?;
     let Some(group) = notes.parameters.get(parameter::GROUP).cloned() else {
-        return Err(Failure::error("no instance was started yet").hint("call `await cluster.start_instance()` first"));
+        return Err(Failure::error("no instance was started yet")
+            .hint("call `await cluster.start_instance()` first"));
     };
     project.begin(STEP)?;
-    let installed = if project.client()?.is_none() { install(project, &group).await } else { Ok(()) };
+    let installed =
+        if project.client()?.is_none() { install(project, &group).await } else { Ok(()) };
     // The step is complete only when the port is closed.
     let outcome = close_after(project, &group, installed);
     project.end(STEP, outcome, |()| String::new())
 }
 
-/// Allows the machine that runs `disco` to connect to port 22. If that machine's address cannot be determined, allows all addresses that
-/// are permitted to reach the nodes. Returns the addresses.
-pub fn open_silently(aws: &AwsProvider, notes: &AwsRecord, group: &str) -> Result<Vec<String>, Failure> {
+/// Allows the machine that runs `disco` to connect to port 22. If that machine's address cannot be
+/// determined, allows all addresses that are permitted to reach the nodes. Returns the addresses.
+pub fn open_silently(
+    aws: &AwsProvider,
+    notes: &AwsRecord,
+    group: &str,
+) -> Result<Vec<String>, Failure> {
     let from = aws.own_address().map(|own| vec![own]).or_else(|_| super::callers(aws, notes))?;
     aws.open_ssh(group, &from).map_err(failed("cannot open port 22"))?;
     Ok(from)
 }
 
-/// Opens port 22, and says so. Returns the addresses as text. `purpose` tells the user what happens while the port is open.
-pub fn open(project: &Project, aws: &AwsProvider, notes: &AwsRecord, group: &str, purpose: &str) -> Result<String, Failure> {
+/// Opens port 22, and says so. Returns the addresses as text. `purpose` tells the user what happens
+/// while the port is open.
+pub fn open(
+    project: &Project,
+    aws: &AwsProvider,
+    notes: &AwsRecord,
+    group: &str,
+    purpose: &str,
+) -> Result<String, Failure> {
     let from = open_silently(aws, notes, group)?.join(", ");
     project.progress.line(format!("port 22 is open to {from} while {purpose}"));
     Ok(from)
 }
 
 /// Closes port 22, even if the work that needed it has failed. Returns the first error.
-pub fn close_after(project: &mut Project, group: &str, work: Result<(), Failure>) -> Result<(), Failure> {
+pub fn close_after(
+    project: &mut Project,
+    group: &str,
+    work: Result<(), Failure>,
+) -> Result<(), Failure> {
     let closed = close(project, group);
     if let (Err(_), Err(open)) = (&work, &closed) {
         project.progress.line(open.in_one_line());
@@ -69,15 +87,18 @@ fn close(project: &mut Project, group: &str) -> Result<(), Failure> {
     provider(project)?.close_ssh(group).map_err(failed("cannot close port 22"))
 }
 
-/// Closes port 22 after an interrupted installation. `ssh_install()` would close it, but client.js does not call that function again if the
-/// cluster is healthy by then.
+/// Closes port 22 after an interrupted installation. `ssh_install()` would close it, but client.js
+/// does not call that function again if the cluster is healthy by then.
 pub fn close_after_cut(project: &mut Project) -> Result<(), Failure> {
     let group = AwsRecord::read(&project.context)?.parameters.get(parameter::GROUP).cloned();
-    let Some(group) = group.filter(|_| project.settled.as_ref().is_some_and(|site| site.journal.is_unfinished(STEP))) else {
+    let Some(group) = group
+        .filter(|_| project.settled.as_ref().is_some_and(|site| site.journal.is_unfinished(STEP)))
+    else {
         return Ok(());
     };
     let closed = close(project, &group);
-    // If this folder has no certificate yet, leave the step unfinished in the journal, because client.js will repeat the step.
+    // If this folder has no certificate yet, leave the step unfinished in the journal, because
+    // client.js will repeat the step.
     if project.client()?.is_some() { project.end(STEP, closed, |()| String::new()) } else { closed }
 }
 
@@ -92,7 +113,10 @@ async fn install(project: &mut Project, group: &str) -> Result<(), Failure> {
     // The first login replaces the host key.
     let connected = if notes.host_key.is_some() {
         let tell = |error: &SshError| {
-            project.progress.line(format!("{error}; trying again for up to {} s, because it may still be booting", BOOT_MAX.as_secs()));
+            project.progress.line(format!(
+                "{error}; trying again for up to {} s, because it may still be booting",
+                BOOT_MAX.as_secs()
+            ));
         };
         Machine::connect_to_new(target, BOOT_MAX, tell).await
     } else {
@@ -100,7 +124,8 @@ async fn install(project: &mut Project, group: &str) -> Result<(), Failure> {
     };
     let machine = connected.map_err(|e| {
         let failure = e.failure(format!("cannot log in to {shown}"));
-        let outside = "if your SSH connections come from another address because of a proxy or VPN, run disco without the proxy or VPN";
+        let outside = "if your SSH connections come from another address because of a proxy or \
+                       VPN, run disco without the proxy or VPN";
         if e.may_pass() && !e.is_turned_away() {
             failure.because(format!("port 22 is open only for {from}")).hint(outside)
         } else {
@@ -121,54 +146,82 @@ async fn install(project: &mut Project, group: &str) -> Result<(), Failure> {
         beginning: JoinMethod::Originate,
         provider: section(&notes.region, notes.endpoint.as_deref().unwrap_or_default()),
     };
-    let labels = first.zone.as_ref().map(|zone| format!("\n[labels]\nzone = {}\n", serde_json::json!(zone))).unwrap_or_default();
+    let labels = first
+        .zone
+        .as_ref()
+        .map(|zone| format!("\n[labels]\nzone = {}\n", serde_json::json!(zone)))
+        .unwrap_or_default();
     let config = found.cluster.is_none().then(|| config.text() + &labels);
     let installed = machine.install(&project.context, &found, config).await?;
     let sent = installed.sent.map_or("discod was installed already".to_owned(), |(path, bytes)| {
         format!("{} sent ({:.1} MB)", path.display(), bytes as f64 / 1e6)
     });
     project.progress.line(format!("{} ({}): {sent}, installed", first.id, machine.arch));
-    // Later launches need the digests. Store them before getting the certificate: once the folder has a certificate, a repeated bootstrap
-    // skips this function.
+    // Later launches need the digests. Store them before getting the certificate: once the folder
+    // has a certificate, a repeated bootstrap skips this function.
     let digests = keep_programs(project, &machine).await?;
     let notes = AwsRecord::change(&project.context, |notes| notes.parameters.extend(digests))?;
     let reached = format!("{address}:{}", first.address.rsplit(':').next().unwrap_or_default());
     admission::through(project, &machine, &first.id, Some(&reached), &first.address).await?;
-    let configure = v1::ConfigureRequest { launch: setup::added_to(&project.context, notes.parameters)?, ..Default::default() };
+    let configure = v1::ConfigureRequest {
+        launch: setup::added_to(&project.context, notes.parameters)?,
+        ..Default::default()
+    };
     let answer = project.cluster_client()?.write(write_request::Op::Configure(configure)).await;
     answer.map(drop).map_err(|e| e.failure("the cluster does not accept the launch parameters"))
 }
 
-fn first_instance(project: &mut Project, notes: &AwsRecord) -> Result<InstanceObservation, Failure> {
+fn first_instance(
+    project: &mut Project,
+    notes: &AwsRecord,
+) -> Result<InstanceObservation, Failure> {
     let seen = project.seen()?;
     let first = seen.into_iter().find(|seen| Some(&seen.id) == notes.first.as_ref());
     first.ok_or_else(|| {
-        Failure::error("cannot find the first instance of this AWS cluster").hint("call `await cluster.start_instance()` first")
+        Failure::error("cannot find the first instance of this AWS cluster")
+            .hint("call `await cluster.start_instance()` first")
     })
 }
 
-/// The address at which `disco` reaches the first instance. While the cluster's public address is attached to that instance, the instance's
-/// own public address does not work, although EC2 may still list it. When the cluster's address moves to another instance, the first
-/// instance has its own address again.
-fn reached(aws: &AwsProvider, notes: &AwsRecord, first: &InstanceObservation) -> Result<String, Failure> {
+/// The address at which `disco` reaches the first instance. While the cluster's public address is
+/// attached to that instance, the instance's own public address does not work, although EC2 may
+/// still list it. When the cluster's address moves to another instance, the first instance has its
+/// own address again.
+fn reached(
+    aws: &AwsProvider,
+    notes: &AwsRecord,
+    first: &InstanceObservation,
+) -> Result<String, Failure> {
     if let Some(known) = notes.parameters.get(shared::ADDRESS) {
-        let address = aws.ensure_address(Some(known)).map_err(failed("cannot look for the public address"))?;
+        let address = aws
+            .ensure_address(Some(known))
+            .map_err(failed("cannot look for the public address"))?;
         if address.instance.as_ref() == Some(&first.id) {
             return Ok(address.ip.to_string());
         }
     }
-    Ok(host(if first.public_address.is_empty() { &first.address } else { &first.public_address }).to_owned())
+    Ok(host(if first.public_address.is_empty() { &first.address } else { &first.public_address })
+        .to_owned())
 }
 
 fn target(notes: &AwsRecord, address: String) -> SshTarget {
-    // The login user was derived from the name of the machine image (EC2 User Guide, "default user name").
+    // The login user was derived from the name of the machine image (EC2 User Guide, "default user
+    // name").
     let user = notes.parameters.get(parameter::USER).cloned().unwrap_or_else(|| "ubuntu".into());
     let keys = Keys::of_this_user(notes.key.clone());
-    SshTarget { host: host(&address).to_owned(), port: 22, user, trust: HostKeySource::Given(notes.pinned.clone()), keys, through: None }
+    SshTarget {
+        host: host(&address).to_owned(),
+        port: 22,
+        user,
+        trust: HostKeySource::Given(notes.pinned.clone()),
+        keys,
+        through: None,
+    }
 }
 
-/// Replaces the initial host key with one that is generated on the machine. The initial key is in the user-data, which all programs on the
-/// machine can read. `disco` accepts both keys until the exchange is complete, because an interruption may leave either one in place.
+/// Replaces the initial host key with one that is generated on the machine. The initial key is in
+/// the user-data, which all programs on the machine can read. `disco` accepts both keys until the
+/// exchange is complete, because an interruption may leave either one in place.
 async fn exchange_host_key(project: &Project, machine: &Machine) -> Result<(), Failure> {
     if AwsRecord::read(&project.context)?.host_key.is_none() {
         return Ok(());
@@ -178,7 +231,11 @@ async fn exchange_host_key(project: &Project, machine: &Machine) -> Result<(), F
             notes.pinned.push(new.clone());
         }
     };
-    let new = machine.exchange_host_key(|new| AwsRecord::change(&project.context, |notes| pin(notes, new)).map(drop)).await?;
+    let new = machine
+        .exchange_host_key(|new| {
+            AwsRecord::change(&project.context, |notes| pin(notes, new)).map(drop)
+        })
+        .await?;
     AwsRecord::change(&project.context, |notes| {
         notes.pinned = vec![new];
         notes.host_key = None;
@@ -187,16 +244,22 @@ async fn exchange_host_key(project: &Project, machine: &Machine) -> Result<(), F
     Ok(())
 }
 
-/// New machines fetch `discod` from a manager. The first node has the program for its own architecture, so this function stores the
-/// programs for other architectures on that node. Returns the programs' digests as launch parameters.
-async fn keep_programs(project: &Project, machine: &Machine) -> Result<Vec<(String, String)>, Failure> {
+/// New machines fetch `discod` from a manager. The first node has the program for its own
+/// architecture, so this function stores the programs for other architectures on that node. Returns
+/// the programs' digests as launch parameters.
+async fn keep_programs(
+    project: &Project,
+    machine: &Machine,
+) -> Result<Vec<(String, String)>, Failure> {
     let places = project.context.places();
     let mut digests = Vec::new();
     for (arch, name) in ARCHITECTURES {
         let Ok(program) = places.find(arch) else { continue };
         digests.push((name.to_owned(), program.sha256.clone()));
         if machine.arch != arch {
-            machine.keep(&program).await.map_err(|e| e.failure(format!("cannot store the program for {arch} on the first node")))?;
+            machine.keep(&program).await.map_err(|e| {
+                e.failure(format!("cannot store the program for {arch} on the first node"))
+            })?;
         }
     }
     Ok(digests)

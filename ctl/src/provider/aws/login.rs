@@ -1,10 +1,11 @@
-//! Logs in to a machine for which this folder has no private key and knows no host key. `disco` and the machine authenticate each other
-//! through AWS.
+//! Logs in to a machine for which this folder has no private key and knows no host key. `disco` and
+//! the machine authenticate each other through AWS.
 //!
-//! `disco` makes two key pairs, and sends both public keys to the instance with EC2 Instance Connect. `disco` logs in with the first key.
-//! The second key is a challenge: the machine must read that key from its metadata service and return it. An attacker between `disco` and
-//! the machine never sees the second key. Nor can the attacker obtain that key by relaying the login to the real machine, because a
-//! login's signature is valid for one SSH session only (RFC 4252, 7).
+//! `disco` makes two key pairs, and sends both public keys to the instance with EC2 Instance
+//! Connect. `disco` logs in with the first key. The second key is a challenge: the machine must
+//! read that key from its metadata service and return it. An attacker between `disco` and the
+//! machine never sees the second key. Nor can the attacker obtain that key by relaying the login to
+//! the real machine, because a login's signature is valid for one SSH session only (RFC 4252, 7).
 
 use super::{failed, host};
 use crate::{
@@ -23,7 +24,8 @@ use disco_model::machines::instance::InstanceObservation;
 use disco_provider::AwsProvider;
 use std::{path::PathBuf, time::Duration};
 
-/// How long the SSH server may take to answer. The port was opened a moment ago, and the machine may still be booting.
+/// How long the SSH server may take to answer. The port was opened a moment ago, and the machine
+/// may still be booting.
 const ANSWER_MAX: Duration = Duration::from_secs(90);
 /// How long a booting machine may turn all users away. A key that was sent is valid for a minute.
 const LOGIN_MAX: Duration = Duration::from_secs(40);
@@ -71,21 +73,29 @@ pub async fn through_account(
     let path = context.file(KEY_FILE);
     replace_file(&path, key.private.as_bytes(), 0o600)
         .map_err(|e| Failure::error(format!("cannot write {}", path.display())).caused_by(&e))?;
-    // Some images lack EC2 Instance Connect. Such machines accept the key pair that they were launched with, and the user may still have
-    // that key.
+    // Some images lack EC2 Instance Connect. Such machines accept the key pair that they were
+    // launched with, and the user may still have that key.
     let keys = Keys {
         usual: [vec![path.clone()], Vec::from_iter(key_pair), Keys::usual_files()].concat(),
         only_files: true,
         ..Keys::of_this_user(None)
     };
-    let machine = Machine::connect(SshTarget { trust: HostKeySource::Given(vec![host_key]), keys, ..target }, LOGIN_MAX).await;
+    let machine = Machine::connect(
+        SshTarget { trust: HostKeySource::Given(vec![host_key]), keys, ..target },
+        LOGIN_MAX,
+    )
+    .await;
     // Ignore an error here, because the key expires after a minute.
     let _ = std::fs::remove_file(path);
     let machine = machine.map_err(|e| e.failure(&cannot))?;
 
-    let sent = machine.as_user("read the keys that AWS has sent", SENT_KEYS).await.map_err(|e| e.failure(&cannot))?;
+    let sent = machine
+        .as_user("read the keys that AWS has sent", SENT_KEYS)
+        .await
+        .map_err(|e| e.failure(&cannot))?;
     if !sent.contains(challenge.trim()) {
-        return Err(Failure::negative(cannot).because(format!("{} cannot prove that it is this instance", machine.shown())));
+        return Err(Failure::negative(cannot)
+            .because(format!("{} cannot prove that it is this instance", machine.shown())));
     }
     Ok(machine)
 }

@@ -1,13 +1,14 @@
-//! The `aws` provider: the steps of client.js on AWS. Each step can be repeated, because it uses tags to find the resources that it has
-//! already created.
+//! The `aws` provider: the steps of client.js on AWS. Each step can be repeated, because it uses
+//! tags to find the resources that it has already created.
 //!
-//! `disco` creates the first machine and what it needs (security group, role, address), and installs a node on it over SSH. The
-//! leader launches all later machines.
+//! `disco` creates the first machine and what it needs (security group, role, address), and
+//! installs a node on it over SSH. The leader launches all later machines.
 //!
-//! `notes` stores the parameters in the folder, `changes` compares the AWS resources with their desired state, `preconditions` checks
-//! this machine and `account` the account before anything costs money, `address` attaches the public address, `first` installs the first
-//! machine, and `end` removes everything. `end` also checks that the credentials are those of the cluster's account. `take_over` and
-//! `login` get access to a cluster whose folder is lost.
+//! `notes` stores the parameters in the folder, `changes` compares the AWS resources with their
+//! desired state, `preconditions` checks this machine and `account` the account before anything
+//! costs money, `address` attaches the public address, `first` installs the first machine, and
+//! `end` removes everything. `end` also checks that the credentials are those of the cluster's
+//! account. `take_over` and `login` get access to a cluster whose folder is lost.
 
 mod account;
 mod address;
@@ -67,9 +68,11 @@ use std::{
 
 /// How long to wait until an instance is running and has an address.
 const RUNNING_MAX: Duration = Duration::from_secs(300);
-/// How long to retry a launch. Retries are needed because EC2 takes a few seconds to accept a new role, security group or key pair.
+/// How long to retry a launch. Retries are needed because EC2 takes a few seconds to accept a new
+/// role, security group or key pair.
 const UNKNOWN_MAX: Duration = Duration::from_secs(60);
-/// How long to wait for a leader to answer after instances were started. This includes the time that they take to boot.
+/// How long to wait for a leader to answer after instances were started. This includes the time
+/// that they take to boot.
 const BOOT_MAX: Duration = Duration::from_secs(180);
 const PAUSE_MIN: Duration = Duration::from_millis(200);
 const PAUSE_MAX: Duration = Duration::from_secs(2);
@@ -81,16 +84,21 @@ pub fn provider(project: &mut Project) -> Result<AwsProvider, Failure> {
     let config = AwsRecord::read(&project.context)?.config();
     let site = project.settled()?;
     let id = site.cluster.cluster_id().expect("the id was validated when the journal was read");
-    AwsProvider::new(&config, id, site.cluster.name.clone()).map_err(|e| Failure::error("cannot use AWS").caused_by(&e))
+    AwsProvider::new(&config, id, site.cluster.name.clone())
+        .map_err(|e| Failure::error("cannot use AWS").caused_by(&e))
 }
 
-/// Like `provider()`, but for commands that do not hold the folder's lock. `None` if this folder did not create the cluster.
+/// Like `provider()`, but for commands that do not hold the folder's lock. `None` if this folder
+/// did not create the cluster.
 fn of_folder(context: &Context) -> Result<Option<(AwsProvider, AwsRecord)>, Failure> {
-    let Some((cluster, id)) = context.own_cluster()?.and_then(|c| Some((c.clone(), c.cluster_id()?))) else {
+    let Some((cluster, id)) =
+        context.own_cluster()?.and_then(|c| Some((c.clone(), c.cluster_id()?)))
+    else {
         return Ok(None);
     };
     let notes = AwsRecord::read(context)?;
-    let aws = AwsProvider::new(&notes.config(), id, cluster.name).map_err(|e| Failure::error("cannot use AWS").caused_by(&e))?;
+    let aws = AwsProvider::new(&notes.config(), id, cluster.name)
+        .map_err(|e| Failure::error("cannot use AWS").caused_by(&e))?;
     Ok(Some((aws, notes)))
 }
 
@@ -101,10 +109,16 @@ fn failed(what: impl Into<String>) -> impl FnOnce(ProviderError) -> Failure {
         let ProviderError::Cloud { source, .. } = &error else { return failure };
         match source.code() {
             Some(code) if code.is_denied() => failure.hint(account::POLICY),
-            Some(ErrorCode::NoDefaultVpc | ErrorCode::VpcNotFound | ErrorCode::SubnetNotFound) => failure.hint(account::OWN_NETWORK),
-            Some(ErrorCode::VcpuLimitExceeded | ErrorCode::InstanceLimitExceeded | ErrorCode::AddressLimitExceeded) => {
-                failure.hint("request a higher limit in AWS's Service Quotas, then run `disco bootstrap` again")
+            Some(ErrorCode::NoDefaultVpc | ErrorCode::VpcNotFound | ErrorCode::SubnetNotFound) => {
+                failure.hint(account::OWN_NETWORK)
             }
+            Some(
+                ErrorCode::VcpuLimitExceeded
+                | ErrorCode::InstanceLimitExceeded
+                | ErrorCode::AddressLimitExceeded,
+            ) => failure.hint(
+                "request a higher limit in AWS's Service Quotas, then run `disco bootstrap` again",
+            ),
             _ => failure,
         }
     }
@@ -115,14 +129,23 @@ pub struct Aws;
 
 #[tonic::async_trait(?Send)]
 impl ProviderBackend for Aws {
-    fn machines(&self, context: &Context, id: ClusterId, cluster: &ClusterFile) -> Result<Box<dyn Machines>, Failure> {
+    fn machines(
+        &self,
+        context: &Context,
+        id: ClusterId,
+        cluster: &ClusterFile,
+    ) -> Result<Box<dyn Machines>, Failure> {
         let notes = context.file(notes::FILE);
         if !notes.exists() {
             return Err(Failure::error(format!("{} is missing", notes.display()))
                 .because("disco cannot find the cluster's machines in AWS without it")
-                .hint("if an older disco was interrupted during `disco destroy`, and AWS has no resources of the cluster, remove .disco"));
+                .hint(
+                    "if an older disco was interrupted during `disco destroy`, and AWS has no \
+                     resources of the cluster, remove .disco",
+                ));
         }
-        let provider = AwsProvider::new(&AwsRecord::read(context)?.config(), id, cluster.name.clone());
+        let provider =
+            AwsProvider::new(&AwsRecord::read(context)?.config(), id, cluster.name.clone());
         Ok(Box::new(provider.map_err(|e| Failure::error("cannot use AWS").caused_by(&e))?))
     }
 
@@ -130,16 +153,18 @@ impl ProviderBackend for Aws {
         options.of_provider().map_or(Ok(()), |options| AwsRecord::take(context, options))
     }
 
-    /// Also checks that the credentials are those of the cluster's account, and closes port 22 if an installation was interrupted.
-    /// If the credentials are wrong, the options from client.js are not stored.
+    /// Also checks that the credentials are those of the cluster's account, and closes port 22 if
+    /// an installation was interrupted. If the credentials are wrong, the options from client.js
+    /// are not stored.
     async fn pick_up(&self, project: &mut Project, options: &Options) -> Result<(), Failure> {
         let before = AwsRecord::read(&project.context)?;
         let is_first_run = project.settled.is_none();
         project.take_options(options)?;
         if AwsRecord::read(&project.context)?.ended {
-            return Err(
-                Failure::negative("`disco destroy` has terminated this cluster's machines").hint("run `disco destroy` again to finish it")
-            );
+            return Err(Failure::negative(
+                "`disco destroy` has terminated this cluster's machines",
+            )
+            .hint("run `disco destroy` again to finish it"));
         }
         if let Err(failure) = end::check_is_visible(project).await {
             before.write(&project.context)?;
@@ -153,9 +178,14 @@ impl ProviderBackend for Aws {
         context.is_half_removed()
     }
 
-    /// Nodes report their private addresses, which this machine cannot reach. So look up the public addresses instead. Ask EC2 for them,
-    /// because it knows them sooner than the leader does.
-    fn addresses(&self, project: &mut Project, status: &v1::Status, managers: &ManagerList) -> Result<Vec<String>, Failure> {
+    /// Nodes report their private addresses, which this machine cannot reach. So look up the public
+    /// addresses instead. Ask EC2 for them, because it knows them sooner than the leader does.
+    fn addresses(
+        &self,
+        project: &mut Project,
+        status: &v1::Status,
+        managers: &ManagerList,
+    ) -> Result<Vec<String>, Failure> {
         let is_manager = |seen: &InstanceObservation| {
             let node = status.nodes.iter().find(|node| node.instance.as_ref() == Some(&seen.id));
             node.is_some_and(|node| managers.ids.iter().any(|id| id.to_string() == node.id))
@@ -164,7 +194,12 @@ impl ProviderBackend for Aws {
         Ok(distinct(of_managers.chain(status.public_address.clone())))
     }
 
-    async fn set_key_pair(&self, project: &mut Project, private: &str, public: &str) -> Result<(), Failure> {
+    async fn set_key_pair(
+        &self,
+        project: &mut Project,
+        private: &str,
+        public: &str,
+    ) -> Result<(), Failure> {
         set_key_pair(project, private, public).await
     }
 
@@ -184,13 +219,18 @@ impl ProviderBackend for Aws {
         address::primary_ip(project)
     }
 
-    async fn scale(&self, project: &mut Project, options: Option<&Options>, nodes: u32) -> Result<v1::WriteReply, Failure> {
+    async fn scale(
+        &self,
+        project: &mut Project,
+        options: Option<&Options>,
+        nodes: u32,
+    ) -> Result<v1::WriteReply, Failure> {
         scale(project, options, nodes).await
     }
 
     async fn revive(&self, project: &mut Project) -> Result<(), Failure> {
-        let hint = "an instance's console output in EC2 shows how far it has booted; \
-                    if managers are lost for good, `disco recover` continues without them";
+        let hint = "an instance's console output in EC2 shows how far it has booted; if managers \
+                    are lost for good, `disco recover` continues without them";
         revive::run(project, ReviveOptions { answers_within: BOOT_MAX, hint }, start_again).await
     }
 
@@ -221,15 +261,28 @@ impl ProviderBackend for Aws {
         changes::repair(context)
     }
 
-    fn port_changes(&self, context: &Context, ports: Option<&v1::OpenPorts>) -> Result<Vec<v1::PlannedChange>, Failure> {
+    fn port_changes(
+        &self,
+        context: &Context,
+        ports: Option<&v1::OpenPorts>,
+    ) -> Result<Vec<v1::PlannedChange>, Failure> {
         changes::ports(context, ports, AwsProvider::port_changes)
     }
 
-    fn change_ports(&self, context: &Context, ports: Option<&v1::OpenPorts>) -> Result<Vec<v1::PlannedChange>, Failure> {
+    fn change_ports(
+        &self,
+        context: &Context,
+        ports: Option<&v1::OpenPorts>,
+    ) -> Result<Vec<v1::PlannedChange>, Failure> {
         changes::ports(context, ports, AwsProvider::change_ports)
     }
 
-    fn permit_disks(&self, context: &Context, wanted: v1::WantedDisks, mode: Mode) -> Result<Option<v1::PlannedChange>, Failure> {
+    fn permit_disks(
+        &self,
+        context: &Context,
+        wanted: v1::WantedDisks,
+        mode: Mode,
+    ) -> Result<Option<v1::PlannedChange>, Failure> {
         changes::disks(context, wanted, mode)
     }
 
@@ -237,21 +290,34 @@ impl ProviderBackend for Aws {
         of_folder(context)?.map(|(aws, _)| bucket::make(context, &aws, name)).transpose()
     }
 
-    fn adopt_buckets(&self, project: &mut Project, backup: &mut ClusterBackup) -> Result<Option<sigv4_ec2::Client>, Failure> {
+    fn adopt_buckets(
+        &self,
+        project: &mut Project,
+        backup: &mut ClusterBackup,
+    ) -> Result<Option<sigv4_ec2::Client>, Failure> {
         bucket::adopt(project, backup)?;
         Ok(Some(provider(project)?.client().clone()))
     }
 
     fn price(&self, context: &Context, nodes: u32) -> Option<String> {
         let parameters = AwsRecord::read(context).ok()?.parameters;
-        prices::sum(parameters.get(parameter::INSTANCE_TYPE)?, parameters.get(parameter::DISK)?.parse().ok()?, nodes)
+        prices::sum(
+            parameters.get(parameter::INSTANCE_TYPE)?,
+            parameters.get(parameter::DISK)?.parse().ok()?,
+            nodes,
+        )
     }
 
     fn bill(&self, args: &Value, nodes: u32) -> Option<String> {
         Some(prices::bill(&wish(args), nodes))
     }
 
-    async fn examine(&self, context: &Context, options: &Options, intent: &PlannedSteps) -> PreflightReport {
+    async fn examine(
+        &self,
+        context: &Context,
+        options: &Options,
+        intent: &PlannedSteps,
+    ) -> PreflightReport {
         account::examine(context, options, intent).await
     }
 
@@ -263,7 +329,12 @@ impl ProviderBackend for Aws {
         AwsRecord::read(context).is_ok_and(|notes| other_machines::differs(&notes.parameters, wish))
     }
 
-    async fn change_machines(&self, project: &mut Project, _: &Options, wish: &Value) -> Result<(), Failure> {
+    async fn change_machines(
+        &self,
+        project: &mut Project,
+        _: &Options,
+        wish: &Value,
+    ) -> Result<(), Failure> {
         other_machines::choose(project, wish).await
     }
 
@@ -275,13 +346,19 @@ impl ProviderBackend for Aws {
         end::billed(project)
     }
 
-    fn launches_with(&self, context: &Context, programs: &[(String, String)]) -> Result<Option<BTreeMap<String, String>>, Failure> {
+    fn launches_with(
+        &self,
+        context: &Context,
+        programs: &[(String, String)],
+    ) -> Result<Option<BTreeMap<String, String>>, Failure> {
         if !context.file(notes::FILE).exists() || AwsRecord::read(context)?.taking_over {
             return Ok(None);
         }
         let notes = AwsRecord::change(context, |notes| {
             for (arch, name) in first_machine::ARCHITECTURES {
-                if let (Some((_, sha256)), Some(digest)) = (programs.iter().find(|(of, _)| of == arch), notes.parameters.get_mut(name)) {
+                if let (Some((_, sha256)), Some(digest)) =
+                    (programs.iter().find(|(of, _)| of == arch), notes.parameters.get_mut(name))
+                {
                     digest.clone_from(sha256);
                 }
             }
@@ -295,10 +372,11 @@ async fn start_again(project: &mut Project, round: &[InstanceObservation]) -> Re
     start(project, round).await
 }
 
-/// `cluster.set_key_pair({ private, public })`: `private` is a file path. `public` is either a file path or the key itself.
+/// `cluster.set_key_pair({ private, public })`: `private` is a file path. `public` is either a file
+/// path or the key itself.
 async fn set_key_pair(project: &mut Project, private: &str, public: &str) -> Result<(), Failure> {
-    // Skip this step after a takeover: only the installation of the first machine needs the key, and the key may have been lost with the
-    // old folder.
+    // Skip this step after a takeover: only the installation of the first machine needs the key,
+    // and the key may have been lost with the old folder.
     if project.has_taken_over() {
         return Ok(());
     }
@@ -309,7 +387,8 @@ async fn set_key_pair(project: &mut Project, private: &str, public: &str) -> Res
     }
     let aws = provider(project)?;
     project.begin("set_key_pair")?;
-    let outcome = aws.ensure_key_pair(line.trim()).map_err(failed("cannot import the key pair into EC2"));
+    let outcome =
+        aws.ensure_key_pair(line.trim()).map_err(failed("cannot import the key pair into EC2"));
     let name = project.end("set_key_pair", outcome, String::clone)?;
     AwsRecord::change(&project.context, |notes| {
         notes.key = Some(key);
@@ -319,8 +398,8 @@ async fn set_key_pair(project: &mut Project, private: &str, public: &str) -> Res
     Ok(())
 }
 
-/// `cluster.start_instance({ … })`: creates the security group, the role and the first machine, and waits until
-/// the machine has an address.
+/// `cluster.start_instance({ … })`: creates the security group, the role and the first machine, and
+/// waits until the machine has an address.
 async fn start_instance(project: &mut Project, args: &Value) -> Result<Value, Failure> {
     project.begin("start_instance")?;
     let outcome = start_first(project, args).await;
@@ -328,18 +407,22 @@ async fn start_instance(project: &mut Project, args: &Value) -> Result<Value, Fa
     let public = host(&seen.public_address);
     let private = host(&seen.address);
     let address = if public.is_empty() { private } else { public };
-    Ok(json!({ "id": seen.id, "address": address, "private_address": private, "state": seen.state.as_str() }))
+    Ok(
+        json!({ "id": seen.id, "address": address, "private_address": private, "state": seen.state.as_str() }),
+    )
 }
 
 async fn start_first(project: &mut Project, args: &Value) -> Result<InstanceObservation, Failure> {
-    let time_limits = TimeLimits { answered: Duration::from_secs(3), unreached: Duration::from_secs(1) };
+    let time_limits =
+        TimeLimits { answered: Duration::from_secs(3), unreached: Duration::from_secs(1) };
     if project.status(time_limits).await?.is_some() {
         return project.first_instance();
     }
     let aws = provider(project)?;
     if project.client()?.is_some() {
-        // The cluster exists but does not answer. Launching another first machine would not help. This machine's address may have changed,
-        // so allow its current address to reach the nodes' port.
+        // The cluster exists but does not answer. Launching another first machine would not help.
+        // This machine's address may have changed, so allow its current address to reach the nodes'
+        // port.
         let first = first_left(project)?;
         let_us_in(project)?;
         return Ok(first);
@@ -355,16 +438,19 @@ async fn start_first(project: &mut Project, args: &Value) -> Result<InstanceObse
     until_running(project, &aws, &launched.id).await
 }
 
-const DESTROY_FIRST: &str = "run `disco destroy` to delete the cluster's other resources; then `disco bootstrap` creates a new cluster";
+const DESTROY_FIRST: &str = "run `disco destroy` to delete the cluster's other resources; then \
+                             `disco bootstrap` creates a new cluster";
 
-/// Returns the existing instance with the lowest sequence number. Use this only if the cluster has launched instances before.
+/// Returns the existing instance with the lowest sequence number. Use this only if the cluster has
+/// launched instances before.
 fn first_left(project: &mut Project) -> Result<InstanceObservation, Failure> {
-    let none_left = || Failure::negative("all instances of this cluster are gone").hint(DESTROY_FIRST);
+    let none_left =
+        || Failure::negative("all instances of this cluster are gone").hint(DESTROY_FIRST);
     project.seen()?.into_iter().next().ok_or_else(none_left)
 }
 
-/// Allows the machine that runs `disco` to connect to the nodes' port. That machine's address may have changed since the cluster was
-/// created.
+/// Allows the machine that runs `disco` to connect to the nodes' port. That machine's address may
+/// have changed since the cluster was created.
 fn let_us_in(project: &mut Project) -> Result<(), Failure> {
     let aws = provider(project)?;
     let notes = AwsRecord::read(&project.context)?;
@@ -378,20 +464,27 @@ fn let_us_in(project: &mut Project) -> Result<(), Failure> {
 /// An instance does not run within five minutes, or AWS refuses.
 async fn start(project: &mut Project, instances: &[InstanceObservation]) -> Result<(), Failure> {
     let aws = provider(project)?;
-    // Start all instances before waiting for any of them. An instance that is still stopping cannot be started yet: `until_running` starts
-    // it later.
-    for InstanceObservation { id, .. } in instances.iter().filter(|seen| seen.state == InstanceState::Stopped) {
+    // Start all instances before waiting for any of them. An instance that is still stopping cannot
+    // be started yet: `until_running` starts it later.
+    for InstanceObservation { id, .. } in
+        instances.iter().filter(|seen| seen.state == InstanceState::Stopped)
+    {
         try_start(&aws, id)?;
     }
     for instance in instances {
         let seen = until_running(project, &aws, &instance.id).await?;
-        project.progress.line(format!("instance {} runs again ({})", seen.id, host(&seen.public_address)));
+        project.progress.line(format!(
+            "instance {} runs again ({})",
+            seen.id,
+            host(&seen.public_address)
+        ));
     }
     project.forget_client();
     Ok(())
 }
 
-/// EC2 may list a new instance and yet not know it in this call. That is no error, because `until_running` tries again.
+/// EC2 may list a new instance and yet not know it in this call. That is no error, because
+/// `until_running` tries again.
 fn try_start(aws: &AwsProvider, id: &str) -> Result<(), Failure> {
     match aws.start(id) {
         Err(ProviderError::Unknown { .. }) => Ok(()),
@@ -400,21 +493,38 @@ fn try_start(aws: &AwsProvider, id: &str) -> Result<(), Failure> {
     }
 }
 
-/// Waits until an instance runs and has an address. Starts it if it is stopped, and fails if it has ended.
-async fn until_running(project: &mut Project, aws: &AwsProvider, id: &str) -> Result<InstanceObservation, Failure> {
+/// Waits until an instance runs and has an address. Starts it if it is stopped, and fails if it has
+/// ended.
+async fn until_running(
+    project: &mut Project,
+    aws: &AwsProvider,
+    id: &str,
+) -> Result<InstanceObservation, Failure> {
     let started = Instant::now();
     loop {
         let seen = project.seen()?.into_iter().find(|seen| seen.id == id);
         match seen {
-            Some(seen) if seen.state == InstanceState::Running && !seen.address.is_empty() => return Ok(seen),
+            Some(seen) if seen.state == InstanceState::Running && !seen.address.is_empty() => {
+                return Ok(seen);
+            }
             Some(seen) if seen.state == InstanceState::Stopped => try_start(aws, id)?,
             Some(_) => {}
             None => {
-                if let Some(why) = aws.why_ended(id).map_err(failed(format!("cannot read the state of instance {id}")))? {
+                if let Some(why) = aws
+                    .why_ended(id)
+                    .map_err(failed(format!("cannot read the state of instance {id}")))?
+                {
                     let others_go_on = project.client()?.is_some();
-                    let hint =
-                        if others_go_on { "run `disco bootstrap` again: the other nodes continue without it" } else { DESTROY_FIRST };
-                    return Err(Failure::negative(format!("instance {id} has terminated unexpectedly")).because(why).hint(hint));
+                    let hint = if others_go_on {
+                        "run `disco bootstrap` again: the other nodes continue without it"
+                    } else {
+                        DESTROY_FIRST
+                    };
+                    return Err(Failure::negative(format!(
+                        "instance {id} has terminated unexpectedly"
+                    ))
+                    .because(why)
+                    .hint(hint));
                 }
             }
         }
@@ -427,8 +537,8 @@ async fn until_running(project: &mut Project, aws: &AwsProvider, id: &str) -> Re
     }
 }
 
-/// Creates the security group, the role and the first machine's host key, and chooses the parameters for all launches. Stores these values,
-/// so that a repeated bootstrap reuses them.
+/// Creates the security group, the role and the first machine's host key, and chooses the
+/// parameters for all launches. Stores these values, so that a repeated bootstrap reuses them.
 fn settle(project: &mut Project, aws: &AwsProvider, args: &Value) -> Result<AwsRecord, Failure> {
     let context = project.context.clone();
     let mut notes = AwsRecord::read(&context)?;
@@ -440,9 +550,12 @@ fn settle(project: &mut Project, aws: &AwsProvider, args: &Value) -> Result<AwsR
         }
     } else {
         preconditions::has_key_pair(&wish, notes.key.is_some())?;
-        notes.parameters.extend(aws.resolve(&wish).map_err(failed("cannot choose an instance type and image"))?);
+        notes.parameters.extend(
+            aws.resolve(&wish).map_err(failed("cannot choose an instance type and image"))?,
+        );
         // Check before the choice is stored, so that the user can still choose another type.
-        preconditions::has_program(&context, &notes.parameters).map_err(|failure| preconditions::or_another_type(&context, failure))?;
+        preconditions::has_program(&context, &notes.parameters)
+            .map_err(|failure| preconditions::or_another_type(&context, failure))?;
         check_account(project, aws, &notes)?;
         let zones = zones(project, aws, &notes.parameters);
         notes.parameters.extend(zones.map(|zones| (shared::ZONES.to_owned(), zones)));
@@ -455,7 +568,9 @@ fn settle(project: &mut Project, aws: &AwsProvider, args: &Value) -> Result<AwsR
             value_of(parameter::IMAGE)
         ));
     }
-    let group = aws.ensure_group(notes.vpc.as_deref()).map_err(failed("cannot create the security group"))?;
+    let group = aws
+        .ensure_group(notes.vpc.as_deref())
+        .map_err(failed("cannot create the security group"))?;
     let profile = match &notes.role {
         Some(role) => role.clone(),
         None => {
@@ -485,15 +600,28 @@ fn check_account(project: &Project, aws: &AwsProvider, notes: &AwsRecord) -> Res
     project.progress.line(format!("the cluster goes to account {name}, region {}", notes.region));
     let mut findings = account::may_buy(aws, notes, &project.intent);
     let stop = findings.iter().position(|finding| finding.stops).map(|at| findings.remove(at));
-    findings.iter().for_each(|finding| project.progress.line(format!("warning: {}", finding.line())));
+    findings
+        .iter()
+        .for_each(|finding| project.progress.line(format!("warning: {}", finding.line())));
     stop.map_or(Ok(()), |finding| Err(finding.failure))
 }
 
-/// The zones over which the leader spreads the machines. `None`: there is no choice. A subnet lies in one zone.
-fn zones(project: &Project, aws: &AwsProvider, launch: &BTreeMap<String, String>) -> Option<String> {
-    let kind = launch.get(parameter::INSTANCE_TYPE).filter(|_| !launch.contains_key(parameter::SUBNET))?;
-    let warn = |failure: Failure| project.progress.line(format!("warning: {}", failure.in_one_line()));
-    let zones = aws.zones_for(kind).map_err(failed("EC2 will choose the machines' zones, perhaps the same for all")).map_err(warn).ok()?;
+/// The zones over which the leader spreads the machines. `None`: there is no choice. A subnet lies
+/// in one zone.
+fn zones(
+    project: &Project,
+    aws: &AwsProvider,
+    launch: &BTreeMap<String, String>,
+) -> Option<String> {
+    let kind =
+        launch.get(parameter::INSTANCE_TYPE).filter(|_| !launch.contains_key(parameter::SUBNET))?;
+    let warn =
+        |failure: Failure| project.progress.line(format!("warning: {}", failure.in_one_line()));
+    let zones = aws
+        .zones_for(kind)
+        .map_err(failed("EC2 will choose the machines' zones, perhaps the same for all"))
+        .map_err(warn)
+        .ok()?;
     (zones.len() > 1).then(|| zones.join(","))
 }
 
@@ -507,7 +635,8 @@ fn wish(args: &Value) -> MachineChoice {
     }
 }
 
-/// The addresses from which the nodes may be reached: those that client.js allows, or only this machine's.
+/// The addresses from which the nodes may be reached: those that client.js allows, or only this
+/// machine's.
 fn callers(aws: &AwsProvider, notes: &AwsRecord) -> Result<Vec<String>, Failure> {
     if !notes.allow.is_empty() {
         return Ok(notes.allow.clone());
@@ -520,18 +649,28 @@ fn callers(aws: &AwsProvider, notes: &AwsRecord) -> Result<Vec<String>, Failure>
     Ok(vec![own])
 }
 
-async fn launch(project: &mut Project, aws: &AwsProvider, mut notes: AwsRecord) -> Result<LaunchedInstance, Failure> {
+async fn launch(
+    project: &mut Project,
+    aws: &AwsProvider,
+    mut notes: AwsRecord,
+) -> Result<LaunchedInstance, Failure> {
     let started = Instant::now();
     loop {
-        // `host_key` is `None` after the first login. By then the machine already exists, so this launch request just returns it.
+        // `host_key` is `None` after the first login. By then the machine already exists, so this
+        // launch request just returns it.
         let user_data = notes.host_key.as_ref().map(|key| {
-            let key = crate::install::host_key::HostKey { private: key.private.clone(), public: key.public.clone() };
+            let key = crate::install::host_key::HostKey {
+                private: key.private.clone(),
+                public: key.public.clone(),
+            };
             key.user_data()
         });
-        let first = FirstLaunch { parameters: notes.of_first(), user_data: user_data.unwrap_or_default() };
+        let first =
+            FirstLaunch { parameters: notes.of_first(), user_data: user_data.unwrap_or_default() };
         let error = match aws.launch_first(&first) {
             Ok(launched) => return Ok(launched),
-            // The first instance has since been terminated, and the cluster runs on the other instances.
+            // The first instance has since been terminated, and the cluster runs on the other
+            // instances.
             Err(ProviderError::Terminated { .. }) => {
                 let seen = first_left(project)?;
                 return Ok(LaunchedInstance {
@@ -543,9 +682,15 @@ async fn launch(project: &mut Project, aws: &AwsProvider, mut notes: AwsRecord) 
             Err(error) => error,
         };
         let spot = first.parameters.get(shared::SPOT).is_some_and(|spot| spot == "true");
-        let refusal = if let ProviderError::Cloud { source, .. } = &error { source.code().map(|code| (source, code)) } else { None };
+        let refusal = if let ProviderError::Cloud { source, .. } = &error {
+            source.code().map(|code| (source, code))
+        } else {
+            None
+        };
         let no_spot = match refusal.filter(|_| spot) {
-            Some((source, ErrorCode::SpotRoleMissing)) => remedy(source).map(|why| format!("{why};")),
+            Some((source, ErrorCode::SpotRoleMissing)) => {
+                remedy(source).map(|why| format!("{why};"))
+            }
             Some((_, code)) if code.is_capacity() => Some(format!("no spot capacity ({code}):")),
             _ => None,
         };
@@ -561,15 +706,25 @@ async fn launch(project: &mut Project, aws: &AwsProvider, mut notes: AwsRecord) 
     }
 }
 
-/// Gives the cluster the launch parameters and the number of nodes, and waits until that many nodes are ready.
-async fn scale(project: &mut Project, options: Option<&Options>, nodes: u32) -> Result<v1::WriteReply, Failure> {
+/// Gives the cluster the launch parameters and the number of nodes, and waits until that many nodes
+/// are ready.
+async fn scale(
+    project: &mut Project,
+    options: Option<&Options>,
+    nodes: u32,
+) -> Result<v1::WriteReply, Failure> {
     let launch = setup::added_to(&project.context, AwsRecord::read(&project.context)?.parameters)?;
     let progress = project.progress;
-    let configure = proto::v1::ConfigureRequest { launch, ..options.map(Options::configure).unwrap_or_default() };
+    let configure = proto::v1::ConfigureRequest {
+        launch,
+        ..options.map(Options::configure).unwrap_or_default()
+    };
     let client = project.cluster_client()?;
     let configured = client.write(write_request::Op::Configure(configure)).await;
     configured.map_err(|e| e.failure("the cluster does not accept its options"))?;
-    let reply = node_count::set(client, nodes).await.map_err(|e| e.failure(format!("cannot scale to {nodes}")))?;
+    let reply = node_count::set(client, nodes)
+        .await
+        .map_err(|e| e.failure(format!("cannot scale to {nodes}")))?;
     let reached = node_count::until_ready(client, nodes, |words| progress.line(words)).await;
     project.remember(&reached.map_err(|e| e.failure(nodes))?)?;
     Ok(reply)

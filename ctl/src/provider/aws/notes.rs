@@ -1,5 +1,6 @@
-//! `.disco/aws.json`: the parameters with which a cluster on AWS was created. Each parameter is stored before the step that needs it runs,
-//! so that a repeated step asks AWS for the same resources.
+//! `.disco/aws.json`: the parameters with which a cluster on AWS was created. Each parameter is
+//! stored before the step that needs it runs, so that a repeated step asks AWS for the same
+//! resources.
 
 use crate::{folder::context::Context, terminal::message::Failure};
 use disco_model::machines::instance::parameter as shared;
@@ -8,10 +9,12 @@ use serde::{Deserialize, Serialize};
 use sigv4_ec2::{Chain, Environment, SystemClock};
 use std::{collections::BTreeMap, path::PathBuf, sync::Arc};
 
-/// This file tells `disco` how to find the cluster's resources on AWS. Without it, `disco` finds none of them.
+/// This file tells `disco` how to find the cluster's resources on AWS. Without it, `disco` finds
+/// none of them.
 pub const FILE: &str = "aws.json";
-/// If EC2 has no spot capacity for the first machine, a second launch requests an on-demand instance. The second launch has this value in
-/// its parameters, so that it is not mistaken for a repetition of the first launch.
+/// If EC2 has no spot capacity for the first machine, a second launch requests an on-demand
+/// instance. The second launch has this value in its parameters, so that it is not mistaken for a
+/// repetition of the first launch.
 const ON_DEMAND: &str = "on-demand";
 
 /// The region if nothing names one.
@@ -34,18 +37,27 @@ pub struct AwsOptions {
 }
 
 impl AwsOptions {
-    /// Chooses the region if client.js names none. A folder keeps the region that it `knows`. A new one takes that of the `aws` command.
+    /// Chooses the region if client.js names none. A folder keeps the region that it `knows`. A new
+    /// one takes that of the `aws` command.
     ///
     /// # Errors
     /// The profile does not exist, or cannot be read.
-    pub fn with_region(mut self, known: &AwsRecord, environment: Environment) -> Result<AwsOptions, Failure> {
+    pub fn with_region(
+        mut self,
+        known: &AwsRecord,
+        environment: Environment,
+    ) -> Result<AwsOptions, Failure> {
         if self.region.is_empty() {
             self.region.clone_from(&known.region);
         }
         if self.region.is_empty() {
-            let found = Chain::new(environment, self.profile.clone(), Arc::new(SystemClock::new())).region().map_err(|error| {
-                Failure::error("cannot find out the region").caused_by(&error).hint("correct the profile, or set `region` in client.js")
-            })?;
+            let found = Chain::new(environment, self.profile.clone(), Arc::new(SystemClock::new()))
+                .region()
+                .map_err(|error| {
+                    Failure::error("cannot find out the region")
+                        .caused_by(&error)
+                        .hint("correct the profile, or set `region` in client.js")
+                })?;
             self.region = found.unwrap_or_else(|| REGION.into());
         }
         Ok(self)
@@ -63,18 +75,20 @@ pub struct AwsRecord {
     /// The instance profile that client.js names; `None`: `disco` creates one.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub role: Option<String>,
-    /// The network of the cluster; `None`: the account's default one. The subnet is in `parameters`.
+    /// The network of the cluster; `None`: the account's default one. The subnet is in
+    /// `parameters`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub vpc: Option<String>,
-    /// The addresses from which the nodes may be reached, as `address/bits`; if the list is empty, only the address of the machine that
-    /// runs `disco` is allowed.
+    /// The addresses from which the nodes may be reached, as `address/bits`; if the list is empty,
+    /// only the address of the machine that runs `disco` is allowed.
     pub allow: Vec<String>,
     /// The absolute path of the private key that client.js gave to `set_key_pair`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub key: Option<PathBuf>,
     /// The parameters of all launches.
     pub parameters: BTreeMap<String, String>,
-    /// The host key that the first machine receives in its user-data; `None` once that key has been replaced.
+    /// The host key that the first machine receives in its user-data; `None` once that key has been
+    /// replaced.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub host_key: Option<KeyPair>,
     /// The host keys that `disco` accepts from the first machine.
@@ -82,26 +96,30 @@ pub struct AwsRecord {
     /// The id of the first instance.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub first: Option<String>,
-    /// EC2 had no spot capacity for the first machine, so it was launched on demand. Later machines ask for spot capacity again.
+    /// EC2 had no spot capacity for the first machine, so it was launched on demand. Later machines
+    /// ask for spot capacity again.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub first_on_demand: bool,
     /// This folder has begun to take over a cluster, and does not know its launch parameters yet.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub taking_over: bool,
-    /// The parameters have come from the cluster, not from client.js. This happens after a takeover. `disco` must not derive the
-    /// permissions of the nodes' role from such parameters.
+    /// The parameters have come from the cluster, not from client.js. This happens after a
+    /// takeover. `disco` must not derive the permissions of the nodes' role from such parameters.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub keeps_role: bool,
     /// The nodes' role may pull images from ECR. The release f15b0fb3 did not allow that.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub pulls_images: bool,
-    /// The nodes' role was allowed to create disks at some time. `disco destroy` must then be able to list them.
+    /// The nodes' role was allowed to create disks at some time. `disco destroy` must then be able
+    /// to list them.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub had_disks: bool,
-    /// The buckets that the cluster has used with its role. `true`: this folder has begun to make it, so it may change its settings.
+    /// The buckets that the cluster has used with its role. `true`: this folder has begun to make
+    /// it, so it may change its settings.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub buckets: BTreeMap<String, bool>,
-    /// `disco destroy` has ended every machine and released every address. Any remaining resources are free of charge.
+    /// `disco destroy` has ended every machine and released every address. Any remaining resources
+    /// are free of charge.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub ended: bool,
 }
@@ -124,7 +142,10 @@ impl AwsRecord {
     }
 
     /// Changes the stored notes. Returns the new ones.
-    pub fn change(context: &Context, change: impl FnOnce(&mut AwsRecord)) -> Result<AwsRecord, Failure> {
+    pub fn change(
+        context: &Context,
+        change: impl FnOnce(&mut AwsRecord),
+    ) -> Result<AwsRecord, Failure> {
         let before = AwsRecord::read(context)?;
         let mut notes = before.clone();
         change(&mut notes);
@@ -159,24 +180,37 @@ impl AwsRecord {
     /// Stores the provider's options from client.js.
     ///
     /// # Errors
-    /// The region or network in client.js has changed (a cluster cannot move), or a file cannot be written.
+    /// The region or network in client.js has changed (a cluster cannot move), or a file cannot be
+    /// written.
     pub fn take(context: &Context, options: AwsOptions) -> Result<(), Failure> {
         let known = AwsRecord::read(context)?;
         let options = options.with_region(&known, Environment::of_process())?;
         if !known.region.is_empty() && known.region != options.region {
-            return Err(Failure::error(format!("this folder's cluster is in {}, but client.js says {}", known.region, options.region))
-                .hint("a cluster cannot change its provider, region or account; end it first with `disco destroy`"));
+            return Err(Failure::error(format!(
+                "this folder's cluster is in {}, but client.js says {}",
+                known.region, options.region
+            ))
+            .hint(
+                "a cluster cannot change its provider, region or account; end it first with \
+                 `disco destroy`",
+            ));
         }
         let known_subnet = known.parameters.get(parameter::SUBNET);
-        if known.parameters.contains_key(parameter::GROUP) && (&known.vpc, known_subnet) != (&options.vpc, options.subnet.as_ref()) {
+        if known.parameters.contains_key(parameter::GROUP)
+            && (&known.vpc, known_subnet) != (&options.vpc, options.subnet.as_ref())
+        {
             let shown = |vpc: &Option<String>, subnet: Option<&String>| match (vpc, subnet) {
                 (Some(vpc), Some(subnet)) => format!("{subnet} of {vpc}"),
                 _ => "the default network".to_owned(),
             };
             let was = shown(&known.vpc, known_subnet);
             let is = shown(&options.vpc, options.subnet.as_ref());
-            return Err(Failure::error(format!("this folder's cluster is in {was}, but client.js says {is}")).hint(
-                "a cluster cannot change its network; write its `vpc` and `subnet` in client.js, or neither for the default network",
+            return Err(Failure::error(format!(
+                "this folder's cluster is in {was}, but client.js says {is}"
+            ))
+            .hint(
+                "a cluster cannot change its network; write its `vpc` and `subnet` in client.js, \
+                 or neither for the default network",
             ));
         }
         AwsRecord::change(context, |notes| notes.set(options)).map(drop)
@@ -184,7 +218,8 @@ impl AwsRecord {
 
     pub fn set(&mut self, options: AwsOptions) {
         let AwsOptions { region, endpoint, profile, role, vpc, subnet, allow } = options;
-        (self.region, self.endpoint, self.profile, self.role, self.allow) = (region, endpoint, profile, role, allow);
+        (self.region, self.endpoint, self.profile, self.role, self.allow) =
+            (region, endpoint, profile, role, allow);
         self.vpc = vpc;
         match subnet {
             Some(subnet) => drop(self.parameters.insert(parameter::SUBNET.into(), subnet)),
@@ -193,7 +228,11 @@ impl AwsRecord {
     }
 
     pub fn config(&self) -> AwsConfig {
-        AwsConfig { region: self.region.clone(), endpoint: self.endpoint.clone(), credentials_profile: self.profile.clone() }
+        AwsConfig {
+            region: self.region.clone(),
+            endpoint: self.endpoint.clone(),
+            credentials_profile: self.profile.clone(),
+        }
     }
 }
 
@@ -216,19 +255,30 @@ mod tests {
         ] {
             let given: AwsOptions = serde_json::from_str(options).expect("the options are valid");
             let environment = [file, ("AWS_DEFAULT_REGION", variable)].into_iter().collect();
-            let chosen = given.with_region(&AwsRecord { region: known.into(), ..AwsRecord::default() }, environment);
-            assert_eq!(chosen.ok().map(|options| options.region).as_deref(), expected, "{options} {known} {variable}");
+            let chosen = given.with_region(
+                &AwsRecord { region: known.into(), ..AwsRecord::default() },
+                environment,
+            );
+            assert_eq!(
+                chosen.ok().map(|options| options.region).as_deref(),
+                expected,
+                "{options} {known} {variable}"
+            );
         }
     }
 
     #[test]
     fn the_first_machine_alone_is_on_demand_when_there_was_no_spot_capacity_for_it() {
         let old = r#"{ "region": "eu-central-1", "allow": [], "parameters": { "spot": "true" }, "pinned": [] }"#;
-        let mut notes: AwsRecord = serde_json::from_str(old).expect("notes of an older disco are read");
+        let mut notes: AwsRecord =
+            serde_json::from_str(old).expect("notes of an older disco are read");
         assert_eq!((notes.of_first(), notes.made().len()), (notes.parameters.clone(), 0));
         notes.first_on_demand = true;
         let first = notes.of_first();
-        assert_eq!((first[shared::SPOT].as_str(), first[parameter::LAUNCH_ATTEMPT].as_str()), ("false", ON_DEMAND));
+        assert_eq!(
+            (first[shared::SPOT].as_str(), first[parameter::LAUNCH_ATTEMPT].as_str()),
+            ("false", ON_DEMAND)
+        );
         assert_eq!((notes.parameters[shared::SPOT].as_str(), notes.parameters.len()), ("true", 1));
     }
 }

@@ -1,6 +1,9 @@
 //! Changes the type, the image or the disk of a running cluster's new machines.
 
-use super::{changes::sets_role, failed, first_machine::ARCHITECTURES, notes::AwsRecord, provider, wish, zones};
+use super::{
+    changes::sets_role, failed, first_machine::ARCHITECTURES, notes::AwsRecord, provider, wish,
+    zones,
+};
 use crate::{folder::setup, project::Project, terminal::message::Failure};
 use disco_model::machines::instance::parameter::{SPOT, ZONES};
 use disco_provider::aws::{parameter, site::MachineChoice};
@@ -18,7 +21,9 @@ pub(super) fn differs(launch: &BTreeMap<String, String>, args: &Value) -> bool {
         (parameter::DISK, disk_gib.map(|gib| gib.to_string())),
         (SPOT, spot),
     ];
-    given.into_iter().any(|(name, value)| value.zip(launch.get(name)).is_some_and(|(value, now)| value != *now))
+    given
+        .into_iter()
+        .any(|(name, value)| value.zip(launch.get(name)).is_some_and(|(value, now)| value != *now))
 }
 
 pub(super) async fn choose(project: &mut Project, args: &Value) -> Result<(), Failure> {
@@ -36,24 +41,45 @@ pub(super) async fn choose(project: &mut Project, args: &Value) -> Result<(), Fa
         image: given.image,
     };
     // The present image stays if the new type can run it.
-    let kept = aws.resolve(&MachineChoice { image: choice.image.clone().or(now(parameter::IMAGE)), ..choice.clone() });
-    let chosen = kept.or_else(|_| aws.resolve(&choice)).map_err(failed("cannot choose an instance type and image"))?;
+    let kept = aws.resolve(&MachineChoice {
+        image: choice.image.clone().or(now(parameter::IMAGE)),
+        ..choice.clone()
+    });
+    let chosen = kept
+        .or_else(|_| aws.resolve(&choice))
+        .map_err(failed("cannot choose an instance type and image"))?;
     let is_arm = chosen[parameter::ARCHITECTURE] != "x86_64";
     let (arch, program) = ARCHITECTURES[usize::from(!is_arm)];
     if !notes.parameters.contains_key(program) {
         let failure = Failure::negative(format!("the cluster cannot launch machines for {arch}"));
-        return Err(failure.because("it was made without the discod for them").hint("choose a type with the present processor"));
+        return Err(failure
+            .because("it was made without the discod for them")
+            .hint("choose a type with the present processor"));
     }
     notes.parameters.extend(chosen);
     notes.parameters.remove(ZONES);
-    notes.parameters.extend(zones(project, &aws, &notes.parameters).map(|zones| (ZONES.to_owned(), zones)));
+    notes
+        .parameters
+        .extend(zones(project, &aws, &notes.parameters).map(|zones| (ZONES.to_owned(), zones)));
     if sets_role(&notes) {
-        aws.limit_role(&notes.parameters).map_err(failed("cannot let the nodes' role launch such machines"))?;
+        aws.limit_role(&notes.parameters)
+            .map_err(failed("cannot let the nodes' role launch such machines"))?;
     }
-    let configure = ConfigureRequest { launch: setup::added_to(&project.context, notes.parameters.clone())?, ..Default::default() };
-    project.cluster_client()?.write(Op::Configure(configure)).await.map_err(|e| e.failure("the cluster does not accept its options"))?;
+    let configure = ConfigureRequest {
+        launch: setup::added_to(&project.context, notes.parameters.clone())?,
+        ..Default::default()
+    };
+    project
+        .cluster_client()?
+        .write(Op::Configure(configure))
+        .await
+        .map_err(|e| e.failure("the cluster does not accept its options"))?;
     notes.write(&project.context)?;
-    let [kind, image, disk] = [parameter::INSTANCE_TYPE, parameter::IMAGE, parameter::DISK].map(|name| &notes.parameters[name]);
-    project.progress.line(format!("new machines are of type {kind}, with image {image} and {disk} GiB; {}", crate::provider::REPLACE));
+    let [kind, image, disk] = [parameter::INSTANCE_TYPE, parameter::IMAGE, parameter::DISK]
+        .map(|name| &notes.parameters[name]);
+    project.progress.line(format!(
+        "new machines are of type {kind}, with image {image} and {disk} GiB; {}",
+        crate::provider::REPLACE
+    ));
     Ok(())
 }

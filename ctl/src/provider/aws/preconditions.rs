@@ -1,7 +1,8 @@
-//! Checks what the installation of the first node needs from this machine: a `discod` for the instance type, and a key to log in with.
+//! Checks what the installation of the first node needs from this machine: a `discod` for the
+//! instance type, and a key to log in with.
 //!
-//! The installation is the last step, and by then a machine and an address cost money. So the earlier steps make these checks, and
-//! `disco plan` warns of what they would find.
+//! The installation is the last step, and by then a machine and an address cost money. So the
+//! earlier steps make these checks, and `disco plan` warns of what they would find.
 
 use crate::{
     folder::context::{Context, read_small},
@@ -30,26 +31,45 @@ pub fn type_with_program(context: &Context) -> Option<&'static str> {
 }
 
 /// The path of the private key and the text of the public key that `cluster.set_key_pair` names.
-pub fn key_pair(context: &Context, private: &str, public: &str) -> Result<(PathBuf, String), Failure> {
+pub fn key_pair(
+    context: &Context,
+    private: &str,
+    public: &str,
+) -> Result<(PathBuf, String), Failure> {
     let key = context.private_key(private)?;
     if public.starts_with("ssh-") {
         return Ok((key, public.to_owned()));
     }
     let path = context.place(public);
     let hint = format!("`ssh-keygen -y -f {}` prints the public key", key.display());
-    Ok((key, read_small(&path)?.ok_or_else(|| Failure::error(format!("cannot find the public key {}", path.display())).hint(hint))?))
+    Ok((
+        key,
+        read_small(&path)?.ok_or_else(|| {
+            Failure::error(format!("cannot find the public key {}", path.display())).hint(hint)
+        })?,
+    ))
 }
 
 /// Checks that `disco` can log in with this private key to a machine that accepts this public key.
 pub async fn can_log_in(private: &Path, public: &str) -> Result<(), Failure> {
-    let failure = Failure::error(format!("cannot log in to new machines with the key {}", private.display()));
-    login::check_pair(private, public, Keys::agent_of_environment()).await.map_err(|unusable| match unusable {
-        UnusableKey::CannotSign(why) => failure
-            .because(format!("your SSH agent does not have it, and disco cannot use the file ({why})"))
-            .hint(format!("run `ssh-add {}`, or name another key in client.js", private.display())),
-        UnusableKey::OtherPublicKey => failure
-            .because("the public key in client.js belongs to another private key")
-            .hint(format!("`ssh-keygen -y -f {}` prints the right public key", private.display())),
+    let failure =
+        Failure::error(format!("cannot log in to new machines with the key {}", private.display()));
+    login::check_pair(private, public, Keys::agent_of_environment()).await.map_err(|unusable| {
+        match unusable {
+            UnusableKey::CannotSign(why) => failure
+                .because(format!(
+                    "your SSH agent does not have it, and disco cannot use the file ({why})"
+                ))
+                .hint(format!(
+                    "run `ssh-add {}`, or name another key in client.js",
+                    private.display()
+                )),
+            UnusableKey::OtherPublicKey => {
+                failure.because("the public key in client.js belongs to another private key").hint(
+                    format!("`ssh-keygen -y -f {}` prints the right public key", private.display()),
+                )
+            }
+        }
     })
 }
 
@@ -59,12 +79,16 @@ pub(super) fn has_key_pair(wish: &MachineChoice, is_set: bool) -> Result<(), Fai
         return Ok(());
     }
     Err(Failure::error("the first machine would accept no SSH key").hint(
-        "call `await cluster.set_key_pair({ private: \"~/.ssh/id_ed25519\", public: \"~/.ssh/id_ed25519.pub\" })` before `start_instance()`",
+        "call `await cluster.set_key_pair({ private: \"~/.ssh/id_ed25519\", public: \
+         \"~/.ssh/id_ed25519.pub\" })` before `start_instance()`",
     ))
 }
 
 /// Checks that there is a `discod` for machines with these launch parameters.
-pub(super) fn has_program(context: &Context, launch: &BTreeMap<String, String>) -> Result<(), Failure> {
+pub(super) fn has_program(
+    context: &Context,
+    launch: &BTreeMap<String, String>,
+) -> Result<(), Failure> {
     match (launch.get(parameter::INSTANCE_TYPE), launch.get(parameter::ARCHITECTURE)) {
         (Some(kind), Some(arch)) => has_program_for(context, kind, arch),
         _ => Ok(()),
@@ -72,34 +96,51 @@ pub(super) fn has_program(context: &Context, launch: &BTreeMap<String, String>) 
 }
 
 fn has_program_for(context: &Context, kind: &str, arch: &str) -> Result<(), Failure> {
-    context.places().locate(arch).map(drop).map_err(|failure| failure.inside(format!("cannot install a node on a {}", plain(kind))))
+    context
+        .places()
+        .locate(arch)
+        .map(drop)
+        .map_err(|failure| failure.inside(format!("cannot install a node on a {}", plain(kind))))
 }
 
 /// Adds the second way out to the error about a missing program.
 pub(super) fn or_another_type(context: &Context, failure: Failure) -> Failure {
     match type_with_program(context) {
         Some(kind) => failure.hint(format!(
-            "set `instance_type: \"{kind}\"` in client.js, or put the discod for the other architecture beside disco (docs/installing.md)"
+            "set `instance_type: \"{kind}\"` in client.js, or put the discod for the other \
+             architecture beside disco (docs/installing.md)"
         )),
         None => failure,
     }
 }
 
-/// What the checks would find, without a request to AWS. `pair`: the arguments of `cluster.set_key_pair`.
-pub(super) async fn foreseen(context: &Context, wish: &MachineChoice, pair: Option<&(String, String)>) -> Vec<Finding> {
+/// What the checks would find, without a request to AWS. `pair`: the arguments of
+/// `cluster.set_key_pair`.
+pub(super) async fn foreseen(
+    context: &Context,
+    wish: &MachineChoice,
+    pair: Option<&(String, String)>,
+) -> Vec<Finding> {
     let key = match pair.map(|(private, public)| key_pair(context, private, public)) {
         Some(Ok((private, public))) => can_log_in(&private, &public).await,
         Some(Err(failure)) => Err(failure),
         None => has_key_pair(wish, false),
     };
     let kind = wish.instance_type.as_deref().unwrap_or(INSTANCE_TYPE);
-    let program = has_program_for(context, kind, architecture_by_name(kind)).map_err(|failure| or_another_type(context, failure));
-    [("ssh_key", key), ("program", program)].into_iter().filter_map(|(code, checked)| Some(Finding::stop(code, checked.err()?))).collect()
+    let program = has_program_for(context, kind, architecture_by_name(kind))
+        .map_err(|failure| or_another_type(context, failure));
+    [("ssh_key", key), ("program", program)]
+        .into_iter()
+        .filter_map(|(code, checked)| Some(Finding::stop(code, checked.err()?)))
+        .collect()
 }
 
-/// In the name of an instance type, a `g` after the generation means Graviton. Only `a1` is older than this rule.
+/// In the name of an instance type, a `g` after the generation means Graviton. Only `a1` is older
+/// than this rule.
 fn architecture_by_name(kind: &str) -> &'static str {
-    let options = kind.trim_start_matches(|c: char| c.is_ascii_lowercase()).trim_start_matches(|c: char| c.is_ascii_digit());
+    let options = kind
+        .trim_start_matches(|c: char| c.is_ascii_lowercase())
+        .trim_start_matches(|c: char| c.is_ascii_digit());
     if options.starts_with('g') || kind.starts_with("a1.") { "aarch64" } else { "x86_64" }
 }
 

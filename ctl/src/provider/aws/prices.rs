@@ -1,7 +1,9 @@
-//! Approximate prices, so that `disco plan` can tell the user what a cluster will cost. Amazon's bill may differ.
+//! Approximate prices, so that `disco plan` can tell the user what a cluster will cost. Amazon's
+//! bill may differ.
 //!
-//! The prices are in US dollars, for on-demand Linux instances in us-east-1, as published in June 2025 (aws.amazon.com/ec2/pricing,
-//! "On-Demand", and aws.amazon.com/ebs/pricing, aws.amazon.com/vpc/pricing). Most other regions cost more.
+//! The prices are in US dollars, for on-demand Linux instances in us-east-1, as published in June
+//! 2025 (aws.amazon.com/ec2/pricing, "On-Demand", and aws.amazon.com/ebs/pricing,
+//! aws.amazon.com/vpc/pricing). Most other regions cost more.
 
 use disco_provider::aws::site::{DISK_GIB, INSTANCE_TYPE, MachineChoice};
 
@@ -64,10 +66,10 @@ pub fn bill(wish: &MachineChoice, nodes: u32) -> String {
     let shown = machines.map_or("price unknown".to_owned(), |price| format!("${price:.2} a month"));
     let sum = machines.map_or("more than ".to_owned(), |_| "about ".to_owned());
     format!(
-        "+ {nodes} x {kind}, {paid}: {shown}\n+ {nodes} x disk of {gib} GiB, encrypted: ${disks:.2} a month\n\
-         + {nodes} x public IPv4 address, one of which is the cluster's own: ${addresses:.2} a month\n\
-         + key pair, security group, role: free\n= {sum}${:.2} a month\n\
-         \x20 prices of {AS_OF}, on demand, without traffic; Amazon's bill may differ\n",
+        "+ {nodes} x {kind}, {paid}: {shown}\n+ {nodes} x disk of {gib} GiB, encrypted: \
+         ${disks:.2} a month\n+ {nodes} x public IPv4 address, one of which is the cluster's own: \
+         ${addresses:.2} a month\n+ key pair, security group, role: free\n= {sum}${:.2} a \
+         month\n\x20 prices of {AS_OF}, on demand, without traffic; Amazon's bill may differ\n",
         machines.unwrap_or(0.0) + disks + addresses
     )
 }
@@ -81,8 +83,12 @@ mod tests {
         let text = bill(&MachineChoice::default(), 3);
         assert!(text.contains("+ 3 x t4g.micro, on demand: $18.40 a month"), "{text}");
         assert!(text.contains("= about $31.27 a month\n"), "{text}");
-        assert!(sum(INSTANCE_TYPE, DISK_GIB, 3).is_some_and(|sum| sum.starts_with("about $31.27 a month")));
-        let unknown = MachineChoice { instance_type: Some("u7i.12tb".into()), ..MachineChoice::default() };
+        assert!(
+            sum(INSTANCE_TYPE, DISK_GIB, 3)
+                .is_some_and(|sum| sum.starts_with("about $31.27 a month"))
+        );
+        let unknown =
+            MachineChoice { instance_type: Some("u7i.12tb".into()), ..MachineChoice::default() };
         let text = bill(&unknown, 1);
         assert!(text.contains("price unknown") && text.contains("= more than $"), "{text}");
     }

@@ -1,5 +1,6 @@
-//! Gives the runner of a machine a new program. Only root may do that, so `disco` logs in, with the rights of the AWS account. The cluster
-//! has no say in this: it names a machine, and that must be one of those that EC2 lists for the cluster.
+//! Gives the runner of a machine a new program. Only root may do that, so `disco` logs in, with the
+//! rights of the AWS account. The cluster has no say in this: it names a machine, and that must be
+//! one of those that EC2 lists for the cluster.
 
 use super::{AwsRecord, failed, first_machine, login, of_folder};
 use crate::{
@@ -11,10 +12,17 @@ use disco_os::digest::Digest;
 use disco_provider::{AwsProvider, Provider as _, aws::parameter};
 use proto::v1;
 
-/// Returns advice if `disco` cannot log in. That is no error: the nodes are upgraded, and work with their old runners.
-pub async fn renew(context: &Context, node: &v1::Node, digest: &Digest, program: Option<&Program>) -> Result<Option<String>, Failure> {
+/// Returns advice if `disco` cannot log in. That is no error: the nodes are upgraded, and work with
+/// their old runners.
+pub async fn renew(
+    context: &Context,
+    node: &v1::Node,
+    digest: &Digest,
+    program: Option<&Program>,
+) -> Result<Option<String>, Failure> {
     let advice = |failure: Failure| {
-        let ways = "docs/upgrades.md says what the login needs, and `disco instance terminate ID` replaces a machine without data";
+        let ways = "docs/upgrades.md says what the login needs, and `disco instance terminate ID` \
+                    replaces a machine without data";
         Ok(Some(format!("{}; {ways}", failure.in_one_line())))
     };
     let Opened { aws, notes, instance, group, from } = match open(context, node) {
@@ -25,7 +33,9 @@ pub async fn renew(context: &Context, node: &v1::Node, digest: &Digest, program:
         Ok(machine) => machine.renew_runner(digest, program).await.map(|()| None),
         Err(failure) => advice(failure),
     };
-    aws.close_ssh_for(&group, &from).map_err(failed("cannot close port 22; `disco apply` closes it")).and(renewed)
+    aws.close_ssh_for(&group, &from)
+        .map_err(failed("cannot close port 22; `disco apply` closes it"))
+        .and(renewed)
 }
 
 struct Opened {
@@ -38,10 +48,14 @@ struct Opened {
 
 /// Finds the node's instance, and opens port 22 of its security group for this machine.
 fn open(context: &Context, node: &v1::Node) -> Result<Opened, Failure> {
-    let (aws, notes) = of_folder(context)?.ok_or_else(|| Failure::negative("this folder did not make the cluster"))?;
+    let (aws, notes) = of_folder(context)?
+        .ok_or_else(|| Failure::negative("this folder did not make the cluster"))?;
     let seen = aws.describe().map_err(failed("cannot list the instances"))?;
-    let instance = seen.into_iter().find(|seen| node.instance.as_ref() == Some(&seen.id) && seen.state == InstanceState::Running);
-    let (Some(instance), Some(group)) = (instance, notes.parameters.get(parameter::GROUP).cloned()) else {
+    let instance = seen.into_iter().find(|seen| {
+        node.instance.as_ref() == Some(&seen.id) && seen.state == InstanceState::Running
+    });
+    let (Some(instance), Some(group)) = (instance, notes.parameters.get(parameter::GROUP).cloned())
+    else {
         return Err(Failure::negative("the cluster has no such running instance at AWS"));
     };
     let from = first_machine::open_silently(&aws, &notes, &group)?;

@@ -1,8 +1,8 @@
 //! Takes over a cluster on AWS after its project folder was lost. All machines keep running.
 //!
-//! `AwsRecord::taking_over` is set when the user agrees to the takeover. It stays set until the folder has a certificate and the cluster's
-//! launch parameters. While it is set, `disco bootstrap` only continues the takeover, so it never launches a first machine for a cluster
-//! that exists.
+//! `AwsRecord::taking_over` is set when the user agrees to the takeover. It stays set until the
+//! folder has a certificate and the cluster's launch parameters. While it is set, `disco bootstrap`
+//! only continues the takeover, so it never launches a first machine for a cluster that exists.
 
 use super::{AwsRecord, callers, failed, first_machine, login, provider, start};
 use crate::{
@@ -17,8 +17,9 @@ use std::time::Duration;
 /// The time limit of one request for a certificate.
 const ATTEMPT_MAX: Duration = Duration::from_secs(2);
 
-/// Offers a takeover if this folder has created nothing yet and the account has a cluster with the name given in client.js. Continues a
-/// takeover that was interrupted. `is_first_run`: the folder had no journal before this command.
+/// Offers a takeover if this folder has created nothing yet and the account has a cluster with the
+/// name given in client.js. Continues a takeover that was interrupted. `is_first_run`: the folder
+/// had no journal before this command.
 ///
 /// # Errors
 /// The user does not agree, or no manager issues a certificate.
@@ -28,12 +29,13 @@ pub async fn if_needed(project: &mut Project, is_first_run: bool) -> Result<(), 
         return if notes.taking_over { finish(project).await } else { Ok(()) };
     }
     if !notes.made().is_empty() || notes.parameters.contains_key(parameter::KEY_NAME) {
-        let refused = Failure::negative("this folder has a cluster of its own").hint("use `--take-over` in a new folder");
+        let refused = Failure::negative("this folder has a cluster of its own")
+            .hint("use `--take-over` in a new folder");
         return if project.consent.take_over.is_some() { Err(refused) } else { Ok(()) };
     }
     let offered = offer(project, &notes.region).await;
-    // If the offer fails on the first run, forget the cluster id that this run has chosen, so that the user can choose another name or
-    // region.
+    // If the offer fails on the first run, forget the cluster id that this run has chosen, so that
+    // the user can choose another name or region.
     let cluster = offered.inspect_err(|_| drop(project.settled.take_if(|_| is_first_run)))?;
     AwsRecord::change(&project.context, |notes| notes.taking_over = cluster.is_some())?;
     let Some(cluster) = cluster else { return Ok(()) };
@@ -41,10 +43,17 @@ pub async fn if_needed(project: &mut Project, is_first_run: bool) -> Result<(), 
     finish(project).await
 }
 
-/// The cluster that the user has agreed to take over. `None`: the account has no cluster with the name given in client.js.
+/// The cluster that the user has agreed to take over. `None`: the account has no cluster with the
+/// name given in client.js.
 async fn offer(project: &mut Project, region: &str) -> Result<Option<ClusterFile>, Failure> {
     let Some(id) = find(project)? else { return Ok(None) };
-    let agreed = project.agree_to_take_over(&ForeignCluster { id, name: None, machines: format!("machines in {region} are nodes") }).await;
+    let agreed = project
+        .agree_to_take_over(&ForeignCluster {
+            id,
+            name: None,
+            machines: format!("machines in {region} are nodes"),
+        })
+        .await;
     let second = if project.backup.is_some() {
         "to try a restore while that cluster keeps running, use another region"
     } else {
@@ -53,91 +62,148 @@ async fn offer(project: &mut Project, region: &str) -> Result<Option<ClusterFile
     agreed.map(Some).map_err(|failure| failure.because(second))
 }
 
-/// Refuses `disco destroy` after a failed takeover, because the user may just want to clean up the folder, not destroy the cluster.
+/// Refuses `disco destroy` after a failed takeover, because the user may just want to clean up the
+/// folder, not destroy the cluster.
 pub fn check_has_access(project: &mut Project) -> Result<(), Failure> {
-    if project.has_taken_over() && AwsRecord::read(&project.context)?.taking_over && project.client()?.is_none() {
-        return Err(Failure::negative("this folder has not finished taking the cluster over, so it will not terminate any machines")
-            .hint("`disco bootstrap` continues the takeover; to abandon it, remove .disco"));
+    if project.has_taken_over()
+        && AwsRecord::read(&project.context)?.taking_over
+        && project.client()?.is_none()
+    {
+        return Err(Failure::negative(
+            "this folder has not finished taking the cluster over, so it will not terminate any \
+             machines",
+        )
+        .hint("`disco bootstrap` continues the takeover; to abandon it, remove .disco"));
     }
     Ok(())
 }
 
 /// The cluster to offer: the one that `--take-over` names, or the only one with this name.
 fn find(project: &mut Project) -> Result<Option<ClusterId>, Failure> {
-    let found = provider(project)?.others_with_this_name().map_err(failed("cannot find out whether this cluster exists already"))?;
+    let found = provider(project)?
+        .others_with_this_name()
+        .map_err(failed("cannot find out whether this cluster exists already"))?;
     let name = project.settled()?.cluster.name.clone();
     let ids = found.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");
     match (&project.consent.take_over, &found[..]) {
-        (Some(named), _) => found.iter().find(|id| id.to_string() == *named).map(|id| Some(*id)).ok_or_else(|| {
-            let failure = Failure::negative(format!("this account has no cluster `{name}` with that id in this region"));
-            failure.hint(if found.is_empty() {
-                "check the credentials, and the name and region in client.js".into()
-            } else {
-                format!("it has {ids}")
+        (Some(named), _) => {
+            found.iter().find(|id| id.to_string() == *named).map(|id| Some(*id)).ok_or_else(|| {
+                let failure = Failure::negative(format!(
+                    "this account has no cluster `{name}` with that id in this region"
+                ));
+                failure.hint(if found.is_empty() {
+                    "check the credentials, and the name and region in client.js".into()
+                } else {
+                    format!("it has {ids}")
+                })
             })
-        }),
+        }
         (None, [] | [_]) => Ok(found.first().copied()),
-        (None, _) => Err(Failure::negative(format!("this account has several clusters `{name}`: {ids}"))
-            .hint("choose one with `disco bootstrap --take-over ID`, or give the new cluster another name in client.js")),
+        (None, _) => {
+            Err(Failure::negative(format!("this account has several clusters `{name}`: {ids}"))
+                .hint(
+                    "choose one with `disco bootstrap --take-over ID`, or give the new cluster \
+                     another name in client.js",
+                ))
+        }
     }
 }
 
 async fn finish(project: &mut Project) -> Result<(), Failure> {
     let aws = provider(project)?;
     let group = aws.existing_group().map_err(failed("cannot take the cluster over"))?;
-    // Record the group, so that `disco destroy` notices if it is run with another account's credentials.
-    let notes = AwsRecord::change(&project.context, |notes| drop(notes.parameters.insert(parameter::GROUP.into(), group.id.clone())))?;
-    aws.open_port(&group.id, &callers(&aws, &notes)?).map_err(failed("cannot open the nodes' port"))?;
-    let admitted = if project.client()?.is_none() { get_certificate(project, &aws, &notes, &group.id).await } else { Ok(()) };
+    // Record the group, so that `disco destroy` notices if it is run with another account's
+    // credentials.
+    let notes = AwsRecord::change(&project.context, |notes| {
+        drop(notes.parameters.insert(parameter::GROUP.into(), group.id.clone()))
+    })?;
+    aws.open_port(&group.id, &callers(&aws, &notes)?)
+        .map_err(failed("cannot open the nodes' port"))?;
+    let admitted = if project.client()?.is_none() {
+        get_certificate(project, &aws, &notes, &group.id).await
+    } else {
+        Ok(())
+    };
     first_machine::close_after(project, &group.id, admitted)?;
 
     project.kind()?.revive(project).await?;
     let status = project.status_if_any().await?.expect("the folder has a certificate");
     project.remember(&status)?;
     if status.launch.is_empty() {
-        return Err(Failure::negative("this folder can use the cluster now, but cannot change how it launches machines")
-            .because("the cluster runs an earlier release of Disco, or its first bootstrap did not finish")
-            .hint("run `disco upgrade`, `disco bootstrap`, and `disco upgrade` again; `disco destroy` works already"));
+        return Err(Failure::negative(
+            "this folder can use the cluster now, but cannot change how it launches machines",
+        )
+        .because(
+            "the cluster runs an earlier release of Disco, or its first bootstrap did not finish",
+        )
+        .hint(
+            "run `disco upgrade`, `disco bootstrap`, and `disco upgrade` again; `disco destroy` \
+             works already",
+        ));
     }
     AwsRecord::change(&project.context, |notes| {
         notes.parameters = status.launch.clone().into_iter().collect();
-        // An attacker who has the lost folder may have changed the cluster's parameters. So do not take the endpoint, the region and the
-        // security group from the cluster: they decide where `disco` sends credentials and which firewall rules it edits.
+        // An attacker who has the lost folder may have changed the cluster's parameters. So do not
+        // take the endpoint, the region and the security group from the cluster: they decide where
+        // `disco` sends credentials and which firewall rules it edits.
         notes.parameters.remove(parameter::ENDPOINT);
-        notes.parameters.extend(notes.endpoint.clone().map(|endpoint| (parameter::ENDPOINT.to_owned(), endpoint)));
-        notes.parameters.extend([(parameter::GROUP.to_owned(), group.id), (parameter::REGION.to_owned(), notes.region.clone())]);
+        notes.parameters.extend(
+            notes.endpoint.clone().map(|endpoint| (parameter::ENDPOINT.to_owned(), endpoint)),
+        );
+        notes.parameters.extend([
+            (parameter::GROUP.to_owned(), group.id),
+            (parameter::REGION.to_owned(), notes.region.clone()),
+        ]);
         notes.vpc = group.vpc.filter(|_| notes.parameters.contains_key(parameter::SUBNET));
         (notes.taking_over, notes.keeps_role) = (false, true);
     })?;
-    let [kind, image] = [parameter::INSTANCE_TYPE, parameter::IMAGE].map(|name| plain(status.launch.get(name).map_or("?", String::as_str)));
-    project.progress.line(format!("the cluster maintains {} machines of type {kind}, with image {image}", status.desired_nodes));
-    project.progress.line("bootstrap() of client.js has not run; check its `scale()` before you run `disco bootstrap` again");
+    let [kind, image] = [parameter::INSTANCE_TYPE, parameter::IMAGE]
+        .map(|name| plain(status.launch.get(name).map_or("?", String::as_str)));
+    project.progress.line(format!(
+        "the cluster maintains {} machines of type {kind}, with image {image}",
+        status.desired_nodes
+    ));
+    project.progress.line(
+        "bootstrap() of client.js has not run; check its `scale()` before you run `disco \
+         bootstrap` again",
+    );
     project.tell_of_others();
     project.skips_steps = true;
     Ok(())
 }
 
-async fn get_certificate(project: &mut Project, aws: &AwsProvider, notes: &AwsRecord, group: &str) -> Result<(), Failure> {
+async fn get_certificate(
+    project: &mut Project,
+    aws: &AwsProvider,
+    notes: &AwsRecord,
+    group: &str,
+) -> Result<(), Failure> {
     first_machine::open(project, aws, notes, group, "this folder gets a certificate")?;
     let outcome = ask_running(project, aws).await;
-    let stopped: Vec<_> = project.seen()?.into_iter().filter(|seen| seen.state != InstanceState::Running).collect();
+    let stopped: Vec<_> =
+        project.seen()?.into_iter().filter(|seen| seen.state != InstanceState::Running).collect();
     if outcome.is_ok() || stopped.is_empty() {
         return outcome;
     }
-    // The cluster may be unable to elect a leader without the stopped machines, so start them and try again.
+    // The cluster may be unable to elect a leader without the stopped machines, so start them and
+    // try again.
     start(project, &stopped).await?;
     ask_running(project, aws).await
 }
 
-/// Gets a certificate from a manager. A hijacked worker could pose as a manager, with a CA of its own. So this function logs in to all
-/// machines, and accepts only a CA that all of them trust.
+/// Gets a certificate from a manager. A hijacked worker could pose as a manager, with a CA of its
+/// own. So this function logs in to all machines, and accepts only a CA that all of them trust.
 async fn ask_running(project: &mut Project, aws: &AwsProvider) -> Result<(), Failure> {
     let mut failure = Failure::negative("no manager of the cluster has issued a certificate");
     let mut nodes = Vec::new();
-    for instance in project.seen()?.into_iter().filter(|seen| seen.state == InstanceState::Running) {
+    for instance in project.seen()?.into_iter().filter(|seen| seen.state == InstanceState::Running)
+    {
         let visit = async {
             let machine = login::through_account(&project.context, aws, &instance, None).await?;
-            let keys = machine.cluster_keys().await.map_err(|e| e.failure(format!("instance {} has no node", instance.id)))?;
+            let keys = machine
+                .cluster_keys()
+                .await
+                .map_err(|e| e.failure(format!("instance {} has no node", instance.id)))?;
             Ok::<_, Failure>((machine, keys))
         };
         match visit.await {
@@ -147,13 +213,28 @@ async fn ask_running(project: &mut Project, aws: &AwsProvider) -> Result<(), Fai
     }
     for (instance, machine, _) in nodes.iter().filter(|(.., keys)| keys.is_manager) {
         let forward = machine.forward_socket(&project.context.disco()).await?;
-        match admission::connect_when_up(project, forward.socket(), ATTEMPT_MAX, |_| Ok(false)).await {
-            Ok((identity, _)) => match nodes.iter().find(|(.., keys)| !keys.trusted.contains(&identity.ca_pem)) {
-                Some((other, ..)) => failure = failure.because(format!("{} does not trust the CA of {}", other.id, instance.id)),
-                None => return admission::take(project, &identity, &[reached_at(instance.clone())]),
+        match admission::connect_when_up(project, forward.socket(), ATTEMPT_MAX, |_| Ok(false))
+            .await
+        {
+            Ok((identity, _)) => match nodes
+                .iter()
+                .find(|(.., keys)| !keys.trusted.contains(&identity.ca_pem))
+            {
+                Some((other, ..)) => {
+                    failure = failure
+                        .because(format!("{} does not trust the CA of {}", other.id, instance.id))
+                }
+                None => {
+                    return admission::take(project, &identity, &[reached_at(instance.clone())]);
+                }
             },
-            Err(why) => failure = failure.because(format!("{}: {}", instance.id, why.in_one_line())),
+            Err(why) => {
+                failure = failure.because(format!("{}: {}", instance.id, why.in_one_line()))
+            }
         }
     }
-    Err(failure.hint("docs/aws.md says what a takeover needs, including the policy; `disco bootstrap` tries again"))
+    Err(failure.hint(
+        "docs/aws.md says what a takeover needs, including the policy; `disco bootstrap` tries \
+         again",
+    ))
 }

@@ -1,4 +1,5 @@
-//! Handles a host whose address has changed. If client.js lists the new address, the host's node gets that address and keeps its identity.
+//! Handles a host whose address has changed. If client.js lists the new address, the host's node
+//! gets that address and keeps its identity.
 
 use super::host::ConnectedHost;
 use crate::{
@@ -12,34 +13,50 @@ use crate::{
 use disco_provider::unit;
 use proto::v1;
 
-/// The address at which the cluster knows the host's node, if it differs from the address in client.js.
+/// The address at which the cluster knows the host's node, if it differs from the address in
+/// client.js.
 ///
 /// # Errors
 /// client.js lists the machine twice.
-pub fn former_address(nodes: &[v1::Node], listed: &[Entry], visit: &ConnectedHost) -> Result<Option<String>, Failure> {
-    let Some(node) = ownership::known_elsewhere(nodes, &visit.entry, &visit.found) else { return Ok(None) };
+pub fn former_address(
+    nodes: &[v1::Node],
+    listed: &[Entry],
+    visit: &ConnectedHost,
+) -> Result<Option<String>, Failure> {
+    let Some(node) = ownership::known_elsewhere(nodes, &visit.entry, &visit.found) else {
+        return Ok(None);
+    };
     ownership::check_listed_once(listed, &visit.entry, node)?;
     Ok(Some(node.address.clone()))
 }
 
-/// The fallback for `former_address` when the cluster does not answer. Returns the address in the node's own configuration, provided that
-/// client.js lists this host but does not list that address for any host. `listed`: the addresses of all listed hosts.
+/// The fallback for `former_address` when the cluster does not answer. Returns the address in the
+/// node's own configuration, provided that client.js lists this host but does not list that address
+/// for any host. `listed`: the addresses of all listed hosts.
 pub fn unlisted_address(listed: &[String], visit: &ConnectedHost) -> Option<String> {
     visit.found.advertised.clone().filter(|address| visit.entry.listed && !listed.contains(address))
 }
 
 /// Gives the node the listed address, and restarts it. Its tasks keep running.
-pub async fn follow(project: &Project, visit: &ConnectedHost, from: &str, seeds: &[String]) -> Result<(), Failure> {
+pub async fn follow(
+    project: &Project,
+    visit: &ConnectedHost,
+    from: &str,
+    seeds: &[String],
+) -> Result<(), Failure> {
     let ConnectedHost { entry, machine, .. } = visit;
     let what = format!("cannot give the node on host {} its new address", entry.address);
     let text = machine.config().await.map_err(|e| e.failure(&what))?;
-    let text = unit::moved(&text, &entry.node_address(), seeds).map_err(|e| Failure::error(&what).caused_by(&e))?;
-    // Update the inventory before changing the node, so that `disco destroy` finds the machine at its new address.
+    let text = unit::moved(&text, &entry.node_address(), seeds)
+        .map_err(|e| Failure::error(&what).caused_by(&e))?;
+    // Update the inventory before changing the node, so that `disco destroy` finds the machine at
+    // its new address.
     let mut inventory = Inventory::read(&project.context)?;
     inventory.follow(entry.ordinal, from);
     inventory.write(&project.context)?;
     if visit.found.advertised == Some(entry.node_address()) {
-        // The node has the address already, and the leader will accept it within a few seconds. Another restart would only delay this.
+        // The node has the address already, and the leader will accept it within a few seconds.
+        // Another restart would only delay this.
         return machine.set_up(None).await.map_err(|e| e.failure(&what));
     }
     machine.set_up(Some(text)).await.map_err(|e| e.failure(&what))?;

@@ -26,14 +26,21 @@ use std::{
 
 const CONNECT_MAX: Duration = Duration::from_secs(3);
 
-pub(super) async fn all(context: &Context, spawner: &Spawner, options: &Options, intent: &PlannedSteps) -> Vec<Finding> {
+pub(super) async fn all(
+    context: &Context,
+    spawner: &Spawner,
+    options: &Options,
+    intent: &PlannedSteps,
+) -> Vec<Finding> {
     let begin = || {
         let mut inventory = with_options(Inventory::read(context)?, options)?;
         if let Some((private, _)) = &intent.key_pair {
             inventory.key = Some(context.private_key(private)?);
         }
         let cluster = context.own_cluster()?.and_then(|cluster| cluster.cluster_id());
-        let check = |entry: Entry| Ok(spawner.0.spawn(one(inventory.target(&entry)?, entry, context.places(), cluster)));
+        let check = |entry: Entry| {
+            Ok(spawner.0.spawn(one(inventory.target(&entry)?, entry, context.places(), cluster)))
+        };
         inventory.listed().into_iter().map(check).collect::<Result<Vec<_>, Failure>>()
     };
     let mut found = Vec::new();
@@ -48,33 +55,60 @@ pub(super) async fn all(context: &Context, spawner: &Spawner, options: &Options,
     found
 }
 
-async fn one(target: SshTarget, entry: Entry, places: SearchPaths, cluster: Option<ClusterId>) -> Vec<Finding> {
+async fn one(
+    target: SshTarget,
+    entry: Entry,
+    places: SearchPaths,
+    cluster: Option<ClusterId>,
+) -> Vec<Finding> {
     let what = format!("cannot log in to host {}", entry.address);
     let visit = async {
-        let machine = Machine::connect(target, Duration::ZERO).await.map_err(|error| match error {
-            // The command may contain a password.
-            SshError::Proxy { .. } => Failure::error(&what).because("its ProxyCommand or ProxyJump fails"),
-            error => error.failure(&what),
-        })?;
-        Ok((facts(&machine).await.map_err(|error| error.failure(&what))?, look(&machine).await?, machine.arch))
+        let machine =
+            Machine::connect(target, Duration::ZERO).await.map_err(|error| match error {
+                // The command may contain a password.
+                SshError::Proxy { .. } => {
+                    Failure::error(&what).because("its ProxyCommand or ProxyJump fails")
+                }
+                error => error.failure(&what),
+            })?;
+        Ok((
+            facts(&machine).await.map_err(|error| error.failure(&what))?,
+            look(&machine).await?,
+            machine.arch,
+        ))
     };
     let (facts, installed, arch) = match visit.await {
         Ok(seen) => seen,
         Err(failure) => {
-            let remedy = format!("`ssh {} sudo -n true` must work without a password", entry.address);
+            let remedy =
+                format!("`ssh {} sudo -n true` must work without a password", entry.address);
             let failure: Failure = failure;
-            return vec![Finding::stop("host_login", if failure.remedy().is_some() { failure } else { failure.hint(remedy) })];
+            return vec![Finding::stop(
+                "host_login",
+                if failure.remedy().is_some() { failure } else { failure.hint(remedy) },
+            )];
         }
     };
     let mut found = facts.findings(&format!("host {}", entry.address));
     let checks = [
-        ("program", places.locate(&arch).map(drop).map_err(|failure| failure.inside(format!("cannot install host {}", entry.address)))),
+        (
+            "program",
+            places.locate(&arch).map(drop).map_err(|failure| {
+                failure.inside(format!("cannot install host {}", entry.address))
+            }),
+        ),
         ("host_user", ownership::check_user(&entry, &installed)),
         ("host_taken", ownership::check_owner(&entry, &installed, cluster.unwrap_or(ClusterId(0)))),
     ];
-    found.extend(checks.into_iter().filter_map(|(code, checked)| Some(Finding::stop(code, checked.err()?))));
+    found.extend(
+        checks.into_iter().filter_map(|(code, checked)| Some(Finding::stop(code, checked.err()?))),
+    );
     let address = entry.node_address();
-    found.extend(port(&entry.address, installed.configured, smol::unblock(move || connect(&address)).await));
+    found.extend(port(
+        &entry.address,
+        installed.configured,
+        smol::unblock(move || connect(&address)).await,
+    ));
     found
 }
 
@@ -84,38 +118,52 @@ async fn facts(machine: &Machine) -> Result<MachineFacts, SshError> {
     Ok(MachineFacts::parse(&output, &(before..=now_ms())))
 }
 
-/// Prints what a host lacks that has just got its node. The node works anyway, so a failed check is no error.
+/// Prints what a host lacks that has just got its node. The node works anyway, so a failed check is
+/// no error.
 pub(super) async fn warn(project: &Project, entry: &Entry, machine: &Machine) {
-    for finding in facts(machine).await.unwrap_or_default().findings(&format!("host {}", entry.address)) {
+    for finding in
+        facts(machine).await.unwrap_or_default().findings(&format!("host {}", entry.address))
+    {
         project.progress.line(format!("warning: {}", finding.line()));
     }
 }
 
-/// A name may have several addresses. The result is that of the first one at which a machine answers.
+/// A name may have several addresses. The result is that of the first one at which a machine
+/// answers.
 fn connect(address: &str) -> io::Result<()> {
     let mut result = Err(ErrorKind::NotFound.into());
     for address in address.to_socket_addrs()? {
         result = TcpStream::connect_timeout(&address, CONNECT_MAX).map(drop);
-        if result.as_ref().map_or_else(|error| error.kind() == ErrorKind::ConnectionRefused, |()| true) {
+        if result
+            .as_ref()
+            .map_or_else(|error| error.kind() == ErrorKind::ConnectionRefused, |()| true)
+        {
             break;
         }
     }
     result
 }
 
-/// Judges an attempt to connect to the node's port. A machine without a node refuses the connection; a firewall usually drops it.
+/// Judges an attempt to connect to the node's port. A machine without a node refuses the
+/// connection; a firewall usually drops it.
 fn port(host: &str, has_node: bool, connected: io::Result<()>) -> Option<Finding> {
     let (code, what, remedy) = match connected {
         Ok(()) if has_node => return None,
-        Ok(()) => {
-            ("port_in_use", format!("another program uses port {PORT} of host {host}"), "`ss -ltnp` there shows the program; stop it")
-        }
+        Ok(()) => (
+            "port_in_use",
+            format!("another program uses port {PORT} of host {host}"),
+            "`ss -ltnp` there shows the program; stop it",
+        ),
         Err(error) if error.kind() != ErrorKind::ConnectionRefused => (
             "port_blocked",
             format!("cannot reach port {PORT} of host {host}: {error}"),
             "open this TCP port in the firewall, for this machine and for the other hosts",
         ),
-        Err(_) if has_node => ("node_down", format!("the node on host {host} does not listen"), "`disco bootstrap` starts it again"),
+        Err(_) if has_node => (
+            "node_down",
+            format!("the node on host {host} does not listen"),
+            "`disco bootstrap` starts it again",
+        ),
         Err(_) => return None,
     };
     Some(Finding::stop(code, Failure::negative(what).hint(remedy)))
@@ -135,7 +183,11 @@ mod tests {
             (false, Some(ErrorKind::TimedOut), Some("port_blocked")),
             (true, Some(ErrorKind::HostUnreachable), Some("port_blocked")),
         ] {
-            assert_eq!(port("pi", has_node, error.map_or(Ok(()), |kind| Err(kind.into()))).map(|finding| finding.code), code);
+            assert_eq!(
+                port("pi", has_node, error.map_or(Ok(()), |kind| Err(kind.into())))
+                    .map(|finding| finding.code),
+                code
+            );
         }
     }
 }

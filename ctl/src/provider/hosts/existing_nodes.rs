@@ -1,5 +1,5 @@
-//! Searches the hosts for existing nodes, which is necessary when this folder has no certificate. The nodes may belong to this folder's
-//! cluster, or to a cluster whose folder is lost.
+//! Searches the hosts for existing nodes, which is necessary when this folder has no certificate.
+//! The nodes may belong to this folder's cluster, or to a cluster whose folder is lost.
 
 use super::host::{ConnectedHost, admit, cluster_of, install, touch, visit};
 use crate::project::Project;
@@ -7,18 +7,21 @@ use crate::project::take_over::ForeignCluster;
 use crate::provider::inventory::Inventory;
 use crate::terminal::message::Failure;
 
-/// Obtains a new certificate for this folder from a node on one of the hosts. Returns `false` if no host has a node.
+/// Obtains a new certificate for this folder from a node on one of the hosts. Returns `false` if no
+/// host has a node.
 ///
 /// # Errors
-/// The nodes belong to another cluster, and the user does not want to take that cluster over. It is also an error if a host that
-/// may have a node cannot be reached.
+/// The nodes belong to another cluster, and the user does not want to take that cluster over. It is
+/// also an error if a host that may have a node cannot be reached.
 pub async fn readmit(project: &mut Project) -> Result<bool, Failure> {
     let Visits { own, foreign } = look_around(project).await?;
     if !own.is_empty() {
         for ConnectedHost { entry, .. } in &own {
-            project
-                .progress
-                .line(format!("host {} has a node of this cluster, but this folder has no certificate for the cluster", entry.address));
+            project.progress.line(format!(
+                "host {} has a node of this cluster, but this folder has no certificate for the \
+                 cluster",
+                entry.address
+            ));
         }
         return admit_through(project, &own).await.map(|()| true);
     }
@@ -41,10 +44,12 @@ struct Visits {
     foreign: Vec<ConnectedHost>,
 }
 
-/// Inspects every host that client.js lists, and every host on which this folder may have installed something.
+/// Inspects every host that client.js lists, and every host on which this folder may have installed
+/// something.
 ///
-/// Fails if no node of this folder's cluster is found and a host that might have one is unreachable. Without this error, the caller would
-/// create a second cluster with the same id. That cluster would not know the existing nodes, and would delete their data.
+/// Fails if no node of this folder's cluster is found and a host that might have one is
+/// unreachable. Without this error, the caller would create a second cluster with the same id. That
+/// cluster would not know the existing nodes, and would delete their data.
 async fn look_around(project: &mut Project) -> Result<Visits, Failure> {
     let (cluster, _) = cluster_of(project)?;
     let inventory = Inventory::read(&project.context)?;
@@ -63,15 +68,19 @@ async fn look_around(project: &mut Project) -> Result<Visits, Failure> {
                 None => {}
             },
             Err(failure) if touched => silent = Some(failure),
-            // Ignore this host for now. If the installation needs the host later, the installation reports the error.
+            // Ignore this host for now. If the installation needs the host later, the installation
+            // reports the error.
             Err(_) => {}
         }
     }
     let Some(failure) = silent.filter(|_| found.own.is_empty()) else { return Ok(found) };
-    Err(Failure::negative("cannot find out whether this cluster runs already").because(failure.in_one_line()).hint(format!(
-        "run `disco bootstrap` again when the host can be reached; if a machine does not exist any more, remove it from {}",
-        project.context.file("hosts.json").display()
-    )))
+    Err(Failure::negative("cannot find out whether this cluster runs already")
+        .because(failure.in_one_line())
+        .hint(format!(
+            "run `disco bootstrap` again when the host can be reached; if a machine does not \
+             exist any more, remove it from {}",
+            project.context.file("hosts.json").display()
+        )))
 }
 
 /// Returns the cluster that these hosts belong to, or `None` if there are no hosts.
@@ -82,13 +91,24 @@ fn only_one(foreign: &[ConnectedHost]) -> Result<Option<ForeignCluster>, Failure
     let Some(first) = foreign.first() else { return Ok(None) };
     let addresses: Vec<&str> = foreign.iter().map(|visit| visit.entry.address.as_str()).collect();
     if foreign.iter().any(|visit| visit.found.cluster != first.found.cluster) {
-        let each = |visit: &ConnectedHost| format!("{} to {}", visit.entry.address, visit.found.cluster.as_deref().unwrap_or_default());
+        let each = |visit: &ConnectedHost| {
+            format!(
+                "{} to {}",
+                visit.entry.address,
+                visit.found.cluster.as_deref().unwrap_or_default()
+            )
+        };
         return Err(Failure::negative("the hosts belong to different clusters")
             .because(foreign.iter().map(each).collect::<Vec<_>>().join(", "))
             .hint("list only the hosts of one cluster"));
     }
     let id = first.found.cluster.as_deref().unwrap_or_default();
-    let id = id.parse().map_err(|_| Failure::error(format!("the node on host {} has an invalid cluster id", first.entry.address)))?;
+    let id = id.parse().map_err(|_| {
+        Failure::error(format!(
+            "the node on host {} has an invalid cluster id",
+            first.entry.address
+        ))
+    })?;
     let machines = match addresses[..] {
         [one] => format!("host {one} is a node"),
         _ => format!("hosts {} are nodes", addresses.join(", ")),
@@ -98,15 +118,17 @@ fn only_one(foreign: &[ConnectedHost]) -> Result<Option<ForeignCluster>, Failure
 
 /// Starts these nodes, and gets a new certificate from the first node that can issue one.
 ///
-/// The nodes keep their programs, because the machine that runs `disco` may have an older release than the cluster. Only what is missing is
-/// installed.
+/// The nodes keep their programs, because the machine that runs `disco` may have an older release
+/// than the cluster. Only what is missing is installed.
 async fn admit_through(project: &mut Project, nodes: &[ConnectedHost]) -> Result<(), Failure> {
     for ConnectedHost { entry, machine, found } in nodes {
         touch(project, entry)?;
         let started = match machine.start().await {
             Ok(true) => Ok(()),
             Ok(false) => install(project, entry, machine, found, None).await,
-            Err(error) => Err(error.failure(format!("cannot start the node on host {}", entry.address))),
+            Err(error) => {
+                Err(error.failure(format!("cannot start the node on host {}", entry.address)))
+            }
         };
         if let Err(failure) = started {
             project.progress.line(failure.in_one_line());

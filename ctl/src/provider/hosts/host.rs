@@ -1,4 +1,5 @@
-//! The steps on one listed host: connect over SSH, look at what is installed, install a node, uninstall it.
+//! The steps on one listed host: connect over SSH, look at what is installed, install a node,
+//! uninstall it.
 
 use crate::{
     install::{
@@ -27,7 +28,9 @@ pub async fn connect(project: &Project, entry: &Entry) -> Result<Machine, Failur
 }
 
 pub async fn connect_to(entry: &Entry, target: SshTarget) -> Result<Machine, Failure> {
-    Machine::connect(target, Duration::ZERO).await.map_err(|e| e.failure(format!("cannot log in to host {}", entry.address)))
+    Machine::connect(target, Duration::ZERO)
+        .await
+        .map_err(|e| e.failure(format!("cannot log in to host {}", entry.address)))
 }
 
 pub async fn look(machine: &Machine) -> Result<ExistingInstall, Failure> {
@@ -49,14 +52,25 @@ pub async fn install(
 
 /// Obtains a certificate for this folder from the node on this host.
 pub async fn admit(project: &mut Project, entry: &Entry, machine: &Machine) -> Result<(), Failure> {
-    admission::through(project, machine, &format!("host {}", entry.address), None, &entry.node_address()).await
+    admission::through(
+        project,
+        machine,
+        &format!("host {}", entry.address),
+        None,
+        &entry.node_address(),
+    )
+    .await
 }
 
-/// Marks the host as one on which `disco` might have installed something. Call this before an installation, so that `disco destroy` finds
-/// the host.
+/// Marks the host as one on which `disco` might have installed something. Call this before an
+/// installation, so that `disco destroy` finds the host.
 pub fn touch(project: &Project, entry: &Entry) -> Result<(), Failure> {
     let mut inventory = Inventory::read(&project.context)?;
-    inventory.hosts.iter_mut().filter(|known| known.ordinal == entry.ordinal).for_each(|known| known.touched = true);
+    inventory
+        .hosts
+        .iter_mut()
+        .filter(|known| known.ordinal == entry.ordinal)
+        .for_each(|known| known.touched = true);
     inventory.write(&project.context)
 }
 
@@ -82,24 +96,40 @@ pub async fn visit(entry: Entry, target: SshTarget) -> Result<ConnectedHost, Fai
     Ok(ConnectedHost { entry, machine, found })
 }
 
-/// Uninstalls the node from a host, and records that nothing is installed there. `staying` lists the nodes that remain in the cluster. If
-/// the host's node is in that list under a different address, the node stays installed, and only the inventory entry changes. A node that
-/// belongs to another cluster also stays installed; in that case, this function returns a message that says so.
-pub async fn uninstall(project: &mut Project, entry: &Entry, staying: &[v1::Node]) -> Result<Option<String>, Failure> {
+/// Uninstalls the node from a host, and records that nothing is installed there. `staying` lists
+/// the nodes that remain in the cluster. If the host's node is in that list under a different
+/// address, the node stays installed, and only the inventory entry changes. A node that belongs to
+/// another cluster also stays installed; in that case, this function returns a message that says
+/// so.
+pub async fn uninstall(
+    project: &mut Project,
+    entry: &Entry,
+    staying: &[v1::Node],
+) -> Result<Option<String>, Failure> {
     let machine = connect(project, entry).await?;
     let found = look(&machine).await?;
     let (cluster, _) = cluster_of(project)?;
     let mut stays = None;
     if let Some(node) = ownership::known_elsewhere(staying, entry, &found) {
-        project.progress.line(format!("not uninstalling from host {}: it is still node {}, at {}", entry.address, node.name, node.address));
+        project.progress.line(format!(
+            "not uninstalling from host {}: it is still node {}, at {}",
+            entry.address, node.name, node.address
+        ));
     } else if let Err(failure) = ownership::check_owner(entry, &found, cluster) {
         stays = Some(format!("{}, which keeps running", failure.what()));
     } else {
-        machine.uninstall().await.map_err(|e| e.failure(format!("cannot uninstall from host {}", entry.address)))?;
+        machine
+            .uninstall()
+            .await
+            .map_err(|e| e.failure(format!("cannot uninstall from host {}", entry.address)))?;
         project.progress.line(format!("uninstalled the node from host {}", entry.address));
     }
     let mut inventory = Inventory::read(&project.context)?;
-    inventory.hosts.iter_mut().filter(|known| known.ordinal == entry.ordinal).for_each(|known| known.touched = false);
+    inventory
+        .hosts
+        .iter_mut()
+        .filter(|known| known.ordinal == entry.ordinal)
+        .for_each(|known| known.touched = false);
     inventory.hosts.retain(|known| known.listed || known.touched);
     inventory.write(&project.context).map(|()| stays)
 }

@@ -20,16 +20,25 @@ pub async fn give(project: &mut Project, hosts: &[Entry]) -> Result<(), Failure>
     for entry in hosts.iter().filter(|entry| !entry.labels.is_empty()) {
         let what = format!("cannot give host {} its labels", entry.address);
         let is_done = |node: &v1::Node| {
-            ownership::is_at(entry, node) && entry.labels.iter().all(|(key, value)| node.labels.get(key) == value.as_ref())
+            ownership::is_at(entry, node)
+                && entry.labels.iter().all(|(key, value)| node.labels.get(key) == value.as_ref())
         };
         let started = Instant::now();
         let mut watch = StatusWatch::default();
         let mut is_sent = false;
-        while !watch.next(project.cluster_client()?).await.map_err(|e| e.failure(&what))?.nodes.iter().any(is_done) {
+        while !watch
+            .next(project.cluster_client()?)
+            .await
+            .map_err(|e| e.failure(&what))?
+            .nodes
+            .iter()
+            .any(is_done)
+        {
             if !std::mem::replace(&mut is_sent, true) {
                 send(project, entry, &what).await?;
             } else if started.elapsed() > FIRST_NODE_MAX {
-                return Err(Failure::negative(what).hint("`disco status` and `journalctl -u disco` on that machine show why"));
+                return Err(Failure::negative(what)
+                    .hint("`disco status` and `journalctl -u disco` on that machine show why"));
             }
         }
         let mut inventory = Inventory::read(&project.context)?;
@@ -43,11 +52,16 @@ pub async fn give(project: &mut Project, hosts: &[Entry]) -> Result<(), Failure>
 async fn send(project: &Project, entry: &Entry, what: &str) -> Result<(), Failure> {
     // The daemon would not start with such labels.
     let given = || entry.labels.iter().filter_map(|(key, value)| Some((key, value.as_ref()?)));
-    let is_name =
-        |text: &str| (1..=NAME_BYTES_MAX).contains(&text.len()) && text.chars().all(|c| c.is_ascii_alphanumeric() || "-_.".contains(c));
-    if given().count() > LABELS_MAX || given().any(|(key, value)| !is_name(key) || !is_name(value)) {
-        let rule =
-            format!("a node has at most {LABELS_MAX} labels; names and values have 1 to {NAME_BYTES_MAX} letters, digits, `-`, `_` or `.`");
+    let is_name = |text: &str| {
+        (1..=NAME_BYTES_MAX).contains(&text.len())
+            && text.chars().all(|c| c.is_ascii_alphanumeric() || "-_.".contains(c))
+    };
+    if given().count() > LABELS_MAX || given().any(|(key, value)| !is_name(key) || !is_name(value))
+    {
+        let rule = format!(
+            "a node has at most {LABELS_MAX} labels; names and values have 1 to {NAME_BYTES_MAX} \
+             letters, digits, `-`, `_` or `.`"
+        );
         return Err(Failure::negative(what).because(rule));
     }
     let machine = connect(project, entry).await?;

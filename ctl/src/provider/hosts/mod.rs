@@ -1,8 +1,8 @@
 //! The `hosts` provider: `disco` itself installs nodes over SSH on existing machines.
 //!
-//! The first listed host originates the cluster. After that, each further host that the cluster needs gets a token and joins. Each run
-//! checks what is installed on the hosts. As a result, an interrupted bootstrap resumes where it stopped, and a host that lost its disk
-//! gets a new node.
+//! The first listed host originates the cluster. After that, each further host that the cluster
+//! needs gets a token and joins. Each run checks what is installed on the hosts. As a result, an
+//! interrupted bootstrap resumes where it stopped, and a host that lost its disk gets a new node.
 
 mod address_change;
 mod examine;
@@ -40,7 +40,8 @@ use proto::{Spawner, v1};
 use serde_json::{Value, json};
 use std::time::Duration;
 
-/// How long to wait for a leader after restarting the nodes. This is shorter than the limit for a newly installed node.
+/// How long to wait for a leader after restarting the nodes. This is shorter than the limit for a
+/// newly installed node.
 const COME_BACK_MAX: Duration = Duration::from_secs(20);
 
 /// Existing machines that client.js lists.
@@ -48,7 +49,12 @@ pub struct Hosts;
 
 #[tonic::async_trait(?Send)]
 impl ProviderBackend for Hosts {
-    fn machines(&self, context: &Context, _id: ClusterId, _cluster: &ClusterFile) -> Result<Box<dyn Provider>, Failure> {
+    fn machines(
+        &self,
+        context: &Context,
+        _id: ClusterId,
+        _cluster: &ClusterFile,
+    ) -> Result<Box<dyn Provider>, Failure> {
         Ok(Box::new(HostsProvider::new(Inventory::read(context)?.provider_hosts())))
     }
 
@@ -58,7 +64,12 @@ impl ProviderBackend for Hosts {
         if inventory != before { inventory.write(context) } else { Ok(()) }
     }
 
-    async fn set_key_pair(&self, project: &mut Project, private: &str, _public: &str) -> Result<(), Failure> {
+    async fn set_key_pair(
+        &self,
+        project: &mut Project,
+        private: &str,
+        _public: &str,
+    ) -> Result<(), Failure> {
         set_key_pair(project, private)
     }
 
@@ -74,22 +85,43 @@ impl ProviderBackend for Hosts {
         first_address(project)
     }
 
-    async fn examine_machines(&self, context: &Context, spawner: &Spawner, options: &Options, intent: &PlannedSteps) -> Vec<Finding> {
+    async fn examine_machines(
+        &self,
+        context: &Context,
+        spawner: &Spawner,
+        options: &Options,
+        intent: &PlannedSteps,
+    ) -> Vec<Finding> {
         examine::all(context, spawner, options, intent).await
     }
 
-    fn endangered<'a>(&self, context: &Context, status: &'a v1::Status, nodes: u32) -> Result<Vec<&'a v1::Node>, Failure> {
+    fn endangered<'a>(
+        &self,
+        context: &Context,
+        status: &'a v1::Status,
+        nodes: u32,
+    ) -> Result<Vec<&'a v1::Node>, Failure> {
         let known = Inventory::read(context)?;
         let unlisted = known.hosts.iter().filter(|entry| !entry.listed && entry.touched).cloned();
-        let surplus: Vec<_> = known.listed().into_iter().skip(nodes as usize).chain(unlisted).collect();
-        Ok(status.nodes.iter().filter(|node| surplus.iter().any(|entry| super::ownership::is_at(entry, node))).collect())
+        let surplus: Vec<_> =
+            known.listed().into_iter().skip(nodes as usize).chain(unlisted).collect();
+        Ok(status
+            .nodes
+            .iter()
+            .filter(|node| surplus.iter().any(|entry| super::ownership::is_at(entry, node)))
+            .collect())
     }
 
     fn scales_from_here(&self) -> bool {
         true
     }
 
-    async fn scale(&self, project: &mut Project, options: Option<&Options>, nodes: u32) -> Result<v1::WriteReply, Failure> {
+    async fn scale(
+        &self,
+        project: &mut Project,
+        options: Option<&Options>,
+        nodes: u32,
+    ) -> Result<v1::WriteReply, Failure> {
         scale::scale(project, options, nodes).await
     }
 
@@ -102,7 +134,10 @@ impl ProviderBackend for Hosts {
     }
 
     fn ends(&self, context: &Context, node: &v1::Node) -> Result<bool, Failure> {
-        Ok(Inventory::read(context)?.hosts.iter().any(|entry| entry.touched && ownership::is_at(entry, node)))
+        Ok(Inventory::read(context)?
+            .hosts
+            .iter()
+            .any(|entry| entry.touched && ownership::is_at(entry, node)))
     }
 
     async fn renew_runner(
@@ -114,7 +149,8 @@ impl ProviderBackend for Hosts {
     ) -> Result<Option<String>, Failure> {
         let inventory = Inventory::read(context)?;
         let Some(entry) = inventory.hosts.iter().find(|entry| ownership::is_at(entry, node)) else {
-            return Err(Failure::negative(format!("cannot log in to node {}", node.name)).because("client.js does not list its machine"));
+            return Err(Failure::negative(format!("cannot log in to node {}", node.name))
+                .because("client.js does not list its machine"));
         };
         let machine = connect_to(entry, inventory.target(entry)?).await?;
         machine.renew_runner(digest, program).await.map(|()| None)
@@ -143,15 +179,17 @@ fn set_key_pair(project: &mut Project, private: &str) -> Result<(), Failure> {
     inventory.write(&project.context)
 }
 
-/// `cluster.start_instance()`: the hosts are already running, so this function just connects to the first host, in order to detect a wrong
-/// address or key early.
+/// `cluster.start_instance()`: the hosts are already running, so this function just connects to the
+/// first host, in order to detect a wrong address or key early.
 async fn start_instance(project: &mut Project) -> Result<Value, Failure> {
     let first = first_of(&Inventory::read(&project.context)?)?;
     if project.client()?.is_none() {
         connect(project, &first).await?;
         project.progress.line(format!("logged in to host {}", first.address));
     }
-    Ok(json!({ "id": first.id(), "address": first.address, "private_address": first.address, "state": "running" }))
+    Ok(
+        json!({ "id": first.id(), "address": first.address, "private_address": first.address, "state": "running" }),
+    )
 }
 
 fn first_address(project: &Project) -> Result<String, Failure> {
@@ -162,8 +200,8 @@ fn first_of(inventory: &Inventory) -> Result<Entry, Failure> {
     inventory.listed().into_iter().next().ok_or_else(|| Failure::error("client.js lists no hosts"))
 }
 
-/// `cluster.ssh_install()`: installs a node on the first host. That node originates the cluster. Does nothing if this folder already has a
-/// certificate.
+/// `cluster.ssh_install()`: installs a node on the first host. That node originates the cluster.
+/// Does nothing if this folder already has a certificate.
 async fn ssh_install(project: &mut Project) -> Result<(), Failure> {
     if project.client()?.is_some() {
         return Ok(());
@@ -175,8 +213,8 @@ async fn ssh_install(project: &mut Project) -> Result<(), Failure> {
 
 async fn install_first(project: &mut Project) -> Result<(), Failure> {
     let first = first_of(&Inventory::read(&project.context)?)?;
-    // This folder has no certificate. Either there is no cluster yet, or the certificate or the folder was lost. Look at the hosts to find
-    // out which.
+    // This folder has no certificate. Either there is no cluster yet, or the certificate or the
+    // folder was lost. Look at the hosts to find out which.
     if existing_nodes::readmit(project).await? {
         return Ok(());
     }
@@ -202,7 +240,8 @@ async fn install_first(project: &mut Project) -> Result<(), Failure> {
 
 /// If the cluster does not answer, starts the node on every host that has one.
 async fn revive(project: &mut Project) -> Result<(), Failure> {
-    let time_limits = TimeLimits { answered: Duration::from_secs(4), unreached: Duration::from_secs(1) };
+    let time_limits =
+        TimeLimits { answered: Duration::from_secs(4), unreached: Duration::from_secs(1) };
     if project.client()?.is_none() || project.status(time_limits).await?.is_some() {
         return Ok(());
     }
@@ -212,14 +251,22 @@ async fn revive(project: &mut Project) -> Result<(), Failure> {
     let listed: Vec<String> = inventory.listed().iter().map(Entry::node_address).collect();
     for entry in &inventory.hosts {
         let started = async {
-            // Skip this entry if an earlier iteration has removed it, after finding its node at another address.
-            if !Inventory::read(&project.context)?.hosts.iter().any(|known| known.address == entry.address) {
+            // Skip this entry if an earlier iteration has removed it, after finding its node at
+            // another address.
+            if !Inventory::read(&project.context)?
+                .hosts
+                .iter()
+                .any(|known| known.address == entry.address)
+            {
                 return Ok(());
             }
             let visit = visit(entry.clone(), inventory.target(entry)?).await?;
-            // Skip hosts that have no node of this folder's cluster. A host that has lost its node's identity can only join as a new node,
-            // which is impossible while the cluster does not answer.
-            if visit.found.cluster.is_none() || !entry.touched && visit.found.cluster != Some(cluster.to_string()) {
+            // Skip hosts that have no node of this folder's cluster. A host that has lost its
+            // node's identity can only join as a new node, which is impossible while the cluster
+            // does not answer.
+            if visit.found.cluster.is_none()
+                || !entry.touched && visit.found.cluster != Some(cluster.to_string())
+            {
                 return Ok(());
             }
             ownership::check_owner(entry, &visit.found, cluster)?;
@@ -239,14 +286,20 @@ async fn revive(project: &mut Project) -> Result<(), Failure> {
         project.progress.line("the cluster answers");
         return Ok(());
     }
-    let failure = Failure::negative("the cluster does not answer").because(format!("no leader within {} s", COME_BACK_MAX.as_secs()));
+    let failure = Failure::negative("the cluster does not answer")
+        .because(format!("no leader within {} s", COME_BACK_MAX.as_secs()));
     let failure = failures.into_iter().fold(failure, |all, one| all.because(one.in_one_line()));
     Err(failure.hint("if most managers are lost permanently, use `disco recover`"))
 }
 
-/// Uninstalls the node from every host that may have one. If that fails on a host, continues with the others.
+/// Uninstalls the node from every host that may have one. If that fails on a host, continues with
+/// the others.
 async fn destroy(project: &mut Project) -> Result<Vec<String>, Failure> {
-    let touched: Vec<Entry> = Inventory::read(&project.context)?.hosts.into_iter().filter(|entry| entry.touched).collect();
+    let touched: Vec<Entry> = Inventory::read(&project.context)?
+        .hosts
+        .into_iter()
+        .filter(|entry| entry.touched)
+        .collect();
     if touched.is_empty() {
         return Ok(vec!["this folder has not installed a node on any host".into()]);
     }

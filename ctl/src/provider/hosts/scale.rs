@@ -1,4 +1,5 @@
-//! Changes the number of nodes on listed hosts: nodes are installed on new hosts and join with a token, and surplus nodes are removed.
+//! Changes the number of nodes on listed hosts: nodes are installed on new hosts and join with a
+//! token, and surplus nodes are removed.
 
 use super::{
     address_change, examine,
@@ -24,19 +25,28 @@ use disco_provider::unit::{JoinMethod, NodeConfig, Table};
 use proto::v1::{self, write_reply, write_request};
 use std::time::Instant;
 
-/// The lifetime of a join token. Each token is created right before an installation, so it only has to last until that installation ends.
+/// The lifetime of a join token. Each token is created right before an installation, so it only has
+/// to last until that installation ends.
 const TOKEN_TTL_MS: u64 = 15 * 60_000;
 
-/// `cluster.scale(nodes)`: the first `nodes` listed hosts become nodes, and the nodes of all other hosts are removed.
+/// `cluster.scale(nodes)`: the first `nodes` listed hosts become nodes, and the nodes of all other
+/// hosts are removed.
 ///
 /// # Errors
-/// client.js lists fewer than `nodes` hosts, a node cannot be installed, or not enough nodes become ready.
-pub async fn scale(project: &mut Project, options: Option<&Options>, nodes: u32) -> Result<v1::WriteReply, Failure> {
+/// client.js lists fewer than `nodes` hosts, a node cannot be installed, or not enough nodes become
+/// ready.
+pub async fn scale(
+    project: &mut Project,
+    options: Option<&Options>,
+    nodes: u32,
+) -> Result<v1::WriteReply, Failure> {
     let listed = Inventory::read(&project.context)?.listed();
     if listed.len() < nodes as usize {
-        return Err(
-            Failure::negative(format!("cannot scale to {nodes}: client.js lists {} hosts", listed.len())).hint("add machines to `hosts`")
-        );
+        return Err(Failure::negative(format!(
+            "cannot scale to {nodes}: client.js lists {} hosts",
+            listed.len()
+        ))
+        .hint("add machines to `hosts`"));
     }
     ssh_install(project).await?;
     let client = project.cluster_client()?;
@@ -45,7 +55,8 @@ pub async fn scale(project: &mut Project, options: Option<&Options>, nodes: u32)
         configured.map_err(|e| first_call_failure(e, "the cluster does not accept its options"))?;
     }
     let refused = format!("cannot scale to {nodes}");
-    let reply = node_count::set(client, nodes).await.map_err(|e| first_call_failure(e, &refused))?;
+    let reply =
+        node_count::set(client, nodes).await.map_err(|e| first_call_failure(e, &refused))?;
     let (wanted, surplus) = listed.split_at(nodes as usize);
     ensure(project, wanted).await?;
     super::labels::give(project, wanted).await?;
@@ -55,7 +66,9 @@ pub async fn scale(project: &mut Project, options: Option<&Options>, nodes: u32)
         dismiss(project, entry).await?;
     }
     let progress = project.progress;
-    let reached = node_count::until_ready(project.cluster_client()?, nodes, |words| progress.line(words)).await;
+    let reached =
+        node_count::until_ready(project.cluster_client()?, nodes, |words| progress.line(words))
+            .await;
     project.remember(&reached.map_err(|e| e.failure(nodes))?)?;
     Ok(reply)
 }
@@ -66,19 +79,22 @@ fn first_call_failure(error: CallError, what: &str) -> Failure {
         return error.failure(what);
     }
     let hint = format!(
-        "open TCP port {PORT} in the firewalls of the host and its provider, as with `ufw allow {PORT}/tcp`; `disco doctor` tests it"
+        "open TCP port {PORT} in the firewalls of the host and its provider, as with `ufw allow \
+         {PORT}/tcp`; `disco doctor` tests it"
     );
     error.failure("this machine does not reach the cluster").hint(hint)
 }
 
-/// Installs or repairs the node on each of these hosts. The hosts are handled in parallel, and a failure on one does not stop the others.
+/// Installs or repairs the node on each of these hosts. The hosts are handled in parallel, and a
+/// failure on one does not stop the others.
 async fn ensure(project: &mut Project, wanted: &[Entry]) -> Result<(), Failure> {
     let mut visits = Vec::new();
     let mut former = Vec::new();
     let listed = Inventory::read(&project.context)?.listed();
     for entry in wanted {
         let nodes = nodes_at(project, entry).await?;
-        if nodes.len() == 1 && matches!(nodes[0].state.as_str(), "ready" | UNREACHABLE | "draining") {
+        if nodes.len() == 1 && matches!(nodes[0].state.as_str(), "ready" | UNREACHABLE | "draining")
+        {
             if is_former(&nodes[0]) {
                 former.push(entry);
             }
@@ -116,10 +132,15 @@ async fn ensure(project: &mut Project, wanted: &[Entry]) -> Result<(), Failure> 
     for (entry, machine) in joining {
         failures.extend(joined(project, &entry, &machine).await.err());
     }
-    // Change the addresses one at a time, because each of these nodes restarts and may be a manager.
+    // Change the addresses one at a time, because each of these nodes restarts and may be a
+    // manager.
     for (visit, address) in moves {
         let followed = address_change::follow(project, &visit, &address, &[]).await;
-        failures.extend(if followed.is_ok() { joined(project, &visit.entry, &visit.machine).await.err() } else { followed.err() });
+        failures.extend(if followed.is_ok() {
+            joined(project, &visit.entry, &visit.machine).await.err()
+        } else {
+            followed.err()
+        });
     }
     if failures.is_empty() {
         for entry in former {
@@ -132,24 +153,39 @@ async fn ensure(project: &mut Project, wanted: &[Entry]) -> Result<(), Failure> 
     Err(first)
 }
 
-/// Whether the node was installed by an earlier release. The machine of such a node lacks the system service that runs the tasks.
+/// Whether the node was installed by an earlier release. The machine of such a node lacks the
+/// system service that runs the tasks.
 fn is_former(node: &v1::Node) -> bool {
     TaskUsers::parse(&node.task_users) == TaskUsers::Former
 }
 
-/// Reinstalls a working node with the system services of this release. This restarts the node's tasks, so callers renew only one node at a
-/// time.
+/// Reinstalls a working node with the system services of this release. This restarts the node's
+/// tasks, so callers renew only one node at a time.
 async fn renew(project: &mut Project, entry: &Entry) -> Result<(), Failure> {
     let target = Inventory::read(&project.context)?.target(entry)?;
     let install = begin(project, visit(entry.clone(), target).await?).await?;
     print_result(project, entry, &install.machine, install.work.await?);
     let started = Instant::now();
     let mut watch = StatusWatch::default();
-    let is_renewed = |node: &v1::Node| ownership::is_at(entry, node) && node.state == "ready" && !is_former(node);
-    while !watch.next(project.cluster_client()?).await.map_err(status_failure)?.nodes.iter().any(is_renewed) {
+    let is_renewed = |node: &v1::Node| {
+        ownership::is_at(entry, node) && node.state == "ready" && !is_former(node)
+    };
+    while !watch
+        .next(project.cluster_client()?)
+        .await
+        .map_err(status_failure)?
+        .nodes
+        .iter()
+        .any(is_renewed)
+    {
         if started.elapsed() > FIRST_NODE_MAX {
-            return Err(Failure::error(format!("the node on host {} did not become ready after it was reinstalled", entry.address))
-                .hint("`disco status` shows its state; run `disco bootstrap` again for the other hosts"));
+            return Err(Failure::error(format!(
+                "the node on host {} did not become ready after it was reinstalled",
+                entry.address
+            ))
+            .hint(
+                "`disco status` shows its state; run `disco bootstrap` again for the other hosts",
+            ));
         }
     }
     Ok(())
@@ -174,8 +210,9 @@ async fn begin(project: &mut Project, visit: ConnectedHost) -> Result<Install, F
     Ok(Install { entry, machine, joins, work })
 }
 
-/// Removes everything that prevents the installation of a new node on this host. Returns what is still installed, and the configuration
-/// with which the new node joins the cluster. The configuration is `None` if the host's node is in the cluster already.
+/// Removes everything that prevents the installation of a new node on this host. Returns what is
+/// still installed, and the configuration with which the new node joins the cluster. The
+/// configuration is `None` if the host's node is in the cluster already.
 async fn prepare(
     project: &mut Project,
     entry: &Entry,
@@ -189,24 +226,34 @@ async fn prepare(
         return Ok((found, None));
     }
     if found.configured {
-        // The node may be joining right now, and the cluster may list a joining node before the node has stored its identity. So stop the
-        // node, then check the disk and the cluster again.
-        machine.halt().await.map_err(|e| e.failure(format!("cannot stop the node on host {}", entry.address)))?;
+        // The node may be joining right now, and the cluster may list a joining node before the
+        // node has stored its identity. So stop the node, then check the disk and the cluster
+        // again.
+        machine
+            .halt()
+            .await
+            .map_err(|e| e.failure(format!("cannot stop the node on host {}", entry.address)))?;
         found = look(machine).await?;
         if is_member(project, entry, &found).await? {
             return Ok((found, None));
         }
     }
-    // The host has no identity that the cluster accepts, so the nodes listed at this address can never return. Remove them, and let the
-    // host join as a new node.
+    // The host has no identity that the cluster accepts, so the nodes listed at this address can
+    // never return. Remove them, and let the host join as a new node.
     for node in nodes_at(project, entry).await? {
         remove(project, &node).await?;
     }
     if found.cluster.is_some() {
-        machine.uninstall().await.map_err(|e| e.failure(format!("cannot uninstall from host {}", entry.address)))?;
+        machine
+            .uninstall()
+            .await
+            .map_err(|e| e.failure(format!("cannot uninstall from host {}", entry.address)))?;
         found = look(machine).await?;
     } else if found.configured {
-        machine.forget().await.map_err(|e| e.failure(format!("cannot uninstall from host {}", entry.address)))?;
+        machine
+            .forget()
+            .await
+            .map_err(|e| e.failure(format!("cannot uninstall from host {}", entry.address)))?;
     }
     let token = token(project).await?;
     let seeds = seeds(project).await?;
@@ -222,17 +269,33 @@ async fn prepare(
     Ok((found, Some(config.text())))
 }
 
-/// Waits until the cluster lists the node. The node need not be ready yet: `scale` waits for that later.
+/// Waits until the cluster lists the node. The node need not be ready yet: `scale` waits for that
+/// later.
 async fn joined(project: &mut Project, entry: &Entry, machine: &Machine) -> Result<(), Failure> {
     let started = Instant::now();
     let mut watch = StatusWatch::default();
-    while !watch.next(project.cluster_client()?).await.map_err(status_failure)?.nodes.iter().any(|node| ownership::is_at(entry, node)) {
+    while !watch
+        .next(project.cluster_client()?)
+        .await
+        .map_err(status_failure)?
+        .nodes
+        .iter()
+        .any(|node| ownership::is_at(entry, node))
+    {
         if started.elapsed() > FIRST_NODE_MAX {
-            let failure = Failure::error(format!("the node on host {} did not join the cluster", entry.address));
+            let failure = Failure::error(format!(
+                "the node on host {} did not join the cluster",
+                entry.address
+            ));
             let last = machine.last_words().await;
-            let failure = if last.is_empty() { failure } else { failure.because(format!("the last lines of its log:\n{last}")) };
+            let failure = if last.is_empty() {
+                failure
+            } else {
+                failure.because(format!("the last lines of its log:\n{last}"))
+            };
             return Err(failure.hint(format!(
-                "check that the host can reach {}; a name must be in DNS or in its /etc/hosts, and `.local` is in neither",
+                "check that the host can reach {}; a name must be in DNS or in its /etc/hosts, \
+                 and `.local` is in neither",
                 seeds(project).await?.join(", ")
             )));
         }
@@ -248,19 +311,31 @@ fn status_failure(error: CallError) -> Failure {
     error.failure("cannot read the cluster's status")
 }
 
-/// The cluster's nodes at the host's address: its present node, and former ones that have not left yet.
+/// The cluster's nodes at the host's address: its present node, and former ones that have not left
+/// yet.
 async fn nodes_at(project: &mut Project, entry: &Entry) -> Result<Vec<v1::Node>, Failure> {
-    Ok(status(project).await?.nodes.into_iter().filter(|node| ownership::is_at(entry, node)).collect())
+    Ok(status(project)
+        .await?
+        .nodes
+        .into_iter()
+        .filter(|node| ownership::is_at(entry, node))
+        .collect())
 }
 
-/// Returns whether the node installed on the host belongs to the cluster. If it does, also removes any former nodes at the same address.
+/// Returns whether the node installed on the host belongs to the cluster. If it does, also removes
+/// any former nodes at the same address.
 ///
 /// # Errors
 /// The cluster does not answer.
-async fn is_member(project: &mut Project, entry: &Entry, found: &ExistingInstall) -> Result<bool, Failure> {
+async fn is_member(
+    project: &mut Project,
+    entry: &Entry,
+    found: &ExistingInstall,
+) -> Result<bool, Failure> {
     let nodes = status(project).await?.nodes;
     let at_address = nodes.into_iter().filter(|node| ownership::is_at(entry, node));
-    let (own, outdated): (Vec<_>, Vec<_>) = at_address.partition(|node| found.node.as_ref() == Some(&node.id));
+    let (own, outdated): (Vec<_>, Vec<_>) =
+        at_address.partition(|node| found.node.as_ref() == Some(&node.id));
     if own.is_empty() {
         return Ok(false);
     }
@@ -276,8 +351,9 @@ async fn seeds(project: &mut Project) -> Result<Vec<String>, Failure> {
     Ok(seeds)
 }
 
-/// Creates a token for one node. The token lets the node choose any labels. This is safe because the labels come from the machine's
-/// disco.toml, which only root can change, and the machine's owner has trusted `disco` with root access.
+/// Creates a token for one node. The token lets the node choose any labels. This is safe because
+/// the labels come from the machine's disco.toml, which only root can change, and the machine's
+/// owner has trusted `disco` with root access.
 async fn token(project: &mut Project) -> Result<String, Failure> {
     let what = "cannot create a join token";
     let op = write_request::Op::TokenCreate(v1::TokenCreate {
@@ -298,12 +374,22 @@ async fn remove(project: &mut Project, node: &v1::Node) -> Result<(), Failure> {
     let op = write_request::Op::NodeRemove(v1::NodeRemove { node: node.id.clone() });
     let what = format!("cannot remove node {}", node.name);
     project.cluster_client()?.write(op).await.map_err(|e| e.failure(what))?;
-    project.progress.line(format!("node {} ({}) is being removed from the cluster", node.name, node.address));
+    project
+        .progress
+        .line(format!("node {} ({}) is being removed from the cluster", node.name, node.address));
     let started = Instant::now();
     let mut watch = StatusWatch::default();
-    while watch.next(project.cluster_client()?).await.map_err(status_failure)?.nodes.iter().any(|n| n.id == node.id && n.state != "left") {
+    while watch
+        .next(project.cluster_client()?)
+        .await
+        .map_err(status_failure)?
+        .nodes
+        .iter()
+        .any(|n| n.id == node.id && n.state != "left")
+    {
         if started.elapsed() > FIRST_NODE_MAX {
-            return Err(Failure::negative(format!("node {} is still not removed", node.name)).hint("`disco status` says what it waits for"));
+            return Err(Failure::negative(format!("node {} is still not removed", node.name))
+                .hint("`disco status` says what it waits for"));
         }
     }
     Ok(())
@@ -318,10 +404,12 @@ async fn dismiss(project: &mut Project, entry: &Entry) -> Result<(), Failure> {
         return Ok(());
     }
     let staying = status(project).await?.nodes;
-    // The cluster has already removed the node, so if uninstalling fails, just print the error. A machine that is gone for good must not
-    // make every later call of `scale` fail.
+    // The cluster has already removed the node, so if uninstalling fails, just print the error. A
+    // machine that is gone for good must not make every later call of `scale` fail.
     if let Err(failure) = uninstall(project, entry, &staying).await {
-        project.progress.line(format!("{}; files of the node may be left on it", failure.in_one_line()));
+        project
+            .progress
+            .line(format!("{}; files of the node may be left on it", failure.in_one_line()));
     }
     Ok(())
 }

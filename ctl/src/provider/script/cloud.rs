@@ -1,14 +1,17 @@
-//! A cloud as `disco` reaches it: through the provider's script, with the token from the environment.
+//! A cloud as `disco` reaches it: through the provider's script, with the token from the
+//! environment.
 //!
-//! `.disco/script.json` has a copy of the script, so that `disco destroy` works whatever has happened to the project's files. It never has
-//! the token.
+//! `.disco/script.json` has a copy of the script, so that `disco destroy` works whatever has
+//! happened to the project's files. It never has the token.
 
 use crate::{
     folder::context::Context,
     project::options::Options,
     terminal::{message::Failure, text::plain},
 };
-use disco_model::{base::ids::ClusterId, machines::instance::InstanceObservation, network::open_port::OpenPort};
+use disco_model::{
+    base::ids::ClusterId, machines::instance::InstanceObservation, network::open_port::OpenPort,
+};
 use disco_provider::{
     Provider as _,
     script::{FunctionError, ScriptProvider},
@@ -48,23 +51,27 @@ pub struct CloudRecord {
     pub price: Option<(f64, String)>,
     /// The parameters of all launches; empty until `set_up` has ended.
     pub parameters: BTreeMap<String, String>,
-    /// The private and the public host key in the first machine's user data; `None` once that key has been replaced.
+    /// The private and the public host key in the first machine's user data; `None` once that key
+    /// has been replaced.
     pub host_key: Option<(String, String)>,
     /// The host keys that `disco` accepts from the first machine.
     pub pinned: Vec<String>,
     /// The id of the first machine.
     pub first: Option<String>,
-    /// A launch of the first machine was sent, and neither a refusal nor a machine has been seen since.
+    /// A launch of the first machine was sent, and neither a refusal nor a machine has been seen
+    /// since.
     pub is_launching: bool,
     /// The ranges that may reach the nodes' port.
     pub callers: Vec<String>,
-    /// Whether these may reach port 22, too. It is set before the port is opened, and cleared after it is closed.
+    /// Whether these may reach port 22, too. It is set before the port is opened, and cleared after
+    /// it is closed.
     pub has_ssh: bool,
     /// The ports that are open to everybody, each with whether it is for UDP.
     pub ports: Vec<(u16, bool)>,
     /// `disco destroy` has ended every machine.
     pub ended: bool,
-    /// The provider's options and the arguments of `start_instance` from which the settings were made. An earlier release did not note them.
+    /// The provider's options and the arguments of `start_instance` from which the settings were
+    /// made. An earlier release did not note them.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub asked: Option<Value>,
 }
@@ -75,7 +82,10 @@ impl CloudRecord {
     }
 
     /// Changes the stored notes. Returns the new ones.
-    pub fn change(context: &Context, change: impl FnOnce(&mut CloudRecord)) -> Result<CloudRecord, Failure> {
+    pub fn change(
+        context: &Context,
+        change: impl FnOnce(&mut CloudRecord),
+    ) -> Result<CloudRecord, Failure> {
         let before = CloudRecord::read(context)?;
         let mut notes = before.clone();
         change(&mut notes);
@@ -87,7 +97,9 @@ impl CloudRecord {
 
     /// These notes with the options of client.js, and the script as it is in the folder now.
     pub fn with(self, context: &Context, options: &Options) -> Result<CloudRecord, Failure> {
-        let given: ScriptOptions = options.of_provider().ok_or_else(|| Failure::error("client.js has no options of a ScriptProvider"))?;
+        let given: ScriptOptions = options
+            .of_provider()
+            .ok_or_else(|| Failure::error("client.js has no options of a ScriptProvider"))?;
         Ok(CloudRecord { text: read_script(context, &given.module)?, given, ..self })
     }
 
@@ -97,7 +109,8 @@ impl CloudRecord {
 }
 
 pub fn read_script(context: &Context, module: &str) -> Result<String, Failure> {
-    let cannot = || Failure::error(format!("cannot use {} as the provider's script", plain(module)));
+    let cannot =
+        || Failure::error(format!("cannot use {} as the provider's script", plain(module)));
     let name = resolve(module, Some("client.js".as_ref())).map_err(|why| cannot().because(why))?;
     let text = read_file(&context.folder, &name).map_err(|why| cannot().because(why))?;
     if text.len() > SCRIPT_BYTES_MAX {
@@ -111,64 +124,115 @@ pub struct Cloud {
     pub module: ProviderModule,
     script: Arc<ProviderScript>,
     pub cluster: ClusterId,
-    /// The variable that should have the token, if it is not set. Only a call fails for that, because most commands make none.
+    /// The variable that should have the token, if it is not set. Only a call fails for that,
+    /// because most commands make none.
     unset: Option<String>,
 }
 
 impl Cloud {
     pub fn new(notes: &CloudRecord, cluster: ClusterId) -> Cloud {
         let ScriptOptions { module, token_variable, options, .. } = notes.given.clone();
-        let token = token_variable.as_ref().and_then(|name| env::var(name).ok()).unwrap_or_default().trim().to_owned();
+        let token = token_variable
+            .as_ref()
+            .and_then(|name| env::var(name).ok())
+            .unwrap_or_default()
+            .trim()
+            .to_owned();
         let unset = token_variable.filter(|_| token.is_empty());
         let file = module.trim_start_matches("./").to_owned();
-        let module = ProviderModule { file, text: notes.text.clone(), cluster: cluster.to_string(), options, token };
-        Cloud { script: Arc::new(ProviderScript::new(module.clone(), |line| eprintln!("{}", plain(line)))), module, cluster, unset }
+        let module = ProviderModule {
+            file,
+            text: notes.text.clone(),
+            cluster: cluster.to_string(),
+            options,
+            token,
+        };
+        Cloud {
+            script: Arc::new(ProviderScript::new(module.clone(), |line| {
+                eprintln!("{}", plain(line))
+            })),
+            module,
+            cluster,
+            unset,
+        }
     }
 
     /// The cloud of the cluster that this folder has made, if any.
     pub fn of_folder(context: &Context) -> Result<Option<(Cloud, CloudRecord)>, Failure> {
-        let Some(id) = context.own_cluster()?.and_then(|cluster| cluster.cluster_id()) else { return Ok(None) };
+        let Some(id) = context.own_cluster()?.and_then(|cluster| cluster.cluster_id()) else {
+            return Ok(None);
+        };
         let notes = CloudRecord::read(context)?;
         Ok(Some((Cloud::new(&notes, id), notes)))
     }
 
     pub fn machines(&self) -> ScriptProvider {
         let cloud = self.clone();
-        ScriptProvider::new(Box::new(move |function, args| cloud.call_plainly(function, args)), self.cluster, None)
+        ScriptProvider::new(
+            Box::new(move |function, args| cloud.call_plainly(function, args)),
+            self.cluster,
+            None,
+        )
     }
 
     pub fn list(&self) -> Result<Vec<InstanceObservation>, Failure> {
-        self.machines().describe().map_err(|error| Failure::error("cannot list the instances").caused_by(&error))
+        self.machines()
+            .describe()
+            .map_err(|error| Failure::error("cannot list the instances").caused_by(&error))
     }
 
-    fn call_plainly(&self, function: &str, args: Vec<Value>) -> Result<Option<Value>, FunctionError> {
+    fn call_plainly(
+        &self,
+        function: &str,
+        args: Vec<Value>,
+    ) -> Result<Option<Value>, FunctionError> {
         match &self.unset {
-            Some(name) => Err(format!("the variable {name} is not set; set it to the cloud's token").into()),
+            Some(name) => {
+                Err(format!("the variable {name} is not set; set it to the cloud's token").into())
+            }
             None => Ok(self.script.call(function, args)?),
         }
     }
 
-    /// Calls a function of the script. `None`: the script lacks it, or it returns nothing. `what` is the purpose, after "cannot".
-    pub fn call<T: DeserializeOwned>(&self, function: &str, args: Vec<Value>, what: &str) -> Result<Option<T>, Failure> {
+    /// Calls a function of the script. `None`: the script lacks it, or it returns nothing. `what`
+    /// is the purpose, after "cannot".
+    pub fn call<T: DeserializeOwned>(
+        &self,
+        function: &str,
+        args: Vec<Value>,
+        what: &str,
+    ) -> Result<Option<T>, Failure> {
         let cannot = |why: String| Failure::error(format!("cannot {what}")).because(plain(&why));
-        let value = self.call_plainly(function, args).map_err(|error| cannot(error.to_string()))?.unwrap_or_default();
-        serde_json::from_value(value).map_err(|why| cannot(format!("the result of {function}() in {} is wrong: {why}", self.module.file)))
+        let value = self
+            .call_plainly(function, args)
+            .map_err(|error| cannot(error.to_string()))?
+            .unwrap_or_default();
+        serde_json::from_value(value).map_err(|why| {
+            cannot(format!("the result of {function}() in {} is wrong: {why}", self.module.file))
+        })
     }
 
     pub fn has(&self, function: &str) -> Result<bool, Failure> {
-        self.script.has(function).map_err(|error| Failure::error("cannot load the provider's script").because(plain(&error.to_string())))
+        self.script.has(function).map_err(|error| {
+            Failure::error("cannot load the provider's script").because(plain(&error.to_string()))
+        })
     }
 
-    /// Checks that the script has the functions that every provider needs, and that there is a token.
+    /// Checks that the script has the functions that every provider needs, and that there is a
+    /// token.
     pub fn check_is_usable(&self) -> Result<(), Failure> {
         for function in ["list", "launch", "terminate"] {
             if !self.has(function)? {
-                return Err(Failure::error(format!("{} does not export `{function}`", self.module.file))
-                    .hint("docs/clouds.md describes the functions of a provider"));
+                return Err(Failure::error(format!(
+                    "{} does not export `{function}`",
+                    self.module.file
+                ))
+                .hint("docs/clouds.md describes the functions of a provider"));
             }
         }
         match &self.unset {
-            Some(name) => Err(Failure::error(format!("the variable {name} is not set")).hint("set it to the cloud's token")),
+            Some(name) => Err(Failure::error(format!("the variable {name} is not set"))
+                .hint("set it to the cloud's token")),
             None => Ok(()),
         }
     }
@@ -179,17 +243,27 @@ impl Cloud {
             return Ok(notes.given.allow.clone());
         }
         let what = "find out the address from which you will connect to the nodes";
-        let own = self.call("caller", Vec::new(), what).and_then(|own| own.ok_or_else(|| Failure::error(format!("cannot {what}"))));
-        own.map(|own| vec![own]).map_err(|failure| failure.hint("set it: `ScriptProvider.init({ …, allow: [\"203.0.113.7/32\"] })`"))
+        let own = self
+            .call("caller", Vec::new(), what)
+            .and_then(|own| own.ok_or_else(|| Failure::error(format!("cannot {what}"))));
+        own.map(|own| vec![own]).map_err(|failure| {
+            failure.hint("set it: `ScriptProvider.init({ …, allow: [\"203.0.113.7/32\"] })`")
+        })
     }
 
     /// Makes the firewall let in what these notes say, and nothing else.
     pub fn set_firewall(&self, notes: &CloudRecord) -> Result<(), Failure> {
-        let own = [disco_model::cluster::node::PORT].into_iter().chain(notes.has_ssh.then_some(SSH));
+        let own =
+            [disco_model::cluster::node::PORT].into_iter().chain(notes.has_ssh.then_some(SSH));
         let own = own.map(|port| json!({ "port": port, "protocol": "tcp", "from": notes.callers }));
         let public = notes.open_ports().map(
             |OpenPort { port, udp }| json!({ "port": port, "protocol": if udp { "udp" } else { "tcp" }, "from": ["0.0.0.0/0", "::/0"] }),
         );
-        self.call::<Value>("set_firewall", vec![own.chain(public).collect()], "set the rules of the firewall").map(drop)
+        self.call::<Value>(
+            "set_firewall",
+            vec![own.chain(public).collect()],
+            "set the rules of the firewall",
+        )
+        .map(drop)
     }
 }

@@ -33,15 +33,22 @@ use disco_provider::{
 use serde_json::{Value, json};
 use std::time::{Duration, Instant};
 
-/// How long to wait until a machine runs and has an address, and then until it lets the user log in.
+/// How long to wait until a machine runs and has an address, and then until it lets the user log
+/// in.
 const BOOT_MAX: Duration = Duration::from_secs(300);
 /// How long a new machine may be missing from the list.
 const LISTED_MAX: Duration = Duration::from_secs(60);
-const DESTROY_FIRST: &str = "run `disco destroy` to delete what is left; then `disco bootstrap` creates a new cluster";
+const DESTROY_FIRST: &str =
+    "run `disco destroy` to delete what is left; then `disco bootstrap` creates a new cluster";
 
-/// `cluster.start_instance()`: sets up what the machines share, launches the first one, and waits until it has an address.
+/// `cluster.start_instance()`: sets up what the machines share, launches the first one, and waits
+/// until it has an address.
 pub async fn start(project: &mut Project, wish: &Value) -> Result<InstanceObservation, Failure> {
-    if project.status(TimeLimits { answered: Duration::from_secs(3), unreached: Duration::from_secs(1) }).await?.is_some() {
+    if project
+        .status(TimeLimits { answered: Duration::from_secs(3), unreached: Duration::from_secs(1) })
+        .await?
+        .is_some()
+    {
         return project.first_instance();
     }
     let (cloud, notes) = cloud(project)?;
@@ -49,7 +56,9 @@ pub async fn start(project: &mut Project, wish: &Value) -> Result<InstanceObserv
         // The cluster exists but does not answer. This machine's address may have changed.
         let_us_in(project)?;
         let first = project.seen()?.into_iter().next();
-        return first.ok_or_else(|| Failure::negative("all instances of this cluster are gone").hint(DESTROY_FIRST));
+        return first.ok_or_else(|| {
+            Failure::negative("all instances of this cluster are gone").hint(DESTROY_FIRST)
+        });
     }
     let id = match notes.first.clone() {
         Some(id) => id,
@@ -58,21 +67,37 @@ pub async fn start(project: &mut Project, wish: &Value) -> Result<InstanceObserv
     until_running(project, &id).await
 }
 
-fn launch(project: &mut Project, cloud: &Cloud, mut notes: CloudRecord, wish: &Value) -> Result<String, Failure> {
-    // Until there is a machine, client.js may choose another kind. The list also shows that `list` works before anything depends on it.
+fn launch(
+    project: &mut Project,
+    cloud: &Cloud,
+    mut notes: CloudRecord,
+    wish: &Value,
+) -> Result<String, Failure> {
+    // Until there is a machine, client.js may choose another kind. The list also shows that `list`
+    // works before anything depends on it.
     if project.seen()?.is_empty() {
         notes.key.as_ref().ok_or_else(no_key)?;
         notes = set_up(project, cloud, &notes, wish, CloudOffer::ask(cloud, wish)?)?;
     }
-    let user_data = notes.host_key.map(|(private, public)| HostKey { private, public }.user_data()).unwrap_or_default();
+    let user_data = notes
+        .host_key
+        .map(|(private, public)| HostKey { private, public }.user_data())
+        .unwrap_or_default();
     CloudRecord::change(&project.context, |notes| notes.is_launching = true)?;
-    let launched = project.settled()?.provider.launch_first(&FirstLaunch { parameters: notes.parameters, user_data });
+    let launched = project
+        .settled()?
+        .provider
+        .launch_first(&FirstLaunch { parameters: notes.parameters, user_data });
     if matches!(launched, Err(ProviderError::Refused { .. })) {
         // A refusal says nothing about an earlier launch.
         CloudRecord::change(&project.context, |now| now.is_launching = notes.is_launching)?;
     }
-    let id = launched.map_err(|error| Failure::error("cannot launch the first instance").caused_by(&error))?.id;
-    CloudRecord::change(&project.context, |notes| (notes.first, notes.is_launching) = (Some(id.clone()), false))?;
+    let id = launched
+        .map_err(|error| Failure::error("cannot launch the first instance").caused_by(&error))?
+        .id;
+    CloudRecord::change(&project.context, |notes| {
+        (notes.first, notes.is_launching) = (Some(id.clone()), false)
+    })?;
     project.progress.line(format!("launched instance {id}"));
     Ok(id)
 }
@@ -97,28 +122,60 @@ pub fn choose_again(project: &Project, wish: &Value) -> Result<bool, Failure> {
         }
         offer => offer?,
     };
-    let stored: Value = notes.parameters.get(SETTINGS).and_then(|text| serde_json::from_str(text).ok()).unwrap_or_default();
-    if offer.settings.as_object().is_some_and(|fields| fields.iter().all(|(name, value)| stored[name] == *value)) {
+    let stored: Value = notes
+        .parameters
+        .get(SETTINGS)
+        .and_then(|text| serde_json::from_str(text).ok())
+        .unwrap_or_default();
+    if offer
+        .settings
+        .as_object()
+        .is_some_and(|fields| fields.iter().all(|(name, value)| stored[name] == *value))
+    {
         return CloudRecord::change(&project.context, |notes| notes.asked = asked).map(|_| false);
     }
     if !notes.parameters.contains_key(&super::program_parameter(offer.architecture())) {
-        let failure = Failure::negative(format!("the cluster cannot launch machines for {}", offer.architecture()));
-        return Err(failure.because("new machines fetch their program from a manager").hint("choose a type with the present processor"));
+        let failure = Failure::negative(format!(
+            "the cluster cannot launch machines for {}",
+            offer.architecture()
+        ));
+        return Err(failure
+            .because("new machines fetch their program from a manager")
+            .hint("choose a type with the present processor"));
     }
     set_up(project, &cloud, &notes, wish, offer).map(|_| true)
 }
 
-fn set_up(project: &Project, cloud: &Cloud, notes: &CloudRecord, wish: &Value, offer: CloudOffer) -> Result<CloudRecord, Failure> {
+fn set_up(
+    project: &Project,
+    cloud: &Cloud,
+    notes: &CloudRecord,
+    wish: &Value,
+    offer: CloudOffer,
+) -> Result<CloudRecord, Failure> {
     let (_, public_key) = notes.key.as_ref().ok_or_else(no_key)?;
     let price = offer.price();
     offer.check_program(&project.context)?;
-    offer.warnings.iter().for_each(|warning| project.progress.line(format!("warning: {}", plain(warning))));
+    offer
+        .warnings
+        .iter()
+        .for_each(|warning| project.progress.line(format!("warning: {}", plain(warning))));
     let callers = cloud.callers(notes)?;
     let given = json!({ "settings": offer.settings, "public_key": public_key });
-    let settings = cloud.call("set_up", vec![given], "set up what the machines share")?.unwrap_or(offer.settings).to_string();
+    let settings = cloud
+        .call("set_up", vec![given], "set up what the machines share")?
+        .unwrap_or(offer.settings)
+        .to_string();
     if settings.len() > LAUNCH_PARAMETER_BYTES_MAX {
-        let rule = format!("they may have {LAUNCH_PARAMETER_BYTES_MAX} bytes as JSON, not {}", settings.len());
-        return Err(Failure::error(format!("the settings from {} are too large", cloud.module.file)).because(rule));
+        let rule = format!(
+            "they may have {LAUNCH_PARAMETER_BYTES_MAX} bytes as JSON, not {}",
+            settings.len()
+        );
+        return Err(Failure::error(format!(
+            "the settings from {} are too large",
+            cloud.module.file
+        ))
+        .because(rule));
     }
     let notes = CloudRecord::change(&project.context, |notes| {
         notes.parameters.insert(SETTINGS.into(), settings);
@@ -134,7 +191,8 @@ fn set_up(project: &Project, cloud: &Cloud, notes: &CloudRecord, wish: &Value, o
 }
 
 pub fn no_key() -> Failure {
-    Failure::error("the first machine would accept no SSH key").hint("call `cluster.set_key_pair()` before `start_instance()`")
+    Failure::error("the first machine would accept no SSH key")
+        .hint("call `cluster.set_key_pair()` before `start_instance()`")
 }
 
 /// Lets this machine's present address through the firewall.
@@ -146,30 +204,43 @@ pub fn let_us_in(project: &mut Project) -> Result<(), Failure> {
 }
 
 /// Waits until a machine runs and has an address. Starts it if it is stopped.
-pub async fn until_running(project: &mut Project, id: &str) -> Result<InstanceObservation, Failure> {
+pub async fn until_running(
+    project: &mut Project,
+    id: &str,
+) -> Result<InstanceObservation, Failure> {
     let started = Instant::now();
     let mut why = None;
     loop {
         match project.seen()?.into_iter().find(|seen| seen.id == id) {
-            Some(seen) if seen.state == InstanceState::Running && !seen.address.is_empty() => return Ok(seen),
+            Some(seen) if seen.state == InstanceState::Running && !seen.address.is_empty() => {
+                return Ok(seen);
+            }
             // A cloud may refuse the start while it is still busy with the machine.
-            Some(seen) if seen.state == InstanceState::Stopped => why = project.settled()?.provider.start(id).err(),
+            Some(seen) if seen.state == InstanceState::Stopped => {
+                why = project.settled()?.provider.start(id).err()
+            }
             None if started.elapsed() > LISTED_MAX || project.settled()?.provider.is_gone(id) => {
-                return Err(Failure::negative(format!("the provider does not list instance {id}")).hint(DESTROY_FIRST));
+                return Err(Failure::negative(format!("the provider does not list instance {id}"))
+                    .hint(DESTROY_FIRST));
             }
             _ => {}
         }
         if started.elapsed() > BOOT_MAX {
-            let why = why.map_or(format!("timed out after {} s", BOOT_MAX.as_secs()), |error| error.to_string());
-            return Err(Failure::negative(format!("instance {id} does not run, or has no private address"))
-                .because(why)
-                .hint("run `disco bootstrap` again to continue waiting"));
+            let why = why.map_or(format!("timed out after {} s", BOOT_MAX.as_secs()), |error| {
+                error.to_string()
+            });
+            return Err(Failure::negative(format!(
+                "instance {id} does not run, or has no private address"
+            ))
+            .because(why)
+            .hint("run `disco bootstrap` again to continue waiting"));
         }
         async_io::Timer::after(LOOK_AGAIN).await;
     }
 }
 
-/// `cluster.ssh_install()`: installs a node on the first machine, unless this folder has a certificate. That node creates the cluster.
+/// `cluster.ssh_install()`: installs a node on the first machine, unless this folder has a
+/// certificate. That node creates the cluster.
 pub async fn ssh_install(project: &mut Project) -> Result<(), Failure> {
     let installed = if project.client()?.is_none() { install(project).await } else { Ok(()) };
     let closed = close_ssh(project);
@@ -189,7 +260,10 @@ pub fn close_ssh(project: &mut Project) -> Result<(), Failure> {
 }
 
 async fn install(project: &mut Project) -> Result<(), Failure> {
-    let none = || Failure::error("no instance was started yet").hint("call `await cluster.start_instance()` first");
+    let none = || {
+        Failure::error("no instance was started yet")
+            .hint("call `await cluster.start_instance()` first")
+    };
     let id = CloudRecord::read(&project.context)?.first.ok_or_else(none)?;
     let first = until_running(project, &id).await?;
     let notes = CloudRecord::change(&project.context, |notes| notes.has_ssh = true)?;
@@ -202,35 +276,56 @@ async fn install(project: &mut Project) -> Result<(), Failure> {
         name: "n1",
         instance: &id,
         address: &first.address,
-        cluster: first.operation.map(|operation| operation.cluster).expect("the provider lists only machines with an operation"),
+        cluster: first
+            .operation
+            .map(|operation| operation.cluster)
+            .expect("the provider lists only machines with an operation"),
         cluster_name: &cluster.name,
         beginning: JoinMethod::Originate,
         provider: section(),
     };
     let places = project.context.places();
-    machine.install(&project.context, &found, found.cluster.is_none().then(|| config.text())).await?;
+    machine
+        .install(&project.context, &found, found.cluster.is_none().then(|| config.text()))
+        .await?;
     project.progress.line(format!("{id} ({}): discod is installed", machine.arch));
     // All machines have one architecture, so new ones fetch the program that this one runs.
     let arch = machine.arch.to_string();
     let program = places.find(&machine.arch)?;
-    CloudRecord::change(&project.context, |notes| drop(notes.parameters.insert(super::program_parameter(&arch), program.sha256)))?;
+    CloudRecord::change(&project.context, |notes| {
+        drop(notes.parameters.insert(super::program_parameter(&arch), program.sha256))
+    })?;
     admission::through(project, &machine, &id, Some(&reached), &first.address).await
 }
 
-/// The first login replaces the host key, because every program on the machine can read the one in the user data. Both keys are accepted
-/// until the exchange is complete.
+/// The first login replaces the host key, because every program on the machine can read the one in
+/// the user data. Both keys are accepted until the exchange is complete.
 async fn log_in(project: &Project, notes: CloudRecord, host: &str) -> Result<Machine, Failure> {
     let keys = Keys::of_this_user(notes.key.map(|(private, _)| private));
-    let target =
-        SshTarget { host: host.to_owned(), port: 22, user: notes.user, trust: HostKeySource::Given(notes.pinned), keys, through: None };
+    let target = SshTarget {
+        host: host.to_owned(),
+        port: 22,
+        user: notes.user,
+        trust: HostKeySource::Given(notes.pinned),
+        keys,
+        through: None,
+    };
     let cannot = format!("cannot log in to {}", target.shown());
     if notes.host_key.is_none() {
         return Machine::connect(target, BOOT_MAX).await.map_err(|e| e.failure(cannot));
     }
-    let tell = |error: &SshError| project.progress.line(format!("{error}; trying again, because it may still be booting"));
-    let machine = Machine::connect_to_new(target, BOOT_MAX, tell).await.map_err(|e| e.failure(cannot))?;
-    let new =
-        machine.exchange_host_key(|new| CloudRecord::change(&project.context, |notes| notes.pinned.push(new.clone())).map(drop)).await?;
-    CloudRecord::change(&project.context, |notes| (notes.pinned, notes.host_key) = (vec![new], None))?;
+    let tell = |error: &SshError| {
+        project.progress.line(format!("{error}; trying again, because it may still be booting"))
+    };
+    let machine =
+        Machine::connect_to_new(target, BOOT_MAX, tell).await.map_err(|e| e.failure(cannot))?;
+    let new = machine
+        .exchange_host_key(|new| {
+            CloudRecord::change(&project.context, |notes| notes.pinned.push(new.clone())).map(drop)
+        })
+        .await?;
+    CloudRecord::change(&project.context, |notes| {
+        (notes.pinned, notes.host_key) = (vec![new], None)
+    })?;
     Ok(machine)
 }

@@ -1,7 +1,9 @@
-//! The `script` provider: the steps of client.js in any cloud for which the project has a script (docs/clouds.md).
+//! The `script` provider: the steps of client.js in any cloud for which the project has a script
+//! (docs/clouds.md).
 //!
-//! As on AWS, `disco` sets up what the machines share and installs the first one, and the leader launches the others. `cloud` calls the
-//! script, `offer` checks a wish before it costs money, and `first` makes the first node.
+//! As on AWS, `disco` sets up what the machines share and installs the first one, and the leader
+//! launches the others. `cloud` calls the script, `offer` checks a wish before it costs money, and
+//! `first` makes the first node.
 
 mod cloud;
 mod first_machine;
@@ -60,10 +62,12 @@ const REMOVED_MAX: Duration = Duration::from_secs(600);
 /// `disco destroy` gives up after this many rounds in a row that have failed.
 const FAILURES_MAX: u32 = 4;
 
-/// A machine that was just launched may be missing from a list. So `disco destroy` believes only this many empty lists in a row.
+/// A machine that was just launched may be missing from a list. So `disco destroy` believes only
+/// this many empty lists in a row.
 const EMPTY_LOOKS: u32 = 4;
 
-const UNSURE: &str = "a launch without a clear answer may have made a machine that the script does not list";
+const UNSURE: &str =
+    "a launch without a clear answer may have made a machine that the script does not list";
 
 /// The step's name in the journal.
 const SSH_INSTALL: &str = "ssh_install";
@@ -72,33 +76,49 @@ pub struct Script;
 
 #[tonic::async_trait(?Send)]
 impl ProviderBackend for Script {
-    fn machines(&self, context: &Context, id: ClusterId, _: &ClusterFile) -> Result<Box<dyn Provider>, Failure> {
+    fn machines(
+        &self,
+        context: &Context,
+        id: ClusterId,
+        _: &ClusterFile,
+    ) -> Result<Box<dyn Provider>, Failure> {
         if !context.file(cloud::FILE).exists() {
-            return Err(Failure::error(format!("{} is missing", context.file(cloud::FILE).display()))
-                .because("disco cannot find the cluster's machines without it"));
+            return Err(Failure::error(format!(
+                "{} is missing",
+                context.file(cloud::FILE).display()
+            ))
+            .because("disco cannot find the cluster's machines without it"));
         }
         Ok(Box::new(Cloud::new(&CloudRecord::read(context)?, id).machines()))
     }
 
-    /// Stores nothing if the script is unusable, or does not find the cluster that the stored one has made.
+    /// Stores nothing if the script is unusable, or does not find the cluster that the stored one
+    /// has made.
     fn take_options(&self, context: &Context, options: &Options) -> Result<(), Failure> {
         let new = CloudRecord::read(context)?.with(context, options)?;
-        let cloud = Cloud::new(&new, context.own_cluster()?.and_then(|cluster| cluster.cluster_id()).unwrap_or(ClusterId(0)));
+        let cloud = Cloud::new(
+            &new,
+            context.own_cluster()?.and_then(|cluster| cluster.cluster_id()).unwrap_or(ClusterId(0)),
+        );
         cloud.check_is_usable()?;
         if new.ended {
-            return Err(
-                Failure::negative("`disco destroy` has terminated this cluster's machines").hint("run `disco destroy` again to finish it")
-            );
+            return Err(Failure::negative(
+                "`disco destroy` has terminated this cluster's machines",
+            )
+            .hint("run `disco destroy` again to finish it"));
         }
         check_is_visible(&cloud, &new)?;
         CloudRecord::change(context, |notes| *notes = new).map(drop)
     }
 
-    /// Also does what client.js leaves out if the cluster is healthy: closes port 22 after an interruption, and lets this
-    /// machine's present address in.
+    /// Also does what client.js leaves out if the cluster is healthy: closes port 22 after an
+    /// interruption, and lets this machine's present address in.
     async fn pick_up(&self, project: &mut Project, options: &Options) -> Result<(), Failure> {
         if let Some(backup) = project.backup.as_ref().filter(|_| project.settled.is_none()) {
-            check_has_ended(&Cloud::new(&CloudRecord::default().with(&project.context, options)?, backup.state.cluster))?;
+            check_has_ended(&Cloud::new(
+                &CloudRecord::default().with(&project.context, options)?,
+                backup.state.cluster,
+            ))?;
         }
         project.take_options(options)?;
         if project.client()?.is_none() {
@@ -117,21 +137,37 @@ impl ProviderBackend for Script {
     }
 
     /// Nodes report their private addresses, which this machine cannot reach.
-    fn addresses(&self, project: &mut Project, status: &v1::Status, managers: &ManagerList) -> Result<Vec<String>, Failure> {
+    fn addresses(
+        &self,
+        project: &mut Project,
+        status: &v1::Status,
+        managers: &ManagerList,
+    ) -> Result<Vec<String>, Failure> {
         let is_manager = |seen: &InstanceObservation| {
-            status.nodes.iter().any(|node| node.address == seen.address && managers.ids.iter().any(|id| id.to_string() == node.id))
+            status.nodes.iter().any(|node| {
+                node.address == seen.address
+                    && managers.ids.iter().any(|id| id.to_string() == node.id)
+            })
         };
         Ok(distinct(project.seen()?.into_iter().filter(is_manager).map(reached_at)))
     }
 
-    async fn set_key_pair(&self, project: &mut Project, private: &str, public: &str) -> Result<(), Failure> {
+    async fn set_key_pair(
+        &self,
+        project: &mut Project,
+        private: &str,
+        public: &str,
+    ) -> Result<(), Failure> {
         // A folder with a certificate logs in no more.
         if project.client()?.is_some() {
             return Ok(());
         }
         let (private, public) = key_pair(&project.context, private, public)?;
         can_log_in(&private, &public).await?;
-        CloudRecord::change(&project.context, |notes| notes.key = Some((private, public.trim().to_owned()))).map(drop)
+        CloudRecord::change(&project.context, |notes| {
+            notes.key = Some((private, public.trim().to_owned()))
+        })
+        .map(drop)
     }
 
     async fn start_instance(&self, project: &mut Project, args: &Value) -> Result<Value, Failure> {
@@ -139,7 +175,9 @@ impl ProviderBackend for Script {
         let outcome = first_machine::start(project, args).await;
         let seen = project.end("start_instance", outcome, |seen| seen.id.clone())?;
         let address = reached_at(seen.clone());
-        Ok(json!({ "id": seen.id, "address": host_of(&address), "private_address": host_of(&seen.address), "state": seen.state.as_str() }))
+        Ok(
+            json!({ "id": seen.id, "address": host_of(&address), "private_address": host_of(&seen.address), "state": seen.state.as_str() }),
+        )
     }
 
     async fn ssh_install(&self, project: &mut Project) -> Result<(), Failure> {
@@ -152,14 +190,25 @@ impl ProviderBackend for Script {
         Ok(host_of(&reached_at(project.first_instance()?)).to_owned())
     }
 
-    async fn scale(&self, project: &mut Project, options: Option<&Options>, nodes: u32) -> Result<v1::WriteReply, Failure> {
+    async fn scale(
+        &self,
+        project: &mut Project,
+        options: Option<&Options>,
+        nodes: u32,
+    ) -> Result<v1::WriteReply, Failure> {
         scale(project, options, nodes).await
     }
 
-    /// Also gives the cluster the present module and token, because client.js may have no step to do in a healthy cluster.
+    /// Also gives the cluster the present module and token, because client.js may have no step to
+    /// do in a healthy cluster.
     async fn revive(&self, project: &mut Project) -> Result<(), Failure> {
         let hint = "if managers are lost for good, `disco recover` continues without them";
-        revive::run(project, ReviveOptions { answers_within: Duration::from_secs(180), hint }, start_again).await?;
+        revive::run(
+            project,
+            ReviveOptions { answers_within: Duration::from_secs(180), hint },
+            start_again,
+        )
+        .await?;
         if project.client()?.is_some() { hand_over(project, None).await } else { Ok(()) }
     }
 
@@ -169,14 +218,26 @@ impl ProviderBackend for Script {
 
     fn wants_other_machines(&self, context: &Context, options: &Options, wish: &Value) -> bool {
         let notes = CloudRecord::read(context).and_then(|notes| notes.with(context, options));
-        notes.is_ok_and(|notes| notes.asked.as_ref().is_some_and(|before| *before != first_machine::asked(&notes, wish)))
+        notes.is_ok_and(|notes| {
+            notes.asked.as_ref().is_some_and(|before| *before != first_machine::asked(&notes, wish))
+        })
     }
 
-    async fn change_machines(&self, project: &mut Project, _: &Options, wish: &Value) -> Result<(), Failure> {
+    async fn change_machines(
+        &self,
+        project: &mut Project,
+        _: &Options,
+        wish: &Value,
+    ) -> Result<(), Failure> {
         if first_machine::choose_again(project, wish)? {
             hand_over(project, None).await?;
-            let price = self.price(&project.context, 1).map(|price| format!(", each for {price}")).unwrap_or_default();
-            project.progress.line(format!("new machines are as client.js asks{price}; {}", super::REPLACE));
+            let price = self
+                .price(&project.context, 1)
+                .map(|price| format!(", each for {price}"))
+                .unwrap_or_default();
+            project
+                .progress
+                .line(format!("new machines are as client.js asks{price}; {}", super::REPLACE));
         }
         Ok(())
     }
@@ -189,16 +250,25 @@ impl ProviderBackend for Script {
 
     async fn destroy(&self, project: &mut Project) -> Result<Vec<String>, Failure> {
         let outcome = destroy(project).await;
-        if let Some(billed) = outcome.is_err().then(|| self.billed(project)).filter(|billed| !billed.is_empty()) {
+        if let Some(billed) =
+            outcome.is_err().then(|| self.billed(project)).filter(|billed| !billed.is_empty())
+        {
             project.progress.line(format!("this stays and costs money: {}", billed.join(", ")));
         }
         outcome?;
-        let doubt = format!("warning: {UNSURE}; look for it in the cloud's console, and end it there");
+        let doubt =
+            format!("warning: {UNSURE}; look for it in the cloud's console, and end it there");
         Ok(Vec::from_iter(CloudRecord::read(&project.context)?.is_launching.then_some(doubt)))
     }
 
     /// Only returns advice, because `disco` knows only the first machine's host key.
-    async fn renew_runner(&self, _: &Context, _: &v1::Node, _: &Digest, _: Option<&Program>) -> Result<Option<String>, Failure> {
+    async fn renew_runner(
+        &self,
+        _: &Context,
+        _: &v1::Node,
+        _: &Digest,
+        _: Option<&Program>,
+    ) -> Result<Option<String>, Failure> {
         Ok(Some("`disco instance replace ID` replaces a machine".into()))
     }
 
@@ -207,22 +277,37 @@ impl ProviderBackend for Script {
         if cloud::read_script(context, &notes.given.module)? == notes.text {
             return Ok(Vec::new());
         }
-        Err(Failure::error(format!("{} has changed, and only `disco bootstrap` gives it to the cluster", cloud.module.file)))
+        Err(Failure::error(format!(
+            "{} has changed, and only `disco bootstrap` gives it to the cluster",
+            cloud.module.file
+        )))
     }
 
-    fn port_changes(&self, context: &Context, ports: Option<&v1::OpenPorts>) -> Result<Vec<v1::PlannedChange>, Failure> {
+    fn port_changes(
+        &self,
+        context: &Context,
+        ports: Option<&v1::OpenPorts>,
+    ) -> Result<Vec<v1::PlannedChange>, Failure> {
         let Some((cloud, notes)) = Cloud::of_folder(context)? else { return Ok(Vec::new()) };
         let open: BTreeSet<_> = notes.open_ports().collect();
         let wanted: BTreeSet<_> = wanted_ports(ports).collect();
         if open == wanted || !cloud.has("set_firewall")? {
             return Ok(Vec::new());
         }
-        let opened = wanted.difference(&open).map(|&OpenPort { port, udp }| PlannedChange::PortOpened { port, udp });
-        let closed = open.difference(&wanted).map(|&OpenPort { port, udp }| PlannedChange::PortClosed { port, udp });
+        let opened = wanted
+            .difference(&open)
+            .map(|&OpenPort { port, udp }| PlannedChange::PortOpened { port, udp });
+        let closed = open
+            .difference(&wanted)
+            .map(|&OpenPort { port, udp }| PlannedChange::PortClosed { port, udp });
         Ok(opened.chain(closed).map(|change| planned(&change)).collect())
     }
 
-    fn change_ports(&self, context: &Context, ports: Option<&v1::OpenPorts>) -> Result<Vec<v1::PlannedChange>, Failure> {
+    fn change_ports(
+        &self,
+        context: &Context,
+        ports: Option<&v1::OpenPorts>,
+    ) -> Result<Vec<v1::PlannedChange>, Failure> {
         let changes = self.port_changes(context, ports)?;
         if let Some((cloud, notes)) = Cloud::of_folder(context)?.filter(|_| !changes.is_empty()) {
             let ports: Vec<_> = wanted_ports(ports).map(|open| (open.port, open.udp)).collect();
@@ -232,18 +317,31 @@ impl ProviderBackend for Script {
         Ok(changes)
     }
 
-    async fn examine(&self, context: &Context, options: &Options, intent: &PlannedSteps) -> PreflightReport {
+    async fn examine(
+        &self,
+        context: &Context,
+        options: &Options,
+        intent: &PlannedSteps,
+    ) -> PreflightReport {
         // A running cluster needs no first machine, so only the script and the token are checked.
         let buys = !intent.wish.is_null();
-        let key = match intent.key_pair.as_ref().map(|(private, public)| key_pair(context, private, public)) {
+        let key = match intent
+            .key_pair
+            .as_ref()
+            .map(|(private, public)| key_pair(context, private, public))
+        {
             Some(Ok((private, public))) => can_log_in(&private, &public).await,
             Some(Err(failure)) => Err(failure),
             None if buys => Err(first_machine::no_key()),
             None => Ok(()),
         };
-        let mut findings = Vec::from_iter(key.err().map(|failure| Finding::stop("ssh_key", failure)));
+        let mut findings =
+            Vec::from_iter(key.err().map(|failure| Finding::stop("ssh_key", failure)));
         let offer = Cloud::of_folder(context).and_then(|known| {
-            let (id, notes) = known.map_or((ClusterId(0), CloudRecord::default()), |(cloud, notes)| (cloud.cluster, notes));
+            let (id, notes) = known
+                .map_or((ClusterId(0), CloudRecord::default()), |(cloud, notes)| {
+                    (cloud.cluster, notes)
+                });
             let notes = notes.with(context, options)?;
             let cloud = Cloud::new(&notes, id);
             cloud.check_is_usable()?;
@@ -254,8 +352,16 @@ impl ProviderBackend for Script {
         let bill = offer.as_ref().unwrap_or(&CloudOffer::default()).bill(intent.nodes);
         match offer {
             Ok(offer) => {
-                findings.extend(offer.check_program(context).err().filter(|_| buys).map(|failure| Finding::stop("program", failure)));
-                findings.extend(offer.warnings.iter().map(|warning| Finding::warning("provider_warns", Failure::error(plain(warning)))));
+                findings.extend(
+                    offer
+                        .check_program(context)
+                        .err()
+                        .filter(|_| buys)
+                        .map(|failure| Finding::stop("program", failure)),
+                );
+                findings.extend(offer.warnings.iter().map(|warning| {
+                    Finding::warning("provider_warns", Failure::error(plain(warning)))
+                }));
             }
             Err(failure) => findings.push(Finding::stop("provider_fails", failure)),
         }
@@ -264,7 +370,10 @@ impl ProviderBackend for Script {
 
     fn price(&self, context: &Context, nodes: u32) -> Option<String> {
         let (monthly, currency) = CloudRecord::read(context).ok()?.price?;
-        Some(format!("about {:.2} {currency} a month (prices of the day when the type was chosen)", monthly * f64::from(nodes)))
+        Some(format!(
+            "about {:.2} {currency} a month (prices of the day when the type was chosen)",
+            monthly * f64::from(nodes)
+        ))
     }
 
     fn billed(&self, project: &mut Project) -> Vec<String> {
@@ -274,18 +383,29 @@ impl ProviderBackend for Script {
             return Vec::new();
         }
         match (project.seen(), notes.first) {
-            (Ok(seen), _) if !seen.is_empty() => seen.iter().map(|seen| format!("instance {}", seen.id)).collect(),
+            (Ok(seen), _) if !seen.is_empty() => {
+                seen.iter().map(|seen| format!("instance {}", seen.id)).collect()
+            }
             (Ok(_), None) if notes.is_launching => vec![format!("perhaps an instance ({UNSURE})")],
             // A new machine may be missing from the list.
             (Ok(_), first) => Vec::from_iter(first.map(|id| format!("instance {id}"))),
-            (Err(_), _) => vec!["each instance that was launched (the cloud does not list them now)".to_owned()],
+            (Err(_), _) => vec![
+                "each instance that was launched (the cloud does not list them now)".to_owned(),
+            ],
         }
     }
 
-    fn launches_with(&self, context: &Context, programs: &[(String, String)]) -> Result<Option<BTreeMap<String, String>>, Failure> {
+    fn launches_with(
+        &self,
+        context: &Context,
+        programs: &[(String, String)],
+    ) -> Result<Option<BTreeMap<String, String>>, Failure> {
         let notes = CloudRecord::change(context, |notes| {
             for (arch, sha256) in programs {
-                notes.parameters.entry(program_parameter(arch)).and_modify(|digest| digest.clone_from(sha256));
+                notes
+                    .parameters
+                    .entry(program_parameter(arch))
+                    .and_modify(|digest| digest.clone_from(sha256));
             }
         })?;
         Ok(Some(notes.parameters))
@@ -293,22 +413,29 @@ impl ProviderBackend for Script {
 }
 
 fn cloud(project: &Project) -> Result<(Cloud, CloudRecord), Failure> {
-    Cloud::of_folder(&project.context)?.ok_or_else(|| Failure::error("there is no cluster before init() has returned it"))
+    Cloud::of_folder(&project.context)?
+        .ok_or_else(|| Failure::error("there is no cluster before init() has returned it"))
 }
 
-/// The launch parameter with the SHA-256 of the program for this architecture, as the user data reads it.
+/// The launch parameter with the SHA-256 of the program for this architecture, as the user data
+/// reads it.
 fn program_parameter(arch: &str) -> String {
     use disco_provider::aws::parameter::{PROGRAM_SHA256_ARM64, PROGRAM_SHA256_X86_64};
     if arch == "aarch64" { PROGRAM_SHA256_ARM64 } else { PROGRAM_SHA256_X86_64 }.to_owned()
 }
 
 fn wanted_ports(ports: Option<&v1::OpenPorts>) -> impl Iterator<Item = OpenPort> {
-    let port = |open: &v1::OpenPort| Some(OpenPort { port: open.port.try_into().ok()?, udp: open.udp });
-    ports.into_iter().flat_map(|ports| &ports.ports).filter_map(port).filter(OpenPort::is_for_services)
+    let port =
+        |open: &v1::OpenPort| Some(OpenPort { port: open.port.try_into().ok()?, udp: open.udp });
+    ports
+        .into_iter()
+        .flat_map(|ports| &ports.ports)
+        .filter_map(port)
+        .filter(OpenPort::is_for_services)
 }
 
-/// With the token of another account the cloud shows nothing, as if all were gone. Then `disco` would forget machines that still cost
-/// money, or launch them a second time.
+/// With the token of another account the cloud shows nothing, as if all were gone. Then `disco`
+/// would forget machines that still cost money, or launch them a second time.
 fn check_is_visible(cloud: &Cloud, notes: &CloudRecord) -> Result<(), Failure> {
     if notes.ended || notes.parameters.is_empty() {
         return Ok(());
@@ -321,26 +448,42 @@ fn check_is_visible(cloud: &Cloud, notes: &CloudRecord) -> Result<(), Failure> {
     if is_there {
         return Ok(());
     }
-    Err(Failure::negative("the cloud shows nothing of this cluster")
-        .hint("use the token of the cluster's account; if you have removed everything by hand, remove .disco"))
+    Err(Failure::negative("the cloud shows nothing of this cluster").hint(
+        "use the token of the cluster's account; if you have removed everything by hand, remove \
+         .disco",
+    ))
 }
 
 /// Before a restore: checks that the cluster of the backup has no machine in this account.
 fn check_has_ended(former: &Cloud) -> Result<(), Failure> {
     let seen = former.list()?;
-    let ids: Vec<_> = seen.into_iter().filter(|seen| seen.state != InstanceState::Terminated).map(|seen| seen.id).collect();
+    let ids: Vec<_> = seen
+        .into_iter()
+        .filter(|seen| seen.state != InstanceState::Terminated)
+        .map(|seen| seen.id)
+        .collect();
     if ids.is_empty() {
         return Ok(());
     }
-    Err(Failure::negative(format!("the cluster of the backup still has the instances {}", ids.join(", ")))
-        .because("a restore needs new machines, and the services of that cluster must not run twice")
-        .hint("they may have newer data than the backups: save the folders of their volumes, then terminate them"))
+    Err(Failure::negative(format!(
+        "the cluster of the backup still has the instances {}",
+        ids.join(", ")
+    ))
+    .because("a restore needs new machines, and the services of that cluster must not run twice")
+    .hint(
+        "they may have newer data than the backups: save the folders of their volumes, then \
+         terminate them",
+    ))
 }
 
-/// Stores the script that is in the folder now, if it lists at least as many machines as the stored one.
+/// Stores the script that is in the folder now, if it lists at least as many machines as the stored
+/// one.
 fn take_mended_script(project: &mut Project) -> Result<(), Failure> {
     let (stored, notes) = cloud(project)?;
-    let Some(text) = cloud::read_script(&project.context, &notes.given.module).ok().filter(|text| *text != notes.text) else {
+    let Some(text) = cloud::read_script(&project.context, &notes.given.module)
+        .ok()
+        .filter(|text| *text != notes.text)
+    else {
         return Ok(());
     };
     let mended = Cloud::new(&CloudRecord { text: text.clone(), ..notes }, stored.cluster);
@@ -355,12 +498,17 @@ fn take_mended_script(project: &mut Project) -> Result<(), Failure> {
 /// Gives the cluster what it needs to launch machines. `options`: its settings from client.js.
 async fn hand_over(project: &mut Project, options: Option<&Options>) -> Result<(), Failure> {
     let (cloud, notes) = cloud(project)?;
-    // Only a cluster without secrets accepts a backup. The scaling that follows the restore sends the script.
+    // Only a cluster without secrets accepts a backup. The scaling that follows the restore sends
+    // the script.
     let takes_secrets = project.backup.is_none();
     let launch = setup::added_to(&project.context, notes.parameters)?;
     let client = project.cluster_client()?;
-    let configure = v1::ConfigureRequest { launch, ..options.map(Options::configure).unwrap_or_default() };
-    client.write(write_request::Op::Configure(configure)).await.map_err(|e| e.failure("the cluster does not accept its options"))?;
+    let configure =
+        v1::ConfigureRequest { launch, ..options.map(Options::configure).unwrap_or_default() };
+    client
+        .write(write_request::Op::Configure(configure))
+        .await
+        .map_err(|e| e.failure("the cluster does not accept its options"))?;
     if takes_secrets {
         let value = serde_json::to_vec(&cloud.module).expect("its keys are strings");
         let set = Change::SecretSet(v1::SecretSet { name: secret::PROVIDER.into(), value });
@@ -370,11 +518,17 @@ async fn hand_over(project: &mut Project, options: Option<&Options>) -> Result<(
     Ok(())
 }
 
-async fn scale(project: &mut Project, options: Option<&Options>, nodes: u32) -> Result<v1::WriteReply, Failure> {
+async fn scale(
+    project: &mut Project,
+    options: Option<&Options>,
+    nodes: u32,
+) -> Result<v1::WriteReply, Failure> {
     hand_over(project, options).await?;
     let progress = project.progress;
     let client = project.cluster_client()?;
-    let reply = node_count::set(client, nodes).await.map_err(|e| e.failure(format!("cannot scale to {nodes}")))?;
+    let reply = node_count::set(client, nodes)
+        .await
+        .map_err(|e| e.failure(format!("cannot scale to {nodes}")))?;
     let reached = node_count::until_ready(client, nodes, |words| progress.line(words)).await;
     project.remember(&reached.map_err(|e| e.failure(nodes))?)?;
     Ok(reply)
@@ -391,33 +545,48 @@ async fn start_again(project: &mut Project, round: &[InstanceObservation]) -> Re
 
 /// Ends the machines, which cost money, and then removes what they shared.
 async fn destroy(project: &mut Project) -> Result<(), Failure> {
-    let ((cloud, _), started, mut failures, mut told) = (cloud(project)?, Instant::now(), 0, BTreeSet::new());
+    let ((cloud, _), started, mut failures, mut told) =
+        (cloud(project)?, Instant::now(), 0, BTreeSet::new());
     let mut empty = 0;
     loop {
         match remove_more(project, &cloud, &mut told, &mut empty) {
             Ok(true) => return Ok(()),
             Ok(false) => failures = 0,
-            Err(failure) if failures + 1 == FAILURES_MAX => return Err(failure.hint("run `disco destroy` again")),
+            Err(failure) if failures + 1 == FAILURES_MAX => {
+                return Err(failure.hint("run `disco destroy` again"));
+            }
             Err(_) => failures += 1,
         }
         if started.elapsed() > REMOVED_MAX {
-            return Err(Failure::negative("not everything is deleted yet").hint("run `disco destroy` again"));
+            return Err(Failure::negative("not everything is deleted yet")
+                .hint("run `disco destroy` again"));
         }
         async_io::Timer::after(LOOK_AGAIN).await;
     }
 }
 
-/// Returns whether nothing is left. A launch that was under way may add a machine at any time, so each round lists again. `told`: the
-/// machines whose end the user has seen. `empty`: how many lists in a row had no machine.
-fn remove_more(project: &mut Project, cloud: &Cloud, told: &mut BTreeSet<String>, empty: &mut u32) -> Result<bool, Failure> {
+/// Returns whether nothing is left. A launch that was under way may add a machine at any time, so
+/// each round lists again. `told`: the machines whose end the user has seen. `empty`: how many
+/// lists in a row had no machine.
+fn remove_more(
+    project: &mut Project,
+    cloud: &Cloud,
+    told: &mut BTreeSet<String>,
+    empty: &mut u32,
+) -> Result<bool, Failure> {
     let seen = project.seen()?;
     let mut outcome = Ok(false);
     for InstanceObservation { id, .. } in &seen {
         // One machine that cannot be ended must not keep the others running.
         match project.settled()?.provider.terminate(id) {
-            Ok(()) if told.insert(id.clone()) => project.progress.line(format!("terminated instance {id}")),
+            Ok(()) if told.insert(id.clone()) => {
+                project.progress.line(format!("terminated instance {id}"))
+            }
             Ok(()) => {}
-            Err(error) => outcome = Err(Failure::error(format!("cannot terminate instance {id}")).caused_by(&error)),
+            Err(error) => {
+                outcome =
+                    Err(Failure::error(format!("cannot terminate instance {id}")).caused_by(&error))
+            }
         }
     }
     if !seen.is_empty() {

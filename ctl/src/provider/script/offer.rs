@@ -1,4 +1,5 @@
-//! Asks the cloud what a cluster would get and cost, and checks all that can be checked before anything is bought.
+//! Asks the cloud what a cluster would get and cost, and checks all that can be checked before
+//! anything is bought.
 
 use super::cloud::Cloud;
 use crate::{
@@ -37,11 +38,14 @@ impl CloudOffer {
     /// `wish`: the arguments of `start_instance`. Changes nothing in the cloud.
     pub fn ask(cloud: &Cloud, wish: &Value) -> Result<CloudOffer, Failure> {
         if let Some(option) = ["spot", "disk"].into_iter().find(|option| !wish[option].is_null()) {
-            return Err(Failure::error(format!("start_instance() has no option `{option}` with a ScriptProvider"))
-                .hint("leave it out; the provider's `options` reach its script"));
+            return Err(Failure::error(format!(
+                "start_instance() has no option `{option}` with a ScriptProvider"
+            ))
+            .hint("leave it out; the provider's `options` reach its script"));
         }
         let wish = json!({ "instance_type": wish["instance_type"], "image": wish["image"] });
-        let offer = cloud.call("check", vec![wish.clone()], "get the machines that client.js asks for")?;
+        let offer =
+            cloud.call("check", vec![wish.clone()], "get the machines that client.js asks for")?;
         Ok(offer.unwrap_or(CloudOffer { settings: wish, ..CloudOffer::default() }))
     }
 
@@ -53,14 +57,16 @@ impl CloudOffer {
     pub fn check_program(&self, context: &Context) -> Result<(), Failure> {
         context.places().locate(self.architecture()).map(drop).map_err(|failure| {
             failure.inside("cannot install a node on such a machine").hint(
-                "choose another `instance_type` in client.js, or put the discod for this architecture beside disco (docs/installing.md)",
+                "choose another `instance_type` in client.js, or put the discod for this \
+                 architecture beside disco (docs/installing.md)",
             )
         })
     }
 
     /// What one machine costs a month, and the currency.
     pub fn price(&self) -> Option<(f64, String)> {
-        (!self.prices.is_empty()).then(|| (self.prices.iter().map(|price| price.monthly).sum(), plain(&self.currency)))
+        (!self.prices.is_empty())
+            .then(|| (self.prices.iter().map(|price| price.monthly).sum(), plain(&self.currency)))
     }
 
     /// One line for each item, and the sum.
@@ -68,10 +74,18 @@ impl CloudOffer {
         if self.prices.is_empty() {
             return format!("+ {nodes} machines, at an unknown price\n");
         }
-        let money = |monthly: f64| format!("{:.2} {} a month", monthly * f64::from(nodes), plain(&self.currency));
-        let mut lines: Vec<String> =
-            self.prices.iter().map(|price| format!("+ {nodes} x {}: {}", plain(&price.what), money(price.monthly))).collect();
-        lines.push(format!("= about {}", money(self.prices.iter().map(|price| price.monthly).sum())));
+        let money = |monthly: f64| {
+            format!("{:.2} {} a month", monthly * f64::from(nodes), plain(&self.currency))
+        };
+        let mut lines: Vec<String> = self
+            .prices
+            .iter()
+            .map(|price| format!("+ {nodes} x {}: {}", plain(&price.what), money(price.monthly)))
+            .collect();
+        lines.push(format!(
+            "= about {}",
+            money(self.prices.iter().map(|price| price.monthly).sum())
+        ));
         lines.extend((!self.note.is_empty()).then(|| format!("  {}", plain(&self.note))));
         lines.join("\n") + "\n"
     }

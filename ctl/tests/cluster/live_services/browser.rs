@@ -1,4 +1,5 @@
-//! Tests `disco metrics` and `disco ui` on a real cluster. The test opens the web page of `disco ui` in a real browser.
+//! Tests `disco metrics` and `disco ui` on a real cluster. The test opens the web page of
+//! `disco ui` in a real browser.
 
 use serde_json::{Value, json};
 use std::{
@@ -16,7 +17,8 @@ use testkit::{
 
 const SOON: Duration = Duration::from_secs(30);
 
-/// The service `chatty` logs a line that contains an HTML tag. The web page must show this line as text, and not interpret it as HTML.
+/// The service `chatty` logs a line that contains an HTML tag. The web page must show this line as
+/// text, and not interpret it as HTML.
 const SERVICES: &str = "
 export async function init() { return new Cluster({ name: 'example', provider: await LocalProvider.init({ name: 'l' }) }) }
 export function configure(cluster) {
@@ -24,7 +26,8 @@ export function configure(cluster) {
   cluster.service('db', { command: ['/bin/sleep', '1000'], replicas: 2 });
 }\n";
 
-/// A server process, which is killed when this value is dropped. `line` is the line of its output that says where it listens.
+/// A server process, which is killed when this value is dropped. `line` is the line of its output
+/// that says where it listens.
 struct Server {
     child: Child,
     line: String,
@@ -32,7 +35,12 @@ struct Server {
 
 impl Server {
     fn start(command: &mut Command, wanted: &str) -> Server {
-        let mut child = command.stdout(Stdio::piped()).stderr(Stdio::null()).process_group(0).spawn().expect("the program starts");
+        let mut child = command
+            .stdout(Stdio::piped())
+            .stderr(Stdio::null())
+            .process_group(0)
+            .spawn()
+            .expect("the program starts");
         let lines = BufReader::new(child.stdout.take().expect("it has a pipe")).lines();
         let line = lines.map_while(Result::ok).find(|line| line.contains(wanted));
         let line = line.expect("the program says where it listens");
@@ -42,8 +50,10 @@ impl Server {
 
 impl Drop for Server {
     fn drop(&mut self) {
-        // Kill the whole process group, because the browser is a child of ChromeDriver and would outlive it.
-        let _ = Command::new("kill").args(["-KILL", "--", &format!("-{}", self.child.id())]).status();
+        // Kill the whole process group, because the browser is a child of ChromeDriver and would
+        // outlive it.
+        let _ =
+            Command::new("kill").args(["-KILL", "--", &format!("-{}", self.child.id())]).status();
         let _ = self.child.wait();
     }
 }
@@ -60,20 +70,43 @@ impl Browser {
         let driver = Server::start(command.arg("--port=0"), "successfully on port");
         let mut browser = Browser { driver, session: String::new() };
         let profile = format!("--user-data-dir={}", folder.display());
-        let arguments = ["--headless", "--no-sandbox", "--disable-gpu", "--disable-quic", "--no-first-run", "--disable-sync"];
-        let quiet = ["--disable-background-networking", "--disable-component-update", profile.as_str()];
+        let arguments = [
+            "--headless",
+            "--no-sandbox",
+            "--disable-gpu",
+            "--disable-quic",
+            "--no-first-run",
+            "--disable-sync",
+        ];
+        let quiet =
+            ["--disable-background-networking", "--disable-component-update", profile.as_str()];
         let options = json!({ "args": arguments.iter().chain(&quiet).collect::<Vec<_>>() });
-        let session = browser.ask("", &json!({ "capabilities": { "alwaysMatch": { "goog:chromeOptions": options } } }));
+        let session = browser.ask(
+            "",
+            &json!({ "capabilities": { "alwaysMatch": { "goog:chromeOptions": options } } }),
+        );
         browser.session = format!("/{}", session["sessionId"].as_str().expect("a session"));
         browser
     }
 
     fn ask(&self, path: &str, body: &Value) -> Value {
-        let port = self.driver.line.trim_end_matches('.').rsplit(' ').next().expect("the line ends with the port");
+        let port = self
+            .driver
+            .line
+            .trim_end_matches('.')
+            .rsplit(' ')
+            .next()
+            .expect("the line ends with the port");
         let url = format!("http://127.0.0.1:{port}/session{}{path}", self.session);
-        let config = ureq::Agent::config_builder().http_status_as_error(false).timeout_global(Some(BOUND)).build();
-        let mut answer = config.new_agent().post(&url).send(body.to_string()).expect("ChromeDriver answers");
-        let answer: Value = serde_json::from_str(&answer.body_mut().read_to_string().expect("a text")).expect("it speaks JSON");
+        let config = ureq::Agent::config_builder()
+            .http_status_as_error(false)
+            .timeout_global(Some(BOUND))
+            .build();
+        let mut answer =
+            config.new_agent().post(&url).send(body.to_string()).expect("ChromeDriver answers");
+        let answer: Value =
+            serde_json::from_str(&answer.body_mut().read_to_string().expect("a text"))
+                .expect("it speaks JSON");
         assert!(answer["value"]["error"].is_null(), "{path}: {answer:#}");
         answer["value"].clone()
     }
@@ -84,18 +117,26 @@ impl Browser {
     }
 
     fn look_at(&self, width: u32, scheme: &str) {
-        let command = |name: &str, parameters: Value| self.ask("/goog/cdp/execute", &json!({ "cmd": name, "params": parameters }));
+        let command = |name: &str, parameters: Value| {
+            self.ask("/goog/cdp/execute", &json!({ "cmd": name, "params": parameters }))
+        };
         let size = json!({ "width": width, "height": 1100, "deviceScaleFactor": 1, "mobile": width < 500 });
         command("Emulation.setDeviceMetricsOverride", size);
-        command("Emulation.setEmulatedMedia", json!({ "features": [{ "name": "prefers-color-scheme", "value": scheme }] }));
+        command(
+            "Emulation.setEmulatedMedia",
+            json!({ "features": [{ "name": "prefers-color-scheme", "value": scheme }] }),
+        );
     }
 
     /// Saves a picture of the whole page if `DISCO_PICTURES` names a folder.
     fn picture(&self, name: &str) {
         let Some(folder) = std::env::var_os("DISCO_PICTURES") else { return };
-        let asked = json!({ "cmd": "Page.captureScreenshot", "params": { "captureBeyondViewport": true } });
-        let data = self.ask("/goog/cdp/execute", &asked)["data"].as_str().expect("a picture").to_owned();
-        fs::write(Path::new(&folder).join(format!("{name}.png.base64")), data).expect("the folder exists");
+        let asked =
+            json!({ "cmd": "Page.captureScreenshot", "params": { "captureBeyondViewport": true } });
+        let data =
+            self.ask("/goog/cdp/execute", &asked)["data"].as_str().expect("a picture").to_owned();
+        fs::write(Path::new(&folder).join(format!("{name}.png.base64")), data)
+            .expect("the folder exists");
     }
 }
 
@@ -105,7 +146,10 @@ fn opened_by_ui(project: &Project, folder: &Path) -> (Server, String) {
     fs::write(&opener, "#!/bin/sh\necho \"$@\" > \"$0.arguments\"\n").expect("the folder exists");
     fs::set_permissions(&opener, fs::Permissions::from_mode(0o755)).expect("the file exists");
     let mut command = project.command(&["ui"]);
-    let page = Server::start(command.env("DISPLAY", ":0").env("XDG_RUNTIME_DIR", folder).env("PATH", folder), "http://");
+    let page = Server::start(
+        command.env("DISPLAY", ":0").env("XDG_RUNTIME_DIR", folder).env("PATH", folder),
+        "http://",
+    );
     let arguments = || fs::read_to_string(folder.join("xdg-open.arguments")).unwrap_or_default();
     wait_until(SOON, "`xdg-open` to start", || arguments().ends_with('\n'), String::new);
     let opened = arguments().trim_end().to_owned();
@@ -130,30 +174,64 @@ fn the_page_shows_the_cluster_on_wide_and_narrow_screens_and_prometheus_gets_the
     }
 
     let page = Server::start(&mut project.command(&["ui", "--json"]), "url");
-    let url = serde_json::from_str::<Value>(&page.line).expect("JSON")["url"].as_str().expect("an address").to_owned();
+    let url = serde_json::from_str::<Value>(&page.line).expect("JSON")["url"]
+        .as_str()
+        .expect("an address")
+        .to_owned();
     let folder = tempfile::tempdir().expect("a temporary folder");
     let (_on_desktop, opened) = opened_by_ui(&project, folder.path());
     let browser = Browser::open(folder.path());
     browser.ask("/url", &json!({ "url": format!("file://{opened}") }));
-    let shown = |text: &str| browser.eval("document.body.innerText").as_str().is_some_and(|page| page.contains(text));
-    for text in ["example", "healthy", "3 nodes", "chatty", "2 of 2 healthy", "<img id=evil src=x> hello"] {
-        wait_until(SOON, &format!("`{text}` on the page"), || shown(text), || browser.eval("document.body.innerText").to_string());
+    let shown = |text: &str| {
+        browser.eval("document.body.innerText").as_str().is_some_and(|page| page.contains(text))
+    };
+    for text in
+        ["example", "healthy", "3 nodes", "chatty", "2 of 2 healthy", "<img id=evil src=x> hello"]
+    {
+        wait_until(
+            SOON,
+            &format!("`{text}` on the page"),
+            || shown(text),
+            || browser.eval("document.body.innerText").to_string(),
+        );
     }
     assert!(!Path::new(&opened).exists(), "the file has done its work");
-    assert_eq!(browser.eval("document.querySelectorAll('#evil').length"), 0, "log lines must not be interpreted as HTML");
-    assert_eq!(browser.eval("document.querySelectorAll('#map path').length"), 1, "the map must show one link");
-    for (width, scheme, back) in
-        [(1360, "light", "rgb(245, 245, 248)"), (1360, "dark", "rgb(19, 19, 26)"), (390, "dark", "rgb(19, 19, 26)")]
-    {
+    assert_eq!(
+        browser.eval("document.querySelectorAll('#evil').length"),
+        0,
+        "log lines must not be interpreted as HTML"
+    );
+    assert_eq!(
+        browser.eval("document.querySelectorAll('#map path').length"),
+        1,
+        "the map must show one link"
+    );
+    for (width, scheme, back) in [
+        (1360, "light", "rgb(245, 245, 248)"),
+        (1360, "dark", "rgb(19, 19, 26)"),
+        (390, "dark", "rgb(19, 19, 26)"),
+    ] {
         browser.look_at(width, scheme);
-        wait_until(SOON, "the colours", || browser.eval("getComputedStyle(document.body).backgroundColor") == back, String::new);
+        wait_until(
+            SOON,
+            "the colours",
+            || browser.eval("getComputedStyle(document.body).backgroundColor") == back,
+            String::new,
+        );
         browser.eval("dispatchEvent(new Event('resize'))");
         let fits = browser.eval("document.documentElement.scrollWidth <= innerWidth");
         assert_eq!(fits, true, "the page must fit into {width} points");
         browser.picture(&format!("{width}-{scheme}"));
     }
-    // The page's URL contains a random part, which other programs on this machine do not know. A request without that part must fail.
-    let other = url.rsplit_once("/").and_then(|(url, _)| url.rsplit_once('/')).expect("the URL has a path").0;
-    let refused = ureq::get(format!("{other}/state")).call().expect_err("a URL without the random part must be refused");
+    // The page's URL contains a random part, which other programs on this machine do not know. A
+    // request without that part must fail.
+    let other = url
+        .rsplit_once("/")
+        .and_then(|(url, _)| url.rsplit_once('/'))
+        .expect("the URL has a path")
+        .0;
+    let refused = ureq::get(format!("{other}/state"))
+        .call()
+        .expect_err("a URL without the random part must be refused");
     assert!(matches!(refused, ureq::Error::StatusCode(404)), "{refused}");
 }

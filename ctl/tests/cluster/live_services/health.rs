@@ -1,4 +1,5 @@
-//! Tests `disco metrics --health` on a real cluster. The test uses curl as the client, so that client and server share no code.
+//! Tests `disco metrics --health` on a real cluster. The test uses curl as the client, so that
+//! client and server share no code.
 
 use std::{
     io::{BufRead as _, BufReader, Read as _, Write as _},
@@ -34,9 +35,12 @@ fn call(address: &str, method: &str, service: &str) -> Process {
         "--data-binary",
         "@-",
     ]);
-    curl.arg(format!("http://{address}/grpc.health.v1.Health/{method}")).stdin(Stdio::piped()).stdout(Stdio::piped());
+    curl.arg(format!("http://{address}/grpc.health.v1.Health/{method}"))
+        .stdin(Stdio::piped())
+        .stdout(Stdio::piped());
     let mut call = Process(curl.spawn().expect("curl is installed"));
-    // Encode the request by hand: the five bytes of the gRPC header, then protobuf field 1 (its tag, its length and the service's name).
+    // Encode the request by hand: the five bytes of the gRPC header, then protobuf field 1 (its
+    // tag, its length and the service's name).
     let length = u8::try_from(service.len()).expect("the name is short");
     let request = [&[0, 0, 0, 0, length + 2, 0x0a, length], service.as_bytes()].concat();
     call.0.stdin.take().expect("it is a pipe").write_all(&request).expect("curl reads the request");
@@ -57,16 +61,33 @@ fn next(call: &mut Process) -> Option<u8> {
 fn grpc_health_checks_follow_the_cluster_and_its_services() {
     let project = Project::new();
     project.ok(&["bootstrap", "--yes"]);
-    let mut server =
-        Process(project.command(&["metrics", "--health", "127.0.0.1:0"]).stderr(Stdio::piped()).spawn().expect("disco starts"));
+    let mut server = Process(
+        project
+            .command(&["metrics", "--health", "127.0.0.1:0"])
+            .stderr(Stdio::piped())
+            .spawn()
+            .expect("disco starts"),
+    );
     let mut line = String::new();
-    BufReader::new(server.0.stderr.as_mut().expect("it is a pipe")).read_line(&mut line).expect("disco prints its address");
+    BufReader::new(server.0.stderr.as_mut().expect("it is a pipe"))
+        .read_line(&mut line)
+        .expect("disco prints its address");
     let address = line.split([' ', ';']).find(|word| word.starts_with("127.")).expect(&line);
     let check = |service| next(&mut call(address, "Check", service));
-    let becomes = |service, status| wait_until(Duration::from_secs(30), "the status", || check(service) == status, || project.tell());
+    let becomes = |service, status| {
+        wait_until(
+            Duration::from_secs(30),
+            "the status",
+            || check(service) == status,
+            || project.tell(),
+        )
+    };
 
     becomes("", SERVING);
-    assert_eq!((check("other"), next(&mut call(address, "Watch", "other"))), (None, SERVICE_UNKNOWN));
+    assert_eq!(
+        (check("other"), next(&mut call(address, "Watch", "other"))),
+        (None, SERVICE_UNKNOWN)
+    );
     let mut watch = call(address, "Watch", "hello");
     assert_eq!(next(&mut watch), SERVING);
     project.ok(&["service", "scale", "hello", "0"]);

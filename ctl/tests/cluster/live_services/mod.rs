@@ -1,4 +1,5 @@
-//! Tests the example's service on real nodes: its tasks answer over HTTP, restart, move to other nodes, and are updated.
+//! Tests the example's service on real nodes: its tasks answer over HTTP, restart, move to other
+//! nodes, and are updated.
 
 mod browser;
 mod exec;
@@ -32,7 +33,11 @@ fn up() -> Project {
     let project = Project::new();
     project.ok(&["bootstrap", "--yes"]);
     let tasks = project.tasks("hello");
-    assert_eq!((tasks.len(), nodes_of(&tasks).len()), (3, 3), "after the bootstrap, three tasks must run on three nodes: {tasks:?}");
+    assert_eq!(
+        (tasks.len(), nodes_of(&tasks).len()),
+        (3, 3),
+        "after the bootstrap, three tasks must run on three nodes: {tasks:?}"
+    );
     // The service has no health check, so a task may count as running before it listens.
     project.wait_for_tasks("hello", 3, SOON);
     project
@@ -42,12 +47,23 @@ fn up() -> Project {
 fn down(project: &Project) {
     let addresses = project.addresses();
     project.ok(&["destroy", "--yes"]);
-    assert!(project.running().is_empty() && !project.path().join(".disco").exists(), "`disco destroy` must leave nothing");
-    wait_until(SOON, "no task is left", || tasks_of(&addresses).is_empty(), || format!("{:?}", tasks_of(&addresses)));
+    assert!(
+        project.running().is_empty() && !project.path().join(".disco").exists(),
+        "`disco destroy` must leave nothing"
+    );
+    wait_until(
+        SOON,
+        "no task is left",
+        || tasks_of(&addresses).is_empty(),
+        || format!("{:?}", tasks_of(&addresses)),
+    );
 }
 
 fn signal(pid: u32, name: &str) {
-    assert!(Command::new("kill").args([name, &pid.to_string()]).status().is_ok_and(|s| s.success()), "kill {name} {pid}");
+    assert!(
+        Command::new("kill").args([name, &pid.to_string()]).status().is_ok_and(|s| s.success()),
+        "kill {name} {pid}"
+    );
 }
 
 fn follower(project: &Project) -> String {
@@ -83,15 +99,24 @@ fn three_copies_answer_and_killed_copies_are_replaced() {
     for name in ["-KILL", "-TERM"] {
         for leads in [false, true] {
             let before = project.task_pids("hello");
-            let instance = if leads { project.leader_instance().expect("the cluster has a leader") } else { follower(&project) };
+            let instance = if leads {
+                project.leader_instance().expect("the cluster has a leader")
+            } else {
+                follower(&project)
+            };
             let pid = project.pid(&instance).expect("the process runs");
             signal(pid, name);
             wait_until(SOON, "the daemon to be gone", || !is_running(pid), String::new);
             project.wait_for_managers(3, SOON);
             let took = project.wait_for_tasks("hello", 3, SOON);
-            assert_eq!(project.task_pids("hello"), before, "tasks must continue while their daemon is down");
+            assert_eq!(
+                project.task_pids("hello"),
+                before,
+                "tasks must continue while their daemon is down"
+            );
             println!(
-                "kill {name} of {} daemon: the same three tasks answer {took:.2?} after the daemon is ready again",
+                "kill {name} of {} daemon: the same three tasks answer {took:.2?} after the \
+                 daemon is ready again",
                 if leads { "the leader's" } else { "another node's" }
             );
         }
@@ -99,12 +124,24 @@ fn three_copies_answer_and_killed_copies_are_replaced() {
 
     let instance = follower(&project);
     let node = node_of(&project, &instance);
-    let there = project.tasks("hello").into_iter().find(|t| t.node == node).expect("each node has one task");
+    let there = project
+        .tasks("hello")
+        .into_iter()
+        .find(|t| t.node == node)
+        .expect("each node has one task");
     let began = Instant::now();
     project.ok(&["instance", "terminate", &instance, "--yes"]);
-    wait_until(SOON, "the task to end with its machine", || !is_running(there.pid), || project.tell());
+    wait_until(
+        SOON,
+        "the task to end with its machine",
+        || !is_running(there.pid),
+        || project.tell(),
+    );
     project.wait_for_tasks("hello", 3, Duration::from_secs(12));
-    println!("an instance was terminated: three answer again {:.2?} after the command began", began.elapsed());
+    println!(
+        "an instance was terminated: three answer again {:.2?} after the command began",
+        began.elapsed()
+    );
     project.wait_for_managers(3, SOON);
 
     kill_together(&project.running().into_iter().map(|(_, pid)| pid).collect::<Vec<_>>());
@@ -116,26 +153,43 @@ fn three_copies_answer_and_killed_copies_are_replaced() {
     down(&project);
 }
 
-/// The cluster marks an unresponsive node as lost after 5 s. After another 5 s, other nodes start replacements for that node's tasks. When
-/// the lost node comes back, it stops its old tasks.
+/// The cluster marks an unresponsive node as lost after 5 s. After another 5 s, other nodes start
+/// replacements for that node's tasks. When the lost node comes back, it stops its old tasks.
 #[test]
 fn tasks_of_a_silent_node_move_and_the_node_stops_them_when_it_returns() {
     let project = up();
     let instance = follower(&project);
     let node = node_of(&project, &instance);
     let agent = project.pid(&instance).expect("the process runs");
-    let moved = project.tasks("hello").into_iter().find(|t| t.node == node).expect("each node has one task");
+    let moved = project
+        .tasks("hello")
+        .into_iter()
+        .find(|t| t.node == node)
+        .expect("each node has one task");
     signal(agent, "-STOP");
     let began = Instant::now();
     let elsewhere = || {
         let tasks = project.answering_tasks("hello");
         tasks.iter().filter(|t| t.node != node).count() == 3
     };
-    wait_until(Duration::from_secs(12), "three tasks that answer on the other two nodes", elsewhere, || project.tell());
+    wait_until(
+        Duration::from_secs(12),
+        "three tasks that answer on the other two nodes",
+        elsewhere,
+        || project.tell(),
+    );
     println!("a node fell silent: three answer on the other two after {:.2?}", began.elapsed());
-    assert!(is_running(moved.pid), "the task must still run, because the cluster cannot reach its node");
+    assert!(
+        is_running(moved.pid),
+        "the task must still run, because the cluster cannot reach its node"
+    );
     signal(agent, "-CONT");
-    wait_until(SOON, "the returned node to stop the task that was moved", || !is_running(moved.pid), || project.tell());
+    wait_until(
+        SOON,
+        "the returned node to stop the task that was moved",
+        || !is_running(moved.pid),
+        || project.tell(),
+    );
     project.wait_for_tasks("hello", 3, SOON);
     down(&project);
 }
@@ -177,8 +231,9 @@ impl Drop for Monitor {
     }
 }
 
-/// Counts the copies that answer now. A copy may be replaced after it is listed here but before it gets the request. So if too few copies
-/// answer, the function counts again until the list of copies stops changing.
+/// Counts the copies that answer now. A copy may be replaced after it is listed here but before it
+/// gets the request. So if too few copies answer, the function counts again until the list of
+/// copies stops changing.
 fn answering_now(project: &Project) -> usize {
     let mut best = 0;
     let mut before = Vec::new();
@@ -206,29 +261,56 @@ fn an_update_replaces_copies_without_downtime_and_can_be_rolled_back() {
 
     project.ok(&["service", "scale", "hello", "5"]);
     project.wait_for_tasks("hello", 5, SOON);
-    assert_eq!(nodes_of(&project.tasks("hello")).len(), 3, "five tasks must be spread over three nodes");
+    assert_eq!(
+        nodes_of(&project.tasks("hello")).len(),
+        3,
+        "five tasks must be spread over three nodes"
+    );
     let planned = project.disco(&["plan"]);
-    assert_eq!(planned.status.code(), Some(2), "`disco plan` must show that the service was scaled by hand");
+    assert_eq!(
+        planned.status.code(),
+        Some(2),
+        "`disco plan` must show that the service was scaled by hand"
+    );
     assert!(text(&planned.stdout).contains("5 (by hand) -> 3"), "{}", text(&planned.stdout));
     project.ok(&["apply", "--yes"]);
     project.wait_for_tasks("hello", 3, SOON);
-    assert_eq!(project.disco(&["plan"]).status.code(), Some(0), "after `disco apply` the plan must be empty");
+    assert_eq!(
+        project.disco(&["plan"]).status.code(),
+        Some(0),
+        "after `disco apply` the plan must be empty"
+    );
 
     project.write("cluster.js", &with_greeting("welcome"));
     let old: BTreeSet<String> = project.task_pids("hello").into_keys().collect();
     let mut monitor = Monitor::on(&project);
     let applied = project.disco(&["apply", "--yes"]);
     let said = text(&applied.stderr);
-    assert!(applied.status.success() && said.contains("env.GREETING hello -> welcome"), "the plan must name the change: {said}");
+    assert!(
+        applied.status.success() && said.contains("env.GREETING hello -> welcome"),
+        "the plan must name the change: {said}"
+    );
     project.wait_for_tasks("hello", 3, SOON);
     let fewest = monitor.fewest();
-    assert!(fewest >= 3, "three copies must answer during the whole update, but at one time only {fewest} did");
+    assert!(
+        fewest >= 3,
+        "three copies must answer during the whole update, but at one time only {fewest} did"
+    );
     let new = project.tasks("hello");
-    assert!(new.iter().all(|t| !old.contains(&t.id) && t.says().is_some_and(|words| words.starts_with("welcome from"))), "{new:?}");
+    assert!(
+        new.iter().all(|t| !old.contains(&t.id)
+            && t.says().is_some_and(|words| words.starts_with("welcome from"))),
+        "{new:?}"
+    );
     assert_eq!(nodes_of(&new).len(), 3, "the tasks must still be on different nodes");
 
     project.ok(&["service", "rollback", "hello"]);
-    let back = || project.tasks("hello").iter().all(|t| t.says().is_some_and(|words| words.starts_with("hello from")));
+    let back = || {
+        project
+            .tasks("hello")
+            .iter()
+            .all(|t| t.says().is_some_and(|words| words.starts_with("hello from")))
+    };
     wait_until(SOON, "the previous version", back, || project.tell());
     project.wait_for_tasks("hello", 3, SOON);
 
@@ -237,17 +319,27 @@ fn an_update_replaces_copies_without_downtime_and_can_be_rolled_back() {
         let listens = format!("{} listens on", task.id);
         assert!(logs.contains(&listens), "`{listens}` is not in:\n{logs}");
     }
-    // The cluster forgets finished tasks, so it cannot know whether task 999 ever existed. The error only says that there is no log for
-    // that task.
-    for how in [vec!["logs", "hello", "--task", "999"], vec!["logs", "hello", "--task", "hello.999", "-f"]] {
+    // The cluster forgets finished tasks, so it cannot know whether task 999 ever existed. The
+    // error only says that there is no log for that task.
+    for how in
+        [vec!["logs", "hello", "--task", "999"], vec!["logs", "hello", "--task", "hello.999", "-f"]]
+    {
         let refused = project.disco(&how);
         let said = text(&refused.stderr);
-        assert!(refused.status.code() == Some(1) && said.contains("no log of task") && said.contains("999"), "{how:?}: {said}");
+        assert!(
+            refused.status.code() == Some(1)
+                && said.contains("no log of task")
+                && said.contains("999"),
+            "{how:?}: {said}"
+        );
     }
 
     let drained = project.tasks("hello").remove(0).node;
     project.ok(&["node", "drain", &drained]);
-    let left = || project.tasks("hello").iter().all(|t| t.node != drained) && project.answering_tasks("hello").len() == 3;
+    let left = || {
+        project.tasks("hello").iter().all(|t| t.node != drained)
+            && project.answering_tasks("hello").len() == 3
+    };
     wait_until(SOON, "the drained node to be empty", left, || project.tell());
 
     project.ok(&["service", "rm", "hello", "--yes"]);
@@ -261,13 +353,24 @@ fn a_failing_update_stops_with_the_reason_and_keeps_the_old_copies() {
     let before = project.task_pids("hello");
     project.write(
         "cluster.js",
-        &with_greeting("x\", FAIL: \"yes")
-            .replace("import { server } from \"./server.js\";", "const server = \"print qq(no way\\\\n); exit 3\";"),
+        &with_greeting("x\", FAIL: \"yes").replace(
+            "import { server } from \"./server.js\";",
+            "const server = \"print qq(no way\\\\n); exit 3\";",
+        ),
     );
     let applied = project.disco(&["apply", "--yes"]);
-    assert_eq!(applied.status.code(), Some(1), "{}{}", text(&applied.stdout), text(&applied.stderr));
+    assert_eq!(
+        applied.status.code(),
+        Some(1),
+        "{}{}",
+        text(&applied.stdout),
+        text(&applied.stderr)
+    );
     let said = text(&applied.stderr);
-    assert!(said.contains("exit code 3") && said.contains("hello."), "the message must name the task and the reason: {said}");
+    assert!(
+        said.contains("exit code 3") && said.contains("hello."),
+        "the message must name the task and the reason: {said}"
+    );
     let now = project.answering_tasks("hello");
     assert_eq!(
         now.iter().map(|t| (t.id.clone(), t.pid)).collect::<Vec<_>>(),
@@ -275,7 +378,11 @@ fn a_failing_update_stops_with_the_reason_and_keeps_the_old_copies() {
         "the old tasks must still run"
     );
     let status = project.disco(&["status"]);
-    assert!(text(&status.stdout).contains("version 2 failed, so the cluster went back to version 1"), "{}", text(&status.stdout));
+    assert!(
+        text(&status.stdout).contains("version 2 failed, so the cluster went back to version 1"),
+        "{}",
+        text(&status.stdout)
+    );
     assert_eq!(status.status.code(), Some(1), "`disco status` must fail while there is a problem");
     project.ok(&["apply", "--rollback", "--yes"]);
     project.wait_for_tasks("hello", 3, SOON);

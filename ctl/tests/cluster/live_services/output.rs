@@ -19,14 +19,20 @@ const LINES: usize = 100_000;
 
 fn start(project: &Project, args: &[&str], input: Stdio) -> Child {
     let mut command = Command::new(testkit::programs::disco());
-    command.env("DISCO_DIR", project.path()).args(args).stdin(input).stdout(Stdio::piped()).stderr(Stdio::piped());
+    command
+        .env("DISCO_DIR", project.path())
+        .args(args)
+        .stdin(input)
+        .stdout(Stdio::piped())
+        .stderr(Stdio::piped());
     command.spawn().expect("disco starts")
 }
 
 #[test]
 fn readers_that_stall_get_every_line_and_a_follower_ends_with_its_service() {
     let project = Project::new();
-    let talker = "trap 'sleep 3; printf goodbye; exit' TERM; echo hello; while :; do sleep 0.1; done";
+    let talker =
+        "trap 'sleep 3; printf goodbye; exit' TERM; echo hello; while :; do sleep 0.1; done";
     let services = format!(
         "cluster.service('many', {{ command: ['sh', '-c', 'seq {LINES}; exec sleep 1000'] }});
          cluster.service('talker', {{ command: ['sh', '-c', `{talker}`] }});"
@@ -34,8 +40,14 @@ fn readers_that_stall_get_every_line_and_a_follower_ends_with_its_service() {
     declare(&project, &services);
     project.ok(&["bootstrap", "--yes"]);
     let last = LINES.to_string();
-    wait_until(STALL, "the log to be complete", || project.ok(&["logs", "many", "-n", "1"]).contains(&last), || project.tell());
-    let commands: [&[&str]; 3] = [&["exec", "many", "seq", &last], &["run", "many", "seq", &last], &["logs", "many"]];
+    wait_until(
+        STALL,
+        "the log to be complete",
+        || project.ok(&["logs", "many", "-n", "1"]).contains(&last),
+        || project.tell(),
+    );
+    let commands: [&[&str]; 3] =
+        [&["exec", "many", "seq", &last], &["run", "many", "seq", &last], &["logs", "many"]];
     let stalled = commands.map(|args| start(&project, args, Stdio::null()));
     let stall = thread::spawn(|| thread::sleep(STALL));
 
@@ -44,30 +56,56 @@ fn readers_that_stall_get_every_line_and_a_follower_ends_with_its_service() {
     let mut followed = String::new();
     lines.read_line(&mut followed).expect("disco writes text");
     project.ok(&["service", "rm", "talker", "--yes"]);
-    wait_until(STALL * 3, "`logs -f` to end", || follower.try_wait().is_ok_and(|end| end.is_some()), || project.tell());
+    wait_until(
+        STALL * 3,
+        "`logs -f` to end",
+        || follower.try_wait().is_ok_and(|end| end.is_some()),
+        || project.tell(),
+    );
     lines.read_to_string(&mut followed).expect("disco writes text");
     let ended = follower.wait_with_output().expect("it has ended");
-    assert!(ended.status.success() && text(&ended.stderr).contains("`talker` was removed"), "{}", text(&ended.stderr));
+    assert!(
+        ended.status.success() && text(&ended.stderr).contains("`talker` was removed"),
+        "{}",
+        text(&ended.stderr)
+    );
     for log in [followed, project.ok(&["logs", "talker"])] {
         assert!(log.matches("| hello\n").count() == 1 && log.ends_with("| goodbye\n"), "{log}");
     }
     let never = project.disco(&["logs", "mani"]);
-    assert!(!never.status.success() && text(&never.stderr).contains("did you mean `many`?"), "{}", text(&never.stderr));
+    assert!(
+        !never.status.success() && text(&never.stderr).contains("did you mean `many`?"),
+        "{}",
+        text(&never.stderr)
+    );
 
-    // A folder can be opened, but not read. The program must not take the error for the end of its input.
+    // A folder can be opened, but not read. The program must not take the error for the end of its
+    // input.
     let done = project.path().join("done");
     let script = format!("cat && touch {}", done.display());
     let folder = File::open(project.path()).expect("the folder exists");
-    let unread = start(&project, &["exec", "many", "sh", "-c", &script], folder.into()).wait_with_output().expect("it ends");
-    assert!(!unread.status.success() && text(&unread.stderr).contains("cannot read"), "{}", text(&unread.stderr));
+    let unread = start(&project, &["exec", "many", "sh", "-c", &script], folder.into())
+        .wait_with_output()
+        .expect("it ends");
+    assert!(
+        !unread.status.success() && text(&unread.stderr).contains("cannot read"),
+        "{}",
+        text(&unread.stderr)
+    );
 
     stall.join().expect("the thread does not panic");
     assert!(!fs::exists(done).expect("the disk works"));
     for (args, child) in commands.iter().zip(stalled) {
         let output = child.wait_with_output().expect("it ends");
         assert!(output.status.success(), "{args:?}: {}", text(&output.stderr));
-        let numbers = text(&output.stdout).lines().map(|line| line.rsplit(' ').next()?.parse().ok()).collect::<Option<Vec<usize>>>();
-        assert!(numbers.is_some_and(|numbers| numbers.into_iter().eq(1..=LINES)), "{args:?} has lost lines");
+        let numbers = text(&output.stdout)
+            .lines()
+            .map(|line| line.rsplit(' ').next()?.parse().ok())
+            .collect::<Option<Vec<usize>>>();
+        assert!(
+            numbers.is_some_and(|numbers| numbers.into_iter().eq(1..=LINES)),
+            "{args:?} has lost lines"
+        );
     }
     project.ok(&["destroy", "--yes"]);
 }

@@ -1,7 +1,9 @@
-//! Kills a node, the copying process or the leader at a random moment while a volume is being copied, moved or restored.
+//! Kills a node, the copying process or the leader at a random moment while a volume is being
+//! copied, moved or restored.
 //!
-//! Nine rounds cover all combinations of these three victims and three operations. After each round, the service must run with intact data.
-//! If the kill made the command fail, the command must succeed when it is repeated.
+//! Nine rounds cover all combinations of these three victims and three operations. After each
+//! round, the service must run with intact data. If the kill made the command fail, the command
+//! must succeed when it is repeated.
 
 use crate::copied::{SOON, folder_of, noise, volumes, writing};
 use std::{
@@ -16,13 +18,26 @@ use testkit::{
     wait::wait_until,
 };
 
-/// Searches all nodes for processes whose command line contains `word`. Returns the node's address and the process id for each.
+/// Searches all nodes for processes whose command line contains `word`. Returns the node's address
+/// and the process id for each.
 fn processes(project: &Project, word: &str) -> Vec<(String, u32)> {
-    let all = fs::read_dir("/proc").into_iter().flatten().flatten().filter_map(|entry| entry.file_name().to_str()?.parse().ok());
-    let named = all.filter(|pid: &u32| text(&fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default()).contains(word));
+    let all = fs::read_dir("/proc")
+        .into_iter()
+        .flatten()
+        .flatten()
+        .filter_map(|entry| entry.file_name().to_str()?.parse().ok());
+    let named = all.filter(|pid: &u32| {
+        text(&fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default()).contains(word)
+    });
     let node = |pid: u32| {
         let program = fs::read_link(format!("/proc/{pid}/exe")).ok()?;
-        Some((project.addresses().into_iter().find(|address| program.starts_with(project.instance_at(address)))?, pid))
+        Some((
+            project
+                .addresses()
+                .into_iter()
+                .find(|address| program.starts_with(project.instance_at(address)))?,
+            pid,
+        ))
     };
     named.filter_map(node).collect()
 }
@@ -31,21 +46,30 @@ fn lines(volume: &Path) -> String {
     fs::read_to_string(volume.join("a")).expect("the volume has the file")
 }
 
-/// Checks that the lines in the volume's file are numbered 1, 2, 3 and so on. If two tasks had written at the same time, a number would be
-/// repeated. If a copy were damaged, a number would be missing.
+/// Checks that the lines in the volume's file are numbered 1, 2, 3 and so on. If two tasks had
+/// written at the same time, a number would be repeated. If a copy were damaged, a number would be
+/// missing.
 fn check_numbers(volume: &Path) {
-    let wrong = lines(volume).lines().zip(1..).position(|(line, number)| !line.trim_start().starts_with(&format!("{number} ")));
+    let wrong = lines(volume)
+        .lines()
+        .zip(1..)
+        .position(|(line, number)| !line.trim_start().starts_with(&format!("{number} ")));
     assert_eq!(wrong, None, "a wrong line in {}", volume.display());
 }
 
-/// Waits until all nodes are back, no copy, move or restore is pending, and exactly one task writes to the volume.
+/// Waits until all nodes are back, no copy, move or restore is pending, and exactly one task writes
+/// to the volume.
 fn settle(project: &Project) {
     project.wait_for_managers(3, SOON);
     let is_calm = || {
         let listed = text(&project.disco(&["volume", "ls"]).stdout);
         let Some(status) = project.status() else { return false };
-        let is_due = status["volumes"][0]["copies"].as_array().is_none_or(|all| all.iter().any(|copies| copies["due"] == true));
-        let is_alone = status["services"][0]["tasks"].as_array().is_some_and(|tasks| tasks.len() == 1 && tasks[0]["state"] == "running");
+        let is_due = status["volumes"][0]["copies"]
+            .as_array()
+            .is_none_or(|all| all.iter().any(|copies| copies["due"] == true));
+        let is_alone = status["services"][0]["tasks"]
+            .as_array()
+            .is_some_and(|tasks| tasks.len() == 1 && tasks[0]["state"] == "running");
         listed.contains("data") && !listed.contains("arriving") && !is_due && is_alone
     };
     wait_until(SOON, "the work to end", is_calm, || project.tell());
@@ -68,8 +92,15 @@ fn no_kill_during_a_copy_a_move_or_a_restore_damages_the_data() {
         let before = lines(&old);
         let status = project.status().expect("the cluster answers");
         let leader = project.leader_instance().expect("there is a leader");
-        let nodes = status["nodes"].as_array().expect("a list").iter().filter(|node| node["id"] != status["volumes"][0]["node"]);
-        let other = nodes.filter_map(|node| node["id"].as_str()).nth(chance.below(2) as usize).expect("there are three nodes");
+        let nodes = status["nodes"]
+            .as_array()
+            .expect("a list")
+            .iter()
+            .filter(|node| node["id"] != status["volumes"][0]["node"]);
+        let other = nodes
+            .filter_map(|node| node["id"].as_str())
+            .nth(chance.below(2) as usize)
+            .expect("there are three nodes");
         let (args, children): (&[&str], _) = match work {
             "backup" => (&["volume", "backup", "data"], 1),
             "move" => (&["volume", "move", "data", other, "--yes"], 1 + chance.below(3) as usize),
@@ -79,8 +110,8 @@ fn no_kill_during_a_copy_a_move_or_a_restore_damages_the_data() {
             }
         };
 
-        // Each step of the operation runs in a new `__copy` process. Wait until the process of step number `children` has started, and kill
-        // the victim shortly afterwards.
+        // Each step of the operation runs in a new `__copy` process. Wait until the process of step
+        // number `children` has started, and kill the victim shortly afterwards.
         let began = Instant::now();
         let mut command = project.spawn(args);
         let mut seen = Vec::new();
@@ -93,13 +124,19 @@ fn no_kill_during_a_copy_a_move_or_a_restore_damages_the_data() {
         let (address, _) = seen.pop().expect("the work needs a process");
         let delay = Duration::from_millis(chance.below(600) >> chance.below(4));
         park_timeout(delay);
-        let copying: Vec<u32> = processes(&project, "__copy").into_iter().map(|(_, pid)| pid).collect();
+        let copying: Vec<u32> =
+            processes(&project, "__copy").into_iter().map(|(_, pid)| pid).collect();
         kill_together(&match victim {
             "node" => project.processes_of(&address),
             "child" => copying.clone(),
             _ => project.pid(&leader).into_iter().collect(),
         });
-        wait_until(SOON, "the command to end", || command.try_wait().is_ok_and(|ended| ended.is_some()), || project.tell());
+        wait_until(
+            SOON,
+            "the command to end",
+            || command.try_wait().is_ok_and(|ended| ended.is_some()),
+            || project.tell(),
+        );
         let has_worked = command.wait().is_ok_and(|status| status.success());
         settle(&project);
         if !has_worked {
@@ -117,13 +154,25 @@ fn no_kill_during_a_copy_a_move_or_a_restore_damages_the_data() {
             new.clone()
         };
         let left = lines(&old);
-        assert!(fs::read(result.join("photo")).is_ok_and(|found| found == photo), "round {round}: the large file differs");
-        assert!(lines(&result).starts_with(if work == "move" { &left } else { &before }), "round {round}: writes were lost");
+        assert!(
+            fs::read(result.join("photo")).is_ok_and(|found| found == photo),
+            "round {round}: the large file differs"
+        );
+        assert!(
+            lines(&result).starts_with(if work == "move" { &left } else { &before }),
+            "round {round}: writes were lost"
+        );
         [&old, &new, &result].into_iter().for_each(|volume| check_numbers(volume));
         settle(&project);
-        assert!(new == old || lines(&old) == left, "round {round}: the old volume changed after it was replaced");
+        assert!(
+            new == old || lines(&old) == left,
+            "round {round}: the old volume changed after it was replaced"
+        );
         let hit = !copying.is_empty();
         let took = began.elapsed();
-        println!("{work}: killed the {victim} {delay:?} into step {children} (still copying: {hit}); success: {has_worked}; {took:.1?}");
+        println!(
+            "{work}: killed the {victim} {delay:?} into step {children} (still copying: {hit}); \
+             success: {has_worked}; {took:.1?}"
+        );
     }
 }

@@ -1,5 +1,6 @@
-//! Tests making and restoring copies (backups) of volumes. The test in this file copies the volume of a running service to another node.
-//! Then it kills the volume's node, and checks that the service continues with the copy. The nodes run containers, so the tests need root.
+//! Tests making and restoring copies (backups) of volumes. The test in this file copies the volume
+//! of a running service to another node. Then it kills the volume's node, and checks that the
+//! service continues with the copy. The nodes run containers, so the tests need root.
 
 mod bucket;
 mod damage;
@@ -22,9 +23,10 @@ use testkit::{
 
 const SOON: Duration = Duration::from_secs(40);
 
-/// The service `db` appends numbered lines to two files: each line first to `a`, then to `b`. So at every moment, `a` has as many lines as
-/// `b`, or one more. Each line contains the id of the task that wrote it. So if a line is lost, a later task cannot hide the loss by
-/// writing the same line again.
+/// The service `db` appends numbered lines to two files: each line first to `a`, then to `b`. So at
+/// every moment, `a` has as many lines as `b`, or one more. Each line contains the id of the task
+/// that wrote it. So if a line is lost, a later task cannot hide the loss by writing the same line
+/// again.
 const SCRIPT: &str = r#"
 export async function init() { return new Cluster({ name: 'example', provider: await LocalProvider.init({ name: 'l' }) }) }
 export function configure(cluster) {
@@ -38,8 +40,13 @@ export function configure(cluster) {
 /// Returns the line counts of the files `a` and `b` of the running service.
 fn written(project: &Project) -> Option<(usize, usize)> {
     let task = project.tasks("db").pop().filter(|task| task.pid != 0)?;
-    let lines = |name: &str| fs::read_to_string(format!("/proc/{}/root/data/{name}", task.pid)).ok().map(|text| text.lines().count());
-    // The service keeps writing during these reads. Read `b` before `a`, so that `b` never seems longer than `a`.
+    let lines = |name: &str| {
+        fs::read_to_string(format!("/proc/{}/root/data/{name}", task.pid))
+            .ok()
+            .map(|text| text.lines().count())
+    };
+    // The service keeps writing during these reads. Read `b` before `a`, so that `b` never seems
+    // longer than `a`.
     let second = lines("b")?;
     Some((lines("a")?, second))
 }
@@ -51,7 +58,8 @@ fn volumes(project: &Project) -> Vec<Value> {
 
 /// The folder of a volume on its node.
 fn folder_of(project: &Project, name: &str) -> PathBuf {
-    let volume: Value = serde_json::from_str(&project.ok(&["volume", "inspect", name, "--json"])).expect("the output is JSON");
+    let volume: Value = serde_json::from_str(&project.ok(&["volume", "inspect", name, "--json"]))
+        .expect("the output is JSON");
     volume["path"].as_str().expect("a path").into()
 }
 
@@ -69,7 +77,11 @@ fn declare(project: &Project, options: &str) {
 /// Runs a command that must fail with an error that contains `words`.
 fn fails(project: &Project, args: &[&str], words: &str) {
     let output = project.disco(args);
-    assert!(!output.status.success() && text(&output.stderr).contains(words), "{args:?}: {}", text(&output.stderr));
+    assert!(
+        !output.status.success() && text(&output.stderr).contains(words),
+        "{args:?}: {}",
+        text(&output.stderr)
+    );
 }
 
 /// Creates a cluster of three nodes, and waits until the service `db` writes to its volume.
@@ -80,7 +92,12 @@ fn writing() -> Project {
     project.ok(&["bootstrap", "--yes"]);
     project.ok(&["image", "push", "app", &archive(folder.path(), "page").display().to_string()]);
     declare(&project, "");
-    wait_until(SOON, "the service to write", || written(&project).is_some_and(|(lines, _)| lines > 100), || project.tell());
+    wait_until(
+        SOON,
+        "the service to write",
+        || written(&project).is_some_and(|(lines, _)| lines > 100),
+        || project.tell(),
+    );
     project
 }
 
@@ -96,31 +113,68 @@ fn a_service_goes_on_with_the_copy_of_its_volume_when_its_node_is_lost() {
     let [volume] = &volumes(&project)[..] else { panic!("there is one volume") };
     let lost = volume["node"].as_str().expect("a node id").to_owned();
     let copies = &volume["copies"][0];
-    assert!(copies["node"] != lost.as_str() && copies["at_ms"].as_u64().is_some() && copies["problem"].is_null(), "{volume}");
+    assert!(
+        copies["node"] != lost.as_str()
+            && copies["at_ms"].as_u64().is_some()
+            && copies["problem"].is_null(),
+        "{volume}"
+    );
 
-    // Restore the copy as a second volume, and check that both files were copied at the same moment.
+    // Restore the copy as a second volume, and check that both files were copied at the same
+    // moment.
     project.ok(&["volume", "restore", "data", "--as", "old"]);
     let path = folder_of(&project, "old");
-    let lines = |name: &str| fs::read_to_string(path.join(name)).expect("the copy has the file").lines().count();
+    let lines = |name: &str| {
+        fs::read_to_string(path.join(name)).expect("the copy has the file").lines().count()
+    };
     let first = lines("a");
     let second = lines("b");
-    assert!(first >= at_first && first - second <= 1, "{first} and {second} lines, {at_first} before the copy");
+    assert!(
+        first >= at_first && first - second <= 1,
+        "{first} and {second} lines, {at_first} before the copy"
+    );
 
-    // Restore the earlier of the two copies. `--at` selects it by the time that `disco volume copies` shows.
+    // Restore the earlier of the two copies. `--at` selects it by the time that
+    // `disco volume copies` shows.
     let listed = project.ok(&["volume", "copies", "data"]);
-    let [_, earlier, _] = listed.lines().collect::<Vec<_>>()[..] else { panic!("there are two copies: {listed}") };
-    project.ok(&["volume", "restore", "data", "--as", "older", "--at", earlier.split("  ").next().expect("a time")]);
-    let older = fs::read_to_string(folder_of(&project, "older").join("a")).expect("the copy has the file").lines().count();
-    assert!((at_first..=first).contains(&older) && folder_of(&project, "older").join("deleted").exists(), "{older} lines");
-    fails(&project, &["volume", "restore", "data", "--at", "1d", "--yes"], "no backup from that time or before");
+    let [_, earlier, _] = listed.lines().collect::<Vec<_>>()[..] else {
+        panic!("there are two copies: {listed}")
+    };
+    project.ok(&[
+        "volume",
+        "restore",
+        "data",
+        "--as",
+        "older",
+        "--at",
+        earlier.split("  ").next().expect("a time"),
+    ]);
+    let older = fs::read_to_string(folder_of(&project, "older").join("a"))
+        .expect("the copy has the file")
+        .lines()
+        .count();
+    assert!(
+        (at_first..=first).contains(&older)
+            && folder_of(&project, "older").join("deleted").exists(),
+        "{older} lines"
+    );
+    fails(
+        &project,
+        &["volume", "restore", "data", "--at", "1d", "--yes"],
+        "no backup from that time or before",
+    );
 
-    // Rename the node's `discod` executable, so that the cluster cannot restart the node after the kill.
+    // Rename the node's `discod` executable, so that the cluster cannot restart the node after the
+    // kill.
     let address = project.tasks("db")[0].address.clone();
     let program = project.instance_at(&address).join("discod");
     let away = program.with_extension("away");
     fs::rename(&program, &away).expect("the instance has its own program");
     kill_together(&project.processes_of(&address));
-    let is_lost = || text(&project.disco(&["volume", "ls"]).stdout).contains("`disco volume restore data` goes on with the backup");
+    let is_lost = || {
+        text(&project.disco(&["volume", "ls"]).stdout)
+            .contains("`disco volume restore data` goes on with the backup")
+    };
     wait_until(SOON, "the cluster to notice that the node is lost", is_lost, || project.tell());
     project.ok(&["volume", "restore", "data", "--yes"]);
     let goes_on = || written(&project).is_some_and(|(lines, _)| lines > first);
@@ -129,7 +183,12 @@ fn a_service_goes_on_with_the_copy_of_its_volume_when_its_node_is_lost() {
     // Bring the node back. It still has the old volume, but tasks must not use it.
     fs::rename(&away, &program).expect("the instance has its own program");
     project.wait_for_managers(3, SOON);
-    wait_until(SOON, "the old task to be forgotten", || project.tasks("db").len() == 1, || project.tell());
+    wait_until(
+        SOON,
+        "the old task to be forgotten",
+        || project.tasks("db").len() == 1,
+        || project.tell(),
+    );
     let listed = text(&project.disco(&["volume", "ls"]).stdout);
     assert!(listed.contains("a backup has taken its place"), "{listed}");
     assert!(project.tasks("db")[0].node != lost, "{listed}");

@@ -9,10 +9,12 @@ pub fn vault_keeps_its_data(stacks: &Stacks) {
     stacks.post(8081, "/items", "first");
     stacks.project.ok(&["service", "restart", "vault-vault"]);
     stacks.all_contain(8081, "/items", "first");
-    // This file makes the image's health check fail. So the node restarts the task, which gets an empty /dev/shm, as under Docker.
+    // This file makes the image's health check fail. So the node restarts the task, which gets an
+    // empty /dev/shm, as under Docker.
     let before = stacks.pids("vault-vault");
     stacks.output("vault-vault", "touch /dev/shm/broken");
-    let replaced = || stacks.pids("vault-vault").iter().all(|pid| *pid != 0 && !before.contains(pid));
+    let replaced =
+        || stacks.pids("vault-vault").iter().all(|pid| *pid != 0 && !before.contains(pid));
     wait_until(SOON, "an unhealthy task to start again", replaced, || stacks.project.tell());
     stacks.all_show(8081, "/alive", "a date", |page| page.status == 200);
     stacks.post(8081, "/items", "second");
@@ -26,7 +28,10 @@ pub fn media_runs_as_its_user(stacks: &Stacks) {
     stacks.output("media-media", "touch /config/new");
     assert!(stacks.fails("media-media", "touch /media/new").contains("Read-only file system"));
     let task = stacks.project.tasks("media-media").pop().expect("it runs");
-    assert!(udp(&task.address, 7359, b"who?\n").is_some_and(|answer| String::from_utf8_lossy(&answer).contains("media server")));
+    assert!(
+        udp(&task.address, 7359, b"who?\n")
+            .is_some_and(|answer| String::from_utf8_lossy(&answer).contains("media server"))
+    );
 }
 
 /// Sends a UDP datagram and returns the answer.
@@ -36,8 +41,10 @@ pub fn udp(address: &str, port: u16, message: &[u8]) -> Option<Vec<u8>> {
     socket.connect((address, port)).ok()?;
     let mut answer = vec![0; 4096];
     // A datagram may get lost, so try up to ten times.
-    (0..10).find_map(|_| socket.send(message).and_then(|_| socket.recv(&mut answer)).ok()).map(|length| {
-        answer.truncate(length);
-        answer
-    })
+    (0..10).find_map(|_| socket.send(message).and_then(|_| socket.recv(&mut answer)).ok()).map(
+        |length| {
+            answer.truncate(length);
+            answer
+        },
+    )
 }

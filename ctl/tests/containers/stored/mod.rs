@@ -1,5 +1,5 @@
-//! Opens the project folders that releases have left behind after a power cut, each with the data folders of three nodes. The script `make`
-//! lets a release make one, and records its answers.
+//! Opens the project folders that releases have left behind after a power cut, each with the data
+//! folders of three nodes. The script `make` lets a release make one, and records its answers.
 
 use disco_os::process::ProcessRecord;
 use serde::Deserialize;
@@ -22,8 +22,14 @@ const SOON: Duration = Duration::from_secs(20);
 /// An administrator's certificate is valid for a little longer.
 const CERTIFICATE_LIFE: Duration = Duration::from_secs(360 * 24 * 3600);
 /// The fields that are not stored, but depend on the time or on running processes.
-const NOT_STORED: [&str; 6] =
-    ["status.problems", "status.problem_details", "status.notes", "status.public", "].old_processes", "].task_users"];
+const NOT_STORED: [&str; 6] = [
+    "status.problems",
+    "status.problem_details",
+    "status.notes",
+    "status.public",
+    "].old_processes",
+    "].task_users",
+];
 
 #[derive(Deserialize)]
 struct Record {
@@ -59,14 +65,19 @@ fn differences(path: &str, then: &Value, now: &Value) -> Vec<String> {
         (Value::Object(then), Value::Object(now)) => {
             let of_field = |(name, then): (&String, &Value)| match now.get(name) {
                 None => vec![format!("{path}.{name} is gone")],
-                Some(_) if NOT_STORED.iter().any(|end| format!("{path}.{name}").ends_with(end)) => Vec::new(),
+                Some(_) if NOT_STORED.iter().any(|end| format!("{path}.{name}").ends_with(end)) => {
+                    Vec::new()
+                }
                 Some(now) => differences(&format!("{path}.{name}"), then, now),
             };
             then.iter().flat_map(of_field).collect()
         }
-        (Value::Array(then), Value::Array(now)) if then.len() == now.len() => {
-            then.iter().zip(now).enumerate().flat_map(|(at, (then, now))| differences(&format!("{path}[{at}]"), then, now)).collect()
-        }
+        (Value::Array(then), Value::Array(now)) if then.len() == now.len() => then
+            .iter()
+            .zip(now)
+            .enumerate()
+            .flat_map(|(at, (then, now))| differences(&format!("{path}[{at}]"), then, now))
+            .collect(),
         _ if then == now => Vec::new(),
         _ => vec![format!("{path} was {then}, and is {now}")],
     }
@@ -76,23 +87,35 @@ fn differences(path: &str, then: &Value, now: &Value) -> Vec<String> {
 fn start(instance: &Path) {
     let log = fs::File::create(instance.join("discod.log")).expect("the disk works");
     let mut command = Command::new(instance.join("discod"));
-    let started = command.env_clear().args(["--detach", "--config"]).arg(instance.join("disco.toml")).stderr(log).output();
+    let started = command
+        .env_clear()
+        .args(["--detach", "--config"])
+        .arg(instance.join("disco.toml"))
+        .stderr(log)
+        .output();
     let pid = text(&started.expect("discod starts").stdout).trim().parse().ok();
     let Some(process) = pid.and_then(|pid| ProcessRecord::of(pid).expect("Linux has /proc")) else {
-        panic!("the node does not start: {}", fs::read_to_string(instance.join("discod.log")).unwrap_or_default())
+        panic!(
+            "the node does not start: {}",
+            fs::read_to_string(instance.join("discod.log")).unwrap_or_default()
+        )
     };
     process.write(&instance.join("pid")).expect("the disk works");
 }
 
-/// Without a leader, the state cannot change and nothing in it expires. So these answers are the same in any year.
+/// Without a leader, the state cannot change and nothing in it expires. So these answers are the
+/// same in any year.
 fn compare_alone(project: &Project, socket: &str, answers: &[Answer]) {
-    let ask = |words: &[&str]| project.disco(&[words, &["--stale", "--json", "--socket", socket]].concat());
+    let ask = |words: &[&str]| {
+        project.disco(&[words, &["--stale", "--json", "--socket", socket]].concat())
+    };
     let has_read_all = || ask(&["kv", "get", "last"]).status.success();
     wait_until(SOON, "the node to read its log", has_read_all, || project.tell());
     let mut found = Vec::new();
     for Answer { words, answer } in answers {
         let output = ask(&words.iter().map(String::as_str).collect::<Vec<_>>());
-        let mut documents: Vec<Value> = serde_json::Deserializer::from_slice(&output.stdout).into_iter().flatten().collect();
+        let mut documents: Vec<Value> =
+            serde_json::Deserializer::from_slice(&output.stdout).into_iter().flatten().collect();
         assert!(!documents.is_empty(), "{words:?}: {}\n{}", text(&output.stderr), project.tell());
         let now = if words == &["events"] { documents.into() } else { documents.remove(0) };
         found.extend(differences(&words.join(" "), answer, &now));
@@ -102,10 +125,16 @@ fn compare_alone(project: &Project, socket: &str, answers: &[Answer]) {
 
 /// `changed`: what the first apply after the upgrade changes, as docs/upgrades.md says.
 fn opens_whole(release: &str, changed: &[&str]) {
-    let record = fs::read(format!("{FOLDER}/{release}.json")).expect("the record is part of the source");
+    let record =
+        fs::read(format!("{FOLDER}/{release}.json")).expect("the record is part of the source");
     let record: Record = serde_json::from_slice(&record).expect("`make` has written it");
     let project = Project::new();
-    let unpacked = Command::new("tar").arg("-xzf").arg(format!("{FOLDER}/{release}.tar.gz")).arg("-C").arg(project.path()).status();
+    let unpacked = Command::new("tar")
+        .arg("-xzf")
+        .arg(format!("{FOLDER}/{release}.tar.gz"))
+        .arg("-C")
+        .arg(project.path())
+        .status();
     assert!(unpacked.expect("tar exists").success());
     for program in project.instances().iter().map(|instance| instance.join("discod")) {
         fs::copy(programs::discod(), program).expect("the disk works");
@@ -116,36 +145,66 @@ fn opens_whole(release: &str, changed: &[&str]) {
 
     project.instances()[1..].iter().for_each(|instance| start(instance));
     wait_until(SOON, "all nodes to answer", || project.answering() == 3, || project.tell());
-    if SystemTime::now() > SystemTime::UNIX_EPOCH + Duration::from_secs(record.made_s) + CERTIFICATE_LIFE {
+    if SystemTime::now()
+        > SystemTime::UNIX_EPOCH + Duration::from_secs(record.made_s) + CERTIFICATE_LIFE
+    {
         // The folder's certificate has expired, and gets renewed as docs/access.md says.
         project.ok(&["ca", "issue", &project.path().to_string_lossy(), "--socket", &socket]);
     }
     project.wait_for_managers(3, SOON);
     // Not in the record, because 69c97c8 has no `exec`.
-    let runs_again = Printed { words: ["exec", "web", "--", "printenv", "VERSION"].map(String::from).into(), output: "2\n".into() };
+    let runs_again = Printed {
+        words: ["exec", "web", "--", "printenv", "VERSION"].map(String::from).into(),
+        output: "2\n".into(),
+    };
     for Printed { words, output } in record.running.iter().chain([&runs_again]) {
         let words: Vec<&str> = words.iter().map(String::as_str).collect();
         let explain = || format!("{:?}\n{}", project.disco(&words), project.tell());
-        wait_until(SOON, &format!("{words:?} to print {output:?}"), || text(&project.disco(&words).stdout) == *output, explain);
+        wait_until(
+            SOON,
+            &format!("{words:?} to print {output:?}"),
+            || text(&project.disco(&words).stdout) == *output,
+            explain,
+        );
     }
     // A runner renames the folder of a task whose record it cannot read.
-    let tasks = project.instances().into_iter().flat_map(|instance| fs::read_dir(instance.join("data/tasks"))).flatten().flatten();
-    let unread: Vec<_> = tasks.map(|task| task.path()).filter(|task| task.extension().is_some_and(|end| end == "odd")).collect();
+    let tasks = project
+        .instances()
+        .into_iter()
+        .flat_map(|instance| fs::read_dir(instance.join("data/tasks")))
+        .flatten()
+        .flatten();
+    let unread: Vec<_> = tasks
+        .map(|task| task.path())
+        .filter(|task| task.extension().is_some_and(|end| end == "odd"))
+        .collect();
     assert!(unread.is_empty(), "{unread:?}");
     for Backup { snapshot, files } in &record.copies {
         let name = format!("from-{}", &snapshot[..8]);
         project.ok(&["volume", "restore", "data", "--snapshot", snapshot, "--as", &name]);
-        let volume: Value = serde_json::from_str(&project.ok(&["volume", "inspect", &name, "--json"])).expect("the output is JSON");
+        let volume: Value =
+            serde_json::from_str(&project.ok(&["volume", "inspect", &name, "--json"]))
+                .expect("the output is JSON");
         for (file, content) in files {
             let path = Path::new(volume["path"].as_str().expect("a path")).join(file);
-            assert_eq!(fs::read_to_string(&path).ok().as_ref(), Some(content), "{}", path.display());
+            assert_eq!(
+                fs::read_to_string(&path).ok().as_ref(),
+                Some(content),
+                "{}",
+                path.display()
+            );
         }
     }
     // The plan compares each option in cluster.js with the stored one.
     project.ok(&["upgrade", "--finish", "--yes"]);
     let plan = project.disco(&["plan", "--json"]);
-    let lines: Vec<Value> = serde_json::from_slice(&plan.stdout).unwrap_or_else(|_| panic!("{}", text(&plan.stderr)));
-    assert_eq!(lines.iter().map(|line| &line["subject"]).collect::<Vec<_>>(), changed, "{lines:#?}");
+    let lines: Vec<Value> =
+        serde_json::from_slice(&plan.stdout).unwrap_or_else(|_| panic!("{}", text(&plan.stderr)));
+    assert_eq!(
+        lines.iter().map(|line| &line["subject"]).collect::<Vec<_>>(),
+        changed,
+        "{lines:#?}"
+    );
     project.ok(&["destroy", "--yes"]);
 }
 

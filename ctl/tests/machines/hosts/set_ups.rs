@@ -24,10 +24,15 @@ sed -i 's|^auth .*|auth requisite pam_exec.so expose_authtok quiet /bin/check\na
 fn a_node_is_installed_through_any_shell_with_a_password_for_sudo_and_gets_its_labels() {
     let lab = Lab::new(&[&[]]);
     lab.machine_ok(&["run", "m1", "sh", "-ec", &format!("{SHELL}\n{PASSWORD}")]);
-    let hosts = std::fs::read_to_string(lab.project.path().join("hosts.js")).expect("the lab has written it");
-    let label = |labels: &str| lab.project.write("hosts.js", &hosts.replace("user:", &format!("labels: {{ {labels} }}, user:")));
+    let hosts = std::fs::read_to_string(lab.project.path().join("hosts.js"))
+        .expect("the lab has written it");
+    let label = |labels: &str| {
+        lab.project
+            .write("hosts.js", &hosts.replace("user:", &format!("labels: {{ {labels} }}, user:")))
+    };
     let labels = || {
-        serde_json::from_slice::<serde_json::Value>(&lab.disco(&["node", "ls", "--json"]).stdout).expect("it is JSON")[0]["labels"]
+        serde_json::from_slice::<serde_json::Value>(&lab.disco(&["node", "ls", "--json"]).stdout)
+            .expect("it is JSON")[0]["labels"]
             .to_string()
     };
     let refused = lab.refused(&["bootstrap", "--yes"]);
@@ -46,9 +51,17 @@ fn a_node_is_installed_through_any_shell_with_a_password_for_sudo_and_gets_its_l
 fn bootstrap_on_terminal(lab: &Lab, answers: &[&str]) -> String {
     let disco = lab.command(&[]);
     let mut script = Command::new("script");
-    script.args(["-qec", &format!("{} bootstrap --yes", disco.get_program().display()), "/dev/null"]).current_dir(lab.project.path());
-    script.envs(disco.get_envs().filter_map(|(name, value)| Some((name, value?)))).env_remove("SSH_AUTH_SOCK");
-    let mut child = script.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().expect("util-linux has `script`");
+    script
+        .args(["-qec", &format!("{} bootstrap --yes", disco.get_program().display()), "/dev/null"])
+        .current_dir(lab.project.path());
+    script
+        .envs(disco.get_envs().filter_map(|(name, value)| Some((name, value?))))
+        .env_remove("SSH_AUTH_SOCK");
+    let mut child = script
+        .stdin(Stdio::piped())
+        .stdout(Stdio::piped())
+        .spawn()
+        .expect("util-linux has `script`");
     let mut keys = child.stdin.take().expect("it is a pipe");
     let mut screen = child.stdout.take().expect("it is a pipe");
     let mut said = Vec::new();
@@ -57,7 +70,8 @@ fn bootstrap_on_terminal(lab: &Lab, answers: &[&str]) -> String {
     while screen.read_exact(&mut byte).is_ok() {
         said.extend(byte);
         if said.ends_with(b"(not shown): ") {
-            write!(keys, "{}\r", answers.next().expect("it asks once for each machine")).expect("it reads");
+            write!(keys, "{}\r", answers.next().expect("it asks once for each machine"))
+                .expect("it reads");
         }
     }
     let said = String::from_utf8_lossy(&said).into_owned();

@@ -1,5 +1,6 @@
-//! Provides a simulated AWS cloud whose instances run as test machines, and a project folder with the AWS example scripts. The cloud
-//! consists of moto, an AWS simulator, behind a proxy that can add delays and faults (see `scripts/cloud`).
+//! Provides a simulated AWS cloud whose instances run as test machines, and a project folder with
+//! the AWS example scripts. The cloud consists of moto, an AWS simulator, behind a proxy that can
+//! add delays and faults (see `scripts/cloud`).
 
 use serde_json::Value;
 use sigv4_ec2::{Address, Client, Credentials, Filter, Instance};
@@ -15,7 +16,8 @@ use testkit::{
 
 const TOP: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/..");
 /// Environment variables that may be set in the developer's shell, but must not leak into the test.
-const FOREIGN: [&str; 4] = ["AWS_PROFILE", "AWS_SESSION_TOKEN", "AWS_EC2_METADATA_SERVICE_ENDPOINT", "SSH_AUTH_SOCK"];
+const FOREIGN: [&str; 4] =
+    ["AWS_PROFILE", "AWS_SESSION_TOKEN", "AWS_EC2_METADATA_SERVICE_ENDPOINT", "SSH_AUTH_SOCK"];
 
 pub struct Cloud(Running);
 
@@ -33,35 +35,67 @@ impl Cloud {
         self.0.variable("AWS_ENDPOINT_URL_EC2")
     }
 
-    /// A client with all rights. Its requests go through the proxy, so it sees changes only after the proxy's delay.
+    /// A client with all rights. Its requests go through the proxy, so it sees changes only after
+    /// the proxy's delay.
     pub fn client(&self) -> Client {
         self.client_at("AWS_ENDPOINT_URL_EC2")
     }
 
-    /// All instances that ever existed. This function asks moto directly, without the proxy, so it sees changes at once.
+    /// All instances that ever existed. This function asks moto directly, without the proxy, so it
+    /// sees changes at once.
     pub fn instances(&self) -> Vec<Instance> {
         self.client_at("CLOUD_MOTO").describe_instances(&[], &[]).expect("moto answers")
     }
 
     fn client_at(&self, endpoint: &str) -> Client {
-        let client = Client::builder(self.0.variable("AWS_REGION")).endpoint(self.0.variable(endpoint));
-        client.credentials(self.0.credentials("ADMIN")).build().expect("the cloud returns valid addresses")
+        let client =
+            Client::builder(self.0.variable("AWS_REGION")).endpoint(self.0.variable(endpoint));
+        client
+            .credentials(self.0.credentials("ADMIN"))
+            .build()
+            .expect("the cloud returns valid addresses")
     }
 
     /// The keys of one of the users in [`Running::credentials`], as environment variables.
     pub fn keys_of(&self, user: &str) -> [(String, &str); 2] {
-        ["ACCESS_KEY_ID", "SECRET_ACCESS_KEY"].map(|name| (format!("AWS_{name}"), self.0.variable(&format!("{user}_{name}"))))
+        ["ACCESS_KEY_ID", "SECRET_ACCESS_KEY"]
+            .map(|name| (format!("AWS_{name}"), self.0.variable(&format!("{user}_{name}"))))
     }
 
     /// All that Disco has made in the account and not deleted. `role`: the name of the nodes' role.
     pub fn left(&self, role: &str) -> Vec<String> {
         let client = self.client();
         let tag = [Filter::new("tag-key", ["disco:cluster-id"])];
-        let mut left: Vec<String> = self.instances().into_iter().filter(|one| !one.state.is_gone()).map(|one| one.id).collect();
-        left.extend(client.describe_addresses(&[]).expect("EC2 answers").into_iter().map(|one| one.allocation));
-        left.extend(client.describe_volumes(&[]).expect("EC2 answers").into_iter().map(|one| one.id));
-        left.extend(client.describe_security_groups(&[], &tag).expect("EC2 answers").into_iter().map(|one| one.id));
-        left.extend(client.describe_key_pairs(&[], &[]).expect("EC2 answers").into_iter().map(|one| format!("key pair {}", one.name)));
+        let mut left: Vec<String> = self
+            .instances()
+            .into_iter()
+            .filter(|one| !one.state.is_gone())
+            .map(|one| one.id)
+            .collect();
+        left.extend(
+            client
+                .describe_addresses(&[])
+                .expect("EC2 answers")
+                .into_iter()
+                .map(|one| one.allocation),
+        );
+        left.extend(
+            client.describe_volumes(&[]).expect("EC2 answers").into_iter().map(|one| one.id),
+        );
+        left.extend(
+            client
+                .describe_security_groups(&[], &tag)
+                .expect("EC2 answers")
+                .into_iter()
+                .map(|one| one.id),
+        );
+        left.extend(
+            client
+                .describe_key_pairs(&[], &[])
+                .expect("EC2 answers")
+                .into_iter()
+                .map(|one| format!("key pair {}", one.name)),
+        );
         left.extend(client.role(role).expect("IAM answers").map(|one| one.arn));
         left.extend(client.instance_profile(role).expect("IAM answers").map(|one| one.arn));
         left
@@ -73,11 +107,14 @@ impl Cloud {
         let keys: Value = serde_json::from_str(&keys).expect("the answer is JSON");
         let part = |name: &str| keys[name].as_str().expect("the key is a string").to_owned();
         let client = Client::builder(self.0.variable("AWS_REGION")).endpoint(self.endpoint());
-        client.credentials(Credentials::new(part("key"), part("secret"), Some(part("token")))).build().expect("the address is valid")
+        client
+            .credentials(Credentials::new(part("key"), part("secret"), Some(part("token"))))
+            .build()
+            .expect("the address is valid")
     }
 
-    /// Evaluates a Python expression, in which `s3` is a client of boto3 with the keys of this role, or else with all rights. Returns
-    /// the value, or the code of the error.
+    /// Evaluates a Python expression, in which `s3` is a client of boto3 with the keys of this
+    /// role, or else with all rights. Returns the value, or the code of the error.
     pub fn boto(&self, role: Option<&str>, expression: &str) -> String {
         const PROGRAM: &str = "
 import boto3, botocore, json, sys
@@ -86,9 +123,15 @@ s3 = boto3.Session(keys.get('key'), keys.get('secret'), keys.get('token'), 'eu-c
 try: print(eval(sys.argv[3]))
 except botocore.exceptions.ClientError as error: print(error.response['Error']['Code'])
 ";
-        let keys = role.map_or("{}".into(), |role| self.order("POST", "/role", &format!(r#"{{"name": "{role}"}}"#)));
+        let keys = role.map_or("{}".into(), |role| {
+            self.order("POST", "/role", &format!(r#"{{"name": "{role}"}}"#))
+        });
         let mut python = Command::new(self.0.variable("CLOUD_PYTHON"));
-        python.args(["-c", PROGRAM, self.endpoint(), &keys, expression]).env_clear().envs(self.keys_of("ADMIN")).stderr(Stdio::inherit());
+        python
+            .args(["-c", PROGRAM, self.endpoint(), &keys, expression])
+            .env_clear()
+            .envs(self.keys_of("ADMIN"))
+            .stderr(Stdio::inherit());
         String::from_utf8_lossy(&python.output().expect("Python starts").stdout).trim().to_owned()
     }
 
@@ -96,28 +139,39 @@ except botocore.exceptions.ClientError as error: print(error.response['Error']['
         self.0.order(method, path, body)
     }
 
-    /// The requests with this action that the proxy has seen since the last `DELETE /log`, without dry runs.
+    /// The requests with this action that the proxy has seen since the last `DELETE /log`, without
+    /// dry runs.
     pub fn seen(&self, action: &str) -> Vec<Value> {
-        let log: Vec<Value> = serde_json::from_str(&self.order("GET", "/log", "")).expect("the log is JSON");
-        log.into_iter().filter(|entry| entry["action"] == action && !entry["form"].to_string().contains("DryRun=true")).collect()
+        let log: Vec<Value> =
+            serde_json::from_str(&self.order("GET", "/log", "")).expect("the log is JSON");
+        log.into_iter()
+            .filter(|entry| {
+                entry["action"] == action && !entry["form"].to_string().contains("DryRun=true")
+            })
+            .collect()
     }
 
     /// Runs a command as root on an instance's machine. Returns its standard output.
     pub fn prints(&self, instance: &str, command: &str) -> String {
         let machine = Path::new(TOP).join("scripts/cloud/machine");
         let mut run = Command::new(machine);
-        run.args(["run", instance, "--", "sh", "-c", command]).env("DISCO_MACHINES", self.0.variable("DISCO_MACHINES"));
+        run.args(["run", instance, "--", "sh", "-c", command])
+            .env("DISCO_MACHINES", self.0.variable("DISCO_MACHINES"));
         String::from_utf8_lossy(&run.output().expect("machines need root").stdout).into_owned()
     }
 
     /// Kills discod on an instance; its service manager starts it again.
     pub fn kill_daemon(&self, instance: &str) {
         const KILL: &str = r#"for p in /proc/[0-9]*; do [ "$(readlink $p/exe)" != /usr/local/bin/discod ] || { kill -9 ${p#/proc/} && echo killed; }; done"#;
-        assert!(self.prints(instance, KILL).starts_with("killed"), "discod was not running on {instance}");
+        assert!(
+            self.prints(instance, KILL).starts_with("killed"),
+            "discod was not running on {instance}"
+        );
     }
 }
 
-/// Returns a fake `discod` for arm64 machines: an ELF header (elf(5)) followed by zeros. These tests have no real arm64 build.
+/// Returns a fake `discod` for arm64 machines: an ELF header (elf(5)) followed by zeros. These
+/// tests have no real arm64 build.
 pub fn for_arm64() -> Vec<u8> {
     let mut header = vec![0; 64 * 1024];
     header[..8].copy_from_slice(&[0x7f, b'E', b'L', b'F', 2, 1, 1, 0]);
@@ -143,9 +197,13 @@ impl<'a> Project<'a> {
             let from = Path::new(TOP).join("scripts/examples").join(example).join(name);
             std::fs::copy(from, folder.path().join(name)).expect("the example exists");
         }
-        let made = Command::new("ssh-keygen").args(["-q", "-t", "ed25519", "-N", "", "-f"]).arg(folder.path().join("key")).status();
+        let made = Command::new("ssh-keygen")
+            .args(["-q", "-t", "ed25519", "-N", "", "-f"])
+            .arg(folder.path().join("key"))
+            .status();
         assert!(made.expect("ssh-keygen is installed").success());
-        std::fs::write(folder.path().join("discod-aarch64"), for_arm64()).expect("this test made the folder");
+        std::fs::write(folder.path().join("discod-aarch64"), for_arm64())
+            .expect("this test made the folder");
         Project { cloud, folder }
     }
 
@@ -168,7 +226,13 @@ impl<'a> Project<'a> {
         for name in FOREIGN {
             command.env_remove(name);
         }
-        for name in ["AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY", "AWS_REGION", "AWS_ENDPOINT_URL_EC2", "AWS_ENDPOINT_URL_IAM"] {
+        for name in [
+            "AWS_ACCESS_KEY_ID",
+            "AWS_SECRET_ACCESS_KEY",
+            "AWS_REGION",
+            "AWS_ENDPOINT_URL_EC2",
+            "AWS_ENDPOINT_URL_IAM",
+        ] {
             command.env(name, self.cloud.0.variable(name));
         }
         command.env("SSH_KEY", "key");
@@ -198,7 +262,9 @@ impl<'a> Project<'a> {
 
     pub fn ready(&self) -> usize {
         let Some(status) = self.status() else { return 0 };
-        status["nodes"].as_array().map_or(0, |nodes| nodes.iter().filter(|node| node["state"] == "ready").count())
+        status["nodes"]
+            .as_array()
+            .map_or(0, |nodes| nodes.iter().filter(|node| node["state"] == "ready").count())
     }
 
     pub fn ready_managers(&self) -> usize {
@@ -216,13 +282,15 @@ impl<'a> Project<'a> {
 
     /// The name of the nodes' role.
     pub fn role(&self) -> String {
-        let notes: Value = serde_json::from_str(&self.read(".disco/aws.json")).expect("the file is JSON");
+        let notes: Value =
+            serde_json::from_str(&self.read(".disco/aws.json")).expect("the file is JSON");
         notes["parameters"]["instance_profile"].as_str().expect("the nodes have a role").to_owned()
     }
 
     /// The zones of the machines, sorted.
     pub fn zones(&self) -> Vec<String> {
-        let mut zones: Vec<String> = self.instances().into_iter().filter_map(|instance| instance.zone).collect();
+        let mut zones: Vec<String> =
+            self.instances().into_iter().filter_map(|instance| instance.zone).collect();
         zones.sort();
         zones
     }
@@ -264,7 +332,8 @@ impl<'a> Project<'a> {
 
     /// Whether any address may reach port 22.
     pub fn ssh_is_open_to_all(&self) -> bool {
-        let groups = self.cloud.client().describe_security_groups(&[], &self.ours()).expect("EC2 answers");
+        let groups =
+            self.cloud.client().describe_security_groups(&[], &self.ours()).expect("EC2 answers");
         groups.iter().flat_map(|group| &group.ingress).any(|rule| rule.lets_in_tcp(22))
     }
 

@@ -1,4 +1,5 @@
-//! Tests that the owner of the AWS account can take over a cluster after its project folder and its SSH key were lost.
+//! Tests that the owner of the AWS account can take over a cluster after its project folder and its
+//! SSH key were lost.
 
 use crate::on_aws::cloud::{Cloud, Project};
 use serde_json::Value;
@@ -11,7 +12,10 @@ fn the_owner_of_the_account_takes_the_cluster_over() {
     lost.write("client.js", &lost.read("client.js").replace("scale(3)", "scale(1)"));
     lost.ok(&["bootstrap", "--yes"]);
     lost.ok(&["kv", "set", "kept", "yes"]);
-    let id = lost.status().expect("the cluster answers")["cluster"]["id"].as_str().expect("it has an id").to_owned();
+    let id = lost.status().expect("the cluster answers")["cluster"]["id"]
+        .as_str()
+        .expect("it has an id")
+        .to_owned();
 
     let said = project.refused(&["bootstrap", "--yes"]);
     assert!(said.contains(&format!("disco bootstrap --yes --take-over {id}")), "{said}");
@@ -19,27 +23,48 @@ fn the_owner_of_the_account_takes_the_cluster_over() {
     assert!(said.contains(&format!("it has {id}")), "{said}");
     assert!(!project.disco_folder().exists(), "the user must still be able to choose another name");
 
-    // `disco` checks the machine's identity: it sends a secret challenge through EC2 Instance Connect, and the machine must return it. Here
-    // the proxy drops the challenge. The machine therefore cannot return it, and looks just like an attacker at the machine's address.
+    // `disco` checks the machine's identity: it sends a secret challenge through EC2 Instance
+    // Connect, and the machine must return it. Here the proxy drops the challenge. The machine
+    // therefore cannot return it, and looks just like an attacker at the machine's address.
     cloud.order("POST", "/faults", r#"{"action": "SendSSHPublicKey", "kind": "pretend"}"#);
     let said = project.refused(&["bootstrap", "--yes", "--take-over", &id]);
     assert!(said.contains("cannot prove that it is this instance"), "{said}");
     assert!(!project.ssh_is_open_to_all() && !project.disco_folder().join("admin.crt").exists());
     assert!(project.refused(&["destroy", "--yes"]).contains("will not terminate any machines"));
     project.ok(&["bootstrap", "--yes"]);
-    assert_eq!((project.ready(), cloud.instances().len()), (1, 1), "a takeover must launch nothing, although client.js wants three nodes");
+    assert_eq!(
+        (project.ready(), cloud.instances().len()),
+        (1, 1),
+        "a takeover must launch nothing, although client.js wants three nodes"
+    );
 
     // Make the next bootstrap run all steps of client.js, as it would for an unhealthy cluster.
-    project.write("client.js", &project.read("client.js").replace("await cluster.healthy()", "false").replace("scale(3)", "scale(2)"));
+    project.write(
+        "client.js",
+        &project
+            .read("client.js")
+            .replace("await cluster.healthy()", "false")
+            .replace("scale(3)", "scale(2)"),
+    );
     let said = project.ok(&["bootstrap", "--yes"]);
-    assert!(said.contains("the cluster keeps its services") && !project.ssh_is_open_to_all(), "{said}");
+    assert!(
+        said.contains("the cluster keeps its services") && !project.ssh_is_open_to_all(),
+        "{said}"
+    );
     assert_eq!((project.ready(), project.resource_counts()), (2, [2, 1, 1, 1]), "{said}");
-    assert_eq!(project.command(&["kv", "get", "kept"]).output().expect("disco starts").stdout, b"yes\n");
-    let parameters = |of: &Project| serde_json::from_str::<Value>(&of.read(".disco/aws.json")).expect("JSON")["parameters"].take();
+    assert_eq!(
+        project.command(&["kv", "get", "kept"]).output().expect("disco starts").stdout,
+        b"yes\n"
+    );
+    let parameters = |of: &Project| {
+        serde_json::from_str::<Value>(&of.read(".disco/aws.json")).expect("JSON")["parameters"]
+            .take()
+    };
     assert_eq!(parameters(&project), parameters(&lost));
     assert!(cloud.seen("StopInstances").is_empty());
 
-    // Give one machine a different CA certificate, as a hijacked machine that poses as a manager would have. The takeover must fail.
+    // Give one machine a different CA certificate, as a hijacked machine that poses as a manager
+    // would have. The takeover must fail.
     cloud.prints(&project.instances()[0].id, "echo other >/var/lib/disco/ca.crt");
     let said = Project::new(&cloud).refused(&["bootstrap", "--yes", "--take-over", &id]);
     assert!(said.contains("does not trust the CA of"), "{said}");

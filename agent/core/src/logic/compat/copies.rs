@@ -12,14 +12,23 @@ impl State {
     /// For f15b0fb3.
     pub(in crate::logic) fn end_third_repository(&mut self, volume: u64, newest: u64) {
         let kept_ms = self.repository(newest).map_or(0, |copies| self.kept_ms(&copies.name));
-        let own = self.volume_by_number(volume).map(|(_, volume)| RepositoryLocation::Node(volume.node));
+        let own =
+            self.volume_by_number(volume).map(|(_, volume)| RepositoryLocation::Node(volume.node));
         let worth = |(number, copies): &(u64, &Repository)| {
             let at_ms = copies.at_ms().unwrap_or_default();
             let is_recent = self.stamp_ms < at_ms.saturating_add(kept_ms.min(VOLUME_KEPT_MS));
-            (Some(&copies.keeper) != own.as_ref(), is_recent, if is_recent { u64::MAX - number } else { at_ms })
+            (
+                Some(&copies.keeper) != own.as_ref(),
+                is_recent,
+                if is_recent { u64::MAX - number } else { at_ms },
+            )
         };
-        let others = || self.repositories_of(volume).filter(|(number, copies)| *number != newest && copies.newest.is_some());
-        let surplus = others().min_by_key(worth).filter(|_| others().count() > 1).map(|(number, _)| number);
+        let others = || {
+            self.repositories_of(volume)
+                .filter(|(number, copies)| *number != newest && copies.newest.is_some())
+        };
+        let surplus =
+            others().min_by_key(worth).filter(|_| others().count() > 1).map(|(number, _)| number);
         if let Some(copies) = surplus.and_then(|number| self.change_repository(number)) {
             copies.is_over = true;
         }

@@ -1,4 +1,5 @@
-//! Before kind 8, the sentences of events and refusals count in the state's digest, so all members must store the same ones.
+//! Before kind 8, the sentences of events and refusals count in the state's digest, so all members
+//! must store the same ones.
 //!
 //! For 69c97c8 and f15b0fb3.
 
@@ -13,20 +14,39 @@ const FORMER: [(&str, &str); 25] = [
         "machines have volumes, and end only after `disco volume rm` has put them into the trash",
         "machines have volumes, and end only after `disco volume rm` has given up their data",
     ),
-    ("` runs on every node; it has no number of replicas", "` runs on every node; it has no number of copies"),
-    ("` is outside the cluster, so it has no replicas", "` is outside the cluster, so it has no copies"),
+    (
+        "` runs on every node; it has no number of replicas",
+        "` runs on every node; it has no number of copies",
+    ),
+    (
+        "` is outside the cluster, so it has no replicas",
+        "` is outside the cluster, so it has no copies",
+    ),
     (" replicas run", " copies run"),
-    (" is a bind mount: the cluster backs up only volumes", " is a folder of a node: the cluster copies only volumes"),
-    (" itself is on this node: a backup must be on another one", " itself is on this node: a copy must be on another one"),
-    ("no other node is ready to get a backup of volume ", "no other node is ready to get a copy of volume "),
+    (
+        " is a bind mount: the cluster backs up only volumes",
+        " is a folder of a node: the cluster copies only volumes",
+    ),
+    (
+        " itself is on this node: a backup must be on another one",
+        " itself is on this node: a copy must be on another one",
+    ),
+    (
+        "no other node is ready to get a backup of volume ",
+        "no other node is ready to get a copy of volume ",
+    ),
     ("there are no backups with the number ", "there are no copies with the number "),
     ("this volume has no backup of that time", "this volume has no copy of that time"),
-    ("the first backup of this volume is not ready yet", "the first copy of this volume is not ready yet"),
+    (
+        "the first backup of this volume is not ready yet",
+        "the first copy of this volume is not ready yet",
+    ),
     ("the backup is on ", "the copy is on "),
     ("; `disco volume rm` puts it into the trash", "; `disco volume rm` gives it up"),
     (", a bind mount, which cannot move", ", a folder of the node, which cannot move"),
     (
-        "there are too many backups or volumes in the trash: `disco volume rm NAME.NUMBER` deletes one",
+        "there are too many backups or volumes in the trash: `disco volume rm NAME.NUMBER` \
+         deletes one",
         "there are too many given-up volumes or copies: `disco volume rm NAME.NUMBER` deletes one",
     ),
     (", a bind mount", ", a folder of the node"),
@@ -40,7 +60,10 @@ const FORMER: [(&str, &str); 25] = [
     ("there are too many volumes in the trash", "there are too many given-up volumes"),
     (" (may be newer than its backup)", " (may be newer than its copy)"),
     (" has the newest backup of the volume ", " has the newest copy of the volume "),
-    ("; `disco volume rm` puts a volume and its data into the trash", "; `disco volume rm` gives up a volume and its data"),
+    (
+        "; `disco volume rm` puts a volume and its data into the trash",
+        "; `disco volume rm` gives up a volume and its data",
+    ),
     (", which would go into the trash", ", which would be given up"),
     ("no volume in the trash has the number ", "no given-up volume has the number "),
 ];

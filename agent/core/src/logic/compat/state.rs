@@ -1,4 +1,5 @@
-//! Keeps the state as earlier releases compute it until the upgrade is finished, and converts it then.
+//! Keeps the state as earlier releases compute it until the upgrade is finished, and converts it
+//! then.
 
 use crate::logic::{kinds, state::State, token};
 use disco_model::{
@@ -8,16 +9,17 @@ use disco_model::{
 use std::collections::BTreeSet;
 
 impl State {
-    /// Events and refusals are part of the state, so all members must write the same text. Returns the new wording `text` once command kind
-    /// 7 is allowed. Until then, returns `before`, the wording of earlier releases.
+    /// Events and refusals are part of the state, so all members must write the same text. Returns
+    /// the new wording `text` once command kind 7 is allowed. Until then, returns `before`, the
+    /// wording of earlier releases.
     ///
     /// For 69c97c8.
     pub(in crate::logic) fn reworded(&self, text: String, before: String) -> String {
         if self.allows(kinds::NEW_WORDING) { text } else { before }
     }
 
-    /// Creates the list in a cluster that issued certificates before it had a list. Those unlisted certificates stay valid until they
-    /// expire.
+    /// Creates the list in a cluster that issued certificates before it had a list. Those unlisted
+    /// certificates stay valid until they expire.
     ///
     /// For 69c97c8.
     pub(in crate::logic) fn list_admins(&mut self) {
@@ -27,8 +29,8 @@ impl State {
         }
     }
 
-    /// Replaces each token's hash with the public key derived from it. Does nothing as long as older builds might still need to read the
-    /// state.
+    /// Replaces each token's hash with the public key derived from it. Does nothing as long as
+    /// older builds might still need to read the state.
     ///
     /// For 69c97c8.
     pub(in crate::logic) fn keep_only_keys_of_tokens(&mut self) {
@@ -43,29 +45,43 @@ impl State {
         }
     }
 
-    /// Called when the command kind `kinds::DESCRIPTIONS` becomes allowed. Earlier releases did not record which labels a token allows, so
-    /// each worker is restricted to the labels that it has now. Nodes with a manager's token are not restricted. They can get the cluster's
-    /// keys, so a restriction would not protect anything.
+    /// Called when the command kind `kinds::DESCRIPTIONS` becomes allowed. Earlier releases did not
+    /// record which labels a token allows, so each worker is restricted to the labels that it has
+    /// now. Nodes with a manager's token are not restricted. They can get the cluster's keys, so a
+    /// restriction would not protect anything.
     ///
     /// For 69c97c8.
     pub(in crate::logic) fn limit_labels(&mut self) {
-        for node in self.nodes.values_mut().filter(|node| node.admitted == Role::Worker && node.label_limits.is_none()) {
-            node.label_limits = Some(node.labels.iter().map(|(key, value)| (key.clone(), Some(value.clone()))).collect());
+        for node in self
+            .nodes
+            .values_mut()
+            .filter(|node| node.admitted == Role::Worker && node.label_limits.is_none())
+        {
+            node.label_limits = Some(
+                node.labels.iter().map(|(key, value)| (key.clone(), Some(value.clone()))).collect(),
+            );
         }
     }
 
-    /// Marks the volumes that earlier releases made, if the ceiling is about to rise to `ceiling`. In doubt a volume counts as filled, because
-    /// a service that waits does less harm than one that starts empty. Only a volume whose tasks all still wait for their first start is new.
+    /// Marks the volumes that earlier releases made, if the ceiling is about to rise to `ceiling`.
+    /// In doubt a volume counts as filled, because a service that waits does less harm than one
+    /// that starts empty. Only a volume whose tasks all still wait for their first start is new.
     ///
     /// For f15b0fb3.
     pub(in crate::logic) fn mark_older_volumes(&mut self, ceiling: u32) {
         if self.allows(kinds::FILLED_VOLUMES) || ceiling < kinds::FILLED_VOLUMES {
             return;
         }
-        let new = self.volumes().filter(|(name, volume)| self.tasks_with(name).next().is_some() && !self.was_used(name, volume));
+        let new = self.volumes().filter(|(name, volume)| {
+            self.tasks_with(name).next().is_some() && !self.was_used(name, volume)
+        });
         let new: BTreeSet<u64> = new.map(|(_, volume)| volume.number).collect();
         let Some(volumes) = &mut self.volumes else { return };
-        let all = volumes.by_name.values_mut().chain(volumes.given_up.values_mut().map(|old| &mut old.record));
-        all.filter(|volume| !new.contains(&volume.number)).for_each(|volume| volume.is_filled = Some(true));
+        let all = volumes
+            .by_name
+            .values_mut()
+            .chain(volumes.given_up.values_mut().map(|old| &mut old.record));
+        all.filter(|volume| !new.contains(&volume.number))
+            .for_each(|volume| volume.is_filled = Some(true));
     }
 }

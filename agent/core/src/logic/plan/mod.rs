@@ -1,7 +1,9 @@
-//! The leader's plan: compares the desired state with the observed state, and decides which commands to propose and which calls to make.
+//! The leader's plan: compares the desired state with the observed state, and decides which
+//! commands to propose and which calls to make.
 //!
-//! Every plan is derived again from the replicated state and this leader's observations, so a new leader continues where the last one
-//! stopped. The plan stores nothing itself. A decision exists only as a command in the log or as a call that is in progress.
+//! Every plan is derived again from the replicated state and this leader's observations, so a new
+//! leader continues where the last one stopped. The plan stores nothing itself. A decision exists
+//! only as a command in the log or as a call that is in progress.
 
 pub mod cluster;
 mod machines;
@@ -68,7 +70,8 @@ pub struct PlanInput<'a> {
     pub lost_after_ms: u64,
     pub swap_after_ms: u64,
     pub join_expires_ms: u64,
-    /// How long all nodes must have run a newer build before the log may contain commands that older builds cannot read.
+    /// How long all nodes must have run a newer build before the log may contain commands that
+    /// older builds cannot read.
     pub older_programs_ms: u64,
     pub has_provider: bool,
     /// The authority from which certificates are ordered, or `None` if the cluster orders none.
@@ -133,11 +136,13 @@ pub enum PlannedCall {
     /// Deletes a repository of copies, or the data of a volume that was removed or replaced.
     DeleteVolume {
         node: NodeId,
-        /// The full name of the volume. If it is `None`, `number` identifies a repository instead of a volume.
+        /// The full name of the volume. If it is `None`, `number` identifies a repository instead
+        /// of a volume.
         name: Option<String>,
         number: u64,
     },
-    /// Copies a volume into the repository with this number, or restores a new volume from that repository.
+    /// Copies a volume into the repository with this number, or restores a new volume from that
+    /// repository.
     CopyVolume {
         repository: u64,
         /// The volume's number.
@@ -179,9 +184,13 @@ impl PlannedCall {
             PlannedCall::AddMember { member, .. } => CallKey::AddMember(*member),
             PlannedCall::RemoveMember { member, .. } => CallKey::RemoveMember(*member),
             PlannedCall::Test { node } => CallKey::Test(*node),
-            PlannedCall::DeleteVolume { number, .. } | PlannedCall::DeleteFromBucket(number) => CallKey::DeleteVolume(*number),
+            PlannedCall::DeleteVolume { number, .. } | PlannedCall::DeleteFromBucket(number) => {
+                CallKey::DeleteVolume(*number)
+            }
             PlannedCall::CopyVolume { volume, .. } => CallKey::CopyVolume(*volume),
-            PlannedCall::Prune(repository) | PlannedCall::StopPruning(repository) => CallKey::Prune(*repository),
+            PlannedCall::Prune(repository) | PlannedCall::StopPruning(repository) => {
+                CallKey::Prune(*repository)
+            }
             PlannedCall::LookAtPaths { node, .. } => CallKey::LookAtPaths(*node),
             PlannedCall::Disk(key, _) => *key,
             PlannedCall::OrderDisk(_, order) => CallKey::Disk(order.number, order.turn),
@@ -195,8 +204,8 @@ impl PlannedCall {
 pub fn decide(input: &PlanInput) -> Vec<Decision> {
     let mut decisions = Vec::new();
     cluster::liveness::decide(input, &mut decisions);
-    // The choice of machines to end depends on which nodes are alive. So if the state of a node has changed, just record the change, and
-    // leave decisions about machines to the next plan.
+    // The choice of machines to end depends on which nodes are alive. So if the state of a node has
+    // changed, just record the change, and leave decisions about machines to the next plan.
     let has_news = !decisions.is_empty();
     cluster::min_nodes::decide(input, &mut decisions);
     cluster::unreachable_nodes::decide(input, &mut decisions);
@@ -245,15 +254,26 @@ pub fn decide(input: &PlanInput) -> Vec<Decision> {
 
 pub use cluster::liveness::silent_machines;
 
-/// Lists the ways in which the cluster differs from its desired state. `unplaced` is the result of `unplaced(input)`.
+/// Lists the ways in which the cluster differs from its desired state. `unplaced` is the result of
+/// `unplaced(input)`.
 pub fn problems(input: &PlanInput, unplaced: &UnplacedReplicas) -> Vec<Problem> {
     let mut problems = Vec::new();
     for node in input.state.nodes.values().filter(|n| n.state == NodeState::Lost) {
-        let kept_because = input.state.keeps_data(node.id).filter(|_| input.state.instance_of(node.id).is_some());
-        // A full disk may have ended only the daemon. Its services would go on writing, so a restore is no way out.
-        let is_full = input.observed.conditions.of(node.id).iter().any(NodeCondition::is_system_disk_full);
-        let (copied_volume, copy_age_ms) = volumes::on_loss::way_out(input, node.id).filter(|_| !is_full).unzip();
-        problems.push(Problem::NodeLost { node: node.name.clone(), why: node.reason.clone(), copied_volume, copy_age_ms, kept_because });
+        let kept_because =
+            input.state.keeps_data(node.id).filter(|_| input.state.instance_of(node.id).is_some());
+        // A full disk may have ended only the daemon. Its services would go on writing, so a
+        // restore is no way out.
+        let is_full =
+            input.observed.conditions.of(node.id).iter().any(NodeCondition::is_system_disk_full);
+        let (copied_volume, copy_age_ms) =
+            volumes::on_loss::way_out(input, node.id).filter(|_| !is_full).unzip();
+        problems.push(Problem::NodeLost {
+            node: node.name.clone(),
+            why: node.reason.clone(),
+            copied_volume,
+            copy_age_ms,
+            kept_because,
+        });
     }
     problems.extend(input.observed.conditions.problems(input.state));
     problems.extend(input.observed.failed_starts.problems(input.state));
@@ -265,7 +285,10 @@ pub fn problems(input: &PlanInput, unplaced: &UnplacedReplicas) -> Vec<Problem> 
     problems.extend(network::public_address::problem(input));
     problems.extend(cluster::min_nodes::problem(input));
     if let Some(rotation) = &input.state.rotation {
-        problems.push(Problem::CaRotating { stage: rotation.stage.as_str().into(), waits_for: input.state.ca_waits_for() });
+        problems.push(Problem::CaRotating {
+            stage: rotation.stage.as_str().into(),
+            waits_for: input.state.ca_waits_for(),
+        });
     }
     services::problems::problems(input, unplaced, &mut problems);
     services::replica_range::problems(input, &mut problems);
@@ -277,7 +300,8 @@ pub fn problems(input: &PlanInput, unplaced: &UnplacedReplicas) -> Vec<Problem> 
     for project in input.state.projects() {
         let error = input.state.script_of(project).map_or("", |script| script.error.as_str());
         if let Some(first) = error.lines().next() {
-            problems.push(Problem::ScriptFailed { project: project.to_string(), why: first.into() });
+            problems
+                .push(Problem::ScriptFailed { project: project.to_string(), why: first.into() });
         }
     }
     if input.has_provider {
@@ -292,19 +316,21 @@ pub(crate) fn load_notes(input: &PlanInput) -> Vec<String> {
 }
 
 impl PlanInput<'_> {
-    /// The cluster's time. Decisions that depend on how much time has passed use `waited_ms` instead.
+    /// The cluster's time. Decisions that depend on how much time has passed use `waited_ms`
+    /// instead.
     pub fn stamp_ms(&self) -> u64 {
         self.clock.reading(self.now.mono)
     }
 
-    /// How long ago a record in the state got this timestamp. Returns the smaller of two measurements, one by the cluster's time and one by
-    /// this node's monotonic clock, so that a jump of a clock cannot end a machine too early.
+    /// How long ago a record in the state got this timestamp. Returns the smaller of two
+    /// measurements, one by the cluster's time and one by this node's monotonic clock, so that a
+    /// jump of a clock cannot end a machine too early.
     pub fn waited_ms(&self, stamp_ms: u64) -> u64 {
         self.clock.waited_ms(stamp_ms, self.now.mono)
     }
 
-    /// Returns the time to use when counting the launches of the last hour. It is capped, so that a jump of the clock cannot lift the
-    /// hourly launch limit.
+    /// Returns the time to use when counting the launches of the last hour. It is capped, so that a
+    /// jump of the clock cannot lift the hourly launch limit.
     fn launches_counted_at(&self) -> u64 {
         self.clock.reading_for(HOUR_MS, self.now.mono)
     }

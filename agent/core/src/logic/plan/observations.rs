@@ -1,5 +1,5 @@
-//! What this leader has observed since its term began: when each node last sent a message, what the provider reported, and which calls
-//! are in progress.
+//! What this leader has observed since its term began: when each node last sent a message, what the
+//! provider reported, and which calls are in progress.
 //!
 //! A new leader starts without this data on purpose, and makes its own observations.
 
@@ -38,16 +38,18 @@ const CALL_FORGOTTEN_AFTER_MS: u64 = 180_000;
 const BACKOFF_MAX_MS: u64 = 30_000;
 /// Each attempt to prune reads much, and a bucket may forbid it for good.
 const PRUNE_BACKOFF_MAX_MS: u64 = 6 * 3_600_000;
-/// An instance is marked as unlisted once the provider has omitted it from this many consecutive answers, over a period of at least
-/// `UNLISTED_AFTER_MS`. One answer is not enough, because EC2 lists a new machine only after a delay.
+/// An instance is marked as unlisted once the provider has omitted it from this many consecutive
+/// answers, over a period of at least `UNLISTED_AFTER_MS`. One answer is not enough, because EC2
+/// lists a new machine only after a delay.
 const UNLISTED_AFTER: u32 = 3;
 const UNLISTED_AFTER_MS: u64 = 10_000;
-/// Maximum wait between two checks of an unfinished certificate order, or of a public name that does not resolve to this cluster.
+/// Maximum wait between two checks of an unfinished certificate order, or of a public name that
+/// does not resolve to this cluster.
 const ORDER_WAIT_MS_MAX: u64 = 120_000;
 /// How often the leader checks which pushed images are unused.
 const LOOK_AT_IMAGES_MS: u64 = 60_000;
-/// After a request to remove its own node, a leader keeps trying for this long to give its seat to another node. This is longer than the
-/// client's retry interval.
+/// After a request to remove its own node, a leader keeps trying for this long to give its seat to
+/// another node. This is longer than the client's retry interval.
 const STEP_DOWN_FOR_MS: u64 = 10_000;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -80,7 +82,11 @@ pub enum CallKey {
 
 impl CallKey {
     fn forgotten_after_ms(self) -> u64 {
-        if matches!(self, CallKey::CopyVolume(_) | CallKey::Prune(_)) { COPY_MS_MAX } else { CALL_FORGOTTEN_AFTER_MS }
+        if matches!(self, CallKey::CopyVolume(_) | CallKey::Prune(_)) {
+            COPY_MS_MAX
+        } else {
+            CALL_FORGOTTEN_AFTER_MS
+        }
     }
 }
 
@@ -96,8 +102,9 @@ pub struct ListedInstance {
     /// In bytes.
     pub memory: Option<u64>,
     pub zone: Option<String>,
-    /// The provider does not list the instance. That does not prove that the instance has ended: providers sometimes omit machines
-    /// temporarily, and with another account's credentials no machine is visible.
+    /// The provider does not list the instance. That does not prove that the instance has ended:
+    /// providers sometimes omit machines temporarily, and with another account's credentials no
+    /// machine is visible.
     pub unlisted: bool,
     absent: u32,
     absent_since: u64,
@@ -108,8 +115,9 @@ pub struct ListedInstance {
 pub struct RecordedInstance {
     pub operation: OperationId,
     pub id: Option<String>,
-    /// True if the instance's node has sent messages recently, or if the provider has not answered the launch call yet. In either case, the
-    /// instance's absence from the provider's answer proves nothing.
+    /// True if the instance's node has sent messages recently, or if the provider has not answered
+    /// the launch call yet. In either case, the instance's absence from the provider's answer
+    /// proves nothing.
     pub expected: bool,
     /// The address of the instance's node, once a node has joined from it.
     pub node_address: Option<String>,
@@ -157,13 +165,16 @@ pub struct LeaderObservations {
     pub pace: ProviderPolling,
     /// When a list last showed a change, or this leader began to change a machine.
     stirred_at: u64,
-    /// The machines that were launched twice for one decision, each with the operation of that launch. See `twins()`.
+    /// The machines that were launched twice for one decision, each with the operation of that
+    /// launch. See `twins()`.
     twins: Vec<(OperationId, String)>,
-    /// Whether the last list had two machines of one launch, even if it is not known yet which of them stays.
+    /// Whether the last list had two machines of one launch, even if it is not known yet which of
+    /// them stays.
     has_twins: bool,
     pub attachment: AddressAttachment,
     rolling: BTreeMap<String, Rolling>,
-    /// Instances that are being billed, but had no live record in the state when the provider was last asked.
+    /// Instances that are being billed, but had no live record in the state when the provider was
+    /// last asked.
     strays: Vec<(OperationId, String)>,
     /// Like `strays`, but an instance stays in this list after the call to terminate it has begun.
     unaccounted: Vec<OperationId>,
@@ -178,7 +189,8 @@ pub struct LeaderObservations {
     voters: Vec<MemberId>,
     voters_since: u64,
     step_down_asked_at: Option<u64>,
-    /// Pushed images that no service needs: when each was pushed, and since when this leader has seen it unused.
+    /// Pushed images that no service needs: when each was pushed, and since when this leader has
+    /// seen it unused.
     unused_images: BTreeMap<String, (u64, u64)>,
     images_looked_at: Option<u64>,
     /// For each public name, the back-off before the next step of its certificate order.
@@ -203,7 +215,12 @@ pub struct LeaderObservations {
 
 impl LeaderObservations {
     pub fn new(since: u64) -> LeaderObservations {
-        LeaderObservations { since, stirred_at: since, waited_until: since, ..LeaderObservations::default() }
+        LeaderObservations {
+            since,
+            stirred_at: since,
+            waited_until: since,
+            ..LeaderObservations::default()
+        }
     }
 
     pub fn hear(&mut self, node: NodeId, now: u64) {
@@ -211,7 +228,8 @@ impl LeaderObservations {
         self.unreachable.remove(&node);
     }
 
-    /// When this leader last received a message from the node. If it has received none yet, the time when it began to lead.
+    /// When this leader last received a message from the node. If it has received none yet, the
+    /// time when it began to lead.
     pub(crate) fn heard_at(&self, node: NodeId) -> u64 {
         self.heard.get(&node).copied().unwrap_or(self.since)
     }
@@ -239,7 +257,8 @@ impl LeaderObservations {
         self.reach.tested(node, attempt, self.heard_at(node), now);
     }
 
-    /// Records whether the node can connect to this leader at the address that the leader advertises.
+    /// Records whether the node can connect to this leader at the address that the leader
+    /// advertises.
     pub(crate) fn record_way_back(&mut self, node: NodeId, has_way_back: bool, now: u64) {
         self.reach.way_back(node, has_way_back, now);
     }
@@ -300,8 +319,9 @@ impl LeaderObservations {
         self.step_down_asked_at = Some(now);
     }
 
-    /// Whether the leader must give its seat to another node that can take it. A waiting client keeps repeating its request to remove the
-    /// leader's node, so the result becomes false soon after the client stops waiting.
+    /// Whether the leader must give its seat to another node that can take it. A waiting client
+    /// keeps repeating its request to remove the leader's node, so the result becomes false soon
+    /// after the client stops waiting.
     pub(crate) fn was_asked_to_step_down(&self, now: u64) -> bool {
         self.step_down_asked_at.is_some_and(|since| since + STEP_DOWN_FOR_MS > now)
     }
@@ -317,8 +337,14 @@ impl LeaderObservations {
 
     pub fn begin(&mut self, key: CallKey, now: u64) -> u64 {
         self.under_way.retain(|key, (_, since)| *since + key.forgotten_after_ms() > now);
-        let changes_machine =
-            matches!(key, CallKey::Launch(_) | CallKey::Start(_) | CallKey::Stop(_) | CallKey::Terminate(_) | CallKey::Attach);
+        let changes_machine = matches!(
+            key,
+            CallKey::Launch(_)
+                | CallKey::Start(_)
+                | CallKey::Stop(_)
+                | CallKey::Terminate(_)
+                | CallKey::Attach
+        );
         // A call that fails again and again is no news.
         if changes_machine && !self.tries.contains_key(&key) {
             self.stirred_at = now;
@@ -336,7 +362,11 @@ impl LeaderObservations {
 
     /// Ends the call with this id. Returns its key, and when it began.
     pub fn end(&mut self, id: u64) -> Option<(CallKey, u64)> {
-        let key = self.under_way.iter().find(|(_, (call, _))| *call == id).map(|(key, (_, since))| (*key, *since))?;
+        let key = self
+            .under_way
+            .iter()
+            .find(|(_, (call, _))| *call == id)
+            .map(|(key, (_, since))| (*key, *since))?;
         self.under_way.remove(&key.0);
         Some(key)
     }
@@ -359,8 +389,9 @@ impl LeaderObservations {
         self.tries.remove(&key);
     }
 
-    /// Records that the provider refused a launch that began at `began`. The next launch waits 1 s, then 2 s, 4 s … 5 min. Refusals of
-    /// launches that were under way at the same time count as a single refusal.
+    /// Records that the provider refused a launch that began at `began`. The next launch waits 1 s,
+    /// then 2 s, 4 s … 5 min. Refusals of launches that were under way at the same time count as a
+    /// single refusal.
     pub fn launch_refused(&mut self, why: String, began: u64, now: u64) {
         if self.refusals.count > 0 && began < self.refusals.last_at {
             return;
@@ -385,7 +416,10 @@ impl LeaderObservations {
 
     /// The memory that a node reports, once it has reported the same value for long enough.
     pub fn claimed_memory(&self, node: NodeId, now: u64) -> Option<u64> {
-        self.claims.get(&node).filter(|claim| claim.since + CLAIM_WAITS_MS <= now).map(|claim| claim.memory)
+        self.claims
+            .get(&node)
+            .filter(|claim| claim.since + CLAIM_WAITS_MS <= now)
+            .map(|claim| claim.memory)
     }
 
     pub fn found(&self, operation: OperationId) -> Option<&ListedInstance> {
@@ -396,25 +430,50 @@ impl LeaderObservations {
         self.found.entry(operation).or_default()
     }
 
-    /// Records the provider's list of machines. `began` is the time at which the list was requested.
-    pub fn described(&mut self, seen: &[InstanceObservation], known: &[RecordedInstance], began: u64) {
+    /// Records the provider's list of machines. `began` is the time at which the list was
+    /// requested.
+    pub fn described(
+        &mut self,
+        seen: &[InstanceObservation],
+        known: &[RecordedInstance],
+        began: u64,
+    ) {
         self.described_at = Some(began);
-        let is_known = |seen: &InstanceObservation| known.iter().any(|k| seen.operation == Some(k.operation));
-        let billed = |seen: &&InstanceObservation| seen.state != InstanceState::Terminated && !is_known(seen);
-        self.strays = seen.iter().filter(billed).filter_map(|seen| Some((seen.operation?, seen.id.clone()))).collect();
+        let is_known =
+            |seen: &InstanceObservation| known.iter().any(|k| seen.operation == Some(k.operation));
+        let billed = |seen: &&InstanceObservation| {
+            seen.state != InstanceState::Terminated && !is_known(seen)
+        };
+        self.strays = seen
+            .iter()
+            .filter(billed)
+            .filter_map(|seen| Some((seen.operation?, seen.id.clone())))
+            .collect();
         self.unaccounted = self.strays.iter().map(|(operation, _)| *operation).collect();
         (self.twins, self.has_twins) = (Vec::new(), false);
         for RecordedInstance { operation, id, expected, node_address } in known {
             let found = self.found.entry(*operation).or_default();
-            let matches = |s: &&InstanceObservation| s.operation == Some(*operation) || (id.is_some() && Some(&s.id) == id.as_ref());
-            // A cloud without idempotency keys may have made two machines. Only one can join, and that one stays.
-            let alive = || seen.iter().filter(matches).filter(|seen| seen.state != InstanceState::Terminated);
+            let matches = |s: &&InstanceObservation| {
+                s.operation == Some(*operation) || (id.is_some() && Some(&s.id) == id.as_ref())
+            };
+            // A cloud without idempotency keys may have made two machines. Only one can join, and
+            // that one stays.
+            let alive = || {
+                seen.iter().filter(matches).filter(|seen| seen.state != InstanceState::Terminated)
+            };
             let joined = alive().find(|seen| Some(&seen.address) == node_address.as_ref());
             self.has_twins |= alive().count() > 1;
-            self.twins
-                .extend(alive().filter(|seen| joined.is_some_and(|kept| kept.id != seen.id)).map(|seen| (*operation, seen.id.clone())));
+            self.twins.extend(
+                alive()
+                    .filter(|seen| joined.is_some_and(|kept| kept.id != seen.id))
+                    .map(|seen| (*operation, seen.id.clone())),
+            );
             let recorded = || seen.iter().find(|seen| Some(&seen.id) == id.as_ref());
-            match joined.or_else(recorded).or_else(|| alive().next()).or_else(|| seen.iter().find(matches)) {
+            match joined
+                .or_else(recorded)
+                .or_else(|| alive().next())
+                .or_else(|| seen.iter().find(matches))
+            {
                 Some(seen) => {
                     if found.state != Some(seen.state) {
                         self.stirred_at = self.stirred_at.max(began);
@@ -433,15 +492,16 @@ impl LeaderObservations {
                         found.absent_since = began;
                     }
                     found.absent += 1;
-                    found.unlisted = found.absent >= UNLISTED_AFTER && found.absent_since + UNLISTED_AFTER_MS <= began;
+                    found.unlisted = found.absent >= UNLISTED_AFTER
+                        && found.absent_since + UNLISTED_AFTER_MS <= began;
                 }
             }
         }
         self.found.retain(|operation, _| known.iter().any(|k| k.operation == *operation));
     }
 
-    /// Instances that are being billed, but had no live record in the state when the provider was last asked. The plan decides which of
-    /// them belong to this cluster and must end.
+    /// Instances that are being billed, but had no live record in the state when the provider was
+    /// last asked. The plan decides which of them belong to this cluster and must end.
     pub fn strays(&self) -> &[(OperationId, String)] {
         &self.strays
     }
@@ -464,7 +524,8 @@ impl LeaderObservations {
         &self.unaccounted
     }
 
-    /// Called with the state before each plan: forgets data about nodes, members and instances that no longer exist.
+    /// Called with the state before each plan: forgets data about nodes, members and instances that
+    /// no longer exist.
     pub fn watch(&mut self, state: &State, now: u64) {
         self.round_trips.retain(|node, _| state.nodes.contains_key(node));
         self.task_users.retain(|node, _| state.nodes.contains_key(node));
@@ -480,25 +541,41 @@ impl LeaderObservations {
         let strays = &self.strays;
         self.tries.retain(|key, tries| match key {
             _ if tries.not_before > now => true,
-            CallKey::Describe | CallKey::Measure | CallKey::Attach | CallKey::Certificate | CallKey::Dns | CallKey::Disks => true,
+            CallKey::Describe
+            | CallKey::Measure
+            | CallKey::Attach
+            | CallKey::Certificate
+            | CallKey::Dns
+            | CallKey::Disks => true,
             CallKey::EndTwin(operation) => state.instances.contains_key(operation),
-            CallKey::Disk(number, turn) => state.disk(*number).is_some_and(|disk| disk.turn == *turn),
+            CallKey::Disk(number, turn) => {
+                state.disk(*number).is_some_and(|disk| disk.turn == *turn)
+            }
             CallKey::AddMember(member) | CallKey::RemoveMember(member) => has_seat(member),
             CallKey::Test(node) | CallKey::LookAtPaths(node) => state.nodes.contains_key(node),
-            CallKey::Prune(number) => state.repository(*number).is_some_and(|copies| copies.pruning.is_some()),
+            CallKey::Prune(number) => {
+                state.repository(*number).is_some_and(|copies| copies.pruning.is_some())
+            }
             CallKey::DeleteVolume(number) | CallKey::CopyVolume(number) => {
                 let is_it = |volume: u64| volume == *number;
                 state.given_up_volumes().any(|volume| is_it(volume.record.number))
-                    || state.repositories().any(|(repository, copies)| is_it(repository) || is_it(copies.volume))
+                    || state
+                        .repositories()
+                        .any(|(repository, copies)| is_it(repository) || is_it(copies.volume))
                     || state.standby_by_number(*number).is_some()
             }
-            CallKey::Launch(operation) | CallKey::Start(operation) | CallKey::Stop(operation) | CallKey::Terminate(operation) => {
-                state.instances.contains_key(operation) || strays.iter().any(|(stray, _)| stray == operation)
+            CallKey::Launch(operation)
+            | CallKey::Start(operation)
+            | CallKey::Stop(operation)
+            | CallKey::Terminate(operation) => {
+                state.instances.contains_key(operation)
+                    || strays.iter().any(|(stray, _)| stray == operation)
             }
         });
         self.claims.retain(|node, _| state.nodes.contains_key(node));
         for node in state.nodes.values() {
-            let claim = self.claims.entry(node.id).or_insert(Claim { memory: node.memory, since: now });
+            let claim =
+                self.claims.entry(node.id).or_insert(Claim { memory: node.memory, since: now });
             if claim.memory != node.memory {
                 *claim = Claim { memory: node.memory, since: now };
             }
@@ -517,17 +594,26 @@ impl LeaderObservations {
         self.conditions.watch(state);
         self.failed_starts.watch(state, now);
         self.steadiness.watch(state, |node| self.conditions.is_broken(node), now);
-        self.prune_failures.retain(|number, _| state.repository(*number).is_some_and(|copies| copies.pruning.is_some()));
-        let is_busy =
-            |node| state.repositories().any(|(_, copies)| copies.node() == Some(node) && (copies.is_over || copies.pruning.is_some()));
+        self.prune_failures.retain(|number, _| {
+            state.repository(*number).is_some_and(|copies| copies.pruning.is_some())
+        });
+        let is_busy = |node| {
+            state.repositories().any(|(_, copies)| {
+                copies.node() == Some(node) && (copies.is_over || copies.pruning.is_some())
+            })
+        };
         self.room_steps.watch(state, |node| disk_space::wanted(self.conditions.of(node)), is_busy);
     }
 
     /// Called with each command that this leader proposes.
     pub fn proposed(&mut self, command: &Command, now: u64) {
         match command {
-            Command::NodeRoom { node, step: DiskCleanupStep::Version | DiskCleanupStep::Copies } => {
-                self.room_steps.taken(*node, disk_space::wanted(self.conditions.of(*node)).unwrap_or(0));
+            Command::NodeRoom {
+                node,
+                step: DiskCleanupStep::Version | DiskCleanupStep::Copies,
+            } => {
+                self.room_steps
+                    .taken(*node, disk_space::wanted(self.conditions.of(*node)).unwrap_or(0));
             }
             Command::Volume(VolumeChange::Waited(_)) => self.waited_until = now,
             _ => {}
@@ -579,33 +665,53 @@ impl LeaderObservations {
         };
         self.rolling.retain(|name, rolling| rolls(name) == Some(rolling.version));
         // The search for the members of a quorum takes a look at all services.
-        let is_any_out = state.services.values().any(|service| service.roll == Rollout::InProgress && state.is_out(service));
-        let is_any_prepared = !state.awaited_volumes().is_empty() || state.services.keys().any(|name| migrated_by(name).is_some());
+        let is_any_out = state
+            .services
+            .values()
+            .any(|service| service.roll == Rollout::InProgress && state.is_out(service));
+        let is_any_prepared = !state.awaited_volumes().is_empty()
+            || state.services.keys().any(|name| migrated_by(name).is_some());
         for name in state.services.keys() {
             if let Some(version) = rolls(name) {
-                let rolling = self.rolling.entry(name.clone()).or_insert(Rolling { version, since: now, fetched: 0 });
-                // The deadline of an update does not include the time to fetch images, because a large image could use up all of the time
-                // by itself. But a task fetches again after each failure, so a further try counts unless it gets further than all before.
+                let rolling = self.rolling.entry(name.clone()).or_insert(Rolling {
+                    version,
+                    since: now,
+                    fetched: 0,
+                });
+                // The deadline of an update does not include the time to fetch images, because a
+                // large image could use up all of the time by itself. But a task fetches again
+                // after each failure, so a further try counts unless it gets further than all
+                // before.
                 for seen in state.tasks_of(name).filter(|task| task.wanted).map(|task| &task.seen) {
-                    let is_first_try = seen.error.is_empty() && (seen.restarts == 0 || seen.state == TaskState::Running);
-                    if let Some(percent) = seen.fetched.filter(|percent| is_first_try || *percent > rolling.fetched) {
+                    let is_first_try = seen.error.is_empty()
+                        && (seen.restarts == 0 || seen.state == TaskState::Running);
+                    if let Some(percent) =
+                        seen.fetched.filter(|percent| is_first_try || *percent > rolling.fetched)
+                    {
                         (rolling.since, rolling.fetched) = (now, rolling.fetched.max(percent));
                     }
                 }
-                // Nor does it include the updates of the other members of a quorum, or the copies and migrations before its own update and
-                // before those that it waits for.
+                // Nor does it include the updates of the other members of a quorum, or the copies
+                // and migrations before its own update and before those that it waits for.
                 let service = &state.services[name];
                 let is_queued = state.waits_for_build(service).is_some();
-                if is_queued || (is_any_out && state.awaits_its_turn(service)) || (is_any_prepared && state.is_held_back(service)) {
+                if is_queued
+                    || (is_any_out && state.awaits_its_turn(service))
+                    || (is_any_prepared && state.is_held_back(service))
+                {
                     rolling.since = now;
                 }
             }
         }
     }
 
-    /// When this leader first saw that this version is being rolled out and no image is being fetched for it.
+    /// When this leader first saw that this version is being rolled out and no image is being
+    /// fetched for it.
     pub(crate) fn rolling_since(&self, service: &str, version: u64) -> Option<u64> {
-        self.rolling.get(service).filter(|rolling| rolling.version == version).map(|rolling| rolling.since)
+        self.rolling
+            .get(service)
+            .filter(|rolling| rolling.version == version)
+            .map(|rolling| rolling.since)
     }
 
     /// The earliest time for the next step of this name's certificate order.
@@ -618,8 +724,8 @@ impl LeaderObservations {
         self.orders.get(name).map_or(0, |tries| tries.failed)
     }
 
-    /// Records that a step of the certificate order made no progress. The next step waits for `wait_ms`, or by default 1 s, then 2 s, 4 s …
-    /// 2 min.
+    /// Records that a step of the certificate order made no progress. The next step waits for
+    /// `wait_ms`, or by default 1 s, then 2 s, 4 s … 2 min.
     pub(crate) fn order_waits(&mut self, name: &str, wait_ms: Option<u64>, now: u64) {
         let tries = self.orders.entry(name.to_owned()).or_default();
         let own_ms = tries.fail(ORDER_WAIT_MS_MAX);

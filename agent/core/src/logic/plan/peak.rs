@@ -1,4 +1,5 @@
-//! The highest need of the recent past. Tasks and machines are given up only above it, which is what prevents flapping.
+//! The highest need of the recent past. Tasks and machines are given up only above it, which is
+//! what prevents flapping.
 
 use std::collections::BTreeMap;
 

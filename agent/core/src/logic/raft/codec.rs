@@ -12,10 +12,18 @@ pub(super) fn encode<M: prost_for_raft::Message>(message: &M) -> Vec<u8> {
     bytes
 }
 
-pub(super) fn decode<M: prost_for_raft::Message + Default>(bytes: &[u8], what: &'static str) -> Result<M, RaftError> {
+pub(super) fn decode<M: prost_for_raft::Message + Default>(
+    bytes: &[u8],
+    what: &'static str,
+) -> Result<M, RaftError> {
     match bytes.split_first() {
-        Some((&VERSION, rest)) => M::decode(rest).map_err(|e| RaftError::Stored { what, why: e.to_string() }),
-        Some((other, _)) => Err(RaftError::Stored { what, why: format!("version {other}, this build reads {VERSION}") }),
+        Some((&VERSION, rest)) => {
+            M::decode(rest).map_err(|e| RaftError::Stored { what, why: e.to_string() })
+        }
+        Some((other, _)) => Err(RaftError::Stored {
+            what,
+            why: format!("version {other}, this build reads {VERSION}"),
+        }),
         None => Err(RaftError::Stored { what, why: "no bytes".into() }),
     }
 }

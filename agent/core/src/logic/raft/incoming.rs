@@ -1,4 +1,5 @@
-//! Checks messages from peers before raft-rs gets them: raft-rs trusts its peers and panics on an invalid message.
+//! Checks messages from peers before raft-rs gets them: raft-rs trusts its peers and panics on an
+//! invalid message.
 
 use super::{RaftNode, codec::decode};
 use disco_model::{
@@ -14,7 +15,8 @@ impl RaftNode {
         decode::<Message>(bytes, "message").ok().map(|m| MemberId(m.from))
     }
 
-    /// Processes a message from a peer. If an honest peer would not send such a message, drops it and returns the reason.
+    /// Processes a message from a peer. If an honest peer would not send such a message, drops it
+    /// and returns the reason.
     pub fn step(&mut self, from: MemberId, bytes: &[u8]) -> Result<(), String> {
         let message = self.checked(from, bytes)?;
         if message.get_msg_type() == MessageType::MsgSnapshot {
@@ -24,7 +26,8 @@ impl RaftNode {
         Ok(())
     }
 
-    /// Processes a snapshot whose data was sent separately from the message. Returns a batch if it replaces all data of this member.
+    /// Processes a snapshot whose data was sent separately from the message. Returns a batch if it
+    /// replaces all data of this member.
     pub(crate) fn step_snapshot(
         &mut self,
         from: MemberId,
@@ -43,7 +46,8 @@ impl RaftNode {
         let position = (meta.index, meta.term);
         let earlier = self.incoming.replace((position.0, position.1, Arc::new(data)));
         self.step_checked(message);
-        // If raft-rs did not accept this snapshot, an earlier one may still be waiting for its data.
+        // If raft-rs did not accept this snapshot, an earlier one may still be waiting for its
+        // data.
         let wanted = self.node.snap().map(|s| (s.get_metadata().index, s.get_metadata().term));
         if wanted != Some(position) {
             self.incoming = earlier;
@@ -53,7 +57,10 @@ impl RaftNode {
 
     fn checked(&self, from: MemberId, bytes: &[u8]) -> Result<Message, String> {
         if bytes.len() > RAFT_MESSAGE_BYTES_MAX {
-            return Err(format!("{} bytes, but at most {RAFT_MESSAGE_BYTES_MAX} are allowed", bytes.len()));
+            return Err(format!(
+                "{} bytes, but at most {RAFT_MESSAGE_BYTES_MAX} are allowed",
+                bytes.len()
+            ));
         }
         let message: Message = decode(bytes, "message").map_err(|e| e.to_string())?;
         if message.from != from.0 {
@@ -69,16 +76,23 @@ impl RaftNode {
                     if entry.index != message.index + 1 + offset as u64 {
                         return Err("its entries have a gap".into());
                     }
-                    let contradicts = entry.index <= log.committed && log.term(entry.index).is_ok_and(|t| t != entry.term);
+                    let contradicts = entry.index <= log.committed
+                        && log.term(entry.index).is_ok_and(|t| t != entry.term);
                     if contradicts && message.term >= self.node.raft.term {
-                        return Err(format!("entry {} differs from the committed one", entry.index));
+                        return Err(format!(
+                            "entry {} differs from the committed one",
+                            entry.index
+                        ));
                     }
                 }
             }
-            MessageType::MsgAppendResponse if !message.reject && message.index > log.last_index() => {
+            MessageType::MsgAppendResponse
+                if !message.reject && message.index > log.last_index() =>
+            {
                 return Err(format!("acknowledges entry {} that was never sent", message.index));
             }
-            // Nodes never send proposals as Raft messages. They forward requests to the leader, together with the client's identity.
+            // Nodes never send proposals as Raft messages. They forward requests to the leader,
+            // together with the client's identity.
             MessageType::MsgPropose
             | MessageType::MsgReadIndex
             | MessageType::MsgHup
@@ -94,14 +108,16 @@ impl RaftNode {
     }
 
     fn step_checked(&mut self, mut message: Message) {
-        // This message tells the member to start an election, but a member must not do that while it installs a snapshot (see `tick`).
+        // This message tells the member to start an election, but a member must not do that while
+        // it installs a snapshot (see `tick`).
         if message.get_msg_type() == MessageType::MsgTimeoutNow && self.is_installing() {
             return;
         }
         if !self.screen(&mut message) {
             return;
         }
-        // An error means that raft-rs ignored the message (unknown peer, dropped) and changed nothing.
+        // An error means that raft-rs ignored the message (unknown peer, dropped) and changed
+        // nothing.
         let _ = self.node.step(message);
         self.draw_timeout();
     }

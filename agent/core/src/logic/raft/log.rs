@@ -1,7 +1,7 @@
 //! An in-memory copy of the log since the last compaction. raft-rs reads its entries from here.
 //!
-//! The on-disk store is read only at startup, so the log must also be in memory. Compaction limits its size (`limits::LOG_BYTES_MAX`). A
-//! peer that needs older entries gets the snapshot instead.
+//! The on-disk store is read only at startup, so the log must also be in memory. Compaction limits
+//! its size (`limits::LOG_BYTES_MAX`). A peer that needs older entries gets the snapshot instead.
 
 use disco_model::base::limits::LOG_ENTRIES_KEPT;
 use raft::{
@@ -65,7 +65,12 @@ impl MemoryLog {
             let dropped = self.entries.pop_back().expect("just seen");
             self.bytes -= dropped.data.len() + dropped.context.len();
         }
-        assert!(self.last() + 1 == first.index, "a gap in the log: {} then {}", self.last(), first.index);
+        assert!(
+            self.last() + 1 == first.index,
+            "a gap in the log: {} then {}",
+            self.last(),
+            first.index
+        );
         for entry in new {
             self.bytes += entry.data.len() + entry.context.len();
             self.entries.push_back(entry.clone());
@@ -77,9 +82,11 @@ impl MemoryLog {
         let term = self.term(index).expect("compaction stays within the log");
         self.snapshot = (index, term, self.conf.clone());
         self.data = data;
-        let mut behind: usize = self.entries.iter().take_while(|e| e.index <= index).map(|e| e.data.len()).sum();
+        let mut behind: usize =
+            self.entries.iter().take_while(|e| e.index <= index).map(|e| e.data.len()).sum();
         while let Some(first) = self.entries.front() {
-            let keep = first.index > index || (first.index + LOG_ENTRIES_KEPT > index && behind <= KEPT_BYTES_MAX);
+            let keep = first.index > index
+                || (first.index + LOG_ENTRIES_KEPT > index && behind <= KEPT_BYTES_MAX);
             if keep {
                 break;
             }
@@ -122,7 +129,13 @@ impl Storage for MemoryLog {
         Ok(RaftState::new(self.hard_state.clone(), self.conf.clone()))
     }
 
-    fn entries(&self, low: u64, high: u64, max_size: impl Into<Option<u64>>, _: GetEntriesContext) -> raft::Result<Vec<Entry>> {
+    fn entries(
+        &self,
+        low: u64,
+        high: u64,
+        max_size: impl Into<Option<u64>>,
+        _: GetEntriesContext,
+    ) -> raft::Result<Vec<Entry>> {
         if low <= self.truncated.0 {
             return Err(raft::Error::Store(StorageError::Compacted));
         }
@@ -159,14 +172,19 @@ impl Storage for MemoryLog {
     }
 
     fn snapshot(&self, request_index: u64, to: u64) -> raft::Result<Snapshot> {
-        // A new member ignores a snapshot that does not list it as a member. If it were sent such a snapshot, it would wait for ever.
+        // A new member ignores a snapshot that does not list it as a member. If it were sent such a
+        // snapshot, it would wait for ever.
         let conf = &self.snapshot.2;
-        let contains_peer = [&conf.voters, &conf.voters_outgoing, &conf.learners, &conf.learners_next].iter().any(|set| set.contains(&to));
+        let contains_peer =
+            [&conf.voters, &conf.voters_outgoing, &conf.learners, &conf.learners_next]
+                .iter()
+                .any(|set| set.contains(&to));
         if !contains_peer || self.snapshot.0 < request_index {
             self.wants_newer.set(true);
             return Err(raft::Error::Store(StorageError::SnapshotTemporarilyUnavailable));
         }
-        // The data is sent separately from the message, which contains only the snapshot's position.
+        // The data is sent separately from the message, which contains only the snapshot's
+        // position.
         let mut snapshot = Snapshot::default();
         let meta = snapshot.mut_metadata();
         meta.index = self.snapshot.0;

@@ -1,26 +1,31 @@
 //! The Raft group's membership and changes to it, without raft-rs types.
 
 use disco_model::base::ids::MemberId;
-use raft::eraftpb::{ConfChangeSingle, ConfChangeTransition, ConfChangeType, ConfChangeV2, ConfState};
+use raft::eraftpb::{
+    ConfChangeSingle, ConfChangeTransition, ConfChangeType, ConfChangeV2, ConfState,
+};
 
 /// The group's membership as this member has applied it, sorted.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Membership {
     pub voters: Vec<MemberId>,
     pub learners: Vec<MemberId>,
-    /// Voters of the configuration that the group is leaving. If there are any, the configuration is joint: a decision needs a majority of
-    /// the old voters and a majority of the new voters.
+    /// Voters of the configuration that the group is leaving. If there are any, the configuration
+    /// is joint: a decision needs a majority of the old voters and a majority of the new voters.
     pub outgoing: Vec<MemberId>,
-    /// True on the leader while a change is proposed but not applied yet. Also true after a change has been applied, until this node has
-    /// durably recorded that the change is committed. If the node restarted at that point, it would still need the old members. So no
-    /// member is allowed to give up its seat yet.
+    /// True on the leader while a change is proposed but not applied yet. Also true after a change
+    /// has been applied, until this node has durably recorded that the change is committed. If the
+    /// node restarted at that point, it would still need the old members. So no member is allowed
+    /// to give up its seat yet.
     pub pending: bool,
 }
 
 impl Membership {
     /// A joint configuration needs a majority of the old voters and a majority of the new ones.
     pub(crate) fn is_majority(&self, counts: impl Fn(&MemberId) -> bool) -> bool {
-        let majority = |voters: &[MemberId]| voters.iter().filter(|member| counts(member)).count() > voters.len() / 2;
+        let majority = |voters: &[MemberId]| {
+            voters.iter().filter(|member| counts(member)).count() > voters.len() / 2
+        };
         majority(&self.voters) && (!self.is_joint() || majority(&self.outgoing))
     }
 
@@ -32,12 +37,20 @@ impl Membership {
         };
         let mut learners: Vec<u64> = conf.learners.clone();
         learners.extend(&conf.learners_next);
-        Membership { voters: sorted(&conf.voters), learners: sorted(&learners), outgoing: sorted(&conf.voters_outgoing), pending }
+        Membership {
+            voters: sorted(&conf.voters),
+            learners: sorted(&learners),
+            outgoing: sorted(&conf.voters_outgoing),
+            pending,
+        }
     }
 
-    /// Whether the member takes part in any way: voters that are being removed still vote until the group leaves the joint configuration.
+    /// Whether the member takes part in any way: voters that are being removed still vote until the
+    /// group leaves the joint configuration.
     pub fn contains(&self, member: MemberId) -> bool {
-        self.voters.contains(&member) || self.learners.contains(&member) || self.outgoing.contains(&member)
+        self.voters.contains(&member)
+            || self.learners.contains(&member)
+            || self.outgoing.contains(&member)
     }
 
     /// Whether a joint configuration is in force. If so, the leader must propose leaving it.
@@ -56,8 +69,8 @@ pub enum MembershipChange {
         learners: Vec<MemberId>,
         remove: Vec<MemberId>,
     },
-    /// Leaves the joint configuration. The leader proposes this itself, because raft-rs does not reliably leave the joint configuration
-    /// automatically.
+    /// Leaves the joint configuration. The leader proposes this itself, because raft-rs does not
+    /// reliably leave the joint configuration automatically.
     LeaveJoint,
     RemoveLearner(MemberId),
 }
@@ -71,14 +84,22 @@ impl MembershipChange {
             single
         };
         match self {
-            MembershipChange::AddLearner(member) => change.changes.push(single(ConfChangeType::AddLearnerNode, *member)),
-            MembershipChange::RemoveLearner(member) => change.changes.push(single(ConfChangeType::RemoveNode, *member)),
+            MembershipChange::AddLearner(member) => {
+                change.changes.push(single(ConfChangeType::AddLearnerNode, *member))
+            }
+            MembershipChange::RemoveLearner(member) => {
+                change.changes.push(single(ConfChangeType::RemoveNode, *member))
+            }
             MembershipChange::LeaveJoint => {}
             MembershipChange::Joint { voters, learners, remove } => {
                 change.set_transition(ConfChangeTransition::Explicit);
                 change.changes.extend(voters.iter().map(|m| single(ConfChangeType::AddNode, *m)));
-                change.changes.extend(learners.iter().map(|m| single(ConfChangeType::AddLearnerNode, *m)));
-                change.changes.extend(remove.iter().map(|m| single(ConfChangeType::RemoveNode, *m)));
+                change
+                    .changes
+                    .extend(learners.iter().map(|m| single(ConfChangeType::AddLearnerNode, *m)));
+                change
+                    .changes
+                    .extend(remove.iter().map(|m| single(ConfChangeType::RemoveNode, *m)));
             }
         }
         change

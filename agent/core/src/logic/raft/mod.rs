@@ -1,9 +1,11 @@
 //! The adapter for raft-rs. No other module uses that crate.
 //!
-//! It turns each `Ready` (raft-rs' bundle of pending work) into ordered outputs: messages that may be sent now, one batch to make durable,
-//! messages that must wait until that batch is durable, and entries to apply. Only one batch is written at a time. New data is collected
-//! for the next batch. Election timeouts come from the seed, never from raft-rs' own random numbers, so that a run can be replayed.
-//! Messages from peers are checked first, because raft-rs trusts its peers and panics on an invalid message.
+//! It turns each `Ready` (raft-rs' bundle of pending work) into ordered outputs: messages that may
+//! be sent now, one batch to make durable, messages that must wait until that batch is durable, and
+//! entries to apply. Only one batch is written at a time. New data is collected for the next batch.
+//! Election timeouts come from the seed, never from raft-rs' own random numbers, so that a run can
+//! be replayed. Messages from peers are checked first, because raft-rs trusts its peers and panics
+//! on an invalid message.
 
 mod codec;
 mod incoming;
@@ -25,7 +27,10 @@ use log::MemoryLog;
 use prost_for_raft::Message as _;
 use raft::{
     Config, RawNode, SnapshotStatus, StateRole,
-    eraftpb::{ConfChangeV2, ConfState, Entry, EntryType, HardState, Message, MessageType, SnapshotMetadata},
+    eraftpb::{
+        ConfChangeV2, ConfState, Entry, EntryType, HardState, Message, MessageType,
+        SnapshotMetadata,
+    },
 };
 use std::sync::Arc;
 
@@ -92,7 +97,8 @@ pub struct RaftOutput {
     /// Replace the state with this snapshot before applying the committed entries.
     pub restore: Option<(u64, Arc<Vec<u8>>)>,
     pub committed: Vec<Committed>,
-    /// Confirmed reads as pairs of context and log index. A read may be answered once its index is applied.
+    /// Confirmed reads as pairs of context and log index. A read may be answered once its index is
+    /// applied.
     pub reads: Vec<(u64, u64)>,
     pub membership_changed: bool,
 }
@@ -100,7 +106,8 @@ pub struct RaftOutput {
 /// The batch that is being written to the disk.
 struct Outstanding {
     number: u64,
-    /// The number that raft-rs gave to the `Ready` in this batch. `None`: the batch only stores a locally made snapshot.
+    /// The number that raft-rs gave to the `Ready` in this batch. `None`: the batch only stores a
+    /// locally made snapshot.
     ready: Option<u64>,
     /// Messages to send once the batch is durable.
     after_persist: Vec<OutgoingMessage>,
@@ -119,13 +126,16 @@ pub struct RaftNode {
     number: u64,
     /// A locally made snapshot that the next batch must store.
     compaction: Option<SnapshotRecord>,
-    /// Holds an incoming snapshot (index, term and data) until raft-rs has processed the accompanying message.
+    /// Holds an incoming snapshot (index, term and data) until raft-rs has processed the
+    /// accompanying message.
     incoming: Option<(u64, u64, Arc<Vec<u8>>)>,
     /// True if the commit index on disk is older than the one in `hard_state`.
     unsaved_commit: bool,
-    /// Log index of the newest applied membership change, or of a snapshot that contains this change.
+    /// Log index of the newest applied membership change, or of a snapshot that contains this
+    /// change.
     reconfigured_at: u64,
-    /// Number of the batch that stores the commit of this change; `None` once that batch is durable.
+    /// Number of the batch that stores the commit of this change; `None` once that batch is
+    /// durable.
     reconfigured_in: Option<u64>,
     supported: SupportedCandidates,
     /// See `take_forgetful`.
@@ -135,15 +145,21 @@ pub struct RaftNode {
     abstains: bool,
 }
 
-/// Returns the batch that starts a new single-member group: a snapshot at `index` with `member` as the only voter. The first membership
-/// cannot be a log entry, because such an entry only changes a membership that already exists.
+/// Returns the batch that starts a new single-member group: a snapshot at `index` with `member` as
+/// the only voter. The first membership cannot be a log entry, because such an entry only changes a
+/// membership that already exists.
 pub fn originate(member: MemberId, index: u64, term: u64, state: Arc<Vec<u8>>) -> StorageBatch {
     let conf = ConfState::from((vec![member.0], vec![]));
     let hard_state = HardState { term, commit: index, ..HardState::default() };
     StorageBatch {
         sets_aside: false,
         seat: Some(RaftSeat::Take(member)),
-        snapshot: Some(SnapshotRecord { index, meta: encode(&snapshot_meta(index, term, &conf)), data: state, reset_log: true }),
+        snapshot: Some(SnapshotRecord {
+            index,
+            meta: encode(&snapshot_meta(index, term, &conf)),
+            data: state,
+            reset_log: true,
+        }),
         entries: Vec::new(),
         hard_state: Some(encode(&hard_state)),
     }
@@ -152,14 +168,25 @@ pub fn originate(member: MemberId, index: u64, term: u64, state: Arc<Vec<u8>>) -
 impl RaftNode {
     /// # Errors
     /// The stored bytes cannot be read or are inconsistent: the node must not start from them.
-    pub fn new(member: MemberId, restored: &StoredState, timings: TickTimings, seed: u64, last_batch: u64) -> Result<RaftNode, RaftError> {
+    pub fn new(
+        member: MemberId,
+        restored: &StoredState,
+        timings: TickTimings,
+        seed: u64,
+        last_batch: u64,
+    ) -> Result<RaftNode, RaftError> {
         let mut memory = MemoryLog::empty();
         if let Some(bytes) = &restored.hard_state {
             memory.hard_state = decode(bytes, "hard state")?;
         }
         if let Some(snapshot) = &restored.snapshot {
             let meta: SnapshotMetadata = decode(&snapshot.meta, "snapshot position")?;
-            memory.restore(meta.index, meta.term, meta.conf_state.unwrap_or_default(), snapshot.data.clone());
+            memory.restore(
+                meta.index,
+                meta.term,
+                meta.conf_state.unwrap_or_default(),
+                snapshot.data.clone(),
+            );
         } else if !restored.entries.is_empty() {
             return Err(RaftError::NoFoundation);
         }
@@ -184,14 +211,16 @@ impl RaftNode {
             check_quorum: true,
             max_size_per_msg: 64 * 1024,
             max_inflight_msgs: 16,
-            // `propose` has the limit, because it must not stop between the pieces of a command. Without any, raft-rs does not count.
+            // `propose` has the limit, because it must not stop between the pieces of a command.
+            // Without any, raft-rs does not count.
             max_uncommitted_size: raft::NO_LIMIT / 2,
             max_committed_size_per_ready: 64 * 1024,
             ..Config::default()
         };
         let no_log = slog::Logger::root(slog::Discard, slog::o!());
         let reconfigured_at = memory.snapshot_index();
-        let node = RawNode::new(&config, memory, &no_log).map_err(|e| RaftError::Raft(e.to_string()))?;
+        let node =
+            RawNode::new(&config, memory, &no_log).map_err(|e| RaftError::Raft(e.to_string()))?;
         let mut consensus = RaftNode {
             node,
             member,
@@ -215,8 +244,9 @@ impl RaftNode {
     }
 
     pub fn tick(&mut self) {
-        // While a snapshot is not durable yet, raft-rs believes that the entries replaced by the snapshot are still unapplied. It would
-        // panic if it started an election. A node that does not have its state yet must not lead anyway.
+        // While a snapshot is not durable yet, raft-rs believes that the entries replaced by the
+        // snapshot are still unapplied. It would panic if it started an election. A node that does
+        // not have its state yet must not lead anyway.
         if self.is_installing() || self.must_not_elect_itself() {
             return;
         }
@@ -241,7 +271,8 @@ impl RaftNode {
         left.max(1) as u64
     }
 
-    /// Starts an election at once if this member is the only voter, because a sole voter needs no other votes.
+    /// Starts an election at once if this member is the only voter, because a sole voter needs no
+    /// other votes.
     fn campaign_if_alone(&mut self) {
         let alone = self.membership().voters == [self.member];
         if alone && self.leader().is_none() && self.may_lead() && !self.is_installing() {
@@ -250,12 +281,14 @@ impl RaftNode {
         }
     }
 
-    /// Sets whether this member is reluctant. A reluctant member is elected only if its log is newer than the logs of the others.
+    /// Sets whether this member is reluctant. A reluctant member is elected only if its log is
+    /// newer than the logs of the others.
     pub(crate) fn set_reluctant(&mut self, reluctant: bool) {
         self.node.raft.set_priority(if reluctant { -1 } else { 0 });
     }
 
-    /// Appends entries that follow each other without a gap. Returns the term and the index of the last one.
+    /// Appends entries that follow each other without a gap. Returns the term and the index of the
+    /// last one.
     ///
     /// # Errors
     /// This node does not lead, or too much is not committed yet.
@@ -286,8 +319,8 @@ impl RaftNode {
         Ok(())
     }
 
-    /// Asks the quorum whether this node is still the leader. Returns false if raft-rs would drop the request silently. Then the caller
-    /// must try again later.
+    /// Asks the quorum whether this node is still the leader. Returns false if raft-rs would drop
+    /// the request silently. Then the caller must try again later.
     pub(crate) fn read_index(&mut self, context: u64) -> bool {
         if !self.is_leader() || !self.node.raft.commit_to_current_term() {
             return false;
@@ -305,10 +338,14 @@ impl RaftNode {
     }
 
     pub(crate) fn snapshot_sent(&mut self, member: MemberId, ok: bool) {
-        self.node.report_snapshot(member.0, if ok { SnapshotStatus::Finish } else { SnapshotStatus::Failure });
+        self.node.report_snapshot(
+            member.0,
+            if ok { SnapshotStatus::Finish } else { SnapshotStatus::Failure },
+        );
     }
 
-    /// Makes `state` (the state at the applied index) the newest snapshot. The next batch contains it.
+    /// Makes `state` (the state at the applied index) the newest snapshot. The next batch contains
+    /// it.
     pub(crate) fn compact(&mut self, state: Arc<Vec<u8>>) {
         let applied = self.node.raft.raft_log.applied();
         let memory = self.node.mut_store();
@@ -321,7 +358,8 @@ impl RaftNode {
         self.compaction = Some(SnapshotRecord { index, meta, data: state, reset_log: false });
     }
 
-    /// Whether a peer needs a newer snapshot than the current one. Calling this function clears the flag.
+    /// Whether a peer needs a newer snapshot than the current one. Calling this function clears the
+    /// flag.
     pub(crate) fn take_wants_snapshot(&mut self) -> bool {
         self.node.store().take_wants_newer()
     }
@@ -351,34 +389,52 @@ impl RaftNode {
             return Ok(self.compaction.take().map(|snapshot| self.save_compaction(snapshot)));
         }
         let mut ready = self.node.ready();
-        let mut output = RaftOutput { reads: read_states(ready.take_read_states()), ..RaftOutput::default() };
-        let mut batch = StorageBatch { snapshot: self.compaction.take(), ..StorageBatch::default() };
+        let mut output =
+            RaftOutput { reads: read_states(ready.take_read_states()), ..RaftOutput::default() };
+        let mut batch =
+            StorageBatch { snapshot: self.compaction.take(), ..StorageBatch::default() };
 
         if !ready.snapshot().is_empty() {
             let meta = ready.snapshot().get_metadata().clone();
-            let (index, term, data) = self.incoming.take().ok_or_else(|| RaftError::Raft("a snapshot without data".into()))?;
-            assert!((index, term) == (meta.index, meta.term), "the data belongs to another snapshot");
+            let (index, term, data) = self
+                .incoming
+                .take()
+                .ok_or_else(|| RaftError::Raft("a snapshot without data".into()))?;
+            assert!(
+                (index, term) == (meta.index, meta.term),
+                "the data belongs to another snapshot"
+            );
             let conf = meta.conf_state.clone().unwrap_or_default();
             self.node.mut_store().restore(index, term, conf, data.clone());
-            batch.snapshot = Some(SnapshotRecord { index, meta: encode(&meta), data: data.clone(), reset_log: true });
+            batch.snapshot = Some(SnapshotRecord {
+                index,
+                meta: encode(&meta),
+                data: data.clone(),
+                reset_log: true,
+            });
             output.restore = Some((index, data));
             output.membership_changed = true;
             self.reconfigured_at = index;
         }
         let entries = ready.take_entries();
-        batch.entries = entries.iter().map(|e| LogRecord { index: e.index, bytes: encode(e) }).collect();
+        batch.entries =
+            entries.iter().map(|e| LogRecord { index: e.index, bytes: encode(e) }).collect();
         self.node.mut_store().append(&entries);
 
         if let Some(hard_state) = ready.hs() {
             self.node.mut_store().hard_state = hard_state.clone();
             self.unsaved_commit = true;
         }
-        // If only the commit index has changed, saving it can wait for the next batch, because a restarted node learns the index again from
-        // the leader or from the entries. But the commit of a membership change is saved now. If a voter is lost permanently, the remaining
-        // voters may need to know that the change is complete.
+        // If only the commit index has changed, saving it can wait for the next batch, because a
+        // restarted node learns the index again from the leader or from the entries. But the commit
+        // of a membership change is saved now. If a voter is lost permanently, the remaining voters
+        // may need to know that the change is complete.
         let changes = |entry: &Entry| entry.get_entry_type() != EntryType::EntryNormal;
         let membership = ready.committed_entries().iter().any(changes);
-        let save = ready.must_sync() || batch.snapshot.is_some() || !batch.entries.is_empty() || membership;
+        let save = ready.must_sync()
+            || batch.snapshot.is_some()
+            || !batch.entries.is_empty()
+            || membership;
         if save && self.unsaved_commit {
             batch.hard_state = Some(encode(&self.node.store().hard_state));
             self.unsaved_commit = false;
@@ -412,10 +468,16 @@ impl RaftNode {
 
     fn save_compaction(&mut self, snapshot: SnapshotRecord) -> RaftOutput {
         self.number += 1;
-        self.outstanding = Some(Outstanding { number: self.number, ready: None, after_persist: Vec::new(), snapshot: None });
+        self.outstanding = Some(Outstanding {
+            number: self.number,
+            ready: None,
+            after_persist: Vec::new(),
+            snapshot: None,
+        });
         self.unsaved_commit = false;
         let hard_state = Some(encode(&self.node.store().hard_state));
-        let batch = StorageBatch { snapshot: Some(snapshot), hard_state, ..StorageBatch::default() };
+        let batch =
+            StorageBatch { snapshot: Some(snapshot), hard_state, ..StorageBatch::default() };
         RaftOutput { persist: Some((self.number, batch)), ..RaftOutput::default() }
     }
 
@@ -428,16 +490,24 @@ impl RaftNode {
             match entry.get_entry_type() {
                 EntryType::EntryNormal if entry.data.is_empty() => content = EntryContent::Empty,
                 EntryType::EntryNormal => content = EntryContent::Command(entry.data.to_vec()),
-                // Such an entry is never expected: this module writes membership changes only as `EntryConfChangeV2`.
+                // Such an entry is never expected: this module writes membership changes only as
+                // `EntryConfChangeV2`.
                 EntryType::EntryConfChange => {
-                    return Err(RaftError::Stored { what: "membership entry", why: format!("entry {index} is of an unknown kind") });
+                    return Err(RaftError::Stored {
+                        what: "membership entry",
+                        why: format!("entry {index} is of an unknown kind"),
+                    });
                 }
                 EntryType::EntryConfChangeV2 => {
-                    let change = ConfChangeV2::decode(&entry.data[..]).map_err(|e| unreadable(index, &e))?;
+                    let change =
+                        ConfChangeV2::decode(&entry.data[..]).map_err(|e| unreadable(index, &e))?;
                     self.reconfigure(&change)?;
                     output.membership_changed = true;
                     self.reconfigured_at = index;
-                    content = EntryContent::Membership { group: self.membership(), has_new_voters: change.changes.is_empty() };
+                    content = EntryContent::Membership {
+                        group: self.membership(),
+                        has_new_voters: change.changes.is_empty(),
+                    };
                 }
             }
             output.committed.push(Committed { index, term, content });
@@ -447,10 +517,14 @@ impl RaftNode {
     }
 
     fn reconfigure(&mut self, change: &ConfChangeV2) -> Result<(), RaftError> {
-        let conf = self.node.apply_conf_change(change).map_err(|e| RaftError::Raft(e.to_string()))?;
-        // The log of a new leader may already contain the entry that ends a joint configuration and removes this leader. raft-rs would not
-        // stop this leader, and would panic at its next commit. So the leader steps down, and the remaining members elect a new one.
-        let dropped = self.is_leader() && !conf.voters.contains(&self.member.0) && !conf.voters_outgoing.contains(&self.member.0);
+        let conf =
+            self.node.apply_conf_change(change).map_err(|e| RaftError::Raft(e.to_string()))?;
+        // The log of a new leader may already contain the entry that ends a joint configuration and
+        // removes this leader. raft-rs would not stop this leader, and would panic at its next
+        // commit. So the leader steps down, and the remaining members elect a new one.
+        let dropped = self.is_leader()
+            && !conf.voters.contains(&self.member.0)
+            && !conf.voters_outgoing.contains(&self.member.0);
         self.node.mut_store().conf = conf;
         if dropped {
             let term = self.node.raft.term;
@@ -462,7 +536,9 @@ impl RaftNode {
 
     /// Called when a batch is durable. Returns the messages that had to wait for that batch.
     pub fn persisted(&mut self, number: u64) -> Vec<OutgoingMessage> {
-        let Some(outstanding) = self.outstanding.take_if(|o| o.number == number) else { return Vec::new() };
+        let Some(outstanding) = self.outstanding.take_if(|o| o.number == number) else {
+            return Vec::new();
+        };
         self.reconfigured_in.take_if(|batch| *batch == number);
         if let Some(ready) = outstanding.ready {
             self.node.on_persist_ready(ready);
@@ -484,10 +560,15 @@ impl RaftNode {
         for mut message in messages.into_iter().filter(|message| self.may_send(message)) {
             let to = MemberId(message.to);
             if message.get_msg_type() == MessageType::MsgSnapshot {
-                // A newer snapshot may have been made since raft-rs wrote the message. Update the message to match the data that is sent.
+                // A newer snapshot may have been made since raft-rs wrote the message. Update the
+                // message to match the data that is sent.
                 let (index, term, conf) = self.node.store().snapshot_meta();
                 *message.mut_snapshot().mut_metadata() = snapshot_meta(index, term, conf);
-                out.push(OutgoingMessage::Snapshot { to, message: encode(&message), data: self.node.store().snapshot_data() });
+                out.push(OutgoingMessage::Snapshot {
+                    to,
+                    message: encode(&message),
+                    data: self.node.store().snapshot_data(),
+                });
             } else {
                 out.push(OutgoingMessage::Message { to, bytes: encode(&message) });
             }
@@ -495,14 +576,17 @@ impl RaftNode {
         out
     }
 
-    /// raft-rs draws election timeouts from the thread's random numbers. Here they come from the seed, one for each term and role.
+    /// raft-rs draws election timeouts from the thread's random numbers. Here they come from the
+    /// seed, one for each term and role.
     fn draw_timeout(&mut self) {
         let key = (self.node.raft.term, self.node.raft.state);
         if self.random_for != key {
             self.random_for = key;
-            self.random = self.random.wrapping_mul(0x5851_f42d_4c95_7f2d).wrapping_add(0x1405_7b7e_f767_814f);
+            self.random =
+                self.random.wrapping_mul(0x5851_f42d_4c95_7f2d).wrapping_add(0x1405_7b7e_f767_814f);
         }
-        let span = (self.timings.election_max.saturating_sub(self.timings.election_min)).max(1) as u64;
+        let span =
+            (self.timings.election_max.saturating_sub(self.timings.election_min)).max(1) as u64;
         let timeout = self.timings.election_min as u64 + (self.random >> 33) % span;
         self.node.raft.set_randomized_election_timeout(timeout as usize);
     }

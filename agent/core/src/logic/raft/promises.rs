@@ -1,7 +1,9 @@
-//! Protects the group from a member whose disk has lost votes or entries that the member had promised to keep (`docs/decisions/0012`).
+//! Protects the group from a member whose disk has lost votes or entries that the member had
+//! promised to keep (`docs/decisions/0012`).
 //!
-//! Raft assumes that a member never forgets a vote or an entry that it has acknowledged. This file restricts how the member takes part in
-//! elections, and lets the leader send forgotten entries again.
+//! Raft assumes that a member never forgets a vote or an entry that it has acknowledged. This file
+//! restricts how the member takes part in elections, and lets the leader send forgotten entries
+//! again.
 
 use super::RaftNode;
 use disco_model::{
@@ -13,8 +15,9 @@ use raft::{
     eraftpb::{Message, MessageType},
 };
 
-/// Values for the `context` field of a rejection. Both values ask the leader to probe for the end of this member's log again. `FORGOTTEN`
-/// also says that entries are certainly missing. An older build ignores such a rejection.
+/// Values for the `context` field of a rejection. Both values ask the leader to probe for the end
+/// of this member's log again. `FORGOTTEN` also says that entries are certainly missing. An older
+/// build ignores such a rejection.
 const FORGOTTEN: &[u8] = b"forgotten";
 const UNSURE: &[u8] = b"unsure";
 
@@ -23,13 +26,16 @@ const UNSURE: &[u8] = b"unsure";
 pub struct SupportedCandidates {
     /// The candidate's log must end here or later.
     pub log: LogPosition,
-    /// The candidate's term must be higher than `after_term`, because the member might already have voted in `after_term`.
+    /// The candidate's term must be higher than `after_term`, because the member might already have
+    /// voted in `after_term`.
     pub after_term: u64,
 }
 
 impl SupportedCandidates {
-    pub const NONE: SupportedCandidates =
-        SupportedCandidates { log: LogPosition { term: u64::MAX, index: u64::MAX }, after_term: u64::MAX };
+    pub const NONE: SupportedCandidates = SupportedCandidates {
+        log: LogPosition { term: u64::MAX, index: u64::MAX },
+        after_term: u64::MAX,
+    };
 }
 
 impl RaftNode {
@@ -43,7 +49,8 @@ impl RaftNode {
         }
     }
 
-    /// Makes this member a follower without a leader, in `term` or in the member's current term, whichever is higher.
+    /// Makes this member a follower without a leader, in `term` or in the member's current term,
+    /// whichever is higher.
     pub(crate) fn follow_in(&mut self, term: u64) {
         self.node.raft.become_follower(term.max(self.term()), raft::INVALID_ID);
         self.draw_timeout();
@@ -55,7 +62,8 @@ impl RaftNode {
 
     pub fn log_facts(&self, epoch: u32) -> LogFacts {
         let index = self.commit_index();
-        let committed = LogPosition { term: self.node.raft.raft_log.term(index).unwrap_or(0), index };
+        let committed =
+            LogPosition { term: self.node.raft.raft_log.term(index).unwrap_or(0), index };
         LogFacts {
             epoch,
             term: self.term(),
@@ -67,7 +75,8 @@ impl RaftNode {
         }
     }
 
-    /// If a member was just found to have lost acknowledged entries, returns that member. It may be this member itself.
+    /// If a member was just found to have lost acknowledged entries, returns that member. It may be
+    /// this member itself.
     pub(crate) fn take_forgetful(&mut self) -> Option<MemberId> {
         self.forgetful.take()
     }
@@ -81,14 +90,16 @@ impl RaftNode {
         !self.abstains && self.last_position() >= self.supported.log
     }
 
-    /// A sole voter elects itself without sending a message, so the only way to prevent its election is to withhold ticks.
+    /// A sole voter elects itself without sending a message, so the only way to prevent its
+    /// election is to withhold ticks.
     pub(super) fn must_not_elect_itself(&self) -> bool {
         let conf = &self.node.store().conf;
         !self.is_leader() && conf.voters == [self.member.0] && !self.may_lead()
     }
 
-    /// Whether the message may be sent. A member that supports no candidate sends no pre-vote requests, because it may be a clone of
-    /// another node. The other members must not mistake the clone's messages for messages of the original.
+    /// Whether the message may be sent. A member that supports no candidate sends no pre-vote
+    /// requests, because it may be a clone of another node. The other members must not mistake the
+    /// clone's messages for messages of the original.
     pub(super) fn may_send(&self, message: &Message) -> bool {
         match message.get_msg_type() {
             MessageType::MsgRequestPreVote => self.supported != SupportedCandidates::NONE,
@@ -102,22 +113,34 @@ impl RaftNode {
         match message.get_msg_type() {
             MessageType::MsgRequestPreVote | MessageType::MsgRequestVote => {
                 let log = LogPosition { term: message.log_term, index: message.index };
-                // A member becomes a voter only after it has received the log. So a voter with an empty log has lost its log.
-                let is_supported = self.last_index() > 0 && log >= self.supported.log && message.term > self.supported.after_term;
+                // A member becomes a voter only after it has received the log. So a voter with an
+                // empty log has lost its log.
+                let is_supported = self.last_index() > 0
+                    && log >= self.supported.log
+                    && message.term > self.supported.after_term;
                 if !is_supported && message.term == self.term() {
                     self.tell_term(message);
                 }
-                // raft-rs rejects a candidate with a lower term, and the rejection tells the candidate the current term.
+                // raft-rs rejects a candidate with a lower term, and the rejection tells the
+                // candidate the current term.
                 is_supported || message.term < self.term()
             }
-            MessageType::MsgRequestPreVoteResponse | MessageType::MsgRequestVoteResponse => message.reject || self.may_lead(),
+            MessageType::MsgRequestPreVoteResponse | MessageType::MsgRequestVoteResponse => {
+                message.reject || self.may_lead()
+            }
             MessageType::MsgTimeoutNow => self.may_lead(),
             MessageType::MsgHeartbeat => {
                 self.check_commit(message);
                 true
             }
-            MessageType::MsgAppendResponse if message.term == self.term() && self.is_suspended(message.from) => false,
-            MessageType::MsgAppendResponse if message.reject && [FORGOTTEN, UNSURE].contains(&&message.context[..]) => {
+            MessageType::MsgAppendResponse
+                if message.term == self.term() && self.is_suspended(message.from) =>
+            {
+                false
+            }
+            MessageType::MsgAppendResponse
+                if message.reject && [FORGOTTEN, UNSURE].contains(&&message.context[..]) =>
+            {
                 self.probe_again(message);
                 false
             }
@@ -125,40 +148,60 @@ impl RaftNode {
         }
     }
 
-    /// Rejects a pre-vote request for this member's current term, so that the candidate learns the term and asks for the next one.
+    /// Rejects a pre-vote request for this member's current term, so that the candidate learns the
+    /// term and asks for the next one.
     ///
-    /// Without an answer, the candidate would ask for the same term for ever. If it has the longest log, the group would then never elect a
-    /// leader.
+    /// Without an answer, the candidate would ask for the same term for ever. If it has the longest
+    /// log, the group would then never elect a leader.
     fn tell_term(&mut self, request: &Message) {
-        if request.get_msg_type() == MessageType::MsgRequestPreVote && self.supported != SupportedCandidates::NONE {
+        if request.get_msg_type() == MessageType::MsgRequestPreVote
+            && self.supported != SupportedCandidates::NONE
+        {
             self.reject(MessageType::MsgRequestPreVoteResponse, request.from, self.term(), &[]);
         }
     }
 
     fn reject(&mut self, kind: MessageType, to: u64, term: u64, context: &[u8]) {
-        let mut rejection = Message { to, from: self.member.0, term, reject: true, context: context.to_vec(), ..Message::default() };
+        let mut rejection = Message {
+            to,
+            from: self.member.0,
+            term,
+            reject: true,
+            context: context.to_vec(),
+            ..Message::default()
+        };
         rejection.set_msg_type(kind);
         self.node.raft.msgs.push(rejection);
     }
 
-    /// Ignores the commit index in a heartbeat if this member's log may differ from the leader's log, and asks the leader to probe again.
+    /// Ignores the commit index in a heartbeat if this member's log may differ from the leader's
+    /// log, and asks the leader to probe again.
     ///
-    /// Normally a member commits up to that index without comparing entries, because it has acknowledged these entries before. But a disk
-    /// that was restored from an old copy may lack the entries, or have entries of an earlier leader in their place. A log is guaranteed to
+    /// Normally a member commits up to that index without comparing entries, because it has
+    /// acknowledged these entries before. But a disk that was restored from an old copy may lack
+    /// the entries, or have entries of an earlier leader in their place. A log is guaranteed to
     /// match the leader's log only if its last entry is from the leader's term.
     fn check_commit(&mut self, heartbeat: &mut Message) {
         let is_missing = heartbeat.commit > self.last_index();
-        if heartbeat.commit <= self.commit_index() || !is_missing && self.last_term() >= heartbeat.term {
+        if heartbeat.commit <= self.commit_index()
+            || !is_missing && self.last_term() >= heartbeat.term
+        {
             return;
         }
         heartbeat.commit = 0;
         if is_missing {
             self.forgetful = Some(self.member);
         }
-        self.reject(MessageType::MsgAppendResponse, heartbeat.from, heartbeat.term, if is_missing { FORGOTTEN } else { UNSURE });
+        self.reject(
+            MessageType::MsgAppendResponse,
+            heartbeat.from,
+            heartbeat.term,
+            if is_missing { FORGOTTEN } else { UNSURE },
+        );
     }
 
-    /// Forgets what a member has acknowledged, as a new leader does. This is safe even if the rejection is outdated.
+    /// Forgets what a member has acknowledged, as a new leader does. This is safe even if the
+    /// rejection is outdated.
     fn probe_again(&mut self, rejection: &Message) {
         if !self.is_leader() || rejection.term != self.term() {
             return;
@@ -183,15 +226,27 @@ mod tests {
     #[test]
     fn a_candidate_for_a_term_in_which_this_member_may_have_voted_learns_that_term() {
         let batch = originate(MemberId(1), 5, 5, Default::default());
-        let restored =
-            StoredState { member: Some(MemberId(1)), snapshot: batch.snapshot, entries: Vec::new(), hard_state: batch.hard_state };
+        let restored = StoredState {
+            member: Some(MemberId(1)),
+            snapshot: batch.snapshot,
+            entries: Vec::new(),
+            hard_state: batch.hard_state,
+        };
         let timings = TickTimings { heartbeat: 1, election_min: 10, election_max: 20 };
-        let mut member = RaftNode::new(MemberId(1), &restored, timings, 1, 0).expect("the data is consistent");
+        let mut member =
+            RaftNode::new(MemberId(1), &restored, timings, 1, 0).expect("the data is consistent");
         member.supported = SupportedCandidates { after_term: 5, ..SupportedCandidates::default() };
-        let mut request = Message { to: 1, from: 2, term: 5, log_term: 5, index: 9, ..Message::default() };
+        let mut request =
+            Message { to: 1, from: 2, term: 5, log_term: 5, index: 9, ..Message::default() };
         request.set_msg_type(MessageType::MsgRequestPreVote);
         assert!(!member.screen(&mut request));
-        let sent: Vec<_> = member.node.raft.msgs.iter().map(|sent| (sent.get_msg_type(), sent.to, sent.term, sent.reject)).collect();
+        let sent: Vec<_> = member
+            .node
+            .raft
+            .msgs
+            .iter()
+            .map(|sent| (sent.get_msg_type(), sent.to, sent.term, sent.reject))
+            .collect();
         assert_eq!(sent, [(MessageType::MsgRequestPreVoteResponse, 2, 5, true)]);
     }
 }

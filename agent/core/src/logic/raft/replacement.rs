@@ -1,7 +1,9 @@
-//! Replaces all data of a member whose state differs. Raft cannot do that, because it never takes back a committed entry.
+//! Replaces all data of a member whose state differs. Raft cannot do that, because it never takes
+//! back a committed entry.
 //!
-//! The leader first suspends the member: it forgets what the member has acknowledged, and exchanges only heartbeats with it. So a snapshot
-//! of all committed entries contains everything that the group relies on this member for. The member keeps its seat, term and vote.
+//! The leader first suspends the member: it forgets what the member has acknowledged, and exchanges
+//! only heartbeats with it. So a snapshot of all committed entries contains everything that the
+//! group relies on this member for. The member keeps its seat, term and vote.
 
 use super::{OutgoingMessage, RaftNode, codec::encode, snapshot_meta};
 use disco_model::{
@@ -19,7 +21,8 @@ impl RaftNode {
 
     /// Whether this leader certainly lacks an entry that a member of its term has applied.
     pub(crate) fn lacks(&self, entry: LogPosition) -> bool {
-        entry.index > self.last_index() || self.term_at(entry.index).is_some_and(|term| term != entry.term)
+        entry.index > self.last_index()
+            || self.term_at(entry.index).is_some_and(|term| term != entry.term)
     }
 
     fn term_at(&self, index: u64) -> Option<u64> {
@@ -51,28 +54,58 @@ impl RaftNode {
         self.suspended.contains(&(self.term(), MemberId(member)))
     }
 
-    /// The snapshot that replaces the data of one incarnation of a member. `state` must contain all committed entries.
-    pub(crate) fn replacement(&self, to: MemberId, incarnation: u64, state: Vec<u8>) -> Option<OutgoingMessage> {
+    /// The snapshot that replaces the data of one incarnation of a member. `state` must contain all
+    /// committed entries.
+    pub(crate) fn replacement(
+        &self,
+        to: MemberId,
+        incarnation: u64,
+        state: Vec<u8>,
+    ) -> Option<OutgoingMessage> {
         let at = self.position_of(self.node.raft.raft_log.applied())?;
         let context = incarnation.to_be_bytes().to_vec();
-        let mut message = Message { to: to.0, from: self.member.0, term: self.term(), context, ..Message::default() };
+        let mut message = Message {
+            to: to.0,
+            from: self.member.0,
+            term: self.term(),
+            context,
+            ..Message::default()
+        };
         message.set_msg_type(MessageType::MsgSnapshot);
-        *message.mut_snapshot().mut_metadata() = snapshot_meta(at.index, at.term, &self.node.store().conf);
+        *message.mut_snapshot().mut_metadata() =
+            snapshot_meta(at.index, at.term, &self.node.store().conf);
         Some(OutgoingMessage::Snapshot { to, message: encode(&message), data: Arc::new(state) })
     }
 
-    /// The batch that stores a replacement. `None` if the message is late: this member may have acknowledged newer entries since.
-    pub(super) fn replacing_batch(&self, message: &Message, incarnation: u64, data: Vec<u8>) -> Option<StorageBatch> {
-        if message.context != incarnation.to_be_bytes() || message.term != self.term() || self.leader() != Some(MemberId(message.from)) {
+    /// The batch that stores a replacement. `None` if the message is late: this member may have
+    /// acknowledged newer entries since.
+    pub(super) fn replacing_batch(
+        &self,
+        message: &Message,
+        incarnation: u64,
+        data: Vec<u8>,
+    ) -> Option<StorageBatch> {
+        if message.context != incarnation.to_be_bytes()
+            || message.term != self.term()
+            || self.leader() != Some(MemberId(message.from))
+        {
             return None;
         }
         let meta = message.get_snapshot().get_metadata();
         Some(StorageBatch {
             sets_aside: true,
             seat: Some(RaftSeat::Take(self.member)),
-            snapshot: Some(SnapshotRecord { index: meta.index, meta: encode(meta), data: Arc::new(data), reset_log: true }),
+            snapshot: Some(SnapshotRecord {
+                index: meta.index,
+                meta: encode(meta),
+                data: Arc::new(data),
+                reset_log: true,
+            }),
             entries: Vec::new(),
-            hard_state: Some(encode(&HardState { commit: meta.index, ..self.node.raft.hard_state() })),
+            hard_state: Some(encode(&HardState {
+                commit: meta.index,
+                ..self.node.raft.hard_state()
+            })),
         })
     }
 }

@@ -44,8 +44,15 @@ impl RaftNode {
 
     /// Every command in the log after `index`, committed or not: its index, term and bytes.
     pub(crate) fn commands_after(&self, index: u64) -> Vec<(u64, u64, Vec<u8>)> {
-        let entries = self.node.raft.raft_log.entries(index + 1, None, GetEntriesContext::empty(false)).unwrap_or_default();
-        let commands = entries.into_iter().filter(|e| e.get_entry_type() == EntryType::EntryNormal && !e.data.is_empty());
+        let entries = self
+            .node
+            .raft
+            .raft_log
+            .entries(index + 1, None, GetEntriesContext::empty(false))
+            .unwrap_or_default();
+        let commands = entries
+            .into_iter()
+            .filter(|e| e.get_entry_type() == EntryType::EntryNormal && !e.data.is_empty());
         commands.map(|e| (e.index, e.term, e.data.to_vec())).collect()
     }
 
@@ -64,27 +71,36 @@ impl RaftNode {
     }
 
     pub fn membership(&self) -> Membership {
-        Membership::from_raft(&self.node.store().conf, self.node.raft.has_pending_conf() || self.would_forget_change())
+        Membership::from_raft(
+            &self.node.store().conf,
+            self.node.raft.has_pending_conf() || self.would_forget_change(),
+        )
     }
 
-    /// Whether a crash would make this node forget that the newest membership change is committed, because that fact is not durable yet.
+    /// Whether a crash would make this node forget that the newest membership change is committed,
+    /// because that fact is not durable yet.
     pub(crate) fn would_forget_change(&self) -> bool {
         self.reconfigured_in.is_some()
     }
 
-    /// Whether this peer has nearly the whole log, and has durably stored the group's membership (leader only). The membership must be
-    /// durable because the peer may crash and lose unwritten data. After the restart it must still know the other members, which may be the
-    /// only ones left that can elect a leader.
+    /// Whether this peer has nearly the whole log, and has durably stored the group's membership
+    /// (leader only). The membership must be durable because the peer may crash and lose unwritten
+    /// data. After the restart it must still know the other members, which may be the only ones
+    /// left that can elect a leader.
     pub(crate) fn is_caught_up(&self, member: MemberId) -> bool {
         let Some(progress) = self.node.raft.prs().get(member.0) else { return false };
-        // Do not require the state `Replicate`: after a snapshot, a peer stays in `Probe` while the log is idle. `matched` is reliable in
-        // every progress state.
-        let nearly = progress.matched + 16 >= self.node.raft.raft_log.last_index() && progress.matched >= self.reconfigured_at;
+        // Do not require the state `Replicate`: after a snapshot, a peer stays in `Probe` while the
+        // log is idle. `matched` is reliable in every progress state.
+        let nearly = progress.matched + 16 >= self.node.raft.raft_log.last_index()
+            && progress.matched >= self.reconfigured_at;
         progress.state != ProgressState::Snapshot && progress.recent_active && nearly
     }
 
-    /// Returns the member of `among` that has the longest log, and so is the best target for a transfer of leadership. Leader only.
+    /// Returns the member of `among` that has the longest log, and so is the best target for a
+    /// transfer of leadership. Leader only.
     pub(crate) fn most_caught_up(&self, among: &[MemberId]) -> Option<MemberId> {
-        among.iter().copied().max_by_key(|m| (self.node.raft.prs().get(m.0).map_or(0, |p| p.matched), u64::MAX - m.0))
+        among.iter().copied().max_by_key(|m| {
+            (self.node.raft.prs().get(m.0).map_or(0, |p| p.matched), u64::MAX - m.0)
+        })
     }
 }

@@ -7,8 +7,9 @@ use std::sync::Arc;
 
 /// Take a snapshot after this many applied entries.
 const ENTRIES_PER_SNAPSHOT: u64 = 4096;
-/// While this node runs a new program on trial, it does not compact its log, because a wrong snapshot would still exist after a return to
-/// the previous program. If the log exceeds this size, the node stops, and the previous program starts again.
+/// While this node runs a new program on trial, it does not compact its log, because a wrong
+/// snapshot would still exist after a return to the previous program. If the log exceeds this size,
+/// the node stops, and the previous program starts again.
 const TRIAL_LOG_BYTES_MAX: usize = 8 * 1024 * 1024;
 /// After this long without a new entry, also compact a log of more than `IDLE_ENTRIES` entries.
 const IDLE_MS: u64 = 5_000;
@@ -19,7 +20,8 @@ pub(super) struct AppliedLog {
     index: u64,
     /// When the newest entry was applied.
     at: u64,
-    /// The newest `Command::StateCheck` applied: its log index, and the digest of the state at that index.
+    /// The newest `Command::StateCheck` applied: its log index, and the digest of the state at that
+    /// index.
     checked: Option<(u64, u64)>,
 }
 
@@ -48,7 +50,14 @@ impl AppliedLog {
         self.checked = Some((index, state.digest()));
     }
 
-    pub(super) fn compact(&mut self, state: &State, config: &Config, seat: &mut OwnSeat, now: u64, outbox: &mut Outbox) {
+    pub(super) fn compact(
+        &mut self,
+        state: &State,
+        config: &Config,
+        seat: &mut OwnSeat,
+        now: u64,
+        outbox: &mut Outbox,
+    ) {
         let Some(consensus) = seat.consensus_mut() else { return };
         if config.on_trial.is_some() {
             if consensus.log_bytes() > TRIAL_LOG_BYTES_MAX {
@@ -57,11 +66,15 @@ impl AppliedLog {
             return;
         }
         let many_entries = consensus.entries_since_snapshot() >= ENTRIES_PER_SNAPSHOT;
-        let is_long = |bytes: usize| consensus.log_bytes() > bytes && consensus.entries_since_snapshot() > 0;
+        let is_long =
+            |bytes: usize| consensus.log_bytes() > bytes && consensus.entries_since_snapshot() > 0;
         // A snapshot costs as much as the state is large, so a large state gets a longer log.
-        let many_bytes = is_long((LOG_BYTES_MAX / 2).max((consensus.state_bytes() - consensus.log_bytes()) / 2));
-        // Compact the log of an idle node. Otherwise the entries of its last busy period would stay in memory until it is busy again.
-        let idle = now >= self.at + IDLE_MS && (consensus.entries_since_snapshot() > IDLE_ENTRIES || is_long(LOG_BYTES_MAX / 2));
+        let many_bytes =
+            is_long((LOG_BYTES_MAX / 2).max((consensus.state_bytes() - consensus.log_bytes()) / 2));
+        // Compact the log of an idle node. Otherwise the entries of its last busy period would stay
+        // in memory until it is busy again.
+        let idle = now >= self.at + IDLE_MS
+            && (consensus.entries_since_snapshot() > IDLE_ENTRIES || is_long(LOG_BYTES_MAX / 2));
         if consensus.take_wants_snapshot() || many_entries || many_bytes || idle {
             consensus.compact(Arc::new(state.encode()));
         }

@@ -10,8 +10,8 @@ use disco_model::{
         codec::DecodeError,
         ids::{ClusterId, NodeId},
         limits::{
-            ALONE_AFTER_MS, ANSWERS_KEPT_MS, JOIN_EXPIRES_AFTER_MS, LOST_AFTER_MS, NOTICE_AFTER_MS, OLDER_PROGRAMS_MS, ORDER_WAITS_MS,
-            SET_BACK_AFTER_MS, SWAP_AFTER_MS,
+            ALONE_AFTER_MS, ANSWERS_KEPT_MS, JOIN_EXPIRES_AFTER_MS, LOST_AFTER_MS, NOTICE_AFTER_MS,
+            OLDER_PROGRAMS_MS, ORDER_WAITS_MS, SET_BACK_AFTER_MS, SWAP_AFTER_MS,
         },
     },
     cluster::{
@@ -49,28 +49,31 @@ pub struct Config {
     pub originate: Option<Genesis>,
     /// The addresses to which this node sends reports while it knows no manager.
     pub seeds: Vec<ManagerAddress>,
-    /// The last orders (the tasks to run) that the node got from a leader, as stored in the data directory.
+    /// The last orders (the tasks to run) that the node got from a leader, as stored in the data
+    /// directory.
     pub assignment: Option<NodeOrders>,
     /// Whether this node's provider can launch machines.
     pub has_provider: bool,
     /// How often that provider may be asked for its machines.
     pub pace: ProviderPolling,
-    /// Where the cluster orders certificates if cluster.js names no authority. `None` means that no authority can reach this cluster, so no
-    /// certificates are ordered by default.
+    /// Where the cluster orders certificates if cluster.js names no authority. `None` means that no
+    /// authority can reach this cluster, so no certificates are ordered by default.
     pub authority: Option<CertificateAuthority>,
     pub on_stop: OnStop,
-    /// Maximum number of clients whose answers the leader remembers. Requests from any further clients get `Busy`.
+    /// Maximum number of clients whose answers the leader remembers. Requests from any further
+    /// clients get `Busy`.
     pub clients_max: usize,
     /// A larger version or declaration is cut into pieces of this size.
     pub piece_bytes: usize,
     pub timings: Timings,
     pub build: BuildFeatures,
-    /// Set after an upgrade, until the new program is confirmed (`Input::Confirmed`). An unconfirmed program may compute a wrong state. So
-    /// this node leads only if no other node can. It also writes no snapshot, because a wrong snapshot would survive a rollback to the
+    /// Set after an upgrade, until the new program is confirmed (`Input::Confirmed`). An
+    /// unconfirmed program may compute a wrong state. So this node leads only if no other node can.
+    /// It also writes no snapshot, because a wrong snapshot would survive a rollback to the
     /// previous program.
     ///
-    /// The value is the newest kind of command that the previous program understands. This node does not claim to understand any newer
-    /// kind, because the previous program may run again.
+    /// The value is the newest kind of command that the previous program understands. This node
+    /// does not claim to understand any newer kind, because the previous program may run again.
     pub on_trial: Option<u32>,
     pub task_users: TaskUsers,
     /// The kernel's memory controller is off.
@@ -83,11 +86,19 @@ pub struct Config {
     pub sign_deploy: SignDeploy,
 }
 
-/// Makes a deploy certificate. The same arguments give the same bytes. `None`: the key is not that of the CA.
-type SignDeploy = fn(ca_key: &[u8], ca: &[u8], public_key: &[u8], source: &DeploySource, stamp_ms: u64) -> Option<Vec<u8>>;
+/// Makes a deploy certificate. The same arguments give the same bytes. `None`: the key is not that
+/// of the CA.
+type SignDeploy = fn(
+    ca_key: &[u8],
+    ca: &[u8],
+    public_key: &[u8],
+    source: &DeploySource,
+    stamp_ms: u64,
+) -> Option<Vec<u8>>;
 
-/// Which log commands this build of the program understands, and how it applies them. `discod` always uses the default. Tests also simulate
-/// older builds, and builds that apply commands wrongly.
+/// Which log commands this build of the program understands, and how it applies them. `discod`
+/// always uses the default. Tests also simulate older builds, and builds that apply commands
+/// wrongly.
 #[derive(Clone, Copy, Debug)]
 pub struct BuildFeatures {
     /// The newest kind of command that this build understands.
@@ -103,7 +114,8 @@ impl Default for BuildFeatures {
 }
 
 impl Config {
-    /// The newest kind of command that this node can always read, even after a rollback to the previous program.
+    /// The newest kind of command that this node can always read, even after a rollback to the
+    /// previous program.
     pub(super) fn kinds_reported(&self) -> u32 {
         self.on_trial.unwrap_or(u32::MAX).min(self.build.kinds_known)
     }
@@ -114,7 +126,11 @@ impl BuildFeatures {
     /// The bytes are malformed, or the command is of a newer kind.
     pub(super) fn read(&self, bytes: &[u8]) -> Result<Proposal, DecodeError> {
         let proposal: Proposal = codec::decode(bytes)?;
-        if proposal.command.kind() > self.kinds_known { Err(DecodeError::Malformed) } else { Ok(proposal) }
+        if proposal.command.kind() > self.kinds_known {
+            Err(DecodeError::Malformed)
+        } else {
+            Ok(proposal)
+        }
     }
 }
 
@@ -125,7 +141,8 @@ pub struct Genesis {
     pub name: String,
     /// The CA's certificate, DER.
     pub ca: Vec<u8>,
-    /// Tokens that exist before the cluster starts, for example because a machine image contains one.
+    /// Tokens that exist before the cluster starts, for example because a machine image contains
+    /// one.
     pub tokens: Vec<TokenRecord>,
 }
 
@@ -136,17 +153,21 @@ pub struct Timings {
     pub election_min_ms: u64,
     pub election_max_ms: u64,
     pub lost_after_ms: u64,
-    /// A better node replaces a voter only if, for this long, the node has been ready and the set of voters has not changed.
+    /// A better node replaces a voter only if, for this long, the node has been ready and the set
+    /// of voters has not changed.
     pub swap_after_ms: u64,
-    /// If no manager answers a daemon within this time after the daemon starts, the daemon follows its last stored orders.
+    /// If no manager answers a daemon within this time after the daemon starts, the daemon follows
+    /// its last stored orders.
     pub alone_after_ms: u64,
     /// A node that joined but has not reported since is removed after this long.
     pub join_expires_ms: u64,
-    /// How long nodes can still return to the previous program, once every node runs the newer build.
+    /// How long nodes can still return to the previous program, once every node runs the newer
+    /// build.
     pub older_programs_ms: u64,
     /// The cluster's time is set back once most voters' clocks have been behind it for this long.
     pub set_back_after_ms: u64,
-    /// A problem is posted to the `notify` URL once it has lasted this long. Its end is posted once the problem has been absent this long.
+    /// A problem is posted to the `notify` URL once it has lasted this long. Its end is posted once
+    /// the problem has been absent this long.
     pub notice_after_ms: u64,
     /// Answers to requests are remembered for at least this long.
     pub answers_kept_ms: u64,
@@ -174,6 +195,9 @@ impl Default for Timings {
 }
 
 /// The authority from which certificates are ordered, or `None` if the cluster orders none.
-pub(super) fn authority<'a>(state: &'a State, config: &'a Config) -> Option<&'a CertificateAuthority> {
+pub(super) fn authority<'a>(
+    state: &'a State,
+    config: &'a Config,
+) -> Option<&'a CertificateAuthority> {
     state.settings.certificates.as_ref().or(config.authority.as_ref())
 }

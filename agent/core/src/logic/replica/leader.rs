@@ -1,7 +1,8 @@
-//! The work of the leader: it observes, plans, proposes the planned commands and makes the planned calls.
+//! The work of the leader: it observes, plans, proposes the planned commands and makes the planned
+//! calls.
 //!
-//! A term begins with the entry `LeaderState`. Until that entry is applied, the state may lack decisions of earlier leaders, so the leader does
-//! not plan yet.
+//! A term begins with the entry `LeaderState`. Until that entry is applied, the state may lack
+//! decisions of earlier leaders, so the leader does not plan yet.
 
 use super::{
     Config, Replica,
@@ -41,13 +42,14 @@ use disco_model::{
 use std::collections::{BTreeMap, BTreeSet};
 
 const PLAN_EVERY_MS: u64 = 500;
-/// How long a plan is allowed to be delayed. The node usually wakes up within this time anyway to send heartbeats, which saves a separate
-/// wake-up for the plan.
+/// How long a plan is allowed to be delayed. The node usually wakes up within this time anyway to
+/// send heartbeats, which saves a separate wake-up for the plan.
 const PLAN_WAITS_MS: u64 = 200;
-/// Each node beyond this number adds a millisecond to the least time between two plans. A plan looks at the whole cluster, so one for each
-/// report would take time in the square of its size.
+/// Each node beyond this number adds a millisecond to the least time between two plans. A plan
+/// looks at the whole cluster, so one for each report would take time in the square of its size.
 const NODES_WITHOUT_PAUSE: usize = 16;
-/// A node that sent a message within this time is alive, even if the provider's list omits its instance.
+/// A node that sent a message within this time is alive, even if the provider's list omits its
+/// instance.
 const HEARD_RECENTLY_MS: u64 = 2_000;
 
 pub(super) struct LeaderState {
@@ -64,11 +66,13 @@ pub(super) struct LeaderState {
     plan_soon: bool,
     planned_at: u64,
     pause_ms: u64,
-    /// Log index of the newest `ClockSetBack` entry: other commands are not proposed until that entry is applied.
+    /// Log index of the newest `ClockSetBack` entry: other commands are not proposed until that
+    /// entry is applied.
     set_back_at: u64,
     /// How many more log entries the reports of other nodes may cause.
     pub(super) allowances: ReportRateLimits,
-    /// Nodes that are configured with labels that their token does not allow, each with the reason as text.
+    /// Nodes that are configured with labels that their token does not allow, each with the reason
+    /// as text.
     pub(super) refused_labels: BTreeMap<NodeId, String>,
     /// What the other nodes have reported; no list is empty.
     pub(super) old_processes: BTreeMap<NodeId, Vec<OldProcess>>,
@@ -146,7 +150,12 @@ impl LeaderState {
     }
 
     /// Records the part of a node's report that is not in the replicated state.
-    pub(super) fn record_report(&mut self, node: NodeId, round_trip_ms: Option<u32>, task_users: TaskUsers) {
+    pub(super) fn record_report(
+        &mut self,
+        node: NodeId,
+        round_trip_ms: Option<u32>,
+        task_users: TaskUsers,
+    ) {
         if let Some(ms) = round_trip_ms {
             self.observed.record_round_trip(node, ms);
         }
@@ -169,17 +178,20 @@ impl LeaderState {
                 observed.succeeded(key);
                 observed.launch_worked();
                 let found = observed.find(operation);
-                (found.id, found.address, found.state) = (Some(id), address, Some(InstanceState::Running));
+                (found.id, found.address, found.state) =
+                    (Some(id), address, Some(InstanceState::Running));
                 found.problem.clear();
             }
             (_, ProviderResult::Described(seen)) => {
                 observed.succeeded(key);
                 observed.described(&seen, known, began);
             }
-            (CallKey::Terminate(operation), ProviderResult::Done) => observed.find(operation).state = Some(InstanceState::Terminated),
+            (CallKey::Terminate(operation), ProviderResult::Done) => {
+                observed.find(operation).state = Some(InstanceState::Terminated)
+            }
             (CallKey::Start(operation), ProviderResult::Done) => {
-                // Back off as after a failure, because the machine may not come up. `heard` clears the back-off when the node sends a
-                // message.
+                // Back off as after a failure, because the machine may not come up. `heard` clears
+                // the back-off when the node sends a message.
                 observed.back_off(key, now);
                 let found = observed.find(operation);
                 found.state = Some(InstanceState::Pending);
@@ -196,20 +208,27 @@ impl LeaderState {
                 if key == CallKey::Attach {
                     observed.attachment.failed(why.clone());
                 }
-                if let CallKey::Launch(operation) | CallKey::Start(operation) | CallKey::Stop(operation) | CallKey::Terminate(operation) =
-                    key
+                if let CallKey::Launch(operation)
+                | CallKey::Start(operation)
+                | CallKey::Stop(operation)
+                | CallKey::Terminate(operation) = key
                 {
-                    let is_last_call = observed.launches.is_last_call(operation, began, observed.since);
+                    let is_last_call =
+                        observed.launches.is_last_call(operation, began, observed.since);
                     let found = observed.find(operation);
                     found.problem = why.clone();
                     match key {
-                        CallKey::Launch(_) if !final_ => observed.launches.unanswered(operation, now),
+                        CallKey::Launch(_) if !final_ => {
+                            observed.launches.unanswered(operation, now)
+                        }
                         CallKey::Launch(_) if is_last_call => {
                             found.state = Some(InstanceState::Failed);
                             observed.launch_refused(why.clone(), began, now);
                         }
                         // The machine no longer exists, which is the desired result.
-                        CallKey::Terminate(_) if final_ => found.state = Some(InstanceState::Terminated),
+                        CallKey::Terminate(_) if final_ => {
+                            found.state = Some(InstanceState::Terminated)
+                        }
                         _ => {}
                     }
                 }
@@ -218,12 +237,14 @@ impl LeaderState {
         }
     }
 
-    /// Adds the term to the id, so that an answer to a call from an earlier term does not match a call of this term.
+    /// Adds the term to the id, so that an answer to a call from an earlier term does not match a
+    /// call of this term.
     pub(super) fn call_id(&self, id: u64) -> u64 {
         (self.term << 32) | (id & 0xffff_ffff)
     }
 
-    /// Brings the observations up to date for a plan. Returns the queued commands that the plan must propose.
+    /// Brings the observations up to date for a plan. Returns the queued commands that the plan
+    /// must propose.
     fn begin_plan(&mut self, state: &State, seat: &OwnSeat, now: u64) -> Vec<Command> {
         self.plan_soon = false;
         self.planned_at = now;
@@ -239,14 +260,18 @@ impl LeaderState {
 
     fn queue(&mut self, command: Command) {
         // A node's newer report about its tasks replaces the older one.
-        let reporter = |c: &Command| if let Command::TaskSeen { node, .. } = c { Some(*node) } else { None };
-        self.queued.retain(|c| *c != command && (reporter(c).is_none() || reporter(c) != reporter(&command)));
+        let reporter =
+            |c: &Command| if let Command::TaskSeen { node, .. } = c { Some(*node) } else { None };
+        self.queued.retain(|c| {
+            *c != command && (reporter(c).is_none() || reporter(c) != reporter(&command))
+        });
         self.queued.push(command);
         self.plan_soon = true;
     }
 
     pub(super) fn deadline(&self, applied: u64, now: u64) -> Option<u64> {
-        // The next plan waits for the leader's pending entries. It starts as soon as they are applied, so it needs no deadline.
+        // The next plan waits for the leader's pending entries. It starts as soon as they are
+        // applied, so it needs no deadline.
         if applied < self.begins_at?.max(self.proposed_to) {
             return None;
         }
@@ -271,7 +296,10 @@ impl Replica {
         let Some(term) = term else { return };
         self.outbox.log(LogLevel::Info, format!("this node is the leader in term {term}"));
         self.time.restart_measurement();
-        let set_back_at = self.seat.unapplied(|command| matches!(command, Command::ClockSetBack(_)), self.applied.index()).unwrap_or(0);
+        let set_back_at = self
+            .seat
+            .unapplied(|command| matches!(command, Command::ClockSetBack(_)), self.applied.index())
+            .unwrap_or(0);
         self.leading = Some(LeaderState::new(term, set_back_at, &self.config, self.now.mono));
     }
 
@@ -282,33 +310,54 @@ impl Replica {
         }
         let Some(leading) = &self.leading else { return false };
         let Some(begins_at) = leading.begins_at else {
-            // Correct the clock first: the term's first entry must carry the time that most clocks show, even if all nodes were off
-            // for a long time.
-            self.time.correct_clock(&self.state, &self.config, &self.seat, self.now, &mut self.outbox);
+            // Correct the clock first: the term's first entry must carry the time that most clocks
+            // show, even if all nodes were off for a long time.
+            self.time.correct_clock(
+                &self.state,
+                &self.config,
+                &self.seat,
+                self.now,
+                &mut self.outbox,
+            );
             let proposed = self.propose(None, None, Command::Leading(self.config.node));
             let leading = self.leading.as_mut().expect("checked above");
             leading.begins_at = proposed.ok().map(|(_, index)| index);
             return leading.begins_at.is_some();
         };
-        let due = leading.planned_at + if leading.plan_soon { leading.pause_ms } else { PLAN_EVERY_MS } <= self.now.mono;
+        let due = leading.planned_at
+            + if leading.plan_soon { leading.pause_ms } else { PLAN_EVERY_MS }
+            <= self.now.mono;
         if !due || self.applied.index() < begins_at.max(leading.proposed_to) {
             return false;
         }
-        if let Some(correction) = self.time.correct_clock(&self.state, &self.config, &self.seat, self.now, &mut self.outbox) {
+        if let Some(correction) = self.time.correct_clock(
+            &self.state,
+            &self.config,
+            &self.seat,
+            self.now,
+            &mut self.outbox,
+        ) {
             return self.set_clock_back(correction);
         }
         self.record_ports_in_use();
         let departs = self.departs();
         let Some(leading) = &mut self.leading else { return false };
         leading.observed.hear_departure(self.config.node, departs, self.now.mono);
-        leading.observed.conditions.set(self.config.node, self.contact.conditions.list().to_vec(), self.now.mono);
+        leading.observed.conditions.set(
+            self.config.node,
+            self.contact.conditions.list().to_vec(),
+            self.now.mono,
+        );
         let queued = leading.begin_plan(&self.state, &self.seat, self.now.mono);
         let mut decisions = self.with_plan_input(plan::decide).unwrap_or_default();
         decisions.extend(
             queued
                 .into_iter()
                 .chain(self.tasks.own_news(&self.state, &self.config, self.leads_settled()))
-                .chain(super::projects::deploy_certificates::pass_changes(&self.state, &self.config))
+                .chain(super::projects::deploy_certificates::pass_changes(
+                    &self.state,
+                    &self.config,
+                ))
                 .chain(self.state.offer_change(self.config.node, &self.config.offer))
                 .chain(own_update(&self.state, &self.config))
                 .chain(own_description(&self.state, &self.config).command)
@@ -327,7 +376,12 @@ impl Replica {
             }
             proposed |= self.execute(decision);
         }
-        self.monitors.stranded.invite_lost_nodes(&self.state, &self.config, self.now.mono, &mut self.outbox);
+        self.monitors.stranded.invite_lost_nodes(
+            &self.state,
+            &self.config,
+            self.now.mono,
+            &mut self.outbox,
+        );
         self.notify();
         self.upload_backup();
         proposed
@@ -341,17 +395,25 @@ impl Replica {
         proposed
     }
 
-    /// Whether a `ClockSetBack` entry is waiting to be applied. Any command proposed during that wait would get a timestamp from before the
-    /// correction, and would move the cluster's time ahead again.
+    /// Whether a `ClockSetBack` entry is waiting to be applied. Any command proposed during that
+    /// wait would get a timestamp from before the correction, and would move the cluster's time
+    /// ahead again.
     pub(super) fn is_setting_clock_back(&self) -> bool {
         self.leading.as_ref().is_some_and(|leading| leading.set_back_at > self.applied.index())
     }
 
     pub(super) fn execute(&mut self, decision: Decision) -> bool {
         match decision {
-            // Do not raise the ceiling while a join is waiting to be applied, because the joining node may run an older program.
+            // Do not raise the ceiling while a join is waiting to be applied, because the joining
+            // node may run an older program.
             Decision::Propose(Command::KindsAllow(_))
-                if self.seat.unapplied(|command| matches!(command, Command::Join { .. }), self.applied.index()).is_some() =>
+                if self
+                    .seat
+                    .unapplied(
+                        |command| matches!(command, Command::Join { .. }),
+                        self.applied.index(),
+                    )
+                    .is_some() =>
             {
                 false
             }
@@ -368,12 +430,15 @@ impl Replica {
                         }
                         true
                     }
-                    // This is a bug in the plan. The plan must check `State::allows` first, because otherwise it plans the same command
-                    // again and again.
+                    // This is a bug in the plan. The plan must check `State::allows` first, because
+                    // otherwise it plans the same command again and again.
                     Err(ProposeError::NotYet) => {
                         self.outbox.log(
                             LogLevel::Error,
-                            format!("internal error: the plan contains a command of kind {kind}, which the cluster does not allow yet"),
+                            format!(
+                                "internal error: the plan contains a command of kind {kind}, \
+                                 which the cluster does not allow yet"
+                            ),
                         );
                         false
                     }
@@ -384,12 +449,14 @@ impl Replica {
                 let Some(consensus) = self.seat.consensus_mut() else { return false };
                 let accepted = consensus.propose_change(&change).is_ok();
                 if accepted {
-                    self.outbox.log(LogLevel::Info, format!("proposed the membership change {change:?}"));
+                    self.outbox
+                        .log(LogLevel::Info, format!("proposed the membership change {change:?}"));
                 }
                 accepted
             }
             Decision::Transfer(member) => {
-                if let Some(consensus) = self.seat.consensus_mut().filter(|c| !c.is_transferring()) {
+                if let Some(consensus) = self.seat.consensus_mut().filter(|c| !c.is_transferring())
+                {
                     consensus.transfer(member);
                     return true;
                 }
@@ -403,23 +470,44 @@ impl Replica {
     }
 
     pub(super) fn call(&mut self, call: PlannedCall) {
-        let silent = if call == PlannedCall::Describe { self.with_plan_input(plan::silent_machines) } else { None };
+        let silent = if call == PlannedCall::Describe {
+            self.with_plan_input(plan::silent_machines)
+        } else {
+            None
+        };
         let Some(leading) = &mut self.leading else { return };
-        let address = |state: &crate::logic::state::State, node: NodeId| state.nodes.get(&node).map(|n| n.address.clone());
+        let address = |state: &crate::logic::state::State, node: NodeId| {
+            state.nodes.get(&node).map(|n| n.address.clone())
+        };
         let provide = match &call {
             PlannedCall::AddMember { node, member } => {
-                let (Some(address), Some(keyring)) = (address(&self.state, *node), self.config.keyring.clone()) else { return };
+                let (Some(address), Some(keyring)) =
+                    (address(&self.state, *node), self.config.keyring.clone())
+                else {
+                    return;
+                };
                 leading.observed.begin(call.key(), self.now.mono);
-                return self.outbox.push(Effect::AddMember { node: *node, address, member: *member, keyring });
+                return self.outbox.push(Effect::AddMember {
+                    node: *node,
+                    address,
+                    member: *member,
+                    keyring,
+                });
             }
             PlannedCall::RemoveMember { node, member } => {
                 let Some(address) = address(&self.state, *node) else { return };
                 leading.observed.begin(call.key(), self.now.mono);
-                return self.outbox.push(Effect::RemoveMember { node: *node, address, member: *member });
+                return self.outbox.push(Effect::RemoveMember {
+                    node: *node,
+                    address,
+                    member: *member,
+                });
             }
             PlannedCall::Measure(nodes) => {
                 let id = leading.observed.begin(call.key(), self.now.mono);
-                return self.outbox.push(Effect::Measure { id: leading.call_id(id), nodes: nodes.clone() });
+                return self
+                    .outbox
+                    .push(Effect::Measure { id: leading.call_id(id), nodes: nodes.clone() });
             }
             PlannedCall::Test { node } => {
                 let Some(address) = address(&self.state, *node) else { return };
@@ -429,9 +517,16 @@ impl Replica {
             PlannedCall::DeleteVolume { node, name, number } => {
                 let Some(address) = address(&self.state, *node) else { return };
                 leading.observed.begin(call.key(), self.now.mono);
-                return self.outbox.push(Effect::DeleteVolume { node: *node, address, name: name.clone(), number: *number });
+                return self.outbox.push(Effect::DeleteVolume {
+                    node: *node,
+                    address,
+                    name: name.clone(),
+                    number: *number,
+                });
             }
-            PlannedCall::CopyVolume { repository, volume } => return self.copy_volume(*repository, *volume).unwrap_or_default(),
+            PlannedCall::CopyVolume { repository, volume } => {
+                return self.copy_volume(*repository, *volume).unwrap_or_default();
+            }
             PlannedCall::Prune(repository) => return self.prune(*repository).unwrap_or_default(),
             PlannedCall::StopPruning(_) => {
                 leading.observed.end_key(call.key());
@@ -441,22 +536,36 @@ impl Replica {
             PlannedCall::LookAtPaths { node, paths } => {
                 let Some(address) = address(&self.state, *node) else { return };
                 leading.observed.begin(call.key(), self.now.mono);
-                return self.outbox.push(Effect::LookAtPaths { node: *node, address, paths: paths.clone() });
+                return self.outbox.push(Effect::LookAtPaths {
+                    node: *node,
+                    address,
+                    paths: paths.clone(),
+                });
             }
-            PlannedCall::DeleteFromBucket(repository) => return self.delete_from_bucket(*repository),
+            PlannedCall::DeleteFromBucket(repository) => {
+                return self.delete_from_bucket(*repository);
+            }
             PlannedCall::OrderDisk(node, order) => return self.order_disk(*node, order.clone()),
             PlannedCall::Disk(_, call) => ProviderCall::Disk(call.clone()),
             PlannedCall::Certificate(step) => return self.ask_authority(step),
-            PlannedCall::Dns { name, addresses } => return self.set_dns(name.clone(), addresses.clone()),
-            PlannedCall::Launch(operation) => match launch_request(*operation, &self.state, &self.config) {
-                Some(request) => ProviderCall::Launch(request),
-                None => return,
-            },
+            PlannedCall::Dns { name, addresses } => {
+                return self.set_dns(name.clone(), addresses.clone());
+            }
+            PlannedCall::Launch(operation) => {
+                match launch_request(*operation, &self.state, &self.config) {
+                    Some(request) => ProviderCall::Launch(request),
+                    None => return,
+                }
+            }
             PlannedCall::Describe => ProviderCall::Describe { silent: silent.unwrap_or_default() },
             PlannedCall::Start { id, .. } => ProviderCall::Start { id: id.clone() },
             PlannedCall::Stop { id, .. } => ProviderCall::Stop { id: id.clone() },
-            PlannedCall::Terminate { id, .. } | PlannedCall::EndTwin { id, .. } => ProviderCall::Terminate { id: id.clone() },
-            PlannedCall::Attach { ids, address } => ProviderCall::Attach { ids: ids.clone(), address: address.clone() },
+            PlannedCall::Terminate { id, .. } | PlannedCall::EndTwin { id, .. } => {
+                ProviderCall::Terminate { id: id.clone() }
+            }
+            PlannedCall::Attach { ids, address } => {
+                ProviderCall::Attach { ids: ids.clone(), address: address.clone() }
+            }
         };
         let Some(leading) = &mut self.leading else { return };
         let id = leading.observed.begin(call.key(), self.now.mono);
@@ -466,18 +575,33 @@ impl Replica {
 
     pub(super) fn handle_provided(&mut self, id: u64, outcome: ProviderResult) {
         let now = self.now.mono;
-        let known = known_instances(&self.state, &self.config, self.leading.as_ref(), self.now.mono);
-        let Some(leading) = self.leading.as_mut().filter(|leading| leading.has_made(id)) else { return };
+        let known =
+            known_instances(&self.state, &self.config, self.leading.as_ref(), self.now.mono);
+        let Some(leading) = self.leading.as_mut().filter(|leading| leading.has_made(id)) else {
+            return;
+        };
         let Some((key, began)) = leading.observed.end(id & 0xffff_ffff) else { return };
         leading.plan_soon = true;
         match (key, outcome) {
-            (CallKey::Disk(..) | CallKey::Disks, outcome) | (_, outcome @ ProviderResult::Disk(_)) => self.handle_disk_answer(key, outcome),
-            (key, outcome) => leading.record_provided((key, began), outcome, &known, now, &mut self.outbox),
+            (CallKey::Disk(..) | CallKey::Disks, outcome)
+            | (_, outcome @ ProviderResult::Disk(_)) => self.handle_disk_answer(key, outcome),
+            (key, outcome) => {
+                leading.record_provided((key, began), outcome, &known, now, &mut self.outbox)
+            }
         }
     }
 
-    pub(super) fn handle_paths_seen(&mut self, node: NodeId, asked: Vec<String>, filled: Option<Vec<String>>) {
-        if let Some(leading) = self.leading.as_mut().filter(|leading| leading.observed.is_under_way(CallKey::LookAtPaths(node))) {
+    pub(super) fn handle_paths_seen(
+        &mut self,
+        node: NodeId,
+        asked: Vec<String>,
+        filled: Option<Vec<String>>,
+    ) {
+        if let Some(leading) = self
+            .leading
+            .as_mut()
+            .filter(|leading| leading.observed.is_under_way(CallKey::LookAtPaths(node)))
+        {
             leading.observed.end_key(CallKey::LookAtPaths(node));
             leading.observed.host_paths.set(node, asked, filled, self.now.mono);
             leading.plan_soon = true;
@@ -485,14 +609,17 @@ impl Replica {
     }
 
     pub(super) fn handle_measured(&mut self, id: u64, nodes: BTreeMap<NodeId, LoadCounters>) {
-        let Some(leading) = self.leading.as_mut().filter(|leading| leading.has_made(id)) else { return };
+        let Some(leading) = self.leading.as_mut().filter(|leading| leading.has_made(id)) else {
+            return;
+        };
         if leading.observed.end(id & 0xffff_ffff).is_some() {
             leading.observed.gauges.measured(&self.state, nodes, self.now.mono);
             leading.plan_soon = true;
         }
     }
 
-    /// Handles a node's answer to `AddMember`, `RemoveMember` or `DeleteVolume`. `ok` is false if the call failed.
+    /// Handles a node's answer to `AddMember`, `RemoveMember` or `DeleteVolume`. `ok` is false if
+    /// the call failed.
     pub(super) fn handle_node_answer(&mut self, key: CallKey, ok: bool) {
         let now = self.now.mono;
         let Some(leading) = &mut self.leading else { return };
@@ -527,7 +654,8 @@ impl Replica {
     }
 
     pub(super) fn handle_unreachable(&mut self, node: NodeId) {
-        let members: Vec<MemberId> = self.state.nodes.get(&node).and_then(|n| n.member).into_iter().collect();
+        let members: Vec<MemberId> =
+            self.state.nodes.get(&node).and_then(|n| n.member).into_iter().collect();
         if let Some(consensus) = self.seat.consensus_mut() {
             for member in members {
                 consensus.unreachable(member);
@@ -547,7 +675,8 @@ impl Replica {
         self.leading.as_ref().and_then(|l| l.begins_at).is_some_and(|at| self.applied.index() >= at)
     }
 
-    /// Called when an administrator wants to remove this leader's node. The plan then makes another node a voter that can take over.
+    /// Called when an administrator wants to remove this leader's node. The plan then makes another
+    /// node a voter that can take over.
     pub(super) fn ask_to_step_down(&mut self) {
         if let Some(leading) = &mut self.leading {
             leading.observed.ask_to_step_down(self.now.mono);
@@ -591,7 +720,12 @@ impl Replica {
     }
 }
 
-fn known_instances(state: &State, config: &Config, leading: Option<&LeaderState>, now: u64) -> Vec<RecordedInstance> {
+fn known_instances(
+    state: &State,
+    config: &Config,
+    leading: Option<&LeaderState>,
+    now: u64,
+) -> Vec<RecordedInstance> {
     let Some(leading) = leading else { return Vec::new() };
     let was_heard = |node: NodeId| {
         let recently = leading.observed.heard_at(node) + HEARD_RECENTLY_MS > now;
@@ -602,8 +736,12 @@ fn known_instances(state: &State, config: &Config, leading: Option<&LeaderState>
         .map(|i| RecordedInstance {
             operation: i.operation,
             id: i.id.clone(),
-            expected: i.node.is_some_and(was_heard) || i.id.is_none() && i.desired != InstanceDesired::Terminated,
-            node_address: i.node.and_then(|node| state.nodes.get(&node)).map(|node| node.address.clone()),
+            expected: i.node.is_some_and(was_heard)
+                || i.id.is_none() && i.desired != InstanceDesired::Terminated,
+            node_address: i
+                .node
+                .and_then(|node| state.nodes.get(&node))
+                .map(|node| node.address.clone()),
         })
         .collect()
 }

@@ -1,11 +1,14 @@
-//! The decision logic of a node: `handle(Input, now)` → `poll_effect()`; `poll_deadline()` says when to call again.
+//! The decision logic of a node: `handle(Input, now)` → `poll_effect()`; `poll_deadline()` says
+//! when to call again.
 //!
-//! It combines the other modules: `raft` orders the commands, `state` applies them, and `plan` makes the leader's decisions. It does no
-//! I/O: the daemon and the simulator both drive this same type.
+//! It combines the other modules: `raft` orders the commands, `state` applies them, and `plan`
+//! makes the leader's decisions. It does no I/O: the daemon and the simulator both drive this same
+//! type.
 //!
-//! Each part is a struct that works with what it is given: the state, the time, and the outbox. `Replica` has the functions that join
-//! parts.
-//! - `outbox.rs`, `applied_log.rs`: the effects that wait for the drivers; how far the log is applied, and its compaction
+//! Each part is a struct that works with what it is given: the state, the time, and the outbox.
+//! `Replica` has the functions that join parts.
+//! - `outbox.rs`, `applied_log.rs`: the effects that wait for the drivers; how far the log is
+//!   applied, and its compaction
 //! - `cluster/seat.rs`: this node's seat, its membership in the Raft group
 //! - `requests.rs`: client requests, writes
 //! - `proposals.rs`: commands become log entries
@@ -15,20 +18,25 @@
 //! - `reports.rs`: reports from other nodes
 //! - `cluster/contact.rs`: reports that this node sends when it does not hear from a leader
 //! - `cluster/manager_addresses.rs`: new addresses of managers while no node leads
-//! - `cluster/stale_members.rs`, `cluster/old_data.rs`, `cluster/duplicate_nodes.rs`: data folders that are old copies, or are in use on two machines
-//! - `cluster/state_comparison.rs`, `cluster/digests.rs`, `cluster/state_mismatches.rs`: managers whose states differ
+//! - `cluster/stale_members.rs`, `cluster/old_data.rs`, `cluster/duplicate_nodes.rs`: data folders
+//!   that are old copies, or are in use on two machines
+//! - `cluster/state_comparison.rs`, `cluster/digests.rs`, `cluster/state_mismatches.rs`: managers
+//!   whose states differ
 //! - `cluster/stranded_nodes.rs`: nodes that know none of the present managers
-//! - `services/tasks.rs`, `network/hidden_nodes.rs`: this node's own tasks; links for nodes that the leader cannot connect to
+//! - `services/tasks.rs`, `network/hidden_nodes.rs`: this node's own tasks; links for nodes that
+//!   the leader cannot connect to
 //! - `volumes/leases.rs`: for how long a node may run tasks whose volumes have `on_loss`
 //! - `scripting/`: which script hook runs when
 //! - `notices.rs`: posts problems to an address outside the cluster
-//! - `cluster/recovery.rs`, `cluster/backup.rs`, `cluster/shutdown.rs`: continuing after the loss of the majority; the cluster's own backup; SIGTERM
+//! - `cluster/recovery.rs`, `cluster/backup.rs`, `cluster/shutdown.rs`: continuing after the loss
+//!   of the majority; the cluster's own backup; SIGTERM
 //! - `cluster/ca_rotation.rs`: replacing the CA
 //! - `cluster/access.rs`: which certificates the drivers accept
 //! - `cluster/time.rs`, `cluster/slow_storage.rs`: the cluster's time and wrong clocks; slow disks
 //! - `cluster/conditions.rs`: what the nodes find when they test themselves
 //! - `projects/secrets.rs`: encrypts secrets, and decrypts those that a node needs
-//! - `services/images.rs`, `network/certificates.rs`, `network/dns.rs`: images that nodes get from each other; certificates and DNS records for public names
+//! - `services/images.rs`, `network/certificates.rs`, `network/dns.rs`: images that nodes get from
+//!   each other; certificates and DNS records for public names
 
 mod applied_log;
 mod cluster;
@@ -56,9 +64,10 @@ use super::{
 };
 use applied_log::AppliedLog;
 use cluster::{
-    access::CertificateTrust, ca_rotation::KeyDistribution, contact::LeaderContact, duplicate_nodes::NodeProcesses,
-    manager_addresses::MovedManagers, own_seat::OwnSeat, shutdown::PendingShutdown, slow_storage::DiskLatencies,
-    stale_members::StaleMemberCheck, state_comparison::StateComparison, stranded_nodes::StrandedNodes, time::ClockTracker,
+    access::CertificateTrust, ca_rotation::KeyDistribution, contact::LeaderContact,
+    duplicate_nodes::NodeProcesses, manager_addresses::MovedManagers, own_seat::OwnSeat,
+    shutdown::PendingShutdown, slow_storage::DiskLatencies, stale_members::StaleMemberCheck,
+    state_comparison::StateComparison, stranded_nodes::StrandedNodes, time::ClockTracker,
 };
 pub use config::{BuildFeatures, Config, Genesis, Timings};
 use disco_model::{
@@ -80,7 +89,8 @@ use services::tasks::NodeTasks;
 use std::sync::Arc;
 
 /// The hint for a node whose program is too old to read its log.
-const OLD_PROGRAM_HINT: &str = "a newer release may have written it: install the release that the other nodes run";
+const OLD_PROGRAM_HINT: &str =
+    "a newer release may have written it: install the release that the other nodes run";
 
 /// Why a node cannot start from its stored data.
 #[derive(Debug, thiserror::Error)]
@@ -140,7 +150,12 @@ struct Monitors {
 impl Replica {
     /// # Errors
     /// The stored data cannot be read or is inconsistent: the node must not start from it.
-    pub fn new(mut config: Config, restored: StoredState, seed: u64, now: Now) -> Result<Replica, StartError> {
+    pub fn new(
+        mut config: Config,
+        restored: StoredState,
+        seed: u64,
+        now: Now,
+    ) -> Result<Replica, StartError> {
         let mut replica = Replica {
             now,
             state: State::default(),
@@ -160,7 +175,10 @@ impl Replica {
                 outage: LeaderOutage::new(config.timings.notice_after_ms),
             },
             trust: CertificateTrust::default(),
-            tasks: NodeTasks::new(config.assignment.take(), now.mono + config.timings.alone_after_ms),
+            tasks: NodeTasks::new(
+                config.assignment.take(),
+                now.mono + config.timings.alone_after_ms,
+            ),
             script: HookScheduler::default(),
             stopping: None,
             outbox: Outbox::default(),
@@ -174,8 +192,9 @@ impl Replica {
         } else if let Some(genesis) = replica.config.originate.take() {
             replica.originate(genesis)?;
         } else if replica.config.keyring.take().is_some() {
-            // Only members of the Raft group may keep the keyring, so delete it. The previous process ended too early: either it had given
-            // up its seat but not yet deleted the keyring, or it had received the keyring but not yet taken the seat.
+            // Only members of the Raft group may keep the keyring, so delete it. The previous
+            // process ended too early: either it had given up its seat but not yet deleted the
+            // keyring, or it had received the keyring but not yet taken the seat.
             replica.outbox.push(Effect::Keyring(None));
         }
         replica.settle();
@@ -188,17 +207,20 @@ impl Replica {
             self.state = State::decode(&snapshot.data).map_err(StartError::Snapshot)?;
             self.applied.set_index(snapshot.index);
         }
-        *self.time.clock_mut() = ClusterClock::new(self.applied.index(), self.state.stamp_ms, self.now.mono);
+        *self.time.clock_mut() =
+            ClusterClock::new(self.applied.index(), self.state.stamp_ms, self.now.mono);
         self.monitors.returning = StaleMemberCheck::default();
         self.monitors.returning.ask(self.now.mono);
         self.contact.report_at_once();
         Ok(())
     }
 
-    /// Starts a new cluster. The first state is a snapshot, which is made durable like any other snapshot.
+    /// Starts a new cluster. The first state is a snapshot, which is made durable like any other
+    /// snapshot.
     fn originate(&mut self, genesis: Genesis) -> Result<(), StartError> {
         let joiner = as_joiner(&self.config);
-        let mut state = State::genesis(genesis.cluster, genesis.name, genesis.ca, joiner, self.now.wall);
+        let mut state =
+            State::genesis(genesis.cluster, genesis.name, genesis.ca, joiner, self.now.wall);
         state.tokens.extend(genesis.tokens.into_iter().map(|token| (token.id.clone(), token)));
         let batch = originate(MemberId(1), 1, 1, Arc::new(state.encode()));
         self.seat.begin(batch, MemberId(1), None, &mut self.outbox);
@@ -219,9 +241,17 @@ impl Replica {
                 self.handle_persisted(number);
             }
             Input::Conditions(list) => self.handle_conditions(list),
-            Input::StoreFailed { why } => self.outbox.stop(true, format!("the store failed: {why}")),
+            Input::StoreFailed { why } => {
+                self.outbox.stop(true, format!("the store failed: {why}"))
+            }
             Input::Raft { from, to, messages, clocks } => {
-                self.time.hear_clocks(from, clocks, &self.state, self.leading.is_some(), self.now.mono);
+                self.time.hear_clocks(
+                    from,
+                    clocks,
+                    &self.state,
+                    self.leading.is_some(),
+                    self.now.mono,
+                );
                 self.monitors.disks.hear(from, clocks.disk_slowest_ms, &self.state, self.now.mono);
                 self.monitors.processes.hear(from, clocks.boot, None, &self.state, self.now.mono);
                 self.hear_departure(from, clocks.departs);
@@ -229,52 +259,99 @@ impl Replica {
                     self.handle_raft(from, to, &messages);
                 }
             }
-            Input::Snapshot { from, to, message, data } => self.handle_snapshot(from, to, &message, data),
-            Input::SnapshotSent { to, ok } => self.seat.consensus_mut().into_iter().for_each(|consensus| consensus.snapshot_sent(to, ok)),
+            Input::Snapshot { from, to, message, data } => {
+                self.handle_snapshot(from, to, &message, data)
+            }
+            Input::SnapshotSent { to, ok } => self
+                .seat
+                .consensus_mut()
+                .into_iter()
+                .for_each(|consensus| consensus.snapshot_sent(to, ok)),
             Input::Unreachable { node } => self.handle_unreachable(node),
-            Input::Request { ticket, principal, request } => self.handle_request(ticket, &principal, request),
+            Input::Request { ticket, principal, request } => {
+                self.handle_request(ticket, &principal, request)
+            }
             Input::Cancelled { ticket } => {
                 self.forget(ticket);
                 self.script.forget(ticket);
                 self.forget_key_distribution(ticket);
             }
-            Input::AddMember { ticket, from, member, keyring } => self.handle_add_member(ticket, from, member, keyring),
-            Input::RemoveMember { ticket, from: _, member } => self.handle_remove_member(ticket, member),
-            Input::MemberAdded { member, ok, .. } => self.handle_node_answer(CallKey::AddMember(member), ok),
-            Input::MemberRemoved { member, ok, .. } => self.handle_node_answer(CallKey::RemoveMember(member), ok),
-            Input::Tested { node, address, obstacle } => self.handle_tested(node, address, obstacle),
-            Input::VolumeDeleted { number, ok } => self.handle_node_answer(CallKey::DeleteVolume(number), ok),
+            Input::AddMember { ticket, from, member, keyring } => {
+                self.handle_add_member(ticket, from, member, keyring)
+            }
+            Input::RemoveMember { ticket, from: _, member } => {
+                self.handle_remove_member(ticket, member)
+            }
+            Input::MemberAdded { member, ok, .. } => {
+                self.handle_node_answer(CallKey::AddMember(member), ok)
+            }
+            Input::MemberRemoved { member, ok, .. } => {
+                self.handle_node_answer(CallKey::RemoveMember(member), ok)
+            }
+            Input::Tested { node, address, obstacle } => {
+                self.handle_tested(node, address, obstacle)
+            }
+            Input::VolumeDeleted { number, ok } => {
+                self.handle_node_answer(CallKey::DeleteVolume(number), ok)
+            }
             Input::CopyAdvanced { volume, progress } => self.handle_copy_advanced(volume, progress),
-            Input::VolumeCopied { repository, volume, step, outcome } => self.handle_copied(repository, volume, step, outcome),
-            Input::Pruned { repository, round, outcome } => self.handle_pruned(repository, round, outcome),
+            Input::VolumeCopied { repository, volume, step, outcome } => {
+                self.handle_copied(repository, volume, step, outcome)
+            }
+            Input::Pruned { repository, round, outcome } => {
+                self.handle_pruned(repository, round, outcome)
+            }
             Input::PathsSeen { node, asked, filled } => self.handle_paths_seen(node, asked, filled),
             Input::BackupUploaded { id, outcome } => {
                 if let Some(leading) = &mut self.leading {
-                    leading.uploads.handle_uploaded(id, outcome, &self.state, self.now.mono, &mut self.outbox);
+                    leading.uploads.handle_uploaded(
+                        id,
+                        outcome,
+                        &self.state,
+                        self.now.mono,
+                        &mut self.outbox,
+                    );
                 }
             }
             Input::Measured { id, nodes } => self.handle_measured(id, nodes),
             Input::Provided { id, outcome } => self.handle_provided(id, outcome),
             Input::Certified { id, name, outcome } => self.handle_certified(id, &name, outcome),
-            Input::DnsSet { id, name, addresses, outcome } => self.handle_dns_set(id, &name, addresses, outcome),
-            Input::Task { number, event } => self.tasks.handle_task(number, event, self.now.mono, &mut self.outbox),
+            Input::DnsSet { id, name, addresses, outcome } => {
+                self.handle_dns_set(id, &name, addresses, outcome)
+            }
+            Input::Task { number, event } => {
+                self.tasks.handle_task(number, event, self.now.mono, &mut self.outbox)
+            }
             Input::TasksFound { orders } => self.tasks.handle_found(orders, self.now.mono),
             Input::Notified { id, outcome } => self.handle_notified(id, outcome),
             Input::Scripted { id, outcome } => self.handle_scripted(id, outcome),
             Input::ReloadScript => self.handle_reload(),
-            Input::ReportAnswered { leader, managers, removed, orders, authorities, leave_seat } => {
+            Input::ReportAnswered {
+                leader,
+                managers,
+                removed,
+                orders,
+                authorities,
+                leave_seat,
+            } => {
                 self.handle_report_answered(leader, managers, removed, orders, authorities);
                 self.leave_seat(leave_seat);
             }
             Input::MembersNamed(members, log) => self.handle_members_named(members, log),
             Input::LogSeen(node, log) => self.handle_log_seen(node, log),
             Input::Doubled(by) => self.handle_doubled(by),
-            Input::Invited { from, address } => self.monitors.stranded.handle_invitation(from, address),
-            Input::CertificateStatus(certificate_status) => self.handle_certificate_status(certificate_status),
+            Input::Invited { from, address } => {
+                self.monitors.stranded.handle_invitation(from, address)
+            }
+            Input::CertificateStatus(certificate_status) => {
+                self.handle_certificate_status(certificate_status)
+            }
             Input::OldProcesses(list) => self.contact.old_processes.set(list),
             Input::ShareTrouble(trouble) => self.config.offer.trouble = trouble,
             Input::NetworkLimits(list) => self.handle_network_limits(list),
-            Input::DrainTroubles { service, troubles } => self.handle_drain_troubles(&service, troubles),
+            Input::DrainTroubles { service, troubles } => {
+                self.handle_drain_troubles(&service, troubles)
+            }
             Input::VisitorTroubles(list) => self.handle_visitor_troubles(list),
             Input::Docker(seen) => {
                 if self.state.docker_change(self.config.node, Some(&seen)).is_some() {
@@ -305,7 +382,9 @@ impl Replica {
         let mut due = u64::MAX;
         for candidate in [
             self.seat.deadline(),
-            self.leading.as_ref().and_then(|leading| leading.deadline(self.applied.index(), self.now.mono)),
+            self.leading
+                .as_ref()
+                .and_then(|leading| leading.deadline(self.applied.index(), self.now.mono)),
             self.pending.reads.deadline(),
             self.contact_deadline(),
             self.tasks.deadline(),
@@ -333,15 +412,22 @@ impl Replica {
         self.seat.consensus()
     }
 
-    /// Repeats the steps until none of them creates more work. Committed entries come first, so that the other steps decide on the newest
-    /// state. `docs/contributing.md` explains the order of the steps.
+    /// Repeats the steps until none of them creates more work. Committed entries come first, so
+    /// that the other steps decide on the newest state. `docs/contributing.md` explains the order
+    /// of the steps.
     fn settle(&mut self) {
         while !self.outbox.has_stopped() {
             self.drain_consensus();
             if self.restrict_elections() {
                 self.drain_consensus();
             }
-            self.applied.compact(&self.state, &self.config, &mut self.seat, self.now.mono, &mut self.outbox);
+            self.applied.compact(
+                &self.state,
+                &self.config,
+                &mut self.seat,
+                self.now.mono,
+                &mut self.outbox,
+            );
             self.check_leadership();
             if self.compare_states() {
                 continue;
@@ -383,10 +469,20 @@ impl Replica {
                     self.state = state;
                     self.applied.set_index(index);
                     self.time.clock_mut().restored(index, self.state.stamp_ms, self.now.mono);
-                    self.outbox.log(LogLevel::Info, format!("installed the leader's snapshot of log entry {index} ({} bytes)", data.len()));
+                    self.outbox.log(
+                        LogLevel::Info,
+                        format!(
+                            "installed the leader's snapshot of log entry {index} ({} bytes)",
+                            data.len()
+                        ),
+                    );
                     self.tasks.orders_changed();
                 }
-                Err(error) => return self.outbox.stop(true, format!("the leader's snapshot cannot be read: {error}")),
+                Err(error) => {
+                    return self
+                        .outbox
+                        .stop(true, format!("the leader's snapshot cannot be read: {error}"));
+                }
             }
         }
         let applied_before = self.applied.index();
@@ -398,7 +494,11 @@ impl Replica {
                     Err(error) => {
                         return self.outbox.stop(
                             true,
-                            format!("log entry {} cannot be applied by this program: {error}; {OLD_PROGRAM_HINT}", entry.index),
+                            format!(
+                                "log entry {} cannot be applied by this program: {error}; \
+                                 {OLD_PROGRAM_HINT}",
+                                entry.index
+                            ),
                         );
                     }
                 },
@@ -409,7 +509,9 @@ impl Replica {
                     }
                     self.pending.writes.lost_write(entry.index, &mut self.outbox);
                 }
-                EntryContent::Empty => self.pending.writes.lost_write(entry.index, &mut self.outbox),
+                EntryContent::Empty => {
+                    self.pending.writes.lost_write(entry.index, &mut self.outbox)
+                }
             }
         }
         self.pending.reads.confirmed(output.reads);

@@ -1,5 +1,5 @@
-//! Reports when a problem begins or ends, by posting a notice to the URL in the cluster's option `notify`. `logic/notices.rs` decides what
-//! is new.
+//! Reports when a problem begins or ends, by posting a notice to the URL in the cluster's option
+//! `notify`. `logic/notices.rs` decides what is new.
 //!
 //! The leader posts all problems except one: a manager that has no leader posts that itself.
 
@@ -15,7 +15,8 @@ use disco_model::{
     problem::Problem,
 };
 
-/// What this process has posted about its missing leader. It is not stored, because no log entry can be written without a leader.
+/// What this process has posted about its missing leader. It is not stored, because no log entry
+/// can be written without a leader.
 pub(super) struct LeaderOutage {
     notices: Notices,
     posted: PostedProblems,
@@ -32,12 +33,23 @@ impl Replica {
     pub(super) fn notify_outage(&mut self) {
         let now = self.now.mono;
         let name = &self.config.name;
-        let is_wanted = self.seat.is_member() && !self.outbox.has_stopped() && !self.state.destroying;
-        let Some(url) = self.state.settings.notify.as_ref().filter(|_| is_wanted && self.monitors.outage.notices.is_due(now)) else {
+        let is_wanted =
+            self.seat.is_member() && !self.outbox.has_stopped() && !self.state.destroying;
+        let Some(url) = self
+            .state
+            .settings
+            .notify
+            .as_ref()
+            .filter(|_| is_wanted && self.monitors.outage.notices.is_due(now))
+        else {
             return;
         };
-        let problem =
-            self.leaderless().map(|why| NoticeLine::new(format!("node {name} leaderless"), format!("{name} has no leader: {why}")));
+        let problem = self.leaderless().map(|why| {
+            NoticeLine::new(
+                format!("node {name} leaderless"),
+                format!("{name} has no leader: {why}"),
+            )
+        });
         let LeaderOutage { notices, posted } = &mut self.monitors.outage;
         if let Some(new) = notices.unrecorded() {
             *posted = new.clone();
@@ -64,7 +76,9 @@ impl Replica {
         }
         let unplaced = self.with_plan_input(plan::unplaced).unwrap_or_default();
         let problems = self.problems(&unplaced).iter().map(NoticeLine::from).collect();
-        let (Some(leading), Some(url)) = (&mut self.leading, &self.state.settings.notify) else { return };
+        let (Some(leading), Some(url)) = (&mut self.leading, &self.state.settings.notify) else {
+            return;
+        };
         let posted = self.state.noticed.as_ref();
         leading.notices.look(problems, posted, now);
         if let Some((number, notice)) = leading.notices.next(url, &self.state.name, posted, now) {
@@ -74,9 +88,12 @@ impl Replica {
         self.record_notice();
     }
 
-    /// Proposes a log entry that records the posted problems, if the state does not contain them yet.
+    /// Proposes a log entry that records the posted problems, if the state does not contain them
+    /// yet.
     fn record_notice(&mut self) {
-        if let Some(posted) = self.leading.as_ref().and_then(|leading| leading.notices.unrecorded().cloned()) {
+        if let Some(posted) =
+            self.leading.as_ref().and_then(|leading| leading.notices.unrecorded().cloned())
+        {
             self.propose_soon(Command::Noticed(posted));
         }
     }
@@ -85,11 +102,16 @@ impl Replica {
         let now = self.now.mono;
         if let Ok(number) = u32::try_from(id) {
             if let Err(why) = &outcome {
-                self.outbox.log(LogLevel::Warn, format!("cannot post whether this manager has a leader: {why}"));
+                self.outbox.log(
+                    LogLevel::Warn,
+                    format!("cannot post whether this manager has a leader: {why}"),
+                );
             }
             return self.monitors.outage.notices.answered(number, outcome, now);
         }
-        let Some(leading) = self.leading.as_mut().filter(|leading| leading.has_made(id)) else { return };
+        let Some(leading) = self.leading.as_mut().filter(|leading| leading.has_made(id)) else {
+            return;
+        };
         leading.notices.answered(id as u32, outcome, now);
         if let Some(why) = self.notices_fail() {
             self.outbox.log(LogLevel::Warn, why.to_string());
@@ -97,7 +119,8 @@ impl Replica {
         self.record_notice();
     }
 
-    /// Why the last notice could not be posted. The status shows this as a problem, but no notice is posted about it.
+    /// Why the last notice could not be posted. The status shows this as a problem, but no notice
+    /// is posted about it.
     pub(super) fn notices_fail(&self) -> Option<Problem> {
         let why = self.leading.as_ref()?.notices.failure()?;
         let url = self.state.settings.notify.as_ref()?;

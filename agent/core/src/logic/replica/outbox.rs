@@ -1,4 +1,5 @@
-//! The effects that the drivers have not taken yet. Every part of the replica acts on the outside world through this queue.
+//! The effects that the drivers have not taken yet. Every part of the replica acts on the outside
+//! world through this queue.
 
 use disco_model::{
     base::ids::RequestTicket,

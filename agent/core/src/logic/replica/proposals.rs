@@ -27,18 +27,27 @@ pub(super) enum ProposeError {
     Raft(NotProposed),
 }
 
-pub(super) const NOT_YET: &str = "the upgrade must be finished first: run `disco upgrade --finish`, after which there is no way back";
+pub(super) const NOT_YET: &str = "the upgrade must be finished first: run `disco upgrade \
+                                  --finish`, after which there is no way back";
 
 impl Replica {
-    pub(super) fn propose(&mut self, request: Option<RequestId>, fence: Option<u64>, command: Command) -> Result<(u64, u64), ProposeError> {
+    pub(super) fn propose(
+        &mut self,
+        request: Option<RequestId>,
+        fence: Option<u64>,
+        command: Command,
+    ) -> Result<(u64, u64), ProposeError> {
         let kind = command.kind();
         let raises = matches!(command, Command::KindsAllow(_));
         if kind > self.state.kinds_allowed() && !raises {
             return Err(ProposeError::NotYet);
         }
-        // Check only members. Other nodes do not read the log, and become members only once they understand the log's commands.
-        let in_group = |member| self.seat.consensus().is_some_and(|c| c.membership().contains(member));
-        let cannot_read = |n: &&NodeRecord| n.commands_known < kind && n.member.is_some_and(in_group);
+        // Check only members. Other nodes do not read the log, and become members only once they
+        // understand the log's commands.
+        let in_group =
+            |member| self.seat.consensus().is_some_and(|c| c.membership().contains(member));
+        let cannot_read =
+            |n: &&NodeRecord| n.commands_known < kind && n.member.is_some_and(in_group);
         if let Some(old) = self.state.nodes.values().find(cannot_read) {
             return Err(ProposeError::TooOld(old.name.clone()));
         }
@@ -47,32 +56,40 @@ impl Replica {
         }
         let stamp_ms = match self.is_setting_clock_back() {
             false => self.time.reading(self.now.mono),
-            // The cluster's time is being set back, so other commands must wait. But a new leader needs its `Leading` entry before it can
-            // do anything else, so propose that one at once. A timestamp of 0 does not affect the cluster's time.
+            // The cluster's time is being set back, so other commands must wait. But a new leader
+            // needs its `Leading` entry before it can do anything else, so propose that one at
+            // once. A timestamp of 0 does not affect the cluster's time.
             true if matches!(command, Command::Leading(_)) => 0,
             true => return Err(ProposeError::Raft(NotProposed::Full)),
         };
-        let Some(consensus) = self.seat.consensus_mut() else { return Err(ProposeError::Raft(NotProposed::NotLeader)) };
+        let Some(consensus) = self.seat.consensus_mut() else {
+            return Err(ProposeError::Raft(NotProposed::NotLeader));
+        };
         let term = consensus.term();
         let size = self.config.piece_bytes;
-        let is_cut = may_be_cut(&command) && self.state.allows(kinds::CAPACITY) && codec::encoded_len(&command) > size;
+        let is_cut = may_be_cut(&command)
+            && self.state.allows(kinds::CAPACITY)
+            && codec::encoded_len(&command) > size;
         let commands = if is_cut { into_pieces(&command, size) } else { vec![command] };
-        let entries: Vec<_> =
-            commands.into_iter().map(|command| codec::encode(&Proposal { stamp_ms, term, request, command, fence })).collect();
+        let entries: Vec<_> = commands
+            .into_iter()
+            .map(|command| codec::encode(&Proposal { stamp_ms, term, request, command, fence }))
+            .collect();
         if let Some(entry) = entries.iter().find(|entry| entry.len() > COMMAND_BYTES_MAX) {
             return Err(ProposeError::TooLarge(entry.len()));
         }
         let proposed = consensus.propose(entries).map_err(ProposeError::Raft)?;
-        // Make no plan until the command that raises the ceiling is applied. Otherwise the plan could give a seat to a node whose program
-        // is too old for the new ceiling.
+        // Make no plan until the command that raises the ceiling is applied. Otherwise the plan
+        // could give a seat to a node whose program is too old for the new ceiling.
         if let Some(leading) = self.leading.as_mut().filter(|_| raises) {
             leading.holds_plan_until(proposed.1);
         }
         Ok(proposed)
     }
 
-    /// Whether the state has room to remember an answer to this client, so that it can detect a repeated request. Assumes the worst case,
-    /// in which all pending requests come from new clients.
+    /// Whether the state has room to remember an answer to this client, so that it can detect a
+    /// repeated request. Assumes the worst case, in which all pending requests come from new
+    /// clients.
     pub(super) fn can_remember_client(&self, client: u64) -> bool {
         let clients = &self.state.clients;
         !self.state.allows(kinds::ANSWERS_BY_AGE)
@@ -81,9 +98,14 @@ impl Replica {
     }
 }
 
-/// Runs on the leader. If the state has little room for new clients, returns a command that forgets the clients whose requests are too
-/// old to be repeated.
-pub(super) fn forget_clients(state: &State, config: &Config, time: &ClockTracker, now: u64) -> Option<Command> {
+/// Runs on the leader. If the state has little room for new clients, returns a command that forgets
+/// the clients whose requests are too old to be repeated.
+pub(super) fn forget_clients(
+    state: &State,
+    config: &Config,
+    time: &ClockTracker,
+    now: u64,
+) -> Option<Command> {
     let clients = &state.clients;
     if !state.allows(kinds::ANSWERS_BY_AGE) || clients.len() < config.clients_max / 2 {
         return None;
@@ -92,8 +114,9 @@ pub(super) fn forget_clients(state: &State, config: &Config, time: &ClockTracker
     clients.has_settled(up_to).then_some(Command::ClientsForget(up_to))
 }
 
-/// Refuses a command that adds data if the state is too large. First checks an estimate, which is cheap: the size of the last snapshot.
-/// The snapshot may contain data that was deleted since. So if the estimate is above the limit, the state is encoded and measured.
+/// Refuses a command that adds data if the state is too large. First checks an estimate, which is
+/// cheap: the size of the last snapshot. The snapshot may contain data that was deleted since. So
+/// if the estimate is above the limit, the state is encoded and measured.
 pub(super) fn check_room(state: &State, seat: &OwnSeat) -> Result<(), String> {
     let most = state.capacity().state_bytes;
     if seat.consensus().is_none_or(|consensus| consensus.state_bytes() <= most) {
@@ -101,9 +124,10 @@ pub(super) fn check_room(state: &State, seat: &OwnSeat) -> Result<(), String> {
     }
     match codec::encoded_len(state) {
         taken if taken <= most => Ok(()),
-        taken => {
-            Err(format!("the cluster's state has {taken} bytes, but at most {most} are allowed; delete keys or remove services first"))
-        }
+        taken => Err(format!(
+            "the cluster's state has {taken} bytes, but at most {most} are allowed; delete keys \
+             or remove services first"
+        )),
     }
 }
 
@@ -112,6 +136,8 @@ fn may_be_cut(command: &Command) -> bool {
     use ProjectChange::{Apply, Declare, ModulesPut};
     matches!(
         command,
-        Command::ModulesPut(_) | Command::Declare { .. } | Command::Project { change: Apply(_) | ModulesPut(_) | Declare { .. }, .. }
+        Command::ModulesPut(_)
+            | Command::Declare { .. }
+            | Command::Project { change: Apply(_) | ModulesPut(_) | Declare { .. }, .. }
     )
 }

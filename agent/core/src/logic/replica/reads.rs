@@ -1,4 +1,5 @@
-//! Linearizable reads: a quorum confirms the leader once per batch of reads, which are then answered from the applied state.
+//! Linearizable reads: a quorum confirms the leader once per batch of reads, which are then
+//! answered from the applied state.
 
 use super::{Config, Replica, cluster::own_seat::OwnSeat, outbox::Outbox};
 use disco_model::{
@@ -9,8 +10,8 @@ use disco_model::{
     query::{Answer, Query},
 };
 
-/// raft-rs sometimes drops a read-index request without an error. So an unanswered request is repeated after this time, with a new context
-/// (raft-rs' term for the id of the request).
+/// raft-rs sometimes drops a read-index request without an error. So an unanswered request is
+/// repeated after this time, with a new context (raft-rs' term for the id of the request).
 const ASK_AGAIN_MS: u64 = 500;
 
 struct Read {
@@ -41,26 +42,33 @@ pub(super) struct PendingReads {
     /// The context of the confirmation that is under way, and when it was requested.
     asked: Option<(u64, u64)>,
     confirming: Vec<Read>,
-    /// Batches of confirmed reads, each with a log index. A batch is answered once its index is applied.
+    /// Batches of confirmed reads, each with a log index. A batch is answered once its index is
+    /// applied.
     confirmed: Vec<(u64, Vec<Read>)>,
     contexts: u64,
 }
 
 impl PendingReads {
     fn len(&self) -> usize {
-        self.waiting.len() + self.confirming.len() + self.confirmed.iter().map(|(_, r)| r.len()).sum::<usize>()
+        self.waiting.len()
+            + self.confirming.len()
+            + self.confirmed.iter().map(|(_, r)| r.len()).sum::<usize>()
     }
 
     fn all(&self) -> impl Iterator<Item = &Read> {
-        self.waiting.iter().chain(&self.confirming).chain(self.confirmed.iter().flat_map(|(_, reads)| reads))
+        self.waiting
+            .iter()
+            .chain(&self.confirming)
+            .chain(self.confirmed.iter().flat_map(|(_, reads)| reads))
     }
 
     pub(super) fn add(&mut self, purpose: ReadPurpose, now: u64) {
         self.waiting.push(Read { purpose, deadline: now + REQUEST_TIMEOUT_MS });
     }
 
-    /// Whether a lease request from the given node is waiting for its confirmation. `None` means the leader's own lease. Each node has at
-    /// most one waiting request. The limit for pending reads does not apply to lease requests, so that a flood of reads cannot block them.
+    /// Whether a lease request from the given node is waiting for its confirmation. `None` means
+    /// the leader's own lease. Each node has at most one waiting request. The limit for pending
+    /// reads does not apply to lease requests, so that a flood of reads cannot block them.
     pub(super) fn confirms_lease_of(&self, of: Option<NodeId>) -> bool {
         self.all().any(|read| match read.purpose {
             ReadPurpose::Query(..) => false,
@@ -69,7 +77,8 @@ impl PendingReads {
         })
     }
 
-    /// Handles the contexts that the quorum confirmed, each with its log index. All contexts except the newest are ignored.
+    /// Handles the contexts that the quorum confirmed, each with its log index. All contexts except
+    /// the newest are ignored.
     pub(super) fn confirmed(&mut self, states: Vec<(u64, u64)>) {
         for (context, index) in states {
             if self.asked.take_if(|(asked, _)| *asked == context).is_some() {
@@ -79,8 +88,9 @@ impl PendingReads {
     }
 
     pub(super) fn deadline(&self) -> Option<u64> {
-        // If raft-rs has not accepted the request for a confirmation yet, no deadline is needed: `ask` tries again after each input,
-        // and the next input comes with this leader's next heartbeat at the latest.
+        // If raft-rs has not accepted the request for a confirmation yet, no deadline is needed:
+        // `ask` tries again after each input, and the next input comes with this leader's next
+        // heartbeat at the latest.
         self.asked.map(|(_, at)| at + ASK_AGAIN_MS)
     }
 
@@ -100,7 +110,8 @@ impl PendingReads {
         }
     }
 
-    /// Requests a confirmation if reads are waiting and no confirmation is under way. Returns true if raft has new output.
+    /// Requests a confirmation if reads are waiting and no confirmation is under way. Returns true
+    /// if raft has new output.
     pub(super) fn ask(&mut self, config: &Config, seat: &mut OwnSeat, now: u64) -> bool {
         if self.asked.is_some_and(|(_, at)| at + ASK_AGAIN_MS <= now) {
             self.asked = None;
@@ -112,7 +123,8 @@ impl PendingReads {
             return false;
         }
         let Some(consensus) = seat.consensus_mut() else { return false };
-        // The context contains the random boot number, so that it differs from the contexts of an earlier process.
+        // The context contains the random boot number, so that it differs from the contexts of an
+        // earlier process.
         let context = config.boot.rotate_left(24) ^ self.contexts;
         if !consensus.read_index(context) {
             return false;
@@ -148,15 +160,22 @@ impl Replica {
 
     pub(super) fn answer_reads(&mut self) {
         let applied = self.applied.index();
-        let due: Vec<Read> =
-            self.pending.reads.confirmed.extract_if(.., |(index, _)| *index <= applied).flat_map(|(_, reads)| reads).collect();
+        let due: Vec<Read> = self
+            .pending
+            .reads
+            .confirmed
+            .extract_if(.., |(index, _)| *index <= applied)
+            .flat_map(|(_, reads)| reads)
+            .collect();
         for read in due {
             match read.purpose {
                 ReadPurpose::Query(ticket, query) => {
                     let answer = Answer::Read { index: applied, view: self.view(&query) };
                     self.outbox.reply(ticket, answer);
                 }
-                ReadPurpose::Lease { ticket, node, leave_seat, wall_ms } => self.grant_lease(ticket, node, leave_seat, wall_ms),
+                ReadPurpose::Lease { ticket, node, leave_seat, wall_ms } => {
+                    self.grant_lease(ticket, node, leave_seat, wall_ms)
+                }
                 ReadPurpose::OwnLease(asked) => self.grant_own_lease(asked),
             }
         }

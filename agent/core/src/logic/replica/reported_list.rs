@@ -1,11 +1,14 @@
-//! Tells the leader a list of facts about this node, such as its processes that still run an old program, for the status.
+//! Tells the leader a list of facts about this node, such as its processes that still run an old
+//! program, for the status.
 //!
-//! The list is not in the replicated state, and a manager reports only when it has news. So it must know which leader has its list.
+//! The list is not in the replicated state, and a manager reports only when it has news. So it must
+//! know which leader has its list.
 
 #[derive(Debug)]
 pub(super) struct ReportedList<T> {
     list: Vec<T>,
-    /// Whether the list has changed since a leader got it. After a start, the leader may still have the list of the previous daemon.
+    /// Whether the list has changed since a leader got it. After a start, the leader may still have
+    /// the list of the previous daemon.
     has_changed: bool,
     /// The term in which the awaited report was sent, if that has today's list.
     sent_in: Option<u64>,
@@ -58,7 +61,11 @@ mod tests {
     fn each_change_and_each_new_leader_need_one_report() {
         let mut old = ReportedList::default();
         old.send(1);
-        old.set(vec![OldProcess { role: ResidentProcess::Runner, pid: 0, why: OldProcessCause::NeedsRoot }]);
+        old.set(vec![OldProcess {
+            role: ResidentProcess::Runner,
+            pid: 0,
+            why: OldProcessCause::NeedsRoot,
+        }]);
         old.handle_answer();
         assert!(old.is_news(1), "that report had the earlier list");
         old.send(1);

@@ -1,8 +1,9 @@
 //! Handles the status reports of other nodes, and limits how many log entries these reports cause.
 //!
-//! A faulty or malicious node may send reports at any rate, with different content each time. The leader updates the node's record only for
-//! changes that matter. It also limits the rate of log entries for each node. The limit is high enough for an honest node with many busy
-//! tasks. A change that the leader skips is not lost, because the node's next report contains it again.
+//! A faulty or malicious node may send reports at any rate, with different content each time. The
+//! leader updates the node's record only for changes that matter. It also limits the rate of log
+//! entries for each node. The limit is high enough for an honest node with many busy tasks. A
+//! change that the leader skips is not lost, because the node's next report contains it again.
 
 use super::{
     Replica,
@@ -31,8 +32,8 @@ use std::collections::BTreeMap;
 
 /// Minimum time between two updates of a node's record.
 const UPDATE_EVERY_MS: u64 = 10_000;
-/// One node's reports may add a burst of this many log entries, and then one more every `ENTRY_EVERY_MS`. That is enough for an honest node
-/// to report changes to its tasks.
+/// One node's reports may add a burst of this many log entries, and then one more every
+/// `ENTRY_EVERY_MS`. That is enough for an honest node to report changes to its tasks.
 const ENTRIES_AT_ONCE: u64 = 10;
 const ENTRY_EVERY_MS: u64 = 100;
 
@@ -50,7 +51,8 @@ impl ReportRateLimits {
         until + ENTRY_EVERY_MS > now + ENTRIES_AT_ONCE * ENTRY_EVERY_MS
     }
 
-    /// Whether a command that results from a node's report may become a log entry. If so, counts it against the node's allowance.
+    /// Whether a command that results from a node's report may become a log entry. If so, counts it
+    /// against the node's allowance.
     pub(super) fn take(&mut self, command: &Command, now: u64) -> bool {
         let (node, updates) = match command {
             Command::TaskSeen { node, .. }
@@ -61,13 +63,14 @@ impl ReportRateLimits {
             | Command::NodePortInUse { node, .. }
             | Command::NodeDocker { node, .. }
             | Command::NodeArchitecture { node, .. } => (*node, false),
-            Command::Volume(VolumeChange::Zone { node, .. }) | Command::NodeDiffered { node, .. } | Command::NodeVisitors { node, .. } => {
-                (*node, false)
-            }
+            Command::Volume(VolumeChange::Zone { node, .. })
+            | Command::NodeDiffered { node, .. }
+            | Command::NodeVisitors { node, .. } => (*node, false),
             Command::NodeUpdate { node, .. } => (*node, true),
             _ => return true,
         };
-        let too_soon = updates && self.updated_at.get(&node).is_some_and(|at| at + UPDATE_EVERY_MS > now);
+        let too_soon =
+            updates && self.updated_at.get(&node).is_some_and(|at| at + UPDATE_EVERY_MS > now);
         if too_soon || self.is_used_up(node, now) {
             return false;
         }
@@ -82,17 +85,34 @@ impl ReportRateLimits {
 
 impl Replica {
     pub(super) fn handle_report(&mut self, ticket: RequestTicket, report: NodeReport) {
-        if self.monitors.processes.is_doubled(&report, &self.state, &self.config, self.leading.as_ref(), self.now.mono) {
-            // The node may simply have moved, in which case it is waiting for the leader to accept its new address. So it must not be
-            // marked as lost.
+        if self.monitors.processes.is_doubled(
+            &report,
+            &self.state,
+            &self.config,
+            self.leading.as_ref(),
+            self.now.mono,
+        ) {
+            // The node may simply have moved, in which case it is waiting for the leader to accept
+            // its new address. So it must not be marked as lost.
             self.heard(report.node);
-            return self.outbox.refuse(ticket, DOUBLED, format!("another process is running as node {}", report.node));
+            return self.outbox.refuse(
+                ticket,
+                DOUBLED,
+                format!("another process is running as node {}", report.node),
+            );
         }
         if report.node == self.config.node {
-            return self.outbox.refuse(ticket, "invalid", "a node does not report to itself".into());
+            return self.outbox.refuse(
+                ticket,
+                "invalid",
+                "a node does not report to itself".into(),
+            );
         }
         if report.leads {
-            return self.outbox.reply(ticket, Answer::Leaderless { members: Vec::new(), log: self.seat.log_facts(&self.state) });
+            return self.outbox.reply(
+                ticket,
+                Answer::Leaderless { members: Vec::new(), log: self.seat.log_facts(&self.state) },
+            );
         }
         if self.leading.is_none() {
             self.monitors.moved.hear_address(
@@ -106,8 +126,8 @@ impl Replica {
             if report.member.is_none() {
                 self.contact.hear_seatless(report.node, &self.state, self.now.mono);
             }
-            // Do not redirect a node to itself. The sender may be the former leader, which has restarted so quickly that this node still
-            // considers it the leader.
+            // Do not redirect a node to itself. The sender may be the former leader, which has
+            // restarted so quickly that this node still considers it the leader.
             let answer = match self.leader_address().filter(|(leader, _)| *leader != report.node) {
                 None if self.seat.is_member() => Answer::Leaderless {
                     members: self.monitors.moved.members_with_addresses(&self.state, &self.config),
@@ -120,19 +140,32 @@ impl Replica {
         let Some(node) = self.state.nodes.get(&report.node) else {
             let removed = self.state.removed.contains(&report.node);
             let code = if removed { "removed" } else { "not_found" };
-            return self.outbox.refuse(ticket, code, format!("node {} is not in this cluster", report.node));
+            return self.outbox.refuse(
+                ticket,
+                code,
+                format!("node {} is not in this cluster", report.node),
+            );
         };
         // Refuse an invalid address now. Otherwise each report would cause the same proposal again.
         if !is_address(&report.address) {
-            return self.outbox.refuse(ticket, "invalid", "a node's address must be host:port, in ASCII characters".into());
+            return self.outbox.refuse(
+                ticket,
+                "invalid",
+                "a node's address must be host:port, in ASCII characters".into(),
+            );
         }
-        let outdated = is_outdated(node, &report.address, report.cpus, report.memory, report.commands_known);
+        let outdated =
+            is_outdated(node, &report.address, report.cpus, report.memory, report.commands_known);
         let is_recorded = report.address == node.address;
         let stray_seat = report.member.filter(|m| node.member != Some(*m));
-        let leave_seat = report.member.filter(|held| has_left_group(*held, &self.state, &self.seat, self.leads_settled()));
-        let left_seat = node
+        let leave_seat = report
             .member
-            .filter(|seat| report.member.is_none() && node.seated && has_left_group(*seat, &self.state, &self.seat, self.leads_settled()));
+            .filter(|held| has_left_group(*held, &self.state, &self.seat, self.leads_settled()));
+        let left_seat = node.member.filter(|seat| {
+            report.member.is_none()
+                && node.seated
+                && has_left_group(*seat, &self.state, &self.seat, self.leads_settled())
+        });
         let reporter = report.node;
         let round_trip_ms = report.round_trip_ms;
         let wall_ms = report.wall_ms;
@@ -160,7 +193,11 @@ impl Replica {
             self.leading.is_some(),
             self.now.mono,
         );
-        if !self.leading.as_ref().is_some_and(|leading| leading.allowances.is_used_up(reporter, self.now.mono)) {
+        if !self
+            .leading
+            .as_ref()
+            .is_some_and(|leading| leading.allowances.is_used_up(reporter, self.now.mono))
+        {
             self.record_news(report, outdated);
         }
         self.heard(reporter);
@@ -169,8 +206,12 @@ impl Replica {
         if let Some(leading) = &mut self.leading {
             leading.record_report(reporter, round_trip_ms, task_users);
             leading.old_processes.insert(reporter, old_processes);
-            leading.old_processes.retain(|node, list| !list.is_empty() && self.state.nodes.contains_key(node));
-            leading.without_memory_limits.retain(|node| *node != reporter && self.state.nodes.contains_key(node));
+            leading
+                .old_processes
+                .retain(|node, list| !list.is_empty() && self.state.nodes.contains_key(node));
+            leading
+                .without_memory_limits
+                .retain(|node| *node != reporter && self.state.nodes.contains_key(node));
             leading.without_memory_limits.extend(lacks_memory_controller.then_some(reporter));
             leading.record_way_back(reporter, has_way_back, self.now.mono);
             if let Some(seat) = left_seat {
@@ -178,9 +219,12 @@ impl Replica {
             }
         }
         if !self.leads_settled() {
-            // The new leader may not know yet which tasks earlier leaders ordered. Incomplete orders would stop tasks, so send no orders.
-            // But the node must learn who leads.
-            let answer = Answer::AskLeader { leader: self.config.node, address: self.config.address.clone() };
+            // The new leader may not know yet which tasks earlier leaders ordered. Incomplete
+            // orders would stop tasks, so send no orders. But the node must learn who leads.
+            let answer = Answer::AskLeader {
+                leader: self.config.node,
+                address: self.config.address.clone(),
+            };
             return self.outbox.reply(ticket, answer);
         }
         if let Some(member) = stray_seat {
@@ -189,13 +233,29 @@ impl Replica {
         self.answer_report(ticket, reporter, leave_seat, wall_ms, tables);
     }
 
-    /// The leader's answer to a report. `lease`: see `NodeOrders::lease`. `held`: see `NodeReport::tables`.
-    pub(super) fn reported(&self, reporter: NodeId, leave_seat: Option<MemberId>, lease: Option<u64>, held: Option<u64>) -> Answer {
+    /// The leader's answer to a report. `lease`: see `NodeOrders::lease`. `held`: see
+    /// `NodeReport::tables`.
+    pub(super) fn reported(
+        &self,
+        reporter: NodeId,
+        leave_seat: Option<MemberId>,
+        lease: Option<u64>,
+        held: Option<u64>,
+    ) -> Answer {
         let term = self.seat.consensus().map(|consensus| consensus.term());
-        let edition = codec::fingerprint(&codec::encode(&(self.config.boot, term, self.tasks.changes())));
+        let edition =
+            codec::fingerprint(&codec::encode(&(self.config.boot, term, self.tasks.changes())));
         let are_left_out = held == Some(edition);
-        let orders = if are_left_out { self.orders_without_tables(reporter) } else { self.orders_for(reporter) };
-        let orders = Box::new(NodeOrders { lease, tables: Some(TableEditions { edition, are_left_out }), ..orders });
+        let orders = if are_left_out {
+            self.orders_without_tables(reporter)
+        } else {
+            self.orders_for(reporter)
+        };
+        let orders = Box::new(NodeOrders {
+            lease,
+            tables: Some(TableEditions { edition, are_left_out }),
+            ..orders
+        });
         let group = self.seat.group();
         Answer::Reported {
             leader: self.config.node,
@@ -210,15 +270,23 @@ impl Replica {
         }
     }
 
-    /// Adopts the node's architecture, and the name and the labels from its configuration. Earlier releases do not report them.
+    /// Adopts the node's architecture, and the name and the labels from its configuration. Earlier
+    /// releases do not report them.
     fn handle_reported_description(&mut self, report: &NodeReport) {
-        let Some(node) = self.state.nodes.get(&report.node).filter(|_| !report.name.is_empty()) else { return };
-        let DescriptionChange { command, refused_labels } = description(node, &report.name, &report.labels, &self.state);
+        let Some(node) = self.state.nodes.get(&report.node).filter(|_| !report.name.is_empty())
+        else {
+            return;
+        };
+        let DescriptionChange { command, refused_labels } =
+            description(node, &report.name, &report.labels, &self.state);
         if let Some(leading) = &mut self.leading {
             leading.refused_labels.remove(&report.node);
             leading.refused_labels.extend(refused_labels.map(|why| (report.node, why)));
         }
-        for command in command.into_iter().chain(self.state.architecture_change(report.node, &report.architecture)) {
+        for command in command
+            .into_iter()
+            .chain(self.state.architecture_change(report.node, &report.architecture))
+        {
             self.propose_soon(command);
         }
     }
@@ -226,8 +294,11 @@ impl Replica {
     /// Returns a problem for each node whose labels are not allowed.
     pub(super) fn label_problems(&self) -> Vec<Problem> {
         let Some(leading) = &self.leading else { return Vec::new() };
-        let own = own_description(&self.state, &self.config).refused_labels.map(|why| (self.config.node, why));
-        let refused = leading.refused_labels.iter().map(|(node, why)| (*node, why.clone())).chain(own);
+        let own = own_description(&self.state, &self.config)
+            .refused_labels
+            .map(|why| (self.config.node, why));
+        let refused =
+            leading.refused_labels.iter().map(|(node, why)| (*node, why.clone())).chain(own);
         let problem = |(node, why): (NodeId, String)| {
             let name = &self.state.nodes.get(&node)?.name;
             Some(Problem::NodeLabelsRefused { node: name.clone(), why })
@@ -235,7 +306,8 @@ impl Replica {
         refused.filter_map(problem).collect()
     }
 
-    /// Queues commands for the parts of a report that the state does not contain yet. The next plan proposes these commands.
+    /// Queues commands for the parts of a report that the state does not contain yet. The next plan
+    /// proposes these commands.
     fn record_news(&mut self, report: NodeReport, outdated: bool) {
         let tasks = self.state.news_of(report.node, &report.tasks);
         if !tasks.is_empty() {
@@ -274,7 +346,13 @@ mod tests {
     use super::*;
 
     fn update(memory: u64) -> Command {
-        Command::NodeUpdate { node: NodeId(1), address: "10.0.0.1:5080".into(), cpus: 1, memory, commands_known: 6 }
+        Command::NodeUpdate {
+            node: NodeId(1),
+            address: "10.0.0.1:5080".into(),
+            cpus: 1,
+            memory,
+            commands_known: 6,
+        }
     }
 
     #[test]
@@ -287,7 +365,13 @@ mod tests {
             seen += u32::from(allowances.take(&news, now));
         }
         assert_eq!(updates, 6, "expected one update every ten seconds");
-        assert!((600..=610).contains(&(updates + seen)), "expected ten entries per second, got {seen} task reports in a minute");
-        assert!(allowances.take(&Command::TaskSeen { node: NodeId(2), tasks: vec![] }, 59_999), "each node has its own allowance");
+        assert!(
+            (600..=610).contains(&(updates + seen)),
+            "expected ten entries per second, got {seen} task reports in a minute"
+        );
+        assert!(
+            allowances.take(&Command::TaskSeen { node: NodeId(2), tasks: vec![] }, 59_999),
+            "each node has its own allowance"
+        );
     }
 }

@@ -1,4 +1,5 @@
-//! Handles requests: checks the rights of the client, turns a write into a log entry, and answers the client.
+//! Handles requests: checks the rights of the client, turns a write into a log entry, and answers
+//! the client.
 
 use super::{
     Replica,
@@ -43,7 +44,8 @@ struct Waiting {
     term: u64,
     deadline: u64,
     ticket: RequestTicket,
-    /// The text of a new token. The answer must contain it, but the outcome of the command does not.
+    /// The text of a new token. The answer must contain it, but the outcome of the command does
+    /// not.
     token: Option<String>,
 }
 
@@ -71,7 +73,8 @@ impl PendingWrites {
         }
     }
 
-    /// Handles a write whose log index was taken by another entry. The write will never be applied at this index.
+    /// Handles a write whose log index was taken by another entry. The write will never be applied
+    /// at this index.
     pub(super) fn lost_write(&mut self, index: u64, outbox: &mut Outbox) {
         if let Some(waiting) = self.take(index) {
             outbox.reply(waiting.ticket, lost_leadership());
@@ -84,76 +87,134 @@ impl PendingWrites {
 }
 
 impl Replica {
-    pub(super) fn handle_request(&mut self, ticket: RequestTicket, principal: &Principal, request: Request) {
+    pub(super) fn handle_request(
+        &mut self,
+        ticket: RequestTicket,
+        principal: &Principal,
+        request: Request,
+    ) {
         match (request, principal) {
-            (request, Principal::Task(node, task)) => self.handle_task_request(ticket, *node, *task, request),
-            (request, Principal::Deploy(project, rights)) => self.handle_deploy(ticket, project, *rights, request),
-            (Request::Read { stale, query: query @ (Query::Status | Query::Events { .. }) }, Principal::Reader) => {
-                self.handle_read(ticket, stale, query)
+            (request, Principal::Task(node, task)) => {
+                self.handle_task_request(ticket, *node, *task, request)
             }
+            (request, Principal::Deploy(project, rights)) => {
+                self.handle_deploy(ticket, project, *rights, request)
+            }
+            (
+                Request::Read { stale, query: query @ (Query::Status | Query::Events { .. }) },
+                Principal::Reader,
+            ) => self.handle_read(ticket, stale, query),
             (_, Principal::Reader) => self.outbox.refuse(ticket, "denied", ONLY_READS.into()),
-            (Request::ScriptSecret(name), Principal::Script { project, .. }) => self.handle_script_secret(ticket, project, &name),
+            (Request::ScriptSecret(name), Principal::Script { project, .. }) => {
+                self.handle_script_secret(ticket, project, &name)
+            }
             (Request::Write { id, op }, Principal::Admin | Principal::Script { .. }) => {
                 match may_write(principal, &op, &self.seat, &self.state) {
                     Ok(fence) => self.handle_write(ticket, id, op, fence, None),
                     Err((code, why)) => self.outbox.refuse(ticket, code, why),
                 }
             }
-            (Request::Read { stale, query }, Principal::Admin | Principal::Node(_) | Principal::Script { .. }) => {
-                self.handle_read(ticket, stale, query)
+            (
+                Request::Read { stale, query },
+                Principal::Admin | Principal::Node(_) | Principal::Script { .. },
+            ) => self.handle_read(ticket, stale, query),
+            (Request::Plan { project, of }, Principal::Admin) => {
+                self.handle_plan(ticket, project, of, true, None)
             }
-            (Request::Plan { project, of }, Principal::Admin) => self.handle_plan(ticket, project, of, true, None),
-            (Request::Eval { project, expression }, Principal::Admin) => self.handle_eval(ticket, project, expression),
+            (Request::Eval { project, expression }, Principal::Admin) => {
+                self.handle_eval(ticket, project, expression)
+            }
             (Request::Recover { lost }, Principal::Admin) => self.handle_recover(ticket, &lost),
             (Request::Backup { index }, Principal::Admin) => self.handle_backup(ticket, index),
-            (Request::Restore { content, nodes }, Principal::Admin) => self.handle_restore(ticket, &content, nodes),
-            (Request::TaskSecrets(task), Principal::Admin) => self.handle_task_secrets(ticket, task),
-            (Request::RegistryLogin { project, host }, Principal::Admin) => self.handle_registry_login(ticket, &project, &host),
-            (Request::CopiesSecret(repository), Principal::Admin) => self.handle_copies_secret(ticket, repository),
-            (Request::ImageSources(digest), Principal::Admin) => self.handle_image_sources(ticket, digest),
+            (Request::Restore { content, nodes }, Principal::Admin) => {
+                self.handle_restore(ticket, &content, nodes)
+            }
+            (Request::TaskSecrets(task), Principal::Admin) => {
+                self.handle_task_secrets(ticket, task)
+            }
+            (Request::RegistryLogin { project, host }, Principal::Admin) => {
+                self.handle_registry_login(ticket, &project, &host)
+            }
+            (Request::CopiesSecret(repository), Principal::Admin) => {
+                self.handle_copies_secret(ticket, repository)
+            }
+            (Request::ImageSources(digest), Principal::Admin) => {
+                self.handle_image_sources(ticket, digest)
+            }
             (Request::Join { token, node }, _) => self.handle_join(ticket, &token, node),
             (Request::Invited { token, node }, _) => self.handle_invited(ticket, &token, node),
             (Request::Fetch { token }, _) => self.handle_fetch(ticket, &token),
-            (Request::Report(report), Principal::Node(node)) if *node == report.node => self.handle_report(ticket, report),
+            (Request::Report(report), Principal::Node(node)) if *node == report.node => {
+                self.handle_report(ticket, report)
+            }
             (Request::Report(report), Principal::Node(node)) => {
-                self.outbox.refuse(ticket, "denied", format!("node {node} may not report for node {}", report.node));
+                self.outbox.refuse(
+                    ticket,
+                    "denied",
+                    format!("node {node} may not report for node {}", report.node),
+                );
             }
             (Request::Write { .. }, Principal::Node(node)) => {
                 self.outbox.refuse(
                     ticket,
                     "denied",
-                    format!("node {node} is a worker: only administrators and managers may change the cluster"),
+                    format!(
+                        "node {node} is a worker: only administrators and managers may change the \
+                         cluster"
+                    ),
                 );
             }
             _ => self.outbox.refuse(ticket, "denied", "only administrators may do this".into()),
         }
     }
 
-    /// Handles requests with a deploy certificate. Such a client may plan and apply one project, and read that project's status.
-    fn handle_deploy(&mut self, ticket: RequestTicket, own: &ProjectName, rights: Option<Permissions>, request: Request) {
+    /// Handles requests with a deploy certificate. Such a client may plan and apply one project,
+    /// and read that project's status.
+    fn handle_deploy(
+        &mut self,
+        ticket: RequestTicket,
+        own: &ProjectName,
+        rights: Option<Permissions>,
+        request: Request,
+    ) {
         match request {
-            Request::Write { op: WriteOp::Command(Command::Project { change: ProjectChange::DeployReport(_), .. }), .. }
-                if !self.state.may_report_deploy(own, rights) =>
-            {
+            Request::Write {
+                op:
+                    WriteOp::Command(Command::Project {
+                        change: ProjectChange::DeployReport(_), ..
+                    }),
+                ..
+            } if !self.state.may_report_deploy(own, rights) => {
                 self.outbox.refuse(ticket, "denied", only_deploys(own))
             }
             Request::Write { id, op } if op.topic() == CommandTopic::Modules(own.clone()) => {
                 self.handle_write(ticket, id, op, None, rights)
             }
-            Request::Read { stale, query: Query::Status } => self.handle_read(ticket, stale, Query::ProjectStatus(own.clone())),
+            Request::Read { stale, query: Query::Status } => {
+                self.handle_read(ticket, stale, Query::ProjectStatus(own.clone()))
+            }
             Request::Read { stale, query: Query::History(project) } if project == *own => {
                 self.handle_read(ticket, stale, Query::History(project))
             }
             Request::Read { stale, query: Query::Deploy(project) } if project == *own => {
                 self.handle_read(ticket, stale, Query::Deploy(project))
             }
-            Request::Plan { project, of } if project == *own => self.handle_plan(ticket, project, of, false, rights),
+            Request::Plan { project, of } if project == *own => {
+                self.handle_plan(ticket, project, of, false, rights)
+            }
             _ => self.outbox.refuse(ticket, "denied", only_deploys(own)),
         }
     }
 
-    /// Any worker can ask in this way, so the leader's own state says where the task runs and what it may do.
-    fn handle_task_request(&mut self, ticket: RequestTicket, node: NodeId, task: TaskNumber, request: Request) {
+    /// Any worker can ask in this way, so the leader's own state says where the task runs and what
+    /// it may do.
+    fn handle_task_request(
+        &mut self,
+        ticket: RequestTicket,
+        node: NodeId,
+        task: TaskNumber,
+        request: Request,
+    ) {
         if self.leading.is_none() {
             let answer = self.redirect();
             return self.outbox.reply(ticket, answer);
@@ -163,54 +224,99 @@ impl Replica {
         }
         let task = self.state.tasks.get(&task).filter(|task| task.node == node);
         if let Request::Read { query: Query::Containers, .. } = request {
-            return match task.and_then(|task| self.state.spec_of(task)).is_some_and(|spec| spec.mounts_docker_socket()) {
+            return match task
+                .and_then(|task| self.state.spec_of(task))
+                .is_some_and(|spec| spec.mounts_docker_socket())
+            {
                 true => self.handle_read(ticket, true, Query::Containers),
-                false => self.outbox.refuse(ticket, "denied", "the cluster has no such task with Docker's socket on this node".into()),
+                false => self.outbox.refuse(
+                    ticket,
+                    "denied",
+                    "the cluster has no such task with Docker's socket on this node".into(),
+                ),
             };
         }
-        let Some((own, access)) = task.and_then(|task| Some((ProjectName::of(&task.service), self.state.spec_of(task)?.key_access()?)))
-        else {
-            return self.outbox.refuse(ticket, "denied", "the cluster has no such task with the option `keys` on this node".into());
+        let Some((own, access)) = task.and_then(|task| {
+            Some((ProjectName::of(&task.service), self.state.spec_of(task)?.key_access()?))
+        }) else {
+            return self.outbox.refuse(
+                ticket,
+                "denied",
+                "the cluster has no such task with the option `keys` on this node".into(),
+            );
         };
-        let is_own =
-            |query: &Query| matches!(query, Query::ProjectKey { project, .. } | Query::ProjectKeys { project, .. } if *project == own);
+        let is_own = |query: &Query| matches!(query, Query::ProjectKey { project, .. } | Query::ProjectKeys { project, .. } if *project == own);
         match request {
             Request::Read { query, .. } if is_own(&query) => self.handle_read(ticket, false, query),
-            Request::Write { id, op } if op.topic() == CommandTopic::Keys(own.clone()) => match access {
-                KeyAccess::Write => self.handle_write(ticket, id, op, None, None),
-                KeyAccess::Read => self.outbox.refuse(ticket, "denied", "the service needs `keys: \"write\"` for this".into()),
-            },
-            _ => self.outbox.refuse(ticket, "denied", "a task may use only the keys of its own project".into()),
+            Request::Write { id, op } if op.topic() == CommandTopic::Keys(own.clone()) => {
+                match access {
+                    KeyAccess::Write => self.handle_write(ticket, id, op, None, None),
+                    KeyAccess::Read => self.outbox.refuse(
+                        ticket,
+                        "denied",
+                        "the service needs `keys: \"write\"` for this".into(),
+                    ),
+                }
+            }
+            _ => self.outbox.refuse(
+                ticket,
+                "denied",
+                "a task may use only the keys of its own project".into(),
+            ),
         }
     }
 
-    /// Turns an already authorized request into a log command. `rights`: those of the client's deploy certificate.
-    fn handle_write(&mut self, ticket: RequestTicket, id: RequestId, op: WriteOp, fence: Option<u64>, rights: Option<Permissions>) {
+    /// Turns an already authorized request into a log command. `rights`: those of the client's
+    /// deploy certificate.
+    fn handle_write(
+        &mut self,
+        ticket: RequestTicket,
+        id: RequestId,
+        op: WriteOp,
+        fence: Option<u64>,
+        rights: Option<Permissions>,
+    ) {
         if self.leading.is_none() {
             let answer = self.redirect();
             return self.outbox.reply(ticket, answer);
         }
-        let names_node = matches!(op, WriteOp::NodeRemove(_) | WriteOp::NodeDrain { .. } | WriteOp::NodePrefer { .. });
-        let needs_state = names_node || matches!(op, WriteOp::TokenCreate { .. } | WriteOp::CaRotate(_) | WriteOp::UpgradeFinish);
+        let names_node = matches!(
+            op,
+            WriteOp::NodeRemove(_) | WriteOp::NodeDrain { .. } | WriteOp::NodePrefer { .. }
+        );
+        let needs_state = names_node
+            || matches!(
+                op,
+                WriteOp::TokenCreate { .. } | WriteOp::CaRotate(_) | WriteOp::UpgradeFinish
+            );
         if needs_state && !self.leads_settled() {
             return self.ask_again(ticket);
         }
         let mut token = None;
         let mut command = match op {
-            // Older builds have separate commands for changes to the first project, so convert such a change to the matching command.
-            WriteOp::Command(Command::Project { project, change }) => Command::within(project, change),
-            WriteOp::Command(Command::ImageSet { name, digest, bytes, .. }) if !self.state.allows(kinds::BUILDS) => {
+            // Older builds have separate commands for changes to the first project, so convert such
+            // a change to the matching command.
+            WriteOp::Command(Command::Project { project, change }) => {
+                Command::within(project, change)
+            }
+            WriteOp::Command(Command::ImageSet { name, digest, bytes, .. })
+                if !self.state.allows(kinds::BUILDS) =>
+            {
                 Command::ImageSet { name, digest, bytes, architectures: None }
             }
             WriteOp::Command(command) => command,
             WriteOp::TokenCreate { role, ttl_ms, uses, labels } => {
-                let Some(keyring) = &self.config.keyring else { return self.outbox.reply(ticket, Answer::Busy) };
+                let Some(keyring) = &self.config.keyring else {
+                    return self.outbox.reply(ticket, Answer::Busy);
+                };
                 let new_token = token::person_token(keyring, &self.state.ca, id);
                 token = Some(new_token.text);
-                let (hash, key) = compat::tokens::hash_or_key(new_token.hash, new_token.key, &self.state);
-                // Older builds cannot restrict a token's labels. So until the upgrade is finished, an empty list of labels means no
-                // restriction.
-                let labels = labels.filter(|labels| !labels.is_empty() || self.state.allows(kinds::TOKEN_LIMITS));
+                let (hash, key) =
+                    compat::tokens::hash_or_key(new_token.hash, new_token.key, &self.state);
+                // Older builds cannot restrict a token's labels. So until the upgrade is finished,
+                // an empty list of labels means no restriction.
+                let labels = labels
+                    .filter(|labels| !labels.is_empty() || self.state.allows(kinds::TOKEN_LIMITS));
                 Command::TokenCreate { id: new_token.id, hash, role, ttl_ms, uses, labels, key }
             }
             WriteOp::NodeRemove(text) => {
@@ -230,28 +336,39 @@ impl Replica {
             }
             WriteOp::CaRotate(keys) => return self.handle_ca_rotate(ticket, id, *keys),
             WriteOp::SecretSet { project, name, value } => {
-                let Some(keyring) = &self.config.keyring else { return self.outbox.reply(ticket, Answer::Busy) };
+                let Some(keyring) = &self.config.keyring else {
+                    return self.outbox.reply(ticket, Answer::Busy);
+                };
                 match seal_secret(keyring, SecretName { project, name }, &value) {
                     Ok(command) => command,
                     Err(why) => return self.outbox.refuse(ticket, "invalid", why),
                 }
             }
             WriteOp::SecretsSet { project, values } => {
-                let Some(keyring) = &self.config.keyring else { return self.outbox.reply(ticket, Answer::Busy) };
+                let Some(keyring) = &self.config.keyring else {
+                    return self.outbox.reply(ticket, Answer::Busy);
+                };
                 match seal_secrets(keyring, project, values) {
                     Ok(command) => command,
                     Err(why) => return self.outbox.refuse(ticket, "invalid", why),
                 }
             }
             WriteOp::Apply { project, draft } => {
-                let Some(keyring) = &self.config.keyring else { return self.outbox.reply(ticket, Answer::Busy) };
+                let Some(keyring) = &self.config.keyring else {
+                    return self.outbox.reply(ticket, Answer::Busy);
+                };
                 match seal_version(keyring, &self.state, &project, *draft) {
-                    Ok(version) => Command::Project { project, change: ProjectChange::Apply(Box::new(version)) },
+                    Ok(version) => Command::Project {
+                        project,
+                        change: ProjectChange::Apply(Box::new(version)),
+                    },
                     Err(why) => return self.outbox.refuse(ticket, "invalid", why),
                 }
             }
             WriteOp::Run { project, mut run, secrets } => {
-                let Some(keyring) = &self.config.keyring else { return self.outbox.reply(ticket, Answer::Busy) };
+                let Some(keyring) = &self.config.keyring else {
+                    return self.outbox.reply(ticket, Answer::Busy);
+                };
                 match seal_all(keyring, &project, secrets) {
                     Ok(sealed) => run.secrets = sealed,
                     Err(why) => return self.outbox.refuse(ticket, "invalid", why),
@@ -259,7 +376,8 @@ impl Replica {
                 Command::Project { project, change: ProjectChange::Run(run) }
             }
             WriteOp::UpgradeFinish => match self.with_plan_input(plan::kinds_to_allow) {
-                // This program is on trial, or its record is still that of the one before. Allowing that kind would finish nothing.
+                // This program is on trial, or its record is still that of the one before. Allowing
+                // that kind would finish nothing.
                 Some(Ok(kinds)) if kinds < self.config.build.kinds_known => {
                     return self.outbox.refuse(
                         ticket,
@@ -275,40 +393,62 @@ impl Replica {
                 let Some(node) = self.state.find_node(&text).map(|n| n.id) else {
                     return self.outbox.reply(ticket, RefusalReason::NoNode { node: text }.into());
                 };
-                if let Some(Err(why)) = self.with_plan_input(|input| plan::can_change_role(input, node, role)) {
+                if let Some(Err(why)) =
+                    self.with_plan_input(|input| plan::can_change_role(input, node, role))
+                {
                     return self.outbox.refuse(ticket, "no_partner", why);
                 }
                 Command::NodePrefer { node, role }
             }
         };
-        if let Command::ServiceSet { name, spec } | Command::Project { change: ProjectChange::ServiceSet { name, spec }, .. } = &mut command
+        if let Command::ServiceSet { name, spec }
+        | Command::Project { change: ProjectChange::ServiceSet { name, spec }, .. } =
+            &mut command
         {
-            self.state.keep_update_rules(self.state.script_of(&ProjectName::of(name)).and_then(|script| script.current()), spec);
+            self.state.keep_update_rules(
+                self.state.script_of(&ProjectName::of(name)).and_then(|script| script.current()),
+                spec,
+            );
         }
         let command = match rights {
             Some(rights) => match limited(command, rights) {
                 Some(command) => command,
-                None => return self.outbox.refuse(ticket, "denied", "only administrators may do this".into()),
+                None => {
+                    return self.outbox.refuse(
+                        ticket,
+                        "denied",
+                        "only administrators may do this".into(),
+                    );
+                }
             },
             None => command,
         };
         self.propose_for(ticket, Some(id), fence, command, token);
     }
 
-    /// Handles a request to remove the leader's own node. A leader cannot remove itself, so it transfers leadership, and the client must
-    /// repeat the request to the next leader. If the leader is the only voter, another node must become a voter first.
+    /// Handles a request to remove the leader's own node. A leader cannot remove itself, so it
+    /// transfers leadership, and the client must repeat the request to the next leader. If the
+    /// leader is the only voter, another node must become a voter first.
     fn leave_first(&mut self, ticket: RequestTicket) {
-        let can_leave = self.with_plan_input(|input| plan::can_change_role(input, input.me, Role::Worker).is_ok()).unwrap_or_default();
+        let can_leave = self
+            .with_plan_input(|input| plan::can_change_role(input, input.me, Role::Worker).is_ok())
+            .unwrap_or_default();
         let Some(consensus) = self.seat.consensus_mut() else { return };
         let me = consensus.member();
-        let others: Vec<_> = consensus.membership().voters.into_iter().filter(|m| *m != me).collect();
+        let others: Vec<_> =
+            consensus.membership().voters.into_iter().filter(|m| *m != me).collect();
         match consensus.most_caught_up(&others) {
             Some(successor) => consensus.transfer(successor),
             None if can_leave => self.ask_to_step_down(),
             None => return self.outbox.refuse(ticket, "invalid", ONLY_MANAGER.into()),
         }
-        self.outbox
-            .reply(ticket, Answer::Unavailable { why: "that node is the leader, and is transferring leadership now; try again".into() });
+        self.outbox.reply(
+            ticket,
+            Answer::Unavailable {
+                why: "that node is the leader, and is transferring leadership now; try again"
+                    .into(),
+            },
+        );
     }
 
     pub(super) fn propose_for(
@@ -328,14 +468,18 @@ impl Replica {
                 let deadline = self.now.mono + REQUEST_TIMEOUT_MS;
                 self.pending.writes.add(index, Waiting { term, deadline, ticket, token });
             }
-            Err(ProposeError::TooLarge(bytes)) => {
-                self.outbox.reply(ticket, RefusalReason::RequestTooLarge { bytes, max: COMMAND_BYTES_MAX }.into())
-            }
+            Err(ProposeError::TooLarge(bytes)) => self.outbox.reply(
+                ticket,
+                RefusalReason::RequestTooLarge { bytes, max: COMMAND_BYTES_MAX }.into(),
+            ),
             Err(ProposeError::NoRoom(why)) => self.outbox.refuse(ticket, "limit", why),
             Err(ProposeError::TooOld(name)) => self.outbox.refuse(
                 ticket,
                 "too_old",
-                format!("node {name} runs an older release that does not know this command; upgrade it first"),
+                format!(
+                    "node {name} runs an older release that does not know this command; upgrade \
+                     it first"
+                ),
             ),
             Err(ProposeError::NotYet) => self.outbox.refuse(ticket, "too_old", NOT_YET.into()),
             Err(ProposeError::Raft(NotProposed::Full)) => self.outbox.reply(ticket, Answer::Busy),
@@ -348,12 +492,18 @@ impl Replica {
 
     /// Applies a committed entry, and answers the client that waits for it.
     pub(super) fn apply(&mut self, index: u64, term: u64, proposal: Proposal) {
-        let topic = self.state.completed_by(&proposal.command).as_ref().unwrap_or(&proposal.command).topic();
+        let topic = self
+            .state
+            .completed_by(&proposal.command)
+            .as_ref()
+            .unwrap_or(&proposal.command)
+            .topic();
         let set_back = matches!(proposal.command, Command::ClockSetBack(_));
         let checks = proposal.command == Command::StateCheck;
         let stamp_ms = proposal.stamp_ms;
         let from = stamp_ms.max(self.state.stamp_ms);
-        let (applied_at, outcome) = (self.config.build.apply)(&mut self.state, index, term, proposal);
+        let (applied_at, outcome) =
+            (self.config.build.apply)(&mut self.state, index, term, proposal);
         if checks {
             self.applied.record_check(index, &self.state);
         }
@@ -382,9 +532,15 @@ impl Replica {
         let answer = match outcome {
             CommandOutcome::Done => written(WriteResult::Done),
             CommandOutcome::Existed(existed) => written(WriteResult::Existed(existed)),
-            CommandOutcome::TokenCreated { id } => written(WriteResult::TokenCreated { id, token: waiting.token.unwrap_or_default() }),
-            CommandOutcome::Joined { node, stamp_ms } => admission(node, stamp_ms, &self.state, &self.seat),
-            CommandOutcome::AdminIssued { name, stamp_ms } => written(WriteResult::AdminIssued { name, stamp_ms }),
+            CommandOutcome::TokenCreated { id } => {
+                written(WriteResult::TokenCreated { id, token: waiting.token.unwrap_or_default() })
+            }
+            CommandOutcome::Joined { node, stamp_ms } => {
+                admission(node, stamp_ms, &self.state, &self.seat)
+            }
+            CommandOutcome::AdminIssued { name, stamp_ms } => {
+                written(WriteResult::AdminIssued { name, stamp_ms })
+            }
             CommandOutcome::Refused { code: BUSY, .. } => Answer::Busy,
             CommandOutcome::Refused { code, why, reason } => Answer::Refused { code, why, reason },
         };
@@ -392,7 +548,8 @@ impl Replica {
     }
 
     pub(super) fn fail_all(&mut self, why: &str) {
-        let answer = Answer::Unavailable { why: format!("{why}; retrying the same request is safe") };
+        let answer =
+            Answer::Unavailable { why: format!("{why}; retrying the same request is safe") };
         self.pending.writes.fail(u64::MAX, &answer, &mut self.outbox);
         self.pending.reads.fail(&answer, &mut self.outbox);
         self.fail_key_distribution(&answer);
@@ -413,15 +570,20 @@ impl Replica {
     /// The answer that sends the client to the leader.
     pub(super) fn redirect(&self) -> Answer {
         match self.leader_address() {
-            Some((leader, address)) if leader != self.config.node => Answer::AskLeader { leader, address },
+            Some((leader, address)) if leader != self.config.node => {
+                Answer::AskLeader { leader, address }
+            }
             _ => self.unavailable(),
         }
     }
 
-    /// Asks the client to repeat its request. Used until a new leader has applied all decisions of earlier leaders, because until then it
-    /// could wrongly refuse the request.
+    /// Asks the client to repeat its request. Used until a new leader has applied all decisions of
+    /// earlier leaders, because until then it could wrongly refuse the request.
     pub(super) fn ask_again(&mut self, ticket: RequestTicket) {
-        self.outbox.reply(ticket, Answer::AskLeader { leader: self.config.node, address: self.config.address.clone() });
+        self.outbox.reply(
+            ticket,
+            Answer::AskLeader { leader: self.config.node, address: self.config.address.clone() },
+        );
     }
 
     /// The answer to send while the cluster cannot make decisions. It includes the reason.
@@ -439,22 +601,37 @@ impl Replica {
         if let Some(problem) = self.damaged_store() {
             return problem.to_string();
         }
-        if let Some(why) = self.monitors.processes.why_refused(self.now.mono).or_else(|| Some(self.differing_states().next()?.to_string()))
+        if let Some(why) = self
+            .monitors
+            .processes
+            .why_refused(self.now.mono)
+            .or_else(|| Some(self.differing_states().next()?.to_string()))
         {
             return why;
         }
         let Some(consensus) = self.seat.consensus() else {
-            return self.monitors.stranded.advice().unwrap_or("this node knows no leader yet").into();
+            return self
+                .monitors
+                .stranded
+                .advice()
+                .unwrap_or("this node knows no leader yet")
+                .into();
         };
         let group = consensus.membership();
         let leaves = group.outgoing.iter().filter(|m| !group.voters.contains(m));
-        let is_missed = |m: &&MemberId| **m != consensus.member() && self.contact.is_missed(**m, &self.state, self.now.mono);
+        let is_missed = |m: &&MemberId| {
+            **m != consensus.member() && self.contact.is_missed(**m, &self.state, self.now.mono)
+        };
         let missing: Vec<String> = group
             .voters
             .iter()
             .chain(leaves)
             .filter(is_missed)
-            .map(|m| self.state.node_of_member(*m).map_or(format!("member {}", m.0), |n| format!("{} ({})", n.name, n.address)))
+            .map(|m| {
+                self.state
+                    .node_of_member(*m)
+                    .map_or(format!("member {}", m.0), |n| format!("{} ({})", n.name, n.address))
+            })
             .collect();
         let voters = group.voters.len();
         match missing.is_empty() {
@@ -464,20 +641,27 @@ impl Replica {
                 .why_behind(&self.config, &self.seat, self.contact.leaderless_for_ms(self.now.mono))
                 .unwrap_or_else(|| "no leader is elected at the moment".into()),
             false => format!(
-                "no majority of the {voters} managers: waiting for {}; if they are off for good, `disco recover` continues without them",
+                "no majority of the {voters} managers: waiting for {}; if they are off for good, \
+                 `disco recover` continues without them",
                 missing.join(", ")
             ),
         }
     }
 }
 
-const ONLY_MANAGER: &str = "it is the only manager, and no other node can become one; to end the whole cluster, run `disco destroy`";
+const ONLY_MANAGER: &str = "it is the only manager, and no other node can become one; to end the \
+                            whole cluster, run `disco destroy`";
 
 fn lost_leadership() -> Answer {
-    Answer::Unavailable { why: "another node became the leader before the request was complete; retrying the same request is safe".into() }
+    Answer::Unavailable {
+        why: "another node became the leader before the request was complete; retrying the same \
+              request is safe"
+            .into(),
+    }
 }
 
-/// The same command, but with these rights for the modules that it stores or returns to. `None`: it cannot have rights.
+/// The same command, but with these rights for the modules that it stores or returns to. `None`: it
+/// cannot have rights.
 fn limited(command: Command, rights: Permissions) -> Option<Command> {
     let (project, change) = match command {
         Command::Project { project, change } => (project, change),
@@ -485,52 +669,89 @@ fn limited(command: Command, rights: Permissions) -> Option<Command> {
         Command::ModulesRollback => (ProjectName::FIRST, ProjectChange::ModulesRollback),
         _ => return None,
     };
-    let apply = |version| ProjectChange::Apply(Box::new(ProjectVersion { rights: Some(rights), ..version }));
+    let apply = |version| {
+        ProjectChange::Apply(Box::new(ProjectVersion { rights: Some(rights), ..version }))
+    };
     let change = match change {
         report @ ProjectChange::DeployReport(_) => report,
         ProjectChange::Apply(version) => apply(*version),
-        ProjectChange::ModulesPut(files) => apply(ProjectVersion { files, ..ProjectVersion::default() }),
+        ProjectChange::ModulesPut(files) => {
+            apply(ProjectVersion { files, ..ProjectVersion::default() })
+        }
         ProjectChange::ModulesRollback => ProjectChange::LimitedReturn { number: None, rights },
-        ProjectChange::ReturnTo(number) => ProjectChange::LimitedReturn { number: Some(number), rights },
+        ProjectChange::ReturnTo(number) => {
+            ProjectChange::LimitedReturn { number: Some(number), rights }
+        }
         _ => return None,
     };
     Some(Command::Project { project, change })
 }
 
-/// Checks that the client may perform this write. If a script sent the write, returns the script's term as a fence: the write takes
-/// effect only in that term.
-fn may_write(principal: &Principal, op: &WriteOp, seat: &OwnSeat, state: &State) -> Result<Option<u64>, (&'static str, String)> {
+/// Checks that the client may perform this write. If a script sent the write, returns the script's
+/// term as a fence: the write takes effect only in that term.
+fn may_write(
+    principal: &Principal,
+    op: &WriteOp,
+    seat: &OwnSeat,
+    state: &State,
+) -> Result<Option<u64>, (&'static str, String)> {
     let denied = |why: &str| Err(("denied", why.to_owned()));
     let Principal::Script { term, project } = principal else {
         return match op.topic() {
-            CommandTopic::Keys(_) | CommandTopic::Modules(_) | CommandTopic::Copies(_) | CommandTopic::Size | CommandTopic::Cluster => {
-                Ok(None)
+            CommandTopic::Keys(_)
+            | CommandTopic::Modules(_)
+            | CommandTopic::Copies(_)
+            | CommandTopic::Size
+            | CommandTopic::Cluster => Ok(None),
+            CommandTopic::Service(_) => denied(
+                "only cluster.js may change services: declare them there and run `disco apply`",
+            ),
+            CommandTopic::Declaration(_) | CommandTopic::Leader => {
+                denied("only the leader may send this command")
             }
-            CommandTopic::Service(_) => denied("only cluster.js may change services: declare them there and run `disco apply`"),
-            CommandTopic::Declaration(_) | CommandTopic::Leader => denied("only the leader may send this command"),
         };
     };
     let now = seat.consensus().filter(|c| c.is_leader()).map(|c| c.term());
     if now != Some(*term) {
-        return Err(("stale", format!("the script belongs to term {term}, in which this node was the leader; that term has ended")));
+        return Err((
+            "stale",
+            format!(
+                "the script belongs to term {term}, in which this node was the leader; that term \
+                 has ended"
+            ),
+        ));
     }
     if let Some(rights) = state.rights_of(project) {
         // The services may still have rights that these modules lack.
         if state.script_of(project).is_some_and(|script| script.applied != script.version) {
-            return denied("these modules of a deploy certificate are not in force, so they may change nothing");
+            return denied(
+                "these modules of a deploy certificate are not in force, so they may change \
+                 nothing",
+            );
         }
         if op.topic() == CommandTopic::Size && project.is_first() {
-            rights.need(Permission::Cluster, || SCALES.into()).map_err(|error| ("denied", error.into()))?;
+            rights
+                .need(Permission::Cluster, || SCALES.into())
+                .map_err(|error| ("denied", error.into()))?;
         }
     }
     match op.topic() {
-        CommandTopic::Keys(of) | CommandTopic::Service(of) | CommandTopic::Copies(of) if of == *project => Ok(Some(*term)),
+        CommandTopic::Keys(of) | CommandTopic::Service(of) | CommandTopic::Copies(of)
+            if of == *project =>
+        {
+            Ok(Some(*term))
+        }
         CommandTopic::Keys(_) | CommandTopic::Service(_) | CommandTopic::Copies(_) => {
             denied("a script may change only the keys and services of its own project")
         }
         CommandTopic::Size if project.is_first() => Ok(Some(*term)),
-        CommandTopic::Size => denied("only the script of the cluster's first project may change the number of nodes"),
-        CommandTopic::Modules(_) | CommandTopic::Cluster | CommandTopic::Declaration(_) | CommandTopic::Leader => {
+        CommandTopic::Size => {
+            denied("only the script of the cluster's first project may change the number of nodes")
+        }
+        CommandTopic::Modules(_)
+        | CommandTopic::Cluster
+        | CommandTopic::Declaration(_)
+        | CommandTopic::Leader => {
             denied("a script may change only keys, services and the number of nodes")
         }
     }

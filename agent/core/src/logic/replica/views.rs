@@ -16,7 +16,10 @@ use disco_model::{
     machines::instance::parameter,
     problem::Problem,
     projects::project::ProjectName,
-    query::{MemberView, ProjectView, Query, QueryResult, RotationView, SecretView, ServiceView, StatusView},
+    query::{
+        MemberView, ProjectView, Query, QueryResult, RotationView, SecretView, ServiceView,
+        StatusView,
+    },
     services::{
         image::{ImageView, PushedImage, owner},
         service_record::ServiceRecord,
@@ -33,17 +36,25 @@ impl Replica {
         match query {
             Query::Status => QueryResult::Status(Box::new(self.status())),
             Query::Facts => QueryResult::Status(Box::new(self.facts())),
-            Query::ProjectStatus(project) => QueryResult::Status(Box::new(self.status_for(project))),
+            Query::ProjectStatus(project) => {
+                QueryResult::Status(Box::new(self.status_for(project)))
+            }
             Query::KvGet(key) => key_view(&ProjectName::FIRST, key, &self.state),
-            Query::KvList { prefix, after, limit } => keys_view(&ProjectName::FIRST, prefix, after, *limit, &self.state),
+            Query::KvList { prefix, after, limit } => {
+                keys_view(&ProjectName::FIRST, prefix, after, *limit, &self.state)
+            }
             Query::ProjectKey { project, key } => key_view(project, key, &self.state),
-            Query::ProjectKeys { project, prefix, after, limit } => keys_view(project, prefix, after, *limit, &self.state),
+            Query::ProjectKeys { project, prefix, after, limit } => {
+                keys_view(project, prefix, after, *limit, &self.state)
+            }
             Query::Tokens => QueryResult::Tokens(self.state.tokens.values().cloned().collect()),
             Query::Events { after, limit } => {
                 let new = self.state.events.iter().filter(|e| e.id > *after);
                 QueryResult::Events(new.take(bounded(*limit)).cloned().collect())
             }
-            Query::Member => QueryResult::Member(member_view(&self.state, &self.seat, &self.applied)),
+            Query::Member => {
+                QueryResult::Member(member_view(&self.state, &self.seat, &self.applied))
+            }
             Query::Admins => QueryResult::Admins(self.state.admins.clone()),
             Query::History(project) => QueryResult::History(self.state.history(project)),
             Query::Containers => QueryResult::Containers(self.state.containers()),
@@ -52,15 +63,23 @@ impl Replica {
         }
     }
 
-    /// The result of `facts`, plus the parts that need the leader's plan: the problems, and why tasks cannot be placed. The services are
-    /// planned only once for both parts, because planning is expensive and a waiting client reads the status after each change.
+    /// The result of `facts`, plus the parts that need the leader's plan: the problems, and why
+    /// tasks cannot be placed. The services are planned only once for both parts, because planning
+    /// is expensive and a waiting client reads the status after each change.
     fn status(&self) -> StatusView {
         let mut status = self.facts();
         let unplaced = self.with_plan_input(plan::unplaced).unwrap_or_default();
         status.problems = self.problems(&unplaced);
         status.problems.extend(self.notices_fail());
-        // A slow disk is only a note while there is a leader. Without a leader it is a problem, because it may be preventing the election.
-        let slow = self.monitors.disks.slow_disks(&self.state, &self.config, &self.seat, self.leading.is_some(), self.now.mono);
+        // A slow disk is only a note while there is a leader. Without a leader it is a problem,
+        // because it may be preventing the election.
+        let slow = self.monitors.disks.slow_disks(
+            &self.state,
+            &self.config,
+            &self.seat,
+            self.leading.is_some(),
+            self.now.mono,
+        );
         if status.leader.is_some() {
             status.notes.extend(slow.iter().map(Problem::to_string))
         } else {
@@ -69,14 +88,20 @@ impl Replica {
         status.notes.extend(self.with_plan_input(plan::upgrade_note).flatten());
         status.notes.extend(self.with_plan_input(plan::users_note).flatten());
         status.notes.extend(self.with_plan_input(plan::load_notes).unwrap_or_default());
-        status.notes.extend(self.leading.as_ref().and_then(|leading| leading.old_data.note(&self.state, &self.seat, self.now.mono)));
+        status.notes.extend(
+            self.leading
+                .as_ref()
+                .and_then(|leading| leading.old_data.note(&self.state, &self.seat, self.now.mono)),
+        );
         status.notes.extend(self.state_notes());
         status.notes.extend(stranded_notes(&self.state, &self.config));
         status.notes.extend(self.memory_note());
         status.notes.extend(plan::spreading_notes(&self.state));
         status.notes.extend(self.state.share_notes());
         status.notes.extend(self.state.deploy_notes());
-        status.notes.extend(backup_note(&self.state).or_else(|| self.leading.as_ref()?.uploads.note(&self.state)));
+        status.notes.extend(
+            backup_note(&self.state).or_else(|| self.leading.as_ref()?.uploads.note(&self.state)),
+        );
         status.notes.extend(self.with_plan_input(plan::copies_notes).unwrap_or_default());
         explain(&mut status.services, unplaced);
         status
@@ -85,18 +110,41 @@ impl Replica {
     fn memory_note(&self) -> Option<String> {
         let lacks = |node| match node == self.config.node {
             true => self.config.lacks_memory_controller,
-            false => self.leading.as_ref().is_some_and(|leading| leading.without_memory_limits.contains(&node)),
+            false => self
+                .leading
+                .as_ref()
+                .is_some_and(|leading| leading.without_memory_limits.contains(&node)),
         };
-        let names: Vec<&str> = self.state.nodes.values().filter(|node| lacks(node.id)).map(|node| node.name.as_str()).collect();
+        let names: Vec<&str> = self
+            .state
+            .nodes
+            .values()
+            .filter(|node| lacks(node.id))
+            .map(|node| node.name.as_str())
+            .collect();
         let remedy = disco_model::cluster::node::ENABLE_MEMORY;
-        (!names.is_empty()).then(|| format!("`memory` is not enforced on {}: the memory controller is off; {remedy}", names.join(", ")))
+        (!names.is_empty()).then(|| {
+            format!(
+                "`memory` is not enforced on {}: the memory controller is off; {remedy}",
+                names.join(", ")
+            )
+        })
     }
 
     /// All problems known to this node. `unplaced`: the result of `plan::unplaced`.
     pub(super) fn problems(&self, unplaced: &UnplacedReplicas) -> Vec<Problem> {
-        let leaderless = || self.leaderless().map(|why| Problem::NoLeader { why }).into_iter().collect();
-        let mut problems = self.with_plan_input(|input| plan::problems(input, unplaced)).unwrap_or_else(leaderless);
-        problems.extend(self.time.clock_problems(&self.state, &self.config, &self.seat, self.leading.is_some(), self.now));
+        let leaderless =
+            || self.leaderless().map(|why| Problem::NoLeader { why }).into_iter().collect();
+        let mut problems = self
+            .with_plan_input(|input| plan::problems(input, unplaced))
+            .unwrap_or_else(leaderless);
+        problems.extend(self.time.clock_problems(
+            &self.state,
+            &self.config,
+            &self.seat,
+            self.leading.is_some(),
+            self.now,
+        ));
         problems.extend(self.state_problems());
         problems.extend(self.label_problems());
         problems.extend(self.state.share_problems());
@@ -112,7 +160,8 @@ impl Replica {
         problems
     }
 
-    /// The part of the status that can be built without running the plan: everything except `problems`, `notes` and `unplaced`.
+    /// The part of the status that can be built without running the plan: everything except
+    /// `problems`, `notes` and `unplaced`.
     fn facts(&self) -> StatusView {
         let group = self.seat.group();
         let events = &self.state.events;
@@ -128,33 +177,63 @@ impl Replica {
             nodes: self.state.nodes.values().cloned().collect(),
             instances: self.state.instances.values().cloned().collect(),
             provider: self.with_plan_input(plan::provider_view).unwrap_or_default(),
-            events: events.iter().skip(events.len().saturating_sub(STATUS_EVENTS)).cloned().collect(),
+            events: events
+                .iter()
+                .skip(events.len().saturating_sub(STATUS_EVENTS))
+                .cloned()
+                .collect(),
             term: self.seat.consensus().map_or(0, |c| c.term()),
             problems: Vec::new(),
             notes: Vec::new(),
-            bucket_lacks_images: self.leading.as_ref().is_some_and(|leading| leading.uploads.lacks_images(&self.state)),
+            bucket_lacks_images: self
+                .leading
+                .as_ref()
+                .is_some_and(|leading| leading.uploads.lacks_images(&self.state)),
             answered_by: self.config.node,
-            // Until the group leaves a joint configuration, it cannot decide anything without the old voters.
+            // Until the group leaves a joint configuration, it cannot decide anything without the
+            // old voters.
             voters: if group.is_joint() { group.outgoing } else { group.voters },
             learners: group.learners,
             services: services(&self.state),
-            ending_tasks: self.state.tasks.values().filter(|task| task.removed.is_some() && self.state.is_alive(task)).count() as u32,
+            ending_tasks: self
+                .state
+                .tasks
+                .values()
+                .filter(|task| task.removed.is_some() && self.state.is_alive(task))
+                .count() as u32,
             copying: self.copying(),
             projects: projects(&self.state),
-            wrong_clocks: self.time.wrong_clocks(&self.state, &self.config, &self.seat, self.leading.is_some(), self.now),
+            wrong_clocks: self.time.wrong_clocks(
+                &self.state,
+                &self.config,
+                &self.seat,
+                self.leading.is_some(),
+                self.now,
+            ),
             volumes: volumes(&self.state),
             given_up_volumes: self.state.given_up_volumes().cloned().collect(),
             left_copies: left_copies(&self.state),
             volume_sizes: self.state.volume_sizes(),
-            disks: self.state.volumes.as_ref().map(|volumes| volumes.disks.clone()).unwrap_or_default(),
-            task_users: self.with_plan_input(|input| input.observed.task_users().clone()).unwrap_or_default(),
+            disks: self
+                .state
+                .volumes
+                .as_ref()
+                .map(|volumes| volumes.disks.clone())
+                .unwrap_or_default(),
+            task_users: self
+                .with_plan_input(|input| input.observed.task_users().clone())
+                .unwrap_or_default(),
             old_processes: (self.leading.iter().flat_map(|leading| leading.old_processes.clone()))
                 .chain([(self.config.node, self.contact.old_processes.list().to_vec())])
                 .collect(),
             unreachable: self.with_plan_input(plan::unreachable).unwrap_or_default(),
             images: pushed_images(&self.state),
             certificates: certificates_view(&self.state, &self.config, &self.time, self.now.mono),
-            rotation: self.state.rotation.as_ref().map(|r| RotationView { stage: r.stage, waits_for: self.state.ca_waits_for() }),
+            rotation: self
+                .state
+                .rotation
+                .as_ref()
+                .map(|r| RotationView { stage: r.stage, waits_for: self.state.ca_waits_for() }),
         }
     }
 
@@ -168,9 +247,14 @@ impl Replica {
         status.copying.retain(|(volume, _)| project.owns(volume));
         status.left_copies.retain(|left| project.owns(&left.name));
         status.events.retain(|event| event.project().is_none_or(|of| of == *project));
-        // Keep a blank entry for the first project, so that the client can see that other projects may exist.
+        // Keep a blank entry for the first project, so that the client can see that other projects
+        // may exist.
         status.projects.retain(|known| known.project == *project || known.project.is_first());
-        status.projects.iter_mut().filter(|known| known.project != *project).for_each(|other| *other = ProjectView::default());
+        status
+            .projects
+            .iter_mut()
+            .filter(|known| known.project != *project)
+            .for_each(|other| *other = ProjectView::default());
         status.images.retain(|image| owner(&image.name).as_ref() == Some(project));
         let own = self.state.services.values().filter(|service| project.owns(&service.name));
         let hosts: Vec<&str> = own.flat_map(|service| service.spec().public_hosts()).collect();
@@ -209,23 +293,38 @@ fn member_view(state: &State, seat: &OwnSeat, applied: &AppliedLog) -> MemberVie
 
 fn key_view(project: &ProjectName, key: &str, state: &State) -> QueryResult {
     match state.key(project, key) {
-        Some(record) => QueryResult::Kv { value: Some(record.value.clone()), version: record.version },
+        Some(record) => {
+            QueryResult::Kv { value: Some(record.value.clone()), version: record.version }
+        }
         None => QueryResult::Kv { value: None, version: 0 },
     }
 }
 
-fn keys_view(project: &ProjectName, prefix: &str, after: &str, limit: u32, state: &State) -> QueryResult {
+fn keys_view(
+    project: &ProjectName,
+    prefix: &str,
+    after: &str,
+    limit: u32,
+    state: &State,
+) -> QueryResult {
     let (entries, more) = state.kv_page(project, prefix, after, bounded(limit));
     QueryResult::KvPage { entries, more }
 }
 
 fn secrets_view(project: &ProjectName, state: &State) -> Vec<SecretView> {
     let mut users = state.users_of_secrets(project);
-    let volume = |name: &String| format!("volume:{}", if name.starts_with('/') { name.into() } else { project.short_name(name) });
+    let volume = |name: &String| {
+        format!(
+            "volume:{}",
+            if name.starts_with('/') { name.into() } else { project.short_name(name) }
+        )
+    };
     let view = |(name, record): (&str, &SecretRecord)| SecretView {
         name: name.into(),
         changed_ms: record.changed_ms,
-        used_by: users.remove(name).unwrap_or_else(|| state.volumes_keeping(project, record).map(volume).collect()),
+        used_by: users
+            .remove(name)
+            .unwrap_or_else(|| state.volumes_keeping(project, record).map(volume).collect()),
     };
     state.secrets_of(project).map(view).collect()
 }
@@ -262,11 +361,19 @@ fn volumes(state: &State) -> Vec<VolumeView> {
         name: name.to_owned(),
         record: record.clone(),
         used_by: state.users_of_volume(name).map(str::to_owned).collect(),
-        copies: state.repositories_of(record.number).map(|(number, copies)| (number, copies.clone())).collect(),
-        moves: state.moving().filter(|moving| moving.has(name)).map(|moving| (moving.to, moving.step)),
+        copies: state
+            .repositories_of(record.number)
+            .map(|(number, copies)| (number, copies.clone()))
+            .collect(),
+        moves: state
+            .moving()
+            .filter(|moving| moving.has(name))
+            .map(|moving| (moving.to, moving.step)),
         is_left_out: state.backup_of(name).every_ms.is_none(),
         kept_ms: if state.allows(kinds::HISTORY) { state.kept_ms(name) } else { 0 },
-        standby: state.standby_of(record.number).map(|one| (one.node, one.snapshot.is_some() && state.standby_lacks(one).is_none())),
+        standby: state
+            .standby_of(record.number)
+            .map(|one| (one.node, one.snapshot.is_some() && state.standby_lacks(one).is_none())),
     };
     state.volumes().map(view).collect()
 }
@@ -275,8 +382,13 @@ fn left_copies(state: &State) -> Vec<OrphanedCopies> {
     let mut all = std::collections::BTreeMap::new();
     for (number, copies) in state.left_repositories() {
         let name = copies.volume_name();
-        let left = all.entry(name).or_insert_with(|| OrphanedCopies { name: name.to_owned(), copies: Vec::new(), deleted_ms: 0 });
-        left.deleted_ms = left.deleted_ms.max(copies.changed_ms.saturating_add(state.kept_ms(&copies.name)));
+        let left = all.entry(name).or_insert_with(|| OrphanedCopies {
+            name: name.to_owned(),
+            copies: Vec::new(),
+            deleted_ms: 0,
+        });
+        left.deleted_ms =
+            left.deleted_ms.max(copies.changed_ms.saturating_add(state.kept_ms(&copies.name)));
         left.copies.push((number, copies.clone()));
     }
     all.into_values().collect()

@@ -1,7 +1,8 @@
 //! The only way to change the replicated state: one log command at a time.
 //!
-//! Everything here depends only on the state and the log entry. A command that is refused changes nothing and returns the reason.
-//! The answer to each request is remembered, so that a retry gets the same answer.
+//! Everything here depends only on the state and the log entry. A command that is refused changes
+//! nothing and returns the reason. The answer to each request is remembered, so that a retry gets
+//! the same answer.
 
 use super::{State, events::bounded};
 use crate::logic::kinds;
@@ -52,12 +53,14 @@ pub enum CommandOutcome {
 }
 
 impl CommandOutcome {
-    /// Creates a refusal. Truncates the text, because the state remembers answers, and the text may quote the refused input.
+    /// Creates a refusal. Truncates the text, because the state remembers answers, and the text may
+    /// quote the refused input.
     pub(super) fn refused(code: &'static str, why: String) -> CommandOutcome {
         CommandOutcome::Refused { code, why: bounded(&why, REFUSAL_TEXT_BYTES_MAX), reason: None }
     }
 
-    /// Creates a refusal with names or limits. Leaves them out if they quote more of the input than the state may remember.
+    /// Creates a refusal with names or limits. Leaves them out if they quote more of the input than
+    /// the state may remember.
     pub(super) fn because(reason: RefusalReason) -> CommandOutcome {
         let code = reason.refusal_code();
         let why = bounded(&reason.to_string(), REFUSAL_TEXT_BYTES_MAX);
@@ -67,38 +70,57 @@ impl CommandOutcome {
 }
 
 impl State {
-    /// Applies the entry at `index`, which was written by the leader of `term`. Returns the index at which the command took effect: for a
-    /// retry, this is the index of the first try.
+    /// Applies the entry at `index`, which was written by the leader of `term`. Returns the index
+    /// at which the command took effect: for a retry, this is the index of the first try.
     pub fn apply(&mut self, index: u64, term: u64, proposal: Proposal) -> (u64, CommandOutcome) {
-        let Some(command) = self.join_pieces(proposal.command) else { return (index, CommandOutcome::Done) };
+        let Some(command) = self.join_pieces(proposal.command) else {
+            return (index, CommandOutcome::Done);
+        };
         if let Some(id) = proposal.request
             && let Some(answered) = self.clients.answer(id)
         {
             return answered;
         }
         if let Some(id) = proposal.request.filter(|id| self.clients.may_be_forgotten(*id)) {
-            let why = format!("request {} of this client is older than those remembered", id.sequence);
+            let why =
+                format!("request {} of this client is older than those remembered", id.sequence);
             return (index, CommandOutcome::refused("stale", why));
         }
-        if self.allows(kinds::ANSWERS_BY_AGE) && proposal.request.is_some_and(|id| !self.clients.has_room_for(id.client)) {
-            // Refuse the command: if it ran and its answer was not remembered, a retry could run it again.
-            return (index, CommandOutcome::refused(BUSY, "too many clients wrote within the last minute; try again".into()));
+        if self.allows(kinds::ANSWERS_BY_AGE)
+            && proposal.request.is_some_and(|id| !self.clients.has_room_for(id.client))
+        {
+            // Refuse the command: if it ran and its answer was not remembered, a retry could run it
+            // again.
+            return (
+                index,
+                CommandOutcome::refused(
+                    BUSY,
+                    "too many clients wrote within the last minute; try again".into(),
+                ),
+            );
         }
         self.stamp_ms = self.stamp_ms.max(proposal.stamp_ms);
         if let Command::Leading(leader) = command {
             self.extend_lineage(LogPosition { term, index }, leader, proposal.stamp_ms);
         }
-        // A script's command carries the term in which the script ran (the fence), so that an earlier leader's script cannot change
-        // anything.
+        // A script's command carries the term in which the script ran (the fence), so that an
+        // earlier leader's script cannot change anything.
         let outcome = match proposal.fence {
-            Some(fence) if fence != term => {
-                CommandOutcome::refused("stale", format!("the script ran in term {fence}, this is term {term}"))
-            }
+            Some(fence) if fence != term => CommandOutcome::refused(
+                "stale",
+                format!("the script ran in term {fence}, this is term {term}"),
+            ),
             _ => {
                 let may_free_secrets = matches!(command.topic(), CommandTopic::Declaration(_))
                     || matches!(command, Command::RolloutEnded { .. } | Command::Volume(_));
                 let is_frequent = matches!(command.topic(), CommandTopic::Keys(_))
-                    || matches!(command, Command::TaskPlace { .. } | Command::TaskSeen { .. } | Command::TaskStop(_) | Command::StateCheck);
+                    || matches!(
+                        command,
+                        Command::TaskPlace { .. }
+                            | Command::TaskSeen { .. }
+                            | Command::TaskStop(_)
+                            | Command::StateCheck
+                    );
                 let outcome = self.carry_out(index, command);
                 if !is_frequent && !matches!(outcome, CommandOutcome::Refused { .. }) {
                     self.update_addresses();
@@ -132,7 +154,16 @@ impl State {
             Command::KvDelete(key) => self.kv_delete(first, &key),
             Command::TokenCreate { id, hash, role, ttl_ms, uses, labels, key } => {
                 let stamp = self.stamp_ms;
-                let record = TokenRecord { id, hash, role, created_ms: stamp, expires_ms: stamp, uses_left: uses, labels, key };
+                let record = TokenRecord {
+                    id,
+                    hash,
+                    role,
+                    created_ms: stamp,
+                    expires_ms: stamp,
+                    uses_left: uses,
+                    labels,
+                    key,
+                };
                 self.token_create(record, ttl_ms)
             }
             Command::TokenRevoke(id) => match self.tokens.remove(&id) {
@@ -146,21 +177,29 @@ impl State {
             Command::NodeUpdate { node, address, cpus, memory, commands_known } => {
                 self.node_update(node, address, cpus, memory, commands_known)
             }
-            Command::NodeDescribe { node, name, labels } => self.node_describe(node, &name, &labels),
+            Command::NodeDescribe { node, name, labels } => {
+                self.node_describe(node, &name, &labels)
+            }
             Command::NodeState { node, state, reason } => self.node_state(node, state, &reason),
             Command::MemberAssign(node) => self.member_assign(node),
             Command::MemberClear(node) => self.member_clear(node),
             Command::Launch { ordinal, parameters } => self.launch(index, ordinal, parameters),
-            Command::InstanceSeen { operation, id, address, state, problem } => self.instance_seen(operation, id, address, state, &problem),
+            Command::InstanceSeen { operation, id, address, state, problem } => {
+                self.instance_seen(operation, id, address, state, &problem)
+            }
             Command::Leading(node) => self.leading(node),
             Command::NodePrefer { node, role } => self.node_prefer(node, role),
             Command::MinNodes { below, live } => self.min_nodes(below, live),
             Command::CaIntroduce(ca) => self.ca_introduce(ca),
             Command::CaAdvance { from, force } => self.ca_advance(from, force),
-            Command::NodeCertificateStatus { node, certificate_status } => self.node_certificate_status(node, certificate_status),
+            Command::NodeCertificateStatus { node, certificate_status } => {
+                self.node_certificate_status(node, certificate_status)
+            }
             Command::ModulesPut(files) => self.modules_put(first, index, files),
             Command::ModulesRollback => self.modules_rollback(first, index, None, None),
-            Command::Declare { version, declaration } => self.declare(first, index, version, *declaration),
+            Command::Declare { version, declaration } => {
+                self.declare(first, index, version, *declaration)
+            }
             Command::ScriptError(error) => self.script_error(first, &error),
             Command::ScriptLed(term) => self.script_led(first, term),
             Command::ServiceSet { name, spec } => self.service_set_by_script(first, name, *spec),
@@ -168,13 +207,19 @@ impl State {
             Command::ServiceRestart(name) => self.service_restart(&name),
             Command::ServiceRollback(name) => self.service_rollback(&name),
             Command::ServiceRemove(name) => self.service_remove(&name),
-            Command::ServiceDue { service, due_ms, next_ms, node } => self.service_due(&service, due_ms, next_ms, node),
+            Command::ServiceDue { service, due_ms, next_ms, node } => {
+                self.service_due(&service, due_ms, next_ms, node)
+            }
             Command::ServiceRun(service) => self.service_run(index, &service),
             Command::ServiceImage { service, image } => self.service_image(&service, image),
             Command::ServiceMigrate(service) => self.begin_migration(&service),
-            Command::RolloutEnded { service, version, roll } => self.record_rollout(&service, version, roll),
+            Command::RolloutEnded { service, version, roll } => {
+                self.record_rollout(&service, version, roll)
+            }
             Command::NodeDrain { node, drain } => self.node_drain(node, drain),
-            Command::TaskPlace { service, version, node } => self.task_place(service, version, node),
+            Command::TaskPlace { service, version, node } => {
+                self.task_place(service, version, node)
+            }
             Command::TaskStop(number) => self.task_stop(number),
             Command::TaskForget(number) => self.task_forget(number),
             Command::TaskSeen { node, tasks } => self.task_seen(node, tasks),
@@ -182,22 +227,30 @@ impl State {
             Command::Volume(change) => self.change_volume(change),
             Command::Certificate(change) => self.change_certificate(change),
             Command::DnsName { name, is_set } => self.dns_names_change(name, is_set),
-            Command::ImageSet { name, digest, bytes, architectures } => self.image_set(name, digest, bytes, architectures),
+            Command::ImageSet { name, digest, bytes, architectures } => {
+                self.image_set(name, digest, bytes, architectures)
+            }
             Command::BuildStart(order) => self.build_start(index, &order),
             Command::NodePortInUse { node, found } => self.node_port_in_use(node, found),
             Command::NodeRoom { node, step } => self.node_room(node, step),
             Command::NodeOffer { node, offer } => self.node_offer(node, offer),
-            Command::NodeArchitecture { node, architecture } => self.node_architecture(node, architecture),
+            Command::NodeArchitecture { node, architecture } => {
+                self.node_architecture(node, architecture)
+            }
             Command::NodeDocker { node, docker } => self.node_docker(node, docker),
             Command::ImageRemove(name) => self.image_remove(&name),
             Command::StateCheck => CommandOutcome::Done,
             Command::NodeVisitors { node, trouble } => self.node_visitors(node, trouble),
             Command::NodeDiffered { node, had_writes } => self.node_differed(node, had_writes),
-            Command::Piece { .. } => CommandOutcome::refused("invalid", "the pieces make no command".into()),
+            Command::Piece { .. } => {
+                CommandOutcome::refused("invalid", "the pieces make no command".into())
+            }
             Command::Noticed(problems) => self.notice(problems),
             Command::Project { project, change } => self.change_project(index, &project, change),
             Command::InstanceEnd { operation, why } => self.instance_end(operation, why),
-            Command::AdminIssue { name, key, by, scope } => self.admin_issue(&name, key, &by, scope),
+            Command::AdminIssue { name, key, by, scope } => {
+                self.admin_issue(&name, key, &by, scope)
+            }
             Command::AdminRevoke { name, last } => self.admin_revoke(&name, last),
             Command::ClockSetBack(to) => self.clock_set_back(to),
             Command::ClientsForget(up_to) => {
@@ -217,7 +270,11 @@ impl State {
             }
             self.begin_history();
             self.keep_only_keys_of_tokens();
-            self.event("cluster.upgraded", "", "programs of before the upgrade can no longer be used");
+            self.event(
+                "cluster.upgraded",
+                "",
+                "programs of before the upgrade can no longer be used",
+            );
             self.list_admins();
             self.number_users();
         }
@@ -229,20 +286,34 @@ impl State {
         if nodes == 0 || nodes as usize > nodes_max {
             return CommandOutcome::refused(
                 "invalid",
-                format!("a cluster keeps 1 to {nodes_max} nodes, not {nodes}; `disco destroy` ends it"),
+                format!(
+                    "a cluster keeps 1 to {nodes_max} nodes, not {nodes}; `disco destroy` ends it"
+                ),
             );
         }
         if nodes > self.settings.max_nodes {
-            return CommandOutcome::because(RefusalReason::AboveMaxNodes { nodes, max: self.settings.max_nodes });
+            return CommandOutcome::because(RefusalReason::AboveMaxNodes {
+                nodes,
+                max: self.settings.max_nodes,
+            });
         }
-        if let Some(range) = self.settings.nodes.filter(|range| !(range.min..=range.max).contains(&nodes)) {
-            let why = format!("the cluster follows the load with {} to {} nodes; change `nodes` in cluster.js", range.min, range.max);
+        if let Some(range) =
+            self.settings.nodes.filter(|range| !(range.min..=range.max).contains(&nodes))
+        {
+            let why = format!(
+                "the cluster follows the load with {} to {} nodes; change `nodes` in cluster.js",
+                range.min, range.max
+            );
             return CommandOutcome::refused("invalid", why);
         }
         let keeping: Vec<String> = self.machines_with_data().collect();
         if nodes < self.desired_nodes && keeping.len() > nodes as usize {
-            let why = "machines have volumes, and end only after `disco volume rm` has put them into the trash";
-            return CommandOutcome::refused("has_volumes", format!("{} {why}: {}", keeping.len(), keeping.join("; ")));
+            let why = "machines have volumes, and end only after `disco volume rm` has put them \
+                       into the trash";
+            return CommandOutcome::refused(
+                "has_volumes",
+                format!("{} {why}: {}", keeping.len(), keeping.join("; ")),
+            );
         }
         self.count_awaited_nodes(nodes);
         if nodes != self.desired_nodes {
@@ -269,7 +340,10 @@ impl State {
     ///
     /// # Errors
     /// A value is outside its allowed range.
-    pub(in crate::logic) fn with_settings(&self, change: &SettingsChange) -> Result<Settings, String> {
+    pub(in crate::logic) fn with_settings(
+        &self,
+        change: &SettingsChange,
+    ) -> Result<Settings, String> {
         let mut new = self.settings.clone();
         let nodes_max = self.capacity().nodes;
         if let Some(managers) = change.managers {
@@ -292,7 +366,8 @@ impl State {
         }
         new.nodes = change.nodes.map_or(new.nodes, |change| change.0);
         State::check_node_range(&new)?;
-        new.max_launches_per_hour = change.max_launches_per_hour.unwrap_or(new.max_launches_per_hour);
+        new.max_launches_per_hour =
+            change.max_launches_per_hour.unwrap_or(new.max_launches_per_hour);
         new.below_min = change.below_min.unwrap_or(new.below_min);
         if let Some(ms) = change.replace_after_ms {
             new.replace_after_ms = (ms != 0).then_some(ms);
@@ -304,11 +379,14 @@ impl State {
         if change.network_range.is_some_and(|range| !range.is_range()) {
             return Err(RANGE_RULE.into());
         }
-        if let Some(node) =
-            change.network_range.filter(|range| Some(*range) != new.network_range).and_then(|range| self.nodes_in(range).next())
+        if let Some(node) = change
+            .network_range
+            .filter(|range| Some(*range) != new.network_range)
+            .and_then(|range| self.nodes_in(range).next())
         {
             return Err(format!(
-                "`network_range` contains node {} at {}: choose a range that your machines do not use",
+                "`network_range` contains node {} at {}: choose a range that your machines do not \
+                 use",
                 node.name, node.address
             ));
         }
@@ -322,7 +400,10 @@ impl State {
         new.dns = change.dns.or(new.dns);
         if let Some(url) = &change.notify {
             if !url.is_empty() && !is_web_address(url) {
-                return Err(format!("notify is a URL like \"https://example.org/…\", of at most {NOTIFY_BYTES_MAX} bytes"));
+                return Err(format!(
+                    "notify is a URL like \"https://example.org/…\", of at most \
+                     {NOTIFY_BYTES_MAX} bytes"
+                ));
             }
             new.notify = Some(url.clone()).filter(|url| !url.is_empty());
         }
@@ -335,7 +416,8 @@ impl State {
         }
         self.settings = new;
         if !self.sets_dns() {
-            // The cluster no longer manages the DNS records, so it forgets them and leaves them to the administrators.
+            // The cluster no longer manages the DNS records, so it forgets them and leaves them to
+            // the administrators.
             self.dns_names = None;
         }
     }
@@ -356,12 +438,22 @@ impl State {
         CommandOutcome::Done
     }
 
-    fn node_update(&mut self, id: NodeId, address: String, cpus: u32, memory: u64, commands_known: u32) -> CommandOutcome {
+    fn node_update(
+        &mut self,
+        id: NodeId,
+        address: String,
+        cpus: u32,
+        memory: u64,
+        commands_known: u32,
+    ) -> CommandOutcome {
         let Some(node) = self.nodes.get_mut(&id) else {
             return CommandOutcome::refused("not_found", format!("no node {id}"));
         };
         if !is_address(&address) {
-            return CommandOutcome::refused("invalid", "a node's address is host:port in plain letters".into());
+            return CommandOutcome::refused(
+                "invalid",
+                "a node's address is host:port in plain letters".into(),
+            );
         }
         node.address = address;
         node.cpus = cpus;
@@ -375,8 +467,8 @@ impl State {
         let Some(node) = self.nodes.get_mut(&id) else {
             return CommandOutcome::refused("not_found", format!("no node {id}"));
         };
-        // The command only says that the node is alive. An administrator may have begun or ended a drain since the proposal, so
-        // `node.drained` decides between `Ready` and `Draining`.
+        // The command only says that the node is alive. An administrator may have begun or ended a
+        // drain since the proposal, so `node.drained` decides between `Ready` and `Draining`.
         let state = match state {
             NodeState::Ready | NodeState::Draining if node.drained => NodeState::Draining,
             NodeState::Ready | NodeState::Draining => NodeState::Ready,
@@ -414,10 +506,20 @@ impl State {
         self.retiring.take_if(|retiring| *retiring == id);
         match (node.state, drain) {
             (NodeState::Ready, true) => {
-                let stays = if self.volumes_on(id).next().is_some() { "; those with volumes stay" } else { "" };
-                self.node_state(id, NodeState::Draining, &format!("its tasks move to other nodes{stays}"))
+                let stays = if self.volumes_on(id).next().is_some() {
+                    "; those with volumes stay"
+                } else {
+                    ""
+                };
+                self.node_state(
+                    id,
+                    NodeState::Draining,
+                    &format!("its tasks move to other nodes{stays}"),
+                )
             }
-            (NodeState::Draining, false) => self.node_state(id, NodeState::Ready, "takes tasks again"),
+            (NodeState::Draining, false) => {
+                self.node_state(id, NodeState::Ready, "takes tasks again")
+            }
             // If the node is absent, the change takes effect when it returns.
             _ => CommandOutcome::Done,
         }
@@ -427,7 +529,8 @@ impl State {
         let Some(node) = self.nodes.get_mut(&id) else {
             return CommandOutcome::refused("not_found", format!("no node {id}"));
         };
-        // A node that joined with a worker's token cannot become a manager by itself, but an administrator may promote it.
+        // A node that joined with a worker's token cannot become a manager by itself, but an
+        // administrator may promote it.
         if role == Role::Manager {
             node.admitted = Role::Manager;
         }
@@ -465,8 +568,8 @@ impl State {
         let Some(node) = self.nodes.get_mut(&id) else {
             return CommandOutcome::refused("not_found", format!("no node {id}"));
         };
-        // A node keeps its seat until the seat is cleared. If it got a second one now, the state would lose the record of a seat that may
-        // still be in use.
+        // A node keeps its seat until the seat is cleared. If it got a second one now, the state
+        // would lose the record of a seat that may still be in use.
         if node.member.is_some() {
             return CommandOutcome::refused("taken", format!("node {id} has a seat already"));
         }

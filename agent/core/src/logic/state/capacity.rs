@@ -1,4 +1,5 @@
-//! How much the state takes. All members must refuse the same commands, so a limit rises only when an upgrade is finished.
+//! How much the state takes. All members must refuse the same commands, so a limit rises only when
+//! an upgrade is finished.
 
 use super::State;
 use crate::logic::kinds;
@@ -84,7 +85,8 @@ impl State {
         if self.allows(kinds::CAPACITY) { &NOW } else { &BEFORE }
     }
 
-    /// The end of a refusal at a limit. Earlier releases have none, and compare the texts of refusals.
+    /// The end of a refusal at a limit. Earlier releases have none, and compare the texts of
+    /// refusals.
     pub(super) fn way_out(&self, words: &str) -> String {
         if self.allows(kinds::CAPACITY) { format!("; {words}") } else { String::new() }
     }

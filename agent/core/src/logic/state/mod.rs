@@ -1,7 +1,8 @@
 //! The replicated state: identical on all members at the same log index.
 //!
-//! Only `apply.rs` and the files beside it change the state, one log command at a time. The state never reads a clock: its time is the time
-//! stamp in the log entry. The encoded state is the snapshot from which new members start.
+//! Only `apply.rs` and the files beside it change the state, one log command at a time. The state
+//! never reads a clock: its time is the time stamp in the log entry. The encoded state is the
+//! snapshot from which new members start.
 
 mod apply;
 mod capacity;
@@ -73,8 +74,9 @@ pub struct State {
     /// The CA's certificate, DER.
     #[cbor(n(2), with = "minicbor::bytes")]
     pub ca: Vec<u8>,
-    /// How many times the cluster has been recovered after losing a majority of its managers. It is part of each operation id, so that
-    /// operations from before and after a recovery never have the same id.
+    /// How many times the cluster has been recovered after losing a majority of its managers. It is
+    /// part of each operation id, so that operations from before and after a recovery never have
+    /// the same id.
     #[n(3)]
     pub epoch: u32,
     #[n(4)]
@@ -149,8 +151,9 @@ pub struct State {
     #[n(27)]
     #[cbor(default)]
     pub launch: BTreeMap<String, String>,
-    /// The newest kind of command that may enter the log; `None` in clusters that were created before this limit existed. Raising this
-    /// limit is the last step of an upgrade, because older builds cannot read the newly allowed commands.
+    /// The newest kind of command that may enter the log; `None` in clusters that were created
+    /// before this limit existed. Raising this limit is the last step of an upgrade, because older
+    /// builds cannot read the newly allowed commands.
     #[n(30)]
     pub kinds_allowed: Option<u32>,
     /// The administrators; `None` until kind 6 is allowed.
@@ -171,7 +174,8 @@ pub struct State {
     /// The images that users have pushed, by their full names (kind 7); `None` if there are none.
     #[n(62)]
     pub images: Option<BTreeMap<String, PushedImage>>,
-    /// The open problems that were posted to the address in `settings.notify` (kind 7). `None`: nothing was posted there yet.
+    /// The open problems that were posted to the address in `settings.notify` (kind 7). `None`:
+    /// nothing was posted there yet.
     #[n(63)]
     pub noticed: Option<PostedProblems>,
     /// The certificates of public names (kind 7); `None` until the first one is needed.
@@ -207,15 +211,23 @@ pub struct KvRecord {
 }
 
 impl State {
-    /// The first state of a new cluster with one node: `node` is Raft member 1 and, if a provider created its machine, instance 1.
-    pub fn genesis(cluster: ClusterId, name: String, ca: Vec<u8>, node: JoiningNode, stamp_ms: u64) -> State {
+    /// The first state of a new cluster with one node: `node` is Raft member 1 and, if a provider
+    /// created its machine, instance 1.
+    pub fn genesis(
+        cluster: ClusterId,
+        name: String,
+        ca: Vec<u8>,
+        node: JoiningNode,
+        stamp_ms: u64,
+    ) -> State {
         let counters = State {
             next_member: 2,
             next_ordinal: 1,
             next_event: 1,
             desired_nodes: 1,
             kinds_in_use: node.commands_known,
-            kinds_allowed: (node.commands_known > KINDS_BEFORE_CEILING).then_some(node.commands_known),
+            kinds_allowed: (node.commands_known > KINDS_BEFORE_CEILING)
+                .then_some(node.commands_known),
             admins: (node.commands_known > KINDS_BEFORE_CEILING).then(Admins::default),
             ..State::default()
         };
@@ -269,7 +281,11 @@ impl State {
 
     /// Equal states have equal digests.
     pub fn digest(&self) -> u64 {
-        if self.allows(kinds::CODES) { self.digest_without_words() } else { codec::fingerprint(&self.encode()) }
+        if self.allows(kinds::CODES) {
+            self.digest_without_words()
+        } else {
+            codec::fingerprint(&self.encode())
+        }
     }
 
     /// The newest kind whose commands, fields and behaviour may be used: see `Command::kind`.
@@ -277,8 +293,9 @@ impl State {
         self.kinds_allowed.unwrap_or(KINDS_BEFORE_CEILING)
     }
 
-    /// Whether the behaviour that was introduced with `kind` is in force. Members with different builds must apply an entry identically, so
-    /// `apply` keeps its earlier behaviour until an upgrade is finished.
+    /// Whether the behaviour that was introduced with `kind` is in force. Members with different
+    /// builds must apply an entry identically, so `apply` keeps its earlier behaviour until an
+    /// upgrade is finished.
     pub fn allows(&self, kind: u32) -> bool {
         kind <= self.kinds_allowed()
     }
@@ -289,20 +306,27 @@ impl State {
 
     /// Finds a node by id or by name.
     pub(crate) fn find_node(&self, text: &str) -> Option<&NodeRecord> {
-        text.parse().ok().and_then(|id: NodeId| self.nodes.get(&id)).or_else(|| self.nodes.values().find(|n| n.name == text))
+        text.parse()
+            .ok()
+            .and_then(|id: NodeId| self.nodes.get(&id))
+            .or_else(|| self.nodes.values().find(|n| n.name == text))
     }
 
     pub fn instance_of(&self, node: NodeId) -> Option<&InstanceRecord> {
         self.instances.of(node)
     }
 
-    /// Whether the node is being removed, or its machine is being terminated or has ended. Such a node leaves the Raft group first, then
-    /// the cluster.
+    /// Whether the node is being removed, or its machine is being terminated or has ended. Such a
+    /// node leaves the Raft group first, then the cluster.
     pub fn is_leaving(&self, node: &NodeRecord) -> bool {
-        node.leaving || self.instance_of(node.id).is_some_and(|i| i.desired == InstanceDesired::Terminated || i.ended())
+        node.leaving
+            || self
+                .instance_of(node.id)
+                .is_some_and(|i| i.desired == InstanceDesired::Terminated || i.ended())
     }
 
-    /// Sets `seated` for each node whose seat is in the Raft group. Called after each applied membership entry.
+    /// Sets `seated` for each node whose seat is in the Raft group. Called after each applied
+    /// membership entry.
     pub fn seats_taken(&mut self, is_member: impl Fn(MemberId) -> bool) {
         for node in self.nodes.values_mut() {
             node.seated |= node.member.is_some_and(&is_member);

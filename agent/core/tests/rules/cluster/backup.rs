@@ -1,5 +1,5 @@
-//! Tests the backup of the cluster's state, on a cluster of one node: when it is uploaded to the bucket, which clients may download it, and
-//! into which clusters it can be restored.
+//! Tests the backup of the cluster's state, on a cluster of one node: when it is uploaded to the
+//! bucket, which clients may download it, and into which clusters it can be restored.
 
 use crate::support::single_node::{PLAIN, World, config, spec};
 use disco_core::logic::{replica::Config, state::ClusterBackup};
@@ -19,7 +19,11 @@ use disco_model::{
 use std::collections::BTreeMap;
 
 fn set(world: &mut World, name: &str) {
-    let op = WriteOp::SecretSet { project: ProjectName::FIRST, name: name.into(), value: SecretValue::new(PLAIN.into()) };
+    let op = WriteOp::SecretSet {
+        project: ProjectName::FIRST,
+        name: name.into(),
+        value: SecretValue::new(PLAIN.into()),
+    };
     assert!(matches!(world.ask(Principal::Admin, op), Answer::Written { .. }));
 }
 
@@ -29,24 +33,40 @@ fn ask(world: &mut World, request: Request) -> Answer {
 }
 
 fn using(secret: &str) -> ServiceSpec {
-    ServiceSpec { env_secrets: Some(BTreeMap::from([("PASSWORD".into(), secret.into())])), ..spec("a", 1) }
+    ServiceSpec {
+        env_secrets: Some(BTreeMap::from([("PASSWORD".into(), secret.into())])),
+        ..spec("a", 1)
+    }
 }
 
-/// Sets up a cluster with a service, a secret and a key-value pair. Returns the cluster and its backup.
+/// Sets up a cluster with a service, a secret and a key-value pair. Returns the cluster and its
+/// backup.
 fn backed_up() -> (World, SecretValue) {
     let mut world = World::new();
     ["db", BACKUP_KEY].iter().for_each(|name| set(&mut world, name));
     world.set("web", using("db"));
-    world.ask(Principal::Admin, WriteOp::Command(Command::KvSet { key: "k".into(), value: b"v".into() }));
+    world.ask(
+        Principal::Admin,
+        WriteOp::Command(Command::KvSet { key: "k".into(), value: b"v".into() }),
+    );
     world.advance(2_000);
-    let Answer::Backup(backup) = ask(&mut world, Request::Backup { index: 0 }) else { panic!("expected a backup: the passphrase is set") };
+    let Answer::Backup(backup) = ask(&mut world, Request::Backup { index: 0 }) else {
+        panic!("expected a backup: the passphrase is set")
+    };
     (world, backup.content)
 }
 
-/// A new cluster whose key for secrets differs from the key of the cluster that `backed_up` returns.
+/// A new cluster whose key for secrets differs from the key of the cluster that `backed_up`
+/// returns.
 fn new_cluster() -> World {
     let config = config(true);
-    let config = Config { keyring: config.keyring.clone().map(|keyring| Keyring { secrets_key: vec![4; 32], ..keyring }), ..config };
+    let config = Config {
+        keyring: config
+            .keyring
+            .clone()
+            .map(|keyring| Keyring { secrets_key: vec![4; 32], ..keyring }),
+        ..config
+    };
     World::boot(config, StoredState::default(), World::new().now, BTreeMap::new())
 }
 
@@ -63,22 +83,38 @@ fn a_new_cluster_takes_a_backup_once_and_its_versions_go_on() {
     let ((_, content), mut world) = (backed_up(), new_cluster());
     assert_eq!(restore(&mut world, content.as_bytes()), "done");
     world.advance(2_000);
-    assert_eq!(world.secrets.values().map(|secrets| secrets["db"].as_text()).collect::<Vec<_>>(), [Some(PLAIN)]);
-    let QueryResult::Kv { version, .. } = world.read(Query::KvGet("k".into())) else { panic!("expected a key-value answer") };
-    let written = world.ask(Principal::Admin, WriteOp::Command(Command::KvSet { key: "k".into(), value: b"new".into() }));
-    assert!(version > 0 && matches!(written, Answer::Written { index, .. } if index > version), "{written:?}");
+    assert_eq!(
+        world.secrets.values().map(|secrets| secrets["db"].as_text()).collect::<Vec<_>>(),
+        [Some(PLAIN)]
+    );
+    let QueryResult::Kv { version, .. } = world.read(Query::KvGet("k".into())) else {
+        panic!("expected a key-value answer")
+    };
+    let written = world.ask(
+        Principal::Admin,
+        WriteOp::Command(Command::KvSet { key: "k".into(), value: b"new".into() }),
+    );
+    assert!(
+        version > 0 && matches!(written, Answer::Written { index, .. } if index > version),
+        "{written:?}"
+    );
 
     let mut world = world.restart();
     world.advance(2_000);
     assert_eq!(restore(&mut world, content.as_bytes()), "done");
-    assert!(matches!(world.read(Query::KvGet("k".into())), QueryResult::Kv { value: Some(value), .. } if value == b"new"));
+    assert!(
+        matches!(world.read(Query::KvGet("k".into())), QueryResult::Kv { value: Some(value), .. } if value == b"new")
+    );
     assert_eq!((world.programs(), world.started), (vec!["a"], 0));
 }
 
 #[test]
 fn a_backup_that_does_not_fit_changes_nothing() {
     let (mut used, content) = backed_up();
-    assert!(restore(&mut used, content.as_bytes()).ends_with("it has services, secrets or volumes of its own"));
+    assert!(
+        restore(&mut used, content.as_bytes())
+            .ends_with("it has services, secrets or volumes of its own")
+    );
     let changed = |change: fn(&mut ClusterBackup)| {
         let mut backup = ClusterBackup::read(content.as_bytes()).expect("it is intact");
         change(&mut backup);
@@ -86,12 +122,24 @@ fn a_backup_that_does_not_fit_changes_nothing() {
     };
     let mut world = new_cluster();
     let before = world.replica.state().clone();
-    assert!(restore(&mut world, &content.as_bytes()[..content.as_bytes().len() - 1]).contains("no backup of a cluster"));
-    assert!(restore(&mut world, &changed(|backup| backup.state.kinds_allowed = Some(KINDS_KNOWN + 1))).contains("newer release"));
-    assert!(restore(&mut world, &changed(|backup| backup.secrets_key = SecretValue::new(vec![0; 32]))).contains("do not fit"));
+    assert!(
+        restore(&mut world, &content.as_bytes()[..content.as_bytes().len() - 1])
+            .contains("no backup of a cluster")
+    );
+    assert!(
+        restore(&mut world, &changed(|backup| backup.state.kinds_allowed = Some(KINDS_KNOWN + 1)))
+            .contains("newer release")
+    );
+    assert!(
+        restore(&mut world, &changed(|backup| backup.secrets_key = SecretValue::new(vec![0; 32])))
+            .contains("do not fit")
+    );
     assert_eq!(*world.replica.state(), before);
     assert_eq!(restore(&mut world, content.as_bytes()), "done");
-    assert!(restore(&mut world, &changed(|backup| backup.index += 1)).ends_with("it was restored from another backup"));
+    assert!(
+        restore(&mut world, &changed(|backup| backup.index += 1))
+            .ends_with("it was restored from another backup")
+    );
 }
 
 #[test]
@@ -100,8 +148,15 @@ fn neither_a_project_nor_a_node_that_is_behind_gives_a_backup_or_its_key() {
     world.set("thief", using(BACKUP_KEY));
     world.advance(2_000);
     assert!(world.secrets.values().all(|secrets| !secrets.contains_key(BACKUP_KEY)));
-    for principal in [Principal::Deploy(ProjectName::FIRST, None), Principal::Script { term: world.term(), project: ProjectName::FIRST }] {
-        world.input(Input::Request { ticket: RequestTicket(0), principal, request: Request::Backup { index: 0 } });
+    for principal in [
+        Principal::Deploy(ProjectName::FIRST, None),
+        Principal::Script { term: world.term(), project: ProjectName::FIRST },
+    ] {
+        world.input(Input::Request {
+            ticket: RequestTicket(0),
+            principal,
+            request: Request::Backup { index: 0 },
+        });
         assert!(matches!(world.answers.remove(&0), Some(Answer::Refused { code: "denied", .. })));
     }
     let index = world.replica.applied() + 1;
@@ -111,15 +166,31 @@ fn neither_a_project_nor_a_node_that_is_behind_gives_a_backup_or_its_key() {
 #[test]
 fn the_backup_goes_to_the_bucket_every_night_and_a_failure_is_a_problem() {
     let mut world = World::new();
-    world.ask(Principal::Admin, WriteOp::Command(Command::ModulesPut([("cluster.js".to_owned(), String::new())].into())));
-    let bucket = Bucket { path: "b/f".into(), endpoint: "https://s3.example.org".into(), region: "r".into(), key: "s3".into() };
-    let backups = Some(Box::new(BackupOptions { bucket: Some(bucket), ..BackupOptions::default() }));
-    world.answer(Ok(ScriptReport { declared: Some(Declaration { backups, ..Declaration::default() }), ..ScriptReport::default() }));
+    world.ask(
+        Principal::Admin,
+        WriteOp::Command(Command::ModulesPut([("cluster.js".to_owned(), String::new())].into())),
+    );
+    let bucket = Bucket {
+        path: "b/f".into(),
+        endpoint: "https://s3.example.org".into(),
+        region: "r".into(),
+        key: "s3".into(),
+    };
+    let backups =
+        Some(Box::new(BackupOptions { bucket: Some(bucket), ..BackupOptions::default() }));
+    world.answer(Ok(ScriptReport {
+        declared: Some(Declaration { backups, ..Declaration::default() }),
+        ..ScriptReport::default()
+    }));
     set(&mut world, "s3");
     world.advance(2_000);
-    assert!(world.uploads.is_empty() && world.status(Query::Status).notes[0].contains("`disco backup FILE`"));
+    assert!(
+        world.uploads.is_empty()
+            && world.status(Query::Status).notes[0].contains("`disco backup FILE`")
+    );
 
-    // Lets time pass, and answers the upload with `outcome`. Returns whether the leader has started an upload.
+    // Lets time pass, and answers the upload with `outcome`. Returns whether the leader has started
+    // an upload.
     let upload = |world: &mut World, after_ms: u64, outcome: Result<(), &str>| {
         world.now.mono += after_ms;
         world.now.wall += after_ms;
@@ -131,14 +202,24 @@ fn the_backup_goes_to_the_bucket_every_night_and_a_failure_is_a_problem() {
     };
     set(&mut world, BACKUP_KEY);
     assert!(upload(&mut world, 0, Err("no luck")));
-    assert_eq!(world.status(Query::Status).problem_texts(), ["cannot store the cluster's backup in s3://b/f: no luck"]);
-    assert_eq!([0, 60_000, 600_000, DAY_MS, 600_000].map(|ms| upload(&mut world, ms, Ok(()))), [false, true, false, true, false]);
+    assert_eq!(
+        world.status(Query::Status).problem_texts(),
+        ["cannot store the cluster's backup in s3://b/f: no luck"]
+    );
+    assert_eq!(
+        [0, 60_000, 600_000, DAY_MS, 600_000].map(|ms| upload(&mut world, ms, Ok(()))),
+        [false, true, false, true, false]
+    );
     assert!(world.status(Query::Status).problem_texts().is_empty());
     set(&mut world, "db");
     assert!(upload(&mut world, 0, Ok(())), "a new secret must not wait for the night");
 
-    let image =
-        Command::ImageSet { name: "app:1".into(), digest: disco_model::base::digest::Digest::new([1; 32]), bytes: 1, architectures: None };
+    let image = Command::ImageSet {
+        name: "app:1".into(),
+        digest: disco_model::base::digest::Digest::new([1; 32]),
+        bytes: 1,
+        architectures: None,
+    };
     world.ask(Principal::Admin, WriteOp::Command(image));
     assert!(world.status(Query::Status).notes[0].contains("may not have all pushed images"));
     assert!(world.status(Query::Status).bucket_lacks_images);

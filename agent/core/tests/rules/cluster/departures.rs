@@ -15,22 +15,36 @@ impl Play {
 
 #[test]
 fn a_former_leader_keeps_its_vote_while_a_worker_looks_for_the_new_one() {
-    let mut play = play(&[(1, READY, Some(1)), (2, READY, Some(2)), (3, READY, Some(3)), (4, READY, None)], &[1, 2, 3], &[]);
+    let mut play = play(
+        &[(1, READY, Some(1)), (2, READY, Some(2)), (3, READY, Some(3)), (4, READY, None)],
+        &[1, 2, 3],
+        &[],
+    );
     play.elect(&[2, 3], 2);
     for (after_ms, shrinks) in [(1_000, false), (3_000, true)] {
         play.now.mono = NOW.mono + after_ms;
-        assert_eq!(play.decide().contains(&joint(&[], &[2, 3], &[])), shrinks, "after {after_ms} ms");
+        assert_eq!(
+            play.decide().contains(&joint(&[], &[2, 3], &[])),
+            shrinks,
+            "after {after_ms} ms"
+        );
     }
 }
 
 #[test]
 fn the_last_manager_waits_for_a_worker_that_may_vote() {
-    for (admitted, after_ms, stops) in [(Role::Manager, 4_000, false), (Role::Manager, 5_000, true), (Role::Worker, 1_000, true)] {
+    for (admitted, after_ms, stops) in
+        [(Role::Manager, 4_000, false), (Role::Manager, 5_000, true), (Role::Worker, 1_000, true)]
+    {
         let mut play = play(&[(1, READY, Some(1)), (2, READY, None)], &[1], &[]);
         play.state.nodes.get_mut(&NodeId(2)).expect("the node exists").admitted = admitted;
         play.elect(&[], 1);
         play.now.mono += after_ms;
-        assert_eq!(play.with_plan_input(plan::nobody_stays), stops, "{admitted:?} after {after_ms} ms");
+        assert_eq!(
+            play.with_plan_input(plan::nobody_stays),
+            stops,
+            "{admitted:?} after {after_ms} ms"
+        );
     }
 }
 

@@ -1,5 +1,6 @@
-//! Tests that nodes with the same machine image form exactly one cluster, no matter when each node starts. The test simulates a few nodes
-//! and their requests, and repeats this with many random seeds.
+//! Tests that nodes with the same machine image form exactly one cluster, no matter when each node
+//! starts. The test simulates a few nodes and their requests, and repeats this with many random
+//! seeds.
 
 #[path = "../../sim/rng.rs"]
 #[allow(dead_code, reason = "the simulator uses the rest")]
@@ -13,11 +14,12 @@ const WINDOW_MS: u64 = 10_000;
 const PAUSE_MS: u64 = 500;
 /// The minimum and maximum time until a request is answered or times out.
 const ASK_MS: (u64, u64) = (1, 400);
-/// The number of lost requests per thousand. At most `LOST_IN_A_ROW` consecutive requests from one node to another are lost.
+/// The number of lost requests per thousand. At most `LOST_IN_A_ROW` consecutive requests from one
+/// node to another are lost.
 const LOST: u64 = 300;
 const LOST_IN_A_ROW: u32 = 2;
-/// A node that creates a cluster takes up to `MAKES_MS` before it answers requests. It then takes up to `BUSY_MS` more before it admits
-/// other nodes.
+/// A node that creates a cluster takes up to `MAKES_MS` before it answers requests. It then takes
+/// up to `BUSY_MS` more before it admits other nodes.
 const MAKES_MS: u64 = 3_000;
 const BUSY_MS: u64 = 40_000;
 const HISTORIES: u64 = 20_000;
@@ -25,7 +27,8 @@ const HISTORIES: u64 = 20_000;
 enum Phase {
     Off,
     Looks(ClusterFormation),
-    /// The node has created a cluster. It starts answering requests at time `answers`, and starts admitting other nodes at time `admits`.
+    /// The node has created a cluster. It starts answering requests at time `answers`, and starts
+    /// admitting other nodes at time `admits`.
     Formed {
         answers: u64,
         admits: u64,
@@ -38,7 +41,8 @@ struct Node {
     phase: Phase,
     /// The time of the node's next step.
     due: u64,
-    /// The time at which the node is killed, if it is still looking for a cluster then. The node restarts later.
+    /// The time at which the node is killed, if it is still looking for a cluster then. The node
+    /// restarts later.
     dies: Option<u64>,
     lost: Vec<u32>,
 }
@@ -50,12 +54,19 @@ fn draw(rng: &mut Rng) -> Vec<Node> {
     for place in 0..count {
         let due = rng.below(late + 1);
         let dies = rng.chance(200).then(|| due + rng.below(2 * WINDOW_MS));
-        nodes.push(Node { id: NodeId(rng.next() << 3 | place as u64), phase: Phase::Off, due, dies, lost: vec![0; count] });
+        nodes.push(Node {
+            id: NodeId(rng.next() << 3 | place as u64),
+            phase: Phase::Off,
+            due,
+            dies,
+            lost: vec![0; count],
+        });
     }
     nodes
 }
 
-/// Makes `asker` query the other nodes in turn. Returns what `asker` learned (`None` if a node admitted it) and the time when it finished.
+/// Makes `asker` query the other nodes in turn. Returns what `asker` learned (`None` if a node
+/// admitted it) and the time when it finished.
 fn ask_others(nodes: &mut [Node], asker: usize, rng: &mut Rng) -> (Option<SeedSearchResult>, u64) {
     let mut seen = SeedSearchResult::default();
     let mut now = nodes[asker].due;
@@ -80,8 +91,9 @@ fn ask_others(nodes: &mut [Node], asker: usize, rng: &mut Rng) -> (Option<SeedSe
 fn clusters(seed: u64) -> usize {
     let rng = &mut Rng::new(seed);
     let mut nodes = draw(rng);
-    while let Some(place) =
-        (0..nodes.len()).filter(|n| matches!(nodes[*n].phase, Phase::Off | Phase::Looks(_))).min_by_key(|n| nodes[*n].due)
+    while let Some(place) = (0..nodes.len())
+        .filter(|n| matches!(nodes[*n].phase, Phase::Off | Phase::Looks(_)))
+        .min_by_key(|n| nodes[*n].due)
     {
         let now = nodes[place].due;
         assert!(now < 30 * WINDOW_MS, "seed {seed}: a node neither finds nor creates a cluster");
@@ -91,7 +103,8 @@ fn clusters(seed: u64) -> usize {
             continue;
         }
         if matches!(nodes[place].phase, Phase::Off) {
-            nodes[place].phase = Phase::Looks(ClusterFormation::new(nodes[place].id, WINDOW_MS, now));
+            nodes[place].phase =
+                Phase::Looks(ClusterFormation::new(nodes[place].id, WINDOW_MS, now));
         }
         let (seen, now) = ask_others(&mut nodes, place, rng);
         nodes[place].due = now + PAUSE_MS;
@@ -102,7 +115,8 @@ fn clusters(seed: u64) -> usize {
             Some(FormationStep::LookAgain) => {}
             Some(FormationStep::Originate) => {
                 let answers = now + rng.below(MAKES_MS);
-                nodes[place].phase = Phase::Formed { answers, admits: answers + rng.below(BUSY_MS) };
+                nodes[place].phase =
+                    Phase::Formed { answers, admits: answers + rng.below(BUSY_MS) };
             }
         }
     }
@@ -122,14 +136,20 @@ fn a_node_waits_for_a_cluster_that_accepts_no_nodes_now_and_creates_none() {
     let not_now = SeedSearchResult { formed: true, ..SeedSearchResult::default() };
     assert_eq!(forming.looked(&not_now, 100), FormationStep::LookAgain);
     for now in [WINDOW_MS, 10 * WINDOW_MS, 1_000 * WINDOW_MS] {
-        assert_eq!(forming.looked(&SeedSearchResult::default(), now), FormationStep::LookAgain, "at {now} ms");
+        assert_eq!(
+            forming.looked(&SeedSearchResult::default(), now),
+            FormationStep::LookAgain,
+            "at {now} ms"
+        );
     }
 }
 
 #[test]
 fn the_node_with_the_lowest_id_creates_the_cluster_and_the_others_wait() {
-    let of =
-        |unformed: &[u64]| SeedSearchResult { unformed: unformed.iter().copied().map(NodeId).collect(), ..SeedSearchResult::default() };
+    let of = |unformed: &[u64]| SeedSearchResult {
+        unformed: unformed.iter().copied().map(NodeId).collect(),
+        ..SeedSearchResult::default()
+    };
     let mut lowest = ClusterFormation::new(NodeId(1), WINDOW_MS, 0);
     let mut other = ClusterFormation::new(NodeId(2), WINDOW_MS, 0);
     assert_eq!(lowest.looked(&of(&[2]), WINDOW_MS - 1), FormationStep::LookAgain);
@@ -144,6 +164,11 @@ fn the_node_with_the_lowest_id_creates_the_cluster_and_the_others_wait() {
 fn a_node_that_the_seeds_do_not_lead_to_starts_no_cluster() {
     let mut forming = ClusterFormation::new(NodeId(1), WINDOW_MS, 0);
     let outside = SeedSearchResult { is_outsider: true, ..SeedSearchResult::default() };
-    assert!((1..10).all(|turn| forming.looked(&outside, turn * WINDOW_MS) == FormationStep::LookAgain));
-    assert_eq!(forming.looked(&SeedSearchResult::default(), 10 * WINDOW_MS), FormationStep::Originate);
+    assert!(
+        (1..10).all(|turn| forming.looked(&outside, turn * WINDOW_MS) == FormationStep::LookAgain)
+    );
+    assert_eq!(
+        forming.looked(&SeedSearchResult::default(), 10 * WINDOW_MS),
+        FormationStep::Originate
+    );
 }

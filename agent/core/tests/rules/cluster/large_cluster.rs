@@ -10,8 +10,15 @@ fn more_than_64_nodes_need_a_finished_upgrade() {
         let mut cluster = Cluster::new(1);
         cluster.state.kinds_allowed = Some(kinds);
         for nodes in [most, most + 1] {
-            for command in [Command::Configure(SettingsChange { max_nodes: Some(nodes), ..Default::default() }), Command::Scale(nodes)] {
-                assert_eq!(cluster.apply(command) == CommandOutcome::Done, nodes == most, "{nodes} nodes with kind {kinds}");
+            for command in [
+                Command::Configure(SettingsChange { max_nodes: Some(nodes), ..Default::default() }),
+                Command::Scale(nodes),
+            ] {
+                assert_eq!(
+                    cluster.apply(command) == CommandOutcome::Done,
+                    nodes == most,
+                    "{nodes} nodes with kind {kinds}"
+                );
             }
         }
     }
@@ -24,7 +31,10 @@ fn many_tasks_are_placed_in_several_plans_up_to_the_limit_of_the_cluster() {
     cluster.set("a", spec("a", 1000));
     cluster.set(
         "b",
-        disco_model::services::service::ServiceSpec { replicas: disco_model::services::service::Replicas::EveryNode, ..spec("b", 1) },
+        disco_model::services::service::ServiceSpec {
+            replicas: disco_model::services::service::Replicas::EveryNode,
+            ..spec("b", 1)
+        },
     );
     (9..=25).for_each(|node| cluster.add(node));
     assert_eq!([(); 5].map(|()| cluster.plan().len()), [256, 256, 256, 256, 0]);

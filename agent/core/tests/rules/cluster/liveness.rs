@@ -4,10 +4,13 @@ use crate::support::plan::*;
 
 #[test]
 fn a_silent_node_is_lost_after_a_while_and_one_on_a_stopped_machine_at_once() {
-    let mut play = play(&[(1, READY, Some(1)), (2, READY, Some(2)), (3, READY, Some(3))], &[1, 2, 3], &[]);
+    let mut play =
+        play(&[(1, READY, Some(1)), (2, READY, Some(2)), (3, READY, Some(3))], &[1, 2, 3], &[]);
     let lost = |play: &Play| {
         play.decide().into_iter().find_map(|d| match d {
-            Decision::Propose(Command::NodeState { node, state: NodeState::Lost, reason }) => Some((node.0, reason)),
+            Decision::Propose(Command::NodeState { node, state: NodeState::Lost, reason }) => {
+                Some((node.0, reason))
+            }
             _ => None,
         })
     };
@@ -29,7 +32,12 @@ fn a_silent_node_is_lost_after_a_while_and_one_on_a_stopped_machine_at_once() {
     };
     play.observed.described(
         &[seen],
-        &[RecordedInstance { operation, id: Some("i-2".into()), expected: true, node_address: None }],
+        &[RecordedInstance {
+            operation,
+            id: Some("i-2".into()),
+            expected: true,
+            node_address: None,
+        }],
         NOW.mono - 100,
     );
     assert_eq!(lost(&play), Some((2, "its machine is stopped".into())));
@@ -37,7 +45,11 @@ fn a_silent_node_is_lost_after_a_while_and_one_on_a_stopped_machine_at_once() {
 
 #[test]
 fn the_minimum_counts_live_nodes() {
-    let mut play = play(&[(1, READY, Some(1)), (2, NodeState::Draining, Some(2)), (3, LOST, Some(3))], &[1, 2, 3], &[]);
+    let mut play = play(
+        &[(1, READY, Some(1)), (2, NodeState::Draining, Some(2)), (3, LOST, Some(3))],
+        &[1, 2, 3],
+        &[],
+    );
     play.state.settings.replace_after_ms = None;
     let proposes = |play: &Play| {
         play.decide().into_iter().find_map(|d| match d {
@@ -52,7 +64,8 @@ fn the_minimum_counts_live_nodes() {
     assert_eq!(proposes(&play), None, "the change is proposed only once");
     play.state.settings.below_min = BelowMin::Pause;
     let problems = play.problems();
-    let paused = "only 2 nodes are alive, but `min_nodes` is 3: services are paused until 3 nodes are alive";
+    let paused =
+        "only 2 nodes are alive, but `min_nodes` is 3: services are paused until 3 nodes are alive";
     assert!(problems.iter().any(|problem| problem == paused), "{problems:?}");
     let third = play.state.nodes.get_mut(&NodeId(3)).expect("node 3 exists");
     third.state = READY;

@@ -1,4 +1,5 @@
-//! Tests when commands of a newer build may enter the log. Also tests that a node gets no seat if its build cannot read the log.
+//! Tests when commands of a newer build may enter the log. Also tests that a node gets no seat if
+//! its build cannot read the log.
 
 use crate::support::plan::{LOST, NOW, Play, READY, play};
 use disco_core::logic::plan::{Decision, kinds_known, kinds_to_allow, users_note};
@@ -10,8 +11,8 @@ use disco_model::{
 
 const HOUR: u64 = 3_600_000;
 
-/// Makes the cluster look as if an earlier release had created it. The leader has known for `for_ms` which kinds each node's build
-/// supports.
+/// Makes the cluster look as if an earlier release had created it. The leader has known for
+/// `for_ms` which kinds each node's build supports.
 fn upgraded(mut play: Play, for_ms: u64) -> Play {
     play.state.kinds_allowed = None;
     play.state.kinds_in_use = KINDS_BEFORE_CEILING;
@@ -27,23 +28,29 @@ fn raises(play: &Play) -> bool {
 
 #[test]
 fn new_command_kinds_are_allowed_an_hour_after_the_last_node_was_upgraded() {
-    let three = || play(&[(1, READY, Some(1)), (2, READY, Some(2)), (3, READY, Some(3))], &[1, 2, 3], &[]);
+    let three =
+        || play(&[(1, READY, Some(1)), (2, READY, Some(2)), (3, READY, Some(3))], &[1, 2, 3], &[]);
     assert!(!raises(&upgraded(three(), HOUR - 1)));
     assert!(raises(&upgraded(three(), HOUR)));
 
     let mut one_is_old = three();
-    one_is_old.state.nodes.get_mut(&NodeId(3)).expect("the node exists").commands_known = KINDS_BEFORE_CEILING;
+    one_is_old.state.nodes.get_mut(&NodeId(3)).expect("the node exists").commands_known =
+        KINDS_BEFORE_CEILING;
     let one_is_old = upgraded(one_is_old, 10 * HOUR);
     assert!(!raises(&one_is_old), "node 3 would be unable to read the log");
-    let why = one_is_old.with_plan_input(kinds_to_allow).expect_err("a person cannot finish the upgrade either");
+    let why = one_is_old
+        .with_plan_input(kinds_to_allow)
+        .expect_err("a person cannot finish the upgrade either");
     assert!(why.contains("n3"), "{why}");
 }
 
 #[test]
 fn an_absent_node_delays_new_command_kinds_only_while_it_has_a_seat() {
     for (voters, expected) in [(vec![1, 2, 3], false), (vec![1], true)] {
-        let mut play = play(&[(1, READY, Some(1)), (2, READY, None), (3, LOST, Some(3))], &voters, &[]);
-        play.state.nodes.get_mut(&NodeId(3)).expect("the node exists").commands_known = KINDS_BEFORE_CEILING;
+        let mut play =
+            play(&[(1, READY, Some(1)), (2, READY, None), (3, LOST, Some(3))], &voters, &[]);
+        play.state.nodes.get_mut(&NodeId(3)).expect("the node exists").commands_known =
+            KINDS_BEFORE_CEILING;
         assert_eq!(raises(&upgraded(play, HOUR)), expected, "voters {voters:?}");
     }
 }
@@ -51,10 +58,17 @@ fn an_absent_node_delays_new_command_kinds_only_while_it_has_a_seat() {
 #[test]
 fn a_node_that_cannot_read_the_log_gets_no_seat() {
     let mut play = play(&[(1, READY, Some(1)), (2, READY, None), (3, READY, None)], &[1], &[]);
-    play.state.nodes.get_mut(&NodeId(3)).expect("the node exists").commands_known = KINDS_BEFORE_CEILING;
+    play.state.nodes.get_mut(&NodeId(3)).expect("the node exists").commands_known =
+        KINDS_BEFORE_CEILING;
     let decisions = play.decide();
-    assert!(decisions.contains(&Decision::Propose(Command::MemberAssign(NodeId(2)))), "{decisions:?}");
-    assert!(!decisions.contains(&Decision::Propose(Command::MemberAssign(NodeId(3)))), "{decisions:?}");
+    assert!(
+        decisions.contains(&Decision::Propose(Command::MemberAssign(NodeId(2)))),
+        "{decisions:?}"
+    );
+    assert!(
+        !decisions.contains(&Decision::Propose(Command::MemberAssign(NodeId(3)))),
+        "{decisions:?}"
+    );
 }
 
 #[test]
@@ -69,9 +83,12 @@ fn a_note_names_machines_of_an_earlier_release_and_how_to_renew_them() {
     }
     let note = play.with_plan_input(users_note).expect("there is a note about node 2");
     assert!(
-        note.starts_with("an earlier release installed n2, so it runs its tasks") && note.contains("`disco instance terminate i-2`"),
+        note.starts_with("an earlier release installed n2, so it runs its tasks")
+            && note.contains("`disco instance terminate i-2`"),
         "{note}"
     );
     play.state.nodes.get_mut(&NodeId(2)).expect("the node exists").instance = None;
-    assert!(play.with_plan_input(users_note).is_some_and(|note| note.contains("`disco bootstrap`")));
+    assert!(
+        play.with_plan_input(users_note).is_some_and(|note| note.contains("`disco bootstrap`"))
+    );
 }

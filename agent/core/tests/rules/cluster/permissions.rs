@@ -1,4 +1,5 @@
-//! Tests which commands each authenticated client may send. `agent/tests/node/who_may.rs` tests the gRPC methods.
+//! Tests which commands each authenticated client may send. `agent/tests/node/who_may.rs` tests the
+//! gRPC methods.
 
 use crate::commands::samples;
 
@@ -17,8 +18,9 @@ use disco_model::{
     services::task::NodeOrders,
 };
 
-/// The commands that administrators may send. The next two lists are for scripts and for deploy certificates. A command that is missing
-/// from a sender's list must be denied to that sender. That includes commands that are added in the future.
+/// The commands that administrators may send. The next two lists are for scripts and for deploy
+/// certificates. A command that is missing from a sender's list must be denied to that sender. That
+/// includes commands that are added in the future.
 const ADMINS_MAY: &[&str] = &[
     "Scale",
     "Configure",
@@ -99,7 +101,11 @@ fn name(command: &Command) -> String {
         Command::Volume(change) => format!("{change:?}"),
         _ => return samples::name(command).into(),
     };
-    format!("{} {}", samples::name(command), change.split(|letter: char| !letter.is_alphanumeric()).next().unwrap_or_default())
+    format!(
+        "{} {}",
+        samples::name(command),
+        change.split(|letter: char| !letter.is_alphanumeric()).next().unwrap_or_default()
+    )
 }
 
 /// A sample of every command. Samples that name a project are changed to name the first project.
@@ -114,7 +120,8 @@ fn commands() -> Vec<Command> {
     all.map(in_first).collect()
 }
 
-/// Whether a new cluster refuses the request with the code `denied`. Refusals with other codes do not count.
+/// Whether a new cluster refuses the request with the code `denied`. Refusals with other codes do
+/// not count.
 fn is_denied(principal: &Principal, op: &WriteOp) -> bool {
     let answer = World::new().ask(principal.clone(), op.clone());
     matches!(answer, Answer::Refused { code: "denied", .. })
@@ -138,7 +145,11 @@ fn a_request_may_contain_only_commands_that_its_sender_is_allowed_to_send() {
         let name = name(&command);
         let op = WriteOp::Command(command);
         for (sender, allowed) in &senders {
-            assert_eq!(is_denied(sender, &op), !allowed.contains(&name.as_str()), "{sender:?} {name}");
+            assert_eq!(
+                is_denied(sender, &op),
+                !allowed.contains(&name.as_str()),
+                "{sender:?} {name}"
+            );
         }
     }
 }
@@ -150,16 +161,29 @@ fn only_administrators_may_send_requests_that_the_leader_turns_into_commands() {
         WriteOp::NodeRemove("n1".into()),
         WriteOp::NodeDrain { node: "n1".into(), drain: true },
         WriteOp::NodePrefer { node: "n1".into(), role: Role::Worker },
-        WriteOp::CaRotate(Box::new(NextCaKeys { ca: vec![8], ca_key: vec![8], join_key: vec![8], term: 1 })),
+        WriteOp::CaRotate(Box::new(NextCaKeys {
+            ca: vec![8],
+            ca_key: vec![8],
+            join_key: vec![8],
+            term: 1,
+        })),
         WriteOp::UpgradeFinish,
-        WriteOp::SecretSet { project: ProjectName::FIRST, name: "db".into(), value: SecretValue::new(vec![1]) },
+        WriteOp::SecretSet {
+            project: ProjectName::FIRST,
+            name: "db".into(),
+            value: SecretValue::new(vec![1]),
+        },
     ];
     let script = Principal::Script { term: World::new().term(), project: ProjectName::FIRST };
     for op in ops {
         assert!(!is_denied(&Principal::Admin, &op), "{op:?}");
-        for sender in
-            [script.clone(), Principal::Deploy(ProjectName::FIRST, None), Principal::Reader, Principal::Node(NodeId(1)), Principal::Joiner]
-        {
+        for sender in [
+            script.clone(),
+            Principal::Deploy(ProjectName::FIRST, None),
+            Principal::Reader,
+            Principal::Node(NodeId(1)),
+            Principal::Joiner,
+        ] {
             assert!(is_denied(&sender, &op), "{sender:?} {op:?}");
         }
     }
@@ -170,11 +194,18 @@ fn a_member_that_is_behind_admits_the_administrators_of_the_newest_answer() {
     let mut world = World::new();
     let own = world.authorities.clone();
     let applied = world.replica.applied();
-    let newer = TrustedCas { admins: Some(AdminAccess { unlisted: true, ..AdminAccess::default() }), ..own.clone() };
+    let newer = TrustedCas {
+        admins: Some(AdminAccess { unlisted: true, ..AdminAccess::default() }),
+        ..own.clone()
+    };
     assert_ne!(own, newer);
     let answer = |index: u64, authorities: &TrustedCas| Input::ReportAnswered {
         leader: Some((NodeId(2), "127.0.0.2:5080".into())),
-        managers: vec![ManagerContact { node: NodeId(2), address: "127.0.0.2:5080".into(), public_key: vec![2; 32] }],
+        managers: vec![ManagerContact {
+            node: NodeId(2),
+            address: "127.0.0.2:5080".into(),
+            public_key: vec![2; 32],
+        }],
         removed: vec![],
         orders: NodeOrders { index, ..NodeOrders::default() },
         authorities: authorities.clone(),
@@ -192,12 +223,25 @@ fn a_member_that_is_behind_admits_the_administrators_of_the_newest_answer() {
 fn a_certificate_for_monitoring_reads_the_status_and_the_events_only() {
     use disco_model::query::{Query, Request};
     let mut world = World::new();
-    let mut is_denied = |request| matches!(world.request(Principal::Reader, request), Answer::Refused { code: "denied", .. });
+    let mut is_denied = |request| {
+        matches!(world.request(Principal::Reader, request), Answer::Refused { code: "denied", .. })
+    };
     let read = |query| Request::Read { stale: true, query };
-    assert!(!is_denied(read(Query::Status)) && !is_denied(read(Query::Events { after: 0, limit: 0 })));
+    assert!(
+        !is_denied(read(Query::Status)) && !is_denied(read(Query::Events { after: 0, limit: 0 }))
+    );
     let key = Query::ProjectKey { project: ProjectName::FIRST, key: "k".into() };
-    for query in [Query::KvGet("k".into()), key, Query::Tokens, Query::Admins, Query::Secrets(ProjectName::FIRST)] {
+    for query in [
+        Query::KvGet("k".into()),
+        key,
+        Query::Tokens,
+        Query::Admins,
+        Query::Secrets(ProjectName::FIRST),
+    ] {
         assert!(is_denied(read(query.clone())), "{query:?}");
     }
-    assert!(is_denied(Request::Eval { project: ProjectName::FIRST, expression: "1".into() }) && is_denied(Request::Backup { index: 0 }));
+    assert!(
+        is_denied(Request::Eval { project: ProjectName::FIRST, expression: "1".into() })
+            && is_denied(Request::Backup { index: 0 })
+    );
 }

@@ -15,7 +15,8 @@ use disco_model::{
 };
 
 impl Play {
-    /// Records that the leader's attempts to connect to the node have failed for `for_ms`, although messages from the node still arrive.
+    /// Records that the leader's attempts to connect to the node have failed for `for_ms`, although
+    /// messages from the node still arrive.
     fn hide(&mut self, id: u64, for_ms: u64) {
         self.hide_behind(UnreachableCause::NoConnection, id, for_ms);
     }
@@ -25,14 +26,20 @@ impl Play {
             self.observed.hear(NodeId(id), at);
             self.observed.tested(
                 NodeId(id),
-                ConnectAttempt { address: format!("127.0.0.{id}:5080"), obstacle: Some(obstacle), is_new: false },
+                ConnectAttempt {
+                    address: format!("127.0.0.{id}:5080"),
+                    obstacle: Some(obstacle),
+                    is_new: false,
+                },
                 at,
             );
         }
     }
 
     fn changes_voters(&self) -> bool {
-        self.decide().into_iter().any(|d| matches!(d, Decision::Change(MembershipChange::Joint { .. })))
+        self.decide()
+            .into_iter()
+            .any(|d| matches!(d, Decision::Change(MembershipChange::Joint { .. })))
     }
 }
 
@@ -45,36 +52,57 @@ fn a_node_gets_its_first_seat_only_after_the_leader_has_called_it() {
     play.observed.described(&[], &[], NOW.mono);
     play.observed.hear(NodeId(2), heard);
     assert_eq!(play.decide(), vec![Decision::Call(PlannedCall::Test { node: NodeId(2) })]);
-    play.observed.tested(NodeId(2), ConnectAttempt { address: "127.0.0.2:5080".into(), obstacle: None, is_new: false }, NOW.mono);
+    play.observed.tested(
+        NodeId(2),
+        ConnectAttempt { address: "127.0.0.2:5080".into(), obstacle: None, is_new: false },
+        NOW.mono,
+    );
     assert_eq!(play.decide(), vec![seat]);
 }
 
 #[test]
 fn an_unreachable_node_gets_no_seat_and_blocks_no_other_node() {
-    let mut play = play(&[(1, READY, Some(1)), (2, READY, None), (3, READY, Some(3)), (4, READY, Some(4))], &[1], &[3, 4]);
+    let mut play = play(
+        &[(1, READY, Some(1)), (2, READY, None), (3, READY, Some(3)), (4, READY, Some(4))],
+        &[1],
+        &[3, 4],
+    );
     play.hide(2, 5_000);
     assert!(play.decide().contains(&joint(&[3, 4], &[], &[])));
-    let problem = "n1 cannot reach n2 at 127.0.0.2:5080: is the port open, and is that the address of n2?";
+    let problem =
+        "n1 cannot reach n2 at 127.0.0.2:5080: is the port open, and is that the address of n2?";
     assert!(play.can_change_role(2, Role::Manager).is_err_and(|why| why.starts_with(problem)));
 }
 
 #[test]
 fn an_unreachable_node_is_a_problem_only_if_the_cluster_lacks_its_vote() {
     let is_problem = |others: &[(u64, NodeState, Option<u64>)], change: fn(&mut NodeRecord)| {
-        let mut play = play(&[&[(1, READY, Some(1)), (2, READY, None)], others].concat(), &[1], &[]);
+        let mut play =
+            play(&[&[(1, READY, Some(1)), (2, READY, None)], others].concat(), &[1], &[]);
         play.state.nodes.values_mut().for_each(change);
         play.hide(2, 5_000);
         play.problems().iter().any(|problem| problem.starts_with("n1 cannot reach n2"))
     };
     let third = [(3, READY, None)];
-    assert!(is_problem(&third, |_| {}) && !is_problem(&[], |_| {}) && !is_problem(&[third[0], (4, READY, None)], |_| {}));
+    assert!(
+        is_problem(&third, |_| {})
+            && !is_problem(&[], |_| {})
+            && !is_problem(&[third[0], (4, READY, None)], |_| {})
+    );
     assert!(!is_problem(&third, |node| node.preference = (node.id.0 == 2).then_some(Role::Worker)));
-    assert!(!is_problem(&third, |node| node.address = node.address.replace("127.0.0.1", "203.0.113.1")), "it has a private address");
+    assert!(
+        !is_problem(&third, |node| node.address = node.address.replace("127.0.0.1", "203.0.113.1")),
+        "it has a private address"
+    );
 }
 
 #[test]
 fn an_unreachable_voter_is_replaced_after_a_while_like_a_lost_one() {
-    let mut play = play(&[(1, READY, Some(1)), (2, READY, Some(2)), (3, READY, Some(3)), (4, READY, Some(4))], &[1, 2, 3], &[4]);
+    let mut play = play(
+        &[(1, READY, Some(1)), (2, READY, Some(2)), (3, READY, Some(3)), (4, READY, Some(4))],
+        &[1, 2, 3],
+        &[4],
+    );
     play.hide(3, 20_000);
     assert!(!play.changes_voters(), "the voter must stay, because it may soon be reachable again");
     play.hide(3, 31_000);
@@ -93,7 +121,12 @@ fn lost_large_packets_are_named() {
     let mut play = play(&[(1, READY, Some(1)), (2, READY, None)], &[1], &[]);
     play.hide_behind(UnreachableCause::LargePackets, 2, 5_000);
     let problems = play.problems();
-    assert!(problems.iter().any(|text| text.starts_with("large packets do not get through from n1 to n2")), "{problems:?}");
+    assert!(
+        problems
+            .iter()
+            .any(|text| text.starts_with("large packets do not get through from n1 to n2")),
+        "{problems:?}"
+    );
 }
 
 #[test]
@@ -132,11 +165,16 @@ fn dns_records_leave_out_unreachable_nodes_and_private_addresses_beside_public_o
         ports_in_use: None,
     };
     play.state.services.insert("web".into(), service);
-    (play.state.settings.dns, play.state.dns_names) = (Some(DnsProvider::Script), Some(["a.org".to_owned()].into()));
+    (play.state.settings.dns, play.state.dns_names) =
+        (Some(DnsProvider::Script), Some(["a.org".to_owned()].into()));
     play.state.instances.clear();
     let records = |play: &Play| {
         let of = |decision| {
-            if let Decision::Call(PlannedCall::Dns { addresses, .. }) = decision { Some(format!("{addresses:?}")) } else { None }
+            if let Decision::Call(PlannedCall::Dns { addresses, .. }) = decision {
+                Some(format!("{addresses:?}"))
+            } else {
+                None
+            }
         };
         play.decide().into_iter().find_map(of).expect("the leader sets the records")
     };

@@ -1,4 +1,5 @@
-//! Tests how a leader handles wrong clocks, nodes that constantly report new data, and too many clients.
+//! Tests how a leader handles wrong clocks, nodes that constantly report new data, and too many
+//! clients.
 
 use crate::support::single_node::World;
 use disco_core::logic::token::key_of;
@@ -19,14 +20,18 @@ use disco_model::{
         table::NetworkLimit,
     },
     problem::Problem,
-    query::{Answer, NodeReport, Principal, Query, QueryResult, Request, StatusView, WriteOp, WriteResult},
+    query::{
+        Answer, NodeReport, Principal, Query, QueryResult, Request, StatusView, WriteOp,
+        WriteResult,
+    },
 };
 use std::collections::BTreeMap;
 
 const HOUR: u64 = 3_600_000;
 const DAYS_300: u64 = 300 * 24 * HOUR;
 
-/// A cluster whose node has a clock that shows the year 2027. The leader has already adopted this time as the cluster's time.
+/// A cluster whose node has a clock that shows the year 2027. The leader has already adopted this
+/// time as the cluster's time.
 fn in_2027() -> World {
     let mut world = World::new();
     world.now.wall = 1_800_000_000_000;
@@ -42,8 +47,13 @@ fn ask(world: &mut World, principal: Principal, request: Request) -> Answer {
 }
 
 fn token(world: &mut World, ttl_ms: u64) -> String {
-    match world.ask(Principal::Admin, WriteOp::TokenCreate { role: Role::Worker, ttl_ms, uses: 9, labels: None }) {
-        Answer::Written { result: WriteResult::TokenCreated { token, .. }, .. } => token.splitn(3, '-').nth(2).expect("three parts").into(),
+    match world.ask(
+        Principal::Admin,
+        WriteOp::TokenCreate { role: Role::Worker, ttl_ms, uses: 9, labels: None },
+    ) {
+        Answer::Written { result: WriteResult::TokenCreated { token, .. }, .. } => {
+            token.splitn(3, '-').nth(2).expect("three parts").into()
+        }
         other => panic!("{other:?}"),
     }
 }
@@ -60,7 +70,11 @@ fn join(world: &mut World, secret: &str, id: u64) -> Answer {
         instance: None,
         commands_known: KINDS_KNOWN,
     };
-    ask(world, Principal::Joiner, Request::Join { token: PresentedToken::new(secret, key_of(secret)), node })
+    ask(
+        world,
+        Principal::Joiner,
+        Request::Join { token: PresentedToken::new(secret, key_of(secret)), node },
+    )
 }
 
 fn report(world: &mut World, id: u64, memory: u64, wall_ms: u64) {
@@ -122,9 +136,20 @@ fn status(world: &mut World) -> StatusView {
 fn a_node_that_starts_again_stays_ready_for_the_next_stage_of_a_new_ca() {
     let mut world = in_2027();
     let secret = token(&mut world, HOUR);
-    world.ask(Principal::Admin, WriteOp::CaRotate(Box::new(NextCaKeys { ca: vec![8], ca_key: vec![8], join_key: vec![8], term: 1 })));
+    world.ask(
+        Principal::Admin,
+        WriteOp::CaRotate(Box::new(NextCaKeys {
+            ca: vec![8],
+            ca_key: vec![8],
+            join_key: vec![8],
+            term: 1,
+        })),
+    );
     join(&mut world, &secret, 2);
-    let ready = CertificateStatus { newest_trusted_ca: disco_core::logic::token::ca_mark(&[8]), ..CertificateStatus::default() };
+    let ready = CertificateStatus {
+        newest_trusted_ca: disco_core::logic::token::ca_mark(&[8]),
+        ..CertificateStatus::default()
+    };
     let wall_ms = world.now.wall;
     for reported in [ready, CertificateStatus::default()] {
         report_of(&mut world, 2, 1 << 30, wall_ms, |report| report.certificate_status = reported);
@@ -139,7 +164,10 @@ fn a_clock_that_was_300_days_ahead_does_not_stop_the_clusters_time() {
     world.now.wall += DAYS_300;
     world.advance(1_000);
     world.ask(Principal::Admin, WriteOp::Command(Command::KvDelete("k".into())));
-    assert!(world.replica.state().stamp_ms > 1_800_000_000_000 + DAYS_300, "the clock of the only voter sets the cluster's time");
+    assert!(
+        world.replica.state().stamp_ms > 1_800_000_000_000 + DAYS_300,
+        "the clock of the only voter sets the cluster's time"
+    );
     world.now.wall -= DAYS_300;
 
     let secret = token(&mut world, 1_000);
@@ -151,7 +179,10 @@ fn a_clock_that_was_300_days_ahead_does_not_stop_the_clusters_time() {
     let stamp = world.replica.state().stamp_ms;
     let wall = world.now.wall;
     assert!(stamp <= wall, "{stamp} is after {wall}");
-    assert!(world.replica.state().events.iter().all(|event| event.at_ms <= wall), "no event may be in the future");
+    assert!(
+        world.replica.state().events.iter().all(|event| event.at_ms <= wall),
+        "no event may be in the future"
+    );
     let late = join(&mut world, &secret, 2);
     assert!(matches!(late, Answer::Refused { code: "token_expired", .. }), "{late:?}");
 }
@@ -173,7 +204,11 @@ fn a_worker_whose_size_changes_with_each_report_adds_few_entries() {
     world.advance(10_000);
     report(&mut world, 2, 7 << 30, 0);
     world.advance(1_000);
-    assert_eq!(world.replica.state().nodes[&NodeId(2)].memory, 7 << 30, "the state must record a value once it is stable");
+    assert_eq!(
+        world.replica.state().nodes[&NodeId(2)].memory,
+        7 << 30,
+        "the state must record a value once it is stable"
+    );
 }
 
 #[test]
@@ -186,9 +221,15 @@ fn a_wrong_clock_is_reported_with_its_difference() {
     assert_eq!(status(&mut world).wrong_clocks, vec![]);
     report(&mut world, 2, 1 << 30, wall - 2 * HOUR);
     let status = status(&mut world);
-    assert_eq!(status.wrong_clocks.iter().map(|clock| (clock.node, clock.ahead_ms)).collect::<Vec<_>>(), [(NodeId(2), -7_200_000)]);
+    assert_eq!(
+        status.wrong_clocks.iter().map(|clock| (clock.node, clock.ahead_ms)).collect::<Vec<_>>(),
+        [(NodeId(2), -7_200_000)]
+    );
     assert!(
-        status.problem_texts().iter().any(|problem| problem.starts_with("the clock of node n2 is 2 h behind")),
+        status
+            .problem_texts()
+            .iter()
+            .any(|problem| problem.starts_with("the clock of node n2 is 2 h behind")),
         "{:?}",
         status.problem_texts()
     );
@@ -199,14 +240,23 @@ fn new_clients_wait_while_too_many_recent_ones_are_remembered() {
     let mut world = in_2027();
     let write = |world: &mut World, client: u64| {
         let id = RequestId { client, sequence: 1 };
-        ask(world, Principal::Admin, Request::Write { id, op: WriteOp::Command(Command::KvDelete("k".into())) })
+        ask(
+            world,
+            Principal::Admin,
+            Request::Write { id, op: WriteOp::Command(Command::KvDelete("k".into())) },
+        )
     };
     let first = write(&mut world, 10);
-    let busy = (11..12 + CLIENTS_MAX as u64).filter(|client| write(&mut world, *client) == Answer::Busy).count();
+    let busy = (11..12 + CLIENTS_MAX as u64)
+        .filter(|client| write(&mut world, *client) == Answer::Busy)
+        .count();
     assert_eq!(busy, 2, "the last two new clients must wait");
     assert_eq!(write(&mut world, 10), first, "a retry still gets its first answer");
     world.advance(ANSWERS_KEPT_MS + 5_000);
-    assert!(matches!(write(&mut world, 9_999), Answer::Written { .. }), "old clients were forgotten");
+    assert!(
+        matches!(write(&mut world, 9_999), Answer::Written { .. }),
+        "old clients were forgotten"
+    );
 }
 
 #[test]
@@ -216,7 +266,9 @@ fn a_node_gets_its_tables_again_only_after_a_change() {
     join(&mut world, &secret, 2);
     let tables = |world: &mut World, held| {
         let wall = world.now.wall;
-        report_of(world, 2, 1 << 30, wall, |report| report.tables = held).tables.expect("a leader has answered")
+        report_of(world, 2, 1 << 30, wall, |report| report.tables = held)
+            .tables
+            .expect("a leader has answered")
     };
     let first = [(); 3].map(|()| tables(&mut world, None))[2];
     assert!(!first.are_left_out && tables(&mut world, Some(first.edition)).are_left_out);
@@ -234,8 +286,10 @@ fn the_status_names_nodes_without_the_memory_controller_until_they_have_it() {
         let wall = world.now.wall;
         report_of(&mut world, 2, 1 << 30, wall, |report| report.lacks_memory_controller = lacks);
         let notes = status(&mut world).notes;
-        let is_said =
-            notes.iter().any(|note| note.starts_with("`memory` is not enforced on n2: ") && note.contains("cgroup_enable=memory"));
+        let is_said = notes.iter().any(|note| {
+            note.starts_with("`memory` is not enforced on n2: ")
+                && note.contains("cgroup_enable=memory")
+        });
         assert_eq!(is_said, lacks, "{notes:?}");
     }
 }
@@ -250,7 +304,9 @@ fn a_limit_of_a_nodes_network_is_a_problem_as_long_as_the_node_reports_it() {
         report_of(&mut world, 2, 1 << 30, wall, |report| report.network_limits.clone_from(&limits));
         world.input(disco_model::io::Input::NetworkLimits(limits.clone()));
         let problems = status(&mut world).problems;
-        let full = problems.iter().filter(|problem| matches!(problem, Problem::ConnectionTableFull { max: 8192, .. }));
+        let full = problems
+            .iter()
+            .filter(|problem| matches!(problem, Problem::ConnectionTableFull { max: 8192, .. }));
         assert_eq!(full.count(), 2 * limits.len(), "{problems:?}");
     }
 }
@@ -260,16 +316,32 @@ fn a_limit_for_visitors_is_a_problem_while_it_lasts_and_one_event() {
     let mut world = World::new();
     let secret = token(&mut world, HOUR);
     join(&mut world, &secret, 2);
-    for (addresses, events) in [(&["192.0.2.1"][..], 2), (&["192.0.2.2", "192.0.2.3"], 2), (&[], 2), (&["192.0.2.1"], 4)] {
-        let troubles = || addresses.iter().map(|address| VisitorProblem::Limit(VisitorLimit::Address((*address).into())));
+    for (addresses, events) in
+        [(&["192.0.2.1"][..], 2), (&["192.0.2.2", "192.0.2.3"], 2), (&[], 2), (&["192.0.2.1"], 4)]
+    {
+        let troubles = || {
+            addresses
+                .iter()
+                .map(|address| VisitorProblem::Limit(VisitorLimit::Address((*address).into())))
+        };
         let wall = world.now.wall;
-        report_of(&mut world, 2, 1 << 30, wall, |report| report.network_limits = troubles().map(NetworkLimit::Visitors).collect());
+        report_of(&mut world, 2, 1 << 30, wall, |report| {
+            report.network_limits = troubles().map(NetworkLimit::Visitors).collect()
+        });
         world.input(disco_model::io::Input::VisitorTroubles(troubles().collect()));
         world.input(disco_model::io::Input::NetworkLimits(Vec::new()));
         world.advance(1_000);
         let status = status(&mut world);
-        let full = status.problems.iter().filter(|problem| matches!(problem, Problem::VisitorAddressFull { .. }));
+        let full = status
+            .problems
+            .iter()
+            .filter(|problem| matches!(problem, Problem::VisitorAddressFull { .. }));
         assert_eq!(full.count(), 2 * addresses.len(), "{:?}", status.problems);
-        assert_eq!(status.events.iter().filter(|event| event.name == "ingress.full").count(), events, "{:?}", status.events);
+        assert_eq!(
+            status.events.iter().filter(|event| event.name == "ingress.full").count(),
+            events,
+            "{:?}",
+            status.events
+        );
     }
 }

@@ -1,4 +1,5 @@
-//! A cluster accepts a token that is sent as it is only until it has finished its upgrade from release 69c97c8.
+//! A cluster accepts a token that is sent as it is only until it has finished its upgrade from
+//! release 69c97c8.
 
 use crate::support::single_node::{World, config};
 use disco_core::logic::{
@@ -16,7 +17,11 @@ use std::collections::BTreeMap;
 
 fn ask(world: &mut World, request: Request) -> Answer {
     world.asked += 1;
-    world.input(Input::Request { ticket: RequestTicket(world.asked), principal: Principal::Joiner, request });
+    world.input(Input::Request {
+        ticket: RequestTicket(world.asked),
+        principal: Principal::Joiner,
+        request,
+    });
     world.answers.remove(&world.asked).expect("a cluster of one node answers at once")
 }
 
@@ -33,16 +38,32 @@ fn fetch_and_join(world: &mut World, token: &PresentedToken, id: u8) -> (Answer,
         instance: None,
         commands_known: KINDS_KNOWN,
     };
-    (ask(world, Request::Fetch { token: token.clone() }), ask(world, Request::Join { token: token.clone(), node }))
+    (
+        ask(world, Request::Fetch { token: token.clone() }),
+        ask(world, Request::Join { token: token.clone(), node }),
+    )
 }
 
 #[test]
 fn a_plain_token_works_until_the_upgrade_is_finished_and_its_proof_works_afterwards() {
-    let older = Config { build: BuildFeatures { kinds_known: KINDS_BEFORE_CEILING, ..BuildFeatures::default() }, ..config(true) };
-    let mut world = World::boot(older, StoredState::default(), Now { mono: 1000, wall: 1_000_000 }, BTreeMap::new());
+    let older = Config {
+        build: BuildFeatures { kinds_known: KINDS_BEFORE_CEILING, ..BuildFeatures::default() },
+        ..config(true)
+    };
+    let mut world = World::boot(
+        older,
+        StoredState::default(),
+        Now { mono: 1000, wall: 1_000_000 },
+        BTreeMap::new(),
+    );
     world.advance(5_000);
-    let created = world.ask(Principal::Admin, WriteOp::TokenCreate { role: Role::Worker, ttl_ms: 3_600_000, uses: 9, labels: None });
-    let Answer::Written { result: WriteResult::TokenCreated { token, .. }, .. } = created else { panic!("{created:?}") };
+    let created = world.ask(
+        Principal::Admin,
+        WriteOp::TokenCreate { role: Role::Worker, ttl_ms: 3_600_000, uses: 9, labels: None },
+    );
+    let Answer::Written { result: WriteResult::TokenCreated { token, .. }, .. } = created else {
+        panic!("{created:?}")
+    };
     let secret = token.splitn(3, '-').last().expect("the secret is the last part");
     let proved = PresentedToken::new(secret, token::key_of(secret));
     let plain = PresentedToken { sent: true, ..proved.clone() };
@@ -57,10 +78,17 @@ fn a_plain_token_works_until_the_upgrade_is_finished_and_its_proof_works_afterwa
     let mut world = world.restart();
     world.advance(5_000);
     let after = fetch_and_join(&mut world, &plain, 3);
-    let (Answer::Refused { code: "token_unknown", why: fetch, .. }, Answer::Refused { code: "too_old", why: join, .. }) = &after else {
+    let (
+        Answer::Refused { code: "token_unknown", why: fetch, .. },
+        Answer::Refused { code: "too_old", why: join, .. },
+    ) = &after
+    else {
         panic!("{after:?}")
     };
-    assert!(fetch.contains("disco token create") && join.contains("install the cluster's release"), "{after:?}");
+    assert!(
+        fetch.contains("disco token create") && join.contains("install the cluster's release"),
+        "{after:?}"
+    );
     let with_proof = fetch_and_join(&mut world, &proved, 3);
     assert!(matches!(with_proof, (Answer::Written { .. }, Answer::Joined(_))), "{with_proof:?}");
 }

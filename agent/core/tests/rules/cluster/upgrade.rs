@@ -13,11 +13,24 @@ use std::collections::BTreeMap;
 #[test]
 fn an_upgrade_is_not_finished_while_the_leader_is_recorded_with_its_former_program() {
     let before = KINDS_KNOWN - 1;
-    let older = Config { build: BuildFeatures { kinds_known: before, ..BuildFeatures::default() }, ..config(true) };
-    let mut world = World::boot(older, StoredState::default(), Now { mono: 1000, wall: 1_000_000 }, BTreeMap::new());
+    let older = Config {
+        build: BuildFeatures { kinds_known: before, ..BuildFeatures::default() },
+        ..config(true)
+    };
+    let mut world = World::boot(
+        older,
+        StoredState::default(),
+        Now { mono: 1000, wall: 1_000_000 },
+        BTreeMap::new(),
+    );
     world.advance(5_000);
 
-    let mut world = World::boot(Config { on_trial: Some(before), ..config(false) }, world.disk, world.now, BTreeMap::new());
+    let mut world = World::boot(
+        Config { on_trial: Some(before), ..config(false) },
+        world.disk,
+        world.now,
+        BTreeMap::new(),
+    );
     world.advance(5_000);
     let early = world.ask(Principal::Admin, WriteOp::UpgradeFinish);
     assert!(matches!(early, Answer::Refused { code: "too_old", .. }), "{early:?}");

@@ -14,7 +14,10 @@ fn a_second_node_gets_a_seat_is_added_and_learns() {
 
     let second = play.state.nodes.get_mut(&NodeId(2)).expect("the node exists");
     second.member = Some(MemberId(50));
-    assert_eq!(play.decide(), vec![Decision::Call(PlannedCall::AddMember { node: NodeId(2), member: MemberId(50) })]);
+    assert_eq!(
+        play.decide(),
+        vec![Decision::Call(PlannedCall::AddMember { node: NodeId(2), member: MemberId(50) })]
+    );
 
     play.observed.member_added(MemberId(50));
     assert_eq!(play.decide(), vec![Decision::Change(MembershipChange::AddLearner(MemberId(50)))]);
@@ -26,7 +29,8 @@ fn a_second_node_gets_a_seat_is_added_and_learns() {
 
 #[test]
 fn three_nodes_vote_once_the_learners_have_caught_up() {
-    let mut play = play(&[(1, READY, Some(1)), (2, READY, Some(2)), (3, READY, Some(3))], &[1], &[2, 3]);
+    let mut play =
+        play(&[(1, READY, Some(1)), (2, READY, Some(2)), (3, READY, Some(3))], &[1], &[2, 3]);
     play.lagging = vec![MemberId(3)];
     assert_eq!(play.decide(), vec![]);
     play.lagging.clear();
@@ -38,13 +42,20 @@ fn three_nodes_vote_once_the_learners_have_caught_up() {
 #[test]
 fn a_dead_voter_keeps_its_seat_until_another_node_can_take_it() {
     let three = [(1, READY, Some(1)), (2, READY, Some(2)), (3, LOST, Some(3))];
-    let votes = |play: &Play| play.decide().into_iter().any(|d| matches!(d, Decision::Change(MembershipChange::Joint { .. })));
+    let votes = |play: &Play| {
+        play.decide()
+            .into_iter()
+            .any(|d| matches!(d, Decision::Change(MembershipChange::Joint { .. })))
+    };
     let mut play3 = play(&three, &[1, 2, 3], &[]);
     play3.state.settings.replace_after_ms = None;
     play3.state.nodes.get_mut(&NodeId(3)).expect("the node exists").since_ms = NOW.wall - 59_000;
     assert!(!votes(&play3), "no other node can take the seat, and the voter may return");
     play3.state.nodes.get_mut(&NodeId(3)).expect("the node exists").since_ms = NOW.wall - 61_000;
-    assert!(play3.decide().contains(&joint(&[], &[2], &[3])), "the remaining two nodes become a voter and a learner");
+    assert!(
+        play3.decide().contains(&joint(&[], &[2], &[3])),
+        "the remaining two nodes become a voter and a learner"
+    );
 
     let mut play4 = play(&[three[0], three[1], three[2], (4, READY, Some(4))], &[1, 2, 3], &[4]);
     play4.state.settings.replace_after_ms = None;
@@ -55,9 +66,10 @@ fn a_dead_voter_keeps_its_seat_until_another_node_can_take_it() {
 
 #[test]
 fn a_node_that_was_just_lost_does_not_become_the_only_voter() {
-    // Node 2 is leaving, so only one voter will remain. The user has demoted node 1, but node 3 was lost a moment ago. So node 1 must be
-    // the remaining voter despite its demotion.
-    let mut play = play(&[(1, READY, Some(1)), (2, READY, Some(2)), (3, LOST, Some(3))], &[1, 2, 3], &[]);
+    // Node 2 is leaving, so only one voter will remain. The user has demoted node 1, but node 3 was
+    // lost a moment ago. So node 1 must be the remaining voter despite its demotion.
+    let mut play =
+        play(&[(1, READY, Some(1)), (2, READY, Some(2)), (3, LOST, Some(3))], &[1, 2, 3], &[]);
     play.state.nodes.get_mut(&NodeId(3)).expect("the node exists").since_ms = NOW.wall - 1_000;
     play.state.nodes.get_mut(&NodeId(2)).expect("the node exists").leaving = true;
     prefer(&mut play, 1, Role::Worker);
@@ -66,13 +78,20 @@ fn a_node_that_was_just_lost_does_not_become_the_only_voter() {
 
 #[test]
 fn a_new_leader_relies_only_on_nodes_that_have_reported_to_it() {
-    // Scenario: nodes 4 and 5 were unreachable for a long time, and returned just as nodes 2 and 3 failed. The state shows neither change
-    // yet.
-    let five = [(1, READY, Some(1)), (2, READY, Some(2)), (3, READY, Some(3)), (4, LOST, Some(4)), (5, LOST, Some(5))];
+    // Scenario: nodes 4 and 5 were unreachable for a long time, and returned just as nodes 2 and 3
+    // failed. The state shows neither change yet.
+    let five = [
+        (1, READY, Some(1)),
+        (2, READY, Some(2)),
+        (3, READY, Some(3)),
+        (4, LOST, Some(4)),
+        (5, LOST, Some(5)),
+    ];
     let mut play = play(&five, &[1, 2, 3, 4, 5], &[]);
     play.state.settings.managers = 5;
     for id in [4, 5] {
-        play.state.nodes.get_mut(&NodeId(id)).expect("the node exists").since_ms = NOW.wall - 61_000;
+        play.state.nodes.get_mut(&NodeId(id)).expect("the node exists").since_ms =
+            NOW.wall - 61_000;
     }
     play.observed = LeaderObservations::new(NOW.mono);
     play.observed.described(&[], &[], NOW.mono);
@@ -88,13 +107,23 @@ fn a_new_leader_relies_only_on_nodes_that_have_reported_to_it() {
 fn a_promoted_node_takes_a_seat_and_a_demoted_one_gives_it_up() {
     let four = [(1, READY, Some(1)), (2, READY, Some(2)), (3, READY, Some(3)), (4, READY, Some(4))];
     let calm = || play(&four, &[1, 2, 3], &[4]);
-    assert!(!calm().decide().iter().any(|d| matches!(d, Decision::Change(MembershipChange::Joint { .. }))), "no swap is needed");
+    assert!(
+        !calm()
+            .decide()
+            .iter()
+            .any(|d| matches!(d, Decision::Change(MembershipChange::Joint { .. }))),
+        "no swap is needed"
+    );
 
     let mut promoted = calm();
     promoted.state.nodes.get_mut(&NodeId(2)).expect("the node exists").memory = 4 << 30;
     promoted.list_machines();
     prefer(&mut promoted, 4, Role::Manager);
-    assert_eq!(promoted.decide(), vec![joint(&[4], &[], &[3])], "the worst voter gives up its seat");
+    assert_eq!(
+        promoted.decide(),
+        vec![joint(&[4], &[], &[3])],
+        "the worst voter gives up its seat"
+    );
 
     let mut demoted = calm();
     prefer(&mut demoted, 2, Role::Worker);
@@ -102,13 +131,20 @@ fn a_promoted_node_takes_a_seat_and_a_demoted_one_gives_it_up() {
     demoted.state.nodes.get_mut(&NodeId(4)).expect("the node exists").state = LOST;
     demoted.state.settings.replace_after_ms = None;
     assert!(
-        !demoted.decide().iter().any(|d| matches!(d, Decision::Change(MembershipChange::Joint { .. }))),
+        !demoted
+            .decide()
+            .iter()
+            .any(|d| matches!(d, Decision::Change(MembershipChange::Joint { .. }))),
         "without a replacement, the demoted node keeps its seat"
     );
 
     let mut leader = calm();
     prefer(&mut leader, 1, Role::Worker);
-    assert_eq!(leader.decide(), vec![Decision::Transfer(MemberId(2))], "a demoted leader transfers leadership first");
+    assert_eq!(
+        leader.decide(),
+        vec![Decision::Transfer(MemberId(2))],
+        "a demoted leader transfers leadership first"
+    );
 }
 
 #[test]
@@ -116,25 +152,46 @@ fn the_only_manager_can_be_swapped_too() {
     let mut play = play(&[(1, READY, Some(1)), (2, READY, Some(2))], &[1], &[2]);
     prefer(&mut play, 1, Role::Worker);
     assert_eq!(play.decide(), vec![joint(&[2], &[1], &[])]);
-    play.group = Membership { voters: vec![MemberId(2)], learners: vec![MemberId(1)], outgoing: vec![MemberId(1)], pending: false };
-    assert_eq!(play.decide(), vec![Decision::Transfer(MemberId(2))], "only a voter of the new set may end the joint configuration");
+    play.group = Membership {
+        voters: vec![MemberId(2)],
+        learners: vec![MemberId(1)],
+        outgoing: vec![MemberId(1)],
+        pending: false,
+    };
+    assert_eq!(
+        play.decide(),
+        vec![Decision::Transfer(MemberId(2))],
+        "only a voter of the new set may end the joint configuration"
+    );
 }
 
 #[test]
 fn a_swap_without_a_suitable_node_is_refused_with_the_reason() {
-    let mut three = play(&[(1, READY, Some(1)), (2, READY, Some(2)), (3, READY, Some(3))], &[1, 2, 3], &[]);
-    assert!(three.can_change_role(2, Role::Worker).unwrap_err().contains("no node can take the seat of n2"));
+    let mut three =
+        play(&[(1, READY, Some(1)), (2, READY, Some(2)), (3, READY, Some(3))], &[1, 2, 3], &[]);
+    assert!(
+        three
+            .can_change_role(2, Role::Worker)
+            .unwrap_err()
+            .contains("no node can take the seat of n2")
+    );
     assert_eq!(three.can_change_role(2, Role::Manager), Ok(()));
 
     three.state.nodes.insert(NodeId(4), node(4, READY, None));
     assert_eq!(three.can_change_role(2, Role::Worker), Ok(()));
     assert_eq!(three.can_change_role(4, Role::Manager), Ok(()));
     (1..=3).for_each(|id| prefer(&mut three, id, Role::Manager));
-    assert!(three.can_change_role(4, Role::Manager).unwrap_err().contains("no manager can give its seat to n4"));
+    assert!(
+        three
+            .can_change_role(4, Role::Manager)
+            .unwrap_err()
+            .contains("no manager can give its seat to n4")
+    );
     three.state.nodes.get_mut(&NodeId(4)).expect("the node exists").admitted = Role::Worker;
     assert_eq!(
         three.can_change_role(4, Role::Manager),
-        Err("no manager can give its seat to n4: a person promoted each of them; demote one first".into())
+        Err("no manager can give its seat to n4: a person promoted each of them; demote one first"
+            .into())
     );
     assert!(three.can_change_role(2, Role::Worker).is_err(), "a worker cannot take the seat");
     let four = three.state.nodes.get_mut(&NodeId(4)).expect("the node exists");
@@ -151,10 +208,16 @@ fn a_clearly_better_node_replaces_the_worst_voter_if_the_cluster_is_healthy() {
         play.list_machines();
         play.decide()
     };
-    let bigger = |play: &mut Play, id: u64, memory: u64| play.state.nodes.get_mut(&NodeId(id)).expect("the node exists").memory = memory;
+    let bigger = |play: &mut Play, id: u64, memory: u64| {
+        play.state.nodes.get_mut(&NodeId(id)).expect("the node exists").memory = memory
+    };
     assert_eq!(gains(&|_| {}), vec![], "an equal node must not replace a voter");
     assert_eq!(gains(&|p| bigger(p, 4, 2 << 30)), assign);
-    assert_eq!(gains(&|p| bigger(p, 4, (2 << 30) - (64 << 20))), vec![], "a slightly better node must not replace a voter");
+    assert_eq!(
+        gains(&|p| bigger(p, 4, (2 << 30) - (64 << 20))),
+        vec![],
+        "a slightly better node must not replace a voter"
+    );
     assert_eq!(gains(&|p| bigger(p, 1, 1 << 28)), vec![], "the leader is never replaced");
     let changed_recently = |p: &mut Play| {
         bigger(p, 4, 2 << 30);
@@ -165,7 +228,11 @@ fn a_clearly_better_node_replaces_the_worst_voter_if_the_cluster_is_healthy() {
         bigger(p, 4, 2 << 30);
         p.state.nodes.get_mut(&NodeId(4)).expect("the node exists").since_ms = NOW.wall - 59_000;
     };
-    assert_eq!(gains(&joined_recently), vec![], "a node that joined recently must not replace a voter");
+    assert_eq!(
+        gains(&joined_recently),
+        vec![],
+        "a node that joined recently must not replace a voter"
+    );
     let distant = |p: &mut Play| {
         bigger(p, 4, 2 << 30);
         p.observed.record_round_trip(NodeId(4), 40);
@@ -173,10 +240,19 @@ fn a_clearly_better_node_replaces_the_worst_voter_if_the_cluster_is_healthy() {
     assert_eq!(gains(&distant), vec![], "a node with a high latency must not replace a voter");
     let same_zone = |p: &mut Play| {
         for (id, zone) in [(1, "a"), (2, "a"), (3, "b"), (4, "c")] {
-            p.state.nodes.get_mut(&NodeId(id)).expect("the node exists").labels.insert("zone".into(), zone.into());
+            p.state
+                .nodes
+                .get_mut(&NodeId(id))
+                .expect("the node exists")
+                .labels
+                .insert("zone".into(), zone.into());
         }
     };
-    assert_eq!(gains(&same_zone), assign, "a node in a new zone must replace one of two voters that share a zone");
+    assert_eq!(
+        gains(&same_zone),
+        assign,
+        "a node in a new zone must replace one of two voters that share a zone"
+    );
     let promoted = |p: &mut Play| {
         bigger(p, 4, 2 << 30);
         (2..=3).for_each(|id| prefer(p, id, Role::Manager));
@@ -202,9 +278,21 @@ fn after_the_worst_voter_is_replaced_no_further_swap_follows() {
 
 #[test]
 fn free_seats_go_to_the_best_nodes_in_different_zones() {
-    let five = [(1, READY, Some(1)), (2, READY, None), (3, READY, None), (4, READY, None), (5, READY, None)];
+    let five = [
+        (1, READY, Some(1)),
+        (2, READY, None),
+        (3, READY, None),
+        (4, READY, None),
+        (5, READY, None),
+    ];
     let mut play = play(&five, &[1], &[]);
-    for (id, zone, memory) in [(1, "a", 1 << 30), (2, "a", 1 << 30), (3, "b", 1 << 29), (4, "b", 1 << 30), (5, "a", 2 << 30)] {
+    for (id, zone, memory) in [
+        (1, "a", 1 << 30),
+        (2, "a", 1 << 30),
+        (3, "b", 1 << 29),
+        (4, "b", 1 << 30),
+        (5, "a", 2 << 30),
+    ] {
         let node = play.state.nodes.get_mut(&NodeId(id)).expect("the node exists");
         node.labels.insert("zone".into(), zone.into());
         node.memory = memory;
@@ -213,14 +301,17 @@ fn free_seats_go_to_the_best_nodes_in_different_zones() {
     let assigned: Vec<u64> = play
         .decide()
         .into_iter()
-        .filter_map(|d| if let Decision::Propose(Command::MemberAssign(node)) = d { Some(node.0) } else { None })
+        .filter_map(|d| {
+            if let Decision::Propose(Command::MemberAssign(node)) = d { Some(node.0) } else { None }
+        })
         .collect();
     assert_eq!(assigned, [4, 5], "first a node in another zone, then the one with more memory");
 }
 
 #[test]
 fn scaling_down_takes_nodes_out_of_the_group_before_it_ends_their_machines() {
-    let mut play = play(&[(1, READY, Some(1)), (2, READY, Some(2)), (3, READY, Some(3))], &[1, 2, 3], &[]);
+    let mut play =
+        play(&[(1, READY, Some(1)), (2, READY, Some(2)), (3, READY, Some(3))], &[1, 2, 3], &[]);
     play.state.desired_nodes = 1;
     let too_many = |id: &str| (id.to_owned(), EndReason::TooMany);
     assert_eq!(play.ends(), [too_many("i-3"), too_many("i-2")], "the leader's machine stays");
@@ -245,13 +336,18 @@ fn scaling_down_takes_nodes_out_of_the_group_before_it_ends_their_machines() {
     );
 
     play.state.nodes.retain(|id, _| *id == NodeId(1));
-    let ended = play.decide().into_iter().filter(|d| matches!(d, Decision::Call(PlannedCall::Terminate { .. }))).count();
+    let ended = play
+        .decide()
+        .into_iter()
+        .filter(|d| matches!(d, Decision::Call(PlannedCall::Terminate { .. })))
+        .count();
     assert_eq!(ended, 2);
 }
 
 #[test]
 fn a_leader_whose_instance_must_end_transfers_leadership_first() {
-    let mut play = play(&[(1, READY, Some(1)), (2, READY, Some(2)), (3, READY, Some(3))], &[1, 2, 3], &[]);
+    let mut play =
+        play(&[(1, READY, Some(1)), (2, READY, Some(2)), (3, READY, Some(3))], &[1, 2, 3], &[]);
     play.instance(1).desired = InstanceDesired::Terminated;
     play.lagging = vec![MemberId(2)];
     assert!(play.decide().contains(&Decision::Transfer(MemberId(3))));
@@ -265,11 +361,13 @@ fn a_leader_that_is_removed_makes_the_learner_a_voter_and_transfers_leadership()
     play.observed.ask_to_step_down(NOW.mono);
     assert_eq!(play.decide(), vec![joint(&[2], &[1], &[])]);
 
-    (play.group.voters, play.group.learners, play.group.outgoing) = (vec![MemberId(2)], vec![], vec![MemberId(1)]);
+    (play.group.voters, play.group.learners, play.group.outgoing) =
+        (vec![MemberId(2)], vec![], vec![MemberId(1)]);
     assert_eq!(play.decide(), vec![Decision::Transfer(MemberId(2))]);
 
     // Let the request to step down expire, as it does when the client stops repeating it.
-    (play.group.voters, play.group.learners, play.group.outgoing) = (vec![MemberId(1)], vec![MemberId(2)], vec![]);
+    (play.group.voters, play.group.learners, play.group.outgoing) =
+        (vec![MemberId(1)], vec![MemberId(2)], vec![]);
     play.observed.ask_to_step_down(NOW.mono - 10_000);
     assert_eq!(play.decide(), vec![]);
 }
@@ -277,7 +375,10 @@ fn a_leader_that_is_removed_makes_the_learner_a_voter_and_transfers_leadership()
 #[test]
 fn a_node_outside_the_group_gives_up_its_seat_before_it_gets_another() {
     let mut play = play(&[(1, READY, Some(1)), (2, READY, Some(2))], &[1], &[]);
-    assert_eq!(play.decide(), vec![Decision::Call(PlannedCall::RemoveMember { node: NodeId(2), member: MemberId(2) })]);
+    assert_eq!(
+        play.decide(),
+        vec![Decision::Call(PlannedCall::RemoveMember { node: NodeId(2), member: MemberId(2) })]
+    );
     play.observed.member_removed(MemberId(2));
     assert_eq!(play.decide(), vec![Decision::Propose(Command::MemberClear(NodeId(2)))]);
 }

@@ -1,4 +1,5 @@
-//! A sample of every variant of `CertificateChange`. As in `samples.rs`, this file does not compile if a variant or a field is missing.
+//! A sample of every variant of `CertificateChange`. As in `samples.rs`, this file does not compile
+//! if a variant or a field is missing.
 
 use disco_model::network::certificate::{AcmeAccount, CertificateChange};
 
@@ -8,12 +9,24 @@ pub fn certificate_changes() -> [(&'static str, CertificateChange); 8] {
     let url = "https://ca.example/order/1".to_owned();
     let changes = [
         Account(AcmeAccount { thumbprint: "t".into(), key: vec![1] }),
-        Ordered { name: name.clone(), authority: "https://ca.example/dir".into(), url: url.clone(), key: vec![2] },
+        Ordered {
+            name: name.clone(),
+            authority: "https://ca.example/dir".into(),
+            url: url.clone(),
+            key: vec![2],
+        },
         Finalize { name: name.clone(), url: url.clone() },
         Issued { name: name.clone(), url, chain: "PEM".into(), from_ms: 2_000, until_ms: 3_000 },
         Failed { name: name.clone(), why: "no address".into(), wait_ms: Some(60_000) },
         Forget(name.clone()),
-        Brought { name: name.clone(), source: "secret 1".into(), chain: "PEM".into(), key: vec![3], from_ms: 2_000, until_ms: 3_000 },
+        Brought {
+            name: name.clone(),
+            source: "secret 1".into(),
+            chain: "PEM".into(),
+            key: vec![3],
+            from_ms: 2_000,
+            until_ms: 3_000,
+        },
         Unusable { name, source: "secret 1".into(), why: "no key".into(), again_ms: 0 },
     ];
     changes.map(|change| {

@@ -1,10 +1,12 @@
-//! Replays logs that earlier releases recorded: the current code must reach exactly the same states.
+//! Replays logs that earlier releases recorded: the current code must reach exactly the same
+//! states.
 //!
-//! During an upgrade, members with different builds apply the same entries. Once their states differ, they stay different. So until
-//! `State::allows` returns true for a new build's kind, that build must apply existing commands exactly as before.
+//! During an upgrade, members with different builds apply the same entries. Once their states
+//! differ, they stay different. So until `State::allows` returns true for a new build's kind, that
+//! build must apply existing commands exactly as before.
 //!
-//! `DISCO_RECORD=log cargo test --workspace --locked --test rules commands` writes the log of the newest kind. Do this once, when a release is
-//! made. The file never changes afterwards.
+//! `DISCO_RECORD=log cargo test --workspace --locked --test rules commands` writes the log of the
+//! newest kind. Do this once, when a release is made. The file never changes afterwards.
 
 use crate::commands::{
     RELEASED,
@@ -21,17 +23,21 @@ use std::{collections::BTreeSet, fmt::Write, fs};
 const FOLDER: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/logs");
 const LENGTH: usize = 2_000;
 
-/// Returns the text of a recorded log. The first line is the initial state. Each further line describes one entry: its term, its content,
-/// and the digest of the state after the entry.
+/// Returns the text of a recorded log. The first line is the initial state. Each further line
+/// describes one entry: its term, its content, and the digest of the state after the entry.
 fn record() -> String {
     let walk = walk(LENGTH);
     let mut text = format!("state {}\n", hex::encode(&walk.genesis));
     for step in walk.steps {
         let entry = match step.entry {
             Entry::Command(bytes) => hex::encode(&bytes),
-            Entry::Members(members) => format!("members:{}", members.iter().map(u64::to_string).collect::<Vec<_>>().join(",")),
+            Entry::Members(members) => format!(
+                "members:{}",
+                members.iter().map(u64::to_string).collect::<Vec<_>>().join(",")
+            ),
         };
-        writeln!(text, "{} {entry} {:016x}", step.term, step.digest).expect("writing to a String cannot fail");
+        writeln!(text, "{} {entry} {:016x}", step.term, step.digest)
+            .expect("writing to a String cannot fail");
     }
     text
 }
@@ -40,25 +46,33 @@ fn from_hex(text: &str) -> Vec<u8> {
     hex::decode(text).expect("the record holds hex digits")
 }
 
-/// Applies a recorded log. After each entry, compares the state's digest with the recorded one. Returns the names of the log's
-/// commands.
+/// Applies a recorded log. After each entry, compares the state's digest with the recorded one.
+/// Returns the names of the log's commands.
 fn replay(file: &str, text: &str) -> BTreeSet<&'static str> {
     let mut lines = text.lines();
-    let genesis = lines.next().and_then(|line| line.strip_prefix("state ")).expect("the first line is a state");
+    let genesis = lines
+        .next()
+        .and_then(|line| line.strip_prefix("state "))
+        .expect("the first line is a state");
     let mut state = State::decode(&from_hex(genesis)).expect("a later build reads an older state");
     let mut commands = BTreeSet::new();
     for (number, line) in lines.enumerate() {
         let parts: Vec<&str> = line.split(' ').collect();
-        let [term, entry, digest] = parts[..] else { panic!("{file}: expected three words on the line, found: {line}") };
+        let [term, entry, digest] = parts[..] else {
+            panic!("{file}: expected three words on the line, found: {line}")
+        };
         let index = number as u64 + 2;
         let term = term.parse().expect("a term is a number");
         let what = match entry.strip_prefix("members:") {
             Some(members) => {
-                state.seats_taken(|MemberId(member)| members.split(',').any(|m| m == member.to_string()));
+                state.seats_taken(|MemberId(member)| {
+                    members.split(',').any(|m| m == member.to_string())
+                });
                 entry.to_string()
             }
             None => {
-                let proposal: Proposal = codec::decode(&from_hex(entry)).expect("a later build reads older commands");
+                let proposal: Proposal =
+                    codec::decode(&from_hex(entry)).expect("a later build reads older commands");
                 let what = format!("{:?}", proposal.command);
                 commands.insert(name(&proposal.command));
                 state.apply(index, term, proposal);
@@ -68,8 +82,9 @@ fn replay(file: &str, text: &str) -> BTreeSet<&'static str> {
         assert_eq!(
             format!("{:016x}", state.digest()),
             digest,
-            "\n{file}, line {}: after {what}, the state differs from the state of the release.\nNew behaviour of `apply` and new fields of \
-             the state must wait until `self.allows({})`: members of both builds apply the same entries during an upgrade.",
+            "\n{file}, line {}: after {what}, the state differs from the state of the \
+             release.\nNew behaviour of `apply` and new fields of the state must wait until \
+             `self.allows({})`: members of both builds apply the same entries during an upgrade.",
             number + 2,
             RELEASED.0 + 1,
         );
@@ -80,21 +95,39 @@ fn replay(file: &str, text: &str) -> BTreeSet<&'static str> {
 #[test]
 fn the_recorded_logs_of_releases_still_give_the_same_states() {
     if std::env::var_os("DISCO_RECORD").is_some_and(|what| what == "log") {
-        fs::write(format!("{FOLDER}/kind-{KINDS_KNOWN}.txt"), record()).expect("the log can be written");
+        fs::write(format!("{FOLDER}/kind-{KINDS_KNOWN}.txt"), record())
+            .expect("the log can be written");
     }
     for kind in 5..=RELEASED.0 {
         let file = format!("kind-{kind}.txt");
-        let text = fs::read_to_string(format!("{FOLDER}/{file}")).unwrap_or_else(|error| panic!("{file}: {error}"));
+        let text = fs::read_to_string(format!("{FOLDER}/{file}"))
+            .unwrap_or_else(|error| panic!("{file}: {error}"));
         let commands = replay(&file, &text);
         let of_kind = |c: &Command| c.kind() <= kind;
-        let missing = samples().into_iter().filter(|(name, all)| of_kind(&all[0]) && !commands.contains(name));
-        assert_eq!(missing.map(|(name, _)| name).collect::<Vec<_>>(), Vec::<&str>::new(), "{file} lacks these commands");
+        let missing = samples()
+            .into_iter()
+            .filter(|(name, all)| of_kind(&all[0]) && !commands.contains(name));
+        assert_eq!(
+            missing.map(|(name, _)| name).collect::<Vec<_>>(),
+            Vec::<&str>::new(),
+            "{file} lacks these commands"
+        );
     }
 }
 
-/// Every command must succeed at least once. If a command were always refused, the recorded log would not test its effect.
+/// Every command must succeed at least once. If a command were always refused, the recorded log
+/// would not test its effect.
 #[test]
 fn the_recorded_log_contains_every_command() {
-    let refused: Vec<&str> = walk(LENGTH).carried_out.into_iter().filter(|(_, times)| *times == 0).map(|(name, _)| name).collect();
-    assert!(refused.is_empty(), "always refused: {refused:?}; extend `Walker::fit` in walk.rs so that these samples can succeed");
+    let refused: Vec<&str> = walk(LENGTH)
+        .carried_out
+        .into_iter()
+        .filter(|(_, times)| *times == 0)
+        .map(|(name, _)| name)
+        .collect();
+    assert!(
+        refused.is_empty(),
+        "always refused: {refused:?}; extend `Walker::fit` in walk.rs so that these samples can \
+         succeed"
+    );
 }

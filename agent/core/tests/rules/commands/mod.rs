@@ -1,10 +1,13 @@
-//! Compares this build's log commands with those recorded by earlier releases. During an upgrade, members with different builds
-//! share one log, so the bytes and the effects of old commands must not change.
+//! Compares this build's log commands with those recorded by earlier releases. During an upgrade,
+//! members with different builds share one log, so the bytes and the effects of old commands must
+//! not change.
 //!
-//! - `commands.txt` contains the kind and the bytes of every command that a release knows. Each release must be able to read what earlier
-//!   releases wrote.
-//! - `../logs/` contains logs that releases recorded, with the digest of the state after every entry: see `logs.rs`.
-//! - `numbers.txt` contains the number of every field that a release writes, in the log or elsewhere: see `numbers.rs`.
+//! - `commands.txt` contains the kind and the bytes of every command that a release knows. Each
+//!   release must be able to read what earlier releases wrote.
+//! - `../logs/` contains logs that releases recorded, with the digest of the state after every
+//!   entry: see `logs.rs`.
+//! - `numbers.txt` contains the number of every field that a release writes, in the log or
+//!   elsewhere: see `numbers.rs`.
 
 mod certificates;
 mod logs;
@@ -17,8 +20,9 @@ use disco_model::{base::codec, command::KINDS_KNOWN};
 use std::{fmt::Debug, fs};
 
 const RECORD: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/rules/commands/commands.txt");
-/// The newest kind of command that has been released, and the fingerprint of `commands.txt`. Both change only when a release is made. At
-/// that time, run `DISCO_RECORD=commands cargo test --workspace --locked --test rules commands` to add the lines of the new kind.
+/// The newest kind of command that has been released, and the fingerprint of `commands.txt`. Both
+/// change only when a release is made. At that time, run `DISCO_RECORD=commands cargo test
+/// --workspace --locked --test rules commands` to add the lines of the new kind.
 const RELEASED: (u32, u64) = (8, 0x2175_7b9b_2434_58ff);
 
 const HOW_TO_ADD: &str = "\
@@ -37,21 +41,37 @@ struct Shape {
 
 /// All commands as this build writes them, sorted by kind.
 fn shapes() -> Vec<Shape> {
-    let shape = |kind, name: &str, bytes: Vec<u8>| Shape { kind, name: name.into(), bytes: hex::encode(&bytes) };
-    let mut shapes: Vec<Shape> = samples::proposals().iter().map(|(kind, p)| shape(*kind, "Proposal", codec::encode(p))).collect();
+    let shape = |kind, name: &str, bytes: Vec<u8>| Shape {
+        kind,
+        name: name.into(),
+        bytes: hex::encode(&bytes),
+    };
+    let mut shapes: Vec<Shape> = samples::proposals()
+        .iter()
+        .map(|(kind, p)| shape(*kind, "Proposal", codec::encode(p)))
+        .collect();
     for (name, commands) in samples::samples() {
-        assert!(commands.iter().all(|c| samples::name(c) == name), "samples.rs: a sample listed under `{name}` is a different command");
+        assert!(
+            commands.iter().all(|c| samples::name(c) == name),
+            "samples.rs: a sample listed under `{name}` is a different command"
+        );
         shapes.extend(commands.iter().map(|c| shape(c.kind(), name, codec::encode(c))));
     }
     let values = samples::values();
-    shapes.extend(values.iter().map(|(value, c)| shape(c.kind(), &format!("{}.{value}", samples::name(c)), codec::encode(c))));
+    shapes.extend(values.iter().map(|(value, c)| {
+        shape(c.kind(), &format!("{}.{value}", samples::name(c)), codec::encode(c))
+    }));
     shapes.sort_by_key(|shape| shape.kind);
     shapes
 }
 
 /// The lines of `commands.txt` as this build writes them.
 fn released() -> Vec<String> {
-    shapes().iter().filter(|s| s.kind <= RELEASED.0).map(|s| format!("{} {} {}", s.kind, s.name, s.bytes)).collect()
+    shapes()
+        .iter()
+        .filter(|s| s.kind <= RELEASED.0)
+        .map(|s| format!("{} {} {}", s.kind, s.name, s.bytes))
+        .collect()
 }
 
 #[test]
@@ -66,10 +86,14 @@ fn every_released_command_has_the_recorded_bytes_and_kind() {
     let new: Vec<&String> = now.iter().filter(|line| !record.contains(line)).collect();
     assert!(
         missing.is_empty() && new.is_empty(),
-        "\nrecorded, but not written any more:\n{missing:#?}\nwritten, but not recorded:\n{new:#?}\n\n{HOW_TO_ADD}"
+        "\nrecorded, but not written any more:\n{missing:#?}\nwritten, but not \
+         recorded:\n{new:#?}\n\n{HOW_TO_ADD}"
     );
     let fingerprint = codec::fingerprint(record.join("\n").as_bytes());
-    assert!(RELEASED.1 == fingerprint, "\ncommands.txt changed since the release (fingerprint {fingerprint:#x})\n\n{HOW_TO_ADD}");
+    assert!(
+        RELEASED.1 == fingerprint,
+        "\ncommands.txt changed since the release (fingerprint {fingerprint:#x})\n\n{HOW_TO_ADD}"
+    );
 }
 
 #[test]
@@ -77,8 +101,18 @@ fn a_kind_has_one_shape_for_each_command() {
     let mut seen = Vec::new();
     for shape in shapes() {
         let key = (shape.kind, shape.name);
-        assert!(key.0 <= KINDS_KNOWN, "`{}` has kind {}, KINDS_KNOWN is {KINDS_KNOWN}", key.1, key.0);
-        assert!(!seen.contains(&key), "`{}` has two shapes of kind {}\n\n{HOW_TO_ADD}", key.1, key.0);
+        assert!(
+            key.0 <= KINDS_KNOWN,
+            "`{}` has kind {}, KINDS_KNOWN is {KINDS_KNOWN}",
+            key.1,
+            key.0
+        );
+        assert!(
+            !seen.contains(&key),
+            "`{}` has two shapes of kind {}\n\n{HOW_TO_ADD}",
+            key.1,
+            key.0
+        );
         seen.push(key);
     }
 }
@@ -88,7 +122,10 @@ fn a_kind_has_one_shape_for_each_command() {
 fn the_newest_sample_of_a_command_fills_every_field() {
     fn check(name: &str, newest: &impl Debug) {
         let text = format!("{newest:?}");
-        assert!(!text.contains("None"), "the newest sample of `{name}` leaves a field empty: {text}\n\n{HOW_TO_ADD}");
+        assert!(
+            !text.contains("None"),
+            "the newest sample of `{name}` leaves a field empty: {text}\n\n{HOW_TO_ADD}"
+        );
     }
     for (name, commands) in samples::samples() {
         check(name, commands.last().expect("the macro requires a sample"));

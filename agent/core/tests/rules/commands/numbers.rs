@@ -1,10 +1,13 @@
-//! Compares the field numbers (`#[n(…)]`) in the source of all crates with those of the releases, in `numbers.txt`.
+//! Compares the field numbers (`#[n(…)]`) in the source of all crates with those of the releases,
+//! in `numbers.txt`.
 //!
-//! Samples cover only the types and the fields that somebody has thought of. The source has them all: the state, the files of a node, and
-//! the messages between its processes, which may be of different releases too.
+//! Samples cover only the types and the fields that somebody has thought of. The source has them
+//! all: the state, the files of a node, and the messages between its processes, which may be of
+//! different releases too.
 //!
-//! A line has a type or a variant, and then `number:name` for each member. `?` marks a member that may be missing, and brackets hold the
-//! other options of `#[cbor]`. At a release, `DISCO_RECORD=numbers cargo test --workspace --locked --test rules commands` adds what is new.
+//! A line has a type or a variant, and then `number:name` for each member. `?` marks a member that
+//! may be missing, and brackets hold the other options of `#[cbor]`. At a release,
+//! `DISCO_RECORD=numbers cargo test --workspace --locked --test rules commands` adds what is new.
 
 use super::{HOW_TO_ADD, RELEASED};
 use disco_model::command::KINDS_KNOWN;
@@ -56,9 +59,9 @@ fn tokens(text: &mut Peekable<Chars>, is_top: bool) -> Vec<Token> {
             }
             '(' | '[' | '{' => found.push(Token::Group(first, tokens(text, false))),
             ')' | ']' | '}' => break,
-            _ if is_word(&first) => {
-                found.push(Token::Word([first].into_iter().chain(std::iter::from_fn(|| text.next_if(is_word))).collect()))
-            }
+            _ if is_word(&first) => found.push(Token::Word(
+                [first].into_iter().chain(std::iter::from_fn(|| text.next_if(is_word))).collect(),
+            )),
             _ if first.is_whitespace() => {}
             _ => found.push(Token::Mark(first)),
         }
@@ -81,7 +84,8 @@ fn words(tokens: &[Token]) -> Vec<&str> {
     found
 }
 
-/// Takes the attributes and the visibility from the beginning of an item or a member. Returns its number, and the options of `#[cbor]`.
+/// Takes the attributes and the visibility from the beginning of an item or a member. Returns its
+/// number, and the options of `#[cbor]`.
 fn attributes<'a>(tokens: &mut &'a [Token]) -> (Option<u32>, Vec<&'a str>) {
     let mut options = Vec::new();
     while let [Token::Mark('#'), Token::Group('[', inner), rest @ ..] = *tokens {
@@ -92,10 +96,17 @@ fn attributes<'a>(tokens: &mut &'a [Token]) -> (Option<u32>, Vec<&'a str>) {
         *tokens = rest;
     }
     match *tokens {
-        [Token::Word(word), Token::Group('(', _), rest @ ..] | [Token::Word(word), rest @ ..] if word == "pub" => *tokens = rest,
+        [Token::Word(word), Token::Group('(', _), rest @ ..] | [Token::Word(word), rest @ ..]
+            if word == "pub" =>
+        {
+            *tokens = rest
+        }
         _ => {}
     }
-    let number = options.iter().position(|word| word.parse::<u32>().is_ok()).and_then(|at| options.remove(at).parse().ok());
+    let number = options
+        .iter()
+        .position(|word| word.parse::<u32>().is_ok())
+        .and_then(|at| options.remove(at).parse().ok());
     (number, options)
 }
 
@@ -103,22 +114,35 @@ fn with_options(name: &str, options: &[&str]) -> String {
     if options.is_empty() { name.to_owned() } else { format!("{name}[{}]", options.join(",")) }
 }
 
-/// Adds the members in the body of a type or a variant. The members of a tuple are named by their position.
+/// Adds the members in the body of a type or a variant. The members of a tuple are named by their
+/// position.
 fn add_members(owner: &str, is_enum: bool, body: &[Token], found: &mut Vec<Member>) {
-    let Some(Token::Group(bracket, body)) = body.iter().find(|token| matches!(token, Token::Group(..))) else { return };
+    let Some(Token::Group(bracket, body)) =
+        body.iter().find(|token| matches!(token, Token::Group(..)))
+    else {
+        return;
+    };
     let mut position = 0;
     // A comma between the parameters of a type cuts off a part without a number, which is skipped.
     for mut member in body.split(|token| matches!(token, Token::Mark(','))) {
         let (Some(number), mut options) = attributes(&mut member) else { continue };
         let words = words(member);
-        let (name, kind) = if *bracket == '(' { (position.to_string(), words.first()) } else { (words[0].to_owned(), words.get(1)) };
+        let (name, kind) = if *bracket == '(' {
+            (position.to_string(), words.first())
+        } else {
+            (words[0].to_owned(), words.get(1))
+        };
         position += 1;
         let is_optional = !is_enum && (options.contains(&"default") || kind == Some(&"Option"));
         options.retain(|option| *option != "default");
         if is_enum {
             add_members(&format!("{owner}.{name}"), false, member, found);
         }
-        found.push(Member { owner: owner.to_owned(), number, name: with_options(&name, &options) + if is_optional { "?" } else { "" } });
+        found.push(Member {
+            owner: owner.to_owned(),
+            number,
+            name: with_options(&name, &options) + if is_optional { "?" } else { "" },
+        });
     }
 }
 
@@ -147,9 +171,15 @@ impl Source {
             } else if path.is_dir() {
                 self.add_folder(&path);
             } else if path.extension().is_some_and(|ending| ending == "rs") {
-                let is_logic = ["agent/model", "agent/core"].iter().any(|one| path.starts_with(Path::new(TOP).join(one)));
+                let is_logic = ["agent/model", "agent/core"]
+                    .iter()
+                    .any(|one| path.starts_with(Path::new(TOP).join(one)));
                 let text = fs::read_to_string(&path).expect("the source can be read");
-                self.add_file(&path.to_string_lossy(), text.split("#[cfg(test)]\nmod tests {").next().unwrap_or_default(), is_logic);
+                self.add_file(
+                    &path.to_string_lossy(),
+                    text.split("#[cfg(test)]\nmod tests {").next().unwrap_or_default(),
+                    is_logic,
+                );
             }
         }
     }
@@ -165,16 +195,28 @@ impl Source {
             if line.starts_with("//") {
                 continue;
             }
-            numbers += ["#[n(", "#[b(", "(n(", "(b(", ", n("].iter().filter(|_| line.contains("#[")).flat_map(|n| line.matches(n)).count();
+            numbers += ["#[n(", "#[b(", "(n(", "(b(", ", n("]
+                .iter()
+                .filter(|_| line.contains("#["))
+                .flat_map(|n| line.matches(n))
+                .count();
             let keyword = line.split(' ').find(|word| !word.starts_with("pub"));
             if matches!(keyword, Some("struct" | "enum" | "type")) {
                 let all = tokens(&mut text[start..].chars().peekable(), true);
                 let mut item = &all[..];
                 let (_, options) = attributes(&mut item);
                 if let [_, Token::Word(name), body @ ..] = item {
-                    add_members(&with_options(name, &options), keyword == Some("enum"), body, &mut self.members);
+                    add_members(
+                        &with_options(name, &options),
+                        keyword == Some("enum"),
+                        body,
+                        &mut self.members,
+                    );
                     if is_logic {
-                        self.uses.entry(name.clone()).or_default().extend(words(body).into_iter().map(String::from));
+                        self.uses
+                            .entry(name.clone())
+                            .or_default()
+                            .extend(words(body).into_iter().map(String::from));
                     }
                 }
             }
@@ -182,7 +224,11 @@ impl Source {
                 start = next;
             }
         }
-        assert_eq!(self.members.len() - before, numbers, "{path} has numbers in a form that numbers.rs cannot read");
+        assert_eq!(
+            self.members.len() - before,
+            numbers,
+            "{path} has numbers in a form that numbers.rs cannot read"
+        );
     }
 
     /// The types that the log and the state contain.
@@ -202,8 +248,15 @@ fn recorded() -> Vec<Member> {
     let mut members = Vec::new();
     for line in fs::read_to_string(RECORD).expect("numbers.txt is part of the source").lines() {
         let (owner, rest) = line.split_once(' ').expect("a line has a type and members");
-        for (number, name) in rest.split(' ').map(|member| member.split_once(':').expect("a member has a number and a name")) {
-            members.push(Member { owner: owner.into(), number: number.parse().expect("a number"), name: name.into() });
+        for (number, name) in rest
+            .split(' ')
+            .map(|member| member.split_once(':').expect("a member has a number and a name"))
+        {
+            members.push(Member {
+                owner: owner.into(),
+                number: number.parse().expect("a number"),
+                name: name.into(),
+            });
         }
     }
     members
@@ -212,17 +265,24 @@ fn recorded() -> Vec<Member> {
 fn text(mut members: Vec<Member>) -> String {
     members.sort();
     let line = |of_one: &[Member]| {
-        let words: Vec<String> = of_one.iter().map(|member| format!("{}:{}", member.number, member.name)).collect();
+        let words: Vec<String> =
+            of_one.iter().map(|member| format!("{}:{}", member.number, member.name)).collect();
         format!("{} {}\n", of_one[0].owner, words.join(" "))
     };
     members.chunk_by(|a, b| a.owner == b.owner).map(line).collect()
 }
 
-/// Returns the recorded members that have changed, and the new members. Types of one name in different modules count as one.
+/// Returns the recorded members that have changed, and the new members. Types of one name in
+/// different modules count as one.
 fn compare(recorded: &[Member], mut new: Vec<Member>) -> (Vec<Member>, Vec<Member>) {
-    let (retired, mut changed): (Vec<Member>, Vec<Member>) = recorded.iter().cloned().partition(|member| member.name == "-");
-    changed.retain(|old| new.iter().position(|member| member == old).map(|at| new.remove(at)).is_none());
-    changed.extend(retired.into_iter().filter(|old| new.iter().any(|member| (&member.owner, member.number) == (&old.owner, old.number))));
+    let (retired, mut changed): (Vec<Member>, Vec<Member>) =
+        recorded.iter().cloned().partition(|member| member.name == "-");
+    changed.retain(|old| {
+        new.iter().position(|member| member == old).map(|at| new.remove(at)).is_none()
+    });
+    changed.extend(retired.into_iter().filter(|old| {
+        new.iter().any(|member| (&member.owner, member.number) == (&old.owner, old.number))
+    }));
     (changed, new)
 }
 
@@ -230,7 +290,12 @@ fn compare(recorded: &[Member], mut new: Vec<Member>) -> (Vec<Member>, Vec<Membe
 fn every_released_field_keeps_its_number() {
     let recorded = recorded();
     let (changed, new) = compare(&recorded, Source::read().members);
-    assert!(changed.is_empty(), "\nrecorded, but changed:\n{}\nnew since the release:\n{}\n{HOW_TO_CHANGE}", text(changed), text(new));
+    assert!(
+        changed.is_empty(),
+        "\nrecorded, but changed:\n{}\nnew since the release:\n{}\n{HOW_TO_CHANGE}",
+        text(changed),
+        text(new)
+    );
     if std::env::var_os("DISCO_RECORD").is_some_and(|what| what == "numbers") {
         fs::write(RECORD, text([recorded, new].concat())).expect("the record can be written");
     }
@@ -240,15 +305,27 @@ fn every_released_field_keeps_its_number() {
 fn anything_new_in_the_log_or_the_state_needs_a_new_kind() {
     let source = Source::read();
     let replicated = source.replicated();
-    assert!(["ContainerSpec", "TaskRecord", "VolumeRecord"].iter().all(|name| replicated.contains(name)), "{replicated:?}");
+    assert!(
+        ["ContainerSpec", "TaskRecord", "VolumeRecord"]
+            .iter()
+            .all(|name| replicated.contains(name)),
+        "{replicated:?}"
+    );
     let (_, mut new) = compare(&recorded(), source.members.clone());
-    new.retain(|member| member.owner.split(['.', '[']).next().is_some_and(|name| replicated.contains(name)));
-    assert!(new.is_empty() || KINDS_KNOWN > RELEASED.0, "\nnew since the release:\n{}\n{HOW_TO_ADD}", text(new));
+    new.retain(|member| {
+        member.owner.split(['.', '[']).next().is_some_and(|name| replicated.contains(name))
+    });
+    assert!(
+        new.is_empty() || KINDS_KNOWN > RELEASED.0,
+        "\nnew since the release:\n{}\n{HOW_TO_ADD}",
+        text(new)
+    );
 }
 
 #[test]
 fn each_change_of_an_encoding_is_noticed() {
-    const FIRST: &str = "enum E {\n #[n(0)]\n A { #[n(0)] a: Map<u8, u8>, #[n(1)] b: Option<u8> },\n #[n(1)]\n B(#[n(0)] Vec<u8>),\n}";
+    const FIRST: &str = "enum E {\n #[n(0)]\n A { #[n(0)] a: Map<u8, u8>, #[n(1)] b: Option<u8> \
+                         },\n #[n(1)]\n B(#[n(0)] Vec<u8>),\n}";
     let members = |text: &str| {
         let mut source = Source::default();
         source.add_file("a sample", text, false);

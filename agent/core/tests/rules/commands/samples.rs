@@ -1,5 +1,6 @@
-//! A sample of every command, with every field filled. No struct literal here ends in `..` and no match has a catch-all. So when a command,
-//! a field or an enum variant is added, this file does not compile until a sample covers it.
+//! A sample of every command, with every field filled. No struct literal here ends in `..` and no
+//! match has a catch-all. So when a command, a field or an enum variant is added, this file does
+//! not compile until a sample covers it.
 
 use super::{certificates, specs};
 
@@ -52,7 +53,8 @@ use disco_model::{
 use specs::{container, full_spec, health, spec, spec_of_kind_7};
 use std::collections::BTreeMap;
 
-/// Defines `name()` and `samples()`. Each command has one sample per kind, oldest kind first. The last sample fills every field.
+/// Defines `name()` and `samples()`. Each command has one sample per kind, oldest kind first. The
+/// last sample fills every field.
 macro_rules! samples {
     ($($name:ident: [$($sample:expr),+ $(,)?],)+) => {
         pub fn name(command: &Command) -> &'static str {
@@ -64,8 +66,8 @@ macro_rules! samples {
     };
 }
 
-/// Removes each sample that equals the previous one. Such duplicates occur when no field is newer than the last release, because
-/// `full_spec` and `spec` then return the same spec.
+/// Removes each sample that equals the previous one. Such duplicates occur when no field is newer
+/// than the last release, because `full_spec` and `spec` then return the same spec.
 fn distinct(mut samples: Vec<Command>) -> Vec<Command> {
     samples.dedup();
     samples
@@ -158,51 +160,100 @@ macro_rules! values {
     }};
 }
 
-/// A sample command for each variant of the enums that commands contain. These samples are needed because an older build cannot read a new
-/// variant, just as it cannot read a new command.
+/// A sample command for each variant of the enums that commands contain. These samples are needed
+/// because an older build cannot read a new variant, just as it cannot read a new command.
 pub fn values() -> Vec<(&'static str, Command)> {
     let operation = OperationId { cluster: ClusterId(1), epoch: 0, index: 7 };
     let mut all = Vec::new();
     all.extend(values!(Role: Worker, Manager).map(|(name, value)| (name, token(value))));
-    all.extend(values!(InstanceDesired: Running, Stopped, Terminated).map(|(name, value)| (name, instance_set(value))));
-    let instance_states = values!(InstanceState: Pending, Running, Stopping, Stopped, Terminated, Failed);
+    all.extend(
+        values!(InstanceDesired: Running, Stopped, Terminated)
+            .map(|(name, value)| (name, instance_set(value))),
+    );
+    let instance_states =
+        values!(InstanceState: Pending, Running, Stopping, Stopped, Terminated, Failed);
     all.extend(instance_states.map(|(name, value)| (name, instance_seen(value))));
-    all.extend(values!(EndReason: TooMany, Lost, NeverJoined).map(|(name, value)| (name, instance_end(value))));
-    all.extend(values!(NodeState: Joining, Ready, Draining, Lost).map(|(name, value)| (name, node_state(value))));
-    all.extend(values!(JoinCredential: Token("t1".into()), Launch(operation)).map(|(name, value)| (name, join(value))));
-    let below = |value| Command::Configure(SettingsChange { below_min: Some(value), ..SettingsChange::default() });
-    let dns = |value| Command::Configure(SettingsChange { dns: Some(value), ..SettingsChange::default() });
-    all.extend(values!(DnsProvider: People, Route53, Script, Provider).map(|(name, value)| (name, dns(value))));
+    all.extend(
+        values!(EndReason: TooMany, Lost, NeverJoined)
+            .map(|(name, value)| (name, instance_end(value))),
+    );
+    all.extend(
+        values!(NodeState: Joining, Ready, Draining, Lost)
+            .map(|(name, value)| (name, node_state(value))),
+    );
+    all.extend(
+        values!(JoinCredential: Token("t1".into()), Launch(operation))
+            .map(|(name, value)| (name, join(value))),
+    );
+    let below = |value| {
+        Command::Configure(SettingsChange { below_min: Some(value), ..SettingsChange::default() })
+    };
+    let dns = |value| {
+        Command::Configure(SettingsChange { dns: Some(value), ..SettingsChange::default() })
+    };
+    all.extend(
+        values!(DnsProvider: People, Route53, Script, Provider)
+            .map(|(name, value)| (name, dns(value))),
+    );
     all.extend(values!(BelowMin: Stop, Pause, Keep).map(|(name, value)| (name, below(value))));
-    let range = ReplicaRange { min: 1, max: 4, cpu_percent: Some(70), requests: Some(100), down_after_ms: 300_000 };
+    let range = ReplicaRange {
+        min: 1,
+        max: 4,
+        cpu_percent: Some(70),
+        requests: Some(100),
+        down_after_ms: 300_000,
+    };
     let replicas = values!(Replicas: Count(2), EveryNode, Range(range));
-    all.extend(replicas.map(|(name, value)| (name, service_set(spec(value, RestartPolicy::Always)))));
+    all.extend(
+        replicas.map(|(name, value)| (name, service_set(spec(value, RestartPolicy::Always)))),
+    );
     let policies = values!(RestartPolicy: Always, OnFailure, Never);
     all.extend(policies.map(|(name, value)| (name, service_set(spec(Replicas::Count(2), value)))));
     let checks = values!(HealthCheck: Off, Command(vec!["up".into()]), Http(HttpCheck { port: 80, path: "/".into() }), Tcp(80));
-    let checked = |check| service_set(ServiceSpec { after: None, health: Some(health(check)), ..spec_of_kind_7() });
+    let checked = |check| {
+        service_set(ServiceSpec { after: None, health: Some(health(check)), ..spec_of_kind_7() })
+    };
     all.extend(checks.map(|(name, value)| (name, checked(value))));
-    let after = |value| service_set(ServiceSpec { after: Some(BTreeMap::from([("db".into(), value)])), ..spec_of_kind_7() });
-    all.extend(values!(WaitCondition: Started, Healthy, Done, HealthyOrFailed, DoneOrFailed).map(|(name, value)| (name, after(value))));
-    all.extend(values!(Rollout: InProgress, Done, Stopped("exit code 1".into())).map(|(name, value)| (name, rolled(value))));
+    let after = |value| {
+        service_set(ServiceSpec {
+            after: Some(BTreeMap::from([("db".into(), value)])),
+            ..spec_of_kind_7()
+        })
+    };
+    all.extend(
+        values!(WaitCondition: Started, Healthy, Done, HealthyOrFailed, DoneOrFailed)
+            .map(|(name, value)| (name, after(value))),
+    );
+    all.extend(
+        values!(Rollout: InProgress, Done, Stopped("exit code 1".into()))
+            .map(|(name, value)| (name, rolled(value))),
+    );
     let exits = values!(ProcessExit: Code(1), Signal(9), Unknown);
     all.extend(exits.map(|(name, value)| (name, task_seen(TaskState::Failed, value, None))));
-    let states = values!(TaskState: Pending, Starting, Running, Stopping, Exited, Failed, Paused, Held);
+    let states =
+        values!(TaskState: Pending, Starting, Running, Stopping, Exited, Failed, Paused, Held);
     all.extend(states.map(|(name, value)| (name, task_seen(value, ProcessExit::Code(1), None))));
     all.extend(project_changes().map(|(name, change)| (name, in_project(change))));
     all.extend(certificate_changes().map(|(name, change)| (name, Command::Certificate(change))));
     all.extend(volume_changes().map(|(name, change)| (name, Command::Volume(change))));
-    all.extend(values!(RotationStage: Introduced, Certifying, Showing).map(|(name, value)| (name, ca_advance(value))));
+    all.extend(
+        values!(RotationStage: Introduced, Certifying, Showing)
+            .map(|(name, value)| (name, ca_advance(value))),
+    );
     let issuers = values!(CertificateRequester: Socket(NodeId(1)), Admin(PublicKey(vec![3; 32])), Node(NodeId(2)));
     all.extend(issuers.map(|(name, value)| (name, admin_issue(value, None))));
     all
 }
 
-/// Samples of `Proposal`, the wrapper around each command in the log. `Proposal` has no `kind()` method, so each sample states its kind. A
-/// new field of `Proposal` needs a second sample here. The leader may set that field only if `State::allows` permits the field's kind.
+/// Samples of `Proposal`, the wrapper around each command in the log. `Proposal` has no `kind()`
+/// method, so each sample states its kind. A new field of `Proposal` needs a second sample here.
+/// The leader may set that field only if `State::allows` permits the field's kind.
 pub fn proposals() -> Vec<(u32, Proposal)> {
     let request = Some(RequestId { client: 5, sequence: 6 });
-    vec![(1, Proposal { stamp_ms: 1_000, term: 3, request, command: Command::Scale(3), fence: Some(3) })]
+    vec![(
+        1,
+        Proposal { stamp_ms: 1_000, term: 3, request, command: Command::Scale(3), fence: Some(3) },
+    )]
 }
 
 fn in_project(change: ProjectChange) -> Command {
@@ -235,8 +286,16 @@ fn project_changes() -> [(&'static str, ProjectChange); 27] {
         SecretRemove("db".into()),
         Apply(Box::new(ProjectVersion {
             files: texts("cluster.js"),
-            secrets: Some([("blog-KEY".into(), StackSecret { stack: "blog".into(), value: vec![1, 2].into() })].into()),
-            images: Some([("nginx".into(), disco_model::base::digest::Digest::new([1; 32]))].into()),
+            secrets: Some(
+                [(
+                    "blog-KEY".into(),
+                    StackSecret { stack: "blog".into(), value: vec![1, 2].into() },
+                )]
+                .into(),
+            ),
+            images: Some(
+                [("nginx".into(), disco_model::base::digest::Digest::new([1; 32]))].into(),
+            ),
             rights: Some(Default::default()),
             commit: Some("c".repeat(40)),
             ..ProjectVersion::default()
@@ -258,14 +317,25 @@ fn project_changes() -> [(&'static str, ProjectChange); 27] {
             has_ports: true,
         })),
         ServicesRecreate(vec!["blog/web".into()]),
-        DeployReport(deploy::DeployReport::End { attempt: 7, fault: Some(deploy::DeployFailure::default()) }),
+        DeployReport(deploy::DeployReport::End {
+            attempt: 7,
+            fault: Some(deploy::DeployFailure::default()),
+        }),
         DeployWish(deploy::DeployRequest::Pin("c".repeat(40))),
-        DeployPass(deploy::DeployCertificate { task: TaskNumber(1), key: vec![1; 32], certificate: vec![1] }),
+        DeployPass(deploy::DeployCertificate {
+            task: TaskNumber(1),
+            key: vec![1; 32],
+            certificate: vec![1],
+        }),
         ServicesStop(vec!["blog/web".into()]),
         ServicesStart(vec!["blog/web".into()]),
         ServicesRemove(vec!["blog/web".into()]),
         LimitedReturn { number: Some(1), rights: Permissions::default() },
-        Links { service: "blog/web".into(), links: [("db".into(), Some(LinkTarget { service: "blog/web".into(), port: Some(1) }))].into() },
+        Links {
+            service: "blog/web".into(),
+            links: [("db".into(), Some(LinkTarget { service: "blog/web".into(), port: Some(1) }))]
+                .into(),
+        },
     ];
     changes.map(|change| {
         let name = match change {
@@ -302,7 +372,13 @@ fn project_changes() -> [(&'static str, ProjectChange); 27] {
 
 fn volume_changes() -> [(&'static str, VolumeChange); 25] {
     use VolumeChange::*;
-    let facts = CopyFacts { files: 3, paused_ms: 4, is_cloned: true, is_share_read: true, read_until_ms: Some(6) };
+    let facts = CopyFacts {
+        files: 3,
+        paused_ms: 4,
+        is_cloned: true,
+        is_share_read: true,
+        read_until_ms: Some(6),
+    };
     let changes = [
         Remove { name: "data".into(), used: true },
         Restore { number: 1, replace: true, import: Some(7) },
@@ -310,19 +386,50 @@ fn volume_changes() -> [(&'static str, VolumeChange); 25] {
         Delete { number: 1, early: true },
         Forget(1),
         Copy { name: "data".into(), node: Some(NodeId(1)), is_planned: true },
-        Copied { repository: 2, copy: CopyRecord { snapshot: "ab".into(), at_ms: 7, bytes: 9, is_proved: true, facts: None } },
+        Copied {
+            repository: 2,
+            copy: CopyRecord {
+                snapshot: "ab".into(),
+                at_ms: 7,
+                bytes: 9,
+                is_proved: true,
+                facts: None,
+            },
+        },
         FromCopy { name: "data".into(), node: NodeId(1), repository: 2, import: 7, at_ms: Some(7) },
         Filled(1),
-        CopyFailed { repository: 2, volume: Some(1), why: "the disk is full".into(), is_full: true },
+        CopyFailed {
+            repository: 2,
+            volume: Some(1),
+            why: "the disk is full".into(),
+            is_full: true,
+        },
         Move { name: "data".into(), node: NodeId(1) },
         Moved { repository: 2, step: MoveStep::Early, snapshot: "ab".into() },
         MoveFailed { repository: 2, why: "the disk is full".into(), is_final: true },
         Zone { node: NodeId(1), rule: "JST-9".into() },
         Lost { name: "data".into(), node: NodeId(1), silent_ms: 60_000 },
         Disk { number: 1, turn: 1, change: DiskChange::Created("vol-1".into()) },
-        Located { operation: OperationId { cluster: ClusterId(1), epoch: 0, index: 0 }, zone: "a".into() },
-        Damaged { repository: 2, volume: Some(1), why: "a pack is missing".into(), is_filled: true },
-        Copied { repository: 2, copy: CopyRecord { snapshot: "ab".into(), at_ms: 7, bytes: 9, is_proved: true, facts: Some(facts) } },
+        Located {
+            operation: OperationId { cluster: ClusterId(1), epoch: 0, index: 0 },
+            zone: "a".into(),
+        },
+        Damaged {
+            repository: 2,
+            volume: Some(1),
+            why: "a pack is missing".into(),
+            is_filled: true,
+        },
+        Copied {
+            repository: 2,
+            copy: CopyRecord {
+                snapshot: "ab".into(),
+                at_ms: 7,
+                bytes: 9,
+                is_proved: true,
+                facts: Some(facts),
+            },
+        },
         Rename { name: "data".into(), to: "rows".into(), replace: true },
         Accept("data".into()),
         Standby { name: "data".into(), node: Some(NodeId(1)) },
@@ -366,7 +473,10 @@ pub fn texts(key: &str) -> BTreeMap<String, String> {
 }
 
 fn authority() -> CertificateAuthority {
-    CertificateAuthority { url: "https://ca.example/dir".into(), root: Some("-----BEGIN CERTIFICATE-----".into()) }
+    CertificateAuthority {
+        url: "https://ca.example/dir".into(),
+        root: Some("-----BEGIN CERTIFICATE-----".into()),
+    }
 }
 
 fn settings(launch: Option<BTreeMap<String, String>>) -> SettingsChange {
@@ -398,8 +508,12 @@ fn notifying() -> SettingsChange {
 }
 
 fn with_range() -> SettingsChange {
-    let trusted_proxies = Some(disco_model::cluster::settings::TrustedProxies(Some(super::specs::ranges())));
-    let seeds = Some(disco_model::cluster::seeds::Seeds { at: "hub.example.org:5080".into(), has_function: true });
+    let trusted_proxies =
+        Some(disco_model::cluster::settings::TrustedProxies(Some(super::specs::ranges())));
+    let seeds = Some(disco_model::cluster::seeds::Seeds {
+        at: "hub.example.org:5080".into(),
+        has_function: true,
+    });
     let nodes = Some(NodeRangeChange(Some(NodeRange { min: 2, max: 5, down_after_ms: 600_000 })));
     SettingsChange {
         nodes,
@@ -411,7 +525,15 @@ fn with_range() -> SettingsChange {
 }
 
 fn token(role: Role) -> Command {
-    Command::TokenCreate { id: "t1".into(), hash: vec![7; 4], role, ttl_ms: 3_600_000, uses: 2, labels: None, key: None }
+    Command::TokenCreate {
+        id: "t1".into(),
+        hash: vec![7; 4],
+        role,
+        ttl_ms: 3_600_000,
+        uses: 2,
+        labels: None,
+        key: None,
+    }
 }
 
 /// A token with all fields that kind 6 added.
@@ -419,11 +541,22 @@ fn labelled_token() -> Command {
     let labels = Some(BTreeMap::from([("zone".into(), Some("text".into()))]));
     let hash = Vec::new();
     let key = Some(TokenKey(vec![7; 4]));
-    Command::TokenCreate { id: "t1".into(), hash, role: Role::Worker, ttl_ms: 3_600_000, uses: 2, labels, key }
+    Command::TokenCreate {
+        id: "t1".into(),
+        hash,
+        role: Role::Worker,
+        ttl_ms: 3_600_000,
+        uses: 2,
+        labels,
+        key,
+    }
 }
 
 fn instance_end(why: EndReason) -> Command {
-    Command::InstanceEnd { operation: OperationId { cluster: ClusterId(1), epoch: 0, index: 7 }, why }
+    Command::InstanceEnd {
+        operation: OperationId { cluster: ClusterId(1), epoch: 0, index: 7 },
+        why,
+    }
 }
 
 fn instance_set(desired: InstanceDesired) -> Command {
@@ -432,7 +565,13 @@ fn instance_set(desired: InstanceDesired) -> Command {
 
 fn instance_seen(state: InstanceState) -> Command {
     let operation = OperationId { cluster: ClusterId(1), epoch: 0, index: 7 };
-    Command::InstanceSeen { operation, id: Some("i-2".into()), address: "10.0.0.2:5080".into(), state, problem: "late".into() }
+    Command::InstanceSeen {
+        operation,
+        id: Some("i-2".into()),
+        address: "10.0.0.2:5080".into(),
+        state,
+        problem: "late".into(),
+    }
 }
 
 fn node_state(state: NodeState) -> Command {
@@ -478,7 +617,12 @@ fn declare_all(spec: ServiceSpec, settings: SettingsChange) -> Command {
         skip: vec!["tmp".into()],
         restore_after_ms: Some(60_000),
     };
-    let bucket = Some(Bucket { path: "b/f".into(), endpoint: "https://s3.example.org".into(), region: "r".into(), key: "s3".into() });
+    let bucket = Some(Bucket {
+        path: "b/f".into(),
+        endpoint: "https://s3.example.org".into(),
+        region: "r".into(),
+        key: "s3".into(),
+    });
     let sizes = [("data".into(), 1 << 30)].into();
     let disks = [("more".into(), 10)].into();
     let backups = Some(Box::new(BackupOptions {
@@ -492,7 +636,8 @@ fn declare_all(spec: ServiceSpec, settings: SettingsChange) -> Command {
     let builds = (spec.kind() >= 8).then(|| build_options().into());
     let untouched = (spec.kind() >= 9).then(|| ["web".into()].into());
     let services = BTreeMap::from([("web".into(), spec)]);
-    let declaration = Declaration { services, keys: texts("colour"), settings, backups, builds, untouched };
+    let declaration =
+        Declaration { services, keys: texts("colour"), settings, backups, builds, untouched };
     Command::Declare { version: 7, declaration: Box::new(declaration) }
 }
 
@@ -523,7 +668,11 @@ fn task_seen(state: TaskState, exit: ProcessExit, fetched: Option<u8>) -> Comman
 fn holding_files() -> Command {
     let mut command = task_seen(TaskState::Starting, ProcessExit::Code(1), Some(40));
     if let Command::TaskSeen { tasks, .. } = &mut command {
-        tasks[0].held_files = Some(vec![HeldFiles { path: "./rows".into(), count: 2, names: vec!["./rows/a".into()] }]);
+        tasks[0].held_files = Some(vec![HeldFiles {
+            path: "./rows".into(),
+            count: 2,
+            names: vec!["./rows/a".into()],
+        }]);
         tasks[0].attachment = Some(disco_model::network::table::NetworkAttachment::Routed);
         tasks[0].note = Some(disco_model::services::task_note::TaskNote::Exited { exit_code: 1 });
     }
@@ -544,6 +693,11 @@ fn admin_issue(by: CertificateRequester, scope: Option<AdminScope>) -> Command {
 
 fn offer() -> disco_model::cluster::share::ShareOffer {
     use disco_model::cluster::share::{ResourceShare, ShareOffer, ShareProblem};
-    let share = ResourceShare { memory: Some(1 << 30), cpus_milli: Some(1500), disk: Some(1 << 34) };
-    ShareOffer { lent: share, room: share, trouble: ShareProblem { is_uncapped: true, is_full: true } }
+    let share =
+        ResourceShare { memory: Some(1 << 30), cpus_milli: Some(1500), disk: Some(1 << 34) };
+    ShareOffer {
+        lent: share,
+        room: share,
+        trouble: ShareProblem { is_uncapped: true, is_full: true },
+    }
 }

@@ -10,13 +10,15 @@ use disco_model::{
     },
     services::{
         container::{
-            ContainerSpec, Image, ImageVolumes, LocalFiles, Mount, MountContent, MountSource, OverwriteConsent, PackedContent,
-            TextOrSecret, VolumePart,
+            ContainerSpec, Image, ImageVolumes, LocalFiles, Mount, MountContent, MountSource,
+            OverwriteConsent, PackedContent, TextOrSecret, VolumePart,
         },
         container_options::{BindOption, ContainerOptions, FilePermissions, LifecycleHook, Ulimit},
         health::{HealthCheck, HealthSpec, HttpCheck, WaitCondition},
         schedule::{ClockChange, DeclaredZone, Schedule},
-        service::{PortSpec, Replicas, Reservation, RestartPolicy, RestartSpec, ServiceSpec, UpdateSpec},
+        service::{
+            PortSpec, Replicas, Reservation, RestartPolicy, RestartSpec, ServiceSpec, UpdateSpec,
+        },
     },
 };
 use std::collections::BTreeMap;
@@ -57,10 +59,14 @@ pub fn full_spec() -> ServiceSpec {
         shares: Some(vec!["/mnt/tv".into()]),
         ..container()
     };
-    let share = disco_model::volumes::nfs::NfsShare { source: "nas:/photos".into(), options: "vers=3".into() };
+    let share = disco_model::volumes::nfs::NfsShare {
+        source: "nas:/photos".into(),
+        options: "vers=3".into(),
+    };
     container.mounts.push(Mount::new(MountSource::Nfs(share), "/photos".into(), true));
     for mount in &mut container.mounts {
-        mount.filling = Some(if mount.read_only { MountContent::Nothing } else { MountContent::OfImage });
+        mount.filling =
+            Some(if mount.read_only { MountContent::Nothing } else { MountContent::OfImage });
         if let MountSource::Local(files) = &mut mount.source {
             let digest = Some(Digest::new([6; 32]));
             let part = VolumePart {
@@ -75,7 +81,10 @@ pub fn full_spec() -> ServiceSpec {
     }
     let reserve = Some(Reservation { memory: Some(1 << 10), cpus_milli: Some(100) });
     let mut schedule = Box::new(schedule());
-    schedule.zone.iter_mut().for_each(|zone| zone.listed = Some(vec![ClockChange { minute: 1, ahead: 60 }]));
+    schedule
+        .zone
+        .iter_mut()
+        .for_each(|zone| zone.listed = Some(vec![ClockChange { minute: 1, ahead: 60 }]));
     ServiceSpec {
         container: Some(container.into()),
         schedule: Some(schedule),
@@ -95,9 +104,18 @@ pub fn full_spec() -> ServiceSpec {
         public: Some(routed().into()),
         sleep_ms: Some(900_000),
         builds_on: Some(disco_model::base::ids::NodeId(1)),
-        docker: Some(Box::new(disco_model::services::docker::DockerTarget { container: "pg".into(), node: Some("n1".into()) })),
+        docker: Some(Box::new(disco_model::services::docker::DockerTarget {
+            container: "pg".into(),
+            node: Some("n1".into()),
+        })),
         networks: Some([("back".into(), vec!["web".into()])].into()),
-        ports: vec![PortSpec { port: 80, public: Some(8080), udp: false, at: Some("127.0.0.1".into()), scope: None }],
+        ports: vec![PortSpec {
+            port: 80,
+            public: Some(8080),
+            udp: false,
+            at: Some("127.0.0.1".into()),
+            scope: None,
+        }],
         ..spec_of_kind_7()
     }
 }
@@ -106,10 +124,13 @@ pub fn full_spec() -> ServiceSpec {
 pub fn spec_of_kind_9() -> ServiceSpec {
     let mut spec = ServiceSpec { on_volunteers: Some(true), ..full_spec() };
     for around in spec.container.iter_mut().flat_map(|container| &mut container.surroundings) {
-        (around.binds, around.device_paths) = (Some([("/data".into(), BindOption::ALL.into())].into()), Some(texts("/dev/zero")));
+        (around.binds, around.device_paths) =
+            (Some([("/data".into(), BindOption::ALL.into())].into()), Some(texts("/dev/zero")));
         around.hairpin = Some(true);
-        (around.post_start, around.docker_api) =
-            (Some(vec![LifecycleHook { command: vec!["true".into()], user: Some("root".into()) }]), Some(true));
+        (around.post_start, around.docker_api) = (
+            Some(vec![LifecycleHook { command: vec!["true".into()], user: Some("root".into()) }]),
+            Some(true),
+        );
     }
     spec.ports[0].scope = Some(disco_model::services::service::PortScope::Host);
     (spec.update.shares_data, spec.update.written_rollback) = (Some(true), Some(true));
@@ -140,7 +161,13 @@ pub fn spec_of_kind_7() -> ServiceSpec {
         avoid: vec!["db".into()],
         restart: RestartSpec { policy: RestartPolicy::Always, backoff_ms: 500, max: Some(3) },
         grace_ms: 1_000,
-        update: UpdateSpec { start_first: true, parallel: 1, rollback: true, deadline_ms: 60_000, ..UpdateSpec::default() },
+        update: UpdateSpec {
+            start_first: true,
+            parallel: 1,
+            rollback: true,
+            deadline_ms: 60_000,
+            ..UpdateSpec::default()
+        },
         container: Some(Box::new(container())),
         env_secrets: Some(texts("PASSWORD")),
         health: Some(health(HealthCheck::Http(HttpCheck { port: 80, path: "/up".into() }))),
@@ -163,7 +190,13 @@ pub fn spec_of_kind_7() -> ServiceSpec {
 
 fn local_files() -> MountSource {
     let packed = Some(PackedContent { image: Digest::new([8; 32]), layer: Digest::new([9; 32]) });
-    MountSource::Local(LocalFiles { path: "./rows".into(), packed, volume: Some("rows".into()), fingerprint: None, part: None })
+    MountSource::Local(LocalFiles {
+        path: "./rows".into(),
+        packed,
+        volume: Some("rows".into()),
+        fingerprint: None,
+        part: None,
+    })
 }
 
 pub fn health(check: HealthCheck) -> HealthSpec {
@@ -179,7 +212,13 @@ pub fn health(check: HealthCheck) -> HealthSpec {
 
 fn public() -> PublicSpec {
     let names = vec![PublicName { host: "example.org".into(), path: "/api".into() }];
-    PublicSpec { names, password: Some("db".into()), timeout_ms: Some(5_000), certificate: Some("db".into()), routes: None }
+    PublicSpec {
+        names,
+        password: Some("db".into()),
+        timeout_ms: Some(5_000),
+        certificate: Some("db".into()),
+        routes: None,
+    }
 }
 
 pub fn ranges() -> Vec<AddressRange> {
@@ -197,16 +236,32 @@ fn routed() -> PublicSpec {
         response_headers: vec![("server".into(), "web".into())],
         allow: ranges(),
         deny: ranges(),
-        auth: Some(ForwardAuth { service: "web".into(), port: 80, path: "/check".into(), headers: vec!["x-user".into()] }),
+        auth: Some(ForwardAuth {
+            service: "web".into(),
+            port: 80,
+            path: "/check".into(),
+            headers: vec!["x-user".into()],
+        }),
         down_page: Some("<p>Back soon".into()),
     };
     let PublicSpec { names, password, timeout_ms, .. } = public();
-    let route = PublicRoute { names, port: Some(80), redirect: PublicName::parse("example.net").ok(), password, timeout_ms, options };
+    let route = PublicRoute {
+        names,
+        port: Some(80),
+        redirect: PublicName::parse("example.net").ok(),
+        password,
+        timeout_ms,
+        options,
+    };
     PublicSpec { routes: Some(vec![route]), ..public() }
 }
 
 fn schedule() -> Schedule {
-    let zone = DeclaredZone { name: "Europe/Berlin".into(), rule: "CET-1CEST,M3.5.0,M10.5.0/3".into(), listed: None };
+    let zone = DeclaredZone {
+        name: "Europe/Berlin".into(),
+        rule: "CET-1CEST,M3.5.0,M10.5.0/3".into(),
+        listed: None,
+    };
     Schedule { cron: "0 3 * * *".into(), zone: Some(zone), overlap: true }
 }
 
@@ -215,8 +270,18 @@ pub fn container() -> ContainerSpec {
         image: Image { name: "postgres:16".into(), digest: Some(Digest::new([7; 32])) },
         entrypoint: Some(vec!["/entry".into()]),
         mounts: vec![
-            Mount { source: MountSource::Volume("data".into()), path: "/data".into(), read_only: false, filling: None },
-            Mount { source: MountSource::Node("/mnt".into()), path: "/mnt".into(), read_only: true, filling: None },
+            Mount {
+                source: MountSource::Volume("data".into()),
+                path: "/data".into(),
+                read_only: false,
+                filling: None,
+            },
+            Mount {
+                source: MountSource::Node("/mnt".into()),
+                path: "/mnt".into(),
+                read_only: true,
+                filling: None,
+            },
             Mount { source: local_files(), path: "/rows".into(), read_only: false, filling: None },
         ],
         tmpfs: vec!["/run".into()],
@@ -238,7 +303,10 @@ pub fn container() -> ContainerSpec {
         image_volumes: None,
         volumes_from: None,
         shares: None,
-        files: BTreeMap::from([("/a".into(), TextOrSecret::Text("a".into())), ("/b".into(), TextOrSecret::Secret("db".into()))]),
+        files: BTreeMap::from([
+            ("/a".into(), TextOrSecret::Text("a".into())),
+            ("/b".into(), TextOrSecret::Secret("db".into())),
+        ]),
     }
 }
 

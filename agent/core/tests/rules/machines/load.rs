@@ -26,7 +26,8 @@ use std::collections::BTreeMap;
 
 /// Each task is meant for half a core.
 fn web(program: &str, max: u32) -> ServiceSpec {
-    let range = ReplicaRange { min: 1, max, cpu_percent: Some(50), requests: None, down_after_ms: 60_000 };
+    let range =
+        ReplicaRange { min: 1, max, cpu_percent: Some(50), requests: None, down_after_ms: 60_000 };
     ServiceSpec { replicas: Replicas::Range(range), ..spec(program, 1) }
 }
 
@@ -46,9 +47,11 @@ impl Loaded {
             cluster.advance(10_000);
             counters.at_ms = cluster.now.mono;
             for task in cluster.state.tasks_of("web") {
-                *counters.busy_us.entry(task.number).or_default() += percent * 100_000 / cluster.tasks("web").len() as u64;
+                *counters.busy_us.entry(task.number).or_default() +=
+                    percent * 100_000 / cluster.tasks("web").len() as u64;
             }
-            let reading = cluster.state.nodes.keys().map(|node| (*node, counters.clone())).collect();
+            let reading =
+                cluster.state.nodes.keys().map(|node| (*node, counters.clone())).collect();
             cluster.observed.gauges.measured(&cluster.state, reading, cluster.now.mono);
             cluster.settle();
             cluster.state.desired(cluster.service("web"))
@@ -61,10 +64,17 @@ impl Loaded {
 fn tasks_come_after_two_measurements_and_go_with_a_margin_after_the_wait() {
     let mut web = Loaded::new(web("a", 4));
     assert_eq!(web.under(&[10, 10, 190, 10, 140, 140]), [1, 1, 1, 1, 1, 3]);
-    assert_eq!(web.under(&[95, 105].repeat(10)), [3; 20], "the load wavers around that of two tasks");
+    assert_eq!(
+        web.under(&[95, 105].repeat(10)),
+        [3; 20],
+        "the load wavers around that of two tasks"
+    );
     assert_eq!(web.under(&[0; 7]), [3, 3, 3, 3, 3, 1, 1]);
     assert_eq!(web.under(&[900; 2]), [1, 4]);
-    assert_eq!(web.0.problems(), ["the load of service web needs more tasks, but `replicas.max` is 4"]);
+    assert_eq!(
+        web.0.problems(),
+        ["the load of service web needs more tasks, but `replicas.max` is 4"]
+    );
 }
 
 #[test]
@@ -81,7 +91,10 @@ fn the_number_outlasts_a_version_a_leader_and_silent_nodes() {
         loaded.0.observed.gauges.measured(&loaded.0.state, BTreeMap::new(), loaded.0.now.mono);
         assert_eq!(loaded.0.plan(), []);
     }
-    assert_eq!(loaded.0.problems(), ["service web cannot follow its load: node n1 does not report it"]);
+    assert_eq!(
+        loaded.0.problems(),
+        ["service web cannot follow its load: node n1 does not report it"]
+    );
     loaded.0.run("web", web("b", 2));
     assert_eq!(loaded.0.tasks("web").len(), 2);
     loaded.0.apply(Command::ServiceScale { name: "web".into(), replicas: 1 });
@@ -94,7 +107,10 @@ fn an_update_succeeds_although_the_load_asks_for_more_than_fits_and_old_runners_
     let mut loaded = Loaded::new(large("a"));
     assert_eq!(loaded.under(&[900; 3]), [1, 1, 4]);
     loaded.0.run("web", large("b"));
-    assert_eq!((&loaded.0.service("web").roll, loaded.0.spread("web")), (&Rollout::Done, vec![1, 1]));
+    assert_eq!(
+        (&loaded.0.service("web").roll, loaded.0.spread("web")),
+        (&Rollout::Done, vec![1, 1])
+    );
     assert_eq!(loaded.0.state.orders_of(NodeId(1))[0].spec.kind(), 2);
 }
 
@@ -109,9 +125,13 @@ fn machines(min: u32) -> Cluster {
     (cluster.has_provider, cluster.state.desired_nodes) = (true, 3);
     cluster.plan();
     for node in 1..=3 {
-        cluster.apply(Command::Launch { ordinal: cluster.state.next_ordinal, parameters: BTreeMap::new() });
+        cluster.apply(Command::Launch {
+            ordinal: cluster.state.next_ordinal,
+            parameters: BTreeMap::new(),
+        });
         let machine = cluster.state.instances.values_mut().last().expect("it was launched");
-        (machine.id, machine.node, machine.state) = (Some(format!("i-{node}")), Some(NodeId(node)), InstanceState::Running);
+        (machine.id, machine.node, machine.state) =
+            (Some(format!("i-{node}")), Some(NodeId(node)), InstanceState::Running);
     }
     assert_eq!(allow(&mut cluster, min, 5), CommandOutcome::Done);
     cluster
@@ -132,9 +152,14 @@ fn wait(cluster: &mut Cluster, seconds: u64) {
 #[test]
 fn machines_are_launched_only_for_tasks_that_would_fit_on_them() {
     let labelled = ServiceSpec { labels: [("gpu".into(), "yes".into())].into(), ..sized(500, 2) };
-    for (spec, wanted) in
-        [(sized(500, 6), 3), (sized(500, 8), 4), (sized(500, 9), 5), (sized(500, 99), 5), (sized(2_000, 1), 3), (labelled, 3)]
-    {
+    for (spec, wanted) in [
+        (sized(500, 6), 3),
+        (sized(500, 8), 4),
+        (sized(500, 9), 5),
+        (sized(500, 99), 5),
+        (sized(2_000, 1), 3),
+        (labelled, 3),
+    ] {
         let mut cluster = machines(3);
         cluster.run("web", spec.clone());
         wait(&mut cluster, 30);
@@ -151,10 +176,17 @@ fn the_limits_of_launches_hold_and_show() {
     cluster.run("web", sized(600, 5));
     assert!(cluster.problems().concat().contains("max_launches_per_hour is 3"));
     cluster.run("web", sized(600, 3));
-    assert_eq!((cluster.state.desired_nodes, cluster.state.machines().count(), cluster.problems()), (3, 3, vec![]));
+    assert_eq!(
+        (cluster.state.desired_nodes, cluster.state.machines().count(), cluster.problems()),
+        (3, 3, vec![])
+    );
     allow(&mut cluster, 3, 3);
     cluster.run("web", sized(600, 4));
-    assert!(cluster.problems().contains(&"tasks of web need a further machine, but `nodes.max` is 3".into()));
+    assert!(
+        cluster
+            .problems()
+            .contains(&"tasks of web need a further machine, but `nodes.max` is 3".into())
+    );
 }
 
 /// A cluster that has just begun to drain a needless node.
@@ -185,11 +217,17 @@ fn a_needless_machine_ends_only_after_its_tasks_have_moved() {
 fn a_draining_machine_is_taken_back_for_new_tasks_or_by_a_person() {
     let (mut cluster, node) = retiring();
     cluster.run("web", sized(500, 6));
-    assert_eq!((cluster.state.nodes[&node].state, cluster.spread("web"), cluster.state.desired_nodes), (NodeState::Ready, vec![2; 3], 3));
+    assert_eq!(
+        (cluster.state.nodes[&node].state, cluster.spread("web"), cluster.state.desired_nodes),
+        (NodeState::Ready, vec![2; 3], 3)
+    );
     let (mut cluster, node) = retiring();
     cluster.apply(Command::NodeDrain { node, drain: true });
     cluster.settle();
-    assert_eq!((cluster.state.nodes[&node].state, cluster.state.machines().count()), (NodeState::Draining, 3));
+    assert_eq!(
+        (cluster.state.nodes[&node].state, cluster.state.machines().count()),
+        (NodeState::Draining, 3)
+    );
 }
 
 #[test]
@@ -206,10 +244,21 @@ fn a_running_job_keeps_its_machine() {
 fn a_machine_with_a_volume_or_its_copies_stays_even_above_max() {
     let mut cluster = machines(1);
     cluster.label(2, "db", "yes");
-    cluster.run("db", ServiceSpec { labels: [("db".into(), "yes".into())].into(), ..with("a", &["data"]) });
-    cluster.apply(Command::Volume(VolumeChange::Copy { name: "data".into(), node: Some(NodeId(3)), is_planned: false }));
-    let (repository, _) = cluster.state.repositories().find(|(_, copies)| copies.is_due).expect("a copy is due");
-    cluster.apply(Command::Volume(VolumeChange::Copied { repository, copy: copy(cluster.state.stamp_ms) }));
+    cluster.run(
+        "db",
+        ServiceSpec { labels: [("db".into(), "yes".into())].into(), ..with("a", &["data"]) },
+    );
+    cluster.apply(Command::Volume(VolumeChange::Copy {
+        name: "data".into(),
+        node: Some(NodeId(3)),
+        is_planned: false,
+    }));
+    let (repository, _) =
+        cluster.state.repositories().find(|(_, copies)| copies.is_due).expect("a copy is due");
+    cluster.apply(Command::Volume(VolumeChange::Copied {
+        repository,
+        copy: copy(cluster.state.stamp_ms),
+    }));
     for max in [5, 1] {
         allow(&mut cluster, 1, max);
         wait(&mut cluster, 200);
@@ -221,7 +270,10 @@ fn a_machine_with_a_volume_or_its_copies_stays_even_above_max() {
 
 fn stop_web(cluster: &mut Cluster) {
     let change = ProjectChange::ServicesStop(vec!["web".into()]);
-    assert_eq!(cluster.apply(Command::Project { project: ProjectName::FIRST, change }), CommandOutcome::Done);
+    assert_eq!(
+        cluster.apply(Command::Project { project: ProjectName::FIRST, change }),
+        CommandOutcome::Done
+    );
 }
 
 #[test]

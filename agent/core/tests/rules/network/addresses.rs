@@ -24,7 +24,10 @@ fn blocks(cluster: &Cluster, service: &str) -> Vec<Ipv4Address> {
 }
 
 fn range(text: &str) -> SettingsChange {
-    SettingsChange { network_range: Some(Ipv4Address::parse_range(text).expect("it is a range")), ..SettingsChange::default() }
+    SettingsChange {
+        network_range: Some(Ipv4Address::parse_range(text).expect("it is a range")),
+        ..SettingsChange::default()
+    }
 }
 
 fn move_node(cluster: &mut Cluster, address: &str) {
@@ -37,10 +40,14 @@ fn move_node(cluster: &mut Cluster, address: &str) {
     });
 }
 
-/// Adds copies of the service `web`, past the limit on services, and without the cost of a command for each.
+/// Adds copies of the service `web`, past the limit on services, and without the cost of a command
+/// for each.
 fn add_services(cluster: &mut Cluster, count: usize) {
     for name in (0..count).map(|n| format!("s{n:04}")) {
-        let record = disco_model::services::service_record::ServiceRecord { name: name.clone(), ..cluster.service("web").clone() };
+        let record = disco_model::services::service_record::ServiceRecord {
+            name: name.clone(),
+            ..cluster.service("web").clone()
+        };
         cluster.state.services.insert(name, record);
     }
     cluster.apply(Command::Leading(NodeId(1)));
@@ -79,7 +86,10 @@ fn the_address_of_a_task_on_a_lost_or_removed_node_goes_to_no_other_task() {
     cluster.settle();
     cluster.run("web", container("a", 13));
     let all: BTreeSet<_> = cluster.state.tasks_of("web").map(|task| task.address).collect();
-    assert_eq!((all.len(), all.contains(&lost.address), blocks(&cluster, "web").len()), (13, false, 2));
+    assert_eq!(
+        (all.len(), all.contains(&lost.address), blocks(&cluster, "web").len()),
+        (13, false, 2)
+    );
 }
 
 #[test]
@@ -104,9 +114,13 @@ fn the_end_of_an_upgrade_gives_addresses_and_restarts_nothing() {
     assert_eq!((task.address, cluster.state.links_of(task.node).network), (None, None));
     cluster.apply(Command::KindsAllow(8));
     assert_eq!((cluster.plan(), address(&cluster, "web").as_str()), (vec![], "10.77.4.2"));
-    let is_proxied = |cluster: &Cluster| cluster.state.links_of(task.node).network.expect("it has a seat").members["web"].is_proxied;
+    let is_proxied = |cluster: &Cluster| {
+        cluster.state.links_of(task.node).network.expect("it has a seat").members["web"].is_proxied
+    };
     assert!(is_proxied(&cluster));
-    cluster.report_change(task.number, |seen| (seen.pid, seen.attachment) = (2, Some(NetworkAttachment::Routed)));
+    cluster.report_change(task.number, |seen| {
+        (seen.pid, seen.attachment) = (2, Some(NetworkAttachment::Routed))
+    });
     cluster.report_change(task.number, |seen| (seen.pid, seen.attachment) = (0, None));
     assert!(!is_proxied(&cluster), "the attachment lasts between two starts");
     cluster.report_change(task.number, |seen| (seen.pid, seen.attachment) = (3, None));
@@ -122,12 +136,27 @@ fn the_range_avoids_nodes_and_external_services_until_a_task_uses_it() {
     assert_eq!((address(&cluster, "web").as_str(), cluster.problems()), ("10.213.4.18", vec![]));
     move_node(&mut cluster, "10.213.3.4:5080");
     assert_eq!(cluster.plan(), []);
-    assert!(cluster.problems()[0].starts_with("node n1 is at 10.213.3.4:5080, inside the cluster's own range 10.213.0.0/16"));
-    assert!(matches!(cluster.apply(Command::Configure(range("10.213.0.0/16"))), CommandOutcome::Refused { code: "invalid", .. }));
+    assert!(cluster.problems()[0].starts_with(
+        "node n1 is at 10.213.3.4:5080, inside the cluster's own range 10.213.0.0/16"
+    ));
+    assert!(matches!(
+        cluster.apply(Command::Configure(range("10.213.0.0/16"))),
+        CommandOutcome::Refused { code: "invalid", .. }
+    ));
 
     let declaration = Declaration { settings: range("172.29.0.0/16"), ..Declaration::default() };
-    let changes = plan::changes(&cluster.state, &ProjectName::FIRST, &declaration, &Default::default(), false);
-    assert!(format!("{changes:?}").contains("172.29.0.0/16 (the containers of all projects restart at once)"), "{changes:?}");
+    let changes = plan::changes(
+        &cluster.state,
+        &ProjectName::FIRST,
+        &declaration,
+        &Default::default(),
+        false,
+    );
+    assert!(
+        format!("{changes:?}")
+            .contains("172.29.0.0/16 (the containers of all projects restart at once)"),
+        "{changes:?}"
+    );
     let before = cluster.newest("web").number;
     cluster.apply(Command::Configure(declaration.settings));
     cluster.run_orders();
@@ -135,7 +164,8 @@ fn the_range_avoids_nodes_and_external_services_until_a_task_uses_it() {
     assert_eq!(cluster.newest("web").follows, Some(before), "the container keeps its files");
     cluster.settle();
     assert_eq!((address(&cluster, "web").as_str(), cluster.problems()), ("172.29.4.18", vec![]));
-    for wrong in ["10.1.0.0/24", "10.1.2.0/16", "8.8.0.0/16", "127.0.0.0/16", "169.254.0.0/16", ""] {
+    for wrong in ["10.1.0.0/24", "10.1.2.0/16", "8.8.0.0/16", "127.0.0.0/16", "169.254.0.0/16", ""]
+    {
         assert!(Ipv4Address::parse_range(wrong).is_err(), "{wrong}");
     }
 }
@@ -146,7 +176,11 @@ fn a_restored_cluster_chooses_a_range_for_its_own_nodes() {
     let mut new = Cluster::new(1);
     old.run("web", container("a", 1));
     move_node(&mut new, "10.77.0.5:5080");
-    new.state.restore(NodeId(1), ClusterBackup::new(old.state, old.index, 0, SecretValue::new(Vec::new())), 1);
+    new.state.restore(
+        NodeId(1),
+        ClusterBackup::new(old.state, old.index, 0, SecretValue::new(Vec::new())),
+        1,
+    );
     new.settle();
     assert_eq!(address(&new, "web"), "10.177.4.2");
 }
@@ -154,7 +188,13 @@ fn a_restored_cluster_chooses_a_range_for_its_own_nodes() {
 #[test]
 fn two_thousand_services_in_one_network_fit_on_250_nodes() {
     let mut cluster = Cluster::new(250);
-    cluster.set("web", ServiceSpec { networks: Some([("all".into(), vec!["web".into()])].into()), ..container("a", 1) });
+    cluster.set(
+        "web",
+        ServiceSpec {
+            networks: Some([("all".into(), vec!["web".into()])].into()),
+            ..container("a", 1)
+        },
+    );
     add_services(&mut cluster, 2000);
     for n in 0..2000 {
         assert_eq!(place(&mut cluster, &format!("s{n:04}"), 1 + n % 250), CommandOutcome::Done);
@@ -163,8 +203,14 @@ fn two_thousand_services_in_one_network_fit_on_250_nodes() {
     let bytes = disco_model::base::codec::encoded_len(&table);
     assert!(bytes < 2000 * 100, "the table has {bytes} bytes");
     let network = table.network.expect("it has seats");
-    let of_members = network.members.values().flat_map(|member| member.seats.iter().map(|seat| seat.address).chain(member.address()));
-    let all: BTreeSet<Ipv4Address> = of_members.chain(network.peers.values().map(|peer| peer.address)).chain([network.own]).collect();
+    let of_members = network
+        .members
+        .values()
+        .flat_map(|member| member.seats.iter().map(|seat| seat.address).chain(member.address()));
+    let all: BTreeSet<Ipv4Address> = of_members
+        .chain(network.peers.values().map(|peer| peer.address))
+        .chain([network.own])
+        .collect();
     assert_eq!(all.len(), 2000 + 2001 + 250);
     assert!(all.iter().all(|address| address.range() == network.own.range()));
     assert!(State::decode(&cluster.state.encode()) == Ok(cluster.state));
@@ -183,7 +229,14 @@ fn a_full_range_is_a_problem_and_blocks_come_back_oldest_first_once_their_tasks_
     cluster.apply(Command::ServiceRemove("old".into()));
     cluster.apply(Command::ServiceScale { name: "s3966".into(), replicas: 1 });
     let problems = cluster.problems();
-    assert_eq!(problems.iter().filter(|problem| problem.contains("no address is free in 10.77.0.0/16")).count(), 2, "{problems:?}");
+    assert_eq!(
+        problems
+            .iter()
+            .filter(|problem| problem.contains("no address is free in 10.77.0.0/16"))
+            .count(),
+        2,
+        "{problems:?}"
+    );
     cluster.report(task, TaskState::Exited, 0, "");
     cluster.apply(Command::TaskForget(task));
     assert_eq!(blocks(&cluster, "s3966"), of_old);

@@ -1,4 +1,5 @@
-//! Tests how a cluster of one node orders and renews certificates. The tests act as the certificate authority.
+//! Tests how a cluster of one node orders and renews certificates. The tests act as the certificate
+//! authority.
 
 use crate::support::single_node::{PLAIN, World, spec};
 use disco_model::{
@@ -7,7 +8,10 @@ use disco_model::{
     command::Command,
     io::Input,
     network::{
-        certificate::{CertificateAuthority, CertificateCall, CertificateResult, CertificateState, CertificateView},
+        certificate::{
+            CertificateAuthority, CertificateCall, CertificateResult, CertificateState,
+            CertificateView,
+        },
         public::{PublicName, PublicSpec},
     },
     projects::{project::ProjectName, secret::SecretValue},
@@ -20,7 +24,10 @@ const HOUR_MS: u64 = 3_600_000;
 
 fn public(names: &[&str]) -> ServiceSpec {
     let names = names.iter().map(|name| PublicName::parse(name).expect("a public name")).collect();
-    ServiceSpec { public: Some(Box::new(PublicSpec { names, ..PublicSpec::default() })), ..spec("a", 1) }
+    ServiceSpec {
+        public: Some(Box::new(PublicSpec { names, ..PublicSpec::default() })),
+        ..spec("a", 1)
+    }
 }
 
 fn key(name: &str) -> SecretValue {
@@ -34,7 +41,8 @@ impl World {
         self.advance(1_000);
     }
 
-    /// The leader's pending request to the authority: the domain name, and the URL of the order if an order exists.
+    /// The leader's pending request to the authority: the domain name, and the URL of the order if
+    /// an order exists.
     fn step(&self) -> Option<(&str, Option<&str>)> {
         self.certificate_call.as_ref().map(|(_, call)| match call {
             CertificateCall::MakeAccount => ("", None),
@@ -62,21 +70,28 @@ impl World {
         self.status(Query::Status).certificates
     }
 
-    /// Answers all steps of an order, until the cluster has a certificate that is valid for `life_ms`.
+    /// Answers all steps of an order, until the cluster has a certificate that is valid for
+    /// `life_ms`.
     fn issue(&mut self, url: &str, life_ms: u64) {
         let authority = CertificateAuthority::lets_encrypt().url;
         self.certified(CertificateResult::Ordered { authority, url: url.into(), key: key(url) });
         self.certified(CertificateResult::Ready);
-        let Some((_, CertificateCall::Continue { key: Some(sent), .. })) = &self.certificate_call else {
+        let Some((_, CertificateCall::Continue { key: Some(sent), .. })) = &self.certificate_call
+        else {
             panic!("expected a call that finalizes the order: {:?}", self.certificate_call)
         };
         assert_eq!(*sent, key(url), "the certificate gets the key that belongs to its order");
         let from_ms = self.now.wall;
-        self.certified(CertificateResult::Issued { chain: url.into(), from_ms, until_ms: from_ms + life_ms });
+        self.certified(CertificateResult::Issued {
+            chain: url.into(),
+            from_ms,
+            until_ms: from_ms + life_ms,
+        });
     }
 }
 
-/// A cluster that has a public service, and an account with the authority. The leader is about to order its first certificate.
+/// A cluster that has a public service, and an account with the authority. The leader is about to
+/// order its first certificate.
 fn world(names: &[&str]) -> World {
     let mut world = World::new();
     world.has_secrets = true;
@@ -90,7 +105,10 @@ fn world(names: &[&str]) -> World {
 #[test]
 fn a_public_name_gets_a_certificate_and_a_new_one_after_two_thirds_of_its_life() {
     let mut world = world(&[NAME]);
-    assert_eq!((world.certificates()[0].state, world.step()), (CertificateState::Missing, Some((NAME, None))));
+    assert_eq!(
+        (world.certificates()[0].state, world.step()),
+        (CertificateState::Missing, Some((NAME, None)))
+    );
     world.issue("first", 3 * HOUR_MS);
     let view = world.certificates().remove(0);
     assert_eq!((view.state, view.problem, world.step()), (CertificateState::Valid, None, None));
@@ -110,14 +128,18 @@ fn a_certificate_is_renewed_early_if_its_authority_advises_that() {
         world.issue(url, 90 * 24 * HOUR_MS);
     }
     assert_eq!(world.step(), None);
-    for (wait_ms, renew_in_ms) in [(HOUR_MS, Some(HOUR_MS)), (6 * HOUR_MS, None), (6 * HOUR_MS, Some(0))] {
+    for (wait_ms, renew_in_ms) in
+        [(HOUR_MS, Some(HOUR_MS)), (6 * HOUR_MS, None), (6 * HOUR_MS, Some(0))]
+    {
         world.skip(wait_ms - 60_000);
         assert_eq!(world.step(), None, "the authority must not be asked too often");
         world.skip(60_000);
         assert_eq!(world.step(), Some((NAME, Some("advice"))));
         world.certified(CertificateResult::Advised { renew_from_ms: None });
         assert_eq!(world.step(), Some((OTHER, Some("advice"))));
-        world.certified(CertificateResult::Advised { renew_from_ms: renew_in_ms.map(|ms| world.now.wall - 5_000 + ms) });
+        world.certified(CertificateResult::Advised {
+            renew_from_ms: renew_in_ms.map(|ms| world.now.wall - 5_000 + ms),
+        });
     }
     assert_eq!(world.step(), Some((OTHER, None)));
     world.issue("third", 90 * 24 * HOUR_MS);
@@ -128,13 +150,19 @@ fn a_certificate_is_renewed_early_if_its_authority_advises_that() {
 fn a_new_leader_goes_on_with_the_order_of_the_last_one() {
     let mut world = world(&[NAME]);
     let authority = CertificateAuthority::lets_encrypt().url;
-    world.certified(CertificateResult::Ordered { authority, url: "first".into(), key: key("first") });
+    world.certified(CertificateResult::Ordered {
+        authority,
+        url: "first".into(),
+        key: key("first"),
+    });
     for finalized in [false, true] {
         world = world.restart();
         world.has_secrets = true;
         world.advance(5_000);
         assert_eq!(world.step(), Some((NAME, Some("first"))));
-        let Some((_, CertificateCall::Continue { key: sent, .. })) = &world.certificate_call else { unreachable!("it was checked above") };
+        let Some((_, CertificateCall::Continue { key: sent, .. })) = &world.certificate_call else {
+            unreachable!("it was checked above")
+        };
         assert_eq!(*sent, finalized.then(|| key("first")));
         if !finalized {
             world.certified(CertificateResult::Ready);
@@ -181,15 +209,28 @@ fn an_authority_never_issues_more_than_two_certificates_a_week_for_a_name() {
         let authority = CertificateAuthority::lets_encrypt().url;
         world.certified(CertificateResult::Ordered { authority, url: url.into(), key: key(url) });
         world.certified(CertificateResult::Ready);
-        world.certified(CertificateResult::Refused { why: "the order is lost".into(), wait_ms: None });
+        world.certified(CertificateResult::Refused {
+            why: "the order is lost".into(),
+            wait_ms: None,
+        });
         world.skip(10 * 60_000);
     }
     assert_eq!(world.step(), None);
     world.skip(7 * HOUR_MS);
-    assert_eq!(world.step(), None, "no new order: the authority may have issued two certificates, although none has arrived");
+    assert_eq!(
+        world.step(),
+        None,
+        "no new order: the authority may have issued two certificates, although none has arrived"
+    );
 
     let certificates = Some(CertificateAuthority::new("staging", None));
-    world.ask(Principal::Admin, WriteOp::Command(Command::Configure(SettingsChange { certificates, ..SettingsChange::default() })));
+    world.ask(
+        Principal::Admin,
+        WriteOp::Command(Command::Configure(SettingsChange {
+            certificates,
+            ..SettingsChange::default()
+        })),
+    );
     world.advance(1_000);
     assert_eq!(world.step(), Some((NAME, None)), "another authority has its own limit");
 }
@@ -203,7 +244,11 @@ fn a_certificate_outlives_its_service() {
     assert!(world.certificates().is_empty());
     world.set("web", public(&[NAME, "www.example.org"]));
     world.advance(1_000);
-    assert_eq!(world.step(), Some(("www.example.org", None)), "the first name still has its certificate");
+    assert_eq!(
+        world.step(),
+        Some(("www.example.org", None)),
+        "the first name still has its certificate"
+    );
 }
 
 #[test]
@@ -214,12 +259,23 @@ fn a_certificate_from_a_secret_is_used_and_none_is_ordered() {
     world.set("web", own);
     world.advance(1_000);
     let problem = |world: &mut World| world.certificates().remove(0).problem.unwrap_or_default();
-    assert_eq!((problem(&mut world).as_str(), world.step()), ("the secret `site` is not set: `disco secret set site`", None));
+    assert_eq!(
+        (problem(&mut world).as_str(), world.step()),
+        ("the secret `site` is not set: `disco secret set site`", None)
+    );
 
     let set = |world: &mut World, value: &str| {
-        world.ask(Principal::Admin, WriteOp::SecretSet { project: ProjectName::FIRST, name: "site".into(), value: key(value) });
+        world.ask(
+            Principal::Admin,
+            WriteOp::SecretSet {
+                project: ProjectName::FIRST,
+                name: "site".into(),
+                value: key(value),
+            },
+        );
         world.advance(1_000);
-        let Some((_, CertificateCall::Read { source, value: read, .. })) = &world.certificate_call else {
+        let Some((_, CertificateCall::Read { source, value: read, .. })) = &world.certificate_call
+        else {
             panic!("the secret must be read: {:?}", world.certificate_call)
         };
         assert_eq!(*read, key(value));
@@ -228,22 +284,38 @@ fn a_certificate_from_a_secret_is_used_and_none_is_ordered() {
     let source = set(&mut world, "first");
     let from_ms = world.now.wall;
     let until_ms = world.now.wall + 90 * 24 * HOUR_MS;
-    let brought = |source| CertificateResult::Brought { source, chain: "chain".into(), key: key("its key"), from_ms, until_ms };
+    let brought = |source| CertificateResult::Brought {
+        source,
+        chain: "chain".into(),
+        key: key("its key"),
+        from_ms,
+        until_ms,
+    };
     world.certified(brought(source));
     let view = world.certificates().remove(0);
-    assert_eq!((view.state, view.until_ms, view.problem, world.step()), (CertificateState::Valid, Some(until_ms), None, None));
+    assert_eq!(
+        (view.state, view.until_ms, view.problem, world.step()),
+        (CertificateState::Valid, Some(until_ms), None, None)
+    );
 
     let source = set(&mut world, "second");
     world.certified(CertificateResult::Unusable { source, why: "it has no private key".into() });
     assert_eq!(problem(&mut world), "the secret `site` cannot be used: it has no private key");
     let view = world.certificates().remove(0);
-    assert_eq!((view.state, world.step()), (CertificateState::Valid, None), "keep the old certificate, and do not read the secret again");
+    assert_eq!(
+        (view.state, world.step()),
+        (CertificateState::Valid, None),
+        "keep the old certificate, and do not read the secret again"
+    );
 
     let source = set(&mut world, "third");
     world.certified(brought(source));
     assert!(world.status(Query::Status).problem_texts().is_empty());
     world.skip(75 * 24 * HOUR_MS);
-    assert!(world.status(Query::Status).problem_texts()[0].contains("set a new one"), "the certificate expires in two weeks");
+    assert!(
+        world.status(Query::Status).problem_texts()[0].contains("set a new one"),
+        "the certificate expires in two weeks"
+    );
 }
 
 #[test]
@@ -254,7 +326,11 @@ fn orders_against_the_check_begin_soon_stay_rare_and_do_not_delay_a_corrected_re
     while world.now.mono < begun + 2 * HOUR_MS {
         match &world.certificate_call {
             Some((_, CertificateCall::Order { insists: true, .. })) => {
-                assert_eq!(world.certificates()[0].problem.is_none(), minutes.is_empty(), "the first try comes before any alarm");
+                assert_eq!(
+                    world.certificates()[0].problem.is_none(),
+                    minutes.is_empty(),
+                    "the first try comes before any alarm"
+                );
                 minutes.push((world.now.mono - begun) / 60_000);
                 world.certified(CertificateResult::Ordered {
                     authority: CertificateAuthority::lets_encrypt().url,
@@ -263,7 +339,10 @@ fn orders_against_the_check_begin_soon_stay_rare_and_do_not_delay_a_corrected_re
                 });
                 world.certified(CertificateResult::Refused { why: "no".into(), wait_ms: None });
             }
-            Some(_) => world.certified(CertificateResult::NotNow { why: "a router answers".into(), wait_ms: None }),
+            Some(_) => world.certified(CertificateResult::NotNow {
+                why: "a router answers".into(),
+                wait_ms: None,
+            }),
             None => world.skip(5_000),
         }
     }

@@ -18,7 +18,10 @@ const HERE: &[IpAddr] = &[IpAddr::V4(Ipv4Addr::LOCALHOST)];
 
 fn public(names: &[&str]) -> ServiceSpec {
     let names = names.iter().map(|name| PublicName::parse(name).expect("a public name")).collect();
-    ServiceSpec { public: Some(Box::new(PublicSpec { names, ..PublicSpec::default() })), ..spec("a", 1) }
+    ServiceSpec {
+        public: Some(Box::new(PublicSpec { names, ..PublicSpec::default() })),
+        ..spec("a", 1)
+    }
 }
 
 impl World {
@@ -30,7 +33,8 @@ impl World {
 
     /// Answers the leader's pending call, and returns the name and the addresses in that call.
     fn dns_answers(&mut self, outcome: Result<(), &str>) -> (String, Vec<IpAddr>) {
-        let (id, DnsCall { name, addresses, .. }) = self.dns_call.take().expect("the leader sets records");
+        let (id, DnsCall { name, addresses, .. }) =
+            self.dns_call.take().expect("the leader sets records");
         let outcome = outcome.map_err(str::to_owned);
         self.input(Input::DnsSet { id, name: name.clone(), addresses: addresses.clone(), outcome });
         self.advance(1_000);
@@ -38,7 +42,11 @@ impl World {
     }
 
     fn dns_problems(&mut self) -> Vec<String> {
-        self.status(Query::Status).problem_texts().into_iter().filter(|problem| problem.contains("DNS")).collect()
+        self.status(Query::Status)
+            .problem_texts()
+            .into_iter()
+            .filter(|problem| problem.contains("DNS"))
+            .collect()
     }
 }
 
@@ -58,13 +66,18 @@ fn public_names_get_the_addresses_of_the_nodes_and_lose_them_with_their_service(
     assert_eq!(world.dns_answers(Ok(())), ("b.org".to_owned(), Vec::new()));
     assert!(world.dns_call.is_none(), "the records must be removed only once");
 
-    // A new leader sets the records again, because it cannot know whether the previous leader finished setting them.
+    // A new leader sets the records again, because it cannot know whether the previous leader
+    // finished setting them.
     let mut world = world.restart();
     world.advance(5_000);
     assert_eq!(world.dns_answers(Ok(())), ("a.org".to_owned(), HERE.to_vec()));
     assert!(world.dns_call.is_none());
     world.choose_dns(DnsProvider::Script);
-    assert_eq!(world.dns_answers(Ok(())).0, "a.org", "the records must be set again with the new provider");
+    assert_eq!(
+        world.dns_answers(Ok(())).0,
+        "a.org",
+        "the records must be set again with the new provider"
+    );
     world.choose_dns(DnsProvider::People);
     world.set("web", spec("a", 1));
     world.advance(1_000);

@@ -25,14 +25,22 @@ fn with(ports: &[PortSpec]) -> ServiceSpec {
 }
 
 fn site(password: Option<&str>) -> ServiceSpec {
-    let public = PublicSpec { names: vec![PublicName::of_nodes()], password: password.map(Into::into), ..PublicSpec::default() };
+    let public = PublicSpec {
+        names: vec![PublicName::of_nodes()],
+        password: password.map(Into::into),
+        ..PublicSpec::default()
+    };
     ServiceSpec { public: Some(public.into()), ..with(&[PortSpec { public: None, ..port(0) }]) }
 }
 
 /// Two nodes with public addresses.
 fn rented() -> Cluster {
     let mut cluster = Cluster::new(2);
-    cluster.state.nodes.values_mut().for_each(|node| node.address = format!("203.0.113.{}:5080", node.id.0));
+    cluster
+        .state
+        .nodes
+        .values_mut()
+        .for_each(|node| node.address = format!("203.0.113.{}:5080", node.id.0));
     cluster
 }
 
@@ -53,15 +61,23 @@ fn a_public_port_has_one_owner() {
         (PortSpec { udp: true, ..port(25) }, ""),
         (PortSpec { udp: true, ..port(443) }, ""),
     ] {
-        let why =
-            cluster.state.check_ports(&blog, &[("blog/web".into(), with(std::slice::from_ref(&wanted)))].into()).err().unwrap_or_default();
+        let why = cluster
+            .state
+            .check_ports(&blog, &[("blog/web".into(), with(std::slice::from_ref(&wanted)))].into())
+            .err()
+            .unwrap_or_default();
         assert!(why.contains(refusal) && why.is_empty() == refusal.is_empty(), "{wanted}: {why}");
     }
     let check = |services: &[(&str, PortSpec)]| {
-        let services = services.iter().map(|(name, port)| ((*name).into(), with(std::slice::from_ref(port))));
+        let services =
+            services.iter().map(|(name, port)| ((*name).into(), with(std::slice::from_ref(port))));
         cluster.state.check_ports(&ProjectName::FIRST, &services.collect())
     };
-    assert_eq!(check(&[("other", port(25)), ("proxy", port(443))]), Ok(()), "this apply removes their owners");
+    assert_eq!(
+        check(&[("other", port(25)), ("proxy", port(443))]),
+        Ok(()),
+        "this apply removes their owners"
+    );
     let on_host = PortSpec { scope: Some(PortScope::Host), ..port(53) };
     assert_eq!(check(&[("one", on_host.clone()), ("two", on_host)]), Ok(()));
 }
@@ -73,30 +89,53 @@ fn a_node_leaves_a_port_to_its_machines_program_until_a_person_asks() {
     let task = cluster.newest("git");
     let published = PublishedPort::of("git", &port(22)).expect("it is public");
     let other = NodeId(3 - task.node.0);
-    let opens = |cluster: &Cluster| [cluster.state.links_of(other).published.len(), cluster.state.links_of(other).published_6.len()];
-    assert_eq!((opens(&cluster), &cluster.state.links_of(task.node).published_6[..]), ([1, 1], &[published.clone()][..]));
-    let found = PortInUse { port: published.clone(), only_ipv6: false, holder: "sshd (process 7)".into() };
+    let opens = |cluster: &Cluster| {
+        [
+            cluster.state.links_of(other).published.len(),
+            cluster.state.links_of(other).published_6.len(),
+        ]
+    };
+    assert_eq!(
+        (opens(&cluster), &cluster.state.links_of(task.node).published_6[..]),
+        ([1, 1], &[published.clone()][..])
+    );
+    let found =
+        PortInUse { port: published.clone(), only_ipv6: false, holder: "sshd (process 7)".into() };
     cluster.apply(Command::NodePortInUse { node: other, found: found.clone() });
     assert_eq!(opens(&cluster), [0, 0]);
-    assert!(cluster.problems()[0].contains("leaves port 22 of git closed, because sshd (process 7) uses it"), "{:?}", cluster.problems());
+    assert!(
+        cluster.problems()[0]
+            .contains("leaves port 22 of git closed, because sshd (process 7) uses it"),
+        "{:?}",
+        cluster.problems()
+    );
 
-    cluster.report_change(task.number, |seen| (seen.state, seen.pid, seen.note) = (TaskState::Starting, 0, Some(TaskNote::NotStarted)));
+    cluster.report_change(task.number, |seen| {
+        (seen.state, seen.pid, seen.note) = (TaskState::Starting, 0, Some(TaskNote::NotStarted))
+    });
     assert_eq!(cluster.state.links_of(task.node).awaited, [published]);
     cluster.apply(Command::NodePortInUse { node: task.node, found });
-    let is_blocked = |cluster: &Cluster| cluster.state.orders_of(task.node).iter().any(|order| order.port_in_use.is_some());
+    let is_blocked = |cluster: &Cluster| {
+        cluster.state.orders_of(task.node).iter().any(|order| order.port_in_use.is_some())
+    };
     assert!(is_blocked(&cluster));
 
     cluster.apply(Command::within(ProjectName::FIRST, ProjectChange::PortsRetry));
-    assert_eq!((opens(&cluster), is_blocked(&cluster), cluster.service("git").version), ([1, 1], false, 2));
+    assert_eq!(
+        (opens(&cluster), is_blocked(&cluster), cluster.service("git").version),
+        ([1, 1], false, 2)
+    );
 }
 
 #[test]
 fn two_services_on_one_node_swap_their_ports() {
     let mut cluster = Cluster::new(1);
     for (one, other) in [(81, 82), (82, 81)] {
-        let services = [("one".into(), with(&[port(one)])), ("other".into(), with(&[port(other)]))].into();
+        let services =
+            [("one".into(), with(&[port(one)])), ("other".into(), with(&[port(other)]))].into();
         cluster.apply(Command::ModulesPut([("cluster.js".into(), one.to_string())].into()));
-        let declaration = Box::new(disco_model::projects::script::Declaration { services, ..Default::default() });
+        let declaration =
+            Box::new(disco_model::projects::script::Declaration { services, ..Default::default() });
         cluster.apply(Command::Declare { version: cluster.state.script.version, declaration });
         cluster.settle();
     }
@@ -117,7 +156,10 @@ fn a_password_closes_the_port_of_a_running_task() {
     cluster.run("site", site(None));
     let task = cluster.newest("site");
     let table = cluster.state.links_of(task.node);
-    assert_eq!((&table.closed_ports[&task.number], table.node_hosts), (&vec![], vec![format!("203.0.113.{}", 3 - task.node.0)]));
+    assert_eq!(
+        (&table.closed_ports[&task.number], table.node_hosts),
+        (&vec![], vec![format!("203.0.113.{}", 3 - task.node.0)])
+    );
     cluster.set("site", site(Some("visitors")));
     assert_eq!(cluster.state.links_of(task.node).closed_ports[&task.number], [80]);
 }

@@ -1,4 +1,5 @@
-//! Tests the rules for public domain names: which services may have a name, and which nodes serve it.
+//! Tests the rules for public domain names: which services may have a name, and which nodes serve
+//! it.
 
 use crate::support::cluster::{Cluster, spec};
 use disco_model::{
@@ -23,7 +24,8 @@ use std::collections::BTreeMap;
 
 fn public(names: &[&str], password: Option<&str>) -> ServiceSpec {
     let names = names.iter().map(|name| PublicName::parse(name).expect("a public name")).collect();
-    let public = PublicSpec { names, password: password.map(str::to_owned), ..PublicSpec::default() };
+    let public =
+        PublicSpec { names, password: password.map(str::to_owned), ..PublicSpec::default() };
     ServiceSpec {
         public: Some(Box::new(public)),
         ports: vec![PortSpec { port: 8080, public: None, udp: false, at: None, scope: None }],
@@ -32,7 +34,8 @@ fn public(names: &[&str], password: Option<&str>) -> ServiceSpec {
 }
 
 fn routes(cluster: &Cluster, node: u64) -> Vec<IngressRoute> {
-    let open = |name: &SecretName| (name.name == "known").then(|| SecretValue::new(b"me:word".to_vec()));
+    let open =
+        |name: &SecretName| (name.name == "known").then(|| SecretValue::new(b"me:word".to_vec()));
     cluster.state.ingress_of(NodeId(node), open).routes
 }
 
@@ -48,7 +51,8 @@ fn two_services_cannot_have_the_same_public_name() {
     let why = check(&["blog.example.org", "www.example.org"]).expect_err("web has it");
     assert_eq!(why, "the services `/web` and `page` both have the public name www.example.org");
     let many: Vec<String> = (0..1024).map(|n| format!("n{n}.example.org")).collect();
-    let why = check(&many.iter().map(String::as_str).collect::<Vec<_>>()).expect_err("there would be 1026");
+    let why = check(&many.iter().map(String::as_str).collect::<Vec<_>>())
+        .expect_err("there would be 1026");
     assert!(why.contains("1026 public names on 1026 hosts"), "{why}");
 }
 
@@ -58,21 +62,36 @@ fn two_services_cannot_bring_different_certificates_for_a_host() {
     let check = |secrets: [Option<&str>; 2]| {
         let own = |name: &str, secret: Option<&str>| {
             let mut spec = public(&[name], None);
-            spec.public.iter_mut().for_each(|public| public.certificate = secret.map(str::to_owned));
+            spec.public
+                .iter_mut()
+                .for_each(|public| public.certificate = secret.map(str::to_owned));
             spec
         };
-        let all = BTreeMap::from([("api".to_owned(), own("a.org/api", secrets[0])), ("web".to_owned(), own("a.org", secrets[1]))]);
+        let all = BTreeMap::from([
+            ("api".to_owned(), own("a.org/api", secrets[0])),
+            ("web".to_owned(), own("a.org", secrets[1])),
+        ]);
         cluster.state.check_public(&ProjectName::FIRST, &all)
     };
-    assert_eq!([check([Some("site"), Some("site")]), check([Some("site"), None])], [Ok(()), Ok(())]);
-    assert_eq!(check([Some("one"), Some("two")]), Err("the services `api` and `web` bring different certificates for a.org".into()));
+    assert_eq!(
+        [check([Some("site"), Some("site")]), check([Some("site"), None])],
+        [Ok(()), Ok(())]
+    );
+    assert_eq!(
+        check([Some("one"), Some("two")]),
+        Err("the services `api` and `web` bring different certificates for a.org".into())
+    );
     let mut other = public(&["a.org/blog"], None);
     other.public.iter_mut().for_each(|public| public.certificate = Some("mine".to_owned()));
     let mut cluster = Cluster::new(1);
     cluster.set("web", public(&["a.org"], None));
     let blog = ProjectName::parse("blog").expect("a name");
-    let refused = cluster.state.check_public(&blog, &BTreeMap::from([("blog/page".to_owned(), other)]));
-    assert!(refused.is_err_and(|why| why.contains("of another project")), "another project must not replace the certificate");
+    let refused =
+        cluster.state.check_public(&blog, &BTreeMap::from([("blog/page".to_owned(), other)]));
+    assert!(
+        refused.is_err_and(|why| why.contains("of another project")),
+        "another project must not replace the certificate"
+    );
 }
 
 #[test]
@@ -83,7 +102,10 @@ fn all_nodes_serve_public_names_unless_some_have_the_label() {
     let served = routes(&cluster, 2);
     let first = &served[0];
     let second = &served[1];
-    assert_eq!((first.service.as_str(), first.port, &first.redirect, &first.logins), ("web", 8080, &None, &None));
+    assert_eq!(
+        (first.service.as_str(), first.port, &first.redirect, &first.logins),
+        ("web", 8080, &None, &None)
+    );
     assert_eq!(second.redirect.as_ref(), Some(&first.name));
     cluster.label(3, "ingress", "yes");
     assert_eq!([1, 2, 3].map(|node| routes(&cluster, node).len()), [0, 0, 2]);
@@ -104,25 +126,42 @@ fn during_an_update_visitors_have_a_task_or_wait_and_the_old_one_runs_on_for_a_m
     cluster.set("web", public(&["example.org"], None));
     cluster.plan();
     let report = |cluster: &mut Cluster, number, ports: &[u16]| {
-        let seen =
-            TaskReport { state: TaskState::Running, pid: 1, listening: Some(ports.to_vec()), ..TaskReport::pending(TaskNumber(number)) };
+        let seen = TaskReport {
+            state: TaskState::Running,
+            pid: 1,
+            listening: Some(ports.to_vec()),
+            ..TaskReport::pending(TaskNumber(number))
+        };
         cluster.apply(Command::TaskSeen { node: NodeId(1), tasks: vec![seen] });
     };
-    let visited = |cluster: &Cluster| routes(cluster, 1)[0].tasks.iter().map(|task| task.0).collect::<Vec<_>>();
+    let visited = |cluster: &Cluster| {
+        routes(cluster, 1)[0].tasks.iter().map(|task| task.0).collect::<Vec<_>>()
+    };
     report(&mut cluster, 1, &[8080]);
     assert_eq!(visited(&cluster), [1]);
     cluster.apply(Command::ServiceRestart("web".into()));
     cluster.plan();
     report(&mut cluster, 2, &[]);
     cluster.plan();
-    let orders: Vec<_> = cluster.state.orders_of(NodeId(1)).iter().map(|order| (order.number.0, order.wanted, order.drains)).collect();
+    let orders: Vec<_> = cluster
+        .state
+        .orders_of(NodeId(1))
+        .iter()
+        .map(|order| (order.number.0, order.wanted, order.drains))
+        .collect();
     assert_eq!(orders, [(1, false, true), (2, true, false)]);
-    // Its health check has passed before its port is open. The end of the drain would cut off what the old task gets now.
+    // Its health check has passed before its port is open. The end of the drain would cut off what
+    // the old task gets now.
     let held = |cluster: &Cluster| cluster.state.ingress_of(NodeId(1), |_| None).held;
-    assert_eq!((visited(&cluster), held(&cluster)), (vec![], vec![("web".into(), 8080)]), "visitors must wait until the new task listens");
+    assert_eq!(
+        (visited(&cluster), held(&cluster)),
+        (vec![], vec![("web".into(), 8080)]),
+        "visitors must wait until the new task listens"
+    );
     report(&mut cluster, 2, &[8080]);
     assert_eq!((visited(&cluster), held(&cluster)), (vec![2], vec![]));
-    // If no other task can take over its visitors, the last task must stop at once, because a new task may be waiting for its port.
+    // If no other task can take over its visitors, the last task must stop at once, because a new
+    // task may be waiting for its port.
     cluster.apply(Command::ServiceScale { name: "web".into(), replicas: 0 });
     cluster.plan();
     assert!(cluster.state.orders_of(NodeId(1)).iter().all(|order| !order.drains));
@@ -130,11 +169,19 @@ fn during_an_update_visitors_have_a_task_or_wait_and_the_old_one_runs_on_for_a_m
 
 #[test]
 fn a_name_with_an_asterisk_belongs_to_one_project() {
-    for (first, other, is_allowed) in [("*.a.org", "login.a.org", false), ("login.a.org", "*.a.org", false), ("*.a.org", "a.org", true)] {
+    for (first, other, is_allowed) in [
+        ("*.a.org", "login.a.org", false),
+        ("login.a.org", "*.a.org", false),
+        ("*.a.org", "a.org", true),
+    ] {
         let mut cluster = Cluster::new(1);
         cluster.set("web", public(&[first, "www.a.org"], None));
         let all = BTreeMap::from([("blog/page".to_owned(), public(&[other], None))]);
-        assert_eq!(cluster.state.check_public(&ProjectName::parse("blog").expect("a name"), &all).is_ok(), is_allowed, "{first}, {other}");
+        assert_eq!(
+            cluster.state.check_public(&ProjectName::parse("blog").expect("a name"), &all).is_ok(),
+            is_allowed,
+            "{first}, {other}"
+        );
     }
 }
 
@@ -147,13 +194,20 @@ fn route(name: &str, redirect: &str) -> PublicRoute {
 }
 
 fn behind(service: &str, port: u16) -> PublicRoute {
-    let auth = Some(ForwardAuth { service: service.into(), port, path: "/".into(), headers: Vec::new() });
+    let auth =
+        Some(ForwardAuth { service: service.into(), port, path: "/".into(), headers: Vec::new() });
     PublicRoute { options: RouteOptions { auth, ..RouteOptions::default() }, ..route("a.org", "") }
 }
 
 fn routed(routes: Vec<PublicRoute>) -> ServiceSpec {
-    let ports = [8080, 9000, 9001].map(|port| PortSpec { port, public: None, udp: false, at: None, scope: None }).into();
-    ServiceSpec { public: (!routes.is_empty()).then(|| PublicSpec::of_routes(routes).into()), ports, ..spec("a", 1) }
+    let ports = [8080, 9000, 9001]
+        .map(|port| PortSpec { port, public: None, udp: false, at: None, scope: None })
+        .into();
+    ServiceSpec {
+        public: (!routes.is_empty()).then(|| PublicSpec::of_routes(routes).into()),
+        ports,
+        ..spec("a", 1)
+    }
 }
 
 #[test]
@@ -161,8 +215,12 @@ fn new_routes_restart_no_task_and_open_only_their_ports_and_that_of_the_login() 
     let mut cluster = Cluster::new(1);
     let run = |cluster: &mut Cluster, number| {
         cluster.plan();
-        let seen =
-            TaskReport { state: TaskState::Running, pid: 1, listening: Some(vec![8080, 9000]), ..TaskReport::pending(TaskNumber(number)) };
+        let seen = TaskReport {
+            state: TaskState::Running,
+            pid: 1,
+            listening: Some(vec![8080, 9000]),
+            ..TaskReport::pending(TaskNumber(number))
+        };
         cluster.apply(Command::TaskSeen { node: NodeId(1), tasks: vec![seen] });
         cluster.plan();
     };
@@ -170,25 +228,53 @@ fn new_routes_restart_no_task_and_open_only_their_ports_and_that_of_the_login() 
         cluster.set(name, routed(Vec::new()));
         run(&mut cluster, number);
     }
-    cluster.set("web", routed(vec![behind("login", 0), PublicRoute { port: Some(9000), ..route("b.org", "") }]));
+    cluster.set(
+        "web",
+        routed(vec![behind("login", 0), PublicRoute { port: Some(9000), ..route("b.org", "") }]),
+    );
     cluster.plan();
-    let served: Vec<_> = routes(&cluster, 1).into_iter().map(|route| (route.port, route.tasks, route.auth_tasks)).collect();
-    assert_eq!(served, [(8080, vec![TaskNumber(2)], Some(vec![TaskNumber(1)])), (9000, vec![TaskNumber(2)], None)]);
+    let served: Vec<_> = routes(&cluster, 1)
+        .into_iter()
+        .map(|route| (route.port, route.tasks, route.auth_tasks))
+        .collect();
+    assert_eq!(
+        served,
+        [(8080, vec![TaskNumber(2)], Some(vec![TaskNumber(1)])), (9000, vec![TaskNumber(2)], None)]
+    );
     let links = cluster.state.links_of(NodeId(1));
     assert_eq!(links.ingress, ["login", "web"]);
-    assert_eq!(["login", "web"].map(|name| links.targets[name].public_ports.clone()), [vec![8080], vec![8080, 9000]]);
+    assert_eq!(
+        ["login", "web"].map(|name| links.targets[name].public_ports.clone()),
+        [vec![8080], vec![8080, 9000]]
+    );
     assert_eq!(cluster.state.public_hosts(), ["a.org", "b.org"].into());
     cluster.apply(Command::ServiceRestart("login".into()));
     run(&mut cluster, 3);
-    let orders: Vec<_> = cluster.state.orders_of(NodeId(1)).iter().map(|order| (order.number.0, order.wanted, order.drains)).collect();
+    let orders: Vec<_> = cluster
+        .state
+        .orders_of(NodeId(1))
+        .iter()
+        .map(|order| (order.number.0, order.wanted, order.drains))
+        .collect();
     assert_eq!(orders, [(1, false, true), (2, true, false), (3, true, false)]);
 }
 
 #[test]
 fn a_route_must_lead_somewhere_and_fit_into_the_table() {
     let cluster = Cluster::new(1);
-    let check = |routes| cluster.state.check_public(&ProjectName::FIRST, &[("web".to_owned(), routed(routes))].into());
-    assert_eq!(check(vec![route("a.org", "a.org/app"), route("a.org/app", ""), route("b.org", "elsewhere.org")]), Ok(()));
+    let check = |routes| {
+        cluster
+            .state
+            .check_public(&ProjectName::FIRST, &[("web".to_owned(), routed(routes))].into())
+    };
+    assert_eq!(
+        check(vec![
+            route("a.org", "a.org/app"),
+            route("a.org/app", ""),
+            route("b.org", "elsewhere.org")
+        ]),
+        Ok(())
+    );
     let options = RouteOptions { down_page: Some("x".repeat(30_000)), ..RouteOptions::default() };
     let names = (0..100).flat_map(|n| route(&format!("n{n}.org"), "").names).collect();
     for (routes, expected) in [
@@ -207,7 +293,11 @@ fn a_route_must_lead_somewhere_and_fit_into_the_table() {
 #[test]
 fn a_login_of_another_project_needs_the_permission_of_a_link() {
     for (written, is_allowed) in [("login", true), ("/login", false), ("sso/login", false)] {
-        let mut spec = ServiceSpec { external: Some("192.0.2.1:80".into()), command: Vec::new(), ..routed(vec![behind(written, 0)]) };
+        let mut spec = ServiceSpec {
+            external: Some("192.0.2.1:80".into()),
+            command: Vec::new(),
+            ..routed(vec![behind(written, 0)])
+        };
         ProjectName::parse("blog").expect("a name").use_full_names(&mut spec);
         let checked = Permissions::default().check_service("blog/web", &spec, None);
         assert_eq!(checked.is_ok(), is_allowed, "{written}: {checked:?}");

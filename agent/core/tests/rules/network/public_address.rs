@@ -5,15 +5,29 @@ use disco_model::{machines::instance::AddressLocation, network::ingress::INGRESS
 
 /// Three managers and a worker. The second manager has the address.
 fn with_address() -> Play {
-    let mut play = play(&[(1, READY, Some(1)), (2, READY, Some(2)), (3, READY, Some(3)), (4, READY, None)], &[1, 2, 3], &[]);
+    let mut play = play(
+        &[(1, READY, Some(1)), (2, READY, Some(2)), (3, READY, Some(3)), (4, READY, None)],
+        &[1, 2, 3],
+        &[],
+    );
     play.state.launch.insert(parameter::ADDRESS.into(), "eipalloc-1".into());
-    play.observed.attachment.succeeded(AddressLocation { id: "i-2".into(), address: "192.0.2.1:5080".into() }, NOW.mono);
+    play.observed.attachment.succeeded(
+        AddressLocation { id: "i-2".into(), address: "192.0.2.1:5080".into() },
+        NOW.mono,
+    );
     play
 }
 
-/// The machines that the plan offers to the provider as candidates for the address. Empty if the plan does not call the provider.
+/// The machines that the plan offers to the provider as candidates for the address. Empty if the
+/// plan does not call the provider.
 fn offered(play: &Play) -> String {
-    let ids = |decision| if let Decision::Call(PlannedCall::Attach { ids, .. }) = decision { Some(ids.join(" ")) } else { None };
+    let ids = |decision| {
+        if let Decision::Call(PlannedCall::Attach { ids, .. }) = decision {
+            Some(ids.join(" "))
+        } else {
+            None
+        }
+    };
     play.decide().into_iter().find_map(ids).unwrap_or_default()
 }
 
@@ -35,7 +49,12 @@ fn the_address_moves_only_if_another_node_is_more_suitable() {
     ] {
         let mut play = with_address();
         for id in labelled {
-            play.state.nodes.get_mut(&NodeId(*id)).expect("the node exists").labels.insert(INGRESS_LABEL.into(), String::new());
+            play.state
+                .nodes
+                .get_mut(&NodeId(*id))
+                .expect("the node exists")
+                .labels
+                .insert(INGRESS_LABEL.into(), String::new());
         }
         for (id, state) in states {
             play.state.nodes.get_mut(&NodeId(*id)).expect("the node exists").state = *state;

@@ -14,7 +14,8 @@ use disco_model::{
 
 pub fn guest(owner: &str) -> ServiceSpec {
     let mut spec = container("a", 1);
-    let around = spec.container.as_mut().expect("it is a container").surroundings.get_or_insert_default();
+    let around =
+        spec.container.as_mut().expect("it is a container").surroundings.get_or_insert_default();
     around.network.get_or_insert_default().mode = Some(NetworkMode::Service(owner.into()));
     spec
 }
@@ -24,8 +25,16 @@ pub fn guest(owner: &str) -> ServiceSpec {
 fn together(cluster: &Cluster) -> NodeId {
     let app = cluster.newest("app");
     let vpn = cluster.newest("vpn");
-    let order = cluster.state.orders_of(vpn.node).into_iter().find(|order| order.number == app.number).expect("both have one node");
-    assert_eq!((order.joins, order.address, cluster.tasks("app").len()), (Some(vpn.number), None, 1));
+    let order = cluster
+        .state
+        .orders_of(vpn.node)
+        .into_iter()
+        .find(|order| order.number == app.number)
+        .expect("both have one node");
+    assert_eq!(
+        (order.joins, order.address, cluster.tasks("app").len()),
+        (Some(vpn.number), None, 1)
+    );
     vpn.node
 }
 
@@ -35,7 +44,10 @@ fn a_guest_starts_after_its_owner_and_follows_it() {
     cluster.set("vpn", container("a", 1));
     cluster.set("app", guest("vpn"));
     cluster.plan();
-    assert_eq!((cluster.plan(), &cluster.unplaced()["app"][0][..]), (vec![], "it waits for vpn to start"));
+    assert_eq!(
+        (cluster.plan(), &cluster.unplaced()["app"][0][..]),
+        (vec![], "it waits for vpn to start")
+    );
     cluster.settle();
     together(&cluster);
     cluster.run("vpn", container("b", 1));
@@ -71,7 +83,13 @@ fn the_volume_of_a_guest_brings_its_owner_to_its_node_and_keeps_it_there() {
 
 #[test]
 fn an_owner_with_a_public_port_is_updated_on_the_node_of_its_guests_volume() {
-    let ports = vec![disco_model::services::service::PortSpec { port: 80, public: Some(80), udp: false, at: None, scope: None }];
+    let ports = vec![disco_model::services::service::PortSpec {
+        port: 80,
+        public: Some(80),
+        udp: false,
+        at: None,
+        scope: None,
+    }];
     let mut cluster = Cluster::new(3);
     cluster.run("vpn", ServiceSpec { ports: ports.clone(), ..container("a", 1) });
     cluster.run("app", with_volume("data", guest("vpn")));
@@ -86,7 +104,10 @@ fn volumes_on_two_nodes_keep_the_old_task_and_say_why() {
     cluster.run("app", with_volume("data", container("old", 1)));
     cluster.run("app", with_volume("data", guest("vpn")));
     assert_eq!(cluster.tasks("app"), ["2:old"]);
-    assert_eq!(cluster.unplaced()["app"], ["it needs the network of vpn, which runs on no suitable node; its volume data is on n2"]);
+    assert_eq!(
+        cluster.unplaced()["app"],
+        ["it needs the network of vpn, which runs on no suitable node; its volume data is on n2"]
+    );
 }
 
 #[test]
@@ -95,10 +116,16 @@ fn an_owner_is_a_container_of_the_same_project_that_does_not_wait_for_its_guest(
     cluster.set("native", spec("a", 1));
     cluster.set("vpn", container("a", 1));
     cluster.set("app", guest("vpn"));
-    let waits = ServiceSpec { after: Some([("app".into(), WaitCondition::Started)].into()), ..container("a", 1) };
+    let waits = ServiceSpec {
+        after: Some([("app".into(), WaitCondition::Started)].into()),
+        ..container("a", 1)
+    };
     let guests = ["new", "nobody", "native", "app", "shop/vpn"].map(|owner| ("new", guest(owner)));
-    for (name, wrong) in guests.into_iter().chain([("vpn", waits), ("app", calling("native", guest("vpn")))]) {
-        let outcome = cluster.apply(Command::ServiceSet { name: name.into(), spec: wrong.clone().into() });
+    for (name, wrong) in
+        guests.into_iter().chain([("vpn", waits), ("app", calling("native", guest("vpn")))])
+    {
+        let outcome =
+            cluster.apply(Command::ServiceSet { name: name.into(), spec: wrong.clone().into() });
         assert!(matches!(outcome, CommandOutcome::Refused { code: "invalid", .. }), "{wrong:?}");
     }
 }

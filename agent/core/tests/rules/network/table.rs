@@ -32,9 +32,9 @@ fn within(network: &str, spec: ServiceSpec) -> ServiceSpec {
 }
 
 pub fn with_volume(name: &str, mut spec: ServiceSpec) -> ServiceSpec {
-    spec.container
-        .iter_mut()
-        .for_each(|container| container.mounts = vec![Mount::new(MountSource::Volume(name.into()), "/data".into(), false)]);
+    spec.container.iter_mut().for_each(|container| {
+        container.mounts = vec![Mount::new(MountSource::Volume(name.into()), "/data".into(), false)]
+    });
     spec
 }
 
@@ -63,19 +63,29 @@ fn a_node_knows_the_callers_and_targets_of_its_tasks_and_no_others() {
     cluster.run("cache", within("back", container("a", 1)));
     cluster.run("alone", within("shop/back", container("a", 1)));
     cluster.run("native", spec("a", 1));
-    for (node, members, peers) in
-        [(1, &["db", "web"][..], &[2][..]), (2, &["cache", "db", "web"], &[1, 3]), (3, &["cache", "db"], &[2]), (4, &["alone"], &[])]
-    {
+    for (node, members, peers) in [
+        (1, &["db", "web"][..], &[2][..]),
+        (2, &["cache", "db", "web"], &[1, 3]),
+        (3, &["cache", "db"], &[2]),
+        (4, &["alone"], &[]),
+    ] {
         let table = cluster.state.links_of(NodeId(node));
         let network = table.network.as_ref().expect("it has a seat");
-        assert!(network.members.keys().eq(members) && table.targets.keys().eq(members), "n{node}: {table:?}");
+        assert!(
+            network.members.keys().eq(members) && table.targets.keys().eq(members),
+            "n{node}: {table:?}"
+        );
         assert!(network.peers.keys().map(|node| &node.0).eq(peers), "n{node}: {table:?}");
-        assert!(cluster.state.nodes_calling(NodeId(node), &table).keys().eq(network.peers.keys()), "a hidden node must call all peers");
+        assert!(
+            cluster.state.nodes_calling(NodeId(node), &table).keys().eq(network.peers.keys()),
+            "a hidden node must call all peers"
+        );
         assert_eq!((table.links, table.callers), (vec![], vec![]));
     }
     let table = table_at(&cluster, "db");
     assert_eq!(
-        [("web", "db"), ("db", "web"), ("db", "cache"), ("cache", "db")].map(|(from, to)| table.allows(from, to)),
+        [("web", "db"), ("db", "web"), ("db", "cache"), ("cache", "db")]
+            .map(|(from, to)| table.allows(from, to)),
         [true, false, true, true]
     );
     assert!(cluster.state.links_of(NodeId(5)).is_empty());
@@ -88,10 +98,16 @@ fn tasks_that_are_not_routed_are_reached_through_the_proxy() {
     assert_eq!((db(&cluster).is_proxied, there.network, there.callers.len()), (true, None, 1));
     cluster.run("db", container("a", 1));
     let task = cluster.newest("db");
-    assert_eq!((db(&cluster).is_proxied, cluster.state.target("db").endpoints[0].routed), (false, task.address));
+    assert_eq!(
+        (db(&cluster).is_proxied, cluster.state.target("db").endpoints[0].routed),
+        (false, task.address)
+    );
     cluster.report_change(task.number, |seen| seen.attachment = Some(NetworkAttachment::Proxied));
     let db = db(&cluster);
-    assert_eq!((db.is_proxied, db.seats[0].is_direct, db.takers, db.answers), (true, false, vec![], vec![]));
+    assert_eq!(
+        (db.is_proxied, db.seats[0].is_direct, db.takers, db.answers),
+        (true, false, vec![], vec![])
+    );
 }
 
 #[test]
@@ -113,11 +129,17 @@ fn links_prefer_healthy_and_listening_tasks_and_visitors_get_only_healthy_ones()
         ([(Stopping, 80), (Failed, 80)], &[], 0),
     ] {
         for (task, (state, port)) in tasks.iter().zip(reports) {
-            cluster.report_change(task.number, |seen| (seen.state, seen.listening) = (state, Some(vec![port])));
+            cluster.report_change(task.number, |seen| {
+                (seen.state, seen.listening) = (state, Some(vec![port]))
+            });
         }
         let expected: Vec<_> = takers.iter().filter_map(|at: &usize| tasks[*at].address).collect();
         assert_eq!((db(&cluster).takers, db(&cluster).answers), (expected, vec![]), "{reports:?}");
-        assert_eq!(cluster.state.ingress_of(NodeId(1), |_| None).routes[0].tasks.len(), visited, "{reports:?}");
+        assert_eq!(
+            cluster.state.ingress_of(NodeId(1), |_| None).routes[0].tasks.len(),
+            visited,
+            "{reports:?}"
+        );
     }
 }
 
@@ -131,10 +153,16 @@ fn a_lost_task_keeps_its_seat_and_its_address_leads_to_its_successor() {
     cluster.lose(lost.node);
     let db = db(&cluster);
     let next = Vec::from_iter(cluster.newest("db").address);
-    assert!(db.seats.iter().map(|seat| (seat.is_direct, seat.runs)).eq([(false, false), (true, true)]), "{db:?}");
+    assert!(
+        db.seats.iter().map(|seat| (seat.is_direct, seat.runs)).eq([(false, false), (true, true)]),
+        "{db:?}"
+    );
     assert_eq!((&db.takers, &db.answers), (&next, &next));
     cluster.run("db", container("a", 1));
-    assert!(!table_at(&cluster, "web").allows("db", "web"), "the lost task keeps a removed link open");
+    assert!(
+        !table_at(&cluster, "web").allows("db", "web"),
+        "the lost task keeps a removed link open"
+    );
 }
 
 #[test]
@@ -159,7 +187,9 @@ fn a_link_replaces_a_container_only_for_a_new_or_changed_variable() {
     for compose in [false, true] {
         let mut cluster = pair(container("a", 1));
         let mut web = calling("db", container("a", 1));
-        web.container.iter_mut().for_each(|container| container.surroundings.get_or_insert_default().compose = compose);
+        web.container
+            .iter_mut()
+            .for_each(|container| container.surroundings.get_or_insert_default().compose = compose);
         cluster.run("web", web);
         for (command, is_kept, is_allowed) in [
             (link(None, None), true, false),
@@ -172,7 +202,10 @@ fn a_link_replaces_a_container_only_for_a_new_or_changed_variable() {
             let before = cluster.newest("web").number;
             assert_eq!(cluster.apply(command.clone()), CommandOutcome::Done);
             cluster.settle();
-            let found = (cluster.newest("web").number == before, table_at(&cluster, "db").allows("web", "db"));
+            let found = (
+                cluster.newest("web").number == before,
+                table_at(&cluster, "db").allows("web", "db"),
+            );
             assert_eq!(found, (is_kept, is_allowed), "Compose: {compose}, {command:?}");
         }
     }
@@ -182,13 +215,23 @@ fn a_link_replaces_a_container_only_for_a_new_or_changed_variable() {
 fn a_change_of_networks_replaces_only_fixed_tasks_as_the_plan_says() {
     let mut cluster = pair(container("a", 1));
     let first = cluster.newest("web").number;
-    for (network, attachment, words) in
-        [("a", Some(NetworkAttachment::Proxied), "its tasks keep running"), ("b", None, "its tasks are replaced")]
-    {
+    for (network, attachment, words) in [
+        ("a", Some(NetworkAttachment::Proxied), "its tasks keep running"),
+        ("b", None, "its tasks are replaced"),
+    ] {
         cluster.report_change(first, |seen| seen.attachment = attachment);
         let next = within(network, container("a", 1));
-        let declaration = Declaration { services: [("web".into(), next.clone())].into(), ..Declaration::default() };
-        let changes = plan::changes(&cluster.state, &ProjectName::FIRST, &declaration, &Default::default(), false);
+        let declaration = Declaration {
+            services: [("web".into(), next.clone())].into(),
+            ..Declaration::default()
+        };
+        let changes = plan::changes(
+            &cluster.state,
+            &ProjectName::FIRST,
+            &declaration,
+            &Default::default(),
+            false,
+        );
         assert!(format!("{changes:?}").contains(words), "{changes:?}");
         cluster.run("web", next);
         assert_eq!(cluster.newest("web").number == first, attachment.is_some());
@@ -201,12 +244,22 @@ fn replicas_of_compose_have_dockers_names_and_the_task_of_run_has_none_of_them()
     cluster.run("first", spec("a", 1));
     for (program, start_first) in [("a", false), ("b", false), ("c", true)] {
         let mut spec = within("back", container(program, 3));
-        spec.container.iter_mut().for_each(|container| container.surroundings.get_or_insert_default().compose = true);
+        spec.container
+            .iter_mut()
+            .for_each(|container| container.surroundings.get_or_insert_default().compose = true);
         spec.update.start_first = start_first;
         cluster.run("shop-web", spec);
         let member = &table_at(&cluster, "shop-web").members["shop-web"];
         for name in ["shop-web-1", "shop-web-2", "shop-web-3"] {
-            assert_eq!(member.seats.iter().filter(|seat| seat.names.iter().any(|known| known == name)).count(), 1, "{name}: {member:?}");
+            assert_eq!(
+                member
+                    .seats
+                    .iter()
+                    .filter(|seat| seat.names.iter().any(|known| known == name))
+                    .count(),
+                1,
+                "{name}: {member:?}"
+            );
         }
         assert_eq!(member.answers.len(), 3);
     }
@@ -215,17 +268,34 @@ fn replicas_of_compose_have_dockers_names_and_the_task_of_run_has_none_of_them()
     cluster.settle();
     let table = table_at(&cluster, &single);
     assert!(table.allows(&single, "shop-web"));
-    assert_eq!((table.members[&single].networks["back"].len(), table.members[&single].seats[0].names.len()), (0, 1));
+    assert_eq!(
+        (
+            table.members[&single].networks["back"].len(),
+            table.members[&single].seats[0].names.len()
+        ),
+        (0, 1)
+    );
 }
 
 #[test]
 fn other_nodes_pass_on_udp_and_ports_at_one_address_and_no_firewall_opens_for_loopback() {
-    let port = |port, udp, at: Option<&str>| PortSpec { port, public: Some(port), udp, at: at.map(Into::into), scope: None };
+    let port = |port, udp, at: Option<&str>| PortSpec {
+        port,
+        public: Some(port),
+        udp,
+        at: at.map(Into::into),
+        scope: None,
+    };
     let with = |ports| ServiceSpec { ports, ..container("a", 1) };
     let mut cluster = Cluster::new(1);
     cluster.run(
         "dns",
-        with(vec![port(53, true, None), port(53, false, None), port(81, false, Some("127.0.0.1")), port(81, false, Some("::1"))]),
+        with(vec![
+            port(53, true, None),
+            port(53, false, None),
+            port(81, false, Some("127.0.0.1")),
+            port(81, false, Some("::1")),
+        ]),
     );
     cluster.run("beside", with(vec![port(81, false, Some("127.0.0.2"))]));
     // Only an earlier release has accepted such a conflict.
@@ -239,7 +309,10 @@ fn other_nodes_pass_on_udp_and_ports_at_one_address_and_no_firewall_opens_for_lo
     assert_eq!((other.published.len(), other.published_too.len()), (1, 4));
     assert_eq!(other.network.expect("it passes visitors on").members["dns"].public_ports.len(), 3);
     assert!(table_at(&cluster, "dns").peers.contains_key(&NodeId(2)));
-    assert_eq!(open_ports([cluster.service("dns").spec()]), [OpenPort::tcp(53), OpenPort { port: 53, udp: true }].into());
+    assert_eq!(
+        open_ports([cluster.service("dns").spec()]),
+        [OpenPort::tcp(53), OpenPort { port: 53, udp: true }].into()
+    );
 }
 
 #[test]
@@ -250,22 +323,41 @@ fn a_network_ties_the_members_of_a_quorum_and_the_copies_of_their_volumes_togeth
         cluster.run(name, within(network, with_volume(name, container("a", 1))));
     }
     assert!(cluster.state.members(cluster.service("a")).map(|member| &member.name).eq(["b"]));
-    cluster.apply(Command::Volume(VolumeChange::Copy { name: "a".into(), node: None, is_planned: false }));
-    assert_eq!([(); 3].map(|()| crate::volumes::copies::complete(&mut cluster)).concat(), ["a", "b"]);
+    cluster.apply(Command::Volume(VolumeChange::Copy {
+        name: "a".into(),
+        node: None,
+        is_planned: false,
+    }));
+    assert_eq!(
+        [(); 3].map(|()| crate::volumes::copies::complete(&mut cluster)).concat(),
+        ["a", "b"]
+    );
 }
 
 #[test]
 fn networks_are_checked_and_belong_to_their_project() {
     let mut cluster = Cluster::new(1);
-    let many = ServiceSpec { networks: Some((0..129).map(|n| (format!("n{n}"), vec![])).collect()), ..container("a", 1) };
-    let named = ServiceSpec { networks: Some([("a".into(), vec!["a b".into()])].into()), ..container("a", 1) };
-    for wrong in
-        ["", "a/b/c", "a b"].map(|name| within(name, container("a", 1))).into_iter().chain([within("a", spec("a", 1)), many, named])
+    let many = ServiceSpec {
+        networks: Some((0..129).map(|n| (format!("n{n}"), vec![])).collect()),
+        ..container("a", 1)
+    };
+    let named = ServiceSpec {
+        networks: Some([("a".into(), vec!["a b".into()])].into()),
+        ..container("a", 1)
+    };
+    for wrong in ["", "a/b/c", "a b"]
+        .map(|name| within(name, container("a", 1)))
+        .into_iter()
+        .chain([within("a", spec("a", 1)), many, named])
     {
-        let outcome = cluster.apply(Command::ServiceSet { name: "web".into(), spec: wrong.clone().into() });
+        let outcome =
+            cluster.apply(Command::ServiceSet { name: "web".into(), spec: wrong.clone().into() });
         assert!(matches!(outcome, CommandOutcome::Refused { code: "invalid", .. }), "{wrong:?}");
     }
     let mut spec = within("back", crate::network::shared_networks::guest("vpn"));
     ProjectName::of("blog/web").use_full_names(&mut spec);
-    assert_eq!((spec.network_names().next(), spec.network_owner()), (Some("blog/back"), Some("blog/vpn")));
+    assert_eq!(
+        (spec.network_names().next(), spec.network_owner()),
+        (Some("blog/back"), Some("blog/vpn"))
+    );
 }

@@ -21,7 +21,10 @@ fn mixed() -> Cluster {
     let mut cluster = Cluster::new(3);
     cluster.apply(Command::KindsAllow(8));
     for (node, architecture) in [(1, "x86_64"), (2, "x86_64"), (3, "aarch64")] {
-        cluster.apply(Command::NodeArchitecture { node: NodeId(node), architecture: architecture.into() });
+        cluster.apply(Command::NodeArchitecture {
+            node: NodeId(node),
+            architecture: architecture.into(),
+        });
     }
     push(&mut cluster, BUILDER, 1, &["x86_64", "aarch64"]);
     cluster
@@ -30,25 +33,45 @@ fn mixed() -> Cluster {
 fn push(cluster: &mut Cluster, name: &str, number: u8, architectures: &[&str]) -> ServiceSpec {
     let digest = Digest::new([number; 32]);
     let architectures = Some(architectures.iter().map(ToString::to_string).collect());
-    assert_eq!(cluster.apply(Command::ImageSet { name: name.into(), digest, bytes: 1, architectures }), CommandOutcome::Done);
-    ServiceSpec { container: Some(ContainerSpec::new(Image { name: name.into(), digest: Some(digest) }).into()), ..spec("app", 2) }
+    assert_eq!(
+        cluster.apply(Command::ImageSet { name: name.into(), digest, bytes: 1, architectures }),
+        CommandOutcome::Done
+    );
+    ServiceSpec {
+        container: Some(
+            ContainerSpec::new(Image { name: name.into(), digest: Some(digest) }).into(),
+        ),
+        ..spec("app", 2)
+    }
 }
 
 fn order(architecture: &str) -> BuildOrder {
-    BuildOrder { project: ProjectName::FIRST, architecture: architecture.into(), secrets: Vec::new(), options: None }
+    BuildOrder {
+        project: ProjectName::FIRST,
+        architecture: architecture.into(),
+        secrets: Vec::new(),
+        options: None,
+    }
 }
 
 fn build(cluster: &mut Cluster, architecture: &str) -> String {
-    assert_eq!(cluster.apply(Command::BuildStart(order(architecture).into())), CommandOutcome::Done);
+    assert_eq!(
+        cluster.apply(Command::BuildStart(order(architecture).into())),
+        CommandOutcome::Done
+    );
     service_name(&ProjectName::FIRST, cluster.index)
 }
 
 #[test]
 fn a_node_makes_one_build_after_the_other_and_a_lost_node_none() {
     let mut cluster = mixed();
-    let names = ["x86_64", "x86_64", "x86_64", "aarch64"].map(|architecture| build(&mut cluster, architecture));
+    let names = ["x86_64", "x86_64", "x86_64", "aarch64"]
+        .map(|architecture| build(&mut cluster, architecture));
     cluster.settle();
-    assert_eq!(names.each_ref().map(|name| cluster.spread(name)), [[0, 1, 0], [0, 0, 0], [0, 0, 0], [0, 0, 1]]);
+    assert_eq!(
+        names.each_ref().map(|name| cluster.spread(name)),
+        [[0, 1, 0], [0, 0, 0], [0, 0, 0], [0, 0, 1]]
+    );
     assert_eq!(cluster.service(&names[0]).spec().memory, Some(1 << 29));
     cluster.change_leader(0);
     cluster.settle();
@@ -56,7 +79,11 @@ fn a_node_makes_one_build_after_the_other_and_a_lost_node_none() {
     cluster.advance(600_000);
     cluster.apply(Command::ServiceRemove(names[0].clone()));
     cluster.plan();
-    assert_eq!(cluster.unplaced()[&names[1]], ["it waits for another build on n2"], "the first task has not ended");
+    assert_eq!(
+        cluster.unplaced()[&names[1]],
+        ["it waits for another build on n2"],
+        "the first task has not ended"
+    );
     cluster.settle();
     assert_eq!([cluster.spread(&names[1]), cluster.spread(&names[2])], [[0, 1, 0], [0, 0, 0]]);
     cluster.lose(NodeId(2));
@@ -74,10 +101,16 @@ fn a_labelled_node_builds_and_an_impossible_build_is_refused() {
         (order("riscv64"), "no ready node has the processor riscv64"),
         (order("aarch64"), "is not for aarch64"),
         (BuildOrder { secrets: vec!["npm".into()], ..order("x86_64") }, "`npm` is not set"),
-        (BuildOrder { secrets: vec![PROVIDER.into()], ..order("x86_64") }, "no secret can have the name"),
+        (
+            BuildOrder { secrets: vec![PROVIDER.into()], ..order("x86_64") },
+            "no secret can have the name",
+        ),
     ] {
         let outcome = cluster.apply(Command::BuildStart(order.into()));
-        assert!(matches!(&outcome, CommandOutcome::Refused { why, .. } if why.contains(expected)), "{outcome:?}");
+        assert!(
+            matches!(&outcome, CommandOutcome::Refused { why, .. } if why.contains(expected)),
+            "{outcome:?}"
+        );
     }
 }
 

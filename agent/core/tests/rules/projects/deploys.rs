@@ -18,7 +18,12 @@ use disco_model::{
 };
 
 fn following(branch: &str) -> Declaration {
-    let source = DeploySource { project: "blog".into(), branch: branch.into(), allow: "builds".into(), ..DeploySource::default() };
+    let source = DeploySource {
+        project: "blog".into(),
+        branch: branch.into(),
+        allow: "builds".into(),
+        ..DeploySource::default()
+    };
     let spec = ServiceSpec { deploy: Some(source.into()), ..ordinary() };
     Declaration { services: [("deploy-blog".into(), spec)].into(), ..Declaration::default() }
 }
@@ -85,17 +90,25 @@ fn end(world: &mut World, attempt: u64, fault: Option<DeployFailure>) {
 }
 
 fn record(world: &mut World) -> DeployRecord {
-    let QueryResult::Deploy(Some(view)) = world.read(Query::Deploy(blog())) else { panic!("expected a deploy") };
+    let QueryResult::Deploy(Some(view)) = world.read(Query::Deploy(blog())) else {
+        panic!("expected a deploy")
+    };
     view.record
 }
 
 fn current(world: &mut World) -> Option<String> {
-    let QueryResult::History(versions) = world.read(Query::History(blog())) else { panic!("expected the history") };
+    let QueryResult::History(versions) = world.read(Query::History(blog())) else {
+        panic!("expected the history")
+    };
     versions.into_iter().find(|version| version.is_current)?.commit
 }
 
 fn has_failed(world: &mut World) -> bool {
-    world.status(Query::Status).problems.iter().any(|problem| matches!(problem, Problem::DeployFailed { .. }))
+    world
+        .status(Query::Status)
+        .problems
+        .iter()
+        .any(|problem| matches!(problem, Problem::DeployFailed { .. }))
 }
 
 #[test]
@@ -107,23 +120,40 @@ fn the_newest_commit_follows_the_one_that_is_being_built() {
     poll(world, "d");
     assert_eq!((store(world, "c"), store(world, "b")), (Err("stale"), Ok(())));
     end(world, attempt, None);
-    assert_eq!((report(world, DeployReport::Begin(id("c"))), poll(world, "d")), (Err("stale"), Some(id("d"))));
-    let events = world.replica.state().events.iter().filter(|event| disco_model::event::is_also_for_first(&event.name));
-    let events: Vec<String> = events.map(|event| format!("{} {:.1}", event.name, event.text)).collect();
-    assert_eq!(events, ["commit a", "deploy.done a", "commit b", "commit c", "commit d", "deploy.done b"]);
+    assert_eq!(
+        (report(world, DeployReport::Begin(id("c"))), poll(world, "d")),
+        (Err("stale"), Some(id("d")))
+    );
+    let events = world
+        .replica
+        .state()
+        .events
+        .iter()
+        .filter(|event| disco_model::event::is_also_for_first(&event.name));
+    let events: Vec<String> =
+        events.map(|event| format!("{} {:.1}", event.name, event.text)).collect();
+    assert_eq!(
+        events,
+        ["commit a", "deploy.done a", "commit b", "commit c", "commit d", "deploy.done b"]
+    );
 }
 
 #[test]
 fn a_failed_commit_is_taken_back_and_waits_for_a_change() {
-    let changes: [fn(&mut World); 2] =
-        [|world| wish(world, DeployRequest::Retry).expect("nothing is pinned"), |world| declare(world, &following("other"))];
+    let changes: [fn(&mut World); 2] = [
+        |world| wish(world, DeployRequest::Retry).expect("nothing is pinned"),
+        |world| declare(world, &following("other")),
+    ];
     for change in changes {
         let world = &mut world();
         let attempt = begin(world, "b");
         store(world, "b").expect("it is being built");
         end(world, attempt, Some(DeployFailure::default()));
         run_scripts(world, &web(ordinary()));
-        assert_eq!((current(world), poll(world, "b"), has_failed(world)), (Some(id("a")), None, true));
+        assert_eq!(
+            (current(world), poll(world, "b"), has_failed(world)),
+            (Some(id("a")), None, true)
+        );
         change(world);
         let attempt = begin(world, "b");
         end(world, attempt, None);
@@ -156,10 +186,20 @@ fn a_rollback_calls_off_the_attempt_and_pins_the_version() {
     store(world, "b").expect("it is being built");
     end(world, attempt, None);
     begin(world, "c");
-    change(world, Principal::Admin, ProjectChange::ModulesRollback).expect("there is an earlier version");
-    assert_eq!((store(world, "c"), poll(world, "d"), record(world).deployed), (Err("stale"), None, Some(id("a"))));
-    assert_eq!([wish(world, DeployRequest::Retry), wish(world, DeployRequest::Pin("-b".into()))], [Err("invalid"); 2]);
-    assert_eq!((wish(world, DeployRequest::Pin(id("b"))), poll(world, "d")), (Ok(()), Some(id("b"))));
+    change(world, Principal::Admin, ProjectChange::ModulesRollback)
+        .expect("there is an earlier version");
+    assert_eq!(
+        (store(world, "c"), poll(world, "d"), record(world).deployed),
+        (Err("stale"), None, Some(id("a")))
+    );
+    assert_eq!(
+        [wish(world, DeployRequest::Retry), wish(world, DeployRequest::Pin("-b".into()))],
+        [Err("invalid"); 2]
+    );
+    assert_eq!(
+        (wish(world, DeployRequest::Pin(id("b"))), poll(world, "d")),
+        (Ok(()), Some(id("b")))
+    );
     assert_eq!((wish(world, DeployRequest::Unpin), poll(world, "d")), (Ok(()), Some(id("d"))));
 }
 
@@ -175,12 +215,30 @@ fn a_version_by_hand_outlasts_other_options() {
 fn a_certificate_ends_with_its_task() {
     let world = &mut world();
     let accepted = |world: &World| {
-        world.replica.state().authorities().admins.expect("there is a list").keys.into_iter().map(|key| key.0).collect::<Vec<_>>()
+        world
+            .replica
+            .state()
+            .authorities()
+            .admins
+            .expect("there is a list")
+            .keys
+            .into_iter()
+            .map(|key| key.0)
+            .collect::<Vec<_>>()
     };
     let first = record(world).pass.expect("the task has one");
     assert_eq!(accepted(world), std::slice::from_ref(&first.key));
-    assert!(world.secrets.iter().all(|(task, secrets)| secrets.len() == usize::from(*task == first.task)));
-    written(world.ask(Principal::Admin, WriteOp::Command(Command::ServiceRestart("deploy-blog".into())))).expect("it exists");
+    assert!(
+        world
+            .secrets
+            .iter()
+            .all(|(task, secrets)| secrets.len() == usize::from(*task == first.task))
+    );
+    written(
+        world
+            .ask(Principal::Admin, WriteOp::Command(Command::ServiceRestart("deploy-blog".into()))),
+    )
+    .expect("it exists");
     world.advance(3_000);
     let second = record(world).pass.expect("the task has one");
     assert!(first.key != second.key && world.running.contains_key(&second.task));
@@ -193,7 +251,22 @@ fn a_certificate_ends_with_its_task() {
 #[test]
 fn nobody_gains_rights_through_a_deploy() {
     let world = &mut world();
-    assert_eq!(change(world, deployer(&blog(), ""), ProjectChange::DeployReport(DeployReport::Head(id("b")))), Err("denied"));
-    assert!(apply(world, &deployer(&ProjectName::FIRST, "node"), &ProjectName::FIRST, &following("main")).contains("--allow cluster"));
+    assert_eq!(
+        change(
+            world,
+            deployer(&blog(), ""),
+            ProjectChange::DeployReport(DeployReport::Head(id("b")))
+        ),
+        Err("denied")
+    );
+    assert!(
+        apply(
+            world,
+            &deployer(&ProjectName::FIRST, "node"),
+            &ProjectName::FIRST,
+            &following("main")
+        )
+        .contains("--allow cluster")
+    );
     assert!(apply(world, &Principal::Admin, &blog(), &following("main")).contains("first project"));
 }

@@ -31,11 +31,17 @@ fn project(name: &str) -> ProjectName {
 fn declares(services: &[(&str, ServiceSpec)], keys: &[(&str, &str)]) -> ScriptReport {
     let services = services.iter().map(|(name, spec)| (name.to_string(), spec.clone())).collect();
     let keys = keys.iter().map(|(key, value)| (key.to_string(), value.to_string())).collect();
-    ScriptReport { declared: Some(Declaration { services, keys, ..Declaration::default() }), ..ScriptReport::default() }
+    ScriptReport {
+        declared: Some(Declaration { services, keys, ..Declaration::default() }),
+        ..ScriptReport::default()
+    }
 }
 
 fn registering(kinds: &[RegistrationKind]) -> ScriptReport {
-    let registrations = (0..).zip(kinds).map(|(number, kind)| HookRegistration { number, kind: kind.clone() }).collect();
+    let registrations = (0..)
+        .zip(kinds)
+        .map(|(number, kind)| HookRegistration { number, kind: kind.clone() })
+        .collect();
     ScriptReport { registrations, ..declares(&[], &[]) }
 }
 
@@ -52,7 +58,8 @@ fn called(world: &World) -> Vec<(String, ScriptHook)> {
     world.calls.iter().map(|(_, call)| (call.project.to_string(), call.hook.clone())).collect()
 }
 
-/// Does what `disco apply` does in the folder of a project. `report` is the result of the project's `configure()`.
+/// Does what `disco apply` does in the folder of a project. `report` is the result of the project's
+/// `configure()`.
 fn apply(world: &mut World, of: &str, text: &str, report: ScriptReport) {
     let answer = change(world, of, ProjectChange::ModulesPut(modules(text)));
     assert!(matches!(answer, Answer::Written { .. }), "{answer:?}");
@@ -70,7 +77,9 @@ fn key(world: &mut World, of: &str, key: &str) -> Option<String> {
     let query = Query::ProjectKey { project: project(of), key: key.into() };
     let ticket = world.send(Request::Read { stale: true, query });
     match world.answers.remove(&ticket) {
-        Some(Answer::Read { view: QueryResult::Kv { value, .. }, .. }) => value.map(|value| String::from_utf8(value).expect("text")),
+        Some(Answer::Read { view: QueryResult::Kv { value, .. }, .. }) => {
+            value.map(|value| String::from_utf8(value).expect("text"))
+        }
         other => panic!("{other:?}"),
     }
 }
@@ -93,23 +102,50 @@ fn two_projects_apply_in_turn_and_neither_changes_the_other() {
     assert_eq!(world.programs(), ["first", "first", "blog"]);
     for round in 0..10 {
         let tasks = world.replica.state().tasks.clone();
-        apply(&mut world, "/", &format!("{round}"), declares(&[("web", spec("first", 2))], &[("a/b", "first")]));
-        apply(&mut world, "blog", &format!("{round}"), declares(&[("web", spec("blog", 1))], &[("a/b", "blog")]));
+        apply(
+            &mut world,
+            "/",
+            &format!("{round}"),
+            declares(&[("web", spec("first", 2))], &[("a/b", "first")]),
+        );
+        apply(
+            &mut world,
+            "blog",
+            &format!("{round}"),
+            declares(&[("web", spec("blog", 1))], &[("a/b", "blog")]),
+        );
         assert_eq!(world.replica.state().tasks, tasks, "round {round}");
     }
-    assert_eq!((key(&mut world, "/", "a/b").as_deref(), key(&mut world, "blog", "a/b").as_deref()), (Some("first"), Some("blog")));
+    assert_eq!(
+        (key(&mut world, "/", "a/b").as_deref(), key(&mut world, "blog", "a/b").as_deref()),
+        (Some("first"), Some("blog"))
+    );
     let names: Vec<&String> = world.replica.state().services.keys().collect();
     assert_eq!(names, ["blog/web", "web"], "service names of the first project have no prefix");
 
-    assert_eq!(plan(&mut world, "blog", declares(&[("web", spec("blog", 1))], &[("a/b", "blog")])), []);
-    let planned: Vec<_> = plan(&mut world, "blog", declares(&[], &[])).into_iter().map(|c| (c.sign(), c.subject())).collect();
-    assert_eq!(planned, [('-', "service web".to_string())], "the plan of `blog` lists only its own service");
+    assert_eq!(
+        plan(&mut world, "blog", declares(&[("web", spec("blog", 1))], &[("a/b", "blog")])),
+        []
+    );
+    let planned: Vec<_> = plan(&mut world, "blog", declares(&[], &[]))
+        .into_iter()
+        .map(|c| (c.sign(), c.subject()))
+        .collect();
+    assert_eq!(
+        planned,
+        [('-', "service web".to_string())],
+        "the plan of `blog` lists only its own service"
+    );
 
     apply(&mut world, "/", "empty", declares(&[], &[]));
     assert_eq!(world.programs(), ["blog"]);
     let answer = change(&mut world, "/", ProjectChange::ModulesRollback);
     assert!(matches!(answer, Answer::Written { .. }), "{answer:?}");
-    assert_eq!(called(&world), [("/".to_string(), ScriptHook::Configure)], "only the first project loads other modules");
+    assert_eq!(
+        called(&world),
+        [("/".to_string(), ScriptHook::Configure)],
+        "only the first project loads other modules"
+    );
 }
 
 #[test]
@@ -123,12 +159,19 @@ fn a_removed_project_leaves_no_data_and_does_not_affect_others() {
     assert!(matches!(answer, Answer::Written { .. }), "{answer:?}");
     world.advance(2_000);
     let state = world.replica.state();
-    assert_eq!((state.kv_bytes, state.services.clone(), &state.projects), (before.0, before.1, &None));
+    assert_eq!(
+        (state.kv_bytes, state.services.clone(), &state.projects),
+        (before.0, before.1, &None)
+    );
     assert_eq!(world.programs(), ["first"]);
-    let refused = [("/", "the first project ends with the cluster"), ("blog", "there is no project `blog`")];
+    let refused =
+        [("/", "the first project ends with the cluster"), ("blog", "there is no project `blog`")];
     for (of, words) in refused {
         let answer = change(&mut world, of, ProjectChange::Remove);
-        assert!(matches!(&answer, Answer::Refused { why, .. } if why.contains(words)), "{answer:?}");
+        assert!(
+            matches!(&answer, Answer::Refused { why, .. } if why.contains(words)),
+            "{answer:?}"
+        );
     }
 }
 
@@ -172,11 +215,15 @@ fn a_script_receives_events_of_its_own_project_with_short_names_and_of_the_clust
     let on = |event: &str| RegistrationKind::On { event: event.into() };
     let mut world = World::new();
     apply(&mut world, "blog", "one", registering(&[on("service.updated"), on("node.draining")]));
-    let set = |name: &str| ProjectChange::ServiceSet { name: name.into(), spec: Box::new(spec("x", 0)) };
+    let set =
+        |name: &str| ProjectChange::ServiceSet { name: name.into(), spec: Box::new(spec("x", 0)) };
     let term = world.term();
     for (of, name) in [("/", "web"), ("blog", "blog/web")] {
         let principal = Principal::Script { term, project: project(of) };
-        let answer = world.ask(principal, WriteOp::Command(Command::Project { project: project(of), change: set(name) }));
+        let answer = world.ask(
+            principal,
+            WriteOp::Command(Command::Project { project: project(of), change: set(name) }),
+        );
         assert!(matches!(answer, Answer::Written { .. }), "{answer:?}");
     }
     world.ask(Principal::Admin, WriteOp::NodeDrain { node: "n1".into(), drain: true });
@@ -186,8 +233,15 @@ fn a_script_receives_events_of_its_own_project_with_short_names_and_of_the_clust
         world.answer(Ok(ScriptReport::default()));
         world.advance(10);
     }
-    let subjects: Vec<_> = received.iter().filter_map(|event| event.split("\"subject\":").nth(1)?.split(',').next()).collect();
-    assert_eq!(subjects, ["\"web\"", "\"web\"", "\"n1\""], "one event for the change, one for its completion: {received:?}");
+    let subjects: Vec<_> = received
+        .iter()
+        .filter_map(|event| event.split("\"subject\":").nth(1)?.split(',').next())
+        .collect();
+    assert_eq!(
+        subjects,
+        ["\"web\"", "\"web\"", "\"n1\""],
+        "one event for the change, one for its completion: {received:?}"
+    );
 }
 
 #[test]
@@ -199,33 +253,63 @@ fn a_script_changes_only_its_own_project() {
     let set = ProjectChange::KvSet { key: "k".into(), value: vec![1] };
     let table = [
         (WriteOp::Command(Command::ServiceScale { name: "blog/web".into(), replicas: 2 }), None),
-        (WriteOp::Command(Command::Project { project: project("blog"), change: set.clone() }), None),
-        (WriteOp::Command(Command::ServiceScale { name: "web".into(), replicas: 2 }), Some("of its own project")),
-        (WriteOp::Command(Command::Project { project: project("shop"), change: set }), Some("of its own project")),
-        (WriteOp::Command(Command::KvSet { key: "k".into(), value: vec![1] }), Some("of its own project")),
-        (WriteOp::Command(Command::Scale(3)), Some("only the script of the cluster's first project")),
+        (
+            WriteOp::Command(Command::Project { project: project("blog"), change: set.clone() }),
+            None,
+        ),
+        (
+            WriteOp::Command(Command::ServiceScale { name: "web".into(), replicas: 2 }),
+            Some("of its own project"),
+        ),
+        (
+            WriteOp::Command(Command::Project { project: project("shop"), change: set }),
+            Some("of its own project"),
+        ),
+        (
+            WriteOp::Command(Command::KvSet { key: "k".into(), value: vec![1] }),
+            Some("of its own project"),
+        ),
+        (
+            WriteOp::Command(Command::Scale(3)),
+            Some("only the script of the cluster's first project"),
+        ),
     ];
     for (op, refused) in table {
         let answer = world.ask(script.clone(), op.clone());
         match refused {
             None => assert!(matches!(answer, Answer::Written { .. }), "{op:?}: {answer:?}"),
-            Some(words) => assert!(matches!(&answer, Answer::Refused { why, .. } if why.contains(words)), "{op:?}: {answer:?}"),
+            Some(words) => assert!(
+                matches!(&answer, Answer::Refused { why, .. } if why.contains(words)),
+                "{op:?}: {answer:?}"
+            ),
         }
     }
     let mut with_settings = declares(&[], &[]);
-    with_settings.declared.as_mut().expect("just made").settings = SettingsChange { managers: Some(5), ..SettingsChange::default() };
+    with_settings.declared.as_mut().expect("just made").settings =
+        SettingsChange { managers: Some(5), ..SettingsChange::default() };
     change(&mut world, "blog", ProjectChange::ModulesPut(modules("two")));
     world.answer(Ok(with_settings));
-    let error = world.replica.state().script_of(&project("blog")).expect("the project exists").error.clone();
+    let error = world
+        .replica
+        .state()
+        .script_of(&project("blog"))
+        .expect("the project exists")
+        .error
+        .clone();
     assert!(error.contains("belong to its first project"), "{error}");
 }
 
 #[test]
 fn only_an_administrator_may_plan_a_new_or_larger_disk() {
     let with_disks = |disks: &[(&str, u32)]| {
-        let backups =
-            BackupOptions { disks: disks.iter().map(|(name, gib)| (name.to_string(), *gib)).collect(), ..BackupOptions::default() };
-        ScriptReport { declared: Some(Declaration { backups: Some(backups.into()), ..Declaration::default() }), ..ScriptReport::default() }
+        let backups = BackupOptions {
+            disks: disks.iter().map(|(name, gib)| (name.to_string(), *gib)).collect(),
+            ..BackupOptions::default()
+        };
+        ScriptReport {
+            declared: Some(Declaration { backups: Some(backups.into()), ..Declaration::default() }),
+            ..ScriptReport::default()
+        }
     };
     let mut world = World::new();
     apply(&mut world, "blog", "one", with_disks(&[("db", 10)]));
@@ -235,13 +319,19 @@ fn only_an_administrator_may_plan_a_new_or_larger_disk() {
         let request = Request::Plan { project: project("blog"), of: modules("two").into() };
         world.input(Input::Request { ticket, principal, request });
         world.answer(Ok(with_disks(disks)));
-        let Some(Answer::Planned(plan)) = world.answers.remove(&ticket.0) else { panic!("expected a plan") };
+        let Some(Answer::Planned(plan)) = world.answers.remove(&ticket.0) else {
+            panic!("expected a plan")
+        };
         let disco_model::query::ApplyPlan { error, disks, .. } = *plan;
         (error.is_empty(), disks.largest_gib, disks.grows)
     };
     let deployer = || Principal::Deploy(project("blog"), None);
     assert_eq!(plan(deployer(), &[("db", 10)]), (true, 10, false));
-    assert_eq!(plan(deployer(), &[]), (true, 10, false), "the old declaration may still create its disk");
+    assert_eq!(
+        plan(deployer(), &[]),
+        (true, 10, false),
+        "the old declaration may still create its disk"
+    );
     assert_eq!(plan(deployer(), &[("db", 11)]), (false, 11, true));
     assert_eq!(plan(deployer(), &[("db", 10), ("more", 1)]), (false, 10, false));
     assert_eq!(plan(Principal::Admin, &[("db", 10), ("more", 20)]), (true, 20, true));
@@ -254,7 +344,11 @@ fn a_certificate_for_deploying_applies_one_project_and_does_nothing_else() {
     let mut ask = |request: Request| {
         world.asked += 1;
         let ticket = RequestTicket(world.asked);
-        world.input(Input::Request { ticket, principal: Principal::Deploy(project("blog"), None), request });
+        world.input(Input::Request {
+            ticket,
+            principal: Principal::Deploy(project("blog"), None),
+            request,
+        });
         let planning = world.hook().is_some();
         if planning {
             world.answer(Ok(declares(&[("web", spec("blog", 1))], &[])));
@@ -262,15 +356,19 @@ fn a_certificate_for_deploying_applies_one_project_and_does_nothing_else() {
         world.answers.remove(&ticket.0).expect("a cluster of one node answers at once")
     };
     let write = |sequence, op| Request::Write { id: RequestId { client: 9, sequence }, op };
-    let change = |of: &str, change| WriteOp::Command(Command::Project { project: project(of), change });
+    let change =
+        |of: &str, change| WriteOp::Command(Command::Project { project: project(of), change });
     let put = || ProjectChange::ModulesPut(modules("one"));
     let plan = |of: &str| Request::Plan { project: project(of), of: modules("one").into() };
     assert!(matches!(ask(plan("blog")), Answer::Planned(plan) if plan.changes.len() == 1));
     assert!(matches!(ask(write(1, change("blog", put()))), Answer::Written { .. }));
-    let Answer::Read { view: QueryResult::Status(status), .. } = ask(Request::Read { stale: true, query: Query::Status }) else {
+    let Answer::Read { view: QueryResult::Status(status), .. } =
+        ask(Request::Read { stale: true, query: Query::Status })
+    else {
         panic!("the certificate must allow reading the status")
     };
-    let names: Vec<&str> = status.services.iter().map(|service| service.record.name.as_str()).collect();
+    let names: Vec<&str> =
+        status.services.iter().map(|service| service.record.name.as_str()).collect();
     assert_eq!(names, ["blog/web"], "the status lists only the project's own services");
     let refused = [
         plan("/"),
@@ -298,14 +396,23 @@ fn a_certificate_for_deploying_applies_one_project_and_does_nothing_else() {
 fn the_number_of_projects_is_limited_and_a_key_creates_a_project() {
     let mut world = World::new();
     for number in 1..PROJECTS_MAX {
-        let answer = change(&mut world, &format!("p{number}"), ProjectChange::KvSet { key: "k".into(), value: vec![1] });
+        let answer = change(
+            &mut world,
+            &format!("p{number}"),
+            ProjectChange::KvSet { key: "k".into(), value: vec![1] },
+        );
         assert!(matches!(answer, Answer::Written { result: WriteResult::Done, .. }), "{answer:?}");
     }
-    let answer = change(&mut world, "more", ProjectChange::KvSet { key: "k".into(), value: vec![1] });
-    assert!(matches!(&answer, Answer::Refused { code: "limit", why, .. } if why.contains("256 projects")), "{answer:?}");
+    let answer =
+        change(&mut world, "more", ProjectChange::KvSet { key: "k".into(), value: vec![1] });
+    assert!(
+        matches!(&answer, Answer::Refused { code: "limit", why, .. } if why.contains("256 projects")),
+        "{answer:?}"
+    );
 }
 
-/// Makes the cluster look as if it came from an earlier release and had not finished its upgrade yet.
+/// Makes the cluster look as if it came from an earlier release and had not finished its upgrade
+/// yet.
 fn before_upgrade(mut world: World) -> World {
     let snapshot = world.disk.snapshot.as_mut().expect("a new cluster has a snapshot");
     let mut state = State::decode(&snapshot.data).expect("the snapshot can be decoded");
@@ -320,17 +427,25 @@ fn before_upgrade(mut world: World) -> World {
 fn a_second_project_is_refused_until_the_upgrade_is_finished() {
     let mut world = before_upgrade(World::new());
     let answer = change(&mut world, "blog", ProjectChange::ModulesPut(modules("one")));
-    assert!(matches!(&answer, Answer::Refused { why, .. } if why.contains("disco upgrade --finish")), "{answer:?}");
+    assert!(
+        matches!(&answer, Answer::Refused { why, .. } if why.contains("disco upgrade --finish")),
+        "{answer:?}"
+    );
     apply(&mut world, "/", "one", declares(&[("web", spec("first", 1))], &[]));
     let state = world.replica.state();
-    assert_eq!((state.kinds_in_use, &state.projects), (5, &None), "the refused change must not reach the log");
+    assert_eq!(
+        (state.kinds_in_use, &state.projects),
+        (5, &None),
+        "the refused change must not reach the log"
+    );
 }
 
 #[test]
 fn a_service_with_an_image_is_refused_until_the_upgrade_is_finished() {
     let mut world = before_upgrade(World::new());
     change(&mut world, "/", ProjectChange::ModulesPut(modules("one")));
-    let container = Some(Box::new(ContainerSpec::new(Image { name: "redis".into(), digest: None })));
+    let container =
+        Some(Box::new(ContainerSpec::new(Image { name: "redis".into(), digest: None })));
     world.answer(Ok(declares(&[("db", ServiceSpec { container, ..spec("a", 1) })], &[])));
     let error = world.replica.state().script.error.clone();
     assert!(error.contains("disco upgrade --finish"), "{error}");

@@ -1,4 +1,5 @@
-//! Versions that concern only some services, what projects share, and `disco run` with a declaration of its own.
+//! Versions that concern only some services, what projects share, and `disco run` with a
+//! declaration of its own.
 
 use crate::{
     support::cluster::{Cluster, spec},
@@ -26,29 +27,55 @@ fn change(cluster: &mut Cluster, project: &ProjectName, change: ProjectChange) {
 
 /// Does what the leader does when the script of the current version has declared these services.
 fn load(cluster: &mut Cluster, project: &ProjectName, services: &[(&str, ServiceSpec)]) {
-    let set = cluster.state.script_of(project).and_then(|script| script.current()).expect("it is stored").clone();
-    let mut declared =
-        Declaration { services: services.iter().map(|(name, spec)| ((*name).into(), spec.clone())).collect(), ..Default::default() };
+    let set = cluster
+        .state
+        .script_of(project)
+        .and_then(|script| script.current())
+        .expect("it is stored")
+        .clone();
+    let mut declared = Declaration {
+        services: services.iter().map(|(name, spec)| ((*name).into(), spec.clone())).collect(),
+        ..Default::default()
+    };
     set.scope().narrow(&mut declared.services);
     let mut declared = declared.with_full_names(project);
     cluster.state.complete_version(project, &set, set.rights, &mut declared);
-    change(cluster, project, ProjectChange::Declare { version: set.version, declaration: declared.into() });
+    change(
+        cluster,
+        project,
+        ProjectChange::Declare { version: set.version, declaration: declared.into() },
+    );
     cluster.settle();
 }
 
-fn apply(cluster: &mut Cluster, project: &ProjectName, scope: &str, version: ProjectVersion, services: &[(&str, ServiceSpec)]) {
-    let files = [("cluster.js".into(), cluster.index.to_string()), (MODULE.into(), scope.into())].into();
+fn apply(
+    cluster: &mut Cluster,
+    project: &ProjectName,
+    scope: &str,
+    version: ProjectVersion,
+    services: &[(&str, ServiceSpec)],
+) {
+    let files =
+        [("cluster.js".into(), cluster.index.to_string()), (MODULE.into(), scope.into())].into();
     change(cluster, project, ProjectChange::Apply(Box::new(ProjectVersion { files, ..version })));
     load(cluster, project, services);
 }
 
 fn secret(cluster: &Cluster, name: &str) -> Option<Vec<u8>> {
-    cluster.state.secrets.iter().flatten().find(|(key, _)| key.name == name).map(|(_, record)| record.sealed.clone())
+    cluster
+        .state
+        .secrets
+        .iter()
+        .flatten()
+        .find(|(key, _)| key.name == name)
+        .map(|(_, record)| record.sealed.clone())
 }
 
 fn password(value: u8) -> ProjectVersion {
     ProjectVersion {
-        secrets: Some([("s-pw".into(), StackSecret { stack: "s".into(), value: vec![value].into() })].into()),
+        secrets: Some(
+            [("s-pw".into(), StackSecret { stack: "s".into(), value: vec![value].into() })].into(),
+        ),
         ..ProjectVersion::default()
     }
 }
@@ -56,14 +83,30 @@ fn password(value: u8) -> ProjectVersion {
 #[test]
 fn other_services_stay_as_they_are_and_come_back_with_a_rollback() {
     let all = |program| {
-        [("web", spec(program, 1)), ("db", ServiceSpec { env_secrets: Some([("PW".into(), "s-pw".into())].into()), ..spec(program, 1) })]
+        [
+            ("web", spec(program, 1)),
+            (
+                "db",
+                ServiceSpec {
+                    env_secrets: Some([("PW".into(), "s-pw".into())].into()),
+                    ..spec(program, 1)
+                },
+            ),
+        ]
     };
-    let programs = |cluster: &Cluster| ["web", "db"].map(|name| cluster.service(name).spec().command.concat());
+    let programs =
+        |cluster: &Cluster| ["web", "db"].map(|name| cluster.service(name).spec().command.concat());
     let mut cluster = Cluster::new(1);
     apply(&mut cluster, &FIRST, "", password(1), &all("a"));
     change(&mut cluster, &FIRST, ProjectChange::ServicesStop(vec!["db".into()]));
     let without_secrets = ProjectVersion { secrets: Some([].into()), ..ProjectVersion::default() };
-    apply(&mut cluster, &FIRST, "only web", without_secrets, &[&all("b")[..], &[("new", spec("b", 1))]].concat());
+    apply(
+        &mut cluster,
+        &FIRST,
+        "only web",
+        without_secrets,
+        &[&all("b")[..], &[("new", spec("b", 1))]].concat(),
+    );
     assert_eq!(programs(&cluster), ["b", "a"]);
     assert!(cluster.service("db").halt.is_some() && !cluster.state.services.contains_key("new"));
 
@@ -78,8 +121,10 @@ fn other_services_stay_as_they_are_and_come_back_with_a_rollback() {
 }
 
 #[test]
-fn an_external_volume_or_network_is_shared_only_with_the_permission_and_never_replaces_an_own_volume() {
-    let member = ServiceSpec { networks: Some([("proxy".into(), vec![])].into()), ..with("a", &["media"]) };
+fn an_external_volume_or_network_is_shared_only_with_the_permission_and_never_replaces_an_own_volume()
+ {
+    let member =
+        ServiceSpec { networks: Some([("proxy".into(), vec![])].into()), ..with("a", &["media"]) };
     let mut cluster = Cluster::new(1);
     let mut found = |project: &str, scope: &str, rights| {
         apply(
@@ -98,7 +143,11 @@ fn an_external_volume_or_network_is_shared_only_with_the_permission_and_never_re
     assert_eq!(found("d", shared, Permissions::parse("projects")), "b/media proxy");
     assert_eq!(found("a", shared, Some(Permissions::default())), "a/media a/proxy");
     assert_eq!(found("a", shared, None), "a/media proxy", "its own volume has its data");
-    assert_eq!(found("c", shared, None), "b/media proxy", "a second volume of that name changes nothing");
+    assert_eq!(
+        found("c", shared, None),
+        "b/media proxy",
+        "a second volume of that name changes nothing"
+    );
     assert_eq!(found("e", shared, None), "e/media proxy", "it must not guess between two volumes");
 }
 
@@ -107,7 +156,8 @@ fn a_run_leaves_its_service_alone_and_takes_its_secrets_with_it() {
     let mut cluster = Cluster::new(1);
     cluster.run("web", spec("old", 1));
     let tasks = cluster.tasks("web");
-    let new = ServiceSpec { env_secrets: Some([("PW".into(), "run-1".into())].into()), ..spec("new", 1) };
+    let new =
+        ServiceSpec { env_secrets: Some([("PW".into(), "run-1".into())].into()), ..spec("new", 1) };
     let run = || {
         ProjectChange::Run(Box::new(RunRequest {
             service: "web".into(),
@@ -119,8 +169,14 @@ fn a_run_leaves_its_service_alone_and_takes_its_secrets_with_it() {
     change(&mut cluster, &FIRST, run());
     let single = format!("web~{}", cluster.index);
     cluster.settle();
-    assert_eq!((cluster.service(&single).spec().command.concat(), cluster.tasks("web")), ("new".into(), tasks));
-    assert!(matches!(cluster.apply(Command::within(FIRST, run())), CommandOutcome::Refused { .. }), "a run must replace no secret");
+    assert_eq!(
+        (cluster.service(&single).spec().command.concat(), cluster.tasks("web")),
+        ("new".into(), tasks)
+    );
+    assert!(
+        matches!(cluster.apply(Command::within(FIRST, run())), CommandOutcome::Refused { .. }),
+        "a run must replace no secret"
+    );
     assert_eq!(cluster.apply(Command::ServiceRemove(single)), CommandOutcome::Done);
     assert!(secret(&cluster, "run-1").is_none());
 }

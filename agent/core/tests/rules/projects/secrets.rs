@@ -1,4 +1,5 @@
-//! Tests secrets on a cluster of one node. `World` also checks that no secret appears on the disk or in the `Debug` output of an effect.
+//! Tests secrets on a cluster of one node. `World` also checks that no secret appears on the disk
+//! or in the `Debug` output of an effect.
 
 use crate::support::single_node::{PLAIN, World, spec};
 use disco_model::{
@@ -22,7 +23,10 @@ use std::collections::BTreeMap;
 
 /// The spec of a service with two tasks. Both have the secret `db` in their environment.
 fn with_secret(program: &str) -> ServiceSpec {
-    ServiceSpec { env_secrets: Some(BTreeMap::from([("PASSWORD".into(), "db".into())])), ..spec(program, 2) }
+    ServiceSpec {
+        env_secrets: Some(BTreeMap::from([("PASSWORD".into(), "db".into())])),
+        ..spec(program, 2)
+    }
 }
 
 fn set_in(world: &mut World, project: &ProjectName, name: &str, value: &str) -> Answer {
@@ -38,7 +42,10 @@ fn set(world: &mut World, name: &str, value: &str) {
 }
 
 fn change(world: &mut World, project: &ProjectName, change: ProjectChange) -> Answer {
-    world.ask(Principal::Admin, WriteOp::Command(Command::Project { project: project.clone(), change }))
+    world.ask(
+        Principal::Admin,
+        WriteOp::Command(Command::Project { project: project.clone(), change }),
+    )
 }
 
 fn remove(world: &mut World, name: &str) -> Answer {
@@ -47,7 +54,11 @@ fn remove(world: &mut World, name: &str) -> Answer {
 
 /// The secret `db` of each running task.
 fn passwords(world: &World) -> Vec<&str> {
-    world.running.keys().map(|number| world.secrets[number]["db"].as_text().expect("it is text")).collect()
+    world
+        .running
+        .keys()
+        .map(|number| world.secrets[number]["db"].as_text().expect("it is text"))
+        .collect()
 }
 
 fn refusal(answer: Answer) -> String {
@@ -62,8 +73,12 @@ fn a_service_waits_for_its_secret_and_a_new_value_replaces_its_tasks() {
     let mut world = World::new();
     world.set("web", with_secret("a"));
     world.advance(2_000);
-    let problem = "service web: 0 of 2 tasks run: the secret `db` is not set: `disco secret set db`";
-    assert_eq!((world.programs().len(), world.status(Query::Status).problem_texts()), (0, vec![problem.to_owned()]));
+    let problem =
+        "service web: 0 of 2 tasks run: the secret `db` is not set: `disco secret set db`";
+    assert_eq!(
+        (world.programs().len(), world.status(Query::Status).problem_texts()),
+        (0, vec![problem.to_owned()])
+    );
 
     let first = format!("{PLAIN}1");
     let second = format!("{PLAIN}2");
@@ -79,15 +94,29 @@ fn a_service_waits_for_its_secret_and_a_new_value_replaces_its_tasks() {
     assert_eq!(passwords(&world), [&second, &second]);
     assert_eq!(world.service("web").record.roll, Rollout::Done);
 
-    let QueryResult::Secrets(secrets) = world.read(Query::Secrets(ProjectName::FIRST)) else { panic!("the answer must list secrets") };
-    assert_eq!((secrets.len(), secrets[0].name.as_str(), &secrets[0].used_by[..]), (1, "db", &["web".to_owned()][..]));
-    assert_eq!(refusal(remove(&mut world, "db")), "taken: web still uses the secret `db`: remove it from cluster.js first");
+    let QueryResult::Secrets(secrets) = world.read(Query::Secrets(ProjectName::FIRST)) else {
+        panic!("the answer must list secrets")
+    };
+    assert_eq!(
+        (secrets.len(), secrets[0].name.as_str(), &secrets[0].used_by[..]),
+        (1, "db", &["web".to_owned()][..])
+    );
+    assert_eq!(
+        refusal(remove(&mut world, "db")),
+        "taken: web still uses the secret `db`: remove it from cluster.js first"
+    );
     world.set("web", spec("a", 2));
     world.advance(6_000);
-    assert!(world.assignment.as_ref().expect("the node has stored its orders").secrets.is_empty(), "no task needs the secret any more");
+    assert!(
+        world.assignment.as_ref().expect("the node has stored its orders").secrets.is_empty(),
+        "no task needs the secret any more"
+    );
     for existed in [true, false] {
         let answer = remove(&mut world, "db");
-        assert!(matches!(answer, Answer::Written { result: WriteResult::Existed(was), .. } if was == existed), "{answer:?}");
+        assert!(
+            matches!(answer, Answer::Written { result: WriteResult::Existed(was), .. } if was == existed),
+            "{answer:?}"
+        );
     }
     assert_eq!(world.replica.state().secrets, None);
 }
@@ -139,7 +168,10 @@ fn secrets_stay_readable_when_the_certificate_authority_changes() {
         let answer = world.ask(Principal::Admin, op);
         assert!(matches!(answer, Answer::Written { .. }), "{answer:?}");
     }
-    assert_eq!((world.replica.state().ca.as_slice(), &world.replica.state().rotation), (&[8][..], &None));
+    assert_eq!(
+        (world.replica.state().ca.as_slice(), &world.replica.state().rotation),
+        (&[8][..], &None)
+    );
     world.set("web", with_secret("a"));
     world.advance(2_000);
     assert_eq!(passwords(&world), [PLAIN; 2]);
@@ -149,7 +181,10 @@ fn secrets_stay_readable_when_the_certificate_authority_changes() {
 fn the_order_to_fetch_an_image_contains_the_login_for_its_registry() {
     let mut world = World::new();
     let login = format!("me:{PLAIN}");
-    assert!(refusal(set_in(&mut world, &ProjectName::FIRST, "registry/ghcr.io", PLAIN)).contains("USER:PASSWORD"));
+    assert!(
+        refusal(set_in(&mut world, &ProjectName::FIRST, "registry/ghcr.io", PLAIN))
+            .contains("USER:PASSWORD")
+    );
     set(&mut world, "registry/ghcr.io", &login);
     let image = |name: &str| ServiceSpec {
         container: Some(Box::new(ContainerSpec::new(Image { name: name.into(), digest: None }))),
@@ -158,17 +193,27 @@ fn the_order_to_fetch_an_image_contains_the_login_for_its_registry() {
     world.set("web", image("ghcr.io/me/web:1"));
     world.set("db", image("postgres:16"));
     world.advance(2_000);
-    let logins: Vec<_> =
-        world.logins.iter().map(|(image, login)| (image.as_str(), login.as_ref().and_then(SecretValue::as_login))).collect();
+    let logins: Vec<_> = world
+        .logins
+        .iter()
+        .map(|(image, login)| (image.as_str(), login.as_ref().and_then(SecretValue::as_login)))
+        .collect();
     assert_eq!(logins, [("ghcr.io/me/web:1", Some(("me", PLAIN))), ("postgres:16", None)]);
-    let ticket = world.send(Request::RegistryLogin { project: ProjectName::FIRST, host: "ghcr.io".into() });
-    assert_eq!(world.answers.remove(&ticket), Some(Answer::RegistryLogin(Some(SecretValue::new(login.into())))));
+    let ticket =
+        world.send(Request::RegistryLogin { project: ProjectName::FIRST, host: "ghcr.io".into() });
+    assert_eq!(
+        world.answers.remove(&ticket),
+        Some(Answer::RegistryLogin(Some(SecretValue::new(login.into()))))
+    );
 
     let started = world.started;
     set(&mut world, "registry/ghcr.io", "me:other");
     world.advance(5_000);
     assert_eq!(world.started, started, "a new login restarts no task");
-    assert!(matches!(remove(&mut world, "registry/ghcr.io"), Answer::Written { result: WriteResult::Existed(true), .. }));
+    assert!(matches!(
+        remove(&mut world, "registry/ghcr.io"),
+        Answer::Written { result: WriteResult::Existed(true), .. }
+    ));
 }
 
 #[test]
@@ -186,9 +231,13 @@ fn secrets_are_limited_and_removed_with_their_project() {
         assert!(refused.contains(expected), "{refused}");
     }
     let most = &long[1..];
-    let refused =
-        (0..20).map(|n| set_in(&mut world, &ProjectName::FIRST, &format!("s{n}"), most)).find(|a| matches!(a, Answer::Refused { .. }));
-    assert!(refusal(refused.expect("one of them exceeds the limit")).contains("bytes, the most is 2097152; remove some"));
+    let refused = (0..20)
+        .map(|n| set_in(&mut world, &ProjectName::FIRST, &format!("s{n}"), most))
+        .find(|a| matches!(a, Answer::Refused { .. }));
+    assert!(
+        refusal(refused.expect("one of them exceeds the limit"))
+            .contains("bytes, the most is 2097152; remove some")
+    );
     let before = world.replica.state().secrets.clone();
     let blog = ProjectName::parse("blog").expect("a valid name");
     set_in(&mut world, &blog, "db", PLAIN);
@@ -204,13 +253,23 @@ fn a_script_gets_only_the_secrets_of_its_own_project_and_no_client_gets_any() {
     set(&mut world, BACKUP_KEY, PLAIN);
     set(&mut world, PROVIDER, PLAIN);
     let term = world.term();
-    let script = |project| Principal::Script { term, project: ProjectName::parse(project).expect("the name is valid") };
-    let mut ask = |principal, name: &str| world.request(principal, Request::ScriptSecret(name.into()));
-    assert_eq!(ask(script("/"), "token"), Answer::ScriptSecret(Some(SecretValue::new(PLAIN.into()))));
-    for (project, name) in [("blog", "token"), ("blog", "/token"), ("/", BACKUP_KEY), ("/", PROVIDER)] {
+    let script = |project| Principal::Script {
+        term,
+        project: ProjectName::parse(project).expect("the name is valid"),
+    };
+    let mut ask =
+        |principal, name: &str| world.request(principal, Request::ScriptSecret(name.into()));
+    assert_eq!(
+        ask(script("/"), "token"),
+        Answer::ScriptSecret(Some(SecretValue::new(PLAIN.into())))
+    );
+    for (project, name) in
+        [("blog", "token"), ("blog", "/token"), ("/", BACKUP_KEY), ("/", PROVIDER)]
+    {
         assert_eq!(ask(script(project), name), Answer::ScriptSecret(None), "{project} {name}");
     }
-    for client in [Principal::Admin, Principal::Deploy(ProjectName::FIRST, None), Principal::Reader] {
+    for client in [Principal::Admin, Principal::Deploy(ProjectName::FIRST, None), Principal::Reader]
+    {
         assert!(matches!(ask(client, "token"), Answer::Refused { code: "denied", .. }));
     }
 }

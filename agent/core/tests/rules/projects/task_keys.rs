@@ -15,7 +15,8 @@ fn a_task_gets_the_declared_access_to_the_keys_of_its_project_and_only_through_i
     for keys in [None, Some(KeyAccess::Read), Some(KeyAccess::Write)] {
         let mut world = World::new();
         let mut spec = ordinary();
-        spec.container.as_mut().expect("it has one").surroundings = Some(ContainerOptions { keys, ..ContainerOptions::default() }.into());
+        spec.container.as_mut().expect("it has one").surroundings =
+            Some(ContainerOptions { keys, ..ContainerOptions::default() }.into());
         assert_eq!(apply(&mut world, &Principal::Admin, &blog(), &web(spec)), "");
         world.advance(2_000);
         let task = world.status(Query::Status).services.remove(0).tasks.remove(0);
@@ -25,15 +26,39 @@ fn a_task_gets_the_declared_access_to_the_keys_of_its_project_and_only_through_i
             other => panic!("{other:?}"),
         };
         let own = Principal::Task(task.node, task.number);
-        for asker in [own.clone(), Principal::Task(NodeId(77), task.number), Principal::Task(task.node, TaskNumber(9_999))] {
+        for asker in [
+            own.clone(),
+            Principal::Task(NodeId(77), task.number),
+            Principal::Task(task.node, TaskNumber(9_999)),
+        ] {
             for project in [blog(), ProjectName::FIRST] {
                 let access = keys.filter(|_| asker == own && project == blog());
-                let mut reads = |query| allowed(world.request(asker.clone(), Request::Read { stale: false, query }));
-                assert_eq!(reads(Query::ProjectKey { project: project.clone(), key: "k".into() }), access.is_some());
-                assert!(!reads(Query::Status) && !reads(Query::KvGet("k".into())) && !reads(Query::Secrets(project.clone())));
-                let mut writes = |change| allowed(world.ask(asker.clone(), WriteOp::Command(Command::within(project.clone(), change))));
-                assert_eq!(writes(ProjectChange::KvSet { key: "k".into(), value: vec![1] }), access == Some(KeyAccess::Write));
-                assert!(!writes(ProjectChange::ModulesRollback) && !writes(ProjectChange::SecretRemove("db".into())));
+                let mut reads = |query| {
+                    allowed(world.request(asker.clone(), Request::Read { stale: false, query }))
+                };
+                assert_eq!(
+                    reads(Query::ProjectKey { project: project.clone(), key: "k".into() }),
+                    access.is_some()
+                );
+                assert!(
+                    !reads(Query::Status)
+                        && !reads(Query::KvGet("k".into()))
+                        && !reads(Query::Secrets(project.clone()))
+                );
+                let mut writes = |change| {
+                    allowed(world.ask(
+                        asker.clone(),
+                        WriteOp::Command(Command::within(project.clone(), change)),
+                    ))
+                };
+                assert_eq!(
+                    writes(ProjectChange::KvSet { key: "k".into(), value: vec![1] }),
+                    access == Some(KeyAccess::Write)
+                );
+                assert!(
+                    !writes(ProjectChange::ModulesRollback)
+                        && !writes(ProjectChange::SecretRemove("db".into()))
+                );
             }
         }
     }

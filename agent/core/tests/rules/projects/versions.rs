@@ -1,4 +1,5 @@
-//! Tests that one apply is one version: what its plan shows, when it takes effect, and what a rollback brings back.
+//! Tests that one apply is one version: what its plan shows, when it takes effect, and what a
+//! rollback brings back.
 
 use crate::support::single_node::{PLAIN, World, spec};
 use disco_core::logic::state::CommandOutcome;
@@ -31,17 +32,35 @@ fn value(text: &str) -> SecretValue {
 
 /// A version of the stack `shop` with these secrets.
 fn draft(script: &str, secrets: &[(&str, &str)]) -> VersionDraft {
-    let secrets = secrets.iter().map(|(name, text)| (name.to_string(), StackSecret { stack: "shop".into(), value: value(text) })).collect();
-    VersionDraft { files: [("cluster.js".into(), script.into())].into(), secrets, ..VersionDraft::default() }
+    let secrets = secrets
+        .iter()
+        .map(|(name, text)| {
+            (name.to_string(), StackSecret { stack: "shop".into(), value: value(text) })
+        })
+        .collect();
+    VersionDraft {
+        files: [("cluster.js".into(), script.into())].into(),
+        secrets,
+        ..VersionDraft::default()
+    }
 }
 
 fn web(program: &str) -> Services {
-    vec![("shop-web".into(), ServiceSpec { env_secrets: Some([("KEY".into(), "shop-KEY".into())].into()), ..spec(program, 1) })]
+    vec![(
+        "shop-web".into(),
+        ServiceSpec {
+            env_secrets: Some([("KEY".into(), "shop-KEY".into())].into()),
+            ..spec(program, 1)
+        },
+    )]
 }
 
 fn report(services: Services) -> ScriptReport {
     ScriptReport {
-        declared: Some(Declaration { services: services.into_iter().collect(), ..Declaration::default() }),
+        declared: Some(Declaration {
+            services: services.into_iter().collect(),
+            ..Declaration::default()
+        }),
         ..Default::default()
     }
 }
@@ -72,7 +91,13 @@ fn apply(world: &mut World, draft: VersionDraft, services: Services) {
 }
 
 fn return_to(world: &mut World, number: u32) {
-    write(world, WriteOp::Command(Command::Project { project: ProjectName::FIRST, change: ProjectChange::ReturnTo(number) }));
+    write(
+        world,
+        WriteOp::Command(Command::Project {
+            project: ProjectName::FIRST,
+            change: ProjectChange::ReturnTo(number),
+        }),
+    );
 }
 
 fn plan(world: &mut World, of: PlanSubject, services: Services) -> ApplyPlan {
@@ -85,17 +110,28 @@ fn plan(world: &mut World, of: PlanSubject, services: Services) -> ApplyPlan {
 }
 
 fn lines(plan: &ApplyPlan) -> Vec<String> {
-    plan.changes.iter().map(|change| format!("{} {}  {}", change.sign(), change.subject(), change.detail())).collect()
+    plan.changes
+        .iter()
+        .map(|change| format!("{} {}  {}", change.sign(), change.subject(), change.detail()))
+        .collect()
 }
 
 /// The program and the secret of each running task.
 fn running(world: &World) -> Vec<String> {
-    let key = |number| world.secrets[number]["shop-KEY"].as_text().expect("it is text").replace(PLAIN, "");
-    world.running.iter().map(|(number, order)| format!("{} {}", order.spec.command[0], key(number))).collect()
+    let key = |number| {
+        world.secrets[number]["shop-KEY"].as_text().expect("it is text").replace(PLAIN, "")
+    };
+    world
+        .running
+        .iter()
+        .map(|(number, order)| format!("{} {}", order.spec.command[0], key(number)))
+        .collect()
 }
 
 fn history(world: &mut World) -> Vec<(u32, VersionStatus)> {
-    let QueryResult::History(versions) = world.read(Query::History(ProjectName::FIRST)) else { panic!("expected the history") };
+    let QueryResult::History(versions) = world.read(Query::History(ProjectName::FIRST)) else {
+        panic!("expected the history")
+    };
     versions.iter().map(|version| (version.number, version.standing)).collect()
 }
 
@@ -120,17 +156,32 @@ fn secrets_take_effect_with_the_declaration_or_not_at_all() {
     world.advance(5_000);
     assert_eq!(running(&world), ["a 1"]);
     configure(&mut world, web("b"));
-    assert_eq!((running(&world), world.started), (vec!["b 3".into()], 1), "the next leader completes it, with one restart");
+    assert_eq!(
+        (running(&world), world.started),
+        (vec!["b 3".into()], 1),
+        "the next leader completes it, with one restart"
+    );
 
     write(&mut world, WriteOp::Command(Command::ModulesRollback));
-    assert_eq!(world.calls[0].1.modules.files["cluster.js"], "a", "a rollback skips what never was in force");
+    assert_eq!(
+        world.calls[0].1.modules.files["cluster.js"], "a",
+        "a rollback skips what never was in force"
+    );
     configure(&mut world, web("a"));
     assert_eq!(running(&world), ["a 1"]);
     apply(&mut world, draft("c", &[("shop-KEY", "4")]), web("c"));
-    assert_eq!(world.replica.state().script.before().and_then(|set| set.number), Some(1), "and what was rolled back");
+    assert_eq!(
+        world.replica.state().script.before().and_then(|set| set.number),
+        Some(1),
+        "and what was rolled back"
+    );
     return_to(&mut world, 2);
     world.answer(Err("SyntaxError"));
-    assert_eq!(world.replica.state().script.before().and_then(|set| set.number), Some(4), "a failed rollback is taken back first");
+    assert_eq!(
+        world.replica.state().script.before().and_then(|set| set.number),
+        Some(4),
+        "a failed rollback is taken back first"
+    );
 }
 
 #[test]
@@ -152,7 +203,8 @@ fn a_service_that_went_back_is_in_order_once_that_is_declared() {
 fn the_script_of_a_release_gets_no_second_writer_by_an_upgrade() {
     let mut world = World::new();
     let mounts = vec![Mount::new(MountSource::Volume("data".into()), "/data".into(), false)];
-    let container = ContainerSpec { mounts, ..ContainerSpec::new(Image { name: "db".into(), digest: None }) };
+    let container =
+        ContainerSpec { mounts, ..ContainerSpec::new(Image { name: "db".into(), digest: None }) };
     let mut db = ServiceSpec { container: Some(container.into()), ..spec("db", 1) };
     db.update.shares_data = Some(true);
     apply(&mut world, draft("a", &[]), vec![("db".into(), db.clone())]);
@@ -169,10 +221,16 @@ fn only_a_difference_makes_a_version_and_a_rollback_has_its_images() {
     let mut world = World::new();
     let with = |byte: u8| {
         let digest = Digest::new([byte; 32]);
-        let container = Some(ContainerSpec::new(Image { name: "./app".into(), digest: Some(digest) }).into());
+        let container =
+            Some(ContainerSpec::new(Image { name: "./app".into(), digest: Some(digest) }).into());
         let draft = VersionDraft { images: [("./app".into(), digest)].into(), ..draft("a", &[]) };
         (
-            WriteOp::Command(Command::ImageSet { name: "./app".into(), digest, bytes: 1, architectures: None }),
+            WriteOp::Command(Command::ImageSet {
+                name: "./app".into(),
+                digest,
+                bytes: 1,
+                architectures: None,
+            }),
             draft,
             vec![("web".into(), ServiceSpec { container, ..spec("a", 0) })],
         )
@@ -183,8 +241,15 @@ fn only_a_difference_makes_a_version_and_a_rollback_has_its_images() {
         apply(&mut world, draft, services);
     }
     assert_eq!(history(&mut world).len(), 4);
-    assert_eq!(world.replica.state().images_of_managers().len(), 4, "the managers keep the image of each version");
-    let late = world.ask(Principal::Admin, WriteOp::Apply { project: ProjectName::FIRST, draft: Box::new(with(9).1) });
+    assert_eq!(
+        world.replica.state().images_of_managers().len(),
+        4,
+        "the managers keep the image of each version"
+    );
+    let late = world.ask(
+        Principal::Admin,
+        WriteOp::Apply { project: ProjectName::FIRST, draft: Box::new(with(9).1) },
+    );
     assert!(matches!(late, Answer::Refused { code: "stale", .. }), "{late:?}");
     return_to(&mut world, 1);
     assert_eq!(world.calls[0].1.images.pinned["./app"], Digest::new([1; 32]));
@@ -206,37 +271,71 @@ fn a_rollback_leaves_a_secret_that_was_set_by_hand() {
     assert_eq!(lines(&planned), ["~ secrets of shop  another value: shop-KEY; restarts shop-web"]);
     apply(&mut world, draft("a", &[("shop-KEY", "2")]), web("a"));
     assert_eq!(running(&world), ["a 2"]);
-    write(&mut world, WriteOp::SecretSet { project: ProjectName::FIRST, name: "shop-KEY".into(), value: value("by hand") });
+    write(
+        &mut world,
+        WriteOp::SecretSet {
+            project: ProjectName::FIRST,
+            name: "shop-KEY".into(),
+            value: value("by hand"),
+        },
+    );
     let planned = plan(&mut world, PlanSubject::Rollback(None), web("a"));
-    assert_eq!((lines(&planned), planned.warnings), (vec![], vec!["the secret `shop-KEY` keeps the value from `disco secret set`".into()]));
+    assert_eq!(
+        (lines(&planned), planned.warnings),
+        (vec![], vec!["the secret `shop-KEY` keeps the value from `disco secret set`".into()])
+    );
     return_to(&mut world, 1);
     configure(&mut world, web("a"));
     assert_eq!(running(&world), ["a by hand"]);
     let planned = plan(&mut world, PlanSubject::Draft(draft("a", &[("shop-KEY", "1")])), web("a"));
-    assert!(lines(&planned)[0].contains("this undoes `disco secret set` of shop-KEY"), "{planned:?}");
+    assert!(
+        lines(&planned)[0].contains("this undoes `disco secret set` of shop-KEY"),
+        "{planned:?}"
+    );
 }
 
 #[test]
 fn the_secrets_of_a_stack_go_when_it_and_its_volumes_are_gone() {
     let mut world = World::new();
-    write(&mut world, WriteOp::SecretSet { project: ProjectName::FIRST, name: "mine".into(), value: value("") });
+    write(
+        &mut world,
+        WriteOp::SecretSet { project: ProjectName::FIRST, name: "mine".into(), value: value("") },
+    );
     let mut services = web("a");
     let mounts = vec![Mount::new(MountSource::Volume("data".into()), "/data".into(), false)];
-    let container = ContainerSpec { mounts, ..ContainerSpec::new(Image { name: "db".into(), digest: None }) };
-    services.push(("shop-db".into(), ServiceSpec { container: Some(container.into()), ..spec("db", 1) }));
+    let container =
+        ContainerSpec { mounts, ..ContainerSpec::new(Image { name: "db".into(), digest: None }) };
+    services.push((
+        "shop-db".into(),
+        ServiceSpec { container: Some(container.into()), ..spec("db", 1) },
+    ));
     apply(&mut world, draft("a", &[("shop-KEY", "1"), ("shop-OLD", "1")]), services.clone());
     apply(&mut world, draft("a", &[("shop-KEY", "1")]), services.clone());
     assert_eq!(secrets(&world), ["mine", "shop-KEY"]);
     apply(&mut world, draft("nothing", &[]), vec![]);
     assert_eq!(secrets(&world), ["mine", "shop-KEY"], "the data needs its password");
-    let QueryResult::Secrets(listed) = world.read(Query::Secrets(ProjectName::FIRST)) else { panic!("expected the secrets") };
+    let QueryResult::Secrets(listed) = world.read(Query::Secrets(ProjectName::FIRST)) else {
+        panic!("expected the secrets")
+    };
     assert_eq!(listed[1].used_by, ["volume:data"]);
     let number = world.replica.state().volume("data").expect("the volume stays").number;
-    write(&mut world, WriteOp::Command(Command::Volume(VolumeChange::Remove { name: "data".into(), used: false })));
+    write(
+        &mut world,
+        WriteOp::Command(Command::Volume(VolumeChange::Remove {
+            name: "data".into(),
+            used: false,
+        })),
+    );
     assert_eq!(secrets(&world), ["mine", "shop-KEY"], "the data can still be taken back");
     let planned = plan(&mut world, PlanSubject::Rollback(None), services);
-    assert!(lines(&planned)[0].contains("new, empty volume `data`; its earlier data was removed"), "{planned:?}");
-    write(&mut world, WriteOp::Command(Command::Volume(VolumeChange::Delete { number, early: true })));
+    assert!(
+        lines(&planned)[0].contains("new, empty volume `data`; its earlier data was removed"),
+        "{planned:?}"
+    );
+    write(
+        &mut world,
+        WriteOp::Command(Command::Volume(VolumeChange::Delete { number, early: true })),
+    );
     world.advance(5_000);
     assert_eq!(secrets(&world), ["mine"]);
 }
@@ -244,13 +343,22 @@ fn the_secrets_of_a_stack_go_when_it_and_its_volumes_are_gone() {
 #[test]
 fn a_plan_names_what_crosses_a_border() {
     let mounts = vec![Mount::new(MountSource::Node("/etc".into()), "/host".into(), false)];
-    let container = ContainerSpec { mounts, privileged: true, ..ContainerSpec::new(Image { name: "box".into(), digest: None }) };
-    let ports = [80, 5000, 5001, 5002].map(|port| PortSpec { port, public: Some(port), udp: port > 80, at: None, scope: None }).to_vec();
+    let container = ContainerSpec {
+        mounts,
+        privileged: true,
+        ..ContainerSpec::new(Image { name: "box".into(), digest: None })
+    };
+    let ports = [80, 5000, 5001, 5002]
+        .map(|port| PortSpec { port, public: Some(port), udp: port > 80, at: None, scope: None })
+        .to_vec();
     let links = Some([("db".into(), "dbb".into()), ("mail".into(), "other/mail".into())].into());
-    let service = ServiceSpec { container: Some(container.into()), ports, links, ..web("a").remove(0).1 };
-    let planned = plan(&mut World::new(), PlanSubject::Draft(draft("a", &[])), vec![("web".into(), service)]);
-    let notes = "it is privileged; it writes to the node's /etc; it opens port 80, ports 5000-5002/udp; \
-                 it links to another project's other/mail; it reads the secret `shop-KEY`; it waits";
+    let service =
+        ServiceSpec { container: Some(container.into()), ports, links, ..web("a").remove(0).1 };
+    let planned =
+        plan(&mut World::new(), PlanSubject::Draft(draft("a", &[])), vec![("web".into(), service)]);
+    let notes = "it is privileged; it writes to the node's /etc; it opens port 80, ports \
+                 5000-5002/udp; it links to another project's other/mail; it reads the secret \
+                 `shop-KEY`; it waits";
     assert!(lines(&planned)[0].contains(notes), "{:?}", lines(&planned));
     assert_eq!(planned.warnings[0], "service `web` links to `dbb`, but there is no such service");
 }
@@ -261,19 +369,30 @@ fn a_plan_refuses_what_the_state_refuses_with_the_same_words() {
     let copies = (0..5).map(|n| (format!("s{n}"), spec("a", 1000))).collect();
     let large = "x".repeat(SECRET_BYTES_MAX - PLAIN.len());
     let names: Vec<String> = (0..15).map(|n| format!("shop-{n}")).collect();
-    let heavy: Vec<(&str, &str)> = names.iter().map(|name| (name.as_str(), large.as_str())).collect();
+    let heavy: Vec<(&str, &str)> =
+        names.iter().map(|name| (name.as_str(), large.as_str())).collect();
     for (draft, services, words) in [
         (draft("a", &[]), many, "services, the most is"),
         (draft("a", &[]), copies, "5000 tasks, the most is 4096"),
         (draft("a", &heavy), web("a"), "secrets would take"),
     ] {
         let mut world = World::new();
-        write(&mut world, WriteOp::SecretSet { project: ProjectName::FIRST, name: "mine".into(), value: value(&large) });
+        write(
+            &mut world,
+            WriteOp::SecretSet {
+                project: ProjectName::FIRST,
+                name: "mine".into(),
+                value: value(&large),
+            },
+        );
         let error = plan(&mut world, PlanSubject::Draft(draft.clone()), services.clone()).error;
         assert!(error.contains(words), "{error}");
         apply(&mut world, draft, services);
         let state = world.replica.state();
-        assert_eq!((&state.script.error, state.services.len(), secrets(&world).len()), (&error, 0, 1));
+        assert_eq!(
+            (&state.script.error, state.services.len(), secrets(&world).len()),
+            (&error, 0, 1)
+        );
     }
 }
 
@@ -282,19 +401,32 @@ fn ten_times_an_ordinary_home_fits_once_the_upgrade_is_finished() {
     let names: Vec<String> = (0..1_500).map(|n| format!("shop-{n}")).collect();
     let secrets: Vec<(&str, &str)> = names.iter().map(|name| (name.as_str(), "1")).collect();
     let service = |n: usize| {
-        let env_secrets = Some(names[n / 4 * 10..][..10].iter().map(|name| (name.clone(), name.clone())).collect());
+        let env_secrets = Some(
+            names[n / 4 * 10..][..10].iter().map(|name| (name.clone(), name.clone())).collect(),
+        );
         (format!("shop-{n}"), ServiceSpec { env_secrets, ..spec(&"x".repeat(500), 0) })
     };
     let mut world = World::new();
     let mut before = world.replica.state().clone();
-    apply(&mut world, draft(&"x".repeat(2 * COMMAND_BYTES_MAX), &secrets), (0..600).map(service).collect());
+    apply(
+        &mut world,
+        draft(&"x".repeat(2 * COMMAND_BYTES_MAX), &secrets),
+        (0..600).map(service).collect(),
+    );
     let state = world.replica.state();
-    assert_eq!((state.script.error.as_str(), state.services.len(), self::secrets(&world).len()), ("", 600, 1_500));
+    assert_eq!(
+        (state.script.error.as_str(), state.services.len(), self::secrets(&world).len()),
+        ("", 600, 1_500)
+    );
 
     // A member with the last release refuses the 129th service, so this one must, too.
     before.kinds_allowed = Some(7);
-    let set = |n| proposal(Command::ServiceSet { name: format!("s{n}"), spec: Box::new(spec("a", 0)) });
-    assert_eq!((0..200).filter(|n| before.apply(100 + n, 1, set(*n)).1 == CommandOutcome::Done).count(), 128);
+    let set =
+        |n| proposal(Command::ServiceSet { name: format!("s{n}"), spec: Box::new(spec("a", 0)) });
+    assert_eq!(
+        (0..200).filter(|n| before.apply(100 + n, 1, set(*n)).1 == CommandOutcome::Done).count(),
+        128
+    );
 }
 
 fn proposal(command: Command) -> Proposal {
@@ -304,16 +436,26 @@ fn proposal(command: Command) -> Proposal {
 #[test]
 fn pieces_take_effect_only_if_all_of_them_follow_each_other() {
     let whole = codec::encode(&Command::ModulesPut(draft("some text", &[]).files));
-    let piece = |from: usize, to: usize| Command::Piece { at: from as u64, bytes: whole[from..to].into(), is_last: to == whole.len() };
+    let piece = |from: usize, to: usize| Command::Piece {
+        at: from as u64,
+        bytes: whole[from..to].into(),
+        is_last: to == whole.len(),
+    };
     let a = piece(0, 5);
     let b = piece(5, 10);
     let c = piece(10, whole.len());
     let other = Command::StateCheck;
-    for (log, versions) in
-        [(vec![&a, &b, &c], 1), (vec![&a, &b, &a, &b, &c], 1), (vec![&a, &b, &other, &c], 0), (vec![&a, &c], 0), (vec![&b, &c], 0)]
-    {
+    for (log, versions) in [
+        (vec![&a, &b, &c], 1),
+        (vec![&a, &b, &a, &b, &c], 1),
+        (vec![&a, &b, &other, &c], 0),
+        (vec![&a, &c], 0),
+        (vec![&b, &c], 0),
+    ] {
         let mut state = World::new().replica.state().clone();
-        (100..).zip(&log).for_each(|(index, command)| drop(state.apply(index, 1, proposal((*command).clone()))));
+        (100..)
+            .zip(&log)
+            .for_each(|(index, command)| drop(state.apply(index, 1, proposal((*command).clone()))));
         assert_eq!((state.script.sets.len(), &state.pieces), (versions, &None), "{log:?}");
     }
 }

@@ -7,7 +7,9 @@ use crate::{
 use disco_core::logic::state::CommandOutcome;
 use disco_model::{
     command::Command,
-    projects::{change::ProjectChange, project::ProjectName, script::Declaration, version::ProjectVersion},
+    projects::{
+        change::ProjectChange, project::ProjectName, script::Declaration, version::ProjectVersion,
+    },
     services::{
         service::{Replicas, ServiceSpec},
         service_record::Rollout,
@@ -17,7 +19,8 @@ use disco_model::{
 };
 use std::collections::BTreeMap;
 
-/// A cluster whose versions declare what was given for them, as the leader's runs of their scripts would.
+/// A cluster whose versions declare what was given for them, as the leader's runs of their scripts
+/// would.
 struct Site {
     cluster: Cluster,
     versions: Vec<Declaration>,
@@ -30,14 +33,21 @@ impl Site {
 
     fn change(&mut self, change: ProjectChange) {
         self.cluster.advance(1_000);
-        assert_eq!(self.cluster.apply(Command::within(ProjectName::FIRST, change)), CommandOutcome::Done);
+        assert_eq!(
+            self.cluster.apply(Command::within(ProjectName::FIRST, change)),
+            CommandOutcome::Done
+        );
     }
 
     fn begin(&mut self, services: &[(&str, &ServiceSpec)]) {
-        let services = services.iter().map(|(name, spec)| ((*name).to_owned(), (*spec).clone())).collect();
+        let services =
+            services.iter().map(|(name, spec)| ((*name).to_owned(), (*spec).clone())).collect();
         self.versions.push(Declaration { services, ..Declaration::default() });
         let files = BTreeMap::from([("cluster.js".into(), self.versions.len().to_string())]);
-        self.change(ProjectChange::Apply(Box::new(ProjectVersion { files, ..ProjectVersion::default() })));
+        self.change(ProjectChange::Apply(Box::new(ProjectVersion {
+            files,
+            ..ProjectVersion::default()
+        })));
         self.step();
     }
 
@@ -46,22 +56,35 @@ impl Site {
         self.settle();
     }
 
-    /// Runs the script if it is due, makes the copies and fetches the images that updates wait for, and plans once.
+    /// Runs the script if it is due, makes the copies and fetches the images that updates wait for,
+    /// and plans once.
     fn step(&mut self) {
         let script = &self.cluster.state.script;
         if let Some(set) = script.current().filter(|_| script.applied != script.version) {
-            let declaration = Box::new(self.versions[set.number.expect("it has a number") as usize - 1].clone());
+            let declaration =
+                Box::new(self.versions[set.number.expect("it has a number") as usize - 1].clone());
             self.change(ProjectChange::Declare { version: set.version, declaration });
         }
-        let due: Vec<u64> = self.cluster.state.repositories().filter(|(_, copies)| copies.is_due).map(|(number, _)| number).collect();
+        let due: Vec<u64> = self
+            .cluster
+            .state
+            .repositories()
+            .filter(|(_, copies)| copies.is_due)
+            .map(|(number, _)| number)
+            .collect();
         for repository in due {
-            self.cluster.apply(Command::Volume(VolumeChange::Copied { repository, copy: copy(self.cluster.state.stamp_ms) }));
+            self.cluster.apply(Command::Volume(VolumeChange::Copied {
+                repository,
+                copy: copy(self.cluster.state.stamp_ms),
+            }));
         }
         self.cluster.advance(10);
         for task in self.cluster.state.tasks.values().cloned().collect::<Vec<_>>() {
             let Some(next) = self.cluster.state.next_image(&task) else { continue };
-            self.cluster
-                .apply(Command::TaskSeen { node: task.node, tasks: vec![TaskReport { ready_for: Some(next.version), ..task.seen }] });
+            self.cluster.apply(Command::TaskSeen {
+                node: task.node,
+                tasks: vec![TaskReport { ready_for: Some(next.version), ..task.seen }],
+            });
         }
         self.cluster.plan();
     }
@@ -93,17 +116,35 @@ impl Site {
 
     fn restore(&mut self, volume: &str, snapshot_of: &str) {
         let state = &self.cluster.state;
-        let listed = state.repositories().flat_map(|(number, copies)| copies.listed().map(move |copy| (number, copy)));
+        let listed = state
+            .repositories()
+            .flat_map(|(number, copies)| copies.listed().map(move |copy| (number, copy)));
         let (repository, at_ms) = listed
             .filter(|(_, copy)| snapshot_of.contains(&copy.snapshot()[..8]))
             .map(|(number, copy)| (number, copy.at_ms))
             .min()
             .unwrap();
         let node = state.volume(volume).expect("it exists").node;
-        let from_copy = VolumeChange::FromCopy { name: volume.into(), node, repository, import: 7, at_ms: Some(at_ms) };
+        let from_copy = VolumeChange::FromCopy {
+            name: volume.into(),
+            node,
+            repository,
+            import: 7,
+            at_ms: Some(at_ms),
+        };
         assert_eq!(self.cluster.apply(Command::Volume(from_copy)), CommandOutcome::Done);
-        let new = self.cluster.state.given_up_volumes().find(|new| new.import.is_some()).expect("it arrives").record.number;
-        assert_eq!(self.cluster.apply(Command::Volume(VolumeChange::Filled(new))), CommandOutcome::Done);
+        let new = self
+            .cluster
+            .state
+            .given_up_volumes()
+            .find(|new| new.import.is_some())
+            .expect("it arrives")
+            .record
+            .number;
+        assert_eq!(
+            self.cluster.apply(Command::Volume(VolumeChange::Filled(new))),
+            CommandOutcome::Done
+        );
     }
 }
 
@@ -118,12 +159,28 @@ fn database(program: &str) -> ServiceSpec {
 fn a_failed_version_is_taken_back_as_a_whole_and_only_once() {
     let mut site = Site::new(1);
     site.apply(&[("web", &container("first", 1))]);
-    site.apply(&[("gone", &container("gone", 1)), ("web", &container("a", 2)), ("worker", &container("a", 1))]);
+    site.apply(&[
+        ("gone", &container("gone", 1)),
+        ("web", &container("a", 2)),
+        ("worker", &container("a", 1)),
+    ]);
     let kept: Vec<_> = site.cluster.state.tasks_of("web").map(|task| task.number).collect();
-    site.apply(&[("new", &container("new", 1)), ("web", &container("broken", 2)), ("worker", &container("b", 1))]);
+    site.apply(&[
+        ("new", &container("new", 1)),
+        ("web", &container("broken", 2)),
+        ("worker", &container("b", 1)),
+    ]);
     assert_eq!(site.programs(), "gone a a a");
-    assert_eq!(site.cluster.state.tasks_of("web").map(|task| task.number).collect::<Vec<_>>(), kept);
-    assert!(site.problem("version 3 failed, so the cluster went back to version 2: service web: task web.").is_some());
+    assert_eq!(
+        site.cluster.state.tasks_of("web").map(|task| task.number).collect::<Vec<_>>(),
+        kept
+    );
+    assert!(
+        site.problem(
+            "version 3 failed, so the cluster went back to version 2: service web: task web."
+        )
+        .is_some()
+    );
     assert!(site.cluster.state.script.with_number(3).is_some_and(|set| set.failure.is_some()));
     site.change(ProjectChange::ModulesRollback);
     site.settle();
@@ -148,15 +205,21 @@ fn a_version_stays_if_it_only_waits_or_adds_or_refuses_rollbacks() {
     let mut stays = container("broken", 1);
     let mut large = container("b", 1);
     (stays.update.written_rollback, large.memory) = (Some(false), Some(1 << 40));
-    for services in [[("web", &stays), ("new", &web)], [("web", &large), ("new", &web)], [("web", &web), ("new", &container("broken", 1))]]
-    {
+    for services in [
+        [("web", &stays), ("new", &web)],
+        [("web", &large), ("new", &web)],
+        [("web", &web), ("new", &container("broken", 1))],
+    ] {
         let mut site = Site::new(1);
         site.apply(&[("web", &web)]);
         site.apply(&services);
         site.cluster.advance(400_000);
         site.settle();
         assert!(site.problem("the update stopped").is_some(), "{:?}", site.cluster.problems());
-        assert_eq!((site.cluster.state.script.number_in_force, site.cluster.tasks("web")), (Some(2), vec!["1:a".into()]));
+        assert_eq!(
+            (site.cluster.state.script.number_in_force, site.cluster.tasks("web")),
+            (Some(2), vec!["1:a".into()])
+        );
     }
 }
 
@@ -164,11 +227,20 @@ fn a_version_stays_if_it_only_waits_or_adds_or_refuses_rollbacks() {
 fn no_worker_starts_new_code_before_its_migration_has_succeeded() {
     let mut site = Site::new(1);
     site.apply(&[("web", &container("a", 1)), ("worker", &container("a", 1))]);
-    let web = ServiceSpec { before: Some(vec!["migrate".into()]), links: Some([("db".into(), "db".into())].into()), ..container("b", 1) };
+    let web = ServiceSpec {
+        before: Some(vec!["migrate".into()]),
+        links: Some([("db".into(), "db".into())].into()),
+        ..container("b", 1)
+    };
     site.apply(&[("db", &container("db", 1)), ("web", &web), ("worker", &container("b", 1))]);
     assert_eq!(site.programs(), "db a migrate a");
     let last_task = site.cluster.state.last_task;
-    site.cluster.report(site.cluster.newest("web~before").number, TaskState::Failed, 0, "exit code 1");
+    site.cluster.report(
+        site.cluster.newest("web~before").number,
+        TaskState::Failed,
+        0,
+        "exit code 1",
+    );
     site.step();
     site.step();
     site.settle();
@@ -180,7 +252,8 @@ fn old_code_starts_on_changed_data_only_if_a_person_says_so() {
     let failed = |nodes, written_rollback| {
         let mut site = Site::new(nodes);
         let mut broken = database("broken");
-        (broken.update.written_rollback, broken.update.rollback) = (written_rollback, written_rollback == Some(true));
+        (broken.update.written_rollback, broken.update.rollback) =
+            (written_rollback, written_rollback == Some(true));
         site.apply(&[("db", &database("a"))]);
         site.apply(&[("db", &broken)]);
         site
@@ -190,7 +263,11 @@ fn old_code_starts_on_changed_data_only_if_a_person_says_so() {
 
     let mut alone = failed(1, None);
     let problem = alone.problem("does not go back").expect("it is a problem");
-    assert!(problem.contains("no backup") && problem.contains("`disco apply --rollback 1` goes back on the data as it is"), "{problem}");
+    assert!(
+        problem.contains("no backup")
+            && problem.contains("`disco apply --rollback 1` goes back on the data as it is"),
+        "{problem}"
+    );
     alone.cluster.apply(Command::ServiceRestart("db".into()));
     alone.settle();
     assert_eq!(alone.programs(), "broken");
@@ -219,14 +296,24 @@ fn a_healthy_service_keeps_the_new_image_that_has_run_on_its_volume() {
             (
                 "web",
                 &ServiceSpec {
-                    after: Some([(name.into(), disco_model::services::health::WaitCondition::Healthy)].into()),
+                    after: Some(
+                        [(name.into(), disco_model::services::health::WaitCondition::Healthy)]
+                            .into(),
+                    ),
                     ..container("broken", 1)
                 },
             ),
         ]);
         site.settle();
-        assert_eq!((site.programs(), &site.cluster.service(name).roll), ("b a".into(), &Rollout::Done));
-        assert!(site.problem(&format!("service {name} does not go back")).is_some(), "{:?}", site.cluster.problems());
+        assert_eq!(
+            (site.programs(), &site.cluster.service(name).roll),
+            ("b a".into(), &Rollout::Done)
+        );
+        assert!(
+            site.problem(&format!("service {name} does not go back")).is_some(),
+            "{:?}",
+            site.cluster.problems()
+        );
         site.apply(&[(name, &database("b")), ("web", &container("b", 1))]);
         assert_eq!((site.programs(), site.cluster.problems()), ("b b".into(), vec![]));
     }
@@ -238,10 +325,17 @@ fn a_service_that_has_not_run_yet_stays_with_the_image_that_has_changed_their_vo
     let idle = |program| ServiceSpec { replicas: Replicas::Count(0), ..database(program) };
     site.apply(&[("db", &database("a")), ("job", &idle("a"))]);
     site.apply(&[("db", &database("broken")), ("job", &idle("broken"))]);
-    assert!(site.problem("service job does not go back").is_some(), "{:?}", site.cluster.problems());
+    assert!(
+        site.problem("service job does not go back").is_some(),
+        "{:?}",
+        site.cluster.problems()
+    );
     // The script declares something else when it runs again.
     site.versions[0].keys.insert("day".into(), "2".into());
-    site.change(ProjectChange::Declare { version: site.cluster.state.script.version, declaration: site.versions[0].clone().into() });
+    site.change(ProjectChange::Declare {
+        version: site.cluster.state.script.version,
+        declaration: site.versions[0].clone().into(),
+    });
     site.settle();
     assert_eq!(site.programs(), "broken");
 }
@@ -250,7 +344,10 @@ fn a_service_that_has_not_run_yet_stays_with_the_image_that_has_changed_their_vo
 fn a_wrong_secret_is_taken_back_and_a_retry_starts_first() {
     for stays in [false, true] {
         let mut site = Site::new(1);
-        let mut web = ServiceSpec { env_secrets: Some([("KEY".into(), "key".into())].into()), ..container("a", 1) };
+        let mut web = ServiceSpec {
+            env_secrets: Some([("KEY".into(), "key".into())].into()),
+            ..container("a", 1)
+        };
         web.update.written_rollback = stays.then_some(false);
         site.set_secret(1);
         site.apply(&[("web", &web)]);
@@ -258,7 +355,12 @@ fn a_wrong_secret_is_taken_back_and_a_retry_starts_first() {
         for wrong in [2, 3] {
             site.set_secret(wrong);
             site.step();
-            site.cluster.report(site.cluster.newest("web").number, TaskState::Starting, 5, "exit code 1");
+            site.cluster.report(
+                site.cluster.newest("web").number,
+                TaskState::Starting,
+                5,
+                "exit code 1",
+            );
             site.step();
             assert_eq!(site.secret(), if stays { wrong } else { 1 });
         }
@@ -269,14 +371,20 @@ fn a_wrong_secret_is_taken_back_and_a_retry_starts_first() {
         }
         assert!(site.cluster.state.tasks[&old].wanted);
         site.settle();
-        assert_eq!((site.secret(), site.problem("has its previous value again").is_none()), (1, stays));
+        assert_eq!(
+            (site.secret(), site.problem("has its previous value again").is_none()),
+            (1, stays)
+        );
     }
 }
 
 #[test]
 fn a_long_start_period_extends_the_deadline() {
     let mut cluster = Cluster::new(1);
-    let health = disco_model::services::health::HealthSpec { grace_ms: Some(1_800_000), ..Default::default() };
+    let health = disco_model::services::health::HealthSpec {
+        grace_ms: Some(1_800_000),
+        ..Default::default()
+    };
     cluster.set("db", ServiceSpec { health: Some(health), ..container("a", 1) });
     for (ms, has_stopped) in [(0, false), (1_700_000, false), (200_000, true)] {
         cluster.advance(ms);

@@ -1,4 +1,5 @@
-//! What a container passes on to its successor: its own files at a restart, the files of new volumes at an update, and its host name.
+//! What a container passes on to its successor: its own files at a restart, the files of new
+//! volumes at an update, and its host name.
 
 use crate::{support::cluster::Cluster, volumes::placement::with};
 use disco_core::logic::{plan, state::CommandOutcome};
@@ -20,7 +21,12 @@ pub fn wanted(cluster: &Cluster, service: &str) -> Vec<TaskRecord> {
 }
 
 pub fn order(cluster: &Cluster, task: &TaskRecord) -> TaskOrder {
-    cluster.state.orders_of(task.node).into_iter().find(|order| order.number == task.number).expect("its node has an order")
+    cluster
+        .state
+        .orders_of(task.node)
+        .into_iter()
+        .find(|order| order.number == task.number)
+        .expect("its node has an order")
 }
 
 pub fn running(spec: ServiceSpec) -> Cluster {
@@ -33,19 +39,25 @@ pub fn running(spec: ServiceSpec) -> Cluster {
 /// Lets the node of the task say that it has the image of the next version.
 pub fn fetch_next(cluster: &mut Cluster, task: &TaskRecord) {
     let ready_for = Some(cluster.service(&task.service).version);
-    cluster.apply(Command::TaskSeen { node: task.node, tasks: vec![TaskReport { ready_for, ..task.seen.clone() }] });
+    cluster.apply(Command::TaskSeen {
+        node: task.node,
+        tasks: vec![TaskReport { ready_for, ..task.seen.clone() }],
+    });
 }
 
 /// A service whose image has the `VOLUME` /data.
 fn with_image_volume(program: &str, copies: u32) -> ServiceSpec {
     let mut spec = ServiceSpec { replicas: Replicas::Count(copies), ..with(program, &[]) };
-    spec.container.as_mut().expect("it has one").image_volumes = Some(ImageVolumes::At(vec!["/data".into()]));
-    image_volumes::add(&mut BTreeMap::from([("web", &mut spec)]), &Default::default()).expect("it has no `volumes_from`");
+    spec.container.as_mut().expect("it has one").image_volumes =
+        Some(ImageVolumes::At(vec!["/data".into()]));
+    image_volumes::add(&mut BTreeMap::from([("web", &mut spec)]), &Default::default())
+        .expect("it has no `volumes_from`");
     spec
 }
 
 fn planned(cluster: &Cluster, spec: ServiceSpec) -> String {
-    let declaration = Declaration { services: [("web".into(), spec)].into(), ..Declaration::default() };
+    let declaration =
+        Declaration { services: [("web".into(), spec)].into(), ..Declaration::default() };
     plan::changes(&cluster.state, &ProjectName::FIRST, &declaration, &Default::default(), false)
         .into_iter()
         .map(|change| change.detail())
@@ -54,16 +66,22 @@ fn planned(cluster: &Cluster, spec: ServiceSpec) -> String {
 
 #[test]
 fn a_restart_stops_each_container_and_continues_it_on_its_node() {
-    for replicas in [Replicas::Count(1), Replicas::Count(2), Replicas::Count(4), Replicas::EveryNode] {
+    for replicas in
+        [Replicas::Count(1), Replicas::Count(2), Replicas::Count(4), Replicas::EveryNode]
+    {
         let mut cluster = running(ServiceSpec { replicas, ..with("a", &[]) });
         let before = wanted(&cluster, "web");
         cluster.apply(Command::ServiceRestart("web".into()));
         for _ in &before {
-            let [Command::TaskStop(number)] = cluster.plan()[..] else { panic!("one task stops, and nothing else happens") };
+            let [Command::TaskStop(number)] = cluster.plan()[..] else {
+                panic!("one task stops, and nothing else happens")
+            };
             let old = cluster.state.tasks[&number].clone();
             assert_eq!(cluster.plan(), [], "the successor waits for its end");
             cluster.report(number, TaskState::Exited, 0, "");
-            assert!(matches!(cluster.plan()[..], [Command::TaskPlace { node, .. }] if node == old.node));
+            assert!(
+                matches!(cluster.plan()[..], [Command::TaskPlace { node, .. }] if node == old.node)
+            );
             let new = wanted(&cluster, "web").pop().expect("it was placed");
             let new_order = order(&cluster, &new);
             let host = old.host.or(Some(number.0));
@@ -131,10 +149,18 @@ fn the_files_of_a_running_task_move_into_the_new_volume_of_its_image() {
     cluster.settle();
     let old = wanted(&cluster, "web")[0].clone();
     let plan = planned(&cluster, with_image_volume("a", 1));
-    assert!(plan.contains("VOLUME /data is the volume `web--data`") && plan.contains("the service now stays on its node n2"), "{plan}");
+    assert!(
+        plan.contains("VOLUME /data is the volume `web--data`")
+            && plan.contains("the service now stays on its node n2"),
+        "{plan}"
+    );
     cluster.set("web", with_image_volume("a", 1));
     assert_eq!(cluster.state.volume("web--data").map(|volume| volume.node), Some(NodeId(2)));
-    assert_eq!(cluster.plan(), [], "an old runner would delete the files, so the node must agree first");
+    assert_eq!(
+        cluster.plan(),
+        [],
+        "an old runner would delete the files, so the node must agree first"
+    );
     assert!(cluster.state.next_image(&old).is_some_and(|next| next.needs_newer_runner));
     fetch_next(&mut cluster, &old);
     assert_eq!(cluster.plan(), [Command::TaskStop(old.number)]);
@@ -147,16 +173,25 @@ fn the_files_of_a_running_task_move_into_the_new_volume_of_its_image() {
     cluster.apply(Command::ServiceScale { name: "web".into(), replicas: 1 });
     cluster.plan();
     let new = wanted(&cluster, "web")[0].clone();
-    assert_eq!((new.node, order(&cluster, &new).follows), (old.node, vec![(old.number, HandOver::Volumes)]));
+    assert_eq!(
+        (new.node, order(&cluster, &new).follows),
+        (old.node, vec![(old.number, HandOver::Volumes)])
+    );
     cluster.settle();
-    assert_eq!(cluster.state.tasks_of("web").map(|task| task.number).collect::<Vec<TaskNumber>>(), [new.number]);
+    assert_eq!(
+        cluster.state.tasks_of("web").map(|task| task.number).collect::<Vec<TaskNumber>>(),
+        [new.number]
+    );
 }
 
 #[test]
 fn no_rollback_leads_to_a_version_without_the_new_volume() {
     let mut cluster = running(with("a", &[]));
     cluster.set("web", with_image_volume("broken", 1));
-    assert!(matches!(cluster.apply(Command::ServiceRollback("web".into())), CommandOutcome::Refused { .. }));
+    assert!(matches!(
+        cluster.apply(Command::ServiceRollback("web".into())),
+        CommandOutcome::Refused { .. }
+    ));
 }
 
 #[test]
@@ -168,11 +203,17 @@ fn the_plan_names_what_an_update_loses() {
 
     // That the leader has asked the image about its volumes is no change.
     let mut asked = with("a", &[]);
-    asked.container.as_mut().expect("it has one").image_volumes = Some(ImageVolumes::At(Vec::new()));
+    asked.container.as_mut().expect("it has one").image_volumes =
+        Some(ImageVolumes::At(Vec::new()));
     let mut cluster = running(with("a", &[]));
     assert_eq!(planned(&cluster, asked.clone()), "");
     cluster.set("web", asked);
-    assert!(!cluster.plan().iter().any(|command| matches!(command, Command::TaskStop(_) | Command::TaskPlace { .. })));
+    assert!(
+        !cluster
+            .plan()
+            .iter()
+            .any(|command| matches!(command, Command::TaskStop(_) | Command::TaskPlace { .. }))
+    );
 }
 
 #[test]
@@ -181,14 +222,24 @@ fn a_declared_volume_gets_the_files_too_and_the_plan_says_if_none_does() {
     let mounting = |name: &str| {
         let mut spec = with("a", &[name]);
         let container = spec.container.as_mut().expect("it has one");
-        (container.mounts[0].path, container.image_volumes) = ("/data".into(), Some(ImageVolumes::At(vec!["/data".into()])));
+        (container.mounts[0].path, container.image_volumes) =
+            ("/data".into(), Some(ImageVolumes::At(vec!["/data".into()])));
         spec
     };
-    assert!(planned(&cluster, mounting("named")).contains("the running task's files in /data move into the volume"));
-    assert!(planned(&cluster, mounting("/mnt")).contains("what the running task has written to /data is LOST"));
+    assert!(
+        planned(&cluster, mounting("named"))
+            .contains("the running task's files in /data move into the volume")
+    );
+    assert!(
+        planned(&cluster, mounting("/mnt"))
+            .contains("what the running task has written to /data is LOST")
+    );
     cluster.set("other", with("a", &["old"]));
     cluster.settle();
-    assert!(planned(&cluster, mounting("old")).contains("is LOST"), "a volume with data takes no files");
+    assert!(
+        planned(&cluster, mounting("old")).contains("is LOST"),
+        "a volume with data takes no files"
+    );
 }
 
 #[test]
@@ -197,7 +248,11 @@ fn nobody_fills_the_new_volume_before_the_files_have_moved() {
     cluster.set("web", with_image_volume("a", 1));
     cluster.apply(Command::ServiceRun("web".into()));
     assert_eq!(cluster.plan(), []);
-    assert!(cluster.unplaced().values().flatten().any(|why| why.contains("must first move")), "{:?}", cluster.unplaced());
+    assert!(
+        cluster.unplaced().values().flatten().any(|why| why.contains("must first move")),
+        "{:?}",
+        cluster.unplaced()
+    );
 }
 
 #[test]
@@ -214,7 +269,14 @@ fn a_failed_update_after_a_restart_falls_back_one_version() {
 #[test]
 fn an_update_that_fills_a_volume_cannot_migrate_first_and_says_so() {
     let mut cluster = running(with("a", &[]));
-    cluster.run("web", ServiceSpec { before: Some(vec!["migrate".into()]), ..with_image_volume("a", 1) });
-    assert!(cluster.problems().iter().any(|problem| problem.contains("apply it once without `before`")), "{:?}", cluster.problems());
+    cluster.run(
+        "web",
+        ServiceSpec { before: Some(vec!["migrate".into()]), ..with_image_volume("a", 1) },
+    );
+    assert!(
+        cluster.problems().iter().any(|problem| problem.contains("apply it once without `before`")),
+        "{:?}",
+        cluster.problems()
+    );
     assert_eq!(cluster.newest("web").version, 1);
 }

@@ -46,8 +46,16 @@ fn the_three_definitions_of_healthy_differ_for_lost_nodes_and_paused_tasks() {
             address: None,
             joins: None,
         };
-        assert_eq!([task.is_up(), task.is_up_on(node), task.is_healthy(node)], expected, "{state:?} on {node:?}");
+        assert_eq!(
+            [task.is_up(), task.is_up_on(node), task.is_healthy(node)],
+            expected,
+            "{state:?} on {node:?}"
+        );
         let coming = matches!(state, TaskState::Pending | TaskState::Starting);
-        assert_eq!((task.is_coming_on(node), task.is_coming_on(lost)), (coming, false), "{state:?}");
+        assert_eq!(
+            (task.is_coming_on(node), task.is_coming_on(lost)),
+            (coming, false),
+            "{state:?}"
+        );
     }
 }

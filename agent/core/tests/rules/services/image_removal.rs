@@ -17,7 +17,8 @@ use std::collections::BTreeMap;
 const MINUTE: u64 = 60_000;
 
 fn push(play: &mut Play, pushed_ms: u64) {
-    let image = PushedImage { digest: Digest::new([1; 32]), bytes: 1, pushed_ms, architectures: None };
+    let image =
+        PushedImage { digest: Digest::new([1; 32]), bytes: 1, pushed_ms, architectures: None };
     play.state.images = Some(BTreeMap::from([("app:latest".into(), image)]));
 }
 
@@ -35,7 +36,8 @@ fn an_image_is_removed_a_day_after_the_last_service_needed_it() {
     assert!(!removes_after(&mut play, 0));
     assert!(!removes_after(&mut play, IMAGE_UNUSED_MS_MAX - 1));
 
-    // Add a service whose previous version uses the image. The image counts as needed, because a rollback would return to that version.
+    // Add a service whose previous version uses the image. The image counts as needed, because a
+    // rollback would return to that version.
     let with = |image: &str| ServiceSpec {
         container: Some(Box::new(ContainerSpec::new(Image { name: image.into(), digest: None }))),
         ..ServiceSpec::default()
@@ -69,13 +71,19 @@ fn an_image_is_removed_a_day_after_the_last_service_needed_it() {
         ports_in_use: None,
     };
     play.state.services.insert("web".into(), web);
-    assert!(!removes_after(&mut play, 1), "the leader's observation is old, but the state shows that a service needs the image");
+    assert!(
+        !removes_after(&mut play, 1),
+        "the leader's observation is old, but the state shows that a service needs the image"
+    );
     assert!(!removes_after(&mut play, 10 * IMAGE_UNUSED_MS_MAX));
 
     play.state.services.clear();
     assert!(!removes_after(&mut play, MINUTE), "the one-day wait starts only now");
     assert!(!removes_after(&mut play, IMAGE_UNUSED_MS_MAX - 1));
     push(&mut play, NOW.wall + 1);
-    assert!(!removes_after(&mut play, MINUTE), "pushing a newer image with this name restarts the wait");
+    assert!(
+        !removes_after(&mut play, MINUTE),
+        "pushing a newer image with this name restarts the wait"
+    );
     assert!(removes_after(&mut play, IMAGE_UNUSED_MS_MAX));
 }

@@ -1,4 +1,5 @@
-//! Tests the rules for images that users push: how names are normalized, which images the managers keep, and which nodes have an image.
+//! Tests the rules for images that users push: how names are normalized, which images the managers
+//! keep, and which nodes have an image.
 
 use crate::support::cluster::Cluster;
 use disco_core::logic::state::CommandOutcome;
@@ -25,12 +26,22 @@ const OLD: Digest = Digest::new([1; 32]);
 const NEW: Digest = Digest::new([2; 32]);
 
 fn push(cluster: &mut Cluster, name: &str, digest: Digest) -> CommandOutcome {
-    cluster.apply(Command::ImageSet { name: name.into(), digest, bytes: 1 << 20, architectures: None })
+    cluster.apply(Command::ImageSet {
+        name: name.into(),
+        digest,
+        bytes: 1 << 20,
+        architectures: None,
+    })
 }
 
 fn with_image(name: &str, digest: Digest) -> ServiceSpec {
     let container = Box::new(ContainerSpec::new(Image { name: name.into(), digest: Some(digest) }));
-    ServiceSpec { container: Some(container), command: vec!["serve".into()], replicas: Replicas::Count(2), ..ServiceSpec::default() }
+    ServiceSpec {
+        container: Some(container),
+        command: vec!["serve".into()],
+        replicas: Replicas::Count(2),
+        ..ServiceSpec::default()
+    }
 }
 
 fn kept(cluster: &Cluster) -> Vec<Digest> {
@@ -63,7 +74,10 @@ fn an_image_stays_on_the_managers_as_long_as_a_service_may_need_it() {
     cluster.set("web", with_image("app", OLD));
     cluster.set("other", with_image("nginx:1", Digest::new([9; 32])));
     cluster.settle();
-    assert_eq!((kept(&cluster), cluster.state.users_of_image("app:latest")), (vec![OLD], vec!["web".to_owned()]));
+    assert_eq!(
+        (kept(&cluster), cluster.state.users_of_image("app:latest")),
+        (vec![OLD], vec!["web".to_owned()])
+    );
 
     push(&mut cluster, "app:latest", NEW);
     assert_eq!(kept(&cluster), [OLD, NEW], "the service uses the older image until the next apply");
@@ -76,15 +90,22 @@ fn an_image_stays_on_the_managers_as_long_as_a_service_may_need_it() {
     assert_eq!(crate::codes::refusal(refused), ("in_use", expected.into()));
     cluster.apply(Command::ServiceRemove("web".into()));
     assert_eq!(kept(&cluster), [NEW]);
-    assert_eq!(cluster.apply(Command::ImageRemove("app:latest".into())), CommandOutcome::Existed(true));
-    assert_eq!(cluster.apply(Command::ImageRemove("app:latest".into())), CommandOutcome::Existed(false));
+    assert_eq!(
+        cluster.apply(Command::ImageRemove("app:latest".into())),
+        CommandOutcome::Existed(true)
+    );
+    assert_eq!(
+        cluster.apply(Command::ImageRemove("app:latest".into())),
+        CommandOutcome::Existed(false)
+    );
     assert_eq!((kept(&cluster), &cluster.state.images), (vec![], &None));
 }
 
 fn with_mount(files: LocalFiles, read_only: bool) -> ServiceSpec {
     let mut spec = with_image("nginx:1", Digest::new([9; 32]));
     spec.replicas = Replicas::Count(1);
-    let mount = Mount { source: MountSource::Local(files), path: "/site".into(), read_only, filling: None };
+    let mount =
+        Mount { source: MountSource::Local(files), path: "/site".into(), read_only, filling: None };
     spec.container.as_mut().expect("the service has a container").mounts = vec![mount];
     spec
 }
@@ -95,14 +116,20 @@ fn files_from_beside_the_script_stay_as_long_as_kept_modules_or_services_name_th
     let packed = |image: Digest| PackedContent { image, layer: Digest::new([7; 32]) };
     let modules = |image: Option<Digest>| {
         let found = |image| ("./site".to_owned(), LocalPathContent::Folder(Some(packed(image))));
-        let list = FileList { found: image.into_iter().map(found).collect(), ..FileList::default() }.text();
-        Command::ModulesPut(BTreeMap::from([("cluster.js".into(), String::new()), (LIST.into(), list)]))
+        let list =
+            FileList { found: image.into_iter().map(found).collect(), ..FileList::default() }
+                .text();
+        Command::ModulesPut(BTreeMap::from([
+            ("cluster.js".into(), String::new()),
+            (LIST.into(), list),
+        ]))
     };
     cluster.apply(modules(Some(OLD)));
     cluster.apply(modules(Some(NEW)));
     assert_eq!(kept(&cluster), [OLD, NEW], "the user may roll back to the earlier modules");
     for _ in 0..VERSIONS_KEPT {
-        // Alternate between two sets of modules, because a set creates a new version only if it differs from the previous set.
+        // Alternate between two sets of modules, because a set creates a new version only if it
+        // differs from the previous set.
         cluster.apply(modules(None));
         cluster.apply(modules(Some(NEW)));
     }
@@ -121,16 +148,28 @@ fn a_changed_folder_does_not_change_a_service_that_an_earlier_release_has_declar
     let mut cluster = Cluster::new(1);
     let declared = |content: Option<Digest>| {
         let packed = content.map(|image| PackedContent { image, layer: image });
-        let files = LocalFiles { packed, volume: Some("data".into()), ..LocalFiles::new("./data".into()) };
-        Declaration { services: BTreeMap::from([("db".into(), with_mount(files, false))]), ..Declaration::default() }
+        let files =
+            LocalFiles { packed, volume: Some("data".into()), ..LocalFiles::new("./data".into()) };
+        Declaration {
+            services: BTreeMap::from([("db".into(), with_mount(files, false))]),
+            ..Declaration::default()
+        }
     };
     let keep = |cluster: &Cluster, content: Option<Digest>| {
         let mut declaration = declared(content);
-        cluster.state.complete(&disco_model::projects::project::ProjectName::FIRST, &mut declaration, false);
+        cluster.state.complete(
+            &disco_model::projects::project::ProjectName::FIRST,
+            &mut declaration,
+            false,
+        );
         declaration
     };
     cluster.set("db", declared(Some(OLD)).services.remove("db").expect("it is there"));
-    assert_eq!(keep(&cluster, Some(NEW)), declared(Some(NEW)), "the volume does not exist yet, so it will get the new content");
+    assert_eq!(
+        keep(&cluster, Some(NEW)),
+        declared(Some(NEW)),
+        "the volume does not exist yet, so it will get the new content"
+    );
     cluster.settle();
     assert!(cluster.state.volume("data").is_some());
     for content in [Some(NEW), None] {
@@ -142,13 +181,26 @@ fn a_changed_folder_does_not_change_a_service_that_an_earlier_release_has_declar
 fn pushed_images_are_limited_and_have_full_names() {
     let mut cluster = Cluster::new(1);
     for name in ["app", "docker.io/app:1", "a\nb:1", &format!("{}:1", "a".repeat(600))] {
-        assert!(matches!(push(&mut cluster, name, OLD), CommandOutcome::Refused { code: "invalid", .. }), "{name}");
+        assert!(
+            matches!(
+                push(&mut cluster, name, OLD),
+                CommandOutcome::Refused { code: "invalid", .. }
+            ),
+            "{name}"
+        );
     }
     for number in 0..IMAGES_PUSHED_MAX {
         assert_eq!(push(&mut cluster, &format!("app:{number}"), OLD), CommandOutcome::Done);
     }
-    assert!(matches!(push(&mut cluster, "app:more", OLD), CommandOutcome::Refused { code: "limit", .. }));
-    assert_eq!(push(&mut cluster, "app:0", NEW), CommandOutcome::Done, "a known name may get a newer image");
+    assert!(matches!(
+        push(&mut cluster, "app:more", OLD),
+        CommandOutcome::Refused { code: "limit", .. }
+    ));
+    assert_eq!(
+        push(&mut cluster, "app:0", NEW),
+        CommandOutcome::Done,
+        "a known name may get a newer image"
+    );
 }
 
 #[test]
@@ -158,11 +210,20 @@ fn a_node_asks_only_nodes_that_have_the_image() {
     cluster.set("web", with_image("app", OLD));
     cluster.plan();
     let nodes_with_image = |cluster: &Cluster, is_pushed: bool, me: u64| {
-        let mut nodes: Vec<u64> = cluster.state.nodes_with_image(OLD, is_pushed, NodeId(me)).iter().map(|node| node.id.0).collect();
+        let mut nodes: Vec<u64> = cluster
+            .state
+            .nodes_with_image(OLD, is_pushed, NodeId(me))
+            .iter()
+            .map(|node| node.id.0)
+            .collect();
         nodes.sort_unstable();
         nodes
     };
-    assert_eq!(nodes_with_image(&cluster, false, 9), [0; 0], "no node can have the image before a task runs");
+    assert_eq!(
+        nodes_with_image(&cluster, false, 9),
+        [0; 0],
+        "no node can have the image before a task runs"
+    );
     cluster.settle();
     let mut runs: Vec<u64> = cluster.state.tasks.values().map(|task| task.node.0).collect();
     runs.sort_unstable();

@@ -15,7 +15,8 @@ use disco_model::{
 const JOB: &str = "web~before";
 
 fn web(program: &str, copies: u32) -> ServiceSpec {
-    let mut spec = ServiceSpec { before: Some(vec![format!("migrate-{program}")]), ..spec(program, copies) };
+    let mut spec =
+        ServiceSpec { before: Some(vec![format!("migrate-{program}")]), ..spec(program, copies) };
     spec.update.written_rollback = Some(false);
     spec
 }
@@ -23,13 +24,19 @@ fn web(program: &str, copies: u32) -> ServiceSpec {
 /// The programs of all tasks, also of those that are stopping.
 fn programs(cluster: &Cluster) -> String {
     let specs = cluster.state.tasks.values().filter_map(|task| cluster.state.spec_of(task));
-    specs.map(|spec| spec.command.first().map_or("removed", String::as_str)).collect::<Vec<_>>().join(" ")
+    specs
+        .map(|spec| spec.command.first().map_or("removed", String::as_str))
+        .collect::<Vec<_>>()
+        .join(" ")
 }
 
 fn job_ends(cluster: &mut Cluster, code: i32) {
     cluster.report_change(cluster.newest(JOB).number, |seen| {
-        (seen.state, seen.error) =
-            if code == 0 { (TaskState::Exited, String::new()) } else { (TaskState::Failed, format!("exit code {code}")) };
+        (seen.state, seen.error) = if code == 0 {
+            (TaskState::Exited, String::new())
+        } else {
+            (TaskState::Failed, format!("exit code {code}"))
+        };
         seen.exit = Some(ProcessExit::Code(code));
     });
     // `settle` would report a wanted task as running again.
@@ -56,7 +63,11 @@ fn after(cluster: &mut Cluster, command: Command) -> String {
 }
 
 fn assert_problem(cluster: &Cluster, words: &str) {
-    assert!(cluster.problems().iter().any(|problem| problem.contains(words)), "{:?}", cluster.problems());
+    assert!(
+        cluster.problems().iter().any(|problem| problem.contains(words)),
+        "{:?}",
+        cluster.problems()
+    );
 }
 
 #[test]
@@ -76,8 +87,14 @@ fn it_runs_once_and_not_for_a_scale_a_restart_or_a_rollback() {
 fn a_failure_stops_the_update_until_a_further_try_succeeds() {
     let mut cluster = migrating(web("b", 1));
     job_ends(&mut cluster, 3);
-    assert_problem(&cluster, "stopped: `update.before` failed: exit code 3; `disco logs web~before`");
-    assert_eq!(after(&mut cluster, Command::ServiceScale { name: "web".into(), replicas: 2 }), "a a");
+    assert_problem(
+        &cluster,
+        "stopped: `update.before` failed: exit code 3; `disco logs web~before`",
+    );
+    assert_eq!(
+        after(&mut cluster, Command::ServiceScale { name: "web".into(), replicas: 2 }),
+        "a a"
+    );
     assert_eq!(after(&mut cluster, Command::ServiceRestart("web".into())), "a a migrate-b");
     job_ends(&mut cluster, 0);
     assert_eq!(programs(&cluster), "b b");
@@ -92,7 +109,10 @@ fn an_automatic_rollback_keeps_the_old_task_and_the_reason() {
     let job = cluster.newest(JOB).number;
     job_ends(&mut cluster, 1);
     let service = cluster.service("web");
-    assert_eq!((cluster.newest("web").number, &service.roll, service.failed_migration), (old, &Rollout::Done, Some(job)));
+    assert_eq!(
+        (cluster.newest("web").number, &service.roll, service.failed_migration),
+        (old, &Rollout::Done, Some(job))
+    );
 }
 
 #[test]
@@ -142,8 +162,11 @@ fn it_ends_by_hand_but_outlives_its_service() {
 #[test]
 fn it_waits_for_after_and_needs_no_room() {
     let mut cluster = Cluster::new(1);
-    let large =
-        |program| ServiceSpec { after: Some([("db".into(), WaitCondition::Healthy)].into()), memory: Some(1 << 30), ..web(program, 1) };
+    let large = |program| ServiceSpec {
+        after: Some([("db".into(), WaitCondition::Healthy)].into()),
+        memory: Some(1 << 30),
+        ..web(program, 1)
+    };
     cluster.run("db", spec("db", 0));
     cluster.run("web", large("a"));
     assert_eq!(programs(&cluster), "");

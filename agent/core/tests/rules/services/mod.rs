@@ -1,4 +1,5 @@
-//! Tests services without network, disk or real clocks: the rules of the state and the decisions of the plan, command by command.
+//! Tests services without network, disk or real clocks: the rules of the state and the decisions of
+//! the plan, command by command.
 
 mod docker;
 mod failed_updates;

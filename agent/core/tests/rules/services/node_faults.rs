@@ -72,14 +72,20 @@ fn a_node_whose_disk_fails_gets_no_tasks_and_loses_those_without_data() {
     let mut cluster = Cluster::new(2);
     cluster.run("db", with("a", &["data"]));
     cluster.run("web", spec("a", 2));
-    let fails =
-        NodeCondition::DiskFails { disk: NodeDisk { name: "/var/lib/disco".into(), is_system: true }, why: "it is read-only".into() };
+    let fails = NodeCondition::DiskFails {
+        disk: NodeDisk { name: "/var/lib/disco".into(), is_system: true },
+        why: "it is read-only".into(),
+    };
     cluster.observed.conditions.set(NodeId(1), vec![fails], cluster.now.mono);
     cluster.run("new", spec("a", 2));
     assert_eq!((cluster.spread("new"), cluster.spread("web")), (vec![0, 2], vec![1, 1]));
     wait(&mut cluster, 60);
     assert_eq!((cluster.spread("db"), cluster.spread("web")), (vec![1, 0], vec![0, 2]));
-    assert!(cluster.problems()[0].starts_with("node n1 cannot write to the disk"), "{:?}", cluster.problems());
+    assert!(
+        cluster.problems()[0].starts_with("node n1 cannot write to the disk"),
+        "{:?}",
+        cluster.problems()
+    );
 }
 
 #[test]
@@ -95,13 +101,25 @@ fn a_task_that_does_not_start_moves_only_if_its_version_runs_elsewhere() {
                     (false, _) => cluster.report(task.number, TaskState::Exited, 0, ""),
                     (true, true) => cluster.report(task.number, TaskState::Running, 0, ""),
                     (true, false) => cluster.report_change(task.number, |seen| {
-                        (seen.state, seen.note, seen.error) = (TaskState::Starting, Some(TaskNote::NotStarted), "no overlayfs".into());
+                        (seen.state, seen.note, seen.error) = (
+                            TaskState::Starting,
+                            Some(TaskNote::NotStarted),
+                            "no overlayfs".into(),
+                        );
                     }),
                 }
             }
         }
-        let is_named = cluster.problems().iter().any(|text| text.starts_with("node n2 cannot start service web: no overlayfs"));
-        assert_eq!((cluster.spread("web"), is_named), (spread.to_vec(), !good_nodes.is_empty()), "{:?}", cluster.problems());
+        let is_named = cluster
+            .problems()
+            .iter()
+            .any(|text| text.starts_with("node n2 cannot start service web: no overlayfs"));
+        assert_eq!(
+            (cluster.spread("web"), is_named),
+            (spread.to_vec(), !good_nodes.is_empty()),
+            "{:?}",
+            cluster.problems()
+        );
     }
 }
 
@@ -114,7 +132,11 @@ fn a_task_follows_its_folder_and_never_starts_on_an_empty_one() {
     cluster.lose(NodeId(2));
     wait(&mut cluster, 10);
     assert_eq!(cluster.spread("player"), [0, 0, 0]);
-    assert!(cluster.unplaced()["player"][0].starts_with("it mounts /music, which is missing or empty"), "{:?}", cluster.unplaced());
+    assert!(
+        cluster.unplaced()["player"][0].starts_with("it mounts /music, which is missing or empty"),
+        "{:?}",
+        cluster.unplaced()
+    );
     cluster.files.push((3, "/music"));
     wait(&mut cluster, 10);
     assert_eq!(cluster.spread("player"), [0, 0, 2]);

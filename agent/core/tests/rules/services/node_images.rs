@@ -1,5 +1,5 @@
-//! Tests container images on one node. The node must keep pushed images and pass their names to its script. Its public ports must keep
-//! working while it downloads an image.
+//! Tests container images on one node. The node must keep pushed images and pass their names to its
+//! script. Its public ports must keep working while it downloads an image.
 
 use crate::support::single_node::World;
 use disco_model::{
@@ -21,7 +21,8 @@ use std::collections::BTreeMap;
 fn the_node_keeps_pushed_images_and_its_script_knows_them() {
     let digest = Digest::new([1; 32]);
     let mut world = World::new();
-    let push = Command::ImageSet { name: "app:latest".into(), digest, bytes: 5, architectures: None };
+    let push =
+        Command::ImageSet { name: "app:latest".into(), digest, bytes: 5, architectures: None };
     assert!(matches!(world.ask(Principal::Admin, WriteOp::Command(push)), Answer::Written { .. }));
     let kept = vec![Image { name: "app:latest".into(), digest: Some(digest) }];
     assert_eq!(world.images, kept);
@@ -36,7 +37,11 @@ fn the_node_keeps_pushed_images_and_its_script_knows_them() {
     for (asked, is_pushed) in [(digest, true), (Digest::new([2; 32]), false)] {
         let ticket = world.send(Request::ImageSources(asked));
         let expected = ImageSources { nodes: Vec::new(), is_complete: true, is_pushed };
-        assert_eq!(world.answers.remove(&ticket), Some(Answer::ImageSources(expected)), "no other node has the image");
+        assert_eq!(
+            world.answers.remove(&ticket),
+            Some(Answer::ImageSources(expected)),
+            "no other node has the image"
+        );
     }
     let shown = world.status(Query::Facts).images;
     assert_eq!((shown.len(), shown[0].name.as_str(), shown[0].record.bytes), (1, "app:latest", 5));
@@ -51,24 +56,43 @@ fn the_node_keeps_pushed_images_and_its_script_knows_them() {
 #[test]
 fn a_public_port_leads_to_other_nodes_until_the_task_of_this_node_has_its_image() {
     let mut worker = World::new().without_cluster();
-    // Passes an input to the worker. If that changes the link table, returns how many ports the worker now forwards to other nodes. Also
-    // returns whether a task was started after that change.
+    // Passes an input to the worker. If that changes the link table, returns how many ports the
+    // worker now forwards to other nodes. Also returns whether a task was started after that
+    // change.
     let mut handle = |input| {
         worker.replica.handle(input, worker.now);
-        std::iter::from_fn(|| worker.replica.poll_effect()).fold((None, false), |(ports, starts), effect| match effect {
-            Effect::Links(table) => (Some(table.published.len()), false),
-            Effect::Task(TaskCall::Start { .. }) => (ports, true),
-            _ => (ports, starts),
-        })
+        std::iter::from_fn(|| worker.replica.poll_effect()).fold(
+            (None, false),
+            |(ports, starts), effect| match effect {
+                Effect::Links(table) => (Some(table.published.len()), false),
+                Effect::Task(TaskCall::Start { .. }) => (ports, true),
+                _ => (ports, starts),
+            },
+        )
     };
     let answered = |orders| {
-        let managers = vec![ManagerContact { node: NodeId(2), address: "127.0.0.1:2".into(), public_key: vec![2; 32] }];
+        let managers = vec![ManagerContact {
+            node: NodeId(2),
+            address: "127.0.0.1:2".into(),
+            public_key: vec![2; 32],
+        }];
         let leader = Some((NodeId(2), "127.0.0.1:2".into()));
-        Input::ReportAnswered { leader, managers, removed: vec![], orders, authorities: Default::default(), leave_seat: None }
+        Input::ReportAnswered {
+            leader,
+            managers,
+            removed: vec![],
+            orders,
+            authorities: Default::default(),
+            leave_seat: None,
+        }
     };
-    let published = vec![PublishedPort { public: 8080, target: "web".into(), port: 80, udp: false, at: None }];
+    let published =
+        vec![PublishedPort { public: 8080, target: "web".into(), port: 80, udp: false, at: None }];
     let links = Box::new(LinkTable { published, ..LinkTable::default() });
-    assert_eq!(handle(answered(NodeOrders { index: 100, links, ..NodeOrders::default() })), (Some(1), false));
+    assert_eq!(
+        handle(answered(NodeOrders { index: 100, links, ..NodeOrders::default() })),
+        (Some(1), false)
+    );
 
     let container = Some(Box::new(ContainerSpec::new(Image { name: "page".into(), digest: None })));
     let spec = ServiceSpec {
@@ -80,7 +104,16 @@ fn a_public_port_leads_to_other_nodes_until_the_task_of_this_node_has_its_image(
     let service = "web".into();
     let volumes = vec![];
     let link_ports = Default::default();
-    let order = TaskOrder { number, service, version: 1, wanted: true, spec, volumes, link_ports, ..TaskOrder::default() };
+    let order = TaskOrder {
+        number,
+        service,
+        version: 1,
+        wanted: true,
+        spec,
+        volumes,
+        link_ports,
+        ..TaskOrder::default()
+    };
     let orders = |index| NodeOrders { index, tasks: vec![order.clone()], ..NodeOrders::default() };
     assert_eq!([handle(answered(orders(101))), handle(answered(orders(102)))], [(None, false); 2]);
     assert_eq!(handle(Input::Task { number, event: TaskEvent::Fetched }), (Some(0), true));

@@ -1,5 +1,6 @@
-//! Tests the temporary services that `disco run` derives from a declared service. Each has one task, which runs in addition to the tasks of
-//! the declared service. This task must never be started a second time.
+//! Tests the temporary services that `disco run` derives from a declared service. Each has one
+//! task, which runs in addition to the tasks of the declared service. This task must never be
+//! started a second time.
 
 use crate::support::cluster::{Cluster, spec};
 use disco_model::{
@@ -25,8 +26,14 @@ fn run(cluster: &mut Cluster) -> String {
 
 fn with_volume() -> ServiceSpec {
     let image = Image { name: "postgres:16".into(), digest: Some(Digest::new([1; 32])) };
-    let mounts = vec![Mount { source: MountSource::Volume("data".into()), path: "/data".into(), read_only: false, filling: None }];
-    let ports = vec![PortSpec { port: 5432, public: Some(5432), udp: false, at: None, scope: None }];
+    let mounts = vec![Mount {
+        source: MountSource::Volume("data".into()),
+        path: "/data".into(),
+        read_only: false,
+        filling: None,
+    }];
+    let ports =
+        vec![PortSpec { port: 5432, public: Some(5432), udp: false, at: None, scope: None }];
     let container = Some(Box::new(ContainerSpec { mounts, ..ContainerSpec::new(image) }));
     ServiceSpec { container, ports, replicas: Replicas::Count(1), ..spec("db", 1) }
 }
@@ -40,9 +47,13 @@ fn a_single_task_runs_beside_the_service_on_the_node_with_its_volume() {
     let name = run(&mut cluster);
     assert_eq!((cluster.spread(&name), cluster.problems()), (cluster.spread("db"), vec![]));
 
-    let services = BTreeMap::from([("db".to_owned(), ServiceSpec { memory: Some(1 << 20), ..with_volume() })]);
+    let services =
+        BTreeMap::from([("db".to_owned(), ServiceSpec { memory: Some(1 << 20), ..with_volume() })]);
     let version = cluster.state.script.version;
-    cluster.apply(Command::Declare { version, declaration: Box::new(Declaration { services, ..Declaration::default() }) });
+    cluster.apply(Command::Declare {
+        version,
+        declaration: Box::new(Declaration { services, ..Declaration::default() }),
+    });
     cluster.settle();
     assert_eq!(cluster.service("db").spec().memory, Some(1 << 20));
     assert_eq!(
@@ -80,7 +91,11 @@ fn a_drain_lets_a_single_task_end_by_itself() {
     cluster.apply(Command::NodeDrain { node, drain: true });
     cluster.settle();
     let task = cluster.state.tasks_of(&name).next().expect("it still runs").number;
-    assert_eq!((cluster.tasks(&name).len(), cluster.state.tasks[&task].node), (1, node), "the task must stay: `disco run` is using it");
+    assert_eq!(
+        (cluster.tasks(&name).len(), cluster.state.tasks[&task].node),
+        (1, node),
+        "the task must stay: `disco run` is using it"
+    );
     cluster.report(task, TaskState::Failed, 0, "ended by signal 9");
     assert_eq!(cluster.plan()[0], Command::ServiceRemove(name));
 }

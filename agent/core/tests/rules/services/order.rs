@@ -19,7 +19,10 @@ use disco_model::{
 use std::collections::BTreeMap;
 
 /// Applies a declaration of the first project.
-pub fn declare(cluster: &mut Cluster, declaration: Declaration) -> disco_core::logic::state::CommandOutcome {
+pub fn declare(
+    cluster: &mut Cluster,
+    declaration: Declaration,
+) -> disco_core::logic::state::CommandOutcome {
     cluster.apply(Command::ModulesPut([("cluster.js".into(), cluster.index.to_string())].into()));
     cluster.apply(Command::Declare { version: cluster.index, declaration: declaration.into() })
 }
@@ -34,7 +37,10 @@ fn after(other: &str, spec: ServiceSpec) -> ServiceSpec {
 
 #[test]
 fn a_task_that_stops_first_has_ended_before_its_successor_is_placed() {
-    let stops_first = |program| ServiceSpec { update: UpdateSpec { start_first: false, ..spec("", 1).update }, ..spec(program, 1) };
+    let stops_first = |program| ServiceSpec {
+        update: UpdateSpec { start_first: false, ..spec("", 1).update },
+        ..spec(program, 1)
+    };
     let mut cluster = running(stops_first("a"));
     let old = wanted(&cluster, "web")[0].clone();
     cluster.set("web", stops_first("b"));
@@ -55,7 +61,13 @@ fn a_stopping_task_keeps_its_links() {
     cluster.apply(Command::ServiceRemove("web".into()));
     for (state, links) in [(TaskState::Stopping, 1), (TaskState::Exited, 0)] {
         cluster.report(web.number, state, 0, "");
-        assert_eq!((cluster.state.links_of(web.node).links.len(), cluster.state.links_of(db.node).callers.len()), (links, links));
+        assert_eq!(
+            (
+                cluster.state.links_of(web.node).links.len(),
+                cluster.state.links_of(db.node).callers.len()
+            ),
+            (links, links)
+        );
     }
 }
 
@@ -68,14 +80,25 @@ fn removed_services_end_against_the_order_of_their_start() {
         ("job", after("db", spec("a", 1))),
         ("other", spec("a", 1)),
     ];
-    declare(&mut cluster, Declaration { services: services.map(|(name, spec)| (name.into(), spec)).into(), ..Declaration::default() });
+    declare(
+        &mut cluster,
+        Declaration {
+            services: services.map(|(name, spec)| (name.into(), spec)).into(),
+            ..Declaration::default()
+        },
+    );
     cluster.settle();
-    let [app, db, job, other] = ["app", "db", "job", "other"].map(|name| wanted(&cluster, name)[0].clone());
+    let [app, db, job, other] =
+        ["app", "db", "job", "other"].map(|name| wanted(&cluster, name)[0].clone());
     cluster.report(job.number, TaskState::Exited, 0, "");
     declare(&mut cluster, Declaration::default());
     cluster.plan();
     assert_eq!([&app, &db, &other].map(|task| order(&cluster, task).lingers), [false, true, false]);
-    assert_eq!(cluster.state.links_of(app.node).targets["db"].endpoints.len(), 1, "`app` can still save its work");
+    assert_eq!(
+        cluster.state.links_of(app.node).targets["db"].endpoints.len(),
+        1,
+        "`app` can still save its work"
+    );
     cluster.report(app.number, TaskState::Exited, 0, "");
     assert!(!order(&cluster, &db).lingers);
 }
@@ -94,17 +117,29 @@ fn an_ending_task_holds_up_only_what_needs_its_volume() {
 
 #[test]
 fn a_service_restarts_with_the_one_that_it_names() {
-    let app = |program| ServiceSpec { restart_with: Some(vec!["db".into()]), ..after("db", with(program, &[])) };
+    let app = |program| ServiceSpec {
+        restart_with: Some(vec!["db".into()]),
+        ..after("db", with(program, &[]))
+    };
     let mut cluster = Cluster::new(2);
     cluster.set("db", spec("a", 1));
     cluster.set("app", app("a"));
-    let set = |copies, program| Command::ServiceSet { name: "db".into(), spec: spec(program, copies).into() };
-    for (command, restarts) in [(set(1, "b"), true), (Command::ServiceRestart("db".into()), true), (set(2, "b"), false)] {
+    let set = |copies, program| Command::ServiceSet {
+        name: "db".into(),
+        spec: spec(program, copies).into(),
+    };
+    for (command, restarts) in
+        [(set(1, "b"), true), (Command::ServiceRestart("db".into()), true), (set(2, "b"), false)]
+    {
         cluster.settle();
         let before = wanted(&cluster, "app")[0].number;
         cluster.apply(command);
         cluster.plan();
-        assert_eq!(wanted(&cluster, "app")[0].number, before, "`after` makes it wait for the new task of `db`");
+        assert_eq!(
+            wanted(&cluster, "app")[0].number,
+            before,
+            "`after` makes it wait for the new task of `db`"
+        );
         cluster.settle();
         assert_eq!(wanted(&cluster, "app")[0].number != before, restarts);
     }
@@ -115,12 +150,19 @@ fn members_of_a_quorum_get_different_nodes_and_are_updated_in_turn() {
     const MEMBERS: [&str; 3] = ["etcd1", "etcd2", "etcd3"];
     let set_all = |cluster: &mut Cluster, program| {
         let links: BTreeMap<String, String> = MEMBERS.map(|name| (name.into(), name.into())).into();
-        MEMBERS.iter().for_each(|name| cluster.set(name, ServiceSpec { links: Some(links.clone()), ..with(program, &[name]) }));
+        MEMBERS.iter().for_each(|name| {
+            cluster.set(name, ServiceSpec { links: Some(links.clone()), ..with(program, &[name]) })
+        });
     };
-    let up = |cluster: &Cluster| MEMBERS.iter().filter(|name| wanted(cluster, name).iter().any(|task| task.is_up())).count();
+    let up = |cluster: &Cluster| {
+        MEMBERS.iter().filter(|name| wanted(cluster, name).iter().any(|task| task.is_up())).count()
+    };
     let mut cluster = Cluster::new(3);
     [2, 3].into_iter().for_each(|node| cluster.label(node, "busy", "yes"));
-    cluster.set("load", ServiceSpec { labels: [("busy".into(), "yes".into())].into(), ..spec("a", 8) });
+    cluster.set(
+        "load",
+        ServiceSpec { labels: [("busy".into(), "yes".into())].into(), ..spec("a", 8) },
+    );
     cluster.settle();
     set_all(&mut cluster, "a");
     cluster.settle();

@@ -18,7 +18,10 @@ fn with_memory(memory: u64, copies: u32) -> ServiceSpec {
 }
 
 fn with_port(port: u16, copies: u32) -> ServiceSpec {
-    ServiceSpec { ports: vec![PortSpec { port, public: Some(port), udp: false, at: None, scope: None }], ..spec("a", copies) }
+    ServiceSpec {
+        ports: vec![PortSpec { port, public: Some(port), udp: false, at: None, scope: None }],
+        ..spec("a", copies)
+    }
 }
 
 #[test]
@@ -44,7 +47,11 @@ fn copies_are_spread_and_not_moved_without_need() {
     assert_eq!(cluster.tasks("web"), before, "no task may move to a new node");
     cluster.set("web", spec("a", 3));
     cluster.settle();
-    assert_eq!(cluster.spread("web"), [1, 1, 1, 0], "scaling down ends the newest tasks on the fullest nodes");
+    assert_eq!(
+        cluster.spread("web"),
+        [1, 1, 1, 0],
+        "scaling down ends the newest tasks on the fullest nodes"
+    );
 }
 
 #[test]
@@ -64,7 +71,11 @@ fn people_see_why_a_service_has_no_node() {
         let mut cluster = Cluster::new(3);
         cluster.set("web", spec.clone());
         cluster.settle();
-        assert_eq!(cluster.unplaced().get("web").map(Vec::as_slice), Some(&[why.to_string()][..]), "{spec:?}");
+        assert_eq!(
+            cluster.unplaced().get("web").map(Vec::as_slice),
+            Some(&[why.to_string()][..]),
+            "{spec:?}"
+        );
         assert!(cluster.problems().iter().any(|p| p.contains(why)), "{:?}", cluster.problems());
     }
     let mut cluster = Cluster::new(1);
@@ -92,7 +103,11 @@ fn labels_and_avoided_services_choose_the_node() {
     alone.settle();
     alone.set("shy", avoiding);
     alone.settle();
-    assert_eq!(alone.spread("shy"), [3], "a task runs beside an avoided service if there is no other node");
+    assert_eq!(
+        alone.spread("shy"),
+        [3],
+        "a task runs beside an avoided service if there is no other node"
+    );
 }
 
 #[test]
@@ -119,7 +134,11 @@ fn tasks_of_a_drained_node_stop_after_their_replacements_have_started() {
     cluster.settle();
     cluster.apply(Command::NodeDrain { node: NodeId(2), drain: true });
     cluster.plan();
-    assert_eq!(cluster.spread("web"), [2, 1, 1], "the replacement starts before the old task stops");
+    assert_eq!(
+        cluster.spread("web"),
+        [2, 1, 1],
+        "the replacement starts before the old task stops"
+    );
     cluster.settle();
     assert_eq!(cluster.spread("web"), [2, 0, 1]);
 }
@@ -134,8 +153,16 @@ fn a_drain_does_not_end_a_task_that_has_no_other_place() {
         cluster.apply(Command::NodeDrain { node: NodeId(2), drain: true });
         cluster.settle();
         assert_eq!(cluster.spread("web"), [1, 1]);
-        let task = cluster.state.tasks_of("web").find(|task| task.node == NodeId(2)).expect("it stays").number;
-        let expected = format!("node n2 is draining, but task web.{} has no other place: no node has 600 MiB free", task.0);
+        let task = cluster
+            .state
+            .tasks_of("web")
+            .find(|task| task.node == NodeId(2))
+            .expect("it stays")
+            .number;
+        let expected = format!(
+            "node n2 is draining, but task web.{} has no other place: no node has 600 MiB free",
+            task.0
+        );
         assert!(cluster.unplaced()["web"][0].starts_with(&expected), "{:?}", cluster.unplaced());
         // The task must stay on the draining node even while its program is failing.
         cluster.report(task, TaskState::Starting, 1, "exit code 1");
@@ -151,7 +178,8 @@ fn a_drained_node_is_emptied_although_a_copy_elsewhere_or_on_it_keeps_ending() {
     let mut cluster = Cluster::new(3);
     cluster.set("web", spec("a", 3));
     cluster.settle();
-    let ends = cluster.state.tasks.values().find(|t| t.node == NodeId(1)).expect("a task exists").number;
+    let ends =
+        cluster.state.tasks.values().find(|t| t.node == NodeId(1)).expect("a task exists").number;
     cluster.apply(Command::NodeDrain { node: NodeId(2), drain: true });
     for _ in 0..20 {
         cluster.run_orders();
@@ -163,7 +191,10 @@ fn a_drained_node_is_emptied_although_a_copy_elsewhere_or_on_it_keeps_ending() {
 
     cluster.apply(Command::NodeDrain { node: NodeId(1), drain: true });
     cluster.plan();
-    assert!(!cluster.state.tasks[&ends].wanted, "a task that keeps ending must not delay the drain of its node");
+    assert!(
+        !cluster.state.tasks[&ends].wanted,
+        "a task that keeps ending must not delay the drain of its node"
+    );
     cluster.settle();
     assert_eq!(cluster.spread("web"), [0, 0, 3]);
 
@@ -173,7 +204,10 @@ fn a_drained_node_is_emptied_although_a_copy_elsewhere_or_on_it_keeps_ending() {
     let node = broken.state.tasks.values().next().expect("a task exists").node;
     broken.apply(Command::NodeDrain { node, drain: true });
     broken.settle();
-    assert!(broken.state.tasks.values().all(|t| t.node != node), "a service that never ran must not delay the drain");
+    assert!(
+        broken.state.tasks.values().all(|t| t.node != node),
+        "a service that never ran must not delay the drain"
+    );
 }
 
 #[test]
@@ -184,8 +218,11 @@ fn a_last_healthy_copy_stays_while_its_replacement_fails() {
     let old = cluster.state.tasks.values().next().expect("a task exists").clone();
     cluster.apply(Command::NodeDrain { node: old.node, drain: true });
     for _ in 0..20 {
-        let others: Vec<_> = cluster.state.tasks.keys().copied().filter(|n| *n != old.number).collect();
-        others.into_iter().for_each(|number| cluster.report(number, TaskState::Starting, 3, "exit code 1"));
+        let others: Vec<_> =
+            cluster.state.tasks.keys().copied().filter(|n| *n != old.number).collect();
+        others
+            .into_iter()
+            .for_each(|number| cluster.report(number, TaskState::Starting, 3, "exit code 1"));
         cluster.plan();
     }
     assert!(cluster.state.tasks[&old.number].wanted && cluster.state.tasks.len() == 2);
@@ -215,7 +252,8 @@ fn a_completed_copy_is_not_run_again_after_a_drain_or_a_lost_node() {
 #[test]
 fn a_service_that_never_restarts_has_failed_for_good_with_the_reason() {
     let once = |program: &str| {
-        let restart = RestartSpec { policy: RestartPolicy::Never, ..ServiceSpec::default().restart };
+        let restart =
+            RestartSpec { policy: RestartPolicy::Never, ..ServiceSpec::default().restart };
         ServiceSpec { restart, ..spec(program, 1) }
     };
     let mut cluster = Cluster::new(2);
@@ -226,10 +264,14 @@ fn a_service_that_never_restarts_has_failed_for_good_with_the_reason() {
     cluster.report(task.number, TaskState::Failed, 0, "exit code 3");
     let ended = cluster.plan();
     let why = format!("task job.1 on n{} did not stay up: exit code 3", task.node.0);
-    assert_eq!(ended, [Command::RolloutEnded { service: "job".into(), version: 1, roll: Rollout::Stopped(why) }]);
+    assert_eq!(
+        ended,
+        [Command::RolloutEnded { service: "job".into(), version: 1, roll: Rollout::Stopped(why) }]
+    );
     assert_eq!(
         cluster.problems()[1],
-        "service job: 0 of 1 tasks run: exit code 3; it is not started again, because `restart` is \"never\""
+        "service job: 0 of 1 tasks run: exit code 3; it is not started again, because `restart` \
+         is \"never\""
     );
 
     cluster.set("job", once("a"));
@@ -238,7 +280,11 @@ fn a_service_that_never_restarts_has_failed_for_good_with_the_reason() {
     assert_eq!(cluster.plan(), [], "neither the same declaration nor a lost node starts it again");
     cluster.apply(Command::ServiceRestart("job".into()));
     cluster.settle();
-    assert_eq!((cluster.tasks("job").len(), cluster.service("job").roll.clone()), (1, Rollout::Done), "a person can start it again");
+    assert_eq!(
+        (cluster.tasks("job").len(), cluster.service("job").roll.clone()),
+        (1, Rollout::Done),
+        "a person can start it again"
+    );
 }
 
 #[test]
@@ -254,7 +300,13 @@ fn a_lost_nodes_tasks_move_after_five_seconds_and_are_stopped_there_when_it_is_b
     assert_eq!(cluster.spread("web"), [2, 1, 0]);
     let orders = cluster.state.orders_of(NodeId(3));
     assert!(orders.len() == 1 && !orders[0].wanted, "the node must stop the task that was moved");
-    let names: Vec<&str> = cluster.state.events.iter().map(|e| e.name.as_str()).filter(|n| n.starts_with("service.")).collect();
+    let names: Vec<&str> = cluster
+        .state
+        .events
+        .iter()
+        .map(|e| e.name.as_str())
+        .filter(|n| n.starts_with("service."))
+        .collect();
     assert_eq!(names[names.len() - 2..], ["service.degraded", "service.healthy"]);
 
     cluster.apply(Command::NodeRemove(NodeId(3)));

@@ -14,15 +14,29 @@ use disco_model::{
 };
 
 fn listening(spec: ServiceSpec) -> ServiceSpec {
-    ServiceSpec { ports: vec![PortSpec { port: 80, public: None, udp: false, at: None, scope: None }], ..spec }
+    ServiceSpec {
+        ports: vec![PortSpec { port: 80, public: None, udp: false, at: None, scope: None }],
+        ..spec
+    }
 }
 
 fn public(spec: ServiceSpec) -> ServiceSpec {
-    ServiceSpec { public: Some(PublicSpec { names: vec![PublicName::of_nodes()], ..PublicSpec::default() }.into()), ..listening(spec) }
+    ServiceSpec {
+        public: Some(
+            PublicSpec { names: vec![PublicName::of_nodes()], ..PublicSpec::default() }.into(),
+        ),
+        ..listening(spec)
+    }
 }
 
 fn drains(cluster: &Cluster) -> Vec<bool> {
-    cluster.state.orders_of(NodeId(1)).iter().filter(|order| !order.wanted).map(|order| order.drains).collect()
+    cluster
+        .state
+        .orders_of(NodeId(1))
+        .iter()
+        .filter(|order| !order.wanted)
+        .map(|order| order.drains)
+        .collect()
 }
 
 #[test]
@@ -36,9 +50,15 @@ fn visitors_wait_while_the_task_with_the_volume_drains_and_the_next_one_starts()
     cluster.set("web", public(with("b", &["data"])));
     assert_eq!(held(&cluster), []);
     cluster.plan();
-    assert_eq!((cluster.tasks("web"), drains(&cluster), held(&cluster)), (vec![], vec![true], vec![("web".into(), 80)]));
+    assert_eq!(
+        (cluster.tasks("web"), drains(&cluster), held(&cluster)),
+        (vec![], vec![true], vec![("web".into(), 80)])
+    );
     cluster.settle();
-    assert_eq!((cluster.state.orders_of(NodeId(1))[0].awaited_ports.clone(), held(&cluster)), (Some(AwaitedPorts::Any(vec![80])), vec![]));
+    assert_eq!(
+        (cluster.state.orders_of(NodeId(1))[0].awaited_ports.clone(), held(&cluster)),
+        (Some(AwaitedPorts::Any(vec![80])), vec![])
+    );
 }
 
 #[test]
@@ -61,7 +81,13 @@ fn a_service_drains_if_another_one_calls_it() {
         let mut cluster = Cluster::new(1);
         cluster.run("api", listening(container("a", 1)));
         cluster.report_change(cluster.newest("api").number, |seen| seen.listening = Some(vec![80]));
-        cluster.set("web", ServiceSpec { links: is_called.then(|| [("api".into(), "api".into())].into()), ..container("a", 0) });
+        cluster.set(
+            "web",
+            ServiceSpec {
+                links: is_called.then(|| [("api".into(), "api".into())].into()),
+                ..container("a", 0)
+            },
+        );
         cluster.set("api", listening(container("b", 1)));
         cluster.plan();
         cluster.report(cluster.newest("api").number, TaskState::Running, 0, "");

@@ -1,4 +1,5 @@
-//! Tests updates from an old version to a new one: which tasks run meanwhile, and what happens if the new version fails.
+//! Tests updates from an old version to a new one: which tasks run meanwhile, and what happens if
+//! the new version fails.
 
 use crate::support::cluster::{Cluster, spec};
 use disco_core::logic::state::CommandOutcome;
@@ -13,7 +14,8 @@ use disco_model::{
     },
 };
 
-/// A cluster of three nodes in which the service `web` is completely rolled out with the spec `old`.
+/// A cluster of three nodes in which the service `web` is completely rolled out with the spec
+/// `old`.
 fn running(old: ServiceSpec) -> Cluster {
     let mut cluster = Cluster::new(3);
     cluster.set("web", old);
@@ -47,28 +49,43 @@ fn start_first_keeps_all_copies_and_adds_one() {
     for _ in 0..20 {
         cluster.plan();
         seen.push((count(&cluster, "a"), count(&cluster, "b")));
-        let up = cluster.state.tasks_of("web").filter(|t| t.wanted && t.seen.state == TaskState::Running).count();
+        let up = cluster
+            .state
+            .tasks_of("web")
+            .filter(|t| t.wanted && t.seen.state == TaskState::Running)
+            .count();
         assert!(up >= 3, "at least three copies must run: {seen:?}");
         cluster.run_orders();
     }
     seen.dedup();
     assert_eq!(seen, [(3, 1), (2, 2), (1, 3), (0, 3)]);
-    assert_eq!((cluster.spread("web"), cluster.service("web").roll.clone()), (vec![1, 1, 1], Rollout::Done));
-    assert_eq!(cluster.service("web").specs.keys().collect::<Vec<_>>(), [&1, &2], "the state keeps the previous version for a rollback");
+    assert_eq!(
+        (cluster.spread("web"), cluster.service("web").roll.clone()),
+        (vec![1, 1, 1], Rollout::Done)
+    );
+    assert_eq!(
+        cluster.service("web").specs.keys().collect::<Vec<_>>(),
+        [&1, &2],
+        "the state keeps the previous version for a rollback"
+    );
 }
 
 #[test]
 fn a_copy_in_the_network_of_its_node_stops_before_the_next_one_starts() {
     let in_network = |program: &str| {
         let image = Image { name: "exporter".into(), digest: None };
-        let container = Some(Box::new(ContainerSpec { host_network: true, ..ContainerSpec::new(image) }));
+        let container =
+            Some(Box::new(ContainerSpec { host_network: true, ..ContainerSpec::new(image) }));
         ServiceSpec { container, ..spec(program, 1) }
     };
     let mut cluster = running(in_network("a"));
     cluster.set("web", in_network("b"));
     for _ in 0..20 {
         cluster.plan();
-        assert!(cluster.state.tasks_of("web").count() <= 1, "two tasks must not overlap, because both would open the same port");
+        assert!(
+            cluster.state.tasks_of("web").count() <= 1,
+            "two tasks must not overlap, because both would open the same port"
+        );
         cluster.run_orders();
     }
     assert_eq!((count(&cluster, "a"), count(&cluster, "b")), (0, 1));
@@ -81,7 +98,12 @@ fn parallel_limits_the_replacements_at_a_time_and_stop_first_stops_the_old_copy_
     cluster.plan();
     assert_eq!((count(&cluster, "a"), count(&cluster, "b")), (3, 2));
 
-    let first = cluster.state.tasks_of("web").find(|t| t.version == 2).expect("two tasks were placed").number;
+    let first = cluster
+        .state
+        .tasks_of("web")
+        .find(|t| t.version == 2)
+        .expect("two tasks were placed")
+        .number;
     cluster.report(first, TaskState::Running, 0, "");
     for _ in 0..5 {
         cluster.plan();
@@ -107,7 +129,12 @@ fn a_fixed_port_is_freed_before_the_new_copy_takes_it() {
     for _ in 0..30 {
         cluster.plan();
         for node in [1, 2, 3] {
-            let holders = cluster.state.tasks.values().filter(|t| t.node == NodeId(node) && !t.seen.state.ended()).count();
+            let holders = cluster
+                .state
+                .tasks
+                .values()
+                .filter(|t| t.node == NodeId(node) && !t.seen.state.ended())
+                .count();
             assert!(holders <= 1, "two tasks want the port of n{node}");
         }
         cluster.run_orders();
@@ -120,7 +147,8 @@ fn a_container_with_a_public_port_starts_first_on_another_node_if_one_is_free() 
     // `fewest` is the smallest number of copies that run at any time during the update.
     for (copies, udp, fewest) in [(1, false, 1), (2, false, 2), (3, false, 2), (1, true, 0)] {
         let on_port = |program: &str| {
-            let container = Some(Box::new(ContainerSpec::new(Image { name: "page".into(), digest: None })));
+            let container =
+                Some(Box::new(ContainerSpec::new(Image { name: "page".into(), digest: None })));
             ServiceSpec {
                 container,
                 ports: vec![PortSpec { port: 80, public: Some(80), udp, at: None, scope: None }],
@@ -132,14 +160,29 @@ fn a_container_with_a_public_port_starts_first_on_another_node_if_one_is_free() 
         let mut up = Vec::new();
         for _ in 0..30 {
             cluster.plan();
-            up.push(cluster.state.tasks_of("web").filter(|t| t.wanted && t.seen.state == TaskState::Running).count());
+            up.push(
+                cluster
+                    .state
+                    .tasks_of("web")
+                    .filter(|t| t.wanted && t.seen.state == TaskState::Running)
+                    .count(),
+            );
             for node in [1, 2, 3] {
-                let holders = cluster.state.tasks.values().filter(|t| t.node == NodeId(node) && !t.seen.state.ended()).count();
+                let holders = cluster
+                    .state
+                    .tasks
+                    .values()
+                    .filter(|t| t.node == NodeId(node) && !t.seen.state.ended())
+                    .count();
                 assert!(holders <= 1, "two tasks want the port of n{node}");
             }
             cluster.run_orders();
         }
-        assert_eq!((up.iter().min(), count(&cluster, "b")), (Some(&fewest), copies as usize), "{copies} copies, UDP: {udp}");
+        assert_eq!(
+            (up.iter().min(), count(&cluster, "b")),
+            (Some(&fewest), copies as usize),
+            "{copies} copies, UDP: {udp}"
+        );
     }
 }
 
@@ -154,7 +197,11 @@ fn a_port_of_a_removed_service_is_free_once_its_tasks_have_ended() {
     cluster.set("www", on_port("b"));
     cluster.plan();
     assert_eq!(cluster.spread("www"), vec![0, 0, 0], "{:?}", cluster.problems());
-    assert!(cluster.problems()[0].contains("port 80 is in use on each suitable node"), "{:?}", cluster.problems());
+    assert!(
+        cluster.problems()[0].contains("port 80 is in use on each suitable node"),
+        "{:?}",
+        cluster.problems()
+    );
     cluster.settle();
     assert_eq!(cluster.spread("www"), vec![1, 1, 1]);
 }
@@ -185,7 +232,11 @@ fn a_version_that_keeps_failing_stops_the_rollout_and_the_old_one_is_kept() {
     cluster.mark_lost(1);
     cluster.advance(6_000);
     cluster.settle();
-    assert_eq!((count(&cluster, "a"), cluster.spread("web")[0]), (3, 0), "replacements for lost copies must run the old version");
+    assert_eq!(
+        (count(&cluster, "a"), cluster.spread("web")[0]),
+        (3, 0),
+        "replacements for lost copies must run the old version"
+    );
 
     cluster.set("web", spec("c", 3));
     cluster.settle();
@@ -212,7 +263,13 @@ fn without_room_for_both_copies_the_old_one_stops_first() {
     let mut fewest = 3;
     for _ in 0..30 {
         cluster.plan();
-        fewest = fewest.min(cluster.state.tasks_of("web").filter(|t| t.wanted && t.seen.state == TaskState::Running).count());
+        fewest = fewest.min(
+            cluster
+                .state
+                .tasks_of("web")
+                .filter(|t| t.wanted && t.seen.state == TaskState::Running)
+                .count(),
+        );
         cluster.run_orders();
     }
     assert_eq!((fewest, cluster.spread("web"), count(&cluster, "b")), (2, vec![1, 1, 1], 3));
@@ -227,15 +284,21 @@ fn without_room_for_both_copies_the_old_one_stops_first() {
 
 #[test]
 fn an_update_waits_for_the_room_of_tasks_that_are_ending() {
-    let needs = |program: &str, copies| ServiceSpec { memory: Some(400 << 20), ..spec(program, copies) };
+    let needs =
+        |program: &str, copies| ServiceSpec { memory: Some(400 << 20), ..spec(program, copies) };
     let mut cluster = running(needs("a", 3));
     cluster.set("old", needs("old", 3));
     cluster.settle();
     cluster.apply(Command::ServiceScale { name: "old".into(), replicas: 0 });
     cluster.plan();
     cluster.set("web", needs("b", 3));
-    let stops = cluster.plan().iter().filter(|command| matches!(command, Command::TaskStop(_))).count();
-    assert_eq!((stops, count(&cluster, "a")), (0, 3), "the new copies have room as soon as `old` has ended");
+    let stops =
+        cluster.plan().iter().filter(|command| matches!(command, Command::TaskStop(_))).count();
+    assert_eq!(
+        (stops, count(&cluster, "a")),
+        (0, 3),
+        "the new copies have room as soon as `old` has ended"
+    );
     cluster.settle();
     assert_eq!((count(&cluster, "b"), &cluster.service("web").roll), (3, &Rollout::Done));
 }
@@ -252,7 +315,11 @@ fn no_copy_stops_for_one_that_would_find_no_place() {
         cluster.set("web", new);
         cluster.settle();
         assert_eq!((count(&cluster, "a"), &cluster.service("web").roll), (3, &Rollout::InProgress));
-        assert!(cluster.unplaced()["web"][0].starts_with("no node has"), "{:?}", cluster.unplaced());
+        assert!(
+            cluster.unplaced()["web"][0].starts_with("no node has"),
+            "{:?}",
+            cluster.unplaced()
+        );
     }
 }
 
@@ -261,7 +328,12 @@ fn a_new_copy_may_fail_a_few_times_before_it_runs() {
     let mut cluster = running(spec("a", 1));
     cluster.set("web", spec("b", 1));
     cluster.plan();
-    let new = cluster.state.tasks_of("web").find(|task| task.version == 2).expect("the new copy starts first").number;
+    let new = cluster
+        .state
+        .tasks_of("web")
+        .find(|task| task.version == 2)
+        .expect("the new copy starts first")
+        .number;
     for restarts in 1..5 {
         cluster.report(new, TaskState::Starting, restarts, "exit code 1");
         assert_eq!(cluster.plan(), [], "a few failures must not end the update");
@@ -277,8 +349,15 @@ fn a_failed_update_is_rolled_back_if_its_options_say_so() {
     cluster.set("web", with("broken", |u| u.rollback = true));
     cluster.settle();
     let service = cluster.service("web");
-    assert_eq!((service.version, &service.roll, service.spec().command[0].as_str()), (3, &Rollout::Done, "a"));
-    assert_eq!(cluster.state.tasks.keys().map(|n| n.0).collect::<Vec<_>>(), numbers, "the old tasks keep running");
+    assert_eq!(
+        (service.version, &service.roll, service.spec().command[0].as_str()),
+        (3, &Rollout::Done, "a")
+    );
+    assert_eq!(
+        cluster.state.tasks.keys().map(|n| n.0).collect::<Vec<_>>(),
+        numbers,
+        "the old tasks keep running"
+    );
     let why = service.went_back.clone().expect("the reason stays");
     assert!(why.contains("did not stay up: exit code 1"), "{why}");
     cluster.set("web", spec("c", 3));
@@ -295,10 +374,15 @@ fn a_first_version_that_fails_is_restarted_without_end() {
     let numbers: Vec<_> = cluster.state.tasks.keys().copied().collect();
     numbers.iter().for_each(|number| cluster.report(*number, TaskState::Running, 3, ""));
     cluster.plan();
-    assert_eq!(cluster.service("web").roll, Rollout::Done, "the roll-out is done once the tasks run");
+    assert_eq!(
+        cluster.service("web").roll,
+        Rollout::Done,
+        "the roll-out is done once the tasks run"
+    );
 }
 
-/// A cluster with a blocked update: no node has enough memory for the new copies. The update has a deadline of ten seconds.
+/// A cluster with a blocked update: no node has enough memory for the new copies. The update has a
+/// deadline of ten seconds.
 fn waiting_for_room() -> Cluster {
     let mut cluster = running(ServiceSpec { memory: Some(600 << 20), ..spec("a", 3) });
     let mut new = spec("b", 3);
@@ -311,10 +395,18 @@ fn waiting_for_room() -> Cluster {
 #[test]
 fn a_rollout_that_takes_too_long_fails() {
     let mut cluster = waiting_for_room();
-    assert_eq!(cluster.service("web").roll, Rollout::InProgress, "the update must wait for room for a new replica");
+    assert_eq!(
+        cluster.service("web").roll,
+        Rollout::InProgress,
+        "the update must wait for room for a new replica"
+    );
     cluster.advance(10_001);
     cluster.settle();
-    assert_eq!(stopped(&cluster), "it was not complete after 10 s (`update.deadline`): no node has 2 GiB free (most is 1 GiB, on n3)");
+    assert_eq!(
+        stopped(&cluster),
+        "it was not complete after 10 s (`update.deadline`): no node has 2 GiB free (most is 1 \
+         GiB, on n3)"
+    );
     assert_eq!(count(&cluster, "a"), 3);
 }
 
@@ -342,7 +434,10 @@ fn a_change_that_does_not_affect_the_process_restarts_no_task() {
 
     cluster.apply(Command::ServiceRestart("web".into()));
     cluster.settle();
-    assert!(cluster.state.tasks.keys().all(|n| !numbers.contains(n)), "a restart replaces all tasks");
+    assert!(
+        cluster.state.tasks.keys().all(|n| !numbers.contains(n)),
+        "a restart replaces all tasks"
+    );
     assert_eq!(count(&cluster, "a"), 3);
 }
 
@@ -353,7 +448,10 @@ fn an_apply_in_the_middle_of_a_restart_does_not_keep_the_old_tasks() {
     cluster.apply(Command::ServiceRestart("web".into()));
     cluster.set("web", spec("a", 2));
     cluster.settle();
-    assert!(cluster.state.tasks.keys().all(|number| !old.contains(number)), "a task from before the restart still exists");
+    assert!(
+        cluster.state.tasks.keys().all(|number| !old.contains(number)),
+        "a task from before the restart still exists"
+    );
     assert_eq!(count(&cluster, "a"), 2);
 }
 

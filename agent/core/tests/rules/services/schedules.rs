@@ -1,4 +1,5 @@
-//! Tests that scheduled services run at the right times. The cases include a change of leader, a wrong clock and a lost node.
+//! Tests that scheduled services run at the right times. The cases include a change of leader, a
+//! wrong clock and a lost node.
 
 use crate::support::cluster::{Cluster, spec};
 use disco_core::logic::state::CommandOutcome;
@@ -131,7 +132,11 @@ fn a_clock_that_was_ahead_repeats_no_run_and_loses_none() {
         cluster.advance(2 * MINUTE);
         assert_eq!(plan(&mut cluster), [0; 0], "a scheduled time must not get a second run");
         cluster.advance(10 * MINUTE);
-        assert_eq!(plan(&mut cluster), [2], "the next run must not wait until the clock reaches the wrong time again");
+        assert_eq!(
+            plan(&mut cluster),
+            [2],
+            "the next run must not wait until the clock reaches the wrong time again"
+        );
     }
 }
 
@@ -145,7 +150,10 @@ fn a_run_on_a_lost_node_has_failed_and_does_not_begin_again_elsewhere() {
     cluster.mark_lost(node.0);
     cluster.advance(MINUTE);
     assert_eq!(plan(&mut cluster), [0; 0]);
-    let expected = format!("service backup: the run of 1970-01-01 01:50 UTC failed: node n{} was lost", node.0);
+    let expected = format!(
+        "service backup: the run of 1970-01-01 01:50 UTC failed: node n{} was lost",
+        node.0
+    );
     assert!(cluster.problems().contains(&expected), "{:?}", cluster.problems());
     cluster.advance(10 * MINUTE);
     assert_eq!(plan(&mut cluster), [2]);
@@ -164,7 +172,10 @@ fn a_person_can_pause_a_schedule_and_begin_a_run() {
     let now = || Command::ServiceRestart("backup".into());
     assert_eq!(cluster.apply(now()), CommandOutcome::Done);
     assert_eq!(plan(&mut cluster), [1]);
-    assert!(matches!(cluster.apply(now()), CommandOutcome::Refused { code: "invalid", .. }), "must be refused while a run is in progress");
+    assert!(
+        matches!(cluster.apply(now()), CommandOutcome::Refused { code: "invalid", .. }),
+        "must be refused while a run is in progress"
+    );
     end(&mut cluster, 1, "");
     cluster.advance(10 * MINUTE);
     assert_eq!(plan(&mut cluster), [2], "the schedule continues");

@@ -30,14 +30,19 @@ fn sleeping_and_waking_change_no_table_and_cause_no_problem() {
     assert_eq!(sleeper(&cluster, "db").after_ms, None, "nothing could wake it before it listens");
     cluster.report_change(task, |seen| seen.listening = Some(vec![5432]));
     assert_eq!(sleeper(&cluster, "db").after_ms, Some(9_000));
-    let all = |cluster: &Cluster| ([1, 2].map(|node| cluster.state.links_of(NodeId(node))), cluster.problems());
+    let all = |cluster: &Cluster| {
+        ([1, 2].map(|node| cluster.state.links_of(NodeId(node))), cluster.problems())
+    };
     let awake = all(&cluster);
     for (pid, listening) in [(0, None), (7, Some(vec![])), (7, Some(vec![5432]))] {
         cluster.report_change(task, |seen| (seen.pid, seen.listening) = (pid, listening));
         assert_eq!((cluster.plan(), all(&cluster)), (vec![], awake.clone()));
     }
     cluster.run("db", ServiceSpec { sleep_ms: Some(5_000), ..sleepy() });
-    assert_eq!((cluster.newest("db").number, sleeper(&cluster, "db").after_ms), (task, Some(5_000)));
+    assert_eq!(
+        (cluster.newest("db").number, sleeper(&cluster, "db").after_ms),
+        (task, Some(5_000))
+    );
     cluster.run("db", container("a", 1));
     assert_ne!(cluster.newest("db").number, task);
 }
@@ -48,14 +53,24 @@ fn a_service_needs_the_sleepers_that_it_links_to_unless_they_need_it() {
     for (service, target) in [("web", "a"), ("a", "b"), ("b", "a")] {
         cluster.run(service, calling(target, sleepy()));
     }
-    assert_eq!(["web", "a", "b"].map(|service| sleeper(&cluster, service).needs), [[("a".into(), 9_000)].into(), [].into(), [].into()]);
+    assert_eq!(
+        ["web", "a", "b"].map(|service| sleeper(&cluster, service).needs),
+        [[("a".into(), 9_000)].into(), [].into(), [].into()]
+    );
 }
 
 #[test]
 fn thirty_sleepers_fit_on_a_small_machine_unless_they_reserve() {
-    for (reserve, placed) in [(None, 30), (Some(Reservation { memory: Some(256 << 20), cpus_milli: None }), 4)] {
+    for (reserve, placed) in
+        [(None, 30), (Some(Reservation { memory: Some(256 << 20), cpus_milli: None }), 4)]
+    {
         let mut cluster = Cluster::new(1);
-        (0..30).for_each(|app| cluster.set(&format!("app{app}"), ServiceSpec { memory: Some(256 << 20), reserve, ..sleepy() }));
+        (0..30).for_each(|app| {
+            cluster.set(
+                &format!("app{app}"),
+                ServiceSpec { memory: Some(256 << 20), reserve, ..sleepy() },
+            )
+        });
         cluster.settle();
         assert_eq!(cluster.state.tasks.values().count(), placed);
     }

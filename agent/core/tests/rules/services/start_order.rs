@@ -1,5 +1,5 @@
-//! Tests the option `after`. A service waits for other services before its first start and before an update, but not when its tasks
-//! restart.
+//! Tests the option `after`. A service waits for other services before its first start and before
+//! an update, but not when its tasks restart.
 
 use crate::support::cluster::{Cluster, spec};
 use disco_core::logic::state::CommandOutcome;
@@ -15,15 +15,26 @@ use disco_model::{
 use std::collections::BTreeMap;
 
 fn after(program: &str, copies: u32, other: &str, milestone: WaitCondition) -> ServiceSpec {
-    ServiceSpec { after: Some(BTreeMap::from([(other.into(), milestone)])), ..spec(program, copies) }
+    ServiceSpec {
+        after: Some(BTreeMap::from([(other.into(), milestone)])),
+        ..spec(program, copies)
+    }
 }
 
 fn job(program: &str) -> ServiceSpec {
-    ServiceSpec { restart: RestartSpec { policy: RestartPolicy::OnFailure, backoff_ms: 1, max: None }, ..spec(program, 1) }
+    ServiceSpec {
+        restart: RestartSpec { policy: RestartPolicy::OnFailure, backoff_ms: 1, max: None },
+        ..spec(program, 1)
+    }
 }
 
 fn only_task(cluster: &Cluster, service: &str) -> TaskNumber {
-    let tasks: Vec<TaskNumber> = cluster.state.tasks_of(service).filter(|task| task.wanted).map(|task| task.number).collect();
+    let tasks: Vec<TaskNumber> = cluster
+        .state
+        .tasks_of(service)
+        .filter(|task| task.wanted)
+        .map(|task| task.number)
+        .collect();
     assert_eq!(tasks.len(), 1, "{tasks:?}");
     tasks[0]
 }
@@ -49,7 +60,8 @@ fn the_first_start_waits_with_a_reason_and_restarts_do_not() {
     cluster.settle();
     assert_eq!((cluster.tasks("web").len(), &cluster.service("web").roll), (2, &Rollout::Done));
 
-    // Let the database fail, and then mark a node as lost. A copy of `web` must still move to the other node.
+    // Let the database fail, and then mark a node as lost. A copy of `web` must still move to the
+    // other node.
     cluster.report(db, TaskState::Failed, 0, "exit code 1");
     cluster.mark_lost(2);
     cluster.advance(6_000);
@@ -68,7 +80,10 @@ fn while_an_update_waits_the_old_version_keeps_all_its_copies() {
     cluster.report(db, TaskState::Starting, 1, "exit code 1");
     cluster.set("web", after("b", 2, "db", WaitCondition::Healthy));
     cluster.plan();
-    assert_eq!((cluster.spread("web"), cluster.tasks("web").iter().all(|task| task.ends_with(":a"))), (vec![1, 1], true));
+    assert_eq!(
+        (cluster.spread("web"), cluster.tasks("web").iter().all(|task| task.ends_with(":a"))),
+        (vec![1, 1], true)
+    );
     let why = "service web is not updated yet: it waits for db to be healthy";
     assert!(cluster.problems().contains(&why.to_owned()), "{:?}", cluster.problems());
     let lost = cluster.state.tasks[&db].node.0 % 2 + 1;
@@ -77,12 +92,19 @@ fn while_an_update_waits_the_old_version_keeps_all_its_copies() {
     cluster.plan();
     cluster.plan();
     let other = format!("{}:a", 3 - lost);
-    assert_eq!(cluster.tasks("web"), [other.clone(), other], "no replica may be missing while the update waits");
+    assert_eq!(
+        cluster.tasks("web"),
+        [other.clone(), other],
+        "no replica may be missing while the update waits"
+    );
 
     cluster.advance(300_000);
     cluster.plan();
     match &cluster.service("web").roll {
-        Rollout::Stopped(why) => assert_eq!(why, "it was not complete after 300 s (`update.deadline`): it waits for db to be healthy"),
+        Rollout::Stopped(why) => assert_eq!(
+            why,
+            "it was not complete after 300 s (`update.deadline`): it waits for db to be healthy"
+        ),
         other => panic!("{other:?}"),
     }
 }
@@ -96,14 +118,23 @@ fn old_tasks_that_fail_do_not_stop_an_update_that_waits() {
         cluster.run_orders();
         cluster.plan();
     }
-    assert!(matches!(cluster.service("web").roll, Rollout::Stopped(_)), "the broken program must stop the roll-out");
+    assert!(
+        matches!(cluster.service("web").roll, Rollout::Stopped(_)),
+        "the broken program must stop the roll-out"
+    );
     let db = only_task(&cluster, "db");
     cluster.report(db, TaskState::Starting, 0, "");
     cluster.set("web", after("good", 1, "db", WaitCondition::Healthy));
     cluster.plan();
-    assert_eq!((cluster.tasks("web"), &cluster.service("web").roll), (vec!["1:broken".to_owned()], &Rollout::InProgress));
+    assert_eq!(
+        (cluster.tasks("web"), &cluster.service("web").roll),
+        (vec!["1:broken".to_owned()], &Rollout::InProgress)
+    );
     cluster.settle();
-    assert_eq!((cluster.tasks("web"), &cluster.service("web").roll), (vec!["1:good".to_owned()], &Rollout::Done));
+    assert_eq!(
+        (cluster.tasks("web"), &cluster.service("web").roll),
+        (vec!["1:good".to_owned()], &Rollout::Done)
+    );
 }
 
 #[test]
@@ -113,7 +144,9 @@ fn a_job_is_done_when_it_has_ended_with_0_and_an_update_waits_for_the_new_job() 
     cluster.set("web", after("a", 1, "migrate", WaitCondition::Done));
     cluster.plan();
     let first = only_task(&cluster, "migrate");
-    for (exit, state) in [(ProcessExit::Code(1), TaskState::Starting), (ProcessExit::Code(0), TaskState::Exited)] {
+    for (exit, state) in
+        [(ProcessExit::Code(1), TaskState::Starting), (ProcessExit::Code(0), TaskState::Exited)]
+    {
         assert_eq!(cluster.tasks("web").len(), 0, "{:?}", cluster.problems());
         ends(&mut cluster, first, exit, state);
         cluster.plan();
@@ -128,7 +161,8 @@ fn a_job_is_done_when_it_has_ended_with_0_and_an_update_waits_for_the_new_job() 
     cluster.plan();
     cluster.plan();
     assert_eq!(cluster.tasks("web"), ["1:a"], "the update must wait until the new job has ended");
-    let second = cluster.state.tasks_of("migrate").map(|task| task.number).max().expect("it was placed");
+    let second =
+        cluster.state.tasks_of("migrate").map(|task| task.number).max().expect("it was placed");
     assert_ne!(second, first);
     ends(&mut cluster, second, ProcessExit::Code(0), TaskState::Exited);
     cluster.plan();
@@ -138,11 +172,16 @@ fn a_job_is_done_when_it_has_ended_with_0_and_an_update_waits_for_the_new_job() 
 #[test]
 fn a_service_that_can_never_start_is_refused_with_the_names() {
     let mut cluster = Cluster::new(1);
-    let mut refused = |name: &str, spec: ServiceSpec| match cluster.apply(Command::ServiceSet { name: name.into(), spec: Box::new(spec) }) {
+    let mut refused = |name: &str, spec: ServiceSpec| match cluster
+        .apply(Command::ServiceSet { name: name.into(), spec: Box::new(spec) })
+    {
         CommandOutcome::Refused { why, .. } => why,
         _ => String::new(),
     };
-    assert_eq!(refused("web", after("a", 1, "db", WaitCondition::Healthy)), "service `web`: `after` names `db`, which is no service");
+    assert_eq!(
+        refused("web", after("a", 1, "db", WaitCondition::Healthy)),
+        "service `web`: `after` names `db`, which is no service"
+    );
     assert_eq!(
         refused("web", after("a", 1, "web", WaitCondition::Healthy)),
         "these services would wait for each other for ever: web -> web"
@@ -151,7 +190,10 @@ fn a_service_that_can_never_start_is_refused_with_the_names() {
     assert_eq!(refused("cache", after("a", 1, "db", WaitCondition::Started)), "");
     assert_eq!(refused("web", after("a", 1, "cache", WaitCondition::Healthy)), "");
     let circle = refused("db", after("a", 1, "web", WaitCondition::Healthy));
-    assert_eq!(circle, "these services would wait for each other for ever: cache -> db -> web -> cache");
+    assert_eq!(
+        circle,
+        "these services would wait for each other for ever: cache -> db -> web -> cache"
+    );
     let endless = refused("late", after("a", 1, "db", WaitCondition::Done));
     assert!(endless.contains("`after.db` cannot be \"done\": db never ends"), "{endless}");
 }

@@ -30,7 +30,10 @@ fn modules(text: &str) -> BTreeMap<String, String> {
 fn declare(cluster: &mut Cluster, services: &[(&str, ServiceSpec)]) -> CommandOutcome {
     let services = services.iter().map(|(name, spec)| (name.to_string(), spec.clone())).collect();
     let version = cluster.state.script.version;
-    cluster.apply(Command::Declare { version, declaration: Box::new(Declaration { services, ..Declaration::default() }) })
+    cluster.apply(Command::Declare {
+        version,
+        declaration: Box::new(Declaration { services, ..Declaration::default() }),
+    })
 }
 
 #[test]
@@ -39,7 +42,14 @@ fn a_fenced_command_of_another_term_has_no_effect() {
     let mut write = |fence, term| {
         cluster.index += 1;
         let command = Command::KvSet { key: "k".into(), value: vec![1] };
-        cluster.state.apply(cluster.index, term, Proposal { stamp_ms: 1, term, request: None, command, fence }).1
+        cluster
+            .state
+            .apply(
+                cluster.index,
+                term,
+                Proposal { stamp_ms: 1, term, request: None, command, fence },
+            )
+            .1
     };
     assert_eq!(code(&write(Some(4), 5)), "stale");
     assert_eq!(code(&write(Some(5), 5)), "ok");
@@ -53,7 +63,11 @@ fn manual_changes_last_until_the_next_apply_even_of_the_same_modules() {
     assert_eq!(declare(&mut cluster, &[("web", spec("a", 2))]), CommandOutcome::Done);
     cluster.apply(Command::ServiceScale { name: "web".into(), replicas: 5 });
     declare(&mut cluster, &[("web", spec("a", 2))]);
-    assert_eq!(cluster.state.desired(cluster.service("web")), 5, "an equal declaration changes nothing");
+    assert_eq!(
+        cluster.state.desired(cluster.service("web")),
+        5,
+        "an equal declaration changes nothing"
+    );
 
     let sets = cluster.state.script.sets.len();
     cluster.apply(Command::ModulesPut(modules("one")));
@@ -63,7 +77,11 @@ fn manual_changes_last_until_the_next_apply_even_of_the_same_modules() {
     assert_eq!(cluster.service("web").version, 1);
 
     declare(&mut cluster, &[("db", spec("b", 1))]);
-    assert_eq!(cluster.state.services.keys().collect::<Vec<_>>(), ["db"], "a service that is no longer declared is removed");
+    assert_eq!(
+        cluster.state.services.keys().collect::<Vec<_>>(),
+        ["db"],
+        "a service that is no longer declared is removed"
+    );
 }
 
 #[test]
@@ -78,14 +96,24 @@ fn a_declaration_of_other_modules_or_with_one_bad_service_changes_nothing() {
     let before = cluster.state.clone();
     let mut long = spec("a", 1);
     long.env.insert("X".into(), "x".repeat(200_000));
-    for (name, bad) in [("web", ServiceSpec::default()), ("no spaces", spec("a", 1)), ("web", spec("a", 5_000)), ("web", long)] {
+    for (name, bad) in [
+        ("web", ServiceSpec::default()),
+        ("no spaces", spec("a", 1)),
+        ("web", spec("a", 5_000)),
+        ("web", long),
+    ] {
         let outcome = declare(&mut cluster, &[("good", spec("a", 1)), (name, bad)]);
-        let CommandOutcome::Refused { code: "invalid", why, .. } = outcome else { panic!("{outcome:?}") };
+        let CommandOutcome::Refused { code: "invalid", why, .. } = outcome else {
+            panic!("{outcome:?}")
+        };
         assert!(why.contains(name), "{why}");
     }
     let keys = BTreeMap::from([("k".to_string(), "x".repeat(70_000))]);
     let version = cluster.state.script.version;
-    let outcome = cluster.apply(Command::Declare { version, declaration: Box::new(Declaration { keys, ..Declaration::default() }) });
+    let outcome = cluster.apply(Command::Declare {
+        version,
+        declaration: Box::new(Declaration { keys, ..Declaration::default() }),
+    });
     assert_eq!(code(&outcome), "invalid");
     assert_eq!(cluster.state.services, before.services);
     assert_eq!((&cluster.state.kv, &cluster.state.script), (&before.kv, &before.script));
@@ -95,15 +123,21 @@ fn a_declaration_of_other_modules_or_with_one_bad_service_changes_nothing() {
 fn modules_are_limited_and_the_last_nine_earlier_versions_can_be_restored() {
     let mut cluster = Cluster::new(1);
     assert_eq!(code(&cluster.apply(Command::ModulesPut(BTreeMap::new()))), "invalid");
-    let many = (0..=SCRIPT_MODULES_MAX).map(|n| (format!("m{n}.js"), String::new())).chain(modules(""));
+    let many =
+        (0..=SCRIPT_MODULES_MAX).map(|n| (format!("m{n}.js"), String::new())).chain(modules(""));
     assert_eq!(code(&cluster.apply(Command::ModulesPut(many.collect()))), "limit");
-    assert_eq!(code(&cluster.apply(Command::ModulesPut(modules(&"x".repeat(SCRIPT_SOURCE_BYTES_MAX))))), "limit");
+    assert_eq!(
+        code(&cluster.apply(Command::ModulesPut(modules(&"x".repeat(SCRIPT_SOURCE_BYTES_MAX))))),
+        "limit"
+    );
     assert_eq!(code(&cluster.apply(Command::ModulesRollback)), "not_found");
     for n in 0..12 {
         cluster.apply(Command::ModulesPut(modules(&n.to_string())));
     }
     assert_eq!(cluster.state.script.sets.len(), VERSIONS_KEPT);
-    let text = |cluster: &Cluster| cluster.state.script.current().expect("a version is in force").files["cluster.js"].clone();
+    let text = |cluster: &Cluster| {
+        cluster.state.script.current().expect("a version is in force").files["cluster.js"].clone()
+    };
     for expected in ["10", "9", "8", "7", "6", "5", "4", "3", "2"] {
         assert_eq!(cluster.apply(Command::ModulesRollback), CommandOutcome::Done);
         assert_eq!(text(&cluster), expected);
@@ -116,10 +150,21 @@ fn services_are_limited_and_refusals_name_the_missing_object() {
     let mut cluster = Cluster::new(1);
     cluster.set("s0", spec("a", 0));
     let record = cluster.state.services["s0"].clone();
-    let copy = |name: String| (name.clone(), disco_model::services::service_record::ServiceRecord { name, ..record.clone() });
+    let copy = |name: String| {
+        (
+            name.clone(),
+            disco_model::services::service_record::ServiceRecord { name, ..record.clone() },
+        )
+    };
     cluster.state.services.extend((1..SERVICES_MAX - 1).map(|n| copy(format!("s{n}"))));
     cluster.set("last", spec("a", 0));
-    assert_eq!(code(&cluster.apply(Command::ServiceSet { name: "more".into(), spec: Box::new(spec("a", 1)) })), "limit");
+    assert_eq!(
+        code(
+            &cluster
+                .apply(Command::ServiceSet { name: "more".into(), spec: Box::new(spec("a", 1)) })
+        ),
+        "limit"
+    );
     cluster.set("s0", ServiceSpec { replicas: Replicas::EveryNode, ..spec("a", 0) });
     let cases = [
         (Command::ServiceScale { name: "none".into(), replicas: 1 }, "not_found"),
@@ -145,14 +190,31 @@ fn a_node_reports_only_its_own_tasks_and_their_ends_become_events() {
     cluster.set("web", spec("a", 1));
     cluster.settle();
     let number = TaskNumber(1);
-    let seen = |state, restarts| TaskReport { state, error: "exit code 7".into(), restarts, ..TaskReport::pending(number) };
+    let seen = |state, restarts| TaskReport {
+        state,
+        error: "exit code 7".into(),
+        restarts,
+        ..TaskReport::pending(number)
+    };
     cluster.apply(Command::TaskSeen { node: NodeId(2), tasks: vec![seen(TaskState::Failed, 0)] });
     assert_eq!(cluster.state.tasks[&number].seen.state, TaskState::Running);
-    assert_eq!(code(&cluster.apply(Command::TaskForget(number))), "stale", "a running task must not be forgotten");
+    assert_eq!(
+        code(&cluster.apply(Command::TaskForget(number))),
+        "stale",
+        "a running task must not be forgotten"
+    );
     cluster.apply(Command::TaskSeen { node: NodeId(1), tasks: vec![seen(TaskState::Starting, 1)] });
     cluster.run_orders();
-    let of = |e: &&disco_model::event::Event| e.name.starts_with("task.") || e.name.starts_with("service.");
-    let events: Vec<String> = cluster.state.events.iter().filter(of).map(|e| format!("{} {}", e.name, e.subject)).collect();
+    let of = |e: &&disco_model::event::Event| {
+        e.name.starts_with("task.") || e.name.starts_with("service.")
+    };
+    let events: Vec<String> = cluster
+        .state
+        .events
+        .iter()
+        .filter(of)
+        .map(|e| format!("{} {}", e.name, e.subject))
+        .collect();
     let expected = [
         "service.updated web",
         "task.started web.1",
@@ -175,8 +237,8 @@ const BEFORE_SERVICES: u64 = 22;
 fn snapshots_with_and_without_services_are_read_without_loss() {
     let mut cluster = Cluster::new(2);
     let whole = cluster.state.encode();
-    // The encoding is a version byte, then an array with one item for each field. The fields for services and everything newer come last,
-    // so an old snapshot ends before them.
+    // The encoding is a version byte, then an array with one item for each field. The fields for
+    // services and everything newer come last, so an old snapshot ends before them.
     let mut items = minicbor::Decoder::new(&whole[1..]);
     let count = items.array().expect("it is an array").expect("of a known length");
     assert!(count > BEFORE_SERVICES, "{count} items");
@@ -184,7 +246,8 @@ fn snapshots_with_and_without_services_are_read_without_loss() {
     (0..BEFORE_SERVICES).for_each(|_| items.skip().expect("an item"));
     let mut old = vec![1, 0x80 | BEFORE_SERVICES as u8];
     old.extend_from_slice(&whole[first..1 + items.position()]);
-    let expected = State { kinds_allowed: None, admins: None, addresses: None, ..cluster.state.clone() };
+    let expected =
+        State { kinds_allowed: None, admins: None, addresses: None, ..cluster.state.clone() };
     assert_eq!(State::decode(&old), Ok(expected));
 
     cluster.apply(Command::ModulesPut(modules("one")));

@@ -1,4 +1,5 @@
-//! Tests the task supervisor. Each test gives the supervisor orders and process events, and checks the supervisor's calls to the runtime.
+//! Tests the task supervisor. Each test gives the supervisor orders and process events, and checks
+//! the supervisor's calls to the runtime.
 
 use disco_core::logic::supervisor::{BACKOFF_MS_MAX, STEADY_AFTER_MS, TaskSupervisor};
 use disco_model::{
@@ -8,7 +9,10 @@ use disco_model::{
         health::{HealthLimits, WaitCondition},
         service::{RestartPolicy, RestartSpec, ServiceSpec},
         sleep::{ASLEEP, SleepState, WakeDemand},
-        task::{ImageFetchEvent, NextImage, ProcessExit, SHUT_DOWN, TaskCall, TaskEvent, TaskHold, TaskNumber, TaskOrder, TaskState},
+        task::{
+            ImageFetchEvent, NextImage, ProcessExit, SHUT_DOWN, TaskCall, TaskEvent, TaskHold,
+            TaskNumber, TaskOrder, TaskState,
+        },
     },
     volumes::lease::LAPSED,
 };
@@ -16,7 +20,14 @@ use std::collections::BTreeMap;
 
 fn order(number: u64, wanted: bool) -> TaskOrder {
     let spec = ServiceSpec { command: vec!["a".into()], ..ServiceSpec::default() };
-    TaskOrder { number: TaskNumber(number), service: "web".into(), version: 1, wanted, spec, ..TaskOrder::default() }
+    TaskOrder {
+        number: TaskNumber(number),
+        service: "web".into(),
+        version: 1,
+        wanted,
+        spec,
+        ..TaskOrder::default()
+    }
 }
 
 fn restarting(policy: RestartPolicy, max: Option<u32>) -> TaskOrder {
@@ -26,7 +37,13 @@ fn restarting(policy: RestartPolicy, max: Option<u32>) -> TaskOrder {
 }
 
 fn up(ready: bool) -> TaskEvent {
-    TaskEvent::Up { pid: 9, ports: BTreeMap::from([(80, 4000)]), ready, limits: None, attachment: None }
+    TaskEvent::Up {
+        pid: 9,
+        ports: BTreeMap::from([(80, 4000)]),
+        ready,
+        limits: None,
+        attachment: None,
+    }
 }
 
 /// A supervisor that has found no tasks on the disk and has received these orders from a leader.
@@ -38,23 +55,33 @@ fn supervisor(orders: Vec<TaskOrder>) -> TaskSupervisor {
     supervisor
 }
 
-/// Polls the supervisor, and returns its calls as short texts, like `start 1`, `stop 1` or `forget 1`.
+/// Polls the supervisor, and returns its calls as short texts, like `start 1`, `stop 1` or
+/// `forget 1`.
 fn calls(supervisor: &mut TaskSupervisor, now: u64) -> Vec<String> {
     let word = |call: TaskCall| match call {
         TaskCall::Start { order, .. } => format!("start {}", order.number.0),
         TaskCall::Stop { number, .. } => format!("stop {}", number.0),
         TaskCall::Lease { since_ms } => format!("lease {since_ms}"),
         TaskCall::Secrets { number, .. } => format!("secrets {}", number.0),
-        TaskCall::Pause { number, on } => format!("{} {}", if on { "pause" } else { "resume" }, number.0),
+        TaskCall::Pause { number, on } => {
+            format!("{} {}", if on { "pause" } else { "resume" }, number.0)
+        }
         TaskCall::Forget { number } => format!("forget {}", number.0),
         TaskCall::Fetch { number, image, .. } => format!("fetch {} for {}", image.name, number.0),
-        TaskCall::FetchNext { next, .. } => format!("fetch {} for version {}", next.image.name, next.version),
+        TaskCall::FetchNext { next, .. } => {
+            format!("fetch {} for version {}", next.image.name, next.version)
+        }
     };
     supervisor.poll(now).into_iter().map(word).collect()
 }
 
 fn state(supervisor: &TaskSupervisor, number: u64) -> TaskState {
-    supervisor.seen().into_iter().find(|seen| seen.number == TaskNumber(number)).expect("the supervisor knows the task").state
+    supervisor
+        .seen()
+        .into_iter()
+        .find(|seen| seen.number == TaskNumber(number))
+        .expect("the supervisor knows the task")
+        .state
 }
 
 const FIRST: TaskNumber = TaskNumber(1);
@@ -69,9 +96,17 @@ fn after_a_shutdown_tasks_return_whatever_their_policy_and_in_their_order() {
     supervisor.handle(FIRST, up(true), 0);
     assert!(calls(&mut supervisor, 2_000).contains(&"start 2".into()));
     supervisor.handle(TaskNumber(2), up(true), 2_000);
-    supervisor.handle(FIRST, TaskEvent::Failed { exit: ProcessExit::Code(0), why: SHUT_DOWN.into() }, 50_000);
+    supervisor.handle(
+        FIRST,
+        TaskEvent::Failed { exit: ProcessExit::Code(0), why: SHUT_DOWN.into() },
+        50_000,
+    );
     supervisor.handle(TaskNumber(2), TaskEvent::Ended(ProcessExit::Code(1)), 50_000);
-    assert_eq!(calls(&mut supervisor, 100_000), ["start 1", "start 2"], "a task that has crashed waits for no other");
+    assert_eq!(
+        calls(&mut supervisor, 100_000),
+        ["start 1", "start 2"],
+        "a task that has crashed waits for no other"
+    );
 }
 
 #[test]
@@ -89,7 +124,10 @@ fn a_task_goes_through_all_states_from_start_to_removal() {
     assert_eq!(calls(&mut supervisor, 2_000), ["stop 1"]);
     assert_eq!(state(&supervisor, 1), TaskState::Stopping);
     supervisor.handle(FIRST, TaskEvent::Ended(ProcessExit::Signal(15)), 2_100);
-    assert_eq!((calls(&mut supervisor, 2_100).len(), state(&supervisor, 1)), (0, TaskState::Exited));
+    assert_eq!(
+        (calls(&mut supervisor, 2_100).len(), state(&supervisor, 1)),
+        (0, TaskState::Exited)
+    );
     supervisor.set_orders([]);
     assert_eq!(calls(&mut supervisor, 2_200), ["forget 1"]);
     assert!(supervisor.seen().is_empty());
@@ -100,19 +138,37 @@ fn no_task_starts_before_the_disk_was_read_and_a_leader_has_answered() {
     let mut supervisor = TaskSupervisor::new();
     supervisor.set_orders([order(1, true)]);
     supervisor.set_trusted(true);
-    assert!(calls(&mut supervisor, 0).is_empty(), "nothing must start, because the task might already be running");
+    assert!(
+        calls(&mut supervisor, 0).is_empty(),
+        "nothing must start, because the task might already be running"
+    );
     supervisor.handle(FIRST, up(true), 1);
     supervisor.handle_found(vec![order(1, true)], 1);
-    assert_eq!(calls(&mut supervisor, 2), ["resume 1"], "the task was found running and might be paused, so it must be resumed");
-    assert_eq!(state(&supervisor, 1), TaskState::Running, "a task that was found running needs no grace period");
+    assert_eq!(
+        calls(&mut supervisor, 2),
+        ["resume 1"],
+        "the task was found running and might be paused, so it must be resumed"
+    );
+    assert_eq!(
+        state(&supervisor, 1),
+        TaskState::Running,
+        "a task that was found running needs no grace period"
+    );
 
     let mut supervisor = TaskSupervisor::new();
     supervisor.handle(FIRST, up(true), 1);
     supervisor.handle_found(vec![order(1, true)], 1);
     supervisor.set_orders([order(2, true)]);
-    assert!(calls(&mut supervisor, 2).is_empty(), "no task must start or stop because of old records");
+    assert!(
+        calls(&mut supervisor, 2).is_empty(),
+        "no task must start or stop because of old records"
+    );
     supervisor.set_trusted(true);
-    assert_eq!(calls(&mut supervisor, 3), ["resume 1", "stop 1"], "a task that was moved away must end before others start");
+    assert_eq!(
+        calls(&mut supervisor, 3),
+        ["resume 1", "stop 1"],
+        "a task that was moved away must end before others start"
+    );
     supervisor.handle(FIRST, TaskEvent::Ended(ProcessExit::Code(0)), 4);
     assert_eq!(calls(&mut supervisor, 5), ["forget 1", "start 2"]);
 }
@@ -143,7 +199,21 @@ fn the_pause_before_a_restart_doubles_up_to_a_minute_and_is_reset_after_a_stable
         waits.push(due - now);
         now = due;
     }
-    assert_eq!(waits, [500, 1_000, 2_000, 4_000, 8_000, 16_000, 32_000, BACKOFF_MS_MAX, BACKOFF_MS_MAX, BACKOFF_MS_MAX]);
+    assert_eq!(
+        waits,
+        [
+            500,
+            1_000,
+            2_000,
+            4_000,
+            8_000,
+            16_000,
+            32_000,
+            BACKOFF_MS_MAX,
+            BACKOFF_MS_MAX,
+            BACKOFF_MS_MAX
+        ]
+    );
     calls(&mut supervisor, now);
     supervisor.handle(FIRST, up(false), now);
     supervisor.handle(FIRST, TaskEvent::Ended(ProcessExit::Code(1)), now + STEADY_AFTER_MS);
@@ -177,7 +247,10 @@ fn a_failed_start_is_retried_and_reported_with_the_reason() {
     let mut supervisor = supervisor(vec![order(1, true)]);
     calls(&mut supervisor, 0);
     supervisor.handle(FIRST, TaskEvent::NotStarted { why: "no such file".into() }, 10);
-    assert_eq!((supervisor.seen()[0].error.as_str(), state(&supervisor, 1)), ("no such file", TaskState::Starting));
+    assert_eq!(
+        (supervisor.seen()[0].error.as_str(), state(&supervisor, 1)),
+        ("no such file", TaskState::Starting)
+    );
     assert_eq!(calls(&mut supervisor, 510), ["start 1"]);
     supervisor.handle(FIRST, up(false), 520);
     calls(&mut supervisor, 2_000);
@@ -209,12 +282,19 @@ fn below_the_minimum_tasks_stop_and_start_again_afterwards() {
     supervisor.handle(FIRST, up(false), 100);
     supervisor.set_orders([held(1, Some(TaskHold::Stop)), held(2, Some(TaskHold::Stop))]);
     assert_eq!(calls(&mut supervisor, 5_000), ["stop 1"], "a held task must not start");
-    assert_eq!((state(&supervisor, 1), state(&supervisor, 2)), (TaskState::Stopping, TaskState::Held));
+    assert_eq!(
+        (state(&supervisor, 1), state(&supervisor, 2)),
+        (TaskState::Stopping, TaskState::Held)
+    );
     supervisor.handle(FIRST, TaskEvent::Ended(ProcessExit::Signal(15)), 5_100);
     assert!(calls(&mut supervisor, 70_000).is_empty());
     assert_eq!(state(&supervisor, 1), TaskState::Held);
     supervisor.set_orders([order(1, true), order(2, true)]);
-    assert_eq!(calls(&mut supervisor, 70_000).len() + calls(&mut supervisor, 70_000).len(), 2, "both tasks start at once");
+    assert_eq!(
+        calls(&mut supervisor, 70_000).len() + calls(&mut supervisor, 70_000).len(),
+        2,
+        "both tasks start at once"
+    );
     assert_eq!(supervisor.seen()[0].restarts, 0, "a hold is not counted as a restart");
 
     supervisor.handle(FIRST, up(false), 70_100);
@@ -222,7 +302,11 @@ fn below_the_minimum_tasks_stop_and_start_again_afterwards() {
     calls(&mut supervisor, 71_000);
     supervisor.set_orders([order(1, true), order(2, true)]);
     supervisor.handle(FIRST, TaskEvent::Ended(ProcessExit::Signal(15)), 71_100);
-    assert_eq!(calls(&mut supervisor, 71_100), ["start 1"], "the task must restart: the hold was lifted before it exited");
+    assert_eq!(
+        calls(&mut supervisor, 71_100),
+        ["start 1"],
+        "the task must restart: the hold was lifted before it exited"
+    );
 }
 
 #[test]
@@ -232,7 +316,10 @@ fn below_the_minimum_tasks_pause_and_continue_afterwards() {
     supervisor.handle(FIRST, up(false), 100);
     supervisor.set_orders([held(1, Some(TaskHold::Pause))]);
     assert_eq!(calls(&mut supervisor, 5_000), ["pause 1"]);
-    assert_eq!((calls(&mut supervisor, 5_100).len(), state(&supervisor, 1)), (0, TaskState::Paused));
+    assert_eq!(
+        (calls(&mut supervisor, 5_100).len(), state(&supervisor, 1)),
+        (0, TaskState::Paused)
+    );
     supervisor.set_orders([order(1, true)]);
     assert_eq!(calls(&mut supervisor, 6_000), ["resume 1"]);
     assert_eq!(state(&supervisor, 1), TaskState::Running);
@@ -240,7 +327,11 @@ fn below_the_minimum_tasks_pause_and_continue_afterwards() {
     supervisor.set_orders([held(1, Some(TaskHold::Pause))]);
     calls(&mut supervisor, 7_000);
     supervisor.set_orders([order(1, false)]);
-    assert_eq!(calls(&mut supervisor, 8_000), ["resume 1", "stop 1"], "a paused process cannot react to a signal");
+    assert_eq!(
+        calls(&mut supervisor, 8_000),
+        ["resume 1", "stop 1"],
+        "a paused process cannot react to a signal"
+    );
 
     let mut supervisor = self::supervisor(vec![held(1, Some(TaskHold::Pause))]);
     supervisor.handle(FIRST, up(true), 0);
@@ -251,7 +342,10 @@ fn below_the_minimum_tasks_pause_and_continue_afterwards() {
     supervisor.set_orders([held(1, Some(TaskHold::Pause))]);
     calls(&mut supervisor, 300);
     supervisor.handle(FIRST, TaskEvent::Ended(ProcessExit::Signal(9)), 8_100);
-    assert!(calls(&mut supervisor, 99_000).is_empty(), "a task that ends while paused starts only after the hold");
+    assert!(
+        calls(&mut supervisor, 99_000).is_empty(),
+        "a task that ends while paused starts only after the hold"
+    );
     assert_eq!(state(&supervisor, 1), TaskState::Held);
 }
 
@@ -263,46 +357,75 @@ fn lost_output_is_reported_until_the_task_fails() {
     calls(&mut supervisor, 1_100);
     supervisor.handle(FIRST, TaskEvent::OutputLost { lines: 3, bytes: 1_500 }, 1_200);
     assert_eq!(state(&supervisor, 1), TaskState::Running);
-    assert_eq!(supervisor.seen()[0].error, "at least 3 lines (2 KiB) are missing from its log, because writing to the disk failed");
-    // The task counts as failed despite exit code 0, because some programs exit with 0 when they get the stop signal.
-    supervisor.handle(FIRST, TaskEvent::Failed { exit: ProcessExit::Code(0), why: "killed: too much memory".into() }, 1_300);
-    assert_eq!((supervisor.seen()[0].error.as_str(), supervisor.seen()[0].exit), ("killed: too much memory", Some(ProcessExit::Code(0))));
+    assert_eq!(
+        supervisor.seen()[0].error,
+        "at least 3 lines (2 KiB) are missing from its log, because writing to the disk failed"
+    );
+    // The task counts as failed despite exit code 0, because some programs exit with 0 when they
+    // get the stop signal.
+    supervisor.handle(
+        FIRST,
+        TaskEvent::Failed { exit: ProcessExit::Code(0), why: "killed: too much memory".into() },
+        1_300,
+    );
+    assert_eq!(
+        (supervisor.seen()[0].error.as_str(), supervisor.seen()[0].exit),
+        ("killed: too much memory", Some(ProcessExit::Code(0)))
+    );
     assert_eq!(supervisor.deadline(), Some(1_800), "a failed task is restarted");
     supervisor.handle(FIRST, TaskEvent::OutputLost { lines: 4, bytes: 2_000 }, 1_400);
-    assert!(supervisor.seen()[0].error.starts_with("killed"), "the failure reason replaces the earlier error");
+    assert!(
+        supervisor.seen()[0].error.starts_with("killed"),
+        "the failure reason replaces the earlier error"
+    );
 }
 
 #[test]
 fn a_container_starts_when_its_image_is_there() {
     let mut contained = order(1, true);
-    contained.spec.container = Some(Box::new(ContainerSpec::new(Image { name: "redis".into(), digest: None })));
+    contained.spec.container =
+        Some(Box::new(ContainerSpec::new(Image { name: "redis".into(), digest: None })));
     let mut supervisor = supervisor(vec![contained.clone()]);
     assert_eq!(calls(&mut supervisor, 0), ["fetch redis for 1"]);
     supervisor.handle(FIRST, TaskEvent::Fetching(40), 10);
-    assert_eq!((state(&supervisor, 1), supervisor.seen()[0].fetched), (TaskState::Starting, Some(40)));
+    assert_eq!(
+        (state(&supervisor, 1), supervisor.seen()[0].fetched),
+        (TaskState::Starting, Some(40))
+    );
     assert!(calls(&mut supervisor, 900_000).is_empty(), "a fetch has no time limit");
     supervisor.handle(FIRST, TaskEvent::NotFetched { why: "no such tag".into() }, 900_000);
-    assert_eq!((supervisor.seen()[0].error.as_str(), supervisor.seen()[0].fetched), ("no such tag", None));
+    assert_eq!(
+        (supervisor.seen()[0].error.as_str(), supervisor.seen()[0].fetched),
+        ("no such tag", None)
+    );
     assert_eq!(calls(&mut supervisor, 900_500), ["fetch redis for 1"], "the fetch is repeated");
     supervisor.handle(FIRST, TaskEvent::Fetched, 900_600);
     assert_eq!(calls(&mut supervisor, 900_600), ["start 1"]);
     supervisor.handle(FIRST, up(false), 900_700);
     supervisor.handle(FIRST, TaskEvent::Ended(ProcessExit::Code(1)), 900_800);
-    assert_eq!(calls(&mut supervisor, 910_000), ["fetch redis for 1"], "the image is fetched again, because it may have been removed");
+    assert_eq!(
+        calls(&mut supervisor, 910_000),
+        ["fetch redis for 1"],
+        "the image is fetched again, because it may have been removed"
+    );
 
     // Mark the task as no longer wanted. The answer to the fetch must then change nothing.
     contained.wanted = false;
     supervisor.set_orders([contained]);
     assert!(calls(&mut supervisor, 910_100).is_empty());
     supervisor.handle(FIRST, TaskEvent::Fetched, 910_200);
-    assert_eq!((calls(&mut supervisor, 910_300).len(), state(&supervisor, 1)), (0, TaskState::Exited));
+    assert_eq!(
+        (calls(&mut supervisor, 910_300).len(), state(&supervisor, 1)),
+        (0, TaskState::Exited)
+    );
 }
 
 #[test]
 fn an_unavailable_registry_does_not_end_a_task_for_good() {
     for policy in [RestartPolicy::Never, RestartPolicy::OnFailure] {
         let mut contained = restarting(policy, Some(1));
-        contained.spec.container = Some(Box::new(ContainerSpec::new(Image { name: "redis".into(), digest: None })));
+        contained.spec.container =
+            Some(Box::new(ContainerSpec::new(Image { name: "redis".into(), digest: None })));
         let mut supervisor = supervisor(vec![contained]);
         let mut now = 0;
         let mut waits = Vec::new();
@@ -313,15 +436,22 @@ fn an_unavailable_registry_does_not_end_a_task_for_good() {
             waits.push(due - now);
             now = due;
         }
-        assert_eq!(waits, [500, 1_000, 2_000, 4_000, 8_000, 16_000, 32_000, BACKOFF_MS_MAX, BACKOFF_MS_MAX]);
+        assert_eq!(
+            waits,
+            [500, 1_000, 2_000, 4_000, 8_000, 16_000, 32_000, BACKOFF_MS_MAX, BACKOFF_MS_MAX]
+        );
         assert_eq!(supervisor.seen()[0].restarts, 0, "a failed fetch must not count as a restart");
     }
 }
 
 #[test]
 fn the_next_image_is_fetched_while_the_present_task_runs() {
-    let next =
-        |version| NextImage { task: FIRST, version, image: Image { name: "valkey".into(), digest: None }, needs_newer_runner: false };
+    let next = |version| NextImage {
+        task: FIRST,
+        version,
+        image: Image { name: "valkey".into(), digest: None },
+        needs_newer_runner: false,
+    };
     let news = |version, image| TaskEvent::Next { version, image };
     let seen = |supervisor: &TaskSupervisor| {
         let seen = supervisor.seen().remove(0);
@@ -339,20 +469,35 @@ fn the_next_image_is_fetched_while_the_present_task_runs() {
     assert_eq!(seen(&supervisor), (TaskState::Running, Some(40), None, String::new()));
     supervisor.handle(FIRST, news(2, ImageFetchEvent::Failed("no such tag".into())), 300);
     let why = "cannot fetch the next image: no such tag";
-    assert_eq!((seen(&supervisor), supervisor.deadline()), ((TaskState::Running, None, None, why.into()), Some(800)));
+    assert_eq!(
+        (seen(&supervisor), supervisor.deadline()),
+        ((TaskState::Running, None, None, why.into()), Some(800))
+    );
     assert_eq!(calls(&mut supervisor, 800), ["fetch valkey for version 2"], "the node tries again");
     supervisor.handle(FIRST, news(2, ImageFetchEvent::There), 900);
     supervisor.set_next_images(vec![next(2)]);
-    assert_eq!((calls(&mut supervisor, 900).len(), seen(&supervisor)), (0, (TaskState::Running, None, Some(2), String::new())));
+    assert_eq!(
+        (calls(&mut supervisor, 900).len(), seen(&supervisor)),
+        (0, (TaskState::Running, None, Some(2), String::new()))
+    );
 
     supervisor.set_next_images(vec![next(3)]);
     supervisor.handle(FIRST, news(2, ImageFetchEvent::There), 1_000);
-    assert_eq!((seen(&supervisor).2, calls(&mut supervisor, 1_000)), (None, vec!["fetch valkey for version 3".to_owned()]));
+    assert_eq!(
+        (seen(&supervisor).2, calls(&mut supervisor, 1_000)),
+        (None, vec!["fetch valkey for version 3".to_owned()])
+    );
 }
 
 /// The `Up` event of a process that has a health check.
 fn checked(ready: bool) -> TaskEvent {
-    TaskEvent::Up { attachment: None, pid: 9, ports: BTreeMap::new(), ready, limits: Some(HealthLimits { failures: 3, grace_ms: 60_000 }) }
+    TaskEvent::Up {
+        attachment: None,
+        pid: 9,
+        ports: BTreeMap::new(),
+        ready,
+        limits: Some(HealthLimits { failures: 3, grace_ms: 60_000 }),
+    }
 }
 
 fn fails(why: &str) -> TaskEvent {
@@ -367,9 +512,22 @@ fn a_task_with_a_route_runs_once_its_port_accepts_and_its_grace_is_over() {
         let mut supervisor = supervisor(vec![restarting(RestartPolicy::Always, None)]);
         calls(&mut supervisor, 0);
         let limits = Some(HealthLimits::OF_PORTS);
-        supervisor.handle(FIRST, TaskEvent::Up { attachment: None, pid: 9, ports: BTreeMap::new(), ready: false, limits }, 0);
+        supervisor.handle(
+            FIRST,
+            TaskEvent::Up {
+                attachment: None,
+                pid: 9,
+                ports: BTreeMap::new(),
+                ready: false,
+                limits,
+            },
+            0,
+        );
         supervisor.handle(FIRST, fails("nothing listens"), accepts_at - 1);
-        assert!(calls(&mut supervisor, accepts_at - 1).is_empty() && state(&supervisor, 1) == TaskState::Starting);
+        assert!(
+            calls(&mut supervisor, accepts_at - 1).is_empty()
+                && state(&supervisor, 1) == TaskState::Starting
+        );
         supervisor.handle(FIRST, PASSES, accepts_at);
         calls(&mut supervisor, accepts_at);
         assert_eq!(state(&supervisor, 1) == TaskState::Running, accepts_at > 1_000);
@@ -379,7 +537,8 @@ fn a_task_with_a_route_runs_once_its_port_accepts_and_its_grace_is_over() {
 }
 
 #[test]
-fn a_checked_task_runs_from_its_first_passed_check_and_is_restarted_after_three_failures_in_a_row() {
+fn a_checked_task_runs_from_its_first_passed_check_and_is_restarted_after_three_failures_in_a_row()
+{
     let mut supervisor = supervisor(vec![restarting(RestartPolicy::OnFailure, None)]);
     calls(&mut supervisor, 0);
     supervisor.handle(FIRST, checked(false), 0);
@@ -387,7 +546,10 @@ fn a_checked_task_runs_from_its_first_passed_check_and_is_restarted_after_three_
         supervisor.handle(FIRST, fails("refused"), now);
         assert!(calls(&mut supervisor, now).is_empty(), "the program may need time to start");
     }
-    assert_eq!((state(&supervisor, 1), supervisor.seen()[0].unhealthy.clone()), (TaskState::Starting, None));
+    assert_eq!(
+        (state(&supervisor, 1), supervisor.seen()[0].unhealthy.clone()),
+        (TaskState::Starting, None)
+    );
     supervisor.handle(FIRST, fails("refused"), 4_000);
     assert_eq!(
         supervisor.seen()[0].unhealthy.as_deref(),
@@ -395,11 +557,16 @@ fn a_checked_task_runs_from_its_first_passed_check_and_is_restarted_after_three_
         "the reason must be shown when the start takes a long time"
     );
     supervisor.handle(FIRST, PASSES, 5_000);
-    assert_eq!((state(&supervisor, 1), supervisor.seen()[0].unhealthy.clone()), (TaskState::Running, None));
+    assert_eq!(
+        (state(&supervisor, 1), supervisor.seen()[0].unhealthy.clone()),
+        (TaskState::Running, None)
+    );
 
     for event in [fails("a"), fails("b"), PASSES, fails("c"), fails("d")] {
         supervisor.handle(FIRST, event, 6_000);
-        assert!(calls(&mut supervisor, 6_000).is_empty() && state(&supervisor, 1) == TaskState::Running);
+        assert!(
+            calls(&mut supervisor, 6_000).is_empty() && state(&supervisor, 1) == TaskState::Running
+        );
     }
     supervisor.handle(FIRST, fails("exit code 1: no space"), 7_000);
     let why = "its health check failed 3 times in a row: exit code 1: no space";
@@ -407,15 +574,30 @@ fn a_checked_task_runs_from_its_first_passed_check_and_is_restarted_after_three_
         [TaskCall::Stop { failure: Some(failure), .. }] => assert_eq!(failure, why),
         other => panic!("{other:?}"),
     }
-    assert_eq!(state(&supervisor, 1), TaskState::Stopping, "the task gets no new connections while it ends");
-    supervisor.handle(FIRST, TaskEvent::Failed { exit: ProcessExit::Code(0), why: why.into() }, 8_000);
-    assert_eq!((state(&supervisor, 1), supervisor.seen()[0].error.as_str()), (TaskState::Starting, why));
+    assert_eq!(
+        state(&supervisor, 1),
+        TaskState::Stopping,
+        "the task gets no new connections while it ends"
+    );
+    supervisor.handle(
+        FIRST,
+        TaskEvent::Failed { exit: ProcessExit::Code(0), why: why.into() },
+        8_000,
+    );
+    assert_eq!(
+        (state(&supervisor, 1), supervisor.seen()[0].error.as_str()),
+        (TaskState::Starting, why)
+    );
     assert_eq!(calls(&mut supervisor, 8_500), ["start 1"]);
     supervisor.handle(FIRST, checked(false), 8_600);
     supervisor.handle(FIRST, PASSES, 8_700);
     let seen = &supervisor.seen()[0];
     assert_eq!((seen.state, seen.restarts, seen.error.as_str()), (TaskState::Running, 1, ""));
-    assert_eq!(seen.unhealthy, Some(format!("restarted: {why}")), "the reason for the restart must stay visible");
+    assert_eq!(
+        seen.unhealthy,
+        Some(format!("restarted: {why}")),
+        "the reason for the restart must stay visible"
+    );
 }
 
 #[test]
@@ -425,8 +607,16 @@ fn a_task_whose_check_never_passes_is_stopped_after_its_grace() {
     supervisor.handle(FIRST, checked(false), 100);
     assert_eq!(supervisor.deadline(), Some(60_100));
     assert_eq!(calls(&mut supervisor, 60_100), ["stop 1"]);
-    supervisor.handle(FIRST, TaskEvent::Failed { exit: ProcessExit::Signal(15), why: "late".into() }, 60_200);
-    assert_eq!((state(&supervisor, 1), supervisor.deadline()), (TaskState::Failed, None), "the policy is `never`");
+    supervisor.handle(
+        FIRST,
+        TaskEvent::Failed { exit: ProcessExit::Signal(15), why: "late".into() },
+        60_200,
+    );
+    assert_eq!(
+        (state(&supervisor, 1), supervisor.deadline()),
+        (TaskState::Failed, None),
+        "the policy is `never`"
+    );
 }
 
 #[test]
@@ -446,7 +636,10 @@ fn the_time_of_a_pause_does_not_count_against_a_task() {
         assert_eq!(calls(&mut supervisor, 200_000), ["resume 1"]);
         supervisor.handle(FIRST, fails("c"), 200_010);
         assert!(calls(&mut supervisor, 259_000).is_empty());
-        assert_eq!(state(&supervisor, 1), if ready { TaskState::Running } else { TaskState::Starting });
+        assert_eq!(
+            state(&supervisor, 1),
+            if ready { TaskState::Running } else { TaskState::Starting }
+        );
     }
 }
 
@@ -457,7 +650,11 @@ fn a_daemon_that_could_not_start_a_task_again_does_not_end_it() {
     supervisor.handle_found(vec![order(1, true)], 0);
     supervisor.handle(FIRST, TaskEvent::LacksSecrets, 1);
     (0..5).for_each(|now| supervisor.handle(FIRST, fails("refused"), now));
-    assert_eq!((calls(&mut supervisor, 10).len(), supervisor.deadline()), (0, None), "nothing must happen until a leader has answered");
+    assert_eq!(
+        (calls(&mut supervisor, 10).len(), supervisor.deadline()),
+        (0, None),
+        "nothing must happen until a leader has answered"
+    );
     supervisor.set_orders([order(1, true)]);
     supervisor.set_trusted(true);
     assert_eq!(calls(&mut supervisor, 20), ["resume 1", "secrets 1", "stop 1"]);
@@ -472,7 +669,10 @@ fn a_task_whose_visitors_go_elsewhere_runs_on_for_a_moment() {
     let leaves = |drains| TaskOrder { drains, ..order(1, false) };
     supervisor.set_orders([leaves(true)]);
     assert_eq!(calls(&mut supervisor, 200), Vec::<String>::new());
-    assert_eq!((state(&supervisor, 1), supervisor.deadline()), (TaskState::Running, Some(200 + DRAIN_MS)));
+    assert_eq!(
+        (state(&supervisor, 1), supervisor.deadline()),
+        (TaskState::Running, Some(200 + DRAIN_MS))
+    );
     assert_eq!(calls(&mut supervisor, 199 + DRAIN_MS), Vec::<String>::new());
     assert_eq!(calls(&mut supervisor, 200 + DRAIN_MS), ["stop 1"]);
 
@@ -483,25 +683,43 @@ fn a_task_whose_visitors_go_elsewhere_runs_on_for_a_moment() {
     supervisor.set_orders([leaves(true)]);
     calls(&mut supervisor, 200);
     supervisor.set_orders([leaves(false)]);
-    assert_eq!(calls(&mut supervisor, 300), ["stop 1"], "the other tasks have failed meanwhile, so there is nothing to wait for");
+    assert_eq!(
+        calls(&mut supervisor, 300),
+        ["stop 1"],
+        "the other tasks have failed meanwhile, so there is nothing to wait for"
+    );
 }
 
 #[test]
 fn a_task_with_a_lease_runs_only_while_the_node_has_one_whatever_its_restart_policy_is() {
     let mut leased = restarting(RestartPolicy::Never, None);
     let image = Image { name: "db".into(), digest: None };
-    leased.spec.container = Some(Box::new(ContainerSpec { lease_ms: Some(30_000), ..ContainerSpec::new(image) }));
+    leased.spec.container =
+        Some(Box::new(ContainerSpec { lease_ms: Some(30_000), ..ContainerSpec::new(image) }));
     let mut supervisor = supervisor(vec![leased]);
     for since in [1_000, 50_000] {
         assert_eq!(calls(&mut supervisor, since), ["fetch db for 1"]);
         supervisor.handle(TaskNumber(1), TaskEvent::Fetched, since);
-        assert_eq!((calls(&mut supervisor, since), supervisor.deadline(), supervisor.lease_due()), (vec![], None, Some(0)));
+        assert_eq!(
+            (calls(&mut supervisor, since), supervisor.deadline(), supervisor.lease_due()),
+            (vec![], None, Some(0))
+        );
         supervisor.renew_lease(since);
-        assert_eq!(calls(&mut supervisor, since + 500), [format!("lease {since}"), "start 1".into()]);
+        assert_eq!(
+            calls(&mut supervisor, since + 500),
+            [format!("lease {since}"), "start 1".into()]
+        );
         supervisor.handle(TaskNumber(1), up(true), since + 600);
-        assert_eq!((supervisor.lease_due(), supervisor.deadline()), (Some(since + 3_000), Some(since + 20_000)));
+        assert_eq!(
+            (supervisor.lease_due(), supervisor.deadline()),
+            (Some(since + 3_000), Some(since + 20_000))
+        );
         assert_eq!(calls(&mut supervisor, since + 20_000), ["resume 1", "stop 1"]);
-        supervisor.handle(TaskNumber(1), TaskEvent::Failed { exit: ProcessExit::Code(0), why: LAPSED.into() }, since + 21_000);
+        supervisor.handle(
+            TaskNumber(1),
+            TaskEvent::Failed { exit: ProcessExit::Code(0), why: LAPSED.into() },
+            since + 21_000,
+        );
         assert_eq!(supervisor.seen()[0].error, LAPSED);
     }
 }
@@ -509,13 +727,16 @@ fn a_task_with_a_lease_runs_only_while_the_node_has_one_whatever_its_restart_pol
 #[test]
 fn a_task_in_the_network_of_another_waits_for_it_without_a_timer() {
     let mut guest = TaskOrder { joins: Some(TaskNumber(1)), ..order(2, true) };
-    guest.spec.container = Some(ContainerSpec::new(Image { name: "box".into(), digest: None }).into());
+    guest.spec.container =
+        Some(ContainerSpec::new(Image { name: "box".into(), digest: None }).into());
     let mut supervisor = supervisor(vec![order(1, true), guest]);
     supervisor.poll(0);
     supervisor.handle(TaskNumber(2), TaskEvent::Fetched, 1);
     assert_eq!((supervisor.poll(1), supervisor.deadline()), (vec![], None));
     supervisor.handle(TaskNumber(1), up(false), 2);
-    assert!(matches!(&supervisor.poll(2)[..], [TaskCall::Start { order, .. }] if order.number.0 == 2));
+    assert!(
+        matches!(&supervisor.poll(2)[..], [TaskCall::Start { order, .. }] if order.number.0 == 2)
+    );
 }
 
 fn sleepy() -> TaskOrder {
@@ -537,14 +758,30 @@ fn a_task_that_is_called_while_it_falls_asleep_starts_once_and_has_not_crashed()
     assert!(calls(&mut supervisor, 1).is_empty(), "it must prove itself first");
     assert_eq!(calls(&mut supervisor, 1_000), ["stop 1"]);
     supervisor.set_demand(WakeDemand { called: [FIRST].into(), ..WakeDemand::default() });
-    assert!(calls(&mut supervisor, 1_001).is_empty() && supervisor.supply().tasks[&FIRST] == SleepState::Asleep);
+    assert!(
+        calls(&mut supervisor, 1_001).is_empty()
+            && supervisor.supply().tasks[&FIRST] == SleepState::Asleep
+    );
     supervisor.handle(FIRST, fell_asleep(), 1_002);
-    assert_eq!([calls(&mut supervisor, 1_002), calls(&mut supervisor, 1_003)].concat(), ["start 1"]);
+    assert_eq!(
+        [calls(&mut supervisor, 1_002), calls(&mut supervisor, 1_003)].concat(),
+        ["start 1"]
+    );
     let limits = Some(HealthLimits { failures: 3, grace_ms: 9_000 });
-    supervisor.handle(FIRST, TaskEvent::Up { pid: 9, ports: BTreeMap::new(), ready: false, limits, attachment: None }, 1_004);
-    assert_eq!((state(&supervisor, 1), &supervisor.supply().tasks[&FIRST]), (TaskState::Running, &SleepState::Waking));
+    supervisor.handle(
+        FIRST,
+        TaskEvent::Up { pid: 9, ports: BTreeMap::new(), ready: false, limits, attachment: None },
+        1_004,
+    );
+    assert_eq!(
+        (state(&supervisor, 1), &supervisor.supply().tasks[&FIRST]),
+        (TaskState::Running, &SleepState::Waking)
+    );
     supervisor.handle(FIRST, TaskEvent::Checked { failure: None }, 1_005);
-    assert!(matches!(supervisor.supply().tasks[&FIRST], SleepState::Awake { .. }) && supervisor.seen()[0].restarts == 0);
+    assert!(
+        matches!(supervisor.supply().tasks[&FIRST], SleepState::Awake { .. })
+            && supervisor.seen()[0].restarts == 0
+    );
 }
 
 #[test]
@@ -554,9 +791,16 @@ fn a_task_sleeps_on_under_the_next_daemon_and_a_failed_wake_shows() {
     supervisor.handle_found(vec![sleepy()], 0);
     supervisor.set_orders([sleepy()]);
     supervisor.set_trusted(true);
-    assert!(calls(&mut supervisor, 0).is_empty() && supervisor.deadline().is_none() && supervisor.seen()[0].is_asleep(&sleepy().spec));
+    assert!(
+        calls(&mut supervisor, 0).is_empty()
+            && supervisor.deadline().is_none()
+            && supervisor.seen()[0].is_asleep(&sleepy().spec)
+    );
     supervisor.set_demand(WakeDemand { called: [FIRST].into(), ..WakeDemand::default() });
     assert_eq!(calls(&mut supervisor, 1), ["start 1"]);
     supervisor.handle(FIRST, TaskEvent::NotStarted { why: "no such file".into() }, 2);
-    assert_eq!((state(&supervisor, 1), &supervisor.supply().tasks[&FIRST]), (TaskState::Failed, &SleepState::Down));
+    assert_eq!(
+        (state(&supervisor, 1), &supervisor.supply().tasks[&FIRST]),
+        (TaskState::Failed, &SleepState::Down)
+    );
 }

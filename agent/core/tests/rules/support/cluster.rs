@@ -1,5 +1,5 @@
-//! A cluster for tests of services: only the replicated state, without Raft, network or real clocks. It applies commands from two sources:
-//! the tests and the leader's plan.
+//! A cluster for tests of services: only the replicated state, without Raft, network or real
+//! clocks. It applies commands from two sources: the tests and the leader's plan.
 
 use disco_core::logic::{
     clock::ClusterClock,
@@ -51,15 +51,28 @@ fn joiner(id: u64, memory: u64) -> JoiningNode {
 }
 
 pub fn spec(program: &str, copies: u32) -> ServiceSpec {
-    ServiceSpec { command: vec![program.into()], replicas: Replicas::Count(copies), ..ServiceSpec::default() }
+    ServiceSpec {
+        command: vec![program.into()],
+        replicas: Replicas::Count(copies),
+        ..ServiceSpec::default()
+    }
 }
 
 pub fn container(program: &str, copies: u32) -> ServiceSpec {
-    ServiceSpec { container: Some(ContainerSpec::new(Image { name: "box".into(), digest: None }).into()), ..spec(program, copies) }
+    ServiceSpec {
+        container: Some(ContainerSpec::new(Image { name: "box".into(), digest: None }).into()),
+        ..spec(program, copies)
+    }
 }
 
 pub fn copy(at_ms: u64) -> CopyRecord {
-    CopyRecord { snapshot: format!("{at_ms:016x}{:048}", 0), at_ms, bytes: 5, is_proved: true, facts: None }
+    CopyRecord {
+        snapshot: format!("{at_ms:016x}{:048}", 0),
+        at_ms,
+        bytes: 5,
+        is_proved: true,
+        facts: None,
+    }
 }
 
 impl Cluster {
@@ -91,12 +104,18 @@ impl Cluster {
     }
 
     pub fn label(&mut self, node: u64, key: &str, value: &str) {
-        self.state.nodes.get_mut(&NodeId(node)).expect("the node exists").labels.insert(key.into(), value.into());
+        self.state
+            .nodes
+            .get_mut(&NodeId(node))
+            .expect("the node exists")
+            .labels
+            .insert(key.into(), value.into());
     }
 
     pub fn apply(&mut self, command: Command) -> CommandOutcome {
         self.index += 1;
-        let proposal = Proposal { stamp_ms: self.now.wall, term: 1, request: None, command, fence: None };
+        let proposal =
+            Proposal { stamp_ms: self.now.wall, term: 1, request: None, command, fence: None };
         let outcome = self.state.apply(self.index, 1, proposal).1;
         self.clock.applied(self.index, self.state.stamp_ms, self.now.mono);
         outcome
@@ -107,15 +126,27 @@ impl Cluster {
         let outcome = self.apply(Command::ServiceSet { name: name.into(), spec: Box::new(spec) });
         assert_eq!(outcome, CommandOutcome::Done);
         while !self.state.awaited_volumes().is_empty() {
-            let (repository, _) = self.state.repositories().find(|(_, copies)| copies.is_due).expect("an awaited copy is due");
-            self.apply(Command::Volume(VolumeChange::Copied { repository, copy: copy(self.state.stamp_ms) }));
+            let (repository, _) = self
+                .state
+                .repositories()
+                .find(|(_, copies)| copies.is_due)
+                .expect("an awaited copy is due");
+            self.apply(Command::Volume(VolumeChange::Copied {
+                repository,
+                copy: copy(self.state.stamp_ms),
+            }));
         }
     }
 
     fn with_plan_input<T>(&self, f: impl Fn(&PlanInput) -> T) -> T {
         f(&PlanInput {
             state: &self.state,
-            membership: &Membership { voters: vec![MemberId(1)], learners: vec![], outgoing: vec![], pending: true },
+            membership: &Membership {
+                voters: vec![MemberId(1)],
+                learners: vec![],
+                outgoing: vec![],
+                pending: true,
+            },
             observed: &self.observed,
             me: NodeId(1),
             now: self.now,
@@ -148,16 +179,26 @@ impl Cluster {
     pub fn plan(&mut self) -> Vec<Command> {
         self.observed.watch(&self.state, self.now.mono);
         self.answer_about_paths();
-        let is_tested = |c: &Command| !matches!(c, Command::NodeState { .. } | Command::MemberAssign(_));
-        let decisions =
-            self.with_plan_input(plan::decide).into_iter().filter_map(|d| if let Decision::Propose(c) = d { Some(c) } else { None });
+        let is_tested =
+            |c: &Command| !matches!(c, Command::NodeState { .. } | Command::MemberAssign(_));
+        let decisions = self
+            .with_plan_input(plan::decide)
+            .into_iter()
+            .filter_map(|d| if let Decision::Propose(c) = d { Some(c) } else { None });
         let commands: Vec<Command> = decisions.filter(is_tested).collect();
         for command in commands.clone() {
             self.observed.proposed(&command, self.now.mono);
             let outcome = self.apply(command.clone());
-            assert_eq!(outcome, CommandOutcome::Done, "the state refused a planned command: {command:?}");
+            assert_eq!(
+                outcome,
+                CommandOutcome::Done,
+                "the state refused a planned command: {command:?}"
+            );
         }
-        commands.into_iter().filter(|command| !matches!(command, Command::Volume(VolumeChange::Waited(_)))).collect()
+        commands
+            .into_iter()
+            .filter(|command| !matches!(command, Command::Volume(VolumeChange::Waited(_))))
+            .collect()
     }
 
     fn answer_about_paths(&mut self) {
@@ -167,7 +208,11 @@ impl Cluster {
         }
         for call in self.calls() {
             let PlannedCall::LookAtPaths { node, paths } = call else { continue };
-            let filled = paths.iter().filter(|path| self.files.contains(&(node.0, path.as_str()))).cloned().collect();
+            let filled = paths
+                .iter()
+                .filter(|path| self.files.contains(&(node.0, path.as_str())))
+                .cloned()
+                .collect();
             self.observed.host_paths.set(node, paths, Some(filled), self.now.mono);
         }
     }
@@ -187,8 +232,20 @@ impl Cluster {
         let exit = (!error.is_empty()).then_some(ProcessExit::Code(1));
         let task = &self.state.tasks[&number];
         // A process stays connected as it was started.
-        let attachment = if task.seen.pid == 0 { task.address.map(|_| NetworkAttachment::Routed) } else { task.seen.attachment };
-        let seen = TaskReport { state, exit, attachment, error: error.into(), restarts, pid: 1, ..TaskReport::pending(number) };
+        let attachment = if task.seen.pid == 0 {
+            task.address.map(|_| NetworkAttachment::Routed)
+        } else {
+            task.seen.attachment
+        };
+        let seen = TaskReport {
+            state,
+            exit,
+            attachment,
+            error: error.into(),
+            restarts,
+            pid: 1,
+            ..TaskReport::pending(number)
+        };
         self.apply(Command::TaskSeen { node, tasks: vec![seen] });
     }
 
@@ -214,16 +271,24 @@ impl Cluster {
 
     /// The service's newest wanted task.
     pub fn newest(&self, name: &str) -> TaskRecord {
-        self.state.tasks_of(name).filter(|task| task.wanted).last().expect("the service has a task").clone()
+        self.state
+            .tasks_of(name)
+            .filter(|task| task.wanted)
+            .last()
+            .expect("the service has a task")
+            .clone()
     }
 
-    /// Simulates the nodes that are not lost. They report wanted tasks as running and all other tasks as ended. A wanted task whose program
-    /// is called `broken` is reported as failing.
+    /// Simulates the nodes that are not lost. They report wanted tasks as running and all other
+    /// tasks as ended. A wanted task whose program is called `broken` is reported as failing.
     pub fn run_orders(&mut self) {
-        let here = |t: &&TaskRecord| self.state.nodes.get(&t.node).is_some_and(|n| n.state != NodeState::Lost);
+        let here = |t: &&TaskRecord| {
+            self.state.nodes.get(&t.node).is_some_and(|n| n.state != NodeState::Lost)
+        };
         let tasks: Vec<TaskRecord> = self.state.tasks.values().filter(here).cloned().collect();
         for task in tasks {
-            let spec = self.state.services.get(&task.service).and_then(|s| s.specs.get(&task.version));
+            let spec =
+                self.state.services.get(&task.service).and_then(|s| s.specs.get(&task.version));
             let broken = spec.is_some_and(|s| s.command[0] == "broken");
             match (task.wanted, broken) {
                 (false, _) => self.report(task.number, TaskState::Exited, 0, ""),
@@ -233,12 +298,14 @@ impl Cluster {
         }
     }
 
-    /// Resets the leader's clock to the time stamp of the newest log entry, as the leader does after `ClockSetBack`.
+    /// Resets the leader's clock to the time stamp of the newest log entry, as the leader does
+    /// after `ClockSetBack`.
     pub fn forget_clock(&mut self) {
         self.clock = ClusterClock::new(self.index, self.state.stamp_ms, self.now.mono);
     }
 
-    /// Repeats `plan` and `run_orders` until the plan proposes nothing more. Panics after 60 rounds.
+    /// Repeats `plan` and `run_orders` until the plan proposes nothing more. Panics after 60
+    /// rounds.
     pub fn settle(&mut self) {
         for _ in 0..60 {
             self.run_orders();
@@ -251,7 +318,11 @@ impl Cluster {
 
     /// Marks a node as lost from now on.
     pub fn mark_lost(&mut self, node: u64) {
-        self.apply(Command::NodeState { node: NodeId(node), state: NodeState::Lost, reason: "silent".into() });
+        self.apply(Command::NodeState {
+            node: NodeId(node),
+            state: NodeState::Lost,
+            reason: "silent".into(),
+        });
     }
 
     pub fn advance(&mut self, ms: u64) {
@@ -273,13 +344,19 @@ impl Cluster {
 
     /// The service's wanted tasks as `node:program`, sorted by task number.
     pub fn tasks(&self, name: &str) -> Vec<String> {
-        let program = |t: &TaskRecord| self.state.services[name].specs[&t.version].command[0].clone();
-        self.state.tasks_of(name).filter(|t| t.wanted).map(|t| format!("{}:{}", t.node.0, program(t))).collect()
+        let program =
+            |t: &TaskRecord| self.state.services[name].specs[&t.version].command[0].clone();
+        self.state
+            .tasks_of(name)
+            .filter(|t| t.wanted)
+            .map(|t| format!("{}:{}", t.node.0, program(t)))
+            .collect()
     }
 
     /// The number of the service's wanted tasks on each node, n1 first.
     pub fn spread(&self, name: &str) -> Vec<usize> {
-        let on = |node: NodeId| self.state.tasks_of(name).filter(|t| t.wanted && t.node == node).count();
+        let on =
+            |node: NodeId| self.state.tasks_of(name).filter(|t| t.wanted && t.node == node).count();
         self.state.nodes.keys().map(|node| on(*node)).collect()
     }
 }

@@ -7,7 +7,10 @@ pub use disco_core::logic::{
 pub use disco_model::{
     base::{
         ids::{ClusterId, NodeId, OperationId, RequestId},
-        limits::{CLIENTS_MAX, CLIENTS_MAX_BEFORE, EVENT_TEXT_BYTES_MAX, EVENTS_KEPT, KV_BYTES_MAX, REFUSAL_TEXT_BYTES_MAX, TOKENS_MAX},
+        limits::{
+            CLIENTS_MAX, CLIENTS_MAX_BEFORE, EVENT_TEXT_BYTES_MAX, EVENTS_KEPT, KV_BYTES_MAX,
+            REFUSAL_TEXT_BYTES_MAX, TOKENS_MAX,
+        },
     },
     cluster::{
         node::{NodeState, Role},
@@ -49,7 +52,11 @@ impl Log {
     pub fn new() -> Log {
         let mut first = joiner(1);
         first.instance = Some("i-1".into());
-        Log { state: State::genesis(ClusterId(1), "c".into(), vec![9], first, 1_000), index: 1, stamp: 1_000 }
+        Log {
+            state: State::genesis(ClusterId(1), "c".into(), vec![9], first, 1_000),
+            index: 1,
+            stamp: 1_000,
+        }
     }
 
     pub fn apply(&mut self, command: Command) -> CommandOutcome {
@@ -58,15 +65,32 @@ impl Log {
 
     pub fn apply_as(&mut self, request: Option<RequestId>, command: Command) -> CommandOutcome {
         self.index += 1;
-        self.state.apply(self.index, 1, Proposal { stamp_ms: self.stamp, term: 1, request, command, fence: None }).1
+        self.state
+            .apply(
+                self.index,
+                1,
+                Proposal { stamp_ms: self.stamp, term: 1, request, command, fence: None },
+            )
+            .1
     }
 
     pub fn join(&mut self, token: &str, node: JoiningNode) -> CommandOutcome {
-        self.apply(Command::Join { credential: JoinCredential::Token(token.into()), node: Box::new(node) })
+        self.apply(Command::Join {
+            credential: JoinCredential::Token(token.into()),
+            node: Box::new(node),
+        })
     }
 
     pub fn token(&mut self, id: &str, ttl_ms: u64, uses: u32) -> CommandOutcome {
-        self.apply(Command::TokenCreate { id: id.into(), hash: vec![1], role: Role::Manager, ttl_ms, uses, labels: None, key: None })
+        self.apply(Command::TokenCreate {
+            id: id.into(),
+            hash: vec![1],
+            role: Role::Manager,
+            ttl_ms,
+            uses,
+            labels: None,
+            key: None,
+        })
     }
 }
 

@@ -2,7 +2,10 @@
 
 pub use disco_core::logic::{
     clock::ClusterClock,
-    plan::{self, ConnectAttempt, Decision, LeaderObservations, PlanInput, PlannedCall, ProviderPolling, RecordedInstance},
+    plan::{
+        self, ConnectAttempt, Decision, LeaderObservations, PlanInput, PlannedCall,
+        ProviderPolling, RecordedInstance,
+    },
     raft::{Membership, MembershipChange},
     state::State,
 };
@@ -16,11 +19,14 @@ pub use disco_model::{
         settings::BelowMin,
     },
     command::{Command, JoiningNode, KINDS_KNOWN},
-    machines::instance::{EndReason, InstanceDesired, InstanceObservation, InstanceRecord, InstanceState, parameter},
+    machines::instance::{
+        EndReason, InstanceDesired, InstanceObservation, InstanceRecord, InstanceState, parameter,
+    },
 };
 pub use std::collections::BTreeMap;
 
-/// The time in most tests. `mono` equals `wall`, as if the leader's process had started at the cluster's time 0.
+/// The time in most tests. `mono` equals `wall`, as if the leader's process had started at the
+/// cluster's time 0.
 pub const NOW: Now = Now { mono: 10_000_000, wall: 10_000_000 };
 
 pub struct Play {
@@ -61,8 +67,8 @@ pub fn node(id: u64, state: NodeState, member: Option<u64>) -> NodeRecord {
     }
 }
 
-/// Makes a cluster. Each item of `nodes` is (node id, node state, seat). Node 1 leads and has seat 1. Each node has its own running
-/// instance.
+/// Makes a cluster. Each item of `nodes` is (node id, node state, seat). Node 1 leads and has
+/// seat 1. Each node has its own running instance.
 pub fn play(nodes: &[(u64, NodeState, Option<u64>)], voters: &[u64], learners: &[u64]) -> Play {
     let first = JoiningNode {
         id: NodeId(1),
@@ -99,7 +105,11 @@ pub fn play(nodes: &[(u64, NodeState, Option<u64>)], voters: &[u64], learners: &
             observed.hear(NodeId(*id), NOW.mono);
             observed.tested(
                 NodeId(*id),
-                ConnectAttempt { address: node(*id, *node_state, *member).address, obstacle: None, is_new: false },
+                ConnectAttempt {
+                    address: node(*id, *node_state, *member).address,
+                    obstacle: None,
+                    is_new: false,
+                },
                 NOW.mono,
             );
         }
@@ -108,7 +118,12 @@ pub fn play(nodes: &[(u64, NodeState, Option<u64>)], voters: &[u64], learners: &
     state.next_ordinal = nodes.len() as u32 + 1;
     state.next_member = 50;
     let ids = |ids: &[u64]| ids.iter().copied().map(MemberId).collect();
-    let group = Membership { voters: ids(voters), learners: ids(learners), outgoing: vec![], pending: false };
+    let group = Membership {
+        voters: ids(voters),
+        learners: ids(learners),
+        outgoing: vec![],
+        pending: false,
+    };
     let seen: Vec<InstanceObservation> = Vec::new();
     observed.described(&seen, &[], NOW.mono);
     Play { state, group, observed, clock: ClusterClock::new(0, 0, 0), lagging: vec![], now: NOW }
@@ -148,9 +163,12 @@ impl Play {
         })
     }
 
-    /// Simulates an answer from the provider that lists every machine and confirms the memory size that each node reports.
+    /// Simulates an answer from the provider that lists every machine and confirms the memory size
+    /// that each node reports.
     pub fn list_machines(&mut self) {
-        let memory = |i: &InstanceRecord| i.node.and_then(|node| self.state.nodes.get(&node)).map(|node| node.memory);
+        let memory = |i: &InstanceRecord| {
+            i.node.and_then(|node| self.state.nodes.get(&node)).map(|node| node.memory)
+        };
         let seen = |i: &InstanceRecord| InstanceObservation {
             id: i.id.clone().unwrap_or_default(),
             operation: Some(i.operation),
@@ -160,7 +178,12 @@ impl Play {
             memory: memory(i),
             zone: None,
         };
-        let known = |i: &InstanceRecord| RecordedInstance { operation: i.operation, id: i.id.clone(), expected: true, node_address: None };
+        let known = |i: &InstanceRecord| RecordedInstance {
+            operation: i.operation,
+            id: i.id.clone(),
+            expected: true,
+            node_address: None,
+        };
         let seen: Vec<InstanceObservation> = self.state.instances.values().map(seen).collect();
         let known: Vec<RecordedInstance> = self.state.instances.values().map(known).collect();
         self.observed.described(&seen, &known, NOW.mono);
@@ -176,7 +199,11 @@ pub const LOST: NodeState = NodeState::Lost;
 
 pub fn joint(voters: &[u64], learners: &[u64], remove: &[u64]) -> Decision {
     let ids = |ids: &[u64]| ids.iter().copied().map(MemberId).collect();
-    Decision::Change(MembershipChange::Joint { voters: ids(voters), learners: ids(learners), remove: ids(remove) })
+    Decision::Change(MembershipChange::Joint {
+        voters: ids(voters),
+        learners: ids(learners),
+        remove: ids(remove),
+    })
 }
 
 pub fn prefer(play: &mut Play, id: u64, role: Role) {

@@ -1,5 +1,6 @@
-//! A cluster of one node without a daemon. This file passes inputs to the replica and carries out its effects, as
-//! `agent/src/daemon/main_loop.rs` does in the daemon. The disk, the running tasks and the script's calls exist only in memory.
+//! A cluster of one node without a daemon. This file passes inputs to the replica and carries out
+//! its effects, as `agent/src/daemon/main_loop.rs` does in the daemon. The disk, the running tasks
+//! and the script's calls exist only in memory.
 
 use disco_core::logic::replica::{Config, Genesis, Replica, Timings};
 use disco_model::{
@@ -19,16 +20,22 @@ use disco_model::{
         script::{ScriptCall, ScriptHook, ScriptReport},
         secret::{SecretValue, TaskSecrets},
     },
-    query::{Answer, ManagerAddress, Principal, Query, QueryResult, Request, ServiceView, StatusView, WriteOp},
+    query::{
+        Answer, ManagerAddress, Principal, Query, QueryResult, Request, ServiceView, StatusView,
+        WriteOp,
+    },
     services::{
         container::Image,
         service::{Replicas, ServiceSpec},
-        task::{ImageFetchEvent, NodeOrders, ProcessExit, TaskCall, TaskEvent, TaskNumber, TaskOrder},
+        task::{
+            ImageFetchEvent, NodeOrders, ProcessExit, TaskCall, TaskEvent, TaskNumber, TaskOrder,
+        },
     },
 };
 use std::collections::{BTreeMap, VecDeque};
 
-/// The prefix of each secret in these tests. This text must never appear on the disk or in the `Debug` output of an effect.
+/// The prefix of each secret in these tests. This text must never appear on the disk or in the
+/// `Debug` output of an effect.
 pub const PLAIN: &str = "hunter2";
 
 pub struct World {
@@ -44,7 +51,8 @@ pub struct World {
     pub started: u32,
     /// The secrets that each task was last started with.
     pub secrets: BTreeMap<TaskNumber, TaskSecrets>,
-    /// True once a secret was set. From then on, every effect and every write to the disk is checked for `PLAIN`.
+    /// True once a secret was set. From then on, every effect and every write to the disk is
+    /// checked for `PLAIN`.
     pub has_secrets: bool,
     /// The images that were fetched, each with the login for its registry.
     pub logins: Vec<(String, Option<SecretValue>)>,
@@ -52,7 +60,8 @@ pub struct World {
     pub images: Vec<Image>,
     /// The name of a program that exits as soon as it starts, and its exit code.
     pub broken: Option<(&'static str, i32)>,
-    /// Script calls that wait for a result. `ended` counts how many times the replica has asked to end the processes that run scripts.
+    /// Script calls that wait for a result. `ended` counts how many times the replica has asked to
+    /// end the processes that run scripts.
     pub calls: VecDeque<(u64, ScriptCall)>,
     pub ended: u32,
     /// The pending request to the certificate authority.
@@ -63,7 +72,8 @@ pub struct World {
     pub uploads: Vec<(u64, String)>,
     /// The node's orders, as stored in the data directory.
     pub assignment: Option<NodeOrders>,
-    /// The managers that the node's last report was addressed to, in the order in which they would be tried.
+    /// The managers that the node's last report was addressed to, in the order in which they would
+    /// be tried.
     pub tried: Vec<ManagerAddress>,
     /// The CAs and administrators that the drivers must accept.
     pub authorities: TrustedCas,
@@ -80,8 +90,19 @@ pub fn config(originate: bool) -> Config {
         labels: BTreeMap::new(),
         instance: None,
         public_key: vec![1; 32],
-        keyring: Some(Keyring { ca_key: vec![1], join_key: vec![2; 32], secrets_key: vec![3; 32], epoch: 0, next: None }),
-        originate: originate.then(|| Genesis { cluster: ClusterId(9), name: "c".into(), ca: vec![5], tokens: vec![] }),
+        keyring: Some(Keyring {
+            ca_key: vec![1],
+            join_key: vec![2; 32],
+            secrets_key: vec![3; 32],
+            epoch: 0,
+            next: None,
+        }),
+        originate: originate.then(|| Genesis {
+            cluster: ClusterId(9),
+            name: "c".into(),
+            ca: vec![5],
+            tokens: vec![],
+        }),
         seeds: vec![],
         assignment: None,
         has_provider: false,
@@ -103,25 +124,49 @@ pub fn config(originate: bool) -> Config {
 }
 
 pub fn spec(program: &str, copies: u32) -> ServiceSpec {
-    ServiceSpec { command: vec![program.into()], replicas: Replicas::Count(copies), ..ServiceSpec::default() }
+    ServiceSpec {
+        command: vec![program.into()],
+        replicas: Replicas::Count(copies),
+        ..ServiceSpec::default()
+    }
 }
 
 impl World {
     pub fn new() -> World {
-        World::start(StoredState::default(), true, Now { mono: 1000, wall: 1_000_000 }, BTreeMap::new())
+        World::start(
+            StoredState::default(),
+            true,
+            Now { mono: 1000, wall: 1_000_000 },
+            BTreeMap::new(),
+        )
     }
 
     /// A node on a machine that was set up by an earlier release of Disco.
     pub fn from_earlier_release() -> World {
         let config = Config { task_users: TaskUsers::Former, ..config(true) };
-        World::boot(config, StoredState::default(), Now { mono: 1000, wall: 1_000_000 }, BTreeMap::new())
+        World::boot(
+            config,
+            StoredState::default(),
+            Now { mono: 1000, wall: 1_000_000 },
+            BTreeMap::new(),
+        )
     }
 
-    pub fn start(disk: StoredState, originate: bool, now: Now, running: BTreeMap<TaskNumber, TaskOrder>) -> World {
+    pub fn start(
+        disk: StoredState,
+        originate: bool,
+        now: Now,
+        running: BTreeMap<TaskNumber, TaskOrder>,
+    ) -> World {
         World::boot(config(originate), disk, now, running)
     }
 
-    pub fn boot(config: Config, disk: StoredState, now: Now, running: BTreeMap<TaskNumber, TaskOrder>) -> World {
+    pub fn boot(
+        config: Config,
+        disk: StoredState,
+        now: Now,
+        running: BTreeMap<TaskNumber, TaskOrder>,
+    ) -> World {
         let assignment = config.assignment.clone();
         let replica = Replica::new(config, disk.clone(), 1, now).expect("the replica starts");
         let mut world = World {
@@ -151,7 +196,13 @@ impl World {
         for number in world.running.keys().copied().collect::<Vec<_>>() {
             world.input(Input::Task {
                 number,
-                event: TaskEvent::Up { pid: 5, ports: BTreeMap::new(), ready: true, limits: None, attachment: None },
+                event: TaskEvent::Up {
+                    pid: 5,
+                    ports: BTreeMap::new(),
+                    ready: true,
+                    limits: None,
+                    attachment: None,
+                },
             });
         }
         let orders = world.running.values().cloned().collect();
@@ -161,7 +212,12 @@ impl World {
 
     /// Restarts the daemon. Its tasks keep running meanwhile.
     pub fn restart(self) -> World {
-        let mut world = World::start(self.disk, false, Now { mono: 1000, wall: self.now.wall + 100 }, self.running);
+        let mut world = World::start(
+            self.disk,
+            false,
+            Now { mono: 1000, wall: self.now.wall + 100 },
+            self.running,
+        );
         world.asked = self.asked;
         world
     }
@@ -170,7 +226,12 @@ impl World {
     pub fn without_cluster(self) -> World {
         let seeds = vec![ManagerAddress::unknown("127.0.0.1:2".into())];
         let config = Config { keyring: None, seeds, assignment: self.assignment, ..config(false) };
-        World::boot(config, StoredState::default(), Now { mono: 1000, wall: self.now.wall + 100 }, self.running)
+        World::boot(
+            config,
+            StoredState::default(),
+            Now { mono: 1000, wall: self.now.wall + 100 },
+            self.running,
+        )
     }
 
     pub fn input(&mut self, input: Input) {
@@ -180,11 +241,17 @@ impl World {
 
     pub fn drain(&mut self) {
         while let Some(effect) = self.replica.poll_effect() {
-            assert!(!self.has_secrets || !format!("{effect:?}").contains(PLAIN), "an effect leaks a secret: {effect:?}");
+            assert!(
+                !self.has_secrets || !format!("{effect:?}").contains(PLAIN),
+                "an effect leaks a secret: {effect:?}"
+            );
             match effect {
                 Effect::Persist { number, batch } => {
                     self.write(batch);
-                    self.now = Now { mono: self.now.mono + self.write_ms, wall: self.now.wall + self.write_ms };
+                    self.now = Now {
+                        mono: self.now.mono + self.write_ms,
+                        wall: self.now.wall + self.write_ms,
+                    };
                     self.replica.handle(Input::Persisted { number }, self.now);
                 }
                 Effect::Reply { ticket, answer } => {
@@ -192,7 +259,9 @@ impl World {
                 }
                 Effect::Assignment(orders) => self.assignment = Some(orders),
                 Effect::Report { try_in_order, .. } => self.tried = try_in_order,
-                Effect::Changed { access: Some(access), .. } => self.authorities = access.authorities.clone(),
+                Effect::Changed { access: Some(access), .. } => {
+                    self.authorities = access.authorities.clone()
+                }
                 Effect::Images(images) => self.images = images,
                 Effect::Certify { id, call } => {
                     let other = self.certificate_call.replace((id, call));
@@ -202,7 +271,9 @@ impl World {
                     let other = self.dns_call.replace((id, call));
                     assert!(other.is_none(), "only one DNS call may be pending: {other:?}");
                 }
-                Effect::UploadBackup { id, backup } => self.uploads.push((id, backup.0.folder.path)),
+                Effect::UploadBackup { id, backup } => {
+                    self.uploads.push((id, backup.0.folder.path))
+                }
                 Effect::Task(call) => self.run(call),
                 Effect::Script { id, call } => {
                     assert!(
@@ -212,7 +283,9 @@ impl World {
                     self.calls.push_back((id, call));
                 }
                 Effect::ScriptEnd { project } => {
-                    self.calls.retain(|(_, call)| project.as_ref().is_some_and(|ended| *ended != call.project));
+                    self.calls.retain(|(_, call)| {
+                        project.as_ref().is_some_and(|ended| *ended != call.project)
+                    });
                     self.ended += 1;
                 }
                 Effect::Stop { why, .. } => panic!("stopped: {why}"),
@@ -232,7 +305,13 @@ impl World {
                 self.replica.handle(
                     Input::Task {
                         number,
-                        event: TaskEvent::Up { pid: 5, ports: BTreeMap::new(), ready: false, limits: None, attachment: None },
+                        event: TaskEvent::Up {
+                            pid: 5,
+                            ports: BTreeMap::new(),
+                            ready: false,
+                            limits: None,
+                            attachment: None,
+                        },
                     },
                     self.now,
                 );
@@ -255,7 +334,10 @@ impl World {
             }
             TaskCall::FetchNext { next, login } => {
                 self.logins.push((next.image.name, login));
-                (next.task, TaskEvent::Next { version: next.version, image: ImageFetchEvent::There })
+                (
+                    next.task,
+                    TaskEvent::Next { version: next.version, image: ImageFetchEvent::There },
+                )
             }
             TaskCall::Forget { number } => {
                 assert!(!self.running.contains_key(&number), "forgot a task that runs");
@@ -266,9 +348,16 @@ impl World {
     }
 
     pub fn write(&mut self, batch: StorageBatch) {
-        let written = batch.entries.iter().map(|entry| &entry.bytes).chain(batch.snapshot.iter().map(|snapshot| &*snapshot.data));
+        let written = batch
+            .entries
+            .iter()
+            .map(|entry| &entry.bytes)
+            .chain(batch.snapshot.iter().map(|snapshot| &*snapshot.data));
         for bytes in written.filter(|_| self.has_secrets) {
-            assert!(!bytes.windows(PLAIN.len()).any(|part| part == PLAIN.as_bytes()), "a secret was written to the disk in plain text");
+            assert!(
+                !bytes.windows(PLAIN.len()).any(|part| part == PLAIN.as_bytes()),
+                "a secret was written to the disk in plain text"
+            );
         }
         if let Some(RaftSeat::Take(member)) = batch.seat {
             self.disk = StoredState { member: Some(member), ..StoredState::default() };
@@ -313,12 +402,19 @@ impl World {
     }
 
     pub fn set(&mut self, name: &str, spec: ServiceSpec) {
-        let answer = self.script(WriteOp::Command(Command::ServiceSet { name: name.into(), spec: Box::new(spec) }));
+        let answer = self.script(WriteOp::Command(Command::ServiceSet {
+            name: name.into(),
+            spec: Box::new(spec),
+        }));
         assert!(matches!(answer, Answer::Written { .. }), "{answer:?}");
     }
 
     pub fn service(&mut self, name: &str) -> ServiceView {
-        self.status(Query::Status).services.into_iter().find(|s| s.record.name == name).expect("the service exists")
+        self.status(Query::Status)
+            .services
+            .into_iter()
+            .find(|s| s.record.name == name)
+            .expect("the service exists")
     }
 
     /// The answer to `Status` or `Facts`.
@@ -349,7 +445,11 @@ impl World {
 
     pub fn send(&mut self, request: Request) -> u64 {
         self.asked += 1;
-        self.input(Input::Request { ticket: RequestTicket(self.asked), principal: Principal::Admin, request });
+        self.input(Input::Request {
+            ticket: RequestTicket(self.asked),
+            principal: Principal::Admin,
+            request,
+        });
         self.asked
     }
 

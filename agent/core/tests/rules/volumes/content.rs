@@ -1,4 +1,5 @@
-//! Tests that the orders of tasks name the volumes that have content, so that a node does not replace a missing folder with an empty one.
+//! Tests that the orders of tasks name the volumes that have content, so that a node does not
+//! replace a missing folder with an empty one.
 
 use crate::{
     support::cluster::Cluster,
@@ -12,7 +13,9 @@ use disco_model::{base::ids::NodeId, command::Command, volumes::volume::VolumeCh
 /// Whether the order of the service's wanted task names its volume as filled.
 fn is_guarded(cluster: &Cluster, service: &str) -> bool {
     let mut orders = cluster.state.nodes.keys().flat_map(|node| cluster.state.orders_of(*node));
-    let order = orders.find(|order| order.wanted && order.service == service).expect("the service has a task");
+    let order = orders
+        .find(|order| order.wanted && order.service == service)
+        .expect("the service has a task");
     order.filled == order.volumes
 }
 
@@ -51,7 +54,13 @@ fn a_restored_volume_is_filled_before_its_first_run() {
     let mut cluster = with_db();
     cluster.apply(Command::Volume(Copy { name: "data".into(), node: None, is_planned: false }));
     complete(&mut cluster);
-    cluster.apply(Command::Volume(FromCopy { name: "data".into(), node: NodeId(3), repository: 2, import: 7, at_ms: None }));
+    cluster.apply(Command::Volume(FromCopy {
+        name: "data".into(),
+        node: NodeId(3),
+        repository: 2,
+        import: 7,
+        at_ms: None,
+    }));
     cluster.apply(Command::Volume(Filled(3)));
     place_anew(&mut cluster);
     assert!(cluster.tasks("db") == ["3:a"] && is_guarded(&cluster, "db"));
@@ -68,11 +77,17 @@ fn volumes_of_the_last_release_are_filled_unless_they_wait_for_their_first_run()
     cluster.settle();
     cluster.set("new", with("a", &["empty"]));
     cluster.plan();
-    assert!(cluster.state.volumes().all(|(_, volume)| volume.is_filled.is_none()), "the last release must reach the same state");
+    assert!(
+        cluster.state.volumes().all(|(_, volume)| volume.is_filled.is_none()),
+        "the last release must reach the same state"
+    );
     assert_eq!(["db", "new"].map(|service| is_guarded(&cluster, service)), [true, false]);
 
     cluster.apply(Command::KindsAllow(8));
     cluster.set("idle", with("a", &["unused"]));
     cluster.plan();
-    assert_eq!(["db", "idle", "new"].map(|service| is_guarded(&cluster, service)), [true, true, false]);
+    assert_eq!(
+        ["db", "idle", "new"].map(|service| is_guarded(&cluster, service)),
+        [true, true, false]
+    );
 }

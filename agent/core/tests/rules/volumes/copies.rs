@@ -1,4 +1,5 @@
-//! Tests backup copies of volumes: when they are made, where they are stored, and how a lost volume is restored from a copy.
+//! Tests backup copies of volumes: when they are made, where they are stored, and how a lost volume
+//! is restored from a copy.
 
 use crate::{
     support::cluster::{Cluster, copy},
@@ -29,16 +30,30 @@ fn copied() -> Vec<Command> {
 }
 
 pub fn fail(cluster: &mut Cluster, repository: u64, is_full: bool) {
-    cluster.apply(Command::Volume(CopyFailed { repository, volume: None, why: "no luck".into(), is_full }));
+    cluster.apply(Command::Volume(CopyFailed {
+        repository,
+        volume: None,
+        why: "no luck".into(),
+        is_full,
+    }));
 }
 
-/// Reports success for every copy that the plan currently asks for. Returns the names of the copied volumes.
+/// Reports success for every copy that the plan currently asks for. Returns the names of the copied
+/// volumes.
 pub fn complete(cluster: &mut Cluster) -> Vec<String> {
     let mut names = Vec::new();
     for call in cluster.calls() {
         let PlannedCall::CopyVolume { repository, volume } = call else { continue };
-        if let Some((_, lacking)) = cluster.state.standby_by_number(volume).and_then(|(_, standby)| cluster.state.standby_lacks(standby)) {
-            cluster.apply(Command::Volume(Unpacked { number: volume, snapshot: lacking.snapshot.clone(), problem: String::new() }));
+        if let Some((_, lacking)) = cluster
+            .state
+            .standby_by_number(volume)
+            .and_then(|(_, standby)| cluster.state.standby_lacks(standby))
+        {
+            cluster.apply(Command::Volume(Unpacked {
+                number: volume,
+                snapshot: lacking.snapshot.clone(),
+                problem: String::new(),
+            }));
             continue;
         }
         names.extend(cluster.state.volume_by_number(volume).map(|(name, _)| name.to_owned()));
@@ -69,17 +84,26 @@ pub fn every(every_ms: Option<u64>) -> Cluster {
     )
 }
 
-/// A cluster whose cluster.js declares these backup options. Also checks that `disco plan` lists the change under the heading `subject`.
+/// A cluster whose cluster.js declares these backup options. Also checks that `disco plan` lists
+/// the change under the heading `subject`.
 pub fn declared(backups: BackupOptions, subject: &str) -> Cluster {
     let mut cluster = with_db();
     let project = ProjectName::FIRST;
     cluster.apply(Command::ModulesPut([("cluster.js".to_owned(), String::new())].into()));
     let version = cluster.state.script_of(&project).expect("it has modules").version;
     let services = [("db".to_owned(), cluster.service("db").spec().clone())].into();
-    let declaration = Declaration { services, backups: Some(Box::new(backups)), ..Declaration::default() };
+    let declaration =
+        Declaration { services, backups: Some(Box::new(backups)), ..Declaration::default() };
     let changes = plan::changes(&cluster.state, &project, &declaration, &Default::default(), false);
-    assert_eq!(changes.last().map(|change| change.subject()).as_deref(), Some(subject), "{changes:?}");
-    assert_eq!(cluster.apply(Command::Declare { version, declaration: Box::new(declaration) }), CommandOutcome::Done);
+    assert_eq!(
+        changes.last().map(|change| change.subject()).as_deref(),
+        Some(subject),
+        "{changes:?}"
+    );
+    assert_eq!(
+        cluster.apply(Command::Declare { version, declaration: Box::new(declaration) }),
+        CommandOutcome::Done
+    );
     cluster.settle();
     cluster
 }
@@ -92,7 +116,12 @@ fn a_volume_is_copied_unasked_once_a_night_to_another_node() {
     assert_eq!(cluster.calls(), [PlannedCall::CopyVolume { repository: 2, volume: 1 }]);
     assert_eq!(cluster.state.repository(2).and_then(|copies| copies.node()), Some(NodeId(2)));
     let why = "the disk is full";
-    cluster.apply(Command::Volume(CopyFailed { repository: 2, volume: None, why: why.into(), is_full: false }));
+    cluster.apply(Command::Volume(CopyFailed {
+        repository: 2,
+        volume: None,
+        why: why.into(),
+        is_full: false,
+    }));
     assert_eq!(cluster.plan(), [], "the retry must wait");
     cluster.advance(3_600_000);
     assert_eq!(cluster.plan(), copied());
@@ -101,21 +130,40 @@ fn a_volume_is_copied_unasked_once_a_night_to_another_node() {
     assert_eq!(cluster.plan(), []);
     cluster.advance(DAY_MS);
     assert_eq!(cluster.plan(), copied());
-    cluster.apply(Command::Volume(CopyFailed { repository: 2, volume: None, why: why.into(), is_full: false }));
-    assert!(cluster.problems().iter().all(|problem| !problem.contains("backup")), "{:?}", cluster.problems());
+    cluster.apply(Command::Volume(CopyFailed {
+        repository: 2,
+        volume: None,
+        why: why.into(),
+        is_full: false,
+    }));
+    assert!(
+        cluster.problems().iter().all(|problem| !problem.contains("backup")),
+        "{:?}",
+        cluster.problems()
+    );
     cluster.advance(DAY_MS);
-    assert!(cluster.problems().iter().any(|problem| problem.contains("the newest backup of volume data is 2 d old: the disk is full")));
+    assert!(cluster.problems().iter().any(|problem| {
+        problem.contains("the newest backup of volume data is 2 d old: the disk is full")
+    }));
 }
 
 #[test]
 fn copies_count_from_three_at_night_in_the_zone_of_the_node() {
     assert_eq!(hours_of_copies(&mut with_db(), 2), [3, 3]);
     assert_eq!(hours_of_copies(&mut every(Some(6 * HOUR_MS)), 1), [3, 9, 15, 21]);
-    // In the second rule, daylight saving time begins on the third simulated day (the first Saturday of 1970). In the third rule, it ends
-    // on that day.
-    for (rule, hours) in [("JST-9", [18; 4]), ("A-1B,M1.1.6,M9.1.0", [2, 2, 1, 1]), ("A-1B,M9.1.0,M1.1.6/3", [1, 1, 2, 2])] {
+    // In the second rule, daylight saving time begins on the third simulated day (the first
+    // Saturday of 1970). In the third rule, it ends on that day.
+    for (rule, hours) in [
+        ("JST-9", [18; 4]),
+        ("A-1B,M1.1.6,M9.1.0", [2, 2, 1, 1]),
+        ("A-1B,M9.1.0,M1.1.6/3", [1, 1, 2, 2]),
+    ] {
         let mut cluster = with_db();
-        assert_eq!(cluster.state.zone_change(NodeId(2), rule), None, "a node without volumes needs no zone");
+        assert_eq!(
+            cluster.state.zone_change(NodeId(2), rule),
+            None,
+            "a node without volumes needs no zone"
+        );
         cluster.apply(cluster.state.zone_change(NodeId(1), rule).expect("the zone is new"));
         assert_eq!(cluster.state.zone_change(NodeId(1), rule), None);
         assert_eq!(hours_of_copies(&mut cluster, 4), hours, "{rule}");
@@ -133,14 +181,26 @@ fn a_volume_without_backup_or_without_a_second_disk_is_no_problem() {
     alone.settle();
     alone.advance(3 * DAY_MS);
     assert_eq!((alone.plan(), alone.problems()), (vec![], vec![]));
-    assert!(alone.notes()[0].starts_with("there is no second disk for backups of volumes (data)"), "{:?}", alone.notes());
+    assert!(
+        alone.notes()[0].starts_with("there is no second disk for backups of volumes (data)"),
+        "{:?}",
+        alone.notes()
+    );
     alone.add(2);
     assert_eq!(alone.plan(), copied());
     alone.forget_clock();
-    assert_eq!(alone.problems(), ["volume data has no backup"], "even a new leader must report this");
+    assert_eq!(
+        alone.problems(),
+        ["volume data has no backup"],
+        "even a new leader must report this"
+    );
     complete(&mut alone);
     assert!(alone.problems().is_empty());
-    assert!(matches!(&alone.notes()[..], [note] if note.starts_with("bind mounts are not backed up (/mnt)")), "{:?}", alone.notes());
+    assert!(
+        matches!(&alone.notes()[..], [note] if note.starts_with("bind mounts are not backed up (/mnt)")),
+        "{:?}",
+        alone.notes()
+    );
 }
 
 #[test]
@@ -155,7 +215,10 @@ fn a_copy_that_keeps_failing_does_not_pause_its_service_all_day() {
             assert_eq!(cluster.notes(), ["volume data was not backed up: no luck"]);
         }
     }
-    assert_eq!((attempts, cluster.problems()), ([3, 1], vec!["volume data has no backup: no luck".into()]));
+    assert_eq!(
+        (attempts, cluster.problems()),
+        ([3, 1], vec!["volume data has no backup: no luck".into()])
+    );
 }
 
 #[test]
@@ -166,7 +229,11 @@ fn copies_leave_a_full_node_and_its_old_ones_stay() {
     cluster.plan();
     fail(&mut cluster, 2, true);
     assert_eq!(hours_of_copies(&mut cluster, 2).len(), 3);
-    let kept: Vec<_> = cluster.state.repositories_of(1).map(|(_, copies)| (copies.node(), copies.at_ms().map(|at| at / DAY_MS))).collect();
+    let kept: Vec<_> = cluster
+        .state
+        .repositories_of(1)
+        .map(|(_, copies)| (copies.node(), copies.at_ms().map(|at| at / DAY_MS)))
+        .collect();
     assert_eq!(kept, [(Some(NodeId(2)), Some(0)), (Some(NodeId(3)), Some(3))]);
 }
 
@@ -177,7 +244,11 @@ fn a_node_that_the_leader_cannot_call_gets_no_copies() {
     for _ in 0..2 {
         cluster.observed.tested(
             NodeId(2),
-            ConnectAttempt { address: "127.0.0.2:5080".into(), obstacle: Some(UnreachableCause::NoConnection), is_new: false },
+            ConnectAttempt {
+                address: "127.0.0.2:5080".into(),
+                obstacle: Some(UnreachableCause::NoConnection),
+                is_new: false,
+            },
             cluster.now.mono,
         );
     }
@@ -211,7 +282,11 @@ fn volumes_of_linked_services_are_copied_in_one_go_and_the_database_first() {
         cluster.set("db", db);
         cluster.set("other", with("a", &["logs"]));
         cluster.settle();
-        cluster.apply(Command::Volume(Copy { name: "photos".into(), node: Some(NodeId(6)), is_planned: false }));
+        cluster.apply(Command::Volume(Copy {
+            name: "photos".into(),
+            node: Some(NodeId(6)),
+            is_planned: false,
+        }));
         assert_eq!([(); 3].map(|()| complete(&mut cluster).join(" ")), ["rows", "photos", ""]);
         let mut night = Vec::new();
         for _ in 0..24 * 60 {
@@ -225,13 +300,27 @@ fn volumes_of_linked_services_are_copied_in_one_go_and_the_database_first() {
 
 #[test]
 fn until_an_upgrade_is_finished_repositories_are_replaced_and_deleted_whole() {
-    let bucket = Bucket { path: "b".into(), endpoint: "https://s3.example.org".into(), region: "r".into(), key: "s3".into() };
-    let mut cluster = declared(BackupOptions { bucket: Some(bucket), ..BackupOptions::default() }, "backups of volumes");
-    assert_eq!(cluster.problems(), ["backups to s3://b need a key: the secret `s3` is not set: `disco secret set s3`"]);
+    let bucket = Bucket {
+        path: "b".into(),
+        endpoint: "https://s3.example.org".into(),
+        region: "r".into(),
+        key: "s3".into(),
+    };
+    let mut cluster = declared(
+        BackupOptions { bucket: Some(bucket), ..BackupOptions::default() },
+        "backups of volumes",
+    );
+    assert_eq!(
+        cluster.problems(),
+        ["backups to s3://b need a key: the secret `s3` is not set: `disco secret set s3`"]
+    );
     cluster.state.kinds_allowed = Some(8);
     for repository in 2..=4 {
         cluster.advance(61 * DAY_MS);
-        assert_eq!((cluster.plan(), cluster.calls()), (copied(), vec![PlannedCall::CopyVolume { repository, volume: 1 }]));
+        assert_eq!(
+            (cluster.plan(), cluster.calls()),
+            (copied(), vec![PlannedCall::CopyVolume { repository, volume: 1 }])
+        );
         complete(&mut cluster);
     }
     assert_eq!(cluster.calls(), [PlannedCall::DeleteFromBucket(2)]);
@@ -242,15 +331,34 @@ fn an_earlier_copy_can_be_restored_and_the_list_of_them_is_bounded() {
     let mut cluster = every(Some(HOUR_MS));
     hours_of_copies(&mut cluster, 10);
     let earlier = cluster.state.repository(2).expect("the volume has copies").earlier.clone();
-    let gaps: Vec<u64> = earlier.windows(2).map(|pair| (pair[1].at_ms - pair[0].at_ms) / HOUR_MS).collect();
+    let gaps: Vec<u64> =
+        earlier.windows(2).map(|pair| (pair[1].at_ms - pair[0].at_ms) / HOUR_MS).collect();
     assert!(
-        gaps.len() == 63 && gaps.iter().sum::<u64>() > 230 && gaps.ends_with(&[1; 12]) && gaps.iter().all(|gap| *gap <= 24),
+        gaps.len() == 63
+            && gaps.iter().sum::<u64>() > 230
+            && gaps.ends_with(&[1; 12])
+            && gaps.iter().all(|gap| *gap <= 24),
         "{gaps:?}"
     );
-    let from = |at_ms| Command::Volume(FromCopy { name: "old".into(), node: NodeId(3), repository: 2, import: 7, at_ms: Some(at_ms) });
-    assert!(matches!(cluster.apply(from(earlier[5].at_ms + 1)), CommandOutcome::Refused { code: "not_found", .. }));
+    let from = |at_ms| {
+        Command::Volume(FromCopy {
+            name: "old".into(),
+            node: NodeId(3),
+            repository: 2,
+            import: 7,
+            at_ms: Some(at_ms),
+        })
+    };
+    assert!(matches!(
+        cluster.apply(from(earlier[5].at_ms + 1)),
+        CommandOutcome::Refused { code: "not_found", .. }
+    ));
     assert_eq!(cluster.apply(from(earlier[5].at_ms)), CommandOutcome::Done);
-    let source = cluster.state.given_up_volumes().find_map(|new| new.copy.clone()).expect("a volume is arriving");
+    let source = cluster
+        .state
+        .given_up_volumes()
+        .find_map(|new| new.copy.clone())
+        .expect("a volume is arriving");
     assert_eq!(source.snapshot, format!("{:016x}", earlier[5].at_ms));
 }
 
@@ -261,59 +369,113 @@ fn if_the_node_that_gets_the_copy_is_lost_another_one_gets_it() {
     assert_eq!(cluster.plan(), copied());
     cluster.mark_lost(2);
     assert_eq!(cluster.plan(), copied());
-    let due: Vec<NodeId> =
-        cluster.state.repositories().filter(|(_, copies)| copies.is_due).filter_map(|(_, copies)| copies.node()).collect();
+    let due: Vec<NodeId> = cluster
+        .state
+        .repositories()
+        .filter(|(_, copies)| copies.is_due)
+        .filter_map(|(_, copies)| copies.node())
+        .collect();
     assert_eq!(due, [NodeId(3)]);
 }
 
 #[test]
 fn a_node_with_the_last_copy_of_a_lost_volume_stays() {
     let mut cluster = with_db();
-    cluster.apply(Command::Volume(Copy { name: "data".into(), node: Some(NodeId(2)), is_planned: false }));
+    cluster.apply(Command::Volume(Copy {
+        name: "data".into(),
+        node: Some(NodeId(2)),
+        is_planned: false,
+    }));
     cluster.apply(Command::Volume(Copied { repository: 2, copy: copy(5) }));
     assert_eq!(cluster.state.keeps_data(NodeId(2)), None);
     cluster.mark_lost(1);
-    assert_eq!(cluster.state.keeps_data(NodeId(2)).as_deref(), Some("n2 has the newest backup of the volume data, whose node is lost"));
-    assert!(matches!(cluster.apply(Command::NodeRemove(NodeId(2))), CommandOutcome::Refused { code: "has_volumes", .. }));
+    assert_eq!(
+        cluster.state.keeps_data(NodeId(2)).as_deref(),
+        Some("n2 has the newest backup of the volume data, whose node is lost")
+    );
+    assert!(matches!(
+        cluster.apply(Command::NodeRemove(NodeId(2))),
+        CommandOutcome::Refused { code: "has_volumes", .. }
+    ));
 }
 
 #[test]
 fn a_copy_takes_the_place_of_a_lost_volume_whose_data_stays() {
     let mut cluster = with_db();
-    let change = |cluster: &mut Cluster, change: VolumeChange| cluster.apply(Command::Volume(change));
+    let change =
+        |cluster: &mut Cluster, change: VolumeChange| cluster.apply(Command::Volume(change));
     change(&mut cluster, Copy { name: "data".into(), node: Some(NodeId(2)), is_planned: false });
-    let from = |node| FromCopy { name: "data".into(), node: NodeId(node), repository: 2, import: 7, at_ms: None };
-    assert!(matches!(change(&mut cluster, from(3)), CommandOutcome::Refused { .. }), "must be refused until a copy exists");
+    let from = |node| FromCopy {
+        name: "data".into(),
+        node: NodeId(node),
+        repository: 2,
+        import: 7,
+        at_ms: None,
+    };
+    assert!(
+        matches!(change(&mut cluster, from(3)), CommandOutcome::Refused { .. }),
+        "must be refused until a copy exists"
+    );
     change(&mut cluster, Copied { repository: 2, copy: copy(5) });
     cluster.mark_lost(1);
-    assert!(matches!(change(&mut cluster, from(1)), CommandOutcome::Refused { .. }), "must be refused for a lost node");
+    assert!(
+        matches!(change(&mut cluster, from(1)), CommandOutcome::Refused { .. }),
+        "must be refused for a lost node"
+    );
     assert_eq!(change(&mut cluster, from(3)), CommandOutcome::Done);
     cluster.plan();
     assert_eq!(cluster.calls(), [PlannedCall::CopyVolume { repository: 2, volume: 3 }]);
-    assert_eq!(cluster.state.volume("data").map(|volume| volume.number), Some(1), "the old volume must stay until it is restored");
+    assert_eq!(
+        cluster.state.volume("data").map(|volume| volume.number),
+        Some(1),
+        "the old volume must stay until it is restored"
+    );
     change(&mut cluster, Filled(3));
     cluster.settle();
-    assert_eq!((cluster.state.volume("data").map(|volume| volume.node), cluster.tasks("db")), (Some(NodeId(3)), vec!["3:a".into()]));
+    assert_eq!(
+        (cluster.state.volume("data").map(|volume| volume.node), cluster.tasks("db")),
+        (Some(NodeId(3)), vec!["3:a".into()])
+    );
 
-    // Bring the lost node back. The old volume's data must stay on that node indefinitely, until a user deletes it.
+    // Bring the lost node back. The old volume's data must stay on that node indefinitely, until a
+    // user deletes it.
     bring_back(&mut cluster, 1);
     cluster.settle();
     assert_eq!(cluster.tasks("db"), ["3:a"]);
     cluster.advance(30 * DAY_MS);
     cluster.settle();
-    assert!(cluster.state.given_up_volumes().any(|volume| volume.record.number == 1 && !volume.is_over));
+    assert!(
+        cluster.state.given_up_volumes().any(|volume| volume.record.number == 1 && !volume.is_over)
+    );
     assert_eq!(change(&mut cluster, Delete { number: 1, early: true }), CommandOutcome::Done);
-    assert!(cluster.state.repositories_of(3).next().is_some(), "the copies belong to the new volume");
+    assert!(
+        cluster.state.repositories_of(3).next().is_some(),
+        "the copies belong to the new volume"
+    );
 }
 
 #[test]
 fn the_copies_follow_the_name_when_a_restore_is_undone() {
     for is_removed_first in [false, true] {
         let mut cluster = with_db();
-        let change = |cluster: &mut Cluster, change: VolumeChange| assert_eq!(cluster.apply(Command::Volume(change)), CommandOutcome::Done);
-        change(&mut cluster, Copy { name: "data".into(), node: Some(NodeId(2)), is_planned: false });
+        let change = |cluster: &mut Cluster, change: VolumeChange| {
+            assert_eq!(cluster.apply(Command::Volume(change)), CommandOutcome::Done)
+        };
+        change(
+            &mut cluster,
+            Copy { name: "data".into(), node: Some(NodeId(2)), is_planned: false },
+        );
         complete(&mut cluster);
-        change(&mut cluster, FromCopy { name: "data".into(), node: NodeId(3), repository: 2, import: 7, at_ms: None });
+        change(
+            &mut cluster,
+            FromCopy {
+                name: "data".into(),
+                node: NodeId(3),
+                repository: 2,
+                import: 7,
+                at_ms: None,
+            },
+        );
         change(&mut cluster, Filled(3));
         if is_removed_first {
             change(&mut cluster, Remove { name: "data".into(), used: true });
@@ -329,7 +491,12 @@ fn the_copies_follow_the_name_when_a_restore_is_undone() {
         }
         change(&mut cluster, Delete { number: 3, early: true });
         change(&mut cluster, Forget(3));
-        assert!(cluster.state.repositories_of(1).any(|(number, copies)| number == 2 && copies.newest.is_some()));
+        assert!(
+            cluster
+                .state
+                .repositories_of(1)
+                .any(|(number, copies)| number == 2 && copies.newest.is_some())
+        );
     }
 }
 
@@ -347,7 +514,12 @@ fn a_removed_volume_comes_back_with_all_copies_of_its_name() {
 }
 
 pub fn damage(cluster: &mut Cluster, repository: u64, volume: Option<u64>, is_filled: bool) {
-    cluster.apply(Command::Volume(Damaged { repository, volume, why: "a pack is missing".into(), is_filled }));
+    cluster.apply(Command::Volume(Damaged {
+        repository,
+        volume,
+        why: "a pack is missing".into(),
+        is_filled,
+    }));
 }
 
 #[test]
@@ -359,23 +531,39 @@ fn a_copy_that_finds_damage_begins_a_new_repository_but_only_once() {
     damage(&mut cluster, 2, None, false);
     assert_eq!(cluster.calls(), [PlannedCall::CopyVolume { repository: 3, volume: 1 }]);
     damage(&mut cluster, 3, None, false);
-    assert_eq!((cluster.plan(), cluster.calls()), (vec![], vec![]), "a keeper that spoils all data must not cause endless copies");
+    assert_eq!(
+        (cluster.plan(), cluster.calls()),
+        (vec![], vec![]),
+        "a keeper that spoils all data must not cause endless copies"
+    );
     assert!(
-        cluster.notes().iter().any(|note| note.starts_with("the newest backup of volume data may be damaged")),
+        cluster
+            .notes()
+            .iter()
+            .any(|note| note.starts_with("the newest backup of volume data may be damaged")),
         "{:?}",
         cluster.notes()
     );
     cluster.advance(HOUR_MS);
     assert_eq!(cluster.plan(), copied());
     complete(&mut cluster);
-    assert_eq!(cluster.state.repositories_of(1).map(|(number, _)| number).collect::<Vec<_>>(), [2, 4]);
-    assert_eq!(cluster.notes(), ["older backups of volume data may be damaged: `disco volume copies data` shows which"]);
+    assert_eq!(
+        cluster.state.repositories_of(1).map(|(number, _)| number).collect::<Vec<_>>(),
+        [2, 4]
+    );
+    assert_eq!(
+        cluster.notes(),
+        ["older backups of volume data may be damaged: `disco volume copies data` shows which"]
+    );
 }
 
 #[test]
 fn a_restore_that_finds_damage_causes_a_new_copy_and_costs_no_history() {
     for is_filled in [false, true] {
-        let mut cluster = declared(BackupOptions { keep_ms: Some(10 * DAY_MS), ..BackupOptions::default() }, "backups of volumes");
+        let mut cluster = declared(
+            BackupOptions { keep_ms: Some(10 * DAY_MS), ..BackupOptions::default() },
+            "backups of volumes",
+        );
         let kept_after = |cluster: &mut Cluster, days: u64| {
             for _ in 0..days {
                 cluster.advance(DAY_MS);
@@ -386,11 +574,20 @@ fn a_restore_that_finds_damage_causes_a_new_copy_and_costs_no_history() {
         };
         assert_eq!(kept_after(&mut cluster, 12), [2]);
         let at_ms = cluster.state.repository(2).and_then(|copies| copies.at_ms());
-        cluster.apply(Command::Volume(FromCopy { name: "old".into(), node: NodeId(3), repository: 2, import: 7, at_ms }));
+        cluster.apply(Command::Volume(FromCopy {
+            name: "old".into(),
+            node: NodeId(3),
+            repository: 2,
+            import: 7,
+            at_ms,
+        }));
         damage(&mut cluster, 2, Some(3), is_filled);
         assert_eq!(cluster.state.volume("old").is_some(), is_filled);
         assert_eq!((cluster.plan(), complete(&mut cluster)), (copied(), vec!["data".to_owned()]));
         assert_eq!(kept_after(&mut cluster, 9), [2, 4]);
-        assert!(!kept_after(&mut cluster, 2).contains(&2), "the damaged copies must be deleted after `keep`");
+        assert!(
+            !kept_after(&mut cluster, 2).contains(&2),
+            "the damaged copies must be deleted after `keep`"
+        );
     }
 }

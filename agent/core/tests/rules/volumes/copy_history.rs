@@ -1,4 +1,5 @@
-//! Tests that the copies of a volume stay with its name, and that nothing but `keep` or a person ends them.
+//! Tests that the copies of a volume stay with its name, and that nothing but `keep` or a person
+//! ends them.
 
 use crate::{
     support::cluster::{Cluster, copy},
@@ -26,7 +27,8 @@ pub fn change(cluster: &mut Cluster, change: VolumeChange) {
 pub fn copy_of(cluster: &mut Cluster, bytes: u64) -> u64 {
     cluster.advance(DAY_MS);
     change(cluster, Copy { name: "data".into(), node: None, is_planned: false });
-    let (repository, _) = cluster.state.repositories().find(|(_, copies)| copies.is_due).expect("a copy is due");
+    let (repository, _) =
+        cluster.state.repositories().find(|(_, copies)| copies.is_due).expect("a copy is due");
     let at_ms = cluster.state.stamp_ms;
     change(cluster, Copied { repository, copy: CopyRecord { bytes, ..copy(at_ms) } });
     at_ms
@@ -34,9 +36,14 @@ pub fn copy_of(cluster: &mut Cluster, bytes: u64) -> u64 {
 
 /// The times of the copies that `disco volume copies` would list.
 pub fn listed(cluster: &Cluster, name: &str) -> Vec<u64> {
-    let own = cluster.state.volume(name).into_iter().flat_map(|volume| cluster.state.repositories_of(volume.number));
+    let own = cluster
+        .state
+        .volume(name)
+        .into_iter()
+        .flat_map(|volume| cluster.state.repositories_of(volume.number));
     let left = cluster.state.left_repositories().filter(|(_, copies)| copies.volume_name() == name);
-    let mut times: Vec<u64> = own.chain(left).flat_map(|(_, copies)| copies.listed()).map(|copy| copy.at_ms).collect();
+    let mut times: Vec<u64> =
+        own.chain(left).flat_map(|(_, copies)| copies.listed()).map(|copy| copy.at_ms).collect();
     times.sort_unstable();
     times
 }
@@ -46,12 +53,20 @@ fn the_copies_of_a_removed_volume_outlive_its_data_until_keep_is_over() {
     let mut cluster = with_db();
     let at_ms = copy_of(&mut cluster, 5);
     cluster.apply(Command::ServiceRemove("db".into()));
-    for step in [Remove { name: "data".into(), used: true }, Delete { number: 1, early: true }, Forget(1)] {
+    for step in
+        [Remove { name: "data".into(), used: true }, Delete { number: 1, early: true }, Forget(1)]
+    {
         change(&mut cluster, step);
     }
     for (days, expected) in [(59, vec![at_ms]), (2, vec![])] {
-        assert!(matches!(cluster.apply(Command::Volume(Delete { number: 2, early: false })), CommandOutcome::Refused { .. }));
-        assert!(matches!(cluster.apply(Command::NodeRemove(NodeId(2))), CommandOutcome::Refused { code: "has_volumes", .. }));
+        assert!(matches!(
+            cluster.apply(Command::Volume(Delete { number: 2, early: false })),
+            CommandOutcome::Refused { .. }
+        ));
+        assert!(matches!(
+            cluster.apply(Command::NodeRemove(NodeId(2))),
+            CommandOutcome::Refused { code: "has_volumes", .. }
+        ));
         cluster.advance(days * DAY_MS);
         cluster.settle();
         assert_eq!(listed(&cluster, "data"), expected);
@@ -60,19 +75,36 @@ fn the_copies_of_a_removed_volume_outlive_its_data_until_keep_is_over() {
 
 #[test]
 fn a_copy_that_has_lost_its_data_pushes_out_no_older_one_until_a_person_accepts() {
-    let mut cluster = declared(BackupOptions { keep_ms: Some(2 * DAY_MS), ..BackupOptions::default() }, "backups of volumes");
+    let mut cluster = declared(
+        BackupOptions { keep_ms: Some(2 * DAY_MS), ..BackupOptions::default() },
+        "backups of volumes",
+    );
     let full = [100 << 20, 60 << 20, 90 << 20].map(|bytes| copy_of(&mut cluster, bytes));
     assert!(cluster.problems().is_empty());
     for _ in 0..40 {
         copy_of(&mut cluster, 40 << 20);
-        assert!(listed(&cluster, "data").starts_with(&full) && cluster.state.repositories_of(1).count() <= 4);
-        assert!(cluster.problems()[0].starts_with("volume data has lost most of its data"), "{:?}", cluster.problems());
+        assert!(
+            listed(&cluster, "data").starts_with(&full)
+                && cluster.state.repositories_of(1).count() <= 4
+        );
+        assert!(
+            cluster.problems()[0].starts_with("volume data has lost most of its data"),
+            "{:?}",
+            cluster.problems()
+        );
     }
-    assert!(matches!(cluster.apply(Command::NodeRemove(NodeId(2))), CommandOutcome::Refused { code: "has_volumes", .. }));
+    assert!(matches!(
+        cluster.apply(Command::NodeRemove(NodeId(2))),
+        CommandOutcome::Refused { code: "has_volumes", .. }
+    ));
     change(&mut cluster, Accept("data".into()));
     copy_of(&mut cluster, 40 << 20);
     assert!(cluster.problems().is_empty() && listed(&cluster, "data")[0] > full[2]);
-    assert_eq!([0, 30 << 20].map(|bytes| (copy_of(&mut cluster, bytes), cluster.problems().len()).1), [1, 0], "the data is back");
+    assert_eq!(
+        [0, 30 << 20].map(|bytes| (copy_of(&mut cluster, bytes), cluster.problems().len()).1),
+        [1, 0],
+        "the data is back"
+    );
 }
 
 #[test]
@@ -80,14 +112,22 @@ fn a_restore_goes_back_to_a_sound_copy_and_only_another_name_takes_a_damaged_one
     for name in ["data", "rest"] {
         let mut cluster = with_db();
         let [first, second] = [5; 2].map(|bytes| copy_of(&mut cluster, bytes));
-        change(&mut cluster, FromCopy { name: name.into(), node: NodeId(3), repository: 2, import: 7, at_ms: None });
+        change(
+            &mut cluster,
+            FromCopy { name: name.into(), node: NodeId(3), repository: 2, import: 7, at_ms: None },
+        );
         let mut tried = Vec::new();
-        let arriving = |cluster: &Cluster| cluster.state.given_up_volumes().find(|new| !new.is_over)?.record.restored_ms;
+        let arriving = |cluster: &Cluster| {
+            cluster.state.given_up_volumes().find(|new| !new.is_over)?.record.restored_ms
+        };
         while let Some(at_ms) = arriving(&cluster) {
             tried.push(at_ms);
             damage(&mut cluster, 2, Some(3), false);
         }
-        assert_eq!(tried, if name == "data" { vec![second, first] } else { vec![second, first, second] });
+        assert_eq!(
+            tried,
+            if name == "data" { vec![second, first] } else { vec![second, first, second] }
+        );
     }
 }
 
@@ -96,7 +136,11 @@ fn a_renamed_volume_keeps_its_copies_and_its_old_name_does_not_begin_empty() {
     let mut cluster = with_db();
     let at_ms = copy_of(&mut cluster, 5);
     for to in ["data", "shop/data", "/mnt", "a b", ""] {
-        let outcome = cluster.apply(Command::Volume(Rename { name: "data".into(), to: to.into(), replace: true }));
+        let outcome = cluster.apply(Command::Volume(Rename {
+            name: "data".into(),
+            to: to.into(),
+            replace: true,
+        }));
         assert!(matches!(outcome, CommandOutcome::Refused { code: "invalid", .. }), "{to}");
     }
     change(&mut cluster, Rename { name: "data".into(), to: "rows".into(), replace: false });
@@ -106,9 +150,16 @@ fn a_renamed_volume_keeps_its_copies_and_its_old_name_does_not_begin_empty() {
     assert!(cluster.tasks("next").is_empty(), "the task with the old name may still write");
     cluster.settle();
     assert_eq!((cluster.tasks("next"), cluster.tasks("db")), (vec!["1:a".into()], vec![]));
-    assert!(cluster.problems()[0].contains("its volume data is now rows"), "{:?}", cluster.problems());
+    assert!(
+        cluster.problems()[0].contains("its volume data is now rows"),
+        "{:?}",
+        cluster.problems()
+    );
     change(&mut cluster, Copy { name: "rows".into(), node: Some(NodeId(3)), is_planned: false });
-    assert!(cluster.state.repositories().all(|(_, copies)| copies.name == "data"), "the password must stay the same");
+    assert!(
+        cluster.state.repositories().all(|(_, copies)| copies.name == "data"),
+        "the password must stay the same"
+    );
     change(&mut cluster, Remove { name: "data".into(), used: true });
     cluster.settle();
     assert_eq!((cluster.tasks("db").len(), cluster.state.volumes().count()), (1, 2));
@@ -116,13 +167,27 @@ fn a_renamed_volume_keeps_its_copies_and_its_old_name_does_not_begin_empty() {
 
 #[test]
 fn data_is_named_until_it_is_copied_and_a_folder_is_copied_if_that_is_declared() {
-    let mut cluster =
-        declared(BackupOptions { volumes: [("/mnt/a".into(), NIGHTLY.clone())].into(), ..BackupOptions::default() }, "volume /mnt/a");
+    let mut cluster = declared(
+        BackupOptions {
+            volumes: [("/mnt/a".into(), NIGHTLY.clone())].into(),
+            ..BackupOptions::default()
+        },
+        "volume /mnt/a",
+    );
     cluster.set("app", with("a", &["/mnt/a", "/mnt/b", "/var/run/docker.sock"]));
     cluster.settle();
-    let named = |cluster: &Cluster| cluster.notes().iter().filter_map(|note| Some(note.split_once(':')?.0.into())).collect::<Vec<String>>();
+    let named = |cluster: &Cluster| {
+        cluster
+            .notes()
+            .iter()
+            .filter_map(|note| Some(note.split_once(':')?.0.into()))
+            .collect::<Vec<String>>()
+    };
     let folders = "bind mounts are not backed up (/mnt/b)";
-    assert_eq!(named(&cluster), ["the data of some volumes has no backup yet (/mnt/a, data)", folders]);
+    assert_eq!(
+        named(&cluster),
+        ["the data of some volumes has no backup yet (/mnt/a, data)", folders]
+    );
     hours_of_copies(&mut cluster, 1);
     assert_eq!((named(&cluster), listed(&cluster, "/mnt/a").len()), (vec![folders.into()], 1));
 }
@@ -136,13 +201,22 @@ fn copies_come_every_minute_where_the_pause_allows() {
             cluster.advance(10_000);
             cluster.plan();
             if let [PlannedCall::CopyVolume { repository, .. }] = cluster.calls()[..] {
-                let copy = CopyRecord { facts: Some(CopyFacts { paused_ms, ..CopyFacts::default() }), ..copy(cluster.state.stamp_ms) };
+                let copy = CopyRecord {
+                    facts: Some(CopyFacts { paused_ms, ..CopyFacts::default() }),
+                    ..copy(cluster.state.stamp_ms)
+                };
                 change(&mut cluster, Copied { repository, copy });
                 copies += 1;
             }
         }
         assert!(copies.abs_diff(expected) <= 1, "{copies} copies in an hour");
-        assert_eq!(cluster.notes().iter().any(|note| note.contains("for about 6 s") && note.contains("only every 2 m")), expected == 30);
+        assert_eq!(
+            cluster
+                .notes()
+                .iter()
+                .any(|note| note.contains("for about 6 s") && note.contains("only every 2 m")),
+            expected == 30
+        );
     }
 }
 
@@ -150,7 +224,9 @@ fn copies_come_every_minute_where_the_pause_allows() {
 fn a_rename_onto_another_volume_and_back_keeps_their_histories_apart() {
     let mut cluster = with_db();
     let of_other = copy_of(&mut cluster, 5);
-    let rename = |cluster: &mut Cluster, name: &str, to: &str| change(cluster, Rename { name: name.into(), to: to.into(), replace: true });
+    let rename = |cluster: &mut Cluster, name: &str, to: &str| {
+        change(cluster, Rename { name: name.into(), to: to.into(), replace: true })
+    };
     rename(&mut cluster, "data", "other");
     change(&mut cluster, Remove { name: "data".into(), used: true });
     cluster.settle();

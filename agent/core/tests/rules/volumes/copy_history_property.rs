@@ -1,5 +1,6 @@
-//! Plays random sequences of commands and faults on one volume. After each step, every copy that was made must still be listed under the
-//! volume's name, and a restore must end with the newest sound one. `ctl/tests/containers/copied/property.rs` does this with real files.
+//! Plays random sequences of commands and faults on one volume. After each step, every copy that
+//! was made must still be listed under the volume's name, and a restore must end with the newest
+//! sound one. `ctl/tests/containers/copied/property.rs` does this with real files.
 
 use crate::{
     support::cluster::{Cluster, copy},
@@ -36,12 +37,31 @@ impl Play {
                 None => return,
                 Some(PlannedCall::DeleteVolume { number, .. }) => Forget(number),
                 Some(PlannedCall::CopyVolume { repository, volume }) => {
-                    let damage = |volume| Damaged { repository, volume, why: "a pack is missing".into(), is_filled: false };
-                    match (state.moving(), state.given_up_volumes().find(|new| new.record.number == volume)) {
-                        (Some(moving), Some(_)) => Moved { repository, step: moving.step, snapshot: "ab".into() },
-                        (_, Some(new)) if new.record.restored_ms.is_some_and(|at_ms| self.damaged.contains(&at_ms)) => damage(Some(volume)),
+                    let damage = |volume| Damaged {
+                        repository,
+                        volume,
+                        why: "a pack is missing".into(),
+                        is_filled: false,
+                    };
+                    match (
+                        state.moving(),
+                        state.given_up_volumes().find(|new| new.record.number == volume),
+                    ) {
+                        (Some(moving), Some(_)) => {
+                            Moved { repository, step: moving.step, snapshot: "ab".into() }
+                        }
+                        (_, Some(new))
+                            if new
+                                .record
+                                .restored_ms
+                                .is_some_and(|at_ms| self.damaged.contains(&at_ms)) =>
+                        {
+                            damage(Some(volume))
+                        }
                         (_, Some(_)) => Filled(volume),
-                        _ if self.damaged.iter().any(|at_ms| self.made[at_ms] == repository) => damage(None),
+                        _ if self.damaged.iter().any(|at_ms| self.made[at_ms] == repository) => {
+                            damage(None)
+                        }
                         _ => {
                             self.made.insert(now, repository);
                             Copied { repository, copy: copy(now) }
@@ -56,22 +76,40 @@ impl Play {
 
     fn restore(&mut self, node: NodeId) {
         let state = &self.cluster.state;
-        let is_reachable = |number: u64| state.repository(number).and_then(|copies| copies.node()).is_some_and(|node| !state.is_lost(node));
+        let is_reachable = |number: u64| {
+            state
+                .repository(number)
+                .and_then(|copies| copies.node())
+                .is_some_and(|node| !state.is_lost(node))
+        };
         let reachable = || self.made.iter().filter(|(_, repository)| is_reachable(**repository));
-        let Some((_, &repository)) = reachable().next_back().filter(|_| !state.is_lost(node)) else { return };
-        let sound = reachable().map(|(at_ms, _)| *at_ms).rfind(|at_ms| !self.damaged.contains(at_ms));
+        let Some((_, &repository)) = reachable().next_back().filter(|_| !state.is_lost(node))
+        else {
+            return;
+        };
+        let sound =
+            reachable().map(|(at_ms, _)| *at_ms).rfind(|at_ms| !self.damaged.contains(at_ms));
         let before = state.volume(&self.name).map(|volume| volume.number);
-        change(&mut self.cluster, FromCopy { name: self.name.clone(), node, repository, import: 7, at_ms: None });
+        change(
+            &mut self.cluster,
+            FromCopy { name: self.name.clone(), node, repository, import: 7, at_ms: None },
+        );
         self.work();
-        let new = self.cluster.state.volume(&self.name).filter(|volume| Some(volume.number) != before);
+        let new =
+            self.cluster.state.volume(&self.name).filter(|volume| Some(volume.number) != before);
         assert_eq!(new.and_then(|volume| volume.restored_ms), sound);
     }
 
     fn step(&mut self, random: u64) {
         let name = self.name.clone();
         let node = NodeId(1 + random / 16 % 3);
-        let aside =
-            self.cluster.state.given_up_volumes().filter(|old| old.name == name && !old.is_over).last().map(|old| old.record.number);
+        let aside = self
+            .cluster
+            .state
+            .given_up_volumes()
+            .filter(|old| old.name == name && !old.is_over)
+            .last()
+            .map(|old| old.record.number);
         match (random % 10, self.cluster.state.volume(&name).map(|volume| volume.node), aside) {
             (0 | 1, Some(_), _) => {
                 change(&mut self.cluster, Copy { name, node: None, is_planned: false });
@@ -80,7 +118,9 @@ impl Play {
                 assert!(self.made.len() > count, "a backup must be made, also after damage");
             }
             (2, ..) => self.damaged.extend(self.made.keys().nth_back((random / 16 % 2) as usize)),
-            (3, _, Some(number)) => change(&mut self.cluster, Restore { number, replace: true, import: None }),
+            (3, _, Some(number)) => {
+                change(&mut self.cluster, Restore { number, replace: true, import: None })
+            }
             (4, _, Some(number)) => change(&mut self.cluster, Delete { number, early: true }),
             (5, Some(_), _) => change(&mut self.cluster, Move { name, node }),
             (6, Some(_), _) => {
@@ -96,19 +136,33 @@ impl Play {
             _ => self.restore(node),
         }
         self.work();
-        assert_eq!(listed(&self.cluster, &self.name), self.made.keys().copied().collect::<Vec<_>>());
+        assert_eq!(
+            listed(&self.cluster, &self.name),
+            self.made.keys().copied().collect::<Vec<_>>()
+        );
     }
 }
 
 #[test]
 fn no_sequence_of_commands_and_faults_loses_a_copy() {
-    let cases = std::env::var("DISCO_CASES").ok().and_then(|cases| cases.parse().ok()).unwrap_or(300_u64);
+    let cases =
+        std::env::var("DISCO_CASES").ok().and_then(|cases| cases.parse().ok()).unwrap_or(300_u64);
     for seed in 0..cases {
         println!("seed {seed}");
-        let mut play = Play { cluster: Cluster::new(3), name: "data".into(), made: BTreeMap::new(), damaged: BTreeSet::new() };
-        change(&mut play.cluster, Import { name: "data".into(), node: NodeId(1), import: 7, replace: false });
+        let mut play = Play {
+            cluster: Cluster::new(3),
+            name: "data".into(),
+            made: BTreeMap::new(),
+            damaged: BTreeSet::new(),
+        };
+        change(
+            &mut play.cluster,
+            Import { name: "data".into(), node: NodeId(1), import: 7, replace: false },
+        );
         change(&mut play.cluster, Restore { number: 1, replace: false, import: Some(7) });
         play.step(0);
-        (0..20).for_each(|step| play.step(fingerprint(format!("{seed} {step} of a history").as_bytes()) >> 16));
+        (0..20).for_each(|step| {
+            play.step(fingerprint(format!("{seed} {step} of a history").as_bytes()) >> 16)
+        });
     }
 }

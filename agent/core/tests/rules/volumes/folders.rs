@@ -22,7 +22,8 @@ use disco_model::{
 
 const FIRST: ProjectName = ProjectName::FIRST;
 
-/// What `disco` has sent for each folder: its content, the checkout that gave it its times, and whether the user has agreed to a loss.
+/// What `disco` has sent for each folder: its content, the checkout that gave it its times, and
+/// whether the user has agreed to a loss.
 #[derive(Clone, Copy, Default)]
 struct Sent {
     content: u8,
@@ -39,16 +40,34 @@ fn declaration(cluster: &Cluster, services: &str, sent: Sent) -> Declaration {
         for mount in mounts.split(',') {
             let path = mount.trim_end_matches(":ro").to_owned();
             let layer = Digest::new([sent.content * 16 + sent.checkout; 32]);
-            list.found.insert(path.clone(), LocalPathContent::Folder(Some(PackedContent { image: layer, layer })));
+            list.found.insert(
+                path.clone(),
+                LocalPathContent::Folder(Some(PackedContent { image: layer, layer })),
+            );
             list.fingerprints.insert(path.clone(), Digest::new([sent.content; 32]));
-            list.overwrite.extend(sent.overwrite.then(|| (path.clone(), OverwriteConsent { id: 1, newest_volume: 9 })));
-            let source =
-                if path.starts_with('/') { MountSource::Node(path.clone()) } else { MountSource::Local(LocalFiles::new(path.clone())) };
-            spec.container.as_mut().expect("it has one").mounts.push(Mount::new(source, format!("/in/{path}"), mount.ends_with(":ro")));
+            list.overwrite.extend(
+                sent.overwrite
+                    .then(|| (path.clone(), OverwriteConsent { id: 1, newest_volume: 9 })),
+            );
+            let source = if path.starts_with('/') {
+                MountSource::Node(path.clone())
+            } else {
+                MountSource::Local(LocalFiles::new(path.clone()))
+            };
+            spec.container.as_mut().expect("it has one").mounts.push(Mount::new(
+                source,
+                format!("/in/{path}"),
+                mount.ends_with(":ro"),
+            ));
         }
         declaration.services.insert(name.into(), spec);
     }
-    list.resolve(&mut declaration.services, Some(&cluster.state.local_volumes(&FIRST)), &Default::default()).expect("nothing is wrong");
+    list.resolve(
+        &mut declaration.services,
+        Some(&cluster.state.local_volumes(&FIRST)),
+        &Default::default(),
+    )
+    .expect("nothing is wrong");
     cluster.state.complete(&FIRST, &mut declaration, true);
     declaration
 }
@@ -63,10 +82,16 @@ fn apply(cluster: &mut Cluster, services: &str, sent: Sent) {
 }
 
 fn planned(cluster: &Cluster, services: &str, sent: Sent) -> String {
-    plan::changes(&cluster.state, &FIRST, &declaration(cluster, services, sent), &Default::default(), false)
-        .into_iter()
-        .map(|change| change.detail())
-        .collect()
+    plan::changes(
+        &cluster.state,
+        &FIRST,
+        &declaration(cluster, services, sent),
+        &Default::default(),
+        false,
+    )
+    .into_iter()
+    .map(|change| change.detail())
+    .collect()
 }
 
 #[test]
@@ -79,7 +104,8 @@ fn services_with_overlapping_folders_get_one_node() {
     ] {
         let mut cluster = Cluster::new(3);
         apply(&mut cluster, services, Sent::default());
-        let used: std::collections::BTreeSet<_> = ["a", "b", "c"].map(|name| wanted(&cluster, name)[0].node).into();
+        let used: std::collections::BTreeSet<_> =
+            ["a", "b", "c"].map(|name| wanted(&cluster, name)[0].node).into();
         assert_eq!(used.len(), nodes, "{services}");
         assert_eq!(planned(&cluster, services, Sent::default()), "");
     }
@@ -98,7 +124,12 @@ fn only_an_edit_restarts_a_service_and_an_agreement_holds_for_one_content() {
     let mut cluster = Cluster::new(1);
     let services = "a=./data,./site:ro";
     let overwrites = |cluster: &Cluster| {
-        cluster.service("a").spec().container.as_ref().is_some_and(|c| c.mounts[0].part().is_some_and(|part| part.overwrite.is_some()))
+        cluster
+            .service("a")
+            .spec()
+            .container
+            .as_ref()
+            .is_some_and(|c| c.mounts[0].part().is_some_and(|part| part.overwrite.is_some()))
     };
     apply(&mut cluster, services, Sent::default());
     for (content, checkout, overwrite, restarts, may_overwrite) in [
@@ -137,7 +168,11 @@ fn a_volume_is_copied_into_the_one_around_it_after_its_tasks_have_ended() {
     cluster.plan();
     for name in ["a", "b", "c"] {
         let task = wanted(&cluster, name)[0].clone();
-        let merges: Vec<_> = order(&cluster, &task).merges.into_iter().map(|merge| (merge.from, merge.below)).collect();
+        let merges: Vec<_> = order(&cluster, &task)
+            .merges
+            .into_iter()
+            .map(|merge| (merge.from, merge.below))
+            .collect();
         assert_eq!((task.node, merges), (b.node, vec![("data_media".into(), "media".into())]));
     }
     cluster.settle();

@@ -1,5 +1,5 @@
-//! Tests `disco volume move`. No task may write to a volume after the move has made its last copy of the volume. A move that fails must
-//! leave the volumes on their old node.
+//! Tests `disco volume move`. No task may write to a volume after the move has made its last copy
+//! of the volume. A move that fails must leave the volumes on their old node.
 
 use crate::{
     support::cluster::Cluster,
@@ -24,7 +24,9 @@ fn move_to(cluster: &mut Cluster, node: u64) -> CommandOutcome {
 }
 
 fn done(cluster: &mut Cluster, step: MoveStep) {
-    let [PlannedCall::CopyVolume { repository, .. }] = cluster.calls()[..] else { panic!("{step:?}: {:?}", cluster.calls()) };
+    let [PlannedCall::CopyVolume { repository, .. }] = cluster.calls()[..] else {
+        panic!("{step:?}: {:?}", cluster.calls())
+    };
     cluster.apply(Command::Volume(Moved { repository, step, snapshot: format!("{step:?}") }));
 }
 
@@ -32,8 +34,8 @@ fn nodes(cluster: &Cluster) -> Vec<u64> {
     cluster.state.volumes().map(|(_, volume)| volume.node.0).collect()
 }
 
-/// A cluster in which the volume `data` is being moved to n2, and the move has stopped the volume's service. The new volume has the number
-/// 2, and the move's repository has the number 3.
+/// A cluster in which the volume `data` is being moved to n2, and the move has stopped the volume's
+/// service. The new volume has the number 2, and the move's repository has the number 3.
 fn stopped() -> Cluster {
     let mut cluster = with_db();
     move_to(&mut cluster, 2);
@@ -53,17 +55,34 @@ fn the_volumes_of_a_service_move_together_and_the_last_copy_waits_for_its_end() 
     done(&mut cluster, Early);
     assert_eq!(cluster.calls(), [], "the last backup must wait until the tasks have ended");
     cluster.settle();
-    let place = Command::TaskPlace { service: "db".into(), version: cluster.service("db").version, node: NodeId(1) };
+    let place = Command::TaskPlace {
+        service: "db".into(),
+        version: cluster.service("db").version,
+        node: NodeId(1),
+    };
     assert!(matches!(cluster.apply(place), CommandOutcome::Refused { .. }));
-    // The step `Early` is already complete. So the first report in this list arrives too late, and the state must ignore it.
+    // The step `Early` is already complete. So the first report in this list arrives too late, and
+    // the state must ignore it.
     for step in [Early, Last, Last, Fill, Fill] {
-        assert_eq!((nodes(&cluster), cluster.plan(), cluster.state.tasks.len()), (vec![1, 1], vec![], 0));
+        assert_eq!(
+            (nodes(&cluster), cluster.plan(), cluster.state.tasks.len()),
+            (vec![1, 1], vec![], 0)
+        );
         done(&mut cluster, step);
     }
     cluster.settle();
-    assert_eq!((nodes(&cluster), cluster.tasks("db"), cluster.tasks("app")), (vec![2, 2], vec!["2:a".into()], vec!["2:b".into()]));
-    assert_eq!(cluster.state.given_up_volumes().filter(|old| old.is_replaced && !old.is_over).count(), 2);
-    let of_move = cluster.state.repositories().filter(|(_, copies)| copies.newest.is_none() && !copies.is_due);
+    assert_eq!(
+        (nodes(&cluster), cluster.tasks("db"), cluster.tasks("app")),
+        (vec![2, 2], vec!["2:a".into()], vec!["2:b".into()])
+    );
+    assert_eq!(
+        cluster.state.given_up_volumes().filter(|old| old.is_replaced && !old.is_over).count(),
+        2
+    );
+    let of_move = cluster
+        .state
+        .repositories()
+        .filter(|(_, copies)| copies.newest.is_none() && !copies.is_due);
     assert_eq!(of_move.map(|(_, copies)| copies.is_over).collect::<Vec<_>>(), [true; 2]);
 }
 
@@ -75,7 +94,13 @@ fn after_a_move_that_fails_the_service_runs_with_its_old_volume() {
         |cluster| drop(cluster.apply(Command::NodeRemove(NodeId(2)))),
         |cluster| cluster.advance(25 * 3_600_000),
         |cluster| {
-            (0..6).for_each(|_| drop(cluster.apply(Command::Volume(MoveFailed { repository: 3, why: "no".into(), is_final: false }))))
+            (0..6).for_each(|_| {
+                drop(cluster.apply(Command::Volume(MoveFailed {
+                    repository: 3,
+                    why: "no".into(),
+                    is_final: false,
+                })))
+            })
         },
         |cluster| {
             cluster.mark_lost(2);
@@ -87,7 +112,11 @@ fn after_a_move_that_fails_the_service_runs_with_its_old_volume() {
         done(&mut cluster, Last);
         end(&mut cluster);
         cluster.settle();
-        cluster.apply(Command::Volume(Moved { repository: 3, step: Fill, snapshot: String::new() }));
+        cluster.apply(Command::Volume(Moved {
+            repository: 3,
+            step: Fill,
+            snapshot: String::new(),
+        }));
         assert_eq!(
             (cluster.state.volume("data").map(|volume| volume.number), cluster.tasks("db")),
             (Some(1), vec!["1:a".into()]),
@@ -101,14 +130,21 @@ fn after_a_move_that_fails_the_service_runs_with_its_old_volume() {
 fn a_service_that_cannot_run_on_the_new_node_is_not_stopped() {
     let mut cluster = with_db();
     cluster.label(1, "disk", "ssd");
-    cluster.set("db", ServiceSpec { labels: [("disk".into(), "ssd".into())].into(), ..with("a", &["data"]) });
+    cluster.set(
+        "db",
+        ServiceSpec { labels: [("disk".into(), "ssd".into())].into(), ..with("a", &["data"]) },
+    );
     cluster.settle();
     move_to(&mut cluster, 2);
-    assert!(matches!(&cluster.plan()[..], [Command::Volume(MoveFailed { why, .. })] if why.starts_with("service db cannot run on n2")));
+    assert!(
+        matches!(&cluster.plan()[..], [Command::Volume(MoveFailed { why, .. })] if why.starts_with("service db cannot run on n2"))
+    );
     assert_eq!((cluster.state.moving(), cluster.tasks("db")), (None, vec!["1:a".into()]));
     cluster.set("db", with("a", &["data", "/mnt"]));
     cluster.settle();
-    assert!(matches!(move_to(&mut cluster, 2), CommandOutcome::Refused { why, .. } if why.contains("/mnt")));
+    assert!(
+        matches!(move_to(&mut cluster, 2), CommandOutcome::Refused { why, .. } if why.contains("/mnt"))
+    );
 }
 
 #[test]
@@ -120,5 +156,8 @@ fn a_recovery_ends_a_move_and_keeps_the_data_of_both_nodes() {
     ));
     cluster.state.recover(NodeId(1), &[], cluster.index);
     assert_eq!((cluster.state.moving(), nodes(&cluster)), (None, vec![1]));
-    assert_eq!(cluster.state.given_up_volumes().map(|new| new.deleted_ms()).collect::<Vec<_>>(), [None]);
+    assert_eq!(
+        cluster.state.given_up_volumes().map(|new| new.deleted_ms()).collect::<Vec<_>>(),
+        [None]
+    );
 }

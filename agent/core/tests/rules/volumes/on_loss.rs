@@ -1,4 +1,5 @@
-//! Tests the option `on_loss`: when the cluster restores the volumes of a lost node from their backup copies, and when it must not do so.
+//! Tests the option `on_loss`: when the cluster restores the volumes of a lost node from their
+//! backup copies, and when it must not do so.
 
 use crate::{
     support::cluster::Cluster,
@@ -20,15 +21,18 @@ use disco_model::{
 
 const AFTER_MS: u64 = 60_000;
 
-/// Declares the service `db` with the volumes `data` and `more`. `times` has the value of `on_loss.restore` for each of the two volumes.
+/// Declares the service `db` with the volumes `data` and `more`. `times` has the value of
+/// `on_loss.restore` for each of the two volumes.
 fn declare(cluster: &mut Cluster, times: [Option<u64>; 2]) {
     cluster.apply(Command::ModulesPut([("cluster.js".to_owned(), format!("{times:?}"))].into()));
     let version = cluster.state.script_of(&ProjectName::FIRST).expect("it has modules").version;
-    let options = times.map(|restore_after_ms| VolumeBackupOptions { restore_after_ms, ..NIGHTLY.clone() });
+    let options =
+        times.map(|restore_after_ms| VolumeBackupOptions { restore_after_ms, ..NIGHTLY.clone() });
     let volumes = ["data".to_owned(), "more".to_owned()].into_iter().zip(options).collect();
     let services = [("db".to_owned(), with("a", &["data", "more"]))].into();
     let backups = BackupOptions { volumes, ..BackupOptions::default() };
-    let declaration = Declaration { services, backups: Some(Box::new(backups)), ..Declaration::default() };
+    let declaration =
+        Declaration { services, backups: Some(Box::new(backups)), ..Declaration::default() };
     let declaration = Box::new(declaration.with_full_names(&ProjectName::FIRST));
     assert_eq!(cluster.apply(Command::Declare { version, declaration }), CommandOutcome::Done);
     cluster.settle();
@@ -45,18 +49,28 @@ fn copied(times: [Option<u64>; 2]) -> Cluster {
     let mut cluster = Cluster::new(3);
     declare(&mut cluster, times);
     for name in ["more", "data"] {
-        cluster.apply(Command::Volume(Copy { name: name.into(), node: Some(NodeId(2)), is_planned: false }));
+        cluster.apply(Command::Volume(Copy {
+            name: name.into(),
+            node: Some(NodeId(2)),
+            is_planned: false,
+        }));
         while !complete(&mut cluster).is_empty() {}
     }
     cluster.advance(0);
     cluster
 }
 
-/// Lets `ms` pass. Returns the numbers of the new volumes that are being filled from copies at that point.
+/// Lets `ms` pass. Returns the numbers of the new volumes that are being filled from copies at that
+/// point.
 fn arriving_after(cluster: &mut Cluster, ms: u64) -> Vec<u64> {
     cluster.advance(ms);
     cluster.plan();
-    cluster.state.given_up_volumes().filter(|new| new.import.is_some() && !new.is_over).map(|new| new.record.number).collect()
+    cluster
+        .state
+        .given_up_volumes()
+        .filter(|new| new.import.is_some() && !new.is_over)
+        .map(|new| new.record.number)
+        .collect()
 }
 
 fn nodes(cluster: &Cluster) -> Vec<u64> {
@@ -67,22 +81,43 @@ fn nodes(cluster: &Cluster) -> Vec<u64> {
 fn the_volumes_of_a_service_are_restored_together_and_the_old_data_keeps_its_node() {
     let mut cluster = lost([Some(AFTER_MS / 2), Some(AFTER_MS)]);
     assert_eq!(arriving_after(&mut cluster, AFTER_MS - 1_000), []);
-    assert_eq!(cluster.notes()[0], "volume data is not restored yet: its node may still return; the restore begins in 1 s");
+    assert_eq!(
+        cluster.notes()[0],
+        "volume data is not restored yet: its node may still return; the restore begins in 1 s"
+    );
     let early = Lost { name: "data".into(), node: NodeId(3), silent_ms: AFTER_MS - 1 };
     assert!(matches!(cluster.apply(Command::Volume(early)), CommandOutcome::Refused { .. }));
-    let [first, second] = arriving_after(&mut cluster, 1_000)[..] else { panic!("{:?}", cluster.notes()) };
+    let [first, second] = arriving_after(&mut cluster, 1_000)[..] else {
+        panic!("{:?}", cluster.notes())
+    };
     cluster.apply(Command::Volume(Filled(first)));
     assert_eq!((nodes(&cluster), cluster.calls().len()), (vec![1, 1], 1));
     cluster.apply(Command::Volume(Filled(second)));
     cluster.settle();
     assert_eq!((nodes(&cluster), cluster.tasks("db")), (vec![3, 3], vec!["3:a".into()]));
-    assert!(matches!(cluster.apply(Command::NodeRemove(NodeId(1))), CommandOutcome::Refused { code: "has_volumes", .. }));
-    let dropped =
-        |cluster: &Cluster| Vec::from_iter(cluster.problems().into_iter().filter(|text| text.contains("lacks acknowledged writes")));
-    assert!(dropped(&cluster)[0].contains("a backup that was 1 min old. The later writes are in data.1"), "{:?}", cluster.problems());
+    assert!(matches!(
+        cluster.apply(Command::NodeRemove(NodeId(1))),
+        CommandOutcome::Refused { code: "has_volumes", .. }
+    ));
+    let dropped = |cluster: &Cluster| {
+        Vec::from_iter(
+            cluster
+                .problems()
+                .into_iter()
+                .filter(|text| text.contains("lacks acknowledged writes")),
+        )
+    };
+    assert!(
+        dropped(&cluster)[0]
+            .contains("a backup that was 1 min old. The later writes are in data.1"),
+        "{:?}",
+        cluster.problems()
+    );
     cluster.apply(Command::Volume(Accept("data".into())));
     assert!(matches!(&dropped(&cluster)[..], [only] if only.starts_with("volume more")));
-    [1, 2].into_iter().for_each(|number| drop(cluster.apply(Command::Volume(Delete { number, early: true }))));
+    [1, 2]
+        .into_iter()
+        .for_each(|number| drop(cluster.apply(Command::Volume(Delete { number, early: true }))));
     assert_eq!((cluster.state.keeps_data(NodeId(1)), dropped(&cluster)), (None, vec![]));
 }
 
@@ -93,7 +128,10 @@ fn a_node_that_returns_during_the_restore_keeps_its_volumes() {
     cluster.apply(Command::Volume(Filled(new[0])));
     bring_back(&mut cluster, 1);
     cluster.apply(Command::Volume(Filled(new[1])));
-    assert_eq!((arriving_after(&mut cluster, AFTER_MS), nodes(&cluster), cluster.tasks("db")), (vec![], vec![1, 1], vec!["1:a".into()]));
+    assert_eq!(
+        (arriving_after(&mut cluster, AFTER_MS), nodes(&cluster), cluster.tasks("db")),
+        (vec![], vec![1, 1], vec!["1:a".into()])
+    );
 }
 
 #[test]
@@ -101,9 +139,17 @@ fn a_failed_restore_begins_again_whole_after_a_while() {
     let mut cluster = lost([Some(AFTER_MS); 2]);
     let new = arriving_after(&mut cluster, AFTER_MS);
     let repository = cluster.state.repositories_of(2).next().expect("`more` has a copy").0;
-    cluster.apply(Command::Volume(CopyFailed { repository, volume: Some(new[1]), why: "no room".into(), is_full: false }));
+    cluster.apply(Command::Volume(CopyFailed {
+        repository,
+        volume: Some(new[1]),
+        why: "no room".into(),
+        is_full: false,
+    }));
     assert_eq!(arriving_after(&mut cluster, 1_000), []);
-    assert_eq!(cluster.notes()[0], "volume data is not restored yet: the last attempt has failed: no room");
+    assert_eq!(
+        cluster.notes()[0],
+        "volume data is not restored yet: the last attempt has failed: no room"
+    );
     assert_eq!(arriving_after(&mut cluster, AFTER_MS).len(), 2);
 }
 
@@ -124,33 +170,47 @@ fn options_that_the_lost_node_does_not_know_shorten_no_wait() {
     let mut cluster = lost([None; 2]);
     declare(&mut cluster, [Some(AFTER_MS); 2]);
     assert_eq!(arriving_after(&mut cluster, 100 * AFTER_MS), []);
-    assert!(cluster.notes()[0].ends_with("task db.1 may write to it, and does not stop by itself"), "{:?}", cluster.notes());
+    assert!(
+        cluster.notes()[0].ends_with("task db.1 may write to it, and does not stop by itself"),
+        "{:?}",
+        cluster.notes()
+    );
 }
 
 #[test]
 fn the_status_says_why_a_volume_would_not_be_restored() {
     let mut cluster = lost([Some(AFTER_MS), None]);
     assert_eq!(arriving_after(&mut cluster, 100 * AFTER_MS), []);
-    let way_out = "node n1 is lost: silent; its services may still run and write there. Only if its machine is off and will not return, \
-                   `disco volume restore data` continues with the newest backup of volume data, which is 1 h old";
+    let way_out = "node n1 is lost: silent; its services may still run and write there. Only if \
+                   its machine is off and will not return, `disco volume restore data` continues \
+                   with the newest backup of volume data, which is 1 h old";
     assert_eq!(cluster.problems()[0], way_out);
     bring_back(&mut cluster, 1);
     assert_eq!(
         cluster.notes(),
         [
-            "`on_loss` could not restore volume data now: its services also use more, which has no `on_loss`",
-            "`on_loss` could not restore volume data if n1 were lost: no majority of the managers would be left; it needs three that are ready"
+            "`on_loss` could not restore volume data now: its services also use more, which has \
+             no `on_loss`",
+            "`on_loss` could not restore volume data if n1 were lost: no majority of the managers \
+             would be left; it needs three that are ready"
         ]
     );
 
     let mut cluster = lost([Some(AFTER_MS); 2]);
     cluster.mark_lost(2);
     assert_eq!(arriving_after(&mut cluster, AFTER_MS), []);
-    assert_eq!(cluster.notes()[0], "volume data is not restored yet: the newest backup of data is on n2, which is lost");
+    assert_eq!(
+        cluster.notes()[0],
+        "volume data is not restored yet: the newest backup of data is on n2, which is lost"
+    );
 }
 
 fn standbys(cluster: &Cluster) -> Vec<(u64, bool)> {
-    cluster.state.standbys().map(|(_, standby)| (standby.node.0, cluster.state.standby_lacks(standby).is_none())).collect()
+    cluster
+        .state
+        .standbys()
+        .map(|(_, standby)| (standby.node.0, cluster.state.standby_lacks(standby).is_none()))
+        .collect()
 }
 
 fn work(cluster: &mut Cluster) {
@@ -185,12 +245,27 @@ fn a_standby_that_fails_is_named_and_moves_and_a_needless_one_is_deleted() {
     let number = cluster.state.standby_of(1).expect("the plan has chosen one").number;
     for _ in 0..4 {
         cluster.settle();
-        cluster.apply(Command::Volume(Unpacked { number, snapshot: String::new(), problem: "no room".into() }));
-        assert!(cluster.notes().iter().any(|note| note.ends_with("its standby n3 is not ready: no room")), "{:?}", cluster.notes());
+        cluster.apply(Command::Volume(Unpacked {
+            number,
+            snapshot: String::new(),
+            problem: "no room".into(),
+        }));
+        assert!(
+            cluster
+                .notes()
+                .iter()
+                .any(|note| note.ends_with("its standby n3 is not ready: no room")),
+            "{:?}",
+            cluster.notes()
+        );
     }
     work(&mut cluster);
     assert_eq!(standbys(&cluster), [(2, true); 2]);
     declare(&mut cluster, [None; 2]);
-    let deleted = cluster.calls().into_iter().filter(|call| matches!(call, PlannedCall::DeleteVolume { name: Some(_), .. })).count();
+    let deleted = cluster
+        .calls()
+        .into_iter()
+        .filter(|call| matches!(call, PlannedCall::DeleteVolume { name: Some(_), .. }))
+        .count();
     assert_eq!((standbys(&cluster), deleted), (vec![], 4));
 }

@@ -1,5 +1,5 @@
-//! Tests services with volumes: where their tasks run, and when the tasks must wait. Also tests that data is removed only at a user's
-//! request.
+//! Tests services with volumes: where their tasks run, and when the tasks must wait. Also tests
+//! that data is removed only at a user's request.
 
 use crate::{
     support::cluster::{Cluster, spec},
@@ -20,12 +20,25 @@ use disco_model::{
     volumes::volume::VolumeChange,
 };
 
-/// The spec of a container service with one copy and these volumes. Names that begin with `/` are folders of the node.
+/// The spec of a container service with one copy and these volumes. Names that begin with `/` are
+/// folders of the node.
 pub fn with(program: &str, volumes: &[&str]) -> ServiceSpec {
-    let source = |name: &str| if name.starts_with('/') { MountSource::Node(name.into()) } else { MountSource::Volume(name.into()) };
-    let mount = |name: &&str| Mount { source: source(name), path: format!("/in/{name}"), read_only: false, filling: None };
+    let source = |name: &str| {
+        if name.starts_with('/') {
+            MountSource::Node(name.into())
+        } else {
+            MountSource::Volume(name.into())
+        }
+    };
+    let mount = |name: &&str| Mount {
+        source: source(name),
+        path: format!("/in/{name}"),
+        read_only: false,
+        filling: None,
+    };
     let image = Image { name: "redis".into(), digest: None };
-    let container = ContainerSpec { mounts: volumes.iter().map(mount).collect(), ..ContainerSpec::new(image) };
+    let container =
+        ContainerSpec { mounts: volumes.iter().map(mount).collect(), ..ContainerSpec::new(image) };
     ServiceSpec { container: Some(Box::new(container)), ..spec(program, 1) }
 }
 
@@ -34,12 +47,19 @@ pub fn with_db() -> Cluster {
     let mut cluster = Cluster::new(3);
     cluster.set("db", with("a", &["data"]));
     cluster.settle();
-    assert_eq!((cluster.tasks("db"), cluster.state.volume("data").map(|volume| volume.node)), (vec!["1:a".into()], Some(NodeId(1))));
+    assert_eq!(
+        (cluster.tasks("db"), cluster.state.volume("data").map(|volume| volume.node)),
+        (vec!["1:a".into()], Some(NodeId(1)))
+    );
     cluster
 }
 
 pub fn bring_back(cluster: &mut Cluster, node: u64) {
-    cluster.apply(Command::NodeState { node: NodeId(node), state: NodeState::Ready, reason: String::new() });
+    cluster.apply(Command::NodeState {
+        node: NodeId(node),
+        state: NodeState::Ready,
+        reason: String::new(),
+    });
 }
 
 fn unplaced(cluster: &Cluster, service: &str) -> String {
@@ -56,16 +76,26 @@ fn a_task_with_a_volume_waits_for_its_lost_node_and_stays_on_its_drained_one() {
     assert!(cluster.problems().iter().any(|problem| problem == line), "{:?}", cluster.problems());
     cluster.set("db", with("b", &["data"]));
     cluster.settle();
-    assert_eq!((cluster.tasks("db"), unplaced(&cluster, "db")), (vec!["1:a".into()], "its volume data is on n1, which is lost".into()));
+    assert_eq!(
+        (cluster.tasks("db"), unplaced(&cluster, "db")),
+        (vec!["1:a".into()], "its volume data is on n1, which is lost".into())
+    );
     bring_back(&mut cluster, 1);
     cluster.settle();
     assert_eq!(cluster.tasks("db"), ["1:b"]);
 
     cluster.apply(Command::NodeDrain { node: NodeId(1), drain: true });
-    assert_eq!((cluster.plan(), unplaced(&cluster, "db")), (vec![], "its volume data is on n1, which is draining".into()));
+    assert_eq!(
+        (cluster.plan(), unplaced(&cluster, "db")),
+        (vec![], "its volume data is on n1, which is draining".into())
+    );
     cluster.set("db", with("c", &["data"]));
     cluster.settle();
-    assert_eq!(cluster.tasks("db"), ["1:b"], "the old task keeps running, because the new one could not run");
+    assert_eq!(
+        cluster.tasks("db"),
+        ["1:b"],
+        "the old task keeps running, because the new one could not run"
+    );
     cluster.apply(Command::NodeDrain { node: NodeId(1), drain: false });
     cluster.settle();
     assert_eq!(cluster.tasks("db"), ["1:c"]);
@@ -76,7 +106,11 @@ fn only_services_that_share_a_volume_use_it_at_the_same_time() {
     let waits = "another task that uses its volume has not ended yet; its volume data is on n1";
     let mut cluster = with_db();
     cluster.set("db", with("b", &["data"]));
-    assert_eq!(cluster.plan(), [Command::TaskStop(TaskNumber(1))], "an update stops the old task first");
+    assert_eq!(
+        cluster.plan(),
+        [Command::TaskStop(TaskNumber(1))],
+        "an update stops the old task first"
+    );
     assert_eq!((cluster.plan(), unplaced(&cluster, "db")), (vec![], waits.into()));
     cluster.settle();
     assert_eq!(cluster.tasks("db"), ["1:b"]);
@@ -99,7 +133,11 @@ fn only_services_that_share_a_volume_use_it_at_the_same_time() {
     cluster.set("one", with("e", &["both"]));
     cluster.set("two", with("f", &["both"]));
     cluster.settle();
-    assert_eq!(cluster.spread("one"), cluster.spread("two"), "services that share a volume run on one node");
+    assert_eq!(
+        cluster.spread("one"),
+        cluster.spread("two"),
+        "services that share a volume run on one node"
+    );
 }
 
 #[test]
@@ -118,20 +156,26 @@ fn people_see_why_an_update_cannot_run_where_the_volumes_are() {
     labelled.labels.insert("disk".into(), "ssd".into());
     cluster.set("db", labelled);
     cluster.settle();
-    assert_eq!(unplaced(&cluster, "db"), "no node has the labels disk=ssd; its volume data is on n1");
+    assert_eq!(
+        unplaced(&cluster, "db"),
+        "no node has the labels disk=ssd; its volume data is on n1"
+    );
 }
 
 #[test]
 fn commands_that_would_lose_data_are_refused_with_a_hint() {
     let mut cluster = with_db();
     let set = |spec: ServiceSpec| Command::ServiceSet { name: "web".into(), spec: Box::new(spec) };
-    let remove = |name: &str, used| Command::Volume(VolumeChange::Remove { name: name.into(), used });
-    let once = "service `web`: `replicas` is at most 1, because only one task may write to its volume data";
+    let remove =
+        |name: &str, used| Command::Volume(VolumeChange::Remove { name: name.into(), used });
+    let once = "service `web`: `replicas` is at most 1, because only one task may write to its \
+                volume data";
     let cases = [
         (
             Command::NodeRemove(NodeId(1)),
             "has_volumes",
-            "n1 has the volume data (used by db); `disco volume rm` puts a volume and its data into the trash",
+            "n1 has the volume data (used by db); `disco volume rm` puts a volume and its data \
+             into the trash",
         ),
         (
             Command::ServiceScale { name: "db".into(), replicas: 2 },
@@ -140,30 +184,63 @@ fn commands_that_would_lose_data_are_refused_with_a_hint() {
         ),
         (remove("data", false), "in_use", "volume data is used by db"),
         (remove("date", true), "not_found", "no volume `date`"),
-        (set(ServiceSpec { replicas: Replicas::Count(2), ..with("a", &["data"]) }), "invalid", once),
-        (set(ServiceSpec { replicas: Replicas::EveryNode, ..with("a", &["data"]) }), "invalid", once),
-        (set(with("a", &["a/b/data"])), "invalid", "service `web`: `a/b/data` is no volume of its project"),
+        (
+            set(ServiceSpec { replicas: Replicas::Count(2), ..with("a", &["data"]) }),
+            "invalid",
+            once,
+        ),
+        (
+            set(ServiceSpec { replicas: Replicas::EveryNode, ..with("a", &["data"]) }),
+            "invalid",
+            once,
+        ),
+        (
+            set(with("a", &["a/b/data"])),
+            "invalid",
+            "service `web`: `a/b/data` is no volume of its project",
+        ),
     ];
     for (command, code, why) in cases {
-        assert_eq!(crate::codes::refusal(cluster.apply(command.clone())), (code, why.into()), "{command:?}");
+        assert_eq!(
+            crate::codes::refusal(cluster.apply(command.clone())),
+            (code, why.into()),
+            "{command:?}"
+        );
     }
     cluster.apply(Command::Destroy);
-    assert_eq!(cluster.apply(Command::NodeRemove(NodeId(1))), CommandOutcome::Done, "volumes must not block the destruction of a cluster");
+    assert_eq!(
+        cluster.apply(Command::NodeRemove(NodeId(1))),
+        CommandOutcome::Done,
+        "volumes must not block the destruction of a cluster"
+    );
 }
 
 #[test]
 fn a_volume_that_is_given_up_ends_its_tasks_and_the_next_one_begins_empty() {
     let mut cluster = with_db();
-    let volumes = |cluster: &Cluster| cluster.state.orders_of(NodeId(1)).into_iter().map(|order| order.volumes).collect::<Vec<_>>();
+    let volumes = |cluster: &Cluster| {
+        cluster
+            .state
+            .orders_of(NodeId(1))
+            .into_iter()
+            .map(|order| order.volumes)
+            .collect::<Vec<_>>()
+    };
     assert_eq!(volumes(&cluster), [[1]]);
-    // The newest version has no volume, but it fails to start. So the previous version keeps running and still uses the volume.
+    // The newest version has no volume, but it fails to start. So the previous version keeps
+    // running and still uses the volume.
     cluster.set("db", spec("broken", 1));
     cluster.settle();
-    assert!(matches!(cluster.service("db").roll, Rollout::Stopped(_)) && cluster.tasks("db") == ["1:a"]);
+    assert!(
+        matches!(cluster.service("db").roll, Rollout::Stopped(_)) && cluster.tasks("db") == ["1:a"]
+    );
     assert_eq!(cluster.state.users_of_volume("data").collect::<Vec<_>>(), ["db"]);
     cluster.apply(Command::ServiceRollback("db".into()));
 
-    assert_eq!(cluster.apply(Command::Volume(VolumeChange::Remove { name: "data".into(), used: true })), CommandOutcome::Done);
+    assert_eq!(
+        cluster.apply(Command::Volume(VolumeChange::Remove { name: "data".into(), used: true })),
+        CommandOutcome::Done
+    );
     assert_eq!(cluster.tasks("db").len(), 0, "no task may write to a volume in the trash");
     cluster.settle();
     let volume = cluster.state.volume("data").expect("the next task has created the volume");
@@ -178,7 +255,10 @@ fn a_lost_manager_with_volumes_stays_until_the_data_is_given_up() {
     cluster.set("cache", with("a", &["more"]));
     cluster.settle();
     let number = cluster.state.volume("more").expect("the volume was created").number;
-    assert!(number > 1 << 20, "numbers that the lost managers may have assigned must be skipped: {number}");
+    assert!(
+        number > 1 << 20,
+        "numbers that the lost managers may have assigned must be skipped: {number}"
+    );
 }
 
 #[test]
@@ -191,15 +271,19 @@ fn a_service_with_a_volume_has_one_copy_and_its_data_is_recorded() {
     cluster.settle();
     assert_eq!((cluster.tasks("web").len(), &cluster.service("web").roll), (1, &Rollout::Done));
 
-    // A service with several copies uses the same folder on several nodes on purpose, so the folder is not recorded as a volume. With a
-    // single copy, the folder is recorded and binds the service to its node.
+    // A service with several copies uses the same folder on several nodes on purpose, so the folder
+    // is not recorded as a volume. With a single copy, the folder is recorded and binds the service
+    // to its node.
     cluster.set("files", ServiceSpec { replicas: Replicas::Count(3), ..with("a", &["/mnt"]) });
     cluster.settle();
     assert_eq!((cluster.spread("files"), cluster.state.volume("/mnt")), (vec![1, 1, 1], None));
     cluster.set("files", with("a", &["/mnt"]));
     cluster.settle();
     let node = cluster.state.volume("/mnt").map(|volume| volume.node);
-    assert_eq!(cluster.state.tasks_of("files").map(|task| Some(task.node)).collect::<Vec<_>>(), [node]);
+    assert_eq!(
+        cluster.state.tasks_of("files").map(|task| Some(task.node)).collect::<Vec<_>>(),
+        [node]
+    );
 }
 
 #[test]
@@ -209,8 +293,12 @@ fn an_update_stops_a_task_with_a_volume_only_when_its_node_has_the_new_image() {
     let mut new = with("b", &["data"]);
     new.container.as_deref_mut().expect("it has an image").image = new_image.clone();
     cluster.set("db", new);
-    let next = NextImage { task: TaskNumber(1), version: 2, image: new_image, needs_newer_runner: false };
-    assert_eq!((cluster.state.next_images_of(NodeId(1)), cluster.state.next_images_of(NodeId(2))), (vec![next], vec![]));
+    let next =
+        NextImage { task: TaskNumber(1), version: 2, image: new_image, needs_newer_runner: false };
+    assert_eq!(
+        (cluster.state.next_images_of(NodeId(1)), cluster.state.next_images_of(NodeId(2))),
+        (vec![next], vec![])
+    );
     let mut report = |state, ready_for| {
         let seen = TaskReport { state, ready_for, ..TaskReport::pending(TaskNumber(1)) };
         cluster.apply(Command::TaskSeen { node: NodeId(1), tasks: vec![seen] });
@@ -218,14 +306,25 @@ fn an_update_stops_a_task_with_a_volume_only_when_its_node_has_the_new_image() {
     };
     let waits = "its node does not have the new image yet";
     assert_eq!(report(TaskState::Running, None), (vec![], waits.into()));
-    assert_eq!(report(TaskState::Running, Some(1)), (vec![], waits.into()), "the node has only the previous version's image");
+    assert_eq!(
+        report(TaskState::Running, Some(1)),
+        (vec![], waits.into()),
+        "the node has only the previous version's image"
+    );
     assert_eq!(report(TaskState::Running, Some(2)).0, [Command::TaskStop(TaskNumber(1))]);
     cluster.settle();
-    assert_eq!((cluster.tasks("db"), cluster.state.next_images_of(NodeId(1))), (vec!["1:b".into()], vec![]));
+    assert_eq!(
+        (cluster.tasks("db"), cluster.state.next_images_of(NodeId(1))),
+        (vec!["1:b".into()], vec![])
+    );
 
     // If the old task is failing anyway, the update stops it without waiting for the new image.
     cluster.set("db", with("a", &["data"]));
-    let seen = TaskReport { state: TaskState::Starting, restarts: 3, ..TaskReport::pending(TaskNumber(2)) };
+    let seen = TaskReport {
+        state: TaskState::Starting,
+        restarts: 3,
+        ..TaskReport::pending(TaskNumber(2))
+    };
     cluster.apply(Command::TaskSeen { node: NodeId(1), tasks: vec![seen] });
     assert_eq!(cluster.plan(), [Command::TaskStop(TaskNumber(2))]);
 }
@@ -240,8 +339,12 @@ fn an_update_to_fewer_copies_keeps_the_one_beside_the_volume_until_its_node_has_
     new.container.as_deref_mut().expect("it has an image").image.name = "valkey".into();
     cluster.set("web", new);
     cluster.plan();
-    let left: Vec<NodeId> = cluster.state.tasks_of("web").filter(|task| task.wanted).map(|task| task.node).collect();
-    assert_eq!((left, unplaced(&cluster, "web")), (vec![NodeId(1)], "its node does not have the new image yet".into()));
+    let left: Vec<NodeId> =
+        cluster.state.tasks_of("web").filter(|task| task.wanted).map(|task| task.node).collect();
+    assert_eq!(
+        (left, unplaced(&cluster, "web")),
+        (vec![NodeId(1)], "its node does not have the new image yet".into())
+    );
 }
 
 #[test]
@@ -255,7 +358,8 @@ fn the_time_to_fetch_an_image_does_not_count_for_the_deadline_of_an_update() {
     cluster.plan();
     let number = *cluster.state.tasks.last_key_value().expect("the new task was placed").0;
     let report = |cluster: &mut Cluster, fetched| {
-        let seen = TaskReport { state: TaskState::Starting, fetched, ..TaskReport::pending(number) };
+        let seen =
+            TaskReport { state: TaskState::Starting, fetched, ..TaskReport::pending(number) };
         cluster.apply(Command::TaskSeen { node: NodeId(1), tasks: vec![seen] });
     };
     report(&mut cluster, Some(50));
@@ -281,7 +385,8 @@ fn a_fetch_after_a_failure_counts_for_the_deadline_unless_it_gets_further() {
         cluster.run_orders();
         cluster.plan();
         let number = *cluster.state.tasks.last_key_value().expect("the new task was placed").0;
-        for (percent, is_stopped) in [(10, false), (20, false), (30, false), (0, false), (30, true)] {
+        for (percent, is_stopped) in [(10, false), (20, false), (30, false), (0, false), (30, true)]
+        {
             let seen = TaskReport {
                 state: TaskState::Starting,
                 fetched: Some(percent),
@@ -292,7 +397,11 @@ fn a_fetch_after_a_failure_counts_for_the_deadline_unless_it_gets_further() {
             cluster.apply(Command::TaskSeen { node: NodeId(1), tasks: vec![seen] });
             cluster.advance(6_000);
             cluster.plan();
-            assert_eq!(matches!(cluster.service("db").roll, Rollout::Stopped(_)), is_stopped, "{error} at {percent} %");
+            assert_eq!(
+                matches!(cluster.service("db").roll, Rollout::Stopped(_)),
+                is_stopped,
+                "{error} at {percent} %"
+            );
         }
     }
 }
@@ -303,43 +412,73 @@ fn a_given_up_volume_comes_back_with_its_data_within_a_week() {
     let mut cluster = with_db();
     let change = |cluster: &mut Cluster, change| cluster.apply(Command::Volume(change));
     let restore = |number, replace| VolumeChange::Restore { number, replace, import: None };
-    let given_up = |cluster: &Cluster| cluster.state.given_up_volumes().map(|volume| volume.record.number).collect::<Vec<_>>();
+    let given_up = |cluster: &Cluster| {
+        cluster.state.given_up_volumes().map(|volume| volume.record.number).collect::<Vec<_>>()
+    };
     let remove = || VolumeChange::Remove { name: "data".into(), used: true };
     assert_eq!(change(&mut cluster, remove()), CommandOutcome::Done);
     cluster.settle();
-    assert_eq!((cluster.state.volume("data").map(|volume| volume.number), given_up(&cluster)), (Some(2), vec![1]));
+    assert_eq!(
+        (cluster.state.volume("data").map(|volume| volume.number), given_up(&cluster)),
+        (Some(2), vec![1])
+    );
 
     // The service now has a new, empty volume. Ask for the old volume back.
     let why = "there is another volume data, which would go into the trash".to_owned();
     assert_eq!(crate::codes::refusal(change(&mut cluster, restore(1, false))), ("taken", why));
     assert_eq!(change(&mut cluster, restore(1, true)), CommandOutcome::Done);
-    assert_eq!((cluster.tasks("db").len(), given_up(&cluster)), (0, vec![2]), "no task may keep using the replaced volume");
+    assert_eq!(
+        (cluster.tasks("db").len(), given_up(&cluster)),
+        (0, vec![2]),
+        "no task may keep using the replaced volume"
+    );
     cluster.settle();
     let order = cluster.state.orders_of(NodeId(1)).remove(0);
     assert_eq!((cluster.tasks("db"), order.volumes), (vec!["1:a".into()], vec![1]));
 
     cluster.advance(6 * DAY);
-    assert_eq!(cluster.plan(), [Command::Volume(VolumeChange::Copy { name: "data".into(), node: None, is_planned: true })]);
+    assert_eq!(
+        cluster.plan(),
+        [Command::Volume(VolumeChange::Copy { name: "data".into(), node: None, is_planned: true })]
+    );
     let early = change(&mut cluster, VolumeChange::Delete { number: 2, early: false });
     assert!(matches!(early, CommandOutcome::Refused { code: "stale", .. }), "{early:?}");
     cluster.advance(DAY);
     assert_eq!(cluster.plan(), [Command::Volume(VolumeChange::Delete { number: 2, early: false })]);
-    assert!(matches!(change(&mut cluster, restore(2, true)), CommandOutcome::Refused { code: "not_found", .. }), "too late to restore it");
+    assert!(
+        matches!(
+            change(&mut cluster, restore(2, true)),
+            CommandOutcome::Refused { code: "not_found", .. }
+        ),
+        "too late to restore it"
+    );
     assert_eq!(complete(&mut cluster), ["data"]);
-    assert_eq!(cluster.calls(), [PlannedCall::DeleteVolume { node: NodeId(2), name: Some("data".into()), number: 2 }]);
+    assert_eq!(
+        cluster.calls(),
+        [PlannedCall::DeleteVolume { node: NodeId(2), name: Some("data".into()), number: 2 }]
+    );
     change(&mut cluster, VolumeChange::Forget(2));
     assert_eq!((given_up(&cluster), cluster.plan(), cluster.calls()), (vec![], vec![], vec![]));
 
     change(&mut cluster, remove());
     cluster.apply(Command::ServiceRemove("db".into()));
-    assert_eq!(cluster.apply(Command::NodeRemove(NodeId(1))), CommandOutcome::Done, "given-up data must not block a node's removal");
+    assert_eq!(
+        cluster.apply(Command::NodeRemove(NodeId(1))),
+        CommandOutcome::Done,
+        "given-up data must not block a node's removal"
+    );
 }
 
 #[test]
 fn an_imported_volume_gets_its_name_when_all_data_is_there() {
     let mut cluster = with_db();
     let mut change = |change| cluster.apply(Command::Volume(change));
-    let import = |name: &str| VolumeChange::Import { name: name.into(), node: NodeId(2), import: 7, replace: false };
+    let import = |name: &str| VolumeChange::Import {
+        name: name.into(),
+        node: NodeId(2),
+        import: 7,
+        replace: false,
+    };
     let restore = |import| VolumeChange::Restore { number: 2, replace: false, import };
     assert!(matches!(change(import("data")), CommandOutcome::Refused { code: "taken", .. }));
     assert!(matches!(change(import("a.b")), CommandOutcome::Refused { code: "invalid", .. }));
@@ -382,5 +521,8 @@ fn data_is_deleted_only_after_its_task_has_ended() {
     cluster.apply(Command::Volume(VolumeChange::Delete { number: 1, early: true }));
     assert_eq!(cluster.calls(), []);
     cluster.run_orders();
-    assert_eq!(cluster.calls(), [PlannedCall::DeleteVolume { node: NodeId(1), name: Some("data".into()), number: 1 }]);
+    assert_eq!(
+        cluster.calls(),
+        [PlannedCall::DeleteVolume { node: NodeId(1), name: Some("data".into()), number: 1 }]
+    );
 }

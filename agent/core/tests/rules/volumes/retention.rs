@@ -19,17 +19,24 @@ use disco_model::{
 /// Does what the leader's plan asks for. Returns whether it has pruned.
 fn prune(cluster: &mut Cluster) -> bool {
     let is_asked = cluster.calls().contains(&PlannedCall::Prune(2));
-    if let Some(pruning) = cluster.state.repository(2).and_then(|copies| copies.pruning).filter(|_| is_asked) {
+    if let Some(pruning) =
+        cluster.state.repository(2).and_then(|copies| copies.pruning).filter(|_| is_asked)
+    {
         change(cluster, Pruned { repository: 2, round: pruning.round });
     }
     is_asked
 }
 
-/// n2, which keeps the copies, stays short of room whatever is deleted. Returns the number of copies after each step.
+/// n2, which keeps the copies, stays short of room whatever is deleted. Returns the number of
+/// copies after each step.
 fn beg_for_room(cluster: &mut Cluster) -> Vec<usize> {
     let mut counts = Vec::new();
     for round in 1..200 {
-        cluster.observed.conditions.set(NodeId(2), vec![NodeCondition::RoomWanted(round)], cluster.now.mono);
+        cluster.observed.conditions.set(
+            NodeId(2),
+            vec![NodeCondition::RoomWanted(round)],
+            cluster.now.mono,
+        );
         cluster.plan();
         if prune(cluster) {
             counts.push(listed(cluster, "data").len());
@@ -40,13 +47,20 @@ fn beg_for_room(cluster: &mut Cluster) -> Vec<usize> {
 
 #[test]
 fn a_copy_goes_at_the_age_keep_and_a_gap_ends_no_history() {
-    let mut cluster = declared(BackupOptions { keep_ms: Some(8 * DAY_MS), ..BackupOptions::default() }, "backups of volumes");
+    let mut cluster = declared(
+        BackupOptions { keep_ms: Some(8 * DAY_MS), ..BackupOptions::default() },
+        "backups of volumes",
+    );
     let mut times = Vec::new();
     for day in 0..30 {
         times.push(copy_of(&mut cluster, 5));
         prune(&mut cluster);
         let left = listed(&cluster, "data");
-        assert!(times.ends_with(&left) && ((day + 1).min(8)..=9).contains(&left.len()), "{} copies on day {day}", left.len());
+        assert!(
+            times.ends_with(&left) && ((day + 1).min(8)..=9).contains(&left.len()),
+            "{} copies on day {day}",
+            left.len()
+        );
     }
     assert_eq!(cluster.state.repositories().count(), 1);
     cluster.advance(100 * DAY_MS);
@@ -81,14 +95,18 @@ fn a_restore_interrupts_the_pruning() {
     cluster.apply(Command::NodeRoom { node: NodeId(2), step: DiskCleanupStep::Copies });
     assert_eq!(cluster.calls(), [PlannedCall::Prune(2)]);
     cluster.observed.begin(CallKey::Prune(2), cluster.now.mono);
-    change(&mut cluster, FromCopy { name: "old".into(), node: NodeId(3), repository: 2, import: 7, at_ms: None });
+    change(
+        &mut cluster,
+        FromCopy { name: "old".into(), node: NodeId(3), repository: 2, import: 7, at_ms: None },
+    );
     assert_eq!(cluster.calls(), [PlannedCall::StopPruning(2)]);
 }
 
 #[test]
 fn held_copies_never_go_for_room() {
     let mut cluster = with_db();
-    let [first, second, _, _, newest] = [90 << 20, 90 << 20, 1, 1, 1].map(|bytes| copy_of(&mut cluster, bytes));
+    let [first, second, _, _, newest] =
+        [90 << 20, 90 << 20, 1, 1, 1].map(|bytes| copy_of(&mut cluster, bytes));
     beg_for_room(&mut cluster);
     assert_eq!(listed(&cluster, "data"), [first, second, newest]);
 }

@@ -13,15 +13,35 @@ use disco_model::{
     volumes::backup_options::BackupOptions,
 };
 
-/// Declares the existing services again, with this size for the volume `data`. Returns the changes that `disco plan` would have shown.
+/// Declares the existing services again, with this size for the volume `data`. Returns the changes
+/// that `disco plan` would have shown.
 fn declare(cluster: &mut Cluster, size: Option<u64>) -> Vec<String> {
     cluster.apply(Command::ModulesPut([("cluster.js".to_owned(), String::new())].into()));
     let version = cluster.state.script_of(&ProjectName::FIRST).expect("it has modules").version;
-    let services = cluster.state.services.values().map(|service| (service.name.clone(), service.spec().clone())).collect();
-    let backups = size.map(|bytes| Box::new(BackupOptions { sizes: [("data".into(), bytes)].into(), ..BackupOptions::default() }));
+    let services = cluster
+        .state
+        .services
+        .values()
+        .map(|service| (service.name.clone(), service.spec().clone()))
+        .collect();
+    let backups = size.map(|bytes| {
+        Box::new(BackupOptions {
+            sizes: [("data".into(), bytes)].into(),
+            ..BackupOptions::default()
+        })
+    });
     let declaration = Declaration { services, backups, ..Declaration::default() };
-    let changes = plan::changes(&cluster.state, &ProjectName::FIRST, &declaration, &Default::default(), false);
-    assert_eq!(cluster.apply(Command::Declare { version, declaration: Box::new(declaration) }), CommandOutcome::Done);
+    let changes = plan::changes(
+        &cluster.state,
+        &ProjectName::FIRST,
+        &declaration,
+        &Default::default(),
+        false,
+    );
+    assert_eq!(
+        cluster.apply(Command::Declare { version, declaration: Box::new(declaration) }),
+        CommandOutcome::Done
+    );
     cluster.settle();
     changes.into_iter().map(|change| format!("{}: {}", change.subject(), change.detail())).collect()
 }
@@ -31,7 +51,9 @@ fn only_a_change_of_the_size_replaces_tasks_and_only_those_of_that_volume() {
     let mut cluster = with_db();
     cluster.set("other", with("b", &["logs"]));
     cluster.settle();
-    let task = |cluster: &Cluster, service| cluster.state.tasks_of(service).map(|task| task.number).collect::<Vec<TaskNumber>>();
+    let task = |cluster: &Cluster, service| {
+        cluster.state.tasks_of(service).map(|task| task.number).collect::<Vec<TaskNumber>>()
+    };
     let other = task(&cluster, "other");
     for (size, change) in [
         (Some(1 << 30), Some("none -> 1 GiB")),
@@ -42,10 +64,20 @@ fn only_a_change_of_the_size_replaces_tasks_and_only_those_of_that_volume() {
         let before = task(&cluster, "db");
         assert_eq!(
             declare(&mut cluster, size),
-            Vec::from_iter(change.map(|change| format!("volume data: size {change}; its services restart")))
+            Vec::from_iter(
+                change.map(|change| format!("volume data: size {change}; its services restart"))
+            )
         );
-        assert_eq!((task(&cluster, "db") != before, cluster.tasks("db")), (change.is_some(), vec!["1:a".into()]));
-        let order = cluster.state.orders_of(NodeId(1)).into_iter().find(|order| order.service == "db").expect("it runs on n1");
+        assert_eq!(
+            (task(&cluster, "db") != before, cluster.tasks("db")),
+            (change.is_some(), vec!["1:a".into()])
+        );
+        let order = cluster
+            .state
+            .orders_of(NodeId(1))
+            .into_iter()
+            .find(|order| order.service == "db")
+            .expect("it runs on n1");
         assert_eq!(order.sizes.get(&order.volumes[0]).copied(), size);
         assert_eq!(task(&cluster, "other"), other);
     }
@@ -58,5 +90,8 @@ fn a_change_of_the_size_never_falls_back_to_an_older_program() {
     cluster.settle();
     declare(&mut cluster, Some(1 << 30));
     let service = cluster.service("db");
-    assert_eq!(service.last_completed.map(|version| &service.specs[&version]), Some(service.spec()));
+    assert_eq!(
+        service.last_completed.map(|version| &service.specs[&version]),
+        Some(service.spec())
+    );
 }

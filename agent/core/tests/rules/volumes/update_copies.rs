@@ -26,8 +26,21 @@ fn update(cluster: &mut Cluster, program: &str) -> String {
     spec.update.written_rollback = Some(spec.update.rollback);
     spec.before = (program == "migrates").then(|| vec!["migrate".into()]);
     let backups = cluster.state.script.backups.clone();
-    let declaration = Declaration { services: [("db".into(), spec.clone())].into(), backups, ..Declaration::default() };
-    let said = format!("{:?}", plan::changes(&cluster.state, &ProjectName::FIRST, &declaration, &Default::default(), false));
+    let declaration = Declaration {
+        services: [("db".into(), spec.clone())].into(),
+        backups,
+        ..Declaration::default()
+    };
+    let said = format!(
+        "{:?}",
+        plan::changes(
+            &cluster.state,
+            &ProjectName::FIRST,
+            &declaration,
+            &Default::default(),
+            false
+        )
+    );
     cluster.advance(1_000);
     cluster.apply(Command::ServiceSet { name: "db".into(), spec: Box::new(spec) });
     go_on(cluster);
@@ -35,7 +48,12 @@ fn update(cluster: &mut Cluster, program: &str) -> String {
 }
 
 fn go_on(cluster: &mut Cluster) {
-    let task = cluster.state.tasks_of("db").find(|task| task.seen.state == TaskState::Running).expect("a task runs").clone();
+    let task = cluster
+        .state
+        .tasks_of("db")
+        .find(|task| task.seen.state == TaskState::Running)
+        .expect("a task runs")
+        .clone();
     cluster.apply(Command::TaskSeen {
         node: task.node,
         tasks: vec![TaskReport { ready_for: Some(cluster.service("db").version), ..task.seen }],
@@ -52,7 +70,10 @@ fn a_migration_waits_for_the_copy_and_runs_at_the_volume() {
     assert_eq!(cluster.state.tasks_of("db~before").count(), 0);
     assert_eq!(complete(&mut cluster), ["data"]);
     go_on(&mut cluster);
-    assert_eq!((cluster.newest("db~before").node, cluster.newest("db").version), (cluster.newest("db").node, 1));
+    assert_eq!(
+        (cluster.newest("db~before").node, cluster.newest("db").version),
+        (cluster.newest("db").node, 1)
+    );
 }
 
 #[test]
@@ -62,11 +83,18 @@ fn an_update_waits_for_its_copy_beyond_the_deadline_and_names_it_when_it_goes_ba
     assert!(update(&mut cluster, "broken").contains("volume `data` is backed up first\""));
     cluster.advance(10 * cluster.service("db").spec().update.deadline_ms);
     go_on(&mut cluster);
-    assert_eq!((cluster.tasks("db"), &cluster.service("db").roll, cluster.problems()), (vec!["1:a".into()], &Rollout::InProgress, vec![]));
+    assert_eq!(
+        (cluster.tasks("db"), &cluster.service("db").roll, cluster.problems()),
+        (vec!["1:a".into()], &Rollout::InProgress, vec![])
+    );
     assert_eq!(complete(&mut cluster), ["data"]);
     go_on(&mut cluster);
     let why = cluster.service("db").went_back.clone().expect("the update has gone back");
-    assert!(why.contains("did not stay up") && why.contains("`disco volume restore data --snapshot 00000000`"), "{why}");
+    assert!(
+        why.contains("did not stay up")
+            && why.contains("`disco volume restore data --snapshot 00000000`"),
+        "{why}"
+    );
     assert_eq!(cluster.calls(), [], "the way back waits for no copy");
 }
 
@@ -74,10 +102,15 @@ fn an_update_waits_for_its_copy_beyond_the_deadline_and_names_it_when_it_goes_ba
 fn a_promised_copy_that_fails_stops_the_update_once() {
     let mut cluster = with_db();
     copy_of(&mut cluster, 5);
-    for (words, task) in [("is backed up first\"", "1:a"), ("but the update goes on if that fails", "1:b")] {
+    for (words, task) in
+        [("is backed up first\"", "1:a"), ("but the update goes on if that fails", "1:b")]
+    {
         assert!(update(&mut cluster, "b").contains(words));
         fail(&mut cluster, 2, false);
-        assert_eq!(cluster.service("db").copies().notes(), ["volume data was not backed up before the update: no luck"]);
+        assert_eq!(
+            cluster.service("db").copies().notes(),
+            ["volume data was not backed up before the update: no luck"]
+        );
         go_on(&mut cluster);
         assert_eq!(cluster.tasks("db"), [task]);
     }
@@ -90,7 +123,11 @@ fn without_a_copy_the_plan_says_why_and_the_update_goes_on() {
     [2, 3].into_iter().for_each(|node| alone.mark_lost(node));
     copy_of(&mut large, 11 << 30);
     large.mark_lost(2);
-    for (mut cluster, why) in [(alone, "there is no other node"), (every(None), "its `backup` is off"), (large, "a large first backup")] {
+    for (mut cluster, why) in [
+        (alone, "there is no other node"),
+        (every(None), "its `backup` is off"),
+        (large, "a large first backup"),
+    ] {
         let said = update(&mut cluster, "b");
         assert!(said.contains(&format!("volume `data` is not backed up first: {why}")), "{said}");
         assert_eq!(cluster.tasks("db"), ["1:b"]);
@@ -104,10 +141,17 @@ fn the_restart_of_a_stopped_update_tries_the_copy_again() {
     update(&mut cluster, "stays");
     fail(&mut cluster, 2, false);
     go_on(&mut cluster);
-    assert!(cluster.problems()[0].contains("stopped: volume data was not backed up before the update"), "{:?}", cluster.problems());
+    assert!(
+        cluster.problems()[0].contains("stopped: volume data was not backed up before the update"),
+        "{:?}",
+        cluster.problems()
+    );
     cluster.apply(Command::ServiceRestart("db".into()));
     go_on(&mut cluster);
-    assert_eq!((cluster.tasks("db"), complete(&mut cluster)), (vec!["1:a".into()], vec!["data".into()]));
+    assert_eq!(
+        (cluster.tasks("db"), complete(&mut cluster)),
+        (vec!["1:a".into()], vec!["data".into()])
+    );
     go_on(&mut cluster);
     assert_eq!(cluster.tasks("db"), ["1:stays"]);
 }
@@ -121,7 +165,10 @@ fn a_return_to_the_image_before_also_names_the_copy_from_that_time() {
         complete(&mut cluster);
         go_on(&mut cluster);
         let [copies] = cluster.service("db").copies().0 else { panic!("there is one volume") };
-        assert_eq!((copies.earlier, copies.copy.map(|copy| copy.at_ms)), (last, Some(cluster.state.stamp_ms)));
+        assert_eq!(
+            (copies.earlier, copies.copy.map(|copy| copy.at_ms)),
+            (last, Some(cluster.state.stamp_ms))
+        );
         last = copies.copy;
     }
 }

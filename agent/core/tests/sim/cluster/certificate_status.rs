@@ -1,9 +1,11 @@
 //! Simulated certificates: which machines trust each other while one CA replaces another.
 //!
-//! This is a simplified version of the daemon's `Trust`. A machine stores the set of CAs that it trusts, and never reverts to an earlier
-//! set. During a CA change, a machine may have certificates from both CAs. As a server, it presents the certificate that the cluster's
-//! state prescribes. As a client, it presents its newest certificate. Machines that do not trust each other exchange no messages. So if a
-//! node misses a CA change, the cluster does not come to rest, and the test fails.
+//! This is a simplified version of the daemon's `Trust`. A machine stores the set of CAs that it
+//! trusts, and never reverts to an earlier set. During a CA change, a machine may have certificates
+//! from both CAs. As a server, it presents the certificate that the cluster's state prescribes. As
+//! a client, it presents its newest certificate. Machines that do not trust each other exchange no
+//! messages. So if a node misses a CA change, the cluster does not come to rest, and the test
+//! fails.
 //!
 //! The cluster is *at rest* when it has reached the desired state and nothing changes any more.
 
@@ -39,7 +41,10 @@ pub struct CertificateFiles {
 impl CertificateFiles {
     pub fn of(ca: &[u8]) -> CertificateFiles {
         let ca = CaCertificate(ca.to_vec());
-        CertificateFiles { known: TrustedCas { trusted: vec![ca.clone()], ..TrustedCas::default() }, certified: vec![ca] }
+        CertificateFiles {
+            known: TrustedCas { trusted: vec![ca.clone()], ..TrustedCas::default() },
+            certified: vec![ca],
+        }
     }
 
     fn shown(&self) -> Option<&CaCertificate> {
@@ -87,14 +92,23 @@ impl World {
         let files = &mut self.machines[host].certificate_files;
         // Leave out the list of administrators, because another driver uses it.
         let authorities = &TrustedCas { admins: None, ..authorities.clone() };
-        if authorities.trusted.is_empty() || authorities.version < files.known.version || *authorities == files.known {
+        if authorities.trusted.is_empty()
+            || authorities.version < files.known.version
+            || *authorities == files.known
+        {
             return;
         }
-        let certified: Vec<CaCertificate> = files.certified.iter().filter(|ca| authorities.trusted.contains(ca)).cloned().collect();
-        assert!(!certified.is_empty(), "violation: n{host} has no certificate from a CA that is still trusted");
+        let certified: Vec<CaCertificate> =
+            files.certified.iter().filter(|ca| authorities.trusted.contains(ca)).cloned().collect();
+        assert!(
+            !certified.is_empty(),
+            "violation: n{host} has no certificate from a CA that is still trusted"
+        );
         (files.known, files.certified) = (authorities.clone(), certified);
         let certify = authorities.certify;
-        self.note(40, authorities.version, || format!("n{host} trusts {} authorities (certify: {certify})", authorities.trusted.len()));
+        self.note(40, authorities.version, || {
+            format!("n{host} trusts {} authorities (certify: {certify})", authorities.trusted.len())
+        });
         self.report_certificates(host);
     }
 
@@ -103,23 +117,40 @@ impl World {
         let life = self.machines[host].life;
         let certificate_status = files.certificate_status();
         let wants = files.wants_certificate();
-        self.at(self.now, Event::Tell { host, life: Some(life), input: Input::CertificateStatus(certificate_status) });
+        self.at(
+            self.now,
+            Event::Tell {
+                host,
+                life: Some(life),
+                input: Input::CertificateStatus(certificate_status),
+            },
+        );
         if wants {
             self.later(SPREAD_MS, Event::Renew { host, life });
         }
     }
 
-    /// Gets a certificate from the newest CA: a manager signs its own, and any other node asks the leader.
+    /// Gets a certificate from the newest CA: a manager signs its own, and any other node asks the
+    /// leader.
     pub fn renew(&mut self, host: usize, life: u64) {
         if !self.machines[host].certificate_files.wants_certificate() {
             return;
         }
-        let wanted = self.machines[host].certificate_files.known.trusted.last().cloned().expect("the node needs a certificate");
+        let wanted = self.machines[host]
+            .certificate_files
+            .known
+            .trusted
+            .last()
+            .cloned()
+            .expect("the node needs a certificate");
         let own = self.machines[host].disk.keyring.is_some();
         let signer = if own { Some(host) } else { self.leader() };
         let reached = signer.filter(|signer| {
-            let ways = [(host, *signer), (*signer, host)].map(|(a, b)| (Endpoint::Host(a), Endpoint::Host(b)));
-            *signer == host || ways.iter().all(|(a, b)| !self.network.is_cut(*a, *b)) && self.believe_each_other(ways[0].0, ways[0].1)
+            let ways = [(host, *signer), (*signer, host)]
+                .map(|(a, b)| (Endpoint::Host(a), Endpoint::Host(b)));
+            *signer == host
+                || ways.iter().all(|(a, b)| !self.network.is_cut(*a, *b))
+                    && self.believe_each_other(ways[0].0, ways[0].1)
         });
         let lost = self.rng.chance(self.options.call_loss);
         match reached.filter(|signer| !lost && self.signs(*signer, &wanted)) {
@@ -133,7 +164,11 @@ impl World {
     }
 
     fn signs(&self, host: usize, ca: &CaCertificate) -> bool {
-        self.machines[host].disk.keyring.as_ref().is_some_and(|keyring| self.workload.can_sign(keyring, &ca.0))
+        self.machines[host]
+            .disk
+            .keyring
+            .as_ref()
+            .is_some_and(|keyring| self.workload.can_sign(keyring, &ca.0))
     }
 
     /// Writes the keyring file, or deletes it.
@@ -151,12 +186,21 @@ impl World {
         let Some(replica) = self.replica(host) else { return };
         let Some(rotation) = &replica.state().rotation else { return };
         let Some(keyring) = &self.machines[host].disk.keyring else { return };
-        // Check only the new CA's keys. If a node became a member during the change, the keyring that it received may already lack the old
-        // CA's keys.
-        let new = if rotation.stage == RotationStage::Showing { &replica.state().ca } else { &rotation.ca };
-        // A node that starts again replays its log from the last snapshot, so its keyring may be newer than its state.
+        // Check only the new CA's keys. If a node became a member during the change, the keyring
+        // that it received may already lack the old CA's keys.
+        let new = if rotation.stage == RotationStage::Showing {
+            &replica.state().ca
+        } else {
+            &rotation.ca
+        };
+        // A node that starts again replays its log from the last snapshot, so its keyring may be
+        // newer than its state.
         let holds = self.workload.can_sign(keyring, new) || self.workload.is_past(keyring, new);
-        assert!(holds, "violation: n{host} has applied {} without the keys of the new CA", replica.applied());
+        assert!(
+            holds,
+            "violation: n{host} has applied {} without the keys of the new CA",
+            replica.applied()
+        );
     }
 
     /// Checks that a starting node has the key of at least one of its trusted CAs.
@@ -164,13 +208,23 @@ impl World {
         let machine = &self.machines[host];
         let seated = machine.disk.durable.member.is_some();
         let Some(keyring) = machine.disk.keyring.as_ref().filter(|_| seated) else { return };
-        let opens = machine.certificate_files.known.trusted.iter().any(|ca| self.workload.can_sign(keyring, &ca.0));
+        let opens = machine
+            .certificate_files
+            .known
+            .trusted
+            .iter()
+            .any(|ca| self.workload.can_sign(keyring, &ca.0));
         assert!(opens, "violation: n{host} does not start: it has no key of a CA that it trusts");
     }
 
-    /// Makes the administrator either begin a CA change or advance the current change to its next stage.
+    /// Makes the administrator either begin a CA change or advance the current change to its next
+    /// stage.
     pub fn rotate_ca(&mut self) {
-        let stage = self.leader().and_then(|leader| self.replica(leader)).and_then(|r| r.state().rotation.as_ref()).map(|r| r.stage);
+        let stage = self
+            .leader()
+            .and_then(|leader| self.replica(leader))
+            .and_then(|r| r.state().rotation.as_ref())
+            .map(|r| r.stage);
         let op = match stage {
             Some(from) => WriteOp::Command(Command::CaAdvance { from, force: false }),
             None => {
@@ -179,7 +233,12 @@ impl World {
                 self.workload.ca_keys.push((ca.clone(), ca_key.clone()));
                 self.counts.add(Count::RotationsAsked);
                 self.change_admins();
-                WriteOp::CaRotate(Box::new(NextCaKeys { ca, ca_key, join_key: self.rng.bytes(32), term: 0 }))
+                WriteOp::CaRotate(Box::new(NextCaKeys {
+                    ca,
+                    ca_key,
+                    join_key: self.rng.bytes(32),
+                    term: 0,
+                }))
             }
         };
         self.workload.admin.todo.push_back(op);
@@ -190,7 +249,12 @@ impl World {
         let number = self.workload.ca_keys.len() as u8;
         let issue = |name: &str, key: u8| {
             let by = CertificateRequester::Socket(NodeId(1));
-            WriteOp::Command(Command::AdminIssue { name: format!("{name} {number}"), key: PublicKey(vec![key; 32]), by, scope: None })
+            WriteOp::Command(Command::AdminIssue {
+                name: format!("{name} {number}"),
+                key: PublicKey(vec![key; 32]),
+                by,
+                scope: None,
+            })
         };
         let ops = [
             issue("admin", number),
@@ -200,8 +264,9 @@ impl World {
         self.workload.admin.todo.extend(ops);
     }
 
-    /// Returns `None` if every node uses only the current CA, and otherwise describes what is still missing. If a CA change is in progress
-    /// and all nodes are ready, this function also requests the next stage of the change.
+    /// Returns `None` if every node uses only the current CA, and otherwise describes what is still
+    /// missing. If a CA change is in progress and all nodes are ready, this function also requests
+    /// the next stage of the change.
     pub fn missing_certificates(&mut self, host: usize) -> Option<String> {
         let replica = self.replica(host)?;
         let state = replica.state();
@@ -209,20 +274,34 @@ impl World {
             let stage = rotation.stage;
             let waits = state.ca_waits_for();
             if waits.is_empty() && self.workload.admin_is_idle() {
-                self.workload.admin.todo.push_back(WriteOp::Command(Command::CaAdvance { from: stage, force: false }));
+                self.workload
+                    .admin
+                    .todo
+                    .push_back(WriteOp::Command(Command::CaAdvance { from: stage, force: false }));
             }
-            return Some(format!("the CA is being replaced ({}), waiting for {waits:?}", stage.as_str()));
+            return Some(format!(
+                "the CA is being replaced ({}), waiting for {waits:?}",
+                stage.as_str()
+            ));
         }
         for node in state.nodes.values() {
             let host = self.host_of(node.id)?;
             let machine = &self.machines[host];
-            let alone = machine.certificate_files.known.trusted == [CaCertificate(state.ca.clone())];
-            let signs = machine.disk.keyring.as_ref().is_none_or(|keyring| self.workload.is_of(keyring, &state.ca));
+            let alone =
+                machine.certificate_files.known.trusted == [CaCertificate(state.ca.clone())];
+            let signs = machine
+                .disk
+                .keyring
+                .as_ref()
+                .is_none_or(|keyring| self.workload.is_of(keyring, &state.ca));
             if machine.admins() != state.authorities().admins.as_ref() {
                 return Some(format!("n{host} does not know which administrators to admit"));
             }
             if !alone || machine.certificate_files.certified.len() != 1 || !signs {
-                return Some(format!("n{host} trusts a CA other than the current one, or lacks the current key ({signs})"));
+                return Some(format!(
+                    "n{host} trusts a CA other than the current one, or lacks the current key \
+                     ({signs})"
+                ));
             }
         }
         None

@@ -1,5 +1,6 @@
-//! Simulates *guests*, which join with a token that a user has created. A guest is either a real machine, or only a join request that has
-//! no machine behind it. Some guests report false data about themselves.
+//! Simulates *guests*, which join with a token that a user has created. A guest is either a real
+//! machine, or only a join request that has no machine behind it. Some guests report false data
+//! about themselves.
 //!
 //! A *mutant* is a deliberate bug that the checkers must find (`mutants.rs`).
 
@@ -48,16 +49,22 @@ pub struct Guests {
 #[derive(Clone, Copy)]
 enum Guest {
     Node(Option<Lie>),
-    /// Join requests that have no machine behind them, each with its own key. The value says how many requests there are.
+    /// Join requests that have no machine behind them, each with its own key. The value says how
+    /// many requests there are.
     JoinsWithoutMachine(u32),
 }
 
 impl Guests {
     pub fn new(options: &Options) -> Guests {
-        Guests { nodes_left: options.outsiders, ghosts_left: options.ghosts, awaited: VecDeque::new() }
+        Guests {
+            nodes_left: options.outsiders,
+            ghosts_left: options.ghosts,
+            awaited: VecDeque::new(),
+        }
     }
 
-    /// Removes the oldest waiting guest, because the administrator has stopped retrying the request for that guest's token.
+    /// Removes the oldest waiting guest, because the administrator has stopped retrying the request
+    /// for that guest's token.
     pub fn given_up(&mut self) {
         self.awaited.pop_front();
     }
@@ -77,44 +84,77 @@ impl World {
         } else {
             self.workload.guests.nodes_left -= 1;
             let lies = self.rng.chance(self.options.lies);
-            let lie = *self.rng.pick(&[Lie::Memory, Lie::Memory, Lie::Label, Lie::Instance]).expect("not empty");
+            let lie = *self
+                .rng
+                .pick(&[Lie::Memory, Lie::Memory, Lie::Label, Lie::Instance])
+                .expect("not empty");
             Guest::Node(lies.then_some(lie))
         };
         let role = if self.rng.chance(700) { Role::Manager } else { Role::Worker };
         let labels = [(OPEN_LABEL.to_owned(), None)].into();
         self.workload.guests.awaited.push_back(guest);
-        self.workload.admin.todo.push_back(WriteOp::TokenCreate { role, ttl_ms: TOKEN_TTL_MS, uses: uses(guest), labels: Some(labels) });
+        self.workload.admin.todo.push_back(WriteOp::TokenCreate {
+            role,
+            ttl_ms: TOKEN_TTL_MS,
+            uses: uses(guest),
+            labels: Some(labels),
+        });
         true
     }
 
-    /// Starts the joins of the guests that were waiting for this token. The user has asked for a token with `uses` uses.
+    /// Starts the joins of the guests that were waiting for this token. The user has asked for a
+    /// token with `uses` uses.
     pub fn guest_arrives(&mut self, token: &str, uses: u32) {
         let Some(guest) = self.workload.guests.awaited.pop_front() else { return };
         let secret = token.splitn(3, '-').nth(2).expect("a token has three parts").to_string();
         self.workload.tokens.insert(secret.clone(), uses);
         match guest {
             Guest::Node(lie) => {
-                let seeds = self.hosts().iter().map(|host| self.machines[*host].present_address().clone()).collect();
+                let seeds = self
+                    .hosts()
+                    .iter()
+                    .map(|host| self.machines[*host].present_address().clone())
+                    .collect();
                 let address = format!("10.1.0.{}:5080", self.machines.len());
                 let host = self.add_machine(address, None, secret, seeds);
                 self.machines[host].lie = lie;
-                self.counts.add(if lie.is_some() { Count::FalseReports } else { Count::JoinedByHand });
+                self.counts.add(if lie.is_some() {
+                    Count::FalseReports
+                } else {
+                    Count::JoinedByHand
+                });
                 self.boot_later(host);
             }
-            Guest::JoinsWithoutMachine(many) => (0..many).for_each(|number| self.ghost_joins(&secret, number)),
+            Guest::JoinsWithoutMachine(many) => {
+                (0..many).for_each(|number| self.ghost_joins(&secret, number))
+            }
         }
     }
 
-    /// A mutant: after each join, terminates the newest machine, although no user has asked for that.
+    /// A mutant: after each join, terminates the newest machine, although no user has asked for
+    /// that.
     pub fn ends_the_newest_machine(&mut self) {
-        let Some(id) = self.machines.iter().rev().find(|machine| !machine.gone).and_then(|machine| machine.instance.clone()) else {
+        let Some(id) = self
+            .machines
+            .iter()
+            .rev()
+            .find(|machine| !machine.gone)
+            .and_then(|machine| machine.instance.clone())
+        else {
             return;
         };
-        let op = WriteOp::Command(Command::InstanceSet { id, desired: InstanceDesired::Terminated });
+        let op =
+            WriteOp::Command(Command::InstanceSet { id, desired: InstanceDesired::Terminated });
         let id = RequestId { client: 3_000, sequence: self.id() };
         let to = self.leader();
         let nobody = Caller::Thief { secret: String::new(), key: Vec::new() };
-        self.call(nobody, to, Principal::Admin, Rc::new(Body::Ask(Request::Write { id, op })), 3_000);
+        self.call(
+            nobody,
+            to,
+            Principal::Admin,
+            Rc::new(Body::Ask(Request::Write { id, op })),
+            3_000,
+        );
     }
 
     fn ghost_joins(&mut self, secret: &str, number: u32) {

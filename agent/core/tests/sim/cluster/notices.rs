@@ -1,10 +1,12 @@
-//! Simulates notices: in some histories, the cluster posts its problems to an external URL, which sometimes does not answer.
+//! Simulates notices: in some histories, the cluster posts its problems to an external URL, which
+//! sometimes does not answer.
 //!
-//! A new leader must not post a problem again if an earlier leader has posted it and recorded that in the log. When the cluster is at rest,
-//! it must also have posted a notice for each problem that has been resolved.
+//! A new leader must not post a problem again if an earlier leader has posted it and recorded that
+//! in the log. When the cluster is at rest, it must also have posted a notice for each problem that
+//! has been resolved.
 //!
-//! A *history* is one run of the simulator with one seed. The cluster is *at rest* when it has reached the desired state and nothing
-//! changes any more.
+//! A *history* is one run of the simulator with one seed. The cluster is *at rest* when it has
+//! reached the desired state and nothing changes any more.
 
 use crate::{
     counts::Count,
@@ -32,9 +34,12 @@ impl World {
 
     pub fn notified(&mut self, host: usize, life: u64, id: u64, notice: Notice) {
         let (posted, term) = self.checkers.machines.noticed();
-        // Check only the newest leader, because a deposed leader does not know what its successor has posted.
+        // Check only the newest leader, because a deposed leader does not know what its successor
+        // has posted.
         let is_newest = self.consensus(host).is_some_and(|consensus| consensus.term() >= term);
-        let repeated = notice.begun.iter().find(|problem| is_newest && posted.is_some_and(|posted| posted.contains_key(&problem.about)));
+        let repeated = notice.begun.iter().find(|problem| {
+            is_newest && posted.is_some_and(|posted| posted.contains_key(&problem.about))
+        });
         assert!(repeated.is_none(), "violation: n{host} posts a problem again: {repeated:?}");
         let fails = self.rng.chance(self.options.notices_fail);
         self.note(60, host as u64, || format!("n{host} posts (fails: {fails}) {notice:?}"));
@@ -44,7 +49,10 @@ impl World {
             self.counts.add_many(Count::EndsPosted, notice.ended.len() as u64);
         }
         let outcome = if fails { Err("it does not answer".into()) } else { Ok(()) };
-        self.later(ANSWER_MS, Event::Tell { host, life: Some(life), input: Input::Notified { id, outcome } });
+        self.later(
+            ANSWER_MS,
+            Event::Tell { host, life: Some(life), input: Input::Notified { id, outcome } },
+        );
     }
 
     /// Waits until the posted problems and the status agree: both have problems, or both have none.
@@ -61,7 +69,11 @@ impl World {
             if posted.is_some_and(|posted| posted.is_empty() == status.problems.is_empty()) {
                 return;
             }
-            assert!(self.now < end, "violation: the status has the problems {:?}, but {posted:?} were posted", status.problems);
+            assert!(
+                self.now < end,
+                "violation: the status has the problems {:?}, but {posted:?} were posted",
+                status.problems
+            );
         }
     }
 }

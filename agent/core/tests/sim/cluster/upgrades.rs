@@ -1,5 +1,6 @@
-//! Simulates an upgrade, during which two builds run in one cluster. The machines get the newer build one after the other. Meanwhile the
-//! log must not contain commands that the older build cannot read. A new program is *on trial* until it is confirmed.
+//! Simulates an upgrade, during which two builds run in one cluster. The machines get the newer
+//! build one after the other. Meanwhile the log must not contain commands that the older build
+//! cannot read. A new program is *on trial* until it is confirmed.
 
 use crate::{
     cluster::stale_data::names,
@@ -19,11 +20,13 @@ const DOWN_MS: (u64, u64) = (10, 400);
 const TRIAL_MS: (u64, u64) = (500, 5_000);
 
 impl World {
-    /// Returns the program that a new machine gets: the newest one that runs in the cluster. A program is identified by the newest kind of
-    /// command that it knows.
+    /// Returns the program that a new machine gets: the newest one that runs in the cluster. A
+    /// program is identified by the newest kind of command that it knows.
     pub fn newest_program(&self) -> u32 {
         let first = if self.options.older_build { KINDS_BEFORE_CEILING } else { KINDS_KNOWN };
-        let running = (0..self.machines.len()).filter(|host| self.is_up(*host)).map(|host| self.machines[host].kinds_known);
+        let running = (0..self.machines.len())
+            .filter(|host| self.is_up(*host))
+            .map(|host| self.machines[host].kinds_known);
         running.max().unwrap_or(first)
     }
 
@@ -40,8 +43,8 @@ impl World {
         self.later(DOWN_MS, Event::Boot { host });
     }
 
-    /// Chooses which program a machine runs when it boots. A program on trial is started only once. At the next start, the previous program
-    /// runs again.
+    /// Chooses which program a machine runs when it boots. A program on trial is started only once.
+    /// At the next start, the previous program runs again.
     pub fn choose_program(&mut self, host: usize, life: u64) {
         let machine = &mut self.machines[host];
         match &mut machine.trial {
@@ -64,10 +67,13 @@ impl World {
         self.input(host, Input::Confirmed);
     }
 
-    /// Simulates a user who upgrades the nodes that have missed an upgrade. The user upgrades a node only if the status reports it as
-    /// outdated.
+    /// Simulates a user who upgrades the nodes that have missed an upgrade. The user upgrades a
+    /// node only if the status reports it as outdated.
     pub fn upgrade_named_nodes(&mut self) {
-        let Some(node) = self.leader().and_then(|leader| outdated(self.replica(leader)?.state())) else { return };
+        let Some(node) = self.leader().and_then(|leader| outdated(self.replica(leader)?.state()))
+        else {
+            return;
+        };
         let words = format!("node {} runs an older program", node.name);
         let host = self.host_of(node.id);
         if let (Some(leader), Some(host)) = (self.leader(), host)
@@ -77,18 +83,22 @@ impl World {
         }
     }
 
-    /// Returns the reason why the upgrade is not complete, if there is one. Either a node has missed the upgrade, or every node runs the
-    /// newer build but the ceiling has not been raised.
+    /// Returns the reason why the upgrade is not complete, if there is one. Either a node has
+    /// missed the upgrade, or every node runs the newer build but the ceiling has not been raised.
     pub fn missing_upgrade(&self, leader: usize) -> Option<String> {
         let state = self.replica(leader)?.state();
         if let Some(node) = outdated(state) {
             return Some(format!("node {} has missed the upgrade", node.id));
         }
         let all_new = state.nodes.values().all(|node| node.commands_known == KINDS_KNOWN);
-        (all_new && state.kinds_allowed() < KINDS_KNOWN).then(|| "every node runs the newer build, but the upgrade is not finished".into())
+        (all_new && state.kinds_allowed() < KINDS_KNOWN)
+            .then(|| "every node runs the newer build, but the upgrade is not finished".into())
     }
 }
 
 fn outdated(state: &State) -> Option<&NodeRecord> {
-    state.nodes.values().find(|node| node.state != NodeState::Lost && node.commands_known < state.kinds_allowed())
+    state
+        .nodes
+        .values()
+        .find(|node| node.state != NodeState::Lost && node.commands_known < state.kinds_allowed())
 }

@@ -1,5 +1,6 @@
-//! A history in which visitors come and go. A service must go from 1 to 4 tasks and the cluster from 3 to 5 nodes, both must stay there
-//! through faults while the load wavers, and both must return.
+//! A history in which visitors come and go. A service must go from 1 to 4 tasks and the cluster
+//! from 3 to 5 nodes, both must stay there through faults while the load wavers, and both must
+//! return.
 
 use crate::{
     cluster::forks::{keep_machines, until, write},
@@ -34,11 +35,16 @@ pub struct Visitors {
 
 impl World {
     pub fn measure(&mut self, host: usize, life: u64, id: u64, asked: Vec<(NodeId, String)>) {
-        let requests = self.visitors.per_second * (self.now - std::mem::replace(&mut self.visitors.counted_at, self.now)) / 1_000;
-        *self.visitors.counters.entry(0).or_default().requests.entry("web".into()).or_default() += requests;
+        let requests = self.visitors.per_second
+            * (self.now - std::mem::replace(&mut self.visitors.counted_at, self.now))
+            / 1_000;
+        *self.visitors.counters.entry(0).or_default().requests.entry("web".into()).or_default() +=
+            requests;
         let mut tasks = Vec::new();
         for (host, machine) in self.machines.iter().enumerate() {
-            let serves = |task: &&_| machine.runtime.records.get(*task).is_some_and(|order| order.service == "web");
+            let serves = |task: &&_| {
+                machine.runtime.records.get(*task).is_some_and(|order| order.service == "web")
+            };
             tasks.extend(machine.runtime.running.keys().filter(serves).map(|task| (host, *task)));
         }
         for (host, task) in &tasks {
@@ -46,7 +52,10 @@ impl World {
                 requests * BUSY_US_A_REQUEST / tasks.len() as u64;
         }
         let answer = |(node, _): (NodeId, String)| {
-            let counters = match self.host_of(node).filter(|host| self.replica(*host).is_some() && !self.visitors.are_uncounted) {
+            let counters = match self
+                .host_of(node)
+                .filter(|host| self.replica(*host).is_some() && !self.visitors.are_uncounted)
+            {
                 Some(host) => self.visitors.counters.get(&host).cloned().unwrap_or_default(),
                 None if self.mutant == Some(Mutant::SilentNodeIsIdle) => LoadCounters::default(),
                 None => return None,
@@ -61,7 +70,8 @@ impl World {
 pub fn play_in(world: &mut World) {
     world.workload.quiet();
     (world.options.services, world.workload.quiet) = (true, true);
-    let nodes = Some(NodeRangeChange(Some(NodeRange { min: 3, max: 5, down_after_ms: DOWN_AFTER_MS })));
+    let nodes =
+        Some(NodeRangeChange(Some(NodeRange { min: 3, max: 5, down_after_ms: DOWN_AFTER_MS })));
     write(world, keep_machines());
     write(world, Command::Configure(SettingsChange { nodes, ..SettingsChange::default() }));
     let measure = if world.rng.chance(500) { "cpu" } else { "requests" };
@@ -79,29 +89,53 @@ pub fn play_in(world: &mut World) {
         for _ in 0..2 * DOWN_AFTER_MS / 500 {
             world.visitors.per_second = world.rng.between(260, 390);
             world.run_until(world.now + 500);
-            let sizes = state(world).map(|state| (state.desired(&state.services["web"]), state.desired_nodes));
-            assert!(sizes.is_none_or(|sizes| sizes == (4, 5)), "violation: tasks and nodes fall to {sizes:?} under load");
+            let sizes = state(world)
+                .map(|state| (state.desired(&state.services["web"]), state.desired_nodes));
+            assert!(
+                sizes.is_none_or(|sizes| sizes == (4, 5)),
+                "violation: tasks and nodes fall to {sizes:?} under load"
+            );
         }
         world.visitors.are_uncounted = false;
     }
     world.visitors.per_second = 20;
-    until(world, "no machine is given back", |world| state(world).is_some_and(|state| state.retiring.is_some() || state.desired_nodes < 5));
+    until(world, "no machine is given back", |world| {
+        state(world).is_some_and(|state| state.retiring.is_some() || state.desired_nodes < 5)
+    });
     restart_leader(world);
     reach(world, 1, 3);
-    assert!(world.cloud.instances.len() == 5, "violation: {} machines were bought for five nodes", world.cloud.instances.len());
+    assert!(
+        world.cloud.instances.len() == 5,
+        "violation: {} machines were bought for five nodes",
+        world.cloud.instances.len()
+    );
 }
 
 fn apply(world: &mut World, program: &str, measure: &str) {
-    write(world, Command::ModulesPut([("cluster.js".into(), format!("#load {program} {measure}"))].into()));
+    write(
+        world,
+        Command::ModulesPut([("cluster.js".into(), format!("#load {program} {measure}"))].into()),
+    );
 }
 
 /// The services of the modules that `apply` writes. Each task fills a node.
 pub fn services(text: &str) -> Option<BTreeMap<String, ServiceSpec>> {
     let (program, measure) = text.strip_prefix("#load ")?.split_once(' ')?;
-    let (cpu_percent, requests) = if measure == "cpu" { (Some(50), None) } else { (None, Some(100)) };
-    let replicas = Replicas::Range(ReplicaRange { min: 1, max: 4, cpu_percent, requests, down_after_ms: DOWN_AFTER_MS });
+    let (cpu_percent, requests) =
+        if measure == "cpu" { (Some(50), None) } else { (None, Some(100)) };
+    let replicas = Replicas::Range(ReplicaRange {
+        min: 1,
+        max: 4,
+        cpu_percent,
+        requests,
+        down_after_ms: DOWN_AFTER_MS,
+    });
     let names = vec![PublicName { host: String::new(), path: "/".into() }];
-    let db = ServiceSpec { command: vec!["a".into()], cpus_milli: Some(2_000), ..ServiceSpec::default() };
+    let db = ServiceSpec {
+        command: vec!["a".into()],
+        cpus_milli: Some(2_000),
+        ..ServiceSpec::default()
+    };
     let web = ServiceSpec {
         command: vec![program.into()],
         replicas,
@@ -124,7 +158,12 @@ fn restart_leader(world: &mut World) {
 fn reach(world: &mut World, tasks: usize, nodes: usize) {
     until(world, &format!("the cluster does not reach {tasks} tasks on {nodes} nodes"), |world| {
         let all_run = |state: &State| state.tasks.values().all(|task| task.wanted && task.is_up());
-        let fits = |state: &State| state.tasks.values().count() == tasks + 1 && state.nodes.len() == nodes && state.retiring.is_none();
-        world.cloud.active() == nodes && state(world).is_some_and(|state| all_run(state) && fits(state))
+        let fits = |state: &State| {
+            state.tasks.values().count() == tasks + 1
+                && state.nodes.len() == nodes
+                && state.retiring.is_none()
+        };
+        world.cloud.active() == nodes
+            && state(world).is_some_and(|state| all_run(state) && fits(state))
     });
 }

@@ -1,8 +1,10 @@
-//! Simulated scripts. A simulated cluster.js is not JavaScript, but a list of services separated by `;`. For example, `web 3 a …
-//! redis,data;all every b … -` declares the services `web` and `all`. Calls to a script take time and may fail.
+//! Simulated scripts. A simulated cluster.js is not JavaScript, but a list of services separated by
+//! `;`. For example, `web 3 a … redis,data;all every b … -` declares the services `web` and `all`.
+//! Calls to a script take time and may fail.
 //!
-//! Each write made by a hook contains the term in which the hook ran. Some writes are delayed, so another leader may have been elected
-//! before they arrive. A write must take effect only in a log entry of its own term.
+//! Each write made by a hook contains the term in which the hook ran. Some writes are delayed, so
+//! another leader may have been elected before they arrive. A write must take effect only in a log
+//! entry of its own term.
 
 use crate::{
     cluster::clients::WATCHED,
@@ -19,7 +21,9 @@ use disco_model::{
     io::Input,
     projects::{
         project::ProjectName,
-        script::{Declaration, HookRegistration, RegistrationKind, ScriptCall, ScriptHook, ScriptReport},
+        script::{
+            Declaration, HookRegistration, RegistrationKind, ScriptCall, ScriptHook, ScriptReport,
+        },
     },
     query::{Answer, Principal, Request, WriteOp},
     services::{
@@ -35,17 +39,25 @@ pub const FENCED: &str = "term";
 pub const DECLARED: &str = "declared";
 /// A service that is not in any declaration: only hooks create it.
 const EXTRA: &str = "extra";
-/// In the text of a script, this word means that the service has no container, and runs a program that is installed on the node.
+/// In the text of a script, this word means that the service has no container, and runs a program
+/// that is installed on the node.
 const NO_CONTAINER: &str = "-";
-/// In the text of a script, this word means that the container mounts local files from the script's folder.
+/// In the text of a script, this word means that the container mounts local files from the script's
+/// folder.
 const FILES: &str = "./files";
 /// The functions that the script registers, in this order.
 const REGISTERED: [Count; 3] = [Count::TimersFired, Count::EventsHeard, Count::KeyChangesHeard];
 
-/// Generates random modules. If `wild` is set, services may get a program that always fails. Otherwise all services get the program
-/// `final`, which differs from the programs in all earlier modules. If `containers` is set, some services have an image, and some of those
-/// services also have volumes.
-fn write(rng: &mut Rng, wild: bool, project: &ProjectName, containers: bool) -> BTreeMap<String, String> {
+/// Generates random modules. If `wild` is set, services may get a program that always fails.
+/// Otherwise all services get the program `final`, which differs from the programs in all earlier
+/// modules. If `containers` is set, some services have an image, and some of those services also
+/// have volumes.
+fn write(
+    rng: &mut Rng,
+    wild: bool,
+    project: &ProjectName,
+    containers: bool,
+) -> BTreeMap<String, String> {
     let mut lines = Vec::new();
     // Only the first project has the service `all`, because it uses a fixed port.
     let names: &[&str] = if project.is_first() { &["web", "db", "all"] } else { &["web", "db"] };
@@ -58,22 +70,33 @@ fn write(rng: &mut Rng, wild: bool, project: &ProjectName, containers: bool) -> 
             true => rng.pick(&["a", "b", "c"]).expect("not empty"),
             false => "final",
         };
-        let container = if containers && name != "all" { container(rng) } else { NO_CONTAINER.into() };
-        let copies = changes::copies(rng).min(if VOLUMES[..2].iter().any(|name| container.contains(name)) { 1 } else { u64::MAX });
+        let container =
+            if containers && name != "all" { container(rng) } else { NO_CONTAINER.into() };
+        let copies =
+            changes::copies(rng).min(if VOLUMES[..2].iter().any(|name| container.contains(name)) {
+                1
+            } else {
+                u64::MAX
+            });
         let copies = if name == "all" { "every".into() } else { copies.to_string() };
-        let memory_mib = if name == "all" { 0 } else { *rng.pick(&[0, 0, 300, 700]).expect("not empty") };
-        let zone = if name == "db" { *rng.pick(&["-", "-", "a", "b"]).expect("not empty") } else { "-" };
+        let memory_mib =
+            if name == "all" { 0 } else { *rng.pick(&[0, 0, 300, 700]).expect("not empty") };
+        let zone =
+            if name == "db" { *rng.pick(&["-", "-", "a", "b"]).expect("not empty") } else { "-" };
         let deadline_s = if wild && rng.chance(200) { 5 } else { 300 };
         let order = rng.below(2);
         let parallel = rng.between(1, 3);
         let rollback = rng.below(2);
-        lines.push(format!("{name} {copies} {program} {order} {parallel} {rollback} {memory_mib} {zone} {deadline_s} {container}"));
+        lines.push(format!(
+            "{name} {copies} {program} {order} {parallel} {rollback} {memory_mib} {zone} \
+             {deadline_s} {container}"
+        ));
     }
     BTreeMap::from([("cluster.js".to_string(), lines.join(";"))])
 }
 
-/// Returns the text for a random container: an image and up to two volumes, like `redis,data`, or `NO_CONTAINER`. The image `postgres:17`
-/// also gets local files.
+/// Returns the text for a random container: an image and up to two volumes, like `redis,data`, or
+/// `NO_CONTAINER`. The image `postgres:17` also gets local files.
 fn container(rng: &mut Rng) -> String {
     if rng.chance(200) {
         return NO_CONTAINER.into();
@@ -93,8 +116,14 @@ fn read_container(text: &str) -> Option<Box<ContainerSpec>> {
         b'.' => MountSource::Local(LocalFiles { packed, ..LocalFiles::new(name) }),
         _ => MountSource::Volume(name),
     };
-    let mounts =
-        parts.map(|name| Mount { path: format!("/in/{name}"), read_only: name == FILES, source: source(name), filling: None }).collect();
+    let mounts = parts
+        .map(|name| Mount {
+            path: format!("/in/{name}"),
+            read_only: name == FILES,
+            source: source(name),
+            filling: None,
+        })
+        .collect();
     Some(Box::new(ContainerSpec { mounts, ..ContainerSpec::new(image) }))
 }
 
@@ -102,14 +131,29 @@ fn declaration(text: &str) -> Declaration {
     let mut services = crate::machines::load::services(text).unwrap_or_default();
     for line in text.split(';').filter(|line| !line.is_empty() && !line.starts_with('#')) {
         let words: Vec<&str> = line.split_whitespace().collect();
-        let [name, copies, program, order, parallel, rollback, memory_mib, zone, deadline_s, container] = words[..] else {
+        let [
+            name,
+            copies,
+            program,
+            order,
+            parallel,
+            rollback,
+            memory_mib,
+            zone,
+            deadline_s,
+            container,
+        ] = words[..]
+        else {
             panic!("expected a line of ten words: {line}")
         };
         let number = |word: &str| word.parse::<u64>().expect("it was written as a number");
         let replicas = copies.parse().map_or(Replicas::EveryNode, Replicas::Count);
         // Only the service `all` has a fixed port, because it never has two copies on one node.
-        let ports =
-            if name == "all" { vec![PortSpec { port: 80, public: Some(8080), udp: false, at: None, scope: None }] } else { Vec::new() };
+        let ports = if name == "all" {
+            vec![PortSpec { port: 80, public: Some(8080), udp: false, at: None, scope: None }]
+        } else {
+            Vec::new()
+        };
         let update = UpdateSpec {
             shares_data: None,
             written_rollback: None,
@@ -120,13 +164,34 @@ fn declaration(text: &str) -> Declaration {
         };
         let memory = Some(number(memory_mib) << 20).filter(|bytes| *bytes > 0);
         let cpus_milli = (name == "db").then_some(400);
-        let labels = if zone == "-" { BTreeMap::new() } else { BTreeMap::from([("zone".to_string(), zone.to_string())]) };
+        let labels = if zone == "-" {
+            BTreeMap::new()
+        } else {
+            BTreeMap::from([("zone".to_string(), zone.to_string())])
+        };
         let command = vec![program.into()];
         let container = read_container(container);
-        let spec = ServiceSpec { command, replicas, ports, update, memory, cpus_milli, labels, container, ..ServiceSpec::default() };
-        services.insert(name.to_string(), if name == schedules::JOB { schedules::schedule(spec) } else { spec });
+        let spec = ServiceSpec {
+            command,
+            replicas,
+            ports,
+            update,
+            memory,
+            cpus_milli,
+            labels,
+            container,
+            ..ServiceSpec::default()
+        };
+        services.insert(
+            name.to_string(),
+            if name == schedules::JOB { schedules::schedule(spec) } else { spec },
+        );
     }
-    Declaration { services, keys: BTreeMap::from([(DECLARED.to_string(), text.to_string())]), ..Declaration::default() }
+    Declaration {
+        services,
+        keys: BTreeMap::from([(DECLARED.to_string(), text.to_string())]),
+        ..Declaration::default()
+    }
 }
 
 impl World {
@@ -135,7 +200,9 @@ impl World {
     }
 
     pub fn script_called(&mut self, host: usize, life: u64, id: u64, call: ScriptCall) {
-        self.note(45, host as u64, || format!("n{host} script {:?} in term {}", call.hook, call.term));
+        self.note(45, host as u64, || {
+            format!("n{host} script {:?} in term {}", call.hook, call.term)
+        });
         self.counts.add(Count::ScriptCalls);
         self.counts.add(match &call.hook {
             ScriptHook::Configure => Count::Configured,
@@ -170,27 +237,51 @@ impl World {
                         crate::network::service_links::declare(&mut declared);
                     }
                     if self.options.health {
-                        crate::services::health::declare(&mut declared, self.options.waits, self.mutant);
+                        crate::services::health::declare(
+                            &mut declared,
+                            self.options.waits,
+                            self.mutant,
+                        );
                     }
                     if self.options.sleep {
                         crate::services::sleep::declare(&mut declared);
                     }
-                    ScriptReport { declared: Some(declared), registrations: registrations(), ..ScriptReport::default() }
+                    ScriptReport {
+                        declared: Some(declared),
+                        registrations: registrations(),
+                        ..ScriptReport::default()
+                    }
                 }
-                ScriptHook::Eval { expression } => ScriptReport { value: expression.clone(), ..ScriptReport::default() },
+                ScriptHook::Eval { expression } => {
+                    ScriptReport { value: expression.clone(), ..ScriptReport::default() }
+                }
                 _ => ScriptReport::default(),
             })
         };
-        if matches!(call.hook, ScriptHook::Leader | ScriptHook::Registered { .. } | ScriptHook::Follower) && !self.workload.quiet {
+        if matches!(
+            call.hook,
+            ScriptHook::Leader | ScriptHook::Registered { .. } | ScriptHook::Follower
+        ) && !self.workload.quiet
+        {
             self.write_fenced(host, call.term, call.project);
         }
         let takes = if self.rng.chance(50) { 3_000 } else { 50 };
-        self.later((1, takes), Event::Scripted { host, life, project, generation, input: Box::new(Input::Scripted { id, outcome }) });
+        self.later(
+            (1, takes),
+            Event::Scripted {
+                host,
+                life,
+                project,
+                generation,
+                input: Box::new(Input::Scripted { id, outcome }),
+            },
+        );
     }
 
     /// Ends the executors of one project, or of all projects.
     pub fn script_ends(&mut self, host: usize, project: Option<ProjectName>) {
-        let ended = project.map_or_else(|| vec![ProjectName::FIRST, second()], |project| vec![project]);
+        let ended =
+            project.map_or_else(|| vec![ProjectName::FIRST, second()], |project| vec![project]);
         for project in ended {
             *self.machines[host].executors.entry(project).or_default() += 1;
         }
@@ -211,8 +302,8 @@ impl World {
         self.later((1, late), Event::FencedWrite { host, term, project });
     }
 
-    /// Sends a hook's write from the executor to the daemon on the same machine, even if another node has become the leader in the
-    /// meantime.
+    /// Sends a hook's write from the executor to the daemon on the same machine, even if another
+    /// node has become the leader in the meantime.
     pub fn fenced_write(&mut self, host: usize, term: u64, project: ProjectName) {
         if self.workload.quiet {
             return;
@@ -220,17 +311,28 @@ impl World {
         let id = RequestId { client: 2_000 + host as u64, sequence: self.id() };
         let dice = if self.workload.patient { 99 } else { self.rng.below(100) };
         let op = match dice {
-            0..8 => {
-                WriteOp::Command(Command::ServiceScale { name: project.full_name("web"), replicas: changes::copies(&mut self.rng) as u32 })
-            }
+            0..8 => WriteOp::Command(Command::ServiceScale {
+                name: project.full_name("web"),
+                replicas: changes::copies(&mut self.rng) as u32,
+            }),
             8..14 => {
-                let spec = ServiceSpec { command: vec!["x".into()], replicas: Replicas::Count(1), ..ServiceSpec::default() };
-                let change = ProjectChange::ServiceSet { name: project.full_name(EXTRA), spec: Box::new(spec) };
+                let spec = ServiceSpec {
+                    command: vec!["x".into()],
+                    replicas: Replicas::Count(1),
+                    ..ServiceSpec::default()
+                };
+                let change = ProjectChange::ServiceSet {
+                    name: project.full_name(EXTRA),
+                    spec: Box::new(spec),
+                };
                 WriteOp::Command(Command::Project { project: project.clone(), change })
             }
             14..18 => WriteOp::Command(Command::ServiceRemove(project.full_name(EXTRA))),
             _ => {
-                let change = ProjectChange::KvSet { key: FENCED.into(), value: term.to_string().into_bytes() };
+                let change = ProjectChange::KvSet {
+                    key: FENCED.into(),
+                    value: term.to_string().into_bytes(),
+                };
                 WriteOp::Command(Command::Project { project: project.clone(), change })
             }
         };
@@ -239,7 +341,13 @@ impl World {
         } else {
             Principal::Script { term, project }
         };
-        self.call(Caller::Script { term }, Some(host), principal, Rc::new(Body::Ask(Request::Write { id, op })), 3_000);
+        self.call(
+            Caller::Script { term },
+            Some(host),
+            principal,
+            Rc::new(Body::Ask(Request::Write { id, op })),
+            3_000,
+        );
     }
 
     pub fn script_hears(&mut self, term: u64, answer: Option<Answer>) {
@@ -258,7 +366,10 @@ impl World {
         let to = self.any_host();
         let request = match self.rng.below(2) {
             0 => Request::Eval { project: ProjectName::FIRST, expression: "1 + 1".into() },
-            _ => Request::Plan { project: ProjectName::FIRST, of: self.write_modules(true, &ProjectName::FIRST).into() },
+            _ => Request::Plan {
+                project: ProjectName::FIRST,
+                of: self.write_modules(true, &ProjectName::FIRST).into(),
+            },
         };
         self.counts.add(Count::ScriptAsked);
         self.call(Caller::Onlooker, to, Principal::Admin, Rc::new(Body::Ask(request)), 8_000);
@@ -267,7 +378,10 @@ impl World {
     pub fn onlooker_hears(&mut self, answer: Option<Answer>) {
         match answer {
             Some(Answer::Evaluated { value, error }) => {
-                assert!(!error.is_empty() || value == "1 + 1", "violation: `disco eval` returned the wrong value {value}");
+                assert!(
+                    !error.is_empty() || value == "1 + 1",
+                    "violation: `disco eval` returned the wrong value {value}"
+                );
                 self.counts.add(Count::ScriptAnswers);
             }
             Some(Answer::Planned(_)) => self.counts.add(Count::ScriptAnswers),

@@ -1,8 +1,9 @@
-//! A second project on the same cluster, with its own folder. A change in one project must not affect the other.
+//! A second project on the same cluster, with its own folder. A change in one project must not
+//! affect the other.
 //!
-//! Two checks verify this. The first applies the log to a separate copy of the state, and verifies that an entry for one project does not
-//! change the other project's data. The second runs when the cluster is at rest, and verifies that each project has the modules that the
-//! user applied last.
+//! Two checks verify this. The first applies the log to a separate copy of the state, and verifies
+//! that an entry for one project does not change the other project's data. The second runs when the
+//! cluster is at rest, and verifies that each project has the modules that the user applied last.
 //!
 //! The cluster is *at rest* when it has reached the desired state and nothing changes any more.
 
@@ -41,10 +42,15 @@ impl ReplayedState {
         let other = if of.is_first() { second() } else { ProjectName::FIRST };
         let before = belongings(&self.state, &other);
         self.state.apply(index, proposal.term, proposal.clone());
-        assert!(before == belongings(&self.state, &other), "violation: {:?} of project {of} changed project {other}", proposal.command);
+        assert!(
+            before == belongings(&self.state, &other),
+            "violation: {:?} of project {of} changed project {other}",
+            proposal.command
+        );
     }
 
-    /// Adopts a member's state if that member is ahead, which happens when it has received a snapshot.
+    /// Adopts a member's state if that member is ahead, which happens when it has received a
+    /// snapshot.
     pub fn catch_up(&mut self, index: u64, state: &State) {
         if index > self.index {
             (self.index, self.state) = (index, state.clone());
@@ -52,24 +58,32 @@ impl ReplayedState {
     }
 }
 
-/// The project whose modules, services or keys a command changes. Keys of the first project are left out, because clients constantly write
-/// them.
+/// The project whose modules, services or keys a command changes. Keys of the first project are
+/// left out, because clients constantly write them.
 fn project_of(command: &Command) -> Option<ProjectName> {
     match command {
-        Command::ModulesPut(_) | Command::ModulesRollback | Command::Declare { .. } => Some(ProjectName::FIRST),
-        Command::ServiceSet { name, .. } | Command::ServiceScale { name, .. } => Some(ProjectName::of(name)),
-        Command::ServiceRestart(name) | Command::ServiceRollback(name) | Command::ServiceRemove(name) | Command::ServiceRun(name) => {
+        Command::ModulesPut(_) | Command::ModulesRollback | Command::Declare { .. } => {
+            Some(ProjectName::FIRST)
+        }
+        Command::ServiceSet { name, .. } | Command::ServiceScale { name, .. } => {
             Some(ProjectName::of(name))
         }
+        Command::ServiceRestart(name)
+        | Command::ServiceRollback(name)
+        | Command::ServiceRemove(name)
+        | Command::ServiceRun(name) => Some(ProjectName::of(name)),
         Command::Project { project, .. } => Some(project.clone()),
         _ => None,
     }
 }
 
-/// Returns a project's script, keys and services. The field `healthy` of the services is left out, because any entry may change it.
+/// Returns a project's script, keys and services. The field `healthy` of the services is left out,
+/// because any entry may change it.
 fn belongings(state: &State, project: &ProjectName) -> impl PartialEq + use<> {
     let services = state.services.values().filter(|service| project.owns(&service.name));
-    let services: Vec<_> = services.map(|s| (s.name.clone(), s.version, s.specs.clone(), s.replicas_by_hand, s.last_completed)).collect();
+    let services: Vec<_> = services
+        .map(|s| (s.name.clone(), s.version, s.specs.clone(), s.replicas_by_hand, s.last_completed))
+        .collect();
     (state.script_of(project).cloned(), state.keys_of(project).cloned(), services)
 }
 
@@ -78,7 +92,10 @@ impl World {
     pub fn whim_of_second(&mut self) {
         let name = second().full_name("web");
         let op = match self.rng.below(8) {
-            0 => WriteOp::Command(Command::ServiceScale { name, replicas: copies(&mut self.rng) as u32 }),
+            0 => WriteOp::Command(Command::ServiceScale {
+                name,
+                replicas: copies(&mut self.rng) as u32,
+            }),
             1 => WriteOp::Command(Command::ServiceRestart(name)),
             2 => change(ProjectChange::Remove),
             3 => change(ProjectChange::ModulesRollback),
@@ -87,7 +104,8 @@ impl World {
         self.workload.admin.todo.push_back(op);
     }
 
-    /// Applies each project for the last time. If there are two projects, applies them alternately, twice each.
+    /// Applies each project for the last time. If there are two projects, applies them alternately,
+    /// twice each.
     pub fn apply_last(&mut self) {
         self.apply_in(ProjectName::FIRST);
         if self.options.projects {
@@ -107,17 +125,27 @@ impl World {
         self.workload.folders.insert(project, files);
     }
 
-    /// Describes a project that does not exist, or that has not yet run the modules that the user applied last. `None` if there is no such
-    /// project.
+    /// Describes a project that does not exist, or that has not yet run the modules that the user
+    /// applied last. `None` if there is no such project.
     pub fn missing_modules(&self, state: &State) -> Option<String> {
         for (project, files) in &self.workload.folders {
-            let Some(script) = state.script_of(project) else { return Some(format!("there is no project {project}")) };
+            let Some(script) = state.script_of(project) else {
+                return Some(format!("there is no project {project}"));
+            };
             if script.applied != script.version || !script.error.is_empty() {
-                return Some(format!("the script of {project} is at version {} of {}: {}", script.applied, script.version, script.error));
+                return Some(format!(
+                    "the script of {project} is at version {} of {}: {}",
+                    script.applied, script.version, script.error
+                ));
             }
             let in_force = script.current().map(|set| &set.files);
-            assert!(in_force == Some(files), "violation: {files:?} was last applied to {project}, but {in_force:?} is in force");
-            let declared = state.key(project, crate::projects::scripts::DECLARED).map(|record| record.value.as_slice());
+            assert!(
+                in_force == Some(files),
+                "violation: {files:?} was last applied to {project}, but {in_force:?} is in force"
+            );
+            let declared = state
+                .key(project, crate::projects::scripts::DECLARED)
+                .map(|record| record.value.as_slice());
             assert!(
                 declared == files.values().next().map(String::as_bytes),
                 "violation: {project} does not have the keys that it declares"

@@ -1,10 +1,12 @@
-//! Makes random changes to services, as users would, and checks the services once the cluster is at rest.
+//! Makes random changes to services, as users would, and checks the services once the cluster is at
+//! rest.
 //!
-//! When the cluster is at rest, exactly the declared copies must run. A missing copy is acceptable only if no node has room for it. To
-//! check this independently, this file computes the free room on the nodes from the state, without using the leader's planning code.
+//! When the cluster is at rest, exactly the declared copies must run. A missing copy is acceptable
+//! only if no node has room for it. To check this independently, this file computes the free room
+//! on the nodes from the state, without using the leader's planning code.
 //!
-//! A *history* is one run of the simulator with one seed. The cluster is *at rest* when it has reached the desired state and nothing
-//! changes any more.
+//! A *history* is one run of the simulator with one seed. The cluster is *at rest* when it has
+//! reached the desired state and nothing changes any more.
 
 use crate::{counts::Count, rng::Rng, world::World};
 use disco_core::logic::{replica::Replica, state::State};
@@ -25,7 +27,8 @@ use disco_model::{
     },
 };
 
-/// The maximum number of placed tasks in one history. If there are more, the leader is probably placing and stopping tasks in a loop.
+/// The maximum number of placed tasks in one history. If there are more, the leader is probably
+/// placing and stopping tasks in a loop.
 const TASKS_PLACED_MAX: u64 = 500;
 const NAMES: [&str; 3] = ["web", "db", "all"];
 
@@ -44,10 +47,14 @@ impl World {
         }
         let changes = self.change_volumes();
         if !changes.is_empty() {
-            return self.workload.admin.todo.extend(changes.into_iter().map(|change| WriteOp::Command(Command::Volume(change))));
+            return self.workload.admin.todo.extend(
+                changes.into_iter().map(|change| WriteOp::Command(Command::Volume(change))),
+            );
         }
         let op = match self.rng.below(13) {
-            0 | 1 => WriteOp::Command(Command::ServiceScale { name, replicas: self.rng.below(6) as u32 }),
+            0 | 1 => {
+                WriteOp::Command(Command::ServiceScale { name, replicas: self.rng.below(6) as u32 })
+            }
             2 => WriteOp::Command(Command::ServiceRestart(name)),
             3 => WriteOp::Command(Command::ServiceRollback(name)),
             4 => WriteOp::Command(Command::ModulesRollback),
@@ -58,10 +65,15 @@ impl World {
             8 => return self.ask_script(),
             9 => WriteOp::Command(Command::Configure(SettingsChange {
                 min_nodes: Some(self.rng.between(1, 4) as u32),
-                below_min: self.rng.pick(&[BelowMin::Stop, BelowMin::Pause, BelowMin::Keep]).copied(),
+                below_min: self
+                    .rng
+                    .pick(&[BelowMin::Stop, BelowMin::Pause, BelowMin::Keep])
+                    .copied(),
                 ..SettingsChange::default()
             })),
-            _ => WriteOp::Command(Command::ModulesPut(self.write_modules(true, &ProjectName::FIRST))),
+            _ => {
+                WriteOp::Command(Command::ModulesPut(self.write_modules(true, &ProjectName::FIRST)))
+            }
         };
         self.workload.admin.todo.push_back(op);
     }
@@ -75,7 +87,8 @@ impl World {
         }
     }
 
-    /// Applies the final modules, which give every service a new version with a working program. Also stops draining any nodes.
+    /// Applies the final modules, which give every service a new version with a working program.
+    /// Also stops draining any nodes.
     pub fn settle_services(&mut self) {
         if self.options.services {
             self.set_secrets();
@@ -91,7 +104,8 @@ impl World {
         replica.state().tasks.values().map(|task| (task.number, task.node, task.version)).collect()
     }
 
-    /// The first difference between the declared tasks and those that run, and the number of services for which no node has room.
+    /// The first difference between the declared tasks and those that run, and the number of
+    /// services for which no node has room.
     pub fn missing_tasks(&self, state: &State) -> (Option<String>, u64) {
         let mut blocked = 0;
         (self.find_missing(state, &mut blocked), blocked)
@@ -111,7 +125,8 @@ impl World {
         }
         for service in state.services.values().filter(|service| service.spec().schedule.is_none()) {
             // A service created by `disco run` must be removed when its program ends.
-            let remains = single_of(&service.name).map(|_| format!("service {} is not removed", service.name));
+            let remains = single_of(&service.name)
+                .map(|_| format!("service {} is not removed", service.name));
             match remains.or_else(|| missing_of(state, service)) {
                 Some(_) if is_blocked(state, service) => *blocked += 1,
                 Some(missing) => return Some(missing),
@@ -123,9 +138,14 @@ impl World {
         }
         for node in state.nodes.values() {
             let host = self.host_of(node.id)?;
-            let wanted: Vec<TaskNumber> =
-                state.tasks.values().filter(|t| t.node == node.id && !t.seen.state.ended()).map(|t| t.number).collect();
-            let there: Vec<TaskNumber> = self.machines[host].runtime.running.keys().copied().collect();
+            let wanted: Vec<TaskNumber> = state
+                .tasks
+                .values()
+                .filter(|t| t.node == node.id && !t.seen.state.ended())
+                .map(|t| t.number)
+                .collect();
+            let there: Vec<TaskNumber> =
+                self.machines[host].runtime.running.keys().copied().collect();
             if let Some(number) = self.machines[host].runtime.paused.first() {
                 return Some(format!("task {} on n{host} is paused", number.0));
             }
@@ -145,24 +165,32 @@ fn missing_of(state: &State, service: &ServiceRecord) -> Option<String> {
     let desired = desired(state, service);
     let newest = state.tasks_of(&service.name).all(|t| t.version == service.version);
     (running != desired || !newest || service.roll != Rollout::Done).then(|| {
-        format!("service {} runs {running} of {desired} (all of version {}: {newest}), {:?}", service.name, service.version, service.roll)
+        format!(
+            "service {} runs {running} of {desired} (all of version {}: {newest}), {:?}",
+            service.name, service.version, service.roll
+        )
     })
 }
 
 fn desired(state: &State, service: &ServiceRecord) -> usize {
     match (service.spec().replicas, service.replicas_by_hand) {
-        (Replicas::EveryNode, _) => state.nodes.values().filter(|n| takes(n, service.spec())).count(),
+        (Replicas::EveryNode, _) => {
+            state.nodes.values().filter(|n| takes(n, service.spec())).count()
+        }
         (Replicas::Count(declared), by_hand) => by_hand.unwrap_or(declared) as usize,
-        (Replicas::Range(range), by_hand) => by_hand.or(service.replicas_for_load).unwrap_or(range.min) as usize,
+        (Replicas::Range(range), by_hand) => {
+            by_hand.or(service.replicas_for_load).unwrap_or(range.min) as usize
+        }
     }
 }
 
 fn takes(node: &NodeRecord, spec: &ServiceSpec) -> bool {
-    node.state == NodeState::Ready && spec.labels.iter().all(|(key, value)| node.labels.get(key) == Some(value))
+    node.state == NodeState::Ready
+        && spec.labels.iter().all(|(key, value)| node.labels.get(key) == Some(value))
 }
 
-/// Whether the service has a valid reason for having too few new copies: no node has room for another copy, and stopping an old copy would
-/// not make room.
+/// Whether the service has a valid reason for having too few new copies: no node has room for
+/// another copy, and stopping an old copy would not make room.
 fn is_blocked(state: &State, service: &ServiceRecord) -> bool {
     let has_room = |without| state.nodes.values().any(|node| suits(state, service, node, without));
     let is_right = |task: &TaskRecord| match task.version == service.version {
@@ -174,33 +202,49 @@ fn is_blocked(state: &State, service: &ServiceRecord) -> bool {
     steady && !too_many && service.spec().replicas != Replicas::EveryNode && !has_room(None)
 }
 
-/// Whether this node has room for one more copy of the service. The task `without` is treated as if it had ended.
-pub fn suits(state: &State, service: &ServiceRecord, node: &NodeRecord, without: Option<TaskNumber>) -> bool {
+/// Whether this node has room for one more copy of the service. The task `without` is treated as if
+/// it had ended.
+pub fn suits(
+    state: &State,
+    service: &ServiceRecord,
+    node: &NodeRecord,
+    without: Option<TaskNumber>,
+) -> bool {
     let spec = service.spec();
-    let tasks = || state.tasks.values().filter(|task| task.node == node.id && Some(task.number) != without);
-    let specs = || tasks().filter_map(|task| state.services.get(&task.service)?.specs.get(&task.version));
+    let tasks =
+        || state.tasks.values().filter(|task| task.node == node.id && Some(task.number) != without);
+    let specs =
+        || tasks().filter_map(|task| state.services.get(&task.service)?.specs.get(&task.version));
     let memory: u64 = specs().filter_map(|s| s.memory).sum();
     let cpus: u64 = specs().filter_map(|s| s.cpus_milli).map(u64::from).sum();
-    let fits =
-        memory + spec.memory.unwrap_or(0) <= node.memory && cpus + u64::from(spec.cpus_milli.unwrap_or(0)) <= u64::from(node.cpus) * 1000;
+    let fits = memory + spec.memory.unwrap_or(0) <= node.memory
+        && cpus + u64::from(spec.cpus_milli.unwrap_or(0)) <= u64::from(node.cpus) * 1000;
     takes(node, spec) && fits && has_volumes_for(state, service, node)
 }
 
-/// Whether the service's volumes allow it to run on this node. Each volume must be on this node or not exist yet. In addition, if another
-/// service has stopped declaring one of the volumes, all of that service's old tasks must have released the volume.
+/// Whether the service's volumes allow it to run on this node. Each volume must be on this node or
+/// not exist yet. In addition, if another service has stopped declaring one of the volumes, all of
+/// that service's old tasks must have released the volume.
 fn has_volumes_for(state: &State, service: &ServiceRecord, node: &NodeRecord) -> bool {
     let needs = |name: &str| service.spec().data().any(|needed| needed == name);
     let keeps = |task: &TaskRecord| {
         let Some(user) = state.services.get(&task.service) else { return false };
-        let given_up = |name: &str| needs(name) && !user.spec().data().any(|declared| declared == name);
-        task.node == node.id && user.name != service.name && user.specs.get(&task.version).is_some_and(|spec| spec.data().any(given_up))
+        let given_up =
+            |name: &str| needs(name) && !user.spec().data().any(|declared| declared == name);
+        task.node == node.id
+            && user.name != service.name
+            && user.specs.get(&task.version).is_some_and(|spec| spec.data().any(given_up))
     };
-    let lacks_disk = |name: &str| state.declared_disk(name).is_some() && state.instance_of(node.id).is_none();
-    let is_elsewhere = |name: &str| lacks_disk(name) || state.volume(name).is_some_and(|volume| volume.node != node.id);
+    let lacks_disk =
+        |name: &str| state.declared_disk(name).is_some() && state.instance_of(node.id).is_none();
+    let is_elsewhere = |name: &str| {
+        lacks_disk(name) || state.volume(name).is_some_and(|volume| volume.node != node.id)
+    };
     !service.spec().data().any(is_elsewhere) && !state.tasks.values().any(keeps)
 }
 
-/// Whether this is a random change that the cluster is allowed to refuse, for example because the service does not exist.
+/// Whether this is a random change that the cluster is allowed to refuse, for example because the
+/// service does not exist.
 pub fn is_whim(op: &WriteOp) -> bool {
     use ProjectChange::{Links, ModulesRollback, Remove};
     matches!(
@@ -212,7 +256,10 @@ pub fn is_whim(op: &WriteOp) -> bool {
             | WriteOp::Command(Command::ServiceRun(_))
             | WriteOp::Command(Command::ModulesRollback)
             | WriteOp::Command(Command::Volume(_))
-    ) || matches!(op, WriteOp::Command(Command::Project { change: ModulesRollback | Remove | Links { .. }, .. }))
+    ) || matches!(
+        op,
+        WriteOp::Command(Command::Project { change: ModulesRollback | Remove | Links { .. }, .. })
+    )
 }
 
 /// A random number of copies.
@@ -220,7 +267,8 @@ pub fn copies(rng: &mut Rng) -> u64 {
     rng.between(0, 5)
 }
 
-/// Whether the task's node has fetched the image of a version of the service that has been superseded since.
+/// Whether the task's node has fetched the image of a version of the service that has been
+/// superseded since.
 pub fn is_ready_for_older(state: &State, number: TaskNumber) -> bool {
     let task = &state.tasks[&number];
     task.seen.ready_for.is_some_and(|version| version < state.services[&task.service].version)

@@ -1,4 +1,5 @@
-//! Endings in which tasks must move although no node is lost: a node has come, or one can no longer start tasks.
+//! Endings in which tasks must move although no node is lost: a node has come, or one can no longer
+//! start tasks.
 
 use crate::{
     counts::Count,
@@ -24,7 +25,8 @@ use disco_model::{
 };
 use std::collections::BTreeSet;
 
-/// A node that was lost again and again must be steady for eight minutes, and a service whose task has failed rests as long.
+/// A node that was lost again and again must be steady for eight minutes, and a service whose task
+/// has failed rests as long.
 const SPREAD_WITHIN_MS: u64 = 1_100_000;
 const MOVED_WITHIN_MS: u64 = 120_000;
 
@@ -36,8 +38,13 @@ fn state(world: &World) -> Option<&State> {
 fn free_services(state: &State) -> impl Iterator<Item = &ServiceRecord> {
     state.services.values().filter(|service| {
         let spec = service.spec();
-        let is_tied = spec.data().next().is_some() || spec.host_paths().any(|(_, writes)| writes) || spec.has_public_port();
-        !is_tied && spec.replicas != Replicas::EveryNode && spec.schedule.is_none() && single_of(&service.name).is_none()
+        let is_tied = spec.data().next().is_some()
+            || spec.host_paths().any(|(_, writes)| writes)
+            || spec.has_public_port();
+        !is_tied
+            && spec.replicas != Replicas::EveryNode
+            && spec.schedule.is_none()
+            && single_of(&service.name).is_none()
     })
 }
 
@@ -46,7 +53,10 @@ fn count_on(state: &State, service: &ServiceRecord, node: NodeId) -> usize {
 }
 
 fn running(state: &State, service: &ServiceRecord) -> usize {
-    state.tasks_of(&service.name).filter(|task| task.wanted && task.seen.state == TaskState::Running).count()
+    state
+        .tasks_of(&service.name)
+        .filter(|task| task.wanted && task.seen.state == TaskState::Running)
+        .count()
 }
 
 /// The services that have two tasks more on one node than on another that is ready.
@@ -61,29 +71,47 @@ pub fn uneven(state: &State) -> BTreeSet<String> {
 /// A service that has two tasks more on one node than on another with room for it.
 fn crowded(state: &State) -> Option<&ServiceRecord> {
     free_services(state).find(|service| {
-        let most = state.nodes.keys().map(|node| count_on(state, service, *node)).max().unwrap_or(0);
-        state.nodes.values().any(|node| count_on(state, service, node.id) + 2 <= most && suits(state, service, node, None))
+        let most =
+            state.nodes.keys().map(|node| count_on(state, service, *node)).max().unwrap_or(0);
+        state.nodes.values().any(|node| {
+            count_on(state, service, node.id) + 2 <= most && suits(state, service, node, None)
+        })
     })
 }
 
-/// Waits until the replicas have spread. Meanwhile no service may have fewer running tasks than before, and only one may have more.
+/// Waits until the replicas have spread. Meanwhile no service may have fewer running tasks than
+/// before, and only one may have more.
 pub fn spread(world: &mut World) {
     let Some(first) = state(world).filter(|state| crowded(state).is_some()) else { return };
-    let before: Vec<(String, usize)> = free_services(first).map(|service| (service.name.clone(), running(first, service))).collect();
+    let before: Vec<(String, usize)> = free_services(first)
+        .map(|service| (service.name.clone(), running(first, service)))
+        .collect();
     let end = world.now + SPREAD_WITHIN_MS;
     loop {
         world.run_until(world.now + LOOK_EVERY_MS);
         let Some(state) = state(world) else { continue };
         let mut surplus = 0;
-        for (service, had) in before.iter().filter_map(|(name, had)| Some((state.services.get(name)?, *had))) {
+        for (service, had) in
+            before.iter().filter_map(|(name, had)| Some((state.services.get(name)?, *had)))
+        {
             let desired = state.desired(service) as usize;
-            assert!(running(state, service) >= had.min(desired), "violation: {} has fewer running tasks while they spread", service.name);
+            assert!(
+                running(state, service) >= had.min(desired),
+                "violation: {} has fewer running tasks while they spread",
+                service.name
+            );
             let is_steady = service.spec().replica_range().is_none();
-            surplus += state.tasks_of(&service.name).filter(|task| task.wanted && is_steady).count().saturating_sub(desired);
+            surplus += state
+                .tasks_of(&service.name)
+                .filter(|task| task.wanted && is_steady)
+                .count()
+                .saturating_sub(desired);
         }
         assert!(surplus <= 1, "violation: {surplus} tasks move at the same time");
         match crowded(state) {
-            Some(service) => assert!(world.now < end, "violation: the tasks of {} do not spread", service.name),
+            Some(service) => {
+                assert!(world.now < end, "violation: the tasks of {} do not spread", service.name)
+            }
             None => break,
         }
     }
@@ -92,20 +120,29 @@ pub fn spread(world: &mut World) {
 }
 
 /// The mutant `SpreadOldFirst`.
-pub fn apply_old_first(state: &mut State, index: u64, term: u64, proposal: Proposal) -> (u64, CommandOutcome) {
+pub fn apply_old_first(
+    state: &mut State,
+    index: u64,
+    term: u64,
+    proposal: Proposal,
+) -> (u64, CommandOutcome) {
     let mut old = None;
     if let Command::TaskPlace { service, .. } = &proposal.command
-        && let Some(service) = state.services.get(service).filter(|service| service.roll == Rollout::Done)
+        && let Some(service) =
+            state.services.get(service).filter(|service| service.roll == Rollout::Done)
         && running(state, service) >= state.desired(service) as usize
     {
         old = state.tasks_of(&service.name).find(|task| task.wanted).map(|task| task.number);
     }
     let outcome = state.apply(index, term, proposal);
-    old.and_then(|number| state.tasks.get_mut(&number)).into_iter().for_each(|task| task.wanted = false);
+    old.and_then(|number| state.tasks.get_mut(&number))
+        .into_iter()
+        .for_each(|task| task.wanted = false);
     outcome
 }
 
-/// Lets all starts on one node fail, and ends its tasks. Half of the nodes know why. Each service must get its tasks from the others.
+/// Lets all starts on one node fail, and ends its tasks. Half of the nodes know why. Each service
+/// must get its tasks from the others.
 pub fn a_node_breaks(world: &mut World) {
     let up: Vec<usize> = world.hosts().into_iter().filter(|host| world.is_up(*host)).collect();
     let host = *world.rng.pick(&up).expect("at least one node runs");
@@ -115,23 +152,41 @@ pub fn a_node_breaks(world: &mut World) {
     world.machines[host].runtime.is_broken = true;
     if knows {
         let disk = NodeDisk { name: "/var/lib/disco".into(), is_system: true };
-        world.input(host, Input::Conditions(vec![NodeCondition::DiskFails { disk, why: "it is read-only".into() }]));
+        world.input(
+            host,
+            Input::Conditions(vec![NodeCondition::DiskFails {
+                disk,
+                why: "it is read-only".into(),
+            }]),
+        );
     }
     for (number, pid) in world.machines[host].runtime.running.clone() {
-        world.at(world.now, Event::Task { host, step: TaskStep::Ends(number, pid, ProcessExit::Signal(9)) });
+        world.at(
+            world.now,
+            Event::Task { host, step: TaskStep::Ends(number, pid, ProcessExit::Signal(9)) },
+        );
     }
     let earliest = world.now + 5_000;
     let end = world.now + MOVED_WITHIN_MS;
     loop {
         world.run_until(world.now + LOOK_EVERY_MS);
         let Some(state) = state(world).filter(|_| world.now >= earliest) else { continue };
-        let has_place = |service| state.nodes.values().any(|other| other.id != node && suits(state, service, other, None));
-        let is_starting =
-            |service: &ServiceRecord| state.tasks_of(&service.name).any(|task| task.node == node && task.seen.state == TaskState::Starting);
+        let has_place = |service| {
+            state.nodes.values().any(|other| other.id != node && suits(state, service, other, None))
+        };
+        let is_starting = |service: &ServiceRecord| {
+            state
+                .tasks_of(&service.name)
+                .any(|task| task.node == node && task.seen.state == TaskState::Starting)
+        };
         match free_services(state).find(|service| is_starting(service) && has_place(service)) {
             // Until an upgrade is finished, the state cannot tell a failed start from a crash.
             Some(_) if world.now >= end && !knows && state.kinds_allowed() < kinds::CODES => break,
-            Some(service) => assert!(world.now < end, "violation: a task of {} stays on n{host}, which cannot start it", service.name),
+            Some(service) => assert!(
+                world.now < end,
+                "violation: a task of {} stays on n{host}, which cannot start it",
+                service.name
+            ),
             None => break,
         }
     }

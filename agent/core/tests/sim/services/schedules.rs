@@ -1,7 +1,8 @@
-//! One possible ending of a history (see `epilogue.rs`): a service is scheduled to run each minute, while leaders crash and clocks jump.
+//! One possible ending of a history (see `epilogue.rs`): a service is scheduled to run each minute,
+//! while leaders crash and clocks jump.
 //!
-//! The service must never run twice for the same scheduled time, and two runs must never overlap. In the last minutes, which have no
-//! faults, the service must run at every scheduled time.
+//! The service must never run twice for the same scheduled time, and two runs must never overlap.
+//! In the last minutes, which have no faults, the service must run at every scheduled time.
 //!
 //! A *history* is one run of the simulator with one seed.
 
@@ -36,8 +37,13 @@ const LEAPS_MS: [i64; 6] = [0, 0, 5 * 60_000, -5 * 60_000, HOUR_MS, 300 * 24 * H
 
 /// Changes a spec so that the service runs each minute and is not restarted when its program ends.
 pub fn schedule(spec: ServiceSpec) -> ServiceSpec {
-    let schedule = Some(Box::new(Schedule { cron: "* * * * *".into(), zone: None, overlap: false }));
-    ServiceSpec { schedule, restart: RestartSpec { policy: RestartPolicy::Never, ..spec.restart }, ..spec }
+    let schedule =
+        Some(Box::new(Schedule { cron: "* * * * *".into(), zone: None, overlap: false }));
+    ServiceSpec {
+        schedule,
+        restart: RestartSpec { policy: RestartPolicy::Never, ..spec.restart },
+        ..spec
+    }
 }
 
 pub fn play_in(world: &mut World) {
@@ -55,12 +61,13 @@ pub fn play_in(world: &mut World) {
     }
     world.hosts().into_iter().for_each(|host| world.set_clock(host, 0));
     settle(world);
-    // Wait one minute before checking. A run that began late may still be active at the next scheduled time, and the cluster then skips
-    // that time.
+    // Wait one minute before checking. A run that began late may still be active at the next
+    // scheduled time, and the cluster then skips that time.
     seen.watch(world, MINUTE_MS);
     let began = wall(world.now, 0);
     seen.watch(world, QUIET_MINUTES * MINUTE_MS + LATE_MS);
-    // A wrong clock may already have shown one of these minutes. The run for that minute then took place early, and it still counts.
+    // A wrong clock may already have shown one of these minutes. The run for that minute then took
+    // place early, and it still counts.
     let minutes = (1..=QUIET_MINUTES).map(|minute| (began / MINUTE_MS + minute) * MINUTE_MS);
     for minute in minutes {
         assert!(
@@ -104,11 +111,22 @@ impl Seen {
     }
 
     fn look(&mut self, world: &World) {
-        let Some(state) = world.leader().and_then(|leader| world.replica(leader)).map(|replica| replica.state()) else { return };
-        let Some(runs) = state.services.get(JOB).and_then(|service| service.runs.as_ref()) else { return };
+        let Some(state) =
+            world.leader().and_then(|leader| world.replica(leader)).map(|replica| replica.state())
+        else {
+            return;
+        };
+        let Some(runs) = state.services.get(JOB).and_then(|service| service.runs.as_ref()) else {
+            return;
+        };
         for run in runs.newest.iter().filter(|run| Some(run.task) > self.newest) {
             let other = self.by_time.insert(run.due_ms, run.task);
-            assert!(other.is_none(), "violation: tasks {other:?} and {:?} run for the same time {}", run.task, run.due_ms);
+            assert!(
+                other.is_none(),
+                "violation: tasks {other:?} and {:?} run for the same time {}",
+                run.task,
+                run.due_ms
+            );
         }
         self.newest = runs.newest.iter().map(|run| run.task).max().max(self.newest);
         assert!(runs.going() <= 1, "violation: two runs are active at the same time: {runs:?}");

@@ -1,6 +1,7 @@
 //! Lets tasks fall asleep and wakes them at random times, in place of `discod links`.
 //!
-//! Once the faults have ended, all are called. So the checks at rest find a task that no longer wakes.
+//! Once the faults have ended, all are called. So the checks at rest find a task that no longer
+//! wakes.
 
 use crate::{
     counts::Count,
@@ -29,7 +30,11 @@ pub struct Sleepers {
 }
 
 pub fn declare(declaration: &mut Declaration) {
-    for spec in declaration.services.values_mut().filter(|spec| spec.schedule.is_none() && !spec.has_public_port()) {
+    for spec in declaration
+        .services
+        .values_mut()
+        .filter(|spec| spec.schedule.is_none() && !spec.has_public_port())
+    {
         if spec.ports.is_empty() {
             spec.ports.push(PortSpec { port: 80, public: None, udp: false, at: None, scope: None });
         }
@@ -51,7 +56,9 @@ impl World {
         for (task, state) in &sleepers.supply.1.tasks {
             match state {
                 SleepState::Asleep => _ = demand.called.insert(*task),
-                SleepState::Awake { .. } if !self.workload.patient && self.rng.chance(600) => _ = demand.idle.insert(*task),
+                SleepState::Awake { .. } if !self.workload.patient && self.rng.chance(600) => {
+                    _ = demand.idle.insert(*task)
+                }
                 _ => {}
             }
         }
@@ -62,7 +69,11 @@ impl World {
     pub fn check_wake(&mut self, host: usize, task: TaskNumber) {
         let sleepers = &mut self.machines[host].runtime.sleepers;
         if sleepers.asleep.remove(&task) {
-            assert!(sleepers.called.contains(&task), "violation: n{host} starts the sleeping task {} without a call", task.0);
+            assert!(
+                sleepers.called.contains(&task),
+                "violation: n{host} starts the sleeping task {} without a call",
+                task.0
+            );
             self.counts.add(Count::TasksWoken);
         }
     }

@@ -1,7 +1,7 @@
 //! Simulates the runtime of a machine, and checks its tasks.
 //!
-//! A task's process starts slowly, may end by itself, and keeps running when the daemon dies. It ends when its machine stops permanently,
-//! and sometimes when its machine restarts.
+//! A task's process starts slowly, may end by itself, and keeps running when the daemon dies. It
+//! ends when its machine stops permanently, and sometimes when its machine restarts.
 //!
 //! A *mutant* is a deliberate bug that the checkers must find (`mutants.rs`).
 
@@ -48,8 +48,8 @@ pub struct Runtime {
     /// The secrets that each task was given at its most recent start.
     pub secrets: BTreeMap<TaskNumber, TaskSecrets>,
     pids: u32,
-    /// The log index of the newest orders that the daemon accepted. A manager reads its orders from its own state, so for a manager this is
-    /// the index of that state.
+    /// The log index of the newest orders that the daemon accepted. A manager reads its orders from
+    /// its own state, so for a manager this is the index of that state.
     orders_index: u64,
     /// The first orders that were stored. Only a mutant uses them.
     first_assignment: Option<NodeOrders>,
@@ -79,7 +79,8 @@ impl Runtime {
 pub enum TaskStep {
     /// `discod links` names idle and called tasks.
     Demands,
-    /// A child process is about to start the program. The number identifies the daemon process that created the child (`Machine::life`).
+    /// A child process is about to start the program. The number identifies the daemon process that
+    /// created the child (`Machine::life`).
     Execs(u64, Box<TaskOrder>),
     /// The process with this pid ends.
     Ends(TaskNumber, u32, ProcessExit),
@@ -89,8 +90,9 @@ pub enum TaskStep {
     Lapses(TaskNumber, u32),
     /// A health check is due for the process with this pid.
     Checks(TaskNumber, u32),
-    /// The download of the named image has ended. The first number identifies the daemon process that started the download
-    /// (`Machine::life`). If a version is given, the image is for that future version of the service, and not for the task itself.
+    /// The download of the named image has ended. The first number identifies the daemon process
+    /// that started the download (`Machine::life`). If a version is given, the image is for that
+    /// future version of the service, and not for the task itself.
     Fetched(u64, TaskNumber, String, Option<u64>),
 }
 
@@ -120,23 +122,37 @@ impl World {
                         attachment: attachment(host, &runtime.records[number]),
                     }
                 }
-                None if runtime.sleepers.asleep.contains(number) => TaskEvent::Failed { exit: ProcessExit::Unknown, why: ASLEEP.into() },
+                None if runtime.sleepers.asleep.contains(number) => {
+                    TaskEvent::Failed { exit: ProcessExit::Unknown, why: ASLEEP.into() }
+                }
                 None => TaskEvent::Ended(ProcessExit::Unknown),
             };
             inputs.push(Input::Task { number: *number, event });
         }
         self.counts.add_many(Count::TasksAdopted, runtime.running.len() as u64);
-        inputs.push(Input::TasksFound { orders: runtime.records.values().filter(|_| !blind).cloned().collect() });
-        // Report passed health checks again, because the previous daemon may have ended before it handled the result.
-        inputs.extend(passed.into_iter().map(|number| Input::Task { number, event: TaskEvent::Checked { failure: None } }));
+        inputs.push(Input::TasksFound {
+            orders: runtime.records.values().filter(|_| !blind).cloned().collect(),
+        });
+        // Report passed health checks again, because the previous daemon may have ended before it
+        // handled the result.
+        inputs.extend(
+            passed
+                .into_iter()
+                .map(|number| Input::Task { number, event: TaskEvent::Checked { failure: None } }),
+        );
         for input in inputs {
             self.at(self.now, Event::Tell { host, life, input });
         }
         if self.mutant == Some(Mutant::TaskMovedBeforeFencing)
-            && let Some(NodeOrders { tasks, .. }) = self.machines[host].runtime.first_assignment.clone()
+            && let Some(NodeOrders { tasks, .. }) =
+                self.machines[host].runtime.first_assignment.clone()
         {
-            let managers: Vec<ManagerContact> =
-                self.machines[host].identity.admission.iter().flat_map(|admission| admission.managers.clone()).collect();
+            let managers: Vec<ManagerContact> = self.machines[host]
+                .identity
+                .admission
+                .iter()
+                .flat_map(|admission| admission.managers.clone())
+                .collect();
             let leader = managers.first().map(|manager| (manager.node, manager.address.clone()));
             let input = Input::ReportAnswered {
                 leader,
@@ -146,7 +162,10 @@ impl World {
                 authorities: Default::default(),
                 leave_seat: None,
             };
-            self.at(self.now, Event::OldRecords { host, life: self.machines[host].life, input: Box::new(input) });
+            self.at(
+                self.now,
+                Event::OldRecords { host, life: self.machines[host].life, input: Box::new(input) },
+            );
         }
     }
 
@@ -156,34 +175,64 @@ impl World {
             TaskCall::Start { order, secrets, .. } => {
                 let number = order.number;
                 self.started_with(host, &order, secrets);
-                // A machine that the user has given up must not start tasks, unless it is still in the cluster. A lost manager stays in
-                // the cluster if it has volumes, and its tasks run again if it returns.
+                // A machine that the user has given up must not start tasks, unless it is still in
+                // the cluster. A lost manager stays in the cluster if it has volumes, and its tasks
+                // run again if it returns.
                 let node = self.machines[host].identity.node;
-                let is_known = self.checkers.machines.state().is_some_and(|state| state.nodes.contains_key(&node));
+                let is_known = self
+                    .checkers
+                    .machines
+                    .state()
+                    .is_some_and(|state| state.nodes.contains_key(&node));
                 let is_out = self.machines[host].given_up && !is_known;
-                assert!(!is_out, "violation: n{host} starts task {}, although a person gave up its machine", number.0);
+                assert!(
+                    !is_out,
+                    "violation: n{host} starts task {}, although a person gave up its machine",
+                    number.0
+                );
                 self.check_image(host, &order);
                 self.check_wake(host, number);
                 let has_lease = self.lease_end(host, &order).is_none_or(|end| end > self.now);
                 assert!(has_lease, "violation: n{host} starts task {} without a lease", number.0);
-                assert!(order.hold.is_none(), "violation: n{host} starts task {} while too few nodes are alive", number.0);
-                let moved = self.replica(host).and_then(|r| r.state().tasks.get(&number)).is_some_and(|t| !t.wanted);
+                assert!(
+                    order.hold.is_none(),
+                    "violation: n{host} starts task {} while too few nodes are alive",
+                    number.0
+                );
+                let moved = self
+                    .replica(host)
+                    .and_then(|r| r.state().tasks.get(&number))
+                    .is_some_and(|t| !t.wanted);
                 if self.consensus(host).is_some_and(|c| c.is_leader()) {
                     self.hears_itself(host);
                 }
-                let own = self.replica(host).filter(|replica| replica.consensus().is_some()).map_or(0, Replica::applied);
+                let own = self
+                    .replica(host)
+                    .filter(|replica| replica.consensus().is_some())
+                    .map_or(0, Replica::applied);
                 let runtime = &mut self.machines[host].runtime;
                 runtime.orders_index = runtime.orders_index.max(own);
-                assert!(!runtime.running.contains_key(&number), "violation: n{host} starts task {} a second time", number.0);
                 assert!(
-                    !runtime.unwanted.contains(&number) && !moved,
-                    "violation: n{host} starts task {}, although a leader has told it that the task was moved",
+                    !runtime.running.contains_key(&number),
+                    "violation: n{host} starts task {} a second time",
                     number.0
                 );
-                let assigned = |orders: &NodeOrders| orders.tasks.iter().any(|o| o.number == number && o.wanted);
+                assert!(
+                    !runtime.unwanted.contains(&number) && !moved,
+                    "violation: n{host} starts task {}, although a leader has told it that the \
+                     task was moved",
+                    number.0
+                );
+                let assigned = |orders: &NodeOrders| {
+                    orders.tasks.iter().any(|o| o.number == number && o.wanted)
+                };
                 if runtime.spoken_to != life {
                     let assigned = runtime.assignment.as_ref().is_some_and(assigned);
-                    assert!(assigned, "violation: n{host} starts task {} because of old records", number.0);
+                    assert!(
+                        assigned,
+                        "violation: n{host} starts task {} because of old records",
+                        number.0
+                    );
                     self.counts.add(Count::TasksStartedAlone);
                 }
                 let runtime = &mut self.machines[host].runtime;
@@ -205,23 +254,39 @@ impl World {
                     self.machines[host].runtime.sleepers.called.remove(&number);
                 } else if failure.as_ref().is_some_and(|why| why != HELD) {
                     self.counts.add(Count::TasksUnhealthy);
-                } else if self.replica(host).is_some_and(|r| r.state().tasks.get(&number).is_some_and(|t| t.wanted)) {
+                } else if self
+                    .replica(host)
+                    .is_some_and(|r| r.state().tasks.get(&number).is_some_and(|t| t.wanted))
+                {
                     self.counts.add(Count::TasksHeld);
                 }
-                let Some(pid) = self.machines[host].runtime.running.get(&number).copied() else { return };
+                let Some(pid) = self.machines[host].runtime.running.get(&number).copied() else {
+                    return;
+                };
                 if failure.as_ref().is_none_or(|why| why == HELD) {
                     self.check_next_image(host, number);
                 }
                 self.counts.add(Count::TasksAskedToEnd);
                 self.machines[host].runtime.failures.extend(failure.map(|why| (number, why)));
-                let exit = ProcessExit::Signal(if self.rng.chance(100) { 9 } else { signal as i32 });
-                let takes = if exit == ProcessExit::Signal(9) { timeout_ms.min(3_000) } else { 200 };
-                let has_volumes = self.machines[host].runtime.records.get(&number).is_some_and(|order| !order.volumes.is_empty());
-                if self.mutant == Some(Mutant::EndedBeforeItEnded) || (self.mutant == Some(Mutant::VolumeInUseTwice) && has_volumes) {
+                let exit =
+                    ProcessExit::Signal(if self.rng.chance(100) { 9 } else { signal as i32 });
+                let takes =
+                    if exit == ProcessExit::Signal(9) { timeout_ms.min(3_000) } else { 200 };
+                let has_volumes = self.machines[host]
+                    .runtime
+                    .records
+                    .get(&number)
+                    .is_some_and(|order| !order.volumes.is_empty());
+                if self.mutant == Some(Mutant::EndedBeforeItEnded)
+                    || (self.mutant == Some(Mutant::VolumeInUseTwice) && has_volumes)
+                {
                     let input = Input::Task { number, event: TaskEvent::Ended(exit) };
                     self.at(self.now, Event::Tell { host, life: Some(life), input });
                 }
-                self.later((1, takes), Event::Task { host, step: TaskStep::Ends(number, pid, exit) });
+                self.later(
+                    (1, takes),
+                    Event::Task { host, step: TaskStep::Ends(number, pid, exit) },
+                );
             }
             TaskCall::Pause { number, on } => {
                 let runtime = &mut self.machines[host].runtime;
@@ -236,17 +301,26 @@ impl World {
                 self.fetch_files(host, number, files);
                 self.fetch(host, life, number, image, None);
             }
-            TaskCall::FetchNext { next, .. } => self.fetch(host, life, next.task, next.image, Some(next.version)),
+            TaskCall::FetchNext { next, .. } => {
+                self.fetch(host, life, next.task, next.image, Some(next.version))
+            }
             TaskCall::Lease { since_ms } => self.lease_renewed(host, since_ms),
             // The simulated checks need no secrets.
             TaskCall::Secrets { .. } => {}
             TaskCall::Forget { number } => {
                 let runtime = &mut self.machines[host].runtime;
-                // With this mutant, skip the assertion below, so that the volume checks have to find the mutant.
-                if self.mutant == Some(Mutant::VolumeInUseTwice) && runtime.running.contains_key(&number) {
+                // With this mutant, skip the assertion below, so that the volume checks have to
+                // find the mutant.
+                if self.mutant == Some(Mutant::VolumeInUseTwice)
+                    && runtime.running.contains_key(&number)
+                {
                     return;
                 }
-                assert!(!runtime.running.contains_key(&number), "violation: n{host} forgets the running task {}", number.0);
+                assert!(
+                    !runtime.running.contains_key(&number),
+                    "violation: n{host} forgets the running task {}",
+                    number.0
+                );
                 runtime.records.remove(&number);
                 self.image_forgotten(host, number);
             }
@@ -256,14 +330,20 @@ impl World {
     pub fn task_steps(&mut self, host: usize, step: TaskStep) {
         let (number, event) = match step {
             TaskStep::Execs(life, order) => {
-                // The daemon ended before it allowed the child process to start the program, so the child process ends, too.
+                // The daemon ended before it allowed the child process to start the program, so the
+                // child process ends, too.
                 if life != self.machines[host].life || !self.is_up(host) {
                     return;
                 }
                 if self.machines[host].runtime.is_broken {
-                    return self.input(host, Input::Task { number: order.number, event: self.failed_start() });
+                    return self.input(
+                        host,
+                        Input::Task { number: order.number, event: self.failed_start() },
+                    );
                 }
-                if self.rng.chance(self.options.task_trouble / 10) || !self.mount_disks(host, &order) {
+                if self.rng.chance(self.options.task_trouble / 10)
+                    || !self.mount_disks(host, &order)
+                {
                     let event = TaskEvent::NotStarted { why: "no such file".into() };
                     return self.input(host, Input::Task { number: order.number, event });
                 }
@@ -278,25 +358,57 @@ impl World {
                 runtime.running.insert(order.number, pid);
                 for port in order.spec.ports.iter().filter_map(|port| port.public) {
                     let holder = runtime.ports.insert(port, order.number);
-                    assert!(holder.is_none(), "violation: task {} finds port {port} of n{host} held by {holder:?}", order.number.0);
+                    assert!(
+                        holder.is_none(),
+                        "violation: task {} finds port {port} of n{host} held by {holder:?}",
+                        order.number.0
+                    );
                 }
                 if order.spec.schedule.is_some() || single_of(&order.service).is_some() {
-                    self.later((100, 20_000), Event::Task { host, step: TaskStep::Ends(order.number, pid, ProcessExit::Code(0)) });
+                    self.later(
+                        (100, 20_000),
+                        Event::Task {
+                            host,
+                            step: TaskStep::Ends(order.number, pid, ProcessExit::Code(0)),
+                        },
+                    );
                 }
                 let broken = order.spec.command[0] == BROKEN;
                 if broken || self.rng.chance(self.options.task_trouble) {
-                    let exit = if self.rng.chance(500) { ProcessExit::Code(1) } else { ProcessExit::Signal(11) };
-                    let step = if broken { TaskStep::Ends(order.number, pid, exit) } else { TaskStep::Fails(order.number, pid, exit) };
-                    self.later(if broken { (1, 700) } else { (100, 20_000) }, Event::Task { host, step });
+                    let exit = if self.rng.chance(500) {
+                        ProcessExit::Code(1)
+                    } else {
+                        ProcessExit::Signal(11)
+                    };
+                    let step = if broken {
+                        TaskStep::Ends(order.number, pid, exit)
+                    } else {
+                        TaskStep::Fails(order.number, pid, exit)
+                    };
+                    self.later(
+                        if broken { (1, 700) } else { (100, 20_000) },
+                        Event::Task { host, step },
+                    );
                 }
                 self.enforce_lease(host, order.number, pid);
                 let limits = self.begins_to_check(host, order.number, pid, &order.spec);
-                (order.number, TaskEvent::Up { pid, ports: BTreeMap::new(), ready: false, limits, attachment: attachment(host, &order) })
+                (
+                    order.number,
+                    TaskEvent::Up {
+                        pid,
+                        ports: BTreeMap::new(),
+                        ready: false,
+                        limits,
+                        attachment: attachment(host, &order),
+                    },
+                )
             }
-            TaskStep::Fetched(life, number, image, version) => match self.fetched(host, life, number, image, version) {
-                Some(event) => (number, event),
-                None => return,
-            },
+            TaskStep::Fetched(life, number, image, version) => {
+                match self.fetched(host, life, number, image, version) {
+                    Some(event) => (number, event),
+                    None => return,
+                }
+            }
             TaskStep::Lapses(number, pid) => return self.enforce_lease(host, number, pid),
             TaskStep::Demands => return self.demand(host),
             TaskStep::Checks(number, pid) => return self.check_health(host, number, pid),
@@ -309,7 +421,11 @@ impl World {
                 self.machines[host].runtime.end(number);
                 match self.machines[host].runtime.failures.remove(&number) {
                     Some(why) => {
-                        self.machines[host].runtime.sleepers.asleep.extend((why == ASLEEP).then_some(number));
+                        self.machines[host]
+                            .runtime
+                            .sleepers
+                            .asleep
+                            .extend((why == ASLEEP).then_some(number));
                         (number, TaskEvent::Failed { exit, why })
                     }
                     None => (number, TaskEvent::Ended(exit)),
@@ -317,9 +433,13 @@ impl World {
             }
         };
         self.note(41, number.0, || format!("n{host} task {}: {event:?}", number.0));
-        // If the daemon is not running, this event is dropped. The daemon then learns the task's state from the disk at its next start.
+        // If the daemon is not running, this event is dropped. The daemon then learns the task's
+        // state from the disk at its next start.
         let life = self.machines[host].life;
-        self.at(self.now, Event::Tell { host, life: Some(life), input: Input::Task { number, event } });
+        self.at(
+            self.now,
+            Event::Tell { host, life: Some(life), input: Input::Task { number, event } },
+        );
     }
 
     /// Ends all tasks of a machine. Used when the whole machine stops, not just its daemon.
@@ -349,7 +469,8 @@ impl World {
         self.machines[host].runtime.spoken_to = self.machines[host].life;
     }
 
-    /// Records the orders that the daemon got. If the daemon still runs afterwards, the orders are on its disk.
+    /// Records the orders that the daemon got. If the daemon still runs afterwards, the orders are
+    /// on its disk.
     pub fn orders_taken(&mut self, host: usize, life: u64, orders: &NodeOrders) {
         if self.machines[host].life != life || !self.is_up(host) {
             return;
@@ -359,9 +480,10 @@ impl World {
             return;
         }
         runtime.orders_index = orders.index;
-        // Remember the tasks that must not run here: those that the new orders mark as unwanted, and earlier tasks that the new orders
-        // omit.
-        let wanted = |number: &TaskNumber| orders.tasks.iter().any(|o| o.number == *number && o.wanted);
+        // Remember the tasks that must not run here: those that the new orders mark as unwanted,
+        // and earlier tasks that the new orders omit.
+        let wanted =
+            |number: &TaskNumber| orders.tasks.iter().any(|o| o.number == *number && o.wanted);
         let known = runtime.records.keys().copied().chain(orders.tasks.iter().map(|o| o.number));
         let moved: Vec<TaskNumber> = known.filter(|number| !wanted(number)).collect();
         runtime.unwanted.extend(moved);
@@ -374,7 +496,8 @@ impl World {
         runtime.first_assignment.get_or_insert(orders);
     }
 
-    /// Records that the leader's own node has current orders. The leader reads its orders directly from its state.
+    /// Records that the leader's own node has current orders. The leader reads its orders directly
+    /// from its state.
     pub fn hears_itself(&mut self, host: usize) {
         self.machines[host].runtime.spoken_to = self.machines[host].life;
     }

@@ -1,4 +1,5 @@
-//! Checks that a volume with content could never start empty: if its folder were gone, the task's order would make the runner refuse.
+//! Checks that a volume with content could never start empty: if its folder were gone, the task's
+//! order would make the runner refuse.
 
 use disco_core::logic::state::State;
 use disco_model::{
@@ -12,28 +13,40 @@ use std::collections::{BTreeMap, BTreeSet};
 pub struct Filled {
     /// The volumes with which a task has run, or whose data has arrived from elsewhere.
     volumes: BTreeSet<u64>,
-    /// For each task, the value of `volumes` when the task was placed. Every order of the task is at least as new as that.
+    /// For each task, the value of `volumes` when the task was placed. Every order of the task is
+    /// at least as new as that.
     known: BTreeMap<TaskNumber, BTreeSet<u64>>,
-    /// The number of the newest task before the log entry. It stays the same if the state refuses a placement.
+    /// The number of the newest task before the log entry. It stays the same if the state refuses a
+    /// placement.
     last_task: Option<u64>,
 }
 
 impl Filled {
-    /// `before` has the numbers of the volumes before the log entry, and `after` is the state after it.
+    /// `before` has the numbers of the volumes before the log entry, and `after` is the state after
+    /// it.
     pub fn changed(&mut self, before: &BTreeSet<u64>, after: &State, command: &Command) {
         match command {
             _ if !after.allows(8) => {}
             Command::TaskSeen { tasks, .. } => {
                 let tasks = tasks.iter().filter_map(|seen| after.tasks.get(&seen.number));
-                let running = tasks.filter(|task| task.wanted && task.seen.state == TaskState::Running);
-                let specs = running.filter_map(|task| after.services.get(&task.service)?.specs.get(&task.version));
-                self.volumes.extend(specs.flat_map(|spec| spec.data()).filter_map(|name| Some(after.volume(name)?.number)));
+                let running =
+                    tasks.filter(|task| task.wanted && task.seen.state == TaskState::Running);
+                let specs = running
+                    .filter_map(|task| after.services.get(&task.service)?.specs.get(&task.version));
+                self.volumes.extend(
+                    specs
+                        .flat_map(|spec| spec.data())
+                        .filter_map(|name| Some(after.volume(name)?.number)),
+                );
             }
             Command::Volume(VolumeChange::Filled(_) | VolumeChange::Moved { .. }) => {
-                let arrived = after.volumes().filter(|(_, volume)| !before.contains(&volume.number));
+                let arrived =
+                    after.volumes().filter(|(_, volume)| !before.contains(&volume.number));
                 self.volumes.extend(arrived.map(|(_, volume)| volume.number));
             }
-            Command::TaskPlace { .. } if self.last_task.is_some_and(|last| last < after.last_task) => {
+            Command::TaskPlace { .. }
+                if self.last_task.is_some_and(|last| last < after.last_task) =>
+            {
                 self.known.retain(|number, _| after.tasks.contains_key(number));
                 self.known.insert(TaskNumber(after.last_task), self.volumes.clone());
             }
@@ -44,7 +57,14 @@ impl Filled {
 
     pub fn check_start(&self, order: &TaskOrder) {
         let Some(known) = self.known.get(&order.number) else { return };
-        let unguarded = order.volumes.iter().find(|number| known.contains(number) && !order.filled.contains(number));
-        assert!(unguarded.is_none(), "violation: task {} would start empty if volume {unguarded:?} were gone", order.number.0);
+        let unguarded = order
+            .volumes
+            .iter()
+            .find(|number| known.contains(number) && !order.filled.contains(number));
+        assert!(
+            unguarded.is_none(),
+            "violation: task {} would start empty if volume {unguarded:?} were gone",
+            order.number.0
+        );
     }
 }

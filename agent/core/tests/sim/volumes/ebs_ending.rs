@@ -1,5 +1,6 @@
-//! An ending for histories with disks: something happens to the machine of a running service, several times. Meanwhile the provider is
-//! unreliable, and the leader may crash. Afterwards the service must run again, with the same disks. Finally, a user deletes one disk.
+//! An ending for histories with disks: something happens to the machine of a running service,
+//! several times. Meanwhile the provider is unreliable, and the leader may crash. Afterwards the
+//! service must run again, with the same disks. Finally, a user deletes one disk.
 
 use crate::{
     counts::Count,
@@ -8,7 +9,8 @@ use crate::{
     world::{Event, World},
 };
 use disco_model::{
-    command::Command, machines::instance::InstanceState, projects::project::ProjectName, query::WriteOp, volumes::volume::VolumeChange,
+    command::Command, machines::instance::InstanceState, projects::project::ProjectName,
+    query::WriteOp, volumes::volume::VolumeChange,
 };
 use std::collections::BTreeMap;
 
@@ -16,7 +18,8 @@ const SCRIPT: &str = "kept 1 final 0 1 0 0 - 300 redis,rows,files";
 const ROUNDS: usize = 3;
 
 pub fn play_in(world: &mut World) {
-    // Wait until earlier faults have ended, because ending one of them would also end the new fault.
+    // Wait until earlier faults have ended, because ending one of them would also end the new
+    // fault.
     world.run_until(world.now + world.options.hide_ms.1.max(world.options.partition_ms.1));
     world.workload.grow(world.workload.target.max(3));
     let files = BTreeMap::from([("cluster.js".to_string(), SCRIPT.to_string())]);
@@ -28,14 +31,27 @@ pub fn play_in(world: &mut World) {
         let before = holder(world, volume);
         disturb(world, before);
         settle(world);
-        assert!(kept_volume(world) == Some(volume), "violation: the service no longer has volume {volume}");
+        assert!(
+            kept_volume(world) == Some(volume),
+            "violation: the service no longer has volume {volume}"
+        );
         world.counts.add_many(Count::DisksFollowed, (holder(world, volume) != before).into());
     }
     // At rest, `missing_disks` checks that the provider no longer has the disk.
-    let changes = [VolumeChange::Remove { name: OWN[0].into(), used: true }, VolumeChange::Delete { number: volume, early: true }];
-    world.workload.admin.todo.extend(changes.map(|change| WriteOp::Command(Command::Volume(change))));
+    let changes = [
+        VolumeChange::Remove { name: OWN[0].into(), used: true },
+        VolumeChange::Delete { number: volume, early: true },
+    ];
+    world
+        .workload
+        .admin
+        .todo
+        .extend(changes.map(|change| WriteOp::Command(Command::Volume(change))));
     settle(world);
-    let is_deleted = world.leader().and_then(|leader| world.replica(leader)).is_some_and(|replica| replica.state().disk(volume).is_none());
+    let is_deleted = world
+        .leader()
+        .and_then(|leader| world.replica(leader))
+        .is_some_and(|replica| replica.state().disk(volume).is_none());
     assert!(is_deleted, "violation: the disk of volume {volume} is not deleted");
 }
 
@@ -46,7 +62,9 @@ fn kept_volume(world: &World) -> Option<u64> {
 /// The machine on which the service writes.
 fn holder(world: &World, volume: u64) -> usize {
     let writers = world.writers_of(volume);
-    let [(host, _)] = writers[..] else { panic!("violation: {writers:?} write to the disk of a service with one task") };
+    let [(host, _)] = writers[..] else {
+        panic!("violation: {writers:?} write to the disk of a service with one task")
+    };
     host
 }
 
@@ -54,15 +72,25 @@ fn disturb(world: &mut World, host: usize) {
     let node = world.machines[host].identity.node.to_string();
     let what = world.ebs.rng.below(6);
     world.note(57, what, || format!("n{host}, which has disks, gets fault {what}"));
-    (world.ebs.is_unreliable, world.options.cloud_lost, world.options.cloud_twice) = (true, 100, 200);
-    let isolate = |world: &mut World| world.network.isolate(host, &(0..world.machines.len() + 32).collect::<Vec<_>>());
+    (world.ebs.is_unreliable, world.options.cloud_lost, world.options.cloud_twice) =
+        (true, 100, 200);
+    let isolate = |world: &mut World| {
+        world.network.isolate(host, &(0..world.machines.len() + 32).collect::<Vec<_>>())
+    };
     match what {
         0 => {
             let hosts = world.hosts();
-            let node = world.machines[*world.ebs.rng.pick(&hosts).expect("not empty")].identity.node;
-            world.workload.admin.todo.push_back(WriteOp::Command(Command::Volume(VolumeChange::Move { name: OWN[0].into(), node })));
+            let node =
+                world.machines[*world.ebs.rng.pick(&hosts).expect("not empty")].identity.node;
+            world.workload.admin.todo.push_back(WriteOp::Command(Command::Volume(
+                VolumeChange::Move { name: OWN[0].into(), node },
+            )));
         }
-        1 | 2 => world.workload.admin.todo.push_back(WriteOp::NodeDrain { node: node.clone(), drain: true }),
+        1 | 2 => world
+            .workload
+            .admin
+            .todo
+            .push_back(WriteOp::NodeDrain { node: node.clone(), drain: true }),
         3 => isolate(world),
         _ => {
             let is_terminated = what == 5 && world.can_lose_a_disk();

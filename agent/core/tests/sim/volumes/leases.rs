@@ -1,7 +1,9 @@
-//! Simulates volumes with the option `on_loss`, whose tasks are allowed to run only while their node has a lease from the leader. This
-//! module also provides a final test phase (an *ending*, see `epilogue.rs`) in which the node with such volumes is cut off or hangs.
+//! Simulates volumes with the option `on_loss`, whose tasks are allowed to run only while their
+//! node has a lease from the leader. This module also provides a final test phase (an *ending*, see
+//! `epilogue.rs`) in which the node with such volumes is cut off or hangs.
 //!
-//! If the cluster automatically restores a volume on another node, the old volume and the new volume must never be in use at the same time.
+//! If the cluster automatically restores a volume on another node, the old volume and the new
+//! volume must never be in use at the same time.
 
 use crate::{
     cluster::promotion::membership,
@@ -50,14 +52,17 @@ pub struct Restores {
 }
 
 impl Restores {
-    /// Updates the records after a log entry. `present` has the numbers of the volumes that exist after the entry.
+    /// Updates the records after a log entry. `present` has the numbers of the volumes that exist
+    /// after the entry.
     pub fn changed(&mut self, after: &State, command: &Command, present: &BTreeSet<u64>) {
         for new in after.given_up_volumes() {
             let source = new.copy.as_ref().filter(|source| !source.together.is_empty());
             self.replaces.extend(source.map(|source| (new.record.number, source.replaces)));
         }
         if let Command::Volume(VolumeChange::Filled(_)) = command {
-            self.fenced.extend(self.replaces.iter().filter(|(new, _)| present.contains(new)).map(|(_, old)| *old));
+            self.fenced.extend(
+                self.replaces.iter().filter(|(new, _)| present.contains(new)).map(|(_, old)| *old),
+            );
         }
         // Handle the case where a user has brought the old volume back.
         self.replaces.retain(|_, old| !(self.fenced.contains(old) && present.contains(old)));
@@ -71,52 +76,77 @@ impl Restores {
 
 /// Sets the option `on_loss` on all volumes.
 pub fn declare(declaration: &mut Declaration) {
-    let backup = VolumeBackupOptions { restore_after_ms: Some(RESTORE_AFTER_MS_MIN), ..NIGHTLY.clone() };
-    let volumes = VOLUMES[..2].iter().chain(&OWN).map(|name| (name.to_string(), backup.clone())).collect();
+    let backup =
+        VolumeBackupOptions { restore_after_ms: Some(RESTORE_AFTER_MS_MIN), ..NIGHTLY.clone() };
+    let volumes =
+        VOLUMES[..2].iter().chain(&OWN).map(|name| (name.to_string(), backup.clone())).collect();
     declaration.backups = Some(Box::new(BackupOptions { volumes, ..BackupOptions::default() }));
 }
 
 impl World {
     /// Carries out `TaskCall::Lease`.
     pub fn lease_renewed(&mut self, host: usize, since_ms: u64) {
-        let Some(clock) = self.machines[host].running().map(|running| running.clock) else { return };
-        self.machines[host].runtime.lease = RunnersLease { since: Some(clock.world_at(since_ms)), drift_ppm: clock.drift_ppm };
+        let Some(clock) = self.machines[host].running().map(|running| running.clock) else {
+            return;
+        };
+        self.machines[host].runtime.lease =
+            RunnersLease { since: Some(clock.world_at(since_ms)), drift_ppm: clock.drift_ppm };
     }
 
-    /// The time at which the runner kills the task because its lease has expired. `None`: the task needs no lease.
+    /// The time at which the runner kills the task because its lease has expired. `None`: the task
+    /// needs no lease.
     pub fn lease_end(&self, host: usize, order: &TaskOrder) -> Option<u64> {
         let RunnersLease { since, drift_ppm } = self.machines[host].runtime.lease;
-        let ms = Lease::of(&order.spec)?.killed_after_ms() as i64 * 1_000_000 / (1_000_000 + drift_ppm);
+        let ms =
+            Lease::of(&order.spec)?.killed_after_ms() as i64 * 1_000_000 / (1_000_000 + drift_ppm);
         Some(since.map_or(0, |since| since + ms as u64))
     }
 
-    /// Kills the process if its lease has expired, as the runner does. Otherwise schedules the next check.
+    /// Kills the process if its lease has expired, as the runner does. Otherwise schedules the next
+    /// check.
     pub fn enforce_lease(&mut self, host: usize, number: TaskNumber, pid: u32) {
         let runtime = &self.machines[host].runtime;
-        let order = runtime.records.get(&number).filter(|_| runtime.running.get(&number) == Some(&pid));
+        let order =
+            runtime.records.get(&number).filter(|_| runtime.running.get(&number) == Some(&pid));
         match order.and_then(|order| self.lease_end(host, order)) {
             None => {}
-            Some(end) if end > self.now => self.at(end, Event::Task { host, step: TaskStep::Lapses(number, pid) }),
+            Some(end) if end > self.now => {
+                self.at(end, Event::Task { host, step: TaskStep::Lapses(number, pid) })
+            }
             Some(_) if self.mutant == Some(Mutant::LeaseNotEnforced) => {}
             Some(_) => {
                 self.counts.add(Count::TasksKilledWithoutLease);
                 self.machines[host].runtime.failures.entry(number).or_insert(LAPSED.into());
-                self.at(self.now, Event::Task { host, step: TaskStep::Ends(number, pid, ProcessExit::Signal(9)) });
+                self.at(
+                    self.now,
+                    Event::Task { host, step: TaskStep::Ends(number, pid, ProcessExit::Signal(9)) },
+                );
             }
         }
     }
 
-    /// Called when a process begins to use its volumes. Checks that none of these volumes has been replaced by a restored copy. If a volume
-    /// is itself a restored copy, also checks that no process still uses the original.
+    /// Called when a process begins to use its volumes. Checks that none of these volumes has been
+    /// replaced by a restored copy. If a volume is itself a restored copy, also checks that no
+    /// process still uses the original.
     pub fn check_one_writer(&self, order: &TaskOrder) {
         let restores = &self.checkers.machines.volumes.restores;
         let old = order.volumes.iter().find(|volume| restores.has_replaced(**volume));
-        assert!(old.is_none(), "violation: task {} starts with volume {old:?}, which `on_loss` has replaced", order.number.0);
-        for old in order.volumes.iter().filter_map(|new| restores.replaces.get(new)).filter(|old| restores.has_replaced(**old)) {
+        assert!(
+            old.is_none(),
+            "violation: task {} starts with volume {old:?}, which `on_loss` has replaced",
+            order.number.0
+        );
+        for old in order
+            .volumes
+            .iter()
+            .filter_map(|new| restores.replaces.get(new))
+            .filter(|old| restores.has_replaced(**old))
+        {
             let writers = self.writers_of(*old);
             assert!(
                 writers.is_empty(),
-                "violation: task {} starts with a backup of volume {old}, to which {writers:?} write",
+                "violation: task {} starts with a backup of volume {old}, to which {writers:?} \
+                 write",
                 order.number.0
             );
         }
@@ -126,8 +156,14 @@ impl World {
     pub fn writers_of(&self, volume: u64) -> Vec<(usize, u32)> {
         let on = |host: usize| {
             let runtime = &self.machines[host].runtime;
-            let uses = |number| runtime.records.get(number).is_some_and(|order| order.volumes.contains(&volume));
-            runtime.running.iter().filter(move |(number, _)| uses(*number)).map(move |(_, pid)| (host, *pid))
+            let uses = |number| {
+                runtime.records.get(number).is_some_and(|order| order.volumes.contains(&volume))
+            };
+            runtime
+                .running
+                .iter()
+                .filter(move |(number, _)| uses(*number))
+                .map(move |(_, pid)| (host, *pid))
         };
         (0..self.machines.len()).flat_map(on).collect()
     }
@@ -139,7 +175,8 @@ impl World {
 }
 
 pub fn play_in(world: &mut World) {
-    // Wait until the timers of earlier network faults have fired. Each timer heals the whole network, so it would also end the new fault.
+    // Wait until the timers of earlier network faults have fired. Each timer heals the whole
+    // network, so it would also end the new fault.
     world.run_until(world.now + world.options.hide_ms.1.max(world.options.partition_ms.1));
     world.workload.grow(world.workload.target.max(3));
     let files = BTreeMap::from([("cluster.js".to_string(), SCRIPT.to_string())]);
@@ -149,15 +186,23 @@ pub fn play_in(world: &mut World) {
     copy(world);
     let (Some(old), Some(leader)) = (world.kept_volume(), world.leader()) else { return };
     let writers = world.writers_of(old);
-    let [(holder, _)] = writers[..] else { panic!("violation: {writers:?} write to the volume of a service with one task") };
+    let [(holder, _)] = writers[..] else {
+        panic!("violation: {writers:?} write to the volume of a service with one task")
+    };
     let may_go_on = holder != leader || membership(world, leader).voters.len() > 2;
 
-    // Choose one of three durations: too short to matter, about as long as the wait before the restore, or until the restore is done.
-    let (low, high) = *world.rng.pick(&[(100, 3_000), (12_000, 26_000), (DONE_WITHIN_MS, DONE_WITHIN_MS)]).expect("not empty");
+    // Choose one of three durations: too short to matter, about as long as the wait before the
+    // restore, or until the restore is done.
+    let (low, high) = *world
+        .rng
+        .pick(&[(100, 3_000), (12_000, 26_000), (DONE_WITHIN_MS, DONE_WITHIN_MS)])
+        .expect("not empty");
     let lasts = low == DONE_WITHIN_MS && may_go_on;
     let end = world.now + world.rng.between(low, high).min(if lasts { u64::MAX } else { 30_000 });
     let fault = world.rng.below(3);
-    world.note(56, fault, || format!("n{holder}, which has a volume with `on_loss`, is cut off until {end}"));
+    world.note(56, fault, || {
+        format!("n{holder}, which has a volume with `on_loss`, is cut off until {end}")
+    });
     world.network.isolate(holder, &(0..world.machines.len() + 32).collect::<Vec<_>>());
     let skew = world.rng.signed(3_600_000);
     world.set_clock(holder, skew);
@@ -169,16 +214,24 @@ pub fn play_in(world: &mut World) {
             world.at(world.now + 50, Event::Boot { host: holder });
         }
     }
-    let has_gone_on = |world: &World| world.kept_volume().is_some_and(|new| new != old && !world.writers_of(new).is_empty());
+    let has_gone_on = |world: &World| {
+        world.kept_volume().is_some_and(|new| new != old && !world.writers_of(new).is_empty())
+    };
     while world.now < end && !has_gone_on(world) {
         world.run_until(world.now + LOOK_EVERY_MS);
     }
-    assert!(!lasts || has_gone_on(world), "violation: the service did not resume with the backup of volume {old}");
+    assert!(
+        !lasts || has_gone_on(world),
+        "violation: the service did not resume with the backup of volume {old}"
+    );
     world.counts.add_many(Count::RestoredByItself, has_gone_on(world).into());
     world.network.heal();
     world.set_clock(holder, 0);
     settle(world);
-    assert!(high > 3_000 || world.writers_of(old) == writers, "violation: a short fault has ended a task with a lease");
+    assert!(
+        high > 3_000 || world.writers_of(old) == writers,
+        "violation: a short fault has ended a task with a lease"
+    );
 }
 
 /// Requests copies until each of the two volumes has one.
@@ -186,7 +239,13 @@ fn copy(world: &mut World) {
     let end = world.now + DONE_WITHIN_MS;
     while let Some(Err(why)) = world.checkers.machines.state().map(|state| state.loss(OWN[0])) {
         assert!(world.now < end, "violation: `on_loss` cannot work: {why}");
-        let ask = |name: &str| WriteOp::Command(Command::Volume(VolumeChange::Copy { name: name.into(), node: None, is_planned: false }));
+        let ask = |name: &str| {
+            WriteOp::Command(Command::Volume(VolumeChange::Copy {
+                name: name.into(),
+                node: None,
+                is_planned: false,
+            }))
+        };
         world.workload.admin.todo.extend(OWN.map(ask));
         world.run_until(world.now + 8_000);
     }

@@ -1,9 +1,12 @@
-//! Simulated gRPC calls. Each call has a request and an answer. Both may be lost, and a request may also arrive twice.
+//! Simulated gRPC calls. Each call has a request and an answer. Both may be lost, and a request may
+//! also arrive twice.
 //!
-//! This file also reacts to answers as the daemon does. A follower whose replica answers `AskLeader` forwards the request to the leader. A
-//! joining node that gets no answer asks the next seed. A node whose report gets no answer tries the next manager.
+//! This file also reacts to answers as the daemon does. A follower whose replica answers
+//! `AskLeader` forwards the request to the leader. A joining node that gets no answer asks the next
+//! seed. A node whose report gets no answer tries the next manager.
 //!
-//! A *history* is one run of the simulator with one seed. A *mutant* is a deliberate bug that the checkers must find (`mutants.rs`).
+//! A *history* is one run of the simulator with one seed. A *mutant* is a deliberate bug that the
+//! checkers must find (`mutants.rs`).
 
 use crate::{
     cluster::certificate_status::CertificateFiles,
@@ -30,7 +33,8 @@ const REPORT_TRIES_MAX: usize = 32;
 /// How often `ask` checks whether the answer has arrived.
 const ASKED_EVERY_MS: u64 = 10;
 
-/// Returns the token in the form that the driver passes to the replica after verifying that the client has the secret.
+/// Returns the token in the form that the driver passes to the replica after verifying that the
+/// client has the secret.
 pub fn shown(secret: &str) -> PresentedToken {
     PresentedToken::new(secret, token::key_of(secret))
 }
@@ -46,7 +50,8 @@ pub enum Caller {
     Client(usize),
     /// The administrator of the workload.
     Admin,
-    /// A scripted scenario (`plays.rs`), or the simulated user who repairs the cluster at the end of a history.
+    /// A scripted scenario (`plays.rs`), or the simulated user who repairs the cluster at the end
+    /// of a history.
     Stage,
     /// A script hook, with the term in which it ran.
     Script {
@@ -56,9 +61,11 @@ pub enum Caller {
     Onlooker,
     /// A joining node with a token that expired long ago.
     TooLate,
-    /// One of many simultaneous clients, each of which writes once and does not retry (`cluster/crowd.rs`).
+    /// One of many simultaneous clients, each of which writes once and does not retry
+    /// (`cluster/crowd.rs`).
     Crowd,
-    /// A client that asks to join but has no machine, for example a thief that uses another node's token.
+    /// A client that asks to join but has no machine, for example a thief that uses another node's
+    /// token.
     Thief {
         secret: String,
         key: Vec<u8>,
@@ -106,7 +113,12 @@ pub struct Reporting {
 impl Caller {
     pub fn process(&self) -> Option<(usize, Option<u64>)> {
         match self {
-            Caller::Client(_) | Caller::Admin | Caller::Stage | Caller::Script { .. } | Caller::Onlooker | Caller::Thief { .. } => None,
+            Caller::Client(_)
+            | Caller::Admin
+            | Caller::Stage
+            | Caller::Script { .. }
+            | Caller::Onlooker
+            | Caller::Thief { .. } => None,
             Caller::TooLate | Caller::Crowd => None,
             Caller::Report(reporting) => Some((reporting.host, Some(reporting.life))),
             Caller::Join { host, life }
@@ -127,7 +139,14 @@ impl Caller {
 
 impl World {
     /// Makes one attempt at a call. Within `timeout`, the caller gets either an answer or `None`.
-    pub fn call(&mut self, caller: Caller, to: Option<usize>, principal: Principal, body: Rc<Body>, timeout: u64) -> u64 {
+    pub fn call(
+        &mut self,
+        caller: Caller,
+        to: Option<usize>,
+        principal: Principal,
+        body: Rc<Body>,
+        timeout: u64,
+    ) -> u64 {
         let call = self.id();
         let from = caller.endpoint();
         let forwarded = matches!(caller, Caller::Forward { .. });
@@ -144,9 +163,16 @@ impl World {
         // The answer uses the caller's connection, so certificates are checked only here.
         let met = self.believe_each_other(from, Endpoint::Host(to));
         let carried = self.carry(from, Endpoint::Host(to), self.options.call_loss);
-        let fate = if met && !self.refuses_calls(from, to) { carried } else { Fate::Lost { cut: true } };
-        let arrive =
-            |body: &Rc<Body>| Event::CallArrive { host: to, call, from, principal: principal.clone(), body: body.clone(), forwarded };
+        let fate =
+            if met && !self.refuses_calls(from, to) { carried } else { Fate::Lost { cut: true } };
+        let arrive = |body: &Rc<Body>| Event::CallArrive {
+            host: to,
+            call,
+            from,
+            principal: principal.clone(),
+            body: body.clone(),
+            forwarded,
+        };
         match fate {
             Fate::Lost { .. } => {
                 self.counts.add(Count::CallsLost);
@@ -163,8 +189,14 @@ impl World {
         call
     }
 
-    /// Sends a user's request to the machine `host`, or to the leader if `host` is `None`. Runs the simulation until the call ends.
-    pub fn ask(&mut self, host: Option<usize>, request: Request, patience_ms: u64) -> Option<Answer> {
+    /// Sends a user's request to the machine `host`, or to the leader if `host` is `None`. Runs the
+    /// simulation until the call ends.
+    pub fn ask(
+        &mut self,
+        host: Option<usize>,
+        request: Request,
+        patience_ms: u64,
+    ) -> Option<Answer> {
         let to = host.or_else(|| self.leader());
         self.heard = None;
         self.call(Caller::Stage, to, Principal::Admin, Rc::new(Body::Ask(request)), patience_ms);
@@ -175,7 +207,15 @@ impl World {
         self.heard.take().flatten()
     }
 
-    pub fn call_arrives(&mut self, host: usize, call: u64, from: Endpoint, principal: Principal, body: Rc<Body>, forwarded: bool) {
+    pub fn call_arrives(
+        &mut self,
+        host: usize,
+        call: u64,
+        from: Endpoint,
+        principal: Principal,
+        body: Rc<Body>,
+        forwarded: bool,
+    ) {
         if let (Endpoint::Host(from), Body::Ask(Request::Report(report))) = (from, &*body)
             && !self.report_arrives(from, host, report)
         {
@@ -187,43 +227,63 @@ impl World {
             Endpoint::Outside => None,
         };
         let Some(running) = self.machines[host].running() else { return };
-        if matches!(&*body, Body::Ask(Request::Report(report)) if running.removed.contains(&report.node)) {
-            let answer = Answer::Refused { code: "removed", why: "the node was removed".into(), reason: None };
+        if matches!(&*body, Body::Ask(Request::Report(report)) if running.removed.contains(&report.node))
+        {
+            let answer = Answer::Refused {
+                code: "removed",
+                why: "the node was removed".into(),
+                reason: None,
+            };
             return self.send_back(host, &Asked { call, from, principal, body, forwarded }, answer);
         }
-        // Check permissions as the API's authorizer does: refuse unknown nodes, and let only managers assign seats.
+        // Check permissions as the API's authorizer does: refuse unknown nodes, and let only
+        // managers assign seats.
         let admitted = match &*body {
-            Body::AddMember { from, .. } | Body::RemoveMember { from, .. } => running.knows_as_manager(*from),
+            Body::AddMember { from, .. } | Body::RemoveMember { from, .. } => {
+                running.knows_as_manager(*from)
+            }
             Body::Ask(Request::Report(report)) => running.knows(report.node),
             Body::Ask(Request::Join { .. }) => true,
             Body::Ask(_) => sender.is_none_or(|sender| running.knows_as_manager(sender)),
         };
-        if let (false, Body::Ask(Request::Report(_)), Some(access)) = (admitted, &*body, &running.access)
+        if let (false, Body::Ask(Request::Report(_)), Some(access)) =
+            (admitted, &*body, &running.access)
             && let Some((leader, address)) = access.leader.clone()
         {
             self.counts.add(Count::StrangersDirected);
-            return self.at(self.now + 1, Event::CallReturn { call, answer: Some(Answer::AskLeader { leader, address }) });
+            return self.at(
+                self.now + 1,
+                Event::CallReturn { call, answer: Some(Answer::AskLeader { leader, address }) },
+            );
         }
         if !admitted {
             return self.at(self.now + 1, Event::CallReturn { call, answer: None });
         }
         let body = match &*body {
-            Body::Ask(Request::Join { token, node }) if self.mutant == Some(Mutant::TokenNotBoundToItsKey) => {
-                let holder = self.machines.iter().position(|machine| shown(&machine.identity.secret) == *token);
+            Body::Ask(Request::Join { token, node })
+                if self.mutant == Some(Mutant::TokenNotBoundToItsKey) =>
+            {
+                let holder = self
+                    .machines
+                    .iter()
+                    .position(|machine| shown(&machine.identity.secret) == *token);
                 let node = holder.map_or(node.clone(), |holder| self.joiner(holder));
                 Rc::new(Body::Ask(Request::Join { token: token.clone(), node }))
             }
             _ => body,
         };
         let Some(running) = self.machines[host].running() else { return };
-        let asked = Asked { call, from, principal: principal.clone(), body: body.clone(), forwarded };
+        let asked =
+            Asked { call, from, principal: principal.clone(), body: body.clone(), forwarded };
         running.tickets.insert(ticket, asked);
         let input = match &*body {
             Body::Ask(request) => Input::Request { ticket, principal, request: request.clone() },
             Body::AddMember { from, member, keyring } => {
                 Input::AddMember { ticket, from: *from, member: *member, keyring: keyring.clone() }
             }
-            Body::RemoveMember { from, member } => Input::RemoveMember { ticket, from: *from, member: *member },
+            Body::RemoveMember { from, member } => {
+                Input::RemoveMember { ticket, from: *from, member: *member }
+            }
         };
         self.note(4, host as u64, || format!("n{host} gets a request: {}", brief(&body)));
         self.input(host, input);
@@ -238,11 +298,15 @@ impl World {
     pub fn reply(&mut self, host: usize, ticket: RequestTicket, answer: Answer) {
         let Some(running) = self.machines[host].running() else { return };
         let Some(asked) = running.tickets.remove(&ticket) else {
-            panic!("violation: n{host} answered ticket {} twice, or without a request: {answer:?}", ticket.0);
+            panic!(
+                "violation: n{host} answered ticket {} twice, or without a request: {answer:?}",
+                ticket.0
+            );
         };
         if let (Answer::AskLeader { address, .. }, Body::Ask(request)) = (&answer, &*asked.body) {
-            // Forward a request only once. Otherwise two nodes that each consider the other the leader would forward it forever. Reports
-            // are never forwarded, because the reporting node asks the leader itself.
+            // Forward a request only once. Otherwise two nodes that each consider the other the
+            // leader would forward it forever. Reports are never forwarded, because the reporting
+            // node asks the leader itself.
             if !asked.forwarded && !matches!(request, Request::Report(_)) {
                 self.counts.add(Count::Forwarded);
                 let to = self.host_at(address);
@@ -260,7 +324,9 @@ impl World {
         let fate = self.carry(Endpoint::Host(host), asked.from, self.options.call_loss);
         match fate {
             Fate::Lost { .. } => self.counts.add(Count::CallRepliesLost),
-            Fate::Once(at) | Fate::Twice(at, _) => self.at(at, Event::CallReturn { call: asked.call, answer: Some(answer) }),
+            Fate::Once(at) | Fate::Twice(at, _) => {
+                self.at(at, Event::CallReturn { call: asked.call, answer: Some(answer) })
+            }
         }
     }
 
@@ -277,22 +343,41 @@ impl World {
             Caller::Onlooker => self.onlooker_hears(answer),
             Caller::Thief { secret, key } => self.thief_hears(&secret, &key, answer),
             Caller::TooLate => {
-                assert!(!matches!(answer, Some(Answer::Joined(_))), "violation: an expired token admitted a node")
+                assert!(
+                    !matches!(answer, Some(Answer::Joined(_))),
+                    "violation: an expired token admitted a node"
+                )
             }
             Caller::Crowd => {}
             Caller::Join { host, life } => self.join_hears(host, life, answer),
             Caller::Report(reporting) => self.report_hears(*reporting, answer),
             Caller::AddMember { host, life, node, member } => {
                 let ok = matches!(answer, Some(Answer::Written { .. }));
-                self.at(self.now, Event::Tell { host, life: Some(life), input: Input::MemberAdded { node, member, ok } });
+                self.at(
+                    self.now,
+                    Event::Tell {
+                        host,
+                        life: Some(life),
+                        input: Input::MemberAdded { node, member, ok },
+                    },
+                );
             }
             Caller::RemoveMember { host, life, node, member } => {
                 let ok = matches!(answer, Some(Answer::Written { .. }));
-                self.at(self.now, Event::Tell { host, life: Some(life), input: Input::MemberRemoved { node, member, ok } });
+                self.at(
+                    self.now,
+                    Event::Tell {
+                        host,
+                        life: Some(life),
+                        input: Input::MemberRemoved { node, member, ok },
+                    },
+                );
             }
             Caller::Forward { host, asked, .. } => {
                 let none = || Answer::Unavailable { why: "the leader did not answer".into() };
-                let answer = answer.filter(|answer| !matches!(answer, Answer::AskLeader { .. })).unwrap_or_else(none);
+                let answer = answer
+                    .filter(|answer| !matches!(answer, Answer::AskLeader { .. }))
+                    .unwrap_or_else(none);
                 self.send_back(host, &asked, answer);
             }
         }
@@ -300,7 +385,13 @@ impl World {
 
     // ---- reports
 
-    pub fn report(&mut self, host: usize, mut report: NodeReport, try_in_order: Vec<ManagerAddress>, mut others: Vec<ManagerAddress>) {
+    pub fn report(
+        &mut self,
+        host: usize,
+        mut report: NodeReport,
+        try_in_order: Vec<ManagerAddress>,
+        mut others: Vec<ManagerAddress>,
+    ) {
         if self.mutant == Some(Mutant::FirstAddressReported) {
             report.address = self.machines[host].address.clone();
         }
@@ -308,23 +399,41 @@ impl World {
         if self.mutant == Some(Mutant::OneProcessNumber) {
             report.boot = 0;
         }
-        let is_starting = self.consensus(host).is_some_and(|consensus| consensus.supported() == SupportedCandidates::NONE);
+        let is_starting = self
+            .consensus(host)
+            .is_some_and(|consensus| consensus.supported() == SupportedCandidates::NONE);
         if self.mutant == Some(Mutant::ForgottenVote) && is_starting {
-            // The mutant skips the wait for the other voters, because their answers would hide the effect of the forgotten vote.
-            let input = Input::LogSeen(report.node, LogFacts { leads: true, ..LogFacts::default() });
+            // The mutant skips the wait for the other voters, because their answers would hide the
+            // effect of the forgotten vote.
+            let input =
+                Input::LogSeen(report.node, LogFacts { leads: true, ..LogFacts::default() });
             self.at(self.now, Event::Tell { host, life: Some(life), input });
         }
-        if self.mutant == Some(if report.leads { Mutant::LeaderDoesNotAsk } else { Mutant::StartsWithoutAsking })
+        if self.mutant
+            == Some(if report.leads {
+                Mutant::LeaderDoesNotAsk
+            } else {
+                Mutant::StartsWithoutAsking
+            })
             && (report.leads || is_starting)
         {
             return;
         }
         others.retain(|other| !try_in_order.contains(other));
-        let mut left: Vec<ManagerAddress> = try_in_order.into_iter().chain(others.clone()).rev().collect();
+        let mut left: Vec<ManagerAddress> =
+            try_in_order.into_iter().chain(others.clone()).rev().collect();
         if !report.leads && (self.machines[host].instance.is_none() || self.network.has_moved) {
             left.splice(0..0, self.managers_in_dns().into_iter().rev());
         }
-        self.report_goes_on(Reporting { host, life, report, left, others, asked: Vec::new(), directed: None });
+        self.report_goes_on(Reporting {
+            host,
+            life,
+            report,
+            left,
+            others,
+            asked: Vec::new(),
+            directed: None,
+        });
     }
 
     fn report_goes_on(&mut self, mut reporting: Reporting) {
@@ -334,8 +443,11 @@ impl World {
             return self.report_goes_on(reporting);
         }
         let node = self.machines[reporting.host].identity.node;
-        // TLS checks the id of the node that answers. So a different node that now has this address gets no report.
-        let to = self.host_at(&way.address).filter(|to| way.node.is_none_or(|expected| self.machines[*to].identity.node == expected));
+        // TLS checks the id of the node that answers. So a different node that now has this address
+        // gets no report.
+        let to = self.host_at(&way.address).filter(|to| {
+            way.node.is_none_or(|expected| self.machines[*to].identity.node == expected)
+        });
         let must_be_manager = way.node.is_none() || reporting.others.contains(&way);
         let to = to.filter(|to| !must_be_manager || self.machines[*to].disk.keyring.is_some());
         let body = Rc::new(Body::Ask(Request::Report(reporting.report.clone())));
@@ -348,40 +460,78 @@ impl World {
         let is_known = asked.is_some();
         let host = reporting.host;
         let life = Some(reporting.life);
-        if let (Some(node), Some(Answer::Reported { log, .. } | Answer::Leaderless { log, .. })) = (asked, &answer) {
-            let log = if self.mutant == Some(Mutant::LogsNotCompared) { Default::default() } else { *log };
+        if let (Some(node), Some(Answer::Reported { log, .. } | Answer::Leaderless { log, .. })) =
+            (asked, &answer)
+        {
+            let log = if self.mutant == Some(Mutant::LogsNotCompared) {
+                Default::default()
+            } else {
+                *log
+            };
             self.at(self.now, Event::Tell { host, life, input: Input::LogSeen(node, log) });
         }
         match answer {
             Some(Answer::Reported { leader, leader_address, managers, .. }) if !is_known => {
-                reporting.left.extend(managers.into_iter().map(|peer| ManagerAddress::to(peer.node, peer.address)));
+                reporting.left.extend(
+                    managers.into_iter().map(|peer| ManagerAddress::to(peer.node, peer.address)),
+                );
                 reporting.left.push(ManagerAddress::to(leader, leader_address));
                 self.report_goes_on(reporting);
             }
-            Some(Answer::Reported { leader, leader_address, managers, removed, mut orders, authorities, leave_seat, .. }) => {
+            Some(Answer::Reported {
+                leader,
+                leader_address,
+                managers,
+                removed,
+                mut orders,
+                authorities,
+                leave_seat,
+                ..
+            }) => {
                 if self.mutant == Some(Mutant::OrdersOutOfDate) {
                     self.mix_up(host, &mut orders);
                 }
                 self.mix_up_secrets(&mut orders);
-                // The managers' addresses are kept on disk: a restarted worker must find the managers again.
+                // The managers' addresses are kept on disk: a restarted worker must find the
+                // managers again.
                 if !managers.is_empty() {
-                    self.machines[host].identity.seeds = managers.iter().map(|p| ManagerAddress::to(p.node, p.address.clone())).collect();
+                    self.machines[host].identity.seeds = managers
+                        .iter()
+                        .map(|p| ManagerAddress::to(p.node, p.address.clone()))
+                        .collect();
                 }
                 let leader = Some((leader, leader_address));
                 let orders = *orders;
-                let input = Input::ReportAnswered { leader, managers, removed, orders, authorities, leave_seat };
+                let input = Input::ReportAnswered {
+                    leader,
+                    managers,
+                    removed,
+                    orders,
+                    authorities,
+                    leave_seat,
+                };
                 self.report_ends(reporting, Some(input));
             }
             Some(Answer::Leaderless { members, log }) => {
-                let other_members = members.iter().filter(|peer| peer.node != reporting.report.node);
-                reporting.left.extend(other_members.map(|peer| ManagerAddress::to(peer.node, peer.address.clone())));
-                self.at(self.now, Event::Tell { host, life, input: Input::MembersNamed(members, log) });
+                let other_members =
+                    members.iter().filter(|peer| peer.node != reporting.report.node);
+                reporting.left.extend(
+                    other_members.map(|peer| ManagerAddress::to(peer.node, peer.address.clone())),
+                );
+                self.at(
+                    self.now,
+                    Event::Tell { host, life, input: Input::MembersNamed(members, log) },
+                );
                 self.report_goes_on(reporting);
             }
-            Some(Answer::Refused { code: "removed", .. }) => self.report_ends(reporting, Some(Input::Removed)),
+            Some(Answer::Refused { code: "removed", .. }) => {
+                self.report_ends(reporting, Some(Input::Removed))
+            }
             Some(Answer::Refused { code: DOUBLED, .. }) => {
                 self.at(self.now, Event::Tell { host, life, input: Input::Doubled(asked) });
-                if !reporting.report.doubled && asked.is_some_and(|node| node != reporting.report.node) {
+                if !reporting.report.doubled
+                    && asked.is_some_and(|node| node != reporting.report.node)
+                {
                     return self.report_ends(reporting, None);
                 }
                 reporting.report.doubled = true;
@@ -396,7 +546,10 @@ impl World {
             }
             answer => {
                 if let (None, Some(node)) = (answer, asked) {
-                    self.at(self.now, Event::Tell { host, life, input: Input::Unreachable { node } });
+                    self.at(
+                        self.now,
+                        Event::Tell { host, life, input: Input::Unreachable { node } },
+                    );
                 }
                 self.report_goes_on(reporting)
             }
@@ -420,30 +573,47 @@ impl World {
 
     /// Carries out `Effect::Invite`.
     pub fn invite_lost_node(&mut self, leader: usize, node: NodeId, at: &str, address: String) {
-        let Some(host) = self.host_at(at).filter(|host| self.machines[*host].identity.node == node) else { return };
+        let Some(host) = self.host_at(at).filter(|host| self.machines[*host].identity.node == node)
+        else {
+            return;
+        };
         let from = self.machines[leader].identity.node;
         let here = Endpoint::Host(leader);
         let there = Endpoint::Host(host);
-        let is_admitted = self.machines[host].running().is_some_and(|running| !running.removed.contains(&from));
-        let is_cut = self.network.is_cut(here, there) || self.network.is_cut(there, here) || self.refuses_calls(here, host);
+        let is_admitted =
+            self.machines[host].running().is_some_and(|running| !running.removed.contains(&from));
+        let is_cut = self.network.is_cut(here, there)
+            || self.network.is_cut(there, here)
+            || self.refuses_calls(here, host);
         if is_admitted && !is_cut && self.believe_each_other(here, there) {
-            self.at(self.now + 1, Event::Tell { host, life: Some(self.machines[host].life), input: Input::Invited { from, address } });
+            self.at(
+                self.now + 1,
+                Event::Tell {
+                    host,
+                    life: Some(self.machines[host].life),
+                    input: Input::Invited { from, address },
+                },
+            );
         }
     }
 
-    /// Simulates a DNS lookup. Each machine's disco.toml contains a DNS name that resolves to the managers.
+    /// Simulates a DNS lookup. Each machine's disco.toml contains a DNS name that resolves to the
+    /// managers.
     pub fn managers_in_dns(&self) -> Vec<ManagerAddress> {
         let managers = self.hosts().into_iter().filter(|host| self.consensus(*host).is_some());
-        managers.map(|host| ManagerAddress::unknown(self.machines[host].present_address().clone())).collect()
+        managers
+            .map(|host| ManagerAddress::unknown(self.machines[host].present_address().clone()))
+            .collect()
     }
 
     // ---- joining
 
     pub fn try_join(&mut self, host: usize) {
         if self.machines[host].instance.is_none() {
-            // A machine started by a user gets the current seeds from DNS. A machine launched by the cluster has only the seeds that it was
-            // launched with.
-            let addresses = self.hosts().into_iter().map(|host| self.machines[host].present_address().clone());
+            // A machine started by a user gets the current seeds from DNS. A machine launched by
+            // the cluster has only the seeds that it was launched with.
+            let addresses =
+                self.hosts().into_iter().map(|host| self.machines[host].present_address().clone());
             self.machines[host].identity.seeds = addresses.map(ManagerAddress::unknown).collect();
         } else if self.network.has_moved {
             self.machines[host].identity.seeds = self.managers_in_dns();
@@ -453,7 +623,8 @@ impl World {
         *tried += 1;
         let tried = *tried;
         let life = machine.life;
-        let seed = machine.identity.seeds.get((tried - 1) % machine.identity.seeds.len().max(1)).cloned();
+        let seed =
+            machine.identity.seeds.get((tried - 1) % machine.identity.seeds.len().max(1)).cloned();
         let joiner = self.joiner(host);
         let token = shown(&self.machines[host].identity.secret);
         let to = seed.and_then(|seed| self.host_at(&seed.address));
@@ -467,15 +638,29 @@ impl World {
     fn join_hears(&mut self, host: usize, life: u64, answer: Option<Answer>) {
         match answer {
             Some(Answer::Joined(admission)) => {
-                assert!(admission.node == self.machines[host].identity.node, "violation: admitted as another node");
+                assert!(
+                    admission.node == self.machines[host].identity.node,
+                    "violation: admitted as another node"
+                );
                 let identity = &mut self.machines[host].identity;
                 let secret = identity.secret.clone();
                 let key = identity.key.clone();
-                self.checkers.admitted(&secret, self.workload.uses_of(&secret), &key, admission.stamp_ms);
+                self.checkers.admitted(
+                    &secret,
+                    self.workload.uses_of(&secret),
+                    &key,
+                    admission.stamp_ms,
+                );
                 if !admission.managers.is_empty() {
-                    identity.seeds = admission.managers.iter().map(|p| ManagerAddress::to(p.node, p.address.clone())).collect();
+                    identity.seeds = admission
+                        .managers
+                        .iter()
+                        .map(|p| ManagerAddress::to(p.node, p.address.clone()))
+                        .collect();
                 }
-                if self.mutant == Some(Mutant::JoinEndsMachine) && self.machines[host].instance.is_none() {
+                if self.mutant == Some(Mutant::JoinEndsMachine)
+                    && self.machines[host].instance.is_none()
+                {
                     self.ends_the_newest_machine();
                 }
                 self.machines[host].certificate_files = CertificateFiles::of(&admission.ca);

@@ -1,8 +1,10 @@
-//! Simulated clocks. They are wrong in two ways: they run too fast or too slowly, and they show a wrong date.
+//! Simulated clocks. They are wrong in two ways: they run too fast or too slowly, and they show a
+//! wrong date.
 //!
-//! The monotonic clock (`mono`) begins with a random value in each process, and drifts. The wall clock (`wall`) is wrong by `skew_ms`. The
-//! skew may jump by minutes or by months, on one machine or on most machines at once. The simulation's own time ("world time") is exact,
-//! and the nodes do not know it.
+//! The monotonic clock (`mono`) begins with a random value in each process, and drifts. The wall
+//! clock (`wall`) is wrong by `skew_ms`. The skew may jump by minutes or by months, on one machine
+//! or on most machines at once. The simulation's own time ("world time") is exact, and the nodes do
+//! not know it.
 //!
 //! A *history* is one run of the simulator with one seed.
 
@@ -13,10 +15,11 @@ use disco_model::base::ids::Now;
 const WALL_ORIGIN_MS: i64 = 1_760_000_000_000;
 const HOUR_MS: i64 = 3_600_000;
 const DAY_MS: i64 = 24 * HOUR_MS;
-/// The possible skews after a large jump. They model a user who sets the wrong hour, a dead battery that resets the date, and a
-/// correction of the clock (0).
+/// The possible skews after a large jump. They model a user who sets the wrong hour, a dead battery
+/// that resets the date, and a correction of the clock (0).
 const LEAPS_MS: [i64; 6] = [HOUR_MS, 300 * DAY_MS, -HOUR_MS, -30 * DAY_MS, 0, 0];
-/// The maximum skew after a small jump. If the history's option `skew_ms` is larger, that option is the maximum.
+/// The maximum skew after a small jump. If the history's option `skew_ms` is larger, that option is
+/// the maximum.
 const SMALL_MS: u64 = 60_000;
 
 #[derive(Clone, Copy)]
@@ -56,10 +59,15 @@ impl World {
     /// Draws the initial clock skew of a new machine.
     pub fn first_skew(&mut self) -> i64 {
         let skew = self.rng.signed(self.options.skew_ms);
-        if self.options.leap > 0 && self.rng.chance(250) { *self.rng.pick(&LEAPS_MS).expect("not empty") } else { skew }
+        if self.options.leap > 0 && self.rng.chance(250) {
+            *self.rng.pick(&LEAPS_MS).expect("not empty")
+        } else {
+            skew
+        }
     }
 
-    /// Changes a wall clock, as a user or a time server does. Sometimes changes most clocks at once.
+    /// Changes a wall clock, as a user or a time server does. Sometimes changes most clocks at
+    /// once.
     pub fn clocks_jump(&mut self, victim: usize, up: &[usize]) {
         self.counts.add(Count::ClockJumps);
         if !self.rng.chance(self.options.leap) {

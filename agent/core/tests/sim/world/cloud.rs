@@ -1,8 +1,10 @@
-//! A simulated provider with the faults of real providers: it is slow, sometimes does not answer, and sometimes returns old data. Launches
-//! are idempotent: a repeated launch with the same operation id creates no second machine. Some providers forget a launch
-//! once its machine has ended (`Options::cloud_forgets`).
+//! A simulated provider with the faults of real providers: it is slow, sometimes does not answer,
+//! and sometimes returns old data. Launches are idempotent: a repeated launch with the same
+//! operation id creates no second machine. Some providers forget a launch once its machine has
+//! ended (`Options::cloud_forgets`).
 //!
-//! This module keeps the real state of the instances, which may differ from what the nodes assume. The checkers use the real state.
+//! This module keeps the real state of the instances, which may differ from what the nodes assume.
+//! The checkers use the real state.
 //!
 //! A *mutant* is a deliberate bug that the checkers must find (`mutants.rs`).
 
@@ -14,7 +16,8 @@ use disco_model::{
 };
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-/// How many past lists of instances are kept for outdated answers, and how old such an answer may be.
+/// How many past lists of instances are kept for outdated answers, and how old such an answer may
+/// be.
 const PAST_KEPT: usize = 16;
 pub const STALE_MS_MAX: u64 = 5_000;
 
@@ -34,10 +37,12 @@ pub struct Cloud {
     /// Earlier lists of instances, each with the time until which it was correct.
     past: VecDeque<(u64, Vec<InstanceObservation>)>,
     pub now: u64,
-    /// The launch operations that were refused, and for which no later attempt has created a machine.
+    /// The launch operations that were refused, and for which no later attempt has created a
+    /// machine.
     pub refused: BTreeSet<OperationId>,
     refuses_until: u64,
-    /// Machines that are missing from the provider's list, each with the time at which it reappears.
+    /// Machines that are missing from the provider's list, each with the time at which it
+    /// reappears.
     unlisted: BTreeMap<String, u64>,
     /// The machines that were made by the repetition of a forgotten launch.
     pub late: BTreeSet<String>,
@@ -50,27 +55,55 @@ pub enum Launch {
 }
 
 impl Cloud {
-    /// Launches a machine. The same operation always gets the same machine, even if another leader repeats the launch. `forgetful` enables
-    /// a mutant that creates a second machine for a repeated launch.
-    pub fn launch(&mut self, request: &LaunchRequest, host: usize, forgetful: bool, forgets_ended: bool) -> Launch {
+    /// Launches a machine. The same operation always gets the same machine, even if another leader
+    /// repeats the launch. `forgetful` enables a mutant that creates a second machine for a
+    /// repeated launch.
+    pub fn launch(
+        &mut self,
+        request: &LaunchRequest,
+        host: usize,
+        forgetful: bool,
+        forgets_ended: bool,
+    ) -> Launch {
         let known = self.by_operation.get(&request.operation).filter(|_| !forgetful);
         let is_late = known.is_some();
         if let Some((id, first)) = known {
-            let same = first.ordinal == request.ordinal && first.token == request.token && first.parameters == request.parameters;
-            assert!(same, "violation: operation {} was repeated with another request: {first:?} then {request:?}", request.operation);
-            let lives = |(_, i): &(&String, &Instance)| i.operation == Some(request.operation) && i.state != InstanceState::Terminated;
-            let id = if forgets_ended { self.instances.iter().find(lives).map(|(id, _)| id) } else { Some(id) };
+            let same = first.ordinal == request.ordinal
+                && first.token == request.token
+                && first.parameters == request.parameters;
+            assert!(
+                same,
+                "violation: operation {} was repeated with another request: {first:?} then \
+                 {request:?}",
+                request.operation
+            );
+            let lives = |(_, i): &(&String, &Instance)| {
+                i.operation == Some(request.operation) && i.state != InstanceState::Terminated
+            };
+            let id = if forgets_ended {
+                self.instances.iter().find(lives).map(|(id, _)| id)
+            } else {
+                Some(id)
+            };
             if let Some(id) = id {
-                return Launch::Known { id: id.clone(), address: self.instances[id].address.clone() };
+                return Launch::Known {
+                    id: id.clone(),
+                    address: self.instances[id].address.clone(),
+                };
             }
         }
-        // After the loss of a majority, the cluster may unknowingly reuse an `ordinal` (the sequence number of a launch). The new machine
-        // must still get a unique name and an unused address.
+        // After the loss of a majority, the cluster may unknowingly reuse an `ordinal` (the
+        // sequence number of a launch). The new machine must still get a unique name and an unused
+        // address.
         let mut id = format!("i-{}", request.ordinal);
         while self.instances.contains_key(&id) {
             id.push_str("-again");
         }
-        let in_use = |address: &String| self.instances.values().any(|i| i.address == *address && i.state != InstanceState::Terminated);
+        let in_use = |address: &String| {
+            self.instances
+                .values()
+                .any(|i| i.address == *address && i.state != InstanceState::Terminated)
+        };
         let mut addresses = (0..).map(|net: u32| format!("10.0.{net}.{}:5080", request.ordinal));
         let address = addresses.find(|address| !in_use(address)).expect("the range has no end");
         if is_late {
@@ -82,10 +115,12 @@ impl Cloud {
         Launch::New { id, address }
     }
 
-    /// Whether the provider refuses this launch. `capacity` is the maximum number of machines, or 0 for no limit.
+    /// Whether the provider refuses this launch. `capacity` is the maximum number of machines, or 0
+    /// for no limit.
     pub fn refuses(&mut self, operation: OperationId, capacity: u32) -> bool {
         let full = capacity > 0 && self.active() >= capacity as usize;
-        let refuses = !self.by_operation.contains_key(&operation) && (full || self.now < self.refuses_until);
+        let refuses =
+            !self.by_operation.contains_key(&operation) && (full || self.now < self.refuses_until);
         if refuses {
             self.refused.insert(operation);
         } else {
@@ -117,9 +152,18 @@ impl Cloud {
         }
     }
 
-    pub fn add(&mut self, id: String, operation: Option<OperationId>, address: String, host: usize) {
+    pub fn add(
+        &mut self,
+        id: String,
+        operation: Option<OperationId>,
+        address: String,
+        host: usize,
+    ) {
         self.remember();
-        self.instances.insert(id, Instance { operation, address, host, state: InstanceState::Pending, vanished: false });
+        self.instances.insert(
+            id,
+            Instance { operation, address, host, state: InstanceState::Pending, vanished: false },
+        );
     }
 
     pub fn set(&mut self, id: &str, state: InstanceState) {
@@ -145,13 +189,17 @@ impl Cloud {
     /// A mutant: machines that are missing from the list are reported as terminated.
     pub fn describe_unlisted_as_ended(&self) -> Vec<InstanceObservation> {
         let mut view = self.view(0);
-        view.iter_mut().filter(|seen| !self.lists(&seen.id)).for_each(|seen| seen.state = InstanceState::Terminated);
+        view.iter_mut()
+            .filter(|seen| !self.lists(&seen.id))
+            .for_each(|seen| seen.state = InstanceState::Terminated);
         view
     }
 
     fn view(&self, ago: u64) -> Vec<InstanceObservation> {
         let then = self.now.saturating_sub(ago);
-        if let Some((_, view)) = self.past.iter().find(|(until, _)| *until > then).filter(|_| ago > 0) {
+        if let Some((_, view)) =
+            self.past.iter().find(|(until, _)| *until > then).filter(|_| ago > 0)
+        {
             return view.clone();
         }
         let seen = |(id, instance): (&String, &Instance)| InstanceObservation {
@@ -168,7 +216,10 @@ impl Cloud {
 
     /// The number of instances that cost money, that is, all instances that are not terminated.
     pub fn active(&self) -> usize {
-        self.instances.values().filter(|instance| instance.state != InstanceState::Terminated).count()
+        self.instances
+            .values()
+            .filter(|instance| instance.state != InstanceState::Terminated)
+            .count()
     }
 
     fn remember(&mut self) {

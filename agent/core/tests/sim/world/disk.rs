@@ -1,8 +1,9 @@
-//! A simulated disk: the data that a machine keeps when its process dies. The disk contains the keyring file and the store. The store
-//! applies each `StorageBatch` as `agent/model/src/io.rs` describes.
+//! A simulated disk: the data that a machine keeps when its process dies. The disk contains the
+//! keyring file and the store. The store applies each `StorageBatch` as `agent/model/src/io.rs`
+//! describes.
 //!
-//! Batches are written one at a time. A crash loses all batches that are not durable. The batch that is being written may already be
-//! durable before the process is told so.
+//! Batches are written one at a time. A crash loses all batches that are not durable. The batch
+//! that is being written may already be durable before the process is told so.
 //!
 //! A *mutant* is a deliberate bug that the checkers must find (`mutants.rs`).
 
@@ -38,7 +39,8 @@ impl Disk {
         Disk { mutant, ..Disk::default() }
     }
 
-    /// Queues a batch. Returns true if no other batch is queued, in which case the write begins now.
+    /// Queues a batch. Returns true if no other batch is queued, in which case the write begins
+    /// now.
     pub fn push(&mut self, number: u64, batch: StorageBatch) -> bool {
         self.queue.push_back((number, batch));
         self.queue.len() == 1
@@ -46,7 +48,9 @@ impl Disk {
 
     /// Whether the batch that is being written contains only a vote or a new term.
     pub fn writes_a_vote(&self) -> bool {
-        self.queue.front().is_some_and(|(_, batch)| batch.entries.is_empty() && batch.snapshot.is_none() && batch.hard_state.is_some())
+        self.queue.front().is_some_and(|(_, batch)| {
+            batch.entries.is_empty() && batch.snapshot.is_none() && batch.hard_state.is_some()
+        })
     }
 
     /// Makes the current batch durable. Returns its number, and whether another batch follows.
@@ -73,7 +77,8 @@ impl Disk {
             Tail::Synced => {
                 self.finish();
             }
-            // A partly written batch is normally just lost, because the real store detects it by its checksum and ignores it.
+            // A partly written batch is normally just lost, because the real store detects it by
+            // its checksum and ignores it.
             Tail::Torn if self.mutant == Some(Mutant::TornWriteSpoilsMore) => self.spoil(),
             Tail::Torn | Tail::Lost => {}
         }
@@ -102,8 +107,12 @@ impl Disk {
             let at = index.checked_sub(entries.first()?.index)? as usize;
             (at < entries.len()).then_some(at)
         };
-        let pending = self.queue.iter().rev().find_map(|(_, batch)| Some(batch.entries[within(&batch.entries)?].bytes.as_slice()));
-        pending.or_else(|| Some(self.durable.entries[within(&self.durable.entries)?].bytes.as_slice()))
+        let pending =
+            self.queue.iter().rev().find_map(|(_, batch)| {
+                Some(batch.entries[within(&batch.entries)?].bytes.as_slice())
+            });
+        pending
+            .or_else(|| Some(self.durable.entries[within(&self.durable.entries)?].bytes.as_slice()))
     }
 
     pub fn is_writing(&self) -> bool {
@@ -143,9 +152,16 @@ fn append(store: &mut StoredState, entries: Vec<LogRecord>) {
     }
     let kept = store.entries.partition_point(|entry| entry.index < first);
     store.entries.truncate(kept);
-    let before = store.entries.last().map(|entry| entry.index).or(store.snapshot.as_ref().map(|snapshot| snapshot.index));
+    let before = store
+        .entries
+        .last()
+        .map(|entry| entry.index)
+        .or(store.snapshot.as_ref().map(|snapshot| snapshot.index));
     if let Some(before) = before {
-        assert!(first == before + 1, "violation: the log has a gap: entry {first} was written after {before}");
+        assert!(
+            first == before + 1,
+            "violation: the log has a gap: entry {first} was written after {before}"
+        );
     }
     store.entries.extend(entries);
 }

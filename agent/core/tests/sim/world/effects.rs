@@ -23,7 +23,8 @@ use disco_model::{
 };
 use std::rc::Rc;
 
-/// States are compared only at log indexes that are multiples of this number, because encoding a whole state is slow.
+/// States are compared only at log indexes that are multiples of this number, because encoding a
+/// whole state is slow.
 const STATE_EVERY: u64 = 16;
 
 impl World {
@@ -41,7 +42,9 @@ impl World {
         self.end_if_unanswered(host);
         let midway = self.options.crash_midway;
         let life = self.machines[host].life;
-        while let Some(effect) = self.machines[host].running().and_then(|running| running.replica.poll_effect()) {
+        while let Some(effect) =
+            self.machines[host].running().and_then(|running| running.replica.poll_effect())
+        {
             if midway > 0 && self.rng.chance(midway) && self.rng.chance(200) {
                 self.counts.add(Count::CrashesMidway);
                 self.note(7, host as u64, || format!("n{host} crashes between two effects"));
@@ -85,10 +88,12 @@ impl World {
                 if batch.sets_aside {
                     self.sets_aside(host, life);
                 }
-                if let (Some(snapshot), Some(running)) = (&batch.snapshot, self.machines[host].running())
+                if let (Some(snapshot), Some(running)) =
+                    (&batch.snapshot, self.machines[host].running())
                     && snapshot.reset_log
                 {
-                    // This node's log never contained the entries that the snapshot covers, so the checkers must skip them.
+                    // This node's log never contained the entries that the snapshot covers, so the
+                    // checkers must skip them.
                     running.watched_applied = running.watched_applied.max(snapshot.index);
                 }
                 self.sees_batch(host, &batch);
@@ -96,7 +101,10 @@ impl World {
                     return;
                 }
                 if self.mutant == Some(Mutant::EarlyPersisted) {
-                    self.at(self.now, Event::Tell { host, life: Some(life), input: Input::Persisted { number } });
+                    self.at(
+                        self.now,
+                        Event::Tell { host, life: Some(life), input: Input::Persisted { number } },
+                    );
                 }
                 if self.machines[host].disk.push(number, batch) {
                     self.write_takes(host, life);
@@ -112,7 +120,12 @@ impl World {
                     clocks.wall_ms = wall(self.now, skew_ms);
                 }
                 let from = self.machines[host].identity.node;
-                self.post(host, node, &address, || Input::Raft { from, to, messages: messages.clone(), clocks });
+                self.post(host, node, &address, || Input::Raft {
+                    from,
+                    to,
+                    messages: messages.clone(),
+                    clocks,
+                });
             }
             Effect::SendSnapshot { node, address, to, message, data } => {
                 self.post_snapshot(host, node, &address, to, message, data.to_vec());
@@ -121,32 +134,69 @@ impl World {
             Effect::AddMember { node, address, member, keyring } => {
                 let from = self.machines[host].identity.node;
                 let body = Rc::new(Body::AddMember { from, member, keyring });
-                let to = self.host_at(&address).filter(|to| self.machines[*to].identity.node == node);
-                self.call(Caller::AddMember { host, life, node, member }, to, Principal::Node(from), body, 3_000);
+                let to =
+                    self.host_at(&address).filter(|to| self.machines[*to].identity.node == node);
+                self.call(
+                    Caller::AddMember { host, life, node, member },
+                    to,
+                    Principal::Node(from),
+                    body,
+                    3_000,
+                );
             }
             Effect::RemoveMember { node, address, member } => {
                 let from = self.machines[host].identity.node;
                 let body = Rc::new(Body::RemoveMember { from, member });
-                let to = self.host_at(&address).filter(|to| self.machines[*to].identity.node == node);
-                self.call(Caller::RemoveMember { host, life, node, member }, to, Principal::Node(from), body, 3_000);
+                let to =
+                    self.host_at(&address).filter(|to| self.machines[*to].identity.node == node);
+                self.call(
+                    Caller::RemoveMember { host, life, node, member },
+                    to,
+                    Principal::Node(from),
+                    body,
+                    3_000,
+                );
             }
             Effect::Invite { node, address, to } => self.invite_lost_node(host, node, &address, to),
             Effect::Test { node, address } => self.test_reach(host, node, address),
             Effect::DeleteVolume { node, address, number, .. } => {
-                let to = self.host_at(&address).filter(|to| self.machines[*to].identity.node == node);
+                let to =
+                    self.host_at(&address).filter(|to| self.machines[*to].identity.node == node);
                 let ok = self.delete_volume(to, number);
-                self.later((1, 200), Event::Tell { host, life: Some(life), input: Input::VolumeDeleted { number, ok } });
+                self.later(
+                    (1, 200),
+                    Event::Tell {
+                        host,
+                        life: Some(life),
+                        input: Input::VolumeDeleted { number, ok },
+                    },
+                );
             }
-            Effect::DeleteFromBucket(..) | Effect::UploadBackup { .. } => unreachable!("no simulated script names a bucket"),
-            // Simulated repositories have no files, and each simulated node has files at every path.
+            Effect::DeleteFromBucket(..) | Effect::UploadBackup { .. } => {
+                unreachable!("no simulated script names a bucket")
+            }
+            // Simulated repositories have no files, and each simulated node has files at every
+            // path.
             Effect::Prune(order) => {
-                let input = Input::Pruned { repository: order.repository, round: order.round, outcome: Ok(()) };
+                let input = Input::Pruned {
+                    repository: order.repository,
+                    round: order.round,
+                    outcome: Ok(()),
+                };
                 self.later((1, 3_000), Event::Tell { host, life: Some(life), input });
             }
             Effect::LeaveRepositories | Effect::StopPruning => {}
             Effect::LookAtPaths { node, address, paths } => {
-                let filled = self.host_at(&address).filter(|to| self.is_up(*to)).map(|_| paths.clone());
-                self.later((1, 200), Event::Tell { host, life: Some(life), input: Input::PathsSeen { node, asked: paths, filled } });
+                let filled =
+                    self.host_at(&address).filter(|to| self.is_up(*to)).map(|_| paths.clone());
+                self.later(
+                    (1, 200),
+                    Event::Tell {
+                        host,
+                        life: Some(life),
+                        input: Input::PathsSeen { node, asked: paths, filled },
+                    },
+                );
             }
             Effect::CopyVolume(order) => self.copy_volume(host, life, *order),
             Effect::OrderDisk { id, to, order } => self.order_disk(host, life, id, to, *order),
@@ -184,12 +234,18 @@ impl World {
             Effect::ScriptEnd { project } => self.script_ends(host, project),
             Effect::Log { level, text } => {
                 assert!(!text.contains("does not allow yet"), "violation: n{host}: {text}");
-                assert!(self.forks.has_begun || !text.contains("have another state"), "violation: n{host}: {text}");
+                assert!(
+                    self.forks.has_begun || !text.contains("have another state"),
+                    "violation: n{host}: {text}"
+                );
                 self.check_log_line(host, &text);
                 self.trace.line(self.now, || format!("n{host} log {level:?}: {text}"));
             }
             Effect::Stop { failed, why } => {
-                assert!(!why.contains("cannot be applied by this program"), "violation: n{host}: {why}");
+                assert!(
+                    !why.contains("cannot be applied by this program"),
+                    "violation: n{host}: {why}"
+                );
                 self.note(9, host as u64, || format!("n{host} stops (failed: {failed}): {why}"));
                 if why.contains("removed") {
                     self.check_data_is_given_up(host, "leaves the cluster");
@@ -218,10 +274,13 @@ impl World {
         let swallowed = failed && self.mutant == Some(Mutant::WriteErrorSwallowed);
         if failed && !swallowed {
             self.counts.add(if full { Count::DiskFullErrors } else { Count::DiskErrors });
-            self.note(10, host as u64, || format!("n{host} cannot write to its disk (full: {full})"));
+            self.note(10, host as u64, || {
+                format!("n{host} cannot write to its disk (full: {full})")
+            });
             let why = if full { "no space left on device" } else { "input/output error" };
             self.input(host, Input::StoreFailed { why: why.into() });
-            // A process whose store fails must stop. Otherwise it would confirm data that is not durable.
+            // A process whose store fails must stop. Otherwise it would confirm data that is not
+            // durable.
             assert!(!self.is_up(host), "violation: n{host} still runs after its store failed");
             return;
         }
@@ -237,7 +296,9 @@ impl World {
         }
         if vote && self.rng.chance(self.options.crash_after_vote) {
             self.counts.add(Count::CrashesAfterVote);
-            self.note(19, host as u64, || format!("n{host} crashes after its vote, and is back at once"));
+            self.note(19, host as u64, || {
+                format!("n{host} crashes after its vote, and is back at once")
+            });
             self.stop_process(host);
             self.at(self.now + 10, Event::Boot { host });
         }
@@ -254,7 +315,8 @@ impl World {
                 ProviderCall::Terminate { .. } => Count::TerminationsFailed,
                 _ => Count::CloudCallsFailed,
             });
-            let outcome = ProviderResult::Failed { why: "request limit exceeded".into(), final_: false };
+            let outcome =
+                ProviderResult::Failed { why: "request limit exceeded".into(), final_: false };
             return self.cloud_answers(host, life, id, outcome);
         }
         self.note(12, id, || format!("cloud carries out {call:?}"));
@@ -273,7 +335,10 @@ impl World {
             });
             let final_ = self.mutant == Some(Mutant::NoAnswerTakenForFailure);
             let outcome = ProviderResult::Failed { why: "no answer within 3 s".into(), final_ };
-            self.at(self.now + 3_000, Event::Tell { host, life: Some(life), input: Input::Provided { id, outcome } });
+            self.at(
+                self.now + 3_000,
+                Event::Tell { host, life: Some(life), input: Input::Provided { id, outcome } },
+            );
             return;
         }
         self.cloud_answers(host, life, id, outcome);
@@ -283,7 +348,11 @@ impl World {
         match call {
             ProviderCall::Launch(request) => self.launch(request),
             ProviderCall::Describe { silent } => {
-                let ago = if self.rng.chance(self.options.describe_stale) { self.rng.between(1, STALE_MS_MAX) } else { 0 };
+                let ago = if self.rng.chance(self.options.describe_stale) {
+                    self.rng.between(1, STALE_MS_MAX)
+                } else {
+                    0
+                };
                 if ago > 0 {
                     self.counts.add(Count::DescribesStale);
                 }
@@ -293,12 +362,16 @@ impl World {
                 };
                 if self.mutant == Some(Mutant::SizeByItsOwnWord) {
                     let machine = |id: &String| &self.machines[self.cloud.instances[id].host];
-                    seen.iter_mut().for_each(|seen| seen.memory = Some(machine(&seen.id).claimed_memory()));
+                    seen.iter_mut()
+                        .for_each(|seen| seen.memory = Some(machine(&seen.id).claimed_memory()));
                 }
                 if self.mutant != Some(Mutant::HangingCountsAsRunning) {
-                    let hangs =
-                        |seen: &&mut InstanceObservation| silent.contains(&seen.id) && self.hangs(self.cloud.instances[&seen.id].host);
-                    seen.iter_mut().filter(hangs).for_each(|seen| seen.state = InstanceState::Stopped);
+                    let hangs = |seen: &&mut InstanceObservation| {
+                        silent.contains(&seen.id) && self.hangs(self.cloud.instances[&seen.id].host)
+                    };
+                    seen.iter_mut()
+                        .filter(hangs)
+                        .for_each(|seen| seen.state = InstanceState::Stopped);
                 }
                 self.add_zones(&mut seen);
                 ProviderResult::Described(seen)
@@ -307,13 +380,22 @@ impl World {
             ProviderCall::Start { id } => self.start_instance(&id),
             ProviderCall::Stop { id } => self.stop_instance(&id),
             // The simulation does not use the public address.
-            ProviderCall::Attach { .. } => unreachable!("simulated clusters have no public address"),
+            ProviderCall::Attach { .. } => {
+                unreachable!("simulated clusters have no public address")
+            }
             ProviderCall::Terminate { id } => {
                 self.check_has_no_seat(&id);
                 let outcome = self.terminate_instance(&id);
-                let launch = self.cloud.by_operation.values().find(|(made, _)| *made == id).map(|(_, request)| request.clone());
+                let launch = self
+                    .cloud
+                    .by_operation
+                    .values()
+                    .find(|(made, _)| *made == id)
+                    .map(|(_, request)| request.clone());
                 // A repetition of the machine's launch has been on its way all the time.
-                if let Some(request) = launch.filter(|_| self.options.cloud_forgets && !self.cloud.is_healed && self.rng.chance(500)) {
+                if let Some(request) = launch.filter(|_| {
+                    self.options.cloud_forgets && !self.cloud.is_healed && self.rng.chance(500)
+                }) {
                     self.launch(request);
                 }
                 outcome
@@ -322,7 +404,10 @@ impl World {
     }
 
     fn cloud_answers(&mut self, host: usize, life: u64, id: u64, outcome: ProviderResult) {
-        self.later(self.options.cloud_ms, Event::Tell { host, life: Some(life), input: Input::Provided { id, outcome } });
+        self.later(
+            self.options.cloud_ms,
+            Event::Tell { host, life: Some(life), input: Input::Provided { id, outcome } },
+        );
     }
 
     fn launch(&mut self, request: LaunchRequest) -> ProviderResult {
@@ -331,19 +416,41 @@ impl World {
         if self.cloud.refuses(operation, self.options.capacity) {
             self.counts.add(Count::LaunchesRefused);
             if self.mutant == Some(Mutant::RefusedLaunchCounts) {
-                return ProviderResult::Launched { operation, id: format!("i-none-{}", request.ordinal), address: String::new() };
+                return ProviderResult::Launched {
+                    operation,
+                    id: format!("i-none-{}", request.ordinal),
+                    address: String::new(),
+                };
             }
-            return ProviderResult::Failed { why: "the account's limit of vCPUs is reached (VcpuLimitExceeded)".into(), final_: true };
+            return ProviderResult::Failed {
+                why: "the account's limit of vCPUs is reached (VcpuLimitExceeded)".into(),
+                final_: true,
+            };
         }
-        match self.cloud.launch(&request, host, self.mutant == Some(Mutant::LaunchWithoutClientToken), self.options.cloud_forgets) {
+        match self.cloud.launch(
+            &request,
+            host,
+            self.mutant == Some(Mutant::LaunchWithoutClientToken),
+            self.options.cloud_forgets,
+        ) {
             Launch::Known { id, address } => {
                 self.counts.add(Count::LaunchRepeats);
                 ProviderResult::Launched { operation, id, address }
             }
             Launch::New { id, address } => {
-                self.counts.add(if self.cloud.late.contains(&id) { Count::LaunchesForgotten } else { Count::Launches });
-                let secret = request.token.splitn(3, '-').nth(2).expect("a token has three parts").to_string();
-                let host = self.add_machine(address.clone(), Some(id.clone()), secret, request.seeds);
+                self.counts.add(if self.cloud.late.contains(&id) {
+                    Count::LaunchesForgotten
+                } else {
+                    Count::Launches
+                });
+                let secret = request
+                    .token
+                    .splitn(3, '-')
+                    .nth(2)
+                    .expect("a token has three parts")
+                    .to_string();
+                let host =
+                    self.add_machine(address.clone(), Some(id.clone()), secret, request.seeds);
                 self.machines[host].lie = self.rng.chance(self.options.lies).then_some(Lie::Memory);
                 self.boot_later(host);
                 self.cloud.check_one_each();
@@ -354,13 +461,19 @@ impl World {
     }
 
     fn start_instance(&mut self, id: &str) -> ProviderResult {
-        let Some(instance) = self.cloud.instances.get(id).filter(|instance| !instance.vanished) else {
-            return ProviderResult::Failed { why: format!("there is no instance {id}"), final_: true };
+        let Some(instance) = self.cloud.instances.get(id).filter(|instance| !instance.vanished)
+        else {
+            return ProviderResult::Failed {
+                why: format!("there is no instance {id}"),
+                final_: true,
+            };
         };
         let host = instance.host;
         let state = instance.state;
         match state {
-            InstanceState::Terminated => return ProviderResult::Failed { why: format!("{id} is terminated"), final_: true },
+            InstanceState::Terminated => {
+                return ProviderResult::Failed { why: format!("{id} is terminated"), final_: true };
+            }
             InstanceState::Stopped => {
                 self.counts.add(Count::InstancesStarted);
                 self.cloud.set(id, InstanceState::Pending);
@@ -379,7 +492,10 @@ impl World {
 
     fn stop_instance(&mut self, id: &str) -> ProviderResult {
         let Some(instance) = self.cloud.instances.get(id) else {
-            return ProviderResult::Failed { why: format!("there is no instance {id}"), final_: true };
+            return ProviderResult::Failed {
+                why: format!("there is no instance {id}"),
+                final_: true,
+            };
         };
         let host = instance.host;
         self.crash(host);
@@ -390,7 +506,10 @@ impl World {
 
     pub fn terminate_instance(&mut self, id: &str) -> ProviderResult {
         let Some(instance) = self.cloud.instances.get(id) else {
-            return ProviderResult::Failed { why: format!("there is no instance {id}"), final_: true };
+            return ProviderResult::Failed {
+                why: format!("there is no instance {id}"),
+                final_: true,
+            };
         };
         let host = instance.host;
         if instance.state != InstanceState::Terminated {
@@ -410,7 +529,8 @@ impl World {
         let Some(running) = self.machines[host].running() else { return };
         let applied = running.replica.applied();
         let news = applied != running.watched_applied;
-        // All members encode their state at the same log indexes, so that the states can be compared.
+        // All members encode their state at the same log indexes, so that the states can be
+        // compared.
         let state = (news && applied % STATE_EVERY == 0).then(|| running.replica.state().encode());
         if news {
             self.see_entries(host);
@@ -419,7 +539,9 @@ impl World {
         let Some(running) = self.machines[host].running() else { return };
         running.watched_applied = applied;
         let state_now = running.replica.state();
-        let fenced = state_now.projects().filter_map(|project| state_now.key(project, crate::projects::scripts::FENCED));
+        let fenced = state_now
+            .projects()
+            .filter_map(|project| state_now.key(project, crate::projects::scripts::FENCED));
         let fenced: Vec<_> = fenced.map(|record| (record.version, record.value.clone())).collect();
         let Some(consensus) = running.replica.consensus() else { return };
         let member = consensus.member();
@@ -428,7 +550,11 @@ impl World {
         let leads = consensus.is_leader();
         let membership = news.then(|| consensus.membership());
         self.trace.mix(term << 40 ^ applied << 20 ^ commit);
-        assert!(applied <= commit, "violation: member {} applied {applied} but only {commit} is committed", member.0);
+        assert!(
+            applied <= commit,
+            "violation: member {} applied {applied} but only {commit} is committed",
+            member.0
+        );
         if leads {
             self.hears_itself(host);
         }
@@ -451,12 +577,26 @@ impl World {
         }
         if let Some(membership) = membership.filter(|membership| membership.contains(member)) {
             let managers = self.workload.managers_most;
-            if self.checkers.membership(applied, &membership.voters, membership.is_joint(), managers) {
+            if self.checkers.membership(
+                applied,
+                &membership.voters,
+                membership.is_joint(),
+                managers,
+            ) {
                 self.check_swap(&membership);
                 self.note(17, applied, || {
-                    format!("voters {:?}, learners {:?}, joint {}", membership.voters, membership.learners, membership.is_joint())
+                    format!(
+                        "voters {:?}, learners {:?}, joint {}",
+                        membership.voters,
+                        membership.learners,
+                        membership.is_joint()
+                    )
                 });
-                self.counts.add(if membership.is_joint() { Count::JointChanges } else { Count::VoterSets });
+                self.counts.add(if membership.is_joint() {
+                    Count::JointChanges
+                } else {
+                    Count::VoterSets
+                });
             }
         }
     }
@@ -464,15 +604,23 @@ impl World {
     /// A mutant: ends machines before their nodes have given up their seats.
     fn end_leaving_machines(&mut self, host: usize) {
         let Some(replica) = self.replica(host) else { return };
-        let leaving = |i: &&InstanceRecord| i.desired == InstanceDesired::Terminated && !i.ended() && i.node.is_some();
-        let ids: Vec<String> = replica.state().instances.values().filter(leaving).filter_map(|i| i.id.clone()).collect();
+        let leaving = |i: &&InstanceRecord| {
+            i.desired == InstanceDesired::Terminated && !i.ended() && i.node.is_some()
+        };
+        let ids: Vec<String> = replica
+            .state()
+            .instances
+            .values()
+            .filter(leaving)
+            .filter_map(|i| i.id.clone())
+            .collect();
         for id in ids {
             self.cloud_does(ProviderCall::Terminate { id });
         }
     }
 
-    /// Reads the newly applied entries from the node's disk and passes them to the checkers. Entries that the node got only as
-    /// part of a snapshot are not on its disk and are skipped.
+    /// Reads the newly applied entries from the node's disk and passes them to the checkers.
+    /// Entries that the node got only as part of a snapshot are not on its disk and are skipped.
     fn see_entries(&mut self, host: usize) {
         let mut new = Vec::new();
         let machine = &self.machines[host];
@@ -480,16 +628,23 @@ impl World {
         let replica = &running.replica;
         let from = running.watched_applied;
         let Some(member) = replica.consensus().map(RaftNode::member) else { return };
-        let rolls = replica.state().services.values().any(|service| service.roll == Rollout::InProgress);
+        let rolls =
+            replica.state().services.values().any(|service| service.roll == Rollout::InProgress);
         for index in from + 1..=replica.applied() {
             let Some(bytes) = machine.disk.entry(index) else { continue };
-            let proposal = self.checkers.logs.committed(member, index, bytes, rolls, &mut self.counts);
+            let proposal =
+                self.checkers.logs.committed(member, index, bytes, rolls, &mut self.counts);
             if self.options.projects {
                 self.checkers.replayed.take(index, proposal.as_ref());
             }
             if let Some(proposal) = &proposal {
-                self.trace
-                    .line(self.now, || format!("entry {index} of term {}: {}", proposal.term, cut(format!("{:?}", proposal.command))));
+                self.trace.line(self.now, || {
+                    format!(
+                        "entry {index} of term {}: {}",
+                        proposal.term,
+                        cut(format!("{:?}", proposal.command))
+                    )
+                });
                 new.push(proposal.clone());
             }
             self.checkers.machines.committed(index, proposal, &self.cloud);
@@ -513,10 +668,14 @@ impl World {
         self.replica(host)?.consensus()
     }
 
-    /// The machine whose node considers itself the leader. If several nodes do, returns the machine with the highest term.
+    /// The machine whose node considers itself the leader. If several nodes do, returns the machine
+    /// with the highest term.
     pub fn leader(&self) -> Option<usize> {
-        let term = |host: usize| self.consensus(host).filter(|consensus| consensus.is_leader()).map(RaftNode::term);
-        let hosts = (0..self.machines.len()).filter(|host| !self.hangs(*host) && !self.old_disks.outcasts.contains(host));
+        let term = |host: usize| {
+            self.consensus(host).filter(|consensus| consensus.is_leader()).map(RaftNode::term)
+        };
+        let hosts = (0..self.machines.len())
+            .filter(|host| !self.hangs(*host) && !self.old_disks.outcasts.contains(host));
         hosts.filter_map(|host| Some((term(host)?, host))).max().map(|(_, host)| host)
     }
 }

@@ -1,20 +1,24 @@
 //! The faults of a history: decides what fails and when, and how it recovers.
 //!
-//! A *history* is one run of the simulator with one seed. The cluster is *at rest* when it has reached the desired state and nothing
-//! changes any more.
+//! A *history* is one run of the simulator with one seed. The cluster is *at rest* when it has
+//! reached the desired state and nothing changes any more.
 
 use crate::{
     counts::Count,
     history::LOOK_EVERY_MS,
     world::{Event, World},
 };
-use disco_model::{base::ids::MemberId, io::Input, machines::instance::InstanceState, services::service_record::Rollout};
+use disco_model::{
+    base::ids::MemberId, io::Input, machines::instance::InstanceState,
+    services::service_record::Rollout,
+};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fault {
     Partition,
     Heal,
-    /// For a while, a machine accepts no incoming connections, but can still connect to other machines.
+    /// For a while, a machine accepts no incoming connections, but can still connect to other
+    /// machines.
     Hide,
     /// One machine or all machines get new addresses.
     Move,
@@ -28,7 +32,8 @@ pub enum Fault {
     OldDisk,
     /// A second machine starts with a copy of a machine's disk.
     DoubledDisk,
-    /// The process on an instance ends. No local watchdog restarts it, so the leader must restart the instance.
+    /// The process on an instance ends. No local watchdog restarts it, so the leader must restart
+    /// the instance.
     Die,
     /// An instance is lost, with its disk.
     Vanish,
@@ -53,20 +58,43 @@ impl World {
         self.is_up(host) && self.machines[host].paused_until == FOR_EVER
     }
 
-    /// Checks that the leader restarts a hung process. This must happen long before the leader would replace the machine.
+    /// Checks that the leader restarts a hung process. This must happen long before the leader
+    /// would replace the machine.
     pub fn watch_hanging(&mut self) {
-        let Some(state) = self.leader().and_then(|leader| self.replica(leader)).map(|replica| replica.state()) else { return };
+        let Some(state) =
+            self.leader().and_then(|leader| self.replica(leader)).map(|replica| replica.state())
+        else {
+            return;
+        };
         // A machine that hangs before its node has joined is replaced, not restarted.
-        let has_joined = |host: &usize| state.nodes.contains_key(&self.machines[*host].identity.node);
-        for host in self.hosts().into_iter().filter(|host| self.hangs(*host)).filter(has_joined).collect::<Vec<_>>() {
+        let has_joined =
+            |host: &usize| state.nodes.contains_key(&self.machines[*host].identity.node);
+        for host in self
+            .hosts()
+            .into_iter()
+            .filter(|host| self.hangs(*host))
+            .filter(has_joined)
+            .collect::<Vec<_>>()
+        {
             let hung_ms = self.machines[host].hung_ms + LOOK_EVERY_MS;
             self.machines[host].hung_ms = hung_ms;
-            assert!(hung_ms < STARTED_AGAIN_WITHIN_MS, "violation: the process on n{host} has hung for {hung_ms} ms without a restart");
+            assert!(
+                hung_ms < STARTED_AGAIN_WITHIN_MS,
+                "violation: the process on n{host} has hung for {hung_ms} ms without a restart"
+            );
         }
     }
 
     pub fn begin_faults(&mut self) {
-        let all = [Fault::Partition, Fault::Crash, Fault::Pause, Fault::ClockJump, Fault::DiskFull, Fault::Die, Fault::Vanish];
+        let all = [
+            Fault::Partition,
+            Fault::Crash,
+            Fault::Pause,
+            Fault::ClockJump,
+            Fault::DiskFull,
+            Fault::Die,
+            Fault::Vanish,
+        ];
         for fault in all.into_iter().chain([Fault::Upgrade]) {
             self.schedule(fault);
         }
@@ -121,7 +149,8 @@ impl World {
         }
         self.schedule(fault);
         let up: Vec<usize> = self.hosts().into_iter().filter(|host| self.is_up(*host)).collect();
-        // Choose the leader more often than other machines, because its faults have the largest effects.
+        // Choose the leader more often than other machines, because its faults have the largest
+        // effects.
         let leader = self.leader().filter(|_| self.rng.chance(350));
         let victim = leader.or_else(|| self.rng.pick(&up).copied());
         self.note(14, victim.unwrap_or(99) as u64, || format!("fault {fault:?} (n{victim:?})"));
@@ -143,8 +172,8 @@ impl World {
                 self.counts.add(Count::Pauses);
                 let (low, high) = self.options.pause_ms;
                 let until = self.now + self.rng.between(low, high);
-                // Never shorten an earlier pause. Otherwise the events that were postponed until the original end of the pause would be
-                // handled after newer events.
+                // Never shorten an earlier pause. Otherwise the events that were postponed until
+                // the original end of the pause would be handled after newer events.
                 let machine = &mut self.machines[victim];
                 machine.paused_until = machine.paused_until.max(until);
             }
@@ -192,19 +221,29 @@ impl World {
         if self.rng.chance(self.options.crash_all) {
             self.counts.add(Count::CrashesOfAll);
             up.iter().for_each(|host| self.crash(*host));
-        } else if self.rng.chance(self.options.shutdown) && self.machines[victim].running().is_some() {
+        } else if self.rng.chance(self.options.shutdown)
+            && self.machines[victim].running().is_some()
+        {
             self.counts.add(Count::Shutdowns);
             self.input(victim, Input::Shutdown);
             // Kill the process if it takes too long to stop, as a service manager does.
             let life = self.machines[victim].life;
-            self.at(self.now + 5_000, Event::Tell { host: victim, life: Some(life), input: Input::StoreFailed { why: "killed".into() } });
+            self.at(
+                self.now + 5_000,
+                Event::Tell {
+                    host: victim,
+                    life: Some(life),
+                    input: Input::StoreFailed { why: "killed".into() },
+                },
+            );
             self.restart_later(victim);
         } else {
             self.crash(victim);
         }
     }
 
-    /// Ends the process at once, because of `kill -9` or because the replica decided to stop. A watchdog may start it again.
+    /// Ends the process at once, because of `kill -9` or because the replica decided to stop. A
+    /// watchdog may start it again.
     pub fn crash(&mut self, host: usize) {
         if !self.is_up(host) {
             return;
@@ -232,20 +271,32 @@ impl World {
         let Some((since, voters, joint)) = self.checkers.newest_voters() else { return false };
         let seated = |member: &MemberId| {
             let at = |host: &usize| {
-                self.machines[*host].disk.durable.member == Some(*member) && !self.machines[*host].gone && !self.is_copy(*host)
+                self.machines[*host].disk.durable.member == Some(*member)
+                    && !self.machines[*host].gone
+                    && !self.is_copy(*host)
             };
             (0..self.machines.len()).any(|host| at(&host))
         };
-        // Each voter must have applied the newest membership. A member that is still in a joint configuration also needs the old voters.
+        // Each voter must have applied the newest membership. A member that is still in a joint
+        // configuration also needs the old voters.
         let settled = |member: &MemberId| {
-            let seats = |host: &usize| self.consensus(*host).is_some_and(|consensus| consensus.member() == *member);
+            let seats = |host: &usize| {
+                self.consensus(*host).is_some_and(|consensus| consensus.member() == *member)
+            };
             let host = (0..self.machines.len()).find(seats);
-            host.and_then(|host| self.replica(host)).is_some_and(|replica| replica.applied() >= since)
+            host.and_then(|host| self.replica(host))
+                .is_some_and(|replica| replica.applied() >= since)
         };
-        // While no node leads, assume that a membership change is in progress. The logs may contain a change, not yet applied, that makes
-        // one of these members the only voter.
-        let changing = self.leader().and_then(|leader| self.consensus(leader)).is_none_or(|group| group.membership().pending);
-        voters.len() >= 3 && !joint && !changing && voters.iter().all(|member| seated(member) && settled(member))
+        // While no node leads, assume that a membership change is in progress. The logs may contain
+        // a change, not yet applied, that makes one of these members the only voter.
+        let changing = self
+            .leader()
+            .and_then(|leader| self.consensus(leader))
+            .is_none_or(|group| group.membership().pending);
+        voters.len() >= 3
+            && !joint
+            && !changing
+            && voters.iter().all(|member| seated(member) && settled(member))
     }
 
     /// Removes an instance and its disk, but only if a majority of the voters' disks remains.
@@ -253,7 +304,11 @@ impl World {
         if !self.can_lose_a_disk() || self.has_old_disk() {
             return;
         }
-        let candidates: Vec<usize> = self.hosts().into_iter().filter(|host| self.machines[*host].instance.is_some()).collect();
+        let candidates: Vec<usize> = self
+            .hosts()
+            .into_iter()
+            .filter(|host| self.machines[*host].instance.is_some())
+            .collect();
         let Some(victim) = self.rng.pick(&candidates).copied() else { return };
         if self.workload.vanished_at.is_some_and(|at| self.now < at + 8_000) {
             return;
@@ -271,14 +326,16 @@ impl World {
         }
     }
 
-    /// Ends all faults. The leader then restarts the stopped machines. If no node leads, the simulated user restarts them (`start_all`).
+    /// Ends all faults. The leader then restarts the stopped machines. If no node leads, the
+    /// simulated user restarts them (`start_all`).
     pub fn heal(&mut self) {
         self.options.heal();
         self.end_copy();
         self.network.heal();
         self.cloud.heal();
         self.options.capacity = 0;
-        // Pauses are not shortened, because the waiting events must keep their order. They end soon by themselves.
+        // Pauses are not shortened, because the waiting events must keep their order. They end soon
+        // by themselves.
         for machine in &mut self.machines {
             machine.full_until = 0;
             machine.drift_ppm = 0;
@@ -287,10 +344,14 @@ impl World {
             self.counts.add(Count::ClocksMended);
             (0..self.machines.len()).for_each(|host| self.set_clock(host, 0));
         }
-        let idle: Vec<usize> =
-            self.hosts().into_iter().filter(|host| !self.is_up(*host) && self.machines[*host].instance.is_none()).collect();
+        let idle: Vec<usize> = self
+            .hosts()
+            .into_iter()
+            .filter(|host| !self.is_up(*host) && self.machines[*host].instance.is_none())
+            .collect();
         idle.into_iter().for_each(|host| self.boot_later(host));
-        // Sometimes leave the remaining machines on the older build, because a cluster with two different builds must also come to rest.
+        // Sometimes leave the remaining machines on the older build, because a cluster with two
+        // different builds must also come to rest.
         if self.options.older_build && self.rng.chance(700) {
             self.hosts().into_iter().for_each(|host| self.upgrade(host));
         }
@@ -299,9 +360,16 @@ impl World {
     /// Starts all stopped instances, as `disco bootstrap` does after a reboot.
     pub fn start_all(&mut self) {
         self.note(16, 0, || "a person restarts all instances that are stopped or hang".into());
-        let hanging: Vec<usize> = self.hosts().into_iter().filter(|host| self.hangs(*host)).collect();
+        let hanging: Vec<usize> =
+            self.hosts().into_iter().filter(|host| self.hangs(*host)).collect();
         hanging.into_iter().for_each(|host| self.stop_process(host));
-        let stopped: Vec<usize> = self.cloud.instances.values().filter(|i| i.state == InstanceState::Stopped).map(|i| i.host).collect();
+        let stopped: Vec<usize> = self
+            .cloud
+            .instances
+            .values()
+            .filter(|i| i.state == InstanceState::Stopped)
+            .map(|i| i.host)
+            .collect();
         stopped.into_iter().for_each(|host| self.boot_later(host));
     }
 }

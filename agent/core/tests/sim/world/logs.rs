@@ -1,8 +1,8 @@
 //! The committed log, assembled from the entries that the members write to their disks.
 //!
-//! This file checks three rules. Two members must never have different entries at the same index. The terms of the entries must never
-//! decrease. A script's write must be in an entry of the term in which the script's hook ran. This file also counts the commands in the
-//! log.
+//! This file checks three rules. Two members must never have different entries at the same index.
+//! The terms of the entries must never decrease. A script's write must be in an entry of the term
+//! in which the script's hook ran. This file also counts the commands in the log.
 
 use crate::{
     counts::{Count, Counts},
@@ -20,13 +20,15 @@ use disco_model::{
 };
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The number of entries that are kept for comparison. Members that are further behind get a snapshot.
+/// The number of entries that are kept for comparison. Members that are further behind get a
+/// snapshot.
 const ENTRIES_KEPT: usize = 16_384;
 
 #[derive(Default)]
 pub struct Logs {
     committed: BTreeMap<u64, Committed>,
-    /// The ceiling (the newest kind of command that later entries are allowed to contain), keyed by the log index at which it changed.
+    /// The ceiling (the newest kind of command that later entries are allowed to contain), keyed by
+    /// the log index at which it changed.
     ceilings: BTreeMap<u64, u32>,
     lost: BTreeSet<NodeId>,
 }
@@ -43,14 +45,14 @@ impl Logs {
         self.ceilings.insert(0, kinds);
     }
 
-    /// Forgets the ceilings that were set by entries between `kept` and `first`, because these entries were lost together with a majority
-    /// of the voters.
+    /// Forgets the ceilings that were set by entries between `kept` and `first`, because these
+    /// entries were lost together with a majority of the voters.
     pub fn recovered(&mut self, kept: u64, first: u64) {
         self.ceilings.retain(|index, _| *index <= kept || *index >= first);
     }
 
-    /// Records the ceiling of a member that has applied `index`. A snapshot may contain a higher ceiling although the checkers never saw
-    /// the entry that raised it.
+    /// Records the ceiling of a member that has applied `index`. A snapshot may contain a higher
+    /// ceiling although the checkers never saw the entry that raised it.
     pub fn ceiling_at(&mut self, index: u64, kinds: u32) {
         if self.ceilings.range(..=index).next_back().is_none_or(|(_, known)| *known < kinds) {
             self.ceilings.insert(index, kinds);
@@ -58,7 +60,8 @@ impl Logs {
     }
 
     fn check_kind(&mut self, index: u64, command: &Command, counts: &mut Counts) {
-        let allowed = *self.ceilings.range(..index).next_back().expect("the first ceiling is at index 0").1;
+        let allowed =
+            *self.ceilings.range(..index).next_back().expect("the first ceiling is at index 0").1;
         if let Command::KindsAllow(kinds) = command {
             if *kinds > allowed {
                 counts.add(Count::CeilingsRaised);
@@ -66,26 +69,50 @@ impl Logs {
             self.ceilings.insert(index, allowed.max(*kinds));
         } else {
             let kind = command.kind();
-            assert!(kind <= allowed, "violation: a command of kind {kind} at {index}, but the ceiling is {allowed}: {command:?}");
+            assert!(
+                kind <= allowed,
+                "violation: a command of kind {kind} at {index}, but the ceiling is {allowed}: \
+                 {command:?}"
+            );
         }
     }
 
-    /// Records that a member has applied the entry at `index`. `bytes` is this entry on the member's disk. If this member is the first to
-    /// apply the entry, returns the proposal in the entry. `rolls` is true while a service is being updated.
-    pub fn committed(&mut self, member: MemberId, index: u64, bytes: &[u8], rolls: bool, counts: &mut Counts) -> Option<Proposal> {
+    /// Records that a member has applied the entry at `index`. `bytes` is this entry on the
+    /// member's disk. If this member is the first to apply the entry, returns the proposal in the
+    /// entry. `rolls` is true while a service is being updated.
+    pub fn committed(
+        &mut self,
+        member: MemberId,
+        index: u64,
+        bytes: &[u8],
+        rolls: bool,
+        counts: &mut Counts,
+    ) -> Option<Proposal> {
         counts.add(Count::EntriesCompared);
         if let Some(known) = self.committed.get(&index) {
             let first = known.first;
             let same = *known.bytes == *bytes;
-            assert!(same, "violation: logs differ at index {index}: members {} and {} have different entries", member.0, first.0);
+            assert!(
+                same,
+                "violation: logs differ at index {index}: members {} and {} have different entries",
+                member.0, first.0
+            );
             return None;
         }
         let entry = Entry::read(bytes).expect("the replica wrote it");
-        assert!(entry.index == index, "violation: an entry of index {} was written as {index}", entry.index);
+        assert!(
+            entry.index == index,
+            "violation: an entry of index {} was written as {index}",
+            entry.index
+        );
         let before = self.committed.range(..index).next_back().map_or(0, |(_, known)| known.term);
-        let after = self.committed.range(index + 1..).next().map_or(u64::MAX, |(_, known)| known.term);
+        let after =
+            self.committed.range(index + 1..).next().map_or(u64::MAX, |(_, known)| known.term);
         let term = entry.term;
-        assert!(before <= term && term <= after, "violation: the entry at {index} has term {term}, between terms {before} and {after}");
+        assert!(
+            before <= term && term <= after,
+            "violation: the entry at {index} has term {term}, between terms {before} and {after}"
+        );
         self.committed.insert(index, Committed { term, bytes: bytes.into(), first: member });
         if self.committed.len() > ENTRIES_KEPT {
             self.committed.pop_first();
@@ -94,7 +121,10 @@ impl Logs {
             return None;
         }
         let proposal = codec::decode::<Proposal>(entry.data).expect("the replica wrote it");
-        assert!(proposal.fence.is_none_or(|fence| fence == term), "violation: a leader of term {term} proposed {proposal:?}");
+        assert!(
+            proposal.fence.is_none_or(|fence| fence == term),
+            "violation: a leader of term {term} proposed {proposal:?}"
+        );
         self.check_kind(index, &proposal.command, counts);
         self.count(&proposal.command, rolls, counts);
         Some(proposal)
@@ -103,8 +133,14 @@ impl Logs {
     /// The index of the newest committed entry that this disk contains.
     pub fn held_by(&self, disk: &Disk) -> u64 {
         let snapshot = disk.durable.snapshot.as_ref().map_or(0, |snapshot| snapshot.index);
-        let holds = |index: u64, known: &Committed| index <= snapshot || disk.entry(index).is_some_and(|bytes| *bytes == *known.bytes);
-        self.committed.iter().rev().find(|(index, known)| holds(**index, known)).map_or(0, |(index, _)| *index)
+        let holds = |index: u64, known: &Committed| {
+            index <= snapshot || disk.entry(index).is_some_and(|bytes| *bytes == *known.bytes)
+        };
+        self.committed
+            .iter()
+            .rev()
+            .find(|(index, known)| holds(**index, known))
+            .map_or(0, |(index, _)| *index)
     }
 
     /// The number of entries after this index that are known to be committed.
@@ -117,17 +153,26 @@ impl Logs {
         self.committed.get(&index).map(|known| known.term)
     }
 
-    /// Checks that a script's write at `index` is in an entry of `term`, the term in which the script's hook ran.
+    /// Checks that a script's write at `index` is in an entry of `term`, the term in which the
+    /// script's hook ran.
     pub fn scripted(&self, index: u64, term: u64) {
         if let Some(entry) = self.term_at(index) {
-            assert!(entry == term, "violation: a script's write of term {term} took effect in term {entry}, at index {index}");
+            assert!(
+                entry == term,
+                "violation: a script's write of term {term} took effect in term {entry}, at index \
+                 {index}"
+            );
         }
     }
 
     fn count(&mut self, command: &Command, rolls: bool, counts: &mut Counts) {
         let count = match command {
-            Command::NodeState { node, state: NodeState::Lost, .. } if self.lost.insert(*node) => Count::NodesLost,
-            Command::NodeState { node, state: NodeState::Ready | NodeState::Draining, .. } if self.lost.remove(node) => {
+            Command::NodeState { node, state: NodeState::Lost, .. } if self.lost.insert(*node) => {
+                Count::NodesLost
+            }
+            Command::NodeState { node, state: NodeState::Ready | NodeState::Draining, .. }
+                if self.lost.remove(node) =>
+            {
                 Count::NodesReturned
             }
             Command::Piece { is_last: true, .. } => Count::CommandsInPieces,
@@ -154,7 +199,8 @@ impl Logs {
             Command::RolloutEnded { roll: Rollout::Done, .. } => Count::RollsDone,
             Command::RolloutEnded { roll: Rollout::Stopped(_), .. } => Count::RollsStopped,
             Command::NodeDrain { drain: true, .. } => Count::NodesDrained,
-            Command::InstanceSet { desired: InstanceDesired::Terminated, .. } | Command::InstanceEnd { .. } => Count::TerminationsDecided,
+            Command::InstanceSet { desired: InstanceDesired::Terminated, .. }
+            | Command::InstanceEnd { .. } => Count::TerminationsDecided,
             Command::KvDelete(_) => Count::Deletes,
             Command::Project { change: ProjectChange::ModulesPut(_), .. } => Count::SecondApplied,
             Command::Project { change: ProjectChange::Declare { .. }, .. } => Count::SecondDeclared,
@@ -168,7 +214,8 @@ impl Logs {
     }
 }
 
-/// The fields of a Raft entry (`eraftpb.proto`) that are needed here. They are decoded by hand, because only `logic/raft` may use raft-rs.
+/// The fields of a Raft entry (`eraftpb.proto`) that are needed here. They are decoded by hand,
+/// because only `logic/raft` may use raft-rs.
 struct Entry<'a> {
     kind: u64,
     term: u64,
@@ -177,7 +224,8 @@ struct Entry<'a> {
 }
 
 impl<'a> Entry<'a> {
-    /// The bytes are one version byte, then protobuf (entry_type = 1, term = 2, index = 3, data = 4).
+    /// The bytes are one version byte, then protobuf (entry_type = 1, term = 2, index = 3, data =
+    /// 4).
     fn read(bytes: &'a [u8]) -> Option<Entry<'a>> {
         let mut entry = Entry { kind: 0, term: 0, index: 0, data: &[] };
         let mut rest = bytes.split_first()?.1;
@@ -206,8 +254,8 @@ impl<'a> Entry<'a> {
     }
 }
 
-/// Returns a copy of a protobuf record in which the number in `field` is reduced by `by`. Used to lower the term, which is field 1 of a
-/// hard state and field 3 of a snapshot's metadata.
+/// Returns a copy of a protobuf record in which the number in `field` is reduced by `by`. Used to
+/// lower the term, which is field 1 of a hard state and field 3 of a snapshot's metadata.
 pub fn lessen(record: &[u8], field: u64, by: u64) -> Option<Vec<u8>> {
     let (version, mut rest) = record.split_first()?;
     let mut lessened = vec![*version];

@@ -1,9 +1,12 @@
-//! The simulated world around the replicas: a queue of events in the order of simulated time, and what each event does.
+//! The simulated world around the replicas: a queue of events in the order of simulated time, and
+//! what each event does.
 //!
-//! All random numbers depend only on the seed, so a seed always gives the same history. An event for a process carries that process's
-//! number (`Machine::life`). Events for an earlier process are dropped, and events for a paused process are delayed until it resumes.
+//! All random numbers depend only on the seed, so a seed always gives the same history. An event
+//! for a process carries that process's number (`Machine::life`). Events for an earlier process are
+//! dropped, and events for a paused process are delayed until it resumes.
 //!
-//! A *history* is one run of the simulator with one seed. A *mutant* is a deliberate bug that the checkers must find (`mutants.rs`).
+//! A *history* is one run of the simulator with one seed. A *mutant* is a deliberate bug that the
+//! checkers must find (`mutants.rs`).
 
 pub mod calls;
 pub mod clock;
@@ -18,7 +21,9 @@ pub mod node;
 
 use crate::{
     checkers::Checkers,
-    cluster::{certificate_status::CertificateFiles, forks::Forks, old_disks::OldDisks, time::Times},
+    cluster::{
+        certificate_status::CertificateFiles, forks::Forks, old_disks::OldDisks, time::Times,
+    },
     counts::{Count, Counts},
     mutants::Mutant,
     network::authority::Authority,
@@ -68,7 +73,8 @@ pub struct World {
     pub workload: Workload,
     pub calls: BTreeMap<u64, Call>,
     pub next_id: u64,
-    /// The result of the last call that a scripted scenario or the simulated user made with `ask`. `Some(None)`: there was no answer.
+    /// The result of the last call that a scripted scenario or the simulated user made with `ask`.
+    /// `Some(None)`: there was no answer.
     pub heard: Option<Option<Answer>>,
     /// After the loss of a majority: the machine that the user has told to continue alone.
     pub recovering: Option<usize>,
@@ -86,7 +92,10 @@ pub struct Origin {
     pub mutant: Option<Mutant>,
 }
 
-#[expect(clippy::large_enum_variant, reason = "most events are inputs, and a box for each would only cost time")]
+#[expect(
+    clippy::large_enum_variant,
+    reason = "most events are inputs, and a box for each would only cost time"
+)]
 pub enum Event {
     /// The replica's deadline has come.
     Wake {
@@ -122,8 +131,8 @@ pub enum Event {
         id: u64,
         call: disco_model::io::ProviderCall,
     },
-    /// A request reaches the certificate authority. The numbers are the sending machine, its process (`Machine::life`), and the id of the
-    /// call.
+    /// A request reaches the certificate authority. The numbers are the sending machine, its
+    /// process (`Machine::life`), and the id of the call.
     Authority(usize, u64, u64, CertificateCall),
     Boot {
         host: usize,
@@ -215,20 +224,34 @@ impl World {
     fn originate(&mut self) {
         let kinds_known = self.newest_program();
         self.checkers.logs.begins_with(kinds_known);
-        let host = self.add_machine("10.0.0.1:5080".into(), Some("i-1".into()), String::new(), Vec::new());
+        let host =
+            self.add_machine("10.0.0.1:5080".into(), Some("i-1".into()), String::new(), Vec::new());
         let cluster = ClusterId(self.rng.next());
         let ca = vec![0xca; 64];
         let ca_key = self.rng.bytes(48);
         self.workload.ca_keys.push((ca.clone(), ca_key.clone()));
         self.machines[host].certificate_files = CertificateFiles::of(&ca);
-        let keyring = Keyring { ca_key, join_key: self.rng.bytes(32), secrets_key: self.rng.bytes(32), epoch: 0, next: None };
+        let keyring = Keyring {
+            ca_key,
+            join_key: self.rng.bytes(32),
+            secrets_key: self.rng.bytes(32),
+            epoch: 0,
+            next: None,
+        };
         self.machines[host].disk.keyring = Some(keyring);
-        self.machines[host].identity.genesis = Some(Genesis { cluster, name: "sim".into(), ca, tokens: Vec::new() });
+        self.machines[host].identity.genesis =
+            Some(Genesis { cluster, name: "sim".into(), ca, tokens: Vec::new() });
         self.cloud.add("i-1".into(), None, "10.0.0.1:5080".into(), host);
         self.boot_later(host);
     }
 
-    pub fn add_machine(&mut self, address: String, instance: Option<String>, secret: String, seeds: Vec<String>) -> usize {
+    pub fn add_machine(
+        &mut self,
+        address: String,
+        instance: Option<String>,
+        secret: String,
+        seeds: Vec<String>,
+    ) -> usize {
         let drift_ppm = self.rng.signed(self.options.drift_ppm);
         if drift_ppm != 0 {
             self.counts.add(Count::Drifts);
@@ -236,7 +259,14 @@ impl World {
         let seeds = seeds.into_iter().map(ManagerAddress::unknown).collect();
         let kinds_known = self.newest_program();
         let skew_ms = self.first_skew();
-        let identity = Identity { node: NodeId(self.rng.next()), key: self.rng.bytes(32), genesis: None, secret, seeds, admission: None };
+        let identity = Identity {
+            node: NodeId(self.rng.next()),
+            key: self.rng.bytes(32),
+            genesis: None,
+            secret,
+            seeds,
+            admission: None,
+        };
         self.machines.push(Machine {
             address,
             moved_to: None,
@@ -298,8 +328,8 @@ impl World {
         self.now = self.now.max(until);
     }
 
-    /// Requeues the events that were waiting for a hanging process. Called when that process is killed, because a new process can then
-    /// start.
+    /// Requeues the events that were waiting for a hanging process. Called when that process is
+    /// killed, because a new process can then start.
     fn release_waiting(&mut self) {
         for ((_, number), event) in self.queue.split_off(&(FOR_EVER, 0)) {
             self.queue.insert((self.now, number), event);
@@ -307,7 +337,9 @@ impl World {
     }
 
     pub fn host_at(&self, address: &str) -> Option<usize> {
-        self.machines.iter().position(|machine| *machine.present_address() == address && !machine.gone)
+        self.machines
+            .iter()
+            .position(|machine| *machine.present_address() == address && !machine.gone)
     }
 
     pub fn host_of(&self, node: NodeId) -> Option<usize> {
@@ -323,7 +355,8 @@ impl World {
         (0..self.machines.len()).filter(|host| !self.machines[*host].gone).collect()
     }
 
-    /// The machine and the process (`Machine::life`) that must get this event; `None` if the event is not for a process.
+    /// The machine and the process (`Machine::life`) that must get this event; `None` if the event
+    /// is not for a process.
     fn audience(&self, event: &Event) -> Option<(usize, Option<u64>)> {
         match event {
             Event::Wake { host, life }
@@ -335,7 +368,9 @@ impl World {
             | Event::Scripted { host, life, .. } => Some((*host, Some(*life))),
             Event::Tell { host, life, .. } => Some((*host, *life)),
             Event::CallArrive { host, .. } => Some((*host, None)),
-            Event::CallReturn { call, .. } => self.calls.get(call).and_then(|call| call.caller.process()),
+            Event::CallReturn { call, .. } => {
+                self.calls.get(call).and_then(|call| call.caller.process())
+            }
             Event::Task { .. }
             | Event::FencedWrite { .. }
             | Event::Cloud { .. }
@@ -365,7 +400,8 @@ impl World {
         self.trace.mix(self.now);
         match event {
             Event::Wake { host, .. } => {
-                if self.machines[host].running().is_some_and(|running| running.wake_at <= self.now) {
+                if self.machines[host].running().is_some_and(|running| running.wake_at <= self.now)
+                {
                     self.note(1, host as u64, || format!("n{host} tick"));
                     self.input(host, Input::Tick);
                 }
@@ -383,7 +419,9 @@ impl World {
             Event::Join { host, .. } => self.try_join(host),
             Event::Task { host, step } => self.task_steps(host, step),
             Event::OldRecords { host, input, .. } => self.input(host, *input),
-            Event::Scripted { host, project, generation, input, .. } => self.scripted(host, &project, generation, *input),
+            Event::Scripted { host, project, generation, input, .. } => {
+                self.scripted(host, &project, generation, *input)
+            }
             Event::FencedWrite { host, term, project } => self.fenced_write(host, term, project),
             Event::Renew { host, life } => self.renew(host, life),
             Event::Fault(fault) => self.strike(fault),
@@ -400,18 +438,23 @@ impl World {
 
     fn tell(&mut self, host: usize, input: Input) {
         match &input {
-            Input::Raft { messages, .. } => messages.iter().for_each(|message| self.trace.mix_bytes(message)),
+            Input::Raft { messages, .. } => {
+                messages.iter().for_each(|message| self.trace.mix_bytes(message))
+            }
             Input::Snapshot { data, .. } => self.trace.mix_bytes(data),
             _ => {}
         }
         if let Input::Raft { from, .. } | Input::Snapshot { from, .. } = &input {
             // The API accepts Raft messages only from managers.
-            if !self.machines[host].running().is_some_and(|running| running.knows_as_manager(*from)) {
+            if !self.machines[host].running().is_some_and(|running| running.knows_as_manager(*from))
+            {
                 return;
             }
         }
         let received_orders = match &input {
-            Input::ReportAnswered { managers, orders, .. } if !managers.is_empty() => Some(orders.clone()),
+            Input::ReportAnswered { managers, orders, .. } if !managers.is_empty() => {
+                Some(orders.clone())
+            }
             _ => None,
         };
         if let Some(orders) = &received_orders {
@@ -433,7 +476,11 @@ impl World {
     }
 
     fn boot(&mut self, host: usize) {
-        if self.machines[host].is_switched_off || self.machines[host].gone || self.machines[host].retired || self.is_up(host) {
+        if self.machines[host].is_switched_off
+            || self.machines[host].gone
+            || self.machines[host].retired
+            || self.is_up(host)
+        {
             return;
         }
         if let Some(id) = self.machines[host].instance.clone() {
@@ -465,7 +512,8 @@ impl World {
         }
     }
 
-    /// Ends the process. Used for a normal stop, for a stop that the replica decided, and for `kill -9`.
+    /// Ends the process. Used for a normal stop, for a stop that the replica decided, and for
+    /// `kill -9`.
     pub fn stop_process(&mut self, host: usize) {
         if self.hangs(host) {
             self.release_waiting();
@@ -487,7 +535,9 @@ impl World {
         if lost {
             self.counts.add(Count::CrashesUnsynced);
         }
-        let ended = |world: &World, id: &String| world.cloud.instances[id].state == InstanceState::Terminated;
+        let ended = |world: &World, id: &String| {
+            world.cloud.instances[id].state == InstanceState::Terminated
+        };
         if let Some(id) = self.machines[host].instance.clone().filter(|id| !ended(self, id)) {
             self.cloud.set(&id, InstanceState::Stopped);
         }

@@ -1,7 +1,8 @@
-//! The simulated network. It delays, loses, duplicates and reorders messages, and can be cut in one direction or in both.
+//! The simulated network. It delays, loses, duplicates and reorders messages, and can be cut in one
+//! direction or in both.
 //!
-//! Clients outside the cluster, like a user's `disco`, are never cut off. They can reach both sides of a partition, so they would notice if
-//! one side gave a stale answer.
+//! Clients outside the cluster, like a user's `disco`, are never cut off. They can reach both sides
+//! of a partition, so they would notice if one side gave a stale answer.
 
 use crate::{
     counts::{Count, Counts},
@@ -23,14 +24,16 @@ pub struct Network {
     cut: BTreeSet<(usize, usize)>,
     /// Machines that can connect to others, but accept no incoming connections.
     pub hidden: BTreeSet<usize>,
-    /// True once machines have changed their addresses and the user has written new seeds into each disco.toml.
+    /// True once machines have changed their addresses and the user has written new seeds into each
+    /// disco.toml.
     pub has_moved: bool,
     /// For each node: the last time that a leader failed to connect to it.
     pub not_reached_at: BTreeMap<NodeId, u64>,
     latest: u64,
 }
 
-/// What happens to one message: it is lost, arrives once, or arrives twice. The numbers are the times of arrival.
+/// What happens to one message: it is lost, arrives once, or arrives twice. The numbers are the
+/// times of arrival.
 pub enum Fate {
     /// The message does not arrive. `cut` is true if the link is down, which the sender may notice.
     Lost {
@@ -48,14 +51,25 @@ impl Network {
         }
     }
 
-    /// Divides the machines into two sides, and cuts the links between them in both directions or in one.
-    pub fn partition(&mut self, hosts: &[usize], alone: Option<usize>, rng: &mut Rng, counts: &mut Counts) {
+    /// Divides the machines into two sides, and cuts the links between them in both directions or
+    /// in one.
+    pub fn partition(
+        &mut self,
+        hosts: &[usize],
+        alone: Option<usize>,
+        rng: &mut Rng,
+        counts: &mut Counts,
+    ) {
         self.cut.clear();
         let symmetric = rng.chance(600);
-        counts.add(if symmetric { Count::PartitionsSymmetric } else { Count::PartitionsAsymmetric });
+        counts.add(if symmetric {
+            Count::PartitionsSymmetric
+        } else {
+            Count::PartitionsAsymmetric
+        });
         let side: Vec<bool> = if rng.chance(500) {
-            // In half of the cases, cut off only one machine. This is the most common case in practice, and it can make a leader lose its
-            // leadership.
+            // In half of the cases, cut off only one machine. This is the most common case in
+            // practice, and it can make a leader lose its leadership.
             hosts.iter().map(|host| Some(*host) == alone).collect()
         } else {
             hosts.iter().map(|_| rng.chance(500)).collect()

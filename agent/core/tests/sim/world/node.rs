@@ -1,8 +1,11 @@
-//! One simulated machine. It has a disk, an address and an identity, and may have a running `discod`.
+//! One simulated machine. It has a disk, an address and an identity, and may have a running
+//! `discod`.
 //!
-//! The process consists of the production `Replica` and the data that the daemon would keep in memory.
+//! The process consists of the production `Replica` and the data that the daemon would keep in
+//! memory.
 //!
-//! A *history* is one run of the simulator with one seed. A *mutant* is a deliberate bug that the checkers must find (`mutants.rs`).
+//! A *history* is one run of the simulator with one seed. A *mutant* is a deliberate bug that the
+//! checkers must find (`mutants.rs`).
 
 use crate::{
     cluster::{
@@ -38,13 +41,15 @@ use std::{
 const SET_BACK_AFTER_MS: u64 = 3_000;
 /// Longer than the time for which a client retries a request.
 pub const ANSWERS_KEPT_MS: u64 = 24_000;
-/// The number of clients that the cluster remembers. This is enough for one crowd of clients (`cluster/crowd.rs`), but not for two.
+/// The number of clients that the cluster remembers. This is enough for one crowd of clients
+/// (`cluster/crowd.rs`), but not for two.
 const CLIENTS_MAX: usize = 400;
 /// A limit that is too small for one crowd. A mutant uses it.
 const FEW_CLIENTS: usize = 50;
 
 pub struct Machine {
-    /// The machine's original address. The machine's simulated hardware is derived from this address.
+    /// The machine's original address. The machine's simulated hardware is derived from this
+    /// address.
     pub address: String,
     /// The machine's current address, if it differs from the original address.
     pub moved_to: Option<String>,
@@ -54,14 +59,16 @@ pub struct Machine {
     pub identity: Identity,
     pub certificate_files: CertificateFiles,
     pub process: Option<Process>,
-    /// Identifies the machine's current process. It increases at each start and stop, so that events for an earlier process can be dropped.
+    /// Identifies the machine's current process. It increases at each start and stop, so that
+    /// events for an earlier process can be dropped.
     pub life: u64,
     pub drift_ppm: i64,
     pub skew_ms: i64,
     /// Earlier values of `skew_ms`, each with the time at which it was replaced.
     pub skews: Vec<(u64, i64)>,
     pub paused_until: u64,
-    /// How long the machine's process has hung since all faults ended. Only time during which another node was the leader is counted.
+    /// How long the machine's process has hung since all faults ended. Only time during which
+    /// another node was the leader is counted.
     pub hung_ms: u64,
     /// The machine's disk is full until this time.
     pub full_until: u64,
@@ -74,14 +81,15 @@ pub struct Machine {
     pub is_switched_off: bool,
     /// True if a user has reported to the cluster that this machine is lost permanently.
     pub given_up: bool,
-    /// True if the machine does not exist any more, because it was terminated or lost with its disk.
+    /// True if the machine does not exist any more, because it was terminated or lost with its
+    /// disk.
     pub gone: bool,
     /// The node was removed from the cluster, so its process must not be started again.
     pub retired: bool,
     /// The machine's tasks, which outlive the daemon's process.
     pub runtime: Runtime,
-    /// For each project: how many of its script executors (processes that run cluster.js) have ended. Results from an executor that has
-    /// ended are ignored.
+    /// For each project: how many of its script executors (processes that run cluster.js) have
+    /// ended. Results from an executor that has ended are ignored.
     pub executors: BTreeMap<ProjectName, u64>,
     pub lie: Option<Lie>,
     /// The newest kind of command that the machine's program understands.
@@ -98,13 +106,14 @@ pub struct Identity {
     pub genesis: Option<Genesis>,
     /// The secret part of the node's join token.
     pub secret: String,
-    /// The addresses that the node contacts in order to join. After the join, the last known addresses of the managers.
+    /// The addresses that the node contacts in order to join. After the join, the last known
+    /// addresses of the managers.
     pub seeds: Vec<ManagerAddress>,
     pub admission: Option<JoinAdmission>,
 }
 
-/// The trial of a new program during an upgrade, simplified from `model::cluster::program`. If the new program ends before it is confirmed, the
-/// machine returns to the previous program.
+/// The trial of a new program during an upgrade, simplified from `model::cluster::program`. If the
+/// new program ends before it is confirmed, the machine returns to the previous program.
 #[derive(Clone, Copy)]
 pub struct Trial {
     /// The newest kind of command that the previous program understands.
@@ -153,17 +162,23 @@ pub enum Body {
 }
 
 impl Running {
-    /// Whether the access list contains this node as a manager. The API's authorizer makes the same check.
+    /// Whether the access list contains this node as a manager. The API's authorizer makes the same
+    /// check.
     pub fn knows_as_manager(&self, node: NodeId) -> bool {
-        self.access.as_ref().is_some_and(|access| access.nodes.iter().any(|(known, _, manager)| *known == node && *manager))
+        self.access.as_ref().is_some_and(|access| {
+            access.nodes.iter().any(|(known, _, manager)| *known == node && *manager)
+        })
     }
 
     pub fn knows(&self, node: NodeId) -> bool {
-        self.access.as_ref().is_some_and(|access| access.nodes.iter().any(|(known, _, _)| *known == node))
+        self.access
+            .as_ref()
+            .is_some_and(|access| access.nodes.iter().any(|(known, _, _)| *known == node))
     }
 }
 
-/// The memory size of the machine at this address. The sizes differ, so that some machines are better suited as managers than others.
+/// The memory size of the machine at this address. The sizes differ, so that some machines are
+/// better suited as managers than others.
 pub fn memory_at(address: &str) -> u64 {
     [1 << 29, 1 << 30, 1 << 32][kind_at(address) % 3]
 }
@@ -172,51 +187,108 @@ fn kind_at(address: &str) -> usize {
     address.bytes().map(usize::from).sum()
 }
 
-/// A mutant: a newer program that uses new commands at once, even if older programs cannot read them.
-fn apply_without_ceiling(state: &mut State, index: u64, term: u64, proposal: Proposal) -> (u64, CommandOutcome) {
+/// A mutant: a newer program that uses new commands at once, even if older programs cannot read
+/// them.
+fn apply_without_ceiling(
+    state: &mut State,
+    index: u64,
+    term: u64,
+    proposal: Proposal,
+) -> (u64, CommandOutcome) {
     state.kinds_allowed = Some(KINDS_KNOWN);
     state.apply(index, term, proposal)
 }
 
 /// A mutant: if a node is lost, the state says that its volumes are on another node.
-fn apply_and_move_volumes(state: &mut State, index: u64, term: u64, proposal: Proposal) -> (u64, CommandOutcome) {
-    let lost = if let Command::NodeState { node, state: NodeState::Lost, .. } = &proposal.command { Some(*node) } else { None };
+fn apply_and_move_volumes(
+    state: &mut State,
+    index: u64,
+    term: u64,
+    proposal: Proposal,
+) -> (u64, CommandOutcome) {
+    let lost = if let Command::NodeState { node, state: NodeState::Lost, .. } = &proposal.command {
+        Some(*node)
+    } else {
+        None
+    };
     let result = state.apply(index, term, proposal);
-    let other = state.nodes.values().find(|node| node.state == NodeState::Ready).map(|node| node.id);
+    let other =
+        state.nodes.values().find(|node| node.state == NodeState::Ready).map(|node| node.id);
     if let (Some(lost), Some(other), Some(volumes)) = (lost, other, &mut state.volumes) {
-        volumes.by_name.values_mut().filter(|volume| volume.node == lost).for_each(|volume| volume.node = other);
+        volumes
+            .by_name
+            .values_mut()
+            .filter(|volume| volume.node == lost)
+            .for_each(|volume| volume.node = other);
     }
     result
 }
 
 /// A mutant: the records of a removed node's volumes are removed, too.
-fn apply_and_forget_volumes(state: &mut State, index: u64, term: u64, proposal: Proposal) -> (u64, CommandOutcome) {
+fn apply_and_forget_volumes(
+    state: &mut State,
+    index: u64,
+    term: u64,
+    proposal: Proposal,
+) -> (u64, CommandOutcome) {
     if let (Command::NodeRemove(node), Some(volumes)) = (&proposal.command, &mut state.volumes) {
         volumes.by_name.retain(|_, volume| volume.node != *node);
     }
     state.apply(index, term, proposal)
 }
 
-/// A mutant: a volume is moved using its early copy, instead of the final copy that is made after the services have stopped.
-fn apply_and_keep_early_copy(state: &mut State, index: u64, term: u64, mut proposal: Proposal) -> (u64, CommandOutcome) {
-    let early = state.moving().and_then(|moving| moving.next_part()).filter(|part| !part.snapshot.is_empty());
-    if let (Command::Volume(VolumeChange::Moved { snapshot, .. }), Some(early)) = (&mut proposal.command, early) {
+/// A mutant: a volume is moved using its early copy, instead of the final copy that is made after
+/// the services have stopped.
+fn apply_and_keep_early_copy(
+    state: &mut State,
+    index: u64,
+    term: u64,
+    mut proposal: Proposal,
+) -> (u64, CommandOutcome) {
+    let early = state
+        .moving()
+        .and_then(|moving| moving.next_part())
+        .filter(|part| !part.snapshot.is_empty());
+    if let (Command::Volume(VolumeChange::Moved { snapshot, .. }), Some(early)) =
+        (&mut proposal.command, early)
+    {
         snapshot.clone_from(&early.snapshot);
     }
     state.apply(index, term, proposal)
 }
 
-/// A mutant: when a volume is replaced with a restored copy, the tasks that use the old volume keep running.
-fn apply_and_keep_tasks(state: &mut State, index: u64, term: u64, proposal: Proposal) -> (u64, CommandOutcome) {
+/// A mutant: when a volume is replaced with a restored copy, the tasks that use the old volume keep
+/// running.
+fn apply_and_keep_tasks(
+    state: &mut State,
+    index: u64,
+    term: u64,
+    proposal: Proposal,
+) -> (u64, CommandOutcome) {
     let is_filled = matches!(proposal.command, Command::Volume(VolumeChange::Filled(_)));
-    let wanted: Vec<TaskNumber> = state.tasks.values().filter(|task| is_filled && task.wanted).map(|task| task.number).collect();
+    let wanted: Vec<TaskNumber> = state
+        .tasks
+        .values()
+        .filter(|task| is_filled && task.wanted)
+        .map(|task| task.number)
+        .collect();
     let result = state.apply(index, term, proposal);
-    state.tasks.values_mut().filter(|task| wanted.contains(&task.number)).for_each(|task| task.wanted = true);
+    state
+        .tasks
+        .values_mut()
+        .filter(|task| wanted.contains(&task.number))
+        .for_each(|task| task.wanted = true);
     result
 }
 
-/// A mutant: the log entry that follows a `Noticed` entry clears the record of which problems were posted.
-fn apply_and_forget_notice(state: &mut State, index: u64, term: u64, proposal: Proposal) -> (u64, CommandOutcome) {
+/// A mutant: the log entry that follows a `Noticed` entry clears the record of which problems were
+/// posted.
+fn apply_and_forget_notice(
+    state: &mut State,
+    index: u64,
+    term: u64,
+    proposal: Proposal,
+) -> (u64, CommandOutcome) {
     if state.noticed.is_some() && !matches!(proposal.command, Command::Noticed(_)) {
         state.noticed = Some(Default::default());
     }
@@ -224,8 +296,15 @@ fn apply_and_forget_notice(state: &mut State, index: u64, term: u64, proposal: P
 }
 
 /// A mutant: when a scheduled run ends, the state schedules the next run for the same time again.
-fn apply_and_forget_run(state: &mut State, index: u64, term: u64, proposal: Proposal) -> (u64, CommandOutcome) {
-    let going = |state: &State| state.services.get(JOB).and_then(|job| job.runs.as_ref()).map_or(0, |runs| runs.going());
+fn apply_and_forget_run(
+    state: &mut State,
+    index: u64,
+    term: u64,
+    proposal: Proposal,
+) -> (u64, CommandOutcome) {
+    let going = |state: &State| {
+        state.services.get(JOB).and_then(|job| job.runs.as_ref()).map_or(0, |runs| runs.going())
+    };
     let before = going(state);
     let result = state.apply(index, term, proposal);
     if going(state) < before
@@ -297,7 +376,9 @@ impl Machine {
     fn build(&self) -> BuildFeatures {
         let apply = match self.disk.mutant {
             Some(Mutant::SpreadOldFirst) => crate::services::moves::apply_old_first,
-            Some(Mutant::CeilingIgnored) if self.kinds_known == KINDS_KNOWN => apply_without_ceiling,
+            Some(Mutant::CeilingIgnored) if self.kinds_known == KINDS_KNOWN => {
+                apply_without_ceiling
+            }
             Some(Mutant::RunForgotten) => apply_and_forget_run,
             Some(Mutant::RestartLosesFiles) => crate::services::own_files::apply_and_forget_files,
             Some(Mutant::NoBrake) => apply_and_forget_certificates,
@@ -313,7 +394,8 @@ impl Machine {
 
     /// Starts the `discod` of a node that has joined a cluster or is about to create one.
     pub fn start(&mut self, boot: u64, mono_base: u64, seed: u64, world: u64) {
-        let clock = Clock { mono_base, started: world, drift_ppm: self.drift_ppm, skew_ms: self.skew_ms };
+        let clock =
+            Clock { mono_base, started: world, drift_ppm: self.drift_ppm, skew_ms: self.skew_ms };
         let forgets = self.disk.mutant == Some(Mutant::ForgottenClient);
         let identity = &self.identity;
         let originate = identity.genesis.clone().filter(|_| !self.disk.formed);
@@ -362,7 +444,9 @@ impl Machine {
             sign_deploy: |_, _, key, _, _| Some(key.to_vec()),
         };
         let replica = Replica::new(config, self.disk.durable.clone(), seed, clock.read(world))
-            .unwrap_or_else(|error| panic!("violation: a node does not start from its own disk: {error}"));
+            .unwrap_or_else(|error| {
+                panic!("violation: a node does not start from its own disk: {error}")
+            });
         self.process = Some(Process::Running(Box::new(Running {
             replica,
             clock,

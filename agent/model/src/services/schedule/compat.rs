@@ -1,7 +1,8 @@
 //! The time zone rules that f15b0fb3 can read.
 //!
-//! That release has a parser of its own, which accepts neither all that jiff accepts nor only that. Managers of both releases must agree on
-//! which commands they refuse, and stored logs must give the same state again.
+//! That release has a parser of its own, which accepts neither all that jiff accepts nor only that.
+//! Managers of both releases must agree on which commands they refuse, and stored logs must give
+//! the same state again.
 
 use alloc::{format, string::String};
 
@@ -10,12 +11,17 @@ pub fn is_rule(rule: &str) -> bool {
     read(rule).is_some()
 }
 
-/// The same rule with other names for its two times. f15b0fb3 has stored names of any length, but POSIX asks for three letters or more.
+/// The same rule with other names for its two times. f15b0fb3 has stored names of any length, but
+/// POSIX asks for three letters or more.
 pub(super) fn with_long_names(rule: &str) -> Option<String> {
     let from_offset = name(rule)?;
     let summer = time(from_offset)?;
     let offset = &from_offset[..from_offset.len() - summer.len()];
-    Some(if summer.is_empty() { format!("STD{offset}") } else { format!("STD{offset}DST{}", name(summer)?) })
+    Some(if summer.is_empty() {
+        format!("STD{offset}")
+    } else {
+        format!("STD{offset}DST{}", name(summer)?)
+    })
 }
 
 fn read(rule: &str) -> Option<()> {
@@ -40,7 +46,10 @@ fn name(text: &str) -> Option<&str> {
 
 /// Skips a time, like `-3:30`.
 fn time(text: &str) -> Option<&str> {
-    let (time, rest) = text.split_at(text.find(|c: char| !c.is_ascii_digit() && !matches!(c, '-' | '+' | ':')).unwrap_or(text.len()));
+    let (time, rest) = text.split_at(
+        text.find(|c: char| !c.is_ascii_digit() && !matches!(c, '-' | '+' | ':'))
+            .unwrap_or(text.len()),
+    );
     let time = time.strip_prefix('-').unwrap_or(time);
     let (hours, minutes) = time.split_once(':').unwrap_or((time, "0"));
     (is_within(hours, 0, 167) && is_within(minutes, 0, 59)).then_some(rest)
@@ -51,7 +60,8 @@ fn change(text: &str) -> Option<()> {
     let (day, at) = text.split_once('/').unwrap_or((text, "2"));
     let mut numbers = day.strip_prefix('M')?.split('.');
     let mut next = |min, max| numbers.next().is_some_and(|number| is_within(number, min, max));
-    (next(1, 12) && next(1, 5) && next(0, 6) && numbers.next().is_none() && time(at) == Some("")).then_some(())
+    (next(1, 12) && next(1, 5) && next(0, 6) && numbers.next().is_none() && time(at) == Some(""))
+        .then_some(())
 }
 
 fn is_within(number: &str, min: i64, max: i64) -> bool {
@@ -64,10 +74,24 @@ mod tests {
 
     #[test]
     fn the_rules_are_those_of_that_release() {
-        for rule in ["JST-9", "X5", "<-03>3", "EET-2EEST,M3.4.4/50,M10.4.4/50", "<+1030>-10:30<+11>-11,M10.1.0,M4.1.0"] {
+        for rule in [
+            "JST-9",
+            "X5",
+            "<-03>3",
+            "EET-2EEST,M3.4.4/50,M10.4.4/50",
+            "<+1030>-10:30<+11>-11,M10.1.0,M4.1.0",
+        ] {
             assert!(is_rule(rule), "{rule}");
         }
-        for rule in ["", "JST", "JST-9,", "EST5EDT", "EST5EDT,J60,J300", "LMT0:25:21", "EST5EDT,M13.1.0,M11.1.0"] {
+        for rule in [
+            "",
+            "JST",
+            "JST-9,",
+            "EST5EDT",
+            "EST5EDT,J60,J300",
+            "LMT0:25:21",
+            "EST5EDT,M13.1.0,M11.1.0",
+        ] {
             assert!(!is_rule(rule), "{rule}");
         }
     }

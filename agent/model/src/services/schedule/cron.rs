@@ -1,10 +1,12 @@
-//! Cron expressions, as defined in crontab(5): minute, hour, day of the month, month, day of the week.
+//! Cron expressions, as defined in crontab(5): minute, hour, day of the month, month, day of the
+//! week.
 
 use super::ScheduleError;
 use crate::base::units::civil;
 use alloc::vec::Vec;
 
-const MONTHS: [&str; 12] = ["jan", "feb", "mar", "apr", "may", "jun", "jul", "aug", "sep", "oct", "nov", "dec"];
+const MONTHS: [&str; 12] =
+    ["jan", "feb", "mar", "apr", "may", "jun", "jul", "aug", "sep", "oct", "nov", "dec"];
 const WEEKDAYS: [&str; 7] = ["sun", "mon", "tue", "wed", "thu", "fri", "sat"];
 const MINUTES_AN_HOUR: i64 = 60;
 const MINUTES_A_DAY: i64 = 1_440;
@@ -16,7 +18,8 @@ pub(super) struct Cron {
     days: u64,
     months: u64,
     weekdays: u64,
-    /// True if both the day of the month and the day of the week are restricted. A day then needs to match only one of the two.
+    /// True if both the day of the month and the day of the week are restricted. A day then needs
+    /// to match only one of the two.
     is_either: bool,
     is_hourly: bool,
 }
@@ -46,7 +49,8 @@ impl Cron {
         self.is_hourly
     }
 
-    /// Whether the expression matches this minute. `minute` counts the minutes since 1970 in local time.
+    /// Whether the expression matches this minute. `minute` counts the minutes since 1970 in local
+    /// time.
     pub(super) fn matches(&self, minute: i64) -> bool {
         let in_day = minute.rem_euclid(MINUTES_A_DAY);
         has(self.minutes, in_day % MINUTES_AN_HOUR)
@@ -60,7 +64,8 @@ impl Cron {
         // 1970-01-01 was a Thursday.
         let by_date = has(self.days, date.day().into());
         let by_week = has(self.weekdays, (day + 4).rem_euclid(7));
-        has(self.months, date.month().into()) && if self.is_either { by_date || by_week } else { by_date && by_week }
+        has(self.months, date.month().into())
+            && if self.is_either { by_date || by_week } else { by_date && by_week }
     }
 }
 
@@ -68,16 +73,30 @@ fn has(set: u64, number: i64) -> bool {
     set >> number & 1 == 1
 }
 
-/// Reads a field like `1,10-20/5`. `names` lists the words that may be used instead of numbers; the first one stands for `min`.
-fn set(what: &'static str, text: &str, (min, max): (u32, u32), names: &[&str]) -> Result<u64, ScheduleError> {
+/// Reads a field like `1,10-20/5`. `names` lists the words that may be used instead of numbers; the
+/// first one stands for `min`.
+fn set(
+    what: &'static str,
+    text: &str,
+    (min, max): (u32, u32),
+    names: &[&str],
+) -> Result<u64, ScheduleError> {
     let wrong = |part: &str| ScheduleError::Field { what, part: part.into(), min, max };
     let number = |word: &str| {
-        let named = names.iter().position(|name| word.eq_ignore_ascii_case(name)).and_then(|at| u32::try_from(at).ok());
-        named.map(|at| at + min).or_else(|| word.parse().ok()).filter(|number| (min..=max).contains(number))
+        let named = names
+            .iter()
+            .position(|name| word.eq_ignore_ascii_case(name))
+            .and_then(|at| u32::try_from(at).ok());
+        named
+            .map(|at| at + min)
+            .or_else(|| word.parse().ok())
+            .filter(|number| (min..=max).contains(number))
     };
     let mut all = 0;
     for part in text.split(',') {
-        let (range, step) = part.split_once('/').map_or((part, Some(1)), |(range, step)| (range, step.parse().ok()));
+        let (range, step) = part
+            .split_once('/')
+            .map_or((part, Some(1)), |(range, step)| (range, step.parse().ok()));
         let step = step.filter(|step| *step > 0).ok_or_else(|| wrong(part))?;
         let (first, last) = match range.split_once('-') {
             _ if range == "*" => (Some(min), Some(max)),

@@ -1,8 +1,10 @@
 //! When a service with a schedule runs: the times of a cron expression, in a time zone.
 //!
-//! No run is lost or repeated when daylight saving time begins or ends. If the clock is set forward past a scheduled time, the run begins
-//! when the clock changes. If a time of day occurs twice, the run begins at the first occurrence. A schedule whose hour is `*` means "each
-//! hour" and not a time of day, so it runs in every real hour, including an hour that is repeated. Debian's cron does the same.
+//! No run is lost or repeated when daylight saving time begins or ends. If the clock is set forward
+//! past a scheduled time, the run begins when the clock changes. If a time of day occurs twice, the
+//! run begins at the first occurrence. A schedule whose hour is `*` means "each hour" and not a
+//! time of day, so it runs in every real hour, including an hour that is repeated. Debian's cron
+//! does the same.
 
 pub mod compat;
 mod cron;
@@ -17,7 +19,8 @@ use minicbor::{Decode, Encode};
 
 const MINUTE_MS: u64 = 60_000;
 const MINUTES_A_DAY: i64 = 1_440;
-/// The search covers nine years, because two leap days can be eight years apart, as in 2096 and 2104.
+/// The search covers nine years, because two leap days can be eight years apart, as in 2096
+/// and 2104.
 const DAYS_SEARCHED: i64 = 9 * 366;
 
 /// A schedule as declared in cluster.js.
@@ -34,8 +37,9 @@ pub struct Schedule {
     pub overlap: bool,
 }
 
-/// A time zone's name, and the rule for its UTC offsets as it was when the service was declared. With the rule in the state, each
-/// leader computes the same times, even if its machine has other time zone data or none.
+/// A time zone's name, and the rule for its UTC offsets as it was when the service was declared.
+/// With the rule in the state, each leader computes the same times, even if its machine has other
+/// time zone data or none.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct DeclaredZone {
     #[n(0)]
@@ -43,8 +47,9 @@ pub struct DeclaredZone {
     /// See `ZoneRules::parse`.
     #[n(1)]
     pub rule: String,
-    /// The clock changes that come before the rule holds, oldest first. The rule holds from the last one on, and the first one also stands
-    /// for all earlier times. `None`: the rule holds already. Kind 8.
+    /// The clock changes that come before the rule holds, oldest first. The rule holds from the
+    /// last one on, and the first one also stands for all earlier times. `None`: the rule holds
+    /// already. Kind 8.
     #[n(2)]
     pub listed: Option<Vec<ClockChange>>,
 }
@@ -70,10 +75,19 @@ impl fmt::Display for ScheduleError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::FieldCount { cron, count } => {
-                write!(f, "a schedule has five fields: minute, hour, day of the month, month, day of the week; `{cron}` has {count}")
+                write!(
+                    f,
+                    "a schedule has five fields: minute, hour, day of the month, month, day of \
+                     the week; `{cron}` has {count}"
+                )
             }
-            Self::Field { what, part, min, max } => write!(f, "the {what} `{part}` is not from {min} to {max}, a range, or a list of them"),
-            Self::NeverMatches(cron) => write!(f, "`{cron}` never matches, because no such day exists"),
+            Self::Field { what, part, min, max } => write!(
+                f,
+                "the {what} `{part}` is not from {min} to {max}, a range, or a list of them"
+            ),
+            Self::NeverMatches(cron) => {
+                write!(f, "`{cron}` never matches, because no such day exists")
+            }
             Self::Rule(rule) => write!(f, "`{rule}` is not a valid time zone rule"),
         }
     }
@@ -104,7 +118,8 @@ impl Schedule {
         }
     }
 
-    /// The first scheduled time after `after_ms`. Returns `None` for an invalid schedule, that is, one that `check` refuses.
+    /// The first scheduled time after `after_ms`. Returns `None` for an invalid schedule, that is,
+    /// one that `check` refuses.
     pub fn next(&self, after_ms: u64) -> Option<u64> {
         self.times().ok()?.after(after_ms)
     }
@@ -130,7 +145,8 @@ impl Times {
             }
             let local = minute + self.zone.minutes_ahead(minute);
             let rest_of_day = MINUTES_A_DAY - local.rem_euclid(MINUTES_A_DAY);
-            let skips = !self.cron.is_on(local.div_euclid(MINUTES_A_DAY)) && rest_of_day > CHANGE_MINUTES_MAX + 1;
+            let skips = !self.cron.is_on(local.div_euclid(MINUTES_A_DAY))
+                && rest_of_day > CHANGE_MINUTES_MAX + 1;
             minute += if skips { rest_of_day - CHANGE_MINUTES_MAX } else { 1 };
         }
         None
@@ -154,22 +170,22 @@ pub const RUNS_KEPT: usize = 5;
 /// How many runs of a service may be in progress at once if `overlap` is set.
 pub const RUNS_AT_ONCE_MAX: usize = 10;
 
-/// How many past scheduled times are remembered, so that none of them runs twice. This covers one hour of a schedule that runs every
-/// minute.
+/// How many past scheduled times are remembered, so that none of them runs twice. This covers one
+/// hour of a schedule that runs every minute.
 const PAST_MAX: usize = 60;
 
 /// What the state knows about the runs of a service with a schedule.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct ScheduledRuns {
-    /// The time of the next run. It changes only when that run begins or is skipped, so it may be in the past. `None`: the leader has to
-    /// compute it.
+    /// The time of the next run. It changes only when that run begins or is skipped, so it may be
+    /// in the past. `None`: the leader has to compute it.
     #[n(0)]
     pub next_ms: Option<u64>,
     /// Oldest first.
     #[n(1)]
     pub newest: Vec<ScheduledRun>,
-    /// The most recent scheduled times for which a run began, oldest first. If the cluster's time is set back, these times come again, but
-    /// do not start a second run.
+    /// The most recent scheduled times for which a run began, oldest first. If the cluster's time
+    /// is set back, these times come again, but do not start a second run.
     #[n(2)]
     pub past: Vec<u64>,
 }
@@ -217,9 +233,12 @@ impl ScheduledRuns {
         self.newest.push(ScheduledRun { task, due_ms, ended: None });
     }
 
-    /// Records the end of a run, unless it is recorded already. Forgets the oldest ended run if there are more than `RUNS_KEPT`.
+    /// Records the end of a run, unless it is recorded already. Forgets the oldest ended run if
+    /// there are more than `RUNS_KEPT`.
     pub fn end(&mut self, task: TaskNumber, at_ms: u64, failure: Option<&str>) {
-        if let Some(run) = self.newest.iter_mut().find(|run| run.task == task && run.ended.is_none()) {
+        if let Some(run) =
+            self.newest.iter_mut().find(|run| run.task == task && run.ended.is_none())
+        {
             run.ended = Some(RunEnd { at_ms, failure: failure.map(str::to_owned) });
         }
         if self.newest.len() - self.going() > RUNS_KEPT
@@ -229,9 +248,11 @@ impl ScheduledRuns {
         }
     }
 
-    /// Looks at the newest run that has ended. If it failed, returns its time and the reason, as text for the user.
+    /// Looks at the newest run that has ended. If it failed, returns its time and the reason, as
+    /// text for the user.
     pub fn failure(&self) -> Option<String> {
-        let (due_ms, end) = self.newest.iter().rev().find_map(|run| Some((run.due_ms, run.ended.as_ref()?)))?;
+        let (due_ms, end) =
+            self.newest.iter().rev().find_map(|run| Some((run.due_ms, run.ended.as_ref()?)))?;
         end.failure.as_ref().map(|why| format!("the run of {} failed: {why}", utc(due_ms)))
     }
 }
@@ -243,7 +264,11 @@ mod tests {
 
     /// The first `count` times after `from_ms`, in UTC.
     fn times(cron: &str, rule: &str, from_ms: u64, count: usize) -> Vec<String> {
-        let zone = (!rule.is_empty()).then(|| DeclaredZone { name: "X/Y".into(), rule: rule.into(), listed: None });
+        let zone = (!rule.is_empty()).then(|| DeclaredZone {
+            name: "X/Y".into(),
+            rule: rule.into(),
+            listed: None,
+        });
         let schedule = Schedule { cron: cron.into(), zone, overlap: false };
         assert_eq!(schedule.check(), Ok(()));
         let next = |at: &u64| schedule.next(*at);
@@ -260,15 +285,37 @@ mod tests {
     fn an_expression_gives_its_times_in_utc() {
         let table: [(&str, &[&str]); 10] = [
             ("0 3 * * *", &["2026-03-28 03:00 UTC", "2026-03-29 03:00 UTC"]),
-            ("*/20 * * * *", &["2026-03-28 00:20 UTC", "2026-03-28 00:40 UTC", "2026-03-28 01:00 UTC"]),
-            ("5,10-12 0 * * *", &["2026-03-28 00:05 UTC", "2026-03-28 00:10 UTC", "2026-03-28 00:11 UTC", "2026-03-28 00:12 UTC"]),
+            (
+                "*/20 * * * *",
+                &["2026-03-28 00:20 UTC", "2026-03-28 00:40 UTC", "2026-03-28 01:00 UTC"],
+            ),
+            (
+                "5,10-12 0 * * *",
+                &[
+                    "2026-03-28 00:05 UTC",
+                    "2026-03-28 00:10 UTC",
+                    "2026-03-28 00:11 UTC",
+                    "2026-03-28 00:12 UTC",
+                ],
+            ),
             ("0 0 1 * *", &["2026-04-01 00:00 UTC", "2026-05-01 00:00 UTC"]),
             ("30 6 * * mon-fri", &["2026-03-30 06:30 UTC", "2026-03-31 06:30 UTC"]),
             ("0 12 * * 7", &["2026-03-29 12:00 UTC", "2026-04-05 12:00 UTC"]),
-            ("0 12 1 * 0", &["2026-03-29 12:00 UTC", "2026-04-01 12:00 UTC", "2026-04-05 12:00 UTC"]),
+            (
+                "0 12 1 * 0",
+                &["2026-03-29 12:00 UTC", "2026-04-01 12:00 UTC", "2026-04-05 12:00 UTC"],
+            ),
             ("0 0 29 2 *", &["2028-02-29 00:00 UTC", "2032-02-29 00:00 UTC"]),
             ("59 23 31 DEC *", &["2026-12-31 23:59 UTC", "2027-12-31 23:59 UTC"]),
-            ("0 8-18/5 * * *", &["2026-03-28 08:00 UTC", "2026-03-28 13:00 UTC", "2026-03-28 18:00 UTC", "2026-03-29 08:00 UTC"]),
+            (
+                "0 8-18/5 * * *",
+                &[
+                    "2026-03-28 08:00 UTC",
+                    "2026-03-28 13:00 UTC",
+                    "2026-03-28 18:00 UTC",
+                    "2026-03-29 08:00 UTC",
+                ],
+            ),
         ];
         for (cron, expected) in table {
             assert_eq!(times(cron, "", SPRING, expected.len()), expected, "{cron}");
@@ -279,13 +326,33 @@ mod tests {
     fn no_run_is_lost_or_repeated_when_clocks_change() {
         let table: [(&str, u64, &[&str]); 5] = [
             // At 02:00, the clock is set forward to 03:00.
-            ("30 2 * * *", SPRING, &["2026-03-28 01:30 UTC", "2026-03-29 01:00 UTC", "2026-03-30 00:30 UTC"]),
-            ("0 3 * * *", SPRING, &["2026-03-28 02:00 UTC", "2026-03-29 01:00 UTC", "2026-03-30 01:00 UTC"]),
+            (
+                "30 2 * * *",
+                SPRING,
+                &["2026-03-28 01:30 UTC", "2026-03-29 01:00 UTC", "2026-03-30 00:30 UTC"],
+            ),
+            (
+                "0 3 * * *",
+                SPRING,
+                &["2026-03-28 02:00 UTC", "2026-03-29 01:00 UTC", "2026-03-30 01:00 UTC"],
+            ),
             // At 03:00, the clock is set back to 02:00.
-            ("30 2 * * *", AUTUMN, &["2026-10-24 00:30 UTC", "2026-10-25 00:30 UTC", "2026-10-26 01:30 UTC"]),
-            ("0 3 * * *", AUTUMN, &["2026-10-24 01:00 UTC", "2026-10-25 02:00 UTC", "2026-10-26 02:00 UTC"]),
+            (
+                "30 2 * * *",
+                AUTUMN,
+                &["2026-10-24 00:30 UTC", "2026-10-25 00:30 UTC", "2026-10-26 01:30 UTC"],
+            ),
+            (
+                "0 3 * * *",
+                AUTUMN,
+                &["2026-10-24 01:00 UTC", "2026-10-25 02:00 UTC", "2026-10-26 02:00 UTC"],
+            ),
             // An hourly schedule runs in each real hour.
-            ("30 * * * *", AUTUMN + 86_400_000, &["2026-10-25 00:30 UTC", "2026-10-25 01:30 UTC", "2026-10-25 02:30 UTC"]),
+            (
+                "30 * * * *",
+                AUTUMN + 86_400_000,
+                &["2026-10-25 00:30 UTC", "2026-10-25 01:30 UTC", "2026-10-25 02:30 UTC"],
+            ),
         ];
         for (cron, from, expected) in table {
             assert_eq!(times(cron, BERLIN, from, expected.len()), expected, "{cron}");
@@ -306,7 +373,10 @@ mod tests {
             ("0 0 31 2 *", "never matches"),
         ];
         for (cron, expected) in table {
-            let error = Schedule { cron: cron.into(), zone: None, overlap: false }.check().expect_err(cron).to_string();
+            let error = Schedule { cron: cron.into(), zone: None, overlap: false }
+                .check()
+                .expect_err(cron)
+                .to_string();
             assert!(error.contains(expected), "{cron}: {error}");
         }
     }
@@ -322,7 +392,10 @@ mod tests {
         runs.begin(TaskNumber(10), 0);
         let kept: Vec<u64> = runs.newest.iter().map(|run| run.task.0).collect();
         assert_eq!((kept, runs.going()), (vec![1, 5, 6, 7, 8, 9, 10], 2));
-        assert_eq!(runs.failure().as_deref(), Some("the run of 1970-01-01 00:09 UTC failed: exit code 1"));
+        assert_eq!(
+            runs.failure().as_deref(),
+            Some("the run of 1970-01-01 00:09 UTC failed: exit code 1")
+        );
         runs.end(TaskNumber(10), 0, None);
         assert_eq!(runs.failure(), None, "the next successful run ends the problem");
     }

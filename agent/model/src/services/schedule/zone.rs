@@ -1,7 +1,8 @@
 //! A time zone's offsets from UTC, computed from stored data alone.
 //!
-//! Most zones need only a rule in the format of the POSIX `TZ` variable, like `CET-1CEST,M3.5.0,M10.5.0/3`. Each time zone file (RFC 9636)
-//! ends with such a rule. A few zones, like Morocco's, first change their clocks on days that no rule describes.
+//! Most zones need only a rule in the format of the POSIX `TZ` variable, like
+//! `CET-1CEST,M3.5.0,M10.5.0/3`. Each time zone file (RFC 9636) ends with such a rule. A few zones,
+//! like Morocco's, first change their clocks on days that no rule describes.
 
 use super::{ScheduleError, compat};
 use crate::base::units::timestamp;
@@ -12,7 +13,8 @@ use minicbor::{Decode, Encode};
 /// Summer time never changes a clock by more than this.
 pub(crate) const CHANGE_MINUTES_MAX: i64 = 180;
 
-/// From `minute` on, which counts the minutes since 1970 in UTC, local time is `ahead` minutes ahead of UTC.
+/// From `minute` on, which counts the minutes since 1970 in UTC, local time is `ahead` minutes
+/// ahead of UTC.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct ClockChange {
     #[n(0)]
@@ -50,16 +52,20 @@ impl ZoneRules {
         ZoneRules { listed, ..self }
     }
 
-    /// How many minutes local time is ahead of UTC at `minute`, which counts the minutes since 1970 in UTC.
+    /// How many minutes local time is ahead of UTC at `minute`, which counts the minutes since 1970
+    /// in UTC.
     pub fn minutes_ahead(&self, minute: i64) -> i64 {
         let past = self.listed.partition_point(|change| change.minute <= minute);
         if past < self.listed.len() {
             return self.listed[past.saturating_sub(1)].ahead.into();
         }
-        self.rule.as_ref().map_or(0, |rule| i64::from(rule.to_offset(timestamp(minute)).seconds() / 60))
+        self.rule
+            .as_ref()
+            .map_or(0, |rule| i64::from(rule.to_offset(timestamp(minute)).seconds() / 60))
     }
 
-    /// Whether the local time at `minute` (UTC) has already occurred once, because the clocks were set back.
+    /// Whether the local time at `minute` (UTC) has already occurred once, because the clocks were
+    /// set back.
     pub(crate) fn came_before(&self, minute: i64) -> bool {
         let ahead = self.minutes_ahead(minute);
         let set_back = self.minutes_ahead(minute - CHANGE_MINUTES_MAX) - ahead;

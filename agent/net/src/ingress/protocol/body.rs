@@ -1,4 +1,5 @@
-//! Passes on a body as it arrives. The next piece is read only when the last one is sent, so a slow reader slows the sender.
+//! Passes on a body as it arrives. The next piece is read only when the last one is sent, so a slow
+//! reader slows the sender.
 
 use super::{
     fields::HeaderFields,
@@ -51,18 +52,25 @@ impl BodySource {
                 }
                 match ready!(wire.poll_fill(cx))? {
                     true => {}
-                    false if *framing == Framing::UntilClosed => break BodyPiece::End(HeaderFields::default()),
+                    false if *framing == Framing::UntilClosed => {
+                        break BodyPiece::End(HeaderFields::default());
+                    }
                     false => return Poll::Ready(Err(ErrorKind::UnexpectedEof.into())),
                 }
             },
-            BodySource::Http2(stream) => match ready!(stream.poll_data(cx)).transpose().map_err(io::Error::other)? {
+            BodySource::Http2(stream) => match ready!(stream.poll_data(cx))
+                .transpose()
+                .map_err(io::Error::other)?
+            {
                 Some(data) => {
                     stream.flow_control().release_capacity(data.len()).map_err(io::Error::other)?;
                     BodyPiece::Data(Buffer::of(&data))
                 }
-                None => {
-                    BodyPiece::End(http2::read_fields(&ready!(stream.poll_trailers(cx)).map_err(io::Error::other)?.unwrap_or_default()))
-                }
+                None => BodyPiece::End(http2::read_fields(
+                    &ready!(stream.poll_trailers(cx))
+                        .map_err(io::Error::other)?
+                        .unwrap_or_default(),
+                )),
             },
             BodySource::Text(text) => BodyPiece::Data(mem::take(text)),
         }))
@@ -85,7 +93,9 @@ impl BodySink {
         // What a stream reserves is missing for the others, however long its sender is silent.
         stream.reserve_capacity(1);
         while stream.capacity() == 0 {
-            ready!(stream.poll_capacity(cx)).ok_or(ErrorKind::BrokenPipe)?.map_err(io::Error::other)?;
+            ready!(stream.poll_capacity(cx))
+                .ok_or(ErrorKind::BrokenPipe)?
+                .map_err(io::Error::other)?;
         }
         Poll::Ready(Ok(()))
     }
@@ -106,7 +116,10 @@ impl BodySink {
             }
             BodySink::Http1(wire, length) => {
                 if let BodyLength::Bytes(left) = length {
-                    *left = left.checked_sub(data.len() as u64).filter(|left| *left == 0 || end.is_none()).ok_or(ErrorKind::InvalidData)?;
+                    *left = left
+                        .checked_sub(data.len() as u64)
+                        .filter(|left| *left == 0 || end.is_none())
+                        .ok_or(ErrorKind::InvalidData)?;
                 }
                 wire.output.borrow_mut().append(data);
             }
@@ -115,7 +128,9 @@ impl BodySink {
                     if !data.is_empty() {
                         stream.send_data(data, false).map_err(io::Error::other)?;
                     }
-                    stream.send_trailers(http2::write_fields(&trailers, BodyLength::Unsaid)).map_err(io::Error::other)?;
+                    stream
+                        .send_trailers(http2::write_fields(&trailers, BodyLength::Unsaid))
+                        .map_err(io::Error::other)?;
                 }
                 end => stream.send_data(data, end.is_some()).map_err(io::Error::other)?,
             },
@@ -156,20 +171,30 @@ impl BodyPump {
     }
 
     /// Gives the last stage. It may be polled again after that.
-    pub(crate) fn poll(&mut self, cx: &mut Context<'_>, source: &mut BodySource) -> Poll<BodyStage> {
+    pub(crate) fn poll(
+        &mut self,
+        cx: &mut Context<'_>,
+        source: &mut BodySource,
+    ) -> Poll<BodyStage> {
         loop {
             let next = match self.stage {
                 BodyStage::Reading => match source.poll_piece(cx) {
-                    Poll::Ready(Ok(BodyPiece::Data(data))) if self.sent_bytes + data.len() as u64 > self.bytes_max => {
+                    Poll::Ready(Ok(BodyPiece::Data(data)))
+                        if self.sent_bytes + data.len() as u64 > self.bytes_max =>
+                    {
                         self.sent_bytes += data.len() as u64;
                         Ok(self.break_off(cx))
                     }
-                    Poll::Ready(Ok(BodyPiece::Data(data))) => self.put(data, source.has_ended().then(HeaderFields::default)),
+                    Poll::Ready(Ok(BodyPiece::Data(data))) => {
+                        self.put(data, source.has_ended().then(HeaderFields::default))
+                    }
                     Poll::Ready(Ok(BodyPiece::End(mut trailers))) => {
                         trailers.leave_connection();
                         // Some servers add trailers to the headers.
-                        trailers
-                            .retain(|name| !name.starts_with(b"x-forwarded-") && !matches!(name, b"x-real-ip" | b"forwarded" | b"host"));
+                        trailers.retain(|name| {
+                            !name.starts_with(b"x-forwarded-")
+                                && !matches!(name, b"x-real-ip" | b"forwarded" | b"host")
+                        });
                         self.put(Buffer::default(), Some(trailers))
                     }
                     Poll::Ready(Err(_)) => Ok(self.break_off(cx)),
@@ -194,7 +219,8 @@ impl BodyPump {
         }
     }
 
-    /// Ready when the receiver has left. With HTTP/1, that counts only once all that it has sent is read.
+    /// Ready when the receiver has left. With HTTP/1, that counts only once all that it has sent is
+    /// read.
     pub(crate) fn poll_gone(&mut self, cx: &mut Context<'_>, is_all_read: bool) -> Poll<()> {
         match &mut self.sink {
             BodySink::Http1(wire, _) if is_all_read => wire.socket.poll_end(cx),

@@ -22,7 +22,10 @@ impl HeaderFields {
         let name = name.as_ref();
         let value = value.as_ref();
         let start = self.0.len() + LENGTHS_BYTES;
-        self.0.push(&((name.len() as u64) << 32 | value.len() as u64).to_ne_bytes()).push(name).push(value);
+        self.0
+            .push(&((name.len() as u64) << 32 | value.len() as u64).to_ne_bytes())
+            .push(name)
+            .push(value);
         self.0[start..start + name.len()].make_ascii_lowercase();
     }
 
@@ -71,7 +74,9 @@ impl HeaderFields {
     /// The value of a cookie. Browsers send the one with the longest path first.
     pub(crate) fn cookie(&self, name: &str) -> Option<&[u8]> {
         let mut cookies = self.all("cookie").flat_map(|value| value.split(|byte| *byte == b';'));
-        cookies.find_map(|cookie| cookie.trim_ascii().strip_prefix(name.as_bytes())?.strip_prefix(b"="))
+        cookies.find_map(|cookie| {
+            cookie.trim_ascii().strip_prefix(name.as_bytes())?.strip_prefix(b"=")
+        })
     }
 
     pub(crate) fn retain(&mut self, stays: impl Fn(&[u8]) -> bool) {
@@ -92,12 +97,25 @@ impl HeaderFields {
     /// Removes the lines that describe one connection (RFC 9110, 7.6.1), or how the body ends.
     pub(crate) fn leave_connection(&mut self) {
         // `Connection: cookie` must not remove a header on which the task relies.
-        let is_ignored =
-            |name: &[u8]| ["keep-alive", "host", "cookie", "authorization", "content-type"].iter().any(|it| is_alike(name, it));
-        let named: Vec<_> =
-            self.items("connection").take(NAMED_MAX).filter(|name| !is_ignored(name)).map(<[u8]>::to_ascii_lowercase).collect();
+        let is_ignored = |name: &[u8]| {
+            ["keep-alive", "host", "cookie", "authorization", "content-type"]
+                .iter()
+                .any(|it| is_alike(name, it))
+        };
+        let named: Vec<_> = self
+            .items("connection")
+            .take(NAMED_MAX)
+            .filter(|name| !is_ignored(name))
+            .map(<[u8]>::to_ascii_lowercase)
+            .collect();
         self.retain(|name| match name {
-            b"connection" | b"keep-alive" | b"proxy-connection" | b"proxy-authorization" | b"te" | b"upgrade" | b"expect" => false,
+            b"connection"
+            | b"keep-alive"
+            | b"proxy-connection"
+            | b"proxy-authorization"
+            | b"te"
+            | b"upgrade"
+            | b"expect" => false,
             b"transfer-encoding" | b"content-length" => false,
             _ => !named.iter().any(|named| named == name),
         });
@@ -117,7 +135,8 @@ impl From<&[httparse::Header<'_>]> for HeaderFields {
         for header in headers {
             // A folded line (RFC 9112, 5.2).
             if header.value.contains(&b'\n') {
-                let parts: Vec<&[u8]> = header.value.split(|byte| *byte == b'\n').map(<[u8]>::trim_ascii).collect();
+                let parts: Vec<&[u8]> =
+                    header.value.split(|byte| *byte == b'\n').map(<[u8]>::trim_ascii).collect();
                 fields.add(header.name, parts.join(&b' '));
             } else {
                 fields.add(header.name, header.value);
@@ -135,8 +154,11 @@ fn first(lines: &[u8]) -> Option<(&[u8], &[u8])> {
     Some((name, &rest[..lengths as u32 as usize]))
 }
 
-/// Whether a task may take one name for the other. Many frameworks read `X_Real_IP` as `X-Real-IP`, and PHP also `X.Real.IP`.
+/// Whether a task may take one name for the other. Many frameworks read `X_Real_IP` as `X-Real-IP`,
+/// and PHP also `X.Real.IP`.
 pub(crate) fn is_alike(name: &[u8], other: &str) -> bool {
-    let plain = |byte: u8| if matches!(byte, b'_' | b'.') { b'-' } else { byte.to_ascii_lowercase() };
-    name.len() == other.len() && name.iter().zip(other.bytes()).all(|(one, other)| plain(*one) == plain(other))
+    let plain =
+        |byte: u8| if matches!(byte, b'_' | b'.') { b'-' } else { byte.to_ascii_lowercase() };
+    name.len() == other.len()
+        && name.iter().zip(other.bytes()).all(|(one, other)| plain(*one) == plain(other))
 }

@@ -49,7 +49,9 @@ impl Framing {
                 }
                 Framing::ChunkSize => match httparse::parse_chunk_size(input) {
                     // httparse also accepts an empty size, and a line break inside an extension.
-                    Ok(Status::Complete((used, size))) if input[0].is_ascii_hexdigit() && !input[..used - 1].contains(&b'\n') => {
+                    Ok(Status::Complete((used, size)))
+                        if input[0].is_ascii_hexdigit() && !input[..used - 1].contains(&b'\n') =>
+                    {
                         (used, if size == 0 { Framing::Trailers } else { Framing::Chunk(size) })
                     }
                     Ok(Status::Partial) if input.len() < LINES_BYTES_MAX => break,
@@ -71,11 +73,14 @@ impl Framing {
 
     #[cold]
     fn take_trailers(&mut self, input: &mut Buffer) -> io::Result<Option<BodyPiece>> {
-        let (used, trailers) = match httparse::parse_headers(input, &mut [httparse::EMPTY_HEADER; TRAILERS_MAX]) {
-            Ok(Status::Complete((used, lines))) if input[..used].ends_with(b"\r\n\r\n") => (used, HeaderFields::from(lines)),
-            Ok(Status::Partial) if input.len() < LINES_BYTES_MAX => return Ok(None),
-            _ => return Err(ErrorKind::InvalidData.into()),
-        };
+        let (used, trailers) =
+            match httparse::parse_headers(input, &mut [httparse::EMPTY_HEADER; TRAILERS_MAX]) {
+                Ok(Status::Complete((used, lines))) if input[..used].ends_with(b"\r\n\r\n") => {
+                    (used, HeaderFields::from(lines))
+                }
+                Ok(Status::Partial) if input.len() < LINES_BYTES_MAX => return Ok(None),
+                _ => return Err(ErrorKind::InvalidData.into()),
+            };
         input.skip(used);
         *self = Framing::Length(0);
         Ok(Some(BodyPiece::End(trailers)))
@@ -119,7 +124,11 @@ mod tests {
             ("10000000000000001\r\na\r\n", None),
         ] {
             for step in 1..=text.len() {
-                assert_eq!(read(text, step).ok().as_deref(), expected, "{text:?} in steps of {step}");
+                assert_eq!(
+                    read(text, step).ok().as_deref(),
+                    expected,
+                    "{text:?} in steps of {step}"
+                );
             }
         }
     }

@@ -20,20 +20,33 @@ const LEVEL: u32 = 2;
 pub(crate) fn is_accepted(request: &HeaderFields) -> bool {
     request.items("accept-encoding").any(|item| {
         let mut parts = item.split(|byte| *byte == b';').map(<[u8]>::trim_ascii);
-        let is_zero = |part: &[u8]| part.strip_prefix(b"q=").is_some_and(|weight| weight.iter().all(|byte| b"0.".contains(byte)));
+        let is_zero = |part: &[u8]| {
+            part.strip_prefix(b"q=")
+                .is_some_and(|weight| weight.iter().all(|byte| b"0.".contains(byte)))
+        };
         parts.next().is_some_and(|name| name.eq_ignore_ascii_case(b"gzip")) && !parts.any(is_zero)
     })
 }
 
 pub(crate) fn is_worthwhile(answer: &ResponseHead) -> bool {
-    let kind = String::from_utf8_lossy(answer.fields.get("content-type").unwrap_or_default()).to_ascii_lowercase();
+    let kind = String::from_utf8_lossy(answer.fields.get("content-type").unwrap_or_default())
+        .to_ascii_lowercase();
     let kind = kind.split(';').next().unwrap_or_default().trim();
-    let is_text = kind.starts_with("text/") || ["json", "xml", "javascript", "/wasm", "/ttf", "/otf"].iter().any(|end| kind.ends_with(end));
+    let is_text = kind.starts_with("text/")
+        || ["json", "xml", "javascript", "/wasm", "/ttf", "/otf"]
+            .iter()
+            .any(|end| kind.ends_with(end));
     // A stream of events would hold the compressor's memory for hours.
     let is_stream = kind == "text/event-stream" || kind.starts_with("application/grpc");
-    let is_fixed = answer.fields.get("content-encoding").is_some() || answer.fields.lists("cache-control", "no-transform");
-    let is_whole = !matches!(answer.status, StatusCode::PARTIAL_CONTENT | StatusCode::SWITCHING_PROTOCOLS);
-    is_text && is_whole && !is_stream && !is_fixed && !matches!(answer.length, BodyLength::Bytes(..BYTES_MIN))
+    let is_fixed = answer.fields.get("content-encoding").is_some()
+        || answer.fields.lists("cache-control", "no-transform");
+    let is_whole =
+        !matches!(answer.status, StatusCode::PARTIAL_CONTENT | StatusCode::SWITCHING_PROTOCOLS);
+    is_text
+        && is_whole
+        && !is_stream
+        && !is_fixed
+        && !matches!(answer.length, BodyLength::Bytes(..BYTES_MIN))
 }
 
 pub(crate) struct Gzip(GzEncoder<Buffer>);

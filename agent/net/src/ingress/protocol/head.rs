@@ -38,18 +38,24 @@ pub(crate) enum BodyLength {
 pub(crate) enum HeadError {
     TooLarge,
     Malformed,
-    /// Another program could find another end of the body. Attackers smuggle requests that way (RFC 9112, 6.1 and 11.2).
+    /// Another program could find another end of the body. Attackers smuggle requests that way (RFC
+    /// 9112, 6.1 and 11.2).
     AmbiguousEnd,
 }
 
-/// Remembers how much of a head has been looked at, so that one that arrives byte by byte is not parsed for each byte.
+/// Remembers how much of a head has been looked at, so that one that arrives byte by byte is not
+/// parsed for each byte.
 #[derive(Default)]
 pub(crate) struct HeadScanner(usize);
 
 impl HeadScanner {
     fn may_be_whole(&mut self, input: &[u8]) -> bool {
         let seen = std::mem::replace(&mut self.0, input.len());
-        let has_end = || input[seen.saturating_sub(2)..].windows(3).any(|end| matches!(end, [_, b'\n', b'\n'] | b"\n\r\n"));
+        let has_end = || {
+            input[seen.saturating_sub(2)..]
+                .windows(3)
+                .any(|end| matches!(end, [_, b'\n', b'\n'] | b"\n\r\n"))
+        };
         input.len() > seen && (seen == 0 || input.len() > HEAD_BYTES_MAX || has_end())
     }
 
@@ -61,14 +67,23 @@ impl HeadScanner {
         if self.may_be_whole(input) { RequestHead::take(input) } else { Ok(None) }
     }
 
-    /// Takes a final answer's head from the input, and says whether the task keeps the connection open.
+    /// Takes a final answer's head from the input, and says whether the task keeps the connection
+    /// open.
     ///
     /// # Errors
     /// It cannot be passed on.
-    pub(crate) fn answer(&mut self, input: &mut Buffer) -> Result<Option<(ResponseHead, bool)>, HeadError> {
+    pub(crate) fn answer(
+        &mut self,
+        input: &mut Buffer,
+    ) -> Result<Option<(ResponseHead, bool)>, HeadError> {
         while self.may_be_whole(input) {
             match ResponseHead::take(input)? {
-                Some((answer, _)) if answer.status.is_informational() && answer.status != StatusCode::SWITCHING_PROTOCOLS => self.0 = 0,
+                Some((answer, _))
+                    if answer.status.is_informational()
+                        && answer.status != StatusCode::SWITCHING_PROTOCOLS =>
+                {
+                    self.0 = 0
+                }
                 other => return Ok(other),
             }
         }
@@ -81,17 +96,25 @@ impl RequestHead {
     fn take(input: &mut Buffer) -> Result<Option<RequestHead>, HeadError> {
         let mut lines = [const { MaybeUninit::uninit() }; HEAD_LINES_MAX];
         let mut parsed = httparse::Request::new(&mut []);
-        let Some(used) = size(parsed.parse_with_uninit_headers(input, &mut lines), input)? else { return Ok(None) };
-        let method = Method::from_bytes(parsed.method.unwrap_or_default().as_bytes()).map_err(|_| HeadError::Malformed)?;
+        let Some(used) = size(parsed.parse_with_uninit_headers(input, &mut lines), input)? else {
+            return Ok(None);
+        };
+        let method = Method::from_bytes(parsed.method.unwrap_or_default().as_bytes())
+            .map_err(|_| HeadError::Malformed)?;
         let version = if parsed.version == Some(1) { Version::HTTP_11 } else { Version::HTTP_10 };
         let fields = HeaderFields::from(&*parsed.headers);
         let length = match (declared_length(&fields)?, fields.items("transfer-encoding").count()) {
             (length, 0) => length,
-            (BodyLength::Unsaid, 1) if version == Version::HTTP_11 && fields.lists("transfer-encoding", "chunked") => BodyLength::Streamed,
+            (BodyLength::Unsaid, 1)
+                if version == Version::HTTP_11 && fields.lists("transfer-encoding", "chunked") =>
+            {
+                BodyLength::Streamed
+            }
             _ => return Err(HeadError::AmbiguousEnd),
         };
         let target = parsed.path.and_then(|target| target.split('#').next()).unwrap_or_default();
-        let mut request = RequestHead { method, target: target.to_owned(), version, fields, length };
+        let mut request =
+            RequestHead { method, target: target.to_owned(), version, fields, length };
         // The form for proxies, `GET http://host/path` (RFC 9112, 3.2.2).
         if !target.starts_with('/')
             && let Some((_, rest)) = target.split_once("://")
@@ -104,17 +127,22 @@ impl RequestHead {
         Ok(Some(request))
     }
 
-    /// Adds a host that the request names outside its header lines. If that differs from `Host`, the request has two, and is refused.
+    /// Adds a host that the request names outside its header lines. If that differs from `Host`,
+    /// the request has two, and is refused.
     pub(super) fn name_host(&mut self, host: &str) {
-        let is_same =
-            |known: &[u8]| [host, host.strip_suffix(":80").unwrap_or(host)].iter().any(|it| known.eq_ignore_ascii_case(it.as_bytes()));
+        let is_same = |known: &[u8]| {
+            [host, host.strip_suffix(":80").unwrap_or(host)]
+                .iter()
+                .any(|it| known.eq_ignore_ascii_case(it.as_bytes()))
+        };
         if !self.fields.get("host").is_some_and(is_same) {
             self.fields.add("host", host);
         }
     }
 
     pub(crate) fn path(&self) -> &str {
-        &self.target[..self.target.bytes().position(|byte| byte == b'?').unwrap_or(self.target.len())]
+        &self.target
+            [..self.target.bytes().position(|byte| byte == b'?').unwrap_or(self.target.len())]
     }
 
     pub(crate) fn has_body(&self) -> bool {
@@ -126,14 +154,22 @@ impl RequestHead {
     }
 
     pub(crate) fn write(&self, to: &mut Buffer) {
-        to.push(self.method.as_str().as_bytes()).push(b" ").push(self.target.as_bytes()).push(b" HTTP/1.1\r\n");
+        to.push(self.method.as_str().as_bytes())
+            .push(b" ")
+            .push(self.target.as_bytes())
+            .push(b" HTTP/1.1\r\n");
         write_lines(&self.fields, self.length, to);
     }
 }
 
 impl ResponseHead {
     pub(crate) fn new(status: StatusCode) -> ResponseHead {
-        ResponseHead { status, reason: None, fields: HeaderFields::default(), length: BodyLength::Unsaid }
+        ResponseHead {
+            status,
+            reason: None,
+            fields: HeaderFields::default(),
+            length: BodyLength::Unsaid,
+        }
     }
 
     #[inline(never)]
@@ -148,8 +184,12 @@ impl ResponseHead {
             .ignore_invalid_headers_in_responses(true)
             .parse_response_with_uninit_headers(&mut parsed, input, &mut lines);
         let Some(used) = size(status, input)? else { return Ok(None) };
-        let status = StatusCode::from_u16(parsed.code.unwrap_or_default()).map_err(|_| HeadError::Malformed)?;
-        let reason = parsed.reason.filter(|reason| Some(*reason) != status.canonical_reason()).map(Box::from);
+        let status = StatusCode::from_u16(parsed.code.unwrap_or_default())
+            .map_err(|_| HeadError::Malformed)?;
+        let reason = parsed
+            .reason
+            .filter(|reason| Some(*reason) != status.canonical_reason())
+            .map(Box::from);
         let fields = HeaderFields::from(&*parsed.headers);
         let length = match fields.items("transfer-encoding").last() {
             None => declared_length(&fields)?,
@@ -168,7 +208,11 @@ impl ResponseHead {
 
     pub(super) fn write(&self, to: &mut Buffer) {
         let reason = self.reason.as_deref().or(self.status.canonical_reason()).unwrap_or_default();
-        to.push(b"HTTP/1.1 ").push(self.status.as_str().as_bytes()).push(b" ").push(reason.as_bytes()).push(b"\r\n");
+        to.push(b"HTTP/1.1 ")
+            .push(self.status.as_str().as_bytes())
+            .push(b" ")
+            .push(reason.as_bytes())
+            .push(b"\r\n");
         write_lines(&self.fields, self.length, to);
     }
 }
@@ -187,9 +231,13 @@ impl BodyLength {
 /// `Content-Length` is no number, or has different ones.
 pub(super) fn declared_length(fields: &HeaderFields) -> Result<BodyLength, HeadError> {
     fields.items("content-length").try_fold(BodyLength::Unsaid, |known, digits| {
-        let number = digits.iter().try_fold(0_u64, |sum, digit| sum.checked_mul(10)?.checked_add(char::from(*digit).to_digit(10)?.into()));
+        let number = digits.iter().try_fold(0_u64, |sum, digit| {
+            sum.checked_mul(10)?.checked_add(char::from(*digit).to_digit(10)?.into())
+        });
         let length = number.filter(|_| !digits.is_empty()).map(BodyLength::Bytes);
-        length.filter(|length| [BodyLength::Unsaid, *length].contains(&known)).ok_or(HeadError::AmbiguousEnd)
+        length
+            .filter(|length| [BodyLength::Unsaid, *length].contains(&known))
+            .ok_or(HeadError::AmbiguousEnd)
     })
 }
 
@@ -210,7 +258,10 @@ fn write_lines(fields: &HeaderFields, length: BodyLength, to: &mut Buffer) {
     fields.write(to);
     match length {
         BodyLength::Unsaid => to.push(b"\r\n"),
-        BodyLength::Bytes(bytes) => to.push(b"content-length: ").push(itoa::Buffer::new().format(bytes).as_bytes()).push(b"\r\n\r\n"),
+        BodyLength::Bytes(bytes) => to
+            .push(b"content-length: ")
+            .push(itoa::Buffer::new().format(bytes).as_bytes())
+            .push(b"\r\n\r\n"),
         BodyLength::Streamed => to.push(b"transfer-encoding: chunked\r\n\r\n"),
     };
 }
@@ -221,15 +272,22 @@ mod tests {
 
     #[test]
     fn a_head_is_the_same_however_it_arrives() {
-        let text = b"HTTP/1.1 100 Continue\r\n\r\nHTTP/1.0 200 Fine\nA: 1\nContent-Length: 2, 2\n\n";
+        let text =
+            b"HTTP/1.1 100 Continue\r\n\r\nHTTP/1.0 200 Fine\nA: 1\nContent-Length: 2, 2\n\n";
         for step in 1..=text.len() {
             let mut arrival = HeadScanner::default();
             let mut input = Buffer::default();
-            let found = text.chunks(step).find_map(|part| arrival.answer(input.push(part)).expect("it is sound"));
+            let found = text
+                .chunks(step)
+                .find_map(|part| arrival.answer(input.push(part)).expect("it is sound"));
             let (mut answer, stays) = found.expect("it is whole");
             answer.fields.leave_connection();
             answer.write(&mut input);
-            assert_eq!((&*input, stays), (&b"HTTP/1.1 200 Fine\r\na: 1\r\ncontent-length: 2\r\n\r\n"[..], false), "{step}");
+            assert_eq!(
+                (&*input, stays),
+                (&b"HTTP/1.1 200 Fine\r\na: 1\r\ncontent-length: 2\r\n\r\n"[..], false),
+                "{step}"
+            );
         }
     }
 }

@@ -17,14 +17,20 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 /// A stream gets its next piece only when less than this of the last one is unsent.
 pub(crate) const UNSENT_BYTES: usize = 1024;
-/// h2 counts 256 bytes for each small frame that waits, and ends the connection above this. A stream of gRPC has thousands in a window.
+/// h2 counts 256 bytes for each small frame that waits, and ends the connection above this. A
+/// stream of gRPC has thousands in a window.
 pub(crate) const SMALL_FRAMES_BYTES: usize = 4 << 20;
 
-/// h2 flushes after nearly each frame. This only collects them: who polls the connection must flush the wire afterwards.
+/// h2 flushes after nearly each frame. This only collects them: who polls the connection must flush
+/// the wire afterwards.
 pub(crate) struct Frames(pub Rc<WireStream>);
 
 impl AsyncRead for Frames {
-    fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, into: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+    fn poll_read(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        into: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
         if self.0.input.borrow().is_empty() {
             ready!(self.0.poll_fill(cx))?;
         }
@@ -37,11 +43,19 @@ impl AsyncRead for Frames {
 }
 
 impl AsyncWrite for Frames {
-    fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+    fn poll_write(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
         self.poll_write_vectored(cx, &[IoSlice::new(bytes)])
     }
 
-    fn poll_write_vectored(self: Pin<&mut Self>, cx: &mut Context<'_>, parts: &[IoSlice<'_>]) -> Poll<io::Result<usize>> {
+    fn poll_write_vectored(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        parts: &[IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
         let count = parts.iter().map(|part| part.len()).sum();
         if self.0.unsent_bytes() + count > piece_bytes() + UNSENT_BYTES / 2 {
             ready!(self.0.poll_flush(cx))?;
@@ -68,13 +82,22 @@ impl AsyncWrite for Frames {
 
 /// # Errors
 /// The request cannot be passed on.
-pub(crate) fn read_request(parts: http::request::Parts, has_ended: bool) -> Result<RequestHead, HeadError> {
+pub(crate) fn read_request(
+    parts: http::request::Parts,
+    has_ended: bool,
+) -> Result<RequestHead, HeadError> {
     if parts.headers.len() > HEAD_LINES_MAX {
         return Err(HeadError::TooLarge);
     }
     let fields = read_fields(&parts.headers);
     let target = parts.uri.path_and_query().map_or("/", |target| target.as_str()).to_owned();
-    let mut request = RequestHead { method: parts.method, target, version: parts.version, length: length(&fields, has_ended)?, fields };
+    let mut request = RequestHead {
+        method: parts.method,
+        target,
+        version: parts.version,
+        length: length(&fields, has_ended)?,
+        fields,
+    };
     if let Some(authority) = parts.uri.authority() {
         request.name_host(authority.as_str());
     }
@@ -83,13 +106,23 @@ pub(crate) fn read_request(parts: http::request::Parts, has_ended: bool) -> Resu
 
 /// # Errors
 /// The answer cannot be passed on.
-pub(crate) fn read_answer(parts: &http::response::Parts, has_ended: bool) -> Result<ResponseHead, HeadError> {
+pub(crate) fn read_answer(
+    parts: &http::response::Parts,
+    has_ended: bool,
+) -> Result<ResponseHead, HeadError> {
     let fields = read_fields(&parts.headers);
-    Ok(ResponseHead { status: parts.status, reason: None, length: length(&fields, has_ended)?, fields })
+    Ok(ResponseHead {
+        status: parts.status,
+        reason: None,
+        length: length(&fields, has_ended)?,
+        fields,
+    })
 }
 
 fn length(fields: &HeaderFields, has_ended: bool) -> Result<BodyLength, HeadError> {
-    declared_length(fields).map(|length| if length == BodyLength::Unsaid && !has_ended { BodyLength::Streamed } else { length })
+    declared_length(fields).map(|length| {
+        if length == BodyLength::Unsaid && !has_ended { BodyLength::Streamed } else { length }
+    })
 }
 
 pub(super) fn read_fields(headers: &HeaderMap) -> HeaderFields {
@@ -100,9 +133,18 @@ pub(super) fn read_fields(headers: &HeaderMap) -> HeaderFields {
 
 /// `None`: HTTP/2 cannot carry its host or path.
 pub(crate) fn write_request(request: &RequestHead, is_secure: bool) -> Option<http::Request<()>> {
-    let target = request.target.replace('"', "%22").replace('<', "%3C").replace('>', "%3E").replace('`', "%60");
-    let uri = Uri::builder().scheme(if is_secure { "https" } else { "http" }).authority(request.fields.get("host")?).path_and_query(target);
-    let mut written = http::Request::builder().method(&request.method).uri(uri.build().ok()?).body(()).ok()?;
+    let target = request
+        .target
+        .replace('"', "%22")
+        .replace('<', "%3C")
+        .replace('>', "%3E")
+        .replace('`', "%60");
+    let uri = Uri::builder()
+        .scheme(if is_secure { "https" } else { "http" })
+        .authority(request.fields.get("host")?)
+        .path_and_query(target);
+    let mut written =
+        http::Request::builder().method(&request.method).uri(uri.build().ok()?).body(()).ok()?;
     *written.headers_mut() = write_fields(&request.fields, request.length);
     written.headers_mut().remove("host");
     // gRPC servers insist on it.
@@ -112,7 +154,8 @@ pub(crate) fn write_request(request: &RequestHead, is_secure: bool) -> Option<ht
 
 pub(super) fn write_answer(answer: &ResponseHead) -> http::Response<()> {
     let mut written = http::Response::new(());
-    (*written.status_mut(), *written.headers_mut()) = (answer.status, write_fields(&answer.fields, answer.length));
+    (*written.status_mut(), *written.headers_mut()) =
+        (answer.status, write_fields(&answer.fields, answer.length));
     written
 }
 
@@ -120,7 +163,9 @@ pub(super) fn write_fields(fields: &HeaderFields, length: BodyLength) -> HeaderM
     let mut headers = HeaderMap::with_capacity(fields.iter().count() + 1);
     // httparse accepts no name or value that is refused here.
     for (name, value) in fields.iter() {
-        if let (Ok(name), Ok(value)) = (HeaderName::from_bytes(name), HeaderValue::from_bytes(value)) {
+        if let (Ok(name), Ok(value)) =
+            (HeaderName::from_bytes(name), HeaderValue::from_bytes(value))
+        {
             headers.append(name, value);
         }
     }

@@ -1,4 +1,5 @@
-//! HAProxy's PROXY protocol, versions 1 and 2: a load balancer names the visitor before the first byte of TLS or HTTP.
+//! HAProxy's PROXY protocol, versions 1 and 2: a load balancer names the visitor before the first
+//! byte of TLS or HTTP.
 
 use std::net::IpAddr;
 
@@ -10,14 +11,17 @@ const BINARY: &[u8] = b"\r\n\r\n\0\r\nQUIT\n";
 pub(crate) enum ProxyHeader {
     Partial,
     Malformed,
-    /// The length of the header, 0 if there is none. A proxy names nobody for its own health checks.
+    /// The length of the header, 0 if there is none. A proxy names nobody for its own health
+    /// checks.
     Whole(usize, Option<IpAddr>),
 }
 
 pub(crate) fn read(input: &[u8]) -> ProxyHeader {
     if let Some(rest) = input.strip_prefix(BINARY) {
         let [command, family, high, low, rest @ ..] = rest else { return ProxyHeader::Partial };
-        let Some(block) = rest.get(..u16::from_be_bytes([*high, *low]).into()) else { return ProxyHeader::Partial };
+        let Some(block) = rest.get(..u16::from_be_bytes([*high, *low]).into()) else {
+            return ProxyHeader::Partial;
+        };
         let visitor = match (command, family >> 4, block.len()) {
             (0x20, ..) | (0x21, 0 | 3, _) => None,
             (0x21, 1, 12..) => block.first_chunk::<4>().copied().map(IpAddr::from),
@@ -27,12 +31,21 @@ pub(crate) fn read(input: &[u8]) -> ProxyHeader {
         return ProxyHeader::Whole(BINARY.len() + 4 + block.len(), visitor);
     }
     if !input.starts_with(TEXT) {
-        return if TEXT.starts_with(input) || BINARY.starts_with(input) { ProxyHeader::Partial } else { ProxyHeader::Whole(0, None) };
+        return if TEXT.starts_with(input) || BINARY.starts_with(input) {
+            ProxyHeader::Partial
+        } else {
+            ProxyHeader::Whole(0, None)
+        };
     }
     let Some(end) = input.iter().take(TEXT_BYTES_MAX).position(|byte| *byte == b'\n') else {
-        return if input.len() < TEXT_BYTES_MAX { ProxyHeader::Partial } else { ProxyHeader::Malformed };
+        return if input.len() < TEXT_BYTES_MAX {
+            ProxyHeader::Partial
+        } else {
+            ProxyHeader::Malformed
+        };
     };
-    let mut words = str::from_utf8(&input[TEXT.len()..end]).unwrap_or_default().split_ascii_whitespace();
+    let mut words =
+        str::from_utf8(&input[TEXT.len()..end]).unwrap_or_default().split_ascii_whitespace();
     match (words.next(), words.next().map(str::parse)) {
         (Some("TCP4" | "TCP6"), Some(Ok(visitor))) => ProxyHeader::Whole(end + 1, Some(visitor)),
         (Some("UNKNOWN"), _) => ProxyHeader::Whole(end + 1, None),
@@ -50,11 +63,19 @@ mod tests {
         for (header, visitor) in [
             (b"PROXY TCP4 192.0.2.7 10.0.0.1 5000 443\r\n".to_vec(), visitor),
             (b"PROXY UNKNOWN\r\n".to_vec(), None),
-            ([BINARY, &[0x21, 0x11, 0, 15, 192, 0, 2, 7, 10, 0, 0, 1, 9, 9, 0, 80, 4, 0, 0]].concat(), visitor),
+            (
+                [BINARY, &[0x21, 0x11, 0, 15, 192, 0, 2, 7, 10, 0, 0, 1, 9, 9, 0, 80, 4, 0, 0]]
+                    .concat(),
+                visitor,
+            ),
             ([BINARY, &[0x20, 0, 0, 0]].concat(), None),
         ] {
-            (0..header.len()).for_each(|length| assert_eq!(read(&header[..length]), ProxyHeader::Partial));
-            assert_eq!(read(&[&header[..], b"GET"].concat()), ProxyHeader::Whole(header.len(), visitor));
+            (0..header.len())
+                .for_each(|length| assert_eq!(read(&header[..length]), ProxyHeader::Partial));
+            assert_eq!(
+                read(&[&header[..], b"GET"].concat()),
+                ProxyHeader::Whole(header.len(), visitor)
+            );
         }
         assert_eq!(read(b"PROPFIND /"), ProxyHeader::Whole(0, None));
         assert_eq!(read(b"PROXY TCP4 nobody\r\n"), ProxyHeader::Malformed);

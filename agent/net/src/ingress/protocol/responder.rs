@@ -33,17 +33,30 @@ enum ResponseChannel {
 impl Responder {
     /// Without a request, the head was unreadable.
     pub(crate) fn http1(wire: &Rc<WireStream>, request: Option<&RequestHead>) -> Responder {
-        let framing = request.map_or(Framing::UntilClosed, |request| request.length.framing(Framing::Length(0)));
+        let framing = request
+            .map_or(Framing::UntilClosed, |request| request.length.framing(Framing::Length(0)));
         let version = request.map_or(Version::HTTP_11, |request| request.version);
-        Responder::new(ResponseChannel::Http1(wire.clone(), version), BodySource::Http1(wire.clone(), framing), request)
+        Responder::new(
+            ResponseChannel::Http1(wire.clone(), version),
+            BodySource::Http1(wire.clone(), framing),
+            request,
+        )
     }
 
-    pub(crate) fn http2(stream: SendResponse<Buffer>, upload: RecvStream, request: Option<&RequestHead>) -> Responder {
+    pub(crate) fn http2(
+        stream: SendResponse<Buffer>,
+        upload: RecvStream,
+        request: Option<&RequestHead>,
+    ) -> Responder {
         Responder::new(ResponseChannel::Http2(stream), BodySource::Http2(upload), request)
     }
 
     fn new(way: ResponseChannel, upload: BodySource, request: Option<&RequestHead>) -> Responder {
-        let awaits = |it: &RequestHead| it.has_body() && it.version != Version::HTTP_10 && it.fields.lists("expect", "100-continue");
+        let awaits = |it: &RequestHead| {
+            it.has_body()
+                && it.version != Version::HTTP_10
+                && it.fields.lists("expect", "100-continue")
+        };
         Responder {
             way,
             upload,
@@ -65,12 +78,15 @@ impl Responder {
                 let _ = std::future::poll_fn(|cx| wire.poll_flush(cx)).await;
             }
             ResponseChannel::Http2(stream) => {
-                drop(stream.send_informational(http2::write_answer(&ResponseHead::new(StatusCode::CONTINUE))))
+                drop(stream.send_informational(http2::write_answer(&ResponseHead::new(
+                    StatusCode::CONTINUE,
+                ))))
             }
         }
     }
 
-    /// Ready when the visitor has left before `begin`. An upload that is on its way still reaches the task, or breaks by itself.
+    /// Ready when the visitor has left before `begin`. An upload that is on its way still reaches
+    /// the task, or breaks by itself.
     pub(crate) fn poll_gone(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         match &mut self.way {
             ResponseChannel::Http1(wire, _) if self.upload.has_ended() => wire.socket.poll_end(cx),
@@ -79,8 +95,13 @@ impl Responder {
         }
     }
 
-    /// Writes the head. After status 101, `upload` is all that the visitor still sends. `None`: the visitor is gone.
-    pub(crate) fn begin(&mut self, mut answer: ResponseHead, body: &BodySource) -> Option<BodyPump> {
+    /// Writes the head. After status 101, `upload` is all that the visitor still sends. `None`: the
+    /// visitor is gone.
+    pub(crate) fn begin(
+        &mut self,
+        mut answer: ResponseHead,
+        body: &BodySource,
+    ) -> Option<BodyPump> {
         if answer.fields.get("date").is_none() {
             answer.fields.add("date", httpdate::fmt_http_date(SystemTime::now()));
         }
@@ -92,11 +113,17 @@ impl Responder {
         let (wire, version) = match &mut self.way {
             ResponseChannel::Http1(wire, version) => (wire, *version),
             ResponseChannel::Http2(stream) => {
-                return Some(BodyPump::new(BodySink::Http2(stream.send_response(http2::write_answer(&answer), !has_body).ok()?), has_body));
+                return Some(BodyPump::new(
+                    BodySink::Http2(
+                        stream.send_response(http2::write_answer(&answer), !has_body).ok()?,
+                    ),
+                    has_body,
+                ));
             }
         };
         if answer.status == StatusCode::SWITCHING_PROTOCOLS {
-            (answer.length, self.upload, self.stays) = (BodyLength::Unsaid, BodySource::Http1(wire.clone(), Framing::UntilClosed), false);
+            (answer.length, self.upload, self.stays) =
+                (BodyLength::Unsaid, BodySource::Http1(wire.clone(), Framing::UntilClosed), false);
         } else {
             answer.length = match answer.length {
                 _ if may_have_body && !has_body => BodyLength::Bytes(0),
@@ -104,7 +131,8 @@ impl Responder {
                 _ if has_body && version == Version::HTTP_11 => BodyLength::Streamed,
                 _ => BodyLength::Unsaid,
             };
-            self.stays &= self.upload.has_ended() && !(has_body && answer.length == BodyLength::Unsaid);
+            self.stays &=
+                self.upload.has_ended() && !(has_body && answer.length == BodyLength::Unsaid);
             if !self.stays || version == Version::HTTP_10 {
                 answer.fields.add("connection", if self.stays { "keep-alive" } else { "close" });
             }

@@ -1,7 +1,8 @@
 //! Bytes on their way. An empty buffer holds no memory, so an idle connection has none.
 //!
-//! Blocks are used again, because musl's allocator is slow and maps large blocks anew each time. They are counted too: the more bytes wait
-//! for slow readers, the smaller are the pieces that the process reads.
+//! Blocks are used again, because musl's allocator is slow and maps large blocks anew each time.
+//! They are counted too: the more bytes wait for slow readers, the smaller are the pieces that the
+//! process reads.
 
 use std::{
     cell::RefCell,
@@ -13,7 +14,8 @@ const BLOCK_BYTES_MIN: usize = 512;
 /// Blocks have the powers of two up to 128 KiB as their sizes.
 const SIZES: usize = 9;
 const FREE_BYTES_PER_SIZE: usize = 256 * 1024;
-/// Each is a little below a block's size, so that a piece still fits with the framing of HTTP and TLS.
+/// Each is a little below a block's size, so that a piece still fits with the framing of HTTP and
+/// TLS.
 pub(crate) const PIECE_BYTES: [usize; 3] = [63 * 1024, 15 * 1024, 3 * 1024];
 /// The largest pieces are read only while fewer bytes than this wait.
 const FEW_BYTES: usize = 4 << 20;
@@ -29,7 +31,8 @@ thread_local! {
         const { RefCell::new(Blocks { free: [const { Vec::new() }; SIZES], held_bytes: 0, allowed_bytes: FEW_BYTES }) };
 }
 
-/// While more than this waits in buffers, only the smallest pieces are read. The price of a request includes one of those.
+/// While more than this waits in buffers, only the smallest pieces are read. The price of a request
+/// includes one of those.
 pub(crate) fn allow(bytes: usize) {
     BLOCKS.with_borrow_mut(|blocks| blocks.allowed_bytes = bytes);
 }
@@ -41,7 +44,8 @@ pub(crate) fn excess_bytes() -> usize {
 /// How much to read at once now.
 pub(crate) fn piece_bytes() -> usize {
     BLOCKS.with_borrow(|blocks| {
-        PIECE_BYTES[usize::from(blocks.held_bytes > FEW_BYTES) + usize::from(blocks.held_bytes > blocks.allowed_bytes)]
+        PIECE_BYTES[usize::from(blocks.held_bytes > FEW_BYTES)
+            + usize::from(blocks.held_bytes > blocks.allowed_bytes)]
     })
 }
 
@@ -132,7 +136,9 @@ impl Drop for Buffer {
         let _ = BLOCKS.try_with(|blocks| {
             let mut blocks = blocks.borrow_mut();
             blocks.held_bytes -= size;
-            if let Some(free) = blocks.free(size).filter(|free| free.len() * size < FREE_BYTES_PER_SIZE) {
+            if let Some(free) =
+                blocks.free(size).filter(|free| free.len() * size < FREE_BYTES_PER_SIZE)
+            {
                 self.block.clear();
                 free.push(mem::take(&mut self.block));
             }
@@ -193,6 +199,10 @@ mod tests {
         }
         assert_eq!(excess_bytes(), FEW_BYTES);
         waiting.iter_mut().for_each(|buffer| buffer.skip(FEW_BYTES));
-        assert_eq!((piece_bytes(), excess_bytes()), (PIECE_BYTES[0], 0), "an empty buffer must hold nothing");
+        assert_eq!(
+            (piece_bytes(), excess_bytes()),
+            (PIECE_BYTES[0], 0),
+            "an empty buffer must hold nothing"
+        );
     }
 }

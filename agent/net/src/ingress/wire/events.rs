@@ -1,8 +1,10 @@
-//! Waits for the sockets of visitors and tasks, and for their deadlines. smol's executor runs on top of it.
+//! Waits for the sockets of visitors and tasks, and for their deadlines. smol's executor runs on
+//! top of it.
 //!
-//! async-io registers a socket again for each wait, and makes system calls for each timer. Here a socket is registered once, edge-triggered,
-//! and a deadline is a number. After a short read the socket counts as empty. That needs `EPOLLRDHUP`, which `polling` does not report:
-//! without it, an end that arrives with the last bytes would be missed.
+//! async-io registers a socket again for each wait, and makes system calls for each timer. Here a
+//! socket is registered once, edge-triggered, and a deadline is a number. After a short read the
+//! socket counts as empty. That needs `EPOLLRDHUP`, which `polling` does not report: without it, an
+//! end that arrives with the last bytes would be missed.
 
 use rustix::{
     buffer::spare_capacity,
@@ -61,7 +63,10 @@ pub(crate) fn now_ms() -> u64 {
 /// # Errors
 /// epoll(7) fails.
 pub(crate) fn run<T>(future: impl Future<Output = T>) -> io::Result<T> {
-    let bell = Arc::new(LoopWaker { state: AtomicU8::new(AWAKE), file: eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK)? });
+    let bell = Arc::new(LoopWaker {
+        state: AtomicU8::new(AWAKE),
+        file: eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK)?,
+    });
     let waker = Waker::from(bell.clone());
     let mut future = pin!(future);
     let begun = Instant::now();
@@ -77,9 +82,18 @@ pub(crate) fn run<T>(future: impl Future<Output = T>) -> io::Result<T> {
                 return Ok(result);
             }
             let look_ms = events.earliest_ms.get().max(looked_ms + LOOK_MS);
-            let has_work = !events.next_turn.borrow().is_empty() || bell.state.swap(ASLEEP, SeqCst) == RUNG;
-            let wait_ms = if has_work { 0 } else { look_ms.saturating_sub(events.now_ms.get()).min(3_600_000) };
-            match epoll::wait(epoll, spare_capacity(&mut list), Timespec::try_from(Duration::from_millis(wait_ms)).ok().as_ref()) {
+            let has_work =
+                !events.next_turn.borrow().is_empty() || bell.state.swap(ASLEEP, SeqCst) == RUNG;
+            let wait_ms = if has_work {
+                0
+            } else {
+                look_ms.saturating_sub(events.now_ms.get()).min(3_600_000)
+            };
+            match epoll::wait(
+                epoll,
+                spare_capacity(&mut list),
+                Timespec::try_from(Duration::from_millis(wait_ms)).ok().as_ref(),
+            ) {
                 Ok(_) | Err(Errno::INTR) => bell.state.store(AWAKE, SeqCst),
                 Err(error) => return Err(error.into()),
             }
@@ -133,7 +147,8 @@ const AWAKE: u8 = 0;
 const RUNG: u8 = 1;
 const ASLEEP: u8 = 2;
 
-/// Wakes the loop. Only another thread finds it asleep: that of async-io, which watches the daemon and `discod links`.
+/// Wakes the loop. Only another thread finds it asleep: that of async-io, which watches the daemon
+/// and `discod links`.
 struct LoopWaker {
     state: AtomicU8,
     file: OwnedFd,
@@ -176,7 +191,10 @@ impl Drop for DeadlineTimer {
 }
 
 /// Polls for at most this long.
-pub(crate) fn within<T>(ms: u64, mut poll: impl FnMut(&mut Context<'_>) -> Poll<T>) -> impl Future<Output = Option<T>> {
+pub(crate) fn within<T>(
+    ms: u64,
+    mut poll: impl FnMut(&mut Context<'_>) -> Poll<T>,
+) -> impl Future<Output = Option<T>> {
     let mut alarm = DeadlineTimer::default();
     let at_ms = now_ms().saturating_add(ms);
     poll_fn(move |cx| match poll(cx) {
@@ -230,23 +248,36 @@ impl Socket {
             // What has arrived already is the first event.
             let state = Rc::new(Readiness { is_empty: Cell::new(true), ..Readiness::default() });
             let mut sockets = events.sockets.borrow_mut();
-            epoll::add(events.epoll(), &file, EventData::new_u64(sockets.vacant_key() as u64), READING)?;
+            epoll::add(
+                events.epoll(),
+                &file,
+                EventData::new_u64(sockets.vacant_key() as u64),
+                READING,
+            )?;
             Ok(Socket { file, key: sockets.insert(state.clone()), state })
         })
     }
 
-    pub(crate) fn poll_accept(&self, cx: &Context<'_>) -> Poll<io::Result<(OwnedFd, Option<SocketAddr>)>> {
+    pub(crate) fn poll_accept(
+        &self,
+        cx: &Context<'_>,
+    ) -> Poll<io::Result<(OwnedFd, Option<SocketAddr>)>> {
         let accepted = self.poll_take(cx, || acceptfrom_with(&self.file, SocketFlags::CLOEXEC));
         accepted.map_ok(|(file, from)| (file, from.and_then(|from| from.try_into().ok())))
     }
 
     pub(super) fn poll_read(&self, cx: &Context<'_>, into: &mut [u8]) -> Poll<io::Result<usize>> {
-        let (count, _) = ready!(self.poll_take(cx, || recv(&self.file, &mut *into, RecvFlags::DONTWAIT)))?;
+        let (count, _) =
+            ready!(self.poll_take(cx, || recv(&self.file, &mut *into, RecvFlags::DONTWAIT)))?;
         self.state.is_empty.set(count > 0 && count < into.len() && !self.state.has_ended.get());
         Poll::Ready(Ok(count))
     }
 
-    fn poll_take<T>(&self, cx: &Context<'_>, take: impl FnOnce() -> Result<T, Errno>) -> Poll<io::Result<T>> {
+    fn poll_take<T>(
+        &self,
+        cx: &Context<'_>,
+        take: impl FnOnce() -> Result<T, Errno>,
+    ) -> Poll<io::Result<T>> {
         if self.state.is_empty.get() {
             return self.state.wait(cx);
         }
@@ -271,9 +302,17 @@ impl Socket {
                 sent => return Poll::Ready(Ok(sent?)),
             }
         }
-        // Most sockets are never full, and a Unix socket would report room after each read of its peer.
+        // Most sockets are never full, and a Unix socket would report room after each read of its
+        // peer.
         if !self.state.watches_room.replace(true) {
-            EVENTS.with(|events| epoll::modify(events.epoll(), self, EventData::new_u64(self.key as u64), READING | EventFlags::OUT))?;
+            EVENTS.with(|events| {
+                epoll::modify(
+                    events.epoll(),
+                    self,
+                    EventData::new_u64(self.key as u64),
+                    READING | EventFlags::OUT,
+                )
+            })?;
         }
         self.state.wait(cx)
     }
@@ -283,7 +322,8 @@ impl Socket {
         if self.state.has_ended.get() { Poll::Ready(()) } else { self.state.wait(cx) }
     }
 
-    /// Lets the next read go ahead in this turn. `asks_kernel`: even if the socket counts as empty, since its next event may be on the way.
+    /// Lets the next read go ahead in this turn. `asks_kernel`: even if the socket counts as empty,
+    /// since its next event may be on the way.
     pub(crate) fn look_again(&self, asks_kernel: bool) {
         self.state.is_empty.set(self.state.is_empty.get() && !asks_kernel);
         self.state.reads.set(0);

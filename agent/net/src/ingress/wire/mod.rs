@@ -51,7 +51,16 @@ impl WireStream {
     /// The kernel cannot watch another socket.
     pub(super) fn new(file: OwnedFd) -> io::Result<WireStream> {
         let (input, output, sealed, has_ended, is_broken, received_bytes) = Default::default();
-        Ok(WireStream { socket: Socket::new(file)?, input, output, tls: None, sealed, has_ended, is_broken, received_bytes })
+        Ok(WireStream {
+            socket: Socket::new(file)?,
+            input,
+            output,
+            tls: None,
+            sealed,
+            has_ended,
+            is_broken,
+            received_bytes,
+        })
     }
 
     /// Begins TLS. What has been read already belongs to the handshake.
@@ -104,7 +113,8 @@ impl WireStream {
         let Some(tls) = &self.tls else { return input.write_all(bytes) };
         let mut tls = tls.borrow_mut();
         while !bytes.is_empty() && tls.read_tls(&mut bytes)? > 0 {
-            self.has_ended.set(tls.process_new_packets().map_err(io::Error::other)?.peer_has_closed());
+            self.has_ended
+                .set(tls.process_new_packets().map_err(io::Error::other)?.peer_has_closed());
             let mut reader = tls.reader();
             while let Ok(plain @ [_, ..]) = reader.fill_buf() {
                 let count = plain.len();
@@ -133,7 +143,8 @@ impl WireStream {
         Poll::Ready(Ok(()))
     }
 
-    /// Where only the connection's end marks the end of a body, a reset is the only way to say that a part is missing.
+    /// Where only the connection's end marks the end of a body, a reset is the only way to say that
+    /// a part is missing.
     pub(super) fn reset_when_closed(&self) {
         self.is_broken.set(true);
         let _ = sockopt::set_socket_linger(&self.socket, Some(Duration::ZERO));
@@ -148,10 +159,12 @@ impl WireStream {
         let _ = shutdown(&self.socket, Shutdown::Write);
     }
 
-    /// Sends the rest. If the peer may still send, reads until it closes too: closing a socket at which bytes arrive resets it, and the peer
-    /// loses the end of its answer (RFC 9112, 9.6).
+    /// Sends the rest. If the peer may still send, reads until it closes too: closing a socket at
+    /// which bytes arrive resets it, and the peer loses the end of its answer (RFC 9112, 9.6).
     pub(super) async fn close(&self, may_still_send: bool) {
-        if self.is_broken.get() || !matches!(within(LINGER_MS_MAX, |cx| self.poll_flush(cx)).await, Some(Ok(()))) {
+        if self.is_broken.get()
+            || !matches!(within(LINGER_MS_MAX, |cx| self.poll_flush(cx)).await, Some(Ok(())))
+        {
             return;
         }
         if let Some(tls) = &self.tls {
@@ -163,7 +176,9 @@ impl WireStream {
         }
         let _ = shutdown(&self.socket, Shutdown::Write);
         let end_ms = now_ms() + LINGER_MS_MAX;
-        while now_ms() < end_ms && matches!(within(LINGER_MS, |cx| self.poll_fill(cx)).await, Some(Ok(true))) {
+        while now_ms() < end_ms
+            && matches!(within(LINGER_MS, |cx| self.poll_fill(cx)).await, Some(Ok(true)))
+        {
             self.input.take();
         }
     }

@@ -1,4 +1,5 @@
-//! Decides what the name server answers. A task sees only the names of the services that it may call.
+//! Decides what the name server answers. A task sees only the names of the services that it may
+//! call.
 
 use disco_model::{
     network::table::{Ipv4Address, NetworkService, NetworkTable, TaskAddress},
@@ -52,45 +53,84 @@ pub(in crate::links) struct DnsResponder {
 
 impl DnsResponder {
     /// `None`: the question is for an outside server.
-    pub(in crate::links) fn answer(&mut self, asker: &DnsClient, question: &[u8], is_udp: bool, now: Instant) -> Option<Vec<u8>> {
+    pub(in crate::links) fn answer(
+        &mut self,
+        asker: &DnsClient,
+        question: &[u8],
+        is_udp: bool,
+        now: Instant,
+    ) -> Option<Vec<u8>> {
         let inside = self.of_cluster(asker, question, is_udp, now);
         inside.or_else(|| asker.member.is_internal.then(|| failure(question, RCODE::NameError)))
     }
 
-    fn of_cluster(&mut self, asker: &DnsClient, question: &[u8], is_udp: bool, now: Instant) -> Option<Vec<u8>> {
-        let query = Packet::parse(question).ok().filter(|query| query.opcode() == OPCODE::StandardQuery)?;
+    fn of_cluster(
+        &mut self,
+        asker: &DnsClient,
+        question: &[u8],
+        is_udp: bool,
+        now: Instant,
+    ) -> Option<Vec<u8>> {
+        let query =
+            Packet::parse(question).ok().filter(|query| query.opcode() == OPCODE::StandardQuery)?;
         let [asked] = &query.questions[..] else { return None };
-        let name = String::from_utf8(asked.qname.as_bytes().collect::<Vec<_>>().join(&b'.')).ok()?.to_ascii_lowercase();
+        let name = String::from_utf8(asked.qname.as_bytes().collect::<Vec<_>>().join(&b'.'))
+            .ok()?
+            .to_ascii_lowercase();
         let wants = |kind| asked.qtype == QTYPE::TYPE(kind) || asked.qtype == QTYPE::ANY;
         let record = |data| ResourceRecord::new(asked.qname.clone(), CLASS::IN, TTL_S, data);
         let mut reply = reply_to(&query);
         reply.set_flags(PacketFlag::AUTHORITATIVE_ANSWER);
-        if let Some(address) = reversed(&name).filter(|address| address.range() == asker.table.own.range()) {
-            let Some(host) = asker.name_of(address) else { return Some(failure(question, RCODE::NameError)) };
-            reply.answers.extend(wants(TYPE::PTR).then(|| record(RData::PTR(PTR(Name::new_unchecked(host))))));
+        if let Some(address) =
+            reversed(&name).filter(|address| address.range() == asker.table.own.range())
+        {
+            let Some(host) = asker.name_of(address) else {
+                return Some(failure(question, RCODE::NameError));
+            };
+            reply.answers.extend(
+                wants(TYPE::PTR).then(|| record(RData::PTR(PTR(Name::new_unchecked(host))))),
+            );
             return reply.build_bytes_vec_compressed().ok();
         }
         let found = asker.addresses_of(&name);
-        let is_searching = asked.qtype == QTYPE::TYPE(TYPE::AAAA) && self.is_searching(asker.seat.task, name, found.is_some(), now);
+        let is_searching = asked.qtype == QTYPE::TYPE(TYPE::AAAA)
+            && self.is_searching(asker.seat.task, name, found.is_some(), now);
         let mut addresses = found.or(is_searching.then(Vec::new))?;
         if wants(TYPE::A) && !addresses.is_empty() {
-            // Not in equal steps: a task that asks for two names in turn would get each in the same order every time.
+            // Not in equal steps: a task that asks for two names in turn would get each in the same
+            // order every time.
             self.turn = self.turn.wrapping_add(0x9e37_79b9);
             let first = (u64::from(self.turn) * addresses.len() as u64) >> 32;
             addresses.rotate_left(first as usize);
-            let bytes_max = if is_udp { query.opt().map_or(0, |opt| opt.udp_packet_size).max(UDP_BYTES) } else { u16::MAX };
+            let bytes_max = if is_udp {
+                query.opt().map_or(0, |opt| opt.udp_packet_size).max(UDP_BYTES)
+            } else {
+                u16::MAX
+            };
             let room = usize::from(bytes_max).saturating_sub(question.len()) / RECORD_BYTES;
             if addresses.len() > room {
                 reply.set_flags(PacketFlag::TRUNCATION);
             }
-            reply.answers.extend(addresses.iter().take(room).map(|address| record(RData::A(A { address: address.0 }))));
+            reply.answers.extend(
+                addresses
+                    .iter()
+                    .take(room)
+                    .map(|address| record(RData::A(A { address: address.0 }))),
+            );
         }
         reply.build_bytes_vec_compressed().ok()
     }
 
-    /// After an empty answer for `db`, glibc asks for `db.example.org`, and so on through its `search` list. An outside server would delay
-    /// the service's name, or even give a stranger's IPv6 address for it.
-    fn is_searching(&mut self, task: TaskNumber, name: String, is_of_cluster: bool, now: Instant) -> bool {
+    /// After an empty answer for `db`, glibc asks for `db.example.org`, and so on through its
+    /// `search` list. An outside server would delay the service's name, or even give a stranger's
+    /// IPv6 address for it.
+    fn is_searching(
+        &mut self,
+        task: TaskNumber,
+        name: String,
+        is_of_cluster: bool,
+        now: Instant,
+    ) -> bool {
         self.searches.retain(|(.., since)| now - *since < SEARCHES_FOR);
         if is_of_cluster {
             self.searches.truncate(SEARCHES_MAX - 1);
@@ -108,25 +148,38 @@ impl<'a> DnsClient<'a> {
         is_asker: impl Fn(&TaskAddress) -> bool,
     ) -> Option<DnsClient<'a>> {
         let seat = |member: &'a NetworkService| member.seats.iter().find(|seat| is_asker(seat));
-        table.members.iter().find_map(|(service, member)| Some(DnsClient { table, service, member, seat: seat(member)?, way }))
+        table.members.iter().find_map(|(service, member)| {
+            Some(DnsClient { table, service, member, seat: seat(member)?, way })
+        })
     }
 
     /// `None`: it is not a name of the cluster.
     fn addresses_of(&self, name: &str) -> Option<Vec<Ipv4Address>> {
         let in_network = |network: &'a String| {
             let hosts = [network.replace('/', "_"), short(network).to_owned()];
-            let host = hosts.iter().find_map(|ending| name.strip_suffix(&ending.to_ascii_lowercase())?.strip_suffix('.'))?;
+            let host = hosts.iter().find_map(|ending| {
+                name.strip_suffix(&ending.to_ascii_lowercase())?.strip_suffix('.')
+            })?;
             self.of_host(host, Some(network))
         };
         let tasks = || {
             let members = self.members_named(name.strip_prefix("tasks.")?, None)?.into_iter();
             Some(
                 members
-                    .flat_map(|member| member.seats.iter().filter(|seat| seat.runs).filter_map(|seat| self.of_seat(member, seat)))
+                    .flat_map(|member| {
+                        member
+                            .seats
+                            .iter()
+                            .filter(|seat| seat.runs)
+                            .filter_map(|seat| self.of_seat(member, seat))
+                    })
                     .collect(),
             )
         };
-        let mut found = self.of_host(name, None).or_else(|| self.member.networks.keys().find_map(in_network)).or_else(tasks)?;
+        let mut found = self
+            .of_host(name, None)
+            .or_else(|| self.member.networks.keys().find_map(in_network))
+            .or_else(tasks)?;
         found.sort_unstable();
         found.dedup();
         Some(found)
@@ -138,30 +191,58 @@ impl<'a> DnsClient<'a> {
             return Some(members.into_iter().flat_map(|member| self.of_member(member)).collect());
         }
         let mut found = Vec::new();
-        for (service, member) in self.table.members.iter().filter(|(_, member)| only.is_none_or(|only| member.networks.contains_key(only)))
+        for (service, member) in self
+            .table
+            .members
+            .iter()
+            .filter(|(_, member)| only.is_none_or(|only| member.networks.contains_key(only)))
         {
-            let named = member.seats.iter().filter(|seat| has(&seat.names, name) && self.table.allows(self.service, service));
+            let named = member
+                .seats
+                .iter()
+                .filter(|seat| has(&seat.names, name) && self.table.allows(self.service, service));
             // A task and its predecessor may have the same name.
-            let rank = |seat: &TaskAddress| (seat.task == self.seat.task, seat.is_direct, seat.runs);
+            let rank =
+                |seat: &TaskAddress| (seat.task == self.seat.task, seat.is_direct, seat.runs);
             let best = named.clone().map(rank).max();
-            found.extend(named.filter(|seat| Some(rank(seat)) == best).filter_map(|seat| self.of_seat(member, seat)));
+            found.extend(
+                named
+                    .filter(|seat| Some(rank(seat)) == best)
+                    .filter_map(|seat| self.of_seat(member, seat)),
+            );
         }
         unless_empty(found)
     }
 
     fn members_named(&self, name: &str, only: Option<&str>) -> Option<Vec<&'a NetworkService>> {
-        if let Some((_, target)) = self.member.links.iter().find(|(link, _)| only.is_none() && link.eq_ignore_ascii_case(name)) {
+        if let Some((_, target)) = self
+            .member
+            .links
+            .iter()
+            .find(|(link, _)| only.is_none() && link.eq_ignore_ascii_case(name))
+        {
             // If the target does not exist, the name must not lead to an outside host either.
             return Some(Vec::from_iter(self.table.members.get(target)));
         }
-        let is_common = |network: &str| self.member.networks.contains_key(network) && only.is_none_or(|only| only == network);
+        let is_common = |network: &str| {
+            self.member.networks.contains_key(network) && only.is_none_or(|only| only == network)
+        };
         let among_first = |count: usize| {
-            let is_named = |(network, names): (&String, &Vec<String>)| has(&names[..count.min(names.len())], name) && is_common(network);
-            let named = || self.table.members.iter().filter(|(_, member)| member.networks.iter().any(is_named));
+            let is_named = |(network, names): (&String, &Vec<String>)| {
+                has(&names[..count.min(names.len())], name) && is_common(network)
+            };
+            let named = || {
+                self.table.members.iter().filter(|(_, member)| member.networks.iter().any(is_named))
+            };
             // Two projects in one network often both have a `db`.
             let own = ProjectName::of(self.service);
             let has_own = named().any(|(service, _)| own.owns(service));
-            unless_empty(named().filter(|(service, _)| !has_own || own.owns(service)).map(|(_, member)| member).collect())
+            unless_empty(
+                named()
+                    .filter(|(service, _)| !has_own || own.owns(service))
+                    .map(|(_, member)| member)
+                    .collect(),
+            )
         };
         let own = || short(self.service).eq_ignore_ascii_case(name).then(|| vec![self.member]);
         among_first(1).or_else(|| among_first(usize::MAX)).or_else(own)
@@ -178,15 +259,28 @@ impl<'a> DnsClient<'a> {
     }
 
     fn of_seat(&self, member: &NetworkService, seat: &TaskAddress) -> Option<Ipv4Address> {
-        if self.way == NetworkAccess::Packets || seat.task == self.seat.task { Some(seat.address) } else { member.address() }
+        if self.way == NetworkAccess::Packets || seat.task == self.seat.task {
+            Some(seat.address)
+        } else {
+            member.address()
+        }
     }
 
     /// A task also learns the names of its callers.
     fn name_of(&self, address: Ipv4Address) -> Option<&'a str> {
-        let (service, member) = self.table.members.iter().find(|(_, member)| member.blocks.contains(&address.block()))?;
-        let of_seat = member.seats.iter().find(|seat| seat.address == address).and_then(|seat| seat.names.first());
+        let (service, member) = self
+            .table
+            .members
+            .iter()
+            .find(|(_, member)| member.blocks.contains(&address.block()))?;
+        let of_seat = member
+            .seats
+            .iter()
+            .find(|seat| seat.address == address)
+            .and_then(|seat| seat.names.first());
         let name = of_seat.map_or(short(service), String::as_str);
-        let is_known = self.table.allows(self.service, service) || self.table.allows(service, self.service);
+        let is_known =
+            self.table.allows(self.service, service) || self.table.allows(service, self.service);
         (is_known && name.split('.').all(|label| label.len() < 64)).then_some(name)
     }
 }
@@ -217,13 +311,19 @@ fn reply_to<'a>(query: &Packet<'a>) -> Packet<'a> {
     if query.has_flags(PacketFlag::RECURSION_DESIRED) {
         reply.set_flags(PacketFlag::RECURSION_DESIRED);
     }
-    *reply.opt_mut() = query.opt().map(|_| OPT { opt_codes: Vec::new(), udp_packet_size: QUESTION_BYTES_MAX, version: 0 });
+    *reply.opt_mut() = query.opt().map(|_| OPT {
+        opt_codes: Vec::new(),
+        udp_packet_size: QUESTION_BYTES_MAX,
+        version: 0,
+    });
     reply
 }
 
 /// The address that a name like `2.4.77.10.in-addr.arpa` asks about.
 fn reversed(name: &str) -> Option<Ipv4Address> {
-    Some(Ipv4Address(name.strip_suffix(".in-addr.arpa")?.parse::<Ipv4Addr>().ok()?.to_bits().swap_bytes()))
+    Some(Ipv4Address(
+        name.strip_suffix(".in-addr.arpa")?.parse::<Ipv4Addr>().ok()?.to_bits().swap_bytes(),
+    ))
 }
 
 /// A full name without its project.
@@ -254,15 +354,31 @@ mod tests {
                 names: vec![format!("{}-{slot}", names[0])],
                 ..TaskAddress::default()
             };
-            let networks = [(format!("shop/{network}"), names.iter().map(|name| (*name).to_owned()).collect())].into();
+            let networks = [(
+                format!("shop/{network}"),
+                names.iter().map(|name| (*name).to_owned()).collect(),
+            )]
+            .into();
             let seats = (1..=if at == 112 { 100 } else { 2 }).map(seat).collect();
-            (format!("shop/{}", names[0]), NetworkService { blocks: vec![Ipv4Address(at)], seats, networks, ..NetworkService::default() })
+            (
+                format!("shop/{}", names[0]),
+                NetworkService {
+                    blocks: vec![Ipv4Address(at)],
+                    seats,
+                    networks,
+                    ..NetworkService::default()
+                },
+            )
         };
         let mut web = member(16, "back", &["web"]);
         let mut db = member(32, "back", &["db", "Store", "mail"]);
         web.1.links = [("mail".into(), "shop/smtp".into()), ("gone".into(), "gone".into())].into();
         (db.1.answers, db.1.has_one_task, db.1.is_internal) = (vec![Ipv4Address(34)], true, true);
-        let others = [member(48, "back", &["cache", "store", "db"]), member(64, "out", &["smtp"]), member(80, "out", &["secret"])];
+        let others = [
+            member(48, "back", &["cache", "store", "db"]),
+            member(64, "out", &["smtp"]),
+            member(80, "out", &["secret"]),
+        ];
         let members = others.into_iter().chain([web, db, member(112, "back", &["many"])]).collect();
         NetworkTable { members, ..NetworkTable::default() }
     }
@@ -277,8 +393,14 @@ mod tests {
     ) -> Option<Vec<u8>> {
         let table = table();
         let mut query = Packet::new_query(7);
-        query.questions.push(Question::new(Name::new_unchecked(name), kind.into(), CLASS::IN.into(), false));
-        let asker = DnsClient::find(&table, way, |seat| seat.task.0 == task).expect("the task has a seat");
+        query.questions.push(Question::new(
+            Name::new_unchecked(name),
+            kind.into(),
+            CLASS::IN.into(),
+            false,
+        ));
+        let asker =
+            DnsClient::find(&table, way, |seat| seat.task.0 == task).expect("the task has a seat");
         answers.answer(&asker, &query.build_bytes_vec().expect("a question"), is_udp, now)
     }
 
@@ -314,30 +436,48 @@ mod tests {
             (WEB, "82.0.0.0.in-addr.arpa", TYPE::PTR, "NameError"),
             (WEB, "1.2.0.192.in-addr.arpa", TYPE::PTR, "outside"),
         ] {
-            let got = ask(&mut answers, asker, name, kind, true, now).map_or("outside".into(), |bytes| {
-                let reply = Packet::parse(&bytes).expect("an answer");
-                assert_eq!((reply.id(), reply.questions[0].qname.to_string()), (7, name.into()));
-                let mut records = Vec::from_iter(reply.answers.iter().map(|record| match &record.rdata {
-                    RData::A(a) => a.address.to_string(),
-                    RData::PTR(host) => host.0.to_string(),
-                    other => panic!("{other:?}"),
-                }));
-                records.sort();
-                if reply.rcode() == RCODE::NoError { records.join(" ") } else { format!("{:?}", reply.rcode()) }
-            });
+            let got =
+                ask(&mut answers, asker, name, kind, true, now).map_or("outside".into(), |bytes| {
+                    let reply = Packet::parse(&bytes).expect("an answer");
+                    assert_eq!(
+                        (reply.id(), reply.questions[0].qname.to_string()),
+                        (7, name.into())
+                    );
+                    let mut records =
+                        Vec::from_iter(reply.answers.iter().map(|record| match &record.rdata {
+                            RData::A(a) => a.address.to_string(),
+                            RData::PTR(host) => host.0.to_string(),
+                            other => panic!("{other:?}"),
+                        }));
+                    records.sort();
+                    if reply.rcode() == RCODE::NoError {
+                        records.join(" ")
+                    } else {
+                        format!("{:?}", reply.rcode())
+                    }
+                });
             assert_eq!(got, expected, "{name} {kind:?}");
         }
-        assert_eq!(ask(&mut answers, WEB, "db.example.org", TYPE::AAAA, true, now + SEARCHES_FOR), None);
+        assert_eq!(
+            ask(&mut answers, WEB, "db.example.org", TYPE::AAAA, true, now + SEARCHES_FOR),
+            None
+        );
     }
 
     #[test]
     fn a_long_answer_is_rotated_and_is_whole_only_over_tcp() {
         let mut answers = DnsResponder::default();
-        let [udp, tcp] =
-            [true, false].map(|is_udp| ask(&mut answers, WEB, "tasks.many", TYPE::A, is_udp, Instant::now()).expect("an answer"));
+        let [udp, tcp] = [true, false].map(|is_udp| {
+            ask(&mut answers, WEB, "tasks.many", TYPE::A, is_udp, Instant::now())
+                .expect("an answer")
+        });
         assert!((500..=512).contains(&udp.len()));
         let [udp, tcp] = [&udp, &tcp].map(|bytes| Packet::parse(bytes).expect("an answer"));
-        assert!(udp.has_flags(PacketFlag::TRUNCATION) && !tcp.has_flags(PacketFlag::TRUNCATION) && tcp.answers.len() == 100);
+        assert!(
+            udp.has_flags(PacketFlag::TRUNCATION)
+                && !tcp.has_flags(PacketFlag::TRUNCATION)
+                && tcp.answers.len() == 100
+        );
         assert_ne!(udp.answers[0], tcp.answers[0]);
     }
 }

@@ -1,4 +1,5 @@
-//! Passes the questions of containers for outside names to other name servers, from the node's network.
+//! Passes the questions of containers for outside names to other name servers, from the node's
+//! network.
 
 use super::answers::code_of;
 use crate::links::transport::carrier::within;
@@ -39,12 +40,19 @@ impl Resolver {
             return chosen.iter().filter_map(|server| address(server)).collect();
         }
         let mut known = self.0.borrow_mut();
-        let version = fs::metadata(FILE).ok().map(|file| (file.ino(), file.ctime(), file.ctime_nsec()));
+        let version =
+            fs::metadata(FILE).ok().map(|file| (file.ino(), file.ctime(), file.ctime_nsec()));
         if known.0 != version || known.1.is_empty() {
             match fs::read(FILE) {
-                // Keep the known servers. A lack of descriptors must not send private names to public servers.
-                Err(error) if error.kind() != ErrorKind::NotFound => log::debug!("cannot read {FILE}: {error}"),
-                text => *known = (version, servers_in(&String::from_utf8_lossy(&text.unwrap_or_default()))),
+                // Keep the known servers. A lack of descriptors must not send private names to
+                // public servers.
+                Err(error) if error.kind() != ErrorKind::NotFound => {
+                    log::debug!("cannot read {FILE}: {error}")
+                }
+                text => {
+                    *known =
+                        (version, servers_in(&String::from_utf8_lossy(&text.unwrap_or_default())))
+                }
             }
         }
         known.1.clone()
@@ -52,19 +60,36 @@ impl Resolver {
 }
 
 fn servers_in(text: &str) -> Vec<SocketAddr> {
-    let named =
-        text.lines().filter_map(|line| line.trim_start().strip_prefix("nameserver")?.trim_start().split([' ', '\t', '#', ';']).next());
+    let named = text.lines().filter_map(|line| {
+        line.trim_start()
+            .strip_prefix("nameserver")?
+            .trim_start()
+            .split([' ', '\t', '#', ';'])
+            .next()
+    });
     let named: Vec<_> = named.filter_map(address).collect();
     if named.is_empty() { FALLBACK.into_iter().filter_map(address).collect() } else { named }
 }
 
 fn address(server: &str) -> Option<SocketAddr> {
-    let Some((ip, interface)) = server.split_once('%') else { return Some(SocketAddr::new(server.parse().ok()?, PORT)) };
-    let by_name = || rustix::net::netdevice::name_to_index(std::os::unix::net::UnixDatagram::unbound().ok()?, interface).ok();
-    Some(SocketAddrV6::new(ip.parse().ok()?, PORT, 0, interface.parse().ok().or_else(by_name)?).into())
+    let Some((ip, interface)) = server.split_once('%') else {
+        return Some(SocketAddr::new(server.parse().ok()?, PORT));
+    };
+    let by_name = || {
+        rustix::net::netdevice::name_to_index(
+            std::os::unix::net::UnixDatagram::unbound().ok()?,
+            interface,
+        )
+        .ok()
+    };
+    Some(
+        SocketAddrV6::new(ip.parse().ok()?, PORT, 0, interface.parse().ok().or_else(by_name)?)
+            .into(),
+    )
 }
 
-/// Asks one server after the other, and returns the first useful answer. A slow server may still answer while later ones are asked.
+/// Asks one server after the other, and returns the first useful answer. A slow server may still
+/// answer while later ones are asked.
 pub(in crate::links) async fn ask(
     executor: &LocalExecutor<'static>,
     servers: &[SocketAddr],
@@ -80,7 +105,9 @@ pub(in crate::links) async fn ask(
             if let Some(&server) = servers.get(asking.len()) {
                 let answered = answered.clone();
                 let question = question.to_vec();
-                asking.push(executor.spawn(async move { answered.send(ask_one(server, &question, is_udp).await).await }));
+                asking.push(executor.spawn(async move {
+                    answered.send(ask_one(server, &question, is_udp).await).await
+                }));
             }
             let late = async {
                 Timer::after(HEAD_START.min(PATIENCE / servers.len() as u32)).await;
@@ -88,7 +115,14 @@ pub(in crate::links) async fn ask(
             };
             let Some(answer) = async { answers.recv().await.ok() }.or(late).await else { continue };
             match answer {
-                Ok(answer) if matches!(code_of(&answer, question), Some(RCODE::ServerFailure | RCODE::Refused)) => refusal = Some(answer),
+                Ok(answer)
+                    if matches!(
+                        code_of(&answer, question),
+                        Some(RCODE::ServerFailure | RCODE::Refused)
+                    ) =>
+                {
+                    refusal = Some(answer)
+                }
                 Ok(answer) => return Ok(answer),
                 Err(error) => log::debug!("a name server does not answer: {error}"),
             }
@@ -106,12 +140,15 @@ async fn ask_one(server: SocketAddr, question: &[u8], is_udp: bool) -> io::Resul
         return receive(&stream, u16::MAX).await;
     }
     // Each question has a socket of its own, so that a forger must guess its port (RFC 5452, 9.2).
-    let any: IpAddr = if server.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
+    let any: IpAddr =
+        if server.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
     let socket = Async::<UdpSocket>::bind((any, 0))?;
     socket.get_ref().connect(server)?;
     socket.send(question).await?;
     loop {
-        let (_, length) = socket.read_with(|socket| Ok(recv(socket, &mut [0; 0], RecvFlags::PEEK | RecvFlags::TRUNC)?)).await?;
+        let (_, length) = socket
+            .read_with(|socket| Ok(recv(socket, &mut [0; 0], RecvFlags::PEEK | RecvFlags::TRUNC)?))
+            .await?;
         let mut answer = vec![0; length];
         socket.recv(&mut answer).await?;
         if code_of(&answer, question).is_some() {
@@ -121,14 +158,27 @@ async fn ask_one(server: SocketAddr, question: &[u8], is_udp: bool) -> io::Resul
 }
 
 /// Over TCP, its length precedes a message (RFC 1035, 4.2.2).
-pub(in crate::links) async fn send(mut stream: &Async<TcpStream>, message: &[u8]) -> io::Result<()> {
-    stream.write_all(&[&u16::try_from(message.len()).map_err(io::Error::other)?.to_be_bytes(), message].concat()).await
+pub(in crate::links) async fn send(
+    mut stream: &Async<TcpStream>,
+    message: &[u8],
+) -> io::Result<()> {
+    stream
+        .write_all(
+            &[&u16::try_from(message.len()).map_err(io::Error::other)?.to_be_bytes(), message]
+                .concat(),
+        )
+        .await
 }
 
-pub(in crate::links) async fn receive(mut stream: &Async<TcpStream>, bytes_max: u16) -> io::Result<Vec<u8>> {
+pub(in crate::links) async fn receive(
+    mut stream: &Async<TcpStream>,
+    bytes_max: u16,
+) -> io::Result<Vec<u8>> {
     let mut length = [0; 2];
     stream.read_exact(&mut length).await?;
-    let length = Some(u16::from_be_bytes(length)).filter(|length| *length <= bytes_max).ok_or(ErrorKind::InvalidData)?;
+    let length = Some(u16::from_be_bytes(length))
+        .filter(|length| *length <= bytes_max)
+        .ok_or(ErrorKind::InvalidData)?;
     let mut message = vec![0; length.into()];
     stream.read_exact(&mut message).await?;
     Ok(message)
@@ -140,8 +190,8 @@ mod tests {
 
     #[test]
     fn all_servers_of_the_file_count() {
-        let text =
-            "search lan\n#nameserver 192.0.2.9\nnameserver 127.0.0.53 # stub\nnameserver\tfe80::1%lo\nnameserver x\nnameserver ::1\n";
+        let text = "search lan\n#nameserver 192.0.2.9\nnameserver 127.0.0.53 # \
+                    stub\nnameserver\tfe80::1%lo\nnameserver x\nnameserver ::1\n";
         assert_eq!(format!("{:?}", servers_in(text)), "[127.0.0.53:53, [fe80::1%1]:53, [::1]:53]");
         assert_eq!(servers_in("search lan").len(), FALLBACK.len());
     }
@@ -156,7 +206,10 @@ mod tests {
                 while let Ok((_, from)) = socket.recv_from(&mut [0; 12]).await {
                     // The first answer is for another question.
                     for (id, code) in [9, 7].into_iter().filter_map(|id| Some((id, code?))) {
-                        socket.send_to(&[0, id, 0x80, code, 0, 0, 0, 0, 0, 0, 0, 0], from).await.expect("it is sent");
+                        socket
+                            .send_to(&[0, id, 0x80, code, 0, 0, 0, 0, 0, 0, 0, 0], from)
+                            .await
+                            .expect("it is sent");
                     }
                 }
             };
@@ -165,7 +218,17 @@ mod tests {
         };
         let servers = [None, Some(2), Some(3)].map(server);
         let question = [0, 7, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0];
-        let code = |servers| code_of(&futures_lite::future::block_on(executor.run(ask(&executor, servers, &question, true)))?, &question);
-        assert_eq!([code(&servers), code(&servers[1..2]), code(&[])], [Some(RCODE::NameError), Some(RCODE::ServerFailure), None]);
+        let code = |servers| {
+            code_of(
+                &futures_lite::future::block_on(
+                    executor.run(ask(&executor, servers, &question, true)),
+                )?,
+                &question,
+            )
+        };
+        assert_eq!(
+            [code(&servers), code(&servers[1..2]), code(&[])],
+            [Some(RCODE::NameError), Some(RCODE::ServerFailure), None]
+        );
     }
 }

@@ -1,6 +1,7 @@
-//! The calling end of a link (a link lets one service connect to another). This module serves a connection that a task of this node has
-//! made to one of its links, or that a visitor has made to a public port. It finds a task of the target service and forwards the
-//! connection. For a task on another node, it uses a carrier, which is a reusable TLS connection to that node.
+//! The calling end of a link (a link lets one service connect to another). This module serves a
+//! connection that a task of this node has made to one of its links, or that a visitor has made to
+//! a public port. It finds a task of the target service and forwards the connection. For a task on
+//! another node, it uses a carrier, which is a reusable TLS connection to that node.
 
 use super::{exit, join, routing};
 use crate::links::{
@@ -33,18 +34,19 @@ use std::{
 /// How long to look for a task that answers.
 const PATIENCE: Duration = Duration::from_secs(10);
 const AGAIN: Duration = Duration::from_millis(100);
-/// Send keepalive packets after this idle time. Without them, the kernel would forget a redirected connection after five idle days
-/// (`nf_conntrack_tcp_timeout_established`).
+/// Send keepalive packets after this idle time. Without them, the kernel would forget a redirected
+/// connection after five idle days (`nf_conntrack_tcp_timeout_established`).
 const ALIVE: Duration = Duration::from_secs(3600);
-/// A visit to another node is probed after this idle time, and then at this interval. A visitor who only reads would otherwise never learn
-/// that the node is gone.
+/// A visit to another node is probed after this idle time, and then at this interval. A visitor who
+/// only reads would otherwise never learn that the node is gone.
 const PROBED: Duration = Duration::from_secs(15);
 
 /// The connection to a task.
 pub(crate) enum Upstream {
     Socket(Async<TcpStream>),
     Carrier(Rc<Carrier>),
-    /// To a task of this node that sleeps without connections. This process must relay it, to see its end.
+    /// To a task of this node that sleeps without connections. This process must relay it, to see
+    /// its end.
     Sleeper(Async<TcpStream>, AwakeGuard),
 }
 
@@ -58,18 +60,24 @@ pub(in crate::links) fn serve_member(
 ) {
     let setting = shared.setting();
     let found = setting.table.network.as_ref().and_then(|network| {
-        let (service, _) =
-            network.members.iter().find(|(_, member)| member.seats.iter().any(|seat| seat.node == setting.node && is_caller(seat)))?;
-        let (target, member) = network.members.iter().find(|(_, member)| member.blocks.contains(&to.block()))?;
+        let (service, _) = network.members.iter().find(|(_, member)| {
+            member.seats.iter().any(|seat| seat.node == setting.node && is_caller(seat))
+        })?;
+        let (target, member) =
+            network.members.iter().find(|(_, member)| member.blocks.contains(&to.block()))?;
         let wanted = member.seats.iter().find(|seat| seat.address == to).map(|seat| seat.task);
         network.allows(service, target).then(|| (service.clone(), target.clone(), wanted))
     });
     let Some((service, target, wanted)) = found else { return reset(&caller) };
     let serving = shared.clone();
-    shared.executor.spawn(async move { serve(serving, caller, &service, &target, port, wanted).await }).detach();
+    shared
+        .executor
+        .spawn(async move { serve(serving, caller, &service, &target, port, wanted).await })
+        .detach();
 }
 
-/// Connects the caller to a task of the service `target`. `service`: the full name of the calling service, or empty for a visitor.
+/// Connects the caller to a task of the service `target`. `service`: the full name of the calling
+/// service, or empty for a visitor.
 pub(in crate::links) async fn serve(
     shared: Rc<LinksState>,
     caller: Async<TcpStream>,
@@ -78,16 +86,16 @@ pub(in crate::links) async fn serve(
     port: u16,
     wanted: Option<TaskNumber>,
 ) {
-    let place = shared
-        .places
-        .take(service, target)
-        .inspect_err(|error| shared.facts.borrow_mut().failed(service, target, &error.to_string(), true));
+    let place = shared.places.take(service, target).inspect_err(|error| {
+        shared.facts.borrow_mut().failed(service, target, &error.to_string(), true)
+    });
     if place.is_err() || connect(&shared, &caller, service, target, port, wanted).await.is_err() {
         reset(&caller);
     }
 }
 
-/// Makes the socket close with a TCP reset, so that the caller does not mistake a broken connection for a complete answer.
+/// Makes the socket close with a TCP reset, so that the caller does not mistake a broken connection
+/// for a complete answer.
 fn reset(caller: &Async<TcpStream>) {
     let _ = sockopt::set_socket_linger(caller, Some(Duration::ZERO));
 }
@@ -103,12 +111,15 @@ async fn connect(
     caller.get_ref().set_nodelay(true)?;
     sockopt::set_socket_keepalive(caller, true)?;
     sockopt::set_tcp_keepidle(caller, ALIVE)?;
-    // A future keeps the memory of its largest step until it ends. Most connections stay open much longer than it takes to connect, so box
-    // this step to free its memory as soon as it is done.
-    let (_, upstream, _) = Box::pin(connect_upstream(shared, Some(service), target, port, wanted)).await?;
+    // A future keeps the memory of its largest step until it ends. Most connections stay open much
+    // longer than it takes to connect, so box this step to free its memory as soon as it is done.
+    let (_, upstream, _) =
+        Box::pin(connect_upstream(shared, Some(service), target, port, wanted)).await?;
     shared.facts.borrow_mut().opened(service, target);
     let relayed = match &upstream {
-        Upstream::Socket(socket) | Upstream::Sleeper(socket, _) => relay::between_sockets(&shared.buffers, caller, socket).await,
+        Upstream::Socket(socket) | Upstream::Sleeper(socket, _) => {
+            relay::between_sockets(&shared.buffers, caller, socket).await
+        }
         Upstream::Carrier(carrier) => relay::over_carrier(&shared.buffers, caller, carrier).await,
     };
     shared.facts.borrow_mut().closed(service, target);
@@ -122,11 +133,12 @@ async fn connect(
     relayed
 }
 
-/// Connects to a task of `target`. Tries one task after the other, beginning with `wanted`. None of the caller's data has been forwarded
-/// yet, so the caller does not notice a failed attempt. Also returns the task that was reached. The task is `None` if the service is
-/// outside the cluster.
+/// Connects to a task of `target`. Tries one task after the other, beginning with `wanted`. None of
+/// the caller's data has been forwarded yet, so the caller does not notice a failed attempt. Also
+/// returns the task that was reached. The task is `None` if the service is outside the cluster.
 ///
-/// Without `service`, the caller is the ingress. It has no place yet, and gets one if this process must relay.
+/// Without `service`, the caller is the ingress. It has no place yet, and gets one if this process
+/// must relay.
 ///
 /// # Errors
 /// No task has accepted the connection. `QuotaExceeded`: one might have, if there were a place.
@@ -139,24 +151,36 @@ pub(super) async fn connect_upstream<'a>(
 ) -> io::Result<(Option<TaskNumber>, Upstream, Option<ConnectionSlot<'a>>)> {
     let (service, for_ingress) = (service.unwrap_or_default(), service.is_none());
     let begun = Instant::now();
-    let failed = |why: &str, is_last| shared.facts.borrow_mut().failed(service, target, why, is_last);
+    let failed =
+        |why: &str, is_last| shared.facts.borrow_mut().failed(service, target, why, is_last);
     loop {
         let setting = shared.setting();
-        let LinkDestination { endpoints, external, container, .. } = setting.table.targets.get(target).cloned().unwrap_or_default();
+        let LinkDestination { endpoints, external, container, .. } =
+            setting.table.targets.get(target).cloned().unwrap_or_default();
         if let Some(address) = external {
             return dial(&address)
                 .await
                 .map(|socket| (None, Upstream::Socket(socket), None))
                 .inspect_err(|error| failed(&format!("{address}: {error}"), true));
         }
-        let mut open: Vec<&TaskEndpoint> = endpoints.iter().filter(|endpoint| endpoint.ports.contains_key(&port)).collect();
+        let mut open: Vec<&TaskEndpoint> =
+            endpoints.iter().filter(|endpoint| endpoint.ports.contains_key(&port)).collect();
         // A task may open a port that it did not have before its sleep.
-        if open.is_empty() && setting.table.network.iter().flat_map(|network| network.members.get(target)).any(|member| member.may_sleep())
+        if open.is_empty()
+            && setting
+                .table
+                .network
+                .iter()
+                .flat_map(|network| network.members.get(target))
+                .any(|member| member.may_sleep())
         {
             open.extend(endpoints.iter().filter(|endpoint| endpoint.own_network));
         }
         let has_task = !open.is_empty();
-        let mut last = io::Error::new(ErrorKind::ConnectionRefused, format!("no task of {target} listens on port {port}"));
+        let mut last = io::Error::new(
+            ErrorKind::ConnectionRefused,
+            format!("no task of {target} listens on port {port}"),
+        );
         let mut left = in_order(open, shared.turn.get());
         while let Some(endpoint) = take_next(&mut left, wanted, |node| shared.is_avoided(node)) {
             shared.turn.set(shared.turn.get().wrapping_add(1));
@@ -168,7 +192,9 @@ pub(super) async fn connect_upstream<'a>(
                 for_ingress,
                 is_request: for_ingress,
             };
-            let has_choice = left.iter().any(|other| other.node != endpoint.node && !shared.is_avoided(other.node));
+            let has_choice = left
+                .iter()
+                .any(|other| other.node != endpoint.node && !shared.is_avoided(other.node));
             let upstream = if endpoint.node == setting.node {
                 Box::pin(to_this_node(shared, open)).await
             } else {
@@ -179,7 +205,9 @@ pub(super) async fn connect_upstream<'a>(
                 Err(error) => {
                     match &container {
                         Some(name) => failed(&format!("container {name}: {error}"), false),
-                        None => failed(&format!("task {target}.{}: {error}", endpoint.task.0), false),
+                        None => {
+                            failed(&format!("task {target}.{}: {error}", endpoint.task.0), false)
+                        }
                     }
                     if last.kind() != ErrorKind::QuotaExceeded {
                         last = error;
@@ -190,9 +218,10 @@ pub(super) async fn connect_upstream<'a>(
                 break;
             }
         }
-        // If the calling task has only just started, the other node may not know about it yet and may refuse its connections. So retry
-        // after a refusal, for up to `TABLES_DIFFER`.
-        let was_refused = last.kind() == ErrorKind::ConnectionRefused && begun.elapsed() < TABLES_DIFFER;
+        // If the calling task has only just started, the other node may not know about it yet and
+        // may refuse its connections. So retry after a refusal, for up to `TABLES_DIFFER`.
+        let was_refused =
+            last.kind() == ErrorKind::ConnectionRefused && begun.elapsed() < TABLES_DIFFER;
         let awaits_offer = shared.succession.is_young() && begun.elapsed() < PATIENCE;
         if !has_task || !(was_refused || awaits_offer) {
             failed(&last.to_string(), true);
@@ -211,25 +240,31 @@ fn in_order(mut endpoints: Vec<&TaskEndpoint>, turn: usize) -> Vec<&TaskEndpoint
     endpoints
 }
 
-/// Removes and returns the task to try next. Tasks on nodes that have just failed come last. This includes nodes that failed during an
-/// earlier attempt for this connection.
+/// Removes and returns the task to try next. Tasks on nodes that have just failed come last. This
+/// includes nodes that failed during an earlier attempt for this connection.
 fn take_next<'a>(
     left: &mut Vec<&'a TaskEndpoint>,
     wanted: Option<TaskNumber>,
     is_avoided: impl Fn(NodeId) -> bool,
 ) -> Option<&'a TaskEndpoint> {
-    let next = (0..left.len()).min_by_key(|place| (is_avoided(left[*place].node), Some(left[*place].task) != wanted))?;
+    let next = (0..left.len())
+        .min_by_key(|place| (is_avoided(left[*place].node), Some(left[*place].task) != wanted))?;
     Some(left.remove(next))
 }
 
-async fn to_this_node(shared: &Rc<LinksState>, mut open: OpenRequest) -> io::Result<(Upstream, Option<ConnectionSlot<'_>>)> {
+async fn to_this_node(
+    shared: &Rc<LinksState>,
+    mut open: OpenRequest,
+) -> io::Result<(Upstream, Option<ConnectionSlot<'_>>)> {
     let is_relayed = open.for_ingress && shared.setting().table.sleepers.contains_key(&open.task);
     let place = is_relayed.then(|| shared.places.take("", &open.target)).transpose()?;
     open.for_ingress &= !is_relayed;
     match exit::connect(shared, &open).await? {
         (socket, Some(used)) => Ok((Upstream::Sleeper(socket, used), place)),
         // The ingress must not get a socket of the proxy, which can reach all tasks.
-        (_, None) if is_relayed => Err(io::Error::new(ErrorKind::ConnectionRefused, "the task has just changed")),
+        (_, None) if is_relayed => {
+            Err(io::Error::new(ErrorKind::ConnectionRefused, "the task has just changed"))
+        }
         (socket, None) => Ok((Upstream::Socket(socket), None)),
     }
 }
@@ -241,7 +276,9 @@ async fn to_other_node<'a>(
     open: &OpenRequest,
     has_choice: bool,
 ) -> io::Result<(Upstream, Option<ConnectionSlot<'a>>)> {
-    if let Some(address) = endpoint.routed.filter(|_| open.service.is_empty() && shared.switch.has_tun()) {
+    if let Some(address) =
+        endpoint.routed.filter(|_| open.service.is_empty() && shared.switch.has_tun())
+    {
         match Box::pin(over_lanes(shared, endpoint.node, address, open)).await {
             Ok(socket) => return Ok((Upstream::Socket(socket), None)),
             Err(error) if error.kind() == ErrorKind::TimedOut && has_choice => {
@@ -255,7 +292,12 @@ async fn to_other_node<'a>(
     Ok((Upstream::Carrier(over_carrier(shared, endpoint, open, has_choice).await?), place))
 }
 
-async fn over_lanes(shared: &Rc<LinksState>, node: NodeId, address: Ipv4Address, open: &OpenRequest) -> io::Result<Async<TcpStream>> {
+async fn over_lanes(
+    shared: &Rc<LinksState>,
+    node: NodeId,
+    address: Ipv4Address,
+    open: &OpenRequest,
+) -> io::Result<Async<TcpStream>> {
     within(CONNECT, routing::reach(shared, node)).await?;
     let socket = exit::dial_in_switch(shared, address, open.port, open).await?;
     sockopt::set_socket_keepalive(&socket, true)?;
@@ -264,19 +306,28 @@ async fn over_lanes(shared: &Rc<LinksState>, node: NodeId, address: Ipv4Address,
     Ok(socket)
 }
 
-/// Opens the connection to a task on another node. `has_choice` says whether a third node also has a task that could take the connection.
-/// If so, this function fails after the first timeout instead of trying more carriers.
+/// Opens the connection to a task on another node. `has_choice` says whether a third node also has
+/// a task that could take the connection. If so, this function fails after the first timeout
+/// instead of trying more carriers.
 pub(in crate::links) async fn over_carrier(
     shared: &LinksState,
     endpoint: &TaskEndpoint,
     open: &OpenRequest,
     has_choice: bool,
 ) -> io::Result<Rc<Carrier>> {
-    // Try the idle carriers first. They may have broken while they were idle, so if none of them works, open a new carrier.
+    // Try the idle carriers first. They may have broken while they were idle, so if none of them
+    // works, open a new carrier.
     while let Some(carrier) = shared.existing(endpoint.node).await {
         match ask(shared, &carrier, open).await {
             Ok(()) => return Ok(carrier),
-            Err(error) if matches!(error.kind(), ErrorKind::ConnectionRefused | ErrorKind::QuotaExceeded) => return Err(error),
+            Err(error)
+                if matches!(
+                    error.kind(),
+                    ErrorKind::ConnectionRefused | ErrorKind::QuotaExceeded
+                ) =>
+            {
+                return Err(error);
+            }
             Err(error) if error.kind() == ErrorKind::TimedOut && has_choice => return Err(error),
             Err(_) => {}
         }
@@ -288,7 +339,8 @@ pub(in crate::links) async fn over_carrier(
 }
 
 /// # Errors
-/// `ConnectionRefused` or `QuotaExceeded`: the other node has refused the connection, and the error's text gives its reason.
+/// `ConnectionRefused` or `QuotaExceeded`: the other node has refused the connection, and the
+/// error's text gives its reason.
 async fn ask(shared: &LinksState, carrier: &Rc<Carrier>, open: &OpenRequest) -> io::Result<()> {
     carrier.tell(&shared.buffers, FrameKind::Open, &codec::encode(open)).await?;
     let answer = loop {
@@ -303,11 +355,17 @@ async fn ask(shared: &LinksState, carrier: &Rc<Carrier>, open: &OpenRequest) -> 
     }
     match answer? {
         (FrameKind::Opened, _) => Ok(()),
-        (FrameKind::Refused, why) => Err(io::Error::new(ErrorKind::ConnectionRefused, String::from_utf8_lossy(&why).into_owned())),
+        (FrameKind::Refused, why) => Err(io::Error::new(
+            ErrorKind::ConnectionRefused,
+            String::from_utf8_lossy(&why).into_owned(),
+        )),
         (FrameKind::Full, why) => {
             // A full node must not pay for a handshake with each refusal.
             shared.keep(carrier.node, carrier.clone());
-            Err(io::Error::new(ErrorKind::QuotaExceeded, String::from_utf8_lossy(&why).into_owned()))
+            Err(io::Error::new(
+                ErrorKind::QuotaExceeded,
+                String::from_utf8_lossy(&why).into_owned(),
+            ))
         }
         _ => Err(ErrorKind::InvalidData.into()),
     }
@@ -331,11 +389,19 @@ mod tests {
         let all = [endpoint(1, 1), endpoint(2, 2), endpoint(3, 3)];
         let order = |turn, wanted: u64, avoided: u64| {
             let mut left = in_order(all.iter().collect(), turn);
-            let ordered = std::iter::from_fn(|| take_next(&mut left, Some(TaskNumber(wanted)), |node| node == NodeId(avoided)));
+            let ordered = std::iter::from_fn(|| {
+                take_next(&mut left, Some(TaskNumber(wanted)), |node| node == NodeId(avoided))
+            });
             ordered.map(|endpoint| endpoint.task.0).collect::<Vec<_>>()
         };
-        assert_eq!([order(0, 0, 0), order(1, 0, 0), order(5, 0, 0)], [vec![1, 2, 3], vec![2, 3, 1], vec![3, 1, 2]]);
-        assert_eq!([order(1, 0, 2), order(0, 3, 0), order(0, 2, 2)], [vec![3, 1, 2], vec![3, 1, 2], vec![1, 3, 2]]);
+        assert_eq!(
+            [order(0, 0, 0), order(1, 0, 0), order(5, 0, 0)],
+            [vec![1, 2, 3], vec![2, 3, 1], vec![3, 1, 2]]
+        );
+        assert_eq!(
+            [order(1, 0, 2), order(0, 3, 0), order(0, 2, 2)],
+            [vec![3, 1, 2], vec![3, 1, 2], vec![1, 3, 2]]
+        );
         assert!(in_order(Vec::new(), 7).is_empty());
     }
 }

@@ -1,5 +1,6 @@
-//! The receiving end of a link (a link lets one service connect to another). This module connects to a task of this node on behalf of a
-//! caller. A caller on another node arrives over a carrier, which is a reusable TLS connection between two nodes.
+//! The receiving end of a link (a link lets one service connect to another). This module connects
+//! to a task of this node on behalf of a caller. A caller on another node arrives over a carrier,
+//! which is a reusable TLS connection between two nodes.
 
 use super::{join, routing};
 use crate::{
@@ -43,16 +44,20 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// How long to keep an unused carrier. The other node's time limit is shorter, so that node never sends a request on a carrier that this
-/// node has closed.
+/// How long to keep an unused carrier. The other node's time limit is shorter, so that node never
+/// sends a request on a carrier that this node has closed.
 const UNUSED: Duration = KEPT_FOR.saturating_add(Duration::from_secs(10));
 
 /// Serves a carrier that another node has opened, until that node closes it.
 ///
 /// # Errors
 /// The carrier is broken. This is normal when a node or a task ends.
-pub(in crate::links) async fn serve(shared: Rc<LinksState>, socket: Async<TcpStream>) -> io::Result<()> {
-    // Box the futures of the short-lived steps, so that their memory is freed while the connection stays open.
+pub(in crate::links) async fn serve(
+    shared: Rc<LinksState>,
+    socket: Async<TcpStream>,
+) -> io::Result<()> {
+    // Box the futures of the short-lived steps, so that their memory is freed while the connection
+    // stays open.
     let carrier = Box::pin(Carrier::accept(&shared.keys, socket)).await?;
     let first = within(UNUSED, carrier.next(&shared.buffers)).await?;
     match first {
@@ -67,19 +72,26 @@ pub(in crate::links) async fn serve(shared: Rc<LinksState>, socket: Async<TcpStr
     }
 }
 
-/// Connects the other node to tasks of this node, until the other node closes the carrier. `message`: the first message that arrived on the
-/// carrier.
+/// Connects the other node to tasks of this node, until the other node closes the carrier.
+/// `message`: the first message that arrived on the carrier.
 ///
 /// # Errors
 /// As [`serve`].
-pub(in crate::links) async fn answer(shared: &Rc<LinksState>, carrier: Carrier, mut message: (FrameKind, Vec<u8>)) -> io::Result<()> {
+pub(in crate::links) async fn answer(
+    shared: &Rc<LinksState>,
+    carrier: Carrier,
+    mut message: (FrameKind, Vec<u8>),
+) -> io::Result<()> {
     loop {
         let open = match message {
             (FrameKind::Open, open) => open,
-            (FrameKind::Lane, number) => return Box::pin(routing::serve(shared, carrier, &number)).await,
+            (FrameKind::Lane, number) => {
+                return Box::pin(routing::serve(shared, carrier, &number)).await;
+            }
             _ => return Err(ErrorKind::InvalidData.into()),
         };
-        let open: OpenRequest = codec::decode(&open).map_err(|error| io::Error::new(ErrorKind::InvalidData, error.to_string()))?;
+        let open: OpenRequest = codec::decode(&open)
+            .map_err(|error| io::Error::new(ErrorKind::InvalidData, error.to_string()))?;
         let connected = async {
             if !may_connect(&shared.setting().table, carrier.node, &open) {
                 return Err(io::Error::other(format!(
@@ -94,9 +106,13 @@ pub(in crate::links) async fn answer(shared: &Rc<LinksState>, carrier: Carrier, 
                     Ok(None)
                 };
             }
-            Ok(Some((shared.places.take(&open.service, &open.target)?, connect(shared, &open).await?)))
+            Ok(Some((
+                shared.places.take(&open.service, &open.target)?,
+                connect(shared, &open).await?,
+            )))
         };
-        let connected = Box::pin(while_waking(shared, &carrier, open.task, Box::pin(connected))).await?;
+        let connected =
+            Box::pin(while_waking(shared, &carrier, open.task, Box::pin(connected))).await?;
         match connected {
             Ok(None) => carrier.tell(&shared.buffers, FrameKind::Opened, &[]).await?,
             Ok(Some((_place, (task, _use)))) => {
@@ -108,7 +124,11 @@ pub(in crate::links) async fn answer(shared: &Rc<LinksState>, carrier: Carrier, 
                 relayed?;
             }
             Err(error) => {
-                let kind = if error.kind() == ErrorKind::QuotaExceeded { FrameKind::Full } else { FrameKind::Refused };
+                let kind = if error.kind() == ErrorKind::QuotaExceeded {
+                    FrameKind::Full
+                } else {
+                    FrameKind::Refused
+                };
                 carrier.tell(&shared.buffers, kind, error.to_string().as_bytes()).await?;
             }
         }
@@ -117,10 +137,16 @@ pub(in crate::links) async fn answer(shared: &Rc<LinksState>, carrier: Carrier, 
 }
 
 fn is_sleeper(shared: &LinksState, open: &OpenRequest) -> bool {
-    shared.setting().table.sleepers.get(&open.task).is_some_and(|sleeper| sleeper.service == open.target)
+    shared
+        .setting()
+        .table
+        .sleepers
+        .get(&open.task)
+        .is_some_and(|sleeper| sleeper.service == open.target)
 }
 
-/// Awaits `work`. If the task is one that sleeps, tells the other node meanwhile that this one is still there.
+/// Awaits `work`. If the task is one that sleeps, tells the other node meanwhile that this one is
+/// still there.
 async fn while_waking<T>(
     shared: &LinksState,
     carrier: &Carrier,
@@ -141,9 +167,17 @@ async fn while_waking<T>(
 }
 
 /// Waits until a task of this node is awake and listens. `None`: it never sleeps.
-pub(in crate::links) async fn wake(shared: &LinksState, task: TaskNumber, purpose: ConnectionPurpose) -> io::Result<Option<AwakeGuard>> {
+pub(in crate::links) async fn wake(
+    shared: &LinksState,
+    task: TaskNumber,
+    purpose: ConnectionPurpose,
+) -> io::Result<Option<AwakeGuard>> {
     let setting = shared.setting();
-    let Some((sleeper, used)) = setting.table.sleepers.get(&task).zip(shared.sleepers.begin_use(task, purpose)) else { return Ok(None) };
+    let Some((sleeper, used)) =
+        setting.table.sleepers.get(&task).zip(shared.sleepers.begin_use(task, purpose))
+    else {
+        return Ok(None);
+    };
     let begun = Instant::now();
     let target = sleeper.service.clone();
     let wake = async {
@@ -152,7 +186,14 @@ pub(in crate::links) async fn wake(shared: &LinksState, task: TaskNumber, purpos
             Some(port) if sleeper.is_container => used.until_awake(Some(port)).await.map(drop),
             // Only a connection shows whether a program in the node's network listens.
             Some(port) => {
-                let open = OpenRequest { service: target.clone(), target, task, port, for_ingress: false, is_request: false };
+                let open = OpenRequest {
+                    service: target.clone(),
+                    target,
+                    task,
+                    port,
+                    for_ingress: false,
+                    is_request: false,
+                };
                 used.connect(port, async || connect_now(shared, &open).await).await.map(drop)
             }
             None => Ok(()),
@@ -162,44 +203,69 @@ pub(in crate::links) async fn wake(shared: &LinksState, task: TaskNumber, purpos
     Ok(Some(used))
 }
 
-/// Like `connect_now`, but wakes a sleeping task first. The task stays awake as long as the `AwakeGuard` exists.
-pub(in crate::links) async fn connect(shared: &LinksState, open: &OpenRequest) -> io::Result<(Async<TcpStream>, Option<AwakeGuard>)> {
-    match is_sleeper(shared, open).then(|| shared.sleepers.begin_use(open.task, ConnectionPurpose::Request)).flatten() {
-        // Nothing says that it will ever listen there, so the caller waits only for the ports that it is known to have.
-        Some(used) if !shared.setting().table.ports_of(&open.target).any(|port| port == open.port) => {
+/// Like `connect_now`, but wakes a sleeping task first. The task stays awake as long as the
+/// `AwakeGuard` exists.
+pub(in crate::links) async fn connect(
+    shared: &LinksState,
+    open: &OpenRequest,
+) -> io::Result<(Async<TcpStream>, Option<AwakeGuard>)> {
+    match is_sleeper(shared, open)
+        .then(|| shared.sleepers.begin_use(open.task, ConnectionPurpose::Request))
+        .flatten()
+    {
+        // Nothing says that it will ever listen there, so the caller waits only for the ports that
+        // it is known to have.
+        Some(used)
+            if !shared.setting().table.ports_of(&open.target).any(|port| port == open.port) =>
+        {
             let first = shared.setting().table.ports_of(&open.target).next();
             used.until_awake(first).await?;
             Ok((connect_now(shared, open).await?, Some(used)))
         }
         Some(used) => {
-            let socket = Box::pin(used.connect(open.port, async || connect_now(shared, open).await)).await?;
+            let socket =
+                Box::pin(used.connect(open.port, async || connect_now(shared, open).await)).await?;
             Ok((socket, Some(used)))
         }
         None => Ok((connect_now(shared, open).await?, None)),
     }
 }
 
-/// A node may connect only on behalf of its own tasks, and only if their service may call the target. So a compromised node can reach only
-/// the services that its tasks may reach.
+/// A node may connect only on behalf of its own tasks, and only if their service may call the
+/// target. So a compromised node can reach only the services that its tasks may reach.
 fn may_connect(table: &LinkTable, node: NodeId, open: &OpenRequest) -> bool {
-    let declared = table.callers.iter().find(|caller| caller.service == open.service && caller.target == open.target);
-    let is_public = || table.targets.get(&open.target).is_some_and(|target| target.public_ports.contains(&open.port));
+    let declared = table
+        .callers
+        .iter()
+        .find(|caller| caller.service == open.service && caller.target == open.target);
+    let is_public = || {
+        table
+            .targets
+            .get(&open.target)
+            .is_some_and(|target| target.public_ports.contains(&open.port))
+    };
     let is_member = |network: &NetworkTable| {
-        network.allows(&open.service, &open.target) && network.members[&open.service].seats.iter().any(|seat| seat.node == node)
+        network.allows(&open.service, &open.target)
+            && network.members[&open.service].seats.iter().any(|seat| seat.node == node)
     };
     table.network.as_ref().is_some_and(is_member)
-        || declared.is_some_and(|caller| if caller.service.is_empty() { is_public() } else { caller.nodes.contains(&node) })
+        || declared.is_some_and(|caller| {
+            if caller.service.is_empty() { is_public() } else { caller.nodes.contains(&node) }
+        })
 }
 
-/// Connects to a task of this node. The connection's source address is never 127.0.0.1, because many databases accept connections from that
-/// address without a password.
+/// Connects to a task of this node. The connection's source address is never 127.0.0.1, because
+/// many databases accept connections from that address without a password.
 ///
 /// # Errors
 /// The task does not run here, or does not listen on the port.
 async fn connect_now(shared: &LinksState, open: &OpenRequest) -> io::Result<Async<TcpStream>> {
     let setting = shared.setting();
-    let endpoints = setting.table.targets.get(&open.target).into_iter().flat_map(|target| &target.endpoints);
-    let endpoint = endpoints.into_iter().find(|endpoint| endpoint.task == open.task && endpoint.node == setting.node);
+    let endpoints =
+        setting.table.targets.get(&open.target).into_iter().flat_map(|target| &target.endpoints);
+    let endpoint = endpoints
+        .into_iter()
+        .find(|endpoint| endpoint.task == open.task && endpoint.node == setting.node);
     let missing = || io::Error::new(ErrorKind::NotFound, "the task is not accepting connections");
     let endpoint = endpoint.ok_or_else(missing)?;
     let unseen = (endpoint.own_network && is_sleeper(shared, open)).then_some(open.port);
@@ -207,13 +273,24 @@ async fn connect_now(shared: &LinksState, open: &OpenRequest) -> io::Result<Asyn
     if let Some(address) = endpoint.routed {
         return dial_in_switch(shared, address, port, open).await;
     }
-    let port = if let Some(name) = setting.table.targets.get(&open.target).and_then(|target| target.container.as_ref()) {
+    let port = if let Some(name) =
+        setting.table.targets.get(&open.target).and_then(|target| target.container.as_ref())
+    {
         match setting.table.containers.get(name).and_then(Option::as_ref) {
             Some(ContainerAddress::Node) => port,
             Some(ContainerAddress::Ip(ip)) => {
-                return within(CONNECT, dial_container(SocketAddr::new(ip.parse().map_err(io::Error::other)?, port))).await;
+                return within(
+                    CONNECT,
+                    dial_container(SocketAddr::new(ip.parse().map_err(io::Error::other)?, port)),
+                )
+                .await;
             }
-            None => return Err(io::Error::new(ErrorKind::ConnectionRefused, "Docker lists no address for it")),
+            None => {
+                return Err(io::Error::new(
+                    ErrorKind::ConnectionRefused,
+                    "Docker lists no address for it",
+                ));
+            }
         }
     } else if endpoint.own_network {
         let find = || runner::ask(&shared.runner, LinkRequest::Find { task: open.task });
@@ -222,7 +299,9 @@ async fn connect_now(shared: &LinksState, open: &OpenRequest) -> io::Result<Asyn
                 let address: IpAddr = address.parse().map_err(io::Error::other)?;
                 return within(CONNECT, dial_container(SocketAddr::new(address, port))).await;
             }
-            (LinkAnswer::InSwitch(address), _) => return dial_in_switch(shared, address, port, open).await,
+            (LinkAnswer::InSwitch(address), _) => {
+                return dial_in_switch(shared, address, port, open).await;
+            }
             (LinkAnswer::Ports(ports), _) => *ports.get(&port).ok_or_else(missing)?,
             _ => return Err(missing()),
         }
@@ -230,8 +309,11 @@ async fn connect_now(shared: &LinksState, open: &OpenRequest) -> io::Result<Asyn
         shared.sleepers.port_on_node(open.task, open.port).unwrap_or(port)
     };
     let mut last = missing();
-    // Behind NAT, the node's address is on none of its interfaces, and the router's firewall would drop the call.
-    for own in resolve(&setting.host, port).await?.iter().filter_map(|address| nearest_own(address.ip())) {
+    // Behind NAT, the node's address is on none of its interfaces, and the router's firewall would
+    // drop the call.
+    for own in
+        resolve(&setting.host, port).await?.iter().filter_map(|address| nearest_own(address.ip()))
+    {
         match within(CONNECT, dial_from_own_address(SocketAddr::new(own, port))).await {
             Ok(socket) => return Ok(socket),
             Err(error) => last = error,
@@ -240,28 +322,38 @@ async fn connect_now(shared: &LinksState, open: &OpenRequest) -> io::Result<Asyn
     Err(last)
 }
 
-/// Connects to an address of this machine, and uses the same address as the source. For a loopback address, which each node of the provider
-/// `local` has, the kernel would otherwise choose 127.0.0.1.
+/// Connects to an address of this machine, and uses the same address as the source. For a loopback
+/// address, which each node of the provider `local` has, the kernel would otherwise choose
+/// 127.0.0.1.
 async fn dial_from_own_address(address: SocketAddr) -> io::Result<Async<TcpStream>> {
     dial_with(address, |socket| Ok(net::bind(socket, &SocketAddr::new(address.ip(), 0))?)).await
 }
 
-/// Connects to a container of this node. If the container has just ended, the node has no route to its address any more. The kernel would
-/// then send the packets to the default gateway, where they could reach another machine with the same address. So this socket is set to use
-/// no gateway.
+/// Connects to a container of this node. If the container has just ended, the node has no route to
+/// its address any more. The kernel would then send the packets to the default gateway, where they
+/// could reach another machine with the same address. So this socket is set to use no gateway.
 async fn dial_container(address: SocketAddr) -> io::Result<Async<TcpStream>> {
     dial_with(address, |socket| syscall::avoid_gateways(socket)).await
 }
 
 /// Connects to `address`. Calls `prepare` on the socket before connecting.
-async fn dial_with(address: SocketAddr, prepare: impl FnOnce(&OwnedFd) -> io::Result<()>) -> io::Result<Async<TcpStream>> {
+async fn dial_with(
+    address: SocketAddr,
+    prepare: impl FnOnce(&OwnedFd) -> io::Result<()>,
+) -> io::Result<Async<TcpStream>> {
     let family = if address.is_ipv4() { AddressFamily::INET } else { AddressFamily::INET6 };
-    let socket = net::socket_with(family, SocketType::STREAM, SocketFlags::CLOEXEC | SocketFlags::NONBLOCK, None)?;
+    let socket = net::socket_with(
+        family,
+        SocketType::STREAM,
+        SocketFlags::CLOEXEC | SocketFlags::NONBLOCK,
+        None,
+    )?;
     prepare(&socket)?;
     connect_socket(socket, address).await
 }
 
-/// Connects from inside the switch. A socket `for_ingress` reaches public ports only, so the ingress may have it.
+/// Connects from inside the switch. A socket `for_ingress` reaches public ports only, so the
+/// ingress may have it.
 ///
 /// # Errors
 /// The runner gives no socket, or the task does not answer.
@@ -272,7 +364,8 @@ pub(super) async fn dial_in_switch(
     open: &OpenRequest,
 ) -> io::Result<Async<TcpStream>> {
     let socket = || shared.switch.socket(&shared.runner, open.for_ingress);
-    // It is not the called node's fault if the runner is slow, so this error must not be `TimedOut`.
+    // It is not the called node's fault if the runner is slow, so this error must not be
+    // `TimedOut`.
     let socket = within(OPENED, once_more_if_dropped(socket)).await.map_err(io::Error::other)?;
     if open.is_request {
         sockopt::set_ip_ttl(&socket, INGRESS_HOPS.into())?;
@@ -281,9 +374,18 @@ pub(super) async fn dial_in_switch(
 }
 
 /// The runner drops its connections when it changes its program.
-async fn once_more_if_dropped<T, F: Future<Output = io::Result<T>>>(ask: impl Fn() -> F) -> io::Result<T> {
+async fn once_more_if_dropped<T, F: Future<Output = io::Result<T>>>(
+    ask: impl Fn() -> F,
+) -> io::Result<T> {
     match ask().await {
-        Err(error) if matches!(error.kind(), ErrorKind::UnexpectedEof | ErrorKind::ConnectionReset | ErrorKind::BrokenPipe) => ask().await,
+        Err(error)
+            if matches!(
+                error.kind(),
+                ErrorKind::UnexpectedEof | ErrorKind::ConnectionReset | ErrorKind::BrokenPipe
+            ) =>
+        {
+            ask().await
+        }
         answer => answer,
     }
 }
@@ -318,7 +420,8 @@ mod tests {
         let own = here.local_addr().expect("it is bound");
         assert!(block_on(dial_container(own)).is_ok());
         let elsewhere = "203.0.113.9:80".parse().expect("an address");
-        let refused = block_on(dial_container(elsewhere)).expect_err("no interface of this machine has this network");
+        let refused = block_on(dial_container(elsewhere))
+            .expect_err("no interface of this machine has this network");
         assert_eq!(refused.kind(), ErrorKind::NetworkUnreachable);
     }
 
@@ -326,8 +429,18 @@ mod tests {
     fn no_connection_to_a_task_holds_back_small_pieces() {
         let task = TcpListener::bind("127.0.0.1:0").expect("a free port");
         let at = task.local_addr().expect("it is bound");
-        for connection in [block_on(dial_container(at)), block_on(dial_from_own_address(at)), block_on(dial(&at.to_string()))] {
-            assert!(connection.expect("the task listens").get_ref().nodelay().expect("it is a TCP socket"));
+        for connection in [
+            block_on(dial_container(at)),
+            block_on(dial_from_own_address(at)),
+            block_on(dial(&at.to_string())),
+        ] {
+            assert!(
+                connection
+                    .expect("the task listens")
+                    .get_ref()
+                    .nodelay()
+                    .expect("it is a TCP socket")
+            );
         }
     }
 
@@ -352,11 +465,17 @@ mod tests {
             networks: [(network.into(), vec![])].into(),
             ..NetworkService::default()
         };
-        let members = [("api".into(), member(5, "back")), ("db".into(), member(1, "back")), ("ads".into(), member(5, "front"))].into();
+        let members = [
+            ("api".into(), member(5, "back")),
+            ("db".into(), member(1, "back")),
+            ("ads".into(), member(5, "front")),
+        ]
+        .into();
         let table = LinkTable {
             network: Some(NetworkTable { members, ..NetworkTable::default() }),
             callers: vec![caller("web", "db", &[2, 3]), caller("", "page", &[])],
-            targets: [("page".to_owned(), page), ("db".to_owned(), LinkDestination::default())].into(),
+            targets: [("page".to_owned(), page), ("db".to_owned(), LinkDestination::default())]
+                .into(),
             ..LinkTable::default()
         };
         let may = |node, service: &str, target: &str, port| {
@@ -371,9 +490,18 @@ mod tests {
             may_connect(&table, NodeId(node), &open)
         };
         assert!(may(2, "web", "db", 5432) && may(3, "web", "db", 1));
-        assert!(may(5, "api", "db", 1) && !may(2, "api", "db", 1) && !may(5, "ads", "db", 1), "a common network counts as a link");
+        assert!(
+            may(5, "api", "db", 1) && !may(2, "api", "db", 1) && !may(5, "ads", "db", 1),
+            "a common network counts as a link"
+        );
         assert!(!may(4, "web", "db", 5432), "node 4 runs no task of web");
-        assert!(!may(2, "other", "db", 5432) && !may(2, "web", "page", 80), "these links are not declared");
-        assert!(may(9, "", "page", 80) && !may(9, "", "page", 22) && !may(9, "", "db", 5432), "visitors may reach only public ports");
+        assert!(
+            !may(2, "other", "db", 5432) && !may(2, "web", "page", 80),
+            "these links are not declared"
+        );
+        assert!(
+            may(9, "", "page", 80) && !may(9, "", "page", 22) && !may(9, "", "db", 5432),
+            "visitors may reach only public ports"
+        );
     }
 }

@@ -1,11 +1,13 @@
-//! Connects two nodes when neither accepts incoming connections, for example because each is behind a NAT router. Both nodes connect to a
-//! third node, which joins the two connections. Each connection to the third node is a carrier, a TLS connection between two `discod links`
+//! Connects two nodes when neither accepts incoming connections, for example because each is behind
+//! a NAT router. Both nodes connect to a third node, which joins the two connections. Each
+//! connection to the third node is a carrier, a TLS connection between two `discod links`
 //! processes.
 //!
-//! The calling node sends `Through` to the third node, naming the node that it wants to reach. The called node has already opened an idle
-//! carrier to the third node (see `offers`). The third node takes this carrier and sends `Join` on it. Then the two end nodes start a new
-//! TLS session with each other over the joined connection. So the third node only copies bytes that it cannot decrypt, and the called node
-//! authenticates the caller as usual.
+//! The calling node sends `Through` to the third node, naming the node that it wants to reach. The
+//! called node has already opened an idle carrier to the third node (see `offers`). The third node
+//! takes this carrier and sends `Join` on it. Then the two end nodes start a new TLS session with
+//! each other over the joined connection. So the third node only copies bytes that it cannot
+//! decrypt, and the called node authenticates the caller as usual.
 
 use crate::links::{
     messages::FrameKind,
@@ -25,17 +27,25 @@ use std::{
     rc::Rc,
 };
 
-/// Opens a carrier to `node`, whose daemon listens at `address`: through a third node if the table says so, and otherwise directly.
+/// Opens a carrier to `node`, whose daemon listens at `address`: through a third node if the table
+/// says so, and otherwise directly.
 ///
 /// # Errors
 /// As [`connect`].
-pub(super) async fn new_carrier(shared: &LinksState, node: NodeId, address: &str, for_lane: bool) -> io::Result<Carrier> {
+pub(super) async fn new_carrier(
+    shared: &LinksState,
+    node: NodeId,
+    address: &str,
+    for_lane: bool,
+) -> io::Result<Carrier> {
     let third = shared.setting().table.relay.clone().filter(|relay| relay.leads_to.contains(&node));
     let Some(third) = third else { return Carrier::connect(&shared.keys, node, address).await };
     let through = |kind| Box::pin(connect(shared, &third, node, kind));
     match through(if for_lane { FrameKind::LaneThrough } else { FrameKind::Through }).await {
         // The third node's process may be older than lanes.
-        Err(error) if for_lane && error.kind() == ErrorKind::UnexpectedEof => through(FrameKind::Through).await,
+        Err(error) if for_lane && error.kind() == ErrorKind::UnexpectedEof => {
+            through(FrameKind::Through).await
+        }
         connected => connected,
     }
 }
@@ -44,28 +54,44 @@ pub(super) async fn new_carrier(shared: &LinksState, node: NodeId, address: &str
 ///
 /// # Errors
 /// `node` or `third` does not answer, or `third` refuses.
-async fn connect(shared: &LinksState, third: &RelayNode, node: NodeId, kind: FrameKind) -> io::Result<Carrier> {
+async fn connect(
+    shared: &LinksState,
+    third: &RelayNode,
+    node: NodeId,
+    kind: FrameKind,
+) -> io::Result<Carrier> {
     let carrier = Carrier::connect(&shared.keys, third.node, &third.address).await?;
     carrier.tell(&shared.buffers, kind, &codec::encode(&node)).await?;
     match within(OPENED, carrier.next(&shared.buffers)).await? {
         (FrameKind::Opened, _) => Carrier::begin(&shared.keys, node, carrier.into_socket()?).await,
-        (FrameKind::Refused, why) => Err(io::Error::other(String::from_utf8_lossy(&why).into_owned())),
+        (FrameKind::Refused, why) => {
+            Err(io::Error::other(String::from_utf8_lossy(&why).into_owned()))
+        }
         _ => Err(ErrorKind::InvalidData.into()),
     }
 }
 
-/// On the third node: copies bytes between the caller's connection and a connection from the wanted node, until both have ended. `message`:
-/// the content of `Through`.
+/// On the third node: copies bytes between the caller's connection and a connection from the wanted
+/// node, until both have ended. `message`: the content of `Through`.
 ///
 /// # Errors
 /// The caller's connection is broken.
-pub(in crate::links) async fn serve(shared: &Rc<LinksState>, caller: Carrier, message: &[u8], for_lane: bool) -> io::Result<()> {
+pub(in crate::links) async fn serve(
+    shared: &Rc<LinksState>,
+    caller: Carrier,
+    message: &[u8],
+    for_lane: bool,
+) -> io::Result<()> {
     let wanted: NodeId = codec::decode(message).map_err(|_| ErrorKind::InvalidData)?;
-    // A lane takes no place. It never ends by itself, so it would keep a predecessor running, and another lane can replace it.
+    // A lane takes no place. It never ends by itself, so it would keep a predecessor running, and
+    // another lane can replace it.
     let place = (!for_lane).then(|| shared.places.take("", ""));
     let found = if matches!(place, Some(Err(_))) {
         Err(io::Error::other("the relay node already carries as many connections as it can"))
-    } else if [caller.node, wanted].iter().all(|node| shared.setting().table.connects.contains(node)) {
+    } else if [caller.node, wanted]
+        .iter()
+        .all(|node| shared.setting().table.connects.contains(node))
+    {
         take(shared, wanted).await
     } else {
         Err(io::Error::other("this node is not a relay for these two nodes"))
@@ -75,13 +101,20 @@ pub(in crate::links) async fn serve(shared: &Rc<LinksState>, caller: Carrier, me
             caller.tell(&shared.buffers, FrameKind::Opened, &[]).await?;
             let caller = caller.into_socket()?;
             let called = called.into_socket()?;
-            or(relay::between_sockets(&shared.buffers, &caller, &called), or(bear_with_pauses(&caller), bear_with_pauses(&called))).await
+            or(
+                relay::between_sockets(&shared.buffers, &caller, &called),
+                or(bear_with_pauses(&caller), bear_with_pauses(&called)),
+            )
+            .await
         }
-        Err(error) => caller.tell(&shared.buffers, FrameKind::Refused, error.to_string().as_bytes()).await,
+        Err(error) => {
+            caller.tell(&shared.buffers, FrameKind::Refused, error.to_string().as_bytes()).await
+        }
     }
 }
 
-/// Takes an idle carrier that `node` has offered, and tells `node` that another node will take over the connection.
+/// Takes an idle carrier that `node` has offered, and tells `node` that another node will take over
+/// the connection.
 async fn take(shared: &LinksState, node: NodeId) -> io::Result<Carrier> {
     while let Some(carrier) = shared.existing(node).await.and_then(Rc::into_inner) {
         let announced = async {
@@ -93,5 +126,8 @@ async fn take(shared: &LinksState, node: NodeId) -> io::Result<Carrier> {
             return Ok(carrier);
         }
     }
-    Err(io::Error::new(ErrorKind::NotConnected, "the called node has not connected to the relay node"))
+    Err(io::Error::new(
+        ErrorKind::NotConnected,
+        "the called node has not connected to the relay node",
+    ))
 }

@@ -1,6 +1,6 @@
-//! The listening sockets for links. (A link lets the tasks of one service connect to another service, its target.) This
-//! module opens and closes the sockets to match the daemon's table of links. A link listens on a port only if a task of its target can be
-//! reached at that port.
+//! The listening sockets for links. (A link lets the tasks of one service connect to another
+//! service, its target.) This module opens and closes the sockets to match the daemon's table of
+//! links. A link listens on a port only if a task of its target can be reached at that port.
 
 use super::entry;
 use crate::{lifecycle::runner, links::state::LinksState};
@@ -27,7 +27,8 @@ use std::{
     time::Duration,
 };
 
-/// How long to wait after accept(2) has failed, for example because there are no free file descriptors.
+/// How long to wait after accept(2) has failed, for example because there are no free file
+/// descriptors.
 pub(super) const ACCEPT_AGAIN: Duration = Duration::from_millis(100);
 
 /// The index of a link, and a port.
@@ -40,25 +41,29 @@ pub(in crate::links) struct Listeners {
 
 /// The open ports of one task's links.
 enum Opened {
-    /// The task has a network of its own, in which firewall rules redirect the connections of all links to one socket. `accepting` finishes
-    /// when the task exits.
+    /// The task has a network of its own, in which firewall rules redirect the connections of all
+    /// links to one socket. `accepting` finishes when the task exits.
     OwnNetwork { ports: BTreeSet<LinkPort>, accepting: Task<()> },
-    /// The task shares the node's network, and each port has its own socket at an address of the node. The second field is a future that
-    /// finishes when the task exits.
+    /// The task shares the node's network, and each port has its own socket at an address of the
+    /// node. The second field is a future that finishes when the task exits.
     NodeNetwork(BTreeMap<LinkPort, Task<()>>, Task<()>),
 }
 
 impl Listeners {
-    /// Opens and closes ports, as the table says. Returns whether something failed and must be tried again soon, for example because a task
-    /// has not started yet.
+    /// Opens and closes ports, as the table says. Returns whether something failed and must be
+    /// tried again soon, for example because a task has not started yet.
     pub(in crate::links) async fn follow(&mut self, shared: &Rc<LinksState>) -> bool {
         let setting = shared.setting();
         let mut wanted: BTreeMap<TaskNumber, BTreeSet<LinkPort>> = BTreeMap::new();
         for link in &setting.table.links {
-            wanted.entry(link.task).or_default().extend(setting.table.ports_of(&link.target).map(|port| (link.index, port)));
+            wanted
+                .entry(link.task)
+                .or_default()
+                .extend(setting.table.ports_of(&link.target).map(|port| (link.index, port)));
         }
         self.tasks.retain(|task, opened| {
-            let (Opened::OwnNetwork { accepting: ending, .. } | Opened::NodeNetwork(_, ending)) = opened;
+            let (Opened::OwnNetwork { accepting: ending, .. } | Opened::NodeNetwork(_, ending)) =
+                opened;
             wanted.contains_key(task) && !ending.is_finished()
         });
         let mut again = false;
@@ -72,7 +77,12 @@ impl Listeners {
         again
     }
 
-    async fn open(&mut self, shared: &Rc<LinksState>, task: TaskNumber, wanted: BTreeSet<LinkPort>) -> io::Result<()> {
+    async fn open(
+        &mut self,
+        shared: &Rc<LinksState>,
+        task: TaskNumber,
+        wanted: BTreeSet<LinkPort>,
+    ) -> io::Result<()> {
         if let Some(Opened::NodeNetwork(open, _)) = self.tasks.get_mut(&task) {
             return open_on_node(shared, task, open, &wanted).await;
         }
@@ -84,22 +94,29 @@ impl Listeners {
         let (answer, socket, asked) = runner::begin(&shared.runner, request).await?;
         match (answer, socket) {
             (LinkAnswer::NodeNetwork { pid, started }, _) => {
-                let ending = shared.executor.spawn(until_ended(shared.clone(), process(pid, started)?));
+                let ending =
+                    shared.executor.spawn(until_ended(shared.clone(), process(pid, started)?));
                 let mut open = BTreeMap::new();
                 let opened = open_on_node(shared, task, &mut open, &wanted).await;
                 self.tasks.insert(task, Opened::NodeNetwork(open, ending));
-                // The runner delays the start of the task's program until this connection is closed, so that the ports are open first.
+                // The runner delays the start of the task's program until this connection is
+                // closed, so that the ports are open first.
                 drop(asked);
                 opened
             }
             (LinkAnswer::Socket { pid, started }, Some(socket)) => {
-                // The predecessor has a socket of its own here. The connections that wait there would be reset when it closes that.
+                // The predecessor has a socket of its own here. The connections that wait there
+                // would be reset when it closes that.
                 if shared.succession.is_young()
                     && let Err(error) = syscall::prefer_second_listener(&socket)
                 {
-                    log::warn!("connections of task {} may break while this process takes over: {error}", task.0);
+                    log::warn!(
+                        "connections of task {} may break while this process takes over: {error}",
+                        task.0
+                    );
                 }
-                let accepting = accept_redirected(shared.clone(), socket, task, process(pid, started)?);
+                let accepting =
+                    accept_redirected(shared.clone(), socket, task, process(pid, started)?);
                 let accepting = shared.executor.spawn(accepting);
                 self.tasks.insert(task, Opened::OwnNetwork { ports: wanted, accepting });
                 Ok(())
@@ -123,7 +140,8 @@ fn process(pid: u32, started: u64) -> io::Result<Async<ProcessHandle>> {
 /// Waits until the task's first process has ended.
 async fn until_ended(shared: Rc<LinksState>, process: Async<ProcessHandle>) {
     let _ = process.readable().await;
-    // Trigger an update of the listeners, because the task may be restarted and then needs new sockets.
+    // Trigger an update of the listeners, because the task may be restarted and then needs new
+    // sockets.
     shared.has_changed();
 }
 
@@ -139,17 +157,23 @@ async fn open_on_node(
             continue;
         }
         let setting = shared.setting();
-        let link = setting.table.links.iter().find(|link| link.task == task && link.index == *index).ok_or(ErrorKind::NotFound)?;
+        let link = setting
+            .table
+            .links
+            .iter()
+            .find(|link| link.task == task && link.index == *index)
+            .ok_or(ErrorKind::NotFound)?;
         let address = SocketAddr::new(link_address_on_node(task, *index).into(), *port);
         let socket = bind(shared, address, SocketType::STREAM, false).await?;
-        let accepting = accept_all(shared.clone(), socket, link.service.clone(), link.target.clone(), *port);
+        let accepting =
+            accept_all(shared.clone(), socket, link.service.clone(), link.target.clone(), *port);
         open.insert((*index, *port), shared.executor.spawn(accepting));
     }
     Ok(())
 }
 
-/// Opens a port, or takes it over from the predecessor. If this process lacks the permission, as it may for ports below 1024, it asks the
-/// runner to open the port.
+/// Opens a port, or takes it over from the predecessor. If this process lacks the permission, as it
+/// may for ports below 1024, it asks the runner to open the port.
 pub(in crate::links) async fn bind<S: From<OwnedFd> + AsFd + 'static>(
     shared: &LinksState,
     address: SocketAddr,
@@ -166,25 +190,37 @@ pub(in crate::links) async fn bind<S: From<OwnedFd> + AsFd + 'static>(
     let socket = match bound {
         Err(error) if error.kind() == ErrorKind::PermissionDenied => {
             let address = address.to_string();
-            let request = if is_udp { LinkRequest::BindUdp { address, only_ipv6 } } else { LinkRequest::Listen { address, only_ipv6 } };
+            let request = if is_udp {
+                LinkRequest::BindUdp { address, only_ipv6 }
+            } else {
+                LinkRequest::Listen { address, only_ipv6 }
+            };
             runner::ask(&shared.runner, request).await?.1.ok_or(error)?
         }
         bound => bound?,
     };
     // An earlier runner has bound IPv4 too, which the task needs.
     if only_ipv6 && !sockopt::ipv6_v6only(&socket)? {
-        return Err(io::Error::other("the runner is too old to open it for IPv6: run `disco upgrade`"));
+        return Err(io::Error::other(
+            "the runner is too old to open it for IPv6: run `disco upgrade`",
+        ));
     }
     if !is_udp {
-        // A pool may open all its connections at once. The kernel lowers this backlog to its own limit.
+        // A pool may open all its connections at once. The kernel lowers this backlog to its own
+        // limit.
         net::listen(&socket, i32::MAX)?;
     }
     Ok(shared.succession.keep(Async::new(socket.into())?))
 }
 
-/// Accepts connections until the task's first process has ended. Then closes the socket, which would otherwise keep the task's network
-/// namespace alive.
-async fn accept_redirected(shared: Rc<LinksState>, socket: OwnedFd, task: TaskNumber, process: Async<ProcessHandle>) {
+/// Accepts connections until the task's first process has ended. Then closes the socket, which
+/// would otherwise keep the task's network namespace alive.
+async fn accept_redirected(
+    shared: Rc<LinksState>,
+    socket: OwnedFd,
+    task: TaskNumber,
+    process: Async<ProcessHandle>,
+) {
     let Ok(listener) = Async::new(TcpListener::from(socket)) else { return };
     let accept = async {
         loop {
@@ -192,26 +228,44 @@ async fn accept_redirected(shared: Rc<LinksState>, socket: OwnedFd, task: TaskNu
             let Ok(wanted) = sockopt::ip_original_dst(&caller) else { continue };
             let [.., last] = wanted.ip().octets();
             let setting = shared.setting();
-            let Some(link) = setting.table.links.iter().find(|link| link.task == task && last.checked_sub(1) == Some(link.index)) else {
+            let Some(link) = setting
+                .table
+                .links
+                .iter()
+                .find(|link| link.task == task && last.checked_sub(1) == Some(link.index))
+            else {
                 continue;
             };
             let serving = shared.clone();
             let service = link.service.clone();
             let target = link.target.clone();
-            let connection = async move { entry::serve(serving, caller, &service, &target, wanted.port(), None).await };
+            let connection = async move {
+                entry::serve(serving, caller, &service, &target, wanted.port(), None).await
+            };
             shared.executor.spawn(connection).detach();
         }
     };
     accept.or(until_ended(shared.clone(), process)).await;
 }
 
-pub(super) async fn accept_all(shared: Rc<LinksState>, listener: Rc<Async<TcpListener>>, service: String, target: String, port: u16) {
+pub(super) async fn accept_all(
+    shared: Rc<LinksState>,
+    listener: Rc<Async<TcpListener>>,
+    service: String,
+    target: String,
+    port: u16,
+) {
     loop {
         let caller = accept_one(&listener).await;
         let serving = shared.clone();
         let service = service.clone();
         let target = target.clone();
-        shared.executor.spawn(async move { entry::serve(serving, caller, &service, &target, port, None).await }).detach();
+        shared
+            .executor
+            .spawn(
+                async move { entry::serve(serving, caller, &service, &target, port, None).await },
+            )
+            .detach();
     }
 }
 

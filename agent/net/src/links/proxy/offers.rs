@@ -1,9 +1,10 @@
-//! Lets other nodes reach the tasks of this node even though this node accepts no incoming connections, for example because it is behind a
-//! NAT router.
+//! Lets other nodes reach the tasks of this node even though this node accepts no incoming
+//! connections, for example because it is behind a NAT router.
 //!
-//! Traffic between two nodes travels over a carrier, a TLS connection that the calling node normally opens. Here, this node opens the
-//! carrier in advance and offers it to the other node. The other node stores the carrier and uses it for its next connection to this node.
-//! As soon as the carrier is used, this node offers a new one.
+//! Traffic between two nodes travels over a carrier, a TLS connection that the calling node
+//! normally opens. Here, this node opens the carrier in advance and offers it to the other node.
+//! The other node stores the carrier and uses it for its next connection to this node. As soon as
+//! the carrier is used, this node offers a new one.
 
 use super::exit;
 use crate::links::{
@@ -22,7 +23,8 @@ use std::{
 
 /// The wait after a failure.
 const AGAIN: Duration = Duration::from_secs(1);
-/// An unused offer is replaced after this time, shortly before the other node would close the carrier.
+/// An unused offer is replaced after this time, shortly before the other node would close the
+/// carrier.
 const RENEWED: Duration = KEPT_FOR.saturating_sub(Duration::from_secs(10));
 
 /// The async tasks that offer carriers, one for each node and address.
@@ -35,7 +37,8 @@ impl CarrierOffers {
         let setting = shared.setting();
         self.0.retain(|(node, address), _| setting.table.calls.get(node) == Some(address));
         for (node, address) in &setting.table.calls {
-            let start = || shared.executor.spawn(keep_offering(shared.clone(), *node, address.clone()));
+            let start =
+                || shared.executor.spawn(keep_offering(shared.clone(), *node, address.clone()));
             self.0.entry((*node, address.clone())).or_insert_with(start);
         }
     }
@@ -65,15 +68,20 @@ async fn keep_offering(shared: Rc<LinksState>, node: NodeId, address: String) {
 }
 
 /// Offers a new carrier and waits until the other node uses it. Returns the first message.
-async fn offer(shared: &LinksState, node: NodeId, address: &str) -> io::Result<(Carrier, (FrameKind, Vec<u8>))> {
+async fn offer(
+    shared: &LinksState,
+    node: NodeId,
+    address: &str,
+) -> io::Result<(Carrier, (FrameKind, Vec<u8>))> {
     let carrier = Carrier::connect(&shared.keys, node, address).await?;
     carrier.tell(&shared.buffers, FrameKind::Offer, &[]).await?;
     let first = within(RENEWED, carrier.next(&shared.buffers)).await?;
     Ok((carrier, first))
 }
 
-/// Handles a `Join` message: the other end has connected this carrier to a third node. Like this node, the third node accepts no incoming
-/// connections. Starts a new TLS session with the third node and serves that session. See the module `join`.
+/// Handles a `Join` message: the other end has connected this carrier to a third node. Like this
+/// node, the third node accepts no incoming connections. Starts a new TLS session with the third
+/// node and serves that session. See the module `join`.
 async fn follow(shared: &Rc<LinksState>, carrier: Carrier) -> io::Result<()> {
     carrier.tell(&shared.buffers, FrameKind::Opened, &[]).await?;
     let carrier = Carrier::answer(&shared.keys, carrier.into_socket()?).await?;

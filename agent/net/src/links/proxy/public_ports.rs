@@ -1,4 +1,5 @@
-//! The public ports that this node holds for tasks: those of tasks on other nodes, and the IPv6 side of all containers' ports.
+//! The public ports that this node holds for tasks: those of tasks on other nodes, and the IPv6
+//! side of all containers' ports.
 //!
 //! If another program has a port, the leader hears of it and takes the port out of the table.
 
@@ -29,7 +30,8 @@ const ASKS_EVERY: Duration = Duration::from_secs(3);
 pub(in crate::links) struct PublicPorts {
     /// The node's host, and its address on this machine.
     own: Option<(String, IpAddr)>,
-    /// For each port that has failed, also only for IPv6: when the runner was asked, and the other program that has it.
+    /// For each port that has failed, also only for IPv6: when the runner was asked, and the other
+    /// program that has it.
     holders: BTreeMap<(PublishedPort, bool), (Instant, Option<String>)>,
 }
 
@@ -40,14 +42,22 @@ impl PublicPorts {
         let mut closed = BTreeMap::new();
         let mut failed = Vec::new();
         let table = &setting.table;
-        let has_ports = table.all_published().chain(&table.published_6).chain(&table.awaited).next().is_some();
-        let at = if has_ports { self.usual_address(&setting.host).await } else { Ipv4Addr::UNSPECIFIED.into() };
+        let has_ports =
+            table.all_published().chain(&table.published_6).chain(&table.awaited).next().is_some();
+        let at = if has_ports {
+            self.usual_address(&setting.host).await
+        } else {
+            Ipv4Addr::UNSPECIFIED.into()
+        };
         let adds_ipv6 = at == Ipv4Addr::UNSPECIFIED;
         let over_ipv6 = table.published_6.iter().filter(|_| adds_ipv6).map(|port| (port, true));
         for (port, only_ipv6) in table.all_published().map(|port| (port, false)).chain(over_ipv6) {
             let open = if only_ipv6 { &shared.published_6 } else { &shared.published };
-            let address = if only_ipv6 { Some(Ipv6Addr::UNSPECIFIED.into()) } else { address_of(port, at) };
-            let Some(address) = address.filter(|_| !open.borrow().contains_key(port)) else { continue };
+            let address =
+                if only_ipv6 { Some(Ipv6Addr::UNSPECIFIED.into()) } else { address_of(port, at) };
+            let Some(address) = address.filter(|_| !open.borrow().contains_key(port)) else {
+                continue;
+            };
             match Box::pin(publish(shared, port, address, only_ipv6)).await {
                 Ok(holding) => {
                     open.borrow_mut().insert(port.clone(), (address, holding));
@@ -59,7 +69,12 @@ impl PublicPorts {
                 Err(error) => {
                     let why = format!("cannot open the public port {}: {error}", port.public);
                     shared.facts.borrow_mut().failed("", &port.target, &why, true);
-                    let since = shared.closed_ports.borrow().get(&why).copied().unwrap_or_else(Instant::now);
+                    let since = shared
+                        .closed_ports
+                        .borrow()
+                        .get(&why)
+                        .copied()
+                        .unwrap_or_else(Instant::now);
                     closed.insert(why, since);
                     failed.push((port, only_ipv6, address));
                 }
@@ -75,8 +90,9 @@ impl PublicPorts {
         !shared.closed_ports.borrow().is_empty()
     }
 
-    /// Where a public port without `at` is open. For a node with an IPv6 address that is `::`, which takes IPv4 too. A node with a loopback
-    /// address listens only there, because several such nodes share a machine.
+    /// Where a public port without `at` is open. For a node with an IPv6 address that is `::`,
+    /// which takes IPv4 too. A node with a loopback address listens only there, because several
+    /// such nodes share a machine.
     async fn usual_address(&mut self, host: &str) -> IpAddr {
         let own = match self.own.take().filter(|(known, _)| known == host) {
             Some((_, own)) => own,
@@ -93,28 +109,48 @@ impl PublicPorts {
         }
     }
 
-    async fn find_holders(&mut self, shared: &LinksState, failed: &[(&PublishedPort, bool, IpAddr)]) -> Vec<PortInUse> {
+    async fn find_holders(
+        &mut self,
+        shared: &LinksState,
+        failed: &[(&PublishedPort, bool, IpAddr)],
+    ) -> Vec<PortInUse> {
         let mut known = std::mem::take(&mut self.holders);
         let mut in_use = Vec::new();
         for (port, only_ipv6, address) in failed {
             let key = ((*port).clone(), *only_ipv6);
             let only_ipv6 = *only_ipv6;
-            let (asked, holder) = match known.remove(&key).filter(|(asked, _)| asked.elapsed() < ASKS_EVERY) {
-                Some(recent) => recent,
-                None => {
-                    let request = LinkRequest::Holder { address: SocketAddr::new(*address, port.public).to_string(), udp: port.udp };
-                    let answer = runner::ask(&shared.runner, request).await;
-                    (Instant::now(), if let Ok((LinkAnswer::Holder(holder), _)) = answer { Some(holder) } else { None })
-                }
-            };
-            in_use.extend(holder.clone().map(|holder| PortInUse { port: key.0.clone(), only_ipv6, holder }));
+            let (asked, holder) =
+                match known.remove(&key).filter(|(asked, _)| asked.elapsed() < ASKS_EVERY) {
+                    Some(recent) => recent,
+                    None => {
+                        let request = LinkRequest::Holder {
+                            address: SocketAddr::new(*address, port.public).to_string(),
+                            udp: port.udp,
+                        };
+                        let answer = runner::ask(&shared.runner, request).await;
+                        (
+                            Instant::now(),
+                            if let Ok((LinkAnswer::Holder(holder), _)) = answer {
+                                Some(holder)
+                            } else {
+                                None
+                            },
+                        )
+                    }
+                };
+            in_use.extend(holder.clone().map(|holder| PortInUse {
+                port: key.0.clone(),
+                only_ipv6,
+                holder,
+            }));
             self.holders.insert(key, (asked, holder));
         }
         in_use
     }
 }
 
-/// Whether bind(2) has failed because the address is that of another machine, or the kernel has no IPv6.
+/// Whether bind(2) has failed because the address is that of another machine, or the kernel has no
+/// IPv6.
 pub(in crate::links) fn is_foreign_address(error: &io::Error) -> bool {
     matches!(Errno::from_io_error(error), Some(Errno::ADDRNOTAVAIL | Errno::AFNOSUPPORT))
 }
@@ -130,13 +166,24 @@ fn address_of(port: &PublishedPort, usual: IpAddr) -> Option<IpAddr> {
 }
 
 /// Returns the async task that holds the socket.
-async fn publish(shared: &Rc<LinksState>, port: &PublishedPort, at: IpAddr, only_ipv6: bool) -> io::Result<Task<()>> {
+async fn publish(
+    shared: &Rc<LinksState>,
+    port: &PublishedPort,
+    at: IpAddr,
+    only_ipv6: bool,
+) -> io::Result<Task<()>> {
     let address = SocketAddr::new(at, port.public);
     let serving = shared.clone();
     let port = port.clone();
     if !port.udp {
         let socket = bind(shared, address, SocketType::STREAM, only_ipv6).await?;
-        return Ok(shared.executor.spawn(accept_all(serving, socket, String::new(), port.target, port.port)));
+        return Ok(shared.executor.spawn(accept_all(
+            serving,
+            socket,
+            String::new(),
+            port.target,
+            port.port,
+        )));
     }
     let socket = bind(shared, address, SocketType::DGRAM, only_ipv6).await?;
     if !only_ipv6 {
@@ -145,16 +192,26 @@ async fn publish(shared: &Rc<LinksState>, port: &PublishedPort, at: IpAddr, only
     // The kernel leads the same port of IPv4 to a task. Each sender takes a descriptor.
     let to = SocketAddr::from((Ipv4Addr::LOCALHOST, port.public));
     let senders_max = share::files() as usize / 8;
-    Ok(shared.executor.spawn(async move { datagrams::pass_on(socket, |_| Some(to), senders_max, &serving.executor).await }))
+    Ok(shared.executor.spawn(async move {
+        datagrams::pass_on(socket, |_| Some(to), senders_max, &serving.executor).await
+    }))
 }
 
-/// Holds a UDP port. The kernel forwards its datagrams before they reach this socket, so those that arrive here are lost.
-async fn report_datagrams(shared: Rc<LinksState>, socket: Rc<Async<UdpSocket>>, port: PublishedPort) {
+/// Holds a UDP port. The kernel forwards its datagrams before they reach this socket, so those that
+/// arrive here are lost.
+async fn report_datagrams(
+    shared: Rc<LinksState>,
+    socket: Rc<Async<UdpSocket>>,
+    port: PublishedPort,
+) {
     let _ = sockopt::set_socket_recv_buffer_size(&socket, 0);
     loop {
         if socket.recv_from(&mut [0]).await.is_ok() {
-            let why =
-                format!("a datagram to port {} was lost: only IPv4 is passed on, between nodes with root and a TUN device", port.public);
+            let why = format!(
+                "a datagram to port {} was lost: only IPv4 is passed on, between nodes with root \
+                 and a TUN device",
+                port.public
+            );
             shared.facts.borrow_mut().failed("", &port.target, &why, false);
         }
         async_io::Timer::after(ACCEPT_AGAIN).await;

@@ -1,6 +1,8 @@
-//! Moves packets between the switch's TUN device and the lanes to other nodes, and opens these lanes when packets need them.
+//! Moves packets between the switch's TUN device and the lanes to other nodes, and opens these
+//! lanes when packets need them.
 //!
-//! A node turns a carrier into a lane with the message `Lane`. The other node agrees with an empty packet, or closes the carrier.
+//! A node turns a carrier into a lane with the message `Lane`. The other node agrees with an empty
+//! packet, or closes the carrier.
 
 use super::join;
 use crate::links::{
@@ -28,7 +30,8 @@ use std::{
 
 /// Room for the largest packet twice: as it is, and encrypted.
 const BUFFER_BYTES: usize = 2 * PACKET_BYTES_MAX + 4096;
-/// After reading this much from the device, let other work have its turn. A packet counts as at least `PACKET_COST` bytes.
+/// After reading this much from the device, let other work have its turn. A packet counts as at
+/// least `PACKET_COST` bytes.
 const BYTES_IN_A_ROW: usize = 256 * 1024;
 const PACKET_COST: usize = 1024;
 /// How much may wait for the next table, from each node.
@@ -43,7 +46,9 @@ pub(in crate::links) fn follow(shared: &Rc<LinksState>, setting: Rc<LinksSetting
     let switch = &shared.switch;
     let network = setting.table.network.as_ref();
     if !Rc::ptr_eq(&switch.applied.replace(setting.clone()), &setting) {
-        switch.owners.replace(network.map(|network| AddressOwners::new(setting.node, network)).unwrap_or_default());
+        switch.owners.replace(
+            network.map(|network| AddressOwners::new(setting.node, network)).unwrap_or_default(),
+        );
     }
     switch.lanes.borrow_mut().retain(|node, _| address_of(shared, *node).is_some());
     for held in switch.held.take().into_iter().filter(|held| held.since.elapsed() < TABLES_DIFFER) {
@@ -72,11 +77,18 @@ pub(in crate::links) fn rest(shared: &Rc<LinksState>) {
     reopen(shared);
 }
 
-/// Seeks a lane to the peers that have been used. Also to the lost ones, to learn whether their tasks can still be reached.
+/// Seeks a lane to the peers that have been used. Also to the lost ones, to learn whether their
+/// tasks can still be reached.
 fn reopen(shared: &Rc<LinksState>) {
     let setting = shared.switch.applied();
     let mut all = shared.switch.lanes.borrow_mut();
-    for (node, peer) in setting.table.network.iter().filter(|_| shared.switch.has_tun()).flat_map(|network| &network.peers) {
+    for (node, peer) in setting
+        .table
+        .network
+        .iter()
+        .filter(|_| shared.switch.has_tun())
+        .flat_map(|network| &network.peers)
+    {
         if all.get(node).map_or(peer.is_lost, |lanes| !lanes.is_open()) {
             begin_to_open(shared, *node, all.entry(*node).or_default(), 0);
         }
@@ -85,7 +97,16 @@ fn reopen(shared: &Rc<LinksState>) {
 
 /// Where the daemon of a node listens. `None`: no lane may lead there.
 fn address_of(shared: &LinksState, node: NodeId) -> Option<String> {
-    shared.switch.applied().table.network.as_ref()?.peers.get(&node).filter(|_| shared.switch.has_tun()).map(|peer| peer.at.clone())
+    shared
+        .switch
+        .applied()
+        .table
+        .network
+        .as_ref()?
+        .peers
+        .get(&node)
+        .filter(|_| shared.switch.has_tun())
+        .map(|peer| peer.at.clone())
 }
 
 fn buffer(shared: &LinksState) -> RefMut<'_, Vec<u8>> {
@@ -107,7 +128,11 @@ pub(in crate::links) async fn send_all(shared: Rc<LinksState>, tun: Rc<Async<Fil
     }
 }
 
-fn send_some(shared: &Rc<LinksState>, mut tun: &File, batches: &mut Vec<Rc<Lane>>) -> io::Result<()> {
+fn send_some(
+    shared: &Rc<LinksState>,
+    mut tun: &File,
+    batches: &mut Vec<Rc<Lane>>,
+) -> io::Result<()> {
     let mut buffer = buffer(shared);
     let (plain, sealed) = buffer.split_at_mut(LENGTH_BYTES + PACKET_BYTES_MAX);
     let mut cost = 0;
@@ -133,10 +158,20 @@ fn send_some(shared: &Rc<LinksState>, mut tun: &File, batches: &mut Vec<Rc<Lane>
     read
 }
 
-/// False: the table has no other node for the packet. Adds the lane to `batches` if it needs `send_batch`.
-fn try_send(shared: &Rc<LinksState>, framed: &[u8], sealed: &mut [u8], batches: &mut Vec<Rc<Lane>>) -> bool {
+/// False: the table has no other node for the packet. Adds the lane to `batches` if it needs
+/// `send_batch`.
+fn try_send(
+    shared: &Rc<LinksState>,
+    framed: &[u8],
+    sealed: &mut [u8],
+    batches: &mut Vec<Rc<Lane>>,
+) -> bool {
     let Some(head) = PacketHeader::parse(&framed[LENGTH_BYTES..]) else { return true };
-    let Some(node) = shared.switch.owners.borrow().of(head.target).filter(|node| *node != shared.setting().node) else { return false };
+    let Some(node) =
+        shared.switch.owners.borrow().of(head.target).filter(|node| *node != shared.setting().node)
+    else {
+        return false;
+    };
     let mut all = shared.switch.lanes.borrow_mut();
     let lanes = all.entry(node).or_default();
     let number = head.flow % LANES;
@@ -166,7 +201,13 @@ fn hold(shared: &LinksState, sender: Option<NodeId>, bytes: &[u8]) {
     let mut all = shared.switch.held.borrow_mut();
     let now = Instant::now();
     all.retain(|held| now - held.since < TABLES_DIFFER);
-    if all.iter().filter(|held| held.sender == sender).map(|held| held.bytes.len().max(PACKET_COST)).sum::<usize>() < HELD_BYTES_MAX {
+    if all
+        .iter()
+        .filter(|held| held.sender == sender)
+        .map(|held| held.bytes.len().max(PACKET_COST))
+        .sum::<usize>()
+        < HELD_BYTES_MAX
+    {
         all.push(HeldPacket { sender, bytes: bytes.to_vec(), since: now });
     }
 }
@@ -183,11 +224,19 @@ pub(super) async fn reach(shared: &Rc<LinksState>, node: NodeId) -> io::Result<(
     if let Some(opening) = opening {
         opening.wait().await;
     }
-    shared.switch.failure_of(node).map_or(Ok(()), |failure| Err(io::Error::new(failure.kind, failure.why)))
+    shared
+        .switch
+        .failure_of(node)
+        .map_or(Ok(()), |failure| Err(io::Error::new(failure.kind, failure.why)))
 }
 
 /// Lanes to one node open one after the other. Returns `Lanes::opening`.
-fn begin_to_open(shared: &Rc<LinksState>, node: NodeId, lanes: &mut Lanes, number: u8) -> Rc<OnceCell<()>> {
+fn begin_to_open(
+    shared: &Rc<LinksState>,
+    node: NodeId,
+    lanes: &mut Lanes,
+    number: u8,
+) -> Rc<OnceCell<()>> {
     let begin = || {
         let ended = Rc::new(OnceCell::new());
         shared.executor.spawn(open_and_carry(shared.clone(), node, number, ended.clone())).detach();
@@ -197,8 +246,11 @@ fn begin_to_open(shared: &Rc<LinksState>, node: NodeId, lanes: &mut Lanes, numbe
 }
 
 async fn open_and_carry(shared: Rc<LinksState>, node: NodeId, number: u8, ended: Rc<OnceCell<()>>) {
-    let is_paused =
-        |lanes: &Lanes| lanes.refused.is_some_and(|at| at.elapsed() < if lanes.is_open() { AGAIN_BESIDE_OTHERS } else { AGAIN });
+    let is_paused = |lanes: &Lanes| {
+        lanes.refused.is_some_and(|at| {
+            at.elapsed() < if lanes.is_open() { AGAIN_BESIDE_OTHERS } else { AGAIN }
+        })
+    };
     while shared.switch.lanes.borrow().get(&node).is_some_and(is_paused) {
         Timer::after(AGAIN).await;
     }
@@ -218,7 +270,8 @@ async fn open_and_carry(shared: Rc<LinksState>, node: NodeId, number: u8, ended:
 }
 
 async fn open(shared: &LinksState, node: NodeId, number: u8) -> io::Result<Rc<Lane>> {
-    let address = address_of(shared, node).ok_or_else(|| io::Error::other("the node is not part of this node's network"))?;
+    let address = address_of(shared, node)
+        .ok_or_else(|| io::Error::other("the node is not part of this node's network"))?;
     let ask = async |carrier: Rc<Carrier>| {
         carrier.tell(&shared.buffers, FrameKind::Lane, &[number]).await?;
         let lane = Lane::new(carrier, number);
@@ -230,7 +283,8 @@ async fn open(shared: &LinksState, node: NodeId, number: u8) -> io::Result<Rc<La
         io::Result::Ok(lane)
     };
     if shared.gets_offers(node) {
-        // The first one may have broken while it was idle. Take no more than two: an old process closes each, and offers another.
+        // The first one may have broken while it was idle. Take no more than two: an old process
+        // closes each, and offers another.
         let mut failure = None;
         while let Some(carrier) = shared.existing(node).await {
             match ask(carrier).await {
@@ -246,7 +300,11 @@ async fn open(shared: &LinksState, node: NodeId, number: u8) -> io::Result<Rc<La
 ///
 /// # Errors
 /// This node exchanges no packets with that one.
-pub(in crate::links) async fn serve(shared: &Rc<LinksState>, carrier: Carrier, message: &[u8]) -> io::Result<()> {
+pub(in crate::links) async fn serve(
+    shared: &Rc<LinksState>,
+    carrier: Carrier,
+    message: &[u8],
+) -> io::Result<()> {
     let number = *message.first().ok_or(ErrorKind::InvalidData)?;
     let begun = Instant::now();
     while address_of(shared, carrier.node).is_none() {
@@ -276,7 +334,8 @@ async fn carry(shared: &Rc<LinksState>, lane: Rc<Lane>) {
             yield_now().await;
         }
     };
-    let error = lane.keep_writing().or(receive_all).await.err().unwrap_or(ErrorKind::BrokenPipe.into());
+    let error =
+        lane.keep_writing().or(receive_all).await.err().unwrap_or(ErrorKind::BrokenPipe.into());
     change(shared, node, |lanes| {
         lanes.remove(&lane, &error);
         // This slows down a row of lanes that end at once.

@@ -17,28 +17,42 @@ use std::{
     rc::Rc,
 };
 
-/// How many visits to one service may connect at a time. The rest of a burst waits here, where no time limit runs, and not at the runner or
-/// in the backlog of a task.
+/// How many visits to one service may connect at a time. The rest of a burst waits here, where no
+/// time limit runs, and not at the runner or in the backlog of a task.
 const TURNS: usize = 64;
 
-/// Answers each [`UpstreamRequest`]. The answer goes to the socket that was sent along with the `UpstreamRequest`.
+/// Answers each [`UpstreamRequest`]. The answer goes to the socket that was sent along with the
+/// `UpstreamRequest`.
 ///
 /// # Errors
 /// The other process has closed the connection.
-pub(in crate::links) async fn serve(shared: Rc<LinksState>, stream: Async<UnixStream>) -> io::Result<()> {
+pub(in crate::links) async fn serve(
+    shared: Rc<LinksState>,
+    stream: Async<UnixStream>,
+) -> io::Result<()> {
     let mut turns: BTreeMap<String, Rc<Semaphore>> = BTreeMap::new();
     loop {
         let answer = Async::new(UnixStream::from(descriptor::receive(&stream).await?))?;
-        let Some(visit) = frame::receive::<UpstreamRequest>(&mut &stream).await? else { return Ok(()) };
+        let Some(visit) = frame::receive::<UpstreamRequest>(&mut &stream).await? else {
+            return Ok(());
+        };
         turns.retain(|_, turns| Rc::strong_count(turns) > 1);
-        let turns = turns.entry(visit.target.clone()).or_insert_with(|| Rc::new(Semaphore::new(TURNS))).clone();
+        let turns = turns
+            .entry(visit.target.clone())
+            .or_insert_with(|| Rc::new(Semaphore::new(TURNS)))
+            .clone();
         let connecting = connect(shared.clone(), visit, answer, turns);
         // A broken connection is normal when a visitor or a task ends.
         shared.executor.spawn(async move { drop(connecting.await) }).detach();
     }
 }
 
-async fn connect(shared: Rc<LinksState>, visit: UpstreamRequest, stream: Async<UnixStream>, turns: Rc<Semaphore>) -> io::Result<()> {
+async fn connect(
+    shared: Rc<LinksState>,
+    visit: UpstreamRequest,
+    stream: Async<UnixStream>,
+    turns: Rc<Semaphore>,
+) -> io::Result<()> {
     let turn = turns.acquire().await;
     // The ingress sends nothing before the answer, so a read succeeds only if it has given up.
     if stream.get_ref().read(&mut [0]).is_ok() {
@@ -50,15 +64,19 @@ async fn connect(shared: Rc<LinksState>, visit: UpstreamRequest, stream: Async<U
     if shared.setting().table.targets.get(&visit.target).is_some_and(|target| target.is_starting) {
         return fail(&shared, &visit, &stream, "no task is healthy yet").await;
     }
-    let connected = Box::pin(connect_upstream(&shared, None, &visit.target, visit.port, visit.wanted)).await;
+    let connected =
+        Box::pin(connect_upstream(&shared, None, &visit.target, visit.port, visit.wanted)).await;
     drop(turn);
     let (task, upstream, _place) = match connected {
         Ok(found) => found,
-        Err(error) if error.kind() == ErrorKind::QuotaExceeded => return frame::send(&mut &stream, &UpstreamReply::Full).await,
+        Err(error) if error.kind() == ErrorKind::QuotaExceeded => {
+            return frame::send(&mut &stream, &UpstreamReply::Full).await;
+        }
         Err(error) => return refuse(&stream, &error.to_string()).await,
     };
     shared.facts.borrow_mut().opened("", &visit.target);
-    // Inside this async block, `?` leaves only the block. So `closed` below is called even after an error.
+    // Inside this async block, `?` leaves only the block. So `closed` below is called even after an
+    // error.
     let relayed = async {
         match upstream {
             // Pass the socket on, so that `discod ingress` talks to the task directly.
@@ -66,7 +84,10 @@ async fn connect(shared: Rc<LinksState>, visit: UpstreamRequest, stream: Async<U
                 frame::send(&mut &stream, &UpstreamReply::Direct { task }).await?;
                 descriptor::send(&stream, socket).await
             }
-            Upstream::Sleeper(socket, _use) => relay::between_sockets(&shared.buffers, &begin_relay(stream, task).await?, &socket).await,
+            Upstream::Sleeper(socket, _use) => {
+                relay::between_sockets(&shared.buffers, &begin_relay(stream, task).await?, &socket)
+                    .await
+            }
             Upstream::Carrier(carrier) => {
                 let socket = begin_relay(stream, task).await?;
                 let relayed = relay::over_carrier(&shared.buffers, &socket, &carrier).await;
@@ -82,22 +103,34 @@ async fn connect(shared: Rc<LinksState>, visit: UpstreamRequest, stream: Async<U
     relayed
 }
 
-async fn begin_relay(stream: Async<UnixStream>, task: Option<TaskNumber>) -> io::Result<Async<TcpStream>> {
+async fn begin_relay(
+    stream: Async<UnixStream>,
+    task: Option<TaskNumber>,
+) -> io::Result<Async<TcpStream>> {
     frame::send(&mut &stream, &UpstreamReply::Relayed { task }).await?;
-    // Treating this Unix socket as a `TcpStream` is safe: the relay only reads, writes and shuts down, which works the same on all stream
-    // sockets.
+    // Treating this Unix socket as a `TcpStream` is safe: the relay only reads, writes and shuts
+    // down, which works the same on all stream sockets.
     Async::new(TcpStream::from(OwnedFd::from(stream.into_inner()?)))
 }
 
-/// Allows only the public ports of public services. `discod ingress` parses visitors' input, so it could be compromised, and it must not
-/// reach any other service.
+/// Allows only the public ports of public services. `discod ingress` parses visitors' input, so it
+/// could be compromised, and it must not reach any other service.
 fn is_public(shared: &LinksState, visit: &UpstreamRequest) -> bool {
     let setting = shared.setting();
-    let target = setting.table.targets.get(&visit.target).filter(|_| setting.table.ingress.contains(&visit.target));
+    let target = setting
+        .table
+        .targets
+        .get(&visit.target)
+        .filter(|_| setting.table.ingress.contains(&visit.target));
     target.is_some_and(|target| target.public_ports.contains(&visit.port))
 }
 
-async fn fail(shared: &LinksState, visit: &UpstreamRequest, stream: &Async<UnixStream>, why: &str) -> io::Result<()> {
+async fn fail(
+    shared: &LinksState,
+    visit: &UpstreamRequest,
+    stream: &Async<UnixStream>,
+    why: &str,
+) -> io::Result<()> {
     shared.facts.borrow_mut().failed("", &visit.target, why, true);
     refuse(stream, why).await
 }

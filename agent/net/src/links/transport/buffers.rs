@@ -1,4 +1,5 @@
-//! The buffers that all connections of the process `discod links` share, and the sizes of these buffers.
+//! The buffers that all connections of the process `discod links` share, and the sizes of these
+//! buffers.
 
 use rustix::{
     io::Errno,
@@ -9,15 +10,16 @@ use std::{
     net::TcpStream,
 };
 
-/// How many bytes to copy at once. A piece of this size, plus the one byte that gives the message's `Kind`, fits into one TLS record (RFC
-/// 8446, 5.1).
+/// How many bytes to copy at once. A piece of this size, plus the one byte that gives the message's
+/// `Kind`, fits into one TLS record (RFC 8446, 5.1).
 pub(super) const PIECE: usize = 16 * 1024 - 1;
 /// The maximum size of an encrypted TLS record (RFC 8446, 5.2).
 pub(super) const RECORD_BYTES_MAX: usize = 5 + 16 * 1024 + 256;
-/// The maximum size of an encrypted message. A message is one data record, sometimes preceded by a short record that announces a key
-/// update.
+/// The maximum size of an encrypted message. A message is one data record, sometimes preceded by a
+/// short record that announces a key update.
 pub(super) const SEALED_BYTES_MAX: usize = RECORD_BYTES_MAX + 512;
-/// Only one connection uses the buffers at a time. So an idle connection needs no buffers of its own.
+/// Only one connection uses the buffers at a time. So an idle connection needs no buffers of its
+/// own.
 pub(in crate::links) struct Buffers {
     pub plain: Vec<u8>,
     pub sealed: Vec<u8>,
@@ -32,21 +34,39 @@ impl Default for Buffers {
 }
 
 impl Buffers {
-    /// Moves one piece between two sockets inside the kernel, without waiting. Returns its length, which is 0 at the end of `from`, and the
-    /// bytes that `to` could not accept yet.
-    pub(super) fn splice(&mut self, mut from: &TcpStream, to: &TcpStream) -> io::Result<(usize, Vec<u8>)> {
-        // After an error, the pipe is dropped with its content, so that no other connection gets these bytes.
+    /// Moves one piece between two sockets inside the kernel, without waiting. Returns its length,
+    /// which is 0 at the end of `from`, and the bytes that `to` could not accept yet.
+    pub(super) fn splice(
+        &mut self,
+        mut from: &TcpStream,
+        to: &TcpStream,
+    ) -> io::Result<(usize, Vec<u8>)> {
+        // After an error, the pipe is dropped with its content, so that no other connection gets
+        // these bytes.
         let (mut reader, writer) = self.pipe.take().map_or_else(io::pipe, Ok)?;
         let unless_blocked = |moved| if moved == Err(Errno::AGAIN) { Ok(0) } else { moved };
-        let count = unless_blocked(splice(from, None, &writer, None, PIECE, SpliceFlags::NONBLOCK))?;
+        let count =
+            unless_blocked(splice(from, None, &writer, None, PIECE, SpliceFlags::NONBLOCK))?;
         if count == 0 {
             self.pipe = Some((reader, writer));
-            // Nothing was moved, for one of three reasons: the stream has ended, no data has arrived yet, or splice(2) has stopped at TCP
-            // urgent data. So fall back to read(2), which distinguishes the first two cases and reads past urgent data.
+            // Nothing was moved, for one of three reasons: the stream has ended, no data has
+            // arrived yet, or splice(2) has stopped at TCP urgent data. So fall back to read(2),
+            // which distinguishes the first two cases and reads past urgent data.
             let count = from.read(&mut self.plain[..PIECE])?;
             return Ok((count, write_now(to, &self.plain[..count])?));
         }
-        let mut rest = vec![0; count - unless_blocked(splice(&reader, None, to, None, count, SpliceFlags::NONBLOCK))?];
+        let mut rest = vec![
+            0;
+            count
+                - unless_blocked(splice(
+                    &reader,
+                    None,
+                    to,
+                    None,
+                    count,
+                    SpliceFlags::NONBLOCK
+                ))?
+        ];
         reader.read_exact(&mut rest)?;
         self.pipe = Some((reader, writer));
         Ok((count, rest))
@@ -79,7 +99,8 @@ mod tests {
 
     #[test]
     fn bytes_for_a_broken_socket_never_reach_another_one() {
-        let (mut buffers, (mut caller, from), (broken, _), (to, mut task)) = (Buffers::default(), pair(), pair(), pair());
+        let (mut buffers, (mut caller, from), (broken, _), (to, mut task)) =
+            (Buffers::default(), pair(), pair(), pair());
         let mut pass = |bytes: &[u8], to| {
             caller.write_all(bytes).and_then(|()| from.peek(&mut [0])).expect("the bytes arrive");
             buffers.splice(&from, to)

@@ -1,9 +1,10 @@
-//! A carrier is a TLS connection between the `discod links` processes of two nodes. These processes implement links: they forward the TCP
-//! connections that one service makes to another. A carrier forwards one such connection at a time, and is then reused. Or it becomes
-//! one of the `lanes`.
+//! A carrier is a TLS connection between the `discod links` processes of two nodes. These processes
+//! implement links: they forward the TCP connections that one service makes to another. A carrier
+//! forwards one such connection at a time, and is then reused. Or it becomes one of the `lanes`.
 //!
-//! rustls encrypts and decrypts in buffers that all carriers share. So a carrier without traffic needs memory only for its keys. Each
-//! message is one TLS record, and its first byte is its [`FrameKind`].
+//! rustls encrypts and decrypts in buffers that all carriers share. So a carrier without traffic
+//! needs memory only for its keys. Each message is one TLS record, and its first byte is its
+//! [`FrameKind`].
 
 use super::{
     buffers::{Buffers, RECORD_BYTES_MAX, write_now},
@@ -31,16 +32,20 @@ use std::{
     time::Duration,
 };
 
-/// The protocol's name in the TLS handshake (ALPN). Each protocol between nodes has its own name, so no node confuses two protocols.
+/// The protocol's name in the TLS handshake (ALPN). Each protocol between nodes has its own name,
+/// so no node confuses two protocols.
 const PROTOCOL: &[u8] = b"disco-link/1";
-/// `CONNECT` is the time limit for connecting to one address. `HANDSHAKE` is the time limit for a TLS handshake.
+/// `CONNECT` is the time limit for connecting to one address. `HANDSHAKE` is the time limit for a
+/// TLS handshake.
 pub(crate) const CONNECT: Duration = Duration::from_secs(3);
 const HANDSHAKE: Duration = Duration::from_secs(5);
-/// How long the other node may take to answer a request. Before it answers, it has to connect to a task or to a third node.
+/// How long the other node may take to answer a request. Before it answers, it has to connect to a
+/// task or to a third node.
 pub(in crate::links) const OPENED: Duration = Duration::from_secs(5);
 /// How many bytes the other side may send during the handshake.
 const HANDSHAKE_BYTES_MAX: usize = 16 * 1024;
-/// If sent data is not acknowledged within this time, the connection is considered broken, for example because a cable was pulled.
+/// If sent data is not acknowledged within this time, the connection is considered broken, for
+/// example because a cable was pulled.
 const UNCONFIRMED_MS: u32 = 15_000;
 /// How many messages may wait in `waiting`.
 const WAITING_MAX: usize = 4;
@@ -52,8 +57,9 @@ pub(in crate::links) struct Carrier {
     tls: RefCell<Tls>,
     /// The start of a TLS record that has only partly arrived.
     begun: RefCell<Vec<u8>>,
-    /// True until the first call of `receive`. That call must not wait for the socket, because messages may have arrived together with the
-    /// end of the handshake. Such messages are already in `begun` or inside rustls.
+    /// True until the first call of `receive`. That call must not wait for the socket, because
+    /// messages may have arrived together with the end of the handshake. Such messages are already
+    /// in `begun` or inside rustls.
     is_unread: Cell<bool>,
     /// The last read did not fill its buffer, so the next one would find nothing.
     is_drained: Cell<bool>,
@@ -76,12 +82,17 @@ enum Step {
 }
 
 impl Carrier {
-    /// Connects to the process on another node. `address` is the `host:port` of that node's daemon, which passes the connection on to the
-    /// process.
+    /// Connects to the process on another node. `address` is the `host:port` of that node's daemon,
+    /// which passes the connection on to the process.
     ///
     /// # Errors
-    /// The node cannot be reached, a different node answers, or the node's release is too old for links.
-    pub(in crate::links) async fn connect(keys: &Keys, node: NodeId, address: &str) -> io::Result<Carrier> {
+    /// The node cannot be reached, a different node answers, or the node's release is too old for
+    /// links.
+    pub(in crate::links) async fn connect(
+        keys: &Keys,
+        node: NodeId,
+        address: &str,
+    ) -> io::Result<Carrier> {
         let attempt = async || {
             let socket = dial(address).await?;
             (&socket).write_all(&[LINK_GREETING]).await?;
@@ -94,26 +105,38 @@ impl Carrier {
     ///
     /// # Errors
     /// As [`Carrier::connect`].
-    pub(in crate::links) async fn begin(keys: &Keys, node: NodeId, socket: Async<TcpStream>) -> io::Result<Carrier> {
+    pub(in crate::links) async fn begin(
+        keys: &Keys,
+        node: NodeId,
+        socket: Async<TcpStream>,
+    ) -> io::Result<Carrier> {
         let _turn = keys.outgoing.acquire().await;
         let handshake = async {
-            let mut settings: ClientConfig = (*keys.trust()?.client_tls(ExpectedServer::Node(node))).clone();
+            let mut settings: ClientConfig =
+                (*keys.trust()?.client_tls(ExpectedServer::Node(node))).clone();
             settings.alpn_protocols = vec![PROTOCOL.to_vec()];
             let name = SERVER_NAME.try_into().map_err(io::Error::other)?;
-            let tls = UnbufferedClientConnection::new(Arc::new(settings), name).map_err(io::Error::other)?;
+            let tls = UnbufferedClientConnection::new(Arc::new(settings), name)
+                .map_err(io::Error::other)?;
             shake_hands(&socket, Tls::Client(Box::new(tls))).await
         };
         let (tls, begun) = Box::pin(within(HANDSHAKE, handshake)).await?;
         Carrier::new(socket, node, tls, begun)
     }
 
-    /// Accepts a connection from the process on another node, after that process has sent its greeting.
+    /// Accepts a connection from the process on another node, after that process has sent its
+    /// greeting.
     ///
     /// # Errors
     /// The handshake fails, or the other side is not a node of this cluster.
-    pub(in crate::links) async fn accept(keys: &Keys, socket: Async<TcpStream>) -> io::Result<Carrier> {
-        let _stranger = keys.admit(socket.get_ref().peer_addr()?.ip()).ok_or(ErrorKind::ConnectionRefused)?;
-        // Wait for data first: a connection that sends nothing must not block the handshakes of others.
+    pub(in crate::links) async fn accept(
+        keys: &Keys,
+        socket: Async<TcpStream>,
+    ) -> io::Result<Carrier> {
+        let _stranger =
+            keys.admit(socket.get_ref().peer_addr()?.ip()).ok_or(ErrorKind::ConnectionRefused)?;
+        // Wait for data first: a connection that sends nothing must not block the handshakes of
+        // others.
         within(CONNECT, (&socket).read_exact(&mut [0])).await?;
         Carrier::answer(keys, socket).await
     }
@@ -122,25 +145,44 @@ impl Carrier {
     ///
     /// # Errors
     /// As [`Carrier::accept`].
-    pub(in crate::links) async fn answer(keys: &Keys, socket: Async<TcpStream>) -> io::Result<Carrier> {
+    pub(in crate::links) async fn answer(
+        keys: &Keys,
+        socket: Async<TcpStream>,
+    ) -> io::Result<Carrier> {
         within(CONNECT, socket.readable()).await?;
         let _turn = keys.incoming.acquire().await;
         let answer = async {
             let mut settings: ServerConfig = (*keys.trust()?.server_tls()).clone();
             settings.alpn_protocols = vec![PROTOCOL.to_vec()];
-            let tls = UnbufferedServerConnection::new(Arc::new(settings)).map_err(io::Error::other)?;
+            let tls =
+                UnbufferedServerConnection::new(Arc::new(settings)).map_err(io::Error::other)?;
             shake_hands(&socket, Tls::Server(Box::new(tls))).await
         };
         let (tls, begun) = Box::pin(within(HANDSHAKE, answer)).await?;
-        let certificate = if let Tls::Server(tls) = &tls { tls.peer_certificates().and_then(|chain| chain.first()) } else { None };
-        let identity = certificate.map(|certificate| Identity::read(certificate)).transpose().map_err(io::Error::other)?;
+        let certificate = if let Tls::Server(tls) = &tls {
+            tls.peer_certificates().and_then(|chain| chain.first())
+        } else {
+            None
+        };
+        let identity = certificate
+            .map(|certificate| Identity::read(certificate))
+            .transpose()
+            .map_err(io::Error::other)?;
         match identity.map(|identity| identity.subject) {
             Some(Subject::Node(node)) => Carrier::new(socket, node, tls, begun),
-            _ => Err(io::Error::new(ErrorKind::PermissionDenied, "only nodes of this cluster can connect for links")),
+            _ => Err(io::Error::new(
+                ErrorKind::PermissionDenied,
+                "only nodes of this cluster can connect for links",
+            )),
         }
     }
 
-    fn new(socket: Async<TcpStream>, node: NodeId, tls: Tls, begun: Vec<u8>) -> io::Result<Carrier> {
+    fn new(
+        socket: Async<TcpStream>,
+        node: NodeId,
+        tls: Tls,
+        begun: Vec<u8>,
+    ) -> io::Result<Carrier> {
         socket.get_ref().set_nodelay(true)?;
         sockopt::set_tcp_user_timeout(&socket, UNCONFIRMED_MS)?;
         // Keepalive detects the loss of the other node while no data flows.
@@ -171,8 +213,8 @@ impl Carrier {
         if is_read { Ok(self.socket) } else { Err(ErrorKind::InvalidData.into()) }
     }
 
-    /// Encrypts one message and sends as much of it as the socket accepts without blocking. `flush` sends the rest. `sealed`: a buffer for
-    /// the encrypted bytes.
+    /// Encrypts one message and sends as much of it as the socket accepts without blocking. `flush`
+    /// sends the rest. `sealed`: a buffer for the encrypted bytes.
     ///
     /// # Errors
     /// The connection is broken.
@@ -180,8 +222,12 @@ impl Carrier {
         let mut length = 0;
         loop {
             let done = match &mut *self.tls.borrow_mut() {
-                Tls::Client(tls) => seal(tls.process_tls_records(&mut []), message, sealed, &mut length)?,
-                Tls::Server(tls) => seal(tls.process_tls_records(&mut []), message, sealed, &mut length)?,
+                Tls::Client(tls) => {
+                    seal(tls.process_tls_records(&mut []), message, sealed, &mut length)?
+                }
+                Tls::Server(tls) => {
+                    seal(tls.process_tls_records(&mut []), message, sealed, &mut length)?
+                }
             };
             if done {
                 return self.push(&sealed[..length]);
@@ -189,7 +235,8 @@ impl Carrier {
         }
     }
 
-    /// Writes encrypted bytes to the socket. If earlier bytes are still unsent, queues the new bytes behind them to keep the order.
+    /// Writes encrypted bytes to the socket. If earlier bytes are still unsent, queues the new
+    /// bytes behind them to keep the order.
     fn push(&self, bytes: &[u8]) -> io::Result<()> {
         let mut unsent = self.unsent.borrow_mut();
         if unsent.is_empty() {
@@ -217,14 +264,19 @@ impl Carrier {
     ///
     /// # Errors
     /// The connection is broken.
-    pub(in crate::links) async fn tell(&self, buffers: &RefCell<Buffers>, kind: FrameKind, bytes: &[u8]) -> io::Result<()> {
+    pub(in crate::links) async fn tell(
+        &self,
+        buffers: &RefCell<Buffers>,
+        kind: FrameKind,
+        bytes: &[u8],
+    ) -> io::Result<()> {
         let message = [&[kind as u8], bytes].concat();
         self.send(&message, &mut buffers.borrow_mut().sealed)?;
         self.flush().await
     }
 
-    /// Waits for data, and passes the messages in it to `take` until `take` returns `true`. Later messages wait for the next call. Returns
-    /// whether `take` has returned `true`.
+    /// Waits for data, and passes the messages in it to `take` until `take` returns `true`. Later
+    /// messages wait for the next call. Returns whether `take` has returned `true`.
     ///
     /// # Errors
     /// The connection is broken, or the other side has closed it.
@@ -252,11 +304,16 @@ impl Carrier {
             }
             Ok(())
         };
-        self.receive_records(|| RefMut::map(buffers.borrow_mut(), |buffers| &mut buffers.sealed[..RECORD_BYTES_MAX]), pass).await?;
+        self.receive_records(
+            || RefMut::map(buffers.borrow_mut(), |buffers| &mut buffers.sealed[..RECORD_BYTES_MAX]),
+            pass,
+        )
+        .await?;
         Ok(has_ended)
     }
 
-    /// Waits for data, reads as much as fits into `buffer`, and passes on the content of each TLS record.
+    /// Waits for data, reads as much as fits into `buffer`, and passes on the content of each TLS
+    /// record.
     ///
     /// # Errors
     /// As [`Carrier::receive`].
@@ -282,8 +339,16 @@ impl Carrier {
             begun.clear();
             loop {
                 let (discard, more) = match &mut *self.tls.borrow_mut() {
-                    Tls::Client(tls) => open(tls.process_tls_records(&mut sealed[start..end]), &mut answers, &mut pass)?,
-                    Tls::Server(tls) => open(tls.process_tls_records(&mut sealed[start..end]), &mut answers, &mut pass)?,
+                    Tls::Client(tls) => open(
+                        tls.process_tls_records(&mut sealed[start..end]),
+                        &mut answers,
+                        &mut pass,
+                    )?,
+                    Tls::Server(tls) => open(
+                        tls.process_tls_records(&mut sealed[start..end]),
+                        &mut answers,
+                        &mut pass,
+                    )?,
                 };
                 start += discard;
                 if !more {
@@ -316,7 +381,10 @@ impl Carrier {
     ///
     /// # Errors
     /// As [`Carrier::receive`].
-    pub(in crate::links) async fn next(&self, buffers: &RefCell<Buffers>) -> io::Result<(FrameKind, Vec<u8>)> {
+    pub(in crate::links) async fn next(
+        &self,
+        buffers: &RefCell<Buffers>,
+    ) -> io::Result<(FrameKind, Vec<u8>)> {
         let mut found = None;
         while found.is_none() {
             let take = |kind, bytes: &[u8]| {
@@ -329,7 +397,10 @@ impl Carrier {
     }
 }
 
-fn handle(message: &[u8], take: &mut impl FnMut(FrameKind, &[u8]) -> io::Result<bool>) -> io::Result<bool> {
+fn handle(
+    message: &[u8],
+    take: &mut impl FnMut(FrameKind, &[u8]) -> io::Result<bool>,
+) -> io::Result<bool> {
     let (first, bytes) = message.split_first().ok_or(ErrorKind::InvalidData)?;
     take(FrameKind::of(*first).ok_or(ErrorKind::InvalidData)?, bytes)
 }
@@ -339,7 +410,10 @@ fn handle(message: &[u8], take: &mut impl FnMut(FrameKind, &[u8]) -> io::Result<
 /// # Errors
 /// As connect(2), for the last address.
 pub(in crate::links) async fn dial(address: &str) -> io::Result<Async<TcpStream>> {
-    let (host, port) = address.rsplit_once(':').and_then(|(host, port)| Some((host, port.parse().ok()?))).ok_or(ErrorKind::InvalidInput)?;
+    let (host, port) = address
+        .rsplit_once(':')
+        .and_then(|(host, port)| Some((host, port.parse().ok()?)))
+        .ok_or(ErrorKind::InvalidInput)?;
     let addresses = resolve(host, port).await?;
     let mut last = io::Error::new(ErrorKind::NotFound, "the name has no address");
     for address in addresses {
@@ -361,8 +435,8 @@ pub(in crate::links) async fn resolve(host: &str, port: u16) -> io::Result<Vec<S
     disco_os::helpers::unblock(move || (name, port).to_socket_addrs().map(Iterator::collect)).await
 }
 
-/// Lets a socket send each piece at once. With Nagle's algorithm, the second piece of a request would wait 40 ms for the acknowledgement of
-/// the first.
+/// Lets a socket send each piece at once. With Nagle's algorithm, the second piece of a request
+/// would wait 40 ms for the acknowledgement of the first.
 ///
 /// # Errors
 /// As setsockopt(2).
@@ -373,7 +447,10 @@ pub(crate) fn without_delay(socket: Async<TcpStream>) -> io::Result<Async<TcpStr
 
 /// # Errors
 /// The error of `work`, or `TimedOut` if `work` takes longer than `time`.
-pub(crate) async fn within<T>(time: Duration, work: impl Future<Output = io::Result<T>>) -> io::Result<T> {
+pub(crate) async fn within<T>(
+    time: Duration,
+    work: impl Future<Output = io::Result<T>>,
+) -> io::Result<T> {
     let late = async {
         async_io::Timer::after(time).await;
         Err(io::Error::new(ErrorKind::TimedOut, format!("no answer within {} s", time.as_secs())))
@@ -381,7 +458,8 @@ pub(crate) async fn within<T>(time: Duration, work: impl Future<Output = io::Res
     work.or(late).await
 }
 
-/// Performs the handshake. Returns the TLS connection, and any bytes that arrived after the handshake.
+/// Performs the handshake. Returns the TLS connection, and any bytes that arrived after the
+/// handshake.
 async fn shake_hands(mut socket: &Async<TcpStream>, mut tls: Tls) -> io::Result<(Tls, Vec<u8>)> {
     let mut received = Vec::new();
     let mut answer = Vec::new();
@@ -389,12 +467,27 @@ async fn shake_hands(mut socket: &Async<TcpStream>, mut tls: Tls) -> io::Result<
         let (discard, step) = match &mut tls {
             Tls::Client(tls) => {
                 let (discard, step) = shake(tls.process_tls_records(&mut received), &mut answer)?;
-                (discard, if matches!(step, Step::Done) && tls.is_handshaking() { Step::Read } else { step })
+                (
+                    discard,
+                    if matches!(step, Step::Done) && tls.is_handshaking() {
+                        Step::Read
+                    } else {
+                        step
+                    },
+                )
             }
-            // rustls lets a server send data before it has checked the client's certificate. So keep reading until the handshake has ended.
+            // rustls lets a server send data before it has checked the client's certificate. So
+            // keep reading until the handshake has ended.
             Tls::Server(tls) => {
                 let (discard, step) = shake(tls.process_tls_records(&mut received), &mut answer)?;
-                (discard, if matches!(step, Step::Done) && tls.is_handshaking() { Step::Read } else { step })
+                (
+                    discard,
+                    if matches!(step, Step::Done) && tls.is_handshaking() {
+                        Step::Read
+                    } else {
+                        step
+                    },
+                )
             }
         };
         received.drain(..discard);
@@ -407,18 +500,27 @@ async fn shake_hands(mut socket: &Async<TcpStream>, mut tls: Tls) -> io::Result<
         }
         let used = received.len();
         if used >= HANDSHAKE_BYTES_MAX {
-            return Err(io::Error::new(ErrorKind::InvalidData, "the other side sent too much during the TLS handshake"));
+            return Err(io::Error::new(
+                ErrorKind::InvalidData,
+                "the other side sent too much during the TLS handshake",
+            ));
         }
         received.resize(used + 2048, 0);
         let count = socket.read(&mut received[used..]).await?;
         received.truncate(used + count);
         if count == 0 {
-            return Err(io::Error::new(ErrorKind::UnexpectedEof, "the other node's release is too old for links, or it refuses this node"));
+            return Err(io::Error::new(
+                ErrorKind::UnexpectedEof,
+                "the other node's release is too old for links, or it refuses this node",
+            ));
         }
     }
 }
 
-fn shake<Data>(status: UnbufferedStatus<'_, '_, Data>, answer: &mut Vec<u8>) -> io::Result<(usize, Step)> {
+fn shake<Data>(
+    status: UnbufferedStatus<'_, '_, Data>,
+    answer: &mut Vec<u8>,
+) -> io::Result<(usize, Step)> {
     let step = match status.state.map_err(io::Error::other)? {
         ConnectionState::EncodeTlsData(mut data) => {
             append(answer, |space| data.encode(space))?;
@@ -437,7 +539,10 @@ fn shake<Data>(status: UnbufferedStatus<'_, '_, Data>, answer: &mut Vec<u8>) -> 
 }
 
 /// Appends the output of `encode` to `to`, which grows as needed.
-fn append(to: &mut Vec<u8>, mut encode: impl FnMut(&mut [u8]) -> Result<usize, EncodeError>) -> io::Result<()> {
+fn append(
+    to: &mut Vec<u8>,
+    mut encode: impl FnMut(&mut [u8]) -> Result<usize, EncodeError>,
+) -> io::Result<()> {
     let used = to.len();
     let needed = match encode(&mut []) {
         Err(EncodeError::InsufficientSize(error)) => error.required_size,
@@ -450,11 +555,18 @@ fn append(to: &mut Vec<u8>, mut encode: impl FnMut(&mut [u8]) -> Result<usize, E
     Ok(())
 }
 
-/// Encrypts the message into `sealed`. `false`: TLS had other work to do first, so call this function again.
-fn seal<Data>(status: UnbufferedStatus<'_, '_, Data>, message: &[u8], sealed: &mut [u8], length: &mut usize) -> io::Result<bool> {
+/// Encrypts the message into `sealed`. `false`: TLS had other work to do first, so call this
+/// function again.
+fn seal<Data>(
+    status: UnbufferedStatus<'_, '_, Data>,
+    message: &[u8],
+    sealed: &mut [u8],
+    length: &mut usize,
+) -> io::Result<bool> {
     match status.state.map_err(io::Error::other)? {
         ConnectionState::WriteTraffic(mut traffic) => {
-            *length += traffic.encrypt(message, &mut sealed[*length..]).map_err(io::Error::other)?;
+            *length +=
+                traffic.encrypt(message, &mut sealed[*length..]).map_err(io::Error::other)?;
             Ok(true)
         }
         // rustls must send a key update before the message.
@@ -470,7 +582,8 @@ fn seal<Data>(status: UnbufferedStatus<'_, '_, Data>, message: &[u8], sealed: &m
     }
 }
 
-/// Decrypts records. Returns how many bytes it has used, and whether this function must be called again.
+/// Decrypts records. Returns how many bytes it has used, and whether this function must be called
+/// again.
 fn open<Data>(
     status: UnbufferedStatus<'_, '_, Data>,
     answers: &mut Vec<u8>,
@@ -500,13 +613,19 @@ fn open<Data>(
     Ok((discard, call_again))
 }
 
-/// The kernel applies `UNCONFIRMED_MS` also to a closed window, which would cut off a reader who pauses. This lifts the limit meanwhile. It
-/// ends only with an error.
+/// The kernel applies `UNCONFIRMED_MS` also to a closed window, which would cut off a reader who
+/// pauses. This lifts the limit meanwhile. It ends only with an error.
 pub(in crate::links) async fn bear_with_pauses(socket: &Async<TcpStream>) -> io::Result<()> {
     const LOOK_MS: u64 = UNCONFIRMED_MS as u64 / 3;
     loop {
         // All connections look at the same moment, so that an idle process wakes only once.
-        async_io::Timer::after(Duration::from_millis(LOOK_MS - disco_os::wall_clock::wall_ms() % LOOK_MS)).await;
-        sockopt::set_tcp_user_timeout(socket, if disco_os::syscall::waits_for_reader(socket)? { 0 } else { UNCONFIRMED_MS })?;
+        async_io::Timer::after(Duration::from_millis(
+            LOOK_MS - disco_os::wall_clock::wall_ms() % LOOK_MS,
+        ))
+        .await;
+        sockopt::set_tcp_user_timeout(
+            socket,
+            if disco_os::syscall::waits_for_reader(socket)? { 0 } else { UNCONFIRMED_MS },
+        )?;
     }
 }

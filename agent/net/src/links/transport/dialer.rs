@@ -1,8 +1,9 @@
 //! Opens new carriers (TLS connections to other nodes) a few at a time.
 //!
-//! A node closes a connection at once if too many from the same address have not shown a certificate yet (see `keys`). But a service may
-//! open a hundred connections at once. So they wait for their turn before they dial. Several nodes may share an address, so a connection
-//! that is closed during its handshake is also tried again.
+//! A node closes a connection at once if too many from the same address have not shown a
+//! certificate yet (see `keys`). But a service may open a hundred connections at once. So they wait
+//! for their turn before they dial. Several nodes may share an address, so a connection that is
+//! closed during its handshake is also tried again.
 
 use disco_model::base::ids::NodeId;
 use smol::lock::Semaphore;
@@ -14,10 +15,11 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// How many carriers to one node may be opened at the same time. This is below that node's limit, because its side of a handshake ends a
-/// moment later than ours.
+/// How many carriers to one node may be opened at the same time. This is below that node's limit,
+/// because its side of a handshake ends a moment later than ours.
 const TURNS: usize = 6;
-/// Give up if a node has closed every new connection for this long. `AGAIN` is the pause between two tries.
+/// Give up if a node has closed every new connection for this long. `AGAIN` is the pause between
+/// two tries.
 const CLOSED_FOR: Duration = Duration::from_secs(1);
 const AGAIN: Duration = Duration::from_millis(50);
 
@@ -25,7 +27,8 @@ const AGAIN: Duration = Duration::from_millis(50);
 #[derive(Default)]
 pub(in crate::links) struct Dialer(RefCell<BTreeMap<NodeId, Weak<Queue>>>);
 
-/// What the attempts to reach one node know together. Each node has its own turns, so that a dead node does not delay the others.
+/// What the attempts to reach one node know together. Each node has its own turns, so that a dead
+/// node does not delay the others.
 struct Queue {
     turns: Semaphore,
     /// Counts the successful attempts.
@@ -38,9 +41,14 @@ impl Dialer {
     /// Runs `attempt` when it has its turn, and again if the node closes the connection.
     ///
     /// # Errors
-    /// The error of `attempt`, or of an earlier attempt that found the node out of reach while this one waited. Otherwise each waiting
-    /// connection would need its own timeout, one after the other.
-    pub(in crate::links) async fn open<T>(&self, node: NodeId, attempt: impl AsyncFn() -> io::Result<T>) -> io::Result<T> {
+    /// The error of `attempt`, or of an earlier attempt that found the node out of reach while this
+    /// one waited. Otherwise each waiting connection would need its own timeout, one after the
+    /// other.
+    pub(in crate::links) async fn open<T>(
+        &self,
+        node: NodeId,
+        attempt: impl AsyncFn() -> io::Result<T>,
+    ) -> io::Result<T> {
         let queue = self.queue_of(node);
         let _turn = queue.turns.acquire().await;
         if let Some((kind, why)) = queue.failure.borrow().clone() {
@@ -61,7 +69,10 @@ impl Dialer {
             if others_got_through {
                 closed_since = None;
             }
-            let is_closed = matches!(error.kind(), ErrorKind::UnexpectedEof | ErrorKind::ConnectionReset | ErrorKind::BrokenPipe);
+            let is_closed = matches!(
+                error.kind(),
+                ErrorKind::UnexpectedEof | ErrorKind::ConnectionReset | ErrorKind::BrokenPipe
+            );
             if !is_closed || closed_since.get_or_insert_with(Instant::now).elapsed() >= CLOSED_FOR {
                 if !others_got_through {
                     *queue.failure.borrow_mut() = Some((error.kind(), error.to_string()));
@@ -74,9 +85,15 @@ impl Dialer {
 
     fn queue_of(&self, node: NodeId) -> Rc<Queue> {
         let mut queues = self.0.borrow_mut();
-        queues.retain(|_, queue| queue.upgrade().is_some_and(|queue| queue.failure.borrow().is_none()));
+        queues.retain(|_, queue| {
+            queue.upgrade().is_some_and(|queue| queue.failure.borrow().is_none())
+        });
         queues.get(&node).and_then(Weak::upgrade).unwrap_or_else(|| {
-            let queue = Rc::new(Queue { turns: Semaphore::new(TURNS), opened: Cell::new(0), failure: RefCell::default() });
+            let queue = Rc::new(Queue {
+                turns: Semaphore::new(TURNS),
+                opened: Cell::new(0),
+                failure: RefCell::default(),
+            });
             queues.insert(node, Rc::downgrade(&queue));
             queue
         })
@@ -89,8 +106,8 @@ mod tests {
     use futures_lite::future::block_on;
     use smol::LocalExecutor;
 
-    /// Opens 100 carriers at once to a node that takes `places` handshakes at a time, and fails the others with `refusal`. Returns how many
-    /// were opened, and the number of attempts.
+    /// Opens 100 carriers at once to a node that takes `places` handshakes at a time, and fails the
+    /// others with `refusal`. Returns how many were opened, and the number of attempts.
     fn hundred(places: usize, refusal: ErrorKind) -> (usize, usize) {
         let dialing = Dialer::default();
         let shaking = Cell::new(0);
@@ -104,7 +121,8 @@ mod tests {
             if has_place { Ok(()) } else { Err(refusal.into()) }
         };
         let executor = LocalExecutor::new();
-        let all: Vec<_> = (0..100).map(|_| executor.spawn(dialing.open(NodeId(1), &attempt))).collect();
+        let all: Vec<_> =
+            (0..100).map(|_| executor.spawn(dialing.open(NodeId(1), &attempt))).collect();
         let opened = all.into_iter().filter_map(|one| block_on(executor.run(one)).ok()).count();
         (opened, attempts.get())
     }
@@ -112,8 +130,16 @@ mod tests {
     #[test]
     fn all_carriers_open_unless_the_node_is_out_of_reach() {
         assert_eq!(hundred(8, ErrorKind::ConnectionReset), (100, 100));
-        assert_eq!(hundred(1, ErrorKind::ConnectionReset).0, 100, "other nodes with the same address have the other places");
-        assert_eq!(hundred(0, ErrorKind::TimedOut), (0, TURNS), "the waiting connections must fail with the first ones");
+        assert_eq!(
+            hundred(1, ErrorKind::ConnectionReset).0,
+            100,
+            "other nodes with the same address have the other places"
+        );
+        assert_eq!(
+            hundred(0, ErrorKind::TimedOut),
+            (0, TURNS),
+            "the waiting connections must fail with the first ones"
+        );
         assert_eq!(hundred(0, ErrorKind::UnexpectedEof).0, 0);
     }
 }

@@ -1,4 +1,5 @@
-//! This node's key and certificates, for the TLS connections between the `discod links` processes of two nodes.
+//! This node's key and certificates, for the TLS connections between the `discod links` processes
+//! of two nodes.
 
 use super::dialer::Dialer;
 use disco_pki::{KeyFiles, TlsTrust};
@@ -12,10 +13,11 @@ use std::{
     time::SystemTime,
 };
 
-/// How many incoming TLS handshakes may run at the same time. Each handshake needs several kilobytes.
+/// How many incoming TLS handshakes may run at the same time. Each handshake needs several
+/// kilobytes.
 const HANDSHAKES_MAX: usize = 16;
-/// How many outgoing TLS handshakes may run at the same time. The limit is low because handshake buffers fragment the heap: they end up
-/// between the allocations of long-lived connections.
+/// How many outgoing TLS handshakes may run at the same time. The limit is low because handshake
+/// buffers fragment the heap: they end up between the allocations of long-lived connections.
 const OWN_HANDSHAKES_MAX: usize = 8;
 /// Limits on connections that have not presented a certificate yet: in total, and from one address.
 const STRANGERS_MAX: usize = 128;
@@ -47,8 +49,8 @@ impl Keys {
         }
     }
 
-    /// Counts a connection that has not presented a certificate yet, until the returned guard is dropped. Returns `None` if there are too
-    /// many such connections.
+    /// Counts a connection that has not presented a certificate yet, until the returned guard is
+    /// dropped. Returns `None` if there are too many such connections.
     pub(in crate::links) fn admit(&self, from: IpAddr) -> Option<UnverifiedConnection<'_>> {
         let mut strangers = self.strangers.borrow_mut();
         let same = strangers.iter().filter(|address| **address == from).count();
@@ -58,7 +60,8 @@ impl Keys {
         })
     }
 
-    /// Returns this node's certificates. Reloads them if the daemon has written a new certificate file.
+    /// Returns this node's certificates. Reloads them if the daemon has written a new certificate
+    /// file.
     ///
     /// # Errors
     /// The files cannot be read.

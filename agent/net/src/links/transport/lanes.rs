@@ -1,8 +1,9 @@
-//! A lane is a carrier on which packets travel between the switches of two nodes, in both directions. This module keeps the lanes to one
-//! peer, and `routing` opens and uses them.
+//! A lane is a carrier on which packets travel between the switches of two nodes, in both
+//! directions. This module keeps the lanes to one peer, and `routing` opens and uses them.
 //!
-//! A pair of nodes has several lanes, so that a lost segment delays only some flows. Nothing here knows a connection: a lane that is full or
-//! breaks loses packets, as a cable does, and the tasks send them again.
+//! A pair of nodes has several lanes, so that a lost segment delays only some flows. Nothing here
+//! knows a connection: a lane that is full or breaks loses packets, as a cable does, and the tasks
+//! send them again.
 
 use super::carrier::Carrier;
 use async_channel::{Receiver, Sender};
@@ -22,7 +23,8 @@ const OPEN_MAX: usize = 4 * LANES as usize;
 /// Packets up to this size are collected, and sent in one TLS record.
 const SMALL_BYTES: usize = 2048;
 const BATCH_BYTES: usize = 16 * 1024;
-/// A lane is full when this much waits for its socket. Small packets get more room, so that a download does not displace them.
+/// A lane is full when this much waits for its socket. Small packets get more room, so that a
+/// download does not displace them.
 const UNSENT_BYTES_MAX: usize = 64 * 1024;
 const UNSENT_SMALL_BYTES_MAX: usize = 256 * 1024;
 /// How much may wait in the kernel. All flows of the lane wait behind it.
@@ -47,19 +49,31 @@ pub(in crate::links) struct Lane {
 
 impl Lane {
     pub(in crate::links) fn new(carrier: Rc<Carrier>, number: u8) -> Rc<Lane> {
-        // BBR keeps its pace when segments get lost. A lane also works on a kernel without these options.
+        // BBR keeps its pace when segments get lost. A lane also works on a kernel without these
+        // options.
         let _ = sockopt::set_tcp_congestion(&carrier.socket, "bbr");
         let _ = disco_os::syscall::limit_unsent(&carrier.socket, KERNEL_UNSENT_BYTES);
         let heard = Cell::new(Instant::now());
         let written = Cell::new(Instant::now());
         let incomplete = async_channel::bounded(1);
-        Rc::new(Lane { carrier, number, begun: RefCell::default(), heard, written, batch: RefCell::default(), incomplete })
+        Rc::new(Lane {
+            carrier,
+            number,
+            begun: RefCell::default(),
+            heard,
+            written,
+            batch: RefCell::default(),
+            incomplete,
+        })
     }
 
-    /// Sends a packet, with its length in front, unless the lane is full. Returns whether it has begun a batch: call `send_batch` soon.
+    /// Sends a packet, with its length in front, unless the lane is full. Returns whether it has
+    /// begun a batch: call `send_batch` soon.
     pub(in crate::links) fn send(&self, framed: &[u8], sealed: &mut [u8]) -> bool {
         let is_small = framed.len() <= SMALL_BYTES;
-        if self.carrier.unsent_bytes() >= if is_small { UNSENT_SMALL_BYTES_MAX } else { UNSENT_BYTES_MAX } {
+        if self.carrier.unsent_bytes()
+            >= if is_small { UNSENT_SMALL_BYTES_MAX } else { UNSENT_BYTES_MAX }
+        {
             return false;
         }
         if !is_small || self.batch.borrow().len() + framed.len() > BATCH_BYTES {
@@ -150,16 +164,23 @@ impl Lanes {
         if self.open.len() == OPEN_MAX {
             self.open.remove(0).close(Shutdown::Both);
         }
-        std::mem::take(&mut self.waiting).chunks(BATCH_BYTES).for_each(|bytes| lane.write(bytes, sealed));
+        std::mem::take(&mut self.waiting)
+            .chunks(BATCH_BYTES)
+            .for_each(|bytes| lane.write(bytes, sealed));
         self.open.push(lane);
         (self.failure, self.refused) = (None, None);
     }
 
     pub(in crate::links) fn remove(&mut self, lane: &Rc<Lane>, error: &io::Error) {
         self.open.retain(|other| !Rc::ptr_eq(other, lane));
-        if matches!(error.kind(), ErrorKind::TimedOut | ErrorKind::HostUnreachable | ErrorKind::NetworkUnreachable) {
+        if matches!(
+            error.kind(),
+            ErrorKind::TimedOut | ErrorKind::HostUnreachable | ErrorKind::NetworkUnreachable
+        ) {
             // Otherwise the flows would move from one dead lane to the next, and wait for each.
-            self.open.extract_if(.., |other| other.heard.get().elapsed() >= SILENT).for_each(|other| other.close(Shutdown::Both));
+            self.open
+                .extract_if(.., |other| other.heard.get().elapsed() >= SILENT)
+                .for_each(|other| other.close(Shutdown::Both));
             self.fail(error);
         }
     }
@@ -168,14 +189,20 @@ impl Lanes {
         if !self.is_open() {
             let last = Instant::now();
             let since = self.failure.as_ref().map_or(last, |failure| failure.since);
-            (self.failure, self.waiting) = (Some(LaneError { kind: error.kind(), why: error.to_string(), since, last }), Vec::new());
+            (self.failure, self.waiting) = (
+                Some(LaneError { kind: error.kind(), why: error.to_string(), since, last }),
+                Vec::new(),
+            );
         }
     }
 
-    /// Gives buffers back. `closes`: also closes the idle lanes but one, which stays because a new lane needs the peer's daemon.
+    /// Gives buffers back. `closes`: also closes the idle lanes but one, which stays because a new
+    /// lane needs the peer's daemon.
     pub(in crate::links) fn rest(&mut self, closes: bool) {
         if closes && let Some(newest) = self.open.len().checked_sub(1) {
-            let idle = self.open.extract_if(..newest, |lane| lane.heard.get().max(lane.written.get()).elapsed() >= IDLE);
+            let idle = self.open.extract_if(..newest, |lane| {
+                lane.heard.get().max(lane.written.get()).elapsed() >= IDLE
+            });
             idle.for_each(|lane| lane.close(Shutdown::Write));
         }
         for lane in &self.open {

@@ -1,7 +1,9 @@
-//! The packets that travel between nodes: their form, their checks, and which node an address belongs to.
+//! The packets that travel between nodes: their form, their checks, and which node an address
+//! belongs to.
 //!
-//! A packet begins with the TUN device's `virtio_net_hdr` (Virtio 1.2, 5.1.6), which lets it be up to 64 KiB long and lack its checksum. On a
-//! lane, its length precedes it: four bytes, little endian.
+//! A packet begins with the TUN device's `virtio_net_hdr` (Virtio 1.2, 5.1.6), which lets it be up
+//! to 64 KiB long and lack its checksum. On a lane, its length precedes it: four bytes, little
+//! endian.
 
 use disco_model::{
     base::ids::NodeId,
@@ -31,17 +33,22 @@ pub(in crate::links) struct PacketHeader {
 }
 
 impl PacketHeader {
-    /// `None`: the kernel must not get this packet. It writes the checksum where the header says, which could change a checked address.
+    /// `None`: the kernel must not get this packet. It writes the checksum where the header says,
+    /// which could change a checked address.
     pub(in crate::links) fn parse(packet: &[u8]) -> Option<PacketHeader> {
         let (virtio, ip) = packet.split_first_chunk::<VIRTIO_BYTES>()?;
         let fixed = ip.first_chunk::<20>()?;
         let field = |at: usize| usize::from(u16::from_le_bytes([virtio[at], virtio[at + 1]]));
-        let word = |at: usize| u32::from_be_bytes([fixed[at], fixed[at + 1], fixed[at + 2], fixed[at + 3]]);
+        let word = |at: usize| {
+            u32::from_be_bytes([fixed[at], fixed[at + 1], fixed[at + 2], fixed[at + 3]])
+        };
         let header_bytes = usize::from(fixed[0] & 0xf) * 4;
         let protocol = fixed[9];
         let is_fragment = word(4) & 0x3fff != 0;
         let payload = ip.get(header_bytes..)?;
-        let is_ipv4 = fixed[0] >> 4 == 4 && header_bytes >= fixed.len() && (word(0) & 0xffff) as usize == ip.len();
+        let is_ipv4 = fixed[0] >> 4 == 4
+            && header_bytes >= fixed.len()
+            && (word(0) & 0xffff) as usize == ip.len();
         let flags = virtio[0];
         let gso = virtio[1];
         let segment_bytes = field(4);
@@ -50,18 +57,27 @@ impl PacketHeader {
         let has_sound_checksum = match flags {
             0 | HAS_VALID_CHECKSUM => true,
             NEEDS_CHECKSUM => {
-                let is_own = checksum_start == header_bytes && matches!((protocol, checksum_offset), (TCP, 16) | (UDP, 6));
+                let is_own = checksum_start == header_bytes
+                    && matches!((protocol, checksum_offset), (TCP, 16) | (UDP, 6));
                 // A task's own tunnel, such as VXLAN, leaves the checksum of the packet inside.
                 let is_inner = protocol != TCP && checksum_start >= header_bytes + fixed.len();
-                (is_own || is_inner) && !is_fragment && checksum_start + checksum_offset + 2 <= ip.len()
+                (is_own || is_inner)
+                    && !is_fragment
+                    && checksum_start + checksum_offset + 2 <= ip.len()
             }
             _ => false,
         };
-        let has_sound_segments =
-            gso == GSO_NONE || gso == GSO_TCPV4 && protocol == TCP && !is_fragment && segment_bytes >= SEGMENT_BYTES_MIN;
-        // Only a first fragment has ports. So UDP goes by its addresses alone, and small datagrams do not overtake large ones.
+        let has_sound_segments = gso == GSO_NONE
+            || gso == GSO_TCPV4
+                && protocol == TCP
+                && !is_fragment
+                && segment_bytes >= SEGMENT_BYTES_MIN;
+        // Only a first fragment has ports. So UDP goes by its addresses alone, and small datagrams
+        // do not overtake large ones.
         let ports = match payload {
-            [a, b, c, d, ..] if protocol == TCP && !is_fragment => u16::from_be_bytes([a ^ c, b ^ d]),
+            [a, b, c, d, ..] if protocol == TCP && !is_fragment => {
+                u16::from_be_bytes([a ^ c, b ^ d])
+            }
             _ => 0,
         };
         let flow = ((word(12) ^ word(16) ^ u32::from(ports)).wrapping_mul(0x9e37_79b1) >> 24) as u8;
@@ -79,9 +95,15 @@ pub(in crate::links) struct AddressOwners(Box<[(Ipv4Address, NodeId)]>);
 
 impl AddressOwners {
     pub(in crate::links) fn new(here: NodeId, table: &NetworkTable) -> AddressOwners {
-        let seats = table.members.values().flat_map(|member| &member.seats).map(|seat| (seat.address, seat.node));
-        let mut all: Box<[_]> =
-            seats.chain(table.peers.iter().map(|(node, peer)| (peer.address, *node))).chain([(table.own, here)]).collect();
+        let seats = table
+            .members
+            .values()
+            .flat_map(|member| &member.seats)
+            .map(|seat| (seat.address, seat.node));
+        let mut all: Box<[_]> = seats
+            .chain(table.peers.iter().map(|(node, peer)| (peer.address, *node)))
+            .chain([(table.own, here)])
+            .collect();
         all.sort_unstable();
         AddressOwners(all)
     }
@@ -91,17 +113,30 @@ impl AddressOwners {
     }
 
     /// A node speaks only for its own addresses, and cannot send through this node to a third one.
-    pub(in crate::links) fn admits(&self, head: PacketHeader, sender: NodeId, here: NodeId) -> bool {
+    pub(in crate::links) fn admits(
+        &self,
+        head: PacketHeader,
+        sender: NodeId,
+        here: NodeId,
+    ) -> bool {
         self.of(head.source) == Some(sender) && self.of(head.target) == Some(here)
     }
 }
 
-/// Passes the packets in the next `bytes` of a lane to `take`. `begun` keeps a packet that has only partly arrived; others are not copied.
+/// Passes the packets in the next `bytes` of a lane to `take`. `begun` keeps a packet that has only
+/// partly arrived; others are not copied.
 ///
 /// # Errors
 /// A packet is too long.
-pub(in crate::links) fn split(begun: &mut Vec<u8>, mut bytes: &[u8], mut take: impl FnMut(&[u8])) -> io::Result<()> {
-    let needed = |start: &[u8]| match start.first_chunk().map_or(0, |length| u32::from_le_bytes(*length) as usize) {
+pub(in crate::links) fn split(
+    begun: &mut Vec<u8>,
+    mut bytes: &[u8],
+    mut take: impl FnMut(&[u8]),
+) -> io::Result<()> {
+    let needed = |start: &[u8]| match start
+        .first_chunk()
+        .map_or(0, |length| u32::from_le_bytes(*length) as usize)
+    {
         length if length > PACKET_BYTES_MAX => Err(ErrorKind::InvalidData),
         length => Ok(LENGTH_BYTES + length),
     };
@@ -131,19 +166,28 @@ mod tests {
     use super::*;
     use disco_model::network::table::{NetworkPeer, NetworkService, TaskAddress};
 
-    /// A TCP packet from 0.0.0.34:1000 to 0.0.0.18:80 that the kernel must segment, with some bytes changed.
+    /// A TCP packet from 0.0.0.34:1000 to 0.0.0.18:80 that the kernel must segment, with some bytes
+    /// changed.
     fn head(changes: &[(usize, u8)]) -> Option<PacketHeader> {
         let mut packet = vec![NEEDS_CHECKSUM, GSO_TCPV4, 40, 0, 100, 0, 20, 0, 16, 0];
-        packet.extend([0x45, 0, 0, 250, 0, 0, 0x40, 0, 64, TCP, 0, 0, 0, 0, 0, 34, 0, 0, 0, 18, 3, 232, 0, 80]);
+        packet.extend([
+            0x45, 0, 0, 250, 0, 0, 0x40, 0, 64, TCP, 0, 0, 0, 0, 0, 34, 0, 0, 0, 18, 3, 232, 0, 80,
+        ]);
         packet.resize(VIRTIO_BYTES + 250, 0);
         changes.iter().for_each(|(at, byte)| packet[*at] = *byte);
-        assert!((0..packet.len() - 1).all(|length| PacketHeader::parse(&packet[..length]).is_none()), "a packet that is cut short");
+        assert!(
+            (0..packet.len() - 1).all(|length| PacketHeader::parse(&packet[..length]).is_none()),
+            "a packet that is cut short"
+        );
         PacketHeader::parse(&packet)
     }
 
     #[test]
     fn a_packet_with_a_bad_header_is_dropped() {
-        assert_eq!(head(&[]).map(|head| (head.source, head.target)), Some((Ipv4Address(34), Ipv4Address(18))));
+        assert_eq!(
+            head(&[]).map(|head| (head.source, head.target)),
+            Some((Ipv4Address(34), Ipv4Address(18)))
+        );
         assert!(head(&[(1, GSO_NONE), (19, UDP), (8, 6)]).is_some());
         for (what, change) in [
             ("unknown flags", (0, 4)),
@@ -164,10 +208,16 @@ mod tests {
     #[test]
     fn connections_spread_over_the_lanes_and_fragments_stay_together() {
         let flow = |changes: &[_]| head(changes).expect("it is sound").flow;
-        assert_eq!(flow(&[]), flow(&[(25, 18), (29, 34), (30, 0), (31, 80), (32, 3), (33, 232)]), "the other direction");
+        assert_eq!(
+            flow(&[]),
+            flow(&[(25, 18), (29, 34), (30, 0), (31, 80), (32, 3), (33, 232)]),
+            "the other direction"
+        );
         assert!((0..8).all(|lane| (0..64).any(|port| flow(&[(31, port * 2)]) % 8 == lane)));
         for protocol in [TCP, UDP] {
-            let fragment = |flags, data| flow(&[(0, 0), (1, GSO_NONE), (19, protocol), (16, flags), (31, data)]);
+            let fragment = |flags, data| {
+                flow(&[(0, 0), (1, GSO_NONE), (19, protocol), (16, flags), (31, data)])
+            };
             assert_eq!(fragment(0x20, 232), fragment(0x01, 7));
         }
     }
@@ -179,23 +229,48 @@ mod tests {
             address: Ipv4Address(at),
             ..TaskAddress::default()
         });
-        let peers = [2, 3].map(|node| (NodeId(node.into()), NetworkPeer { address: Ipv4Address(node), ..NetworkPeer::default() })).into();
-        let members = [("web".into(), NetworkService { seats: seats.into(), ..NetworkService::default() })].into();
-        let owners = AddressOwners::new(NodeId(1), &NetworkTable { own: Ipv4Address(1), peers, members });
-        let admits =
-            |(from, to)| owners.admits(PacketHeader { source: Ipv4Address(from), target: Ipv4Address(to), flow: 0 }, NodeId(2), NodeId(1));
+        let peers = [2, 3]
+            .map(|node| {
+                (
+                    NodeId(node.into()),
+                    NetworkPeer { address: Ipv4Address(node), ..NetworkPeer::default() },
+                )
+            })
+            .into();
+        let members =
+            [("web".into(), NetworkService { seats: seats.into(), ..NetworkService::default() })]
+                .into();
+        let owners =
+            AddressOwners::new(NodeId(1), &NetworkTable { own: Ipv4Address(1), peers, members });
+        let admits = |(from, to)| {
+            owners.admits(
+                PacketHeader { source: Ipv4Address(from), target: Ipv4Address(to), flow: 0 },
+                NodeId(2),
+                NodeId(1),
+            )
+        };
         assert_eq!([(34, 18), (2, 18), (34, 1)].map(admits), [true; 3]);
-        assert_eq!([(35, 18), (3, 18), (18, 18), (1, 18), (99, 18), (34, 35), (34, 17), (34, 0x0808_0808)].map(admits), [false; 8]);
+        assert_eq!(
+            [(35, 18), (3, 18), (18, 18), (1, 18), (99, 18), (34, 35), (34, 17), (34, 0x0808_0808)]
+                .map(admits),
+            [false; 8]
+        );
     }
 
     #[test]
     fn packets_arrive_whole_wherever_the_stream_is_cut() {
         let sent = [vec![], vec![1; 9], vec![2], vec![3; 300]];
-        let stream: Vec<u8> = sent.iter().flat_map(|packet| [&(packet.len() as u32).to_le_bytes(), &packet[..]].concat()).collect();
+        let stream: Vec<u8> = sent
+            .iter()
+            .flat_map(|packet| [&(packet.len() as u32).to_le_bytes(), &packet[..]].concat())
+            .collect();
         for size in 1..=stream.len() {
             let mut begun = Vec::new();
             let mut got = Vec::new();
-            stream.chunks(size).for_each(|bytes| split(&mut begun, bytes, |packet| got.push(packet.to_vec())).expect("none is too long"));
+            stream.chunks(size).for_each(|bytes| {
+                split(&mut begun, bytes, |packet| got.push(packet.to_vec()))
+                    .expect("none is too long")
+            });
             assert_eq!(got, sent);
         }
         assert!(split(&mut Vec::new(), &[0, 0, 2, 0], |_| {}).is_err());

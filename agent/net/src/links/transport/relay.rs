@@ -1,7 +1,9 @@
-//! Copies bytes between two sockets, or between a socket and a carrier (a TLS connection to another node).
+//! Copies bytes between two sockets, or between a socket and a carrier (a TLS connection to another
+//! node).
 //!
-//! After a piece's worth of bytes (`buffers::PIECE`), the relay reads on only when the other side can accept more. Pending bytes therefore
-//! stay in the kernel's buffers, and a slow reader costs this process at most one piece.
+//! After a piece's worth of bytes (`buffers::PIECE`), the relay reads on only when the other side
+//! can accept more. Pending bytes therefore stay in the kernel's buffers, and a slow reader costs
+//! this process at most one piece.
 
 use super::{
     buffers::{Buffers, PIECE, write_now},
@@ -23,7 +25,8 @@ use std::{
 /// After this many pieces, other connections get their turn.
 const PIECES_IN_A_ROW: u32 = 8;
 
-/// What one direction has copied. A small message costs no system call but its read, its write and one wait.
+/// What one direction has copied. A small message costs no system call but its read, its write and
+/// one wait.
 #[derive(Default)]
 struct Pace {
     pieces: u32,
@@ -49,14 +52,23 @@ impl Pace {
 ///
 /// # Errors
 /// One side is broken.
-pub(crate) async fn between_sockets(buffers: &RefCell<Buffers>, first: &Async<TcpStream>, second: &Async<TcpStream>) -> io::Result<()> {
+pub(crate) async fn between_sockets(
+    buffers: &RefCell<Buffers>,
+    first: &Async<TcpStream>,
+    second: &Async<TcpStream>,
+) -> io::Result<()> {
     try_zip(copy(buffers, first, second), copy(buffers, second, first)).await.map(drop)
 }
 
-async fn copy(buffers: &RefCell<Buffers>, from: &Async<TcpStream>, to: &Async<TcpStream>) -> io::Result<()> {
+async fn copy(
+    buffers: &RefCell<Buffers>,
+    from: &Async<TcpStream>,
+    to: &Async<TcpStream>,
+) -> io::Result<()> {
     let mut pace = Pace::default();
     loop {
-        let (count, rest) = from.read_with(|socket| buffers.borrow_mut().splice(socket, to.get_ref())).await?;
+        let (count, rest) =
+            from.read_with(|socket| buffers.borrow_mut().splice(socket, to.get_ref())).await?;
         if count == 0 {
             return end(to);
         }
@@ -71,12 +83,24 @@ async fn copy(buffers: &RefCell<Buffers>, from: &Async<TcpStream>, to: &Async<Tc
 ///
 /// # Errors
 /// The socket or the carrier is broken.
-pub(crate) async fn over_carrier(buffers: &RefCell<Buffers>, socket: &Async<TcpStream>, carrier: &Carrier) -> io::Result<()> {
-    let both = async { try_zip(into_carrier(buffers, socket, carrier), out_of_carrier(buffers, carrier, socket)).await.map(drop) };
+pub(crate) async fn over_carrier(
+    buffers: &RefCell<Buffers>,
+    socket: &Async<TcpStream>,
+    carrier: &Carrier,
+) -> io::Result<()> {
+    let both = async {
+        try_zip(into_carrier(buffers, socket, carrier), out_of_carrier(buffers, carrier, socket))
+            .await
+            .map(drop)
+    };
     or(both, bear_with_pauses(&carrier.socket)).await
 }
 
-async fn into_carrier(buffers: &RefCell<Buffers>, from: &Async<TcpStream>, carrier: &Carrier) -> io::Result<()> {
+async fn into_carrier(
+    buffers: &RefCell<Buffers>,
+    from: &Async<TcpStream>,
+    carrier: &Carrier,
+) -> io::Result<()> {
     let mut pace = Pace::default();
     loop {
         let step = |mut socket: &TcpStream| {
@@ -96,7 +120,11 @@ async fn into_carrier(buffers: &RefCell<Buffers>, from: &Async<TcpStream>, carri
     }
 }
 
-async fn out_of_carrier(buffers: &RefCell<Buffers>, carrier: &Carrier, to: &Async<TcpStream>) -> io::Result<()> {
+async fn out_of_carrier(
+    buffers: &RefCell<Buffers>,
+    carrier: &Carrier,
+    to: &Async<TcpStream>,
+) -> io::Result<()> {
     let mut rest = Vec::new();
     let mut pace = Pace::default();
     loop {
@@ -131,8 +159,8 @@ async fn until_more(count: usize, from: &Async<TcpStream>) -> io::Result<()> {
     if count < PIECE { from.readable().await } else { Ok(()) }
 }
 
-/// Waits until the socket can take a whole piece at once. The kernel reports a socket as writable when a third of its buffer is free
-/// (`sk_stream_is_writeable`), which is more than one piece.
+/// Waits until the socket can take a whole piece at once. The kernel reports a socket as writable
+/// when a third of its buffer is free (`sk_stream_is_writeable`), which is more than one piece.
 async fn until_free(socket: &Async<TcpStream>) -> io::Result<()> {
     let zero = rustix::event::Timespec { tv_sec: 0, tv_nsec: 0 };
     if poll(&mut [PollFd::new(socket, PollFlags::OUT)], Some(&zero))? == 0 {

@@ -1,4 +1,5 @@
-//! System calls for log files: free the oldest bytes by punching a hole, and find where the remaining data begins.
+//! System calls for log files: free the oldest bytes by punching a hole, and find where the
+//! remaining data begins.
 
 use rustix::{
     fs::{FallocateFlags, SeekFrom, fallocate, seek},
@@ -6,8 +7,8 @@ use rustix::{
 };
 use std::{fs::File, io};
 
-/// Frees the disk space of the first `bytes` bytes of a file. Those bytes then read as zeros, and the offsets of the remaining data do not
-/// change.
+/// Frees the disk space of the first `bytes` bytes of a file. Those bytes then read as zeros, and
+/// the offsets of the remaining data do not change.
 ///
 /// # Errors
 /// As fallocate(2): `EOPNOTSUPP` if the file system does not support holes.
@@ -15,7 +16,8 @@ pub fn punch(file: &File, bytes: u64) -> io::Result<()> {
     Ok(fallocate(file, FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE, 0, bytes)?)
 }
 
-/// Returns the first offset at or after `from` that is not in a hole, or `None` if there is none. Moves the file's cursor.
+/// Returns the first offset at or after `from` that is not in a hole, or `None` if there is none.
+/// Moves the file's cursor.
 ///
 /// # Errors
 /// As lseek(2).

@@ -28,7 +28,9 @@ pub(super) fn install(program: &[Instruction], flags: libc::c_ulong) -> io::Resu
     let length = u16::try_from(program.len()).map_err(io::Error::other)?;
     let program = libc::sock_fprog { len: length, filter: program.as_ptr().cast_mut() };
     // SAFETY: the kernel only reads `len` instructions, and copies them.
-    let answer = unsafe { libc::syscall(libc::SYS_seccomp, libc::SECCOMP_SET_MODE_FILTER, flags, &raw const program) };
+    let answer = unsafe {
+        libc::syscall(libc::SYS_seccomp, libc::SECCOMP_SET_MODE_FILTER, flags, &raw const program)
+    };
     match answer {
         0 => Ok(()),
         -1 => Err(io::Error::last_os_error()),
@@ -52,7 +54,8 @@ pub fn give(answer: u32) -> Instruction {
     Instruction { code: (BPF_RET | BPF_K) as u16, jt: 0, jf: 0, k: answer }
 }
 
-/// Skips `then` instructions if the test is true, and `otherwise` instructions if not. `BPF_JA` skips `value` instructions.
+/// Skips `then` instructions if the test is true, and `otherwise` instructions if not. `BPF_JA`
+/// skips `value` instructions.
 pub fn jump(test: u32, value: u32, then: u8, otherwise: u8) -> Instruction {
     Instruction { code: (BPF_JMP | test | BPF_K) as u16, jt: then, jf: otherwise, k: value }
 }

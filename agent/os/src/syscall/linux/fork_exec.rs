@@ -1,7 +1,8 @@
 //! Forks a child that waits until the parent has recorded its pid, and only then runs the program.
 //!
-//! std's `Command` cannot do this: it returns only after exec. The child waits for one byte on a pipe. If the parent dies before it sends
-//! the byte, the child reads end-of-file and exits without starting the program.
+//! std's `Command` cannot do this: it returns only after exec. The child waits for one byte on a
+//! pipe. If the parent dies before it sends the byte, the child reads end-of-file and exits without
+//! starting the program.
 
 use super::{check, memory::set_huge_pages, pid_of};
 use disco_model::services::task::ProcessExit;
@@ -18,8 +19,8 @@ use std::{
     sync::Arc,
 };
 
-/// Everything the child needs. It is prepared before the fork, because the child must not allocate memory. It has no `Debug`, because the
-/// environment may contain secrets.
+/// Everything the child needs. It is prepared before the fork, because the child must not allocate
+/// memory. It has no `Debug`, because the environment may contain secrets.
 pub struct Program {
     pub path: CString,
     pub arguments: Vec<CString>,
@@ -30,7 +31,8 @@ pub struct Program {
     pub identity: Option<Identity>,
     /// 0: the same priority as this process.
     pub nice: i32,
-    /// Standard input is a terminal and becomes the program's controlling terminal, so keys like Ctrl-C send signals to the program.
+    /// Standard input is a terminal and becomes the program's controlling terminal, so keys like
+    /// Ctrl-C send signals to the program.
     pub terminal: bool,
     /// `None`: an ordinary program that runs outside any container.
     pub apart: Option<IsolationOptions>,
@@ -39,7 +41,8 @@ pub struct Program {
 /// Additional settings for starting a process that builds or enters a container.
 #[derive(Debug)]
 pub struct IsolationOptions {
-    /// A descriptor of the executable. It is used instead of `Program::path`, so the executable needs no path in the file system.
+    /// A descriptor of the executable. It is used instead of `Program::path`, so the executable
+    /// needs no path in the file system.
     pub file: Arc<OwnedFd>,
     /// The program keeps this descriptor under the same number.
     pub control: OwnedFd,
@@ -92,17 +95,28 @@ pub enum ChildStatus {
 impl ChildStatus {
     /// `status`: as wait(2) returns it.
     pub(super) fn of(status: libc::c_int) -> ChildStatus {
-        if libc::WIFEXITED(status) { ChildStatus::Code(libc::WEXITSTATUS(status)) } else { ChildStatus::Signal(libc::WTERMSIG(status)) }
+        if libc::WIFEXITED(status) {
+            ChildStatus::Code(libc::WEXITSTATUS(status))
+        } else {
+            ChildStatus::Signal(libc::WTERMSIG(status))
+        }
     }
 }
 
 impl HeldChild {
-    /// Forks a child in its own session and process group. `stdio` becomes its stdin, stdout and stderr. The child keeps no other
-    /// descriptor of this process, except [`IsolationOptions::control`]. `group` is the folder of the control group in which the child starts.
+    /// Forks a child in its own session and process group. `stdio` becomes its stdin, stdout and
+    /// stderr. The child keeps no other descriptor of this process, except
+    /// [`IsolationOptions::control`]. `group` is the folder of the control group in which the child
+    /// starts.
     ///
     /// # Errors
-    /// As pipe(2) and clone3(2). Kernels before Linux 5.7 and some sandboxes refuse the call if `group` is set.
-    pub fn fork(program: &Program, stdio: [&File; 3], group: Option<&File>) -> io::Result<HeldChild> {
+    /// As pipe(2) and clone3(2). Kernels before Linux 5.7 and some sandboxes refuse the call if
+    /// `group` is set.
+    pub fn fork(
+        program: &Program,
+        stdio: [&File; 3],
+        group: Option<&File>,
+    ) -> io::Result<HeldChild> {
         let (wait, go) = io::pipe()?;
         let (failure, tell) = io::pipe()?;
         let arguments = pointers(&program.arguments);
@@ -114,12 +128,16 @@ impl HeldChild {
             stdio: stdio.map(AsRawFd::as_raw_fd),
             wait: wait.as_raw_fd(),
             tell: tell.as_raw_fd(),
-            apart: program.apart.as_ref().map(|apart| (apart.file.as_raw_fd(), apart.control.as_raw_fd())),
+            apart: program
+                .apart
+                .as_ref()
+                .map(|apart| (apart.file.as_raw_fd(), apart.control.as_raw_fd())),
         };
         let namespaces = program.apart.as_ref().map_or(0, |apart| apart.namespaces);
-        // SAFETY: at the fork, other threads may hold locks, and these stay locked for ever in the child. After clone3(2) this includes
-        // libc's internal locks, because only libc's fork() resets them. So until exec or _exit, the child only makes system calls on
-        // memory prepared above.
+        // SAFETY: at the fork, other threads may hold locks, and these stay locked for ever in the
+        // child. After clone3(2) this includes libc's internal locks, because only libc's fork()
+        // resets them. So until exec or _exit, the child only makes system calls on memory prepared
+        // above.
         let forked = match group {
             None if namespaces == 0 => check(unsafe { libc::fork() })?,
             _ => fork_into(namespaces, group)?,
@@ -137,18 +155,30 @@ impl HeldChild {
     pub fn release(mut self) -> Result<(), ExecFailure> {
         let failed = |step, source| ExecFailure { step, source };
         let go = self.go.take().expect("only `release` takes it, and `release` consumes self");
-        // This write fails if the child has already ended. In that case the child may have written the reason to the `failure` pipe.
+        // This write fails if the child has already ended. In that case the child may have written
+        // the reason to the `failure` pipe.
         let told = (&go).write_all(&[1]);
         let mut report = [0; 5];
         match self.failure.read_exact(&mut report) {
-            // A successful exec closes the pipe, so end-of-file without a report means that the program has started.
+            // A successful exec closes the pipe, so end-of-file without a report means that the
+            // program has started.
             Err(_) => told.map_err(|source| {
                 wait_for(self.pid);
                 failed(ExecStep::Session, source)
             }),
             Ok(()) => {
-                let steps = [ExecStep::Session, ExecStep::Descriptors, ExecStep::Limits, ExecStep::Identity, ExecStep::Cwd, ExecStep::Exec];
-                let step = steps.into_iter().find(|step| *step as u8 == report[0]).unwrap_or(ExecStep::Exec);
+                let steps = [
+                    ExecStep::Session,
+                    ExecStep::Descriptors,
+                    ExecStep::Limits,
+                    ExecStep::Identity,
+                    ExecStep::Cwd,
+                    ExecStep::Exec,
+                ];
+                let step = steps
+                    .into_iter()
+                    .find(|step| *step as u8 == report[0])
+                    .unwrap_or(ExecStep::Exec);
                 let errno = i32::from_ne_bytes([report[1], report[2], report[3], report[4]]);
                 wait_for(self.pid);
                 Err(failed(step, io::Error::from_raw_os_error(errno)))
@@ -159,7 +189,8 @@ impl HeldChild {
 
 impl Drop for HeldChild {
     fn drop(&mut self) {
-        // If `release` was not called, the child is still waiting. Closing the pipe makes the child exit, and we must then reap it.
+        // If `release` was not called, the child is still waiting. Closing the pipe makes the child
+        // exit, and we must then reap it.
         if self.go.take().is_some() {
             wait_for(self.pid);
         }
@@ -169,7 +200,8 @@ impl Drop for HeldChild {
 /// From linux/sched.h; libc's constant has a type that is too small.
 const CLONE_INTO_CGROUP: u64 = 1 << 33;
 
-/// Like fork(2), but the child begins in new namespaces and in a control group. Moving it into the group later would take about 10 ms.
+/// Like fork(2), but the child begins in new namespaces and in a control group. Moving it into the
+/// group later would take about 10 ms.
 fn fork_into(namespaces: u32, group: Option<&File>) -> io::Result<libc::pid_t> {
     // SAFETY: an all-zero `struct clone_args` is a valid value: it means fork(2).
     let mut arguments: libc::clone_args = unsafe { std::mem::zeroed() };
@@ -179,21 +211,25 @@ fn fork_into(namespaces: u32, group: Option<&File>) -> io::Result<libc::pid_t> {
         arguments.flags |= CLONE_INTO_CGROUP;
         arguments.cgroup = group.as_raw_fd() as u64;
     }
-    // SAFETY: we pass the exact size of the structure. Without CLONE_VM, the child has a copy of this process's memory, as
-    // after fork(2), so the caller must follow the same rules in the child.
-    let answer = unsafe { libc::syscall(libc::SYS_clone3, &raw const arguments, size_of::<libc::clone_args>()) };
+    // SAFETY: we pass the exact size of the structure. Without CLONE_VM, the child has a copy of
+    // this process's memory, as after fork(2), so the caller must follow the same rules in the
+    // child.
+    let answer = unsafe {
+        libc::syscall(libc::SYS_clone3, &raw const arguments, size_of::<libc::clone_args>())
+    };
     if answer == -1 { Err(io::Error::last_os_error()) } else { Ok(answer as libc::pid_t) }
 }
 
-/// Waits until a child has ended, and reaps it. `None`: it is not a child of this process, or was reaped before.
+/// Waits until a child has ended, and reaps it. `None`: it is not a child of this process, or was
+/// reaped before.
 pub fn wait_for(pid: u32) -> Option<ChildStatus> {
     let pid = pid_of(pid).ok()?;
     let (_, status) = retry_on_intr(|| waitpid(Some(pid), WaitOptions::empty())).ok()??;
     Some(ChildStatus::of(status.as_raw()))
 }
 
-/// Reaps a child without waiting, and returns how it ended. This works only once for each child. `None`: the child still runs, or it is not
-/// a child of this process.
+/// Reaps a child without waiting, and returns how it ended. This works only once for each child.
+/// `None`: the child still runs, or it is not a child of this process.
 pub fn collect(pid: u32) -> Option<ChildStatus> {
     let pid = pid_of(pid).ok()?.as_raw_nonzero().get();
     let mut status = 0;
@@ -209,8 +245,12 @@ pub(super) fn pointers(strings: &[CString]) -> Vec<*const libc::c_char> {
     strings.iter().map(|string| string.as_ptr()).chain([ptr::null()]).collect()
 }
 
-// `prepare` sets the user and groups with raw system calls. On 32-bit machines, those calls take 16-bit ids and would truncate larger ones.
-const _: () = assert!(size_of::<usize>() == 8, "use the calls with 32-bit numbers here: SYS_setuid32, SYS_setgid32, SYS_setgroups32");
+// `prepare` sets the user and groups with raw system calls. On 32-bit machines, those calls take
+// 16-bit ids and would truncate larger ones.
+const _: () = assert!(
+    size_of::<usize>() == 8,
+    "use the calls with 32-bit numbers here: SYS_setuid32, SYS_setgid32, SYS_setgroups32"
+);
 
 /// Everything the child uses, as plain numbers and pointers.
 struct Raw<'a> {
@@ -234,12 +274,20 @@ impl Raw<'_> {
                 let path = self.program.path.as_ptr();
                 let arguments = self.arguments.as_ptr();
                 let environment = self.environment.as_ptr();
-                // SAFETY: a NUL-terminated path and null-terminated arrays of NUL-terminated strings, all prepared before the fork.
+                // SAFETY: a NUL-terminated path and null-terminated arrays of NUL-terminated
+                // strings, all prepared before the fork.
                 match self.apart {
                     None => unsafe { libc::execve(path, arguments, environment).into() },
                     // SAFETY: as above; an empty path means the descriptor's own file.
                     Some((file, _)) => unsafe {
-                        libc::syscall(libc::SYS_execveat, file, c"".as_ptr(), arguments, environment, libc::AT_EMPTY_PATH)
+                        libc::syscall(
+                            libc::SYS_execveat,
+                            file,
+                            c"".as_ptr(),
+                            arguments,
+                            environment,
+                            libc::AT_EMPTY_PATH,
+                        )
                     },
                 };
                 errno(ExecStep::Exec)
@@ -252,18 +300,23 @@ impl Raw<'_> {
         exit()
     }
 
-    /// Prepares the process for the program. `false`: the parent has died, or has dropped its [`HeldChild`].
+    /// Prepares the process for the program. `false`: the parent has died, or has dropped its
+    /// [`HeldChild`].
     fn prepare(&self) -> Result<bool, ExecStep> {
-        let done_call = |step: ExecStep, answer: libc::c_long| if answer == -1 { Err(step) } else { Ok(()) };
+        let done_call =
+            |step: ExecStep, answer: libc::c_long| if answer == -1 { Err(step) } else { Ok(()) };
         let done = |step: ExecStep, answer: libc::c_int| done_call(step, answer.into());
-        // SAFETY (all blocks below): async-signal-safe calls on numbers and on memory prepared before the fork.
+        // SAFETY (all blocks below): async-signal-safe calls on numbers and on memory prepared
+        // before the fork.
         done(ExecStep::Session, unsafe { libc::setsid() })?;
         for (from, to) in self.stdio.into_iter().zip(0..) {
-            // SAFETY: as above; std keeps 0 to 2 occupied, so no descriptor of ours has those numbers.
+            // SAFETY: as above; std keeps 0 to 2 occupied, so no descriptor of ours has those
+            // numbers.
             done(ExecStep::Descriptors, unsafe { libc::dup2(from, to) })?;
         }
         if self.program.terminal {
-            // SAFETY: as above. This process leads a session that has no controlling terminal yet, so it may acquire one.
+            // SAFETY: as above. This process leads a session that has no controlling terminal yet,
+            // so it may acquire one.
             done(ExecStep::Session, unsafe { libc::ioctl(0, libc::TIOCSCTTY, 0) })?;
         }
         self.close_others()?;
@@ -280,33 +333,44 @@ impl Raw<'_> {
         unsafe { libc::umask(0o022) };
         if self.program.nice != 0 {
             // SAFETY: as above.
-            done(ExecStep::Limits, unsafe { libc::setpriority(libc::PRIO_PROCESS, 0, self.program.nice) })?;
+            done(ExecStep::Limits, unsafe {
+                libc::setpriority(libc::PRIO_PROCESS, 0, self.program.nice)
+            })?;
         }
         if let Some(who) = &self.program.identity {
-            // Use raw system calls, because libc's wrappers change all threads and take a lock to do so. Another thread may have held this
-            // lock at the fork, and the child would wait for it for ever. The child has only one thread, so the system calls are enough.
+            // Use raw system calls, because libc's wrappers change all threads and take a lock to
+            // do so. Another thread may have held this lock at the fork, and the child would wait
+            // for it for ever. The child has only one thread, so the system calls are enough.
             // SAFETY: as above; `groups` holds as many numbers as its length says.
-            done_call(ExecStep::Identity, unsafe { libc::syscall(libc::SYS_setgroups, who.groups.len(), who.groups.as_ptr()) })?;
+            done_call(ExecStep::Identity, unsafe {
+                libc::syscall(libc::SYS_setgroups, who.groups.len(), who.groups.as_ptr())
+            })?;
             // SAFETY: as above.
             done_call(ExecStep::Identity, unsafe { libc::syscall(libc::SYS_setgid, who.gid) })?;
-            // SAFETY: as above. This must be last: afterwards the process may no longer change its groups.
+            // SAFETY: as above. This must be last: afterwards the process may no longer change its
+            // groups.
             done_call(ExecStep::Identity, unsafe { libc::syscall(libc::SYS_setuid, who.uid) })?;
         }
-        // SAFETY: as above. This runs as the task's user, so that user's permissions apply to the folder.
+        // SAFETY: as above. This runs as the task's user, so that user's permissions apply to the
+        // folder.
         done(ExecStep::Cwd, unsafe { libc::chdir(self.program.cwd.as_ptr()) })?;
         Ok(true)
     }
 
-    /// Closes all inherited descriptors that this child does not need. This must happen before the child waits for its parent. Otherwise
-    /// this child could keep the write end of another waiting child's pipe open, and that other child would never read end-of-file.
+    /// Closes all inherited descriptors that this child does not need. This must happen before the
+    /// child waits for its parent. Otherwise this child could keep the write end of another waiting
+    /// child's pipe open, and that other child would never read end-of-file.
     fn close_others(&self) -> Result<(), ExecStep> {
         let (file, control) = self.apart.unwrap_or((self.wait, self.tell));
         let mut kept = [self.wait, self.tell, file, control].map(libc::c_int::unsigned_abs);
         kept.sort_unstable();
         let mut first = 3;
         for number in kept.into_iter().chain([u32::MAX]) {
-            // SAFETY: the call takes no pointers, and nothing in this process uses those descriptors any more.
-            if first < number && unsafe { libc::syscall(libc::SYS_close_range, first, number - 1, 0) } == -1 {
+            // SAFETY: the call takes no pointers, and nothing in this process uses those
+            // descriptors any more.
+            if first < number
+                && unsafe { libc::syscall(libc::SYS_close_range, first, number - 1, 0) } == -1
+            {
                 return Err(ExecStep::Descriptors);
             }
             first = number.saturating_add(1);
@@ -326,19 +390,31 @@ impl Raw<'_> {
     }
 }
 
-/// Resets all signals: a program expects the defaults, but ignored signals and the signal mask survive exec.
+/// Resets all signals: a program expects the defaults, but ignored signals and the signal mask
+/// survive exec.
 pub(super) fn reset_signals() {
-    // An all-zero `struct sigaction` of the kernel means SIG_DFL without flags. We use the raw system call, because libc refuses to change
-    // signals 32 and 33, which it reserves for itself. These two must be reset as well, because libc's posix_spawn leaves them ignored in
-    // its children.
+    // An all-zero `struct sigaction` of the kernel means SIG_DFL without flags. We use the raw
+    // system call, because libc refuses to change signals 32 and 33, which it reserves for itself.
+    // These two must be reset as well, because libc's posix_spawn leaves them ignored in its
+    // children.
     let default = [0_u64; 4];
     let none = ptr::null::<u64>();
     let mask_bytes = 8_usize;
     for number in 1..=64 {
-        // SAFETY: the kernel reads one sigaction, which fits into `default`. The call fails only for signals that cannot be ignored anyway.
-        unsafe { libc::syscall(libc::SYS_rt_sigaction, number as libc::c_int, default.as_ptr(), none, mask_bytes) };
+        // SAFETY: the kernel reads one sigaction, which fits into `default`. The call fails only
+        // for signals that cannot be ignored anyway.
+        unsafe {
+            libc::syscall(
+                libc::SYS_rt_sigaction,
+                number as libc::c_int,
+                default.as_ptr(),
+                none,
+                mask_bytes,
+            )
+        };
     }
-    // SAFETY: an all-zero sigset_t is a valid value to initialise; the calls access no other memory.
+    // SAFETY: an all-zero sigset_t is a valid value to initialise; the calls access no other
+    // memory.
     unsafe {
         let mut none: libc::sigset_t = std::mem::zeroed();
         libc::sigemptyset(&raw mut none);

@@ -1,9 +1,9 @@
-//! A minimal init program, which is the first process of a container that has the option `init`. It consists of less than 200 bytes of
-//! machine code and uses no library.
+//! A minimal init program, which is the first process of a container that has the option `init`. It
+//! consists of less than 200 bytes of machine code and uses no library.
 //!
-//! It reaps all orphaned processes, passes signals on to its child, and ends with the child's exit code. `discod` never
-//! runs this code itself, but only stores it as data. `become_init` wraps the code in a tiny executable, so the init process needs only a
-//! few pages of memory.
+//! It reaps all orphaned processes, passes signals on to its child, and ends with the child's exit
+//! code. `discod` never runs this code itself, but only stores it as data. `become_init` wraps the
+//! code in a tiny executable, so the init process needs only a few pages of memory.
 
 use super::check;
 use rustix::fs::MemfdFlags;
@@ -15,8 +15,8 @@ use std::{
     ptr,
 };
 
-// rbx: the address of a set with all signals. r12: the child's pid. System call numbers: 14 rt_sigprocmask, 61 wait4, 128 rt_sigtimedwait,
-// 62 kill, 231 exit_group.
+// rbx: the address of a set with all signals. r12: the child's pid. System call numbers: 14
+// rt_sigprocmask, 61 wait4, 128 rt_sigtimedwait, 62 kill, 231 exit_group.
 #[cfg(target_arch = "x86_64")]
 global_asm!(
     ".pushsection .rodata.disco_init, \"a\"",
@@ -76,8 +76,8 @@ global_asm!(
     ".popsection",
 );
 
-// x20: the address of a set with all signals. w19: the child's pid. System call numbers: 135 rt_sigprocmask, 260 wait4, 137
-// rt_sigtimedwait, 129 kill, 94 exit_group.
+// x20: the address of a set with all signals. w19: the child's pid. System call numbers: 135
+// rt_sigprocmask, 260 wait4, 137 rt_sigtimedwait, 129 kill, 94 exit_group.
 #[cfg(target_arch = "aarch64")]
 global_asm!(
     ".pushsection .rodata.disco_init, \"a\"",
@@ -151,17 +151,25 @@ const HEADERS: u64 = 64 + 56;
 /// The number that identifies this CPU architecture in an ELF header (`e_machine`).
 const MACHINE: u16 = if cfg!(target_arch = "x86_64") { 62 } else { 183 };
 
-/// Replaces this process's program with the init program above, which forwards signals to `child` and waits for it. Returns only if that
-/// fails.
+/// Replaces this process's program with the init program above, which forwards signals to `child`
+/// and waits for it. Returns only if that fails.
 pub fn become_init(child: u32) -> io::Error {
     let run = || {
         let mut file = File::from(rustix::fs::memfd_create("init", MemfdFlags::CLOEXEC)?);
         file.write_all(&program(child))?;
         let arguments = [c"init".as_ptr(), ptr::null()];
         let environment = [ptr::null::<libc::c_char>()];
-        // SAFETY: an empty path, which means the descriptor's own file, and null-terminated arrays of NUL-terminated strings.
+        // SAFETY: an empty path, which means the descriptor's own file, and null-terminated arrays
+        // of NUL-terminated strings.
         let answer = unsafe {
-            libc::syscall(libc::SYS_execveat, file.as_raw_fd(), c"".as_ptr(), arguments.as_ptr(), environment.as_ptr(), libc::AT_EMPTY_PATH)
+            libc::syscall(
+                libc::SYS_execveat,
+                file.as_raw_fd(),
+                c"".as_ptr(),
+                arguments.as_ptr(),
+                environment.as_ptr(),
+                libc::AT_EMPTY_PATH,
+            )
         };
         check(answer as libc::c_int)
     };

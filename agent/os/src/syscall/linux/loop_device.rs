@@ -34,8 +34,8 @@ struct Config {
 
 const _: () = assert!(size_of::<Info>() == 232 && size_of::<Config>() == 304);
 
-/// Returns the number of a free loop device. The device is not reserved, so another process may take it first. `control` is the open file
-/// `/dev/loop-control`.
+/// Returns the number of a free loop device. The device is not reserved, so another process may
+/// take it first. `control` is the open file `/dev/loop-control`.
 ///
 /// # Errors
 /// As ioctl(2).
@@ -44,14 +44,15 @@ pub fn free_loop_device(control: &File) -> io::Result<i32> {
     check(unsafe { libc::ioctl(control.as_raw_fd(), GET_FREE as _) })
 }
 
-/// Attaches a file to a loop device. The file stays attached until the last user closes or unmounts the device. Uses direct I/O, so that
-/// the file's data is not cached twice.
+/// Attaches a file to a loop device. The file stays attached until the last user closes or unmounts
+/// the device. Uses direct I/O, so that the file's data is not cached twice.
 ///
 /// # Errors
 /// `EBUSY`: a file is already attached to the device.
 pub fn bind_loop_device(device: &File, file: &File, block_bytes: u32) -> io::Result<()> {
     let info = Info { flags: AUTOCLEAR | DIRECT_IO, ..Info::default() };
-    let config = Config { file: file.as_raw_fd().cast_unsigned(), block_bytes, info, ..Config::default() };
+    let config =
+        Config { file: file.as_raw_fd().cast_unsigned(), block_bytes, info, ..Config::default() };
     // SAFETY: the kernel reads a `struct loop_config`, whose size is asserted above.
     check(unsafe { libc::ioctl(device.as_raw_fd(), CONFIGURE as _, &raw const config) }).map(drop)
 }

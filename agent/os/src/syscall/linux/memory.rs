@@ -1,4 +1,5 @@
-//! Low memory use is one of Disco's goals. The functions in this file avoid unnecessary allocations and return unused pages to the kernel.
+//! Low memory use is one of Disco's goals. The functions in this file avoid unnecessary allocations
+//! and return unused pages to the kernel.
 
 use super::check;
 use crate::mappings;
@@ -6,11 +7,12 @@ use std::{io, sync::Once, time::Duration};
 
 /// Reduces the process's memory use. Call it first in `main`.
 ///
-/// It disables transparent huge pages. If the kernel uses them by default (as on Debian), touching one byte of an aligned 2 MiB range
-/// can allocate the whole 2 MiB, for example in a thread's stack. Child processes, including tasks, get the kernel's default setting again.
+/// It disables transparent huge pages. If the kernel uses them by default (as on Debian), touching
+/// one byte of an aligned 2 MiB range can allocate the whole 2 MiB, for example in a thread's
+/// stack. Child processes, including tasks, get the kernel's default setting again.
 ///
-/// It also tunes glibc, which by default keeps most freed memory. Afterwards glibc uses one arena, keeps little free memory, and gets large
-/// blocks directly from the kernel.
+/// It also tunes glibc, which by default keeps most freed memory. Afterwards glibc uses one arena,
+/// keeps little free memory, and gets large blocks directly from the kernel.
 pub fn tune_memory() {
     set_huge_pages(false);
     #[cfg(target_env = "gnu")]
@@ -22,8 +24,9 @@ pub fn tune_memory() {
     }
 }
 
-/// Allows or forbids transparent huge pages (`PR_SET_THP_DISABLE` in prctl(2)). Children inherit the setting, and it survives exec. Errors
-/// are ignored, because a kernel without huge pages may refuse the call.
+/// Allows or forbids transparent huge pages (`PR_SET_THP_DISABLE` in prctl(2)). Children inherit
+/// the setting, and it survives exec. Errors are ignored, because a kernel without huge pages may
+/// refuse the call.
 pub(super) fn set_huge_pages(allowed: bool) {
     let disable = libc::c_ulong::from(!allowed);
     let none = 0 as libc::c_ulong;
@@ -31,7 +34,8 @@ pub(super) fn set_huge_pages(allowed: bool) {
     unsafe { libc::prctl(libc::PR_SET_THP_DISABLE, disable, none, none, none) };
 }
 
-/// Returns the allocator's free pages to the kernel. Useful after a burst of work. Does nothing on musl.
+/// Returns the allocator's free pages to the kernel. Useful after a burst of work. Does nothing on
+/// musl.
 pub fn trim_allocator() {
     #[cfg(target_env = "gnu")]
     // SAFETY: malloc_trim only touches the allocator's own free memory, under its own locks.
@@ -40,10 +44,12 @@ pub fn trim_allocator() {
     }
 }
 
-/// How many bytes of stack `release_stack` keeps below its own frame. The functions that it calls need far less.
+/// How many bytes of stack `release_stack` keeps below its own frame. The functions that it calls
+/// need far less.
 const STACK_KEPT_BYTES: usize = 16 * 1024;
 
-/// Releases the main thread's stack pages that were used only by earlier, deeper calls. Does nothing on other threads.
+/// Releases the main thread's stack pages that were used only by earlier, deeper calls. Does
+/// nothing on other threads.
 ///
 /// # Errors
 /// `/proc/self/maps` cannot be read, or madvise(2) failed.
@@ -51,19 +57,27 @@ const STACK_KEPT_BYTES: usize = 16 * 1024;
 pub fn release_stack() -> io::Result<()> {
     let here = 0_u8;
     let here = &raw const here as usize;
-    let Some(stack) = mappings::of_stack()?.filter(|stack| stack.contains(&here)) else { return Ok(()) };
+    let Some(stack) = mappings::of_stack()?.filter(|stack| stack.contains(&here)) else {
+        return Ok(());
+    };
     // SAFETY: sysconf takes a number and returns one.
-    let page = usize::try_from(unsafe { libc::sysconf(libc::_SC_PAGESIZE) }).map_err(io::Error::other)?;
+    let page =
+        usize::try_from(unsafe { libc::sysconf(libc::_SC_PAGESIZE) }).map_err(io::Error::other)?;
     let end = here.saturating_sub(STACK_KEPT_BYTES) / page * page;
     if end <= stack.start {
         return Ok(());
     }
-    // SAFETY: the stack grows down, and the range lies far below a local variable of this function, so it holds only frames of functions
-    // that have returned. A later call or signal handler that needs these pages finds zeros there, and writes before it reads.
-    check(unsafe { libc::madvise(stack.start as *mut libc::c_void, end - stack.start, libc::MADV_DONTNEED) }).map(drop)
+    // SAFETY: the stack grows down, and the range lies far below a local variable of this function,
+    // so it holds only frames of functions that have returned. A later call or signal handler that
+    // needs these pages finds zeros there, and writes before it reads.
+    check(unsafe {
+        libc::madvise(stack.start as *mut libc::c_void, end - stack.start, libc::MADV_DONTNEED)
+    })
+    .map(drop)
 }
 
-/// Releases memory that this process does not need while it waits: the allocator's free memory, and the mapped pages of its code.
+/// Releases memory that this process does not need while it waits: the allocator's free memory, and
+/// the mapped pages of its code.
 pub fn give_back_memory() {
     trim_allocator();
     if let Err(error) = release_code_pages() {
@@ -74,27 +88,31 @@ pub fn give_back_memory() {
 /// Size of the blocks of code pages that are mapped again together; see [`release_code_pages`].
 const CODE_CHUNK_BYTES: usize = 16 * 1024;
 
-/// How often a busy node unmaps its code pages. Each time, a few hundred page faults bring back the code that is still in use.
+/// How often a busy node unmaps its code pages. Each time, a few hundred page faults bring back the
+/// code that is still in use.
 pub const CODE_KEPT: Duration = Duration::from_secs(1);
 
 /// Unmaps the code and constants of our own binary, because much of the code runs only rarely. The
-/// pages stay in the kernel's page cache, and a page fault maps each one again when it is needed. So this call takes microseconds and loses
-/// no data.
+/// pages stay in the kernel's page cache, and a page fault maps each one again when it is needed.
+/// So this call takes microseconds and loses no data.
 ///
-/// A page fault in a file maps the 64 KiB around it (`fault_around_bytes`), so a few scattered functions would bring back
-/// nearly everything. But one fault never maps pages beyond the end of the mapping in which it occurs. So we split the binary into small
-/// blocks and give neighbouring blocks different madvise(2) hints. The kernel then keeps each block as a separate mapping (about 200 bytes
-/// of kernel memory each).
+/// A page fault in a file maps the 64 KiB around it (`fault_around_bytes`), so a few scattered
+/// functions would bring back nearly everything. But one fault never maps pages beyond the end of
+/// the mapping in which it occurs. So we split the binary into small blocks and give neighbouring
+/// blocks different madvise(2) hints. The kernel then keeps each block as a separate mapping (about
+/// 200 bytes of kernel memory each).
 ///
 /// # Errors
 /// `/proc/self/smaps` cannot be read, or madvise(2) failed.
 pub fn release_code_pages() -> io::Result<()> {
     split_code(CODE_CHUNK_BYTES)?;
-    mappings::of_own_binary()?.iter().try_for_each(|range| advise_code(range.start, range.len(), libc::MADV_DONTNEED))
+    mappings::of_own_binary()?
+        .iter()
+        .try_for_each(|range| advise_code(range.start, range.len(), libc::MADV_DONTNEED))
 }
 
-/// Splits the binary into blocks of half the usual size. That pays only in the daemon, which uses much code in small, scattered pieces. Call
-/// it before [`release_code_pages`].
+/// Splits the binary into blocks of half the usual size. That pays only in the daemon, which uses
+/// much code in small, scattered pieces. Call it before [`release_code_pages`].
 ///
 /// # Errors
 /// `/proc/self/smaps` cannot be read.
@@ -110,7 +128,8 @@ fn split_code(block_bytes: usize) -> io::Result<()> {
         for range in ranges {
             for (number, start) in range.clone().step_by(block_bytes).enumerate() {
                 let hint = if number % 2 == 0 { libc::MADV_RANDOM } else { libc::MADV_NORMAL };
-                // Ignore errors: if the split fails, the only effect is that each page fault maps more code.
+                // Ignore errors: if the split fails, the only effect is that each page fault maps
+                // more code.
                 let _ = advise_code(start, block_bytes.min(range.end - start), hint);
             }
         }
@@ -120,8 +139,8 @@ fn split_code(block_bytes: usize) -> io::Result<()> {
 
 /// The range must be one of `mappings::of_own_binary`, or a part of one.
 fn advise_code(start: usize, length: usize, advice: libc::c_int) -> io::Result<()> {
-    // SAFETY: the range is a read-only mapping of our own binary. It has no privately modified pages, and is never removed. So a later
-    // access reads the same bytes from the file again. The file cannot change, because the kernel refuses writes to a running binary
-    // (ETXTBSY).
+    // SAFETY: the range is a read-only mapping of our own binary. It has no privately modified
+    // pages, and is never removed. So a later access reads the same bytes from the file again. The
+    // file cannot change, because the kernel refuses writes to a running binary (ETXTBSY).
     check(unsafe { libc::madvise(start as *mut libc::c_void, length, advice) }).map(drop)
 }

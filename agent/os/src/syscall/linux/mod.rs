@@ -15,15 +15,21 @@ mod watchdog;
 mod xfs;
 
 pub use containers::{
-    avoid_gateways, become_program, limit_unsent, new_cgroup_namespace, own_program, prefer_second_listener, restrict_mounts, set_defaults,
-    socket_option,
+    avoid_gateways, become_program, limit_unsent, new_cgroup_namespace, own_program,
+    prefer_second_listener, restrict_mounts, set_defaults, socket_option,
 };
 pub use files::{data_from, punch};
 pub use filter::filter_calls;
-pub use fork_exec::{ChildStatus, ExecFailure, ExecStep, HeldChild, Identity, IsolationOptions, Program, collect, wait_for};
+pub use fork_exec::{
+    ChildStatus, ExecFailure, ExecStep, HeldChild, Identity, IsolationOptions, Program, collect,
+    wait_for,
+};
 pub use init::become_init;
 pub use loop_device::{bind_loop_device, file_of_loop_device, free_loop_device};
-pub use memory::{CODE_KEPT, give_back_memory, release_code_pages, release_stack, split_code_finely, trim_allocator, tune_memory};
+pub use memory::{
+    CODE_KEPT, give_back_memory, release_code_pages, release_stack, split_code_finely,
+    trim_allocator, tune_memory,
+};
 pub(crate) use namespaces::new_user_namespace;
 pub use namespaces::{leave_namespaces, new_network_namespace};
 pub use network::{mark_socket, open_tun, waits_for_reader};
@@ -53,8 +59,8 @@ pub enum Fork {
     Child,
 }
 
-/// Forks this process. Fails if there are other threads: the child would have only this thread, so locks that the others hold would never
-/// be released.
+/// Forks this process. Fails if there are other threads: the child would have only this thread, so
+/// locks that the others hold would never be released.
 ///
 /// # Errors
 /// As fork(2), or there are other threads.
@@ -63,19 +69,22 @@ pub fn fork() -> io::Result<Fork> {
     if threads != 1 {
         return Err(io::Error::other(format!("cannot fork with {threads} threads")));
     }
-    // SAFETY: this is the only thread (checked above), so the child's memory is consistent and no other thread can hold a lock.
+    // SAFETY: this is the only thread (checked above), so the child's memory is consistent and no
+    // other thread can hold a lock.
     match check(unsafe { libc::fork() })? {
         0 => Ok(Fork::Child),
         child => Ok(Fork::Parent { child: child.unsigned_abs() }),
     }
 }
 
-/// A reference to one process. It never refers to another process, even if the pid is reused (pidfd_open(2), Linux 5.3).
+/// A reference to one process. It never refers to another process, even if the pid is reused
+/// (pidfd_open(2), Linux 5.3).
 #[derive(Debug)]
 pub struct ProcessHandle(OwnedFd);
 
 impl ProcessHandle {
-    /// Opens the process `pid` that started at `started` (see [`process_started`]). `None` if it has ended or is a zombie.
+    /// Opens the process `pid` that started at `started` (see [`process_started`]). `None` if it
+    /// has ended or is a zombie.
     ///
     /// # Errors
     /// As pidfd_open(2).
@@ -85,11 +94,13 @@ impl ProcessHandle {
             Err(Errno::SRCH) => return Ok(None),
             Err(error) => return Err(error.into()),
         };
-        // Check the start time after opening the handle. If the pid was reused before we opened it, the start time differs.
+        // Check the start time after opening the handle. If the pid was reused before we opened it,
+        // the start time differs.
         Ok((process_started(pid) == Some(started)).then_some(handle))
     }
 
-    /// Opens a handle to a child that has not been reaped yet, so its pid cannot belong to another process.
+    /// Opens a handle to a child that has not been reaped yet, so its pid cannot belong to another
+    /// process.
     ///
     /// # Errors
     /// As pidfd_open(2).
@@ -109,8 +120,8 @@ impl ProcessHandle {
         }
     }
 
-    /// Returns how the process ended. This works even if it was not our child. `None`: it still runs, its parent has not reaped it yet, or
-    /// the kernel cannot tell (before Linux 6.15).
+    /// Returns how the process ended. This works even if it was not our child. `None`: it still
+    /// runs, its parent has not reaped it yet, or the kernel cannot tell (before Linux 6.15).
     pub fn status(&self) -> Option<ChildStatus> {
         /// `struct pidfd_info` (include/uapi/linux/pidfd.h) as of Linux 6.15.
         #[repr(C)]
@@ -123,10 +134,13 @@ impl ProcessHandle {
             exit_code: i32,
         }
         const PIDFD_INFO_EXIT: u64 = 1 << 3;
-        // _IOWR(PIDFS_IOCTL_MAGIC, 11, struct pidfd_info): the request number encodes how many bytes the kernel writes.
-        const PIDFD_GET_INFO: u64 = (3 << 30) | ((size_of::<Info>() as u64) << 16) | (0xff << 8) | 11;
+        // _IOWR(PIDFS_IOCTL_MAGIC, 11, struct pidfd_info): the request number encodes how many
+        // bytes the kernel writes.
+        const PIDFD_GET_INFO: u64 =
+            (3 << 30) | ((size_of::<Info>() as u64) << 16) | (0xff << 8) | 11;
         let mut info = Info { mask: PIDFD_INFO_EXIT, ..Info::default() };
-        // SAFETY: the kernel reads and writes at most `size_of::<Info>()` bytes of the structure, all of which may have any value.
+        // SAFETY: the kernel reads and writes at most `size_of::<Info>()` bytes of the structure,
+        // all of which may have any value.
         let answer = unsafe { libc::ioctl(self.0.as_raw_fd(), PIDFD_GET_INFO as _, &raw mut info) };
         (answer == 0 && info.mask & PIDFD_INFO_EXIT != 0).then(|| ChildStatus::of(info.exit_code))
     }
@@ -139,11 +153,13 @@ impl AsFd for ProcessHandle {
     }
 }
 
-/// When a process started, in clock ticks since boot (field 22 of proc_pid_stat(5)). Pid and start time together identify
-/// one process until the next boot. `None`: there is no such process, or it is a zombie.
+/// When a process started, in clock ticks since boot (field 22 of proc_pid_stat(5)). Pid and start
+/// time together identify one process until the next boot. `None`: there is no such process, or it
+/// is a zombie.
 pub fn process_started(pid: u32) -> Option<u64> {
     let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
-    // The second field is the program's name in parentheses, which may itself contain spaces and parentheses.
+    // The second field is the program's name in parentheses, which may itself contain spaces and
+    // parentheses.
     let after_name = stat.get(stat.rfind(')')? + 2..)?;
     let mut fields = after_name.split(' ');
     let state = fields.next()?;
@@ -153,16 +169,18 @@ pub fn process_started(pid: u32) -> Option<u64> {
     fields.nth(18)?.parse().ok()
 }
 
-/// Blocks these signals, so that they no longer end the process, and returns a descriptor from which [`next_signal`] reads
-/// them. Each signal arrives as a `signalfd_siginfo` of 128 bytes, and the first four bytes hold the signal's number. Call this before the
-/// first thread starts, so that all threads inherit the mask. Child processes inherit the mask too, so start them with `prepare_child`,
-/// which resets it. The descriptor is non-blocking and close-on-exec.
+/// Blocks these signals, so that they no longer end the process, and returns a descriptor from
+/// which [`next_signal`] reads them. Each signal arrives as a `signalfd_siginfo` of 128 bytes, and
+/// the first four bytes hold the signal's number. Call this before the first thread starts, so that
+/// all threads inherit the mask. Child processes inherit the mask too, so start them with
+/// `prepare_child`, which resets it. The descriptor is non-blocking and close-on-exec.
 ///
 /// # Errors
 /// As signalfd(2).
 pub fn signals(numbers: &[i32]) -> io::Result<OwnedFd> {
-    // SAFETY: an all-zero sigset_t is a valid value to initialise; sigemptyset/sigaddset write only into it, the mask call
-    // reads it, and signalfd returns a new descriptor that nothing else owns.
+    // SAFETY: an all-zero sigset_t is a valid value to initialise; sigemptyset/sigaddset write only
+    // into it, the mask call reads it, and signalfd returns a new descriptor that nothing else
+    // owns.
     unsafe {
         let mut set: libc::sigset_t = std::mem::zeroed();
         libc::sigemptyset(&raw mut set);
@@ -188,7 +206,8 @@ pub fn next_signal(mut fd: &File) -> io::Result<i32> {
     Ok(i32::from_ne_bytes([info[0], info[1], info[2], info[3]]))
 }
 
-/// Sets how likely the kernel is to kill this process when memory runs out: from -1000 (never) to 1000 (first).
+/// Sets how likely the kernel is to kill this process when memory runs out: from -1000 (never) to
+/// 1000 (first).
 ///
 /// # Errors
 /// Lowering the value needs privileges.
@@ -196,8 +215,8 @@ pub fn set_oom_score(score: i32) -> io::Result<()> {
     fs::write("/proc/self/oom_score_adj", score.to_string())
 }
 
-/// Closes every descriptor numbered `first` or higher, in case the parent left some open by mistake. Call it before this process
-/// opens such a descriptor itself.
+/// Closes every descriptor numbered `first` or higher, in case the parent left some open by
+/// mistake. Call it before this process opens such a descriptor itself.
 ///
 /// # Errors
 /// As close_range(2); `ENOSYS` before Linux 5.9.
@@ -215,7 +234,8 @@ pub fn processor_time(pid: u32) -> io::Result<Duration> {
     let pid = libc::pid_t::try_from(pid).map_err(|_| io::ErrorKind::InvalidInput)?;
     let mut clock = 0;
     let mut time = libc::timespec { tv_sec: 0, tv_nsec: 0 };
-    // SAFETY: the call writes only to the local variable `clock`. It returns the error number instead of setting errno.
+    // SAFETY: the call writes only to the local variable `clock`. It returns the error number
+    // instead of setting errno.
     let error = unsafe { libc::clock_getcpuclockid(pid, &raw mut clock) };
     if error != 0 {
         return Err(io::Error::from_raw_os_error(error));
@@ -237,13 +257,15 @@ pub fn is_hung_up(socket: impl AsFd) -> io::Result<bool> {
     }
 }
 
-/// Switches from root to the user and group with this id, and drops all supplementary groups. Call it before the first thread starts: it
-/// changes only this thread.
+/// Switches from root to the user and group with this id, and drops all supplementary groups. Call
+/// it before the first thread starts: it changes only this thread.
 ///
 /// # Errors
-/// This process is not root, or the id is not mapped in the current user namespace (`InvalidInput`).
+/// This process is not root, or the id is not mapped in the current user namespace
+/// (`InvalidInput`).
 pub fn become_user(number: u32) -> io::Result<()> {
-    // SAFETY: the calls change only user and group ids. The list of groups has length 0, so the kernel does not read the null pointer.
+    // SAFETY: the calls change only user and group ids. The list of groups has length 0, so the
+    // kernel does not read the null pointer.
     unsafe {
         check(libc::syscall(libc::SYS_setgroups, 0, std::ptr::null::<libc::gid_t>()) as i32)?;
         check(libc::syscall(libc::SYS_setgid, number) as i32)?;
@@ -253,16 +275,20 @@ pub fn become_user(number: u32) -> io::Result<()> {
     Ok(())
 }
 
-/// Undoes the settings of this process that a child must not inherit. It may be called between fork and exec.
+/// Undoes the settings of this process that a child must not inherit. It may be called between fork
+/// and exec.
 pub(super) fn reset_inherited() {
     memory::set_huge_pages(true);
-    // The daemon blocks the signals that it reads through signalfd, and the child would otherwise inherit this signal mask.
+    // The daemon blocks the signals that it reads through signalfd, and the child would otherwise
+    // inherit this signal mask.
     fork_exec::reset_signals();
 }
 
 /// The ids of all processes.
 pub(crate) fn process_ids() -> io::Result<impl Iterator<Item = u32>> {
-    Ok(fs::read_dir("/proc")?.flatten().filter_map(|entry| entry.file_name().to_str()?.parse().ok()))
+    Ok(fs::read_dir("/proc")?
+        .flatten()
+        .filter_map(|entry| entry.file_name().to_str()?.parse().ok()))
 }
 
 /// A path that starts this program, even after an upgrade has replaced the file.
@@ -278,13 +304,17 @@ pub fn peer_uid(socket: impl AsFd) -> io::Result<u32> {
     Ok(rustix::net::sockopt::socket_peercred(socket)?.uid.as_raw())
 }
 
-/// Lets the address space grow by at most `bytes`. This is a soft limit, which the process can lift for its children.
+/// Lets the address space grow by at most `bytes`. This is a soft limit, which the process can lift
+/// for its children.
 ///
 /// # Errors
 /// proc_pid_status(5) cannot be read, or the hard limit is lower.
 pub fn limit_growth(bytes: u64) -> io::Result<()> {
     let status = fs::read_to_string("/proc/self/status")?;
-    let kb = status.lines().find_map(|line| line.strip_prefix("VmSize:")?.trim().strip_suffix(" kB")?.parse::<u64>().ok());
-    let kb = kb.ok_or_else(|| io::Error::other("cannot find the memory size in /proc/self/status"))?;
+    let kb = status.lines().find_map(|line| {
+        line.strip_prefix("VmSize:")?.trim().strip_suffix(" kB")?.parse::<u64>().ok()
+    });
+    let kb =
+        kb.ok_or_else(|| io::Error::other("cannot find the memory size in /proc/self/status"))?;
     set_soft_limit(Resource::As, Some(kb.saturating_mul(1024).saturating_add(bytes)))
 }

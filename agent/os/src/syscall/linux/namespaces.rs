@@ -3,19 +3,22 @@
 use rustix::thread::{UnshareFlags, unshare_unsafe};
 use std::io;
 
-/// Gives this process its own mounts, host name and System V IPC, and an isolated network (unshare(2)). Call it only while the process is
-/// single-threaded.
+/// Gives this process its own mounts, host name and System V IPC, and an isolated network
+/// (unshare(2)). Call it only while the process is single-threaded.
 ///
 /// # Errors
 /// `EPERM` without the capability SYS_ADMIN.
 pub fn leave_namespaces() -> io::Result<()> {
-    let flags = UnshareFlags::NEWNS | UnshareFlags::NEWNET | UnshareFlags::NEWIPC | UnshareFlags::NEWUTS;
-    // SAFETY: the call is unsound only with UnshareFlags::FILES, which gives a thread descriptors of its own.
+    let flags =
+        UnshareFlags::NEWNS | UnshareFlags::NEWNET | UnshareFlags::NEWIPC | UnshareFlags::NEWUTS;
+    // SAFETY: the call is unsound only with UnshareFlags::FILES, which gives a thread descriptors
+    // of its own.
     Ok(unsafe { unshare_unsafe(flags) }?)
 }
 
-/// Gives this process a user namespace of its own, in which it has all capabilities. The process's user id is not mapped into the new
-/// namespace yet. Call this only while the process is single-threaded.
+/// Gives this process a user namespace of its own, in which it has all capabilities. The process's
+/// user id is not mapped into the new namespace yet. Call this only while the process is
+/// single-threaded.
 ///
 /// # Errors
 /// As unshare(2).

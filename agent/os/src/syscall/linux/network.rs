@@ -19,26 +19,35 @@ struct Request {
     unused: [u8; 22],
 }
 
-/// Opens a further queue of a TUN device in this thread's network, and makes the device if it is missing. The device outlives its queues.
-/// Each packet follows a `struct virtio_net_hdr`, so that TCP passes in pieces of 64 KB and without checksums.
+/// Opens a further queue of a TUN device in this thread's network, and makes the device if it is
+/// missing. The device outlives its queues. Each packet follows a `struct virtio_net_hdr`, so that
+/// TCP passes in pieces of 64 KB and without checksums.
 ///
 /// # Errors
 /// The kernel has no TUN devices, or this process may not use them.
 pub fn open_tun(name: &str) -> io::Result<File> {
-    let queue = File::options().read(true).write(true).custom_flags(libc::O_NONBLOCK).open("/dev/net/tun")?;
+    let queue = File::options()
+        .read(true)
+        .write(true)
+        .custom_flags(libc::O_NONBLOCK)
+        .open("/dev/net/tun")?;
     let flags = libc::IFF_TUN | libc::IFF_NO_PI | libc::IFF_VNET_HDR | libc::IFF_MULTI_QUEUE;
     let mut request = Request { flags: flags as u16, ..Request::default() };
     request.name[..name.len()].copy_from_slice(name.as_bytes());
-    // SAFETY: the kernel reads and writes a `struct ifreq`, which has at most the 40 bytes of `request`.
+    // SAFETY: the kernel reads and writes a `struct ifreq`, which has at most the 40 bytes of
+    // `request`.
     check(unsafe { libc::ioctl(queue.as_raw_fd(), libc::TUNSETIFF, &raw mut request) })?;
-    for (request, value) in [(libc::TUNSETOFFLOAD, libc::TUN_F_CSUM | libc::TUN_F_TSO4), (libc::TUNSETPERSIST, 1)] {
+    for (request, value) in
+        [(libc::TUNSETOFFLOAD, libc::TUN_F_CSUM | libc::TUN_F_TSO4), (libc::TUNSETPERSIST, 1)]
+    {
         // SAFETY: the argument of these requests is a number.
         check(unsafe { libc::ioctl(queue.as_raw_fd(), request, libc::c_ulong::from(value)) })?;
     }
     Ok(queue)
 }
 
-/// Marks the packets of a socket for nftables (`SO_MARK`). A process without privileges cannot change the mark.
+/// Marks the packets of a socket for nftables (`SO_MARK`). A process without privileges cannot
+/// change the mark.
 ///
 /// # Errors
 /// As setsockopt(2).
@@ -46,7 +55,10 @@ pub fn mark_socket(socket: impl AsFd, mark: u32) -> io::Result<()> {
     let socket = socket.as_fd().as_raw_fd();
     let length = size_of::<u32>() as libc::socklen_t;
     // SAFETY: the kernel reads `length` bytes, which is the size of `mark`.
-    check(unsafe { libc::setsockopt(socket, libc::SOL_SOCKET, libc::SO_MARK, (&raw const mark).cast(), length) }).map(drop)
+    check(unsafe {
+        libc::setsockopt(socket, libc::SOL_SOCKET, libc::SO_MARK, (&raw const mark).cast(), length)
+    })
+    .map(drop)
 }
 
 /// The beginning of `struct tcp_info`.
@@ -60,7 +72,8 @@ struct TcpInfo {
     unacknowledged: u32,
 }
 
-/// Whether bytes wait only because the peer does not read: its window is closed, and it answers the kernel's probes.
+/// Whether bytes wait only because the peer does not read: its window is closed, and it answers the
+/// kernel's probes.
 ///
 /// # Errors
 /// It is no TCP socket.
@@ -68,6 +81,14 @@ pub fn waits_for_reader(socket: impl AsFd) -> io::Result<bool> {
     let mut info = TcpInfo::default();
     let mut length = size_of::<TcpInfo>() as libc::socklen_t;
     // SAFETY: the kernel writes at most `length` bytes, and any bytes are a valid `TcpInfo`.
-    check(unsafe { libc::getsockopt(socket.as_fd().as_raw_fd(), libc::IPPROTO_TCP, libc::TCP_INFO, (&raw mut info).cast(), &mut length) })?;
+    check(unsafe {
+        libc::getsockopt(
+            socket.as_fd().as_raw_fd(),
+            libc::IPPROTO_TCP,
+            libc::TCP_INFO,
+            (&raw mut info).cast(),
+            &mut length,
+        )
+    })?;
     Ok(info.backoff > 0 && info.unacknowledged == 0 && info.unanswered_probes < 3)
 }

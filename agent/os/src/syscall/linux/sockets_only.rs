@@ -1,26 +1,62 @@
 //! Confines a process to the sockets that it has, accepts or is given.
 //!
-//! Whoever takes over such a process through a fault in a parser can open no file, start no program, and connect to nothing.
+//! Whoever takes over such a process through a fault in a parser can open no file, start no
+//! program, and connect to nothing.
 
-use super::filter::{ARCHITECTURE, FIRST_ARGUMENT, Instruction, MACHINE, NUMBER, give, install, jump, load, number, refuse};
+use super::filter::{
+    ARCHITECTURE, FIRST_ARGUMENT, Instruction, MACHINE, NUMBER, give, install, jump, load, number,
+    refuse,
+};
 use crate::mappings;
 use libc::*;
 use std::io;
 
-/// The calls that are allowed with any arguments. The kernel remembers that, and does not run the filter for them.
+/// The calls that are allowed with any arguments. The kernel remembers that, and does not run the
+/// filter for them.
 const ALLOWED: &[&[c_long]] = &[
     &[SYS_read, SYS_readv, SYS_write, SYS_writev, SYS_recvfrom, SYS_recvmsg, SYS_close],
-    &[SYS_accept4, SYS_listen, SYS_shutdown, SYS_getsockopt, SYS_setsockopt, SYS_getsockname, SYS_getpeername],
+    &[
+        SYS_accept4,
+        SYS_listen,
+        SYS_shutdown,
+        SYS_getsockopt,
+        SYS_setsockopt,
+        SYS_getsockname,
+        SYS_getpeername,
+    ],
     &[SYS_epoll_create1, SYS_epoll_ctl, SYS_epoll_pwait, SYS_epoll_pwait2, SYS_ppoll, SYS_eventfd2],
     #[cfg(target_arch = "x86_64")]
     &[SYS_epoll_wait, SYS_poll],
     &[SYS_timer_settime],
-    &[SYS_timerfd_create, SYS_timerfd_settime, SYS_clock_gettime, SYS_gettimeofday, SYS_clock_nanosleep, SYS_nanosleep],
+    &[
+        SYS_timerfd_create,
+        SYS_timerfd_settime,
+        SYS_clock_gettime,
+        SYS_gettimeofday,
+        SYS_clock_nanosleep,
+        SYS_nanosleep,
+    ],
     &[SYS_brk, SYS_munmap, SYS_mremap, SYS_madvise, SYS_getrandom],
     // Which of these `File::metadata` uses depends on the C library.
     &[SYS_fstat, SYS_newfstatat, SYS_statx],
-    &[SYS_futex, SYS_sched_yield, SYS_sched_getaffinity, SYS_set_robust_list, RSEQ, SYS_getpid, SYS_gettid],
-    &[SYS_rt_sigaction, SYS_rt_sigprocmask, SYS_rt_sigreturn, SYS_sigaltstack, SYS_restart_syscall, SYS_exit, SYS_exit_group],
+    &[
+        SYS_futex,
+        SYS_sched_yield,
+        SYS_sched_getaffinity,
+        SYS_set_robust_list,
+        RSEQ,
+        SYS_getpid,
+        SYS_gettid,
+    ],
+    &[
+        SYS_rt_sigaction,
+        SYS_rt_sigprocmask,
+        SYS_rt_sigreturn,
+        SYS_sigaltstack,
+        SYS_restart_syscall,
+        SYS_exit,
+        SYS_exit_group,
+    ],
 ];
 /// The crate libc lacks this number for some targets.
 const RSEQ: c_long = if cfg!(target_arch = "x86_64") { 334 } else { 293 };
@@ -64,11 +100,13 @@ fn filter(own_pid: c_int) -> Vec<Instruction> {
         (SYS_tgkill, 0, OneOf(&[own_pid])),
         (SYS_tkill, 1, OneOf(&[SIGABRT])),
     ];
-    let mut program = vec![load(ARCHITECTURE), jump(BPF_JEQ, MACHINE, 1, 0), refuse(ENOSYS), load(NUMBER)];
+    let mut program =
+        vec![load(ARCHITECTURE), jump(BPF_JEQ, MACHINE, 1, 0), refuse(ENOSYS), load(NUMBER)];
     for (call, position, argument) in limited {
         let verdict = judge(&argument);
         let length = u8::try_from(verdict.len() + 1).expect("it is short");
-        program.extend([jump(BPF_JEQ, number(call), 0, length), load(FIRST_ARGUMENT + 8 * position)]);
+        program
+            .extend([jump(BPF_JEQ, number(call), 0, length), load(FIRST_ARGUMENT + 8 * position)]);
         program.extend(verdict);
     }
     program.extend(ALLOWED.iter().copied().flatten().flat_map(|call| allow_if(number(*call))));
@@ -79,9 +117,15 @@ fn filter(own_pid: c_int) -> Vec<Instruction> {
 
 fn judge(argument: &Argument) -> Vec<Instruction> {
     let mut verdict = match argument {
-        Argument::OneOf(values) => values.iter().flat_map(|value| allow_if(value.cast_unsigned())).collect(),
-        Argument::With(flag) => vec![jump(BPF_JSET, flag.cast_unsigned(), 0, 1), give(SECCOMP_RET_ALLOW)],
-        Argument::Without(flags) => vec![jump(BPF_JSET, flags.cast_unsigned(), 1, 0), give(SECCOMP_RET_ALLOW)],
+        Argument::OneOf(values) => {
+            values.iter().flat_map(|value| allow_if(value.cast_unsigned())).collect()
+        }
+        Argument::With(flag) => {
+            vec![jump(BPF_JSET, flag.cast_unsigned(), 0, 1), give(SECCOMP_RET_ALLOW)]
+        }
+        Argument::Without(flags) => {
+            vec![jump(BPF_JSET, flags.cast_unsigned(), 1, 0), give(SECCOMP_RET_ALLOW)]
+        }
     };
     verdict.push(refuse(EPERM));
     verdict
@@ -119,8 +163,15 @@ mod tests {
             std::process::abort();
         }
         let mut again = Command::new(env::current_exe().expect("/proc is there"));
-        let ended = again.args(["a_confined_process_serves", "--nocapture"]).env("DISCO_CONFINED", "1").output().expect("it starts");
-        assert!(String::from_utf8_lossy(&ended.stdout).contains("confined to the end"), "{ended:?}");
+        let ended = again
+            .args(["a_confined_process_serves", "--nocapture"])
+            .env("DISCO_CONFINED", "1")
+            .output()
+            .expect("it starts");
+        assert!(
+            String::from_utf8_lossy(&ended.stdout).contains("confined to the end"),
+            "{ended:?}"
+        );
         assert_eq!(ended.status.signal(), Some(SIGABRT));
     }
 
@@ -130,7 +181,8 @@ mod tests {
         let file = tempfile::tempfile()?;
         let visitor = TcpStream::connect(listener.local_addr()?)?;
         let (go, wait) = mpsc::channel::<()>();
-        let older_thread = thread::spawn(move || wait.recv().err().and_then(|_| File::open("/dev/null").err()));
+        let older_thread =
+            thread::spawn(move || wait.recv().err().and_then(|_| File::open("/dev/null").err()));
         confine_to_sockets()?;
         drop(go);
 
@@ -146,12 +198,17 @@ mod tests {
         crate::syscall::release_code_pages()?;
 
         // SAFETY: a new mapping at an address of the kernel's choice, which nothing uses.
-        let code = unsafe { mmap(std::ptr::null_mut(), 1, PROT_READ | PROT_EXEC, MAP_PRIVATE | MAP_ANONYMOUS, -1, 0) };
+        let code = unsafe {
+            mmap(std::ptr::null_mut(), 1, PROT_READ | PROT_EXEC, MAP_PRIVATE | MAP_ANONYMOUS, -1, 0)
+        };
         let refused = [
             ("executable memory", (code == MAP_FAILED).then(io::Error::last_os_error)),
             ("open", older_thread.join().expect("it does not panic")),
             ("socket", TcpListener::bind("127.0.0.1:0").err()),
-            ("connect", rustix::net::connect(&visitor, &listener.local_addr()?).err().map(Into::into)),
+            (
+                "connect",
+                rustix::net::connect(&visitor, &listener.local_addr()?).err().map(Into::into),
+            ),
             ("datagrams", UnixDatagram::pair().err()),
             ("fork", Command::new("/bin/true").status().err()),
             ("exec", Some(Command::new("/bin/false").exec())),

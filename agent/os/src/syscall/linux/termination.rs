@@ -1,4 +1,5 @@
-//! Notices SIGTERM with a handler. Unlike a blocked signal, a handler reaches no program that this process starts or becomes.
+//! Notices SIGTERM with a handler. Unlike a blocked signal, a handler reaches no program that this
+//! process starts or becomes.
 
 use super::super::check;
 use std::{
@@ -11,7 +12,8 @@ static WRITER: AtomicI32 = AtomicI32::new(-1);
 static OWNER: AtomicI32 = AtomicI32::new(0);
 
 extern "C" fn handle(signal: libc::c_int) {
-    // SAFETY: all these calls are async-signal-safe, and errno is restored for the interrupted code.
+    // SAFETY: all these calls are async-signal-safe, and errno is restored for the interrupted
+    // code.
     unsafe {
         let errno = *libc::__errno_location();
         if libc::getpid() == OWNER.load(Ordering::Relaxed) {
@@ -25,7 +27,8 @@ extern "C" fn handle(signal: libc::c_int) {
     }
 }
 
-/// From now on, SIGTERM does not end this process, but makes the returned socket readable. Call it once.
+/// From now on, SIGTERM does not end this process, but makes the returned socket readable. Call it
+/// once.
 ///
 /// # Errors
 /// As socketpair(2) and sigaction(2).
@@ -34,7 +37,8 @@ pub fn catch_termination() -> io::Result<UnixStream> {
     writer.set_nonblocking(true)?;
     WRITER.store(writer.into_raw_fd(), Ordering::Relaxed);
     OWNER.store(std::process::id().cast_signed(), Ordering::Relaxed);
-    // SAFETY: zeros are a valid `sigaction` with an empty mask, and `handle` has the type that the kernel expects without SA_SIGINFO.
+    // SAFETY: zeros are a valid `sigaction` with an empty mask, and `handle` has the type that the
+    // kernel expects without SA_SIGINFO.
     unsafe {
         let mut action: libc::sigaction = std::mem::zeroed();
         (action.sa_sigaction, action.sa_flags) = (handle as *const () as usize, libc::SA_RESTART);

@@ -1,9 +1,11 @@
-//! Lets the kernel end this process when it hangs. That needs no other process and no rights, and works for a stopped process too.
+//! Lets the kernel end this process when it hangs. That needs no other process and no rights, and
+//! works for a stopped process too.
 
 use disco_model::base::limits::WATCHDOG_MS;
 use std::{io, ptr, time::Duration};
 
-/// A timer that sends SIGKILL unless it is fed. Children do not inherit it, and execve(2) deletes it.
+/// A timer that sends SIGKILL unless it is fed. Children do not inherit it, and execve(2) deletes
+/// it.
 #[derive(Debug)]
 pub struct Watchdog(libc::c_int);
 
@@ -15,11 +17,17 @@ impl Watchdog {
     /// As timer_create(2).
     pub fn start() -> io::Result<Watchdog> {
         let mut id: libc::c_int = 0;
-        // SAFETY: `event` is plain data, for which zeros are valid. The kernel reads it and writes `id`, both of which are local.
+        // SAFETY: `event` is plain data, for which zeros are valid. The kernel reads it and writes
+        // `id`, both of which are local.
         let result = unsafe {
             let mut event: libc::sigevent = std::mem::zeroed();
             (event.sigev_notify, event.sigev_signo) = (libc::SIGEV_SIGNAL, libc::SIGKILL);
-            libc::syscall(libc::SYS_timer_create, libc::CLOCK_MONOTONIC, &raw const event, &raw mut id)
+            libc::syscall(
+                libc::SYS_timer_create,
+                libc::CLOCK_MONOTONIC,
+                &raw const event,
+                &raw mut id,
+            )
         };
         if result < 0 {
             return Err(io::Error::last_os_error());
@@ -33,7 +41,8 @@ impl Watchdog {
         self.set(WATCHDOG_MS / 1000);
     }
 
-    /// Starts one, and feeds it for as long as the future is polled. Without a timer, the process goes on unwatched.
+    /// Starts one, and feeds it for as long as the future is polled. Without a timer, the process
+    /// goes on unwatched.
     pub async fn keep_fed() {
         let Ok(watchdog) = Watchdog::start() else { return };
         loop {
@@ -43,10 +52,14 @@ impl Watchdog {
     }
 
     fn set(&self, seconds: u64) {
-        // The kernel's `itimerspec` on 64-bit machines: the interval, and then the time left, each in seconds and nanoseconds.
+        // The kernel's `itimerspec` on 64-bit machines: the interval, and then the time left, each
+        // in seconds and nanoseconds.
         let time: [u64; 4] = [0, 0, seconds, 0];
-        // SAFETY: the kernel only reads `time`, which is local. The call cannot fail for a timer of this process.
-        unsafe { libc::syscall(libc::SYS_timer_settime, self.0, 0, time.as_ptr(), ptr::null::<u8>()) };
+        // SAFETY: the kernel only reads `time`, which is local. The call cannot fail for a timer of
+        // this process.
+        unsafe {
+            libc::syscall(libc::SYS_timer_settime, self.0, 0, time.as_ptr(), ptr::null::<u8>())
+        };
     }
 }
 

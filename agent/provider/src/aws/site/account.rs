@@ -1,4 +1,5 @@
-//! Asks AWS whether the account may buy a cluster, without buying anything: permissions by dry run, and quotas.
+//! Asks AWS whether the account may buy a cluster, without buying anything: permissions by dry run,
+//! and quotas.
 
 use super::super::{AwsProvider, error::aws_error, launch, parameter, tags};
 use crate::{ProviderError, first_operation};
@@ -9,7 +10,8 @@ use std::{
     time::Duration,
 };
 
-/// The vCPUs of running instances of the standard families (EC2 User Guide, "On-Demand Instance quotas" and "Spot Instance quotas").
+/// The vCPUs of running instances of the standard families (EC2 User Guide, "On-Demand Instance
+/// quotas" and "Spot Instance quotas").
 const ON_DEMAND_CPUS: &str = "L-1216C47A";
 const SPOT_CPUS: &str = "L-34B43A08";
 const ADDRESSES: &str = "L-0263D0A3";
@@ -22,7 +24,8 @@ const NO_ADDRESS: &str = "eipalloc-00000000000000000";
 pub struct Refusal {
     /// The name in a policy, like `ec2:RunInstances`.
     pub action: &'static str,
-    /// Whether the dry run had the parameters of the real call. If not, a policy with conditions may still allow the real call.
+    /// Whether the dry run had the parameters of the real call. If not, a policy with conditions
+    /// may still allow the real call.
     pub is_exact: bool,
     pub error: Error,
 }
@@ -52,27 +55,63 @@ impl AwsProvider {
         AwsProvider { client: self.client.with_time_limit(limit), ..self.clone() }
     }
 
-    /// Tries the calls that create the cluster and those that end its costs. `vpc`: as for `ensure_group`.
-    pub fn dry_runs(&self, parameters: &BTreeMap<String, String>, vpc: Option<&str>, with_address: bool, with_role: bool) -> Vec<Refusal> {
+    /// Tries the calls that create the cluster and those that end its costs. `vpc`: as for
+    /// `ensure_group`.
+    pub fn dry_runs(
+        &self,
+        parameters: &BTreeMap<String, String>,
+        vpc: Option<&str>,
+        with_address: bool,
+        with_role: bool,
+    ) -> Vec<Refusal> {
         let dry = self.client.dry_run();
         let mut refusals = Vec::new();
         let mut note = |action, is_exact, error: Option<Error>| {
-            refusals.extend(error.filter(|error| !error.is_dry_run_passed()).map(|error| Refusal { action, is_exact, error }));
+            refusals.extend(
+                error.filter(|error| !error.is_dry_run_passed()).map(|error| Refusal {
+                    action,
+                    is_exact,
+                    error,
+                }),
+            );
         };
         // For an id that does not exist, only a missing permission says something.
-        let denied = |error: Option<Error>| error.filter(|error| error.code().is_some_and(|code| code.is_denied()));
-        note("ec2:CreateSecurityGroup", true, dry.create_security_group(&self.name(), "Dry run", vpc, &self.own_tags()).err());
+        let denied = |error: Option<Error>| {
+            error.filter(|error| error.code().is_some_and(|code| code.is_denied()))
+        };
+        note(
+            "ec2:CreateSecurityGroup",
+            true,
+            dry.create_security_group(&self.name(), "Dry run", vpc, &self.own_tags()).err(),
+        );
         // The group, the key pair and the role may not exist yet.
         let mut parameters = parameters.clone();
-        parameters.retain(|name, _| ![parameter::GROUP, parameter::KEY_NAME, parameter::INSTANCE_PROFILE, SPOT].contains(&name.as_str()));
+        parameters.retain(|name, _| {
+            ![parameter::GROUP, parameter::KEY_NAME, parameter::INSTANCE_PROFILE, SPOT]
+                .contains(&name.as_str())
+        });
         parameters.insert(parameter::LAUNCH_ATTEMPT.into(), "dry".into());
-        if let Ok(request) = launch::request(first_operation(self.cluster), 1, &self.cluster_name, &parameters, String::new()) {
+        if let Ok(request) = launch::request(
+            first_operation(self.cluster),
+            1,
+            &self.cluster_name,
+            &parameters,
+            String::new(),
+        ) {
             note("ec2:RunInstances", false, launch::run(&dry, request).err());
         }
-        note("ec2:TerminateInstances", false, denied(dry.terminate_instances(&[NO_INSTANCE.into()]).err()));
+        note(
+            "ec2:TerminateInstances",
+            false,
+            denied(dry.terminate_instances(&[NO_INSTANCE.into()]).err()),
+        );
         if with_address {
             note("ec2:AllocateAddress", true, dry.allocate_address(&self.own_tags()).err());
-            note("ec2:AssociateAddress", false, denied(dry.associate_address(NO_ADDRESS, NO_INSTANCE).err()));
+            note(
+                "ec2:AssociateAddress",
+                false,
+                denied(dry.associate_address(NO_ADDRESS, NO_INSTANCE).err()),
+            );
             note("ec2:ReleaseAddress", false, denied(dry.release_address(NO_ADDRESS).err()));
         }
         // IAM has no dry run. But `disco` makes the role before it buys anything.
@@ -82,39 +121,70 @@ impl AwsProvider {
         refusals
     }
 
-    /// The quotas from which machines of this type may take their vCPUs: a spot cluster goes on with on-demand machines. Empty for a type
-    /// outside of the standard families, each of which has a quota of its own.
+    /// The quotas from which machines of this type may take their vCPUs: a spot cluster goes on
+    /// with on-demand machines. Empty for a type outside of the standard families, each of which
+    /// has a quota of its own.
     pub fn cpu_quotas(&self, kind: &str, spot: bool) -> Result<Vec<Quota>, ProviderError> {
         if !is_standard(kind) {
             return Ok(Vec::new());
         }
         let wrong = |error| aws_error("read the quota of vCPUs", error);
-        let mut others =
-            self.client.describe_instances(&[], &[Filter::new("instance-state-name", ["pending", "running"])]).map_err(wrong)?;
-        others.retain(|other| is_standard(&other.instance_type) && tags::cluster_of(&other.tags) != Some(self.cluster));
-        let kinds: BTreeSet<String> = others.iter().map(|other| other.instance_type.clone()).chain([kind.to_owned()]).collect();
+        let mut others = self
+            .client
+            .describe_instances(&[], &[Filter::new("instance-state-name", ["pending", "running"])])
+            .map_err(wrong)?;
+        others.retain(|other| {
+            is_standard(&other.instance_type) && tags::cluster_of(&other.tags) != Some(self.cluster)
+        });
+        let kinds: BTreeSet<String> = others
+            .iter()
+            .map(|other| other.instance_type.clone())
+            .chain([kind.to_owned()])
+            .collect();
         let kinds = self.client.describe_instance_types(&Vec::from_iter(kinds)).map_err(wrong)?;
-        let cpus = |kind: &str| kinds.iter().find(|known| known.name == kind).map_or(0, |known| u64::from(known.cpus));
+        let cpus = |kind: &str| {
+            kinds.iter().find(|known| known.name == kind).map_or(0, |known| u64::from(known.cpus))
+        };
         let quota = |&(code, is_spot): &(&'static str, bool)| {
             let counted = others.iter().filter(|other| other.is_spot == is_spot);
             let used = counted.map(|other: &Instance| cpus(&other.instance_type)).sum();
-            Ok(Quota { code, limit: self.client.ec2_quota(code).map_err(wrong)?, used, each: cpus(kind) })
+            Ok(Quota {
+                code,
+                limit: self.client.ec2_quota(code).map_err(wrong)?,
+                used,
+                each: cpus(kind),
+            })
         };
-        [(ON_DEMAND_CPUS, false), (SPOT_CPUS, true)].iter().filter(|(_, is_spot)| spot || !is_spot).map(quota).collect()
+        [(ON_DEMAND_CPUS, false), (SPOT_CPUS, true)]
+            .iter()
+            .filter(|(_, is_spot)| spot || !is_spot)
+            .map(quota)
+            .collect()
     }
 
     /// The quota of addresses that can move between machines.
     pub fn address_quota(&self) -> Result<Quota, ProviderError> {
         let wrong = |error| aws_error("read the quota of public addresses", error);
         let all = self.client.describe_addresses(&[]).map_err(wrong)?;
-        let used = all.iter().filter(|address| tags::cluster_of(&address.tags) != Some(self.cluster)).count() as u64;
-        Ok(Quota { code: ADDRESSES, limit: self.client.ec2_quota(ADDRESSES).map_err(wrong)?, used, each: 1 })
+        let used = all
+            .iter()
+            .filter(|address| tags::cluster_of(&address.tags) != Some(self.cluster))
+            .count() as u64;
+        Ok(Quota {
+            code: ADDRESSES,
+            limit: self.client.ec2_quota(ADDRESSES).map_err(wrong)?,
+            used,
+            each: 1,
+        })
     }
 
     /// The zones of the default network in which EC2 offers this type.
     pub fn zones_for(&self, kind: &str) -> Result<Vec<String>, ProviderError> {
         let wrong = |error| aws_error("list the zones", error);
-        let subnets = self.client.describe_subnets(&[Filter::new("default-for-az", ["true"])]).map_err(wrong)?;
+        let subnets = self
+            .client
+            .describe_subnets(&[Filter::new("default-for-az", ["true"])])
+            .map_err(wrong)?;
         let mut zones = self.client.zones_with_type(kind).map_err(wrong)?;
         zones.retain(|zone| subnets.iter().any(|subnet| subnet.zone == *zone));
         zones.sort();
@@ -122,7 +192,8 @@ impl AwsProvider {
     }
 }
 
-/// The family is the letters before the generation: `t` and `im` are standard families, `trn` and `inf` are not.
+/// The family is the letters before the generation: `t` and `im` are standard families, `trn` and
+/// `inf` are not.
 fn is_standard(kind: &str) -> bool {
     let family = kind.split(|c: char| !c.is_ascii_lowercase()).next().unwrap_or_default();
     ["a", "c", "d", "h", "i", "im", "is", "m", "r", "t", "z"].contains(&family)

@@ -1,7 +1,9 @@
-//! The bucket of `cluster.backups({ to: "s3" })`, and what the nodes' role may do in it. Nothing here deletes a bucket.
+//! The bucket of `cluster.backups({ to: "s3" })`, and what the nodes' role may do in it. Nothing
+//! here deletes a bucket.
 //!
-//! Every node has the role, so a hijacked node can delete or replace the copies. That is why the bucket keeps old versions, and why the
-//! role may neither delete a version nor change the bucket. Each bucket has a policy of its own in the role, with the bucket in its name.
+//! Every node has the role, so a hijacked node can delete or replace the copies. That is why the
+//! bucket keeps old versions, and why the role may neither delete a version nor change the bucket.
+//! Each bucket has a policy of its own in the role, with the bucket in its name.
 
 use super::{
     super::{AwsProvider, error::aws_error},
@@ -16,10 +18,19 @@ const PREFIX: &str = "disco-bucket-";
 const FOR_RESTORE: &str = "disco-old-copies";
 
 impl AwsProvider {
-    /// The bucket with this name in the cluster's region. All accounts share the names, so the default has the cluster's whole id.
+    /// The bucket with this name in the cluster's region. All accounts share the names, so the
+    /// default has the cluster's whole id.
     pub fn bucket(&self, name: Option<&str>) -> Bucket {
-        let path = name.map_or_else(|| format!("{}{}", self.name().to_lowercase(), &self.cluster.to_string()[8..]), str::to_owned);
-        Bucket { path, endpoint: self.client.s3_endpoint(), region: self.client.region().into(), key: String::new() }
+        let path = name.map_or_else(
+            || format!("{}{}", self.name().to_lowercase(), &self.cluster.to_string()[8..]),
+            str::to_owned,
+        );
+        Bucket {
+            path,
+            endpoint: self.client.s3_endpoint(),
+            region: self.client.region().into(),
+            key: String::new(),
+        }
     }
 
     /// Whether the bucket keeps old versions; `None`: it does not exist.
@@ -33,19 +44,26 @@ impl AwsProvider {
         }
     }
 
-    /// Makes a private bucket that keeps old versions for a while. Versions come last: a bucket that keeps them is complete.
+    /// Makes a private bucket that keeps old versions for a while. Versions come last: a bucket
+    /// that keeps them is complete.
     ///
     /// # Errors
     /// A request to AWS failed. Call this again to continue.
     pub fn make_bucket(&self, name: &str) -> Result<(), ProviderError> {
-        let is_early = |error: &Error| error.is_not_found() || error.code() == Some(&ErrorCode::OperationAborted);
-        let step = |what: &str, call: &dyn Fn() -> Result<(), Error>| match repeat(call, |done| done.as_ref().is_err_and(is_early)) {
+        let is_early = |error: &Error| {
+            error.is_not_found() || error.code() == Some(&ErrorCode::OperationAborted)
+        };
+        let step = |what: &str, call: &dyn Fn() -> Result<(), Error>| match repeat(call, |done| {
+            done.as_ref().is_err_and(is_early)
+        }) {
             Err(error) if !error.is_duplicate() => Err(aws_error(what, error)),
             _ => Ok(()),
         };
         step("create the bucket", &|| self.client.create_bucket(name))?;
         step("make the bucket private", &|| self.client.block_public_access(name))?;
-        step("let old versions expire", &|| self.client.expire_old_versions(name, OLD_VERSIONS_DAYS))?;
+        step("let old versions expire", &|| {
+            self.client.expire_old_versions(name, OLD_VERSIONS_DAYS)
+        })?;
         step("make the bucket keep versions", &|| self.client.keep_versions(name))
     }
 
@@ -55,7 +73,11 @@ impl AwsProvider {
     /// A request to AWS failed.
     pub fn permit_bucket(&self, name: &str) -> Result<(), ProviderError> {
         let folder = self.bucket(Some(name)).folder_of(self.cluster).path;
-        self.permit_folders(&format!("{PREFIX}{name}"), &[folder].into(), &["s3:GetObject", "s3:PutObject", "s3:DeleteObject"])
+        self.permit_folders(
+            &format!("{PREFIX}{name}"),
+            &[folder].into(),
+            &["s3:GetObject", "s3:PutObject", "s3:DeleteObject"],
+        )
     }
 
     /// Lets the nodes' role read the folders of earlier clusters, each given as `BUCKET/CLUSTER`.
@@ -71,27 +93,45 @@ impl AwsProvider {
     /// # Errors
     /// A request to AWS failed, or the role does not exist.
     pub fn permitted_buckets(&self) -> Result<Vec<String>, ProviderError> {
-        let names = self.client.role_policies(&self.name()).map_err(|error| aws_error("read the permissions of the nodes' role", error))?;
+        let names = self
+            .client
+            .role_policies(&self.name())
+            .map_err(|error| aws_error("read the permissions of the nodes' role", error))?;
         Ok(names.iter().filter_map(|name| name.strip_prefix(PREFIX)).map(str::to_owned).collect())
     }
 
-    fn permit_folders(&self, policy: &str, folders: &BTreeSet<String>, actions: &[&str]) -> Result<(), ProviderError> {
+    fn permit_folders(
+        &self,
+        policy: &str,
+        folders: &BTreeSet<String>,
+        actions: &[&str],
+    ) -> Result<(), ProviderError> {
         // The names come from the cluster, and must not widen the policy.
-        if let Some(odd) = folders.iter().find(|folder| !folder.chars().all(|c| c.is_ascii_alphanumeric() || "-./".contains(c))) {
-            return Err(ProviderError::Answer { what: format!("{odd:?} is not a folder in a bucket") });
+        if let Some(odd) = folders
+            .iter()
+            .find(|folder| !folder.chars().all(|c| c.is_ascii_alphanumeric() || "-./".contains(c)))
+        {
+            return Err(ProviderError::Answer {
+                what: format!("{odd:?} is not a folder in a bucket"),
+            });
         }
         let arn = |path: &str| format!("arn:{}:s3:::{path}", self.client.partition());
-        let buckets: BTreeSet<String> = folders.iter().filter_map(|folder| folder.split('/').next()).map(arn).collect();
-        let objects: Vec<String> = folders.iter().map(|folder| arn(&format!("{folder}/*"))).collect();
+        let buckets: BTreeSet<String> =
+            folders.iter().filter_map(|folder| folder.split('/').next()).map(arn).collect();
+        let objects: Vec<String> =
+            folders.iter().map(|folder| arn(&format!("{folder}/*"))).collect();
         let document = serde_json::json!({
             "Version": "2012-10-17",
             "Statement": [
-                // Without this for the bucket, S3 answers "access denied" for an object that is only missing (API Reference, GetObject).
+                // Without this for the bucket, S3 answers "access denied" for an object that is
+                // only missing (API Reference, GetObject).
                 { "Effect": "Allow", "Action": "s3:ListBucket", "Resource": buckets },
                 { "Effect": "Allow", "Action": actions, "Resource": objects },
             ],
         });
-        let put = until_known(|| self.client.put_role_policy(&self.name(), policy, &document.to_string()));
+        let put = until_known(|| {
+            self.client.put_role_policy(&self.name(), policy, &document.to_string())
+        });
         put.map_err(|error| aws_error("set the permissions of the nodes' role", error))
     }
 }

@@ -1,7 +1,9 @@
-//! Lets the nodes create and move disks. Only the role of a cluster that needs disks has these permissions.
+//! Lets the nodes create and move disks. Only the role of a cluster that needs disks has these
+//! permissions.
 //!
-//! The permissions are a policy of their own, so writing the role's main policy never changes them. The policy's name ends with the size
-//! limit, like `disco-disks-10`. So any project folder learns the limit from the list of the role's policies.
+//! The permissions are a policy of their own, so writing the role's main policy never changes them.
+//! The policy's name ends with the size limit, like `disco-disks-10`. So any project folder learns
+//! the limit from the list of the role's policies.
 
 use super::{
     super::{AwsProvider, error::aws_error, tags},
@@ -11,14 +13,15 @@ use crate::ProviderError;
 
 const PREFIX: &str = "disco-disks-";
 
-/// The upper limits for an IAM condition: the IOPS and MiB/s that are included in the price of a gp3 volume. More speed costs extra (EBS
-/// User Guide, "General Purpose SSD (gp3) volumes").
+/// The upper limits for an IAM condition: the IOPS and MiB/s that are included in the price of a
+/// gp3 volume. More speed costs extra (EBS User Guide, "General Purpose SSD (gp3) volumes").
 pub(super) fn included_speed() -> serde_json::Value {
     serde_json::json!({ "ec2:VolumeIops": "3000", "ec2:VolumeThroughput": "125" })
 }
 
 impl AwsProvider {
-    /// The size in GiB of the largest disk that the nodes' role may create. 0: the role has no permissions for disks, or does not exist.
+    /// The size in GiB of the largest disk that the nodes' role may create. 0: the role has no
+    /// permissions for disks, or does not exist.
     ///
     /// # Errors
     /// A request to AWS failed.
@@ -26,7 +29,8 @@ impl AwsProvider {
         Ok(self.disk_limits()?.into_iter().max().unwrap_or(0))
     }
 
-    /// Lets the nodes' role create disks of up to this size, and attach, detach and delete the cluster's disks. 0 removes the permissions.
+    /// Lets the nodes' role create disks of up to this size, and attach, detach and delete the
+    /// cluster's disks. 0 removes the permissions.
     ///
     /// # Errors
     /// A request to AWS failed. Call this again to continue.
@@ -35,13 +39,18 @@ impl AwsProvider {
         let wrong = |error| aws_error("set the permissions of the nodes' role", error);
         // Add the new policy first, so that existing disks can move at any moment.
         if gib > 0 {
-            self.client.put_role_policy(&role, &format!("{PREFIX}{gib}"), &self.disk_policy(gib)).map_err(wrong)?;
+            self.client
+                .put_role_policy(&role, &format!("{PREFIX}{gib}"), &self.disk_policy(gib))
+                .map_err(wrong)?;
         }
-        // IAM may not know a new policy yet, and then it deletes nothing. So repeat until the list agrees.
+        // IAM may not know a new policy yet, and then it deletes nothing. So repeat until the list
+        // agrees.
         let delete_others = || {
             let limits = self.disk_limits()?;
             let mut others = limits.iter().filter(|other| **other != gib);
-            others.try_for_each(|other| self.client.delete_role_policy(&role, &format!("{PREFIX}{other}")).map_err(wrong))?;
+            others.try_for_each(|other| {
+                self.client.delete_role_policy(&role, &format!("{PREFIX}{other}")).map_err(wrong)
+            })?;
             Ok(limits)
         };
         until_listed(delete_others, |limits| limits.iter().eq((gib > 0).then_some(&gib))).map(drop)
@@ -51,22 +60,27 @@ impl AwsProvider {
     fn disk_limits(&self) -> Result<Vec<u32>, ProviderError> {
         let names = match self.client.role_policies(&self.name()) {
             Err(error) if error.is_not_found() => Vec::new(),
-            names => names.map_err(|error| aws_error("read the permissions of the nodes' role", error))?,
+            names => names
+                .map_err(|error| aws_error("read the permissions of the nodes' role", error))?,
         };
         Ok(names.iter().filter_map(|name| name.strip_prefix(PREFIX)?.parse().ok()).collect())
     }
 
-    /// A node may create only empty gp3 disks with the cluster's tags, in the cluster's region. IAM cannot limit their number.
+    /// A node may create only empty gp3 disks with the cluster's tags, in the cluster's region. IAM
+    /// cannot limit their number.
     fn disk_policy(&self, gib: u32) -> String {
         let partition = self.client.partition();
         let region = self.client.region();
         let cluster = self.cluster.to_string();
-        let [volumes, instances] = ["volume", "instance"].map(|kind| format!("arn:{partition}:ec2:{region}:*:{kind}/*"));
-        let [requested, existing] = ["Request", "Resource"].map(|of| move |tag: &str| format!("aws:{of}Tag/{tag}"));
+        let [volumes, instances] =
+            ["volume", "instance"].map(|kind| format!("arn:{partition}:ec2:{region}:*:{kind}/*"));
+        let [requested, existing] =
+            ["Request", "Resource"].map(|of| move |tag: &str| format!("aws:{of}Tag/{tag}"));
         let policy = serde_json::json!({
             "Version": "2012-10-17",
             "Statement": [
-                // The main policy of an earlier release lacks this permission, and a takeover keeps that policy.
+                // The main policy of an earlier release lacks this permission, and a takeover keeps
+                // that policy.
                 { "Effect": "Allow", "Action": "ec2:DescribeVolumes", "Resource": "*" },
                 {
                     "Effect": "Allow",

@@ -24,12 +24,18 @@ enum Repair {
 }
 
 /// Lists how the cluster's resources differ from these parameters.
-pub fn drift(provider: &AwsProvider, parameters: &BTreeMap<String, String>) -> Result<Vec<Drift>, ProviderError> {
+pub fn drift(
+    provider: &AwsProvider,
+    parameters: &BTreeMap<String, String>,
+) -> Result<Vec<Drift>, ProviderError> {
     Ok(changes(provider, parameters)?.into_iter().map(|change| change.drift).collect())
 }
 
 /// Repairs what can be repaired, and returns the differences that it has repaired.
-pub fn repair(provider: &AwsProvider, parameters: &BTreeMap<String, String>) -> Result<Vec<Drift>, ProviderError> {
+pub fn repair(
+    provider: &AwsProvider,
+    parameters: &BTreeMap<String, String>,
+) -> Result<Vec<Drift>, ProviderError> {
     let mut repaired = Vec::new();
     for Change { drift, repair } in changes(provider, parameters)? {
         let wrong = |error| aws_error("repair the changes that others have made", error);
@@ -39,7 +45,9 @@ pub fn repair(provider: &AwsProvider, parameters: &BTreeMap<String, String>) -> 
                 let rule = Rule::tcp(PORT, Peer::Group(group.clone()));
                 provider.client.authorize_ingress(&group, &[rule]).map_err(wrong)?;
             }
-            Repair::Close(group, rule) => provider.client.revoke_ingress(&group, &[rule]).map_err(wrong)?,
+            Repair::Close(group, rule) => {
+                provider.client.revoke_ingress(&group, &[rule]).map_err(wrong)?
+            }
             Repair::Tag(resource, name) => {
                 let tags = [(tags::NAME.to_owned(), name)].into();
                 provider.client.create_tags(&[resource], &tags).map_err(wrong)?;
@@ -50,29 +58,48 @@ pub fn repair(provider: &AwsProvider, parameters: &BTreeMap<String, String>) -> 
     Ok(repaired)
 }
 
-fn changes(provider: &AwsProvider, parameters: &BTreeMap<String, String>) -> Result<Vec<Change>, ProviderError> {
+fn changes(
+    provider: &AwsProvider,
+    parameters: &BTreeMap<String, String>,
+) -> Result<Vec<Change>, ProviderError> {
     let value_of = |name: &str| parameters.get(name).map(String::as_str).unwrap_or_default();
     let mut found = Vec::new();
-    let mut add = |what: String, detail: String, repair| found.push(Change { drift: Drift { what, detail }, repair });
+    let mut add = |what: String, detail: String, repair| {
+        found.push(Change { drift: Drift { what, detail }, repair })
+    };
     let group = provider.group()?;
     match &group {
-        None => add(format!("security group {}", value_of(parameter::GROUP)), "does not exist any more".into(), Repair::None),
+        None => add(
+            format!("security group {}", value_of(parameter::GROUP)),
+            "does not exist any more".into(),
+            Repair::None,
+        ),
         Some(group) => {
             let what = || format!("security group {}", group.id);
             let between = Rule::tcp(PORT, Peer::Group(group.id.clone()));
             if !group.ingress.contains(&between) {
-                add(what(), format!("does not let nodes reach each other at port {PORT}"), Repair::OpenBetweenNodes(group.id.clone()));
+                add(
+                    what(),
+                    format!("does not let nodes reach each other at port {PORT}"),
+                    Repair::OpenBetweenNodes(group.id.clone()),
+                );
             }
-            // Three kinds of rule are accepted. The first kind opens ports other than SSH to specific addresses. The second kind opens the
-            // nodes' port to any address. The third kind opens a single port to all addresses, as services need. `change_ports` manages
+            // Three kinds of rule are accepted. The first kind opens ports other than SSH to
+            // specific addresses. The second kind opens the nodes' port to any address. The third
+            // kind opens a single port to all addresses, as services need. `change_ports` manages
             // this third kind, and closes the port if no service needs it.
             let is_fine = |rule: &Rule| {
                 let is_chosen = !is_for_everybody(rule) && !rule.lets_in_tcp(SSH);
-                is_chosen || *rule == Rule::tcp(PORT, rule.peer.clone()) || service_port(rule).is_some()
+                is_chosen
+                    || *rule == Rule::tcp(PORT, rule.peer.clone())
+                    || service_port(rule).is_some()
             };
             for rule in group.ingress.iter().filter(|rule| !is_fine(rule)) {
-                let detail =
-                    if rule.lets_in_tcp(SSH) { format!("has port {SSH} open") } else { "has an open port that no node needs".into() };
+                let detail = if rule.lets_in_tcp(SSH) {
+                    format!("has port {SSH} open")
+                } else {
+                    "has an open port that no node needs".into()
+                };
                 add(what(), detail, Repair::Close(group.id.clone(), rule.clone()));
             }
         }
@@ -80,7 +107,11 @@ fn changes(provider: &AwsProvider, parameters: &BTreeMap<String, String>) -> Res
     let address = value_of(ADDRESS);
     if !address.is_empty() {
         match provider.addresses()?.iter().find(|found| found.allocation == address) {
-            None => add(format!("public address {address}"), "does not exist any more".into(), Repair::None),
+            None => add(
+                format!("public address {address}"),
+                "does not exist any more".into(),
+                Repair::None,
+            ),
             Some(found) if found.instance.is_none() => {
                 add(
                     format!("public address {}", found.public),
@@ -91,11 +122,20 @@ fn changes(provider: &AwsProvider, parameters: &BTreeMap<String, String>) -> Res
             Some(_) => {}
         }
     }
-    let living = provider.client.describe_instances(&[], &[provider.cluster_filter()]).map_err(|e| aws_error("list the instances", e))?;
+    let living = provider
+        .client
+        .describe_instances(&[], &[provider.cluster_filter()])
+        .map_err(|e| aws_error("list the instances", e))?;
     for instance in living.iter().filter(|instance| !instance.state.is_gone()) {
         let what = || format!("instance {}", instance.id);
-        if !value_of(parameter::GROUP).is_empty() && !instance.security_groups.iter().any(|id| id == value_of(parameter::GROUP)) {
-            add(what(), format!("is not in security group {}", value_of(parameter::GROUP)), Repair::None);
+        if !value_of(parameter::GROUP).is_empty()
+            && !instance.security_groups.iter().any(|id| id == value_of(parameter::GROUP))
+        {
+            add(
+                what(),
+                format!("is not in security group {}", value_of(parameter::GROUP)),
+                Repair::None,
+            );
         }
         if !instance.needs_metadata_token {
             add(what(), "answers metadata requests without a token (IMDSv1)".into(), Repair::None);

@@ -1,4 +1,5 @@
-//! Manages the SSH key pair for logging in to the first machine, and the IAM role that defines what the machines may do in AWS.
+//! Manages the SSH key pair for logging in to the first machine, and the IAM role that defines what
+//! the machines may do in AWS.
 
 use super::{
     super::{AwsProvider, error::aws_error, parameter, tags},
@@ -12,41 +13,56 @@ use std::collections::BTreeMap;
 const POLICY: &str = "disco";
 
 impl AwsProvider {
-    /// Imports the public key (a line of OpenSSH's format) into EC2, under the cluster's name. If a key pair with that name exists already,
-    /// checks that it has the same key.
+    /// Imports the public key (a line of OpenSSH's format) into EC2, under the cluster's name. If a
+    /// key pair with that name exists already, checks that it has the same key.
     ///
     /// # Errors
     /// The text is not a key, or a different key already has that name.
     pub fn ensure_key_pair(&self, public: &str) -> Result<String, ProviderError> {
-        let key = PublicKey::parse(public).map_err(|error| ProviderError::Answer { what: error.to_string() })?;
+        let key = PublicKey::parse(public)
+            .map_err(|error| ProviderError::Answer { what: error.to_string() })?;
         let name = self.name();
         if let Some(known) = self.key_pair()? {
             if key.has_fingerprint(&known.fingerprint) {
                 return Ok(name);
             }
-            let what = format!("key pair `{name}` has fingerprint {}, but the given key has {}", known.fingerprint, key.fingerprint());
+            let what = format!(
+                "key pair `{name}` has fingerprint {}, but the given key has {}",
+                known.fingerprint,
+                key.fingerprint()
+            );
             return Err(ProviderError::Answer { what });
         }
         match self.client.import_key_pair(&name, &key, &self.own_tags()) {
-            Err(error) if error.is_duplicate() => match until_listed(|| self.key_pair(), Option::is_some)? {
-                Some(known) if key.has_fingerprint(&known.fingerprint) => Ok(name),
-                _ => Err(aws_error("import the key pair", error)),
-            },
+            Err(error) if error.is_duplicate() => {
+                match until_listed(|| self.key_pair(), Option::is_some)? {
+                    Some(known) if key.has_fingerprint(&known.fingerprint) => Ok(name),
+                    _ => Err(aws_error("import the key pair", error)),
+                }
+            }
             imported => imported.map(|_| name).map_err(|e| aws_error("import the key pair", e)),
         }
     }
 
-    /// The cluster's key pair, if it exists. Searches with a filter, because a lookup by name fails if the name does not exist.
+    /// The cluster's key pair, if it exists. Searches with a filter, because a lookup by name fails
+    /// if the name does not exist.
     pub(super) fn key_pair(&self) -> Result<Option<sigv4_ec2::KeyPair>, ProviderError> {
         let named = sigv4_ec2::Filter::new("key-name", [self.name()]);
-        let found = self.client.describe_key_pairs(&[], &[named]).map_err(|e| aws_error("look for the key pair", e))?;
+        let found = self
+            .client
+            .describe_key_pairs(&[], &[named])
+            .map_err(|e| aws_error("look for the key pair", e))?;
         Ok(found.into_iter().next())
     }
 
-    /// Creates the instance profile that a node needs when it is the leader. The profile allows launching machines with these parameters.
-    /// It also allows starting, stopping and terminating this cluster's machines, and moving the cluster's public address. Its other
-    /// permissions are read-only.
-    pub fn ensure_profile(&self, launch: &BTreeMap<String, String>) -> Result<String, ProviderError> {
+    /// Creates the instance profile that a node needs when it is the leader. The profile allows
+    /// launching machines with these parameters. It also allows starting, stopping and terminating
+    /// this cluster's machines, and moving the cluster's public address. Its other permissions are
+    /// read-only.
+    pub fn ensure_profile(
+        &self,
+        launch: &BTreeMap<String, String>,
+    ) -> Result<String, ProviderError> {
         let name = self.name();
         let wrong = |error| aws_error("create the nodes' role", error);
         if self.client.role(&name).map_err(wrong)?.is_none() {
@@ -55,7 +71,8 @@ impl AwsProvider {
                 made => drop(made.map_err(wrong)?),
             }
         }
-        until_known(|| self.client.put_role_policy(&name, POLICY, &self.policy(launch))).map_err(wrong)?;
+        until_known(|| self.client.put_role_policy(&name, POLICY, &self.policy(launch)))
+            .map_err(wrong)?;
         let profile = match self.client.instance_profile(&name).map_err(wrong)? {
             Some(profile) => profile,
             None => self.make_profile(&name).map_err(wrong)?,
@@ -66,27 +83,37 @@ impl AwsProvider {
         Ok(name)
     }
 
-    /// Gives the nodes' role the permissions that it needs to launch machines with these parameters.
+    /// Gives the nodes' role the permissions that it needs to launch machines with these
+    /// parameters.
     pub fn limit_role(&self, launch: &BTreeMap<String, String>) -> Result<(), ProviderError> {
         let put = self.client.put_role_policy(&self.name(), POLICY, &self.policy(launch));
         put.map_err(|error| aws_error("set the permissions of the nodes' role", error))
     }
 
-    /// Creates the instance profile. A "duplicate" error means that this request was retried after its first answer was lost, so the
-    /// function returns the existing profile.
+    /// Creates the instance profile. A "duplicate" error means that this request was retried after
+    /// its first answer was lost, so the function returns the existing profile.
     fn make_profile(&self, name: &str) -> Result<InstanceProfile, Error> {
         match self.client.create_instance_profile(name, &self.own_tags()) {
-            Err(error) if error.is_duplicate() => until_listed(|| self.client.instance_profile(name), Option::is_some)?.ok_or(error),
+            Err(error) if error.is_duplicate() => {
+                until_listed(|| self.client.instance_profile(name), Option::is_some)?.ok_or(error)
+            }
             made => made,
         }
     }
 
-    /// Adds the role to the profile. A profile holds only one role, so AWS refuses this request if it arrives twice. A refusal therefore
-    /// counts as success if the profile already holds the role.
+    /// Adds the role to the profile. A profile holds only one role, so AWS refuses this request if
+    /// it arrives twice. A refusal therefore counts as success if the profile already holds the
+    /// role.
     fn add_role(&self, name: &str) -> Result<(), Error> {
-        let Err(error) = self.client.add_role_to_instance_profile(name, name) else { return Ok(()) };
+        let Err(error) = self.client.add_role_to_instance_profile(name, name) else {
+            return Ok(());
+        };
         match self.client.instance_profile(name)? {
-            Some(profile) if error.code().is_some() && profile.roles.iter().any(|role| role == name) => Ok(()),
+            Some(profile)
+                if error.code().is_some() && profile.roles.iter().any(|role| role == name) =>
+            {
+                Ok(())
+            }
             _ => Err(error),
         }
     }
@@ -98,21 +125,29 @@ impl AwsProvider {
         let profile = self.client.instance_profile(&name).map_err(wrong)?;
         let role = self.client.role(&name).map_err(wrong)?;
         // IAM may not know a new role yet, or may still see a policy that is gone.
-        let is_early = |done: &Result<(), Error>| done.as_ref().is_err_and(|error| error.is_not_found() || is_conflict(error));
+        let is_early = |done: &Result<(), Error>| {
+            done.as_ref().is_err_and(|error| error.is_not_found() || is_conflict(error))
+        };
         if let Some(profile) = &profile {
             let remove = || {
                 let mut roles = profile.roles.iter();
-                roles.try_for_each(|role| self.client.remove_role_from_instance_profile(&name, role))?;
+                roles.try_for_each(|role| {
+                    self.client.remove_role_from_instance_profile(&name, role)
+                })?;
                 self.client.delete_instance_profile(&name)
             };
             repeat(remove, is_early).map_err(wrong)?;
         }
         if role.is_some() {
             match repeat(|| self.remove_role(&name), is_early) {
-                Err(Error::Api { action: "ListAttachedRolePolicies" | "DetachRolePolicy", code, .. }) if code.is_denied() => {
+                Err(Error::Api {
+                    action: "ListAttachedRolePolicies" | "DetachRolePolicy",
+                    code,
+                    ..
+                }) if code.is_denied() => {
                     let what = format!(
-                        "role {name} has attached policies: detach them, or add iam:ListAttachedRolePolicies and iam:DetachRolePolicy to \
-                         your policy"
+                        "role {name} has attached policies: detach them, or add \
+                         iam:ListAttachedRolePolicies and iam:DetachRolePolicy to your policy"
                     );
                     return Err(ProviderError::Answer { what });
                 }
@@ -122,8 +157,8 @@ impl AwsProvider {
         Ok(profile.is_some() || role.is_some())
     }
 
-    /// People and their tools attach managed policies to the role. They are looked for only after a conflict, because the user's policy for
-    /// an earlier release does not allow that.
+    /// People and their tools attach managed policies to the role. They are looked for only after a
+    /// conflict, because the user's policy for an earlier release does not allow that.
     fn remove_role(&self, name: &str) -> Result<(), Error> {
         let policies = match self.client.role_policies(name) {
             Err(error) if error.is_not_found() => return Ok(()),
@@ -132,18 +167,23 @@ impl AwsProvider {
         policies.iter().try_for_each(|policy| self.client.delete_role_policy(name, policy))?;
         match self.client.delete_role(name) {
             Err(error) if is_conflict(&error) => {
-                self.client.attached_role_policies(name)?.iter().try_for_each(|arn| self.client.detach_role_policy(name, arn))?;
+                self.client
+                    .attached_role_policies(name)?
+                    .iter()
+                    .try_for_each(|arn| self.client.detach_role_policy(name, arn))?;
                 self.client.delete_role(name)
             }
             deleted => deleted,
         }
     }
 
-    /// The policy of the nodes' role. A node must put the cluster's tag on the resources that it creates, and may change only resources
-    /// that have this tag (IAM User Guide, "Controlling access to AWS resources using tags"). A launch may use only the cluster's region,
-    /// and the image, type, disk size, key pair and security group that the parameters name. So a compromised node can launch more of the
-    /// same machines, up to the account's limits. IAM cannot keep it from adding disks to a launch, or from letting them outlive the
-    /// machine. But each has the cluster's tag, at most the root disk's size, and no speed that costs extra.
+    /// The policy of the nodes' role. A node must put the cluster's tag on the resources that it
+    /// creates, and may change only resources that have this tag (IAM User Guide, "Controlling
+    /// access to AWS resources using tags"). A launch may use only the cluster's region, and the
+    /// image, type, disk size, key pair and security group that the parameters name. So a
+    /// compromised node can launch more of the same machines, up to the account's limits. IAM
+    /// cannot keep it from adding disks to a launch, or from letting them outlive the machine. But
+    /// each has the cluster's tag, at most the root disk's size, and no speed that costs extra.
     ///
     /// The permissions for the disks of volumes are in a second policy (`disk_policy.rs`).
     fn policy(&self, launch: &BTreeMap<String, String>) -> String {
@@ -151,8 +191,15 @@ impl AwsProvider {
         let region = self.client.region();
         let cluster = self.cluster.to_string();
         let tag = tags::CLUSTER;
-        let ec2 = |kinds: &[&str]| kinds.iter().map(|kind| format!("arn:{partition}:ec2:{region}:*:{kind}/*")).collect::<Vec<_>>();
-        let value_of = |name: &str| launch.get(name).map(String::as_str).filter(|value| !value.is_empty()).unwrap_or("*");
+        let ec2 = |kinds: &[&str]| {
+            kinds
+                .iter()
+                .map(|kind| format!("arn:{partition}:ec2:{region}:*:{kind}/*"))
+                .collect::<Vec<_>>()
+        };
+        let value_of = |name: &str| {
+            launch.get(name).map(String::as_str).filter(|value| !value.is_empty()).unwrap_or("*")
+        };
         let made_from = [
             format!("arn:{partition}:ec2:*::image/{}", value_of(parameter::IMAGE)),
             format!("arn:{partition}:ec2:*:*:security-group/{}", value_of(parameter::GROUP)),
@@ -160,10 +207,11 @@ impl AwsProvider {
             format!("arn:{partition}:ec2:*:*:key-pair/{}", self.name()),
             format!("arn:{partition}:ec2:*:*:network-interface/*"),
         ];
-        let mut instance = serde_json::json!({ "StringEquals": { format!("aws:RequestTag/{tag}"): cluster } });
+        let mut instance =
+            serde_json::json!({ "StringEquals": { format!("aws:RequestTag/{tag}"): cluster } });
         let mut volume = instance.clone();
-        // Do not require gp3: the image may add disks of other types. Both operators hold if EC2 gives no value for the key (IAM User
-        // Guide, "Condition operators").
+        // Do not require gp3: the image may add disks of other types. Both operators hold if EC2
+        // gives no value for the key (IAM User Guide, "Condition operators").
         volume["StringNotEquals"] = serde_json::json!({ "ec2:VolumeType": ["io1", "io2"] });
         volume["NumericLessThanEqualsIfExists"] = included_speed();
         if let Some(kind) = launch.get(parameter::INSTANCE_TYPE) {

@@ -1,7 +1,9 @@
-//! What a cluster has in AWS besides its machines: a key pair, a security group, a public address, a role, a bucket.
+//! What a cluster has in AWS besides its machines: a key pair, a security group, a public address,
+//! a role, a bucket.
 //!
-//! `disco` creates these resources. It finds each one again by our tags or by its name, so repeating the creation does not produce a
-//! duplicate. The nodes use them but never change them. Only this module lists and removes them, so nothing that costs money is forgotten.
+//! `disco` creates these resources. It finds each one again by our tags or by its name, so
+//! repeating the creation does not produce a duplicate. The nodes use them but never change them.
+//! Only this module lists and removes them, so nothing that costs money is forgotten.
 
 mod account;
 mod bucket;
@@ -23,7 +25,8 @@ use disco_model::machines::instance::parameter::SPOT;
 use sigv4_ec2::{Architecture, Image};
 use std::collections::BTreeMap;
 
-/// Two vCPUs and 1 GiB for about six dollars a month. Disco's own memory limits are designed for this instance type.
+/// Two vCPUs and 1 GiB for about six dollars a month. Disco's own memory limits are designed for
+/// this instance type.
 pub const INSTANCE_TYPE: &str = "t4g.micro";
 /// The disk size that Ubuntu's images need.
 pub const DISK_GIB: u32 = 8;
@@ -49,7 +52,8 @@ fn login(image_name: &str) -> &'static str {
 }
 
 impl AwsProvider {
-    /// The name that all named resources of this cluster share. It uses only characters that both EC2 and IAM accept.
+    /// The name that all named resources of this cluster share. It uses only characters that both
+    /// EC2 and IAM accept.
     pub fn name(&self) -> String {
         let plain = |c: char| if c.is_ascii_alphanumeric() || c == '-' { c } else { '-' };
         let shown: String = self.cluster_name.chars().map(plain).take(NAME_LETTERS_MAX).collect();
@@ -57,21 +61,28 @@ impl AwsProvider {
         format!("disco-{shown}-{}", &id[..8])
     }
 
-    /// Turns the user's choice of machine into launch parameters. Checks that image and instance type exist and fit together.
+    /// Turns the user's choice of machine into launch parameters. Checks that image and instance
+    /// type exist and fit together.
     ///
     /// # Errors
     /// EC2 does not know the image or the type, or they do not fit together.
     pub fn resolve(&self, wish: &MachineChoice) -> Result<BTreeMap<String, String>, ProviderError> {
         let kind = wish.instance_type.clone().unwrap_or_else(|| INSTANCE_TYPE.into());
-        let types =
-            self.client.describe_instance_types(std::slice::from_ref(&kind)).map_err(|e| aws_error("look up the instance type", e))?;
+        let types = self
+            .client
+            .describe_instance_types(std::slice::from_ref(&kind))
+            .map_err(|e| aws_error("look up the instance type", e))?;
         let offered = types.first().map(|found| found.architectures.clone()).unwrap_or_default();
         let image = match &wish.image {
             Some(id) => self.image(id)?,
             None => self.newest_image(&offered, &kind)?,
         };
         if !offered.is_empty() && !offered.contains(&image.architecture) {
-            let what = format!("image {} is for {}, which instance type {kind} does not support", image.id, image.architecture.as_str());
+            let what = format!(
+                "image {} is for {}, which instance type {kind} does not support",
+                image.id,
+                image.architecture.as_str()
+            );
             return Err(ProviderError::Answer { what });
         }
         let root = image.root_device.clone().unwrap_or_else(|| "/dev/sda1".into());
@@ -94,19 +105,30 @@ impl AwsProvider {
     }
 
     fn image(&self, id: &str) -> Result<Image, ProviderError> {
-        let found = self.client.describe_images(&[id.to_owned()], &[], &[]).map_err(|e| aws_error("look up the image", e))?;
-        found.into_iter().next().ok_or_else(|| ProviderError::Answer { what: format!("there is no image {id}") })
+        let found = self
+            .client
+            .describe_images(&[id.to_owned()], &[], &[])
+            .map_err(|e| aws_error("look up the image", e))?;
+        found
+            .into_iter()
+            .next()
+            .ok_or_else(|| ProviderError::Answer { what: format!("there is no image {id}") })
     }
 
-    /// The newest image that the instance type can run. Chooses ARM if the type supports it, or if EC2 lists no architecture. Otherwise
-    /// chooses Intel.
+    /// The newest image that the instance type can run. Chooses ARM if the type supports it, or if
+    /// EC2 lists no architecture. Otherwise chooses Intel.
     fn newest_image(&self, offered: &[Architecture], kind: &str) -> Result<Image, ProviderError> {
         let known = [Architecture::Arm64, Architecture::X86_64];
-        let wanted = known.iter().find(|architecture| offered.is_empty() || offered.contains(architecture));
         let wanted =
-            wanted.ok_or_else(|| ProviderError::Answer { what: format!("instance type {kind} supports neither arm64 nor x86_64") })?;
-        let found = self.client.newest_ubuntu_lts(wanted).map_err(|e| aws_error("look for an image", e))?;
-        found.ok_or_else(|| ProviderError::Answer { what: format!("there is no Ubuntu LTS image for {} in this region", wanted.as_str()) })
+            known.iter().find(|architecture| offered.is_empty() || offered.contains(architecture));
+        let wanted = wanted.ok_or_else(|| ProviderError::Answer {
+            what: format!("instance type {kind} supports neither arm64 nor x86_64"),
+        })?;
+        let found =
+            self.client.newest_ubuntu_lts(wanted).map_err(|e| aws_error("look for an image", e))?;
+        found.ok_or_else(|| ProviderError::Answer {
+            what: format!("there is no Ubuntu LTS image for {} in this region", wanted.as_str()),
+        })
     }
 
     fn own_tags(&self) -> sigv4_ec2::Tags {

@@ -33,24 +33,38 @@ pub struct PortChanges {
 
 impl PortChanges {
     fn new(group: &SecurityGroup, wanted: &BTreeSet<OpenPort>) -> PortChanges {
-        let is_open = |port: &&OpenPort| for_everybody(**port).iter().all(|rule| group.ingress.contains(rule));
-        let open = wanted.iter().filter(|port| port.is_for_services() && !is_open(port)).copied().collect();
-        let close = group.ingress.iter().filter_map(service_port).filter(|port| !wanted.contains(port)).collect();
+        let is_open = |port: &&OpenPort| {
+            for_everybody(**port).iter().all(|rule| group.ingress.contains(rule))
+        };
+        let open = wanted
+            .iter()
+            .filter(|port| port.is_for_services() && !is_open(port))
+            .copied()
+            .collect();
+        let close = group
+            .ingress
+            .iter()
+            .filter_map(service_port)
+            .filter(|port| !wanted.contains(port))
+            .collect();
         PortChanges { open, close }
     }
 }
 
 impl AwsProvider {
-    /// The cluster's security group, if there is one. Several groups with different names may have our tag. In that case, this function
-    /// takes the group with the smallest id, so that every caller finds the same group.
+    /// The cluster's security group, if there is one. Several groups with different names may have
+    /// our tag. In that case, this function takes the group with the smallest id, so that every
+    /// caller finds the same group.
     pub(in super::super) fn group(&self) -> Result<Option<SecurityGroup>, ProviderError> {
-        let found =
-            self.client.describe_security_groups(&[], &[self.cluster_filter()]).map_err(|e| aws_error("look for the security group", e))?;
+        let found = self
+            .client
+            .describe_security_groups(&[], &[self.cluster_filter()])
+            .map_err(|e| aws_error("look for the security group", e))?;
         Ok(found.into_iter().min_by(|a, b| a.id.cmp(&b.id)))
     }
 
-    /// Returns the cluster's security group, creating it if needed, and lets the nodes reach each other at the nodes' port. A new group
-    /// allows no other inbound traffic.
+    /// Returns the cluster's security group, creating it if needed, and lets the nodes reach each
+    /// other at the nodes' port. A new group allows no other inbound traffic.
     ///
     /// `vpc`: the network for a new group; `None`: the account's default network.
     ///
@@ -72,16 +86,30 @@ impl AwsProvider {
 
     fn make_group(&self, vpc: Option<&str>) -> Result<String, ProviderError> {
         let name = self.name();
-        match self.client.create_security_group(&name, "Nodes of a Disco cluster", vpc, &self.own_tags()) {
+        match self.client.create_security_group(
+            &name,
+            "Nodes of a Disco cluster",
+            vpc,
+            &self.own_tags(),
+        ) {
             Ok(id) => Ok(id),
-            // The group was created by an earlier delivery of this same request, or by an earlier run that crashed.
+            // The group was created by an earlier delivery of this same request, or by an earlier
+            // run that crashed.
             Err(error) if error.is_duplicate() => {
                 let named = [sigv4_ec2::Filter::new("group-name", [name.clone()])];
-                let found = until_listed(|| self.client.describe_security_groups(&[], &named), |found| !found.is_empty());
+                let found = until_listed(
+                    || self.client.describe_security_groups(&[], &named),
+                    |found| !found.is_empty(),
+                );
                 let found = found.map_err(|e| aws_error("look for the security group", e))?;
-                let own_group = found.into_iter().find(|group| tags::cluster_of(&group.tags) == Some(self.cluster));
+                let own_group = found
+                    .into_iter()
+                    .find(|group| tags::cluster_of(&group.tags) == Some(self.cluster));
                 own_group.map(|group| group.id).ok_or_else(|| ProviderError::Answer {
-                    what: format!("there is another security group `{name}`, which this cluster did not create"),
+                    what: format!(
+                        "there is another security group `{name}`, which this cluster did not \
+                         create"
+                    ),
                 })
             }
             Err(error) => Err(aws_error("create the security group", error)),
@@ -103,53 +131,79 @@ impl AwsProvider {
     pub fn change_ports(&self, wanted: &BTreeSet<OpenPort>) -> Result<PortChanges, ProviderError> {
         let Some(group) = self.group()? else { return Ok(PortChanges::default()) };
         let changes = PortChanges::new(&group, wanted);
-        let rules = |ports: &BTreeSet<OpenPort>| ports.iter().copied().flat_map(for_everybody).collect::<Vec<_>>();
-        self.client.authorize_ingress(&group.id, &rules(&changes.open)).map_err(|e| aws_error("open the ports for clients", e))?;
-        self.client.revoke_ingress(&group.id, &rules(&changes.close)).map_err(|e| aws_error("close the ports for clients", e))?;
+        let rules = |ports: &BTreeSet<OpenPort>| {
+            ports.iter().copied().flat_map(for_everybody).collect::<Vec<_>>()
+        };
+        self.client
+            .authorize_ingress(&group.id, &rules(&changes.open))
+            .map_err(|e| aws_error("open the ports for clients", e))?;
+        self.client
+            .revoke_ingress(&group.id, &rules(&changes.close))
+            .map_err(|e| aws_error("close the ports for clients", e))?;
         Ok(changes)
     }
 
-    /// Lets these addresses reach port 22. This is needed only to install the first node, to renew a runner, and to take over a cluster.
+    /// Lets these addresses reach port 22. This is needed only to install the first node, to renew
+    /// a runner, and to take over a cluster.
     pub fn open_ssh(&self, group: &str, from: &[String]) -> Result<(), ProviderError> {
         self.authorize(group, &ssh_rules(from), "open port 22")
     }
 
-    /// The address from which this machine reaches Amazon, as a range that contains only this address.
+    /// The address from which this machine reaches Amazon, as a range that contains only this
+    /// address.
     ///
     /// # Errors
     /// The service does not answer, or its answer is not an address.
     pub fn own_address(&self) -> Result<String, ProviderError> {
-        let is_local = self.endpoint.as_deref().is_some_and(|endpoint| endpoint.contains("://127.") || endpoint.contains("://localhost"));
+        let is_local = self.endpoint.as_deref().is_some_and(|endpoint| {
+            endpoint.contains("://127.") || endpoint.contains("://localhost")
+        });
         if is_local {
             return Ok("127.0.0.1/32".into());
         }
-        let config = ureq::Agent::config_builder().https_only(true).timeout_global(Some(ASK_MAX)).user_agent("disco").build();
-        let answer =
-            config.new_agent().get(CALLER).call().and_then(|mut answer| answer.body_mut().with_config().limit(64).read_to_string());
-        let answer = answer
-            .map_err(|error| ProviderError::Answer { what: format!("cannot get this machine's public address from {CALLER}: {error}") })?;
-        let address: Ipv4Addr =
-            answer.trim().parse().map_err(|_| ProviderError::Answer { what: format!("{CALLER} did not return an address") })?;
+        let config = ureq::Agent::config_builder()
+            .https_only(true)
+            .timeout_global(Some(ASK_MAX))
+            .user_agent("disco")
+            .build();
+        let answer = config
+            .new_agent()
+            .get(CALLER)
+            .call()
+            .and_then(|mut answer| answer.body_mut().with_config().limit(64).read_to_string());
+        let answer = answer.map_err(|error| ProviderError::Answer {
+            what: format!("cannot get this machine's public address from {CALLER}: {error}"),
+        })?;
+        let address: Ipv4Addr = answer.trim().parse().map_err(|_| ProviderError::Answer {
+            what: format!("{CALLER} did not return an address"),
+        })?;
         Ok(format!("{address}/32"))
     }
 
     /// Takes back what `open_ssh` has allowed for these addresses. Other rules stay.
     pub fn close_ssh_for(&self, group: &str, from: &[String]) -> Result<(), ProviderError> {
         let rules = ssh_rules(from);
-        until_known(|| self.client.revoke_ingress(group, &rules)).map_err(|e| aws_error("close port 22", e))
+        until_known(|| self.client.revoke_ingress(group, &rules))
+            .map_err(|e| aws_error("close port 22", e))
     }
 
     /// Closes port 22 for all addresses.
     pub fn close_ssh(&self, group: &str) -> Result<(), ProviderError> {
         let found = until_known(|| self.client.describe_security_groups(&[group.to_owned()], &[]));
         let found = found.map_err(|e| aws_error("look for the security group", e))?;
-        let open: Vec<Rule> = found.into_iter().flat_map(|group| group.ingress).filter(|rule| rule.lets_in_tcp(SSH)).collect();
-        until_known(|| self.client.revoke_ingress(group, &open)).map_err(|e| aws_error("close port 22", e))
+        let open: Vec<Rule> = found
+            .into_iter()
+            .flat_map(|group| group.ingress)
+            .filter(|rule| rule.lets_in_tcp(SSH))
+            .collect();
+        until_known(|| self.client.revoke_ingress(group, &open))
+            .map_err(|e| aws_error("close port 22", e))
     }
 
-    /// Returns the cluster's public address, allocating one if needed. `known` is the allocation that an earlier call has returned; it is
-    /// replaced only if EC2 does not list it within a minute. If an answer from EC2 was lost, several addresses may have been allocated.
-    /// This function releases the extra ones unless they are in use.
+    /// Returns the cluster's public address, allocating one if needed. `known` is the allocation
+    /// that an earlier call has returned; it is replaced only if EC2 does not list it within a
+    /// minute. If an answer from EC2 was lost, several addresses may have been allocated. This
+    /// function releases the extra ones unless they are in use.
     pub fn ensure_address(&self, known: Option<&str>) -> Result<PublicAddress, ProviderError> {
         let mut found = match known {
             Some(allocation) => self.addresses_with(allocation)?,
@@ -158,16 +212,24 @@ impl AwsProvider {
         if found.is_empty() {
             found = self.allocate()?;
         }
-        found.sort_by_key(|address| (address.instance.is_none(), Some(address.allocation.as_str()) != known, address.allocation.clone()));
+        found.sort_by_key(|address| {
+            (
+                address.instance.is_none(),
+                Some(address.allocation.as_str()) != known,
+                address.allocation.clone(),
+            )
+        });
         for extra in found.drain(1..).filter(|address| address.instance.is_none()) {
-            self.client.release_address(&extra.allocation).map_err(|e| aws_error("release a public address", e))?;
+            self.client
+                .release_address(&extra.allocation)
+                .map_err(|e| aws_error("release a public address", e))?;
         }
         let kept = found.remove(0);
         Ok(PublicAddress { allocation: kept.allocation, ip: kept.public, instance: kept.instance })
     }
 
-    /// Allocates an address, and returns all addresses of the cluster: at least one. Waits until EC2 lists the new address, because the
-    /// next search would otherwise allocate another one.
+    /// Allocates an address, and returns all addresses of the cluster: at least one. Waits until
+    /// EC2 lists the new address, because the next search would otherwise allocate another one.
     fn allocate(&self) -> Result<Vec<Address>, ProviderError> {
         match self.client.allocate_address(&self.own_tags()) {
             Ok(address) => {
@@ -176,27 +238,38 @@ impl AwsProvider {
             }
             Err(error) if error.is_ambiguous() => {
                 let found = until_listed(|| self.addresses(), |found| !found.is_empty())?;
-                if found.is_empty() { Err(aws_error("get a public address", error)) } else { Ok(found) }
+                if found.is_empty() {
+                    Err(aws_error("get a public address", error))
+                } else {
+                    Ok(found)
+                }
             }
             Err(error) => Err(aws_error("get a public address", error)),
         }
     }
 
-    /// Points the address to an instance; both may be new. Waits until EC2 lists the change, because the list decides at which address
-    /// `disco` logs in.
+    /// Points the address to an instance; both may be new. Waits until EC2 lists the change,
+    /// because the list decides at which address `disco` logs in.
     pub fn point_address(&self, allocation: &str, instance: &str) -> Result<(), ProviderError> {
-        until_known(|| self.client.associate_address(allocation, instance)).map_err(|e| aws_error("attach the public address", e))?;
-        let is_attached = |address: &Address| address.allocation == allocation && address.instance.is_some();
+        until_known(|| self.client.associate_address(allocation, instance))
+            .map_err(|e| aws_error("attach the public address", e))?;
+        let is_attached =
+            |address: &Address| address.allocation == allocation && address.instance.is_some();
         until_listed(|| self.addresses(), |found| found.iter().any(is_attached)).map(drop)
     }
 
     /// The cluster's addresses, as soon as this one is among them.
     fn addresses_with(&self, allocation: &str) -> Result<Vec<Address>, ProviderError> {
-        until_listed(|| self.addresses(), |found| found.iter().any(|address| address.allocation == allocation))
+        until_listed(
+            || self.addresses(),
+            |found| found.iter().any(|address| address.allocation == allocation),
+        )
     }
 
     pub(super) fn addresses(&self) -> Result<Vec<Address>, ProviderError> {
-        self.client.describe_addresses(&[self.cluster_filter()]).map_err(|e| aws_error("look for the public address", e))
+        self.client
+            .describe_addresses(&[self.cluster_filter()])
+            .map_err(|e| aws_error("look for the public address", e))
     }
 }
 
@@ -205,17 +278,22 @@ const EVERYBODY: [&str; 2] = ["0.0.0.0/0", "::/0"];
 /// The rules that let everybody reach a port, by IPv4 and IPv6.
 fn for_everybody(OpenPort { port, udp }: OpenPort) -> [Rule; 2] {
     let protocol = if udp { "udp" } else { "tcp" };
-    EVERYBODY.map(|everybody| Rule { protocol: protocol.into(), ..Rule::tcp(port, peer(everybody)) })
+    EVERYBODY
+        .map(|everybody| Rule { protocol: protocol.into(), ..Rule::tcp(port, peer(everybody)) })
 }
 
 pub(super) fn is_for_everybody(rule: &Rule) -> bool {
     EVERYBODY.iter().any(|everybody| rule.peer == peer(everybody))
 }
 
-/// The port that this rule opens to everybody for a service. `None`: this is not the kind of rule that is created for services.
+/// The port that this rule opens to everybody for a service. `None`: this is not the kind of rule
+/// that is created for services.
 pub(super) fn service_port(rule: &Rule) -> Option<OpenPort> {
     let (port, last) = rule.ports?;
-    let port = OpenPort { port: u16::try_from(port).ok().filter(|_| port == last)?, udp: rule.protocol == "udp" };
+    let port = OpenPort {
+        port: u16::try_from(port).ok().filter(|_| port == last)?,
+        udp: rule.protocol == "udp",
+    };
     (port.is_for_services() && for_everybody(port).contains(rule)).then_some(port)
 }
 

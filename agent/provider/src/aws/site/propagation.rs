@@ -1,8 +1,9 @@
 //! Waits for resources that were created a moment ago.
 //!
-//! For some seconds, AWS may answer that such a resource does not exist, or leave it out of a list (EC2 Developer Guide, "Eventual
-//! consistency"). This can happen even after another call has seen the resource. These functions block, so only `disco` uses them: a
-//! leader repeats a failed call by itself.
+//! For some seconds, AWS may answer that such a resource does not exist, or leave it out of a list
+//! (EC2 Developer Guide, "Eventual consistency"). This can happen even after another call has seen
+//! the resource. These functions block, so only `disco` uses them: a leader repeats a failed call
+//! by itself.
 
 use sigv4_ec2::Error;
 use std::time::{Duration, Instant};
@@ -17,8 +18,12 @@ pub(crate) fn until_known<T>(call: impl FnMut() -> Result<T, Error>) -> Result<T
     repeat(call, |answer| answer.as_ref().is_err_and(Error::is_not_found))
 }
 
-/// Repeats a search until its result `is_complete`. Returns the last result, which is incomplete if the time is over.
-pub(crate) fn until_listed<T, E>(search: impl FnMut() -> Result<T, E>, is_complete: impl Fn(&T) -> bool) -> Result<T, E> {
+/// Repeats a search until its result `is_complete`. Returns the last result, which is incomplete if
+/// the time is over.
+pub(crate) fn until_listed<T, E>(
+    search: impl FnMut() -> Result<T, E>,
+    is_complete: impl Fn(&T) -> bool,
+) -> Result<T, E> {
     repeat(search, |answer| answer.as_ref().is_ok_and(|found| !is_complete(found)))
 }
 

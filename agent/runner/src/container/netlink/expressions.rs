@@ -1,7 +1,7 @@
 //! Encodes nftables rules in the kernel's format (linux/netfilter/nf_tables.h).
 //!
-//! A rule is a list of expressions. Most expressions load a value into register 1, or compare that register with a constant. The first
-//! comparison that fails ends the rule.
+//! A rule is a list of expressions. Most expressions load a value into register 1, or compare that
+//! register with a constant. The first comparison that fails ends the rule.
 
 use super::socket::{Attributes, CREATE, Message, ask_together, list};
 use disco_model::base::address_range::AddressRange;
@@ -64,7 +64,12 @@ pub(in crate::container) fn carry_out(mut changes: Vec<Message>) -> io::Result<(
     ask_together(NETFILTER, &changes)
 }
 
-pub(in crate::container) fn message(kind: u16, flags: u16, family: u8, attributes: impl FnOnce(Attributes) -> Attributes) -> Message {
+pub(in crate::container) fn message(
+    kind: u16,
+    flags: u16,
+    family: u8,
+    attributes: impl FnOnce(Attributes) -> Attributes,
+) -> Message {
     Message::new(SUBSYSTEM << 8 | kind, flags, attributes(Attributes::after(&[family, 0, 0, 0])))
 }
 
@@ -83,25 +88,38 @@ pub(in crate::container) fn fresh_table(family: u8, name: &str) -> Vec<Message> 
 }
 
 /// Inserts a rule at the start of a chain. `iptables` and `nft` show the comment.
-pub(crate) fn first_rule(family: u8, table: &str, chain: &str, rule: Rule, comment: &str) -> Message {
+pub(crate) fn first_rule(
+    family: u8,
+    table: &str,
+    chain: &str,
+    rule: Rule,
+    comment: &str,
+) -> Message {
     let length = u8::try_from(comment.len() + 1).expect("comments are short");
     let comment = [&[0, length], comment.as_bytes(), &[0]].concat();
-    message(NEW_RULE, CREATE, family, |rest| rest.text(1, table).text(2, chain).nest(4, rule.expressions).with(7, &comment))
+    message(NEW_RULE, CREATE, family, |rest| {
+        rest.text(1, table).text(2, chain).nest(4, rule.expressions).with(7, &comment)
+    })
 }
 
 pub(crate) fn no_rule(family: u8, table: &str, chain: &str, handle: &[u8]) -> Message {
-    message(DELETE_RULE, 0, family, |attributes| attributes.text(1, table).text(2, chain).with(3, handle))
+    message(DELETE_RULE, 0, family, |attributes| {
+        attributes.text(1, table).text(2, chain).with(3, handle)
+    })
 }
 
 /// Replaces all rules of a chain.
 pub(crate) fn only_rule(family: u8, table: &str, chain: &str, rule: Rule) -> [Message; 2] {
     [
         message(DELETE_RULE, 0, family, |attributes| attributes.text(1, table).text(2, chain)),
-        message(NEW_RULE, CREATE, family, |attributes| attributes.text(1, table).text(2, chain).nest(4, rule.expressions)),
+        message(NEW_RULE, CREATE, family, |attributes| {
+            attributes.text(1, table).text(2, chain).nest(4, rule.expressions)
+        }),
     ]
 }
 
-/// All chains of this machine. Each chain consists of its family (one byte), three other bytes, and its attributes.
+/// All chains of this machine. Each chain consists of its family (one byte), three other bytes, and
+/// its attributes.
 ///
 /// # Errors
 /// As netlink(7).
@@ -122,7 +140,8 @@ pub(in crate::container) fn rules_of_table(family: u8, table: &str) -> io::Resul
     list(NETFILTER, message(GET_RULE, 0, family, |all| all.text(1, table)))
 }
 
-/// A chain with its rules. `device` is the interface to attach the chain to, and is used only with the family `DEVICES`.
+/// A chain with its rules. `device` is the interface to attach the chain to, and is used only with
+/// the family `DEVICES`.
 #[expect(clippy::too_many_arguments, reason = "the calls read like the lines of a table")]
 pub(in crate::container) fn chain(
     family: u8,
@@ -136,24 +155,46 @@ pub(in crate::container) fn chain(
 ) -> Vec<Message> {
     let place = Attributes::default().number(1, hook).number(2, priority.cast_unsigned());
     let place = device.into_iter().fold(place, |place, device| place.text(3, device));
-    let chain = message(NEW_CHAIN, CREATE, family, |chain| chain.text(1, table).text(3, name).nest(4, place).text(7, kind));
+    let chain = message(NEW_CHAIN, CREATE, family, |chain| {
+        chain.text(1, table).text(3, name).nest(4, place).text(7, kind)
+    });
     with_rules(chain, family, table, name, rules)
 }
 
 /// A chain that packets reach only through [`Rule::go_to`]. Make it before the rules that name it.
-pub(in crate::container) fn branch(family: u8, table: &str, name: &str, rules: Vec<Rule>) -> Vec<Message> {
-    with_rules(message(NEW_CHAIN, CREATE, family, |chain| chain.text(1, table).text(3, name)), family, table, name, rules)
+pub(in crate::container) fn branch(
+    family: u8,
+    table: &str,
+    name: &str,
+    rules: Vec<Rule>,
+) -> Vec<Message> {
+    with_rules(
+        message(NEW_CHAIN, CREATE, family, |chain| chain.text(1, table).text(3, name)),
+        family,
+        table,
+        name,
+        rules,
+    )
 }
 
 /// The verdict to continue in another chain, and not to come back.
 pub(super) fn verdict_go_to(chain: &str) -> Attributes {
-    Attributes::default().nest(2, Attributes::default().number(1, (-4_i32).cast_unsigned()).text(2, chain))
+    Attributes::default()
+        .nest(2, Attributes::default().number(1, (-4_i32).cast_unsigned()).text(2, chain))
 }
 
-fn with_rules(chain: Message, family: u8, table: &str, name: &str, rules: Vec<Rule>) -> Vec<Message> {
+fn with_rules(
+    chain: Message,
+    family: u8,
+    table: &str,
+    name: &str,
+    rules: Vec<Rule>,
+) -> Vec<Message> {
     let rules = rules.into_iter().map(|rule| {
         // The flag 0x800 appends the rule to the end of the chain.
-        message(NEW_RULE, CREATE | 0x800, family, |attributes| attributes.text(1, table).text(2, name).nest(4, rule.expressions))
+        message(NEW_RULE, CREATE | 0x800, family, |attributes| {
+            attributes.text(1, table).text(2, name).nest(4, rule.expressions)
+        })
     });
     [chain].into_iter().chain(rules).collect()
 }
@@ -172,7 +213,12 @@ impl Rule {
     }
 
     pub(in crate::container) fn add(self, name: &str, data: Attributes) -> Rule {
-        Rule { expressions: self.expressions.nest(1, Attributes::default().text(1, name).nest(2, data)), ..self }
+        Rule {
+            expressions: self
+                .expressions
+                .nest(1, Attributes::default().text(1, name).nest(2, data)),
+            ..self
+        }
     }
 
     // ---- values
@@ -192,9 +238,17 @@ impl Rule {
         self.about_packet(6)
     }
 
-    /// Loads bytes from the packet. `base` is 1 for the IPv4 or IPv6 header, and 2 for the TCP or UDP header.
+    /// Loads bytes from the packet. `base` is 1 for the IPv4 or IPv6 header, and 2 for the TCP or
+    /// UDP header.
     fn bytes(self, base: u32, offset: u32, length: u32) -> Rule {
-        self.add("payload", Attributes::default().number(1, FIRST).number(2, base).number(3, offset).number(4, length))
+        self.add(
+            "payload",
+            Attributes::default()
+                .number(1, FIRST)
+                .number(2, base)
+                .number(3, offset)
+                .number(4, length),
+        )
     }
 
     pub(in crate::container) fn source(self) -> Rule {
@@ -233,7 +287,8 @@ impl Rule {
 
     pub(super) fn masked_in<const N: usize>(self, register: u32, mask: [u8; N]) -> Rule {
         let zero = Attributes::default().with(1, &[0; N]);
-        let data = Attributes::default().number(1, register).number(2, register).number(3, N as u32);
+        let data =
+            Attributes::default().number(1, register).number(2, register).number(3, N as u32);
         self.add("bitwise", data.nest(4, Attributes::default().with(1, &mask)).nest(5, zero))
     }
 
@@ -241,7 +296,9 @@ impl Rule {
     pub(in crate::container) fn source_is_in(self, range: AddressRange) -> Rule {
         let mask = range.mask();
         match range.first() {
-            IpAddr::V4(first) => self.source().masked([mask[12], mask[13], mask[14], mask[15]]).is(&first.octets()),
+            IpAddr::V4(first) => {
+                self.source().masked([mask[12], mask[13], mask[14], mask[15]]).is(&first.octets())
+            }
             IpAddr::V6(first) => self.source().masked(mask).is(&first.octets()),
         }
     }
@@ -255,16 +312,28 @@ impl Rule {
         self.compare(true, value)
     }
 
-    /// Matches a packet whose source would not be reached through the interface at which it arrived.
+    /// Matches a packet whose source would not be reached through the interface at which it
+    /// arrived.
     pub(in crate::container) fn source_is_false(self) -> Rule {
         const INTERFACE: u32 = 1;
         const OF_SOURCE_AND_INPUT: u32 = 1 | 8;
-        self.add("fib", Attributes::default().number(1, FIRST).number(2, INTERFACE).number(3, OF_SOURCE_AND_INPUT)).is(&[0; 4])
+        self.add(
+            "fib",
+            Attributes::default()
+                .number(1, FIRST)
+                .number(2, INTERFACE)
+                .number(3, OF_SOURCE_AND_INPUT),
+        )
+        .is(&[0; 4])
     }
 
     /// Matches one of `count` packets, in turn.
     pub(in crate::container) fn one_in(self, count: usize) -> Rule {
-        self.add("numgen", Attributes::default().number(1, FIRST).number(2, count as u32).number(3, 0)).is(&[0; 4])
+        self.add(
+            "numgen",
+            Attributes::default().number(1, FIRST).number(2, count as u32).number(3, 0),
+        )
+        .is(&[0; 4])
     }
 
     pub(in crate::container) fn socket_mark_is(self, mark: u32) -> Rule {
@@ -272,15 +341,21 @@ impl Rule {
     }
 
     fn compare(self, differs: bool, value: &[u8]) -> Rule {
-        self.add("cmp", Attributes::default().number(1, FIRST).number(2, differs.into()).nest(3, Attributes::default().with(1, value)))
+        self.add(
+            "cmp",
+            Attributes::default()
+                .number(1, FIRST)
+                .number(2, differs.into())
+                .nest(3, Attributes::default().with(1, value)),
+        )
     }
 
     pub(in crate::container) fn is(self, value: &[u8]) -> Rule {
         self.compare(false, value)
     }
 
-    /// Matches an interface name. It compares only the name and its terminating zero, as iptables does, so that iptables can display this
-    /// rule.
+    /// Matches an interface name. It compares only the name and its terminating zero, as iptables
+    /// does, so that iptables can display this rule.
     pub(crate) fn equals_interface(self, name: &str) -> Rule {
         self.compare(false, &[name.as_bytes(), &[0]].concat())
     }
@@ -310,12 +385,21 @@ impl Rule {
         const ADDRESS_TYPE: u32 = 3;
         const OF_DESTINATION: u32 = 2;
         const LOCAL: u32 = 2;
-        self.add("fib", Attributes::default().number(1, FIRST).number(2, ADDRESS_TYPE).number(3, OF_DESTINATION)).is(&LOCAL.to_ne_bytes())
+        self.add(
+            "fib",
+            Attributes::default()
+                .number(1, FIRST)
+                .number(2, ADDRESS_TYPE)
+                .number(3, OF_DESTINATION),
+        )
+        .is(&LOCAL.to_ne_bytes())
     }
 
     /// Information about the connection: NFT_CT_*.
     fn connection_has(self, key: u32, bit: u32, has: bool) -> Rule {
-        self.add("ct", Attributes::default().number(1, FIRST).number(2, key)).masked(bit.to_ne_bytes()).compare(has, &[0; 4])
+        self.add("ct", Attributes::default().number(1, FIRST).number(2, key))
+            .masked(bit.to_ne_bytes())
+            .compare(has, &[0; 4])
     }
 
     /// Matches any of these states.
@@ -340,7 +424,10 @@ impl Rule {
     // ---- actions
 
     fn set(self, register: u32, value: &[u8]) -> Rule {
-        self.add("immediate", Attributes::default().number(1, register).nest(2, Attributes::default().with(1, value)))
+        self.add(
+            "immediate",
+            Attributes::default().number(1, register).nest(2, Attributes::default().with(1, value)),
+        )
     }
 
     pub(in crate::container) fn drop(self) -> Rule {
@@ -360,14 +447,33 @@ impl Rule {
     }
 
     pub(in crate::container) fn go_to(self, chain: &str) -> Rule {
-        self.add("immediate", Attributes::default().number(1, VERDICT).nest(2, verdict_go_to(chain)))
+        self.add(
+            "immediate",
+            Attributes::default().number(1, VERDICT).nest(2, verdict_go_to(chain)),
+        )
     }
 
     /// Lowers the segment size that a SYN announces to what the packet's route can carry.
     pub(in crate::container) fn clamp_segments(self) -> Rule {
         self.add("rt", Attributes::default().number(1, FIRST).number(2, 3))
-            .add("byteorder", Attributes::default().number(1, FIRST).number(2, FIRST).number(3, 1).number(4, 2).number(5, 2))
-            .add("exthdr", Attributes::default().with(2, &[2]).number(3, 2).number(4, 2).number(6, 1).number(7, FIRST))
+            .add(
+                "byteorder",
+                Attributes::default()
+                    .number(1, FIRST)
+                    .number(2, FIRST)
+                    .number(3, 1)
+                    .number(4, 2)
+                    .number(5, 2),
+            )
+            .add(
+                "exthdr",
+                Attributes::default()
+                    .with(2, &[2])
+                    .number(3, 2)
+                    .number(4, 2)
+                    .number(6, 1)
+                    .number(7, FIRST),
+            )
     }
 
     /// Source NAT to this address.
@@ -381,7 +487,10 @@ impl Rule {
     }
 
     fn translate(self, kind: u32, address: Ipv4Addr) -> Rule {
-        self.set(FIRST, &address.octets()).add("nat", Attributes::default().number(1, kind).number(2, IPV4.into()).number(3, FIRST))
+        self.set(FIRST, &address.octets()).add(
+            "nat",
+            Attributes::default().number(1, kind).number(2, IPV4.into()).number(3, FIRST),
+        )
     }
 
     pub(in crate::container) fn accept(self) -> Rule {
@@ -393,13 +502,15 @@ impl Rule {
         self.add("immediate", Attributes::default().number(1, VERDICT).nest(2, verdict))
     }
 
-    /// Source NAT: replaces the packet's source address with the address of the outgoing interface. The kernel translates replies back.
+    /// Source NAT: replaces the packet's source address with the address of the outgoing interface.
+    /// The kernel translates replies back.
     pub(crate) fn masquerade(self) -> Rule {
         self.add("masq", Attributes::default())
     }
 
     pub(crate) fn mark_connection(self, mark: u32) -> Rule {
-        self.set(FIRST, &mark.to_ne_bytes()).add("ct", Attributes::default().number(2, 3).number(4, FIRST))
+        self.set(FIRST, &mark.to_ne_bytes())
+            .add("ct", Attributes::default().number(2, 3).number(4, FIRST))
     }
 
     /// Sends the connection to another address and port.
@@ -409,7 +520,14 @@ impl Rule {
             IpAddr::V6(to) => (IPV6, self.set(FIRST, &to.octets())),
         };
         let to = to.set(SECOND, &port.to_be_bytes());
-        to.add("nat", Attributes::default().number(1, 1).number(2, family.into()).number(3, FIRST).number(5, SECOND))
+        to.add(
+            "nat",
+            Attributes::default()
+                .number(1, 1)
+                .number(2, family.into())
+                .number(3, FIRST)
+                .number(5, SECOND),
+        )
     }
 }
 

@@ -25,8 +25,12 @@ pub(in crate::container) fn network_of(pid: u32) -> io::Result<File> {
     File::open(format!("/proc/{pid}/ns/net"))
 }
 
-/// Runs `work` in a network. Sockets that it makes stay there, and /proc/sys/net shows that network's settings.
-pub(in crate::container) fn inside<T: Send>(network: &File, work: impl FnOnce() -> io::Result<T> + Send) -> io::Result<T> {
+/// Runs `work` in a network. Sockets that it makes stay there, and /proc/sys/net shows that
+/// network's settings.
+pub(in crate::container) fn inside<T: Send>(
+    network: &File,
+    work: impl FnOnce() -> io::Result<T> + Send,
+) -> io::Result<T> {
     on_own_thread(|| {
         move_into_link_name_space(network.as_fd(), Some(LinkNameSpaceType::Network))?;
         work()
@@ -34,36 +38,51 @@ pub(in crate::container) fn inside<T: Send>(network: &File, work: impl FnOnce() 
 }
 
 /// A thread that has changed its network must do no other work afterwards.
-pub(in crate::container) fn on_own_thread<T: Send>(work: impl FnOnce() -> io::Result<T> + Send) -> io::Result<T> {
+pub(in crate::container) fn on_own_thread<T: Send>(
+    work: impl FnOnce() -> io::Result<T> + Send,
+) -> io::Result<T> {
     thread::scope(|scope| {
-        thread::Builder::new().spawn_scoped(scope, work)?.join().map_err(|_| io::Error::other("a thread has panicked"))?
+        thread::Builder::new()
+            .spawn_scoped(scope, work)?
+            .join()
+            .map_err(|_| io::Error::other("a thread has panicked"))?
     })
 }
 
-/// The addresses and TCP ports on which programs listen in the network of process `pid`. This is twenty times as fast as reading
-/// /proc/PID/net/tcp.
+/// The addresses and TCP ports on which programs listen in the network of process `pid`. This is
+/// twenty times as fast as reading /proc/PID/net/tcp.
 ///
 /// # Errors
 /// The process has ended, or this process is not root.
 pub(crate) fn listening(pid: u32) -> io::Result<Vec<SocketAddr>> {
-    inside(&network_of(pid)?, || Ok(sockets(LISTEN)?.iter().filter_map(|socket| end_of(socket, 0)).collect()))
+    inside(&network_of(pid)?, || {
+        Ok(sockets(LISTEN)?.iter().filter_map(|socket| end_of(socket, 0)).collect())
+    })
 }
 
-/// Breaks the connections of this thread's network that `is_meant` chooses by their own and their other end. Their programs get an error
-/// even if they only wait for data, also after a half-close. A socket that has received its peer's end stays, so that it can be read.
+/// Breaks the connections of this thread's network that `is_meant` chooses by their own and their
+/// other end. Their programs get an error even if they only wait for data, also after a half-close.
+/// A socket that has received its peer's end stays, so that it can be read.
 ///
 /// # Errors
 /// The kernel lacks `CONFIG_INET_DIAG_DESTROY`, for example.
-pub(in crate::container) fn abort(is_meant: impl Fn(SocketAddr, SocketAddr) -> bool) -> io::Result<()> {
+pub(in crate::container) fn abort(
+    is_meant: impl Fn(SocketAddr, SocketAddr) -> bool,
+) -> io::Result<()> {
     const DESTROY: u16 = 21;
     /// The timer of a socket that its program has closed. Older kernels refuse to destroy these.
     const TIME_WAIT_TIMER: u8 = 3;
     let states = ESTABLISHED | FIN_WAIT;
-    for socket in sockets(states)?.into_iter().filter(|socket| socket.get(2) != Some(&TIME_WAIT_TIMER)) {
-        // Name the socket by the id from the list. Without its cookie, the kernel would take the listener if the connection is gone.
-        if let (Some(own), Some(other), Some(id)) = (end_of(&socket, 0), end_of(&socket, 1), socket.get(4..52))
+    for socket in
+        sockets(states)?.into_iter().filter(|socket| socket.get(2) != Some(&TIME_WAIT_TIMER))
+    {
+        // Name the socket by the id from the list. Without its cookie, the kernel would take the
+        // listener if the connection is gone.
+        if let (Some(own), Some(other), Some(id)) =
+            (end_of(&socket, 0), end_of(&socket, 1), socket.get(4..52))
             && is_meant(own, other)
-            && let Err(error) = socket::ask(Some(SOCK_DIAG), &[request(DESTROY, socket[0], states, id)])
+            && let Err(error) =
+                socket::ask(Some(SOCK_DIAG), &[request(DESTROY, socket[0], states, id)])
             && error.kind() != io::ErrorKind::NotFound
         {
             return Err(error);
@@ -82,11 +101,15 @@ fn sockets(states: u32) -> io::Result<Vec<Vec<u8>>> {
 /// `struct inet_diag_req_v2`.
 fn request(kind: u16, family: u8, states: u32, id: &[u8]) -> Message {
     const TCP: u8 = 6;
-    Message::new(kind, 0, Attributes::after(&[&[family, TCP, 0, 0][..], &states.to_ne_bytes(), id].concat()))
+    Message::new(
+        kind,
+        0,
+        Attributes::after(&[&[family, TCP, 0, 0][..], &states.to_ne_bytes(), id].concat()),
+    )
 }
 
-/// `struct inet_diag_msg` begins with the family, three other bytes, and the id of the socket: two ports, then two addresses. End 0 is the
-/// socket's own.
+/// `struct inet_diag_msg` begins with the family, three other bytes, and the id of the socket: two
+/// ports, then two addresses. End 0 is the socket's own.
 fn end_of(socket: &[u8], end: usize) -> Option<SocketAddr> {
     let port = u16::from_be_bytes(*socket.get(4 + 2 * end..)?.first_chunk()?);
     let address: &[u8; 16] = socket.get(8 + 16 * end..)?.first_chunk()?;

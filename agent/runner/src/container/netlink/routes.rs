@@ -34,13 +34,27 @@ const NAMESPACE: u16 = 28;
 /// A type of route.
 const PROHIBIT: u8 = 8;
 
-/// A pair of interfaces: `name` here, and `eth0` in the network `other`. This end gets its hardware address from us. Otherwise udev changes
-/// the address a moment later (`MACAddressPolicy` in systemd.link(5)), and the other side may use the old one for up to a minute.
-pub(in crate::container) fn pair(name: &str, hardware: [u8; 6], other: &File, mtu: Option<u16>) -> Message {
-    let end = |name, up| Attributes::after(&interface(0, up)).text(NAME, name).with(MTU, &mtu.map_or(1500, u32::from).to_ne_bytes());
+/// A pair of interfaces: `name` here, and `eth0` in the network `other`. This end gets its hardware
+/// address from us. Otherwise udev changes the address a moment later (`MACAddressPolicy` in
+/// systemd.link(5)), and the other side may use the old one for up to a minute.
+pub(in crate::container) fn pair(
+    name: &str,
+    hardware: [u8; 6],
+    other: &File,
+    mtu: Option<u16>,
+) -> Message {
+    let end = |name, up| {
+        Attributes::after(&interface(0, up))
+            .text(NAME, name)
+            .with(MTU, &mtu.map_or(1500, u32::from).to_ne_bytes())
+    };
     let inside = end("eth0", false).with(NAMESPACE, &other.as_raw_fd().to_ne_bytes());
     let info = Attributes::default().text(1, "veth").nest(2, Attributes::default().nest(1, inside));
-    Message::new(NEW_LINK, NEW, end(name, true).with(HARDWARE_ADDRESS, &hardware).nest(LINK_INFO, info))
+    Message::new(
+        NEW_LINK,
+        NEW,
+        end(name, true).with(HARDWARE_ADDRESS, &hardware).nest(LINK_INFO, info),
+    )
 }
 
 pub(in crate::container) fn up(index: u32) -> Message {
@@ -52,7 +66,11 @@ pub(in crate::container) fn no_interface(index: u32) -> Message {
 }
 
 pub(in crate::container) fn queue_length(index: u32, packets: u32) -> Message {
-    Message::new(NEW_LINK, 0, Attributes::after(&interface(index, false)).with(QUEUE_LENGTH, &packets.to_ne_bytes()))
+    Message::new(
+        NEW_LINK,
+        0,
+        Attributes::after(&interface(index, false)).with(QUEUE_LENGTH, &packets.to_ne_bytes()),
+    )
 }
 
 /// Lets packets go straight to the interface, without a queueing discipline.
@@ -62,7 +80,8 @@ pub(in crate::container) fn no_discipline(index: u32) -> Message {
     Message::new(
         NEW_DISCIPLINE,
         REPLACE,
-        Attributes::after([[0; 4], index.to_ne_bytes(), [0; 4], ROOT, [0; 4]].as_flattened()).text(1, "noqueue"),
+        Attributes::after([[0; 4], index.to_ne_bytes(), [0; 4], ROOT, [0; 4]].as_flattened())
+            .text(1, "noqueue"),
     )
 }
 
@@ -70,22 +89,36 @@ pub(in crate::container) fn no_discipline(index: u32) -> Message {
 pub(in crate::container) fn neighbour(index: u32, address: Ipv4Addr, hardware: [u8; 6]) -> Message {
     const PERMANENT: u16 = 0x80;
     // `struct ndmsg`.
-    let fixed = [&[2, 0, 0, 0][..], &index.to_ne_bytes(), &PERMANENT.to_ne_bytes(), &[0; 2]].concat();
-    Message::new(NEW_NEIGHBOUR, REPLACE, Attributes::after(&fixed).with(1, &address.octets()).with(2, &hardware))
+    let fixed =
+        [&[2, 0, 0, 0][..], &index.to_ne_bytes(), &PERMANENT.to_ne_bytes(), &[0; 2]].concat();
+    Message::new(
+        NEW_NEIGHBOUR,
+        REPLACE,
+        Attributes::after(&fixed).with(1, &address.octets()).with(2, &hardware),
+    )
 }
 
 /// A route to the /16 of `own`, with `own` as its source. Without an interface, the route refuses.
 pub(in crate::container) fn route_to_range(index: Option<u32>, own: Ipv4Addr) -> Message {
     let [first, second, ..] = own.octets();
-    let header = |scope, kind| Attributes::after(&[2, 16, 0, 0, MAIN, 3, scope, kind, 0, 0, 0, 0]).with(1, &[first, second, 0, 0]);
-    let route = index.map_or_else(|| header(0, PROHIBIT), |index| header(253, 1).with(4, &index.to_ne_bytes()));
+    let header = |scope, kind| {
+        Attributes::after(&[2, 16, 0, 0, MAIN, 3, scope, kind, 0, 0, 0, 0])
+            .with(1, &[first, second, 0, 0])
+    };
+    let route = index
+        .map_or_else(|| header(0, PROHIBIT), |index| header(253, 1).with(4, &index.to_ne_bytes()));
     Message::new(NEW_ROUTE, REPLACE, route.with(7, &own.octets()))
 }
 
 /// A route to the /16 of `own` through a gateway.
-pub(in crate::container) fn route_to_range_via(index: u32, own: Ipv4Addr, gateway: Ipv4Addr) -> Message {
+pub(in crate::container) fn route_to_range_via(
+    index: u32,
+    own: Ipv4Addr,
+    gateway: Ipv4Addr,
+) -> Message {
     let [first, second, ..] = own.octets();
-    let route = Attributes::after(&[2, 16, 0, 0, MAIN, 3, 0, 1, 0, 0, 0, 0]).with(1, &[first, second, 0, 0]);
+    let route = Attributes::after(&[2, 16, 0, 0, MAIN, 3, 0, 1, 0, 0, 0, 0])
+        .with(1, &[first, second, 0, 0]);
     Message::new(NEW_ROUTE, REPLACE, route.with(4, &index.to_ne_bytes()).with(5, &gateway.octets()))
 }
 
@@ -112,8 +145,8 @@ fn parts(address: IpAddr) -> (u8, Vec<u8>) {
     }
 }
 
-/// Gives an interface a single address (/32 or /128). An IPv6 address skips duplicate detection and is usable at once, because no other
-/// interface can have it.
+/// Gives an interface a single address (/32 or /128). An IPv6 address skips duplicate detection and
+/// is usable at once, because no other interface can have it.
 pub(in crate::container) fn address(index: u32, own: IpAddr) -> Message {
     Message::new(NEW_ADDRESS, REPLACE, address_header(index, own))
 }
@@ -137,7 +170,12 @@ pub(in crate::container) fn route(index: u32, to: IpAddr, gateway: Option<IpAddr
     route_in(MAIN, index, to, gateway)
 }
 
-pub(in crate::container) fn route_in(table: u8, index: u32, to: IpAddr, gateway: Option<IpAddr>) -> Message {
+pub(in crate::container) fn route_in(
+    table: u8,
+    index: u32,
+    to: IpAddr,
+    gateway: Option<IpAddr>,
+) -> Message {
     // An IPv4 neighbour has the scope `link` (253).
     let scope = if gateway.is_some() || to.is_ipv6() { 0 } else { 253 };
     let mut attributes = route_header(table, to, scope, 1).with(4, &index.to_ne_bytes());

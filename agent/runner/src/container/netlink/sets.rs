@@ -64,20 +64,33 @@ pub(in crate::container) struct Noted<const N: usize> {
 }
 
 impl<const N: usize> Set<'_, N> {
-    pub(in crate::container) fn make(self, keys: impl IntoIterator<Item = [u32; N]>) -> Vec<Message> {
+    pub(in crate::container) fn make(
+        self,
+        keys: impl IntoIterator<Item = [u32; N]>,
+    ) -> Vec<Message> {
         self.filled(self.declare(0, |set| set), keys.into_iter().map(element))
     }
 
-    pub(in crate::container) fn replace(self, keys: impl IntoIterator<Item = [u32; N]>) -> Vec<Message> {
+    pub(in crate::container) fn replace(
+        self,
+        keys: impl IntoIterator<Item = [u32; N]>,
+    ) -> Vec<Message> {
         // A delete message that names no elements empties the set.
-        self.filled(message(DELETE_ELEMENTS, 0, IPV4, |list| self.named(list)), keys.into_iter().map(element))
+        self.filled(
+            message(DELETE_ELEMENTS, 0, IPV4, |list| self.named(list)),
+            keys.into_iter().map(element),
+        )
     }
 
     /// Makes a map from keys to chains, for [`Rule::go_by`].
-    pub(in crate::container) fn make_map(self, chains: impl IntoIterator<Item = ([u32; N], String)>) -> Vec<Message> {
+    pub(in crate::container) fn make_map(
+        self,
+        chains: impl IntoIterator<Item = ([u32; N], String)>,
+    ) -> Vec<Message> {
         const MAP: u32 = 8;
         const OF_VERDICTS: u32 = 0xffff_ff00;
-        let elements = chains.into_iter().map(|(key, chain)| element(key).nest(2, verdict_go_to(&chain)));
+        let elements =
+            chains.into_iter().map(|(key, chain)| element(key).nest(2, verdict_go_to(&chain)));
         self.filled(self.declare(MAP, |set| set.number(6, OF_VERDICTS)), elements)
     }
 
@@ -87,7 +100,9 @@ impl<const N: usize> Set<'_, N> {
         const SWEPT_EVERY_MS: u32 = 60_000;
         let size = Attributes::default().number(1, elements_max);
         let kept = (kept.as_millis() as u64).to_be_bytes();
-        self.declare(EXPIRING_AND_CHANGED_BY_RULES, |set| set.nest(9, size).with(11, &kept).number(12, SWEPT_EVERY_MS))
+        self.declare(EXPIRING_AND_CHANGED_BY_RULES, |set| {
+            set.nest(9, size).with(11, &kept).number(12, SWEPT_EVERY_MS)
+        })
     }
 
     /// # Errors
@@ -96,11 +111,19 @@ impl<const N: usize> Set<'_, N> {
         let read = |(_, element): (u16, &[u8])| {
             let number = |path| Some(u64::from_be_bytes(*find(element, path)?.first_chunk()?));
             let key: [[u8; 4]; N] = find(element, &[1, 1])?.as_chunks().0.try_into().ok()?;
-            Some(Noted { key: key.map(u32::from_be_bytes), packets: number(&[7, 2, 2])?, expires_in: Duration::from_millis(number(&[5])?) })
+            Some(Noted {
+                key: key.map(u32::from_be_bytes),
+                packets: number(&[7, 2, 2])?,
+                expires_in: Duration::from_millis(number(&[5])?),
+            })
         };
         let mut notes = Vec::new();
         each(NETFILTER, message(GET_ELEMENTS, 0, IPV4, |list| self.named(list)), |answer| {
-            notes.extend(attributes(find(&answer[4..], &[3]).unwrap_or_default()).into_iter().filter_map(read));
+            notes.extend(
+                attributes(find(&answer[4..], &[3]).unwrap_or_default())
+                    .into_iter()
+                    .filter_map(read),
+            );
         })?;
         Ok(notes)
     }
@@ -117,22 +140,35 @@ impl<const N: usize> Set<'_, N> {
             KeyField::SourcePort | KeyField::Port => 13,
         };
         let kind = self.key.iter().fold(0, |kind, field| kind << 6 | of_field(field));
-        message(NEW_SET, CREATE, IPV4, |set| more(self.named(set).number(3, flags).number(4, kind).number(5, 4 * N as u32).number(10, 1)))
+        message(NEW_SET, CREATE, IPV4, |set| {
+            more(
+                self.named(set)
+                    .number(3, flags)
+                    .number(4, kind)
+                    .number(5, 4 * N as u32)
+                    .number(10, 1),
+            )
+        })
     }
 
     fn filled(self, first: Message, elements: impl Iterator<Item = Attributes>) -> Vec<Message> {
         let mut messages = vec![first];
         let mut elements = elements.peekable();
         while elements.peek().is_some() {
-            let some = elements.by_ref().take(ELEMENTS_AT_ONCE).fold(Attributes::default(), |all, one| all.nest(1, one));
-            messages.push(message(NEW_ELEMENTS, CREATE, IPV4, |list| self.named(list).nest(3, some)));
+            let some = elements
+                .by_ref()
+                .take(ELEMENTS_AT_ONCE)
+                .fold(Attributes::default(), |all, one| all.nest(1, one));
+            messages
+                .push(message(NEW_ELEMENTS, CREATE, IPV4, |list| self.named(list).nest(3, some)));
         }
         messages
     }
 }
 
 fn element<const N: usize>(key: [u32; N]) -> Attributes {
-    Attributes::default().nest(1, Attributes::default().with(1, key.map(u32::to_be_bytes).as_flattened()))
+    Attributes::default()
+        .nest(1, Attributes::default().with(1, key.map(u32::to_be_bytes).as_flattened()))
 }
 
 impl Rule {
@@ -142,12 +178,20 @@ impl Rule {
 
     /// Continues in the chain that the map has for the packet, if any.
     pub(in crate::container) fn go_by<const N: usize>(self, map: Set<N>) -> Rule {
-        self.load(&map.key).add("lookup", Attributes::default().text(1, map.name).number(2, KEY).number(3, 0))
+        self.load(&map.key)
+            .add("lookup", Attributes::default().text(1, map.name).number(2, KEY).number(3, 0))
     }
 
     pub(in crate::container) fn note<const N: usize>(self, set: Set<N>, note: SetUpdate) -> Rule {
         let counter = Attributes::default().text(1, "counter");
-        self.load(&set.key).add("dynset", Attributes::default().text(1, set.name).number(3, note as u32).number(4, KEY).nest(7, counter))
+        self.load(&set.key).add(
+            "dynset",
+            Attributes::default()
+                .text(1, set.name)
+                .number(3, note as u32)
+                .number(4, KEY)
+                .nest(7, counter),
+        )
     }
 
     fn load(self, key: &[KeyField]) -> Rule {

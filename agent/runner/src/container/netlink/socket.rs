@@ -1,10 +1,13 @@
 //! Asks the kernel for changes to network interfaces and to nftables: netlink(7).
 
-use rustix::net::{self, AddressFamily, Protocol, RecvFlags, SendFlags, SocketFlags, SocketType, netlink::SocketAddrNetlink};
+use rustix::net::{
+    self, AddressFamily, Protocol, RecvFlags, SendFlags, SocketFlags, SocketType,
+    netlink::SocketAddrNetlink,
+};
 use std::io::{self, ErrorKind};
 
-/// Flags of a message. `REQUEST` marks a request, and `ACKNOWLEDGE` asks the kernel for an answer. `CREATE` creates the object if it is
-/// missing. `NEW` creates the object, and fails if it exists.
+/// Flags of a message. `REQUEST` marks a request, and `ACKNOWLEDGE` asks the kernel for an answer.
+/// `CREATE` creates the object if it is missing. `NEW` creates the object, and fails if it exists.
 const REQUEST: u16 = 1;
 const ACKNOWLEDGE: u16 = 4;
 pub(super) const CREATE: u16 = 0x400;
@@ -65,7 +68,8 @@ impl Message {
     }
 
     fn encode(&self, acknowledge: bool, into: &mut Vec<u8>) {
-        let length = u32::try_from(HEADER_BYTES + self.attributes.0.len()).expect("messages are small");
+        let length =
+            u32::try_from(HEADER_BYTES + self.attributes.0.len()).expect("messages are small");
         let flags = self.flags | REQUEST | if acknowledge { ACKNOWLEDGE } else { 0 };
         into.extend(length.to_ne_bytes());
         into.extend(self.kind.to_ne_bytes());
@@ -75,16 +79,20 @@ impl Message {
     }
 }
 
-/// Sends all messages in one datagram, and waits for the answers. `protocol`: `None` for interfaces, addresses and routes.
+/// Sends all messages in one datagram, and waits for the answers. `protocol`: `None` for
+/// interfaces, addresses and routes.
 ///
 /// # Errors
 /// The first error that the kernel returns.
-pub(in crate::container) fn ask(protocol: Option<Protocol>, messages: &[Message]) -> io::Result<()> {
+pub(in crate::container) fn ask(
+    protocol: Option<Protocol>,
+    messages: &[Message],
+) -> io::Result<()> {
     send(protocol, messages, messages.len())
 }
 
-/// Like [`ask`], but the kernel carries out either all of the messages or none. The first message must begin the batch, and the last
-/// one must end it.
+/// Like [`ask`], but the kernel carries out either all of the messages or none. The first message
+/// must begin the batch, and the last one must end it.
 ///
 /// # Errors
 /// As [`ask`].
@@ -93,10 +101,11 @@ pub(crate) fn ask_together(protocol: Protocol, messages: &[Message]) -> io::Resu
     send(Some(protocol), messages, messages.len() - 2)
 }
 
-/// `last` is the index of the only message that the kernel must acknowledge. If `last` equals the number of messages, the kernel must
-/// acknowledge all messages.
+/// `last` is the index of the only message that the kernel must acknowledge. If `last` equals the
+/// number of messages, the kernel must acknowledge all messages.
 fn send(protocol: Option<Protocol>, messages: &[Message], last: usize) -> io::Result<()> {
-    let socket = net::socket_with(AddressFamily::NETLINK, SocketType::RAW, SocketFlags::CLOEXEC, protocol)?;
+    let socket =
+        net::socket_with(AddressFamily::NETLINK, SocketType::RAW, SocketFlags::CLOEXEC, protocol)?;
     let mut bytes = Vec::new();
     let mut expected = 0;
     for (index, message) in messages.iter().enumerate() {
@@ -143,10 +152,19 @@ pub(super) fn list(protocol: Protocol, message: Message) -> io::Result<Vec<Vec<u
 ///
 /// # Errors
 /// As netlink(7).
-pub(in crate::container) fn each(protocol: Protocol, mut message: Message, mut take: impl FnMut(&[u8])) -> io::Result<()> {
+pub(in crate::container) fn each(
+    protocol: Protocol,
+    mut message: Message,
+    mut take: impl FnMut(&[u8]),
+) -> io::Result<()> {
     const ALL: u16 = 0x300;
     const DONE: u16 = 3;
-    let socket = net::socket_with(AddressFamily::NETLINK, SocketType::RAW, SocketFlags::CLOEXEC, Some(protocol))?;
+    let socket = net::socket_with(
+        AddressFamily::NETLINK,
+        SocketType::RAW,
+        SocketFlags::CLOEXEC,
+        Some(protocol),
+    )?;
     let mut bytes = Vec::new();
     message.flags |= ALL;
     message.encode(false, &mut bytes);
@@ -181,7 +199,9 @@ pub(in crate::container) fn attributes(mut bytes: &[u8]) -> Vec<(u16, &[u8])> {
 
 /// The value of a nested attribute. `path` has the types, the outermost first.
 pub(in crate::container) fn find<'a>(bytes: &'a [u8], path: &[u16]) -> Option<&'a [u8]> {
-    path.iter().try_fold(bytes, |bytes, wanted| Some(attributes(bytes).into_iter().find(|(kind, _)| kind == wanted)?.1))
+    path.iter().try_fold(bytes, |bytes, wanted| {
+        Some(attributes(bytes).into_iter().find(|(kind, _)| kind == wanted)?.1)
+    })
 }
 
 /// The type and the error number of the first answer, and what follows it.

@@ -1,9 +1,10 @@
 //! Lets containers through the node's firewall.
 //!
-//! Docker, ufw and firewalld set up rules that drop forwarded packets, which includes the traffic of our containers. An accept rule in our
-//! own nftables table would not help, because a packet must be accepted by every table. So we add two rules to the firewall's own chain, as
-//! Docker does, and remove these rules together with the interface. Since version 2.2, firewalld lets nobody else change its table, so it is
-//! asked to trust the interface.
+//! Docker, ufw and firewalld set up rules that drop forwarded packets, which includes the traffic
+//! of our containers. An accept rule in our own nftables table would not help, because a packet
+//! must be accepted by every table. So we add two rules to the firewall's own chain, as Docker
+//! does, and remove these rules together with the interface. Since version 2.2, firewalld lets
+//! nobody else change its table, so it is asked to trust the interface.
 
 use super::{legacy_iptables, veth::PREFIX};
 use crate::container::netlink::{
@@ -36,10 +37,13 @@ impl Chain {
 
     /// Whether it refuses the packets that no other rule accepts.
     fn refuses(&self) -> bool {
-        self.drops || self.table == FIREWALLD || self.rules().last().is_some_and(|rule| refuses_all(rule))
+        self.drops
+            || self.table == FIREWALLD
+            || self.rules().last().is_some_and(|rule| refuses_all(rule))
     }
 
-    /// Whether this chain is managed by a known program: iptables, which Docker and ufw use, or firewalld.
+    /// Whether this chain is managed by a known program: iptables, which Docker and ufw use, or
+    /// firewalld.
     fn is_known(&self) -> bool {
         self.name == "FORWARD" && self.table == "filter" || self.table == FIREWALLD
     }
@@ -47,9 +51,17 @@ impl Chain {
     /// Why the packets cannot pass, and what lets them.
     fn trouble(&self) -> String {
         let Chain { table, name, .. } = self;
-        let family = [(nft::IPV4, "ip"), (nft::IPV6, "ip6")].into_iter().find(|(known, _)| *known == self.family).map_or("inet", |it| it.1);
-        let allow = |way| format!("`nft insert rule {family} {table} {name} {way} '\"{PREFIX}*\"' accept`");
-        format!("its firewall may refuse their connections: run {} and {}, and add both to its rules", allow("iifname"), allow("oifname"))
+        let family = [(nft::IPV4, "ip"), (nft::IPV6, "ip6")]
+            .into_iter()
+            .find(|(known, _)| *known == self.family)
+            .map_or("inet", |it| it.1);
+        let allow =
+            |way| format!("`nft insert rule {family} {table} {name} {way} '\"{PREFIX}*\"' accept`");
+        format!(
+            "its firewall may refuse their connections: run {} and {}, and add both to its rules",
+            allow("iifname"),
+            allow("oifname")
+        )
     }
 }
 
@@ -60,8 +72,12 @@ fn mention(rules: &[Vec<u8>], word: &str) -> bool {
 /// Whether the rule has no condition, and rejects or drops.
 fn refuses_all(rule: &[u8]) -> bool {
     const DROP: [u8; 4] = [0; 4];
-    let expressions = attributes(rule.get(4..).and_then(|rule| find(rule, &[4])).unwrap_or_default());
-    let mut acting = expressions.into_iter().map(|(_, one)| one).filter(|one| !matches!(find(one, &[1]), Some(b"counter\0" | b"log\0")));
+    let expressions =
+        attributes(rule.get(4..).and_then(|rule| find(rule, &[4])).unwrap_or_default());
+    let mut acting = expressions
+        .into_iter()
+        .map(|(_, one)| one)
+        .filter(|one| !matches!(find(one, &[1]), Some(b"counter\0" | b"log\0")));
     acting.next().is_some_and(|first| match find(first, &[1]) {
         Some(b"reject\0") => true,
         Some(b"target\0") => find(first, &[2, 1]) == Some(b"REJECT\0"),
@@ -70,40 +86,68 @@ fn refuses_all(rule: &[u8]) -> bool {
     })
 }
 
-/// Adds rules that accept the packets of an interface, unless they exist, and marks them with `comment`. Returns what a person must do if a
-/// firewall may still refuse the packets.
+/// Adds rules that accept the packets of an interface, unless they exist, and marks them with
+/// `comment`. Returns what a person must do if a firewall may still refuse the packets.
 pub(crate) fn let_through(interface: &str, comment: &str) -> Option<String> {
-    let (known, others): (Vec<Chain>, Vec<Chain>) = all().into_iter().filter(Chain::refuses).partition(Chain::is_known);
+    let (known, others): (Vec<Chain>, Vec<Chain>) =
+        all().into_iter().filter(Chain::refuses).partition(Chain::is_known);
     let mut trouble = None;
     for chain in known.iter().filter(|chain| !mention(&chain.rules(), &format!("{comment}\0"))) {
-        let rule =
-            |rule: Rule| nft::first_rule(chain.family, &chain.table, &chain.name, rule.equals_interface(interface).accept(), comment);
-        let rules = vec![rule(Rule::new(chain.family).interface_in()), rule(Rule::new(chain.family).interface_out())];
+        let rule = |rule: Rule| {
+            nft::first_rule(
+                chain.family,
+                &chain.table,
+                &chain.name,
+                rule.equals_interface(interface).accept(),
+                comment,
+            )
+        };
+        let rules = vec![
+            rule(Rule::new(chain.family).interface_in()),
+            rule(Rule::new(chain.family).interface_out()),
+        ];
         if nft::carry_out(rules).is_err() {
-            trouble = trouble.or(if chain.table == FIREWALLD { ask_firewalld(chain, interface) } else { Some(chain.trouble()) });
+            trouble = trouble.or(if chain.table == FIREWALLD {
+                ask_firewalld(chain, interface)
+            } else {
+                Some(chain.trouble())
+            });
         }
     }
-    // If the table mentions our interfaces, the administrator has probably added a rule for them already.
-    let trouble = trouble.or_else(|| others.iter().find(|chain| !chain.table_mentions(PREFIX)).map(Chain::trouble));
+    // If the table mentions our interfaces, the administrator has probably added a rule for them
+    // already.
+    let trouble = trouble
+        .or_else(|| others.iter().find(|chain| !chain.table_mentions(PREFIX)).map(Chain::trouble));
     let allow = |way| format!("`iptables-legacy -I FORWARD -{way} {PREFIX}+ -j ACCEPT`");
     trouble.or_else(|| {
-        legacy_iptables::refuses().then(|| format!("its firewall refuses their connections: run {} and {}", allow('i'), allow('o')))
+        legacy_iptables::refuses().then(|| {
+            format!("its firewall refuses their connections: run {} and {}", allow('i'), allow('o'))
+        })
     })
 }
 
 /// firewalld forgets this when it restarts. That changes its table, so it is asked again.
 fn ask_firewalld(chain: &Chain, interface: &str) -> Option<String> {
     let is_trusted = || {
-        // A wildcard is stored as a comparison of just the first five bytes, which is an attribute of nine.
+        // A wildcard is stored as a comparison of just the first five bytes, which is an attribute
+        // of nine.
         chain.table_mentions(interface) || chain.table_mentions(&format!("\x09\0\x01\0{PREFIX}"))
     };
     if !is_trusted() {
         let mut command = Command::new("timeout");
-        command.args(["60", "firewall-cmd", "--zone=trusted", &format!("--change-interface={interface}")]);
+        command.args([
+            "60",
+            "firewall-cmd",
+            "--zone=trusted",
+            &format!("--change-interface={interface}"),
+        ]);
         // What counts is the table.
         let _ = command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).status();
     }
-    let remedy = format!("firewall-cmd --permanent --zone=trusted --add-interface='{PREFIX}+' && firewall-cmd --reload");
+    let remedy = format!(
+        "firewall-cmd --permanent --zone=trusted --add-interface='{PREFIX}+' && firewall-cmd \
+         --reload"
+    );
     (!is_trusted()).then(|| format!("firewalld refuses their connections: run `{remedy}`"))
 }
 
@@ -113,7 +157,9 @@ pub(super) fn forget(comment: &str) {
     for Chain { family, table, name: chain, .. } in all().iter().filter(|chain| chain.is_known()) {
         for rule in nft::all_rules(*family, table, chain).unwrap_or_default() {
             let handle = attributes(&rule[4..]).into_iter().find(|(kind, _)| *kind == 3);
-            if let Some((_, handle)) = handle.filter(|_| rule.windows(comment.len()).any(|part| part == comment)) {
+            if let Some((_, handle)) =
+                handle.filter(|_| rule.windows(comment.len()).any(|part| part == comment))
+            {
                 let _ = nft::carry_out(vec![nft::no_rule(*family, table, chain, handle)]);
             }
         }
@@ -127,13 +173,17 @@ fn all() -> Vec<Chain> {
 fn read(chain: &[u8]) -> Option<Chain> {
     let family = *chain.first()?;
     let found = attributes(chain.get(4..)?);
-    let value = |wanted: u16| found.iter().find(|(kind, _)| *kind == wanted).map(|(_, value)| *value);
-    let text = |wanted| Some(String::from_utf8_lossy(value(wanted)?).trim_end_matches('\0').to_owned());
+    let value =
+        |wanted: u16| found.iter().find(|(kind, _)| *kind == wanted).map(|(_, value)| *value);
+    let text =
+        |wanted| Some(String::from_utf8_lossy(value(wanted)?).trim_end_matches('\0').to_owned());
     let table = text(1)?;
     let name = text(3)?;
     let kind = text(7)?;
     let hook = attributes(value(4)?).into_iter().find(|(kind, _)| *kind == 1)?.1;
     let drops = value(5).is_some_and(|policy| policy == [0; 4]);
-    let forwards = [nft::IPV4, nft::IPV6, INET].contains(&family) && kind == "filter" && hook == nft::FORWARD.to_be_bytes();
+    let forwards = [nft::IPV4, nft::IPV6, INET].contains(&family)
+        && kind == "filter"
+        && hook == nft::FORWARD.to_be_bytes();
     forwards.then_some(Chain { family, table, name, drops })
 }

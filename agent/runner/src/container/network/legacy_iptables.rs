@@ -1,7 +1,8 @@
-//! Finds out whether the old form of iptables (`iptables-legacy`) refuses the packets that this machine forwards.
+//! Finds out whether the old form of iptables (`iptables-legacy`) refuses the packets that this
+//! machine forwards.
 //!
-//! Unlike nftables, legacy iptables can only replace a whole table at once, so we only read its rules and never change them. The formats
-//! are those of linux/netfilter_ipv4/ip_tables.h.
+//! Unlike nftables, legacy iptables can only replace a whole table at once, so we only read its
+//! rules and never change them. The formats are those of linux/netfilter_ipv4/ip_tables.h.
 
 use disco_os::syscall::socket_option;
 use rustix::net::{AddressFamily, SocketFlags, SocketType, ipproto, socket_with};
@@ -10,23 +11,31 @@ use std::{fs, io};
 const INFORMATION: i32 = 64;
 const ENTRIES: i32 = 65;
 const INFORMATION_BYTES: usize = 84;
-/// The size of the header that precedes the rules. The header has the table's name, the size of the rules, and four unused bytes.
+/// The size of the header that precedes the rules. The header has the table's name, the size of the
+/// rules, and four unused bytes.
 const HEADER_BYTES: usize = 40;
-/// The position of a field in the table's information. The field holds the offset of the FORWARD chain's last rule, whose verdict is the
-/// chain's policy.
+/// The position of a field in the table's information. The field holds the offset of the FORWARD
+/// chain's last rule, whose verdict is the chain's policy.
 const POLICY_OF_FORWARD: usize = 64;
 const SIZE: usize = 80;
 
-/// Whether the chain FORWARD drops packets by default and has no exception for us. Any rule of the table that mentions our interfaces
-/// counts as an exception.
+/// Whether the chain FORWARD drops packets by default and has no exception for us. Any rule of the
+/// table that mentions our interfaces counts as an exception.
 pub(super) fn refuses() -> bool {
-    // Check first whether the table exists, because asking for its rules would make the kernel create it.
+    // Check first whether the table exists, because asking for its rules would make the kernel
+    // create it.
     let tables = fs::read_to_string("/proc/net/ip_tables_names").unwrap_or_default();
-    tables.lines().any(|table| table == "filter") && read().is_ok_and(|(information, entries)| drops(&information, &entries) == Some(true))
+    tables.lines().any(|table| table == "filter")
+        && read().is_ok_and(|(information, entries)| drops(&information, &entries) == Some(true))
 }
 
 fn read() -> io::Result<(Vec<u8>, Vec<u8>)> {
-    let socket = socket_with(AddressFamily::INET, SocketType::RAW, SocketFlags::CLOEXEC, Some(ipproto::RAW))?;
+    let socket = socket_with(
+        AddressFamily::INET,
+        SocketType::RAW,
+        SocketFlags::CLOEXEC,
+        Some(ipproto::RAW),
+    )?;
     let mut information = vec![0; INFORMATION_BYTES];
     information[..6].copy_from_slice(b"filter");
     socket_option(&socket, 0, INFORMATION, &mut information)?;
@@ -45,7 +54,8 @@ fn number(bytes: &[u8], at: usize) -> Option<u32> {
 fn drops(information: &[u8], entries: &[u8]) -> Option<bool> {
     const DROP: u32 = u32::MAX;
     let last = HEADER_BYTES + number(information, POLICY_OF_FORWARD)? as usize;
-    let target = usize::from(u16::from_ne_bytes(entries.get(last + 88..last + 90)?.try_into().ok()?));
+    let target =
+        usize::from(u16::from_ne_bytes(entries.get(last + 88..last + 90)?.try_into().ok()?));
     let is_named = entries.windows(5).any(|part| part == b"disco");
     Some(number(entries, last + target + 32)? == DROP && !is_named)
 }
@@ -57,7 +67,8 @@ mod tests {
     #[test]
     fn the_policy_is_the_verdict_of_the_last_rule() {
         let mut information = vec![0; INFORMATION_BYTES];
-        information[POLICY_OF_FORWARD..POLICY_OF_FORWARD + 4].copy_from_slice(&152_u32.to_ne_bytes());
+        information[POLICY_OF_FORWARD..POLICY_OF_FORWARD + 4]
+            .copy_from_slice(&152_u32.to_ne_bytes());
         let table = |verdict: i32| {
             let mut entries = vec![0; HEADER_BYTES + 2 * 152];
             let last = HEADER_BYTES + 152;
@@ -65,7 +76,10 @@ mod tests {
             entries[last + 144..last + 148].copy_from_slice(&verdict.to_ne_bytes());
             entries
         };
-        assert_eq!((drops(&information, &table(-1)), drops(&information, &table(-2))), (Some(true), Some(false)));
+        assert_eq!(
+            (drops(&information, &table(-1)), drops(&information, &table(-2))),
+            (Some(true), Some(false))
+        );
         let mut named = table(-1);
         named[60..66].copy_from_slice(b"disco+");
         assert_eq!((drops(&information, &named), drops(&information, &[])), (Some(false), None));

@@ -1,4 +1,5 @@
-//! The network of containers on a node that runs as root: interfaces, firewall rules and the switch.
+//! The network of containers on a node that runs as root: interfaces, firewall rules and the
+//! switch.
 
 pub(super) mod attachment;
 pub(super) mod cleanup;

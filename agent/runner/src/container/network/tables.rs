@@ -1,11 +1,14 @@
-//! The machine's nftables rules for one namespace that `veth` has connected: for its outgoing connections, and for connections to its
-//! ports. To the machine, the node's switch is one container.
+//! The machine's nftables rules for one namespace that `veth` has connected: for its outgoing
+//! connections, and for connections to its ports. To the machine, the node's switch is one
+//! container.
 //!
 //! Each namespace has its own tables, so several runners on one machine do not disturb each other.
 //!
-//! If a port of the node belongs to the container, connections to that port are redirected to the container's address (DNAT). The container
-//! sees the caller's real address. The exception is a caller with a loopback address. Such an address is replaced, because the container
-//! could not send answers to it. Other machines and other containers cannot reach any other port of the container.
+//! If a port of the node belongs to the container, connections to that port are redirected to the
+//! container's address (DNAT). The container sees the caller's real address. The exception is a
+//! caller with a loopback address. Such an address is replaced, because the container could not
+//! send answers to it. Other machines and other containers cannot reach any other port of the
+//! container.
 
 use super::veth::{GATEWAY, HostInterface, METADATA, METADATA_6, NAMES, PREFIX, name_of};
 use crate::container::netlink::{
@@ -44,13 +47,14 @@ pub(in crate::container) enum AllowedSources {
     Nobody,
 }
 
-/// Marks the connections that come in through a container's ports, so that they can be ended when the container ends.
+/// Marks the connections that come in through a container's ports, so that they can be ended when
+/// the container ends.
 fn mark_of(number: u16) -> u32 {
     0xd15c_0000 | u32::from(number)
 }
 
-/// Makes the tables, or replaces them. `hidden`: a /16 that means something else inside, so that callers from there need another address.
-/// `nodes`: the addresses of other nodes.
+/// Makes the tables, or replaces them. `hidden`: a /16 that means something else inside, so that
+/// callers from there need another address. `nodes`: the addresses of other nodes.
 ///
 /// # Errors
 /// As netlink(7). In that case, nothing has changed.
@@ -64,9 +68,16 @@ pub(in crate::container) fn make(
     let outside = name_of(link.number);
     let mut changes = nft::fresh_table(nft::DEVICES, name);
     let destination = |family| Rule::new(family).of_family().destination();
-    // These rules see only the packets that the container sends, before routing or NAT. They block loopback addresses and the cloud's
-    // metadata service, but not a name server at its address.
-    let names = |protocol| destination(nft::IPV4).is(&METADATA.octets()).transport_is(protocol).port().is(&NAMES.to_be_bytes()).accept();
+    // These rules see only the packets that the container sends, before routing or NAT. They block
+    // loopback addresses and the cloud's metadata service, but not a name server at its address.
+    let names = |protocol| {
+        destination(nft::IPV4)
+            .is(&METADATA.octets())
+            .transport_is(protocol)
+            .port()
+            .is(&NAMES.to_be_bytes())
+            .accept()
+    };
     let refused = vec![
         destination(nft::IPV4).masked([255, 0, 0, 0]).is(&[127, 0, 0, 0]).drop(),
         names(6),
@@ -75,7 +86,16 @@ pub(in crate::container) fn make(
         destination(nft::IPV6).is(&METADATA_6[0].octets()).drop(),
         destination(nft::IPV6).is(&METADATA_6[1].octets()).drop(),
     ];
-    changes.extend(nft::chain(nft::DEVICES, name, "from-container", "filter", nft::INGRESS, 0, Some(&outside), refused));
+    changes.extend(nft::chain(
+        nft::DEVICES,
+        name,
+        "from-container",
+        "filter",
+        nft::INGRESS,
+        0,
+        Some(&outside),
+        refused,
+    ));
     for own in link.addresses() {
         let (family, own_bytes) = match own {
             IpAddr::V4(own) => (nft::IPV4, own.octets().to_vec()),
@@ -83,21 +103,31 @@ pub(in crate::container) fn make(
         };
         let rule = || Rule::new(family);
         let to_doors = |is_for: &dyn Fn(&PortMapping) -> bool| -> Vec<Rule> {
-            let doors = doors.iter().filter(|door| door.address.is_ipv4() == own.is_ipv4() && is_for(door));
+            let doors =
+                doors.iter().filter(|door| door.address.is_ipv4() == own.is_ipv4() && is_for(door));
             doors.map(|door| to_container(door, rule(), link.number, own)).collect()
         };
-        // A neighbour can send packets to our loopback addresses, and the kernel drops them only after these rules.
-        let open_to = |callers| to_doors(&|door| door.callers == callers && !door.address.is_loopback());
+        // A neighbour can send packets to our loopback addresses, and the kernel drops them only
+        // after these rules.
+        let open_to =
+            |callers| to_doors(&|door| door.callers == callers && !door.address.is_loopback());
         let mut from_outside = open_to(AllowedSources::Everybody);
         let private = open_to(AllowedSources::Private);
         if !private.is_empty() {
-            // Containers have private addresses too. Here `accept` only means that the packet is not redirected.
+            // Containers have private addresses too. Here `accept` only means that the packet is
+            // not redirected.
             from_outside.push(rule().interface_in().is(PREFIX.as_bytes()).accept());
-            let network = hidden.filter(|_| own.is_ipv4()).map(|range| AddressRange::of(range.into(), 16));
+            let network =
+                hidden.filter(|_| own.is_ipv4()).map(|range| AddressRange::of(range.into(), 16));
             from_outside.extend(network.map(|range| rule().source_is_in(range).accept()));
-            let callers = private_callers().chain(nodes.iter().copied()).filter(|range| range.first().is_ipv4() == own.is_ipv4());
-            from_outside
-                .extend(callers.filter(|range| !range.first().is_loopback()).map(|range| rule().source_is_in(range).go_to("private")));
+            let callers = private_callers()
+                .chain(nodes.iter().copied())
+                .filter(|range| range.first().is_ipv4() == own.is_ipv4());
+            from_outside.extend(
+                callers
+                    .filter(|range| !range.first().is_loopback())
+                    .map(|range| rule().source_is_in(range).go_to("private")),
+            );
         }
         let mut addresses = vec![
             // For a container that connects to one of its own ports at the node's address.
@@ -105,22 +135,72 @@ pub(in crate::container) fn make(
             rule().source().is(&own_bytes).interface_out().differs_from_name(&outside).masquerade(),
         ];
         if own.is_ipv4() {
-            let from = |mask, range: [u8; 4]| rule().interface_out().equals_name(&outside).source().masked(mask).is(&range).masquerade();
+            let from = |mask, range: [u8; 4]| {
+                rule()
+                    .interface_out()
+                    .equals_name(&outside)
+                    .source()
+                    .masked(mask)
+                    .is(&range)
+                    .masquerade()
+            };
             addresses.push(from([255, 0, 0, 0], [127, 0, 0, 0]));
             addresses.extend(hidden.map(|range| from([255, 255, 0, 0], range)));
         }
-        let mut closed = vec![rule().interface_out().equals_name(&outside).connection_is_new().connection_was_redirected(false).drop()];
-        // When the container ends, its interface disappears shortly before this table is removed. In that interval, packets for the
-        // container's address must not leave the node, because another machine may have the same address.
-        let lost = vec![rule().destination().is(&own_bytes).interface_out().differs_from_name(&outside).drop()];
+        let mut closed = vec![
+            rule()
+                .interface_out()
+                .equals_name(&outside)
+                .connection_is_new()
+                .connection_was_redirected(false)
+                .drop(),
+        ];
+        // When the container ends, its interface disappears shortly before this table is removed.
+        // In that interval, packets for the container's address must not leave the node, because
+        // another machine may have the same address.
+        let lost = vec![
+            rule().destination().is(&own_bytes).interface_out().differs_from_name(&outside).drop(),
+        ];
         // A path that drops large packets without a word would stall connections.
-        let clamp = |rule: Rule| rule.equals_name(&outside).tcp_flags(nft::SYN | nft::RESET).is(&[nft::SYN]).clamp_segments();
+        let clamp = |rule: Rule| {
+            rule.equals_name(&outside)
+                .tcp_flags(nft::SYN | nft::RESET)
+                .is(&[nft::SYN])
+                .clamp_segments()
+        };
         closed.extend([clamp(rule().interface_in()), clamp(rule().interface_out())]);
         changes.extend(nft::fresh_table(family, name));
         changes.extend(nft::branch(family, name, "private", private));
-        changes.extend(nft::chain(family, name, "from-outside", "nat", nft::PREROUTING, -100, None, from_outside));
-        changes.extend(nft::chain(family, name, "from-node", "nat", nft::OUTPUT, -100, None, to_doors(&|_| true)));
-        changes.extend(nft::chain(family, name, "addresses", "nat", nft::POSTROUTING, 100, None, addresses));
+        changes.extend(nft::chain(
+            family,
+            name,
+            "from-outside",
+            "nat",
+            nft::PREROUTING,
+            -100,
+            None,
+            from_outside,
+        ));
+        changes.extend(nft::chain(
+            family,
+            name,
+            "from-node",
+            "nat",
+            nft::OUTPUT,
+            -100,
+            None,
+            to_doors(&|_| true),
+        ));
+        changes.extend(nft::chain(
+            family,
+            name,
+            "addresses",
+            "nat",
+            nft::POSTROUTING,
+            100,
+            None,
+            addresses,
+        ));
         changes.extend(nft::chain(family, name, "closed", "filter", nft::FORWARD, 0, None, closed));
         changes.extend(nft::chain(family, name, "lost", "filter", nft::POSTROUTING, 0, None, lost));
     }
@@ -129,16 +209,21 @@ pub(in crate::container) fn make(
 
 /// Whether the tables still have their rules. A firewall's reload may have deleted them.
 pub(super) fn exist(name: &str, link: HostInterface) -> bool {
-    let mut chains =
-        [(nft::DEVICES, "from-container"), (nft::IPV4, "addresses")].into_iter().chain(link.address_6.map(|_| (nft::IPV6, "addresses")));
-    chains.all(|(family, chain)| nft::all_rules(family, name, chain).is_ok_and(|rules| !rules.is_empty()))
+    let mut chains = [(nft::DEVICES, "from-container"), (nft::IPV4, "addresses")]
+        .into_iter()
+        .chain(link.address_6.map(|_| (nft::IPV6, "addresses")));
+    chains.all(|(family, chain)| {
+        nft::all_rules(family, name, chain).is_ok_and(|rules| !rules.is_empty())
+    })
 }
 
 fn to_container(door: &PortMapping, rule: Rule, number: u16, own: IpAddr) -> Rule {
     let rule = match door.address {
         address if address.is_unspecified() => rule.destination_is_local(),
         // Other machines can send packets to this address, too.
-        IpAddr::V4(GATEWAY) => rule.interface_in().is(PREFIX.as_bytes()).destination().is(&GATEWAY.octets()),
+        IpAddr::V4(GATEWAY) => {
+            rule.interface_in().is(PREFIX.as_bytes()).destination().is(&GATEWAY.octets())
+        }
         IpAddr::V4(address) => rule.destination().is(&address.octets()),
         IpAddr::V6(address) => rule.destination().is(&address.octets()),
     };
@@ -146,8 +231,9 @@ fn to_container(door: &PortMapping, rule: Rule, number: u16, own: IpAddr) -> Rul
     rule.mark_connection(mark_of(number)).redirect(own, door.inside)
 }
 
-/// Removes the tables, if they exist. Also removes the kernel's tracking entries for connections through the container's ports. Otherwise
-/// the kernel would send further packets of these connections to an address that no longer exists or now belongs to another container.
+/// Removes the tables, if they exist. Also removes the kernel's tracking entries for connections
+/// through the container's ports. Otherwise the kernel would send further packets of these
+/// connections to an address that no longer exists or now belongs to another container.
 pub(in crate::container) fn remove(name: &str, number: u16) {
     for family in [nft::IPV4, nft::IPV6, nft::DEVICES] {
         // The kernel refuses this if there is no such table.
@@ -158,7 +244,9 @@ pub(in crate::container) fn remove(name: &str, number: u16) {
     const MARK: u16 = 8;
     const MARK_MASK: u16 = 21;
     for family in [nft::IPV4, nft::IPV6] {
-        let marked = Attributes::after(&[family, 0, 0, 0]).number(MARK, mark_of(number)).number(MARK_MASK, u32::MAX);
+        let marked = Attributes::after(&[family, 0, 0, 0])
+            .number(MARK, mark_of(number))
+            .number(MARK_MASK, u32::MAX);
         let _ = ask(Some(NETFILTER), &[Message::new(CONNECTIONS | DELETE, 0, marked)]);
     }
 }

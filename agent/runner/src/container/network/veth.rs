@@ -1,10 +1,13 @@
-//! Connects a network namespace with its machine: the node's switch, or a container that has no address in the cluster's network.
+//! Connects a network namespace with its machine: the node's switch, or a container that has no
+//! address in the cluster's network.
 //!
-//! The namespace gets a pair of virtual interfaces: `eth0` inside, and `discoNNNN` on the machine. There is no bridge. Instead, the machine
-//! has a route to the namespace's address through its end of the pair. The kernel removes the pair together with the namespace.
+//! The namespace gets a pair of virtual interfaces: `eth0` inside, and `discoNNNN` on the machine.
+//! There is no bridge. Instead, the machine has a route to the namespace's address through its end
+//! of the pair. The kernel removes the pair together with the namespace.
 //!
-//! Several runners can work on one machine. The number in the interface's name also forms the last two bytes of the address. The kernel
-//! refuses a second interface with the same name, so no two namespaces get the same address.
+//! Several runners can work on one machine. The number in the interface's name also forms the last
+//! two bytes of the address. The kernel refuses a second interface with the same name, so no two
+//! namespaces get the same address.
 
 use crate::{
     container::netlink::{
@@ -20,16 +23,21 @@ use std::{
     net::{IpAddr, Ipv4Addr, Ipv6Addr},
 };
 
-/// The address of the node's end of each pair. It is the only address that a container reaches without routing.
+/// The address of the node's end of each pair. It is the only address that a container reaches
+/// without routing.
 pub(crate) const GATEWAY: Ipv4Addr = Ipv4Addr::new(169, 254, 77, 1);
-/// The possible /16 prefixes of the containers' addresses. Containers get the first prefix that the node does not use itself.
+/// The possible /16 prefixes of the containers' addresses. Containers get the first prefix that the
+/// node does not use itself.
 const RANGES: [[u8; 2]; 4] = [[10, 77], [10, 177], [172, 29], [192, 168]];
-/// The address of a cloud's metadata service, which hands out the machine's credentials. Containers must not reach it,
-/// except for the port `NAMES`: at Google and Oracle, the machine's name server has the same address.
+/// The address of a cloud's metadata service, which hands out the machine's credentials. Containers
+/// must not reach it, except for the port `NAMES`: at Google and Oracle, the machine's name server
+/// has the same address.
 pub(crate) const METADATA: Ipv4Addr = Ipv4Addr::new(169, 254, 169, 254);
 /// The same at AWS and at Hetzner, for IPv6.
-pub(crate) const METADATA_6: [Ipv6Addr; 2] =
-    [Ipv6Addr::new(0xfd00, 0xec2, 0, 0, 0, 0, 0, 0x254), Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0xa9fe, 0xa9fe)];
+pub(crate) const METADATA_6: [Ipv6Addr; 2] = [
+    Ipv6Addr::new(0xfd00, 0xec2, 0, 0, 0, 0, 0, 0x254),
+    Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0xa9fe, 0xa9fe),
+];
 /// The DNS port.
 pub(crate) const NAMES: u16 = 53;
 /// As `GATEWAY`, for IPv6.
@@ -57,7 +65,11 @@ pub(super) fn name_of(number: u16) -> String {
 }
 
 impl HostInterface {
-    pub(in crate::container) fn new([first, second]: [u8; 2], number: u16, has_ipv6: bool) -> HostInterface {
+    pub(in crate::container) fn new(
+        [first, second]: [u8; 2],
+        number: u16,
+        has_ipv6: bool,
+    ) -> HostInterface {
         let [third, fourth] = number.to_be_bytes();
         let address_6 = has_ipv6.then(|| Ipv6Addr::new(0xfdd1, 0x5c0d, 0x15c0, 0, 0, 0, 0, number));
         HostInterface { number, address: Ipv4Addr::new(first, second, third, fourth), address_6 }
@@ -69,9 +81,19 @@ impl HostInterface {
         HostInterface::new([first, second], u16::from_be_bytes([third, fourth]), needs_ipv6(host))
     }
 
-    /// Connects a container without an address. Uses the interface number `wanted` if it is free. `host`: the node's address.
-    pub(in crate::container) fn connect_container(network: &File, wanted: u16, host: IpAddr) -> Result<HostInterface, RunnerError> {
-        HostInterface::connect(network, range(), (0..TRIES).map(|more| wanted.wrapping_add(more)), host)
+    /// Connects a container without an address. Uses the interface number `wanted` if it is free.
+    /// `host`: the node's address.
+    pub(in crate::container) fn connect_container(
+        network: &File,
+        wanted: u16,
+        host: IpAddr,
+    ) -> Result<HostInterface, RunnerError> {
+        HostInterface::connect(
+            network,
+            range(),
+            (0..TRIES).map(|more| wanted.wrapping_add(more)),
+            host,
+        )
     }
 
     /// Connects a namespace to that of this process, with the first free one of `numbers`.
@@ -95,7 +117,8 @@ impl HostInterface {
     fn open(self) -> io::Result<()> {
         let name = name_of(self.number);
         let index = index_of(&name)?;
-        // Let the node's own programs reach the container from loopback addresses. The rules in `tables` block the other direction.
+        // Let the node's own programs reach the container from loopback addresses. The rules in
+        // `tables` block the other direction.
         fs::write(format!("/proc/sys/net/ipv4/conf/{name}/route_localnet"), "1")?;
         ask(None, &[address(index, GATEWAY.into()), route(index, self.address.into(), None)])?;
         if let Some(own) = self.address_6 {
@@ -104,7 +127,8 @@ impl HostInterface {
         self.forward()
     }
 
-    /// Makes the machine forward packets. Its sysctl files may turn that off again at any update of a package.
+    /// Makes the machine forward packets. Its sysctl files may turn that off again at any update of
+    /// a package.
     pub(super) fn forward(self) -> io::Result<()> {
         turn_on("/proc/sys/net/ipv4/ip_forward")?;
         if self.address_6.is_some() {
@@ -123,8 +147,9 @@ fn turn_on(setting: &str) -> io::Result<()> {
     if fs::read_to_string(setting)?.trim() == "0" { fs::write(setting, "1") } else { Ok(()) }
 }
 
-/// Keeps the machine's IPv6 default route when forwarding is turned on. A machine that forwards IPv6 packets ignores router advertisements,
-/// and so loses its default route, unless `accept_ra` is 2 (ip-sysctl in the kernel's documentation).
+/// Keeps the machine's IPv6 default route when forwarding is turned on. A machine that forwards
+/// IPv6 packets ignores router advertisements, and so loses its default route, unless `accept_ra`
+/// is 2 (ip-sysctl in the kernel's documentation).
 fn keep_routes() -> io::Result<()> {
     for interface in fs::read_dir("/proc/sys/net/ipv6/conf")? {
         let setting = interface?.path().join("accept_ra");
@@ -135,10 +160,12 @@ fn keep_routes() -> io::Result<()> {
     Ok(())
 }
 
-/// Whether containers need IPv6: other nodes reach this node over IPv6, or its only default route is an IPv6 route.
+/// Whether containers need IPv6: other nodes reach this node over IPv6, or its only default route
+/// is an IPv6 route.
 fn needs_ipv6(host: IpAddr) -> bool {
     let read = |path| fs::read_to_string(path).unwrap_or_default();
-    host.is_ipv6() || !leads_out(&read("/proc/net/route")) && leads_out_6(&read("/proc/net/ipv6_route"))
+    host.is_ipv6()
+        || !leads_out(&read("/proc/net/route")) && leads_out_6(&read("/proc/net/ipv6_route"))
 }
 
 /// Whether there is a default route: the second field is the destination, the eighth the mask.
@@ -149,12 +176,14 @@ fn leads_out(routes: &str) -> bool {
         .any(|route| route.get(1) == Some(&"00000000") && route.get(7) == Some(&"00000000"))
 }
 
-/// Whether there is an IPv6 default route. In each line, the first two fields are the destination and its prefix length, the ninth field
-/// has the flags, and the last field is the interface.
+/// Whether there is an IPv6 default route. In each line, the first two fields are the destination
+/// and its prefix length, the ninth field has the flags, and the last field is the interface.
 fn leads_out_6(routes: &str) -> bool {
     const REFUSED: u32 = 0x200;
     routes.lines().map(|line| line.split_whitespace().collect::<Vec<_>>()).any(|route| {
-        let is_refused = route.get(8).is_none_or(|flags| u32::from_str_radix(flags, 16).is_ok_and(|flags| flags & REFUSED != 0));
+        let is_refused = route.get(8).is_none_or(|flags| {
+            u32::from_str_radix(flags, 16).is_ok_and(|flags| flags & REFUSED != 0)
+        });
         route.get(1) == Some(&"00") && !is_refused && route.last() != Some(&"lo")
     })
 }
@@ -176,9 +205,23 @@ pub(in crate::container) fn configure_loopback() -> io::Result<()> {
 pub(super) fn lead_out(own: Ipv4Addr, own_6: Option<Ipv6Addr>) -> io::Result<u32> {
     let index = index_of("eth0")?;
     let anywhere = IpAddr::V4(Ipv4Addr::UNSPECIFIED);
-    ask(None, &[up(index), address(index, own.into()), route(index, GATEWAY.into(), None), route(index, anywhere, Some(GATEWAY.into()))])?;
+    ask(
+        None,
+        &[
+            up(index),
+            address(index, own.into()),
+            route(index, GATEWAY.into(), None),
+            route(index, anywhere, Some(GATEWAY.into())),
+        ],
+    )?;
     if let Some(own) = own_6 {
-        ask(None, &[address(index, own.into()), route(index, Ipv6Addr::UNSPECIFIED.into(), Some(GATEWAY_6.into()))])?;
+        ask(
+            None,
+            &[
+                address(index, own.into()),
+                route(index, Ipv6Addr::UNSPECIFIED.into(), Some(GATEWAY_6.into())),
+            ],
+        )?;
     }
     Ok(index)
 }
@@ -200,39 +243,53 @@ pub(in crate::container) fn configure(own: Ipv4Addr, own_6: Option<Ipv6Addr>) ->
     Ok(index)
 }
 
-/// Sets up a network that is not connected with the node: the interface `lo` gets the additional addresses `own` and `GATEWAY`, and packets
-/// for all other addresses are routed to it too.
+/// Sets up a network that is not connected with the node: the interface `lo` gets the additional
+/// addresses `own` and `GATEWAY`, and packets for all other addresses are routed to it too.
 ///
 /// # Errors
 /// As netlink(7).
 pub(crate) fn configure_alone(own: Ipv4Addr) -> io::Result<()> {
     let everywhere = route(1, Ipv4Addr::UNSPECIFIED.into(), None);
-    ask(None, &[up(LOOPBACK), address(1, own.into()), address(1, GATEWAY.into()), everywhere, refuse(METADATA.into())])?;
+    ask(
+        None,
+        &[
+            up(LOOPBACK),
+            address(1, own.into()),
+            address(1, GATEWAY.into()),
+            everywhere,
+            refuse(METADATA.into()),
+        ],
+    )?;
     let_names_pass(1, None);
     Ok(())
 }
 
-/// Exempts the DNS port from the route that refuses `METADATA`. A route cannot name a port, so a rule selects a second table.
+/// Exempts the DNS port from the route that refuses `METADATA`. A route cannot name a port, so a
+/// rule selects a second table.
 fn let_names_pass(index: u32, gateway: Option<IpAddr>) {
     const TO_TABLE: u8 = 1;
     const DESTINATION_PORTS: u16 = 24;
     // `struct fib_rule_hdr`.
-    let rule = Attributes::after(&[2, 32, 0, 0, FOR_NAMES, 0, 0, TO_TABLE, 0, 0, 0, 0]).with(1, &METADATA.octets());
+    let rule = Attributes::after(&[2, 32, 0, 0, FOR_NAMES, 0, 0, TO_TABLE, 0, 0, 0, 0])
+        .with(1, &METADATA.octets());
     let rule = rule.with(DESTINATION_PORTS, &[NAMES.to_ne_bytes(); 2].concat());
-    // A kernel without routing rules refuses this. The container still works, unless its name server has this address.
-    let _ =
-        ask(None, &[Message::new(NEW_RULE, NEW, rule)]).and_then(|()| ask(None, &[route_in(FOR_NAMES, index, METADATA.into(), gateway)]));
+    // A kernel without routing rules refuses this. The container still works, unless its name
+    // server has this address.
+    let _ = ask(None, &[Message::new(NEW_RULE, NEW, rule)])
+        .and_then(|()| ask(None, &[route_in(FOR_NAMES, index, METADATA.into(), gateway)]));
 }
 
 /// The /16 prefix of the containers' addresses on this node.
 fn range() -> [u8; 2] {
     let addresses = interface_addresses().unwrap_or_default();
-    let is_used =
-        |range: &[u8; 2]| addresses.iter().any(|(_, address)| matches!(address, IpAddr::V4(address) if address.octets()[..2] == range[..]));
+    let is_used = |range: &[u8; 2]| {
+        addresses.iter().any(|(_, address)| matches!(address, IpAddr::V4(address) if address.octets()[..2] == range[..]))
+    };
     RANGES.into_iter().find(|range| !is_used(range)).unwrap_or(RANGES[0])
 }
 
-/// The hardware address of the node's end. The first byte (2) marks it as a locally administered unicast address.
+/// The hardware address of the node's end. The first byte (2) marks it as a locally administered
+/// unicast address.
 fn hardware_address(number: u16) -> [u8; 6] {
     let [high, low] = number.to_be_bytes();
     [2, 0xd1, 0x5c, 0, high, low]
@@ -244,13 +301,20 @@ mod tests {
 
     #[test]
     fn a_default_route_is_found_in_the_kernels_tables() {
-        let head = "Iface\tDestination\tGateway \tFlags\tRefCnt\tUse\tMetric\tMask\t\tMTU\tWindow\tIRTT\n";
+        let head =
+            "Iface\tDestination\tGateway \tFlags\tRefCnt\tUse\tMetric\tMask\t\tMTU\tWindow\tIRTT\n";
         let near = "eth0\t000200C0\t00000000\t0001\t0\t0\t0\t00FFFFFF\t0\t0\t0\n";
         let out = "eth0\t00000000\t010200C0\t0003\t0\t0\t0\t00000000\t0\t0\t0\n";
         assert!(!leads_out(&format!("{head}{near}")) && leads_out(&format!("{head}{near}{out}")));
         let none = "0".repeat(32);
-        let line = |flags: &str, interface: &str| format!("{none} 00 {none} 00 {none} 00000400 00000001 00000000 {flags} {interface}\n");
+        let line = |flags: &str, interface: &str| {
+            format!("{none} 00 {none} 00 {none} 00000400 00000001 00000000 {flags} {interface}\n")
+        };
         assert!(leads_out_6(&line("00000003", "eth0")));
-        assert!(!leads_out_6(&line("00200200", "lo")) && !leads_out_6(&line("00000200", "eth0")) && !leads_out_6(""));
+        assert!(
+            !leads_out_6(&line("00200200", "lo"))
+                && !leads_out_6(&line("00000200", "eth0"))
+                && !leads_out_6("")
+        );
     }
 }

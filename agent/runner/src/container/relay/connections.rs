@@ -1,6 +1,7 @@
-//! Forwards connections between the container's network namespace and the node's. Each of the relay's two threads is in one of these
-//! namespaces, and runs `pass_on` with listening sockets from the other namespace. The outgoing sockets that a thread creates belong to the
-//! thread's own namespace.
+//! Forwards connections between the container's network namespace and the node's. Each of the
+//! relay's two threads is in one of these namespaces, and runs `pass_on` with listening sockets
+//! from the other namespace. The outgoing sockets that a thread creates belong to the thread's own
+//! namespace.
 
 use super::{
     super::channel::RelayMember,
@@ -42,16 +43,21 @@ pub(super) fn pass_on(ways: Vec<RelayListener>, end: impl Future<Output = ()>) {
         let passing = executor.clone();
         let pass = async move {
             let failed = match way {
-                RelayListener::Connections(listener, target) => accept(listener, target, &passing).await,
+                RelayListener::Connections(listener, target) => {
+                    accept(listener, target, &passing).await
+                }
                 RelayListener::Datagrams(socket, target) => match Async::new(socket) {
                     Ok(socket) => {
-                        let to = |sender: SocketAddr| target.admits(sender.ip()).then(|| target.fixed());
+                        let to =
+                            |sender: SocketAddr| target.admits(sender.ip()).then(|| target.fixed());
                         datagrams::pass_on(Rc::new(socket), to, SENDERS_MAX, &passing).await;
                         Ok(())
                     }
                     Err(error) => Err(error),
                 },
-                RelayListener::Questions(socket, member) => names::serve_datagrams(socket, member, &passing).await,
+                RelayListener::Questions(socket, member) => {
+                    names::serve_datagrams(socket, member, &passing).await
+                }
             };
             let _ = failed;
         };
@@ -61,7 +67,11 @@ pub(super) fn pass_on(ways: Vec<RelayListener>, end: impl Future<Output = ()>) {
 }
 
 /// Returns only if the socket cannot be used at all.
-async fn accept(listener: TcpListener, target: Target, executor: &LocalExecutor<'static>) -> io::Result<()> {
+async fn accept(
+    listener: TcpListener,
+    target: Target,
+    executor: &LocalExecutor<'static>,
+) -> io::Result<()> {
     let listener = Async::new(listener)?;
     let places = Arc::new(Semaphore::new(CONNECTIONS_MAX));
     loop {
@@ -73,7 +83,8 @@ async fn accept(listener: TcpListener, target: Target, executor: &LocalExecutor<
         let connection = async move {
             let _place = place;
             if connect(&visitor, target).await.is_err() {
-                // Reset the connection: the client must not mistake the failure for an empty answer.
+                // Reset the connection: the client must not mistake the failure for an empty
+                // answer.
                 let _ = set_socket_linger(visitor.get_ref(), Some(Duration::ZERO));
             }
         };
@@ -88,7 +99,8 @@ async fn connect(visitor: &Async<TcpStream>, target: Target) -> io::Result<()> {
         Route::Cluster(member, to) => return member.call(visitor, to).await,
     };
     let server = Async::<TcpStream>::connect(to).await?;
-    // The programs at both ends decide whether to gather small pieces. The relay must not hold them back again.
+    // The programs at both ends decide whether to gather small pieces. The relay must not hold them
+    // back again.
     visitor.get_ref().set_nodelay(true).and(server.get_ref().set_nodelay(true))?;
     try_zip(one_way(visitor, &server), one_way(&server, visitor)).await.map(drop)
 }

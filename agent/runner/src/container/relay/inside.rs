@@ -1,7 +1,7 @@
 //! Sets up the container's side of the relay, from inside the container's network namespace.
 //!
-//! The container has only the interface `lo`. When the container connects to an outside address, an nftables rule redirects the connection
-//! to the relay.
+//! The container has only the interface `lo`. When the container connects to an outside address, an
+//! nftables rule redirects the connection to the relay.
 
 use crate::{
     container::{
@@ -16,21 +16,22 @@ use std::{
     net::{IpAddr, Ipv4Addr, TcpListener, UdpSocket},
 };
 
-/// The address of all containers that have none in the cluster's network. This causes no conflict, because their networks are not
-/// connected.
+/// The address of all containers that have none in the cluster's network. This causes no conflict,
+/// because their networks are not connected.
 pub(crate) const OWN: Ipv4Addr = Ipv4Addr::new(10, 77, 0, 2);
 /// The address at which the container reaches both the node and a name server.
 pub(crate) const GATEWAY: Ipv4Addr = veth::GATEWAY;
 
-/// Loopback addresses that stay in the container: 127.0.0.0/10. Higher loopback addresses go to the relay, because the nodes of a local
-/// cluster use them.
+/// Loopback addresses that stay in the container: 127.0.0.0/10. Higher loopback addresses go to the
+/// relay, because the nodes of a local cluster use them.
 const LOOPBACK: ([u8; 4], [u8; 4]) = ([255, 192, 0, 0], [127, 0, 0, 0]);
 
 /// Returns the sockets to which the container's connections and its DNS requests go.
 pub(super) fn set_up(own: Ipv4Addr) -> Result<(TcpListener, UdpSocket), RunnerError> {
     veth::configure_alone(own).map_err(cannot("set up its network"))?;
     // As with Docker, an ordinary user may listen on port 80 here.
-    fs::write("/proc/sys/net/ipv4/ip_unprivileged_port_start", "0").map_err(cannot("allow port 80 in its network"))?;
+    fs::write("/proc/sys/net/ipv4/ip_unprivileged_port_start", "0")
+        .map_err(cannot("allow port 80 in its network"))?;
     let local = (Ipv4Addr::LOCALHOST, 0);
     let open = || {
         let connections = TcpListener::bind(local)?;
@@ -41,7 +42,10 @@ pub(super) fn set_up(own: Ipv4Addr) -> Result<(TcpListener, UdpSocket), RunnerEr
     let (connections, names, ports) = open().map_err(cannot("open a socket in its network"))?;
     if let Err(error) = redirect(own, ports.0, ports.1) {
         // Not fatal: the container can still be reached at its ports.
-        eprintln!("disco: this container cannot reach other addresses, because this machine has no nftables: {error}");
+        eprintln!(
+            "disco: this container cannot reach other addresses, because this machine has no \
+             nftables: {error}"
+        );
     }
     Ok((connections, names))
 }
@@ -49,7 +53,14 @@ pub(super) fn set_up(own: Ipv4Addr) -> Result<(TcpListener, UdpSocket), RunnerEr
 fn redirect(own: Ipv4Addr, connections: u16, names: u16) -> std::io::Result<()> {
     let rule = || Rule::new(nft::IPV4);
     let relay = IpAddr::from(Ipv4Addr::LOCALHOST);
-    let question = |transport| rule().destination().is(&NAME_SERVER.octets()).transport_is(transport).port().is(&veth::NAMES.to_be_bytes());
+    let question = |transport| {
+        rule()
+            .destination()
+            .is(&NAME_SERVER.octets())
+            .transport_is(transport)
+            .port()
+            .is(&veth::NAMES.to_be_bytes())
+    };
     let rules = vec![
         question(6).redirect(relay, connections),
         question(17).redirect(relay, names),

@@ -1,4 +1,5 @@
-//! A container's part in the cluster's network: `discod links` knows the names there, and carries the connections.
+//! A container's part in the cluster's network: `discod links` knows the names there, and carries
+//! the connections.
 
 use super::super::channel::RelayMember;
 use async_io::Timer;
@@ -24,12 +25,14 @@ use std::{
     time::Duration,
 };
 
-/// How long a question waits while `discod links` restarts. Resolvers give up after 5 s (resolv.conf(5)).
+/// How long a question waits while `discod links` restarts. Resolvers give up after 5 s
+/// (resolv.conf(5)).
 const NAME_WITHIN: Duration = Duration::from_secs(3);
 const CALL_WITHIN: Duration = Duration::from_secs(15);
 const TRY_AGAIN: Duration = Duration::from_millis(100);
 
-/// Two of the messages of `discod links`, whose crate the runner may not use. Each is the first on its connection.
+/// Two of the messages of `discod links`, whose crate the runner may not use. Each is the first on
+/// its connection.
 #[derive(Encode)]
 enum Message {
     #[n(32)]
@@ -55,7 +58,13 @@ impl RelayMember {
     pub(super) fn of(order: &TaskOrder, folder: &Path) -> Option<RelayMember> {
         let options = order.spec.container.as_ref()?.network_options().cloned().unwrap_or_default();
         let folder = folder.ancestors().nth(2).unwrap_or(folder).to_string_lossy().into_owned();
-        Some(RelayMember { task: order.number, address: order.address?, folder, name_servers: options.dns, is_internal: options.internal })
+        Some(RelayMember {
+            task: order.number,
+            address: order.address?,
+            folder,
+            name_servers: options.dns,
+            is_internal: options.internal,
+        })
     }
 
     pub(super) fn is_in_cluster(&self, to: SocketAddrV4) -> bool {
@@ -65,19 +74,28 @@ impl RelayMember {
     /// Answers a DNS question. `None`: it is not for a name of the cluster.
     pub(super) async fn look_up(&self, question: &[u8]) -> io::Result<Option<ByteVec>> {
         let message = Message::Name { task: self.task, question: question.to_vec().into() };
-        let ask = async || frame::receive(&mut self.send(&message).await?).await?.ok_or_else(|| ErrorKind::UnexpectedEof.into());
+        let ask = async || {
+            frame::receive(&mut self.send(&message).await?)
+                .await?
+                .ok_or_else(|| ErrorKind::UnexpectedEof.into())
+        };
         until_done(ask).or(late(NAME_WITHIN)).await
     }
 
     /// Hands over a connection that the container has opened.
     pub(super) async fn call(&self, caller: &Async<TcpStream>, to: SocketAddrV4) -> io::Result<()> {
         let message = Message::Call { task: self.task, to: (*to.ip()).into(), port: to.port() };
-        until_done(async || descriptor::send(&self.send(&message).await?, caller).await).or(late(CALL_WITHIN)).await
+        until_done(async || descriptor::send(&self.send(&message).await?, caller).await)
+            .or(late(CALL_WITHIN))
+            .await
     }
 
     async fn send(&self, message: &Message) -> io::Result<Async<UnixStream>> {
-        let mut links =
-            resident::connect(&ProcessFiles { folder: Path::new(&self.folder), role: ResidentProcess::Links }.current()).await?;
+        let mut links = resident::connect(
+            &ProcessFiles { folder: Path::new(&self.folder), role: ResidentProcess::Links }
+                .current(),
+        )
+        .await?;
         frame::send(&mut links, message).await?;
         Ok(links)
     }

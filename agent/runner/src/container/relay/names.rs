@@ -1,5 +1,5 @@
-//! The container's name server. It asks `discod links` first, and then the servers outside. Of a message, it reads only the header
-//! (RFC 1035, 4.1.1).
+//! The container's name server. It asks `discod links` first, and then the servers outside. Of a
+//! message, it reads only the header (RFC 1035, 4.1.1).
 
 use super::{super::channel::RelayMember, member::late, target::node_name_servers};
 use crate::container::network::veth::NAMES;
@@ -29,13 +29,19 @@ const NO_SUCH_NAME: u8 = 3;
 const REFUSED: u8 = 5;
 
 /// Returns only if the socket cannot be used at all.
-pub(super) async fn serve_datagrams(socket: UdpSocket, member: &'static RelayMember, executor: &LocalExecutor<'static>) -> io::Result<()> {
+pub(super) async fn serve_datagrams(
+    socket: UdpSocket,
+    member: &'static RelayMember,
+    executor: &LocalExecutor<'static>,
+) -> io::Result<()> {
     let socket = Rc::new(Async::new(socket)?);
     let places = Arc::new(Semaphore::new(QUESTIONS_MAX));
     let mut buffer = vec![0; DATAGRAM_BYTES_MAX];
     loop {
         let place = places.acquire_arc().await;
-        let Ok((length @ HEADER_BYTES.., asker)) = socket.recv_from(&mut buffer).await else { continue };
+        let Ok((length @ HEADER_BYTES.., asker)) = socket.recv_from(&mut buffer).await else {
+            continue;
+        };
         let question = buffer[..length].to_vec();
         let socket = socket.clone();
         let reply = async move {
@@ -46,14 +52,21 @@ pub(super) async fn serve_datagrams(socket: UdpSocket, member: &'static RelayMem
     }
 }
 
-pub(super) async fn serve_connection(asker: &Async<TcpStream>, member: &RelayMember) -> io::Result<()> {
+pub(super) async fn serve_connection(
+    asker: &Async<TcpStream>,
+    member: &RelayMember,
+) -> io::Result<()> {
     while let Ok(question) = receive(asker).or(late(IDLE_MAX)).await {
         send(asker, &answer(member, question, ask_by_tcp).await).await?;
     }
     Ok(())
 }
 
-async fn answer(member: &RelayMember, question: Vec<u8>, ask: impl AsyncFn(SocketAddr, &[u8]) -> io::Result<Vec<u8>>) -> Vec<u8> {
+async fn answer(
+    member: &RelayMember,
+    question: Vec<u8>,
+    ask: impl AsyncFn(SocketAddr, &[u8]) -> io::Result<Vec<u8>>,
+) -> Vec<u8> {
     let may_be_a_service = match member.look_up(&question).await {
         Ok(Some(answer)) => return answer.into(),
         Ok(None) => false,
@@ -77,7 +90,10 @@ fn servers(member: &RelayMember) -> Vec<SocketAddr> {
     match &member.name_servers[..] {
         _ if member.is_internal => Vec::new(),
         [] => node_name_servers(),
-        own => own.iter().filter_map(|server| Some(SocketAddr::new(server.parse().ok()?, NAMES))).collect(),
+        own => own
+            .iter()
+            .filter_map(|server| Some(SocketAddr::new(server.parse().ok()?, NAMES)))
+            .collect(),
     }
 }
 

@@ -33,7 +33,8 @@ pub(super) enum Route {
 }
 
 impl Target {
-    /// Without root, the node knows no addresses of other nodes. It calls its own tasks from the address that it calls.
+    /// Without root, the node knows no addresses of other nodes. It calls its own tasks from the
+    /// address that it calls.
     pub(super) fn admits(self, caller: IpAddr) -> bool {
         let Target::Inside { callers, host, .. } = self else { return true };
         let caller = caller.to_canonical();
@@ -50,7 +51,12 @@ impl Target {
         let Target::Outside { host, member } = self else { return Some(Route::To(self.fixed())) };
         let wanted = original(visitor).ok()?;
         match member {
-            Some(member) if wanted.port() == NAMES && [table::NAME_SERVER, GATEWAY].contains(wanted.ip()) => Some(Route::Names(member)),
+            Some(member)
+                if wanted.port() == NAMES
+                    && [table::NAME_SERVER, GATEWAY].contains(wanted.ip()) =>
+            {
+                Some(Route::Names(member))
+            }
             Some(member) if member.is_in_cluster(wanted) => Some(Route::Cluster(member, wanted)),
             Some(member) if member.is_internal => None,
             _ => beyond(wanted.into(), host).map(Route::To),
@@ -66,13 +72,17 @@ impl Target {
     }
 }
 
-/// At least one. Reads the file each time, because the name servers change, for example when a laptop moves to another network.
+/// At least one. Reads the file each time, because the name servers change, for example when a
+/// laptop moves to another network.
 pub(super) fn node_name_servers() -> Vec<SocketAddr> {
     name_servers(&fs::read_to_string("/etc/resolv.conf").unwrap_or_default())
 }
 
 fn name_servers(settings: &str) -> Vec<SocketAddr> {
-    let mut named: Vec<IpAddr> = settings.lines().filter_map(|line| line.strip_prefix("nameserver")?.trim().parse().ok()).collect();
+    let mut named: Vec<IpAddr> = settings
+        .lines()
+        .filter_map(|line| line.strip_prefix("nameserver")?.trim().parse().ok())
+        .collect();
     if named.is_empty() {
         named.push(NAME_SERVER);
     }
@@ -86,7 +96,8 @@ fn beyond(wanted: SocketAddr, host: IpAddr) -> Option<SocketAddr> {
         address if address == METADATA && wanted.port() != NAMES => None,
         address if address != IpAddr::V4(GATEWAY) => Some(wanted),
         _ if wanted.port() == NAMES => Some(Target::NameServer.fixed()),
-        // Refuse if `host` is unspecified (0.0.0.0). Connecting to that address would reach services that listen only on 127.0.0.1.
+        // Refuse if `host` is unspecified (0.0.0.0). Connecting to that address would reach
+        // services that listen only on 127.0.0.1.
         _ => (!host.is_unspecified()).then(|| SocketAddr::new(host, wanted.port())),
     }
 }
@@ -116,6 +127,9 @@ mod tests {
         assert_eq!(beyond(at("169.254.169.254:80"), host), None);
         assert_eq!(beyond(at("169.254.169.254:53"), host), Some(at("169.254.169.254:53")));
         assert_eq!(name_servers("# none\n"), [at("127.0.0.1:53")]);
-        assert_eq!(name_servers("search x\nnameserver 127.0.0.53\nnameserver 9.9.9.9\n"), [at("127.0.0.53:53"), at("9.9.9.9:53")]);
+        assert_eq!(
+            name_servers("search x\nnameserver 127.0.0.53\nnameserver 9.9.9.9\n"),
+            [at("127.0.0.53:53"), at("9.9.9.9:53")]
+        );
     }
 }

@@ -1,4 +1,5 @@
-//! Files that a declaration gives to a container (`files`). They may be secrets, so they are kept in memory, never on the node's disk.
+//! Files that a declaration gives to a container (`files`). They may be secrets, so they are kept
+//! in memory, never on the node's disk.
 
 use super::{cover::PLAIN, mounts::make_place};
 use crate::{
@@ -16,23 +17,32 @@ use std::{
 /// A temporary folder that holds the files until each is attached to its path.
 const FOLDER: &str = "/dev/.disco-files";
 
-/// Attaches the files. No user in the container can change them, as with Docker's secrets. Call it after `pivot_root`.
-pub(in crate::container) fn attach(files: &[DeclaredFile], who: Option<&ProcessUser>) -> Result<(), RunnerError> {
+/// Attaches the files. No user in the container can change them, as with Docker's secrets. Call it
+/// after `pivot_root`.
+pub(in crate::container) fn attach(
+    files: &[DeclaredFile],
+    who: Option<&ProcessUser>,
+) -> Result<(), RunnerError> {
     if files.is_empty() {
         return Ok(());
     }
     fs::create_dir(FOLDER).map_err(cannot("make a folder for `files`"))?;
-    mount("tmpfs", FOLDER, "tmpfs", PLAIN, Some(c"mode=700")).map_err(cannot("make a place for `files`"))?;
+    mount("tmpfs", FOLDER, "tmpfs", PLAIN, Some(c"mode=700"))
+        .map_err(cannot("make a place for `files`"))?;
     for (number, DeclaredFile { path, bytes, rights }) in files.iter().enumerate() {
         let file = format!("{FOLDER}/{number}");
         let FilePermissions { uid, gid, mode, adapt } = *rights;
-        let uid = who.filter(|who| adapt && !who.may(4, (uid, gid, mode))).map_or(uid, |who| who.uid);
+        let uid =
+            who.filter(|who| adapt && !who.may(4, (uid, gid, mode))).map_or(uid, |who| who.uid);
         let flags = if mode & 0o111 == 0 { PLAIN } else { PLAIN - MountFlags::NOEXEC };
         let written = fs::write(&file, bytes).and_then(|()| chown(&file, Some(uid), Some(gid)));
-        written.and_then(|()| fs::set_permissions(&file, Permissions::from_mode(mode & 0o777))).map_err(cannot(format!("write {path}")))?;
+        written
+            .and_then(|()| fs::set_permissions(&file, Permissions::from_mode(mode & 0o777)))
+            .map_err(cannot(format!("write {path}")))?;
         make_place(Path::new(path), false)?;
-        let attached =
-            mount_bind(&*file, &**path).and_then(|()| mount_remount(&**path, MountFlags::BIND | MountFlags::RDONLY | flags, c""));
+        let attached = mount_bind(&*file, &**path).and_then(|()| {
+            mount_remount(&**path, MountFlags::BIND | MountFlags::RDONLY | flags, c"")
+        });
         attached.map_err(cannot(format!("attach {path}")))?;
     }
     // The bind mounts keep the files alive after the tmpfs is unmounted.

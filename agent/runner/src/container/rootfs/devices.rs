@@ -1,7 +1,8 @@
 //! The device files of a container.
 //!
-//! Each device file is a bind mount of the node's device file. All other mounts of the container have the option `nodev`. So a program can
-//! use only the devices that this module attaches, even if it creates device files of its own.
+//! Each device file is a bind mount of the node's device file. All other mounts of the container
+//! have the option `nodev`. So a program can use only the devices that this module attaches, even
+//! if it creates device files of its own.
 
 use super::mounts::make_place;
 use crate::{
@@ -22,7 +23,8 @@ use std::{
     path::Path,
 };
 
-const USUAL: [&str; 6] = ["/dev/full", "/dev/null", "/dev/random", "/dev/tty", "/dev/urandom", "/dev/zero"];
+const USUAL: [&str; 6] =
+    ["/dev/full", "/dev/null", "/dev/random", "/dev/tty", "/dev/urandom", "/dev/zero"];
 /// Even a privileged container gets its own version of these entries in /dev, not the node's.
 const OWN: [&str; 4] = ["ptmx", "pts", "shm", "mqueue"];
 const LINKS: [(&str, &str); 6] = [
@@ -43,12 +45,34 @@ pub(in crate::container) struct Device {
 
 /// Opens the devices of the node.
 pub(in crate::container) fn open(root: &RootPlan) -> Result<Vec<Device>, RunnerError> {
-    let inside = |device: &String| root.surroundings.device_paths.as_ref().and_then(|paths| paths.get(device)).unwrap_or(device).clone();
-    let of_node = (root.privileged || root.devices.iter().any(|device| device == "/dev")).then(all).into_iter().flatten();
-    let mut paths: BTreeMap<String, String> =
-        USUAL.map(str::to_owned).into_iter().chain(of_node).map(|path| (path.clone(), path)).collect();
-    paths.extend(root.devices.iter().filter(|device| *device != "/dev").map(|device| (inside(device), device.clone())));
-    paths.into_iter().map(|one| open_one(one).map_err(|error| error.during("attach a device of the node"))).collect()
+    let inside = |device: &String| {
+        root.surroundings
+            .device_paths
+            .as_ref()
+            .and_then(|paths| paths.get(device))
+            .unwrap_or(device)
+            .clone()
+    };
+    let of_node = (root.privileged || root.devices.iter().any(|device| device == "/dev"))
+        .then(all)
+        .into_iter()
+        .flatten();
+    let mut paths: BTreeMap<String, String> = USUAL
+        .map(str::to_owned)
+        .into_iter()
+        .chain(of_node)
+        .map(|path| (path.clone(), path))
+        .collect();
+    paths.extend(
+        root.devices
+            .iter()
+            .filter(|device| *device != "/dev")
+            .map(|device| (inside(device), device.clone())),
+    );
+    paths
+        .into_iter()
+        .map(|one| open_one(one).map_err(|error| error.during("attach a device of the node")))
+        .collect()
 }
 
 fn open_one((path, on_node): (String, String)) -> Result<Device, RunnerError> {
@@ -68,14 +92,20 @@ fn all() -> impl Iterator<Item = String> {
     })
 }
 
-/// Puts the devices into the container's /dev. Unless the container is privileged, the mounts are read-only: a program can read and write
-/// the devices, but cannot change the permissions of the node's device files.
-pub(in crate::container) fn attach(devices: Vec<Device>, privileged: bool) -> Result<(), RunnerError> {
+/// Puts the devices into the container's /dev. Unless the container is privileged, the mounts are
+/// read-only: a program can read and write the devices, but cannot change the permissions of the
+/// node's device files.
+pub(in crate::container) fn attach(
+    devices: Vec<Device>,
+    privileged: bool,
+) -> Result<(), RunnerError> {
     for Device { tree, path, is_folder } in devices {
         make_place(Path::new(&path), is_folder)?;
-        move_mount(&tree, "", CWD, &*path, MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH).map_err(cannot(format!("attach {path}")))?;
+        move_mount(&tree, "", CWD, &*path, MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH)
+            .map_err(cannot(format!("attach {path}")))?;
         if !privileged {
-            let flags = MountFlags::BIND | MountFlags::RDONLY | MountFlags::NOSUID | MountFlags::NOEXEC;
+            let flags =
+                MountFlags::BIND | MountFlags::RDONLY | MountFlags::NOSUID | MountFlags::NOEXEC;
             mount_remount(&*path, flags, c"").map_err(cannot(format!("protect {path}")))?;
         }
     }

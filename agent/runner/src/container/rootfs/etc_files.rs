@@ -14,10 +14,12 @@ use std::{
     net::{IpAddr, Ipv4Addr},
 };
 
-/// This file lists the upstream name servers of systemd-resolved. On a machine with systemd-resolved, /etc/resolv.conf names only a
-/// loopback address, which a container cannot reach.
+/// This file lists the upstream name servers of systemd-resolved. On a machine with
+/// systemd-resolved, /etc/resolv.conf names only a loopback address, which a container cannot
+/// reach.
 const UPSTREAM: &str = "/run/systemd/resolve/resolv.conf";
-/// Public name servers, used if a container cannot reach any of the node's name servers. Docker has the same fallback.
+/// Public name servers, used if a container cannot reach any of the node's name servers. Docker has
+/// the same fallback.
 const PUBLIC: [&str; 2] = ["8.8.8.8", "8.8.4.4"];
 const PUBLIC_6: [&str; 2] = ["2001:4860:4860::8888", "2001:4860:4860::8844"];
 
@@ -33,7 +35,10 @@ impl EtcFiles {
     pub(in crate::container) fn new(root: &RootPlan) -> EtcFiles {
         let read = |path| fs::read_to_string(path).unwrap_or_default();
         let options = root.surroundings.network.clone().unwrap_or_default();
-        let names = options.domain.as_ref().map_or(root.host_name.clone(), |domain| format!("{0}.{domain} {0}", root.host_name));
+        let names = options
+            .domain
+            .as_ref()
+            .map_or(root.host_name.clone(), |domain| format!("{0}.{domain} {0}", root.host_name));
         let (mut hosts, resolv) = match &root.network {
             Network::Member(address) => {
                 // With `ndots:0`, the name of a service is tried before the search list.
@@ -41,15 +46,18 @@ impl EtcFiles {
                 (own_hosts(address.ip().into(), &names), resolv + "options ndots:0\n")
             }
             Network::Off => (own_hosts(Ipv4Addr::LOCALHOST.into(), &names), String::new()),
-            Network::Node if !options.dns.is_empty() => (read("/etc/hosts"), with_servers(&options.dns, &read("/etc/resolv.conf"))),
+            Network::Node if !options.dns.is_empty() => {
+                (read("/etc/hosts"), with_servers(&options.dns, &read("/etc/resolv.conf")))
+            }
             Network::Node => (read("/etc/hosts"), read("/etc/resolv.conf")),
             Network::Own { address, address_6 } => {
-                let resolv = reachable(&read("/etc/resolv.conf"), &read(UPSTREAM), address_6.is_some());
+                let resolv =
+                    reachable(&read("/etc/resolv.conf"), &read(UPSTREAM), address_6.is_some());
                 (own_hosts(IpAddr::from(*address), &root.host_name), resolv)
             }
             Network::Relayed => {
-                // The relay process forwards DNS requests to the node's name server. This works even if only the node can reach that
-                // server.
+                // The relay process forwards DNS requests to the node's name server. This works
+                // even if only the node can reach that server.
                 let resolv = with_servers(&[relay::GATEWAY.to_string()], &read("/etc/resolv.conf"));
                 (own_hosts(relay::OWN.into(), &root.host_name), resolv)
             }
@@ -61,13 +69,19 @@ impl EtcFiles {
         EtcFiles { host_name: root.host_name.clone(), hosts, resolv: as_declared(resolv, &options) }
     }
 
-    /// Writes the files and sets the host name. The new files replace those of the image, which are often broken links.
+    /// Writes the files and sets the host name. The new files replace those of the image, which are
+    /// often broken links.
     pub(in crate::container) fn write(&self) -> Result<(), RunnerError> {
         fs::create_dir_all("/etc").map_err(cannot("make /etc"))?;
         let name = format!("{}\n", self.host_name);
-        for (path, text) in [("/etc/hosts", &self.hosts), ("/etc/hostname", &name), ("/etc/resolv.conf", &self.resolv)] {
+        for (path, text) in [
+            ("/etc/hosts", &self.hosts),
+            ("/etc/hostname", &name),
+            ("/etc/resolv.conf", &self.resolv),
+        ] {
             match fs::remove_file(path) {
-                // Skip a path that cannot be removed, for example because the image has a folder there.
+                // Skip a path that cannot be removed, for example because the image has a folder
+                // there.
                 Err(error) if error.kind() != ErrorKind::NotFound => {}
                 _ => fs::write(path, text).map_err(cannot(format!("write {path}")))?,
             }
@@ -76,27 +90,44 @@ impl EtcFiles {
     }
 }
 
-/// Applies `dns_search` and `dns_options`. Of two values for an option, resolvers take the later one.
+/// Applies `dns_search` and `dns_options`. Of two values for an option, resolvers take the later
+/// one.
 fn as_declared(mut resolv: String, options: &NetworkOptions) -> String {
     if !options.dns_search.is_empty() {
-        let others = resolv.lines().filter(|line| !line.starts_with("search") && !line.starts_with("domain"));
-        resolv = format!("{}\nsearch {}\n", others.collect::<Vec<_>>().join("\n"), options.dns_search.join(" "));
+        let others = resolv
+            .lines()
+            .filter(|line| !line.starts_with("search") && !line.starts_with("domain"));
+        resolv = format!(
+            "{}\nsearch {}\n",
+            others.collect::<Vec<_>>().join("\n"),
+            options.dns_search.join(" ")
+        );
     }
-    if options.dns_options.is_empty() { resolv } else { format!("{}\noptions {}\n", resolv.trim_end(), options.dns_options.join(" ")) }
+    if options.dns_options.is_empty() {
+        resolv
+    } else {
+        format!("{}\noptions {}\n", resolv.trim_end(), options.dns_options.join(" "))
+    }
 }
 
 fn own_hosts(address: IpAddr, name: &str) -> String {
-    let local = "127.0.0.1\tlocalhost\n::1\tlocalhost ip6-localhost ip6-loopback\nff02::1\tip6-allnodes\nff02::2\tip6-allrouters\n";
+    let local = "127.0.0.1\tlocalhost\n::1\tlocalhost ip6-localhost \
+                 ip6-loopback\nff02::1\tip6-allnodes\nff02::2\tip6-allrouters\n";
     format!("{local}{address}\t{name}\n")
 }
 
-/// Returns the node's DNS settings without the name servers that a container cannot reach. These are servers at loopback addresses, and
-/// IPv6 servers if the container has no IPv6 address.
+/// Returns the node's DNS settings without the name servers that a container cannot reach. These
+/// are servers at loopback addresses, and IPv6 servers if the container has no IPv6 address.
 fn reachable(node: &str, upstream: &str, ipv6: bool) -> String {
-    let server = |line: &str| line.strip_prefix("nameserver").map(|address| address.trim().to_owned());
-    let is_reachable =
-        |address: &String| address.parse().is_ok_and(|address: IpAddr| (ipv6 || address.is_ipv4()) && !address.is_loopback());
-    let servers_of = |text: &str| text.lines().filter_map(server).filter(is_reachable).collect::<Vec<_>>();
+    let server =
+        |line: &str| line.strip_prefix("nameserver").map(|address| address.trim().to_owned());
+    let is_reachable = |address: &String| {
+        address
+            .parse()
+            .is_ok_and(|address: IpAddr| (ipv6 || address.is_ipv4()) && !address.is_loopback())
+    };
+    let servers_of =
+        |text: &str| text.lines().filter_map(server).filter(is_reachable).collect::<Vec<_>>();
     let mut servers = servers_of(node);
     if servers.is_empty() {
         servers = servers_of(upstream);
@@ -109,7 +140,9 @@ fn reachable(node: &str, upstream: &str, ipv6: bool) -> String {
 
 /// Builds a resolv.conf with these name servers and the other settings from the node's resolv.conf.
 fn with_servers(servers: &[String], node: &str) -> String {
-    let others = node.lines().filter(|line| line.starts_with("search") || line.starts_with("options") || line.starts_with("domain"));
+    let others = node.lines().filter(|line| {
+        line.starts_with("search") || line.starts_with("options") || line.starts_with("domain")
+    });
     let servers = servers.iter().map(|address| format!("nameserver {address}\n"));
     servers.chain(others.map(|line| format!("{line}\n"))).collect()
 }
@@ -120,17 +153,29 @@ mod tests {
 
     #[test]
     fn a_container_gets_the_name_servers_that_it_can_reach() {
-        let stub = "# made by a program\nnameserver 127.0.0.53\noptions edns0 trust-ad\nsearch example.org\n";
+        let stub = "# made by a program\nnameserver 127.0.0.53\noptions edns0 trust-ad\nsearch \
+                    example.org\n";
         let rest = "options edns0 trust-ad\nsearch example.org\n";
         let cases = [
-            (stub, "nameserver 10.0.0.2\nnameserver fd00::1\n", format!("nameserver 10.0.0.2\n{rest}")),
+            (
+                stub,
+                "nameserver 10.0.0.2\nnameserver fd00::1\n",
+                format!("nameserver 10.0.0.2\n{rest}"),
+            ),
             (stub, "", format!("nameserver 8.8.8.8\nnameserver 8.8.4.4\n{rest}")),
-            ("nameserver\t192.0.2.1\nnameserver ::1\n", "nameserver 10.0.0.2\n", "nameserver 192.0.2.1\n".to_owned()),
+            (
+                "nameserver\t192.0.2.1\nnameserver ::1\n",
+                "nameserver 10.0.0.2\n",
+                "nameserver 192.0.2.1\n".to_owned(),
+            ),
             ("", "", "nameserver 8.8.8.8\nnameserver 8.8.4.4\n".to_owned()),
         ];
         for (node, upstream, expected) in cases {
             assert_eq!(reachable(node, upstream, false), expected, "{node:?}, {upstream:?}");
         }
-        assert_eq!(reachable("nameserver ::1\nnameserver fd00::1\nnameserver fe80::1%eth0\n", "", true), "nameserver fd00::1\n");
+        assert_eq!(
+            reachable("nameserver ::1\nnameserver fd00::1\nnameserver fe80::1%eth0\n", "", true),
+            "nameserver fd00::1\n"
+        );
     }
 }

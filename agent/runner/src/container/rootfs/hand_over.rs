@@ -12,7 +12,8 @@ use disco_model::services::{
 };
 use std::{fs, io::ErrorKind};
 
-/// After a restart of the service: moves the own files of the predecessor into the task's folder, unless the task has some already.
+/// After a restart of the service: moves the own files of the predecessor into the task's folder,
+/// unless the task has some already.
 pub(crate) fn take_files(tasks: &TaskRecords, order: &TaskOrder) -> Result<(), RunnerError> {
     let folder = tasks.folder(order.number);
     for name in [COPIES, UPPER] {
@@ -31,18 +32,28 @@ pub(crate) fn take_files(tasks: &TaskRecords, order: &TaskOrder) -> Result<(), R
     Ok(())
 }
 
-/// After an update that has added volumes: the container whose files belong in them. `None` if there is none, or if its files are gone
-/// because a runner of an earlier release has ended it.
-pub(in crate::container) fn earlier(tasks: &TaskRecords, order: &TaskOrder) -> Result<Option<PreviousContainer>, RunnerError> {
-    let Some((number, _)) = order.follows.iter().find(|(_, what)| *what == HandOver::Volumes) else { return Ok(None) };
+/// After an update that has added volumes: the container whose files belong in them. `None` if
+/// there is none, or if its files are gone because a runner of an earlier release has ended it.
+pub(in crate::container) fn earlier(
+    tasks: &TaskRecords,
+    order: &TaskOrder,
+) -> Result<Option<PreviousContainer>, RunnerError> {
+    let Some((number, _)) = order.follows.iter().find(|(_, what)| *what == HandOver::Volumes)
+    else {
+        return Ok(None);
+    };
     let folder = tasks.folder(*number);
     let task = tasks.read(*number).map_err(cannot("read the record of its predecessor"))?;
-    let Some((image, before)) = task.and_then(|task| task.image.zip(task.order.spec.container)) else { return Ok(None) };
-    let mounts = order.spec.container.iter().flat_map(|container| container.takes_over(&before));
-    let first_layer = |path: &String| match &before.mounts.iter().find(|mount| mount.path == *path)?.source {
-        MountSource::Local(files) => Some(files.packed?.layer.hex()),
-        _ => None,
+    let Some((image, before)) = task.and_then(|task| task.image.zip(task.order.spec.container))
+    else {
+        return Ok(None);
     };
+    let mounts = order.spec.container.iter().flat_map(|container| container.takes_over(&before));
+    let first_layer =
+        |path: &String| match &before.mounts.iter().find(|mount| mount.path == *path)?.source {
+            MountSource::Local(files) => Some(files.packed?.layer.hex()),
+            _ => None,
+        };
     Ok(folder.join(UPPER).exists().then(|| PreviousContainer {
         folder: folder.to_string_lossy().into_owned(),
         layers: image.layers.iter().rev().map(|layer| layer.hex()).collect(),

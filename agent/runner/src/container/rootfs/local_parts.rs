@@ -1,9 +1,10 @@
-//! Prepares the part of a volume that stands for a file or folder beside cluster.js: makes it, delivers the user's changes, and lets the
-//! container's user write to it.
+//! Prepares the part of a volume that stands for a file or folder beside cluster.js: makes it,
+//! delivers the user's changes, and lets the container's user write to it.
 //!
-//! The notes beside the volume list what was delivered last, for all of its parts together, because they may overlap. A moved or restored
-//! volume comes without notes. So each part also has the name of its layer in an extended attribute, and each folder has short digests
-//! of the files that were delivered into it.
+//! The notes beside the volume list what was delivered last, for all of its parts together, because
+//! they may overlap. A moved or restored volume comes without notes. So each part also has the name
+//! of its layer in an extended attribute, and each folder has short digests of the files that were
+//! delivered into it.
 
 use crate::container::{
     users::ProcessUser,
@@ -58,22 +59,34 @@ pub(in crate::container) struct PartMountPoint<'a> {
 
 impl OpenPart<'_> {
     /// Returns a mount of the part, and the changes that were not delivered.
-    pub(in crate::container) fn prepare(self, place: &PartMountPoint) -> io::Result<(OwnedFd, Option<HeldFiles>)> {
+    pub(in crate::container) fn prepare(
+        self,
+        place: &PartMountPoint,
+    ) -> io::Result<(OwnedFd, Option<HeldFiles>)> {
         let below = Path::new(&self.part.below);
         let to = join(place.volume, below);
         let folder = if self.part.is_file { below.parent().unwrap_or(below) } else { below };
-        let is_new = fs::symlink_metadata(&to).is_err() || fs::read_dir(&to).is_ok_and(|mut entries| entries.next().is_none());
+        let is_new = fs::symlink_metadata(&to).is_err()
+            || fs::read_dir(&to).is_ok_and(|mut entries| entries.next().is_none());
         make_folders(place.volume, folder)?;
-        let note = place.notes.join(format!("{:016x}", codec::fingerprint(self.part.below.as_bytes())));
+        let note =
+            place.notes.join(format!("{:016x}", codec::fingerprint(self.part.below.as_bytes())));
         let first = self.first.as_ref().map(AttachedMount::new).transpose()?;
-        let took = place.notes.join(format!("{:016x}.took", codec::fingerprint(format!("{} {}", self.service, self.written).as_bytes())));
+        let took = place.notes.join(format!(
+            "{:016x}.took",
+            codec::fingerprint(format!("{} {}", self.service, self.written).as_bytes())
+        ));
         if let Some(own) = self.own_copy.as_ref().filter(|_| !took.exists()) {
             let own = AttachedMount::new(own)?;
-            // A copy that was never written must not take the place of one that another service has brought.
-            let is_written =
-                first.as_ref().map_or(Ok(true), |first| Ok::<_, io::Error>(!FileListing::of(first)?.is_like(&FileListing::of(&own)?)))?;
+            // A copy that was never written must not take the place of one that another service has
+            // brought.
+            let is_written = first.as_ref().map_or(Ok(true), |first| {
+                Ok::<_, io::Error>(!FileListing::of(first)?.is_like(&FileListing::of(&own)?))
+            })?;
             if is_written || fs::symlink_metadata(&to).is_err() {
-                copy::make_way(&own, &to).and_then(|()| copy::one(&own, &to, &fs::metadata(&*own)?)).and_then(|()| copy::sync(&to))?;
+                copy::make_way(&own, &to)
+                    .and_then(|()| copy::one(&own, &to, &fs::metadata(&*own)?))
+                    .and_then(|()| copy::sync(&to))?;
             }
             write_note(&took, b"")?;
         }
@@ -85,25 +98,39 @@ impl OpenPart<'_> {
             held = self.deliver(layer, &from, place, &note, first.as_deref())?;
         }
         if let Some(who) = place.writer {
-            // Only the first service that writes may take the files from their owner. A later one would lock the first one out.
+            // Only the first service that writes may take the files from their owner. A later one
+            // would lock the first one out.
             let claim = note.with_extension("claim");
             let claimed = fs::read_to_string(&claim).unwrap_or_default();
             let (service, user) = claimed.split_once(' ').unwrap_or((self.service, ""));
-            let owners = if service == self.service { vec![0, user.parse().unwrap_or(owner)] } else { vec![0] };
+            let owners = if service == self.service {
+                vec![0, user.parse().unwrap_or(owner)]
+            } else {
+                vec![0]
+            };
             if !suit(&to, place.at, who, &owners, is_new)? {
-                eprintln!("disco: user {} cannot write to {}: it belongs to another user", who.uid, self.written);
+                eprintln!(
+                    "disco: user {} cannot write to {}: it belongs to another user",
+                    who.uid, self.written
+                );
             }
             if service == self.service && user != who.uid.to_string() {
-                fs::write(claim, format!("{service} {}", if who.uid == 0 { owner } else { who.uid }))?;
+                fs::write(
+                    claim,
+                    format!("{service} {}", if who.uid == 0 { owner } else { who.uid }),
+                )?;
             }
         }
         let opened = open_inside(place.volume, below)?;
-        let flags = OpenTreeFlags::OPEN_TREE_CLONE | OpenTreeFlags::OPEN_TREE_CLOEXEC | OpenTreeFlags::AT_EMPTY_PATH;
+        let flags = OpenTreeFlags::OPEN_TREE_CLONE
+            | OpenTreeFlags::OPEN_TREE_CLOEXEC
+            | OpenTreeFlags::AT_EMPTY_PATH;
         Ok((open_tree(opened, "", flags)?, held))
     }
 
-    /// Delivers the files `from` of this layer, unless they are there or would replace the service's own. `note` has the layer that the
-    /// part has got last, and is empty if that is not known.
+    /// Delivers the files `from` of this layer, unless they are there or would replace the
+    /// service's own. `note` has the layer that the part has got last, and is empty if that is not
+    /// known.
     fn deliver(
         &self,
         layer: &str,
@@ -117,10 +144,12 @@ impl OpenPart<'_> {
         let to = join(place.volume, below);
         let begun = note.with_extension("begun");
         let is_missing = self.part.is_file && fs::symlink_metadata(&to).is_err();
-        let used = self
-            .part
-            .overwrite
-            .map(|agreed| place.notes.join(format!("{:016x}-{layer}.agreed", agreed.id ^ codec::fingerprint(self.written.as_bytes()))));
+        let used = self.part.overwrite.map(|agreed| {
+            place.notes.join(format!(
+                "{:016x}-{layer}.agreed",
+                agreed.id ^ codec::fingerprint(self.written.as_bytes())
+            ))
+        });
         if !is_missing && noted.as_deref() == Some(layer) && !begun.exists() {
             return Ok(None);
         }
@@ -132,13 +161,19 @@ impl OpenPart<'_> {
             _ if noted.is_some() || last == new => {}
             (_, Some(delivered)) if delivered == layer => last = new.clone(),
             (Some(first), None) => last = FileListing::of(first)?,
-            _ => UploadDelivery { from, to: &to, last: &FileListing::default(), new: &new }.recognize(&mut last)?,
+            _ => UploadDelivery { from, to: &to, last: &FileListing::default(), new: &new }
+                .recognize(&mut last)?,
         }
         if begun.exists() {
-            UploadDelivery { from, to: &to, last: &last.clone(), new: &listing(&begun) }.note_arrived(&mut last)?;
+            UploadDelivery { from, to: &to, last: &last.clone(), new: &listing(&begun) }
+                .note_arrived(&mut last)?;
         }
         let delivery = UploadDelivery { from, to: &to, last: &last, new: &new };
-        let lost = if used.as_ref().is_some_and(|used| !used.exists()) { Vec::new() } else { delivery.losses()? };
+        let lost = if used.as_ref().is_some_and(|used| !used.exists()) {
+            Vec::new()
+        } else {
+            delivery.losses()?
+        };
         let mut write_listing = |listing: &FileListing| {
             all.remove(below);
             all.add(below, listing.clone());
@@ -147,9 +182,14 @@ impl OpenPart<'_> {
         write_listing(&last)?;
         write_note(note, b"")?;
         if !lost.is_empty() {
-            let shown = |name: &PathBuf| join(Path::new(self.written), name).to_string_lossy().into_owned();
+            let shown =
+                |name: &PathBuf| join(Path::new(self.written), name).to_string_lossy().into_owned();
             let names = lost.iter().take(HeldFiles::NAMES_MAX).map(shown).collect();
-            return Ok(Some(HeldFiles { path: self.written.to_owned(), count: lost.len() as u64, names }));
+            return Ok(Some(HeldFiles {
+                path: self.written.to_owned(),
+                count: lost.len() as u64,
+                names,
+            }));
         }
         write_note(&begun, &codec::encode(&new))?;
         delivery.carry_out()?;
@@ -162,10 +202,17 @@ impl OpenPart<'_> {
     }
 }
 
-/// Another container may be changing the volume, so the kernel makes sure that no link leads out of it.
+/// Another container may be changing the volume, so the kernel makes sure that no link leads out of
+/// it.
 fn open_inside(volume: &Path, below: &Path) -> io::Result<OwnedFd> {
     let resolve = ResolveFlags::BENEATH | ResolveFlags::NO_MAGICLINKS;
-    Ok(openat2(File::open(volume)?, Path::new(".").join(below), OFlags::PATH | OFlags::CLOEXEC, Mode::empty(), resolve)?)
+    Ok(openat2(
+        File::open(volume)?,
+        Path::new(".").join(below),
+        OFlags::PATH | OFlags::CLOEXEC,
+        Mode::empty(),
+        resolve,
+    )?)
 }
 
 /// A volume whose files become a folder of another one.
@@ -210,21 +257,27 @@ fn make_folders(volume: &Path, below: &Path) -> io::Result<()> {
         let around = fs::metadata(&path)?;
         path.push(part);
         if fs::symlink_metadata(&path).is_err() {
-            fs::create_dir(&path).and_then(|()| copy::give(&path, None, (around.uid(), around.gid())))?;
+            fs::create_dir(&path)
+                .and_then(|()| copy::give(&path, None, (around.uid(), around.gid())))?;
         }
         open_inside(volume, path.strip_prefix(volume).unwrap_or(below))?;
     }
     Ok(())
 }
 
-/// On the user's machine, the files belong to whoever has made them. If the container could not write to them, those of `owners` go to
-/// the container's user. An image that starts as root shows by its own folder at this path which user it will switch to.
-/// Returns whether the container can write now.
+/// On the user's machine, the files belong to whoever has made them. If the container could not
+/// write to them, those of `owners` go to the container's user. An image that starts as root shows
+/// by its own folder at this path which user it will switch to. Returns whether the container can
+/// write now.
 fn suit(to: &Path, at: &Path, who: &ProcessUser, owners: &[u32], is_new: bool) -> io::Result<bool> {
     let about = fs::symlink_metadata(to)?;
-    let of_image = fs::metadata(at).ok().filter(|_| is_new && who.uid == 0).map(|like| (like.uid(), like.gid()));
+    let of_image = fs::metadata(at)
+        .ok()
+        .filter(|_| is_new && who.uid == 0)
+        .map(|like| (like.uid(), like.gid()));
     let (uid, gid) = of_image.unwrap_or((who.uid, who.gid));
-    let user = ProcessUser { uid, gid, groups: [&who.groups[..], &[gid]].concat(), home: String::new() };
+    let user =
+        ProcessUser { uid, gid, groups: [&who.groups[..], &[gid]].concat(), home: String::new() };
     let needs = if about.is_dir() { 7 } else { 6 };
     if about.uid() == uid || user.may(needs, (about.uid(), about.gid(), about.mode())) {
         return Ok(true);

@@ -24,7 +24,10 @@ use crate::{
 use disco_model::{
     base::codec,
     projects::key_socket,
-    services::{container::CONTENT, container_options::BindOption, docker::is_socket, docker_api, task::HeldFiles},
+    services::{
+        container::CONTENT, container_options::BindOption, docker::is_socket, docker_api,
+        task::HeldFiles,
+    },
 };
 use disco_os::syscall::restrict_mounts;
 use rustix::{
@@ -43,7 +46,8 @@ use std::{
     path::{Path, PathBuf},
 };
 
-/// A subfolder of the task's folder. It holds the container's own copies of files from beside cluster.js.
+/// A subfolder of the task's folder. It holds the container's own copies of files from beside
+/// cluster.js.
 pub(super) const COPIES: &str = "copies";
 
 /// All mounts of a container, with their sources on the node opened.
@@ -59,7 +63,8 @@ pub(in crate::container) struct Opened<'a> {
 
 pub(in crate::container) struct Open<'a> {
     mount: &'a PlannedMount,
-    /// `None`: the image's own folder, a link to the daemon's socket, or a part that [`fill`] has not prepared yet.
+    /// `None`: the image's own folder, a link to the daemon's socket, or a part that [`fill`] has
+    /// not prepared yet.
     tree: Option<OwnedFd>,
     /// Parts that the container must not see, relative to the source.
     hidden: Vec<PathBuf>,
@@ -90,24 +95,37 @@ struct Volume {
     merges: Vec<OpenMerge>,
 }
 
-/// The folders that belong to a runner and its daemon. They hold keys, and sockets that give full control of the node.
+/// The folders that belong to a runner and its daemon. They hold keys, and sockets that give full
+/// control of the node.
 pub(crate) fn own_folders(folder: &Path, logs: &Path, socket: &Path) -> Vec<PathBuf> {
-    // On a developer's machine, the folder `.disco` also has the keys of the other nodes and of the administrator.
+    // On a developer's machine, the folder `.disco` also has the keys of the other nodes and of the
+    // administrator.
     let project = folder.ancestors().find(|around| around.ends_with(".disco"));
     // The logs are in the folder with the daemon's data.
-    let own = [Some(folder), logs.parent(), socket.parent(), Some(Path::new("/etc/disco")), project];
+    let own =
+        [Some(folder), logs.parent(), socket.parent(), Some(Path::new("/etc/disco")), project];
     // Keep a path even if it cannot be resolved, because the folder may be created later.
-    let mut own: Vec<PathBuf> = own.into_iter().flatten().map(|path| fs::canonicalize(path).unwrap_or(path.to_owned())).collect();
+    let mut own: Vec<PathBuf> = own
+        .into_iter()
+        .flatten()
+        .map(|path| fs::canonicalize(path).unwrap_or(path.to_owned()))
+        .collect();
     own.sort();
     own.dedup();
     own
 }
 
-/// Opens the sources of all mounts. Call it before `pivot_root`. `before`: the files of `RootPlan::before`.
-pub(in crate::container) fn open<'a>(root: &'a RootPlan, before: Option<&OwnedFd>) -> Result<Opened<'a>, RunnerError> {
+/// Opens the sources of all mounts. Call it before `pivot_root`. `before`: the files of
+/// `RootPlan::before`.
+pub(in crate::container) fn open<'a>(
+    root: &'a RootPlan,
+    before: Option<&OwnedFd>,
+) -> Result<Opened<'a>, RunnerError> {
     let RootPlan { mounts, places, .. } = root;
-    // Opening a new volume locks it. The map sorts the volumes, so that all containers take these locks in the same order.
-    let firsts: BTreeMap<&MountOrigin, &PlannedMount> = mounts.iter().rev().map(|mount| (&mount.source, mount)).collect();
+    // Opening a new volume locks it. The map sorts the volumes, so that all containers take these
+    // locks in the same order.
+    let firsts: BTreeMap<&MountOrigin, &PlannedMount> =
+        mounts.iter().rev().map(|mount| (&mount.source, mount)).collect();
     let mut folders = BTreeMap::new();
     let mut volumes = BTreeMap::new();
     for (source, mount) in firsts {
@@ -117,41 +135,81 @@ pub(in crate::container) fn open<'a>(root: &'a RootPlan, before: Option<&OwnedFd
             volumes.insert(source, volume);
         }
     }
-    let sockets = mounts
-        .iter()
-        .find_map(|mount| if let MountOrigin::KeySocket(task) = mount.source { key_socket_of(places, task).ok() } else { None });
-    let has_docker_api = sockets.as_ref().is_some_and(|folder| statat(folder, docker_api::NAME, AtFlags::SYMLINK_NOFOLLOW).is_ok());
+    let sockets = mounts.iter().find_map(|mount| {
+        if let MountOrigin::KeySocket(task) = mount.source {
+            key_socket_of(places, task).ok()
+        } else {
+            None
+        }
+    });
+    let has_docker_api = sockets
+        .as_ref()
+        .is_some_and(|folder| statat(folder, docker_api::NAME, AtFlags::SYMLINK_NOFOLLOW).is_ok());
     let open = |mount: &'a PlannedMount| {
-        let mut open = Open { mount, tree: None, hidden: Vec::new(), part: open_part(root, mount)?, to_fill: None };
+        let mut open = Open {
+            mount,
+            tree: None,
+            hidden: Vec::new(),
+            part: open_part(root, mount)?,
+            to_fill: None,
+        };
         let has = |option| root.surroundings.binds_with(&mount.path, option);
         match &mount.source {
-            MountOrigin::Volume { .. } if open.part.is_none() => open.tree = Some(tree(&folders[&mount.source])?),
+            MountOrigin::Volume { .. } if open.part.is_none() => {
+                open.tree = Some(tree(&folders[&mount.source])?)
+            }
             MountOrigin::Node(path)
-                if is_socket(path) && has_docker_api && (root.surroundings.docker_api.is_some() || !Path::new(path).exists()) => {}
+                if is_socket(path)
+                    && has_docker_api
+                    && (root.surroundings.docker_api.is_some() || !Path::new(path).exists()) => {}
             MountOrigin::Node(path) if has(BindOption::NoCreate) && !Path::new(path).exists() => {
-                return Err(format!("this node has no {path}, and it must not be made: mount its disk, or make the folder").into());
+                return Err(format!(
+                    "this node has no {path}, and it must not be made: mount its disk, or make \
+                     the folder"
+                )
+                .into());
             }
             MountOrigin::Node(path) => {
-                (open.tree, open.hidden) = of_node(Path::new(path), &places.own).map(|(tree, hidden)| (Some(tree), hidden))?;
-                open.to_fill = has(BindOption::Copy).then(|| of_node(Path::new(path), &places.own)).transpose()?.map(|(tree, _)| tree);
+                (open.tree, open.hidden) = of_node(Path::new(path), &places.own)
+                    .map(|(tree, hidden)| (Some(tree), hidden))?;
+                open.to_fill = has(BindOption::Copy)
+                    .then(|| of_node(Path::new(path), &places.own))
+                    .transpose()?
+                    .map(|(tree, _)| tree);
             }
             MountOrigin::Layer(layer) => open.tree = Some(tree(&content_of(places, layer)?)?),
             MountOrigin::Nfs(share) => open.tree = Some(nfs::open(share, places.runner_pid)?),
-            MountOrigin::KeySocket(task) => open.tree = Some(tree(&key_socket_of(places, *task).map_err(cannot("find its sockets"))?)?),
+            MountOrigin::KeySocket(task) => {
+                open.tree =
+                    Some(tree(&key_socket_of(places, *task).map_err(cannot("find its sockets"))?)?)
+            }
             MountOrigin::Volume { .. } | MountOrigin::Image => {}
         }
         Ok(open)
     };
     // With Docker's own socket, the daemon has made none.
-    let is_needed =
-        |mount: &&PlannedMount| !matches!(mount.source, MountOrigin::KeySocket(_)) || sockets.is_some() || root.surroundings.keys.is_some();
-    let mounts = mounts.iter().filter(is_needed).map(open).collect::<Result<Vec<_>, RunnerError>>()?;
+    let is_needed = |mount: &&PlannedMount| {
+        !matches!(mount.source, MountOrigin::KeySocket(_))
+            || sockets.is_some()
+            || root.surroundings.keys.is_some()
+    };
+    let mounts =
+        mounts.iter().filter(is_needed).map(open).collect::<Result<Vec<_>, RunnerError>>()?;
     let copies = format!("{}/{COPIES}", places.task);
     let held = format!("{}/{HELD}", places.task);
-    let copies = mounts.iter().any(|open| matches!(open.mount.source, MountOrigin::Layer(_))).then(|| {
-        tree(&fs::create_dir_all(&copies).and_then(|()| File::open(&copies)).map_err(cannot("make a folder for its files"))?.into())
-    });
-    let held = mounts.iter().any(|open| open.part.is_some()).then(|| File::create(held).map_err(cannot("make a file in its folder")));
+    let copies =
+        mounts.iter().any(|open| matches!(open.mount.source, MountOrigin::Layer(_))).then(|| {
+            tree(
+                &fs::create_dir_all(&copies)
+                    .and_then(|()| File::open(&copies))
+                    .map_err(cannot("make a folder for its files"))?
+                    .into(),
+            )
+        });
+    let held = mounts
+        .iter()
+        .any(|open| open.part.is_some())
+        .then(|| File::create(held).map_err(cannot("make a file in its folder")));
     Ok(Opened { mounts, volumes, copies: copies.transpose()?, held: held.transpose()? })
 }
 
@@ -166,49 +224,85 @@ fn open_volume(
     let (folder, unfilled) = folders::open(&places.volumes, project, name)?;
     let first = || match &mount.content {
         VolumeContent::Nothing | VolumeContent::Part { .. } => Ok(InitialContent::Nothing),
-        VolumeContent::Once(layer) => Ok(InitialContent::Packed(tree(&content_of(places, layer)?)?)),
+        VolumeContent::Once(layer) => {
+            Ok(InitialContent::Packed(tree(&content_of(places, layer)?)?))
+        }
         VolumeContent::Image => {
-            let Some(files) = before.filter(|_| root.before.iter().any(|before| before.paths.contains_key(&mount.path))) else {
+            let Some(files) = before.filter(|_| {
+                root.before.iter().any(|before| before.paths.contains_key(&mount.path))
+            }) else {
                 return Ok(InitialContent::Image);
             };
             let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
             let resolve = ResolveFlags::IN_ROOT | ResolveFlags::NO_MAGICLINKS;
             match openat2(files, &*mount.path, flags, Mode::empty(), resolve) {
                 Err(Errno::NOENT | Errno::NOTDIR) => Ok(InitialContent::Image),
-                opened => tree(&opened.map_err(cannot(format!("open {} of its predecessor", mount.path)))?).map(InitialContent::Earlier),
+                opened => tree(
+                    &opened.map_err(cannot(format!("open {} of its predecessor", mount.path)))?,
+                )
+                .map(InitialContent::Earlier),
             }
         }
     };
-    let unfilled = unfilled.map(|volume| Ok::<_, RunnerError>((volume, first()?, PathBuf::from(&mount.path)))).transpose()?;
-    let notes = matches!(mount.content, VolumeContent::Part { .. }).then(|| tree(&folders::open_notes(&places.volumes, project, name)?));
+    let unfilled = unfilled
+        .map(|volume| Ok::<_, RunnerError>((volume, first()?, PathBuf::from(&mount.path))))
+        .transpose()?;
+    let notes = matches!(mount.content, VolumeContent::Part { .. })
+        .then(|| tree(&folders::open_notes(&places.volumes, project, name)?));
     let mut merges = Vec::new();
     for (source, below) in &mount.merges {
         if let MountOrigin::Volume { project, name } = source {
             let (files, None) = folders::open(&places.volumes, project, name)? else {
-                return Err(format!("the volume `{name}` must be copied into another one, but its files are not on this node").into());
+                return Err(format!(
+                    "the volume `{name}` must be copied into another one, but its files are not \
+                     on this node"
+                )
+                .into());
             };
             let notes = tree(&folders::open_notes(&places.volumes, project, name)?)?;
-            merges.push(OpenMerge { name: name.clone(), files: tree(&files)?, notes, below: below.clone() });
+            merges.push(OpenMerge {
+                name: name.clone(),
+                files: tree(&files)?,
+                notes,
+                below: below.clone(),
+            });
         }
     }
     let volume = Volume { seen: tree(&folder)?, unfilled, notes: notes.transpose()?, merges };
     Ok((folder, volume))
 }
 
-fn open_part<'a>(root: &RootPlan, mount: &'a PlannedMount) -> Result<Option<OpenPart<'a>>, RunnerError> {
-    let VolumeContent::Part { part, written, layer, service } = &mount.content else { return Ok(None) };
+fn open_part<'a>(
+    root: &RootPlan,
+    mount: &'a PlannedMount,
+) -> Result<Option<OpenPart<'a>>, RunnerError> {
+    let VolumeContent::Part { part, written, layer, service } = &mount.content else {
+        return Ok(None);
+    };
     let files = |layer: &str| {
         let files = tree(&content_of(&root.places, layer)?)?;
         restrict_mounts(&files, true, false).map_err(cannot("protect a layer")).map(|()| files)
     };
-    let before = root.before.as_ref().and_then(|before| Some((&before.folder, before.paths.get(&mount.path)?.clone()?)));
-    let own_copy = before.as_ref().and_then(|(folder, _)| File::open(format!("{folder}/{COPIES}/{}", copy_name(&mount.path))).ok());
-    let first = if own_copy.is_some() { before.map(|(_, layer)| layer) } else { part.first_layer.map(|layer| layer.hex()) };
+    let before = root
+        .before
+        .as_ref()
+        .and_then(|before| Some((&before.folder, before.paths.get(&mount.path)?.clone()?)));
+    let own_copy = before.as_ref().and_then(|(folder, _)| {
+        File::open(format!("{folder}/{COPIES}/{}", copy_name(&mount.path))).ok()
+    });
+    let first = if own_copy.is_some() {
+        before.map(|(_, layer)| layer)
+    } else {
+        part.first_layer.map(|layer| layer.hex())
+    };
     Ok(Some(OpenPart {
         part,
         written,
         service,
-        layer: layer.as_deref().map(|layer| Ok::<_, RunnerError>((layer, files(layer)?))).transpose()?,
+        layer: layer
+            .as_deref()
+            .map(|layer| Ok::<_, RunnerError>((layer, files(layer)?)))
+            .transpose()?,
         first: first.and_then(|layer| files(&layer).ok()),
         own_copy: own_copy.map(|file| tree(&file.into())).transpose()?,
     }))
@@ -219,11 +313,15 @@ fn copy_name(path: &str) -> String {
     path.replace('_', "_u").replace('/', "_s")
 }
 
-/// Opens the file or folder that a layer holds. The layer was packed from local files next to cluster.js.
+/// Opens the file or folder that a layer holds. The layer was packed from local files next to
+/// cluster.js.
 fn content_of(places: &HostPaths, layer: &str) -> Result<OwnedFd, RunnerError> {
     let path = format!("{}/{}/{layer}/{CONTENT}", places.runner, layers::FOLDER);
-    let opened = rustix::fs::open(path, OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC, Mode::empty());
-    opened.map_err(|_| format!("layer {layer} with its files is not on this node: start the task again").into())
+    let opened =
+        rustix::fs::open(path, OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC, Mode::empty());
+    opened.map_err(|_| {
+        format!("layer {layer} with its files is not on this node: start the task again").into()
+    })
 }
 
 /// The daemon owns this folder, so a link there must not lead root elsewhere.
@@ -239,27 +337,45 @@ fn of_node(path: &Path, own: &[String]) -> Result<(OwnedFd, Vec<PathBuf>), Runne
     if !path.exists() {
         // A folder in its place would keep Docker from starting.
         if path.to_str().is_some_and(is_socket) {
-            return Err(
-                format!("this node has no {shown}: start Docker, or set `docker` in the disco.toml of the nodes that have it").into()
-            );
+            return Err(format!(
+                "this node has no {shown}: start Docker, or set `docker` in the disco.toml of the \
+                 nodes that have it"
+            )
+            .into());
         }
-        // The missing folder will be created. First check that it would not be inside one of Disco's own folders.
-        let above = path.ancestors().find(|above| above.exists()).and_then(|above| above.canonicalize().ok());
+        // The missing folder will be created. First check that it would not be inside one of
+        // Disco's own folders.
+        let above = path
+            .ancestors()
+            .find(|above| above.exists())
+            .and_then(|above| above.canonicalize().ok());
         refuse_own(&above.unwrap_or_default(), own, path)?;
-        fs::create_dir_all(path).map_err(cannot(format!("make the folder {shown} on this node")))?;
+        fs::create_dir_all(path)
+            .map_err(cannot(format!("make the folder {shown} on this node")))?;
     }
     let flags = OFlags::PATH | OFlags::CLOEXEC;
-    let source = rustix::fs::open(path, flags, Mode::empty()).map_err(cannot(format!("open {shown} on this node")))?;
-    // Check the real path of the open descriptor. If we checked the path before opening it, its target could change in between.
-    let real = fs::read_link(format!("/proc/self/fd/{}", source.as_raw_fd())).map_err(cannot(format!("find {shown}")))?;
+    let source = rustix::fs::open(path, flags, Mode::empty())
+        .map_err(cannot(format!("open {shown} on this node")))?;
+    // Check the real path of the open descriptor. If we checked the path before opening it, its
+    // target could change in between.
+    let real = fs::read_link(format!("/proc/self/fd/{}", source.as_raw_fd()))
+        .map_err(cannot(format!("find {shown}")))?;
     refuse_own(&real, own, path)?;
-    let hidden = own.iter().filter_map(|own| Path::new(own).strip_prefix(&real).ok()).map(Path::to_owned).collect();
+    let hidden = own
+        .iter()
+        .filter_map(|own| Path::new(own).strip_prefix(&real).ok())
+        .map(Path::to_owned)
+        .collect();
     Ok((tree(&source)?, hidden))
 }
 
 fn refuse_own(real: &Path, own: &[String], path: &Path) -> Result<(), RunnerError> {
     match own.iter().find(|own| real.starts_with(own)) {
-        Some(own) => Err(format!("{} is in {own}, which holds the keys of this node: no container can get it", path.display()).into()),
+        Some(own) => Err(format!(
+            "{} is in {own}, which holds the keys of this node: no container can get it",
+            path.display()
+        )
+        .into()),
         None => Ok(()),
     }
 }
@@ -267,15 +383,23 @@ fn refuse_own(real: &Path, own: &[String], path: &Path) -> Result<(), RunnerErro
 /// Copies the mount of a folder or file, with the mounts below it.
 fn tree(source: &OwnedFd) -> Result<OwnedFd, RunnerError> {
     let copy = OpenTreeFlags::OPEN_TREE_CLONE | OpenTreeFlags::OPEN_TREE_CLOEXEC;
-    open_tree(source, "", copy | OpenTreeFlags::AT_EMPTY_PATH | OpenTreeFlags::AT_RECURSIVE).map_err(cannot("copy a mount of this node"))
+    open_tree(source, "", copy | OpenTreeFlags::AT_EMPTY_PATH | OpenTreeFlags::AT_RECURSIVE)
+        .map_err(cannot("copy a mount of this node"))
 }
 
-/// Fills new volumes, delivers files from beside cluster.js, and lets the container's user `who` use them. Call it after `pivot_root`,
-/// and before any mount is attached.
-pub(in crate::container) fn fill(opened: &mut Opened<'_>, who: Option<&ProcessUser>) -> Result<(), RunnerError> {
+/// Fills new volumes, delivers files from beside cluster.js, and lets the container's user `who`
+/// use them. Call it after `pivot_root`, and before any mount is attached.
+pub(in crate::container) fn fill(
+    opened: &mut Opened<'_>,
+    who: Option<&ProcessUser>,
+) -> Result<(), RunnerError> {
     let mut held = Vec::new();
     for (source, volume) in std::mem::take(&mut opened.volumes) {
-        let mut parts: Vec<_> = opened.mounts.iter_mut().filter(|open| open.mount.source == *source && open.part.is_some()).collect();
+        let mut parts: Vec<_> = opened
+            .mounts
+            .iter_mut()
+            .filter(|open| open.mount.source == *source && open.part.is_some())
+            .collect();
         if volume.unfilled.is_none() && parts.is_empty() {
             continue;
         }
@@ -283,55 +407,88 @@ pub(in crate::container) fn fill(opened: &mut Opened<'_>, who: Option<&ProcessUs
         volume.unfilled.map_or(Ok(()), |(unfilled, first, at)| unfilled.fill(&seen, &at, first))?;
         let Some(notes) = &volume.notes else { continue };
         let notes = AttachedMount::new(notes).map_err(cannot("open the notes of a volume"))?;
-        let _locked = File::open(&*notes).and_then(|folder| folder.lock().map(|()| folder)).map_err(cannot("lock a volume"))?;
+        let _locked = File::open(&*notes)
+            .and_then(|folder| folder.lock().map(|()| folder))
+            .map_err(cannot("lock a volume"))?;
         for merge in &volume.merges {
-            merge.carry_out(&seen, &notes).map_err(cannot(format!("copy the volume `{}` into its new place", merge.name)))?;
+            merge
+                .carry_out(&seen, &notes)
+                .map_err(cannot(format!("copy the volume `{}` into its new place", merge.name)))?;
         }
         parts.sort_by_key(|open| open.part.as_ref().map(|part| part.part.below.len()));
         for open in parts {
             let Some(part) = open.part.take() else { continue };
             let writer = who.filter(|_| !open.mount.read_only);
             let written = part.written;
-            let place = PartMountPoint { volume: &seen, notes: &notes, at: Path::new(&open.mount.path), writer };
-            let (tree, files) = part.prepare(&place).map_err(cannot(format!("bring {written} into its volume")))?;
+            let place = PartMountPoint {
+                volume: &seen,
+                notes: &notes,
+                at: Path::new(&open.mount.path),
+                writer,
+            };
+            let (tree, files) =
+                part.prepare(&place).map_err(cannot(format!("bring {written} into its volume")))?;
             open.tree = Some(tree);
             held.extend(files);
         }
     }
-    for (at, folder) in opened.mounts.iter_mut().filter_map(|open| Some((Path::new(&open.mount.path), open.to_fill.take()?))) {
+    for (at, folder) in opened
+        .mounts
+        .iter_mut()
+        .filter_map(|open| Some((Path::new(&open.mount.path), open.to_fill.take()?)))
+    {
         let seen = AttachedMount::new(&folder).map_err(cannot("open a bind mount"))?;
-        if fs::read_dir(&*seen).is_ok_and(|mut entries| entries.next().is_none()) && folders::in_image(at).is_some() {
-            copy::folder(at, &seen).map_err(cannot(format!("fill {} with the image's files", at.display())))?;
+        if fs::read_dir(&*seen).is_ok_and(|mut entries| entries.next().is_none())
+            && folders::in_image(at).is_some()
+        {
+            copy::folder(at, &seen)
+                .map_err(cannot(format!("fill {} with the image's files", at.display())))?;
         }
     }
     if let Some(mut file) = opened.held.take() {
-        file.write_all(&codec::encode::<Vec<HeldFiles>>(&held)).map_err(cannot("note which files are not delivered"))?;
+        file.write_all(&codec::encode::<Vec<HeldFiles>>(&held))
+            .map_err(cannot("note which files are not delivered"))?;
     }
     let Some(copies) = opened.copies.take() else { return Ok(()) };
     let copies = AttachedMount::new(&copies).map_err(cannot("open the folder for its files"))?;
-    for open in opened.mounts.iter_mut().filter(|open| matches!(open.mount.source, MountOrigin::Layer(_))) {
+    for open in
+        opened.mounts.iter_mut().filter(|open| matches!(open.mount.source, MountOrigin::Layer(_)))
+    {
         let Some(layer) = open.tree.take() else { continue };
-        let from = AttachedMount::new(&layer).map_err(cannot(format!("open the files for {}", open.mount.path)))?;
-        let own = own_copy(&from, open.mount, &copies, who).map_err(cannot(format!("copy the files for {}", open.mount.path)))?;
+        let from = AttachedMount::new(&layer)
+            .map_err(cannot(format!("open the files for {}", open.mount.path)))?;
+        let own = own_copy(&from, open.mount, &copies, who)
+            .map_err(cannot(format!("copy the files for {}", open.mount.path)))?;
         open.tree = Some(tree(&own.into())?);
     }
     Ok(())
 }
 
-/// Layers are shared between containers. So a container gets a copy of its own if it may write to a file, or if its user could not read
-/// all files. The copy stays with the container's own files. Returns what is to be mounted.
-fn own_copy(from: &Path, mount: &PlannedMount, copies: &Path, who: Option<&ProcessUser>) -> io::Result<File> {
+/// Layers are shared between containers. So a container gets a copy of its own if it may write to a
+/// file, or if its user could not read all files. The copy stays with the container's own files.
+/// Returns what is to be mounted.
+fn own_copy(
+    from: &Path,
+    mount: &PlannedMount,
+    copies: &Path,
+    who: Option<&ProcessUser>,
+) -> io::Result<File> {
     let about = fs::metadata(from)?;
     let to = copies.join(copy_name(&mount.path));
     if !mount.read_only && about.is_dir() {
         return Err(io::Error::other("the folder can only be attached with `:ro`"));
     }
     let rights = if mount.read_only { 4 } else { 6 };
-    let lacking = who.filter(|who| who.uid != 0 && !to.exists() && !may_all(who, rights, from).unwrap_or(true));
+    let lacking = who
+        .filter(|who| who.uid != 0 && !to.exists() && !may_all(who, rights, from).unwrap_or(true));
     if !to.exists() && (lacking.is_some() || !mount.read_only) {
         let new = copies.join("new");
         let _ = fs::remove_dir_all(&new).or_else(|_| fs::remove_file(&new));
-        if about.is_dir() { fs::create_dir(&new).and_then(|()| copy::folder(from, &new)) } else { copy::one(from, &new, &about) }?;
+        if about.is_dir() {
+            fs::create_dir(&new).and_then(|()| copy::folder(from, &new))
+        } else {
+            copy::one(from, &new, &about)
+        }?;
         lacking.map_or(Ok(()), |who| copy::give(&new, Some(about.uid()), (who.uid, who.gid)))?;
         copy::sync(&new).and_then(|()| fs::rename(&new, &to))?;
     }
@@ -342,7 +499,8 @@ fn may_all(who: &ProcessUser, rights: u32, path: &Path) -> io::Result<bool> {
     let about = fs::symlink_metadata(path)?;
     let may = who.may(rights | u32::from(about.is_dir()), (about.uid(), about.gid(), about.mode()));
     if may && about.is_dir() {
-        return fs::read_dir(path)?.try_fold(true, |all, entry| Ok(all && may_all(who, rights, &entry?.path())?));
+        return fs::read_dir(path)?
+            .try_fold(true, |all, entry| Ok(all && may_all(who, rights, &entry?.path())?));
     }
     Ok(may)
 }
@@ -363,16 +521,23 @@ pub(in crate::container) fn attach(open: Open<'_>) -> Result<(), RunnerError> {
         return mount_bind(&**path, &**path).map_err(cannot(format!("keep {path} writable")));
     };
     let tree = File::from(tree);
-    make_place(Path::new(path), tree.metadata().map_err(cannot(format!("open what belongs at {path}")))?.is_dir())?;
+    make_place(
+        Path::new(path),
+        tree.metadata().map_err(cannot(format!("open what belongs at {path}")))?.is_dir(),
+    )?;
     // This needs Linux 5.12. Older kernels cannot make the submounts of a folder read-only.
     restrict_mounts(&tree, *read_only, false).map_err(cannot(format!("protect {path}")))?;
-    // Follow a symbolic link at the target path, as Docker does. For example, /var/run is a link in many images.
+    // Follow a symbolic link at the target path, as Docker does. For example, /var/run is a link in
+    // many images.
     let flags = MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH | MoveMountFlags::MOVE_MOUNT_T_SYMLINKS;
     let is_empty = || fs::read_dir(path).is_ok_and(|mut entries| entries.next().is_none());
     let covers_files = matches!(source, MountOrigin::Nfs(_)) && !is_empty();
     move_mount(&tree, "", CWD, &**path, flags).map_err(cannot(format!("attach {path}")))?;
     if covers_files && is_empty() {
-        eprintln!("disco: the NFS share at {path} is empty, and does not get the files that the image has there");
+        eprintln!(
+            "disco: the NFS share at {path} is empty, and does not get the files that the image \
+             has there"
+        );
     }
     hidden.iter().try_for_each(|inside| hide(&Path::new(path).join(inside).to_string_lossy()))
 }
@@ -382,19 +547,32 @@ pub(crate) fn make_place(path: &Path, is_folder: bool) -> Result<(), RunnerError
     if path.exists() {
         return match path.is_dir() == is_folder {
             true => Ok(()),
-            false if is_folder => Err(format!("{} is a file in the image, so a folder cannot be attached there", path.display()).into()),
-            false => Err(format!("{} is a folder in the image, so a file cannot be attached there", path.display()).into()),
+            false if is_folder => Err(format!(
+                "{} is a file in the image, so a folder cannot be attached there",
+                path.display()
+            )
+            .into()),
+            false => Err(format!(
+                "{} is a folder in the image, so a file cannot be attached there",
+                path.display()
+            )
+            .into()),
         };
     }
     if path.is_symlink() {
         if path.parent().is_some_and(nfs::holds) {
-            return Err(
-                format!("{} is a link on an NFS share that leads nowhere: remove it, or choose another path", path.display()).into()
-            );
+            return Err(format!(
+                "{} is a link on an NFS share that leads nowhere: remove it, or choose another \
+                 path",
+                path.display()
+            )
+            .into());
         }
-        fs::remove_file(path).map_err(cannot(format!("replace the link {}, which leads nowhere", path.display())))?;
+        fs::remove_file(path)
+            .map_err(cannot(format!("replace the link {}, which leads nowhere", path.display())))?;
     }
     let around = path.parent().unwrap_or(Path::new("/"));
-    let made = fs::create_dir_all(around).and_then(|()| if is_folder { fs::create_dir(path) } else { fs::write(path, "") });
+    let made = fs::create_dir_all(around)
+        .and_then(|()| if is_folder { fs::create_dir(path) } else { fs::write(path, "") });
     made.map_err(cannot(format!("make {}", path.display())))
 }

@@ -1,8 +1,9 @@
 //! Builds a container's file system, in the container's own namespaces.
 //!
-//! The order of the steps ensures that no symbolic link in an image can lead to a file of the node. All files of the node are opened before
-//! `pivot_root`, and all paths inside the image are looked up after `pivot_root`. `/proc` is mounted last, because its links
-//! `/proc/self/fd/N` lead to the node's files that this process still has open.
+//! The order of the steps ensures that no symbolic link in an image can lead to a file of the node.
+//! All files of the node are opened before `pivot_root`, and all paths inside the image are looked
+//! up after `pivot_root`. `/proc` is mounted last, because its links `/proc/self/fd/N` lead to the
+//! node's files that this process still has open.
 
 use super::{
     cover::{PLAIN, hide},
@@ -25,8 +26,8 @@ use rustix::{
     fs::{CWD, Mode, OFlags},
     io::Errno,
     mount::{
-        MountFlags, MountPropagationFlags, MoveMountFlags, OpenTreeFlags, UnmountFlags, mount, mount_bind, mount_change, mount_remount,
-        move_mount, open_tree, unmount,
+        MountFlags, MountPropagationFlags, MoveMountFlags, OpenTreeFlags, UnmountFlags, mount,
+        mount_bind, mount_change, mount_remount, move_mount, open_tree, unmount,
     },
     process::{chdir, pivot_root},
 };
@@ -42,7 +43,8 @@ use std::{
 };
 
 /// Docker's lists of what a container may not change, and of what it may not read.
-const READ_ONLY: [&str; 5] = ["/proc/bus", "/proc/fs", "/proc/irq", "/proc/sys", "/proc/sysrq-trigger"];
+const READ_ONLY: [&str; 5] =
+    ["/proc/bus", "/proc/fs", "/proc/irq", "/proc/sys", "/proc/sysrq-trigger"];
 const HIDDEN: [&str; 12] = [
     "/proc/acpi",
     "/proc/asound",
@@ -60,27 +62,48 @@ const HIDDEN: [&str; 12] = [
 /// The folder with a container's own files, in its task's folder.
 pub(crate) const UPPER: &str = "upper";
 
-/// Builds the file system. Afterwards `/` is the image, and the container can reach no files of the node except the attached ones.
-pub(in crate::container) fn build(root: &RootPlan, process: &ProcessPlan) -> Result<(), RunnerError> {
+/// Builds the file system. Afterwards `/` is the image, and the container can reach no files of the
+/// node except the attached ones.
+pub(in crate::container) fn build(
+    root: &RootPlan,
+    process: &ProcessPlan,
+) -> Result<(), RunnerError> {
     let cwd = &process.cwd;
     // Otherwise the mounts that this function creates would appear on the node too.
     let follows_node = |path: &str| root.surroundings.binds_with(path, BindOption::Slave);
     let is_any_slave = root.mounts.iter().any(|mount| follows_node(&mount.path));
-    let separate =
-        |path: &str, how| mount_change(path, MountPropagationFlags::REC | how).map_err(cannot("separate its mounts from the node"));
-    separate("/", if is_any_slave { MountPropagationFlags::DOWNSTREAM } else { MountPropagationFlags::PRIVATE })?;
+    let separate = |path: &str, how| {
+        mount_change(path, MountPropagationFlags::REC | how)
+            .map_err(cannot("separate its mounts from the node"))
+    };
+    separate(
+        "/",
+        if is_any_slave {
+            MountPropagationFlags::DOWNSTREAM
+        } else {
+            MountPropagationFlags::PRIVATE
+        },
+    )?;
     let nodev = if root.privileged { MountFlags::empty() } else { MountFlags::NODEV };
     overlay(root, nodev)?;
     let texts = EtcFiles::new(root);
     let devices = devices::open(root)?;
     let before = root.before.as_ref().map(|before| mount_earlier(root, before)).transpose()?;
     let mut attached = mounts::open(root, before.as_ref().map(|(_, files)| files))?;
-    let console = root.surroundings.tty.then(console).transpose().map_err(cannot("open its terminal"))?;
-    let [sys, proc] = if root.is_rootless { rootless::of_kernel(root.privileged)?.map(Some) } else { [None, None] };
+    let console =
+        root.surroundings.tty.then(console).transpose().map_err(cannot("open its terminal"))?;
+    let [sys, proc] = if root.is_rootless {
+        rootless::of_kernel(root.privileged)?.map(Some)
+    } else {
+        [None, None]
+    };
     chdir(&*format!("{}/root", root.places.task)).map_err(cannot("enter its files"))?;
-    // The old root is now mounted over the new one (pivot_root(2)). Paths that begin with `/` lead into the new one.
+    // The old root is now mounted over the new one (pivot_root(2)). Paths that begin with `/` lead
+    // into the new one.
     pivot_root(".", ".").map_err(cannot("make the image its root"))?;
-    unmount(".", UnmountFlags::DETACH).and_then(|()| chdir("/")).map_err(cannot("unmount the files of the node"))?;
+    unmount(".", UnmountFlags::DETACH)
+        .and_then(|()| chdir("/"))
+        .map_err(cannot("unmount the files of the node"))?;
 
     let system = if root.privileged { PLAIN } else { PLAIN | MountFlags::RDONLY };
     sys.map_or_else(|| of_kernel("/sys", "sysfs", system, ""), |sys| attach_kernel("/sys", &sys))?;
@@ -89,24 +112,32 @@ pub(in crate::container) fn build(root: &RootPlan, process: &ProcessPlan) -> Res
     of_kernel("/dev", "tmpfs", MountFlags::NOSUID | nodev, "mode=755,size=64m")?;
     devices::attach(devices, root.privileged)?;
     // 5 is the group `tty` in every distribution.
-    new("/dev/pts", "devpts", MountFlags::NOSUID | MountFlags::NOEXEC, "newinstance,ptmxmode=0666,mode=0620,gid=5")?;
+    new(
+        "/dev/pts",
+        "devpts",
+        MountFlags::NOSUID | MountFlags::NOEXEC,
+        "newinstance,ptmxmode=0666,mode=0620,gid=5",
+    )?;
     new("/dev/shm", "tmpfs", PLAIN, &format!("mode=1777,size={}", root.shm_bytes))?;
     // Not every kernel has message queues.
     let _ = new("/dev/mqueue", "mqueue", PLAIN, "");
     if let Some(console) = console {
         // Programs find the name of their terminal by searching /dev.
         mounts::make_place(Path::new("/dev/console"), false)?;
-        move_mount(console, "", CWD, "/dev/console", MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH).map_err(cannot("attach /dev/console"))?;
+        move_mount(console, "", CWD, "/dev/console", MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH)
+            .map_err(cannot("attach /dev/console"))?;
     }
     // The user may be only in an /etc/passwd that is mounted. Then the files keep their owners.
     let who = ProcessUser::of(process).ok();
-    // Fill the volumes and write to /etc before attaching the mounts. A mount could cover the image's files, or be the node's own /etc.
+    // Fill the volumes and write to /etc before attaching the mounts. A mount could cover the
+    // image's files, or be the node's own /etc.
     mounts::fill(&mut attached, who.as_ref())?;
     drop(before);
     texts.write()?;
     // Scripts and libraries look for this file to know that they run in a container.
     let _ = fs::File::create_new("/.dockerenv");
-    // Mount in the order of path depth, outer folders first, because a tmpfs may be inside a volume, and a volume may be inside a tmpfs.
+    // Mount in the order of path depth, outer folders first, because a tmpfs may be inside a
+    // volume, and a volume may be inside a tmpfs.
     let mut in_memory: Vec<&String> = root.tmpfs.iter().collect();
     in_memory.sort_by_key(|path| depth(path));
     let mut in_memory = in_memory.into_iter().peekable();
@@ -114,7 +145,8 @@ pub(in crate::container) fn build(root: &RootPlan, process: &ProcessPlan) -> Res
         while let Some(path) = in_memory.next_if(|path| depth(path) <= depth(open.path())) {
             tmpfs(root, path)?;
         }
-        let private = Some(open.path().to_owned()).filter(|path| is_any_slave && open.is_folder_of_node() && !follows_node(path));
+        let private = Some(open.path().to_owned())
+            .filter(|path| is_any_slave && open.is_folder_of_node() && !follows_node(path));
         mounts::attach(open)?;
         private.map_or(Ok(()), |path| separate(&path, MountPropagationFlags::PRIVATE))?;
     }
@@ -125,9 +157,13 @@ pub(in crate::container) fn build(root: &RootPlan, process: &ProcessPlan) -> Res
     if !Path::new(cwd).exists() {
         fs::create_dir_all(cwd).map_err(cannot(format!("make its working folder {cwd}")))?;
     }
-    proc.map_or_else(|| of_kernel("/proc", "proc", PLAIN, ""), |proc| attach_kernel("/proc", &proc))?;
+    proc.map_or_else(
+        || of_kernel("/proc", "proc", PLAIN, ""),
+        |proc| attach_kernel("/proc", &proc),
+    )?;
     if root.read_only {
-        mount_remount("/", MountFlags::BIND | MountFlags::RDONLY | nodev, c"").map_err(cannot("make its files read-only"))?;
+        mount_remount("/", MountFlags::BIND | MountFlags::RDONLY | nodev, c"")
+            .map_err(cannot("make its files read-only"))?;
     }
     if root.privileged { Ok(()) } else { protect() }
 }
@@ -140,31 +176,45 @@ fn depth(path: &str) -> usize {
 /// Mounts a folder in memory.
 fn tmpfs(root: &RootPlan, path: &str) -> Result<(), RunnerError> {
     let Tmpfs { exec, suid, dev, read_only, has_mode, mut data } =
-        Tmpfs::parse(root.surroundings.tmpfs.get(path).map_or("", String::as_str)).map_err(String::from)?;
+        Tmpfs::parse(root.surroundings.tmpfs.get(path).map_or("", String::as_str))
+            .map_err(String::from)?;
     let mut flags = PLAIN;
-    for (flag, is_set) in
-        [(MountFlags::NOEXEC, !exec), (MountFlags::NOSUID, !suid), (MountFlags::NODEV, !dev), (MountFlags::RDONLY, read_only)]
-    {
+    for (flag, is_set) in [
+        (MountFlags::NOEXEC, !exec),
+        (MountFlags::NOSUID, !suid),
+        (MountFlags::NODEV, !dev),
+        (MountFlags::RDONLY, read_only),
+    ] {
         flags.set(flag, is_set);
     }
-    let covered = fs::metadata(path).ok().filter(|_| root.surroundings.compose).map(|about| about.permissions().mode() & 0o7777);
+    let covered = fs::metadata(path)
+        .ok()
+        .filter(|_| root.surroundings.compose)
+        .map(|about| about.permissions().mode() & 0o7777);
     data.extend((!has_mode).then(|| format!("mode={:o}", covered.unwrap_or(0o1777))));
     new(path, "tmpfs", flags, &data.join(","))
 }
 
 /// A mount of the terminal, which is standard input.
 fn console() -> io::Result<OwnedFd> {
-    Ok(open_tree(CWD, fs::read_link("/proc/self/fd/0")?, OpenTreeFlags::OPEN_TREE_CLONE | OpenTreeFlags::OPEN_TREE_CLOEXEC)?)
+    Ok(open_tree(
+        CWD,
+        fs::read_link("/proc/self/fd/0")?,
+        OpenTreeFlags::OPEN_TREE_CLONE | OpenTreeFlags::OPEN_TREE_CLOEXEC,
+    )?)
 }
 
-/// Lays the container's own files over the layers of the image. They are still there if the task or its predecessor has run before.
+/// Lays the container's own files over the layers of the image. They are still there if the task or
+/// its predecessor has run before.
 fn overlay(root: &RootPlan, nodev: MountFlags) -> Result<(), RunnerError> {
     let HostPaths { task, .. } = &root.places;
     let upper = format!("{task}/{UPPER}");
     let work = format!("{task}/work");
     if !Path::new(&upper).exists() {
-        // `upper` determines the mode of `/`. Make it accessible to all users, so that a program that does not run as root can enter `/`.
-        let made = fs::create_dir(&upper).and_then(|()| fs::set_permissions(&upper, Permissions::from_mode(0o755)));
+        // `upper` determines the mode of `/`. Make it accessible to all users, so that a program
+        // that does not run as root can enter `/`.
+        let made = fs::create_dir(&upper)
+            .and_then(|()| fs::set_permissions(&upper, Permissions::from_mode(0o755)));
         made.map_err(cannot("make a folder for its files"))?;
     }
     // Earlier releases have left a mark in `work` that forbids a second mount.
@@ -173,69 +223,110 @@ fn overlay(root: &RootPlan, nodev: MountFlags) -> Result<(), RunnerError> {
     stack(root, &root.layers, &upper, Some(&work), "root", nodev)
 }
 
-/// Mounts the files of an ended container, read-only. Returns them, and a lock that keeps the runner from deleting them.
-fn mount_earlier(root: &RootPlan, before: &PreviousContainer) -> Result<(fs::File, OwnedFd), RunnerError> {
-    let locked = fs::File::open(&before.folder).and_then(|folder| folder.lock_shared().map(|()| folder));
+/// Mounts the files of an ended container, read-only. Returns them, and a lock that keeps the
+/// runner from deleting them.
+fn mount_earlier(
+    root: &RootPlan,
+    before: &PreviousContainer,
+) -> Result<(fs::File, OwnedFd), RunnerError> {
+    let locked =
+        fs::File::open(&before.folder).and_then(|folder| folder.lock_shared().map(|()| folder));
     let locked = locked.map_err(cannot("open the files of its predecessor"))?;
-    stack(root, &before.layers, &format!("{}/{UPPER}", before.folder), None, "before", MountFlags::NODEV | MountFlags::RDONLY)?;
-    Ok((locked, folder(&format!("{}/before", root.places.task)).map_err(cannot("open the files of its predecessor"))?))
+    stack(
+        root,
+        &before.layers,
+        &format!("{}/{UPPER}", before.folder),
+        None,
+        "before",
+        MountFlags::NODEV | MountFlags::RDONLY,
+    )?;
+    Ok((
+        locked,
+        folder(&format!("{}/before", root.places.task))
+            .map_err(cannot("open the files of its predecessor"))?,
+    ))
 }
 
 fn folder(path: &str) -> Result<OwnedFd, Errno> {
     rustix::fs::open(path, OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty())
 }
 
-/// Mounts `upper` over these layers, at the folder `name` of the task. Without a `work` folder, nothing can be written.
-fn stack(root: &RootPlan, layers: &[String], upper: &str, work: Option<&str>, name: &str, flags: MountFlags) -> Result<(), RunnerError> {
+/// Mounts `upper` over these layers, at the folder `name` of the task. Without a `work` folder,
+/// nothing can be written.
+fn stack(
+    root: &RootPlan,
+    layers: &[String],
+    upper: &str,
+    work: Option<&str>,
+    name: &str,
+    flags: MountFlags,
+) -> Result<(), RunnerError> {
     let HostPaths { runner, task, .. } = &root.places;
     let at = format!("{task}/{name}");
     fs::create_dir_all(&at).map_err(cannot("make a folder for its files"))?;
     let lower = layers.iter().map(|name| {
-        folder(&format!("{runner}/layers/{name}"))
-            .map_err(|_| format!("layer {name} of its image is not on this node: start the task again"))
+        folder(&format!("{runner}/layers/{name}")).map_err(|_| {
+            format!("layer {name} of its image is not on this node: start the task again")
+        })
     });
     let lower = lower.collect::<Result<Vec<OwnedFd>, String>>()?;
     let own = |path| folder(path).map_err(cannot("open its folder"));
     let upper = own(upper)?;
     let work = work.map(own).transpose()?;
-    // All options together have to fit into 4096 bytes, so the layers are named by the numbers of their descriptors.
+    // All options together have to fit into 4096 bytes, so the layers are named by the numbers of
+    // their descriptors.
     chdir("/proc/self/fd").map_err(cannot("enter /proc/self/fd"))?;
-    let lower = lower.iter().map(|layer| layer.as_raw_fd().to_string()).collect::<Vec<_>>().join(":");
+    let lower =
+        lower.iter().map(|layer| layer.as_raw_fd().to_string()).collect::<Vec<_>>().join(":");
     let folders = match &work {
-        // The kernel may still hold the last mount of these files. With an index, it would refuse a second one.
-        Some(work) => format!("lowerdir={lower},upperdir={},workdir={},index=off", upper.as_raw_fd(), work.as_raw_fd()),
+        // The kernel may still hold the last mount of these files. With an index, it would refuse a
+        // second one.
+        Some(work) => format!(
+            "lowerdir={lower},upperdir={},workdir={},index=off",
+            upper.as_raw_fd(),
+            work.as_raw_fd()
+        ),
         None => format!("lowerdir={}:{lower}", upper.as_raw_fd()),
     };
-    // In a user namespace, the option `userxattr` makes overlayfs keep its metadata in extended attributes that an ordinary user may set.
+    // In a user namespace, the option `userxattr` makes overlayfs keep its metadata in extended
+    // attributes that an ordinary user may set.
     let options = format!("{folders}{}", if root.is_rootless { ",userxattr" } else { "" });
-    let mounted = mount("overlay", &*at, "overlay", flags, Some(&*text(options)?)).map_err(io::Error::from);
+    let mounted =
+        mount("overlay", &*at, "overlay", flags, Some(&*text(options)?)).map_err(io::Error::from);
     mounted.map_err(|error| match error.kind() {
         _ if error.raw_os_error() == Some(Errno::NODEV.raw_os_error()) => {
-            "this machine's kernel has no overlayfs, which containers need: `modprobe overlay` loads it if it is installed".into()
+            "this machine's kernel has no overlayfs, which containers need: `modprobe overlay` \
+             loads it if it is installed"
+                .into()
         }
-        ErrorKind::InvalidInput => {
-            format!("the file system of {task} cannot hold the files of containers (overlayfs): use a disk with ext4, xfs or btrfs").into()
-        }
+        ErrorKind::InvalidInput => format!(
+            "the file system of {task} cannot hold the files of containers (overlayfs): use a \
+             disk with ext4, xfs or btrfs"
+        )
+        .into(),
         _ => cannot("put the layers of its image together (overlayfs)")(error),
     })
 }
 
-/// Mounts a file system exactly at this path, never through a symbolic link. Kernel file systems contain files that the container must not
-/// use. `protect` hides these files by their paths, which works only if the file system is at its expected path.
+/// Mounts a file system exactly at this path, never through a symbolic link. Kernel file systems
+/// contain files that the container must not use. `protect` hides these files by their paths, which
+/// works only if the file system is at its expected path.
 fn of_kernel(path: &str, kind: &str, flags: MountFlags, options: &str) -> Result<(), RunnerError> {
     replace_link(path)?;
     new(path, kind, flags, options)
 }
 
-/// As [`of_kernel`], for a detached mount, which has been created but is not attached to a path yet.
+/// As [`of_kernel`], for a detached mount, which has been created but is not attached to a path
+/// yet.
 fn attach_kernel(path: &str, tree: &OwnedFd) -> Result<(), RunnerError> {
     replace_link(path)?;
     fs::create_dir_all(path).map_err(cannot(format!("make {path}")))?;
-    move_mount(tree, "", CWD, path, MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH).map_err(cannot(format!("attach {path}")))
+    move_mount(tree, "", CWD, path, MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH)
+        .map_err(cannot(format!("attach {path}")))
 }
 
-/// If the image has a link or a file at this path, deletes it. A mount that followed a link would end up at a different path, where its
-/// files are not hidden.
+/// If the image has a link or a file at this path, deletes it. A mount that followed a link would
+/// end up at a different path, where its files are not hidden.
 fn replace_link(path: &str) -> Result<(), RunnerError> {
     match fs::symlink_metadata(path).is_ok_and(|about| !about.is_dir()) {
         true => fs::remove_file(path).map_err(cannot(format!("replace {path} of the image"))),
@@ -246,7 +337,8 @@ fn replace_link(path: &str) -> Result<(), RunnerError> {
 /// Mounts a new file system, and makes the folder for it if the image has none.
 fn new(path: &str, kind: &str, flags: MountFlags, options: &str) -> Result<(), RunnerError> {
     fs::create_dir_all(path).map_err(cannot(format!("make {path}")))?;
-    mount(kind, path, kind, flags, Some(&*text(options.to_owned())?)).map_err(cannot(format!("mount {path}")))
+    mount(kind, path, kind, flags, Some(&*text(options.to_owned())?))
+        .map_err(cannot(format!("mount {path}")))
 }
 
 fn text(options: String) -> Result<CString, RunnerError> {
@@ -258,7 +350,9 @@ fn protect() -> Result<(), RunnerError> {
         match mount_bind(path, path) {
             // This path does not exist on this kernel.
             Err(Errno::NOENT) => continue,
-            bound => bound.and_then(|()| mount_remount(path, MountFlags::BIND | MountFlags::RDONLY | PLAIN, c"")),
+            bound => bound.and_then(|()| {
+                mount_remount(path, MountFlags::BIND | MountFlags::RDONLY | PLAIN, c"")
+            }),
         }
         .map_err(cannot(format!("protect {path}")))?;
     }

@@ -1,7 +1,9 @@
 //! Keeps the machine's AppArmor profiles away from programs in images.
 //!
-//! The kernel attaches a profile by the path of a program, and does not know that /usr/sbin/mosquitto in an image is another program. It
-//! looks only at the profiles of the process's own policy namespace, so containers get an empty one. That needs no parser on the machine.
+//! The kernel attaches a profile by the path of a program, and does not know that
+//! /usr/sbin/mosquitto in an image is another program. It looks only at the profiles of the
+//! process's own policy namespace, so containers get an empty one. That needs no parser on the
+//! machine.
 
 use std::{
     fs,
@@ -12,15 +14,19 @@ use std::{
 const NAMESPACES: &str = "/sys/kernel/security/apparmor/policy/namespaces";
 const NAMESPACE: &str = "disco";
 
-/// Call this while the process still sees the machine's /sys and /proc. It changes nothing without AppArmor, or for a process that has a
-/// profile already, as in a container of Docker.
+/// Call this while the process still sees the machine's /sys and /proc. It changes nothing without
+/// AppArmor, or for a process that has a profile already, as in a container of Docker.
 pub(in crate::container) fn leave_profiles() -> io::Result<()> {
-    if fs::read_to_string("/sys/module/apparmor/parameters/enabled").map_or(true, |enabled| enabled.trim() != "Y") {
+    if fs::read_to_string("/sys/module/apparmor/parameters/enabled")
+        .map_or(true, |enabled| enabled.trim() != "Y")
+    {
         return Ok(());
     }
     // Kernels before 5.8 have only the second file.
     let paths = ["/proc/self/attr/apparmor/current", "/proc/self/attr/current"];
-    let Some(current) = paths.into_iter().find(|path| Path::new(path).exists()) else { return Ok(()) };
+    let Some(current) = paths.into_iter().find(|path| Path::new(path).exists()) else {
+        return Ok(());
+    };
     if fs::read_to_string(current)?.trim() != "unconfined" || !Path::new(NAMESPACES).exists() {
         return Ok(());
     }

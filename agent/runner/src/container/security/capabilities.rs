@@ -55,14 +55,25 @@ pub(in crate::container) const ALL: u64 = u64::MAX;
 /// # Errors
 /// There is no capability of that name.
 pub(in crate::container) fn set(added: &[String], dropped: &[String]) -> Result<u64, String> {
-    let bits = |names: &[String]| names.iter().filter(|name| *name != "ALL").try_fold(0, |set, name| Ok::<u64, String>(set | bit(name)?));
+    let bits = |names: &[String]| {
+        names
+            .iter()
+            .filter(|name| *name != "ALL")
+            .try_fold(0, |set, name| Ok::<u64, String>(set | bit(name)?))
+    };
     let has_all = |names: &[String]| names.iter().any(|name| name == "ALL");
     let add = bits(added)?;
     let drop = bits(dropped)?;
     Ok(match (has_all(added), has_all(dropped)) {
         (true, _) => ALL & !drop,
         (false, true) => add,
-        (false, false) => USUAL_CAPABILITIES.iter().try_fold(0, |set, name| Ok::<u64, String>(set | bit(name)?))? & !drop | add,
+        (false, false) => {
+            USUAL_CAPABILITIES
+                .iter()
+                .try_fold(0, |set, name| Ok::<u64, String>(set | bit(name)?))?
+                & !drop
+                | add
+        }
     })
 }
 
@@ -72,7 +83,9 @@ pub(in crate::container) fn set(added: &[String], dropped: &[String]) -> Result<
 /// There is no capability of that name.
 pub(in crate::container) fn bit(name: &str) -> Result<u64, String> {
     let number = NAMES.iter().position(|known| *known == name);
-    number.map(|number| 1 << number).ok_or_else(|| format!("there is no capability `{name}`: see capabilities(7), and leave out `CAP_`"))
+    number.map(|number| 1 << number).ok_or_else(|| {
+        format!("there is no capability `{name}`: see capabilities(7), and leave out `CAP_`")
+    })
 }
 
 #[cfg(test)]
@@ -82,8 +95,11 @@ mod tests {
     #[test]
     fn capabilities_are_added_and_dropped_as_with_docker() {
         let names = |text: &str| text.split_whitespace().map(str::to_owned).collect::<Vec<_>>();
-        let all_of = |text: &str| names(text).iter().map(|name| bit(name).expect("it is known")).sum::<u64>();
-        let usual = USUAL_CAPABILITIES.iter().map(|name| bit(name).expect("it is known")).sum::<u64>();
+        let all_of = |text: &str| {
+            names(text).iter().map(|name| bit(name).expect("it is known")).sum::<u64>()
+        };
+        let usual =
+            USUAL_CAPABILITIES.iter().map(|name| bit(name).expect("it is known")).sum::<u64>();
         // The number that Docker shows in /proc/self/status, without bit 27 (MKNOD).
         assert_eq!(usual, 0xa804_25fb & !(1 << 27));
         let cases = [

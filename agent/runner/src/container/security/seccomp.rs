@@ -1,14 +1,17 @@
 //! The filter for a container's system calls.
 //!
-//! Docker's seccomp profile lists about 350 allowed calls. This filter lists the forbidden calls instead, so it is much shorter. System
-//! calls that were added to Linux after this list was written fail with ENOSYS, and libraries then fall back to older calls.
+//! Docker's seccomp profile lists about 350 allowed calls. This filter lists the forbidden calls
+//! instead, so it is much shorter. System calls that were added to Linux after this list was
+//! written fail with ENOSYS, and libraries then fall back to older calls.
 
 use super::capabilities::bit;
-use disco_os::syscall::filter::{ARCHITECTURE, FIRST_ARGUMENT, Instruction, MACHINE, NUMBER, give, jump, load, number, refuse};
+use disco_os::syscall::filter::{
+    ARCHITECTURE, FIRST_ARGUMENT, Instruction, MACHINE, NUMBER, give, jump, load, number, refuse,
+};
 use libc::*;
 
-/// The calls that Docker refuses. Each entry has the call's number, its number for 32-bit programs (x86), and a list of capabilities. A
-/// container with any of these capabilities may use the call.
+/// The calls that Docker refuses. Each entry has the call's number, its number for 32-bit programs
+/// (x86), and a list of capabilities. A container with any of these capabilities may use the call.
 const REFUSED: [(c_long, u32, &str); 50] = [
     (SYS_acct, 51, "SYS_PACCT"),
     (SYS_add_key, 286, ""),
@@ -64,7 +67,8 @@ const REFUSED: [(c_long, u32, &str); 50] = [
 /// A placeholder for the 32-bit number, if a call does not exist for 32-bit programs.
 #[cfg(target_arch = "x86_64")]
 const NONE: u32 = u32::MAX;
-/// Refused calls that are specific to x86_64: on other architectures, either the call or its libc constant does not exist.
+/// Refused calls that are specific to x86_64: on other architectures, either the call or its libc
+/// constant does not exist.
 #[cfg(target_arch = "x86_64")]
 const REFUSED_HERE: [(c_long, u32, &str); 6] = [
     (SYS_ioperm, 101, "SYS_RAWIO"),
@@ -76,30 +80,44 @@ const REFUSED_HERE: [(c_long, u32, &str); 6] = [
 ];
 #[cfg(not(target_arch = "x86_64"))]
 const REFUSED_HERE: [(c_long, u32, &str); 0] = [];
-/// Calls that only 32-bit programs have: the old umount, stime, variants of clock_settime and clock_adjtime, and vm86.
-const REFUSED_32: [(u32, &str); 6] = [(22, "SYS_ADMIN"), (25, "SYS_TIME"), (404, "SYS_TIME"), (405, "SYS_TIME"), (113, ""), (166, "")];
+/// Calls that only 32-bit programs have: the old umount, stime, variants of clock_settime and
+/// clock_adjtime, and vm86.
+const REFUSED_32: [(u32, &str); 6] = [
+    (22, "SYS_ADMIN"),
+    (25, "SYS_TIME"),
+    (404, "SYS_TIME"),
+    (405, "SYS_TIME"),
+    (113, ""),
+    (166, ""),
+];
 
-/// The 32-bit architecture whose programs this machine can also run, and the number of clone(2) on that architecture. On arm64, the filter
-/// allows no 32-bit programs.
+/// The 32-bit architecture whose programs this machine can also run, and the number of clone(2) on
+/// that architecture. On arm64, the filter allows no 32-bit programs.
 #[cfg(target_arch = "x86_64")]
 const MACHINE_32: u32 = 0x4000_0003;
 #[cfg(not(target_arch = "x86_64"))]
 const MACHINE_32: u32 = 0;
 const CLONE_32: u32 = 120;
-/// The newest system call that this filter knows (mseal). Up to this number, the filter was checked against Docker's profile.
+/// The newest system call that this filter knows (mseal). Up to this number, the filter was checked
+/// against Docker's profile.
 const NEWEST: u32 = 462;
-/// The flags of clone(2) that create namespaces. The time namespace is left out, because clone(2) cannot create it.
+/// The flags of clone(2) that create namespaces. The time namespace is left out, because clone(2)
+/// cannot create it.
 const NEW_NAMESPACES: u32 = 0x7E02_0000;
 
 /// The filter for a container with these capabilities.
 pub(in crate::container) fn filter(capabilities: u64) -> Vec<Instruction> {
-    let has = |names: &str| names.split(' ').any(|name| bit(name).is_ok_and(|bit| capabilities & bit != 0));
+    let has = |names: &str| {
+        names.split(' ').any(|name| bit(name).is_ok_and(|bit| capabilities & bit != 0))
+    };
     let refused = REFUSED.iter().chain(&REFUSED_HERE).filter(|(_, _, allow)| !has(allow));
-    let (calls, mut calls_32): (Vec<u32>, Vec<u32>) = refused.map(|(call, call_32, _)| (number(*call), *call_32)).unzip();
+    let (calls, mut calls_32): (Vec<u32>, Vec<u32>) =
+        refused.map(|(call, call_32, _)| (number(*call), *call_32)).unzip();
     calls_32.extend(REFUSED_32.iter().filter(|(_, allow)| !has(allow)).map(|(call, _)| call));
     let native = judge(&calls, number(SYS_clone), has("SYS_ADMIN"));
     let mut program = vec![load(ARCHITECTURE), jump(BPF_JEQ, MACHINE, 0, 1)];
-    // Skip the 32-bit part with an unconditional jump, because a conditional jump can skip at most 255 instructions.
+    // Skip the 32-bit part with an unconditional jump, because a conditional jump can skip at most
+    // 255 instructions.
     let other = judge(&calls_32, CLONE_32, has("SYS_ADMIN"));
     let length = |part: &[Instruction]| u32::try_from(part.len()).expect("it is short");
     program.push(jump(BPF_JA, length(&other) + 2, 0, 0));
@@ -116,8 +134,8 @@ fn judge(refused: &[u32], clone: u32, may_separate: bool) -> Vec<Instruction> {
     let mut program = vec![load(NUMBER), jump(BPF_JGT, NEWEST, 0, 1), refuse(ENOSYS)];
     if !may_separate {
         program.extend([
-            // The flags of clone3(2) are in memory, which a filter cannot read. So answer ENOSYS, which makes libraries fall back to
-            // clone(2).
+            // The flags of clone3(2) are in memory, which a filter cannot read. So answer ENOSYS,
+            // which makes libraries fall back to clone(2).
             jump(BPF_JEQ, number(SYS_clone3), 0, 1),
             refuse(ENOSYS),
         ]);
@@ -126,7 +144,12 @@ fn judge(refused: &[u32], clone: u32, may_separate: bool) -> Vec<Instruction> {
         program.extend([jump(BPF_JEQ, *call, 0, 1), refuse(EPERM)]);
     }
     if !may_separate {
-        program.extend([jump(BPF_JEQ, clone, 0, 3), load(FIRST_ARGUMENT), jump(BPF_JSET, NEW_NAMESPACES, 0, 1), refuse(EPERM)]);
+        program.extend([
+            jump(BPF_JEQ, clone, 0, 3),
+            load(FIRST_ARGUMENT),
+            jump(BPF_JSET, NEW_NAMESPACES, 0, 1),
+            refuse(EPERM),
+        ]);
     }
     program.push(give(SECCOMP_RET_ALLOW));
     program

@@ -1,10 +1,12 @@
 //! Copies files into volumes, with their owners, modes and times.
 //!
-//! All of this runs after `pivot_root` and before /proc is mounted. A link that a service has put into its volume can then lead only to
-//! files of this container, never to files of the node.
+//! All of this runs after `pivot_root` and before /proc is mounted. A link that a service has put
+//! into its volume can then lead only to files of this container, never to files of the node.
 
 use rustix::{
-    fs::{AtFlags, CWD, Timespec, Timestamps, XattrFlags, lgetxattr, llistxattr, lsetxattr, utimensat},
+    fs::{
+        AtFlags, CWD, Timespec, Timestamps, XattrFlags, lgetxattr, llistxattr, lsetxattr, utimensat,
+    },
     mount::{MoveMountFlags, UnmountFlags, move_mount, unmount},
 };
 use std::{
@@ -21,7 +23,8 @@ use std::{
 
 /// What a file's name ends with after it has made way for another one.
 const ASIDE: &str = ".before-merge";
-/// The longest list of extended attributes, and the longest value, that the kernel hands out (xattr(7)).
+/// The longest list of extended attributes, and the longest value, that the kernel hands out
+/// (xattr(7)).
 const ATTRIBUTE_BYTES_MAX: usize = 64 << 10;
 
 /// An open mount, attached at a path of its own for as long as this value lives.
@@ -56,8 +59,9 @@ impl Drop for AttachedMount {
     }
 }
 
-/// Copies the content of a folder into another one. A different file that is there already is renamed, not replaced. Leaves out
-/// folders on other devices, because only the image's own files belong in a volume.
+/// Copies the content of a folder into another one. A different file that is there already is
+/// renamed, not replaced. Leaves out folders on other devices, because only the image's own files
+/// belong in a volume.
 pub(in crate::container) fn folder(from: &Path, to: &Path) -> io::Result<()> {
     let about = fs::metadata(from)?;
     content(from, to, about.dev(), &mut BTreeMap::new())?;
@@ -70,7 +74,12 @@ pub(in crate::container) fn entries(from: &Path, to: &Path) -> io::Result<()> {
 }
 
 /// `linked`: where each file with several names was copied to.
-fn content(from: &Path, to: &Path, device: u64, linked: &mut BTreeMap<(u64, u64), PathBuf>) -> io::Result<()> {
+fn content(
+    from: &Path,
+    to: &Path,
+    device: u64,
+    linked: &mut BTreeMap<(u64, u64), PathBuf>,
+) -> io::Result<()> {
     for entry in fs::read_dir(from)? {
         let entry = entry?;
         let from = entry.path();
@@ -114,8 +123,8 @@ pub(crate) fn make_folder(path: &Path) -> io::Result<bool> {
     fs::create_dir(path).map(|()| true)
 }
 
-/// Clears the path `to` for a copy of `from`. What is there is renamed, unless `from` has all of it: it is equal, or is what an
-/// interrupted copy has left.
+/// Clears the path `to` for a copy of `from`. What is there is renamed, unless `from` has all of
+/// it: it is equal, or is what an interrupted copy has left.
 pub(crate) fn make_way(from: &Path, to: &Path) -> io::Result<()> {
     let there = match fs::symlink_metadata(to) {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
@@ -123,7 +132,9 @@ pub(crate) fn make_way(from: &Path, to: &Path) -> io::Result<()> {
     };
     let is_contained = match (there.is_file(), fs::read_link(from)) {
         (true, Err(_)) => begins_with(from, to)?,
-        (_, target) => target.ok().is_some_and(|target| fs::read_link(to).is_ok_and(|there| there == target)),
+        (_, target) => {
+            target.ok().is_some_and(|target| fs::read_link(to).is_ok_and(|there| there == target))
+        }
     };
     if is_contained { fs::remove_file(to) } else { set_aside(to) }
 }
@@ -135,7 +146,10 @@ fn begins_with(whole: &Path, begin: &Path) -> io::Result<bool> {
     let mut other = vec![0; 64 << 10];
     loop {
         let length = begin.read(&mut one)?;
-        if length == 0 || whole.read_exact(&mut other[..length]).is_err() || one[..length] != other[..length] {
+        if length == 0
+            || whole.read_exact(&mut other[..length]).is_err()
+            || one[..length] != other[..length]
+        {
             return Ok(length == 0);
         }
     }
@@ -154,17 +168,27 @@ fn set_aside(path: &Path) -> io::Result<()> {
     fs::rename(path, name)
 }
 
-/// Gives a file or folder, and all in it, to another user and group. With `owner`, only what belongs to that user changes.
-pub(in crate::container) fn give(path: &Path, owner: Option<u32>, (uid, gid): (u32, u32)) -> io::Result<()> {
+/// Gives a file or folder, and all in it, to another user and group. With `owner`, only what
+/// belongs to that user changes.
+pub(in crate::container) fn give(
+    path: &Path,
+    owner: Option<u32>,
+    (uid, gid): (u32, u32),
+) -> io::Result<()> {
     let about = fs::symlink_metadata(path)?;
     if about.is_dir() {
         fs::read_dir(path)?.try_for_each(|entry| give(&entry?.path(), owner, (uid, gid)))?;
     }
     // The folder itself comes last, so that an interrupted call is repeated.
-    if owner.is_none_or(|owner| owner == about.uid()) { lchown(path, Some(uid), Some(gid)) } else { Ok(()) }
+    if owner.is_none_or(|owner| owner == about.uid()) {
+        lchown(path, Some(uid), Some(gid))
+    } else {
+        Ok(())
+    }
 }
 
-/// Waits until the files are on the disk. Does not use syncfs(2), because that call also waits for everything that other programs write.
+/// Waits until the files are on the disk. Does not use syncfs(2), because that call also waits for
+/// everything that other programs write.
 pub(in crate::container) fn sync(path: &Path) -> io::Result<()> {
     let about = fs::symlink_metadata(path)?;
     if about.is_dir() {
@@ -184,15 +208,24 @@ pub(in crate::container) fn attributes(from: &Path, to: &Path, about: &Metadata)
         let mut names = vec![0_u8; ATTRIBUTE_BYTES_MAX];
         let mut value = vec![0_u8; ATTRIBUTE_BYTES_MAX];
         let length = llistxattr(from, &mut names[..])?;
-        let is_kept =
-            |name: &&[u8]| [&b"user."[..], b"system.posix_acl_", b"security.capability"].iter().any(|kind| name.starts_with(kind));
-        for name in names[..length].split(|byte| *byte == 0).filter(is_kept).filter(|name| !name.starts_with(b"user.overlay.")) {
+        let is_kept = |name: &&[u8]| {
+            [&b"user."[..], b"system.posix_acl_", b"security.capability"]
+                .iter()
+                .any(|kind| name.starts_with(kind))
+        };
+        for name in names[..length]
+            .split(|byte| *byte == 0)
+            .filter(is_kept)
+            .filter(|name| !name.starts_with(b"user.overlay."))
+        {
             let length = lgetxattr(from, name, &mut value[..])?;
             lsetxattr(to, name, &value[..length], XattrFlags::empty())?;
         }
     }
     let time = |seconds, nanoseconds: i64| Timespec { tv_sec: seconds, tv_nsec: nanoseconds as _ };
-    let times =
-        Timestamps { last_access: time(about.atime(), about.atime_nsec()), last_modification: time(about.mtime(), about.mtime_nsec()) };
+    let times = Timestamps {
+        last_access: time(about.atime(), about.atime_nsec()),
+        last_modification: time(about.mtime(), about.mtime_nsec()),
+    };
     Ok(utimensat(CWD, to, &times, AtFlags::SYMLINK_NOFOLLOW)?)
 }

@@ -1,11 +1,12 @@
 //! The folders of volumes: `volumes/CLUSTER/PROJECT/NAME.NUMBER` in the runner's folder.
 //!
-//! The path contains the cluster's id, because a machine may still have old volumes when it joins another cluster, and that cluster uses
-//! the same volume numbers.
+//! The path contains the cluster's id, because a machine may still have old volumes when it joins
+//! another cluster, and that cluster uses the same volume numbers.
 //!
-//! A new volume is filled from the image: it gets the owner, the mode and the content of the image's folder at the mount path. cluster.js
-//! can name other content instead. The volume has a temporary name until it is completely filled. Once a volume has its final name, it may
-//! be in use, so it is never filled again.
+//! A new volume is filled from the image: it gets the owner, the mode and the content of the
+//! image's folder at the mount path. cluster.js can name other content instead. The volume has a
+//! temporary name until it is completely filled. Once a volume has its final name, it may be in
+//! use, so it is never filled again.
 
 use super::copy::{self, AttachedMount};
 use crate::{
@@ -51,21 +52,40 @@ pub fn folder_of(runner: &Path, cluster: ClusterId) -> PathBuf {
 ///
 /// # Errors
 /// The name is malformed. The error is a message for the user.
-pub fn path_of(runner: &Path, cluster: ClusterId, name: &str, number: u64) -> Result<PathBuf, String> {
+pub fn path_of(
+    runner: &Path,
+    cluster: ClusterId,
+    name: &str,
+    number: u64,
+) -> Result<PathBuf, String> {
     let (project, folder) = names_of(name, Some(number))?;
     let around = folder_of(runner, cluster).join(project);
     Ok(around.join(stored_name(&around, &folder)))
 }
 
-/// The name under which the volume `NAME.NUMBER` is in the folder `around`. A renamed volume keeps its folder, so only the number counts.
+/// The name under which the volume `NAME.NUMBER` is in the folder `around`. A renamed volume keeps
+/// its folder, so only the number counts.
 fn stored_name(around: &Path, name: &str) -> String {
-    let Some((_, number)) = name.split_once('.').filter(|_| fs::symlink_metadata(around.join(name)).is_err()) else { return name.into() };
-    let mut stored = fs::read_dir(around).into_iter().flatten().flatten().filter_map(|entry| entry.file_name().into_string().ok());
-    stored.find(|other| other.split_once('.').is_some_and(|(first, last)| is_name(first) && last == number)).unwrap_or_else(|| name.into())
+    let Some((_, number)) =
+        name.split_once('.').filter(|_| fs::symlink_metadata(around.join(name)).is_err())
+    else {
+        return name.into();
+    };
+    let mut stored = fs::read_dir(around)
+        .into_iter()
+        .flatten()
+        .flatten()
+        .filter_map(|entry| entry.file_name().into_string().ok());
+    stored
+        .find(|other| {
+            other.split_once('.').is_some_and(|(first, last)| is_name(first) && last == number)
+        })
+        .unwrap_or_else(|| name.into())
 }
 
-/// The name of the folder with all volumes of the project, and the name of the volume's folder in it. `name`: the volume's full name. The
-/// volume's number is part of the folder's name. So if a volume is removed and then created again with the same name, it starts empty.
+/// The name of the folder with all volumes of the project, and the name of the volume's folder in
+/// it. `name`: the volume's full name. The volume's number is part of the folder's name. So if a
+/// volume is removed and then created again with the same name, it starts empty.
 ///
 /// # Errors
 /// The name is malformed. The error is a message for the user.
@@ -78,21 +98,32 @@ pub(crate) fn names_of(name: &str, number: Option<u64>) -> Result<(String, Strin
     Ok((project.to_owned(), format!("{short}{number}")))
 }
 
-/// Opens the folder of a volume. A new volume has to be filled before it is used. `volumes`: see [`folder_of`]. The mounts of this
-/// process must be separate from the node's.
-pub fn open(volumes: &str, project: &str, name: &str) -> Result<(OwnedFd, Option<UnfilledVolume>), RunnerError> {
+/// Opens the folder of a volume. A new volume has to be filled before it is used. `volumes`: see
+/// [`folder_of`]. The mounts of this process must be separate from the node's.
+pub fn open(
+    volumes: &str,
+    project: &str,
+    name: &str,
+) -> Result<(OwnedFd, Option<UnfilledVolume>), RunnerError> {
     let around = format!("{volumes}/{project}");
     let name = &stored_name(Path::new(&around), name);
     let path = Path::new(&around).join(name);
     let opened = match loop_volume::needs_mount(&path) {
-        true => loop_volume::attach(&path).and_then(|mounted| open_in(&mounted.to_string_lossy(), loop_volume::DATA)),
-        false => DirBuilder::new().recursive(true).mode(0o700).create(&around).and_then(|()| open_in(&around, name)),
+        true => loop_volume::attach(&path)
+            .and_then(|mounted| open_in(&mounted.to_string_lossy(), loop_volume::DATA)),
+        false => DirBuilder::new()
+            .recursive(true)
+            .mode(0o700)
+            .create(&around)
+            .and_then(|()| open_in(&around, name)),
     };
     opened.map_err(cannot(format!("open the volume `{name}` in {around}")))
 }
 
 fn open_in(around: &str, name: &str) -> io::Result<(OwnedFd, Option<UnfilledVolume>)> {
-    let folder = |path: &str| rustix::fs::open(path, OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty());
+    let folder = |path: &str| {
+        rustix::fs::open(path, OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty())
+    };
     let new = format!("{around}/{}", unfinished(name));
     loop {
         match folder(&format!("{around}/{name}")) {
@@ -103,7 +134,8 @@ fn open_in(around: &str, name: &str) -> io::Result<(OwnedFd, Option<UnfilledVolu
             Err(error) if error.kind() != ErrorKind::AlreadyExists => return Err(error),
             _ => {}
         }
-        // Another container may have filled the volume meanwhile. In that case, this folder has been renamed.
+        // Another container may have filled the volume meanwhile. In that case, this folder has
+        // been renamed.
         let locked = match folder(&new) {
             Err(Errno::NOENT) => continue,
             opened => opened?,
@@ -115,10 +147,21 @@ fn open_in(around: &str, name: &str) -> io::Result<(OwnedFd, Option<UnfilledVolu
         // Delete anything that an interrupted copy left behind.
         for entry in fs::read_dir(&new)? {
             let entry = entry?;
-            if entry.file_type()?.is_dir() { fs::remove_dir_all(entry.path())? } else { fs::remove_file(entry.path())? }
+            if entry.file_type()?.is_dir() {
+                fs::remove_dir_all(entry.path())?
+            } else {
+                fs::remove_file(entry.path())?
+            }
         }
         let volume = locked.try_clone()?;
-        return Ok((volume, Some(UnfilledVolume { around: folder(around)?, name: name.to_owned(), _locked: locked })));
+        return Ok((
+            volume,
+            Some(UnfilledVolume {
+                around: folder(around)?,
+                name: name.to_owned(),
+                _locked: locked,
+            }),
+        ));
     }
 }
 
@@ -132,41 +175,51 @@ pub enum InitialContent {
     /// The image's folder, if there is one.
     Image,
     Nothing,
-    /// Files from beside cluster.js, as an earlier release has packed them. They get the owner of the image's folder, because that user
-    /// will work with them.
+    /// Files from beside cluster.js, as an earlier release has packed them. They get the owner of
+    /// the image's folder, because that user will work with them.
     Packed(OwnedFd),
     /// The folder of an ended container.
     Earlier(OwnedFd),
 }
 
-/// The image's folder at this path. A link in the image may lead into a kernel file system like /sys, whose files must not be copied.
+/// The image's folder at this path. A link in the image may lead into a kernel file system like
+/// /sys, whose files must not be copied.
 pub(in crate::container) fn in_image(at: &Path) -> Option<Metadata> {
     let about = |path: &Path| fs::metadata(path).ok().filter(Metadata::is_dir);
-    about(at).filter(|folder| about(Path::new("/")).is_some_and(|image| image.dev() == folder.dev()))
+    about(at)
+        .filter(|folder| about(Path::new("/")).is_some_and(|image| image.dev() == folder.dev()))
 }
 
 impl UnfilledVolume {
-    /// Fills the volume, and then gives it its final name. `to`: the volume. `at`: where the container will have it.
+    /// Fills the volume, and then gives it its final name. `to`: the volume. `at`: where the
+    /// container will have it.
     pub fn fill(self, to: &Path, at: &Path, first: InitialContent) -> Result<(), RunnerError> {
         let wrong = || format!("fill the volume at {} with its first files", at.display());
         let in_image = in_image(at);
         let filled = match first {
             InitialContent::Image if in_image.is_some() => copy::folder(at, to),
             InitialContent::Image | InitialContent::Nothing => Ok(()),
-            InitialContent::Earlier(files) => AttachedMount::new(&files).and_then(|files| copy::folder(&files, to)),
+            InitialContent::Earlier(files) => {
+                AttachedMount::new(&files).and_then(|files| copy::folder(&files, to))
+            }
             InitialContent::Packed(files) => AttachedMount::new(&files)
                 .and_then(|files| copy::folder(&files, to))
-                .and_then(|()| in_image.map_or(Ok(()), |like| copy::give(to, None, (like.uid(), like.gid())))),
+                .and_then(|()| {
+                    in_image.map_or(Ok(()), |like| copy::give(to, None, (like.uid(), like.gid())))
+                }),
         };
         // After a power cut, a volume that has its final name must have its content too.
         filled.and_then(|()| copy::sync(to)).map_err(cannot(wrong()))?;
-        let named = rustix::fs::renameat(&self.around, unfinished(&self.name), &self.around, &*self.name);
-        // Sync the parent folder. Otherwise a power cut could undo the rename, and the volume's data would be lost.
+        let named =
+            rustix::fs::renameat(&self.around, unfinished(&self.name), &self.around, &*self.name);
+        // Sync the parent folder. Otherwise a power cut could undo the rename, and the volume's
+        // data would be lost.
         named.and_then(|()| rustix::fs::fsync(&self.around)).map_err(cannot(wrong()))
     }
 }
 
-/// Opens the folder in which the node notes what it has brought into a volume from beside cluster.js. No container sees it.
+/// Opens the folder in which the node notes what it has brought into a volume from beside
+/// cluster.js. No container sees it.
 pub(crate) fn open_notes(volumes: &str, project: &str, name: &str) -> Result<OwnedFd, RunnerError> {
     let around = Path::new(volumes).join(project);
     let path = paths::beside(&around.join(stored_name(&around, name)), paths::NOTES);

@@ -1,6 +1,8 @@
-//! Keeps a task from returning after a boot to an empty stand-in for a folder of the node, as when a disk is not mounted.
+//! Keeps a task from returning after a boot to an empty stand-in for a folder of the node, as when
+//! a disk is not mounted.
 //!
-//! Between two boots, a person who deletes such a folder means it, and the task starts as with Docker.
+//! Between two boots, a person who deletes such a folder means it, and the task starts as with
+//! Docker.
 
 use crate::record::TaskFile;
 use disco_model::{base::codec, services::container::contains};
@@ -28,8 +30,14 @@ impl HostFolders {
     /// `None`: the task has none. `folder`: its own.
     pub(in crate::container) fn of(task: &TaskFile, folder: &Path) -> Option<HostFolders> {
         let lasts = |path: &&str| !TEMPORARY.iter().any(|temporary| contains(temporary, path));
-        let paths = Vec::from_iter(task.order.spec.host_paths().map(|(path, _)| path).filter(lasts).map(str::to_owned));
-        (!paths.is_empty()).then(|| HostFolders { file: folder.join("host-paths"), boot: task.boot.clone(), paths })
+        let paths = Vec::from_iter(
+            task.order.spec.host_paths().map(|(path, _)| path).filter(lasts).map(str::to_owned),
+        );
+        (!paths.is_empty()).then(|| HostFolders {
+            file: folder.join("host-paths"),
+            boot: task.boot.clone(),
+            paths,
+        })
     }
 
     fn last_seen(&self) -> Option<RecordedInodes> {
@@ -48,11 +56,20 @@ impl HostFolders {
 
     /// Call it when the task has started. If this fails, the task is only not guarded.
     pub(in crate::container) fn remember(&self) {
-        let is_in_memory = |path: &str| rustix::fs::statfs(path).is_ok_and(|disk| disk.f_type as u64 == libc::TMPFS_MAGIC as u64);
+        let is_in_memory = |path: &str| {
+            rustix::fs::statfs(path)
+                .is_ok_and(|disk| disk.f_type as u64 == libc::TMPFS_MAGIC as u64)
+        };
         let on_disk = self.paths.iter().filter(|path| !is_in_memory(path));
-        let seen = (self.boot.clone(), on_disk.filter_map(|path| Some((path.clone(), fs::metadata(path).ok()?.ino()))).collect());
+        let seen = (
+            self.boot.clone(),
+            on_disk
+                .filter_map(|path| Some((path.clone(), fs::metadata(path).ok()?.ino())))
+                .collect(),
+        );
         if self.last_seen().as_ref() != Some(&seen) {
-            let _ = process::replace(&self.file, &codec::encode(&seen), 0o600).and_then(|()| process::sync_folder_of(&self.file));
+            let _ = process::replace(&self.file, &codec::encode(&seen), 0o600)
+                .and_then(|()| process::sync_folder_of(&self.file));
         }
     }
 }

@@ -1,7 +1,8 @@
 //! Mounts an NFS share for one container.
 //!
-//! Only the process that builds the container does this, and only the container has the mount. So a silent server cannot block the runner,
-//! and nothing that deletes a folder of the node can reach the share's files.
+//! Only the process that builds the container does this, and only the container has the mount. So a
+//! silent server cannot block the runner, and nothing that deletes a folder of the node can reach
+//! the share's files.
 
 use crate::{
     container::netlink::namespace::network_of,
@@ -11,7 +12,10 @@ use disco_model::volumes::nfs::NfsShare;
 use rustix::{
     fs::{NFS_SUPER_MAGIC, statfs},
     io::Errno,
-    mount::{FsMountFlags, FsOpenFlags, MountAttrFlags, fsconfig_create, fsconfig_set_flag, fsconfig_set_string, fsmount, fsopen},
+    mount::{
+        FsMountFlags, FsOpenFlags, MountAttrFlags, fsconfig_create, fsconfig_set_flag,
+        fsconfig_set_string, fsmount, fsopen,
+    },
     thread::{LinkNameSpaceType, move_into_link_name_space},
 };
 use std::{
@@ -27,14 +31,24 @@ use std::{
 /// The kernel itself would wait for minutes.
 const PATIENCE: Duration = Duration::from_secs(20);
 
-/// Returns a mount that is attached nowhere. After an error, this process must end: only that interrupts the kernel's attempt.
-pub(in crate::container) fn open(share: &NfsShare, runner_pid: u32) -> Result<OwnedFd, RunnerError> {
+/// Returns a mount that is attached nowhere. After an error, this process must end: only that
+/// interrupts the kernel's attempt.
+pub(in crate::container) fn open(
+    share: &NfsShare,
+    runner_pid: u32,
+) -> Result<OwnedFd, RunnerError> {
     let (done, outcome) = mpsc::channel();
     let wanted = share.clone();
-    thread::Builder::new().spawn(move || drop(done.send(mount(&wanted, runner_pid)))).map_err(cannot("start a thread"))?;
-    let mounted = outcome.recv_timeout(PATIENCE).unwrap_or_else(|_| Err(format!("no answer within {} s", PATIENCE.as_secs()).into()));
-    let mounted = mounted.map_err(|error| error.during(format!("mount the NFS share {}", share.source)))?;
-    // `init` forks, which needs a single thread. The kernel lists even a joined one a little longer.
+    thread::Builder::new()
+        .spawn(move || drop(done.send(mount(&wanted, runner_pid))))
+        .map_err(cannot("start a thread"))?;
+    let mounted = outcome
+        .recv_timeout(PATIENCE)
+        .unwrap_or_else(|_| Err(format!("no answer within {} s", PATIENCE.as_secs()).into()));
+    let mounted =
+        mounted.map_err(|error| error.during(format!("mount the NFS share {}", share.source)))?;
+    // `init` forks, which needs a single thread. The kernel lists even a joined one a little
+    // longer.
     while fs::read_dir("/proc/self/task").is_ok_and(|threads| threads.count() > 1) {
         thread::sleep(Duration::from_millis(1));
     }
@@ -46,36 +60,60 @@ pub(in crate::container) fn holds(path: &Path) -> bool {
 }
 
 fn mount(share: &NfsShare, runner_pid: u32) -> Result<OwnedFd, RunnerError> {
-    // The server knows the node's address, and the last writes must arrive after the container's network is gone.
+    // The server knows the node's address, and the last writes must arrive after the container's
+    // network is gone.
     let network = network_of(runner_pid).map_err(cannot("find the node's network"))?;
-    move_into_link_name_space(network.as_fd(), Some(LinkNameSpaceType::Network)).map_err(cannot("enter the node's network"))?;
+    move_into_link_name_space(network.as_fd(), Some(LinkNameSpaceType::Network))
+        .map_err(cannot("enter the node's network"))?;
     let host = share.host().ok_or("it names no server")?;
     let addresses = (host, 0).to_socket_addrs().map_err(cannot(format!("find {host}")))?;
-    let address = addresses.map(|address| address.ip()).min().ok_or("the server has no address")?.to_string();
+    let address =
+        addresses.map(|address| address.ip()).min().ok_or("the server has no address")?.to_string();
     let system = fsopen("nfs", FsOpenFlags::FSOPEN_CLOEXEC).map_err(explain)?;
     let mut flags = MountAttrFlags::empty();
-    for (name, value) in share.each_option().chain([("source", Some(&*share.source)), ("addr", Some(&*address))]) {
-        let refused = |_| format!("the node's kernel does not accept the option `{name}` or its value: see nfs(5)");
+    for (name, value) in
+        share.each_option().chain([("source", Some(&*share.source)), ("addr", Some(&*address))])
+    {
+        let refused = |_| {
+            format!(
+                "the node's kernel does not accept the option `{name}` or its value: see nfs(5)"
+            )
+        };
         match (name, value) {
             ("noatime", _) => flags |= MountAttrFlags::MOUNT_ATTR_NOATIME,
             ("nodiratime", _) => flags |= MountAttrFlags::MOUNT_ATTR_NODIRATIME,
             ("noexec", _) => flags |= MountAttrFlags::MOUNT_ATTR_NOEXEC,
             ("nosuid", _) => flags |= MountAttrFlags::MOUNT_ATTR_NOSUID,
             // These hold anyway, or mean something only in /etc/fstab.
-            ("defaults" | "atime" | "relatime" | "exec" | "suid" | "nodev" | "auto" | "nofail" | "_netdev", _) => {}
+            (
+                "defaults" | "atime" | "relatime" | "exec" | "suid" | "nodev" | "auto" | "nofail"
+                | "_netdev",
+                _,
+            ) => {}
             (_, Some(value)) => fsconfig_set_string(&system, name, value).map_err(refused)?,
             (_, None) => fsconfig_set_flag(&system, name).map_err(refused)?,
         }
     }
-    Ok(fsconfig_create(&system).and_then(|()| fsmount(&system, FsMountFlags::FSMOUNT_CLOEXEC, flags)).map_err(explain)?)
+    Ok(fsconfig_create(&system)
+        .and_then(|()| fsmount(&system, FsMountFlags::FSMOUNT_CLOEXEC, flags))
+        .map_err(explain)?)
 }
 
 fn explain(error: Errno) -> String {
     match error {
-        Errno::NODEV => "the node's kernel has no NFS client: `modprobe nfs` loads it if it is installed".into(),
-        Errno::NOENT | Errno::ACCESS | Errno::PERM => format!("{error}; does the server export this path to this node?"),
-        Errno::PROTONOSUPPORT => "the server or the node lacks this version of NFS: choose another with the option `vers`".into(),
-        Errno::CONNREFUSED => format!("{error}; does the server run? Version 3 also needs `nolock`, or rpcbind and rpc.statd on the node"),
+        Errno::NODEV => {
+            "the node's kernel has no NFS client: `modprobe nfs` loads it if it is installed".into()
+        }
+        Errno::NOENT | Errno::ACCESS | Errno::PERM => {
+            format!("{error}; does the server export this path to this node?")
+        }
+        Errno::PROTONOSUPPORT => "the server or the node lacks this version of NFS: choose \
+                                  another with the option `vers`"
+            .into(),
+        Errno::CONNREFUSED => format!(
+            "{error}; does the server run? Version 3 also needs `nolock`, or rpcbind and \
+             rpc.statd on the node"
+        ),
         _ => error.to_string(),
     }
 }

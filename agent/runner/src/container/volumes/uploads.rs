@@ -1,8 +1,10 @@
-//! Brings the changes that a user has made beside cluster.js into the volume in which a service writes to the same files.
+//! Brings the changes that a user has made beside cluster.js into the volume in which a service
+//! writes to the same files.
 //!
-//! Three versions of each file are compared: the one that was delivered last, the new one, and the one in the volume. A file that the user
-//! has not changed is left alone. If a change would replace or delete something that the service has written, nothing at all is delivered
-//! until the user has agreed: half of a database's new files among half of its old ones would destroy it.
+//! Three versions of each file are compared: the one that was delivered last, the new one, and the
+//! one in the volume. A file that the user has not changed is left alone. If a change would replace
+//! or delete something that the service has written, nothing at all is delivered until the user has
+//! agreed: half of a database's new files among half of its old ones would destroy it.
 
 use super::copy;
 use disco_model::base::codec;
@@ -21,11 +23,13 @@ use std::{
     path::{Path, PathBuf},
 };
 
-/// If a change deletes most files, and more than this many, the user is asked: the folder may just be missing from a new checkout.
+/// If a change deletes most files, and more than this many, the user is asked: the folder may just
+/// be missing from a new checkout.
 const DELETED_UNASKED_MAX: usize = 10;
 /// A new file has this name until it is complete.
 const UNFINISHED: &str = ".disco-new";
-/// The extended attribute of a folder that has a [`mark`] for each entry that was delivered into it. ext4 has room for about 450.
+/// The extended attribute of a folder that has a [`mark`] for each entry that was delivered into
+/// it. ext4 has room for about 450.
 const MARKS: &str = "user.disco.marks";
 
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
@@ -62,9 +66,14 @@ impl FileListing {
             let path = join(top, &name);
             let about = fs::symlink_metadata(&path)?;
             if about.is_dir() {
-                fs::read_dir(&path)?.try_for_each(|entry| entry.map(|entry| open.push(name.join(entry.file_name()))))?;
+                fs::read_dir(&path)?.try_for_each(|entry| {
+                    entry.map(|entry| open.push(name.join(entry.file_name())))
+                })?;
             }
-            let entry = Entry { content: content_of(&path, &about)?, rights: (about.uid(), about.gid(), about.mode()) };
+            let entry = Entry {
+                content: content_of(&path, &about)?,
+                rights: (about.uid(), about.gid(), about.mode()),
+            };
             listing.0.insert(key(&name), entry);
         }
         Ok(listing)
@@ -76,18 +85,23 @@ impl FileListing {
 
     /// Whether both have the same content, whatever its rights are.
     pub(in crate::container) fn is_like(&self, other: &FileListing) -> bool {
-        self.0.len() == other.0.len() && self.0.keys().all(|name| self.content(name) == other.content(name))
+        self.0.len() == other.0.len()
+            && self.0.keys().all(|name| self.content(name) == other.content(name))
     }
 
     /// The listing of a file or folder inside this one.
     pub(in crate::container) fn part(&self, below: &Path) -> FileListing {
-        let inside = |(name, entry): (&ByteVec, &Entry)| Some((key(path_of(name).strip_prefix(below).ok()?), entry.clone()));
+        let inside = |(name, entry): (&ByteVec, &Entry)| {
+            Some((key(path_of(name).strip_prefix(below).ok()?), entry.clone()))
+        };
         FileListing(self.0.iter().filter_map(inside).collect())
     }
 
     /// Puts the entries of `part` at `below`, in place of those with the same paths.
     pub(in crate::container) fn add(&mut self, below: &Path, part: FileListing) {
-        self.0.extend(part.0.into_iter().map(|(name, entry)| (key(&join(below, path_of(&name))), entry)));
+        self.0.extend(
+            part.0.into_iter().map(|(name, entry)| (key(&join(below, path_of(&name))), entry)),
+        );
     }
 
     /// Removes the entries at and inside `below`.
@@ -112,23 +126,38 @@ pub(crate) struct UploadDelivery<'a> {
 impl UploadDelivery<'_> {
     /// The paths whose content the user has changed, each folder before what it holds.
     fn changed(&self) -> BTreeSet<&ByteVec> {
-        self.last.0.keys().chain(self.new.0.keys()).filter(|name| self.last.content(name) != self.new.content(name)).collect()
+        self.last
+            .0
+            .keys()
+            .chain(self.new.0.keys())
+            .filter(|name| self.last.content(name) != self.new.content(name))
+            .collect()
     }
 
-    /// Adds to `last` what the marks in the volume tell about the new files: the user has not changed one, or the service has not.
+    /// Adds to `last` what the marks in the volume tell about the new files: the user has not
+    /// changed one, or the service has not.
     pub(crate) fn recognize(&self, last: &mut FileListing) -> io::Result<()> {
         for (name, entry) in &self.new.0 {
             let Some(folder) = path_of(name).parent() else { continue };
             let mut marks = [0; 4096];
             let length = lgetxattr(join(self.to, folder), MARKS, &mut marks[..]).unwrap_or(0);
-            let is_marked = |content: &Content| marks[..length].chunks(8).any(|known| known == mark(name, content));
-            let content = if is_marked(&entry.content) { Some(entry.content.clone()) } else { self.now(path_of(name))?.filter(is_marked) };
-            last.0.extend(content.map(|content| (name.clone(), Entry { content, rights: entry.rights })));
+            let is_marked = |content: &Content| {
+                marks[..length].chunks(8).any(|known| known == mark(name, content))
+            };
+            let content = if is_marked(&entry.content) {
+                Some(entry.content.clone())
+            } else {
+                self.now(path_of(name))?.filter(is_marked)
+            };
+            last.0.extend(
+                content.map(|content| (name.clone(), Entry { content, rights: entry.rights })),
+            );
         }
         Ok(())
     }
 
-    /// This delivery was interrupted. Notes in `last` those of its changes that have arrived, so that they do not pass for the service's.
+    /// This delivery was interrupted. Notes in `last` those of its changes that have arrived, so
+    /// that they do not pass for the service's.
     pub(crate) fn note_arrived(&self, last: &mut FileListing) -> io::Result<()> {
         for name in self.changed() {
             if self.now(path_of(name))?.as_ref() == self.new.content(name) {
@@ -151,7 +180,9 @@ impl UploadDelivery<'_> {
                 now if now == new || now.is_none() => {}
                 // A deleted folder stays as long as the service has files in it.
                 Some(Content::Folder) if new.is_none() => {}
-                Some(Content::Folder) if self.has_other_files(path_of(name))? => lost.push(path_of(name).to_owned()),
+                Some(Content::Folder) if self.has_other_files(path_of(name))? => {
+                    lost.push(path_of(name).to_owned())
+                }
                 now if now == last && new.is_none() => deleted.push(path_of(name).to_owned()),
                 now if now == last || (last.is_none() && self.is_mount_point(path_of(name))) => {}
                 _ => lost.push(path_of(name).to_owned()),
@@ -164,7 +195,8 @@ impl UploadDelivery<'_> {
         Ok(lost)
     }
 
-    /// What the volume has at this path. Something that lies behind a link or a file of the service counts as `Other`.
+    /// What the volume has at this path. Something that lies behind a link or a file of the service
+    /// counts as `Other`.
     fn now(&self, name: &Path) -> io::Result<Option<Content>> {
         let mut path = self.to.to_owned();
         let mut parts = name.components();
@@ -177,7 +209,9 @@ impl UploadDelivery<'_> {
             if !about.is_dir() {
                 let above = key(path.strip_prefix(self.to).unwrap_or(name));
                 // If the user has made a folder of it, that change is judged by itself.
-                return Ok((self.last.content(&above) == Some(&Content::Folder)).then_some(Content::Other));
+                return Ok(
+                    (self.last.content(&above) == Some(&Content::Folder)).then_some(Content::Other)
+                );
             }
             path.push(part);
         }
@@ -190,42 +224,63 @@ impl UploadDelivery<'_> {
 
     /// The node makes an empty file where it mounts a file inside a volume.
     fn is_mount_point(&self, name: &Path) -> bool {
-        fs::symlink_metadata(join(self.to, name)).is_ok_and(|about| about.is_file() && about.len() == 0)
+        fs::symlink_metadata(join(self.to, name))
+            .is_ok_and(|about| about.is_file() && about.len() == 0)
     }
 
     /// Carries the delivery out, whatever it destroys. It can be repeated after an interruption.
     pub(in crate::container) fn carry_out(&self) -> io::Result<()> {
         let changed = self.changed();
-        for name in changed.iter().rev().filter(|name| self.new.content(name).is_none()).map(|name| path_of(name)) {
+        for name in changed
+            .iter()
+            .rev()
+            .filter(|name| self.new.content(name).is_none())
+            .map(|name| path_of(name))
+        {
             match self.now(name)? {
                 None | Some(Content::Other) => {}
                 Some(Content::Folder) => _ = fs::remove_dir(join(self.to, name)),
                 Some(_) => fs::remove_file(join(self.to, name))?,
             }
         }
-        // The files of the folder's owner go to whom the folder in the volume belongs, unless the user has given it to somebody else.
+        // The files of the folder's owner go to whom the folder in the volume belongs, unless the
+        // user has given it to somebody else.
         let owner = self.new.owner().filter(|owner| self.last.owner() == Some(*owner));
-        let owners = owner.zip(fs::symlink_metadata(self.to).ok().map(|about| (about.uid(), about.gid())));
+        let owners =
+            owner.zip(fs::symlink_metadata(self.to).ok().map(|about| (about.uid(), about.gid())));
         let mut folders = BTreeSet::new();
         for (name, entry) in &self.new.0 {
-            let has_other_rights = self.last.0.get(name).is_some_and(|last| last.rights != entry.rights);
-            if changed.contains(name) || (has_other_rights && self.now(path_of(name))?.as_ref() == Some(&entry.content)) {
+            let has_other_rights =
+                self.last.0.get(name).is_some_and(|last| last.rights != entry.rights);
+            if changed.contains(name)
+                || (has_other_rights && self.now(path_of(name))?.as_ref() == Some(&entry.content))
+            {
                 self.put(path_of(name), owners)?;
                 folders.extend(join(self.to, path_of(name)).parent().map(Path::to_owned));
             }
         }
         // New entries have changed the times of new folders.
-        for (name, _) in self.new.0.iter().filter(|(name, entry)| entry.content == Content::Folder && changed.contains(name)) {
-            File::open(join(self.to, path_of(name)))?.set_modified(fs::metadata(join(self.from, path_of(name)))?.modified()?)?;
+        for (name, _) in self
+            .new
+            .0
+            .iter()
+            .filter(|(name, entry)| entry.content == Content::Folder && changed.contains(name))
+        {
+            File::open(join(self.to, path_of(name)))?
+                .set_modified(fs::metadata(join(self.from, path_of(name)))?.modified()?)?;
         }
         let mut marks: BTreeMap<&Path, Vec<u8>> = BTreeMap::new();
         for (name, entry) in &self.new.0 {
-            path_of(name).parent().into_iter().for_each(|folder| marks.entry(folder).or_default().extend(mark(name, &entry.content)));
+            path_of(name).parent().into_iter().for_each(|folder| {
+                marks.entry(folder).or_default().extend(mark(name, &entry.content))
+            });
         }
         for (folder, marks) in marks {
-            // Without marks, the user is asked more often after a restore. Old ones could hide an edit.
+            // Without marks, the user is asked more often after a restore. Old ones could hide an
+            // edit.
             let folder = join(self.to, folder);
-            let _ = lsetxattr(&folder, MARKS, &marks, XattrFlags::empty()).or_else(|_| lremovexattr(&folder, MARKS));
+            let _ = lsetxattr(&folder, MARKS, &marks, XattrFlags::empty())
+                .or_else(|_| lremovexattr(&folder, MARKS));
         }
         folders.iter().try_for_each(|folder| File::open(folder)?.sync_all())
     }
@@ -236,7 +291,9 @@ impl UploadDelivery<'_> {
         let to = join(self.to, name);
         let about = fs::symlink_metadata(&from)?;
         let suit = |path: &Path, about: &fs::Metadata| match owners {
-            Some(((owner, _), (uid, gid))) if owner == about.uid() && owner != uid => lchown(path, Some(uid), Some(gid)),
+            Some(((owner, _), (uid, gid))) if owner == about.uid() && owner != uid => {
+                lchown(path, Some(uid), Some(gid))
+            }
             _ => Ok(()),
         };
         let folder = |name: &Path, is_changed: bool| {
@@ -252,18 +309,33 @@ impl UploadDelivery<'_> {
             Ok::<_, io::Error>(())
         };
         // The service may have deleted the folders above it.
-        name.ancestors().skip(1).collect::<Vec<_>>().into_iter().rev().try_for_each(|above| folder(above, false))?;
+        name.ancestors()
+            .skip(1)
+            .collect::<Vec<_>>()
+            .into_iter()
+            .rev()
+            .try_for_each(|above| folder(above, false))?;
         if about.is_dir() {
-            // A folder that the service has made already keeps its rights. One that the node has made for a mount does not.
-            let is_plain = fs::symlink_metadata(&to).is_ok_and(|there| there.uid() == 0 && there.mode() & 0o7777 == 0o755);
+            // A folder that the service has made already keeps its rights. One that the node has
+            // made for a mount does not.
+            let is_plain = fs::symlink_metadata(&to)
+                .is_ok_and(|there| there.uid() == 0 && there.mode() & 0o7777 == 0o755);
             return folder(name, is_plain || self.last.content(&key(name)).is_some());
         }
         let unfinished = to.with_file_name(UNFINISHED);
         let _ = fs::remove_file(&unfinished);
         copy::one(&from, &unfinished, &about).and_then(|()| suit(&unfinished, &about))?;
-        // If the user has changed only the content, the file keeps the rights that the service has given it.
-        let has_same_rights = self.last.0.get(&key(name)).is_some_and(|last| last.rights == self.new.0[&key(name)].rights);
-        if let Some(there) = fs::symlink_metadata(&to).ok().filter(|there| has_same_rights && there.is_file() && about.is_file()) {
+        // If the user has changed only the content, the file keeps the rights that the service has
+        // given it.
+        let has_same_rights = self
+            .last
+            .0
+            .get(&key(name))
+            .is_some_and(|last| last.rights == self.new.0[&key(name)].rights);
+        if let Some(there) = fs::symlink_metadata(&to)
+            .ok()
+            .filter(|there| has_same_rights && there.is_file() && about.is_file())
+        {
             lchown(&unfinished, Some(there.uid()), Some(there.gid()))
                 .and_then(|()| fs::set_permissions(&unfinished, there.permissions()))?;
         }
@@ -283,7 +355,8 @@ fn content_of(path: &Path, about: &fs::Metadata) -> io::Result<Content> {
         return Ok(if about.is_dir() { Content::Folder } else { Content::Other });
     }
     // A running service could put a pipe in its place, which would block a plain open(2).
-    let mut file = File::options().read(true).custom_flags(libc::O_NONBLOCK | libc::O_NOFOLLOW).open(path)?;
+    let mut file =
+        File::options().read(true).custom_flags(libc::O_NONBLOCK | libc::O_NOFOLLOW).open(path)?;
     let mut hash = Context::new(&SHA256);
     let mut piece = [0; 16 << 10];
     loop {
@@ -296,7 +369,11 @@ fn content_of(path: &Path, about: &fs::Metadata) -> io::Result<Content> {
 
 /// A short digest of an entry's own name and its content.
 fn mark(name: &ByteVec, content: &Content) -> [u8; 8] {
-    codec::fingerprint(&[path_of(name).file_name().unwrap_or_default().as_bytes(), &codec::encode(content)].concat()).to_le_bytes()
+    codec::fingerprint(
+        &[path_of(name).file_name().unwrap_or_default().as_bytes(), &codec::encode(content)]
+            .concat(),
+    )
+    .to_le_bytes()
 }
 
 fn key(path: &Path) -> ByteVec {
@@ -323,7 +400,12 @@ mod tests {
         for file in files.split_whitespace() {
             let (name, text) = file.split_once(['=', '>']).unwrap();
             fs::create_dir_all(top.join(name).parent().unwrap()).unwrap();
-            if file.contains('>') { std::os::unix::fs::symlink(text, top.join(name)) } else { fs::write(top.join(name), text) }.unwrap();
+            if file.contains('>') {
+                std::os::unix::fs::symlink(text, top.join(name))
+            } else {
+                fs::write(top.join(name), text)
+            }
+            .unwrap();
         }
     }
 
@@ -337,7 +419,9 @@ mod tests {
         });
         folder(&to, "a=2 b=1 new=1");
         let mut last = old.clone();
-        UploadDelivery { from: &from, to: &to, last: &old, new: &begun }.note_arrived(&mut last).unwrap();
+        UploadDelivery { from: &from, to: &to, last: &old, new: &begun }
+            .note_arrived(&mut last)
+            .unwrap();
         let back = UploadDelivery { from: &from, to: &to, last: &last, new: &old };
         assert!(back.losses().unwrap().is_empty());
         back.carry_out().unwrap();
@@ -346,9 +430,12 @@ mod tests {
 
     #[test]
     fn edits_arrive_and_what_the_service_wrote_is_named_before_it_is_replaced() {
-        let many: String = (0..=DELETED_UNASKED_MAX).map(|number| format!("f{number:02}=1 ")).collect();
-        let all: String = (0..=DELETED_UNASKED_MAX).map(|number| format!("f{number:02} ")).collect();
-        // Delivered last, in the volume, new; what would be lost, and the volume after the delivery.
+        let many: String =
+            (0..=DELETED_UNASKED_MAX).map(|number| format!("f{number:02}=1 ")).collect();
+        let all: String =
+            (0..=DELETED_UNASKED_MAX).map(|number| format!("f{number:02} ")).collect();
+        // Delivered last, in the volume, new; what would be lost, and the volume after the
+        // delivery.
         for (last, volume, new, lost, after) in [
             ("a=1 b=1", "a=1 b=own c=own", "a=2 b=1 d/e=2", "", "a=2 b=own c=own d/e=2"),
             ("a=1 b=1", "a=own b=1", "a=2 b=2", "a", "a=2 b=2"),
@@ -373,7 +460,8 @@ mod tests {
             let wanted = listing(new);
             folder(&to, volume);
             let delivery = UploadDelivery { from: &from, to: &to, last: &before, new: &wanted };
-            let losses: Vec<_> = delivery.losses().unwrap().iter().map(|path| path.display().to_string()).collect();
+            let losses: Vec<_> =
+                delivery.losses().unwrap().iter().map(|path| path.display().to_string()).collect();
             assert_eq!(losses.join(" "), lost, "{last} | {volume} | {new}");
             for _ in 0..2 {
                 delivery.carry_out().unwrap();

@@ -1,4 +1,5 @@
-//! Reads the fields of a container that describe its program's surroundings: kernel settings, limits, a terminal, rights, given files.
+//! Reads the fields of a container that describe its program's surroundings: kernel settings,
+//! limits, a terminal, rights, given files.
 
 use serde_json::Value;
 
@@ -10,12 +11,19 @@ use disco_model::{
     projects::key_socket::KeyAccess,
     services::{
         container::ContainerSpec,
-        container_options::{ContainerOptions, FilePermissions, LIMITS, LifecycleHook, OPEN_FILES_MAX, Tmpfs, Ulimit, check_sysctl},
+        container_options::{
+            ContainerOptions, FilePermissions, LIMITS, LifecycleHook, OPEN_FILES_MAX, Tmpfs,
+            Ulimit, check_sysctl,
+        },
     },
 };
 
 /// `around`: what other fields have set.
-pub(in crate::spec) fn read(fields: &Fields, around: ContainerOptions, container: &mut ContainerSpec) -> Result<(), String> {
+pub(in crate::spec) fn read(
+    fields: &Fields,
+    around: ContainerOptions,
+    container: &mut ContainerSpec,
+) -> Result<(), String> {
     let flag = |name| Ok::<_, String>(fields.read(name, boolean)?.unwrap_or(false));
     let keys = fields.read("keys", |at, value| one_of(at, value, &["read", "write"]))?;
     let mut around = ContainerOptions {
@@ -33,7 +41,8 @@ pub(in crate::spec) fn read(fields: &Fields, around: ContainerOptions, container
     };
     for (name, value) in entries(fields, "sysctls")? {
         let at = format!("sysctls.{}", cut(name));
-        check_sysctl(name, container.host_network).map_err(|why| format!("`{at}` cannot be set: {why}"))?;
+        check_sysctl(name, container.host_network)
+            .map_err(|why| format!("`{at}` cannot be set: {why}"))?;
         around.sysctls.insert(name.clone(), word(&at, value)?);
     }
     if let Some(limits) = fields.inner("limits", &LIMITS, &[])? {
@@ -41,9 +50,12 @@ pub(in crate::spec) fn read(fields: &Fields, around: ContainerOptions, container
             match limits.get(name) {
                 // Every release knows this form.
                 Some(Value::Number(_)) if name == "nofile" => {
-                    container.files_max = limits.read(name, |at, value| integer(at, value, 1, OPEN_FILES_MAX))?;
+                    container.files_max =
+                        limits.read(name, |at, value| integer(at, value, 1, OPEN_FILES_MAX))?;
                 }
-                _ => around.limits.extend(limits.read(name, limit)?.map(|limit| (name.to_owned(), limit))),
+                _ => around
+                    .limits
+                    .extend(limits.read(name, limit)?.map(|limit| (name.to_owned(), limit))),
             }
         }
     }
@@ -71,10 +83,18 @@ pub(in crate::spec) fn read(fields: &Fields, around: ContainerOptions, container
 }
 
 fn hooks(at: &str, value: &Value) -> Result<Vec<LifecycleHook>, String> {
-    let form = || format!("`{at}` must be a list like [{{ command: [\"chown\", \"app\", \"/data\"], user: \"root\" }}]");
+    let form = || {
+        format!(
+            "`{at}` must be a list like [{{ command: [\"chown\", \"app\", \"/data\"], user: \
+             \"root\" }}]"
+        )
+    };
     let hook = |(index, item): (usize, &Value)| {
         let fields = Fields::of(item, &format!("{at}[{index}]."), &["command", "user"], &[])?;
-        let command = fields.read("command", texts)?.filter(|command| !command.is_empty()).ok_or_else(form)?;
+        let command = fields
+            .read("command", texts)?
+            .filter(|command| !command.is_empty())
+            .ok_or_else(form)?;
         Ok(LifecycleHook { command, user: fields.read("user", word)? })
     };
     value.as_array().ok_or_else(form)?.iter().enumerate().map(hook).collect()
@@ -97,7 +117,9 @@ fn word(at: &str, value: &Value) -> Result<String, String> {
 }
 
 fn words(at: &str, value: &Value) -> Result<Vec<String>, String> {
-    let Value::Array(items) = value else { return Err(format!("`{at}` must be a list of names or numbers, not {}", shown(value))) };
+    let Value::Array(items) = value else {
+        return Err(format!("`{at}` must be a list of names or numbers, not {}", shown(value)));
+    };
     items.iter().enumerate().map(|(i, item)| word(&format!("{at}[{i}]"), item)).collect()
 }
 
@@ -105,27 +127,35 @@ fn words(at: &str, value: &Value) -> Result<Vec<String>, String> {
 fn limit(at: &str, value: &Value) -> Result<Ulimit, String> {
     let one = |at: &str, value: &Value| match value.as_str() {
         Some("unlimited") => Ok(None),
-        _ => integer(at, value, 0, u64::MAX)
-            .map(Some)
-            .map_err(|_| format!("`{at}` must be a whole number or \"unlimited\", not {}", shown(value))),
+        _ => integer(at, value, 0, u64::MAX).map(Some).map_err(|_| {
+            format!("`{at}` must be a whole number or \"unlimited\", not {}", shown(value))
+        }),
     };
     if !value.is_object() {
         return one(at, value).map(|both| Ulimit { soft: both, hard: both });
     }
     let both = Fields::of(value, &format!("{at}."), &["soft", "hard"], &[])?;
     match (both.read("soft", one)?, both.read("hard", one)?) {
-        (Some(soft), Some(hard)) if soft.unwrap_or(u64::MAX) <= hard.unwrap_or(u64::MAX) => Ok(Ulimit { soft, hard }),
+        (Some(soft), Some(hard)) if soft.unwrap_or(u64::MAX) <= hard.unwrap_or(u64::MAX) => {
+            Ok(Ulimit { soft, hard })
+        }
         _ => Err(format!("`{at}` needs `soft` and `hard`, and `soft` is at most `hard`")),
     }
 }
 
 fn rights(at: &str, value: &Value) -> Result<FilePermissions, String> {
-    let fields = Fields::of(value, &format!("{at}."), &["content", "uid", "gid", "mode", "adapt"], &[])?;
+    let fields =
+        Fields::of(value, &format!("{at}."), &["content", "uid", "gid", "mode", "adapt"], &[])?;
     let id = |at: &str, value: &Value| integer(at, value, 0, u32::MAX - 1);
     let usual = FilePermissions::default();
     let mode = |at: &str, value: &Value| {
-        let mode = value.as_str().and_then(|text| u32::from_str_radix(text, 8).ok()).filter(|mode| *mode <= 0o777);
-        mode.ok_or_else(|| format!("`{at}` must be a string of octal digits like \"600\", not {}", shown(value)))
+        let mode = value
+            .as_str()
+            .and_then(|text| u32::from_str_radix(text, 8).ok())
+            .filter(|mode| *mode <= 0o777);
+        mode.ok_or_else(|| {
+            format!("`{at}` must be a string of octal digits like \"600\", not {}", shown(value))
+        })
     };
     Ok(FilePermissions {
         uid: fields.read("uid", id)?.unwrap_or(usual.uid),
@@ -143,28 +173,43 @@ pub(in crate::spec) mod tests {
     pub(in crate::spec) fn options(mut more: Value) -> Result<String, String> {
         more["image"] = json!("box");
         let usual = parse("web", &json!({ "image": "box" }))?.options();
-        let changed = parse("web", &more)?.options().into_iter().filter(|option| !usual.contains(option));
-        Ok(changed.map(|(name, value)| format!("{name}={}", value.join(" "))).collect::<Vec<_>>().join("; "))
+        let changed =
+            parse("web", &more)?.options().into_iter().filter(|option| !usual.contains(option));
+        Ok(changed
+            .map(|(name, value)| format!("{name}={}", value.join(" ")))
+            .collect::<Vec<_>>()
+            .join("; "))
     }
 
     #[test]
     fn surroundings_are_read() {
         for (spec, expected) in [
-            (json!({ "tty": true, "groups": ["video", 993], "seccomp": false }), "tty=true; groups=video 993; seccomp=false"),
-            (json!({ "sysctls": { "net.core.somaxconn": 1024 } }), "sysctls.net.core.somaxconn=1024"),
+            (
+                json!({ "tty": true, "groups": ["video", 993], "seccomp": false }),
+                "tty=true; groups=video 993; seccomp=false",
+            ),
+            (
+                json!({ "sysctls": { "net.core.somaxconn": 1024 } }),
+                "sysctls.net.core.somaxconn=1024",
+            ),
             (
                 json!({ "limits": { "memlock": "unlimited", "nofile": { "soft": 1, "hard": 2 } } }),
                 "limits.memlock=unlimited; limits.nofile=1:2",
             ),
             (json!({ "tmpfs": ["/run/:exec,size=1m", "/tmp"] }), "tmpfs=/run:exec,size=1m /tmp"),
-            (json!({ "files": { "/key": { "content": "k", "uid": 7, "mode": "400" } } }), "files./key.rights=7:0 400; files./key=k"),
+            (
+                json!({ "files": { "/key": { "content": "k", "uid": 7, "mode": "400" } } }),
+                "files./key.rights=7:0 400; files./key=k",
+            ),
             (json!({ "compose": true }), "update.order=stop-first; compose=true"),
             (json!({ "compose": true, "replicas": 2 }), "compose=true"),
         ] {
             assert_eq!(options(spec).as_deref(), Ok(expected));
         }
-        let limited =
-            |compose| parse("web", &json!({ "image": "box", "memory": 9, "compose": compose })).map(|spec| spec.reserved().memory);
+        let limited = |compose| {
+            parse("web", &json!({ "image": "box", "memory": 9, "compose": compose }))
+                .map(|spec| spec.reserved().memory)
+        };
         assert_eq!((limited(false), limited(true)), (Ok(Some(9)), Ok(None)));
     }
 
@@ -172,9 +217,18 @@ pub(in crate::spec) mod tests {
     fn wrong_surroundings_are_named() {
         for (spec, expected) in [
             (json!({ "sysctls": { "vm.max_map_count": 1 } }), "so set it on the node"),
-            (json!({ "sysctls": { "net.core.somaxconn": 1 }, "network": "host" }), "uses the node's network"),
-            (json!({ "limits": { "core": { "soft": "unlimited", "hard": 2 } } }), "`soft` is at most `hard`"),
-            (json!({ "limits": { "core": -1 } }), "`limits.core` must be a whole number or \"unlimited\""),
+            (
+                json!({ "sysctls": { "net.core.somaxconn": 1 }, "network": "host" }),
+                "uses the node's network",
+            ),
+            (
+                json!({ "limits": { "core": { "soft": "unlimited", "hard": 2 } } }),
+                "`soft` is at most `hard`",
+            ),
+            (
+                json!({ "limits": { "core": -1 } }),
+                "`limits.core` must be a whole number or \"unlimited\"",
+            ),
             (json!({ "tmpfs": ["/run:big"] }), "`big` is not an option"),
             (json!({ "files": { "/key": { "content": "k", "mode": 600 } } }), "octal digits"),
         ] {

@@ -1,4 +1,5 @@
-//! Reads the container fields of a service's spec: the image that the service's tasks run, and the container's options.
+//! Reads the container fields of a service's spec: the image that the service's tasks run, and the
+//! container's options.
 
 pub(super) mod container_options;
 pub(crate) mod network;
@@ -18,7 +19,10 @@ use disco_model::{
     base::limits::{MOUNTS_MAX, VOLUMES_PER_SERVICE_MAX},
     network::network_options::NetworkOptions,
     services::{
-        container::{ContainerSpec, Image, ImageVolumes, LocalFiles, Mount, MountContent, MountSource, VolumesFrom},
+        container::{
+            ContainerSpec, Image, ImageVolumes, LocalFiles, Mount, MountContent, MountSource,
+            VolumesFrom,
+        },
         container_options::{BindOption, ContainerOptions},
         service::{Replicas, ServiceSpec, is_new_name},
     },
@@ -71,11 +75,17 @@ const CAPABILITIES: &[&str] = &[
 ];
 
 pub(super) fn read(service: &str, fields: &Fields, spec: &mut ServiceSpec) -> Result<(), String> {
-    let name = match (fields.read("image", image)?, fields.read("build", |_, value| Ok(BuildSpec::read(value)?.0))?) {
+    let name = match (
+        fields.read("image", image)?,
+        fields.read("build", |_, value| Ok(BuildSpec::read(value)?.0))?,
+    ) {
         (Some(_), Some(_)) => return Err("`build` makes the image, so leave out `image`".into()),
         (Some(name), None) | (None, Some(name)) => name,
         (None, None) => {
-            return match SERVICE_OPTIONS.iter().find(|option| option.needs_image && fields.get(option.name).is_some()) {
+            return match SERVICE_OPTIONS
+                .iter()
+                .find(|option| option.needs_image && fields.get(option.name).is_some())
+            {
                 Some(option) => Err(format!("`{}` needs `image`", option.name)),
                 None => Ok(()),
             };
@@ -83,7 +93,9 @@ pub(super) fn read(service: &str, fields: &Fields, spec: &mut ServiceSpec) -> Re
     };
     let mut container = ContainerSpec::new(Image { name, digest: None });
     // Docker takes `[""]` for "no entrypoint".
-    container.entrypoint = fields.read("entrypoint", texts)?.map(|words| if words == [""] { Vec::new() } else { words });
+    container.entrypoint = fields
+        .read("entrypoint", texts)?
+        .map(|words| if words == [""] { Vec::new() } else { words });
     let mounts = fields.read("volumes", mounts)?.unwrap_or_default();
     container.mounts = mounts.iter().map(|(mount, _)| mount.clone()).collect();
     container.shm_bytes = fields.read("shm", size)?;
@@ -93,19 +105,27 @@ pub(super) fn read(service: &str, fields: &Fields, spec: &mut ServiceSpec) -> Re
     let network = network::read(service, fields, spec, &mut container)?;
     container.host_pids = fields.read("pid", own_or_host)?.unwrap_or(false);
     if let Some(capabilities) = fields.inner("capabilities", &["add", "drop"], &[])? {
-        container.capabilities_added = capabilities.read("add", capability_names)?.unwrap_or_default();
-        container.capabilities_dropped = capabilities.read("drop", capability_names)?.unwrap_or_default();
+        container.capabilities_added =
+            capabilities.read("add", capability_names)?.unwrap_or_default();
+        container.capabilities_dropped =
+            capabilities.read("drop", capability_names)?.unwrap_or_default();
     }
     container.privileged = fields.read("privileged", boolean)?.unwrap_or(false);
     let devices = fields.read("devices", devices)?.unwrap_or_default();
     container.devices = devices.iter().map(|(device, _)| device.clone()).collect();
     container.hosts = fields.read("hosts", hosts)?.unwrap_or_default();
     container.pids_max = fields.read("pids", |at, value| integer(at, value, 1, 4_194_304))?;
-    container.image_volumes = (fields.read("image_volumes", boolean)? == Some(false)).then_some(ImageVolumes::Off);
-    container.volumes_from = fields.read("volumes_from", volumes_from)?.filter(|sources| !sources.is_empty());
-    let binds: BTreeMap<_, _> =
-        mounts.into_iter().filter(|(_, options)| !options.is_empty()).map(|(mount, options)| (mount.path, options)).collect();
-    let device_paths: BTreeMap<_, _> = devices.into_iter().filter(|(device, path)| device != path).collect();
+    container.image_volumes =
+        (fields.read("image_volumes", boolean)? == Some(false)).then_some(ImageVolumes::Off);
+    container.volumes_from =
+        fields.read("volumes_from", volumes_from)?.filter(|sources| !sources.is_empty());
+    let binds: BTreeMap<_, _> = mounts
+        .into_iter()
+        .filter(|(_, options)| !options.is_empty())
+        .map(|(mount, options)| (mount.path, options))
+        .collect();
+    let device_paths: BTreeMap<_, _> =
+        devices.into_iter().filter(|(device, path)| device != path).collect();
     let around = ContainerOptions {
         network: (network != NetworkOptions::default()).then_some(network),
         binds: (!binds.is_empty()).then_some(binds),
@@ -118,8 +138,8 @@ pub(super) fn read(service: &str, fields: &Fields, spec: &mut ServiceSpec) -> Re
     Ok(())
 }
 
-/// Checks the number of volumes, and allows at most one replica if there is a volume. A volume is a folder on one node, and two tasks that
-/// write to the same database files would corrupt them.
+/// Checks the number of volumes, and allows at most one replica if there is a volume. A volume is a
+/// folder on one node, and two tasks that write to the same database files would corrupt them.
 fn check_volumes(container: &ContainerSpec, spec: &mut ServiceSpec) -> Result<(), String> {
     let Some(volume) = container.volumes().next() else { return Ok(()) };
     if container.volumes().count() > VOLUMES_PER_SERVICE_MAX {
@@ -128,7 +148,10 @@ fn check_volumes(container: &ContainerSpec, spec: &mut ServiceSpec) -> Result<()
     match spec.replicas {
         Replicas::Count(0 | 1) => Ok(()),
         Replicas::Count(_) if container.is_of_compose() => Ok(()),
-        _ => Err(format!("`replicas` is at most 1 with the volume `{volume}`: a volume is on one node, and only one task may write to it")),
+        _ => Err(format!(
+            "`replicas` is at most 1 with the volume `{volume}`: a volume is on one node, and \
+             only one task may write to it"
+        )),
     }
 }
 
@@ -138,23 +161,54 @@ fn image(at: &str, value: &Value) -> Result<String, String> {
         return beside(at, value);
     }
     let plain = !name.is_empty() && name.len() <= 512 && name.chars().all(|c| c.is_ascii_graphic());
-    if plain { Ok(name) } else { Err(format!("`{at}` must be the name of an image, like \"postgres:16\", not {}", shown(value))) }
+    if plain {
+        Ok(name)
+    } else {
+        Err(format!(
+            "`{at}` must be the name of an image, like \"postgres:16\", not {}",
+            shown(value)
+        ))
+    }
 }
 
 /// A file or folder beside cluster.js, in the form `./web`. `disco apply` makes an image from it.
 fn beside(at: &str, value: &Value) -> Result<String, String> {
     let path = plain_path(&text(at, value)?);
-    path.ok_or_else(|| format!("`{at}` must be a file or folder beside cluster.js, like \"./web\", not {}", shown(value)))
+    path.ok_or_else(|| {
+        format!(
+            "`{at}` must be a file or folder beside cluster.js, like \"./web\", not {}",
+            shown(value)
+        )
+    })
 }
 
 fn mounts(at: &str, value: &Value) -> Result<Vec<(Mount, Vec<BindOption>)>, String> {
-    let items = value.as_array().ok_or_else(|| format!("`{at}` must be a list of strings, not {}", shown(value)))?;
-    let one = |at: &str, item: &Value| if item.is_object() { Ok((nfs::read(at, item)?, Vec::new())) } else { mount(at, &text(at, item)?) };
-    let mounts = items.iter().enumerate().map(|(i, item)| one(&format!("{at}[{i}]"), item)).collect::<Result<Vec<_>, _>>()?;
+    let items = value
+        .as_array()
+        .ok_or_else(|| format!("`{at}` must be a list of strings, not {}", shown(value)))?;
+    let one = |at: &str, item: &Value| {
+        if item.is_object() {
+            Ok((nfs::read(at, item)?, Vec::new()))
+        } else {
+            mount(at, &text(at, item)?)
+        }
+    };
+    let mounts = items
+        .iter()
+        .enumerate()
+        .map(|(i, item)| one(&format!("{at}[{i}]"), item))
+        .collect::<Result<Vec<_>, _>>()?;
     if mounts.len() > MOUNTS_MAX {
-        return Err(format!("`{at}` has {} entries, but at most {MOUNTS_MAX} are allowed", mounts.len()));
+        return Err(format!(
+            "`{at}` has {} entries, but at most {MOUNTS_MAX} are allowed",
+            mounts.len()
+        ));
     }
-    match mounts.iter().enumerate().find(|(i, (mount, _))| mounts[..*i].iter().any(|(other, _)| other.path == mount.path)) {
+    match mounts
+        .iter()
+        .enumerate()
+        .find(|(i, (mount, _))| mounts[..*i].iter().any(|(other, _)| other.path == mount.path))
+    {
         Some((_, (twice, _))) => Err(format!("`{at}` has the path {} twice", cut(&twice.path))),
         None => Ok(mounts),
     }
@@ -162,12 +216,17 @@ fn mounts(at: &str, value: &Value) -> Result<Vec<(Mount, Vec<BindOption>)>, Stri
 
 /// `SOURCE:PATH`, with options like `:ro` or `:ro,nocopy`, as in a Compose file.
 fn mount(at: &str, text: &str) -> Result<(Mount, Vec<BindOption>), String> {
-    let is_known = |option: &str| ["ro", "rw", "nocopy"].contains(&option) || BindOption::ALL.iter().any(|one| one.as_str() == option);
+    let is_known = |option: &str| {
+        ["ro", "rw", "nocopy"].contains(&option)
+            || BindOption::ALL.iter().any(|one| one.as_str() == option)
+    };
     let form = "like \"data:/var/lib/data\", \"./site:/site:ro\" or \"/mnt/photos:/photos:ro\"";
     let parts: Vec<&str> = text.split(':').collect();
     let (source, path, options): (_, _, Vec<&str>) = match parts[..] {
         [source, path] => (source, path, Vec::new()),
-        [source, path, options] if options.split(',').all(is_known) => (source, path, options.split(',').collect()),
+        [source, path, options] if options.split(',').all(is_known) => {
+            (source, path, options.split(',').collect())
+        }
         _ => return Err(format!("`{at}` must be {form}, not \"{}\"", cut(text))),
     };
     let source = match source {
@@ -176,26 +235,34 @@ fn mount(at: &str, text: &str) -> Result<(Mount, Vec<BindOption>), String> {
             let parts = source.split('/').filter(|part| !matches!(*part, "" | "."));
             let above: Vec<&str> = parts.clone().take_while(|part| *part == "..").collect();
             let rest: Vec<&str> = parts.skip_while(|part| *part == "..").collect();
-            let path = plain_path(&format!("./{}", rest.join("/"))).map(|_| format!("./{}", [above, rest].concat().join("/")));
-            let outside = || format!("`{at}`: `{}` must be a path like ./site or ../site", cut(source));
+            let path = plain_path(&format!("./{}", rest.join("/")))
+                .map(|_| format!("./{}", [above, rest].concat().join("/")));
+            let outside =
+                || format!("`{at}`: `{}` must be a path like ./site or ../site", cut(source));
             MountSource::Local(LocalFiles::new(path.ok_or_else(outside)?))
         }
         _ if source.starts_with('/') => MountSource::Node(source.to_owned()),
         _ if is_new_name(source) => MountSource::Volume(source.to_owned()),
         _ => {
             return Err(format!(
-                "`{at}`: `{}` is neither the name of a volume, nor a path beside cluster.js that begins with `./`, nor an absolute path on the node",
+                "`{at}`: `{}` is neither the name of a volume, nor a path beside cluster.js that \
+                 begins with `./`, nor an absolute path on the node",
                 cut(source)
             ));
         }
     };
     // Only a volume is ever filled from the image.
-    let filling = (options.contains(&"nocopy") && matches!(source, MountSource::Volume(_))).then_some(MountContent::Nothing);
-    let binds: Vec<BindOption> = BindOption::ALL.into_iter().filter(|one| options.contains(&one.as_str())).collect();
+    let filling = (options.contains(&"nocopy") && matches!(source, MountSource::Volume(_)))
+        .then_some(MountContent::Nothing);
+    let binds: Vec<BindOption> =
+        BindOption::ALL.into_iter().filter(|one| options.contains(&one.as_str())).collect();
     if let (MountSource::Volume(_), Some(option)) = (&source, binds.first()) {
         return Err(format!("`{at}`: `{}` is for a folder, not for a volume", option.as_str()));
     }
-    Ok((Mount { source, path: inside(at, path)?, read_only: options.contains(&"ro"), filling }, binds))
+    Ok((
+        Mount { source, path: inside(at, path)?, read_only: options.contains(&"ro"), filling },
+        binds,
+    ))
 }
 
 /// `SERVICE`, `SERVICE:ro` or `SERVICE:rw`.
@@ -203,7 +270,10 @@ fn volumes_from(at: &str, value: &Value) -> Result<Vec<VolumesFrom>, String> {
     let sources = texts(at, value)?;
     let is_good = |text: &&String| is_new_name(&VolumesFrom::parse(text).service);
     match sources.iter().find(|text| !is_good(text)) {
-        Some(text) => Err(format!("`{at}`: `{}` is not a service of this project, like \"app\" or \"app:ro\"", cut(text))),
+        Some(text) => Err(format!(
+            "`{at}`: `{}` is not a service of this project, like \"app\" or \"app:ro\"",
+            cut(text)
+        )),
         None => Ok(sources.iter().map(|text| VolumesFrom::parse(text)).collect()),
     }
 }
@@ -212,8 +282,18 @@ fn volumes_from(at: &str, value: &Value) -> Result<Vec<VolumesFrom>, String> {
 fn hostname(at: &str, value: &Value) -> Result<String, String> {
     let name = text(at, value)?;
     let plain = |c: char| c.is_ascii_alphanumeric() || "-._".contains(c);
-    let good = !name.is_empty() && name.len() <= 63 && name.chars().all(plain) && !name.starts_with(['-', '.']);
-    if good { Ok(name) } else { Err(format!("`{at}` must have 1 to 63 letters, digits, `-`, `_` and `.`, not {}", shown(value))) }
+    let good = !name.is_empty()
+        && name.len() <= 63
+        && name.chars().all(plain)
+        && !name.starts_with(['-', '.']);
+    if good {
+        Ok(name)
+    } else {
+        Err(format!(
+            "`{at}` must have 1 to 63 letters, digits, `-`, `_` and `.`, not {}",
+            shown(value)
+        ))
+    }
 }
 
 fn own_or_host(at: &str, value: &Value) -> Result<bool, String> {
@@ -224,7 +304,10 @@ fn capability_names(at: &str, value: &Value) -> Result<Vec<String>, String> {
     let name = |text: String| {
         let name = text.to_ascii_uppercase();
         let name = name.strip_prefix("CAP_").unwrap_or(&name);
-        CAPABILITIES.contains(&name).then(|| name.to_owned()).ok_or_else(|| format!("`{at}`: there is no capability `{}`", cut(&text)))
+        CAPABILITIES
+            .contains(&name)
+            .then(|| name.to_owned())
+            .ok_or_else(|| format!("`{at}`: there is no capability `{}`", cut(&text)))
     };
     texts(at, value)?.into_iter().map(name).collect()
 }
@@ -232,11 +315,20 @@ fn capability_names(at: &str, value: &Value) -> Result<Vec<String>, String> {
 /// `DEVICE` or `DEVICE:PATH`. Returns the path on the node, and that in the container.
 fn devices(at: &str, value: &Value) -> Result<Vec<(String, String)>, String> {
     let is_device = |path: &str| path.starts_with("/dev/") && !path.contains("..");
-    let one =
-        |text: String| match text.split_once(":/dev/").map_or((&*text, text.clone()), |(device, name)| (device, format!("/dev/{name}"))) {
-            (device, path) if device == "/dev" && path == device || is_device(device) && is_device(&path) => Ok((device.to_owned(), path)),
-            _ => Err(format!("`{at}`: `{}` is not a path of a device, like \"/dev/ttyUSB0\"", cut(&text))),
-        };
+    let one = |text: String| match text
+        .split_once(":/dev/")
+        .map_or((&*text, text.clone()), |(device, name)| (device, format!("/dev/{name}")))
+    {
+        (device, path)
+            if device == "/dev" && path == device || is_device(device) && is_device(&path) =>
+        {
+            Ok((device.to_owned(), path))
+        }
+        _ => Err(format!(
+            "`{at}`: `{}` is not a path of a device, like \"/dev/ttyUSB0\"",
+            cut(&text)
+        )),
+    };
     texts(at, value)?.into_iter().map(one).collect()
 }
 
@@ -246,7 +338,9 @@ fn hosts(at: &str, value: &Value) -> Result<BTreeMap<String, String>, String> {
         let plain = !name.is_empty() && name.chars().all(|c| c.is_ascii_graphic() && c != '#');
         !plain || !(*address == "node" || address.parse::<std::net::IpAddr>().is_ok())
     }) {
-        Some((name, _)) => Err(format!("`{at}.{}` must be an address like \"10.0.0.9\", or \"node\"", cut(name))),
+        Some((name, _)) => {
+            Err(format!("`{at}.{}` must be an address like \"10.0.0.9\", or \"node\"", cut(name)))
+        }
         None => Ok(hosts),
     }
 }
@@ -259,7 +353,9 @@ mod tests {
 
     fn with(more: &Value) -> Value {
         let mut spec = json!({ "image": "postgres:16" });
-        spec.as_object_mut().expect("the spec is an object").extend(more.as_object().expect("the spec is an object").clone());
+        spec.as_object_mut()
+            .expect("the spec is an object")
+            .extend(more.as_object().expect("the spec is an object").clone());
         spec
     }
 
@@ -277,8 +373,18 @@ mod tests {
             image: Image { name: "postgres:16".into(), digest: None },
             entrypoint: Some(vec!["/entry".into()]),
             mounts: vec![
-                Mount { source: MountSource::Volume("data".into()), path: "/var/lib/data".into(), read_only: false, filling: None },
-                Mount { source: MountSource::Node("/mnt/photos".into()), path: "/photos".into(), read_only: true, filling: None },
+                Mount {
+                    source: MountSource::Volume("data".into()),
+                    path: "/var/lib/data".into(),
+                    read_only: false,
+                    filling: None,
+                },
+                Mount {
+                    source: MountSource::Node("/mnt/photos".into()),
+                    path: "/photos".into(),
+                    read_only: true,
+                    filling: None,
+                },
                 Mount {
                     source: MountSource::Local(LocalFiles::new("./conf/x".into())),
                     path: "/x".into(),
@@ -297,7 +403,10 @@ mod tests {
             capabilities_dropped: vec!["ALL".into()],
             privileged: true,
             devices: vec!["/dev/ttyUSB0".into()],
-            hosts: BTreeMap::from([("registry".into(), "10.0.0.9".into()), ("host".into(), "node".into())]),
+            hosts: BTreeMap::from([
+                ("registry".into(), "10.0.0.9".into()),
+                ("host".into(), "node".into()),
+            ]),
             pids_max: Some(100),
             files_max: Some(4096),
             files: BTreeMap::new(),
@@ -308,7 +417,11 @@ mod tests {
             shares: None,
         };
         assert_eq!(spec.container.as_deref(), Some(&expected));
-        assert_eq!(parse("db", &with(&json!({}))).map(|spec| spec.command), Ok(Vec::new()), "the image names the program");
+        assert_eq!(
+            parse("db", &with(&json!({}))).map(|spec| spec.command),
+            Ok(Vec::new()),
+            "the image names the program"
+        );
     }
 
     #[test]
@@ -319,30 +432,78 @@ mod tests {
             (json!({ "build": "web/" }), "./web"),
             (json!({ "build": "./a//b" }), "./a/b"),
         ] {
-            assert_eq!(parse("db", &spec).expect("the spec is valid").container.expect("the service has an image").image.name, name);
+            assert_eq!(
+                parse("db", &spec)
+                    .expect("the spec is valid")
+                    .container
+                    .expect("the service has an image")
+                    .image
+                    .name,
+                name
+            );
         }
     }
 
     #[test]
     fn a_wrong_option_of_a_container_is_named() {
         let table = [
-            (json!({ "command": ["/bin/web"], "volumes": ["data:/data"] }), "`volumes` needs `image`"),
+            (
+                json!({ "command": ["/bin/web"], "volumes": ["data:/data"] }),
+                "`volumes` needs `image`",
+            ),
             (with(&json!({ "image": "two words" })), "`image` must be the name of an image"),
-            (with(&json!({ "image": "./../app.tar" })), "`image` must be a file or folder beside cluster.js"),
+            (
+                with(&json!({ "image": "./../app.tar" })),
+                "`image` must be a file or folder beside cluster.js",
+            ),
             (with(&json!({ "build": "." })), "`build` makes the image, so leave out `image`"),
-            (json!({ "image": "./../a" }), "`image` must be a file or folder beside cluster.js, like \"./web\", not \"./../a\""),
-            (with(&json!({ "volumes": ["data"] })), "`volumes[0]` must be like \"data:/var/lib/data\""),
-            (with(&json!({ "volumes": ["data:data"] })), "`data` is not an absolute path inside the container"),
-            (with(&json!({ "volumes": ["data:/"] })), "`/` is not an absolute path inside the container"),
-            (with(&json!({ "volumes": ["a b:/data"] })), "`a b` is neither the name of a volume, nor"),
-            (with(&json!({ "volumes": ["a:/data", "b:/data/"] })), "`volumes` has the path /data twice"),
-            (with(&json!({ "volumes": ["./a/../b:/site"] })), "`./a/../b` must be a path like ./site or ../site"),
-            (with(&json!({ "volumes": ["site/html:/site"] })), "nor a path beside cluster.js that begins with `./`"),
-            (with(&json!({ "volumes": ["data:/data"], "replicas": 2 })), "`replicas` is at most 1 with the volume `data`"),
-            (with(&json!({ "volumes": ["data:/data"], "replicas": "every-node" })), "`replicas` is at most 1"),
+            (
+                json!({ "image": "./../a" }),
+                "`image` must be a file or folder beside cluster.js, like \"./web\", not \
+                 \"./../a\"",
+            ),
+            (
+                with(&json!({ "volumes": ["data"] })),
+                "`volumes[0]` must be like \"data:/var/lib/data\"",
+            ),
+            (
+                with(&json!({ "volumes": ["data:data"] })),
+                "`data` is not an absolute path inside the container",
+            ),
+            (
+                with(&json!({ "volumes": ["data:/"] })),
+                "`/` is not an absolute path inside the container",
+            ),
+            (
+                with(&json!({ "volumes": ["a b:/data"] })),
+                "`a b` is neither the name of a volume, nor",
+            ),
+            (
+                with(&json!({ "volumes": ["a:/data", "b:/data/"] })),
+                "`volumes` has the path /data twice",
+            ),
+            (
+                with(&json!({ "volumes": ["./a/../b:/site"] })),
+                "`./a/../b` must be a path like ./site or ../site",
+            ),
+            (
+                with(&json!({ "volumes": ["site/html:/site"] })),
+                "nor a path beside cluster.js that begins with `./`",
+            ),
+            (
+                with(&json!({ "volumes": ["data:/data"], "replicas": 2 })),
+                "`replicas` is at most 1 with the volume `data`",
+            ),
+            (
+                with(&json!({ "volumes": ["data:/data"], "replicas": "every-node" })),
+                "`replicas` is at most 1",
+            ),
             (with(&json!({ "capabilities": { "add": ["FLY"] } })), "there is no capability `FLY`"),
             (with(&json!({ "hosts": { "a": "somewhere" } })), "`hosts.a` must be an address"),
-            (with(&json!({ "devices": ["/etc/shadow"] })), "`/etc/shadow` is not a path of a device"),
+            (
+                with(&json!({ "devices": ["/etc/shadow"] })),
+                "`/etc/shadow` is not a path of a device",
+            ),
             (with(&json!({ "network": "bridge" })), "`network` must be one of \"own\", \"host\""),
             (with(&json!({ "hostname": "-x" })), "`hostname` must have 1 to 63 letters"),
         ];

@@ -1,4 +1,5 @@
-//! Reads the fields of a container that describe its network: whose it is, who else is in it, and how names are resolved.
+//! Reads the fields of a container that describe its network: whose it is, who else is in it, and
+//! how names are resolved.
 
 use std::{collections::BTreeMap, net::IpAddr};
 
@@ -38,17 +39,24 @@ pub(in crate::spec) fn read(
 ) -> Result<NetworkOptions, String> {
     let declared = fields.read("network", text)?.unwrap_or_else(|| "own".into());
     container.host_network = declared == "host";
-    let list = |field, item| fields.read(field, |at, value| entries(at, value, item)).map(Option::unwrap_or_default);
+    let list = |field, item| {
+        fields.read(field, |at, value| entries(at, value, item)).map(Option::unwrap_or_default)
+    };
     let options = NetworkOptions {
         mode: mode(name, &declared)?,
         dns: list("dns", if container.host_network { address } else { name_server })?,
-        dns_search: list("dns_search", |at, name| if name == "." { Ok(name) } else { domain(at, name, DOMAIN_BYTES_MAX) })?,
+        dns_search: list("dns_search", |at, name| {
+            if name == "." { Ok(name) } else { domain(at, name, DOMAIN_BYTES_MAX) }
+        })?,
         dns_options: list("dns_options", resolver_option)?,
-        domain: fields.read("domainname", |at, value| domain(at, text(at, value)?, OWN_DOMAIN_BYTES_MAX))?,
+        domain: fields
+            .read("domainname", |at, value| domain(at, text(at, value)?, OWN_DOMAIN_BYTES_MAX))?,
         mtu: fields.read("mtu", |at, value| integer(at, value, MTU_MIN, u16::MAX))?,
         internal: fields.read("internal", boolean)?.unwrap_or(false),
     };
-    spec.networks = fields.read("networks", |at, value| networks(at, value, name))?.filter(|networks| !networks.is_empty());
+    spec.networks = fields
+        .read("networks", |at, value| networks(at, value, name))?
+        .filter(|networks| !networks.is_empty());
     check(spec, &options, container.host_network)?;
     Ok(options)
 }
@@ -56,12 +64,21 @@ pub(in crate::spec) fn read(
 /// Checks that each service whose network another one shares has one to share.
 pub(crate) fn check_owners(services: &BTreeMap<String, ServiceSpec>) -> Result<(), String> {
     for (name, spec) in services {
-        let Some(NetworkMode::Service(owner)) = spec.container.as_deref().and_then(ContainerSpec::network_mode) else { continue };
-        let why = match services.get(owner).map(|owner| owner.container.as_deref().filter(|container| !container.host_network)) {
+        let Some(NetworkMode::Service(owner)) =
+            spec.container.as_deref().and_then(ContainerSpec::network_mode)
+        else {
+            continue;
+        };
+        let why = match services
+            .get(owner)
+            .map(|owner| owner.container.as_deref().filter(|container| !container.host_network))
+        {
             None => "is not declared".to_owned(),
             Some(None) => "has no network of its own: use \"host\"".to_owned(),
             Some(Some(container)) => match container.network_mode() {
-                Some(NetworkMode::Service(other)) => format!("shares that of `{other}`: name the service that has the network"),
+                Some(NetworkMode::Service(other)) => {
+                    format!("shares that of `{other}`: name the service that has the network")
+                }
                 _ => continue,
             },
         };
@@ -74,15 +91,24 @@ fn mode(name: &str, declared: &str) -> Result<Option<NetworkMode>, String> {
     match (declared, declared.strip_prefix("service:")) {
         ("own" | "host", _) => Ok(None),
         ("none", _) => Ok(Some(NetworkMode::Off)),
-        (_, Some(owner)) if owner == name => Err("`network` names this service itself: leave it out".into()),
+        (_, Some(owner)) if owner == name => {
+            Err("`network` names this service itself: leave it out".into())
+        }
         (_, Some(owner)) if is_name(owner) => Ok(Some(NetworkMode::Service(owner.into()))),
-        _ => Err(format!("`network` must be one of \"own\", \"host\", \"none\", \"service:NAME\", not \"{}\"", cut(declared))),
+        _ => Err(format!(
+            "`network` must be one of \"own\", \"host\", \"none\", \"service:NAME\", not \"{}\"",
+            cut(declared)
+        )),
     }
 }
 
 /// Refuses the fields that would have no effect without a network of the container's own.
 fn check(spec: &ServiceSpec, options: &NetworkOptions, is_on_host: bool) -> Result<(), String> {
-    let only_own = [("networks", spec.networks.is_some()), ("mtu", options.mtu.is_some()), ("internal", options.internal)];
+    let only_own = [
+        ("networks", spec.networks.is_some()),
+        ("mtu", options.mtu.is_some()),
+        ("internal", options.internal),
+    ];
     let also_host = [
         ("links", spec.links.is_some()),
         ("ports", !spec.ports.is_empty()),
@@ -93,29 +119,51 @@ fn check(spec: &ServiceSpec, options: &NetworkOptions, is_on_host: bool) -> Resu
     let mut fields = only_own.into_iter().chain(also_host.into_iter().filter(|_| !is_on_host));
     let Some((field, _)) = fields.find(|(_, is_set)| *is_set) else { return Ok(()) };
     Err(match &options.mode {
-        Some(NetworkMode::Service(owner)) => format!("the network is that of `{owner}`, so give `{field}` to that service"),
+        Some(NetworkMode::Service(owner)) => {
+            format!("the network is that of `{owner}`, so give `{field}` to that service")
+        }
         Some(NetworkMode::Off) => format!("`network` is \"none\", so leave out `{field}`"),
-        None if is_on_host && spec.networks.is_some() => "`network` is \"host\", so use `links` in place of `networks`".into(),
+        None if is_on_host && spec.networks.is_some() => {
+            "`network` is \"host\", so use `links` in place of `networks`".into()
+        }
         None if is_on_host => format!("`network` is \"host\", so leave out `{field}`"),
         None => return Ok(()),
     })
 }
 
-/// Reads `["back"]`, or `{ back: ["db", "sql"] }` with the service's host names there. Without any, it has its own name.
-fn networks(at: &str, value: &Value, service: &str) -> Result<BTreeMap<String, Vec<String>>, String> {
-    let entry = |(network, names): (&String, &Value)| Ok((network.clone(), texts(&format!("{at}.{}", cut(network)), names)?));
+/// Reads `["back"]`, or `{ back: ["db", "sql"] }` with the service's host names there. Without any,
+/// it has its own name.
+fn networks(
+    at: &str,
+    value: &Value,
+    service: &str,
+) -> Result<BTreeMap<String, Vec<String>>, String> {
+    let entry = |(network, names): (&String, &Value)| {
+        Ok((network.clone(), texts(&format!("{at}.{}", cut(network)), names)?))
+    };
     let mut networks: BTreeMap<String, Vec<String>> = match value {
-        Value::Array(_) => texts(at, value)?.into_iter().map(|network| (network, Vec::new())).collect(),
+        Value::Array(_) => {
+            texts(at, value)?.into_iter().map(|network| (network, Vec::new())).collect()
+        }
         Value::Object(entries) => entries.iter().map(entry).collect::<Result<_, String>>()?,
-        _ => return Err(format!("`{at}` must be like [\"back\"] or {{ back: [\"db\"] }}, not {}", shown(value))),
+        _ => {
+            return Err(format!(
+                "`{at}` must be like [\"back\"] or {{ back: [\"db\"] }}, not {}",
+                shown(value)
+            ));
+        }
     };
     if networks.len() > LINKS_PER_SERVICE_MAX {
-        return Err(format!("`{at}` has {} networks, but at most {LINKS_PER_SERVICE_MAX} are allowed", networks.len()));
+        return Err(format!(
+            "`{at}` has {} networks, but at most {LINKS_PER_SERVICE_MAX} are allowed",
+            networks.len()
+        ));
     }
     for (network, names) in &mut networks {
         if !is_in_project(network, is_link_name) {
             return Err(format!(
-                "`{at}` has `{}`: a network's name has 1 to {NAME_BYTES_MAX} letters, digits, `-`, `_` and `.`",
+                "`{at}` has `{}`: a network's name has 1 to {NAME_BYTES_MAX} letters, digits, \
+                 `-`, `_` and `.`",
                 cut(network)
             ));
         }
@@ -123,20 +171,33 @@ fn networks(at: &str, value: &Value, service: &str) -> Result<BTreeMap<String, V
             names.push(service.into());
         }
         if names.len() > LINKS_PER_SERVICE_MAX {
-            return Err(format!("`{at}.{network}` has {} names, but at most {LINKS_PER_SERVICE_MAX} are allowed", names.len()));
+            return Err(format!(
+                "`{at}.{network}` has {} names, but at most {LINKS_PER_SERVICE_MAX} are allowed",
+                names.len()
+            ));
         }
         if let Some(name) = names.iter().find(|name| !is_link_name(name)) {
-            let rule = format!("a host name has 1 to {NAME_BYTES_MAX} letters, digits, `-`, `_` and `.`, and is not `localhost`");
+            let rule = format!(
+                "a host name has 1 to {NAME_BYTES_MAX} letters, digits, `-`, `_` and `.`, and is \
+                 not `localhost`"
+            );
             return Err(format!("`{at}.{network}` has the name `{}`: {rule}", cut(name)));
         }
     }
     Ok(networks)
 }
 
-fn entries(at: &str, value: &Value, item: fn(&str, String) -> Result<String, String>) -> Result<Vec<String>, String> {
+fn entries(
+    at: &str,
+    value: &Value,
+    item: fn(&str, String) -> Result<String, String>,
+) -> Result<Vec<String>, String> {
     let all = texts(at, value)?;
     if all.len() > RESOLVER_ENTRIES_MAX {
-        return Err(format!("`{at}` has {} entries, but at most {RESOLVER_ENTRIES_MAX} are allowed", all.len()));
+        return Err(format!(
+            "`{at}` has {} entries, but at most {RESOLVER_ENTRIES_MAX} are allowed",
+            all.len()
+        ));
     }
     all.into_iter().enumerate().map(|(i, text)| item(&format!("{at}[{i}]"), text)).collect()
 }
@@ -145,34 +206,49 @@ fn entries(at: &str, value: &Value, item: fn(&str, String) -> Result<String, Str
 pub(in crate::spec) fn address(at: &str, text: String) -> Result<String, String> {
     match text.parse::<IpAddr>().map(|ip| ip.to_canonical()) {
         Ok(ip) if !ip.is_unspecified() && !ip.is_multicast() => Ok(ip.to_string()),
-        _ => Err(format!("`{at}` must be the IP address of one machine, like \"10.0.0.9\", not {}", shown(&text.into()))),
+        _ => Err(format!(
+            "`{at}` must be the IP address of one machine, like \"10.0.0.9\", not {}",
+            shown(&text.into())
+        )),
     }
 }
 
 fn name_server(at: &str, text: String) -> Result<String, String> {
     let server = address(at, text)?;
     if server.parse::<IpAddr>().is_ok_and(|ip| ip.is_loopback()) {
-        return Err(format!("`{at}` cannot be {server}, because the node asks for the container: name an address of the server's machine"));
+        return Err(format!(
+            "`{at}` cannot be {server}, because the node asks for the container: name an address \
+             of the server's machine"
+        ));
     }
     Ok(server)
 }
 
 fn domain(at: &str, name: String, bytes_max: usize) -> Result<String, String> {
-    if name.len() <= bytes_max && name.strip_suffix('.').unwrap_or(&name).split('.').all(|label| is_word(label, "-_")) {
+    if name.len() <= bytes_max
+        && name.strip_suffix('.').unwrap_or(&name).split('.').all(|label| is_word(label, "-_"))
+    {
         return Ok(name);
     }
-    Err(format!("`{at}` must be a domain like \"example.org\" of at most {bytes_max} bytes, not {}", shown(&name.into())))
+    Err(format!(
+        "`{at}` must be a domain like \"example.org\" of at most {bytes_max} bytes, not {}",
+        shown(&name.into())
+    ))
 }
 
 fn resolver_option(at: &str, option: String) -> Result<String, String> {
     if is_word(&option, "-_:") {
         return Ok(option);
     }
-    Err(format!("`{at}` must be one option of resolv.conf, like \"ndots:2\", not {}", shown(&option.into())))
+    Err(format!(
+        "`{at}` must be one option of resolv.conf, like \"ndots:2\", not {}",
+        shown(&option.into())
+    ))
 }
 
 fn is_word(text: &str, signs: &str) -> bool {
-    (1..=DOMAIN_BYTES_MAX).contains(&text.len()) && text.chars().all(|c| c.is_ascii_alphanumeric() || signs.contains(c))
+    (1..=DOMAIN_BYTES_MAX).contains(&text.len())
+        && text.chars().all(|c| c.is_ascii_alphanumeric() || signs.contains(c))
 }
 
 #[cfg(test)]
@@ -184,8 +260,14 @@ mod tests {
     #[test]
     fn the_network_is_read() {
         for (spec, expected) in [
-            (json!({ "networks": ["back", "shop/front"] }), "networks.back=web; networks.shop/front=web"),
-            (json!({ "networks": { "a": ["www", "a.org"], "b": [] } }), "networks.a=www a.org; networks.b=web"),
+            (
+                json!({ "networks": ["back", "shop/front"] }),
+                "networks.back=web; networks.shop/front=web",
+            ),
+            (
+                json!({ "networks": { "a": ["www", "a.org"], "b": [] } }),
+                "networks.a=www a.org; networks.b=web",
+            ),
             (json!({ "network": "none" }), "network=none"),
             (json!({ "network": "service:vpn" }), "network=service:vpn"),
             (json!({ "network": "host", "dns": ["127.0.0.1"] }), "network=host; dns=127.0.0.1"),
@@ -193,8 +275,14 @@ mod tests {
                 json!({ "dns": ["2001:DB8:0::1"], "dns_search": ["."], "dns_options": ["ndots:2"] }),
                 "dns=2001:db8::1; dns_search=.; dns_options=ndots:2",
             ),
-            (json!({ "domainname": "a.org", "mtu": 1400, "internal": true }), "domainname=a.org; mtu=1400; internal=true"),
-            (json!({ "ports": [{ "port": 80, "public": 81, "at": "127.0.0.1" }] }), "ports=80=127.0.0.1:81"),
+            (
+                json!({ "domainname": "a.org", "mtu": 1400, "internal": true }),
+                "domainname=a.org; mtu=1400; internal=true",
+            ),
+            (
+                json!({ "ports": [{ "port": 80, "public": 81, "at": "127.0.0.1" }] }),
+                "ports=80=127.0.0.1:81",
+            ),
         ] {
             assert_eq!(options(spec).as_deref(), Ok(expected));
         }
@@ -221,10 +309,22 @@ mod tests {
             (json!({ "dns_options": ["a b"] }), "`dns_options[0]` must be one option"),
             (json!({ "domainname": "a..b" }), "`domainname` must be a domain"),
             (json!({ "mtu": 100 }), "from 576 to 65535"),
-            (json!({ "ports": [{ "port": 80, "at": "127.0.0.1" }] }), "`ports[0].at` needs `public`"),
-            (json!({ "ports": [at(80, "127.0.0.1")], "network": "host" }), "let the program listen"),
-            (json!({ "ports": [at(80, "127.0.0.1"), at(90, "10.0.0.9")] }), "leads public port 81 to both 80 and 90"),
-            (json!({ "ports": [at(80, "127.0.0.1"), { "port": 80, "public": 81 }] }), "at one address and at all"),
+            (
+                json!({ "ports": [{ "port": 80, "at": "127.0.0.1" }] }),
+                "`ports[0].at` needs `public`",
+            ),
+            (
+                json!({ "ports": [at(80, "127.0.0.1")], "network": "host" }),
+                "let the program listen",
+            ),
+            (
+                json!({ "ports": [at(80, "127.0.0.1"), at(90, "10.0.0.9")] }),
+                "leads public port 81 to both 80 and 90",
+            ),
+            (
+                json!({ "ports": [at(80, "127.0.0.1"), { "port": 80, "public": 81 }] }),
+                "at one address and at all",
+            ),
         ] {
             let why = options(spec).expect_err(expected);
             assert!(why.contains(expected), "{why}");
@@ -235,13 +335,20 @@ mod tests {
     fn a_shared_network_has_an_owner() {
         let check = |owner: &str, network: &str| {
             let service = |(name, network): (&str, &str)| {
-                (name.to_owned(), parse(name, &json!({ "image": "box", "network": network })).expect("it is valid alone"))
+                (
+                    name.to_owned(),
+                    parse(name, &json!({ "image": "box", "network": network }))
+                        .expect("it is valid alone"),
+                )
             };
             check_owners(&[("app", "service:vpn"), (owner, network)].map(service).into())
         };
         assert_eq!(check("vpn", "own"), Ok(()));
-        for (owner, network, expected) in [("db", "own", "not declared"), ("vpn", "host", "use \"host\""), ("vpn", "service:app", "shares")]
-        {
+        for (owner, network, expected) in [
+            ("db", "own", "not declared"),
+            ("vpn", "host", "use \"host\""),
+            ("vpn", "service:app", "shares"),
+        ] {
             assert!(check(owner, network).expect_err(expected).contains(expected));
         }
     }

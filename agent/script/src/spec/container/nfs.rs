@@ -13,12 +13,17 @@ const SOURCE_BYTES_MAX: usize = 255;
 pub(in crate::spec) fn read(at: &str, value: &Value) -> Result<Mount, String> {
     let fields = Fields::of(value, &format!("{at}."), &["nfs", "at", "options", "read_only"], &[])?;
     let (Some(source), Some(path)) = (fields.read("nfs", text)?, fields.read("at", text)?) else {
-        return Err(format!("`{at}` needs `nfs` and `at`, like {{ nfs: \"nas:/photos\", at: \"/photos\" }}"));
+        return Err(format!(
+            "`{at}` needs `nfs` and `at`, like {{ nfs: \"nas:/photos\", at: \"/photos\" }}"
+        ));
     };
     let mut share = NfsShare { source, options: fields.read("options", text)?.unwrap_or_default() };
     if share.host().is_none() || share.source.len() > SOURCE_BYTES_MAX {
         let source = cut(&share.source);
-        return Err(format!("`{at}.nfs` must be like \"nas:/photos\", with at most {SOURCE_BYTES_MAX} bytes, not \"{source}\""));
+        return Err(format!(
+            "`{at}.nfs` must be like \"nas:/photos\", with at most {SOURCE_BYTES_MAX} bytes, not \
+             \"{source}\""
+        ));
     }
     if share.each_option().any(|(name, _)| name == "addr") {
         return Err(format!("`{at}.options` cannot have `addr`: name the server in `nfs`"));
@@ -27,6 +32,7 @@ pub(in crate::spec) fn read(at: &str, value: &Value) -> Result<Mount, String> {
         // The kernel would choose version 3, whose locks need further programs on the node.
         share.options = format!("vers=4.1,{}", share.options).trim_end_matches(',').into();
     }
-    let read_only = fields.read("read_only", boolean)?.unwrap_or(false) || share.each_option().any(|(name, _)| name == "ro");
+    let read_only = fields.read("read_only", boolean)?.unwrap_or(false)
+        || share.each_option().any(|(name, _)| name == "ro");
     Ok(Mount::new(MountSource::Nfs(share), inside(at, &path)?, read_only))
 }

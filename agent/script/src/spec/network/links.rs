@@ -1,4 +1,5 @@
-//! Reads `links` (the services that a task can call) and `external` (a service outside the cluster).
+//! Reads `links` (the services that a task can call) and `external` (a service outside the
+//! cluster).
 
 use std::collections::BTreeMap;
 
@@ -25,39 +26,56 @@ pub(in crate::spec) fn read(fields: &Fields, spec: &mut ServiceSpec) -> Result<(
         _ => spec.external = fields.read("external", address)?,
     }
     if spec.docker.is_some() && spec.ports.iter().any(|port| port.udp) {
-        return Err("links to a container of Docker carry only TCP, so leave the UDP ports out of `ports`".into());
+        return Err("links to a container of Docker carry only TCP, so leave the UDP ports out \
+                    of `ports`"
+            .into());
     }
     if spec.docker.is_some() && fields.get("place").is_some() {
-        return Err("`place` does not move a container of Docker: name its node in `external.node`".into());
+        return Err("`place` does not move a container of Docker: name its node in \
+                    `external.node`"
+            .into());
     }
     if spec.is_external() {
         if let Some(field) = OF_TASKS.iter().find(|field| fields.get(field).is_some()) {
-            return Err(format!("`external` names something outside the cluster, so leave out `{field}`"));
+            return Err(format!(
+                "`external` names something outside the cluster, so leave out `{field}`"
+            ));
         }
         spec.replicas = Replicas::Count(0);
     }
     Ok(())
 }
 
-/// Reads a list of services like `["db"]`, or a map like `{ db: "postgres" }`. In the second example, a task reaches the service `postgres`
-/// under the name `db`.
+/// Reads a list of services like `["db"]`, or a map like `{ db: "postgres" }`. In the second
+/// example, a task reaches the service `postgres` under the name `db`.
 fn links(at: &str, value: &Value) -> Result<BTreeMap<String, String>, String> {
     let links = match value {
         Value::Array(_) => {
-            let short = |service: &String| service.rsplit('/').next().unwrap_or_default().to_owned();
+            let short =
+                |service: &String| service.rsplit('/').next().unwrap_or_default().to_owned();
             texts(at, value)?.into_iter().map(|service| (short(&service), service)).collect()
         }
         _ => map(at, value)?,
     };
     if links.len() > LINKS_PER_SERVICE_MAX {
-        return Err(format!("`{at}` has {} links, but at most {LINKS_PER_SERVICE_MAX} are allowed", links.len()));
+        return Err(format!(
+            "`{at}` has {} links, but at most {LINKS_PER_SERVICE_MAX} are allowed",
+            links.len()
+        ));
     }
     for (name, service) in &links {
         if !is_link_name(name) {
-            return Err(format!("`{at}` has the name `{}`: a host name has letters, digits, `-`, `_` and `.`", cut(name)));
+            return Err(format!(
+                "`{at}` has the name `{}`: a host name has letters, digits, `-`, `_` and `.`",
+                cut(name)
+            ));
         }
         if !is_in_project(service, is_name) {
-            return Err(format!("`{at}.{name}` must be the name of a service, like \"db\" or \"blog/db\", not \"{}\"", cut(service)));
+            return Err(format!(
+                "`{at}.{name}` must be the name of a service, like \"db\" or \"blog/db\", not \
+                 \"{}\"",
+                cut(service)
+            ));
         }
     }
     Ok(links)
@@ -75,18 +93,29 @@ fn container(at: &str, value: &Value) -> Result<DockerTarget, String> {
     let fields = Fields::of(value, &format!("{at}."), &["docker", "node"], &[])?;
     let name = |at: &str, value: &Value| match text(at, value)? {
         name if is_container_name(&name) => Ok(name),
-        name => Err(format!("`{at}` must be a name as `disco list` shows it, not \"{}\"", cut(&name))),
+        name => {
+            Err(format!("`{at}` must be a name as `disco list` shows it, not \"{}\"", cut(&name)))
+        }
     };
-    let container = fields.read("docker", name)?.ok_or_else(|| format!("`{at}` needs a container, like {{ docker: \"postgres\" }}"))?;
+    let container = fields
+        .read("docker", name)?
+        .ok_or_else(|| format!("`{at}` needs a container, like {{ docker: \"postgres\" }}"))?;
     Ok(DockerTarget { container, node: fields.read("node", name)? })
 }
 
 fn address(at: &str, value: &Value) -> Result<String, String> {
     let address = text(at, value)?;
-    let parts = address.rsplit_once(':').filter(|(host, port)| !host.is_empty() && port.parse::<u16>().is_ok_and(|port| port > 0));
+    let parts = address
+        .rsplit_once(':')
+        .filter(|(host, port)| !host.is_empty() && port.parse::<u16>().is_ok_and(|port| port > 0));
     match parts {
-        Some(_) if address.len() <= ADDRESS_BYTES_MAX && !address.contains(char::is_whitespace) => Ok(address),
-        _ => Err(format!("`{at}` must be a host and a port, like \"10.0.0.9:5432\", not \"{}\"", cut(&address))),
+        Some(_) if address.len() <= ADDRESS_BYTES_MAX && !address.contains(char::is_whitespace) => {
+            Ok(address)
+        }
+        _ => Err(format!(
+            "`{at}` must be a host and a port, like \"10.0.0.9:5432\", not \"{}\"",
+            cut(&address)
+        )),
     }
 }
 
@@ -102,23 +131,43 @@ mod tests {
             Ok::<_, String>(spec.links.into_iter().flatten().collect::<Vec<_>>())
         };
         let pair = |name: &str, service: &str| (name.to_owned(), service.to_owned());
-        assert_eq!(links(json!(["db", "blog/cache"])), Ok(vec![pair("cache", "blog/cache"), pair("db", "db")]));
-        assert_eq!(links(json!({ "database.local": "/db" })), Ok(vec![pair("database.local", "/db")]));
+        assert_eq!(
+            links(json!(["db", "blog/cache"])),
+            Ok(vec![pair("cache", "blog/cache"), pair("db", "db")])
+        );
+        assert_eq!(
+            links(json!({ "database.local": "/db" })),
+            Ok(vec![pair("database.local", "/db")])
+        );
         assert_eq!(links(json!([])), Ok(vec![]));
         for (value, expected) in [
             (json!("db"), "`links` must be an object whose values are strings, not \"db\""),
             (json!(["d b"]), "`links` has the name `d b`: a host name has letters"),
-            (json!({ "db": "a/b/c" }), "`links.db` must be the name of a service, like \"db\" or \"blog/db\", not \"a/b/c\""),
+            (
+                json!({ "db": "a/b/c" }),
+                "`links.db` must be the name of a service, like \"db\" or \"blog/db\", not \
+                 \"a/b/c\"",
+            ),
             (json!(["localhost"]), "`links` has the name `localhost`"),
         ] {
             let error = links(value).expect_err(expected);
             assert!(error.contains(expected), "{error}");
         }
-        let outside = parse("db", &json!({ "external": "10.0.0.9:5432" })).expect("it needs no command");
-        assert_eq!((outside.external.as_deref(), outside.command.len()), (Some("10.0.0.9:5432"), 0));
+        let outside =
+            parse("db", &json!({ "external": "10.0.0.9:5432" })).expect("it needs no command");
+        assert_eq!(
+            (outside.external.as_deref(), outside.command.len()),
+            (Some("10.0.0.9:5432"), 0)
+        );
         for (spec, expected) in [
-            (json!({ "external": "10.0.0.9" }), "`external` must be a host and a port, like \"10.0.0.9:5432\", not \"10.0.0.9\""),
-            (json!({ "external": "a:1", "command": ["x"] }), "`external` names something outside the cluster, so leave out `command`"),
+            (
+                json!({ "external": "10.0.0.9" }),
+                "`external` must be a host and a port, like \"10.0.0.9:5432\", not \"10.0.0.9\"",
+            ),
+            (
+                json!({ "external": "a:1", "command": ["x"] }),
+                "`external` names something outside the cluster, so leave out `command`",
+            ),
         ] {
             assert!(parse("db", &spec).expect_err(expected).contains(expected));
         }

@@ -11,20 +11,26 @@ use disco_model::{
     services::service::{PortScope, PortSpec, ServiceSpec},
 };
 
-/// Call this after `env` has been read, because this function also checks `env.PORT`. A service with ports must not set `PORT`, because the
-/// node sets it to the port that it assigns. The exception is a service with an image: it may set `PORT`, because inside a container the
-/// program listens on the declared port.
+/// Call this after `env` has been read, because this function also checks `env.PORT`. A service
+/// with ports must not set `PORT`, because the node sets it to the port that it assigns. The
+/// exception is a service with an image: it may set `PORT`, because inside a container the program
+/// listens on the declared port.
 pub(in crate::spec) fn read(fields: &Fields, spec: &mut ServiceSpec) -> Result<(), String> {
     let has_image = fields.get("image").or(fields.get("build")).is_some();
     spec.ports = fields.read("ports", |at, value| ports(at, value, has_image))?.unwrap_or_default();
     let is_on_host = !has_image || fields.get("network").is_some_and(|network| network == "host");
     if is_on_host && spec.ports.iter().any(|port| port.at.is_some()) {
-        return Err("`at` in `ports` needs a container with a network of its own: let the program listen at that address".into());
+        return Err("`at` in `ports` needs a container with a network of its own: let the \
+                    program listen at that address"
+            .into());
     }
     if is_on_host && spec.ports.iter().any(|port| port.scope == Some(PortScope::Closed)) {
-        return Err("`private: false` in `ports` needs a container with a network of its own: close the port in the node's firewall".into());
+        return Err("`private: false` in `ports` needs a container with a network of its own: \
+                    close the port in the node's firewall"
+            .into());
     }
-    let sets_port = spec.env.contains_key("PORT") || spec.env_secrets.iter().any(|secrets| secrets.contains_key("PORT"));
+    let sets_port = spec.env.contains_key("PORT")
+        || spec.env_secrets.iter().any(|secrets| secrets.contains_key("PORT"));
     if sets_port && !spec.ports.is_empty() && !has_image {
         return Err("`env.PORT` cannot be set: the node sets it to the first of `ports`".into());
     }
@@ -32,16 +38,33 @@ pub(in crate::spec) fn read(fields: &Fields, spec: &mut ServiceSpec) -> Result<(
 }
 
 fn ports(at: &str, value: &Value, has_image: bool) -> Result<Vec<PortSpec>, String> {
-    let Value::Array(items) = value else { return Err(format!("`{at}` must be a list of ports, not {}", shown(value))) };
+    let Value::Array(items) = value else {
+        return Err(format!("`{at}` must be a list of ports, not {}", shown(value)));
+    };
     if items.len() > PORTS_PER_SERVICE_MAX {
-        return Err(format!("`{at}` has {} ports, but at most {PORTS_PER_SERVICE_MAX} are allowed", items.len()));
+        return Err(format!(
+            "`{at}` has {} ports, but at most {PORTS_PER_SERVICE_MAX} are allowed",
+            items.len()
+        ));
     }
-    let ports = items.iter().enumerate().map(|(i, item)| port(&format!("{at}[{i}]"), item)).collect::<Result<Vec<_>, _>>()?;
+    let ports = items
+        .iter()
+        .enumerate()
+        .map(|(i, item)| port(&format!("{at}[{i}]"), item))
+        .collect::<Result<Vec<_>, _>>()?;
     for (i, one) in ports.iter().enumerate() {
-        // A task maps each declared port number to one port of the node, regardless of the protocol. So a number can be there twice only
-        // with `public` ports. They must be equal, unless the node forwards them into a container.
-        let is_fixed = |other: &PortSpec| other.public.is_some() && one.public.is_some() && (has_image || other.public == one.public);
-        if ports[..i].iter().any(|other| other.port == one.port && (other == one || !is_fixed(other))) {
+        // A task maps each declared port number to one port of the node, regardless of the
+        // protocol. So a number can be there twice only with `public` ports. They must be equal,
+        // unless the node forwards them into a container.
+        let is_fixed = |other: &PortSpec| {
+            other.public.is_some()
+                && one.public.is_some()
+                && (has_image || other.public == one.public)
+        };
+        if ports[..i]
+            .iter()
+            .any(|other| other.port == one.port && (other == one || !is_fixed(other)))
+        {
             return Err(format!("`{at}` has port {} twice", one.port));
         }
         ports[..i].iter().try_for_each(|other| check_addresses(at, other, one))?;
@@ -49,33 +72,61 @@ fn ports(at: &str, value: &Value, has_image: bool) -> Result<Vec<PortSpec>, Stri
     Ok(ports)
 }
 
-/// A node chooses the port of the container by the public port's number, whatever address the visitor has called.
+/// A node chooses the port of the container by the public port's number, whatever address the
+/// visitor has called.
 fn check_addresses(at: &str, one: &PortSpec, other: &PortSpec) -> Result<(), String> {
-    let Some(public) = one.public.filter(|_| (one.public, one.udp) == (other.public, other.udp)) else { return Ok(()) };
+    let Some(public) = one.public.filter(|_| (one.public, one.udp) == (other.public, other.udp))
+    else {
+        return Ok(());
+    };
     match (&one.at, &other.at) {
         // f15b0fb3 accepted this, and the scripts that it stored must still load.
         (None, None) => Ok(()),
-        _ if one.port != other.port => {
-            Err(format!("`{at}` leads public port {public} to both {} and {}: choose another public port for one", one.port, other.port))
-        }
+        _ if one.port != other.port => Err(format!(
+            "`{at}` leads public port {public} to both {} and {}: choose another public port for \
+             one",
+            one.port, other.port
+        )),
         (Some(_), Some(_)) => Ok(()),
-        _ => Err(format!("`{at}` opens port {public} at one address and at all: leave out one of the two")),
+        _ => Err(format!(
+            "`{at}` opens port {public} at one address and at all: leave out one of the two"
+        )),
     }
 }
 
 fn port(at: &str, value: &Value) -> Result<PortSpec, String> {
     if !value.is_object() {
-        return Ok(PortSpec { port: integer(at, value, 1, u16::MAX)?, public: None, udp: false, at: None, scope: None });
+        return Ok(PortSpec {
+            port: integer(at, value, 1, u16::MAX)?,
+            public: None,
+            udp: false,
+            at: None,
+            scope: None,
+        });
     }
-    let fields = Fields::of(value, &format!("{at}."), &["port", "public", "protocol", "at", "private", "mode"], &[])?;
+    let fields = Fields::of(
+        value,
+        &format!("{at}."),
+        &["port", "public", "protocol", "at", "private", "mode"],
+        &[],
+    )?;
     if fields.get("at").is_some() && fields.get("public").is_none() {
         return Err(format!("`{at}.at` needs `public`, the port to open at that address"));
     }
     let is_closed = fields.read("private", boolean)? == Some(false);
-    let is_host_mode = fields.read("mode", |at, value| one_of(at, value, &["ingress", "host"]))? == Some("host");
+    let is_host_mode =
+        fields.read("mode", |at, value| one_of(at, value, &["ingress", "host"]))? == Some("host");
     let scope = match fields.get("public") {
-        Some(_) if is_closed => return Err(format!("`{at}` cannot have both `public` and `private: false`: `at` narrows a public port")),
-        None if is_host_mode => return Err(format!("`{at}.mode` needs `public`, the port to open on the service's nodes")),
+        Some(_) if is_closed => {
+            return Err(format!(
+                "`{at}` cannot have both `public` and `private: false`: `at` narrows a public port"
+            ));
+        }
+        None if is_host_mode => {
+            return Err(format!(
+                "`{at}.mode` needs `public`, the port to open on the service's nodes"
+            ));
+        }
         _ => is_closed.then_some(PortScope::Closed).or(is_host_mode.then_some(PortScope::Host)),
     };
     let number = |at: &str, value: &Value| integer(at, value, 1, u16::MAX);
@@ -84,6 +135,7 @@ fn port(at: &str, value: &Value) -> Result<PortSpec, String> {
         at: fields.read("at", |at, value| address(at, text(at, value)?))?,
         port: fields.read("port", number)?.ok_or_else(|| format!("`{at}.port` is missing"))?,
         public: fields.read("public", number)?,
-        udp: fields.read("protocol", |at, value| one_of(at, value, &["tcp", "udp"]))? == Some("udp"),
+        udp: fields.read("protocol", |at, value| one_of(at, value, &["tcp", "udp"]))?
+            == Some("udp"),
     })
 }

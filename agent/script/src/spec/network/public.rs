@@ -1,4 +1,5 @@
-//! Reads the field `public` of a service's spec: the names under which the service is reachable from the internet.
+//! Reads the field `public` of a service's spec: the names under which the service is reachable
+//! from the internet.
 
 use serde_json::Value;
 use std::collections::BTreeSet;
@@ -18,25 +19,36 @@ use disco_model::{
 };
 
 /// Call this after `ports` has been read.
-pub(in crate::spec) fn read(service: &str, fields: &Fields, spec: &mut ServiceSpec) -> Result<(), String> {
+pub(in crate::spec) fn read(
+    service: &str,
+    fields: &Fields,
+    spec: &mut ServiceSpec,
+) -> Result<(), String> {
     spec.public = fields.read("public", |at, value| public(service, at, value))?.map(Box::new);
     // A service of a Compose file gets the port of its image, as with Traefik.
     if spec.lacks_public_port() && fields.get("compose") != Some(&Value::Bool(true)) {
-        return Err("`public` needs `ports`, like `ports: [8080]`: clients reach the first port".into());
+        return Err(
+            "`public` needs `ports`, like `ports: [8080]`: clients reach the first port".into()
+        );
     }
     if spec.public.is_some() && spec.schedule.is_some() {
-        return Err("`public` cannot be used together with `schedule`: nothing answers between two runs".into());
+        return Err("`public` cannot be used together with `schedule`: nothing answers between \
+                    two runs"
+            .into());
     }
     Ok(())
 }
 
 fn public(service: &str, at: &str, value: &Value) -> Result<PublicSpec, String> {
     let public = match value {
-        Value::Bool(true) | Value::String(_) | Value::Array(_) => with_aliases(at, value, PublicRoute::default())?,
+        Value::Bool(true) | Value::String(_) | Value::Array(_) => {
+            with_aliases(at, value, PublicRoute::default())?
+        }
         Value::Object(_) => with_options(service, at, value)?,
         other => {
             return Err(format!(
-                "`{at}` must be a name like \"example.org\", a list of names, an object with `names` or `routes`, or true, not {}",
+                "`{at}` must be a name like \"example.org\", a list of names, an object with \
+                 `names` or `routes`, or true, not {}",
                 shown(other)
             ));
         }
@@ -49,15 +61,32 @@ fn public(service: &str, at: &str, value: &Value) -> Result<PublicSpec, String> 
 }
 
 fn with_options(service: &str, at: &str, value: &Value) -> Result<PublicSpec, String> {
-    let fields = Fields::of(value, &format!("{at}."), &[&["names", "routes", "certificate"], OF_ANSWERS, OF_ALL].concat(), &[])?;
+    let fields = Fields::of(
+        value,
+        &format!("{at}."),
+        &[&["names", "routes", "certificate"], OF_ANSWERS, OF_ALL].concat(),
+        &[],
+    )?;
     let defaults = route_options::read(service, &fields, PublicRoute::default())?;
     let public = match (fields.get("names"), fields.get("routes")) {
         (Some(names), None) => with_aliases(&format!("{at}.names"), names, defaults)?,
-        (None, Some(list)) => PublicSpec::of_routes(routes(service, &format!("{at}.routes"), list, &defaults)?),
-        (None, None) => return Err(format!("`{at}.names` is missing: a list like [\"example.org\"]; or use `routes`")),
-        (Some(_), Some(_)) => return Err(format!("`{at}` has both `names` and `routes`: move the names into `routes`")),
+        (None, Some(list)) => {
+            PublicSpec::of_routes(routes(service, &format!("{at}.routes"), list, &defaults)?)
+        }
+        (None, None) => {
+            return Err(format!(
+                "`{at}.names` is missing: a list like [\"example.org\"]; or use `routes`"
+            ));
+        }
+        (Some(_), Some(_)) => {
+            return Err(format!(
+                "`{at}` has both `names` and `routes`: move the names into `routes`"
+            ));
+        }
     };
-    let certificate = |at: &str, value: &Value| secret(at, value, "a secret with a certificate and its key as PEM, like secret(\"site\")");
+    let certificate = |at: &str, value: &Value| {
+        secret(at, value, "a secret with a certificate and its key as PEM, like secret(\"site\")")
+    };
     Ok(PublicSpec { certificate: fields.read("certificate", certificate)?, ..public })
 }
 
@@ -65,25 +94,51 @@ fn with_options(service: &str, at: &str, value: &Value) -> Result<PublicSpec, St
 fn with_aliases(at: &str, value: &Value, main: PublicRoute) -> Result<PublicSpec, String> {
     let mut names = names(at, value)?;
     if names.len() > 1 && is_wildcard(&names[0].host) {
-        return Err(format!("`{at}` cannot begin with {}: the other names redirect to the first one; use `routes`", names[0]));
+        return Err(format!(
+            "`{at}` cannot begin with {}: the other names redirect to the first one; use `routes`",
+            names[0]
+        ));
     }
     // What earlier releases can express keeps its stored form.
     if main.port.is_none() && main.options == RouteOptions::default() {
-        return Ok(PublicSpec { names, password: main.password, timeout_ms: main.timeout_ms, ..PublicSpec::default() });
+        return Ok(PublicSpec {
+            names,
+            password: main.password,
+            timeout_ms: main.timeout_ms,
+            ..PublicSpec::default()
+        });
     }
-    let aliases = PublicRoute { names: names.split_off(1), ..redirect(names[0].clone(), main.options.clone()) };
-    Ok(PublicSpec::of_routes([PublicRoute { names, ..main }, aliases].into_iter().filter(|route| !route.names.is_empty()).collect()))
+    let aliases = PublicRoute {
+        names: names.split_off(1),
+        ..redirect(names[0].clone(), main.options.clone())
+    };
+    Ok(PublicSpec::of_routes(
+        [PublicRoute { names, ..main }, aliases]
+            .into_iter()
+            .filter(|route| !route.names.is_empty())
+            .collect(),
+    ))
 }
 
-fn redirect(to: PublicName, RouteOptions { response_headers, allow, deny, .. }: RouteOptions) -> PublicRoute {
+fn redirect(
+    to: PublicName,
+    RouteOptions { response_headers, allow, deny, .. }: RouteOptions,
+) -> PublicRoute {
     let options = RouteOptions { response_headers, allow, deny, ..RouteOptions::default() };
     PublicRoute { redirect: Some(to), options, ..PublicRoute::default() }
 }
 
 /// Joins the routes that differ only in their names, so that the spec has their options once.
-fn routes(service: &str, at: &str, value: &Value, defaults: &PublicRoute) -> Result<Vec<PublicRoute>, String> {
+fn routes(
+    service: &str,
+    at: &str,
+    value: &Value,
+    defaults: &PublicRoute,
+) -> Result<Vec<PublicRoute>, String> {
     let items = value.as_array().filter(|items| (1..=PUBLIC_NAMES_MAX).contains(&items.len()));
-    let items = items.ok_or_else(|| format!("`{at}` must be a list of 1 to {PUBLIC_NAMES_MAX} names or objects with `names`"))?;
+    let items = items.ok_or_else(|| {
+        format!("`{at}` must be a list of 1 to {PUBLIC_NAMES_MAX} names or objects with `names`")
+    })?;
     let mut routes: Vec<(Vec<PublicName>, PublicRoute)> = Vec::new();
     for (i, item) in items.iter().enumerate() {
         let (names, route) = route(service, &format!("{at}[{i}]"), item, defaults.clone())?;
@@ -95,12 +150,24 @@ fn routes(service: &str, at: &str, value: &Value, defaults: &PublicRoute) -> Res
     Ok(routes.into_iter().map(|(names, route)| PublicRoute { names, ..route }).collect())
 }
 
-fn route(service: &str, at: &str, value: &Value, defaults: PublicRoute) -> Result<(Vec<PublicName>, PublicRoute), String> {
+fn route(
+    service: &str,
+    at: &str,
+    value: &Value,
+    defaults: PublicRoute,
+) -> Result<(Vec<PublicName>, PublicRoute), String> {
     if !value.is_object() {
         return Ok((names(at, value)?, defaults));
     }
-    let fields = Fields::of(value, &format!("{at}."), &[&["names", "redirect"], OF_ANSWERS, OF_ALL].concat(), &[])?;
-    let names = fields.read("names", names)?.ok_or_else(|| format!("`{at}.names` is missing: a name like \"example.org\", or a list"))?;
+    let fields = Fields::of(
+        value,
+        &format!("{at}."),
+        &[&["names", "redirect"], OF_ANSWERS, OF_ALL].concat(),
+        &[],
+    )?;
+    let names = fields.read("names", names)?.ok_or_else(|| {
+        format!("`{at}.names` is missing: a name like \"example.org\", or a list")
+    })?;
     let route = route_options::read(service, &fields, defaults)?;
     let Some(to) = fields.read("redirect", name)? else { return Ok((names, route)) };
     if is_wildcard(&to.host) {
@@ -119,7 +186,9 @@ fn names(at: &str, value: &Value) -> Result<Vec<PublicName>, String> {
         Value::Array(items) if items.is_empty() || items.len() > PUBLIC_NAMES_MAX => {
             Err(format!("`{at}` must have 1 to {PUBLIC_NAMES_MAX} names"))
         }
-        Value::Array(items) => items.iter().enumerate().map(|(i, item)| name(&format!("{at}[{i}]"), item)).collect(),
+        Value::Array(items) => {
+            items.iter().enumerate().map(|(i, item)| name(&format!("{at}[{i}]"), item)).collect()
+        }
         other => Err(format!("`{at}` must be a name or a list of names, not {}", shown(other))),
     }
 }
@@ -140,8 +209,13 @@ mod tests {
 
     /// The kind, and the options of the routes as `disco plan` shows them.
     fn planned(value: Value) -> (u32, Vec<String>) {
-        let spec = ServiceSpec { public: Some(read_public(value).expect("it is valid").into()), ..ServiceSpec::default() };
-        let line = |(name, value): (String, Vec<String>)| Some(format!("[{} {}", name.strip_prefix("public[")?, value.join(" ")));
+        let spec = ServiceSpec {
+            public: Some(read_public(value).expect("it is valid").into()),
+            ..ServiceSpec::default()
+        };
+        let line = |(name, value): (String, Vec<String>)| {
+            Some(format!("[{} {}", name.strip_prefix("public[")?, value.join(" ")))
+        };
         (spec.kind(), spec.options().into_iter().filter_map(line).collect())
     }
 
@@ -170,8 +244,18 @@ mod tests {
             ["[a.org].compress true", "[b.org].redirect a.org"]
         );
         assert_eq!(planned(json!({ "names": ["a.org", "b.org"], "timeout": 5 })), (7, vec![]));
-        let alike = read_public(json!({ "routes": ["a.org", "*.a.org", true], "allow": ["private", "cloudflare"] })).expect("it is valid");
-        assert_eq!(alike.all_routes().iter().map(|route| (route.names.len(), route.options.allow.len())).collect::<Vec<_>>(), [(3, 28)]);
+        let alike = read_public(
+            json!({ "routes": ["a.org", "*.a.org", true], "allow": ["private", "cloudflare"] }),
+        )
+        .expect("it is valid");
+        assert_eq!(
+            alike
+                .all_routes()
+                .iter()
+                .map(|route| (route.names.len(), route.options.allow.len()))
+                .collect::<Vec<_>>(),
+            [(3, 28)]
+        );
     }
 
     #[test]
@@ -179,7 +263,10 @@ mod tests {
         for (mut route, expected) in [
             (json!({ "allow": [] }), "`public.routes[0].allow` is empty"),
             (json!({ "deny": ["10.0.0.0/33"] }), "has \"10.0.0.0/33\": use an address"),
-            (json!({ "headers": { "request": { "Content-Length": "1" } } }), "cannot have `Content-Length`"),
+            (
+                json!({ "headers": { "request": { "Content-Length": "1" } } }),
+                "cannot have `Content-Length`",
+            ),
             (json!({ "headers": { "request": { "Host": null } } }), "cannot remove `Host`"),
             (json!({ "headers": { "response": { "a b": "1" } } }), "no name of a header"),
             (json!({ "headers": { "response": { "a": "1\r\nb: 2" } } }), "must be one line"),
@@ -201,9 +288,16 @@ mod tests {
 
     #[test]
     fn a_service_is_public_at_one_name_several_or_the_addresses_of_the_nodes() {
-        let shown = |value| read_public(value).map(|public| public.names.iter().map(PublicName::to_string).collect::<Vec<_>>().join(" "));
+        let shown = |value| {
+            read_public(value).map(|public| {
+                public.names.iter().map(PublicName::to_string).collect::<Vec<_>>().join(" ")
+            })
+        };
         assert_eq!(shown(json!("example.org")).as_deref(), Ok("example.org"));
-        assert_eq!(shown(json!(["example.org", "www.example.org"])).as_deref(), Ok("example.org www.example.org"));
+        assert_eq!(
+            shown(json!(["example.org", "www.example.org"])).as_deref(),
+            Ok("example.org www.example.org")
+        );
         assert_eq!(shown(json!(true)).as_deref(), Ok("true"));
         let full = json!({
             "names": ["stage.example.org/api"], "password": { "secret": "stage" }, "timeout": "5s", "certificate": { "secret": "site" },
@@ -218,7 +312,10 @@ mod tests {
             (json!(["*.a.org", "a.org"]), "`public` cannot begin with *.a.org"),
             (json!(["a.org", "b c"]), "`public[1]` cannot be \"b c\": a host name has letters"),
             (json!({ "password": { "secret": "x" } }), "`public.names` is missing"),
-            (json!({ "names": ["a.org"], "password": "hunter2" }), "`public.password` must be a secret whose lines are USER:PASSWORD"),
+            (
+                json!({ "names": ["a.org"], "password": "hunter2" }),
+                "`public.password` must be a secret whose lines are USER:PASSWORD",
+            ),
             (
                 json!({ "names": ["a.org"], "certificate": "-----BEGIN" }),
                 "`public.certificate` must be a secret with a certificate and its key",

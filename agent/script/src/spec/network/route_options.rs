@@ -17,13 +17,32 @@ use serde_json::Value;
 use std::collections::BTreeMap;
 
 /// The options that mean nothing to a redirect.
-pub(super) const OF_ANSWERS: &[&str] =
-    &["password", "timeout", "port", "strip", "protocol", "sticky", "compress", "auth", "down", "max_upload"];
+pub(super) const OF_ANSWERS: &[&str] = &[
+    "password",
+    "timeout",
+    "port",
+    "strip",
+    "protocol",
+    "sticky",
+    "compress",
+    "auth",
+    "down",
+    "max_upload",
+];
 pub(super) const OF_ALL: &[&str] = &["headers", "allow", "deny"];
 
 /// These describe one connection, or where a message ends (RFC 9110, 7.6.1).
-const OF_CONNECTION: [&str; 9] =
-    ["connection", "content-length", "http2-settings", "keep-alive", "proxy-connection", "te", "trailer", "transfer-encoding", "upgrade"];
+const OF_CONNECTION: [&str; 9] = [
+    "connection",
+    "content-length",
+    "http2-settings",
+    "keep-alive",
+    "proxy-connection",
+    "te",
+    "trailer",
+    "transfer-encoding",
+    "upgrade",
+];
 const HEADERS_MAX: usize = 64;
 const HEADERS_BYTES_MAX: usize = 16 * 1024;
 const TOKEN_BYTES_MAX: usize = 128;
@@ -31,7 +50,11 @@ const PATH_BYTES_MAX: usize = 2048;
 const PAGE_BYTES_MAX: usize = 32 * 1024;
 
 /// `route` has the defaults.
-pub(in crate::spec) fn read(service: &str, fields: &Fields, mut route: PublicRoute) -> Result<PublicRoute, String> {
+pub(in crate::spec) fn read(
+    service: &str,
+    fields: &Fields,
+    mut route: PublicRoute,
+) -> Result<PublicRoute, String> {
     set(fields, "port", &mut route.port, port)?;
     // A null beside the names is more likely a mistake than the wish for an open site.
     if route.password.is_some() {
@@ -50,14 +73,19 @@ pub(in crate::spec) fn read(service: &str, fields: &Fields, mut route: PublicRou
     set(fields, "sticky", &mut options.sticky, |at, value| match value {
         // Services that share a host must not share the cookie.
         Value::Bool(is_on) => Ok(is_on.then(|| format!("disco-{service}"))),
-        Value::String(word) if ["no", "off", "false", "none", "0"].contains(&word.to_ascii_lowercase().as_str()) => {
+        Value::String(word)
+            if ["no", "off", "false", "none", "0"]
+                .contains(&word.to_ascii_lowercase().as_str()) =>
+        {
             Err(format!("`{at}` would name a cookie \"{word}\": write false, without quotes"))
         }
         Value::String(name) if is_token(name) => Ok(Some(name.clone())),
         other => Err(format!("`{at}` must be true or the name of a cookie, not {}", shown(other))),
     })?;
     set(fields, "allow", &mut options.allow, |at, value| match address_ranges::read(at, value)? {
-        ranges if ranges.is_empty() => Err(format!("`{at}` is empty: name who may visit, or use null for everybody")),
+        ranges if ranges.is_empty() => {
+            Err(format!("`{at}` is empty: name who may visit, or use null for everybody"))
+        }
         ranges => Ok(ranges),
     })?;
     set(fields, "deny", &mut options.deny, address_ranges::read)?;
@@ -80,7 +108,9 @@ fn set<T: Default, U: Into<T>>(
     option: &mut T,
     parse: impl FnOnce(&str, &Value) -> Result<U, String>,
 ) -> Result<(), String> {
-    if let Some(new) = fields.read(field, |at, value| if value.is_null() { Ok(T::default()) } else { parse(at, value).map(U::into) })? {
+    if let Some(new) = fields.read(field, |at, value| {
+        if value.is_null() { Ok(T::default()) } else { parse(at, value).map(U::into) }
+    })? {
         *option = new;
     }
     Ok(())
@@ -107,17 +137,32 @@ pub(in crate::spec) fn secret(at: &str, value: &Value, expected: &str) -> Result
     if !value.is_object() {
         return Err(format!("`{at}` must be {expected}"));
     }
-    let name = Fields::of(value, &format!("{at}."), &["secret"], &[])?.read("secret", text)?.unwrap_or_default();
-    if is_secret_name(&name) { Ok(name) } else { Err(format!("`{at}`: no secret can have the name `{}`", cut(&name))) }
+    let name = Fields::of(value, &format!("{at}."), &["secret"], &[])?
+        .read("secret", text)?
+        .unwrap_or_default();
+    if is_secret_name(&name) {
+        Ok(name)
+    } else {
+        Err(format!("`{at}`: no secret can have the name `{}`", cut(&name)))
+    }
 }
 
 fn auth(at: &str, value: &Value) -> Result<ForwardAuth, String> {
-    let fields = Fields::of(value, &format!("{at}."), &["service", "port", "path", "headers"], &[])?;
+    let fields =
+        Fields::of(value, &format!("{at}."), &["service", "port", "path", "headers"], &[])?;
     let service = fields.read("service", text)?.filter(|service| is_in_project(service, is_name));
-    let service = service.ok_or_else(|| format!("`{at}.service` must be the name of a service, like \"login\" or \"sso/login\""))?;
+    let service = service.ok_or_else(|| {
+        format!("`{at}.service` must be the name of a service, like \"login\" or \"sso/login\"")
+    })?;
     let path = fields.read("path", text)?.unwrap_or_else(|| "/".into());
-    if !path.starts_with('/') || path.len() > PATH_BYTES_MAX || !path.chars().all(|c| c.is_ascii_graphic() && !"#\"<>`".contains(c)) {
-        return Err(format!("`{at}.path` must be like \"/verify?group=staff\", not \"{}\"", cut(&path)));
+    if !path.starts_with('/')
+        || path.len() > PATH_BYTES_MAX
+        || !path.chars().all(|c| c.is_ascii_graphic() && !"#\"<>`".contains(c))
+    {
+        return Err(format!(
+            "`{at}.path` must be like \"/verify?group=staff\", not \"{}\"",
+            cut(&path)
+        ));
     }
     let at = format!("{at}.headers");
     let names = fields.read("headers", texts)?.unwrap_or_default();
@@ -133,21 +178,32 @@ fn auth(at: &str, value: &Value) -> Result<ForwardAuth, String> {
 
 fn page(at: &str, value: &Value) -> Result<String, String> {
     let page = text(at, value)?;
-    if page.is_empty() || !page.contains([' ', '<']) && (page.contains('/') || page.ends_with(".html")) {
-        return Err(format!("`{at}` must be the page itself, like \"<h1>Back soon</h1>\"; import a longer one from a module"));
+    if page.is_empty()
+        || !page.contains([' ', '<']) && (page.contains('/') || page.ends_with(".html"))
+    {
+        return Err(format!(
+            "`{at}` must be the page itself, like \"<h1>Back soon</h1>\"; import a longer one \
+             from a module"
+        ));
     }
     if page.len() > PAGE_BYTES_MAX {
-        return Err(format!("`{at}` has {} bytes, but at most {PAGE_BYTES_MAX} are allowed", page.len()));
+        return Err(format!(
+            "`{at}` has {} bytes, but at most {PAGE_BYTES_MAX} are allowed",
+            page.len()
+        ));
     }
     Ok(page)
 }
 
 fn add_headers(at: &str, value: &Value, headers: &mut Vec<(String, String)>) -> Result<(), String> {
-    let entries = value.as_object().ok_or_else(|| format!("`{at}` must be an object like {{ \"X-Frame-Options\": \"DENY\" }}"))?;
+    let entries = value.as_object().ok_or_else(|| {
+        format!("`{at}` must be an object like {{ \"X-Frame-Options\": \"DENY\" }}")
+    })?;
     let mut own = BTreeMap::new();
     for (written, value) in entries {
         let name = header_name(at, written)?;
-        let value = if value.is_null() { String::new() } else { text(&format!("{at}.{written}"), value)? };
+        let value =
+            if value.is_null() { String::new() } else { text(&format!("{at}.{written}"), value)? };
         if value.chars().any(|c| c.is_control() && c != '\t') {
             return Err(format!("`{at}.{written}` must be one line without control characters"));
         }
@@ -160,23 +216,32 @@ fn add_headers(at: &str, value: &Value, headers: &mut Vec<(String, String)>) -> 
     }
     headers.retain(|(name, _)| !own.contains_key(name));
     headers.extend(own);
-    if headers.len() > HEADERS_MAX || headers.iter().map(|(name, value)| name.len() + value.len()).sum::<usize>() > HEADERS_BYTES_MAX {
-        return Err(format!("`{at}` may have at most {HEADERS_MAX} headers with {HEADERS_BYTES_MAX} bytes in all"));
+    if headers.len() > HEADERS_MAX
+        || headers.iter().map(|(name, value)| name.len() + value.len()).sum::<usize>()
+            > HEADERS_BYTES_MAX
+    {
+        return Err(format!(
+            "`{at}` may have at most {HEADERS_MAX} headers with {HEADERS_BYTES_MAX} bytes in all"
+        ));
     }
     Ok(())
 }
 
 fn header_name(at: &str, written: &str) -> Result<String, String> {
     match written.to_ascii_lowercase() {
-        name if !is_token(&name) => Err(format!("`{at}` has {:?}, which is no name of a header", cut(written))),
-        name if OF_CONNECTION.contains(&name.as_str()) => {
-            Err(format!("`{at}` cannot have `{written}`: Disco sets it for each connection, also for WebSockets"))
+        name if !is_token(&name) => {
+            Err(format!("`{at}` has {:?}, which is no name of a header", cut(written)))
         }
+        name if OF_CONNECTION.contains(&name.as_str()) => Err(format!(
+            "`{at}` cannot have `{written}`: Disco sets it for each connection, also for \
+             WebSockets"
+        )),
         name => Ok(name),
     }
 }
 
 /// RFC 9110, 5.6.2.
 fn is_token(text: &str) -> bool {
-    (1..=TOKEN_BYTES_MAX).contains(&text.len()) && text.chars().all(|c| c.is_ascii_alphanumeric() || "!#$%&'*+-.^_`|~".contains(c))
+    (1..=TOKEN_BYTES_MAX).contains(&text.len())
+        && text.chars().all(|c| c.is_ascii_alphanumeric() || "!#$%&'*+-.^_`|~".contains(c))
 }

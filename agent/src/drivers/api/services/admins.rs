@@ -1,5 +1,5 @@
-//! Issues certificates to administrators. The administrator's key is first added to the replicated list of administrators. Then this node
-//! signs the certificate.
+//! Issues certificates to administrators. The administrator's key is first added to the replicated
+//! list of administrators. Then this node signs the certificate.
 
 use crate::drivers::api::{Api, signing_error};
 use disco_model::{
@@ -10,7 +10,10 @@ use disco_model::{
 };
 use disco_os::wall_clock::wall_ms;
 use proto::{
-    v1::{self, forward_reply::Reply, forward_request::Request as Wire, write_reply::Result as Written},
+    v1::{
+        self, forward_reply::Reply, forward_request::Request as Wire,
+        write_reply::Result as Written,
+    },
     wire::{
         projects,
         refusal::{into_status, refuse, wrong_reply},
@@ -19,7 +22,8 @@ use proto::{
 use std::time::{Duration, Instant};
 use tonic::{Request, Status};
 
-/// How long to wait for this node to apply the log entry that adds the key. After this time, the certificate is returned anyway.
+/// How long to wait for this node to apply the log entry that adds the key. After this time, the
+/// certificate is returned anyway.
 const APPLIED_WITHIN: Duration = Duration::from_secs(2);
 const CHECK_INTERVAL: Duration = Duration::from_millis(5);
 
@@ -27,32 +31,46 @@ impl Api {
     /// Issues a certificate. Returns the administrator's name and the certificate (DER).
     ///
     /// # Errors
-    /// The caller is not allowed to issue certificates, the request is invalid, or the cluster cannot commit the entry.
-    pub async fn issue_admin(&self, request: Request<v1::IssueAdminRequest>) -> Result<(String, Vec<u8>), Status> {
-        let by = self.authorizer.issuer(&request, "issue administrators' certificates", self.node)?;
+    /// The caller is not allowed to issue certificates, the request is invalid, or the cluster
+    /// cannot commit the entry.
+    pub async fn issue_admin(
+        &self,
+        request: Request<v1::IssueAdminRequest>,
+    ) -> Result<(String, Vec<u8>), Status> {
+        let by =
+            self.authorizer.issuer(&request, "issue administrators' certificates", self.node)?;
         let asked = request.into_inner();
         let key = self.trust.check_admin_request(&asked.csr).map_err(signing_error)?;
         let scope = scope_of(&asked)?;
-        // Right after startup, this node does not know yet whether the cluster keeps a list of administrators. If the node signed the
-        // certificate now, it would not add the key to the list, and all nodes might then reject the certificate.
+        // Right after startup, this node does not know yet whether the cluster keeps a list of
+        // administrators. If the node signed the certificate now, it would not add the key to the
+        // list, and all nodes might then reject the certificate.
         if !self.authorizer.has_learned() {
-            return Err(refuse("unavailable", "this node has only just started: it does not know the administrators yet"));
+            return Err(refuse(
+                "unavailable",
+                "this node has only just started: it does not know the administrators yet",
+            ));
         }
-        // Only a finished upgrade ensures that every manager enforces rights. Until then, a deploy certificate is one of the earlier
-        // release, and `disco` says so.
+        // Only a finished upgrade ensures that every manager enforces rights. Until then, a deploy
+        // certificate is one of the earlier release, and `disco` says so.
         let has_rights = self.kinds_allowed().await? >= AdminScope::KIND;
-        let unfinished = || refuse("too_old", "finish the upgrade first with `disco upgrade --finish`");
+        let unfinished =
+            || refuse("too_old", "finish the upgrade first with `disco upgrade --finish`");
         let (name, stamp_ms) = match self.authorizer.admins() {
             _ if scope == AdminScope::Read && !has_rights => return Err(unfinished()),
-            Some(_) => self.list_admin(asked, key.clone(), by, has_rights.then_some(&scope)).await?,
+            Some(_) => {
+                self.list_admin(asked, key.clone(), by, has_rights.then_some(&scope)).await?
+            }
             None if scope != AdminScope::Admin => return Err(unfinished()),
-            // While some members run an earlier release, the cluster keeps no list, because those members cannot read the list's log
-            // entries.
+            // While some members run an earlier release, the cluster keeps no list, because those
+            // members cannot read the list's log entries.
             None => (String::new(), wall_ms()),
         };
         let signed = match scope {
             AdminScope::Admin => self.trust.sign_admin(&key, stamp_ms),
-            AdminScope::Deploy(project, rights) => self.trust.sign_deploy(&key, &project, has_rights.then_some(rights), stamp_ms),
+            AdminScope::Deploy(project, rights) => {
+                self.trust.sign_deploy(&key, &project, has_rights.then_some(rights), stamp_ms)
+            }
             AdminScope::Read => self.trust.sign_reader(&key, stamp_ms),
         };
         Ok((name, signed.map_err(signing_error)?))
@@ -60,7 +78,11 @@ impl Api {
 
     /// As far as this node knows. The number never falls.
     async fn kinds_allowed(&self) -> Result<u32, Status> {
-        match self.replica.ask(Principal::Admin, Ask::Read { stale: true, query: Query::Member }).await {
+        match self
+            .replica
+            .ask(Principal::Admin, Ask::Read { stale: true, query: Query::Member })
+            .await
+        {
             Answer::Read { view: QueryResult::Member(member), .. } => Ok(member.kinds_allowed),
             other => Err(into_status(other)),
         }
@@ -74,7 +96,11 @@ impl Api {
         scope: Option<&AdminScope>,
     ) -> Result<(String, u64), Status> {
         // Older clients send no request id: choose a random one.
-        let client = if asked.client == 0 { u64::from_be_bytes(disco_pki::random_bytes()) } else { asked.client };
+        let client = if asked.client == 0 {
+            u64::from_be_bytes(disco_pki::random_bytes())
+        } else {
+            asked.client
+        };
         let issue = v1::AdminIssue {
             client,
             sequence: asked.sequence,
@@ -88,7 +114,8 @@ impl Api {
         else {
             return Err(wrong_reply());
         };
-        // Wait until this node has applied the entry, so that it accepts the new certificate at once.
+        // Wait until this node has applied the entry, so that it accepts the new certificate at
+        // once.
         let asked_at = Instant::now();
         while !self.lists(&key) && asked_at.elapsed() < APPLIED_WITHIN {
             async_io::Timer::after(CHECK_INTERVAL).await;
@@ -106,7 +133,8 @@ fn scope_of(asked: &v1::IssueAdminRequest) -> Result<AdminScope, Status> {
         (None, false, "") => Ok(AdminScope::Admin),
         (None, true, "") => Ok(AdminScope::Read),
         (Some(project), false, allow) => {
-            let rights = Permissions::parse(allow).ok_or_else(|| refuse("invalid", format!("`allow` cannot be `{allow}`")))?;
+            let rights = Permissions::parse(allow)
+                .ok_or_else(|| refuse("invalid", format!("`allow` cannot be `{allow}`")))?;
             Ok(AdminScope::Deploy(projects::named(project)?, rights))
         }
         _ => Err(refuse("invalid", "`allow` needs `deploy`, and `read` excludes both")),

@@ -1,5 +1,5 @@
-//! The API of a node that does not belong to a cluster yet. It has one method, `join`, which refuses every caller. The refusal contains
-//! this node's id.
+//! The API of a node that does not belong to a cluster yet. It has one method, `join`, which
+//! refuses every caller. The refusal contains this node's id.
 
 use disco_model::base::ids::NodeId;
 use proto::{Routes, ServerLimits, v1, wire::refusal::unformed};
@@ -27,7 +27,13 @@ mod tests {
 
     #[test]
     fn the_answer_contains_the_id_of_the_node() {
-        let answer = smol::block_on(v1::join_server::Join::join(&Unformed(NodeId(0xab)), Request::new(v1::JoinRequest::default())));
-        assert_eq!(unformed_id(&answer.expect_err("a node without a cluster refuses callers")), Some(NodeId(0xab)));
+        let answer = smol::block_on(v1::join_server::Join::join(
+            &Unformed(NodeId(0xab)),
+            Request::new(v1::JoinRequest::default()),
+        ));
+        assert_eq!(
+            unformed_id(&answer.expect_err("a node without a cluster refuses callers")),
+            Some(NodeId(0xab))
+        );
     }
 }

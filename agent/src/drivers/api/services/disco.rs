@@ -1,5 +1,6 @@
-//! The gRPC service `Disco`, which the `disco` command calls. Most methods accept only administrators and managers. Some also accept deploy
-//! certificates, whose holders may run `disco apply` for a single project, and some accept certificates for monitoring.
+//! The gRPC service `Disco`, which the `disco` command calls. Most methods accept only
+//! administrators and managers. Some also accept deploy certificates, whose holders may run
+//! `disco apply` for a single project, and some accept certificates for monitoring.
 
 use crate::drivers::api::{
     Api,
@@ -25,13 +26,19 @@ pub(crate) struct DiscoService(pub Arc<Api>);
 
 #[tonic::async_trait]
 impl Disco for DiscoService {
-    async fn write(&self, request: Request<v1::WriteRequest>) -> Result<Response<v1::WriteReply>, Status> {
-        let principal = self.0.authorizer.admin_manager_or_deployer(&request, "change the cluster")?;
+    async fn write(
+        &self,
+        request: Request<v1::WriteRequest>,
+    ) -> Result<Response<v1::WriteReply>, Status> {
+        let principal =
+            self.0.authorizer.admin_manager_or_deployer(&request, "change the cluster")?;
         self.0.activity.note(ActivityKind::Asked);
         let sender = self.0.authorizer.key_of_person(&request);
         let mut write = request.into_inner();
-        if let Some(v1::write_request::Op::Project(v1::ProjectWrite { change: Some(v1::project_write::Change::Apply(apply)), .. })) =
-            &mut write.op
+        if let Some(v1::write_request::Op::Project(v1::ProjectWrite {
+            change: Some(v1::project_write::Change::Apply(apply)),
+            ..
+        })) = &mut write.op
         {
             // A manager that passes a request on has filled it in.
             apply.sender = sender.unwrap_or(std::mem::take(&mut apply.sender));
@@ -42,11 +49,18 @@ impl Disco for DiscoService {
         }
     }
 
-    async fn read(&self, request: Request<v1::ReadRequest>) -> Result<Response<v1::ReadReply>, Status> {
-        let principal = self.0.authorizer.listed_or_manager(&request, "read the cluster's state")?;
-        // The task of a deploy asks every second, which would keep the node from ever giving back memory.
-        let is_routine = |read: &v1::ProjectRead| matches!(read.query, Some(v1::project_read::Query::Deploy(_)));
-        if !matches!(&request.get_ref().query, Some(v1::read_request::Query::Project(read)) if is_routine(read)) {
+    async fn read(
+        &self,
+        request: Request<v1::ReadRequest>,
+    ) -> Result<Response<v1::ReadReply>, Status> {
+        let principal =
+            self.0.authorizer.listed_or_manager(&request, "read the cluster's state")?;
+        // The task of a deploy asks every second, which would keep the node from ever giving back
+        // memory.
+        let is_routine =
+            |read: &v1::ProjectRead| matches!(read.query, Some(v1::project_read::Query::Deploy(_)));
+        if !matches!(&request.get_ref().query, Some(v1::read_request::Query::Project(read)) if is_routine(read))
+        {
             self.0.activity.note(ActivityKind::Asked);
         }
         match self.0.settle(principal, Wire::Read(request.into_inner())).await? {
@@ -57,19 +71,23 @@ impl Disco for DiscoService {
 
     type WatchStream = Pin<Box<dyn Stream<Item = Result<v1::ReadReply, Status>> + Send>>;
 
-    async fn watch(&self, request: Request<v1::ReadRequest>) -> Result<Response<Self::WatchStream>, Status> {
+    async fn watch(
+        &self,
+        request: Request<v1::ReadRequest>,
+    ) -> Result<Response<Self::WatchStream>, Status> {
         self.0.authorizer.listed_or_manager(&request, watch::WHAT)?;
-        let changes = self
-            .0
-            .changes
-            .subscribe()
-            .ok_or_else(|| refuse("busy", "this node already serves as many watchers as it can; use another node"))?;
+        let changes = self.0.changes.subscribe().ok_or_else(|| {
+            refuse("busy", "this node already serves as many watchers as it can; use another node")
+        })?;
         let (caller, question) = split_caller(request);
         let stream = watch::stream(self.0.clone(), caller, question, changes);
         Ok(Response::new(Box::pin(stream)))
     }
 
-    async fn plan(&self, request: Request<v1::PlanRequest>) -> Result<Response<v1::PlanReply>, Status> {
+    async fn plan(
+        &self,
+        request: Request<v1::PlanRequest>,
+    ) -> Result<Response<v1::PlanReply>, Status> {
         let principal = self.0.authorizer.admin_manager_or_deployer(&request, "plan changes")?;
         self.0.activity.note(ActivityKind::Asked);
         match self.0.settle(principal, Wire::Plan(request.into_inner())).await? {
@@ -78,7 +96,10 @@ impl Disco for DiscoService {
         }
     }
 
-    async fn eval(&self, request: Request<v1::EvalRequest>) -> Result<Response<v1::EvalReply>, Status> {
+    async fn eval(
+        &self,
+        request: Request<v1::EvalRequest>,
+    ) -> Result<Response<v1::EvalReply>, Status> {
         let principal = self.0.authorizer.admin_or_manager(&request, "evaluate expressions")?;
         self.0.activity.note(ActivityKind::Asked);
         match self.0.settle(principal, Wire::Eval(request.into_inner())).await? {
@@ -87,25 +108,41 @@ impl Disco for DiscoService {
         }
     }
 
-    async fn recover(&self, request: Request<v1::RecoverRequest>) -> Result<Response<v1::RecoverReply>, Status> {
+    async fn recover(
+        &self,
+        request: Request<v1::RecoverRequest>,
+    ) -> Result<Response<v1::RecoverReply>, Status> {
         self.0.authorizer.admin_or_manager(&request, "recover the cluster")?;
-        let lost = request.into_inner().lost.iter().map(|id| from_proto::node_id(id)).collect::<Result<_, _>>()?;
+        let lost = request
+            .into_inner()
+            .lost
+            .iter()
+            .map(|id| from_proto::node_id(id))
+            .collect::<Result<_, _>>()?;
         match self.0.replica.ask(Principal::Admin, Ask::Recover { lost }).await {
             Answer::Recover(view) => Ok(Response::new(to_proto::recover_reply(*view))),
-            Answer::Written { index, .. } => Ok(Response::new(v1::RecoverReply { index, ..Default::default() })),
+            Answer::Written { index, .. } => {
+                Ok(Response::new(v1::RecoverReply { index, ..Default::default() }))
+            }
             other => Err(refusal::into_status(other)),
         }
     }
 
     type BackupStream = logs::Replies<v1::BackupPiece>;
 
-    async fn backup(&self, request: Request<v1::BackupRequest>) -> Result<Response<Self::BackupStream>, Status> {
+    async fn backup(
+        &self,
+        request: Request<v1::BackupRequest>,
+    ) -> Result<Response<Self::BackupStream>, Status> {
         self.0.authorizer.admin_or_manager(&request, "make a backup of the cluster")?;
         self.0.activity.note(ActivityKind::Asked);
         backup::make(&self.0, request.into_inner().index).await.map(Response::new)
     }
 
-    async fn restore(&self, request: Request<tonic::Streaming<v1::BackupPiece>>) -> Result<Response<v1::Done>, Status> {
+    async fn restore(
+        &self,
+        request: Request<tonic::Streaming<v1::BackupPiece>>,
+    ) -> Result<Response<v1::Done>, Status> {
         self.0.authorizer.admin_or_manager(&request, "restore a backup")?;
         self.0.activity.note(ActivityKind::Asked);
         backup::restore(&self.0, request.into_inner()).await.map(Response::new)
@@ -113,28 +150,45 @@ impl Disco for DiscoService {
 
     type LogsStream = logs::Lines;
 
-    async fn logs(&self, request: Request<v1::LogsRequest>) -> Result<Response<Self::LogsStream>, Status> {
+    async fn logs(
+        &self,
+        request: Request<v1::LogsRequest>,
+    ) -> Result<Response<Self::LogsStream>, Status> {
         let principal = self.0.authorizer.reader_of_logs(&request, &request.get_ref().service)?;
         self.0.activity.note(ActivityKind::Asked);
         let api = self.0.clone();
         let (caller, wanted) = split_caller(request);
         let service = wanted.service.clone();
         let allowed = move || api.authorizer.reader_of_logs(&caller, &service).map(drop);
-        Ok(Response::new(logs::while_allowed(logs::merged(self.0.clone(), principal, wanted).await?, allowed)))
+        Ok(Response::new(logs::while_allowed(
+            logs::merged(self.0.clone(), principal, wanted).await?,
+            allowed,
+        )))
     }
 
-    async fn keep_program(&self, request: Request<tonic::Streaming<v1::ProgramPiece>>) -> Result<Response<v1::Done>, Status> {
+    async fn keep_program(
+        &self,
+        request: Request<tonic::Streaming<v1::ProgramPiece>>,
+    ) -> Result<Response<v1::Done>, Status> {
         self.0.authorizer.admin_or_manager(&request, "send programs to nodes")?;
         self.0.keep_program(request.into_inner()).await.map(Response::new)
     }
 
-    async fn program(&self, request: Request<v1::ProgramRequest>) -> Result<Response<v1::ProgramReply>, Status> {
+    async fn program(
+        &self,
+        request: Request<v1::ProgramRequest>,
+    ) -> Result<Response<v1::ProgramReply>, Status> {
         self.0.authorizer.admin_or_manager(&request, "choose the program that a node runs")?;
         self.0.program(request.into_inner()).await.map(Response::new)
     }
 
-    async fn machine(&self, request: Request<v1::MachineRequest>) -> Result<Response<v1::MachineReply>, Status> {
-        self.0.authorizer.admin_manager_or_reader(&request, "see a machine's addresses and containers")?;
+    async fn machine(
+        &self,
+        request: Request<v1::MachineRequest>,
+    ) -> Result<Response<v1::MachineReply>, Status> {
+        self.0
+            .authorizer
+            .admin_manager_or_reader(&request, "see a machine's addresses and containers")?;
         self.0.activity.note(ActivityKind::Asked);
         machine::anywhere(&self.0, request.into_inner()).await.map(Response::new)
     }
@@ -145,67 +199,112 @@ impl Disco for DiscoService {
         usage::everywhere(&self.0).await.map(Response::new)
     }
 
-    async fn newest_image(&self, request: Request<v1::ServiceName>) -> Result<Response<v1::NewestImageReply>, Status> {
+    async fn newest_image(
+        &self,
+        request: Request<v1::ServiceName>,
+    ) -> Result<Response<v1::NewestImageReply>, Status> {
         let principal = self.0.authorizer.admin_or_manager(&request, "look for newer images")?;
         self.0.activity.note(ActivityKind::Asked);
-        image_lookup::newest_image(&self.0, principal, &request.into_inner().name).await.map(Response::new)
+        image_lookup::newest_image(&self.0, principal, &request.into_inner().name)
+            .await
+            .map(Response::new)
     }
 
     type PushImageStream = logs::Replies<v1::PushProgress>;
 
-    async fn push_image(&self, request: Request<tonic::Streaming<v1::ImagePiece>>) -> Result<Response<Self::PushImageStream>, Status> {
+    async fn push_image(
+        &self,
+        request: Request<tonic::Streaming<v1::ImagePiece>>,
+    ) -> Result<Response<Self::PushImageStream>, Status> {
         let principal = self.0.authorizer.admin_manager_or_deployer(&request, "push images")?;
         self.0.activity.note(ActivityKind::Asked);
         let api = self.0.clone();
         let (caller, pieces) = split_caller(request);
-        let allowed = move || api.authorizer.admin_manager_or_deployer(&caller, "push images").map(drop);
-        Ok(Response::new(logs::while_allowed(push::push(&self.0, principal, pieces).await?, allowed)))
+        let allowed =
+            move || api.authorizer.admin_manager_or_deployer(&caller, "push images").map(drop);
+        Ok(Response::new(logs::while_allowed(
+            push::push(&self.0, principal, pieces).await?,
+            allowed,
+        )))
     }
 
     type VolumeStream = volumes::VolumeReplies;
 
-    async fn volume(&self, request: Request<tonic::Streaming<v1::VolumeInput>>) -> Result<Response<Self::VolumeStream>, Status> {
+    async fn volume(
+        &self,
+        request: Request<tonic::Streaming<v1::VolumeInput>>,
+    ) -> Result<Response<Self::VolumeStream>, Status> {
         let principal = self.0.authorizer.admin_or_manager(&request, "see and fill volumes")?;
         self.0.activity.note(ActivityKind::Asked);
         let api = self.0.clone();
         let (caller, input) = split_caller(request);
-        let allowed = move || api.authorizer.admin_or_manager(&caller, "see and fill volumes").map(drop);
-        Ok(Response::new(logs::while_allowed(volumes::anywhere(&self.0, principal, input).await?, allowed)))
+        let allowed =
+            move || api.authorizer.admin_or_manager(&caller, "see and fill volumes").map(drop);
+        Ok(Response::new(logs::while_allowed(
+            volumes::anywhere(&self.0, principal, input).await?,
+            allowed,
+        )))
     }
 
     type ExecStream = exec::ExecReplies;
 
-    async fn exec(&self, request: Request<tonic::Streaming<v1::ExecInput>>) -> Result<Response<Self::ExecStream>, Status> {
+    async fn exec(
+        &self,
+        request: Request<tonic::Streaming<v1::ExecInput>>,
+    ) -> Result<Response<Self::ExecStream>, Status> {
         let principal = self.0.authorizer.admin_or_manager(&request, "run programs in tasks")?;
         self.0.activity.note(ActivityKind::Asked);
         let api = self.0.clone();
         let (caller, input) = split_caller(request);
-        let allowed = move || api.authorizer.admin_or_manager(&caller, "run programs in tasks").map(drop);
-        Ok(Response::new(logs::while_allowed(exec::anywhere(&self.0, principal, input).await?, allowed)))
+        let allowed =
+            move || api.authorizer.admin_or_manager(&caller, "run programs in tasks").map(drop);
+        Ok(Response::new(logs::while_allowed(
+            exec::anywhere(&self.0, principal, input).await?,
+            allowed,
+        )))
     }
 
     type TunnelStream = tunnel::TunnelStream;
 
-    async fn tunnel(&self, request: Request<tonic::Streaming<v1::TunnelPiece>>) -> Result<Response<Self::TunnelStream>, Status> {
+    async fn tunnel(
+        &self,
+        request: Request<tonic::Streaming<v1::TunnelPiece>>,
+    ) -> Result<Response<Self::TunnelStream>, Status> {
         let principal = self.0.authorizer.admin_or_manager(&request, "connect to tasks")?;
         self.0.activity.note(ActivityKind::Asked);
         let api = self.0.clone();
         let (caller, input) = split_caller(request);
-        let allowed = move || api.authorizer.admin_or_manager(&caller, "connect to tasks").map(drop);
-        Ok(Response::new(logs::while_allowed(tunnel::anywhere(&self.0, principal, input).await?, allowed)))
+        let allowed =
+            move || api.authorizer.admin_or_manager(&caller, "connect to tasks").map(drop);
+        Ok(Response::new(logs::while_allowed(
+            tunnel::anywhere(&self.0, principal, input).await?,
+            allowed,
+        )))
     }
 
-    async fn issue_admin(&self, request: Request<v1::IssueAdminRequest>) -> Result<Response<v1::IssueAdminReply>, Status> {
+    async fn issue_admin(
+        &self,
+        request: Request<v1::IssueAdminRequest>,
+    ) -> Result<Response<v1::IssueAdminReply>, Status> {
         let (name, certificate) = self.0.issue_admin(request).await?;
         let known = self.0.trust.certificates().map(|(known, _)| known.trusted).unwrap_or_default();
         let authorities = known.into_iter().map(|ca| ca.0).collect();
-        let mut reply = v1::IssueAdminReply { certificate, ca: self.0.trust.ca(), authorities, name, ..Default::default() };
+        let mut reply = v1::IssueAdminReply {
+            certificate,
+            ca: self.0.trust.ca(),
+            authorities,
+            name,
+            ..Default::default()
+        };
         let status = Ask::Read { stale: true, query: Query::Facts };
-        if let Answer::Read { view: QueryResult::Status(view), .. } = self.0.replica.ask(Principal::Admin, status).await {
+        if let Answer::Read { view: QueryResult::Status(view), .. } =
+            self.0.replica.ask(Principal::Admin, status).await
+        {
             reply.cluster_id = view.cluster.to_string();
             reply.cluster = view.cluster_name;
             let managers = view.nodes.into_iter().filter(|node| node.member.is_some());
-            (reply.managers, reply.addresses) = managers.map(|node| (node.id.to_string(), node.address)).unzip();
+            (reply.managers, reply.addresses) =
+                managers.map(|node| (node.id.to_string(), node.address)).unzip();
         }
         Ok(Response::new(reply))
     }

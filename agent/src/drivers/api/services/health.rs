@@ -1,11 +1,15 @@
-//! `grpc.health.v1` on `control.sock`. The empty name asks whether this node reaches a leader, and any other name about that service.
+//! `grpc.health.v1` on `control.sock`. The empty name asks whether this node reaches a leader, and
+//! any other name about that service.
 
 use crate::drivers::api::{Api, tasks::logs::Replies};
 use async_io::Timer;
 use disco_model::query::Principal;
 use futures_lite::stream;
 use proto::{
-    health::{HealthCheckRequest, HealthCheckResponse, health_check_response::ServingStatus, health_server::Health},
+    health::{
+        HealthCheckRequest, HealthCheckResponse, health_check_response::ServingStatus,
+        health_server::Health,
+    },
     v1::{self, forward_request::Request as Wire},
     wire::refusal::refuse,
     with_timeout,
@@ -40,14 +44,22 @@ pub(crate) struct NodeHealth(pub Arc<Api>);
 
 impl NodeHealth {
     async fn of(&self, name: &str) -> ServingStatus {
-        let serving = |is_serving| if is_serving { ServingStatus::Serving } else { ServingStatus::NotServing };
+        let serving = |is_serving| {
+            if is_serving { ServingStatus::Serving } else { ServingStatus::NotServing }
+        };
         if name.is_empty() {
             return serving(with_timeout(PATIENCE, self.reaches_leader()).await == Some(true));
         }
         // Tasks keep running without a leader, so the service may still work.
-        let Some(Ok(status)) = with_timeout(PATIENCE, self.0.leaders_status(Principal::Admin)).await else { return ServingStatus::Unknown };
+        let Some(Ok(status)) =
+            with_timeout(PATIENCE, self.0.leaders_status(Principal::Admin)).await
+        else {
+            return ServingStatus::Unknown;
+        };
         let service = status.services.iter().find(|service| service.name == name);
-        service.map_or(ServingStatus::ServiceUnknown, |service| serving(service.healthy > 0 && !service.stopped))
+        service.map_or(ServingStatus::ServiceUnknown, |service| {
+            serving(service.healthy > 0 && !service.stopped)
+        })
     }
 
     async fn reaches_leader(&self) -> bool {
@@ -57,8 +69,11 @@ impl NodeHealth {
             return api.last_orders.at().is_some_and(|at| at.elapsed() < ORDERS_AGE_MAX);
         }
         // The smallest read that a majority must confirm.
-        let query = Some(v1::read_request::Query::Events(v1::EventsQuery { after: u64::MAX, limit: 1 }));
-        api.settle(Principal::Admin, Wire::Read(v1::ReadRequest { stale: false, query })).await.is_ok()
+        let query =
+            Some(v1::read_request::Query::Events(v1::EventsQuery { after: u64::MAX, limit: 1 }));
+        api.settle(Principal::Admin, Wire::Read(v1::ReadRequest { stale: false, query }))
+            .await
+            .is_ok()
     }
 }
 
@@ -66,27 +81,45 @@ impl NodeHealth {
 impl Health for NodeHealth {
     type WatchStream = Replies<HealthCheckResponse>;
 
-    async fn check(&self, request: Request<HealthCheckRequest>) -> Result<Response<HealthCheckResponse>, Status> {
+    async fn check(
+        &self,
+        request: Request<HealthCheckRequest>,
+    ) -> Result<Response<HealthCheckResponse>, Status> {
         self.0.authorizer.admin_or_manager(&request, "check a node's health")?;
         match self.of(&request.get_ref().service).await {
-            ServingStatus::ServiceUnknown => Err(refuse("not_found", "the cluster has no such service")),
+            ServingStatus::ServiceUnknown => {
+                Err(refuse("not_found", "the cluster has no such service"))
+            }
             status => Ok(Response::new(HealthCheckResponse { status: status.into() })),
         }
     }
 
-    async fn watch(&self, request: Request<HealthCheckRequest>) -> Result<Response<Self::WatchStream>, Status> {
+    async fn watch(
+        &self,
+        request: Request<HealthCheckRequest>,
+    ) -> Result<Response<Self::WatchStream>, Status> {
         self.0.authorizer.admin_or_manager(&request, "watch a node's health")?;
-        // It counts among the node's watchers, but looks by the clock: the loss of a leader changes no state.
-        let place = self.0.changes.subscribe().ok_or_else(|| refuse("busy", "this node already serves as many watchers as it can"))?;
+        // It counts among the node's watchers, but looks by the clock: the loss of a leader changes
+        // no state.
+        let place =
+            self.0.changes.subscribe().ok_or_else(|| {
+                refuse("busy", "this node already serves as many watchers as it can")
+            })?;
         let first = (self.clone(), request.into_inner().service, place, None);
-        Ok(Response::new(Box::pin(stream::unfold(first, |(health, name, place, sent)| async move {
-            loop {
-                let status = health.of(&name).await;
-                if sent != Some(status) {
-                    return Some((Ok(HealthCheckResponse { status: status.into() }), (health, name, place, Some(status))));
+        Ok(Response::new(Box::pin(stream::unfold(
+            first,
+            |(health, name, place, sent)| async move {
+                loop {
+                    let status = health.of(&name).await;
+                    if sent != Some(status) {
+                        return Some((
+                            Ok(HealthCheckResponse { status: status.into() }),
+                            (health, name, place, Some(status)),
+                        ));
+                    }
+                    Timer::after(LOOK_EVERY).await;
                 }
-                Timer::after(LOOK_EVERY).await;
-            }
-        }))))
+            },
+        ))))
     }
 }

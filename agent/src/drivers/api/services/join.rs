@@ -1,10 +1,11 @@
-//! The `Join` service. It requires no client certificate, unlike the other gRPC services. Because any client can call it, the module
-//! `throttle` limits how much work the callers can cause.
+//! The `Join` service. It requires no client certificate, unlike the other gRPC services. Because
+//! any client can call it, the module `throttle` limits how much work the callers can cause.
 //!
-//! To prove that it holds a join token, the joining node uses the token to sign the TLS session between itself and this manager.
+//! To prove that it holds a join token, the joining node uses the token to sign the TLS session
+//! between itself and this manager.
 //!
-//! Some rate limits are shared by all callers. These limits apply only after the token has turned out to be wrong, so callers that guess
-//! tokens cannot block a node that has a valid token.
+//! Some rate limits are shared by all callers. These limits apply only after the token has turned
+//! out to be wrong, so callers that guess tokens cannot block a node that has a valid token.
 
 use crate::drivers::api::{
     Api,
@@ -37,18 +38,27 @@ pub(crate) struct JoinService(pub Arc<Api>);
 
 #[tonic::async_trait]
 impl Join for JoinService {
-    async fn join(&self, request: Request<v1::JoinRequest>) -> Result<Response<v1::JoinReply>, Status> {
-        let too_many = || refuse("busy", "too many nodes want to join at once; try again in a second");
+    async fn join(
+        &self,
+        request: Request<v1::JoinRequest>,
+    ) -> Result<Response<v1::JoinReply>, Status> {
+        let too_many =
+            || refuse("busy", "too many nodes want to join at once; try again in a second");
         if !self.0.throttle.may_check(source_of(request.extensions()), Instant::now()) {
             return Err(too_many());
         }
         let standing = request.extensions().get::<CallerStatusHandle>().cloned();
-        let session = request.extensions().get::<Caller>().and_then(|caller| caller.session).map(Vec::from).unwrap_or_default();
+        let session = request
+            .extensions()
+            .get::<Caller>()
+            .and_then(|caller| caller.session)
+            .map(Vec::from)
+            .unwrap_or_default();
         let request = request.into_inner();
         let _refusal = match self.0.is_invited(&request, &session).await {
             true => {
-                // The caller has a valid token. Mark its connection as trusted, so that the server does not close the connection to make
-                // room for unknown callers.
+                // The caller has a valid token. Mark its connection as trusted, so that the server
+                // does not close the connection to make room for unknown callers.
                 if let Some(standing) = standing {
                     standing.set(true);
                 }
@@ -63,10 +73,13 @@ impl Join for JoinService {
             Ok(Reply::Join(reply)) => Ok(Response::new(reply)),
             Ok(_) => Err(wrong_reply()),
             Err(refusal) => {
-                // Delay the refusal of a wrong token. The two codes below mean that the cluster itself has failed, so they are returned at
-                // once.
+                // Delay the refusal of a wrong token. The two codes below mean that the cluster
+                // itself has failed, so they are returned at once.
                 if !matches!(refusal.code(), Code::Unavailable | Code::ResourceExhausted) {
-                    async_io::Timer::after(REFUSAL_DELAY + REFUSAL_DELAY.mul_f32(disco_pki::random_fraction())).await;
+                    async_io::Timer::after(
+                        REFUSAL_DELAY + REFUSAL_DELAY.mul_f32(disco_pki::random_fraction()),
+                    )
+                    .await;
                 }
                 Err(refusal)
             }
@@ -75,22 +88,32 @@ impl Join for JoinService {
 }
 
 impl Api {
-    /// Whether the node may join, according to this manager's own copy of the state. An outdated copy does no harm, because the leader
-    /// checks the token again.
+    /// Whether the node may join, according to this manager's own copy of the state. An outdated
+    /// copy does no harm, because the leader checks the token again.
     async fn is_invited(&self, request: &v1::JoinRequest, session: &[u8]) -> bool {
-        let Ok(Ask::Join { token, node }) = self.joining(request.clone(), session) else { return false };
-        let answer = self.replica.ask(Principal::Joiner, Ask::Invited { token, node: node.id }).await;
+        let Ok(Ask::Join { token, node }) = self.joining(request.clone(), session) else {
+            return false;
+        };
+        let answer =
+            self.replica.ask(Principal::Joiner, Ask::Invited { token, node: node.id }).await;
         matches!(answer, Answer::Written { .. })
     }
 
-    /// Parses a join request. The certificate signing request (CSR) must be signed by the key that it contains, and the node's id is
-    /// derived from that key. `session` identifies the TLS connection for which the joining node signed the request.
+    /// Parses a join request. The certificate signing request (CSR) must be signed by the key that
+    /// it contains, and the node's id is derived from that key. `session` identifies the TLS
+    /// connection for which the joining node signed the request.
     pub fn joining(&self, request: v1::JoinRequest, session: &[u8]) -> Result<Ask, Status> {
         let (token, request) = match request.signed {
             Some(signed) => self.check_signed(signed, session)?,
             None if request.token_secret.len() > SECRET_BYTES_MAX => {
                 let bytes = request.token_secret.len();
-                return Err(refuse("invalid", format!("`token_secret` has {bytes} bytes, but at most {SECRET_BYTES_MAX} are allowed")));
+                return Err(refuse(
+                    "invalid",
+                    format!(
+                        "`token_secret` has {bytes} bytes, but at most {SECRET_BYTES_MAX} are \
+                         allowed"
+                    ),
+                ));
             }
             None => (disco_pki::sent_token(&request.token_secret), request),
         };
@@ -100,8 +123,13 @@ impl Api {
             ("instance", request.instance.len(), NAME_BYTES_MAX),
             ("labels", request.labels.len(), LABELS_MAX),
         ];
-        if let Some((field, size, bound)) = bounded.into_iter().find(|(_, size, bound)| size > bound) {
-            return Err(refuse("invalid", format!("the length of `{field}` is {size}, but the limit is {bound}")));
+        if let Some((field, size, bound)) =
+            bounded.into_iter().find(|(_, size, bound)| size > bound)
+        {
+            return Err(refuse(
+                "invalid",
+                format!("the length of `{field}` is {size}, but the limit is {bound}"),
+            ));
         }
         let public_key = disco_pki::check_csr(&request.csr).map_err(signing_error)?;
         let node = JoiningNode {
@@ -118,19 +146,31 @@ impl Api {
         Ok(Ask::Join { token, node })
     }
 
-    /// Verifies the signature. Returns the token that was used for signing, and the decoded request.
-    fn check_signed(&self, signed: v1::SignedJoin, session: &[u8]) -> Result<(PresentedToken, v1::JoinRequest), Status> {
+    /// Verifies the signature. Returns the token that was used for signing, and the decoded
+    /// request.
+    fn check_signed(
+        &self,
+        signed: v1::SignedJoin,
+        session: &[u8],
+    ) -> Result<(PresentedToken, v1::JoinRequest), Status> {
         let invalid = |why: &str| refuse("invalid", why);
-        let session = session.try_into().map_err(|_| invalid("a signed join request must come over TCP, not over a Unix socket"))?;
-        let v1::TokenProof { key, signature, launch } = signed.proof.ok_or_else(|| invalid("`proof` is missing"))?;
-        let proof = TokenProof { shown: PresentedToken { key: TokenKey(key), launch, sent: false }, signature };
+        let session = session.try_into().map_err(|_| {
+            invalid("a signed join request must come over TCP, not over a Unix socket")
+        })?;
+        let v1::TokenProof { key, signature, launch } =
+            signed.proof.ok_or_else(|| invalid("`proof` is missing"))?;
+        let proof = TokenProof {
+            shown: PresentedToken { key: TokenKey(key), launch, sent: false },
+            signature,
+        };
         let purpose = SignaturePurpose::Join { session: &session, request: &signed.request };
-        // A wrong signature might just mean that the client signed the request for an earlier connection that has since broken. So answer
-        // `stale`, which lets the client try again.
+        // A wrong signature might just mean that the client signed the request for an earlier
+        // connection that has since broken. So answer `stale`, which lets the client try again.
         let token = proof
             .check(&self.trust.authorities(), purpose)
             .ok_or_else(|| refuse("stale", "the request is not signed for this connection"))?;
-        let request = v1::JoinRequest::decode(&signed.request[..]).map_err(|_| invalid("the signed request cannot be read"))?;
+        let request = v1::JoinRequest::decode(&signed.request[..])
+            .map_err(|_| invalid("the signed request cannot be read"))?;
         Ok((token, request))
     }
 

@@ -1,4 +1,5 @@
-//! The daemon's gRPC services: `disco` serves users, `peer` serves other nodes, and `join` serves nodes that want to join.
+//! The daemon's gRPC services: `disco` serves users, `peer` serves other nodes, and `join` serves
+//! nodes that want to join.
 
 mod admins;
 pub(crate) mod before_join;

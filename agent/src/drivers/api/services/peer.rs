@@ -1,9 +1,11 @@
 //! The gRPC service through which nodes call each other.
 //!
-//! Any node of the cluster may send reports and renew its certificate. Only managers may send Raft messages, snapshots, membership changes
-//! and forwarded requests. The answer to each report contains the managers and their keys. A node that has no Raft data yet knows the
-//! managers only from these answers, and accepts manager-only requests only from the nodes listed there. So a new node cannot become a Raft
-//! member until its first report is answered. This takes about a second, because a node reports once a second.
+//! Any node of the cluster may send reports and renew its certificate. Only managers may send Raft
+//! messages, snapshots, membership changes and forwarded requests. The answer to each report
+//! contains the managers and their keys. A node that has no Raft data yet knows the managers only
+//! from these answers, and accepts manager-only requests only from the nodes listed there. So a new
+//! node cannot become a Raft member until its first report is answered. This takes about a second,
+//! because a node reports once a second.
 
 use crate::drivers::api::{
     Api,
@@ -37,19 +39,28 @@ use tonic::{Request, Response, Status, Streaming};
 
 /// How often to recheck the sender's authorization while a stream is idle.
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
-/// Time limit for the next piece of a snapshot. Only one snapshot is received at a time, so a slow sender would block the others.
+/// Time limit for the next piece of a snapshot. Only one snapshot is received at a time, so a slow
+/// sender would block the others.
 const PIECE_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub(crate) struct PeerService(pub Arc<Api>);
 
 #[tonic::async_trait]
 impl Peer for PeerService {
-    async fn raft(&self, request: Request<Streaming<v1::RaftBatch>>) -> Result<Response<Done>, Status> {
+    async fn raft(
+        &self,
+        request: Request<Streaming<v1::RaftBatch>>,
+    ) -> Result<Response<Done>, Status> {
         let from = self.0.authorizer.manager(&request, "send Raft messages")?;
         let (mut caller, mut stream) = split_caller(request);
-        while let Some(batch) = self.next(&mut stream, &mut caller, "send Raft messages", None).await? {
+        while let Some(batch) =
+            self.next(&mut stream, &mut caller, "send Raft messages", None).await?
+        {
             if batch.messages.iter().any(|message| message.len() > RAFT_MESSAGE_BYTES_MAX) {
-                return Err(refusal::refuse("limit", format!("a Raft message may have at most {RAFT_MESSAGE_BYTES_MAX} bytes")));
+                return Err(refusal::refuse(
+                    "limit",
+                    format!("a Raft message may have at most {RAFT_MESSAGE_BYTES_MAX} bytes"),
+                ));
             }
             let to = member(batch.to_member)?;
             let state = from_proto::records("state", &batch.state)?;
@@ -61,56 +72,102 @@ impl Peer for PeerService {
                 departs: batch.departs,
                 state,
             };
-            self.send_peer_message(Input::Raft { from, to, messages: batch.messages, clocks }).await?;
+            self.send_peer_message(Input::Raft { from, to, messages: batch.messages, clocks })
+                .await?;
         }
         Ok(Response::new(Done {}))
     }
 
-    async fn snapshot(&self, request: Request<Streaming<v1::SnapshotChunk>>) -> Result<Response<Done>, Status> {
+    async fn snapshot(
+        &self,
+        request: Request<Streaming<v1::SnapshotChunk>>,
+    ) -> Result<Response<Done>, Status> {
         let from = self.0.authorizer.manager(&request, "send a snapshot")?;
         let (mut caller, mut stream) = split_caller(request);
-        let head = self.next(&mut stream, &mut caller, "send a snapshot", Some(PIECE_TIMEOUT)).await?;
-        let head = head.ok_or_else(|| refusal::refuse("invalid", "the stream with the snapshot is empty"))?;
+        let head =
+            self.next(&mut stream, &mut caller, "send a snapshot", Some(PIECE_TIMEOUT)).await?;
+        let head = head
+            .ok_or_else(|| refusal::refuse("invalid", "the stream with the snapshot is empty"))?;
         let to = member(head.to_member)?;
         let total = usize::try_from(head.total).ok().filter(|total| *total <= SNAPSHOT_BYTES_MAX);
-        let total = total.ok_or_else(|| refusal::refuse("limit", format!("a snapshot may have at most {SNAPSHOT_BYTES_MAX} bytes")))?;
+        let total = total.ok_or_else(|| {
+            refusal::refuse(
+                "limit",
+                format!("a snapshot may have at most {SNAPSHOT_BYTES_MAX} bytes"),
+            )
+        })?;
         let _one_at_a_time =
-            self.0.snapshots.try_lock().ok_or_else(|| refusal::refuse("busy", "this node is receiving another snapshot"))?;
+            self.0.snapshots.try_lock().ok_or_else(|| {
+                refusal::refuse("busy", "this node is receiving another snapshot")
+            })?;
         let mut data = Vec::with_capacity(total);
-        while let Some(chunk) = self.next(&mut stream, &mut caller, "send a snapshot", Some(PIECE_TIMEOUT)).await? {
+        while let Some(chunk) =
+            self.next(&mut stream, &mut caller, "send a snapshot", Some(PIECE_TIMEOUT)).await?
+        {
             if data.len() + chunk.data.len() > total {
-                return Err(refusal::refuse("invalid", format!("the snapshot is longer than the announced {total} bytes")));
+                return Err(refusal::refuse(
+                    "invalid",
+                    format!("the snapshot is longer than the announced {total} bytes"),
+                ));
             }
             data.extend_from_slice(&chunk.data);
         }
         if data.len() != total {
-            return Err(refusal::refuse("invalid", format!("the snapshot ended after {} of {total} bytes", data.len())));
+            return Err(refusal::refuse(
+                "invalid",
+                format!("the snapshot ended after {} of {total} bytes", data.len()),
+            ));
         }
         self.send_peer_message(Input::Snapshot { from, to, message: head.message, data }).await?;
         self.0.activity.note(ActivityKind::Asked);
         Ok(Response::new(Done {}))
     }
 
-    async fn report(&self, request: Request<v1::ReportRequest>) -> Result<Response<v1::ReportReply>, Status> {
+    async fn report(
+        &self,
+        request: Request<v1::ReportRequest>,
+    ) -> Result<Response<v1::ReportReply>, Status> {
         let from = match self.0.authorizer.node(&request) {
             Ok(from) => from,
-            // If this node is no longer a manager, its list of nodes is outdated and may lack the caller. In that case, redirect the caller
-            // to the leader, which decides whether the caller belongs to the cluster.
+            // If this node is no longer a manager, its list of nodes is outdated and may lack the
+            // caller. In that case, redirect the caller to the leader, which decides whether the
+            // caller belongs to the cluster.
             Err(refused) => {
-                let (leader, address) = self.0.authorizer.leader_for_unlisted(&request).ok_or(refused)?;
+                let (leader, address) =
+                    self.0.authorizer.leader_for_unlisted(&request).ok_or(refused)?;
                 return Ok(ask_leader(leader, address));
             }
         };
         let report = from_proto::report(request.into_inner(), from)?;
         match self.0.replica.ask(Principal::Node(from), Ask::Report(report)).await {
-            Answer::Reported { leader, leader_address, managers, removed, orders, authorities, leave_seat, calls_back, log } => {
-                let reply = to_proto::report_reply(leader, leader_address, managers, removed, &orders, &authorities, leave_seat);
+            Answer::Reported {
+                leader,
+                leader_address,
+                managers,
+                removed,
+                orders,
+                authorities,
+                leave_seat,
+                calls_back,
+                log,
+            } => {
+                let reply = to_proto::report_reply(
+                    leader,
+                    leader_address,
+                    managers,
+                    removed,
+                    &orders,
+                    &authorities,
+                    leave_seat,
+                );
                 Ok(Response::new(v1::ReportReply { log: codec::encode(&log), calls_back, ..reply }))
             }
             // A node with an earlier release treats this answer like a failed report.
-            Answer::Leaderless { members, log } => {
-                Ok(Response::new(v1::ReportReply { managers: to_proto::peers(members), log: codec::encode(&log), ..Default::default() }))
-            }
+            Answer::Leaderless { members, log } => Ok(Response::new(v1::ReportReply {
+                managers: to_proto::peers(members),
+                log: codec::encode(&log),
+                ..Default::default()
+            })),
             Answer::AskLeader { leader, address } => Ok(ask_leader(leader, address)),
             other => Err(refusal::into_status(other)),
         }
@@ -122,30 +179,51 @@ impl Peer for PeerService {
     }
 
     async fn invite(&self, request: Request<v1::Invitation>) -> Result<Response<Done>, Status> {
-        let from = self.0.authorizer.node(&request).or_else(|refused| self.0.authorizer.unlisted(&request).ok_or(refused))?;
-        self.send_peer_message(Input::Invited { from, address: request.into_inner().address }).await?;
+        let from = self
+            .0
+            .authorizer
+            .node(&request)
+            .or_else(|refused| self.0.authorizer.unlisted(&request).ok_or(refused))?;
+        self.send_peer_message(Input::Invited { from, address: request.into_inner().address })
+            .await?;
         Ok(Response::new(Done {}))
     }
 
     type CallbacksStream = logs::Replies<v1::CallbackRequest>;
 
-    async fn callbacks(&self, request: Request<Done>) -> Result<Response<Self::CallbacksStream>, Status> {
+    async fn callbacks(
+        &self,
+        request: Request<Done>,
+    ) -> Result<Response<Self::CallbacksStream>, Status> {
         let from = self.0.authorizer.node(&request)?;
-        // With callbacks, the leader does not connect to a node, but asks the node to open the connection. Allow this only for a node that
-        // the leader cannot reach. Otherwise an attacker with a copy of a node's key could connect from any address and receive the
+        // With callbacks, the leader does not connect to a node, but asks the node to open the
+        // connection. Allow this only for a node that the leader cannot reach. Otherwise an
+        // attacker with a copy of a node's key could connect from any address and receive the
         // requests that are meant for that node.
         let status = self.0.leaders_status(Principal::Node(self.0.node)).await?;
         if !status.nodes.iter().any(|node| node.id == from.to_string() && node.cannot_be_called) {
-            return Err(refusal::refuse("invalid", "the leader can call this node, so it needs no callbacks"));
+            return Err(refusal::refuse(
+                "invalid",
+                "the leader can call this node, so it needs no callbacks",
+            ));
         }
-        let requests = self.0.peers.callback_requests(from).map(|id| Ok(v1::CallbackRequest { id: id.to_vec() }));
+        let requests = self
+            .0
+            .peers
+            .callback_requests(from)
+            .map(|id| Ok(v1::CallbackRequest { id: id.to_vec() }));
         let (api, (caller, _)) = (self.0.clone(), crate::drivers::api::split_caller(request));
-        Ok(Response::new(logs::while_allowed(Box::pin(requests), move || api.authorizer.node(&caller).map(drop))))
+        Ok(Response::new(logs::while_allowed(Box::pin(requests), move || {
+            api.authorizer.node(&caller).map(drop)
+        })))
     }
 
     type TaskLogsStream = logs::Lines;
 
-    async fn task_logs(&self, request: Request<v1::LogsRequest>) -> Result<Response<Self::TaskLogsStream>, Status> {
+    async fn task_logs(
+        &self,
+        request: Request<v1::LogsRequest>,
+    ) -> Result<Response<Self::TaskLogsStream>, Status> {
         self.0.authorizer.manager(&request, "read logs")?;
         let api = self.0.clone();
         let (caller, wanted) = crate::drivers::api::split_caller(request);
@@ -153,27 +231,45 @@ impl Peer for PeerService {
         Ok(Response::new(logs::while_allowed(logs::here(&self.0, &wanted).await?, allowed)))
     }
 
-    async fn enlist(&self, request: Request<v1::AddMemberRequest>) -> Result<Response<Done>, Status> {
+    async fn enlist(
+        &self,
+        request: Request<v1::AddMemberRequest>,
+    ) -> Result<Response<Done>, Status> {
         let from = self.0.authorizer.manager(&request, "make nodes Raft members")?;
         let request = request.into_inner();
         let member = member(request.member)?;
-        let keyring: Keyring = codec::decode(&request.keyring).map_err(|why| refusal::refuse("invalid", format!("keyring: {why}")))?;
-        self.settled(self.0.replica.put(|ticket| Input::AddMember { ticket, from, member, keyring }).await)
+        let keyring: Keyring = codec::decode(&request.keyring)
+            .map_err(|why| refusal::refuse("invalid", format!("keyring: {why}")))?;
+        self.settled(
+            self.0.replica.put(|ticket| Input::AddMember { ticket, from, member, keyring }).await,
+        )
     }
 
-    async fn discharge(&self, request: Request<v1::RemoveMemberRequest>) -> Result<Response<Done>, Status> {
+    async fn discharge(
+        &self,
+        request: Request<v1::RemoveMemberRequest>,
+    ) -> Result<Response<Done>, Status> {
         let from = self.0.authorizer.manager(&request, "end the Raft membership of nodes")?;
         let member = member(request.get_ref().member)?;
-        self.settled(self.0.replica.put(|ticket| Input::RemoveMember { ticket, from, member }).await)
+        self.settled(
+            self.0.replica.put(|ticket| Input::RemoveMember { ticket, from, member }).await,
+        )
     }
 
-    async fn renew(&self, request: Request<v1::RenewRequest>) -> Result<Response<v1::RenewReply>, Status> {
+    async fn renew(
+        &self,
+        request: Request<v1::RenewRequest>,
+    ) -> Result<Response<v1::RenewReply>, Status> {
         let (node, public_key) = self.0.authorizer.node_and_key(&request)?;
-        let certificate = self.0.trust.renew(node, &public_key, &request.get_ref().csr).map_err(signing_error)?;
+        let certificate =
+            self.0.trust.renew(node, &public_key, &request.get_ref().csr).map_err(signing_error)?;
         Ok(Response::new(v1::RenewReply { certificate }))
     }
 
-    async fn node_machine(&self, request: Request<v1::MachineRequest>) -> Result<Response<v1::MachineReply>, Status> {
+    async fn node_machine(
+        &self,
+        request: Request<v1::MachineRequest>,
+    ) -> Result<Response<v1::MachineReply>, Status> {
         self.0.authorizer.manager(&request, "see a machine's addresses and containers")?;
         machine::here(&self.0, request.get_ref()).await.map(Response::new)
     }
@@ -185,7 +281,10 @@ impl Peer for PeerService {
 
     type NodeVolumeStream = volumes::VolumeReplies;
 
-    async fn node_volume(&self, request: Request<Streaming<v1::VolumeInput>>) -> Result<Response<Self::NodeVolumeStream>, Status> {
+    async fn node_volume(
+        &self,
+        request: Request<Streaming<v1::VolumeInput>>,
+    ) -> Result<Response<Self::NodeVolumeStream>, Status> {
         self.0.authorizer.manager(&request, "see and fill volumes")?;
         let api = self.0.clone();
         let (caller, input) = crate::drivers::api::split_caller(request);
@@ -195,7 +294,10 @@ impl Peer for PeerService {
 
     type TaskExecStream = exec::ExecReplies;
 
-    async fn task_exec(&self, request: Request<Streaming<v1::ExecInput>>) -> Result<Response<Self::TaskExecStream>, Status> {
+    async fn task_exec(
+        &self,
+        request: Request<Streaming<v1::ExecInput>>,
+    ) -> Result<Response<Self::TaskExecStream>, Status> {
         self.0.authorizer.manager(&request, "run programs in tasks")?;
         let api = self.0.clone();
         let (caller, input) = crate::drivers::api::split_caller(request);
@@ -205,7 +307,10 @@ impl Peer for PeerService {
 
     type TaskTunnelStream = tunnel::TunnelStream;
 
-    async fn task_tunnel(&self, request: Request<Streaming<v1::TunnelPiece>>) -> Result<Response<Self::TaskTunnelStream>, Status> {
+    async fn task_tunnel(
+        &self,
+        request: Request<Streaming<v1::TunnelPiece>>,
+    ) -> Result<Response<Self::TaskTunnelStream>, Status> {
         self.0.authorizer.manager(&request, "connect to tasks")?;
         let api = self.0.clone();
         let (caller, input) = crate::drivers::api::split_caller(request);
@@ -213,24 +318,36 @@ impl Peer for PeerService {
         Ok(Response::new(logs::while_allowed(tunnel::here(&self.0, input).await?, allowed)))
     }
 
-    async fn keep_program(&self, request: Request<Streaming<v1::ProgramPiece>>) -> Result<Response<Done>, Status> {
+    async fn keep_program(
+        &self,
+        request: Request<Streaming<v1::ProgramPiece>>,
+    ) -> Result<Response<Done>, Status> {
         self.0.authorizer.manager(&request, "send programs to nodes")?;
         self.0.keep_program(request.into_inner()).await.map(Response::new)
     }
 
-    async fn program(&self, request: Request<v1::ProgramRequest>) -> Result<Response<v1::ProgramReply>, Status> {
+    async fn program(
+        &self,
+        request: Request<v1::ProgramRequest>,
+    ) -> Result<Response<v1::ProgramReply>, Status> {
         self.0.authorizer.manager(&request, "choose the program that a node runs")?;
         self.0.program_here(request.into_inner()).await.map(Response::new)
     }
 
-    async fn image_documents(&self, request: Request<v1::ImageQuery>) -> Result<Response<v1::ImageDocumentsReply>, Status> {
+    async fn image_documents(
+        &self,
+        request: Request<v1::ImageQuery>,
+    ) -> Result<Response<v1::ImageDocumentsReply>, Status> {
         self.0.authorizer.node(&request)?;
         images::documents(&self.0, request.into_inner()).await.map(Response::new)
     }
 
     type ImageFileStream = logs::Replies<v1::FilePiece>;
 
-    async fn image_file(&self, request: Request<v1::ImageFileRequest>) -> Result<Response<Self::ImageFileStream>, Status> {
+    async fn image_file(
+        &self,
+        request: Request<v1::ImageFileRequest>,
+    ) -> Result<Response<Self::ImageFileStream>, Status> {
         self.0.authorizer.node(&request)?;
         let api = self.0.clone();
         let (caller, wanted) = crate::drivers::api::split_caller(request);
@@ -240,29 +357,40 @@ impl Peer for PeerService {
 
     type CopyImageStream = logs::Replies<v1::CopyProgress>;
 
-    async fn copy_image(&self, request: Request<v1::CopyImageRequest>) -> Result<Response<Self::CopyImageStream>, Status> {
+    async fn copy_image(
+        &self,
+        request: Request<v1::CopyImageRequest>,
+    ) -> Result<Response<Self::CopyImageStream>, Status> {
         self.0.authorizer.manager(&request, "let nodes copy images")?;
         images::copy(&self.0, request.into_inner()).map(Response::new)
     }
 
-    async fn forward(&self, request: Request<v1::ForwardRequest>) -> Result<Response<v1::ForwardReply>, Status> {
+    async fn forward(
+        &self,
+        request: Request<v1::ForwardRequest>,
+    ) -> Result<Response<v1::ForwardReply>, Status> {
         let principal = from_proto::principal(&request.get_ref().principal);
         let is_own_task = matches!(principal, Ok(Principal::Task(node, _)) if self.0.authorizer.node(&request).ok() == Some(node));
         if !is_own_task {
-            self.0.authorizer.manager(&request, "forward requests").map_err(refusal::of_forwarding_node)?;
+            self.0
+                .authorizer
+                .manager(&request, "forward requests")
+                .map_err(refusal::of_forwarding_node)?;
         }
         let request = request.into_inner();
         let principal = principal?;
-        let wire = request.request.ok_or_else(|| refusal::refuse("invalid", "`request` is missing"))?;
+        let wire =
+            request.request.ok_or_else(|| refusal::refuse("invalid", "`request` is missing"))?;
         let reply = self.0.settle_here(&principal, &wire).await?;
         Ok(Response::new(v1::ForwardReply { reply: Some(reply) }))
     }
 }
 
 impl PeerService {
-    /// Returns the next message of a manager's stream. The list of managers may change while the stream is open, so this function
-    /// authorizes the sender again after each message and every `CHECK_INTERVAL`. The stream of a removed node therefore ends even if that
-    /// node sends nothing. `silence_max` limits how long the sender may stay silent.
+    /// Returns the next message of a manager's stream. The list of managers may change while the
+    /// stream is open, so this function authorizes the sender again after each message and every
+    /// `CHECK_INTERVAL`. The stream of a removed node therefore ends even if that node sends
+    /// nothing. `silence_max` limits how long the sender may stay silent.
     async fn next<T>(
         &self,
         stream: &mut Streaming<T>,
@@ -285,7 +413,10 @@ impl PeerService {
             match received {
                 Some(message) => return message,
                 None if silence_max.is_some_and(|silence_max| since.elapsed() > silence_max) => {
-                    return Err(refusal::refuse("unavailable", "the sender was silent for too long"));
+                    return Err(refusal::refuse(
+                        "unavailable",
+                        "the sender was silent for too long",
+                    ));
                 }
                 None => {}
             }
@@ -293,7 +424,11 @@ impl PeerService {
     }
 
     async fn send_peer_message(&self, input: Input) -> Result<(), Status> {
-        if self.0.replica.send_peer_message(input).await { Ok(()) } else { Err(refusal::refuse("unavailable", "this node is stopping")) }
+        if self.0.replica.send_peer_message(input).await {
+            Ok(())
+        } else {
+            Err(refusal::refuse("unavailable", "this node is stopping"))
+        }
     }
 
     fn settled(&self, answer: Answer) -> Result<Response<Done>, Status> {
@@ -304,17 +439,26 @@ impl PeerService {
     }
 }
 
-/// Holds what is needed to authorize the caller again while its stream is open. All messages share one timer, because creating a timer for
-/// each message would wake the async reactor once per message.
+/// Holds what is needed to authorize the caller again while its stream is open. All messages share
+/// one timer, because creating a timer for each message would wake the async reactor once per
+/// message.
 struct Caller {
     request: Request<()>,
     check_timer: async_io::Timer,
 }
 
-/// Builds the answer to a report when this node is not the leader. The answer names the leader, so that the reporting node sends its next
-/// report there.
+/// Builds the answer to a report when this node is not the leader. The answer names the leader, so
+/// that the reporting node sends its next report there.
 fn ask_leader(leader: NodeId, address: String) -> Response<v1::ReportReply> {
-    Response::new(to_proto::report_reply(leader, address, vec![], vec![], &NodeOrders::default(), &TrustedCas::default(), None))
+    Response::new(to_proto::report_reply(
+        leader,
+        address,
+        vec![],
+        vec![],
+        &NodeOrders::default(),
+        &TrustedCas::default(),
+        None,
+    ))
 }
 
 fn split_caller<T>(request: Request<Streaming<T>>) -> (Caller, Streaming<T>) {

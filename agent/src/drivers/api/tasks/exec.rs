@@ -30,7 +30,11 @@ pub(crate) type ExecReplies = Replies<v1::ExecOutput>;
 ///
 /// # Errors
 /// No such task is running, its node cannot be reached, or the program cannot run.
-pub(crate) async fn anywhere(api: &Arc<Api>, principal: Principal, mut input: Streaming<v1::ExecInput>) -> Result<ExecReplies, Status> {
+pub(crate) async fn anywhere(
+    api: &Arc<Api>,
+    principal: Principal,
+    mut input: Streaming<v1::ExecInput>,
+) -> Result<ExecReplies, Status> {
     let (start, user) = start_of(&mut input).await?;
     let FoundTask { task, node, address, unreachable } = find(api, principal, &start.task).await?;
     let start = v1::ExecStart { task, ..start };
@@ -43,16 +47,24 @@ pub(crate) async fn anywhere(api: &Arc<Api>, principal: Principal, mut input: St
     Ok(Box::pin(outputs.map_err(|status| explain(unreachable, status))?))
 }
 
-/// Runs a program in a task, with empty standard input, and waits until the program exits. The task can be on any node. Dropping the future
-/// ends the program.
+/// Runs a program in a task, with empty standard input, and waits until the program exits. The task
+/// can be on any node. Dropping the future ends the program.
 ///
 /// # Errors
-/// The program cannot run, or has failed. If it has failed, the message includes the end of its standard error output.
-pub(crate) async fn to_its_end(api: &Arc<Api>, (node, address): &(NodeId, String), task: &str, command: &[String]) -> Result<(), Status> {
+/// The program cannot run, or has failed. If it has failed, the message includes the end of its
+/// standard error output.
+pub(crate) async fn to_its_end(
+    api: &Arc<Api>,
+    (node, address): &(NodeId, String),
+    task: &str,
+    command: &[String],
+) -> Result<(), Status> {
     const TOLD_BYTES_MAX: usize = 120;
-    let start = v1::ExecStart { task: task.to_owned(), command: command.to_vec(), ..Default::default() };
+    let start =
+        v1::ExecStart { task: task.to_owned(), command: command.to_vec(), ..Default::default() };
     let (_open, rest) = async_channel::bounded(1);
-    let input = stream::once(v1::ExecInput { input: Some(In::End(Default::default())) }).chain(rest);
+    let input =
+        stream::once(v1::ExecInput { input: Some(In::End(Default::default())) }).chain(rest);
     let mut outputs = on_node(api, *node, address, start, input).await?;
     let mut told = Vec::new();
     let end = loop {
@@ -68,11 +80,17 @@ pub(crate) async fn to_its_end(api: &Arc<Api>, (node, address): &(NodeId, String
             None => break "its task has ended".into(),
         }
     };
-    let last = String::from_utf8_lossy(&told).trim().lines().last().map(|line| format!(": {line}")).unwrap_or_default();
+    let last = String::from_utf8_lossy(&told)
+        .trim()
+        .lines()
+        .last()
+        .map(|line| format!(": {line}"))
+        .unwrap_or_default();
     Err(refuse("unavailable", end + &last))
 }
 
-/// Runs a program for this node itself. The program is ended when `input` ends, or when the result is dropped.
+/// Runs a program for this node itself. The program is ended when `input` ends, or when the result
+/// is dropped.
 ///
 /// # Errors
 /// The node cannot be reached, or the program cannot run.
@@ -86,7 +104,15 @@ pub(crate) async fn on_node(
     if node == api.node {
         return run(api, start, None, Box::pin(input.map(Ok))).await;
     }
-    Ok(Box::pin(api.peers.task_exec(node, address, stream::once(v1::ExecInput { input: Some(In::Start(start)) }).chain(input)).await?))
+    Ok(Box::pin(
+        api.peers
+            .task_exec(
+                node,
+                address,
+                stream::once(v1::ExecInput { input: Some(In::Start(start)) }).chain(input),
+            )
+            .await?,
+    ))
 }
 
 /// A running task and its node.
@@ -95,11 +121,13 @@ pub(crate) struct FoundTask {
     pub task: String,
     pub node: NodeId,
     pub address: String,
-    /// The reason why the leader cannot connect to the node; `None` if it can. Other nodes may still be able to connect.
+    /// The reason why the leader cannot connect to the node; `None` if it can. Other nodes may
+    /// still be able to connect.
     pub unreachable: Option<String>,
 }
 
-/// Chooses the error to return after a call to the task's node has failed. `unreachable` is [`FoundTask::unreachable`].
+/// Chooses the error to return after a call to the task's node has failed. `unreachable` is
+/// [`FoundTask::unreachable`].
 pub(crate) fn explain(unreachable: Option<String>, status: Status) -> Status {
     match unreachable {
         Some(why) if status.code() == Code::Unavailable => refuse("unavailable", why),
@@ -111,7 +139,10 @@ pub(crate) fn explain(unreachable: Option<String>, status: Status) -> Status {
 ///
 /// # Errors
 /// The task is not running on this node, or the program cannot run.
-pub(crate) async fn here(api: &Arc<Api>, mut input: Streaming<v1::ExecInput>) -> Result<ExecReplies, Status> {
+pub(crate) async fn here(
+    api: &Arc<Api>,
+    mut input: Streaming<v1::ExecInput>,
+) -> Result<ExecReplies, Status> {
     let (start, user) = start_of(&mut input).await?;
     run(api, start, user, input).await
 }
@@ -125,10 +156,14 @@ fn first_input(start: v1::ExecStart, user: Option<String>) -> In {
 }
 
 /// Reads the first message: what to run, and as which user.
-async fn start_of(input: &mut Streaming<v1::ExecInput>) -> Result<(v1::ExecStart, Option<String>), Status> {
+async fn start_of(
+    input: &mut Streaming<v1::ExecInput>,
+) -> Result<(v1::ExecStart, Option<String>), Status> {
     let (start, user) = match input.message().await?.and_then(|first| first.input) {
         Some(In::Start(start)) => (start, None),
-        Some(In::StartAs(v1::ExecStartAs { user, .. })) if user.is_empty() => return Err(refuse("invalid", "`user` is empty")),
+        Some(In::StartAs(v1::ExecStartAs { user, .. })) if user.is_empty() => {
+            return Err(refuse("invalid", "`user` is empty"));
+        }
         Some(In::StartAs(v1::ExecStartAs { start: Some(start), user })) => (start, Some(user)),
         _ => return Err(refuse("invalid", "the first message must be `start`")),
     };
@@ -139,23 +174,44 @@ async fn start_of(input: &mut Streaming<v1::ExecInput>) -> Result<(v1::ExecStart
     Ok((start, user))
 }
 
-/// Finds a running task and its node. `wanted` names a task or a service. For a service, this function chooses the first running task that
-/// is not unhealthy, or else the first running task.
-pub(crate) async fn find(api: &Api, principal: Principal, wanted: &str) -> Result<FoundTask, Status> {
+/// Finds a running task and its node. `wanted` names a task or a service. For a service, this
+/// function chooses the first running task that is not unhealthy, or else the first running task.
+pub(crate) async fn find(
+    api: &Api,
+    principal: Principal,
+    wanted: &str,
+) -> Result<FoundTask, Status> {
     let status = api.leaders_status(principal).await?;
-    let tasks = status.services.iter().flat_map(|service| service.tasks.iter().map(move |task| (&service.name, task)));
-    let running = tasks.filter(|(service, task)| (task.id == wanted || *service == wanted) && (task.pid != 0 || task.state == ASLEEP));
+    let tasks = status
+        .services
+        .iter()
+        .flat_map(|service| service.tasks.iter().map(move |task| (&service.name, task)));
+    let running = tasks.filter(|(service, task)| {
+        (task.id == wanted || *service == wanted) && (task.pid != 0 || task.state == ASLEEP)
+    });
     let (_, task) = running
         .min_by_key(|(_, task)| (task.healthy == Some(false), task.pid == 0))
         .ok_or_else(|| refuse("not_found", format!("no task of `{wanted}` runs")))?;
-    let node = status.nodes.iter().find(|node| node.id == task.node).ok_or_else(|| refuse("not_found", "the task's node was removed"))?;
+    let node = status
+        .nodes
+        .iter()
+        .find(|node| node.id == task.node)
+        .ok_or_else(|| refuse("not_found", "the task's node was removed"))?;
     let unreachable = (node.state == UNREACHABLE).then(|| node.reason.clone());
-    Ok(FoundTask { task: task.id.clone(), node: from_proto::node_id(&task.node)?, address: node.address.clone(), unreachable })
+    Ok(FoundTask {
+        task: task.id.clone(),
+        node: from_proto::node_id(&task.node)?,
+        address: node.address.clone(),
+        unreachable,
+    })
 }
 
 /// Wakes the task if it sleeps. It stays awake until the result is dropped.
 pub(super) async fn keep_awake(api: &Api, task: TaskNumber) -> Result<impl Send + use<>, Status> {
-    api.links.keep_awake(task).await.map_err(|why| refuse("unavailable", format!("task {} does not wake: {why}", task.0)))
+    api.links
+        .keep_awake(task)
+        .await
+        .map_err(|why| refuse("unavailable", format!("task {} does not wake: {why}", task.0)))
 }
 
 async fn run(
@@ -164,7 +220,8 @@ async fn run(
     user: Option<String>,
     mut input: impl Stream<Item = Result<v1::ExecInput, Status>> + Send + Unpin + 'static,
 ) -> Result<ExecReplies, Status> {
-    let number = start.task.rsplit('.').next().and_then(|number| number.parse().ok()).map(TaskNumber);
+    let number =
+        start.task.rsplit('.').next().and_then(|number| number.parse().ok()).map(TaskNumber);
     let task = number.ok_or_else(|| invalid("task", &start.task))?;
     let awake = keep_awake(api, task).await?;
     let order = ExecOrder {
@@ -172,16 +229,32 @@ async fn run(
         command: start.command,
         terminal: start.terminal.map(size),
         terminal_kind: start.terminal_kind,
-        signal: start.signal.map(|signal| signal.try_into().map_err(|_| invalid("signal", &signal.to_string()))).transpose()?,
+        signal: start
+            .signal
+            .map(|signal| signal.try_into().map_err(|_| invalid("signal", &signal.to_string())))
+            .transpose()?,
         secrets: api.replica.task_secrets(task).await.map_err(refusal::into_status)?,
     };
     // After `start_as`, the code `invalid` means that a node is too old for it.
     let cannot_run = if user.is_some() { "not_found" } else { "invalid" };
     let beside = match api.runner.start(order, user).await {
         Ok(Some(beside)) => beside,
-        Ok(None) => return Err(refuse("busy", "this node already runs as many programs of `disco exec` as it can; try again later")),
-        Err(error) if error.kind() == ErrorKind::InvalidInput => return Err(refuse(cannot_run, error.to_string())),
-        Err(error) => return Err(refuse("unavailable", format!("the runner (the process that runs tasks) does not answer: {error}"))),
+        Ok(None) => {
+            return Err(refuse(
+                "busy",
+                "this node already runs as many programs of `disco exec` as it can; try again \
+                 later",
+            ));
+        }
+        Err(error) if error.kind() == ErrorKind::InvalidInput => {
+            return Err(refuse(cannot_run, error.to_string()));
+        }
+        Err(error) => {
+            return Err(refuse(
+                "unavailable",
+                format!("the runner (the process that runs tasks) does not answer: {error}"),
+            ));
+        }
     };
     let writer = beside.writer();
     let inputs = api.peers.spawner().0.spawn(async move {
@@ -206,8 +279,18 @@ async fn run(
             Ok(Some(ExecOutput::Err(data))) => Ok(Out::Err(data)),
             Ok(Some(ExecOutput::Ended(ProcessExit::Code(code)))) => Ok(Out::ExitCode(code)),
             Ok(Some(ExecOutput::Ended(ProcessExit::Signal(signal)))) => Ok(Out::ExitSignal(signal)),
-            Ok(Some(ExecOutput::Ended(ProcessExit::Unknown) | ExecOutput::Started | ExecOutput::Refused(_)) | None) => return None,
-            Err(error) => Err(refuse("unavailable", format!("the runner (the process that runs tasks) has ended: {error}"))),
+            Ok(
+                Some(
+                    ExecOutput::Ended(ProcessExit::Unknown)
+                    | ExecOutput::Started
+                    | ExecOutput::Refused(_),
+                )
+                | None,
+            ) => return None,
+            Err(error) => Err(refuse(
+                "unavailable",
+                format!("the runner (the process that runs tasks) has ended: {error}"),
+            )),
         };
         Some((output.map(|output| v1::ExecOutput { output: Some(output) }), (beside, kept)))
     })))

@@ -1,13 +1,17 @@
-//! Turns a task's HTTP requests for keys into reads and writes. The leader decides whether the task may do them.
+//! Turns a task's HTTP requests for keys into reads and writes. The leader decides whether the task
+//! may do them.
 
 use crate::drivers::api::{Api, activity::ActivityKind};
 use bytes::Bytes;
-use disco_model::{base::limits::VALUE_BYTES_MAX, projects::project::ProjectName, query::Principal, services::task::TaskNumber};
+use disco_model::{
+    base::limits::VALUE_BYTES_MAX, projects::project::ProjectName, query::Principal,
+    services::task::TaskNumber,
+};
 use http::{HeaderValue, Response, StatusCode, header::CONTENT_TYPE, request::Parts};
 use proto::{
     v1::{
-        self, forward_reply::Reply, forward_request::Request as Wire, project_read::Query, project_write::Change,
-        read_reply::Result as Found,
+        self, forward_reply::Reply, forward_request::Request as Wire, project_read::Query,
+        project_write::Change, read_reply::Result as Found,
     },
     wire::refusal::{code_of, invalid, refuse, wrong_reply},
 };
@@ -16,9 +20,11 @@ use smol::lock::Mutex;
 use std::sync::Arc;
 use tonic::Status;
 
-const USAGE: &str = "this socket answers GET, PUT and DELETE of /keys/NAME, and GET of /keys?prefix=TEXT";
+const USAGE: &str =
+    "this socket answers GET, PUT and DELETE of /keys/NAME, and GET of /keys?prefix=TEXT";
 
-/// Client ids that are free, each with its next sequence number. The state remembers only so many clients, so writes must share them.
+/// Client ids that are free, each with its next sequence number. The state remembers only so many
+/// clients, so writes must share them.
 pub(super) type ClientIdPool = Arc<Mutex<Vec<(u64, u64)>>>;
 
 #[derive(Clone)]
@@ -45,21 +51,42 @@ impl RequestingTask {
         })
     }
 
-    async fn carry_out(&self, head: &Parts, body: Option<Bytes>) -> Result<Response<Bytes>, Status> {
+    async fn carry_out(
+        &self,
+        head: &Parts,
+        body: Option<Bytes>,
+    ) -> Result<Response<Bytes>, Status> {
         let usage = || refuse("invalid", USAGE);
-        let key = if head.uri.path() == "/keys" { "" } else { head.uri.path().strip_prefix("/keys/").ok_or_else(usage)? };
+        let key = if head.uri.path() == "/keys" {
+            ""
+        } else {
+            head.uri.path().strip_prefix("/keys/").ok_or_else(usage)?
+        };
         let key = unescape(key).ok_or_else(|| invalid("key", key))?;
         match (head.method.as_str(), key.is_empty(), head.uri.query()) {
             ("GET", true, query) => {
-                let prefix = query.map_or(Some(""), |query| query.strip_prefix("prefix=")).filter(|rest| !rest.contains('&'));
-                self.list(prefix.and_then(|prefix| unescape(&prefix.replace('+', " "))).ok_or_else(usage)?).await
+                let prefix = query
+                    .map_or(Some(""), |query| query.strip_prefix("prefix="))
+                    .filter(|rest| !rest.contains('&'));
+                self.list(
+                    prefix
+                        .and_then(|prefix| unescape(&prefix.replace('+', " ")))
+                        .ok_or_else(usage)?,
+                )
+                .await
             }
             ("GET", false, None) => match self.read(Query::KvGet(v1::KvGet { key })).await? {
-                Found::KvValue(found) => Ok(Response::new(found.value.ok_or_else(|| refuse("not_found", "there is no such key"))?.into())),
+                Found::KvValue(found) => Ok(Response::new(
+                    found.value.ok_or_else(|| refuse("not_found", "there is no such key"))?.into(),
+                )),
                 _ => Err(wrong_reply()),
             },
             ("PUT", false, None) => {
-                let value = body.ok_or_else(|| refuse("limit", format!("a value has at most {VALUE_BYTES_MAX} bytes")))?.into();
+                let value = body
+                    .ok_or_else(|| {
+                        refuse("limit", format!("a value has at most {VALUE_BYTES_MAX} bytes"))
+                    })?
+                    .into();
                 self.write(Change::KvSet(v1::KvSet { key, value })).await
             }
             ("DELETE", false, None) => self.write(Change::KvDelete(v1::KvDelete { key })).await,
@@ -70,8 +97,14 @@ impl RequestingTask {
     async fn list(&self, prefix: String) -> Result<Response<Bytes>, Status> {
         let mut names: Vec<String> = Vec::new();
         loop {
-            let list = v1::KvList { prefix: prefix.clone(), after: names.last().cloned().unwrap_or_default(), limit: 0 };
-            let Found::KvPage(page) = self.read(Query::KvList(list)).await? else { return Err(wrong_reply()) };
+            let list = v1::KvList {
+                prefix: prefix.clone(),
+                after: names.last().cloned().unwrap_or_default(),
+                limit: 0,
+            };
+            let Found::KvPage(page) = self.read(Query::KvList(list)).await? else {
+                return Err(wrong_reply());
+            };
             names.extend(page.entries.into_iter().map(|entry| entry.key));
             if !page.more {
                 return Ok(as_json(StatusCode::OK, &names.into()));
@@ -80,7 +113,10 @@ impl RequestingTask {
     }
 
     async fn read(&self, query: Query) -> Result<Found, Status> {
-        let query = v1::read_request::Query::Project(v1::ProjectRead { project: self.project.name().into(), query: Some(query) });
+        let query = v1::read_request::Query::Project(v1::ProjectRead {
+            project: self.project.name().into(),
+            query: Some(query),
+        });
         match self.settle(Wire::Read(v1::ReadRequest { stale: false, query: Some(query) })).await? {
             Reply::Read(v1::ReadReply { result: Some(found), .. }) => Ok(found),
             _ => Err(wrong_reply()),
@@ -88,13 +124,23 @@ impl RequestingTask {
     }
 
     async fn write(&self, change: Change) -> Result<Response<Bytes>, Status> {
-        let op = v1::write_request::Op::Project(v1::ProjectWrite { project: self.project.name().into(), change: Some(change) });
+        let op = v1::write_request::Op::Project(v1::ProjectWrite {
+            project: self.project.name().into(),
+            change: Some(change),
+        });
         let asker = self.clone();
         let (done, outcome) = async_channel::bounded(1);
         // The id must come back even if the caller leaves.
         let write = async move {
-            let (client, sequence) = asker.writers.lock().await.pop().unwrap_or_else(|| (u64::from_be_bytes(disco_pki::random_bytes()), 1));
-            let written = asker.settle(Wire::Write(v1::WriteRequest { client, sequence, op: Some(op) })).await;
+            let (client, sequence) = asker
+                .writers
+                .lock()
+                .await
+                .pop()
+                .unwrap_or_else(|| (u64::from_be_bytes(disco_pki::random_bytes()), 1));
+            let written = asker
+                .settle(Wire::Write(v1::WriteRequest { client, sequence, op: Some(op) }))
+                .await;
             asker.writers.lock().await.push((client, sequence + 1));
             let _ = done.try_send(written.map(drop));
         };

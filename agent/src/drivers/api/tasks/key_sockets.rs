@@ -1,5 +1,6 @@
-//! Keeps the sockets of tasks open: for the option `keys` (`disco_model::projects::key_socket`), and in place of Docker's (`disco_model::services::docker_api`).
-//! The socket alone says who is asking.
+//! Keeps the sockets of tasks open: for the option `keys` (`disco_model::projects::key_socket`),
+//! and in place of Docker's (`disco_model::services::docker_api`). The socket alone says who is
+//! asking.
 
 use super::{
     docker::DockerApi,
@@ -62,7 +63,9 @@ impl KeySockets {
     pub(crate) fn follow(&mut self, api: &Arc<Api>, call: &TaskCall) {
         match call {
             TaskCall::Start { order, .. } => self.open(api, order),
-            TaskCall::Forget { number } if self.open.remove(number).is_some() => drop(fs::remove_dir_all(self.folder_of(*number))),
+            TaskCall::Forget { number } if self.open.remove(number).is_some() => {
+                drop(fs::remove_dir_all(self.folder_of(*number)))
+            }
             _ => {}
         }
     }
@@ -79,30 +82,53 @@ impl KeySockets {
         let folder = self.folder_of(task);
         let spawner = api.peers.spawner().clone();
         let listen = |name: &str| {
-            listen(&folder, name).inspect_err(|error| log::error!("cannot make {name} for task {}.{}: {error}", order.service, task.0)).ok()
+            listen(&folder, name)
+                .inspect_err(|error| {
+                    log::error!("cannot make {name} for task {}.{}: {error}", order.service, task.0)
+                })
+                .ok()
         };
         if let Some(listener) = order.spec.key_access().and_then(|_| listen(key_socket::NAME)) {
-            let asker = RequestingTask { api: api.clone(), task, project: ProjectName::of(&order.service), writers: self.writers.clone() };
+            let asker = RequestingTask {
+                api: api.clone(),
+                task,
+                project: ProjectName::of(&order.service),
+                writers: self.writers.clone(),
+            };
             let serve = move |stream| {
                 let own = asker.clone();
-                let served = http1::serve(stream, VALUE_BYTES_MAX, move |head, body| own.clone().answer(head, body));
+                let served = http1::serve(stream, VALUE_BYTES_MAX, move |head, body| {
+                    own.clone().answer(head, body)
+                });
                 async { with_timeout(CONNECTION_TIME_MAX, served).await.unwrap_or_default() }
             };
-            self.open.entry(task).or_default().push(spawner.0.spawn(accept(listener, CONNECTIONS_MAX, spawner.clone(), serve)));
+            self.open.entry(task).or_default().push(spawner.0.spawn(accept(
+                listener,
+                CONNECTIONS_MAX,
+                spawner.clone(),
+                serve,
+            )));
         }
-        let stands_in = order.spec.mounts_docker_socket() && (api.docker.is_none() || order.spec.chooses_docker_api());
+        let stands_in = order.spec.mounts_docker_socket()
+            && (api.docker.is_none() || order.spec.chooses_docker_api());
         if let Some(listener) = stands_in.then(|| listen(docker_api::NAME)).flatten() {
             let docker = DockerApi::new(api.clone(), task);
             let serve = move |stream| {
                 let own = docker.clone();
                 http1::serve_streams(stream, move |head| own.clone().answer(head))
             };
-            self.open.entry(task).or_default().push(spawner.0.spawn(accept(listener, DOCKER_CONNECTIONS_MAX, spawner.clone(), serve)));
+            self.open.entry(task).or_default().push(spawner.0.spawn(accept(
+                listener,
+                DOCKER_CONNECTIONS_MAX,
+                spawner.clone(),
+                serve,
+            )));
         }
     }
 }
 
-/// Every user of the container may connect. On the node, the folder around this one keeps others out.
+/// Every user of the container may connect. On the node, the folder around this one keeps others
+/// out.
 fn listen(folder: &Path, name: &str) -> io::Result<Async<UnixListener>> {
     DirBuilder::new().recursive(true).mode(0o700).create(folder)?;
     fs::set_permissions(folder, Permissions::from_mode(0o755))?;
@@ -113,8 +139,12 @@ fn listen(folder: &Path, name: &str) -> io::Result<Async<UnixListener>> {
     Ok(listener)
 }
 
-async fn accept<F>(listener: Async<UnixListener>, most: usize, spawner: Spawner, serve: impl Fn(Async<UnixStream>) -> F)
-where
+async fn accept<F>(
+    listener: Async<UnixListener>,
+    most: usize,
+    spawner: Spawner,
+    serve: impl Fn(Async<UnixStream>) -> F,
+) where
     F: Future<Output = ()> + Send + 'static,
 {
     let places = Arc::new(Semaphore::new(most));

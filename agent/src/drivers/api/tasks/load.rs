@@ -15,7 +15,9 @@ use std::{collections::BTreeMap, sync::Arc};
 pub(crate) fn measure(api: &Arc<Api>, id: u64, nodes: Vec<(NodeId, String)>) {
     let ask = |(node, address): (NodeId, String)| {
         let own = api.clone();
-        api.peers.spawner().0.spawn(async move { Some((node, counters(usage::of_node(&own, node, &address).await.ok()?))) })
+        api.peers.spawner().0.spawn(async move {
+            Some((node, counters(usage::of_node(&own, node, &address).await.ok()?)))
+        })
     };
     let asked: Vec<_> = nodes.into_iter().map(ask).collect();
     let own = api.clone();
@@ -31,7 +33,9 @@ pub(crate) fn measure(api: &Arc<Api>, id: u64, nodes: Vec<(NodeId, String)>) {
 }
 
 fn counters(usage: v1::NodeUsage) -> LoadCounters {
-    let busy = |task: &v1::TaskUsage| Some((TaskNumber(task.task.rsplit_once('.')?.1.parse().ok()?), task.busy_us));
+    let busy = |task: &v1::TaskUsage| {
+        Some((TaskNumber(task.task.rsplit_once('.')?.1.parse().ok()?), task.busy_us))
+    };
     LoadCounters {
         at_ms: boot_ms(),
         busy_us: usage.tasks.iter().filter_map(busy).collect(),

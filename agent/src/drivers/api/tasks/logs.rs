@@ -1,8 +1,10 @@
-//! Streams the log lines of a service's tasks, either from this node alone or from all nodes. Lines from several nodes are merged by time.
+//! Streams the log lines of a service's tasks, either from this node alone or from all nodes. Lines
+//! from several nodes are merged by time.
 //!
-//! To merge, we compare the next line of each node, and return the oldest. A node without new lines must not block the others. So if a node
-//! sends nothing for a moment, we leave it out of the comparison until it sends a line again. If a node cannot be reached, the merge adds a
-//! line about that failure to the output and continues, because the other nodes' lines are still useful.
+//! To merge, we compare the next line of each node, and return the oldest. A node without new lines
+//! must not block the others. So if a node sends nothing for a moment, we leave it out of the
+//! comparison until it sends a line again. If a node cannot be reached, the merge adds a line about
+//! that failure to the output and continues, because the other nodes' lines are still useful.
 
 use super::{requests, usage};
 use crate::drivers::api::Api;
@@ -31,7 +33,8 @@ pub(crate) type Lines = Replies<v1::LogLine>;
 
 /// How long to wait for a silent node when lines from other nodes are ready.
 const SILENCE: Duration = Duration::from_millis(300);
-/// How often to check whether the service now has tasks on additional nodes, and whether the reader is still authorized.
+/// How often to check whether the service now has tasks on additional nodes, and whether the reader
+/// is still authorized.
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// How many lines from one node may be queued for the merge.
 const AHEAD: usize = 16;
@@ -41,7 +44,9 @@ const AHEAD: usize = 16;
 /// # Errors
 /// `busy`: too many streams. `internal`: a log file cannot be read.
 pub(crate) async fn here(api: &Arc<Api>, request: &v1::LogsRequest) -> Result<Lines, Status> {
-    let busy = || refuse("busy", "this node already serves as many log streams as it can; try again later");
+    let busy = || {
+        refuse("busy", "this node already serves as many log streams as it can; try again later")
+    };
     let follower = api.logs.follow().ok_or_else(busy)?;
     if request.requests {
         return Ok(Box::pin(requests::here(api, request, follower)?.map(Ok)));
@@ -56,20 +61,20 @@ pub(crate) async fn here(api: &Arc<Api>, request: &v1::LogsRequest) -> Result<Li
     let failed = |error: std::io::Error| refuse("internal", format!("cannot read logs: {error}"));
     let logs = api.logs.clone();
     let reader = api.logs.on_disk(move || LogReader::open(logs, wanted)).await.map_err(failed)?;
-    let reading = Reading { logs: api.logs.clone(), reader: Some(reader), read: VecDeque::new(), follower, follow: request.follow };
+    let reading = Reading {
+        logs: api.logs.clone(),
+        reader: Some(reader),
+        read: VecDeque::new(),
+        follower,
+        follow: request.follow,
+    };
     let node = api.node.to_string();
     let lines = stream::unfold(reading, move |mut reading| {
         let node = node.clone();
         async move {
             let line = reading.next().await.transpose()?;
-            let sent = line.map_err(failed).map(|LogLine { at_ms, task, text, end, deleted }| v1::LogLine {
-                at_ms,
-                task,
-                node,
-                text,
-                end,
-                deleted,
-                request: None,
+            let sent = line.map_err(failed).map(|LogLine { at_ms, task, text, end, deleted }| {
+                v1::LogLine { at_ms, task, node, text, end, deleted, request: None }
             });
             Some((sent, reading))
         }
@@ -101,14 +106,18 @@ impl Reading {
             while self.read.is_empty() && self.reader.is_some() {
                 self.follower.wait(found_some).await;
                 found_some = false;
-                let look = |reader: &mut LogReader| reader.find_new().and_then(|()| reader.next_lines());
+                let look =
+                    |reader: &mut LogReader| reader.find_new().and_then(|()| reader.next_lines());
                 self.read_ahead(look).await?;
             }
         }
     }
 
     /// Reads more lines. Returns whether there were any.
-    async fn read_ahead(&mut self, read: fn(&mut LogReader) -> std::io::Result<VecDeque<LogLine>>) -> std::io::Result<bool> {
+    async fn read_ahead(
+        &mut self,
+        read: fn(&mut LogReader) -> std::io::Result<VecDeque<LogLine>>,
+    ) -> std::io::Result<bool> {
         let Some(mut reader) = self.reader.take() else { return Ok(false) };
         let (reader, lines) = self
             .logs
@@ -123,14 +132,25 @@ impl Reading {
     }
 }
 
-/// Merges the log lines from all nodes that run a task of the service. If `request.requests` is set, instead merges the request logs of all
-/// nodes that accept visitors.
+/// Merges the log lines from all nodes that run a task of the service. If `request.requests` is
+/// set, instead merges the request logs of all nodes that accept visitors.
 ///
 /// # Errors
 /// The service does not exist, or the query for the nodes that run its tasks has failed.
-pub(crate) async fn merged(api: Arc<Api>, principal: Principal, request: v1::LogsRequest) -> Result<Lines, Status> {
+pub(crate) async fn merged(
+    api: Arc<Api>,
+    principal: Principal,
+    request: v1::LogsRequest,
+) -> Result<Lines, Status> {
     let nodes = nodes_of(&api, &principal, &request).await?;
-    let mut merge = Merge { api, principal, request, known: BTreeSet::new(), sources: Sources::default(), looked: Instant::now() };
+    let mut merge = Merge {
+        api,
+        principal,
+        request,
+        known: BTreeSet::new(),
+        sources: Sources::default(),
+        looked: Instant::now(),
+    };
     merge.open(nodes);
     Ok(Box::pin(stream::unfold(merge, |mut merge| async move {
         let line = merge.next().await?;
@@ -138,8 +158,12 @@ pub(crate) async fn merged(api: Arc<Api>, principal: Principal, request: v1::Log
     })))
 }
 
-/// Ends the stream when its reader is no longer authorized. Checks this every `CHECK_INTERVAL`, even if no lines arrive.
-pub(crate) fn while_allowed<T: 'static>(lines: Replies<T>, allowed: impl Fn() -> Result<(), Status> + Send + 'static) -> Replies<T> {
+/// Ends the stream when its reader is no longer authorized. Checks this every `CHECK_INTERVAL`,
+/// even if no lines arrive.
+pub(crate) fn while_allowed<T: 'static>(
+    lines: Replies<T>,
+    allowed: impl Fn() -> Result<(), Status> + Send + 'static,
+) -> Replies<T> {
     let look = async_io::Timer::after(CHECK_INTERVAL);
     Box::pin(stream::unfold(Some((lines, allowed, look)), |reading| async move {
         let (mut lines, allowed, mut look) = reading?;
@@ -162,23 +186,33 @@ pub(crate) fn while_allowed<T: 'static>(lines: Replies<T>, allowed: impl Fn() ->
 /// Node id, address, name.
 type LogNode = (NodeId, String, String);
 
-async fn nodes_of(api: &Api, principal: &Principal, request: &v1::LogsRequest) -> Result<Vec<LogNode>, Status> {
+async fn nodes_of(
+    api: &Api,
+    principal: &Principal,
+    request: &v1::LogsRequest,
+) -> Result<Vec<LogNode>, Status> {
     let status = api.leaders_status(principal.clone()).await?;
     let service = &request.service;
     let found = status.services.into_iter().find(|known| known.name == *service);
-    // The cluster soon forgets the tasks of a failed update, and any node may still have their logs.
+    // The cluster soon forgets the tasks of a failed update, and any node may still have their
+    // logs.
     let has_failed = found.as_ref().is_some_and(|found| !found.roll_problem.is_empty());
     let tasks = match found {
         Some(found) => found.tasks,
         None if request.removed => Vec::new(),
         None => return Err(refuse("not_found", format!("there is no service `{service}`"))),
     };
-    let asks_for_forgotten = has_failed || !request.task.is_empty() && tasks.iter().all(|task| task.id != request.task);
+    let asks_for_forgotten =
+        has_failed || !request.task.is_empty() && tasks.iter().all(|task| task.id != request.task);
     let is_labelled = |node: &v1::Node| node.labels.contains_key(INGRESS_LABEL);
     let any_labelled = status.nodes.iter().any(is_labelled);
     let has_lines = |node: &v1::Node| match request.requests {
         true => is_labelled(node) || !any_labelled,
-        false => request.removed || (asks_for_forgotten && node.state != "lost") || tasks.iter().any(|task| task.node == node.id),
+        false => {
+            request.removed
+                || (asks_for_forgotten && node.state != "lost")
+                || tasks.iter().any(|task| task.node == node.id)
+        }
     };
     let place = |node: v1::Node| Ok((from_proto::node_id(&node.id)?, node.address, node.name));
     status.nodes.into_iter().filter(has_lines).map(place).collect()
@@ -198,7 +232,8 @@ impl Merge {
         for (node, address, name) in places {
             if self.known.insert(node) {
                 let (out, lines) = async_channel::bounded(AHEAD);
-                let carrier = copy_lines(self.api.clone(), node, address, name, self.request.clone(), out);
+                let carrier =
+                    copy_lines(self.api.clone(), node, address, name, self.request.clone(), out);
                 self.sources.add(lines, Some(self.api.peers.spawner().0.spawn(carrier)));
             }
         }
@@ -219,7 +254,12 @@ impl Merge {
             }
             match nodes_of(&self.api, &self.principal, &self.request).await {
                 Ok(places) => self.open(places),
-                Err(status) if status.code() == Code::NotFound && !still_runs(&self.api, &self.request.service).await => return None,
+                Err(status)
+                    if status.code() == Code::NotFound
+                        && !still_runs(&self.api, &self.request.service).await =>
+                {
+                    return None;
+                }
                 // The merge tries again after `CHECK_INTERVAL`.
                 Err(_) => {}
             }
@@ -228,10 +268,14 @@ impl Merge {
     }
 }
 
-/// Whether a task of a removed service is still stopping, and so may write more. The status does not list such tasks.
+/// Whether a task of a removed service is still stopping, and so may write more. The status does
+/// not list such tasks.
 async fn still_runs(api: &Arc<Api>, service: &str) -> bool {
     let nodes = usage::everywhere(api).await.unwrap_or_default().nodes;
-    nodes.iter().flat_map(|node| &node.tasks).any(|task| task.task.rsplit_once('.').is_some_and(|(name, _)| name == service))
+    nodes
+        .iter()
+        .flat_map(|node| &node.tasks)
+        .any(|task| task.task.rsplit_once('.').is_some_and(|(name, _)| name == service))
 }
 
 /// The open streams of all nodes, merged by time.
@@ -241,7 +285,8 @@ struct Sources(Vec<LogSource>);
 struct LogSource {
     lines: Receiver<v1::LogLine>,
     head: Option<v1::LogLine>,
-    /// This source sent no line within `SILENCE`, while lines of other nodes were ready. So the merge does not wait for it now.
+    /// This source sent no line within `SILENCE`, while lines of other nodes were ready. So the
+    /// merge does not wait for it now.
     silent: bool,
     /// The async task that fills `lines`. Dropping the source cancels it.
     _carrier: Option<smol::Task<()>>,
@@ -252,15 +297,18 @@ impl Sources {
         self.0.push(LogSource { lines, head: None, silent: false, _carrier: carrier });
     }
 
-    /// Returns the earliest line of all nodes. Returns `None` if every source has ended and `follow` is false. Dropping the future loses no
-    /// line.
+    /// Returns the earliest line of all nodes. Returns `None` if every source has ended and
+    /// `follow` is false. Dropping the future loses no line.
     async fn next(&mut self, follow: bool) -> Option<v1::LogLine> {
         loop {
             self.0.retain_mut(LogSource::take_in);
             let waiting = self.0.iter().any(|source| source.head.is_some());
             if waiting && self.0.iter().all(|source| source.head.is_some() || source.silent) {
                 let heads = self.0.iter_mut().filter(|source| source.head.is_some());
-                return heads.min_by_key(|source| source.head.as_ref().map(|line| line.at_ms))?.head.take();
+                return heads
+                    .min_by_key(|source| source.head.as_ref().map(|line| line.at_ms))?
+                    .head
+                    .take();
             }
             if self.0.is_empty() && !follow {
                 return None;
@@ -270,8 +318,9 @@ impl Sources {
         }
     }
 
-    /// Waits until a line arrives at any source that has no pending line. `others_wait` means that lines of other sources are ready. In
-    /// that case, waits at most `SILENCE`. On timeout, every source that still has no line is marked as silent.
+    /// Waits until a line arrives at any source that has no pending line. `others_wait` means that
+    /// lines of other sources are ready. In that case, waits at most `SILENCE`. On timeout, every
+    /// source that still has no line is marked as silent.
     async fn wait(&mut self, others_wait: bool) {
         let silence = async {
             if !others_wait {
@@ -292,13 +341,17 @@ impl Sources {
             some = Box::pin(next_line.or(some));
         }
         if some.await {
-            self.0.iter_mut().filter(|source| source.head.is_none()).for_each(|source| source.silent = true);
+            self.0
+                .iter_mut()
+                .filter(|source| source.head.is_none())
+                .for_each(|source| source.silent = true);
         }
     }
 }
 
 impl LogSource {
-    /// Moves the next line into `head`, if `head` is empty and a line has arrived. Returns `false` if the stream has ended.
+    /// Moves the next line into `head`, if `head` is empty and a line has arrived. Returns `false`
+    /// if the stream has ended.
     fn take_in(&mut self) -> bool {
         if self.head.is_none() {
             match self.lines.try_recv() {
@@ -312,7 +365,14 @@ impl LogSource {
 }
 
 /// Copies one node's lines into the merge.
-async fn copy_lines(api: Arc<Api>, node: NodeId, address: String, name: String, request: v1::LogsRequest, out: Sender<v1::LogLine>) {
+async fn copy_lines(
+    api: Arc<Api>,
+    node: NodeId,
+    address: String,
+    name: String,
+    request: v1::LogsRequest,
+    out: Sender<v1::LogLine>,
+) {
     let wants_requests = request.requests;
     let opened: Result<Lines, Status> = if node == api.node {
         here(&api, &request).await
@@ -322,9 +382,13 @@ async fn copy_lines(api: Arc<Api>, node: NodeId, address: String, name: String, 
     let why = match opened {
         Ok(mut lines) => loop {
             match lines.next().await {
-                // An older release does not support `--requests`, and sends the tasks' output instead.
+                // An older release does not support `--requests`, and sends the tasks' output
+                // instead.
                 Some(Ok(line)) if wants_requests && line.request.is_none() => {
-                    break refuse("unavailable", "the node has an older release, which does not record requests");
+                    break refuse(
+                        "unavailable",
+                        "the node has an older release, which does not record requests",
+                    );
                 }
                 Some(Ok(line)) => {
                     if out.send(line).await.is_err() {
@@ -338,9 +402,19 @@ async fn copy_lines(api: Arc<Api>, node: NodeId, address: String, name: String, 
         Err(status) => status,
     };
     let at_ms = wall_ms();
-    let text = format!("disco: cannot read more logs from node {name} at {address}: {}", why.message()).into_bytes();
+    let text =
+        format!("disco: cannot read more logs from node {name} at {address}: {}", why.message())
+            .into_bytes();
     // If this fails, the reader has closed its stream, and there is nothing more to do.
-    let _ = out.send(v1::LogLine { at_ms, task: String::new(), node: node.to_string(), text, ..Default::default() }).await;
+    let _ = out
+        .send(v1::LogLine {
+            at_ms,
+            task: String::new(),
+            node: node.to_string(),
+            text,
+            ..Default::default()
+        })
+        .await;
 }
 
 #[cfg(test)]
@@ -383,7 +457,10 @@ mod tests {
         let before = Instant::now();
         for lines in &mut both {
             while block_on(lines.next()).expect("the last message is the refusal").is_ok() {
-                assert!(before.elapsed() < CHECK_INTERVAL * 100, "the stream should have ended by now");
+                assert!(
+                    before.elapsed() < CHECK_INTERVAL * 100,
+                    "the stream should have ended by now"
+                );
             }
             assert!(block_on(lines.next()).is_none());
         }
@@ -401,12 +478,24 @@ mod tests {
         for at_ms in [5, 6] {
             assert_eq!(block_on(sources.next(true)), Some(line(at_ms)));
         }
-        assert!(before.elapsed() >= SILENCE, "the merge should wait for the silent node, but took only {:?}", before.elapsed());
+        assert!(
+            before.elapsed() >= SILENCE,
+            "the merge should wait for the silent node, but took only {:?}",
+            before.elapsed()
+        );
         silent.try_send(line(1)).expect("the queue has space");
-        assert_eq!(block_on(sources.next(true)), Some(line(1)), "a silent node should rejoin the merge when it sends a line");
+        assert_eq!(
+            block_on(sources.next(true)),
+            Some(line(1)),
+            "a silent node should rejoin the merge when it sends a line"
+        );
         drop((silent, out));
         assert_eq!(block_on(sources.next(true)), Some(line(7)));
-        assert_eq!(block_on(poll_once(sources.next(true))), None, "the merge should keep waiting, because more nodes may be added");
+        assert_eq!(
+            block_on(poll_once(sources.next(true))),
+            None,
+            "the merge should keep waiting, because more nodes may be added"
+        );
         assert_eq!(block_on(sources.next(false)), None);
     }
 }

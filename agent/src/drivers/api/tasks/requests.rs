@@ -1,4 +1,5 @@
-//! Serves `disco logs --requests`: streams the most recent HTTP requests that this node received from the visitors of a public service.
+//! Serves `disco logs --requests`: streams the most recent HTTP requests that this node received
+//! from the visitors of a public service.
 
 use crate::drivers::api::Api;
 use disco_model::services::task::TaskNumber;
@@ -17,10 +18,13 @@ pub(super) fn here(
     follower: Follower,
 ) -> Result<impl Stream<Item = v1::LogLine> + use<>, Status> {
     // The task can be given as `web.3` or just as `3`.
-    let number = |task: &str| task.rsplit('.').next().and_then(|number| number.parse().ok()).map(TaskNumber);
+    let number =
+        |task: &str| task.rsplit('.').next().and_then(|number| number.parse().ok()).map(TaskNumber);
     let task = match request.task.as_str() {
         "" => None,
-        task => Some(number(task).ok_or_else(|| refuse("invalid", format!("`{task}` is not a task")))?),
+        task => {
+            Some(number(task).ok_or_else(|| refuse("invalid", format!("`{task}` is not a task")))?)
+        }
     };
     let service = request.service.clone();
     let since_ms = request.since_ms;
@@ -64,7 +68,11 @@ impl Reading {
             }
             self.is_over = !batch.has_more && !self.follow;
             let mut missed = batch.missed;
-            self.read = batch.requests.into_iter().map(|request| self.line(request, std::mem::take(&mut missed))).collect();
+            self.read = batch
+                .requests
+                .into_iter()
+                .map(|request| self.line(request, std::mem::take(&mut missed)))
+                .collect();
             if self.read.is_empty() && self.follow {
                 self.follower.wait(found_some).await;
                 found_some = false;
@@ -77,7 +85,9 @@ impl Reading {
         let service = &self.wanted.service;
         v1::LogLine {
             at_ms: request.at_ms,
-            task: request.task.map_or_else(|| service.clone(), |task| format!("{service}.{}", task.0)),
+            task: request
+                .task
+                .map_or_else(|| service.clone(), |task| format!("{service}.{}", task.0)),
             node: self.api.node.to_string(),
             text: Vec::new(),
             end: request.number,

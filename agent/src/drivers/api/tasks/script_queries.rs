@@ -1,4 +1,5 @@
-//! `cluster.usage()` and `service.logs()`: what `disco top` and `disco logs` show, within the script's project.
+//! `cluster.usage()` and `service.logs()`: what `disco top` and `disco logs` show, within the
+//! script's project.
 
 use super::{logs, usage};
 use crate::drivers::api::Api;
@@ -14,11 +15,18 @@ const LINES_MAX: u64 = 1_000;
 const TEXT_BYTES_MAX: usize = 256 * 1024;
 
 pub(crate) async fn usage(api: &Arc<Api>, project: &ProjectName) -> Result<Value, String> {
-    wire::usage::of_project(project, async || usage::everywhere(api).await).await.map_err(|status| status.message().into())
+    wire::usage::of_project(project, async || usage::everywhere(api).await)
+        .await
+        .map_err(|status| status.message().into())
 }
 
 /// The newest lines of all tasks together, oldest first.
-pub(crate) async fn logs(api: &Arc<Api>, principal: Principal, project: &ProjectName, args: &Value) -> Result<Value, String> {
+pub(crate) async fn logs(
+    api: &Arc<Api>,
+    principal: Principal,
+    project: &ProjectName,
+    args: &Value,
+) -> Result<Value, String> {
     let tail = args["tail"].as_u64().unwrap_or(100).clamp(1, LINES_MAX) as usize;
     let service = project.full_name(args["name"].as_str().unwrap_or_default());
     if !project.owns(&service) {
@@ -26,7 +34,9 @@ pub(crate) async fn logs(api: &Arc<Api>, principal: Principal, project: &Project
     }
     let since_ms = args["since"].as_u64().map_or(0, |ms| wall_ms().saturating_sub(ms));
     let request = v1::LogsRequest { service, since_ms, tail: tail as u32, ..Default::default() };
-    let mut stream = logs::merged(api.clone(), principal, request).await.map_err(|status| status.message().to_owned())?;
+    let mut stream = logs::merged(api.clone(), principal, request)
+        .await
+        .map_err(|status| status.message().to_owned())?;
     let mut lines = VecDeque::new();
     let mut failures = Vec::new();
     let mut bytes = 0;
@@ -44,7 +54,11 @@ pub(crate) async fn logs(api: &Arc<Api>, principal: Principal, project: &Project
         }
     }
     if lines.len() < tail.min(count) {
-        return Err(format!("only {} lines fit into {} KiB: lower `tail`, or use `disco logs`", lines.len(), TEXT_BYTES_MAX / 1024));
+        return Err(format!(
+            "only {} lines fit into {} KiB: lower `tail`, or use `disco logs`",
+            lines.len(),
+            TEXT_BYTES_MAX / 1024
+        ));
     }
     let shown = |line: v1::LogLine| {
         let task = (!line.task.is_empty()).then(|| project.short_name(&line.task));

@@ -26,8 +26,13 @@ const PIECE: usize = 16 * 1024;
 /// Serves a user's request. The task can be on any node.
 ///
 /// # Errors
-/// No such task is running, the task's node cannot be reached, or the task does not accept the connection.
-pub(crate) async fn anywhere(api: &Arc<Api>, principal: Principal, mut input: Streaming<v1::TunnelPiece>) -> Result<TunnelStream, Status> {
+/// No such task is running, the task's node cannot be reached, or the task does not accept the
+/// connection.
+pub(crate) async fn anywhere(
+    api: &Arc<Api>,
+    principal: Principal,
+    mut input: Streaming<v1::TunnelPiece>,
+) -> Result<TunnelStream, Status> {
     let start = start_of(&mut input).await?;
     let FoundTask { task, node, address, unreachable } = find(api, principal, &start.task).await?;
     let start = v1::TunnelPiece { task, ..start };
@@ -36,7 +41,11 @@ pub(crate) async fn anywhere(api: &Arc<Api>, principal: Principal, mut input: St
     }
     let place = place(api)?;
     let inputs = stream::once(start).chain(input.map_while(Result::ok));
-    let output = api.peers.task_tunnel(node, &address, inputs).await.map_err(|status| explain(unreachable, status))?;
+    let output = api
+        .peers
+        .task_tunnel(node, &address, inputs)
+        .await
+        .map_err(|status| explain(unreachable, status))?;
     Ok(Box::pin(keeping(place, output)))
 }
 
@@ -44,38 +53,53 @@ pub(crate) async fn anywhere(api: &Arc<Api>, principal: Principal, mut input: St
 ///
 /// # Errors
 /// The task is not running on this node, or does not accept the connection.
-pub(crate) async fn here(api: &Arc<Api>, mut input: Streaming<v1::TunnelPiece>) -> Result<TunnelStream, Status> {
+pub(crate) async fn here(
+    api: &Arc<Api>,
+    mut input: Streaming<v1::TunnelPiece>,
+) -> Result<TunnelStream, Status> {
     let start = start_of(&mut input).await?;
     connect(api, &start, input).await
 }
 
 async fn start_of(input: &mut Streaming<v1::TunnelPiece>) -> Result<v1::TunnelPiece, Status> {
     let first = input.message().await?;
-    first.filter(|piece| !piece.task.is_empty()).ok_or_else(|| refuse("invalid", "the first piece must name a task"))
+    first
+        .filter(|piece| !piece.task.is_empty())
+        .ok_or_else(|| refuse("invalid", "the first piece must name a task"))
 }
 
 fn place(api: &Api) -> Result<SemaphoreGuardArc, Status> {
-    api.tunnels
-        .try_acquire_arc()
-        .ok_or_else(|| refuse("busy", "this node already carries as many connections of `disco forward` as it can"))
+    api.tunnels.try_acquire_arc().ok_or_else(|| {
+        refuse("busy", "this node already carries as many connections of `disco forward` as it can")
+    })
 }
 
 /// The part of a connection that reads from the task.
 struct Reading {
     task: Arc<Async<TcpStream>>,
-    /// The async task that writes the user's data to the connection. It ends when the user's side of the connection is closed.
+    /// The async task that writes the user's data to the connection. It ends when the user's side
+    /// of the connection is closed.
     writing: smol::Task<()>,
     has_ended: bool,
     _place: SemaphoreGuardArc,
 }
 
-async fn connect(api: &Arc<Api>, start: &v1::TunnelPiece, mut input: Streaming<v1::TunnelPiece>) -> Result<TunnelStream, Status> {
-    let number = start.task.rsplit('.').next().and_then(|number| number.parse().ok()).map(TaskNumber);
+async fn connect(
+    api: &Arc<Api>,
+    start: &v1::TunnelPiece,
+    mut input: Streaming<v1::TunnelPiece>,
+) -> Result<TunnelStream, Status> {
+    let number =
+        start.task.rsplit('.').next().and_then(|number| number.parse().ok()).map(TaskNumber);
     let number = number.ok_or_else(|| invalid("task", &start.task))?;
     let port = u16::try_from(start.port).map_err(|_| invalid("port", &start.port.to_string()))?;
     let place = place(api)?;
     let awake = keep_awake(api, number).await?;
-    let task = api.links.connect_inside(number, port).await.map_err(|why| refuse("not_found", format!("task {}: {why}", start.task)))?;
+    let task = api
+        .links
+        .connect_inside(number, port)
+        .await
+        .map_err(|why| refuse("not_found", format!("task {}: {why}", start.task)))?;
     // Ignore an error: this option only improves speed.
     let _ = task.get_ref().set_nodelay(true);
     let task = Arc::new(task);
@@ -91,22 +115,28 @@ async fn connect(api: &Arc<Api>, start: &v1::TunnelPiece, mut input: Streaming<v
                 break;
             }
         }
-        // This also ends `Reading`. Ignore the error: `shutdown` fails if the task has closed the connection already.
+        // This also ends `Reading`. Ignore the error: `shutdown` fails if the task has closed the
+        // connection already.
         let _ = to.get_ref().shutdown(Shutdown::Both);
     });
     let reading = Reading { task, writing, has_ended: false, _place: place };
     Ok(Box::pin(stream::unfold(reading, |mut reading| async move {
         if reading.has_ended {
-            // The user may still send data. Ending this stream would cancel `writing`, so wait until `writing` has finished.
+            // The user may still send data. Ending this stream would cancel `writing`, so wait
+            // until `writing` has finished.
             (&mut reading.writing).await;
             return None;
         }
         let mut data = vec![0; PIECE];
         let read = (&*reading.task).read(&mut data).await;
-        let piece = read.map_err(|error| refuse("unavailable", format!("the task has broken the connection: {error}"))).map(|bytes| {
-            data.truncate(bytes);
-            v1::TunnelPiece { data, ..Default::default() }
-        });
+        let piece = read
+            .map_err(|error| {
+                refuse("unavailable", format!("the task has broken the connection: {error}"))
+            })
+            .map(|bytes| {
+                data.truncate(bytes);
+                v1::TunnelPiece { data, ..Default::default() }
+            });
         reading.has_ended = piece.as_ref().map_or(true, |piece| piece.data.is_empty());
         Some((piece, reading))
     })))

@@ -1,5 +1,5 @@
-//! Reports how much memory and processor time each node and each task uses. Also reports the number of connections on each link (a link
-//! lets one service connect to another).
+//! Reports how much memory and processor time each node and each task uses. Also reports the number
+//! of connections on each link (a link lets one service connect to another).
 
 use crate::drivers::api::Api;
 use disco_model::{
@@ -41,8 +41,14 @@ pub(crate) async fn everywhere(api: &Arc<Api>) -> Result<v1::UsageReply, Status>
     Ok(v1::UsageReply { nodes })
 }
 
-pub(super) async fn of_node(api: &Api, node: NodeId, address: &str) -> Result<v1::NodeUsage, Status> {
-    let usage = async { if node == api.node { here(api).await } else { api.peers.usage(node, address).await } };
+pub(super) async fn of_node(
+    api: &Api,
+    node: NodeId,
+    address: &str,
+) -> Result<v1::NodeUsage, Status> {
+    let usage = async {
+        if node == api.node { here(api).await } else { api.peers.usage(node, address).await }
+    };
     let timeout = async {
         async_io::Timer::after(NODE_MAX).await;
         Err(refuse("unavailable", "the node does not answer"))
@@ -53,20 +59,40 @@ pub(super) async fn of_node(api: &Api, node: NodeId, address: &str) -> Result<v1
 /// # Errors
 /// The runner does not answer.
 pub(crate) async fn here(api: &Api) -> Result<v1::NodeUsage, Status> {
-    let usage = api.runner.usage().await.map_err(|error| refuse("unavailable", error.to_string()))?;
-    let links = api.links.facts().await.map_err(|error| refuse("unavailable", error.to_string()))?;
+    let usage =
+        api.runner.usage().await.map_err(|error| refuse("unavailable", error.to_string()))?;
+    let links =
+        api.links.facts().await.map_err(|error| refuse("unavailable", error.to_string()))?;
     let folder = api.programs.data_dir().to_owned();
     let machine = helpers::unblock(move || of_machine(&folder)).await;
-    let task = |usage: TaskUsage| v1::TaskUsage { task: usage.task, memory: usage.memory, busy_us: usage.busy_us };
+    let task = |usage: TaskUsage| v1::TaskUsage {
+        task: usage.task,
+        memory: usage.memory,
+        busy_us: usage.busy_us,
+    };
     let tasks = usage.tasks.into_iter().map(task).collect();
     let visitors = api.ingress.counts().await.into_iter().map(visitors).collect();
     let links = links.into_iter().map(link).collect();
     let public = Some(public(api.ingress.facts()));
-    Ok(v1::NodeUsage { tasks, links, public, visitors, visitor_load: api.ingress.load().await.map(load), ..machine })
+    Ok(v1::NodeUsage {
+        tasks,
+        links,
+        public,
+        visitors,
+        visitor_load: api.ingress.load().await.map(load),
+        ..machine
+    })
 }
 
-fn load(VisitorLoad { connections, bytes, bytes_max, refused, .. }: VisitorLoad) -> v1::VisitorLoad {
-    v1::VisitorLoad { connections, bytes, bytes_max, refused: VisitorLimit::NAMES.map(String::from).into_iter().zip(refused).collect() }
+fn load(
+    VisitorLoad { connections, bytes, bytes_max, refused, .. }: VisitorLoad,
+) -> v1::VisitorLoad {
+    v1::VisitorLoad {
+        connections,
+        bytes,
+        bytes_max,
+        refused: VisitorLimit::NAMES.map(String::from).into_iter().zip(refused).collect(),
+    }
 }
 
 fn visitors(count: ingress::RequestCount) -> v1::VisitorCount {
@@ -75,7 +101,11 @@ fn visitors(count: ingress::RequestCount) -> v1::VisitorCount {
 
 fn public(facts: ingress::IngressStatus) -> v1::PublicPorts {
     let ingress::IngressStatus { http, https, problem } = facts;
-    v1::PublicPorts { http: http.unwrap_or_default(), https: https.unwrap_or_default(), problem: problem.unwrap_or_default() }
+    v1::PublicPorts {
+        http: http.unwrap_or_default(),
+        https: https.unwrap_or_default(),
+        problem: problem.unwrap_or_default(),
+    }
 }
 
 fn link(facts: LinkStatistics) -> v1::LinkUsage {
@@ -94,12 +124,27 @@ fn link(facts: LinkStatistics) -> v1::LinkUsage {
     }
 }
 
-/// Returns the whole machine's memory and processor time, and the size of the disk that holds this folder.
+/// Returns the whole machine's memory and processor time, and the size of the disk that holds this
+/// folder.
 fn of_machine(folder: &Path) -> v1::NodeUsage {
     let (disk, disk_free) = free_space::size(folder).unwrap_or_default();
     let memory = machine::memory();
     let machine::CpuTimes { cpus, busy_us } = machine::busy();
     let memory_used = memory.saturating_sub(machine::memory_available());
-    let host = Some(v1::Host { kernel: machine::kernel(), controllers: machine::controllers(), wall_ms: wall_clock::wall_ms() });
-    v1::NodeUsage { host, answered: true, memory, memory_used, busy_us, cpus, disk, disk_free, ..Default::default() }
+    let host = Some(v1::Host {
+        kernel: machine::kernel(),
+        controllers: machine::controllers(),
+        wall_ms: wall_clock::wall_ms(),
+    });
+    v1::NodeUsage {
+        host,
+        answered: true,
+        memory,
+        memory_used,
+        busy_us,
+        cpus,
+        disk,
+        disk_free,
+        ..Default::default()
+    }
 }

@@ -1,11 +1,13 @@
 //! Finds import cycles ("circles") between modules.
 //!
-//! The search looks at imports between sibling modules. A folder and everything in it count as one module, so two folders that
-//! import each other are a circle, too. The folder's own file (`mod.rs`) and the modules in the folder may import each other: this is not
-//! reported as a circle.
+//! The search looks at imports between sibling modules. A folder and everything in it count as one
+//! module, so two folders that import each other are a circle, too. The folder's own file
+//! (`mod.rs`) and the modules in the folder may import each other: this is not reported as a
+//! circle.
 //!
-//! The folders of the six subjects do not count as modules, because subjects refer to each other: a service has volumes, and a volume its
-//! services. Their files count as siblings, so they still may form no circle.
+//! The folders of the six subjects do not count as modules, because subjects refer to each other: a
+//! service has volumes, and a volume its services. Their files count as siblings, so they still may
+//! form no circle.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -17,7 +19,8 @@ const SUBJECTS: [&str; 6] = ["cluster", "machines", "projects", "services", "vol
 const EXPORTS_MAX: usize = 8;
 
 /// The keywords that introduce an item's name.
-const ITEMS: [&str; 9] = ["const", "enum", "fn", "mod", "static", "struct", "trait", "type", "union"];
+const ITEMS: [&str; 9] =
+    ["const", "enum", "fn", "mod", "static", "struct", "trait", "type", "union"];
 
 /// The modules of one crate, keyed by path. The crate's root module has an empty path.
 #[derive(Default)]
@@ -25,8 +28,8 @@ pub struct Modules(BTreeMap<Path, Module>);
 
 #[derive(Default)]
 struct Module {
-    /// The names of the module's items. The set also contains the names of methods. That is harmless, because a path in another module
-    /// never begins with a method's name.
+    /// The names of the module's items. The set also contains the names of methods. That is
+    /// harmless, because a path in another module never begins with a method's name.
     items: BTreeSet<String>,
     /// For each name that the module imports with `use`, the path that it refers to.
     imports: BTreeMap<String, Path>,
@@ -41,7 +44,8 @@ struct Module {
 type Graph = BTreeMap<String, BTreeMap<String, String>>;
 
 impl Modules {
-    /// Adds a source file. `file` is its path relative to `src/`. `code` must contain no comments and no tests.
+    /// Adds a source file. `file` is its path relative to `src/`. `code` must contain no comments
+    /// and no tests.
     pub fn add(&mut self, file: &str, code: &str) {
         let mut path: Path = file.trim_end_matches(".rs").split('/').map(str::to_owned).collect();
         if path.last().is_some_and(|name| ["mod", "lib", "main"].contains(&name.as_str())) {
@@ -68,7 +72,8 @@ impl Modules {
                     path.push((*name).to_owned());
                     rest = after;
                 }
-                // Skip single names: they are either defined in this module or imported by a `use` line.
+                // Skip single names: they are either defined in this module or imported by a `use`
+                // line.
                 if path.len() > 1 {
                     module.uses.insert(path);
                 }
@@ -82,11 +87,16 @@ impl Modules {
         let mut found = Vec::new();
         for (folder, graph) in self.graphs() {
             for start in graph.keys() {
-                // The search finds a circle once for each of its members, so report only the result that starts at the member with the
-                // smallest name.
-                let Some(circle) = circle(&graph, start).filter(|circle| circle.iter().min() == Some(&start)) else { continue };
+                // The search finds a circle once for each of its members, so report only the result
+                // that starts at the member with the smallest name.
+                let Some(circle) =
+                    circle(&graph, start).filter(|circle| circle.iter().min() == Some(&start))
+                else {
+                    continue;
+                };
                 let after = circle.iter().cycle().skip(1);
-                let lines: Vec<&str> = circle.iter().zip(after).map(|(from, to)| graph[*from][*to].as_str()).collect();
+                let lines: Vec<&str> =
+                    circle.iter().zip(after).map(|(from, to)| graph[*from][*to].as_str()).collect();
                 found.push(format!("{}: {}", folder.join("/"), lines.join(", ")));
             }
         }
@@ -112,12 +122,15 @@ impl Modules {
         graphs
     }
 
-    /// Joins the name of a subject's folder with the next name. A layer has subjects if it has all six.
+    /// Joins the name of a subject's folder with the next name. A layer has subjects if it has all
+    /// six.
     fn without_subjects(&self, path: &[String]) -> Path {
         let mut names = Path::new();
         for (index, name) in path.iter().enumerate() {
             let is_in_subject = path[..index].split_last().is_some_and(|(folder, layer)| {
-                let exists = |subject: &&str| self.0.contains_key(&[layer, &[(*subject).to_owned()]].concat());
+                let exists = |subject: &&str| {
+                    self.0.contains_key(&[layer, &[(*subject).to_owned()]].concat())
+                };
                 SUBJECTS.contains(&folder.as_str()) && SUBJECTS.iter().all(exists)
             });
             match names.last_mut() {
@@ -128,8 +141,8 @@ impl Modules {
         names
     }
 
-    /// Resolves `path` as it appears in the module `from`. Returns the module that defines the item, or `None` if the definition is in
-    /// another crate.
+    /// Resolves `path` as it appears in the module `from`. Returns the module that defines the
+    /// item, or `None` if the definition is in another crate.
     fn resolve(&self, from: &[String], path: &[String], exports: usize) -> Option<Path> {
         let mut at = from.to_vec();
         let mut names = path;
@@ -150,17 +163,21 @@ impl Modules {
                 continue;
             }
             at.pop();
-            // If a folder's `mod.rs` merely re-exports a name, the name belongs to the module that defines it.
+            // If a folder's `mod.rs` merely re-exports a name, the name belongs to the module that
+            // defines it.
             return Some(self.resolve_import(&at, &names[index..], exports).unwrap_or(at));
         }
         Some(at)
     }
 
-    /// Like `resolve`, for a path that begins with a name from a `use` line of the module `at`. Also returns `None` if no `use` line has
-    /// this name.
+    /// Like `resolve`, for a path that begins with a name from a `use` line of the module `at`.
+    /// Also returns `None` if no `use` line has this name.
     fn resolve_import(&self, at: &[String], path: &[String], exports: usize) -> Option<Path> {
         let (name, rest) = path.split_first()?;
-        let module = self.0.get(at).filter(|module| exports < EXPORTS_MAX && !module.items.contains(name))?;
+        let module = self
+            .0
+            .get(at)
+            .filter(|module| exports < EXPORTS_MAX && !module.items.contains(name))?;
         if let Some(import) = module.imports.get(name) {
             return self.resolve(at, &[import, rest].concat(), exports + 1);
         }
@@ -175,7 +192,8 @@ impl Modules {
 }
 
 impl Module {
-    /// Records an import of `path`. `name` is the name under which the `use` line imports the path, or `*` for a glob import.
+    /// Records an import of `path`. `name` is the name under which the `use` line imports the path,
+    /// or `*` for a glob import.
     fn import(&mut self, name: String, mut path: Path) {
         if name == "*" {
             path.pop();
@@ -204,8 +222,13 @@ fn circle<'a>(graph: &'a Graph, start: &'a String) -> Option<Vec<&'a String>> {
     None
 }
 
-/// Reads one tree of a `use` line, like `a::{b, c as d}`, into names and their paths. Returns what follows the tree.
-fn read_tree<'a, 'b>(mut rest: &'a [&'b str], before: &[String], into: &mut Vec<(String, Path)>) -> &'a [&'b str] {
+/// Reads one tree of a `use` line, like `a::{b, c as d}`, into names and their paths. Returns what
+/// follows the tree.
+fn read_tree<'a, 'b>(
+    mut rest: &'a [&'b str],
+    before: &[String],
+    into: &mut Vec<(String, Path)>,
+) -> &'a [&'b str] {
     let mut path = before.to_vec();
     loop {
         match rest {
@@ -270,9 +293,19 @@ fn a_circle_is_found_however_it_is_written() {
         modules.circles()
     };
     let below = ("low.rs", "use std::fmt; pub struct Low;");
-    assert_eq!(circles(&[("lib.rs", "mod top; mod low; use top::Top;"), ("top.rs", "use crate::{low::Low};"), below]), [""; 0]);
+    assert_eq!(
+        circles(&[
+            ("lib.rs", "mod top; mod low; use top::Top;"),
+            ("top.rs", "use crate::{low::Low};"),
+            below
+        ]),
+        [""; 0]
+    );
     let back = ("low.rs", "fn up() { crate::top::call::<u8>() }");
-    assert_eq!(circles(&[("top.rs", "use super::low as l;"), back]), [": low uses crate::top::call, top uses super::low"]);
+    assert_eq!(
+        circles(&[("top.rs", "use super::low as l;"), back]),
+        [": low uses crate::top::call, top uses super::low"]
+    );
     // A circle of three modules. One of them is imported through a re-export in `mod.rs`.
     let files = [
         ("net/mod.rs", "pub use wire::{self, Frame};"),
@@ -281,16 +314,22 @@ fn a_circle_is_found_however_it_is_written() {
         ("clock/mod.rs", "mod tick; use tick::Tick;"),
         ("clock/tick.rs", "use super::Clock; use crate::net::Frame;"),
     ];
-    assert_eq!(circles(&files), [": clock/tick uses crate::net::Frame, net/wire uses crate::disk::File, disk uses crate::clock"]);
+    assert_eq!(
+        circles(&files),
+        [": clock/tick uses crate::net::Frame, net/wire uses crate::disk::File, disk uses \
+          crate::clock"]
+    );
     assert_eq!(circles(&files[..4]), [""; 0]);
-    // A circle through a path in a function body. The path begins with the name of an imported folder.
+    // A circle through a path in a function body. The path begins with the name of an imported
+    // folder.
     let files = [
         ("net/mod.rs", "mod api; mod wire;"),
         ("net/api.rs", "use super::wire;"),
         ("net/wire.rs", "use crate::net; fn up() { Vec::<u8>::new(); net::api::call() }"),
     ];
     assert_eq!(circles(&files), ["net: net/api uses super::wire, net/wire uses net::api::call"]);
-    // `mod.rs` re-exports everything from two modules, and one of those modules defines the imported name.
+    // `mod.rs` re-exports everything from two modules, and one of those modules defines the
+    // imported name.
     let files = [
         ("net/mod.rs", "pub use wire::*; pub use api::*;"),
         ("net/api.rs", "use super::links; pub struct Api;"),
@@ -301,7 +340,11 @@ fn a_circle_is_found_however_it_is_written() {
     // Subjects may use each other, but their files may not.
     let names = SUBJECTS.map(|subject| format!("{subject}/mod.rs"));
     let mut files: Vec<(&str, &str)> = names.iter().map(|name| (name.as_str(), "")).collect();
-    files.extend([("services/a.rs", "use crate::volumes::b;"), ("volumes/b.rs", "use crate::services::c;"), ("services/c.rs", "")]);
+    files.extend([
+        ("services/a.rs", "use crate::volumes::b;"),
+        ("volumes/b.rs", "use crate::services::c;"),
+        ("services/c.rs", ""),
+    ]);
     assert_eq!(circles(&files), [""; 0]);
     files.push(("services/c.rs", "use super::a;"));
     assert_eq!(circles(&files).len(), 1);

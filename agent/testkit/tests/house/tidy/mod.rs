@@ -1,7 +1,7 @@
 //! Checks this repository's coding rules, as far as a program can check them.
 //!
-//! The rules cover imports between folders, `unsafe`, libraries, file headers, and the code map. Each test lists everything
-//! that breaks its rule, so that one run shows all violations.
+//! The rules cover imports between folders, `unsafe`, libraries, file headers, and the code map.
+//! Each test lists everything that breaks its rule, so that one run shows all violations.
 
 mod borders;
 mod circles;
@@ -23,14 +23,19 @@ struct Source {
 }
 
 impl Source {
-    /// Returns the lines of code with their line numbers. Skips comments, and also the tests at the end of the file.
+    /// Returns the lines of code with their line numbers. Skips comments, and also the tests at the
+    /// end of the file.
     fn code(&self) -> impl Iterator<Item = (usize, &str)> {
         let lines: Vec<&str> = self.text.lines().collect();
-        // The code ends at an inline test module. It does not end at `#[cfg(test)] mod tests;`, because that line only names a file with
-        // tests and may appear above the code.
+        // The code ends at an inline test module. It does not end at `#[cfg(test)] mod tests;`,
+        // because that line only names a file with tests and may appear above the code.
         let is_end = |two: &[&str]| two[0].starts_with("#[cfg(test)]") && two[1].ends_with('{');
         let end = lines.windows(2).position(is_end).unwrap_or(lines.len());
-        lines.into_iter().take(end).enumerate().map(|(index, line)| (index + 1, without_comment(line)))
+        lines
+            .into_iter()
+            .take(end)
+            .enumerate()
+            .map(|(index, line)| (index + 1, without_comment(line)))
     }
 
     fn is_under(&self, folders: &[&str]) -> bool {
@@ -43,12 +48,13 @@ impl Source {
 }
 
 fn without_comment(line: &str) -> &str {
-    // This also cuts a line at a `//` inside a string. That is harmless: such a string is a URL (`https://`), and no rule applies to the
-    // rest of a URL.
+    // This also cuts a line at a `//` inside a string. That is harmless: such a string is a URL
+    // (`https://`), and no rule applies to the rest of a URL.
     line.find("//").map_or(line, |at| &line[..at])
 }
 
-/// Leaves out string literals, because they may contain a name from another format or protocol that happens to match a banned Rust name.
+/// Leaves out string literals, because they may contain a name from another format or protocol that
+/// happens to match a banned Rust name.
 fn without_texts(line: &str) -> String {
     line.split('"').step_by(2).collect::<Vec<_>>().join("\"\"")
 }
@@ -57,9 +63,16 @@ fn without_texts(line: &str) -> String {
 fn sources() -> Vec<Source> {
     let mut paths = Vec::new();
     for package in ["agent", "ctl", "memprof", "proto", "sigv4-ec2"] {
-        collect(&Path::new(ROOT).join(package), &mut |path| path.extension().is_some_and(|is| is == "rs"), &mut paths);
+        collect(
+            &Path::new(ROOT).join(package),
+            &mut |path| path.extension().is_some_and(|is| is == "rs"),
+            &mut paths,
+        );
     }
-    let read = |path: PathBuf| Source { path: relative(&path), text: fs::read_to_string(&path).expect("the file was just listed") };
+    let read = |path: PathBuf| Source {
+        path: relative(&path),
+        text: fs::read_to_string(&path).expect("the file was just listed"),
+    };
     let found: Vec<Source> = paths.into_iter().map(read).collect();
     assert!(found.len() > 50, "the walk found only {} files", found.len());
     found
@@ -86,14 +99,17 @@ fn relative(path: &Path) -> String {
 
 /// Whether `line` contains `word` as a whole word, and not as a part of a longer name.
 fn has_word(line: &str, word: &str) -> bool {
-    let is_name = |byte: Option<&u8>| byte.is_some_and(|byte| byte.is_ascii_alphanumeric() || *byte == b'_');
+    let is_name =
+        |byte: Option<&u8>| byte.is_some_and(|byte| byte.is_ascii_alphanumeric() || *byte == b'_');
     line.match_indices(word).any(|(at, _)| {
         let bytes = line.as_bytes();
-        !is_name(at.checked_sub(1).and_then(|before| bytes.get(before))) && !is_name(bytes.get(at + word.len()))
+        !is_name(at.checked_sub(1).and_then(|before| bytes.get(before)))
+            && !is_name(bytes.get(at + word.len()))
     })
 }
 
-/// Returns the lines of code that contain one of `words`. Searches the files in `folders`, and skips the files in `except`.
+/// Returns the lines of code that contain one of `words`. Searches the files in `folders`, and
+/// skips the files in `except`.
 fn uses(folders: &[&str], except: &[&str], words: &[&str]) -> Vec<String> {
     let mut found = Vec::new();
     for source in sources() {
@@ -147,7 +163,10 @@ fn the_logic_does_no_io_and_reads_no_clock() {
 
 #[test]
 fn drivers_import_neither_the_logic_nor_the_daemon() {
-    assert_none("drivers may not import logic or daemon", uses(&["agent/src/drivers/"], &[], &["disco_core", "crate::daemon"]));
+    assert_none(
+        "drivers may not import logic or daemon",
+        uses(&["agent/src/drivers/"], &[], &["disco_core", "crate::daemon"]),
+    );
 }
 
 #[test]
@@ -158,8 +177,13 @@ fn no_modules_import_each_other_in_a_circle() {
         let code: Vec<&str> = source.code().map(|(_, line)| line).collect();
         crates.entry(format!("{package}/src/")).or_default().add(file, &code.join("\n"));
     }
-    let circles = crates.iter().flat_map(|(name, modules)| modules.circles().into_iter().map(move |circle| format!("{name}{circle}")));
-    assert_none("modules import each other; move the shared code into a module that both can import", circles.collect());
+    let circles = crates.iter().flat_map(|(name, modules)| {
+        modules.circles().into_iter().map(move |circle| format!("{name}{circle}"))
+    });
+    assert_none(
+        "modules import each other; move the shared code into a module that both can import",
+        circles.collect(),
+    );
 }
 
 #[test]
@@ -170,8 +194,16 @@ fn each_library_is_used_in_one_place() {
             &["agent/src/drivers/api/", "agent/src/drivers/peers/"],
             &["v1"],
         ),
-        ("only the child of a script may use Boa's engine", &["agent/script/src/child/"], &["boa_engine", "boa_gc"]),
-        ("only logic/raft may use raft-rs", &["agent/core/src/logic/raft"], &["use raft", "eraftpb", "RawNode", "prost_for_raft", "slog"]),
+        (
+            "only the child of a script may use Boa's engine",
+            &["agent/script/src/child/"],
+            &["boa_engine", "boa_gc"],
+        ),
+        (
+            "only logic/raft may use raft-rs",
+            &["agent/core/src/logic/raft"],
+            &["use raft", "eraftpb", "RawNode", "prost_for_raft", "slog"],
+        ),
         ("only drivers/store may use redb", &["agent/src/drivers/store/"], &["use redb", "redb::"]),
     ];
     for (rule, home, words) in rules {
@@ -188,19 +220,27 @@ fn unsafe_code_is_in_one_folder_and_each_block_has_a_safety_comment() {
             continue;
         }
         let lines: Vec<&str> = source.text.lines().collect();
-        for (index, line) in lines.iter().enumerate().filter(|(_, line)| has_word(without_comment(line), "unsafe")) {
+        for (index, line) in
+            lines.iter().enumerate().filter(|(_, line)| has_word(without_comment(line), "unsafe"))
+        {
             let home = source.is_under(&["agent/os/src/syscall/"]);
-            let explained =
-                lines[index.saturating_sub(6)..=index].iter().any(|above| above.contains("SAFETY") || above.contains("# Safety"));
+            let explained = lines[index.saturating_sub(6)..=index]
+                .iter()
+                .any(|above| above.contains("SAFETY") || above.contains("# Safety"));
             if !home || !explained {
                 broken.push(format!("{}:{}: {}", source.path, index + 1, line.trim()));
             }
         }
-        if source.text.contains("allow(unsafe_code)") && !source.is_under(&["agent/os/src/syscall/"]) {
+        if source.text.contains("allow(unsafe_code)")
+            && !source.is_under(&["agent/os/src/syscall/"])
+        {
             broken.push(format!("{}: allows unsafe code", source.path));
         }
     }
-    assert_none("unsafe code must be in agent/os/src/syscall/, and each block needs a SAFETY comment", broken);
+    assert_none(
+        "unsafe code must be in agent/os/src/syscall/, and each block needs a SAFETY comment",
+        broken,
+    );
 }
 
 #[test]
@@ -208,7 +248,10 @@ fn source_files_begin_with_their_purpose() {
     let mut broken = Vec::new();
     for source in sources() {
         if !source.text.starts_with("//!") {
-            broken.push(format!("{}: does not begin with a `//!` comment, which says why the file exists", source.path));
+            broken.push(format!(
+                "{}: does not begin with a `//!` comment, which says why the file exists",
+                source.path
+            ));
         }
     }
     assert_none("a source file must have one purpose, and its first comment must state it", broken);
@@ -217,21 +260,42 @@ fn source_files_begin_with_their_purpose() {
 #[test]
 fn a_folder_of_rust_source_has_at_most_25_entries() {
     let sources = sources();
-    let folders: BTreeSet<&Path> = sources.iter().filter_map(|source| Path::new(&source.path).parent()).collect();
-    let count = |folder: &Path| fs::read_dir(Path::new(ROOT).join(folder)).expect("the folder has a source file").count();
-    let crowded = folders.into_iter().filter(|folder| count(folder) > 25).map(|folder| folder.display().to_string());
-    assert_none("these folders are too full to take in at a glance; sort their files into subfolders", crowded.collect());
+    let folders: BTreeSet<&Path> =
+        sources.iter().filter_map(|source| Path::new(&source.path).parent()).collect();
+    let count = |folder: &Path| {
+        fs::read_dir(Path::new(ROOT).join(folder)).expect("the folder has a source file").count()
+    };
+    let crowded = folders
+        .into_iter()
+        .filter(|folder| count(folder) > 25)
+        .map(|folder| folder.display().to_string());
+    assert_none(
+        "these folders are too full to take in at a glance; sort their files into subfolders",
+        crowded.collect(),
+    );
 }
 
 #[test]
 fn there_are_no_todo_comments() {
     // Each word is split in two, so that the test does not find it in its own file.
-    let words = [["#[ign", "ore"], ["TO", "DO"], ["FIX", "ME"], ["allow(dead", "_code)"], ["unimpl", "emented!"], ["to", "do!("]]
-        .map(|parts| parts.concat());
+    let words = [
+        ["#[ign", "ore"],
+        ["TO", "DO"],
+        ["FIX", "ME"],
+        ["allow(dead", "_code)"],
+        ["unimpl", "emented!"],
+        ["to", "do!("],
+    ]
+    .map(|parts| parts.concat());
     let mut broken = Vec::new();
     for source in sources() {
         for (index, line) in source.text.lines().enumerate() {
-            broken.extend(words.iter().filter(|word| line.contains(*word)).map(|word| format!("{}:{}: {word}", source.path, index + 1)));
+            broken.extend(
+                words
+                    .iter()
+                    .filter(|word| line.contains(*word))
+                    .map(|word| format!("{}:{}: {word}", source.path, index + 1)),
+            );
         }
     }
     assert_none("stubs and ignored tests are not allowed", broken);
@@ -239,7 +303,8 @@ fn there_are_no_todo_comments() {
 
 #[test]
 fn the_code_map_is_complete() {
-    let map = fs::read_to_string(Path::new(ROOT).join("docs/code-map.md")).expect("the page exists");
+    let map =
+        fs::read_to_string(Path::new(ROOT).join("docs/code-map.md")).expect("the page exists");
     let mut folders = Vec::new();
     for entry in fs::read_dir(ROOT).expect("the top can be listed").flatten() {
         let name = entry.file_name().to_string_lossy().into_owned();
@@ -256,7 +321,8 @@ fn the_code_map_is_complete() {
             modules(&entry.path().join("src"), &mut folders);
         }
     }
-    let missing: Vec<String> = folders.into_iter().filter(|folder| !map.contains(&format!("`{folder}`"))).collect();
+    let missing: Vec<String> =
+        folders.into_iter().filter(|folder| !map.contains(&format!("`{folder}`"))).collect();
     assert_none("folders missing from the code map", missing);
 }
 
@@ -265,7 +331,10 @@ fn modules(source: &Path, into: &mut Vec<String>) {
     let mut files = Vec::new();
     collect(source, &mut |_| true, &mut files);
     for file in files {
-        let folder = file.parent().and_then(|folder| folder.strip_prefix(source).ok()).expect("the walk began there");
+        let folder = file
+            .parent()
+            .and_then(|folder| folder.strip_prefix(source).ok())
+            .expect("the walk began there");
         let name = format!("{}/", folder.to_string_lossy());
         if name != "/" && !into.contains(&name) {
             into.push(name);
@@ -277,25 +346,39 @@ fn modules(source: &Path, into: &mut Vec<String>) {
 fn scripts_run_and_end_only_what_they_started() {
     let mut broken = Vec::new();
     let mut files = Vec::new();
-    let is_script = |path: &Path| path.extension().is_none() || path.extension().is_some_and(|is| is == "sh");
-    // The folders in `scripts/images/` are the file trees of container images, so the test skips them.
-    let in_image = |path: &Path| path.strip_prefix(Path::new(ROOT).join("scripts/images")).is_ok_and(|path| path.components().count() > 1);
-    collect(&Path::new(ROOT).join("scripts"), &mut |path| is_script(path) && !in_image(path), &mut files);
+    let is_script =
+        |path: &Path| path.extension().is_none() || path.extension().is_some_and(|is| is == "sh");
+    // The folders in `scripts/images/` are the file trees of container images, so the test skips
+    // them.
+    let in_image = |path: &Path| {
+        path.strip_prefix(Path::new(ROOT).join("scripts/images"))
+            .is_ok_and(|path| path.components().count() > 1)
+    };
+    collect(
+        &Path::new(ROOT).join("scripts"),
+        &mut |path| is_script(path) && !in_image(path),
+        &mut files,
+    );
     files.push(Path::new(ROOT).join(".ci/run"));
     for path in files {
         let text = fs::read_to_string(&path).expect("the file was just listed");
         let name = relative(&path);
         for broad in [["pk", "ill"], ["kill", "all"]].map(|parts| parts.concat()) {
             if text.contains(&broad) {
-                broken.push(format!("{name}: {broad} may end processes that the script did not start"));
+                broken.push(format!(
+                    "{name}: {broad} may end processes that the script did not start"
+                ));
             }
         }
-        let runs = fs::metadata(&path).expect("the file was just read").permissions().mode() & 0o111 != 0;
+        let runs =
+            fs::metadata(&path).expect("the file was just read").permissions().mode() & 0o111 != 0;
         // Files without a `#!` line are included by other scripts and need not be executable.
         if text.starts_with("#!") && !runs {
             broken.push(format!("{name}: is not executable"));
         }
-        let is_setting = ["Dockerfile", ".dockerignore", ".gitignore"].iter().any(|setting| path.ends_with(setting));
+        let is_setting = ["Dockerfile", ".dockerignore", ".gitignore"]
+            .iter()
+            .any(|setting| path.ends_with(setting));
         if !text.starts_with("#!") && path.extension().is_none() && !is_setting {
             broken.push(format!("{name}: its first line must name the program that runs it"));
         }
@@ -313,11 +396,20 @@ fn the_words_of_a_rule_are_whole_words() {
 
 #[test]
 fn every_test_program_is_in_a_part() {
-    let table = fs::read_to_string(Path::new(ROOT).join("scripts/gate/parts.py")).expect("the file exists");
+    let table =
+        fs::read_to_string(Path::new(ROOT).join("scripts/gate/parts.py")).expect("the file exists");
     let sources = sources();
-    let files = sources.iter().filter_map(|source| source.path.split_once("/tests/").filter(|(folder, _)| !folder.contains("/src")));
-    let programs =
-        files.filter_map(|(_, file)| file.strip_suffix("/main.rs").or(file.strip_suffix(".rs"))).filter(|name| !name.contains('/'));
-    let missing = programs.filter(|name| ![format!("\"{name}\""), format!("\"{name}:")].iter().any(|job| table.contains(job)));
-    assert_none("scripts/test does not run these test programs", missing.map(str::to_owned).collect());
+    let files = sources.iter().filter_map(|source| {
+        source.path.split_once("/tests/").filter(|(folder, _)| !folder.contains("/src"))
+    });
+    let programs = files
+        .filter_map(|(_, file)| file.strip_suffix("/main.rs").or(file.strip_suffix(".rs")))
+        .filter(|name| !name.contains('/'));
+    let missing = programs.filter(|name| {
+        ![format!("\"{name}\""), format!("\"{name}:")].iter().any(|job| table.contains(job))
+    });
+    assert_none(
+        "scripts/test does not run these test programs",
+        missing.map(str::to_owned).collect(),
+    );
 }

@@ -1,7 +1,7 @@
 //! Opens the page in the user's browser.
 //!
-//! All users of a machine can read command lines, and the page's address is a secret. So the browser gets the name of a private file that
-//! redirects to the page.
+//! All users of a machine can read command lines, and the page's address is a secret. So the
+//! browser gets the name of a private file that redirects to the page.
 
 use crate::cluster::client::random;
 use std::{
@@ -31,10 +31,16 @@ pub fn open(url: &str) -> io::Result<Option<Redirect>> {
     if variable("DISPLAY").or_else(|| variable("WAYLAND_DISPLAY")).is_none() {
         return Ok(None);
     }
-    let path = variable("XDG_RUNTIME_DIR").map_or_else(env::temp_dir, PathBuf::from).join(format!("disco-ui-{:016x}.html", random()));
+    let path = variable("XDG_RUNTIME_DIR")
+        .map_or_else(env::temp_dir, PathBuf::from)
+        .join(format!("disco-ui-{:016x}.html", random()));
     let mut file = fs::OpenOptions::new().write(true).create_new(true).mode(0o600).open(&path)?;
     let redirect = Redirect(path);
-    writeln!(file, "<!doctype html><meta http-equiv=\"refresh\" content=\"0; url={url}\"><a href=\"{url}\">Disco</a>")?;
+    writeln!(
+        file,
+        "<!doctype html><meta http-equiv=\"refresh\" content=\"0; url={url}\"><a \
+         href=\"{url}\">Disco</a>"
+    )?;
     Command::new(if cfg!(target_os = "macos") { "open" } else { "xdg-open" })
         .arg(&redirect.0)
         .stdin(Stdio::null())

@@ -1,4 +1,5 @@
-//! Records the nodes' processor time, memory, connections and requests since `disco ui` started. Keeps at most the last hour.
+//! Records the nodes' processor time, memory, connections and requests since `disco ui` started.
+//! Keeps at most the last hour.
 
 use proto::v1;
 use serde_json::{Value, json};
@@ -20,8 +21,9 @@ pub struct History {
 struct Counters<const N: usize>(BTreeMap<[String; N], u64>);
 
 impl<const N: usize> Counters<N> {
-    /// Returns how much a counter has grown since its previous reading. After a restart, a node counts from 0 again. For the first reading
-    /// of a counter, the result is 0, because that reading covers the time before `disco ui` started.
+    /// Returns how much a counter has grown since its previous reading. After a restart, a node
+    /// counts from 0 again. For the first reading of a counter, the result is 0, because that
+    /// reading covers the time before `disco ui` started.
     fn growth(&mut self, key: [&String; N], count: u64) -> u64 {
         let before = self.0.insert(key.map(String::clone), count).unwrap_or(count);
         count.checked_sub(before).unwrap_or(count)
@@ -30,7 +32,8 @@ impl<const N: usize> Counters<N> {
 
 struct Point {
     at_ms: u64,
-    /// For each node, by name: its processor use in percent of all its processors, and its memory use in bytes.
+    /// For each node, by name: its processor use in percent of all its processors, and its memory
+    /// use in bytes.
     nodes: BTreeMap<String, (u64, u64)>,
     /// New connections over all links.
     connections: u64,
@@ -39,8 +42,14 @@ struct Point {
 }
 
 impl History {
-    /// `percent` takes a node's id and returns the node's processor use, in percent of one processor.
-    pub fn add(&mut self, at_ms: u64, usage: &v1::UsageReply, percent: impl Fn(&str) -> Option<u64>) {
+    /// `percent` takes a node's id and returns the node's processor use, in percent of one
+    /// processor.
+    pub fn add(
+        &mut self,
+        at_ms: u64,
+        usage: &v1::UsageReply,
+        percent: impl Fn(&str) -> Option<u64>,
+    ) {
         let answered = || usage.nodes.iter().filter(|node| node.answered);
         let one = |node: &v1::NodeUsage| {
             let busy = percent(&node.node)? / u64::from(node.cpus.max(1));
@@ -49,7 +58,9 @@ impl History {
         let (mut connections, mut requests) = (0, 0);
         for node in answered() {
             for link in &node.links {
-                connections += self.connections.growth([&node.node, &link.service, &link.target], link.opened + link.failed);
+                connections += self
+                    .connections
+                    .growth([&node.node, &link.service, &link.target], link.opened + link.failed);
             }
             for count in &node.visitors {
                 requests += self.requests.growth([&node.node, &count.service], count.requests);
@@ -75,7 +86,12 @@ mod tests {
     use super::*;
 
     fn usage(opened: u64, answered: bool) -> v1::UsageReply {
-        let link = v1::LinkUsage { service: "web".into(), target: "db".into(), opened, ..Default::default() };
+        let link = v1::LinkUsage {
+            service: "web".into(),
+            target: "db".into(),
+            opened,
+            ..Default::default()
+        };
         let node = v1::NodeUsage {
             node: "1".into(),
             name: "n1".into(),
@@ -83,7 +99,11 @@ mod tests {
             cpus: 2,
             memory_used: 7,
             links: vec![link],
-            visitors: vec![v1::VisitorCount { service: "web".into(), requests: 2 * opened, errors: 0 }],
+            visitors: vec![v1::VisitorCount {
+                service: "web".into(),
+                requests: 2 * opened,
+                errors: 0,
+            }],
             ..Default::default()
         };
         v1::UsageReply { nodes: vec![node] }
@@ -92,12 +112,20 @@ mod tests {
     #[test]
     fn only_new_connections_count_and_old_points_are_forgotten() {
         let mut history = History::default();
-        for (second, opened, answered) in [(0, 100, true), (2, 105, true), (4, 0, false), (6, 106, true), (8, 3, true)] {
+        for (second, opened, answered) in
+            [(0, 100, true), (2, 105, true), (4, 0, false), (6, 106, true), (8, 3, true)]
+        {
             history.add(1_000 * second, &usage(opened, answered), |_| Some(50));
         }
         let points = history.after(0);
-        assert_eq!(points[0], json!({ "at_ms": 2_000, "nodes": { "n1": [25, 7] }, "connections": 5, "requests": 10 }));
-        assert_eq!(points[1], json!({ "at_ms": 4_000, "nodes": {}, "connections": 0, "requests": 0 }));
+        assert_eq!(
+            points[0],
+            json!({ "at_ms": 2_000, "nodes": { "n1": [25, 7] }, "connections": 5, "requests": 10 })
+        );
+        assert_eq!(
+            points[1],
+            json!({ "at_ms": 4_000, "nodes": {}, "connections": 0, "requests": 0 })
+        );
         assert_eq!((&points[2]["connections"], &points[3]["connections"]), (&json!(1), &json!(3)));
         history.add(KEPT_MS + 5_000, &usage(3, true), |_| None);
         assert_eq!(history.after(0).len(), 3);

@@ -1,8 +1,9 @@
 //! `disco ui`: shows the cluster in the user's browser.
 //!
-//! This process reads the cluster's state and serves one page, so the nodes need no web server. The page's URL contains a random part,
-//! because other users of this machine can connect to the port, too. The browser runs only the page's own script: the Content Security
-//! Policy identifies that script by a nonce, which changes with each start.
+//! This process reads the cluster's state and serves one page, so the nodes need no web server. The
+//! page's URL contains a random part, because other users of this machine can connect to the port,
+//! too. The browser runs only the page's own script: the Content Security Policy identifies that
+//! script by a nonce, which changes with each start.
 
 mod browser;
 mod history;
@@ -43,9 +44,18 @@ const LOG_LINES: u32 = 200;
 /// How many log lines may be queued for the browser.
 const LINES_AHEAD: usize = 64;
 
-pub async fn run(mut session: ClusterSession, spawner: &Spawner, port: u16, opens: bool) -> Result<Exit, Failure> {
-    let listener = web::listen(([127, 0, 0, 1], port).into()).map_err(|failure| failure.inside(CANNOT))?;
-    let address = listener.get_ref().local_addr().map_err(|error| Failure::error(CANNOT).because(error.to_string()))?;
+pub async fn run(
+    mut session: ClusterSession,
+    spawner: &Spawner,
+    port: u16,
+    opens: bool,
+) -> Result<Exit, Failure> {
+    let listener =
+        web::listen(([127, 0, 0, 1], port).into()).map_err(|failure| failure.inside(CANNOT))?;
+    let address = listener
+        .get_ref()
+        .local_addr()
+        .map_err(|error| Failure::error(CANNOT).because(error.to_string()))?;
     let mut cluster = Cluster::default();
     let (status, usage) = session.look().await.map_err(|error| error.failure(CANNOT))?;
     cluster.learn(status, usage, now_ms());
@@ -66,8 +76,12 @@ pub async fn run(mut session: ClusterSession, spawner: &Spawner, port: u16, open
     }
     if opens && !session.out.json {
         match browser::open(&url) {
-            Ok(redirect) => *site.redirect.lock().unwrap_or_else(PoisonError::into_inner) = redirect,
-            Err(error) => session.out.say(format!("warning: cannot open your browser ({error}); open the address yourself")),
+            Ok(redirect) => {
+                *site.redirect.lock().unwrap_or_else(PoisonError::into_inner) = redirect
+            }
+            Err(error) => session.out.say(format!(
+                "warning: cannot open your browser ({error}); open the address yourself"
+            )),
         }
     }
     let looking = async {
@@ -99,18 +113,33 @@ impl Cluster {
     fn learn(&mut self, status: v1::Status, usage: v1::UsageReply, now_ms: u64) {
         let now = usage::UsageSample::of(&usage);
         let before = self.times.take().map(|(_, last)| last);
-        // A node's processor use is the difference between two measurements, so the first measurement yields no value.
+        // A node's processor use is the difference between two measurements, so the first
+        // measurement yields no value.
         self.history.add(now_ms, &usage, |node| now.percent(before.as_ref()?, node));
         let before = before.unwrap_or_else(|| usage::UsageSample::of(&usage));
-        (self.status, self.usage, self.times, self.error) = (status, usage, Some((before, now)), None);
+        (self.status, self.usage, self.times, self.error) =
+            (status, usage, Some((before, now)), None);
     }
 
     /// `since_ms`: the time of the newest chart point that the page already has.
     fn to_json(&self, since_ms: u64) -> Value {
-        let usage = self.times.as_ref().map(|(before, now)| usage::to_json(&self.usage, now, before));
-        let links = self.usage.nodes.iter().flat_map(|node| node.links.iter().map(move |one| link::to_json(node, one)));
-        let copied: BTreeMap<_, _> = self.status.volumes.iter().map(|volume| (&volume.name, newest_copy(volume, &self.status))).collect();
-        let versions = self.versions.iter().flat_map(|(project, (_, all))| all.iter().map(move |one| version(project, one)));
+        let usage =
+            self.times.as_ref().map(|(before, now)| usage::to_json(&self.usage, now, before));
+        let links = self
+            .usage
+            .nodes
+            .iter()
+            .flat_map(|node| node.links.iter().map(move |one| link::to_json(node, one)));
+        let copied: BTreeMap<_, _> = self
+            .status
+            .volumes
+            .iter()
+            .map(|volume| (&volume.name, newest_copy(volume, &self.status)))
+            .collect();
+        let versions = self
+            .versions
+            .iter()
+            .flat_map(|(project, (_, all))| all.iter().map(move |one| version(project, one)));
         json!({
             "now_ms": now_ms(), "error": self.error, "status": json::status(&self.status), "usage": usage,
             "links": links.collect::<Vec<_>>(), "points": self.history.after(since_ms),
@@ -122,7 +151,8 @@ impl Cluster {
 fn newest_copy(volume: &v1::Volume, status: &v1::Status) -> Value {
     let newest = volumes::newest(volume);
     let damaged = newest.filter(|copies| copies.damaged).map(|_| "its backups are damaged");
-    let problem = volumes::problem(volume).or(damaged).map(str::to_owned).or(volumes::doubt(volume));
+    let problem =
+        volumes::problem(volume).or(damaged).map(str::to_owned).or(volumes::doubt(volume));
     let place = newest.map(|copies| volumes::keeper_of(copies, status));
     json!({ "at_ms": newest.map(|copies| copies.at_ms), "place": place, "problem": problem, "off": volume.left_out })
 }
@@ -146,7 +176,8 @@ struct Ui {
 
 impl Ui {
     async fn look(&self, session: &mut ClusterSession) {
-        // Take the lock only after the answer has arrived, so that the page can read the previous state meanwhile.
+        // Take the lock only after the answer has arrived, so that the page can read the previous
+        // state meanwhile.
         let answered = session.look().await;
         let mut cluster = self.cluster.lock().unwrap_or_else(PoisonError::into_inner);
         match answered {
@@ -155,14 +186,17 @@ impl Ui {
         }
     }
 
-    /// Reads the versions of the projects that have changed. Earlier releases and some certificates give none.
+    /// Reads the versions of the projects that have changed. Earlier releases and some certificates
+    /// give none.
     async fn read_versions(&self, session: &mut ClusterSession) {
         let cluster = || self.cluster.lock().unwrap_or_else(PoisonError::into_inner);
         let projects = cluster().status.projects.clone();
         cluster().versions.retain(|name, _| projects.iter().any(|project| project.name == *name));
         for now in projects {
             let is_known = cluster().versions.get(&now.name).is_some_and(|(then, _)| *then == now);
-            let Some(project) = ProjectName::parse(&now.name).filter(|_| !is_known) else { continue };
+            let Some(project) = ProjectName::parse(&now.name).filter(|_| !is_known) else {
+                continue;
+            };
             let Ok(all) = versions::read(&mut session.client, &project, true).await else { return };
             cluster().versions.insert(now.name.clone(), (now, all));
         }
@@ -170,10 +204,11 @@ impl Ui {
 
     fn page(&self) -> Answer {
         self.redirect.lock().unwrap_or_else(PoisonError::into_inner).take();
-        let mut page = answer(StatusCode::OK, "text/html; charset=utf-8", PAGE.replace("NONCE", &self.nonce));
+        let mut page =
+            answer(StatusCode::OK, "text/html; charset=utf-8", PAGE.replace("NONCE", &self.nonce));
         let policy = format!(
-            "default-src 'none'; script-src 'nonce-{0}'; style-src 'nonce-{0}'; connect-src 'self'; img-src data:; base-uri 'none'; \
-             form-action 'none'; frame-ancestors 'none'",
+            "default-src 'none'; script-src 'nonce-{0}'; style-src 'nonce-{0}'; connect-src \
+             'self'; img-src data:; base-uri 'none'; form-action 'none'; frame-ancestors 'none'",
             self.nonce
         );
         if let Ok(policy) = HeaderValue::try_from(policy) {
@@ -182,12 +217,21 @@ impl Ui {
         page
     }
 
-    /// Streams the newest log lines of a service as JSON, followed by each new line. The stream ends if the node that sends the lines
-    /// fails. The page then requests a new stream.
+    /// Streams the newest log lines of a service as JSON, followed by each new line. The stream
+    /// ends if the node that sends the lines fails. The page then requests a new stream.
     async fn logs(&self, service: &str) -> Answer {
-        let request = v1::LogsRequest { service: service.into(), follow: true, tail: LOG_LINES, ..Default::default() };
-        let opened =
-            async { Client::open(&self.context, &self.spawner)?.logs(&request).await.map_err(|e| e.failure("cannot show the logs")) };
+        let request = v1::LogsRequest {
+            service: service.into(),
+            follow: true,
+            tail: LOG_LINES,
+            ..Default::default()
+        };
+        let opened = async {
+            Client::open(&self.context, &self.spawner)?
+                .logs(&request)
+                .await
+                .map_err(|e| e.failure("cannot show the logs"))
+        };
         let mut lines = match opened.await {
             Ok(lines) => lines,
             Err(failure) => return text(StatusCode::BAD_GATEWAY, &failure.in_one_line()),
@@ -202,7 +246,8 @@ impl Ui {
                     }
                 }
             };
-            // End the request to the cluster as soon as the browser disconnects, even if the service writes no more lines.
+            // End the request to the cluster as soon as the browser disconnects, even if the
+            // service writes no more lines.
             futures_lite::future::or(send, to.closed()).await;
         };
         self.spawner.0.spawn(carry).detach();
@@ -212,13 +257,22 @@ impl Ui {
 
 impl Handler for Ui {
     async fn answer(&self, path: &str, query: &str) -> Answer {
-        let Some(path) = path.strip_prefix('/').and_then(|path| path.strip_prefix(self.secret.as_str())) else {
-            return text(StatusCode::NOT_FOUND, "the page is at the address that `disco ui` has printed\n");
+        let Some(path) =
+            path.strip_prefix('/').and_then(|path| path.strip_prefix(self.secret.as_str()))
+        else {
+            return text(
+                StatusCode::NOT_FOUND,
+                "the page is at the address that `disco ui` has printed\n",
+            );
         };
         match path {
             "/" => self.page(),
             "/state" => {
-                let state = self.cluster.lock().unwrap_or_else(PoisonError::into_inner).to_json(query.parse().unwrap_or(0));
+                let state = self
+                    .cluster
+                    .lock()
+                    .unwrap_or_else(PoisonError::into_inner)
+                    .to_json(query.parse().unwrap_or(0));
                 answer(StatusCode::OK, "application/json", state.to_string())
             }
             "/logs" => self.logs(query).await,

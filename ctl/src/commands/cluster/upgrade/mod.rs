@@ -1,11 +1,13 @@
 //! `disco upgrade`: replaces the program of the nodes (`discod`), one node after the other.
 //!
-//! Workers come first and the leader last. Each node runs the new program on trial, and this command confirms to the node that the program
-//! works. Without a confirmation the node returns to its old program by itself (`node.rs`). In that case the upgrade stops, and all other
-//! nodes keep their current program. After an interruption, run the command again to resume.
+//! Workers come first and the leader last. Each node runs the new program on trial, and this
+//! command confirms to the node that the program works. Without a confirmation the node returns to
+//! its old program by itself (`node.rs`). In that case the upgrade stops, and all other nodes keep
+//! their current program. After an interruption, run the command again to resume.
 //!
-//! On machines where Disco is installed as a system service, the runner (the process that runs the tasks) belongs to root. The runner's
-//! program is replaced at the end (`runner.rs`). The nodes renew their other processes themselves (`residents.rs`).
+//! On machines where Disco is installed as a system service, the runner (the process that runs the
+//! tasks) belongs to root. The runner's program is replaced at the end (`runner.rs`). The nodes
+//! renew their other processes themselves (`residents.rs`).
 
 pub(in crate::commands) mod node;
 mod residents;
@@ -54,8 +56,9 @@ pub async fn run(mut session: ClusterSession, wish: UpgradeArgs) -> Result<Exit,
     let mut programs = Programs::new(&session, &wish);
     let mut steps = Vec::new();
     let mut seen = Vec::new();
-    // A node that does not accept connections must not block the upgrade of the others. Such a node might run an older release that cannot
-    // connect to a manager to receive the upgrade's requests.
+    // A node that does not accept connections must not block the upgrade of the others. Such a node
+    // might run an older release that cannot connect to a manager to receive the upgrade's
+    // requests.
     let mut skipped = Vec::new();
     let mut skip = |node: &v1::Node, failure: Failure| {
         progress.line(failure.in_one_line());
@@ -68,11 +71,12 @@ pub async fn run(mut session: ClusterSession, wish: UpgradeArgs) -> Result<Exit,
             Err(failure) => return Err(failure),
         }
     }
-    // Begin with a node that is on trial: its trial may end at any moment, and then the node restarts. The upgrade must not have another
-    // node down at that time.
+    // Begin with a node that is on trial: its trial may end at any moment, and then the node
+    // restarts. The upgrade must not have another node down at that time.
     seen.sort_by_key(|(_, runs)| !runs.on_trial);
     let mut ended = 0;
-    let mut reached: Vec<(&v1::Node, bool)> = seen.iter().map(|(node, runs)| (*node, runs.is_renewing.is_some())).collect();
+    let mut reached: Vec<(&v1::Node, bool)> =
+        seen.iter().map(|(node, runs)| (*node, runs.is_renewing.is_some())).collect();
     let mut wanted = Vec::new();
     let befores: Vec<String> = seen.iter().map(|(_, runs)| runs.before.clone()).collect();
     for (node, runs) in seen {
@@ -83,11 +87,15 @@ pub async fn run(mut session: ClusterSession, wish: UpgradeArgs) -> Result<Exit,
                 ended += 1;
                 continue;
             }
-            // An earlier upgrade stopped halfway, before it reached this node. The node still runs the old program, which the other nodes
-            // are now going back to.
+            // An earlier upgrade stopped halfway, before it reached this node. The node still runs
+            // the old program, which the other nodes are now going back to.
             true if befores.contains(&runs.sha256) => {
                 progress.line(format!("{} already runs the previous program", node.name));
-                wanted.push(runner::WantedProgram { node: node.clone(), sha256: runs.sha256, program: None });
+                wanted.push(runner::WantedProgram {
+                    node: node.clone(),
+                    sha256: runs.sha256,
+                    program: None,
+                });
                 continue;
             }
             true if runs.before.is_empty() => {
@@ -100,7 +108,11 @@ pub async fn run(mut session: ClusterSession, wish: UpgradeArgs) -> Result<Exit,
                 Target { sha256: program.sha256.clone(), program: Some(program), returns: false }
             }
         };
-        wanted.push(runner::WantedProgram { node: node.clone(), sha256: target.sha256.clone(), program: target.program.clone() });
+        wanted.push(runner::WantedProgram {
+            node: node.clone(),
+            sha256: target.sha256.clone(),
+            program: target.program.clone(),
+        });
         match target.sha256 == runs.sha256 && !runs.on_trial {
             true => progress.line(format!("{} already runs that program", node.name)),
             false => steps.push(Step { node: node.clone(), target }),
@@ -116,7 +128,8 @@ pub async fn run(mut session: ClusterSession, wish: UpgradeArgs) -> Result<Exit,
             Err(failure) if done == 0 => return Err(failure.hint("nothing else was changed")),
             Err(failure) => {
                 return Err(failure.hint(format!(
-                    "{done} of {} nodes run the new program, and can keep it; `disco upgrade --back` returns them to the previous one",
+                    "{done} of {} nodes run the new program, and can keep it; `disco upgrade \
+                     --back` returns them to the previous one",
                     steps.len()
                 )));
             }
@@ -124,7 +137,10 @@ pub async fn run(mut session: ClusterSession, wish: UpgradeArgs) -> Result<Exit,
     }
     wanted.retain(|wanted| !skipped.contains(&wanted.node.name));
     if let Some(why) = not_compared {
-        progress.line(format!("the managers' states were not compared, because the previous release cannot do that ({why})"));
+        progress.line(format!(
+            "the managers' states were not compared, because the previous release cannot do that \
+             ({why})"
+        ));
     }
     if !wish.back {
         programs.tell_launches(&mut session).await?;
@@ -132,21 +148,39 @@ pub async fn run(mut session: ClusterSession, wish: UpgradeArgs) -> Result<Exit,
     runner::renew(&mut session, &progress, wanted).await?;
     reached.retain(|(node, _)| !skipped.contains(&node.name));
     residents::await_renewal(&mut session.client, &progress, &reached).await;
-    let lost: Vec<&str> = status.nodes.iter().filter(|node| node.state == "lost").map(|node| node.name.as_str()).collect();
+    let lost: Vec<&str> = status
+        .nodes
+        .iter()
+        .filter(|node| node.state == "lost")
+        .map(|node| node.name.as_str())
+        .collect();
     if !lost.is_empty() {
-        progress.line(format!("not upgraded, because they do not answer: {}; run the same command later", lost.join(", ")));
+        progress.line(format!(
+            "not upgraded, because they do not answer: {}; run the same command later",
+            lost.join(", ")
+        ));
     }
     if !skipped.is_empty() {
-        let failure = Failure::negative(format!("these nodes accept no connections and were not upgraded: {}", skipped.join(", ")));
-        return Err(failure.hint("the other nodes are done; run the same command again, or replace discod there by hand"));
+        let failure = Failure::negative(format!(
+            "these nodes accept no connections and were not upgraded: {}",
+            skipped.join(", ")
+        ));
+        return Err(failure.hint(
+            "the other nodes are done; run the same command again, or replace discod there by hand",
+        ));
     }
     let words = match (done + ended, wish.back) {
         (0, _) => "every node already has this program".to_owned(),
         (1, true) => "1 node runs the previous program again".to_owned(),
-        (1, false) => "1 node runs the new program; until the upgrade is finished, you can return with `disco upgrade --back`".to_owned(),
+        (1, false) => "1 node runs the new program; until the upgrade is finished, you can return \
+                       with `disco upgrade --back`"
+            .to_owned(),
         (count, true) => format!("{count} nodes run the previous program again"),
         (count, false) => {
-            format!("{count} nodes run the new program; until the upgrade is finished, you can return with `disco upgrade --back`")
+            format!(
+                "{count} nodes run the new program; until the upgrade is finished, you can return \
+                 with `disco upgrade --back`"
+            )
         }
     };
     if !wish.back {
@@ -156,9 +190,13 @@ pub async fn run(mut session: ClusterSession, wish: UpgradeArgs) -> Result<Exit,
 }
 
 async fn name_opened_ports(session: &mut ClusterSession) {
-    for port in session.client.status(false).await.iter().flat_map(|status| &status.finishing_opens) {
+    for port in session.client.status(false).await.iter().flat_map(|status| &status.finishing_opens)
+    {
         let port = crate::terminal::text::plain(port);
-        session.out.say(format!("warning: with this upgrade, {port} becomes reachable at all addresses of the nodes, over IPv4 and IPv6"));
+        session.out.say(format!(
+            "warning: with this upgrade, {port} becomes reachable at all addresses of the nodes, \
+             over IPv4 and IPv6"
+        ));
     }
 }
 
@@ -166,14 +204,22 @@ async fn name_opened_ports(session: &mut ClusterSession) {
 pub async fn finish(mut session: ClusterSession, yes: bool) -> Result<Exit, Failure> {
     let what = "cannot finish the upgrade";
     name_opened_ports(&mut session).await;
-    if !ask(session.out, yes, "After this, no node can return to the previous release. Finish the upgrade?").await? {
+    if !ask(
+        session.out,
+        yes,
+        "After this, no node can return to the previous release. Finish the upgrade?",
+    )
+    .await?
+    {
         return Err(Failure::negative("nothing was changed"));
     }
     let began = Instant::now();
     let reply = loop {
         match session.client.write(Op::UpgradeFinish(v1::UpgradeFinish {})).await {
             // Right after an upgrade the leader may not know yet which program the last node runs.
-            Err(CallError::Refused { code: Code::FailedPrecondition, .. }) if began.elapsed() < REPORTED_WITHIN => {
+            Err(CallError::Refused { code: Code::FailedPrecondition, .. })
+                if began.elapsed() < REPORTED_WITHIN =>
+            {
                 async_io::Timer::after(Duration::from_millis(500)).await;
             }
             answered => break answered.map_err(|e| e.failure(what))?,
@@ -184,8 +230,11 @@ pub async fn finish(mut session: ClusterSession, yes: bool) -> Result<Exit, Fail
 
 /// The nodes that can be upgraded now: workers, then managers, then the leader.
 fn in_order(status: &v1::Status) -> Vec<&v1::Node> {
-    let mut nodes: Vec<&v1::Node> =
-        status.nodes.iter().filter(|node| ["ready", "draining", UNREACHABLE].contains(&node.state.as_str())).collect();
+    let mut nodes: Vec<&v1::Node> = status
+        .nodes
+        .iter()
+        .filter(|node| ["ready", "draining", UNREACHABLE].contains(&node.state.as_str()))
+        .collect();
     nodes.sort_by_key(|node| (node.leader, node.role == "manager"));
     nodes
 }
@@ -199,7 +248,11 @@ struct Programs {
 impl Programs {
     fn new(session: &ClusterSession, wish: &UpgradeArgs) -> Programs {
         let files: Vec<PathBuf> = wish.binaries.iter().map(PathBuf::from).collect();
-        let places = if files.is_empty() { session.context.places() } else { SearchPaths { files, ..SearchPaths::default() } };
+        let places = if files.is_empty() {
+            session.context.places()
+        } else {
+            SearchPaths { files, ..SearchPaths::default() }
+        };
         Programs { places, found: BTreeMap::new() }
     }
 
@@ -214,10 +267,25 @@ impl Programs {
 
     /// Changes the launch parameters, so that future machines fetch the new program, too.
     async fn tell_launches(&self, session: &mut ClusterSession) -> Result<(), Failure> {
-        let Some(cluster) = session.context.own_cluster()?.filter(|_| session.context.socket.is_none()) else { return Ok(()) };
-        let programs: Vec<(String, String)> = self.found.iter().map(|(arch, program)| (arch.clone(), program.sha256.clone())).collect();
-        let Some(launch) = site_of(&cluster.provider)?.launches_with(&session.context, &programs)? else { return Ok(()) };
-        let configure = v1::ConfigureRequest { launch: setup::added_to(&session.context, launch)?, ..Default::default() };
+        let Some(cluster) =
+            session.context.own_cluster()?.filter(|_| session.context.socket.is_none())
+        else {
+            return Ok(());
+        };
+        let programs: Vec<(String, String)> = self
+            .found
+            .iter()
+            .map(|(arch, program)| (arch.clone(), program.sha256.clone()))
+            .collect();
+        let Some(launch) =
+            site_of(&cluster.provider)?.launches_with(&session.context, &programs)?
+        else {
+            return Ok(());
+        };
+        let configure = v1::ConfigureRequest {
+            launch: setup::added_to(&session.context, launch)?,
+            ..Default::default()
+        };
         let answer = session.client.write(Op::Configure(configure)).await;
         answer.map(drop).map_err(|e| e.failure("new machines would still get the previous program"))
     }

@@ -1,4 +1,5 @@
-//! Waits until the nodes have renewed their runner, `discod links` and `discod ingress`, and names what still runs another program.
+//! Waits until the nodes have renewed their runner, `discod links` and `discod ingress`, and names
+//! what still runs another program.
 
 use super::look;
 use crate::{cluster::client::Client, render::old_processes, terminal::progress::Progress};
@@ -21,10 +22,15 @@ pub async fn await_renewal(client: &mut Client, progress: &Progress, nodes: &[(&
                     async_io::Timer::after(LOOK).await;
                     continue;
                 }
-                Ok(seen) if seen.is_renewing.is_none() && *did_renew => unaware.push(node.name.as_str()),
+                Ok(seen) if seen.is_renewing.is_none() && *did_renew => {
+                    unaware.push(node.name.as_str())
+                }
                 Ok(mut seen) => {
                     // `runner::renew` has said what such a runner needs.
-                    seen.old_processes.retain(|old| from_proto::old_process(old).is_none_or(|old| old.why != OldProcessCause::NeedsRoot));
+                    seen.old_processes.retain(|old| {
+                        from_proto::old_process(old)
+                            .is_none_or(|old| old.why != OldProcessCause::NeedsRoot)
+                    });
                     old.push((node.name.as_str(), seen.old_processes));
                 }
                 Err(failure) => progress.line(failure.in_one_line()),
@@ -37,7 +43,8 @@ pub async fn await_renewal(client: &mut Client, progress: &Progress, nodes: &[(&
     }
     if !unaware.is_empty() {
         progress.line(format!(
-            "this release does not renew `discod ingress` and `discod links`; where they run on {}, they keep their program until you end them there",
+            "this release does not renew `discod ingress` and `discod links`; where they run on \
+             {}, they keep their program until you end them there",
             unaware.join(", ")
         ));
     }

@@ -1,7 +1,8 @@
-//! Upgrades the runner (`discod runner`, which runs a node's tasks) on machines where only root is allowed to replace the runner's program.
+//! Upgrades the runner (`discod runner`, which runs a node's tasks) on machines where only root is
+//! allowed to replace the runner's program.
 //!
-//! The nodes must not do this themselves: a compromised daemon could then make root run any program. So `disco` logs in to the machines, as
-//! it did when it installed the nodes.
+//! The nodes must not do this themselves: a compromised daemon could then make root run any
+//! program. So `disco` logs in to the machines, as it did when it installed the nodes.
 
 use super::{ClusterSession, look};
 use crate::{
@@ -17,15 +18,21 @@ use std::{collections::BTreeMap, rc::Rc};
 pub struct WantedProgram {
     pub node: v1::Node,
     pub sha256: String,
-    /// `None` when returning to the program from before the last upgrade. Root has a copy of that program on the machine.
+    /// `None` when returning to the program from before the last upgrade. Root has a copy of that
+    /// program on the machine.
     pub program: Option<Rc<Program>>,
 }
 
-/// Upgrades each runner that belongs to root and does not run the wanted program yet. If that fails on a node, continues with the others.
+/// Upgrades each runner that belongs to root and does not run the wanted program yet. If that fails
+/// on a node, continues with the others.
 ///
 /// # Errors
 /// The program could not be replaced on at least one node.
-pub async fn renew(session: &mut ClusterSession, progress: &Progress, wanted: Vec<WantedProgram>) -> Result<(), Failure> {
+pub async fn renew(
+    session: &mut ClusterSession,
+    progress: &Progress,
+    wanted: Vec<WantedProgram>,
+) -> Result<(), Failure> {
     let mut old = Vec::new();
     for wanted in wanted {
         let runner = look(&mut session.client, &wanted.node, "").await?.runner;
@@ -39,7 +46,8 @@ pub async fn renew(session: &mut ClusterSession, progress: &Progress, wanted: Ve
     let Some(cluster) = session.context.own_cluster()? else {
         let names: Vec<&str> = old.iter().map(|wanted| wanted.node.name.as_str()).collect();
         progress.line(format!(
-            "the processes that run the tasks do not have the program yet on {}: run the same command in the folder that made the cluster",
+            "the processes that run the tasks do not have the program yet on {}: run the same \
+             command in the folder that made the cluster",
             names.join(", ")
         ));
         return Ok(());
@@ -48,22 +56,36 @@ pub async fn renew(session: &mut ClusterSession, progress: &Progress, wanted: Ve
     let mut failures = Vec::new();
     let mut advice = BTreeMap::<String, Vec<String>>::new();
     for WantedProgram { node, sha256, program } in old {
-        // `sha256` may come from a node and is passed to a root shell, so check that it is a valid digest.
+        // `sha256` may come from a node and is passed to a root shell, so check that it is a valid
+        // digest.
         let renewed = match Digest::parse(&sha256) {
-            Some(digest) => site.renew_runner(&session.context, &node, &digest, program.as_deref()).await,
-            None => Err(Failure::negative(format!("node {} sent an invalid digest of its program", node.name))),
+            Some(digest) => {
+                site.renew_runner(&session.context, &node, &digest, program.as_deref()).await
+            }
+            None => Err(Failure::negative(format!(
+                "node {} sent an invalid digest of its program",
+                node.name
+            ))),
         };
         match renewed {
-            Ok(None) => progress.line(format!("{}: the process that runs the tasks has the program, too", node.name)),
+            Ok(None) => progress.line(format!(
+                "{}: the process that runs the tasks has the program, too",
+                node.name
+            )),
             Ok(Some(way)) => advice.entry(way).or_default().push(node.name),
             Err(failure) => failures.push(failure),
         }
     }
     for (way, nodes) in advice {
-        progress.line(format!("the process that runs the tasks does not have the program yet on {}: {way}", nodes.join(", ")));
+        progress.line(format!(
+            "the process that runs the tasks does not have the program yet on {}: {way}",
+            nodes.join(", ")
+        ));
     }
     let mut failures = failures.into_iter();
     let Some(first) = failures.next() else { return Ok(()) };
     failures.for_each(|other| progress.line(other.in_one_line()));
-    Err(first.hint("the nodes have the program, but some of their task runners do not: run the command again"))
+    Err(first.hint(
+        "the nodes have the program, but some of their task runners do not: run the command again",
+    ))
 }

@@ -1,4 +1,5 @@
-//! `disco init --image`: writes what lets nodes form a cluster and run this folder's project, without any further command.
+//! `disco init --image`: writes what lets nodes form a cluster and run this folder's project,
+//! without any further command.
 
 mod oci;
 mod project;
@@ -34,7 +35,8 @@ use std::{
 };
 
 const CONFIG: &str = "disco.toml";
-const SET_SEEDS: &str = "give `new Cluster` in cluster.js the option `seeds`, or set `seeds` in image/disco.toml";
+const SET_SEEDS: &str =
+    "give `new Cluster` in cluster.js the option `seeds`, or set `seeds` in image/disco.toml";
 
 /// The configuration that `disco init --image` writes to `image/`, beside the CA and the token.
 const IMAGE_TOML: &str = "\
@@ -50,16 +52,23 @@ pub async fn run(global: &GlobalFlags, out: Out, wish: &NodeImage) -> Result<Exi
     let context = Context::new(global)?;
     let own = context.folder.join(IMAGE);
     if wish.names_provider {
-        out.say("warning: --provider has no effect with --image: you start the machines of an image yourself");
+        out.say(
+            "warning: --provider has no effect with --image: you start the machines of an image \
+             yourself",
+        );
     }
     let is_plain = !wish.volunteer && !wish.oci && wish.architecture.is_none();
     if is_plain && !Modules::are_there(&context) {
         create(&own)?;
         out.say(format!(
-            "wrote ca.crt, ca.key, token and disco.toml in {}; keep ca.key secret: anybody who has it can sign certificates of the cluster",
+            "wrote ca.crt, ca.key, token and disco.toml in {}; keep ca.key secret: anybody who \
+             has it can sign certificates of the cluster",
             own.display()
         ));
-        out.say("there is no cluster.js, so the image carries no services; `disco init compose.yaml` writes one for a Compose file");
+        out.say(
+            "there is no cluster.js, so the image carries no services; `disco init compose.yaml` \
+             writes one for a Compose file",
+        );
         out.say("next: set `seeds` in disco.toml, and copy the folder into the machine image");
         return Ok(Exit::Done);
     }
@@ -69,24 +78,39 @@ pub async fn run(global: &GlobalFlags, out: Out, wish: &NodeImage) -> Result<Exi
     let folder = context.folder.join(kind);
     if wish.volunteer {
         write_for_volunteers(&own, &folder)?;
-        out.say(format!("wrote {}; whoever has it can add workers, and read the images and secrets of their tasks", folder.display()));
+        out.say(format!(
+            "wrote {}; whoever has it can add workers, and read the images and secrets of their \
+             tasks",
+            folder.display()
+        ));
         out.say(format!("a service stays off these nodes if it asks for the label {LABEL}={OWN}"));
     } else {
         write_with_project(&context, out, &own, architecture).await?;
-        out.say(format!("wrote {}; keep it secret: whoever has it controls the cluster", own.display()));
+        out.say(format!(
+            "wrote {}; keep it secret: whoever has it controls the cluster",
+            own.display()
+        ));
     }
     let config = read_config(&own)?;
     match (program, seeds_in(&config).is_empty()) {
         (None, true) => out.say(format!("next: {SET_SEEDS}, and run this again")),
         (None, false) => out.say("next: copy the folder into the machine image as /etc/disco"),
-        (Some(_), true) => return Err(Failure::negative("the nodes of this image would not find each other").hint(SET_SEEDS)),
+        (Some(_), true) => {
+            return Err(Failure::negative("the nodes of this image would not find each other")
+                .hint(SET_SEEDS));
+        }
         (Some(program), false) => {
-            let cluster = config.get("cluster_name").and_then(|name| name.as_str()).unwrap_or_default();
+            let cluster =
+                config.get("cluster_name").and_then(|name| name.as_str()).unwrap_or_default();
             let tag = oci::tag(cluster, if wish.volunteer { VOLUNTEER } else { "node" });
             let archive = context.file(&format!("{kind}.tar"));
             context.make_disco()?;
-            oci::write(&archive, &tag, &program, architecture, &folder).map_err(unwritable(&archive))?;
-            out.say(format!("next: `docker load -i {}` gives you the image {tag}", archive.display()));
+            oci::write(&archive, &tag, &program, architecture, &folder)
+                .map_err(unwritable(&archive))?;
+            out.say(format!(
+                "next: `docker load -i {}` gives you the image {tag}",
+                archive.display()
+            ));
         }
     }
     Ok(Exit::Done)
@@ -95,9 +119,13 @@ pub async fn run(global: &GlobalFlags, out: Out, wish: &NodeImage) -> Result<Exi
 /// Makes the folder, with a new CA and its token.
 fn create(folder: &Path) -> Result<(), Failure> {
     let made = DirBuilder::new().mode(0o700).create(folder);
-    made.map_err(|e| Failure::negative(format!("cannot make the folder {}", folder.display())).caused_by(&e))?;
+    made.map_err(|e| {
+        Failure::negative(format!("cannot make the folder {}", folder.display())).caused_by(&e)
+    })?;
     let authority = Authority::create(ClusterId(u64::from_be_bytes(random_bytes())), now_ms());
-    ImageFiles::new(folder).write(&authority.key(), authority.certificate(), &new_token(&authority)).map_err(unwritable(folder))?;
+    ImageFiles::new(folder)
+        .write(&authority.key(), authority.certificate(), &new_token(&authority))
+        .map_err(unwritable(folder))?;
     hide_from_git(folder)?;
     write(&folder.join(CONFIG), IMAGE_TOML, 0o644)
 }
@@ -108,20 +136,41 @@ fn hide_from_git(folder: &Path) -> Result<(), Failure> {
 }
 
 fn new_token(authority: &Authority) -> String {
-    JoinToken::new(ca_digest(authority.certificate()), format!("i{}", hex::encode(random_bytes::<20>()))).to_string()
+    JoinToken::new(
+        ca_digest(authority.certificate()),
+        format!("i{}", hex::encode(random_bytes::<20>())),
+    )
+    .to_string()
 }
 
-/// Keeps the keys and the settings of an earlier call, so that nodes of both images form one cluster.
-async fn write_with_project(context: &Context, out: Out, folder: &Path, architecture: &str) -> Result<(), Failure> {
+/// Keeps the keys and the settings of an earlier call, so that nodes of both images form one
+/// cluster.
+async fn write_with_project(
+    context: &Context,
+    out: Out,
+    folder: &Path,
+    architecture: &str,
+) -> Result<(), Failure> {
     let before = read_config(folder)?;
-    let rehearsed = DryRunResult::of(context, out, before.get("cluster_name").and_then(|name| name.as_str()).unwrap_or("disco")).await?;
+    let rehearsed = DryRunResult::of(
+        context,
+        out,
+        before.get("cluster_name").and_then(|name| name.as_str()).unwrap_or("disco"),
+    )
+    .await?;
     if folder.exists() {
-        out.say("the image keeps its keys; a cluster that exists takes changes of the project only from `disco apply`");
+        out.say(
+            "the image keeps its keys; a cluster that exists takes changes of the project only \
+             from `disco apply`",
+        );
     } else {
         create(folder)?;
     }
-    let foreign =
-        |e: &dyn Error| Failure::negative(format!("{} is not the folder of an image", folder.display())).caused_by(e).hint("rename it");
+    let foreign = |e: &dyn Error| {
+        Failure::negative(format!("{} is not the folder of an image", folder.display()))
+            .caused_by(e)
+            .hint("rename it")
+    };
     let (key, certificate, _) = ImageFiles::new(folder).read().map_err(|e| foreign(&e))?;
     let authority = Authority::open(&key, &certificate).map_err(|e| foreign(&e))?;
     let mut config = read_config(folder)?;
@@ -140,7 +189,8 @@ async fn write_with_project(context: &Context, out: Out, folder: &Path, architec
     rehearsed.pack(context, out, &folder.join(PROJECT), architecture, admin).await
 }
 
-/// Gives this folder a certificate of the future cluster. Returns the request with which the first leader lists it.
+/// Gives this folder a certificate of the future cluster. Returns the request with which the first
+/// leader lists it.
 fn connect(
     context: &Context,
     out: Out,
@@ -148,11 +198,20 @@ fn connect(
     name: &str,
     seeds: Vec<String>,
 ) -> Result<Option<v1::IssueAdminRequest>, Failure> {
-    let cluster = ClusterFile { id: authority.cluster().to_string(), name: name.to_owned(), provider: String::new() };
-    let broken = |e: PkiError| Failure::error("cannot make this folder's certificate").caused_by(&e);
+    let cluster = ClusterFile {
+        id: authority.cluster().to_string(),
+        name: name.to_owned(),
+        provider: String::new(),
+    };
+    let broken =
+        |e: PkiError| Failure::error("cannot make this folder's certificate").caused_by(&e);
     let key = match (context.cluster()?, context.key()?) {
         (Some(other), _) if other.id != cluster.id => {
-            out.say(format!("warning: the image forms a new cluster, and this folder stays connected to its cluster `{}`", other.name));
+            out.say(format!(
+                "warning: the image forms a new cluster, and this folder stays connected to its \
+                 cluster `{}`",
+                other.name
+            ));
             return Ok(None);
         }
         (Some(_), Some(key)) => {
@@ -161,7 +220,9 @@ fn connect(
         }
         _ => {
             let key = disco_pki::new_key();
-            let certificate = disco_pki::public_key(&key).and_then(|public| authority.sign_admin(&public, now_ms())).map_err(broken)?;
+            let certificate = disco_pki::public_key(&key)
+                .and_then(|public| authority.sign_admin(&public, now_ms()))
+                .map_err(broken)?;
             let identity = Identity {
                 ca_pem: pem::certificate_to_pem(authority.certificate()),
                 certificate_pem: pem::certificate_to_pem(&certificate),
@@ -174,16 +235,25 @@ fn connect(
             key
         }
     };
-    Ok(Some(v1::IssueAdminRequest { csr: disco_pki::new_csr(&key).map_err(broken)?, name: own_name(), ..Default::default() }))
+    Ok(Some(v1::IssueAdminRequest {
+        csr: disco_pki::new_csr(&key).map_err(broken)?,
+        name: own_name(),
+        ..Default::default()
+    }))
 }
 
 fn write_for_volunteers(own: &Path, folder: &Path) -> Result<(), Failure> {
     let missing = || {
-        Failure::negative("there is no image whose cluster volunteers could join").hint("run `disco init --image` beside cluster.js first")
+        Failure::negative("there is no image whose cluster volunteers could join")
+            .hint("run `disco init --image` beside cluster.js first")
     };
     let token = read_small(&own.join(VOLUNTEER_TOKEN))?.ok_or_else(missing)?;
     if folder.exists() && !folder.join(CONFIG).exists() {
-        return Err(Failure::negative(format!("{} is not the folder of an image", folder.display())).hint("rename it"));
+        return Err(Failure::negative(format!(
+            "{} is not the folder of an image",
+            folder.display()
+        ))
+        .hint("rename it"));
     }
     let mut config = read_config(folder)?;
     config.insert("seeds".into(), seeds_in(&read_config(own)?).into());
@@ -205,7 +275,13 @@ fn read_config(folder: &Path) -> Result<Table, Failure> {
 }
 
 fn seeds_in(config: &Table) -> Vec<String> {
-    config.get("seeds").and_then(|list| list.as_array()).into_iter().flatten().filter_map(|seed| seeds::parse(seed.as_str()?)).collect()
+    config
+        .get("seeds")
+        .and_then(|list| list.as_array())
+        .into_iter()
+        .flatten()
+        .filter_map(|seed| seeds::parse(seed.as_str()?))
+        .collect()
 }
 
 fn write(path: &Path, text: &str, mode: u32) -> Result<(), Failure> {
@@ -229,11 +305,18 @@ mod tests {
         smol::block_on(run(&global, out, &NodeImage::default())).unwrap();
         let (key, certificate, token) = ImageFiles::new(&dir.path().join("image")).read().unwrap();
         let authority = Authority::open(&key, &certificate).unwrap();
-        assert_eq!(token.parse::<JoinToken>().unwrap().ca_digest, ca_digest(authority.certificate()));
+        assert_eq!(
+            token.parse::<JoinToken>().unwrap().ca_digest,
+            ca_digest(authority.certificate())
+        );
         for secret in ["", "ca.key", "token"] {
-            let mode = fs::metadata(dir.path().join("image").join(secret)).unwrap().permissions().mode();
+            let mode =
+                fs::metadata(dir.path().join("image").join(secret)).unwrap().permissions().mode();
             assert_eq!(mode & 0o077, 0, "{secret}");
         }
-        assert!(smol::block_on(run(&global, out, &NodeImage::default())).is_err(), "a second call must not overwrite the files");
+        assert!(
+            smol::block_on(run(&global, out, &NodeImage::default())).is_err(),
+            "a second call must not overwrite the files"
+        );
     }
 }

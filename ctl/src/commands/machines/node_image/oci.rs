@@ -1,5 +1,5 @@
-//! Writes the container image of a node: `discod` and its folder, in one layer. The archive is an OCI layout, and also has the
-//! `manifest.json` that Docker before version 25 needs.
+//! Writes the container image of a node: `discod` and its folder, in one layer. The archive is an
+//! OCI layout, and also has the `manifest.json` that Docker before version 25 needs.
 
 use crate::folder::tar::{END, Header, Kind, padding};
 use disco_model::cluster::node::PORT;
@@ -16,14 +16,23 @@ use std::{
 
 /// A name that Docker accepts.
 pub fn tag(cluster: &str, kind: &str) -> String {
-    let words = cluster.split(|letter: char| !letter.is_ascii_alphanumeric()).filter(|word| !word.is_empty());
+    let words = cluster
+        .split(|letter: char| !letter.is_ascii_alphanumeric())
+        .filter(|word| !word.is_empty());
     words.chain([kind]).collect::<Vec<_>>().join("-").to_lowercase() + ":latest"
 }
 
 /// `folder` becomes /etc/disco.
-pub fn write(archive: &Path, tag: &str, program: &Path, architecture: &str, folder: &Path) -> io::Result<()> {
+pub fn write(
+    archive: &Path,
+    tag: &str,
+    program: &Path,
+    architecture: &str,
+    folder: &Path,
+) -> io::Result<()> {
     let layer = archive.with_extension("layer");
-    let written = write_layer(&mut create(&layer)?, program, folder).and_then(|()| wrap(&mut create(archive)?, &layer, tag, architecture));
+    let written = write_layer(&mut create(&layer)?, program, folder)
+        .and_then(|()| wrap(&mut create(archive)?, &layer, tag, architecture));
     written.and(fs::remove_file(layer))
 }
 
@@ -36,8 +45,11 @@ fn write_layer(to: &mut File, program: &Path, folder: &Path) -> io::Result<()> {
     header(to, Path::new(DATA_DIR), Kind::Folder, 0o700)?;
     add(to, Path::new(PROGRAM), program, 0o755)?;
     // A release is static. A program from `cargo build` needs libraries of this machine.
-    let listed = Command::new("ldd").arg(program).output().ok().filter(|listed| listed.status.success());
-    let listed = listed.map(|listed| String::from_utf8_lossy(&listed.stdout).into_owned()).unwrap_or_default();
+    let listed =
+        Command::new("ldd").arg(program).output().ok().filter(|listed| listed.status.success());
+    let listed = listed
+        .map(|listed| String::from_utf8_lossy(&listed.stdout).into_owned())
+        .unwrap_or_default();
     for library in listed.split_whitespace().map(Path::new).filter(|path| path.is_absolute()) {
         add(to, library, library, 0o755)?;
     }
@@ -57,20 +69,29 @@ fn wrap(to: &mut File, layer: &Path, tag: &str, architecture: &str) -> io::Resul
     });
     let processor = if architecture == "aarch64" { "arm64" } else { "amd64" };
     let files = json!({ "type": "layers", "diff_ids": [digest] });
-    let config = json!({ "architecture": processor, "os": "linux", "config": run, "rootfs": files }).to_string();
+    let config =
+        json!({ "architecture": processor, "os": "linux", "config": run, "rootfs": files })
+            .to_string();
     let layers = json!([{ "mediaType": kind("layer.v1.tar"), "digest": digest, "size": layer.metadata()?.len() }]);
     let own = kind("manifest.v1+json");
     let of_config = part("config.v1+json", &config);
-    let manifest = json!({ "schemaVersion": 2, "mediaType": own, "config": of_config, "layers": layers }).to_string();
+    let manifest =
+        json!({ "schemaVersion": 2, "mediaType": own, "config": of_config, "layers": layers })
+            .to_string();
     let mut listed = part("manifest.v1+json", &manifest);
     let name = format!("docker.io/library/{tag}");
-    listed["annotations"] = json!({ "io.containerd.image.name": name, "org.opencontainers.image.ref.name": name });
+    listed["annotations"] =
+        json!({ "io.containerd.image.name": name, "org.opencontainers.image.ref.name": name });
     for folder in ["blobs", "blobs/sha256"] {
         header(to, Path::new(folder), Kind::Folder, 0o755)?;
     }
     add(to, Path::new(&blob(&digest)), layer, 0o644)?;
     for (name, text) in [
-        ("manifest.json".into(), json!([{ "Config": blob(&id(&config)), "RepoTags": [tag], "Layers": [blob(&digest)] }]).to_string()),
+        (
+            "manifest.json".into(),
+            json!([{ "Config": blob(&id(&config)), "RepoTags": [tag], "Layers": [blob(&digest)] }])
+                .to_string(),
+        ),
         ("oci-layout".into(), json!({ "imageLayoutVersion": "1.0.0" }).to_string()),
         ("index.json".into(), json!({ "schemaVersion": 2, "manifests": [listed] }).to_string()),
         (blob(&id(&config)), config),
@@ -87,7 +108,8 @@ fn add(to: &mut File, name: &Path, from: &Path, mode: u32) -> io::Result<()> {
         return add_bytes(to, name, File::open(from)?, from.metadata()?.len(), mode);
     }
     header(to, name, Kind::Folder, mode | 0o100)?;
-    let mut inside = fs::read_dir(from)?.map(|entry| Ok(entry?.file_name())).collect::<io::Result<Vec<_>>>()?;
+    let mut inside =
+        fs::read_dir(from)?.map(|entry| Ok(entry?.file_name())).collect::<io::Result<Vec<_>>>()?;
     inside.retain(|name| name != ".gitignore");
     inside.sort();
     inside.iter().try_for_each(|one| add(to, &name.join(one), &from.join(one), mode))
@@ -96,7 +118,9 @@ fn add(to: &mut File, name: &Path, from: &Path, mode: u32) -> io::Result<()> {
 fn add_bytes(to: &mut File, name: &Path, from: impl Read, bytes: u64, mode: u32) -> io::Result<()> {
     // A header has eleven octal digits for the size.
     if bytes >= 1 << 33 {
-        return Err(io::Error::other("an image must be smaller than 8 GiB: let the nodes fetch large images from a registry"));
+        return Err(io::Error::other(
+            "an image must be smaller than 8 GiB: let the nodes fetch large images from a registry",
+        ));
     }
     header(to, name, Kind::File { bytes }, mode)?;
     if io::copy(&mut from.take(bytes), to)? != bytes {
@@ -106,5 +130,12 @@ fn add_bytes(to: &mut File, name: &Path, from: impl Read, bytes: u64, mode: u32)
 }
 
 fn header(to: &mut File, name: &Path, kind: Kind, mode: u32) -> io::Result<()> {
-    Header { name: name.strip_prefix("/").unwrap_or(name).as_os_str().as_bytes(), kind, mode, owner: (0, 0), modified: 0 }.write(to)
+    Header {
+        name: name.strip_prefix("/").unwrap_or(name).as_os_str().as_bytes(),
+        kind,
+        mode,
+        owner: (0, 0),
+        modified: 0,
+    }
+    .write(to)
 }

@@ -1,4 +1,5 @@
-//! Packs what `disco apply` would send. There is no leader to ask for a plan, so cluster.js runs on this machine, without `run` and `fetch`.
+//! Packs what `disco apply` would send. There is no leader to ask for a plan, so cluster.js runs on
+//! this machine, without `run` and `fetch`.
 
 use super::unwritable;
 use crate::{
@@ -50,25 +51,50 @@ impl DryRunResult {
             home: Some(ProjectContext { cluster: cluster.to_owned(), project: String::new() }),
             ..ScriptOptions::new(disco_script::Modules::Memory(modules.texts.clone()))
         });
-        let (name, declared) = host.plan(&EmptyCluster).await.map_err(|e| Failure::negative("the script failed").caused_by(&e))?;
+        let (name, declared) = host
+            .plan(&EmptyCluster)
+            .await
+            .map_err(|e| Failure::negative("the script failed").caused_by(&e))?;
         let rehearsed = DryRunResult { name, modules, declared };
-        rehearsed.warnings().iter().for_each(|warning| out.say(format!("warning: {}", plain(warning))));
+        rehearsed
+            .warnings()
+            .iter()
+            .for_each(|warning| out.say(format!("warning: {}", plain(warning))));
         Ok(rehearsed)
     }
 
     pub fn seeds(&self) -> Option<String> {
-        self.declared.declaration.settings.seeds.as_ref().map(|seeds| seeds.at.clone()).filter(|at| !at.is_empty())
+        self.declared
+            .declaration
+            .settings
+            .seeds
+            .as_ref()
+            .map(|seeds| seeds.at.clone())
+            .filter(|at| !at.is_empty())
     }
 
     fn warnings(&self) -> Vec<String> {
         let declaration = &self.declared.declaration;
         let mut all = self.declared.warnings.clone();
-        let names = declaration.services.values().filter_map(|spec| Some(&spec.container.as_ref()?.image.name));
-        for name in names.cloned().collect::<BTreeSet<_>>().difference(&declaration.local_images()) {
-            all.push(format!("the nodes must fetch {name}: an image carries only archives and builds of this folder"));
+        let names = declaration
+            .services
+            .values()
+            .filter_map(|spec| Some(&spec.container.as_ref()?.image.name));
+        for name in names.cloned().collect::<BTreeSet<_>>().difference(&declaration.local_images())
+        {
+            all.push(format!(
+                "the nodes must fetch {name}: an image carries only archives and builds of this \
+                 folder"
+            ));
         }
-        if declaration.settings.min_nodes > Some(1) && matches!(declaration.settings.below_min, None | Some(BelowMin::Keep)) {
-            all.push("the services start on the first node; with `below_min: \"stop\"` they wait for `min_nodes`".into());
+        if declaration.settings.min_nodes > Some(1)
+            && matches!(declaration.settings.below_min, None | Some(BelowMin::Keep))
+        {
+            all.push(
+                "the services start on the first node; with `below_min: \"stop\"` they wait for \
+                 `min_nodes`"
+                    .into(),
+            );
         }
         all
     }
@@ -82,7 +108,9 @@ impl DryRunResult {
         architecture: &str,
         admin: Option<v1::IssueAdminRequest>,
     ) -> Result<(), Failure> {
-        let DryRunResult { mut modules, declared: Declarations { declaration, builds, .. }, .. } = self;
+        let DryRunResult {
+            mut modules, declared: Declarations { declaration, builds, .. }, ..
+        } = self;
         let new = folder.with_extension("new");
         let clear = |path: &Path| if path.exists() { fs::remove_dir_all(path) } else { Ok(()) };
         clear(&new).and_then(|()| fs::create_dir(&new)).map_err(unwritable(&new))?;
@@ -100,7 +128,10 @@ impl DryRunResult {
             has_volume: false,
             path,
         };
-        let planned = v1::PlanReply { local_files: declaration.missing_files().into_iter().map(wanted).collect(), ..Default::default() };
+        let planned = v1::PlanReply {
+            local_files: declaration.missing_files().into_iter().map(wanted).collect(),
+            ..Default::default()
+        };
         let files = LocalFiles::pack(context, out, &planned, &mut modules).await?;
         check(out, declaration.clone(), &modules)?;
         for (name, packed) in files.archives() {
@@ -114,21 +145,34 @@ impl DryRunResult {
         };
         local_images::save(context, out, &modules, &plan, create).await?;
         let v1::PlanRequest { files, secrets, .. } = modules.request(&ProjectName::FIRST);
-        let carried = v1::CarriedProject { version: Some(v1::Apply { files, secrets, ..Default::default() }), archives, admin };
+        let carried = v1::CarriedProject {
+            version: Some(v1::Apply { files, secrets, ..Default::default() }),
+            archives,
+            admin,
+        };
         fs::write(new.join(CONTENTS), carried.encode_to_vec()).map_err(unwritable(&new))?;
         clear(folder).and_then(|()| fs::rename(&new, folder)).map_err(unwritable(folder))
     }
 }
 
-/// Nobody watches when the first node applies the project, so its mistakes must show now. `modules` name the packed files.
+/// Nobody watches when the first node applies the project, so its mistakes must show now. `modules`
+/// name the packed files.
 fn check(out: Out, mut declaration: Declaration, modules: &Modules) -> Result<(), Failure> {
-    let refused = |why: String| Failure::negative("the cluster would refuse this project").because(plain(&why));
+    let refused = |why: String| {
+        Failure::negative("the cluster would refuse this project").because(plain(&why))
+    };
     let list = local_files::FileList::of(&modules.texts);
     let secrets = modules.request(&ProjectName::FIRST).secrets;
-    list.resolve(&mut declaration.services, Some(&Default::default()), &BTreeSet::new()).map_err(|why| refused(why.into()))?;
-    let needed: BTreeSet<&str> = declaration.services.values().flat_map(|spec| spec.secrets()).collect();
-    for name in needed.into_iter().filter(|name| secrets.iter().all(|secret| secret.name != *name)) {
-        out.say(format!("warning: the image lacks the secret `{name}`, so its services wait for `disco secret set {name}`"));
+    list.resolve(&mut declaration.services, Some(&Default::default()), &BTreeSet::new())
+        .map_err(|why| refused(why.into()))?;
+    let needed: BTreeSet<&str> =
+        declaration.services.values().flat_map(|spec| spec.secrets()).collect();
+    for name in needed.into_iter().filter(|name| secrets.iter().all(|secret| secret.name != *name))
+    {
+        out.say(format!(
+            "warning: the image lacks the secret `{name}`, so its services wait for `disco secret \
+             set {name}`"
+        ));
     }
     check_first_project(declaration)
         .map_err(|error| refused(error.to_string()))?
@@ -140,8 +184,16 @@ fn check(out: Out, mut declaration: Declaration, modules: &Modules) -> Result<()
 struct EmptyCluster;
 
 impl HostOps for EmptyCluster {
-    fn call<'a>(&'a self, op: &'a str, _: Value) -> Pin<Box<dyn Future<Output = Result<Value, String>> + 'a>> {
-        Box::pin(std::future::ready(Ok(if matches!(op, "cluster.nodes" | "cluster.services") { json!([]) } else { Value::Null })))
+    fn call<'a>(
+        &'a self,
+        op: &'a str,
+        _: Value,
+    ) -> Pin<Box<dyn Future<Output = Result<Value, String>> + 'a>> {
+        Box::pin(std::future::ready(Ok(if matches!(op, "cluster.nodes" | "cluster.services") {
+            json!([])
+        } else {
+            Value::Null
+        })))
     }
 
     fn console(&self, _: &str, _: &str) {}

@@ -1,6 +1,7 @@
 //! One attempt at a commit: fetches its files, and runs `disco apply` on them.
 //!
-//! A project can make `disco apply` read any file and any variable. So that runs as another user than git, with other variables.
+//! A project can make `disco apply` read any file and any variable. So that runs as another user
+//! than git, with other variables.
 
 use super::programs::{self, Tail};
 use crate::{
@@ -41,7 +42,12 @@ const FETCH_MAX: Duration = Duration::from_secs(30 * 60);
 const PASSING: [&str; 5] = ["interrupted", "unanswered", "unavailable", "busy", "unlisted"];
 
 /// Returns `None` if the services run as the commit declares.
-pub async fn run(source: &DeploySource, commit: &str, access: &Access, out: Out) -> Option<DeployFault> {
+pub async fn run(
+    source: &DeploySource,
+    commit: &str,
+    access: &Access,
+    out: Out,
+) -> Option<DeployFault> {
     let mut log = Tail::default();
     let mut tell = |line: &str| {
         out.say(line);
@@ -49,7 +55,8 @@ pub async fn run(source: &DeploySource, commit: &str, access: &Access, out: Out)
     };
     let steps = async {
         let about = fetch(source, commit, &mut tell).await?;
-        let folder = prepare(source, access).map_err(|failure| fault(failure.in_one_line(), false))?;
+        let folder =
+            prepare(source, access).map_err(|failure| fault(failure.in_one_line(), false))?;
         apply(source, (commit, &about), &folder, &mut tell).await
     };
     let fault = steps.await.err();
@@ -67,16 +74,26 @@ fn clean() {
 }
 
 /// Returns the commit's author and subject, each on a line.
-async fn fetch(source: &DeploySource, commit: &str, mut tell: impl FnMut(&str)) -> Result<String, DeployFault> {
+async fn fetch(
+    source: &DeploySource,
+    commit: &str,
+    mut tell: impl FnMut(&str),
+) -> Result<String, DeployFault> {
     clean();
     fs::create_dir(WORK).map_err(|e| fault(format!("cannot make {WORK}: {e}"), true))?;
     let mut said = Tail::default();
-    let git = programs::run(programs::git(source, &["checkout", commit, FILES]), Stdio::piped(), |line| {
-        tell(line);
-        said.push(line);
-    });
+    let git = programs::run(
+        programs::git(source, &["checkout", commit, FILES]),
+        Stdio::piped(),
+        |line| {
+            tell(line);
+            said.push(line);
+        },
+    );
     let why = match with_timeout(FETCH_MAX, git).await {
-        Some(Ok(ended)) if ended.status.success() => return Ok(String::from_utf8_lossy(&ended.stdout).into_owned()),
+        Some(Ok(ended)) if ended.status.success() => {
+            return Ok(String::from_utf8_lossy(&ended.stdout).into_owned());
+        }
         Some(Ok(_)) => said.in_one_line(),
         Some(Err(error)) => error.to_string(),
         None => format!("it took more than {} minutes", FETCH_MAX.as_secs() / 60),
@@ -87,26 +104,43 @@ async fn fetch(source: &DeploySource, commit: &str, mut tell: impl FnMut(&str)) 
 /// Makes a project folder of the files, and returns it.
 fn prepare(source: &DeploySource, access: &Access) -> Result<PathBuf, Failure> {
     let broken = |error: io::Error| Failure::error("cannot prepare its files").caused_by(&error);
-    let folder = Path::new(FILES).join(&source.folder).canonicalize().ok().filter(|real| real.starts_with(FILES) && real.is_dir());
-    let folder = folder.ok_or_else(|| Failure::negative(format!("it has no folder {}", source.folder)))?;
+    let folder = Path::new(FILES)
+        .join(&source.folder)
+        .canonicalize()
+        .ok()
+        .filter(|real| real.starts_with(FILES) && real.is_dir());
+    let folder =
+        folder.ok_or_else(|| Failure::negative(format!("it has no folder {}", source.folder)))?;
     let keys = Context::new(&GlobalFlags { dir: Some(WORK.into()), ..GlobalFlags::default() })?;
     access.write(&keys)?;
-    symlink(keys.disco(), folder.join(OWN)).and_then(|()| give_away(Path::new(WORK))).map_err(broken)?;
+    symlink(keys.disco(), folder.join(OWN))
+        .and_then(|()| give_away(Path::new(WORK)))
+        .map_err(broken)?;
     Ok(folder)
 }
 
-/// The script for a Compose file. The stack is named after the project, so that no commit renames its volumes.
-fn script_for(DeploySource { project, compose, folder: shown, .. }: &DeploySource, folder: &Path) -> Result<Option<String>, String> {
+/// The script for a Compose file. The stack is named after the project, so that no commit renames
+/// its volumes.
+fn script_for(
+    DeploySource { project, compose, folder: shown, .. }: &DeploySource,
+    folder: &Path,
+) -> Result<Option<String>, String> {
     let file = match DEFAULTS.iter().find(|name| folder.join(name).exists()) {
         _ if !compose.is_empty() => Value::from(compose.as_str()),
         _ if folder.join(ENTRY).symlink_metadata().is_ok() => return Ok(None),
         Some(name) => Value::from(format!("./{name}")),
-        None => return Err(format!("it has neither {ENTRY} nor compose.yaml in {shown}; `folder` or `compose` names another place")),
+        None => {
+            return Err(format!(
+                "it has neither {ENTRY} nor compose.yaml in {shown}; `folder` or `compose` names \
+                 another place"
+            ));
+        }
     };
-    let attributes = ReadOptions { traefik: true, ..ReadOptions::default() }.attributes(&stack_name(project));
+    let attributes =
+        ReadOptions { traefik: true, ..ReadOptions::default() }.attributes(&stack_name(project));
     Ok(Some(format!(
-        "import stack from {file} {attributes};\nexport const project = \"{project}\";\n\
-         export function configure(cluster) {{\n  cluster.stack(stack);\n}}\n"
+        "import stack from {file} {attributes};\nexport const project = \"{project}\";\nexport \
+         function configure(cluster) {{\n  cluster.stack(stack);\n}}\n"
     )))
 }
 
@@ -117,22 +151,48 @@ fn give_away(path: &Path) -> io::Result<()> {
     std::os::unix::fs::lchown(path, Some(USER), Some(USER))
 }
 
-async fn apply(source: &DeploySource, (commit, about): (&str, &str), folder: &Path, mut tell: impl FnMut(&str)) -> Result<(), DeployFault> {
+async fn apply(
+    source: &DeploySource,
+    (commit, about): (&str, &str),
+    folder: &Path,
+    mut tell: impl FnMut(&str),
+) -> Result<(), DeployFault> {
     let mut command = Command::new("/proc/self/exe");
-    command.arg0("disco").args(["apply", "--yes", "--json", "--project", &source.project]).current_dir(folder).uid(USER).gid(USER);
-    let given = || env::vars().filter_map(|(name, value)| Some((name.strip_prefix(APPLY_PREFIX)?.to_owned(), value)));
-    let line =
-        |(name, value): (String, String)| format!("{name}=\"{}\"\n", value.replace('\\', "\\\\").replace('"', "\\\"").replace('$', "\\$"));
-    command.env_clear().envs(given()).envs(given().next().map(|_| (ENV_FILE_VARIABLE, given().map(line).collect::<String>())));
-    command.envs(script_for(source, folder).map_err(|why| fault(why, false))?.map(|script| (ENTRY_VARIABLE, script)));
+    command
+        .arg0("disco")
+        .args(["apply", "--yes", "--json", "--project", &source.project])
+        .current_dir(folder)
+        .uid(USER)
+        .gid(USER);
+    let given = || {
+        env::vars()
+            .filter_map(|(name, value)| Some((name.strip_prefix(APPLY_PREFIX)?.to_owned(), value)))
+    };
+    let line = |(name, value): (String, String)| {
+        format!(
+            "{name}=\"{}\"\n",
+            value.replace('\\', "\\\\").replace('"', "\\\"").replace('$', "\\$")
+        )
+    };
+    command
+        .env_clear()
+        .envs(given())
+        .envs(given().next().map(|_| (ENV_FILE_VARIABLE, given().map(line).collect::<String>())));
+    command.envs(
+        script_for(source, folder)
+            .map_err(|why| fault(why, false))?
+            .map(|script| (ENTRY_VARIABLE, script)),
+    );
     command.env("DISCO_BUILD_ON", "cluster").env(COMMIT_VARIABLE, commit);
     command.envs([AUTHOR_VARIABLE, SUBJECT_VARIABLE].into_iter().zip(about.lines()));
     let mut error = Value::Null;
-    let applying = programs::run(command, Stdio::null(), |line| match serde_json::from_str::<Value>(line) {
-        Ok(mut last) if last["error"]["code"].is_string() => error = last["error"].take(),
-        _ => tell(line),
-    });
-    let status = applying.await.map_err(|e| fault(format!("cannot run `disco apply`: {e}"), true))?.status;
+    let applying =
+        programs::run(command, Stdio::null(), |line| match serde_json::from_str::<Value>(line) {
+            Ok(mut last) if last["error"]["code"].is_string() => error = last["error"].take(),
+            _ => tell(line),
+        });
+    let status =
+        applying.await.map_err(|e| fault(format!("cannot run `disco apply`: {e}"), true))?.status;
     match error["message"].as_str() {
         _ if status.success() => Ok(()),
         Some(why) => Err(fault(why.into(), PASSING.iter().any(|code| error["code"] == *code))),

@@ -1,4 +1,5 @@
-//! `disco deploy`: shows which commit a project runs, tries one again, pins one, or follows the branch again.
+//! `disco deploy`: shows which commit a project runs, tries one again, pins one, or follows the
+//! branch again.
 
 use super::requests::{read, send};
 use crate::{
@@ -29,15 +30,24 @@ const LOOK_EVERY: Duration = Duration::from_millis(200);
 const UNWATCHED_MAX: Duration = Duration::from_secs(60);
 const LINES_IN_STATUS: usize = 10;
 
-pub async fn run(mut session: ClusterSession, wish: Option<DeployRequest>, wait: bool) -> Result<Exit, Failure> {
+pub async fn run(
+    mut session: ClusterSession,
+    wish: Option<DeployRequest>,
+    wait: bool,
+) -> Result<Exit, Failure> {
     let (project, mut deploy) = find(&mut session).await?;
     if let Some(wish) = wish {
         let step = match wish {
             DeployRequest::Retry => Step::Retry(v1::Done {}),
             DeployRequest::Unpin => Step::Unpin(v1::Done {}),
-            DeployRequest::Pin(commit) => Step::Pin(whole_id(&mut session.client, &project, deploy, &commit.to_ascii_lowercase()).await?),
+            DeployRequest::Pin(commit) => Step::Pin(
+                whole_id(&mut session.client, &project, deploy, &commit.to_ascii_lowercase())
+                    .await?,
+            ),
         };
-        let index = send(&mut session.client, &project, step).await.map_err(|e| e.failure("cannot deploy"))?;
+        let index = send(&mut session.client, &project, step)
+            .await
+            .map_err(|e| e.failure("cannot deploy"))?;
         let words = format!("`disco logs --build -f --project {project}` shows the progress");
         if !wait {
             return session.changed(&v1::WriteReply { index, result: None }, words);
@@ -50,10 +60,15 @@ pub async fn run(mut session: ClusterSession, wish: Option<DeployRequest>, wait:
     } else {
         session.out.data(to_text(&project, &deploy))?;
     }
-    Ok(if deploy.failed.is_none() && deploy.git_error.is_none() && deploy.is_watched { Exit::Done } else { Exit::No })
+    Ok(if deploy.failed.is_none() && deploy.git_error.is_none() && deploy.is_watched {
+        Exit::Done
+    } else {
+        Exit::No
+    })
 }
 
-/// The project that a command means. In the first project, which declares the deploys, that is the only one that is deployed.
+/// The project that a command means. In the first project, which declares the deploys, that is the
+/// only one that is deployed.
 ///
 /// # Errors
 /// There is none, or there are several.
@@ -61,22 +76,35 @@ pub async fn find(session: &mut ClusterSession) -> Result<(ProjectName, v1::Depl
     let mut projects = vec![session.project()?];
     if projects[0].is_first() {
         let status = session.client.status(false).await.map_err(|e| e.failure(CANNOT))?;
-        projects = status.services.iter().filter_map(|service| ProjectName::parse(service.name.strip_prefix(SERVICE_PREFIX)?)).collect();
+        projects = status
+            .services
+            .iter()
+            .filter_map(|service| ProjectName::parse(service.name.strip_prefix(SERVICE_PREFIX)?))
+            .collect();
     }
     let mut found = Vec::new();
     for project in projects {
-        let deploy = read(&mut session.client, &project, false).await.map_err(|e| e.failure(CANNOT))?;
+        let deploy =
+            read(&mut session.client, &project, false).await.map_err(|e| e.failure(CANNOT))?;
         found.extend((!deploy.git.is_empty()).then_some((project, deploy)));
     }
     if found.len() > 1 {
         let names: Vec<&str> = found.iter().map(|(project, _)| project.name()).collect();
-        return Err(Failure::error(format!("several projects come from git: {}", names.join(", "))).hint("name one with `--project`"));
+        return Err(Failure::error(format!(
+            "several projects come from git: {}",
+            names.join(", ")
+        ))
+        .hint("name one with `--project`"));
     }
-    let hint = "add `cluster.deploy(\"PROJECT\", { git: \"URL\" })` to configure() of the first project; `disco apply` deploys a folder";
-    found.pop().ok_or_else(|| Failure::negative("this project does not come from git").not_found(None).hint(hint))
+    let hint = "add `cluster.deploy(\"PROJECT\", { git: \"URL\" })` to configure() of the first \
+                project; `disco apply` deploys a folder";
+    found.pop().ok_or_else(|| {
+        Failure::negative("this project does not come from git").not_found(None).hint(hint)
+    })
 }
 
-/// The last lines of each commit that the status names as failed. They are not part of it, because monitoring may read no logs.
+/// The last lines of each commit that the status names as failed. They are not part of it, because
+/// monitoring may read no logs.
 pub async fn logs_of_failed(client: &mut Client, status: &v1::Status) -> String {
     let mut text = String::new();
     for coded in &status.problem_codes {
@@ -91,12 +119,22 @@ pub async fn logs_of_failed(client: &mut Client, status: &v1::Status) -> String 
 }
 
 /// A git server knows a commit only by its whole id.
-async fn whole_id(client: &mut Client, project: &ProjectName, deploy: v1::Deploy, start: &str) -> Result<String, Failure> {
+async fn whole_id(
+    client: &mut Client,
+    project: &ProjectName,
+    deploy: v1::Deploy,
+    start: &str,
+) -> Result<String, Failure> {
     if is_commit(start) {
         return Ok(start.into());
     }
-    let known = history::read(client, project, false).await?.into_iter().map(|version| version.commit).chain([deploy.head, deploy.failed]);
-    let mut meant: BTreeSet<String> = known.flatten().filter(|commit| start.len() >= 4 && commit.starts_with(start)).collect();
+    let known = history::read(client, project, false)
+        .await?
+        .into_iter()
+        .map(|version| version.commit)
+        .chain([deploy.head, deploy.failed]);
+    let mut meant: BTreeSet<String> =
+        known.flatten().filter(|commit| start.len() >= 4 && commit.starts_with(start)).collect();
     meant.pop_first().filter(|_| meant.is_empty()).ok_or_else(|| {
         Failure::error(format!("`{}` does not name one commit of `disco history`", plain(start)))
             .hint("give the whole id, as `git rev-parse` prints it")
@@ -118,7 +156,10 @@ async fn until_settled(client: &mut Client, project: &ProjectName) -> Result<v1:
 }
 
 fn to_json(project: &ProjectName, deploy: &v1::Deploy) -> Value {
-    let failed = deploy.fault.as_ref().map(|fault| json!({ "commit": deploy.failed, "why": fault.why, "log": fault.log }));
+    let failed = deploy
+        .fault
+        .as_ref()
+        .map(|fault| json!({ "commit": deploy.failed, "why": fault.why, "log": fault.log }));
     json!({
         "project": project.name(), "git": deploy.git, "branch": Some(&deploy.branch).filter(|name| !name.is_empty()),
         "newest": deploy.head, "wanted": deploy.wanted, "building": deploy.building, "deployed": deploy.deployed, "failed": failed,
@@ -127,27 +168,55 @@ fn to_json(project: &ProjectName, deploy: &v1::Deploy) -> Value {
 }
 
 fn to_text(project: &ProjectName, deploy: &v1::Deploy) -> String {
-    let pin = deploy.pinned_version.map(|number| format!("version {number}")).or(deploy.wanted.clone()).filter(|_| deploy.is_pinned);
+    let pin = deploy
+        .pinned_version
+        .map(|number| format!("version {number}"))
+        .or(deploy.wanted.clone())
+        .filter(|_| deploy.is_pinned);
     let rows = [
         ("project", Some(project.to_string())),
         ("git", Some(deploy.git.clone())),
         ("branch", Some(deploy.branch.clone()).filter(|name| !name.is_empty())),
         ("newest", deploy.head.clone()),
-        ("pinned", pin.map(|pin| format!("{pin}; `disco deploy --unpin` follows the branch again"))),
+        (
+            "pinned",
+            pin.map(|pin| format!("{pin}; `disco deploy --unpin` follows the branch again")),
+        ),
         ("building", deploy.building.clone()),
         ("deployed", deploy.deployed.clone().or(Some("no commit".into()))),
-        ("failed", deploy.failed.as_ref().zip(deploy.fault.as_ref()).map(|(commit, fault)| format!("{commit}: {}", fault.why))),
+        (
+            "failed",
+            deploy
+                .failed
+                .as_ref()
+                .zip(deploy.fault.as_ref())
+                .map(|(commit, fault)| format!("{commit}: {}", fault.why)),
+        ),
         ("problem", deploy.git_error.clone()),
-        ("problem", (!deploy.is_watched).then(|| format!("service `{}` does not run; see `disco status`", service_of(project)))),
+        (
+            "problem",
+            (!deploy.is_watched).then(|| {
+                format!("service `{}` does not run; see `disco status`", service_of(project))
+            }),
+        ),
     ];
-    let lines = rows.into_iter().filter_map(|(name, value)| Some(format!("{name:<9} {}\n", plain(&value?))));
+    let lines = rows
+        .into_iter()
+        .filter_map(|(name, value)| Some(format!("{name:<9} {}\n", plain(&value?))));
     lines.chain([last_lines(project, deploy, usize::MAX)]).collect()
 }
 
 fn last_lines(project: &ProjectName, deploy: &v1::Deploy, most: usize) -> String {
-    let lines: Vec<String> = deploy.fault.iter().flat_map(|fault| fault.log.lines()).map(|line| format!("  {}\n", plain(line))).collect();
+    let lines: Vec<String> = deploy
+        .fault
+        .iter()
+        .flat_map(|fault| fault.log.lines())
+        .map(|line| format!("  {}\n", plain(line)))
+        .collect();
     match &lines[lines.len().saturating_sub(most)..] {
         [] => String::new(),
-        last => format!("\nthe log of the failed commit of `{project}` ends with:\n{}", last.concat()),
+        last => {
+            format!("\nthe log of the failed commit of `{project}` ends with:\n{}", last.concat())
+        }
     }
 }

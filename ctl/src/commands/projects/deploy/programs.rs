@@ -31,14 +31,22 @@ impl Tail {
 
     pub fn in_one_line(&self) -> String {
         // ssh draws a frame of `@` around its warnings.
-        self.0.split_whitespace().filter(|word| !word.starts_with('@')).collect::<Vec<_>>().join(" ")
+        self.0
+            .split_whitespace()
+            .filter(|word| !word.starts_with('@'))
+            .collect::<Vec<_>>()
+            .join(" ")
     }
 }
 
 /// See scripts/builder/disco-git.
 pub fn git(source: &DeploySource, arguments: &[&str]) -> Command {
     let mut command = Command::new("disco-git");
-    command.args(arguments).env("HOME", HOME).env("DEPLOY_GIT", &source.git).env("DEPLOY_BRANCH", &source.branch);
+    command
+        .args(arguments)
+        .env("HOME", HOME)
+        .env("DEPLOY_GIT", &source.git)
+        .env("DEPLOY_BRANCH", &source.branch);
     command.env("DEPLOY_HOST_KEYS", &source.host_keys).env("DEPLOY_CA", &source.ca);
     command
 }
@@ -49,17 +57,30 @@ pub fn git(source: &DeploySource, arguments: &[&str]) -> Command {
 /// What git has said.
 pub async fn head(source: &DeploySource) -> Result<String, ProgramError> {
     let mut said = Tail::default();
-    let ended = with_timeout(POLL_MAX, run(git(source, &["head"]), Stdio::piped(), |line| said.push(line))).await;
+    let ended =
+        with_timeout(POLL_MAX, run(git(source, &["head"]), Stdio::piped(), |line| said.push(line)))
+            .await;
     let ended = ended
         .ok_or_else(|| format!("no answer within {} s", POLL_MAX.as_secs()))?
         .map_err(|source| ProgramError::Start { program: "git".into(), source })?;
-    Some(String::from_utf8_lossy(&ended.stdout).trim().to_owned()).filter(|id| is_commit(id)).ok_or_else(|| said.in_one_line().into())
+    Some(String::from_utf8_lossy(&ended.stdout).trim().to_owned())
+        .filter(|id| is_commit(id))
+        .ok_or_else(|| said.in_one_line().into())
 }
 
-/// Calls `tell` with each line of the standard error. Dropping the future kills the program and its children.
-pub async fn run(mut command: Command, stdout: Stdio, mut tell: impl FnMut(&str)) -> io::Result<Output> {
+/// Calls `tell` with each line of the standard error. Dropping the future kills the program and its
+/// children.
+pub async fn run(
+    mut command: Command,
+    stdout: Stdio,
+    mut tell: impl FnMut(&str),
+) -> io::Result<Output> {
     command.process_group(0);
-    let mut child = smol::process::Command::from(command).stdin(Stdio::null()).stdout(stdout).stderr(Stdio::piped()).spawn()?;
+    let mut child = smol::process::Command::from(command)
+        .stdin(Stdio::null())
+        .stdout(stdout)
+        .stderr(Stdio::piped())
+        .spawn()?;
     let _group = child.id().try_into().ok().and_then(Pid::from_raw).map(Group);
     let mut errors = BufReader::new(child.stderr.take().expect("it is a pipe"));
     let mut line = Vec::new();

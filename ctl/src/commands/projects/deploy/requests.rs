@@ -2,9 +2,15 @@
 
 use crate::cluster::client::{CallError, Client, mismatched};
 use disco_model::projects::project::ProjectName;
-use proto::v1::{self, deploy_change::Step, project_read::Query, project_write::Change, read_reply};
+use proto::v1::{
+    self, deploy_change::Step, project_read::Query, project_write::Change, read_reply,
+};
 
-pub async fn read(client: &mut Client, project: &ProjectName, stale: bool) -> Result<v1::Deploy, CallError> {
+pub async fn read(
+    client: &mut Client,
+    project: &ProjectName,
+    stale: bool,
+) -> Result<v1::Deploy, CallError> {
     match client.look_up(stale, project, Query::Deploy(v1::Done {})).await? {
         read_reply::Result::Deploy(deploy) => Ok(deploy),
         _ => Err(mismatched()),
@@ -12,6 +18,10 @@ pub async fn read(client: &mut Client, project: &ProjectName, stale: bool) -> Re
 }
 
 /// Returns the log index of the change.
-pub async fn send(client: &mut Client, project: &ProjectName, step: Step) -> Result<u64, CallError> {
+pub async fn send(
+    client: &mut Client,
+    project: &ProjectName,
+    step: Step,
+) -> Result<u64, CallError> {
     Ok(client.change(project, Change::Deploy(v1::DeployChange { step: Some(step) })).await?.index)
 }

@@ -1,6 +1,7 @@
 //! `disco __deploy`: the program of the service that `cluster.deploy` declares.
 //!
-//! It remembers nothing that the cluster does not know. So it ends on any trouble with the cluster, and starts again with a new briefing.
+//! It remembers nothing that the cluster does not know. So it ends on any trouble with the cluster,
+//! and starts again with a new briefing.
 
 use super::{
     attempt,
@@ -35,7 +36,8 @@ use std::{
 };
 
 const CANNOT: &str = "cannot go on deploying";
-/// How often a manager is asked for the wishes of people. A node serves too few `Watch` streams to give each project one.
+/// How often a manager is asked for the wishes of people. A node serves too few `Watch` streams to
+/// give each project one.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
 /// However often the webhook is called.
 const POLL_GAP: Duration = Duration::from_secs(1);
@@ -74,7 +76,10 @@ pub async fn run(out: Out, spawner: &Spawner) -> Result<Exit, Failure> {
     loop {
         if polled.elapsed() >= pause || follower.known.awaits_poll {
             follower.poll().await?;
-            (polled, pause) = (Instant::now(), if follower.head.is_none() { every.min(POLL_AGAIN) } else { every });
+            (polled, pause) = (
+                Instant::now(),
+                if follower.head.is_none() { every.min(POLL_AGAIN) } else { every },
+            );
         }
         follower.follow(spawner).await?;
         let time = async {
@@ -102,9 +107,17 @@ pub async fn run(out: Out, spawner: &Spawner) -> Result<Exit, Failure> {
 
 impl Follower {
     fn new(out: Out, spawner: &Spawner) -> Result<Follower, Failure> {
-        let briefing = env::var(BRIEFING_VARIABLE).ok().and_then(|text| codec::decode::<DeployOrder>(&hex::decode(text).ok()?).ok());
-        let briefing = briefing.ok_or_else(|| Failure::error("only the service of a cluster.deploy() can run this command"))?;
-        fs::DirBuilder::new().recursive(true).mode(0o700).create(HOME).map_err(|e| Failure::error(CANNOT).caused_by(&e))?;
+        let briefing = env::var(BRIEFING_VARIABLE)
+            .ok()
+            .and_then(|text| codec::decode::<DeployOrder>(&hex::decode(text).ok()?).ok());
+        let briefing = briefing.ok_or_else(|| {
+            Failure::error("only the service of a cluster.deploy() can run this command")
+        })?;
+        fs::DirBuilder::new()
+            .recursive(true)
+            .mode(0o700)
+            .create(HOME)
+            .map_err(|e| Failure::error(CANNOT).caused_by(&e))?;
         let global = GlobalFlags { dir: Some(HOME.into()), ..GlobalFlags::default() };
         Access::of_briefing(&briefing).write(&Context::new(&global)?)?;
         Ok(Follower {
@@ -117,7 +130,9 @@ impl Follower {
     }
 
     async fn refresh(&mut self) -> Result<(), Failure> {
-        self.known = read(&mut self.session.client, &self.source.project(), false).await.map_err(|e| e.failure(CANNOT))?;
+        self.known = read(&mut self.session.client, &self.source.project(), false)
+            .await
+            .map_err(|e| e.failure(CANNOT))?;
         Ok(())
     }
 
@@ -146,8 +161,20 @@ impl Follower {
         let step = match found {
             // One failure is no problem yet.
             Err(_) if has_worked && !known.awaits_poll => return Ok(()),
-            Ok(head) if known.awaits_poll || known.git_error.is_some() || known.head.as_ref() != Some(&head) => Step::Head(head),
-            Err(why) if known.awaits_poll || !known.git_error.as_ref().is_some_and(|told| words(&why).starts_with(&words(told))) => {
+            Ok(head)
+                if known.awaits_poll
+                    || known.git_error.is_some()
+                    || known.head.as_ref() != Some(&head) =>
+            {
+                Step::Head(head)
+            }
+            Err(why)
+                if known.awaits_poll
+                    || !known
+                        .git_error
+                        .as_ref()
+                        .is_some_and(|told| words(&why).starts_with(&words(told))) =>
+            {
                 self.session.out.say(format!("cannot read {}: {why}", self.source.git));
                 Step::GitError(why)
             }
@@ -159,16 +186,24 @@ impl Follower {
     /// Ends the attempt that the cluster has called off, and begins the one that is next.
     async fn follow(&mut self, spawner: &Spawner) -> Result<(), Failure> {
         let out = self.session.out;
-        if let Some(running) = self.running.take_if(|running| running.attempt != self.known.attempt) {
+        if let Some(running) = self.running.take_if(|running| running.attempt != self.known.attempt)
+        {
             running.work.cancel().await;
             out.say(format!("commit {} is called off", running.commit));
         }
         // Another deploy certificate could report a commit that is not on the branch.
         let is_sure = self.known.is_pinned || self.known.next == self.head;
-        let Some(commit) = self.known.next.clone().filter(|_| is_sure && self.running.is_none()) else { return Ok(()) };
+        let Some(commit) = self.known.next.clone().filter(|_| is_sure && self.running.is_none())
+        else {
+            return Ok(());
+        };
         let status = self.session.client.status(false).await.map_err(|e| e.failure(CANNOT))?;
         self.session.remember(&status).await;
-        let Some(attempt) = self.report(Step::Begin(commit.clone())).await?.filter(|index| *index == self.known.attempt) else {
+        let Some(attempt) = self
+            .report(Step::Begin(commit.clone()))
+            .await?
+            .filter(|index| *index == self.known.attempt)
+        else {
             return Ok(());
         };
         let source = self.source.clone();
@@ -186,11 +221,16 @@ impl Follower {
 
     async fn end(&mut self, fault: Option<v1::DeployFault>) -> Result<(), Failure> {
         let Running { attempt, commit, .. } = self.running.take().expect("it has just ended");
-        let how = fault.as_ref().map_or("is deployed".into(), |fault| format!("has failed: {}", fault.why));
+        let how = fault
+            .as_ref()
+            .map_or("is deployed".into(), |fault| format!("has failed: {}", fault.why));
         self.session.out.say(format!("commit {commit} {how}"));
         self.report(Step::End(v1::DeployEnd { attempt, fault })).await?;
         if self.known.failed == Some(commit) && self.known.building.is_none() {
-            self.session.out.say("the project keeps the version that it had, or returns to it; `disco deploy --retry` tries again");
+            self.session.out.say(
+                "the project keeps the version that it had, or returns to it; `disco deploy \
+                 --retry` tries again",
+            );
         }
         Ok(())
     }

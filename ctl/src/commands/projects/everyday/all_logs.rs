@@ -10,13 +10,21 @@ use crate::{
 use disco_model::base::limits::LOG_STREAMS_MAX;
 use proto::Spawner;
 
-pub async fn run(mut session: ClusterSession, spawner: &Spawner, typed: &[String], wanted: LogsArgs) -> Result<Exit, Failure> {
+pub async fn run(
+    mut session: ClusterSession,
+    spawner: &Spawner,
+    typed: &[String],
+    wanted: LogsArgs,
+) -> Result<Exit, Failure> {
     let names = selection::names(&selection::status(&mut session, typed, false).await?);
     if names.is_empty() {
         return Err(selection::none());
     }
     if wanted.follow && names.len() > LOG_STREAMS_MAX {
-        let failure = Failure::negative(format!("cannot follow {} services at once: the most is {LOG_STREAMS_MAX}", names.len()));
+        let failure = Failure::negative(format!(
+            "cannot follow {} services at once: the most is {LOG_STREAMS_MAX}",
+            names.len()
+        ));
         return Err(failure.hint("name some of them: `disco logs -f web db`"));
     }
     let executor = smol::LocalExecutor::new();
@@ -24,9 +32,15 @@ pub async fn run(mut session: ClusterSession, spawner: &Spawner, typed: &[String
     let mut readers = Vec::new();
     let mut is_whole = true;
     for name in names {
-        let session = ClusterSession { out, context: context.clone(), client: Client::open(&context, spawner)? };
+        let session = ClusterSession {
+            out,
+            context: context.clone(),
+            client: Client::open(&context, spawner)?,
+        };
         let reader = logs::run(session, LogsArgs { service: format!("/{name}"), ..wanted.clone() });
-        let reader = async move { reader.await.inspect_err(|failure| out.complain(failure)) == Ok(Exit::Done) };
+        let reader = async move {
+            reader.await.inspect_err(|failure| out.complain(failure)) == Ok(Exit::Done)
+        };
         if wanted.follow { readers.push(executor.spawn(reader)) } else { is_whole &= reader.await }
     }
     for reader in readers {

@@ -1,4 +1,5 @@
-//! `disco autostart`: a systemd unit that starts the local nodes of a cluster when the machine boots.
+//! `disco autostart`: a systemd unit that starts the local nodes of a cluster when the machine
+//! boots.
 
 use super::prepare;
 use crate::{
@@ -17,7 +18,12 @@ use std::{
     process::Command,
 };
 
-pub async fn run(global: &GlobalFlags, out: Out, spawner: &Spawner, wish: Autostart) -> Result<Exit, Failure> {
+pub async fn run(
+    global: &GlobalFlags,
+    out: Out,
+    spawner: &Spawner,
+    wish: Autostart,
+) -> Result<Exit, Failure> {
     let context = Context::new(global)?.of_cluster();
     let unit = unit_of(&context).ok_or_else(|| {
         Failure::negative("this folder has no node on this machine")
@@ -31,7 +37,10 @@ pub async fn run(global: &GlobalFlags, out: Out, spawner: &Spawner, wish: Autost
         }
         Autostart::On => {
             install(&context, &unit)?;
-            out.say(format!("the node starts at boot ({}); `disco autostart --off` undoes that", unit.display()));
+            out.say(format!(
+                "the node starts at boot ({}); `disco autostart --off` undoes that",
+                unit.display()
+            ));
         }
     }
     Ok(Exit::Done)
@@ -40,33 +49,57 @@ pub async fn run(global: &GlobalFlags, out: Out, spawner: &Spawner, wish: Autost
 /// For services that expect to come back after a boot.
 pub fn suggest(context: &Context, out: Out) {
     if unit_of(context).is_some_and(|unit| !unit.exists()) {
-        out.say("after a boot, the services wait for `disco up`; `disco autostart` starts them with the machine");
+        out.say(
+            "after a boot, the services wait for `disco up`; `disco autostart` starts them with \
+             the machine",
+        );
     }
 }
 
 /// Where the unit belongs. `None`: the folder has made no local nodes.
 pub fn unit_of(context: &Context) -> Option<PathBuf> {
     let cluster = context.own_cluster().ok()?.filter(|cluster| cluster.provider == "local")?;
-    let folder = if effective_uid() == 0 { "/etc/systemd/system".into() } else { std::env::home_dir()?.join(".config/systemd/user") };
+    let folder = if effective_uid() == 0 {
+        "/etc/systemd/system".into()
+    } else {
+        std::env::home_dir()?.join(".config/systemd/user")
+    };
     Some(folder.join(format!("disco-local-{}.service", cluster.id)))
 }
 
 fn install(context: &Context, unit: &Path) -> Result<(), Failure> {
-    let program = std::env::current_exe().map_err(|e| Failure::error("cannot find the disco program").caused_by(&e))?;
-    let words = [program, "--dir".into(), context.folder.clone(), "--discod".into(), context.discod()?, "autostart".into(), "--now".into()];
-    let quoted = words.map(|word| serde_json::Value::from(word.to_string_lossy()).to_string()).join(" ");
+    let program = std::env::current_exe()
+        .map_err(|e| Failure::error("cannot find the disco program").caused_by(&e))?;
+    let words = [
+        program,
+        "--dir".into(),
+        context.folder.clone(),
+        "--discod".into(),
+        context.discod()?,
+        "autostart".into(),
+        "--now".into(),
+    ];
+    let quoted =
+        words.map(|word| serde_json::Value::from(word.to_string_lossy()).to_string()).join(" ");
     let is_root = effective_uid() == 0;
     let line = quoted.replace('%', "%%").replace('$', "$$");
     let text = format!(
-        "[Unit]\nDescription=Disco's local node\nWants=network-online.target\nAfter=network-online.target remote-fs.target\n\n\
-         [Service]\nType=oneshot\nRemainAfterExit=yes\nDelegate=yes\nTasksMax=infinity\nLimitNOFILE=1048576\nExecStart={line}\n\n\
-         [Install]\nWantedBy={}.target\n",
+        "[Unit]\nDescription=Disco's local \
+         node\nWants=network-online.target\nAfter=network-online.target \
+         remote-fs.target\n\n[Service]\nType=oneshot\nRemainAfterExit=yes\nDelegate=yes\
+         \nTasksMax=infinity\nLimitNOFILE=1048576\nExecStart={line}\n\n[Install]\nWantedBy={}.\
+         target\n",
         if is_root { "multi-user" } else { "default" }
     );
-    let written = unit.parent().map_or(Ok(()), fs::create_dir_all).and_then(|()| replace_file(unit, text.as_bytes(), 0o644));
-    written.map_err(|e| Failure::error(format!("cannot write {}", unit.display())).caused_by(&e))?;
+    let written = unit
+        .parent()
+        .map_or(Ok(()), fs::create_dir_all)
+        .and_then(|()| replace_file(unit, text.as_bytes(), 0o644));
+    written
+        .map_err(|e| Failure::error(format!("cannot write {}", unit.display())).caused_by(&e))?;
     // Without that, a user's units run only during a login.
-    let lingers = if is_root { Ok(()) } else { succeed(Command::new("loginctl").arg("enable-linger")) };
+    let lingers =
+        if is_root { Ok(()) } else { succeed(Command::new("loginctl").arg("enable-linger")) };
     lingers.and_then(|()| systemctl("enable", unit)).map_err(|failure| {
         let _ = fs::remove_file(unit);
         failure.hint(format!("without systemd, add this with `crontab -e`: @reboot {quoted}"))
@@ -80,12 +113,15 @@ pub fn remove(unit: &Path) -> Result<(), Failure> {
         return Ok(());
     }
     systemctl("disable", unit)?;
-    fs::remove_file(unit).map_err(|e| Failure::error(format!("cannot remove {}", unit.display())).caused_by(&e))
+    fs::remove_file(unit)
+        .map_err(|e| Failure::error(format!("cannot remove {}", unit.display())).caused_by(&e))
 }
 
 fn systemctl(verb: &str, unit: &Path) -> Result<(), Failure> {
     let mut command = Command::new("systemctl");
-    succeed(command.args((effective_uid() != 0).then_some("--user")).arg(verb).args(unit.file_name()))
+    succeed(
+        command.args((effective_uid() != 0).then_some("--user")).arg(verb).args(unit.file_name()),
+    )
 }
 
 fn succeed(command: &mut Command) -> Result<(), Failure> {

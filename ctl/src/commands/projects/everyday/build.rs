@@ -14,27 +14,49 @@ use crate::{
 use proto::Spawner;
 use serde_json::json;
 
-pub async fn run(global: &GlobalFlags, out: Out, spawner: &Spawner, wish: BuildArgs) -> Result<Exit, Failure> {
+pub async fn run(
+    global: &GlobalFlags,
+    out: Out,
+    spawner: &Spawner,
+    wish: BuildArgs,
+) -> Result<Exit, Failure> {
     let mut global = global.clone();
     global.compose.adjustments.named.clone_from(&wish.services);
     let first = Modules::collect(&Context::new(&global)?)?;
-    let names = wish.services.iter().map(|name| first.service(name)).collect::<Result<Vec<_>, _>>()?;
+    let names =
+        wish.services.iter().map(|name| first.service(name)).collect::<Result<Vec<_>, _>>()?;
     let is_built = |name: &String| first.needs.get(name).is_none_or(|needs| needs.builds);
     // Only the plan knows the services of cluster.js.
-    let may_build = if names.is_empty() { !first.has_stacks || first.needs.keys().any(is_built) } else { names.iter().any(is_built) };
+    let may_build = if names.is_empty() {
+        !first.has_stacks || first.needs.keys().any(is_built)
+    } else {
+        names.iter().any(is_built)
+    };
     if !may_build && Context::new(&global)?.cluster()?.is_none() {
         out.say("no service has `build`");
         return Ok(Exit::Done);
     }
     prepare::cluster(&global, out, spawner, Default::default(), wish.yes).await?;
-    let built: Vec<String> = if names.is_empty() { first.needs.keys().cloned().collect() } else { names.clone() };
+    let built: Vec<String> =
+        if names.is_empty() { first.needs.keys().cloned().collect() } else { names.clone() };
     let context = Context::new(&global)?;
     let mut arguments = context.build_arguments(&modules::project(&context)?)?;
     arguments.retain(|service, _| !built.contains(service));
-    arguments.extend(built.iter().filter(|_| !wish.arguments.is_empty()).map(|service| (service.clone(), wish.arguments.clone())));
+    arguments.extend(
+        built
+            .iter()
+            .filter(|_| !wish.arguments.is_empty())
+            .map(|service| (service.clone(), wish.arguments.clone())),
+    );
     context.write_build_arguments(&modules::project(&context)?, &arguments)?;
-    let flags = [("no_cache", wish.no_cache), ("pull", wish.pull)].into_iter().filter(|(_, is_set)| *is_set);
-    global.compose.adjustments.overrides.extend(flags.map(|(flag, _)| ("*".to_owned(), json!({ "build": { flag: true } }))));
+    let flags = [("no_cache", wish.no_cache), ("pull", wish.pull)]
+        .into_iter()
+        .filter(|(_, is_set)| *is_set);
+    global
+        .compose
+        .adjustments
+        .overrides
+        .extend(flags.map(|(flag, _)| ("*".to_owned(), json!({ "build": { flag: true } }))));
 
     let mut session = ClusterSession::open(&global, out, spawner)?;
     let project = session.project()?;
@@ -44,12 +66,26 @@ pub async fn run(global: &GlobalFlags, out: Out, spawner: &Spawner, wish: BuildA
     }
     modules.scope.keeps_images = true;
     let planned = plan::ask_with_logins(&mut session.client, out, &project, &modules).await?;
-    send_changed(&mut session.client, &session.context, out, &project, &modules, &planned, wish.yes).await?;
-    out.say(if planned.local_images.is_empty() { "no service has `build`" } else { "the images are ready; `disco up` runs them" });
+    send_changed(
+        &mut session.client,
+        &session.context,
+        out,
+        &project,
+        &modules,
+        &planned,
+        wish.yes,
+    )
+    .await?;
+    out.say(if planned.local_images.is_empty() {
+        "no service has `build`"
+    } else {
+        "the images are ready; `disco up` runs them"
+    });
     Ok(Exit::Done)
 }
 
-/// As in Compose, an image keeps the `--build-arg` of its build until the next build that a person asks for.
+/// As in Compose, an image keeps the `--build-arg` of its build until the next build that a person
+/// asks for.
 pub fn forget_arguments(context: &Context) -> Result<(), Failure> {
     context.write_build_arguments(&modules::project(context)?, &Default::default())
 }

@@ -15,26 +15,34 @@ pub fn run(global: &GlobalFlags, out: Out, wish: ConfigOutput) -> Result<Exit, F
     let mut global = global.clone();
     let context = Context::new(&global)?;
     if !modules::Modules::are_there(&context) && !global.compose.choose_files() {
-        global.compose.files.push(call::default_file(&context.folder).ok_or_else(|| call::no_file(&context.folder))?);
+        global.compose.files.push(
+            call::default_file(&context.folder).ok_or_else(|| call::no_file(&context.folder))?,
+        );
         global.project.get_or_insert("/".into());
     }
     let modules = modules::Modules::collect(&Context::new(&global)?)?;
     modules.warn(out);
     if modules.stacks.is_empty() {
-        return Err(Failure::negative("cluster.js imports no Compose file").hint("`disco plan` checks its services"));
+        return Err(Failure::negative("cluster.js imports no Compose file")
+            .hint("`disco plan` checks its services"));
     }
     let mut texts = Vec::new();
     for Stack { name, document, profiles, .. } in &modules.stacks {
         let entries = |section: &str| document[section].as_object().into_iter().flatten();
-        let image =
-            |(service, fields): (&String, &Value)| fields["image"].as_str().map_or_else(|| format!("{name}-{service}"), str::to_owned);
+        let image = |(service, fields): (&String, &Value)| {
+            fields["image"].as_str().map_or_else(|| format!("{name}-{service}"), str::to_owned)
+        };
         let lines = |names: Vec<String>| names.into_iter().map(|name| name + "\n").collect();
         texts.push(match wish {
             ConfigOutput::Nothing => String::new(),
-            ConfigOutput::Names(section) => lines(entries(section).map(|(name, _)| name.clone()).collect()),
+            ConfigOutput::Names(section) => {
+                lines(entries(section).map(|(name, _)| name.clone()).collect())
+            }
             ConfigOutput::Images => lines(entries("services").map(image).collect()),
             ConfigOutput::Profiles => lines(profiles.iter().cloned().collect()),
-            ConfigOutput::Yaml if !out.json => (if texts.is_empty() { "" } else { "---\n" }).to_owned() + &config::yaml(document),
+            ConfigOutput::Yaml if !out.json => {
+                (if texts.is_empty() { "" } else { "---\n" }).to_owned() + &config::yaml(document)
+            }
             ConfigOutput::Yaml | ConfigOutput::Json => format!("{document:#}\n"),
         });
     }

@@ -12,7 +12,12 @@ use crate::{
 };
 use proto::v1::{self, project_write::Change, write_request::Op};
 
-pub async fn run(mut session: ClusterSession, typed: &[String], with_volumes: bool, yes: bool) -> Result<Exit, Failure> {
+pub async fn run(
+    mut session: ClusterSession,
+    typed: &[String],
+    with_volumes: bool,
+    yes: bool,
+) -> Result<Exit, Failure> {
     let project = session.project()?;
     let declared = session.declared();
     let out = session.out;
@@ -21,7 +26,8 @@ pub async fn run(mut session: ClusterSession, typed: &[String], with_volumes: bo
         Modules::collect(&session.context)?;
     }
     let status = selection::status(&mut session, typed, false).await.map_err(|failure| {
-        let way = "`disco service ls` lists the services; for the volumes of a removed one, use `disco volume ls` and `disco volume rm`";
+        let way = "`disco service ls` lists the services; for the volumes of a removed one, use \
+                   `disco volume ls` and `disco volume rm`";
         if with_volumes && failure.is_not_found() { failure.hint(way) } else { failure }
     })?;
     let names = selection::names(&status);
@@ -30,14 +36,31 @@ pub async fn run(mut session: ClusterSession, typed: &[String], with_volumes: bo
             || typed.is_empty() && !volume.name.starts_with('/') && project.owns(&volume.name)
     };
     let goes = |volume: &&v1::Volume| {
-        with_volumes && volume.used_by.iter().all(|user| names.contains(user)) && is_private(&declared, &project.short_name(&volume.name))
+        with_volumes
+            && volume.used_by.iter().all(|user| names.contains(user))
+            && is_private(&declared, &project.short_name(&volume.name))
     };
-    let (going, staying): (Vec<_>, Vec<_>) = status.volumes.iter().filter(is_concerned).partition(goes);
+    let (going, staying): (Vec<_>, Vec<_>) =
+        status.volumes.iter().filter(is_concerned).partition(goes);
 
-    let others = status.services.iter().filter(|service| !declared.is_of_stack(&project, service)).map(|service| &service.name);
-    let mut doubts: Vec<String> = others.map(|name| format!("{name} does not come from a Compose file of this folder")).collect();
-    for service in status.services.iter().filter(|service| !service.own_data.is_empty() && !service.tasks.is_empty()) {
-        doubts.push(format!("what {} has written to {} is LOST; `disco stop` keeps it", service.name, service.own_data.join(" and ")));
+    let others = status
+        .services
+        .iter()
+        .filter(|service| !declared.is_of_stack(&project, service))
+        .map(|service| &service.name);
+    let mut doubts: Vec<String> = others
+        .map(|name| format!("{name} does not come from a Compose file of this folder"))
+        .collect();
+    for service in status
+        .services
+        .iter()
+        .filter(|service| !service.own_data.is_empty() && !service.tasks.is_empty())
+    {
+        doubts.push(format!(
+            "what {} has written to {} is LOST; `disco stop` keeps it",
+            service.name,
+            service.own_data.join(" and ")
+        ));
     }
     doubts.extend(going.iter().map(|volume| {
         format!(
@@ -47,29 +70,56 @@ pub async fn run(mut session: ClusterSession, typed: &[String], with_volumes: bo
         )
     }));
     doubts.iter().for_each(|doubt| out.say(doubt));
-    if !doubts.is_empty() && !ask(out, yes, &format!("Remove from cluster `{}`?", status.cluster)).await? {
+    if !doubts.is_empty()
+        && !ask(out, yes, &format!("Remove from cluster `{}`?", status.cluster)).await?
+    {
         return Err(Failure::negative("nothing was removed"));
     }
 
     let mut reply = selection::change(&mut session, &names, Change::ServicesRemove).await?;
     if !names.is_empty() {
-        selection::until_ended(&mut session, &status, |status| status.ending_tasks as usize).await?;
-        out.say(format!("removed {}, with the files that they had outside of volumes", names.join(", ")));
+        selection::until_ended(&mut session, &status, |status| status.ending_tasks as usize)
+            .await?;
+        out.say(format!(
+            "removed {}, with the files that they had outside of volumes",
+            names.join(", ")
+        ));
     }
     for volume in going {
-        let written = session.client.write(Op::VolumeRemove(v1::VolumeRemove { name: volume.name.clone(), used: false })).await;
-        reply = written.map_err(|e| e.failure(format!("cannot remove volume `{}`", volume.name)))?;
-        out.say(format!("removed volume {}; for 7 days, `disco volume restore {}` brings it back", volume.name, volumes::numbered(volume)));
+        let written = session
+            .client
+            .write(Op::VolumeRemove(v1::VolumeRemove { name: volume.name.clone(), used: false }))
+            .await;
+        reply =
+            written.map_err(|e| e.failure(format!("cannot remove volume `{}`", volume.name)))?;
+        out.say(format!(
+            "removed volume {}; for 7 days, `disco volume restore {}` brings it back",
+            volume.name,
+            volumes::numbered(volume)
+        ));
     }
     for volume in staying.into_iter().filter(|volume| !volume.name.starts_with('/')) {
-        let way = if with_volumes { format!("; `disco volume rm {}` puts it into the trash", volume.name) } else { String::new() };
-        out.say(format!("volume {} stays on {}{way}", volume.name, volumes::place_of(volume, &status)));
+        let way = if with_volumes {
+            format!("; `disco volume rm {}` puts it into the trash", volume.name)
+        } else {
+            String::new()
+        };
+        out.say(format!(
+            "volume {} stays on {}{way}",
+            volume.name,
+            volumes::place_of(volume, &status)
+        ));
     }
     session.changed(&reply, "the cluster keeps running: `disco up` starts the services again")
 }
 
 /// `disco rm`. `stops`: running services go too.
-pub async fn remove_stopped(mut session: ClusterSession, typed: &[String], stops: bool, yes: bool) -> Result<Exit, Failure> {
+pub async fn remove_stopped(
+    mut session: ClusterSession,
+    typed: &[String],
+    stops: bool,
+    yes: bool,
+) -> Result<Exit, Failure> {
     let mut status = selection::status(&mut session, typed, false).await?;
     let has_ended = |service: &v1::Service| {
         service.schedule.is_empty()
@@ -87,7 +137,8 @@ pub async fn remove_stopped(mut session: ClusterSession, typed: &[String], stops
     run(session, &names.iter().map(|name| format!("/{name}")).collect::<Vec<_>>(), false, yes).await
 }
 
-/// Whether `docker compose down -v` would remove this volume, too. A `VOLUME` of an image is named `SERVICE--PATH`.
+/// Whether `docker compose down -v` would remove this volume, too. A `VOLUME` of an image is named
+/// `SERVICE--PATH`.
 fn is_private(declared: &Modules, volume: &str) -> bool {
     declared.private_volumes.iter().any(|name| name == volume)
         || declared.stack_services.keys().any(|service| volume.starts_with(&format!("{service}--")))

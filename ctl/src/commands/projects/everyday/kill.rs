@@ -9,13 +9,19 @@ use proto::v1::{self, exec_input::Input, exec_output::Output, project_write::Cha
 
 const SIGKILL: u32 = 9;
 
-pub async fn run(mut session: ClusterSession, typed: &[String], signal: u32) -> Result<Exit, Failure> {
+pub async fn run(
+    mut session: ClusterSession,
+    typed: &[String],
+    signal: u32,
+) -> Result<Exit, Failure> {
     let status = selection::status(&mut session, typed, false).await?;
     // Otherwise the cluster would start them again.
     if signal == SIGKILL {
         selection::change(&mut session, &selection::names(&status), Change::ServicesStop).await?;
     }
-    for task in status.services.iter().flat_map(|service| &service.tasks).filter(|task| task.pid != 0) {
+    for task in
+        status.services.iter().flat_map(|service| &service.tasks).filter(|task| task.pid != 0)
+    {
         match send(&mut session, &task.id, signal).await {
             Ok(()) => session.out.say(format!("sent the signal {signal} to {}", task.id)),
             // It has ended at the stop, or will.
@@ -29,12 +35,23 @@ pub async fn run(mut session: ClusterSession, typed: &[String], signal: u32) -> 
 async fn send(session: &mut ClusterSession, task: &str, signal: u32) -> Result<(), Failure> {
     let what = format!("cannot send a signal to {task}");
     // An earlier release runs the command instead.
-    let start = v1::ExecStart { task: task.into(), command: vec!["false".into()], signal: Some(signal), ..Default::default() };
+    let start = v1::ExecStart {
+        task: task.into(),
+        command: vec!["false".into()],
+        signal: Some(signal),
+        ..Default::default()
+    };
     let (_open, inputs) = async_channel::bounded(1);
-    let mut outputs = session.client.exec(Input::Start(start), inputs).await.map_err(|e| e.failure(what.as_str()))?;
+    let mut outputs = session
+        .client
+        .exec(Input::Start(start), inputs)
+        .await
+        .map_err(|e| e.failure(what.as_str()))?;
     match outputs.message().await {
         Ok(Some(v1::ExecOutput { output: Some(Output::ExitCode(0)) })) => Ok(()),
-        Ok(_) => Err(Failure::negative(what).because("its node's release is too old for that").hint("`disco upgrade` replaces it")),
+        Ok(_) => Err(Failure::negative(what)
+            .because("its node's release is too old for that")
+            .hint("`disco upgrade` replaces it")),
         Err(status) => Err(Failure::negative(what).because_of(&status)),
     }
 }

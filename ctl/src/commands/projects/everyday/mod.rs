@@ -1,4 +1,5 @@
-//! The commands that users of Docker Compose know. They work on the named services, or else on all of the project.
+//! The commands that users of Docker Compose know. They work on the named services, or else on all
+//! of the project.
 
 pub mod all_logs;
 pub mod autostart;
@@ -31,21 +32,37 @@ use crate::{
 /// Adds what Compose takes from its environment, and from the command.
 pub fn complete_flags(global: &mut GlobalFlags, command: &Command) {
     use EverydayCommand::{Down, Ps};
-    let name = std::env::var(PROJECT_NAME).ok().filter(|name| !name.is_empty() && global.compose.name.is_none());
+    let name = std::env::var(PROJECT_NAME)
+        .ok()
+        .filter(|name| !name.is_empty() && global.compose.name.is_none());
     // A folder with a cluster of its own has named its stack for good.
-    let is_on_machine = || Context::new(global).is_ok_and(|context| context.is_for_machine() && context.call.directory.is_some());
-    let sets_up = matches!(command, Command::Init { .. } | Command::Add { .. } | Command::Connect { .. });
+    let is_on_machine = || {
+        Context::new(global)
+            .is_ok_and(|context| context.is_for_machine() && context.call.directory.is_some())
+    };
+    let sets_up =
+        matches!(command, Command::Init { .. } | Command::Add { .. } | Command::Connect { .. });
     if let Some(name) = name.filter(|_| !sets_up && global.project.is_none() && is_on_machine()) {
         global.compose.name = Some(stack_name(&name));
     }
-    global.compose.spares_orphans =
-        !global.compose.files.is_empty() && matches!(command, Command::Everyday(own) if !matches!(own, Ps(_) | Down { orphans: true, .. }));
+    global.compose.spares_orphans = !global.compose.files.is_empty()
+        && matches!(command, Command::Everyday(own) if !matches!(own, Ps(_) | Down { orphans: true, .. }));
 }
 
-/// As in Compose, these commands succeed in a folder that has never been started. `None`: this is another case.
-pub fn before_first_up(global: &GlobalFlags, out: Out, command: &Command) -> Result<Option<Exit>, Failure> {
+/// As in Compose, these commands succeed in a folder that has never been started. `None`: this is
+/// another case.
+pub fn before_first_up(
+    global: &GlobalFlags,
+    out: Out,
+    command: &Command,
+) -> Result<Option<Exit>, Failure> {
     use EverydayCommand::{Down, Kill, Ps, Pull, Rm, Stop};
-    if !matches!(command, Command::Everyday(Down { .. } | Ps(_) | Stop { .. } | Pull { .. } | Rm { .. } | Kill { .. })) {
+    if !matches!(
+        command,
+        Command::Everyday(
+            Down { .. } | Ps(_) | Stop { .. } | Pull { .. } | Rm { .. } | Kill { .. }
+        )
+    ) {
         return Ok(None);
     }
     let context = Context::new(global)?;
@@ -53,10 +70,14 @@ pub fn before_first_up(global: &GlobalFlags, out: Out, command: &Command) -> Res
         return Ok(None);
     }
     if let Some(name) = &global.compose.name
-        && let Some(owner) = Machine::of_user().ok().and_then(|machine| machine.owners().remove(name))
+        && let Some(owner) =
+            Machine::of_user().ok().and_then(|machine| machine.owners().remove(name))
     {
-        let failure = Failure::negative(format!("project `{name}` belongs to {}", owner.folder.display()));
-        return Err(failure.hint("run this there, without -p; if that folder is gone, an empty one of that name will do"));
+        let failure =
+            Failure::negative(format!("project `{name}` belongs to {}", owner.folder.display()));
+        return Err(failure.hint(
+            "run this there, without -p; if that folder is gone, an empty one of that name will do",
+        ));
     }
     Modules::collect(&context)?;
     out.say("this folder has no services yet; `disco up` fetches their images and starts them");
@@ -71,7 +92,8 @@ pub fn before_first_up(global: &GlobalFlags, out: Out, command: &Command) -> Res
 }
 
 pub async fn run(mut session: ClusterSession, command: EverydayCommand) -> Result<Exit, Failure> {
-    // Such a folder stands for the cluster's first project, which is not what its Compose file describes.
+    // Such a folder stands for the cluster's first project, which is not what its Compose file
+    // describes.
     if let EverydayCommand::Down { services, .. }
     | EverydayCommand::Rm { services, .. }
     | EverydayCommand::Kill { services, .. }
@@ -82,20 +104,39 @@ pub async fn run(mut session: ClusterSession, command: EverydayCommand) -> Resul
         && session.context.call.project.is_none()
         && !Modules::are_there(&session.context)
     {
-        return Err(Failure::negative("this folder has no cluster.js, so it has no services of its own")
-            .hint("name the services, or their project with --project; `/` is the cluster's first project"));
+        return Err(Failure::negative(
+            "this folder has no cluster.js, so it has no services of its own",
+        )
+        .hint(
+            "name the services, or their project with --project; `/` is the cluster's first \
+             project",
+        ));
     }
     match command {
-        EverydayCommand::Down { services, volumes, yes, .. } => down::run(session, &services, volumes, yes).await,
+        EverydayCommand::Down { services, volumes, yes, .. } => {
+            down::run(session, &services, volumes, yes).await
+        }
         EverydayCommand::Ps(wish) => ps::run(&mut session, &wish).await,
-        EverydayCommand::Rm { services, stops, yes } => down::remove_stopped(session, &services, stops, yes).await,
+        EverydayCommand::Rm { services, stops, yes } => {
+            down::remove_stopped(session, &services, stops, yes).await
+        }
         EverydayCommand::Kill { services, signal } => kill::run(session, &services, signal).await,
         EverydayCommand::Scale(name, replicas) => {
-            crate::commands::services::service::run(session, ServiceCommand::Scale { name, replicas, wait: true }).await
+            crate::commands::services::service::run(
+                session,
+                ServiceCommand::Scale { name, replicas, wait: true },
+            )
+            .await
         }
-        EverydayCommand::Stop { services, wait } => start_stop::stop(session, &services, wait).await,
-        EverydayCommand::Start { services, wait } => start_stop::start(session, &services, wait).await,
-        EverydayCommand::Restart { services, wait } => start_stop::restart(session, &services, wait).await,
+        EverydayCommand::Stop { services, wait } => {
+            start_stop::stop(session, &services, wait).await
+        }
+        EverydayCommand::Start { services, wait } => {
+            start_stop::start(session, &services, wait).await
+        }
+        EverydayCommand::Restart { services, wait } => {
+            start_stop::restart(session, &services, wait).await
+        }
         EverydayCommand::Pull { services } => pull::run(session, &services).await,
     }
 }

@@ -24,23 +24,31 @@ use proto::Spawner;
 use std::{io::IsTerminal as _, time::Duration};
 
 /// `remembered`: the files that a new cluster.js imports. Returns whether the cluster is new.
-pub async fn cluster(global: &GlobalFlags, out: Out, spawner: &Spawner, remembered: ComposeFiles, yes: bool) -> Result<bool, Failure> {
+pub async fn cluster(
+    global: &GlobalFlags,
+    out: Out,
+    spawner: &Spawner,
+    remembered: ComposeFiles,
+    yes: bool,
+) -> Result<bool, Failure> {
     let context = Context::new(global)?;
     if !context.is_for_machine() {
         write_script(global, &context, out, remembered, None)?;
         return start(Context::new(global)?, out, spawner, yes).await;
     }
     if global.project.is_some() && context.node.is_none() {
-        return Err(
-            Failure::negative("--project needs a cluster").hint("run `disco connect` first, or leave it out for this machine's node")
-        );
+        return Err(Failure::negative("--project needs a cluster")
+            .hint("run `disco connect` first, or leave it out for this machine's node"));
     }
     let mut chosen = global.clone();
     chosen.compose.add(&remembered);
     let wanted = Context::new(&chosen)?;
     if wanted.call.directory.is_none() && !Modules::are_there(&wanted) {
         // With the file as a flag, its fault is an error.
-        chosen.compose.files.push(default_file(&wanted.folder).ok_or_else(|| no_file(&wanted.folder))?);
+        chosen
+            .compose
+            .files
+            .push(default_file(&wanted.folder).ok_or_else(|| no_file(&wanted.folder))?);
         Context::new(&chosen)?;
     }
     // A faulty file must create nothing.
@@ -49,41 +57,80 @@ pub async fn cluster(global: &GlobalFlags, out: Out, spawner: &Spawner, remember
     let machine = Machine::of_user()?;
     let project = modules::project(&wanted)?;
     let _lock = machine.lock()?;
-    if let Some(Owner { directory, .. }) =
-        machine.owners().get(project.name()).filter(|_| Context::new(&chosen).is_ok_and(|now| now.node.is_none()))
+    if let Some(Owner { directory, .. }) = machine
+        .owners()
+        .get(project.name())
+        .filter(|_| Context::new(&chosen).is_ok_and(|now| now.node.is_none()))
     {
         let taken = format!("project `{project}` belongs to {}", directory.display());
         // Whoever types `--yes` means this folder's services.
         if !std::io::stdin().is_terminal()
-            || !ask(out, false, &format!("The {taken}. Take it over, with its services and volumes?")).await?
+            || !ask(
+                out,
+                false,
+                &format!("The {taken}. Take it over, with its services and volumes?"),
+            )
+            .await?
         {
-            let place = if Modules::are_there(&context) { "`project` in cluster.js" } else { "`name:` in the Compose file" };
-            let way = format!("give this one another name: {place}, or -p NAME; on a terminal, you can take it over");
+            let place = if Modules::are_there(&context) {
+                "`project` in cluster.js"
+            } else {
+                "`name:` in the Compose file"
+            };
+            let way = format!(
+                "give this one another name: {place}, or -p NAME; on a terminal, you can take it \
+                 over"
+            );
             return Err(Failure::negative(format!("nothing was changed: the {taken}")).hint(way));
         }
     }
-    write_script(global, &context, out, ComposeFiles { at_localhost: true, ..remembered }, Some(project.name()))?;
-    let home = GlobalFlags { dir: Some(machine.folder.clone()), compose: Default::default(), project: None, ..global.clone() };
+    write_script(
+        global,
+        &context,
+        out,
+        ComposeFiles { at_localhost: true, ..remembered },
+        Some(project.name()),
+    )?;
+    let home = GlobalFlags {
+        dir: Some(machine.folder.clone()),
+        compose: Default::default(),
+        project: None,
+        ..global.clone()
+    };
     if !machine.folder.join("client.js").exists() {
         let (files, _) = init::files(&home, "local")?;
-        let text = files.into_iter().find(|(name, _)| *name == "client.js").map(|(_, text)| text).unwrap_or_default();
-        let text = text.replace("three nodes. It starts the other two itself", "this number of nodes").replace("scale(3)", "scale(1)");
-        let written = replace_file(&machine.folder.join("client.js"), text.replace("\"example\"", "\"local\"").as_bytes(), 0o644);
-        written.map_err(|e| Failure::error(format!("cannot write to {}", machine.folder.display())).caused_by(&e))?;
+        let text = files
+            .into_iter()
+            .find(|(name, _)| *name == "client.js")
+            .map(|(_, text)| text)
+            .unwrap_or_default();
+        let text = text
+            .replace("three nodes. It starts the other two itself", "this number of nodes")
+            .replace("scale(3)", "scale(1)");
+        let written = replace_file(
+            &machine.folder.join("client.js"),
+            text.replace("\"example\"", "\"local\"").as_bytes(),
+            0o644,
+        );
+        written.map_err(|e| {
+            Failure::error(format!("cannot write to {}", machine.folder.display())).caused_by(&e)
+        })?;
     }
     let directory = wanted.call.directory.clone().unwrap_or_else(|| wanted.folder.clone());
     machine.claim(project.name(), &Owner { folder: wanted.folder, directory })?;
     let home = Context::new(&home)?;
     if home.cluster()?.is_none() {
         out.say(format!(
-            "a node starts in {}, for all your Compose folders; it ends with their last `disco destroy`",
+            "a node starts in {}, for all your Compose folders; it ends with their last `disco \
+             destroy`",
             machine.folder.display()
         ));
     }
     start(home, out, spawner, yes).await
 }
 
-/// Writes a cluster.js for the Compose file if the folder has none. `on_machine`: its project on the machine's node.
+/// Writes a cluster.js for the Compose file if the folder has none. `on_machine`: its project on
+/// the machine's node.
 fn write_script(
     global: &GlobalFlags,
     context: &Context,
@@ -97,17 +144,34 @@ fn write_script(
     if given.first.is_empty() {
         given.first = default_file(&context.folder).ok_or_else(|| no_file(&context.folder))?;
     }
-    let global = GlobalFlags { project: on_machine.map(str::to_owned).or(global.project.clone()), ..global.clone() };
+    let global = GlobalFlags {
+        project: on_machine.map(str::to_owned).or(global.project.clone()),
+        ..global.clone()
+    };
     if global.project.is_none() {
         // It would replace the services of the first project.
         let failure = Failure::negative("this folder has a cluster, but no cluster.js");
         return Err(failure.hint("name a project for it: `disco up --project NAME`"));
     }
-    add::write_with_stack(&global, out, init::files(&global, "local")?.0, "the services start", &given, false).map(drop)
+    add::write_with_stack(
+        &global,
+        out,
+        init::files(&global, "local")?.0,
+        "the services start",
+        &given,
+        false,
+    )
+    .map(drop)
 }
 
-/// Creates the cluster of this folder, or starts it again, if it needs that. Returns whether it is new.
-pub async fn start(context: Context, out: Out, spawner: &Spawner, yes: bool) -> Result<bool, Failure> {
+/// Creates the cluster of this folder, or starts it again, if it needs that. Returns whether it is
+/// new.
+pub async fn start(
+    context: Context,
+    out: Out,
+    spawner: &Spawner,
+    yes: bool,
+) -> Result<bool, Failure> {
     if !needs_bootstrap(&context, spawner).await? {
         return Ok(false);
     }
@@ -132,7 +196,10 @@ async fn needs_bootstrap(context: &Context, spawner: &Spawner) -> Result<bool, F
     }
     let Some(cluster) = context.own_cluster()? else { return Ok(context.cluster()?.is_none()) };
     let Ok(mut client) = Client::open(context, spawner) else { return Ok(true) };
-    client.set_time_limits(TimeLimits { answered: Duration::from_secs(15), unreached: Duration::from_secs(2) });
+    client.set_time_limits(TimeLimits {
+        answered: Duration::from_secs(15),
+        unreached: Duration::from_secs(2),
+    });
     let is_unused = context.pushed()?.is_none();
     Ok(match client.status(true).await {
         Ok(status) => is_unused && status.projects.iter().all(|project| project.version == 0),

@@ -20,18 +20,30 @@ pub async fn run(session: &mut ClusterSession, wish: &PsArgs) -> Result<Exit, Fa
     let mut status = selection::status(session, &wish.services, stale).await?;
     let out = session.out;
     if !wish.states.is_empty() {
-        status.services.iter_mut().for_each(|service| service.tasks.retain(|task| wish.states.iter().any(|state| state == state_of(task))));
+        status.services.iter_mut().for_each(|service| {
+            service.tasks.retain(|task| wish.states.iter().any(|state| state == state_of(task)))
+        });
         status.services.retain(|service| !service.tasks.is_empty());
     }
     // As the Compose file has it.
     let short = |service: &v1::Service| {
         let name = project.short_name(&service.name);
-        plain(declared.stack_services.get(&*name).and_then(|stack| name.get(stack.len() + 1..)).unwrap_or(&name))
+        plain(
+            declared
+                .stack_services
+                .get(&*name)
+                .and_then(|stack| name.get(stack.len() + 1..))
+                .unwrap_or(&name),
+        )
     };
     if wish.names {
         out.data(status.services.iter().map(|service| short(service) + "\n").collect::<String>())?;
     } else if wish.lines {
-        for (service, task) in status.services.iter().flat_map(|service| service.tasks.iter().map(move |task| (service, task))) {
+        for (service, task) in status
+            .services
+            .iter()
+            .flat_map(|service| service.tasks.iter().map(move |task| (service, task)))
+        {
             let code = task.exit_code.or(task.exit_signal.map(|signal| 128 + signal)).unwrap_or(0);
             out.line(&serde_json::json!({
                 "ID": task.id, "Name": task.id, "Project": project.name(), "Service": short(service), "Image": service.image_name,
@@ -41,12 +53,26 @@ pub async fn run(session: &mut ClusterSession, wish: &PsArgs) -> Result<Exit, Fa
     } else if out.json {
         out.document(&status.services.iter().map(json::service).collect())?;
     } else if quiet {
-        out.data(status.services.iter().flat_map(|service| &service.tasks).map(|task| plain(&task.id) + "\n").collect::<String>())?;
+        out.data(
+            status
+                .services
+                .iter()
+                .flat_map(|service| &service.tasks)
+                .map(|task| plain(&task.id) + "\n")
+                .collect::<String>(),
+        )?;
     } else {
         // An address depends on which other services are public.
-        let whole = session.client.status(stale).await.map_err(|e| e.failure("cannot list the services"))?;
-        let addresses = public(session, &whole).await.only(&selection::names(&status)).screen(None, out.paint);
-        out.data(task_list(&status.services, &status.nodes, &session.project()?, out.paint) + &addresses)?;
+        let whole = session
+            .client
+            .status(stale)
+            .await
+            .map_err(|e| e.failure("cannot list the services"))?;
+        let addresses =
+            public(session, &whole).await.only(&selection::names(&status)).screen(None, out.paint);
+        out.data(
+            task_list(&status.services, &status.nodes, &session.project()?, out.paint) + &addresses,
+        )?;
     }
     Ok(Exit::Done)
 }

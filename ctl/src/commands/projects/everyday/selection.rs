@@ -15,20 +15,46 @@ use proto::v1::{self, project_write::Change};
 use std::collections::BTreeMap;
 
 /// The status with only the typed services, or else with those of the project.
-pub async fn status(session: &mut ClusterSession, typed: &[String], stale: bool) -> Result<v1::Status, Failure> {
+pub async fn status(
+    session: &mut ClusterSession,
+    typed: &[String],
+    stale: bool,
+) -> Result<v1::Status, Failure> {
     let project = session.project()?;
-    let mut status = session.client.status(stale).await.map_err(|e| e.failure("cannot list the services"))?;
+    let mut status =
+        session.client.status(stale).await.map_err(|e| e.failure("cannot list the services"))?;
     session.remember(&status).await;
     let mut names = Vec::new();
     for name in typed {
         names.push(find(&status.services, &session.service_name(name).await?)?.name.clone());
     }
     // The service that deploys a project works for that one, though the first project declares it.
-    let deploys: Vec<String> = status.projects.iter().filter_map(|other| Some(service_of(&ProjectName::parse(&other.name)?))).collect();
-    let files = session.context.call.flags.spares_orphans.then(|| Modules::collect(&session.context)).transpose()?;
-    let is_in_files = |name: &str| files.as_ref().is_none_or(|files| files.stack_services.contains_key(&*project.short_name(name)));
-    let is_own = |name: &String| project.owns(name) && single_of(name).is_none() && !deploys.contains(name) && is_in_files(name);
-    status.services.retain(|service| if typed.is_empty() { is_own(&service.name) } else { names.contains(&service.name) });
+    let deploys: Vec<String> = status
+        .projects
+        .iter()
+        .filter_map(|other| Some(service_of(&ProjectName::parse(&other.name)?)))
+        .collect();
+    let files = session
+        .context
+        .call
+        .flags
+        .spares_orphans
+        .then(|| Modules::collect(&session.context))
+        .transpose()?;
+    let is_in_files = |name: &str| {
+        files
+            .as_ref()
+            .is_none_or(|files| files.stack_services.contains_key(&*project.short_name(name)))
+    };
+    let is_own = |name: &String| {
+        project.owns(name)
+            && single_of(name).is_none()
+            && !deploys.contains(name)
+            && is_in_files(name)
+    };
+    status.services.retain(|service| {
+        if typed.is_empty() { is_own(&service.name) } else { names.contains(&service.name) }
+    });
     Ok(status)
 }
 
@@ -37,7 +63,8 @@ pub fn names(status: &v1::Status) -> Vec<String> {
 }
 
 pub fn none() -> Failure {
-    Failure::negative("the project has no such services").hint("`disco up` starts those of this folder")
+    Failure::negative("the project has no such services")
+        .hint("`disco up` starts those of this folder")
 }
 
 /// Sends one change to each project of these services.
@@ -48,7 +75,9 @@ pub async fn change(
 ) -> Result<v1::WriteReply, Failure> {
     let mut projects = BTreeMap::<ProjectName, Vec<String>>::new();
     let mut reply = v1::WriteReply::default();
-    names.iter().for_each(|name| projects.entry(ProjectName::of(name)).or_default().push(name.clone()));
+    names
+        .iter()
+        .for_each(|name| projects.entry(ProjectName::of(name)).or_default().push(name.clone()));
     for (project, names) in projects {
         reply = session
             .client
@@ -67,20 +96,33 @@ pub fn is_cut_off(task: &v1::Task, status: &v1::Status) -> bool {
     status.nodes.iter().all(|node| node.id != task.node || node.state == "lost")
 }
 
-/// Waits until `left` counts none of the tasks of `before`. That ends, because a node kills a task after its grace, or is lost.
-pub async fn until_ended(session: &mut ClusterSession, before: &v1::Status, left: impl Fn(&v1::Status) -> usize) -> Result<(), Failure> {
-    let tasks = || before.services.iter().flat_map(|service| &service.tasks).filter(|task| may_run(task));
+/// Waits until `left` counts none of the tasks of `before`. That ends, because a node kills a task
+/// after its grace, or is lost.
+pub async fn until_ended(
+    session: &mut ClusterSession,
+    before: &v1::Status,
+    left: impl Fn(&v1::Status) -> usize,
+) -> Result<(), Failure> {
+    let tasks =
+        || before.services.iter().flat_map(|service| &service.tasks).filter(|task| may_run(task));
     let mut watch = StatusWatch::default();
     let meter = ProgressBar::default();
     let all = tasks().count() as u64;
     loop {
-        let status = watch.next(&mut session.client).await.map_err(|e| e.failure("cannot see whether the tasks have ended"))?;
+        let status = watch
+            .next(&mut session.client)
+            .await
+            .map_err(|e| e.failure("cannot see whether the tasks have ended"))?;
         if let left @ 1.. = left(status) {
             meter.show("stopping", Some((all.saturating_sub(left as u64), all)));
             continue;
         }
         for task in tasks().filter(|task| is_cut_off(task, status)) {
-            session.out.say(format!("warning: {} may run until the lost node {} is back", task.id, name_of(&task.node, &status.nodes)));
+            session.out.say(format!(
+                "warning: {} may run until the lost node {} is back",
+                task.id,
+                name_of(&task.node, &status.nodes)
+            ));
         }
         return Ok(());
     }

@@ -13,7 +13,11 @@ use crate::{
 use disco_model::{projects::plan_line::PlannedChange, volumes::local_files::is_image_name};
 use proto::v1::{self, project_write::Change, write_request::Op};
 
-pub async fn stop(mut session: ClusterSession, typed: &[String], wait: bool) -> Result<Exit, Failure> {
+pub async fn stop(
+    mut session: ClusterSession,
+    typed: &[String],
+    wait: bool,
+) -> Result<Exit, Failure> {
     let before = selection::status(&mut session, typed, false).await?;
     let names = selection::names(&before);
     let reply = selection::change(&mut session, &names, Change::ServicesStop).await?;
@@ -21,56 +25,99 @@ pub async fn stop(mut session: ClusterSession, typed: &[String], wait: bool) -> 
         return session.changed(&reply, "the project has no services");
     }
     let left = |status: &v1::Status| {
-        let tasks =
-            status.services.iter().filter(|service| service.stopped && names.contains(&service.name)).flat_map(|service| &service.tasks);
-        tasks.filter(|task| selection::may_run(task) && !selection::is_cut_off(task, status)).count()
+        let tasks = status
+            .services
+            .iter()
+            .filter(|service| service.stopped && names.contains(&service.name))
+            .flat_map(|service| &service.tasks);
+        tasks
+            .filter(|task| selection::may_run(task) && !selection::is_cut_off(task, status))
+            .count()
     };
     if wait {
         selection::until_ended(&mut session, &before, left).await?;
     }
-    session.changed(&reply, format!("{} {}", if wait { "stopped" } else { "stopping" }, names.join(", ")))
+    session.changed(
+        &reply,
+        format!("{} {}", if wait { "stopped" } else { "stopping" }, names.join(", ")),
+    )
 }
 
-pub async fn start(mut session: ClusterSession, typed: &[String], wait: bool) -> Result<Exit, Failure> {
+pub async fn start(
+    mut session: ClusterSession,
+    typed: &[String],
+    wait: bool,
+) -> Result<Exit, Failure> {
     let names = selection::names(&selection::status(&mut session, typed, false).await?);
     let before = selection::status(&mut session, &[], false).await?;
     let reply = selection::change(&mut session, &names, Change::ServicesStart).await?;
     finish(session, &before, names, &reply, wait, "start").await
 }
 
-pub async fn restart(mut session: ClusterSession, typed: &[String], wait: bool) -> Result<Exit, Failure> {
+pub async fn restart(
+    mut session: ClusterSession,
+    typed: &[String],
+    wait: bool,
+) -> Result<Exit, Failure> {
     for name in with_other_files(&mut session, typed).await.unwrap_or_default() {
-        session.out.say(format!("warning: the files that {name} mounts differ from those in this folder; `disco up` sends them"));
+        session.out.say(format!(
+            "warning: the files that {name} mounts differ from those in this folder; `disco up` \
+             sends them"
+        ));
     }
     restart_as_declared(session, typed, wait).await
 }
 
-/// Those of the services that have got copies of files which have changed since. `None`: that is not known.
+/// Those of the services that have got copies of files which have changed since. `None`: that is
+/// not known.
 async fn with_other_files(session: &mut ClusterSession, typed: &[String]) -> Option<Vec<String>> {
     let status = selection::status(session, typed, false).await.ok()?;
     let project = session.project().ok()?;
     status.images.iter().find(|image| is_image_name(&image.name) && session.is_about_folder())?;
     let mut modules = Modules::collect(&session.context).ok()?;
     modules.scope.keeps_images = true;
-    let planned = plan::ask(&mut session.client, &project, &modules).await.ok().filter(|planned| !planned.local_files.is_empty())?;
+    let planned = plan::ask(&mut session.client, &project, &modules)
+        .await
+        .ok()
+        .filter(|planned| !planned.local_files.is_empty())?;
     LocalFiles::pack(&session.context, session.out, &planned, &mut modules).await.ok()?;
     let changes = plan::ask(&mut session.client, &project, &modules).await.ok()?.changes;
-    let changed = changes.iter().filter_map(|change| match PlannedChange::read(&change.coded.as_ref()?.into())? {
-        PlannedChange::ServiceChanged { service, options, .. } => options.iter().any(|option| option == "volumes").then_some(service),
-        _ => None,
+    let changed = changes.iter().filter_map(|change| {
+        match PlannedChange::read(&change.coded.as_ref()?.into())? {
+            PlannedChange::ServiceChanged { service, options, .. } => {
+                options.iter().any(|option| option == "volumes").then_some(service)
+            }
+            _ => None,
+        }
     });
-    Some(changed.filter(|name| selection::names(&status).contains(&project.full_name(name))).collect())
+    Some(
+        changed
+            .filter(|name| selection::names(&status).contains(&project.full_name(name)))
+            .collect(),
+    )
 }
 
-pub async fn restart_as_declared(mut session: ClusterSession, typed: &[String], wait: bool) -> Result<Exit, Failure> {
+pub async fn restart_as_declared(
+    mut session: ClusterSession,
+    typed: &[String],
+    wait: bool,
+) -> Result<Exit, Failure> {
     let mut status = selection::status(&mut session, typed, false).await?;
-    status.services.retain(|service| !typed.is_empty() || service.schedule.is_empty() || service.stopped);
+    status
+        .services
+        .retain(|service| !typed.is_empty() || service.schedule.is_empty() || service.stopped);
     let before = selection::status(&mut session, &[], false).await?;
     let mut reply = v1::WriteReply::default();
     // In one change, or else a service that another one has started would be restarted.
-    let stopped: Vec<String> = status.services.iter().filter(|service| service.stopped).map(|service| service.name.clone()).collect();
+    let stopped: Vec<String> = status
+        .services
+        .iter()
+        .filter(|service| service.stopped)
+        .map(|service| service.name.clone())
+        .collect();
     for v1::Service { name, .. } in status.services.iter().filter(|service| !service.stopped) {
-        let written = session.client.write(Op::ServiceRestart(v1::ServiceName { name: name.clone() })).await;
+        let written =
+            session.client.write(Op::ServiceRestart(v1::ServiceName { name: name.clone() })).await;
         reply = written.map_err(|e| e.failure(format!("cannot restart service `{name}`")))?;
     }
     if !stopped.is_empty() {
@@ -93,13 +140,23 @@ async fn finish(
     }
     let status = selection::status(&mut session, &[], false).await?;
     let progress = Progress::new(session.out);
-    let was_stopped = |name: &String| before.services.iter().any(|service| service.name == *name && service.stopped);
-    names.extend(status.services.iter().filter(|service| !service.stopped).map(|service| service.name.clone()).filter(was_stopped));
+    let was_stopped = |name: &String| {
+        before.services.iter().any(|service| service.name == *name && service.stopped)
+    };
+    names.extend(
+        status
+            .services
+            .iter()
+            .filter(|service| !service.stopped)
+            .map(|service| service.name.clone())
+            .filter(was_stopped),
+    );
     names.extend(rollout::restarted_with(&status, &names));
     names.sort();
     names.dedup();
     if wait {
         rollout::until_rolled(&mut session.client, &names, |words| progress.line(words)).await?;
     }
-    session.changed(reply, format!("{verb}{} {}", if wait { "ed" } else { "ing" }, names.join(", ")))
+    session
+        .changed(reply, format!("{verb}{} {}", if wait { "ed" } else { "ing" }, names.join(", ")))
 }

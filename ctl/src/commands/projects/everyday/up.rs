@@ -1,4 +1,5 @@
-//! `disco up`: does what is left of `disco init`, `disco bootstrap` and `disco apply`, for all services or for some.
+//! `disco up`: does what is left of `disco init`, `disco bootstrap` and `disco apply`, for all
+//! services or for some.
 
 use super::{all_logs, build, prepare, ps, selection, start_stop, watch};
 use crate::{
@@ -33,19 +34,26 @@ const LOG_LINES: u32 = 100;
 /// How long the last lines of a task may take to arrive.
 const LAST_LINES: Duration = Duration::from_secs(1);
 
-pub async fn run(global: &GlobalFlags, out: Out, spawner: &Spawner, wish: UpArgs) -> Result<Exit, Failure> {
+pub async fn run(
+    global: &GlobalFlags,
+    out: Out,
+    spawner: &Spawner,
+    wish: UpArgs,
+) -> Result<Exit, Failure> {
     let mut global = global.clone();
     if Modules::are_there(&Context::new(&global)?) || global.compose.choose_files() {
         global.compose.add(&wish.files);
     }
     let adjustments = &mut global.compose.adjustments;
     adjustments.named.extend(wish.services.iter().chain(&wish.exit_code_from).cloned());
-    adjustments
-        .overrides
-        .extend(wish.scale.iter().map(|(name, count)| (name.clone(), json!({ "scale": count, "deploy": { "replicas": count } }))));
+    adjustments.overrides.extend(wish.scale.iter().map(|(name, count)| {
+        (name.clone(), json!({ "scale": count, "deploy": { "replicas": count } }))
+    }));
     // A service whose end is awaited must not start again.
     let awaited = wish.exit_code_from.clone().or(wish.aborts.then(|| "*".to_owned()));
-    adjustments.overrides.extend(awaited.iter().map(|name| (name.clone(), json!({ "restart": "no" }))));
+    adjustments
+        .overrides
+        .extend(awaited.iter().map(|name| (name.clone(), json!({ "restart": "no" }))));
     let is_new = prepare::cluster(&global, out, spawner, wish.files.clone(), wish.yes).await?;
 
     let open = || ClusterSession::open(&global, out, spawner);
@@ -59,15 +67,27 @@ pub async fn run(global: &GlobalFlags, out: Out, spawner: &Spawner, wish: UpArgs
     // As with `disco bootstrap`, the first services of a cluster need no question.
     let is_empty = is_new && before.projects.iter().all(|project| project.version == 0);
     let asks = if wish.removes_orphans { apply::loses_data } else { is_weighty };
-    let manner = ApplyStyle { asks: if is_empty { |_| false } else { asks }, retries: true, ..ApplyStyle::default() };
+    let manner = ApplyStyle {
+        asks: if is_empty { |_| false } else { asks },
+        retries: true,
+        ..ApplyStyle::default()
+    };
     let waits = awaited.is_none();
     let named = wish.exit_code_from.as_ref().map(|name| modules.service(name)).transpose()?;
     let start = async {
-        // A test that has ended begins anew. As an update, its failure would be taken back, and its old lines would show.
-        let is_awaited =
-            |name: &str| named.as_ref().map_or(modules.concerns(name) && modules.needs.contains_key(name), |named| named == name);
+        // A test that has ended begins anew. As an update, its failure would be taken back, and its
+        // old lines would show.
+        let is_awaited = |name: &str| {
+            named
+                .as_ref()
+                .map_or(modules.concerns(name) && modules.needs.contains_key(name), |named| {
+                    named == name
+                })
+        };
         let has_ended = |service: &&v1::Service| {
-            !waits && !service.tasks.iter().any(selection::may_run) && is_awaited(&project.short_name(&service.name))
+            !waits
+                && !service.tasks.iter().any(selection::may_run)
+                && is_awaited(&project.short_name(&service.name))
         };
         let ended: Vec<String> = before
             .services
@@ -77,11 +97,20 @@ pub async fn run(global: &GlobalFlags, out: Out, spawner: &Spawner, wish: UpArgs
             .map(|service| service.name.clone())
             .collect();
         selection::change(&mut session, &ended, Change::ServicesRemove).await?;
-        let applied = apply::run_with(&mut session, modules, ApplyStyle { waits, ..manner }, wish.yes || is_empty).await?;
+        let applied = apply::run_with(
+            &mut session,
+            modules,
+            ApplyStyle { waits, ..manner },
+            wish.yes || is_empty,
+        )
+        .await?;
         let status = rollout::until_loaded(&mut session.client, &project, applied.index).await?;
         let is_chosen = |name: &str| applied.modules.concerns(&project.short_name(name));
-        let is_due = |service: &&v1::Service| is_chosen(&service.name) && wish.recreates && has_same_tasks(service, &before);
-        let due: Vec<String> = status.services.iter().filter(is_due).map(|service| service.name.clone()).collect();
+        let is_due = |service: &&v1::Service| {
+            is_chosen(&service.name) && wish.recreates && has_same_tasks(service, &before)
+        };
+        let due: Vec<String> =
+            status.services.iter().filter(is_due).map(|service| service.name.clone()).collect();
         selection::change(&mut session, &due, Change::ServicesRecreate).await?;
         if waits && !due.is_empty() {
             let progress = Progress::new(out);
@@ -91,7 +120,8 @@ pub async fn run(global: &GlobalFlags, out: Out, spawner: &Spawner, wish: UpArgs
     };
     let late = async {
         wish.timeout.map_or_else(async_io::Timer::never, async_io::Timer::after).await;
-        Err(Failure::negative("the services do not run within --wait-timeout").hint("the cluster keeps trying; `disco ps` shows them"))
+        Err(Failure::negative("the services do not run within --wait-timeout")
+            .hint("the cluster keeps trying; `disco ps` shows them"))
     };
     let modules: Modules = start.or(late).await?;
 
@@ -103,8 +133,13 @@ pub async fn run(global: &GlobalFlags, out: Out, spawner: &Spawner, wish: UpArgs
         }
         Ok::<_, Failure>(Exit::Done)
     };
-    let follow_for_ever =
-        async || if out.json { std::future::pending().await } else { follow().await.and(std::future::pending::<Result<_, _>>().await) };
+    let follow_for_ever = async || {
+        if out.json {
+            std::future::pending().await
+        } else {
+            follow().await.and(std::future::pending::<Result<_, _>>().await)
+        }
+    };
     if !waits {
         let code = until_one_ends(open()?, &project, &modules, named).or(follow_for_ever()).await?;
         return start_stop::stop(open()?, &shown, true).await.map(|_| code);
@@ -119,45 +154,71 @@ pub async fn run(global: &GlobalFlags, out: Out, spawner: &Spawner, wish: UpArgs
         return watch::run(&open, &modules, wish.yes).or(follow_for_ever()).await;
     }
     if !out.json && !wish.detach && std::io::stdout().is_terminal() {
-        out.say("following the logs; Ctrl-C leaves the services running, and `disco stop` stops them");
+        out.say(
+            "following the logs; Ctrl-C leaves the services running, and `disco stop` stops them",
+        );
         return follow().await;
     }
     Ok(Exit::Done)
 }
 
 /// The folder's modules, with the scope of this command. `before`: the project's services.
-fn modules(session: &ClusterSession, wish: &UpArgs, before: &v1::Status) -> Result<Modules, Failure> {
+fn modules(
+    session: &ClusterSession,
+    wish: &UpArgs,
+    before: &v1::Status,
+) -> Result<Modules, Failure> {
     let project = session.project()?;
     let mut modules = Modules::collect(&session.context)?;
     for name in wish.scale.iter().map(|(name, _)| name).chain(&wish.exit_code_from) {
         modules.stack_service(name)?.ok_or_else(|| modules.no_service(name))?;
     }
     let of_stacks = before.services.iter().filter(|service| modules.is_of_stack(&project, service));
-    let existing: Vec<String> = of_stacks.map(|service| project.short_name(&service.name).into_owned()).collect();
+    let existing: Vec<String> =
+        of_stacks.map(|service| project.short_name(&service.name).into_owned()).collect();
     if !wish.services.is_empty() {
-        let names = wish.services.iter().chain(&wish.exit_code_from).map(|name| modules.service(name)).collect::<Result<Vec<_>, _>>()?;
+        let names = wish
+            .services
+            .iter()
+            .chain(&wish.exit_code_from)
+            .map(|name| modules.service(name))
+            .collect::<Result<Vec<_>, _>>()?;
         modules.choose(names, !wish.no_deps);
     }
     modules.scope.keeps_images = wish.keeps_images;
-    for name in existing.into_iter().filter(|name| !modules.needs.contains_key(name)).collect::<Vec<_>>() {
+    for name in
+        existing.into_iter().filter(|name| !modules.needs.contains_key(name)).collect::<Vec<_>>()
+    {
         // Another call may have other files or profiles.
         if modules.stack_services.contains_key(&name) || !(wish.removes_orphans || wish.yes) {
             modules.scope.stay.insert(name);
         }
     }
-    for orphan in modules.scope.stay.iter().filter(|name| !modules.stack_services.contains_key(*name)) {
-        session.out.say(format!("warning: the Compose file has no service for {orphan}; `disco up --remove-orphans` removes it"));
+    for orphan in
+        modules.scope.stay.iter().filter(|name| !modules.stack_services.contains_key(*name))
+    {
+        session.out.say(format!(
+            "warning: the Compose file has no service for {orphan}; `disco up --remove-orphans` \
+             removes it"
+        ));
     }
     Ok(modules)
 }
 
 /// Whether the apply has left the service a container that it had before.
 fn has_same_tasks(service: &v1::Service, before: &v1::Status) -> bool {
-    let is_old = |task: &v1::Task| before.services.iter().flat_map(|old| &old.tasks).any(|old| old.id == task.id);
-    service.schedule.is_empty() && service.tasks.iter().any(|task| task.wanted && task.version == service.version && is_old(task))
+    let is_old = |task: &v1::Task| {
+        before.services.iter().flat_map(|old| &old.tasks).any(|old| old.id == task.id)
+    };
+    service.schedule.is_empty()
+        && service
+            .tasks
+            .iter()
+            .any(|task| task.wanted && task.version == service.version && is_old(task))
 }
 
-/// Returns the exit code of the service of `--exit-code-from`, or else of the first that ends. Jobs that others wait for do not count.
+/// Returns the exit code of the service of `--exit-code-from`, or else of the first that ends. Jobs
+/// that others wait for do not count.
 async fn until_one_ends(
     mut session: ClusterSession,
     project: &ProjectName,
@@ -167,19 +228,28 @@ async fn until_one_ends(
     let is_job = |name: &str| modules.needs.values().any(|needs| needs.jobs.contains(name));
     let mut watch = StatusWatch::default();
     loop {
-        let status = watch.next(&mut session.client).await.map_err(|e| e.failure("cannot see whether the services have ended"))?;
+        let status = watch
+            .next(&mut session.client)
+            .await
+            .map_err(|e| e.failure("cannot see whether the services have ended"))?;
         let mut codes = Vec::new();
         for service in status.services.iter().filter(|service| project.owns(&service.name)) {
             let name = project.short_name(&service.name);
-            let newest =
-                service.tasks.iter().filter(|task| task.version == service.version && ["exited", "failed"].contains(&&*task.state));
-            let code = newest.filter_map(|task| task.exit_code.or(task.exit_signal.map(|signal| 128 + signal))).max();
-            let counts = named.as_ref().map_or(modules.concerns(&name) && !is_job(&name), |named| *named == name);
+            let newest = service.tasks.iter().filter(|task| {
+                task.version == service.version && ["exited", "failed"].contains(&&*task.state)
+            });
+            let code = newest
+                .filter_map(|task| task.exit_code.or(task.exit_signal.map(|signal| 128 + signal)))
+                .max();
+            let counts = named
+                .as_ref()
+                .map_or(modules.concerns(&name) && !is_job(&name), |named| *named == name);
             match code {
                 Some(code) if counts => codes.push(code),
                 _ if service.roll == "stopped" && modules.concerns(&name) => {
                     async_io::Timer::after(LAST_LINES).await;
-                    return Err(Failure::negative(format!("service {name} does not run")).because(service.roll_problem.clone()));
+                    return Err(Failure::negative(format!("service {name} does not run"))
+                        .because(service.roll_problem.clone()));
                 }
                 _ => {}
             }

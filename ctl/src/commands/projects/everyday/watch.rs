@@ -29,17 +29,29 @@ type Open<'a> = &'a dyn Fn() -> Result<ClusterSession, Failure>;
 /// Follows `develop.watch`, or else sends the mounted files again. It does not end.
 pub async fn run(open: Open<'_>, modules: &Modules, yes: bool) -> Result<Exit, Failure> {
     let ClusterSession { out, context, .. } = open()?;
-    let mut rules: Vec<WatchRule> =
-        modules.stacks.iter().flat_map(|stack| &stack.watched).filter(|rule| modules.concerns(&rule.service)).cloned().collect();
+    let mut rules: Vec<WatchRule> = modules
+        .stacks
+        .iter()
+        .flat_map(|stack| &stack.watched)
+        .filter(|rule| modules.concerns(&rule.service))
+        .cloned()
+        .collect();
     if rules.is_empty() {
-        rules.extend(FileList::of(&modules.texts).found.keys().map(|path| WatchRule::of_upload(context.folder.join(path))));
+        rules.extend(
+            FileList::of(&modules.texts)
+                .found
+                .keys()
+                .map(|path| WatchRule::of_upload(context.folder.join(path))),
+        );
     }
     out.say(if rules.is_empty() {
         "no files are sent, so there is nothing to watch"
     } else {
         "watching for edits; Ctrl-C leaves the services running"
     });
-    let look = |rules: Vec<WatchRule>| smol::unblock(move || rules.iter().map(files_of).collect::<Vec<FileStamps>>());
+    let look = |rules: Vec<WatchRule>| {
+        smol::unblock(move || rules.iter().map(files_of).collect::<Vec<FileStamps>>())
+    };
     let mut before = look(rules.clone()).await;
     let mut pause = INTERVAL;
     loop {
@@ -48,9 +60,13 @@ pub async fn run(open: Open<'_>, modules: &Modules, yes: bool) -> Result<Exit, F
         let now = look(rules.clone()).await;
         // A large folder must not keep a processor busy.
         pause = INTERVAL.max(began.elapsed() * 4);
-        for (rule, (old, new)) in rules.iter().zip(before.iter().zip(&now)).filter(|(_, (old, new))| old != new) {
-            let changed =
-                new.keys().chain(old.keys().filter(|path| !new.contains_key(*path))).filter(|path| old.get(*path) != new.get(*path));
+        for (rule, (old, new)) in
+            rules.iter().zip(before.iter().zip(&now)).filter(|(_, (old, new))| old != new)
+        {
+            let changed = new
+                .keys()
+                .chain(old.keys().filter(|path| !new.contains_key(*path)))
+                .filter(|path| old.get(*path) != new.get(*path));
             if let Err(failure) = follow(open, modules, rule, changed.collect(), yes).await {
                 out.complain(&failure);
             }
@@ -66,7 +82,9 @@ fn files_of(rule: &WatchRule) -> FileStamps {
         let Ok(about) = fs::symlink_metadata(&path) else { continue };
         let inside = path.strip_prefix(&rule.path).unwrap_or(&path);
         if about.is_dir() && !has_keys(&path) && !path.ends_with(".git") && !rule.ignores(inside) {
-            open.extend(fs::read_dir(&path).into_iter().flatten().flatten().map(|entry| entry.path()));
+            open.extend(
+                fs::read_dir(&path).into_iter().flatten().flatten().map(|entry| entry.path()),
+            );
         } else if !about.is_dir() && rule.covers(inside) {
             seen.insert(path, (about.modified().ok(), about.len()));
         }
@@ -74,7 +92,13 @@ fn files_of(rule: &WatchRule) -> FileStamps {
     seen
 }
 
-async fn follow(open: Open<'_>, first: &Modules, rule: &WatchRule, changed: Vec<&PathBuf>, yes: bool) -> Result<(), Failure> {
+async fn follow(
+    open: Open<'_>,
+    first: &Modules,
+    rule: &WatchRule,
+    changed: Vec<&PathBuf>,
+    yes: bool,
+) -> Result<(), Failure> {
     let mut session = open()?;
     let service = [rule.service.clone()];
     if rule.rebuilds {
@@ -84,14 +108,32 @@ async fn follow(open: Open<'_>, first: &Modules, rule: &WatchRule, changed: Vec<
         if !rule.service.is_empty() {
             modules.choose(service, true);
         }
-        return apply::run_with(&mut session, modules, ApplyStyle { asks: is_weighty, ..ApplyStyle::default() }, yes).await.map(drop);
+        return apply::run_with(
+            &mut session,
+            modules,
+            ApplyStyle { asks: is_weighty, ..ApplyStyle::default() },
+            yes,
+        )
+        .await
+        .map(drop);
     }
     let status = selection::status(&mut session, &service, false).await?;
-    for task in status.services.iter().flat_map(|service| &service.tasks).filter(|task| task.pid != 0).map(|task| format!("/{}", task.id)) {
+    for task in status
+        .services
+        .iter()
+        .flat_map(|service| &service.tasks)
+        .filter(|task| task.pid != 0)
+        .map(|task| format!("/{}", task.id))
+    {
         let run = async |words: Vec<String>| exec::without_input(open()?, &task, words).await;
-        for (path, target) in changed.iter().filter_map(|path| Some((path, rule.target.as_ref()?))) {
+        for (path, target) in changed.iter().filter_map(|path| Some((path, rule.target.as_ref()?)))
+        {
             let inside = path.strip_prefix(&rule.path).unwrap_or(path);
-            let to = if inside == Path::new("") { PathBuf::from(target) } else { Path::new(target).join(inside) };
+            let to = if inside == Path::new("") {
+                PathBuf::from(target)
+            } else {
+                Path::new(target).join(inside)
+            };
             let shown = |path: &Path| path.display().to_string();
             if path.symlink_metadata().is_err() {
                 run(vec!["rm".into(), "-f".into(), shown(&to)]).await?;
@@ -105,5 +147,9 @@ async fn follow(open: Open<'_>, first: &Modules, rule: &WatchRule, changed: Vec<
         }
     }
     session.out.say(format!("{}: {} files have changed", rule.service, changed.len()));
-    if rule.restarts { start_stop::restart_as_declared(session, &service, true).await.map(drop) } else { Ok(()) }
+    if rule.restarts {
+        start_stop::restart_as_declared(session, &service, true).await.map(drop)
+    } else {
+        Ok(())
+    }
 }

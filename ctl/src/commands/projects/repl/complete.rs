@@ -1,13 +1,17 @@
-//! Completes what the user types in `disco repl`: JavaScript names, members of `cluster`, and names of services and nodes.
+//! Completes what the user types in `disco repl`: JavaScript names, members of `cluster`, and names
+//! of services and nodes.
 
 use disco_model::projects::project::ProjectName;
 use proto::v1;
 
-/// The members of `cluster` that are available on the leader, which evaluates the expressions (see `disco.d.ts`).
-const CLUSTER: [&str; 8] = ["key(", "leader()", "name", "nodes()", "scale(", "service(", "services()", "usage()"];
+/// The members of `cluster` that are available on the leader, which evaluates the expressions (see
+/// `disco.d.ts`).
+const CLUSTER: [&str; 8] =
+    ["key(", "leader()", "name", "nodes()", "scale(", "service(", "services()", "usage()"];
 const SERVICE: [&str; 6] = ["logs(", "remove()", "restart()", "rollback()", "scale(", "status()"];
 const KEY: [&str; 3] = ["delete()", "get()", "set("];
-const GLOBALS: [&str; 10] = ["Array", "ENV", "JSON", "Math", "Object", "await", "cluster", "delay(", "fetch(", "run("];
+const GLOBALS: [&str; 10] =
+    ["Array", "ENV", "JSON", "Math", "Object", "await", "cluster", "delay(", "fetch(", "run("];
 
 /// The names of this cluster's services and nodes.
 #[derive(Default)]
@@ -25,15 +29,23 @@ impl CompletionNames {
         }
     }
 
-    /// Returns where the word before the cursor begins, and its possible completions. `at`: the cursor's position in bytes.
+    /// Returns where the word before the cursor begins, and its possible completions. `at`: the
+    /// cursor's position in bytes.
     pub fn complete(&self, line: &str, at: usize) -> (usize, Vec<String>) {
         let typed = line.get(..at).unwrap_or(line);
-        let start =
-            typed.rfind(|c: char| !is_name(c)).map_or(0, |before| before + typed[before..].chars().next().map_or(1, char::len_utf8));
+        let start = typed
+            .rfind(|c: char| !is_name(c))
+            .map_or(0, |before| before + typed[before..].chars().next().map_or(1, char::len_utf8));
         let (before, word) = typed.split_at(start);
         let candidates: Vec<String> = match before.chars().next_back() {
-            Some('.') => members(&before[..before.len() - 1]).iter().map(|m| (*m).to_owned()).collect(),
-            Some('"' | '\'' | '`') if before.trim_end_matches(['"', '\'', '`']).ends_with("service(") => self.services.clone(),
+            Some('.') => {
+                members(&before[..before.len() - 1]).iter().map(|m| (*m).to_owned()).collect()
+            }
+            Some('"' | '\'' | '`')
+                if before.trim_end_matches(['"', '\'', '`']).ends_with("service(") =>
+            {
+                self.services.clone()
+            }
             Some('"' | '\'' | '`') => self.nodes.iter().chain(&self.services).cloned().collect(),
             _ => GLOBALS.map(str::to_owned).into(),
         };
@@ -45,9 +57,13 @@ fn is_name(c: char) -> bool {
     c.is_alphanumeric() || c == '_' || c == '$' || c == '-'
 }
 
-/// The members of the object that `expression` evaluates to. This is a guess, based on the last name or call in the expression.
+/// The members of the object that `expression` evaluates to. This is a guess, based on the last
+/// name or call in the expression.
 fn members(expression: &str) -> &'static [&'static str] {
-    let call = |name: &str| expression.ends_with(')') && expression.rfind('(').is_some_and(|open| expression[..open].ends_with(name));
+    let call = |name: &str| {
+        expression.ends_with(')')
+            && expression.rfind('(').is_some_and(|open| expression[..open].ends_with(name))
+    };
     if expression.ends_with("cluster") {
         &CLUSTER
     } else if call("cluster.service") {
@@ -65,7 +81,10 @@ mod tests {
 
     #[test]
     fn a_word_is_completed_with_the_names_that_are_possible_there() {
-        let words = CompletionNames { services: vec!["web".into(), "worker".into()], nodes: vec!["n1".into(), "web-host".into()] };
+        let words = CompletionNames {
+            services: vec!["web".into(), "worker".into()],
+            nodes: vec!["n1".into(), "web-host".into()],
+        };
         let table = [
             ("clu", 0, vec!["cluster"]),
             ("await cluster.no", 14, vec!["nodes()"]),
@@ -78,7 +97,11 @@ mod tests {
             ("über", 0, vec![]),
         ];
         for (line, start, expected) in table {
-            assert_eq!(words.complete(line, line.len()), (start, expected.into_iter().map(str::to_owned).collect()), "{line}");
+            assert_eq!(
+                words.complete(line, line.len()),
+                (start, expected.into_iter().map(str::to_owned).collect()),
+                "{line}"
+            );
         }
     }
 
@@ -86,7 +109,13 @@ mod tests {
     fn nothing_is_offered_that_scripts_do_not_have() {
         let types = include_str!("../../../../../docs/disco.d.ts");
         let language = ["Array", "JSON", "Math", "Object", "await", "cluster"];
-        for candidate in CLUSTER.iter().chain(&SERVICE).chain(&KEY).chain(&GLOBALS).filter(|c| !language.contains(c)) {
+        for candidate in CLUSTER
+            .iter()
+            .chain(&SERVICE)
+            .chain(&KEY)
+            .chain(&GLOBALS)
+            .filter(|c| !language.contains(c))
+        {
             let name = candidate.trim_end_matches(['(', ')']);
             let there = [format!("{name}("), format!("readonly {name}:"), format!("const {name}:")];
             assert!(there.iter().any(|form| types.contains(form)), "disco.d.ts has no `{name}`");

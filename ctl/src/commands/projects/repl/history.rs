@@ -1,5 +1,5 @@
-//! The lines of earlier `disco repl` sessions. They are in a file that only this user can read. Errors are ignored, because a
-//! session works without history.
+//! The lines of earlier `disco repl` sessions. They are in a file that only this user can read.
+//! Errors are ignored, because a session works without history.
 
 use std::fs::{DirBuilder, File, OpenOptions};
 use std::io::{Read as _, Write as _};
@@ -16,18 +16,24 @@ pub struct HistoryFile {
 }
 
 impl HistoryFile {
-    /// `$XDG_STATE_HOME/disco/history`, or `~/.local/state/disco/history` (XDG Base Directory Specification).
+    /// `$XDG_STATE_HOME/disco/history`, or `~/.local/state/disco/history` (XDG Base Directory
+    /// Specification).
     pub fn find() -> HistoryFile {
-        let folder = |name: &str| std::env::var_os(name).map(PathBuf::from).filter(|p| p.is_absolute());
+        let folder =
+            |name: &str| std::env::var_os(name).map(PathBuf::from).filter(|p| p.is_absolute());
         let state = folder("XDG_STATE_HOME").or_else(|| Some(folder("HOME")?.join(".local/state")));
         HistoryFile { path: state.map(|state| state.join("disco/history")) }
     }
 
-    /// The lines in the file, oldest first. If there are too many, this function also shortens the file to at most the newer half.
+    /// The lines in the file, oldest first. If there are too many, this function also shortens the
+    /// file to at most the newer half.
     pub fn lines(&mut self) -> Vec<String> {
         let Some(path) = &self.path else { return Vec::new() };
         let mut text = String::new();
-        if File::open(path).and_then(|file| file.take(BYTES_MAX + 1).read_to_string(&mut text)).is_err() {
+        if File::open(path)
+            .and_then(|file| file.take(BYTES_MAX + 1).read_to_string(&mut text))
+            .is_err()
+        {
             return Vec::new();
         }
         let mut lines: Vec<String> = text.lines().map(str::to_owned).collect();
@@ -40,8 +46,9 @@ impl HistoryFile {
         lines
     }
 
-    /// Writes the line to the file immediately, so that concurrent sessions do not lose each other's lines. As in bash
-    /// (`HISTCONTROL=ignorespace`), a line that begins with a space is not kept.
+    /// Writes the line to the file immediately, so that concurrent sessions do not lose each
+    /// other's lines. As in bash (`HISTCONTROL=ignorespace`), a line that begins with a space is
+    /// not kept.
     pub fn add(&mut self, line: &str) {
         if line.starts_with(' ') {
             return;
@@ -53,7 +60,8 @@ impl HistoryFile {
         let line = line.replace('\n', " ") + "\n";
         let file = OpenOptions::new().append(true).create(true).mode(0o600).open(path);
         if file.and_then(|mut file| file.write_all(line.as_bytes())).is_err() {
-            // The session continues without history, for example in a read-only home folder. Do not try again for each line.
+            // The session continues without history, for example in a read-only home folder. Do not
+            // try again for each line.
             self.path = None;
         }
     }
@@ -75,7 +83,10 @@ mod tests {
         assert_eq!(fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o600);
         history.add(" cluster.key('password').set('x')");
         let lines = history.lines();
-        assert_eq!((lines.len(), lines.last().map(String::as_str)), (LINES_MAX / 2, Some("line 1000")));
+        assert_eq!(
+            (lines.len(), lines.last().map(String::as_str)),
+            (LINES_MAX / 2, Some("line 1000"))
+        );
         assert_eq!(history.lines(), lines);
         assert_eq!(fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o600);
     }

@@ -1,7 +1,7 @@
 //! `disco repl`: evaluates expressions line by line, with history and completion.
 //!
-//! Reading a line blocks the thread. A separate thread therefore reads the lines, so that the connection to the cluster stays alive
-//! meanwhile.
+//! Reading a line blocks the thread. A separate thread therefore reads the lines, so that the
+//! connection to the cluster stays alive meanwhile.
 
 mod complete;
 mod history;
@@ -37,9 +37,12 @@ pub async fn run(mut session: ClusterSession) -> Result<Exit, Failure> {
         return batch(session, &project).await;
     }
     let leader = status.nodes.iter().find(|n| n.leader).map_or("nobody", |n| n.name.as_str());
-    session.out.say(format!("cluster {}, leader {leader}; Tab completes, Ctrl-D ends", status.cluster));
+    session
+        .out
+        .say(format!("cluster {}, leader {leader}; Tab completes, Ctrl-D ends", status.cluster));
     let mut history = HistoryFile::find();
-    let mut editor = editor(CompletionNames::of(&status, &project), history.lines()).map_err(|e| broken(&e))?;
+    let mut editor =
+        editor(CompletionNames::of(&status, &project), history.lines()).map_err(|e| broken(&e))?;
     let mut variables = Variables::default();
     let prompt = format!("{}> ", crate::terminal::text::plain(&status.cluster));
     loop {
@@ -63,13 +66,15 @@ pub async fn run(mut session: ClusterSession) -> Result<Exit, Failure> {
         let _ = editor.add_history_entry(line.as_str());
         history.add(&line);
         answer(&mut session, &project, &mut variables, &line).await?;
-        if let (Ok(status), Some(helper)) = (session.client.status(true).await, editor.helper_mut()) {
+        if let (Ok(status), Some(helper)) = (session.client.status(true).await, editor.helper_mut())
+        {
             helper.0 = CompletionNames::of(&status, &project);
         }
     }
 }
 
-/// Evaluates each line of standard input, up to the end of the input. Exits with 1 if any line failed.
+/// Evaluates each line of standard input, up to the end of the input. Exits with 1 if any line
+/// failed.
 async fn batch(mut session: ClusterSession, project: &ProjectName) -> Result<Exit, Failure> {
     let mut exit = Exit::Done;
     let mut variables = Variables::default();
@@ -86,15 +91,24 @@ async fn batch(mut session: ClusterSession, project: &ProjectName) -> Result<Exi
         if line.len() as u64 > LINE_BYTES_MAX {
             return Err(Failure::error(format!("a line has more than {LINE_BYTES_MAX} bytes")));
         }
-        let line = String::from_utf8(line).map_err(|e| Failure::error("a line is not UTF-8").caused_by(&e))?;
-        if !line.trim().is_empty() && !answer(&mut session, project, &mut variables, line.trim()).await? {
+        let line = String::from_utf8(line)
+            .map_err(|e| Failure::error("a line is not UTF-8").caused_by(&e))?;
+        if !line.trim().is_empty()
+            && !answer(&mut session, project, &mut variables, line.trim()).await?
+        {
             exit = Exit::No;
         }
     }
 }
 
-/// Evaluates a line, and prints its value or its error. Returns `true` if the line was evaluated without an error.
-async fn answer(session: &mut ClusterSession, project: &ProjectName, variables: &mut Variables, line: &str) -> Result<bool, Failure> {
+/// Evaluates a line, and prints its value or its error. Returns `true` if the line was evaluated
+/// without an error.
+async fn answer(
+    session: &mut ClusterSession,
+    project: &ProjectName,
+    variables: &mut Variables,
+    line: &str,
+) -> Result<bool, Failure> {
     let asked = variables.ask(line);
     let evaluated = evaluate(&mut session.client, project, &asked.text).await;
     let evaluated = match evaluated {
@@ -109,7 +123,9 @@ async fn answer(session: &mut ClusterSession, project: &ProjectName, variables: 
         other => other,
     };
     match evaluated {
-        Ok(value) if session.out.json => session.out.line(&serde_json::json!({ "value": to_json(value)? })).map(|()| true),
+        Ok(value) if session.out.json => {
+            session.out.line(&serde_json::json!({ "value": to_json(value)? })).map(|()| true)
+        }
         Ok(value) => session.out.data(value + "\n").map(|()| true),
         Err(failure) => {
             session.out.complain(&failure);
@@ -122,8 +138,14 @@ fn broken(error: &ReadlineError) -> Failure {
     Failure::error("cannot read from the terminal").caused_by(error)
 }
 
-fn editor(words: CompletionNames, lines: Vec<String>) -> rustyline::Result<Editor<Completion, MemHistory>> {
-    let config = Config::builder().completion_type(CompletionType::List).max_history_size(history::LINES_MAX)?.build();
+fn editor(
+    words: CompletionNames,
+    lines: Vec<String>,
+) -> rustyline::Result<Editor<Completion, MemHistory>> {
+    let config = Config::builder()
+        .completion_type(CompletionType::List)
+        .max_history_size(history::LINES_MAX)?
+        .build();
     let mut known = MemHistory::with_config(&config);
     for line in lines {
         known.add_owned(line)?;
@@ -139,7 +161,12 @@ struct Completion(CompletionNames);
 impl Completer for Completion {
     type Candidate = String;
 
-    fn complete(&self, line: &str, at: usize, _: &rustyline::Context<'_>) -> rustyline::Result<(usize, Vec<String>)> {
+    fn complete(
+        &self,
+        line: &str,
+        at: usize,
+        _: &rustyline::Context<'_>,
+    ) -> rustyline::Result<(usize, Vec<String>)> {
         Ok(self.0.complete(line, at))
     }
 }

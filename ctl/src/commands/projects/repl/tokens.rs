@@ -1,7 +1,8 @@
-//! A minimal tokenizer, just good enough to find the names in a line of `disco repl`, which need not be a whole program.
+//! A minimal tokenizer, just good enough to find the names in a line of `disco repl`, which need
+//! not be a whole program.
 //!
-//! The code knows enough of JavaScript's lexical grammar (ECMA-262, section 12) to distinguish a word in the code from the same word in a
-//! comment, a string, a template or a regular expression.
+//! The code knows enough of JavaScript's lexical grammar (ECMA-262, section 12) to distinguish a
+//! word in the code from the same word in a comment, a string, a template or a regular expression.
 
 #[derive(Debug, PartialEq, Eq)]
 pub enum Token {
@@ -15,7 +16,8 @@ pub enum Token {
 
 pub struct Tokens<'a> {
     rest: std::iter::Peekable<std::str::Chars<'a>>,
-    /// Whether the last token ended a value. If so, `/` is a division; otherwise it begins a regular expression.
+    /// Whether the last token ended a value. If so, `/` is a division; otherwise it begins a
+    /// regular expression.
     after_value: bool,
     /// For each `${` that is still open: the number of braces that are open inside of it.
     templates: Vec<usize>,
@@ -32,13 +34,16 @@ impl<'a> Tokens<'a> {
             word.push(c);
         }
         // These words are followed by a value. Any other word counts as the end of a value.
-        const OPENERS: [&str; 12] = ["return", "typeof", "case", "in", "of", "new", "delete", "void", "throw", "await", "yield", "else"];
+        const OPENERS: [&str; 12] = [
+            "return", "typeof", "case", "in", "of", "new", "delete", "void", "throw", "await",
+            "yield", "else",
+        ];
         self.after_value = !OPENERS.contains(&word.as_str());
         Token::Word(word)
     }
 
-    /// Reads up to the closing quote. If the closing quote is missing, the string ends at the end of the line, because JavaScript allows no
-    /// line break in a string.
+    /// Reads up to the closing quote. If the closing quote is missing, the string ends at the end
+    /// of the line, because JavaScript allows no line break in a string.
     fn text(&mut self, quote: char) -> Token {
         let mut text = String::new();
         while let Some(c) = self.rest.next().filter(|c| *c != quote && *c != '\n') {
@@ -51,7 +56,8 @@ impl<'a> Tokens<'a> {
         Token::Text(text)
     }
 
-    /// Reads up to the closing backtick or the next `${`. The code inside `${…}` is then returned as ordinary tokens.
+    /// Reads up to the closing backtick or the next `${`. The code inside `${…}` is then returned
+    /// as ordinary tokens.
     fn template(&mut self) -> Token {
         while let Some(c) = self.rest.next() {
             match c {

@@ -1,20 +1,25 @@
 //! The variables of `disco repl`.
 //!
-//! The leader evaluates each line in isolation and keeps no state. So `disco` keeps the values of variables, and sends each line together
-//! with the variables that the line uses. JSON cannot express some values, such as functions. For such a value, `disco` sends the original
-//! line that declared the variable.
+//! The leader evaluates each line in isolation and keeps no state. So `disco` keeps the values of
+//! variables, and sends each line together with the variables that the line uses. JSON cannot
+//! express some values, such as functions. For such a value, `disco` sends the original line that
+//! declared the variable.
 
 use super::tokens::{Token, Tokens};
 use serde_json::{Map, Value};
 
-/// JavaScript that classifies a value: 0 if JSON can express it, 1 if it is a function, otherwise 2.
-const SORT: &str = "const $sort = (v) => v === undefined || v === null || ['string', 'boolean'].includes(typeof v) || Number.isFinite(v) ? 0 \
-     : typeof v === 'function' ? 1 \
-     : typeof v === 'object' && [Object.prototype, Array.prototype].includes(Object.getPrototypeOf(v)) ? (Object.values(v).every((w) => $sort(w) === 0) ? 0 : 2) \
-     : 2;";
+/// JavaScript that classifies a value: 0 if JSON can express it, 1 if it is a function,
+/// otherwise 2.
+const SORT: &str = "const $sort = (v) => v === undefined || v === null || ['string', \
+                    'boolean'].includes(typeof v) || Number.isFinite(v) ? 0 : typeof v === \
+                    'function' ? 1 : typeof v === 'object' && [Object.prototype, \
+                    Array.prototype].includes(Object.getPrototypeOf(v)) ? \
+                    (Object.values(v).every((w) => $sort(w) === 0) ? 0 : 2) : 2;";
 /// The first words of statements that are not expressions.
-const STATEMENTS: [&str; 13] =
-    ["break", "class", "const", "continue", "do", "for", "if", "let", "return", "switch", "throw", "try", "while"];
+const STATEMENTS: [&str; 13] = [
+    "break", "class", "const", "continue", "do", "for", "if", "let", "return", "switch", "throw",
+    "try", "while",
+];
 
 /// The variables in the order in which they were declared.
 #[derive(Default)]
@@ -30,8 +35,8 @@ struct Variable {
 pub struct PreparedLine {
     pub text: String,
     line: String,
-    /// The variables that the line declares or changes. If there are none, the leader answers with the line's value. Otherwise the leader
-    /// answers with the values of these variables.
+    /// The variables that the line declares or changes. If there are none, the leader answers with
+    /// the line's value. Otherwise the leader answers with the values of these variables.
     names: Vec<String>,
     /// Whether the line is an assignment. Unlike a declaration, an assignment has a value to print.
     assigns: bool,
@@ -57,17 +62,21 @@ impl Variables {
         let line = line.trim().trim_end_matches(';').to_owned();
         let tokens: Vec<Token> = Tokens::new(&line).collect();
         let declared = declared(&tokens);
-        let assigned = assigned(&tokens).filter(|name| self.0.iter().any(|known| known.name == *name));
+        let assigned =
+            assigned(&tokens).filter(|name| self.0.iter().any(|known| known.name == *name));
         let before = self.used(&tokens, &declared);
-        let names: Vec<String> = if declared.is_empty() { assigned.into_iter().collect() } else { declared };
+        let names: Vec<String> =
+            if declared.is_empty() { assigned.into_iter().collect() } else { declared };
         let text = match (names.is_empty(), before.is_empty()) {
             (true, true) => line.clone(),
             (true, false) if is_statement(&tokens) => format!("{before}\n{line}"),
             (true, false) => format!("{before}\nreturn (\n{line}\n)"),
             (false, _) => {
                 let list = names.join(", ");
-                let answer =
-                    format!("const $kind = Math.max(...[{list}].map($sort)); return {{ $kind, values: $kind ? {{}} : {{ {list} }} }}");
+                let answer = format!(
+                    "const $kind = Math.max(...[{list}].map($sort)); return {{ $kind, values: \
+                     $kind ? {{}} : {{ {list} }} }}"
+                );
                 format!("{before}\n{line}\n;{{ {SORT}\n{answer} }}")
             }
         };
@@ -75,13 +84,15 @@ impl Variables {
         PreparedLine { text, line, names, assigns }
     }
 
-    /// Stores the variables that a line has declared or changed, using the values in the leader's answer.
+    /// Stores the variables that a line has declared or changed, using the values in the leader's
+    /// answer.
     ///
     /// # Errors
     /// The values are too long to be kept.
     pub fn keep(&mut self, asked: &PreparedLine, answer: &str) -> Result<Kept, String> {
         let names = asked.names.join(", ");
-        let answer: Value = serde_json::from_str(answer).map_err(|_| format!("the value of {names} is too long to be kept"))?;
+        let answer: Value = serde_json::from_str(answer)
+            .map_err(|_| format!("the value of {names} is too long to be kept"))?;
         let kind = answer["$kind"].as_u64();
         let none = Map::new();
         let values = answer["values"].as_object().unwrap_or(&none);
@@ -94,25 +105,37 @@ impl Variables {
             };
             self.0.push(Variable { name: name.clone(), declaration });
         }
-        let value = || values.values().next().map_or_else(|| "undefined".into(), |value| format!("{value:#}"));
+        let value = || {
+            values.values().next().map_or_else(|| "undefined".into(), |value| format!("{value:#}"))
+        };
         Ok(Kept {
             value: asked.assigns.then(value),
-            note: (!matches!(kind, Some(0 | 1)))
-                .then(|| format!("note: {names} cannot be kept as a value, so this line is evaluated again when you use it")),
+            note: (!matches!(kind, Some(0 | 1))).then(|| {
+                format!(
+                    "note: {names} cannot be kept as a value, so this line is evaluated again \
+                     when you use it"
+                )
+            }),
         })
     }
 
-    /// The declarations of the variables that the tokens use, directly or through other declarations.
+    /// The declarations of the variables that the tokens use, directly or through other
+    /// declarations.
     fn used(&self, tokens: &[Token], except: &[String]) -> String {
-        let has = |tokens: &[Token], name: &str| tokens.iter().any(|token| matches!(token, Token::Word(word) if word == name));
+        let has = |tokens: &[Token], name: &str| {
+            tokens.iter().any(|token| matches!(token, Token::Word(word) if word == name))
+        };
         let mut used = vec![false; self.0.len()];
         loop {
             let before = used.clone();
-            for (at, variable) in self.0.iter().enumerate().filter(|(_, variable)| !except.contains(&variable.name)) {
-                let of_others = self.0.iter().zip(&before).filter(|(_, used)| **used).any(|(other, _)| {
-                    let tokens: Vec<Token> = Tokens::new(&other.declaration).collect();
-                    has(&tokens, &variable.name)
-                });
+            for (at, variable) in
+                self.0.iter().enumerate().filter(|(_, variable)| !except.contains(&variable.name))
+            {
+                let of_others =
+                    self.0.iter().zip(&before).filter(|(_, used)| **used).any(|(other, _)| {
+                        let tokens: Vec<Token> = Tokens::new(&other.declaration).collect();
+                        has(&tokens, &variable.name)
+                    });
                 used[at] |= of_others || has(tokens, &variable.name);
             }
             if used == before {
@@ -139,13 +162,15 @@ fn declared(tokens: &[Token]) -> Vec<String> {
     match (first, rest) {
         ("let" | "const" | "var", _) => {}
         ("function" | "class", [Token::Word(name), ..]) => return vec![name.clone()],
-        ("async", [Token::Word(word), Token::Word(name), ..]) if word == "function" => return vec![name.clone()],
+        ("async", [Token::Word(word), Token::Word(name), ..]) if word == "function" => {
+            return vec![name.clone()];
+        }
         _ => return Vec::new(),
     }
     let mut names = Vec::new();
     let mut depth = 0;
-    // While the scan is inside an initializer, this is the bracket depth at which the initializer began. Names in an initializer are not
-    // declarations.
+    // While the scan is inside an initializer, this is the bracket depth at which the initializer
+    // began. Names in an initializer are not declarations.
     let mut value: Option<i32> = None;
     for token in rest {
         match token {
@@ -179,7 +204,8 @@ fn assigned(tokens: &[Token]) -> Option<String> {
 }
 
 fn is_statement(tokens: &[Token]) -> bool {
-    matches!(tokens.first(), Some(Token::Word(word)) if STATEMENTS.contains(&word.as_str())) || tokens.contains(&Token::Sign(';'))
+    matches!(tokens.first(), Some(Token::Word(word)) if STATEMENTS.contains(&word.as_str()))
+        || tokens.contains(&Token::Sign(';'))
 }
 
 #[cfg(test)]
@@ -213,10 +239,22 @@ mod tests {
         };
         let silent = Ok(Kept { value: None, note: None });
         assert_eq!(keep("let x = 1;", r#"{ "$kind": 0, "values": { "x": 1 } }"#).1, silent);
-        assert!(keep("const y = 2", r#"{ "$kind": 0, "values": { "y": 2 } }"#).0.starts_with("\nconst y = 2\n;"));
-        assert_eq!(keep("const f = () => x", r#"{ "$kind": 1, "values": {} }"#).1, silent, "a function is kept as text");
-        let (text, kept) = keep("let web = cluster.service('web')", r#"{ "$kind": 2, "values": {} }"#);
-        let note = kept.expect("the line is kept").note.expect("the user must be told that the line runs again");
+        assert!(
+            keep("const y = 2", r#"{ "$kind": 0, "values": { "y": 2 } }"#)
+                .0
+                .starts_with("\nconst y = 2\n;")
+        );
+        assert_eq!(
+            keep("const f = () => x", r#"{ "$kind": 1, "values": {} }"#).1,
+            silent,
+            "a function is kept as text"
+        );
+        let (text, kept) =
+            keep("let web = cluster.service('web')", r#"{ "$kind": 2, "values": {} }"#);
+        let note = kept
+            .expect("the line is kept")
+            .note
+            .expect("the user must be told that the line runs again");
         assert!(text.contains("{ web }") && note.contains("evaluated again"), "{text}\n{note}");
         let (text, kept) = keep("x += y", r#"{ "$kind": 0, "values": { "x": 3 } }"#);
         assert!(text.starts_with("let x = 1; let y = 2;\nx += y\n;"), "{text}");
@@ -231,7 +269,10 @@ mod tests {
         ] {
             assert_eq!(variables.ask(line).text, expected, "{line}");
         }
-        assert!(variables.ask("let y = 5").text.starts_with("\nlet y = 5\n"), "a variable may be declared again");
+        assert!(
+            variables.ask("let y = 5").text.starts_with("\nlet y = 5\n"),
+            "a variable may be declared again"
+        );
         assert!(variables.keep(&variables.ask("let z = ''"), "{ \"cut…").is_err());
     }
 }

@@ -24,7 +24,8 @@ impl Conditions {
         } else {
             self.broken_since.remove(&node);
         }
-        if list.is_empty() { self.lists.remove(&node) } else { self.lists.insert(node, list) }.unwrap_or_default()
+        if list.is_empty() { self.lists.remove(&node) } else { self.lists.insert(node, list) }
+            .unwrap_or_default()
     }
 
     pub(in crate::logic::plan) fn watch(&mut self, state: &State) {
@@ -45,13 +46,24 @@ impl Conditions {
         self.broken_since.get(&node).is_some_and(|since| since + WATCHDOG_MS <= now)
     }
 
-    /// What a lost node has said last about its disks still counts, because it may be why the node is silent.
-    pub(in crate::logic::plan) fn problems<'a>(&'a self, state: &'a State) -> impl Iterator<Item = Problem> + 'a {
+    /// What a lost node has said last about its disks still counts, because it may be why the node
+    /// is silent.
+    pub(in crate::logic::plan) fn problems<'a>(
+        &'a self,
+        state: &'a State,
+    ) -> impl Iterator<Item = Problem> + 'a {
         state.nodes.values().flat_map(|node| {
             let counts = |one: &&NodeCondition| {
-                node.state != NodeState::Lost || matches!(one, NodeCondition::DiskFull { .. } | NodeCondition::DiskFails { .. })
+                node.state != NodeState::Lost
+                    || matches!(
+                        one,
+                        NodeCondition::DiskFull { .. } | NodeCondition::DiskFails { .. }
+                    )
             };
-            self.of(node.id).iter().filter(counts).filter_map(|one| one.clone().problem(node.name.clone()))
+            self.of(node.id)
+                .iter()
+                .filter(counts)
+                .filter_map(|one| one.clone().problem(node.name.clone()))
         })
     }
 }

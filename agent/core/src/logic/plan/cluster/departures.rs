@@ -3,9 +3,11 @@
 use disco_model::base::ids::NodeId;
 use std::collections::BTreeMap;
 
-/// The leader waits this long for further departures. So a cluster that is stopped as a whole keeps all its voters.
+/// The leader waits this long for further departures. So a cluster that is stopped as a whole keeps
+/// all its voters.
 const GATHERS_MS: u64 = 500;
-/// A departure counts for this long after its last mention. By then the node is lost, or it runs again.
+/// A departure counts for this long after its last mention. By then the node is lost, or it runs
+/// again.
 const COUNTS_MS: u64 = 20_000;
 
 /// For each node, when it has said so first and last.

@@ -1,7 +1,8 @@
 //! Removes nodes that joined but never report.
 //!
-//! Such nodes can exist because any client with a valid token can join, even a client that does not run `discod`. This file skips machines
-//! that the cluster has launched, because `machines/node_count.rs` replaces them if they do not report.
+//! Such nodes can exist because any client with a valid token can join, even a client that does not
+//! run `discod`. This file skips machines that the cluster has launched, because
+//! `machines/node_count.rs` replaces them if they do not report.
 
 use crate::logic::plan::{Decision, PlanInput};
 use disco_model::{

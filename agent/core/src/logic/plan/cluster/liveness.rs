@@ -1,8 +1,9 @@
 //! Decides when a silent node is lost.
 //!
-//! If no message arrives, either the node is gone or the network is slow. The leader cannot distinguish the two, so a node counts as lost
-//! only after a silence of `lost_after_ms`. If the provider reports that the machine has stopped, that is better evidence, so the node is
-//! marked as lost at once.
+//! If no message arrives, either the node is gone or the network is slow. The leader cannot
+//! distinguish the two, so a node counts as lost only after a silence of `lost_after_ms`. If the
+//! provider reports that the machine has stopped, that is better evidence, so the node is marked as
+//! lost at once.
 
 use crate::logic::plan::{Decision, PlanInput};
 use disco_model::{
@@ -31,38 +32,57 @@ fn observed_state(input: &PlanInput, node: &NodeRecord) -> (NodeState, String) {
     if let Some(gone) = machine_gone(input, node) {
         return (NodeState::Lost, gone.into());
     }
-    if input.observed.departures.contains(node.id) && (input.observed.is_unreachable(node.id) || silent_ms > input.lost_after_ms) {
+    if input.observed.departures.contains(node.id)
+        && (input.observed.is_unreachable(node.id) || silent_ms > input.lost_after_ms)
+    {
         return (NodeState::Lost, "it was stopped".into());
     }
     if silent_ms > input.lost_after_ms {
         return match node.state {
-            // The node has not reported yet, so it may still be starting. If the start takes too long, `machines/node_count.rs` replaces the machine
-            // or `joiners.rs` removes the node.
+            // The node has not reported yet, so it may still be starting. If the start takes too
+            // long, `machines/node_count.rs` replaces the machine or `joiners.rs` removes the node.
             NodeState::Joining => (NodeState::Joining, String::new()),
             NodeState::Lost => (NodeState::Lost, node.reason.clone()),
             _ => (NodeState::Lost, format!("silent for {:.1} s", silent_ms as f64 / 1000.0)),
         };
     }
     match node.state {
-        NodeState::Joining | NodeState::Lost if input.observed.has_heard(node.id) && !input.observed.is_unreachable(node.id) => {
-            (alive, if node.state == NodeState::Lost { "it sends messages again".into() } else { "ready".into() })
+        NodeState::Joining | NodeState::Lost
+            if input.observed.has_heard(node.id) && !input.observed.is_unreachable(node.id) =>
+        {
+            (
+                alive,
+                if node.state == NodeState::Lost {
+                    "it sends messages again".into()
+                } else {
+                    "ready".into()
+                },
+            )
         }
         state => (state, node.reason.clone()),
     }
 }
 
-/// Machines that should be running, but whose nodes have been silent for so long that their processes may be hung.
+/// Machines that should be running, but whose nodes have been silent for so long that their
+/// processes may be hung.
 pub fn silent_machines(input: &PlanInput) -> Vec<String> {
     let is_silent = |node: NodeId| {
         let silent_ms = input.now.mono.saturating_sub(input.observed.heard_at(node));
         node != input.me && input.state.nodes.contains_key(&node) && silent_ms > HANGS_AFTER_MS
     };
-    let meant_to_run = input.state.instances.values().filter(|instance| !instance.ended() && instance.desired == InstanceDesired::Running);
-    meant_to_run.filter(|instance| instance.node.is_some_and(is_silent)).filter_map(|instance| instance.id.clone()).collect()
+    let meant_to_run = input
+        .state
+        .instances
+        .values()
+        .filter(|instance| !instance.ended() && instance.desired == InstanceDesired::Running);
+    meant_to_run
+        .filter(|instance| instance.node.is_some_and(is_silent))
+        .filter_map(|instance| instance.id.clone())
+        .collect()
 }
 
-/// If the provider reports that the node's machine is not running, and the node has sent no message since that report, returns the reason
-/// for marking the node as lost.
+/// If the provider reports that the node's machine is not running, and the node has sent no message
+/// since that report, returns the reason for marking the node as lost.
 fn machine_gone(input: &PlanInput, node: &NodeRecord) -> Option<&'static str> {
     let instance = input.state.instance_of(node.id).filter(|i| i.id.is_some())?;
     let found = input.observed.found(instance.operation)?;

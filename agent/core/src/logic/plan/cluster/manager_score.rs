@@ -1,4 +1,5 @@
-//! Computes how suitable a node is as a manager, and how much a set of voters improves if one voter is swapped for another node.
+//! Computes how suitable a node is as a manager, and how much a set of voters improves if one voter
+//! is swapped for another node.
 //!
 //! | what | points |
 //! |---|---|
@@ -7,21 +8,25 @@
 //! | latency | −4 for each doubling of its reports' round-trip time beyond 8 ms, if that time is known |
 //! | zones | −24 for each pair of voters with the same label `zone` |
 //!
-//! A manager has the cluster's keys, so a node must not be able to gain much by lying about itself. The memory size comes from the
-//! provider. If no provider knows it, the score uses the size that the node itself reports. That size is used only to fill a free seat, and
-//! only once the node has reported the same size for ten minutes. Self-reported values never allow a node to replace a live voter. The
-//! exception is the label `zone`, which a node may choose unless its token forbids that.
+//! A manager has the cluster's keys, so a node must not be able to gain much by lying about itself.
+//! The memory size comes from the provider. If no provider knows it, the score uses the size that
+//! the node itself reports. That size is used only to fill a free seat, and only once the node has
+//! reported the same size for ten minutes. Self-reported values never allow a node to replace a
+//! live voter. The exception is the label `zone`, which a node may choose unless its token forbids
+//! that.
 //!
-//! Free seats go to the best nodes, one after the other. A better node replaces a voter only if the set gains `CLEARLY_BETTER` points. This
-//! threshold is set high enough that neither a longer time in the cluster nor small fluctuations cause a swap. Each swap raises the total
-//! score of the set, so swapping cannot go on for ever.
+//! Free seats go to the best nodes, one after the other. A better node replaces a voter only if the
+//! set gains `CLEARLY_BETTER` points. This threshold is set high enough that neither a longer time
+//! in the cluster nor small fluctuations cause a swap. Each swap raises the total score of the set,
+//! so swapping cannot go on for ever.
 
 use crate::logic::plan::PlanInput;
 use disco_model::cluster::node::NodeRecord;
 
 /// The minimum gain that justifies a swap: as many points as a node gets for twice the memory.
 pub(crate) const CLEARLY_BETTER: i64 = 16;
-/// The minimum gain once the better node has a seat. It is set lower so that a small change does not stop a swap that has begun.
+/// The minimum gain once the better node has a seat. It is set lower so that a small change does
+/// not stop a swap that has begun.
 pub(crate) const STILL_BETTER: i64 = 8;
 /// Nodes that have the same value for this label are likely to fail together.
 pub const ZONE: &str = "zone";
@@ -37,23 +42,32 @@ const SAME_ZONE: i64 = 24;
 
 /// The points of one node, excluding the zone penalty.
 pub fn points(input: &PlanInput, node: &NodeRecord) -> i64 {
-    let memory = provided_memory(input, node).or_else(|| input.observed.claimed_memory(node.id, input.now.mono));
+    let memory = provided_memory(input, node)
+        .or_else(|| input.observed.claimed_memory(node.id, input.now.mono));
     count(input, node, memory.unwrap_or(0), input.observed.round_trip_ms(node.id).unwrap_or(0))
 }
 
-/// Returns the points that a set of voters gains if `better` replaces the voter at index `place`. The candidate could lie about its memory
-/// and its round-trip time. So a self-reported value is never counted as better than that of the voter being replaced.
-pub(crate) fn gain(input: &PlanInput, voters: &[&NodeRecord], place: usize, better: &NodeRecord) -> i64 {
+/// Returns the points that a set of voters gains if `better` replaces the voter at index `place`.
+/// The candidate could lie about its memory and its round-trip time. So a self-reported value is
+/// never counted as better than that of the voter being replaced.
+pub(crate) fn gain(
+    input: &PlanInput,
+    voters: &[&NodeRecord],
+    place: usize,
+    better: &NodeRecord,
+) -> i64 {
     let worse = voters[place];
-    let others: Vec<&NodeRecord> = voters.iter().filter(|voter| voter.id != worse.id).copied().collect();
+    let others: Vec<&NodeRecord> =
+        voters.iter().filter(|voter| voter.id != worse.id).copied().collect();
     let known = |node: &NodeRecord| provided_memory(input, node).unwrap_or(node.memory);
     let memory = provided_memory(input, better).unwrap_or(better.memory.min(known(worse)));
     let round_trip = |node: &NodeRecord| input.observed.round_trip_ms(node.id).unwrap_or(0);
     let slower = round_trip(better).max(round_trip(worse));
     let gives = count(input, worse, known(worse), round_trip(worse)) - crowding(worse, &others);
     let gain = count(input, better, memory, slower) - crowding(better, &others) - gives;
-    // Time in the cluster alone must not cause a swap. This needs a check of its own, because the points for time can exceed
-    // `STILL_BETTER`, the threshold for a candidate that is already a learner.
+    // Time in the cluster alone must not cause a swap. This needs a check of its own, because the
+    // points for time can exceed `STILL_BETTER`, the threshold for a candidate that is already a
+    // learner.
     if gain > time_points(input, better) - time_points(input, worse) { gain } else { gain.min(0) }
 }
 
@@ -81,10 +95,12 @@ fn memory_points(bytes: u64) -> i64 {
     i64::from(doublings) * PER_MEMORY_DOUBLING as i64 + beyond as i64
 }
 
-/// Returns the penalty for making `node` a voter. It grows with each voter in `others` that is in the same zone.
+/// Returns the penalty for making `node` a voter. It grows with each voter in `others` that is in
+/// the same zone.
 pub(crate) fn crowding(node: &NodeRecord, others: &[&NodeRecord]) -> i64 {
     let Some(zone) = node.labels.get(ZONE) else { return 0 };
-    let same = others.iter().filter(|o| o.id != node.id && o.labels.get(ZONE) == Some(zone)).count();
+    let same =
+        others.iter().filter(|o| o.id != node.id && o.labels.get(ZONE) == Some(zone)).count();
     same as i64 * SAME_ZONE
 }
 
@@ -98,6 +114,10 @@ mod tests {
         assert_eq!(memory_points(2 * gib) - memory_points(gib), 16);
         assert_eq!(memory_points(gib + gib / 2) - memory_points(gib), 8);
         assert_eq!([0, 1 << 20].map(memory_points), [0, 0]);
-        assert_eq!([4 * gib, 64 * gib, u64::MAX].map(memory_points), [192; 3], "above 4 GiB all are equal");
+        assert_eq!(
+            [4 * gib, 64 * gib, u64::MAX].map(memory_points),
+            [192; 3],
+            "above 4 GiB all are equal"
+        );
     }
 }

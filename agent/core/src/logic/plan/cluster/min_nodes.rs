@@ -1,7 +1,8 @@
 //! Decides whether enough nodes are alive for services to run (`min_nodes`).
 //!
-//! With fewer nodes, tasks stop, pause or keep running, depending on `below_min`. The cluster itself (membership, joins, launches) always
-//! keeps working. The leader counts the nodes; every node gets the result with its orders.
+//! With fewer nodes, tasks stop, pause or keep running, depending on `below_min`. The cluster
+//! itself (membership, joins, launches) always keeps working. The leader counts the nodes; every
+//! node gets the result with its orders.
 
 use crate::logic::plan::{Decision, PlanInput};
 use disco_model::{command::Command, problem::Problem};
@@ -16,11 +17,15 @@ pub(in crate::logic::plan) fn decide(input: &PlanInput, decisions: &mut Vec<Deci
 
 pub(in crate::logic::plan) fn problem(input: &PlanInput) -> Option<Problem> {
     let settings = &input.state.settings;
-    let problem =
-        || Problem::TooFewNodes { alive: live_nodes(input), min_nodes: settings.min_nodes, below_min: settings.below_min.as_str().into() };
+    let problem = || Problem::TooFewNodes {
+        alive: live_nodes(input),
+        min_nodes: settings.min_nodes,
+        below_min: settings.below_min.as_str().into(),
+    };
     input.state.has_too_few_nodes.then(problem)
 }
 
 fn live_nodes(input: &PlanInput) -> u32 {
-    input.state.nodes.values().filter(|n| input.is_alive(n) && !input.state.is_leaving(n)).count() as u32
+    input.state.nodes.values().filter(|n| input.is_alive(n) && !input.state.is_leaving(n)).count()
+        as u32
 }

@@ -1,4 +1,5 @@
-//! The cluster itself: its nodes and managers, who may join and administer it, upgrades and recovery.
+//! The cluster itself: its nodes and managers, who may join and administer it, upgrades and
+//! recovery.
 
 pub(super) mod conditions;
 pub(super) mod departures;

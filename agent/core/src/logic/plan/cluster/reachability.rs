@@ -1,7 +1,9 @@
-//! Remembers which nodes the leader can connect to, and which nodes can connect to the leader's advertised address.
+//! Remembers which nodes the leader can connect to, and which nodes can connect to the leader's
+//! advertised address.
 //!
-//! An attempt to connect also fails if the node has just stopped. So a failure counts only if the node sent a message shortly before.
-//! A node is considered unreachable only after the second failure that counts, unless it has just joined.
+//! An attempt to connect also fails if the node has just stopped. So a failure counts only if the
+//! node sent a message shortly before. A node is considered unreachable only after the second
+//! failure that counts, unless it has just joined.
 
 use crate::logic::state::State;
 use disco_model::{base::ids::NodeId, cluster::node::NodeRecord, io::UnreachableCause};
@@ -11,10 +13,11 @@ use std::collections::BTreeMap;
 const TEST_AGAIN_MS: u64 = 60_000;
 /// How long the leader waits before it tests a node again after a failed connection attempt.
 const RETRY_MS: u64 = 2_000;
-/// A node that has sent a message within this time counts as alive. Every node sends a report each second if it hears nothing from the
-/// leader.
+/// A node that has sent a message within this time counts as alive. Every node sends a report each
+/// second if it hears nothing from the leader.
 pub(super) const ALIVE_WITHIN_MS: u64 = 2_500;
-/// A node that has failed to reach the leader's address for this long counts as unreachable. Nodes try that address again every 10 s.
+/// A node that has failed to reach the leader's address for this long counts as unreachable. Nodes
+/// try that address again every 10 s.
 const NO_WAY_BACK_MS: u64 = 15_000;
 
 /// Which nodes this leader can connect to, and which of them can connect back.
@@ -45,8 +48,8 @@ pub struct ConnectAttempt {
     pub address: String,
     /// `None`: the attempt has succeeded.
     pub obstacle: Option<UnreachableCause>,
-    /// Whether the node has just joined. One failure is then enough; otherwise the status would show the node as healthy until the
-    /// second attempt.
+    /// Whether the node has just joined. One failure is then enough; otherwise the status would
+    /// show the node as healthy until the second attempt.
     pub is_new: bool,
 }
 
@@ -70,16 +73,20 @@ impl Reachability {
         match obstacle {
             None => (known.is_reached, known.failed_since, known.obstacle) = (true, None, None),
             // The node may have stopped.
-            Some(_) if heard_at + ALIVE_WITHIN_MS < now => (known.failed_since, known.obstacle) = (None, None),
+            Some(_) if heard_at + ALIVE_WITHIN_MS < now => {
+                (known.failed_since, known.obstacle) = (None, None)
+            }
             Some(obstacle) => {
-                if known.failed_since.replace(known.failed_since.unwrap_or(now)).is_some() || is_new {
+                if known.failed_since.replace(known.failed_since.unwrap_or(now)).is_some() || is_new
+                {
                     (known.is_reached, known.obstacle) = (false, Some(obstacle));
                 }
             }
         }
     }
 
-    /// Records that a call to the node has failed, so that the node is tested again after `RETRY_MS` instead of a minute.
+    /// Records that a call to the node has failed, so that the node is tested again after
+    /// `RETRY_MS` instead of a minute.
     pub(crate) fn doubt(&mut self, node: NodeId) {
         if let Some(known) = self.known.get_mut(&node) {
             known.is_doubted = true;
@@ -96,16 +103,18 @@ impl Reachability {
 
     /// Whether this leader has connected to the node, and the node also reaches the leader.
     pub(crate) fn is_reached(&self, node: NodeId) -> bool {
-        self.known.get(&node).is_some_and(|known| known.is_reached) && !self.no_way_back.contains_key(&node)
+        self.known.get(&node).is_some_and(|known| known.is_reached)
+            && !self.no_way_back.contains_key(&node)
     }
 
-    /// Returns the time since which the node has failed to reach the leader's address. Returns `None` until the failure has lasted for
-    /// `NO_WAY_BACK_MS`.
+    /// Returns the time since which the node has failed to reach the leader's address. Returns
+    /// `None` until the failure has lasted for `NO_WAY_BACK_MS`.
     pub(super) fn no_way_back(&self, node: NodeId, now: u64) -> Option<u64> {
         self.no_way_back.get(&node).copied().filter(|since| since + NO_WAY_BACK_MS <= now)
     }
 
-    /// Why the leader cannot connect to the node, and since when; `None` if no such failure is known.
+    /// Why the leader cannot connect to the node, and since when; `None` if no such failure is
+    /// known.
     pub fn obstacle(&self, node: &NodeRecord) -> Option<(UnreachableCause, u64)> {
         let known = self.known.get(&node.id).filter(|known| known.address == node.address)?;
         Some((known.obstacle?, known.failed_since?))
@@ -119,7 +128,11 @@ impl Reachability {
 
     pub(in crate::logic::plan) fn is_due(&self, node: &NodeRecord, now: u64) -> bool {
         self.known.get(&node.id).filter(|known| known.address == node.address).is_none_or(|known| {
-            let wait_ms = if known.is_reached && known.failed_since.is_none() && !known.is_doubted { TEST_AGAIN_MS } else { RETRY_MS };
+            let wait_ms = if known.is_reached && known.failed_since.is_none() && !known.is_doubted {
+                TEST_AGAIN_MS
+            } else {
+                RETRY_MS
+            };
             known.tested_at + wait_ms <= now
         })
     }
@@ -163,7 +176,12 @@ mod tests {
     #[test]
     fn a_new_node_counts_as_unreachable_after_one_failure() {
         let mut reach = Reachability::default();
-        reach.tested(NODE, ConnectAttempt { is_new: true, ..attempt(Some(UnreachableCause::NoConnection)) }, 9_990, 10_000);
+        reach.tested(
+            NODE,
+            ConnectAttempt { is_new: true, ..attempt(Some(UnreachableCause::NoConnection)) },
+            9_990,
+            10_000,
+        );
         assert_eq!(reach.known[&NODE].obstacle, Some(UnreachableCause::NoConnection));
     }
 
@@ -171,7 +189,13 @@ mod tests {
     fn a_node_that_has_stopped_does_not_count_as_unreachable() {
         let mut reach = Reachability::default();
         reach.tested(NODE, attempt(None), 0, 0);
-        failures(&mut reach, &[(10_000, 9_000), (12_000, 9_000), (14_000, 9_000), (16_000, 15_900)]);
-        assert!(reach.is_reached(NODE), "a node that has just returned should still count as reached");
+        failures(
+            &mut reach,
+            &[(10_000, 9_000), (12_000, 9_000), (14_000, 9_000), (16_000, 15_900)],
+        );
+        assert!(
+            reach.is_reached(NODE),
+            "a node that has just returned should still count as reached"
+        );
     }
 }

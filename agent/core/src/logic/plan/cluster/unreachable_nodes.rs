@@ -1,12 +1,14 @@
 //! Finds the nodes that the leader cannot call.
 //!
-//! A node behind a NAT or a firewall can send its reports and run its tasks, so it is alive. But it gets no Raft messages, so it must not
-//! be a manager. The leader can detect such a node only by trying to connect to it. The leader tries to connect when a node joins, when its
-//! address changes, and then once a minute, or every 2 s after a failure.
+//! A node behind a NAT or a firewall can send its reports and run its tasks, so it is alive. But it
+//! gets no Raft messages, so it must not be a manager. The leader can detect such a node only by
+//! trying to connect to it. The leader tries to connect when a node joins, when its address
+//! changes, and then once a minute, or every 2 s after a failure.
 //!
-//! The other direction can fail, too: a node may reach the leader through a seed (an address from the node's configuration), but not at the
-//! address that the leader advertises. Then the leader would never get the node's answers to Raft messages. The node's reports say whether
-//! it reaches that address.
+//! The other direction can fail, too: a node may reach the leader through a seed (an address from
+//! the node's configuration), but not at the address that the leader advertises. Then the leader
+//! would never get the node's answers to Raft messages. The node's reports say whether it reaches
+//! that address.
 
 use super::{reachability::ALIVE_WITHIN_MS, voters};
 use crate::logic::plan::{CallKey, Decision, PlanInput, PlannedCall};
@@ -21,46 +23,66 @@ use std::{collections::BTreeMap, net::SocketAddr};
 pub(in crate::logic::plan) fn decide(input: &PlanInput, decisions: &mut Vec<Decision>) {
     let now = input.now.mono;
     for node in input.state.nodes.values().filter(|node| node.id != input.me) {
-        let is_there = input.observed.has_heard(node.id) && input.observed.heard_at(node.id) + ALIVE_WITHIN_MS >= now;
+        let is_there = input.observed.has_heard(node.id)
+            && input.observed.heard_at(node.id) + ALIVE_WITHIN_MS >= now;
         // The reports of an heir may be waiting at the addresses of managers that are gone.
         let is_wanted = is_there || !node.seated && voters::may_inherit(input, node);
-        if is_wanted && input.observed.reach().is_due(node, now) && input.observed.may_call(CallKey::Test(node.id), now) {
+        if is_wanted
+            && input.observed.reach().is_due(node, now)
+            && input.observed.may_call(CallKey::Test(node.id), now)
+        {
             decisions.push(Decision::Call(PlannedCall::Test { node: node.id }));
         }
     }
 }
 
-/// Adds a problem for each node that the leader cannot call although it should vote, and for each node that cannot connect to the leader's advertised address.
+/// Adds a problem for each node that the leader cannot call although it should vote, and for each
+/// node that cannot connect to the leader's advertised address.
 pub(in crate::logic::plan) fn problems(input: &PlanInput, problems: &mut Vec<Problem>) {
     let alive = || input.state.nodes.values().filter(|node| input.is_alive(node));
     let is_harmless = is_harmless(input);
-    problems.extend(alive().filter_map(|node| input.why_unreachable(node).filter(|problem| !is_harmless(node, problem))));
+    problems.extend(alive().filter_map(|node| {
+        input.why_unreachable(node).filter(|problem| !is_harmless(node, problem))
+    }));
     problems.extend(alive().filter_map(|node| input.why_no_way_back(node)));
 }
 
 /// A machine behind a router does all that a worker does.
 fn is_harmless<'a>(input: &'a PlanInput) -> impl Fn(&NodeRecord, &Problem) -> bool + 'a {
-    let odd = |count: usize| count.min(input.state.settings.managers as usize).saturating_sub(1) / 2;
+    let odd =
+        |count: usize| count.min(input.state.settings.managers as usize).saturating_sub(1) / 2;
     let is_candidate = |node: &&NodeRecord| {
-        input.is_alive(node) && node.preference != Some(Role::Worker) && voters::may_vote(input, node, node.preference)
+        input.is_alive(node)
+            && node.preference != Some(Role::Worker)
+            && voters::may_vote(input, node, node.preference)
     };
     let candidates = || input.state.nodes.values().filter(is_candidate);
-    let lacks_voters = odd(candidates().filter(|node| input.can_take_part(node)).count()) < odd(candidates().count());
-    let is_private = |node: &NodeRecord| node.address.parse().is_ok_and(|address: SocketAddr| is_private_caller(address.ip()));
+    let lacks_voters = odd(candidates().filter(|node| input.can_take_part(node)).count())
+        < odd(candidates().count());
+    let is_private = |node: &NodeRecord| {
+        node.address.parse().is_ok_and(|address: SocketAddr| is_private_caller(address.ip()))
+    };
     move |node, problem| {
-        let is_at_home = is_private(node) && input.state.nodes.get(&input.me).is_some_and(|me| !is_private(me));
+        let is_at_home =
+            is_private(node) && input.state.nodes.get(&input.me).is_some_and(|me| !is_private(me));
         let is_needed = node.member.is_some() || lacks_voters && !is_at_home && is_candidate(&node);
         matches!(problem, Problem::NodeUnreachable { .. }) && !is_needed
     }
 }
 
-/// Returns the nodes to which the leader cannot connect. For each node, one sentence gives the reason, and the remedy if one is needed.
+/// Returns the nodes to which the leader cannot connect. For each node, one sentence gives the
+/// reason, and the remedy if one is needed.
 pub fn unreachable(input: &PlanInput) -> BTreeMap<NodeId, String> {
     let alive = input.state.nodes.values().filter(|node| input.is_alive(node));
     let is_harmless = is_harmless(input);
     let reason = |node: &NodeRecord| match input.why_unreachable(node)? {
-        ref problem @ Problem::NodeUnreachable { node: ref name, ref leader, ref address } if is_harmless(node, problem) => {
-            Some(format!("{leader} cannot reach {name} at {address}, as behind a router: it runs tasks, but cannot be a manager"))
+        ref problem @ Problem::NodeUnreachable { node: ref name, ref leader, ref address }
+            if is_harmless(node, problem) =>
+        {
+            Some(format!(
+                "{leader} cannot reach {name} at {address}, as behind a router: it runs tasks, \
+                 but cannot be a manager"
+            ))
         }
         problem => Some(problem.to_string()),
     };
@@ -68,28 +90,41 @@ pub fn unreachable(input: &PlanInput) -> BTreeMap<NodeId, String> {
 }
 
 impl PlanInput<'_> {
-    /// How long calls between this leader and the node have been failing, in either direction, in milliseconds. `None`: no such failure is
-    /// known.
+    /// How long calls between this leader and the node have been failing, in either direction, in
+    /// milliseconds. `None`: no such failure is known.
     pub(in crate::logic::plan) fn unreachable_ms(&self, node: &NodeRecord) -> Option<u64> {
         let reach = self.observed.reach();
-        let since = reach.obstacle(node).map(|(_, since)| since).into_iter().chain(reach.no_way_back(node.id, self.now.mono)).min();
+        let since = reach
+            .obstacle(node)
+            .map(|(_, since)| since)
+            .into_iter()
+            .chain(reach.no_way_back(node.id, self.now.mono))
+            .min();
         Some(self.now.mono.saturating_sub(since.filter(|_| node.id != self.me)?))
     }
 
     fn why_no_way_back(&self, node: &NodeRecord) -> Option<Problem> {
         self.observed.reach().no_way_back(node.id, self.now.mono).filter(|_| node.id != self.me)?;
         let me = self.state.nodes.get(&self.me)?;
-        Some(Problem::LeaderUnreachable { node: node.name.clone(), leader: me.name.clone(), address: me.address.clone() })
+        Some(Problem::LeaderUnreachable {
+            node: node.name.clone(),
+            leader: me.name.clone(),
+            address: me.address.clone(),
+        })
     }
 
-    /// Whether a node is alive, with no known connection failure in either direction between it and this leader.
+    /// Whether a node is alive, with no known connection failure in either direction between it and
+    /// this leader.
     pub(in crate::logic::plan) fn can_take_part(&self, node: &NodeRecord) -> bool {
         self.is_alive(node) && self.unreachable_ms(node).is_none()
     }
 
     /// Why this leader cannot call the node, or the node cannot call this leader.
     pub(super) fn why_apart(&self, node: &NodeRecord) -> String {
-        self.why_unreachable(node).or_else(|| self.why_no_way_back(node)).map(|problem| problem.to_string()).unwrap_or_default()
+        self.why_unreachable(node)
+            .or_else(|| self.why_no_way_back(node))
+            .map(|problem| problem.to_string())
+            .unwrap_or_default()
     }
 
     fn why_unreachable(&self, node: &NodeRecord) -> Option<Problem> {
@@ -99,7 +134,9 @@ impl PlanInput<'_> {
         Some(match obstacle {
             UnreachableCause::NoConnection => Problem::NodeUnreachable { node, leader, address },
             UnreachableCause::OtherNode => Problem::NodeAddressWrong { node, leader, address },
-            UnreachableCause::LargePackets => Problem::NodeLosesLargePackets { node, leader, address },
+            UnreachableCause::LargePackets => {
+                Problem::NodeLosesLargePackets { node, leader, address }
+            }
         })
     }
 }

@@ -1,8 +1,10 @@
 //! Tracks which launch calls may still be on their way to the provider.
 //!
-//! One launch can cause several calls, because a call without an answer is repeated. The provider may refuse one of these calls and carry
-//! out another. If the leader recorded the launch as failed after the refusal, the machine from the other call would have no record, and
-//! the cluster could exceed `max_nodes`. So while another call may still be on its way, the leader repeats the launch after a refusal.
+//! One launch can cause several calls, because a call without an answer is repeated. The provider
+//! may refuse one of these calls and carry out another. If the leader recorded the launch as failed
+//! after the refusal, the machine from the other call would have no record, and the cluster could
+//! exceed `max_nodes`. So while another call may still be on its way, the leader repeats the launch
+//! after a refusal.
 
 use crate::logic::state::State;
 use disco_model::base::ids::OperationId;
@@ -11,14 +13,16 @@ use std::collections::BTreeMap;
 /// The provider's driver repeats a request for at most this long.
 const CALL_ARRIVES_WITHIN_MS: u64 = 30_000;
 
-/// The launches by their log index. A launch that an earlier leader proposed has no entry until a call for it fails.
+/// The launches by their log index. A launch that an earlier leader proposed has no entry until a
+/// call for it fails.
 #[derive(Clone, Debug, Default)]
 pub struct Launches(BTreeMap<u64, Calls>);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Calls {
     None,
-    /// All calls so far were made by this leader, and each has received a definite answer or is still under way.
+    /// All calls so far were made by this leader, and each has received a definite answer or is
+    /// still under way.
     Known,
     /// A call ended at this time without a definite answer.
     Unanswered(u64),
@@ -46,9 +50,15 @@ impl Launches {
         self.0.get(&operation.index) == Some(&Calls::None)
     }
 
-    /// Whether all earlier calls for this launch are certain to have reached the provider before the latest call began (at `began`).
-    /// `leads_since` is the time at which this node became the leader.
-    pub(crate) fn is_last_call(&self, operation: OperationId, began: u64, leads_since: u64) -> bool {
+    /// Whether all earlier calls for this launch are certain to have reached the provider before
+    /// the latest call began (at `began`). `leads_since` is the time at which this node became the
+    /// leader.
+    pub(crate) fn is_last_call(
+        &self,
+        operation: OperationId,
+        began: u64,
+        leads_since: u64,
+    ) -> bool {
         match self.0.get(&operation.index) {
             Some(Calls::None | Calls::Known) => true,
             Some(Calls::Unanswered(at)) => at + CALL_ARRIVES_WITHIN_MS <= began,
@@ -58,7 +68,12 @@ impl Launches {
 
     /// Forgets the launches that have a machine, or have ended.
     pub(in crate::logic::plan) fn watch(&mut self, state: &State) {
-        self.0.retain(|index, _| state.instances.values().any(|i| i.operation.index == *index && i.id.is_none() && !i.ended()));
+        self.0.retain(|index, _| {
+            state
+                .instances
+                .values()
+                .any(|i| i.operation.index == *index && i.id.is_none() && !i.ended())
+        });
     }
 }
 

@@ -1,12 +1,16 @@
-//! Decides how many machines exist: launches missing machines, replaces lost ones, and ends surplus ones.
+//! Decides how many machines exist: launches missing machines, replaces lost ones, and ends surplus
+//! ones.
 //!
-//! This file ends a machine for only two reasons. The first is that a user or a script asked for fewer nodes than there are machines. The
-//! second is that the machine's node has been lost for longer than `replace_after`, or has not joined within that time. A node that a user
-//! started by hand counts as one of the wanted nodes, so fewer machines are launched. But such a node never causes an existing machine to
-//! be ended. Machines become surplus only when the wanted number of nodes is lowered.
+//! This file ends a machine for only two reasons. The first is that a user or a script asked for
+//! fewer nodes than there are machines. The second is that the machine's node has been lost for
+//! longer than `replace_after`, or has not joined within that time. A node that a user started by
+//! hand counts as one of the wanted nodes, so fewer machines are launched. But such a node never
+//! causes an existing machine to be ended. Machines become surplus only when the wanted number of
+//! nodes is lowered.
 //!
-//! The plan never ends a machine with volumes, because only a user may decide to discard data. Such a machine is repaired, or stays as it
-//! is. Volumes with a disk do not count, because they outlive the machine. But one machine stays in each zone with a disk.
+//! The plan never ends a machine with volumes, because only a user may decide to discard data. Such
+//! a machine is repaired, or stays as it is. Volumes with a disk do not count, because they outlive
+//! the machine. But one machine stays in each zone with a disk.
 
 use super::instances::{LAUNCH_SETTLES_AFTER_MS, billed_strays, may_repeat};
 use crate::logic::{
@@ -25,7 +29,8 @@ use disco_model::{
 };
 use std::collections::BTreeMap;
 
-/// A new leader observes the nodes for this long before it replaces a machine, or for `replace_after` if that is shorter.
+/// A new leader observes the nodes for this long before it replaces a machine, or for
+/// `replace_after` if that is shorter.
 const WATCHES_FIRST_MS: u64 = 10_000;
 
 pub(in crate::logic::plan) fn decide(input: &PlanInput, decisions: &mut Vec<Decision>) {
@@ -35,7 +40,9 @@ pub(in crate::logic::plan) fn decide(input: &PlanInput, decisions: &mut Vec<Deci
     let too_many = too_many(input);
     if too_many > 0 {
         end_surplus(input, too_many, decisions);
-    } else if missing(input) > 0 && input.state.launch_obstacle(input.launches_counted_at()).is_none() {
+    } else if missing(input) > 0
+        && input.state.launch_obstacle(input.launches_counted_at()).is_none()
+    {
         launch(input, decisions);
     } else {
         replace(input, decisions);
@@ -45,11 +52,18 @@ pub(in crate::logic::plan) fn decide(input: &PlanInput, decisions: &mut Vec<Deci
 /// Explains why the plan cannot bring the number of machines to the wanted number.
 pub(in crate::logic::plan) fn problem(input: &PlanInput) -> Option<Problem> {
     let desired = input.state.desired_nodes;
-    if input.state.machines().filter(|machine| has_data(input, machine)).count() > desired as usize {
-        return Some(Problem::MachinesKeepData { wanted: desired, reasons: input.state.machines_with_data().collect() });
+    if input.state.machines().filter(|machine| has_data(input, machine)).count() > desired as usize
+    {
+        return Some(Problem::MachinesKeepData {
+            wanted: desired,
+            reasons: input.state.machines_with_data().collect(),
+        });
     }
     let mut may_end = input.state.machines().filter(|i| !has_data(input, i)).peekable();
-    if too_many(input) > 0 && may_end.peek().is_some() && may_end.all(|i| disks::is_last_in_zone(input.state, i, &[])) {
+    if too_many(input) > 0
+        && may_end.peek().is_some()
+        && may_end.all(|i| disks::is_last_in_zone(input.state, i, &[]))
+    {
         return Some(Problem::MachinesKeepZones { wanted: desired });
     }
     let missing = Some(missing(input)).filter(|missing| *missing > 0)?;
@@ -60,16 +74,19 @@ pub(in crate::logic::plan) fn problem(input: &PlanInput) -> Option<Problem> {
     })
 }
 
-/// How many machines must end. A lost machine with volumes must not be ended and runs no tasks, so it does not count as one of the wanted
-/// nodes.
+/// How many machines must end. A lost machine with volumes must not be ended and runs no tasks, so
+/// it does not count as one of the wanted nodes.
 fn too_many(input: &PlanInput) -> usize {
-    let is_lost = |node: NodeId| input.state.nodes.get(&node).is_some_and(|node| node.state == NodeState::Lost);
+    let is_lost = |node: NodeId| {
+        input.state.nodes.get(&node).is_some_and(|node| node.state == NodeState::Lost)
+    };
     let counts = |i: &&InstanceRecord| !(has_data(input, i) && i.node.is_some_and(is_lost));
     input.state.machines().filter(counts).count().saturating_sub(input.state.desired_nodes as usize)
 }
 
-/// Returns how many machines to launch. Normally that is one machine for each missing node. The number is higher if too few nodes are
-/// allowed to be managers. This can happen because a node that joined with a worker's token cannot be a manager.
+/// Returns how many machines to launch. Normally that is one machine for each missing node. The
+/// number is higher if too few nodes are allowed to be managers. This can happen because a node
+/// that joined with a worker's token cannot be a manager.
 fn missing(input: &PlanInput) -> usize {
     let desired = input.state.desired_nodes as usize;
     let machines = input.state.machines().count();
@@ -77,39 +94,54 @@ fn missing(input: &PlanInput) -> usize {
     let nodes = desired.saturating_sub(present(input));
     let able = machines + others().filter(|node| node.admitted == Role::Manager).count();
     let managers = (input.state.settings.managers as usize).min(desired).saturating_sub(able);
-    // A node that was started by hand takes no disks, so it cannot replace the last machine in a disk's zone.
-    nodes.max(managers).max(disks::zones_without_machine(input.state).min(desired.saturating_sub(machines)))
+    // A node that was started by hand takes no disks, so it cannot replace the last machine in a
+    // disk's zone.
+    nodes
+        .max(managers)
+        .max(disks::zones_without_machine(input.state).min(desired.saturating_sub(machines)))
 }
 
 /// How many of the wanted nodes exist or are being launched.
 pub(in crate::logic::plan) fn present(input: &PlanInput) -> usize {
-    input.state.machines().count() + input.state.nodes.values().filter(|node| counts_as_wanted(input, node)).count()
+    input.state.machines().count()
+        + input.state.nodes.values().filter(|node| counts_as_wanted(input, node)).count()
 }
 
-/// Whether a node that a user started by hand counts as one of the wanted nodes. It counts from the moment it first becomes ready until it
-/// has been lost for a long time.
+/// Whether a node that a user started by hand counts as one of the wanted nodes. It counts from the
+/// moment it first becomes ready until it has been lost for a long time.
 pub(super) fn counts_as_wanted(input: &PlanInput, node: &NodeRecord) -> bool {
     let by_hand = input.state.instance_of(node.id).is_none() && !node.leaving;
     let is_there = match node.state {
         NodeState::Ready | NodeState::Draining => true,
         NodeState::Joining => false,
-        NodeState::Lost => input.state.settings.replace_after_ms.is_none_or(|after_ms| input.in_state_ms(node) <= after_ms),
+        NodeState::Lost => input
+            .state
+            .settings
+            .replace_after_ms
+            .is_none_or(|after_ms| input.in_state_ms(node) <= after_ms),
     };
     by_hand && is_there
 }
 
-/// Launches machines. After the provider has refused a launch, launches are tried one at a time until one succeeds.
+/// Launches machines. After the provider has refused a launch, launches are tried one at a time
+/// until one succeeds.
 fn launch(input: &PlanInput, decisions: &mut Vec<Decision>) {
     let refused = input.observed.refusal().is_some();
-    // Check whether such a trial launch is in progress. Ignore launches that are too old to be repeated, because the provider is no longer
-    // called for them.
-    let trying = refused && input.state.machines().any(|instance| instance.id.is_none() && may_repeat(input, instance));
+    // Check whether such a trial launch is in progress. Ignore launches that are too old to be
+    // repeated, because the provider is no longer called for them.
+    let trying = refused
+        && input
+            .state
+            .machines()
+            .any(|instance| instance.id.is_none() && may_repeat(input, instance));
     if trying || !input.observed.may_launch(input.now.mono) {
         return;
     }
     let count = if refused { 1 } else { missing(input) };
-    // If a zone is chosen, launch only one machine. The next plan counts that machine, and chooses the zone again.
-    let zone = disks::zone_to_launch_in(input, missing(input) == 1).or_else(|| emptiest_zone(input));
+    // If a zone is chosen, launch only one machine. The next plan counts that machine, and chooses
+    // the zone again.
+    let zone =
+        disks::zone_to_launch_in(input, missing(input) == 1).or_else(|| emptiest_zone(input));
     let count = if zone.is_some() { 1 } else { count };
     for ordinal in (input.state.next_ordinal..).take(count.min(launches_allowed(input))) {
         let mut parameters = parameters(input);
@@ -118,23 +150,34 @@ fn launch(input: &PlanInput, decisions: &mut Vec<Decision>) {
     }
 }
 
-/// The zone with the fewest machines, so that the loss of one zone takes few managers. `None`: the provider chooses, because the cluster
-/// has no list of zones, or all of them have failed recently.
+/// The zone with the fewest machines, so that the loss of one zone takes few managers. `None`: the
+/// provider chooses, because the cluster has no list of zones, or all of them have failed recently.
 fn emptiest_zone<'a>(input: &PlanInput<'a>) -> Option<&'a str> {
     let state = input.state;
     let is_in = |machine: &InstanceRecord, zone: &str| {
         let seen = || input.observed.found(machine.operation)?.zone.as_ref();
         let label = || state.nodes.get(&machine.node?)?.labels.get(manager_score::ZONE);
-        machine.parameters.get(parameter::ZONE).or_else(seen).or_else(label).is_some_and(|its| its == zone)
+        machine
+            .parameters
+            .get(parameter::ZONE)
+            .or_else(seen)
+            .or_else(label)
+            .is_some_and(|its| its == zone)
     };
     // A refused spot launch says nothing about the zone: an on-demand launch follows.
     let has_failed = |launch: &InstanceRecord| {
-        let is_refused_spot = launch.state == InstanceState::Failed && wants_spot(&launch.parameters);
-        let never_joined = launch.node.is_none() && (launch.ended() || launch.desired == InstanceDesired::Terminated);
-        never_joined && !is_refused_spot && (!launch.ended() || launch.since_ms + disks::ZONE_REFUSED_FOR_MS > input.stamp_ms())
+        let is_refused_spot =
+            launch.state == InstanceState::Failed && wants_spot(&launch.parameters);
+        let never_joined = launch.node.is_none()
+            && (launch.ended() || launch.desired == InstanceDesired::Terminated);
+        never_joined
+            && !is_refused_spot
+            && (!launch.ended() || launch.since_ms + disks::ZONE_REFUSED_FOR_MS > input.stamp_ms())
     };
     let zones = state.launch.get(parameter::ZONES)?.split(',').filter(|zone| !zone.is_empty());
-    let working = zones.filter(|zone| !state.instances.values().any(|launch| has_failed(launch) && is_in(launch, zone)));
+    let working = zones.filter(|zone| {
+        !state.instances.values().any(|launch| has_failed(launch) && is_in(launch, zone))
+    });
     working.min_by_key(|zone| state.machines().filter(|machine| is_in(machine, zone)).count())
 }
 
@@ -142,9 +185,10 @@ fn wants_spot(parameters: &BTreeMap<String, String>) -> bool {
     parameters.get(parameter::SPOT).is_some_and(|spot| spot == "true")
 }
 
-/// How many more machines may be launched. After a recovery from the loss of most managers, there might be machines that are missing from
-/// the state. So the leader launches nothing until it has fetched the provider's list of machines. The unrecorded machines count towards
-/// `max_nodes` for as long as they are billed.
+/// How many more machines may be launched. After a recovery from the loss of most managers, there
+/// might be machines that are missing from the state. So the leader launches nothing until it has
+/// fetched the provider's list of machines. The unrecorded machines count towards `max_nodes` for
+/// as long as they are billed.
 fn launches_allowed(input: &PlanInput) -> usize {
     if input.state.epoch == 0 {
         return usize::MAX;
@@ -156,24 +200,53 @@ fn launches_allowed(input: &PlanInput) -> usize {
     (input.state.settings.max_nodes as usize).saturating_sub(alive + billed_strays(input))
 }
 
-/// Ends the least valuable machines. Among equally valuable machines, the newest ends first. The leader never ends its own machine,
-/// although a later leader might end that machine.
+/// Ends the least valuable machines. Among equally valuable machines, the newest ends first. The
+/// leader never ends its own machine, although a later leader might end that machine.
 fn end_surplus(input: &PlanInput, too_many: usize, decisions: &mut Vec<Decision>) {
     let may_end = |i: &&InstanceRecord| i.node != Some(input.me) && !has_data(input, i);
     let mut victims: Vec<&InstanceRecord> = input.state.machines().filter(may_end).collect();
-    // A volume that was removed or replaced (a given-up volume) keeps its data for a while, and a user may still want that data. So
-    // machines with such data end later than others. But a machine whose node is not alive always ends before a machine whose node is
-    // alive.
-    let given_up = || input.state.given_up_volumes().filter(|volume| input.state.disk(volume.record.number).is_none());
-    let has_given_up = |i: &InstanceRecord| given_up().any(|volume| Some(volume.record.node) == i.node);
+    // A volume that was removed or replaced (a given-up volume) keeps its data for a while, and a
+    // user may still want that data. So machines with such data end later than others. But a
+    // machine whose node is not alive always ends before a machine whose node is alive.
+    let given_up = || {
+        input
+            .state
+            .given_up_volumes()
+            .filter(|volume| input.state.disk(volume.record.number).is_none())
+    };
+    let has_given_up =
+        |i: &InstanceRecord| given_up().any(|volume| Some(volume.record.node) == i.node);
     // Prefer to end machines without disks, because a service is down while its disk moves.
-    let has_disk = |i: &InstanceRecord| input.state.disk_volumes().any(|one| one.disk.step.is_held() && Some(one.volume.node) == i.node);
-    let is_present = |i: &InstanceRecord| i.node.and_then(|node| input.state.nodes.get(&node)).is_some_and(|node| input.is_alive(node));
+    let has_disk = |i: &InstanceRecord| {
+        input
+            .state
+            .disk_volumes()
+            .any(|one| one.disk.step.is_held() && Some(one.volume.node) == i.node)
+    };
+    let is_present = |i: &InstanceRecord| {
+        i.node
+            .and_then(|node| input.state.nodes.get(&node))
+            .is_some_and(|node| input.is_alive(node))
+    };
     // The copies on a machine are lost with it.
-    let keepers = || input.state.repositories().filter(|(_, copies)| !copies.is_over).filter_map(|(_, copies)| copies.node());
+    let keepers = || {
+        input
+            .state
+            .repositories()
+            .filter(|(_, copies)| !copies.is_over)
+            .filter_map(|(_, copies)| copies.node())
+    };
     let has_copies = |i: &InstanceRecord| keepers().any(|node| Some(node) == i.node);
     victims.sort_by_key(|i| {
-        (is_present(i), !is_drained(input, i), has_given_up(i), has_copies(i), has_disk(i), worth(input, i), u32::MAX - i.ordinal)
+        (
+            is_present(i),
+            !is_drained(input, i),
+            has_given_up(i),
+            has_copies(i),
+            has_disk(i),
+            worth(input, i),
+            u32::MAX - i.ordinal,
+        )
     });
     // This leader's machine ends when another node leads.
     let too_many = too_many.saturating_sub(usize::from(must_end(input) == Some(input.me)));
@@ -187,27 +260,46 @@ fn end_surplus(input: &PlanInput, too_many: usize, decisions: &mut Vec<Decision>
 }
 
 fn is_drained(input: &PlanInput, machine: &InstanceRecord) -> bool {
-    machine.node.and_then(|node| input.state.nodes.get(&node)).is_some_and(|node| node.state == NodeState::Draining)
+    machine
+        .node
+        .and_then(|node| input.state.nodes.get(&node))
+        .is_some_and(|node| node.state == NodeState::Draining)
 }
 
-/// If there are too many machines, and one is drained or all others have volumes, that machine must end. Returns its node. If that node is
-/// the leader, another node must become the leader first.
+/// If there are too many machines, and one is drained or all others have volumes, that machine must
+/// end. Returns its node. If that node is the leader, another node must become the leader first.
 pub(in crate::logic::plan) fn must_end(input: &PlanInput) -> Option<NodeId> {
-    let may_end = || input.state.machines().filter(|i| !has_data(input, i) && !disks::is_last_in_zone(input.state, i, &[]));
-    let is_present = |i: &InstanceRecord| i.node.and_then(|node| input.state.nodes.get(&node)).is_some_and(|node| input.is_alive(node));
-    let drained = may_end().find(|i| is_drained(input, i)).filter(|_| input.state.machines().all(is_present));
+    let may_end = || {
+        input
+            .state
+            .machines()
+            .filter(|i| !has_data(input, i) && !disks::is_last_in_zone(input.state, i, &[]))
+    };
+    let is_present = |i: &InstanceRecord| {
+        i.node
+            .and_then(|node| input.state.nodes.get(&node))
+            .is_some_and(|node| input.is_alive(node))
+    };
+    let drained =
+        may_end().find(|i| is_drained(input, i)).filter(|_| input.state.machines().all(is_present));
     let only = drained.or_else(|| may_end().next().filter(|_| may_end().nth(1).is_none()))?;
     only.node.filter(|_| input.has_provider && too_many(input) > 0)
 }
 
-/// Whether all machines must end, `max_nodes` allows no launch until one of them has ended, and none can end because all have seats.
+/// Whether all machines must end, `max_nodes` allows no launch until one of them has ended, and
+/// none can end because all have seats.
 pub(in crate::logic::plan) fn seats_block_replacement(input: &PlanInput) -> bool {
     let state = input.state;
     let now = input.launches_counted_at();
-    let has_seat =
-        |i: &InstanceRecord| i.node.and_then(|node| state.nodes.get(&node)?.member).is_some_and(|m| input.membership.contains(m));
-    let is_stuck = state.machines().next().is_none() && state.instances.values().filter(|i| !i.ended()).all(has_seat);
-    let can_launch_then = state.launch_obstacle_at(1, now).is_none() && input.observed.may_launch(input.now.mono);
+    let has_seat = |i: &InstanceRecord| {
+        i.node
+            .and_then(|node| state.nodes.get(&node)?.member)
+            .is_some_and(|m| input.membership.contains(m))
+    };
+    let is_stuck = state.machines().next().is_none()
+        && state.instances.values().filter(|i| !i.ended()).all(has_seat);
+    let can_launch_then =
+        state.launch_obstacle_at(1, now).is_none() && input.observed.may_launch(input.now.mono);
     is_stuck && state.launch_obstacle(now).is_some() && can_launch_then
 }
 
@@ -227,37 +319,60 @@ fn worth(input: &PlanInput, instance: &InstanceRecord) -> u8 {
     }
 }
 
-/// Ends one machine whose node has been lost for too long, or is taking too long to join. A launch then replaces the machine. Only one
-/// machine ends at a time, and only while launches succeed. Otherwise a network partition or a provider without capacity could make the
-/// cluster end all its machines, one after the other, and lose their disks.
+/// Ends one machine whose node has been lost for too long, or is taking too long to join. A launch
+/// then replaces the machine. Only one machine ends at a time, and only while launches succeed.
+/// Otherwise a network partition or a provider without capacity could make the cluster end all its
+/// machines, one after the other, and lose their disks.
 fn replace(input: &PlanInput, decisions: &mut Vec<Decision>) {
     let Some(after_ms) = input.state.settings.replace_after_ms else { return };
     let watched_ms = input.now.mono.saturating_sub(input.observed.since);
-    let can_launch = input.observed.may_launch(input.now.mono) && input.state.replacement_obstacle(input.launches_counted_at()).is_none();
+    let can_launch = input.observed.may_launch(input.now.mono)
+        && input.state.replacement_obstacle(input.launches_counted_at()).is_none();
     if !can_launch || watched_ms <= after_ms.min(WATCHES_FIRST_MS) {
         return;
     }
     let is_overdue = |i: &&InstanceRecord| is_overdue(input, i, after_ms);
-    let is_coming = |i: &InstanceRecord| i.node.and_then(|n| input.state.nodes.get(&n)).is_none_or(|n| n.state == NodeState::Joining);
-    let others = || input.state.machines().filter(|i| i.desired == InstanceDesired::Running && i.node != Some(input.me));
+    let is_coming = |i: &InstanceRecord| {
+        i.node.and_then(|n| input.state.nodes.get(&n)).is_none_or(|n| n.state == NodeState::Joining)
+    };
+    let others = || {
+        input
+            .state
+            .machines()
+            .filter(|i| i.desired == InstanceDesired::Running && i.node != Some(input.me))
+    };
     if others().any(|i| is_coming(i) && !is_overdue(&i)) {
         return;
     }
-    let why = |i: &InstanceRecord| if i.node.is_some() { EndReason::Lost } else { EndReason::NeverJoined };
-    decisions.extend(others().filter(|i| !has_data(input, i)).find(is_overdue).map(|instance| end(input, instance, why(instance))));
+    let why = |i: &InstanceRecord| {
+        if i.node.is_some() { EndReason::Lost } else { EndReason::NeverJoined }
+    };
+    decisions.extend(
+        others()
+            .filter(|i| !has_data(input, i))
+            .find(is_overdue)
+            .map(|instance| end(input, instance, why(instance))),
+    );
 }
 
 fn is_overdue(input: &PlanInput, instance: &InstanceRecord, after_ms: u64) -> bool {
     match instance.node.and_then(|n| input.state.nodes.get(&n)) {
-        Some(node) => matches!(node.state, NodeState::Lost | NodeState::Joining) && input.in_state_ms(node) > after_ms,
+        Some(node) => {
+            matches!(node.state, NodeState::Lost | NodeState::Joining)
+                && input.in_state_ms(node) > after_ms
+        }
         // The machine was launched, but its node never joined.
         None if instance.id.is_some() => {
-            let setup_ms = if instance.parameters.contains_key(parameter::SETUP) { SETUP_MS_MAX } else { 0 };
+            let setup_ms =
+                if instance.parameters.contains_key(parameter::SETUP) { SETUP_MS_MAX } else { 0 };
             input.waited_ms(instance.launched_ms) > after_ms.saturating_add(setup_ms)
         }
-        // The provider never answered the launch, and the launch is too old to be repeated. A jump of the clock can make a launch look old,
-        // so also check `waited_ms`.
-        None => !may_repeat(input, instance) && input.waited_ms(instance.launched_ms) > LAUNCH_SETTLES_AFTER_MS,
+        // The provider never answered the launch, and the launch is too old to be repeated. A jump
+        // of the clock can make a launch look old, so also check `waited_ms`.
+        None => {
+            !may_repeat(input, instance)
+                && input.waited_ms(instance.launched_ms) > LAUNCH_SETTLES_AFTER_MS
+        }
     }
 }
 
@@ -271,27 +386,35 @@ fn end(input: &PlanInput, instance: &InstanceRecord, why: EndReason) -> Decision
 
 /// The parameters for a new launch.
 ///
-/// The record of the launch contains all parameters, including the addresses of the managers that the new node contacts to join. Every
-/// leader repeats the launch from this record, because the provider recognizes a repeated launch only if it is identical.
+/// The record of the launch contains all parameters, including the addresses of the managers that
+/// the new node contacts to join. Every leader repeats the launch from this record, because the
+/// provider recognizes a repeated launch only if it is identical.
 fn parameters(input: &PlanInput) -> BTreeMap<String, String> {
     let mut parameters = input.state.launch.clone();
     if parameters.is_empty() {
         return parameters;
     }
-    let may_answer = |n: &&NodeRecord| n.id == input.me || n.member.is_some() && n.state == NodeState::Ready;
+    let may_answer =
+        |n: &&NodeRecord| n.id == input.me || n.member.is_some() && n.state == NodeState::Ready;
     let mut nodes: Vec<&NodeRecord> = input.state.nodes.values().filter(may_answer).collect();
     nodes.sort_by_key(|n| n.id != input.me);
     let mut seeds = String::new();
     for node in nodes.into_iter().filter(|n| !n.address.is_empty()) {
         if seeds.len() + node.address.len() < LAUNCH_PARAMETER_BYTES_MAX {
-            seeds = if seeds.is_empty() { node.address.clone() } else { format!("{seeds},{}", node.address) };
+            seeds = if seeds.is_empty() {
+                node.address.clone()
+            } else {
+                format!("{seeds},{}", node.address)
+            };
         }
     }
     parameters.insert(parameter::SEEDS.into(), seeds);
-    // If a launch of a spot instance was refused recently, ask for a regular machine. Changing the parameter is safe, because this is a new
-    // launch and not a repetition of the refused launch.
+    // If a launch of a spot instance was refused recently, ask for a regular machine. Changing the
+    // parameter is safe, because this is a new launch and not a repetition of the refused launch.
     let refused = |i: &InstanceRecord| {
-        i.state == InstanceState::Failed && wants_spot(&i.parameters) && i.since_ms + SPOT_REFUSED_FOR_MS > input.stamp_ms()
+        i.state == InstanceState::Failed
+            && wants_spot(&i.parameters)
+            && i.since_ms + SPOT_REFUSED_FOR_MS > input.stamp_ms()
     };
     if wants_spot(&parameters) && input.state.instances.values().any(refused) {
         parameters.insert(parameter::SPOT.into(), "false".into());

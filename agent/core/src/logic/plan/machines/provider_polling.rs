@@ -1,9 +1,10 @@
 //! Limits how often the leader asks the provider for its list of machines.
 //!
-//! A cloud counts requests, and the user's own tools share the allowance. A node may stay silent for days, so the pause between two lists
-//! grows while nothing happens.
+//! A cloud counts requests, and the user's own tools share the allowance. A node may stay silent
+//! for days, so the pause between two lists grows while nothing happens.
 
-/// The pause is this fraction of the time for which nothing has happened. So a change is noticed at most a quarter later than it came.
+/// The pause is this fraction of the time for which nothing has happened. So a change is noticed at
+/// most a quarter later than it came.
 const QUIET_PARTS: u64 = 4;
 
 /// What a list costs with this node's provider.
@@ -14,7 +15,8 @@ pub enum ProviderPolling {
     Free,
     /// A request to a cloud.
     Cloud,
-    /// A request to a cloud, and the start of a script. Such a cloud may not recognize a repeated launch.
+    /// A request to a cloud, and the start of a script. Such a cloud may not recognize a repeated
+    /// launch.
     Script,
 }
 
@@ -32,11 +34,14 @@ impl ProviderPolling {
         }
     }
 
-    /// The pause for a reason that asks for a list every `wanted_ms`, when nothing has happened for `quiet_ms`.
+    /// The pause for a reason that asks for a list every `wanted_ms`, when nothing has happened for
+    /// `quiet_ms`.
     pub(super) fn alert_ms(self, wanted_ms: u64, quiet_ms: u64) -> u64 {
         match self {
             ProviderPolling::Free => wanted_ms,
-            ProviderPolling::Cloud | ProviderPolling::Script => (quiet_ms / QUIET_PARTS).clamp(self.least_ms(), 30_000),
+            ProviderPolling::Cloud | ProviderPolling::Script => {
+                (quiet_ms / QUIET_PARTS).clamp(self.least_ms(), 30_000)
+            }
         }
     }
 }

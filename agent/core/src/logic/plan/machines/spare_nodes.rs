@@ -1,4 +1,5 @@
-//! Finds the machines whose tasks would all fit on the other nodes, and remembers how many machines were needed lately.
+//! Finds the machines whose tasks would all fit on the other nodes, and remembers how many machines
+//! were needed lately.
 
 use crate::logic::{
     plan::{
@@ -21,7 +22,8 @@ use std::collections::BTreeSet;
 #[derive(Clone, Debug, Default)]
 pub(in crate::logic::plan) struct MachinesNeeded {
     pub(in crate::logic::plan) peak: RecentPeak,
-    /// When the state was last looked at, and its range and its number of machines that took tasks then.
+    /// When the state was last looked at, and its range and its number of machines that took tasks
+    /// then.
     pub(in crate::logic::plan) known: Option<(u64, NodeRange, u32)>,
 }
 
@@ -31,7 +33,9 @@ impl MachinesNeeded {
         let count = open_machines(state).count() as u32;
         let before = self.known.filter(|(_, old, machines)| *old == range && *machines >= count);
         // The search places all tasks once more.
-        if before.is_some_and(|(at, _, machines)| machines == count && now < at + (range.down_after_ms / 10).min(10_000)) {
+        if before.is_some_and(|(at, _, machines)| {
+            machines == count && now < at + (range.down_after_ms / 10).min(10_000)
+        }) {
             return;
         }
         let may_shrink = before.is_some() && state.nodes.len() > range.min as usize;
@@ -44,17 +48,24 @@ impl MachinesNeeded {
 /// The nodes of the cluster's machines that take tasks.
 pub(super) fn open_machines(state: &State) -> impl Iterator<Item = &NodeRecord> {
     let running = state.machines().filter(|machine| machine.desired == InstanceDesired::Running);
-    running.filter_map(|machine| state.nodes.get(&machine.node?)).filter(|node| state.takes_tasks(node))
+    running
+        .filter_map(|machine| state.nodes.get(&machine.node?))
+        .filter(|node| state.takes_tasks(node))
 }
 
 pub(super) fn tasks_on(state: &State, node: NodeId) -> impl Iterator<Item = &TaskRecord> {
-    state.tasks.on(node).filter(move |task| if task.wanted { !is_over(state, task) } else { !task.seen.state.ended() })
+    state.tasks.on(node).filter(move |task| {
+        if task.wanted { !is_over(state, task) } else { !task.seen.state.ended() }
+    })
 }
 
 /// The machines without data, in the order in which they should end.
 pub(in crate::logic::plan) fn candidates(state: &State) -> Vec<&NodeRecord> {
-    let mut nodes: Vec<_> = open_machines(state).filter(|node| state.anchor(node.id).is_none()).collect();
-    nodes.sort_by_cached_key(|node| (node.member.is_some(), tasks_on(state, node.id).count(), u64::MAX - node.joined_ms));
+    let mut nodes: Vec<_> =
+        open_machines(state).filter(|node| state.anchor(node.id).is_none()).collect();
+    nodes.sort_by_cached_key(|node| {
+        (node.member.is_some(), tasks_on(state, node.id).count(), u64::MAX - node.joined_ms)
+    });
     nodes
 }
 
@@ -76,14 +87,22 @@ pub(super) fn spare_nodes(state: &State, may_go: impl Fn(&NodeRecord) -> bool) -
     spare
 }
 
-/// Where the tasks of this node would go. `None`: one has no other place, or is a job, whose work would be lost.
-fn move_tasks<'a>(state: &'a State, node: NodeId, room: &mut FreeCapacity<'a>) -> Option<Vec<NodeId>> {
+/// Where the tasks of this node would go. `None`: one has no other place, or is a job, whose work
+/// would be lost.
+fn move_tasks<'a>(
+    state: &'a State,
+    node: NodeId,
+    room: &mut FreeCapacity<'a>,
+) -> Option<Vec<NodeId>> {
     room.close(node);
     let mut targets = Vec::new();
     for task in tasks_on(state, node).filter(|task| task.wanted) {
         let spec = state.spec_of(task)?;
-        let follows_its_owner = spec.network_owner().is_some() && spec.reserved() == Reservation::default();
-        if spec.replicas != Replicas::EveryNode && (spec.schedule.is_some() || spec.restart.policy == RestartPolicy::Never) {
+        let follows_its_owner =
+            spec.network_owner().is_some() && spec.reserved() == Reservation::default();
+        if spec.replicas != Replicas::EveryNode
+            && (spec.schedule.is_some() || spec.restart.policy == RestartPolicy::Never)
+        {
             return None;
         }
         if spec.replicas != Replicas::EveryNode && !follows_its_owner {

@@ -1,10 +1,13 @@
-//! Remembers which machine has the cluster's public address, according to the provider's answers to this leader.
+//! Remembers which machine has the cluster's public address, according to the provider's answers to
+//! this leader.
 
 use disco_model::machines::instance::AddressLocation;
 
-/// The leader asks the provider again after this long, because an administrator may have moved the address by hand.
+/// The leader asks the provider again after this long, because an administrator may have moved the
+/// address by hand.
 const ASK_AGAIN_MS: u64 = 300_000;
-/// How long the provider may take to list the machines' new addresses after the public address has moved.
+/// How long the provider may take to list the machines' new addresses after the public address has
+/// moved.
 const SETTLES_MS: u64 = 5_000;
 
 #[derive(Clone, Debug, Default)]
@@ -31,10 +34,15 @@ impl AddressAttachment {
 
     /// Whether the provider has recently confirmed that one of these machines has the address.
     pub(super) fn is_among(&self, ids: &[String], now: u64) -> bool {
-        self.failure.is_none() && self.known.as_ref().is_some_and(|(attached, at)| ids.contains(&attached.id) && at + ASK_AGAIN_MS > now)
+        self.failure.is_none()
+            && self
+                .known
+                .as_ref()
+                .is_some_and(|(attached, at)| ids.contains(&attached.id) && at + ASK_AGAIN_MS > now)
     }
 
-    /// Whether the address may have moved within the last few seconds. A move changes the public addresses of two machines.
+    /// Whether the address may have moved within the last few seconds. A move changes the public
+    /// addresses of two machines.
     pub(in crate::logic::plan) fn is_recent(&self, now: u64) -> bool {
         self.moved_at.is_some_and(|at| at + SETTLES_MS > now)
     }

@@ -1,8 +1,9 @@
 //! Orders and renews the certificates of public names, one step at a time.
 //!
-//! Each step is derived from the replicated state, so a new leader continues the orders of the previous leader. An order's URL and the key
-//! of its certificate are in the state before the certificate authority issues the certificate. So no certificate is lost, and none is
-//! ordered twice.
+//! Each step is derived from the replicated state, so a new leader continues the orders of the
+//! previous leader. An order's URL and the key of its certificate are in the state before the
+//! certificate authority issues the certificate. So no certificate is lost, and none is ordered
+//! twice.
 
 use super::{dns, renewal_advice::ROUND_MS};
 use crate::logic::{
@@ -13,7 +14,9 @@ use disco_model::{
     base::{codec, limits::ORDER_MS_MAX},
     command::Command,
     network::{
-        certificate::{CertificateChange, CertificateProblem, CertificateRecord, IssuedCertificate},
+        certificate::{
+            CertificateChange, CertificateProblem, CertificateRecord, IssuedCertificate,
+        },
         public::is_wildcard,
     },
     problem::Problem,
@@ -39,26 +42,39 @@ pub(in crate::logic::plan) fn decide(input: &PlanInput, decisions: &mut Vec<Deci
     if state.destroying || !state.allows(kinds::CERTIFICATES) {
         return;
     }
-    decisions.extend(useless(input).map(|name| Decision::Propose(Command::Certificate(CertificateChange::Forget(name.to_owned())))));
+    decisions.extend(useless(input).map(|name| {
+        Decision::Propose(Command::Certificate(CertificateChange::Forget(name.to_owned())))
+    }));
     if !input.observed.may_call(CallKey::Certificate, input.now.mono) {
         return;
     }
-    let (own, hosts): (Vec<&str>, Vec<&str>) = state.public_hosts().into_iter().partition(|name| state.own_certificate(name).is_some());
-    if let Some(name) = own.into_iter().find(|name| input.observed.order_due(name) <= input.now.mono && is_unread(state, name, now_ms)) {
-        return decisions.push(Decision::Call(PlannedCall::Certificate(CertificateStep::Read(name.to_owned()))));
+    let (own, hosts): (Vec<&str>, Vec<&str>) =
+        state.public_hosts().into_iter().partition(|name| state.own_certificate(name).is_some());
+    if let Some(name) = own.into_iter().find(|name| {
+        input.observed.order_due(name) <= input.now.mono && is_unread(state, name, now_ms)
+    }) {
+        return decisions.push(Decision::Call(PlannedCall::Certificate(CertificateStep::Read(
+            name.to_owned(),
+        ))));
     }
     let Some(authority) = input.authority.filter(|_| !hosts.is_empty()) else { return };
     if state.acme_account().is_none() {
-        return decisions.push(Decision::Call(PlannedCall::Certificate(CertificateStep::MakeAccount)));
+        return decisions
+            .push(Decision::Call(PlannedCall::Certificate(CertificateStep::MakeAccount)));
     }
     let none = CertificateRecord::default();
     let stays_until = |name: &str, at_ms: u64| {
-        let issued = state.certificate(name).and_then(|record| record.issued.as_ref()).filter(|issued| issued.authority == authority.url);
-        issued.is_some_and(|issued| renewal_ms(name, issued) > at_ms && !input.observed.advice.is_urgent(name, issued))
+        let issued = state
+            .certificate(name)
+            .and_then(|record| record.issued.as_ref())
+            .filter(|issued| issued.authority == authority.url);
+        issued.is_some_and(|issued| {
+            renewal_ms(name, issued) > at_ms && !input.observed.advice.is_urgent(name, issued)
+        })
     };
     let step = |name: &str| {
-        // To prove ownership of a wildcard name, the cluster must be able to set DNS records. Any other name needs its address record, so
-        // wait if the cluster is about to set that record.
+        // To prove ownership of a wildcard name, the cluster must be able to set DNS records. Any
+        // other name needs its address record, so wait if the cluster is about to set that record.
         if if is_wildcard(name) { !state.sets_dns() } else { dns::is_to_come(input, name) } {
             return None;
         }
@@ -67,22 +83,34 @@ pub(in crate::logic::plan) fn decide(input: &PlanInput, decisions: &mut Vec<Deci
             let may_go_on = order.is_finalized || record.may_issue(&authority.url, now_ms);
             return may_go_on.then(|| CertificateStep::Continue(name.to_owned()));
         }
-        (!stays_until(name, now_ms) && record.may_order(&authority.url, now_ms)).then(|| CertificateStep::Order(name.to_owned()))
+        (!stays_until(name, now_ms) && record.may_order(&authority.url, now_ms))
+            .then(|| CertificateStep::Order(name.to_owned()))
     };
     // The name that has waited longest comes first, so that no name can starve the others.
-    let due = hosts.iter().copied().map(|name| (input.observed.order_due(name), name)).filter(|(due, _)| *due <= input.now.mono);
-    let Some((_, step)) = due.filter_map(|(due, name)| Some((due, step(name)?))).min_by_key(|(due, _)| *due) else {
+    let due = hosts
+        .iter()
+        .copied()
+        .map(|name| (input.observed.order_due(name), name))
+        .filter(|(due, _)| *due <= input.now.mono);
+    let Some((_, step)) =
+        due.filter_map(|(due, name)| Some((due, step(name)?))).min_by_key(|(due, _)| *due)
+    else {
         let lasting = hosts.into_iter().filter(|name| stays_until(name, now_ms + ROUND_MS));
         let next = input.observed.advice.next(lasting, input.observed.since, input.now.mono);
-        return decisions.extend(next.map(|name| Decision::Call(PlannedCall::Certificate(CertificateStep::Ask(name.into())))));
+        return decisions.extend(next.map(|name| {
+            Decision::Call(PlannedCall::Certificate(CertificateStep::Ask(name.into())))
+        }));
     };
     let too_old = |name: &String| {
         let order = state.certificate(name)?.order.as_ref()?;
-        (input.waited_ms(order.since_ms) >= ORDER_MS_MAX)
-            .then(|| order_failed(input, name, "the authority has not finished the order within a day", None))
+        (input.waited_ms(order.since_ms) >= ORDER_MS_MAX).then(|| {
+            order_failed(input, name, "the authority has not finished the order within a day", None)
+        })
     };
     decisions.push(match &step {
-        CertificateStep::Continue(name) if let Some(command) = too_old(name) => Decision::Propose(command),
+        CertificateStep::Continue(name) if let Some(command) = too_old(name) => {
+            Decision::Propose(command)
+        }
         _ => Decision::Call(PlannedCall::Certificate(step)),
     });
 }
@@ -92,8 +120,13 @@ fn is_unread(state: &State, name: &str, now_ms: u64) -> bool {
     let source = state.own_certificate(name).and_then(|secret| state.source_of(&secret));
     let record = state.certificate(name);
     let used = record.and_then(|record| record.issued.as_ref()).map(|issued| &issued.authority);
-    let is_final = |problem: &&CertificateProblem| problem.not_before_ms == 0 || problem.not_before_ms > now_ms;
-    let refused = record.and_then(|record| record.problem.as_ref()).filter(is_final).and_then(|problem| problem.source.as_ref());
+    let is_final = |problem: &&CertificateProblem| {
+        problem.not_before_ms == 0 || problem.not_before_ms > now_ms
+    };
+    let refused = record
+        .and_then(|record| record.problem.as_ref())
+        .filter(is_final)
+        .and_then(|problem| problem.source.as_ref());
     source.is_some_and(|source| used != Some(&source) && refused != Some(&source))
 }
 
@@ -102,19 +135,37 @@ fn useless<'a>(input: &PlanInput<'a>) -> impl Iterator<Item = &'a str> {
     let hosts = input.state.public_hosts();
     let now_ms = input.stamp_ms();
     let records = input.state.certificates.iter().flat_map(|certificates| &certificates.by_name);
-    let former: Vec<_> = records.clone().filter(|(name, _)| !hosts.contains(name.as_str())).collect();
-    // If the state has the maximum number of records, forget the unused certificate that expires first. Otherwise there would be no room
-    // for the certificate of a new name.
-    let first_to_end = former.iter().min_by_key(|(_, record)| record.issued.as_ref().map_or(0, |issued| issued.until_ms));
-    let dropped = first_to_end.filter(|_| records.count() >= input.state.capacity().certificates).map(|(name, _)| name.as_str());
-    let ended = former.into_iter().filter(move |(_, record)| !record.is_worth_keeping(now_ms)).map(|(name, _)| name.as_str());
+    let former: Vec<_> =
+        records.clone().filter(|(name, _)| !hosts.contains(name.as_str())).collect();
+    // If the state has the maximum number of records, forget the unused certificate that expires
+    // first. Otherwise there would be no room for the certificate of a new name.
+    let first_to_end = former
+        .iter()
+        .min_by_key(|(_, record)| record.issued.as_ref().map_or(0, |issued| issued.until_ms));
+    let dropped = first_to_end
+        .filter(|_| records.count() >= input.state.capacity().certificates)
+        .map(|(name, _)| name.as_str());
+    let ended = former
+        .into_iter()
+        .filter(move |(_, record)| !record.is_worth_keeping(now_ms))
+        .map(|(name, _)| name.as_str());
     ended.filter(move |name| Some(*name) != dropped).chain(dropped)
 }
 
-/// The command that records a failed order. `wait_ms`: how long the authority wants us to wait. The cluster also has its own wait, which
-/// grows with each failure. The longer of the two waits applies.
-pub(crate) fn order_failed(input: &PlanInput, name: &str, why: &str, wait_ms: Option<u64>) -> Command {
-    let failed = input.state.certificate(name).and_then(|record| record.problem.as_ref()).map_or(0, |problem| problem.failed);
+/// The command that records a failed order. `wait_ms`: how long the authority wants us to wait. The
+/// cluster also has its own wait, which grows with each failure. The longer of the two waits
+/// applies.
+pub(crate) fn order_failed(
+    input: &PlanInput,
+    name: &str,
+    why: &str,
+    wait_ms: Option<u64>,
+) -> Command {
+    let failed = input
+        .state
+        .certificate(name)
+        .and_then(|record| record.problem.as_ref())
+        .map_or(0, |problem| problem.failed);
     let own_ms = input.order_waits_ms[(failed as usize).min(input.order_waits_ms.len() - 1)];
     Command::Certificate(CertificateChange::Failed {
         name: name.to_owned(),
@@ -123,20 +174,23 @@ pub(crate) fn order_failed(input: &PlanInput, name: &str, why: &str, wait_ms: Op
     })
 }
 
-/// When to renew a certificate: after two thirds of its lifetime, minus an offset of up to 5% of the lifetime. The offset depends on the
-/// name, so certificates that the cluster ordered at the same time are not all renewed at the same time.
+/// When to renew a certificate: after two thirds of its lifetime, minus an offset of up to 5% of
+/// the lifetime. The offset depends on the name, so certificates that the cluster ordered at the
+/// same time are not all renewed at the same time.
 pub fn renewal_ms(name: &str, issued: &IssuedCertificate) -> u64 {
     let life_ms = issued.until_ms.saturating_sub(issued.from_ms);
     let early_ms = codec::fingerprint(name.as_bytes()) % (life_ms / 20).max(1);
     issued.from_ms + (life_ms / 3 * 2).saturating_sub(early_ms)
 }
 
-/// Adds a problem, with the reason, for each name that has no valid certificate or whose renewal fails.
+/// Adds a problem, with the reason, for each name that has no valid certificate or whose renewal
+/// fails.
 pub(in crate::logic::plan) fn problems(input: &PlanInput, problems: &mut Vec<Problem>) {
     let problem = |name: &str| {
         let why = input.state.certificate_problem(name, input.stamp_ms())?;
         Some(Problem::CertificateFails { name: name.into(), why })
     };
-    let has_one = |name: &&str| input.authority.is_some() || input.state.own_certificate(name).is_some();
+    let has_one =
+        |name: &&str| input.authority.is_some() || input.state.own_certificate(name).is_some();
     problems.extend(input.state.public_hosts().into_iter().filter(has_one).filter_map(problem));
 }

@@ -1,7 +1,9 @@
-//! Points the DNS records of public names at the nodes that serve visitors. This happens only if the cluster's option `dns` allows it.
+//! Points the DNS records of public names at the nodes that serve visitors. This happens only if
+//! the cluster's option `dns` allows it.
 //!
-//! The leader sets all records at the start of its term, and afterwards sets the records that have changed. The state lists every name for
-//! which the cluster has set records. With this list, even a later leader can remove the records when a name is no longer public.
+//! The leader sets all records at the start of its term, and afterwards sets the records that have
+//! changed. The state lists every name for which the cluster has set records. With this list, even
+//! a later leader can remove the records when a name is no longer public.
 //!
 //! The name in the option `seeds` is treated alike, but leads to the managers.
 
@@ -17,10 +19,17 @@ use std::collections::{BTreeMap, BTreeSet};
 pub(in crate::logic::plan) fn decide(input: &PlanInput, decisions: &mut Vec<Decision>) {
     let state = input.state;
     let published = state.published_name();
-    if state.destroying || !state.sets_dns() && published.is_none() || !input.observed.may_call(CallKey::Dns, input.now.mono) {
+    if state.destroying
+        || !state.sets_dns() && published.is_none()
+        || !input.observed.may_call(CallKey::Dns, input.now.mono)
+    {
         return;
     }
-    let (Some(addresses), Some(managers)) = (addresses(input), addresses_of(input, published_managers(input))) else { return };
+    let (Some(addresses), Some(managers)) =
+        (addresses(input), addresses_of(input, published_managers(input)))
+    else {
+        return;
+    };
     let mut wanted = if state.sets_dns() { state.public_hosts() } else { BTreeSet::new() };
     let none = BTreeSet::new();
     wanted.extend(published);
@@ -31,45 +40,65 @@ pub(in crate::logic::plan) fn decide(input: &PlanInput, decisions: &mut Vec<Deci
         true => addresses.clone(),
         false => Vec::new(),
     };
-    let names: BTreeSet<&str> = wanted.iter().copied().chain(known.iter().map(String::as_str)).collect();
-    let (done, open): (Vec<&str>, Vec<&str>) =
-        names.into_iter().partition(|name| input.observed.dns.are(name, &target(name), input.now.mono));
+    let names: BTreeSet<&str> =
+        wanted.iter().copied().chain(known.iter().map(String::as_str)).collect();
+    let (done, open): (Vec<&str>, Vec<&str>) = names
+        .into_iter()
+        .partition(|name| input.observed.dns.are(name, &target(name), input.now.mono));
     let removed = done.into_iter().find(|name| !wanted.contains(name));
-    // If no node has an address for visitors, keep the old records of public names, because old records are better than none.
-    let possible = open.into_iter().filter(|name| !target(name).is_empty() || !wanted.contains(name));
+    // If no node has an address for visitors, keep the old records of public names, because old
+    // records are better than none.
+    let possible =
+        open.into_iter().filter(|name| !target(name).is_empty() || !wanted.contains(name));
     let due = possible.filter(|name| input.observed.dns.due(name) <= input.now.mono);
-    let command = |name: &str, is_set| Decision::Propose(Command::DnsName { name: name.to_owned(), is_set });
-    // The name that has waited longest comes first, so that a name that fails cannot starve the others.
+    let command =
+        |name: &str, is_set| Decision::Propose(Command::DnsName { name: name.to_owned(), is_set });
+    // The name that has waited longest comes first, so that a name that fails cannot starve the
+    // others.
     decisions.extend(match (removed, due.min_by_key(|name| input.observed.dns.due(name))) {
         (Some(name), _) => Some(command(name, false)),
-        // Add the name to the state before creating its records, so that a later leader can remove them.
-        (None, Some(name)) if !known.contains(name) && !state.is_published_by_function(name) => Some(command(name, true)),
-        (None, Some(name)) => Some(Decision::Call(PlannedCall::Dns { name: name.to_owned(), addresses: target(name) })),
+        // Add the name to the state before creating its records, so that a later leader can remove
+        // them.
+        (None, Some(name)) if !known.contains(name) && !state.is_published_by_function(name) => {
+            Some(command(name, true))
+        }
+        (None, Some(name)) => Some(Decision::Call(PlannedCall::Dns {
+            name: name.to_owned(),
+            addresses: target(name),
+        })),
         (None, None) => None,
     });
 }
 
-/// Whether this name's records are about to be set. If so, callers should wait, because a resolver that looks up the name too early caches
-/// the negative answer for minutes.
+/// Whether this name's records are about to be set. If so, callers should wait, because a resolver
+/// that looks up the name too early caches the negative answer for minutes.
 pub(super) fn is_to_come(input: &PlanInput, name: &str) -> bool {
     let can_be_set = || addresses(input).is_some_and(|addresses| !addresses.is_empty());
     input.state.sets_dns() && !input.observed.dns.were_tried(name) && can_be_set()
 }
 
-/// Returns the IP addresses at which visitors reach the cluster, or `None` if the provider has not reported all of them yet.
+/// Returns the IP addresses at which visitors reach the cluster, or `None` if the provider has not
+/// reported all of them yet.
 fn addresses(input: &PlanInput) -> Option<Vec<IpAddr>> {
     addresses_of(input, takes_visitors(input))
 }
 
-/// The live members of the Raft group, if the cluster publishes them. Learners count: they admit nodes and answer `disco`, too.
+/// The live members of the Raft group, if the cluster publishes them. Learners count: they admit
+/// nodes and answer `disco`, too.
 fn published_managers<'a>(input: &'a PlanInput) -> impl Iterator<Item = &'a NodeRecord> {
     let nodes = input.state.published_name().into_iter().flat_map(|_| input.state.nodes.values());
-    nodes.filter(|node| input.can_take_part(node) && node.member.is_some_and(|seat| input.membership.contains(seat)))
+    nodes.filter(|node| {
+        input.can_take_part(node) && node.member.is_some_and(|seat| input.membership.contains(seat))
+    })
 }
 
-fn addresses_of<'a>(input: &PlanInput<'a>, nodes: impl Iterator<Item = &'a NodeRecord>) -> Option<Vec<IpAddr>> {
+fn addresses_of<'a>(
+    input: &PlanInput<'a>,
+    nodes: impl Iterator<Item = &'a NodeRecord>,
+) -> Option<Vec<IpAddr>> {
     let hosts: Vec<(&str, bool)> = nodes.map(|node| host_of(input, node)).collect::<Option<_>>()?;
-    // Visitors from the internet cannot reach private addresses. So private addresses are used only if no node has a public address.
+    // Visitors from the internet cannot reach private addresses. So private addresses are used only
+    // if no node has a public address.
     let has_public = hosts.iter().any(|(_, is_public)| *is_public);
     let reached = hosts.into_iter().filter(|(_, is_public)| *is_public || !has_public);
     let mut all: Vec<IpAddr> = reached.filter_map(|(host, _)| host.parse().ok()).collect();
@@ -78,23 +107,37 @@ fn addresses_of<'a>(input: &PlanInput<'a>, nodes: impl Iterator<Item = &'a NodeR
     Some(all)
 }
 
-/// The ready nodes that serve public names. Omits nodes that the leader cannot call, because visitors probably cannot reach them either.
+/// The ready nodes that serve public names. Omits nodes that the leader cannot call, because
+/// visitors probably cannot reach them either.
 fn takes_visitors<'a>(input: &'a PlanInput) -> impl Iterator<Item = &'a NodeRecord> {
-    let is_ready = |node: &&NodeRecord| node.state == NodeState::Ready && input.unreachable_ms(node).is_none();
-    input.state.nodes.values().filter(is_ready).filter(|node| input.state.serves_public_names(node.id))
+    let is_ready =
+        |node: &&NodeRecord| node.state == NodeState::Ready && input.unreachable_ms(node).is_none();
+    input
+        .state
+        .nodes
+        .values()
+        .filter(is_ready)
+        .filter(|node| input.state.serves_public_names(node.id))
 }
 
-/// Whether this is a private address, which is not routed on the internet (RFC 1918, 3927, 4193, 6598).
+/// Whether this is a private address, which is not routed on the internet (RFC 1918, 3927, 4193,
+/// 6598).
 fn is_private(address: IpAddr) -> bool {
     match address {
-        IpAddr::V4(v4) => v4.is_loopback() || v4.is_private() || v4.is_link_local() || matches!(v4.octets(), [100, 64..128, ..]),
+        IpAddr::V4(v4) => {
+            v4.is_loopback()
+                || v4.is_private()
+                || v4.is_link_local()
+                || matches!(v4.octets(), [100, 64..128, ..])
+        }
         IpAddr::V6(v6) => v6.is_loopback() || v6.is_unique_local() || v6.is_unicast_link_local(),
     }
 }
 
 /// The node's host name or address, and whether it is public.
 fn host_of<'a>(input: &PlanInput<'a>, node: &'a NodeRecord) -> Option<(&'a str, bool)> {
-    let (address, is_public) = match input.state.instance_of(node.id).filter(|_| input.has_provider) {
+    let (address, is_public) = match input.state.instance_of(node.id).filter(|_| input.has_provider)
+    {
         Some(instance) => {
             let found = input.observed.found(instance.operation)?;
             let public = found.public_address.as_deref()?;
@@ -108,12 +151,18 @@ fn host_of<'a>(input: &PlanInput<'a>, node: &'a NodeRecord) -> Option<(&'a str, 
 
 pub(in crate::logic::plan) fn problems(input: &PlanInput, problems: &mut Vec<Problem>) {
     if input.state.sets_dns() || input.state.published_name().is_some() {
-        let problem = |name: &str, why: &str| Problem::DnsFails { name: name.into(), why: why.into() };
+        let problem =
+            |name: &str, why: &str| Problem::DnsFails { name: name.into(), why: why.into() };
         problems.extend(input.observed.dns.failures().map(|(name, why)| problem(name, why)));
-        let is_name = |node: &&NodeRecord| host_of(input, node).is_some_and(|(host, _)| host.parse::<IpAddr>().is_err());
+        let is_name = |node: &&NodeRecord| {
+            host_of(input, node).is_some_and(|(host, _)| host.parse::<IpAddr>().is_err())
+        };
         let named = |node: &NodeRecord| Problem::DnsNeedsAddress { node: node.name.clone() };
-        let listed = takes_visitors(input).filter(|_| input.state.sets_dns()).chain(published_managers(input));
-        let by_id: BTreeMap<_, _> = listed.filter(is_name).map(|node| (node.id, named(node))).collect();
+        let listed = takes_visitors(input)
+            .filter(|_| input.state.sets_dns())
+            .chain(published_managers(input));
+        let by_id: BTreeMap<_, _> =
+            listed.filter(is_name).map(|node| (node.id, named(node))).collect();
         problems.extend(by_id.into_values());
     }
 }

@@ -19,7 +19,8 @@ pub struct DnsRecords {
     made: Made,
 }
 
-/// The configuration that was used to set the records: the provider, the version of cluster.js, and the login.
+/// The configuration that was used to set the records: the provider, the version of cluster.js, and
+/// the login.
 type Made = (Option<DnsProvider>, u64, Option<String>);
 
 #[derive(Clone, Debug, Default)]
@@ -32,15 +33,22 @@ struct NameRecords {
 }
 
 impl DnsRecords {
-    /// Called before each plan. Returns false if the DNS configuration has changed, for example because the user has corrected the function
-    /// in cluster.js that sets DNS records. Then all records must be set again.
+    /// Called before each plan. Returns false if the DNS configuration has changed, for example
+    /// because the user has corrected the function in cluster.js that sets DNS records. Then all
+    /// records must be set again.
     pub(in crate::logic::plan) fn watch(&mut self, state: &State) -> bool {
-        let secret = if state.settings.dns == Some(DnsProvider::Provider) { disco_model::projects::secret::PROVIDER } else { ROUTE53 };
+        let secret = if state.settings.dns == Some(DnsProvider::Provider) {
+            disco_model::projects::secret::PROVIDER
+        } else {
+            ROUTE53
+        };
         let login = state.source_of(&SecretName::new(ProjectName::FIRST, secret));
         let made = (state.settings.dns, state.script.applied, login);
         let is_same = self.made == made;
-        let is_known = |name: &String| state.dns_names.as_ref().is_some_and(|names| names.contains(name));
-        self.by_name.retain(|name, _| is_same && (is_known(name) || state.is_published_by_function(name)));
+        let is_known =
+            |name: &String| state.dns_names.as_ref().is_some_and(|names| names.contains(name));
+        self.by_name
+            .retain(|name, _| is_same && (is_known(name) || state.is_published_by_function(name)));
         self.made = made;
         is_same
     }
@@ -61,11 +69,21 @@ impl DnsRecords {
         self.by_name.get(name).map_or(0, |records| records.tries.not_before)
     }
 
-    /// Stores the outcome of an attempt to set the records. After a failure, the next try waits 1 s, then 2 s, 4 s … 2 min.
-    pub fn set(&mut self, name: &str, addresses: Vec<IpAddr>, outcome: Result<(), String>, now: u64) {
+    /// Stores the outcome of an attempt to set the records. After a failure, the next try waits 1
+    /// s, then 2 s, 4 s … 2 min.
+    pub fn set(
+        &mut self,
+        name: &str,
+        addresses: Vec<IpAddr>,
+        outcome: Result<(), String>,
+        now: u64,
+    ) {
         let records = self.by_name.entry(name.to_owned()).or_default();
         match outcome {
-            Ok(()) => *records = NameRecords { addresses: Some((addresses, now)), ..NameRecords::default() },
+            Ok(()) => {
+                *records =
+                    NameRecords { addresses: Some((addresses, now)), ..NameRecords::default() }
+            }
             Err(why) => {
                 records.tries.not_before = now + records.tries.fail(WAIT_MS_MAX);
                 // After a failure, it is not known which records the provider has.
@@ -76,6 +94,8 @@ impl DnsRecords {
 
     /// The names whose records could not be set, and why.
     pub fn failures(&self) -> impl Iterator<Item = (&str, &str)> {
-        self.by_name.iter().filter_map(|(name, records)| Some((name.as_str(), records.failure.as_deref()?)))
+        self.by_name
+            .iter()
+            .filter_map(|(name, records)| Some((name.as_str(), records.failure.as_deref()?)))
     }
 }

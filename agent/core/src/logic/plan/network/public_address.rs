@@ -1,8 +1,9 @@
 //! Keeps the cluster's public address on a ready node that serves visitors.
 //!
-//! Moving the address breaks all connections that use it. So the address stays on its machine while that machine is suitable, even if the
-//! leader changes. The plan only lists the suitable machines. The provider knows which machine has the address, and moves the address if
-//! that machine is not in the list.
+//! Moving the address breaks all connections that use it. So the address stays on its machine while
+//! that machine is suitable, even if the leader changes. The plan only lists the suitable machines.
+//! The provider knows which machine has the address, and moves the address if that machine is not
+//! in the list.
 
 use crate::logic::plan::{CallKey, Decision, PlanInput, PlannedCall};
 use disco_model::{
@@ -12,7 +13,11 @@ use disco_model::{
 };
 
 pub(in crate::logic::plan) fn decide(input: &PlanInput, decisions: &mut Vec<Decision>) {
-    let Some(address) = input.state.launch.get(parameter::ADDRESS).filter(|address| !address.is_empty()) else { return };
+    let Some(address) =
+        input.state.launch.get(parameter::ADDRESS).filter(|address| !address.is_empty())
+    else {
+        return;
+    };
     if input.state.destroying || !input.observed.may_call(CallKey::Attach, input.now.mono) {
         return;
     }
@@ -24,16 +29,22 @@ pub(in crate::logic::plan) fn decide(input: &PlanInput, decisions: &mut Vec<Deci
 
 /// The machines that are eligible for the address, best first.
 ///
-/// Nodes that serve visitors come first. Within that group, managers come before workers, because the `disco` command also uses the address
-/// and talks only to managers.
+/// Nodes that serve visitors come first. Within that group, managers come before workers, because
+/// the `disco` command also uses the address and talks only to managers.
 fn suitable_machines(input: &PlanInput) -> Vec<String> {
     let state = input.state;
     let ranked = |node: &NodeRecord| {
         let machine = state.instance_of(node.id)?;
-        let runs = machine.desired == InstanceDesired::Running && machine.state == InstanceState::Running;
+        let runs =
+            machine.desired == InstanceDesired::Running && machine.state == InstanceState::Running;
         let is_usable = runs && input.is_alive(node) && !state.is_leaving(node);
-        let rank = (!state.serves_public_names(node.id), node.member.is_none(), node.state == NodeState::Draining);
-        // A new leader does not know yet which nodes have died. It prefers itself, and then the nodes that it has heard from.
+        let rank = (
+            !state.serves_public_names(node.id),
+            node.member.is_none(),
+            node.state == NodeState::Draining,
+        );
+        // A new leader does not know yet which nodes have died. It prefers itself, and then the
+        // nodes that it has heard from.
         let order = (node.id != input.me, !input.observed.has_heard(node.id), machine.ordinal);
         Some((rank, order, machine.id.clone().filter(|_| is_usable)?))
     };
@@ -48,7 +59,8 @@ pub(in crate::logic::plan) fn problem(input: &PlanInput) -> Option<Problem> {
     Some(Problem::PublicAddressFails { why: why.into() })
 }
 
-/// The launch parameters, and the addresses at which clients outside of the provider's network reach the cluster.
+/// The launch parameters, and the addresses at which clients outside of the provider's network
+/// reach the cluster.
 pub(crate) fn provider_view(input: &PlanInput) -> ProviderView {
     let public = |node: &NodeRecord| {
         let found = input.observed.found(input.state.instance_of(node.id)?.operation)?;

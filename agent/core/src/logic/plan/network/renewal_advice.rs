@@ -1,6 +1,8 @@
-//! What certificate authorities advise about renewals (RFC 9773). An authority that must revoke a certificate says so here, days before.
+//! What certificate authorities advise about renewals (RFC 9773). An authority that must revoke a
+//! certificate says so here, days before.
 //!
-//! The leader asks about one name after the other, in rounds. The answers are not in the replicated state: a new leader asks again.
+//! The leader asks about one name after the other, in rounds. The answers are not in the replicated
+//! state: a new leader asks again.
 
 use disco_model::network::certificate::IssuedCertificate;
 use std::collections::BTreeMap;
@@ -18,18 +20,27 @@ pub(crate) struct RenewalAdvice {
 }
 
 impl RenewalAdvice {
-    /// The next one of `names` to ask about. They must be sorted. `since`: when this node became the leader.
-    pub(in crate::logic::plan) fn next<'a>(&self, mut names: impl Iterator<Item = &'a str>, since: u64, now: u64) -> Option<&'a str> {
+    /// The next one of `names` to ask about. They must be sorted. `since`: when this node became
+    /// the leader.
+    pub(in crate::logic::plan) fn next<'a>(
+        &self,
+        mut names: impl Iterator<Item = &'a str>,
+        since: u64,
+        now: u64,
+    ) -> Option<&'a str> {
         match &self.round {
             None if now < since + FIRST_ROUND_AFTER_MS => None,
-            Some((began, last)) if now < began + ROUND_MS => names.find(|name| *name > last.as_str()),
+            Some((began, last)) if now < began + ROUND_MS => {
+                names.find(|name| *name > last.as_str())
+            }
             _ => names.next(),
         }
     }
 
     /// Records an answer. `urgent`: the name's certificate, if it should be renewed now.
     pub(crate) fn record(&mut self, name: &str, urgent: Option<&IssuedCertificate>, now: u64) {
-        let began = self.round.as_ref().map(|(began, _)| *began).filter(|began| now < began + ROUND_MS);
+        let began =
+            self.round.as_ref().map(|(began, _)| *began).filter(|began| now < began + ROUND_MS);
         self.round = Some((began.unwrap_or(now), name.into()));
         match urgent {
             Some(issued) => self.urgent.insert(name.into(), issued.until_ms),

@@ -1,4 +1,5 @@
-//! Lists what `disco apply` would change, so that the user can check the changes first (`disco plan`).
+//! Lists what `disco apply` would change, so that the user can check the changes first
+//! (`disco plan`).
 
 use super::{data_notes::KeptData, exposure};
 use crate::logic::state::State;
@@ -29,16 +30,24 @@ const SHOWN_BYTES_MAX: usize = 60;
 /// The names of the options that differ, each with a text for people.
 type Differences = Vec<(String, String)>;
 
-/// Compares a project's declaration with the state. The cluster's options, the services and the keys are matched by name. The names in
-/// `declaration` must be full names, which include the project's name. `set` is the version that declares it, and `is_return` says
-/// whether a rollback has chosen that version.
-pub fn changes(state: &State, project: &ProjectName, declaration: &Declaration, set: &ModuleSet, is_return: bool) -> Vec<PlannedChange> {
+/// Compares a project's declaration with the state. The cluster's options, the services and the
+/// keys are matched by name. The names in `declaration` must be full names, which include the
+/// project's name. `set` is the version that declares it, and `is_return` says whether a rollback
+/// has chosen that version.
+pub fn changes(
+    state: &State,
+    project: &ProjectName,
+    declaration: &Declaration,
+    set: &ModuleSet,
+    is_return: bool,
+) -> Vec<PlannedChange> {
     let secrets = &state.secret_changes(project, set, is_return);
     let mut changes = Vec::new();
     let short = |name: &str| project.short_name(name).into_owned();
     // Invalid settings are skipped here. They are reported when the script is applied.
     if let Ok(new) = state.with_settings(&declaration.settings) {
-        let (mut options, mut texts): (Vec<_>, Vec<_>) = settings(&state.settings, &new).into_iter().unzip();
+        let (mut options, mut texts): (Vec<_>, Vec<_>) =
+            settings(&state.settings, &new).into_iter().unzip();
         if new.network_range.is_some_and(|range| state.tasks_outside(range).next().is_some())
             && let Some(at) = options.iter().position(|option| option == "network_range")
         {
@@ -46,26 +55,51 @@ pub fn changes(state: &State, project: &ProjectName, declaration: &Declaration, 
         }
         if project.is_first() && declaration.builds != state.script.builds {
             options.push("builds".into());
-            texts.push(format!("builds: {} ({GIVES})", declaration.builds.clone().unwrap_or_default()));
+            texts.push(format!(
+                "builds: {} ({GIVES})",
+                declaration.builds.clone().unwrap_or_default()
+            ));
         }
         if !options.is_empty() {
             changes.push(PlannedChange::ClusterChanged { options, changes: texts });
         }
     }
-    let is_of_earlier_release = state.script_of(project).and_then(|script| script.in_force()).is_some_and(|set| set.kind.is_none());
+    let is_of_earlier_release = state
+        .script_of(project)
+        .and_then(|script| script.in_force())
+        .is_some_and(|set| set.kind.is_none());
     let merges = state.merges_for(project, declaration);
     let kept = KeptData::new(state, project, declaration, &merges);
-    let unused: Vec<&str> =
-        unused_volumes(state, project, declaration).filter(|name| !merges.iter().any(|merge| merge.from == *name)).collect();
-    for (name, spec) in declaration.services.iter().filter(|(name, _)| is_return || !declaration.leaves(name)) {
+    let unused: Vec<&str> = unused_volumes(state, project, declaration)
+        .filter(|name| !merges.iter().any(|merge| merge.from == *name))
+        .collect();
+    for (name, spec) in
+        declaration.services.iter().filter(|(name, _)| is_return || !declaration.leaves(name))
+    {
         let empty = empty_volumes(state, project, name, spec, &unused, &merges);
-        let missing = spec.secrets().find(|secret| !secrets.set.contains_key(*secret) && state.secret(project, secret).is_none());
-        let waits = missing.map(|secret| format!("it waits, because {}", SecretName::new(project.clone(), secret).missing()));
-        let gained = || exposure::gained(project, state.services.get(name).map(ServiceRecord::spec), spec, set);
+        let missing = spec.secrets().find(|secret| {
+            !secrets.set.contains_key(*secret) && state.secret(project, secret).is_none()
+        });
+        let waits = missing.map(|secret| {
+            format!("it waits, because {}", SecretName::new(project.clone(), secret).missing())
+        });
+        let gained = || {
+            exposure::gained(project, state.services.get(name).map(ServiceRecord::spec), spec, set)
+        };
         let relinked = relinked(state, name, spec);
-        let migrates = (!is_return && state.needs_migration(name, spec)).then(|| "`update.before` runs first".to_owned());
+        let migrates = (!is_return && state.needs_migration(name, spec))
+            .then(|| "`update.before` runs first".to_owned());
         let service = short(name);
-        let notes = || gained().into_iter().chain(waits).chain(empty).chain(kept.notes(name).0).chain(relinked).chain(migrates).collect();
+        let notes = || {
+            gained()
+                .into_iter()
+                .chain(waits)
+                .chain(empty)
+                .chain(kept.notes(name).0)
+                .chain(relinked)
+                .chain(migrates)
+                .collect()
+        };
         let Some(known) = state.services.get(name) else {
             changes.push(PlannedChange::ServiceAdded {
                 service,
@@ -77,23 +111,43 @@ pub fn changes(state: &State, project: &ProjectName, declaration: &Declaration, 
         };
         // An earlier release has not stored whether `rollback` was written.
         let mut comparable = spec.clone();
-        comparable.update.written_rollback.take_if(|is_on| is_of_earlier_release && *is_on == known.spec().update.rollback);
+        comparable
+            .update
+            .written_rollback
+            .take_if(|is_on| is_of_earlier_release && *is_on == known.spec().update.rollback);
         let (options, texts): (Vec<_>, _) = differences(known, &comparable).into_iter().unzip();
         if options.is_empty() {
             let held = known.held_files.iter().flatten();
-            changes.extend(held.map(|held| PlannedChange::FilesHeld { path: held.path.clone(), files: held.list() }));
+            changes.extend(held.map(|held| PlannedChange::FilesHeld {
+                path: held.path.clone(),
+                files: held.list(),
+            }));
         } else {
-            changes.push(PlannedChange::ServiceChanged { service, options, changes: texts, notes: notes(), lost: kept.notes(name).1 });
+            changes.push(PlannedChange::ServiceChanged {
+                service,
+                options,
+                changes: texts,
+                notes: notes(),
+                lost: kept.notes(name).1,
+            });
         }
     }
     let own = state.services.keys().filter(|name| project.owns(name) && single_of(name).is_none());
     for name in own.filter(|name| !declaration.services.contains_key(*name)) {
         let tasks = state.tasks_of(name).filter(|t| t.wanted).count();
-        changes.push(PlannedChange::ServiceRemoved { service: short(name), tasks, lost: kept.lost_with(name) });
+        changes.push(PlannedChange::ServiceRemoved {
+            service: short(name),
+            tasks,
+            lost: kept.lost_with(name),
+        });
     }
     changes.extend(exposure::secrets(state, project, declaration, set, secrets));
     for VolumeMerge { from, into, below, .. } in &merges {
-        changes.push(PlannedChange::VolumeMerged { volume: short(from), into: short(into), below: below.clone() });
+        changes.push(PlannedChange::VolumeMerged {
+            volume: short(from),
+            into: short(into),
+            below: below.clone(),
+        });
     }
     for (key, value) in &declaration.keys {
         match state.key(project, key) {
@@ -101,28 +155,57 @@ pub fn changes(state: &State, project: &ProjectName, declaration: &Declaration, 
             Some(record) if record.value == value.as_bytes() => {}
             Some(record) => {
                 let from = shown(&String::from_utf8_lossy(&record.value));
-                changes.push(PlannedChange::KeyChanged { key: key.clone(), from, to: shown(value) });
+                changes.push(PlannedChange::KeyChanged {
+                    key: key.clone(),
+                    from,
+                    to: shown(value),
+                });
             }
         }
     }
     let usual = BackupOptions::default();
-    let before = state.script_of(project).and_then(|script| script.backups.as_deref()).unwrap_or(&usual);
+    let before =
+        state.script_of(project).and_then(|script| script.backups.as_deref()).unwrap_or(&usual);
     let after = declaration.backups.as_deref().unwrap_or(&usual);
-    if let Some(bucket) = after.own_bucket().filter(|bucket| project.is_first() && before.own_bucket() != Some(bucket)) {
+    if let Some(bucket) = after
+        .own_bucket()
+        .filter(|bucket| project.is_first() && before.own_bucket() != Some(bucket))
+    {
         changes.push(PlannedChange::BucketAdded { bucket: bucket.path.clone() });
     }
-    if (&before.bucket, before.rate, before.kept_ms()) != (&after.bucket, after.rate, after.kept_ms()) {
-        let (bucket, endpoint) = after.bucket.as_ref().map(|bucket| (bucket.path.clone(), bucket.endpoint.clone())).unzip();
-        changes.push(PlannedChange::CopiesChanged { bucket, endpoint, rate: after.rate.unwrap_or(COPY_RATE), kept_ms: after.kept_ms() });
+    if (&before.bucket, before.rate, before.kept_ms())
+        != (&after.bucket, after.rate, after.kept_ms())
+    {
+        let (bucket, endpoint) = after
+            .bucket
+            .as_ref()
+            .map(|bucket| (bucket.path.clone(), bucket.endpoint.clone()))
+            .unzip();
+        changes.push(PlannedChange::CopiesChanged {
+            bucket,
+            endpoint,
+            rate: after.rate.unwrap_or(COPY_RATE),
+            kept_ms: after.kept_ms(),
+        });
     }
     let named: BTreeSet<&String> = before.volumes.keys().chain(after.volumes.keys()).collect();
     for name in named.into_iter().filter(|name| before.of(name) != after.of(name)) {
-        let is_written = || declaration.services.values().flat_map(ServiceSpec::data).any(|path| path.trim_end_matches('/') == name);
-        let options = match name.starts_with('/') && after.of(name).every_ms.is_some() && !is_written() {
-            true => "NO backups, because no service with one task writes to this folder".into(),
-            false => after.of(name).to_string(),
+        let is_written = || {
+            declaration
+                .services
+                .values()
+                .flat_map(ServiceSpec::data)
+                .any(|path| path.trim_end_matches('/') == name)
         };
-        changes.push(PlannedChange::VolumeCopiesChanged { volume: project.short_volume_name(name).into_owned(), options });
+        let options =
+            match name.starts_with('/') && after.of(name).every_ms.is_some() && !is_written() {
+                true => "NO backups, because no service with one task writes to this folder".into(),
+                false => after.of(name).to_string(),
+            };
+        changes.push(PlannedChange::VolumeCopiesChanged {
+            volume: project.short_volume_name(name).into_owned(),
+            options,
+        });
     }
     let sized: BTreeSet<&String> = before.sizes.keys().chain(after.sizes.keys()).collect();
     for name in sized.into_iter().filter(|name| before.sizes.get(*name) != after.sizes.get(*name)) {
@@ -134,7 +217,8 @@ pub fn changes(state: &State, project: &ProjectName, declaration: &Declaration, 
             restarts: state.users_of_volume(name).next().is_some(),
         });
     }
-    for (name, gib) in after.disks.iter().filter(|(name, gib)| before.disks.get(*name) != Some(gib)) {
+    for (name, gib) in after.disks.iter().filter(|(name, gib)| before.disks.get(*name) != Some(gib))
+    {
         changes.push(PlannedChange::DiskDeclared { volume: short(name), gib: *gib });
     }
     changes
@@ -143,28 +227,41 @@ pub fn changes(state: &State, project: &ProjectName, declaration: &Declaration, 
 /// Says what happens to the tasks if only links or networks concern them.
 fn relinked(state: &State, name: &str, next: &ServiceSpec) -> Option<String> {
     let service = state.services.get(name)?;
-    if !next.has_address() || service.spec().runs_alike(next) || !service.spec().runs_alike_but_for_links(next) {
+    if !next.has_address()
+        || service.spec().runs_alike(next)
+        || !service.spec().runs_alike_but_for_links(next)
+    {
         return None;
     }
     let tasks = state.tasks_of(name).filter(|task| task.wanted);
-    let (kept, replaced): (Vec<_>, Vec<_>) = tasks.partition(|task| task.version == service.version && task.outlasts(service.spec(), next));
+    let (kept, replaced): (Vec<_>, Vec<_>) = tasks
+        .partition(|task| task.version == service.version && task.outlasts(service.spec(), next));
     match (kept.len(), replaced.len()) {
         (0, 0) => None,
         (_, 0) => Some("its tasks keep running".into()),
         (0, _) => Some("its tasks are replaced".into()),
-        (kept, replaced) => Some(format!("it replaces {replaced} of its {} tasks", kept + replaced)),
+        (kept, replaced) => {
+            Some(format!("it replaces {replaced} of its {} tasks", kept + replaced))
+        }
     }
 }
 
 /// The project's volumes that no declared service uses.
-fn unused_volumes<'a>(state: &'a State, project: &ProjectName, declaration: &Declaration) -> impl Iterator<Item = &'a str> {
-    let own = state.volumes().map(|(name, _)| name).filter(|name| !name.starts_with('/') && project.owns(name));
+fn unused_volumes<'a>(
+    state: &'a State,
+    project: &ProjectName,
+    declaration: &Declaration,
+) -> impl Iterator<Item = &'a str> {
+    let own = state
+        .volumes()
+        .map(|(name, _)| name)
+        .filter(|name| !name.starts_with('/') && project.owns(name));
     let used: BTreeSet<&str> = declaration.services.values().flat_map(ServiceSpec::data).collect();
     own.filter(move |name| !used.contains(name))
 }
 
-/// Warns if the service gets a new, empty volume while an existing volume is no longer used. This often means that the user has changed the
-/// volume's name by mistake.
+/// Warns if the service gets a new, empty volume while an existing volume is no longer used. This
+/// often means that the user has changed the volume's name by mistake.
 fn empty_volumes(
     state: &State,
     project: &ProjectName,
@@ -173,22 +270,44 @@ fn empty_volumes(
     unused: &[&str],
     merges: &[VolumeMerge],
 ) -> Option<String> {
-    let continued = state.donor(service, spec).into_iter().flat_map(|(_, mounts)| mounts).filter_map(|mount| mount.source.volume());
-    let filled: Vec<&str> = continued.chain(merges.iter().map(|merge| merge.into.as_str())).collect();
-    let new = spec.data().filter(|name| !name.starts_with('/') && state.volume(name).is_none() && !filled.contains(name));
-    let list = |names: Vec<&str>| names.into_iter().map(|name| format!("`{}`", project.short_name(name))).collect::<Vec<_>>().join(", ");
+    let continued = state
+        .donor(service, spec)
+        .into_iter()
+        .flat_map(|(_, mounts)| mounts)
+        .filter_map(|mount| mount.source.volume());
+    let filled: Vec<&str> =
+        continued.chain(merges.iter().map(|merge| merge.into.as_str())).collect();
+    let new = spec.data().filter(|name| {
+        !name.starts_with('/') && state.volume(name).is_none() && !filled.contains(name)
+    });
+    let list = |names: Vec<&str>| {
+        names
+            .into_iter()
+            .map(|name| format!("`{}`", project.short_name(name)))
+            .collect::<Vec<_>>()
+            .join(", ")
+    };
     let new: Vec<&str> = new.collect();
-    if let Some((name, to)) = new.iter().find_map(|name| Some((project.short_name(name), project.short_name(state.renamed_to(name)?)))) {
+    if let Some((name, to)) = new.iter().find_map(|name| {
+        Some((project.short_name(name), project.short_name(state.renamed_to(name)?)))
+    }) {
         return Some(format!("it waits, because the volume `{name}` was renamed to `{to}`"));
     }
-    let has_copies = |name: &str| state.left_repositories().any(|(_, copies)| copies.volume_name() == name);
-    if let Some(name) = new.iter().find(|name| has_copies(name) || state.given_up_volumes().any(|old| old.name == **name && !old.is_over)) {
+    let has_copies =
+        |name: &str| state.left_repositories().any(|(_, copies)| copies.volume_name() == name);
+    if let Some(name) = new.iter().find(|name| {
+        has_copies(name) || state.given_up_volumes().any(|old| old.name == **name && !old.is_over)
+    }) {
         let name = project.short_name(name);
-        return Some(format!("new, empty volume `{name}`; its earlier data was removed, and `disco volume restore {name}` brings it back"));
+        return Some(format!(
+            "new, empty volume `{name}`; its earlier data was removed, and `disco volume restore \
+             {name}` brings it back"
+        ));
     }
     let is = if unused.len() == 1 { "is" } else { "are" };
-    (!new.is_empty() && !unused.is_empty())
-        .then(|| format!("new, empty volume {}; {} {is} no longer used", list(new), list(unused.to_vec())))
+    (!new.is_empty() && !unused.is_empty()).then(|| {
+        format!("new, empty volume {}; {} {is} no longer used", list(new), list(unused.to_vec()))
+    })
 }
 
 fn settings(old: &Settings, new: &Settings) -> Differences {
@@ -205,7 +324,8 @@ fn settings(old: &Settings, new: &Settings) -> Differences {
 }
 
 fn settings_fields(settings: &Settings) -> Vec<(String, Vec<String>)> {
-    // The pattern has no `..` on purpose, so that adding a field to `Settings` causes a compile error here.
+    // The pattern has no `..` on purpose, so that adding a field to `Settings` causes a compile
+    // error here.
     let Settings {
         managers,
         min_nodes,
@@ -236,13 +356,25 @@ fn settings_fields(settings: &Settings) -> Vec<(String, Vec<String>)> {
         ("replace_after", replace_after_ms.map_or("never".into(), duration)),
         ("notify", notify.as_deref().map_or("nobody".into(), notice::shown)),
     ];
-    let certificates = certificates.iter().map(|authority| ("certificates", authority.name().to_owned()));
+    let certificates =
+        certificates.iter().map(|authority| ("certificates", authority.name().to_owned()));
     let dns = dns.iter().map(|provider| ("dns", provider.as_str().to_owned()));
     let by = |has_function| if has_function { ", published by cluster.js" } else { "" };
-    let dns = dns.chain(seeds.iter().map(|seeds| ("seeds", format!("{}{}", seeds.at, by(seeds.has_function)))));
+    let dns = dns.chain(
+        seeds.iter().map(|seeds| ("seeds", format!("{}{}", seeds.at, by(seeds.has_function)))),
+    );
     let range = network_range.iter().map(|range| ("network_range", format!("{range}/16")));
-    let proxies = trusted_proxies.iter().map(|ranges| ("trusted_proxies".into(), ranges.iter().map(ToString::to_string).collect()));
-    fields.into_iter().chain(certificates).chain(dns).chain(range).map(|(name, value)| (name.into(), vec![value])).chain(proxies).collect()
+    let proxies = trusted_proxies
+        .iter()
+        .map(|ranges| ("trusted_proxies".into(), ranges.iter().map(ToString::to_string).collect()));
+    fields
+        .into_iter()
+        .chain(certificates)
+        .chain(dns)
+        .chain(range)
+        .map(|(name, value)| (name.into(), vec![value]))
+        .chain(proxies)
+        .collect()
 }
 
 fn differences(known: &ServiceRecord, new: &ServiceSpec) -> Differences {
@@ -254,7 +386,8 @@ fn differences(known: &ServiceRecord, new: &ServiceSpec) -> Differences {
         found.push(("replicas".into(), format!("replicas {before} -> {after}")));
     }
     found.extend(known.halt.map(|_| ("stopped".into(), "starts again".into())));
-    let keeps_image = known.changed_data.is_some() && old.image_fingerprint() == new.image_fingerprint();
+    let keeps_image =
+        known.changed_data.is_some() && old.image_fingerprint() == new.image_fingerprint();
     found.extend(keeps_image.then(|| ("image".into(), "keeps its new image".into())));
     compare(&old.options(), &new.options(), &mut found);
     // Sizes are rounded, so two different specs may have the same text.
@@ -264,19 +397,27 @@ fn differences(known: &ServiceRecord, new: &ServiceSpec) -> Differences {
     found
 }
 
-/// Compares options by their names. Some options, such as the map entry `env.PATH`, can be missing from one of the two lists. Such an
-/// option is shown as added or removed.
+/// Compares options by their names. Some options, such as the map entry `env.PATH`, can be missing
+/// from one of the two lists. Such an option is shown as added or removed.
 fn compare(old: &[(String, Vec<String>)], new: &[(String, Vec<String>)], found: &mut Differences) {
-    let before: BTreeMap<&str, &Vec<String>> = old.iter().map(|(name, value)| (name.as_str(), value)).collect();
+    let before: BTreeMap<&str, &Vec<String>> =
+        old.iter().map(|(name, value)| (name.as_str(), value)).collect();
     let after: BTreeSet<&str> = new.iter().map(|(name, _)| name.as_str()).collect();
     for (name, value) in new {
         match before.get(name.as_str()) {
             None => found.push((name.clone(), format!("+{name} {}", parts(value)))),
-            Some(before) if *before != value => found.push((name.clone(), format!("{name} {} -> {}", parts(before), parts(value)))),
+            Some(before) if *before != value => {
+                found.push((name.clone(), format!("{name} {} -> {}", parts(before), parts(value))))
+            }
             Some(_) => {}
         }
     }
-    found.extend(before.keys().filter(|name| !after.contains(*name)).map(|name| ((*name).to_owned(), format!("-{name}"))));
+    found.extend(
+        before
+            .keys()
+            .filter(|name| !after.contains(*name))
+            .map(|name| ((*name).to_owned(), format!("-{name}"))),
+    );
 }
 
 fn replicas(declared: Replicas, by_hand: Option<u32>) -> String {
@@ -290,14 +431,25 @@ fn replicas(declared: Replicas, by_hand: Option<u32>) -> String {
 
 /// What a service runs: its image, or the program on the node.
 fn program(spec: &ServiceSpec) -> String {
-    spec.container.as_ref().map_or_else(|| parts(&spec.command), |container| container.image.to_string())
+    spec.container
+        .as_ref()
+        .map_or_else(|| parts(&spec.command), |container| container.image.to_string())
 }
 
-/// Formats the parts of a value, such as a program and its arguments. For a long part, such as a whole script, only the length is shown.
+/// Formats the parts of a value, such as a program and its arguments. For a long part, such as a
+/// whole script, only the length is shown.
 fn parts(value: &[String]) -> String {
-    if value.is_empty() { "none".into() } else { value.iter().map(|part| shown(part)).collect::<Vec<_>>().join(" ") }
+    if value.is_empty() {
+        "none".into()
+    } else {
+        value.iter().map(|part| shown(part)).collect::<Vec<_>>().join(" ")
+    }
 }
 
 fn shown(text: &str) -> String {
-    if text.len() <= SHOWN_BYTES_MAX && !text.chars().any(char::is_control) { text.into() } else { format!("({} bytes)", text.len()) }
+    if text.len() <= SHOWN_BYTES_MAX && !text.chars().any(char::is_control) {
+        text.into()
+    } else {
+        format!("({} bytes)", text.len())
+    }
 }

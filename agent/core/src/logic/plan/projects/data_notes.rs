@@ -1,4 +1,5 @@
-//! What `disco plan` says about a service's data: where it is kept without a declared volume, what is lost, and what is copied first.
+//! What `disco plan` says about a service's data: where it is kept without a declared volume, what
+//! is lost, and what is copied first.
 
 use crate::logic::{
     kinds,
@@ -32,69 +33,130 @@ impl<'a> KeptData<'a> {
         declaration: &'a Declaration,
         merges: &'a [VolumeMerge],
     ) -> KeptData<'a> {
-        KeptData { state, project, declaration, merges, nodes: state.check_together(project, declaration).unwrap_or_default() }
+        KeptData {
+            state,
+            project,
+            declaration,
+            merges,
+            nodes: state.check_together(project, declaration).unwrap_or_default(),
+        }
     }
 
-    /// The notes for one new or changed service of the declaration, and the folders whose files it loses.
+    /// The notes for one new or changed service of the declaration, and the folders whose files it
+    /// loses.
     pub(in crate::logic::plan) fn notes(&self, name: &str) -> (Vec<String>, Option<String>) {
         let mut loss = None;
         let spec = &self.declaration.services[name];
         let Some(container) = &spec.container else { return (Vec::new(), None) };
-        let before = self.state.services.get(name).and_then(|service| service.spec().container.as_deref());
+        let before =
+            self.state.services.get(name).and_then(|service| service.spec().container.as_deref());
         let mut notes = self.new_volumes(container, before);
         let donor = self.state.donor(name, spec).map(|(task, mut mounts)| {
             // An earlier service of the declaration may get the volume on its own node.
-            mounts.retain(|mount| mount.source.volume().and_then(|volume| self.nodes.get(volume)).is_none_or(|node| *node == task.node));
+            mounts.retain(|mount| {
+                mount
+                    .source
+                    .volume()
+                    .and_then(|volume| self.nodes.get(volume))
+                    .is_none_or(|node| *node == task.node)
+            });
             (task, mounts)
         });
-        let (node, moved) = donor.map_or((None, Vec::new()), |(task, mounts)| (self.state.nodes.get(&task.node), mounts));
+        let (node, moved) = donor.map_or((None, Vec::new()), |(task, mounts)| {
+            (self.state.nodes.get(&task.node), mounts)
+        });
         if let Some(node) = node.filter(|_| !moved.is_empty()) {
             let paths: Vec<&str> = moved.iter().map(|mount| mount.path.as_str()).collect();
-            let others = if self.state.tasks_of(name).filter(|task| task.wanted).count() > 1 { " (the other tasks' are lost)" } else { "" };
-            notes.push(format!("the running task's files in {} move into the volume first{others}", paths.join(" and ")));
+            let others = if self.state.tasks_of(name).filter(|task| task.wanted).count() > 1 {
+                " (the other tasks' are lost)"
+            } else {
+                ""
+            };
+            notes.push(format!(
+                "the running task's files in {} move into the volume first{others}",
+                paths.join(" and ")
+            ));
             notes.push(format!("the service now stays on its node {}", node.name));
         } else if !notes.is_empty() {
             notes.push("so the service stays on its node".into());
         }
         let unkept = container.own_data();
         if !unkept.is_empty() {
-            let (each, loss) = if spec.schedule.is_some() { ("run", "its end") } else { ("task", "an update") };
-            notes.push(format!("each {each} has its own {}, which {loss} loses", unkept.join(" and ")));
+            let (each, loss) =
+                if spec.schedule.is_some() { ("run", "its end") } else { ("task", "an update") };
+            notes.push(format!(
+                "each {each} has its own {}, which {loss} loses",
+                unkept.join(" and ")
+            ));
         }
         if let Some(before) = before {
-            let had = image_volumes::uncovered(container.volumes_of_image(), before).into_iter().chain(before.own_copies());
-            let is_lost = |path: &String| !unkept.contains(path) && !moved.iter().any(|mount| contains(&mount.path, path));
+            let had = image_volumes::uncovered(container.volumes_of_image(), before)
+                .into_iter()
+                .chain(before.own_copies());
+            let is_lost = |path: &String| {
+                !unkept.contains(path) && !moved.iter().any(|mount| contains(&mount.path, path))
+            };
             // A file that is only read from now on has not been written, as far as the user knows.
-            let is_read = |path: &String| container.mounts.iter().any(|mount| mount.path == *path && mount.read_only);
+            let is_read = |path: &String| {
+                container.mounts.iter().any(|mount| mount.path == *path && mount.read_only)
+            };
             let lost: Vec<String> = had.filter(|path| is_lost(path) && !is_read(path)).collect();
-            if !lost.is_empty() && self.state.tasks_of(name).any(|task| task.wanted && task.has_run()) {
+            if !lost.is_empty()
+                && self.state.tasks_of(name).any(|task| task.wanted && task.has_run())
+            {
                 loss = Some(lost.join(" and "));
-                notes.push(format!("what the running task has written to {} is LOST; `disco cp` can save it", lost.join(" and ")));
+                notes.push(format!(
+                    "what the running task has written to {} is LOST; `disco cp` can save it",
+                    lost.join(" and ")
+                ));
             }
             notes.extend(before.mounts.iter().filter_map(|old| self.left_behind(old, container)));
         }
-        for folder in self.state.shared_folders(self.declaration, name).into_iter().filter(|folder| folder.is_apart) {
+        for folder in self
+            .state
+            .shared_folders(self.declaration, name)
+            .into_iter()
+            .filter(|folder| folder.is_apart)
+        {
             let path = folder.path;
             let writer = self.project.short_name(folder.writer);
-            notes.push(format!("it does not see what {writer} writes to {path}, because their data is on different nodes"));
+            notes.push(format!(
+                "it does not see what {writer} writes to {path}, because their data is on \
+                 different nodes"
+            ));
         }
         let prospects = self.state.prospects(name, spec, self.declaration.backups.as_deref());
-        notes.extend(prospects.into_iter().map(|(volume, prospect)| self.copy_first(volume, prospect)));
+        notes.extend(
+            prospects.into_iter().map(|(volume, prospect)| self.copy_first(volume, prospect)),
+        );
         (notes, loss)
     }
 
     /// Says whether the volume is copied before the new image starts on it.
     fn copy_first(&self, volume: &str, prospect: UpdateCopyPlan) -> String {
-        let last = self.state.volume(volume).and_then(|volume| self.state.current_copy(volume.number)?.1.facts);
-        let pause = last.map(|last| format!(" (the last pause was {})", duration(last.paused_ms))).unwrap_or_default();
+        let last = self
+            .state
+            .volume(volume)
+            .and_then(|volume| self.state.current_copy(volume.number)?.1.facts);
+        let pause = last
+            .map(|last| format!(" (the last pause was {})", duration(last.paused_ms)))
+            .unwrap_or_default();
         let volume = self.project.short_volume_name(volume);
         let large = size(COPY_UNASKED_BYTES_MAX);
         let why_not = match prospect {
-            UpdateCopyPlan::Promised => return format!("volume `{volume}` is backed up first{pause}"),
-            UpdateCopyPlan::Tried => return format!("volume `{volume}` is backed up first{pause}, but the update goes on if that fails"),
+            UpdateCopyPlan::Promised => {
+                return format!("volume `{volume}` is backed up first{pause}");
+            }
+            UpdateCopyPlan::Tried => {
+                return format!(
+                    "volume `{volume}` is backed up first{pause}, but the update goes on if that \
+                     fails"
+                );
+            }
             UpdateCopyPlan::First => {
                 return format!(
-                    "volume `{volume}` is backed up first, but the update goes on if that first backup fails or is above {large}"
+                    "volume `{volume}` is backed up first, but the update goes on if that first \
+                     backup fails or is above {large}"
                 );
             }
             UpdateCopyPlan::Off => "its `backup` is off",
@@ -110,27 +172,44 @@ impl<'a> KeptData<'a> {
         let container = self.state.services.get(name)?.spec().container.as_ref()?;
         self.state.tasks_of(name).find(|task| task.wanted && task.has_run())?;
         match container.own_data() {
-            _ if container.image_volumes.is_none() && self.state.allows(kinds::LOCAL_VOLUMES) => Some("a VOLUME of its image".into()),
+            _ if container.image_volumes.is_none() && self.state.allows(kinds::LOCAL_VOLUMES) => {
+                Some("a VOLUME of its image".into())
+            }
             paths if paths.is_empty() => None,
             paths => Some(paths.join(" and ")),
         }
     }
 
     /// The volumes that the container gets without asking for them.
-    fn new_volumes(&self, container: &ContainerSpec, before: Option<&ContainerSpec>) -> Vec<String> {
+    fn new_volumes(
+        &self,
+        container: &ContainerSpec,
+        before: Option<&ContainerSpec>,
+    ) -> Vec<String> {
         let note = |mount: &Mount| {
-            let volume = mount.source.volume().filter(|volume| before.is_none_or(|before| !before.volumes().any(|old| old == *volume)))?;
+            let volume = mount.source.volume().filter(|volume| {
+                before.is_none_or(|before| !before.volumes().any(|old| old == *volume))
+            })?;
             let volume = self.project.short_name(volume);
             match (&mount.source, mount.part()) {
-                _ if mount.filling == Some(MountContent::OfImage) => {
-                    Some(format!("the image's VOLUME {} is the volume `{volume}` (`image_volumes: false` does without)", mount.path))
+                _ if mount.filling == Some(MountContent::OfImage) => Some(format!(
+                    "the image's VOLUME {} is the volume `{volume}` (`image_volumes: false` does \
+                     without)",
+                    mount.path
+                )),
+                (MountSource::Local(files), Some(part))
+                    if part.root != files.written_path() || mount.read_only =>
+                {
+                    Some(format!(
+                        "{} is in the volume `{volume}`, because it overlaps with files that are \
+                         written",
+                        files.written_path()
+                    ))
                 }
-                (MountSource::Local(files), Some(part)) if part.root != files.written_path() || mount.read_only => {
-                    Some(format!("{} is in the volume `{volume}`, because it overlaps with files that are written", files.written_path()))
-                }
-                (MountSource::Local(files), Some(_)) => {
-                    Some(format!("{} is the volume `{volume}` (`:ro` does without)", files.written_path()))
-                }
+                (MountSource::Local(files), Some(_)) => Some(format!(
+                    "{} is the volume `{volume}` (`:ro` does without)",
+                    files.written_path()
+                )),
                 _ => None,
             }
         };
@@ -139,16 +218,25 @@ impl<'a> KeptData<'a> {
 
     /// Says so if the container no longer reaches the files of such a volume.
     fn left_behind(&self, old: &Mount, container: &ContainerSpec) -> Option<String> {
-        let is_implied = old.filling == Some(MountContent::OfImage) || matches!(old.source, MountSource::Local(_));
-        let volume = old.source.volume().filter(|volume| is_implied && !self.merges.iter().any(|merge| merge.from == *volume))?;
+        let is_implied = old.filling == Some(MountContent::OfImage)
+            || matches!(old.source, MountSource::Local(_));
+        let volume = old.source.volume().filter(|volume| {
+            is_implied && !self.merges.iter().any(|merge| merge.from == *volume)
+        })?;
         let is_file = |mount: &Mount| mount.part().is_some_and(|part| part.is_file);
-        let same = container.mounts.iter().find(|mount| mount.source.as_declared() == old.source.as_declared());
+        let same = container
+            .mounts
+            .iter()
+            .find(|mount| mount.source.as_declared() == old.source.as_declared());
         let path = &old.path;
         let short = self.project.short_name(volume);
         if !container.volumes().any(|used| used == volume) {
             return Some(format!("it no longer uses the volume `{short}`, which has its {path}"));
         }
         same.filter(|mount| is_file(mount) != is_file(old))?;
-        Some(format!("{path} changes between file and folder, so it no longer sees what it has there in the volume `{short}`"))
+        Some(format!(
+            "{path} changes between file and folder, so it no longer sees what it has there in \
+             the volume `{short}`"
+        ))
     }
 }

@@ -1,4 +1,5 @@
-//! The parts of a plan about what crosses a border: what a service gets of its node, what is open to the world, and secrets.
+//! The parts of a plan about what crosses a border: what a service gets of its node, what is open
+//! to the world, and secrets.
 
 use crate::logic::state::{SecretChanges, SecretOrigin, State};
 use disco_model::{
@@ -14,50 +15,105 @@ use disco_model::{
 };
 use std::collections::{BTreeMap, BTreeSet};
 
-/// What a service can reach or can be reached by, beyond an ordinary container of its stack. Leaves out what it has already.
-pub(super) fn gained(project: &ProjectName, old: Option<&ServiceSpec>, new: &ServiceSpec, set: &ModuleSet) -> Vec<String> {
+/// What a service can reach or can be reached by, beyond an ordinary container of its stack. Leaves
+/// out what it has already.
+pub(super) fn gained(
+    project: &ProjectName,
+    old: Option<&ServiceSpec>,
+    new: &ServiceSpec,
+    set: &ModuleSet,
+) -> Vec<String> {
     let had = old.map(|old| crossings(project, old, set)).unwrap_or_default();
-    crossings(project, new, set).into_iter().filter(|words| !had.contains(words)).map(|words| format!("it {words}")).collect()
+    crossings(project, new, set)
+        .into_iter()
+        .filter(|words| !had.contains(words))
+        .map(|words| format!("it {words}"))
+        .collect()
 }
 
 fn crossings(project: &ProjectName, spec: &ServiceSpec, set: &ModuleSet) -> Vec<String> {
-    let ports = spec.ports.iter().filter(|port| !port.is_local()).filter_map(|port| Some(OpenPort { port: port.public?, udp: port.udp }));
+    let ports = spec
+        .ports
+        .iter()
+        .filter(|port| !port.is_local())
+        .filter_map(|port| Some(OpenPort { port: port.public?, udp: port.udp }));
     let names = spec.public.iter().flat_map(|public| &public.names);
-    let names =
-        names.map(|name| if name.host.is_empty() && !name.is_webhook() { "the nodes' addresses".to_owned() } else { name.to_string() });
+    let names = names.map(|name| {
+        if name.host.is_empty() && !name.is_webhook() {
+            "the nodes' addresses".to_owned()
+        } else {
+            name.to_string()
+        }
+    });
     let foreign = spec.links.iter().flatten().filter(|(_, target)| !project.owns(target));
-    let local = spec.ports.iter().filter(|port| port.is_local()).filter_map(|port| Some(OpenPort { port: port.public?, udp: port.udp }));
+    let local = spec
+        .ports
+        .iter()
+        .filter(|port| port.is_local())
+        .filter_map(|port| Some(OpenPort { port: port.public?, udp: port.udp }));
     let closed = spec.closed_ports();
-    let private = spec.ports.iter().filter(|port| spec.has_own_network() && port.public.is_none() && !closed.contains(&port.port));
+    let private = spec.ports.iter().filter(|port| {
+        spec.has_own_network() && port.public.is_none() && !closed.contains(&port.port)
+    });
     let networks = spec.network_names().filter(|network| !project.owns(network));
-    let secrets = spec.secrets().filter(|name| set.secrets.as_ref().is_none_or(|own| !own.contains_key(*name)));
+    let secrets = spec
+        .secrets()
+        .filter(|name| set.secrets.as_ref().is_none_or(|own| !own.contains_key(*name)));
     let auths: BTreeSet<&str> = spec.auth_services().filter(|auth| !project.owns(auth)).collect();
-    // On the machine's node, all networks are the cluster's, and a project's own begin with its name.
+    // On the machine's node, all networks are the cluster's, and a project's own begin with its
+    // name.
     let networks = networks.filter(|network| !network.starts_with(&format!("{}_", project.name())));
     let lists = [
         ("opens", ranges(ports)),
         ("opens, for its nodes only,", ranges(local)),
-        ("opens, for nodes and private addresses only,", ranges(private.map(|port| OpenPort { port: port.port, udp: port.udp }))),
+        (
+            "opens, for nodes and private addresses only,",
+            ranges(private.map(|port| OpenPort { port: port.port, udp: port.udp })),
+        ),
         ("is public at", names.collect()),
-        ("links to another project's", foreign.map(|(_, target)| project.short_name(target).into_owned()).collect()),
-        ("has its clients checked by another project's", auths.iter().map(|auth| project.short_name(auth).into_owned()).collect()),
-        ("is in another project's network", networks.map(|network| project.short_name(network).into_owned()).collect()),
-        ("reads the secret", secrets.collect::<BTreeSet<_>>().into_iter().map(|name| format!("`{name}`")).collect()),
+        (
+            "links to another project's",
+            foreign.map(|(_, target)| project.short_name(target).into_owned()).collect(),
+        ),
+        (
+            "has its clients checked by another project's",
+            auths.iter().map(|auth| project.short_name(auth).into_owned()).collect(),
+        ),
+        (
+            "is in another project's network",
+            networks.map(|network| project.short_name(network).into_owned()).collect(),
+        ),
+        (
+            "reads the secret",
+            secrets.collect::<BTreeSet<_>>().into_iter().map(|name| format!("`{name}`")).collect(),
+        ),
     ];
-    let lists = lists.into_iter().filter(|(_, items)| !items.is_empty()).map(|(words, items)| format!("{words} {}", items.join(", ")));
-    let deploys = spec.deploy.as_deref().into_iter().map(|DeploySource { project, git, allow, .. }| {
-        format!("deploys project `{project}` from {git} and grants it {allow}: whoever can push there gets root on the node that builds")
-    });
+    let lists = lists
+        .into_iter()
+        .filter(|(_, items)| !items.is_empty())
+        .map(|(words, items)| format!("{words} {}", items.join(", ")));
+    let deploys =
+        spec.deploy.as_deref().into_iter().map(|DeploySource { project, git, allow, .. }| {
+            format!(
+                "deploys project `{project}` from {git} and grants it {allow}: whoever can push \
+                 there gets root on the node that builds"
+            )
+        });
     deploys.chain(spec.node_rights().iter().map(ToString::to_string)).chain(lists).collect()
 }
 
 /// Like `port 80`, `ports 5000-5099/udp`.
 fn ranges(ports: impl Iterator<Item = OpenPort>) -> Vec<String> {
-    let sorted: Vec<(bool, u16)> = ports.map(|open| (open.udp, open.port)).collect::<BTreeSet<_>>().into_iter().collect();
+    let sorted: Vec<(bool, u16)> =
+        ports.map(|open| (open.udp, open.port)).collect::<BTreeSet<_>>().into_iter().collect();
     let text = |run: &[(bool, u16)]| {
         let ((udp, first), (_, last)) = (run[0], run[run.len() - 1]);
         let udp = if udp { "/udp" } else { "" };
-        if first == last { format!("port {first}{udp}") } else { format!("ports {first}-{last}{udp}") }
+        if first == last {
+            format!("port {first}{udp}")
+        } else {
+            format!("ports {first}-{last}{udp}")
+        }
     };
     sorted.chunk_by(|one, next| one.0 == next.0 && one.1 + 1 == next.1).map(text).collect()
 }
@@ -79,48 +135,86 @@ pub(in crate::logic::plan) fn secrets(
         restarts: BTreeSet<String>,
     }
     let mut lines: BTreeMap<&String, Line> = BTreeMap::new();
-    let is_other = |name: &str| changes.set.get(name).filter(|new| state.secret(project, name).is_none_or(|old| old.sealed != **new.value));
+    let is_other = |name: &str| {
+        changes
+            .set
+            .get(name)
+            .filter(|new| state.secret(project, name).is_none_or(|old| old.sealed != **new.value))
+    };
     for (name, secret) in changes.set.keys().filter_map(|name| Some((name, is_other(name)?))) {
         let line = lines.entry(&secret.stack).or_default();
         match state.secret(project, name) {
             None => line.added.push(name.clone()),
             Some(known) => {
                 line.changed.push(name.clone());
-                line.by_hand.extend((known.set_by == Some(SecretOrigin::Hand)).then(|| name.clone()));
+                line.by_hand
+                    .extend((known.set_by == Some(SecretOrigin::Hand)).then(|| name.clone()));
             }
         }
     }
-    for (name, spec) in declaration.services.iter().filter(|(name, spec)| state.services.contains_key(*name) && spec.schedule.is_none()) {
+    for (name, spec) in declaration
+        .services
+        .iter()
+        .filter(|(name, spec)| state.services.contains_key(*name) && spec.schedule.is_none())
+    {
         for secret in spec.secrets().filter_map(is_other) {
-            lines.entry(&secret.stack).or_default().restarts.insert(project.short_name(name).into_owned());
+            lines
+                .entry(&secret.stack)
+                .or_default()
+                .restarts
+                .insert(project.short_name(name).into_owned());
         }
     }
     let before = state.script_of(project).and_then(|script| script.in_force()?.secrets.as_ref());
-    for (name, secret) in before.into_iter().flatten().filter(|(name, _)| set.secrets.as_ref().is_some_and(|now| !now.contains_key(*name)))
+    for (name, secret) in before
+        .into_iter()
+        .flatten()
+        .filter(|(name, _)| set.secrets.as_ref().is_some_and(|now| !now.contains_key(*name)))
     {
         lines.entry(&secret.stack).or_default().removed.push(name.clone());
     }
-    let line = |(stack, Line { added, changed, by_hand, removed, restarts }): (&String, Line)| PlannedChange::SecretsChanged {
-        stack: stack.clone(),
-        added,
-        changed,
-        by_hand,
-        removed,
-        restarts: restarts.into_iter().collect(),
+    let line = |(stack, Line { added, changed, by_hand, removed, restarts }): (&String, Line)| {
+        PlannedChange::SecretsChanged {
+            stack: stack.clone(),
+            added,
+            changed,
+            by_hand,
+            removed,
+            restarts: restarts.into_iter().collect(),
+        }
     };
     lines.into_iter().map(line).collect()
 }
 
-/// Warns of links that lead to no service. They are no error, because a hook or another project may add the service later.
-pub(crate) fn dead_links(state: &State, project: &ProjectName, declaration: &Declaration) -> Vec<String> {
+/// Warns of links that lead to no service. They are no error, because a hook or another project may
+/// add the service later.
+pub(crate) fn dead_links(
+    state: &State,
+    project: &ProjectName,
+    declaration: &Declaration,
+) -> Vec<String> {
     let exists = |target: &String| {
-        if project.owns(target) { declaration.services.contains_key(target) } else { state.services.contains_key(target) }
+        if project.owns(target) {
+            declaration.services.contains_key(target)
+        } else {
+            state.services.contains_key(target)
+        }
     };
     let mut warnings = Vec::new();
     for (name, spec) in &declaration.services {
-        let targets: BTreeSet<&String> = spec.links.iter().flatten().map(|(_, target)| target).filter(|target| !exists(target)).collect();
+        let targets: BTreeSet<&String> = spec
+            .links
+            .iter()
+            .flatten()
+            .map(|(_, target)| target)
+            .filter(|target| !exists(target))
+            .collect();
         let warning = |target: &String| {
-            format!("service `{}` links to `{}`, but there is no such service", project.short_name(name), project.short_name(target))
+            format!(
+                "service `{}` links to `{}`, but there is no such service",
+                project.short_name(name),
+                project.short_name(target)
+            )
         };
         warnings.extend(targets.into_iter().map(warning));
     }
@@ -132,30 +226,50 @@ pub(crate) fn unprotected_ports(project: &ProjectName, declaration: &Declaration
     let warning = |(name, spec): (&String, &ServiceSpec)| {
         let protected = spec.protected_ports();
         let name = project.short_name(name);
-        let port = spec.ports.iter().filter(|port| !port.udp && !port.is_local()).find(|port| protected.contains(&port.port))?;
+        let port = spec
+            .ports
+            .iter()
+            .filter(|port| !port.udp && !port.is_local())
+            .find(|port| protected.contains(&port.port))?;
         match port.public {
-            Some(number) => Some(format!("service `{name}` protects its route, but port {number} answers everybody: remove that `public`")),
+            Some(number) => Some(format!(
+                "service `{name}` protects its route, but port {number} answers everybody: remove \
+                 that `public`"
+            )),
             None if spec.has_own_network() || spec.network_owner().is_some() => None,
-            None => Some(format!("service `{name}` protects its route, but it is in its node's network: close its port in the firewall")),
+            None => Some(format!(
+                "service `{name}` protects its route, but it is in its node's network: close its \
+                 port in the firewall"
+            )),
         }
     };
     declaration.services.iter().filter_map(warning).collect()
 }
 
 /// Names the services that stay on a volunteer's node only because their volume is there.
-pub(crate) fn on_volunteers(state: &State, project: &ProjectName, declaration: &Declaration) -> Vec<String> {
+pub(crate) fn on_volunteers(
+    state: &State,
+    project: &ProjectName,
+    declaration: &Declaration,
+) -> Vec<String> {
     let note = |(name, spec): (&String, &ServiceSpec)| {
-        let node = |volume| state.nodes.get(&state.volume(volume)?.node).filter(|node| is_volunteer(node));
+        let node =
+            |volume| state.nodes.get(&state.volume(volume)?.node).filter(|node| is_volunteer(node));
         let (volume, node) = spec.data().find_map(|volume| Some((volume, node(volume)?)))?;
         Some(format!(
-            "service `{}` stays on the volunteer's node {}, which has its volume {}: `disco volume move` takes it elsewhere, and `place: {{ \
-             volunteers: true }}` accepts it",
+            "service `{}` stays on the volunteer's node {}, which has its volume {}: `disco \
+             volume move` takes it elsewhere, and `place: {{ volunteers: true }}` accepts it",
             project.short_name(name),
             node.name,
             project.short_name(volume)
         ))
     };
-    declaration.services.iter().filter(|(_, spec)| spec.on_volunteers != Some(true)).filter_map(note).collect()
+    declaration
+        .services
+        .iter()
+        .filter(|(_, spec)| spec.on_volunteers != Some(true))
+        .filter_map(note)
+        .collect()
 }
 
 /// Warns of the parts of a stored version that a rollback does not bring back.
@@ -166,18 +280,30 @@ pub(crate) fn not_restored(
     set: &ModuleSet,
     secrets: &SecretChanges,
 ) -> Vec<String> {
-    let mut warnings: Vec<String> =
-        secrets.kept.iter().map(|name| format!("the secret `{name}` keeps the value from `disco secret set`")).collect();
-    if set.secrets.is_none() && state.secrets_of(project).any(|(_, secret)| secret.stack().is_some()) {
-        warnings.push("an earlier release has stored this version without its secrets, so they keep their present values".into());
+    let mut warnings: Vec<String> = secrets
+        .kept
+        .iter()
+        .map(|name| format!("the secret `{name}` keeps the value from `disco secret set`"))
+        .collect();
+    if set.secrets.is_none()
+        && state.secrets_of(project).any(|(_, secret)| secret.stack().is_some())
+    {
+        warnings.push(
+            "an earlier release has stored this version without its secrets, so they keep their \
+             present values"
+                .into(),
+        );
     }
-    let names = declaration.services.values().filter_map(|spec| Some(&spec.container.as_ref()?.image.name));
-    let unknown = names.filter(|name| set.images.as_ref().is_none_or(|known| !known.contains_key(*name)));
+    let names =
+        declaration.services.values().filter_map(|spec| Some(&spec.container.as_ref()?.image.name));
+    let unknown =
+        names.filter(|name| set.images.as_ref().is_none_or(|known| !known.contains_key(*name)));
     let unknown: BTreeSet<&String> = unknown.collect();
-    warnings.extend(
-        unknown
-            .into_iter()
-            .map(|name| format!("the cluster no longer has the image {name} of this version, and takes the newest of that name")),
-    );
+    warnings.extend(unknown.into_iter().map(|name| {
+        format!(
+            "the cluster no longer has the image {name} of this version, and takes the newest of \
+             that name"
+        )
+    }));
     warnings
 }

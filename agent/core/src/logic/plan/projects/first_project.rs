@@ -22,7 +22,15 @@ pub fn check_first_project(declaration: Declaration) -> Result<Vec<String>, Decl
     let set = ModuleSet::default();
     let mut declared = declaration.with_full_names(&project);
     state.complete(&project, &mut declared, true);
-    state.check_declaration(&project, &declared, &set, &state.secret_changes(&project, &set, false), false).map_err(DeclarationError)?;
+    state
+        .check_declaration(
+            &project,
+            &declared,
+            &set,
+            &state.secret_changes(&project, &set, false),
+            false,
+        )
+        .map_err(DeclarationError)?;
     state.with_settings(&declared.settings).map_err(DeclarationError)?;
     Ok(dead_links(&state, &project, &declared))
 }

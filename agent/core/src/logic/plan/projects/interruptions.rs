@@ -11,36 +11,73 @@ use disco_model::{
 };
 use std::cell::LazyCell;
 
-/// Warns of updates that leave a service without a task, that let two tasks write to one volume, or that start an earlier image on data
-/// that a later one has had.
-pub(crate) fn interruptions(state: &State, project: &ProjectName, declaration: &Declaration, secrets: &SecretChanges) -> Vec<String> {
+/// Warns of updates that leave a service without a task, that let two tasks write to one volume, or
+/// that start an earlier image on data that a later one has had.
+pub(crate) fn interruptions(
+    state: &State,
+    project: &ProjectName,
+    declaration: &Declaration,
+    secrets: &SecretChanges,
+) -> Vec<String> {
     let room = LazyCell::new(|| FreeCapacity::new(state));
     let mut warnings = Vec::new();
     for (name, spec) in &declaration.services {
-        let (Some(service), short) = (state.services.get(name), project.short_name(name)) else { continue };
+        let (Some(service), short) = (state.services.get(name), project.short_name(name)) else {
+            continue;
+        };
         let changed = state.changed_volumes(name, spec);
         if !changed.is_empty() && state.has_run_before(name, spec) {
-            let volumes = changed.iter().map(|volume| project.short_volume_name(volume)).collect::<Vec<_>>().join(", ");
-            warnings.push(format!("service `{short}` gets an earlier image, but a later one may have changed the data in {volumes}"));
+            let volumes = changed
+                .iter()
+                .map(|volume| project.short_volume_name(volume))
+                .collect::<Vec<_>>()
+                .join(", ");
+            warnings.push(format!(
+                "service `{short}` gets an earlier image, but a later one may have changed the \
+                 data in {volumes}"
+            ));
         }
-        let is_other =
-            |secret: &str| secrets.set.get(secret).zip(state.secret(project, secret)).is_some_and(|(new, old)| old.sealed != **new.value);
-        let running = || state.tasks_of(name).filter(|task| task.wanted && task.seen.state == TaskState::Running);
-        let is_replaced =
-            running().any(|task| state.spec_of(task).is_some_and(|runs| !task.outlasts(runs, spec)) || spec.secrets().any(is_other));
-        if !is_replaced || spec.schedule.is_some() || running().count() > spec.update.parallel.max(1) as usize {
+        let is_other = |secret: &str| {
+            secrets
+                .set
+                .get(secret)
+                .zip(state.secret(project, secret))
+                .is_some_and(|(new, old)| old.sealed != **new.value)
+        };
+        let running = || {
+            state.tasks_of(name).filter(|task| task.wanted && task.seen.state == TaskState::Running)
+        };
+        let is_replaced = running().any(|task| {
+            state.spec_of(task).is_some_and(|runs| !task.outlasts(runs, spec))
+                || spec.secrets().any(is_other)
+        });
+        if !is_replaced
+            || spec.schedule.is_some()
+            || running().count() > spec.update.parallel.max(1) as usize
+        {
             continue;
         }
-        let starts_first = spec.update.start_first && spec.may_start_first() && state.donor(name, spec).is_none();
+        let starts_first =
+            spec.update.start_first && spec.may_start_first() && state.donor(name, spec).is_none();
         if !starts_first || room.clone().place(name, service.version + 1, spec, None).is_err() {
-            warnings.push(format!("service `{short}` is interrupted, because its task stops before the new one starts{}", held(spec)));
+            warnings.push(format!(
+                "service `{short}` is interrupted, because its task stops before the new one \
+                 starts{}",
+                held(spec)
+            ));
         } else if spec.update.shares_data.is_some() {
-            warnings.push(format!("the old and the new task of service `{short}` write to its volumes at the same time (`start-first`)"));
+            warnings.push(format!(
+                "the old and the new task of service `{short}` write to its volumes at the same \
+                 time (`start-first`)"
+            ));
         }
     }
     warnings
 }
 
 fn held(spec: &ServiceSpec) -> String {
-    spec.public.as_ref().map(|_| format!("; its clients wait for up to {}", duration(HOLD_MS))).unwrap_or_default()
+    spec.public
+        .as_ref()
+        .map(|_| format!("; its clients wait for up to {}", duration(HOLD_MS)))
+        .unwrap_or_default()
 }

@@ -1,6 +1,7 @@
 //! Finds the nodes that cannot start a service although it runs elsewhere, or has run before.
 //!
-//! A node's test of itself knows only some causes. This rule needs none: it compares nodes. So a mistake in a new version moves nothing.
+//! A node's test of itself knows only some causes. This rule needs none: it compares nodes. So a
+//! mistake in a new version moves nothing.
 
 use crate::logic::state::State;
 use disco_model::{
@@ -36,13 +37,21 @@ impl FailedStarts {
             let since = *self.failing_since.entry(task.number).or_insert(now);
             let wait_ms = if task.started { OLD_MOVES_AFTER_MS } else { NEW_MOVES_AFTER_MS };
             if since + wait_ms <= now && is_proven(state, task) {
-                self.failures.entry(task.service.clone()).or_default().insert(task.node, (now, task.seen.error.clone()));
+                self.failures
+                    .entry(task.service.clone())
+                    .or_default()
+                    .insert(task.node, (now, task.seen.error.clone()));
             }
         }
         self.failures.retain(|service, nodes| {
             nodes.retain(|node, (at, _)| {
-                let has_started = |task: &TaskRecord| task.wanted && task.is_up() && task.seen.pid != 0;
-                let is_mended = state.tasks_of(service).filter(|task| task.node == *node).last().is_some_and(has_started);
+                let has_started =
+                    |task: &TaskRecord| task.wanted && task.is_up() && task.seen.pid != 0;
+                let is_mended = state
+                    .tasks_of(service)
+                    .filter(|task| task.node == *node)
+                    .last()
+                    .is_some_and(has_started);
                 now < *at + NAMED_MS && state.nodes.contains_key(node) && !is_mended
             });
             !nodes.is_empty() && state.services.contains_key(service)
@@ -50,36 +59,61 @@ impl FailedStarts {
     }
 
     pub(super) fn avoids(&self, service: &str, node: NodeId, now: u64) -> bool {
-        self.failures.get(service).and_then(|nodes| nodes.get(&node)).is_some_and(|(at, _)| now < at + AVOIDED_MS)
+        self.failures
+            .get(service)
+            .and_then(|nodes| nodes.get(&node))
+            .is_some_and(|(at, _)| now < at + AVOIDED_MS)
     }
 
     /// Whether the task should move, if another node fits.
     pub(in crate::logic::plan) fn is_stuck(&self, task: &TaskRecord, now: u64) -> bool {
         let wait_ms = if task.started { OLD_MOVES_AFTER_MS } else { NEW_MOVES_AFTER_MS };
-        self.failing_since.get(&task.number).is_some_and(|since| since + wait_ms <= now) && self.avoids(&task.service, task.node, now)
+        self.failing_since.get(&task.number).is_some_and(|since| since + wait_ms <= now)
+            && self.avoids(&task.service, task.node, now)
     }
 
     /// While no task of a service runs, the service's own problem says why.
-    pub(in crate::logic::plan) fn problems<'a>(&'a self, state: &'a State) -> impl Iterator<Item = Problem> + 'a {
-        let running = self.failures.iter().filter(|(service, _)| state.tasks_of(service).any(|task| task.wanted && task.is_up()));
+    pub(in crate::logic::plan) fn problems<'a>(
+        &'a self,
+        state: &'a State,
+    ) -> impl Iterator<Item = Problem> + 'a {
+        let running = self
+            .failures
+            .iter()
+            .filter(|(service, _)| state.tasks_of(service).any(|task| task.wanted && task.is_up()));
         running.flat_map(move |(service, nodes)| {
-            let left =
-                nodes.iter().filter(move |(node, _)| !state.tasks_of(service).any(|task| task.node == **node && fails_to_start(task)));
+            let left = nodes.iter().filter(move |(node, _)| {
+                !state.tasks_of(service).any(|task| task.node == **node && fails_to_start(task))
+            });
             left.filter_map(move |(node, (_, why))| {
-                Some(Problem::StartFails { node: state.nodes.get(node)?.name.clone(), service: service.clone(), why: why.clone() })
+                Some(Problem::StartFails {
+                    node: state.nodes.get(node)?.name.clone(),
+                    service: service.clone(),
+                    why: why.clone(),
+                })
             })
         })
     }
 }
 
-/// A download that makes progress is no failure, although the note of the last attempt is still there.
+/// A download that makes progress is no failure, although the note of the last attempt is still
+/// there.
 fn fails_to_start(task: &TaskRecord) -> bool {
     let has_note = matches!(task.seen.note, Some(TaskNote::NotStarted | TaskNote::ImageNotFetched));
-    task.wanted && has_note && !task.is_up() && task.seen.pid == 0 && task.seen.fetched.is_none_or(|percent| percent == 0)
+    task.wanted
+        && has_note
+        && !task.is_up()
+        && task.seen.pid == 0
+        && task.seen.fetched.is_none_or(|percent| percent == 0)
 }
 
 /// Whether the task's version is known to start.
 fn is_proven(state: &State, task: &TaskRecord) -> bool {
-    state.services.get(&task.service).is_some_and(|service| service.last_completed == Some(task.version))
-        || state.tasks_of(&task.service).any(|other| other.version == task.version && other.node != task.node && other.started)
+    state
+        .services
+        .get(&task.service)
+        .is_some_and(|service| service.last_completed == Some(task.version))
+        || state
+            .tasks_of(&task.service)
+            .any(|other| other.version == task.version && other.node != task.node && other.started)
 }

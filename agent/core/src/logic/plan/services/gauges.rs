@@ -1,7 +1,9 @@
-//! Turns the counters of the nodes into the number of tasks that each service with a range of `replicas` needs.
+//! Turns the counters of the nodes into the number of tasks that each service with a range of
+//! `replicas` needs.
 //!
-//! More tasks need two measurements in a row. Fewer tasks need a margin, during all of `down_after`. What was not measured counts as
-//! needed: the time before this leader, and nodes that do not answer.
+//! More tasks need two measurements in a row. Fewer tasks need a margin, during all of
+//! `down_after`. What was not measured counts as needed: the time before this leader, and nodes
+//! that do not answer.
 
 use crate::logic::{plan::peak::RecentPeak, state::State};
 use disco_model::{
@@ -47,7 +49,10 @@ pub(in crate::logic::plan) struct Gauge {
 
 /// The services that follow the load now. A stopped one keeps its tasks, with their files.
 pub(super) fn following(state: &State) -> impl Iterator<Item = (&ServiceRecord, ReplicaRange)> {
-    let free = state.services.values().filter(|service| service.replicas_by_hand.is_none() && service.halt.is_none());
+    let free = state
+        .services
+        .values()
+        .filter(|service| service.replicas_by_hand.is_none() && service.halt.is_none());
     free.filter_map(|service| Some((service, service.spec().replica_range()?)))
 }
 
@@ -63,9 +68,16 @@ impl LoadGauges {
     }
 
     /// `reading` lacks the nodes that have not answered.
-    pub fn measured(&mut self, state: &State, mut reading: BTreeMap<NodeId, LoadCounters>, now: u64) {
+    pub fn measured(
+        &mut self,
+        state: &State,
+        mut reading: BTreeMap<NodeId, LoadCounters>,
+        now: u64,
+    ) {
         let runs = |task: &TaskRecord| task.seen.state == TaskState::Running;
-        reading.values_mut().for_each(|counters| counters.busy_us.retain(|task, _| state.tasks.get(task).is_some_and(runs)));
+        reading.values_mut().for_each(|counters| {
+            counters.busy_us.retain(|task, _| state.tasks.get(task).is_some_and(runs))
+        });
         let mut before = std::mem::take(&mut self.services);
         for (service, range) in following(state) {
             let mut gauge = before.remove(&service.name).unwrap_or_default();
@@ -77,41 +89,92 @@ impl LoadGauges {
 }
 
 impl Gauge {
-    fn record(&mut self, state: &State, service: &ServiceRecord, range: ReplicaRange, readings: [&Reading; 2], now: u64) {
+    fn record(
+        &mut self,
+        state: &State,
+        service: &ServiceRecord,
+        range: ReplicaRange,
+        readings: [&Reading; 2],
+        now: u64,
+    ) {
         let spec = service.spec();
         let count = state.desired(service);
         let mut need = 0;
         let mut kept = 0;
         let mut texts = Vec::new();
         let mut add = |load: u64, each: u64, unmeasured: u32| {
-            let tasks = |percent: u64| u32::try_from(load.saturating_mul(100).div_ceil(each.max(1) * percent)).unwrap_or(u32::MAX);
-            (need, kept) = (need.max(tasks(100)), kept.max(tasks(MARGIN_PERCENT).saturating_add(unmeasured)));
+            let tasks = |percent: u64| {
+                u32::try_from(load.saturating_mul(100).div_ceil(each.max(1) * percent))
+                    .unwrap_or(u32::MAX)
+            };
+            (need, kept) =
+                (need.max(tasks(100)), kept.max(tasks(MARGIN_PERCENT).saturating_add(unmeasured)));
         };
         if let Some(percent) = range.cpu_percent {
-            let busy = |task: &TaskRecord| per_second(readings, task.node, |counters| counters.busy_us.get(&task.number).copied());
-            let busy_us = state.tasks_of(&service.name).filter_map(busy).fold(0, u64::saturating_add);
-            let unmeasured = state.tasks_of(&service.name).filter(|task| task.wanted && busy(task).is_none()).count();
-            let milli = spec.reserved().cpus_milli.filter(|milli| *milli > 0).or(spec.cpus_milli).unwrap_or(1_000);
+            let busy = |task: &TaskRecord| {
+                per_second(readings, task.node, |counters| {
+                    counters.busy_us.get(&task.number).copied()
+                })
+            };
+            let busy_us =
+                state.tasks_of(&service.name).filter_map(busy).fold(0, u64::saturating_add);
+            let unmeasured = state
+                .tasks_of(&service.name)
+                .filter(|task| task.wanted && busy(task).is_none())
+                .count();
+            let milli = spec
+                .reserved()
+                .cpus_milli
+                .filter(|milli| *milli > 0)
+                .or(spec.cpus_milli)
+                .unwrap_or(1_000);
             add(busy_us, u64::from(milli) * 10 * u64::from(percent), unmeasured as u32);
             texts.push(format!("{} cpus", cores(busy_us / 1_000)));
         }
         if let Some(each) = range.requests {
             // A volunteer gets no visitors, whatever it says.
-            let milli = |counters: &LoadCounters| Some(counters.requests.get(&service.name).map_or(0, |count| count.saturating_mul(1_000)));
-            let rates = || measured_nodes(state).filter(|node| !is_volunteer(node)).map(|node| per_second(readings, node.id, milli));
+            let milli = |counters: &LoadCounters| {
+                Some(
+                    counters
+                        .requests
+                        .get(&service.name)
+                        .map_or(0, |count| count.saturating_mul(1_000)),
+                )
+            };
+            let rates = || {
+                measured_nodes(state)
+                    .filter(|node| !is_volunteer(node))
+                    .map(|node| per_second(readings, node.id, milli))
+            };
             let rate = rates().flatten().fold(0, u64::saturating_add);
             // One node may get all visitors.
-            add(rate, u64::from(each) * 1_000, if rates().any(|rate| rate.is_none()) { count } else { 0 });
+            add(
+                rate,
+                u64::from(each) * 1_000,
+                if rates().any(|rate| rate.is_none()) { count } else { 0 },
+            );
             texts.push(format!("{} requests/s", rate / 1_000));
         }
-        let is_familiar = self.known.replace((range, count)).is_some_and(|before| before.0 == range && before.1 >= count);
-        self.peak.record(if is_familiar { kept.min(range.max) } else { count }, now, range.down_after_ms);
+        let is_familiar = self
+            .known
+            .replace((range, count))
+            .is_some_and(|before| before.0 == range && before.1 >= count);
+        self.peak.record(
+            if is_familiar { kept.min(range.max) } else { count },
+            now,
+            range.down_after_ms,
+        );
         (self.needs, self.load) = ([self.needs[1], need], texts.join(" and "));
         let matters = |node: &NodeId| {
-            (range.requests.is_some() && !is_volunteer(&state.nodes[node])) || state.tasks_of(&service.name).any(|task| task.node == *node)
+            (range.requests.is_some() && !is_volunteer(&state.nodes[node]))
+                || state.tasks_of(&service.name).any(|task| task.node == *node)
         };
-        let silent = measured_nodes(state).map(|node| node.id).filter(|node| !readings[1].contains_key(node)).find(matters);
-        self.silent = silent.map(|node| (node, self.silent.map_or(0, |(_, times)| times).saturating_add(1)));
+        let silent = measured_nodes(state)
+            .map(|node| node.id)
+            .filter(|node| !readings[1].contains_key(node))
+            .find(matters);
+        self.silent =
+            silent.map(|node| (node, self.silent.map_or(0, |(_, times)| times).saturating_add(1)));
     }
 
     pub(in crate::logic::plan) fn need(&self) -> u32 {
@@ -132,8 +195,15 @@ impl Gauge {
 }
 
 /// `None`: a reading lacks the counter, or it has begun again.
-fn per_second(readings: [&Reading; 2], node: NodeId, counter: impl Fn(&LoadCounters) -> Option<u64>) -> Option<u64> {
+fn per_second(
+    readings: [&Reading; 2],
+    node: NodeId,
+    counter: impl Fn(&LoadCounters) -> Option<u64>,
+) -> Option<u64> {
     let old = readings[0].get(&node)?;
     let new = readings[1].get(&node)?;
-    counter(new)?.checked_sub(counter(old)?)?.saturating_mul(1_000).checked_div(new.at_ms.checked_sub(old.at_ms)?)
+    counter(new)?
+        .checked_sub(counter(old)?)?
+        .saturating_mul(1_000)
+        .checked_div(new.at_ms.checked_sub(old.at_ms)?)
 }

@@ -1,6 +1,7 @@
 //! Watches the jobs of `update.before` (`state/services/migrations.rs`).
 //!
-//! Half a migration is worse than a late one. So the job is never moved or repeated, and a newer version or a rollback lets it finish.
+//! Half a migration is worse than a late one. So the job is never moved or repeated, and a newer
+//! version or a rollback lets it finish.
 
 use super::task_status::trouble;
 use crate::logic::{
@@ -28,7 +29,10 @@ pub(super) fn end_of(input: &PlanInput, job: &ServiceRecord) -> Option<String> {
     let Some(task) = input.state.tasks_of(&job.name).next() else {
         // The service and its job would wait for each other.
         let is_stuck = input.state.fills_first(&job.name, job.spec()) == migrated_by(&job.name);
-        return is_stuck.then(|| "this update moves the container's files into a volume; apply it once without `before`".into());
+        return is_stuck.then(|| {
+            "this update moves the container's files into a volume; apply it once without `before`"
+                .into()
+        });
     };
     if task.seen.state.ended() || !task.wanted {
         return Some(trouble(task).unwrap_or("it was interrupted").into());
@@ -37,9 +41,12 @@ pub(super) fn end_of(input: &PlanInput, job: &ServiceRecord) -> Option<String> {
         return Some("its node was removed".into());
     }
     let deadline_ms = job.spec().update.deadline_ms;
-    let took_ms = input.now.mono.saturating_sub(input.observed.rolling_since(&job.name, job.version)?);
+    let took_ms =
+        input.now.mono.saturating_sub(input.observed.rolling_since(&job.name, job.version)?);
     let why = trouble(task).map(|why| format!(": {why}")).unwrap_or_default();
-    (took_ms > deadline_ms).then(|| format!("it had not ended after {} s (`update.deadline`){why}", deadline_ms / 1000))
+    (took_ms > deadline_ms).then(|| {
+        format!("it had not ended after {} s (`update.deadline`){why}", deadline_ms / 1000)
+    })
 }
 
 /// Whether the job can be removed. It stays until its service has taken note of its end.
@@ -50,18 +57,30 @@ pub(in crate::logic::plan) fn is_over(input: &PlanInput, job: &ServiceRecord) ->
 }
 
 /// Why the update of this service must stop.
-pub(in crate::logic::plan) fn failure(input: &PlanInput, service: &ServiceRecord) -> Option<String> {
+pub(in crate::logic::plan) fn failure(
+    input: &PlanInput,
+    service: &ServiceRecord,
+) -> Option<String> {
     service.migration.filter(|step| *step == Migration::Running)?;
     let job = migration_name(&service.name);
-    let why = input.state.services.get(&job).map_or(Some("it was interrupted".into()), |job| end_of(input, job))?;
+    let why = input
+        .state
+        .services
+        .get(&job)
+        .map_or(Some("it was interrupted".into()), |job| end_of(input, job))?;
     Some(match input.state.tasks_of(&job).next() {
         Some(_) => {
             let why = bounded(&why, EVENT_TEXT_BYTES_MAX / 2);
             let job = ProjectName::of(&job).short_name(&job);
             // The job's start has brought the edits into the common volume.
             let edited = service.completed_spec().and_then(|old| service.spec().edited_folder(old));
-            let edited =
-                edited.map(|path| format!("; the old tasks see the new files in {path} until the service goes back")).unwrap_or_default();
+            let edited = edited
+                .map(|path| {
+                    format!(
+                        "; the old tasks see the new files in {path} until the service goes back"
+                    )
+                })
+                .unwrap_or_default();
             format!("`update.before` failed: {why}{edited}; `disco logs {job}` shows its output")
         }
         None => format!("`update.before` did not start: {why}"),
@@ -71,13 +90,20 @@ pub(in crate::logic::plan) fn failure(input: &PlanInput, service: &ServiceRecord
 /// Says so if the service waits for the migration of another one.
 pub(super) fn of_another(state: &State, service: &ServiceRecord) -> Option<String> {
     let other = state.awaited_migration(service)?;
-    Some(format!("it waits for `update.before` of {}, which has the same image", ProjectName::of(other).short_name(other)))
+    Some(format!(
+        "it waits for `update.before` of {}, which has the same image",
+        ProjectName::of(other).short_name(other)
+    ))
 }
 
 /// Says so if the service waits for a migration of which nobody knows whether it still runs.
 pub(super) fn out_of_reach(state: &State, service: &ServiceRecord) -> Option<String> {
     service.migration?;
-    let node = state.tasks_of(&migration_name(&service.name)).find(|task| !task.seen.state.ended())?.node;
+    let node =
+        state.tasks_of(&migration_name(&service.name)).find(|task| !task.seen.state.ended())?.node;
     let name = &state.nodes.get(&node).filter(|node| node.state == NodeState::Lost)?.name;
-    Some(format!("`update.before` may still run on the lost node {name}; if that is gone for good: `disco node rm {name}`"))
+    Some(format!(
+        "`update.before` may still run on the lost node {name}; if that is gone for good: `disco \
+         node rm {name}`"
+    ))
 }

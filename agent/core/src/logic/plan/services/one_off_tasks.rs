@@ -1,4 +1,5 @@
-//! Plans the services that `disco run` and builds create. Such a service has one task, and is removed as soon as the task's program has ended.
+//! Plans the services that `disco run` and builds create. Such a service has one task, and is
+//! removed as soon as the task's program has ended.
 
 use crate::logic::plan::PlanInput;
 use disco_model::{
@@ -9,12 +10,21 @@ use disco_model::{
     },
 };
 
-/// Whether the service is no longer needed. Its task never runs again, not even if its node is lost or leaves the cluster.
+/// Whether the service is no longer needed. Its task never runs again, not even if its node is lost
+/// or leaves the cluster.
 pub(in crate::logic::plan) fn is_over(input: &PlanInput, service: &ServiceRecord) -> bool {
     let is_gone = |node: &NodeRecord| node.state == NodeState::Lost || input.state.is_leaving(node);
-    let ended = |task: &TaskRecord| !task.wanted || task.seen.state.ended() || input.state.nodes.get(&task.node).is_none_or(is_gone);
+    let ended = |task: &TaskRecord| {
+        !task.wanted
+            || task.seen.state.ended()
+            || input.state.nodes.get(&task.node).is_none_or(is_gone)
+    };
     // A build that waits for its turn can go to no other node.
-    let is_closed = |node| input.state.nodes.get(&node).is_none_or(|node| !input.state.takes_tasks(node));
-    let is_stranded = service.spec().builds_on.is_some_and(is_closed) && input.state.tasks_of(&service.name).next().is_none();
-    is_stranded || matches!(service.roll, Rollout::Stopped(_)) || input.state.tasks_of(&service.name).any(ended)
+    let is_closed =
+        |node| input.state.nodes.get(&node).is_none_or(|node| !input.state.takes_tasks(node));
+    let is_stranded = service.spec().builds_on.is_some_and(is_closed)
+        && input.state.tasks_of(&service.name).next().is_none();
+    is_stranded
+        || matches!(service.roll, Rollout::Stopped(_))
+        || input.state.tasks_of(&service.name).any(ended)
 }

@@ -1,4 +1,5 @@
-//! Chooses the node for a task: a node that has room and the right labels, and that runs the fewest copies of the service.
+//! Chooses the node for a task: a node that has room and the right labels, and that runs the fewest
+//! copies of the service.
 //!
 //! If no node is suitable, the error message contains the reason. The filters run one
 //! after the other, and the filter that excludes the last remaining node determines the reason.
@@ -57,8 +58,8 @@ struct Slot<'a> {
     tasks: usize,
     /// The volumes that tasks on this node still use, as pairs of service name and volume name.
     volumes: Vec<(&'a str, &'a str)>,
-    /// True if tasks still run on the node whose service an earlier release has removed. The state no longer contains their spec, so it is
-    /// not known which resources they use.
+    /// True if tasks still run on the node whose service an earlier release has removed. The state
+    /// no longer contains their spec, so it is not known which resources they use.
     is_unclear: bool,
     /// Size of the orders that the node gets for its tasks, in bytes.
     orders_bytes: usize,
@@ -81,7 +82,11 @@ impl<'a> FreeCapacity<'a> {
         let slot = |node: &'a NodeRecord| Slot {
             node,
             memory_free: node.offer().room.memory.unwrap_or(node.memory).into(),
-            cpus_free_milli: node.offer().room.cpus_milli.map_or(i128::from(node.cpus) * 1000, i128::from),
+            cpus_free_milli: node
+                .offer()
+                .room
+                .cpus_milli
+                .map_or(i128::from(node.cpus) * 1000, i128::from),
             ports: Vec::new(),
             tasks: 0,
             volumes: Vec::new(),
@@ -90,8 +95,11 @@ impl<'a> FreeCapacity<'a> {
             runs: BTreeMap::new(),
         };
         let volumes = state.volumes().map(|(name, volume)| (name, volume.node)).collect();
-        let of_guest = |spec: &'a ServiceSpec| Some((spec.network_owner()?, spec.data().find_map(|name| state.volume(name))?.node));
-        let guests = state.services.values().filter_map(|service| of_guest(service.spec())).collect();
+        let of_guest = |spec: &'a ServiceSpec| {
+            Some((spec.network_owner()?, spec.data().find_map(|name| state.volume(name))?.node))
+        };
+        let guests =
+            state.services.values().filter_map(|service| of_guest(service.spec())).collect();
         let mut room = FreeCapacity {
             state,
             guests,
@@ -111,7 +119,12 @@ impl<'a> FreeCapacity<'a> {
     pub(in crate::logic::plan) fn observed(input: &PlanInput<'a>) -> FreeCapacity<'a> {
         let seen = input.observed;
         let now = input.now.mono;
-        let health = NodeHealth { conditions: &seen.conditions, failed_starts: &seen.failed_starts, host_paths: &seen.host_paths, now };
+        let health = NodeHealth {
+            conditions: &seen.conditions,
+            failed_starts: &seen.failed_starts,
+            host_paths: &seen.host_paths,
+            now,
+        };
         FreeCapacity { observed: Some(health), ..FreeCapacity::new(input.state) }
     }
 
@@ -125,7 +138,8 @@ impl<'a> FreeCapacity<'a> {
             })
     }
 
-    /// A task uses its resources until its node reports that it ended, whether the task is wanted or not.
+    /// A task uses its resources until its node reports that it ended, whether the task is wanted
+    /// or not.
     fn count(&mut self, task: &'a TaskRecord, weights: &mut BTreeMap<(&'a str, u64), usize>) {
         let Some(slot) = self.slots.get_mut(&task.node) else { return };
         slot.tasks += 1;
@@ -133,7 +147,10 @@ impl<'a> FreeCapacity<'a> {
         let spec = state.spec_of(task);
         match spec {
             Some(spec) if task.removed.is_some() => slot.orders_bytes += spec.weight(),
-            Some(spec) => slot.orders_bytes += *weights.entry((&task.service, task.version)).or_insert_with(|| spec.weight()),
+            Some(spec) => {
+                slot.orders_bytes +=
+                    *weights.entry((&task.service, task.version)).or_insert_with(|| spec.weight())
+            }
             None => slot.is_unclear |= !task.seen.state.ended(),
         }
         if let Some(spec) = spec.filter(|_| !task.seen.state.ended()) {
@@ -144,13 +161,23 @@ impl<'a> FreeCapacity<'a> {
         }
     }
 
-    /// Reserves room for one task of the service, on any suitable node. If `among` is set, only that node is considered.
+    /// Reserves room for one task of the service, on any suitable node. If `among` is set, only
+    /// that node is considered.
     ///
     /// # Errors
     /// Why no node is suitable, as one sentence.
-    pub fn place(&mut self, service: &'a str, version: u64, spec: &'a ServiceSpec, among: Option<NodeId>) -> Result<NodeId, String> {
-        if let Some(why) =
-            self.state.waits_for_nodes().or_else(|| self.state.waits_for_move(spec)).or_else(|| self.state.lacks_address(service, spec))
+    pub fn place(
+        &mut self,
+        service: &'a str,
+        version: u64,
+        spec: &'a ServiceSpec,
+        among: Option<NodeId>,
+    ) -> Result<NodeId, String> {
+        if let Some(why) = self
+            .state
+            .waits_for_nodes()
+            .or_else(|| self.state.waits_for_move(spec))
+            .or_else(|| self.state.lacks_address(service, spec))
         {
             return Err(why);
         }
@@ -167,7 +194,9 @@ impl<'a> FreeCapacity<'a> {
                 let near = self.node_of_neighbours(spec).filter(|_| among.is_none());
                 near.and_then(|node| choose(Some(node)).ok()).map_or_else(|| choose(among), Ok)?
             }
-            Some(node) => choose(Some(node)).map_err(|why| format!("{why}; {}", self.bound(spec, node)))?,
+            Some(node) => {
+                choose(Some(node)).map_err(|why| format!("{why}; {}", self.bound(spec, node)))?
+            }
         };
         let slot = self.slots.get_mut(&node).expect("it was chosen among the slots");
         self.tasks += 1;
@@ -179,11 +208,18 @@ impl<'a> FreeCapacity<'a> {
         Ok(node)
     }
 
-    /// Reserves room on this node for one task of the service, regardless of where the service's volumes are now.
+    /// Reserves room on this node for one task of the service, regardless of where the service's
+    /// volumes are now.
     ///
     /// # Errors
     /// Why the node is not suitable.
-    pub fn reserve(&mut self, service: &'a str, version: u64, spec: &'a ServiceSpec, node: NodeId) -> Result<(), String> {
+    pub fn reserve(
+        &mut self,
+        service: &'a str,
+        version: u64,
+        spec: &'a ServiceSpec,
+        node: NodeId,
+    ) -> Result<(), String> {
         self.choose(service, version, spec, self.slots.get(&node).into_iter().collect())?;
         self.slots.entry(node).and_modify(|slot| slot.take(service, spec));
         for name in spec.data() {
@@ -192,9 +228,12 @@ impl<'a> FreeCapacity<'a> {
         Ok(())
     }
 
-    /// Frees the resources of a task as if it had ended, so that the caller can test what would fit afterwards.
+    /// Frees the resources of a task as if it had ended, so that the caller can test what would fit
+    /// afterwards.
     pub fn without(&mut self, task: &'a TaskRecord) {
-        let Some(slot) = self.slots.get_mut(&task.node).filter(|_| !task.seen.state.ended()) else { return };
+        let Some(slot) = self.slots.get_mut(&task.node).filter(|_| !task.seen.state.ended()) else {
+            return;
+        };
         let state: &'a State = self.state;
         if let Some(spec) = state.spec_of(task) {
             slot.tasks -= 1;
@@ -204,14 +243,28 @@ impl<'a> FreeCapacity<'a> {
         }
     }
 
-    /// Frees the ports that old tasks of other services have on this node, and that their updates give up. Two services that swap their
-    /// ports would wait for each other otherwise.
+    /// Frees the ports that old tasks of other services have on this node, and that their updates
+    /// give up. Two services that swap their ports would wait for each other otherwise.
     pub(super) fn without_old_ports(&mut self, node: NodeId, service: &str) {
-        let (state, Some(slot)): (&'a State, _) = (self.state, self.slots.get_mut(&node)) else { return };
-        for task in state.tasks.on(node).filter(|task| task.service != service && !task.seen.state.ended()) {
-            let other = state.services.get(&task.service).filter(|other| other.roll == Rollout::InProgress && !state.is_held_back(other));
-            let is_given_up = |port: &&PortSpec| other.is_some_and(|other| fixed_ports(other.spec()).all(|new| !new.collides_with(port)));
-            remove_each(&mut slot.ports, state.spec_of(task).into_iter().flat_map(fixed_ports).filter(is_given_up));
+        let (state, Some(slot)): (&'a State, _) = (self.state, self.slots.get_mut(&node)) else {
+            return;
+        };
+        for task in
+            state.tasks.on(node).filter(|task| task.service != service && !task.seen.state.ended())
+        {
+            let other = state
+                .services
+                .get(&task.service)
+                .filter(|other| other.roll == Rollout::InProgress && !state.is_held_back(other));
+            let is_given_up = |port: &&PortSpec| {
+                other.is_some_and(|other| {
+                    fixed_ports(other.spec()).all(|new| !new.collides_with(port))
+                })
+            };
+            remove_each(
+                &mut slot.ports,
+                state.spec_of(task).into_iter().flat_map(fixed_ports).filter(is_given_up),
+            );
         }
     }
 
@@ -235,11 +288,21 @@ impl<'a> FreeCapacity<'a> {
     /// The volumes are on different nodes, or their node does not accept tasks.
     pub(crate) fn node_of_volumes(&self, spec: &ServiceSpec) -> Result<Option<NodeId>, String> {
         let merged = self.state.merges_into(spec).map(|merge| merge.from.as_str());
-        let mut found = spec.data().chain(merged).filter_map(|name| Some((name, *self.volumes.get(name)?)));
+        let mut found =
+            spec.data().chain(merged).filter_map(|name| Some((name, *self.volumes.get(name)?)));
         let Some((first, node)) = found.next() else { return Ok(None) };
         if let Some((second, other)) = found.find(|(_, other)| *other != node) {
-            let name = |node: NodeId| self.state.nodes.get(&node).map_or_else(|| node.to_string(), |node| node.name.clone());
-            return Err(format!("its volume {first} is on {}, and its volume {second} on {}", name(node), name(other)));
+            let name = |node: NodeId| {
+                self.state
+                    .nodes
+                    .get(&node)
+                    .map_or_else(|| node.to_string(), |node| node.name.clone())
+            };
+            return Err(format!(
+                "its volume {first} is on {}, and its volume {second} on {}",
+                name(node),
+                name(other)
+            ));
         }
         if !self.slots.contains_key(&node) {
             return Err(format!("its volume {first} is on {}", self.state.why_not_there(node)));
@@ -247,8 +310,9 @@ impl<'a> FreeCapacity<'a> {
         Ok(Some(node))
     }
 
-    /// The node of a volume that is tied to the new volumes of this spec through other services. If `a` and `b` share a volume, and `b` and
-    /// `c` share another one, `b` can run only if `a` and `c` have the same node.
+    /// The node of a volume that is tied to the new volumes of this spec through other services. If
+    /// `a` and `b` share a volume, and `b` and `c` share another one, `b` can run only if `a` and
+    /// `c` have the same node.
     fn node_of_neighbours(&self, spec: &ServiceSpec) -> Option<NodeId> {
         let mut open: Vec<&str> = spec.data().collect();
         let mut seen: BTreeSet<&str> = open.iter().copied().collect();
@@ -256,7 +320,12 @@ impl<'a> FreeCapacity<'a> {
             if let Some(node) = self.volumes.get(name) {
                 return Some(*node);
             }
-            let users = self.state.services.values().map(|service| service.spec()).filter(|spec| spec.data().any(|data| data == name));
+            let users = self
+                .state
+                .services
+                .values()
+                .map(|service| service.spec())
+                .filter(|spec| spec.data().any(|data| data == name));
             open.extend(users.flat_map(ServiceSpec::data).filter(|data| seen.insert(*data)));
         }
         None
@@ -264,50 +333,90 @@ impl<'a> FreeCapacity<'a> {
 
     /// Returns a text that names the volume that ties the service to this node.
     fn bound(&self, spec: &ServiceSpec, node: NodeId) -> String {
-        let volume = spec.data().find(|name| self.volumes.get(name) == Some(&node)).unwrap_or_default();
+        let volume =
+            spec.data().find(|name| self.volumes.get(name) == Some(&node)).unwrap_or_default();
         format!("its volume {volume} is on {}", self.slots[&node].node.name)
     }
 
-    /// Whether a task on the node still uses a volume that a new task of the service needs. Two tasks may use one volume at the same time
-    /// only if they belong to different services, and both services still declare the volume, or if the service asks for that.
+    /// Whether a task on the node still uses a volume that a new task of the service needs. Two
+    /// tasks may use one volume at the same time only if they belong to different services, and
+    /// both services still declare the volume, or if the service asks for that.
     fn is_in_use(&self, slot: &Slot, service: &str, spec: &ServiceSpec) -> bool {
-        let declares = |user: &str, name: &str| self.state.services.get(user).is_some_and(|s| s.spec().data().any(|data| data == name));
+        let declares = |user: &str, name: &str| {
+            self.state.services.get(user).is_some_and(|s| s.spec().data().any(|data| data == name))
+        };
         let is_alone = spec.update.shares_data.is_none() && !spec.shares_volumes_among_tasks();
-        let is_rival = |user: &str, name: &str| if user == service { is_alone } else { !declares(user, name) };
-        let blocks = |(user, name): &(&str, &str)| spec.data().any(|data| data == *name) && is_rival(user, name);
-        let is_merged = |(_, name): &(&str, &str)| self.state.merges_into(spec).any(|merge| merge.from == *name);
+        let is_rival =
+            |user: &str, name: &str| if user == service { is_alone } else { !declares(user, name) };
+        let blocks = |(user, name): &(&str, &str)| {
+            spec.data().any(|data| data == *name) && is_rival(user, name)
+        };
+        let is_merged = |(_, name): &(&str, &str)| {
+            self.state.merges_into(spec).any(|merge| merge.from == *name)
+        };
         slot.volumes.iter().any(|used| blocks(used) || is_merged(used))
     }
 
-    /// Where the only task of this service belongs, because services in its network have their volumes there. `None` if it cannot go there.
-    pub(super) fn node_of_guests(&self, service: &str, version: u64, spec: &ServiceSpec) -> Option<NodeId> {
+    /// Where the only task of this service belongs, because services in its network have their
+    /// volumes there. `None` if it cannot go there.
+    pub(super) fn node_of_guests(
+        &self,
+        service: &str,
+        version: u64,
+        spec: &ServiceSpec,
+    ) -> Option<NodeId> {
         let slot = self.slots.get(self.guests.get(service)?)?;
-        let is_free =
-            spec.has_one_task() && self.state.desired(self.state.services.get(service)?) == 1 && self.node_of_neighbours(spec).is_none();
+        let is_free = spec.has_one_task()
+            && self.state.desired(self.state.services.get(service)?) == 1
+            && self.node_of_neighbours(spec).is_none();
         // Its old task may have to make room first.
         let mut then = slot.clone();
-        for task in self.state.tasks_of(service).filter(|task| task.node == slot.node.id && !task.seen.state.ended()) {
+        for task in self
+            .state
+            .tasks_of(service)
+            .filter(|task| task.node == slot.node.id && !task.seen.state.ended())
+        {
             self.state.spec_of(task).into_iter().for_each(|spec| then.give_back(service, spec));
         }
-        (is_free && self.choose(service, version, spec, vec![&then]).is_ok()).then_some(slot.node.id)
+        (is_free && self.choose(service, version, spec, vec![&then]).is_ok())
+            .then_some(slot.node.id)
     }
 
     /// The nodes that have the network for a task with this spec.
-    fn candidates(&self, spec: &ServiceSpec, among: Option<NodeId>) -> Result<Vec<&Slot<'a>>, String> {
+    fn candidates(
+        &self,
+        spec: &ServiceSpec,
+        among: Option<NodeId>,
+    ) -> Result<Vec<&Slot<'a>>, String> {
         let among = spec.builds_on.or(among);
         let all = self.slots.values().filter(|s| among.is_none_or(|node| s.node.id == node));
         let Some(owner) = spec.network_owner() else { return Ok(all.collect()) };
-        let newest = self.state.joinable(owner).filter(|task| among.is_none_or(|node| task.node == node)).map(|task| task.version).max();
-        let nodes: BTreeSet<NodeId> =
-            self.state.joinable(owner).filter(|task| Some(task.version) == newest).map(|task| task.node).collect();
+        let newest = self
+            .state
+            .joinable(owner)
+            .filter(|task| among.is_none_or(|node| task.node == node))
+            .map(|task| task.version)
+            .max();
+        let nodes: BTreeSet<NodeId> = self
+            .state
+            .joinable(owner)
+            .filter(|task| Some(task.version) == newest)
+            .map(|task| task.node)
+            .collect();
         let fit: Vec<&Slot> = all.filter(|s| nodes.contains(&s.node.id)).collect();
         let owner = ProjectName::of(owner).short_name(owner);
-        if fit.is_empty() { Err(format!("it needs the network of {owner}, which runs on no suitable node")) } else { Ok(fit) }
+        if fit.is_empty() {
+            Err(format!("it needs the network of {owner}, which runs on no suitable node"))
+        } else {
+            Ok(fit)
+        }
     }
 
-    /// For each node whose disk is too small for the sizes of its volumes and those that this spec would add: the missing bytes.
+    /// For each node whose disk is too small for the sizes of its volumes and those that this spec
+    /// would add: the missing bytes.
     fn lacking_disk(&self, spec: &ServiceSpec, slots: &[&Slot]) -> BTreeMap<NodeId, u64> {
-        let sized: BTreeMap<&str, u64> = spec.data().filter_map(|name| Some((name, self.state.size_of(name)?))).collect();
+        let sized: BTreeMap<&str, u64> =
+            spec.data().filter_map(|name| Some((name, self.state.size_of(name)?))).collect();
         if sized.is_empty() {
             return BTreeMap::new();
         }
@@ -316,54 +425,88 @@ impl<'a> FreeCapacity<'a> {
             *booked.entry(*node).or_default() += self.state.size_of(name).unwrap_or(0);
         }
         let lack = |node: &NodeRecord| {
-            let added: u64 = sized.iter().filter(|(name, _)| self.volumes.get(*name) != Some(&node.id)).map(|(_, bytes)| bytes).sum();
-            let bytes = (added + booked.get(&node.id).unwrap_or(&0)).saturating_sub(node.offer().room.disk?);
+            let added: u64 = sized
+                .iter()
+                .filter(|(name, _)| self.volumes.get(*name) != Some(&node.id))
+                .map(|(_, bytes)| bytes)
+                .sum();
+            let bytes = (added + booked.get(&node.id).unwrap_or(&0))
+                .saturating_sub(node.offer().room.disk?);
             (added > 0 && bytes > 0).then_some((node.id, bytes))
         };
         slots.iter().filter_map(|slot| lack(slot.node)).collect()
     }
 
-    fn choose(&self, service: &str, version: u64, spec: &ServiceSpec, mut fit: Vec<&Slot>) -> Result<NodeId, String> {
+    fn choose(
+        &self,
+        service: &str,
+        version: u64,
+        spec: &ServiceSpec,
+        mut fit: Vec<&Slot>,
+    ) -> Result<NodeId, String> {
         if fit.is_empty() {
             return Err("no node takes tasks".into());
         }
-        if self.volumes.len() + spec.data().filter(|name| !self.volumes.contains_key(name)).count() > self.state.capacity().volumes {
+        if self.volumes.len() + spec.data().filter(|name| !self.volumes.contains_key(name)).count()
+            > self.state.capacity().volumes
+        {
             return Err(self.state.too_many_volumes());
         }
         fit.retain(|s| !self.is_in_use(s, service, spec));
         if fit.is_empty() {
             return Err("another task that uses its volume has not ended yet".into());
         }
-        let disks = spec.data().filter(|name| !self.volumes.contains_key(name) && self.state.declared_disk(name).is_some()).count();
+        let disks = spec
+            .data()
+            .filter(|name| {
+                !self.volumes.contains_key(name) && self.state.declared_disk(name).is_some()
+            })
+            .count();
         let mut lack = String::new();
-        fit.retain(|s| disks == 0 || self.state.check_takes_disks(s.node.id, disks).map_err(|why| lack = why).is_ok());
+        fit.retain(|s| {
+            disks == 0
+                || self.state.check_takes_disks(s.node.id, disks).map_err(|why| lack = why).is_ok()
+        });
         if fit.is_empty() {
             return Err(lack);
         }
         fit.retain(|s| has_labels(s.node, spec));
         if fit.is_empty() {
-            let labels: Vec<String> = spec.labels.iter().map(|(key, value)| format!("{key}={value}")).collect();
+            let labels: Vec<String> =
+                spec.labels.iter().map(|(key, value)| format!("{key}={value}")).collect();
             return Err(format!("no node has the labels {}", labels.join(", ")));
         }
-        fit.retain(|s| spec.deploy.is_none() || !disco_model::machines::node_image::is_volunteer(s.node));
+        fit.retain(|s| {
+            spec.deploy.is_none() || !disco_model::machines::node_image::is_volunteer(s.node)
+        });
         if fit.is_empty() {
-            return Err("it gets a deploy certificate, and all suitable nodes are volunteers".into());
+            return Err(
+                "it gets a deploy certificate, and all suitable nodes are volunteers".into()
+            );
         }
         fit.retain(|s| self.state.trusts(s.node, spec));
         if fit.is_empty() {
-            return Err(
-                "it has secrets or volumes, and all suitable nodes are volunteers: `place: { volunteers: true }` allows them".into()
-            );
+            return Err("it has secrets or volumes, and all suitable nodes are volunteers: \
+                        `place: { volunteers: true }` allows them"
+                .into());
         }
         fit.retain(|s| self.state.is_eligible(s.node, spec));
         if fit.is_empty() {
-            return Err("it mounts Docker's socket, and no suitable node has `docker` in its disco.toml".into());
+            return Err("it mounts Docker's socket, and no suitable node has `docker` in its \
+                        disco.toml"
+                .into());
         }
         fit.retain(|s| self.state.suits(s.node, spec));
         if fit.is_empty() {
-            let offered = spec.container.iter().filter_map(|container| self.state.architectures_of(&container.image)).flatten();
+            let offered = spec
+                .container
+                .iter()
+                .filter_map(|container| self.state.architectures_of(&container.image))
+                .flatten();
             let offered = offered.map(String::as_str).collect::<Vec<_>>().join(" or ");
-            return Err(format!("its image is for {offered}, and no suitable node has that processor"));
+            return Err(format!(
+                "its image is for {offered}, and no suitable node has that processor"
+            ));
         }
         if let Some(observed) = self.observed {
             let name = &fit[0].node.name;
@@ -372,8 +515,12 @@ impl<'a> FreeCapacity<'a> {
                 return Err(format!("node {name} cannot start tasks"));
             }
             if spec.host_paths().next().is_some() {
-                let allowed =
-                    observed.host_paths.allowed(self.state, (service, spec), fit.iter().map(|s| s.node.id).collect(), observed.now)?;
+                let allowed = observed.host_paths.allowed(
+                    self.state,
+                    (service, spec),
+                    fit.iter().map(|s| s.node.id).collect(),
+                    observed.now,
+                )?;
                 fit.retain(|s| allowed.contains(&s.node.id));
             }
         }
@@ -393,61 +540,100 @@ impl<'a> FreeCapacity<'a> {
         if fit.is_empty() {
             return Err("each suitable node has used up its share of the disk".into());
         }
-        // The file of a volume takes only what its data needs, so a disk may be overbooked, unless it is lent.
+        // The file of a volume takes only what its data needs, so a disk may be overbooked, unless
+        // it is lent.
         let lacking = self.lacking_disk(spec, &fit);
         fit.retain(|s| s.node.offer().lent.disk.is_none() || !lacking.contains_key(&s.node.id));
-        if let Some((node, bytes)) = lacking.iter().min_by_key(|(_, bytes)| **bytes).filter(|_| fit.is_empty()) {
+        if let Some((node, bytes)) =
+            lacking.iter().min_by_key(|(_, bytes)| **bytes).filter(|_| fit.is_empty())
+        {
             let name = &self.slots[node].node.name;
-            return Err(format!("no node's `disk` has room for the `size` of its volumes ({name} lacks {})", size(*bytes)));
+            return Err(format!(
+                "no node's `disk` has room for the `size` of its volumes ({name} lacks {})",
+                size(*bytes)
+            ));
         }
         let reserved = spec.reserved();
         if reserved != Reservation::default() || !spec.may_overlap() {
             fit.retain(|s| !s.is_unclear);
             if fit.is_empty() {
-                return Err("tasks of a removed service have not ended yet on the nodes with enough room".into());
+                return Err("tasks of a removed service have not ended yet on the nodes with \
+                            enough room"
+                    .into());
             }
         }
         if let Some(memory) = reserved.memory {
-            let most = fit.iter().max_by_key(|s| s.memory_free).map(|s| (s.memory_free, s.node.name.clone()));
+            let most = fit
+                .iter()
+                .max_by_key(|s| s.memory_free)
+                .map(|s| (s.memory_free, s.node.name.clone()));
             fit.retain(|s| s.memory_free >= memory.into());
             if let Some((free, name)) = most.filter(|_| fit.is_empty()) {
-                return Err(format!("no node has {} free (most is {}, on {name})", size(memory), size(positive(free))));
+                return Err(format!(
+                    "no node has {} free (most is {}, on {name})",
+                    size(memory),
+                    size(positive(free))
+                ));
             }
         }
         if let Some(cpus) = reserved.cpus_milli {
-            let most = fit.iter().max_by_key(|s| s.cpus_free_milli).map(|s| (s.cpus_free_milli, s.node.name.clone()));
+            let most = fit
+                .iter()
+                .max_by_key(|s| s.cpus_free_milli)
+                .map(|s| (s.cpus_free_milli, s.node.name.clone()));
             fit.retain(|s| s.cpus_free_milli >= cpus.into());
             if let Some((free, name)) = most.filter(|_| fit.is_empty()) {
-                return Err(format!("no node has {} cpus free (most is {}, on {name})", cores(u64::from(cpus)), cores(positive(free))));
+                return Err(format!(
+                    "no node has {} cpus free (most is {}, on {name})",
+                    cores(u64::from(cpus)),
+                    cores(positive(free))
+                ));
             }
         }
         for port in fixed_ports(spec) {
             fit.retain(|s| !s.ports.iter().any(|used| used.collides_with(port)));
             // Nodes on one machine have their own addresses, but share each that `at` names.
-            let has_it = |s: &Slot| s.shares_machine() && s.ports.iter().any(|used| used.at.is_some() && used.collides_with(port));
+            let has_it = |s: &Slot| {
+                s.shares_machine()
+                    && s.ports.iter().any(|used| used.at.is_some() && used.collides_with(port))
+            };
             if port.at.is_some() && self.slots.values().any(has_it) {
                 fit.retain(|s| !s.shares_machine());
             }
             if fit.is_empty() {
-                return Err(format!("port {} is in use on each suitable node", port.public.unwrap_or(port.port)));
+                return Err(format!(
+                    "port {} is in use on each suitable node",
+                    port.public.unwrap_or(port.port)
+                ));
             }
         }
-        let fellows: BTreeSet<&str> = self.state.fellows(service, spec).map(|fellow| fellow.name.as_str()).collect();
+        let fellows: BTreeSet<&str> =
+            self.state.fellows(service, spec).map(|fellow| fellow.name.as_str()).collect();
         // If the only task has stopped first, its node has the new image, or most of its layers.
-        let is_ready = |task: &&TaskRecord| spec.has_one_task() && !task.wanted && task.version != version && !spec.update.start_first;
+        let is_ready = |task: &&TaskRecord| {
+            spec.has_one_task()
+                && !task.wanted
+                && task.version != version
+                && !spec.update.start_first
+        };
         let ready = self.state.tasks_of(service).find(is_ready).map(|task| task.node);
         // Nodes without the label count as one zone.
         let mut in_zone: BTreeMap<Option<&String>, usize> = BTreeMap::new();
         if spec.spread_zones == Some(true) {
             for slot in self.slots.values() {
-                *in_zone.entry(slot.node.labels.get(ZONE)).or_default() += slot.runs.get(&(service, version)).copied().unwrap_or(0);
+                *in_zone.entry(slot.node.labels.get(ZONE)).or_default() +=
+                    slot.runs.get(&(service, version)).copied().unwrap_or(0);
             }
         }
         let best = fit.into_iter().min_by_key(|s| {
-            let avoided = s.runs.keys().any(|(name, _)| spec.avoid.iter().any(|avoid| avoid == name));
+            let avoided =
+                s.runs.keys().any(|(name, _)| spec.avoid.iter().any(|avoid| avoid == name));
             let same = s.runs.get(&(service, version)).copied().unwrap_or(0);
             // For a new disk, prefer a zone with a second node to which the disk can move.
-            let is_near = |other: &NodeId| *other != s.node.id && self.state.disk_zone(*other) == self.state.disk_zone(s.node.id);
+            let is_near = |other: &NodeId| {
+                *other != s.node.id
+                    && self.state.disk_zone(*other) == self.state.disk_zone(s.node.id)
+            };
             let is_alone = disks > 0 && !self.slots.keys().any(is_near);
             let fellows = s.runs.keys().filter(|(name, _)| fellows.contains(name)).count();
             // Tasks that are ending do not count: the choice may hold for good.
@@ -473,7 +659,10 @@ impl<'a> FreeCapacity<'a> {
 impl<'a> Slot<'a> {
     /// Nodes that reach each other at loopback addresses are on one machine.
     fn shares_machine(&self) -> bool {
-        self.node.address.parse().is_ok_and(|address: core::net::SocketAddr| address.ip().is_loopback())
+        self.node
+            .address
+            .parse()
+            .is_ok_and(|address: core::net::SocketAddr| address.ip().is_loopback())
     }
 
     fn take(&mut self, service: &'a str, spec: &'a ServiceSpec) {

@@ -20,56 +20,110 @@ use disco_model::{
 };
 
 /// The services that do not run as declared.
-pub(in crate::logic::plan) fn problems(input: &PlanInput, unplaced: &UnplacedReplicas, problems: &mut Vec<Problem>) {
+pub(in crate::logic::plan) fn problems(
+    input: &PlanInput,
+    unplaced: &UnplacedReplicas,
+    problems: &mut Vec<Problem>,
+) {
     problems.extend(input.state.port_problems());
     problems.extend(input.state.rollback_problems());
-    // Skip the services that `disco run` creates, because that command reports their problems itself.
-    for service in input.state.services.values().filter(|service| single_of(&service.name).is_none()) {
+    // Skip the services that `disco run` creates, because that command reports their problems
+    // itself.
+    for service in
+        input.state.services.values().filter(|service| single_of(&service.name).is_none())
+    {
         let name = &service.name;
         let version = service.version;
         if let Rollout::Stopped(why) = &service.roll {
-            problems.push(Problem::UpdateStopped { service: name.clone(), version, why: why.clone() });
+            problems.push(Problem::UpdateStopped {
+                service: name.clone(),
+                version,
+                why: why.clone(),
+            });
         }
         if service.spec().schedule.is_some() {
-            schedules::problems(service, unplaced.get(name).and_then(|whys| whys.first()).map(String::as_str), problems);
+            schedules::problems(
+                service,
+                unplaced.get(name).and_then(|whys| whys.first()).map(String::as_str),
+                problems,
+            );
             continue;
         }
         let wanted = || input.state.tasks_of(name).filter(|t| t.wanted);
         // A task that has finished needs no node. Any other may have ended with its node.
         let is_up = |task: &&TaskRecord| {
-            task.seen.state == TaskState::Exited || task.is_up_on(input.state.nodes.get(&task.node).map(|node| node.state))
+            task.seen.state == TaskState::Exited
+                || task.is_up_on(input.state.nodes.get(&task.node).map(|node| node.state))
         };
         let up = wanted().filter(is_up).count();
         let desired = input.state.desired(service);
-        let job_waits = service.migration.and_then(|_| unplaced.get(&migration_name(name))?.first());
         let job_waits =
-            job_waits.map(|why| format!("`update.before` cannot start: {why}")).or_else(|| migrations::out_of_reach(input.state, service));
-        let lacks_secret =
-            || input.state.missing_secret(name, service.spec()).filter(|_| service.roll == Rollout::InProgress && desired > 0);
+            service.migration.and_then(|_| unplaced.get(&migration_name(name))?.first());
+        let job_waits = job_waits
+            .map(|why| format!("`update.before` cannot start: {why}"))
+            .or_else(|| migrations::out_of_reach(input.state, service));
+        let lacks_secret = || {
+            input
+                .state
+                .missing_secret(name, service.spec())
+                .filter(|_| service.roll == Rollout::InProgress && desired > 0)
+        };
         if up < desired as usize {
-            let migrates = (service.migration == Some(Migration::Running)).then(|| "`update.before` runs first".to_owned());
+            let migrates = (service.migration == Some(Migration::Running))
+                .then(|| "`update.before` runs first".to_owned());
             let failing = || wanted().filter(|t| !t.is_up()).find_map(trouble);
-            let why = unplaced.get(name).and_then(|whys| whys.first()).map(String::as_str).or_else(failing);
-            let why = service.copies().awaited().or(why.map(str::to_owned)).or(job_waits).or(migrates);
-            let is_final = wanted().any(|task| task.seen.state == TaskState::Failed && is_over(input.state, task));
-            problems.push(Problem::TasksMissing { service: name.clone(), up, desired, why, is_final });
+            let why = unplaced
+                .get(name)
+                .and_then(|whys| whys.first())
+                .map(String::as_str)
+                .or_else(failing);
+            let why =
+                service.copies().awaited().or(why.map(str::to_owned)).or(job_waits).or(migrates);
+            let is_final = wanted()
+                .any(|task| task.seen.state == TaskState::Failed && is_over(input.state, task));
+            problems.push(Problem::TasksMissing {
+                service: name.clone(),
+                up,
+                desired,
+                why,
+                is_final,
+            });
         } else if let why @ Some(_) = input.state.waits_to_start(service) {
-            problems.push(Problem::TasksMissing { service: name.clone(), up: 0, desired, why, is_final: false });
-        } else if let Some(why) = input.state.waits_for_others(service).or(job_waits).or_else(lacks_secret) {
+            problems.push(Problem::TasksMissing {
+                service: name.clone(),
+                up: 0,
+                desired,
+                why,
+                is_final: false,
+            });
+        } else if let Some(why) =
+            input.state.waits_for_others(service).or(job_waits).or_else(lacks_secret)
+        {
             problems.push(Problem::UpdateWaits { service: name.clone(), version, why });
         }
-        let is_lost = |task: &&TaskRecord| input.state.nodes.get(&task.node).is_some_and(|node| node.state == NodeState::Lost);
+        let is_lost = |task: &&TaskRecord| {
+            input.state.nodes.get(&task.node).is_some_and(|node| node.state == NodeState::Lost)
+        };
         if let Some(why) = wanted().filter(is_lost).find_map(|task| bound(input.state, task)) {
             problems.push(Problem::ServiceWaitsForVolume { service: name.clone(), why });
         }
         if let Some(held) = service.held_files.iter().flatten().next() {
-            problems.push(Problem::FilesHeldBack { service: name.clone(), path: held.path.clone(), files: held.list() });
+            problems.push(Problem::FilesHeldBack {
+                service: name.clone(),
+                path: held.path.clone(),
+                files: held.list(),
+            });
         }
-        // The supervisor clears a task's error when the task starts to run. So if a running task has an error, the error arose after the
-        // start: part of its output was lost, or the image of the next version cannot be fetched.
+        // The supervisor clears a task's error when the task starts to run. So if a running task
+        // has an error, the error arose after the start: part of its output was lost, or the image
+        // of the next version cannot be fetched.
         // A new task without its image causes no other problem as long as the old tasks run.
-        let lacks_image = |t: &TaskRecord| up >= desired as usize && t.seen.note == Some(TaskNote::ImageNotFetched);
-        if let Some(task) = wanted().find(|t| (t.seen.state == TaskState::Running && !t.seen.error.is_empty()) || lacks_image(t)) {
+        let lacks_image = |t: &TaskRecord| {
+            up >= desired as usize && t.seen.note == Some(TaskNote::ImageNotFetched)
+        };
+        if let Some(task) = wanted().find(|t| {
+            (t.seen.state == TaskState::Running && !t.seen.error.is_empty()) || lacks_image(t)
+        }) {
             problems.push(Problem::TaskTroubled {
                 service: name.clone(),
                 task: format!("{name}.{}", task.number.0),

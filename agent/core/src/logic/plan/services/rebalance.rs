@@ -1,4 +1,5 @@
-//! When replicas may move to a node that has returned or joined. `rollout.rs` starts the new task first, and then drops the surplus one.
+//! When replicas may move to a node that has returned or joined. `rollout.rs` starts the new task
+//! first, and then drops the surplus one.
 
 use crate::logic::state::State;
 use disco_model::{
@@ -12,28 +13,39 @@ use disco_model::{
 };
 use std::collections::BTreeMap;
 
-/// A node gets tasks from others once it has been ready for this long. The time doubles with each loss.
+/// A node gets tasks from others once it has been ready for this long. The time doubles with each
+/// loss.
 const STEADY_MS: u64 = 15_000;
-/// A node that has been ready for this long, which is also the longest wait, has its losses forgiven.
+/// A node that has been ready for this long, which is also the longest wait, has its losses
+/// forgiven.
 const FORGIVEN_AFTER_MS: u64 = 32 * STEADY_MS;
 
 #[derive(Clone, Debug, Default)]
 pub(in crate::logic::plan) struct NodeStability {
-    /// For each node: since when this leader has seen it take tasks, and how often it has stopped doing so.
+    /// For each node: since when this leader has seen it take tasks, and how often it has stopped
+    /// doing so.
     nodes: BTreeMap<NodeId, (Option<u64>, u32)>,
-    /// For each service: when one of its tasks was last stopped before it had run, although no update was under way.
+    /// For each service: when one of its tasks was last stopped before it had run, although no
+    /// update was under way.
     failed_at: BTreeMap<String, u64>,
 }
 
 impl NodeStability {
-    pub(in crate::logic::plan) fn watch(&mut self, state: &State, is_broken: impl Fn(NodeId) -> bool, now: u64) {
+    pub(in crate::logic::plan) fn watch(
+        &mut self,
+        state: &State,
+        is_broken: impl Fn(NodeId) -> bool,
+        now: u64,
+    ) {
         self.failed_at.retain(|_, at| now < *at + FORGIVEN_AFTER_MS);
-        for task in state.tasks.values().filter(|task| !task.wanted && !task.started && state.is_present(task.node)) {
-            if state
-                .services
-                .get(&task.service)
-                .is_some_and(|service| service.last_completed == Some(task.version) && service.version == task.version)
-            {
+        for task in state
+            .tasks
+            .values()
+            .filter(|task| !task.wanted && !task.started && state.is_present(task.node))
+        {
+            if state.services.get(&task.service).is_some_and(|service| {
+                service.last_completed == Some(task.version) && service.version == task.version
+            }) {
                 self.failed_at.insert(task.service.clone(), now);
             }
         }
@@ -62,42 +74,65 @@ impl NodeStability {
 /// Whether a further task of the service may start, and any old one end, without a loss.
 pub(super) fn may_move(state: &State, service: &ServiceRecord) -> bool {
     let spec = service.spec();
-    let is_shared = || state.services.values().any(|other| other.spec().network_owner() == Some(&service.name));
-    let is_at_rest = service.roll == Rollout::Done && service.halt.is_none() && state.hold().is_none();
+    let is_shared =
+        || state.services.values().any(|other| other.spec().network_owner() == Some(&service.name));
+    let is_at_rest =
+        service.roll == Rollout::Done && service.halt.is_none() && state.hold().is_none();
     is_at_rest && !has_data(spec) && spec.network_owner().is_none() && !is_shared()
 }
 
 /// A `VOLUME` of the image is among the own files of a replica.
 pub(in crate::logic::plan) fn has_data(spec: &ServiceSpec) -> bool {
-    let has_own = spec.container.iter().any(|one| matches!(&one.image_volumes, Some(ImageVolumes::At(paths)) if !paths.is_empty()));
+    let has_own = spec.container.iter().any(
+        |one| matches!(&one.image_volumes, Some(ImageVolumes::At(paths)) if !paths.is_empty()),
+    );
     has_own || spec.data().next().is_some() || spec.host_paths().any(|(_, is_written)| is_written)
 }
 
-/// The node with the most tasks of the service and their number, if a node that could run them has two fewer. `without` does not count.
-pub(super) fn crowded(state: &State, service: &ServiceRecord, without: Option<&TaskRecord>) -> Option<(NodeId, usize)> {
+/// The node with the most tasks of the service and their number, if a node that could run them has
+/// two fewer. `without` does not count.
+pub(super) fn crowded(
+    state: &State,
+    service: &ServiceRecord,
+    without: Option<&TaskRecord>,
+) -> Option<(NodeId, usize)> {
     let spec = service.spec();
-    if spec.replicas == Replicas::EveryNode || spec.schedule.is_some() || state.nodes.len() < 2 || state.desired(service) < 2 {
+    if spec.replicas == Replicas::EveryNode
+        || spec.schedule.is_some()
+        || state.nodes.len() < 2
+        || state.desired(service) < 2
+    {
         return None;
     }
     let mut on: BTreeMap<NodeId, usize> = BTreeMap::new();
-    for task in state.tasks_of(&service.name).filter(|task| task.wanted && !task.seen.state.ended() && Some(*task) != without) {
+    for task in state
+        .tasks_of(&service.name)
+        .filter(|task| task.wanted && !task.seen.state.ended() && Some(*task) != without)
+    {
         *on.entry(task.node).or_default() += 1;
     }
-    let (node, most) = on.iter().max_by_key(|(_, count)| **count).filter(|(_, most)| **most >= 2)?;
-    let mut open = state.nodes.values().filter(|node| state.takes_tasks(node) && state.is_eligible(node, spec) && state.suits(node, spec));
+    let (node, most) =
+        on.iter().max_by_key(|(_, count)| **count).filter(|(_, most)| **most >= 2)?;
+    let mut open = state.nodes.values().filter(|node| {
+        state.takes_tasks(node) && state.is_eligible(node, spec) && state.suits(node, spec)
+    });
     open.any(|other| on.get(&other.id).unwrap_or(&0) + 2 <= *most).then_some((*node, *most))
 }
 
 pub(crate) fn notes(state: &State) -> impl Iterator<Item = String> {
-    state.services.values().filter(|service| service.roll == Rollout::Done && service.halt.is_none()).filter_map(|service| {
-        let (node, count) = crowded(state, service, None)?;
-        let name = &service.name;
-        let node = &state.nodes.get(&node)?.name;
-        let all = state.desired(service);
-        let then = match may_move(state, service) {
-            true => "they spread when another node is steady and suits them",
-            false => "they stay there, because they have data or share a network",
-        };
-        Some(format!("service {name} has {count} of its {all} tasks on {node}: {then}"))
-    })
+    state
+        .services
+        .values()
+        .filter(|service| service.roll == Rollout::Done && service.halt.is_none())
+        .filter_map(|service| {
+            let (node, count) = crowded(state, service, None)?;
+            let name = &service.name;
+            let node = &state.nodes.get(&node)?.name;
+            let all = state.desired(service);
+            let then = match may_move(state, service) {
+                true => "they spread when another node is steady and suits them",
+                false => "they stay there, because they have data or share a network",
+            };
+            Some(format!("service {name} has {count} of its {all} tasks on {node}: {then}"))
+        })
 }

@@ -1,4 +1,5 @@
-//! `replicas: { min, max }`: asks for measurements, and sets the number of tasks that `gauges.rs` has found.
+//! `replicas: { min, max }`: asks for measurements, and sets the number of tasks that `gauges.rs`
+//! has found.
 
 use super::gauges::{following, measured_nodes};
 use crate::logic::plan::{CallKey, Decision, PlanInput, PlannedCall};
@@ -8,16 +9,28 @@ pub(in crate::logic::plan) fn decide(input: &PlanInput, decisions: &mut Vec<Deci
     let state = input.state;
     let gauges = &input.observed.gauges;
     let now = input.now.mono;
-    let Some(every_ms) = following(state).map(|(_, range)| (range.down_after_ms / 10).clamp(1_000, 10_000)).min() else { return };
-    if gauges.measured_at.is_none_or(|at| at + every_ms <= now) && input.observed.may_call(CallKey::Measure, now) {
-        decisions.push(Decision::Call(PlannedCall::Measure(measured_nodes(state).map(|node| (node.id, node.address.clone())).collect())));
+    let Some(every_ms) =
+        following(state).map(|(_, range)| (range.down_after_ms / 10).clamp(1_000, 10_000)).min()
+    else {
+        return;
+    };
+    if gauges.measured_at.is_none_or(|at| at + every_ms <= now)
+        && input.observed.may_call(CallKey::Measure, now)
+    {
+        decisions.push(Decision::Call(PlannedCall::Measure(
+            measured_nodes(state).map(|node| (node.id, node.address.clone())).collect(),
+        )));
     }
     for (service, range) in following(state) {
         let Some(gauge) = gauges.services.get(&service.name) else { continue };
         let count = gauge.wanted(range, state.desired(service));
         if count != state.desired(service) {
             let why = format!("its load is {}", gauge.load);
-            decisions.push(Decision::Propose(Command::Load(LoadChange::Replicas { service: service.name.clone(), count, why })));
+            decisions.push(Decision::Propose(Command::Load(LoadChange::Replicas {
+                service: service.name.clone(),
+                count,
+                why,
+            })));
         }
     }
 }
@@ -29,7 +42,10 @@ pub(in crate::logic::plan) fn problems(input: &PlanInput, problems: &mut Vec<Pro
             problems.push(Problem::ReplicasAtMax { service: service.name.clone(), max: range.max });
         }
         if let Some(node) = gauge.silent_node().and_then(|node| input.state.nodes.get(&node)) {
-            problems.push(Problem::LoadUnknown { service: service.name.clone(), node: node.name.clone() });
+            problems.push(Problem::LoadUnknown {
+                service: service.name.clone(),
+                node: node.name.clone(),
+            });
         }
     }
 }
@@ -39,8 +55,11 @@ pub(in crate::logic::plan) fn notes(input: &PlanInput) -> impl Iterator<Item = S
         let name = &service.name;
         let range = service.spec().replica_range()?;
         match service.replicas_by_hand {
-            Some(_) => Some(format!("service {name} was scaled by hand, and follows the load again after `disco apply`")),
-            None => (input.state.desired(service) == range.max).then(|| format!("service {name} is at its `max` of {} tasks", range.max)),
+            Some(_) => Some(format!(
+                "service {name} was scaled by hand, and follows the load again after `disco apply`"
+            )),
+            None => (input.state.desired(service) == range.max)
+                .then(|| format!("service {name} is at its `max` of {} tasks", range.max)),
         }
     })
 }

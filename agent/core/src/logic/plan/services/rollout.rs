@@ -1,22 +1,28 @@
 //! Services: places tasks on nodes as declared, and replaces an old version with a new one.
 //!
-//! Nothing is stored between two plans. Each plan derives everything from the records: which tasks stay, which must be replaced, how many
-//! may be replaced now, and whether the new version works. So a new leader continues where the last one stopped.
+//! Nothing is stored between two plans. Each plan derives everything from the records: which tasks
+//! stay, which must be replaced, how many may be replaced now, and whether the new version works.
+//! So a new leader continues where the last one stopped.
 //! - A task *stays* if it has the desired version and is allowed to remain on its node.
-//! - A task *leaves* if its version is being replaced or it must move off its node. It still counts as one of the service's copies until
-//!   its replacement is up.
+//! - A task *leaves* if its version is being replaced or it must move off its node. It still counts
+//!   as one of the service's copies until its replacement is up.
 //! - A task is *up* if `TaskRecord::is_up` returns true, which means that it needs no replacement.
-//! - A task with a volume can run only where the volume is. So it stays on a drained node. If its node is lost, the task waits for the node
-//!   to return.
-//! - A task in another task's network stops with that task. The volumes of each tie both to their node.
-//! - A task moves off a node that cannot start it (`cluster/conditions.rs`, `failed_starts.rs`), and off a crowded one (`rebalance.rs`).
-//! - A task that hands its files over (`state/services/hand_over.rs`) stops first, and its successor gets its node.
+//! - A task with a volume can run only where the volume is. So it stays on a drained node. If its
+//!   node is lost, the task waits for the node to return.
+//! - A task in another task's network stops with that task. The volumes of each tie both to their
+//!   node.
+//! - A task moves off a node that cannot start it (`cluster/conditions.rs`, `failed_starts.rs`),
+//!   and off a crowded one (`rebalance.rs`).
+//! - A task that hands its files over (`state/services/hand_over.rs`) stops first, and its
+//!   successor gets its node.
 
 use super::{
     migrations, one_off_tasks,
     placement::FreeCapacity,
     rebalance, schedules,
-    task_status::{bound, fails_slowly, has_failed, is_over, keeps_ending, lacks_next_image, trouble},
+    task_status::{
+        bound, fails_slowly, has_failed, is_over, keeps_ending, lacks_next_image, trouble,
+    },
 };
 use crate::logic::{
     kinds,
@@ -40,10 +46,12 @@ use std::{
     collections::{BTreeMap, BTreeSet},
 };
 
-/// Tasks move away from a node that has been lost for longer than this. If the node returns earlier, it keeps its tasks.
+/// Tasks move away from a node that has been lost for longer than this. If the node returns
+/// earlier, it keeps its tasks.
 pub(crate) const TASKS_MOVE_AFTER_MS: u64 = 5_000;
 
-/// A plan ends after about this many commands, and the next one goes on. Managers send no heartbeats while they apply them.
+/// A plan ends after about this many commands, and the next one goes on. Managers send no
+/// heartbeats while they apply them.
 const COMMANDS_PER_PLAN: usize = 256;
 
 const ENDING: &str = "the task that it replaces has not ended yet";
@@ -51,7 +59,10 @@ const ENDING: &str = "the task that it replaces has not ended yet";
 /// Why copies are missing, by service.
 pub type UnplacedReplicas = BTreeMap<String, Vec<String>>;
 
-pub(in crate::logic::plan) fn decide(input: &PlanInput, decisions: &mut Vec<Decision>) -> UnplacedReplicas {
+pub(in crate::logic::plan) fn decide(
+    input: &PlanInput,
+    decisions: &mut Vec<Decision>,
+) -> UnplacedReplicas {
     plan_services(input, decisions)
 }
 
@@ -65,8 +76,14 @@ fn plan_services(input: &PlanInput, decisions: &mut Vec<Decision>) -> UnplacedRe
     forget_old_tasks(input, decisions);
     decisions.truncate(full);
     // Stop these together: each of their updates would wait for the others to end.
-    for tasks in input.state.tasks_before_merges().filter(|tasks| !tasks.iter().any(|task| lacks_next_image(input.state, task))) {
-        decisions.extend(tasks.into_iter().map(|task| Decision::Propose(Command::TaskStop(task.number))));
+    for tasks in input
+        .state
+        .tasks_before_merges()
+        .filter(|tasks| !tasks.iter().any(|task| lacks_next_image(input.state, task)))
+    {
+        decisions.extend(
+            tasks.into_iter().map(|task| Decision::Propose(Command::TaskStop(task.number))),
+        );
     }
     let mut room = FreeCapacity::observed(input);
     let mut unplaced = UnplacedReplicas::new();
@@ -77,13 +94,17 @@ fn plan_services(input: &PlanInput, decisions: &mut Vec<Decision>) -> UnplacedRe
     }
     // One task of the whole cluster moves at a time, and only while no other one starts or ends.
     let is_changing = |task: &TaskRecord| {
-        if task.wanted { !task.started && task.seen.error.is_empty() && !task.is_up() } else { !task.seen.state.ended() }
+        if task.wanted {
+            !task.started && task.seen.error.is_empty() && !task.is_up()
+        } else {
+            !task.seen.state.ended()
+        }
     };
-    let mut may_spread = !input
-        .state
-        .tasks
-        .values()
-        .any(|task| is_changing(task) && input.has_alive(task.node) && !input.observed.conditions.is_broken(task.node));
+    let mut may_spread = !input.state.tasks.values().any(|task| {
+        is_changing(task)
+            && input.has_alive(task.node)
+            && !input.observed.conditions.is_broken(task.node)
+    });
     for service in input.state.services.values() {
         if decisions.len() >= full {
             break;
@@ -96,7 +117,9 @@ fn plan_services(input: &PlanInput, decisions: &mut Vec<Decision>) -> UnplacedRe
                 continue;
             }
             // `disco run` is connected to this task, so the task never moves.
-            if input.state.tasks_of(&service.name).next().is_some() || (is_migration && migrations::end_of(input, service).is_some()) {
+            if input.state.tasks_of(&service.name).next().is_some()
+                || (is_migration && migrations::end_of(input, service).is_some())
+            {
                 continue;
             }
             if let Some(why) = input.state.waits_for_build(service) {
@@ -115,10 +138,20 @@ fn plan_services(input: &PlanInput, decisions: &mut Vec<Decision>) -> UnplacedRe
         if !look.leaves.is_empty() {
             look.member_out = member_out(input.state, service, &taken_out);
         }
-        look.unplaced.extend(input.state.waits_for_others(service).or_else(|| migrations::out_of_reach(input.state, service)));
+        look.unplaced.extend(
+            input
+                .state
+                .waits_for_others(service)
+                .or_else(|| migrations::out_of_reach(input.state, service)),
+        );
         look.unplaced.extend(migrations::of_another(input.state, service));
-        look.commands.extend(input.state.may_migrate(service).then(|| Command::ServiceMigrate(service.name.clone())));
-        match (input.state.missing_secret(&service.name, &service.specs[&look.target]), service.spec().replicas) {
+        look.commands.extend(
+            input.state.may_migrate(service).then(|| Command::ServiceMigrate(service.name.clone())),
+        );
+        match (
+            input.state.missing_secret(&service.name, &service.specs[&look.target]),
+            service.spec().replicas,
+        ) {
             // New tasks would be unable to start, so keep the running ones.
             (Some(why), _) => look.unplaced.push(why),
             // The update waits, and there is no older version that could run meanwhile.
@@ -127,12 +160,21 @@ fn plan_services(input: &PlanInput, decisions: &mut Vec<Decision>) -> UnplacedRe
             (None, Replicas::EveryNode) => look.plan_every_node(&mut room),
         }
         may_spread = may_spread && !look.spread(&mut room);
-        look.unplaced.extend(input.state.waits_to_start(service).filter(|_| service.roll == Rollout::Done));
+        look.unplaced
+            .extend(input.state.waits_to_start(service).filter(|_| service.roll == Rollout::Done));
         // Tasks without processes say nothing about their version.
-        if service.halt.is_none() && (input.state.hold().is_some() || !look.stays.iter().any(|task| task.seen.state == TaskState::Held)) {
+        if service.halt.is_none()
+            && (input.state.hold().is_some()
+                || !look.stays.iter().any(|task| task.seen.state == TaskState::Held))
+        {
             look.check_rollout();
         }
-        taken_out.extend(look.commands.iter().any(|command| matches!(command, Command::TaskStop(_))).then_some(service.name.as_str()));
+        taken_out.extend(
+            look.commands
+                .iter()
+                .any(|command| matches!(command, Command::TaskStop(_)))
+                .then_some(service.name.as_str()),
+        );
         decisions.extend(look.commands.into_iter().map(Decision::Propose));
         if !look.unplaced.is_empty() {
             unplaced.insert(service.name.clone(), look.unplaced);
@@ -141,25 +183,46 @@ fn plan_services(input: &PlanInput, decisions: &mut Vec<Decision>) -> UnplacedRe
     unplaced
 }
 
-/// Why the service must keep running for now: it would take more members out of a quorum than `update.parallel` allows.
-fn member_out(state: &State, service: &ServiceRecord, taken_out: &BTreeSet<&str>) -> Option<String> {
-    let members =
-        Some(service).filter(|service| service.roll == Rollout::InProgress).into_iter().flat_map(|service| state.members(service));
-    // A member that takes over a volume of this service cannot come back before the old task has stopped.
+/// Why the service must keep running for now: it would take more members out of a quorum than
+/// `update.parallel` allows.
+fn member_out(
+    state: &State,
+    service: &ServiceRecord,
+    taken_out: &BTreeSet<&str>,
+) -> Option<String> {
+    let members = Some(service)
+        .filter(|service| service.roll == Rollout::InProgress)
+        .into_iter()
+        .flat_map(|service| state.members(service));
+    // A member that takes over a volume of this service cannot come back before the old task has
+    // stopped.
     let given_up = || {
-        let old = state.tasks_of(&service.name).filter_map(|task| state.spec_of(task)).flat_map(ServiceSpec::data);
+        let old = state
+            .tasks_of(&service.name)
+            .filter_map(|task| state.spec_of(task))
+            .flat_map(ServiceSpec::data);
         old.filter(|volume| !service.spec().data().any(|kept| kept == *volume))
     };
-    let members = members.filter(|member| !given_up().any(|volume| member.spec().data().any(|wanted| wanted == volume)));
-    let mut out = members.filter(|member| state.is_out(member) || taken_out.contains(member.name.as_str()));
+    let members = members.filter(|member| {
+        !given_up().any(|volume| member.spec().data().any(|wanted| wanted == volume))
+    });
+    let mut out =
+        members.filter(|member| state.is_out(member) || taken_out.contains(member.name.as_str()));
     let last = out.nth(service.spec().update.parallel.max(1) as usize - 1)?;
-    Some(format!("it waits for the update of {}, which has the same image and may be in a quorum with it", last.name))
+    Some(format!(
+        "it waits for the update of {}, which has the same image and may be in a quorum with it",
+        last.name
+    ))
 }
 
-/// Forgets unwanted tasks that have ended, and marks the tasks of lost nodes as unwanted, so that they are replaced.
+/// Forgets unwanted tasks that have ended, and marks the tasks of lost nodes as unwanted, so that
+/// they are replaced.
 fn forget_old_tasks(input: &PlanInput, decisions: &mut Vec<Decision>) {
-    // Keep the tasks that `disco run` started. Otherwise their service would have no task, and the plan would start a new task.
-    let stays = |task: &&TaskRecord| single_of(&task.service).is_some() && input.state.services.contains_key(&task.service);
+    // Keep the tasks that `disco run` started. Otherwise their service would have no task, and the
+    // plan would start a new task.
+    let stays = |task: &&TaskRecord| {
+        single_of(&task.service).is_some() && input.state.services.contains_key(&task.service)
+    };
     for task in input.state.tasks.values().filter(|task| !stays(task)) {
         let command = match input.state.nodes.get(&task.node) {
             // A finished task does not run again, even if its node is gone.
@@ -167,10 +230,21 @@ fn forget_old_tasks(input: &PlanInput, decisions: &mut Vec<Decision>) {
             None => Command::TaskForget(task.number),
             Some(_) if !task.wanted && input.state.is_kept_for_successor(task) => continue,
             Some(_) if !task.wanted && task.seen.state.ended() => Command::TaskForget(task.number),
-            Some(node) if task.wanted && input.is_given_up(node) && !is_over(input.state, task) && bound(input.state, task).is_none() => {
+            Some(node)
+                if task.wanted
+                    && input.is_given_up(node)
+                    && !is_over(input.state, task)
+                    && bound(input.state, task).is_none() =>
+            {
                 Command::TaskStop(task.number)
             }
-            Some(_) if task.wanted && input.state.has_lost_its_owner(task) && !is_over(input.state, task) => Command::TaskStop(task.number),
+            Some(_)
+                if task.wanted
+                    && input.state.has_lost_its_owner(task)
+                    && !is_over(input.state, task) =>
+            {
+                Command::TaskStop(task.number)
+            }
             Some(_) => continue,
         };
         decisions.push(Decision::Propose(command));
@@ -203,16 +277,26 @@ struct ServicePlan<'a> {
 }
 
 impl<'a> ServicePlan<'a> {
-    fn new(input: &'a PlanInput<'a>, service: &'a ServiceRecord, room: &FreeCapacity<'a>) -> ServicePlan<'a> {
+    fn new(
+        input: &'a PlanInput<'a>,
+        service: &'a ServiceRecord,
+        room: &FreeCapacity<'a>,
+    ) -> ServicePlan<'a> {
         let state = input.state;
-        // An update that waits for another service is treated like a stopped update: the copies of the old version keep running, and lost
-        // copies are replaced with copies of the old version.
+        // An update that waits for another service is treated like a stopped update: the copies of
+        // the old version keep running, and lost copies are replaced with copies of the old
+        // version.
         let stopped = matches!(service.roll, Rollout::Stopped(_)) || state.is_held_back(service);
         let tasks: Vec<&TaskRecord> = state.tasks_of(&service.name).filter(|t| t.wanted).collect();
         let older = tasks.iter().map(|t| t.version).filter(|v| *v != service.version).max();
-        let may_start_again = |_: &u64| service.completed_spec().is_some_and(|old| state.changed_volumes(&service.name, old).is_empty());
+        let may_start_again = |_: &u64| {
+            service
+                .completed_spec()
+                .is_some_and(|old| state.changed_volumes(&service.name, old).is_empty())
+        };
         let earlier = || older.or_else(|| service.last_completed.filter(may_start_again));
-        let target = if stopped { earlier().filter(|v| service.specs.contains_key(v)) } else { None };
+        let target =
+            if stopped { earlier().filter(|v| service.specs.contains_key(v)) } else { None };
         let target = target.unwrap_or(service.version);
         // Two tasks in one network would need the same ports.
         let stops_first = !service.spec().update.start_first
@@ -228,7 +312,10 @@ impl<'a> ServicePlan<'a> {
             unplaced: vec![],
             desired: state.desired(service) as usize,
             start_first: !stops_first && service.spec().may_start_first(),
-            ending: state.tasks_of(&service.name).filter(|task| stops_first && !task.wanted && state.is_alive(task)).collect(),
+            ending: state
+                .tasks_of(&service.name)
+                .filter(|task| stops_first && !task.wanted && state.is_alive(task))
+                .collect(),
             predecessors: state.predecessors(&service.name).collect(),
             member_out: None,
         };
@@ -238,7 +325,8 @@ impl<'a> ServicePlan<'a> {
             let over = is_over(state, task);
             let bound = bound(state, task);
             let may_leave = bound.is_none() && look.spec().replicas != Replicas::EveryNode;
-            let is_broken = may_leave && input.observed.conditions.is_given_up(task.node, input.now.mono);
+            let is_broken =
+                may_leave && input.observed.conditions.is_given_up(task.node, input.now.mono);
             let emptied = match state.nodes.get(&task.node) {
                 _ if over => false,
                 Some(node) if bound.is_some() || !input.is_given_up(node) => {
@@ -246,10 +334,16 @@ impl<'a> ServicePlan<'a> {
                 }
                 _ => continue,
             };
-            let is_astray = !over && room.node_of_guests(&service.name, target, look.spec()).is_some_and(|node| node != task.node);
+            let is_astray = !over
+                && room
+                    .node_of_guests(&service.name, target, look.spec())
+                    .is_some_and(|node| node != task.node);
             let must_move = (emptied || is_astray) && bound.is_none();
             look.unplaced.extend(bound.filter(|_| emptied));
-            let failed_update = stopped && target != service.version && task.version == service.version && has_failed(task);
+            let failed_update = stopped
+                && target != service.version
+                && task.version == service.version
+                && has_failed(task);
             // Stop the task now. It is not up, so its replacement does not have to start first.
             let keeps_files = task.started && rebalance::has_data(look.spec());
             let is_stuck = may_leave
@@ -257,7 +351,12 @@ impl<'a> ServicePlan<'a> {
                 && !keeps_files
                 && input.observed.failed_starts.is_stuck(task, input.now.mono)
                 && look.has_better_node(room);
-            if failed_update || is_stuck || (must_move && !task.is_up() && look.fits(moved.get_or_insert_with(|| room.clone()))) {
+            if failed_update
+                || is_stuck
+                || (must_move
+                    && !task.is_up()
+                    && look.fits(moved.get_or_insert_with(|| room.clone())))
+            {
                 look.stop(task);
             } else if must_move || (!stopped && task.version != service.version) {
                 look.leaves.push(task);
@@ -279,14 +378,23 @@ impl<'a> ServicePlan<'a> {
 
     fn place(&mut self, room: &mut FreeCapacity<'a>, among: Option<NodeId>) -> bool {
         let mut place = |among| room.place(&self.service.name, self.target, self.spec(), among);
-        let before = self.predecessors.iter().map(|task| task.node).find(|node| among.is_none_or(|among| among == *node));
-        // If another service has taken the room meanwhile, the copy starts afresh elsewhere. Volumes would tie it to its node.
+        let before = self
+            .predecessors
+            .iter()
+            .map(|task| task.node)
+            .find(|node| among.is_none_or(|among| among == *node));
+        // If another service has taken the room meanwhile, the copy starts afresh elsewhere.
+        // Volumes would tie it to its node.
         match before.and_then(|node| place(Some(node)).ok()).map_or_else(|| place(among), Ok) {
             Ok(node) => {
                 if let Some(at) = self.predecessors.iter().position(|task| task.node == node) {
                     self.predecessors.remove(at);
                 }
-                self.commands.push(Command::TaskPlace { service: self.service.name.clone(), version: self.target, node });
+                self.commands.push(Command::TaskPlace {
+                    service: self.service.name.clone(),
+                    version: self.target,
+                    node,
+                });
                 true
             }
             Err(why) => {
@@ -302,18 +410,27 @@ impl<'a> ServicePlan<'a> {
     }
 
     fn has_better_node(&self, room: &FreeCapacity<'a>) -> bool {
-        room.clone().place(&self.service.name, self.target, self.spec(), None).is_ok_and(|node| !room.is_doubtful(&self.service.name, node))
+        room.clone()
+            .place(&self.service.name, self.target, self.spec(), None)
+            .is_ok_and(|node| !room.is_doubtful(&self.service.name, node))
     }
 
-    /// Starts a further task on a node that has too few, if nothing else is to do. Returns whether it has.
+    /// Starts a further task on a node that has too few, if nothing else is to do. Returns whether
+    /// it has.
     fn spread(&mut self, room: &mut FreeCapacity<'a>) -> bool {
         let input = self.input;
         let name = &self.service.name;
-        let is_at_rest = self.commands.is_empty() && self.leaves.is_empty() && self.stays.len() == self.desired;
-        if !is_at_rest || rebalance::crowded(input.state, self.service, None).is_none() || !rebalance::may_move(input.state, self.service) {
+        let is_at_rest =
+            self.commands.is_empty() && self.leaves.is_empty() && self.stays.len() == self.desired;
+        if !is_at_rest
+            || rebalance::crowded(input.state, self.service, None).is_none()
+            || !rebalance::may_move(input.state, self.service)
+        {
             return false;
         }
-        let is_running = |task: &&TaskRecord| task.seen.state == TaskState::Running && input.has_alive(task.node);
+        let is_running = |task: &&TaskRecord| {
+            task.seen.state == TaskState::Running && input.has_alive(task.node)
+        };
         let mut steady = room.clone();
         input
             .state
@@ -324,7 +441,9 @@ impl<'a> ServicePlan<'a> {
         let Ok(node) = steady.place(name, self.target, self.spec(), None) else { return false };
         // Each move lessens the difference between two nodes, so the moves come to an end.
         let on = |node: NodeId| self.stays.iter().filter(|task| task.node == node).count();
-        let gains = self.most_dispensable(&self.stays, Some(node)).is_some_and(|at| on(self.stays[at].node) >= on(node) + 2);
+        let gains = self
+            .most_dispensable(&self.stays, Some(node))
+            .is_some_and(|at| on(self.stays[at].node) >= on(node) + 2);
         gains
             && self.stays.iter().all(is_running)
             && !room.is_doubtful(name, node)
@@ -334,22 +453,38 @@ impl<'a> ServicePlan<'a> {
 
     /// The task that `spread` has started, while it is not up.
     fn newcomer(&self) -> Option<&'a TaskRecord> {
-        let new = *self.stays.iter().max_by_key(|task| task.number).filter(|task| !task.started && !task.is_up())?;
-        let is_alone = self.stays.len() == self.desired + 1 && self.stays.iter().all(|task| task.number == new.number || task.is_up());
-        (is_alone && self.service.roll == Rollout::Done && rebalance::crowded(self.input.state, self.service, Some(new)).is_some())
-            .then_some(new)
+        let new = *self
+            .stays
+            .iter()
+            .max_by_key(|task| task.number)
+            .filter(|task| !task.started && !task.is_up())?;
+        let is_alone = self.stays.len() == self.desired + 1
+            && self.stays.iter().all(|task| task.number == new.number || task.is_up());
+        (is_alone
+            && self.service.roll == Rollout::Done
+            && rebalance::crowded(self.input.state, self.service, Some(new)).is_some())
+        .then_some(new)
     }
 
-    /// Whether a new copy will fit beside the old copies once all stopping tasks have ended. If so, no old copy needs to stop first.
+    /// Whether a new copy will fit beside the old copies once all stopping tasks have ended. If so,
+    /// no old copy needs to stop first.
     fn fits_soon(&self, room: &FreeCapacity<'a>, among: Option<NodeId>) -> bool {
-        self.start_first && room.after_ends().place(&self.service.name, self.target, self.spec(), among).is_ok()
+        self.start_first
+            && room.after_ends().place(&self.service.name, self.target, self.spec(), among).is_ok()
     }
 
-    /// Stops old tasks if there is no room to run their successors alongside them. A task that is up is stopped only if the stop frees
-    /// enough room for its successor.
+    /// Stops old tasks if there is no room to run their successors alongside them. A task that is
+    /// up is stopped only if the stop frees enough room for its successor.
     ///
-    /// `slots`: how many tasks may be replaced now. `idle`: whether one more task may be replaced, provided that it is not up.
-    fn make_room(&mut self, tasks: &[&'a TaskRecord], slots: usize, idle: bool, room: &FreeCapacity<'a>) {
+    /// `slots`: how many tasks may be replaced now. `idle`: whether one more task may be replaced,
+    /// provided that it is not up.
+    fn make_room(
+        &mut self,
+        tasks: &[&'a TaskRecord],
+        slots: usize,
+        idle: bool,
+        room: &FreeCapacity<'a>,
+    ) {
         // Most services have nothing to replace, and a copy of `room` is as large as the cluster.
         if tasks.is_empty() {
             return;
@@ -365,15 +500,19 @@ impl<'a> ServicePlan<'a> {
             then.without(task);
             then.without_old_ports(task.node, &self.service.name);
             match then.place(&self.service.name, self.target, self.spec(), among) {
-                // There is no room for the successor, but stopping the task does no harm: the task is not up, and its version is being
-                // replaced.
+                // There is no room for the successor, but stopping the task does no harm: the task
+                // is not up, and its version is being replaced.
                 Err(_) if !task.is_up() && task.version != self.target => {
                     self.stop(task);
                     stopped += 1;
                 }
                 Err(why) => self.stays(task, &why),
-                Ok(_) if task.is_up() && self.member_out.is_some() => self.unplaced.extend(self.member_out.clone()),
-                Ok(_) if lacks_next_image(self.input.state, task) => self.stays(task, "its node does not have the new image yet"),
+                Ok(_) if task.is_up() && self.member_out.is_some() => {
+                    self.unplaced.extend(self.member_out.clone())
+                }
+                Ok(_) if lacks_next_image(self.input.state, task) => {
+                    self.stays(task, "its node does not have the new image yet")
+                }
                 Ok(_) => {
                     self.stop(task);
                     (room, stopped) = (then, stopped + 1);
@@ -384,11 +523,13 @@ impl<'a> ServicePlan<'a> {
 
     /// Records why a task is not being replaced now.
     fn stays(&mut self, task: &TaskRecord, why: &str) {
-        let node = self.input.state.nodes.get(&task.node).filter(|node| node.state == NodeState::Draining);
+        let node =
+            self.input.state.nodes.get(&task.node).filter(|node| node.state == NodeState::Draining);
         match node {
-            Some(node) => self
-                .unplaced
-                .push(format!("node {} is draining, but task {}.{} has no other place: {why}", node.name, task.service, task.number.0)),
+            Some(node) => self.unplaced.push(format!(
+                "node {} is draining, but task {}.{} has no other place: {why}",
+                node.name, task.service, task.number.0
+            )),
             // Record only the first reason, because the reasons for the other tasks are similar.
             None if self.unplaced.is_empty() => self.unplaced.push(why.to_owned()),
             None => {}
@@ -403,9 +544,14 @@ impl<'a> ServicePlan<'a> {
     fn plan_count(&mut self, room: &mut FreeCapacity<'a>) {
         let up = self.stays.iter().filter(|t| t.is_up()).count();
         let stays = self.stays.len();
-        // If no update is in progress, tasks are replaced only to move them off a node. A task that keeps crashing on another node must not
-        // block these moves, so it is not counted as a copy that is still starting (`coming`).
-        let crashing = self.stays.iter().filter(|t| self.service.roll != Rollout::InProgress && keeps_ending(t)).count();
+        // If no update is in progress, tasks are replaced only to move them off a node. A task that
+        // keeps crashing on another node must not block these moves, so it is not counted as a copy
+        // that is still starting (`coming`).
+        let crashing = self
+            .stays
+            .iter()
+            .filter(|t| self.service.roll != Rollout::InProgress && keeps_ending(t))
+            .count();
         let mut coming = stays - up - crashing;
         // Place all missing copies immediately, regardless of the limit on parallel replacements.
         let missing = self.desired.saturating_sub(stays + self.leaves.len());
@@ -425,26 +571,38 @@ impl<'a> ServicePlan<'a> {
             coming += 1;
         }
         if !placed {
-            // If a missing copy is merely waiting for an old task to end, count that copy as `coming`. Otherwise, the plan would stop the
-            // next old task too early.
-            coming += self.input.state.tasks_of(&self.service.name).filter(|task| !task.wanted && !task.seen.state.ended()).count();
+            // If a missing copy is merely waiting for an old task to end, count that copy as
+            // `coming`. Otherwise, the plan would stop the next old task too early.
+            coming += self
+                .input
+                .state
+                .tasks_of(&self.service.name)
+                .filter(|task| !task.wanted && !task.seen.state.ended())
+                .count();
         }
         if placed {
             coming += awaited;
         }
-        let is_coming = |task: &TaskRecord| !has_failed(task) && self.input.waited_ms(task.placed_ms) <= self.spec().update_deadline_ms();
+        let is_coming = |task: &TaskRecord| {
+            !has_failed(task)
+                && self.input.waited_ms(task.placed_ms) <= self.spec().update_deadline_ms()
+        };
         if stays > self.desired && !self.newcomer().is_some_and(is_coming) {
             self.drop_surplus();
         }
-        // First replace the tasks that are not up, then the newest tasks. A task on the node that has the service's volumes is replaced
-        // last, because it must keep running until that node has the new image.
+        // First replace the tasks that are not up, then the newest tasks. A task on the node that
+        // has the service's volumes is replaced last, because it must keep running until that node
+        // has the new image.
         let state = self.input.state;
-        self.leaves.sort_by_key(|t| (t.is_up(), state.next_image(t).is_some(), u64::MAX - t.number.0));
+        self.leaves
+            .sort_by_key(|t| (t.is_up(), state.next_image(t).is_some(), u64::MAX - t.number.0));
         let leaves = self.leaves.clone();
         let spare = (up + crashing + leaves.len()).saturating_sub(self.desired).min(leaves.len());
         let taken_over = |t: &&TaskRecord| self.stays.iter().any(|s| s.node == t.node && s.is_up());
-        // First stop the tasks whose replacement runs on the same node, so that the copies stay spread over the nodes.
-        let (beside, elsewhere): (Vec<&TaskRecord>, Vec<&TaskRecord>) = leaves.into_iter().partition(taken_over);
+        // First stop the tasks whose replacement runs on the same node, so that the copies stay
+        // spread over the nodes.
+        let (beside, elsewhere): (Vec<&TaskRecord>, Vec<&TaskRecord>) =
+            leaves.into_iter().partition(taken_over);
         let ordered: Vec<&TaskRecord> = beside.into_iter().chain(elsewhere).collect();
         for task in ordered.iter().take(spare) {
             self.stop(task);
@@ -453,14 +611,16 @@ impl<'a> ServicePlan<'a> {
         let slots = self.parallel().saturating_sub(coming);
         let mut new = 0;
         if self.start_first {
-            // Never place more copies than wanted: surplus copies would be stopped, placed and stopped again.
+            // Never place more copies than wanted: surplus copies would be stopped, placed and
+            // stopped again.
             let most = slots.min(remaining.len()).min(self.desired.saturating_sub(stays + missing));
             while placed && new < most {
                 placed = self.fits(&mut room.clone()) && self.place(room, None);
                 new += usize::from(placed);
             }
         }
-        // The tasks that this plan stops make room, too. The next plan will see how much room they free.
+        // The tasks that this plan stops make room, too. The next plan will see how much room they
+        // free.
         if !self.start_first || (!placed && spare == 0 && !self.fits_soon(room, None)) {
             self.make_room(remaining, slots - new, !placed && slots == new, room);
         }
@@ -474,12 +634,18 @@ impl<'a> ServicePlan<'a> {
         }
     }
 
-    /// The position of the task that stops first: one that is not up, or else the newest in the fullest zone and node. `added`: the node of
-    /// a further task.
+    /// The position of the task that stops first: one that is not up, or else the newest in the
+    /// fullest zone and node. `added`: the node of a further task.
     fn most_dispensable(&self, tasks: &[&TaskRecord], added: Option<NodeId>) -> Option<usize> {
         let counts_zones = self.service.spec().spread_zones == Some(true);
         let zone = |node: NodeId| {
-            self.input.state.nodes.get(&node).filter(|_| counts_zones)?.labels.get(crate::logic::plan::cluster::manager_score::ZONE)
+            self.input
+                .state
+                .nodes
+                .get(&node)
+                .filter(|_| counts_zones)?
+                .labels
+                .get(crate::logic::plan::cluster::manager_score::ZONE)
         };
         let mut on = BTreeMap::new();
         let mut in_zone = BTreeMap::new();
@@ -487,7 +653,9 @@ impl<'a> ServicePlan<'a> {
             *on.entry(node).or_insert(0) += 1;
             *in_zone.entry(zone(node)).or_insert(0) += 1;
         }
-        let rank = |t: &TaskRecord| (t.is_up(), Reverse(in_zone[&zone(t.node)]), Reverse(on[&t.node]), Reverse(t.number));
+        let rank = |t: &TaskRecord| {
+            (t.is_up(), Reverse(in_zone[&zone(t.node)]), Reverse(on[&t.node]), Reverse(t.number))
+        };
         (0..tasks.len()).min_by_key(|at| rank(tasks[*at]))
     }
 
@@ -495,13 +663,18 @@ impl<'a> ServicePlan<'a> {
     fn plan_every_node(&mut self, room: &mut FreeCapacity<'a>) {
         let state = self.input.state;
         let service = self.service;
-        let open: Vec<&NodeRecord> =
-            state.nodes.values().filter(|n| state.takes_tasks(n) && state.is_eligible(n, self.service.spec())).collect();
+        let open: Vec<&NodeRecord> = state
+            .nodes
+            .values()
+            .filter(|n| state.takes_tasks(n) && state.is_eligible(n, self.service.spec()))
+            .collect();
         let mut stays = self.stays.clone();
         let mut leaves = self.leaves.clone();
-        // Stop the tasks on nodes that are not eligible for a copy. Lost nodes are an exception, because they may return with their tasks.
+        // Stop the tasks on nodes that are not eligible for a copy. Lost nodes are an exception,
+        // because they may return with their tasks.
         let keeps = |t: &&TaskRecord| {
-            open.binary_search_by_key(&t.node, |n| n.id).is_ok() || state.nodes.get(&t.node).is_some_and(|n| n.state == NodeState::Lost)
+            open.binary_search_by_key(&t.node, |n| n.id).is_ok()
+                || state.nodes.get(&t.node).is_some_and(|n| n.state == NodeState::Lost)
         };
         for task in stays.iter().chain(&leaves).filter(|t| !keeps(t)) {
             self.stop(task);
@@ -509,9 +682,13 @@ impl<'a> ServicePlan<'a> {
         stays.sort_by_key(|t| t.node);
         leaves.sort_by_key(|t| t.node);
         let on = |tasks: &[&'a TaskRecord], node: NodeId| {
-            tasks[tasks.partition_point(|t| t.node < node)..tasks.partition_point(|t| t.node <= node)].to_vec()
+            tasks[tasks.partition_point(|t| t.node < node)
+                ..tasks.partition_point(|t| t.node <= node)]
+                .to_vec()
         };
-        let mut coming = stays.iter().filter(|t| !t.is_up()).count() + self.ending.len() + self.predecessors.len();
+        let mut coming = stays.iter().filter(|t| !t.is_up()).count()
+            + self.ending.len()
+            + self.predecessors.len();
         for node in &open {
             let new = on(&stays, node.id);
             let old = on(&leaves, node.id);
@@ -519,7 +696,9 @@ impl<'a> ServicePlan<'a> {
                 self.stop(surplus);
             }
             match (new.first(), old.first()) {
-                (None, None) if self.ending.iter().any(|task| task.node == node.id) => self.unplaced.push(ENDING.into()),
+                (None, None) if self.ending.iter().any(|task| task.node == node.id) => {
+                    self.unplaced.push(ENDING.into())
+                }
                 (None, None) => {
                     coming += 1;
                     self.place(room, Some(node.id));
@@ -530,7 +709,10 @@ impl<'a> ServicePlan<'a> {
                 (None, Some(first)) => {
                     coming += 1;
                     let mut then = room.clone();
-                    let beside = self.start_first && then.place(&service.name, self.target, self.spec(), Some(node.id)).is_ok();
+                    let beside = self.start_first
+                        && then
+                            .place(&service.name, self.target, self.spec(), Some(node.id))
+                            .is_ok();
                     if beside {
                         self.place(room, Some(node.id));
                     } else if !self.fits_soon(room, Some(node.id)) {
@@ -545,28 +727,48 @@ impl<'a> ServicePlan<'a> {
     fn check_rollout(&mut self) {
         let service = self.service;
         // The load may ask for more tasks than have room. That is no fault of the new version.
-        let is_full =
-            !self.unplaced.is_empty() && self.commands.is_empty() && self.input.state.tasks_of(&service.name).all(|task| task.wanted);
-        let least = service.spec().replica_range().filter(|_| is_full).map_or(self.desired, |range| self.desired.min(range.min as usize));
-        let all_up = self.leaves.is_empty() && (least..=self.desired).contains(&self.stays.len()) && self.stays.iter().all(|t| t.is_up());
-        let done = all_up && service.migration.is_none() && self.stays.iter().all(|t| t.version == service.version);
+        let is_full = !self.unplaced.is_empty()
+            && self.commands.is_empty()
+            && self.input.state.tasks_of(&service.name).all(|task| task.wanted);
+        let least = service
+            .spec()
+            .replica_range()
+            .filter(|_| is_full)
+            .map_or(self.desired, |range| self.desired.min(range.min as usize));
+        let all_up = self.leaves.is_empty()
+            && (least..=self.desired).contains(&self.stays.len())
+            && self.stays.iter().all(|t| t.is_up());
+        let done = all_up
+            && service.migration.is_none()
+            && self.stays.iter().all(|t| t.version == service.version);
         match &service.roll {
             Rollout::Done => {}
             Rollout::InProgress | Rollout::Stopped(_) if done => self.end_rollout(Rollout::Done),
             Rollout::Stopped(_) => {}
             Rollout::InProgress => {
-                if let Some(why) =
-                    service.copies().broken_promise().or_else(|| migrations::failure(self.input, service)).or_else(|| self.failure())
+                if let Some(why) = service
+                    .copies()
+                    .broken_promise()
+                    .or_else(|| migrations::failure(self.input, service))
+                    .or_else(|| self.failure())
                 {
                     // Start no more tasks for an update that failed.
-                    self.commands.retain(|c| !matches!(c, Command::TaskPlace { .. } | Command::ServiceMigrate(_)));
-                    self.end_rollout(Rollout::Stopped(bounded(&why, EVENT_TEXT_BYTES_MAX) + &service.copies().way_back()));
-                    // If the update only changed the size of a volume, the current spec is already known to work. A rollback to an older
-                    // spec would not help.
+                    self.commands.retain(|c| {
+                        !matches!(c, Command::TaskPlace { .. } | Command::ServiceMigrate(_))
+                    });
+                    self.end_rollout(Rollout::Stopped(
+                        bounded(&why, EVENT_TEXT_BYTES_MAX) + &service.copies().way_back(),
+                    ));
+                    // If the update only changed the size of a volume, the current spec is already
+                    // known to work. A rollback to an older spec would not help.
                     let is_new = service.completed_spec() != Some(service.spec());
                     // Otherwise the state itself goes back (`state/services/failed_updates.rs`).
                     let is_mid_upgrade = !self.input.state.allows(kinds::FAILED_UPDATES);
-                    if is_mid_upgrade && service.spec().update.rollback && is_new && service.rollback_target().is_some() {
+                    if is_mid_upgrade
+                        && service.spec().update.rollback
+                        && is_new
+                        && service.rollback_target().is_some()
+                    {
                         self.commands.push(Command::ServiceRollback(service.name.clone()));
                     }
                 }
@@ -575,24 +777,36 @@ impl<'a> ServicePlan<'a> {
     }
 
     fn failure(&self) -> Option<String> {
-        // Older tasks are kept while the update waits for another service. They may have failed long ago, so check only the tasks of the
-        // new version.
+        // Older tasks are kept while the update waits for another service. They may have failed
+        // long ago, so check only the tasks of the new version.
         let new = || self.stays.iter().filter(|t| t.version == self.service.version);
-        // Measure with this leader's own monotonic clock. With time stamps, a leader whose clock is ahead would stop an update that has
-        // just begun.
-        let began = self.input.observed.rolling_since(&self.service.name, self.service.version).unwrap_or(self.input.now.mono);
+        // Measure with this leader's own monotonic clock. With time stamps, a leader whose clock is
+        // ahead would stop an update that has just begun.
+        let began = self
+            .input
+            .observed
+            .rolling_since(&self.service.name, self.service.version)
+            .unwrap_or(self.input.now.mono);
         let took_ms = self.input.now.mono.saturating_sub(began);
         let deadline_ms = self.service.spec().update_deadline_ms();
         let may_hurry = self.service.last_completed.is_some() && self.service.spec().goes_back();
-        if let Some(task) = new().find(|t| has_failed(t) || (may_hurry && fails_slowly(t, took_ms.min(self.input.waited_ms(t.placed_ms)))))
-        {
+        if let Some(task) = new().find(|t| {
+            has_failed(t)
+                || (may_hurry && fails_slowly(t, took_ms.min(self.input.waited_ms(t.placed_ms))))
+        }) {
             let node = self.input.state.nodes.get(&task.node).map_or("a node", |n| n.name.as_str());
-            let why = if task.seen.error.is_empty() { "it ended" } else { task.seen.error.as_str() };
-            return Some(format!("task {}.{} on {node} did not stay up: {why}", task.service, task.number.0));
+            let why =
+                if task.seen.error.is_empty() { "it ended" } else { task.seen.error.as_str() };
+            return Some(format!(
+                "task {}.{} on {node} did not stay up: {why}",
+                task.service, task.number.0
+            ));
         }
         (took_ms > deadline_ms).then(|| {
             let unhealthy = || new().filter(|t| !t.is_up()).find_map(|t| trouble(t));
-            let is_next_image = |t: &&&TaskRecord| matches!(t.seen.note, Some(TaskNote::NextImageNotFetched { .. }));
+            let is_next_image = |t: &&&TaskRecord| {
+                matches!(t.seen.note, Some(TaskNote::NextImageNotFetched { .. }))
+            };
             let unfetched = self.leaves.iter().find(is_next_image).and_then(|t| trouble(t));
             let why = unfetched
                 .or(self.unplaced.first().map(String::as_str))
@@ -604,6 +818,10 @@ impl<'a> ServicePlan<'a> {
     }
 
     fn end_rollout(&mut self, roll: Rollout) {
-        self.commands.push(Command::RolloutEnded { service: self.service.name.clone(), version: self.service.version, roll });
+        self.commands.push(Command::RolloutEnded {
+            service: self.service.name.clone(),
+            version: self.service.version,
+            roll,
+        });
     }
 }

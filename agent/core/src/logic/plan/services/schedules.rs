@@ -1,7 +1,7 @@
 //! Plans services that have a schedule: starts each run when it is due.
 //!
-//! A run is never retried, even if it fails. The service runs again only at its next scheduled time. A run whose node is lost counts as
-//! failed.
+//! A run is never retried, even if it fails. The service runs again only at its next scheduled
+//! time. A run whose node is lost counts as failed.
 
 use super::placement::FreeCapacity;
 use crate::logic::plan::PlanInput;
@@ -16,8 +16,9 @@ use disco_model::{
     },
 };
 
-/// Plans the runs of one service. If a run is due but cannot begin, returns the reason. Returns `None` if the reason is that too few nodes
-/// are alive, because `cluster/min_nodes.rs` reports that problem.
+/// Plans the runs of one service. If a run is due but cannot begin, returns the reason. Returns
+/// `None` if the reason is that too few nodes are alive, because `cluster/min_nodes.rs` reports
+/// that problem.
 pub(in crate::logic::plan) fn plan<'a>(
     input: &PlanInput<'a>,
     service: &'a ServiceRecord,
@@ -32,7 +33,11 @@ pub(in crate::logic::plan) fn plan<'a>(
     let forgotten = state.tasks_of(name).filter(|task| task.wanted && !runs.has(task.number));
     commands.extend(forgotten.map(|task| Command::TaskStop(task.number)));
     if service.roll != Rollout::Done {
-        commands.push(Command::RolloutEnded { service: name.clone(), version: service.version, roll: Rollout::Done });
+        commands.push(Command::RolloutEnded {
+            service: name.clone(),
+            version: service.version,
+            roll: Rollout::Done,
+        });
     }
     let schedule = spec.schedule.as_ref()?;
     let now = input.stamp_ms();
@@ -43,13 +48,18 @@ pub(in crate::logic::plan) fn plan<'a>(
     let next_ms = runs.next_after(now, schedule)?;
     let going = state.tasks_of(name).filter(|task| goes_on(input, task)).count();
     let is_full = going >= if schedule.overlap { RUNS_AT_ONCE_MAX } else { 1 };
-    let is_left_out = due_ms.is_none() || service.replicas_by_hand == Some(0) || service.halt.is_some() || is_full;
+    let is_left_out = due_ms.is_none()
+        || service.replicas_by_hand == Some(0)
+        || service.halt.is_some()
+        || is_full;
     let node = if is_left_out {
         None
     } else if state.hold().is_some() {
         return None;
-    } else if let Some(why) =
-        state.missing_secret(name, spec).or_else(|| service.copies().awaited()).or_else(|| super::migrations::of_another(state, service))
+    } else if let Some(why) = state
+        .missing_secret(name, spec)
+        .or_else(|| service.copies().awaited())
+        .or_else(|| super::migrations::of_another(state, service))
     {
         return Some(why);
     } else {
@@ -62,15 +72,20 @@ pub(in crate::logic::plan) fn plan<'a>(
     None
 }
 
-/// Whether the task might still be running. Returns false for an unwanted task on a lost node, because that node ends the task when it
-/// comes back.
+/// Whether the task might still be running. Returns false for an unwanted task on a lost node,
+/// because that node ends the task when it comes back.
 fn goes_on(input: &PlanInput, task: &TaskRecord) -> bool {
-    let is_away = input.state.nodes.get(&task.node).is_none_or(|node| node.state == NodeState::Lost);
+    let is_away =
+        input.state.nodes.get(&task.node).is_none_or(|node| node.state == NodeState::Lost);
     !task.seen.state.ended() && (task.wanted || !is_away)
 }
 
 /// Adds the problems of one service with a schedule. `waits`: why the run that is due cannot begin.
-pub(in crate::logic::plan) fn problems(service: &ServiceRecord, waits: Option<&str>, problems: &mut Vec<Problem>) {
+pub(in crate::logic::plan) fn problems(
+    service: &ServiceRecord,
+    waits: Option<&str>,
+    problems: &mut Vec<Problem>,
+) {
     let Some(runs) = &service.runs else { return };
     if let (Some(why), Some(due_ms)) = (waits, runs.next_ms) {
         problems.push(Problem::RunWaits { service: service.name.clone(), due_ms, why: why.into() });

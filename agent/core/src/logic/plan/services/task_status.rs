@@ -6,21 +6,26 @@ use disco_model::services::{
     task::{TaskRecord, TaskState},
 };
 
-/// An update stops if a new task has ended this many times without ever being up. With the default `backoff`, that takes 8 s. This gives
-/// some time to a program that exits because its database is not ready yet, but a broken program is still noticed soon.
+/// An update stops if a new task has ended this many times without ever being up. With the default
+/// `backoff`, that takes 8 s. This gives some time to a program that exits because its database is
+/// not ready yet, but a broken program is still noticed soon.
 const TRIES: u32 = 5;
 
-/// Whether the task has finished, and its service has a fixed number of copies (not one on every node). Such a task no longer needs its
-/// node, so it does not run again if the node is drained, lost or removed. With `restart: "never"` or a schedule, a failed task also counts
-/// as finished.
+/// Whether the task has finished, and its service has a fixed number of copies (not one on every
+/// node). Such a task no longer needs its node, so it does not run again if the node is drained,
+/// lost or removed. With `restart: "never"` or a schedule, a failed task also counts as finished.
 pub(in crate::logic::plan) fn is_over(state: &State, task: &TaskRecord) -> bool {
     let Some(service) = state.services.get(&task.service) else { return false };
-    let never = || service.spec().restart.policy == RestartPolicy::Never || service.spec().schedule.is_some();
-    let ended = task.seen.state == TaskState::Exited || (task.seen.state == TaskState::Failed && never());
+    let never = || {
+        service.spec().restart.policy == RestartPolicy::Never || service.spec().schedule.is_some()
+    };
+    let ended =
+        task.seen.state == TaskState::Exited || (task.seen.state == TaskState::Failed && never());
     ended && matches!(service.spec().replicas, Replicas::Count(_))
 }
 
-/// If a volume ties the task to its node, returns a text that says so. Returns `None` if the task can run elsewhere.
+/// If a volume ties the task to its node, returns a text that says so. Returns `None` if the task
+/// can run elsewhere.
 pub(super) fn bound(state: &State, task: &TaskRecord) -> Option<String> {
     let volume_of = |task: &TaskRecord| {
         let spec = state.services.get(&task.service)?.specs.get(&task.version)?;
@@ -31,8 +36,12 @@ pub(super) fn bound(state: &State, task: &TaskRecord) -> Option<String> {
     }
     // The search is long, and matters only for a task that would have to move.
     state.nodes.get(&task.node).filter(|node| !state.takes_tasks(node))?;
-    let (other, volume) = state.sharing_with(task).find_map(|other| Some((&other.service, volume_of(other)?)))?;
-    Some(format!("it shares its network with {other}, whose volume {volume} is on {}", state.why_not_there(task.node)))
+    let (other, volume) =
+        state.sharing_with(task).find_map(|other| Some((&other.service, volume_of(other)?)))?;
+    Some(format!(
+        "it shares its network with {other}, whose volume {volume} is on {}",
+        state.why_not_there(task.node)
+    ))
 }
 
 /// Why the task does not run, or is not healthy.
@@ -48,16 +57,23 @@ pub(super) fn keeps_ending(task: &TaskRecord) -> bool {
 
 /// Whether the task has ended `TRIES` times without ever being up, or has failed for good.
 pub(in crate::logic::plan) fn has_failed(task: &TaskRecord) -> bool {
-    task.seen.state == TaskState::Failed || (task.seen.restarts >= TRIES && !task.started && !task.is_up())
+    task.seen.state == TaskState::Failed
+        || (task.seen.restarts >= TRIES && !task.started && !task.is_up())
 }
 
-/// Whether the task has just ended a second time without ever being up, after more than twice the time of `TRIES` quick attempts.
+/// Whether the task has just ended a second time without ever being up, after more than twice the
+/// time of `TRIES` quick attempts.
 pub(super) fn fails_slowly(task: &TaskRecord, took_ms: u64) -> bool {
-    task.seen.restarts >= 2 && task.seen.pid == 0 && !task.started && !task.is_up() && took_ms >= 20_000
+    task.seen.restarts >= 2
+        && task.seen.pid == 0
+        && !task.started
+        && !task.is_up()
+        && took_ms >= 20_000
 }
 
-/// Whether the service would be down until its node has fetched the image of the new version. Returns false if the task is not running,
-/// because then the node does not fetch the image in advance, and the service is down already.
+/// Whether the service would be down until its node has fetched the image of the new version.
+/// Returns false if the task is not running, because then the node does not fetch the image in
+/// advance, and the service is down already.
 pub(super) fn lacks_next_image(state: &State, task: &TaskRecord) -> bool {
     let next = state.next_image(task).filter(|_| task.seen.state == TaskState::Running);
     next.is_some_and(|next| task.seen.ready_for != Some(next.version))

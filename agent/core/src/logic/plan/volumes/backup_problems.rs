@@ -1,4 +1,5 @@
-//! What the status says about data without a sound and recent copy. All data is either copied, or named here.
+//! What the status says about data without a sound and recent copy. All data is either copied, or
+//! named here.
 
 use super::{backup_schedule::wanted, on_loss, prune, standbys};
 use crate::logic::{
@@ -21,99 +22,199 @@ const DAMAGE_NOTED_MS: u64 = 7 * 24 * HOUR_MS;
 /// A pause of this length is noticed by the users of a service.
 const LONG_PAUSE_MS: u64 = 2_000;
 
-/// If the volume's next copy is overdue, returns the age of its newest copy, if it has one. A delay of half a period is tolerated, but the
-/// tolerance is at least 1 hour and at most 12 hours.
+/// If the volume's next copy is overdue, returns the age of its newest copy, if it has one. A delay
+/// of half a period is tolerated, but the tolerance is at least 1 hour and at most 12 hours.
 fn overdue(input: &PlanInput, volume: &VolumeRecord, every_ms: u64) -> Option<Option<u64>> {
-    let newest = input.state.copies_elsewhere(volume).filter_map(Repository::current).map(|copy| copy.at_ms).max();
-    // Do not use `waited_ms` here. It begins again at zero when the leader restarts, which would hide the problem.
+    let newest = input
+        .state
+        .copies_elsewhere(volume)
+        .filter_map(Repository::current)
+        .map(|copy| copy.at_ms)
+        .max();
+    // Do not use `waited_ms` here. It begins again at zero when the leader restarts, which would
+    // hide the problem.
     let age = input.stamp_ms().saturating_sub(newest.unwrap_or(volume.made_ms));
-    (age >= every_ms.saturating_add((every_ms / 2).clamp(HOUR_MS, 12 * HOUR_MS))).then(|| newest.map(|_| age))
+    (age >= every_ms.saturating_add((every_ms / 2).clamp(HOUR_MS, 12 * HOUR_MS)))
+        .then(|| newest.map(|_| age))
 }
 
 fn last_failure<'a>(input: &'a PlanInput, volume: &VolumeRecord) -> Option<&'a str> {
-    input.state.last_tried(volume).filter(|last| last.failures > 0).map(|last| last.problem.as_str()).filter(|why| !why.is_empty())
+    input
+        .state
+        .last_tried(volume)
+        .filter(|last| last.failures > 0)
+        .map(|last| last.problem.as_str())
+        .filter(|why| !why.is_empty())
 }
 
 /// A note if the volume's newest copy is in a damaged repository, or if damage was found recently.
 fn damage(input: &PlanInput, name: &str, volume: &VolumeRecord) -> Option<String> {
-    let copied = || input.state.repositories_of(volume.number).map(|(_, copies)| copies).filter(|copies| copies.newest.is_some());
+    let copied = || {
+        input
+            .state
+            .repositories_of(volume.number)
+            .map(|(_, copies)| copies)
+            .filter(|copies| copies.newest.is_some())
+    };
     let found_ms = copied().filter_map(|copies| copies.damaged_ms).max()?;
     if copied().max_by_key(|copies| copies.at_ms())?.damaged_ms.is_some() {
-        return Some(format!("the newest backup of volume {name} may be damaged: `disco volume backup {name}` makes a new one"));
+        return Some(format!(
+            "the newest backup of volume {name} may be damaged: `disco volume backup {name}` \
+             makes a new one"
+        ));
     }
     let is_recent = input.stamp_ms() < found_ms.saturating_add(DAMAGE_NOTED_MS);
-    is_recent.then(|| format!("older backups of volume {name} may be damaged: `disco volume copies {name}` shows which"))
+    is_recent.then(|| {
+        format!(
+            "older backups of volume {name} may be damaged: `disco volume copies {name}` shows \
+             which"
+        )
+    })
 }
 
-/// Whether the cluster has a second node or a bucket for the volume's copies, even if that node or bucket cannot accept copies now.
+/// Whether the cluster has a second node or a bucket for the volume's copies, even if that node or
+/// bucket cannot accept copies now.
 fn has_second_disk(input: &PlanInput, name: &str) -> bool {
-    input.state.nodes.len() > 1 || input.state.backups_of(name).is_some_and(|backups| backups.bucket.is_some())
+    input.state.nodes.len() > 1
+        || input.state.backups_of(name).is_some_and(|backups| backups.bucket.is_some())
 }
 
-/// Adds a problem for each volume whose newest copy is too old or lacks most of the data, and for each bucket whose access key is missing.
+/// Adds a problem for each volume whose newest copy is too old or lacks most of the data, and for
+/// each bucket whose access key is missing.
 pub(in crate::logic::plan) fn problems(input: &PlanInput, problems: &mut Vec<Problem>) {
     let state = input.state;
-    for (name, volume, every_ms) in wanted(input).filter(|(name, ..)| has_second_disk(input, name)) {
+    for (name, volume, every_ms) in wanted(input).filter(|(name, ..)| has_second_disk(input, name))
+    {
         let Some(age_ms) = overdue(input, volume, every_ms) else { continue };
         let why = match state.keeper_for(name, volume) {
-            Some(keeper) if state.has_repository_for(volume, &keeper) => last_failure(input, volume),
-            Some(_) => Some("the cluster has as many repositories as it can keep; `disco volume forget` deletes old ones"),
-            None if state.nodes.values().any(|node| state.takes_tasks(node) && !state.takes_copies(node)) => {
-                Some("no other node is ready, and volunteers and nodes with a `disk` share take no backups")
+            Some(keeper) if state.has_repository_for(volume, &keeper) => {
+                last_failure(input, volume)
+            }
+            Some(_) => Some(
+                "the cluster has as many repositories as it can keep; `disco volume forget` \
+                 deletes old ones",
+            ),
+            None if state
+                .nodes
+                .values()
+                .any(|node| state.takes_tasks(node) && !state.takes_copies(node)) =>
+            {
+                Some(
+                    "no other node is ready, and volunteers and nodes with a `disk` share take no \
+                     backups",
+                )
             }
             None => Some("no other node is ready"),
         };
-        problems.push(Problem::CopyOverdue { volume: name.into(), age_ms, why: why.map(str::to_owned) });
+        problems.push(Problem::CopyOverdue {
+            volume: name.into(),
+            age_ms,
+            why: why.map(str::to_owned),
+        });
     }
     for (_, copies) in state.repositories().filter(|(_, copies)| !copies.is_over) {
         let Some(held) = &copies.held else { continue };
-        let Some((_, copy)) = state.current_copy(copies.volume).filter(|(_, copy)| copy.has_lost_most_of(held)) else { continue };
+        let Some((_, copy)) =
+            state.current_copy(copies.volume).filter(|(_, copy)| copy.has_lost_most_of(held))
+        else {
+            continue;
+        };
         let volume = copies.volume_name().into();
         let snapshot = held.snapshot.clone();
-        problems.push(Problem::VolumeShrunk { volume, bytes: copy.bytes, had_bytes: held.bytes, snapshot });
+        problems.push(Problem::VolumeShrunk {
+            volume,
+            bytes: copy.bytes,
+            had_bytes: held.bytes,
+            snapshot,
+        });
     }
     for project in state.projects() {
-        let Some(bucket) = state.script_of(project).and_then(|script| script.backups.as_ref()?.bucket.as_ref()) else { continue };
+        let Some(bucket) =
+            state.script_of(project).and_then(|script| script.backups.as_ref()?.bucket.as_ref())
+        else {
+            continue;
+        };
         let key = SecretName::new(project.clone(), &bucket.key);
-        if !bucket.uses_role() && !state.secrets.as_ref().is_some_and(|secrets| secrets.contains_key(&key)) {
-            problems.push(Problem::BucketKeyMissing { bucket: bucket.path.clone(), why: key.missing() });
+        if !bucket.uses_role()
+            && !state.secrets.as_ref().is_some_and(|secrets| secrets.contains_key(&key))
+        {
+            problems.push(Problem::BucketKeyMissing {
+                bucket: bucket.path.clone(),
+                why: key.missing(),
+            });
         }
     }
 }
 
-/// Returns the notes about data that is not copied, and about failed copies that are not overdue yet. The first copy of a large volume
-/// does not start until an administrator requests it. Until then, that copy is listed as failed.
+/// Returns the notes about data that is not copied, and about failed copies that are not overdue
+/// yet. The first copy of a large volume does not start until an administrator requests it. Until
+/// then, that copy is listed as failed.
 pub fn notes(input: &PlanInput) -> Vec<String> {
     let state = input.state;
-    let (copied, alone): (Vec<_>, Vec<_>) = wanted(input).partition(|(name, ..)| has_second_disk(input, name));
-    let recent = || copied.iter().filter(|(_, volume, every_ms)| overdue(input, volume, *every_ms).is_none());
-    let failed =
-        recent().filter_map(|(name, volume, _)| Some(format!("volume {name} was not backed up: {}", last_failure(input, volume)?)));
+    let (copied, alone): (Vec<_>, Vec<_>) =
+        wanted(input).partition(|(name, ..)| has_second_disk(input, name));
+    let recent = || {
+        copied.iter().filter(|(_, volume, every_ms)| overdue(input, volume, *every_ms).is_none())
+    };
+    let failed = recent().filter_map(|(name, volume, _)| {
+        Some(format!("volume {name} was not backed up: {}", last_failure(input, volume)?))
+    });
     let damaged = state.volumes().filter_map(|(name, volume)| damage(input, name, volume));
-    let paused = copied.iter().filter_map(|(name, volume, every_ms)| long_pause(state, name, volume, *every_ms));
-    let mut notes: Vec<String> = failed.chain(damaged).chain(prune::notes(input)).chain(paused).take(NOTES_MAX).collect();
+    let paused = copied
+        .iter()
+        .filter_map(|(name, volume, every_ms)| long_pause(state, name, volume, *every_ms));
+    let mut notes: Vec<String> =
+        failed.chain(damaged).chain(prune::notes(input)).chain(paused).take(NOTES_MAX).collect();
     notes.extend(on_loss::notes(input).chain(standbys::notes(input).take(NOTES_MAX)));
     let mut name = |names: Vec<&str>, before: &str, after: &str| {
-        notes.extend((!names.is_empty()).then(|| format!("{before} ({}): {after}", bounded(&names.join(", "), EVENT_TEXT_BYTES_MAX))));
+        notes.extend((!names.is_empty()).then(|| {
+            format!("{before} ({}): {after}", bounded(&names.join(", "), EVENT_TEXT_BYTES_MAX))
+        }));
     };
     let alone = alone.iter().map(|(name, ..)| *name).collect();
-    name(alone, "there is no second disk for backups of volumes", "add a node, or name a bucket with `cluster.backups()`");
-    let new = recent().filter(|(_, volume, _)| state.copy_for_loss(volume).is_none() && last_failure(input, volume).is_none());
+    name(
+        alone,
+        "there is no second disk for backups of volumes",
+        "add a node, or name a bucket with `cluster.backups()`",
+    );
+    let new = recent().filter(|(_, volume, _)| {
+        state.copy_for_loss(volume).is_none() && last_failure(input, volume).is_none()
+    });
     let new = new.map(|(name, ..)| *name).collect();
-    name(new, "the data of some volumes has no backup yet", "it comes at the usual time, or now with `disco volume backup NAME`");
-    let (single, shared) = uncopied_folders(state).into_iter().partition(|path| state.volume(path).is_some());
-    name(single, "bind mounts are not backed up", "`cluster.volume(PATH, { backup: true })` backs one up, and `false` ends this note");
-    name(shared, "folders that several tasks write to cannot be backed up", "`cluster.volume(PATH, { backup: false })` ends this note");
+    name(
+        new,
+        "the data of some volumes has no backup yet",
+        "it comes at the usual time, or now with `disco volume backup NAME`",
+    );
+    let (single, shared) =
+        uncopied_folders(state).into_iter().partition(|path| state.volume(path).is_some());
+    name(
+        single,
+        "bind mounts are not backed up",
+        "`cluster.volume(PATH, { backup: true })` backs one up, and `false` ends this note",
+    );
+    name(
+        shared,
+        "folders that several tasks write to cannot be backed up",
+        "`cluster.volume(PATH, { backup: false })` ends this note",
+    );
     notes
 }
 
-/// The folders of nodes that tasks write to, unless they are copied or cluster.js says that they need not be.
+/// The folders of nodes that tasks write to, unless they are copied or cluster.js says that they
+/// need not be.
 fn uncopied_folders(state: &State) -> BTreeSet<&str> {
     let mut folders = BTreeSet::new();
-    for service in state.services.values().filter(|one| single_of(&one.name).is_none() && state.tasks_of(&one.name).next().is_some()) {
+    for service in state
+        .services
+        .values()
+        .filter(|one| single_of(&one.name).is_none() && state.tasks_of(&one.name).next().is_some())
+    {
         for (path, _) in service.spec().host_paths().filter(|(_, is_written)| *is_written) {
-            let declared = state.backups_of(&service.name).and_then(|backups| backups.declared(path));
-            let is_copied = || state.volume(path).is_some() && state.backup_of(path).every_ms.is_some();
+            let declared =
+                state.backups_of(&service.name).and_then(|backups| backups.declared(path));
+            let is_copied =
+                || state.volume(path).is_some() && state.backup_of(path).every_ms.is_some();
             if declared.is_none_or(|how| how.every_ms.is_some()) && !is_copied() {
                 folders.insert(path);
             }
@@ -122,13 +223,29 @@ fn uncopied_folders(state: &State) -> BTreeSet<&str> {
     folders
 }
 
-/// Says what the next pause will be, if it is long. `every_ms`: the time between two copies that this pause allows.
+/// Says what the next pause will be, if it is long. `every_ms`: the time between two copies that
+/// this pause allows.
 fn long_pause(state: &State, name: &str, volume: &VolumeRecord, every_ms: u64) -> Option<String> {
-    let facts = state.current_copy(volume.number)?.1.facts.filter(|facts| facts.paused_ms >= LONG_PAUSE_MS)?;
+    let facts = state
+        .current_copy(volume.number)?
+        .1
+        .facts
+        .filter(|facts| facts.paused_ms >= LONG_PAUSE_MS)?;
     let how = state.backup_of(name);
     let pause = duration(facts.paused_ms / 1000 * 1000);
     let limit = duration(how.pause_ms);
-    let rarer = if how.every_ms < Some(every_ms) { format!(", so it is made only every {}", rough(every_ms)) } else { String::new() };
-    let remedy = if facts.is_cloned { "" } else { "; on XFS or btrfs, the pause does not grow with the data" };
-    Some(format!("a backup of volume {name} pauses its services for about {pause} (`backup.pause` allows {limit}){rarer}{remedy}"))
+    let rarer = if how.every_ms < Some(every_ms) {
+        format!(", so it is made only every {}", rough(every_ms))
+    } else {
+        String::new()
+    };
+    let remedy = if facts.is_cloned {
+        ""
+    } else {
+        "; on XFS or btrfs, the pause does not grow with the data"
+    };
+    Some(format!(
+        "a backup of volume {name} pauses its services for about {pause} (`backup.pause` allows \
+         {limit}){rarer}{remedy}"
+    ))
 }

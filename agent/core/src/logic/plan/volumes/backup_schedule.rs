@@ -17,31 +17,38 @@ use disco_model::{
 };
 
 const MINUTE_MS: i64 = 60_000;
-/// A volume is copied once in each period. Its periods are aligned to 03:00 in the time zone of its node.
+/// A volume is copied once in each period. Its periods are aligned to 03:00 in the time zone of its
+/// node.
 const NIGHT_MS: i64 = 180 * MINUTE_MS;
 /// A failed copy is tried again after this time.
 const AGAIN_MS: u64 = HOUR_MS;
-/// After this many failures, a failed copy is not retried until the next period. Each attempt can pause the services, and further attempts
-/// would happen during the day.
+/// After this many failures, a failed copy is not retried until the next period. Each attempt can
+/// pause the services, and further attempts would happen during the day.
 const FAILURES_MAX: u32 = 3;
 /// Frequent copies leave at least this many times the last pause between them.
 const PAUSES_APART: u64 = 20;
 
-/// Requests at most one copy per plan, because one request also covers the volumes of linked services.
+/// Requests at most one copy per plan, because one request also covers the volumes of linked
+/// services.
 pub(in crate::logic::plan) fn decide(input: &PlanInput, decisions: &mut Vec<Decision>) {
     if input.state.allows(kinds::VOLUMES) && !input.state.destroying {
-        let mut due = wanted(input).filter(|(name, volume, every_ms)| is_due(input, name, volume, *every_ms));
-        decisions.extend(due.find_map(|(name, volume, _)| request(input, name, volume)).map(Decision::Propose));
+        let mut due =
+            wanted(input).filter(|(name, volume, every_ms)| is_due(input, name, volume, *every_ms));
+        decisions.extend(
+            due.find_map(|(name, volume, _)| request(input, name, volume)).map(Decision::Propose),
+        );
     }
 }
 
-/// Returns the command that requests a copy, if the state would accept the command. Normally the state chooses the node that stores the
-/// copy. But only the leader knows which nodes are unreachable. If the state would choose an unreachable node, the command names a
-/// different node.
+/// Returns the command that requests a copy, if the state would accept the command. Normally the
+/// state chooses the node that stores the copy. But only the leader knows which nodes are
+/// unreachable. If the state would choose an unreachable node, the command names a different node.
 fn request(input: &PlanInput, name: &str, volume: &VolumeRecord) -> Option<Command> {
     let state = input.state;
     let keeper = state.keeper_for(name, volume)?;
-    let fits = |node: &&NodeRecord| node.id != volume.node && state.takes_copies(node) && input.can_take_part(node);
+    let fits = |node: &&NodeRecord| {
+        node.id != volume.node && state.takes_copies(node) && input.can_take_part(node)
+    };
     let node = match keeper {
         RepositoryLocation::Node(usual) => {
             let from_usual = state.nodes.range(usual..).chain(&state.nodes).map(|(_, node)| node);
@@ -49,23 +56,34 @@ fn request(input: &PlanInput, name: &str, volume: &VolumeRecord) -> Option<Comma
         }
         RepositoryLocation::Bucket(_) => None,
     };
-    let copy = Command::Volume(VolumeChange::Copy { name: name.to_owned(), node, is_planned: true });
+    let copy =
+        Command::Volume(VolumeChange::Copy { name: name.to_owned(), node, is_planned: true });
     state.has_repository_for(volume, &node.map_or(keeper, RepositoryLocation::Node)).then_some(copy)
 }
 
-/// The volumes that should be copied and whose nodes are alive, each with the time between two copies.
-pub(in crate::logic::plan) fn wanted<'a>(input: &'a PlanInput) -> impl Iterator<Item = (&'a str, &'a VolumeRecord, u64)> {
+/// The volumes that should be copied and whose nodes are alive, each with the time between two
+/// copies.
+pub(in crate::logic::plan) fn wanted<'a>(
+    input: &'a PlanInput,
+) -> impl Iterator<Item = (&'a str, &'a VolumeRecord, u64)> {
     let volumes = input.state.volumes().filter(|(_, volume)| input.has_alive(volume.node));
     let volumes = volumes.filter(|(_, volume)| input.state.is_usable(volume.number));
-    volumes.filter_map(|(name, volume)| Some((name, volume, allowed_by_pause(input, volume, input.state.backup_of(name).every_ms?))))
+    volumes.filter_map(|(name, volume)| {
+        Some((name, volume, allowed_by_pause(input, volume, input.state.backup_of(name).every_ms?)))
+    })
 }
 
-/// Stretches a short `every` to whole minutes, so that the services do not stand still for much of the time.
+/// Stretches a short `every` to whole minutes, so that the services do not stand still for much of
+/// the time.
 fn allowed_by_pause(input: &PlanInput, volume: &VolumeRecord, every_ms: u64) -> u64 {
     if every_ms >= COPY_OFTEN_MS {
         return every_ms;
     }
-    let paused_ms = input.state.current_copy(volume.number).and_then(|(_, copy)| copy.facts).map_or(0, |facts| facts.paused_ms);
+    let paused_ms = input
+        .state
+        .current_copy(volume.number)
+        .and_then(|(_, copy)| copy.facts)
+        .map_or(0, |facts| facts.paused_ms);
     every_ms.max(paused_ms.saturating_mul(PAUSES_APART).min(COPY_OFTEN_MS).next_multiple_of(60_000))
 }
 
@@ -75,19 +93,33 @@ fn is_due(input: &PlanInput, name: &str, volume: &VolumeRecord, every_ms: u64) -
     // Each volume's period has its own offset, so that the copies do not all start at once.
     let spread = fingerprint(name.as_bytes()) % (every_ms / 4).clamp(1, HOUR_MS);
     let begin = period_begin(now.saturating_sub(spread), every_ms, &state.zone_of(volume.node));
-    // A volume that was created in this period is first copied in the next period. The exception is a volume that was restored from a copy,
-    // because it already has data that is worth copying.
-    // With `on_loss`, data that has replaced copied data is copied at once, because the copies of the other data will not be restored.
-    let is_urgent = volume.is_filled == Some(true) && state.backup_of(name).restore_after_ms.is_some();
-    let is_worth = |copies: &Repository| copies.newest.is_some() && (copies.former.is_none() || is_urgent || copies.damaged_ms.is_some());
-    let is_new = volume.made_ms >= begin && !state.repositories_of(volume.number).any(|(_, copies)| is_worth(copies));
-    let is_coming = |copies: &Repository| copies.is_due && copies.node().is_none_or(|node| input.has_alive(node));
+    // A volume that was created in this period is first copied in the next period. The exception is
+    // a volume that was restored from a copy, because it already has data that is worth copying.
+    // With `on_loss`, data that has replaced copied data is copied at once, because the copies of
+    // the other data will not be restored.
+    let is_urgent =
+        volume.is_filled == Some(true) && state.backup_of(name).restore_after_ms.is_some();
+    let is_worth = |copies: &Repository| {
+        copies.newest.is_some()
+            && (copies.former.is_none() || is_urgent || copies.damaged_ms.is_some())
+    };
+    let is_new = volume.made_ms >= begin
+        && !state.repositories_of(volume.number).any(|(_, copies)| is_worth(copies));
+    let is_coming = |copies: &Repository| {
+        copies.is_due && copies.node().is_none_or(|node| input.has_alive(node))
+    };
     let mut sound = state.copies_elsewhere(volume).filter(|copies| copies.damaged_ms.is_none());
-    let is_done = sound.any(|copies| is_coming(copies) || copies.current().is_some_and(|copy| copy.at_ms >= begin));
-    let failed = state.last_tried(volume).filter(|last| !last.problem.is_empty() && last.changed_ms >= begin);
+    let is_done = sound.any(|copies| {
+        is_coming(copies) || copies.current().is_some_and(|copy| copy.at_ms >= begin)
+    });
+    let failed = state
+        .last_tried(volume)
+        .filter(|last| !last.problem.is_empty() && last.changed_ms >= begin);
     // Damage that a restore has found is no reason to wait.
     let failed = failed.filter(|last| last.failures > 0 || last.damaged_ms.is_none());
-    let rests = failed.is_some_and(|last| last.failures >= FAILURES_MAX || now < last.changed_ms.saturating_add(AGAIN_MS));
+    let rests = failed.is_some_and(|last| {
+        last.failures >= FAILURES_MAX || now < last.changed_ms.saturating_add(AGAIN_MS)
+    });
     !is_new && !is_done && !rests
 }
 
@@ -96,7 +128,7 @@ pub(crate) fn period_begin(at_ms: u64, every_ms: u64, zone: &ZoneRules) -> u64 {
     let ahead = |at: i64| zone.minutes_ahead(at / MINUTE_MS) * MINUTE_MS;
     let [at, every] = [at_ms, every_ms].map(|ms| ms.clamp(1, 1 << 60).cast_signed());
     let begin = at - (at + ahead(at) - NIGHT_MS).rem_euclid(every);
-    // Daylight saving time may have ended since the period began. Use the earlier of the two possible beginnings, so that a copy that was
-    // already made still belongs to this period.
+    // Daylight saving time may have ended since the period began. Use the earlier of the two
+    // possible beginnings, so that a copy that was already made still belongs to this period.
     begin.min(begin + ahead(at) - ahead(begin)).try_into().unwrap_or(0)
 }

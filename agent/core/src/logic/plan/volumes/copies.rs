@@ -1,21 +1,22 @@
-//! Starts the jobs that copy volumes, fill new volumes from copies, and delete copies that are not needed any more.
+//! Starts the jobs that copy volumes, fill new volumes from copies, and delete copies that are not
+//! needed any more.
 //!
-//! Reading a volume slows down the services of its node, so jobs take turns. But a job can take hours, so those that cannot wait that long
-//! have lanes of their own.
+//! Reading a volume slows down the services of its node, so jobs take turns. But a job can take
+//! hours, so those that cannot wait that long have lanes of their own.
 
 use super::{moves, prune, standbys};
 use crate::logic::plan::{Decision, PlanInput, PlannedCall, observations::CallKey};
 use disco_model::base::{ids::NodeId, limits::COPY_OFTEN_MS};
 use std::collections::BTreeSet;
 
-/// A job for one volume. It occupies two nodes: the node of the volume, and the node that stores the repository with the volume's copies.
-/// For a bucket, the leader acts as the repository's node.
+/// A job for one volume. It occupies two nodes: the node of the volume, and the node that stores
+/// the repository with the volume's copies. For a bucket, the leader acts as the repository's node.
 struct Work {
     repository: u64,
     volume: u64,
     nodes: [NodeId; 2],
-    /// Set only if the job makes a copy. It determines the order in which the volumes of linked services are
-    /// copied, see `Repository::turn`.
+    /// Set only if the job makes a copy. It determines the order in which the volumes of linked
+    /// services are copied, see `Repository::turn`.
     turn: Option<(u64, u32)>,
     lane: Lane,
 }
@@ -48,35 +49,48 @@ pub(in crate::logic::plan) fn decide(input: &PlanInput, decisions: &mut Vec<Deci
     let is_going = |volume: u64| input.observed.is_under_way(CallKey::CopyVolume(volume));
     let mut all = all(input);
     let going = all.iter().filter(|work| is_going(work.volume));
-    let mut busy: BTreeSet<(Lane, NodeId)> = going.flat_map(|work| work.nodes.map(|node| (work.lane, node))).collect();
+    let mut busy: BTreeSet<(Lane, NodeId)> =
+        going.flat_map(|work| work.nodes.map(|node| (work.lane, node))).collect();
     let is_used = |repository| {
         let former = input.state.repository(repository).and_then(|copies| copies.former);
-        former.is_some_and(is_going) || all.iter().any(|work| work.repository == repository && is_going(work.volume))
+        former.is_some_and(is_going)
+            || all.iter().any(|work| work.repository == repository && is_going(work.volume))
     };
     let pruned = prune::decide(input, is_used, decisions);
     all.retain(|work| work.nodes.iter().all(|node| input.has_alive(*node)));
-    // While a volume moves to another node, do not start a copy on either of the two nodes. A copy would delay the next step of the move,
-    // and the services might be down until the move ends.
+    // While a volume moves to another node, do not start a copy on either of the two nodes. A copy
+    // would delay the next step of the move, and the services might be down until the move ends.
     let reserved = input.state.moving().map(|moving| [moving.from, moving.to]);
     for &Work { repository, volume, nodes, turn, lane } in &all {
         let waits = turn.is_some_and(|(first, place)| {
-            let is_later = all.iter().filter_map(|other| other.turn).any(|other| other.0 == first && other.1 < place);
+            let is_later = all
+                .iter()
+                .filter_map(|other| other.turn)
+                .any(|other| other.0 == first && other.1 < place);
             is_later || reserved.iter().flatten().any(|node| nodes.contains(node))
         });
-        let is_taken = lane.waits_for().iter().any(|lane| nodes.iter().any(|node| busy.contains(&(*lane, *node))));
-        let is_pruned = pruned == Some(repository) || matches!(lane, Lane::Soon | Lane::Usual) && prune::may_linger(input, repository);
-        if !waits && !is_taken && !is_pruned && input.observed.may_call(CallKey::CopyVolume(volume), now) {
+        let is_taken = lane
+            .waits_for()
+            .iter()
+            .any(|lane| nodes.iter().any(|node| busy.contains(&(*lane, *node))));
+        let is_pruned = pruned == Some(repository)
+            || matches!(lane, Lane::Soon | Lane::Usual) && prune::may_linger(input, repository);
+        if !waits
+            && !is_taken
+            && !is_pruned
+            && input.observed.may_call(CallKey::CopyVolume(volume), now)
+        {
             busy.extend(nodes.map(|node| (lane, node)));
             decisions.push(Decision::Call(PlannedCall::CopyVolume { repository, volume }));
         }
     }
-    for (number, repository) in input
-        .state
-        .repositories()
-        .filter(|(number, repository)| repository.is_over && !is_going(repository.volume) && pruned != Some(*number))
-    {
+    for (number, repository) in input.state.repositories().filter(|(number, repository)| {
+        repository.is_over && !is_going(repository.volume) && pruned != Some(*number)
+    }) {
         let call = match repository.node() {
-            Some(node) if input.has_alive(node) => PlannedCall::DeleteVolume { node, name: None, number },
+            Some(node) if input.has_alive(node) => {
+                PlannedCall::DeleteVolume { node, name: None, number }
+            }
             Some(_) => continue,
             None => PlannedCall::DeleteFromBucket(number),
         };
@@ -86,39 +100,78 @@ pub(in crate::logic::plan) fn decide(input: &PlanInput, decisions: &mut Vec<Deci
     }
 }
 
-/// Returns all jobs that are due. Moves and restores come before copies, because users are waiting for them.
+/// Returns all jobs that are due. Moves and restores come before copies, because users are waiting
+/// for them.
 fn all(input: &PlanInput) -> Vec<Work> {
     let state = input.state;
     let leader = input.me;
     let moved = state.moving().filter(|moving| moves::is_ready(state, moving)).and_then(|moving| {
         let part = moving.next_part()?;
-        Some(Work { repository: part.repository, volume: part.new, nodes: moves::nodes(moving), turn: None, lane: Lane::Move })
+        Some(Work {
+            repository: part.repository,
+            volume: part.new,
+            nodes: moves::nodes(moving),
+            turn: None,
+            lane: Lane::Move,
+        })
     });
     let filled = state.given_up_volumes().filter(|volume| !volume.is_over).filter_map(|volume| {
         let repository = volume.copy.as_ref().filter(|source| !source.is_filled)?.repository;
         let nodes = [volume.record.node, state.repository(repository)?.node().unwrap_or(leader)];
-        Some(Work { repository, volume: volume.record.number, nodes, turn: None, lane: Lane::Restore })
+        Some(Work {
+            repository,
+            volume: volume.record.number,
+            nodes,
+            turn: None,
+            lane: Lane::Restore,
+        })
     });
     let unpacked = state.standbys().filter_map(|(_, standby)| {
         let repository = standbys::due_from(input, standby)?;
         let nodes = [standby.node, state.repository(repository)?.node().unwrap_or(leader)];
         Some(Work { repository, volume: standby.number, nodes, turn: None, lane: Lane::Standby })
     });
-    let mut copied: Vec<_> = state.repositories().filter(|(_, repository)| repository.is_due && !repository.is_over).collect();
-    // The data that had the name before may still be on its way into the repository, which takes one writer.
-    copied.retain(|(_, repository)| !repository.former.is_some_and(|former| input.observed.is_under_way(CallKey::CopyVolume(former))));
+    let mut copied: Vec<_> = state
+        .repositories()
+        .filter(|(_, repository)| repository.is_due && !repository.is_over)
+        .collect();
+    // The data that had the name before may still be on its way into the repository, which takes
+    // one writer.
+    copied.retain(|(_, repository)| {
+        !repository
+            .former
+            .is_some_and(|former| input.observed.is_under_way(CallKey::CopyVolume(former)))
+    });
     // Otherwise a volume with frequent copies could keep the others waiting for ever.
     copied.sort_by_key(|(_, repository)| repository.changed_ms);
     let awaited = state.awaited_volumes();
-    let awaited: Vec<_> =
-        copied.iter().filter(|(_, copies)| awaited.contains(copies.volume_name())).map(|(_, copies)| copies.turn).collect();
+    let awaited: Vec<_> = copied
+        .iter()
+        .filter(|(_, copies)| awaited.contains(copies.volume_name()))
+        .map(|(_, copies)| copies.turn)
+        .collect();
     let copied = copied.into_iter().filter_map(|(number, repository)| {
         let (name, volume) = state.volume_by_number(repository.volume)?;
-        let is_frequent = repository.newest.is_some() && state.backup_of(name).every_ms.is_some_and(|every| every <= COPY_OFTEN_MS);
-        let is_awaited = awaited.iter().any(|(first, place)| *first == repository.turn.0 && *place >= repository.turn.1);
+        let is_frequent = repository.newest.is_some()
+            && state.backup_of(name).every_ms.is_some_and(|every| every <= COPY_OFTEN_MS);
+        let is_awaited = awaited
+            .iter()
+            .any(|(first, place)| *first == repository.turn.0 && *place >= repository.turn.1);
         let lane = if is_frequent || is_awaited { Lane::Soon } else { Lane::Usual };
         let nodes = [volume.node, repository.node().unwrap_or(leader)];
-        Some(Work { repository: number, volume: volume.number, nodes, turn: Some(repository.turn), lane })
+        Some(Work {
+            repository: number,
+            volume: volume.number,
+            nodes,
+            turn: Some(repository.turn),
+            lane,
+        })
     });
-    moved.into_iter().chain(filled).chain(unpacked).chain(copied).filter(|work| state.is_usable(work.volume)).collect()
+    moved
+        .into_iter()
+        .chain(filled)
+        .chain(unpacked)
+        .chain(copied)
+        .filter(|work| state.is_usable(work.volume))
+        .collect()
 }

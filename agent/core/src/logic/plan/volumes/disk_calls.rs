@@ -9,36 +9,50 @@ const LIST_AGAIN_MS: u64 = 30_000;
 
 #[derive(Clone, Debug, Default)]
 pub struct DiskCalls {
-    /// By the volume's number: the turn of the newest call that did not complete its step, and the reason.
+    /// By the volume's number: the turn of the newest call that did not complete its step, and the
+    /// reason.
     obstacles: BTreeMap<u64, (u64, String)>,
     listed_at: Option<u64>,
-    /// The ids of disks without a record in the newest list, each with a flag that is set if the previous list had it too.
+    /// The ids of disks without a record in the newest list, each with a flag that is set if the
+    /// previous list had it too.
     strays: BTreeMap<String, bool>,
 }
 
 impl DiskCalls {
-    /// Records that a call has failed, or that its work is not complete yet. `why` is shown to the user.
+    /// Records that a call has failed, or that its work is not complete yet. `why` is shown to the
+    /// user.
     pub fn not_done(&mut self, state: &State, number: u64, turn: u64, why: String) {
         self.obstacles.insert(number, (turn, why));
-        self.obstacles.retain(|number, (turn, _)| state.disk(*number).is_some_and(|disk| disk.turn == *turn));
+        self.obstacles
+            .retain(|number, (turn, _)| state.disk(*number).is_some_and(|disk| disk.turn == *turn));
     }
 
     pub(in crate::logic::plan) fn obstacle(&self, number: u64, turn: u64) -> Option<&str> {
         self.obstacles.get(&number).filter(|(of, _)| *of == turn).map(|(_, why)| why.as_str())
     }
 
-    /// Records the disks that the provider has listed, each with its volume's number. `now`: the monotonic time.
+    /// Records the disks that the provider has listed, each with its volume's number. `now`: the
+    /// monotonic time.
     pub fn listed(&mut self, state: &State, disks: Vec<(u64, String)>, now: u64) {
-        let is_stray = |(number, id): &(u64, String)| state.disk(*number).is_none_or(|disk| disk.id.as_ref().is_some_and(|own| own != id));
-        self.strays = disks.into_iter().filter(is_stray).map(|(_, id)| (id.clone(), self.strays.contains_key(&id))).collect();
+        let is_stray = |(number, id): &(u64, String)| {
+            state.disk(*number).is_none_or(|disk| disk.id.as_ref().is_some_and(|own| own != id))
+        };
+        self.strays = disks
+            .into_iter()
+            .filter(is_stray)
+            .map(|(_, id)| (id.clone(), self.strays.contains_key(&id)))
+            .collect();
         self.listed_at = Some(now);
     }
 
     pub(super) fn is_list_due(&self, now: u64) -> bool {
-        self.listed_at.is_none_or(|at| now >= at + if self.strays.is_empty() { LIST_EVERY_MS } else { LIST_AGAIN_MS })
+        self.listed_at.is_none_or(|at| {
+            now >= at + if self.strays.is_empty() { LIST_EVERY_MS } else { LIST_AGAIN_MS }
+        })
     }
 
-    /// The ids of disks that cost money, but belong to no volume. Two lists must agree, because one may still show a deleted disk.
+    /// The ids of disks that cost money, but belong to no volume. Two lists must agree, because one
+    /// may still show a deleted disk.
     pub(in crate::logic::plan) fn strays(&self) -> impl Iterator<Item = &str> {
         self.strays.iter().filter(|(_, is_confirmed)| **is_confirmed).map(|(id, _)| id.as_str())
     }

@@ -1,4 +1,5 @@
-//! Makes room on a node that asks for it: first old versions go, and then the oldest copies of volumes.
+//! Makes room on a node that asks for it: first old versions go, and then the oldest copies of
+//! volumes.
 //!
 //! Each step deletes little. The next one waits until the node has measured its disk again.
 
@@ -38,21 +39,33 @@ impl DiskCleanupSteps {
 }
 
 pub(in crate::logic::plan) fn wanted(conditions: &[NodeCondition]) -> Option<u64> {
-    conditions.iter().find_map(|one| if let NodeCondition::RoomWanted(round) = one { Some(*round) } else { None })
+    conditions.iter().find_map(|one| {
+        if let NodeCondition::RoomWanted(round) = one { Some(*round) } else { None }
+    })
 }
 
 pub(in crate::logic::plan) fn decide(input: &PlanInput, decisions: &mut Vec<Decision>) {
-    for node in input.state.nodes.keys().copied().filter(|node| input.state.allows(kinds::PRUNING) && input.has_alive(*node)) {
+    for node in input
+        .state
+        .nodes
+        .keys()
+        .copied()
+        .filter(|node| input.state.allows(kinds::PRUNING) && input.has_alive(*node))
+    {
         let Some(round) = wanted(input.observed.conditions.of(node)) else { continue };
         // The measurement after a step may have begun before it.
         if input.observed.room_steps.0.get(&node).is_none_or(|last| last + 2 <= round) {
-            decisions.extend(next_step(input.state, node).map(|step| Decision::Propose(Command::NodeRoom { node, step })));
+            decisions.extend(
+                next_step(input.state, node)
+                    .map(|step| Decision::Propose(Command::NodeRoom { node, step })),
+            );
         }
     }
 }
 
 pub(crate) fn next_step(state: &State, node: NodeId) -> Option<DiskCleanupStep> {
     let has_all_images = state.nodes.get(&node)?.member.is_some();
-    let version = (has_all_images && state.spare_version().is_some()).then_some(DiskCleanupStep::Version);
+    let version =
+        (has_all_images && state.spare_version().is_some()).then_some(DiskCleanupStep::Version);
     version.or_else(|| state.spare_copies(node).map(|_| DiskCleanupStep::Copies))
 }

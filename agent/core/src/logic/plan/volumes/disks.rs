@@ -1,7 +1,9 @@
-//! Decides which node has each disk, and makes the call for each step. See `agent/model/src/volumes/disk.rs`.
+//! Decides which node has each disk, and makes the call for each step. See
+//! `agent/model/src/volumes/disk.rs`.
 //!
-//! A disk leaves its node if the node takes no tasks or has no room for the disk's services, and another node in the zone can run them. It
-//! never leaves because a node is silent: the node must confirm, or the provider must report that the machine is stopped or terminated.
+//! A disk leaves its node if the node takes no tasks or has no room for the disk's services, and
+//! another node in the zone can run them. It never leaves because a node is silent: the node must
+//! confirm, or the provider must report that the machine is stopped or terminated.
 
 use super::trash::is_in_use;
 use crate::logic::{
@@ -22,11 +24,14 @@ use disco_model::{
 };
 use std::collections::BTreeSet;
 
-/// A step that takes longer than this is a problem. EC2 usually attaches or detaches a disk within seconds.
+/// A step that takes longer than this is a problem. EC2 usually attaches or detaches a disk within
+/// seconds.
 pub const DISK_SLOW_MS: u64 = 60_000;
-/// A stopped machine with disks is started again only after this long, so that the plan can begin to move the disks first.
+/// A stopped machine with disks is started again only after this long, so that the plan can begin
+/// to move the disks first.
 const LEAVES_WITHIN_MS: u64 = 2_000;
-/// After the provider has refused a launch in a zone, machines may be launched elsewhere for this long.
+/// After the provider has refused a launch in a zone, machines may be launched elsewhere for this
+/// long.
 pub(in crate::logic::plan) const ZONE_REFUSED_FOR_MS: u64 = 600_000;
 
 pub(in crate::logic::plan) fn decide(input: &PlanInput, decisions: &mut Vec<Decision>) {
@@ -34,9 +39,13 @@ pub(in crate::logic::plan) fn decide(input: &PlanInput, decisions: &mut Vec<Deci
     if state.destroying {
         return;
     }
-    // The list finds disks that have lost their record, so it is also needed after the last volume is gone.
+    // The list finds disks that have lost their record, so it is also needed after the last volume
+    // is gone.
     let has_sites = state.instances.values().any(|instance| instance.site.is_some());
-    if has_sites && input.observed.disks.is_list_due(input.now.mono) && input.observed.may_call(CallKey::Disks, input.now.mono) {
+    if has_sites
+        && input.observed.disks.is_list_due(input.now.mono)
+        && input.observed.may_call(CallKey::Disks, input.now.mono)
+    {
         decisions.push(Decision::Call(PlannedCall::Disk(CallKey::Disks, DiskCall::List)));
     }
     if !state.needs_disks() {
@@ -44,17 +53,27 @@ pub(in crate::logic::plan) fn decide(input: &PlanInput, decisions: &mut Vec<Deci
     }
     for instance in state.machines().filter(|instance| instance.site.is_none()) {
         let zone = input.observed.found(instance.operation).and_then(|found| found.zone.clone());
-        let located = zone.map(|zone| Command::Volume(VolumeChange::Located { operation: instance.operation, zone }));
+        let located = zone.map(|zone| {
+            Command::Volume(VolumeChange::Located { operation: instance.operation, zone })
+        });
         decisions.extend(located.map(Decision::Propose));
     }
     for one in state.disk_volumes() {
         let number = one.volume.number;
         let turn = one.disk.turn;
         match change(input, one) {
-            Some(change) => decisions.push(Decision::Propose(Command::Volume(VolumeChange::Disk { number, turn, change }))),
-            None => {
-                decisions.extend(call(input, one).filter(|call| input.observed.may_call(call.key(), input.now.mono)).map(Decision::Call))
+            Some(change) => {
+                decisions.push(Decision::Propose(Command::Volume(VolumeChange::Disk {
+                    number,
+                    turn,
+                    change,
+                })))
             }
+            None => decisions.extend(
+                call(input, one)
+                    .filter(|call| input.observed.may_call(call.key(), input.now.mono))
+                    .map(Decision::Call),
+            ),
         }
     }
 }
@@ -66,15 +85,17 @@ fn change(input: &PlanInput, one: DiskVolume) -> Option<DiskChange> {
     let step = one.disk.step;
     let is_gone = state.nodes.get(&node).is_none_or(|node| state.is_leaving(node));
     if !one.is_named {
-        let is_arriving =
-            state.given_up_volumes().any(|new| new.record.number == one.volume.number && new.import.is_some() && !new.is_over);
+        let is_arriving = state.given_up_volumes().any(|new| {
+            new.record.number == one.volume.number && new.import.is_some() && !new.is_over
+        });
         return (step.is_held() && !is_arriving).then_some(DiskChange::Leave);
     }
     let can_leave = step == DiskStep::Create || input.has_alive(node) || is_off(state, node);
     let group = Group::of(input, one.name);
     if let Some(to) = one.disk.moves_to {
         let is_stuck = step.is_held() && node != to && !can_leave;
-        let silent = || format!("its disk is on {}, and may still be in use", state.why_not_there(node));
+        let silent =
+            || format!("its disk is on {}, and may still be in use", state.why_not_there(node));
         if let Some(why) = group.check(to, true).err().or_else(|| is_stuck.then(silent)) {
             return Some(DiskChange::NotMoved(why));
         }
@@ -82,14 +103,16 @@ fn change(input: &PlanInput, one: DiskVolume) -> Option<DiskChange> {
     match step {
         DiskStep::Free => group.home().ok().map(DiskChange::Assign),
         DiskStep::Close | DiskStep::Detach => None,
-        _ => (is_gone || (can_leave && group.home().is_ok_and(|home| home != node))).then_some(DiskChange::Leave),
+        _ => (is_gone || (can_leave && group.home().is_ok_and(|home| home != node)))
+            .then_some(DiskChange::Leave),
     }
 }
 
-/// Whether the provider has reported that the node's machine does not run, or the cluster is terminating it. The provider checks this again
-/// before it detaches a disk.
+/// Whether the provider has reported that the node's machine does not run, or the cluster is
+/// terminating it. The provider checks this again before it detaches a disk.
 fn is_off(state: &State, node: NodeId) -> bool {
-    let has_stopped = |machine: &InstanceRecord| machine.state == InstanceState::Stopped || machine.ended();
+    let has_stopped =
+        |machine: &InstanceRecord| machine.state == InstanceState::Stopped || machine.ended();
     !state.nodes.contains_key(&node) || state.instance_of(node).is_some_and(has_stopped)
 }
 
@@ -102,21 +125,43 @@ fn call(input: &PlanInput, one: DiskVolume) -> Option<PlannedCall> {
     let order = |opens: bool| {
         let name = name.to_owned();
         let may_format = opens && !disk.is_formatted;
-        Some(PlannedCall::OrderDisk(node, DiskOrder { name, number, id: disk.id.clone()?, turn: disk.turn, opens, may_format }))
+        Some(PlannedCall::OrderDisk(
+            node,
+            DiskOrder { name, number, id: disk.id.clone()?, turn: disk.turn, opens, may_format },
+        ))
     };
-    let detach = |is_closed: bool| Some(PlannedCall::Disk(key, DiskCall::Detach { id: disk.id.clone()?, at: disk.at.clone(), is_closed }));
+    let detach = |is_closed: bool| {
+        Some(PlannedCall::Disk(
+            key,
+            DiskCall::Detach { id: disk.id.clone()?, at: disk.at.clone(), is_closed },
+        ))
+    };
     match disk.step {
-        DiskStep::Create => {
-            Some(PlannedCall::Disk(key, DiskCall::Create { number, name: name.to_owned(), gib: disk.gib, zone: disk.zone.clone() }))
-        }
-        DiskStep::Attach => Some(PlannedCall::Disk(key, DiskCall::Attach { id: disk.id.clone()?, at: disk.at.clone() })),
+        DiskStep::Create => Some(PlannedCall::Disk(
+            key,
+            DiskCall::Create {
+                number,
+                name: name.to_owned(),
+                gib: disk.gib,
+                zone: disk.zone.clone(),
+            },
+        )),
+        DiskStep::Attach => Some(PlannedCall::Disk(
+            key,
+            DiskCall::Attach { id: disk.id.clone()?, at: disk.at.clone() },
+        )),
         DiskStep::Open if input.has_alive(node) => order(true),
-        DiskStep::Close if input.has_alive(node) => order(false).filter(|_| !is_in_use(input, name, node)),
+        DiskStep::Close if input.has_alive(node) => {
+            order(false).filter(|_| !is_in_use(input, name, node))
+        }
         // The provider detaches the disk only if the machine does not run.
         DiskStep::Close => detach(false),
         DiskStep::Detach => detach(true),
         DiskStep::Free => {
-            let is_over = input.state.given_up_volumes().any(|old| old.record.number == number && old.is_over);
+            let is_over = input
+                .state
+                .given_up_volumes()
+                .any(|old| old.record.number == number && old.is_over);
             // Without an id, an unanswered call may still create the disk.
             let is_settled = disk.id.is_some() || input.waited_ms(disk.since_ms) >= DISK_SLOW_MS;
             (is_over && is_settled).then_some(PlannedCall::Disk(key, DiskCall::Delete { number }))
@@ -136,33 +181,42 @@ impl<'a> Group<'a> {
     fn of(input: &PlanInput<'a>, name: &'a str) -> Group<'a> {
         let state = input.state;
         let names = input.state.used_together(name);
-        let disks = names.iter().filter_map(|name| state.disk_volume(state.volume(name)?.number)).collect();
+        let disks =
+            names.iter().filter_map(|name| state.disk_volume(state.volume(name)?.number)).collect();
         Group { state, names, disks }
     }
 
-    /// The node on which the disks should be: the one that the user chose, else the current one, else the one with the fewest tasks.
-    /// If no node has room for the services, any node in the zone will do, because an older version of a service may still fit.
+    /// The node on which the disks should be: the one that the user chose, else the current one,
+    /// else the one with the fewest tasks. If no node has room for the services, any node in the
+    /// zone will do, because an older version of a service may still fit.
     ///
     /// # Errors
     /// No node can take the disks. The message is meant for the user.
     fn home(&self) -> Result<NodeId, String> {
         let state = self.state;
         let wished = self.disks.iter().filter_map(|one| one.disk.moves_to);
-        let present = self.disks.iter().filter(|one| one.disk.step.is_held()).map(|one| one.volume.node);
+        let present =
+            self.disks.iter().filter(|one| one.disk.step.is_held()).map(|one| one.volume.node);
         let mut preferred = wished.chain(present.clone());
         if let Some(node) = preferred.find(|node| self.check(*node, true).is_ok()) {
             return Ok(node);
         }
         let zone = self.disks.first().map_or("", |one| one.disk.zone.as_str());
-        let is_near = |node: &NodeId| state.takes_tasks(&state.nodes[node]) && state.disk_zone(*node) == Some(zone);
+        let is_near = |node: &NodeId| {
+            state.takes_tasks(&state.nodes[node]) && state.disk_zone(*node) == Some(zone)
+        };
         let mut near: Vec<NodeId> = state.nodes.keys().copied().filter(is_near).collect();
         near.sort_by_cached_key(|node| state.tasks.on(*node).count());
         let mut why = format!("no node in zone {zone} takes tasks");
         for needs_room in [true, false] {
-            if let Some(node) = near.iter().find(|node| self.check(**node, needs_room).map_err(|lack| why = lack).is_ok()) {
+            if let Some(node) = near
+                .iter()
+                .find(|node| self.check(**node, needs_room).map_err(|lack| why = lack).is_ok())
+            {
                 return Ok(*node);
             }
-            // Do not stop the services only to move their disks to a node on which the services cannot run.
+            // Do not stop the services only to move their disks to a node on which the services
+            // cannot run.
             if present.clone().next().is_some() {
                 return present.clone().find(|node| self.check(*node, false).is_ok()).ok_or(why);
             }
@@ -176,29 +230,47 @@ impl<'a> Group<'a> {
         Some([first, *self.disks.iter().find(|other| other.disk.zone != first.disk.zone)?])
     }
 
-    /// Checks that all disks can be on the node. `needs_room`: also check that their services can run there.
+    /// Checks that all disks can be on the node. `needs_room`: also check that their services can
+    /// run there.
     fn check(&self, node: NodeId, needs_room: bool) -> Result<(), String> {
         let state = self.state;
-        let is_bound = |name: &&&str| state.volume(name).is_some_and(|volume| volume.node != node && state.disk(volume.number).is_none());
+        let is_bound = |name: &&&str| {
+            state
+                .volume(name)
+                .is_some_and(|volume| volume.node != node && state.disk(volume.number).is_none())
+        };
         if let Some(name) = self.names.iter().find(is_bound) {
             return Err(format!("its services also use {name}, which has no disk"));
         }
         self.disks.iter().try_for_each(|one| state.check_can_go(one.disk, node))?;
-        let coming = self.disks.iter().filter(|one| one.volume.node != node || !one.disk.step.is_held()).count();
+        let coming = self
+            .disks
+            .iter()
+            .filter(|one| one.volume.node != node || !one.disk.step.is_held())
+            .count();
         if coming > 0 {
             state.check_takes_disks(node, coming)?;
         }
         // A short run is no reason to move a disk, so `disco run` and schedules do not count.
         let lacks_task = |service: &&ServiceRecord| {
             let is_user = service.spec().data().any(|name| self.names.contains(name));
-            let is_lasting = || single_of(&service.name).is_none() && service.spec().schedule.is_none() && state.desired(service) > 0;
-            needs_room && is_user && is_lasting() && !state.tasks_of(&service.name).any(|task| task.wanted && task.node == node)
+            let is_lasting = || {
+                single_of(&service.name).is_none()
+                    && service.spec().schedule.is_none()
+                    && state.desired(service) > 0
+            };
+            needs_room
+                && is_user
+                && is_lasting()
+                && !state.tasks_of(&service.name).any(|task| task.wanted && task.node == node)
         };
         let mut room = None;
         state.services.values().filter(lacks_task).try_for_each(|service| {
             let room = room.get_or_insert_with(|| FreeCapacity::new(state).after_ends());
             let reserved = room.reserve(&service.name, service.version, service.spec(), node);
-            reserved.map_err(|why| format!("service {} cannot run on {}: {why}", service.name, state.nodes[&node].name))
+            reserved.map_err(|why| {
+                format!("service {} cannot run on {}: {why}", service.name, state.nodes[&node].name)
+            })
         })
     }
 }
@@ -208,16 +280,25 @@ fn is_closing(input: &PlanInput, one: &DiskVolume) -> bool {
     one.disk.step == DiskStep::Close && input.waited_ms(one.disk.since_ms) < DISK_SLOW_MS
 }
 
-/// Whether a stopped machine must not be started yet. Once the machine runs, the provider no longer detaches its disks.
+/// Whether a stopped machine must not be started yet. Once the machine runs, the provider no longer
+/// detaches its disks.
 pub(in crate::logic::plan) fn delays_start(input: &PlanInput, machine: &InstanceRecord) -> bool {
-    let may_leave = |one: &DiskVolume| one.disk.step.is_held() && input.waited_ms(machine.since_ms) < LEAVES_WITHIN_MS;
-    input.state.disk_volumes().any(|one| Some(one.volume.node) == machine.node && (is_closing(input, &one) || may_leave(&one)))
+    let may_leave = |one: &DiskVolume| {
+        one.disk.step.is_held() && input.waited_ms(machine.since_ms) < LEAVES_WITHIN_MS
+    };
+    input.state.disk_volumes().any(|one| {
+        Some(one.volume.node) == machine.node && (is_closing(input, &one) || may_leave(&one))
+    })
 }
 
 /// Whether a leaving node must stay until its tasks have ended and it has closed its disks.
 pub(in crate::logic::plan) fn delays_removal(input: &PlanInput, node: NodeId) -> bool {
-    let will_leave = |one: &DiskVolume| one.is_named && one.disk.step.is_held() && !input.state.destroying;
-    input.state.disk_volumes().any(|one| one.volume.node == node && (is_closing(input, &one) || will_leave(&one)))
+    let will_leave =
+        |one: &DiskVolume| one.is_named && one.disk.step.is_held() && !input.state.destroying;
+    input
+        .state
+        .disk_volumes()
+        .any(|one| one.volume.node == node && (is_closing(input, &one) || will_leave(&one)))
 }
 
 /// The zones of the disks whose volumes have a name (`DiskVolume::is_named`).
@@ -228,43 +309,86 @@ fn zones(state: &State) -> BTreeSet<&str> {
 /// The machines in this zone that take tasks and further disks, or will after their start.
 fn machines_in<'a>(state: &'a State, zone: &'a str) -> impl Iterator<Item = &'a InstanceRecord> {
     state.machines().filter(move |machine| {
-        let is_there =
-            machine.site.as_ref().map(|site| &site.zone).or(machine.parameters.get(parameter::ZONE)).is_some_and(|its| its == zone);
+        let is_there = machine
+            .site
+            .as_ref()
+            .map(|site| &site.zone)
+            .or(machine.parameters.get(parameter::ZONE))
+            .is_some_and(|its| its == zone);
         let has_device = machine.site.as_ref().is_none_or(|site| site.devices_used < DEVICES_MAX);
         is_there
             && has_device
-            && machine.node.and_then(|node| state.nodes.get(&node)).is_none_or(|node| node.state != NodeState::Lost && !node.drained)
+            && machine
+                .node
+                .and_then(|node| state.nodes.get(&node))
+                .is_none_or(|node| node.state != NodeState::Lost && !node.drained)
     })
 }
 
 /// The number of zones that have no machine, although a detached disk there waits for one.
 pub(in crate::logic::plan) fn zones_without_machine(state: &State) -> usize {
-    let waits = |zone: &&str| state.disk_volumes().any(|one| one.is_named && one.disk.step == DiskStep::Free && one.disk.zone == *zone);
-    zones(state).into_iter().filter(waits).filter(|zone| machines_in(state, zone).next().is_none()).count()
+    let waits = |zone: &&str| {
+        state
+            .disk_volumes()
+            .any(|one| one.is_named && one.disk.step == DiskStep::Free && one.disk.zone == *zone)
+    };
+    zones(state)
+        .into_iter()
+        .filter(waits)
+        .filter(|zone| machines_in(state, zone).next().is_none())
+        .count()
 }
 
-/// The zone for the next machine: a zone with a disk and fewer than two machines. `None`: any zone. `is_last`: this is the only
-/// machine that is still missing.
-pub(in crate::logic::plan) fn zone_to_launch_in<'a>(input: &PlanInput<'a>, is_last: bool) -> Option<&'a str> {
+/// The zone for the next machine: a zone with a disk and fewer than two machines. `None`: any zone.
+/// `is_last`: this is the only machine that is still missing.
+pub(in crate::logic::plan) fn zone_to_launch_in<'a>(
+    input: &PlanInput<'a>,
+    is_last: bool,
+) -> Option<&'a str> {
     let state = input.state;
     let was_refused = |zone: &str| {
-        let is_recent =
-            |launch: &&InstanceRecord| launch.state == InstanceState::Failed && launch.since_ms + ZONE_REFUSED_FOR_MS > input.stamp_ms();
-        state.instances.values().filter(is_recent).any(|launch| launch.parameters.get(parameter::ZONE).is_some_and(|its| its == zone))
+        let is_recent = |launch: &&InstanceRecord| {
+            launch.state == InstanceState::Failed
+                && launch.since_ms + ZONE_REFUSED_FOR_MS > input.stamp_ms()
+        };
+        state
+            .instances
+            .values()
+            .filter(is_recent)
+            .any(|launch| launch.parameters.get(parameter::ZONE).is_some_and(|its| its == zone))
     };
-    // A zone without capacity must not stop the cluster's growth. But the last launch is reserved for a zone that has no machine.
+    // A zone without capacity must not stop the cluster's growth. But the last launch is reserved
+    // for a zone that has no machine.
     let counted = zones(state).into_iter().map(|zone| (machines_in(state, zone).count(), zone));
-    counted.filter(|(count, zone)| *count < 2 && (!was_refused(zone) || (*count == 0 && is_last))).min().map(|(_, zone)| zone)
+    counted
+        .filter(|(count, zone)| *count < 2 && (!was_refused(zone) || (*count == 0 && is_last)))
+        .min()
+        .map(|(_, zone)| zone)
 }
 
-/// Whether a disk needs this machine, because its zone has no other one. `ending`: machines that do not count.
-pub(in crate::logic::plan) fn is_last_in_zone(state: &State, machine: &InstanceRecord, ending: &[&InstanceRecord]) -> bool {
-    let is_other =
-        |other: &InstanceRecord| other.operation != machine.operation && ending.iter().all(|ends| ends.operation != other.operation);
+/// Whether a disk needs this machine, because its zone has no other one. `ending`: machines that do
+/// not count.
+pub(in crate::logic::plan) fn is_last_in_zone(
+    state: &State,
+    machine: &InstanceRecord,
+    ending: &[&InstanceRecord],
+) -> bool {
+    let is_other = |other: &InstanceRecord| {
+        other.operation != machine.operation
+            && ending.iter().all(|ends| ends.operation != other.operation)
+    };
     let is_lost = machine.node.is_some_and(|node| state.is_lost(node));
-    let has_disk = || state.disk_volumes().any(|one| one.disk.step.is_held() && Some(one.volume.node) == machine.node);
+    let has_disk = || {
+        state
+            .disk_volumes()
+            .any(|one| one.disk.step.is_held() && Some(one.volume.node) == machine.node)
+    };
     let site = machine.site.as_ref().filter(|site| site.devices_used < DEVICES_MAX || has_disk());
-    site.is_some_and(|site| !is_lost && zones(state).contains(site.zone.as_str()) && !machines_in(state, &site.zone).any(is_other))
+    site.is_some_and(|site| {
+        !is_lost
+            && zones(state).contains(site.zone.as_str())
+            && !machines_in(state, &site.zone).any(is_other)
+    })
 }
 
 pub(in crate::logic::plan) fn problems(input: &PlanInput, problems: &mut Vec<Problem>) {
@@ -276,21 +400,30 @@ pub(in crate::logic::plan) fn problems(input: &PlanInput, problems: &mut Vec<Pro
 
 /// Why the services cannot use the disk.
 fn problem(input: &PlanInput, one: DiskVolume) -> Option<Problem> {
-    let volume = if one.is_named { one.name.to_owned() } else { format!("{}.{}", one.name, one.volume.number) };
+    let volume = if one.is_named {
+        one.name.to_owned()
+    } else {
+        format!("{}.{}", one.name, one.volume.number)
+    };
     let state = input.state;
     let node = one.volume.node;
     let disk = one.disk;
     let on = state.nodes.get(&node).map_or(disk.at.machine.as_str(), |node| node.name.as_str());
-    if state.is_lost(node) && !is_off(state, node) && !matches!(disk.step, DiskStep::Create | DiskStep::Detach | DiskStep::Free) {
+    if state.is_lost(node)
+        && !is_off(state, node)
+        && !matches!(disk.step, DiskStep::Create | DiskStep::Detach | DiskStep::Free)
+    {
         return Some(Problem::DiskOnLostNode { volume, node: on.into() });
     }
-    let needs_node =
-        disk.step == DiskStep::Free || (disk.step.is_held() && !state.nodes.get(&node).is_some_and(|node| state.takes_tasks(node)));
+    let needs_node = disk.step == DiskStep::Free
+        || (disk.step.is_held()
+            && !state.nodes.get(&node).is_some_and(|node| state.takes_tasks(node)));
     if one.is_named && needs_node {
         let group = Group::of(input, one.name);
         let why = group.home().err()?;
         if let Some(pair) = group.in_two_zones() {
-            let (volumes, zones) = pair.iter().map(|one| (one.name.to_owned(), one.disk.zone.clone())).unzip();
+            let (volumes, zones) =
+                pair.iter().map(|one| (one.name.to_owned(), one.disk.zone.clone())).unzip();
             return Some(Problem::DisksInTwoZones { volume, volumes, zones });
         }
         return Some(Problem::DiskHasNoNode { volume, why, nodes: state.desired_nodes });
@@ -303,11 +436,19 @@ fn problem(input: &PlanInput, one: DiskVolume) -> Option<Problem> {
         DiskStep::Ready => None,
         DiskStep::Free => why.map(|why| Problem::DiskNotDeleted { volume, why }),
         DiskStep::Create => Some(Problem::DiskNotCreated { volume, took_ms, why }),
-        DiskStep::Attach | DiskStep::Open => {
-            Some(Problem::DiskNotAttached { volume, name: one.name.into(), node: on.into(), took_ms, why })
-        }
-        DiskStep::Close | DiskStep::Detach => {
-            Some(Problem::DiskNotDetached { volume, node: on.into(), took_ms, why, is_off: is_off(state, node) })
-        }
+        DiskStep::Attach | DiskStep::Open => Some(Problem::DiskNotAttached {
+            volume,
+            name: one.name.into(),
+            node: on.into(),
+            took_ms,
+            why,
+        }),
+        DiskStep::Close | DiskStep::Detach => Some(Problem::DiskNotDetached {
+            volume,
+            node: on.into(),
+            took_ms,
+            why,
+            is_off: is_off(state, node),
+        }),
     }
 }

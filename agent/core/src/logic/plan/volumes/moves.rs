@@ -1,5 +1,5 @@
-//! Plans the move of volumes to another node. Decides when the next step may begin, and cancels a move that cannot succeed. See
-//! `state/volumes/moves.rs`.
+//! Plans the move of volumes to another node. Decides when the next step may begin, and cancels a
+//! move that cannot succeed. See `state/volumes/moves.rs`.
 
 use crate::logic::{
     plan::{Decision, PlanInput, services::placement::FreeCapacity},
@@ -15,16 +15,31 @@ use disco_model::{
     },
 };
 
-/// How long a move waits for a lost node. The wait is short, because the services that use the volumes may be stopped meanwhile.
+/// How long a move waits for a lost node. The wait is short, because the services that use the
+/// volumes may be stopped meanwhile.
 const WAITS_MS: u64 = 30_000;
 
 pub(in crate::logic::plan) fn decide(input: &PlanInput, decisions: &mut Vec<Decision>) {
     let Some(moving) = input.state.moving() else { return };
-    let is_gone =
-        |node: &NodeId| input.state.nodes.get(node).is_none_or(|node| !input.is_alive(node) && input.in_state_ms(node) >= WAITS_MS);
-    let gone = nodes(moving).into_iter().find(is_gone).map(|node| format!("the move needs {}", input.state.why_not_there(node)));
-    if let (Some(why), Some(part)) = (gone.or_else(|| lacks_room(input, moving)), moving.next_part()) {
-        decisions.push(Decision::Propose(Command::Volume(VolumeChange::MoveFailed { repository: part.repository, why, is_final: true })));
+    let is_gone = |node: &NodeId| {
+        input
+            .state
+            .nodes
+            .get(node)
+            .is_none_or(|node| !input.is_alive(node) && input.in_state_ms(node) >= WAITS_MS)
+    };
+    let gone = nodes(moving)
+        .into_iter()
+        .find(is_gone)
+        .map(|node| format!("the move needs {}", input.state.why_not_there(node)));
+    if let (Some(why), Some(part)) =
+        (gone.or_else(|| lacks_room(input, moving)), moving.next_part())
+    {
+        decisions.push(Decision::Propose(Command::Volume(VolumeChange::MoveFailed {
+            repository: part.repository,
+            why,
+            is_final: true,
+        })));
     }
 }
 
@@ -33,12 +48,17 @@ pub(in crate::logic::plan) fn nodes(moving: &VolumeMove) -> [NodeId; 2] {
     [if moving.step == MoveStep::Fill { moving.to } else { moving.from }, moving.to]
 }
 
-/// Whether the current step may begin. Only the final copy has to wait: it begins once no task can write to the volumes any more.
+/// Whether the current step may begin. Only the final copy has to wait: it begins once no task can
+/// write to the volumes any more.
 pub(in crate::logic::plan) fn is_ready(state: &State, moving: &VolumeMove) -> bool {
-    // If a task's service was removed, the state no longer says which volumes the task uses. Assume that such a task might write to them.
+    // If a task's service was removed, the state no longer says which volumes the task uses. Assume
+    // that such a task might write to them.
     let may_write = |task: &TaskRecord| {
-        let spec = state.services.get(&task.service).and_then(|service| service.specs.get(&task.version));
-        task.node == moving.from && !task.seen.state.ended() && spec.is_none_or(|spec| uses(spec, moving))
+        let spec =
+            state.services.get(&task.service).and_then(|service| service.specs.get(&task.version));
+        task.node == moving.from
+            && !task.seen.state.ended()
+            && spec.is_none_or(|spec| uses(spec, moving))
     };
     moving.step != MoveStep::Last || !state.tasks.values().any(may_write)
 }
@@ -51,8 +71,10 @@ fn uses(spec: &ServiceSpec, moving: &VolumeMove) -> bool {
 fn lacks_room(input: &PlanInput, moving: &VolumeMove) -> Option<String> {
     let to = input.state.nodes.get(&moving.to).filter(|node| input.is_alive(node))?;
     let mut room = FreeCapacity::new(input.state).after_ends();
-    input.state.services.values().filter(|service| uses(service.spec(), moving)).find_map(|service| {
-        let why = room.reserve(&service.name, service.version, service.spec(), to.id).err()?;
-        Some(format!("service {} cannot run on {}: {why}", service.name, to.name))
-    })
+    input.state.services.values().filter(|service| uses(service.spec(), moving)).find_map(
+        |service| {
+            let why = room.reserve(&service.name, service.version, service.spec(), to.id).err()?;
+            Some(format!("service {} cannot run on {}: {why}", service.name, to.name))
+        },
+    )
 }

@@ -1,5 +1,5 @@
-//! Implements the volume option `on_loss`, which restores the volumes of a lost node from their copies. Decides when the restore begins,
-//! and on which node. See `state/volumes/on_loss.rs`.
+//! Implements the volume option `on_loss`, which restores the volumes of a lost node from their
+//! copies. Decides when the restore begins, and on which node. See `state/volumes/on_loss.rs`.
 
 use crate::logic::{
     plan::{Decision, PlanInput, services::placement::FreeCapacity},
@@ -15,48 +15,80 @@ use disco_model::{
 /// The status has at most this many notes about `on_loss`.
 const NOTES_MAX: usize = 8;
 
-/// Begins at most one restore per plan, because the command that restores a volume also restores all volumes that are used with it.
+/// Begins at most one restore per plan, because the command that restores a volume also restores
+/// all volumes that are used with it.
 pub(in crate::logic::plan) fn decide(input: &PlanInput, decisions: &mut Vec<Decision>) {
-    let mut lost = declared(input).filter(|(_, volume)| input.state.is_lost(volume.node) && !input.state.destroying);
-    decisions.extend(lost.find_map(|(name, volume)| restore(input, name, volume.node).ok()).map(Command::Volume).map(Decision::Propose));
+    let mut lost = declared(input)
+        .filter(|(_, volume)| input.state.is_lost(volume.node) && !input.state.destroying);
+    decisions.extend(
+        lost.find_map(|(name, volume)| restore(input, name, volume.node).ok())
+            .map(Command::Volume)
+            .map(Decision::Propose),
+    );
 }
 
-/// Returns status notes about volumes with `on_loss`. If the volume's node is lost, the note says why the restore has not begun. Otherwise
-/// it says what would prevent a restore.
+/// Returns status notes about volumes with `on_loss`. If the volume's node is lost, the note says
+/// why the restore has not begun. Otherwise it says what would prevent a restore.
 pub(in crate::logic::plan) fn notes(input: &PlanInput) -> impl Iterator<Item = String> {
     let note = |(name, volume): (&str, &VolumeRecord)| match input.state.is_lost(volume.node) {
-        true => restore(input, name, volume.node).err().map(|why| format!("volume {name} is not restored yet: {why}")),
+        true => restore(input, name, volume.node)
+            .err()
+            .map(|why| format!("volume {name} is not restored yet: {why}")),
         false => {
-            let why = input.state.loss(name).and_then(|loss| successors(input, &loss, volume.node)).err()?;
+            let why = input
+                .state
+                .loss(name)
+                .and_then(|loss| successors(input, &loss, volume.node))
+                .err()?;
             Some(format!("`on_loss` could not restore volume {name} now: {why}"))
         }
     };
     let present = declared(input).filter(|(_, volume)| input.has_alive(volume.node));
-    declared(input).filter_map(note).chain(present.filter_map(|(name, volume)| lacks_majority(input, name, volume.node))).take(NOTES_MAX)
+    declared(input)
+        .filter_map(note)
+        .chain(present.filter_map(|(name, volume)| lacks_majority(input, name, volume.node)))
+        .take(NOTES_MAX)
 }
 
-/// A note if the loss of one manager leaves no leader. Without a leader nothing is restored, and the tasks lose their leases.
+/// A note if the loss of one manager leaves no leader. Without a leader nothing is restored, and
+/// the tasks lose their leases.
 fn lacks_majority(input: &PlanInput, name: &str, holder: NodeId) -> Option<String> {
     let voters = &input.membership.voters;
-    let alive: Vec<_> =
-        voters.iter().filter_map(|member| input.state.node_of_member(*member)).filter(|node| input.is_alive(node)).collect();
-    let needed = alive.iter().find(|node| node.id == holder).or(alive.first()).filter(|_| alive.len() - 1 <= voters.len() / 2)?;
+    let alive: Vec<_> = voters
+        .iter()
+        .filter_map(|member| input.state.node_of_member(*member))
+        .filter(|node| input.is_alive(node))
+        .collect();
+    let needed = alive
+        .iter()
+        .find(|node| node.id == holder)
+        .or(alive.first())
+        .filter(|_| alive.len() - 1 <= voters.len() / 2)?;
     let harm = if needed.id == holder { "could not restore" } else { "would stop the services of" };
     let why = "no majority of the managers would be left; it needs three that are ready";
     Some(format!("`on_loss` {harm} volume {name} if {} were lost: {why}", needed.name))
 }
 
-/// A volume of this lost node that can be restored from a copy, and the age of that copy in milliseconds.
+/// A volume of this lost node that can be restored from a copy, and the age of that copy in
+/// milliseconds.
 pub(in crate::logic::plan) fn way_out(input: &PlanInput, node: NodeId) -> Option<(String, u64)> {
-    let mut lost = input.state.volumes().filter(|(_, volume)| volume.node == node && input.state.disk(volume.number).is_none());
+    let mut lost = input
+        .state
+        .volumes()
+        .filter(|(_, volume)| volume.node == node && input.state.disk(volume.number).is_none());
     lost.find_map(|(name, volume)| {
-        let reachable = input.state.copies_elsewhere(volume).filter(|copies| copies.node().is_none_or(|node| input.has_alive(node)));
+        let reachable = input
+            .state
+            .copies_elsewhere(volume)
+            .filter(|copies| copies.node().is_none_or(|node| input.has_alive(node)));
         let at_ms = reachable.filter_map(|copies| copies.at_ms()).max()?;
         Some((name.to_owned(), input.stamp_ms().saturating_sub(at_ms)))
     })
 }
 
-pub(in crate::logic::plan) fn declared<'a>(input: &'a PlanInput) -> impl Iterator<Item = (&'a str, &'a VolumeRecord)> {
+pub(in crate::logic::plan) fn declared<'a>(
+    input: &'a PlanInput,
+) -> impl Iterator<Item = (&'a str, &'a VolumeRecord)> {
     input.state.volumes().filter(|(name, _)| input.state.backup_of(name).restore_after_ms.is_some())
 }
 
@@ -65,28 +97,32 @@ pub(in crate::logic::plan) fn declared<'a>(input: &'a PlanInput) -> impl Iterato
 fn restore(input: &PlanInput, name: &str, from: NodeId) -> Result<VolumeChange, String> {
     let state = input.state;
     let loss = state.loss(name)?;
-    // The restore must wait until the lost node's lease (its permission to run the tasks) has expired. A new leader measures the silence
-    // from the start of its term, because the previous leader might have granted a lease just before that.
+    // The restore must wait until the lost node's lease (its permission to run the tasks) has
+    // expired. A new leader measures the silence from the start of its term, because the previous
+    // leader might have granted a lease just before that.
     let silent_ms = input.now.mono.saturating_sub(input.observed.heard_at(from));
-    // A long silence can also mean that the leader itself was paused. So also require that the node has been marked as lost for half of the
-    // waiting time. That gives the node a chance to report.
+    // A long silence can also mean that the leader itself was paused. So also require that the node
+    // has been marked as lost for half of the waiting time. That gives the node a chance to report.
     let lost_ms = state.nodes.get(&from).map_or(0, |node| input.in_state_ms(node));
-    let left_ms = loss.after_ms.saturating_sub(silent_ms).max((loss.after_ms / 2).saturating_sub(lost_ms));
+    let left_ms =
+        loss.after_ms.saturating_sub(silent_ms).max((loss.after_ms / 2).saturating_sub(lost_ms));
     if left_ms > 0 {
         return Err(format!("its node may still return; the restore begins in {}", rough(left_ms)));
     }
     let repositories = || loss.parts.iter().filter_map(|(_, number)| state.repository(*number));
-    // Look for a failed restore. Ignore errors from before the node was lost, because those come from failed attempts to make a copy.
+    // Look for a failed restore. Ignore errors from before the node was lost, because those come
+    // from failed attempts to make a copy.
     let lost_since_ms = state.nodes.get(&from).map_or(0, |node| node.since_ms);
     let failed = repositories()
         .filter(|copies| !copies.problem.is_empty() && copies.changed_ms >= lost_since_ms)
         .max_by_key(|copies| copies.changed_ms);
-    if let Some(failed) = failed.filter(|failed| input.waited_ms(failed.changed_ms) < loss.after_ms) {
+    if let Some(failed) = failed.filter(|failed| input.waited_ms(failed.changed_ms) < loss.after_ms)
+    {
         return Err(format!("the last attempt has failed: {}", failed.problem));
     }
     let nodes = successors(input, &loss, from)?;
-    // An attempt may have failed because the disk of the chosen node is full. So the next attempt picks an arbitrary node, using the time
-    // of the failure as a random number.
+    // An attempt may have failed because the disk of the chosen node is full. So the next attempt
+    // picks an arbitrary node, using the time of the failure as a random number.
     let turn = failed.map_or(0, |failed| failed.changed_ms % nodes.len() as u64);
     Ok(VolumeChange::Lost { name: name.to_owned(), node: nodes[turn as usize], silent_ms })
 }
@@ -95,25 +131,48 @@ fn restore(input: &PlanInput, name: &str, from: NodeId) -> Result<VolumeChange, 
 ///
 /// # Errors
 /// Why there is none.
-pub(super) fn successors(input: &PlanInput, loss: &LossRecovery, from: NodeId) -> Result<Vec<NodeId>, String> {
+pub(super) fn successors(
+    input: &PlanInput,
+    loss: &LossRecovery,
+    from: NodeId,
+) -> Result<Vec<NodeId>, String> {
     let state = input.state;
     let room = FreeCapacity::new(state).after_ends();
     let mut why = "no other node is ready".to_owned();
-    let users = || state.services.values().filter(|service| service.spec().data().any(|used| loss.parts.iter().any(|part| part.0 == used)));
-    let mut nodes: Vec<&NodeRecord> =
-        state.nodes.values().filter(|node| node.id != from && state.takes_tasks(node) && input.can_take_part(node)).collect();
+    let users = || {
+        state.services.values().filter(|service| {
+            service.spec().data().any(|used| loss.parts.iter().any(|part| part.0 == used))
+        })
+    };
+    let mut nodes: Vec<&NodeRecord> = state
+        .nodes
+        .values()
+        .filter(|node| node.id != from && state.takes_tasks(node) && input.can_take_part(node))
+        .collect();
     nodes.retain(|node| {
         let mut room = room.clone();
         users().all(|service| {
             let reserved = room.reserve(&service.name, service.version, service.spec(), node.id);
-            reserved.map_err(|lack| why = format!("service {} cannot run on {}: {lack}", service.name, node.name)).is_ok()
+            reserved
+                .map_err(|lack| {
+                    why = format!("service {} cannot run on {}: {lack}", service.name, node.name)
+                })
+                .is_ok()
         })
     });
-    // After the standby, prefer a node that does not hold the copy, so that the data is on two nodes as soon as it is restored.
+    // After the standby, prefer a node that does not hold the copy, so that the data is on two
+    // nodes as soon as it is restored.
     nodes.sort_by_cached_key(|node| {
-        let standbys = || state.standbys().map(|(_, standby)| standby).filter(|standby| standby.node == node.id);
-        let stands_by = standbys().any(|standby| loss.parts.iter().any(|(name, _)| *name == standby.name));
-        let has_copy = loss.parts.iter().filter_map(|(_, number)| state.repository(*number)).any(|copies| copies.node() == Some(node.id));
+        let standbys = || {
+            state.standbys().map(|(_, standby)| standby).filter(|standby| standby.node == node.id)
+        };
+        let stands_by =
+            standbys().any(|standby| loss.parts.iter().any(|(name, _)| *name == standby.name));
+        let has_copy = loss
+            .parts
+            .iter()
+            .filter_map(|(_, number)| state.repository(*number))
+            .any(|copies| copies.node() == Some(node.id));
         (!stands_by, has_copy, state.volumes_on(node.id).count() + standbys().count())
     });
     if nodes.is_empty() { Err(why) } else { Ok(nodes.iter().map(|node| node.id).collect()) }

@@ -1,4 +1,5 @@
-//! Starts the jobs that delete old copies from their repositories. `state/volumes/retention.rs` says which copies go.
+//! Starts the jobs that delete old copies from their repositories. `state/volumes/retention.rs`
+//! says which copies go.
 
 use crate::logic::plan::{Decision, PlanInput, PlannedCall, observations::CallKey};
 use disco_model::volumes::copies::Repository;
@@ -6,18 +7,26 @@ use disco_model::volumes::copies::Repository;
 /// A bucket has no lock, so a new leader gives the one before it this long to notice.
 const BUCKETS_AFTER_MS: u64 = 120_000;
 
-/// `is_used`: whether a copy or a restore works with a repository. Returns the repository that is being pruned. There is only one, because
-/// the leader does the work.
-pub(in crate::logic::plan) fn decide(input: &PlanInput, is_used: impl Fn(u64) -> bool, decisions: &mut Vec<Decision>) -> Option<u64> {
+/// `is_used`: whether a copy or a restore works with a repository. Returns the repository that is
+/// being pruned. There is only one, because the leader does the work.
+pub(in crate::logic::plan) fn decide(
+    input: &PlanInput,
+    is_used: impl Fn(u64) -> bool,
+    decisions: &mut Vec<Decision>,
+) -> Option<u64> {
     let observed = input.observed;
     let now = input.now.mono;
     let mut all = input.state.repositories().map(|(number, _)| number);
     if let Some(number) = all.find(|number| observed.is_under_way(CallKey::Prune(*number))) {
         // A restore does not wait.
-        decisions.extend(input.state.is_read(number).then_some(Decision::Call(PlannedCall::StopPruning(number))));
+        decisions.extend(
+            input.state.is_read(number).then_some(Decision::Call(PlannedCall::StopPruning(number))),
+        );
         return Some(number);
     }
-    let is_reachable = |copies: &Repository| copies.node().map_or(observed.since + BUCKETS_AFTER_MS <= now, |node| input.has_alive(node));
+    let is_reachable = |copies: &Repository| {
+        copies.node().map_or(observed.since + BUCKETS_AFTER_MS <= now, |node| input.has_alive(node))
+    };
     let (repository, _) = input.state.repositories().find(|(number, copies)| {
         copies.pruning.is_some()
             && !copies.is_over
@@ -31,14 +40,19 @@ pub(in crate::logic::plan) fn decide(input: &PlanInput, is_used: impl Fn(u64) ->
     Some(repository)
 }
 
-/// Whether the leader before this one may still be pruning the repository. A new copy could then rely on data that is about to go.
+/// Whether the leader before this one may still be pruning the repository. A new copy could then
+/// rely on data that is about to go.
 pub(super) fn may_linger(input: &PlanInput, repository: u64) -> bool {
     let is_unsure = |copies: &Repository| copies.node().is_none() && copies.pruning.is_some();
-    input.now.mono < input.observed.since + BUCKETS_AFTER_MS && input.state.repository(repository).is_some_and(is_unsure)
+    input.now.mono < input.observed.since + BUCKETS_AFTER_MS
+        && input.state.repository(repository).is_some_and(is_unsure)
 }
 
 pub(in crate::logic::plan) fn notes(input: &PlanInput) -> impl Iterator<Item = String> {
     input.observed.prune_failures.iter().filter_map(|(number, why)| {
-        Some(format!("old backups of volume {} cannot be deleted: {why}", input.state.repository(*number)?.volume_name()))
+        Some(format!(
+            "old backups of volume {} cannot be deleted: {why}",
+            input.state.repository(*number)?.volume_name()
+        ))
     })
 }

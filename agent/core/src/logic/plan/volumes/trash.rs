@@ -1,5 +1,5 @@
-//! Deletes the data of given-up volumes. A given-up volume was removed or replaced, and its data is kept until a retention time has passed.
-//! So are the copies that a removed volume has left.
+//! Deletes the data of given-up volumes. A given-up volume was removed or replaced, and its data is
+//! kept until a retention time has passed. So are the copies that a removed volume has left.
 
 use crate::logic::{
     kinds,
@@ -7,29 +7,47 @@ use crate::logic::{
 };
 use disco_model::{base::ids::NodeId, command::Command, volumes::volume::VolumeChange};
 
-/// While data waits, the leader records its running time in steps of this length. A restart loses at most one.
+/// While data waits, the leader records its running time in steps of this length. A restart loses
+/// at most one.
 const WAITED_STEP_MS: u64 = 30 * 60_000;
 
 pub(in crate::logic::plan) fn decide(input: &PlanInput, decisions: &mut Vec<Decision>) {
     // Neither measurement lets a jump of the clock delete data too early.
     let waited_ms = |since_ms: u64, recorded_ms: Option<u64>| {
-        input.waited_ms(since_ms).max(recorded_ms.unwrap_or(0).min(input.stamp_ms().saturating_sub(since_ms)))
+        input
+            .waited_ms(since_ms)
+            .max(recorded_ms.unwrap_or(0).min(input.stamp_ms().saturating_sub(since_ms)))
     };
-    let is_due = input.state.allows(kinds::WAITING_TIMES) && input.observed.waited_until + WAITED_STEP_MS <= input.now.mono;
-    if is_due && (input.state.left_repositories().next().is_some() || input.state.given_up_volumes().any(|old| old.kept_ms().is_some())) {
+    let is_due = input.state.allows(kinds::WAITING_TIMES)
+        && input.observed.waited_until + WAITED_STEP_MS <= input.now.mono;
+    if is_due
+        && (input.state.left_repositories().next().is_some()
+            || input.state.given_up_volumes().any(|old| old.kept_ms().is_some()))
+    {
         decisions.push(Decision::Propose(Command::Volume(VolumeChange::Waited(WAITED_STEP_MS))));
     }
     for (number, copies) in input.state.left_repositories() {
-        if waited_ms(copies.changed_ms, copies.waited_ms) >= input.state.kept_ms(&copies.name) && !input.state.is_read(number) {
-            decisions.push(Decision::Propose(Command::Volume(VolumeChange::Delete { number, early: false })));
+        if waited_ms(copies.changed_ms, copies.waited_ms) >= input.state.kept_ms(&copies.name)
+            && !input.state.is_read(number)
+        {
+            decisions.push(Decision::Propose(Command::Volume(VolumeChange::Delete {
+                number,
+                early: false,
+            })));
         }
     }
     for volume in input.state.given_up_volumes() {
         let node = volume.record.node;
         let number = volume.record.number;
         if !volume.is_over {
-            if volume.kept_ms().is_some_and(|kept_ms| waited_ms(volume.since_ms, volume.waited_ms) >= kept_ms) {
-                decisions.push(Decision::Propose(Command::Volume(VolumeChange::Delete { number, early: false })));
+            if volume
+                .kept_ms()
+                .is_some_and(|kept_ms| waited_ms(volume.since_ms, volume.waited_ms) >= kept_ms)
+            {
+                decisions.push(Decision::Propose(Command::Volume(VolumeChange::Delete {
+                    number,
+                    early: false,
+                })));
             }
         } else if input.has_alive(node)
             && input.state.disk(number).is_none()
@@ -37,17 +55,26 @@ pub(in crate::logic::plan) fn decide(input: &PlanInput, decisions: &mut Vec<Deci
             && !input.observed.is_under_way(CallKey::CopyVolume(number))
             && input.observed.may_call(CallKey::DeleteVolume(number), input.now.mono)
         {
-            decisions.push(Decision::Call(PlannedCall::DeleteVolume { node, name: Some(volume.name.clone()), number }));
+            decisions.push(Decision::Call(PlannedCall::DeleteVolume {
+                node,
+                name: Some(volume.name.clone()),
+                number,
+            }));
         }
     }
 }
 
-/// Whether a task that may use the volume is still active. The deletion waits for such a task, because a task that is just starting would
-/// create the deleted folder again.
+/// Whether a task that may use the volume is still active. The deletion waits for such a task,
+/// because a task that is just starting would create the deleted folder again.
 pub(in crate::logic::plan) fn is_in_use(input: &PlanInput, volume: &str, node: NodeId) -> bool {
-    let mut ending = input.state.tasks.on(node).filter(|task| !task.wanted && !task.seen.state.ended());
+    let mut ending =
+        input.state.tasks.on(node).filter(|task| !task.wanted && !task.seen.state.ended());
     ending.any(|task| {
-        let spec = input.state.services.get(&task.service).and_then(|service| service.specs.get(&task.version));
+        let spec = input
+            .state
+            .services
+            .get(&task.service)
+            .and_then(|service| service.specs.get(&task.version));
         spec.is_none_or(|spec| spec.data().any(|name| name == volume))
     })
 }

@@ -1,5 +1,5 @@
-//! Tells the drivers (the daemon's I/O layer) which certificates they must accept. The list comes from the newest state or the last answer
-//! to a report.
+//! Tells the drivers (the daemon's I/O layer) which certificates they must accept. The list comes
+//! from the newest state or the last answer to a report.
 
 use crate::logic::replica::{Replica, outbox::Outbox};
 use disco_model::{
@@ -14,7 +14,8 @@ use std::sync::Arc;
 pub(in crate::logic::replica) struct CertificateTrust {
     /// The list that was last sent to the drivers.
     access: Option<Arc<AllowedCallers>>,
-    /// The applied index at which a leader made that list, if only reports have arrived since. They do not change it.
+    /// The applied index at which a leader made that list, if only reports have arrived since. They
+    /// do not change it.
     pub(in crate::logic::replica) holds_at: Option<u64>,
     /// The state of this node's certificates, as the drivers report it.
     certificate_status: Option<CertificateStatus>,
@@ -39,8 +40,8 @@ impl CertificateTrust {
 }
 
 impl Replica {
-    /// Updates the drivers if the list of nodes, their keys, the leader or the CAs have changed. The drivers check
-    /// certificates against this data.
+    /// Updates the drivers if the list of nodes, their keys, the leader or the CAs have changed.
+    /// The drivers check certificates against this data.
     pub(in crate::logic::replica) fn refresh_access(&mut self) {
         self.contact.forget_newer_members(self.applied.index());
         let index = self.leading.as_ref().map(|_| self.applied.index());
@@ -52,10 +53,15 @@ impl Replica {
     }
 
     fn access_now(&self) -> AllowedCallers {
-        // A node counts as a member as soon as it has an assigned seat. Otherwise, a voter that is still unaware of the membership change
-        // would refuse messages from a candidate that needs its vote.
-        let mut nodes: Vec<(NodeId, Vec<u8>, bool)> =
-            self.state.nodes.values().map(|n| (n.id, n.public_key.clone(), n.member.is_some())).collect();
+        // A node counts as a member as soon as it has an assigned seat. Otherwise, a voter that is
+        // still unaware of the membership change would refuse messages from a candidate that needs
+        // its vote.
+        let mut nodes: Vec<(NodeId, Vec<u8>, bool)> = self
+            .state
+            .nodes
+            .values()
+            .map(|n| (n.id, n.public_key.clone(), n.member.is_some()))
+            .collect();
         for peer in self.contact.trusted() {
             match nodes.iter_mut().find(|(id, _, _)| *id == peer.node) {
                 Some(known) => known.2 = true,
@@ -69,7 +75,11 @@ impl Replica {
             nodes,
             removed,
             leader: self.leader_address(),
-            authorities: self.contact.newest_authorities(&self.state, &self.seat, self.applied.index()),
+            authorities: self.contact.newest_authorities(
+                &self.state,
+                &self.seat,
+                self.applied.index(),
+            ),
         }
     }
 }

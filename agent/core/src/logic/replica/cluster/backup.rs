@@ -1,7 +1,9 @@
-//! Handles the backup of the cluster's own state. Any manager creates a backup when an administrator asks for one, and the leader uploads a
-//! backup to the bucket every night. The first node of a new cluster can restore a backup.
+//! Handles the backup of the cluster's own state. Any manager creates a backup when an
+//! administrator asks for one, and the leader uploads a backup to the bucket every night. The first
+//! node of a new cluster can restore a backup.
 //!
-//! The replicated state does not record the uploads. So a new leader uploads the backup again, which does no harm.
+//! The replicated state does not record the uploads. So a new leader uploads the backup again,
+//! which does no harm.
 
 use super::time::ClockTracker;
 use crate::logic::{
@@ -63,7 +65,8 @@ impl BackupUploads {
         let failure = outcome.err().map(|why| bounded(&why, EVENT_TEXT_BYTES_MAX));
         let is_news = self.failure.is_none();
         let stored = failure.is_none().then_some(mark);
-        *self = BackupUploads { stored, under_way: None, not_before: now + UPLOAD_AGAIN_MS, failure };
+        *self =
+            BackupUploads { stored, under_way: None, not_before: now + UPLOAD_AGAIN_MS, failure };
         if let Some(problem) = self.problem(state).filter(|_| is_news) {
             outbox.log(LogLevel::Warn, problem.to_string());
         }
@@ -76,9 +79,14 @@ impl BackupUploads {
     }
 
     pub(in crate::logic::replica) fn note(&self, state: &State) -> Option<String> {
-        let bucket = backup_bucket(state).filter(|_| has_backup_key(state) && self.failure.is_none())?;
-        self.lacks_images(state)
-            .then(|| format!("s3://{} may not have all pushed images and files yet; the leader is storing them", bucket.path))
+        let bucket =
+            backup_bucket(state).filter(|_| has_backup_key(state) && self.failure.is_none())?;
+        self.lacks_images(state).then(|| {
+            format!(
+                "s3://{} may not have all pushed images and files yet; the leader is storing them",
+                bucket.path
+            )
+        })
     }
 
     pub(in crate::logic::replica) fn problem(&self, state: &State) -> Option<Problem> {
@@ -92,63 +100,121 @@ impl Replica {
     /// Answers a request for a backup. The backup must include the log entry at `index`.
     pub(in crate::logic::replica) fn handle_backup(&mut self, ticket: RequestTicket, index: u64) {
         if self.config.keyring.is_none() || self.applied.index() < index {
-            return self.outbox.reply(ticket, Answer::Unavailable { why: "this node does not have the cluster's newest state".into() });
+            return self.outbox.reply(
+                ticket,
+                Answer::Unavailable {
+                    why: "this node does not have the cluster's newest state".into(),
+                },
+            );
         }
-        match plain_backup(&self.state, &self.config, &self.time, self.applied.index(), self.now.mono) {
+        match plain_backup(
+            &self.state,
+            &self.config,
+            &self.time,
+            self.applied.index(),
+            self.now.mono,
+        ) {
             Some(backup) => self.outbox.reply(ticket, Answer::Backup(Box::new(backup))),
-            None => self.outbox.refuse(ticket, "not_found", "the cluster has no passphrase for backups".into()),
+            None => self.outbox.refuse(
+                ticket,
+                "not_found",
+                "the cluster has no passphrase for backups".into(),
+            ),
         }
     }
 
     /// Called by the leader after each plan.
     pub(in crate::logic::replica) fn upload_backup(&mut self) {
-        let (Some(bucket), Some(leading)) = (backup_bucket(&self.state), &self.leading) else { return };
+        let (Some(bucket), Some(leading)) = (backup_bucket(&self.state), &self.leading) else {
+            return;
+        };
         if !leading.uploads.is_free(self.now.mono) || !has_backup_key(&self.state) {
             return;
         }
-        let mark = (backup_mark(&self.state, &self.config, &self.time, self.now.mono), images_mark(&self.state));
+        let mark = (
+            backup_mark(&self.state, &self.config, &self.time, self.now.mono),
+            images_mark(&self.state),
+        );
         if leading.uploads.stored == Some(mark) {
             return;
         }
         // A missing access key for the bucket is not reported here, because the plan reports it.
         let name = SecretName::new(ProjectName::FIRST, &bucket.key);
-        let Some(key) = bucket.uses_role().then(|| SecretValue::new(Vec::new())).or_else(|| open_named(&name, &self.state, &self.config))
+        let Some(key) = bucket
+            .uses_role()
+            .then(|| SecretValue::new(Vec::new()))
+            .or_else(|| open_named(&name, &self.state, &self.config))
         else {
             return;
         };
         let access = BucketAccess { folder: bucket.folder_of(self.state.cluster), key };
         let id = leading.call_id(0);
-        let (Some(backup), Some(leading)) =
-            (plain_backup(&self.state, &self.config, &self.time, self.applied.index(), self.now.mono), &mut self.leading)
-        else {
+        let (Some(backup), Some(leading)) = (
+            plain_backup(
+                &self.state,
+                &self.config,
+                &self.time,
+                self.applied.index(),
+                self.now.mono,
+            ),
+            &mut self.leading,
+        ) else {
             return;
         };
         leading.uploads.under_way = Some((id, mark));
         self.outbox.push(Effect::UploadBackup { id, backup: Box::new((access, backup)) });
     }
 
-    /// Restores a backup. This replaces the whole state, as `recovery.rs` does, so this node must be the only node of its cluster. `nodes`
-    /// is the number of nodes that the cluster is going to have.
-    pub(in crate::logic::replica) fn handle_restore(&mut self, ticket: RequestTicket, content: &SecretValue, nodes: u32) {
+    /// Restores a backup. This replaces the whole state, as `recovery.rs` does, so this node must
+    /// be the only node of its cluster. `nodes` is the number of nodes that the cluster is going to
+    /// have.
+    pub(in crate::logic::replica) fn handle_restore(
+        &mut self,
+        ticket: RequestTicket,
+        content: &SecretValue,
+        nodes: u32,
+    ) {
         let backup = match ClusterBackup::read(content.as_bytes()) {
             Ok(backup) => backup,
-            Err(why) => return self.outbox.refuse(ticket, "invalid", format!("node {} cannot use the backup: {why}", self.config.name)),
+            Err(why) => {
+                return self.outbox.refuse(
+                    ticket,
+                    "invalid",
+                    format!("node {} cannot use the backup: {why}", self.config.name),
+                );
+            }
         };
         if self.state.is_restored_from(&backup) {
-            return self.outbox.reply(ticket, Answer::Written { index: self.applied.index(), result: WriteResult::Done });
+            return self.outbox.reply(
+                ticket,
+                Answer::Written { index: self.applied.index(), result: WriteResult::Done },
+            );
         }
         if let Some(why) = self.state.why_not_new() {
-            return self.outbox.refuse(ticket, "exists", format!("a backup can be restored only into a new cluster, but {why}"));
+            return self.outbox.refuse(
+                ticket,
+                "exists",
+                format!("a backup can be restored only into a new cluster, but {why}"),
+            );
         }
         // Wait until all entries are applied, because an unapplied entry may admit a second node.
-        let is_idle = self.leads_settled() && self.seat.consensus().is_some_and(|consensus| consensus.last_index() == self.applied.index());
-        let Some(keyring) = self.config.keyring.as_mut().filter(|_| is_idle) else { return self.outbox.reply(ticket, Answer::Busy) };
-        // The keyring becomes durable before the state does. If the process ends in between, no harm is done: the cluster is still new, so
-        // nothing has been encrypted with either key.
+        let is_idle = self.leads_settled()
+            && self
+                .seat
+                .consensus()
+                .is_some_and(|consensus| consensus.last_index() == self.applied.index());
+        let Some(keyring) = self.config.keyring.as_mut().filter(|_| is_idle) else {
+            return self.outbox.reply(ticket, Answer::Busy);
+        };
+        // The keyring becomes durable before the state does. If the process ends in between, no
+        // harm is done: the cluster is still new, so nothing has been encrypted with either key.
         keyring.secrets_key = backup.secrets_key.as_bytes().to_vec();
         let mut state = self.state.clone();
         let last_index = self.applied.index().max(backup.index);
-        self.outbox.log(LogLevel::Info, format!("restoring the backup of cluster {}", backup.state.cluster));
+        self.outbox.log(
+            LogLevel::Info,
+            format!("restoring the backup of cluster {}", backup.state.cluster),
+        );
         let member = state.restore(self.config.node, backup, nodes);
         self.continue_alone(ticket, &state, member, last_index);
     }
@@ -156,14 +222,25 @@ impl Replica {
 
 pub(in crate::logic::replica) fn backup_note(state: &State) -> Option<String> {
     let bucket = backup_bucket(state).filter(|_| !has_backup_key(state))?;
-    Some(format!("s3://{} gets no backup of the cluster itself until `disco backup FILE` has set a passphrase", bucket.path))
+    Some(format!(
+        "s3://{} gets no backup of the cluster itself until `disco backup FILE` has set a \
+         passphrase",
+        bucket.path
+    ))
 }
 
-/// A number that changes when the bucket needs a new backup: every night, and whenever a volume is copied to a bucket, a secret changes
-/// or new modules are applied.
+/// A number that changes when the bucket needs a new backup: every night, and whenever a volume is
+/// copied to a bucket, a secret changes or new modules are applied.
 fn backup_mark(state: &State, config: &Config, time: &ClockTracker, now: u64) -> u64 {
-    let night = period_begin(time.reading(now), DAY_MS, &ZoneRules::parse(&config.time_zone).unwrap_or(ZoneRules::UTC));
-    let copies = state.repositories().filter(|(_, copies)| copies.node().is_none()).filter_map(|(_, copies)| copies.at_ms());
+    let night = period_begin(
+        time.reading(now),
+        DAY_MS,
+        &ZoneRules::parse(&config.time_zone).unwrap_or(ZoneRules::UTC),
+    );
+    let copies = state
+        .repositories()
+        .filter(|(_, copies)| copies.node().is_none())
+        .filter_map(|(_, copies)| copies.at_ms());
     let secrets = state.secrets.iter().flatten().map(|(_, secret)| secret.changed_ms);
     let scripts = state.projects().filter_map(|project| Some(state.script_of(project)?.applied));
     copies.chain(secrets).chain(scripts).fold(night, |mark, part| mark.rotate_left(7) ^ part)
@@ -171,10 +248,13 @@ fn backup_mark(state: &State, config: &Config, time: &ClockTracker, now: u64) ->
 
 /// A number that changes when an image is pushed or removed.
 fn images_mark(state: &State) -> u64 {
-    state.pushed_images().fold(0, |mark, (_, image)| mark.rotate_left(7) ^ codec::fingerprint(&image.digest.bytes()[..]))
+    state.pushed_images().fold(0, |mark, (_, image)| {
+        mark.rotate_left(7) ^ codec::fingerprint(&image.digest.bytes()[..])
+    })
 }
 
-/// The backup contains the secrets of all projects, so it goes only to the bucket of the first project.
+/// The backup contains the secrets of all projects, so it goes only to the bucket of the first
+/// project.
 fn backup_bucket(state: &State) -> Option<&Bucket> {
     state.script.backups.as_ref()?.bucket.as_ref().filter(|_| !state.destroying)
 }
@@ -183,13 +263,22 @@ fn has_backup_key(state: &State) -> bool {
     state.secrets.iter().flatten().any(|(name, _)| name.is_backup_key())
 }
 
-/// Returns the unencrypted backup and the key to encrypt it with, or `None` if no administrator has set a passphrase.
-fn plain_backup(state: &State, config: &Config, time: &ClockTracker, applied: u64, now: u64) -> Option<PlainBackup> {
+/// Returns the unencrypted backup and the key to encrypt it with, or `None` if no administrator has
+/// set a passphrase.
+fn plain_backup(
+    state: &State,
+    config: &Config,
+    time: &ClockTracker,
+    applied: u64,
+    now: u64,
+) -> Option<PlainBackup> {
     let name = SecretName::new(ProjectName::FIRST, BACKUP_KEY);
     let secrets_key = &config.keyring.as_ref()?.secrets_key;
-    let key = SecretCipher::new(secrets_key).open(&codec::encode(&name), &state.secrets.as_ref()?.get(&name)?.sealed)?;
+    let key = SecretCipher::new(secrets_key)
+        .open(&codec::encode(&name), &state.secrets.as_ref()?.get(&name)?.sealed)?;
     let at_ms = time.reading(now);
-    let backup = ClusterBackup::new(state.clone(), applied, at_ms, SecretValue::new(secrets_key.clone()));
+    let backup =
+        ClusterBackup::new(state.clone(), applied, at_ms, SecretValue::new(secrets_key.clone()));
     Some(PlainBackup {
         key: SecretValue::new(key),
         content: SecretValue::new(codec::encode(&backup)),

@@ -1,9 +1,11 @@
-//! Replaces the cluster's certificate authority (CA). Every manager must have the new keys on disk before the log mentions the new CA.
+//! Replaces the cluster's certificate authority (CA). Every manager must have the new keys on disk
+//! before the log mentions the new CA.
 //!
-//! The log never contains private keys. So the leader sends them to each member of the group, in the same way as it sends the keyring (the
-//! cluster's private keys) to a new member. It proposes the new CA only after all members have the keys, so that any later leader can sign
-//! certificates. Nodes that become members meanwhile get the leader's keyring, which contains the new keys. Until the new CA is proposed,
-//! the cluster uses only the old CA, so the client may repeat its request.
+//! The log never contains private keys. So the leader sends them to each member of the group, in
+//! the same way as it sends the keyring (the cluster's private keys) to a new member. It proposes
+//! the new CA only after all members have the keys, so that any later leader can sign certificates.
+//! Nodes that become members meanwhile get the leader's keyring, which contains the new keys. Until
+//! the new CA is proposed, the cluster uses only the old CA, so the client may repeat its request.
 
 use super::{access::CertificateTrust, contact::LeaderContact, own_seat::OwnSeat};
 use crate::logic::{
@@ -27,69 +29,108 @@ use disco_model::{
 };
 use std::collections::BTreeMap;
 
-/// The progress of sending the new CA's keys to the members. The keys themselves are in the keyring.
+/// The progress of sending the new CA's keys to the members. The keys themselves are in the
+/// keyring.
 pub(in crate::logic::replica) struct KeyDistribution {
     ticket: RequestTicket,
     request: RequestId,
     ca: Vec<u8>,
     deadline_ms: u64,
-    /// The members that have not confirmed receipt of the keys. The flag says whether the leader has sent the keys to that member.
+    /// The members that have not confirmed receipt of the keys. The flag says whether the leader
+    /// has sent the keys to that member.
     unconfirmed: BTreeMap<MemberId, bool>,
 }
 
 impl CertificateTrust {
-    /// The command that updates this node's certificate status in the replicated state. `None` if no rotation is in progress, or if the
-    /// state is up to date.
-    pub(in crate::logic::replica) fn certificate_status_update(&self, state: &State, config: &Config) -> Option<Command> {
+    /// The command that updates this node's certificate status in the replicated state. `None` if
+    /// no rotation is in progress, or if the state is up to date.
+    pub(in crate::logic::replica) fn certificate_status_update(
+        &self,
+        state: &State,
+        config: &Config,
+    ) -> Option<Command> {
         let certificate_status = self.certificate_status()?;
         let node = config.node;
-        let known = state.rotation.as_ref().and_then(|_| state.nodes.get(&node))?.certificate_status;
-        (known != certificate_status).then_some(Command::NodeCertificateStatus { node, certificate_status })
+        let known =
+            state.rotation.as_ref().and_then(|_| state.nodes.get(&node))?.certificate_status;
+        (known != certificate_status)
+            .then_some(Command::NodeCertificateStatus { node, certificate_status })
     }
 
-    /// Whether the stored keys of `ca` must be kept. They must be kept if `ca` takes part in the current rotation, or if one of this node's
-    /// certificates depends on `ca`. The second check matters for a node that is far behind, because such a node can get a certificate from
-    /// the new CA before it applies the start of the rotation. If the certificate status is unknown, the keys are kept.
+    /// Whether the stored keys of `ca` must be kept. They must be kept if `ca` takes part in the
+    /// current rotation, or if one of this node's certificates depends on `ca`. The second check
+    /// matters for a node that is far behind, because such a node can get a certificate from the
+    /// new CA before it applies the start of the rotation. If the certificate status is unknown,
+    /// the keys are kept.
     fn must_keep_keys_of(&self, ca: &[u8], state: &State) -> bool {
         let is_in_rotation = state.rotation.as_ref().is_some_and(|r| r.ca == ca || state.ca == ca);
         let mark = token::ca_mark(ca);
         is_in_rotation
             || self.certificate_status().is_none_or(|certificate_status| {
-                [certificate_status.newest_trusted_ca, certificate_status.newest_signing_ca, certificate_status.server_ca].contains(&mark)
+                [
+                    certificate_status.newest_trusted_ca,
+                    certificate_status.newest_signing_ca,
+                    certificate_status.server_ca,
+                ]
+                .contains(&mark)
             })
     }
 }
 
 impl LeaderContact {
-    /// The CAs to trust: from this node's copy of the state or from the answer to the last report, whichever is newer.
-    pub(super) fn newest_authorities(&self, state: &State, seat: &OwnSeat, applied: u64) -> TrustedCas {
+    /// The CAs to trust: from this node's copy of the state or from the answer to the last report,
+    /// whichever is newer.
+    pub(super) fn newest_authorities(
+        &self,
+        state: &State,
+        seat: &OwnSeat,
+        applied: u64,
+    ) -> TrustedCas {
         let (reported, at) = self.authorities();
-        // The log of a member that the leader cannot connect to stays behind. Its list of administrators may have a revoked one.
+        // The log of a member that the leader cannot connect to stays behind. Its list of
+        // administrators may have a revoked one.
         match seat.consensus() {
-            Some(_) if applied > 0 && (state.ca_version, applied) >= (reported.version, at) => state.authorities(),
+            Some(_) if applied > 0 && (state.ca_version, applied) >= (reported.version, at) => {
+                state.authorities()
+            }
             _ => reported.clone(),
         }
     }
 }
 
 impl Replica {
-    pub(in crate::logic::replica) fn handle_ca_rotate(&mut self, ticket: RequestTicket, request: RequestId, mut keys: NextCaKeys) {
+    pub(in crate::logic::replica) fn handle_ca_rotate(
+        &mut self,
+        ticket: RequestTicket,
+        request: RequestId,
+        mut keys: NextCaKeys,
+    ) {
         if self.state.rotation.is_some() {
-            // A rotation is already in progress. Report success: the client then continues that rotation with `CaAdvance`.
-            return self.outbox.reply(ticket, Answer::Written { index: self.applied.index(), result: WriteResult::Done });
+            // A rotation is already in progress. Report success: the client then continues that
+            // rotation with `CaAdvance`.
+            return self.outbox.reply(
+                ticket,
+                Answer::Written { index: self.applied.index(), result: WriteResult::Done },
+            );
         }
         let is_alive = |state| matches!(state, NodeState::Ready | NodeState::Draining);
-        if let Some(absent) = self.state.nodes.values().find(|n| n.member.is_some() && !is_alive(n.state)) {
+        if let Some(absent) =
+            self.state.nodes.values().find(|n| n.member.is_some() && !is_alive(n.state))
+        {
             let why = format!(
-                "manager {} is {}: the CA can be replaced only while all managers are running, because each of them needs the new keys",
+                "manager {} is {}: the CA can be replaced only while all managers are running, \
+                 because each of them needs the new keys",
                 absent.name,
                 absent.state.as_str()
             );
             return self.outbox.refuse(ticket, "waiting", why);
         }
-        let settled =
-            self.leads_settled() && self.pending.key_distribution.is_none() && !has_unapplied_ca(&self.seat, self.applied.index());
-        let (Some(consensus), Some(keyring), true) = (self.seat.consensus(), &mut self.config.keyring, settled) else {
+        let settled = self.leads_settled()
+            && self.pending.key_distribution.is_none()
+            && !has_unapplied_ca(&self.seat, self.applied.index());
+        let (Some(consensus), Some(keyring), true) =
+            (self.seat.consensus(), &mut self.config.keyring, settled)
+        else {
             return self.outbox.reply(ticket, Answer::Busy);
         };
         keys.term = consensus.term();
@@ -97,33 +138,52 @@ impl Replica {
         let ca = keys.ca.clone();
         keyring.next = Some(keys);
         self.outbox.push(Effect::Keyring(Some(keyring.clone())));
-        let unconfirmed = self.state.nodes.values().filter_map(|n| n.member).filter(|m| *m != me).map(|m| (m, false)).collect();
-        self.pending.key_distribution =
-            Some(KeyDistribution { ticket, request, ca, deadline_ms: self.now.mono + REQUEST_TIMEOUT_MS, unconfirmed });
+        let unconfirmed = self
+            .state
+            .nodes
+            .values()
+            .filter_map(|n| n.member)
+            .filter(|m| *m != me)
+            .map(|m| (m, false))
+            .collect();
+        self.pending.key_distribution = Some(KeyDistribution {
+            ticket,
+            request,
+            ca,
+            deadline_ms: self.now.mono + REQUEST_TIMEOUT_MS,
+            unconfirmed,
+        });
         self.continue_key_distribution();
     }
 
-    /// Sends the keys to the members that have not confirmed receipt yet. Proposes the new CA once all members have confirmed, or gives up
-    /// if that takes too long.
+    /// Sends the keys to the members that have not confirmed receipt yet. Proposes the new CA once
+    /// all members have confirmed, or gives up if that takes too long.
     pub(in crate::logic::replica) fn continue_key_distribution(&mut self) {
         let Some(mut key_distribution) = self.pending.key_distribution.take() else { return };
-        key_distribution.unconfirmed.retain(|member, _| self.state.node_of_member(*member).is_some());
+        key_distribution
+            .unconfirmed
+            .retain(|member, _| self.state.node_of_member(*member).is_some());
         if key_distribution.unconfirmed.is_empty() {
             let KeyDistribution { ticket, request, ca, .. } = key_distribution;
             return self.propose_for(ticket, Some(request), None, Command::CaIntroduce(ca), None);
         }
         if key_distribution.deadline_ms <= self.now.mono {
-            let name = |member: &MemberId| self.state.node_of_member(*member).map_or_else(String::new, |n| n.name.clone());
+            let name = |member: &MemberId| {
+                self.state.node_of_member(*member).map_or_else(String::new, |n| n.name.clone())
+            };
             let names: Vec<String> = key_distribution.unconfirmed.keys().map(name).collect();
             let why = format!("{} did not confirm the new keys in time", names.join(", "));
             return self.outbox.reply(key_distribution.ticket, Answer::Unavailable { why });
         }
         for (member, sent) in &mut key_distribution.unconfirmed {
-            let free = self.leading.as_ref().is_some_and(|l| l.may_call(CallKey::AddMember(*member), self.now.mono));
+            let free = self
+                .leading
+                .as_ref()
+                .is_some_and(|l| l.may_call(CallKey::AddMember(*member), self.now.mono));
             if let (true, Some(node)) = (free, self.state.node_of_member(*member).map(|n| n.id)) {
                 *sent = true;
-                // The call that gives a node its seat also contains the keyring. A node that already has its seat takes only the new keys
-                // from that keyring.
+                // The call that gives a node its seat also contains the keyring. A node that
+                // already has its seat takes only the new keys from that keyring.
                 self.call(PlannedCall::AddMember { node, member: *member });
             }
         }
@@ -132,7 +192,8 @@ impl Replica {
 
     /// Records that a member has stored the keyring that the leader sent.
     pub(in crate::logic::replica) fn handle_keys_stored(&mut self, member: MemberId) {
-        // Ignore the answer to a call that began before this rotation: that call did not contain the new keys.
+        // Ignore the answer to a call that began before this rotation: that call did not contain
+        // the new keys.
         if let Some(key_distribution) = &mut self.pending.key_distribution
             && key_distribution.unconfirmed.get(&member) == Some(&true)
         {
@@ -151,15 +212,20 @@ impl Replica {
         self.pending.key_distribution.take_if(|key_distribution| key_distribution.ticket == ticket);
     }
 
-    /// Handles a keyring that the leader sends to a node that is a member already: stores only the new CA's keys from it. Returns false if
-    /// this node refuses the new keys, either because it still needs the keys of the last rotation, or because the new keys come from an
-    /// earlier leader.
+    /// Handles a keyring that the leader sends to a node that is a member already: stores only the
+    /// new CA's keys from it. Returns false if this node refuses the new keys, either because it
+    /// still needs the keys of the last rotation, or because the new keys come from an earlier
+    /// leader.
     pub(super) fn accept_next_keys(&mut self, received: Keyring) -> bool {
         let Some(keyring) = &self.config.keyring else { return false };
         let Some(next) = received.next else { return true };
         match &keyring.next {
             Some(keys) if *keys == next => return true,
-            Some(keys) if keys.term > next.term || self.trust.must_keep_keys_of(&keys.ca, &self.state) => return false,
+            Some(keys)
+                if keys.term > next.term || self.trust.must_keep_keys_of(&keys.ca, &self.state) =>
+            {
+                return false;
+            }
             _ => {}
         }
         let keyring = Keyring { next: Some(next), ..keyring.clone() };
@@ -178,23 +244,35 @@ impl Replica {
         }
     }
 
-    pub(in crate::logic::replica) fn handle_certificate_status(&mut self, certificate_status: CertificateStatus) {
+    pub(in crate::logic::replica) fn handle_certificate_status(
+        &mut self,
+        certificate_status: CertificateStatus,
+    ) {
         self.trust.set_certificate_status(certificate_status);
         self.plan_soon();
     }
 
     /// Handles another node's report about its certificate status.
-    pub(in crate::logic::replica) fn handle_reported_certificate_status(&mut self, node: NodeId, certificate_status: CertificateStatus) {
-        // A node that has just started reports the default, until its driver has told it the status.
-        let is_news = |known| certificate_status != known && certificate_status != CertificateStatus::default();
-        if self.state.rotation.is_some() && self.state.nodes.get(&node).is_some_and(|n| is_news(n.certificate_status)) {
+    pub(in crate::logic::replica) fn handle_reported_certificate_status(
+        &mut self,
+        node: NodeId,
+        certificate_status: CertificateStatus,
+    ) {
+        // A node that has just started reports the default, until its driver has told it the
+        // status.
+        let is_news = |known| {
+            certificate_status != known && certificate_status != CertificateStatus::default()
+        };
+        if self.state.rotation.is_some()
+            && self.state.nodes.get(&node).is_some_and(|n| is_news(n.certificate_status))
+        {
             self.propose_soon(Command::NodeCertificateStatus { node, certificate_status });
         }
     }
 }
 
-/// Whether the log contains a new CA that this node has not applied yet. If so, a second rotation must not overwrite the keys of that
-/// CA.
+/// Whether the log contains a new CA that this node has not applied yet. If so, a second rotation
+/// must not overwrite the keys of that CA.
 fn has_unapplied_ca(seat: &OwnSeat, applied: u64) -> bool {
     seat.unapplied(|command| matches!(command, Command::CaIntroduce(_)), applied).is_some()
 }

@@ -10,7 +10,9 @@ use disco_model::{
 
 impl Replica {
     pub(in crate::logic::replica) fn handle_conditions(&mut self, list: Vec<NodeCondition>) {
-        let is_stuck = |list: &[NodeCondition]| list.iter().any(|one| one.stops_tasks() || one.is_system_disk_full());
+        let is_stuck = |list: &[NodeCondition]| {
+            list.iter().any(|one| one.stops_tasks() || one.is_system_disk_full())
+        };
         if is_stuck(self.contact.conditions.list()) && !is_stuck(&list) {
             self.tasks.store_orders_again();
         }
@@ -18,13 +20,20 @@ impl Replica {
         self.contact.conditions.set(list);
     }
 
-    pub(in crate::logic::replica) fn record_conditions(&mut self, node: NodeId, list: Vec<NodeCondition>) {
+    pub(in crate::logic::replica) fn record_conditions(
+        &mut self,
+        node: NodeId,
+        list: Vec<NodeCondition>,
+    ) {
         let Some(leading) = &mut self.leading else { return };
         let before = leading.observed.conditions.set(node, list.clone(), self.now.mono);
         for news in list.iter().filter(|one| !before.contains(one)) {
             match news {
                 NodeCondition::RoomFreed(bytes) if self.state.allows(kinds::PRUNING) => {
-                    self.propose_soon(Command::NodeRoom { node, step: DiskCleanupStep::Freed(*bytes) });
+                    self.propose_soon(Command::NodeRoom {
+                        node,
+                        step: DiskCleanupStep::Freed(*bytes),
+                    });
                 }
                 NodeCondition::RoomWanted(_) => self.plan_soon(),
                 _ => {}

@@ -1,8 +1,9 @@
-//! Keeps a node in contact with the cluster if it receives no messages from the leader: the node sends reports about itself, and the
-//! answers list the managers.
+//! Keeps a node in contact with the cluster if it receives no messages from the leader: the node
+//! sends reports about itself, and the answers list the managers.
 //!
-//! Raft members get messages from the leader, so they normally send no reports. All other nodes, and members without contact to a leader,
-//! send a report about once a second. They send it to the leader or, if they do not know the leader, to the first manager that answers.
+//! Raft members get messages from the leader, so they normally send no reports. All other nodes,
+//! and members without contact to a leader, send a report about once a second. They send it to the
+//! leader or, if they do not know the leader, to the first manager that answers.
 
 use super::{
     manager_addresses::MovedManagers,
@@ -38,21 +39,25 @@ const REPORT_FORGOTTEN_AFTER_MS: u64 = 15_000;
 pub(in crate::logic::replica) struct LeaderContact {
     leader: Option<(NodeId, String)>,
     managers: Vec<ManagerContact>,
-    /// The members according to another member whose log is ahead, and the log index up to which that member has committed.
+    /// The members according to another member whose log is ahead, and the log index up to which
+    /// that member has committed.
     newer_members: Vec<ManagerContact>,
     newer_members_at: u64,
     removed: Vec<NodeId>,
     authorities: TrustedCas,
     /// The log index up to which the leader had applied the log when it sent `authorities`.
     authorities_at: u64,
-    /// The manager that made this node a member. A new member has no state yet, so it trusts and answers this manager until its state lists
-    /// the seats of the other nodes.
+    /// The manager that made this node a member. A new member has no state yet, so it trusts and
+    /// answers this manager until its state lists the seats of the other nodes.
     added_by: Option<NodeId>,
-    /// For each member that is missing from the state: the node that last sent messages as that member.
+    /// For each member that is missing from the state: the node that last sent messages as that
+    /// member.
     senders: BTreeMap<MemberId, NodeId>,
-    /// Nodes that this node recently failed to reach, and the time of the failure. Error messages name these nodes.
+    /// Nodes that this node recently failed to reach, and the time of the failure. Error messages
+    /// name these nodes.
     silent: BTreeMap<NodeId, u64>,
-    /// Nodes that have a seat in this node's state but report that they have none, and the time of the last such report.
+    /// Nodes that have a seat in this node's state but report that they have none, and the time of
+    /// the last such report.
     seatless: BTreeMap<NodeId, u64>,
     /// When this node last heard from each member.
     heard_at: BTreeMap<MemberId, u64>,
@@ -60,9 +65,11 @@ pub(in crate::logic::replica) struct LeaderContact {
     leaderless_since: Option<u64>,
     next_report: u64,
     asked_at: Option<u64>,
-    /// When the newest report was sent. An answer may belong to an earlier report, for example after a pause of this process.
+    /// When the newest report was sent. An answer may belong to an earlier report, for example
+    /// after a pause of this process.
     sent: Option<Now>,
-    /// The round-trip time of reports. It is smoothed, because the first report to a leader also includes the handshake.
+    /// The round-trip time of reports. It is smoothed, because the first report to a leader also
+    /// includes the handshake.
     round_trip_ms: Option<u32>,
     /// The last leader that answered a report from this process.
     answered_by: Option<NodeId>,
@@ -74,8 +81,8 @@ pub(in crate::logic::replica) struct LeaderContact {
 
 /// A node counts as unreachable for this long after a failure to reach it.
 const SILENT_FOR_MS: u64 = 10_000;
-/// While there is no leader, a member that is silent for this long is considered missing. A live member would have asked for votes within
-/// this time.
+/// While there is no leader, a member that is silent for this long is considered missing. A live
+/// member would have asked for votes within this time.
 const MISSED_AFTER_MS: u64 = 5_000;
 
 impl LeaderContact {
@@ -83,7 +90,11 @@ impl LeaderContact {
         LeaderContact { next_report: now, ..LeaderContact::default() }
     }
 
-    pub(super) fn knowing(managers: Vec<ManagerContact>, removed: Vec<NodeId>, now: u64) -> LeaderContact {
+    pub(super) fn knowing(
+        managers: Vec<ManagerContact>,
+        removed: Vec<NodeId>,
+        now: u64,
+    ) -> LeaderContact {
         LeaderContact { managers, removed, next_report: now, ..LeaderContact::default() }
     }
 
@@ -104,7 +115,8 @@ impl LeaderContact {
         self.managers.iter().chain(&self.newer_members)
     }
 
-    /// Stores the members as of log index `index`, unless a newer list is stored. During a change, twice the usual number may have seats.
+    /// Stores the members as of log index `index`, unless a newer list is stored. During a change,
+    /// twice the usual number may have seats.
     pub(super) fn learn_newer_members(&mut self, index: u64, mut members: Vec<ManagerContact>) {
         if index >= self.newer_members_at {
             members.truncate(2 * MANAGERS_MAX);
@@ -112,7 +124,8 @@ impl LeaderContact {
         }
     }
 
-    /// Drops that list as soon as this node has applied the log up to the same index, because its own state is then as new.
+    /// Drops that list as soon as this node has applied the log up to the same index, because its
+    /// own state is then as new.
     pub(super) fn forget_newer_members(&mut self, applied: u64) {
         if applied >= self.newer_members_at {
             self.newer_members = Vec::new();
@@ -136,22 +149,30 @@ impl LeaderContact {
         self.leader.clone()
     }
 
-    /// The node and address to which an answer to `member` must be sent. A new member has no state in which to look this up, so it answers
-    /// the node that sent the messages.
+    /// The node and address to which an answer to `member` must be sent. A new member has no state
+    /// in which to look this up, so it answers the node that sent the messages.
     pub(super) fn address_of(&self, member: MemberId) -> Option<(NodeId, String)> {
-        let known = |id: NodeId| self.trusted().find(|p| p.node == id).map(|p| (p.node, p.address.clone()));
+        let known =
+            |id: NodeId| self.trusted().find(|p| p.node == id).map(|p| (p.node, p.address.clone()));
         let sender = self.senders.get(&member).copied().or(self.added_by);
         sender.and_then(known).or_else(|| self.leader.clone())
     }
 
-    fn learn(&mut self, managers: Vec<ManagerContact>, removed: Vec<NodeId>, authorities: TrustedCas, index: u64) {
+    fn learn(
+        &mut self,
+        managers: Vec<ManagerContact>,
+        removed: Vec<NodeId>,
+        authorities: TrustedCas,
+        index: u64,
+    ) {
         (self.managers, self.removed) = (managers, removed);
         if (authorities.version, index) >= (self.authorities.version, self.authorities_at) {
             (self.authorities, self.authorities_at) = (authorities, index);
         }
     }
 
-    /// Records that `node` sent a message as `member`, a member that is missing from the state. Keeps at most `MANAGERS_MAX` entries.
+    /// Records that `node` sent a message as `member`, a member that is missing from the state.
+    /// Keeps at most `MANAGERS_MAX` entries.
     pub(super) fn record_sender(&mut self, member: MemberId, node: NodeId) {
         if self.senders.len() >= MANAGERS_MAX && !self.senders.contains_key(&member) {
             self.senders.clear();
@@ -159,7 +180,8 @@ impl LeaderContact {
         self.senders.insert(member, node);
     }
 
-    /// Records that `member` sent a message at `now`. To bound the map, drops old entries once it holds `2 * MANAGERS_MAX` of them.
+    /// Records that `member` sent a message at `now`. To bound the map, drops old entries once it
+    /// holds `2 * MANAGERS_MAX` of them.
     pub(super) fn heard_member(&mut self, member: MemberId, now: u64) {
         if self.heard_at.len() >= 2 * MANAGERS_MAX && !self.heard_at.contains_key(&member) {
             self.heard_at.retain(|_, at| *at + MISSED_AFTER_MS > now);
@@ -174,27 +196,50 @@ impl LeaderContact {
         moved: &MovedManagers,
         returning: &StaleMemberCheck,
     ) -> Vec<ManagerAddress> {
-        // This node may be a clone that runs from a copied data folder. Then the original node still answers at the address in the state.
-        // Try that address first, because the clone must be detected before the other members learn its address.
+        // This node may be a clone that runs from a copied data folder. Then the original node
+        // still answers at the address in the state. Try that address first, because the clone must
+        // be detected before the other members learn its address.
         let record = state.nodes.get(&config.node).filter(|_| returning.is_asking());
         let original = record.map(|record| ManagerAddress::to(record.id, record.address.clone()));
-        let leader = self.leader.iter().map(|(node, address)| ManagerAddress::to(*node, address.clone()));
+        let leader =
+            self.leader.iter().map(|(node, address)| ManagerAddress::to(*node, address.clone()));
         let managers = self.managers.iter().map(|p| ManagerAddress::to(p.node, p.address.clone()));
-        let members = state.nodes.values().filter(|n| n.member.is_some()).map(|n| ManagerAddress::to(n.id, moved.newest_address(n)));
-        let is_removed = |node: &NodeId| self.removed.contains(node) || state.removed.contains(node);
+        let members = state
+            .nodes
+            .values()
+            .filter(|n| n.member.is_some())
+            .map(|n| ManagerAddress::to(n.id, moved.newest_address(n)));
+        let is_removed =
+            |node: &NodeId| self.removed.contains(node) || state.removed.contains(node);
         let mut addresses: Vec<ManagerAddress> = Vec::new();
-        for manager in original.into_iter().chain(leader).chain(managers).chain(members).chain(config.seeds.iter().cloned()) {
-            if manager.address != config.address && !addresses.contains(&manager) && !manager.node.as_ref().is_some_and(is_removed) {
+        for manager in original
+            .into_iter()
+            .chain(leader)
+            .chain(managers)
+            .chain(members)
+            .chain(config.seeds.iter().cloned())
+        {
+            if manager.address != config.address
+                && !addresses.contains(&manager)
+                && !manager.node.as_ref().is_some_and(is_removed)
+            {
                 addresses.push(manager);
             }
         }
         addresses
     }
 
-    /// Whether a member has sent no messages although it should have. This is weaker evidence of a failure than `is_silent`.
-    pub(in crate::logic::replica) fn is_missed(&self, member: MemberId, state: &State, now: u64) -> bool {
+    /// Whether a member has sent no messages although it should have. This is weaker evidence of a
+    /// failure than `is_silent`.
+    pub(in crate::logic::replica) fn is_missed(
+        &self,
+        member: MemberId,
+        state: &State,
+        now: u64,
+    ) -> bool {
         let quiet = self.heard_at.get(&member).is_none_or(|at| *at + MISSED_AFTER_MS <= now);
-        self.is_silent(member, state, now) || quiet && self.leaderless_for_ms(now) >= LEADER_SILENT_MS
+        self.is_silent(member, state, now)
+            || quiet && self.leaderless_for_ms(now) >= LEADER_SILENT_MS
     }
 
     /// How long this member has been without a leader, in milliseconds.
@@ -213,7 +258,12 @@ impl LeaderContact {
     }
 
     /// Records that `node` has sent a report as a worker.
-    pub(in crate::logic::replica) fn hear_seatless(&mut self, node: NodeId, state: &State, now: u64) {
+    pub(in crate::logic::replica) fn hear_seatless(
+        &mut self,
+        node: NodeId,
+        state: &State,
+        now: u64,
+    ) {
         self.seatless.retain(|_, at| *at + SILENT_FOR_MS > now);
         if state.nodes.get(&node).is_some_and(|node| node.member.is_some()) {
             self.seatless.insert(node, now);
@@ -259,7 +309,11 @@ impl Replica {
         let asked_at = self.contact.asked_at.take();
         self.monitors.returning.report_ended(asked_at, leader.is_some());
         if managers.is_empty() && !self.hears_leader() {
-            self.monitors.stranded.report_failed(asked_at.unwrap_or(self.now.mono), self.now.mono, &mut self.outbox);
+            self.monitors.stranded.report_failed(
+                asked_at.unwrap_or(self.now.mono),
+                self.now.mono,
+                &mut self.outbox,
+            );
         } else {
             self.monitors.stranded.found_leader();
         }
@@ -273,9 +327,15 @@ impl Replica {
                 self.contact.conditions.handle_answer();
                 self.contact.answered_by = self.contact.leader.as_ref().map(|(node, _)| *node);
                 if let Some((leader, address)) = self.contact.leader() {
-                    self.monitors.moved.hear_leaders_address(leader, &address, &self.state, &self.seat);
+                    self.monitors.moved.hear_leaders_address(
+                        leader,
+                        &address,
+                        &self.state,
+                        &self.seat,
+                    );
                 }
-                if let Some(sent) = self.contact.sent.filter(|sent| orders.lease == Some(sent.wall)) {
+                if let Some(sent) = self.contact.sent.filter(|sent| orders.lease == Some(sent.wall))
+                {
                     self.tasks.take_lease(sent, self.now);
                 }
                 let index = orders.index;
@@ -286,40 +346,66 @@ impl Replica {
     }
 
     fn hears_leader(&self) -> bool {
-        self.seat.consensus().is_some_and(|consensus| consensus.leader().is_some() && consensus.leader_silent_ms() <= LEADER_SILENT_MS)
+        self.seat.consensus().is_some_and(|consensus| {
+            consensus.leader().is_some() && consensus.leader_silent_ms() <= LEADER_SILENT_MS
+        })
     }
 
     fn wants_to_report(&self) -> bool {
         match self.seat.consensus() {
             _ if self.seat.is_changing() => false,
             None => !self.config.seeds.is_empty() || !self.contact.managers.is_empty(),
-            Some(_) if self.leading.is_some() => possible_managers(&self.state, &self.config, self.leading.is_some()).next().is_some(),
-            // Wait until the stored log is applied, because only then does the state list all nodes that this member must ask.
-            Some(consensus) if self.monitors.returning.is_asking() => self.applied.index() >= consensus.commit_index(),
+            Some(_) if self.leading.is_some() => {
+                possible_managers(&self.state, &self.config, self.leading.is_some())
+                    .next()
+                    .is_some()
+            }
+            // Wait until the stored log is applied, because only then does the state list all nodes
+            // that this member must ask.
+            Some(consensus) if self.monitors.returning.is_asking() => {
+                self.applied.index() >= consensus.commit_index()
+            }
             Some(_) if self.monitors.returning.is_behind(&self.seat) => true,
             Some(consensus) => {
                 let alone = self.state.nodes.len() == 1;
-                // A new member without a state gets messages from the leader, but might not know where to send its answers.
+                // A new member without a state gets messages from the leader, but might not know
+                // where to send its answers.
                 let has_no_state = self.applied.index() == 0;
-                // A member whose elections fail again and again may have been removed from the cluster. It can learn this only from the
-                // answer to a report.
-                let leaderless = self.contact.leaderless_since.is_some_and(|since| since + LEADER_SILENT_MS < self.now.mono);
-                // If this node gets the leader's messages but cannot answer them, only a report can inform the leader.
-                let unanswered = consensus.leader().is_some_and(|leader| self.contact.is_silent(leader, &self.state, self.now.mono));
-                let silent = leaderless || unanswered || consensus.leader_silent_ms() > LEADER_SILENT_MS;
-                // If this node's tasks still run as the node's own Unix user, report that to each new leader, so that the status can warn
-                // about it.
+                // A member whose elections fail again and again may have been removed from the
+                // cluster. It can learn this only from the answer to a report.
+                let leaderless = self
+                    .contact
+                    .leaderless_since
+                    .is_some_and(|since| since + LEADER_SILENT_MS < self.now.mono);
+                // If this node gets the leader's messages but cannot answer them, only a report can
+                // inform the leader.
+                let unanswered = consensus.leader().is_some_and(|leader| {
+                    self.contact.is_silent(leader, &self.state, self.now.mono)
+                });
+                let silent =
+                    leaderless || unanswered || consensus.leader_silent_ms() > LEADER_SILENT_MS;
+                // If this node's tasks still run as the node's own Unix user, report that to each
+                // new leader, so that the status can warn about it.
                 let must_warn = self.config.task_users == TaskUsers::Former
-                    && self.leader_address().is_some_and(|(leader, _)| self.contact.answered_by != Some(leader));
+                    && self
+                        .leader_address()
+                        .is_some_and(|(leader, _)| self.contact.answered_by != Some(leader));
                 let has_news = has_no_state
                     || must_warn
-                    || self.config.lacks_memory_controller && !self.contact.old_processes.is_told(consensus.term())
+                    || self.config.lacks_memory_controller
+                        && !self.contact.old_processes.is_told(consensus.term())
                     || self.contact.old_processes.is_news(consensus.term())
                     || self.contact.network_limits.is_news(consensus.term())
                     || self.contact.conditions.is_news(consensus.term())
-                    || self.state.architecture_change(self.config.node, &self.config.architecture).is_some()
+                    || self
+                        .state
+                        .architecture_change(self.config.node, &self.config.architecture)
+                        .is_some()
                     || self.state.offer_change(self.config.node, &self.config.offer).is_some()
-                    || self.state.docker_change(self.config.node, self.contact.docker.as_deref()).is_some()
+                    || self
+                        .state
+                        .docker_change(self.config.node, self.contact.docker.as_deref())
+                        .is_some()
                     || own_update(&self.state, &self.config).is_some()
                     || own_description(&self.state, &self.config) != DescriptionChange::default()
                     || self.trust.certificate_status_update(&self.state, &self.config).is_some();
@@ -334,7 +420,10 @@ impl Replica {
         if self.hears_leader() {
             self.monitors.stranded.found_leader();
         }
-        if self.outbox.has_stopped() || self.contact.awaits_answer(self.now.mono) || self.report_due().is_none_or(|at| self.now.mono < at) {
+        if self.outbox.has_stopped()
+            || self.contact.awaits_answer(self.now.mono)
+            || self.report_due().is_none_or(|at| self.now.mono < at)
+        {
             return;
         }
         self.contact.begin_report(self.leading.is_some(), self.now);
@@ -364,15 +453,29 @@ impl Replica {
             departs: self.departs(),
             doubled: false,
             state: self.state_facts().map(Box::new),
-            network_limits: self.contact.network_limits.send(self.seat.consensus().map_or(0, |consensus| consensus.term())),
-            conditions: self.contact.conditions.send(self.seat.consensus().map_or(0, |consensus| consensus.term())),
+            network_limits: self
+                .contact
+                .network_limits
+                .send(self.seat.consensus().map_or(0, |consensus| consensus.term())),
+            conditions: self
+                .contact
+                .conditions
+                .send(self.seat.consensus().map_or(0, |consensus| consensus.term())),
             docker: self.contact.docker.clone(),
-            old_processes: self.contact.old_processes.send(self.seat.consensus().map_or(0, |consensus| consensus.term())),
+            old_processes: self
+                .contact
+                .old_processes
+                .send(self.seat.consensus().map_or(0, |consensus| consensus.term())),
         };
         let try_in_order = if report.leads {
             Vec::new()
         } else {
-            self.contact.report_addresses(&self.state, &self.config, &self.monitors.moved, &self.monitors.returning)
+            self.contact.report_addresses(
+                &self.state,
+                &self.config,
+                &self.monitors.moved,
+                &self.monitors.returning,
+            )
         };
         self.outbox.push(Effect::Report {
             report,
@@ -391,14 +494,26 @@ impl Replica {
         Some(self.contact.asked_at.map_or(due, |at| at + REPORT_FORGOTTEN_AFTER_MS))
     }
 
-    /// When to send the next report, if one is needed: to stay in contact, for a lease, or because the state of a task has changed.
+    /// When to send the next report, if one is needed: to stay in contact, for a lease, or because
+    /// the state of a task has changed.
     fn report_due(&self) -> Option<u64> {
         let may_report = !self.seat.is_changing();
         let routine = self.wants_to_report().then_some(self.contact.next_report);
-        let lease = self.tasks.supervisor().lease_due().filter(|_| self.leading.is_none()).map(|at| at.max(self.contact.next_report));
+        let lease = self
+            .tasks
+            .supervisor()
+            .lease_due()
+            .filter(|_| self.leading.is_none())
+            .map(|at| at.max(self.contact.next_report));
         routine
             .into_iter()
-            .chain(self.tasks.news_due(&self.state, &self.config, &self.seat).into_iter().chain(lease).filter(|_| may_report))
+            .chain(
+                self.tasks
+                    .news_due(&self.state, &self.config, &self.seat)
+                    .into_iter()
+                    .chain(lease)
+                    .filter(|_| may_report),
+            )
             .min()
     }
 
@@ -406,9 +521,10 @@ impl Replica {
     pub(in crate::logic::replica) fn leader_address(&self) -> Option<(NodeId, String)> {
         match self.seat.consensus() {
             Some(consensus) => {
-                // A learner never starts an election, so raft-rs would keep reporting a dead leader for ever. To prevent that, check that
-                // the leader has sent a message recently.
-                let heard = consensus.is_leader() || consensus.leader_silent_ms() <= LEADER_SILENT_MS;
+                // A learner never starts an election, so raft-rs would keep reporting a dead leader
+                // for ever. To prevent that, check that the leader has sent a message recently.
+                let heard =
+                    consensus.is_leader() || consensus.leader_silent_ms() <= LEADER_SILENT_MS;
                 let leader = self.state.node_of_member(consensus.leader().filter(|_| heard)?)?;
                 Some((leader.id, self.monitors.moved.newest_address(leader)))
             }
@@ -418,7 +534,16 @@ impl Replica {
 }
 
 /// The members of a group, in the form that other nodes need.
-pub(in crate::logic::replica) fn peers_in(group: &Membership, state: &State) -> Vec<ManagerContact> {
+pub(in crate::logic::replica) fn peers_in(
+    group: &Membership,
+    state: &State,
+) -> Vec<ManagerContact> {
     let managers = state.nodes.values().filter(|n| n.member.is_some_and(|m| group.contains(m)));
-    managers.map(|n| ManagerContact { node: n.id, address: n.address.clone(), public_key: n.public_key.clone() }).collect()
+    managers
+        .map(|n| ManagerContact {
+            node: n.id,
+            address: n.address.clone(),
+            public_key: n.public_key.clone(),
+        })
+        .collect()
 }

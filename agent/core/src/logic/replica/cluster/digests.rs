@@ -1,11 +1,13 @@
 //! Decides at which log entries a member computes the digest of its state.
 //!
-//! Digests can only be compared at the same entry, and members choose such entries without any message: the first entry of each period, by
-//! the entries' time stamps, and the last entry before a pause. A state that does not change costs nothing.
+//! Digests can only be compared at the same entry, and members choose such entries without any
+//! message: the first entry of each period, by the entries' time stamps, and the last entry before
+//! a pause. A state that does not change costs nothing.
 
 use crate::logic::{raft::RaftNode, state::State};
 
-/// The period for each MiB of the state, so that digests take the same small share of the time at any size.
+/// The period for each MiB of the state, so that digests take the same small share of the time at
+/// any size.
 const PERIOD_MS: u64 = 4_000;
 const PAUSE_MS: u64 = 1_000;
 
@@ -28,7 +30,14 @@ impl StateDigests {
         self.recent.iter().flatten().find(|(at, _)| *at == index).map(|(_, digest)| *digest)
     }
 
-    pub(super) fn handle_entry(&mut self, index: u64, stamp_ms: u64, state: &State, consensus: &RaftNode, now: u64) {
+    pub(super) fn handle_entry(
+        &mut self,
+        index: u64,
+        stamp_ms: u64,
+        state: &State,
+        consensus: &RaftNode,
+        now: u64,
+    ) {
         let before = std::mem::replace(&mut self.stamp_ms, stamp_ms);
         let period = period_ms(consensus);
         // A member that catches up passes through many periods in a moment.
@@ -39,7 +48,14 @@ impl StateDigests {
     }
 
     /// `since`: when the entry at `index`, the newest, was applied.
-    pub(super) fn handle_pause(&mut self, index: u64, since: u64, state: &State, consensus: &RaftNode, now: u64) {
+    pub(super) fn handle_pause(
+        &mut self,
+        index: u64,
+        since: u64,
+        state: &State,
+        consensus: &RaftNode,
+        now: u64,
+    ) {
         if now >= self.next_in_pause.max(since + PAUSE_MS) && self.at(index).is_none() {
             self.next_in_pause = now + period_ms(consensus);
             self.compute(index, state);
@@ -52,7 +68,8 @@ impl StateDigests {
     }
 }
 
-/// Members estimate the size differently. With powers of two, a longer period always begins together with a shorter one.
+/// Members estimate the size differently. With powers of two, a longer period always begins
+/// together with a shorter one.
 fn period_ms(consensus: &RaftNode) -> u64 {
     PERIOD_MS * (consensus.state_bytes() as u64).div_ceil(1 << 20).next_power_of_two()
 }

@@ -1,26 +1,31 @@
-//! Detects when two processes run as the same node, which happens if a data folder is copied to another machine.
+//! Detects when two processes run as the same node, which happens if a data folder is copied to
+//! another machine.
 //!
-//! Reports and Raft messages carry a number that identifies the process. The process at the node's recorded address keeps its place, which
-//! means that the cluster treats it as the real node. While that process keeps sending messages, the reports of the other process are
-//! refused. So the other process gets no tasks to run and no Raft messages. Neither process is stopped, because only an administrator knows
-//! which machine has the right data.
+//! Reports and Raft messages carry a number that identifies the process. The process at the node's
+//! recorded address keeps its place, which means that the cluster treats it as the real node. While
+//! that process keeps sending messages, the reports of the other process are refused. So the other
+//! process gets no tasks to run and no Raft messages. Neither process is stopped, because only an
+//! administrator knows which machine has the right data.
 
 use crate::logic::{
     replica::{Config, Replica, leader::LeaderState, outbox::Outbox},
     state::State,
 };
-use disco_model::{base::ids::NodeId, cluster::node::is_address, io::LogLevel, problem::Problem, query::NodeReport};
+use disco_model::{
+    base::ids::NodeId, cluster::node::is_address, io::LogLevel, problem::Problem, query::NodeReport,
+};
 use std::collections::BTreeMap;
 
-/// Two processes count as running concurrently if the periods in which they send messages overlap by more than this. Delayed messages can
-/// cause a shorter overlap.
+/// Two processes count as running concurrently if the periods in which they send messages overlap
+/// by more than this. Delayed messages can cause a shorter overlap.
 const OVERLAP_MS: u64 = 2_000;
 /// A node's new address is accepted only after its former process has been silent for this long.
 const SILENT_MS: u64 = 3_000;
-/// Like `SILENT_MS`, but for a process that is known to be a copy. The wait is longer so that the copy does not take over while the
-/// original machine merely restarts.
+/// Like `SILENT_MS`, but for a process that is known to be a copy. The wait is longer so that the
+/// copy does not take over while the original machine merely restarts.
 const COPY_WAITS_MS: u64 = 60_000;
-/// The status keeps reporting a duplicated node until one of its two processes has been silent for this long.
+/// The status keeps reporting a duplicated node until one of its two processes has been silent for
+/// this long.
 const NAMED_MS: u64 = 10_000;
 const PROCESSES_MAX: usize = 3;
 
@@ -43,7 +48,8 @@ struct Process {
 
 impl Process {
     fn overlaps(&self, other: &Process) -> bool {
-        self.boot != other.boot && self.last.min(other.last) > self.first.max(other.first) + OVERLAP_MS
+        self.boot != other.boot
+            && self.last.min(other.last) > self.first.max(other.first) + OVERLAP_MS
     }
 
     fn may_be_at(&self, address: &str) -> bool {
@@ -56,8 +62,12 @@ impl NodeProcesses {
         let problem = |(node, processes): (&NodeId, &Vec<Process>)| {
             let record = state.nodes.get(node)?;
             let running = || processes.iter().filter(|process| process.last + NAMED_MS > now);
-            let pair = running().find_map(|one| Some([one, running().find(|other| one.overlaps(other))?]))?;
-            let addresses = pair.iter().map(|process| process.address.as_ref().unwrap_or(&record.address).clone()).collect();
+            let pair = running()
+                .find_map(|one| Some([one, running().find(|other| one.overlaps(other))?]))?;
+            let addresses = pair
+                .iter()
+                .map(|process| process.address.as_ref().unwrap_or(&record.address).clone())
+                .collect();
             Some(Problem::NodeRunsTwice { node: record.name.clone(), addresses })
         };
         self.heard.iter().filter_map(problem).collect()
@@ -65,23 +75,25 @@ impl NodeProcesses {
 
     fn record_refusal(&mut self, now: u64, outbox: &mut Outbox) {
         let was_known = self.why_refused(now).is_some();
-        let first = self.refused.filter(|(_, last)| last + NAMED_MS > now).map_or(now, |(first, _)| first);
+        let first =
+            self.refused.filter(|(_, last)| last + NAMED_MS > now).map_or(now, |(first, _)| first);
         self.refused = Some((first, now));
         if let Some(why) = self.why_refused(now).filter(|_| !was_known) {
             outbox.log(LogLevel::Error, why);
         }
     }
 
-    /// Why this node does not take part in the cluster. `None` unless its reports have been refused for longer than a mere change of
-    /// address would explain.
+    /// Why this node does not take part in the cluster. `None` unless its reports have been refused
+    /// for longer than a mere change of address would explain.
     pub(in crate::logic::replica) fn why_refused(&self, now: u64) -> Option<String> {
         let (first, last) = self.refused?;
-        let why = "another machine runs with the same data folder, so this node waits: stop one of the two and delete its data folder";
+        let why = "another machine runs with the same data folder, so this node waits: stop one \
+                   of the two and delete its data folder";
         (first + SILENT_MS < last && last + NAMED_MS > now).then(|| why.into())
     }
 
-    /// Records the process that has sent the report. Returns true if the report must be refused because another process is, or may still
-    /// be, running as the same node.
+    /// Records the process that has sent the report. Returns true if the report must be refused
+    /// because another process is, or may still be, running as the same node.
     pub(in crate::logic::replica) fn is_doubled(
         &mut self,
         report: &NodeReport,
@@ -102,24 +114,42 @@ impl NodeProcesses {
         if has_moved && report.doubled {
             return true;
         }
-        let (Some(leading), Some(processes)) = (leading, self.heard.get(&report.node)) else { return false };
-        let Some(place) = processes.iter().position(|process| process.boot == report.boot) else { return false };
-        let own = &processes[place];
-        let keeps_place = |(other_place, other): (usize, &Process)| match (has_moved, own.overlaps(other)) {
-            _ if other_place == place => false,
-            // If both have new addresses, the one whose first message arrived earlier is treated as the real node.
-            _ if !other.may_be_at(&record.address) => has_moved && other_place < place && other.last + SILENT_MS > now,
-            (true, true) => other.last + COPY_WAITS_MS > now,
-            (true, false) => other.last + SILENT_MS > now,
-            // Both processes report the same address.
-            (false, true) => other_place < place && other.address.is_some() && other.last + SILENT_MS > now,
-            (false, false) => false,
+        let (Some(leading), Some(processes)) = (leading, self.heard.get(&report.node)) else {
+            return false;
         };
+        let Some(place) = processes.iter().position(|process| process.boot == report.boot) else {
+            return false;
+        };
+        let own = &processes[place];
+        let keeps_place =
+            |(other_place, other): (usize, &Process)| match (has_moved, own.overlaps(other)) {
+                _ if other_place == place => false,
+                // If both have new addresses, the one whose first message arrived earlier is
+                // treated as the real node.
+                _ if !other.may_be_at(&record.address) => {
+                    has_moved && other_place < place && other.last + SILENT_MS > now
+                }
+                (true, true) => other.last + COPY_WAITS_MS > now,
+                (true, false) => other.last + SILENT_MS > now,
+                // Both processes report the same address.
+                (false, true) => {
+                    other_place < place && other.address.is_some() && other.last + SILENT_MS > now
+                }
+                (false, false) => false,
+            };
         // A new leader may not have heard from the other process yet.
-        has_moved && leading.since + SILENT_MS > now || processes.iter().enumerate().any(keeps_place)
+        has_moved && leading.since + SILENT_MS > now
+            || processes.iter().enumerate().any(keeps_place)
     }
 
-    pub(in crate::logic::replica) fn hear(&mut self, node: NodeId, boot: u64, address: Option<&str>, state: &State, now: u64) {
+    pub(in crate::logic::replica) fn hear(
+        &mut self,
+        node: NodeId,
+        boot: u64,
+        address: Option<&str>,
+        state: &State,
+        now: u64,
+    ) {
         if boot == 0 || !state.nodes.contains_key(&node) {
             return;
         }
@@ -128,14 +158,15 @@ impl NodeProcesses {
             heard.retain(|node, _| state.nodes.contains_key(node));
         }
         let processes = heard.entry(node).or_default();
-        let place = processes.iter().position(|process| process.boot == boot).unwrap_or_else(|| {
-            if processes.len() == PROCESSES_MAX {
-                let most_silent = (0..PROCESSES_MAX).min_by_key(|place| processes[*place].last);
-                processes.remove(most_silent.expect("there are processes"));
-            }
-            processes.push(Process { boot, first: now, last: now, address: None });
-            processes.len() - 1
-        });
+        let place =
+            processes.iter().position(|process| process.boot == boot).unwrap_or_else(|| {
+                if processes.len() == PROCESSES_MAX {
+                    let most_silent = (0..PROCESSES_MAX).min_by_key(|place| processes[*place].last);
+                    processes.remove(most_silent.expect("there are processes"));
+                }
+                processes.push(Process { boot, first: now, last: now, address: None });
+                processes.len() - 1
+            });
         let process = &mut processes[place];
         process.last = now;
         if process.address.is_none() {
@@ -145,10 +176,13 @@ impl NodeProcesses {
 }
 
 impl Replica {
-    /// Called when node `by` has refused this node's report on the grounds that another process is running as this node.
+    /// Called when node `by` has refused this node's report on the grounds that another process is
+    /// running as this node.
     pub(in crate::logic::replica) fn handle_doubled(&mut self, by: Option<NodeId>) {
         let now = self.now.mono;
-        self.monitors.returning.ask(now + if by == Some(self.config.node) { COPY_WAITS_MS } else { SILENT_MS });
+        self.monitors
+            .returning
+            .ask(now + if by == Some(self.config.node) { COPY_WAITS_MS } else { SILENT_MS });
         self.tasks.postpone_stored_orders(now + COPY_WAITS_MS);
         self.monitors.processes.record_refusal(self.now.mono, &mut self.outbox);
     }

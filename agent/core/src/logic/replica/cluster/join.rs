@@ -1,4 +1,5 @@
-//! Handles requests from machines that have no certificate: joining with a token, and checking whether a token is valid.
+//! Handles requests from machines that have no certificate: joining with a token, and checking
+//! whether a token is valid.
 
 use super::{contact::peers_in, own_seat::OwnSeat};
 use crate::logic::{compat, replica::Replica, state::State, token};
@@ -12,61 +13,126 @@ use disco_model::{
 };
 
 impl Replica {
-    pub(in crate::logic::replica) fn handle_join(&mut self, ticket: RequestTicket, token: &PresentedToken, node: JoiningNode) {
+    pub(in crate::logic::replica) fn handle_join(
+        &mut self,
+        ticket: RequestTicket,
+        token: &PresentedToken,
+        node: JoiningNode,
+    ) {
         if self.leading.is_none() {
-            let leader = self.leader_address().and_then(|(leader, _)| self.state.nodes.get(&leader));
-            let answer = leader.and_then(|leader| compat::tokens::leader_cannot_check(token, leader)).unwrap_or_else(|| self.redirect());
+            let leader =
+                self.leader_address().and_then(|(leader, _)| self.state.nodes.get(&leader));
+            let answer = leader
+                .and_then(|leader| compat::tokens::leader_cannot_check(token, leader))
+                .unwrap_or_else(|| self.redirect());
             return self.outbox.reply(ticket, answer);
         }
         if !self.leads_settled() {
             return self.ask_again(ticket);
         }
-        let Some(keyring) = &self.config.keyring else { return self.outbox.reply(ticket, Answer::Busy) };
+        let Some(keyring) = &self.config.keyring else {
+            return self.outbox.reply(ticket, Answer::Busy);
+        };
         let Some(credential) = credential(keyring, token, &self.state) else {
-            return self.outbox.refuse(ticket, "token_unknown", "the token is not of this cluster, or was revoked".into());
+            return self.outbox.refuse(
+                ticket,
+                "token_unknown",
+                "the token is not of this cluster, or was revoked".into(),
+            );
         };
         if let Some(refusal) = compat::tokens::refuse_plain_join(token, &self.state) {
             return self.outbox.reply(ticket, refusal);
         }
-        self.propose_for(ticket, None, None, Command::Join { credential, node: Box::new(node) }, None);
+        self.propose_for(
+            ticket,
+            None,
+            None,
+            Command::Join { credential, node: Box::new(node) },
+            None,
+        );
     }
 
-    /// Checks the token against this manager's own copy of the state. If that copy does not contain the token yet, the caller is treated
-    /// like any caller without a valid token, and must wait.
-    pub(in crate::logic::replica) fn handle_invited(&mut self, ticket: RequestTicket, token: &PresentedToken, node: NodeId) {
-        let credential = self.config.keyring.as_ref().and_then(|keyring| credential(keyring, token, &self.state));
+    /// Checks the token against this manager's own copy of the state. If that copy does not contain
+    /// the token yet, the caller is treated like any caller without a valid token, and must wait.
+    pub(in crate::logic::replica) fn handle_invited(
+        &mut self,
+        ticket: RequestTicket,
+        token: &PresentedToken,
+        node: NodeId,
+    ) {
+        let credential = self
+            .config
+            .keyring
+            .as_ref()
+            .and_then(|keyring| credential(keyring, token, &self.state));
         let stamp_ms = self.time.reading(self.now.mono);
         match credential.is_some_and(|credential| self.state.invites(&credential, node, stamp_ms)) {
-            true => self.outbox.reply(ticket, Answer::Written { index: self.applied.index(), result: WriteResult::Done }),
-            false => self.outbox.refuse(ticket, "token_unknown", "this manager knows of no valid token for this node".into()),
+            true => self.outbox.reply(
+                ticket,
+                Answer::Written { index: self.applied.index(), result: WriteResult::Done },
+            ),
+            false => self.outbox.refuse(
+                ticket,
+                "token_unknown",
+                "this manager knows of no valid token for this node".into(),
+            ),
         }
     }
 
-    /// Checks the token against this manager's own copy of the state. If the copy does not contain a new token yet, the same request
-    /// succeeds a moment later.
-    pub(in crate::logic::replica) fn handle_fetch(&mut self, ticket: RequestTicket, token: &PresentedToken) {
+    /// Checks the token against this manager's own copy of the state. If the copy does not contain
+    /// a new token yet, the same request succeeds a moment later.
+    pub(in crate::logic::replica) fn handle_fetch(
+        &mut self,
+        ticket: RequestTicket,
+        token: &PresentedToken,
+    ) {
         let Some(keyring) = &self.config.keyring else {
-            return self.outbox.refuse(ticket, "not_a_manager", "this node is a worker; ask a manager".into());
+            return self.outbox.refuse(
+                ticket,
+                "not_a_manager",
+                "this node is a worker; ask a manager".into(),
+            );
         };
         if let Some(refusal) = compat::tokens::refuse_plain_fetch(token, &self.state) {
             return self.outbox.reply(ticket, refusal);
         }
         let stamp_ms = self.time.reading(self.now.mono);
         let good = match token::check_launch(keyring, self.state.cluster, token) {
-            Some(operation) => self.state.instances.get(&operation).is_some_and(|i| !i.ended() && i.desired != InstanceDesired::Terminated),
+            Some(operation) => self
+                .state
+                .instances
+                .get(&operation)
+                .is_some_and(|i| !i.ended() && i.desired != InstanceDesired::Terminated),
             None => self.state.token_by_key(&token.key).is_some_and(|t| t.expires_ms > stamp_ms),
         };
         match good {
-            true => self.outbox.reply(ticket, Answer::Written { index: self.applied.index(), result: WriteResult::Done }),
-            false => self.outbox.refuse(ticket, "token_unknown", "the token is not of this cluster, or was revoked".into()),
+            true => self.outbox.reply(
+                ticket,
+                Answer::Written { index: self.applied.index(), result: WriteResult::Done },
+            ),
+            false => self.outbox.refuse(
+                ticket,
+                "token_unknown",
+                "the token is not of this cluster, or was revoked".into(),
+            ),
         }
     }
 }
 
-/// The answer for a node that has been admitted. `stamp_ms` is the time stamp of the log entry that admitted it.
-pub(in crate::logic::replica) fn admission(node: NodeId, stamp_ms: u64, state: &State, seat: &OwnSeat) -> Answer {
+/// The answer for a node that has been admitted. `stamp_ms` is the time stamp of the log entry that
+/// admitted it.
+pub(in crate::logic::replica) fn admission(
+    node: NodeId,
+    stamp_ms: u64,
+    state: &State,
+    seat: &OwnSeat,
+) -> Answer {
     let Some(record) = state.nodes.get(&node) else {
-        return Answer::Refused { code: "removed", why: format!("node {node} was removed meanwhile"), reason: None };
+        return Answer::Refused {
+            code: "removed",
+            why: format!("node {node} was removed meanwhile"),
+            reason: None,
+        };
     };
     let group = seat.group();
     Answer::Joined(JoinAdmission {
@@ -80,8 +146,8 @@ pub(in crate::logic::replica) fn admission(node: NodeId, stamp_ms: u64, state: &
     })
 }
 
-/// Identifies a token: it either belongs to a machine that the cluster launched, or is stored in the state. Returns `None` if the token
-/// does not belong to this cluster.
+/// Identifies a token: it either belongs to a machine that the cluster launched, or is stored in
+/// the state. Returns `None` if the token does not belong to this cluster.
 fn credential(keyring: &Keyring, token: &PresentedToken, state: &State) -> Option<JoinCredential> {
     if let Some(operation) = token::check_launch(keyring, state.cluster, token) {
         return Some(JoinCredential::Launch(operation));

@@ -1,9 +1,11 @@
 //! Finds the other managers again if their addresses have changed and there is no leader.
 //!
-//! Normally a node reports its new address to the leader, which records the address in the state. If most managers have moved, for example
-//! into another network, no node can lead, so the state keeps their old addresses. But each member then sends its reports to all addresses
-//! that it knows, and to its seeds. A member that gets such a report remembers the sender's address, and answers with all addresses that it
-//! knows. Raft messages go to these addresses until the state has newer ones.
+//! Normally a node reports its new address to the leader, which records the address in the state.
+//! If most managers have moved, for example into another network, no node can lead, so the state
+//! keeps their old addresses. But each member then sends its reports to all addresses that it
+//! knows, and to its seeds. A member that gets such a report remembers the sender's address, and
+//! answers with all addresses that it knows. Raft messages go to these addresses until the state
+//! has newer ones.
 
 use super::own_seat::OwnSeat;
 use crate::logic::{
@@ -24,20 +26,33 @@ pub(in crate::logic::replica) struct MovedManagers(BTreeMap<NodeId, NewAddress>)
 
 #[derive(Debug)]
 struct NewAddress {
-    /// The address that was recorded in the state when this node learned the new address. If the recorded address has changed since then,
-    /// it takes precedence over `now`.
+    /// The address that was recorded in the state when this node learned the new address. If the
+    /// recorded address has changed since then, it takes precedence over `now`.
     before: String,
     now: String,
-    /// True if the node itself reported this address. Such an address is never replaced by second-hand information from another node.
+    /// True if the node itself reported this address. Such an address is never replaced by
+    /// second-hand information from another node.
     is_reported: bool,
 }
 
 impl MovedManagers {
     /// All members with their newest addresses, for another member that knows no leader.
-    pub(in crate::logic::replica) fn members_with_addresses(&self, state: &State, config: &Config) -> Vec<ManagerContact> {
+    pub(in crate::logic::replica) fn members_with_addresses(
+        &self,
+        state: &State,
+        config: &Config,
+    ) -> Vec<ManagerContact> {
         let members = state.nodes.values().filter(|node| node.member.is_some());
-        let address = |node: &NodeRecord| if node.id == config.node { config.address.clone() } else { self.newest_address(node) };
-        members.map(|node| ManagerContact { node: node.id, address: address(node), public_key: node.public_key.clone() }).collect()
+        let address = |node: &NodeRecord| {
+            if node.id == config.node { config.address.clone() } else { self.newest_address(node) }
+        };
+        members
+            .map(|node| ManagerContact {
+                node: node.id,
+                address: address(node),
+                public_key: node.public_key.clone(),
+            })
+            .collect()
     }
 
     /// Called when a member has sent a report to this node, although this node is not the leader.
@@ -55,35 +70,63 @@ impl MovedManagers {
         }
     }
 
-    /// Records the address. Call it only while this member has no leader, because a leader keeps the addresses in the state up to date.
-    fn learn_address(&mut self, node: NodeId, address: &str, is_reported: bool, state: &State, config: &Config, seat: &OwnSeat) {
-        let Some(record) = state.nodes.get(&node).filter(|record| record.member.is_some() && node != config.node) else { return };
+    /// Records the address. Call it only while this member has no leader, because a leader keeps
+    /// the addresses in the state up to date.
+    fn learn_address(
+        &mut self,
+        node: NodeId,
+        address: &str,
+        is_reported: bool,
+        state: &State,
+        config: &Config,
+        seat: &OwnSeat,
+    ) {
+        let Some(record) =
+            state.nodes.get(&node).filter(|record| record.member.is_some() && node != config.node)
+        else {
+            return;
+        };
         if !seat.is_member() || !is_address(address) {
             return;
         }
         let known = self.0.get(&node).filter(|known| known.before == record.address);
-        if !is_reported && (known.is_some_and(|known| known.is_reported) || address == record.address) {
+        if !is_reported
+            && (known.is_some_and(|known| known.is_reported) || address == record.address)
+        {
             return;
         }
         self.0.retain(|node, _| state.nodes.contains_key(node));
-        let new = NewAddress { before: record.address.clone(), now: address.to_owned(), is_reported };
+        let new =
+            NewAddress { before: record.address.clone(), now: address.to_owned(), is_reported };
         self.0.insert(node, new);
     }
 
-    /// Remembers the address at which the leader has answered a report. Otherwise a member whose log is behind would send its Raft
-    /// answers to the leader's former address, and would never get the entries that contain the new address.
-    pub(super) fn hear_leaders_address(&mut self, leader: NodeId, address: &str, state: &State, seat: &OwnSeat) {
+    /// Remembers the address at which the leader has answered a report. Otherwise a member whose
+    /// log is behind would send its Raft answers to the leader's former address, and would never
+    /// get the entries that contain the new address.
+    pub(super) fn hear_leaders_address(
+        &mut self,
+        leader: NodeId,
+        address: &str,
+        state: &State,
+        seat: &OwnSeat,
+    ) {
         let Some(record) = state.nodes.get(&leader).filter(|_| seat.is_member()) else { return };
         if record.address == address {
             self.0.remove(&leader);
         } else {
-            let new = NewAddress { before: record.address.clone(), now: address.to_owned(), is_reported: true };
+            let new = NewAddress {
+                before: record.address.clone(),
+                now: address.to_owned(),
+                is_reported: true,
+            };
             self.0.insert(leader, new);
         }
     }
 
-    /// Called when a node has reported the same address that the state contains. Any other remembered address of that node is then
-    /// outdated. It may have come from a member whose log was behind.
+    /// Called when a node has reported the same address that the state contains. Any other
+    /// remembered address of that node is then outdated. It may have come from a member whose log
+    /// was behind.
     pub(in crate::logic::replica) fn confirm_address(&mut self, node: NodeId) {
         self.0.remove(&node);
     }
@@ -98,16 +141,30 @@ impl MovedManagers {
 impl Replica {
     /// Handles a list of members from another member that also knows no leader.
     ///
-    /// If the other member's state is newer than this node's state, the list may contain members that this node does not know yet. This
-    /// node must accept their Raft messages, because such a member may have the longest log and need this node's vote. An older list grants
-    /// no rights, because it may contain nodes that are no longer managers.
-    pub(in crate::logic::replica) fn handle_members_named(&mut self, mut members: Vec<ManagerContact>, log: LogFacts) {
+    /// If the other member's state is newer than this node's state, the list may contain members
+    /// that this node does not know yet. This node must accept their Raft messages, because such a
+    /// member may have the longest log and need this node's vote. An older list grants no rights,
+    /// because it may contain nodes that are no longer managers.
+    pub(in crate::logic::replica) fn handle_members_named(
+        &mut self,
+        mut members: Vec<ManagerContact>,
+        log: LogFacts,
+    ) {
         if self.leader_address().is_none() {
             for member in &members {
-                self.monitors.moved.learn_address(member.node, &member.address, false, &self.state, &self.config, &self.seat);
+                self.monitors.moved.learn_address(
+                    member.node,
+                    &member.address,
+                    false,
+                    &self.state,
+                    &self.config,
+                    &self.seat,
+                );
             }
         }
-        let is_newer = |consensus: &RaftNode| log.epoch >= self.state.epoch && log.committed.index > consensus.commit_index();
+        let is_newer = |consensus: &RaftNode| {
+            log.epoch >= self.state.epoch && log.committed.index > consensus.commit_index()
+        };
         if self.seat.consensus().is_some_and(is_newer) && self.leader_address().is_none() {
             members.retain(|member| member.node != self.config.node);
             self.contact.learn_newer_members(log.committed.index, members);

@@ -1,19 +1,30 @@
-//! What a node says about itself, and whether the state's record of the node still agrees with that.
+//! What a node says about itself, and whether the state's record of the node still agrees with
+//! that.
 
 use crate::logic::{replica::Config, state::State};
 use disco_model::{cluster::node::NodeRecord, command::Command};
 use std::collections::BTreeMap;
 
-/// A reported memory size counts as changed only if it differs from the recorded size by more than this fraction (1/16).
+/// A reported memory size counts as changed only if it differs from the recorded size by more than
+/// this fraction (1/16).
 const MEMORY_PART: u64 = 16;
 
-/// Whether a node's record no longer matches the node. Small variations in the measured memory do not count.
-pub(in crate::logic::replica) fn is_outdated(record: &NodeRecord, address: &str, cpus: u32, memory: u64, commands_known: u32) -> bool {
-    let resized = record.cpus != cpus || record.memory.abs_diff(memory) > record.memory / MEMORY_PART;
+/// Whether a node's record no longer matches the node. Small variations in the measured memory do
+/// not count.
+pub(in crate::logic::replica) fn is_outdated(
+    record: &NodeRecord,
+    address: &str,
+    cpus: u32,
+    memory: u64,
+    commands_known: u32,
+) -> bool {
+    let resized =
+        record.cpus != cpus || record.memory.abs_diff(memory) > record.memory / MEMORY_PART;
     record.address != address || record.commands_known != commands_known || resized
 }
 
-/// What must change because a node's configuration has a different name or different labels than its record.
+/// What must change because a node's configuration has a different name or different labels than
+/// its record.
 #[derive(Debug, Default, PartialEq)]
 pub(in crate::logic::replica) struct DescriptionChange {
     pub command: Option<Command>,
@@ -29,12 +40,20 @@ pub(in crate::logic::replica) fn description(
 ) -> DescriptionChange {
     let command = |labels: &BTreeMap<String, String>| -> Result<Option<Command>, String> {
         let changes = state.description_of(node, name, labels)?.is_some();
-        Ok(changes.then(|| Command::NodeDescribe { node: node.id, name: name.to_owned(), labels: labels.clone() }))
+        Ok(changes.then(|| Command::NodeDescribe {
+            node: node.id,
+            name: name.to_owned(),
+            labels: labels.clone(),
+        }))
     };
     match command(labels) {
         Ok(command) => DescriptionChange { command, refused_labels: None },
-        // The new labels were refused. The node keeps its old labels, but it can still get its new name.
-        Err(why) => DescriptionChange { command: command(&node.labels).unwrap_or_default(), refused_labels: Some(why) },
+        // The new labels were refused. The node keeps its old labels, but it can still get its new
+        // name.
+        Err(why) => DescriptionChange {
+            command: command(&node.labels).unwrap_or_default(),
+            refused_labels: Some(why),
+        },
     }
 }
 
@@ -46,10 +65,21 @@ pub(in crate::logic::replica) fn own_update(state: &State, config: &Config) -> O
     let memory = config.memory;
     let commands_known = config.kinds_reported();
     let outdated = is_outdated(record, &address, cpus, memory, commands_known);
-    outdated.then_some(Command::NodeUpdate { node: config.node, address, cpus, memory, commands_known })
+    outdated.then_some(Command::NodeUpdate {
+        node: config.node,
+        address,
+        cpus,
+        memory,
+        commands_known,
+    })
 }
 
-pub(in crate::logic::replica) fn own_description(state: &State, config: &Config) -> DescriptionChange {
+pub(in crate::logic::replica) fn own_description(
+    state: &State,
+    config: &Config,
+) -> DescriptionChange {
     let record = state.nodes.get(&config.node);
-    record.map(|record| description(record, &config.name, &config.labels, state)).unwrap_or_default()
+    record
+        .map(|record| description(record, &config.name, &config.labels, state))
+        .unwrap_or_default()
 }

@@ -1,5 +1,5 @@
-//! Lets the leader handle nodes that run from an old copy of their data folder. The leader gives such a node its seat again, and reports
-//! its findings in the status.
+//! Lets the leader handle nodes that run from an old copy of their data folder. The leader gives
+//! such a node its seat again, and reports its findings in the status.
 
 use super::{own_seat::OwnSeat, state_comparison::compares};
 use crate::logic::{
@@ -24,12 +24,14 @@ const OTHER_LEADER_MS: u64 = 30_000;
 
 #[derive(Debug, Default)]
 pub(in crate::logic::replica) struct OutdatedNodes {
-    /// The member most recently found to have lost acknowledged entries, the log index that it must reach again, and when the leader found
-    /// out.
+    /// The member most recently found to have lost acknowledged entries, the log index that it must
+    /// reach again, and when the leader found out.
     forgetful: Option<(MemberId, u64, u64)>,
-    /// A node that reported a log index beyond the end of this leader's log, that index, and the time of the report.
+    /// A node that reported a log index beyond the end of this leader's log, that index, and the
+    /// time of the report.
     ahead: Option<(NodeId, u64, u64)>,
-    /// Other nodes that claim to be the leader, each with the times of its first and its last claim.
+    /// Other nodes that claim to be the leader, each with the times of its first and its last
+    /// claim.
     leaders: BTreeMap<NodeId, (u64, u64)>,
 }
 
@@ -43,17 +45,29 @@ impl OutdatedNodes {
     fn forgetful<'a>(&self, state: &'a State, seat: &OwnSeat, now: u64) -> Option<(&'a str, bool)> {
         let (member, needed, at) = self.forgetful?;
         let is_mended = seat.consensus()?.acknowledged_by(member)? >= needed;
-        (!is_mended || at + NAMED_MS > now).then_some((&state.node_of_member(member)?.name, is_mended))
+        (!is_mended || at + NAMED_MS > now)
+            .then_some((&state.node_of_member(member)?.name, is_mended))
     }
 
-    pub(in crate::logic::replica) fn note(&self, state: &State, seat: &OwnSeat, now: u64) -> Option<String> {
+    pub(in crate::logic::replica) fn note(
+        &self,
+        state: &State,
+        seat: &OwnSeat,
+        now: u64,
+    ) -> Option<String> {
         let (name, _) = self.forgetful(state, seat, now).filter(|(_, is_mended)| *is_mended)?;
         Some(format!(
-            "node {name} came back with an old copy of its data folder, and has the whole log again. Check its volumes: they may be old, too"
+            "node {name} came back with an old copy of its data folder, and has the whole log \
+             again. Check its volumes: they may be old, too"
         ))
     }
 
-    pub(in crate::logic::replica) fn problems(&self, state: &State, seat: &OwnSeat, now: u64) -> Vec<Problem> {
+    pub(in crate::logic::replica) fn problems(
+        &self,
+        state: &State,
+        seat: &OwnSeat,
+        now: u64,
+    ) -> Vec<Problem> {
         let mut problems = Vec::new();
         let name = |node: NodeId| state.nodes.get(&node).map(|node| &node.name);
         if let Some((name, false)) = self.forgetful(state, seat, now) {
@@ -64,7 +78,9 @@ impl OutdatedNodes {
         {
             problems.push(Problem::WritesLost { node: name.clone(), index });
         }
-        let lasting = self.leaders.iter().filter(|(_, (first, last))| first + STEPS_DOWN_WITHIN_MS < *last && last + OTHER_LEADER_MS > now);
+        let lasting = self.leaders.iter().filter(|(_, (first, last))| {
+            first + STEPS_DOWN_WITHIN_MS < *last && last + OTHER_LEADER_MS > now
+        });
         for name in lasting.filter_map(|(node, _)| name(*node)) {
             problems.push(Problem::SecondLeader { node: name.clone() });
         }
@@ -73,31 +89,45 @@ impl OutdatedNodes {
 }
 
 impl Replica {
-    /// Checks whether a member has lost entries that it had acknowledged. Call this after processing Raft messages.
+    /// Checks whether a member has lost entries that it had acknowledged. Call this after
+    /// processing Raft messages.
     pub(super) fn check_forgetful(&mut self) {
-        let Some(member) = self.seat.consensus_mut().and_then(|consensus| consensus.take_forgetful()) else { return };
+        let Some(member) =
+            self.seat.consensus_mut().and_then(|consensus| consensus.take_forgetful())
+        else {
+            return;
+        };
         if let Some(leading) = &mut self.leading {
             leading.old_data.forgetful = Some((member, self.applied.index(), self.now.mono));
         } else {
-            // This can happen without a restart of the process: a virtual machine can be reverted to a snapshot that includes its memory.
+            // This can happen without a restart of the process: a virtual machine can be reverted
+            // to a snapshot that includes its memory.
             self.monitors.returning.ask(self.now.mono);
-            self.outbox.log(LogLevel::Warn, "this node lacks log entries that it has acknowledged: its data folder is an old copy".into());
+            self.outbox.log(
+                LogLevel::Warn,
+                "this node lacks log entries that it has acknowledged: its data folder is an old \
+                 copy"
+                    .into(),
+            );
         }
     }
 
     /// Compares a node's report with what this leader knows about the node.
     pub(in crate::logic::replica) fn check_reported_data(&mut self, report: &NodeReport) {
         let is_settled = self.leads_settled();
-        let (Some(leading), Some(consensus)) = (&mut self.leading, self.seat.consensus()) else { return };
+        let (Some(leading), Some(consensus)) = (&mut self.leading, self.seat.consensus()) else {
+            return;
+        };
         // A member that takes part in the comparison of states is named there.
         let is_compared = report.state.is_some() && compares(&self.state, &self.config);
         if report.applied > consensus.last_index() && !is_compared {
             leading.old_data.ahead = Some((report.node, report.applied, self.now.mono));
         }
-        // If the node reports an older seat or none, its data predates its current seat, so give it that seat again. If the report is
-        // merely outdated, the call changes nothing.
+        // If the node reports an older seat or none, its data predates its current seat, so give it
+        // that seat again. If the report is merely outdated, the call changes nothing.
         let seat = self.state.nodes.get(&report.node).and_then(|node| node.member);
-        if let Some(member) = seat.filter(|seat| report.member < Some(*seat) && consensus.membership().contains(*seat))
+        if let Some(member) = seat
+            .filter(|seat| report.member < Some(*seat) && consensus.membership().contains(*seat))
             && is_settled
             && leading.may_call(CallKey::AddMember(member), self.now.mono)
         {
@@ -105,10 +135,18 @@ impl Replica {
         }
     }
 
-    /// Orders a node to give up a seat that it claims to hold but that the state does not assign to it.
-    pub(in crate::logic::replica) fn remove_stray_member(&mut self, node: NodeId, member: MemberId) {
+    /// Orders a node to give up a seat that it claims to hold but that the state does not assign to
+    /// it.
+    pub(in crate::logic::replica) fn remove_stray_member(
+        &mut self,
+        node: NodeId,
+        member: MemberId,
+    ) {
         let now = self.now.mono;
-        let free = self.leading.as_ref().is_some_and(|l| l.observed.may_call(CallKey::RemoveMember(member), now));
+        let free = self
+            .leading
+            .as_ref()
+            .is_some_and(|l| l.observed.may_call(CallKey::RemoveMember(member), now));
         let in_group = self.seat.consensus().is_some_and(|c| c.membership().contains(member));
         if free && !in_group && self.state.node_of_member(member).is_none() {
             self.call(PlannedCall::RemoveMember { node, member });

@@ -16,8 +16,8 @@ use disco_model::{
     query::LogFacts,
 };
 
-/// After a pause of the process, Raft gets at most this many ticks at once. That is enough for every timeout to expire, and more ticks
-/// would block the node.
+/// After a pause of the process, Raft gets at most this many ticks at once. That is enough for
+/// every timeout to expire, and more ticks would block the node.
 const TICKS_FED_MAX: u64 = 100;
 
 pub(in crate::logic::replica) struct OwnSeat {
@@ -77,8 +77,19 @@ impl OwnSeat {
     }
 
     /// Starts Raft from stored data.
-    pub(in crate::logic::replica) fn resume(&mut self, member: MemberId, restored: &StoredState, config: &Config) -> Result<(), RaftError> {
-        let mut consensus = RaftNode::new(member, restored, tick_timings(config.timings), self.seed, self.batch_number)?;
+    pub(in crate::logic::replica) fn resume(
+        &mut self,
+        member: MemberId,
+        restored: &StoredState,
+        config: &Config,
+    ) -> Result<(), RaftError> {
+        let mut consensus = RaftNode::new(
+            member,
+            restored,
+            tick_timings(config.timings),
+            self.seed,
+            self.batch_number,
+        )?;
         consensus.set_reluctant(config.on_trial.is_some());
         self.consensus = Some(consensus);
         Ok(())
@@ -119,7 +130,12 @@ impl OwnSeat {
         self.change.take_if(|change| change.number == number)
     }
 
-    pub(in crate::logic::replica) fn persist(&mut self, number: u64, batch: StorageBatch, outbox: &mut Outbox) {
+    pub(in crate::logic::replica) fn persist(
+        &mut self,
+        number: u64,
+        batch: StorageBatch,
+        outbox: &mut Outbox,
+    ) {
         self.batch_number = number;
         outbox.push(Effect::Persist { number, batch });
     }
@@ -138,27 +154,42 @@ impl OwnSeat {
         Some(self.ticked_at + self.consensus()?.ticks_until_due() * TICK_MS)
     }
 
-    /// After an upgrade, a leader whose new program is not confirmed yet transfers leadership to another voter. Returns false if this
-    /// node's program is confirmed or no other node can lead.
+    /// After an upgrade, a leader whose new program is not confirmed yet transfers leadership to
+    /// another voter. Returns false if this node's program is confirmed or no other node can lead.
     pub(in crate::logic::replica) fn gives_up_leadership(&mut self, config: &Config) -> bool {
-        let Some(successor) = self.successor().filter(|_| config.on_trial.is_some()) else { return false };
+        let Some(successor) = self.successor().filter(|_| config.on_trial.is_some()) else {
+            return false;
+        };
         if let Some(consensus) = self.consensus_mut().filter(|c| !c.is_transferring()) {
             consensus.transfer(successor);
         }
         true
     }
 
-    /// The best successor of this leader; `None` if no other node votes, or if this node does not lead.
+    /// The best successor of this leader; `None` if no other node votes, or if this node does not
+    /// lead.
     pub(in crate::logic::replica) fn successor(&self) -> Option<MemberId> {
         let consensus = self.consensus().filter(|c| c.is_leader())?;
-        let others: Vec<MemberId> = consensus.membership().voters.into_iter().filter(|m| *m != consensus.member()).collect();
+        let others: Vec<MemberId> = consensus
+            .membership()
+            .voters
+            .into_iter()
+            .filter(|m| *m != consensus.member())
+            .collect();
         consensus.most_caught_up(&others)
     }
 
-    /// Searches the commands in this node's log that are not applied yet. Returns the index of the newest one that satisfies `is_wanted`.
-    pub(in crate::logic::replica) fn unapplied(&self, is_wanted: impl Fn(&Command) -> bool, applied: u64) -> Option<u64> {
+    /// Searches the commands in this node's log that are not applied yet. Returns the index of the
+    /// newest one that satisfies `is_wanted`.
+    pub(in crate::logic::replica) fn unapplied(
+        &self,
+        is_wanted: impl Fn(&Command) -> bool,
+        applied: u64,
+    ) -> Option<u64> {
         let ahead = self.consensus()?.commands_after(applied);
-        let is_one = |bytes: &[u8]| codec::decode::<Proposal>(bytes).is_ok_and(|proposal| is_wanted(&proposal.command));
+        let is_one = |bytes: &[u8]| {
+            codec::decode::<Proposal>(bytes).is_ok_and(|proposal| is_wanted(&proposal.command))
+        };
         ahead.into_iter().rev().find(|(_, _, bytes)| is_one(bytes)).map(|(index, _, _)| index)
     }
 

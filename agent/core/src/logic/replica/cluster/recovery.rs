@@ -1,10 +1,13 @@
-//! Lets one manager continue alone after most managers were lost permanently. Only in this case can acknowledged writes be lost.
+//! Lets one manager continue alone after most managers were lost permanently. Only in this case can
+//! acknowledged writes be lost.
 //!
-//! A silent manager may still be alive, so a node never starts a recovery by itself. An administrator (or the provider) names the managers
-//! that are gone, and asks one node to continue. That node applies everything in its log, acknowledged or not. It takes a *new* seat in a
-//! group of one, so that messages to its old seat are ignored. It removes the lost nodes permanently. It raises the epoch (the number of
-//! recoveries), so that operations from before and after the recovery never share an id. Log indexes jump ahead, so that every new index is
-//! higher than any index that a node remembers from the old log.
+//! A silent manager may still be alive, so a node never starts a recovery by itself. An
+//! administrator (or the provider) names the managers that are gone, and asks one node to continue.
+//! That node applies everything in its log, acknowledged or not. It takes a *new* seat in a group
+//! of one, so that messages to its old seat are ignored. It removes the lost nodes permanently. It
+//! raises the epoch (the number of recoveries), so that operations from before and after the
+//! recovery never share an id. Log indexes jump ahead, so that every new index is higher than any
+//! index that a node remembers from the old log.
 
 use super::{contact::LeaderContact, own_seat::OwnSeat};
 use crate::logic::{
@@ -21,44 +24,73 @@ use disco_model::{
 };
 use std::sync::Arc;
 
-/// How far log indexes jump. The lost managers cannot have written this many entries without this node's knowledge.
+/// How far log indexes jump. The lost managers cannot have written this many entries without this
+/// node's knowledge.
 const INDEX_JUMP: u64 = 1 << 20;
-/// How far terms jump. The jump is needed because the lost managers may have elected leaders without this node's knowledge.
+/// How far terms jump. The jump is needed because the lost managers may have elected leaders
+/// without this node's knowledge.
 const TERM_JUMP: u64 = 1 << 10;
 
 /// A majority that can communicate elects a leader within this time.
 const ELECTS_WITHIN_MS: u64 = 10_000;
 
 impl Replica {
-    /// `lost`: the managers that are gone for good, according to the client. If it is empty, the answer only lists the managers that do
-    /// not answer.
-    pub(in crate::logic::replica) fn handle_recover(&mut self, ticket: RequestTicket, lost: &[NodeId]) {
+    /// `lost`: the managers that are gone for good, according to the client. If it is empty, the
+    /// answer only lists the managers that do not answer.
+    pub(in crate::logic::replica) fn handle_recover(
+        &mut self,
+        ticket: RequestTicket,
+        lost: &[NodeId],
+    ) {
         match self.missing_managers() {
             Err(refusal) => self.outbox.reply(ticket, *refusal),
-            Ok(view) if lost.is_empty() => self.outbox.reply(ticket, Answer::Recover(Box::new(view))),
-            Ok(view) => match check_lost(&view, lost, &self.state, &self.seat, &self.contact, self.now.mono) {
-                Err((code, why)) => self.outbox.refuse(ticket, code, why),
-                Ok(()) => self.recover(ticket, lost, view.last_index),
-            },
+            Ok(view) if lost.is_empty() => {
+                self.outbox.reply(ticket, Answer::Recover(Box::new(view)))
+            }
+            Ok(view) => {
+                match check_lost(&view, lost, &self.state, &self.seat, &self.contact, self.now.mono)
+                {
+                    Err((code, why)) => self.outbox.refuse(ticket, code, why),
+                    Ok(()) => self.recover(ticket, lost, view.last_index),
+                }
+            }
         }
     }
 
     fn missing_managers(&self) -> Result<RecoverView, Box<Answer>> {
-        let why = "this node has no copy of the cluster's state, because it is a worker; ask a manager";
-        let none = || Box::new(Answer::Refused { code: "not_a_manager", why: why.into(), reason: None });
-        let consensus = self.seat.consensus().filter(|_| self.applied.index() > 0 && !self.seat.is_changing()).ok_or_else(none)?;
+        let why =
+            "this node has no copy of the cluster's state, because it is a worker; ask a manager";
+        let none =
+            || Box::new(Answer::Refused { code: "not_a_manager", why: why.into(), reason: None });
+        let consensus = self
+            .seat
+            .consensus()
+            .filter(|_| self.applied.index() > 0 && !self.seat.is_changing())
+            .ok_or_else(none)?;
         if let Some((leader, address)) = self.leader_address() {
-            return Err(Box::new(RefusalReason::HasLeader { leader: leader.to_string(), address }.into()));
+            return Err(Box::new(
+                RefusalReason::HasLeader { leader: leader.to_string(), address }.into(),
+            ));
         }
-        // A former manager that runs as a worker is not lost, even if calls to one of its addresses fail.
+        // A former manager that runs as a worker is not lost, even if calls to one of its addresses
+        // fail.
         let is_missing = |n: &&NodeRecord| {
             n.member.is_some_and(|m| self.contact.is_silent(m, &self.state, self.now.mono))
                 && !self.contact.is_seatless(n.id, self.now.mono)
         };
-        let missing = other_voters(&self.state, &self.config, &self.seat).filter(is_missing).cloned().collect();
+        let missing = other_voters(&self.state, &self.config, &self.seat)
+            .filter(is_missing)
+            .cloned()
+            .collect();
         let node = self.config.node;
         let name = self.config.name.clone();
-        Ok(RecoverView { node, name, last_index: consensus.last_index(), last_term: consensus.last_term(), missing })
+        Ok(RecoverView {
+            node,
+            name,
+            last_index: consensus.last_index(),
+            last_term: consensus.last_term(),
+            missing,
+        })
     }
 
     fn recover(&mut self, ticket: RequestTicket, lost: &[NodeId], last_index: u64) {
@@ -67,20 +99,36 @@ impl Replica {
         for (index, term, bytes) in consensus.commands_after(self.applied.index()) {
             match self.config.build.read(&bytes) {
                 Ok(proposal) => drop((self.config.build.apply)(&mut state, index, term, proposal)),
-                Err(error) => return self.outbox.refuse(ticket, "internal", format!("log entry {index} cannot be read: {error}")),
+                Err(error) => {
+                    return self.outbox.refuse(
+                        ticket,
+                        "internal",
+                        format!("log entry {index} cannot be read: {error}"),
+                    );
+                }
             }
         }
         let member = state.recover(self.config.node, lost, last_index);
         self.outbox.log(
             LogLevel::Warn,
-            format!("continuing alone from log index {last_index} as member {}, without the lost managers {lost:?}", member.0),
+            format!(
+                "continuing alone from log index {last_index} as member {}, without the lost \
+                 managers {lost:?}",
+                member.0
+            ),
         );
         self.continue_alone(ticket, &state, member, last_index);
     }
 
-    /// Starts a single-member group from `state`, with this node in the seat `member`. The new log begins far beyond `last_index`. The
-    /// client is answered once the state is durable.
-    pub(super) fn continue_alone(&mut self, ticket: RequestTicket, state: &State, member: MemberId, last_index: u64) {
+    /// Starts a single-member group from `state`, with this node in the seat `member`. The new log
+    /// begins far beyond `last_index`. The client is answered once the state is durable.
+    pub(super) fn continue_alone(
+        &mut self,
+        ticket: RequestTicket,
+        state: &State,
+        member: MemberId,
+        last_index: u64,
+    ) {
         let Some(consensus) = self.seat.consensus() else { return };
         let term = consensus.term() + TERM_JUMP;
         let batch = originate(member, last_index + INDEX_JUMP, term, Arc::new(state.encode()));
@@ -109,17 +157,22 @@ fn check_lost(
     now: u64,
 ) -> Result<(), (&'static str, String)> {
     if let Some(present) = lost.iter().find(|id| !view.missing.iter().any(|n| n.id == **id)) {
-        return Err(("invalid", format!("node {present} is not one of the managers that do not answer")));
+        return Err((
+            "invalid",
+            format!("node {present} is not one of the managers that do not answer"),
+        ));
     }
     let group = seat.group();
-    let is_lost = |member: &MemberId| state.node_of_member(*member).is_some_and(|n| lost.contains(&n.id));
+    let is_lost =
+        |member: &MemberId| state.node_of_member(*member).is_some_and(|n| lost.contains(&n.id));
     if !group.is_majority(|member| !is_lost(member)) {
         return Ok(());
     }
-    // A majority seems to be left. But some of these managers may have given up their seats without this node's knowledge, and then no
-    // election can succeed. So a recovery is still allowed if three conditions hold. The client has named all silent managers. There
-    // has been no leader for `ELECTS_WITHIN_MS`. And the other remaining managers have no majority without this node, so they cannot
-    // form a second cluster.
+    // A majority seems to be left. But some of these managers may have given up their seats without
+    // this node's knowledge, and then no election can succeed. So a recovery is still allowed if
+    // three conditions hold. The client has named all silent managers. There has been no leader for
+    // `ELECTS_WITHIN_MS`. And the other remaining managers have no majority without this node, so
+    // they cannot form a second cluster.
     let all_named = view.missing.iter().all(|n| lost.contains(&n.id));
     let needed = !group.is_majority(|member| !is_lost(member) && Some(*member) != seat.member());
     if all_named && needed && contact.leaderless_for_ms(now) >= ELECTS_WITHIN_MS {
@@ -127,11 +180,23 @@ fn check_lost(
     }
     let left = group.voters.iter().filter(|m| !is_lost(m)).count();
     let all = group.voters.len();
-    Err(("invalid", format!("{left} of {all} managers are left, which is a majority; they elect a leader without a recovery")))
+    Err((
+        "invalid",
+        format!(
+            "{left} of {all} managers are left, which is a majority; they elect a leader without \
+             a recovery"
+        ),
+    ))
 }
 
-fn other_voters<'a>(state: &'a State, config: &'a Config, seat: &'a OwnSeat) -> impl Iterator<Item = &'a NodeRecord> {
+fn other_voters<'a>(
+    state: &'a State,
+    config: &'a Config,
+    seat: &'a OwnSeat,
+) -> impl Iterator<Item = &'a NodeRecord> {
     let group = seat.group();
-    let votes = move |n: &&NodeRecord| n.member.is_some_and(|m| group.voters.contains(&m) || group.outgoing.contains(&m));
+    let votes = move |n: &&NodeRecord| {
+        n.member.is_some_and(|m| group.voters.contains(&m) || group.outgoing.contains(&m))
+    };
     state.nodes.values().filter(|n| n.id != config.node).filter(votes)
 }

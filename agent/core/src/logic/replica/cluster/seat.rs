@@ -1,4 +1,5 @@
-//! Manages this node's seat (its membership in the Raft group): takes and leaves the seat, and handles incoming Raft messages.
+//! Manages this node's seat (its membership in the Raft group): takes and leaves the seat, and
+//! handles incoming Raft messages.
 
 use super::{
     contact::{LeaderContact, peers_in},
@@ -43,13 +44,17 @@ impl Replica {
         let begun = match change.kind {
             Kind::Replace(batch, member) => self.resume(member, &stored(*batch, member)),
             Kind::Begin(batch, member) => {
-                // This process has just written the data, so it need not check with other nodes whether the data on its disk is outdated.
-                self.resume(member, &stored(*batch, member)).map(|()| self.monitors.returning = StaleMemberCheck::default())
+                // This process has just written the data, so it need not check with other nodes
+                // whether the data on its disk is outdated.
+                self.resume(member, &stored(*batch, member))
+                    .map(|()| self.monitors.returning = StaleMemberCheck::default())
             }
-            Kind::Take(member) => self.resume(member, &StoredState { member: Some(member), ..StoredState::default() }),
+            Kind::Take(member) => {
+                self.resume(member, &StoredState { member: Some(member), ..StoredState::default() })
+            }
             Kind::Leave => {
-                // Delete the keyring only now that the node has durably given up its seat, because a node with a seat but without a keyring
-                // cannot start.
+                // Delete the keyring only now that the node has durably given up its seat, because
+                // a node with a seat but without a keyring cannot start.
                 self.outbox.push(Effect::Keyring(None));
                 Ok(())
             }
@@ -58,12 +63,22 @@ impl Replica {
             return self.outbox.stop(true, error.to_string());
         }
         if let Some(ticket) = change.ticket {
-            self.outbox.reply(ticket, Answer::Written { index: self.applied.index(), result: WriteResult::Done });
+            self.outbox.reply(
+                ticket,
+                Answer::Written { index: self.applied.index(), result: WriteResult::Done },
+            );
         }
     }
 
-    /// Handles the leader's request to take a seat. A repeated request for the same seat gets the same answer.
-    pub(in crate::logic::replica) fn handle_add_member(&mut self, ticket: RequestTicket, from: NodeId, member: MemberId, keyring: Keyring) {
+    /// Handles the leader's request to take a seat. A repeated request for the same seat gets the
+    /// same answer.
+    pub(in crate::logic::replica) fn handle_add_member(
+        &mut self,
+        ticket: RequestTicket,
+        from: NodeId,
+        member: MemberId,
+        keyring: Keyring,
+    ) {
         let current = self.seat.member();
         if self.seat.is_changing() || self.damaged_store().is_some() {
             return self.outbox.reply(ticket, Answer::Busy);
@@ -72,14 +87,21 @@ impl Replica {
             let taken = self.accept_next_keys(keyring);
             return self.outbox.reply(
                 ticket,
-                if taken { Answer::Written { index: self.applied.index(), result: WriteResult::Done } } else { Answer::Busy },
+                if taken {
+                    Answer::Written { index: self.applied.index(), result: WriteResult::Done }
+                } else {
+                    Answer::Busy
+                },
             );
         }
         if current.is_some_and(|current| current > member) {
             return self.outbox.refuse(
                 ticket,
                 "stale",
-                format!("this node already has the newer seat {}", current.expect("just compared").0),
+                format!(
+                    "this node already has the newer seat {}",
+                    current.expect("just compared").0
+                ),
             );
         }
         self.vacate();
@@ -94,19 +116,27 @@ impl Replica {
         );
     }
 
-    /// Handles the leader's request to give up the seat: the leader has removed this node from the group.
-    pub(in crate::logic::replica) fn handle_remove_member(&mut self, ticket: RequestTicket, member: MemberId) {
+    /// Handles the leader's request to give up the seat: the leader has removed this node from the
+    /// group.
+    pub(in crate::logic::replica) fn handle_remove_member(
+        &mut self,
+        ticket: RequestTicket,
+        member: MemberId,
+    ) {
         if self.seat.is_changing() {
             return self.outbox.reply(ticket, Answer::Busy);
         }
         if self.seat.member() != Some(member) {
-            return self.outbox.reply(ticket, Answer::Written { index: 0, result: WriteResult::Done });
+            return self
+                .outbox
+                .reply(ticket, Answer::Written { index: 0, result: WriteResult::Done });
         }
         self.give_up_seat(Some(ticket), false);
     }
 
-    /// Leaves the seat if the leader's answer to a report says that the seat is no longer in the group. If the leader cannot connect to
-    /// this node, that answer is the only way for the node to find out.
+    /// Leaves the seat if the leader's answer to a report says that the seat is no longer in the
+    /// group. If the leader cannot connect to this node, that answer is the only way for the node
+    /// to find out.
     pub(in crate::logic::replica) fn leave_seat(&mut self, seat: Option<MemberId>) {
         if !self.seat.is_changing() && seat.is_some() && self.seat.member() == seat {
             self.give_up_seat(None, false);
@@ -127,14 +157,19 @@ impl Replica {
         );
     }
 
-    /// Forgets all data that belongs to the seat, but keeps the list of managers, to which the node will send reports.
+    /// Forgets all data that belongs to the seat, but keeps the list of managers, to which the node
+    /// will send reports.
     pub(super) fn vacate(&mut self) {
         self.keep_orders();
         let Some(consensus) = self.seat.vacate() else { return };
         self.leading = None;
         self.fail_all("this node left the Raft group");
         let managers = peers_in(&consensus.membership(), &self.state);
-        self.contact = LeaderContact::knowing(managers, self.state.removed.iter().copied().collect(), self.now.mono);
+        self.contact = LeaderContact::knowing(
+            managers,
+            self.state.removed.iter().copied().collect(),
+            self.now.mono,
+        );
         self.state = State::default();
         self.applied.set_index(0);
         self.monitors.comparing.forget_state();
@@ -145,7 +180,9 @@ impl Replica {
         let mut by_member: BTreeMap<MemberId, Vec<Vec<u8>>> = BTreeMap::new();
         for message in outgoing {
             match message {
-                OutgoingMessage::Message { to, bytes } => by_member.entry(to).or_default().push(bytes),
+                OutgoingMessage::Message { to, bytes } => {
+                    by_member.entry(to).or_default().push(bytes)
+                }
                 OutgoingMessage::Snapshot { to, message, data } => {
                     if let Some((node, address)) = self.address_of(to) {
                         self.outbox.push(Effect::SendSnapshot { node, address, to, message, data });
@@ -170,21 +207,42 @@ impl Replica {
         self.contact.address_of(member)
     }
 
-    pub(in crate::logic::replica) fn handle_raft(&mut self, from: NodeId, to: MemberId, messages: &[Vec<u8>]) {
-        let dropped: Vec<String> = messages.iter().filter_map(|bytes| self.step(from, to, bytes, None).err()).collect();
+    pub(in crate::logic::replica) fn handle_raft(
+        &mut self,
+        from: NodeId,
+        to: MemberId,
+        messages: &[Vec<u8>],
+    ) {
+        let dropped: Vec<String> =
+            messages.iter().filter_map(|bytes| self.step(from, to, bytes, None).err()).collect();
         // Log at most one line per batch, so that a sender cannot fill the log.
         if let Some(why) = dropped.first() {
-            self.outbox
-                .log(LogLevel::Warn, format!("dropped {} of {} Raft messages from node {from}: {why}", dropped.len(), messages.len()));
+            self.outbox.log(
+                LogLevel::Warn,
+                format!(
+                    "dropped {} of {} Raft messages from node {from}: {why}",
+                    dropped.len(),
+                    messages.len()
+                ),
+            );
         }
         self.check_forgetful();
         self.heard(from);
     }
 
-    pub(in crate::logic::replica) fn handle_snapshot(&mut self, from: NodeId, to: MemberId, message: &[u8], data: Vec<u8>) {
+    pub(in crate::logic::replica) fn handle_snapshot(
+        &mut self,
+        from: NodeId,
+        to: MemberId,
+        message: &[u8],
+        data: Vec<u8>,
+    ) {
         // Decode it first: raft-rs must not accept a state that this build cannot read.
         if let Err(error) = State::decode(&data) {
-            return self.outbox.log(LogLevel::Error, format!("the snapshot from node {from} cannot be read: {error}"));
+            return self.outbox.log(
+                LogLevel::Error,
+                format!("the snapshot from node {from} cannot be read: {error}"),
+            );
         }
         if let Err(why) = self.step(from, to, message, Some(data)) {
             self.outbox.log(LogLevel::Warn, format!("dropped a snapshot from node {from}: {why}"));
@@ -192,7 +250,13 @@ impl Replica {
         self.heard(from);
     }
 
-    fn step(&mut self, from: NodeId, to: MemberId, bytes: &[u8], data: Option<Vec<u8>>) -> Result<(), String> {
+    fn step(
+        &mut self,
+        from: NodeId,
+        to: MemberId,
+        bytes: &[u8],
+        data: Option<Vec<u8>>,
+    ) -> Result<(), String> {
         let sender = RaftNode::claimed_sender(bytes).ok_or("it cannot be read")?;
         if !may_send_as(from, sender, &self.state, &self.contact, self.leading.is_some()) {
             return Err(format!("node {from} is not member {}", sender.0));
@@ -207,18 +271,31 @@ impl Replica {
         }
         self.contact.heard_member(sender, self.now.mono);
         let Some(data) = data else { return consensus.step(sender, bytes) };
-        if let Some(batch) = consensus.step_snapshot(sender, bytes, data, self.monitors.comparing.incarnation(&self.config))? {
+        if let Some(batch) = consensus.step_snapshot(
+            sender,
+            bytes,
+            data,
+            self.monitors.comparing.incarnation(&self.config),
+        )? {
             self.replace_data(to, batch);
         }
         Ok(())
     }
 }
 
-/// Whether `from` may send messages as `member`. A node may do this only for its own seat; its certificate identifies the node. If the
-/// state names no node for the seat, the seat may be newer than this node's copy of the state. Then the message is accepted only if
-/// this node has learned in some other way that the sender is a manager. It is refused if this node leads, because a leader's state is
-/// never behind. It is also refused if the seat is an old one, because such a seat was given up for good.
-fn may_send_as(from: NodeId, member: MemberId, state: &State, contact: &LeaderContact, leads: bool) -> bool {
+/// Whether `from` may send messages as `member`. A node may do this only for its own seat; its
+/// certificate identifies the node. If the state names no node for the seat, the seat may be newer
+/// than this node's copy of the state. Then the message is accepted only if this node has learned
+/// in some other way that the sender is a manager. It is refused if this node leads, because a
+/// leader's state is never behind. It is also refused if the seat is an old one, because such a
+/// seat was given up for good.
+fn may_send_as(
+    from: NodeId,
+    member: MemberId,
+    state: &State,
+    contact: &LeaderContact,
+    leads: bool,
+) -> bool {
     match state.node_of_member(member) {
         Some(owner) => owner.id == from,
         None if leads || member.0 < state.next_member => false,

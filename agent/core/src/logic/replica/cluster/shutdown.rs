@@ -1,8 +1,8 @@
-//! Stops the node after SIGTERM. A leader transfers leadership first. The node keeps its membership and identity. Its tasks keep running
-//! unless the configuration says otherwise.
+//! Stops the node after SIGTERM. A leader transfers leadership first. The node keeps its membership
+//! and identity. Its tasks keep running unless the configuration says otherwise.
 //!
-//! With `OnStop::Leave` the node also waits until it no longer votes, so that the others do not need it for a majority, and until
-//! another manager has its pushed images.
+//! With `OnStop::Leave` the node also waits until it no longer votes, so that the others do not
+//! need it for a majority, and until another manager has its pushed images.
 
 use super::own_seat::OwnSeat;
 use crate::logic::{plan, raft::RaftNode, replica::Replica};
@@ -10,12 +10,14 @@ use disco_model::{base::ids::NodeId, cluster::node::OnStop, io::LogLevel};
 
 /// Without a leader for this long, nobody can take a departing node's vote.
 const LEADERLESS_MS: u64 = 2_500;
-/// A departing leader that misses this many heartbeats has found nobody who stays. Further elections would only delay the stop.
+/// A departing leader that misses this many heartbeats has found nobody who stays. Further
+/// elections would only delay the stop.
 const LAST_HEARTBEATS: u64 = 4;
 
 /// A request to stop that has not been carried out yet.
 pub(in crate::logic::replica) struct PendingShutdown {
-    /// The time at which this node stops, even if no other leader has taken over or some of its tasks still run.
+    /// The time at which this node stops, even if no other leader has taken over or some of its
+    /// tasks still run.
     by: u64,
     transfers_leadership: bool,
     departs: bool,
@@ -28,9 +30,11 @@ impl PendingShutdown {
         self.by
     }
 
-    /// Whether the node may stop now. Until the deadline, it waits for its successor to take over and while it `is_busy`.
+    /// Whether the node may stop now. Until the deadline, it waits for its successor to take over
+    /// and while it `is_busy`.
     fn is_due(&self, seat: &OwnSeat, is_busy: bool, now: u64) -> bool {
-        let still_leads = self.transfers_leadership && seat.consensus().is_some_and(RaftNode::is_leader);
+        let still_leads =
+            self.transfers_leadership && seat.consensus().is_some_and(RaftNode::is_leader);
         now >= self.by || !still_leads && !is_busy
     }
 }
@@ -41,8 +45,12 @@ impl Replica {
         if self.config.on_stop != OnStop::Leave {
             return self.stop_within(ending_ms);
         }
-        self.stopping =
-            Some(PendingShutdown { by: self.now.mono + ending_ms, transfers_leadership: false, departs: true, leader_departs_at: None });
+        self.stopping = Some(PendingShutdown {
+            by: self.now.mono + ending_ms,
+            transfers_leadership: false,
+            departs: true,
+            leader_departs_at: None,
+        });
         self.plan_soon();
     }
 
@@ -58,28 +66,57 @@ impl Replica {
             leading.observed.hear_departure(node, departs && counts, self.now.mono);
         }
         let is_leader = seat.is_some() && seat == self.seat.consensus().and_then(RaftNode::leader);
-        if let Some(stopping) = self.stopping.as_mut().filter(|_| is_leader || self.leading.is_some()) {
+        if let Some(stopping) =
+            self.stopping.as_mut().filter(|_| is_leader || self.leading.is_some())
+        {
             stopping.leader_departs_at = (is_leader && departs).then_some(self.now.mono);
         }
     }
 
     pub(in crate::logic::replica) fn stop_if_due(&mut self) {
-        let Some(stopping) = self.stopping.as_ref().filter(|_| !self.outbox.has_stopped()) else { return };
+        let Some(stopping) = self.stopping.as_ref().filter(|_| !self.outbox.has_stopped()) else {
+            return;
+        };
         let group = self.seat.group();
-        let votes = self.seat.member().is_some_and(|own| group.voters.contains(&own) || group.outgoing.contains(&own));
-        let is_unsettled = || group.pending || votes && (group.is_joint() || self.with_plan_input(plan::nobody_stays) != Some(true));
-        let all_go = stopping.leader_departs_at.is_some_and(|at| at + LAST_HEARTBEATS * self.config.timings.heartbeat_ms < self.now.mono);
-        let hands_over = stopping.departs && !all_go && self.contact.leaderless_for_ms(self.now.mono) < LEADERLESS_MS && is_unsettled();
+        let votes = self
+            .seat
+            .member()
+            .is_some_and(|own| group.voters.contains(&own) || group.outgoing.contains(&own));
+        let is_unsettled = || {
+            group.pending
+                || votes
+                    && (group.is_joint() || self.with_plan_input(plan::nobody_stays) != Some(true))
+        };
+        let all_go = stopping.leader_departs_at.is_some_and(|at| {
+            at + LAST_HEARTBEATS * self.config.timings.heartbeat_ms < self.now.mono
+        });
+        let hands_over = stopping.departs
+            && !all_go
+            && self.contact.leaderless_for_ms(self.now.mono) < LEADERLESS_MS
+            && is_unsettled();
         let sends_images = stopping.departs && self.tasks.images.are_awaited;
-        if !stopping.is_due(&self.seat, hands_over || sends_images || self.tasks.are_ending(), self.now.mono) {
+        if !stopping.is_due(
+            &self.seat,
+            hands_over || sends_images || self.tasks.are_ending(),
+            self.now.mono,
+        ) {
             return;
         }
         if sends_images {
-            self.outbox
-                .log(LogLevel::Warn, "no other manager has this node's pushed images yet: start it again, or send them again".into());
+            self.outbox.log(
+                LogLevel::Warn,
+                "no other manager has this node's pushed images yet: start it again, or send them \
+                 again"
+                    .into(),
+            );
         }
         if stopping.departs && votes {
-            self.outbox.log(LogLevel::Warn, "no node has taken this node's vote: keep its data, because the cluster may need it".into());
+            self.outbox.log(
+                LogLevel::Warn,
+                "no node has taken this node's vote: keep its data, because the cluster may need \
+                 it"
+                .into(),
+            );
         }
         self.outbox.stop(false, "asked to stop".into());
     }

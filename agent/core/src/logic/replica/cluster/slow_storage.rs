@@ -1,13 +1,15 @@
 //! Detects when a manager's disk is slow, so that administrators learn why elections fail.
 //!
-//! A manager must store a vote or an entry before it answers. So a slow disk delays elections and writes.
+//! A manager must store a vote or an entry before it answers. So a slow disk delays elections and
+//! writes.
 
 use super::own_seat::OwnSeat;
 use crate::logic::{replica::Config, state::State};
 use disco_model::{base::ids::NodeId, problem::Problem};
 use std::collections::BTreeMap;
 
-/// The duration of the slowest write is remembered for at least this long, and for at most twice as long.
+/// The duration of the slowest write is remembered for at least this long, and for at most twice as
+/// long.
 const WINDOW_MS: u64 = 30_000;
 /// If a manager has not sent anything for this long, nothing is known about the speed of its disk.
 const HEARD_WITHIN_MS: u64 = 10_000;
@@ -16,7 +18,8 @@ const HEARD_WITHIN_MS: u64 = 10_000;
 pub(in crate::logic::replica) struct DiskLatencies {
     /// When the current write began; `None` if no write is in progress.
     begun: Option<u64>,
-    /// The duration of the slowest write in the current and in the previous time window, in milliseconds.
+    /// The duration of the slowest write in the current and in the previous time window, in
+    /// milliseconds.
     slowest: [u64; 2],
     window_since: u64,
     /// The slowest write of each other manager, and when it has said so.
@@ -56,13 +59,31 @@ impl DiskLatencies {
     ) -> Vec<Problem> {
         // A vote and its answer must arrive within the shortest election timeout.
         let max_ms = config.timings.election_min_ms / 2;
-        let others = self.heard.iter().filter(|(_, (_, at))| leads && now - at < HEARD_WITHIN_MS).map(|(node, (ms, _))| (*node, *ms));
-        let slow = others.chain(seat.is_member().then(|| (config.node, self.slowest_ms(now)))).filter(|(_, ms)| *ms >= max_ms);
-        slow.filter_map(|(node, took_ms)| Some(Problem::NodeDiskSlow { node: state.nodes.get(&node)?.name.clone(), took_ms, max_ms }))
-            .collect()
+        let others = self
+            .heard
+            .iter()
+            .filter(|(_, (_, at))| leads && now - at < HEARD_WITHIN_MS)
+            .map(|(node, (ms, _))| (*node, *ms));
+        let slow = others
+            .chain(seat.is_member().then(|| (config.node, self.slowest_ms(now))))
+            .filter(|(_, ms)| *ms >= max_ms);
+        slow.filter_map(|(node, took_ms)| {
+            Some(Problem::NodeDiskSlow {
+                node: state.nodes.get(&node)?.name.clone(),
+                took_ms,
+                max_ms,
+            })
+        })
+        .collect()
     }
 
-    pub(in crate::logic::replica) fn hear(&mut self, node: NodeId, slowest_ms: u64, state: &State, now: u64) {
+    pub(in crate::logic::replica) fn hear(
+        &mut self,
+        node: NodeId,
+        slowest_ms: u64,
+        state: &State,
+        now: u64,
+    ) {
         if state.nodes.contains_key(&node) {
             self.heard.retain(|node, _| state.nodes.contains_key(node));
             self.heard.insert(node, (slowest_ms, now));

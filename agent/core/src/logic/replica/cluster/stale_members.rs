@@ -1,11 +1,13 @@
-//! Protects the cluster from a member that restarts with outdated data. The member's disk may be an old copy, or the cluster may have
-//! continued without this member.
+//! Protects the cluster from a member that restarts with outdated data. The member's disk may be an
+//! old copy, or the cluster may have continued without this member.
 //!
-//! A restarted member therefore first sends a report to the nodes that it knows, and takes no part in elections until they have answered.
-//! Each answer says where that node's log ends. From then on the member supports only candidates whose logs contain the reported entries.
-//! It waits for answers only for a limited time, because a majority of the members must be able to start without the rest. There is thus a
-//! risk that the member stops waiting too early and is elected. To detect this later, a leader keeps sending reports to the nodes that are
-//! marked as lost. `docs/decisions/0012` explains the limits of this protection.
+//! A restarted member therefore first sends a report to the nodes that it knows, and takes no part
+//! in elections until they have answered. Each answer says where that node's log ends. From then on
+//! the member supports only candidates whose logs contain the reported entries. It waits for
+//! answers only for a limited time, because a majority of the members must be able to start without
+//! the rest. There is thus a risk that the member stops waiting too early and is elected. To detect
+//! this later, a leader keeps sending reports to the nodes that are marked as lost.
+//! `docs/decisions/0012` explains the limits of this protection.
 
 use super::own_seat::OwnSeat;
 use crate::logic::{
@@ -23,19 +25,21 @@ use std::collections::BTreeSet;
 
 /// How long a member waits for other members that do not answer.
 const WAITS_MS: u64 = 3_000;
-/// How long the member waits if it has not yet tried all addresses, or if it cannot reach the node that the others name as the leader.
+/// How long the member waits if it has not yet tried all addresses, or if it cannot reach the node
+/// that the others name as the leader.
 const WAITS_MS_MAX: u64 = 10_000;
-/// How long a voter with a longer log is preferred. The preference is temporary, because that voter's last entries may not be committed,
-/// and the voter may fail.
+/// How long a voter with a longer log is preferred. The preference is temporary, because that
+/// voter's last entries may not be committed, and the voter may fail.
 const PREFERRED_MS: u64 = 8_000;
 
 #[derive(Debug, Default)]
 pub(in crate::logic::replica) struct StaleMemberCheck {
     asking: Option<PendingStaleCheck>,
-    /// The newest entry that another member has reported as committed. Every legitimate leader has this entry.
+    /// The newest entry that another member has reported as committed. Every legitimate leader has
+    /// this entry.
     committed: LogPosition,
-    /// The end of the newest log among the other voters, and a time. Until that time, this member supports only candidates whose logs reach
-    /// that position.
+    /// The end of the newest log among the other voters, and a time. Until that time, this member
+    /// supports only candidates whose logs reach that position.
     preferred: (LogPosition, u64),
     /// The highest term that another voter has reported.
     term: u64,
@@ -43,7 +47,8 @@ pub(in crate::logic::replica) struct StaleMemberCheck {
 
 #[derive(Debug)]
 struct PendingStaleCheck {
-    /// The time from which `WAITS_MS` and `WAITS_MS_MAX` are measured. This time may be in the future.
+    /// The time from which `WAITS_MS` and `WAITS_MS_MAX` are measured. This time may be in the
+    /// future.
     since: u64,
     answered: BTreeSet<NodeId>,
     /// When the last report began. Set only if all addresses were tried and no leader was found.
@@ -51,7 +56,8 @@ struct PendingStaleCheck {
 }
 
 impl StaleMemberCheck {
-    /// Begins to ask the other nodes where their logs end. Before the time `since`, only an answer from a leader ends the asking.
+    /// Begins to ask the other nodes where their logs end. Before the time `since`, only an answer
+    /// from a leader ends the asking.
     pub(in crate::logic::replica) fn ask(&mut self, since: u64) {
         let since = self.asking.as_ref().map_or(since, |asking| asking.since.max(since));
         self.asking = Some(PendingStaleCheck { since, answered: BTreeSet::new(), tried_at: None });
@@ -68,14 +74,20 @@ impl StaleMemberCheck {
     }
 
     /// Returns a message for the user if this member cannot lead because its log is behind.
-    pub(in crate::logic::replica) fn why_behind(&self, config: &Config, seat: &OwnSeat, leaderless_ms: u64) -> Option<String> {
+    pub(in crate::logic::replica) fn why_behind(
+        &self,
+        config: &Config,
+        seat: &OwnSeat,
+        leaderless_ms: u64,
+    ) -> Option<String> {
         let name = &config.name;
         let needed = self.committed.index;
-        // Report this only after some time without a leader, because a leader would send the missing entries at once.
+        // Report this only after some time without a leader, because a leader would send the
+        // missing entries at once.
         (self.is_behind(seat) && leaderless_ms >= WAITS_MS).then(|| {
             format!(
-                "{name} lacks the committed log entry {needed}, so it cannot lead. If the data folders of managers are old copies, stop \
-                 these managers and run `disco recover`"
+                "{name} lacks the committed log entry {needed}, so it cannot lead. If the data \
+                 folders of managers are old copies, stop these managers and run `disco recover`"
             )
         })
     }
@@ -88,7 +100,11 @@ impl StaleMemberCheck {
     fn supported(&self, now: u64) -> SupportedCandidates {
         let (preferred, until) = self.preferred;
         let log = if now < until { self.committed.max(preferred) } else { self.committed };
-        if self.is_asking() { SupportedCandidates::NONE } else { SupportedCandidates { log, after_term: self.term } }
+        if self.is_asking() {
+            SupportedCandidates::NONE
+        } else {
+            SupportedCandidates { log, after_term: self.term }
+        }
     }
 
     fn has_asked_enough(
@@ -102,15 +118,18 @@ impl StaleMemberCheck {
     ) -> bool {
         let Some(asking) = &self.asking else { return false };
         let Some(waited_ms) = now.checked_sub(asking.since) else { return false };
-        // Wait until the stored log is applied, because only then does the state list all nodes that this member must ask.
+        // Wait until the stored log is applied, because only then does the state list all nodes
+        // that this member must ask.
         if seat.consensus().is_none_or(|consensus| applied < consensus.commit_index()) {
             return false;
         }
-        let mut members = state.nodes.values().filter(|node| node.member.is_some() && node.id != config.node);
-        // If a member has not answered, require a report that began after `WAITS_MS` had passed. An earlier report may have been sent just
-        // before that member started.
-        let is_complete =
-            asking.tried_at.is_some_and(|at| at >= asking.since + WAITS_MS || members.all(|node| asking.answered.contains(&node.id)));
+        let mut members =
+            state.nodes.values().filter(|node| node.member.is_some() && node.id != config.node);
+        // If a member has not answered, require a report that began after `WAITS_MS` had passed. An
+        // earlier report may have been sent just before that member started.
+        let is_complete = asking.tried_at.is_some_and(|at| {
+            at >= asking.since + WAITS_MS || members.all(|node| asking.answered.contains(&node.id))
+        });
         is_complete || waited_ms >= WAITS_MS_MAX || knows_no_node()
     }
 
@@ -118,7 +137,14 @@ impl StaleMemberCheck {
         self.asking = None;
     }
 
-    fn hear_log(&mut self, node: NodeId, log: &LogFacts, state: &State, consensus: &mut RaftNode, now: u64) {
+    fn hear_log(
+        &mut self,
+        node: NodeId,
+        log: &LogFacts,
+        state: &State,
+        consensus: &mut RaftNode,
+        now: u64,
+    ) {
         if log.is_outvoted {
             // Forget what may have come from that member, and ask the others again.
             if consensus.last_position() < self.committed && self.committed <= log.committed {
@@ -135,7 +161,11 @@ impl StaleMemberCheck {
             asking.answered.insert(node);
             let group = consensus.membership();
             let seat = state.nodes.get(&node).and_then(|node| node.member);
-            if log.leads || seat.is_some_and(|seat| group.voters.contains(&seat) || group.outgoing.contains(&seat)) {
+            if log.leads
+                || seat.is_some_and(|seat| {
+                    group.voters.contains(&seat) || group.outgoing.contains(&seat)
+                })
+            {
                 self.term = self.term.max(log.term);
                 if log.term > consensus.term() && !was_recovered {
                     consensus.follow_in(log.term);
@@ -144,8 +174,9 @@ impl StaleMemberCheck {
                     self.preferred = (self.preferred.0.max(log.last), now + PREFERRED_MS);
                 }
             }
-            // A leader's answer is enough to stop asking. The exception is a leader from before a recovery (with a lower epoch), because it
-            // does not know what this member has acknowledged since. An older build sends neither term nor epoch, so its answer is
+            // A leader's answer is enough to stop asking. The exception is a leader from before a
+            // recovery (with a lower epoch), because it does not know what this member has
+            // acknowledged since. An older build sends neither term nor epoch, so its answer is
             // accepted.
             if log.leads && (log.epoch >= state.epoch || log.term == 0) {
                 self.asking = None;
@@ -164,7 +195,10 @@ impl Replica {
         self.monitors.returning.hear_log(node, &log, &self.state, consensus, self.now.mono);
         if was_recovered && consensus.is_leader() {
             consensus.follow_in(0);
-            self.outbox.log(LogLevel::Warn, format!("node {node} says that the cluster was recovered without this node"));
+            self.outbox.log(
+                LogLevel::Warn,
+                format!("node {node} says that the cluster was recovered without this node"),
+            );
         } else if let Some(leading) = self.leading.as_mut().filter(|_| log.leads) {
             leading.old_data.hear_other_leader(node, self.now.mono);
         }
@@ -173,8 +207,17 @@ impl Replica {
     /// Tells Raft which candidates this member supports now. Returns whether that has changed.
     pub(in crate::logic::replica) fn restrict_elections(&mut self) -> bool {
         let knows_no_node = || {
-            self.contact.report_addresses(&self.state, &self.config, &self.monitors.moved, &self.monitors.returning).is_empty()
-                && possible_managers(&self.state, &self.config, self.leading.is_some()).next().is_none()
+            self.contact
+                .report_addresses(
+                    &self.state,
+                    &self.config,
+                    &self.monitors.moved,
+                    &self.monitors.returning,
+                )
+                .is_empty()
+                && possible_managers(&self.state, &self.config, self.leading.is_some())
+                    .next()
+                    .is_none()
         };
         if self.monitors.returning.has_asked_enough(
             knows_no_node,
@@ -191,17 +234,35 @@ impl Replica {
         if is_removed && consensus.is_leader() {
             consensus.follow_in(0);
         }
-        let supported = if is_removed { SupportedCandidates::NONE } else { self.monitors.returning.supported(self.now.mono) };
+        let supported = if is_removed {
+            SupportedCandidates::NONE
+        } else {
+            self.monitors.returning.supported(self.now.mono)
+        };
         let has_changed = consensus.supported() != supported;
         consensus.support(supported);
         has_changed
     }
 }
 
-/// The nodes that might have become managers without this node knowing. If this node leads, returns only lost nodes.
-pub(super) fn possible_managers<'a>(state: &'a State, config: &'a Config, leads: bool) -> impl Iterator<Item = ManagerAddress> {
-    let may_manage = |node: &&NodeRecord| node.admitted == Role::Manager || node.preference == Some(Role::Manager);
-    let is_unknown = move |node: &&NodeRecord| if leads { node.state == NodeState::Lost } else { node.member.is_none() };
-    let nodes = state.nodes.values().filter(|node| node.id != config.node).filter(may_manage).filter(is_unknown);
+/// The nodes that might have become managers without this node knowing. If this node leads, returns
+/// only lost nodes.
+pub(super) fn possible_managers<'a>(
+    state: &'a State,
+    config: &'a Config,
+    leads: bool,
+) -> impl Iterator<Item = ManagerAddress> {
+    let may_manage = |node: &&NodeRecord| {
+        node.admitted == Role::Manager || node.preference == Some(Role::Manager)
+    };
+    let is_unknown = move |node: &&NodeRecord| {
+        if leads { node.state == NodeState::Lost } else { node.member.is_none() }
+    };
+    let nodes = state
+        .nodes
+        .values()
+        .filter(|node| node.id != config.node)
+        .filter(may_manage)
+        .filter(is_unknown);
     nodes.map(|node| ManagerAddress::to(node.id, node.address.clone()))
 }

@@ -1,8 +1,10 @@
-//! Compares the states of the managers, and replaces one that differs from the majority's (`docs/recovery.md`).
+//! Compares the states of the managers, and replaces one that differs from the majority's
+//! (`docs/recovery.md`).
 //!
-//! Each batch of Raft messages to the leader carries the sender's `StateFacts`. They show a forked log at once, and any other difference
-//! with the next digest. A member that is outvoted is named in the log, and gets a snapshot. A leader that is outvoted steps down, and its
-//! successor treats it like any other member.
+//! Each batch of Raft messages to the leader carries the sender's `StateFacts`. They show a forked
+//! log at once, and any other difference with the next digest. A member that is outvoted is named
+//! in the log, and gets a snapshot. A leader that is outvoted steps down, and its successor treats
+//! it like any other member.
 
 use super::{digests::StateDigests, own_seat::Kind, state_mismatches::StateReplacement};
 use crate::logic::{
@@ -22,7 +24,8 @@ use std::ops::Range;
 
 /// How long an outvoted leader leaves the elections to the others.
 const ABSTAINS_MS: u64 = 15_000;
-/// If it leads and is outvoted again within this time, the others do not agree among themselves either. Then its state counts.
+/// If it leads and is outvoted again within this time, the others do not agree among themselves
+/// either. Then its state counts.
 const PREVAILS_MS: u64 = 60_000;
 const SNAPSHOT_EVERY_MS: u64 = 10_000;
 /// For how long the status has a problem, and then a note, about data that was set aside.
@@ -51,14 +54,18 @@ impl StateComparison {
     }
 }
 
-/// Earlier releases have another digest. A program on trial is compared by `disco upgrade`, which goes back if it differs.
+/// Earlier releases have another digest. A program on trial is compared by `disco upgrade`, which
+/// goes back if it differs.
 pub(super) fn compares(state: &State, config: &Config) -> bool {
     state.allows(kinds::COMPARED_STATES) && config.on_trial.is_none() && state.nodes.len() > 1
 }
 
 impl Replica {
     pub(super) fn state_facts(&self) -> Option<StateFacts> {
-        let consensus = self.seat.consensus().filter(|consensus| !consensus.is_leader() && compares(&self.state, &self.config))?;
+        let consensus = self
+            .seat
+            .consensus()
+            .filter(|consensus| !consensus.is_leader() && compares(&self.state, &self.config))?;
         Some(StateFacts {
             incarnation: self.monitors.comparing.incarnation(&self.config),
             epoch: self.state.epoch,
@@ -71,28 +78,52 @@ impl Replica {
     }
 
     pub(in crate::logic::replica) fn digest_if_due(&mut self, index: u64, stamp_ms: u64) {
-        if let Some(consensus) = self.seat.consensus().filter(|_| compares(&self.state, &self.config)) {
-            self.monitors.comparing.digests.handle_entry(index, stamp_ms, &self.state, consensus, self.now.mono);
+        if let Some(consensus) =
+            self.seat.consensus().filter(|_| compares(&self.state, &self.config))
+        {
+            self.monitors.comparing.digests.handle_entry(
+                index,
+                stamp_ms,
+                &self.state,
+                consensus,
+                self.now.mono,
+            );
         }
     }
 
-    /// Compares the sender's state with this leader's. Returns whether the messages that came with the facts may be used.
-    pub(in crate::logic::replica) fn hear_state(&mut self, from: NodeId, facts: Option<StateFacts>) -> bool {
-        let member = self.state.nodes.get(&from).and_then(|node| node.member).filter(|_| compares(&self.state, &self.config));
+    /// Compares the sender's state with this leader's. Returns whether the messages that came with
+    /// the facts may be used.
+    pub(in crate::logic::replica) fn hear_state(
+        &mut self,
+        from: NodeId,
+        facts: Option<StateFacts>,
+    ) -> bool {
+        let member = self
+            .state
+            .nodes
+            .get(&from)
+            .and_then(|node| node.member)
+            .filter(|_| compares(&self.state, &self.config));
         let consensus = self.seat.consensus_mut().filter(|consensus| consensus.is_leader());
-        let (Some(leading), Some(consensus), Some(member)) = (&mut self.leading, consensus, member) else { return true };
+        let (Some(leading), Some(consensus), Some(member)) = (&mut self.leading, consensus, member)
+        else {
+            return true;
+        };
         let Some(facts) = facts else {
             leading.verdicts.0.remove(&member);
             consensus.set_suspended(member, false);
             return true;
         };
-        // A former member must not count as heard before its report has led to `check_former_member`.
+        // A former member must not count as heard before its report has led to
+        // `check_former_member`.
         let has_left = self.state.nodes[&from].seated && !consensus.membership().contains(member);
         if has_left && self.state.has_forked_from_former(&facts, self.applied.index()) {
             return false;
         }
         // Without `applied`, the facts would pass for those of a member that agrees.
-        if (facts.term, facts.epoch) != (consensus.term(), self.state.epoch) || facts.applied.index == 0 {
+        if (facts.term, facts.epoch) != (consensus.term(), self.state.epoch)
+            || facts.applied.index == 0
+        {
             return true;
         }
         let verdict = leading.verdicts.0.entry(member).or_default();
@@ -100,7 +131,8 @@ impl Replica {
             return false;
         }
         verdict.hear(facts.incarnation, self.now.mono);
-        verdict.has_forked |= self.state.has_forked_from(&facts, self.applied.index()) || consensus.lacks(facts.applied);
+        verdict.has_forked |= self.state.has_forked_from(&facts, self.applied.index())
+            || consensus.lacks(facts.applied);
         if let Some((index, digest)) = facts.digest
             && let Some(own) = self.monitors.comparing.digests.at(index)
         {
@@ -110,16 +142,27 @@ impl Replica {
         true
     }
 
-    /// Computes a digest if one is due, and lets a leader act on its verdicts. Returns whether Raft has new work.
+    /// Computes a digest if one is due, and lets a leader act on its verdicts. Returns whether Raft
+    /// has new work.
     pub(in crate::logic::replica) fn compare_states(&mut self) -> bool {
         let comparing = &mut self.monitors.comparing;
         let now = self.now.mono;
         let Some(consensus) = self.seat.consensus_mut() else { return false };
         consensus.set_abstaining(comparing.stepped_down_within(ABSTAINS_MS, now));
         if compares(&self.state, &self.config) {
-            comparing.digests.handle_pause(self.applied.index(), self.applied.changed_at(), &self.state, consensus, now);
+            comparing.digests.handle_pause(
+                self.applied.index(),
+                self.applied.changed_at(),
+                &self.state,
+                consensus,
+                now,
+            );
         }
-        let Some(leading) = self.leading.as_mut().filter(|leading| leading.verdicts.differing().next().is_some()) else { return false };
+        let Some(leading) =
+            self.leading.as_mut().filter(|leading| leading.verdicts.differing().next().is_some())
+        else {
+            return false;
+        };
         let verdicts = &mut leading.verdicts;
         let group = consensus.membership();
         let me = consensus.member();
@@ -128,61 +171,90 @@ impl Replica {
         if is_outvoted && !comparing.stepped_down_within(PREVAILS_MS, now) {
             comparing.stepped_down_at = Some(now);
             consensus.follow_in(0);
-            self.outbox.log(LogLevel::Warn, "this node steps down, because most managers have another state".into());
+            self.outbox.log(
+                LogLevel::Warn,
+                "this node steps down, because most managers have another state".into(),
+            );
             return true;
         }
-        let odd = verdicts.differing().find(|(_, odd)| odd.may_be_replaced(now) && (is_outvoted || verdicts.outvote(odd, me, &group)));
+        let odd = verdicts.differing().find(|(_, odd)| {
+            odd.may_be_replaced(now) && (is_outvoted || verdicts.outvote(odd, me, &group))
+        });
         self.send_replacements();
         odd.is_some_and(|(member, odd)| self.begin_replacing(member, odd.has_forked).is_some())
     }
 
-    /// Names the member in the log before its data is replaced, so that the loss of this leader does not hide what has happened.
+    /// Names the member in the log before its data is replaced, so that the loss of this leader
+    /// does not hide what has happened.
     fn begin_replacing(&mut self, member: MemberId, had_writes: bool) -> Option<()> {
         let node = self.state.node_of_member(member)?.id;
-        let (_, index) = self.propose(None, None, Command::NodeDiffered { node, had_writes }).ok()?;
-        let replacing = StateReplacement { named_at: Some(index), due: self.now.mono + SNAPSHOT_EVERY_MS };
+        let (_, index) =
+            self.propose(None, None, Command::NodeDiffered { node, had_writes }).ok()?;
+        let replacing =
+            StateReplacement { named_at: Some(index), due: self.now.mono + SNAPSHOT_EVERY_MS };
         self.leading.as_mut()?.verdicts.0.get_mut(&member)?.replacing = Some(replacing);
         self.seat.consensus_mut()?.set_suspended(member, true);
-        self.outbox.log(LogLevel::Warn, format!("the state of node {node} differs, so it gets a snapshot"));
+        self.outbox.log(
+            LogLevel::Warn,
+            format!("the state of node {node} differs, so it gets a snapshot"),
+        );
         Some(())
     }
 
     fn send_replacements(&mut self) {
         let applied = self.applied.index();
         let now = self.now.mono;
-        let (Some(leading), Some(consensus)) = (&mut self.leading, self.seat.consensus()) else { return };
+        let (Some(leading), Some(consensus)) = (&mut self.leading, self.seat.consensus()) else {
+            return;
+        };
         let mut snapshots = Vec::new();
         for (member, verdict) in &mut leading.verdicts.0 {
             let Some(replacing) = &mut verdict.replacing else { continue };
             let is_named = replacing.named_at.is_some_and(|index| index <= applied);
             if is_named || now >= replacing.due && applied == consensus.commit_index() {
                 *replacing = StateReplacement { named_at: None, due: now + SNAPSHOT_EVERY_MS };
-                snapshots.extend(consensus.replacement(*member, verdict.incarnation, self.state.encode()));
+                snapshots.extend(consensus.replacement(
+                    *member,
+                    verdict.incarnation,
+                    self.state.encode(),
+                ));
             }
         }
         self.send(snapshots);
     }
 
-    /// Stores the leader's snapshot in place of all Raft data. It is one transaction, so a crash leaves the old data or the new.
+    /// Stores the leader's snapshot in place of all Raft data. It is one transaction, so a crash
+    /// leaves the old data or the new.
     pub(super) fn replace_data(&mut self, member: MemberId, batch: StorageBatch) {
         self.vacate();
         self.disown_state();
-        self.seat.change(Kind::Replace(Box::new(batch.clone()), member), batch, None, &mut self.outbox);
+        self.seat.change(
+            Kind::Replace(Box::new(batch.clone()), member),
+            batch,
+            None,
+            &mut self.outbox,
+        );
     }
 
     /// Call it after this node has dropped a state that differed.
     pub(super) fn disown_state(&mut self) {
         self.tasks.forget_orders();
-        let text = format!("this node's state differs from the cluster's; a copy of its store stays in `{SET_ASIDE}` in the data folder");
+        let text = format!(
+            "this node's state differs from the cluster's; a copy of its store stays in \
+             `{SET_ASIDE}` in the data folder"
+        );
         self.outbox.log(LogLevel::Warn, text);
     }
 
-    /// Checks a node that was away for so long that it has lost its seat. Returns whether it must set its data aside.
+    /// Checks a node that was away for so long that it has lost its seat. Returns whether it must
+    /// set its data aside.
     pub(in crate::logic::replica) fn check_former_member(&mut self, report: &NodeReport) -> bool {
         let facts = report.state.as_deref().filter(|_| compares(&self.state, &self.config));
-        let has_forked = facts.is_some_and(|facts| self.state.has_forked_from_former(facts, self.applied.index()));
+        let has_forked = facts
+            .is_some_and(|facts| self.state.has_forked_from_former(facts, self.applied.index()));
         // Only a node that really had this seat may raise the alarm.
-        let had_seat = self.state.nodes.get(&report.node).is_some_and(|node| node.member == report.member);
+        let had_seat =
+            self.state.nodes.get(&report.node).is_some_and(|node| node.member == report.member);
         if has_forked && had_seat {
             self.propose_soon(Command::NodeDiffered { node: report.node, had_writes: true });
         }
@@ -196,7 +268,10 @@ impl Replica {
     pub(in crate::logic::replica) fn differing_states(&self) -> impl Iterator<Item = Problem> {
         let differing = self.leading.iter().flat_map(|leading| leading.verdicts.differing());
         let nodes = differing.filter_map(|(member, _)| self.state.node_of_member(member));
-        nodes.map(|node| Problem::StateDiffers { node: node.name.clone(), leader: self.config.name.clone() })
+        nodes.map(|node| Problem::StateDiffers {
+            node: node.name.clone(),
+            leader: self.config.name.clone(),
+        })
     }
 
     pub(in crate::logic::replica) fn state_notes(&self) -> impl Iterator<Item = String> {
@@ -205,6 +280,9 @@ impl Replica {
 
     fn set_aside(&self, age_ms: Range<u64>) -> impl Iterator<Item = Problem> {
         let now_ms = self.time.reading(self.now.mono);
-        self.state.differed().filter(move |(at_ms, _)| age_ms.contains(&now_ms.saturating_sub(*at_ms))).map(|(_, problem)| problem)
+        self.state
+            .differed()
+            .filter(move |(at_ms, _)| age_ms.contains(&now_ms.saturating_sub(*at_ms)))
+            .map(|(_, problem)| problem)
     }
 }

@@ -1,10 +1,12 @@
-//! What a leader has found out about the states of the other members, and which side has the majority.
+//! What a leader has found out about the states of the other members, and which side has the
+//! majority.
 
 use crate::logic::raft::Membership;
 use disco_model::base::ids::MemberId;
 use std::collections::BTreeMap;
 
-/// A program that computes wrong states differs again and again. Its data is replaced only this often.
+/// A program that computes wrong states differs again and again. Its data is replaced only this
+/// often.
 const REPLACED_EVERY_MS: u64 = 30_000;
 
 #[derive(Default)]
@@ -27,7 +29,8 @@ pub(in crate::logic::replica) struct Verdict {
 
 #[derive(Clone, Copy)]
 pub(in crate::logic::replica) struct StateReplacement {
-    /// The snapshot is sent when this entry, which names the member, is applied, or else at the time `due`.
+    /// The snapshot is sent when this entry, which names the member, is applied, or else at the
+    /// time `due`.
     pub named_at: Option<u64>,
     pub due: u64,
 }
@@ -37,7 +40,11 @@ impl Verdict {
     pub(in crate::logic::replica) fn hear(&mut self, incarnation: u64, now: u64) {
         if incarnation != self.incarnation {
             let former = self.is_suspended().then_some(self.incarnation).or(self.former);
-            let replaced_again_at = if self.replacing.is_some() { now + REPLACED_EVERY_MS } else { self.replaced_again_at };
+            let replaced_again_at = if self.replacing.is_some() {
+                now + REPLACED_EVERY_MS
+            } else {
+                self.replaced_again_at
+            };
             *self = Verdict { incarnation, former, replaced_again_at, ..Verdict::default() };
         }
     }
@@ -55,7 +62,8 @@ impl Verdict {
         self.is_suspended() || self.differs_at.is_some()
     }
 
-    /// If only its digest differs, a member still stores the right entries, so it counts until its data is replaced.
+    /// If only its digest differs, a member still stores the right entries, so it counts until its
+    /// data is replaced.
     pub(super) fn is_suspended(&self) -> bool {
         self.has_forked || self.replacing.is_some()
     }
@@ -67,7 +75,10 @@ impl Verdict {
 
 impl StateMismatches {
     pub(super) fn differing(&self) -> impl Iterator<Item = (MemberId, Verdict)> {
-        self.0.iter().filter(|(_, verdict)| verdict.differs()).map(|(member, verdict)| (*member, *verdict))
+        self.0
+            .iter()
+            .filter(|(_, verdict)| verdict.differs())
+            .map(|(member, verdict)| (*member, *verdict))
     }
 
     pub(super) fn outvote_leader(&self, group: &Membership) -> bool {
@@ -76,7 +87,9 @@ impl StateMismatches {
 
     /// Whether most voters agree with the leader where this member does not.
     pub(super) fn outvote(&self, odd: &Verdict, leader: MemberId, group: &Membership) -> bool {
-        let agrees = |other: &Verdict| !other.differs() && (odd.has_forked || Some(other.equal_at) >= odd.differs_at);
+        let agrees = |other: &Verdict| {
+            !other.differs() && (odd.has_forked || Some(other.equal_at) >= odd.differs_at)
+        };
         group.is_majority(|member| *member == leader || self.0.get(member).is_some_and(agrees))
     }
 }

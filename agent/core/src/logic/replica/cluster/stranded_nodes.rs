@@ -1,7 +1,9 @@
-//! Brings back a node that knows none of the present managers, because all were replaced while it was away.
+//! Brings back a node that knows none of the present managers, because all were replaced while it
+//! was away.
 //!
-//! The leader invites lost nodes: it tells them its address. The node cannot know whether the caller leads, so it treats the address like a
-//! seed. It tries it after all managers that it knows, and the server there must prove that it is a manager.
+//! The leader invites lost nodes: it tells them its address. The node cannot know whether the
+//! caller leads, so it treats the address like a seed. It tries it after all managers that it
+//! knows, and the server there must prove that it is a manager.
 
 use crate::logic::{
     replica::{Config, outbox::Outbox},
@@ -18,8 +20,10 @@ const INVITES_EVERY_MS: u64 = 5_000;
 /// A node accepts invitations when no leader has answered for this long. An election takes less.
 const STRANDED_AFTER_MS: u64 = 10_000;
 const INVITATIONS_MAX: usize = 3;
-const ADVICE: &str = "no leader answers this node. If all managers were replaced meanwhile, the leader calls this node at its last \
-                      address. If it cannot, add the address of a present manager to `seeds` in this node's disco.toml, and restart discod";
+const ADVICE: &str = "no leader answers this node. If all managers were replaced meanwhile, the \
+                      leader calls this node at its last address. If it cannot, add the address \
+                      of a present manager to `seeds` in this node's disco.toml, and restart \
+                      discod";
 
 #[derive(Default)]
 pub(in crate::logic::replica) struct StrandedNodes {
@@ -33,11 +37,25 @@ pub(in crate::logic::replica) struct StrandedNodes {
 
 impl StrandedNodes {
     /// Runs on the leader.
-    pub(in crate::logic::replica) fn invite_lost_nodes(&mut self, state: &State, config: &Config, now: u64, outbox: &mut Outbox) {
+    pub(in crate::logic::replica) fn invite_lost_nodes(
+        &mut self,
+        state: &State,
+        config: &Config,
+        now: u64,
+        outbox: &mut Outbox,
+    ) {
         if now >= self.invites_at {
             self.invites_at = now + INVITES_EVERY_MS;
-            for node in state.nodes.values().filter(|node| node.state == NodeState::Lost && node.id != config.node) {
-                outbox.push(Effect::Invite { node: node.id, address: node.address.clone(), to: config.address.clone() });
+            for node in state
+                .nodes
+                .values()
+                .filter(|node| node.state == NodeState::Lost && node.id != config.node)
+            {
+                outbox.push(Effect::Invite {
+                    node: node.id,
+                    address: node.address.clone(),
+                    to: config.address.clone(),
+                });
             }
         }
     }
@@ -71,11 +89,14 @@ impl StrandedNodes {
 }
 
 /// Notes for the leader's status.
-pub(in crate::logic::replica) fn stranded_notes(state: &State, config: &Config) -> impl Iterator<Item = String> {
+pub(in crate::logic::replica) fn stranded_notes(
+    state: &State,
+    config: &Config,
+) -> impl Iterator<Item = String> {
     state.stranded_nodes().map(|node| {
         format!(
-            "all managers were replaced while node {} was lost. The leader calls it at {}. If it runs and stays lost, add \"{}\" to `seeds` \
-             in its disco.toml, and restart its discod",
+            "all managers were replaced while node {} was lost. The leader calls it at {}. If it \
+             runs and stays lost, add \"{}\" to `seeds` in its disco.toml, and restart its discod",
             node.name, node.address, config.address
         )
     })

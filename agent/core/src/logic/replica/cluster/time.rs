@@ -1,9 +1,11 @@
 //! Determines the cluster's time from this node's clock, the other nodes' clocks and the log.
 //!
-//! Every node sends its wall-clock time with its Raft messages or reports. The cluster's time follows the leader's monotonic clock, so one
-//! wrong wall clock has no effect. If most voters' clocks show a later time, for example because all machines were off for a week, the
-//! cluster's time jumps to it at once. If they keep showing an earlier time for a while, a log entry sets the cluster's time back. Setting
-//! the time back is delayed, because a machine whose clock has no battery shows an old time until it reaches a time server.
+//! Every node sends its wall-clock time with its Raft messages or reports. The cluster's time
+//! follows the leader's monotonic clock, so one wrong wall clock has no effect. If most voters'
+//! clocks show a later time, for example because all machines were off for a week, the cluster's
+//! time jumps to it at once. If they keep showing an earlier time for a while, a log entry sets the
+//! cluster's time back. Setting the time back is delayed, because a machine whose clock has no
+//! battery shows an old time until it reaches a time server.
 
 use super::own_seat::OwnSeat;
 use crate::logic::{
@@ -37,7 +39,11 @@ pub(in crate::logic::replica) struct ClockTracker {
 
 impl ClockTracker {
     pub(in crate::logic::replica) fn new(now: u64) -> ClockTracker {
-        ClockTracker { clock: ClusterClock::new(0, 0, now), heard: BTreeMap::new(), early_since: None }
+        ClockTracker {
+            clock: ClusterClock::new(0, 0, now),
+            heard: BTreeMap::new(),
+            early_since: None,
+        }
     }
 
     /// The cluster's time at the monotonic time `now`.
@@ -53,14 +59,22 @@ impl ClockTracker {
         &mut self.clock
     }
 
-    /// Restarts the measurement of how long the voters' clocks have been behind the cluster's time. Called when a node begins to lead.
+    /// Restarts the measurement of how long the voters' clocks have been behind the cluster's time.
+    /// Called when a node begins to lead.
     pub(in crate::logic::replica) fn restart_measurement(&mut self) {
         self.early_since = None;
     }
 
-    /// Handles another node's clock readings. Only the leader sends the cluster's time, because any other node may have just started and
-    /// not know it yet.
-    pub(in crate::logic::replica) fn hear_clocks(&mut self, node: NodeId, shown: ClockReadings, state: &State, leads: bool, now: u64) {
+    /// Handles another node's clock readings. Only the leader sends the cluster's time, because any
+    /// other node may have just started and not know it yet.
+    pub(in crate::logic::replica) fn hear_clocks(
+        &mut self,
+        node: NodeId,
+        shown: ClockReadings,
+        state: &State,
+        leads: bool,
+        now: u64,
+    ) {
         if shown.wall_ms > 0 && state.nodes.contains_key(&node) {
             self.heard.retain(|node, _| state.nodes.contains_key(node));
             self.heard.insert(node, (shown.wall_ms, now));
@@ -79,7 +93,8 @@ impl ClockTracker {
         now: Now,
     ) -> Vec<Problem> {
         let sentence = |clock: WrongClock| {
-            let name = state.nodes.get(&clock.node).map_or_else(String::new, |node| node.name.clone());
+            let name =
+                state.nodes.get(&clock.node).map_or_else(String::new, |node| node.name.clone());
             Problem::NodeClockWrong { node: name, ahead_ms: clock.ahead_ms }
         };
         self.wrong_clocks(state, config, seat, leads, now).into_iter().map(sentence).collect()
@@ -99,7 +114,10 @@ impl ClockTracker {
         }
         let right = self.agreed_ms(state, config, seat, now).unwrap_or(self.reading(now.mono));
         let ahead = |node: &NodeId| {
-            Some(WrongClock { node: *node, ahead_ms: self.wall_of(*node, config, now)?.cast_signed() - right.cast_signed() })
+            Some(WrongClock {
+                node: *node,
+                ahead_ms: self.wall_of(*node, config, now)?.cast_signed() - right.cast_signed(),
+            })
         };
         let is_wrong = |clock: &WrongClock| clock.ahead_ms.unsigned_abs() > CLOCK_TOLERANCE_MS;
         state.nodes.keys().filter_map(ahead).filter(is_wrong).collect()
@@ -127,19 +145,30 @@ impl ClockTracker {
             return None;
         }
         let ahead = rough(self.reading(now) - agreed);
-        outbox.log(LogLevel::Warn, format!("the cluster's time is {ahead} ahead of most managers' clocks, so it is being set back"));
+        outbox.log(
+            LogLevel::Warn,
+            format!(
+                "the cluster's time is {ahead} ahead of most managers' clocks, so it is being set \
+                 back"
+            ),
+        );
         Some(Command::ClockSetBack(agreed))
     }
 
-    /// The time that most voters' clocks show, if most agree. Voters with older builds do not send their time, so they count as if they
-    /// agreed with this node.
+    /// The time that most voters' clocks show, if most agree. Voters with older builds do not send
+    /// their time, so they count as if they agreed with this node.
     fn agreed_ms(&self, state: &State, config: &Config, seat: &OwnSeat, now: Now) -> Option<u64> {
         let voters = seat.consensus()?.membership().voters;
         let wall = |member: &MemberId| {
             let node = state.node_of_member(*member)?;
-            if node.commands_known < kinds::CLOCKS { Some(now.wall) } else { self.wall_of(node.id, config, now) }
+            if node.commands_known < kinds::CLOCKS {
+                Some(now.wall)
+            } else {
+                self.wall_of(node.id, config, now)
+            }
         };
-        let clocks = voters.iter().filter_map(wall).filter(|wall| *wall >= CLOCKS_SET_SINCE_MS).collect();
+        let clocks =
+            voters.iter().filter_map(wall).filter(|wall| *wall >= CLOCKS_SET_SINCE_MS).collect();
         agreement(clocks, voters.len() / 2 + 1)
     }
 
@@ -169,8 +198,8 @@ impl Replica {
     }
 }
 
-/// Picks the group of clocks that are closest together, where `most` is the size of the group. Returns the group's median if its clocks
-/// show about the same time.
+/// Picks the group of clocks that are closest together, where `most` is the size of the group.
+/// Returns the group's median if its clocks show about the same time.
 fn agreement(mut clocks: Vec<u64>, most: usize) -> Option<u64> {
     clocks.sort_unstable();
     let spread = |window: &&[u64]| window[most - 1] - window[0];
@@ -188,7 +217,11 @@ mod tests {
         let hour = 3_600_000;
         assert_eq!(agreement(vec![now], 1), Some(now), "one voter is a majority");
         assert_eq!(agreement(vec![now + hour, now, now + 5], 2), Some(now + 5));
-        assert_eq!(agreement(vec![now + hour, now, now + hour + 1], 2), Some(now + hour + 1), "a majority with the same wrong time wins");
+        assert_eq!(
+            agreement(vec![now + hour, now, now + hour + 1], 2),
+            Some(now + hour + 1),
+            "a majority with the same wrong time wins"
+        );
         assert_eq!(agreement(vec![now, now + hour, now + 2 * hour], 2), None);
         assert_eq!(agreement(vec![now, now], 3), None, "silent voters do not count as agreeing");
         assert_eq!(agreement(vec![], 2), None);

@@ -3,10 +3,17 @@
 use crate::logic::{replica::Config, state::State, token};
 use disco_model::{base::ids::OperationId, cluster::node::NodeState, query::LaunchRequest};
 
-pub(in crate::logic::replica) fn launch_request(operation: OperationId, state: &State, config: &Config) -> Option<LaunchRequest> {
+pub(in crate::logic::replica) fn launch_request(
+    operation: OperationId,
+    state: &State,
+    config: &Config,
+) -> Option<LaunchRequest> {
     let instance = state.instances.get(&operation)?;
     let keyring = config.keyring.as_ref()?;
-    let ready = state.nodes.values().filter(|n| n.member.is_some() && n.state == NodeState::Ready && n.id != config.node);
+    let ready = state
+        .nodes
+        .values()
+        .filter(|n| n.member.is_some() && n.state == NodeState::Ready && n.id != config.node);
     let mut seeds = vec![config.address.clone()];
     seeds.extend(ready.map(|n| n.address.clone()));
     Some(LaunchRequest {

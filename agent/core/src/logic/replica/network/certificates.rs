@@ -1,11 +1,15 @@
-//! Runs on the leader and gets TLS certificates from a certificate authority. `plan/network/certificates.rs` decides on each step. This file
-//! decrypts the keys that the step needs, and turns the step's result into a log command.
+//! Runs on the leader and gets TLS certificates from a certificate authority.
+//! `plan/network/certificates.rs` decides on each step. This file decrypts the keys that the step
+//! needs, and turns the step's result into a log command.
 
 use super::dns::dns_access;
 use crate::logic::{
     kinds, plan,
     plan::{CallKey, CertificateStep, Decision},
-    replica::{Config, Replica, cluster::time::ClockTracker, config::authority, projects::secret_encryption::open_named},
+    replica::{
+        Config, Replica, cluster::time::ClockTracker, config::authority,
+        projects::secret_encryption::open_named,
+    },
     seal::SecretCipher,
     state::{State, bounded},
 };
@@ -17,7 +21,10 @@ use disco_model::{
     command::Command,
     io::Effect,
     network::{
-        certificate::{AcmeAccount, BINDING, CertificateCall, CertificateChange, CertificateResult, CertificateState, CertificateView},
+        certificate::{
+            AcmeAccount, BINDING, CertificateCall, CertificateChange, CertificateResult,
+            CertificateState, CertificateView,
+        },
         ingress::{IngressTable, ServedCertificate},
         public::is_wildcard,
     },
@@ -28,53 +35,81 @@ use disco_model::{
 };
 use std::collections::BTreeSet;
 
-/// The name under which the ACME account's key is encrypted. It contains a space, so it cannot collide with a host name.
+/// The name under which the ACME account's key is encrypted. It contains a space, so it cannot
+/// collide with a host name.
 const ACCOUNT: &str = "acme account";
 
-/// Before an order begins, the leader checks that the public name leads to this cluster. After this many checks (some seconds), the order
-/// begins anyway. That is before the status shows a problem, because behind a router or a CDN the check fails at each renewal.
+/// Before an order begins, the leader checks that the public name leads to this cluster. After this
+/// many checks (some seconds), the order begins anyway. That is before the status shows a problem,
+/// because behind a router or a CDN the check fails at each renewal.
 const LOOKS_BEFORE_ORDER: u32 = LOOKS_BEFORE_REPORT - 1;
 
-/// Once this many checks of a name have failed (after several seconds), the status shows the reason. The first failures are not shown,
-/// because in a new cluster the first checks come too early to succeed.
+/// Once this many checks of a name have failed (after several seconds), the status shows the
+/// reason. The first failures are not shown, because in a new cluster the first checks come too
+/// early to succeed.
 const LOOKS_BEFORE_REPORT: u32 = 4;
 
-/// A user-supplied certificate that the cluster's clock shows as expired is read again after this long, in case the clock was wrong.
+/// A user-supplied certificate that the cluster's clock shows as expired is read again after this
+/// long, in case the clock was wrong.
 const EXPIRED_AGAIN_MS: u64 = 3_600_000;
 
-/// The nodes answer a challenge only when they know of its order, and a worker asks for news once a second.
+/// The nodes answer a challenge only when they know of its order, and a worker asks for news once a
+/// second.
 const ORDER_SPREADS_MS: u64 = 3_000;
 
 impl Replica {
     /// Performs the next step in obtaining a certificate.
     pub(in crate::logic::replica) fn ask_authority(&mut self, step: &CertificateStep) {
         let insists = matches!(step, CertificateStep::Order(name) if self.may_insist(name));
-        let (Some(call), Some(leading)) = (certificate_call(step, &self.state, &self.config, insists), &mut self.leading) else {
+        let (Some(call), Some(leading)) =
+            (certificate_call(step, &self.state, &self.config, insists), &mut self.leading)
+        else {
             return;
         };
         if let CertificateStep::Order(name) = step {
-            leading.unchecked_orders.retain(|other| other != name && self.state.certificate(other).is_some());
+            leading
+                .unchecked_orders
+                .retain(|other| other != name && self.state.certificate(other).is_some());
             leading.unchecked_orders.extend(insists.then(|| name.clone()));
         }
         let id = leading.observed.begin(CallKey::Certificate, self.now.mono);
         self.outbox.push(Effect::Certify { id: leading.call_id(id), call });
     }
 
-    /// Whether an order may begin although the check fails. Such orders have their growing waits here and not in the state, so that the
-    /// checks go on meanwhile, and a corrected DNS record need not wait for hours. They fail at most three times in an hour.
+    /// Whether an order may begin although the check fails. Such orders have their growing waits
+    /// here and not in the state, so that the checks go on meanwhile, and a corrected DNS record
+    /// need not wait for hours. They fail at most three times in an hour.
     fn may_insist(&self, name: &str) -> bool {
         let waits_ms = self.config.timings.order_waits_ms;
         let now_ms = self.time.reading(self.now.mono);
-        let problem = self.state.certificate(name).and_then(|record| record.problem.as_ref()).filter(|problem| problem.failed > 0);
+        let problem = self
+            .state
+            .certificate(name)
+            .and_then(|record| record.problem.as_ref())
+            .filter(|problem| problem.failed > 0);
         let wait_ms = |failed: u32| waits_ms[(failed as usize).min(waits_ms.len() - 1)];
-        let is_due = problem.is_none_or(|problem| problem.not_before_ms.saturating_add(wait_ms(problem.failed)) <= now_ms);
-        is_due && self.leading.as_ref().is_some_and(|leading| leading.observed.order_tries(name) >= LOOKS_BEFORE_ORDER)
+        let is_due = problem.is_none_or(|problem| {
+            problem.not_before_ms.saturating_add(wait_ms(problem.failed)) <= now_ms
+        });
+        is_due
+            && self
+                .leading
+                .as_ref()
+                .is_some_and(|leading| leading.observed.order_tries(name) >= LOOKS_BEFORE_ORDER)
     }
 
-    /// Handles the result of a step. The result is proposed as a log command at once, because the next plan depends on it.
-    pub(in crate::logic::replica) fn handle_certified(&mut self, id: u64, name: &str, outcome: CertificateResult) {
+    /// Handles the result of a step. The result is proposed as a log command at once, because the
+    /// next plan depends on it.
+    pub(in crate::logic::replica) fn handle_certified(
+        &mut self,
+        id: u64,
+        name: &str,
+        outcome: CertificateResult,
+    ) {
         let now = self.now.mono;
-        let Some(leading) = self.leading.as_mut().filter(|leading| leading.has_made(id)) else { return };
+        let Some(leading) = self.leading.as_mut().filter(|leading| leading.has_made(id)) else {
+            return;
+        };
         if leading.observed.end(id & 0xffff_ffff).is_none() {
             return;
         }
@@ -98,39 +133,61 @@ impl Replica {
         if !self.execute(Decision::Propose(command))
             && let Some(leading) = &mut self.leading
         {
-            // The proposal failed, so the state will not record the result and the plan will repeat the step. Without a wait, the authority
-            // would get the same request again and again.
+            // The proposal failed, so the state will not record the result and the plan will repeat
+            // the step. Without a wait, the authority would get the same request again and again.
             leading.observed.order_waits(name, None, now);
         }
     }
 
-    /// Returns the command that records the result of a step in the state, if the result changes anything.
+    /// Returns the command that records the result of a step in the state, if the result changes
+    /// anything.
     fn after_step(&self, name: &str, outcome: CertificateResult) -> Option<Command> {
         let record = self.state.certificate(name);
         let url = || Some(record?.order.as_ref()?.url.clone());
-        let failed = |why: &str, wait_ms| self.with_plan_input(|input| plan::order_failed(input, name, why, wait_ms));
+        let failed = |why: &str, wait_ms| {
+            self.with_plan_input(|input| plan::order_failed(input, name, why, wait_ms))
+        };
         let change = match outcome {
             CertificateResult::AccountMade { key, thumbprint } => {
-                CertificateChange::Account(AcmeAccount { thumbprint, key: seal_certificate_key(ACCOUNT, &key, &self.config)? })
+                CertificateChange::Account(AcmeAccount {
+                    thumbprint,
+                    key: seal_certificate_key(ACCOUNT, &key, &self.config)?,
+                })
             }
             CertificateResult::Ordered { authority, url, key } => {
                 let key = seal_certificate_key(name, &key, &self.config)?;
                 CertificateChange::Ordered { name: name.into(), authority, url, key }
             }
-            CertificateResult::Ready => CertificateChange::Finalize { name: name.into(), url: url()? },
-            CertificateResult::Issued { chain, .. } if chain.len() > CERTIFICATE_CHAIN_BYTES_MAX => {
+            CertificateResult::Ready => {
+                CertificateChange::Finalize { name: name.into(), url: url()? }
+            }
+            CertificateResult::Issued { chain, .. }
+                if chain.len() > CERTIFICATE_CHAIN_BYTES_MAX =>
+            {
                 return failed(
-                    &format!("the certificate has {} bytes, and at most {CERTIFICATE_CHAIN_BYTES_MAX} are allowed", chain.len()),
+                    &format!(
+                        "the certificate has {} bytes, and at most {CERTIFICATE_CHAIN_BYTES_MAX} \
+                         are allowed",
+                        chain.len()
+                    ),
                     None,
                 );
             }
-            CertificateResult::Issued { from_ms, until_ms, .. } if until_ms < from_ms + CERTIFICATE_LIFE_MS_MIN => {
+            CertificateResult::Issued { from_ms, until_ms, .. }
+                if until_ms < from_ms + CERTIFICATE_LIFE_MS_MIN =>
+            {
                 return failed("the certificate would expire at once", None);
             }
-            CertificateResult::Issued { chain, from_ms, until_ms } => {
-                CertificateChange::Issued { name: name.into(), url: url()?, chain, from_ms, until_ms }
-            }
-            CertificateResult::Brought { source, until_ms, .. } if until_ms <= self.time.reading(self.now.mono) => {
+            CertificateResult::Issued { chain, from_ms, until_ms } => CertificateChange::Issued {
+                name: name.into(),
+                url: url()?,
+                chain,
+                from_ms,
+                until_ms,
+            },
+            CertificateResult::Brought { source, until_ms, .. }
+                if until_ms <= self.time.reading(self.now.mono) =>
+            {
                 let again_ms = self.time.reading(self.now.mono) + EXPIRED_AGAIN_MS;
                 CertificateChange::Unusable {
                     name: name.into(),
@@ -141,21 +198,39 @@ impl Replica {
             }
             CertificateResult::Brought { source, chain, key, from_ms, until_ms } => {
                 let key = seal_certificate_key(name, &key, &self.config)?;
-                CertificateChange::Brought { name: name.into(), source, chain, key, from_ms, until_ms }
+                CertificateChange::Brought {
+                    name: name.into(),
+                    source,
+                    chain,
+                    key,
+                    from_ms,
+                    until_ms,
+                }
             }
-            CertificateResult::Unusable { source, why } => CertificateChange::Unusable { name: name.into(), source, why, again_ms: 0 },
+            CertificateResult::Unusable { source, why } => {
+                CertificateChange::Unusable { name: name.into(), source, why, again_ms: 0 }
+            }
             CertificateResult::Pending { .. } | CertificateResult::Advised { .. } => return None,
             CertificateResult::NotNow { why, .. } => {
                 let why = bounded(&why, EVENT_TEXT_BYTES_MAX);
-                let is_known = record.and_then(|record| record.problem.as_ref()).is_some_and(|problem| problem.why == why);
-                let looked = self.leading.as_ref().map_or(0, |leading| leading.observed.order_tries(name));
+                let is_known = record
+                    .and_then(|record| record.problem.as_ref())
+                    .is_some_and(|problem| problem.why == why);
+                let looked =
+                    self.leading.as_ref().map_or(0, |leading| leading.observed.order_tries(name));
                 if is_known || looked < LOOKS_BEFORE_REPORT {
                     return None;
                 }
                 CertificateChange::Failed { name: name.into(), why, wait_ms: None }
             }
-            CertificateResult::Refused { why, wait_ms: None } if self.leading.as_ref()?.unchecked_orders.contains(name) => {
-                CertificateChange::Failed { name: name.into(), why, wait_ms: Some(self.config.timings.order_waits_ms[0]) }
+            CertificateResult::Refused { why, wait_ms: None }
+                if self.leading.as_ref()?.unchecked_orders.contains(name) =>
+            {
+                CertificateChange::Failed {
+                    name: name.into(),
+                    why,
+                    wait_ms: Some(self.config.timings.order_waits_ms[0]),
+                }
             }
             CertificateResult::Refused { why, wait_ms } => return failed(&why, wait_ms),
         };
@@ -163,23 +238,38 @@ impl Replica {
     }
 }
 
-/// Returns the name that `SecretCipher` binds to the encrypted key. The prefix keeps it distinct from the names of secrets.
+/// Returns the name that `SecretCipher` binds to the encrypted key. The prefix keeps it distinct
+/// from the names of secrets.
 fn belongs_to(name: &str) -> Vec<u8> {
     format!("certificate key: {name}").into_bytes()
 }
 
-/// Builds the call for a step. Returns `None` if the state no longer has the data that the step needs.
-fn certificate_call(step: &CertificateStep, state: &State, config: &Config, insists: bool) -> Option<CertificateCall> {
+/// Builds the call for a step. Returns `None` if the state no longer has the data that the step
+/// needs.
+fn certificate_call(
+    step: &CertificateStep,
+    state: &State,
+    config: &Config,
+    insists: bool,
+) -> Option<CertificateCall> {
     let name = match step {
         CertificateStep::MakeAccount => return Some(CertificateCall::MakeAccount),
         CertificateStep::Read(name) => {
             let secret = state.own_certificate(name)?;
             let value = open_named(&secret, state, config)?;
-            return Some(CertificateCall::Read { name: name.clone(), source: state.source_of(&secret)?, value });
+            return Some(CertificateCall::Read {
+                name: name.clone(),
+                source: state.source_of(&secret)?,
+                value,
+            });
         }
         CertificateStep::Ask(name) => {
             let chain = state.certificate(name)?.issued.as_ref()?.chain.clone();
-            return Some(CertificateCall::Ask { name: name.clone(), authority: authority(state, config)?.clone(), chain });
+            return Some(CertificateCall::Ask {
+                name: name.clone(),
+                authority: authority(state, config)?.clone(),
+                chain,
+            });
         }
         CertificateStep::Order(name) | CertificateStep::Continue(name) => name.clone(),
     };
@@ -191,53 +281,93 @@ fn certificate_call(step: &CertificateStep, state: &State, config: &Config, insi
     if matches!(step, CertificateStep::Order(_)) {
         let key = SecretName::new(ProjectName::FIRST, BINDING);
         let binding = open_named(&key, state, config);
-        return Some(CertificateCall::Order { name, authority, account, binding, thumbprint, insists, dns });
+        return Some(CertificateCall::Order {
+            name,
+            authority,
+            account,
+            binding,
+            thumbprint,
+            insists,
+            dns,
+        });
     }
     let order = state.certificate(&name)?.order_at(&authority.url)?;
-    let key = if order.is_finalized { Some(open_certificate_key(&name, &order.key, config)?) } else { None };
+    let key = if order.is_finalized {
+        Some(open_certificate_key(&name, &order.key, config)?)
+    } else {
+        None
+    };
     Some(CertificateCall::Continue { name, authority, account, url: order.url.clone(), key, dns })
 }
 
-/// The certificates of all public names. If the cluster orders no certificates, lists only those that users have supplied.
-pub(in crate::logic::replica) fn certificates_view(state: &State, config: &Config, time: &ClockTracker, now: u64) -> Vec<CertificateView> {
+/// The certificates of all public names. If the cluster orders no certificates, lists only those
+/// that users have supplied.
+pub(in crate::logic::replica) fn certificates_view(
+    state: &State,
+    config: &Config,
+    time: &ClockTracker,
+    now: u64,
+) -> Vec<CertificateView> {
     let now_ms = time.reading(now);
     let view = |name: &str| {
         let record = state.certificate(name);
-        let until_ms = record.and_then(|record| record.issued.as_ref()).map(|issued| issued.until_ms);
+        let until_ms =
+            record.and_then(|record| record.issued.as_ref()).map(|issued| issued.until_ms);
         let status = match until_ms {
             Some(until_ms) if until_ms > now_ms => CertificateState::Valid,
             Some(_) => CertificateState::Expired,
-            None if record.is_some_and(|record| record.order.is_some()) => CertificateState::Ordered,
+            None if record.is_some_and(|record| record.order.is_some()) => {
+                CertificateState::Ordered
+            }
             None => CertificateState::Missing,
         };
-        CertificateView { name: name.to_owned(), state: status, until_ms, problem: state.certificate_problem(name, now_ms) }
+        CertificateView {
+            name: name.to_owned(),
+            state: status,
+            until_ms,
+            problem: state.certificate_problem(name, now_ms),
+        }
     };
-    let has_one = |host: &&str| authority(state, config).is_some() || state.own_certificate(host).is_some();
+    let has_one =
+        |host: &&str| authority(state, config).is_some() || state.own_certificate(host).is_some();
     state.public_hosts().into_iter().filter(has_one).map(view).collect()
 }
 
-/// Adds the certificates of the public names to a node's table. Also adds the account's thumbprint, which the node needs to answer ACME
-/// challenges.
-pub(in crate::logic::replica) fn add_certificates(table: &mut IngressTable, state: &State, config: &Config) {
+/// Adds the certificates of the public names to a node's table. Also adds the account's thumbprint,
+/// which the node needs to answer ACME challenges.
+pub(in crate::logic::replica) fn add_certificates(
+    table: &mut IngressTable,
+    state: &State,
+    config: &Config,
+) {
     if table.routes.is_empty() {
         return;
     }
-    table.thumbprint = state.acme_account().map(|account| account.thumbprint.clone()).unwrap_or_default();
+    table.thumbprint =
+        state.acme_account().map(|account| account.thumbprint.clone()).unwrap_or_default();
     let certificate = |host: &str| {
         let issued = state.certificate(host)?.issued.as_ref()?;
         let key = open_certificate_key(host, &issued.key, config)?;
         Some(ServedCertificate { names: vec![host.to_owned()], chain: issued.chain.clone(), key })
     };
     let hosts: BTreeSet<&str> = table.routes.iter().map(|route| route.name.host.as_str()).collect();
-    let is_ordered = |host: &&&str| state.certificate(host).is_some_and(|record| record.order.is_some());
-    table.ordered = state.allows(kinds::OWN_CHALLENGES).then(|| hosts.iter().filter(is_ordered).map(|host| (*host).to_owned()).collect());
+    let is_ordered =
+        |host: &&&str| state.certificate(host).is_some_and(|record| record.order.is_some());
+    table.ordered = state
+        .allows(kinds::OWN_CHALLENGES)
+        .then(|| hosts.iter().filter(is_ordered).map(|host| (*host).to_owned()).collect());
     table.certificates = hosts.into_iter().filter_map(certificate).collect();
 }
 
 fn seal_certificate_key(name: &str, key: &SecretValue, config: &Config) -> Option<Vec<u8>> {
-    Some(SecretCipher::new(&config.keyring.as_ref()?.secrets_key).seal(&belongs_to(name), key.as_bytes()))
+    Some(
+        SecretCipher::new(&config.keyring.as_ref()?.secrets_key)
+            .seal(&belongs_to(name), key.as_bytes()),
+    )
 }
 
 fn open_certificate_key(name: &str, sealed: &[u8], config: &Config) -> Option<SecretValue> {
-    SecretCipher::new(&config.keyring.as_ref()?.secrets_key).open(&belongs_to(name), sealed).map(SecretValue::new)
+    SecretCipher::new(&config.keyring.as_ref()?.secrets_key)
+        .open(&belongs_to(name), sealed)
+        .map(SecretValue::new)
 }

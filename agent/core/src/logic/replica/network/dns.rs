@@ -1,4 +1,5 @@
-//! The leader's calls that set the DNS records of public names. `plan/network/dns.rs` decides which calls to make.
+//! The leader's calls that set the DNS records of public names. `plan/network/dns.rs` decides which
+//! calls to make.
 
 use crate::logic::{
     plan::CallKey,
@@ -18,17 +19,32 @@ use disco_model::{
 impl Replica {
     pub(in crate::logic::replica) fn set_dns(&mut self, name: String, addresses: Vec<IpAddr>) {
         let access = match self.state.is_published_by_function(&name) {
-            true => Some(DnsAccess { provider: DnsProvider::Script, login: None, cluster: self.state.cluster }),
+            true => Some(DnsAccess {
+                provider: DnsProvider::Script,
+                login: None,
+                cluster: self.state.cluster,
+            }),
             false => dns_access(&self.state, &self.config),
         };
         let (Some(access), Some(leading)) = (access, &mut self.leading) else { return };
         let id = leading.observed.begin(CallKey::Dns, self.now.mono);
-        self.outbox.push(Effect::SetDns { id: leading.call_id(id), call: DnsCall { access, name, addresses } });
+        self.outbox.push(Effect::SetDns {
+            id: leading.call_id(id),
+            call: DnsCall { access, name, addresses },
+        });
     }
 
-    pub(in crate::logic::replica) fn handle_dns_set(&mut self, id: u64, name: &str, addresses: Vec<IpAddr>, outcome: Result<(), String>) {
+    pub(in crate::logic::replica) fn handle_dns_set(
+        &mut self,
+        id: u64,
+        name: &str,
+        addresses: Vec<IpAddr>,
+        outcome: Result<(), String>,
+    ) {
         let now = self.now.mono;
-        let Some(leading) = self.leading.as_mut().filter(|leading| leading.has_made(id)) else { return };
+        let Some(leading) = self.leading.as_mut().filter(|leading| leading.has_made(id)) else {
+            return;
+        };
         if leading.observed.end(id & 0xffff_ffff).is_some() {
             leading.observed.dns.set(name, addresses, outcome, now);
             self.plan_soon();

@@ -1,9 +1,10 @@
-//! Makes links (connections between services) work for hidden nodes. A node is hidden if the leader cannot connect to it, for example
-//! because it is behind a NAT router.
+//! Makes links (connections between services) work for hidden nodes. A node is hidden if the leader
+//! cannot connect to it, for example because it is behind a NAT router.
 //!
-//! A hidden node opens connections to the nodes that may call its tasks, and those nodes send their calls through these connections. Two
-//! hidden nodes cannot connect to each other. So both connect to the leader, which every node can reach, and the leader's link process
-//! relays between the two connections.
+//! A hidden node opens connections to the nodes that may call its tasks, and those nodes send their
+//! calls through these connections. Two hidden nodes cannot connect to each other. So both connect
+//! to the leader, which every node can reach, and the leader's link process relays between the two
+//! connections.
 
 use crate::logic::{
     plan::{CallKey, ConnectAttempt},
@@ -22,13 +23,25 @@ const NEW_NODE_MS: u64 = 10_000;
 
 impl Replica {
     /// Handles the result of this leader's attempt to connect to a node.
-    pub(in crate::logic::replica) fn handle_tested(&mut self, node: NodeId, address: String, obstacle: Option<UnreachableCause>) {
+    pub(in crate::logic::replica) fn handle_tested(
+        &mut self,
+        node: NodeId,
+        address: String,
+        obstacle: Option<UnreachableCause>,
+    ) {
         let was_hidden = self.is_hidden(node);
         let stamp_ms = self.time.reading(self.now.mono);
-        let is_new = self.state.nodes.get(&node).is_some_and(|node| node.member.is_none() && stamp_ms < node.joined_ms + NEW_NODE_MS);
+        let is_new =
+            self.state.nodes.get(&node).is_some_and(|node| {
+                node.member.is_none() && stamp_ms < node.joined_ms + NEW_NODE_MS
+            });
         let Some(leading) = &mut self.leading else { return };
         if leading.observed.end_key(CallKey::Test(node)) {
-            leading.observed.tested(node, ConnectAttempt { address, obstacle, is_new }, self.now.mono);
+            leading.observed.tested(
+                node,
+                ConnectAttempt { address, obstacle, is_new },
+                self.now.mono,
+            );
             self.plan_soon();
             if self.is_hidden(node) != was_hidden {
                 // This node may have to start or stop relaying between hidden nodes.
@@ -39,11 +52,15 @@ impl Replica {
 
     /// Whether this node is the leader and cannot connect to `node`.
     pub(in crate::logic::replica) fn is_hidden(&self, node: NodeId) -> bool {
-        self.leading.as_ref().zip(self.state.nodes.get(&node)).is_some_and(|(leading, node)| leading.cannot_call(node))
+        self.leading
+            .as_ref()
+            .zip(self.state.nodes.get(&node))
+            .is_some_and(|(leading, node)| leading.cannot_call(node))
     }
 }
 
-/// Adds entries for hidden nodes to a node's link table: which connections the node must open, and which are relayed.
+/// Adds entries for hidden nodes to a node's link table: which connections the node must open, and
+/// which are relayed.
 /// Only the leader knows which nodes are hidden.
 pub(in crate::logic::replica) fn add_hidden_nodes(
     node: NodeId,
@@ -53,7 +70,8 @@ pub(in crate::logic::replica) fn add_hidden_nodes(
     leading: Option<&LeaderState>,
 ) {
     let Some(leading) = leading else { return };
-    let hidden: BTreeSet<NodeId> = state.nodes.values().filter(|node| leading.cannot_call(node)).map(|node| node.id).collect();
+    let hidden: BTreeSet<NodeId> =
+        state.nodes.values().filter(|node| leading.cannot_call(node)).map(|node| node.id).collect();
     let me = config.node;
     let address = &config.address;
     if hidden.contains(&node) {
@@ -62,7 +80,11 @@ pub(in crate::logic::replica) fn add_hidden_nodes(
             links.calls.insert(me, address.clone());
         }
         let leads_to: Vec<NodeId> = hidden.into_iter().filter(|other| *other != node).collect();
-        links.relay = (!leads_to.is_empty()).then(|| RelayNode { node: me, address: address.clone(), leads_to });
+        links.relay = (!leads_to.is_empty()).then(|| RelayNode {
+            node: me,
+            address: address.clone(),
+            leads_to,
+        });
     } else if node == me && hidden.len() > 1 {
         let is_called = |node: &NodeId| {
             let callers = state.nodes_calling(*node, &state.links_of(*node));

@@ -13,20 +13,42 @@ use std::mem::discriminant;
 
 impl Replica {
     pub(in crate::logic::replica) fn handle_network_limits(&mut self, limits: Vec<NetworkLimit>) {
-        let kept = of_visitors(self.contact.network_limits.list()).cloned().map(NetworkLimit::Visitors);
-        let drains = self.contact.network_limits.list().iter().filter(|limit| matches!(limit, NetworkLimit::Drain(..))).cloned();
+        let kept =
+            of_visitors(self.contact.network_limits.list()).cloned().map(NetworkLimit::Visitors);
+        let drains = self
+            .contact
+            .network_limits
+            .list()
+            .iter()
+            .filter(|limit| matches!(limit, NetworkLimit::Drain(..)))
+            .cloned();
         self.set_own_limits(kept.chain(limits).chain(drains).collect());
     }
 
-    pub(in crate::logic::replica) fn handle_drain_troubles(&mut self, service: &str, troubles: Vec<DrainProblem>) {
+    pub(in crate::logic::replica) fn handle_drain_troubles(
+        &mut self,
+        service: &str,
+        troubles: Vec<DrainProblem>,
+    ) {
         let mut limits = self.contact.network_limits.list().to_vec();
         limits.retain(|limit| !matches!(limit, NetworkLimit::Drain(of, _) if of == service));
-        limits.extend(troubles.into_iter().map(|trouble| NetworkLimit::Drain(service.to_owned(), trouble)));
+        limits.extend(
+            troubles.into_iter().map(|trouble| NetworkLimit::Drain(service.to_owned(), trouble)),
+        );
         self.set_own_limits(limits);
     }
 
-    pub(in crate::logic::replica) fn handle_visitor_troubles(&mut self, troubles: Vec<VisitorProblem>) {
-        let kept = self.contact.network_limits.list().iter().filter(|limit| !matches!(limit, NetworkLimit::Visitors(_))).cloned();
+    pub(in crate::logic::replica) fn handle_visitor_troubles(
+        &mut self,
+        troubles: Vec<VisitorProblem>,
+    ) {
+        let kept = self
+            .contact
+            .network_limits
+            .list()
+            .iter()
+            .filter(|limit| !matches!(limit, NetworkLimit::Visitors(_)))
+            .cloned();
         self.set_own_limits(troubles.into_iter().map(NetworkLimit::Visitors).chain(kept).collect());
     }
 
@@ -35,13 +57,29 @@ impl Replica {
         self.contact.network_limits.set(limits);
     }
 
-    /// A trouble of visitors is an event only if the node had none of its kind, so that changing addresses cannot displace other events.
-    pub(in crate::logic::replica) fn record_network_limits(&mut self, node: NodeId, limits: Vec<NetworkLimit>) {
+    /// A trouble of visitors is an event only if the node had none of its kind, so that changing
+    /// addresses cannot displace other events.
+    pub(in crate::logic::replica) fn record_network_limits(
+        &mut self,
+        node: NodeId,
+        limits: Vec<NetworkLimit>,
+    ) {
         let Some(leading) = &mut self.leading else { return };
-        let kind = |trouble: &VisitorProblem| if let VisitorProblem::Limit(limit) = trouble { Some(discriminant(limit)) } else { None };
+        let kind = |trouble: &VisitorProblem| {
+            if let VisitorProblem::Limit(limit) = trouble {
+                Some(discriminant(limit))
+            } else {
+                None
+            }
+        };
         let before = leading.network_limits.insert(node, limits.clone()).unwrap_or_default();
-        leading.network_limits.retain(|node, list| !list.is_empty() && self.state.nodes.contains_key(node));
-        if limits.iter().any(|limit| matches!(limit, NetworkLimit::PortInUse(_)) && !before.contains(limit)) {
+        leading
+            .network_limits
+            .retain(|node, list| !list.is_empty() && self.state.nodes.contains_key(node));
+        if limits
+            .iter()
+            .any(|limit| matches!(limit, NetworkLimit::PortInUse(_)) && !before.contains(limit))
+        {
             self.plan_soon();
         }
         let mut known: Vec<_> = of_visitors(&before).map(kind).collect();
@@ -55,10 +93,17 @@ impl Replica {
 
     /// Queues each port that a node reports as in use, until the state has it.
     pub(in crate::logic::replica) fn record_ports_in_use(&mut self) {
-        let reported = self.leading.iter().flat_map(|leading| &leading.network_limits).filter(|(node, _)| **node != self.config.node);
-        let reported = reported.map(|(node, limits)| (*node, &limits[..])).chain([(self.config.node, self.contact.network_limits.list())]);
-        let found =
-            reported.flat_map(|(node, limits)| limits.iter().map(move |limit| (node, limit))).filter_map(|(node, limit)| match limit {
+        let reported = self
+            .leading
+            .iter()
+            .flat_map(|leading| &leading.network_limits)
+            .filter(|(node, _)| **node != self.config.node);
+        let reported = reported
+            .map(|(node, limits)| (*node, &limits[..]))
+            .chain([(self.config.node, self.contact.network_limits.list())]);
+        let found = reported
+            .flat_map(|(node, limits)| limits.iter().map(move |limit| (node, limit)))
+            .filter_map(|(node, limit)| match limit {
                 NetworkLimit::PortInUse(found) if self.state.is_new_port_in_use(node, found) => {
                     Some(Command::NodePortInUse { node, found: found.clone() })
                 }
@@ -68,15 +113,24 @@ impl Replica {
     }
 
     pub(in crate::logic::replica) fn network_problems(&self) -> impl Iterator<Item = Problem> {
-        let of_nodes =
-            self.network_limits().flat_map(|(node, limits)| limits.iter().filter_map(|limit| problem(node.clone(), limit.clone())));
-        let ports = self.state.services.values().flat_map(|service| service.spec().ports.iter().map(|port| (&service.name, port)));
+        let of_nodes = self.network_limits().flat_map(|(node, limits)| {
+            limits.iter().filter_map(|limit| problem(node.clone(), limit.clone()))
+        });
+        let ports = self
+            .state
+            .services
+            .values()
+            .flat_map(|service| service.spec().ports.iter().map(|port| (&service.name, port)));
         of_nodes.chain(ports.filter_map(|(service, port)| {
             let address = port.at.clone()?;
             let port = port.public?.into();
             let lack = NetworkLimit::NoAddress { at: address.clone() };
             let all_lack = self.network_limits().map(|(_, limits)| limits.contains(&lack)).min()?;
-            all_lack.then(|| Problem::PortAddressMissing { service: service.clone(), port, address })
+            all_lack.then(|| Problem::PortAddressMissing {
+                service: service.clone(),
+                port,
+                address,
+            })
         }))
     }
 
@@ -85,7 +139,11 @@ impl Replica {
         self.state.nodes.values().filter(|node| node.state != NodeState::Lost).map(|node| {
             let limits = match node.id == self.config.node {
                 true => Some(self.contact.network_limits.list()),
-                false => self.leading.as_ref().and_then(|leading| leading.network_limits.get(&node.id)).map(Vec::as_slice),
+                false => self
+                    .leading
+                    .as_ref()
+                    .and_then(|leading| leading.network_limits.get(&node.id))
+                    .map(Vec::as_slice),
             };
             (&node.name, limits.unwrap_or_default())
         })
@@ -93,21 +151,32 @@ impl Replica {
 }
 
 fn of_visitors(limits: &[NetworkLimit]) -> impl Iterator<Item = &VisitorProblem> {
-    limits.iter().filter_map(|limit| if let NetworkLimit::Visitors(trouble) = limit { Some(trouble) } else { None })
+    limits.iter().filter_map(|limit| {
+        if let NetworkLimit::Visitors(trouble) = limit { Some(trouble) } else { None }
+    })
 }
 
 fn problem(node: String, limit: NetworkLimit) -> Option<Problem> {
     Some(match limit {
         NetworkLimit::Table { max } => Problem::ConnectionTableFull { node, max },
         NetworkLimit::Proxy { max } => Problem::ProxyFull { node, max },
-        NetworkLimit::Link { service, target, max } => {
-            Problem::LinkFull { node, service: Some(service).filter(|name| !name.is_empty()), target, max }
+        NetworkLimit::Link { service, target, max } => Problem::LinkFull {
+            node,
+            service: Some(service).filter(|name| !name.is_empty()),
+            target,
+            max,
+        },
+        NetworkLimit::Drain(service, DrainProblem::Fails { why }) => {
+            Problem::LogsNotSent { node, service, why }
         }
-        NetworkLimit::Drain(service, DrainProblem::Fails { why }) => Problem::LogsNotSent { node, service, why },
-        NetworkLimit::Drain(service, DrainProblem::Dropped { bytes }) => Problem::LogsDropped { node, service, bytes },
+        NetworkLimit::Drain(service, DrainProblem::Dropped { bytes }) => {
+            Problem::LogsDropped { node, service, bytes }
+        }
         NetworkLimit::PortClosed(why) => Problem::NodePortClosed { node, why },
         NetworkLimit::NoSwitch { why } => Problem::NodeNetworkFails { node, why },
         NetworkLimit::Visitors(VisitorProblem::Limit(limit)) => limit.problem(node),
-        NetworkLimit::Visitors(VisitorProblem::Restart) | NetworkLimit::NoAddress { .. } | NetworkLimit::PortInUse(_) => return None,
+        NetworkLimit::Visitors(VisitorProblem::Restart)
+        | NetworkLimit::NoAddress { .. }
+        | NetworkLimit::PortInUse(_) => return None,
     })
 }

@@ -27,9 +27,16 @@ use std::collections::BTreeMap;
 ///
 /// # Errors
 /// Why the value is not allowed.
-pub(in crate::logic::replica) fn seal_secret(keyring: &Keyring, key: SecretName, value: &SecretValue) -> Result<Command, String> {
+pub(in crate::logic::replica) fn seal_secret(
+    keyring: &Keyring,
+    key: SecretName,
+    value: &SecretValue,
+) -> Result<Command, String> {
     let sealed = seal(&SecretCipher::new(&keyring.secrets_key), &key, value)?;
-    Ok(Command::Project { project: key.project, change: ProjectChange::SecretSet { name: key.name, sealed } })
+    Ok(Command::Project {
+        project: key.project,
+        change: ProjectChange::SecretSet { name: key.name, sealed },
+    })
 }
 
 /// Like [`seal_secret`], for several secrets.
@@ -48,7 +55,11 @@ pub(in crate::logic::replica) fn seal_all(
     values: BTreeMap<String, SecretValue>,
 ) -> Result<BTreeMap<String, ByteVec>, String> {
     let sealer = SecretCipher::new(&keyring.secrets_key);
-    let one = |(name, value): (String, SecretValue)| match seal(&sealer, &SecretName::new(project.clone(), &name), &value) {
+    let one = |(name, value): (String, SecretValue)| match seal(
+        &sealer,
+        &SecretName::new(project.clone(), &name),
+        &value,
+    ) {
         Ok(sealed) => Ok((name, sealed.into())),
         Err(why) => Err(format!("secret `{}`: {why}", bounded(&name, NAME_BYTES_MAX))),
     };
@@ -73,12 +84,15 @@ pub(in crate::logic::replica) fn seal_version(
         if !is_secret_name(&name) || name.contains('/') || !is_name(&stack) {
             return Err(refuse("no secret of a stack has such a name".into()));
         }
-        let sealed = seal(&sealer, &SecretName::new(project.clone(), &name), &value).map_err(refuse)?;
+        let sealed =
+            seal(&sealer, &SecretName::new(project.clone(), &name), &value).map_err(refuse)?;
         secrets.insert(name, StackSecret { stack, value: sealed.into() });
     }
     let sender = draft.sender.and_then(|key| Some(state.admins.as_ref()?.find(&key)?.name.clone()));
-    let [author, subject] = [sender.or(draft.commit_author), draft.commit_subject]
-        .map(|text| text.filter(|_| state.allows(kinds::FAILED_UPDATES)).map(|text| bounded(&text, EVENT_TEXT_BYTES_MAX)));
+    let [author, subject] = [sender.or(draft.commit_author), draft.commit_subject].map(|text| {
+        text.filter(|_| state.allows(kinds::FAILED_UPDATES))
+            .map(|text| bounded(&text, EVENT_TEXT_BYTES_MAX))
+    });
     Ok(ProjectVersion {
         files: draft.files,
         secrets: Some(secrets),
@@ -92,7 +106,10 @@ pub(in crate::logic::replica) fn seal_version(
 
 fn seal(sealer: &SecretCipher, key: &SecretName, value: &SecretValue) -> Result<Vec<u8>, String> {
     if value.as_bytes().is_empty() || value.as_bytes().len() > SECRET_BYTES_MAX {
-        return Err(format!("a secret must have 1 to {SECRET_BYTES_MAX} bytes, but this one has {}", value.as_bytes().len()));
+        return Err(format!(
+            "a secret must have 1 to {SECRET_BYTES_MAX} bytes, but this one has {}",
+            value.as_bytes().len()
+        ));
     }
     if key.name.starts_with(REGISTRY) && value.as_login().is_none() {
         return Err("the login for a registry must have the form USER:PASSWORD".into());
@@ -100,19 +117,35 @@ fn seal(sealer: &SecretCipher, key: &SecretName, value: &SecretValue) -> Result<
     Ok(sealer.seal(&codec::encode(key), value.as_bytes()))
 }
 
-/// Decrypts a secret for a node or a service. Returns `None` for the cluster's own secrets, which nodes and services never get.
-pub(super) fn open_secret(key: &SecretName, record: &SecretRecord, config: &Config) -> Option<SecretValue> {
+/// Decrypts a secret for a node or a service. Returns `None` for the cluster's own secrets, which
+/// nodes and services never get.
+pub(super) fn open_secret(
+    key: &SecretName,
+    record: &SecretRecord,
+    config: &Config,
+) -> Option<SecretValue> {
     if key.is_reserved() { None } else { open(key, record, config) }
 }
 
 /// Like [`open_secret`], for the secret that the state has under this name.
-pub(in crate::logic::replica) fn open_named(key: &SecretName, state: &State, config: &Config) -> Option<SecretValue> {
+pub(in crate::logic::replica) fn open_named(
+    key: &SecretName,
+    state: &State,
+    config: &Config,
+) -> Option<SecretValue> {
     open_secret(key, state.secrets.as_ref()?.get(key)?, config)
 }
 
 /// Decrypts the provider's script and token. Only a leader calls this, for a call of that script.
-pub(in crate::logic::replica) fn open_provider(state: &State, config: &Config) -> Option<SecretValue> {
-    open(&SecretName::new(ProjectName::FIRST, PROVIDER), state.secret(&ProjectName::FIRST, PROVIDER)?, config)
+pub(in crate::logic::replica) fn open_provider(
+    state: &State,
+    config: &Config,
+) -> Option<SecretValue> {
+    open(
+        &SecretName::new(ProjectName::FIRST, PROVIDER),
+        state.secret(&ProjectName::FIRST, PROVIDER)?,
+        config,
+    )
 }
 
 fn open(key: &SecretName, record: &SecretRecord, config: &Config) -> Option<SecretValue> {

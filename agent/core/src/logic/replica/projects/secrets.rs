@@ -1,4 +1,5 @@
-//! Encrypts secrets on the leader, and decrypts those that a node's tasks need. Only managers have the key (`Keyring::secrets_key`).
+//! Encrypts secrets on the leader, and decrypts those that a node's tasks need. Only managers have
+//! the key (`Keyring::secrets_key`).
 
 use super::{
     deploy_certificates::add_briefings,
@@ -20,33 +21,60 @@ impl Replica {
         let mut tasks = self.state.orders_of(node);
         let next_images = self.state.next_images_of(node);
         let needed = self.state.secrets_for(&tasks, &next_images);
-        let mut secrets = needed.filter_map(|(key, record)| Some((key.clone(), open_secret(key, record, &self.config)?))).collect();
+        let mut secrets = needed
+            .filter_map(|(key, record)| {
+                Some((key.clone(), open_secret(key, record, &self.config)?))
+            })
+            .collect();
         add_briefings(&mut tasks, &mut secrets, &self.state, &self.config);
-        NodeOrders { index: self.applied.index(), tasks, secrets, next_images, ..NodeOrders::default() }
+        NodeOrders {
+            index: self.applied.index(),
+            tasks,
+            secrets,
+            next_images,
+            ..NodeOrders::default()
+        }
     }
 
-    /// Builds the orders for a node (its tasks and everything that they need) from this manager's copy of the state.
+    /// Builds the orders for a node (its tasks and everything that they need) from this manager's
+    /// copy of the state.
     pub(in crate::logic::replica) fn orders_for(&self, node: NodeId) -> NodeOrders {
-        let mut ingress = self.state.ingress_of(node, |key| open_named(key, &self.state, &self.config));
+        let mut ingress =
+            self.state.ingress_of(node, |key| open_named(key, &self.state, &self.config));
         add_certificates(&mut ingress, &self.state, &self.config);
         let mut links = Box::new(self.state.links_of(node));
         add_hidden_nodes(node, &mut links, &self.state, &self.config, self.leading.as_ref());
         NodeOrders { links, ingress: Box::new(ingress), ..self.orders_without_tables(node) }
     }
 
-    pub(in crate::logic::replica) fn handle_task_secrets(&mut self, ticket: RequestTicket, task: TaskNumber) {
+    pub(in crate::logic::replica) fn handle_task_secrets(
+        &mut self,
+        ticket: RequestTicket,
+        task: TaskNumber,
+    ) {
         let secrets = self.tasks.supervisor().secrets_of(task);
         self.outbox.reply(ticket, Answer::TaskSecrets(secrets));
     }
 
-    pub(in crate::logic::replica) fn handle_script_secret(&mut self, ticket: RequestTicket, project: &ProjectName, name: &str) {
+    pub(in crate::logic::replica) fn handle_script_secret(
+        &mut self,
+        ticket: RequestTicket,
+        project: &ProjectName,
+        name: &str,
+    ) {
         let key = SecretName::new(project.clone(), name);
         let value = open_named(&key, &self.state, &self.config);
         self.outbox.reply(ticket, Answer::ScriptSecret(value));
     }
 
-    pub(in crate::logic::replica) fn handle_registry_login(&mut self, ticket: RequestTicket, project: &ProjectName, host: &str) {
-        let found = self.state.secrets.as_ref().and_then(|secrets| secret::login(secrets, project, host));
+    pub(in crate::logic::replica) fn handle_registry_login(
+        &mut self,
+        ticket: RequestTicket,
+        project: &ProjectName,
+        host: &str,
+    ) {
+        let found =
+            self.state.secrets.as_ref().and_then(|secrets| secret::login(secrets, project, host));
         let login = found.and_then(|(key, record)| open_secret(key, record, &self.config));
         self.outbox.reply(ticket, Answer::RegistryLogin(login));
     }

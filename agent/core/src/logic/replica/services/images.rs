@@ -28,19 +28,33 @@ pub(in crate::logic::replica) struct NodeImages {
 }
 
 impl NodeImages {
-    fn sources(&self, digest: Digest, state: &State, config: &Config, seat: &OwnSeat, contact: &LeaderContact) -> ImageSources {
+    fn sources(
+        &self,
+        digest: Digest,
+        state: &State,
+        config: &Config,
+        seat: &OwnSeat,
+        contact: &LeaderContact,
+    ) -> ImageSources {
         let me = config.node;
         let is_pushed = self.kept.iter().any(|image| image.digest == Some(digest));
         let nodes: Vec<(NodeId, String)> = match seat.consensus() {
-            Some(_) => state.nodes_with_image(digest, is_pushed, me).into_iter().map(|n| (n.id, n.address.clone())).collect(),
+            Some(_) => state
+                .nodes_with_image(digest, is_pushed, me)
+                .into_iter()
+                .map(|n| (n.id, n.address.clone()))
+                .collect(),
             // A worker knows only managers.
-            None => contact.managers().iter().map(|peer| (peer.node, peer.address.clone())).collect(),
+            None => {
+                contact.managers().iter().map(|peer| (peer.node, peer.address.clone())).collect()
+            }
         };
         let nodes = nodes.into_iter().take(IMAGE_SOURCES_MAX).collect();
         ImageSources { nodes, is_complete: seat.is_member(), is_pushed }
     }
 
-    /// Sends the image driver the list of images that this node must keep, if the list changed. On a worker, the list is empty.
+    /// Sends the image driver the list of images that this node must keep, if the list changed. On
+    /// a worker, the list is empty.
     pub(super) fn refresh(&mut self, state: &State, seat: &OwnSeat, outbox: &mut Outbox) {
         let images = if seat.is_member() { state.images_of_managers() } else { Vec::new() };
         if images != self.kept {
@@ -51,8 +65,13 @@ impl NodeImages {
 }
 
 impl Replica {
-    pub(in crate::logic::replica) fn handle_image_sources(&mut self, ticket: RequestTicket, digest: Digest) {
-        let sources = self.tasks.images.sources(digest, &self.state, &self.config, &self.seat, &self.contact);
+    pub(in crate::logic::replica) fn handle_image_sources(
+        &mut self,
+        ticket: RequestTicket,
+        digest: Digest,
+    ) {
+        let sources =
+            self.tasks.images.sources(digest, &self.state, &self.config, &self.seat, &self.contact);
         self.outbox.reply(ticket, Answer::ImageSources(sources));
     }
 }

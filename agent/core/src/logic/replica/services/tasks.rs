@@ -1,12 +1,16 @@
-//! Manages this node's tasks. Gets the node's orders (the list of tasks that it must run), and reports the tasks' state to the cluster.
+//! Manages this node's tasks. Gets the node's orders (the list of tasks that it must run), and
+//! reports the tasks' state to the cluster.
 //!
-//! A Raft member reads its orders from its own copy of the state; any other node gets them in the answer to a report. When the daemon
-//! starts, its copy of the state may be old. The daemon therefore first asks a leader, and gets a log index with the answer. The daemon
-//! uses its copy only once the copy has reached that index. After each input, the daemon compares the cluster's record of the tasks with
-//! the supervisor's data. It keeps reporting any difference until the record is correct.
+//! A Raft member reads its orders from its own copy of the state; any other node gets them in the
+//! answer to a report. When the daemon starts, its copy of the state may be old. The daemon
+//! therefore first asks a leader, and gets a log index with the answer. The daemon uses its copy
+//! only once the copy has reached that index. After each input, the daemon compares the cluster's
+//! record of the tasks with the supervisor's data. It keeps reporting any difference until the
+//! record is correct.
 //!
-//! The latest orders from a leader are written to disk before they are carried out. If a daemon starts and finds no manager, it follows
-//! these stored orders after a while. Until then, running tasks keep running, but tasks that end are not started again.
+//! The latest orders from a leader are written to disk before they are carried out. If a daemon
+//! starts and finds no manager, it follows these stored orders after a while. Until then, running
+//! tasks keep running, but tasks that end are not started again.
 
 use super::images::NodeImages;
 use crate::logic::{
@@ -32,27 +36,32 @@ use disco_model::{
 
 /// Minimum time between two reports that are triggered by a change in a task's state.
 const NEWS_INTERVAL_MS: u64 = 100;
-/// How long a node waits for its tasks to end if it was removed, or if it must end its tasks before it stops.
+/// How long a node waits for its tasks to end if it was removed, or if it must end its tasks before
+/// it stops.
 const LEAVE_WITHIN_MS: u64 = 15_000;
-/// A lease is ignored if the answer that grants it took longer than this to arrive, measured by the wall clock. The machine may have been
-/// suspended meanwhile, and its monotonic clock does not advance during a suspension.
+/// A lease is ignored if the answer that grants it took longer than this to arrive, measured by the
+/// wall clock. The machine may have been suspended meanwhile, and its monotonic clock does not
+/// advance during a suspension.
 const ANSWERED_WITHIN_MS: u64 = 15_000;
 
 #[derive(Default)]
 pub(in crate::logic::replica) struct NodeTasks {
     supervisor: TaskSupervisor,
     pub(in crate::logic::replica) images: NodeImages,
-    /// The newest orders that a leader has sent since the daemon started; `None` until the first ones arrive.
+    /// The newest orders that a leader has sent since the daemon started; `None` until the first
+    /// ones arrive.
     answered: Option<NodeOrders>,
     orders_are_old: bool,
     /// How often the orders of any node may have changed.
     changes: u64,
-    /// `assigned` is the digest of the orders on disk. It is used to write the orders only when they change. `remembered` holds the orders
-    /// that were on disk at the start. They are kept until a leader answers, or until the node stops waiting for an answer.
+    /// `assigned` is the digest of the orders on disk. It is used to write the orders only when
+    /// they change. `remembered` holds the orders that were on disk at the start. They are kept
+    /// until a leader answers, or until the node stops waiting for an answer.
     assigned: Option<u64>,
     remembered: Option<NodeOrders>,
     stored_orders_at: u64,
-    /// True while `answered` contains the orders from disk. The first orders from a leader then replace them, even if their index is lower.
+    /// True while `answered` contains the orders from disk. The first orders from a leader then
+    /// replace them, even if their index is lower.
     follows_stored: bool,
     /// The tables that were last sent to the drivers. `None` until the first ones are sent.
     links: Option<LinkTable>,
@@ -62,23 +71,39 @@ pub(in crate::logic::replica) struct NodeTasks {
     /// The content and time of the last report.
     reported: Vec<TaskReport>,
     reported_at: u64,
-    /// The time at which this node stops even if tasks are still running. Set once the node has been removed from the cluster.
+    /// The time at which this node stops even if tasks are still running. Set once the node has
+    /// been removed from the cluster.
     leaving_by: Option<u64>,
     /// The daemon was asked to stop, and must end its tasks first.
     ending: bool,
 }
 
 impl NodeTasks {
-    pub(in crate::logic::replica) fn new(remembered: Option<NodeOrders>, stored_orders_at: u64) -> NodeTasks {
+    pub(in crate::logic::replica) fn new(
+        remembered: Option<NodeOrders>,
+        stored_orders_at: u64,
+    ) -> NodeTasks {
         let assigned = remembered.as_ref().map(digest);
-        NodeTasks { orders_are_old: true, assigned, remembered, stored_orders_at, ..NodeTasks::default() }
+        NodeTasks {
+            orders_are_old: true,
+            assigned,
+            remembered,
+            stored_orders_at,
+            ..NodeTasks::default()
+        }
     }
 
     pub(in crate::logic::replica) fn supervisor(&self) -> &TaskSupervisor {
         &self.supervisor
     }
 
-    pub(in crate::logic::replica) fn handle_task(&mut self, number: TaskNumber, event: TaskEvent, now: u64, outbox: &mut Outbox) {
+    pub(in crate::logic::replica) fn handle_task(
+        &mut self,
+        number: TaskNumber,
+        event: TaskEvent,
+        now: u64,
+        outbox: &mut Outbox,
+    ) {
         if matches!(&event, TaskEvent::Failed { why, .. } if why == LAPSED) {
             outbox.log(LogLevel::Warn, format!("task {} was {LAPSED}", number.0));
         }
@@ -111,7 +136,8 @@ impl NodeTasks {
         self.answered.as_ref().map_or(0, |orders| orders.index).max(applied)
     }
 
-    /// Ends this node's tasks, because the daemon must stop together with them. Returns how long that may take, in milliseconds.
+    /// Ends this node's tasks, because the daemon must stop together with them. Returns how long
+    /// that may take, in milliseconds.
     pub(in crate::logic::replica) fn end_all(&mut self) -> u64 {
         self.ending = true;
         LEAVE_WITHIN_MS
@@ -125,10 +151,16 @@ impl NodeTasks {
     pub(in crate::logic::replica) fn handle_orders(&mut self, mut orders: NodeOrders) {
         if let Some(tables) = orders.tables.filter(|tables| tables.are_left_out) {
             // If this node has dropped them since its report, the next report asks for them.
-            let Some(known) = self.answered.as_ref().filter(|_| self.edition() == Some(tables.edition)) else { return };
+            let Some(known) =
+                self.answered.as_ref().filter(|_| self.edition() == Some(tables.edition))
+            else {
+                return;
+            };
             (orders.links, orders.ingress) = (known.links.clone(), known.ingress.clone());
         }
-        if self.follows_stored || self.answered.as_ref().is_none_or(|known| known.index <= orders.index) {
+        if self.follows_stored
+            || self.answered.as_ref().is_none_or(|known| known.index <= orders.index)
+        {
             self.follows_stored = false;
             self.answered = Some(orders);
             self.orders_are_old = true;
@@ -163,7 +195,9 @@ impl NodeTasks {
     /// Stops forwarding the public ports that a starting task needs, so that the task can use them.
     fn free_ports_for(&mut self, call: &TaskCall, outbox: &mut Outbox) {
         let (TaskCall::Start { order, .. }, Some(links)) = (call, &self.links) else { return };
-        let is_needed = |port: &PublishedPort| order.spec.ports.iter().any(|own| own.collides_with(&port.as_declared()));
+        let is_needed = |port: &PublishedPort| {
+            order.spec.ports.iter().any(|own| own.collides_with(&port.as_declared()))
+        };
         if links.all_published().any(is_needed) {
             let mut links = links.clone();
             links.published.retain(|port| !is_needed(port));
@@ -196,14 +230,17 @@ impl NodeTasks {
         }
     }
 
-    /// Keeps public ports open while a task waits for its image. If a node runs no task of a service, it forwards the service's public port
-    /// to other nodes. The leader removes that port from the node's table as soon as it places a task on the node, but the task's image may
-    /// take minutes to arrive. To bridge that gap, a port that is already open keeps forwarding to the service's other tasks until the
-    /// local task starts (`free_ports_for`).
+    /// Keeps public ports open while a task waits for its image. If a node runs no task of a
+    /// service, it forwards the service's public port to other nodes. The leader removes that port
+    /// from the node's table as soon as it places a task on the node, but the task's image may take
+    /// minutes to arrive. To bridge that gap, a port that is already open keeps forwarding to the
+    /// service's other tasks until the local task starts (`free_ports_for`).
     fn with_ports_of_awaited_images(&self, mut links: LinkTable) -> LinkTable {
         for port in self.links.iter().flat_map(LinkTable::all_published) {
             if self.supervisor.awaits_image(&port.target)
-                && !links.all_published().any(|other| other.as_declared().collides_with(&port.as_declared()))
+                && !links
+                    .all_published()
+                    .any(|other| other.as_declared().collides_with(&port.as_declared()))
             {
                 links.publish(port.clone());
             }
@@ -218,14 +255,24 @@ impl NodeTasks {
         } else if now >= self.stored_orders_at
             && let Some(orders) = self.remembered.take()
         {
-            outbox.log(LogLevel::Warn, "no manager answers: this node runs its tasks according to the last orders that it stored".into());
+            outbox.log(
+                LogLevel::Warn,
+                "no manager answers: this node runs its tasks according to the last orders that \
+                 it stored"
+                    .into(),
+            );
             (self.answered, self.follows_stored, self.orders_are_old) = (Some(orders), true, true);
         }
     }
 
-    /// Runs on the leader. Returns the command that records changes in the leader's own tasks, if the state does not reflect these changes
-    /// yet.
-    pub(in crate::logic::replica) fn own_news(&self, state: &State, config: &Config, leads_settled: bool) -> Option<Command> {
+    /// Runs on the leader. Returns the command that records changes in the leader's own tasks, if
+    /// the state does not reflect these changes yet.
+    pub(in crate::logic::replica) fn own_news(
+        &self,
+        state: &State,
+        config: &Config,
+        leads_settled: bool,
+    ) -> Option<Command> {
         if !leads_settled || !self.supervisor.has_work() {
             return None;
         }
@@ -241,19 +288,29 @@ impl NodeTasks {
     }
 
     /// When the next report about a change in a task's state is due. Always `None` on the leader.
-    pub(in crate::logic::replica) fn news_due(&self, state: &State, config: &Config, seat: &OwnSeat) -> Option<u64> {
+    pub(in crate::logic::replica) fn news_due(
+        &self,
+        state: &State,
+        config: &Config,
+        seat: &OwnSeat,
+    ) -> Option<u64> {
         if !self.supervisor.has_found_tasks() || seat.consensus().is_some_and(|c| c.is_leader()) {
             return None;
         }
         // A node without tasks may still have links, and serve visitors of public services.
-        let has_orders = || state.tasks.values().any(|t| t.node == config.node) || !state.links_of(config.node).is_empty();
-        let needs_orders = knows_own_tasks(state, config, seat) && self.answered.is_none() && has_orders();
+        let has_orders = || {
+            state.tasks.values().any(|t| t.node == config.node)
+                || !state.links_of(config.node).is_empty()
+        };
+        let needs_orders =
+            knows_own_tasks(state, config, seat) && self.answered.is_none() && has_orders();
         if !needs_orders && !self.supervisor.has_work() {
             return None;
         }
         let seen = self.supervisor.seen();
         let unreported = seen != self.reported;
-        let unrecorded = knows_own_tasks(state, config, seat) && !state.news_of(config.node, &seen).is_empty();
+        let unrecorded =
+            knows_own_tasks(state, config, seat) && !state.news_of(config.node, &seen).is_empty();
         match (unreported, unrecorded || needs_orders) {
             (true, _) => Some(self.reported_at + NEWS_INTERVAL_MS),
             (false, true) => Some(self.reported_at + disco_model::base::limits::REPORT_INTERVAL_MS),
@@ -288,7 +345,8 @@ impl NodeTasks {
         self.set_ingress(*orders.ingress, outbox);
     }
 
-    /// Passes the supervisor's calls on to the runtime. A node that was removed ends its tasks, and then stops.
+    /// Passes the supervisor's calls on to the runtime. A node that was removed ends its tasks, and
+    /// then stops.
     fn poll(&mut self, now: u64, outbox: &mut Outbox) {
         if let Some(by) = self.leaving_by {
             self.set_links(LinkTable::default(), outbox);
@@ -317,10 +375,13 @@ impl NodeTasks {
 }
 
 impl Replica {
-    /// Copies this node's orders from the state, because the node is about to give up its copy of the state.
+    /// Copies this node's orders from the state, because the node is about to give up its copy of
+    /// the state.
     pub(in crate::logic::replica) fn keep_orders(&mut self) {
         let known = self.tasks.answered.as_ref().map(|answered| answered.index);
-        if knows_own_tasks(&self.state, &self.config, &self.seat) && known.is_some_and(|index| index <= self.applied.index()) {
+        if knows_own_tasks(&self.state, &self.config, &self.seat)
+            && known.is_some_and(|index| index <= self.applied.index())
+        {
             self.tasks.answered = Some(self.orders_for(self.config.node));
         }
         self.tasks.orders_are_old = true;
@@ -340,21 +401,26 @@ impl Replica {
             self.tasks.images.refresh(&self.state, &self.seat, &mut self.outbox);
         }
         self.tasks.poll(self.now.mono, &mut self.outbox);
-        if !self.tasks.is_removed() && self.tasks.own_news(&self.state, &self.config, self.leads_settled()).is_some() {
+        if !self.tasks.is_removed()
+            && self.tasks.own_news(&self.state, &self.config, self.leads_settled()).is_some()
+        {
             self.plan_soon();
         }
     }
 
     fn refresh_orders(&mut self) {
         if self.leads_settled() && self.tasks.answered.is_none() {
-            self.tasks.answered = Some(NodeOrders { index: self.applied.index(), ..NodeOrders::default() });
+            self.tasks.answered =
+                Some(NodeOrders { index: self.applied.index(), ..NodeOrders::default() });
         }
         let Some(answered) = &self.tasks.answered else {
-            // No leader has answered yet, so the orders may be outdated. The supervisor may watch running tasks, but must not start or end
-            // any task.
+            // No leader has answered yet, so the orders may be outdated. The supervisor may watch
+            // running tasks, but must not start or end any task.
             return self.tasks.supervisor.set_trusted(false);
         };
-        let orders = if knows_own_tasks(&self.state, &self.config, &self.seat) && self.applied.index() >= answered.index {
+        let orders = if knows_own_tasks(&self.state, &self.config, &self.seat)
+            && self.applied.index() >= answered.index
+        {
             self.orders_for(self.config.node)
         } else {
             answered.clone()
@@ -365,7 +431,12 @@ impl Replica {
 }
 
 fn digest(orders: &NodeOrders) -> u64 {
-    codec::fingerprint(&codec::encode(&(&orders.tasks, &orders.secrets, &orders.links, &orders.ingress)))
+    codec::fingerprint(&codec::encode(&(
+        &orders.tasks,
+        &orders.secrets,
+        &orders.links,
+        &orders.ingress,
+    )))
 }
 
 fn knows_own_tasks(state: &State, config: &Config, seat: &OwnSeat) -> bool {

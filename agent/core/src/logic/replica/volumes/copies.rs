@@ -3,7 +3,9 @@
 use crate::logic::{
     kinds,
     plan::{self, CallKey},
-    replica::{Config, Replica, cluster::time::ClockTracker, projects::secret_encryption::open_named},
+    replica::{
+        Config, Replica, cluster::time::ClockTracker, projects::secret_encryption::open_named,
+    },
     seal::derived_key,
     state::{State, bounded},
 };
@@ -22,13 +24,17 @@ use disco_model::{
     services::task::TaskState,
     volumes::{
         backup_options::{NIGHTLY, VolumeBackupOptions},
-        copies::{BucketAccess, CopyFacts, CopyOrder, CopyOutcome, CopyRecord, MoveStep, Repository, RepositoryAccess, RepositoryLocation},
+        copies::{
+            BucketAccess, CopyFacts, CopyOrder, CopyOutcome, CopyRecord, MoveStep, Repository,
+            RepositoryAccess, RepositoryLocation,
+        },
         copy_progress::CopyProgress,
         volume::VolumeChange,
     },
 };
 
-/// A copy that a user asks for is read back if the last copy had at most this size. At the default rate, that takes 26 seconds.
+/// A copy that a user asks for is read back if the last copy had at most this size. At the default
+/// rate, that takes 26 seconds.
 const ALWAYS_PROVED_BYTES_MAX: u64 = 512 << 20;
 /// Other copies of at most this size are read back whole about once a day, and before an update.
 const DAILY_PROVED_BYTES_MAX: u64 = 64 << 20;
@@ -49,11 +55,23 @@ pub(in crate::logic::replica) struct PendingCopyOrder {
 }
 
 impl Replica {
-    /// Starts the copy, restore or move of this volume. Returns `None` if the state has changed since the plan was made and there is
-    /// nothing left to do.
-    pub(in crate::logic::replica) fn copy_volume(&mut self, repository: u64, volume: u64) -> Option<()> {
+    /// Starts the copy, restore or move of this volume. Returns `None` if the state has changed
+    /// since the plan was made and there is nothing left to do.
+    pub(in crate::logic::replica) fn copy_volume(
+        &mut self,
+        repository: u64,
+        volume: u64,
+    ) -> Option<()> {
         let order = match self.keeper_access(repository)? {
-            Ok(keeper) => Ok(copy_order(repository, volume, keeper, &self.state, &self.config, &self.time, self.now.mono)?),
+            Ok(keeper) => Ok(copy_order(
+                repository,
+                volume,
+                keeper,
+                &self.state,
+                &self.config,
+                &self.time,
+                self.now.mono,
+            )?),
             Err(why) => Err(why),
         };
         self.leading.as_mut()?.observed.begin(CallKey::CopyVolume(volume), self.now.mono);
@@ -61,7 +79,10 @@ impl Replica {
             Ok(order) => {
                 let ordered = PendingCopyOrder {
                     unpacks: order.fill_from.clone().filter(|_| order.is_standby),
-                    reads_until_ms: order.share.filter(|(_, count)| *count > 0).map(|_| order.at_ms),
+                    reads_until_ms: order
+                        .share
+                        .filter(|(_, count)| *count > 0)
+                        .map(|_| order.at_ms),
                     name: order.name.clone(),
                     progress: None,
                 };
@@ -73,44 +94,82 @@ impl Replica {
         Some(())
     }
 
-    pub(super) fn keeper_access(&self, repository: u64) -> Option<Result<RepositoryAccess, String>> {
+    pub(super) fn keeper_access(
+        &self,
+        repository: u64,
+    ) -> Option<Result<RepositoryAccess, String>> {
         Some(match self.state.repository(repository)?.keeper {
-            RepositoryLocation::Node(node) => Ok(RepositoryAccess::Node(with_address(node, &self.state)?)),
-            RepositoryLocation::Bucket(_) => bucket_access(repository, &self.state, &self.config)?.map(RepositoryAccess::Bucket),
+            RepositoryLocation::Node(node) => {
+                Ok(RepositoryAccess::Node(with_address(node, &self.state)?))
+            }
+            RepositoryLocation::Bucket(_) => {
+                bucket_access(repository, &self.state, &self.config)?.map(RepositoryAccess::Bucket)
+            }
         })
     }
 
-    /// Whether a copy that has found no room should wait for the keeper to make some, and not fail. A first copy may never fit.
+    /// Whether a copy that has found no room should wait for the keeper to make some, and not fail.
+    /// A first copy may never fit.
     fn awaits_room(&self, repository: u64) -> bool {
-        let Some(node) = self.state.repository(repository).filter(|copies| copies.newest.is_some()).and_then(Repository::node) else {
+        let Some(node) = self
+            .state
+            .repository(repository)
+            .filter(|copies| copies.newest.is_some())
+            .and_then(Repository::node)
+        else {
             return false;
         };
-        let is_at_work = self.state.repositories().any(|(_, copies)| copies.node() == Some(node) && copies.pruning.is_some());
-        self.state.allows(kinds::PRUNING) && (is_at_work || plan::next_room_step(&self.state, node).is_some())
+        let is_at_work = self
+            .state
+            .repositories()
+            .any(|(_, copies)| copies.node() == Some(node) && copies.pruning.is_some());
+        self.state.allows(kinds::PRUNING)
+            && (is_at_work || plan::next_room_step(&self.state, node).is_some())
     }
 
     pub(in crate::logic::replica) fn delete_from_bucket(&mut self, repository: u64) {
-        let (Some(access), Some(leading)) = (bucket_access(repository, &self.state, &self.config), &mut self.leading) else { return };
+        let (Some(access), Some(leading)) =
+            (bucket_access(repository, &self.state, &self.config), &mut self.leading)
+        else {
+            return;
+        };
         let key = CallKey::DeleteVolume(repository);
         leading.observed.begin(key, self.now.mono);
-        let never_worked = self.state.repository(repository).is_some_and(|copies| copies.newest.is_none() && copies.failures > 0);
-        let is_own = self.state.repository(repository).is_some_and(|copies| copies.origin.is_none());
+        let never_worked = self
+            .state
+            .repository(repository)
+            .is_some_and(|copies| copies.newest.is_none() && copies.failures > 0);
+        let is_own =
+            self.state.repository(repository).is_some_and(|copies| copies.origin.is_none());
         match access {
-            Ok(access) if is_own && !never_worked => self.outbox.push(Effect::DeleteFromBucket(repository, Box::new(access))),
-            // The files are left in the bucket in three cases: the access key was removed, no copy ever succeeded (so the bucket may not
-            // exist), or the files belong to an earlier cluster. Report success anyway, so that the record does not stay in the state for
+            Ok(access) if is_own && !never_worked => {
+                self.outbox.push(Effect::DeleteFromBucket(repository, Box::new(access)))
+            }
+            // The files are left in the bucket in three cases: the access key was removed, no copy
+            // ever succeeded (so the bucket may not exist), or the files belong to an earlier
+            // cluster. Report success anyway, so that the record does not stay in the state for
             // ever.
             _ => self.handle_node_answer(key, true),
         }
     }
 
-    pub(in crate::logic::replica) fn handle_copies_secret(&mut self, ticket: RequestTicket, repository: u64) {
+    pub(in crate::logic::replica) fn handle_copies_secret(
+        &mut self,
+        ticket: RequestTicket,
+        repository: u64,
+    ) {
         let secret = secret_of_copies(repository, &self.state, &self.config);
         self.outbox.reply(ticket, Answer::CopiesSecret(secret));
     }
 
-    pub(in crate::logic::replica) fn handle_copy_advanced(&mut self, volume: u64, progress: CopyProgress) {
-        if let Some(ordered) = self.leading.as_mut().and_then(|leading| leading.copy_orders.get_mut(&volume)) {
+    pub(in crate::logic::replica) fn handle_copy_advanced(
+        &mut self,
+        volume: u64,
+        progress: CopyProgress,
+    ) {
+        if let Some(ordered) =
+            self.leading.as_mut().and_then(|leading| leading.copy_orders.get_mut(&volume))
+        {
             ordered.progress = Some(progress);
         }
     }
@@ -130,60 +189,108 @@ impl Replica {
     ) {
         let number = step.map_or(volume, |(new, _)| new);
         let key = CallKey::CopyVolume(number);
-        let Some(leading) = self.leading.as_mut().filter(|leading| leading.observed.is_under_way(key)) else { return };
+        let Some(leading) =
+            self.leading.as_mut().filter(|leading| leading.observed.is_under_way(key))
+        else {
+            return;
+        };
         leading.observed.end_key(key);
         let ordered = leading.copy_orders.remove(&number).unwrap_or_default();
         // After damage, the next attempt has another repository or another snapshot.
         if !matches!(outcome, CopyOutcome::Failed(_) | CopyOutcome::Full(_) | CopyOutcome::Busy) {
             leading.observed.succeeded(key);
         }
-        // Back off even after a success, so that the plan does not start this work again before the entry below is applied.
+        // Back off even after a success, so that the plan does not start this work again before the
+        // entry below is applied.
         leading.observed.back_off(key, self.now.mono);
         let has_patience = leading.observed.tries_of(key) <= TRIES_FOR_ROOM;
         let is_standby = self.state.standby_by_number(volume).is_some();
         if is_standby || ordered.unpacks.is_some() {
             // If the standby has taken over or ended meanwhile, the outcome means nothing.
-            if let Some(change) = unpacked(repository, volume, ordered.unpacks.unwrap_or_default(), outcome).filter(|_| is_standby) {
+            if let Some(change) =
+                unpacked(repository, volume, ordered.unpacks.unwrap_or_default(), outcome)
+                    .filter(|_| is_standby)
+            {
                 self.propose_soon(Command::Volume(change));
             }
             return;
         }
-        let is_new = self.state.given_up_volumes().any(|new| new.record.number == volume && new.import.is_some());
+        let is_new = self
+            .state
+            .given_up_volumes()
+            .any(|new| new.record.number == volume && new.import.is_some());
         let failed = |why: &str, is_full: bool| {
             let why = bounded(why, EVENT_TEXT_BYTES_MAX);
             match step {
                 Some(_) => VolumeChange::MoveFailed { repository, why, is_final: is_full },
-                None => VolumeChange::CopyFailed { repository, volume: is_new.then_some(volume), why, is_full },
+                None => VolumeChange::CopyFailed {
+                    repository,
+                    volume: is_new.then_some(volume),
+                    why,
+                    is_full,
+                },
             }
         };
         let change = match (outcome, step) {
-            (CopyOutcome::Copied(copy), _) if copy.snapshot.len() != 64 || !copy.snapshot.bytes().all(|byte| byte.is_ascii_hexdigit()) => {
+            (CopyOutcome::Copied(copy), _)
+                if copy.snapshot.len() != 64
+                    || !copy.snapshot.bytes().all(|byte| byte.is_ascii_hexdigit()) =>
+            {
                 failed("the volume's node reported an invalid snapshot id", false)
             }
-            (CopyOutcome::Copied(copy), Some((_, step))) => VolumeChange::Moved { repository, step, snapshot: copy.snapshot },
-            (CopyOutcome::Filled, Some((_, step))) => VolumeChange::Moved { repository, step, snapshot: String::new() },
-            // Other data has got the volume's name meanwhile, so this must not become its newest copy.
-            (CopyOutcome::Copied(_), None) if self.state.repository(repository).is_some_and(|copies| copies.volume != volume) => return,
+            (CopyOutcome::Copied(copy), Some((_, step))) => {
+                VolumeChange::Moved { repository, step, snapshot: copy.snapshot }
+            }
+            (CopyOutcome::Filled, Some((_, step))) => {
+                VolumeChange::Moved { repository, step, snapshot: String::new() }
+            }
+            // Other data has got the volume's name meanwhile, so this must not become its newest
+            // copy.
+            (CopyOutcome::Copied(_), None)
+                if self
+                    .state
+                    .repository(repository)
+                    .is_some_and(|copies| copies.volume != volume) =>
+            {
+                return;
+            }
             (CopyOutcome::Copied(copy), None) => {
-                let with_time =
-                    |facts: CopyFacts| CopyFacts { read_until_ms: ordered.reads_until_ms.filter(|_| facts.is_share_read), ..facts };
+                let with_time = |facts: CopyFacts| CopyFacts {
+                    read_until_ms: ordered.reads_until_ms.filter(|_| facts.is_share_read),
+                    ..facts
+                };
                 let facts = copy.facts.filter(|_| self.state.allows(kinds::HISTORY)).map(with_time);
                 let at_ms = copy.at_ms.min(self.time.reading(self.now.mono));
                 VolumeChange::Copied { repository, copy: CopyRecord { at_ms, facts, ..copy } }
             }
             (CopyOutcome::Filled, None) => VolumeChange::Filled(volume),
-            (CopyOutcome::Damaged { why, is_filled }, None) if self.state.allows(kinds::DAMAGED_COPIES) => {
-                VolumeChange::Damaged { repository, volume: is_new.then_some(volume), why: bounded(&why, EVENT_TEXT_BYTES_MAX), is_filled }
+            (CopyOutcome::Damaged { why, is_filled }, None)
+                if self.state.allows(kinds::DAMAGED_COPIES) =>
+            {
+                VolumeChange::Damaged {
+                    repository,
+                    volume: is_new.then_some(volume),
+                    why: bounded(&why, EVENT_TEXT_BYTES_MAX),
+                    is_filled,
+                }
             }
             // Another attempt of a move would use the same repository.
             (CopyOutcome::Damaged { why, .. }, _) => failed(&why, step.is_some()),
             (CopyOutcome::Failed(why), _) => failed(&why, false),
-            (CopyOutcome::Full(_), None) if !is_new && has_patience && self.awaits_room(repository) => return,
+            (CopyOutcome::Full(_), None)
+                if !is_new && has_patience && self.awaits_room(repository) =>
+            {
+                return;
+            }
             (CopyOutcome::Full(why), _) => failed(&why, true),
-            (CopyOutcome::Ready, _) => failed("the node's answer does not match the request", false),
+            (CopyOutcome::Ready, _) => {
+                failed("the node's answer does not match the request", false)
+            }
             (CopyOutcome::Busy, _) => return,
         };
-        if let (VolumeChange::CopyFailed { is_full: true, .. }, Some(leading)) = (&change, &mut self.leading) {
+        if let (VolumeChange::CopyFailed { is_full: true, .. }, Some(leading)) =
+            (&change, &mut self.leading)
+        {
             // The next copy gets all tries again.
             leading.observed.succeeded(key);
             leading.observed.back_off(key, self.now.mono);
@@ -193,7 +300,12 @@ impl Replica {
 }
 
 /// The change that records the outcome of an order for the standby with this number.
-fn unpacked(repository: u64, number: u64, snapshot: String, outcome: CopyOutcome) -> Option<VolumeChange> {
+fn unpacked(
+    repository: u64,
+    number: u64,
+    snapshot: String,
+    outcome: CopyOutcome,
+) -> Option<VolumeChange> {
     let problem = match outcome {
         CopyOutcome::Ready => String::new(),
         CopyOutcome::Busy => return None,
@@ -205,16 +317,21 @@ fn unpacked(repository: u64, number: u64, snapshot: String, outcome: CopyOutcome
                 is_filled: false,
             });
         }
-        CopyOutcome::Failed(why) | CopyOutcome::Full(why) => bounded(&format!("unpacking has failed: {why}"), EVENT_TEXT_BYTES_MAX),
-        CopyOutcome::Filled | CopyOutcome::Copied(_) => "its runner is of an earlier release; see docs/upgrades.md".into(),
+        CopyOutcome::Failed(why) | CopyOutcome::Full(why) => {
+            bounded(&format!("unpacking has failed: {why}"), EVENT_TEXT_BYTES_MAX)
+        }
+        CopyOutcome::Filled | CopyOutcome::Copied(_) => {
+            "its runner is of an earlier release; see docs/upgrades.md".into()
+        }
     };
     Some(VolumeChange::Unpacked { number, snapshot, problem })
 }
 
-/// The packs to read back for the time from `from_ms` to `to_ms`. Each moment of the week has its packs, so all get their turn however
-/// often copies are made, and whichever packs are added.
+/// The packs to read back for the time from `from_ms` to `to_ms`. Each moment of the week has its
+/// packs, so all get their turn however often copies are made, and whichever packs are added.
 fn share(from_ms: u64, to_ms: u64) -> (u16, u32) {
-    let [from, to] = [from_ms, to_ms].map(|ms| (u128::from(ms) << 16) / u128::from(COPIES_READ_WITHIN_MS));
+    let [from, to] =
+        [from_ms, to_ms].map(|ms| (u128::from(ms) << 16) / u128::from(COPIES_READ_WITHIN_MS));
     (from as u16, to.saturating_sub(from).min(1 << 16) as u32)
 }
 
@@ -229,8 +346,11 @@ fn copy_order(
 ) -> Option<CopyOrder> {
     let new = state.given_up_volumes().find(|new| new.record.number == volume);
     let standby = state.standby_by_number(volume).map(|(_, standby)| standby);
-    let known = new.map(|new| (new.name.as_str(), &new.record)).or_else(|| state.volume_by_number(volume));
-    let (name, node) = known.map(|(name, record)| (name, record.node)).or(standby.map(|standby| (standby.name.as_str(), standby.node)))?;
+    let known =
+        new.map(|new| (new.name.as_str(), &new.record)).or_else(|| state.volume_by_number(volume));
+    let (name, node) = known
+        .map(|(name, record)| (name, record.node))
+        .or(standby.map(|standby| (standby.name.as_str(), standby.node)))?;
     let at_ms = time.reading(now);
     // These defaults are for moves and restores, which skip no files and have no rate limit.
     let plain = CopyOrder {
@@ -261,36 +381,63 @@ fn copy_order(
     {
         let step = Some((volume, moving.step));
         return Some(match moving.step {
-            MoveStep::Early | MoveStep::Last => CopyOrder { step, volume: part.old, holder: with_address(moving.from, state)?, ..plain },
+            MoveStep::Early | MoveStep::Last => CopyOrder {
+                step,
+                volume: part.old,
+                holder: with_address(moving.from, state)?,
+                ..plain
+            },
             MoveStep::Fill => CopyOrder { step, fill_from: Some(part.snapshot.clone()), ..plain },
         });
     }
     if let Some(new) = new {
-        // An incomplete copy never takes the place of its volume. It is restored only under another name, and as the last resort.
+        // An incomplete copy never takes the place of its volume. It is restored only under another
+        // name, and as the last resort.
         let source = new.copy.as_ref().filter(|source| source.repository == repository)?;
-        let may_lack_files = plain.reports_damage && state.repository(repository)?.volume_name() != name && source.began_with.is_none();
-        return Some(CopyOrder { fill_from: Some(source.snapshot.clone()), may_lack_files, ..plain });
+        let may_lack_files = plain.reports_damage
+            && state.repository(repository)?.volume_name() != name
+            && source.began_with.is_none();
+        return Some(CopyOrder {
+            fill_from: Some(source.snapshot.clone()),
+            may_lack_files,
+            ..plain
+        });
     }
     let rate = Some(state.backups_of(name).and_then(|backups| backups.rate).unwrap_or(COPY_RATE));
     if let Some(standby) = standby {
         let (_, copy) = state.standby_lacks(standby).filter(|(from, _)| *from == repository)?;
-        return Some(CopyOrder { fill_from: Some(copy.snapshot.clone()), is_standby: true, rate, ..plain });
+        return Some(CopyOrder {
+            fill_from: Some(copy.snapshot.clone()),
+            is_standby: true,
+            rate,
+            ..plain
+        });
     }
     let copies = state.repository(repository)?;
     let how = state.backup_of(name).clone();
-    let running = state.tasks.values().filter(|task| task.wanted && task.seen.state == TaskState::Running && task.node == node);
-    let users = running.filter(|task| !how.before.is_empty() && state.users_of_volume(name).any(|user| user == task.service));
+    let running = state
+        .tasks
+        .values()
+        .filter(|task| task.wanted && task.seen.state == TaskState::Running && task.node == node);
+    let users = running.filter(|task| {
+        !how.before.is_empty() && state.users_of_volume(name).any(|user| user == task.service)
+    });
     let bytes = copies.newest.as_ref().map_or(0, |copy| copy.bytes);
     let is_awaited = state.awaited_volumes().contains(name);
-    let is_older = |ms: Option<u64>, than: u64| ms.is_none_or(|ms| at_ms >= ms.saturating_add(than));
+    let is_older =
+        |ms: Option<u64>, than: u64| ms.is_none_or(|ms| at_ms >= ms.saturating_add(than));
     // A node of an earlier release reads no shares, so its copies are read back whole instead.
     let is_unproved = is_older(copies.proved_ms.max(copies.read_until_ms), COPIES_READ_WITHIN_MS);
-    let is_cheap = bytes <= DAILY_PROVED_BYTES_MAX && (is_awaited || is_older(copies.proved_ms, DAILY_MS));
+    let is_cheap =
+        bytes <= DAILY_PROVED_BYTES_MAX && (is_awaited || is_older(copies.proved_ms, DAILY_MS));
     // An update does not wait for the share. The next copy makes up for it.
-    let read_until_ms = if is_awaited { at_ms } else { copies.read_until_ms.unwrap_or(copies.made_ms) };
+    let read_until_ms =
+        if is_awaited { at_ms } else { copies.read_until_ms.unwrap_or(copies.made_ms) };
     Some(CopyOrder {
         is_planned: copies.is_planned,
-        is_to_prove: (is_unproved && !is_awaited) || is_cheap || (bytes <= ALWAYS_PROVED_BYTES_MAX && !copies.is_planned),
+        is_to_prove: (is_unproved && !is_awaited)
+            || is_cheap
+            || (bytes <= ALWAYS_PROVED_BYTES_MAX && !copies.is_planned),
         share: state.allows(kinds::HISTORY).then(|| share(read_until_ms, at_ms)),
         parent: copies.snapshot(None),
         is_first: state.repositories_of(volume).all(|(_, copies)| copies.newest.is_none()),
@@ -304,19 +451,33 @@ fn copy_order(
 }
 
 /// Every manager can derive the secret of each repository, so no log entry contains it.
-pub(super) fn secret_of_copies(repository: u64, state: &State, config: &Config) -> Option<SecretValue> {
+pub(super) fn secret_of_copies(
+    repository: u64,
+    state: &State,
+    config: &Config,
+) -> Option<SecretValue> {
     let keyring = config.keyring.as_ref()?;
     let name = &state.repository(repository)?.name;
-    Some(SecretValue::new(derived_key(&keyring.secrets_key, &format!("disco copies {name}")).to_vec()))
+    Some(SecretValue::new(
+        derived_key(&keyring.secrets_key, &format!("disco copies {name}")).to_vec(),
+    ))
 }
 
-/// Returns the location and the access key for a repository in a bucket, or `None` if the repository is on a node. Returns an error if
-/// the secret with the access key is missing.
-fn bucket_access(number: u64, state: &State, config: &Config) -> Option<Result<BucketAccess, String>> {
+/// Returns the location and the access key for a repository in a bucket, or `None` if the
+/// repository is on a node. Returns an error if the secret with the access key is missing.
+fn bucket_access(
+    number: u64,
+    state: &State,
+    config: &Config,
+) -> Option<Result<BucketAccess, String>> {
     let repository = state.repository(number)?;
     let folder = repository.folder(state.cluster, number)?;
     let name = SecretName::new(ProjectName::of(&repository.name), &folder.key);
-    let key = if folder.uses_role() { Some(SecretValue::new(Vec::new())) } else { open_named(&name, state, config) };
+    let key = if folder.uses_role() {
+        Some(SecretValue::new(Vec::new()))
+    } else {
+        open_named(&name, state, config)
+    };
     Some(key.map(|key| BucketAccess { folder, key }).ok_or_else(|| name.missing()))
 }
 
@@ -335,7 +496,8 @@ mod tests {
             let begin = 1_798_000_123_456;
             for at_ms in (begin..begin + COPIES_READ_WITHIN_MS).step_by(every_ms as usize) {
                 let (first, count) = share(at_ms, at_ms + every_ms);
-                (0..count).for_each(|step| reads[usize::from(first.wrapping_add(step as u16))] += 1);
+                (0..count)
+                    .for_each(|step| reads[usize::from(first.wrapping_add(step as u16))] += 1);
             }
             assert!(reads.iter().all(|reads| *reads == 1), "every {every_ms} ms");
         }

@@ -1,4 +1,5 @@
-//! The leader sends orders about disks to nodes, and records what the nodes and the provider answer.
+//! The leader sends orders about disks to nodes, and records what the nodes and the provider
+//! answer.
 
 use crate::logic::{
     plan::{CallKey, DISK_SLOW_MS},
@@ -17,21 +18,35 @@ use disco_model::{
 
 impl Replica {
     pub(in crate::logic::replica) fn order_disk(&mut self, node: NodeId, order: DiskOrder) {
-        let (Some(leading), Some(record)) = (&mut self.leading, self.state.nodes.get(&node)) else { return };
+        let (Some(leading), Some(record)) = (&mut self.leading, self.state.nodes.get(&node)) else {
+            return;
+        };
         let id = leading.observed.begin(CallKey::Disk(order.number, order.turn), self.now.mono);
-        self.outbox.push(Effect::OrderDisk { id: leading.call_id(id), to: (node, record.address.clone()), order: Box::new(order) });
+        self.outbox.push(Effect::OrderDisk {
+            id: leading.call_id(id),
+            to: (node, record.address.clone()),
+            order: Box::new(order),
+        });
     }
 
     /// Handles the result of a call with the key `Disk` or `Disks`.
-    pub(in crate::logic::replica) fn handle_disk_answer(&mut self, key: CallKey, outcome: ProviderResult) {
+    pub(in crate::logic::replica) fn handle_disk_answer(
+        &mut self,
+        key: CallKey,
+        outcome: ProviderResult,
+    ) {
         let state = &self.state;
         let now = self.now.mono;
         if let ProviderResult::Failed { why, .. } = &outcome {
-            self.outbox.push(Effect::Log { level: LogLevel::Warn, text: format!("the call {key:?} failed: {why}") });
+            self.outbox.push(Effect::Log {
+                level: LogLevel::Warn,
+                text: format!("the call {key:?} failed: {why}"),
+            });
         }
         let Some(leading) = &mut self.leading else { return };
         let observed = &mut leading.observed;
-        // Back off even after a success, so that the plan does not repeat the call before the entry below is applied.
+        // Back off even after a success, so that the plan does not repeat the call before the entry
+        // below is applied.
         observed.back_off(key, now);
         let CallKey::Disk(number, turn) = key else {
             if let ProviderResult::Disk(DiskAnswer::Listed(disks)) = outcome {
@@ -41,15 +56,27 @@ impl Replica {
         };
         let Some(disk) = state.disk(number).filter(|disk| disk.turn == turn) else { return };
         let why = match outcome {
-            ProviderResult::Disk(DiskAnswer::Changed(DiskChange::Found(at))) if state.node_of_machine(&at.machine).is_none() => {
-                format!("it is attached to machine {}, which is not a node of the cluster", at.machine)
+            ProviderResult::Disk(DiskAnswer::Changed(DiskChange::Found(at)))
+                if state.node_of_machine(&at.machine).is_none() =>
+            {
+                format!(
+                    "it is attached to machine {}, which is not a node of the cluster",
+                    at.machine
+                )
             }
             ProviderResult::Disk(DiskAnswer::Changed(change)) => {
-                return self.propose_soon(Command::Volume(VolumeChange::Disk { number, turn, change }));
+                return self.propose_soon(Command::Volume(VolumeChange::Disk {
+                    number,
+                    turn,
+                    change,
+                }));
             }
-            ProviderResult::Disk(DiskAnswer::Deleted) => return self.propose_soon(Command::Volume(VolumeChange::Forget(number))),
+            ProviderResult::Disk(DiskAnswer::Deleted) => {
+                return self.propose_soon(Command::Volume(VolumeChange::Forget(number)));
+            }
             ProviderResult::Disk(DiskAnswer::Waits(why)) => {
-                // A service may be down meanwhile, so ask every second until the step counts as slow.
+                // A service may be down meanwhile, so ask every second until the step counts as
+                // slow.
                 if self.time.clock().waited_ms(disk.since_ms, now) < DISK_SLOW_MS {
                     observed.succeeded(key);
                     observed.back_off(key, now);

@@ -1,12 +1,14 @@
-//! Grants leases to other nodes, and renews this node's own lease. A lease is a time-limited permission to run tasks whose volumes may be
-//! restored elsewhere if the node is lost (see `model::volumes::lease`).
+//! Grants leases to other nodes, and renews this node's own lease. A lease is a time-limited
+//! permission to run tasks whose volumes may be restored elsewhere if the node is lost (see
+//! `model::volumes::lease`).
 //!
-//! A leader grants a lease like a linearizable read: after the request has arrived, a majority must confirm that the leader still leads. So
-//! the term of any later leader begins after the request. A later leader waits for the full length of a lease before it restores a volume,
-//! so the lease has expired by then.
+//! A leader grants a lease like a linearizable read: after the request has arrived, a majority must
+//! confirm that the leader still leads. So the term of any later leader begins after the request. A
+//! later leader waits for the full length of a lease before it restores a volume, so the lease has
+//! expired by then.
 //!
-//! A node that is marked as lost gets no lease, because the restore of its volumes may have begun. The log entry that marks the node as
-//! ready again also cancels that restore.
+//! A node that is marked as lost gets no lease, because the restore of its volumes may have begun.
+//! The log entry that marks the node as ready again also cancels that restore.
 
 use crate::logic::{
     replica::{Replica, reads::ReadPurpose},
@@ -29,19 +31,23 @@ impl Replica {
         tables: Option<u64>,
     ) {
         let tasks = self.state.tasks.on(node);
-        let mut specs = tasks.filter_map(|task| self.state.services.get(&task.service)?.specs.get(&task.version));
+        let mut specs = tasks
+            .filter_map(|task| self.state.services.get(&task.service)?.specs.get(&task.version));
         if specs.any(|spec| Lease::of(spec).is_some())
             && may_get_lease(node, &self.state)
             && !self.pending.reads.confirms_lease_of(Some(node))
         {
-            self.pending.reads.add(ReadPurpose::Lease { ticket, node, leave_seat, wall_ms }, self.now.mono);
+            self.pending
+                .reads
+                .add(ReadPurpose::Lease { ticket, node, leave_seat, wall_ms }, self.now.mono);
         } else {
             let answer = self.reported(node, leave_seat, None, tables);
             self.outbox.reply(ticket, answer);
         }
     }
 
-    /// Called once a majority has confirmed that this node still leads. The confirmation was requested after the report arrived.
+    /// Called once a majority has confirmed that this node still leads. The confirmation was
+    /// requested after the report arrived.
     pub(in crate::logic::replica) fn grant_lease(
         &mut self,
         ticket: RequestTicket,
@@ -49,15 +55,24 @@ impl Replica {
         leave_seat: Option<MemberId>,
         wall_ms: u64,
     ) {
-        let answer = self.reported(node, leave_seat, may_get_lease(node, &self.state).then_some(wall_ms), None);
+        let answer = self.reported(
+            node,
+            leave_seat,
+            may_get_lease(node, &self.state).then_some(wall_ms),
+            None,
+        );
         self.outbox.reply(ticket, answer);
     }
 
-    /// Other nodes get their lease in the answer to a report. The leader does not report to itself, so it asks the majority for a
-    /// confirmation directly.
+    /// Other nodes get their lease in the answer to a report. The leader does not report to itself,
+    /// so it asks the majority for a confirmation directly.
     pub(in crate::logic::replica) fn ask_for_own_lease(&mut self) {
         let is_due = || self.tasks.supervisor().lease_due().is_some_and(|at| at <= self.now.mono);
-        if self.leads_settled() && is_due() && may_get_lease(self.config.node, &self.state) && !self.pending.reads.confirms_lease_of(None) {
+        if self.leads_settled()
+            && is_due()
+            && may_get_lease(self.config.node, &self.state)
+            && !self.pending.reads.confirms_lease_of(None)
+        {
             self.pending.reads.add(ReadPurpose::OwnLease(self.now), self.now.mono);
         }
     }

@@ -21,22 +21,41 @@ impl Replica {
         let secret = secret_of_copies(repository, &self.state, &self.config)?;
         self.leading.as_mut()?.observed.begin(CallKey::Prune(repository), self.now.mono);
         match keeper {
-            Ok(keeper) => self.outbox.push(Effect::Prune(Box::new(PruneOrder { repository, round, keeper, secret, retention }))),
-            Err(why) => self.handle_pruned(repository, round, Err(PruneError { why, is_damage: false })),
+            Ok(keeper) => self.outbox.push(Effect::Prune(Box::new(PruneOrder {
+                repository,
+                round,
+                keeper,
+                secret,
+                retention,
+            }))),
+            Err(why) => {
+                self.handle_pruned(repository, round, Err(PruneError { why, is_damage: false }))
+            }
         }
         Some(())
     }
 
-    pub(in crate::logic::replica) fn handle_pruned(&mut self, repository: u64, round: u64, outcome: Result<(), PruneError>) {
+    pub(in crate::logic::replica) fn handle_pruned(
+        &mut self,
+        repository: u64,
+        round: u64,
+        outcome: Result<(), PruneError>,
+    ) {
         let Some(leading) = &mut self.leading else { return };
-        let outcome = outcome.map_err(|error| PruneError { why: bounded(&error.why, EVENT_TEXT_BYTES_MAX), ..error });
-        let failure = outcome.as_ref().err().filter(|error| !error.is_damage).map(|error| error.why.clone());
+        let outcome = outcome.map_err(|error| PruneError {
+            why: bounded(&error.why, EVENT_TEXT_BYTES_MAX),
+            ..error
+        });
+        let failure =
+            outcome.as_ref().err().filter(|error| !error.is_damage).map(|error| error.why.clone());
         if !leading.observed.pruned(repository, failure, self.now.mono) {
             return;
         }
         let change = match outcome {
             Ok(()) => VolumeChange::Pruned { repository, round },
-            Err(PruneError { why, is_damage: true }) => VolumeChange::Damaged { repository, volume: None, why, is_filled: false },
+            Err(PruneError { why, is_damage: true }) => {
+                VolumeChange::Damaged { repository, volume: None, why, is_filled: false }
+            }
             Err(_) => return,
         };
         self.propose_soon(Command::Volume(change));

@@ -23,7 +23,12 @@ impl State {
     pub(super) fn admin_access(&self) -> Option<AdminAccess> {
         let admins = self.admins.as_ref()?;
         Some(AdminAccess {
-            keys: admins.listed.iter().map(|admin| admin.key.clone()).chain(self.keys_of_passes()).collect(),
+            keys: admins
+                .listed
+                .iter()
+                .map(|admin| admin.key.clone())
+                .chain(self.keys_of_passes())
+                .collect(),
             revoked: admins.revoked.clone(),
             unlisted: self.stamp_ms < admins.unlisted_until_ms,
         })
@@ -43,26 +48,41 @@ impl State {
         if key.0.len() != 32 || name.len() > NAME_BYTES_MAX || name.chars().any(char::is_control) {
             return CommandOutcome::refused(
                 "invalid",
-                format!("an administrator has an ed25519 key and a name of at most {NAME_BYTES_MAX} printable bytes"),
+                format!(
+                    "an administrator has an ed25519 key and a name of at most {NAME_BYTES_MAX} \
+                     printable bytes"
+                ),
             );
         }
         let id = token::admin_id(&key);
         if admins.revoked.contains(&id) {
-            let hint = "remove `admin.key` from the folder's .disco to get a certificate for a new key";
-            return CommandOutcome::refused("removed", format!("this administrator's key was revoked; {hint}"));
+            let hint =
+                "remove `admin.key` from the folder's .disco to get a certificate for a new key";
+            return CommandOutcome::refused(
+                "removed",
+                format!("this administrator's key was revoked; {hint}"),
+            );
         }
         admins.listed.retain(|admin| admin.expires_ms > stamp_ms);
         let expires_ms = stamp_ms + ADMIN_CERTIFICATE_TTL_MS;
         if let Some(known) = admins.listed.iter_mut().find(|admin| admin.key == key) {
-            (known.renewed_ms, known.expires_ms, known.ca, known.scope) = (stamp_ms, expires_ms, ca, scope);
+            (known.renewed_ms, known.expires_ms, known.ca, known.scope) =
+                (stamp_ms, expires_ms, ca, scope);
             let name = known.name.clone();
-            self.event("admin.renewed", &name, &format!("its certificate was renewed by {issued_by}"));
+            self.event(
+                "admin.renewed",
+                &name,
+                &format!("its certificate was renewed by {issued_by}"),
+            );
             return CommandOutcome::AdminIssued { name, stamp_ms };
         }
         if admins.listed.len() >= ADMINS_MAX {
             return CommandOutcome::because(RefusalReason::TooManyAdmins { max: ADMINS_MAX });
         }
-        let name = free_name(admins, if name.is_empty() { format!("admin-{:.8}", id.to_string()) } else { name.into() });
+        let name = free_name(
+            admins,
+            if name.is_empty() { format!("admin-{:.8}", id.to_string()) } else { name.into() },
+        );
         let issued_ms = stamp_ms;
         let renewed_ms = stamp_ms;
         admins.listed.push(AdminRecord {
@@ -79,7 +99,11 @@ impl State {
         CommandOutcome::AdminIssued { name, stamp_ms }
     }
 
-    pub(in crate::logic::state) fn admin_revoke(&mut self, name: &str, last: bool) -> CommandOutcome {
+    pub(in crate::logic::state) fn admin_revoke(
+        &mut self,
+        name: &str,
+        last: bool,
+    ) -> CommandOutcome {
         let stamp_ms = self.stamp_ms;
         let Some(admins) = &mut self.admins else { return no_list() };
         admins.listed.retain(|admin| admin.expires_ms > stamp_ms);
@@ -89,18 +113,28 @@ impl State {
             Some(place) => token::admin_id(&admins.listed[place].key),
             None => match name.parse() {
                 Ok(id) if unlisted => id,
-                _ => return CommandOutcome::because(RefusalReason::NoAdmin { admin: name.to_owned() }),
+                _ => {
+                    return CommandOutcome::because(RefusalReason::NoAdmin {
+                        admin: name.to_owned(),
+                    });
+                }
             },
         };
         let full = admins.listed.iter().filter(|admin| admin.may_administer());
         if full.map(|admin| admin.name.as_str()).eq([name]) && !last {
-            return CommandOutcome::refused("invalid", format!("`{name}` is the last administrator"));
+            return CommandOutcome::refused(
+                "invalid",
+                format!("`{name}` is the last administrator"),
+            );
         }
         if admins.revoked.len() >= ADMINS_REVOKED_KEPT {
-            // As long as unlisted certificates are accepted, revocations must not be dropped. Otherwise a revoked certificate would be
-            // accepted again.
+            // As long as unlisted certificates are accepted, revocations must not be dropped.
+            // Otherwise a revoked certificate would be accepted again.
             if unlisted {
-                return CommandOutcome::refused("limit", "too many were revoked; `disco ca rotate` ends all certificates at once".into());
+                return CommandOutcome::refused(
+                    "limit",
+                    "too many were revoked; `disco ca rotate` ends all certificates at once".into(),
+                );
             }
             admins.revoked.remove(0);
         }
@@ -112,8 +146,8 @@ impl State {
         CommandOutcome::Done
     }
 
-    /// Removes the administrators that have no certificate from the new CA, because only this CA is trusted from now on. Returns their
-    /// names.
+    /// Removes the administrators that have no certificate from the new CA, because only this CA is
+    /// trusted from now on. Returns their names.
     pub(super) fn forget_admins_of_old_ca(&mut self) -> Vec<String> {
         let ca = token::ca_mark(&self.ca);
         let Some(admins) = &mut self.admins else { return Vec::new() };
@@ -124,13 +158,17 @@ impl State {
     /// The CA that signs certificates for nodes and administrators that are already in the cluster.
     fn signing_ca(&self) -> u64 {
         match &self.rotation {
-            Some(rotation) if rotation.stage == RotationStage::Certifying => token::ca_mark(&rotation.ca),
+            Some(rotation) if rotation.stage == RotationStage::Certifying => {
+                token::ca_mark(&rotation.ca)
+            }
             _ => token::ca_mark(&self.ca),
         }
     }
 
     fn issuer(&self, by: &CertificateRequester, key: &PublicKey) -> String {
-        let node = |id: &NodeId| self.nodes.get(id).map_or_else(|| id.to_string(), |node| node.name.clone());
+        let node = |id: &NodeId| {
+            self.nodes.get(id).map_or_else(|| id.to_string(), |node| node.name.clone())
+        };
         match by {
             CertificateRequester::Socket(id) if self.admins == Some(Admins::default()) => {
                 format!("bootstrap, control.sock of {}", node(id))
@@ -140,14 +178,22 @@ impl State {
             CertificateRequester::Admin(asker) if asker == key => "its earlier certificate".into(),
             CertificateRequester::Admin(asker) => {
                 let listed = self.admins.as_ref().and_then(|admins| admins.find(asker));
-                listed.map_or_else(|| format!("administrator {}", token::admin_id(asker)), |admin| admin.name.clone())
+                listed.map_or_else(
+                    || format!("administrator {}", token::admin_id(asker)),
+                    |admin| admin.name.clone(),
+                )
             }
         }
     }
 }
 
 fn no_list() -> CommandOutcome {
-    CommandOutcome::refused("too_old", "the cluster lists its administrators once its upgrade is finished: `disco upgrade --finish`".into())
+    CommandOutcome::refused(
+        "too_old",
+        "the cluster lists its administrators once its upgrade is finished: `disco upgrade \
+         --finish`"
+            .into(),
+    )
 }
 
 /// The wanted name, with a number added if another administrator has that name.
@@ -155,5 +201,8 @@ fn free_name(admins: &Admins, wanted: String) -> String {
     let is_free = |name: &String| admins.listed.iter().all(|admin| admin.name != *name);
     let wanted = bounded(&wanted, NAME_BYTES_MAX - SUFFIX_BYTES_MAX);
     let numbered = (2..).map(|number: u32| format!("{wanted}-{number}"));
-    std::iter::once(wanted.clone()).chain(numbered).find(is_free).expect("there are more numbers than administrators")
+    std::iter::once(wanted.clone())
+        .chain(numbered)
+        .find(is_free)
+        .expect("there are more numbers than administrators")
 }

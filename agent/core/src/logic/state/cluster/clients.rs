@@ -1,8 +1,8 @@
 //! Remembers the last answers to each client, so that a repeated request is not applied twice.
 //!
-//! The state forgets a client only if there is little room for new clients, and only if the client's requests are too old to be repeated.
-//! The leader measures the age of requests with its own monotonic clock. If the list is full and no client can be forgotten, new clients
-//! must wait.
+//! The state forgets a client only if there is little room for new clients, and only if the
+//! client's requests are too old to be repeated. The leader measures the age of requests with its
+//! own monotonic clock. If the list is full and no client can be forgotten, new clients must wait.
 
 use crate::logic::state::apply::CommandOutcome;
 use disco_model::{
@@ -74,21 +74,26 @@ impl ClientReplies {
             Stored::Done => CommandOutcome::Done,
             Stored::Existed(existed) => CommandOutcome::Existed(*existed),
             Stored::Token(id) => CommandOutcome::TokenCreated { id: id.clone() },
-            Stored::Joined(node, stamp_ms) => CommandOutcome::Joined { node: *node, stamp_ms: *stamp_ms },
-            Stored::AdminIssued(name, stamp_ms) => CommandOutcome::AdminIssued { name: name.clone(), stamp_ms: *stamp_ms },
+            Stored::Joined(node, stamp_ms) => {
+                CommandOutcome::Joined { node: *node, stamp_ms: *stamp_ms }
+            }
+            Stored::AdminIssued(name, stamp_ms) => {
+                CommandOutcome::AdminIssued { name: name.clone(), stamp_ms: *stamp_ms }
+            }
             Stored::Refused(code, why) => {
                 let code = CODES.iter().find(|c| *c == code).copied().unwrap_or("invalid");
                 CommandOutcome::Refused { code, why: why.clone(), reason: None }
             }
-            Stored::Because(coded) => {
-                RefusalReason::read(coded).map_or_else(|| CommandOutcome::refused("invalid", coded.code.clone()), CommandOutcome::because)
-            }
+            Stored::Because(coded) => RefusalReason::read(coded).map_or_else(
+                || CommandOutcome::refused("invalid", coded.code.clone()),
+                CommandOutcome::because,
+            ),
         };
         Some((remembered.index, outcome))
     }
 
-    /// Whether this request is so old that its answer may have been forgotten. Such a request must not be applied, because it may have
-    /// been applied before.
+    /// Whether this request is so old that its answer may have been forgotten. Such a request must
+    /// not be applied, because it may have been applied before.
     pub(in crate::logic::state) fn may_be_forgotten(&self, id: RequestId) -> bool {
         self.clients.get(&id.client).is_some_and(|client| id.sequence <= client.forgotten)
     }
@@ -96,9 +101,13 @@ impl ClientReplies {
     /// A fingerprint for each client, without the sentences of refusals.
     pub(super) fn fingerprints(&self) -> impl Iterator<Item = u64> {
         self.clients.iter().map(|(id, Client { used, answers, forgotten })| {
-            answers.iter().fold(fingerprint_of(&(id, used, forgotten)), |before, answer| match &answer.outcome {
-                Stored::Refused(code, _) => fingerprint_of(&(before, answer.sequence, answer.index, code)),
-                _ => fingerprint_of(&(before, answer)),
+            answers.iter().fold(fingerprint_of(&(id, used, forgotten)), |before, answer| {
+                match &answer.outcome {
+                    Stored::Refused(code, _) => {
+                        fingerprint_of(&(before, answer.sequence, answer.index, code))
+                    }
+                    _ => fingerprint_of(&(before, answer)),
+                }
             })
         })
     }
@@ -129,8 +138,8 @@ impl ClientReplies {
         self.clients.retain(|_, client| client.used > up_to);
     }
 
-    /// Stores the answer to a request. `by_number` selects the behaviour from before command kind 6: if the list is full, a new client
-    /// replaces the client that has been silent the longest.
+    /// Stores the answer to a request. `by_number` selects the behaviour from before command kind
+    /// 6: if the list is full, a new client replaces the client that has been silent the longest.
     pub(in crate::logic::state) fn remember(
         &mut self,
         id: RequestId,
@@ -144,10 +153,17 @@ impl ClientReplies {
             CommandOutcome::Existed(existed) => Stored::Existed(*existed),
             CommandOutcome::TokenCreated { id } => Stored::Token(id.clone()),
             CommandOutcome::Joined { node, stamp_ms } => Stored::Joined(*node, *stamp_ms),
-            CommandOutcome::AdminIssued { name, stamp_ms } => Stored::AdminIssued(name.clone(), *stamp_ms),
-            CommandOutcome::Refused { reason: Some(reason), .. } if keeps_reasons => Stored::Because(reason.coded()),
+            CommandOutcome::AdminIssued { name, stamp_ms } => {
+                Stored::AdminIssued(name.clone(), *stamp_ms)
+            }
+            CommandOutcome::Refused { reason: Some(reason), .. } if keeps_reasons => {
+                Stored::Because(reason.coded())
+            }
             CommandOutcome::Refused { code, why, .. } => {
-                debug_assert!(CODES.contains(code), "`{code}` is missing in CODES, so a repeated request would get another answer");
+                debug_assert!(
+                    CODES.contains(code),
+                    "`{code}` is missing in CODES, so a repeated request would get another answer"
+                );
                 Stored::Refused((*code).into(), why.clone())
             }
         };

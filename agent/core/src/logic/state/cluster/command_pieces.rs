@@ -1,6 +1,7 @@
 //! Commands that take several log entries (`Command::Piece`).
 //!
-//! A follower that receives one huge entry over a slow line hears nothing else of its leader meanwhile, and calls an election.
+//! A follower that receives one huge entry over a slow line hears nothing else of its leader
+//! meanwhile, and calls an election.
 
 use crate::logic::state::State;
 use disco_model::{base::codec, command::Command};
@@ -8,8 +9,11 @@ use disco_model::{base::codec, command::Command};
 /// Cuts a command into pieces of this size.
 pub(crate) fn into_pieces(command: &Command, size: usize) -> Vec<Command> {
     let whole = codec::encode(command);
-    let piece =
-        |(at, bytes): (usize, &[u8])| Command::Piece { at: at as u64, bytes: bytes.into(), is_last: at + bytes.len() == whole.len() };
+    let piece = |(at, bytes): (usize, &[u8])| Command::Piece {
+        at: at as u64,
+        bytes: bytes.into(),
+        is_last: at + bytes.len() == whole.len(),
+    };
     (0..).step_by(size).zip(whole.chunks(size)).map(piece).collect()
 }
 
@@ -21,7 +25,8 @@ impl State {
             self.pieces = None;
             return Some(whole.unwrap_or(command));
         };
-        let mut joined = self.pieces.take().filter(|_| at != 0).unwrap_or_else(|| Vec::new().into());
+        let mut joined =
+            self.pieces.take().filter(|_| at != 0).unwrap_or_else(|| Vec::new().into());
         if joined.len() as u64 == at {
             joined.extend(bytes);
             self.pieces = Some(joined);

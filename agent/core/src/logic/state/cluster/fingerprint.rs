@@ -1,14 +1,16 @@
 //! The digest of the state from kind 8 on.
 //!
-//! It leaves out the sentences of events and of remembered refusals, so members whose builds word them differently have the same state, and
-//! a better wording needs no new kind. Managers compute it every few seconds, so it makes no copy of the state.
+//! It leaves out the sentences of events and of remembered refusals, so members whose builds word
+//! them differently have the same state, and a better wording needs no new kind. Managers compute
+//! it every few seconds, so it makes no copy of the state.
 
 use crate::logic::state::State;
 use disco_model::base::codec::fingerprint_of;
 
 impl State {
     pub(in crate::logic::state) fn digest_without_words(&self) -> u64 {
-        // The pattern has no `..`, so that a new field does not compile until it is listed. Add it at the end.
+        // The pattern has no `..`, so that a new field does not compile until it is listed. Add it
+        // at the end.
         macro_rules! fingerprints {
             ($($field:ident)*) => {{
                 let State { clients: _, events: _, $($field),* } = self;
@@ -23,8 +25,18 @@ impl State {
         };
         // A field of a later release must not count while it is `None`.
         let none = fingerprint_of(&None::<u8>);
-        let fields = fields.into_iter().enumerate().filter(|(_, field)| *field != none).map(|field| fingerprint_of(&field));
-        let events = self.events.iter().map(|event| fingerprint_of(&(event.id, event.at_ms, &event.name, &event.subject)));
-        fields.chain(events).chain(self.clients.fingerprints()).fold(0, |digest, part| fingerprint_of(&(digest, part)))
+        let fields = fields
+            .into_iter()
+            .enumerate()
+            .filter(|(_, field)| *field != none)
+            .map(|field| fingerprint_of(&field));
+        let events = self
+            .events
+            .iter()
+            .map(|event| fingerprint_of(&(event.id, event.at_ms, &event.name, &event.subject)));
+        fields
+            .chain(events)
+            .chain(self.clients.fingerprints())
+            .fold(0, |digest, part| fingerprint_of(&(digest, part)))
     }
 }

@@ -24,7 +24,11 @@ use std::collections::BTreeMap;
 /// Token lifetimes are limited to ten years, so that a time stamp plus a lifetime cannot overflow.
 const TTL_MAX_MS: u64 = 10 * 365 * 24 * 3_600_000;
 
-pub(in crate::logic::state) fn record(joiner: JoiningNode, admitted: Role, stamp_ms: u64) -> NodeRecord {
+pub(in crate::logic::state) fn record(
+    joiner: JoiningNode,
+    admitted: Role,
+    stamp_ms: u64,
+) -> NodeRecord {
     NodeRecord {
         id: joiner.id,
         name: joiner.name,
@@ -55,30 +59,53 @@ pub(in crate::logic::state) fn record(joiner: JoiningNode, admitted: Role, stamp
 
 impl State {
     /// Adds a token that is valid for `ttl_ms` from now on.
-    pub(in crate::logic::state) fn token_create(&mut self, mut record: TokenRecord, ttl_ms: u64) -> CommandOutcome {
+    pub(in crate::logic::state) fn token_create(
+        &mut self,
+        mut record: TokenRecord,
+        ttl_ms: u64,
+    ) -> CommandOutcome {
         if ttl_ms == 0 || ttl_ms > TTL_MAX_MS {
-            return CommandOutcome::refused("invalid", "a token lives between 1 ms and ten years".into());
+            return CommandOutcome::refused(
+                "invalid",
+                "a token lives between 1 ms and ten years".into(),
+            );
         }
         if record.uses_left == 0 {
             return CommandOutcome::refused("invalid", "a token has at least one use".into());
         }
-        let too_long = |(key, value): (&String, &Option<String>)| is_invalid_text(key) || value.as_deref().is_some_and(is_invalid_text);
-        if record.labels.as_ref().is_some_and(|labels| labels.len() > LABELS_MAX || labels.iter().any(too_long)) {
+        let too_long = |(key, value): (&String, &Option<String>)| {
+            is_invalid_text(key) || value.as_deref().is_some_and(is_invalid_text)
+        };
+        if record
+            .labels
+            .as_ref()
+            .is_some_and(|labels| labels.len() > LABELS_MAX || labels.iter().any(too_long))
+        {
             return CommandOutcome::refused("invalid", invalid_labels());
         }
         if self.tokens.len() >= TOKENS_MAX {
             let stamp = self.stamp_ms;
             let is_spent = |t: &&TokenRecord| t.uses_left == 0 || t.expires_ms <= stamp;
-            let oldest = self.tokens.values().filter(is_spent).min_by_key(|t| t.created_ms).map(|t| t.id.clone());
+            let oldest = self
+                .tokens
+                .values()
+                .filter(is_spent)
+                .min_by_key(|t| t.created_ms)
+                .map(|t| t.id.clone());
             match oldest {
                 Some(oldest) => self.tokens.remove(&oldest),
-                None => return CommandOutcome::because(RefusalReason::TooManyTokens { max: TOKENS_MAX }),
+                None => {
+                    return CommandOutcome::because(RefusalReason::TooManyTokens {
+                        max: TOKENS_MAX,
+                    });
+                }
             };
         }
         record.expires_ms = self.stamp_ms + ttl_ms;
         let id = record.id.clone();
         self.tokens.insert(id.clone(), record);
-        // The command may contain a hash instead of a key, if it was proposed before `kinds::TOKEN_KEYS` was allowed.
+        // The command may contain a hash instead of a key, if it was proposed before
+        // `kinds::TOKEN_KEYS` was allowed.
         self.keep_only_keys_of_tokens();
         CommandOutcome::TokenCreated { id }
     }
@@ -92,33 +119,51 @@ impl State {
         self.tokens.values().find(is_it)
     }
 
-    pub(in crate::logic::state) fn join(&mut self, credential: &JoinCredential, mut joiner: JoiningNode) -> CommandOutcome {
+    pub(in crate::logic::state) fn join(
+        &mut self,
+        credential: &JoinCredential,
+        mut joiner: JoiningNode,
+    ) -> CommandOutcome {
         if let Err(refused) = well_formed(&joiner) {
             return refused;
         }
         if let Some(known) = self.nodes.get(&joiner.id) {
-            // The reply may get lost, so a node may repeat its request with the same key until it is ready. The state `Lost` is
-            // accepted, too, because the node's machine may have stopped since the first request.
-            let again = known.public_key == joiner.public_key && matches!(known.state, NodeState::Joining | NodeState::Lost);
+            // The reply may get lost, so a node may repeat its request with the same key until it
+            // is ready. The state `Lost` is accepted, too, because the node's machine may have
+            // stopped since the first request.
+            let again = known.public_key == joiner.public_key
+                && matches!(known.state, NodeState::Joining | NodeState::Lost);
             return match again {
                 true => CommandOutcome::Joined { node: joiner.id, stamp_ms: known.joined_ms },
-                false => CommandOutcome::refused("taken", format!("node {} is in the cluster already", joiner.id)),
+                false => CommandOutcome::refused(
+                    "taken",
+                    format!("node {} is in the cluster already", joiner.id),
+                ),
             };
         }
         if self.removed.contains(&joiner.id) {
             return CommandOutcome::refused(
                 "removed",
-                format!("node {} was removed from the cluster; to join as a new one, delete its data dir", joiner.id),
+                format!(
+                    "node {} was removed from the cluster; to join as a new one, delete its data \
+                     dir",
+                    joiner.id
+                ),
             );
         }
         if self.nodes.values().any(|n| n.public_key == joiner.public_key) {
             return CommandOutcome::refused("taken", "another node has this key".into());
         }
         if self.nodes.len() >= self.capacity().nodes {
-            return CommandOutcome::because(RefusalReason::TooManyNodes { max: self.capacity().nodes });
+            return CommandOutcome::because(RefusalReason::TooManyNodes {
+                max: self.capacity().nodes,
+            });
         }
         if joiner.commands_known < self.kinds_in_use {
-            let why = format!("this build understands commands up to {}, the cluster uses {}", joiner.commands_known, self.kinds_in_use);
+            let why = format!(
+                "this build understands commands up to {}, the cluster uses {}",
+                joiner.commands_known, self.kinds_in_use
+            );
             return CommandOutcome::refused("too_old", why);
         }
         let admitted = match credential {
@@ -135,7 +180,8 @@ impl State {
         }
         match credential {
             JoinCredential::Launch(operation) => {
-                joiner.instance = self.instances.get(operation).and_then(|i| i.id.clone()).or(joiner.instance);
+                joiner.instance =
+                    self.instances.get(operation).and_then(|i| i.id.clone()).or(joiner.instance);
             }
             // Only a launch token proves which machine a node runs on.
             JoinCredential::Token(_) if self.allows(kinds::TOKEN_LIMITS) => joiner.instance = None,
@@ -148,54 +194,83 @@ impl State {
             }
             _ => None,
         };
-        self.nodes.insert(id, NodeRecord { label_limits: limits, ..record(joiner, admitted, self.stamp_ms) });
+        self.nodes.insert(
+            id,
+            NodeRecord { label_limits: limits, ..record(joiner, admitted, self.stamp_ms) },
+        );
         CommandOutcome::Joined { node: id, stamp_ms: self.stamp_ms }
     }
 
-    /// Returns true if this credential would admit the node now, or if the node was already admitted and may repeat its request. This is
-    /// only a check. It does not use up the credential, and `join` makes the final decision.
+    /// Returns true if this credential would admit the node now, or if the node was already
+    /// admitted and may repeat its request. This is only a check. It does not use up the
+    /// credential, and `join` makes the final decision.
     pub(crate) fn invites(&self, credential: &JoinCredential, node: NodeId, now_ms: u64) -> bool {
-        let joins_again = self.nodes.get(&node).is_some_and(|known| matches!(known.state, NodeState::Joining | NodeState::Lost));
+        let joins_again = self
+            .nodes
+            .get(&node)
+            .is_some_and(|known| matches!(known.state, NodeState::Joining | NodeState::Lost));
         joins_again
             || match credential {
-                JoinCredential::Token(id) => self.tokens.get(id).is_some_and(|token| token.uses_left > 0 && token.expires_ms > now_ms),
-                JoinCredential::Launch(operation) => self
-                    .instances
-                    .get(operation)
-                    .is_some_and(|instance| instance.node.is_none() && instance.desired != InstanceDesired::Terminated),
+                JoinCredential::Token(id) => self
+                    .tokens
+                    .get(id)
+                    .is_some_and(|token| token.uses_left > 0 && token.expires_ms > now_ms),
+                JoinCredential::Launch(operation) => {
+                    self.instances.get(operation).is_some_and(|instance| {
+                        instance.node.is_none() && instance.desired != InstanceDesired::Terminated
+                    })
+                }
             }
     }
 
     fn use_token(&mut self, id: &str, joiner: &mut JoiningNode) -> Result<Role, CommandOutcome> {
         let stamp = self.stamp_ms;
         let Some(token) = self.tokens.get_mut(id) else {
-            return Err(CommandOutcome::refused("token_unknown", "the token is not of this cluster, or was revoked".into()));
+            return Err(CommandOutcome::refused(
+                "token_unknown",
+                "the token is not of this cluster, or was revoked".into(),
+            ));
         };
         if token.expires_ms <= stamp {
             return Err(CommandOutcome::refused("token_expired", format!("token {id} expired")));
         }
         if token.uses_left == 0 {
-            return Err(CommandOutcome::refused("token_used", format!("token {id} was used already")));
+            return Err(CommandOutcome::refused(
+                "token_used",
+                format!("token {id} was used already"),
+            ));
         }
         if let Some(labels) = &token.labels {
-            joiner.labels = granted(labels, &joiner.labels).map_err(|why| CommandOutcome::refused("invalid", why))?;
+            joiner.labels = granted(labels, &joiner.labels)
+                .map_err(|why| CommandOutcome::refused("invalid", why))?;
         }
         token.uses_left -= 1;
         Ok(token.role)
     }
 
-    /// Uses a launch token. The token admits only one node, and is valid until its machine has ended or is marked for it.
+    /// Uses a launch token. The token admits only one node, and is valid until its machine has
+    /// ended or is marked for it.
     fn use_launch(&mut self, operation: OperationId, node: NodeId) -> Result<Role, CommandOutcome> {
         // A late repetition of an ended launch may make another machine, which is a stray.
         let ends_with_machine = self.allows(kinds::SCRIPT_PROVIDER);
         let Some(instance) = self.instances.get_mut(&operation) else {
-            return Err(CommandOutcome::refused("token_unknown", "the launch this token belongs to is not known".into()));
+            return Err(CommandOutcome::refused(
+                "token_unknown",
+                "the launch this token belongs to is not known".into(),
+            ));
         };
-        if instance.desired == InstanceDesired::Terminated || ends_with_machine && instance.ended() {
-            return Err(CommandOutcome::refused("token_expired", "the instance of this token is being terminated".into()));
+        if instance.desired == InstanceDesired::Terminated || ends_with_machine && instance.ended()
+        {
+            return Err(CommandOutcome::refused(
+                "token_expired",
+                "the instance of this token is being terminated".into(),
+            ));
         }
         if instance.node.is_some() {
-            return Err(CommandOutcome::refused("token_used", "the token of this launch was used already".into()));
+            return Err(CommandOutcome::refused(
+                "token_used",
+                "the token of this launch was used already".into(),
+            ));
         }
         instance.node = Some(node);
         Ok(Role::Manager)
@@ -211,7 +286,8 @@ impl State {
         if let Some(instance) = self.instances.values_mut().find(|i| i.node == Some(id)) {
             instance.desired = InstanceDesired::Terminated;
         }
-        // The node stays in the cluster until it has left the Raft group, because the group may need the node's vote to commit the removal.
+        // The node stays in the cluster until it has left the Raft group, because the group may
+        // need the node's vote to commit the removal.
         if node.member.is_some() {
             if !node.leaving {
                 node.leaving = true;
@@ -226,35 +302,50 @@ impl State {
             self.removed.pop_front();
         }
         let never_came = node.state == NodeState::Joining && self.allows(kinds::END_REASONS);
-        let why = if never_came { "it was let in and never reported" } else { "removed from the cluster" };
+        let why = if never_came {
+            "it was let in and never reported"
+        } else {
+            "removed from the cluster"
+        };
         self.event("node.left", &node.name, why);
         self.forget_given_up_on(id);
         CommandOutcome::Done
     }
 }
 
-/// Returns the labels that a node gets. A label with a fixed value comes from the node's token. If the token allows any value for a label,
-/// the node's own value is used.
+/// Returns the labels that a node gets. A label with a fixed value comes from the node's token. If
+/// the token allows any value for a label, the node's own value is used.
 ///
 /// # Errors
-/// The node has a label that its token does not allow. Such a node is refused because task placement and the choice of managers rely on
-/// labels.
-pub(super) fn granted(token: &TokenLabels, own: &BTreeMap<String, String>) -> Result<BTreeMap<String, String>, String> {
-    let is_allowed =
-        |(key, value): &(&String, &String)| token.get(*key).is_some_and(|allowed| allowed.as_ref().is_none_or(|allowed| allowed == *value));
-    let refused: Vec<String> = own.iter().filter(|label| !is_allowed(label)).map(|(key, value)| format!("{key}={value}")).collect();
+/// The node has a label that its token does not allow. Such a node is refused because task
+/// placement and the choice of managers rely on labels.
+pub(super) fn granted(
+    token: &TokenLabels,
+    own: &BTreeMap<String, String>,
+) -> Result<BTreeMap<String, String>, String> {
+    let is_allowed = |(key, value): &(&String, &String)| {
+        token
+            .get(*key)
+            .is_some_and(|allowed| allowed.as_ref().is_none_or(|allowed| allowed == *value))
+    };
+    let refused: Vec<String> = own
+        .iter()
+        .filter(|label| !is_allowed(label))
+        .map(|(key, value)| format!("{key}={value}"))
+        .collect();
     if !refused.is_empty() {
         let labels = refused.join(",");
         return Err(format!(
-            "its token does not allow the labels {labels}: make one that does with `disco token create --labels {labels}`, or take them \
-             out of its configuration"
+            "its token does not allow the labels {labels}: make one that does with `disco token \
+             create --labels {labels}`, or take them out of its configuration"
         ));
     }
     let allowed = token.iter().filter_map(|(key, value)| Some((key.clone(), value.clone()?)));
     Ok(allowed.chain(own.clone()).collect())
 }
 
-/// Appends the first digits of the node's id to the name. Used if another node already has the name.
+/// Appends the first digits of the node's id to the name. Used if another node already has the
+/// name.
 pub(in crate::logic::state) fn numbered(name: &str, id: NodeId) -> String {
     format!("{name}-{:.4}", id.to_string())
 }
@@ -274,7 +365,10 @@ fn invalid_labels() -> String {
 fn well_formed(joiner: &JoiningNode) -> Result<(), CommandOutcome> {
     let refuse = |why: String| Err(CommandOutcome::refused("invalid", why));
     if joiner.public_key.len() != 32 {
-        return refuse(format!("a node's key is an ed25519 key of 32 bytes, this one has {}", joiner.public_key.len()));
+        return refuse(format!(
+            "a node's key is an ed25519 key of 32 bytes, this one has {}",
+            joiner.public_key.len()
+        ));
     }
     if is_invalid_name(&joiner.name) {
         return refuse(format!("a node's name has 1 to {NAME_BYTES_MAX} printable bytes"));
@@ -282,7 +376,9 @@ fn well_formed(joiner: &JoiningNode) -> Result<(), CommandOutcome> {
     if !is_address(&joiner.address) {
         return refuse("a node's address is host:port in plain letters".into());
     }
-    if joiner.labels.len() > LABELS_MAX || joiner.labels.iter().any(|(k, v)| is_invalid_text(k) || is_invalid_text(v)) {
+    if joiner.labels.len() > LABELS_MAX
+        || joiner.labels.iter().any(|(k, v)| is_invalid_text(k) || is_invalid_text(v))
+    {
         return refuse(invalid_labels());
     }
     if joiner.instance.as_deref().is_some_and(is_invalid_text) {

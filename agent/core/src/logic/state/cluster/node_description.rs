@@ -14,21 +14,30 @@ use std::collections::BTreeMap;
 type Labels = BTreeMap<String, String>;
 
 impl State {
-    /// The name and labels that a node gets if its configuration asks for `name` and `labels`; `None` if nothing changes.
+    /// The name and labels that a node gets if its configuration asks for `name` and `labels`;
+    /// `None` if nothing changes.
     ///
     /// # Errors
     /// The node's token does not allow the labels, or the labels or the name are too long.
-    pub(crate) fn description_of(&self, node: &NodeRecord, name: &str, labels: &Labels) -> Result<Option<(String, Labels)>, String> {
+    pub(crate) fn description_of(
+        &self,
+        node: &NodeRecord,
+        name: &str,
+        labels: &Labels,
+    ) -> Result<Option<(String, Labels)>, String> {
         if !self.allows(kinds::DESCRIPTIONS) {
             return Ok(None);
         }
-        // The leader calls this function for each report from a node. This check ensures that a node cannot put long texts into the log or
-        // the status.
-        let is_long = |(key, value): (&String, &String)| join::is_invalid_text(key) || join::is_invalid_text(value);
+        // The leader calls this function for each report from a node. This check ensures that a
+        // node cannot put long texts into the log or the status.
+        let is_long = |(key, value): (&String, &String)| {
+            join::is_invalid_text(key) || join::is_invalid_text(value)
+        };
         if join::is_invalid_name(name) || labels.len() > LABELS_MAX || labels.iter().any(is_long) {
             return Err("the node's name or labels are not valid".into());
         }
-        let is_taken = |name: &str| self.nodes.values().any(|other| other.id != node.id && other.name == name);
+        let is_taken =
+            |name: &str| self.nodes.values().any(|other| other.id != node.id && other.name == name);
         let has_number = node.name.strip_prefix(name).is_some_and(|rest| rest.starts_with('-'));
         let name = match is_taken(name) {
             false => name.to_owned(),
@@ -42,8 +51,15 @@ impl State {
         Ok((name != node.name || labels != node.labels).then_some((name, labels)))
     }
 
-    pub(in crate::logic::state) fn node_describe(&mut self, id: NodeId, name: &str, labels: &Labels) -> CommandOutcome {
-        let Some(node) = self.nodes.get(&id) else { return CommandOutcome::refused("not_found", format!("no node {id}")) };
+    pub(in crate::logic::state) fn node_describe(
+        &mut self,
+        id: NodeId,
+        name: &str,
+        labels: &Labels,
+    ) -> CommandOutcome {
+        let Some(node) = self.nodes.get(&id) else {
+            return CommandOutcome::refused("not_found", format!("no node {id}"));
+        };
         match self.description_of(node, name, labels) {
             Err(why) => CommandOutcome::refused("invalid", why),
             Ok(None) => CommandOutcome::Done,
@@ -55,12 +71,15 @@ impl State {
         }
     }
 
-    /// Renames a lost node so that a new node can take its name. A new node with the same name is probably the lost node's replacement.
+    /// Renames a lost node so that a new node can take its name. A new node with the same name is
+    /// probably the lost node's replacement.
     pub(super) fn free_name_of_lost(&mut self, name: &str) {
         if !self.allows(kinds::DESCRIPTIONS) {
             return;
         }
-        if let Some(lost) = self.nodes.values_mut().find(|node| node.name == name && node.state == NodeState::Lost) {
+        if let Some(lost) =
+            self.nodes.values_mut().find(|node| node.name == name && node.state == NodeState::Lost)
+        {
             lost.name = numbered(name, lost.id);
         }
     }

@@ -1,17 +1,21 @@
-//! How the state changes when one manager continues without the others, after a majority of the managers was lost (`disco recover`).
+//! How the state changes when one manager continues without the others, after a majority of the
+//! managers was lost (`disco recover`).
 
 use crate::logic::{kinds, state::State};
 use disco_model::base::ids::{MemberId, NodeId};
 
-/// A recovery adds this value to the counters of seats, tasks, volumes and CA versions. The lost managers may have assigned numbers that
-/// this node has never seen. Such a number may still be in use, for example by a seat on the disk of a surviving node, or by a process on a
-/// worker. The jump is larger than the count of numbers that the lost managers can have assigned, so it skips all of them.
+/// A recovery adds this value to the counters of seats, tasks, volumes and CA versions. The lost
+/// managers may have assigned numbers that this node has never seen. Such a number may still be in
+/// use, for example by a seat on the disk of a surviving node, or by a process on a worker. The
+/// jump is larger than the count of numbers that the lost managers can have assigned, so it skips
+/// all of them.
 const NUMBERS_JUMP: u64 = 1 << 20;
 
 impl State {
-    /// Makes `me` the only voter, with a new seat, and removes the lost managers for good. The other nodes stay in the cluster and get new
-    /// seats later. As an exception, a lost manager that has volumes stays in the cluster until an administrator removes the volumes or
-    /// repairs the machine. Returns the new seat.
+    /// Makes `me` the only voter, with a new seat, and removes the lost managers for good. The
+    /// other nodes stay in the cluster and get new seats later. As an exception, a lost manager
+    /// that has volumes stays in the cluster until an administrator removes the volumes or repairs
+    /// the machine. Returns the new seat.
     pub fn recover(&mut self, me: NodeId, lost: &[NodeId], from_index: u64) -> MemberId {
         self.epoch += 1;
         let member = MemberId(self.next_member + NUMBERS_JUMP);
@@ -21,8 +25,8 @@ impl State {
         if self.allows(kinds::VOLUMES) {
             let volumes = self.volumes.get_or_insert_default();
             volumes.last += NUMBERS_JUMP;
-            // A log entry that only the lost managers had may have restored a given-up (removed) volume. To be safe, restart the retention
-            // period of all given-up volumes.
+            // A log entry that only the lost managers had may have restored a given-up (removed)
+            // volume. To be safe, restart the retention period of all given-up volumes.
             volumes.given_up.values_mut().for_each(|volume| volume.since_ms = self.stamp_ms);
             self.recover_move();
             self.recover_standbys();
@@ -34,11 +38,16 @@ impl State {
         if let Some(node) = self.nodes.get_mut(&me) {
             (node.member, node.seated, node.leaving) = (Some(member), true, false);
         }
-        let name = |id: &NodeId| self.nodes.get(id).map_or_else(|| id.to_string(), |n| n.name.clone());
-        let text = format!("goes on alone from log index {from_index}; lost: {}", lost.iter().map(name).collect::<Vec<_>>().join(", "));
+        let name =
+            |id: &NodeId| self.nodes.get(id).map_or_else(|| id.to_string(), |n| n.name.clone());
+        let text = format!(
+            "goes on alone from log index {from_index}; lost: {}",
+            lost.iter().map(name).collect::<Vec<_>>().join(", ")
+        );
         let survivor = name(&me);
         for id in lost {
-            // The old group no longer exists, so remove the node now and do not wait until it gives up its seat.
+            // The old group no longer exists, so remove the node now and do not wait until it gives
+            // up its seat.
             self.node_remove(*id);
         }
         self.event("cluster.recovered", &survivor, &text);

@@ -1,8 +1,9 @@
-//! Defines the backup of a whole cluster, and restores a backup into a new cluster (`disco backup`, `disco restore`).
+//! Defines the backup of a whole cluster, and restores a backup into a new cluster (`disco backup`,
+//! `disco restore`).
 //!
-//! The new cluster keeps its own id, CA, node and machine. As a result, neither the old nor the new cluster recognizes the other's nodes
-//! and machines. The new cluster takes over the user data of the old cluster: services, scripts, keys, secrets, certificates, and the
-//! records of volumes.
+//! The new cluster keeps its own id, CA, node and machine. As a result, neither the old nor the new
+//! cluster recognizes the other's nodes and machines. The new cluster takes over the user data of
+//! the old cluster: services, scripts, keys, secrets, certificates, and the records of volumes.
 
 use crate::logic::{
     kinds,
@@ -36,21 +37,25 @@ use disco_model::{
 use minicbor::{Decode, Encode};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// A placeholder for `ScriptRecord::digest`. A backup can change the specs of a project's services (`forget_first_contents`, `adopt_files`),
-/// and then the real digest of the project's declaration is unknown. With this placeholder, the next declaration from the same modules is
-/// treated as unchanged. Otherwise that declaration would be applied again, and would undo changes that users have made by hand.
+/// A placeholder for `ScriptRecord::digest`. A backup can change the specs of a project's services
+/// (`forget_first_contents`, `adopt_files`), and then the real digest of the project's declaration
+/// is unknown. With this placeholder, the next declaration from the same modules is treated as
+/// unchanged. Otherwise that declaration would be applied again, and would undo changes that users
+/// have made by hand.
 pub(in crate::logic::state) const UNKNOWN_DIGEST: u64 = 0;
 
 /// The content of a backup file, before its encryption.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct ClusterBackup {
-    /// The log index of the state. Keys and modules use log indexes as their versions, so the new log must begin after this index.
+    /// The log index of the state. Keys and modules use log indexes as their versions, so the new
+    /// log must begin after this index.
     #[n(0)]
     pub index: u64,
     /// When the backup was made, in milliseconds since 1970.
     #[n(1)]
     pub at_ms: u64,
-    /// The value of `Keyring::secrets_key`. It decrypts the secrets. The passwords for the volumes' copies are also derived from it.
+    /// The value of `Keyring::secrets_key`. It decrypts the secrets. The passwords for the volumes'
+    /// copies are also derived from it.
     #[n(2)]
     pub secrets_key: SecretValue,
     #[n(3)]
@@ -65,7 +70,8 @@ pub struct RestoreOrigin {
     /// See [`ClusterBackup::index`].
     #[n(1)]
     pub index: u64,
-    /// No task is placed until this many nodes are ready. Otherwise all tasks would start on the first node and stay there.
+    /// No task is placed until this many nodes are ready. Otherwise all tasks would start on the
+    /// first node and stay there.
     #[n(2)]
     pub awaited_nodes: u32,
 }
@@ -82,7 +88,12 @@ pub enum ClusterBackupError {
 }
 
 impl ClusterBackup {
-    pub fn new(mut state: State, index: u64, at_ms: u64, secrets_key: SecretValue) -> ClusterBackup {
+    pub fn new(
+        mut state: State,
+        index: u64,
+        at_ms: u64,
+        secrets_key: SecretValue,
+    ) -> ClusterBackup {
         state.forget_first_contents();
         ClusterBackup { index, at_ms, secrets_key, state }
     }
@@ -92,15 +103,21 @@ impl ClusterBackup {
     /// # Errors
     /// The bytes are no backup, or this build cannot use it.
     pub fn read(bytes: &[u8]) -> Result<ClusterBackup, ClusterBackupError> {
-        let backup: ClusterBackup = codec::decode(bytes).map_err(|_| ClusterBackupError::Undecodable)?;
+        let backup: ClusterBackup =
+            codec::decode(bytes).map_err(|_| ClusterBackupError::Undecodable)?;
         let state = &backup.state;
         let key = backup.secrets_key.as_bytes();
         if state.kinds_allowed() > KINDS_KNOWN {
             return Err(ClusterBackupError::TooNew);
         }
         let sealer = SecretCipher::new(key);
-        let has_secrets = state.secrets.iter().flatten().all(|(name, record)| sealer.open(&codec::encode(name), &record.sealed).is_some());
-        let has_specs = state.services.values().all(|service| service.specs.contains_key(&service.version));
+        let has_secrets = state
+            .secrets
+            .iter()
+            .flatten()
+            .all(|(name, record)| sealer.open(&codec::encode(name), &record.sealed).is_some());
+        let has_specs =
+            state.services.values().all(|service| service.specs.contains_key(&service.version));
         if key.len() != 32 || !has_secrets || !has_specs || backup.index > u64::MAX / 2 {
             return Err(ClusterBackupError::Inconsistent);
         }
@@ -116,17 +133,26 @@ impl ClusterBackup {
     pub fn folder_key(&self) -> Option<SecretValue> {
         let name = SecretName::new(ProjectName::FIRST, &self.folder()?.key);
         let sealed = &self.state.secrets.as_ref()?.get(&name)?.sealed;
-        SecretCipher::new(self.secrets_key.as_bytes()).open(&codec::encode(&name), sealed).map(SecretValue::new)
+        SecretCipher::new(self.secrets_key.as_bytes())
+            .open(&codec::encode(&name), sealed)
+            .map(SecretValue::new)
     }
 
-    /// It does not depend on the backup's passphrase, so the images need no new upload when that changes.
+    /// It does not depend on the backup's passphrase, so the images need no new upload when that
+    /// changes.
     pub fn images_passphrase(&self) -> SecretValue {
-        SecretValue::new(Digest::new(derived_key(self.secrets_key.as_bytes(), "disco images")).hex().into_bytes())
+        SecretValue::new(
+            Digest::new(derived_key(self.secrets_key.as_bytes(), "disco images"))
+                .hex()
+                .into_bytes(),
+        )
     }
 
     /// The buckets of the projects with `to: "s3"`.
     pub fn own_buckets(&self) -> impl Iterator<Item = &Bucket> {
-        self.state.projects().filter_map(|project| self.state.script_of(project)?.backups.as_ref()?.own_bucket())
+        self.state
+            .projects()
+            .filter_map(|project| self.state.script_of(project)?.backups.as_ref()?.own_bucket())
     }
 
     /// The folders of clusters in which the nodes' role must read copies, as `BUCKET/CLUSTER`.
@@ -140,35 +166,53 @@ impl ClusterBackup {
         self.state.repositories().filter_map(|(_, copies)| folder(copies)).collect()
     }
 
-    /// Sends the later copies of all projects with `to: "s3"` to the new cluster's bucket, which their scripts are going to declare.
+    /// Sends the later copies of all projects with `to: "s3"` to the new cluster's bucket, which
+    /// their scripts are going to declare.
     pub fn adopt_bucket(&mut self, new: &Bucket) {
         for script in self.state.scripts_mut() {
-            if let Some(backups) = script.backups.as_mut().filter(|backups| backups.own_bucket().is_some()) {
+            if let Some(backups) =
+                script.backups.as_mut().filter(|backups| backups.own_bucket().is_some())
+            {
                 (backups.bucket, script.digest) = (Some(new.clone()), UNKNOWN_DIGEST);
             }
         }
     }
 
-    /// Lets mounts use the files of the restoring folder. Those have other times, and so other digests, than the files that the old cluster
-    /// had. `equal` returns the digests of the folder's files if their content is that of the mount. It gets the name of the service, too.
+    /// Lets mounts use the files of the restoring folder. Those have other times, and so other
+    /// digests, than the files that the old cluster had. `equal` returns the digests of the
+    /// folder's files if their content is that of the mount. It gets the name of the service, too.
     ///
     /// Any other mount takes what the next `disco apply` sends.
-    pub fn adopt_files(&mut self, mut equal: impl FnMut(&str, &LocalFiles) -> Option<PackedContent>) {
+    pub fn adopt_files(
+        &mut self,
+        mut equal: impl FnMut(&str, &LocalFiles) -> Option<PackedContent>,
+    ) {
         let state = &mut self.state;
-        let newest_list =
-            |project: &ProjectName| Some(FileList::of(&state.script_of(project)?.sets.iter().max_by_key(|set| set.version)?.files));
-        let lists: BTreeMap<_, _> = state.projects().filter_map(|project| Some((project.clone(), newest_list(project)?))).collect();
+        let newest_list = |project: &ProjectName| {
+            Some(FileList::of(
+                &state.script_of(project)?.sets.iter().max_by_key(|set| set.version)?.files,
+            ))
+        };
+        let lists: BTreeMap<_, _> = state
+            .projects()
+            .filter_map(|project| Some((project.clone(), newest_list(project)?)))
+            .collect();
         let changed = change_local_files(&mut state.services, |service, files| {
             if files.packed.is_none() {
                 return;
             }
             if let Some(packed) = equal(service, files) {
                 files.packed = Some(packed);
-                let pushed = state.images.as_mut().and_then(|images| images.get_mut(&image_name(&files.path)));
+                let pushed = state
+                    .images
+                    .as_mut()
+                    .and_then(|images| images.get_mut(&image_name(&files.path)));
                 pushed.into_iter().for_each(|pushed| pushed.digest = packed.image);
-            } else if let (Some(fingerprint), Some(list)) = (files.fingerprint.take(), lists.get(&ProjectName::of(service)))
+            } else if let (Some(fingerprint), Some(list)) =
+                (files.fingerprint.take(), lists.get(&ProjectName::of(service)))
                 && list.fingerprints.get(files.written_path()) == Some(&fingerprint)
-                && let Some(LocalPathContent::File(packed) | LocalPathContent::Folder(Some(packed))) = list.found.get(files.written_path())
+                && let Some(LocalPathContent::File(packed) | LocalPathContent::Folder(Some(packed))) =
+                    list.found.get(files.written_path())
             {
                 // An apply from the old folder changes no module, and sends what the list names.
                 files.packed = Some(*packed);
@@ -179,8 +223,13 @@ impl ClusterBackup {
 
     /// The volumes that a restore cannot fill, because they have no copy in a bucket.
     pub fn volumes_without_copy(&self) -> impl Iterator<Item = &str> {
-        let is_copied = |number: u64| self.state.repositories_of(number).any(|(_, copies)| outlives_cluster(copies));
-        self.state.volumes().filter(move |(_, volume)| !is_copied(volume.number)).map(|(name, _)| name)
+        let is_copied = |number: u64| {
+            self.state.repositories_of(number).any(|(_, copies)| outlives_cluster(copies))
+        };
+        self.state
+            .volumes()
+            .filter(move |(_, volume)| !is_copied(volume.number))
+            .map(|(name, _)| name)
     }
 }
 
@@ -189,11 +238,17 @@ fn outlives_cluster(copies: &Repository) -> bool {
 }
 
 impl State {
-    /// For each volume that already exists, removes the reference to its initial files from the mounts. Such a volume does not need the
-    /// files again. The files are not in the backup, so tasks that still referred to them would wait for ever.
+    /// For each volume that already exists, removes the reference to its initial files from the
+    /// mounts. Such a volume does not need the files again. The files are not in the backup, so
+    /// tasks that still referred to them would wait for ever.
     fn forget_first_contents(&mut self) {
         let changed = change_local_files(&mut self.services, |_, files| {
-            if files.volume.as_ref().zip(self.volumes.as_ref()).is_some_and(|(name, volumes)| volumes.by_name.contains_key(name)) {
+            if files
+                .volume
+                .as_ref()
+                .zip(self.volumes.as_ref())
+                .is_some_and(|(name, volumes)| volumes.by_name.contains_key(name))
+            {
                 files.packed = None;
             }
         });
@@ -208,17 +263,25 @@ impl State {
     }
 
     pub(crate) fn is_restored_from(&self, backup: &ClusterBackup) -> bool {
-        self.origin.as_ref().is_some_and(|origin| (origin.cluster, origin.index) == (backup.state.cluster, backup.index))
+        self.origin.as_ref().is_some_and(|origin| {
+            (origin.cluster, origin.index) == (backup.state.cluster, backup.index)
+        })
     }
 
-    /// Why a backup cannot be restored into this cluster. `None` if the cluster is new and has only one node.
+    /// Why a backup cannot be restored into this cluster. `None` if the cluster is new and has only
+    /// one node.
     pub(crate) fn why_not_new(&self) -> Option<&'static str> {
-        let has_volumes = self.volumes().next().is_some() || self.given_up_volumes().next().is_some();
+        let has_volumes =
+            self.volumes().next().is_some() || self.given_up_volumes().next().is_some();
         if self.origin.is_some() {
             Some("it was restored from another backup")
         } else if self.nodes.len() > 1 || self.instances.len() > 1 {
             Some("it has more than one node")
-        } else if !self.services.is_empty() || self.script.version != 0 || self.projects.is_some() || self.secrets.is_some() || has_volumes
+        } else if !self.services.is_empty()
+            || self.script.version != 0
+            || self.projects.is_some()
+            || self.secrets.is_some()
+            || has_volumes
         {
             Some("it has services, secrets or volumes of its own")
         } else {
@@ -226,24 +289,27 @@ impl State {
         }
     }
 
-    /// Restores a backup into this state. Gives a new seat to `me`, the only node, and returns the seat. `nodes`: see
-    /// [`RestoreOrigin::awaited_nodes`].
+    /// Restores a backup into this state. Gives a new seat to `me`, the only node, and returns the
+    /// seat. `nodes`: see [`RestoreOrigin::awaited_nodes`].
     ///
-    /// The code lists every field of the state on purpose. If a field is added, this function fails to compile until the author decides
-    /// whether to restore the field.
+    /// The code lists every field of the state on purpose. If a field is added, this function fails
+    /// to compile until the author decides whether to restore the field.
     pub fn restore(&mut self, me: NodeId, backup: ClusterBackup, nodes: u32) -> MemberId {
         #[rustfmt::skip]
         let State {
             cluster, name, settings, kv, kv_bytes, kinds_in_use, services, tasks, last_task, script, projects, users, volumes, secrets,
             certificates, dns_names,
-            // These belong to the old nodes and machines, or to the old CA. `disco restore` pushes the images again.
+            // These belong to the old nodes and machines, or to the old CA. `disco restore` pushes
+            // the images again.
             ca: _, epoch: _, desired_nodes: _, nodes: _, removed: _, next_member: _, instances: _, next_ordinal: _, launches: _, tokens: _,
             retiring: _,
             clients: _, events: _, next_event: _, stamp_ms: _, destroying: _, has_too_few_nodes: _, rotation: _, ca_version: _, launch: _,
             kinds_allowed: _, admins: _, images, noticed: _, origin: _, pieces: _, lineage: _, lost_before: _, addresses: _,
         } = backup.state;
-        (self.settings, self.kv, self.kv_bytes, self.script, self.projects) = (settings, kv, kv_bytes, script, projects);
-        (self.services, self.tasks, self.last_task, self.users, self.volumes) = (services, tasks, last_task, users, volumes);
+        (self.settings, self.kv, self.kv_bytes, self.script, self.projects) =
+            (settings, kv, kv_bytes, script, projects);
+        (self.services, self.tasks, self.last_task, self.users, self.volumes) =
+            (services, tasks, last_task, users, volumes);
         (self.secrets, self.certificates, self.dns_names) = (secrets, certificates, dns_names);
         self.kinds_in_use = self.kinds_in_use.max(kinds_in_use);
         self.origin = Some(RestoreOrigin { cluster, index: backup.index, awaited_nodes: nodes });
@@ -251,9 +317,18 @@ impl State {
         self.restore_services();
         self.tasks.values_mut().for_each(|task| task.address = None);
         self.update_addresses();
-        self.forget_images_of_versions(|name| images.iter().any(|images| images.contains_key(name)));
+        self.forget_images_of_versions(|name| {
+            images.iter().any(|images| images.contains_key(name))
+        });
         self.restore_volumes(cluster);
-        self.event("cluster.recovered", "", &format!("restored from the backup of cluster {name} ({cluster}) of {}", utc(backup.at_ms)));
+        self.event(
+            "cluster.recovered",
+            "",
+            &format!(
+                "restored from the backup of cluster {name} ({cluster}) of {}",
+                utc(backup.at_ms)
+            ),
+        );
         let member = MemberId(self.next_member);
         self.next_member += 1;
         self.nodes.entry(me).and_modify(|node| node.member = Some(member));
@@ -262,66 +337,94 @@ impl State {
 
     fn restore_services(&mut self) {
         self.services.retain(|name, _| single_of(name).is_none());
-        self.services.values_mut().for_each(|service| (service.healthy, service.update_copies) = (false, None));
+        self.services
+            .values_mut()
+            .for_each(|service| (service.healthy, service.update_copies) = (false, None));
         // The images of the deployed commits may be lost.
-        self.services.values_mut().flat_map(|service| &mut service.deploy).for_each(|record| record.reconsider());
+        self.services
+            .values_mut()
+            .flat_map(|service| &mut service.deploy)
+            .for_each(|record| record.reconsider());
         // Finished tasks stay, so that jobs do not run again.
-        let unfinished: Vec<_> = self.tasks.values().filter(|task| !task.wanted || !task.seen.state.ended()).cloned().collect();
+        let unfinished: Vec<_> = self
+            .tasks
+            .values()
+            .filter(|task| !task.wanted || !task.seen.state.ended())
+            .cloned()
+            .collect();
         unfinished.iter().for_each(|task| self.tasks.remove(task.number));
         unfinished.iter().for_each(|task| self.give_up_run(&task.service, task.number, task.node));
         // The Raft terms of the old cluster mean nothing in this one.
         self.scripts_mut().for_each(|script| script.led_term = 0);
     }
 
-    /// Keeps each volume assigned to its old node, although that node is not in this cluster. This makes the volume's services wait until
-    /// the data is restored, so they never start with an empty volume.
+    /// Keeps each volume assigned to its old node, although that node is not in this cluster. This
+    /// makes the volume's services wait until the data is restored, so they never start with an
+    /// empty volume.
     fn restore_volumes(&mut self, from: ClusterId) {
         let Some(volumes) = &mut self.volumes else { return };
         // The disks belong to the old cluster, which may still use them.
-        (volumes.given_up, volumes.zones, volumes.moving, volumes.disks, volumes.standbys) = Default::default();
+        (volumes.given_up, volumes.zones, volumes.moving, volumes.disks, volumes.standbys) =
+            Default::default();
         volumes.repositories.retain(|_, copies| outlives_cluster(copies));
         for copies in volumes.repositories.values_mut() {
             copies.origin.get_or_insert(from);
-            // The old cluster may have made further copies after the backup. List the newest known copy by its id, so that `--at` does not
-            // select one of those later copies.
+            // The old cluster may have made further copies after the backup. List the newest known
+            // copy by its id, so that `--at` does not select one of those later copies.
             copies.earlier.extend(copies.newest.as_ref().and_then(EarlierCopy::of));
-            copies.newest = copies.newest.take().map(|copy| CopyRecord { snapshot: LATEST.into(), ..copy });
+            copies.newest =
+                copies.newest.take().map(|copy| CopyRecord { snapshot: LATEST.into(), ..copy });
             (copies.is_due, copies.failures, copies.problem, copies.pruning) = Default::default();
         }
         self.begin_history();
         self.forget_unused_copies();
     }
 
-    /// Forgets each repository that came from an earlier cluster, once its volume is gone. The repository's files stay in the bucket.
-    /// With [`kinds::HISTORY`], it stays with its name like any other.
+    /// Forgets each repository that came from an earlier cluster, once its volume is gone. The
+    /// repository's files stay in the bucket. With [`kinds::HISTORY`], it stays with its name like
+    /// any other.
     pub(in crate::logic::state) fn forget_unused_copies(&mut self) {
         let forgets = self.origin.is_some() && !self.allows(kinds::HISTORY);
         let Some(volumes) = self.volumes.as_mut().filter(|_| forgets) else { return };
         volumes.repositories.retain(|number, copies| {
-            let is_read = volumes.given_up.values().filter_map(|new| new.copy.as_ref()).any(|source| source.repository == *number);
+            let is_read = volumes
+                .given_up
+                .values()
+                .filter_map(|new| new.copy.as_ref())
+                .any(|source| source.repository == *number);
             let is_present = volumes.by_name.values().any(|volume| volume.number == copies.volume);
-            copies.origin.is_none() || is_read || is_present || volumes.given_up.contains_key(&copies.volume)
+            copies.origin.is_none()
+                || is_read
+                || is_present
+                || volumes.given_up.contains_key(&copies.volume)
         });
     }
 
-    /// Ends the wait for nodes if enough are ready. Also lowers the number of awaited nodes to `wanted`, because a user who scales down
-    /// does not want to wait for more.
+    /// Ends the wait for nodes if enough are ready. Also lowers the number of awaited nodes to
+    /// `wanted`, because a user who scales down does not want to wait for more.
     pub(in crate::logic::state) fn count_awaited_nodes(&mut self, wanted: u32) {
-        let ready = self.nodes.values().filter(|node| node.state == NodeState::Ready).count() as u32;
+        let ready =
+            self.nodes.values().filter(|node| node.state == NodeState::Ready).count() as u32;
         if let Some(RestoreOrigin { awaited_nodes, .. }) = &mut self.origin {
-            *awaited_nodes = Some(wanted.min(*awaited_nodes)).filter(|awaited| *awaited > ready).unwrap_or(0);
+            *awaited_nodes =
+                Some(wanted.min(*awaited_nodes)).filter(|awaited| *awaited > ready).unwrap_or(0);
         }
     }
 
     /// Why no task may be placed yet in a restored cluster.
     pub(crate) fn waits_for_nodes(&self) -> Option<String> {
         let awaited = self.origin.as_ref()?.awaited_nodes;
-        (awaited > 0).then(|| format!("the restored cluster waits until {awaited} nodes are ready; `disco scale` sets a lower number"))
+        (awaited > 0).then(|| {
+            format!(
+                "the restored cluster waits until {awaited} nodes are ready; `disco scale` sets a \
+                 lower number"
+            )
+        })
     }
 }
 
-/// Calls `change` for each mount of local files in all versions of all services, with the service's name. Returns the projects in which
-/// it has changed the digests of a mount.
+/// Calls `change` for each mount of local files in all versions of all services, with the service's
+/// name. Returns the projects in which it has changed the digests of a mount.
 fn change_local_files(
     services: &mut BTreeMap<String, ServiceRecord>,
     mut change: impl FnMut(&str, &mut LocalFiles),

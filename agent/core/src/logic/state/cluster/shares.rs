@@ -4,18 +4,27 @@ use crate::logic::{
     kinds,
     state::{State, apply::CommandOutcome},
 };
-use disco_model::{base::ids::NodeId, cluster::share::ShareOffer, command::Command, problem::Problem};
+use disco_model::{
+    base::ids::NodeId, cluster::share::ShareOffer, command::Command, problem::Problem,
+};
 use std::collections::BTreeMap;
 
 impl State {
     /// The command to propose if a node reports another offer than its record has.
     pub(crate) fn offer_change(&self, node: NodeId, offer: &ShareOffer) -> Option<Command> {
         let is_new = self.nodes.get(&node)?.offer() != *offer;
-        (is_new && self.allows(kinds::SHARES)).then(|| Command::NodeOffer { node, offer: Box::new(*offer) })
+        (is_new && self.allows(kinds::SHARES))
+            .then(|| Command::NodeOffer { node, offer: Box::new(*offer) })
     }
 
-    pub(in crate::logic::state) fn node_offer(&mut self, id: NodeId, offer: Box<ShareOffer>) -> CommandOutcome {
-        let Some(node) = self.nodes.get_mut(&id) else { return CommandOutcome::refused("not_found", format!("no node {id}")) };
+    pub(in crate::logic::state) fn node_offer(
+        &mut self,
+        id: NodeId,
+        offer: Box<ShareOffer>,
+    ) -> CommandOutcome {
+        let Some(node) = self.nodes.get_mut(&id) else {
+            return CommandOutcome::refused("not_found", format!("no node {id}"));
+        };
         node.offer = Some(offer);
         CommandOutcome::Done
     }
@@ -24,15 +33,23 @@ impl State {
     pub(crate) fn share_notes(&self) -> impl Iterator<Item = String> {
         let mut alike: BTreeMap<String, Vec<&str>> = BTreeMap::new();
         for node in self.nodes.values().filter(|node| node.offer().lent.is_set()) {
-            let lack = ", but tasks can take more: the runner is too old, or has no control group (v2) with these controllers";
+            let lack = ", but tasks can take more: the runner is too old, or has no control group \
+                        (v2) with these controllers";
             let ShareOffer { lent, trouble, .. } = node.offer();
-            alike.entry(format!("{lent}{}", if trouble.is_uncapped { lack } else { "" })).or_default().push(&node.name);
+            alike
+                .entry(format!("{lent}{}", if trouble.is_uncapped { lack } else { "" }))
+                .or_default()
+                .push(&node.name);
         }
-        alike.into_iter().map(|(share, names)| format!("the share of {} is {share}", names.join(", ")))
+        alike
+            .into_iter()
+            .map(|(share, names)| format!("the share of {} is {share}", names.join(", ")))
     }
 
     pub(crate) fn share_problems(&self) -> impl Iterator<Item = Problem> {
         let full = self.nodes.values().filter(|node| node.offer().trouble.is_full);
-        full.filter_map(|node| Some(Problem::NodeShareFull { node: node.name.clone(), disk: node.offer().lent.disk? }))
+        full.filter_map(|node| {
+            Some(Problem::NodeShareFull { node: node.name.clone(), disk: node.offer().lent.disk? })
+        })
     }
 }

@@ -15,16 +15,17 @@ pub struct ClockSetBack {
 }
 
 impl ClockSetBack {
-    /// Corrects one time stamp. A stamp later than `to` was made while the cluster's time was wrong, so it is moved back by the same amount
-    /// as the cluster's time. As a result, no record seems older than it did before.
+    /// Corrects one time stamp. A stamp later than `to` was made while the cluster's time was
+    /// wrong, so it is moved back by the same amount as the cluster's time. As a result, no record
+    /// seems older than it did before.
     pub fn correct(self, stamp_ms: &mut u64) {
         if *stamp_ms > self.to {
             *stamp_ms = stamp_ms.saturating_sub(self.from - self.to);
         }
     }
 
-    /// Corrects the time at which something expires. If it has expired already, it stays expired. Otherwise it keeps its full lifetime,
-    /// counted from `began_ms`.
+    /// Corrects the time at which something expires. If it has expired already, it stays expired.
+    /// Otherwise it keeps its full lifetime, counted from `began_ms`.
     fn correct_expiry(self, began_ms: u64, expires_ms: &mut u64) {
         if *expires_ms <= self.from {
             *expires_ms = (*expires_ms).min(self.to);
@@ -49,8 +50,9 @@ impl ClockSetBack {
 }
 
 impl State {
-    /// Sets the cluster's time back to `to`. The code lists every field of the state on purpose. If a field is added, this function fails
-    /// to compile until the author decides whether the field contains times.
+    /// Sets the cluster's time back to `to`. The code lists every field of the state on purpose. If
+    /// a field is added, this function fails to compile until the author decides whether the field
+    /// contains times.
     pub(in crate::logic::state) fn clock_set_back(&mut self, to: u64) -> CommandOutcome {
         let by = ClockSetBack { from: self.stamp_ms, to };
         if to >= by.from {
@@ -65,25 +67,48 @@ impl State {
             lineage, lost_before: _, addresses: _, retiring: _,
         } = self;
         *stamp_ms = to;
-        lineage.iter_mut().flat_map(|lineage| lineage.differed.values_mut()).for_each(|(at, _)| by.correct(at));
-        nodes.values_mut().flat_map(|node| [&mut node.joined_ms, &mut node.since_ms]).for_each(|at| by.correct(at));
-        instances.values_mut().flat_map(|instance| [&mut instance.launched_ms, &mut instance.since_ms]).for_each(|at| by.correct(at));
+        lineage
+            .iter_mut()
+            .flat_map(|lineage| lineage.differed.values_mut())
+            .for_each(|(at, _)| by.correct(at));
+        nodes
+            .values_mut()
+            .flat_map(|node| [&mut node.joined_ms, &mut node.since_ms])
+            .for_each(|at| by.correct(at));
+        instances
+            .values_mut()
+            .flat_map(|instance| [&mut instance.launched_ms, &mut instance.since_ms])
+            .for_each(|at| by.correct(at));
         launches.iter_mut().for_each(|at| by.correct(at));
         tokens.values_mut().for_each(|token| by.correct_token(token));
         events.iter_mut().for_each(|event| by.correct(&mut event.at_ms));
         tasks.values_mut().for_each(|task| by.correct(&mut task.placed_ms));
         admins.iter_mut().for_each(|admins| by.correct_admins(admins));
-        services.values_mut().filter_map(|service| service.runs.as_mut()).for_each(|runs| by.correct_runs(runs));
-        for update in services.values_mut().flat_map(|service| service.update_copies.iter_mut().flatten()) {
-            update.copy.iter_mut().chain(&mut update.earlier).for_each(|copy| by.correct(&mut copy.at_ms));
+        services
+            .values_mut()
+            .filter_map(|service| service.runs.as_mut())
+            .for_each(|runs| by.correct_runs(runs));
+        for update in
+            services.values_mut().flat_map(|service| service.update_copies.iter_mut().flatten())
+        {
+            update
+                .copy
+                .iter_mut()
+                .chain(&mut update.earlier)
+                .for_each(|copy| by.correct(&mut copy.at_ms));
             if let UpdateCopyStep::Asked(at) = &mut update.step {
                 by.correct(at);
             }
         }
         for volumes in volumes.iter_mut() {
-            volumes.standbys.iter_mut().flatten().for_each(|(_, standby)| by.correct(&mut standby.changed_ms));
+            volumes
+                .standbys
+                .iter_mut()
+                .flatten()
+                .for_each(|(_, standby)| by.correct(&mut standby.changed_ms));
             volumes.by_name.values_mut().for_each(|volume| by.correct(&mut volume.made_ms));
-            let writers = volumes.by_name.values_mut().flat_map(|volume| volume.writers.iter_mut().flatten());
+            let writers =
+                volumes.by_name.values_mut().flat_map(|volume| volume.writers.iter_mut().flatten());
             writers.for_each(|writer| by.correct(&mut writer.since_ms));
             volumes.disks.values_mut().for_each(|disk| by.correct(&mut disk.since_ms));
             for TrashedVolume { record, since_ms, .. } in volumes.given_up.values_mut() {
@@ -95,18 +120,42 @@ impl State {
                 by.correct(&mut repository.changed_ms);
                 by.correct(&mut repository.made_ms);
                 repository.proved_ms.iter_mut().for_each(|at| by.correct(at));
-                [&mut repository.damaged_ms, &mut repository.read_until_ms].into_iter().flatten().for_each(|at| by.correct(at));
-                repository.newest.iter_mut().chain(&mut repository.held).for_each(|copy| by.correct(&mut copy.at_ms));
+                [&mut repository.damaged_ms, &mut repository.read_until_ms]
+                    .into_iter()
+                    .flatten()
+                    .for_each(|at| by.correct(at));
+                repository
+                    .newest
+                    .iter_mut()
+                    .chain(&mut repository.held)
+                    .for_each(|copy| by.correct(&mut copy.at_ms));
                 let unlisted = repository.pruning.iter_mut().flat_map(|pruning| &mut pruning.up_to);
-                repository.earlier.iter_mut().chain(unlisted).for_each(|copy| by.correct(&mut copy.at_ms));
+                repository
+                    .earlier
+                    .iter_mut()
+                    .chain(unlisted)
+                    .for_each(|copy| by.correct(&mut copy.at_ms));
             }
         }
-        secrets.iter_mut().flat_map(|secrets| secrets.values_mut()).for_each(|secret| by.correct(&mut secret.changed_ms));
-        images.iter_mut().flat_map(|images| images.values_mut()).for_each(|image| by.correct(&mut image.pushed_ms));
-        let certificates = certificates.iter_mut().flat_map(|certificates| certificates.by_name.values_mut());
+        secrets
+            .iter_mut()
+            .flat_map(|secrets| secrets.values_mut())
+            .for_each(|secret| by.correct(&mut secret.changed_ms));
+        images
+            .iter_mut()
+            .flat_map(|images| images.values_mut())
+            .for_each(|image| by.correct(&mut image.pushed_ms));
+        let certificates =
+            certificates.iter_mut().flat_map(|certificates| certificates.by_name.values_mut());
         certificates.for_each(|certificate| by.correct_certificate(certificate));
-        let others = projects.iter_mut().flat_map(|projects| projects.values_mut()).map(|project| &mut project.script);
-        others.chain([script]).flat_map(|script| &mut script.sets).for_each(|set| by.correct(&mut set.pushed_ms));
+        let others = projects
+            .iter_mut()
+            .flat_map(|projects| projects.values_mut())
+            .map(|project| &mut project.script);
+        others
+            .chain([script])
+            .flat_map(|script| &mut script.sets)
+            .for_each(|set| by.correct(&mut set.pushed_ms));
         let text = format!("it was {} ahead of most managers' clocks", rough(by.from - to));
         self.event("cluster.clock", "", &format!("the cluster's time was set back: {text}"));
         CommandOutcome::Done

@@ -1,4 +1,5 @@
-//! The cluster's instances, with an index by node. A plan asks for the instance of each node several times.
+//! The cluster's instances, with an index by node. A plan asks for the instance of each node
+//! several times.
 
 use disco_model::{
     base::ids::{NodeId, OperationId},
@@ -22,7 +23,12 @@ pub struct InstanceTable {
 
 impl InstanceTable {
     pub(in crate::logic::state) fn of(&self, node: NodeId) -> Option<&InstanceRecord> {
-        let index = || self.iter().rev().filter_map(|(operation, instance)| Some((instance.node?, *operation))).collect();
+        let index = || {
+            self.iter()
+                .rev()
+                .filter_map(|(operation, instance)| Some((instance.node?, *operation)))
+                .collect()
+        };
         self.get(self.by_node.get_or_init(index).get(&node)?)
     }
 }
@@ -57,7 +63,11 @@ impl fmt::Debug for InstanceTable {
 }
 
 impl<C> Encode<C> for InstanceTable {
-    fn encode<W: encode::Write>(&self, encoder: &mut Encoder<W>, context: &mut C) -> Result<(), encode::Error<W::Error>> {
+    fn encode<W: encode::Write>(
+        &self,
+        encoder: &mut Encoder<W>,
+        context: &mut C,
+    ) -> Result<(), encode::Error<W::Error>> {
         self.by_operation.encode(encoder, context)
     }
 }

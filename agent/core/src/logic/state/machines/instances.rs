@@ -1,4 +1,5 @@
-//! Instances: which machines should exist, what the provider reports about them, and the limits for launches.
+//! Instances: which machines should exist, what the provider reports about them, and the limits for
+//! launches.
 
 use crate::logic::{
     kinds,
@@ -27,15 +28,19 @@ impl State {
         self.instances.values().filter(|i| !i.ended() && i.desired != InstanceDesired::Terminated)
     }
 
-    /// The reason why no instance may be launched now; `None` if one may. The leader checks this before it proposes a launch, and `apply`
-    /// checks it again.
+    /// The reason why no instance may be launched now; `None` if one may. The leader checks this
+    /// before it proposes a launch, and `apply` checks it again.
     pub(crate) fn launch_obstacle(&self, stamp_ms: u64) -> Option<String> {
         self.launch_obstacle_at(self.instances.values().filter(|i| !i.ended()).count(), stamp_ms)
     }
 
-    /// Like `launch_obstacle`, but counts one instance fewer, so that a full cluster can still replace a lost instance.
+    /// Like `launch_obstacle`, but counts one instance fewer, so that a full cluster can still
+    /// replace a lost instance.
     pub(crate) fn replacement_obstacle(&self, stamp_ms: u64) -> Option<String> {
-        self.launch_obstacle_at(self.instances.values().filter(|i| !i.ended()).count().saturating_sub(1), stamp_ms)
+        self.launch_obstacle_at(
+            self.instances.values().filter(|i| !i.ended()).count().saturating_sub(1),
+            stamp_ms,
+        )
     }
 
     /// Like `launch_obstacle`, as if `alive` instances existed.
@@ -44,7 +49,10 @@ impl State {
             return Some("the cluster is being destroyed".into());
         }
         if alive >= self.settings.max_nodes as usize || alive >= INSTANCES_MAX {
-            return Some(format!("{alive} instances exist, max_nodes is {}", self.settings.max_nodes));
+            return Some(format!(
+                "{alive} instances exist, max_nodes is {}",
+                self.settings.max_nodes
+            ));
         }
         let recent = self.launches.iter().filter(|at| **at + HOUR_MS > stamp_ms).count();
         if recent >= self.settings.max_launches_per_hour as usize {
@@ -56,19 +64,34 @@ impl State {
         None
     }
 
-    pub(in crate::logic::state) fn launch(&mut self, index: u64, ordinal: u32, parameters: BTreeMap<String, String>) -> CommandOutcome {
+    pub(in crate::logic::state) fn launch(
+        &mut self,
+        index: u64,
+        ordinal: u32,
+        parameters: BTreeMap<String, String>,
+    ) -> CommandOutcome {
         let stamp = self.stamp_ms;
-        // Keep the times of the last `kept` launches even if they seem older than an hour. The cluster's time may have jumped ahead, and
-        // then these launches must still count towards the hourly limit.
-        let kept = if self.allows(kinds::LAUNCH_COUNT) { LAUNCHES_KEPT.max(self.settings.max_launches_per_hour as usize) } else { 0 };
-        while self.launches.len() > kept && self.launches.front().is_some_and(|at| at + HOUR_MS <= stamp) {
+        // Keep the times of the last `kept` launches even if they seem older than an hour. The
+        // cluster's time may have jumped ahead, and then these launches must still count towards
+        // the hourly limit.
+        let kept = if self.allows(kinds::LAUNCH_COUNT) {
+            LAUNCHES_KEPT.max(self.settings.max_launches_per_hour as usize)
+        } else {
+            0
+        };
+        while self.launches.len() > kept
+            && self.launches.front().is_some_and(|at| at + HOUR_MS <= stamp)
+        {
             self.launches.pop_front();
         }
         if let Some(why) = self.launch_obstacle(stamp) {
             return CommandOutcome::refused("limit", why);
         }
         if ordinal != self.next_ordinal {
-            return CommandOutcome::refused("stale", format!("the next ordinal is {}", self.next_ordinal));
+            return CommandOutcome::refused(
+                "stale",
+                format!("the next ordinal is {}", self.next_ordinal),
+            );
         }
         self.launches.push_back(stamp);
         self.next_ordinal += 1;
@@ -91,51 +114,83 @@ impl State {
         CommandOutcome::Done
     }
 
-    pub(in crate::logic::state) fn instance_set(&mut self, id: &str, desired: InstanceDesired) -> CommandOutcome {
+    pub(in crate::logic::state) fn instance_set(
+        &mut self,
+        id: &str,
+        desired: InstanceDesired,
+    ) -> CommandOutcome {
         let known = |i: &&InstanceRecord| i.id.as_deref() == Some(id) || i.pending_name() == id;
         let Some(instance) = self.instances.values().find(known) else {
             return CommandOutcome::because(RefusalReason::NoInstance { instance: id.to_owned() });
         };
-        if instance.desired == InstanceDesired::Terminated && desired != InstanceDesired::Terminated {
-            return CommandOutcome::refused("invalid", format!("instance `{id}` is being terminated"));
+        if instance.desired == InstanceDesired::Terminated && desired != InstanceDesired::Terminated
+        {
+            return CommandOutcome::refused(
+                "invalid",
+                format!("instance `{id}` is being terminated"),
+            );
         }
-        if let Some(refused) = instance.node.filter(|_| desired == InstanceDesired::Terminated).and_then(|node| self.check_data(node).err())
+        if let Some(refused) = instance
+            .node
+            .filter(|_| desired == InstanceDesired::Terminated)
+            .and_then(|node| self.check_data(node).err())
         {
             return refused;
         }
-        let wanted_again = instance.desired == InstanceDesired::Stopped && desired == InstanceDesired::Running;
+        let wanted_again =
+            instance.desired == InstanceDesired::Stopped && desired == InstanceDesired::Running;
         let operation = instance.operation;
         let node = instance.node;
         if let Some(instance) = self.instances.get_mut(&operation) {
             instance.desired = desired;
         }
-        // The instance was stopped on purpose and should now run again, so its node may have been lost for a long time. Restart the count
-        // of how long the node has been lost. Otherwise the plan might replace the instance instead of starting it.
+        // The instance was stopped on purpose and should now run again, so its node may have been
+        // lost for a long time. Restart the count of how long the node has been lost. Otherwise the
+        // plan might replace the instance instead of starting it.
         if let Some(node) = node.filter(|_| wanted_again).and_then(|id| self.nodes.get_mut(&id)) {
             node.since_ms = self.stamp_ms;
         }
         CommandOutcome::Done
     }
 
-    /// Marks a machine for termination, as proposed by the leader's plan. If the reason no longer applies, the machine is kept.
-    pub(in crate::logic::state) fn instance_end(&mut self, operation: OperationId, why: EndReason) -> CommandOutcome {
+    /// Marks a machine for termination, as proposed by the leader's plan. If the reason no longer
+    /// applies, the machine is kept.
+    pub(in crate::logic::state) fn instance_end(
+        &mut self,
+        operation: OperationId,
+        why: EndReason,
+    ) -> CommandOutcome {
         let machines = self.machines().count();
         let desired = self.desired_nodes as usize;
         let Some(instance) = self.instances.get(&operation).filter(|i| !i.ended()) else {
-            return CommandOutcome::refused("not_found", format!("no instance of operation {operation}"));
+            return CommandOutcome::refused(
+                "not_found",
+                format!("no instance of operation {operation}"),
+            );
         };
         if let Some(refused) = instance.node.and_then(|node| self.check_data(node).err()) {
             return refused;
         }
         let node = instance.node.and_then(|node| self.nodes.get(&node));
-        let is_back = node.is_some_and(|node| matches!(node.state, NodeState::Ready | NodeState::Draining));
+        let is_back =
+            node.is_some_and(|node| matches!(node.state, NodeState::Ready | NodeState::Draining));
         let text = match why {
-            EndReason::TooMany if machines <= desired => return CommandOutcome::refused("stale", format!("{desired} nodes are wanted")),
+            EndReason::TooMany if machines <= desired => {
+                return CommandOutcome::refused("stale", format!("{desired} nodes are wanted"));
+            }
             EndReason::TooMany => format!("{machines} machines are more than the {desired} wanted"),
-            EndReason::Lost if is_back => return CommandOutcome::refused("stale", "its node is back".into()),
-            EndReason::Lost => "its node was lost for longer than replace_after: another machine takes its place".into(),
-            EndReason::NeverJoined if instance.node.is_some() => return CommandOutcome::refused("stale", "its node joined".into()),
-            EndReason::NeverJoined => "no node joined from it within replace_after: another machine takes its place".into(),
+            EndReason::Lost if is_back => {
+                return CommandOutcome::refused("stale", "its node is back".into());
+            }
+            EndReason::Lost => "its node was lost for longer than replace_after: another machine \
+                                takes its place"
+                .into(),
+            EndReason::NeverJoined if instance.node.is_some() => {
+                return CommandOutcome::refused("stale", "its node joined".into());
+            }
+            EndReason::NeverJoined => "no node joined from it within replace_after: another \
+                                       machine takes its place"
+                .into(),
         };
         let name = instance.id.clone().unwrap_or_else(|| instance.pending_name());
         if let Some(instance) = self.instances.get_mut(&operation) {
@@ -184,7 +239,9 @@ impl State {
         match seen {
             InstanceState::Running if changed => self.event("instance.started", &name, ""),
             InstanceState::Stopped if changed => self.event("instance.stopped", &name, problem),
-            InstanceState::Terminated if changed => self.event("instance.terminated", &name, problem),
+            InstanceState::Terminated if changed => {
+                self.event("instance.terminated", &name, problem)
+            }
             InstanceState::Failed if changed => self.launch_refused(operation, &name, problem),
             _ => {}
         }
@@ -192,8 +249,9 @@ impl State {
         CommandOutcome::Done
     }
 
-    /// Records that the provider refused a launch. Because no machine was created, the launch does not count towards the hourly limit. If
-    /// the reason is the same as before, no new event is added.
+    /// Records that the provider refused a launch. Because no machine was created, the launch does
+    /// not count towards the hourly limit. If the reason is the same as before, no new event is
+    /// added.
     fn launch_refused(&mut self, operation: OperationId, name: &str, problem: &str) {
         if !self.allows(kinds::LAUNCH_COUNT) {
             return self.event("instance.failed", name, problem);
@@ -203,16 +261,23 @@ impl State {
             self.launches.remove(at);
         }
         let text = crate::logic::state::events::bounded(problem, EVENT_TEXT_BYTES_MAX);
-        let last = self.events.iter().rev().find(|e| matches!(e.name.as_str(), "instance.failed" | "instance.started"));
+        let last = self
+            .events
+            .iter()
+            .rev()
+            .find(|e| matches!(e.name.as_str(), "instance.failed" | "instance.started"));
         if last.is_none_or(|last| last.name != "instance.failed" || last.text != text) {
             self.event("instance.failed", name, problem);
         }
     }
 
-    /// Forgets the oldest ended instance if there are too many. An instance is kept as long as its node is in the cluster, because the
-    /// node's removal depends on the instance's record.
+    /// Forgets the oldest ended instance if there are too many. An instance is kept as long as its
+    /// node is in the cluster, because the node's removal depends on the instance's record.
     fn forget_ended(&mut self) {
-        let ended = self.instances.values().filter(|i| i.ended() && i.node.is_none_or(|node| !self.nodes.contains_key(&node)));
+        let ended = self
+            .instances
+            .values()
+            .filter(|i| i.ended() && i.node.is_none_or(|node| !self.nodes.contains_key(&node)));
         let mut oldest = None;
         let mut count = 0;
         for instance in ended {

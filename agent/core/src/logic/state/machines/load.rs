@@ -1,4 +1,5 @@
-//! Applies what the leader has decided from the load, and says which machines the load may never end.
+//! Applies what the leader has decided from the load, and says which machines the load may never
+//! end.
 
 use crate::logic::state::{State, apply::CommandOutcome};
 use disco_model::{
@@ -14,25 +15,40 @@ use disco_model::{
 
 impl State {
     pub(in crate::logic::state) fn follow_load(&mut self, change: LoadChange) -> CommandOutcome {
-        self.try_follow_load(change)
-            .unwrap_or_else(|| CommandOutcome::refused("stale", "the cluster has changed since this decision".into()))
+        self.try_follow_load(change).unwrap_or_else(|| {
+            CommandOutcome::refused("stale", "the cluster has changed since this decision".into())
+        })
     }
 
     fn try_follow_load(&mut self, change: LoadChange) -> Option<CommandOutcome> {
         match change {
             LoadChange::Replicas { service: name, count, why } => {
-                let service = self.services.get_mut(&name).filter(|service| service.replicas_by_hand.is_none())?;
-                let range = service.spec().replica_range().filter(|range| (range.min..=range.max).contains(&count))?;
+                let service = self
+                    .services
+                    .get_mut(&name)
+                    .filter(|service| service.replicas_by_hand.is_none())?;
+                let range = service
+                    .spec()
+                    .replica_range()
+                    .filter(|range| (range.min..=range.max).contains(&count))?;
                 let before = service.replicas_for_load.replace(count).unwrap_or(range.min);
-                self.event("service.updated", &name, &format!("scaled from {before} to {count}: {why}"));
+                self.event(
+                    "service.updated",
+                    &name,
+                    &format!("scaled from {before} to {count}: {why}"),
+                );
             }
             LoadChange::Nodes { from, to, why } => {
-                self.settings.nodes.filter(|range| from == self.desired_nodes && (range.min..=range.max.max(from)).contains(&to))?;
+                self.settings.nodes.filter(|range| {
+                    from == self.desired_nodes && (range.min..=range.max.max(from)).contains(&to)
+                })?;
                 self.desired_nodes = to;
                 self.event("cluster.scaled", "", &format!("keeps {to} nodes: {why}"));
             }
             LoadChange::Retire(node) => {
-                self.nodes.get(&node).filter(|node| self.takes_tasks(node) && self.retiring.is_none())?;
+                self.nodes
+                    .get(&node)
+                    .filter(|node| self.takes_tasks(node) && self.retiring.is_none())?;
                 self.node_drain(node, true);
                 self.retiring = Some(node);
             }
@@ -42,8 +58,13 @@ impl State {
             }
             LoadChange::End(nodes) => {
                 let node = self.retiring.filter(|node| self.anchor(*node).is_none())?;
-                self.settings.nodes.filter(|range| range.min <= nodes && nodes + 1 >= self.desired_nodes)?;
-                let machine = self.instances.values_mut().find(|machine| machine.node == Some(node) && !machine.ended())?;
+                self.settings
+                    .nodes
+                    .filter(|range| range.min <= nodes && nodes + 1 >= self.desired_nodes)?;
+                let machine = self
+                    .instances
+                    .values_mut()
+                    .find(|machine| machine.node == Some(node) && !machine.ended())?;
                 machine.desired = InstanceDesired::Terminated;
                 let name = machine.id.clone().unwrap_or_else(|| machine.pending_name());
                 (self.retiring, self.desired_nodes) = (None, nodes.min(self.desired_nodes));
@@ -54,33 +75,56 @@ impl State {
         Some(CommandOutcome::Done)
     }
 
-    /// The data that keeps this node's machine, for people. Nobody is asked before the load ends a machine, so this counts more than
-    /// `holds_data`: older copies exist only in their one repository.
+    /// The data that keeps this node's machine, for people. Nobody is asked before the load ends a
+    /// machine, so this counts more than `holds_data`: older copies exist only in their one
+    /// repository.
     pub(crate) fn anchor(&self, node: NodeId) -> Option<String> {
-        let volume = || self.volumes().find(|(_, volume)| volume.node == node).map(|(name, _)| format!("volume {name}"));
+        let volume = || {
+            self.volumes()
+                .find(|(_, volume)| volume.node == node)
+                .map(|(name, _)| format!("volume {name}"))
+        };
         let copies = || {
-            let (_, copies) = self.repositories().find(|(_, copies)| !copies.is_over && copies.node() == Some(node))?;
+            let (_, copies) = self
+                .repositories()
+                .find(|(_, copies)| !copies.is_over && copies.node() == Some(node))?;
             Some(format!("backups of volume {}", copies.volume_name()))
         };
         let earlier = || {
-            let old = self.given_up_volumes().find(|old| !old.is_over && old.record.node == node)?;
+            let old =
+                self.given_up_volumes().find(|old| !old.is_over && old.record.node == node)?;
             Some(format!("data of volume {}", old.name))
         };
-        let standby = || self.standbys().find(|(_, one)| one.node == node).map(|(_, one)| format!("the standby of volume {}", one.name));
-        let docker = || self.nodes.get(&node)?.docker.as_ref().map(|_| "Docker's containers".to_owned());
+        let standby = || {
+            self.standbys()
+                .find(|(_, one)| one.node == node)
+                .map(|(_, one)| format!("the standby of volume {}", one.name))
+        };
+        let docker =
+            || self.nodes.get(&node)?.docker.as_ref().map(|_| "Docker's containers".to_owned());
         let folder = || {
             let written = |mount: &Mount| match &mount.source {
-                MountSource::Node(path) if !mount.read_only => Some(format!("the written folder {path}")),
+                MountSource::Node(path) if !mount.read_only => {
+                    Some(format!("the written folder {path}"))
+                }
                 _ => None,
             };
-            let containers = self.tasks.on(node).filter_map(|task| self.spec_of(task)?.container.as_ref());
+            let containers =
+                self.tasks.on(node).filter_map(|task| self.spec_of(task)?.container.as_ref());
             containers.flat_map(|container| &container.mounts).find_map(written)
         };
         let files = || self.tasks.on(node).find_map(|task| self.files_to_keep(task));
-        volume().or_else(copies).or_else(earlier).or_else(standby).or_else(docker).or_else(folder).or_else(files)
+        volume()
+            .or_else(copies)
+            .or_else(earlier)
+            .or_else(standby)
+            .or_else(docker)
+            .or_else(folder)
+            .or_else(files)
     }
 
-    /// The task's own files, if they count as data. They do not if its service expects tasks to come and go.
+    /// The task's own files, if they count as data. They do not if its service expects tasks to
+    /// come and go.
     fn files_to_keep(&self, task: &TaskRecord) -> Option<String> {
         let spec = self.spec_of(task).filter(|_| task.wanted && task.has_run())?;
         let container = spec.container.as_ref()?;
@@ -88,19 +132,36 @@ impl State {
             return Some(format!("the files of the stopped service {}", task.service));
         }
         let is_fixed = matches!(spec.replicas, Replicas::Count(_)) && spec.schedule.is_none();
-        container.own_data().first().filter(|_| is_fixed).map(|path| format!("{path} of a task of {}", task.service))
+        container
+            .own_data()
+            .first()
+            .filter(|_| is_fixed)
+            .map(|path| format!("{path} of a task of {}", task.service))
     }
 
     pub(in crate::logic::state) fn check_node_range(settings: &Settings) -> Result<(), String> {
-        let Settings { nodes: Some(range), min_nodes, max_nodes, .. } = settings else { return Ok(()) };
+        let Settings { nodes: Some(range), min_nodes, max_nodes, .. } = settings else {
+            return Ok(());
+        };
         if range.min == 0 || range.max < range.min {
-            return Err(format!("`nodes` needs 1 <= min <= max, not {} and {}", range.min, range.max));
+            return Err(format!(
+                "`nodes` needs 1 <= min <= max, not {} and {}",
+                range.min, range.max
+            ));
         }
         if range.max > *max_nodes {
-            return Err(format!("`nodes.max` is {}, but `max_nodes` allows {max_nodes} machines: raise `max_nodes`, too", range.max));
+            return Err(format!(
+                "`nodes.max` is {}, but `max_nodes` allows {max_nodes} machines: raise \
+                 `max_nodes`, too",
+                range.max
+            ));
         }
         if range.min < *min_nodes {
-            return Err(format!("`nodes.min` is {}, but services need {min_nodes} nodes (`min_nodes`): raise `nodes.min`", range.min));
+            return Err(format!(
+                "`nodes.min` is {}, but services need {min_nodes} nodes (`min_nodes`): raise \
+                 `nodes.min`",
+                range.min
+            ));
         }
         Ok(())
     }

@@ -1,4 +1,5 @@
-//! Who has which part of the cluster's range. The book has only offsets, so it stays valid if the range changes.
+//! Who has which part of the cluster's range. The book has only offsets, so it stays valid if the
+//! range changes.
 
 use disco_model::{
     base::ids::{NodeId, TaskNumber},
@@ -13,7 +14,8 @@ use std::{
 const BLOCK_SIZE: u16 = !BLOCK_MASK as u16 + 1;
 /// The part of a block that is for tasks.
 const FOR_TASKS: Range<u16> = 2..BLOCK_SIZE - 1;
-/// A removed node never says that its tasks have ended, so the oldest doubt must go at some time. No node takes its packets anyway.
+/// A removed node never says that its tasks have ended, so the oldest doubt must go at some time.
+/// No node takes its packets anyway.
 const DOUBTS_MAX: usize = 1024;
 /// With more free blocks than this, doubts cannot cover them all.
 const FEW_BLOCKS: usize = DOUBTS_MAX / 8;
@@ -82,7 +84,11 @@ impl AddressBook {
     }
 
     pub fn blocks_of(&self, service: &str) -> impl Iterator<Item = Ipv4Address> {
-        self.services.get(service).into_iter().flat_map(|holding| &holding.blocks).map(|block| self.at(*block))
+        self.services
+            .get(service)
+            .into_iter()
+            .flat_map(|holding| &holding.blocks)
+            .map(|block| self.at(*block))
     }
 
     /// The services that have blocks.
@@ -90,13 +96,15 @@ impl AddressBook {
         self.services.keys().map(String::as_str)
     }
 
-    /// Nodes get their addresses in a circle, so that of a removed node rests for as long as possible.
+    /// Nodes get their addresses in a circle, so that of a removed node rests for as long as
+    /// possible.
     pub(super) fn set_nodes<T>(&mut self, nodes: &BTreeMap<NodeId, T>) {
         self.nodes.retain(|node, _| nodes.contains_key(node));
         for node in nodes.keys() {
             let mut circle = (self.last_node + 1..BLOCKS.start as u16).chain(1..=self.last_node);
             if !self.nodes.contains_key(node)
-                && let Some(free) = circle.find(|offset| self.nodes.values().all(|taken| taken != offset))
+                && let Some(free) =
+                    circle.find(|offset| self.nodes.values().all(|taken| taken != offset))
             {
                 self.last_node = free;
                 self.nodes.insert(*node, free);
@@ -105,7 +113,8 @@ impl AddressBook {
     }
 
     fn unused_blocks(&self) -> impl ExactSizeIterator<Item = u16> {
-        (BLOCKS.start as u16 + self.blocks_used * BLOCK_SIZE..BLOCKS.end as u16).step_by(BLOCK_SIZE.into())
+        (BLOCKS.start as u16 + self.blocks_used * BLOCK_SIZE..BLOCKS.end as u16)
+            .step_by(BLOCK_SIZE.into())
     }
 
     fn free_blocks(&self) -> impl Iterator<Item = u16> {
@@ -133,10 +142,15 @@ impl AddressBook {
     }
 
     pub(super) fn keep_services(&mut self, stays: impl Fn(&str) -> bool) {
-        self.freed.extend(self.services.extract_if(.., |name, _| !stays(name)).flat_map(|(_, holding)| holding.blocks));
+        self.freed.extend(
+            self.services
+                .extract_if(.., |name, _| !stays(name))
+                .flat_map(|(_, holding)| holding.blocks),
+        );
     }
 
-    /// Frees the further blocks that have no task. Callers may remember addresses in them, so this is only for a shortage.
+    /// Frees the further blocks that have no task. Callers may remember addresses in them, so this
+    /// is only for a shortage.
     pub(super) fn free_spare_blocks(&mut self, of_tasks: impl Iterator<Item = Ipv4Address>) {
         let needed: BTreeSet<u16> = of_tasks.map(|address| offset_of(address.block())).collect();
         for Holding { blocks, vacated } in self.services.values_mut() {
@@ -145,12 +159,28 @@ impl AddressBook {
         }
     }
 
-    /// An address for a task of the service that is not among `taken`. It may lie in a block that is still free.
-    pub(in crate::logic::state) fn find(&self, service: &str, taken: impl Iterator<Item = Ipv4Address>) -> Option<Ipv4Address> {
-        let taken: BTreeSet<u16> = taken.map(offset_of).chain(self.doubts.iter().map(|doubt| doubt.offset)).collect();
+    /// An address for a task of the service that is not among `taken`. It may lie in a block that
+    /// is still free.
+    pub(in crate::logic::state) fn find(
+        &self,
+        service: &str,
+        taken: impl Iterator<Item = Ipv4Address>,
+    ) -> Option<Ipv4Address> {
+        let taken: BTreeSet<u16> =
+            taken.map(offset_of).chain(self.doubts.iter().map(|doubt| doubt.offset)).collect();
         let Holding { blocks, vacated } = self.services.get(service)?;
-        let all = blocks.iter().copied().chain(self.free_blocks()).flat_map(|block| FOR_TASKS.map(move |at| block + at));
-        vacated.iter().rev().copied().chain(all).find(|offset| !taken.contains(offset)).map(|offset| self.at(offset))
+        let all = blocks
+            .iter()
+            .copied()
+            .chain(self.free_blocks())
+            .flat_map(|block| FOR_TASKS.map(move |at| block + at));
+        vacated
+            .iter()
+            .rev()
+            .copied()
+            .chain(all)
+            .find(|offset| !taken.contains(offset))
+            .map(|offset| self.at(offset))
     }
 
     /// Records that a task has got an address from `find`.
@@ -164,7 +194,10 @@ impl AddressBook {
     }
 
     pub(super) fn vacate(&mut self, service: &str, address: Ipv4Address) {
-        self.services.get_mut(service).into_iter().for_each(|holding| holding.vacated.push(offset_of(address)));
+        self.services
+            .get_mut(service)
+            .into_iter()
+            .for_each(|holding| holding.vacated.push(offset_of(address)));
     }
 
     pub(super) fn doubt(&mut self, address: Ipv4Address, node: NodeId, newest: TaskNumber) {
@@ -174,7 +207,8 @@ impl AddressBook {
         self.doubts.push_back(QuarantinedAddress { offset: offset_of(address), node, newest });
     }
 
-    /// A node takes up a task only after it has stored the orders with it, and has ended all tasks that are not in these orders.
+    /// A node takes up a task only after it has stored the orders with it, and has ended all tasks
+    /// that are not in these orders.
     pub(in crate::logic::state) fn end_doubts(&mut self, node: NodeId, reported: TaskNumber) {
         self.doubts.retain(|doubt| doubt.node != node || reported <= doubt.newest);
     }

@@ -1,19 +1,22 @@
-//! Stores TLS certificates and the orders for them. The state itself refuses an order if another one is in progress for the name, or if the
-//! order comes too early. This ensures that neither a faulty plan nor a former leader can exceed the rate limits of a certificate
-//! authority. Exceeding them would leave a name without a certificate for a week.
+//! Stores TLS certificates and the orders for them. The state itself refuses an order if another
+//! one is in progress for the name, or if the order comes too early. This ensures that neither a
+//! faulty plan nor a former leader can exceed the rate limits of a certificate authority. Exceeding
+//! them would leave a name without a certificate for a week.
 
 use crate::logic::state::{ClockSetBack, State, apply::CommandOutcome, events::bounded};
 use disco_model::{
     base::{
         codec,
         limits::{
-            CERTIFICATE_CHAIN_BYTES_MAX, CERTIFICATE_ENDS_SOON_MS, CERTIFICATES_COUNTED_MS, CERTIFICATES_PER_NAME_MAX, EVENT_TEXT_BYTES_MAX,
+            CERTIFICATE_CHAIN_BYTES_MAX, CERTIFICATE_ENDS_SOON_MS, CERTIFICATES_COUNTED_MS,
+            CERTIFICATES_PER_NAME_MAX, EVENT_TEXT_BYTES_MAX,
         },
         units::utc,
     },
     network::{
         certificate::{
-            AcmeAccount, CertificateChange, CertificateOrder, CertificateProblem, CertificateRecord, FinalizedOrder, IssuedCertificate,
+            AcmeAccount, CertificateChange, CertificateOrder, CertificateProblem,
+            CertificateRecord, FinalizedOrder, IssuedCertificate,
         },
         public::is_wildcard,
     },
@@ -35,34 +38,50 @@ impl State {
         self.certificates.as_ref()?.account.as_ref()
     }
 
-    pub(in crate::logic::state) fn change_certificate(&mut self, change: CertificateChange) -> CommandOutcome {
+    pub(in crate::logic::state) fn change_certificate(
+        &mut self,
+        change: CertificateChange,
+    ) -> CommandOutcome {
         match change {
-            CertificateChange::Account(account) => match &mut self.certificates.get_or_insert_default().account {
-                Some(_) => stale("the cluster has an account already"),
-                none => {
-                    *none = Some(account);
-                    CommandOutcome::Done
+            CertificateChange::Account(account) => {
+                match &mut self.certificates.get_or_insert_default().account {
+                    Some(_) => stale("the cluster has an account already"),
+                    none => {
+                        *none = Some(account);
+                        CommandOutcome::Done
+                    }
                 }
-            },
-            CertificateChange::Ordered { name, authority, url, key } => self.certificate_ordered(name, authority, url, key),
+            }
+            CertificateChange::Ordered { name, authority, url, key } => {
+                self.certificate_ordered(name, authority, url, key)
+            }
             CertificateChange::Finalize { name, url } => self.certificate_finalize(&name, &url),
             CertificateChange::Issued { name, url, chain, from_ms, until_ms } => {
                 self.certificate_issued(&name, &url, chain, from_ms, until_ms)
             }
-            CertificateChange::Failed { name, why, wait_ms } => self.certificate_failed(name, &why, wait_ms),
+            CertificateChange::Failed { name, why, wait_ms } => {
+                self.certificate_failed(name, &why, wait_ms)
+            }
             CertificateChange::Forget(name) => {
-                let known = self.certificates.as_mut().and_then(|certificates| certificates.by_name.remove(&name));
+                let known = self
+                    .certificates
+                    .as_mut()
+                    .and_then(|certificates| certificates.by_name.remove(&name));
                 CommandOutcome::Existed(known.is_some())
             }
             CertificateChange::Brought { name, source, chain, key, from_ms, until_ms } => {
                 if chain.len() > CERTIFICATE_CHAIN_BYTES_MAX {
-                    return CommandOutcome::refused("limit", format!("a certificate has at most {CERTIFICATE_CHAIN_BYTES_MAX} bytes"));
+                    return CommandOutcome::refused(
+                        "limit",
+                        format!("a certificate has at most {CERTIFICATE_CHAIN_BYTES_MAX} bytes"),
+                    );
                 }
                 let record = match self.certificate_entry(name.clone()) {
                     Ok(record) => record,
                     Err(refused) => return refused,
                 };
-                record.issued = Some(IssuedCertificate { authority: source, chain, key, from_ms, until_ms });
+                record.issued =
+                    Some(IssuedCertificate { authority: source, chain, key, from_ms, until_ms });
                 (record.problem, record.order) = (None, None);
                 self.event("certificate.ready", &name, &format!("valid until {}", utc(until_ms)));
                 CommandOutcome::Done
@@ -74,7 +93,12 @@ impl State {
                 };
                 let why = bounded(&why, EVENT_TEXT_BYTES_MAX);
                 let is_news = record.problem.as_ref().is_none_or(|before| before.why != why);
-                record.problem = Some(CertificateProblem { why: why.clone(), failed: 0, not_before_ms: again_ms, source: Some(source) });
+                record.problem = Some(CertificateProblem {
+                    why: why.clone(),
+                    failed: 0,
+                    not_before_ms: again_ms,
+                    source: Some(source),
+                });
                 if is_news {
                     self.event("certificate.failing", &name, &why);
                 }
@@ -88,25 +112,30 @@ impl State {
         self.services.values().find_map(|service| {
             let spec = service.spec();
             let secret = spec.public.as_ref()?.certificate.as_ref()?;
-            spec.public_hosts().any(|name| name == host).then(|| SecretName::new(ProjectName::of(&service.name), secret))
+            spec.public_hosts()
+                .any(|name| name == host)
+                .then(|| SecretName::new(ProjectName::of(&service.name), secret))
         })
     }
 
-    /// A text that identifies the current value of a secret. A certificate that was read from the secret stores this text in place of an
-    /// authority's URL. `None`: the secret is not set.
+    /// A text that identifies the current value of a secret. A certificate that was read from the
+    /// secret stores this text in place of an authority's URL. `None`: the secret is not set.
     pub fn source_of(&self, secret: &SecretName) -> Option<String> {
         let sealed = &self.secrets.as_ref()?.get(secret)?.sealed;
         Some(format!("secret {:016x}", codec::fingerprint(sealed)))
     }
 
-    /// Returns a message for the user that says why a name has no certificate, or why its certificate will expire soon.
+    /// Returns a message for the user that says why a name has no certificate, or why its
+    /// certificate will expire soon.
     pub(crate) fn certificate_problem(&self, host: &str, now_ms: u64) -> Option<String> {
         let record = self.certificate(host);
         let problem = record.and_then(|record| record.problem.as_ref());
         let Some(secret) = self.own_certificate(host) else {
             if is_wildcard(host) && !self.sets_dns() {
                 return Some(
-                    "for a name with `*`, an authority wants a DNS record as proof: set the option `dns`, or bring a certificate".into(),
+                    "for a name with `*`, an authority wants a DNS record as proof: set the \
+                     option `dns`, or bring a certificate"
+                        .into(),
                 );
             }
             return Some(problem.filter(|problem| problem.source.is_none())?.why.clone());
@@ -116,49 +145,77 @@ impl State {
             return Some(format!("the secret `{}` cannot be used: {}", secret.name, problem.why));
         }
         let issued = record?.issued.as_ref().filter(|issued| issued.authority == source)?;
-        let soon_ms = CERTIFICATE_ENDS_SOON_MS.min(issued.until_ms.saturating_sub(issued.from_ms) / 3);
-        let ends = || format!("the one in the secret `{}` ends at {}: set a new one", secret.name, utc(issued.until_ms));
+        let soon_ms =
+            CERTIFICATE_ENDS_SOON_MS.min(issued.until_ms.saturating_sub(issued.from_ms) / 3);
+        let ends = || {
+            format!(
+                "the one in the secret `{}` ends at {}: set a new one",
+                secret.name,
+                utc(issued.until_ms)
+            )
+        };
         (issued.until_ms < now_ms.saturating_add(soon_ms)).then(ends)
     }
 
     /// The record of a name. Creates it if it does not exist and there is room for it.
-    fn certificate_entry(&mut self, name: String) -> Result<&mut CertificateRecord, CommandOutcome> {
+    fn certificate_entry(
+        &mut self,
+        name: String,
+    ) -> Result<&mut CertificateRecord, CommandOutcome> {
         let certificates_max = self.capacity().certificates;
         let certificates = self.certificates.get_or_insert_default();
-        if certificates.by_name.len() >= certificates_max && !certificates.by_name.contains_key(&name) {
-            return Err(CommandOutcome::refused("limit", format!("a cluster keeps at most {certificates_max} certificates")));
+        if certificates.by_name.len() >= certificates_max
+            && !certificates.by_name.contains_key(&name)
+        {
+            return Err(CommandOutcome::refused(
+                "limit",
+                format!("a cluster keeps at most {certificates_max} certificates"),
+            ));
         }
         Ok(certificates.by_name.entry(name).or_default())
     }
 
-    fn certificate_ordered(&mut self, name: String, authority: String, url: String, key: Vec<u8>) -> CommandOutcome {
+    fn certificate_ordered(
+        &mut self,
+        name: String,
+        authority: String,
+        url: String,
+        key: Vec<u8>,
+    ) -> CommandOutcome {
         let since_ms = self.stamp_ms;
-        if self.certificate(&name).is_some_and(|record| record.order_at(&authority).is_some() || !record.may_order(&authority, since_ms)) {
+        if self.certificate(&name).is_some_and(|record| {
+            record.order_at(&authority).is_some() || !record.may_order(&authority, since_ms)
+        }) {
             return stale("a certificate for this name cannot be ordered now");
         }
         let record = match self.certificate_entry(name) {
             Ok(record) => record,
             Err(refused) => return refused,
         };
-        record.order = Some(CertificateOrder { authority, url, key, since_ms, is_finalized: false });
+        record.order =
+            Some(CertificateOrder { authority, url, key, since_ms, is_finalized: false });
         CommandOutcome::Done
     }
 
     fn certificate_finalize(&mut self, name: &str, url: &str) -> CommandOutcome {
         let at_ms = self.stamp_ms;
-        let record = self.certificates.as_mut().and_then(|certificates| certificates.by_name.get_mut(name));
-        let Some(record) = record.filter(|record| record.order.as_ref().is_some_and(|order| order.url == url && !order.is_finalized))
-        else {
+        let record =
+            self.certificates.as_mut().and_then(|certificates| certificates.by_name.get_mut(name));
+        let Some(record) = record.filter(|record| {
+            record.order.as_ref().is_some_and(|order| order.url == url && !order.is_finalized)
+        }) else {
             return stale("this order is over");
         };
         let authority = record.order.as_ref().expect("checked above").authority.clone();
         if !record.may_issue(&authority, at_ms) {
             return stale("too many certificates were issued for this name lately");
         }
-        // The rate limit needs only the newest records of each authority, so drop older records. The list stays short, because another
-        // authority is added to it only if the user changes the option `certificates`.
+        // The rate limit needs only the newest records of each authority, so drop older records.
+        // The list stays short, because another authority is added to it only if the user changes
+        // the option `certificates`.
         let of_authority = |one: &FinalizedOrder| one.authority == authority;
-        if record.finalized.iter().filter(|one| of_authority(one)).count() >= CERTIFICATES_PER_NAME_MAX
+        if record.finalized.iter().filter(|one| of_authority(one)).count()
+            >= CERTIFICATES_PER_NAME_MAX
             && let Some(oldest) = record.finalized.iter().position(of_authority)
         {
             record.finalized.remove(oldest);
@@ -169,24 +226,46 @@ impl State {
         CommandOutcome::Done
     }
 
-    fn certificate_issued(&mut self, name: &str, url: &str, chain: String, from_ms: u64, until_ms: u64) -> CommandOutcome {
+    fn certificate_issued(
+        &mut self,
+        name: &str,
+        url: &str,
+        chain: String,
+        from_ms: u64,
+        until_ms: u64,
+    ) -> CommandOutcome {
         if chain.len() > CERTIFICATE_CHAIN_BYTES_MAX {
-            return CommandOutcome::refused("limit", format!("a certificate has at most {CERTIFICATE_CHAIN_BYTES_MAX} bytes"));
+            return CommandOutcome::refused(
+                "limit",
+                format!("a certificate has at most {CERTIFICATE_CHAIN_BYTES_MAX} bytes"),
+            );
         }
-        let record = self.certificates.as_mut().and_then(|certificates| certificates.by_name.get_mut(name));
+        let record =
+            self.certificates.as_mut().and_then(|certificates| certificates.by_name.get_mut(name));
         let Some((record, order)) = record.and_then(|record| {
             let order = record.order.take_if(|order| order.url == url)?;
             Some((record, order))
         }) else {
             return stale("this order is over");
         };
-        record.issued = Some(IssuedCertificate { authority: order.authority, chain, key: order.key, from_ms, until_ms });
+        record.issued = Some(IssuedCertificate {
+            authority: order.authority,
+            chain,
+            key: order.key,
+            from_ms,
+            until_ms,
+        });
         record.problem = None;
         self.event("certificate.ready", name, &format!("valid until {}", utc(until_ms)));
         CommandOutcome::Done
     }
 
-    fn certificate_failed(&mut self, name: String, why: &str, wait_ms: Option<u64>) -> CommandOutcome {
+    fn certificate_failed(
+        &mut self,
+        name: String,
+        why: &str,
+        wait_ms: Option<u64>,
+    ) -> CommandOutcome {
         let now = self.stamp_ms;
         let record = match self.certificate_entry(name.clone()) {
             Ok(record) => record,
@@ -195,7 +274,8 @@ impl State {
         let why = bounded(why, EVENT_TEXT_BYTES_MAX);
         let before = record.problem.take();
         let is_news = before.as_ref().is_none_or(|before| before.why != why);
-        let (failed, not_before_ms) = before.map_or((0, 0), |before| (before.failed, before.not_before_ms));
+        let (failed, not_before_ms) =
+            before.map_or((0, 0), |before| (before.failed, before.not_before_ms));
         record.problem = Some(match wait_ms {
             Some(wait_ms) => {
                 record.order = None;

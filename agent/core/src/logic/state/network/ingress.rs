@@ -1,4 +1,5 @@
-//! Public names: which service has which name, and what a node must know to serve these names (`agent/model/src/network/ingress.rs`).
+//! Public names: which service has which name, and what a node must know to serve these names
+//! (`agent/model/src/network/ingress.rs`).
 
 use crate::logic::state::{State, apply::CommandOutcome};
 use disco_model::{
@@ -24,14 +25,24 @@ use std::collections::{BTreeMap, BTreeSet};
 impl State {
     /// Whether the node serves the public names of the cluster's services.
     pub(crate) fn serves_public_names(&self, node: NodeId) -> bool {
-        let is_labelled = |node: &NodeId| self.nodes.get(node).is_some_and(|node| node.labels.contains_key(INGRESS_LABEL));
+        let is_labelled = |node: &NodeId| {
+            self.nodes.get(node).is_some_and(|node| node.labels.contains_key(INGRESS_LABEL))
+        };
         // Such a node gets the keys of the certificates, and sees what visitors send.
-        let is_trusted = self.nodes.get(&node).is_some_and(|node| !disco_model::machines::node_image::is_volunteer(node));
+        let is_trusted = self
+            .nodes
+            .get(&node)
+            .is_some_and(|node| !disco_model::machines::node_image::is_volunteer(node));
         is_trusted && (is_labelled(&node) || !self.nodes.keys().any(is_labelled))
     }
 
-    /// What the node needs to know to serve public names; empty if the node serves none. `open` decrypts a secret.
-    pub fn ingress_of(&self, node: NodeId, open: impl Fn(&SecretName) -> Option<SecretValue>) -> IngressTable {
+    /// What the node needs to know to serve public names; empty if the node serves none. `open`
+    /// decrypts a secret.
+    pub fn ingress_of(
+        &self,
+        node: NodeId,
+        open: impl Fn(&SecretName) -> Option<SecretValue>,
+    ) -> IngressTable {
         if !self.serves_public_names(node) {
             return IngressTable::default();
         }
@@ -41,8 +52,11 @@ impl State {
         let mut listening = |service: &str, port: u16| {
             let mut tasks = self.listening(service, port);
             // A task that drains alone must not get further requests.
-            let is_replaced = self.services.get(service).is_some_and(|service| self.is_being_replaced(service));
-            if is_replaced && !tasks.contains(&NO_TASK) && self.tasks_of(service).all(|task| !task.wanted || !tasks.contains(&task.number))
+            let is_replaced =
+                self.services.get(service).is_some_and(|service| self.is_being_replaced(service));
+            if is_replaced
+                && !tasks.contains(&NO_TASK)
+                && self.tasks_of(service).all(|task| !task.wanted || !tasks.contains(&task.number))
             {
                 tasks.clear();
                 held.insert((service.to_owned(), port));
@@ -52,24 +66,30 @@ impl State {
         for (service, spec) in self.services.iter().map(|(name, service)| (name, service.spec())) {
             let Some(public) = &spec.public else { continue };
             if let Some(logs) = spec.logs.as_deref().filter(|logs| logs.requests == Some(true)) {
-                let secrets =
-                    logs.secrets().filter_map(|name| Some((name.clone(), open(&SecretName::new(ProjectName::of(service), name))?)));
+                let secrets = logs.secrets().filter_map(|name| {
+                    Some((name.clone(), open(&SecretName::new(ProjectName::of(service), name))?))
+                });
                 request_logs.insert(service.clone(), (logs.clone(), secrets.collect()));
             }
             for route in public.all_routes().iter() {
-                // If the password's secret is not set, use an empty list of logins. An empty list refuses every visitor, whereas no list
-                // would admit everybody.
-                let logins =
-                    |name: &String| open(&SecretName::new(ProjectName::of(service), name)).unwrap_or_else(|| SecretValue::new(Vec::new()));
+                // If the password's secret is not set, use an empty list of logins. An empty list
+                // refuses every visitor, whereas no list would admit everybody.
+                let logins = |name: &String| {
+                    open(&SecretName::new(ProjectName::of(service), name))
+                        .unwrap_or_else(|| SecretValue::new(Vec::new()))
+                };
                 let logins = route.password.as_ref().map(logins);
                 let port = route.port.or_else(|| self.first_port(spec)).unwrap_or_default();
                 let tasks = listening(service, port);
-                let mut options = (route.options != RouteOptions::default()).then(|| Box::new(route.options.clone()));
-                // Another project may have removed the auth service. The route then stays, and lets nobody in.
-                let auth_tasks = options.as_mut().and_then(|options| options.auth.as_mut()).map(|auth| {
-                    auth.port = self.auth_port(auth).unwrap_or_default();
-                    listening(&auth.service, auth.port)
-                });
+                let mut options = (route.options != RouteOptions::default())
+                    .then(|| Box::new(route.options.clone()));
+                // Another project may have removed the auth service. The route then stays, and lets
+                // nobody in.
+                let auth_tasks =
+                    options.as_mut().and_then(|options| options.auth.as_mut()).map(|auth| {
+                        auth.port = self.auth_port(auth).unwrap_or_default();
+                        listening(&auth.service, auth.port)
+                    });
                 routes.extend(route.names.iter().map(|name| IngressRoute {
                     name: name.clone(),
                     service: service.clone(),
@@ -85,13 +105,28 @@ impl State {
             }
         }
         let trusted_proxies = self.settings.trusted_proxies.clone().filter(|_| !routes.is_empty());
-        let network = self.addresses.as_ref().filter(|_| !routes.is_empty()).map(|book| AddressRange::of(book.range.ip().into(), 16));
-        IngressTable { routes, trusted_proxies, network, request_logs, held: held.into_iter().collect(), ..IngressTable::default() }
+        let network = self
+            .addresses
+            .as_ref()
+            .filter(|_| !routes.is_empty())
+            .map(|book| AddressRange::of(book.range.ip().into(), 16));
+        IngressTable {
+            routes,
+            trusted_proxies,
+            network,
+            request_logs,
+            held: held.into_iter().collect(),
+            ..IngressTable::default()
+        }
     }
 
     /// The healthy tasks that take connections at this port.
     fn listening(&self, service: &str, port: u16) -> Vec<TaskNumber> {
-        let endpoints = self.target(service).endpoints.into_iter().filter(|endpoint| endpoint.ports.contains_key(&port));
+        let endpoints = self
+            .target(service)
+            .endpoints
+            .into_iter()
+            .filter(|endpoint| endpoint.ports.contains_key(&port));
         endpoints
             .map(|endpoint| endpoint.task)
             .filter(|task| *task == NO_TASK || self.tasks[task].seen.state == TaskState::Running)
@@ -105,21 +140,33 @@ impl State {
 
     /// The services that decide about visitors, with the ports at which they are asked.
     pub(in crate::logic::state) fn auth_ports(&self) -> BTreeMap<&str, BTreeSet<u16>> {
-        let auths = self.services.values().flat_map(|service| &service.spec().public).flat_map(|public| public.auths());
+        let auths = self
+            .services
+            .values()
+            .flat_map(|service| &service.spec().public)
+            .flat_map(|public| public.auths());
         let mut ports: BTreeMap<&str, BTreeSet<u16>> = BTreeMap::new();
         auths.for_each(|auth| ports.entry(&auth.service).or_default().extend(self.auth_port(auth)));
         ports
     }
 
-    pub(in crate::logic::state) fn node_visitors(&mut self, id: NodeId, trouble: VisitorProblem) -> CommandOutcome {
+    pub(in crate::logic::state) fn node_visitors(
+        &mut self,
+        id: NodeId,
+        trouble: VisitorProblem,
+    ) -> CommandOutcome {
         let Some(node) = self.nodes.get(&id).map(|node| node.name.clone()) else {
             return CommandOutcome::refused("not_found", format!("no node {id}"));
         };
         match trouble {
-            VisitorProblem::Limit(limit) => self.event("ingress.full", &node, &limit.problem(node.clone()).to_string()),
-            VisitorProblem::Restart => {
-                self.event("ingress.restarted", &node, "`discod ingress` has died and lost its connections: see the node's log")
+            VisitorProblem::Limit(limit) => {
+                self.event("ingress.full", &node, &limit.problem(node.clone()).to_string())
             }
+            VisitorProblem::Restart => self.event(
+                "ingress.restarted",
+                &node,
+                "`discod ingress` has died and lost its connections: see the node's log",
+            ),
         }
         CommandOutcome::Done
     }
@@ -139,79 +186,116 @@ impl State {
         self.settings.seeds.as_ref().is_some_and(|seeds| seeds.has_function && seeds.at == name)
     }
 
-    pub(in crate::logic::state) fn dns_names_change(&mut self, name: String, is_set: bool) -> CommandOutcome {
+    pub(in crate::logic::state) fn dns_names_change(
+        &mut self,
+        name: String,
+        is_set: bool,
+    ) -> CommandOutcome {
         let dns_names_max = self.capacity().dns_names;
         let names = self.dns_names.get_or_insert_default();
         if !is_set {
             return CommandOutcome::Existed(names.remove(&name));
         }
         if names.len() >= dns_names_max && !names.contains(&name) {
-            return CommandOutcome::refused("limit", format!("the cluster sets the DNS records of at most {dns_names_max} names"));
+            return CommandOutcome::refused(
+                "limit",
+                format!("the cluster sets the DNS records of at most {dns_names_max} names"),
+            );
         }
         names.insert(name);
         CommandOutcome::Done
     }
 
-    /// Checks the public names of a declaration. `services` are all services that the project will have, with full names.
+    /// Checks the public names of a declaration. `services` are all services that the project will
+    /// have, with full names.
     ///
     /// # Errors
-    /// Two services have conflicting public names or certificates, or there are too many public names.
-    pub fn check_public(&self, project: &ProjectName, services: &BTreeMap<String, ServiceSpec>) -> Result<(), String> {
+    /// Two services have conflicting public names or certificates, or there are too many public
+    /// names.
+    pub fn check_public(
+        &self,
+        project: &ProjectName,
+        services: &BTreeMap<String, ServiceSpec>,
+    ) -> Result<(), String> {
         let public_names_max = self.capacity().public_names;
         let public_hosts_max = self.capacity().public_hosts;
         let others = self.services.values().filter(|service| !project.owns(&service.name));
         let others = others.map(|service| (service.name.as_str(), service.spec()));
         let mut known: BTreeMap<&PublicName, &str> = BTreeMap::new();
         let mut own: BTreeMap<&str, (&str, SecretName)> = BTreeMap::new();
-        for (service, spec) in others.chain(services.iter().map(|(name, spec)| (name.as_str(), spec))) {
+        for (service, spec) in
+            others.chain(services.iter().map(|(name, spec)| (name.as_str(), spec)))
+        {
             for name in spec.public.iter().flat_map(|public| &public.names) {
                 if let Some(other) = known.insert(name, service) {
                     let other = project.short_name(other);
                     let service = project.short_name(service);
-                    let name = if name.host.is_empty() { "`public: true`".to_owned() } else { format!("the public name {name}") };
+                    let name = if name.host.is_empty() {
+                        "`public: true`".to_owned()
+                    } else {
+                        format!("the public name {name}")
+                    };
                     return Err(format!("the services `{other}` and `{service}` both have {name}"));
                 }
             }
             let certificate = spec.public.as_ref().and_then(|public| public.certificate.as_ref());
             let secret = certificate.map(|name| SecretName::new(ProjectName::of(service), name));
-            for (host, secret) in spec.public_hosts().filter_map(|host| Some((host, secret.clone()?))) {
+            for (host, secret) in
+                spec.public_hosts().filter_map(|host| Some((host, secret.clone()?)))
+            {
                 if let Some((other, known)) = own.insert(host, (service, secret.clone()))
                     && known != secret
                 {
                     let other = project.short_name(other);
                     let service = project.short_name(service);
-                    return Err(format!("the services `{other}` and `{service}` bring different certificates for {host}"));
+                    return Err(format!(
+                        "the services `{other}` and `{service}` bring different certificates for \
+                         {host}"
+                    ));
                 }
             }
         }
-        // If a service supplies its own certificate for a host, no other project may use that host. Otherwise one project could replace the
-        // certificate of another project, or stop its renewal.
+        // If a service supplies its own certificate for a host, no other project may use that host.
+        // Otherwise one project could replace the certificate of another project, or stop its
+        // renewal.
         for (name, service) in &known {
-            let Some((other, _)) = own.get(name.host.as_str()).filter(|(other, _)| ProjectName::of(other) != ProjectName::of(service))
+            let Some((other, _)) = own
+                .get(name.host.as_str())
+                .filter(|(other, _)| ProjectName::of(other) != ProjectName::of(service))
             else {
                 continue;
             };
             let other = project.short_name(other);
             let service = project.short_name(service);
             let host = &name.host;
-            return Err(format!("the service `{other}` brings a certificate for {host}, which `{service}` of another project has too"));
+            return Err(format!(
+                "the service `{other}` brings a certificate for {host}, which `{service}` of \
+                 another project has too"
+            ));
         }
-        // A name with `*` must not cover a name of another project. Otherwise the other project would receive visitors and cookies that are
-        // meant for the wildcard name, and could serve them under the wildcard's certificate.
+        // A name with `*` must not cover a name of another project. Otherwise the other project
+        // would receive visitors and cookies that are meant for the wildcard name, and could serve
+        // them under the wildcard's certificate.
         for (wide, owner) in known.iter().filter(|(name, _)| name.host.starts_with("*.")) {
-            let is_covered = |name: &PublicName| name.host.split_once('.').is_some_and(|(_, rest)| rest == &wide.host[2..]);
-            if let Some((name, service)) =
-                known.iter().find(|(name, service)| is_covered(name) && ProjectName::of(service) != ProjectName::of(owner))
-            {
+            let is_covered = |name: &PublicName| {
+                name.host.split_once('.').is_some_and(|(_, rest)| rest == &wide.host[2..])
+            };
+            if let Some((name, service)) = known.iter().find(|(name, service)| {
+                is_covered(name) && ProjectName::of(service) != ProjectName::of(owner)
+            }) {
                 let owner = project.short_name(owner);
                 let service = project.short_name(service);
-                return Err(format!("the service `{owner}` has {wide}, which includes {name} of `{service}` in another project"));
+                return Err(format!(
+                    "the service `{owner}` has {wide}, which includes {name} of `{service}` in \
+                     another project"
+                ));
             }
         }
         let hosts: BTreeSet<&str> = known.keys().map(|name| name.host.as_str()).collect();
         if hosts.len() > public_hosts_max || known.len() > public_names_max {
             return Err(format!(
-                "the services would have {} public names on {} hosts, but at most {public_names_max} on {public_hosts_max} are allowed",
+                "the services would have {} public names on {} hosts, but at most \
+                 {public_names_max} on {public_hosts_max} are allowed",
                 known.len(),
                 hosts.len()
             ));

@@ -1,5 +1,6 @@
-//! Computes a node's link table from the state. A link lets a task connect to another service on any node, and the table lists the
-//! connections that the node must forward (`agent/model/src/network/link.rs`).
+//! Computes a node's link table from the state. A link lets a task connect to another service on
+//! any node, and the table lists the connections that the node must forward
+//! (`agent/model/src/network/link.rs`).
 
 use crate::logic::{kinds, state::State};
 use disco_model::{
@@ -23,19 +24,39 @@ impl State {
         let serving = || self.tasks.on(node).filter(|task| self.serves(task));
         let here: BTreeSet<&str> = serving().map(|task| task.service.as_str()).collect();
         // Between tasks that have an attachment, `network` says it all.
-        let mut fixed: BTreeSet<&str> = serving().filter(|task| task.seen.attachment.is_none()).map(|task| task.service.as_str()).collect();
-        let is_in_docker = |spec: &ServiceSpec| self.docker_container(spec).is_some_and(|(host, _)| host.id == node);
+        let mut fixed: BTreeSet<&str> = serving()
+            .filter(|task| task.seen.attachment.is_none())
+            .map(|task| task.service.as_str())
+            .collect();
+        let is_in_docker = |spec: &ServiceSpec| {
+            self.docker_container(spec).is_some_and(|(host, _)| host.id == node)
+        };
         if let Some(node) = self.nodes.get(&node).filter(|node| node.docker.is_some()) {
-            table.containers = self.containers_sought(node).into_iter().map(|name| (name.clone(), None)).collect();
-            fixed.extend(self.services.values().filter(|service| is_in_docker(service.spec())).map(|service| service.name.as_str()));
+            table.containers =
+                self.containers_sought(node).into_iter().map(|name| (name.clone(), None)).collect();
+            fixed.extend(
+                self.services
+                    .values()
+                    .filter(|service| is_in_docker(service.spec()))
+                    .map(|service| service.name.as_str()),
+            );
         }
         let mut callers: BTreeMap<(&str, &str), BTreeSet<NodeId>> = BTreeMap::new();
         let calls_here = |spec: &ServiceSpec| {
-            spec.linked().map(|target| self.reached_as(target)).any(|target| fixed.contains(target) || here.contains(target))
+            spec.linked()
+                .map(|target| self.reached_as(target))
+                .any(|target| fixed.contains(target) || here.contains(target))
         };
-        let elsewhere = self.services_with(calls_here).into_iter().flat_map(|name| self.tasks_of(name)).filter(|task| task.node != node);
-        // A task that is told to stop keeps its links, because it may save its work in another service.
-        for task in self.tasks.on(node).chain(elsewhere).filter(|task| task.wanted || self.is_alive(task)) {
+        let elsewhere = self
+            .services_with(calls_here)
+            .into_iter()
+            .flat_map(|name| self.tasks_of(name))
+            .filter(|task| task.node != node);
+        // A task that is told to stop keeps its links, because it may save its work in another
+        // service.
+        for task in
+            self.tasks.on(node).chain(elsewhere).filter(|task| task.wanted || self.is_alive(task))
+        {
             let is_fixed = task.seen.attachment.is_none();
             let links = self.spec_of(task).and_then(|spec| spec.links.as_ref());
             for (index, (name, target)) in links.into_iter().flatten().enumerate() {
@@ -43,19 +64,31 @@ impl State {
                 if fixed.contains(target) || (is_fixed && here.contains(target)) {
                     callers.entry((&task.service, target)).or_default().insert(task.node);
                 }
-                // A task that has ended needs no links. Its network is gone, so its node could not open them.
+                // A task that has ended needs no links. Its network is gone, so its node could not
+                // open them.
                 if is_fixed && task.node == node && !task.seen.state.ended() {
                     let service = task.service.clone();
                     let name = name.clone();
                     let target = target.to_owned();
                     // `check_service` limits the number of links.
-                    table.links.push(Link { task: task.number, service, name, index: index as u8, target });
+                    table.links.push(Link {
+                        task: task.number,
+                        service,
+                        name,
+                        index: index as u8,
+                        target,
+                    });
                 }
             }
         }
-        // Skip the ports that this node's own tasks occupy. Of services that share a port since an earlier release, the first gets it.
+        // Skip the ports that this node's own tasks occupy. Of services that share a port since an
+        // earlier release, the first gets it.
         let mut used: BTreeMap<Option<u16>, Vec<&PortSpec>> = BTreeMap::new();
-        for port in serving().filter(|task| task.wanted).filter_map(|task| self.spec_of(task)).flat_map(|spec| &spec.ports) {
+        for port in serving()
+            .filter(|task| task.wanted)
+            .filter_map(|task| self.spec_of(task))
+            .flat_map(|spec| &spec.ports)
+        {
             used.entry(port.public).or_default().push(port);
         }
         let auth_ports = self.auth_ports();
@@ -68,16 +101,28 @@ impl State {
                 callers.entry(("", name)).or_default();
             }
             if here.contains(name.as_str()) {
-                // The other nodes forward traffic to the tasks here: visitors' requests, and connections to the service's public ports.
+                // The other nodes forward traffic to the tasks here: visitors' requests, and
+                // connections to the service's public ports.
                 if is_visited || self.public_ports(spec).any(|port| !port.udp) {
                     callers.entry(("", name)).or_default();
                 }
                 continue;
             }
             // The proxy carries no UDP.
-            for port in spec.ports.iter().filter(|port| !port.udp || self.tasks_of(name).any(TaskRecord::is_routed)) {
-                let Some(published) = PublishedPort::of(name, port).filter(|_| !port.is_host_mode()) else { continue };
-                if self.ports_in_use(name, node).any(|found| found.port == published && !found.only_ipv6) {
+            for port in spec
+                .ports
+                .iter()
+                .filter(|port| !port.udp || self.tasks_of(name).any(TaskRecord::is_routed))
+            {
+                let Some(published) =
+                    PublishedPort::of(name, port).filter(|_| !port.is_host_mode())
+                else {
+                    continue;
+                };
+                if self
+                    .ports_in_use(name, node)
+                    .any(|found| found.port == published && !found.only_ipv6)
+                {
                     continue;
                 }
                 let rivals = used.entry(port.public).or_default();
@@ -88,38 +133,72 @@ impl State {
             }
         }
         self.add_ports(node, &mut table);
-        let addresses = self.services.values().flat_map(|service| &service.spec().ports).filter_map(|port| port.at.as_ref());
+        let addresses = self
+            .services
+            .values()
+            .flat_map(|service| &service.spec().ports)
+            .filter_map(|port| port.at.as_ref());
         table.port_addresses = BTreeSet::from_iter(addresses).into_iter().cloned().collect();
-        let to_caller = |((service, target), nodes): ((&str, &str), BTreeSet<NodeId>)| AllowedCaller {
-            service: service.to_owned(),
-            target: target.to_owned(),
-            nodes: nodes.into_iter().collect(),
-        };
+        let to_caller =
+            |((service, target), nodes): ((&str, &str), BTreeSet<NodeId>)| AllowedCaller {
+                service: service.to_owned(),
+                target: target.to_owned(),
+                nodes: nodes.into_iter().collect(),
+            };
         table.callers = callers.into_iter().map(to_caller).collect();
-        let mut names: BTreeSet<&String> = table.all_published().map(|port| &port.target).chain(&table.ingress).collect();
+        let mut names: BTreeSet<&String> =
+            table.all_published().map(|port| &port.target).chain(&table.ingress).collect();
         let network = self.network_of(node, names.iter().map(|name| name.as_str()));
-        names.extend(table.links.iter().map(|link| &link.target).chain(table.callers.iter().map(|caller| &caller.target)));
+        names.extend(
+            table
+                .links
+                .iter()
+                .map(|link| &link.target)
+                .chain(table.callers.iter().map(|caller| &caller.target)),
+        );
         names.extend(network.iter().flat_map(|network| network.members.keys()));
         let sleepers = self.sleepers_of(node);
         names.extend(sleepers.values().map(|sleeper| &sleeper.service));
-        let mut targets: BTreeMap<String, LinkDestination> = names.into_iter().map(|name| (name.clone(), self.target(name))).collect();
-        targets.iter_mut().for_each(|(name, target)| target.public_ports.extend(auth_ports.get(name.as_str()).into_iter().flatten()));
+        let mut targets: BTreeMap<String, LinkDestination> =
+            names.into_iter().map(|name| (name.clone(), self.target(name))).collect();
+        targets.iter_mut().for_each(|(name, target)| {
+            target.public_ports.extend(auth_ports.get(name.as_str()).into_iter().flatten())
+        });
         LinkTable { targets, network, sleepers, ..table }
     }
 
-    /// The services that have such a spec in any version, also removed ones. This spares a look at the spec of each task.
+    /// The services that have such a spec in any version, also removed ones. This spares a look at
+    /// the spec of each task.
     pub(super) fn services_with(&self, is_such: impl Fn(&ServiceSpec) -> bool) -> BTreeSet<&str> {
-        let declared = self.services.values().filter(|service| service.specs.values().any(&is_such)).map(|service| service.name.as_str());
-        let removed = self.tasks.values().filter(|task| matches!(&task.removed, Some(removed) if is_such(&removed.spec)));
+        let declared = self
+            .services
+            .values()
+            .filter(|service| service.specs.values().any(&is_such))
+            .map(|service| service.name.as_str());
+        let removed = self
+            .tasks
+            .values()
+            .filter(|task| matches!(&task.removed, Some(removed) if is_such(&removed.spec)));
         declared.chain(removed.map(|task| task.service.as_str())).collect()
     }
 
-    /// The ids and addresses of the nodes that may connect to this node's tasks, or send packets to it. `table` is this node's link table.
+    /// The ids and addresses of the nodes that may connect to this node's tasks, or send packets to
+    /// it. `table` is this node's link table.
     pub fn nodes_calling(&self, node: NodeId, table: &LinkTable) -> BTreeMap<NodeId, String> {
-        // A caller with an empty service name stands for visitors, whose connections any node may forward.
-        let may_call = |other: &NodeId| table.callers.iter().any(|caller| caller.service.is_empty() || caller.nodes.contains(other));
-        let is_peer = |other: &NodeId| table.network.iter().any(|network| network.peers.contains_key(other));
-        let others = self.nodes.values().filter(|other| other.id != node && (is_peer(&other.id) || may_call(&other.id)));
+        // A caller with an empty service name stands for visitors, whose connections any node may
+        // forward.
+        let may_call = |other: &NodeId| {
+            table
+                .callers
+                .iter()
+                .any(|caller| caller.service.is_empty() || caller.nodes.contains(other))
+        };
+        let is_peer =
+            |other: &NodeId| table.network.iter().any(|network| network.peers.contains_key(other));
+        let others = self
+            .nodes
+            .values()
+            .filter(|other| other.id != node && (is_peer(&other.id) || may_call(&other.id)));
         others.map(|other| (other.id, other.address.clone())).collect()
     }
 
@@ -131,7 +210,11 @@ impl State {
         let in_docker = spec.and_then(|spec| self.docker_endpoint(spec));
         LinkDestination {
             is_starting: answering.iter().any(|task| task.seen.state == TaskState::Starting),
-            endpoints: answering.into_iter().filter_map(|task| self.endpoint(task)).chain(in_docker).collect(),
+            endpoints: answering
+                .into_iter()
+                .filter_map(|task| self.endpoint(task))
+                .chain(in_docker)
+                .collect(),
             container: spec.and_then(|spec| Some(spec.docker.as_ref()?.container.clone())),
             external: spec.and_then(|spec| spec.external.clone()),
             public_ports: public.filter(|port| !port.udp).map(|port| port.number).collect(),
@@ -140,12 +223,22 @@ impl State {
 
     /// The declared ports that visitors may reach.
     pub(super) fn public_ports(&self, spec: &ServiceSpec) -> impl Iterator<Item = ServicePort> {
-        let published = spec.ports.iter().filter(|port| port.public.is_some()).map(|port| ServicePort { number: port.port, udp: port.udp });
-        published.chain(self.visited_ports(spec).into_iter().map(|number| ServicePort { number, udp: false }))
+        let published = spec
+            .ports
+            .iter()
+            .filter(|port| port.public.is_some())
+            .map(|port| ServicePort { number: port.port, udp: port.udp });
+        published.chain(
+            self.visited_ports(spec).into_iter().map(|number| ServicePort { number, udp: false }),
+        )
     }
 
     pub(in crate::logic::state) fn visited_ports(&self, spec: &ServiceSpec) -> BTreeSet<u16> {
-        spec.public.iter().flat_map(|public| public.ports()).filter_map(|port| port.or_else(|| self.first_port(spec))).collect()
+        spec.public
+            .iter()
+            .flat_map(|public| public.ports())
+            .filter_map(|port| port.or_else(|| self.first_port(spec)))
+            .collect()
     }
 
     pub(in crate::logic::state) fn serves(&self, task: &TaskRecord) -> bool {
@@ -157,30 +250,47 @@ impl State {
         let alive = || self.tasks_of(service).filter(|task| self.is_alive(task));
         let healthy = alive().filter(|task| task.seen.state == TaskState::Running);
         let (mut tasks, leaving): (Vec<_>, Vec<_>) = healthy.partition(|task| self.serves(task));
-        // A new task may be running but not listening yet. Until it listens, the tasks that it replaces stand in.
+        // A new task may be running but not listening yet. Until it listens, the tasks that it
+        // replaces stand in.
         let ports = || tasks.iter().flat_map(|task| self.ports_of(task).into_keys());
-        let is_lost =
-            |visited: &u16| ports().all(|port| port != *visited) && leaving.iter().any(|task| self.ports_of(task).contains_key(visited));
-        let is_deaf = || match self.services.get(service).map(ServiceRecord::spec).filter(|spec| spec.public.is_some()) {
+        let is_lost = |visited: &u16| {
+            ports().all(|port| port != *visited)
+                && leaving.iter().any(|task| self.ports_of(task).contains_key(visited))
+        };
+        let is_deaf = || match self
+            .services
+            .get(service)
+            .map(ServiceRecord::spec)
+            .filter(|spec| spec.public.is_some())
+        {
             Some(spec) => tasks.is_empty() || self.visited_ports(spec).iter().any(is_lost),
-            None => !tasks.is_empty() && ports().next().is_none() && leaving.iter().any(|task| !self.ports_of(task).is_empty()),
+            None => {
+                !tasks.is_empty()
+                    && ports().next().is_none()
+                    && leaving.iter().any(|task| !self.ports_of(task).is_empty())
+            }
         };
         if !leaving.is_empty() && is_deaf() {
             tasks.extend(leaving);
         }
         // The members of a quorum become healthy only once they have reached each other.
         if tasks.is_empty() && self.allows(kinds::NETWORK) {
-            tasks.extend(alive().filter(|task| self.serves(task) && task.seen.state == TaskState::Starting && task.seen.pid != 0));
+            tasks.extend(alive().filter(|task| {
+                self.serves(task) && task.seen.state == TaskState::Starting && task.seen.pid != 0
+            }));
         }
         tasks
     }
 
     /// See `TaskEndpoint::ports`.
     pub(in crate::logic::state) fn ports_of(&self, task: &TaskRecord) -> BTreeMap<u16, u16> {
-        let declared = self.spec_of(task).into_iter().flat_map(|spec| &spec.ports).filter(|port| !port.udp);
+        let declared =
+            self.spec_of(task).into_iter().flat_map(|spec| &spec.ports).filter(|port| !port.udp);
         match &task.seen.listening {
             Some(ports) => ports.iter().map(|port| (*port, *port)).collect(),
-            None => declared.filter_map(|port| Some((port.port, *task.seen.ports.get(&port.port)?))).collect(),
+            None => declared
+                .filter_map(|port| Some((port.port, *task.seen.ports.get(&port.port)?)))
+                .collect(),
         }
     }
 
@@ -188,21 +298,37 @@ impl State {
         let address = self.spec_of(task).and(self.nodes.get(&task.node))?.address.clone();
         let own_network = task.seen.listening.is_some();
         let routed = self.seat_address(task).filter(|_| task.is_routed());
-        // Before the first scan, `ports_of` has the ports on the node, which are not those at the task's address.
-        let ports = if routed.is_some() && !own_network { BTreeMap::new() } else { self.ports_of(task) };
+        // Before the first scan, `ports_of` has the ports on the node, which are not those at the
+        // task's address.
+        let ports =
+            if routed.is_some() && !own_network { BTreeMap::new() } else { self.ports_of(task) };
         let routed = routed.filter(|_| !self.may_sleep(task));
-        Some(TaskEndpoint { task: task.number, node: task.node, address, ports, own_network, routed })
+        Some(TaskEndpoint {
+            task: task.number,
+            node: task.node,
+            address,
+            ports,
+            own_network,
+            routed,
+        })
     }
 
     /// Computes `TaskOrder::link_ports`: for each link, the first port of its target.
     pub(in crate::logic::state) fn link_ports(&self, spec: &ServiceSpec) -> BTreeMap<String, u16> {
-        let port = |service: &String| self.first_port(self.services.get(self.reached_as(service))?.spec());
-        spec.links.iter().flatten().filter_map(|(name, service)| Some((name.clone(), port(service)?))).collect()
+        let port =
+            |service: &String| self.first_port(self.services.get(self.reached_as(service))?.spec());
+        spec.links
+            .iter()
+            .flatten()
+            .filter_map(|(name, service)| Some((name.clone(), port(service)?)))
+            .collect()
     }
 
-    /// The first TCP port that the service declares. For an external service, the port in its address, or the lowest of its container.
+    /// The first TCP port that the service declares. For an external service, the port in its
+    /// address, or the lowest of its container.
     pub(in crate::logic::state) fn first_port(&self, spec: &ServiceSpec) -> Option<u16> {
-        let outside = spec.external.as_ref().and_then(|address| address.rsplit_once(':')?.1.parse().ok());
+        let outside =
+            spec.external.as_ref().and_then(|address| address.rsplit_once(':')?.1.parse().ok());
         let exposed = || self.docker_container(spec)?.1.ports.first().copied();
         outside.or(spec.ports.iter().find(|port| !port.udp).map(|port| port.port)).or_else(exposed)
     }

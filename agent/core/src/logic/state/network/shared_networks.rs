@@ -1,4 +1,5 @@
-//! `network: "service:NAME"`: a *guest* runs in the network of a task of its *owner*, and so on that task's node.
+//! `network: "service:NAME"`: a *guest* runs in the network of a task of its *owner*, and so on
+//! that task's node.
 
 use crate::logic::state::State;
 use disco_model::{
@@ -10,18 +11,33 @@ use std::cmp::Reverse;
 impl State {
     /// The service whose tasks get the connections for this one.
     pub(in crate::logic::state) fn reached_as<'a>(&'a self, service: &'a str) -> &'a str {
-        self.services.get(service).and_then(|service| service.spec().network_owner()).unwrap_or(service)
+        self.services
+            .get(service)
+            .and_then(|service| service.spec().network_owner())
+            .unwrap_or(service)
     }
 
     /// The tasks of the owner that a new guest can join.
     pub(crate) fn joinable<'a>(&'a self, owner: &'a str) -> impl Iterator<Item = &'a TaskRecord> {
-        let running = self.tasks_of(owner).filter(|task| task.wanted && task.seen.pid != 0 && !task.seen.state.ended());
+        let running = self
+            .tasks_of(owner)
+            .filter(|task| task.wanted && task.seen.pid != 0 && !task.seen.state.ended());
         running.filter(|task| self.spec_of(task).is_some_and(ServiceSpec::has_own_network))
     }
 
-    /// The task that a new task of `guest` joins on this node: of the newest version, the one with the fewest such guests.
-    pub(in crate::logic::state) fn task_to_join(&self, guest: &str, owner: &str, node: NodeId) -> Option<TaskNumber> {
-        let guests = |task: &TaskRecord| self.tasks_of(guest).filter(|other| other.wanted && other.joins == Some(task.number)).count();
+    /// The task that a new task of `guest` joins on this node: of the newest version, the one with
+    /// the fewest such guests.
+    pub(in crate::logic::state) fn task_to_join(
+        &self,
+        guest: &str,
+        owner: &str,
+        node: NodeId,
+    ) -> Option<TaskNumber> {
+        let guests = |task: &TaskRecord| {
+            self.tasks_of(guest)
+                .filter(|other| other.wanted && other.joins == Some(task.number))
+                .count()
+        };
         let here = self.joinable(owner).filter(|task| task.node == node);
         here.min_by_key(|task| (Reverse(task.version), guests(task))).map(|task| task.number)
     }
@@ -33,6 +49,8 @@ impl State {
     /// The wanted tasks in the same network as this one.
     pub(crate) fn sharing_with(&self, task: &TaskRecord) -> impl Iterator<Item = &TaskRecord> {
         let owner = |task: &TaskRecord| task.joins.unwrap_or(task.number);
-        self.tasks.values().filter(move |other| other.wanted && other.number != task.number && owner(other) == owner(task))
+        self.tasks.values().filter(move |other| {
+            other.wanted && other.number != task.number && owner(other) == owner(task)
+        })
     }
 }

@@ -21,11 +21,17 @@ use std::collections::{BTreeMap, BTreeSet};
 
 impl State {
     /// `visited`: the services to which the node passes visitors.
-    pub(super) fn network_of<'a>(&'a self, node: NodeId, visited: impl Iterator<Item = &'a str>) -> Option<NetworkTable> {
+    pub(super) fn network_of<'a>(
+        &'a self,
+        node: NodeId,
+        visited: impl Iterator<Item = &'a str>,
+    ) -> Option<NetworkTable> {
         let book = self.addresses.as_ref()?;
         let is_seated = |task: &&TaskRecord| self.seat_address(task).is_some();
-        let here: BTreeSet<&str> = self.tasks.on(node).filter(is_seated).map(|task| task.service.as_str()).collect();
-        let mut names: BTreeSet<&str> = visited.filter(|name| self.tasks_of(name).any(|task| is_seated(&task))).collect();
+        let here: BTreeSet<&str> =
+            self.tasks.on(node).filter(is_seated).map(|task| task.service.as_str()).collect();
+        let mut names: BTreeSet<&str> =
+            visited.filter(|name| self.tasks_of(name).any(|task| is_seated(&task))).collect();
         names.extend(&here);
         if names.is_empty() {
             return None;
@@ -36,15 +42,23 @@ impl State {
             networks.extend(spec.network_names());
         }
         let calls_here = |spec: &ServiceSpec| {
-            spec.network_names().any(|name| networks.contains(name)) || spec.linked().any(|target| here.contains(self.reached_as(target)))
+            spec.network_names().any(|name| networks.contains(name))
+                || spec.linked().any(|target| here.contains(self.reached_as(target)))
         };
         let callers = self.services_with(calls_here);
-        names.extend(book.holders().filter(|name| callers.contains(name) && self.live_specs(name).into_iter().any(calls_here)));
+        names.extend(book.holders().filter(|name| {
+            callers.contains(name) && self.live_specs(name).into_iter().any(calls_here)
+        }));
         let mut members = BTreeMap::new();
         let auth_ports = self.auth_ports();
         for name in names {
             let Some(mut member) = self.member(name, book) else { continue };
-            for port in auth_ports.get(name).into_iter().flatten().map(|number| ServicePort { number: *number, udp: false }) {
+            for port in auth_ports
+                .get(name)
+                .into_iter()
+                .flatten()
+                .map(|number| ServicePort { number: *number, udp: false })
+            {
                 if let Err(at) = member.public_ports.binary_search(&port) {
                     member.public_ports.insert(at, port);
                 }
@@ -56,13 +70,24 @@ impl State {
             members.insert(name.to_owned(), member);
         }
         // Any node may pass visitors on.
-        let is_visited = here.iter().filter_map(|name| members.get(*name)).any(|member| !member.public_ports.is_empty());
-        let seated: BTreeSet<NodeId> = members.values().flat_map(|member| &member.seats).map(|seat| seat.node).collect();
-        let others = self.nodes.values().filter(|other| other.id != node && (is_visited || seated.contains(&other.id)));
+        let is_visited = here
+            .iter()
+            .filter_map(|name| members.get(*name))
+            .any(|member| !member.public_ports.is_empty());
+        let seated: BTreeSet<NodeId> =
+            members.values().flat_map(|member| &member.seats).map(|seat| seat.node).collect();
+        let others = self
+            .nodes
+            .values()
+            .filter(|other| other.id != node && (is_visited || seated.contains(&other.id)));
         let peers = others.filter_map(|other| {
             Some((
                 other.id,
-                NetworkPeer { address: book.of_node(other.id)?, at: other.address.clone(), is_lost: other.state == NodeState::Lost },
+                NetworkPeer {
+                    address: book.of_node(other.id)?,
+                    at: other.address.clone(),
+                    is_lost: other.state == NodeState::Lost,
+                },
             ))
         });
         Some(NetworkTable { own: book.of_node(node)?, peers: peers.collect(), members })
@@ -71,18 +96,28 @@ impl State {
     /// The task's address, while it has a seat.
     pub(in crate::logic::state) fn seat_address(&self, task: &TaskRecord) -> Option<Ipv4Address> {
         let range = self.addresses.as_ref()?.range;
-        task.address.filter(|address| address.range() == range && !task.seen.state.ended() && self.nodes.contains_key(&task.node))
+        task.address.filter(|address| {
+            address.range() == range
+                && !task.seen.state.ended()
+                && self.nodes.contains_key(&task.node)
+        })
     }
 
-    /// Leaves out the replaced tasks of lost nodes, which would otherwise keep a removed link open for the whole service.
+    /// Leaves out the replaced tasks of lost nodes, which would otherwise keep a removed link open
+    /// for the whole service.
     fn live_tasks<'a>(&'a self, service: &'a str) -> impl Iterator<Item = &'a TaskRecord> {
-        self.tasks_of(service).filter(|task| !task.seen.state.ended() && (task.wanted || self.is_alive(task)))
+        self.tasks_of(service)
+            .filter(|task| !task.seen.state.ended() && (task.wanted || self.is_alive(task)))
     }
 
     /// The specs of the service's live tasks, oldest first. Without such a task, its newest spec.
     fn live_specs<'a>(&'a self, service: &'a str) -> Vec<&'a ServiceSpec> {
-        let specs: BTreeMap<u64, _> = self.live_tasks(service).filter_map(|task| Some((task.version, self.spec_of(task)?))).collect();
-        let declared = self.services.get(service).filter(|_| specs.is_empty()).map(ServiceRecord::spec);
+        let specs: BTreeMap<u64, _> = self
+            .live_tasks(service)
+            .filter_map(|task| Some((task.version, self.spec_of(task)?)))
+            .collect();
+        let declared =
+            self.services.get(service).filter(|_| specs.is_empty()).map(ServiceRecord::spec);
         specs.into_values().chain(declared).collect()
     }
 
@@ -95,38 +130,65 @@ impl State {
         let mut member = NetworkService {
             blocks: book.blocks_of(name).collect(),
             takers: self.takers(name, &answering),
-            is_proxied: !newest.has_address() || self.live_tasks(name).any(|task| !task.is_routed() || self.may_sleep(task)),
+            is_proxied: !newest.has_address()
+                || self.live_tasks(name).any(|task| !task.is_routed() || self.may_sleep(task)),
             name_servers: options.map(|options| options.dns.clone()).unwrap_or_default(),
             is_internal: options.is_some_and(|options| options.internal),
-            has_one_task: newest.has_one_task() && service.is_none_or(|service| self.desired(service) <= 1),
+            has_one_task: newest.has_one_task()
+                && service.is_none_or(|service| self.desired(service) <= 1),
             ..NetworkService::default()
         };
         for spec in &specs {
-            member.links.extend(spec.links.iter().flatten().map(|(name, target)| (name.clone(), self.reached_as(target).to_owned())));
+            member.links.extend(
+                spec.links
+                    .iter()
+                    .flatten()
+                    .map(|(name, target)| (name.clone(), self.reached_as(target).to_owned())),
+            );
         }
         for (network, names) in specs.iter().rev().flat_map(|spec| spec.networks.iter().flatten()) {
             let known = member.networks.entry(network.clone()).or_default();
-            let further: Vec<String> = names.iter().filter(|name| !known.contains(name)).cloned().collect();
+            let further: Vec<String> =
+                names.iter().filter(|name| !known.contains(name)).cloned().collect();
             known.extend(further);
         }
-        let public = specs.iter().copied().chain(service.map(ServiceRecord::spec)).flat_map(|spec| self.public_ports(spec));
+        let public = specs
+            .iter()
+            .copied()
+            .chain(service.map(ServiceRecord::spec))
+            .flat_map(|spec| self.public_ports(spec));
         member.public_ports = public.collect::<BTreeSet<ServicePort>>().into_iter().collect();
         let takers: BTreeSet<Ipv4Address> = member.takers.iter().copied().collect();
         let is_taken_over = |address| !answering.is_empty() && !takers.contains(&address);
-        for (task, address) in self.tasks_of(name).filter_map(|task| Some((task, self.seat_address(task)?))) {
+        for (task, address) in
+            self.tasks_of(name).filter_map(|task| Some((task, self.seat_address(task)?)))
+        {
             let stays = self.serves(task) && self.is_alive(task);
-            let is_direct = task.is_routed() && !self.may_sleep(task) && (stays || !is_taken_over(address));
+            let is_direct =
+                task.is_routed() && !self.may_sleep(task) && (stays || !is_taken_over(address));
             let runs = stays && self.runs_or_sleeps(task);
-            member.seats.push(TaskAddress { task: task.number, node: task.node, address, is_direct, runs, names: self.names_of(task) });
+            member.seats.push(TaskAddress {
+                task: task.number,
+                node: task.node,
+                address,
+                is_direct,
+                runs,
+                names: self.names_of(task),
+            });
         }
         // A host name wins over the name that Compose would give to a task.
-        let hosts: BTreeSet<String> = member.seats.iter().filter_map(|seat| seat.names.first().cloned()).collect();
+        let hosts: BTreeSet<String> =
+            member.seats.iter().filter_map(|seat| seat.names.first().cloned()).collect();
         for seat in member.seats.iter_mut().filter(|seat| seat.names.len() > 1) {
             seat.names.pop_if(|name| hosts.contains(name));
         }
         if !member.is_proxied && (member.has_one_task || newest.is_of_compose()) {
-            let placed = self.tasks_of(name).filter(|task| self.serves(task)).filter_map(|task| self.seat_address(task));
-            member.answers = if takers.is_empty() { placed.collect() } else { member.takers.clone() };
+            let placed = self
+                .tasks_of(name)
+                .filter(|task| self.serves(task))
+                .filter_map(|task| self.seat_address(task));
+            member.answers =
+                if takers.is_empty() { placed.collect() } else { member.takers.clone() };
         }
         Some(member).filter(|member| !member.blocks.is_empty())
     }
@@ -134,25 +196,46 @@ impl State {
     /// The kernel tries no second task after a refusal, so tasks that do not listen yet come last.
     fn takers(&self, service: &str, answering: &[&TaskRecord]) -> Vec<Ipv4Address> {
         // Perhaps only the daemon of a lost node is down.
-        let unheard =
-            self.tasks_of(service).filter(|task| answering.is_empty() && task.wanted && !self.is_alive(task) && task.seen.pid != 0);
-        let routed: Vec<&TaskRecord> = answering.iter().copied().chain(unheard).filter(|task| task.is_routed()).collect();
+        let unheard = self.tasks_of(service).filter(|task| {
+            answering.is_empty() && task.wanted && !self.is_alive(task) && task.seen.pid != 0
+        });
+        let routed: Vec<&TaskRecord> =
+            answering.iter().copied().chain(unheard).filter(|task| task.is_routed()).collect();
         let readiness = |task: &TaskRecord| {
             let ports = task.seen.listening.as_deref().unwrap_or_default();
-            (self.spec_of(task).and_then(|spec| self.first_port(spec)).is_some_and(|port| ports.contains(&port)), !ports.is_empty())
+            (
+                self.spec_of(task)
+                    .and_then(|spec| self.first_port(spec))
+                    .is_some_and(|port| ports.contains(&port)),
+                !ports.is_empty(),
+            )
         };
         let best = routed.iter().map(|task| readiness(task)).max();
-        routed.into_iter().filter(|task| Some(readiness(task)) == best).filter_map(|task| self.seat_address(task)).collect()
+        routed
+            .into_iter()
+            .filter(|task| Some(readiness(task)) == best)
+            .filter_map(|task| self.seat_address(task))
+            .collect()
     }
 
     fn names_of(&self, task: &TaskRecord) -> Vec<String> {
         let Some(spec) = self.spec_of(task) else { return Vec::new() };
         // The task of `disco run` must not get the calls for its service's `hostname`.
         let is_declared = single_of(&task.service).is_none();
-        let declared = spec.container.as_ref().and_then(|container| container.hostname.clone()).filter(|_| is_declared);
-        let host = declared.unwrap_or_else(|| host_name(&task.service, task.host.unwrap_or(task.number.0), spec));
-        let of_compose = (is_declared && self.serves(task) && spec.is_of_compose())
-            .then(|| format!("{}-{}", ProjectName::of(&task.service).short_name(&task.service), self.ordinal_of(task.number)));
+        let declared = spec
+            .container
+            .as_ref()
+            .and_then(|container| container.hostname.clone())
+            .filter(|_| is_declared);
+        let host = declared
+            .unwrap_or_else(|| host_name(&task.service, task.host.unwrap_or(task.number.0), spec));
+        let of_compose = (is_declared && self.serves(task) && spec.is_of_compose()).then(|| {
+            format!(
+                "{}-{}",
+                ProjectName::of(&task.service).short_name(&task.service),
+                self.ordinal_of(task.number)
+            )
+        });
         [host].into_iter().chain(of_compose).collect()
     }
 }

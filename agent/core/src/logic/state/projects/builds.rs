@@ -1,12 +1,18 @@
-//! Builds on nodes (`disco_model::projects::builds`): which node builds, what its task gets, and whose turn it is.
+//! Builds on nodes (`disco_model::projects::builds`): which node builds, what its task gets, and
+//! whose turn it is.
 
-use crate::logic::state::{State, apply::CommandOutcome, events::bounded, services::declarations::has_labels};
+use crate::logic::state::{
+    State, apply::CommandOutcome, events::bounded, services::declarations::has_labels,
+};
 use disco_model::{
     base::{codec, limits::NAME_BYTES_MAX, units::size},
     cluster::node::NodeRecord,
     machines::node_image::is_volunteer,
     projects::{
-        builds::{Architectures, BUILDER, BuildOptions, BuildOrder, PlannedBuilds, secret_path, service_name},
+        builds::{
+            Architectures, BUILDER, BuildOptions, BuildOrder, PlannedBuilds, secret_path,
+            service_name,
+        },
         project::ProjectName,
         script::Declaration,
         secret::is_secret_name,
@@ -29,26 +35,49 @@ impl State {
     }
 
     /// `declared` has full names. The caller adds the client's rights.
-    pub(crate) fn planned_builds(&self, project: &ProjectName, declared: &Declaration, local_images: &[String]) -> PlannedBuilds {
+    pub(crate) fn planned_builds(
+        &self,
+        project: &ProjectName,
+        declared: &Declaration,
+        local_images: &[String],
+    ) -> PlannedBuilds {
         let of_nodes = |fits: &dyn Fn(&NodeRecord) -> bool| -> Architectures {
-            self.nodes.values().filter(|node| !self.is_leaving(node) && fits(node)).filter_map(|node| node.architecture.clone()).collect()
+            self.nodes
+                .values()
+                .filter(|node| !self.is_leaving(node) && fits(node))
+                .filter_map(|node| node.architecture.clone())
+                .collect()
         };
         let wanted = |name: &String| {
             let full = project.image_name(name);
-            let uses = |spec: &&ServiceSpec| spec.container.as_ref().is_some_and(|container| container.image.name == full);
+            let uses = |spec: &&ServiceSpec| {
+                spec.container.as_ref().is_some_and(|container| container.image.name == full)
+            };
             let of_service = |spec: &ServiceSpec| {
-                // A node that is away holds up a build only if the service has no other node, or its data there.
-                let has_data = |node: &NodeRecord| spec.data().filter_map(|name| self.volume(name)).any(|volume| volume.node == node.id);
-                let ready = of_nodes(&|node| has_labels(node, spec) && (self.takes_tasks(node) || has_data(node)));
+                // A node that is away holds up a build only if the service has no other node, or
+                // its data there.
+                let has_data = |node: &NodeRecord| {
+                    spec.data()
+                        .filter_map(|name| self.volume(name))
+                        .any(|volume| volume.node == node.id)
+                };
+                let ready = of_nodes(&|node| {
+                    has_labels(node, spec) && (self.takes_tasks(node) || has_data(node))
+                });
                 if ready.is_empty() { of_nodes(&|node| has_labels(node, spec)) } else { ready }
             };
             (name.clone(), declared.services.values().filter(uses).flat_map(of_service).collect())
         };
         PlannedBuilds {
-            options: if project.is_first() { &declared.builds } else { &self.script.builds }.as_deref().cloned(),
+            options: if project.is_first() { &declared.builds } else { &self.script.builds }
+                .as_deref()
+                .cloned(),
             wanted: local_images.iter().map(wanted).collect(),
             of_nodes: of_nodes(&|_| true),
-            of_builder: self.pushed_image(BUILDER).and_then(|image| self.architectures_of(&image).cloned()).unwrap_or_default(),
+            of_builder: self
+                .pushed_image(BUILDER)
+                .and_then(|image| self.architectures_of(&image).cloned())
+                .unwrap_or_default(),
             runs_builder: declared
                 .services
                 .values()
@@ -58,7 +87,11 @@ impl State {
         }
     }
 
-    pub(in crate::logic::state) fn build_start(&mut self, index: u64, order: &BuildOrder) -> CommandOutcome {
+    pub(in crate::logic::state) fn build_start(
+        &mut self,
+        index: u64,
+        order: &BuildOrder,
+    ) -> CommandOutcome {
         let max = self.capacity().services;
         if self.services.len() >= max {
             return CommandOutcome::because(RefusalReason::TooManyServices { max });
@@ -75,7 +108,8 @@ impl State {
     }
 
     fn build_spec(&self, order: &BuildOrder) -> Result<ServiceSpec, String> {
-        let options = order.options.as_ref().or(self.script.builds.as_deref()).cloned().unwrap_or_default();
+        let options =
+            order.options.as_ref().or(self.script.builds.as_deref()).cloned().unwrap_or_default();
         // The cluster's own secrets have such names.
         if let Some(name) = order.secrets.iter().find(|name| !is_secret_name(name)) {
             return Err(format!("no secret can have the name `{}`", bounded(name, NAME_BYTES_MAX)));
@@ -83,9 +117,15 @@ impl State {
         let node = self.build_node(order, &options)?;
         let builder = bounded(&options.image, NAME_BYTES_MAX);
         let image = self.pushed_image(&options.image);
-        let image = image.ok_or_else(|| format!("the cluster lacks the builder image: `disco image push {builder}` sends it"))?;
+        let image = image.ok_or_else(|| {
+            format!("the cluster lacks the builder image: `disco image push {builder}` sends it")
+        })?;
         let memory = options.memory.unwrap_or(node.memory / 2);
-        let limits = [("MEMORY", memory), ("CACHE", options.cache_bytes), ("SECONDS", options.deadline_ms.div_ceil(1000))];
+        let limits = [
+            ("MEMORY", memory),
+            ("CACHE", options.cache_bytes),
+            ("SECONDS", options.deadline_ms.div_ceil(1000)),
+        ];
         let container = ContainerSpec {
             entrypoint: Some(Vec::new()),
             // The second lets `disco-build` see the memory of steps that run as other users.
@@ -101,9 +141,13 @@ impl State {
         };
         let spec = ServiceSpec {
             command: vec!["disco-build".into()],
-            env: limits.into_iter().map(|(name, limit)| (format!("BUILD_{name}"), limit.to_string())).collect(),
+            env: limits
+                .into_iter()
+                .map(|(name, limit)| (format!("BUILD_{name}"), limit.to_string()))
+                .collect(),
             memory: Some(memory),
-            // A node whose memory is all reserved can still build. If memory does run out, the build is what ends.
+            // A node whose memory is all reserved can still build. If memory does run out, the
+            // build is what ends.
             reserve: Some(Reservation::default()),
             container: Some(container.into()),
             builds_on: Some(node.id),
@@ -118,7 +162,11 @@ impl State {
     }
 
     /// A project always gets the same node, because its cache is there.
-    fn build_node(&self, order: &BuildOrder, options: &BuildOptions) -> Result<&NodeRecord, String> {
+    fn build_node(
+        &self,
+        order: &BuildOrder,
+        options: &BuildOptions,
+    ) -> Result<&NodeRecord, String> {
         let fits = |node: &&NodeRecord| {
             // The image of a build runs on the other nodes, too.
             self.takes_tasks(node)
@@ -133,20 +181,38 @@ impl State {
             (node.labels.contains_key(LABEL), node.member.is_none(), node.memory >> 30, lot)
         };
         self.nodes.values().filter(fits).max_by_key(rank).ok_or_else(|| {
-            let labels = options.labels.iter().map(|(key, value)| format!(", the label {key}={value}"));
-            let needs: String = labels.chain(options.memory.map(|memory| format!(", {} of memory", size(memory)))).collect();
+            let labels =
+                options.labels.iter().map(|(key, value)| format!(", the label {key}={value}"));
+            let needs: String = labels
+                .chain(options.memory.map(|memory| format!(", {} of memory", size(memory))))
+                .collect();
             let architecture = bounded(&order.architecture, NAME_BYTES_MAX);
-            let but = if self.nodes.values().any(is_volunteer) { " (volunteers do not build)" } else { "" };
-            format!("no ready node has the processor {architecture}{needs}{but}; bring one back, or change cluster.builds() or `place` of the service")
+            let but = if self.nodes.values().any(is_volunteer) {
+                " (volunteers do not build)"
+            } else {
+                ""
+            };
+            format!(
+                "no ready node has the processor {architecture}{needs}{but}; bring one back, or \
+                 change cluster.builds() or `place` of the service"
+            )
         })
     }
 
     /// Why a build has no task yet: its node makes one after the other, the oldest first.
     pub(crate) fn waits_for_build(&self, service: &ServiceRecord) -> Option<String> {
-        let node = self.nodes.get(&service.spec().builds_on?).filter(|_| self.tasks_of(&service.name).next().is_none())?;
+        let node = self
+            .nodes
+            .get(&service.spec().builds_on?)
+            .filter(|_| self.tasks_of(&service.name).next().is_none())?;
         let index = |service: &ServiceRecord| service.name.rsplit('~').next()?.parse::<u64>().ok();
-        let is_ahead = |other: &ServiceRecord| other.spec().builds_on == Some(node.id) && index(other) < index(service);
-        let builds = |task: &TaskRecord| !task.seen.state.ended() && self.spec_of(task).is_some_and(|spec| spec.builds_on == Some(node.id));
+        let is_ahead = |other: &ServiceRecord| {
+            other.spec().builds_on == Some(node.id) && index(other) < index(service)
+        };
+        let builds = |task: &TaskRecord| {
+            !task.seen.state.ended()
+                && self.spec_of(task).is_some_and(|spec| spec.builds_on == Some(node.id))
+        };
         (self.services.values().any(is_ahead) || self.tasks.values().any(builds))
             .then(|| format!("it waits for another build on {}", node.name))
     }

@@ -1,4 +1,5 @@
-//! Which commit `cluster.deploy` applies next, and what follows when that ends (`disco_model::projects::deploy`).
+//! Which commit `cluster.deploy` applies next, and what follows when that ends
+//! (`disco_model::projects::deploy`).
 
 use crate::logic::{
     kinds,
@@ -9,8 +10,9 @@ use disco_model::{
     problem::Problem,
     projects::{
         deploy::{
-            DeployAttempt, DeployCertificate, DeployFailure, DeployRecord, DeployReport, DeployRequest, DeploySource, DeployView,
-            LOG_BYTES_KEPT, PinnedCommit, SERVICE_PREFIX, is_commit, service_of,
+            DeployAttempt, DeployCertificate, DeployFailure, DeployRecord, DeployReport,
+            DeployRequest, DeploySource, DeployView, LOG_BYTES_KEPT, PinnedCommit, SERVICE_PREFIX,
+            is_commit, service_of,
         },
         permissions::Permissions,
         project::ProjectName,
@@ -31,48 +33,85 @@ const WHY_BYTES_MAX: usize = 1024;
 impl State {
     /// The services that `cluster.deploy` has declared.
     pub(crate) fn deploys(&self) -> impl Iterator<Item = (&ServiceRecord, &DeploySource)> {
-        let from = self.services.range::<str, _>((Bound::Included(SERVICE_PREFIX), Bound::Unbounded)).map(|(_, service)| service);
+        let from = self
+            .services
+            .range::<str, _>((Bound::Included(SERVICE_PREFIX), Bound::Unbounded))
+            .map(|(_, service)| service);
         let named = from.take_while(|service| service.name.starts_with(SERVICE_PREFIX));
         named.filter_map(|service| Some((service, service.spec().deploy.as_deref()?)))
     }
 
-    pub(super) fn deploy_of(&self, project: &ProjectName) -> Option<(&ServiceRecord, &DeploySource)> {
+    pub(super) fn deploy_of(
+        &self,
+        project: &ProjectName,
+    ) -> Option<(&ServiceRecord, &DeploySource)> {
         let service = self.services.get(&service_of(project))?;
         Some((service, service.spec().deploy.as_deref()?))
     }
 
     fn deploy_mut(&mut self, project: &ProjectName) -> Option<&mut DeployRecord> {
-        let service = self.services.get_mut(&service_of(project)).filter(|service| service.spec().deploy.is_some())?;
+        let service = self
+            .services
+            .get_mut(&service_of(project))
+            .filter(|service| service.spec().deploy.is_some())?;
         Some(service.deploy.get_or_insert_default())
     }
 
-    /// The pass that is valid, with its task. A task with earlier options may have rights that were taken back.
-    pub(crate) fn pass_of<'a>(&'a self, service: &'a ServiceRecord) -> Option<(&'a DeployCertificate, &'a TaskRecord)> {
+    /// The pass that is valid, with its task. A task with earlier options may have rights that were
+    /// taken back.
+    pub(crate) fn pass_of<'a>(
+        &'a self,
+        service: &'a ServiceRecord,
+    ) -> Option<(&'a DeployCertificate, &'a TaskRecord)> {
         let pass = service.deploy.as_ref()?.pass.as_ref()?;
-        Some((pass, self.tasks.get(&pass.task).filter(|task| task.wanted && task.version == service.version)?))
+        Some((
+            pass,
+            self.tasks
+                .get(&pass.task)
+                .filter(|task| task.wanted && task.version == service.version)?,
+        ))
     }
 
     pub(in crate::logic::state) fn keys_of_passes(&self) -> impl Iterator<Item = PublicKey> {
-        self.deploys().filter_map(|(service, _)| Some(PublicKey(self.pass_of(service)?.0.key.clone())))
+        self.deploys()
+            .filter_map(|(service, _)| Some(PublicKey(self.pass_of(service)?.0.key.clone())))
     }
 
-    /// Whoever reports chooses what is applied, and so must have all the rights with which that is done.
-    pub(crate) fn may_report_deploy(&self, project: &ProjectName, rights: Option<Permissions>) -> bool {
-        self.deploy_of(project).is_none_or(|(_, source)| Permissions::common(rights, Some(source.rights())) == Some(source.rights()))
+    /// Whoever reports chooses what is applied, and so must have all the rights with which that is
+    /// done.
+    pub(crate) fn may_report_deploy(
+        &self,
+        project: &ProjectName,
+        rights: Option<Permissions>,
+    ) -> bool {
+        self.deploy_of(project).is_none_or(|(_, source)| {
+            Permissions::common(rights, Some(source.rights())) == Some(source.rights())
+        })
     }
 
-    pub(super) fn deploy_pass(&mut self, project: &ProjectName, pass: DeployCertificate) -> CommandOutcome {
+    pub(super) fn deploy_pass(
+        &mut self,
+        project: &ProjectName,
+        pass: DeployCertificate,
+    ) -> CommandOutcome {
         let Some(record) = self.deploy_mut(project) else { return not_deployed(project) };
         record.pass = Some(pass);
         CommandOutcome::Done
     }
 
-    pub(super) fn deploy_wish(&mut self, project: &ProjectName, wish: DeployRequest) -> CommandOutcome {
+    pub(super) fn deploy_wish(
+        &mut self,
+        project: &ProjectName,
+        wish: DeployRequest,
+    ) -> CommandOutcome {
         let Some(record) = self.deploy_mut(project) else { return not_deployed(project) };
         let is_retry = wish == DeployRequest::Retry;
         match (wish, &record.pin) {
             (DeployRequest::Retry, Some(PinnedCommit::Version(number))) => {
-                let why = format!("a rollback has pinned version {number}; `disco deploy --unpin` follows the branch again");
+                let why = format!(
+                    "a rollback has pinned version {number}; `disco deploy --unpin` follows the \
+                     branch again"
+                );
                 return CommandOutcome::refused("invalid", why);
             }
             (DeployRequest::Retry, _) => {}
@@ -83,17 +122,31 @@ impl State {
         }
         record.start_over();
         // An apply that declares the same again would leave these as they are.
-        let stopped = self.services.values().filter(|one| is_retry && project.owns(&one.name) && matches!(one.roll, Rollout::Stopped(_)));
+        let stopped = self.services.values().filter(|one| {
+            is_retry && project.owns(&one.name) && matches!(one.roll, Rollout::Stopped(_))
+        });
         for name in stopped.map(|service| service.name.clone()).collect::<Vec<_>>() {
             self.service_restart(&name);
         }
         CommandOutcome::Done
     }
 
-    pub(super) fn deploy_report(&mut self, project: &ProjectName, index: u64, report: DeployReport) -> CommandOutcome {
-        let in_force = self.script_of(project).and_then(|script| script.in_force()).map(|set| (set.number, set.commit.is_some()));
+    pub(super) fn deploy_report(
+        &mut self,
+        project: &ProjectName,
+        index: u64,
+        report: DeployReport,
+    ) -> CommandOutcome {
+        let in_force = self
+            .script_of(project)
+            .and_then(|script| script.in_force())
+            .map(|set| (set.number, set.commit.is_some()));
         let first_event = self.next_event;
-        let last_upset = self.events.iter().rfind(|event| matches!(event.name.as_str(), "leader" | "node.lost")).map(|event| event.id);
+        let last_upset = self
+            .events
+            .iter()
+            .rfind(|event| matches!(event.name.as_str(), "leader" | "node.lost"))
+            .map(|event| event.id);
         let Some(record) = self.deploy_mut(project) else { return not_deployed(project) };
         match report {
             DeployReport::Head(commit) if !is_commit(&commit) => return no_commit(),
@@ -103,23 +156,40 @@ impl State {
                     self.event("commit", project.name(), &commit);
                 }
             }
-            DeployReport::GitError(why) => (record.git_error, record.awaits_poll) = (Some(bounded(&why, WHY_BYTES_MAX)), false),
+            DeployReport::GitError(why) => {
+                (record.git_error, record.awaits_poll) = (Some(bounded(&why, WHY_BYTES_MAX)), false)
+            }
             DeployReport::Begin(commit) if record.next() != Some(&commit) => return overtaken(),
             DeployReport::Begin(commit) => {
-                let tries = record.building.as_ref().filter(|last| last.commit == commit).map_or(1, |last| last.tries + 1);
+                let tries = record
+                    .building
+                    .as_ref()
+                    .filter(|last| last.commit == commit)
+                    .map_or(1, |last| last.tries + 1);
                 // As long as no commit has succeeded, the version of one is nothing to return to.
-                let good = in_force.filter(|(_, is_of_commit)| !is_of_commit || record.deployed.is_some());
+                let good =
+                    in_force.filter(|(_, is_of_commit)| !is_of_commit || record.deployed.is_some());
                 record.fallback = record.fallback.or(good.and_then(|(number, _)| number));
-                (record.building, record.settled) = (Some(DeployAttempt { index, commit, tries, first_event }), None);
+                (record.building, record.settled) =
+                    (Some(DeployAttempt { index, commit, tries, first_event }), None);
                 record.is_by_hand = false;
                 if tries > TRIES_MAX {
                     let why = format!("{TRIES_MAX} attempts were cut short");
-                    self.end_attempt(project, Some(DeployFailure { why, ..DeployFailure::default() }));
+                    self.end_attempt(
+                        project,
+                        Some(DeployFailure { why, ..DeployFailure::default() }),
+                    );
                 }
             }
             DeployReport::End { attempt, fault } => {
-                let Some(attempt) = record.building.as_ref().filter(|building| building.index == attempt) else { return overtaken() };
-                let is_excused = fault.as_ref().is_some_and(|fault| fault.is_cut_short || last_upset >= Some(attempt.first_event));
+                let Some(attempt) =
+                    record.building.as_ref().filter(|building| building.index == attempt)
+                else {
+                    return overtaken();
+                };
+                let is_excused = fault.as_ref().is_some_and(|fault| {
+                    fault.is_cut_short || last_upset >= Some(attempt.first_event)
+                });
                 if !is_excused || attempt.tries >= TRIES_MAX {
                     self.end_attempt(project, fault);
                 }
@@ -130,18 +200,28 @@ impl State {
 
     fn end_attempt(&mut self, project: &ProjectName, fault: Option<DeployFailure>) {
         let Some(record) = self.deploy_mut(project) else { return };
-        let (Some(DeployAttempt { commit, .. }), fallback) = (record.building.take(), record.fallback.take()) else { return };
+        let (Some(DeployAttempt { commit, .. }), fallback) =
+            (record.building.take(), record.fallback.take())
+        else {
+            return;
+        };
         record.settled = Some(commit.clone());
         let Some(fault) = fault else {
             (record.deployed, record.failed) = (Some(commit.clone()), None);
             return self.event("deploy.done", project.name(), &commit);
         };
-        let fault = DeployFailure { why: bounded(&fault.why, WHY_BYTES_MAX), log: bounded(&fault.log, LOG_BYTES_KEPT), ..fault };
+        let fault = DeployFailure {
+            why: bounded(&fault.why, WHY_BYTES_MAX),
+            log: bounded(&fault.log, LOG_BYTES_KEPT),
+            ..fault
+        };
         let why = fault.why.clone();
         record.failed = Some((commit.clone(), fault));
         self.event("deploy.failed", project.name(), &commit);
         // The version may have replaced some tasks already.
-        if fallback.is_some() && self.script_of(project).and_then(|script| script.current()?.number) != fallback {
+        if fallback.is_some()
+            && self.script_of(project).and_then(|script| script.current()?.number) != fallback
+        {
             let rights = self.deploy_of(project).map(|(_, source)| source.rights());
             if self.allows(kinds::FAILED_UPDATES) {
                 self.undo_version(project, fallback, rights, ("", &why, None));
@@ -152,29 +232,61 @@ impl State {
     }
 
     /// Refuses the version of an attempt that was called off.
-    pub(super) fn check_commit(&self, project: &ProjectName, commit: &str) -> Result<(), CommandOutcome> {
-        let building = self.deploy_of(project).and_then(|(service, _)| service.deploy.as_ref()?.building.as_ref());
-        if building.is_some_and(|attempt| attempt.commit == commit) { Ok(()) } else { Err(overtaken()) }
+    pub(super) fn check_commit(
+        &self,
+        project: &ProjectName,
+        commit: &str,
+    ) -> Result<(), CommandOutcome> {
+        let building = self
+            .deploy_of(project)
+            .and_then(|(service, _)| service.deploy.as_ref()?.building.as_ref());
+        if building.is_some_and(|attempt| attempt.commit == commit) {
+            Ok(())
+        } else {
+            Err(overtaken())
+        }
     }
 
-    /// Nobody reads the plan of a commit, so a database would begin empty under its new name, and all would look well.
-    pub(super) fn check_keeps_volumes(&self, project: &ProjectName, declaration: &Declaration) -> Result<(), String> {
+    /// Nobody reads the plan of a commit, so a database would begin empty under its new name, and
+    /// all would look well.
+    pub(super) fn check_keeps_volumes(
+        &self,
+        project: &ProjectName,
+        declaration: &Declaration,
+    ) -> Result<(), String> {
         let merges = self.merges_for(project, declaration);
-        let counts = |name: &&str| !name.starts_with('/') && merges.iter().all(|merge| merge.from != *name && merge.into != *name);
+        let counts = |name: &&str| {
+            !name.starts_with('/')
+                && merges.iter().all(|merge| merge.from != *name && merge.into != *name)
+        };
         let declared = || declaration.services.values().flat_map(ServiceSpec::data);
-        let used = self.services.values().filter(|service| project.owns(&service.name)).flat_map(|service| service.spec().data());
-        let left = used.filter(counts).find(|name| self.volume(name).is_some() && declared().all(|kept| kept != *name));
-        let Some((left, new)) = left.zip(declared().filter(counts).find(|name| self.volume(name).is_none())) else { return Ok(()) };
+        let used = self
+            .services
+            .values()
+            .filter(|service| project.owns(&service.name))
+            .flat_map(|service| service.spec().data());
+        let left = used
+            .filter(counts)
+            .find(|name| self.volume(name).is_some() && declared().all(|kept| kept != *name));
+        let Some((left, new)) =
+            left.zip(declared().filter(counts).find(|name| self.volume(name).is_none()))
+        else {
+            return Ok(());
+        };
         let left = project.short_name(left);
         let new = project.short_name(new);
         Err(format!(
-            "it leaves the volume `{left}`, and `{new}` would begin empty; keep the name, or remove the old one in a commit of its own"
+            "it leaves the volume `{left}`, and `{new}` would begin empty; keep the name, or \
+             remove the old one in a commit of its own"
         ))
     }
 
     /// Without the pin, the next commit would undo the rollback.
     pub(super) fn pin_after_rollback(&mut self, project: &ProjectName) {
-        let current = self.script_of(project).and_then(|script| script.current()).and_then(|set| Some((set.number?, set.commit.clone())));
+        let current = self
+            .script_of(project)
+            .and_then(|script| script.current())
+            .and_then(|set| Some((set.number?, set.commit.clone())));
         if let Some(((number, commit), record)) = current.zip(self.deploy_mut(project)) {
             (record.pin, record.deployed) = (Some(PinnedCommit::Version(number)), commit);
             (record.building, record.fallback, record.failed) = (None, None, None);
@@ -195,9 +307,15 @@ impl State {
 
     pub(crate) fn deploy_view(&self, project: &ProjectName) -> Option<Box<DeployView>> {
         let (service, source) = self.deploy_of(project)?;
-        let is_watched = self.pass_of(service).is_some_and(|(_, task)| task.seen.state == TaskState::Running);
+        let is_watched =
+            self.pass_of(service).is_some_and(|(_, task)| task.seen.state == TaskState::Running);
         let record = service.deploy.as_deref().cloned().unwrap_or_default();
-        Some(Box::new(DeployView { git: source.git.clone(), branch: source.branch.clone(), record, is_watched }))
+        Some(Box::new(DeployView {
+            git: source.git.clone(),
+            branch: source.branch.clone(),
+            record,
+            is_watched,
+        }))
     }
 
     fn deploy_records(&self) -> impl Iterator<Item = (&DeploySource, &DeployRecord)> {
@@ -207,25 +325,44 @@ impl State {
     pub(crate) fn deploy_problems(&self) -> impl Iterator<Item = Problem> {
         self.deploy_records().flat_map(|(source, record)| {
             let project = || source.project.clone();
-            let git = record.git_error.clone().map(|why| Problem::GitFails { project: project(), git: source.git.clone(), why });
+            let git = record.git_error.clone().map(|why| Problem::GitFails {
+                project: project(),
+                git: source.git.clone(),
+                why,
+            });
             let failed = record.failed.iter();
             failed
-                .map(move |(commit, fault)| Problem::DeployFailed { project: project(), commit: commit.clone(), why: fault.why.clone() })
+                .map(move |(commit, fault)| Problem::DeployFailed {
+                    project: project(),
+                    commit: commit.clone(),
+                    why: fault.why.clone(),
+                })
                 .chain(git)
         })
     }
 
     pub(crate) fn deploy_notes(&self) -> impl Iterator<Item = String> {
-        self.deploy_records().filter_map(|(DeploySource { project, .. }, record)| match (&record.building, &record.pin) {
-            (Some(attempt), _) => Some(format!("commit {:.12} of project `{project}` is being deployed", attempt.commit)),
-            (_, Some(_)) => Some(format!("project `{project}` is pinned, and takes no new commits until `disco deploy --unpin`")),
-            _ => None,
+        self.deploy_records().filter_map(|(DeploySource { project, .. }, record)| {
+            match (&record.building, &record.pin) {
+                (Some(attempt), _) => Some(format!(
+                    "commit {:.12} of project `{project}` is being deployed",
+                    attempt.commit
+                )),
+                (_, Some(_)) => Some(format!(
+                    "project `{project}` is pinned, and takes no new commits until `disco deploy \
+                     --unpin`"
+                )),
+                _ => None,
+            }
         })
     }
 }
 
 fn not_deployed(project: &ProjectName) -> CommandOutcome {
-    CommandOutcome::refused("not_found", format!("no cluster.deploy() names the project `{project}`"))
+    CommandOutcome::refused(
+        "not_found",
+        format!("no cluster.deploy() names the project `{project}`"),
+    )
 }
 
 fn no_commit() -> CommandOutcome {

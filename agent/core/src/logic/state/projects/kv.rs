@@ -11,7 +11,13 @@ use disco_model::{
 const PAGE_BYTES_MAX: usize = 256 * 1024;
 
 impl State {
-    pub(in crate::logic::state) fn kv_set(&mut self, project: &ProjectName, index: u64, key: String, value: Vec<u8>) -> CommandOutcome {
+    pub(in crate::logic::state) fn kv_set(
+        &mut self,
+        project: &ProjectName,
+        index: u64,
+        key: String,
+        value: Vec<u8>,
+    ) -> CommandOutcome {
         if let Err(refused) = check(&key, &value) {
             return refused;
         }
@@ -21,7 +27,10 @@ impl State {
         }
         let bytes = self.kv_bytes as usize - before + key.len() + value.len();
         if bytes > KV_BYTES_MAX {
-            return CommandOutcome::because(RefusalReason::KeysTooLarge { bytes, max: KV_BYTES_MAX });
+            return CommandOutcome::because(RefusalReason::KeysTooLarge {
+                bytes,
+                max: KV_BYTES_MAX,
+            });
         }
         if let Err(refused) = self.open_project(project) {
             return refused;
@@ -30,10 +39,20 @@ impl State {
         CommandOutcome::Done
     }
 
-    /// Writes a key. The caller must have checked that the project exists and that there is room for the value.
-    pub(super) fn kv_put(&mut self, project: &ProjectName, index: u64, key: String, value: Vec<u8>) {
-        self.kv_bytes = self.kv_bytes - self.kv_size(project, &key) + (key.len() + value.len()) as u64;
-        self.keys_mut(project).expect("the caller has opened the project").insert(key, KvRecord { value, version: index });
+    /// Writes a key. The caller must have checked that the project exists and that there is room
+    /// for the value.
+    pub(super) fn kv_put(
+        &mut self,
+        project: &ProjectName,
+        index: u64,
+        key: String,
+        value: Vec<u8>,
+    ) {
+        self.kv_bytes =
+            self.kv_bytes - self.kv_size(project, &key) + (key.len() + value.len()) as u64;
+        self.keys_mut(project)
+            .expect("the caller has opened the project")
+            .insert(key, KvRecord { value, version: index });
     }
 
     /// The size of a key and its value; 0 if the key does not exist.
@@ -41,7 +60,11 @@ impl State {
         self.key(project, key).map_or(0, |record| (key.len() + record.value.len()) as u64)
     }
 
-    pub(in crate::logic::state) fn kv_delete(&mut self, project: &ProjectName, key: &str) -> CommandOutcome {
+    pub(in crate::logic::state) fn kv_delete(
+        &mut self,
+        project: &ProjectName,
+        key: &str,
+    ) -> CommandOutcome {
         let removed = self.keys_mut(project).and_then(|keys| keys.remove(key));
         if let Some(record) = &removed {
             self.kv_bytes -= (key.len() + record.value.len()) as u64;
@@ -49,9 +72,15 @@ impl State {
         CommandOutcome::Existed(removed.is_some())
     }
 
-    /// Returns up to `limit` of the project's entries whose keys start with `prefix` and sort after `after`. The flag says whether there
-    /// are more.
-    pub(crate) fn kv_page(&self, project: &ProjectName, prefix: &str, after: &str, limit: usize) -> (Vec<(String, Vec<u8>, u64)>, bool) {
+    /// Returns up to `limit` of the project's entries whose keys start with `prefix` and sort after
+    /// `after`. The flag says whether there are more.
+    pub(crate) fn kv_page(
+        &self,
+        project: &ProjectName,
+        prefix: &str,
+        after: &str,
+        limit: usize,
+    ) -> (Vec<(String, Vec<u8>, u64)>, bool) {
         let mut entries = Vec::new();
         let mut bytes = 0;
         let keys = self.keys_of(project).into_iter();
@@ -74,13 +103,19 @@ impl State {
 
 fn check(key: &str, value: &[u8]) -> Result<(), CommandOutcome> {
     if key.is_empty() || key.len() > KEY_BYTES_MAX {
-        return Err(CommandOutcome::refused("invalid", format!("a key has 1 to {KEY_BYTES_MAX} bytes, this one {}", key.len())));
+        return Err(CommandOutcome::refused(
+            "invalid",
+            format!("a key has 1 to {KEY_BYTES_MAX} bytes, this one {}", key.len()),
+        ));
     }
     if key.chars().any(char::is_control) {
         return Err(CommandOutcome::refused("invalid", "a key has no control characters".into()));
     }
     if value.len() > VALUE_BYTES_MAX {
-        return Err(CommandOutcome::because(RefusalReason::ValueTooLarge { bytes: value.len(), max: VALUE_BYTES_MAX }));
+        return Err(CommandOutcome::because(RefusalReason::ValueTooLarge {
+            bytes: value.len(),
+            max: VALUE_BYTES_MAX,
+        }));
     }
     Ok(())
 }

@@ -1,4 +1,5 @@
-//! Keeps the modules of a deploy certificate within its rights (`disco_model::projects::permissions`).
+//! Keeps the modules of a deploy certificate within its rights
+//! (`disco_model::projects::permissions`).
 
 use crate::logic::state::{State, apply::CommandOutcome};
 use disco_model::{
@@ -35,23 +36,34 @@ impl State {
             rights.need(Permission::Cluster, || "init() changes options of the cluster".into())?;
         }
         if project.is_first() && declaration.builds != self.script.builds {
-            rights.need(Permission::Cluster, || "cluster.builds() changes how nodes build".into())?;
+            rights
+                .need(Permission::Cluster, || "cluster.builds() changes how nodes build".into())?;
         }
         // The first project's bucket gets the backup of the whole cluster.
-        let [now, new] = [&self.script.backups, &declaration.backups].map(|backups| backups.as_ref().and_then(|all| all.bucket.as_ref()));
+        let [now, new] = [&self.script.backups, &declaration.backups]
+            .map(|backups| backups.as_ref().and_then(|all| all.bucket.as_ref()));
         if project.is_first() && new != now {
-            rights.need(Permission::Cluster, || "cluster.backups() changes where the cluster's backup goes".into())?;
+            rights.need(Permission::Cluster, || {
+                "cluster.backups() changes where the cluster's backup goes".into()
+            })?;
         }
         self.check_adds_no_disk(declaration)
     }
 
     /// Disks cost money, so only an administrator may declare a new one or a larger one.
     pub(crate) fn check_adds_no_disk(&self, declared: &Declaration) -> Result<(), String> {
-        let known = |name: &str| self.declared_disk(name).max(self.disk_of(name).map(|disk| disk.gib));
-        match declared.backups.iter().flat_map(|all| &all.disks).find(|(name, gib)| Some(**gib) > known(name)) {
-            Some((name, _)) => {
-                Err(format!("volume `{name}`: a deploy certificate may not add a `disk` or enlarge one; ask an administrator"))
-            }
+        let known =
+            |name: &str| self.declared_disk(name).max(self.disk_of(name).map(|disk| disk.gib));
+        match declared
+            .backups
+            .iter()
+            .flat_map(|all| &all.disks)
+            .find(|(name, gib)| Some(**gib) > known(name))
+        {
+            Some((name, _)) => Err(format!(
+                "volume `{name}`: a deploy certificate may not add a `disk` or enlarge one; ask \
+                 an administrator"
+            )),
             None => Ok(()),
         }
     }
@@ -65,12 +77,22 @@ impl State {
     ) -> CommandOutcome {
         // The hooks of the version that the cluster has gone back to run again.
         let is_undone = self.script_of(project).is_some_and(|script| script.failed.is_some());
-        if let Some(volume) = self.changed_volumes(&name, &spec).first().filter(|_| is_undone && self.has_run_before(&name, &spec)) {
-            return CommandOutcome::refused("stale", format!("a newer image of service `{name}` has run on the volume {volume}"));
+        if let Some(volume) = self
+            .changed_volumes(&name, &spec)
+            .first()
+            .filter(|_| is_undone && self.has_run_before(&name, &spec))
+        {
+            return CommandOutcome::refused(
+                "stale",
+                format!("a newer image of service `{name}` has run on the volume {volume}"),
+            );
         }
-        let Some(rights) = self.rights_of(project) else { return self.service_set(project, name, spec) };
-        if let Err(why) =
-            self.check_rights_of_service(project, &name, &spec, rights).and_then(|()| self.check_may_replace(project, &name, rights))
+        let Some(rights) = self.rights_of(project) else {
+            return self.service_set(project, name, spec);
+        };
+        if let Err(why) = self
+            .check_rights_of_service(project, &name, &spec, rights)
+            .and_then(|()| self.check_may_replace(project, &name, rights))
         {
             return CommandOutcome::refused("denied", why);
         }
@@ -79,44 +101,80 @@ impl State {
         outcome
     }
 
-    fn check_rights_of_service(&self, project: &ProjectName, name: &str, spec: &ServiceSpec, rights: Permissions) -> Result<(), String> {
+    fn check_rights_of_service(
+        &self,
+        project: &ProjectName,
+        name: &str,
+        spec: &ServiceSpec,
+        rights: Permissions,
+    ) -> Result<(), String> {
         let known = self.services.get(name);
         let short = project.short_name(name);
-        rights.check_service(name, spec, known.and_then(|known| known.spec().external.as_deref()))?;
-        // A guest gets all that the network of its owner reaches, and the owner's present tasks may be an administrator's.
-        if let Some(owner) = spec.network_owner().filter(|owner| known.is_none_or(|known| known.spec().network_owner() != Some(owner))) {
-            let mut in_use = self.tasks_of(owner).filter(|task| task.wanted).filter_map(|task| self.spec_of(task));
+        rights.check_service(
+            name,
+            spec,
+            known.and_then(|known| known.spec().external.as_deref()),
+        )?;
+        // A guest gets all that the network of its owner reaches, and the owner's present tasks may
+        // be an administrator's.
+        if let Some(owner) = spec
+            .network_owner()
+            .filter(|owner| known.is_none_or(|known| known.spec().network_owner() != Some(owner)))
+        {
+            let mut in_use = self
+                .tasks_of(owner)
+                .filter(|task| task.wanted)
+                .filter_map(|task| self.spec_of(task));
             in_use.try_for_each(|spec| rights.check_service(owner, spec, None))?;
         }
-        let is_new = |new: &&PublicName| !known.is_some_and(|known| public_names(known.spec()).any(|old| old == *new));
+        let is_new = |new: &&PublicName| {
+            !known.is_some_and(|known| public_names(known.spec()).any(|old| old == *new))
+        };
         for new in public_names(spec).filter(is_new) {
             let mut others = self.services.values().filter(|other| !project.owns(&other.name));
-            if others
-                .any(|other| public_names(other.spec()).any(|taken| taken.host == new.host && !taken.is_webhook() && !new.is_webhook()))
-            {
-                rights.need(Permission::Projects, || format!("service `{short}` is public at {new}, on a host of another project"))?;
+            if others.any(|other| {
+                public_names(other.spec())
+                    .any(|taken| taken.host == new.host && !taken.is_webhook() && !new.is_webhook())
+            }) {
+                rights.need(Permission::Projects, || {
+                    format!("service `{short}` is public at {new}, on a host of another project")
+                })?;
             }
         }
         Ok(())
     }
 
-    fn check_may_replace(&self, project: &ProjectName, name: &str, rights: Permissions) -> Result<(), String> {
+    fn check_may_replace(
+        &self,
+        project: &ProjectName,
+        name: &str,
+        rights: Permissions,
+    ) -> Result<(), String> {
         let known = self.services.get(name);
         let short = project.short_name(name);
         // Old tasks stay if the update stops, and start again with the new secrets.
-        let mut in_use =
-            known.into_iter().flat_map(|known| self.tasks_of(name).filter_map(|task| known.specs.get(&task.version)).chain([known.spec()]));
+        let mut in_use = known.into_iter().flat_map(|known| {
+            self.tasks_of(name)
+                .filter_map(|task| known.specs.get(&task.version))
+                .chain([known.spec()])
+        });
         if let Some((permission, right)) = in_use.find_map(|spec| rights.lacks(spec)) {
-            return Err(permission.missing(&format!("this changes service `{short}`, which at present {right}")));
+            return Err(permission
+                .missing(&format!("this changes service `{short}`, which at present {right}")));
         }
         Ok(())
     }
 
-    /// Otherwise a service could gain rights by going back to an earlier version, for example after an update that fails on purpose.
+    /// Otherwise a service could gain rights by going back to an earlier version, for example after
+    /// an update that fails on purpose.
     pub(super) fn forget_versions_beyond(&mut self, project: &ProjectName, rights: Permissions) {
-        let is_beyond = |name: &str, spec: &ServiceSpec| rights.check_service(name, spec, spec.external.as_deref()).is_err();
+        let is_beyond = |name: &str, spec: &ServiceSpec| {
+            rights.check_service(name, spec, spec.external.as_deref()).is_err()
+        };
         let own = self.services.iter().filter(|(name, _)| project.owns(name));
-        let names = own.filter(|(name, service)| service.specs.values().any(|spec| is_beyond(name, spec))).map(|(name, _)| name.clone());
+        let names = own
+            .filter(|(name, service)| service.specs.values().any(|spec| is_beyond(name, spec)))
+            .map(|(name, _)| name.clone());
         for name in names.collect::<Vec<_>>() {
             self.forget_earlier_versions(&name);
         }

@@ -1,7 +1,8 @@
 //! Where the state stores each project's script and keys.
 //!
-//! The script and the keys of the first project are fields of the state itself, because earlier releases had only one project and stored
-//! them there. As long as there is only one project, the state therefore has the same encoding as in those releases.
+//! The script and the keys of the first project are fields of the state itself, because earlier
+//! releases had only one project and stored them there. As long as there is only one project, the
+//! state therefore has the same encoding as in those releases.
 
 use crate::logic::state::{KvRecord, State, apply::CommandOutcome};
 use disco_model::{
@@ -13,7 +14,8 @@ use disco_model::{
 use minicbor::{Decode, Encode};
 use std::collections::BTreeMap;
 
-/// The data of a project other than the first. Its services are stored together with those of all other projects, under their full names.
+/// The data of a project other than the first. Its services are stored together with those of all
+/// other projects, under their full names.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct ProjectRecord {
     #[n(0)]
@@ -30,15 +32,26 @@ impl State {
     }
 
     pub fn script_of(&self, project: &ProjectName) -> Option<&ScriptRecord> {
-        if project.is_first() { Some(&self.script) } else { self.record_of(project).map(|record| &record.script) }
+        if project.is_first() {
+            Some(&self.script)
+        } else {
+            self.record_of(project).map(|record| &record.script)
+        }
     }
 
-    pub(in crate::logic::state) fn services_of<'a>(&'a self, project: &'a ProjectName) -> impl Iterator<Item = &'a ServiceRecord> {
+    pub(in crate::logic::state) fn services_of<'a>(
+        &'a self,
+        project: &'a ProjectName,
+    ) -> impl Iterator<Item = &'a ServiceRecord> {
         self.services.values().filter(|service| project.owns(&service.name))
     }
 
     pub fn keys_of(&self, project: &ProjectName) -> Option<&BTreeMap<String, KvRecord>> {
-        if project.is_first() { Some(&self.kv) } else { self.record_of(project).map(|record| &record.kv) }
+        if project.is_first() {
+            Some(&self.kv)
+        } else {
+            self.record_of(project).map(|record| &record.kv)
+        }
     }
 
     pub fn key(&self, project: &ProjectName, key: &str) -> Option<&KvRecord> {
@@ -47,7 +60,13 @@ impl State {
 
     /// The number of keys of all projects together.
     pub(super) fn keys_count(&self) -> usize {
-        self.kv.len() + self.projects.iter().flat_map(BTreeMap::values).map(|record| record.kv.len()).sum::<usize>()
+        self.kv.len()
+            + self
+                .projects
+                .iter()
+                .flat_map(BTreeMap::values)
+                .map(|record| record.kv.len())
+                .sum::<usize>()
     }
 
     fn record_of(&self, project: &ProjectName) -> Option<&ProjectRecord> {
@@ -55,7 +74,10 @@ impl State {
     }
 
     /// `None` if the project does not exist.
-    pub(in crate::logic::state) fn script_mut(&mut self, project: &ProjectName) -> Option<&mut ScriptRecord> {
+    pub(in crate::logic::state) fn script_mut(
+        &mut self,
+        project: &ProjectName,
+    ) -> Option<&mut ScriptRecord> {
         match project.is_first() {
             true => Some(&mut self.script),
             false => self.projects.as_mut()?.get_mut(project).map(|record| &mut record.script),
@@ -63,20 +85,33 @@ impl State {
     }
 
     /// The scripts of all projects.
-    pub(in crate::logic::state) fn scripts_mut(&mut self) -> impl Iterator<Item = &mut ScriptRecord> {
-        let others = self.projects.iter_mut().flat_map(BTreeMap::values_mut).map(|project| &mut project.script);
+    pub(in crate::logic::state) fn scripts_mut(
+        &mut self,
+    ) -> impl Iterator<Item = &mut ScriptRecord> {
+        let others = self
+            .projects
+            .iter_mut()
+            .flat_map(BTreeMap::values_mut)
+            .map(|project| &mut project.script);
         others.chain([&mut self.script])
     }
 
-    pub(super) fn keys_mut(&mut self, project: &ProjectName) -> Option<&mut BTreeMap<String, KvRecord>> {
+    pub(super) fn keys_mut(
+        &mut self,
+        project: &ProjectName,
+    ) -> Option<&mut BTreeMap<String, KvRecord>> {
         match project.is_first() {
             true => Some(&mut self.kv),
             false => self.projects.as_mut()?.get_mut(project).map(|record| &mut record.kv),
         }
     }
 
-    /// Creates the project if it does not exist yet. Called when modules or a key for the project arrive.
-    pub(in crate::logic::state) fn open_project(&mut self, project: &ProjectName) -> Result<(), CommandOutcome> {
+    /// Creates the project if it does not exist yet. Called when modules or a key for the project
+    /// arrive.
+    pub(in crate::logic::state) fn open_project(
+        &mut self,
+        project: &ProjectName,
+    ) -> Result<(), CommandOutcome> {
         self.check_room_for(project)?;
         if !project.is_first() {
             self.projects.get_or_insert_default().entry(project.clone()).or_default();
@@ -92,7 +127,12 @@ impl State {
         Ok(())
     }
 
-    pub(in crate::logic::state) fn change_project(&mut self, index: u64, project: &ProjectName, change: ProjectChange) -> CommandOutcome {
+    pub(in crate::logic::state) fn change_project(
+        &mut self,
+        index: u64,
+        project: &ProjectName,
+        change: ProjectChange,
+    ) -> CommandOutcome {
         // The name comes from the log and becomes a part of service names, so check it.
         if ProjectName::parse(project.name()).is_none() {
             return CommandOutcome::refused("invalid", "no project can have this name".into());
@@ -103,27 +143,46 @@ impl State {
             ProjectChange::ModulesPut(files) => self.modules_put(project, index, files),
             ProjectChange::ModulesRollback => self.modules_rollback(project, index, None, None),
             ProjectChange::Apply(version) => self.version_put(project, index, *version),
-            ProjectChange::ReturnTo(number) => self.modules_rollback(project, index, Some(number), None),
-            ProjectChange::LimitedReturn { number, rights } => self.modules_rollback(project, index, number, Some(rights)),
-            ProjectChange::Declare { version, declaration } => self.declare(project, index, version, *declaration),
+            ProjectChange::ReturnTo(number) => {
+                self.modules_rollback(project, index, Some(number), None)
+            }
+            ProjectChange::LimitedReturn { number, rights } => {
+                self.modules_rollback(project, index, number, Some(rights))
+            }
+            ProjectChange::Declare { version, declaration } => {
+                self.declare(project, index, version, *declaration)
+            }
             ProjectChange::ScriptError(error) => self.script_error(project, &error),
             ProjectChange::ScriptLed(term) => self.script_led(project, term),
-            ProjectChange::ServiceSet { name, spec } => self.service_set_by_script(project, name, *spec),
+            ProjectChange::ServiceSet { name, spec } => {
+                self.service_set_by_script(project, name, *spec)
+            }
             ProjectChange::Links { service, links } => self.service_links(project, service, links),
             ProjectChange::DeployReport(report) => self.deploy_report(project, index, report),
             ProjectChange::DeployWish(wish) => self.deploy_wish(project, wish),
             ProjectChange::DeployPass(pass) => self.deploy_pass(project, pass),
-            ProjectChange::ServicesStop(names) => self.with_services(project, &names, State::stop_services),
-            ProjectChange::ServicesStart(names) => self.with_services(project, &names, State::start_services),
-            ProjectChange::ServicesRemove(names) => self.with_services(project, &names, State::remove_services),
-            ProjectChange::ServicesRecreate(names) => self.with_services(project, &names, State::recreate_services),
+            ProjectChange::ServicesStop(names) => {
+                self.with_services(project, &names, State::stop_services)
+            }
+            ProjectChange::ServicesStart(names) => {
+                self.with_services(project, &names, State::start_services)
+            }
+            ProjectChange::ServicesRemove(names) => {
+                self.with_services(project, &names, State::remove_services)
+            }
+            ProjectChange::ServicesRecreate(names) => {
+                self.with_services(project, &names, State::recreate_services)
+            }
             ProjectChange::Run(run) => self.run_as_planned(project, index, *run),
             ProjectChange::PortsRetry => self.ports_retry(project),
             ProjectChange::Remove => self.project_remove(project),
-            ProjectChange::SecretSet { name, sealed } => self.secrets_set(project, BTreeMap::from([(name, sealed)])),
-            ProjectChange::SecretsSet(sealed) => {
-                self.secrets_set(project, sealed.into_iter().map(|(name, value)| (name, value.into())).collect())
+            ProjectChange::SecretSet { name, sealed } => {
+                self.secrets_set(project, BTreeMap::from([(name, sealed)]))
             }
+            ProjectChange::SecretsSet(sealed) => self.secrets_set(
+                project,
+                sealed.into_iter().map(|(name, value)| (name, value.into())).collect(),
+            ),
             ProjectChange::SecretsRollback(names) => self.secrets_rollback(project, &names),
             ProjectChange::SecretRemove(name) => self.secret_remove(project, &name),
         }
@@ -131,20 +190,36 @@ impl State {
 
     fn project_remove(&mut self, project: &ProjectName) -> CommandOutcome {
         if project.is_first() {
-            return CommandOutcome::refused("invalid", "the first project ends with the cluster; `disco destroy` ends both".into());
+            return CommandOutcome::refused(
+                "invalid",
+                "the first project ends with the cluster; `disco destroy` ends both".into(),
+            );
         }
         if self.deploy_of(project).is_some() {
-            let why = format!("the next commit would bring it back: take cluster.deploy(\"{project}\") out of the first project");
+            let why = format!(
+                "the next commit would bring it back: take cluster.deploy(\"{project}\") out of \
+                 the first project"
+            );
             return CommandOutcome::refused("in_use", why);
         }
-        let Some(record) = self.projects.as_mut().and_then(|projects| projects.remove(project)) else { return no_project(project) };
-        // A state whose other projects were all removed must have the same encoding as a state that never had any.
+        let Some(record) = self.projects.as_mut().and_then(|projects| projects.remove(project))
+        else {
+            return no_project(project);
+        };
+        // A state whose other projects were all removed must have the same encoding as a state that
+        // never had any.
         self.projects.take_if(|projects| projects.is_empty());
-        self.kv_bytes -= record.kv.iter().map(|(key, kept)| (key.len() + kept.value.len()) as u64).sum::<u64>();
-        let services: Vec<String> = self.services.keys().filter(|name| project.owns(name)).cloned().collect();
+        self.kv_bytes -=
+            record.kv.iter().map(|(key, kept)| (key.len() + kept.value.len()) as u64).sum::<u64>();
+        let services: Vec<String> =
+            self.services.keys().filter(|name| project.owns(name)).cloned().collect();
         self.remove_services(&services);
         self.drop_secrets_of(project);
-        self.event("script.reloaded", project.name(), "the project was removed, with its services and keys");
+        self.event(
+            "script.reloaded",
+            project.name(),
+            "the project was removed, with its services and keys",
+        );
         CommandOutcome::Done
     }
 }

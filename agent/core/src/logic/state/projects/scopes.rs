@@ -1,4 +1,5 @@
-//! Applies a version's `VersionScope`: the services that it leaves as they are, and the networks and volumes that it shares with other projects.
+//! Applies a version's `VersionScope`: the services that it leaves as they are, and the networks
+//! and volumes that it shares with other projects.
 
 use crate::logic::state::State;
 use disco_model::{
@@ -18,8 +19,15 @@ use disco_model::{
 use std::collections::BTreeMap;
 
 impl State {
-    /// Like [`State::complete`], for a version that may have a scope. `rights`: those with which its script has run.
-    pub fn complete_version(&self, project: &ProjectName, set: &ModuleSet, rights: Option<Permissions>, declaration: &mut Declaration) {
+    /// Like [`State::complete`], for a version that may have a scope. `rights`: those with which
+    /// its script has run.
+    pub fn complete_version(
+        &self,
+        project: &ProjectName,
+        set: &ModuleSet,
+        rights: Option<Permissions>,
+        declaration: &mut Declaration,
+    ) {
         let scope = set.scope();
         self.share_with_projects(project, &scope, rights, declaration);
         let untouched = self.untouched(project, set, &scope, declaration);
@@ -27,7 +35,8 @@ impl State {
         declaration.services.extend(untouched.clone());
         self.complete(project, declaration, set.version == 0);
         declaration.services.values_mut().for_each(|spec| self.keep_update_rules(Some(set), spec));
-        declaration.untouched = (!scope.only.is_empty() || !untouched.is_empty()).then(|| untouched.keys().cloned().collect());
+        declaration.untouched = (!scope.only.is_empty() || !untouched.is_empty())
+            .then(|| untouched.keys().cloned().collect());
         declaration.services.extend(untouched);
     }
 
@@ -42,8 +51,11 @@ impl State {
         if let Some(untouched) = &set.untouched {
             return untouched.services.clone();
         }
-        let is_left =
-            |name: &String| single_of(name).is_none() && !declared.services.contains_key(name) && scope.leaves(&project.short_name(name));
+        let is_left = |name: &String| {
+            single_of(name).is_none()
+                && !declared.services.contains_key(name)
+                && scope.leaves(&project.short_name(name))
+        };
         let left = self.services_of(project).filter(|service| is_left(&service.name));
         left.map(|service| (service.name.clone(), service.spec().clone())).collect()
     }
@@ -51,13 +63,19 @@ impl State {
     /// Call it when a new version takes effect, before its secrets are set.
     pub(super) fn record_untouched(&mut self, project: &ProjectName, declaration: &Declaration) {
         let Some(names) = &declaration.untouched else { return };
-        let services: BTreeMap<_, _> =
-            names.iter().filter_map(|name| Some((name.clone(), declaration.services.get(name)?.clone()))).collect();
+        let services: BTreeMap<_, _> = names
+            .iter()
+            .filter_map(|name| Some((name.clone(), declaration.services.get(name)?.clone())))
+            .collect();
         let of_stack = |name: &str| {
             let known = self.secret(project, name)?;
-            Some((name.to_owned(), StackSecret { stack: known.stack()?.clone(), value: known.sealed.clone().into() }))
+            Some((
+                name.to_owned(),
+                StackSecret { stack: known.stack()?.clone(), value: known.sealed.clone().into() },
+            ))
         };
-        let secrets = services.values().flat_map(ServiceSpec::secrets).filter_map(of_stack).collect();
+        let secrets =
+            services.values().flat_map(ServiceSpec::secrets).filter_map(of_stack).collect();
         let Some(script) = self.script_mut(project) else { return };
         if let Some(set) = script.sets.iter_mut().find(|set| set.version == script.version) {
             set.untouched = Some(Box::new(UntouchedServices { services, secrets }));
@@ -65,14 +83,25 @@ impl State {
     }
 
     /// Without the permission, networks and volumes stay within the project.
-    fn share_with_projects(&self, project: &ProjectName, scope: &VersionScope, rights: Option<Permissions>, declaration: &mut Declaration) {
+    fn share_with_projects(
+        &self,
+        project: &ProjectName,
+        scope: &VersionScope,
+        rights: Option<Permissions>,
+        declaration: &mut Declaration,
+    ) {
         if rights.is_some_and(|rights| !rights.has(Permission::Projects)) {
             return;
         }
         for (name, spec) in &mut declaration.services {
             if let Some(networks) = &mut spec.networks {
-                let own: Vec<_> =
-                    scope.networks.iter().filter_map(|network| Some((network, networks.remove(&project.full_name(network))?))).collect();
+                let own: Vec<_> = scope
+                    .networks
+                    .iter()
+                    .filter_map(|network| {
+                        Some((network, networks.remove(&project.full_name(network))?))
+                    })
+                    .collect();
                 networks.extend(own.into_iter().map(|(network, names)| (network.clone(), names)));
             }
             for mount in spec.container.iter_mut().flat_map(|container| &mut container.mounts) {
@@ -86,24 +115,37 @@ impl State {
         }
     }
 
-    /// The volume of another project that `volume` stands for. The project's own one comes first, then the one that the service uses.
+    /// The volume of another project that `volume` stands for. The project's own one comes first,
+    /// then the one that the service uses.
     fn volume_elsewhere(&self, service: &str, volume: &str) -> Option<&str> {
-        let is_used = |name: &&str| self.services.get(service).is_some_and(|known| known.spec().data().any(|used| used == *name));
+        let is_used = |name: &&str| {
+            self.services
+                .get(service)
+                .is_some_and(|known| known.spec().data().any(|used| used == *name))
+        };
         match &self.namesakes(volume)[..] {
             [only] => Some(only),
             all => all.iter().copied().find(is_used),
         }
     }
 
-    /// The volumes of other projects with that name, unless the project has its own. Those of uploaded folders have no name in Docker.
+    /// The volumes of other projects with that name, unless the project has its own. Those of
+    /// uploaded folders have no name in Docker.
     fn namesakes(&self, volume: &str) -> Vec<&str> {
         // Docker calls the volume `blog-data` `blog_data`.
         let key = |name: &str| ProjectName::of(name).short_name(name).replace('_', "-");
         let is_of_folder = |name: &str| {
             let project = ProjectName::of(name);
-            self.local_volumes(&project).keys().any(|path| project.full_name(&volume_name(path)) == name)
+            self.local_volumes(&project)
+                .keys()
+                .any(|path| project.full_name(&volume_name(path)) == name)
         };
-        let fits = |name: &&str| self.volume(volume).is_none() && !name.starts_with('/') && key(name) == key(volume) && !is_of_folder(name);
+        let fits = |name: &&str| {
+            self.volume(volume).is_none()
+                && !name.starts_with('/')
+                && key(name) == key(volume)
+                && !is_of_folder(name)
+        };
         self.volumes().map(|(name, _)| name).filter(fits).collect()
     }
 
@@ -111,22 +153,46 @@ impl State {
     pub(crate) fn unshared(&self, project: &ProjectName, set: &ModuleSet) -> Vec<String> {
         let scope = set.scope();
         if set.rights.is_some_and(|rights| !rights.has(Permission::Projects)) {
-            let stays = |name| Permission::Projects.missing(&format!("the external `{name}` is not shared with other projects"));
+            let stays = |name| {
+                Permission::Projects
+                    .missing(&format!("the external `{name}` is not shared with other projects"))
+            };
             return scope.networks.iter().chain(&scope.volumes).map(stays).collect();
         }
         let apart = |network: &String| {
-            let mut others = self.services.values().map(|service| (ProjectName::of(&service.name), service.spec()));
+            let mut others = self
+                .services
+                .values()
+                .map(|service| (ProjectName::of(&service.name), service.spec()));
             let has_own = |(other, spec): &(ProjectName, &ServiceSpec)| {
-                other != project && !other.is_first() && spec.network_names().any(|own| own == other.full_name(network))
+                other != project
+                    && !other.is_first()
+                    && spec.network_names().any(|own| own == other.full_name(network))
             };
             let (other, _) = others.find(has_own)?;
-            Some(format!("project `{other}` has a network `{network}` of its own: to share it, make it `external` there, and apply that"))
+            Some(format!(
+                "project `{other}` has a network `{network}` of its own: to share it, make it \
+                 `external` there, and apply that"
+            ))
         };
         let unclear = |volume: &String| {
             let all = self.namesakes(&project.full_name(volume));
-            let is_used = || self.services_of(project).any(|service| service.spec().data().any(|used| all.contains(&used)));
-            (all.len() > 1 && !is_used()).then(|| format!("the external volume `{volume}` begins empty: it could be {}", all.join(" or ")))
+            let is_used = || {
+                self.services_of(project)
+                    .any(|service| service.spec().data().any(|used| all.contains(&used)))
+            };
+            (all.len() > 1 && !is_used()).then(|| {
+                format!(
+                    "the external volume `{volume}` begins empty: it could be {}",
+                    all.join(" or ")
+                )
+            })
         };
-        scope.networks.iter().filter_map(apart).chain(scope.volumes.iter().filter_map(unclear)).collect()
+        scope
+            .networks
+            .iter()
+            .filter_map(apart)
+            .chain(scope.volumes.iter().filter_map(unclear))
+            .collect()
     }
 }

@@ -9,7 +9,10 @@ use disco_model::{
     base::{
         codec,
         digest::Digest,
-        limits::{EVENT_TEXT_BYTES_MAX, KEY_BYTES_MAX, KEYS_MAX, KV_BYTES_MAX, SCRIPT_ERROR_BYTES_MAX, VALUE_BYTES_MAX},
+        limits::{
+            EVENT_TEXT_BYTES_MAX, KEY_BYTES_MAX, KEYS_MAX, KV_BYTES_MAX, SCRIPT_ERROR_BYTES_MAX,
+            VALUE_BYTES_MAX,
+        },
     },
     cluster::settings::SettingsChange,
     projects::{
@@ -33,19 +36,31 @@ impl State {
             return CommandOutcome::refused("stale", format!("project `{project}` was removed"));
         };
         if version != script.version {
-            return CommandOutcome::refused("stale", format!("the modules in force are version {}", script.version));
+            return CommandOutcome::refused(
+                "stale",
+                format!("the modules in force are version {}", script.version),
+            );
         }
         let digest = digest(&declaration);
         let first = script.applied == 0;
         let new_modules = script.applied != version;
-        let repeated = !new_modules && (script.digest == digest || (script.digest == UNKNOWN_DIGEST && self.origin.is_some()));
-        let set = ModuleSet { rights: script.rights(), ..script.current().cloned().unwrap_or_default() };
+        let repeated = !new_modules
+            && (script.digest == digest
+                || (script.digest == UNKNOWN_DIGEST && self.origin.is_some()));
+        let set =
+            ModuleSet { rights: script.rights(), ..script.current().cloned().unwrap_or_default() };
         let is_undo = script.failed.is_some();
-        let mut secrets =
-            if new_modules { self.secret_changes(project, &set, script.is_return.is_some()) } else { SecretChanges::default() };
+        let mut secrets = if new_modules {
+            self.secret_changes(project, &set, script.is_return.is_some())
+        } else {
+            SecretChanges::default()
+        };
         let is_return = new_modules && script.is_return.is_some();
         let is_admins_return = script.is_return.is_some() && script.return_rights.is_none();
-        if !repeated && let Err(why) = self.check_declaration(project, &declaration, &set, &secrets, is_admins_return) {
+        if !repeated
+            && let Err(why) =
+                self.check_declaration(project, &declaration, &set, &secrets, is_admins_return)
+        {
             return CommandOutcome::refused("invalid", why);
         }
         if let Some(script) = self.script_mut(project) {
@@ -57,16 +72,23 @@ impl State {
         if repeated {
             return CommandOutcome::Done;
         }
-        if let Err(why) = self.with_settings(&declaration.settings).map(|settings| self.set_settings(settings)) {
+        if let Err(why) =
+            self.with_settings(&declaration.settings).map(|settings| self.set_settings(settings))
+        {
             return CommandOutcome::refused("invalid", why);
         }
-        let images: BTreeMap<String, Digest> = declaration.images().map(|(name, digest)| (name.clone(), digest)).collect();
+        let images: BTreeMap<String, Digest> =
+            declaration.images().map(|(name, digest)| (name.clone(), digest)).collect();
         let images = (!images.is_empty()).then_some(images);
         let before = self.services_before(project);
         if new_modules && !is_return {
             self.note_updated_images(project);
         }
-        let mut stay = if is_undo { self.limit_undo(project, &mut declaration, &mut secrets) } else { Default::default() };
+        let mut stay = if is_undo {
+            self.limit_undo(project, &mut declaration, &mut secrets)
+        } else {
+            Default::default()
+        };
         if new_modules && !is_return {
             self.record_untouched(project, &declaration);
         }
@@ -75,16 +97,29 @@ impl State {
         if new_modules {
             self.record_in_force(project, images.clone().unwrap_or_default());
         }
-        let own = self.services.keys().filter(|name| project.owns(name) && single_of(name).is_none() && !stay.contains(*name));
-        let removed: Vec<String> = own.filter(|name| !declaration.services.contains_key(*name)).cloned().collect();
+        let own = self.services.keys().filter(|name| {
+            project.owns(name) && single_of(name).is_none() && !stay.contains(*name)
+        });
+        let removed: Vec<String> =
+            own.filter(|name| !declaration.services.contains_key(*name)).cloned().collect();
         // New volumes need their options, and some are made right now.
         let sizes = self.volume_sizes();
-        self.script_mut(project).into_iter().for_each(|script| script.backups.clone_from(&declaration.backups));
-        self.script_mut(project).into_iter().for_each(|script| script.builds.clone_from(&declaration.builds));
-        let merged = if self.allows(kinds::LOCAL_VOLUMES) { self.begin_merges(project, &declaration) } else { Vec::new() };
+        self.script_mut(project)
+            .into_iter()
+            .for_each(|script| script.backups.clone_from(&declaration.backups));
+        self.script_mut(project)
+            .into_iter()
+            .for_each(|script| script.builds.clone_from(&declaration.builds));
+        let merged = if self.allows(kinds::LOCAL_VOLUMES) {
+            self.begin_merges(project, &declaration)
+        } else {
+            Vec::new()
+        };
         self.remove_services(&removed);
         let has_versions = self.allows(kinds::VERSIONS);
-        for (name, mut spec) in declaration.services.into_iter().filter(|(name, _)| !untouched.contains(name)) {
+        for (name, mut spec) in
+            declaration.services.into_iter().filter(|(name, _)| !untouched.contains(name))
+        {
             // A declaration overrides any number of copies that a user has set by hand.
             if let Some(service) = self.services.get_mut(&name) {
                 service.replicas_by_hand = None;
@@ -98,7 +133,10 @@ impl State {
             if is_return { self.return_to_spec(name, spec) } else { self.set_spec(name, spec) }
         }
         if new_modules {
-            let concerned = self.services.keys().filter(|name| project.owns(name) && !untouched.contains(*name));
+            let concerned = self
+                .services
+                .keys()
+                .filter(|name| project.owns(name) && !untouched.contains(*name));
             self.start_services(&concerned.cloned().collect::<Vec<_>>());
         }
         self.check_update_copies();
@@ -122,14 +160,19 @@ impl State {
         self.event(
             "script.reloaded",
             project.name(),
-            if first || new_modules { "new modules are in force" } else { "it declares something else now" },
+            if first || new_modules {
+                "new modules are in force"
+            } else {
+                "it declares something else now"
+            },
         );
         self.update_service_health();
         CommandOutcome::Done
     }
 
-    /// Checks the whole declaration of the version `set` before any part of it changes the state. `disco plan` makes the same call.
-    /// `is_admins_return`: an administrator rolls back to this version.
+    /// Checks the whole declaration of the version `set` before any part of it changes the state.
+    /// `disco plan` makes the same call. `is_admins_return`: an administrator rolls back to this
+    /// version.
     pub(crate) fn check_declaration(
         &self,
         project: &ProjectName,
@@ -149,7 +192,11 @@ impl State {
         }
         let others = self.services.keys().filter(|name| !project.owns(name)).count();
         if declaration.services.len() + others > services_max {
-            let beside = if others == 0 { String::new() } else { format!(", and other projects have {others}") };
+            let beside = if others == 0 {
+                String::new()
+            } else {
+                format!(", and other projects have {others}")
+            };
             return Err(format!(
                 "the script declares {} services{beside}, the most is {services_max}{}",
                 declaration.services.len(),
@@ -163,12 +210,17 @@ impl State {
             return Err("cluster.builds() belongs to the cluster's first project".into());
         }
         self.check_own_bucket(project, declaration)?;
-        declaration.backups.iter().try_for_each(|backups| backups.check(self.capacity().volumes))?;
+        declaration
+            .backups
+            .iter()
+            .try_for_each(|backups| backups.check(self.capacity().volumes))?;
         for (name, spec) in &declaration.services {
             self.check_service(project, name, spec)?;
         }
         self.check_copies(project, declaration)?;
-        set.rights.into_iter().try_for_each(|rights| self.check_rights(project, declaration, rights, is_admins_return))?;
+        set.rights.into_iter().try_for_each(|rights| {
+            self.check_rights(project, declaration, rights, is_admins_return)
+        })?;
         self.check_after(project, &declaration.services)?;
         self.check_public(project, &declaration.services)?;
         self.check_ports(project, &declaration.services)?;
@@ -176,8 +228,11 @@ impl State {
         if set.commit.is_some() && set.was_in_force.is_none() {
             self.check_keeps_volumes(project, declaration)?;
         }
-        // Which paths are volumes is known only when `disco` has named all files, which it has not in its first request for a plan.
-        if self.allows(kinds::LOCAL_VOLUMES) && (set.version != 0 || declaration.missing_files().is_empty()) {
+        // Which paths are volumes is known only when `disco` has named all files, which it has not
+        // in its first request for a plan.
+        if self.allows(kinds::LOCAL_VOLUMES)
+            && (set.version != 0 || declaration.missing_files().is_empty())
+        {
             self.check_together(project, declaration)?;
         }
         let mut count = self.keys_count();
@@ -187,38 +242,55 @@ impl State {
                 return Err(format!("a key has 1 to {KEY_BYTES_MAX} printable bytes"));
             }
             if value.len() > VALUE_BYTES_MAX {
-                return Err(format!("key `{key}`: a value has at most {VALUE_BYTES_MAX} bytes, this one {}", value.len()));
+                return Err(format!(
+                    "key `{key}`: a value has at most {VALUE_BYTES_MAX} bytes, this one {}",
+                    value.len()
+                ));
             }
             count += usize::from(self.key(project, key).is_none());
             bytes = bytes - self.kv_size(project, key) + (key.len() + value.len()) as u64;
         }
         if count > KEYS_MAX || bytes > KV_BYTES_MAX as u64 {
             return Err(format!(
-                "with the script's keys there would be {count} keys of {bytes} bytes, the most is {KEYS_MAX} of {KV_BYTES_MAX}"
+                "with the script's keys there would be {count} keys of {bytes} bytes, the most is \
+                 {KEYS_MAX} of {KV_BYTES_MAX}"
             ));
         }
         self.check_secrets_fit(project, secrets)
     }
 
-    /// Refuses more copies than the cluster can have tasks. A copy on every node is not counted: nodes come and go.
+    /// Refuses more copies than the cluster can have tasks. A copy on every node is not counted:
+    /// nodes come and go.
     fn check_copies(&self, project: &ProjectName, declaration: &Declaration) -> Result<(), String> {
-        let others = self.services.values().filter(|service| !project.owns(&service.name)).map(|service| service.spec());
+        let others = self
+            .services
+            .values()
+            .filter(|service| !project.owns(&service.name))
+            .map(|service| service.spec());
         let count = |spec: &ServiceSpec| spec.replicas.most().unwrap_or(0) as usize;
         let copies = declaration.services.values().chain(others).map(count).sum::<usize>();
         let max = self.capacity().tasks;
         if copies > max && self.allows(kinds::CAPACITY) {
-            return Err(format!("the cluster would have {copies} tasks, the most is {max}; lower `replicas`, or start a second cluster"));
+            return Err(format!(
+                "the cluster would have {copies} tasks, the most is {max}; lower `replicas`, or \
+                 start a second cluster"
+            ));
         }
         Ok(())
     }
 
-    pub(in crate::logic::state) fn script_error(&mut self, project: &ProjectName, error: &str) -> CommandOutcome {
+    pub(in crate::logic::state) fn script_error(
+        &mut self,
+        project: &ProjectName,
+        error: &str,
+    ) -> CommandOutcome {
         let error = bounded(error, SCRIPT_ERROR_BYTES_MAX);
         let Some(script) = self.script_mut(project) else { return no_project(project) };
         if error != script.error {
             script.error = error.clone();
             if !error.is_empty() {
-                // The event gets only the first line, which contains the error and its position. The status contains the whole stack.
+                // The event gets only the first line, which contains the error and its position.
+                // The status contains the whole stack.
                 let line = error.lines().next().unwrap_or_default();
                 self.event("script.failed", project.name(), &bounded(line, EVENT_TEXT_BYTES_MAX));
             }
@@ -226,11 +298,15 @@ impl State {
         CommandOutcome::Done
     }
 
-    pub(in crate::logic::state) fn script_led(&mut self, project: &ProjectName, term: u64) -> CommandOutcome {
+    pub(in crate::logic::state) fn script_led(
+        &mut self,
+        project: &ProjectName,
+        term: u64,
+    ) -> CommandOutcome {
         let is_new = self.allows(kinds::LEADER_HOOK_PER_APPLY);
         let Some(script) = self.script_mut(project) else { return no_project(project) };
-        // Ignore the command if new modules have arrived and their `configure` has not been applied yet. The command then comes from the
-        // `leader()` hook of the previous modules.
+        // Ignore the command if new modules have arrived and their `configure` has not been applied
+        // yet. The command then comes from the `leader()` hook of the previous modules.
         if !is_new || script.version == script.applied {
             script.led_term = script.led_term.max(term);
         }
@@ -238,8 +314,8 @@ impl State {
     }
 }
 
-/// Keeps a service's image when unchanged modules declare the service again. `disco service update` may have chosen a newer image since the
-/// modules were applied.
+/// Keeps a service's image when unchanged modules declare the service again. `disco service update`
+/// may have chosen a newer image since the modules were applied.
 fn keep_image(spec: &mut ServiceSpec, running: &ServiceSpec) {
     if let (Some(new), Some(running)) = (&mut spec.container, &running.container)
         && new.image.name == running.image.name

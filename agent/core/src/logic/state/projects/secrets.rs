@@ -59,23 +59,41 @@ const SEAL_BYTES: usize = 64;
 const SECRETS_MAX_BEFORE: usize = 256;
 
 impl State {
-    /// Sets secrets, and replaces the tasks of the services that use them. Setting the same value again changes nothing, because equal
-    /// values encrypt to the same bytes.
-    pub(super) fn secrets_set(&mut self, project: &ProjectName, values: BTreeMap<String, Vec<u8>>) -> CommandOutcome {
-        if let Err(refused) = self.check_secrets(project, &values).and_then(|()| self.open_project(project)) {
+    /// Sets secrets, and replaces the tasks of the services that use them. Setting the same value
+    /// again changes nothing, because equal values encrypt to the same bytes.
+    pub(super) fn secrets_set(
+        &mut self,
+        project: &ProjectName,
+        values: BTreeMap<String, Vec<u8>>,
+    ) -> CommandOutcome {
+        if let Err(refused) =
+            self.check_secrets(project, &values).and_then(|()| self.open_project(project))
+        {
             return refused;
         }
         let mut changed = BTreeSet::new();
         let set_by = self.allows(kinds::VERSIONS).then_some(SecretOrigin::Hand);
         for (name, sealed) in values {
             let key = SecretName::new(project.clone(), &name);
-            let is_usual = is_secret_name(&name) && !key.is_reserved() && self.allows(kinds::FAILED_UPDATES);
+            let is_usual =
+                is_secret_name(&name) && !key.is_reserved() && self.allows(kinds::FAILED_UPDATES);
             // Two wrong values in a row must not push out the one that has worked.
-            let is_unproved =
-                self.services_of(project).any(|service| service.roll != Rollout::Done && new_secrets(service).contains(&name));
+            let is_unproved = self.services_of(project).any(|service| {
+                service.roll != Rollout::Done && new_secrets(service).contains(&name)
+            });
             let known = self.secret(project, &name).filter(|_| is_usual).cloned();
-            let previous = known.map(|mut known| known.previous.take().filter(|_| is_unproved).unwrap_or_else(|| Box::new(known)));
-            if self.store_secret(key, SecretRecord { sealed, changed_ms: self.stamp_ms, set_by: set_by.clone(), previous }) {
+            let previous = known.map(|mut known| {
+                known.previous.take().filter(|_| is_unproved).unwrap_or_else(|| Box::new(known))
+            });
+            if self.store_secret(
+                key,
+                SecretRecord {
+                    sealed,
+                    changed_ms: self.stamp_ms,
+                    set_by: set_by.clone(),
+                    previous,
+                },
+            ) {
                 changed.insert(name);
             }
         }
@@ -83,31 +101,65 @@ impl State {
         CommandOutcome::Done
     }
 
-    fn check_secrets(&self, project: &ProjectName, values: &BTreeMap<String, Vec<u8>>) -> Result<(), CommandOutcome> {
-        let is_reserved = |key: SecretName| key.is_backup_key() || key.is_reserved() && self.allows(kinds::SCRIPT_PROVIDER);
-        if let Some(name) = values.keys().find(|name| !is_secret_name(name) && !is_reserved(SecretName::new(project.clone(), name))) {
+    fn check_secrets(
+        &self,
+        project: &ProjectName,
+        values: &BTreeMap<String, Vec<u8>>,
+    ) -> Result<(), CommandOutcome> {
+        let is_reserved = |key: SecretName| {
+            key.is_backup_key() || key.is_reserved() && self.allows(kinds::SCRIPT_PROVIDER)
+        };
+        if let Some(name) = values.keys().find(|name| {
+            !is_secret_name(name) && !is_reserved(SecretName::new(project.clone(), name))
+        }) {
             let name = bounded(name, NAME_BYTES_MAX);
-            let why = format!("a secret's name has 1 to {NAME_BYTES_MAX} of A-Z a-z 0-9 - _ . : /, not `{name}`");
+            let why = format!(
+                "a secret's name has 1 to {NAME_BYTES_MAX} of A-Z a-z 0-9 - _ . : /, not `{name}`"
+            );
             return Err(CommandOutcome::refused("invalid", why));
         }
-        let others = self.secrets.iter().flatten().filter(|(key, _)| key.project != *project || !values.contains_key(&key.name));
-        let sizes = others.map(|(_, record)| record.sealed.len()).chain(values.values().map(Vec::len));
+        let others = self
+            .secrets
+            .iter()
+            .flatten()
+            .filter(|(key, _)| key.project != *project || !values.contains_key(&key.name));
+        let sizes =
+            others.map(|(_, record)| record.sealed.len()).chain(values.values().map(Vec::len));
         let (count, bytes) = sizes.fold((0, 0), |(count, bytes), size| (count + 1, bytes + size));
         let each = self.capacity().secret_bytes;
         let all = self.capacity().secrets_bytes;
         let is_new = self.allows(kinds::CAPACITY);
-        if !is_new && (values.values().any(|sealed| sealed.len() > each + SEAL_BYTES) || bytes > all || count > SECRETS_MAX_BEFORE) {
-            let most = format!("a cluster keeps at most {SECRETS_MAX_BEFORE} secrets of {all} bytes together");
-            return Err(CommandOutcome::refused("limit", format!("{most}, and each has at most {each}")));
+        if !is_new
+            && (values.values().any(|sealed| sealed.len() > each + SEAL_BYTES)
+                || bytes > all
+                || count > SECRETS_MAX_BEFORE)
+        {
+            let most = format!(
+                "a cluster keeps at most {SECRETS_MAX_BEFORE} secrets of {all} bytes together"
+            );
+            return Err(CommandOutcome::refused(
+                "limit",
+                format!("{most}, and each has at most {each}"),
+            ));
         }
         self.check_secret_bytes(bytes).map_err(|why| CommandOutcome::refused("limit", why))
     }
 
     /// `disco secret rollback`.
-    pub(super) fn secrets_rollback(&mut self, project: &ProjectName, names: &[String]) -> CommandOutcome {
-        if let Some(name) = names.iter().find(|name| self.secret(project, name).is_none_or(|known| known.previous.is_none())) {
+    pub(super) fn secrets_rollback(
+        &mut self,
+        project: &ProjectName,
+        names: &[String],
+    ) -> CommandOutcome {
+        if let Some(name) = names
+            .iter()
+            .find(|name| self.secret(project, name).is_none_or(|known| known.previous.is_none()))
+        {
             let name = bounded(name, NAME_BYTES_MAX);
-            return CommandOutcome::refused("not_found", format!("the secret `{name}` has no value that `disco secret set` has replaced"));
+            return CommandOutcome::refused(
+                "not_found",
+                format!("the secret `{name}` has no value that `disco secret set` has replaced"),
+            );
         }
         let changed = self.swap_secrets(project, names);
         self.replace_users_by_hand(project, &changed);
@@ -115,25 +167,38 @@ impl State {
     }
 
     /// Takes back values with which a service has failed. Returns false if none has a previous one.
-    pub(in crate::logic::state) fn undo_secrets(&mut self, project: &ProjectName, names: &[String]) -> bool {
+    pub(in crate::logic::state) fn undo_secrets(
+        &mut self,
+        project: &ProjectName,
+        names: &[String],
+    ) -> bool {
         let changed = self.swap_secrets(project, names);
         self.replace_users_of_secrets(project, &changed);
         // Another user that fails must not swap them again.
         let own = self.services.values_mut().filter(|service| project.owns(&service.name));
-        own.filter(|service| new_secrets(service).iter().any(|name| changed.contains(name))).for_each(|service| service.origin = None);
+        own.filter(|service| new_secrets(service).iter().any(|name| changed.contains(name)))
+            .for_each(|service| service.origin = None);
         !changed.is_empty()
     }
 
-    /// Returns the names of those that had a previous value. The replaced value becomes the previous one.
+    /// Returns the names of those that had a previous value. The replaced value becomes the
+    /// previous one.
     fn swap_secrets(&mut self, project: &ProjectName, names: &[String]) -> BTreeSet<String> {
         let now = self.stamp_ms;
         let mut changed = BTreeSet::new();
         for name in BTreeSet::from_iter(names) {
-            let Some(known) = self.secrets.as_mut().and_then(|secrets| secrets.get_mut(&SecretName::new(project.clone(), name))) else {
+            let Some(known) = self
+                .secrets
+                .as_mut()
+                .and_then(|secrets| secrets.get_mut(&SecretName::new(project.clone(), name)))
+            else {
                 continue;
             };
             let Some(previous) = known.previous.take() else { continue };
-            known.previous = Some(Box::new(std::mem::replace(known, SecretRecord { changed_ms: now, ..*previous })));
+            known.previous = Some(Box::new(std::mem::replace(
+                known,
+                SecretRecord { changed_ms: now, ..*previous },
+            )));
             changed.insert(name.clone());
         }
         changed
@@ -141,15 +206,26 @@ impl State {
 
     /// Like `replace_users_of_secrets`, and notes what to take back if one of them fails.
     fn replace_users_by_hand(&mut self, project: &ProjectName, names: &BTreeSet<String>) {
-        let unproved = |service: &ServiceRecord| if service.roll == Rollout::Done { Vec::new() } else { new_secrets(service).to_vec() };
-        let before: Vec<_> = self.services_of(project).map(|service| (service.name.clone(), service.version, unproved(service))).collect();
+        let unproved = |service: &ServiceRecord| {
+            if service.roll == Rollout::Done { Vec::new() } else { new_secrets(service).to_vec() }
+        };
+        let before: Vec<_> = self
+            .services_of(project)
+            .map(|service| (service.name.clone(), service.version, unproved(service)))
+            .collect();
         self.replace_users_of_secrets(project, names);
         let takes_back = self.allows(kinds::FAILED_UPDATES);
         for (name, version, unproved) in before.into_iter().filter(|_| takes_back) {
             // An update that has placed no task yet needs no further version.
-            let waits =
-                |service: &ServiceRecord| service.roll == Rollout::InProgress && service.spec().secrets().any(|own| names.contains(own));
-            let Some(service) = self.services.get_mut(&name).filter(|service| service.version != version || waits(service)) else {
+            let waits = |service: &ServiceRecord| {
+                service.roll == Rollout::InProgress
+                    && service.spec().secrets().any(|own| names.contains(own))
+            };
+            let Some(service) = self
+                .services
+                .get_mut(&name)
+                .filter(|service| service.version != version || waits(service))
+            else {
                 continue;
             };
             if !matches!(service.origin, Some(UpdateOrigin::Apply { .. })) {
@@ -166,11 +242,18 @@ impl State {
         if bytes <= most {
             return Ok(());
         }
-        Err(format!("the cluster's secrets would take {bytes} bytes, the most is {most}; remove some with `disco secret rm`"))
+        Err(format!(
+            "the cluster's secrets would take {bytes} bytes, the most is {most}; remove some with \
+             `disco secret rm`"
+        ))
     }
 
     /// Returns whether the value has changed.
-    pub(in crate::logic::state) fn store_secret(&mut self, key: SecretName, record: SecretRecord) -> bool {
+    pub(in crate::logic::state) fn store_secret(
+        &mut self,
+        key: SecretName,
+        record: SecretRecord,
+    ) -> bool {
         let secrets = self.secrets.get_or_insert_default();
         if let Some(known) = secrets.get_mut(&key).filter(|known| known.sealed == record.sealed) {
             known.set_by = record.set_by;
@@ -180,14 +263,31 @@ impl State {
         true
     }
 
-    pub(super) fn replace_users_of_secrets(&mut self, project: &ProjectName, names: &BTreeSet<String>) {
-        // Skip a service whose update has not placed any task yet, because the update will start its tasks with the new value anyway.
-        let has_begun = |s: &ServiceRecord| s.roll != Rollout::InProgress || self.tasks_of(&s.name).any(|task| task.version == s.version);
+    pub(super) fn replace_users_of_secrets(
+        &mut self,
+        project: &ProjectName,
+        names: &BTreeSet<String>,
+    ) {
+        // Skip a service whose update has not placed any task yet, because the update will start
+        // its tasks with the new value anyway.
+        let has_begun = |s: &ServiceRecord| {
+            s.roll != Rollout::InProgress
+                || self.tasks_of(&s.name).any(|task| task.version == s.version)
+        };
         let user = |service: &ServiceRecord| {
-            let name = service.spec().secrets().find(|name| names.contains(*name)).filter(|_| has_begun(service))?;
+            let name = service
+                .spec()
+                .secrets()
+                .find(|name| names.contains(*name))
+                .filter(|_| has_begun(service))?;
             Some((service.name.clone(), format!("the secret `{name}` was set")))
         };
-        let users: Vec<_> = self.services.values().filter(|service| project.owns(&service.name)).filter_map(user).collect();
+        let users: Vec<_> = self
+            .services
+            .values()
+            .filter(|service| project.owns(&service.name))
+            .filter_map(user)
+            .collect();
         for (service, why) in users {
             self.replace_tasks(&service, &why, VersionCause::Secret);
         }
@@ -197,16 +297,26 @@ impl State {
         self.secrets.as_ref()?.get(&SecretName::new(project.clone(), name))
     }
 
-    pub(crate) fn secrets_of(&self, project: &ProjectName) -> impl Iterator<Item = (&str, &SecretRecord)> {
-        let from = self.secrets.iter().flat_map(|secrets| secrets.range(SecretName::new(project.clone(), "")..));
-        from.take_while(|(key, _)| key.project == *project).map(|(key, record)| (key.name.as_str(), record))
+    pub(crate) fn secrets_of(
+        &self,
+        project: &ProjectName,
+    ) -> impl Iterator<Item = (&str, &SecretRecord)> {
+        let from = self
+            .secrets
+            .iter()
+            .flat_map(|secrets| secrets.range(SecretName::new(project.clone(), "")..));
+        from.take_while(|(key, _)| key.project == *project)
+            .map(|(key, record)| (key.name.as_str(), record))
     }
 
     pub(super) fn secret_remove(&mut self, project: &ProjectName, name: &str) -> CommandOutcome {
         let key = SecretName::new(project.clone(), name);
         let users = self.users_of_secrets(project).remove(name).unwrap_or_default();
         if !users.is_empty() {
-            let why = format!("{} still uses the secret `{name}`: remove it from cluster.js first", users.join(", "));
+            let why = format!(
+                "{} still uses the secret `{name}`: remove it from cluster.js first",
+                users.join(", ")
+            );
             return CommandOutcome::refused("taken", why);
         }
         let removed = self.secrets.as_mut().and_then(|secrets| secrets.remove(&key));
@@ -221,42 +331,71 @@ impl State {
         self.secrets.take_if(|secrets| secrets.is_empty());
     }
 
-    /// For each secret of the project, the services that use it, either in their newest version or in one of their tasks. They have their
-    /// short names, as in the project's `cluster.js`.
+    /// For each secret of the project, the services that use it, either in their newest version or
+    /// in one of their tasks. They have their short names, as in the project's `cluster.js`.
     pub(crate) fn users_of_secrets(&self, project: &ProjectName) -> BTreeMap<&str, Vec<String>> {
         let mut users: BTreeMap<&str, BTreeSet<&str>> = BTreeMap::new();
-        let newest = self.services.values().flat_map(|service| service.spec().secrets_for_visitors().map(move |name| (service, name)));
-        let of_tasks = self.specs_in_use().flat_map(|(service, spec)| spec.secrets().map(move |name| (service, name)));
-        for (service, name) in newest.chain(of_tasks).filter(|(service, _)| project.owns(&service.name)) {
+        let newest = self.services.values().flat_map(|service| {
+            service.spec().secrets_for_visitors().map(move |name| (service, name))
+        });
+        let of_tasks = self
+            .specs_in_use()
+            .flat_map(|(service, spec)| spec.secrets().map(move |name| (service, name)));
+        for (service, name) in
+            newest.chain(of_tasks).filter(|(service, _)| project.owns(&service.name))
+        {
             users.entry(name).or_default().insert(&service.name);
         }
-        let short = |services: BTreeSet<&str>| services.into_iter().map(|name| project.short_name(name).into_owned()).collect();
-        let mut users: BTreeMap<&str, Vec<String>> = users.into_iter().map(|(name, services)| (name, short(services))).collect();
-        if let Some(bucket) =
-            self.script_of(project).and_then(|script| script.backups.as_ref()?.bucket.as_ref().filter(|bucket| !bucket.uses_role()))
-        {
+        let short = |services: BTreeSet<&str>| {
+            services.into_iter().map(|name| project.short_name(name).into_owned()).collect()
+        };
+        let mut users: BTreeMap<&str, Vec<String>> =
+            users.into_iter().map(|(name, services)| (name, short(services))).collect();
+        if let Some(bucket) = self.script_of(project).and_then(|script| {
+            script.backups.as_ref()?.bucket.as_ref().filter(|bucket| !bucket.uses_role())
+        }) {
             users.entry(&bucket.key).or_default().push("cluster.backups()".to_owned());
         }
         users
     }
 
-    /// If the spec refers to a secret that is not set, returns the reason why its tasks cannot start.
+    /// If the spec refers to a secret that is not set, returns the reason why its tasks cannot
+    /// start.
     pub(crate) fn missing_secret(&self, service: &str, spec: &ServiceSpec) -> Option<String> {
         let keys = spec.secrets().map(|name| SecretName::new(ProjectName::of(service), name));
-        keys.into_iter().find(|key| self.secrets.as_ref().is_none_or(|secrets| !secrets.contains_key(key))).map(|key| key.missing())
+        keys.into_iter()
+            .find(|key| self.secrets.as_ref().is_none_or(|secrets| !secrets.contains_key(key)))
+            .map(|key| key.missing())
     }
 
-    /// The secrets that these tasks need, plus the registry logins for pulling the tasks' images and the images in `images`.
-    pub(crate) fn secrets_for(&self, tasks: &[TaskOrder], images: &[NextImage]) -> impl Iterator<Item = (&SecretName, &SecretRecord)> {
+    /// The secrets that these tasks need, plus the registry logins for pulling the tasks' images
+    /// and the images in `images`.
+    pub(crate) fn secrets_for(
+        &self,
+        tasks: &[TaskOrder],
+        images: &[NextImage],
+    ) -> impl Iterator<Item = (&SecretName, &SecretRecord)> {
         let secrets = self.secrets.as_ref();
         let of = move |task: &TaskOrder| {
             let project = ProjectName::of(&task.service);
-            let login = task.spec.container.as_ref().and_then(|c| secret::login(secrets?, &project, c.image.registry()));
-            let named = task.spec.secrets().filter_map(|name| secrets?.get_key_value(&SecretName::new(project.clone(), name)));
+            let login = task
+                .spec
+                .container
+                .as_ref()
+                .and_then(|c| secret::login(secrets?, &project, c.image.registry()));
+            let named = task
+                .spec
+                .secrets()
+                .filter_map(|name| secrets?.get_key_value(&SecretName::new(project.clone(), name)));
             named.chain(login).collect::<Vec<_>>()
         };
-        let next =
-            move |next: &NextImage| secret::login(secrets?, &ProjectName::of(&self.tasks.get(&next.task)?.service), next.image.registry());
+        let next = move |next: &NextImage| {
+            secret::login(
+                secrets?,
+                &ProjectName::of(&self.tasks.get(&next.task)?.service),
+                next.image.registry(),
+            )
+        };
         tasks.iter().filter(|task| task.wanted).flat_map(of).chain(images.iter().filter_map(next))
     }
 }

@@ -1,4 +1,5 @@
-//! The stored versions of a project (`disco_model::projects::version`): `disco apply`, `apply --rollback` and `disco history`.
+//! The stored versions of a project (`disco_model::projects::version`): `disco apply`,
+//! `apply --rollback` and `disco history`.
 
 use super::records::no_project;
 use crate::logic::{
@@ -40,7 +41,12 @@ impl State {
         self.version_put(project, index, ProjectVersion { files, ..ProjectVersion::default() })
     }
 
-    pub(super) fn version_put(&mut self, project: &ProjectName, index: u64, version: ProjectVersion) -> CommandOutcome {
+    pub(super) fn version_put(
+        &mut self,
+        project: &ProjectName,
+        index: u64,
+        version: ProjectVersion,
+    ) -> CommandOutcome {
         if let Err(refused) = self.check_version(project, &version) {
             return refused;
         }
@@ -48,7 +54,16 @@ impl State {
         self.adopt_rules_of_kind_8(project);
         let ProjectVersion { files, secrets, images, rights, commit, author, subject } = version;
         let is_by_hand = commit.is_none();
-        let set = ModuleSet { version: index, pushed_ms: self.stamp_ms, files, secrets, images, rights, commit, ..ModuleSet::default() };
+        let set = ModuleSet {
+            version: index,
+            pushed_ms: self.stamp_ms,
+            files,
+            secrets,
+            images,
+            rights,
+            commit,
+            ..ModuleSet::default()
+        };
         let set = ModuleSet { kind: self.kind_of_new_versions(), author, subject, ..set };
         let add = if self.allows(kinds::VERSIONS) { add_numbered } else { add_as_before };
         let Some(script) = self.script_mut(project) else { return no_project(project) };
@@ -72,38 +87,79 @@ impl State {
     }
 
     /// Checks what can be checked without running the script. `disco plan` makes the same call.
-    pub(crate) fn check_version(&self, project: &ProjectName, version: &ProjectVersion) -> Result<(), CommandOutcome> {
+    pub(crate) fn check_version(
+        &self,
+        project: &ProjectName,
+        version: &ProjectVersion,
+    ) -> Result<(), CommandOutcome> {
         let files = &version.files;
         let most = self.capacity();
         let refused = |code, why| Err(CommandOutcome::refused(code, why));
         if !files.contains_key(ENTRY) {
-            return refused("invalid", format!("the modules lack `{ENTRY}`, which a cluster's script begins with"));
+            return refused(
+                "invalid",
+                format!("the modules lack `{ENTRY}`, which a cluster's script begins with"),
+            );
         }
         let way_out = self.way_out("move a part to another project");
         if files.len() > most.modules {
-            return refused("limit", format!("{} modules, the most is {}{way_out}", files.len(), most.modules));
+            return refused(
+                "limit",
+                format!("{} modules, the most is {}{way_out}", files.len(), most.modules),
+            );
         }
-        if let Some(path) = files.keys().find(|p| p.is_empty() || p.len() > PATH_BYTES_MAX || p.chars().any(char::is_control)) {
+        if let Some(path) = files
+            .keys()
+            .find(|p| p.is_empty() || p.len() > PATH_BYTES_MAX || p.chars().any(char::is_control))
+        {
             return refused(
                 "invalid",
-                format!("a module's path has 1 to {PATH_BYTES_MAX} printable bytes, `{}` has not", bounded(path, 64)),
+                format!(
+                    "a module's path has 1 to {PATH_BYTES_MAX} printable bytes, `{}` has not",
+                    bounded(path, 64)
+                ),
             );
         }
         let bytes: usize = files.iter().map(|(path, source)| path.len() + source.len()).sum();
         if bytes > most.source_bytes {
-            return refused("limit", format!("the modules take {bytes} bytes, the most is {}{way_out}", most.source_bytes));
+            return refused(
+                "limit",
+                format!(
+                    "the modules take {bytes} bytes, the most is {}{way_out}",
+                    most.source_bytes
+                ),
+            );
         }
-        self.check_secret_bytes(version.secrets.iter().flatten().map(|(_, secret)| secret.value.len()).sum())
-            .or_else(|why| refused("limit", why))?;
+        self.check_secret_bytes(
+            version.secrets.iter().flatten().map(|(_, secret)| secret.value.len()).sum(),
+        )
+        .or_else(|why| refused("limit", why))?;
         let images = || version.images.iter().flatten();
-        if images().count() > most.services || images().any(|(name, _)| name.len() > IMAGE_NAME_BYTES_MAX) {
-            return refused("limit", format!("a version has at most {} images, with names of {IMAGE_NAME_BYTES_MAX} bytes", most.services));
+        if images().count() > most.services
+            || images().any(|(name, _)| name.len() > IMAGE_NAME_BYTES_MAX)
+        {
+            return refused(
+                "limit",
+                format!(
+                    "a version has at most {} images, with names of {IMAGE_NAME_BYTES_MAX} bytes",
+                    most.services
+                ),
+            );
         }
         // The managers keep a pushed image only while its name or a version refers to it.
-        let pushed = |name: &str| self.images.as_ref()?.get(&full_name(name)).map(|image| image.digest);
-        if let Some((name, _)) = images().find(|(name, digest)| pushed(name).is_some_and(|now| now != **digest)) {
+        let pushed =
+            |name: &str| self.images.as_ref()?.get(&full_name(name)).map(|image| image.digest);
+        if let Some((name, _)) =
+            images().find(|(name, digest)| pushed(name).is_some_and(|now| now != **digest))
+        {
             let name = bounded(name, NAME_BYTES_MAX);
-            return refused("stale", format!("the image {name} was pushed again since the plan was made; run `disco apply` again"));
+            return refused(
+                "stale",
+                format!(
+                    "the image {name} was pushed again since the plan was made; run `disco apply` \
+                     again"
+                ),
+            );
         }
         version.commit.iter().try_for_each(|commit| self.check_commit(project, commit))?;
         self.check_room_for(project)
@@ -118,7 +174,8 @@ impl State {
         }
     }
 
-    /// Makes the script's `leader()` hook run once for the newly activated modules, even if the leader stays the same.
+    /// Makes the script's `leader()` hook run once for the newly activated modules, even if the
+    /// leader stays the same.
     fn call_leader_again(&mut self, project: &ProjectName) {
         // Earlier releases (before kind 7) call the hook only after an election.
         let calls_again = self.allows(kinds::LEADER_HOOK_PER_APPLY);
@@ -128,13 +185,22 @@ impl State {
     }
 
     /// The version that a rollback returns to: the one with this number, or else the previous one.
-    pub(crate) fn rollback_target(&self, project: &ProjectName, number: Option<u32>) -> Result<&ModuleSet, CommandOutcome> {
+    pub(crate) fn rollback_target(
+        &self,
+        project: &ProjectName,
+        number: Option<u32>,
+    ) -> Result<&ModuleSet, CommandOutcome> {
         let script = self.script_of(project).ok_or_else(|| no_project(project))?;
         match number {
-            Some(version) => script.with_number(version).ok_or_else(|| CommandOutcome::because(RefusalReason::NoVersion { version })),
-            None => {
-                script.before().ok_or_else(|| CommandOutcome::refused("not_found", "there are no earlier modules to go back to".into()))
-            }
+            Some(version) => script
+                .with_number(version)
+                .ok_or_else(|| CommandOutcome::because(RefusalReason::NoVersion { version })),
+            None => script.before().ok_or_else(|| {
+                CommandOutcome::refused(
+                    "not_found",
+                    "there are no earlier modules to go back to".into(),
+                )
+            }),
         }
     }
 
@@ -148,9 +214,17 @@ impl State {
         let was_undone = self.script_of(project).is_some_and(|script| script.failed.is_some());
         let outcome = self.return_to(project, number, rights);
         if outcome == CommandOutcome::Done {
-            // The cluster's own return has left some services out, so the same version must be declared anew.
-            if let Some(script) = self.script_mut(project).filter(|script| was_undone && script.applied == script.version) {
-                script.sets.iter_mut().filter(|set| set.version == script.applied).for_each(|set| set.version = index);
+            // The cluster's own return has left some services out, so the same version must be
+            // declared anew.
+            if let Some(script) = self
+                .script_mut(project)
+                .filter(|script| was_undone && script.applied == script.version)
+            {
+                script
+                    .sets
+                    .iter_mut()
+                    .filter(|set| set.version == script.applied)
+                    .for_each(|set| set.version = index);
                 script.version = index;
             }
             self.pin_after_rollback(project);
@@ -181,25 +255,43 @@ impl State {
         CommandOutcome::Done
     }
 
-    /// Notes that the declaration of the project's current version has taken effect, with these images.
-    pub(super) fn record_in_force(&mut self, project: &ProjectName, images: BTreeMap<String, Digest>) {
+    /// Notes that the declaration of the project's current version has taken effect, with these
+    /// images.
+    pub(super) fn record_in_force(
+        &mut self,
+        project: &ProjectName,
+        images: BTreeMap<String, Digest>,
+    ) {
         let Some(script) = self.script_mut(project) else { return };
         let version = script.version;
         // Only versions of kind 8 have numbers.
-        if let Some(set) = script.sets.iter_mut().find(|set| set.version == version && set.number.is_some()) {
-            (set.was_in_force, set.images, script.number_in_force) = (Some(true), Some(images), set.number);
+        if let Some(set) =
+            script.sets.iter_mut().find(|set| set.version == version && set.number.is_some())
+        {
+            (set.was_in_force, set.images, script.number_in_force) =
+                (Some(true), Some(images), set.number);
         }
     }
 
-    /// Call it when the cluster no longer has these pushed images, so that the plan of a rollback can warn.
-    pub(in crate::logic::state) fn forget_images_of_versions(&mut self, is_gone: impl Fn(&str) -> bool) {
-        let images = self.scripts_mut().flat_map(|script| &mut script.sets).flat_map(|set| &mut set.images);
+    /// Call it when the cluster no longer has these pushed images, so that the plan of a rollback
+    /// can warn.
+    pub(in crate::logic::state) fn forget_images_of_versions(
+        &mut self,
+        is_gone: impl Fn(&str) -> bool,
+    ) {
+        let images =
+            self.scripts_mut().flat_map(|script| &mut script.sets).flat_map(|set| &mut set.images);
         images.for_each(|images| images.retain(|name, _| !is_gone(&full_name(name))));
     }
 
     /// The name and digest of each image that a stored version of a project names.
-    pub(in crate::logic::state) fn images_of_versions(&self) -> impl Iterator<Item = (&String, &Digest)> {
-        let sets = self.projects().filter_map(|project| self.script_of(project)).flat_map(|script| &script.sets);
+    pub(in crate::logic::state) fn images_of_versions(
+        &self,
+    ) -> impl Iterator<Item = (&String, &Digest)> {
+        let sets = self
+            .projects()
+            .filter_map(|project| self.script_of(project))
+            .flat_map(|script| &script.sets);
         sets.flat_map(|set| set.images.iter().flatten())
     }
 
@@ -212,7 +304,9 @@ impl State {
                 _ if Some(set.version) == in_force => VersionStatus::InForce,
                 true if script.error.is_empty() => VersionStatus::Waiting,
                 false if set.failure.is_some() => VersionStatus::Failed,
-                false if set.was_in_force.is_some() || set.number.is_none() => VersionStatus::Earlier,
+                false if set.was_in_force.is_some() || set.number.is_none() => {
+                    VersionStatus::Earlier
+                }
                 _ => VersionStatus::Failed,
             };
             let previous = script.previous_of(set);
@@ -234,21 +328,25 @@ impl State {
                 commit: set.commit.clone(),
                 author: set.author.clone(),
                 subject: set.subject.clone(),
-                failure: set
-                    .failure
-                    .clone()
-                    .or_else(|| Some(script.error.clone()).filter(|_| is_current && standing == VersionStatus::Failed)),
+                failure: set.failure.clone().or_else(|| {
+                    Some(script.error.clone())
+                        .filter(|_| is_current && standing == VersionStatus::Failed)
+                }),
             }
         };
         script.numbered().map(view).collect()
     }
 }
 
-/// Adds a version, and returns whether it is a new one. One that equals the current version replaces it, so that a rollback still leads to
-/// something different. It is nevertheless applied again, which undoes changes that users made by hand.
+/// Adds a version, and returns whether it is a new one. One that equals the current version
+/// replaces it, so that a rollback still leads to something different. It is nevertheless applied
+/// again, which undoes changes that users made by hand.
 fn add_numbered(script: &mut ScriptRecord, mut set: ModuleSet) -> bool {
     give_numbers(script);
-    let same = script.sets.iter_mut().find(|known| known.version == script.version && is_same(known, &set));
+    let same = script
+        .sets
+        .iter_mut()
+        .find(|known| known.version == script.version && is_same(known, &set));
     if let Some(known) = same {
         (known.version, known.files, known.rights) = (set.version, set.files, set.rights);
         if set.commit.is_some() {
@@ -258,11 +356,18 @@ fn add_numbered(script: &mut ScriptRecord, mut set: ModuleSet) -> bool {
         return false;
     }
     set.number = Some(script.sets.back().and_then(|last| last.number).unwrap_or(0) + 1);
-    set.previous = script.number_in_force.or(script.current().filter(|_| script.error.is_empty()).and_then(|current| current.number));
+    set.previous = script.number_in_force.or(script
+        .current()
+        .filter(|_| script.error.is_empty())
+        .and_then(|current| current.number));
     let needed = [set.number, set.previous];
     script.sets.push_back(set);
-    while script.sets.len() > VERSIONS_KEPT || codec::encoded_len(&script.sets) > VERSIONS_BYTES_KEPT {
-        let Some(oldest) = script.sets.iter().position(|set| !needed.contains(&set.number)) else { break };
+    while script.sets.len() > VERSIONS_KEPT
+        || codec::encoded_len(&script.sets) > VERSIONS_BYTES_KEPT
+    {
+        let Some(oldest) = script.sets.iter().position(|set| !needed.contains(&set.number)) else {
+            break;
+        };
         script.sets.remove(oldest);
     }
     true
@@ -270,7 +375,10 @@ fn add_numbered(script: &mut ScriptRecord, mut set: ModuleSet) -> bool {
 
 /// `add_numbered` for 69c97c8 and f15b0fb3.
 fn add_as_before(script: &mut ScriptRecord, set: ModuleSet) -> bool {
-    let is_same = script.sets.back().is_some_and(|last| last.files == set.files && last.version == script.version);
+    let is_same = script
+        .sets
+        .back()
+        .is_some_and(|last| last.files == set.files && last.version == script.version);
     if is_same {
         script.sets.pop_back();
     }
@@ -281,13 +389,15 @@ fn add_as_before(script: &mut ScriptRecord, set: ModuleSet) -> bool {
     !is_same
 }
 
-/// Completes the versions that an earlier release has stored. It has kept the images only of the one in force.
+/// Completes the versions that an earlier release has stored. It has kept the images only of the
+/// one in force.
 fn give_numbers(script: &mut ScriptRecord) {
     for (place, set) in (1..).zip(&mut script.sets).filter(|(_, set)| set.number.is_none()) {
         (set.number, set.previous) = (Some(place), Some(place - 1).filter(|before| *before > 0));
         set.was_in_force = (set.version <= script.applied).then_some(true);
         if set.version == script.applied {
-            (set.images, script.number_in_force) = (Some(script.images.clone().unwrap_or_default()), set.number);
+            (set.images, script.number_in_force) =
+                (Some(script.images.clone().unwrap_or_default()), set.number);
         }
     }
 }
@@ -301,10 +411,22 @@ fn is_same(known: &ModuleSet, new: &ModuleSet) -> bool {
 
 /// The files, images and secrets that differ.
 fn differences(project: &ProjectName, old: &ModuleSet, new: &ModuleSet) -> [Vec<String>; 3] {
-    let images = old.images.as_ref().zip(new.images.as_ref()).map(|(old, new)| changed(old, new)).unwrap_or_default();
+    let images = old
+        .images
+        .as_ref()
+        .zip(new.images.as_ref())
+        .map(|(old, new)| changed(old, new))
+        .unwrap_or_default();
     let prefix = project.image_name("./");
-    let as_written = |name: String| name.strip_prefix(&prefix).map_or_else(|| name.clone(), |path| format!("./{path}"));
-    let secrets = old.secrets.as_ref().zip(new.secrets.as_ref()).map(|(old, new)| changed(old, new)).unwrap_or_default();
+    let as_written = |name: String| {
+        name.strip_prefix(&prefix).map_or_else(|| name.clone(), |path| format!("./{path}"))
+    };
+    let secrets = old
+        .secrets
+        .as_ref()
+        .zip(new.secrets.as_ref())
+        .map(|(old, new)| changed(old, new))
+        .unwrap_or_default();
     let files = changed_files(old, new).into_iter().filter(|name| name != scope::MODULE).collect();
     [files, images.into_iter().map(as_written).collect(), secrets]
 }
@@ -315,7 +437,12 @@ fn changed_files(old: &ModuleSet, new: &ModuleSet) -> Vec<String> {
     names.retain(|name| name != LIST);
     let old = FileList::of(&old.files);
     let new = FileList::of(&new.files);
-    names.extend(changed(&old.found, &new.found).into_iter().chain(changed(&old.on_node, &new.on_node)).collect::<BTreeSet<_>>());
+    names.extend(
+        changed(&old.found, &new.found)
+            .into_iter()
+            .chain(changed(&old.on_node, &new.on_node))
+            .collect::<BTreeSet<_>>(),
+    );
     names
 }
 

@@ -24,20 +24,36 @@ impl State {
             .then(|| Command::NodeArchitecture { node, architecture: reported.into() })
     }
 
-    pub(in crate::logic::state) fn node_architecture(&mut self, id: NodeId, architecture: String) -> CommandOutcome {
-        let Some(node) = self.nodes.get_mut(&id) else { return CommandOutcome::refused("not_found", format!("no node {id}")) };
+    pub(in crate::logic::state) fn node_architecture(
+        &mut self,
+        id: NodeId,
+        architecture: String,
+    ) -> CommandOutcome {
+        let Some(node) = self.nodes.get_mut(&id) else {
+            return CommandOutcome::refused("not_found", format!("no node {id}"));
+        };
         node.architecture = Some(architecture);
         CommandOutcome::Done
     }
 
     /// `None`: the image runs anywhere, or the state does not know it.
     pub(crate) fn architectures_of(&self, image: &Image) -> Option<&Architectures> {
-        self.images.as_ref()?.get(&full_name(&image.name))?.architectures.as_ref()?.get(&image.digest?)
+        self.images
+            .as_ref()?
+            .get(&full_name(&image.name))?
+            .architectures
+            .as_ref()?
+            .get(&image.digest?)
     }
 
-    /// Whether the node has the labels and the processor for a task. In doubt it has the processor: the task will say what is wrong.
+    /// Whether the node has the labels and the processor for a task. In doubt it has the processor:
+    /// the task will say what is wrong.
     pub(crate) fn suits(&self, node: &NodeRecord, spec: &ServiceSpec) -> bool {
-        let offered = spec.container.as_ref().and_then(|container| self.architectures_of(&container.image));
-        self.is_eligible(node, spec) && offered.zip(node.architecture.as_ref()).is_none_or(|(offered, own)| offered.contains(own))
+        let offered =
+            spec.container.as_ref().and_then(|container| self.architectures_of(&container.image));
+        self.is_eligible(node, spec)
+            && offered
+                .zip(node.architecture.as_ref())
+                .is_none_or(|(offered, own)| offered.contains(own))
     }
 }

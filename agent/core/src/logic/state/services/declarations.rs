@@ -1,7 +1,8 @@
 //! Services: their declarations by version, and how the roll-out of the newest version ended.
 //!
-//! Normally, a new version means that the tasks of older versions are replaced. A change that does not affect a running process (the number
-//! of copies, the restart policy) also creates a version, but the existing tasks move to that version without a restart.
+//! Normally, a new version means that the tasks of older versions are replaced. A change that does
+//! not affect a running process (the number of copies, the restart policy) also creates a version,
+//! but the existing tasks move to that version without a restart.
 
 use super::migrations::note_unmigrated;
 use crate::logic::{
@@ -35,23 +36,29 @@ pub(in crate::logic::state) enum VersionCause {
     Change,
     /// The same containers start again, with their files.
     Restart,
-    /// The containers are made anew. After a change of a secret, they may have the old value in their files.
+    /// The containers are made anew. After a change of a secret, they may have the old value in
+    /// their files.
     Secret,
 }
 
 impl State {
-    /// The number of copies wanted now. A number set by hand overrides the declared number. For `every-node`, this is the number of
-    /// eligible nodes. For a service with a schedule, it is the number of runs that have not ended.
+    /// The number of copies wanted now. A number set by hand overrides the declared number. For
+    /// `every-node`, this is the number of eligible nodes. For a service with a schedule, it is the
+    /// number of runs that have not ended.
     pub fn desired(&self, service: &ServiceRecord) -> u32 {
         if service.spec().schedule.is_some() {
             return service.runs.as_ref().map_or(0, |runs| runs.going() as u32);
         }
         match (service.spec().replicas, service.replicas_by_hand) {
-            (Replicas::EveryNode, _) => {
-                self.nodes.values().filter(|n| self.takes_tasks(n) && self.is_eligible(n, service.spec())).count() as u32
-            }
+            (Replicas::EveryNode, _) => self
+                .nodes
+                .values()
+                .filter(|n| self.takes_tasks(n) && self.is_eligible(n, service.spec()))
+                .count() as u32,
             (_, Some(by_hand)) => by_hand,
-            (Replicas::Range(range), None) => service.replicas_for_load.unwrap_or(range.min).clamp(range.min, range.max),
+            (Replicas::Range(range), None) => {
+                service.replicas_for_load.unwrap_or(range.min).clamp(range.min, range.max)
+            }
             (Replicas::Count(declared), None) => declared,
         }
     }
@@ -65,16 +72,27 @@ impl State {
         self.tasks.of(service)
     }
 
-    /// The newest spec of each service, and the older specs of wanted tasks. A spec may come several times.
-    pub(in crate::logic::state) fn specs_in_use(&self) -> impl Iterator<Item = (&ServiceRecord, &ServiceSpec)> {
+    /// The newest spec of each service, and the older specs of wanted tasks. A spec may come
+    /// several times.
+    pub(in crate::logic::state) fn specs_in_use(
+        &self,
+    ) -> impl Iterator<Item = (&ServiceRecord, &ServiceSpec)> {
         let older = self.tasks.values().filter(|task| task.wanted).filter_map(|task| {
-            let service = self.services.get(&task.service).filter(|service| service.version != task.version)?;
+            let service = self
+                .services
+                .get(&task.service)
+                .filter(|service| service.version != task.version)?;
             Some((service, service.specs.get(&task.version)?))
         });
         self.services.values().map(|service| (service, service.spec())).chain(older)
     }
 
-    pub(in crate::logic::state) fn service_set(&mut self, project: &ProjectName, name: String, spec: ServiceSpec) -> CommandOutcome {
+    pub(in crate::logic::state) fn service_set(
+        &mut self,
+        project: &ProjectName,
+        name: String,
+        spec: ServiceSpec,
+    ) -> CommandOutcome {
         let services_max = self.capacity().services;
         if self.script_of(project).is_none() {
             return no_project(project);
@@ -84,15 +102,23 @@ impl State {
         }
         if spec.after.is_some() || spec.network_owner().is_some() || spec.public.is_some() {
             let own = self.services.values().filter(|service| project.owns(&service.name));
-            let mut all: BTreeMap<String, ServiceSpec> = own.map(|service| (service.name.clone(), service.spec().clone())).collect();
+            let mut all: BTreeMap<String, ServiceSpec> =
+                own.map(|service| (service.name.clone(), service.spec().clone())).collect();
             all.insert(name.clone(), spec.clone());
-            if let Err(why) = self.check_after(project, &all).and_then(|()| self.check_public(project, &all)) {
+            if let Err(why) =
+                self.check_after(project, &all).and_then(|()| self.check_public(project, &all))
+            {
                 return CommandOutcome::refused("invalid", why);
             }
         }
         if spec.public.is_some() || spec.has_public_port() {
-            let own = self.services.values().filter(|service| project.owns(&service.name) && service.name != name);
-            let all = own.map(|service| (service.name.clone(), service.spec().clone())).chain([(name.clone(), spec.clone())]);
+            let own = self
+                .services
+                .values()
+                .filter(|service| project.owns(&service.name) && service.name != name);
+            let all = own
+                .map(|service| (service.name.clone(), service.spec().clone()))
+                .chain([(name.clone(), spec.clone())]);
             if let Err(why) = self.check_ports(project, &all.collect()) {
                 return CommandOutcome::refused("invalid", why);
             }
@@ -104,23 +130,33 @@ impl State {
         CommandOutcome::Done
     }
 
-    /// Creates or changes a service whose spec was already checked. An identical spec changes nothing.
+    /// Creates or changes a service whose spec was already checked. An identical spec changes
+    /// nothing.
     pub(in crate::logic::state) fn set_spec(&mut self, name: String, spec: ServiceSpec) {
         match self.services.get(&name) {
             Some(known) if *known.spec() == spec => {}
             Some(_) => {
                 let copies = self.copy_before(&name, &spec);
                 let version = self.add_version(&name, spec, VersionCause::Change);
-                self.services.entry(name.clone()).and_modify(|service| service.update_copies = copies);
+                self.services
+                    .entry(name.clone())
+                    .and_modify(|service| service.update_copies = copies);
                 if self.tasks_of(&name).all(|task| task.version != version) {
-                    self.services.entry(name.clone()).and_modify(|service| service.held_files = None);
+                    self.services
+                        .entry(name.clone())
+                        .and_modify(|service| service.held_files = None);
                 }
                 self.event("service.updated", &name, &self.version_text(&name, version));
             }
             None => {
-                // Tasks of a removed service with this name may still be running. Choose a version number above theirs, so that those tasks
-                // are not mistaken for tasks of the new spec.
-                let former = self.tasks_of(&name).map(|task| task.version).max().filter(|_| self.allows(kinds::VERSION_HISTORY));
+                // Tasks of a removed service with this name may still be running. Choose a version
+                // number above theirs, so that those tasks are not mistaken for tasks of the new
+                // spec.
+                let former = self
+                    .tasks_of(&name)
+                    .map(|task| task.version)
+                    .max()
+                    .filter(|_| self.allows(kinds::VERSION_HISTORY));
                 let version = former.unwrap_or(0) + 1;
                 let update_copies = self.copy_before(&name, &spec);
                 let migration = self.next_migration(&name, &spec);
@@ -156,7 +192,8 @@ impl State {
         }
     }
 
-    /// For events. People know only the numbers of `disco history`, but the events of earlier kinds are part of the state's digest.
+    /// For events. People know only the numbers of `disco history`, but the events of earlier kinds
+    /// are part of the state's digest.
     fn version_text(&self, name: &str, version: u64) -> String {
         match self.version_number(name) {
             _ if !self.allows(kinds::FAILED_UPDATES) => format!("version {version}"),
@@ -165,40 +202,60 @@ impl State {
         }
     }
 
-    /// Adds the next version, and returns its number. If the change does not affect a task's process, the task moves to the new version
-    /// without a restart. For any other `cause`, all tasks are replaced.
+    /// Adds the next version, and returns its number. If the change does not affect a task's
+    /// process, the task moves to the new version without a restart. For any other `cause`, all
+    /// tasks are replaced.
     fn add_version(&mut self, name: &str, spec: ServiceSpec, cause: VersionCause) -> u64 {
         let remembers_restart = self.allows(kinds::VERSION_HISTORY);
         let stops_first = self.allows(kinds::HAND_OVER);
         let takes_back = self.allows(kinds::FAILED_UPDATES);
         let migration = self.next_migration(name, &spec);
-        let count = spec.replica_range().zip(self.services.get(name)).map(|(range, old)| self.desired(old).clamp(range.min, range.max));
+        let count = spec
+            .replica_range()
+            .zip(self.services.get(name))
+            .map(|(range, old)| self.desired(old).clamp(range.min, range.max));
         let Some(service) = self.services.get_mut(name) else { return 0 };
         service.replicas_for_load = count;
-        service.ports_in_use.iter_mut().for_each(|list| list.retain(|(_, found)| found.port.is_among(&spec.ports)));
+        service
+            .ports_in_use
+            .iter_mut()
+            .for_each(|list| list.retain(|(_, found)| found.port.is_among(&spec.ports)));
         note_unmigrated(service);
-        let goes_on =
-            cause != VersionCause::Change && service.roll == Rollout::InProgress && service.origin != Some(UpdateOrigin::WentBack);
+        let goes_on = cause != VersionCause::Change
+            && service.roll == Rollout::InProgress
+            && service.origin != Some(UpdateOrigin::WentBack);
         service.origin.take_if(|_| !goes_on);
         service.changed_data.take_if(|_| cause == VersionCause::Change);
-        // A migration has brought other files into the folder of the old tasks. Only a new task brings these back.
-        let has_other_files = takes_back && service.spec().before.is_some() && service.roll != Rollout::Done;
+        // A migration has brought other files into the folder of the old tasks. Only a new task
+        // brings these back.
+        let has_other_files =
+            takes_back && service.spec().before.is_some() && service.roll != Rollout::Done;
         let has_other_files = has_other_files && service.spec().edited_folder(&spec).is_some();
         (service.migration, service.failed_migration) = (migration, None);
-        // A restart leaves no older task to go on with. If it fails, or a change follows, the plan must not start a still older version.
+        // A restart leaves no older task to go on with. If it fails, or a change follows, the plan
+        // must not start a still older version.
         if service.roll == Rollout::Done && (*service.spec() != spec || stops_first) {
             service.last_completed = Some(service.version);
         }
         // A restart of a version that has worked has nothing to do with the copies before it.
-        service.update_copies.take_if(|_| cause != VersionCause::Change && service.roll == Rollout::Done);
+        service
+            .update_copies
+            .take_if(|_| cause != VersionCause::Change && service.roll == Rollout::Done);
         let next = service.version + 1;
         let old = service.spec();
-        if cause == VersionCause::Secret || (&old.deploy, &old.env, &old.env_secrets) != (&spec.deploy, &spec.env, &spec.env_secrets) {
+        if cause == VersionCause::Secret
+            || (&old.deploy, &old.env, &old.env_secrets)
+                != (&spec.deploy, &spec.env, &spec.env_secrets)
+        {
             service.deploy.take_if(|_| spec.deploy.is_none());
             service.deploy.iter_mut().for_each(|record| record.reconsider());
         }
         if cause == VersionCause::Change && !has_other_files {
-            for task in self.tasks.values_mut().filter(|t| t.service == name && t.wanted && Some(t.version) >= service.renewed) {
+            for task in self
+                .tasks
+                .values_mut()
+                .filter(|t| t.service == name && t.wanted && Some(t.version) >= service.renewed)
+            {
                 if service.specs.get(&task.version).is_some_and(|runs| task.outlasts(runs, &spec)) {
                     task.version = next;
                 }
@@ -221,25 +278,37 @@ impl State {
         next
     }
 
-    /// Restarts the services that ask for it with `restart.with`, if tasks of this service are being replaced. A service whose own tasks
-    /// are being replaced needs no restart, so a circle ends.
+    /// Restarts the services that ask for it with `restart.with`, if tasks of this service are
+    /// being replaced. A service whose own tasks are being replaced needs no restart, so a circle
+    /// ends.
     fn restart_dependents(&mut self, name: &str) {
         let has = |service: &ServiceRecord, is_newest: bool| {
-            self.tasks_of(&service.name).any(|task| task.wanted && (task.version == service.version) == is_newest)
+            self.tasks_of(&service.name)
+                .any(|task| task.wanted && (task.version == service.version) == is_newest)
         };
         if !self.services.get(name).is_some_and(|service| has(service, false)) {
             return;
         }
-        let asks = |other: &&ServiceRecord| other.spec().restart_with.iter().flatten().any(|with| with == name) && has(other, true);
-        let is_permanent = |other: &&ServiceRecord| other.spec().schedule.is_none() && other.halt.is_none() && other.name != name;
-        let others: Vec<String> = self.services.values().filter(is_permanent).filter(asks).map(|other| other.name.clone()).collect();
+        let asks = |other: &&ServiceRecord| {
+            other.spec().restart_with.iter().flatten().any(|with| with == name) && has(other, true)
+        };
+        let is_permanent = |other: &&ServiceRecord| {
+            other.spec().schedule.is_none() && other.halt.is_none() && other.name != name
+        };
+        let others: Vec<String> = self
+            .services
+            .values()
+            .filter(is_permanent)
+            .filter(asks)
+            .map(|other| other.name.clone())
+            .collect();
         for other in others {
             self.replace_tasks(&other, &format!("it restarts with {name}"), VersionCause::Restart);
         }
     }
 
-    /// Drops the specs that are no longer needed. Keeps only the newest spec, the specs of existing tasks, the spec that was rolled out
-    /// last, and the target of a rollback.
+    /// Drops the specs that are no longer needed. Keeps only the newest spec, the specs of existing
+    /// tasks, the spec that was rolled out last, and the target of a rollback.
     pub(super) fn drop_unused_specs(&mut self, name: &str) {
         let mut kept: BTreeSet<u64> = self.tasks_of(name).map(|t| t.version).collect();
         let Some(service) = self.services.get_mut(name) else { return };
@@ -249,44 +318,76 @@ impl State {
         service.specs.retain(|version, _| kept.contains(version));
     }
 
-    pub(in crate::logic::state) fn service_scale(&mut self, name: &str, replicas: u32) -> CommandOutcome {
+    pub(in crate::logic::state) fn service_scale(
+        &mut self,
+        name: &str,
+        replicas: u32,
+    ) -> CommandOutcome {
         let tasks_max = self.capacity().tasks;
         if replicas as usize > tasks_max {
-            return CommandOutcome::because(RefusalReason::TooManyTasks { tasks: replicas, max: tasks_max });
+            return CommandOutcome::because(RefusalReason::TooManyTasks {
+                tasks: replicas,
+                max: tasks_max,
+            });
         }
         let Some(service) = self.services.get(name) else { return no_service(name) };
         let declared = service.spec().replicas;
         if declared == Replicas::EveryNode {
             let why = self.reworded(
-                format!("service `{name}` runs on every node, so it cannot be scaled; set `replicas` in cluster.js to a number first"),
+                format!(
+                    "service `{name}` runs on every node, so it cannot be scaled; set `replicas` \
+                     in cluster.js to a number first"
+                ),
                 format!("service `{name}` runs on every node; it has no number of replicas"),
             );
             return CommandOutcome::refused("invalid", why);
         }
         if service.spec().is_external() {
-            return CommandOutcome::refused("invalid", format!("service `{name}` is outside the cluster, so it has no replicas"));
+            return CommandOutcome::refused(
+                "invalid",
+                format!("service `{name}` is outside the cluster, so it has no replicas"),
+            );
         }
         if replicas > 1
             && !service.spec().shares_volumes_among_tasks()
             && let Some(volume) = service.spec().data().next()
         {
             let mounts = service.spec().container.iter().flat_map(|container| &container.mounts);
-            let is_of_image =
-                mounts.filter(|mount| mount.source.volume() == Some(volume)).any(|mount| mount.filling == Some(MountContent::OfImage));
-            let way = if is_of_image { "; declare its `replicas` instead, or `image_volumes: false`" } else { "" };
-            let why = format!("service `{name}` runs at most once: only one task may write to its volume {volume}{way}");
+            let is_of_image = mounts
+                .filter(|mount| mount.source.volume() == Some(volume))
+                .any(|mount| mount.filling == Some(MountContent::OfImage));
+            let way = if is_of_image {
+                "; declare its `replicas` instead, or `image_volumes: false`"
+            } else {
+                ""
+            };
+            let why = format!(
+                "service `{name}` runs at most once: only one task may write to its volume \
+                 {volume}{way}"
+            );
             return CommandOutcome::refused("invalid", why);
         }
         if replicas > 1 && service.spec().deploy.is_some() {
-            return CommandOutcome::refused("invalid", format!("service `{name}` deploys a project: 0 pauses it, and 1 lets it run again"));
+            return CommandOutcome::refused(
+                "invalid",
+                format!("service `{name}` deploys a project: 0 pauses it, and 1 lets it run again"),
+            );
         }
         if replicas > 1 && service.spec().schedule.is_some() {
-            return CommandOutcome::refused("invalid", format!("service `{name}` has a schedule: 0 pauses it, and 1 lets it run again"));
+            return CommandOutcome::refused(
+                "invalid",
+                format!("service `{name}` has a schedule: 0 pauses it, and 1 lets it run again"),
+            );
         }
-        let before = if let Replicas::Count(count) = declared { service.replicas_by_hand.unwrap_or(count) } else { self.desired(service) };
+        let before = if let Replicas::Count(count) = declared {
+            service.replicas_by_hand.unwrap_or(count)
+        } else {
+            self.desired(service)
+        };
         let Some(service) = self.services.get_mut(name) else { return no_service(name) };
         service.replicas_by_hand = (Replicas::Count(replicas) != declared).then_some(replicas);
-        service.replicas_for_load = service.spec().replica_range().map(|range| replicas.clamp(range.min, range.max));
+        service.replicas_for_load =
+            service.spec().replica_range().map(|range| replicas.clamp(range.min, range.max));
         if before != replicas {
             self.event("service.updated", name, &format!("scaled from {before} to {replicas}"));
         }
@@ -298,35 +399,64 @@ impl State {
         match self.services.get(name) {
             None => return no_service(name),
             Some(service) if service.halt.is_some() => {
-                return self.with_services(&ProjectName::of(name), &[name.into()], State::start_services);
+                return self.with_services(
+                    &ProjectName::of(name),
+                    &[name.into()],
+                    State::start_services,
+                );
             }
             Some(service) if service.spec().schedule.is_some() => return self.run_now(name),
             Some(_) => {}
         }
         let why = self.reworded("restart of all tasks".into(), "restarts".into());
         self.copy_again(name);
-        // A task with the old value of a secret has the same spec, but must serve until one with the new value runs.
-        let renewed = self.services.get(name).and_then(|service| service.renewed).filter(|_| self.allows(kinds::FAILED_UPDATES));
-        let is_outdated = self.tasks_of(name).any(|task| task.wanted && Some(task.version) < renewed && task.hands_over.is_none());
-        self.replace_tasks(name, &why, if is_outdated { VersionCause::Secret } else { VersionCause::Restart });
+        // A task with the old value of a secret has the same spec, but must serve until one with
+        // the new value runs.
+        let renewed = self
+            .services
+            .get(name)
+            .and_then(|service| service.renewed)
+            .filter(|_| self.allows(kinds::FAILED_UPDATES));
+        let is_outdated = self
+            .tasks_of(name)
+            .any(|task| task.wanted && Some(task.version) < renewed && task.hands_over.is_none());
+        self.replace_tasks(
+            name,
+            &why,
+            if is_outdated { VersionCause::Secret } else { VersionCause::Restart },
+        );
         CommandOutcome::Done
     }
 
     /// Creates a version with the same spec, so that new tasks replace all tasks of the service.
-    pub(in crate::logic::state) fn replace_tasks(&mut self, name: &str, why: &str, cause: VersionCause) {
-        let Some(spec) = self.services.get(name).map(|service| service.spec().clone()) else { return };
+    pub(in crate::logic::state) fn replace_tasks(
+        &mut self,
+        name: &str,
+        why: &str,
+        cause: VersionCause,
+    ) {
+        let Some(spec) = self.services.get(name).map(|service| service.spec().clone()) else {
+            return;
+        };
         if spec.schedule.is_some() || single_of(name).is_some() {
-            // The next run of a schedule begins with a new task anyway. `disco run` never replaces its task.
+            // The next run of a schedule begins with a new task anyway. `disco run` never replaces
+            // its task.
             return;
         }
         let version = self.add_version(name, spec, cause);
-        self.event("service.updated", name, &format!("{}: {why}", self.version_text(name, version)));
+        self.event(
+            "service.updated",
+            name,
+            &format!("{}: {why}", self.version_text(name, version)),
+        );
     }
 
     pub(in crate::logic::state) fn service_rollback(&mut self, name: &str) -> CommandOutcome {
         let Some(service) = self.services.get(name) else { return no_service(name) };
         let Some(target) = service.rollback_target() else {
-            return CommandOutcome::because(RefusalReason::NoEarlierVersion { service: name.into() });
+            return CommandOutcome::because(RefusalReason::NoEarlierVersion {
+                service: name.into(),
+            });
         };
         let spec = service.specs.get(&target).expect("a rollback target is a kept spec").clone();
         // Earlier releases (before kind 7) do not keep the reason.
@@ -341,11 +471,19 @@ impl State {
         let because = why.as_ref().map(|why| format!(", because {why}")).unwrap_or_default();
         let text = match self.allows(kinds::FAILED_UPDATES) {
             true => format!("rolled back{because}"),
-            false => self.reworded(format!("version {version}: rolled back to version {target}{because}"), before),
+            false => self.reworded(
+                format!("version {version}: rolled back to version {target}{because}"),
+                before,
+            ),
         };
         if let Some(service) = self.services.get_mut(name) {
-            (service.went_back, service.migration, service.failed_migration) = (why, None, failed_migration);
-            service.update_copies.iter_mut().flatten().for_each(|copy| copy.step = UpdateCopyStep::Over);
+            (service.went_back, service.migration, service.failed_migration) =
+                (why, None, failed_migration);
+            service
+                .update_copies
+                .iter_mut()
+                .flatten()
+                .for_each(|copy| copy.step = UpdateCopyStep::Over);
         }
         self.event("service.updated", name, &text);
         CommandOutcome::Done
@@ -358,21 +496,37 @@ impl State {
         service: String,
         changes: BTreeMap<String, Option<LinkTarget>>,
     ) -> CommandOutcome {
-        let Some(mut spec) = self.services.get(&service).map(|known| known.spec().clone()) else { return no_service(&service) };
+        let Some(mut spec) = self.services.get(&service).map(|known| known.spec().clone()) else {
+            return no_service(&service);
+        };
         let links = spec.links.get_or_insert_default();
         for (name, target) in changes {
             if !is_link_name(&name) {
                 let name = bounded(&name, NAME_BYTES_MAX);
-                return CommandOutcome::refused("invalid", format!("a link's name has letters, digits, `-`, `_` and `.`, not `{name}`"));
+                return CommandOutcome::refused(
+                    "invalid",
+                    format!("a link's name has letters, digits, `-`, `_` and `.`, not `{name}`"),
+                );
             }
             match target {
-                Some(target) if !self.services.contains_key(&target.service) => return no_service(&target.service),
+                Some(target) if !self.services.contains_key(&target.service) => {
+                    return no_service(&target.service);
+                }
                 Some(target) => {
-                    spec.env.extend(target.port.map(|port| (link_variable(&name, "PORT"), port.to_string())));
+                    spec.env.extend(
+                        target.port.map(|port| (link_variable(&name, "PORT"), port.to_string())),
+                    );
                     links.insert(name, target.service);
                 }
-                None if links.remove(&name).is_some() => drop(spec.env.remove(&link_variable(&name, "PORT"))),
-                None => return CommandOutcome::because(RefusalReason::NoLink { service: service.to_owned(), link: name.to_owned() }),
+                None if links.remove(&name).is_some() => {
+                    drop(spec.env.remove(&link_variable(&name, "PORT")))
+                }
+                None => {
+                    return CommandOutcome::because(RefusalReason::NoLink {
+                        service: service.to_owned(),
+                        link: name.to_owned(),
+                    });
+                }
             }
         }
         spec.links.take_if(|links| links.is_empty());
@@ -380,12 +534,21 @@ impl State {
     }
 
     /// `disco service update`: switches the service to a newer image with the same name.
-    pub(in crate::logic::state) fn service_image(&mut self, name: &str, image: Image) -> CommandOutcome {
+    pub(in crate::logic::state) fn service_image(
+        &mut self,
+        name: &str,
+        image: Image,
+    ) -> CommandOutcome {
         let Some(service) = self.services.get(name) else { return no_service(name) };
         let mut spec = service.spec().clone();
         match spec.container.as_mut().map(|container| &mut container.image) {
             Some(known) if known.name == image.name && image.digest.is_some() => *known = image,
-            _ => return CommandOutcome::refused("stale", format!("service `{name}` uses another image now")),
+            _ => {
+                return CommandOutcome::refused(
+                    "stale",
+                    format!("service `{name}` uses another image now"),
+                );
+            }
         }
         self.set_spec(name.to_owned(), spec);
         CommandOutcome::Done
@@ -393,20 +556,33 @@ impl State {
 
     /// `disco up --force-recreate`.
     pub(in crate::logic::state) fn recreate_services(&mut self, names: &[String]) {
-        names.iter().for_each(|name| self.replace_tasks(name, "new containers", VersionCause::Secret));
+        names
+            .iter()
+            .for_each(|name| self.replace_tasks(name, "new containers", VersionCause::Secret));
     }
 
-    pub(in crate::logic::state) fn record_rollout(&mut self, name: &str, version: u64, roll: Rollout) -> CommandOutcome {
+    pub(in crate::logic::state) fn record_rollout(
+        &mut self,
+        name: &str,
+        version: u64,
+        roll: Rollout,
+    ) -> CommandOutcome {
         let attempt = self.attempt_of(name);
         let shown = self.version_text(name, version);
         let takes_back = self.allows(kinds::FAILED_UPDATES);
         let Some(service) = self.services.get_mut(name) else { return no_service(name) };
         if service.version != version {
-            return CommandOutcome::refused("stale", format!("service `{name}` is at version {}", service.version));
+            return CommandOutcome::refused(
+                "stale",
+                format!("service `{name}` is at version {}", service.version),
+            );
         }
         // The reason ends with sentences about each copy before the update.
         let roll = match roll {
-            Rollout::Stopped(why) => Rollout::Stopped(bounded(&why, EVENT_TEXT_BYTES_MAX * (1 + 4 * service.copies().0.len()))),
+            Rollout::Stopped(why) => Rollout::Stopped(bounded(
+                &why,
+                EVENT_TEXT_BYTES_MAX * (1 + 4 * service.copies().0.len()),
+            )),
             other => other,
         };
         if service.roll != roll {
@@ -414,7 +590,10 @@ impl State {
             match roll {
                 Rollout::Done => {
                     let went_back = takes_back && service.went_back.is_some();
-                    let text = self.reworded(format!("the update to {shown} is complete"), format!("{shown} runs"));
+                    let text = self.reworded(
+                        format!("the update to {shown} is complete"),
+                        format!("{shown} runs"),
+                    );
                     self.event("service.updated", name, &text);
                     if !went_back {
                         self.deploy_event("service.deployed", name, &shown);
@@ -424,7 +603,11 @@ impl State {
                 }
                 Rollout::Stopped(why) => {
                     self.give_up_migration(name);
-                    self.event("service.degraded", name, &format!("the update to {shown} stopped: {why}"));
+                    self.event(
+                        "service.degraded",
+                        name,
+                        &format!("the update to {shown} stopped: {why}"),
+                    );
                     self.take_back(name, &why, attempt);
                 }
                 Rollout::InProgress => {}
@@ -441,7 +624,8 @@ impl State {
         }
     }
 
-    /// Adds an event when a service drops below its desired number of copies, and another when it reaches that number again.
+    /// Adds an event when a service drops below its desired number of copies, and another when it
+    /// reaches that number again.
     pub(in crate::logic::state) fn update_service_health(&mut self) {
         self.update_health_of(None);
     }
@@ -450,12 +634,20 @@ impl State {
     pub(super) fn update_health_of(&mut self, only: Option<&str>) {
         self.advance_halts();
         let only = only.filter(|_| self.allows(kinds::CAPACITY));
-        let services = self.services.values().filter(|service| only.is_none_or(|name| service.name == name));
+        let services =
+            self.services.values().filter(|service| only.is_none_or(|name| service.name == name));
         let mut changed = Vec::new();
-        for service in services.filter(|s| s.spec().schedule.is_none() && single_of(&s.name).is_none()) {
+        for service in
+            services.filter(|s| s.spec().schedule.is_none() && single_of(&s.name).is_none())
+        {
             let (up, coming) = self.count(&service.name);
             let desired = self.desired(service);
-            let text = || self.reworded(format!("{up} of {desired} replicas run"), format!("{up} of {desired} run"));
+            let text = || {
+                self.reworded(
+                    format!("{up} of {desired} replicas run"),
+                    format!("{up} of {desired} run"),
+                )
+            };
             if service.healthy && service.halt.is_none() && up + coming < desired {
                 changed.push((service.name.clone(), false, text()));
             } else if !service.healthy && up >= desired {
@@ -470,15 +662,17 @@ impl State {
         }
     }
 
-    /// The number of copies that need no replacement (running, paused, held, or ended as intended), and the number of copies that were
-    /// placed but have not started yet. On lost nodes, only copies that ended as intended count.
+    /// The number of copies that need no replacement (running, paused, held, or ended as intended),
+    /// and the number of copies that were placed but have not started yet. On lost nodes, only
+    /// copies that ended as intended count.
     fn count(&self, name: &str) -> (u32, u32) {
         let (mut up, mut coming) = (0, 0);
         for task in self.tasks_of(name).filter(|t| t.wanted) {
             let node = self.nodes.get(&task.node).map(|n| n.state);
-            // A task that has ended as intended counts as up even if its node is lost. Earlier releases (before kind 7) did not count such
-            // a task.
-            let is_done = self.allows(kinds::FINISHED_TASKS) && task.seen.state == TaskState::Exited;
+            // A task that has ended as intended counts as up even if its node is lost. Earlier
+            // releases (before kind 7) did not count such a task.
+            let is_done =
+                self.allows(kinds::FINISHED_TASKS) && task.seen.state == TaskState::Exited;
             up += u32::from(is_done || task.is_up_on(node));
             coming += u32::from(task.is_coming_on(node));
         }
@@ -495,19 +689,32 @@ pub(super) fn no_service(name: &str) -> CommandOutcome {
 }
 
 impl State {
-    /// Checks a service before it enters the state. Usually the leader has already refused an invalid spec. This check protects the state in
-    /// case the leader missed it.
-    pub(in crate::logic::state) fn check_service(&self, project: &ProjectName, name: &str, spec: &ServiceSpec) -> Result<(), String> {
+    /// Checks a service before it enters the state. Usually the leader has already refused an
+    /// invalid spec. This check protects the state in case the leader missed it.
+    pub(in crate::logic::state) fn check_service(
+        &self,
+        project: &ProjectName,
+        name: &str,
+        spec: &ServiceSpec,
+    ) -> Result<(), String> {
         let tasks_max = self.capacity().tasks;
         let links_max = self.capacity().links;
         let spec_bytes_max = self.capacity().spec_bytes;
         if !project.owns(name) || !service::is_name(&project.short_name(name)) {
             let name = bounded(name, NAME_BYTES_MAX);
-            return Err(format!("a service's name has 1 to {NAME_BYTES_MAX} letters, digits, `-` and `_`, not `{name}`"));
+            return Err(format!(
+                "a service's name has 1 to {NAME_BYTES_MAX} letters, digits, `-` and `_`, not \
+                 `{name}`"
+            ));
         }
-        let lacks_program = spec.command.first().is_none_or(String::is_empty) && spec.container.is_none() && !spec.is_external();
+        let lacks_program = spec.command.first().is_none_or(String::is_empty)
+            && spec.container.is_none()
+            && !spec.is_external();
         if lacks_program || spec.command.len() > COMMAND_ARGUMENTS_MAX {
-            return Err(format!("service `{name}`: `command` has 1 to {COMMAND_ARGUMENTS_MAX} parts, the first is the program"));
+            return Err(format!(
+                "service `{name}`: `command` has 1 to {COMMAND_ARGUMENTS_MAX} parts, the first is \
+                 the program"
+            ));
         }
         if spec.replicas.most().is_some_and(|count| count as usize > tasks_max) {
             return Err(format!("service `{name}`: `replicas` is at most {tasks_max}"));
@@ -525,12 +732,19 @@ impl State {
         spec.check_replica_range().map_err(|why| format!("service `{name}`: {why}"))?;
         spec.check_network(name).map_err(|why| format!("service `{name}`: {why}"))?;
         for volume in spec.container.iter().flat_map(|container| container.volumes()) {
-            let owner = if self.allows(kinds::SCOPES) { ProjectName::of(volume) } else { project.clone() };
+            let owner =
+                if self.allows(kinds::SCOPES) { ProjectName::of(volume) } else { project.clone() };
             if !owner.owns(volume) || !service::is_name(&owner.short_name(volume)) {
-                return Err(format!("service `{name}`: `{}` is no volume of its project", bounded(volume, NAME_BYTES_MAX)));
+                return Err(format!(
+                    "service `{name}`: `{}` is no volume of its project",
+                    bounded(volume, NAME_BYTES_MAX)
+                ));
             }
             if !spec.has_one_task() && !spec.shares_volumes_among_tasks() {
-                return Err(format!("service `{name}`: `replicas` is at most 1, because only one task may write to its volume {volume}"));
+                return Err(format!(
+                    "service `{name}`: `replicas` is at most 1, because only one task may write \
+                     to its volume {volume}"
+                ));
             }
         }
         let bytes = codec::encode(spec).len();

@@ -13,7 +13,10 @@ use disco_model::{
     network::link::TaskEndpoint,
     problem::Problem,
     services::{
-        docker::{ContainerObservation, ContainerPresence, DockerObservation, DockerTarget, EXPOSED_PORTS_MAX, NO_TASK},
+        docker::{
+            ContainerObservation, ContainerPresence, DockerObservation, DockerTarget,
+            EXPOSED_PORTS_MAX, NO_TASK,
+        },
         service::ServiceSpec,
     },
 };
@@ -25,49 +28,78 @@ enum Search<'a> {
     Open,
     Missing,
     Found(&'a NodeRecord, &'a ContainerObservation),
-    /// Stopped containers and lost nodes count, so that a fault never leads a link to another database.
+    /// Stopped containers and lost nodes count, so that a fault never leads a link to another
+    /// database.
     Several(Vec<String>),
 }
 
 fn may_have(node: &NodeRecord, target: &DockerTarget) -> bool {
-    target.node.as_ref().is_none_or(|wanted| *wanted == node.name || wanted.parse::<NodeId>().is_ok_and(|id| id == node.id))
+    target.node.as_ref().is_none_or(|wanted| {
+        *wanted == node.name || wanted.parse::<NodeId>().is_ok_and(|id| id == node.id)
+    })
 }
 
 impl State {
     /// The containers that this node must look for.
-    pub(in crate::logic::state) fn containers_sought(&self, node: &NodeRecord) -> BTreeSet<&String> {
+    pub(in crate::logic::state) fn containers_sought(
+        &self,
+        node: &NodeRecord,
+    ) -> BTreeSet<&String> {
         let targets = self.services.values().filter_map(|service| service.spec().docker.as_deref());
         targets.filter(|target| may_have(node, target)).map(|target| &target.container).collect()
     }
 
     /// The command to propose if a node sees something else than its record has.
     pub fn docker_change(&self, id: NodeId, seen: Option<&DockerObservation>) -> Option<Command> {
-        // A volunteer's container with the right name would get the links to a database, or block them.
+        // A volunteer's container with the right name would get the links to a database, or block
+        // them.
         let node = self.nodes.get(&id).filter(|node| !is_volunteer(node))?;
         let seen = seen.filter(|_| self.allows(kinds::DOCKER))?;
         let container = |name: &String| {
-            // A node that begins to watch must not interrupt the links to other nodes while it looks.
-            let known = node.docker.as_ref().map_or(Some(ContainerObservation::default()), |docker| docker.containers.get(name).cloned());
+            // A node that begins to watch must not interrupt the links to other nodes while it
+            // looks.
+            let known =
+                node.docker.as_ref().map_or(Some(ContainerObservation::default()), |docker| {
+                    docker.containers.get(name).cloned()
+                });
             let now = seen.containers.get(name).or(known.as_ref())?;
-            // Docker lists no ports for a stopped container, but a task that starts meanwhile needs NAME_PORT.
-            let ports = &known.as_ref().filter(|_| now.presence == ContainerPresence::Stopped).unwrap_or(now).ports;
+            // Docker lists no ports for a stopped container, but a task that starts meanwhile needs
+            // NAME_PORT.
+            let ports = &known
+                .as_ref()
+                .filter(|_| now.presence == ContainerPresence::Stopped)
+                .unwrap_or(now)
+                .ports;
             Some((
                 name.clone(),
-                ContainerObservation { presence: now.presence, ports: ports.iter().copied().take(EXPOSED_PORTS_MAX).collect() },
+                ContainerObservation {
+                    presence: now.presence,
+                    ports: ports.iter().copied().take(EXPOSED_PORTS_MAX).collect(),
+                },
             ))
         };
         let docker = (!seen.socket.is_empty()).then(|| {
             Box::new(DockerObservation {
                 socket: bounded(&seen.socket, EVENT_TEXT_BYTES_MAX),
                 trouble: seen.trouble.as_ref().map(|why| bounded(why, EVENT_TEXT_BYTES_MAX)),
-                containers: self.containers_sought(node).into_iter().filter_map(container).collect(),
+                containers: self
+                    .containers_sought(node)
+                    .into_iter()
+                    .filter_map(container)
+                    .collect(),
             })
         });
         (docker != node.docker).then_some(Command::NodeDocker { node: id, docker })
     }
 
-    pub(in crate::logic::state) fn node_docker(&mut self, id: NodeId, docker: Option<Box<DockerObservation>>) -> CommandOutcome {
-        let Some(node) = self.nodes.get_mut(&id) else { return CommandOutcome::refused("not_found", format!("no node {id}")) };
+    pub(in crate::logic::state) fn node_docker(
+        &mut self,
+        id: NodeId,
+        docker: Option<Box<DockerObservation>>,
+    ) -> CommandOutcome {
+        let Some(node) = self.nodes.get_mut(&id) else {
+            return CommandOutcome::refused("not_found", format!("no node {id}"));
+        };
         node.docker = docker;
         CommandOutcome::Done
     }
@@ -76,11 +108,17 @@ impl State {
         let mut found = Vec::new();
         let mut is_watched = false;
         for node in self.nodes.values() {
-            let Some(docker) = node.docker.as_ref().filter(|_| may_have(node, target)) else { continue };
+            let Some(docker) = node.docker.as_ref().filter(|_| may_have(node, target)) else {
+                continue;
+            };
             is_watched = true;
             match docker.containers.get(&target.container) {
-                None if node.state != NodeState::Lost && docker.trouble.is_none() => return Search::Open,
-                Some(seen) if seen.presence != ContainerPresence::Absent => found.push((node, seen)),
+                None if node.state != NodeState::Lost && docker.trouble.is_none() => {
+                    return Search::Open;
+                }
+                Some(seen) if seen.presence != ContainerPresence::Absent => {
+                    found.push((node, seen))
+                }
                 _ => {}
             }
         }
@@ -92,8 +130,15 @@ impl State {
         }
     }
 
-    pub(in crate::logic::state) fn docker_container(&self, spec: &ServiceSpec) -> Option<(&NodeRecord, &ContainerObservation)> {
-        if let Search::Found(node, seen) = self.search(spec.docker.as_ref()?) { Some((node, seen)) } else { None }
+    pub(in crate::logic::state) fn docker_container(
+        &self,
+        spec: &ServiceSpec,
+    ) -> Option<(&NodeRecord, &ContainerObservation)> {
+        if let Search::Found(node, seen) = self.search(spec.docker.as_ref()?) {
+            Some((node, seen))
+        } else {
+            None
+        }
     }
 
     pub(super) fn is_container_sought(&self, service: &str) -> bool {
@@ -102,31 +147,59 @@ impl State {
     }
 
     /// A stopped container has an endpoint too, so that its links work again without a leader.
-    pub(in crate::logic::state) fn docker_endpoint(&self, spec: &ServiceSpec) -> Option<TaskEndpoint> {
+    pub(in crate::logic::state) fn docker_endpoint(
+        &self,
+        spec: &ServiceSpec,
+    ) -> Option<TaskEndpoint> {
         let (node, seen) = self.docker_container(spec)?;
-        let ports = spec.ports.iter().map(|port| port.port).chain(seen.ports.iter().copied()).map(|port| (port, port)).collect();
-        Some(TaskEndpoint { task: NO_TASK, node: node.id, address: node.address.clone(), ports, own_network: true, routed: None })
+        let ports = spec
+            .ports
+            .iter()
+            .map(|port| port.port)
+            .chain(seen.ports.iter().copied())
+            .map(|port| (port, port))
+            .collect();
+        Some(TaskEndpoint {
+            task: NO_TASK,
+            node: node.id,
+            address: node.address.clone(),
+            ports,
+            own_network: true,
+            routed: None,
+        })
     }
 
-    /// Whether the node has the labels for a task, and the Docker whose socket it mounts. If no node with these labels watches a Docker, the
-    /// labels alone decide, as in the releases without the setting.
+    /// Whether the node has the labels for a task, and the Docker whose socket it mounts. If no
+    /// node with these labels watches a Docker, the labels alone decide, as in the releases without
+    /// the setting.
     pub(crate) fn is_eligible(&self, node: &NodeRecord, spec: &ServiceSpec) -> bool {
         let is_better = |other: &NodeRecord| other.docker.is_some() && has_labels(other, spec);
         has_labels(node, spec)
             && self.trusts(node, spec)
-            && (node.docker.is_some() || !spec.mounts_docker_socket() || spec.chooses_docker_api() || !self.nodes.values().any(is_better))
+            && (node.docker.is_some()
+                || !spec.mounts_docker_socket()
+                || spec.chooses_docker_api()
+                || !self.nodes.values().any(is_better))
     }
 
     pub fn docker_problems(&self) -> impl Iterator<Item = Problem> {
         let alive = self.nodes.values().filter(|node| node.state != NodeState::Lost);
         let silent = alive.filter_map(|node| {
             let docker = node.docker.as_ref()?;
-            Some(Problem::DockerSilent { why: docker.trouble.clone()?, node: node.name.clone(), socket: docker.socket.clone() })
+            Some(Problem::DockerSilent {
+                why: docker.trouble.clone()?,
+                node: node.name.clone(),
+                socket: docker.socket.clone(),
+            })
         });
         silent.chain(self.services.values().filter_map(|service| {
             let why = self.why_unreachable(service.spec())?;
             let container = service.spec().docker.as_ref()?.container.clone();
-            Some(Problem::DockerContainerUnreachable { service: service.name.clone(), container, why })
+            Some(Problem::DockerContainerUnreachable {
+                service: service.name.clone(),
+                container,
+                why,
+            })
         }))
     }
 
@@ -137,13 +210,18 @@ impl State {
             Search::Open => return None,
             Search::Unwatched => format!("no node{named} has `docker` in its disco.toml"),
             Search::Missing => format!("no node{named} has it; `disco list` shows the containers"),
-            Search::Several(nodes) => format!("{} each have one; choose with `external.node`", nodes.join(" and ")),
+            Search::Several(nodes) => {
+                format!("{} each have one; choose with `external.node`", nodes.join(" and "))
+            }
             Search::Found(node, seen) => match seen.presence {
                 _ if node.state == NodeState::Lost => format!("its node {} is lost", node.name),
                 ContainerPresence::Absent | ContainerPresence::Stopped => {
                     format!("it does not run; `docker start` on {} starts it", node.name)
                 }
-                ContainerPresence::WithoutAddress => format!("it has no address; `docker network connect` on {} gives it one", node.name),
+                ContainerPresence::WithoutAddress => format!(
+                    "it has no address; `docker network connect` on {} gives it one",
+                    node.name
+                ),
                 ContainerPresence::Running if seen.ports.is_empty() && spec.ports.is_empty() => {
                     "it exposes no TCP port; name one in `ports`".into()
                 }

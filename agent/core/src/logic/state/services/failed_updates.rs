@@ -1,6 +1,8 @@
-//! What follows when an update fails: the cluster takes back what has begun it, which is a version, a secret, or a change of one service.
+//! What follows when an update fails: the cluster takes back what has begun it, which is a version,
+//! a secret, or a change of one service.
 //!
-//! A service whose new image has run on a volume stays as it is (`volumes/image_history.rs`), until a person chooses how it goes back.
+//! A service whose new image has run on a volume stays as it is (`volumes/image_history.rs`), until
+//! a person chooses how it goes back.
 
 use crate::logic::{
     kinds,
@@ -33,7 +35,8 @@ pub(in crate::logic::state) enum Attempt {
 }
 
 impl State {
-    /// Drops the options of kind 9 that the script of `set` did not have when it was applied, although it may have the same words.
+    /// Drops the options of kind 9 that the script of `set` did not have when it was applied,
+    /// although it may have the same words.
     pub fn keep_update_rules(&self, set: Option<&ModuleSet>, spec: &mut ServiceSpec) {
         if !self.allows(kinds::FAILED_UPDATES) || set.is_some_and(|set| set.kind.is_none()) {
             (spec.update.shares_data, spec.update.written_rollback) = (None, None);
@@ -50,13 +53,21 @@ impl State {
         if service.migration == Some(Migration::Running) {
             return Attempt::Failed { task: self.tasks_of(&migration_name(name)).next().map(id) };
         }
-        let failing = self.tasks_of(name).filter(|task| task.wanted && task.version == service.version && !task.is_up());
-        failing.max_by_key(|task| task.seen.restarts).map_or(Attempt::Waited, |task| Attempt::Failed { task: Some(id(task)) })
+        let failing = self
+            .tasks_of(name)
+            .filter(|task| task.wanted && task.version == service.version && !task.is_up());
+        failing
+            .max_by_key(|task| task.seen.restarts)
+            .map_or(Attempt::Waited, |task| Attempt::Failed { task: Some(id(task)) })
     }
 
     /// Called when an update has stopped.
     pub(super) fn take_back(&mut self, name: &str, why: &str, attempt: Attempt) {
-        let Some(service) = self.services.get(name).filter(|_| self.allows(kinds::FAILED_UPDATES) && single_of(name).is_none()) else {
+        let Some(service) = self
+            .services
+            .get(name)
+            .filter(|_| self.allows(kinds::FAILED_UPDATES) && single_of(name).is_none())
+        else {
             return;
         };
         let spec = service.spec();
@@ -65,29 +76,52 @@ impl State {
             Attempt::Failed { task } => (spec.goes_back(), spec.takes_change_back(), task),
             Attempt::Waited => (spec.update.rollback, spec.update.rollback, None),
         };
-        let changed = service.completed_spec().map(|old| self.changed_volumes(name, old)).unwrap_or_default();
+        let changed =
+            service.completed_spec().map(|old| self.changed_volumes(name, old)).unwrap_or_default();
         let has_worked = service.last_completed.is_some();
         let is_same = service.completed_spec() == Some(spec);
-        let may_return = goes_back && !is_same && changed.is_empty() && service.rollback_target().is_some();
+        let may_return =
+            goes_back && !is_same && changed.is_empty() && service.rollback_target().is_some();
         self.keep_new_image(name, changed);
         match self.services.get(name).and_then(|service| service.origin.clone()) {
             Some(UpdateOrigin::Apply { number, is_new }) => {
-                let failure = bounded(&format!("service {}: {why}", project.short_name(name)), EVENT_TEXT_BYTES_MAX * 2);
+                let failure = bounded(
+                    &format!("service {}: {why}", project.short_name(name)),
+                    EVENT_TEXT_BYTES_MAX * 2,
+                );
                 self.change_version(&project, number, |set| _ = set.failure.get_or_insert(failure));
                 // A new service that fails harms nobody, unless others were changed to use it.
-                let changes_others =
-                    self.services_of(&project).any(|other| other.origin == Some(UpdateOrigin::Apply { number, is_new: false }));
+                let changes_others = self.services_of(&project).any(|other| {
+                    other.origin == Some(UpdateOrigin::Apply { number, is_new: false })
+                });
                 let script = self.script_of(&project);
-                let target = script.and_then(|script| script.with_number(script.with_number(number)?.previous?)?.number);
-                // A newer version may be on its way, which is the correction. Then only this service goes back.
-                let is_newest = script.is_some_and(|script| script.applied == script.version || script.failed.is_some());
-                if takes_change_back && (has_worked || (is_new && changes_others)) && target.is_some() && is_newest {
+                let target = script.and_then(|script| {
+                    script.with_number(script.with_number(number)?.previous?)?.number
+                });
+                // A newer version may be on its way, which is the correction. Then only this
+                // service goes back.
+                let is_newest = script.is_some_and(|script| {
+                    script.applied == script.version || script.failed.is_some()
+                });
+                if takes_change_back
+                    && (has_worked || (is_new && changes_others))
+                    && target.is_some()
+                    && is_newest
+                {
                     let rights = script.and_then(|script| script.rights());
                     return self.undo_version(&project, target, rights, (name, why, task));
                 }
             }
-            Some(UpdateOrigin::Secrets(names)) if takes_change_back && is_same && self.undo_secrets(&project, &names) => {
-                return self.note_return(name, format!("{why}; the secret `{}` has its previous value again", names.join("`, `")));
+            Some(UpdateOrigin::Secrets(names))
+                if takes_change_back && is_same && self.undo_secrets(&project, &names) =>
+            {
+                return self.note_return(
+                    name,
+                    format!(
+                        "{why}; the secret `{}` has its previous value again",
+                        names.join("`, `")
+                    ),
+                );
             }
             _ => {}
         }
@@ -105,28 +139,54 @@ impl State {
 
     fn keep_new_image(&mut self, name: &str, volumes: Vec<String>) {
         if let Some(service) = self.services.get_mut(name).filter(|_| !volumes.is_empty()) {
-            service.changed_data = Some(Box::new(ChangedData { volumes, is_being_restored: false }));
+            service.changed_data =
+                Some(Box::new(ChangedData { volumes, is_being_restored: false }));
         }
     }
 
-    fn change_version(&mut self, project: &ProjectName, number: u32, change: impl FnOnce(&mut ModuleSet)) {
-        self.script_mut(project).and_then(|script| script.sets.iter_mut().find(|set| set.number == Some(number))).map(change);
+    fn change_version(
+        &mut self,
+        project: &ProjectName,
+        number: u32,
+        change: impl FnOnce(&mut ModuleSet),
+    ) {
+        self.script_mut(project)
+            .and_then(|script| script.sets.iter_mut().find(|set| set.number == Some(number)))
+            .map(change);
     }
 
     /// Called before a new version takes effect. See `ModuleSet::updated_images`.
     pub(in crate::logic::state) fn note_updated_images(&mut self, project: &ProjectName) {
-        let in_force = self.script_of(project).and_then(|script| script.in_force()).filter(|_| self.allows(kinds::FAILED_UPDATES));
-        let Some((number, pinned)) = in_force.and_then(|set| set.number.zip(set.images.as_ref())) else { return };
-        let updated = |service: &ServiceRecord| {
-            let image =
-                &service.spec().container.as_ref().filter(|_| service.changed_data.is_none() && service.roll == Rollout::Done)?.image;
-            Some((service.name.clone(), image.digest.filter(|digest| pinned.get(&image.name).is_some_and(|own| own != digest))?))
+        let in_force = self
+            .script_of(project)
+            .and_then(|script| script.in_force())
+            .filter(|_| self.allows(kinds::FAILED_UPDATES));
+        let Some((number, pinned)) = in_force.and_then(|set| set.number.zip(set.images.as_ref()))
+        else {
+            return;
         };
-        let images = Some(self.services_of(project).filter_map(updated).collect::<BTreeMap<_, _>>()).filter(|images| !images.is_empty());
+        let updated = |service: &ServiceRecord| {
+            let image = &service
+                .spec()
+                .container
+                .as_ref()
+                .filter(|_| service.changed_data.is_none() && service.roll == Rollout::Done)?
+                .image;
+            Some((
+                service.name.clone(),
+                image
+                    .digest
+                    .filter(|digest| pinned.get(&image.name).is_some_and(|own| own != digest))?,
+            ))
+        };
+        let images =
+            Some(self.services_of(project).filter_map(updated).collect::<BTreeMap<_, _>>())
+                .filter(|images| !images.is_empty());
         self.change_version(project, number, |set| set.updated_images = images);
     }
 
-    /// Returns to the version `target`, because the current one has failed. `rights` keep a deploy certificate from gaining any that way.
+    /// Returns to the version `target`, because the current one has failed. `rights` keep a deploy
+    /// certificate from gaining any that way.
     pub(in crate::logic::state) fn undo_version(
         &mut self,
         project: &ProjectName,
@@ -134,25 +194,43 @@ impl State {
         rights: Option<Permissions>,
         (service, why, task): (&str, &str, Option<String>),
     ) {
-        let Some(script) = self.script_of(project).filter(|script| script.failed.is_none()) else { return };
-        let Some((set, number)) = script.current().and_then(|set| Some((set, set.number?))) else { return };
+        let Some(script) = self.script_of(project).filter(|script| script.failed.is_none()) else {
+            return;
+        };
+        let Some((set, number)) = script.current().and_then(|set| Some((set, set.number?))) else {
+            return;
+        };
         let version = set.version;
         let is_of_commit = set.commit.is_some();
-        let failed = FailedVersion { version, number, service: service.into(), why: why.into(), task, is_of_commit };
-        self.change_version(project, number, |set| _ = set.failure.get_or_insert_with(|| bounded(why, EVENT_TEXT_BYTES_MAX * 2)));
+        let failed = FailedVersion {
+            version,
+            number,
+            service: service.into(),
+            why: why.into(),
+            task,
+            is_of_commit,
+        };
+        self.change_version(project, number, |set| {
+            _ = set.failure.get_or_insert_with(|| bounded(why, EVENT_TEXT_BYTES_MAX * 2))
+        });
         self.event("version.failed", project.name(), &format!("version {number}: {why}"));
         self.return_to(project, target, rights);
-        self.script_mut(project).into_iter().for_each(|script| script.failed = Some(Box::new(failed.clone())));
+        self.script_mut(project)
+            .into_iter()
+            .for_each(|script| script.failed = Some(Box::new(failed.clone())));
     }
 
-    /// Whether the project's services must wait, because the version that they were getting is being taken back.
+    /// Whether the project's services must wait, because the version that they were getting is
+    /// being taken back.
     pub(super) fn is_being_undone(&self, service: &ServiceRecord) -> bool {
-        let is_pending = |script: &&ScriptRecord| script.failed.is_some() && script.applied != script.version;
+        let is_pending =
+            |script: &&ScriptRecord| script.failed.is_some() && script.applied != script.version;
         matches!(service.origin, Some(UpdateOrigin::Apply { .. }))
             && self.script_of(&ProjectName::of(&service.name)).filter(is_pending).is_some()
     }
 
-    /// Fits the declaration to which the cluster itself returns. Returns the services that stay as they are, which it no longer has then.
+    /// Fits the declaration to which the cluster itself returns. Returns the services that stay as
+    /// they are, which it no longer has then.
     pub(in crate::logic::state) fn limit_undo(
         &mut self,
         project: &ProjectName,
@@ -161,69 +239,108 @@ impl State {
     ) -> BTreeSet<String> {
         let mut changed = BTreeMap::new();
         let mut left_out = Vec::new();
-        let updated_images = self.script_of(project).and_then(|script| script.current()?.updated_images.as_ref());
+        let updated_images =
+            self.script_of(project).and_then(|script| script.current()?.updated_images.as_ref());
         for (name, spec) in &mut declaration.services {
-            if let Some((container, digest)) = spec.container.as_mut().zip(updated_images.and_then(|images| images.get(name))) {
+            if let Some((container, digest)) =
+                spec.container.as_mut().zip(updated_images.and_then(|images| images.get(name)))
+            {
                 container.image.digest = Some(*digest);
             }
             let service = self.services.get(name);
             let mut volumes = self.changed_volumes(name, spec);
             // Its files have moved into new volumes (`forget_earlier_versions`).
-            let moved = service.filter(|service| service.last_completed.is_none()).into_iter().flat_map(|service| service.spec().data());
-            volumes.extend(moved.filter(|new| spec.data().all(|old| old != *new) && self.volume(new).is_some()).map(str::to_owned));
+            let moved = service
+                .filter(|service| service.last_completed.is_none())
+                .into_iter()
+                .flat_map(|service| service.spec().data());
+            volumes.extend(
+                moved
+                    .filter(|new| spec.data().all(|old| old != *new) && self.volume(new).is_some())
+                    .map(str::to_owned),
+            );
             match service {
                 _ if volumes.is_empty() => {}
                 Some(_) => _ = changed.insert(name.clone(), volumes),
                 None => {
-                    let users = volumes.iter().flat_map(|volume| self.users_of_volume(volume)).filter(|user| project.owns(user));
+                    let users = volumes
+                        .iter()
+                        .flat_map(|volume| self.users_of_volume(volume))
+                        .filter(|user| project.owns(user));
                     changed.extend(users.map(|user| (user.to_owned(), volumes.clone())));
                     left_out.push(name.clone());
                 }
             }
         }
-        let needed = changed.keys().flat_map(|name| self.needed_services(name)).filter(|name| !declaration.services.contains_key(*name));
-        let stay: BTreeSet<String> = needed.map(str::to_owned).chain(changed.keys().cloned()).collect();
+        let needed = changed
+            .keys()
+            .flat_map(|name| self.needed_services(name))
+            .filter(|name| !declaration.services.contains_key(*name));
+        let stay: BTreeSet<String> =
+            needed.map(str::to_owned).chain(changed.keys().cloned()).collect();
         declaration.services.retain(|name, _| !stay.contains(name) && !left_out.contains(name));
         for service in stay.iter().filter_map(|name| self.services.get(name)) {
             service.spec().secrets().for_each(|name| drop(secrets.set.remove(name)));
         }
-        self.services.values_mut().filter(|service| project.owns(&service.name)).for_each(|service| service.changed_data = None);
+        self.services
+            .values_mut()
+            .filter(|service| project.owns(&service.name))
+            .for_each(|service| service.changed_data = None);
         changed.into_iter().for_each(|(name, volumes)| self.keep_new_image(&name, volumes));
         stay
     }
 
     /// Called when new modules have taken effect. `before`: the project's services until then.
-    pub(in crate::logic::state) fn note_origins(&mut self, project: &ProjectName, before: &BTreeMap<String, Before>) {
-        let Some(script) = self.script_of(project).filter(|_| self.allows(kinds::FAILED_UPDATES)) else { return };
+    pub(in crate::logic::state) fn note_origins(
+        &mut self,
+        project: &ProjectName,
+        before: &BTreeMap<String, Before>,
+    ) {
+        let Some(script) = self.script_of(project).filter(|_| self.allows(kinds::FAILED_UPDATES))
+        else {
+            return;
+        };
         let number = script.number_in_force.filter(|_| script.is_return.is_none());
         let failed = script.failed.clone();
-        for service in self.services.values_mut().filter(|service| project.owns(&service.name) && single_of(&service.name).is_none()) {
+        for service in self
+            .services
+            .values_mut()
+            .filter(|service| project.owns(&service.name) && single_of(&service.name).is_none())
+        {
             let before = before.get(&service.name);
             let is_changed = before.is_none_or(|before| before.version != service.version);
             // A version whose update was not complete is nothing to go back to.
             let unfinished = before.and_then(|before| before.unfinished.clone());
-            service.origin =
-                number.and_then(|number| unfinished.or(is_changed.then_some(UpdateOrigin::Apply { number, is_new: before.is_none() })));
+            service.origin = number.and_then(|number| {
+                unfinished
+                    .or(is_changed
+                        .then_some(UpdateOrigin::Apply { number, is_new: before.is_none() }))
+            });
             match failed.as_ref().zip(before) {
                 Some((failed, before)) if failed.service == service.name && is_changed => {
                     service.went_back = Some(failed.why.clone());
-                    (service.failed_migration, service.held_files) = (before.failed_migration, before.held_files.clone());
+                    (service.failed_migration, service.held_files) =
+                        (before.failed_migration, before.held_files.clone());
                 }
                 // A person has accepted its new image.
-                _ if failed.is_none() && !matches!(service.roll, Rollout::Stopped(_)) => service.changed_data = None,
+                _ if failed.is_none() && !matches!(service.roll, Rollout::Stopped(_)) => {
+                    service.changed_data = None
+                }
                 _ => {}
             }
         }
     }
 
     /// See `note_origins`.
-    pub(in crate::logic::state) fn services_before(&self, project: &ProjectName) -> BTreeMap<String, Before> {
+    pub(in crate::logic::state) fn services_before(
+        &self,
+        project: &ProjectName,
+    ) -> BTreeMap<String, Before> {
         let before = |service: &ServiceRecord| Before {
             version: service.version,
-            unfinished: service
-                .origin
-                .clone()
-                .filter(|origin| matches!(origin, UpdateOrigin::Apply { .. }) && service.roll == Rollout::InProgress),
+            unfinished: service.origin.clone().filter(|origin| {
+                matches!(origin, UpdateOrigin::Apply { .. }) && service.roll == Rollout::InProgress
+            }),
             failed_migration: service.failed_migration,
             held_files: service.held_files.clone(),
         };
@@ -233,26 +350,48 @@ impl State {
     /// Called when an update is complete, also one that had stopped.
     pub(super) fn forget_failure(&mut self, name: &str) {
         let project = ProjectName::of(name);
-        let Some(script) = self.script_of(&project).filter(|script| script.failed.is_none()) else { return };
+        let Some(script) = self.script_of(&project).filter(|script| script.failed.is_none()) else {
+            return;
+        };
         if let Some(number) = script.in_force().and_then(|set| set.failure.as_ref().and(set.number))
-            && self.services_of(&project).all(|service| !matches!(service.roll, Rollout::Stopped(_)))
+            && self
+                .services_of(&project)
+                .all(|service| !matches!(service.roll, Rollout::Stopped(_)))
         {
             self.change_version(&project, number, |set| set.failure = None);
         }
         self.services.get_mut(name).into_iter().for_each(|service| service.changed_data = None);
     }
 
-    /// Called when a volume has got other data. A service that has waited for the data from before its update goes back.
+    /// Called when a volume has got other data. A service that has waited for the data from before
+    /// its update goes back.
     pub(in crate::logic::state) fn return_with_data(&mut self, volume: &str) {
-        let waits =
-            |service: &&ServiceRecord| service.changed_data.as_ref().is_some_and(|data| data.volumes.iter().any(|own| own == volume));
-        for name in self.services.values().filter(waits).map(|service| service.name.clone()).collect::<Vec<_>>() {
+        let waits = |service: &&ServiceRecord| {
+            service
+                .changed_data
+                .as_ref()
+                .is_some_and(|data| data.volumes.iter().any(|own| own == volume))
+        };
+        for name in self
+            .services
+            .values()
+            .filter(waits)
+            .map(|service| service.name.clone())
+            .collect::<Vec<_>>()
+        {
             let service = &self.services[&name];
-            let left = service.rollback_target().map(|version| self.changed_volumes(&name, &service.specs[&version]));
-            match (left, self.services.get_mut(&name).and_then(|service| service.changed_data.as_mut())) {
+            let left = service
+                .rollback_target()
+                .map(|version| self.changed_volumes(&name, &service.specs[&version]));
+            match (
+                left,
+                self.services.get_mut(&name).and_then(|service| service.changed_data.as_mut()),
+            ) {
                 (Some(left), _) if left.is_empty() => _ = self.service_rollback(&name),
                 (Some(left), _) if left.iter().any(|own| own == volume) => {}
-                (Some(volumes), Some(data)) => **data = ChangedData { volumes, is_being_restored: true },
+                (Some(volumes), Some(data)) => {
+                    **data = ChangedData { volumes, is_being_restored: true }
+                }
                 (_, data) => data.into_iter().for_each(|data| data.is_being_restored = true),
             }
         }
@@ -261,8 +400,14 @@ impl State {
     /// The number of its project's version that the service follows.
     pub(crate) fn version_number(&self, service: &str) -> Option<u32> {
         let script = self.script_of(&ProjectName::of(service))?;
-        let stays = self.services.get(service).is_some_and(|service| service.changed_data.is_some());
-        script.failed.as_ref().filter(|_| stays).map(|failed| failed.number).or(script.shown_number())
+        let stays =
+            self.services.get(service).is_some_and(|service| service.changed_data.is_some());
+        script
+            .failed
+            .as_ref()
+            .filter(|_| stays)
+            .map(|failed| failed.number)
+            .or(script.shown_number())
     }
 
     pub(crate) fn rollback_problems(&self) -> impl Iterator<Item = Problem> {
@@ -272,19 +417,32 @@ impl State {
         };
         let versions = self.projects().filter_map(move |project| {
             // A commit that fails is a problem of its own.
-            let (failed, in_force) = return_of(project).filter(|(failed, _)| !failed.is_of_commit)?;
+            let (failed, in_force) =
+                return_of(project).filter(|(failed, _)| !failed.is_of_commit)?;
             let why = format!("service {}: {}", failed.service, failed.why);
             let is_whole = self.services_of(project).all(|service| service.changed_data.is_none());
-            Some(Problem::VersionFailed { project: project.to_string(), version: failed.number, in_force, why, is_whole })
+            Some(Problem::VersionFailed {
+                project: project.to_string(),
+                version: failed.number,
+                in_force,
+                why,
+                is_whole,
+            })
         });
-        let went_back = self.services.values().filter(|service| service.origin == Some(UpdateOrigin::WentBack));
-        let went_back = went_back
-            .filter_map(|service| Some(Problem::UpdateWentBack { service: service.name.clone(), why: service.went_back.clone()? }));
+        let went_back =
+            self.services.values().filter(|service| service.origin == Some(UpdateOrigin::WentBack));
+        let went_back = went_back.filter_map(|service| {
+            Some(Problem::UpdateWentBack {
+                service: service.name.clone(),
+                why: service.went_back.clone()?,
+            })
+        });
         let waiting = self.services.values().filter_map(move |service| {
             let name = &service.name;
             let volumes = service.changed_data.as_ref()?.volumes.clone();
             let old = service.rollback_target().map(|version| &service.specs[&version]);
-            let copy = |volume: &String| Some(self.copy_before_change(name, old?, volume)?.snapshot());
+            let copy =
+                |volume: &String| Some(self.copy_before_change(name, old?, volume)?.snapshot());
             let snapshots = volumes.iter().map(copy).collect::<Option<_>>().unwrap_or_default();
             let version = return_of(&ProjectName::of(name)).map(|(_, number)| number);
             Some(Problem::RollbackWaits { service: name.clone(), volumes, snapshots, version })

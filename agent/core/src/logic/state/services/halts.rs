@@ -1,4 +1,5 @@
-//! `disco stop` and `disco start`. The tasks of a stopped service are held on their nodes, so they keep their files and addresses.
+//! `disco stop` and `disco start`. The tasks of a stopped service are held on their nodes, so they
+//! keep their files and addresses.
 
 use super::declarations::no_service;
 use crate::logic::state::{State, apply::CommandOutcome};
@@ -20,7 +21,9 @@ impl State {
         names: &[String],
         change: fn(&mut State, &[String]),
     ) -> CommandOutcome {
-        let is_known = |name: &String| project.owns(name) && self.services.contains_key(name) && single_of(name).is_none();
+        let is_known = |name: &String| {
+            project.owns(name) && self.services.contains_key(name) && single_of(name).is_none()
+        };
         if let Some(name) = names.iter().find(|name| !is_known(name)) {
             return no_service(name);
         }
@@ -51,22 +54,40 @@ impl State {
                 Some(ManualStop::Stopped) => Some(ManualStop::Starting),
                 None | Some(ManualStop::Starting) => continue,
             };
-            open.extend(service.spec().awaited().filter(|other| ProjectName::of(&name).owns(other)).map(str::to_owned));
+            open.extend(
+                service
+                    .spec()
+                    .awaited()
+                    .filter(|other| ProjectName::of(&name).owns(other))
+                    .map(str::to_owned),
+            );
             self.event("service.updated", &name, "started");
         }
     }
 
     /// Stops and starts the services whose turn has come.
     pub(super) fn advance_halts(&mut self) {
-        let halted: Vec<String> =
-            self.services.values().filter(|service| service.halt.is_some()).map(|service| service.name.clone()).collect();
+        let halted: Vec<String> = self
+            .services
+            .values()
+            .filter(|service| service.halt.is_some())
+            .map(|service| service.name.clone())
+            .collect();
         let runs = |task: &TaskRecord| self.is_alive(task) && task.seen.pid != 0;
-        let is_needed = |name| self.dependents(name, &halted).into_iter().any(|other| self.tasks_of(other).any(runs));
+        let is_needed = |name| {
+            self.dependents(name, &halted).into_iter().any(|other| self.tasks_of(other).any(runs))
+        };
         let mut due = Vec::new();
         for name in &halted {
             match self.services[name].halt {
-                Some(ManualStop::Stopping) if !is_needed(name) => due.push((name, Some(ManualStop::Stopped))),
-                Some(ManualStop::Starting) if self.waits_to_start(&self.services[name]).is_none() => due.push((name, None)),
+                Some(ManualStop::Stopping) if !is_needed(name) => {
+                    due.push((name, Some(ManualStop::Stopped)))
+                }
+                Some(ManualStop::Starting)
+                    if self.waits_to_start(&self.services[name]).is_none() =>
+                {
+                    due.push((name, None))
+                }
                 _ => {}
             }
         }
@@ -80,9 +101,18 @@ impl State {
         service.halt.filter(|halt| *halt == ManualStop::Starting)?;
         // A held task has started once, which is enough for an update.
         let is_held = |name: &&str| {
-            service.roll == Rollout::Done && self.tasks_of(name).any(|task| task.seen.state == TaskState::Held && self.is_alive(task))
+            service.roll == Rollout::Done
+                && self
+                    .tasks_of(name)
+                    .any(|task| task.seen.state == TaskState::Held && self.is_alive(task))
         };
-        self.unreached(service).or_else(|| service.spec().awaited().find(is_held).map(|name| format!("it waits for {name} to start")))
+        self.unreached(service).or_else(|| {
+            service
+                .spec()
+                .awaited()
+                .find(is_held)
+                .map(|name| format!("it waits for {name} to start"))
+        })
     }
 
     pub(super) fn hold_of(&self, task: &TaskRecord) -> Option<TaskHold> {

@@ -1,7 +1,9 @@
-//! Tracks the container images that users have pushed: which image each name refers to, and which nodes have the image's files.
+//! Tracks the container images that users have pushed: which image each name refers to, and which
+//! nodes have the image's files.
 //!
-//! A service keeps the image that its name referred to at the last `disco apply` or `disco service update`. If a user pushes a newer image
-//! under the same name, the managers keep the older one for as long as a service may need it.
+//! A service keeps the image that its name referred to at the last `disco apply` or
+//! `disco service update`. If a user pushes a newer image under the same name, the managers keep
+//! the older one for as long as a service may need it.
 
 use crate::logic::state::{State, apply::CommandOutcome, events::bounded};
 use disco_model::{
@@ -37,10 +39,20 @@ impl State {
         architectures: Option<Architectures>,
     ) -> CommandOutcome {
         let images_max = self.capacity().images;
-        if name.len() > IMAGE_NAME_BYTES_MAX || name.chars().any(char::is_control) || full_name(&name) != name {
-            return CommandOutcome::refused("invalid", format!("`{}` is no full name of an image", bounded(&name, NAME_BYTES_MAX)));
+        if name.len() > IMAGE_NAME_BYTES_MAX
+            || name.chars().any(char::is_control)
+            || full_name(&name) != name
+        {
+            return CommandOutcome::refused(
+                "invalid",
+                format!("`{}` is no full name of an image", bounded(&name, NAME_BYTES_MAX)),
+            );
         }
-        let mut known = self.images.as_ref().and_then(|images| images.get(&name)?.architectures.clone()).unwrap_or_default();
+        let mut known = self
+            .images
+            .as_ref()
+            .and_then(|images| images.get(&name)?.architectures.clone())
+            .unwrap_or_default();
         if !known.is_empty() {
             let kept = self.images_of_managers();
             known.retain(|earlier, _| kept.iter().any(|image| image.digest == Some(*earlier)));
@@ -49,12 +61,17 @@ impl State {
         let images = self.images.get_or_insert_default();
         if images.len() >= images_max && !images.contains_key(&name) {
             let why = format!(
-                "there are {images_max} pushed images already, the most a cluster keeps; `disco image ls` shows those that no \
-                 service uses, and `disco image rm` removes one"
+                "there are {images_max} pushed images already, the most a cluster keeps; `disco \
+                 image ls` shows those that no service uses, and `disco image rm` removes one"
             );
             return CommandOutcome::refused("limit", why);
         }
-        let image = PushedImage { digest, bytes, pushed_ms: self.stamp_ms, architectures: (!known.is_empty()).then_some(known) };
+        let image = PushedImage {
+            digest,
+            bytes,
+            pushed_ms: self.stamp_ms,
+            architectures: (!known.is_empty()).then_some(known),
+        };
         let before = images.insert(name.clone(), image);
         if before.is_none_or(|before| before.digest != digest) {
             self.event("image.pushed", &name, &digest.hex()[..12]);
@@ -65,7 +82,10 @@ impl State {
     pub(in crate::logic::state) fn image_remove(&mut self, name: &str) -> CommandOutcome {
         let users = self.users_of_image(name);
         if !users.is_empty() {
-            let why = format!("{} still uses the image `{name}`: remove it from cluster.js first", users.join(", "));
+            let why = format!(
+                "{} still uses the image `{name}`: remove it from cluster.js first",
+                users.join(", ")
+            );
             return CommandOutcome::refused("in_use", why);
         }
         let removed = self.images.as_mut().and_then(|images| images.remove(name));
@@ -86,13 +106,17 @@ impl State {
     pub(crate) fn users_of_images(&self) -> BTreeMap<String, BTreeSet<String>> {
         let mut users: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
         for (service, spec) in self.specs_in_use() {
-            image_names(spec).for_each(|name| _ = users.entry(name).or_default().insert(service.name.clone()));
+            image_names(spec)
+                .for_each(|name| _ = users.entry(name).or_default().insert(service.name.clone()));
         }
         users
     }
 
     /// The name and digest of each image that a project's services currently use.
-    pub(crate) fn images_of_services(&self, project: &ProjectName) -> impl Iterator<Item = (String, Digest)> {
+    pub(crate) fn images_of_services(
+        &self,
+        project: &ProjectName,
+    ) -> impl Iterator<Item = (String, Digest)> {
         let own = self.services.values().filter(|service| project.owns(&service.name));
         let images = own.filter_map(|service| Some(&service.spec().container.as_ref()?.image));
         images.filter_map(|image| Some((image.name.clone(), image.digest?)))
@@ -101,72 +125,130 @@ impl State {
     /// See `KnownImages::ports`.
     pub(crate) fn first_ports(&self, project: &ProjectName) -> BTreeMap<String, Option<u16>> {
         let own = self.services_of(project).filter(|service| service.spec().is_of_compose());
-        own.map(|service| (project.short_name(&service.name).into_owned(), self.first_port(service.spec()))).collect()
+        own.map(|service| {
+            (project.short_name(&service.name).into_owned(), self.first_port(service.spec()))
+        })
+        .collect()
     }
 
     /// See `KnownImages::volumes`.
-    pub(crate) fn volumes_of_images(&self, project: &ProjectName) -> BTreeMap<String, (Digest, Vec<String>)> {
+    pub(crate) fn volumes_of_images(
+        &self,
+        project: &ProjectName,
+    ) -> BTreeMap<String, (Digest, Vec<String>)> {
         let own = self.services.values().filter(|service| project.owns(&service.name));
         let known = |container: &ContainerSpec| match &container.image_volumes {
-            Some(ImageVolumes::At(paths)) => Some((container.image.name.clone(), (container.image.digest?, paths.clone()))),
+            Some(ImageVolumes::At(paths)) => {
+                Some((container.image.name.clone(), (container.image.digest?, paths.clone())))
+            }
             _ => None,
         };
         own.filter_map(|service| known(service.spec().container.as_ref()?)).collect()
     }
 
-    /// The full names of the images that a stored version of a service or of a project refers to, and those that builds need.
+    /// The full names of the images that a stored version of a service or of a project refers to,
+    /// and those that builds need.
     pub(crate) fn needed_images(&self) -> BTreeSet<String> {
         let specs = self.services.values().flat_map(|service| service.specs.values());
-        let of_projects = self.images_of_versions().map(|(name, _)| full_name(name)).chain(self.files_of_modules().map(|image| image.name));
-        let builders = self.script.builds.iter().map(|options| options.image.clone()).chain([BUILDER.into()]);
+        let of_projects = self
+            .images_of_versions()
+            .map(|(name, _)| full_name(name))
+            .chain(self.files_of_modules().map(|image| image.name));
+        let builders =
+            self.script.builds.iter().map(|options| options.image.clone()).chain([BUILDER.into()]);
         specs.flat_map(image_names).chain(of_projects).chain(builders).collect()
     }
 
-    /// The images that every manager must have. These are the pushed images, and their earlier versions that services may still need. Files
-    /// beside cluster.js are also stored as images. Those images are included if a service or a stored version of the modules refers to
-    /// them.
+    /// The images that every manager must have. These are the pushed images, and their earlier
+    /// versions that services may still need. Files beside cluster.js are also stored as images.
+    /// Those images are included if a service or a stored version of the modules refers to them.
     pub fn images_of_managers(&self) -> Vec<Image> {
-        let is_pushed = |image: &Image| self.images.iter().any(|images| images.contains_key(&full_name(&image.name)));
+        let is_pushed = |image: &Image| {
+            self.images.iter().any(|images| images.contains_key(&full_name(&image.name)))
+        };
         let specs = self.services.values().flat_map(|service| service.specs.values());
         let containers = specs.filter_map(|spec| spec.container.as_ref());
-        let used =
-            containers.flat_map(|container| Some(container.image.clone()).filter(is_pushed).into_iter().chain(container.file_images()));
-        let pushed = self.pushed_images().map(|(name, image)| Image { name: name.into(), digest: Some(image.digest) });
-        let earlier = self.images_of_versions().map(|(name, digest)| Image { name: name.clone(), digest: Some(*digest) }).filter(is_pushed);
-        let all: BTreeMap<Option<Digest>, Image> =
-            earlier.chain(used).chain(self.files_of_modules()).chain(pushed).map(|image| (image.digest, image)).collect();
+        let used = containers.flat_map(|container| {
+            Some(container.image.clone())
+                .filter(is_pushed)
+                .into_iter()
+                .chain(container.file_images())
+        });
+        let pushed = self
+            .pushed_images()
+            .map(|(name, image)| Image { name: name.into(), digest: Some(image.digest) });
+        let earlier = self
+            .images_of_versions()
+            .map(|(name, digest)| Image { name: name.clone(), digest: Some(*digest) })
+            .filter(is_pushed);
+        let all: BTreeMap<Option<Digest>, Image> = earlier
+            .chain(used)
+            .chain(self.files_of_modules())
+            .chain(pushed)
+            .map(|image| (image.digest, image))
+            .collect();
         all.into_values().filter(|image| image.digest.is_some()).collect()
     }
 
-    /// The images that no registry has, by their full names: what services use, and last what each name refers to now.
+    /// The images that no registry has, by their full names: what services use, and last what each
+    /// name refers to now.
     pub fn images_to_back_up(&self) -> Vec<Image> {
-        let pushed: BTreeMap<&str, Digest> = self.pushed_images().map(|(name, image)| (name, image.digest)).collect();
+        let pushed: BTreeMap<&str, Digest> =
+            self.pushed_images().map(|(name, image)| (name, image.digest)).collect();
         let containers = self.specs_in_use().filter_map(|(_, spec)| spec.container.as_ref());
-        let used = containers.flat_map(|container| container.file_images().chain([container.image.clone()]));
+        let used = containers
+            .flat_map(|container| container.file_images().chain([container.image.clone()]));
         let used = used.filter_map(|image| Some((full_name(&image.name), image.digest?)));
-        let earlier: BTreeSet<_> = used.filter(|(name, digest)| pushed.get(name.as_str()).is_some_and(|now| now != digest)).collect();
-        let all = earlier.into_iter().chain(pushed.iter().map(|(name, digest)| ((*name).to_owned(), *digest)));
+        let earlier: BTreeSet<_> = used
+            .filter(|(name, digest)| pushed.get(name.as_str()).is_some_and(|now| now != digest))
+            .collect();
+        let all = earlier
+            .into_iter()
+            .chain(pushed.iter().map(|(name, digest)| ((*name).to_owned(), *digest)));
         all.map(|(name, digest)| Image { name, digest: Some(digest) }).collect()
     }
 
-    /// Returns the images that hold files uploaded with cluster.js, for every stored version of the modules. A rollback to earlier modules
-    /// needs these images.
+    /// Returns the images that hold files uploaded with cluster.js, for every stored version of the
+    /// modules. A rollback to earlier modules needs these images.
     fn files_of_modules(&self) -> impl Iterator<Item = Image> {
-        let sets = self.projects().filter_map(|project| Some((project, &self.script_of(project)?.sets)));
-        sets.flat_map(|(project, sets)| sets.iter().flat_map(|set| FileList::of(&set.files).images(project)))
+        let sets =
+            self.projects().filter_map(|project| Some((project, &self.script_of(project)?.sets)));
+        sets.flat_map(|(project, sets)| {
+            sets.iter().flat_map(|set| FileList::of(&set.files).images(project))
+        })
     }
 
-    /// Returns the nodes other than `me` that should have the files of this image. These are the nodes that run a task with the image. For
-    /// a pushed image, the managers are included, too. The list begins with a different node for each `me`, so that not all nodes ask the
-    /// same source first.
-    pub fn nodes_with_image(&self, digest: Digest, is_pushed: bool, me: NodeId) -> Vec<&NodeRecord> {
-        let has_it = |spec: &ServiceSpec| spec.container.as_ref().is_some_and(|container| container.digests().any(|one| one == digest));
+    /// Returns the nodes other than `me` that should have the files of this image. These are the
+    /// nodes that run a task with the image. For a pushed image, the managers are included, too.
+    /// The list begins with a different node for each `me`, so that not all nodes ask the same
+    /// source first.
+    pub fn nodes_with_image(
+        &self,
+        digest: Digest,
+        is_pushed: bool,
+        me: NodeId,
+    ) -> Vec<&NodeRecord> {
+        let has_it = |spec: &ServiceSpec| {
+            spec.container
+                .as_ref()
+                .is_some_and(|container| container.digests().any(|one| one == digest))
+        };
         let runs_it = |node: &NodeRecord| {
             let mut running = self.tasks.on(node.id).filter(|task| self.runs_or_sleeps(task));
-            running.any(|task| self.services.get(&task.service).and_then(|s| s.specs.get(&task.version)).is_some_and(has_it))
+            running.any(|task| {
+                self.services
+                    .get(&task.service)
+                    .and_then(|s| s.specs.get(&task.version))
+                    .is_some_and(has_it)
+            })
         };
-        let is_there = |node: &NodeRecord| node.id != me && matches!(node.state, NodeState::Ready | NodeState::Draining);
-        let nodes = self.nodes.values().filter(|node| is_there(node) && (is_pushed && node.member.is_some() || runs_it(node)));
+        let is_there = |node: &NodeRecord| {
+            node.id != me && matches!(node.state, NodeState::Ready | NodeState::Draining)
+        };
+        let nodes = self
+            .nodes
+            .values()
+            .filter(|node| is_there(node) && (is_pushed && node.member.is_some() || runs_it(node)));
         let mut nodes: Vec<&NodeRecord> = nodes.collect();
         let first = me.0 as usize % nodes.len().max(1);
         nodes.rotate_left(first);
@@ -174,8 +256,10 @@ impl State {
     }
 }
 
-/// The full names of a service's image, and of the images that hold its files from beside cluster.js.
+/// The full names of a service's image, and of the images that hold its files from beside
+/// cluster.js.
 fn image_names(spec: &ServiceSpec) -> impl Iterator<Item = String> {
-    let files = spec.container.iter().flat_map(|container| container.file_images()).map(|files| files.name);
+    let files =
+        spec.container.iter().flat_map(|container| container.file_images()).map(|files| files.name);
     spec.container.iter().map(|container| full_name(&container.image.name)).chain(files)
 }

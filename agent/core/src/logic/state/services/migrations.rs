@@ -1,4 +1,5 @@
-//! `update.before` (`disco_model::services::migration`): which versions need a migration, and when it may begin.
+//! `update.before` (`disco_model::services::migration`): which versions need a migration, and when
+//! it may begin.
 
 use crate::logic::state::{State, apply::CommandOutcome};
 use disco_model::{
@@ -25,10 +26,12 @@ pub(super) fn note_unmigrated(service: &mut ServiceRecord) {
 impl State {
     /// Whether a change to this spec asks for a new migration, unless it is a rollback.
     pub(crate) fn needs_migration(&self, name: &str, spec: &ServiceSpec) -> bool {
-        spec.before.is_some() && self.services.get(name).is_none_or(|service| !service.spec().migrates_like(spec))
+        spec.before.is_some()
+            && self.services.get(name).is_none_or(|service| !service.spec().migrates_like(spec))
     }
 
-    /// `ServiceRecord::migration` for the next version. A restart or another number of copies adds no migration, and drops none.
+    /// `ServiceRecord::migration` for the next version. A restart or another number of copies adds
+    /// no migration, and drops none.
     pub(super) fn next_migration(&self, name: &str, spec: &ServiceSpec) -> Option<Migration> {
         if self.needs_migration(name, spec) {
             return Some(Migration::Due);
@@ -36,26 +39,38 @@ impl State {
         self.services.get(name)?.migration.filter(|_| spec.before.is_some())
     }
 
-    /// Like `set_spec`, for a rollback. It runs no migration, so it stops at a version that still lacks its own.
+    /// Like `set_spec`, for a rollback. It runs no migration, so it stops at a version that still
+    /// lacks its own.
     pub(in crate::logic::state) fn return_to_spec(&mut self, name: String, spec: ServiceSpec) {
         let would_migrate = self.needs_migration(&name, &spec);
         self.set_spec(name.clone(), spec);
-        let Some(service) = self.services.get_mut(&name).filter(|service| service.migration.is_some()) else { return };
+        let Some(service) =
+            self.services.get_mut(&name).filter(|service| service.migration.is_some())
+        else {
+            return;
+        };
         let version = service.version;
         let spec = service.spec();
-        let has_run = service.last_completed.and_then(|last| service.specs.get(&last)).is_some_and(|last| last.migrates_like(spec));
-        let is_unmigrated = service.unmigrated.as_ref().is_some_and(|all| all.contains(&fingerprint_of(spec)));
+        let has_run = service
+            .last_completed
+            .and_then(|last| service.specs.get(&last))
+            .is_some_and(|last| last.migrates_like(spec));
+        let is_unmigrated =
+            service.unmigrated.as_ref().is_some_and(|all| all.contains(&fingerprint_of(spec)));
         if has_run || (would_migrate && !is_unmigrated) {
             service.migration = None;
         } else if service.migration == Some(Migration::Due) && service.roll == Rollout::InProgress {
-            let why = "its `update.before` has not succeeded, and a rollback does not run it; `disco history` lists other versions";
+            let why = "its `update.before` has not succeeded, and a rollback does not run it; \
+                       `disco history` lists other versions";
             self.record_rollout(&name, version, Rollout::Stopped(why.into()));
         }
     }
 
-    /// A task of the last migration may still be at work until it is forgotten, even on a lost node.
+    /// A task of the last migration may still be at work until it is forgotten, even on a lost
+    /// node.
     pub(crate) fn may_migrate(&self, service: &ServiceRecord) -> bool {
-        let is_free = |job: String| !self.services.contains_key(&job) && self.tasks_of(&job).next().is_none();
+        let is_free =
+            |job: String| !self.services.contains_key(&job) && self.tasks_of(&job).next().is_none();
         service.migration == Some(Migration::Due)
             && service.roll == Rollout::InProgress
             && !self.waits_for_copies_or_others(service)
@@ -67,15 +82,20 @@ impl State {
         let due = self.services.get(name).filter(|service| self.may_migrate(service));
         if let Some(spec) = due.and_then(|service| service.spec().for_migration()) {
             self.set_spec(migration_name(name), spec);
-            self.services.entry(migration_name(name)).and_modify(|job| (job.replicas_by_hand, job.migration) = (Some(1), None));
-            self.services.entry(name.to_owned()).and_modify(|service| service.migration = Some(Migration::Running));
+            self.services
+                .entry(migration_name(name))
+                .and_modify(|job| (job.replicas_by_hand, job.migration) = (Some(1), None));
+            self.services
+                .entry(name.to_owned())
+                .and_modify(|service| service.migration = Some(Migration::Running));
         }
         CommandOutcome::Done
     }
 
     /// Lets the update go on if this report about a wanted task is the good end of its migration.
     pub(super) fn note_migration(&mut self, job: &str, seen: &TaskReport) {
-        let has_succeeded = seen.state == TaskState::Exited && seen.exit == Some(ProcessExit::Code(0));
+        let has_succeeded =
+            seen.state == TaskState::Exited && seen.exit == Some(ProcessExit::Code(0));
         if let Some(service) = migrated_by(job).and_then(|name| self.services.get_mut(name))
             && service.migration == Some(Migration::Running)
             && has_succeeded
@@ -87,7 +107,11 @@ impl State {
     /// Called when the update of this service has stopped.
     pub(super) fn give_up_migration(&mut self, name: &str) {
         let task = self.tasks_of(&migration_name(name)).next().map(|task| task.number);
-        if let Some(service) = self.services.get_mut(name).filter(|service| service.migration == Some(Migration::Running)) {
+        if let Some(service) = self
+            .services
+            .get_mut(name)
+            .filter(|service| service.migration == Some(Migration::Running))
+        {
             (service.migration, service.failed_migration) = (Some(Migration::Due), task);
         }
     }

@@ -1,7 +1,8 @@
 //! Finds the services that may be members of one quorum, like `etcd1`, `etcd2` and `etcd3`.
 //!
-//! Each member has a volume, so each is a service of its own. Nothing in a declaration says that they belong together, but they have the
-//! same image. A wrong guess costs little: such services get different nodes, and one is updated after the other.
+//! Each member has a volume, so each is a service of its own. Nothing in a declaration says that
+//! they belong together, but they have the same image. A wrong guess costs little: such services
+//! get different nodes, and one is updated after the other.
 
 use crate::logic::state::State;
 use disco_model::{
@@ -14,33 +15,57 @@ use disco_model::{
 
 impl State {
     /// The other services of the project that have data and the same image as this one.
-    pub(crate) fn fellows<'a>(&'a self, name: &'a str, spec: &'a ServiceSpec) -> impl Iterator<Item = &'a ServiceRecord> {
-        let image = |spec: &'a ServiceSpec| spec.data().next().and(spec.container.as_ref()).map(|container| &container.image.name);
+    pub(crate) fn fellows<'a>(
+        &'a self,
+        name: &'a str,
+        spec: &'a ServiceSpec,
+    ) -> impl Iterator<Item = &'a ServiceRecord> {
+        let image = |spec: &'a ServiceSpec| {
+            spec.data().next().and(spec.container.as_ref()).map(|container| &container.image.name)
+        };
         let own = image(spec);
         let project = ProjectName::of(name);
-        let others = own.into_iter().flat_map(|_| self.services.values()).filter(move |other| other.name != name);
-        others.filter(move |other| project.owns(&other.name) && single_of(&other.name).is_none() && image(other.spec()) == own)
+        let others = own
+            .into_iter()
+            .flat_map(|_| self.services.values())
+            .filter(move |other| other.name != name);
+        others.filter(move |other| {
+            project.owns(&other.name)
+                && single_of(&other.name).is_none()
+                && image(other.spec()) == own
+        })
     }
 
     /// The fellows that call this service, or that it calls.
-    pub fn members<'a>(&'a self, service: &'a ServiceRecord) -> impl Iterator<Item = &'a ServiceRecord> {
+    pub fn members<'a>(
+        &'a self,
+        service: &'a ServiceRecord,
+    ) -> impl Iterator<Item = &'a ServiceRecord> {
         let calls = |from: &ServiceRecord, to: &ServiceRecord| {
             let is_shared = |network| to.spec().network_names().any(|other| other == network);
             from.spec().linked().chain(from.spec().network_owner()).any(|target| target == to.name)
                 || from.spec().network_names().any(is_shared)
         };
-        self.fellows(&service.name, service.spec()).filter(move |other| calls(service, other) || calls(other, service))
+        self.fellows(&service.name, service.spec())
+            .filter(move |other| calls(service, other) || calls(other, service))
     }
 
-    /// Whether an update has taken this member out, and has not brought it back yet. A new member does not count, and neither does one
-    /// that waits for another service: it may need the update of the others.
+    /// Whether an update has taken this member out, and has not brought it back yet. A new member
+    /// does not count, and neither does one that waits for another service: it may need the update
+    /// of the others.
     pub fn is_out(&self, member: &ServiceRecord) -> bool {
-        let is_updated = member.roll != Rollout::Done && member.version > 1 && !self.is_held_back(member);
-        is_updated && self.desired(member) > 0 && !self.tasks_of(&member.name).any(|task| task.wanted && task.is_up())
+        let is_updated =
+            member.roll != Rollout::Done && member.version > 1 && !self.is_held_back(member);
+        is_updated
+            && self.desired(member) > 0
+            && !self.tasks_of(&member.name).any(|task| task.wanted && task.is_up())
     }
 
     /// Whether the service still runs as before, while another member is being updated.
     pub(crate) fn awaits_its_turn(&self, service: &ServiceRecord) -> bool {
-        !self.is_out(service) && self.members(service).any(|member| member.roll == Rollout::InProgress && self.is_out(member))
+        !self.is_out(service)
+            && self
+                .members(service)
+                .any(|member| member.roll == Rollout::InProgress && self.is_out(member))
     }
 }

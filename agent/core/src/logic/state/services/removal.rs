@@ -1,4 +1,5 @@
-//! Removes services. Their tasks end in the reverse order of `after`, so that a program can still save its work in its database.
+//! Removes services. Their tasks end in the reverse order of `after`, so that a program can still
+//! save its work in its database.
 
 use super::declarations::no_service;
 use crate::logic::{
@@ -24,12 +25,14 @@ impl State {
         let mut removed = BTreeMap::new();
         for name in names.iter().filter(|_| self.allows(kinds::ORDERED_REMOVAL)) {
             let dependents = self.dependents(name, names);
-            let outlives = self.tasks.values().filter(|task| dependents.contains(task.service.as_str()) && task.removed.is_none());
+            let outlives = self.tasks.values().filter(|task| {
+                dependents.contains(task.service.as_str()) && task.removed.is_none()
+            });
             let outlives: Vec<_> = outlives.map(|task| task.number).collect();
             for task in self.tasks_of(name).filter(|task| task.removed.is_none()) {
-                removed.extend(
-                    self.spec_of(task).map(|spec| (task.number, RemovedTask { spec: resources(spec), outlives: outlives.clone() })),
-                );
+                removed.extend(self.spec_of(task).map(|spec| {
+                    (task.number, RemovedTask { spec: resources(spec), outlives: outlives.clone() })
+                }));
             }
         }
         for name in names {
@@ -48,9 +51,14 @@ impl State {
         let mut found = BTreeSet::new();
         let mut open = vec![name];
         while let Some(name) = open.pop() {
-            let waits =
-                |other: &&String| self.services.get(*other).is_some_and(|other| other.spec().awaited().any(|awaited| awaited == name));
-            open.extend(among.iter().filter(waits).map(String::as_str).filter(|other| found.insert(*other)));
+            let waits = |other: &&String| {
+                self.services
+                    .get(*other)
+                    .is_some_and(|other| other.spec().awaited().any(|awaited| awaited == name))
+            };
+            open.extend(
+                among.iter().filter(waits).map(String::as_str).filter(|other| found.insert(*other)),
+            );
         }
         // A rollback can bring back an `after` that closes a circle. Nobody could then go first.
         if found.contains(name) { BTreeSet::new() } else { found }
@@ -68,14 +76,24 @@ impl State {
 
     /// See `TaskOrder::lingers`.
     pub(in crate::logic::state) fn lingers(&self, task: &TaskRecord) -> bool {
-        let mut dependents = task.removed.iter().flat_map(|removed| &removed.outlives).filter_map(|number| self.tasks.get(number));
+        let mut dependents = task
+            .removed
+            .iter()
+            .flat_map(|removed| &removed.outlives)
+            .filter_map(|number| self.tasks.get(number));
         dependents.any(|dependent| self.is_alive(dependent))
     }
 }
 
 /// What an ending task still holds. Each task keeps its own copy, so the large parts are left out.
 fn resources(spec: &ServiceSpec) -> ServiceSpec {
-    let mut spec = ServiceSpec { command: Vec::new(), env: BTreeMap::new(), env_secrets: None, health: None, ..spec.clone() };
+    let mut spec = ServiceSpec {
+        command: Vec::new(),
+        env: BTreeMap::new(),
+        env_secrets: None,
+        health: None,
+        ..spec.clone()
+    };
     spec.container.iter_mut().for_each(|container| container.files.clear());
     spec
 }

@@ -1,4 +1,5 @@
-//! What keeps the callers of a service from noticing an update: the new task waits for its ports, the old one drains, and visitors wait.
+//! What keeps the callers of a service from noticing an update: the new task waits for its ports,
+//! the old one drains, and visitors wait.
 
 use crate::logic::state::State;
 use disco_model::{
@@ -12,26 +13,40 @@ use disco_model::{
 use std::collections::BTreeSet;
 
 impl State {
-    /// See `TaskOrder::awaited_ports`. A route to a port that never opens must not keep visitors from the others. So a task needs all the
-    /// declared ports at which the old tasks listen, or else any of its routes' ports.
-    pub(super) fn awaited_ports(&self, task: &TaskRecord, spec: &ServiceSpec, as_auth: Option<&BTreeSet<u16>>) -> Option<AwaitedPorts> {
+    /// See `TaskOrder::awaited_ports`. A route to a port that never opens must not keep visitors
+    /// from the others. So a task needs all the declared ports at which the old tasks listen, or
+    /// else any of its routes' ports.
+    pub(super) fn awaited_ports(
+        &self,
+        task: &TaskRecord,
+        spec: &ServiceSpec,
+        as_auth: Option<&BTreeSet<u16>>,
+    ) -> Option<AwaitedPorts> {
         let mut visited = self.visited_ports(spec);
         visited.extend(as_auth.into_iter().flatten());
-        let older = self.tasks_of(&task.service).filter(|other| other.version < task.version && self.takes_connections(other));
-        let is_declared = |number: &u16| spec.ports.iter().any(|port| port.port == *number && !port.udp);
+        let older = self
+            .tasks_of(&task.service)
+            .filter(|other| other.version < task.version && self.takes_connections(other));
+        let is_declared =
+            |number: &u16| spec.ports.iter().any(|port| port.port == *number && !port.udp);
         // Only of a container is it known whether it listens.
         let open = |other: &TaskRecord| {
-            let is_needed = |port: &u16| visited.contains(port) || (other.seen.listening.is_some() && is_declared(port));
+            let is_needed = |port: &u16| {
+                visited.contains(port) || (other.seen.listening.is_some() && is_declared(port))
+            };
             self.ports_of(other).into_keys().filter(is_needed).collect::<Vec<_>>()
         };
-        let has_ports = !(visited.is_empty() && spec.ports.is_empty()) && task.wanted && !task.started;
+        let has_ports =
+            !(visited.is_empty() && spec.ports.is_empty()) && task.wanted && !task.started;
         let needed: BTreeSet<u16> = older.take_while(|_| has_ports).flat_map(open).collect();
         if visited.is_empty() && needed.is_empty() {
             return None;
         }
         // With an earlier release, a service has run although its route led nowhere.
-        let is_of_release =
-            self.script_of(&ProjectName::of(&task.service)).and_then(|script| script.in_force()).is_some_and(|set| set.kind.is_none());
+        let is_of_release = self
+            .script_of(&ProjectName::of(&task.service))
+            .and_then(|script| script.in_force())
+            .is_some_and(|set| set.kind.is_none());
         match needed.is_empty() {
             true if is_of_release => None,
             true => Some(AwaitedPorts::Any(visited.into_iter().collect())),
@@ -39,13 +54,23 @@ impl State {
         }
     }
 
-    /// See `TaskOrder::drains`. Only the ingress waits for a task. So for other callers, draining helps only if another task takes over.
+    /// See `TaskOrder::drains`. Only the ingress waits for a task. So for other callers, draining
+    /// helps only if another task takes over.
     pub(super) fn drains(&self, task: &TaskRecord, is_auth: bool) -> bool {
-        let Some(service) = self.services.get(&task.service).filter(|_| !task.wanted) else { return false };
+        let Some(service) = self.services.get(&task.service).filter(|_| !task.wanted) else {
+            return false;
+        };
         let spec = service.spec();
         let is_visited = is_auth || service.spec().public.is_some();
-        let is_linked = || self.specs_in_use().any(|(_, other)| other.linked().any(|target| self.reached_as(target) == service.name));
-        let is_called = || spec.has_public_port() || (!self.ports_of(task).is_empty() && (spec.networks.is_some() || is_linked()));
+        let is_linked = || {
+            self.specs_in_use().any(|(_, other)| {
+                other.linked().any(|target| self.reached_as(target) == service.name)
+            })
+        };
+        let is_called = || {
+            spec.has_public_port()
+                || (!self.ports_of(task).is_empty() && (spec.networks.is_some() || is_linked()))
+        };
         if self.tasks_of(&task.service).any(|other| self.takes_connections(other)) {
             is_visited || is_called()
         } else {
@@ -55,7 +80,10 @@ impl State {
 
     /// Whether the service has had tasks, and new ones are on their way.
     pub(in crate::logic::state) fn is_being_replaced(&self, service: &ServiceRecord) -> bool {
-        service.roll == Rollout::InProgress && service.version > 1 && service.halt.is_none() && self.desired(service) > 0
+        service.roll == Rollout::InProgress
+            && service.version > 1
+            && service.halt.is_none()
+            && self.desired(service) > 0
     }
 
     fn takes_connections(&self, task: &TaskRecord) -> bool {

@@ -18,20 +18,46 @@ use disco_model::{
 
 impl State {
     /// With the declaration that the cluster has.
-    pub(in crate::logic::state) fn service_run(&mut self, index: u64, name: &str) -> CommandOutcome {
-        let Some(service) = self.services.get(name).filter(|_| single_of(name).is_none()) else { return no_service(name) };
+    pub(in crate::logic::state) fn service_run(
+        &mut self,
+        index: u64,
+        name: &str,
+    ) -> CommandOutcome {
+        let Some(service) = self.services.get(name).filter(|_| single_of(name).is_none()) else {
+            return no_service(name);
+        };
         self.add_single(index, name, service.spec().for_single_task())
     }
 
     /// With the declaration of a plan. The service itself stays as it is, or absent.
-    pub(in crate::logic::state) fn run_as_planned(&mut self, project: &ProjectName, index: u64, run: RunRequest) -> CommandOutcome {
+    pub(in crate::logic::state) fn run_as_planned(
+        &mut self,
+        project: &ProjectName,
+        index: u64,
+        run: RunRequest,
+    ) -> CommandOutcome {
         let RunRequest { service, spec, secrets, has_ports } = run;
-        let sizes = self.secrets.iter().flatten().map(|(_, record)| record.sealed.len()).chain(secrets.values().map(|value| value.len()));
-        if let Err(why) = self.check_service(project, &service, &spec).and_then(|()| self.check_secret_bytes(sizes.sum())) {
+        let sizes = self
+            .secrets
+            .iter()
+            .flatten()
+            .map(|(_, record)| record.sealed.len())
+            .chain(secrets.values().map(|value| value.len()));
+        if let Err(why) = self
+            .check_service(project, &service, &spec)
+            .and_then(|()| self.check_secret_bytes(sizes.sum()))
+        {
             return CommandOutcome::refused("invalid", why);
         }
-        if spec.builds_on.is_some() || secrets.keys().any(|name| !is_secret_name(name) || self.secret(project, name).is_some()) {
-            return CommandOutcome::refused("invalid", "a run is no build, and replaces no secret".into());
+        if spec.builds_on.is_some()
+            || secrets
+                .keys()
+                .any(|name| !is_secret_name(name) || self.secret(project, name).is_some())
+        {
+            return CommandOutcome::refused(
+                "invalid",
+                "a run is no build, and replaces no secret".into(),
+            );
         }
         if let Err(refused) = self.open_project(project) {
             return refused;
@@ -43,7 +69,12 @@ impl State {
         let outcome = self.add_single(index, &service, single);
         for (name, sealed) in secrets.into_iter().filter(|_| outcome == CommandOutcome::Done) {
             let set_by = Some(SecretOrigin::Run(single_name(&service, index)));
-            let record = SecretRecord { sealed: sealed.into(), changed_ms: self.stamp_ms, set_by, previous: None };
+            let record = SecretRecord {
+                sealed: sealed.into(),
+                changed_ms: self.stamp_ms,
+                set_by,
+                previous: None,
+            };
             self.store_secret(SecretName::new(project.clone(), &name), record);
         }
         outcome
@@ -55,7 +86,10 @@ impl State {
             return CommandOutcome::because(RefusalReason::TooManyServices { max });
         }
         if spec.is_external() {
-            return CommandOutcome::refused("invalid", format!("service `{name}` is outside the cluster, so it has no tasks"));
+            return CommandOutcome::refused(
+                "invalid",
+                format!("service `{name}` is outside the cluster, so it has no tasks"),
+            );
         }
         let single = single_name(name, index);
         self.set_spec(single.clone(), spec);

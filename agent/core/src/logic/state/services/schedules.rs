@@ -1,8 +1,10 @@
-//! For each service with a schedule, records when the next run is due, and how the newest runs ended.
+//! For each service with a schedule, records when the next run is due, and how the newest runs
+//! ended.
 //!
-//! The state stores the time of the next run. So if one or more scheduled times pass while there is no leader, exactly one run starts once
-//! there is a leader again. The leader computes the time of each run and writes it to the log. Members must not compute these times
-//! themselves, because two releases may interpret a schedule differently.
+//! The state stores the time of the next run. So if one or more scheduled times pass while there is
+//! no leader, exactly one run starts once there is a leader again. The leader computes the time of
+//! each run and writes it to the log. Members must not compute these times themselves, because two
+//! releases may interpret a schedule differently.
 
 use super::declarations::no_service;
 use crate::logic::state::{ClockSetBack, State, apply::CommandOutcome};
@@ -16,8 +18,9 @@ use disco_model::{
 };
 
 impl State {
-    /// Handles the run that is due at `due_ms`: starts it on `node`, or skips it if `node` is `None`. Refuses the command unless `due_ms`
-    /// is the stored time of the next run, so that no run starts twice.
+    /// Handles the run that is due at `due_ms`: starts it on `node`, or skips it if `node` is
+    /// `None`. Refuses the command unless `due_ms` is the stored time of the next run, so that no
+    /// run starts twice.
     pub(in crate::logic::state) fn service_due(
         &mut self,
         name: &str,
@@ -28,7 +31,10 @@ impl State {
         let Some(service) = self.services.get(name) else { return no_service(name) };
         let known = service.runs.as_ref().and_then(|runs| runs.next_ms);
         if service.spec().schedule.is_none() || known != due_ms {
-            return CommandOutcome::refused("stale", format!("service `{name}` runs at another time now"));
+            return CommandOutcome::refused(
+                "stale",
+                format!("service `{name}` runs at another time now"),
+            );
         }
         let version = service.version;
         let begun = match (due_ms, node) {
@@ -44,7 +50,10 @@ impl State {
         match (begun, due_ms) {
             (Some((task, due_ms)), _) => runs.begin(task, due_ms),
             (None, Some(due_ms)) if runs.going() > 0 => {
-                let text = format!("the run of {} is left out, because the one before has not ended", utc(due_ms));
+                let text = format!(
+                    "the run of {} is left out, because the one before has not ended",
+                    utc(due_ms)
+                );
                 self.event("service.updated", name, &text);
             }
             (None, _) => {}
@@ -76,7 +85,12 @@ impl State {
     }
 
     /// If the task belongs to a scheduled run that has not ended, records that run as failed.
-    pub(in crate::logic::state) fn give_up_run(&mut self, service: &str, task: TaskNumber, node: NodeId) {
+    pub(in crate::logic::state) fn give_up_run(
+        &mut self,
+        service: &str,
+        task: TaskNumber,
+        node: NodeId,
+    ) {
         let why = match self.nodes.get(&node) {
             None => "its node was removed".to_owned(),
             Some(node) if node.state == NodeState::Lost => format!("node {} was lost", node.name),
@@ -87,17 +101,21 @@ impl State {
 
     fn end_run(&mut self, service: &str, task: TaskNumber, failure: Option<&str>) {
         let at_ms = self.stamp_ms;
-        if let Some(runs) = self.services.get_mut(service).and_then(|service| service.runs.as_mut()) {
+        if let Some(runs) = self.services.get_mut(service).and_then(|service| service.runs.as_mut())
+        {
             runs.end(task, at_ms, failure);
         }
     }
 }
 
 impl ClockSetBack {
-    /// Clears the time of the next run, so that the leader computes it again. The stored time came from a wrong clock and may be far in the
-    /// future. Keeping it would skip all runs until then.
+    /// Clears the time of the next run, so that the leader computes it again. The stored time came
+    /// from a wrong clock and may be far in the future. Keeping it would skip all runs until then.
     pub(in crate::logic::state) fn correct_runs(self, runs: &mut ScheduledRuns) {
         runs.next_ms = None;
-        runs.newest.iter_mut().filter_map(|run| run.ended.as_mut()).for_each(|end| self.correct(&mut end.at_ms));
+        runs.newest
+            .iter_mut()
+            .filter_map(|run| run.ended.as_mut())
+            .for_each(|end| self.correct(&mut end.at_ms));
     }
 }

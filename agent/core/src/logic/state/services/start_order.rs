@@ -1,4 +1,5 @@
-//! The option `after`: which services wait for others before they start for the first time or are updated.
+//! The option `after`: which services wait for others before they start for the first time or are
+//! updated.
 
 use crate::logic::{kinds, state::State};
 use disco_model::{
@@ -14,23 +15,40 @@ use disco_model::{
 use std::collections::{BTreeMap, BTreeSet};
 
 impl State {
-    /// Whether no task of the service's newest version may start yet: it waits for another service, a copy of its data, or its migration.
+    /// Whether no task of the service's newest version may start yet: it waits for another service,
+    /// a copy of its data, or its migration.
     pub(crate) fn is_held_back(&self, service: &ServiceRecord) -> bool {
-        service.migration.is_some() || self.waits_for_copies_or_others(service) || self.awaited_migration(service).is_some()
+        service.migration.is_some()
+            || self.waits_for_copies_or_others(service)
+            || self.awaited_migration(service).is_some()
     }
 
-    /// A service that runs the image of this one, like the `web` of a worker, and whose migration is still to succeed.
+    /// A service that runs the image of this one, like the `web` of a worker, and whose migration
+    /// is still to succeed.
     pub(crate) fn awaited_migration(&self, service: &ServiceRecord) -> Option<&str> {
         let is_updated = service.roll != Rollout::Done || service.spec().schedule.is_some();
-        let is_updated = is_updated && single_of(&service.name).is_none() && self.allows(kinds::FAILED_UPDATES);
-        let image = service.spec().container.as_ref().filter(|_| is_updated).map(|container| &container.image);
+        let is_updated =
+            is_updated && single_of(&service.name).is_none() && self.allows(kinds::FAILED_UPDATES);
+        let image = service
+            .spec()
+            .container
+            .as_ref()
+            .filter(|_| is_updated)
+            .map(|container| &container.image);
         let project = ProjectName::of(&service.name);
         let migrating = || {
-            image.into_iter().flat_map(|_| self.services.values()).filter(|other| other.migration.is_some() && project.owns(&other.name))
+            image
+                .into_iter()
+                .flat_map(|_| self.services.values())
+                .filter(|other| other.migration.is_some() && project.owns(&other.name))
         };
-        let has_image = |other: &&ServiceRecord| other.spec().container.as_ref().map(|container| &container.image) == image;
+        let has_image = |other: &&ServiceRecord| {
+            other.spec().container.as_ref().map(|container| &container.image) == image
+        };
         let other = migrating().filter(|other| other.name != service.name).find(has_image)?;
-        migrating().all(|other| !self.needed_services(&other.name).contains(service.name.as_str())).then_some(other.name.as_str())
+        migrating()
+            .all(|other| !self.needed_services(&other.name).contains(service.name.as_str()))
+            .then_some(other.name.as_str())
     }
 
     /// The services that this one waits for or links to, also through further services.
@@ -38,21 +56,29 @@ impl State {
         let mut open = Vec::from_iter(self.services.get(name));
         let mut found = BTreeSet::new();
         while let Some(service) = open.pop() {
-            let next = service.spec().awaited().chain(service.spec().linked()).filter(|next| found.insert(*next));
+            let next = service
+                .spec()
+                .awaited()
+                .chain(service.spec().linked())
+                .filter(|next| found.insert(*next));
             open.extend(next.filter_map(|next| self.services.get(next)));
         }
         found
     }
 
     pub(super) fn waits_for_copies_or_others(&self, service: &ServiceRecord) -> bool {
-        let lacks_copy = || service.copies().awaited().or_else(|| service.copies().broken_promise()).is_some();
-        let is_being_restored = service.changed_data.as_ref().is_some_and(|data| data.is_being_restored);
-        let is_stopped = service.roll != Rollout::Done && (lacks_copy() || self.is_being_undone(service));
+        let lacks_copy =
+            || service.copies().awaited().or_else(|| service.copies().broken_promise()).is_some();
+        let is_being_restored =
+            service.changed_data.as_ref().is_some_and(|data| data.is_being_restored);
+        let is_stopped =
+            service.roll != Rollout::Done && (lacks_copy() || self.is_being_undone(service));
         is_being_restored || is_stopped || self.waits_for_others(service).is_some()
     }
 
-    /// For which service the newest version of this one waits. Once all copies of this version have been up, the service never waits
-    /// again for this version. From then on, tasks that are restarted, or that move to another node, start at once.
+    /// For which service the newest version of this one waits. Once all copies of this version have
+    /// been up, the service never waits again for this version. From then on, tasks that are
+    /// restarted, or that move to another node, start at once.
     pub(crate) fn waits_for_others(&self, service: &ServiceRecord) -> Option<String> {
         if service.roll == Rollout::Done {
             return None;
@@ -62,90 +88,154 @@ impl State {
 
     /// The first milestone of another service that this one needs, and that is not reached.
     pub(super) fn unreached(&self, service: &ServiceRecord) -> Option<String> {
-        let after = service.spec().after.iter().flatten().map(|(name, milestone)| (name.as_str(), *milestone));
-        let owner =
-            service.spec().network_owner().filter(|_| single_of(&service.name).is_none()).map(|owner| (owner, WaitCondition::Started));
+        let after = service
+            .spec()
+            .after
+            .iter()
+            .flatten()
+            .map(|(name, milestone)| (name.as_str(), *milestone));
+        let owner = service
+            .spec()
+            .network_owner()
+            .filter(|_| single_of(&service.name).is_none())
+            .map(|owner| (owner, WaitCondition::Started));
         // A task gets NAME_PORT only at its start.
-        let sought = service.spec().linked().filter(|name| self.is_container_sought(name)).map(|name| (name, WaitCondition::Started));
-        let (name, milestone) = after.chain(owner).chain(sought).find(|(name, milestone)| !self.has_reached(name, *milestone))?;
+        let sought = service
+            .spec()
+            .linked()
+            .filter(|name| self.is_container_sought(name))
+            .map(|name| (name, WaitCondition::Started));
+        let (name, milestone) = after
+            .chain(owner)
+            .chain(sought)
+            .find(|(name, milestone)| !self.has_reached(name, *milestone))?;
         let name = ProjectName::of(&service.name).short_name(name).into_owned();
         Some(match milestone {
             WaitCondition::Started => format!("it waits for {name} to start"),
             WaitCondition::Healthy => format!("it waits for {name} to be healthy"),
             WaitCondition::Done => format!("it waits for {name} to end with exit code 0"),
-            WaitCondition::HealthyOrFailed => format!("it waits for {name} to be healthy, or to fail"),
+            WaitCondition::HealthyOrFailed => {
+                format!("it waits for {name} to be healthy, or to fail")
+            }
             WaitCondition::DoneOrFailed => format!("it waits for {name} to end"),
         })
     }
 
-    /// Whether the service has reached the milestone. Only tasks of the newest version are considered, because tasks from before an update
-    /// may lack what the waiting service needs.
+    /// Whether the service has reached the milestone. Only tasks of the newest version are
+    /// considered, because tasks from before an update may lack what the waiting service needs.
     fn has_reached(&self, name: &str, milestone: WaitCondition) -> bool {
         let Some(service) = self.services.get(name) else { return false };
         if service.spec().docker.is_some() {
             return milestone != WaitCondition::Done
-                && self.docker_container(service.spec()).is_some_and(|(_, seen)| seen.presence == ContainerPresence::Running);
+                && self
+                    .docker_container(service.spec())
+                    .is_some_and(|(_, seen)| seen.presence == ContainerPresence::Running);
         }
-        // An external service is only an address outside the cluster. Its state is unknown, so do not wait for it.
+        // An external service is only an address outside the cluster. Its state is unknown, so do
+        // not wait for it.
         if service.spec().external.is_some() {
             return true;
         }
-        let mut tasks = self.tasks_of(name).filter(|task| task.wanted && task.version == service.version);
+        let mut tasks =
+            self.tasks_of(name).filter(|task| task.wanted && task.version == service.version);
         let node = |task: &TaskRecord| self.nodes.get(&task.node).map(|node| node.state);
-        // A task gets minutes to become healthy. Those who can do without it wait only as long as Docker takes to call it unhealthy.
+        // A task gets minutes to become healthy. Those who can do without it wait only as long as
+        // Docker takes to call it unhealthy.
         let health = service.spec().health.clone().unwrap_or_default();
-        let patience_ms = health.grace_ms.unwrap_or(0) + health.every_ms.unwrap_or(30_000) * u64::from(health.failures.unwrap_or(3));
-        let is_late = |task: &TaskRecord| task.seen.unhealthy.is_some() && self.stamp_ms >= task.placed_ms + patience_ms;
-        let has_failed =
-            |task: &TaskRecord| task.version == service.version && (task.seen.restarts > 0 || task.seen.state.ended() || is_late(task));
+        let patience_ms = health.grace_ms.unwrap_or(0)
+            + health.every_ms.unwrap_or(30_000) * u64::from(health.failures.unwrap_or(3));
+        let is_late = |task: &TaskRecord| {
+            task.seen.unhealthy.is_some() && self.stamp_ms >= task.placed_ms + patience_ms
+        };
+        let has_failed = |task: &TaskRecord| {
+            task.version == service.version
+                && (task.seen.restarts > 0 || task.seen.state.ended() || is_late(task))
+        };
         match milestone {
-            _ if milestone.accepts_failure() && (matches!(service.roll, Rollout::Stopped(_)) || self.tasks_of(name).any(has_failed)) => {
+            _ if milestone.accepts_failure()
+                && (matches!(service.roll, Rollout::Stopped(_))
+                    || self.tasks_of(name).any(has_failed)) =>
+            {
                 true
             }
-            WaitCondition::Started => tasks.any(|task| task.started || task.seen.pid != 0 || task.is_healthy(node(task))),
-            WaitCondition::Healthy | WaitCondition::HealthyOrFailed => tasks.any(|task| task.takes_connections(node(task))),
+            WaitCondition::Started => {
+                tasks.any(|task| task.started || task.seen.pid != 0 || task.is_healthy(node(task)))
+            }
+            WaitCondition::Healthy | WaitCondition::HealthyOrFailed => {
+                tasks.any(|task| task.takes_connections(node(task)))
+            }
             WaitCondition::Done | WaitCondition::DoneOrFailed => {
-                let done =
-                    tasks.filter(|task| task.seen.state == TaskState::Exited && task.seen.exit == Some(ProcessExit::Code(0))).count();
+                let done = tasks
+                    .filter(|task| {
+                        task.seen.state == TaskState::Exited
+                            && task.seen.exit == Some(ProcessExit::Code(0))
+                    })
+                    .count();
                 done >= self.desired(service).max(1) as usize
             }
         }
     }
 
-    /// Checks the option `after` of a declaration's services. `services` are all services that the project will have, with full names.
+    /// Checks the option `after` of a declaration's services. `services` are all services that the
+    /// project will have, with full names.
     ///
     /// # Errors
-    /// A service waits for a service that does not exist, waits for a never-ending service to finish, or waits for itself (directly or
-    /// through other services).
-    pub(crate) fn check_after(&self, project: &ProjectName, services: &BTreeMap<String, ServiceSpec>) -> Result<(), String> {
+    /// A service waits for a service that does not exist, waits for a never-ending service to
+    /// finish, or waits for itself (directly or through other services).
+    pub(crate) fn check_after(
+        &self,
+        project: &ProjectName,
+        services: &BTreeMap<String, ServiceSpec>,
+    ) -> Result<(), String> {
         let others = self.services.values().filter(|service| !project.owns(&service.name));
         let others = others.map(|service| (service.name.as_str(), service.spec()));
-        let all: BTreeMap<&str, &ServiceSpec> = services.iter().map(|(name, spec)| (name.as_str(), spec)).chain(others).collect();
+        let all: BTreeMap<&str, &ServiceSpec> =
+            services.iter().map(|(name, spec)| (name.as_str(), spec)).chain(others).collect();
         let short = |name: &str| project.short_name(name).into_owned();
         for (name, spec) in services {
             for (other, milestone) in spec.after.iter().flatten() {
                 let Some(awaited) = all.get(other.as_str()) else {
-                    return Err(format!("service `{}`: `after` names `{}`, which is no service", short(name), short(other)));
+                    return Err(format!(
+                        "service `{}`: `after` names `{}`, which is no service",
+                        short(name),
+                        short(other)
+                    ));
                 };
-                if *milestone == WaitCondition::Done && awaited.restart.policy == RestartPolicy::Always {
+                if *milestone == WaitCondition::Done
+                    && awaited.restart.policy == RestartPolicy::Always
+                {
                     let name = short(name);
                     let other = short(other);
                     return Err(format!(
-                        "service `{name}`: `after.{other}` cannot be \"done\": {other} never ends, because its `restart` is \"always\""
+                        "service `{name}`: `after.{other}` cannot be \"done\": {other} never \
+                         ends, because its `restart` is \"always\""
                     ));
                 }
             }
-            if let Some(other) = spec.restart_with.iter().flatten().find(|other| !all.contains_key(other.as_str())) {
-                return Err(format!("service `{}`: `restart.with` names `{}`, which is no service", short(name), short(other)));
-            }
-            if let Some(owner) = spec.network_owner().filter(|owner| !all.get(owner).is_some_and(|owner| owner.has_own_network())) {
+            if let Some(other) =
+                spec.restart_with.iter().flatten().find(|other| !all.contains_key(other.as_str()))
+            {
                 return Err(format!(
-                    "service `{}`: `network` names `{}`, which is no service with a network of its own",
+                    "service `{}`: `restart.with` names `{}`, which is no service",
+                    short(name),
+                    short(other)
+                ));
+            }
+            if let Some(owner) = spec
+                .network_owner()
+                .filter(|owner| !all.get(owner).is_some_and(|owner| owner.has_own_network()))
+            {
+                return Err(format!(
+                    "service `{}`: `network` names `{}`, which is no service with a network of \
+                     its own",
                     short(name),
                     short(owner)
                 ));
             }
-            if let Some(owner) = spec.network_owner().filter(|owner| all.get(owner).is_some_and(|owner| owner.sleep_ms.is_some())) {
+            if let Some(owner) = spec
+                .network_owner()
+                .filter(|owner| all.get(owner).is_some_and(|owner| owner.sleep_ms.is_some()))
+            {
                 return Err(format!(
                     "service `{}`: `{}` shares its network and would end with it: remove `sleep`",
                     short(owner),
@@ -154,15 +244,18 @@ impl State {
             }
             if let Some(circle) = circle(&all, name) {
                 let names: Vec<String> = circle.into_iter().map(short).collect();
-                return Err(format!("these services would wait for each other for ever: {}", names.join(" -> ")));
+                return Err(format!(
+                    "these services would wait for each other for ever: {}",
+                    names.join(" -> ")
+                ));
             }
         }
         Ok(())
     }
 }
 
-/// Finds a cycle of `after` dependencies that contains `start`, and returns its services in order. Returns `None` if there is no such
-/// cycle.
+/// Finds a cycle of `after` dependencies that contains `start`, and returns its services in order.
+/// Returns `None` if there is no such cycle.
 fn circle<'a>(all: &BTreeMap<&'a str, &'a ServiceSpec>, start: &'a str) -> Option<Vec<&'a str>> {
     let mut came_from: BTreeMap<&str, &str> = BTreeMap::new();
     let mut open = vec![start];

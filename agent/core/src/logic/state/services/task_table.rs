@@ -1,5 +1,5 @@
-//! The cluster's tasks, with indexes by service and by node. Without them, the time for a plan and for the orders of all nodes would
-//! grow with the square of the cluster's size.
+//! The cluster's tasks, with indexes by service and by node. Without them, the time for a plan and
+//! for the orders of all nodes would grow with the square of the cluster's size.
 
 use disco_model::{
     base::{codec, ids::NodeId},
@@ -8,7 +8,8 @@ use disco_model::{
 use minicbor::{Decode, Decoder, Encode, Encoder, decode, encode};
 use std::{collections::BTreeMap, ops::Deref};
 
-/// Is read and stored as a map by number. Callers must not change the service or the node of a task.
+/// Is read and stored as a map by number. Callers must not change the service or the node of a
+/// task.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct TaskTable {
     by_number: BTreeMap<TaskNumber, TaskRecord>,
@@ -24,7 +25,10 @@ fn key(task: &TaskRecord) -> (u64, TaskNumber) {
 
 impl TaskTable {
     /// The tasks of a service, oldest first.
-    pub(in crate::logic::state) fn of<'a>(&'a self, service: &'a str) -> impl Iterator<Item = &'a TaskRecord> {
+    pub(in crate::logic::state) fn of<'a>(
+        &'a self,
+        service: &'a str,
+    ) -> impl Iterator<Item = &'a TaskRecord> {
         let wanted = codec::fingerprint(service.as_bytes());
         let from = self.by_service.partition_point(|(print, _)| *print < wanted);
         let alike = self.by_service[from..].iter().take_while(move |(print, _)| *print == wanted);
@@ -34,7 +38,10 @@ impl TaskTable {
     /// The tasks on a node, oldest first.
     pub(crate) fn on(&self, node: NodeId) -> impl Iterator<Item = &TaskRecord> {
         let from = self.by_node.partition_point(|(other, _)| *other < node);
-        self.by_node[from..].iter().take_while(move |(other, _)| *other == node).map(|(_, number)| &self.by_number[number])
+        self.by_node[from..]
+            .iter()
+            .take_while(move |(other, _)| *other == node)
+            .map(|(_, number)| &self.by_number[number])
     }
 
     pub(in crate::logic::state) fn insert(&mut self, task: TaskRecord) {
@@ -48,8 +55,12 @@ impl TaskTable {
 
     pub(in crate::logic::state) fn remove(&mut self, number: TaskNumber) {
         if let Some(task) = self.by_number.remove(&number) {
-            self.by_service.remove(self.by_service.binary_search(&key(&task)).expect("its service has not changed"));
-            self.by_node.remove(self.by_node.binary_search(&(task.node, number)).expect("its node has not changed"));
+            self.by_service.remove(
+                self.by_service.binary_search(&key(&task)).expect("its service has not changed"),
+            );
+            self.by_node.remove(
+                self.by_node.binary_search(&(task.node, number)).expect("its node has not changed"),
+            );
         }
     }
 
@@ -71,7 +82,11 @@ impl Deref for TaskTable {
 }
 
 impl<C> Encode<C> for TaskTable {
-    fn encode<W: encode::Write>(&self, encoder: &mut Encoder<W>, context: &mut C) -> Result<(), encode::Error<W::Error>> {
+    fn encode<W: encode::Write>(
+        &self,
+        encoder: &mut Encoder<W>,
+        context: &mut C,
+    ) -> Result<(), encode::Error<W::Error>> {
         self.by_number.encode(encoder, context)
     }
 }
@@ -118,7 +133,10 @@ mod tests {
         (1..120).step_by(3).for_each(|number| table.remove(TaskNumber(number)));
         table.insert(task(2));
         for service in (0..8).map(|number| format!("s{number}")) {
-            assert!(table.of(&service).eq(table.values().filter(|task| task.service == service)), "{service}");
+            assert!(
+                table.of(&service).eq(table.values().filter(|task| task.service == service)),
+                "{service}"
+            );
         }
         for node in (0..6).map(NodeId) {
             assert!(table.on(node).eq(table.values().filter(|task| task.node == node)), "{node}");

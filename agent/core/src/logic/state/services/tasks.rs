@@ -14,7 +14,10 @@ use disco_model::{
         migration::awaits_program,
         service::{Reservation, ServiceSpec},
         service_record::Rollout,
-        task::{HandOver, HeldFiles, NextImage, ProcessExit, TaskHold, TaskNumber, TaskOrder, TaskRecord, TaskReport, TaskState},
+        task::{
+            HandOver, HeldFiles, NextImage, ProcessExit, TaskHold, TaskNumber, TaskOrder,
+            TaskRecord, TaskReport, TaskState,
+        },
     },
 };
 
@@ -25,7 +28,8 @@ impl State {
         let order = |task: &TaskRecord| {
             let as_auth = auth_ports.get(task.service.as_str());
             let spec = self.services.get(&task.service).and_then(|s| s.specs.get(&task.version));
-            // The spec of a removed service no longer exists. Its tasks only have to stop, and the node has stored how to stop them.
+            // The spec of a removed service no longer exists. Its tasks only have to stop, and the
+            // node has stored how to stop them.
             let wanted = task.wanted && spec.is_some();
             let service = task.service.clone();
             let spec = spec.cloned().unwrap_or_default().without_range();
@@ -36,16 +40,27 @@ impl State {
             let version = task.version;
             let hold = self.hold_of(task);
             let drains = self.drains(task, as_auth.is_some());
-            let sizes = spec.data().zip(&volumes).filter_map(|(name, number)| Some((*number, self.size_of(name)?))).collect();
-            let disks = volumes.iter().copied().filter(|number| self.disk(*number).is_some()).collect();
+            let sizes = spec
+                .data()
+                .zip(&volumes)
+                .filter_map(|(name, number)| Some((*number, self.size_of(name)?)))
+                .collect();
+            let disks =
+                volumes.iter().copied().filter(|number| self.disk(*number).is_some()).collect();
             let lingers = self.lingers(task);
             let follows = self.line_of(task);
             let host = task.host;
             let merges = self.filled_merges_of(task);
             let filled = self.filled_volumes(&spec);
             let had_data = self.volumes_with_data(&spec);
-            let has_renamed_volume = spec.data().filter_map(|name| self.volume(name)).any(|volume| volume.former_names.is_some());
-            let earlier = self.services.get(&service).and_then(|service| service.specs.get(&service.rollback_target()?));
+            let has_renamed_volume = spec
+                .data()
+                .filter_map(|name| self.volume(name))
+                .any(|volume| volume.former_names.is_some());
+            let earlier = self
+                .services
+                .get(&service)
+                .and_then(|service| service.specs.get(&service.rollback_target()?));
             TaskOrder {
                 awaited_ports: self.awaited_ports(task, &spec, as_auth),
                 number,
@@ -74,32 +89,50 @@ impl State {
             }
         };
         // A new task waits for its disks.
-        let is_due = |order: &TaskOrder| !order.wanted || order.disks.iter().all(|number| self.is_usable(*number));
+        let is_due = |order: &TaskOrder| {
+            !order.wanted || order.disks.iter().all(|number| self.is_usable(*number))
+        };
         self.tasks.on(node).map(order).filter(is_due).collect()
     }
 
-    /// The image that a task's node must have before an update stops the task. `None`: the update need not wait for an image, for example
-    /// because the new task starts while the old task still runs. Such an overlap is certain only if the service needs no volume on this
-    /// node, and reserves no memory, CPU or public port.
+    /// The image that a task's node must have before an update stops the task. `None`: the update
+    /// need not wait for an image, for example because the new task starts while the old task still
+    /// runs. Such an overlap is certain only if the service needs no volume on this node, and
+    /// reserves no memory, CPU or public port.
     pub fn next_image(&self, task: &TaskRecord) -> Option<NextImage> {
         let service = self.services.get(&task.service)?;
-        let image = |spec: &ServiceSpec| spec.container.as_ref().map(|container| container.image.clone());
+        let image =
+            |spec: &ServiceSpec| spec.container.as_ref().map(|container| container.image.clone());
         let next = service.spec();
         let new = image(service.spec())?;
-        let is_replaced =
-            task.wanted && task.version != service.version && service.roll == Rollout::InProgress && self.desired(service) > 0;
-        // A volume that does not exist yet may still tie the service to this node, because another service that shares the volume may
-        // create it here at any moment.
+        let is_replaced = task.wanted
+            && task.version != service.version
+            && service.roll == Rollout::InProgress
+            && self.desired(service) > 0;
+        // A volume that does not exist yet may still tie the service to this node, because another
+        // service that shares the volume may create it here at any moment.
         let is_shared = |name| self.users_of_volume(name).any(|user| user != service.name);
-        let stays_here = next.data().any(|name| self.volume(name).map_or_else(|| is_shared(name), |volume| volume.node == task.node));
+        let stays_here = next.data().any(|name| {
+            self.volume(name).map_or_else(|| is_shared(name), |volume| volume.node == task.node)
+        });
         let needs_room = next.reserved() != Reservation::default() || next.has_public_port();
         let runs = service.specs.get(&task.version)?;
         let is_here = image(runs).as_ref() == Some(&new);
-        let needs_newer_runner = (next.needs_newer_runner() || task.hands_over == Some(HandOver::Volumes)) && !runs.needs_newer_runner();
-        // Compose's services stop first. Their successors mostly get the same node, and should not wait there for a download.
+        let needs_newer_runner = (next.needs_newer_runner()
+            || task.hands_over == Some(HandOver::Volumes))
+            && !runs.needs_newer_runner();
+        // Compose's services stop first. Their successors mostly get the same node, and should not
+        // wait there for a download.
         let stops_first = !next.update.start_first && next.is_of_compose();
-        let next = NextImage { task: task.number, version: service.version, image: new, needs_newer_runner };
-        (is_replaced && (needs_newer_runner || ((stays_here || needs_room || stops_first) && !is_here))).then_some(next)
+        let next = NextImage {
+            task: task.number,
+            version: service.version,
+            image: new,
+            needs_newer_runner,
+        };
+        (is_replaced
+            && (needs_newer_runner || ((stays_here || needs_room || stops_first) && !is_here)))
+            .then_some(next)
     }
 
     /// `next_image` of each task on this node.
@@ -107,7 +140,8 @@ impl State {
         self.tasks.on(node).filter_map(|task| self.next_image(task)).collect()
     }
 
-    /// Whether tasks must stop or pause because too few nodes are alive; `None` if they may run normally.
+    /// Whether tasks must stop or pause because too few nodes are alive; `None` if they may run
+    /// normally.
     pub fn hold(&self) -> Option<TaskHold> {
         match self.settings.below_min {
             BelowMin::Stop if self.has_too_few_nodes => Some(TaskHold::Stop),
@@ -118,64 +152,91 @@ impl State {
 
     /// Filters a node's task reports down to those that differ from what the state has recorded.
     pub fn news_of(&self, node: NodeId, seen: &[TaskReport]) -> Vec<TaskReport> {
-        let is_new = |seen: &TaskReport| self.tasks.get(&seen.number).is_some_and(|t| t.node == node && t.seen != *seen);
+        let is_new = |seen: &TaskReport| {
+            self.tasks.get(&seen.number).is_some_and(|t| t.node == node && t.seen != *seen)
+        };
         let news = seen.iter().map(|seen| self.as_kept(seen.clone())).filter(is_new);
-        news.map(|seen| TaskReport { attachment: seen.attachment.filter(|_| self.takes_reports_of(kinds::NETWORK)), ..seen }).collect()
+        news.map(|seen| TaskReport {
+            attachment: seen.attachment.filter(|_| self.takes_reports_of(kinds::NETWORK)),
+            ..seen
+        })
+        .collect()
     }
 
-    /// A report of a newer kind would not enter the log before the end of an upgrade, or while a member has missed one.
+    /// A report of a newer kind would not enter the log before the end of an upgrade, or while a
+    /// member has missed one.
     fn takes_reports_of(&self, kind: u32) -> bool {
-        self.allows(kind) && self.nodes.values().all(|node| node.member.is_none() || node.commands_known >= kind)
+        self.allows(kind)
+            && self.nodes.values().all(|node| node.member.is_none() || node.commands_known >= kind)
     }
 
-    /// Trims a node's task report to the part that the state stores. A node could send any amount of data, so only what the service needs
-    /// is kept.
+    /// Trims a node's task report to the part that the state stores. A node could send any amount
+    /// of data, so only what the service needs is kept.
     fn as_kept(&self, mut seen: TaskReport) -> TaskReport {
         let task = self.tasks.get(&seen.number);
         let spec = task.and_then(|task| self.services.get(&task.service)?.specs.get(&task.version));
         self.keep_ports_for_sleep(&mut seen);
-        seen.ports.retain(|declared, _| spec.is_some_and(|spec| spec.ports.iter().any(|port| port.port == *declared)));
-        seen.listening = seen.listening.map(|ports| ports.into_iter().take(LISTENING_PORTS_MAX).collect());
+        seen.ports.retain(|declared, _| {
+            spec.is_some_and(|spec| spec.ports.iter().any(|port| port.port == *declared))
+        });
+        seen.listening =
+            seen.listening.map(|ports| ports.into_iter().take(LISTENING_PORTS_MAX).collect());
         seen.error = crate::logic::state::events::bounded(&seen.error, EVENT_TEXT_BYTES_MAX);
         for files in seen.held_files.iter_mut().flatten() {
             files.names.truncate(HeldFiles::NAMES_MAX);
-            files
-                .names
-                .iter_mut()
-                .chain([&mut files.path])
-                .for_each(|name| *name = crate::logic::state::events::bounded(name, EVENT_TEXT_BYTES_MAX));
+            files.names.iter_mut().chain([&mut files.path]).for_each(|name| {
+                *name = crate::logic::state::events::bounded(name, EVENT_TEXT_BYTES_MAX)
+            });
         }
         seen.held_files.iter_mut().for_each(|all| all.truncate(MOUNTS_MAX));
-        seen.unhealthy = seen.unhealthy.map(|why| crate::logic::state::events::bounded(&why, EVENT_TEXT_BYTES_MAX));
+        seen.unhealthy = seen
+            .unhealthy
+            .map(|why| crate::logic::state::events::bounded(&why, EVENT_TEXT_BYTES_MAX));
         seen.note = seen.note.filter(|_| self.takes_reports_of(kinds::CODES));
         // A daemon that has just started does not know how an ended process was connected.
-        let is_told = (seen.attachment.is_some() || seen.pid != 0) && task.is_some_and(|task| task.address.is_some());
+        let is_told = (seen.attachment.is_some() || seen.pid != 0)
+            && task.is_some_and(|task| task.address.is_some());
         if !is_told || !self.takes_reports_of(kinds::NETWORK) {
             seen.attachment = task.and_then(|task| task.seen.attachment);
         }
         seen
     }
 
-    pub(in crate::logic::state) fn task_place(&mut self, name: String, version: u64, node: NodeId) -> CommandOutcome {
+    pub(in crate::logic::state) fn task_place(
+        &mut self,
+        name: String,
+        version: u64,
+        node: NodeId,
+    ) -> CommandOutcome {
         let tasks_max = self.capacity().tasks;
         let Some(service) = self.services.get(&name) else {
             return CommandOutcome::refused("not_found", format!("no service `{name}`"));
         };
-        // While an update is stopped or is waiting for another service, missing copies are started with the version from before the update.
+        // While an update is stopped or is waiting for another service, missing copies are started
+        // with the version from before the update.
         let rests = matches!(service.roll, Rollout::Stopped(_)) || self.is_held_back(service);
         let kept = rests && service.specs.contains_key(&version);
         if version != service.version && !kept {
-            return CommandOutcome::refused("stale", format!("service `{name}` is at version {}", service.version));
+            return CommandOutcome::refused(
+                "stale",
+                format!("service `{name}` is at version {}", service.version),
+            );
         }
         match self.nodes.get(&node) {
             None => return CommandOutcome::refused("not_found", format!("no node {node}")),
             Some(record) if !self.takes_tasks(record) => {
-                return CommandOutcome::refused("stale", format!("node {} takes no tasks", record.name));
+                return CommandOutcome::refused(
+                    "stale",
+                    format!("node {} takes no tasks", record.name),
+                );
             }
             Some(_) => {}
         }
         if self.tasks.len() >= tasks_max || self.tasks.on(node).count() >= TASKS_PER_NODE_MAX {
-            return CommandOutcome::refused("limit", format!("a cluster has at most {tasks_max} tasks, a node {TASKS_PER_NODE_MAX}"));
+            return CommandOutcome::refused(
+                "limit",
+                format!("a cluster has at most {tasks_max} tasks, a node {TASKS_PER_NODE_MAX}"),
+            );
         }
         let spec = &service.specs[&version];
         if let Some(why) = self.lacks_address(&name, spec) {
@@ -183,9 +244,16 @@ impl State {
         }
         let joins = spec.network_owner().and_then(|owner| self.task_to_join(&name, owner, node));
         if let (Some(owner), None) = (spec.network_owner(), joins) {
-            return CommandOutcome::refused("stale", format!("service `{owner}` does not run on node {node}"));
+            return CommandOutcome::refused(
+                "stale",
+                format!("service `{owner}` does not run on node {node}"),
+            );
         }
-        let merges = service.specs.get(&version).and_then(|spec| self.merges_into(spec).next()).map(|_| true);
+        let merges = service
+            .specs
+            .get(&version)
+            .and_then(|spec| self.merges_into(spec).next())
+            .map(|_| true);
         if let Some(spec) = service.specs.get(&version).cloned()
             && let Err(refused) = self.place_volumes(&spec, node)
         {
@@ -248,8 +316,12 @@ impl State {
         let service = task.service.clone();
         let node = task.node;
         if self.allows(kinds::HOST_PATHS) {
-            let has_host_paths = self.spec_of(task).is_some_and(|spec| spec.host_paths().next().is_some());
-            self.services.get_mut(&service).into_iter().for_each(|service| service.last_node = has_host_paths.then_some(node));
+            let has_host_paths =
+                self.spec_of(task).is_some_and(|spec| spec.host_paths().next().is_some());
+            self.services
+                .get_mut(&service)
+                .into_iter()
+                .for_each(|service| service.last_node = has_host_paths.then_some(node));
         }
         self.give_up_run(&service, number, node);
         self.fix_host(&service);
@@ -261,10 +333,16 @@ impl State {
     }
 
     /// A node may report about its own tasks only; reports about other tasks are ignored.
-    pub(in crate::logic::state) fn task_seen(&mut self, node: NodeId, tasks: Vec<TaskReport>) -> CommandOutcome {
+    pub(in crate::logic::state) fn task_seen(
+        &mut self,
+        node: NodeId,
+        tasks: Vec<TaskReport>,
+    ) -> CommandOutcome {
         for seen in tasks.into_iter().take(TASKS_PER_NODE_MAX) {
             let seen = self.as_kept(seen);
-            let Some(task) = self.tasks.get_mut(&seen.number).filter(|t| t.node == node) else { continue };
+            let Some(task) = self.tasks.get_mut(&seen.number).filter(|t| t.node == node) else {
+                continue;
+            };
             let before = std::mem::replace(&mut task.seen, seen);
             task.started |= task.seen.state == TaskState::Running;
             let subject = format!("{}.{}", task.service, task.number.0);
@@ -287,12 +365,23 @@ impl State {
             self.mark_volumes_of(now.number);
             self.note_writer(now.number, &before);
             let on = self.nodes.get(&node).map_or_else(|| node.to_string(), |n| n.name.clone());
-            let is_build = self.services.get(&service).is_some_and(|service| service.spec().builds_on.is_some());
+            let is_build = self
+                .services
+                .get(&service)
+                .is_some_and(|service| service.spec().builds_on.is_some());
             // A build that cannot start is removed at once, so only the event keeps the reason.
-            if ended || (is_build && before.state == TaskState::Pending && now.state == TaskState::Failed) {
+            if ended
+                || (is_build
+                    && before.state == TaskState::Pending
+                    && now.state == TaskState::Failed)
+            {
                 // A build's task that has done its work is killed.
                 let has_failed = is_build && !matches!(now.exit, Some(ProcessExit::Signal(_)));
-                let how = if awaits_program(&service) && !has_failed { "its program has ended".into() } else { how_it_ended(&now, wanted) };
+                let how = if awaits_program(&service) && !has_failed {
+                    "its program has ended".into()
+                } else {
+                    how_it_ended(&now, wanted)
+                };
                 self.event("task.exited", &subject, &format!("on {on}: {how}"));
             }
             if runs {
@@ -305,7 +394,8 @@ impl State {
 }
 
 fn has_ended(before: &TaskReport, now: &TaskReport) -> bool {
-    now.restarts > before.restarts || (now.state.ended() && !before.state.ended() && before.state != TaskState::Pending)
+    now.restarts > before.restarts
+        || (now.state.ended() && !before.state.ended() && before.state != TaskState::Pending)
 }
 
 fn how_it_ended(seen: &TaskReport, wanted: bool) -> String {

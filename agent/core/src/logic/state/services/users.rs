@@ -1,7 +1,9 @@
-//! Assigns the Unix user ids (numbers) that services run as, on nodes that can start programs as other users.
+//! Assigns the Unix user ids (numbers) that services run as, on nodes that can start programs as
+//! other users.
 //!
-//! All nodes use the same number for a service, so that the service's files keep their owner when they are moved to another machine. A
-//! removed service keeps its number for a while, so that the service still owns its files if it is declared again.
+//! All nodes use the same number for a service, so that the service's files keep their owner when
+//! they are moved to another machine. A removed service keeps its number for a while, so that the
+//! service still owns its files if it is declared again.
 
 use crate::logic::{kinds, state::State};
 use disco_model::services::service::{USER_NUMBERS, single_of};
@@ -41,9 +43,12 @@ impl State {
 }
 
 impl ServiceUsers {
-    /// The next number that is free. There are many more numbers than services, so a number is used again only after a long time.
+    /// The next number that is free. There are many more numbers than services, so a number is used
+    /// again only after a long time.
     fn next(&self) -> u32 {
-        let following = |number: u32| if USER_NUMBERS.contains(&(number + 1)) { number + 1 } else { *USER_NUMBERS.start() };
+        let following = |number: u32| {
+            if USER_NUMBERS.contains(&(number + 1)) { number + 1 } else { *USER_NUMBERS.start() }
+        };
         let mut number = following(self.last);
         while self.numbers.values().any(|taken| *taken == number) {
             number = following(number);
@@ -51,12 +56,17 @@ impl ServiceUsers {
         number
     }
 
-    /// If too many services are remembered, forgets one: the removed service with the lowest number.
+    /// If too many services are remembered, forgets one: the removed service with the lowest
+    /// number.
     fn forget_one(&mut self, kept: usize, exists: impl Fn(&str) -> bool) {
         if self.numbers.len() < kept {
             return;
         }
-        let removed = self.numbers.iter().filter(|(name, _)| !exists(name)).min_by_key(|(_, number)| **number);
+        let removed = self
+            .numbers
+            .iter()
+            .filter(|(name, _)| !exists(name))
+            .min_by_key(|(_, number)| **number);
         if let Some(name) = removed.map(|(name, _)| name.clone()) {
             self.numbers.remove(&name);
         }

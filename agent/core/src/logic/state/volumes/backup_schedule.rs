@@ -1,8 +1,9 @@
-//! Determines when volumes are copied, and in which order. This depends on the options in cluster.js, the time zone of a volume's node, and
-//! the links between services.
+//! Determines when volumes are copied, and in which order. This depends on the options in
+//! cluster.js, the time zone of a volume's node, and the links between services.
 //!
-//! The order matters because a database often refers to files that another service stores. If the database is copied first, every file that
-//! it refers to is also in the later copy of the files, unless the file was deleted in between.
+//! The order matters because a database often refers to files that another service stores. If the
+//! database is copied first, every file that it refers to is also in the later copy of the files,
+//! unless the file was deleted in between.
 
 use crate::logic::state::{State, apply::CommandOutcome};
 use disco_model::{
@@ -20,8 +21,8 @@ use disco_model::{
 };
 use std::collections::BTreeSet;
 
-/// An image whose name contains one of these words counts as a database. Links cannot identify the database, because all services of a
-/// Compose file can call each other.
+/// An image whose name contains one of these words counts as a database. Links cannot identify the
+/// database, because all services of a Compose file can call each other.
 const DATABASES: [&str; 6] = ["postgres", "postgis", "pgvecto", "mysql", "mariadb", "mongo"];
 
 impl State {
@@ -30,50 +31,77 @@ impl State {
         self.script_of(&self.project_of_volume(volume))?.backups.as_deref()
     }
 
-    /// A folder of a node belongs to the project of its service. Another project must not say where its files go.
+    /// A folder of a node belongs to the project of its service. Another project must not say where
+    /// its files go.
     pub(super) fn project_of_volume(&self, volume: &str) -> ProjectName {
-        ProjectName::of(volume.starts_with('/').then(|| self.users_of_volume(volume).next()).flatten().unwrap_or(volume))
+        ProjectName::of(
+            volume
+                .starts_with('/')
+                .then(|| self.users_of_volume(volume).next())
+                .flatten()
+                .unwrap_or(volume),
+        )
     }
 
     pub fn backup_of(&self, volume: &str) -> &VolumeBackupOptions {
-        self.backups_of(volume).map_or(VolumeBackupOptions::usual(volume), |backups| backups.of(volume))
+        self.backups_of(volume)
+            .map_or(VolumeBackupOptions::usual(volume), |backups| backups.of(volume))
     }
 
-    /// This volume and the volumes that are copied together with it, in the order of copying. These are the project's volumes whose
-    /// services are connected to this volume's services by networks, or by links in either direction. Volumes that are copied less often
-    /// than this volume are left out.
+    /// This volume and the volumes that are copied together with it, in the order of copying. These
+    /// are the project's volumes whose services are connected to this volume's services by
+    /// networks, or by links in either direction. Volumes that are copied less often than this
+    /// volume are left out.
     pub(super) fn copied_with(&self, name: &str) -> Vec<(String, VolumeRecord)> {
         let project = self.project_of_volume(name);
         let own = || self.services.values().filter(|service| project.owns(&service.name));
-        let links: Vec<(Hop, Hop)> = own().flat_map(|service| hops(service.spec()).map(|to| (Hop::Service(&service.name), to))).collect();
+        let links: Vec<(Hop, Hop)> = own()
+            .flat_map(|service| hops(service.spec()).map(|to| (Hop::Service(&service.name), to)))
+            .collect();
         let services = reachable(self.users_of_volume(name).map(Hop::Service), |one| {
-            links.iter().filter(|(from, to)| *from == one || *to == one).flat_map(|(from, to)| [*from, *to]).collect()
+            links
+                .iter()
+                .filter(|(from, to)| *from == one || *to == one)
+                .flat_map(|(from, to)| [*from, *to])
+                .collect()
         });
-        let mut services: Vec<_> = own().filter(|service| services.contains(&Hop::Service(&service.name))).collect();
+        let mut services: Vec<_> =
+            own().filter(|service| services.contains(&Hop::Service(&service.name))).collect();
         services.sort_by_cached_key(|service| self.rank_of(&service.name));
         let every_ms = self.backup_of(name).every_ms;
-        let is_as_often = |other: &str| self.backup_of(other).every_ms.is_some_and(|other| Some(other) <= every_ms);
+        let is_as_often = |other: &str| {
+            self.backup_of(other).every_ms.is_some_and(|other| Some(other) <= every_ms)
+        };
         let mut seen = BTreeSet::new();
         let names = services.iter().flat_map(|service| service.spec().data()).chain([name]);
-        let names = names.filter(|other| (*other == name || is_as_often(other)) && seen.insert(*other));
+        let names =
+            names.filter(|other| (*other == name || is_as_often(other)) && seen.insert(*other));
         names.filter_map(|other| Some((other.to_owned(), self.volume(other)?.clone()))).collect()
     }
 
-    /// Returns a sort key for the order of copying. Databases come first, and each service comes before the services that call it or wait
-    /// for it.
+    /// Returns a sort key for the order of copying. Databases come first, and each service comes
+    /// before the services that call it or wait for it.
     pub(crate) fn rank_of(&self, service: &str) -> (bool, usize, usize) {
         let spec = |name: &str| self.services.get(name).map(|service| service.spec());
-        let image = spec(service).and_then(|spec| spec.container.as_ref()).map_or("", |container| container.image.name.as_str());
-        let image = image.rsplit('/').next().and_then(|last| last.split(':').next()).unwrap_or_default();
+        let image = spec(service)
+            .and_then(|spec| spec.container.as_ref())
+            .map_or("", |container| container.image.name.as_str());
+        let image =
+            image.rsplit('/').next().and_then(|last| last.split(':').next()).unwrap_or_default();
         let called = reachable([Hop::Service(service)], |one| match one {
             Hop::Service(one) => spec(one).into_iter().flat_map(hops).collect(),
             Hop::Network(_) => {
-                let members = self.services.values().filter(|other| hops(other.spec()).any(|hop| hop == one));
+                let members =
+                    self.services.values().filter(|other| hops(other.spec()).any(|hop| hop == one));
                 members.map(|member| Hop::Service(&member.name)).collect()
             }
         });
         let awaited = reachable([service], |one| {
-            spec(one).into_iter().flat_map(|spec| spec.after.iter().flatten()).map(|(name, _)| name.as_str()).collect()
+            spec(one)
+                .into_iter()
+                .flat_map(|spec| spec.after.iter().flatten())
+                .map(|(name, _)| name.as_str())
+                .collect()
         });
         (!DATABASES.iter().any(|database| image.contains(database)), called.len(), awaited.len())
     }
@@ -86,16 +114,22 @@ impl State {
         self.zone_rule(node).and_then(|rule| ZoneRules::parse(rule).ok()).unwrap_or(ZoneRules::UTC)
     }
 
-    /// The command that records a node's reported time zone. `None` if the state already has this zone or does not need it.
+    /// The command that records a node's reported time zone. `None` if the state already has this
+    /// zone or does not need it.
     pub fn zone_change(&self, node: NodeId, rule: &str) -> Option<Command> {
         let has_volumes = || self.volumes().any(|(_, volume)| volume.node == node);
-        let is_news = self.zone_rule(node).unwrap_or_default() != rule && has_volumes() && is_rule(rule);
-        (is_news && self.nodes.contains_key(&node)).then(|| Command::Volume(VolumeChange::Zone { node, rule: rule.to_owned() }))
+        let is_news =
+            self.zone_rule(node).unwrap_or_default() != rule && has_volumes() && is_rule(rule);
+        (is_news && self.nodes.contains_key(&node))
+            .then(|| Command::Volume(VolumeChange::Zone { node, rule: rule.to_owned() }))
     }
 
     pub(super) fn zone_set(&mut self, node: NodeId, rule: String) -> CommandOutcome {
         if !self.nodes.contains_key(&node) || !is_rule(&rule) {
-            return CommandOutcome::refused("invalid", format!("node {node} cannot have this time zone"));
+            return CommandOutcome::refused(
+                "invalid",
+                format!("node {node} cannot have this time zone"),
+            );
         }
         let zones = &mut self.volumes.get_or_insert_default().zones;
         zones.insert(node, rule);
@@ -116,11 +150,18 @@ enum Hop<'a> {
 }
 
 fn hops(spec: &ServiceSpec) -> impl Iterator<Item = Hop<'_>> {
-    spec.linked().chain(spec.network_owner()).map(Hop::Service).chain(spec.network_names().map(Hop::Network))
+    spec.linked()
+        .chain(spec.network_owner())
+        .map(Hop::Service)
+        .chain(spec.network_names().map(Hop::Network))
 }
 
-/// Returns the names in `first`, and all names that can be reached from them by applying `next` any number of times.
-pub(super) fn reachable<T: Copy + Ord>(first: impl IntoIterator<Item = T>, next: impl Fn(T) -> Vec<T>) -> BTreeSet<T> {
+/// Returns the names in `first`, and all names that can be reached from them by applying `next` any
+/// number of times.
+pub(super) fn reachable<T: Copy + Ord>(
+    first: impl IntoIterator<Item = T>,
+    next: impl Fn(T) -> Vec<T>,
+) -> BTreeSet<T> {
     let mut found = BTreeSet::new();
     let mut open = Vec::from_iter(first);
     while let Some(name) = open.pop() {

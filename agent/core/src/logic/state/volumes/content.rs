@@ -1,7 +1,8 @@
 //! Records which volumes have content, so that such a volume never starts empty.
 //!
-//! A node cannot tell a new volume from one whose folder is gone, for example because a disk is not mounted. So the state marks a volume
-//! when a task has run with it, or when its data comes from elsewhere, and the orders of tasks name the marked volumes.
+//! A node cannot tell a new volume from one whose folder is gone, for example because a disk is not
+//! mounted. So the state marks a volume when a task has run with it, or when its data comes from
+//! elsewhere, and the orders of tasks name the marked volumes.
 
 use crate::logic::{kinds, state::State};
 use disco_model::{
@@ -22,15 +23,21 @@ impl State {
         let volumes = spec.data().filter_map(|name| Some((name, self.volume(name)?)));
         // The state has no marks until the upgrade is finished.
         let is_filled = |(name, volume): &(&str, &VolumeRecord)| {
-            volume.is_filled.unwrap_or_else(|| !self.allows(kinds::FILLED_VOLUMES) && self.was_used(name, volume))
+            volume.is_filled.unwrap_or_else(|| {
+                !self.allows(kinds::FILLED_VOLUMES) && self.was_used(name, volume)
+            })
         };
         volumes.filter(is_filled).map(|(_, volume)| volume.number).collect()
     }
 
     /// See `TaskOrder::had_data`. A volume with `backup: false` may be emptied at any time.
-    pub(in crate::logic::state) fn volumes_with_data(&self, spec: &ServiceSpec) -> BTreeMap<u64, bool> {
+    pub(in crate::logic::state) fn volumes_with_data(
+        &self,
+        spec: &ServiceSpec,
+    ) -> BTreeMap<u64, bool> {
         let had_data = |name: &str| {
-            let number = self.volume(name).filter(|_| self.backup_of(name).every_ms.is_some())?.number;
+            let number =
+                self.volume(name).filter(|_| self.backup_of(name).every_ms.is_some())?.number;
             let newest = self.current_copy(number)?.1;
             let bytes = self.held_copy(number).unwrap_or(newest).bytes;
             (bytes > 0).then_some((number, bytes > CLEARED_BYTES_MAX))
@@ -43,10 +50,12 @@ impl State {
         self.allows(kinds::FILLED_VOLUMES).then_some(true)
     }
 
-    /// Marks the volumes of this task, if its program has run. An unwanted task does not count, because the names of its volumes may
-    /// belong to new volumes by now.
+    /// Marks the volumes of this task, if its program has run. An unwanted task does not count,
+    /// because the names of its volumes may belong to new volumes by now.
     pub(in crate::logic::state) fn mark_volumes_of(&mut self, task: TaskNumber) {
-        let task = self.tasks.get(&task).filter(|task| self.allows(kinds::FILLED_VOLUMES) && task.wanted && may_have_written(task));
+        let task = self.tasks.get(&task).filter(|task| {
+            self.allows(kinds::FILLED_VOLUMES) && task.wanted && may_have_written(task)
+        });
         let spec = task.and_then(|task| self.services.get(&task.service)?.specs.get(&task.version));
         let (Some(spec), Some(volumes)) = (spec, &mut self.volumes) else { return };
         for name in spec.data() {
@@ -58,19 +67,27 @@ impl State {
 
     /// Whether a copy or a present task shows that the volume has content.
     pub(in crate::logic) fn was_used(&self, name: &str, volume: &VolumeRecord) -> bool {
-        self.repositories_of(volume.number).any(|(_, copies)| copies.newest.is_some()) || self.tasks_with(name).any(may_have_written)
+        self.repositories_of(volume.number).any(|(_, copies)| copies.newest.is_some())
+            || self.tasks_with(name).any(may_have_written)
     }
 
     /// The wanted tasks that use this volume.
-    pub(in crate::logic) fn tasks_with<'a>(&'a self, volume: &'a str) -> impl Iterator<Item = &'a TaskRecord> {
+    pub(in crate::logic) fn tasks_with<'a>(
+        &'a self,
+        volume: &'a str,
+    ) -> impl Iterator<Item = &'a TaskRecord> {
         self.tasks.values().filter(move |task| {
-            let spec = self.services.get(&task.service).and_then(|service| service.specs.get(&task.version));
+            let spec = self
+                .services
+                .get(&task.service)
+                .and_then(|service| service.specs.get(&task.version));
             task.wanted && spec.is_some_and(|spec| spec.data().any(|name| name == volume))
         })
     }
 }
 
-/// A node fills a task's volumes before it reports the task's process. A short job may end before that report is sent.
+/// A node fills a task's volumes before it reports the task's process. A short job may end before
+/// that report is sent.
 fn may_have_written(task: &TaskRecord) -> bool {
     task.started || task.seen.pid != 0 || task.seen.exit == Some(ProcessExit::Code(0))
 }

@@ -1,7 +1,9 @@
 //! Copies of volumes: where they are stored, and which copies are due.
 //!
-//! A repository holds the copies of one volume, and refers to that volume by its number. The repository's *keeper*, which stores it, is
-//! another node or a bucket. `copy_history.rs` and `retention.rs` say how long its copies stay, and `copy_restore.rs` how a volume is restored from it.
+//! A repository holds the copies of one volume, and refers to that volume by its number. The
+//! repository's *keeper*, which stores it, is another node or a bucket. `copy_history.rs` and
+//! `retention.rs` say how long its copies stay, and `copy_restore.rs` how a volume is restored from
+//! it.
 
 use super::retention::ask_for_pruning;
 use crate::logic::{
@@ -27,7 +29,10 @@ use disco_model::{
 impl State {
     /// All repositories, by their numbers.
     pub fn repositories(&self) -> impl Iterator<Item = (u64, &Repository)> {
-        self.volumes.iter().flat_map(|volumes| &volumes.repositories).map(|(number, repository)| (*number, repository))
+        self.volumes
+            .iter()
+            .flat_map(|volumes| &volumes.repositories)
+            .map(|(number, repository)| (*number, repository))
     }
 
     pub fn repository(&self, number: u64) -> Option<&Repository> {
@@ -36,7 +41,8 @@ impl State {
 
     /// The repositories with copies of this volume.
     pub fn repositories_of(&self, volume: u64) -> impl Iterator<Item = (u64, &Repository)> {
-        self.repositories().filter(move |(_, repository)| repository.volume == volume && !repository.is_over)
+        self.repositories()
+            .filter(move |(_, repository)| repository.volume == volume && !repository.is_over)
     }
 
     pub fn volume_by_number(&self, number: u64) -> Option<(&str, &VolumeRecord)> {
@@ -45,25 +51,38 @@ impl State {
 
     /// The newest copy of the data that the volume has now, and the number of its repository.
     pub(crate) fn current_copy(&self, volume: u64) -> Option<(u64, &CopyRecord)> {
-        self.repositories_of(volume).filter_map(|(number, copies)| Some((number, copies.current()?))).max_by_key(|(_, copy)| copy.at_ms)
+        self.repositories_of(volume)
+            .filter_map(|(number, copies)| Some((number, copies.current()?)))
+            .max_by_key(|(_, copy)| copy.at_ms)
     }
 
     /// The repositories that are not being deleted.
     pub(super) fn change_repositories(&mut self) -> impl Iterator<Item = &mut Repository> {
-        self.volumes.iter_mut().flat_map(|volumes| volumes.repositories.values_mut()).filter(|copies| !copies.is_over)
+        self.volumes
+            .iter_mut()
+            .flat_map(|volumes| volumes.repositories.values_mut())
+            .filter(|copies| !copies.is_over)
     }
 
     pub(in crate::logic) fn change_repository(&mut self, number: u64) -> Option<&mut Repository> {
         self.volumes.as_mut()?.repositories.get_mut(&number)
     }
 
-    /// Records that this volume, and the volumes of linked services, are due to be copied. The leader then tells the volumes' nodes to make
-    /// the copies.
-    pub(super) fn volume_copy(&mut self, name: &str, node: Option<NodeId>, is_planned: bool) -> CommandOutcome {
+    /// Records that this volume, and the volumes of linked services, are due to be copied. The
+    /// leader then tells the volumes' nodes to make the copies.
+    pub(super) fn volume_copy(
+        &mut self,
+        name: &str,
+        node: Option<NodeId>,
+        is_planned: bool,
+    ) -> CommandOutcome {
         let repositories_max = self.capacity().repositories;
         let short = bounded(name, NAME_BYTES_MAX);
         if name.starts_with('/') && !self.allows(kinds::HISTORY) {
-            return CommandOutcome::refused("invalid", format!("{short} is a bind mount: the cluster backs up only volumes"));
+            return CommandOutcome::refused(
+                "invalid",
+                format!("{short} is a bind mount: the cluster backs up only volumes"),
+            );
         }
         let Some(volume) = self.volume(name).cloned() else {
             return CommandOutcome::because(RefusalReason::NoVolume { volume: short.to_owned() });
@@ -72,26 +91,45 @@ impl State {
             Some(node) if node == volume.node => {
                 return CommandOutcome::refused(
                     "invalid",
-                    format!("volume {short} itself is on this node: a backup must be on another one"),
+                    format!(
+                        "volume {short} itself is on this node: a backup must be on another one"
+                    ),
                 );
             }
-            Some(node) if self.nodes.get(&node).is_some_and(|node| self.takes_tasks(node)) => RepositoryLocation::Node(node),
-            Some(node) => return CommandOutcome::refused("stale", format!("node {node} is not ready")),
+            Some(node) if self.nodes.get(&node).is_some_and(|node| self.takes_tasks(node)) => {
+                RepositoryLocation::Node(node)
+            }
+            Some(node) => {
+                return CommandOutcome::refused("stale", format!("node {node} is not ready"));
+            }
             None => match self.keeper_for(name, &volume) {
                 Some(keeper) => keeper,
-                None => return CommandOutcome::refused("no_place", format!("no other node is ready to get a backup of volume {short}")),
+                None => {
+                    return CommandOutcome::refused(
+                        "no_place",
+                        format!("no other node is ready to get a backup of volume {short}"),
+                    );
+                }
             },
         };
         if !self.has_repository_for(&volume, &keeper) {
-            return CommandOutcome::refused("limit", format!("there are backups in {repositories_max} places, the most a cluster keeps"));
+            return CommandOutcome::refused(
+                "limit",
+                format!("there are backups in {repositories_max} places, the most a cluster keeps"),
+            );
         }
         let linked = self.copied_with(name);
         let first = linked.first().map_or(volume.number, |(_, first)| first.number);
         let place = linked.iter().position(|(other, _)| other == name).unwrap_or(0);
         self.make_due(name, &volume, keeper, is_planned, (first, place as u32));
         for (place, (other, record)) in (0..).zip(&linked).filter(|(_, (other, _))| other != name) {
-            let is_asked_for = self.repositories_of(record.number).any(|(_, copies)| copies.is_due && !copies.is_planned);
-            if let Some(keeper) = self.keeper_for(other, record).filter(|keeper| !is_asked_for && self.has_repository_for(record, keeper)) {
+            let is_asked_for = self
+                .repositories_of(record.number)
+                .any(|(_, copies)| copies.is_due && !copies.is_planned);
+            if let Some(keeper) = self
+                .keeper_for(other, record)
+                .filter(|keeper| !is_asked_for && self.has_repository_for(record, keeper))
+            {
                 self.make_due(other, record, keeper, true, (first, place));
             }
         }
@@ -99,12 +137,21 @@ impl State {
     }
 
     /// Returns the repository at this keeper that still accepts new copies of the volume.
-    pub(super) fn open_repository(&self, volume: &VolumeRecord, keeper: &RepositoryLocation) -> Option<u64> {
+    pub(super) fn open_repository(
+        &self,
+        volume: &VolumeRecord,
+        keeper: &RepositoryLocation,
+    ) -> Option<u64> {
         // Without pruning, only a new repository lets old copies go.
-        let is_young =
-            |copies: &Repository| self.allows(kinds::PRUNING) || self.stamp_ms < copies.made_ms.saturating_add(self.kept_ms(&copies.name));
+        let is_young = |copies: &Repository| {
+            self.allows(kinds::PRUNING)
+                || self.stamp_ms < copies.made_ms.saturating_add(self.kept_ms(&copies.name))
+        };
         let is_open = |copies: &Repository| {
-            copies.origin.is_none() && copies.damaged_ms.is_none() && copies.is_displaced.is_none() && is_young(copies)
+            copies.origin.is_none()
+                && copies.damaged_ms.is_none()
+                && copies.is_displaced.is_none()
+                && is_young(copies)
         };
         self.repositories_of(volume.number)
             .filter(|(_, copies)| copies.keeper == *keeper && is_open(copies))
@@ -113,12 +160,24 @@ impl State {
     }
 
     /// Whether the keeper has a repository for the next copy, or the limit allows creating one.
-    pub(crate) fn has_repository_for(&self, volume: &VolumeRecord, keeper: &RepositoryLocation) -> bool {
+    pub(crate) fn has_repository_for(
+        &self,
+        volume: &VolumeRecord,
+        keeper: &RepositoryLocation,
+    ) -> bool {
         let repositories_max = self.capacity().repositories;
-        self.open_repository(volume, keeper).is_some() || self.repositories().count() < repositories_max
+        self.open_repository(volume, keeper).is_some()
+            || self.repositories().count() < repositories_max
     }
 
-    fn make_due(&mut self, name: &str, volume: &VolumeRecord, keeper: RepositoryLocation, is_planned: bool, turn: (u64, u32)) {
+    fn make_due(
+        &mut self,
+        name: &str,
+        volume: &VolumeRecord,
+        keeper: RepositoryLocation,
+        is_planned: bool,
+        turn: (u64, u32),
+    ) {
         let now = self.stamp_ms;
         let known = self.open_repository(volume, &keeper);
         let failures = self.last_tried(volume).map_or(0, |last| last.failures);
@@ -128,8 +187,13 @@ impl State {
             volumes.last += 1;
             volumes.last
         });
-        // Cancel pending copies into the volume's other repositories, because their nodes may be lost or full.
-        for (_, other) in volumes.repositories.iter_mut().filter(|(other, copies)| copies.volume == volume.number && **other != number) {
+        // Cancel pending copies into the volume's other repositories, because their nodes may be
+        // lost or full.
+        for (_, other) in volumes
+            .repositories
+            .iter_mut()
+            .filter(|(other, copies)| copies.volume == volume.number && **other != number)
+        {
             other.is_due = false;
             other.is_over |= other.newest.is_none();
         }
@@ -140,18 +204,30 @@ impl State {
     }
 
     fn new_repository(&self, name: &str, volume: u64, keeper: RepositoryLocation) -> Repository {
-        let first_name = match self.current_copy(volume).and_then(|(number, _)| self.repository(number)) {
-            // A path names no project, and has characters that do not fit into the name of an object.
-            _ if name.starts_with('/') => self.project_of_volume(name).full_name(&format!("folder.{:x}", fingerprint(name.as_bytes()))),
-            Some(known) if known.owner.is_some() => known.name.clone(),
-            _ => name.to_owned(),
-        };
-        Repository { owner: (first_name != name).then(|| name.to_owned()), ..Repository::new(volume, &first_name, keeper, self.stamp_ms) }
+        let first_name =
+            match self.current_copy(volume).and_then(|(number, _)| self.repository(number)) {
+                // A path names no project, and has characters that do not fit into the name of an
+                // object.
+                _ if name.starts_with('/') => self
+                    .project_of_volume(name)
+                    .full_name(&format!("folder.{:x}", fingerprint(name.as_bytes()))),
+                Some(known) if known.owner.is_some() => known.name.clone(),
+                _ => name.to_owned(),
+            };
+        Repository {
+            owner: (first_name != name).then(|| name.to_owned()),
+            ..Repository::new(volume, &first_name, keeper, self.stamp_ms)
+        }
     }
 
     /// The repositories that would survive the loss of the volume's node.
-    pub(crate) fn copies_elsewhere(&self, volume: &VolumeRecord) -> impl Iterator<Item = &Repository> {
-        self.repositories_of(volume.number).map(|(_, copies)| copies).filter(|copies| copies.node() != Some(volume.node))
+    pub(crate) fn copies_elsewhere(
+        &self,
+        volume: &VolumeRecord,
+    ) -> impl Iterator<Item = &Repository> {
+        self.repositories_of(volume.number)
+            .map(|(_, copies)| copies)
+            .filter(|copies| copies.node() != Some(volume.node))
     }
 
     /// The repository that was used in the most recent attempt to copy the volume.
@@ -159,29 +235,50 @@ impl State {
         self.copies_elsewhere(volume).max_by_key(|copies| (copies.is_due, copies.changed_ms))
     }
 
-    /// Where the next copy goes. If the project has a bucket, the copy goes there. Otherwise it goes to the same node as last time, because
-    /// then only changes are copied. If that node is full, it goes to the next node. The first copy goes to the node with the fewest
+    /// Where the next copy goes. If the project has a bucket, the copy goes there. Otherwise it
+    /// goes to the same node as last time, because then only changes are copied. If that node is
+    /// full, it goes to the next node. The first copy goes to the node with the fewest
     /// repositories.
-    pub(crate) fn keeper_for(&self, name: &str, volume: &VolumeRecord) -> Option<RepositoryLocation> {
+    pub(crate) fn keeper_for(
+        &self,
+        name: &str,
+        volume: &VolumeRecord,
+    ) -> Option<RepositoryLocation> {
         self.keeper_with(self.backups_of(name), volume)
     }
 
-    /// Whether the cluster may choose this node for copies. They could fill the share of a lent disk, which stops its tasks. And a
-    /// volunteer must not get the data of services that stay off its node.
+    /// Whether the cluster may choose this node for copies. They could fill the share of a lent
+    /// disk, which stops its tasks. And a volunteer must not get the data of services that stay off
+    /// its node.
     pub(crate) fn takes_copies(&self, node: &NodeRecord) -> bool {
         self.takes_tasks(node) && node.offer().lent.disk.is_none() && !is_volunteer(node)
     }
 
     /// Like `keeper_for`, with these options in force.
-    pub(super) fn keeper_with(&self, options: Option<&BackupOptions>, volume: &VolumeRecord) -> Option<RepositoryLocation> {
+    pub(super) fn keeper_with(
+        &self,
+        options: Option<&BackupOptions>,
+        volume: &VolumeRecord,
+    ) -> Option<RepositoryLocation> {
         if let Some(bucket) = options.and_then(|backups| backups.bucket.clone()) {
             return Some(RepositoryLocation::Bucket(Box::new(bucket)));
         }
-        let nodes = || self.nodes.values().filter(|node| node.id != volume.node && self.takes_copies(node)).map(|node| node.id);
-        let known = self.copies_elsewhere(volume).filter(|copies| nodes().any(|node| copies.node() == Some(node)));
-        let count = |node: &NodeId| self.repositories().filter(|(_, repository)| repository.node() == Some(*node)).count();
+        let nodes = || {
+            self.nodes
+                .values()
+                .filter(|node| node.id != volume.node && self.takes_copies(node))
+                .map(|node| node.id)
+        };
+        let known = self
+            .copies_elsewhere(volume)
+            .filter(|copies| nodes().any(|node| copies.node() == Some(node)));
+        let count = |node: &NodeId| {
+            self.repositories().filter(|(_, repository)| repository.node() == Some(*node)).count()
+        };
         let node = match known.max_by_key(|copies| (copies.is_due, copies.changed_ms)) {
-            Some(last) if last.is_full => nodes().find(|node| Some(*node) > last.node()).or_else(|| nodes().next()),
+            Some(last) if last.is_full => {
+                nodes().find(|node| Some(*node) > last.node()).or_else(|| nodes().next())
+            }
             Some(last) => last.node(),
             None => nodes().min_by_key(count),
         };
@@ -192,23 +289,31 @@ impl State {
         let now = self.stamp_ms;
         let has_history = self.allows(kinds::HISTORY);
         // A restore may have found damage while this copy was being made.
-        let sound = self.repository(number).filter(|repository| !repository.is_over && repository.damaged_ms.is_none());
-        let Some(volume) = sound.map(|repository| repository.volume) else { return CommandOutcome::Done };
+        let sound = self
+            .repository(number)
+            .filter(|repository| !repository.is_over && repository.damaged_ms.is_none());
+        let Some(volume) = sound.map(|repository| repository.volume) else {
+            return CommandOutcome::Done;
+        };
         if has_history {
             self.hold_if_shrunk(volume, &copy);
         }
         let Some(repository) = self.change_repository(number) else { return CommandOutcome::Done };
         if let Some(until_ms) = copy.facts.and_then(|facts| facts.read_until_ms) {
             repository.read_until_ms = Some(until_ms);
-            repository.proved_ms = repository.proved_ms.map(|proved| proved.max(until_ms.saturating_sub(COPIES_READ_WITHIN_MS)));
+            repository.proved_ms = repository
+                .proved_ms
+                .map(|proved| proved.max(until_ms.saturating_sub(COPIES_READ_WITHIN_MS)));
         }
         if copy.is_proved {
             repository.proved_ms = Some(copy.at_ms);
         }
-        // A request that arrived while this copy was being made asks for newer data, so in that case another copy is still due.
+        // A request that arrived while this copy was being made asks for newer data, so in that
+        // case another copy is still due.
         repository.is_due &= copy.at_ms < repository.changed_ms;
         repository.earlier.extend(repository.newest.as_ref().and_then(EarlierCopy::of));
-        (repository.changed_ms, repository.newest, repository.failures, repository.former) = (now, Some(copy), 0, None);
+        (repository.changed_ms, repository.newest, repository.failures, repository.former) =
+            (now, Some(copy), 0, None);
         repository.problem.clear();
         if self.allows(kinds::PRUNING) {
             self.expire_copies(volume);
@@ -222,25 +327,44 @@ impl State {
         CommandOutcome::Done
     }
 
-    /// Records that a copy, or the restore into the new volume `volume`, has found damage. A copy that is due goes into a new repository.
-    pub(super) fn copies_damaged(&mut self, number: u64, volume: Option<u64>, why: String, is_filled: bool) -> CommandOutcome {
+    /// Records that a copy, or the restore into the new volume `volume`, has found damage. A copy
+    /// that is due goes into a new repository.
+    pub(super) fn copies_damaged(
+        &mut self,
+        number: u64,
+        volume: Option<u64>,
+        why: String,
+        is_filled: bool,
+    ) -> CommandOutcome {
         let now = self.stamp_ms;
-        let Some(copies) = self.change_repository(number) else { return self.volume_copy_failed(number, volume, why, false) };
+        let Some(copies) = self.change_repository(number) else {
+            return self.volume_copy_failed(number, volume, why, false);
+        };
         let before = copies.clone();
-        (copies.damaged_ms, copies.is_due, copies.pruning) = (before.damaged_ms.or(Some(now)), false, None);
+        (copies.damaged_ms, copies.is_due, copies.pruning) =
+            (before.damaged_ms.or(Some(now)), false, None);
         if let Some(new) = volume.filter(|_| is_filled) {
             self.volume_filled(new);
         }
-        if volume.is_some_and(|new| self.standby_by_number(new).is_some() || self.take_another_copy(new)) {
+        if volume
+            .is_some_and(|new| self.standby_by_number(new).is_some() || self.take_another_copy(new))
+        {
             let why = format!("a backup is damaged: {why}");
-            self.event("volume.not_restored", before.volume_name(), &bounded(&why, EVENT_TEXT_BYTES_MAX));
+            self.event(
+                "volume.not_restored",
+                before.volume_name(),
+                &bounded(&why, EVENT_TEXT_BYTES_MAX),
+            );
         } else {
             // If the new volume has got its name, this only records what it lacks.
             self.volume_copy_failed(number, volume, why, false);
         }
-        // If already the first copy of a repository is damaged, the keeper may be broken. So wait, as after any other failure.
-        let of = self.volume_by_number(before.volume).map(|(name, of)| (name.to_owned(), of.clone()));
-        if let Some((name, of)) = of.filter(|_| before.is_due && before.newest.is_some() && !before.is_over)
+        // If already the first copy of a repository is damaged, the keeper may be broken. So wait,
+        // as after any other failure.
+        let of =
+            self.volume_by_number(before.volume).map(|(name, of)| (name.to_owned(), of.clone()));
+        if let Some((name, of)) =
+            of.filter(|_| before.is_due && before.newest.is_some() && !before.is_over)
             && self.has_repository_for(&of, &before.keeper)
         {
             self.make_due(&name, &of, before.keeper, before.is_planned, before.turn);
@@ -248,13 +372,21 @@ impl State {
         CommandOutcome::Done
     }
 
-    /// Records that a copy or a restore failed. For a restore, `volume` is the number of the incomplete new volume, whose data is then
-    /// deleted.
-    pub(super) fn volume_copy_failed(&mut self, number: u64, volume: Option<u64>, why: String, is_full: bool) -> CommandOutcome {
+    /// Records that a copy or a restore failed. For a restore, `volume` is the number of the
+    /// incomplete new volume, whose data is then deleted.
+    pub(super) fn volume_copy_failed(
+        &mut self,
+        number: u64,
+        volume: Option<u64>,
+        why: String,
+        is_full: bool,
+    ) -> CommandOutcome {
         let now = self.stamp_ms;
         let prunes = self.allows(kinds::PRUNING);
         let why = bounded(&why, EVENT_TEXT_BYTES_MAX);
-        let unfilled = volume.and_then(|volume| self.volumes.as_mut()?.given_up.get_mut(&volume)).filter(|new| new.copy.is_some());
+        let unfilled = volume
+            .and_then(|volume| self.volumes.as_mut()?.given_up.get_mut(&volume))
+            .filter(|new| new.copy.is_some());
         let mut name = unfilled.map(|new| {
             new.is_over = true;
             new.name.clone()
@@ -262,10 +394,16 @@ impl State {
         if let Some(repository) = self.change_repository(number) {
             (repository.problem, repository.changed_ms) = (why.clone(), now);
             if volume.is_none() {
-                (repository.is_due, repository.is_full, repository.failures) = (false, is_full, repository.failures.saturating_add(1));
+                (repository.is_due, repository.is_full, repository.failures) =
+                    (false, is_full, repository.failures.saturating_add(1));
             }
             // What the copy has stored would keep the disk full.
-            if prunes && is_full && volume.is_none() && repository.newest.is_some() && repository.damaged_ms.is_none() {
+            if prunes
+                && is_full
+                && volume.is_none()
+                && repository.newest.is_some()
+                && repository.damaged_ms.is_none()
+            {
                 ask_for_pruning(repository, None);
             }
             let of = repository.volume;
@@ -282,12 +420,16 @@ impl State {
             let copied = self.repositories_of(volume).filter(|(_, copies)| copies.newest.is_some());
             copied.max_by_key(|(_, copies)| copies.at_ms()).and_then(|(_, copies)| copies.node())
         };
-        let lost = self.volumes().filter(move |(_, volume)| volume.node != node && !self.is_present(volume.node));
+        let lost = self
+            .volumes()
+            .filter(move |(_, volume)| volume.node != node && !self.is_present(volume.node));
         lost.filter(move |(_, volume)| newest(volume.number) == Some(node)).map(|(name, _)| name)
     }
 
     /// Marks a volume's repositories for deletion.
     pub(super) fn end_copies_of(&mut self, volume: u64) {
-        self.change_repositories().filter(|repository| repository.volume == volume).for_each(|repository| repository.is_over = true);
+        self.change_repositories()
+            .filter(|repository| repository.volume == volume)
+            .for_each(|repository| repository.is_over = true);
     }
 }

@@ -1,7 +1,8 @@
 //! The history of a volume: which copies it has, and how long they stay.
 //!
-//! Copies belong to a name. Whatever data gets the name, by a restore, an undo, an import or as a new volume, gets its repositories too.
-//! While no volume has the name, its repositories are *left*: they stay for `keep`, and can be listed and restored.
+//! Copies belong to a name. Whatever data gets the name, by a restore, an undo, an import or as a
+//! new volume, gets its repositories too. While no volume has the name, its repositories are
+//! *left*: they stay for `keep`, and can be listed and restored.
 
 use crate::logic::{
     kinds,
@@ -10,7 +11,10 @@ use crate::logic::{
 use disco_model::{
     base::{
         ids::NodeId,
-        limits::{COPIES_KEPT_MS, EARLIER_COPIES_MAX, EARLIER_COPIES_PER_REPOSITORY_MAX, NAME_BYTES_MAX, REPOSITORIES_PER_VOLUME_MAX},
+        limits::{
+            COPIES_KEPT_MS, EARLIER_COPIES_MAX, EARLIER_COPIES_PER_REPOSITORY_MAX, NAME_BYTES_MAX,
+            REPOSITORIES_PER_VOLUME_MAX,
+        },
     },
     refusal::RefusalReason,
     volumes::{
@@ -28,17 +32,28 @@ impl State {
 
     /// The repositories whose name no volume has. Their `keep` counts from `changed_ms`.
     pub fn left_repositories(&self) -> impl Iterator<Item = (u64, &Repository)> {
-        let all = self.repositories().filter(|(_, copies)| self.allows(kinds::HISTORY) && !copies.is_over && copies.newest.is_some());
+        let all = self.repositories().filter(|(_, copies)| {
+            self.allows(kinds::HISTORY) && !copies.is_over && copies.newest.is_some()
+        });
         all.filter(|(_, copies)| self.volume(copies.volume_name()).is_none())
     }
 
-    /// Called when a volume has got this name. `restored_ms`: the time of the copy from which it has just been filled.
+    /// Called when a volume has got this name. `restored_ms`: the time of the copy from which it
+    /// has just been filled.
     pub(super) fn gather_copies(&mut self, name: &str, restored_ms: Option<u64>) {
-        let Some(volume) = self.volume(name).filter(|_| self.allows(kinds::HISTORY)).cloned() else { return };
-        let of_move: Vec<u64> = self.moving().iter().flat_map(|moving| &moving.parts).map(|part| part.new).collect();
-        for copies in self.change_repositories().filter(|copies| copies.volume_name() == name && !of_move.contains(&copies.volume)) {
+        let Some(volume) = self.volume(name).filter(|_| self.allows(kinds::HISTORY)).cloned()
+        else {
+            return;
+        };
+        let of_move: Vec<u64> =
+            self.moving().iter().flat_map(|moving| &moving.parts).map(|part| part.new).collect();
+        for copies in self
+            .change_repositories()
+            .filter(|copies| copies.volume_name() == name && !of_move.contains(&copies.volume))
+        {
             let is_source = restored_ms.is_some() && restored_ms == copies.at_ms();
-            copies.former = Some(copies.former.unwrap_or(copies.volume)).filter(|copied| *copied != volume.number && !is_source);
+            copies.former = Some(copies.former.unwrap_or(copies.volume))
+                .filter(|copied| *copied != volume.number && !is_source);
             copies.volume = volume.number;
             copies.is_due &= copies.node() != Some(volume.node);
         }
@@ -48,18 +63,22 @@ impl State {
     pub(super) fn leave_copies(&mut self, volume: u64) {
         let now = self.stamp_ms;
         let has_history = self.allows(kinds::HISTORY);
-        for copies in self.change_repositories().filter(|copies| has_history && copies.volume == volume) {
-            (copies.is_due, copies.is_over, copies.changed_ms, copies.held) = (false, copies.newest.is_none(), now, None);
+        for copies in
+            self.change_repositories().filter(|copies| has_history && copies.volume == volume)
+        {
+            (copies.is_due, copies.is_over, copies.changed_ms, copies.held) =
+                (false, copies.newest.is_none(), now, None);
             copies.waited_ms = None;
         }
     }
 
-    /// Called when the ceiling has risen, and for a restored backup. Before [`kinds::HISTORY`], copies
-    /// stayed with the data from which they were made.
+    /// Called when the ceiling has risen, and for a restored backup. Before [`kinds::HISTORY`],
+    /// copies stayed with the data from which they were made.
     pub(in crate::logic::state) fn begin_history(&mut self) {
         let names: Vec<String> = self.volumes().map(|(name, _)| name.to_owned()).collect();
         names.iter().for_each(|name| self.gather_copies(name, None));
-        let left = self.repositories().filter(|(_, copies)| self.volume(copies.volume_name()).is_none());
+        let left =
+            self.repositories().filter(|(_, copies)| self.volume(copies.volume_name()).is_none());
         let left: BTreeSet<u64> = left.map(|(_, copies)| copies.volume).collect();
         left.into_iter().for_each(|volume| self.leave_copies(volume));
     }
@@ -69,11 +88,14 @@ impl State {
         self.repositories_of(volume).find_map(|(_, copies)| copies.held.as_ref())
     }
 
-    /// The repositories on this node with data that no volume has any more: it has vanished, or its volume was removed. The copies of a
-    /// removed volume do not keep a lost machine from being replaced.
+    /// The repositories on this node with data that no volume has any more: it has vanished, or its
+    /// volume was removed. The copies of a removed volume do not keep a lost machine from being
+    /// replaced.
     pub(super) fn last_data_on(&self, node: NodeId) -> impl Iterator<Item = &Repository> {
-        let held = self.repositories().filter(|(_, copies)| copies.held.is_some() && !copies.is_over);
-        let stays = self.is_present(node) && self.nodes.get(&node).is_some_and(|node| !self.is_leaving(node));
+        let held =
+            self.repositories().filter(|(_, copies)| copies.held.is_some() && !copies.is_over);
+        let stays = self.is_present(node)
+            && self.nodes.get(&node).is_some_and(|node| !self.is_leaving(node));
         let left = self.left_repositories().filter(move |_| stays);
         held.chain(left).map(|(_, copies)| copies).filter(move |copies| copies.node() == Some(node))
     }
@@ -84,7 +106,10 @@ impl State {
             Some(held) if new.has_lost_most_of(held) => return,
             _ => self.release_copies(volume),
         }
-        let fuller = self.current_copy(volume).filter(|(_, before)| new.has_lost_most_of(before)).map(|(number, _)| number);
+        let fuller = self
+            .current_copy(volume)
+            .filter(|(_, before)| new.has_lost_most_of(before))
+            .map(|(number, _)| number);
         if let Some(copies) = fuller.and_then(|number| self.change_repository(number)) {
             copies.held.clone_from(&copies.newest);
         }
@@ -92,7 +117,9 @@ impl State {
 
     pub(super) fn accept_loss(&mut self, name: &str) -> CommandOutcome {
         let Some(volume) = self.volume(name) else {
-            return CommandOutcome::because(RefusalReason::NoVolume { volume: bounded(name, NAME_BYTES_MAX) });
+            return CommandOutcome::because(RefusalReason::NoVolume {
+                volume: bounded(name, NAME_BYTES_MAX),
+            });
         };
         self.release_copies(volume.number);
         self.forget_dropped_writes(|volume, _| volume == name);
@@ -100,27 +127,51 @@ impl State {
     }
 
     fn release_copies(&mut self, volume: u64) {
-        self.change_repositories().filter(|copies| copies.volume == volume).for_each(|copies| copies.held = None);
+        self.change_repositories()
+            .filter(|copies| copies.volume == volume)
+            .for_each(|copies| copies.held = None);
     }
 
-    /// Called when the repository `newest` has got a copy. Only a new copy ends old ones, so a volume never loses its last.
+    /// Called when the repository `newest` has got a copy. Only a new copy ends old ones, so a
+    /// volume never loses its last.
     pub(super) fn end_old_repositories(&mut self, volume: u64, newest: u64) {
         let held_ms = self.held_copy(volume).map(|held| held.at_ms);
-        let mut others: Vec<(u64, &Repository)> =
-            self.repositories_of(volume).filter(|(number, copies)| *number != newest && copies.newest.is_some()).collect();
+        let mut others: Vec<(u64, &Repository)> = self
+            .repositories_of(volume)
+            .filter(|(number, copies)| *number != newest && copies.newest.is_some())
+            .collect();
         let count = others.len() + 1;
-        // The last sound repository before the new one stays in any case: after a long time without copies, it is the whole history.
-        let previous = others.iter().filter(|(_, copies)| copies.damaged_ms.is_none()).max_by_key(|(_, copies)| copies.at_ms());
+        // The last sound repository before the new one stays in any case: after a long time without
+        // copies, it is the whole history.
+        let previous = others
+            .iter()
+            .filter(|(_, copies)| copies.damaged_ms.is_none())
+            .max_by_key(|(_, copies)| copies.at_ms());
         let previous = previous.map(|(number, _)| *number);
-        others.retain(|(number, copies)| Some(*number) != previous && Some(copies.made_ms) > held_ms && !self.is_read(*number));
+        others.retain(|(number, copies)| {
+            Some(*number) != previous && Some(copies.made_ms) > held_ms && !self.is_read(*number)
+        });
         let at_ms = |copies: &Repository| copies.at_ms().unwrap_or_default();
-        // `expire_copies` ends the cluster's own repositories, because it knows which copies must stay.
-        let whole = others.iter().filter(|(_, copies)| !self.allows(kinds::PRUNING) || copies.origin.is_some());
-        let expired = whole.filter(|(_, copies)| self.stamp_ms >= at_ms(copies).saturating_add(self.kept_ms(&copies.name)));
+        // `expire_copies` ends the cluster's own repositories, because it knows which copies must
+        // stay.
+        let whole = others
+            .iter()
+            .filter(|(_, copies)| !self.allows(kinds::PRUNING) || copies.origin.is_some());
+        let expired = whole.filter(|(_, copies)| {
+            self.stamp_ms >= at_ms(copies).saturating_add(self.kept_ms(&copies.name))
+        });
         let expired: Vec<u64> = expired.map(|(number, _)| *number).collect();
-        let shortest = others.iter().min_by_key(|(_, copies)| at_ms(copies).saturating_sub(copies.made_ms)).map(|(number, _)| *number);
-        if let Some(number) = shortest.filter(|_| expired.is_empty() && count > REPOSITORIES_PER_VOLUME_MAX) {
-            self.end_repository(number, &format!("a volume has at most {REPOSITORIES_PER_VOLUME_MAX} repositories"));
+        let shortest = others
+            .iter()
+            .min_by_key(|(_, copies)| at_ms(copies).saturating_sub(copies.made_ms))
+            .map(|(number, _)| *number);
+        if let Some(number) =
+            shortest.filter(|_| expired.is_empty() && count > REPOSITORIES_PER_VOLUME_MAX)
+        {
+            self.end_repository(
+                number,
+                &format!("a volume has at most {REPOSITORIES_PER_VOLUME_MAX} repositories"),
+            );
         }
         for number in expired {
             self.change_repository(number).into_iter().for_each(|copies| copies.is_over = true);
@@ -129,19 +180,40 @@ impl State {
 
     /// Whether a restore needs this repository.
     pub(crate) fn is_read(&self, repository: u64) -> bool {
-        self.arriving().any(|(_, source)| source.repository == repository || source.began_with == Some(repository))
+        self.arriving().any(|(_, source)| {
+            source.repository == repository || source.began_with == Some(repository)
+        })
     }
 
     /// Deletes a repository because a person asks (`early`), or because it was left `keep` ago.
     pub(super) fn delete_repository(&mut self, number: u64, early: bool) -> CommandOutcome {
-        let is_due = |copies: &Repository| self.stamp_ms >= copies.changed_ms.saturating_add(self.kept_ms(&copies.name));
-        if self.is_read(number) || self.repository(number).is_some_and(|copies| copies.newest.is_none()) {
-            return CommandOutcome::refused("in_use", "a backup, a restore or a move is using this repository".into());
+        let is_due = |copies: &Repository| {
+            self.stamp_ms >= copies.changed_ms.saturating_add(self.kept_ms(&copies.name))
+        };
+        if self.is_read(number)
+            || self.repository(number).is_some_and(|copies| copies.newest.is_none())
+        {
+            return CommandOutcome::refused(
+                "in_use",
+                "a backup, a restore or a move is using this repository".into(),
+            );
         }
-        if !early && !self.left_repositories().any(|(left, copies)| left == number && is_due(copies)) {
-            return CommandOutcome::refused("stale", "these backups must stay for some more time".into());
+        if !early
+            && !self.left_repositories().any(|(left, copies)| left == number && is_due(copies))
+        {
+            return CommandOutcome::refused(
+                "stale",
+                "these backups must stay for some more time".into(),
+            );
         }
-        self.end_repository(number, if early { "a person has asked for it" } else { "the volume was removed, and `keep` is over" });
+        self.end_repository(
+            number,
+            if early {
+                "a person has asked for it"
+            } else {
+                "the volume was removed, and `keep` is over"
+            },
+        );
         CommandOutcome::Done
     }
 
@@ -149,8 +221,14 @@ impl State {
     pub(super) fn waited(&mut self, ms: u64) -> CommandOutcome {
         let left: Vec<u64> = self.left_repositories().map(|(number, _)| number).collect();
         let Some(volumes) = &mut self.volumes else { return CommandOutcome::Done };
-        let copies = volumes.repositories.iter_mut().filter(|(number, _)| left.contains(number)).map(|(_, copies)| &mut copies.waited_ms);
-        for waited_ms in copies.chain(volumes.given_up.values_mut().map(|volume| &mut volume.waited_ms)) {
+        let copies = volumes
+            .repositories
+            .iter_mut()
+            .filter(|(number, _)| left.contains(number))
+            .map(|(_, copies)| &mut copies.waited_ms);
+        for waited_ms in
+            copies.chain(volumes.given_up.values_mut().map(|volume| &mut volume.waited_ms))
+        {
             *waited_ms = Some(waited_ms.unwrap_or(0).saturating_add(ms));
         }
         CommandOutcome::Done
@@ -158,13 +236,18 @@ impl State {
 
     /// Called before the repositories of a removed node are forgotten.
     pub(super) fn end_copies_on(&mut self, node: NodeId) {
-        let there = self.repositories().filter(|(_, copies)| copies.node() == Some(node) && copies.newest.is_some());
-        let there: Vec<u64> = there.filter(|_| self.allows(kinds::HISTORY)).map(|(number, _)| number).collect();
+        let there = self
+            .repositories()
+            .filter(|(_, copies)| copies.node() == Some(node) && copies.newest.is_some());
+        let there: Vec<u64> =
+            there.filter(|_| self.allows(kinds::HISTORY)).map(|(number, _)| number).collect();
         there.into_iter().for_each(|number| self.end_repository(number, "its node was removed"));
     }
 
     fn end_repository(&mut self, number: u64, why: &str) {
-        let Some(copies) = self.change_repository(number).filter(|copies| !copies.is_over) else { return };
+        let Some(copies) = self.change_repository(number).filter(|copies| !copies.is_over) else {
+            return;
+        };
         copies.is_over = true;
         let name = copies.volume_name().to_owned();
         self.event("volume.copies_deleted", &name, &format!("repository {number}: {why}"));
@@ -172,27 +255,37 @@ impl State {
 
     /// Bounds the lists of earlier copies. Those that a message names stay listed.
     pub(super) fn thin_out_lists(&mut self) {
-        let max = (EARLIER_COPIES_MAX / self.repositories().count().max(1)).min(EARLIER_COPIES_PER_REPOSITORY_MAX);
+        let max = (EARLIER_COPIES_MAX / self.repositories().count().max(1))
+            .min(EARLIER_COPIES_PER_REPOSITORY_MAX);
         let held = self.repositories().filter_map(|(_, copies)| Some(copies.held.as_ref()?.at_ms));
-        let long = self.repositories().filter(|(_, copies)| copies.earlier.len() > max && self.allows(kinds::PRUNING));
+        let long = self
+            .repositories()
+            .filter(|(_, copies)| copies.earlier.len() > max && self.allows(kinds::PRUNING));
         let verified = long.filter_map(|(_, copies)| self.verified_ms(copies.volume));
         let named: BTreeSet<u64> = self.update_copy_times().chain(held).chain(verified).collect();
-        for copies in self.volumes.iter_mut().flat_map(|volumes| volumes.repositories.values_mut()) {
+        for copies in self.volumes.iter_mut().flat_map(|volumes| volumes.repositories.values_mut())
+        {
             thin_out(&mut copies.earlier, max, self.stamp_ms, &named);
         }
     }
 }
 
-/// Drops copies from the list until `max` are left. Each round drops the copy whose removal leaves the smallest gap, relative to the age of
-/// that gap. The first and last copies are always kept, and so are those of the times in `named`.
+/// Drops copies from the list until `max` are left. Each round drops the copy whose removal leaves
+/// the smallest gap, relative to the age of that gap. The first and last copies are always kept,
+/// and so are those of the times in `named`.
 fn thin_out(copies: &mut Vec<EarlierCopy>, max: usize, now: u64, named: &BTreeSet<u64>) {
     while copies.len() > max {
         let gap = |at: &usize| {
             let before = copies[at - 1].at_ms;
             let after = copies[at + 1].at_ms;
-            (u128::from(after.saturating_sub(before)) << 20) / u128::from(now.saturating_sub(before).max(1))
+            (u128::from(after.saturating_sub(before)) << 20)
+                / u128::from(now.saturating_sub(before).max(1))
         };
-        let Some(at) = (1..copies.len() - 1).filter(|at| !named.contains(&copies[*at].at_ms)).min_by_key(gap) else { return };
+        let Some(at) =
+            (1..copies.len() - 1).filter(|at| !named.contains(&copies[*at].at_ms)).min_by_key(gap)
+        else {
+            return;
+        };
         copies.remove(at);
     }
 }

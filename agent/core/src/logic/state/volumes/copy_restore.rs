@@ -1,4 +1,5 @@
-//! Restores a volume from a copy. The data goes into a new volume, which gets its name only when it is complete.
+//! Restores a volume from a copy. The data goes into a new volume, which gets its name only when it
+//! is complete.
 
 use crate::logic::{
     kinds,
@@ -13,8 +14,8 @@ use disco_model::{
 };
 
 impl State {
-    /// Prepares a new volume that is restored from this repository. The volume is filled from the copy that was made at `at_ms`, or by
-    /// default the newest copy.
+    /// Prepares a new volume that is restored from this repository. The volume is filled from the
+    /// copy that was made at `at_ms`, or by default the newest copy.
     pub(super) fn volume_from_copy(
         &mut self,
         name: String,
@@ -24,20 +25,32 @@ impl State {
         at_ms: Option<u64>,
     ) -> CommandOutcome {
         let Some(source) = self.repository(repository).filter(|source| !source.is_over) else {
-            return CommandOutcome::refused("not_found", format!("there are no backups with the number {repository}"));
+            return CommandOutcome::refused(
+                "not_found",
+                format!("there are no backups with the number {repository}"),
+            );
         };
         let Some(snapshot) = source.snapshot(at_ms) else {
-            let why =
-                if at_ms.is_some() { "this volume has no backup of that time" } else { "the first backup of this volume is not ready yet" };
+            let why = if at_ms.is_some() {
+                "this volume has no backup of that time"
+            } else {
+                "the first backup of this volume is not ready yet"
+            };
             return CommandOutcome::refused("not_found", why.into());
         };
         if let Some(keeper) = source.node().filter(|keeper| !self.is_present(*keeper)) {
-            return CommandOutcome::refused("stale", format!("the backup is on {}", self.why_not_there(keeper)));
+            return CommandOutcome::refused(
+                "stale",
+                format!("the backup is on {}", self.why_not_there(keeper)),
+            );
         }
         let present = self.volume(&name).map_or(0, |volume| volume.number);
         if present != 0 && present != source.volume {
             let name = bounded(&name, NAME_BYTES_MAX);
-            return CommandOutcome::refused("taken", format!("there is another volume {name}; `disco volume rm` puts it into the trash"));
+            return CommandOutcome::refused(
+                "taken",
+                format!("there is another volume {name}; `disco volume rm` puts it into the trash"),
+            );
         }
         let now = self.stamp_ms;
         let has_history = self.allows(kinds::HISTORY);
@@ -49,7 +62,14 @@ impl State {
         }
         match self.new_volume(name, node, import) {
             Ok(new) => {
-                new.copy = Some(CopySource { repository, snapshot, replaces: present, together: Vec::new(), is_filled: false, began_with });
+                new.copy = Some(CopySource {
+                    repository,
+                    snapshot,
+                    replaces: present,
+                    together: Vec::new(),
+                    is_filled: false,
+                    began_with,
+                });
                 new.record.restored_ms = restored_ms;
                 CommandOutcome::Done
             }
@@ -57,34 +77,52 @@ impl State {
         }
     }
 
-    /// Called when a restored volume is complete. The new volume gets its name, and the volume that had this name becomes a given-up volume
-    /// (see `trash.rs`). The old volume's data may be newer than the copy, so that data stays until a user deletes it.
+    /// Called when a restored volume is complete. The new volume gets its name, and the volume that
+    /// had this name becomes a given-up volume (see `trash.rs`). The old volume's data may be newer
+    /// than the copy, so that data stays until a user deletes it.
     pub(super) fn replace_by_copy(&mut self, number: u64) -> CommandOutcome {
-        let given_up = |state: &State| state.volumes.as_ref().and_then(|volumes| volumes.given_up.get(&number)).cloned();
-        let Some(TrashedVolume { name, import, copy: Some(source), is_over: false, .. }) = given_up(self) else {
+        let given_up = |state: &State| {
+            state.volumes.as_ref().and_then(|volumes| volumes.given_up.get(&number)).cloned()
+        };
+        let Some(TrashedVolume { name, import, copy: Some(source), is_over: false, .. }) =
+            given_up(self)
+        else {
             return CommandOutcome::Done;
         };
         let present = self.volume(&name).map_or(0, |volume| volume.number);
         let refused = if present == 0 || present == source.replaces {
             self.volume_restore(number, true, import)
         } else {
-            CommandOutcome::refused("taken", format!("there is another volume {} now", bounded(&name, NAME_BYTES_MAX)))
+            CommandOutcome::refused(
+                "taken",
+                format!("there is another volume {} now", bounded(&name, NAME_BYTES_MAX)),
+            )
         };
         if let CommandOutcome::Refused { why, .. } = refused {
             return self.volume_copy_failed(source.repository, Some(number), why, false);
         }
         if let Some(volumes) = self.volumes.as_mut().filter(|_| present != 0) {
             volumes.given_up.entry(present).and_modify(|old| old.stays = true);
-            // The new volume takes over the old volume's repositories, so the old copies stay until new copies exist on another node.
-            volumes.repositories.values_mut().filter(|copies| copies.volume == present).for_each(|copies| copies.volume = number);
+            // The new volume takes over the old volume's repositories, so the old copies stay until
+            // new copies exist on another node.
+            volumes
+                .repositories
+                .values_mut()
+                .filter(|copies| copies.volume == present)
+                .for_each(|copies| copies.volume = number);
         }
         CommandOutcome::Done
     }
 
-    /// Called when the copy for this new volume is damaged. Goes on with the next older copy, unless a person has chosen the time. If all
-    /// are damaged, a volume with another name gets what is readable of the newest one. Returns false if there is nothing more to try.
+    /// Called when the copy for this new volume is damaged. Goes on with the next older copy,
+    /// unless a person has chosen the time. If all are damaged, a volume with another name gets
+    /// what is readable of the newest one. Returns false if there is nothing more to try.
     pub(super) fn take_another_copy(&mut self, number: u64) -> bool {
-        let Some((source, at_ms)) = self.given_up_volume(number).ok().and_then(|new| self.next_source(new)) else { return false };
+        let Some((source, at_ms)) =
+            self.given_up_volume(number).ok().and_then(|new| self.next_source(new))
+        else {
+            return false;
+        };
         let new = self.volumes.get_or_insert_default().given_up.entry(number);
         new.and_modify(|new| (new.copy, new.record.restored_ms) = (Some(source), Some(at_ms)));
         true
@@ -96,19 +134,34 @@ impl State {
         let first = self.repository(began_with)?;
         // `LATEST` may be newer than the copy whose time it has.
         let before_ms = new.record.restored_ms? + u64::from(tried.snapshot == LATEST);
-        let reachable = self.repositories_of(first.volume).filter(|(_, copies)| copies.node().is_none_or(|node| self.is_present(node)));
+        let reachable = self
+            .repositories_of(first.volume)
+            .filter(|(_, copies)| copies.node().is_none_or(|node| self.is_present(node)));
         let listed = reachable
             .filter(|(_, copies)| copies.is_displaced == first.is_displaced)
             .flat_map(|(repository, copies)| copies.listed().map(move |copy| (repository, copy)));
         // Nobody watches `on_loss`, so it does not go back to data that a person has replaced.
         let lost = self.volume(&new.name).filter(|_| !tried.together.is_empty());
-        let is_own = |at_ms: u64| lost.is_none_or(|lost| at_ms >= lost.made_ms || Some(at_ms) == lost.restored_ms);
-        match listed.filter(|(_, copy)| copy.at_ms < before_ms && is_own(copy.at_ms)).max_by_key(|(_, copy)| copy.at_ms) {
-            Some((repository, copy)) => Some((CopySource { repository, snapshot: copy.snapshot(), ..tried }, copy.at_ms)),
-            None if first.volume_name() == new.name => None,
-            None => {
-                Some((CopySource { repository: began_with, snapshot: first.snapshot(None)?, began_with: None, ..tried }, first.at_ms()?))
+        let is_own = |at_ms: u64| {
+            lost.is_none_or(|lost| at_ms >= lost.made_ms || Some(at_ms) == lost.restored_ms)
+        };
+        match listed
+            .filter(|(_, copy)| copy.at_ms < before_ms && is_own(copy.at_ms))
+            .max_by_key(|(_, copy)| copy.at_ms)
+        {
+            Some((repository, copy)) => {
+                Some((CopySource { repository, snapshot: copy.snapshot(), ..tried }, copy.at_ms))
             }
+            None if first.volume_name() == new.name => None,
+            None => Some((
+                CopySource {
+                    repository: began_with,
+                    snapshot: first.snapshot(None)?,
+                    began_with: None,
+                    ..tried
+                },
+                first.at_ms()?,
+            )),
         }
     }
 }

@@ -1,7 +1,9 @@
-//! The disks of volumes (`model::volumes::disk`): which step each one is in, and which changes may follow.
+//! The disks of volumes (`model::volumes::disk`): which step each one is in, and which changes may
+//! follow.
 //!
-//! A node gets the order for a task only while all disks of the task are `Ready`, and the change that ends that step also stops the
-//! disk's tasks. A disk does not keep its node in the cluster, because it outlives the machine.
+//! A node gets the order for a task only while all disks of the task are `Ready`, and the change
+//! that ends that step also stops the disk's tasks. A disk does not keep its node in the cluster,
+//! because it outlives the machine.
 
 use super::{backup_schedule::reachable, records::Volumes};
 use crate::logic::state::{State, apply::CommandOutcome, events::bounded};
@@ -13,7 +15,10 @@ use disco_model::{
     projects::{project::ProjectName, script::Declaration},
     services::service::ServiceSpec,
     volumes::{
-        disk::{DEVICES_MAX, DISKS_PER_NODE_MAX, DiskAttachment, DiskChange, DiskRecord, DiskSite, DiskStep, device_name},
+        disk::{
+            DEVICES_MAX, DISKS_PER_NODE_MAX, DiskAttachment, DiskChange, DiskRecord, DiskSite,
+            DiskStep, device_name,
+        },
         volume::{TrashedVolume, VolumeRecord},
     },
 };
@@ -46,14 +51,24 @@ impl State {
         let disk = self.disk(number)?;
         let volumes = self.volumes.as_ref()?;
         match volumes.given_up.get(&number) {
-            Some(old) => Some(DiskVolume { name: &old.name, volume: &old.record, disk, is_named: false }),
-            None => self.volume_by_number(number).map(|(name, volume)| DiskVolume { name, volume, disk, is_named: true }),
+            Some(old) => {
+                Some(DiskVolume { name: &old.name, volume: &old.record, disk, is_named: false })
+            }
+            None => self.volume_by_number(number).map(|(name, volume)| DiskVolume {
+                name,
+                volume,
+                disk,
+                is_named: true,
+            }),
         }
     }
 
     /// All volumes with disks, including given-up ones, by their numbers.
     pub fn disk_volumes(&self) -> impl Iterator<Item = DiskVolume<'_>> {
-        self.volumes.iter().flat_map(|volumes| volumes.disks.keys()).filter_map(|number| self.disk_volume(*number))
+        self.volumes
+            .iter()
+            .flat_map(|volumes| volumes.disks.keys())
+            .filter_map(|number| self.disk_volume(*number))
     }
 
     /// Whether the volume with this number can be read and written on its node now.
@@ -61,22 +76,30 @@ impl State {
         self.disk(number).is_none_or(|disk| disk.step == DiskStep::Ready)
     }
 
-    /// The disk size in GiB that cluster.js declares for the volume with this full name; `None`: it declares no disk.
+    /// The disk size in GiB that cluster.js declares for the volume with this full name; `None`: it
+    /// declares no disk.
     pub fn declared_disk(&self, name: &str) -> Option<u32> {
         self.backups_of(name)?.disks.get(name).copied()
     }
 
-    /// The size in GiB of the largest disk that a volume has or a project declares; 0: there is none.
+    /// The size in GiB of the largest disk that a volume has or a project declares; 0: there is
+    /// none.
     pub fn largest_disk(&self) -> u32 {
-        let declared = self.projects().filter_map(|project| self.script_of(project)?.backups.as_ref()?.disks.values().copied().max());
+        let declared = self.projects().filter_map(|project| {
+            self.script_of(project)?.backups.as_ref()?.disks.values().copied().max()
+        });
         declared.chain(self.disk_volumes().map(|one| one.disk.gib)).max().unwrap_or(0)
     }
 
     /// Whether any project declares a disk, or any volume has one.
     pub(crate) fn needs_disks(&self) -> bool {
-        let declares =
-            |project| self.script_of(project).and_then(|script| script.backups.as_ref()).is_some_and(|all| !all.disks.is_empty());
-        self.volumes.as_ref().is_some_and(|volumes| !volumes.disks.is_empty()) || self.projects().any(declares)
+        let declares = |project| {
+            self.script_of(project)
+                .and_then(|script| script.backups.as_ref())
+                .is_some_and(|all| !all.disks.is_empty())
+        };
+        self.volumes.as_ref().is_some_and(|volumes| !volumes.disks.is_empty())
+            || self.projects().any(declares)
     }
 
     /// The provider's zone of the node's machine. The state has it only if the cluster needs disks.
@@ -90,38 +113,73 @@ impl State {
     /// The machine cannot take them. The message is meant for the user.
     pub(crate) fn check_takes_disks(&self, node: NodeId, count: usize) -> Result<(), String> {
         let name = self.nodes.get(&node).map_or("the node", |node| node.name.as_str());
-        let Some(site) = self.instance_of(node).filter(|machine| machine.id.is_some()).and_then(|machine| machine.site.as_ref()) else {
-            return Err(format!("AWS has not reported a zone for {name}; a disk needs a machine that the cluster has launched there"));
+        let Some(site) = self
+            .instance_of(node)
+            .filter(|machine| machine.id.is_some())
+            .and_then(|machine| machine.site.as_ref())
+        else {
+            return Err(format!(
+                "AWS has not reported a zone for {name}; a disk needs a machine that the cluster \
+                 has launched there"
+            ));
         };
-        let has = self.disk_volumes().filter(|one| one.volume.node == node && one.disk.step != DiskStep::Free).count();
+        let has = self
+            .disk_volumes()
+            .filter(|one| one.volume.node == node && one.disk.step != DiskStep::Free)
+            .count();
         if has + count > DISKS_PER_NODE_MAX {
             return Err(format!("{name} takes at most {DISKS_PER_NODE_MAX} disks"));
         }
         if site.devices_used as usize + count > DEVICES_MAX as usize {
-            return Err(format!("{name} has used up its device names; `disco node rm {name}` replaces its machine"));
+            return Err(format!(
+                "{name} has used up its device names; `disco node rm {name}` replaces its machine"
+            ));
         }
         Ok(())
     }
 
-    /// This volume and all volumes that services use together with it, on any node. Some of them may not exist yet.
+    /// This volume and all volumes that services use together with it, on any node. Some of them
+    /// may not exist yet.
     pub fn used_together<'a>(&'a self, name: &'a str) -> BTreeSet<&'a str> {
         let specs = || self.services.values().map(|service| service.spec());
-        reachable([name], |one| specs().filter(|spec| spec.data().any(|used| used == one)).flat_map(ServiceSpec::data).collect())
+        reachable([name], |one| {
+            specs()
+                .filter(|spec| spec.data().any(|used| used == one))
+                .flat_map(ServiceSpec::data)
+                .collect()
+        })
     }
 
     /// Why no task with this spec may be placed now, if one of its disks is between two nodes.
     pub(super) fn waits_for_disk(&self, spec: &ServiceSpec) -> Option<String> {
         let leaves = |name: &&str| self.disk_of(name).is_some_and(|disk| !disk.step.is_held());
-        spec.data().find(leaves).map(|name| format!("the disk of its volume {name} waits for another node"))
+        spec.data()
+            .find(leaves)
+            .map(|name| format!("the disk of its volume {name} waits for another node"))
     }
 
-    /// Gives the new volume with this number a disk, if cluster.js declares one. `check_takes_disks` must have accepted the node.
+    /// Gives the new volume with this number a disk, if cluster.js declares one.
+    /// `check_takes_disks` must have accepted the node.
     pub(super) fn add_disk(&mut self, name: &str, number: u64, node: NodeId) {
-        let (Some(gib), Some(zone)) = (self.declared_disk(name), self.disk_zone(node).map(str::to_owned)) else { return };
+        let (Some(gib), Some(zone)) =
+            (self.declared_disk(name), self.disk_zone(node).map(str::to_owned))
+        else {
+            return;
+        };
         let Some(at) = self.take_device(node) else { return };
         let step = DiskStep::Create;
         let since_ms = self.stamp_ms;
-        let disk = DiskRecord { gib, zone, id: None, at, step, turn: 1, since_ms, is_formatted: false, moves_to: None };
+        let disk = DiskRecord {
+            gib,
+            zone,
+            id: None,
+            at,
+            step,
+            turn: 1,
+            since_ms,
+            is_formatted: false,
+            moves_to: None,
+        };
         self.volumes.get_or_insert_default().disks.insert(number, disk);
     }
 
@@ -138,19 +196,34 @@ impl State {
         let Some(instance) = self.instances.get_mut(&operation) else {
             return CommandOutcome::refused("not_found", format!("no operation {operation}"));
         };
-        instance.site.get_or_insert_with(|| DiskSite { zone: bounded(zone, NAME_BYTES_MAX), devices_used: 0 });
+        instance.site.get_or_insert_with(|| DiskSite {
+            zone: bounded(zone, NAME_BYTES_MAX),
+            devices_used: 0,
+        });
         CommandOutcome::Done
     }
 
     /// The node of the machine with this id, if that node is in the cluster.
     pub(crate) fn node_of_machine(&self, id: &str) -> Option<NodeId> {
-        self.instances.values().find(|instance| instance.id.as_deref() == Some(id))?.node.filter(|node| self.nodes.contains_key(node))
+        self.instances
+            .values()
+            .find(|instance| instance.id.as_deref() == Some(id))?
+            .node
+            .filter(|node| self.nodes.contains_key(node))
     }
 
-    pub(super) fn change_disk(&mut self, number: u64, turn: u64, change: DiskChange) -> CommandOutcome {
+    pub(super) fn change_disk(
+        &mut self,
+        number: u64,
+        turn: u64,
+        change: DiskChange,
+    ) -> CommandOutcome {
         use DiskStep::{Attach, Close, Create, Detach, Free, Open, Ready};
-        let stale = || CommandOutcome::refused("stale", format!("disk {number} is in another step"));
-        let Some(one) = self.disk_volume(number).filter(|one| one.disk.turn == turn) else { return stale() };
+        let stale =
+            || CommandOutcome::refused("stale", format!("disk {number} is in another step"));
+        let Some(one) = self.disk_volume(number).filter(|one| one.disk.turn == turn) else {
+            return stale();
+        };
         let name = one.name.to_owned();
         let is_named = one.is_named;
         let mut node = one.volume.node;
@@ -163,7 +236,11 @@ impl State {
             (Attach, DiskChange::Attached) => Open,
             (Open, DiskChange::Opened) => {
                 if disk.is_formatted && is_named {
-                    let to = self.nodes.get(&node).map(|node| format!("to {}", node.name)).unwrap_or_default();
+                    let to = self
+                        .nodes
+                        .get(&node)
+                        .map(|node| format!("to {}", node.name))
+                        .unwrap_or_default();
                     self.event("volume.moved", &name, &to);
                 }
                 (disk.is_formatted, disk.moves_to) = (true, disk.moves_to.filter(|to| *to != node));
@@ -172,20 +249,32 @@ impl State {
             (Create, DiskChange::Leave) | (Close | Detach, DiskChange::Detached) => Free,
             (Attach | Open | Ready, DiskChange::Leave) => Close,
             (Close, DiskChange::Closed) => Detach,
-            // The node where the disk was found may have it mounted, so that node must close it first.
+            // The node where the disk was found may have it mounted, so that node must close it
+            // first.
             (Attach | Close | Detach | Free, DiskChange::Found(at)) if disk.id.is_some() => {
                 let Some(holder) = self.node_of_machine(&at.machine) else { return stale() };
-                (node, disk.at) = (holder, DiskAttachment { device: bounded(&at.device, NAME_BYTES_MAX), ..at });
+                (node, disk.at) =
+                    (holder, DiskAttachment { device: bounded(&at.device, NAME_BYTES_MAX), ..at });
                 Close
             }
             (Free, DiskChange::Assign(to)) => {
-                let suits = is_named && self.check_can_go(&disk, to).and_then(|()| self.check_takes_disks(to, 1)).is_ok();
-                let Some(at) = suits.then(|| self.take_device(to)).flatten() else { return stale() };
+                let suits = is_named
+                    && self
+                        .check_can_go(&disk, to)
+                        .and_then(|()| self.check_takes_disks(to, 1))
+                        .is_ok();
+                let Some(at) = suits.then(|| self.take_device(to)).flatten() else {
+                    return stale();
+                };
                 (node, disk.at) = (to, at);
                 if disk.id.is_some() { Attach } else { Create }
             }
             (_, DiskChange::NotMoved(why)) => {
-                self.volumes.get_or_insert_default().disks.entry(number).and_modify(|disk| disk.moves_to = None);
+                self.volumes
+                    .get_or_insert_default()
+                    .disks
+                    .entry(number)
+                    .and_modify(|disk| disk.moves_to = None);
                 self.event("volume.not_moved", &name, &bounded(&why, EVENT_TEXT_BYTES_MAX));
                 return CommandOutcome::Done;
             }
@@ -194,7 +283,8 @@ impl State {
         if is_named && !disk.step.is_held() {
             self.stop_users_of(&name);
         }
-        (disk.turn, disk.since_ms, disk.moves_to) = (turn + 1, self.stamp_ms, disk.moves_to.filter(|_| is_named));
+        (disk.turn, disk.since_ms, disk.moves_to) =
+            (turn + 1, self.stamp_ms, disk.moves_to.filter(|_| is_named));
         self.store_disk(number, disk, node);
         CommandOutcome::Done
     }
@@ -202,10 +292,16 @@ impl State {
     fn store_disk(&mut self, number: u64, disk: DiskRecord, node: NodeId) {
         let volumes = self.volumes.get_or_insert_default();
         volumes.disks.insert(number, disk);
-        let records = volumes.by_name.values_mut().chain(volumes.given_up.values_mut().map(|old| &mut old.record));
+        let records = volumes
+            .by_name
+            .values_mut()
+            .chain(volumes.given_up.values_mut().map(|old| &mut old.record));
         records.filter(|volume| volume.number == number).for_each(|volume| volume.node = node);
         // A copy must be on another node than its volume.
-        let beside = volumes.repositories.values_mut().filter(|copies| copies.volume == number && copies.node() == Some(node));
+        let beside = volumes
+            .repositories
+            .values_mut()
+            .filter(|copies| copies.volume == number && copies.node() == Some(node));
         beside.for_each(|copies| copies.is_due = false);
     }
 
@@ -223,24 +319,41 @@ impl State {
         }
     }
 
-    /// Records the user's request to move a volume with a disk, and all volumes that are used with it. The plan carries out the steps.
+    /// Records the user's request to move a volume with a disk, and all volumes that are used with
+    /// it. The plan carries out the steps.
     pub(super) fn disk_move(&mut self, name: &str, to: NodeId) -> CommandOutcome {
         let mut wishes = Vec::new();
-        for (other, volume) in self.used_together(name).into_iter().filter_map(|other| Some((other, self.volume(other)?))) {
+        for (other, volume) in self
+            .used_together(name)
+            .into_iter()
+            .filter_map(|other| Some((other, self.volume(other)?)))
+        {
             let Some(disk) = self.disk(volume.number) else {
-                return CommandOutcome::refused("invalid", format!("its services use volumes with `disk`, and {other} without"));
+                return CommandOutcome::refused(
+                    "invalid",
+                    format!("its services use volumes with `disk`, and {other} without"),
+                );
             };
             let is_there = volume.node == to && disk.step == DiskStep::Ready;
             if let Some(why) = self.check_can_go(disk, to).err().filter(|_| !is_there) {
-                let copy =
-                    format!("; `disco volume backup {other}` and `disco volume restore {other} --to NODE` make a disk in another zone");
+                let copy = format!(
+                    "; `disco volume backup {other}` and `disco volume restore {other} --to NODE` \
+                     make a disk in another zone"
+                );
                 let is_elsewhere = self.disk_zone(to).is_some_and(|zone| zone != disk.zone);
-                return CommandOutcome::refused("invalid", if is_elsewhere { why + &copy } else { why });
+                return CommandOutcome::refused(
+                    "invalid",
+                    if is_elsewhere { why + &copy } else { why },
+                );
             }
             wishes.push((volume.number, (!is_there).then_some(to)));
         }
         for (number, wish) in wishes {
-            self.volumes.get_or_insert_default().disks.entry(number).and_modify(|disk| disk.moves_to = wish);
+            self.volumes
+                .get_or_insert_default()
+                .disks
+                .entry(number)
+                .and_modify(|disk| disk.moves_to = wish);
         }
         CommandOutcome::Done
     }
@@ -248,59 +361,92 @@ impl State {
     /// Checks the `disk` options of a declaration. Its volumes must already have their full names.
     ///
     /// # Errors
-    /// The option differs from what an existing volume has, or a service mixes volumes with and without a disk.
-    pub(crate) fn check_disks(&self, project: &ProjectName, declaration: &Declaration) -> Result<(), String> {
-        let declared = |name: &str| declaration.backups.as_ref().and_then(|backups| backups.disks.get(name).copied());
-        let is_used = |name: &str| declaration.services.values().any(|spec| spec.data().any(|used| used == name));
-        // In a restored cluster, a volume has no data until it is filled. Filling makes a new volume.
-        let has_data = |volume: &VolumeRecord| self.disk(volume.number).is_some() || self.nodes.contains_key(&volume.node);
-        for (name, volume) in self.volumes().filter(|(name, volume)| project.owns(name) && has_data(volume)) {
+    /// The option differs from what an existing volume has, or a service mixes volumes with and
+    /// without a disk.
+    pub(crate) fn check_disks(
+        &self,
+        project: &ProjectName,
+        declaration: &Declaration,
+    ) -> Result<(), String> {
+        let declared = |name: &str| {
+            declaration.backups.as_ref().and_then(|backups| backups.disks.get(name).copied())
+        };
+        let is_used = |name: &str| {
+            declaration.services.values().any(|spec| spec.data().any(|used| used == name))
+        };
+        // In a restored cluster, a volume has no data until it is filled. Filling makes a new
+        // volume.
+        let has_data = |volume: &VolumeRecord| {
+            self.disk(volume.number).is_some() || self.nodes.contains_key(&volume.node)
+        };
+        for (name, volume) in
+            self.volumes().filter(|(name, volume)| project.owns(name) && has_data(volume))
+        {
             let has = self.disk(volume.number).map(|disk| disk.gib);
             let new = declared(name);
             if new != has && new != self.declared_disk(name) && (new.is_some() || is_used(name)) {
                 let short = project.short_name(name);
                 let has = has.map_or("no disk".into(), |gib| format!("a disk of {gib} GiB"));
                 return Err(format!(
-                    "volume `{short}` has {has}, and `disk` cannot change: declare a volume NEW, fill it with \
-                     `disco volume backup {short}` and `disco volume restore {short} --as NEW`, then let the services use it"
+                    "volume `{short}` has {has}, and `disk` cannot change: declare a volume NEW, \
+                     fill it with `disco volume backup {short}` and `disco volume restore {short} \
+                     --as NEW`, then let the services use it"
                 ));
             }
         }
         let has_disk = |name: &&str| declared(name).is_some() || self.disk_of(name).is_some();
         for (service, spec) in &declaration.services {
-            if let (Some(with), Some(without)) = (spec.data().find(has_disk), spec.data().find(|name| !has_disk(name))) {
+            if let (Some(with), Some(without)) =
+                (spec.data().find(has_disk), spec.data().find(|name| !has_disk(name)))
+            {
                 return Err(format!(
-                    "service `{service}` could not follow the disk of volume `{with}`, because `{without}` stays on its node: use only \
-                     volumes with `disk`, and mount folders read-only"
+                    "service `{service}` could not follow the disk of volume `{with}`, because \
+                     `{without}` stays on its node: use only volumes with `disk`, and mount \
+                     folders read-only"
                 ));
             }
         }
         Ok(())
     }
 
-    /// Takes each disk from its node after a recovery. The lost log entries may have moved the disk, and may have used more turns and
-    /// device names. The provider then reports where the disk really is.
+    /// Takes each disk from its node after a recovery. The lost log entries may have moved the
+    /// disk, and may have used more turns and device names. The provider then reports where the
+    /// disk really is.
     pub(in crate::logic::state) fn recover_disks(&mut self, jump: u64) {
         let sites = self.instances.values_mut().filter_map(|instance| instance.site.as_mut());
         sites.for_each(|site| site.devices_used += DISKS_PER_NODE_MAX as u32);
-        // The lost entries may also have completed an import, after which services wrote to the disk.
-        let is_arriving = |new: &&TrashedVolume| new.import.is_some() && !new.is_over && self.disk(new.record.number).is_some();
+        // The lost entries may also have completed an import, after which services wrote to the
+        // disk.
+        let is_arriving = |new: &&TrashedVolume| {
+            new.import.is_some() && !new.is_over && self.disk(new.record.number).is_some()
+        };
         for new in self.given_up_volumes().filter(is_arriving).cloned().collect::<Vec<_>>() {
             let name = new.name.clone();
             let number = new.record.number;
             self.event(
                 "volume.not_restored",
                 &name,
-                &format!("the cluster was recovered; {name}.{number} is incomplete or has newer data"),
+                &format!(
+                    "the cluster was recovered; {name}.{number} is incomplete or has newer data"
+                ),
             );
-            self.volumes.get_or_insert_default().given_up.insert(number, TrashedVolume { import: None, copy: None, ..new });
+            self.volumes
+                .get_or_insert_default()
+                .given_up
+                .insert(number, TrashedVolume { import: None, copy: None, ..new });
         }
-        // The lost entries may have restored a given-up volume, too. So only a user may delete any of these disks.
+        // The lost entries may have restored a given-up volume, too. So only a user may delete any
+        // of these disks.
         let Volumes { given_up, disks, .. } = self.volumes.get_or_insert_default();
         given_up.iter_mut().for_each(|(number, old)| old.stays |= disks.contains_key(number));
-        let all: Vec<(u64, u64)> = self.disk_volumes().map(|one| (one.volume.number, one.disk.turn + jump)).collect();
+        let all: Vec<(u64, u64)> =
+            self.disk_volumes().map(|one| (one.volume.number, one.disk.turn + jump)).collect();
         for (number, turn) in all {
-            self.volumes.get_or_insert_default().disks.entry(number).and_modify(|disk| disk.turn = turn);
+            self.volumes
+                .get_or_insert_default()
+                .disks
+                .entry(number)
+                .and_modify(|disk| disk.turn = turn);
             self.change_disk(number, turn, DiskChange::Leave);
         }
     }

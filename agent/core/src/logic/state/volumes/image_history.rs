@@ -1,4 +1,5 @@
-//! Records which images have run on a volume, so that the cluster never starts old code on data that new code may have changed.
+//! Records which images have run on a volume, so that the cluster never starts old code on data
+//! that new code may have changed.
 //!
 //! An image is newer than another one if its first run on the volume came later.
 
@@ -21,16 +22,25 @@ impl State {
     pub(in crate::logic::state) fn note_writer(&mut self, number: TaskNumber, before: &TaskReport) {
         // A program that ends at once may never be reported with its process.
         let has_run = |seen: &TaskReport| seen.pid != 0 || seen.exit.is_some();
-        let is_first_run = |task: &&TaskRecord| self.allows(kinds::FAILED_UPDATES) && has_run(&task.seen) && !has_run(before);
+        let is_first_run = |task: &&TaskRecord| {
+            self.allows(kinds::FAILED_UPDATES) && has_run(&task.seen) && !has_run(before)
+        };
         let Some(task) = self.tasks.get(&number).filter(is_first_run) else { return };
         let Some(spec) = self.spec_of(task) else { return };
         let name = single_of(&task.service).unwrap_or(&task.service);
-        let writer = |spec: &ServiceSpec, since_ms| Some(VolumeWriter { service: name.into(), image: spec.image_fingerprint()?, since_ms });
+        let writer = |spec: &ServiceSpec, since_ms| {
+            Some(VolumeWriter { service: name.into(), image: spec.image_fingerprint()?, since_ms })
+        };
         let Some(own) = writer(spec, self.stamp_ms) else { return };
-        let earlier = self.services.get(name).and_then(|service| writer(service.completed_spec()?, 0));
+        let earlier =
+            self.services.get(name).and_then(|service| writer(service.completed_spec()?, 0));
         // The name of an unwanted task's volume may belong to a restored one by now.
-        let is_its = |name: &&str| self.volume(name).is_some_and(|volume| task.wanted || volume.made_ms <= task.placed_ms);
-        for volume in spec.written().into_iter().filter(is_its).map(str::to_owned).collect::<Vec<_>>() {
+        let is_its = |name: &&str| {
+            self.volume(name).is_some_and(|volume| task.wanted || volume.made_ms <= task.placed_ms)
+        };
+        for volume in
+            spec.written().into_iter().filter(is_its).map(str::to_owned).collect::<Vec<_>>()
+        {
             let Some(writers) = self.writers_mut(&volume) else { continue };
             if writers.iter().all(|known| known.service != own.service) {
                 writers.splice(0..0, earlier.clone());
@@ -42,17 +52,29 @@ impl State {
         }
     }
 
-    /// Called when an update is complete. Its image works on the data, so only the image before it is still of interest.
+    /// Called when an update is complete. Its image works on the data, so only the image before it
+    /// is still of interest.
     pub(in crate::logic::state) fn forget_other_writers(&mut self, name: &str) {
-        let Some(service) = self.services.get(name).filter(|_| self.allows(kinds::FAILED_UPDATES)) else { return };
+        let Some(service) = self.services.get(name).filter(|_| self.allows(kinds::FAILED_UPDATES))
+        else {
+            return;
+        };
         let Some(image) = service.spec().image_fingerprint() else { return };
-        let earlier = service.rollback_target().and_then(|version| service.specs[&version].image_fingerprint());
+        let earlier = service
+            .rollback_target()
+            .and_then(|version| service.specs[&version].image_fingerprint());
         for volume in service.spec().written().into_iter().map(str::to_owned).collect::<Vec<_>>() {
             let Some(writers) = self.writers_mut(&volume) else { continue };
             let Some(own) = position(writers, name, image) else { continue };
-            let stays =
-                |(at, writer): &(usize, VolumeWriter)| writer.service != name || *at == own || (*at < own && Some(writer.image) == earlier);
-            *writers = std::mem::take(writers).into_iter().enumerate().filter(stays).map(|(_, writer)| writer).collect();
+            let stays = |(at, writer): &(usize, VolumeWriter)| {
+                writer.service != name || *at == own || (*at < own && Some(writer.image) == earlier)
+            };
+            *writers = std::mem::take(writers)
+                .into_iter()
+                .enumerate()
+                .filter(stays)
+                .map(|(_, writer)| writer)
+                .collect();
         }
     }
 
@@ -62,48 +84,90 @@ impl State {
 
     /// The volumes that keep the cluster from starting `old`, an earlier spec of this service.
     pub(crate) fn changed_volumes(&self, name: &str, old: &ServiceSpec) -> Vec<String> {
-        let is_safe = self.services.get(name).is_some_and(|service| service.spec().update.written_rollback == Some(true));
-        // A node may have started a task without having said so yet, and a migration is allowed to finish.
+        let is_safe = self
+            .services
+            .get(name)
+            .is_some_and(|service| service.spec().update.written_rollback == Some(true));
+        // A node may have started a task without having said so yet, and a migration is allowed to
+        // finish.
         let job = migration_name(name);
         let may_have_run = |task: &&TaskRecord| {
-            let is_about_to_run =
-                task.wanted && task.seen.pid == 0 && !task.started && task.seen.error.is_empty() && task.seen.fetched.is_none();
-            !task.seen.state.ended() && (is_about_to_run || task.service == job || (!self.is_present(task.node) && !task.started))
+            let is_about_to_run = task.wanted
+                && task.seen.pid == 0
+                && !task.started
+                && task.seen.error.is_empty()
+                && task.seen.fetched.is_none();
+            !task.seen.state.ended()
+                && (is_about_to_run
+                    || task.service == job
+                    || (!self.is_present(task.node) && !task.started))
         };
-        let unseen = self.tasks_of(name).chain(self.tasks_of(&job)).filter(may_have_run).filter_map(|task| self.spec_of(task));
-        let unseen: Vec<&str> =
-            unseen.filter(|spec| spec.image_fingerprint() != old.image_fingerprint()).flat_map(ServiceSpec::written).collect();
-        let is_changed = |volume: &&str| unseen.contains(volume) || self.first_newer_writer(name, old, volume).is_some();
-        old.data().filter(|_| self.allows(kinds::FAILED_UPDATES) && !is_safe).filter(is_changed).map(str::to_owned).collect()
+        let unseen = self
+            .tasks_of(name)
+            .chain(self.tasks_of(&job))
+            .filter(may_have_run)
+            .filter_map(|task| self.spec_of(task));
+        let unseen: Vec<&str> = unseen
+            .filter(|spec| spec.image_fingerprint() != old.image_fingerprint())
+            .flat_map(ServiceSpec::written)
+            .collect();
+        let is_changed = |volume: &&str| {
+            unseen.contains(volume) || self.first_newer_writer(name, old, volume).is_some()
+        };
+        old.data()
+            .filter(|_| self.allows(kinds::FAILED_UPDATES) && !is_safe)
+            .filter(is_changed)
+            .map(str::to_owned)
+            .collect()
     }
 
     /// Whether the image of this spec is known to have run on one of its volumes.
     pub(crate) fn has_run_before(&self, name: &str, spec: &ServiceSpec) -> bool {
         let mut lists = spec.data().filter_map(|volume| self.volume(volume)?.writers.as_ref());
-        lists.any(|writers| spec.image_fingerprint().is_some_and(|image| position(writers, name, image).is_some()))
+        lists.any(|writers| {
+            spec.image_fingerprint().is_some_and(|image| position(writers, name, image).is_some())
+        })
     }
 
     /// The newest copy that no image has changed which is newer than that of `old`.
-    pub(in crate::logic::state) fn copy_before_change(&self, name: &str, old: &ServiceSpec, volume: &str) -> Option<EarlierCopy> {
-        let changed_ms = self.first_newer_writer(name, old, volume).map_or(u64::MAX, |writer| writer.since_ms);
-        let copies = self.repositories_of(self.volume(volume)?.number).flat_map(|(_, copies)| copies.listed());
+    pub(in crate::logic::state) fn copy_before_change(
+        &self,
+        name: &str,
+        old: &ServiceSpec,
+        volume: &str,
+    ) -> Option<EarlierCopy> {
+        let changed_ms =
+            self.first_newer_writer(name, old, volume).map_or(u64::MAX, |writer| writer.since_ms);
+        let copies = self
+            .repositories_of(self.volume(volume)?.number)
+            .flat_map(|(_, copies)| copies.listed());
         copies.filter(|copy| copy.at_ms <= changed_ms).max_by_key(|copy| copy.at_ms)
     }
 
     /// Another service counts if it has run the present image of this one, or if this one is gone.
-    fn first_newer_writer(&self, name: &str, old: &ServiceSpec, volume: &str) -> Option<&VolumeWriter> {
+    fn first_newer_writer(
+        &self,
+        name: &str,
+        old: &ServiceSpec,
+        volume: &str,
+    ) -> Option<&VolumeWriter> {
         let writers = self.volume(volume)?.writers.as_ref()?;
         let image = old.image_fingerprint()?;
         let mut later = writers.iter().skip(position(writers, name, image).unwrap_or(0));
-        let is_alike =
-            |writer: &VolumeWriter| self.services.get(name).is_none_or(|service| service.spec().image_fingerprint() == Some(writer.image));
+        let is_alike = |writer: &VolumeWriter| {
+            self.services
+                .get(name)
+                .is_none_or(|service| service.spec().image_fingerprint() == Some(writer.image))
+        };
         later.find(|writer| writer.image != image && (writer.service == name || is_alike(writer)))
     }
 }
 
 /// `VolumeRecord::writers` for a copy of this time.
 pub(super) fn writers_until(volume: &VolumeRecord, at_ms: u64) -> Option<Vec<VolumeWriter>> {
-    Some(volume.writers.as_ref()?.iter().filter(|writer| writer.since_ms < at_ms).cloned().collect())
+    Some(
+        volume.writers.as_ref()?.iter().filter(|writer| writer.since_ms < at_ms).cloned().collect(),
+    )
 }
 
 fn position(writers: &[VolumeWriter], service: &str, image: u64) -> Option<usize> {

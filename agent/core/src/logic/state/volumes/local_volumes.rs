@@ -1,4 +1,5 @@
-//! The volumes that stand for files and folders beside cluster.js: which content their services get, and how two of them become one.
+//! The volumes that stand for files and folders beside cluster.js: which content their services
+//! get, and how two of them become one.
 
 use crate::logic::{kinds, state::State};
 use disco_model::{
@@ -19,23 +20,32 @@ use std::collections::BTreeMap;
 impl State {
     /// The paths for which the project has volumes.
     pub fn local_volumes(&self, project: &ProjectName) -> LocalVolumes {
-        let mut all = self.script_of(project).and_then(|script| script.local_volumes.clone()).unwrap_or_default();
+        let mut all = self
+            .script_of(project)
+            .and_then(|script| script.local_volumes.clone())
+            .unwrap_or_default();
         let own = self.services.values().filter(|service| project.owns(&service.name));
         all.extend(own.flat_map(|service| roots(service.spec())));
         all.retain(|path, _| self.volume(&project.full_name(&volume_name(path))).is_some());
         all
     }
 
-    /// Adds what a declaration with full names takes from the state. `is_plan`: its modules are not in the state yet.
+    /// Adds what a declaration with full names takes from the state. `is_plan`: its modules are not
+    /// in the state yet.
     pub fn complete(&self, project: &ProjectName, declaration: &mut Declaration, is_plan: bool) {
         self.share_own_bucket(project, declaration);
-        let is_new = is_plan || self.script_of(project).is_some_and(|script| script.applied != script.version);
+        let is_new = is_plan
+            || self.script_of(project).is_some_and(|script| script.applied != script.version);
         for (name, spec) in &mut declaration.services {
             let known = self.services.get(name).map(|service| service.spec());
             for mount in spec.container.iter_mut().flat_map(|container| &mut container.mounts) {
                 let MountSource::Local(files) = &mut mount.source else { continue };
-                let before = known.into_iter().flat_map(local_files).find(|before| before.path == files.path);
-                let has_volume = files.volume.as_ref().is_some_and(|volume| self.volume(volume).is_some());
+                let before = known
+                    .into_iter()
+                    .flat_map(local_files)
+                    .find(|before| before.path == files.path);
+                let has_volume =
+                    files.volume.as_ref().is_some_and(|volume| self.volume(volume).is_some());
                 keep_content(files, before, has_volume);
             }
         }
@@ -44,76 +54,120 @@ impl State {
         }
     }
 
-    /// Whether the modules get volumes for images and files, and shared folders. See `ScriptRecord::local_volumes`.
+    /// Whether the modules get volumes for images and files, and shared folders. See
+    /// `ScriptRecord::local_volumes`.
     pub(crate) fn has_rules_of_kind_8(&self, project: &ProjectName, is_plan: bool) -> bool {
-        (is_plan && self.allows(kinds::LOCAL_VOLUMES)) || self.script_of(project).is_some_and(|script| script.local_volumes.is_some())
+        (is_plan && self.allows(kinds::LOCAL_VOLUMES))
+            || self.script_of(project).is_some_and(|script| script.local_volumes.is_some())
     }
 
     /// The volumes that become parts of the declaration's volumes.
-    pub(crate) fn merges_for(&self, project: &ProjectName, declaration: &Declaration) -> Vec<VolumeMerge> {
+    pub(crate) fn merges_for(
+        &self,
+        project: &ProjectName,
+        declaration: &Declaration,
+    ) -> Vec<VolumeMerge> {
         let mounts = || declaration.services.values().flat_map(local_files);
         let mut inner = self.local_volumes(project);
         // An earlier release has kept no record of the volumes of removed services.
-        for files in mounts().filter(|files| files.part.as_ref().is_some_and(|part| !part.is_file)) {
+        for files in mounts().filter(|files| files.part.as_ref().is_some_and(|part| !part.is_file))
+        {
             inner.entry(files.written_path().to_owned()).or_default();
         }
         let merge = |(path, is_file): (&String, &bool)| {
             let from = project.full_name(&volume_name(path));
-            let from_number = self.volume(&from).filter(|_| !declaration.services.values().any(|spec| uses(spec, &from)))?.number;
+            let from_number = self
+                .volume(&from)
+                .filter(|_| !declaration.services.values().any(|spec| uses(spec, &from)))?
+                .number;
             let (into, root) = mounts().find_map(|files| {
                 let root = &files.part.as_ref().filter(|part| contains(&part.root, path))?.root;
                 Some((files.volume.clone()?, root))
             })?;
             let below = below(root, path);
-            let below = if *is_file { below.rsplit_once('/').map_or("", |(folder, _)| folder) } else { below };
+            let below = if *is_file {
+                below.rsplit_once('/').map_or("", |(folder, _)| folder)
+            } else {
+                below
+            };
             Some(VolumeMerge { from, from_number, into, below: below.to_owned() })
         };
         inner.iter().filter_map(merge).collect()
     }
 
-    /// Checks that no data has to change its node for this declaration. Only `disco volume move` does that. Returns the node of each
-    /// volume that exists or gets its node with the declaration.
+    /// Checks that no data has to change its node for this declaration. Only `disco volume move`
+    /// does that. Returns the node of each volume that exists or gets its node with the
+    /// declaration.
     ///
     /// # Errors
     /// Which volumes are apart, and what to do.
-    pub fn check_together(&self, project: &ProjectName, declaration: &Declaration) -> Result<BTreeMap<String, NodeId>, String> {
+    pub fn check_together(
+        &self,
+        project: &ProjectName,
+        declaration: &Declaration,
+    ) -> Result<BTreeMap<String, NodeId>, String> {
         let volumes_max = self.capacity().volumes;
         let short = |name: &str| project.short_name(name).into_owned();
-        let name_of = |node: NodeId| self.nodes.get(&node).map_or_else(|| node.to_string(), |node| node.name.clone());
-        let mut nodes: BTreeMap<&str, NodeId> = self.volumes().map(|(name, volume)| (name, volume.node)).collect();
+        let name_of = |node: NodeId| {
+            self.nodes.get(&node).map_or_else(|| node.to_string(), |node| node.name.clone())
+        };
+        let mut nodes: BTreeMap<&str, NodeId> =
+            self.volumes().map(|(name, volume)| (name, volume.node)).collect();
         let merges = self.merges_for(project, declaration);
         for VolumeMerge { from, into, below, .. } in &merges {
-            let what = format!("the volume `{}` becomes the folder /{below} of the volume `{}`", short(from), short(into));
-            if declaration
-                .backups
-                .iter()
-                .any(|all| all.volumes.contains_key(from) || all.sizes.contains_key(from) || all.disks.contains_key(from))
-            {
-                return Err(format!("{what}, because their folders overlap: give its options to `{}` instead", short(into)));
+            let what = format!(
+                "the volume `{}` becomes the folder /{below} of the volume `{}`",
+                short(from),
+                short(into)
+            );
+            if declaration.backups.iter().any(|all| {
+                all.volumes.contains_key(from)
+                    || all.sizes.contains_key(from)
+                    || all.disks.contains_key(from)
+            }) {
+                return Err(format!(
+                    "{what}, because their folders overlap: give its options to `{}` instead",
+                    short(into)
+                ));
             }
             let here = nodes[from.as_str()];
             let there = nodes.get(into.as_str()).copied();
             if let Some(there) = there.filter(|there| *there != here).map(name_of) {
-                return Err(format!("{what}, which is on another node: first run `disco volume move {} {there}`", short(from)));
+                return Err(format!(
+                    "{what}, which is on another node: first run `disco volume move {} {there}`",
+                    short(from)
+                ));
             }
             nodes.insert(into, here);
         }
-        // The same order as in `declare`: the first task that has files for a new volume decides its node.
+        // The same order as in `declare`: the first task that has files for a new volume decides
+        // its node.
         for (name, spec) in &declaration.services {
-            let volumes =
-                |mounts: Vec<&Mount>| mounts.iter().filter_map(|mount| mount.source.volume()).any(|name| !nodes.contains_key(name));
-            let donor = self.donor(name, spec).and_then(|(task, mounts)| volumes(mounts).then_some(task.node));
+            let volumes = |mounts: Vec<&Mount>| {
+                mounts
+                    .iter()
+                    .filter_map(|mount| mount.source.volume())
+                    .any(|name| !nodes.contains_key(name))
+            };
+            let donor = self
+                .donor(name, spec)
+                .and_then(|(task, mounts)| volumes(mounts).then_some(task.node));
             let mut placed = spec.data().filter_map(|data| Some((data, *nodes.get(data)?)));
-            let Some(home) = donor.or_else(|| placed.next().map(|(_, node)| node)) else { continue };
+            let Some(home) = donor.or_else(|| placed.next().map(|(_, node)| node)) else {
+                continue;
+            };
             let is_implied = donor.is_some() || local_files(spec).any(|files| files.part.is_some());
-            if let Some((data, there)) = placed.find(|(_, node)| *node != home).filter(|_| is_implied) {
+            if let Some((data, there)) =
+                placed.find(|(_, node)| *node != home).filter(|_| is_implied)
+            {
                 let name = short(name);
                 let data = short(data);
                 let home = name_of(home);
                 let there = name_of(there);
                 return Err(format!(
-                    "service `{name}` has data on {home}, but its volume `{data}` is on {there}: `disco volume move` brings them to one \
-                     node. A file or folder beside cluster.js needs no volume if all services mount it with `:ro`"
+                    "service `{name}` has data on {home}, but its volume `{data}` is on {there}: \
+                     `disco volume move` brings them to one node. A file or folder beside \
+                     cluster.js needs no volume if all services mount it with `:ro`"
                 ));
             }
             if donor.is_some() {
@@ -126,12 +180,19 @@ impl State {
         Ok(nodes.into_iter().map(|(name, node)| (name.to_owned(), node)).collect())
     }
 
-    /// Call it before the declaration's services are set. Returns the services that used the merged volumes.
-    pub(in crate::logic::state) fn begin_merges(&mut self, project: &ProjectName, declaration: &Declaration) -> Vec<String> {
+    /// Call it before the declaration's services are set. Returns the services that used the merged
+    /// volumes.
+    pub(in crate::logic::state) fn begin_merges(
+        &mut self,
+        project: &ProjectName,
+        declaration: &Declaration,
+    ) -> Vec<String> {
         let merges = self.merges_for(project, declaration);
         let mut local = self.local_volumes(project);
         local.extend(declaration.services.values().flat_map(roots));
-        if let Some(recorded) = self.script_mut(project).and_then(|script| script.local_volumes.as_mut()) {
+        if let Some(recorded) =
+            self.script_mut(project).and_then(|script| script.local_volumes.as_mut())
+        {
             *recorded = local;
         }
         let mut users = Vec::new();
@@ -141,23 +202,42 @@ impl State {
             users.extend(self.users_of_volume(&merge.from).map(str::to_owned));
         }
         if let Some(volumes) = &mut self.volumes {
-            let others = volumes.merges.take().into_iter().flatten().filter(|merge| !project.owns(&merge.from));
-            volumes.merges = Some(others.chain(merges).collect::<Vec<_>>()).filter(|merges| !merges.is_empty());
+            let others = volumes
+                .merges
+                .take()
+                .into_iter()
+                .flatten()
+                .filter(|merge| !project.owns(&merge.from));
+            volumes.merges =
+                Some(others.chain(merges).collect::<Vec<_>>()).filter(|merges| !merges.is_empty());
         }
         users
     }
 
-    /// The tasks that still use a volume that is to be merged, for each such volume. They must all end before a successor can start.
+    /// The tasks that still use a volume that is to be merged, for each such volume. They must all
+    /// end before a successor can start.
     pub(crate) fn tasks_before_merges(&self) -> impl Iterator<Item = Vec<&TaskRecord>> {
         let merges = self.volumes.iter().flat_map(|volumes| volumes.merges.iter().flatten());
-        let users =
-            move |from| self.tasks.values().filter(move |task| task.wanted && self.spec_of(task).is_some_and(|spec| uses(spec, from)));
+        let users = move |from| {
+            self.tasks.values().filter(move |task| {
+                task.wanted && self.spec_of(task).is_some_and(|spec| uses(spec, from))
+            })
+        };
         merges.map(move |merge| users(&merge.from).collect())
     }
 
-    /// Keeps `ServiceRecord::held_files` current. `seen`: the report about a wanted task of this version.
-    pub(in crate::logic::state) fn note_held_files(&mut self, name: &str, version: u64, seen: &TaskReport) {
-        let is_newest = self.services.get(name).is_some_and(|service| service.version == version && service.went_back.is_none());
+    /// Keeps `ServiceRecord::held_files` current. `seen`: the report about a wanted task of this
+    /// version.
+    pub(in crate::logic::state) fn note_held_files(
+        &mut self,
+        name: &str,
+        version: u64,
+        seen: &TaskReport,
+    ) {
+        let is_newest = self
+            .services
+            .get(name)
+            .is_some_and(|service| service.version == version && service.went_back.is_none());
         if (seen.held_files.is_some() || (is_newest && seen.pid != 0))
             && let Some(service) = self.services.get_mut(single_of(name).unwrap_or(name))
         {
@@ -166,23 +246,40 @@ impl State {
     }
 
     /// The volumes that are still to be copied into those of this spec.
-    pub(crate) fn merges_into<'a>(&'a self, spec: &'a ServiceSpec) -> impl Iterator<Item = &'a VolumeMerge> {
+    pub(crate) fn merges_into<'a>(
+        &'a self,
+        spec: &'a ServiceSpec,
+    ) -> impl Iterator<Item = &'a VolumeMerge> {
         let all = self.volumes.iter().flat_map(|volumes| volumes.merges.iter().flatten());
         all.filter(|merge| uses(spec, &merge.into) && self.volume(&merge.from).is_some())
     }
 
-    /// The merges that this task carries out. The volume of a merge may have been moved or restored since the merge began.
+    /// The merges that this task carries out. The volume of a merge may have been moved or restored
+    /// since the merge began.
     fn merges_of(&self, task: &TaskRecord) -> Vec<VolumeMerge> {
-        let merges = self.spec_of(task).filter(|_| task.merges == Some(true)).into_iter().flat_map(|spec| self.merges_into(spec));
-        merges.filter_map(|merge| Some(VolumeMerge { from_number: self.volume(&merge.from)?.number, ..merge.clone() })).collect()
+        let merges = self
+            .spec_of(task)
+            .filter(|_| task.merges == Some(true))
+            .into_iter()
+            .flat_map(|spec| self.merges_into(spec));
+        merges
+            .filter_map(|merge| {
+                Some(VolumeMerge { from_number: self.volume(&merge.from)?.number, ..merge.clone() })
+            })
+            .collect()
     }
 
-    /// Those of `merges_of` that have files. The node must not take a missing folder for an empty one.
+    /// Those of `merges_of` that have files. The node must not take a missing folder for an empty
+    /// one.
     pub(in crate::logic::state) fn filled_merges_of(&self, task: &TaskRecord) -> Vec<VolumeMerge> {
-        self.merges_of(task).into_iter().filter(|merge| self.volume(&merge.from).is_some_and(|from| from.is_filled.is_some())).collect()
+        self.merges_of(task)
+            .into_iter()
+            .filter(|merge| self.volume(&merge.from).is_some_and(|from| from.is_filled.is_some()))
+            .collect()
     }
 
-    /// Gives up the volumes whose files this task has copied, which it does before its program runs.
+    /// Gives up the volumes whose files this task has copied, which it does before its program
+    /// runs.
     pub(in crate::logic::state) fn finish_merges(&mut self, number: TaskNumber) {
         let done = self.tasks.get(&number).map(|task| self.merges_of(task)).unwrap_or_default();
         if let Some(task) = self.tasks.get_mut(&number) {
@@ -193,14 +290,18 @@ impl State {
             let _ = self.give_up_volume(&from);
             self.event("volume.removed", &from, &format!("its files are in the volume {into} now"));
             if let Some(volumes) = &mut self.volumes {
-                volumes.merges.iter_mut().for_each(|merges| merges.retain(|merge| merge.from != from));
+                volumes
+                    .merges
+                    .iter_mut()
+                    .for_each(|merges| merges.retain(|merge| merge.from != from));
                 volumes.merges.take_if(|merges| merges.is_empty());
             }
         }
     }
 }
 
-/// Lets a mount keep the content that it has, unless the user has changed it. Otherwise each `disco apply` would restart the service.
+/// Lets a mount keep the content that it has, unless the user has changed it. Otherwise each
+/// `disco apply` would restart the service.
 fn keep_content(files: &mut LocalFiles, before: Option<&LocalFiles>, has_volume: bool) {
     if files.part.is_none() && has_volume {
         // Declared with an earlier release: the volume got its content when it was made.
@@ -208,21 +309,29 @@ fn keep_content(files: &mut LocalFiles, before: Option<&LocalFiles>, has_volume:
         return;
     }
     let is_unsent = has_volume && files.packed.is_none();
-    let kept = before.filter(|before| is_unsent || (files.fingerprint.is_some() && files.fingerprint == before.fingerprint));
+    let kept = before.filter(|before| {
+        is_unsent || (files.fingerprint.is_some() && files.fingerprint == before.fingerprint)
+    });
     if let Some(kept) = kept {
         (files.packed, files.fingerprint) = (kept.packed, kept.fingerprint);
     }
     if let Some(part) = &mut files.part {
         // The next `disco apply` has no agreement, which must not restart the service.
         part.overwrite = part.overwrite.or_else(|| kept?.part.as_ref()?.overwrite);
-        let first_layer = |before: &LocalFiles| before.volume.as_ref().and(before.packed).map(|packed| packed.layer);
-        part.first_layer = before.and_then(|before| before.part.as_ref().map_or(first_layer(before), |part| part.first_layer));
+        let first_layer = |before: &LocalFiles| {
+            before.volume.as_ref().and(before.packed).map(|packed| packed.layer)
+        };
+        part.first_layer = before.and_then(|before| {
+            before.part.as_ref().map_or(first_layer(before), |part| part.first_layer)
+        });
     }
 }
 
 fn local_files(spec: &ServiceSpec) -> impl Iterator<Item = &LocalFiles> {
     let mounts = spec.container.iter().flat_map(|container| &container.mounts);
-    mounts.filter_map(|mount| if let MountSource::Local(files) = &mount.source { Some(files) } else { None })
+    mounts.filter_map(|mount| {
+        if let MountSource::Local(files) = &mount.source { Some(files) } else { None }
+    })
 }
 
 /// The paths for which the service's volumes stand, and whether they are files.

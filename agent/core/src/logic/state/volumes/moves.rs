@@ -1,8 +1,8 @@
 //! Moves volumes to another node without losing a write.
 //!
-//! The steps are those of [`MoveStep`]. Once the last copy begins, no task that uses the volumes can be placed. At the end, one log
-//! entry switches the names from the old volumes to the new ones. Until that entry the old volumes are untouched, so a failed move needs no
-//! rollback.
+//! The steps are those of [`MoveStep`]. Once the last copy begins, no task that uses the volumes
+//! can be placed. At the end, one log entry switches the names from the old volumes to the new
+//! ones. Until that entry the old volumes are untouched, so a failed move needs no rollback.
 
 use crate::logic::state::{State, apply::CommandOutcome, events::bounded};
 use disco_model::{
@@ -18,7 +18,8 @@ use disco_model::{
     },
 };
 
-/// A move is cancelled when one step has failed this many times. The waits between the attempts are long enough for a node to restart.
+/// A move is cancelled when one step has failed this many times. The waits between the attempts are
+/// long enough for a node to restart.
 const FAILURES_MAX: u32 = 6;
 
 impl State {
@@ -26,7 +27,8 @@ impl State {
         self.volumes.as_ref()?.moving.as_deref()
     }
 
-    /// If one of the spec's volumes is being moved or was renamed, returns the reason why its tasks cannot start yet.
+    /// If one of the spec's volumes is being moved or was renamed, returns the reason why its tasks
+    /// cannot start yet.
     pub(crate) fn waits_for_move(&self, spec: &ServiceSpec) -> Option<String> {
         let moving = self.moving().filter(|moving| moving.step != MoveStep::Early);
         let moves = moving.and_then(|moving| spec.data().find(|name| moving.has(name)));
@@ -34,44 +36,72 @@ impl State {
         moves.or_else(|| self.waits_for_disk(spec)).or_else(|| self.waits_for_rename(spec))
     }
 
-    /// Returns this volume, and all other volumes on the same node that are tied to it because services use them together. The list is
-    /// sorted by name.
-    pub(super) fn used_with<'a>(&'a self, name: &'a str, node: NodeId) -> Vec<(&'a str, &'a VolumeRecord)> {
+    /// Returns this volume, and all other volumes on the same node that are tied to it because
+    /// services use them together. The list is sorted by name.
+    pub(super) fn used_with<'a>(
+        &'a self,
+        name: &'a str,
+        node: NodeId,
+    ) -> Vec<(&'a str, &'a VolumeRecord)> {
         let names = self.used_together(name);
-        self.volumes().filter(|(name, volume)| names.contains(name) && volume.node == node).collect()
+        self.volumes()
+            .filter(|(name, volume)| names.contains(name) && volume.node == node)
+            .collect()
     }
 
     pub(super) fn volume_move(&mut self, name: &str, to: NodeId) -> CommandOutcome {
         let repositories_max = self.capacity().repositories;
         let volumes_max = self.capacity().volumes;
         let Some(from) = self.volume(name).map(|volume| volume.node) else {
-            return CommandOutcome::because(RefusalReason::NoVolume { volume: bounded(name, NAME_BYTES_MAX) });
+            return CommandOutcome::because(RefusalReason::NoVolume {
+                volume: bounded(name, NAME_BYTES_MAX),
+            });
         };
         if self.used_together(name).iter().any(|other| self.disk_of(other).is_some()) {
             return self.disk_move(name, to);
         }
         match self.moving() {
             Some(moving) if moving.has(name) && to == moving.to => return CommandOutcome::Done,
-            Some(moving) if moving.has(name) && to == from => return self.end_move("the move was cancelled"),
+            Some(moving) if moving.has(name) && to == from => {
+                return self.end_move("the move was cancelled");
+            }
             _ if to == from => return CommandOutcome::Done,
-            Some(_) => return CommandOutcome::refused("taken", "another move has not ended yet; `disco volume ls` shows it".into()),
+            Some(_) => {
+                return CommandOutcome::refused(
+                    "taken",
+                    "another move has not ended yet; `disco volume ls` shows it".into(),
+                );
+            }
             None => {}
         }
         if !self.nodes.get(&to).is_some_and(|node| self.takes_tasks(node)) {
-            return CommandOutcome::refused("stale", format!("it cannot move to {}", self.why_not_there(to)));
+            return CommandOutcome::refused(
+                "stale",
+                format!("it cannot move to {}", self.why_not_there(to)),
+            );
         }
-        let all: Vec<(String, VolumeRecord)> =
-            self.used_with(name, from).into_iter().map(|(name, old)| (name.into(), old.clone())).collect();
+        let all: Vec<(String, VolumeRecord)> = self
+            .used_with(name, from)
+            .into_iter()
+            .map(|(name, old)| (name.into(), old.clone()))
+            .collect();
         if let Some((folder, _)) = all.iter().find(|(name, _)| name.starts_with('/')) {
-            return CommandOutcome::refused("invalid", format!("its services write to {folder}, a bind mount, which cannot move"));
+            return CommandOutcome::refused(
+                "invalid",
+                format!("its services write to {folder}, a bind mount, which cannot move"),
+            );
         }
         let now = self.stamp_ms;
         let is_filled = self.filled_mark();
         let volumes = self.volumes.get_or_insert_default();
-        if volumes.given_up.len() + all.len() > volumes_max || volumes.repositories.len() + all.len() > repositories_max {
+        if volumes.given_up.len() + all.len() > volumes_max
+            || volumes.repositories.len() + all.len() > repositories_max
+        {
             return CommandOutcome::refused(
                 "limit",
-                "there are too many backups or volumes in the trash: `disco volume rm NAME.NUMBER` deletes one".into(),
+                "there are too many backups or volumes in the trash: `disco volume rm \
+                 NAME.NUMBER` deletes one"
+                    .into(),
             );
         }
         let mut parts = Vec::new();
@@ -79,26 +109,52 @@ impl State {
             let new = volumes.last + 1;
             let repository = volumes.last + 2;
             volumes.last = repository;
-            let arriving =
-                TrashedVolume::new(name.clone(), VolumeRecord { node: to, number: new, is_filled, restored_ms: None, ..old }, now);
+            let arriving = TrashedVolume::new(
+                name.clone(),
+                VolumeRecord { node: to, number: new, is_filled, restored_ms: None, ..old },
+                now,
+            );
             volumes.given_up.insert(new, TrashedVolume { import: Some(new), ..arriving });
-            volumes.repositories.insert(repository, Repository::new(new, &name, RepositoryLocation::Node(to), now));
-            parts.push(MovePart { name, old: old.number, new, repository, snapshot: String::new() });
+            volumes
+                .repositories
+                .insert(repository, Repository::new(new, &name, RepositoryLocation::Node(to), now));
+            parts.push(MovePart {
+                name,
+                old: old.number,
+                new,
+                repository,
+                snapshot: String::new(),
+            });
         }
-        volumes.moving = Some(Box::new(VolumeMove { from, to, step: MoveStep::Early, parts, done: 0, failures: 0 }));
+        volumes.moving = Some(Box::new(VolumeMove {
+            from,
+            to,
+            step: MoveStep::Early,
+            parts,
+            done: 0,
+            failures: 0,
+        }));
         CommandOutcome::Done
     }
 
-    /// The current move, but only if the next volume to transfer (`next_part`) uses this repository.
+    /// The current move, but only if the next volume to transfer (`next_part`) uses this
+    /// repository.
     fn move_at(&mut self, repository: u64) -> Option<&mut VolumeMove> {
         let moving = self.volumes.as_mut()?.moving.as_deref_mut();
         moving.filter(|moving| moving.next_part().is_some_and(|part| part.repository == repository))
     }
 
-    pub(super) fn move_step_done(&mut self, repository: u64, step: MoveStep, snapshot: String) -> CommandOutcome {
+    pub(super) fn move_step_done(
+        &mut self,
+        repository: u64,
+        step: MoveStep,
+        snapshot: String,
+    ) -> CommandOutcome {
         self.check_move();
         // A late result of the early copy must not count as the last copy.
-        let Some(moving) = self.move_at(repository).filter(|moving| moving.step == step) else { return CommandOutcome::Done };
+        let Some(moving) = self.move_at(repository).filter(|moving| moving.step == step) else {
+            return CommandOutcome::Done;
+        };
         moving.parts[moving.done as usize].snapshot = snapshot;
         (moving.done, moving.failures) = (moving.done + 1, 0);
         match step {
@@ -115,13 +171,25 @@ impl State {
 
     fn complete_move(&mut self) {
         let Some(moving) = self.take_move() else { return };
-        let to = self.nodes.get(&moving.to).map(|node| format!("to {}", node.name)).unwrap_or_default();
+        let to =
+            self.nodes.get(&moving.to).map(|node| format!("to {}", node.name)).unwrap_or_default();
         for MovePart { name, old, new, .. } in moving.parts {
             let volumes = self.volumes.get_or_insert_default();
-            let mut arrived = volumes.given_up.remove(&new).expect("`check_move` has found the new volume");
-            arrived.record.writers = volumes.by_name.get(&name).and_then(|volume| volume.writers.clone());
-            let left = volumes.by_name.insert(name.clone(), arrived.record).expect("`check_move` has found the old volume");
-            volumes.given_up.insert(old, TrashedVolume { is_replaced: true, ..TrashedVolume::new(name.clone(), left, self.stamp_ms) });
+            let mut arrived =
+                volumes.given_up.remove(&new).expect("`check_move` has found the new volume");
+            arrived.record.writers =
+                volumes.by_name.get(&name).and_then(|volume| volume.writers.clone());
+            let left = volumes
+                .by_name
+                .insert(name.clone(), arrived.record)
+                .expect("`check_move` has found the old volume");
+            volumes.given_up.insert(
+                old,
+                TrashedVolume {
+                    is_replaced: true,
+                    ..TrashedVolume::new(name.clone(), left, self.stamp_ms)
+                },
+            );
             for copies in volumes.repositories.values_mut().filter(|copies| copies.volume == old) {
                 copies.volume = new;
                 copies.is_due &= copies.node() != Some(moving.to);
@@ -130,17 +198,35 @@ impl State {
         }
     }
 
-    pub(super) fn move_failed(&mut self, repository: u64, why: &str, is_final: bool) -> CommandOutcome {
+    pub(super) fn move_failed(
+        &mut self,
+        repository: u64,
+        why: &str,
+        is_final: bool,
+    ) -> CommandOutcome {
         let Some(moving) = self.move_at(repository) else { return CommandOutcome::Done };
         moving.failures += 1;
-        if is_final || moving.failures >= FAILURES_MAX { self.end_move(why) } else { CommandOutcome::Done }
+        if is_final || moving.failures >= FAILURES_MAX {
+            self.end_move(why)
+        } else {
+            CommandOutcome::Done
+        }
     }
 
-    /// Cancels the move if the set of volumes has changed, the destination node is leaving, or the data there was deleted.
+    /// Cancels the move if the set of volumes has changed, the destination node is leaving, or the
+    /// data there was deleted.
     pub(super) fn check_move(&mut self) {
         let Some(moving) = self.moving() else { return };
-        let present = moving.parts.first().map(|first| self.used_with(&first.name, moving.from)).unwrap_or_default();
-        let why = if !present.iter().map(|(_, volume)| volume.number).eq(moving.parts.iter().map(|part| part.old)) {
+        let present = moving
+            .parts
+            .first()
+            .map(|first| self.used_with(&first.name, moving.from))
+            .unwrap_or_default();
+        let why = if !present
+            .iter()
+            .map(|(_, volume)| volume.number)
+            .eq(moving.parts.iter().map(|part| part.old))
+        {
             "the volumes of its services have changed meanwhile"
         } else if self.nodes.get(&moving.to).is_none_or(|node| self.is_leaving(node)) {
             "the new node leaves the cluster"
@@ -155,18 +241,30 @@ impl State {
     /// Cancels the move. The volumes stay where they are, and their services may run again.
     fn end_move(&mut self, why: &str) -> CommandOutcome {
         for part in self.take_move().into_iter().flat_map(|moving| moving.parts) {
-            self.volumes.get_or_insert_default().given_up.entry(part.new).and_modify(|new| new.is_over = true);
+            self.volumes
+                .get_or_insert_default()
+                .given_up
+                .entry(part.new)
+                .and_modify(|new| new.is_over = true);
             self.event("volume.not_moved", &part.name, &bounded(why, EVENT_TEXT_BYTES_MAX));
         }
         CommandOutcome::Done
     }
 
-    /// Ends the move after a recovery. The move may have been completed or cancelled by log entries that only the lost managers had. Either
-    /// node may therefore have the newest data, so both nodes keep their data.
+    /// Ends the move after a recovery. The move may have been completed or cancelled by log entries
+    /// that only the lost managers had. Either node may therefore have the newest data, so both
+    /// nodes keep their data.
     pub(in crate::logic::state) fn recover_move(&mut self) {
         for part in self.take_move().into_iter().flat_map(|moving| moving.parts) {
-            self.volumes.get_or_insert_default().given_up.entry(part.new).and_modify(|new| (new.import, new.stays) = (None, true));
-            let why = format!("the cluster was recovered; {}.{} may have newer data", part.name, part.new);
+            self.volumes
+                .get_or_insert_default()
+                .given_up
+                .entry(part.new)
+                .and_modify(|new| (new.import, new.stays) = (None, true));
+            let why = format!(
+                "the cluster was recovered; {}.{} may have newer data",
+                part.name, part.new
+            );
             self.event("volume.not_moved", &part.name, &why);
         }
     }

@@ -1,9 +1,11 @@
-//! Implements the volume option `on_loss`: if a node is lost, the cluster automatically replaces its volumes with their newest copies.
+//! Implements the volume option `on_loss`: if a node is lost, the cluster automatically replaces
+//! its volumes with their newest copies.
 //!
-//! Each task that may write to these volumes must run under a lease (a time-limited permission, see `model::volumes::lease`). The restore begins
-//! only after that lease has expired, so the task has certainly stopped. The data is restored into new volumes. If services use several
-//! volumes together, a single log entry switches all their names to the new volumes. Until that entry, the old volumes are untouched, so
-//! the restore is cancelled if their node returns.
+//! Each task that may write to these volumes must run under a lease (a time-limited permission, see
+//! `model::volumes::lease`). The restore begins only after that lease has expired, so the task has
+//! certainly stopped. The data is restored into new volumes. If services use several volumes
+//! together, a single log entry switches all their names to the new volumes. Until that entry, the
+//! old volumes are untouched, so the restore is cancelled if their node returns.
 
 use crate::logic::{
     kinds,
@@ -37,7 +39,10 @@ impl State {
     /// Why the cluster cannot restore this volume by itself now, as text for the user.
     pub fn loss(&self, name: &str) -> Result<LossRecovery, String> {
         let volumes_max = self.capacity().volumes;
-        let from = self.volume(name).ok_or_else(|| format!("there is no volume `{}`", bounded(name, NAME_BYTES_MAX)))?.node;
+        let from = self
+            .volume(name)
+            .ok_or_else(|| format!("there is no volume `{}`", bounded(name, NAME_BYTES_MAX)))?
+            .node;
         let mut loss = LossRecovery { after_ms: 0, parts: Vec::new() };
         for (name, volume) in self.used_with(name, from) {
             if name.starts_with('/') {
@@ -47,11 +52,22 @@ impl State {
                 return Err(format!("{name} has a disk, which outlives its node"));
             }
             let after_ms = self.backup_of(name).restore_after_ms;
-            loss.after_ms = loss.after_ms.max(after_ms.ok_or_else(|| format!("its services also use {name}, which has no `on_loss`"))?);
-            let lacks_copy = || format!("{name} has no backup; `disco volume backup {name}` makes one");
+            loss.after_ms =
+                loss.after_ms.max(after_ms.ok_or_else(|| {
+                    format!("its services also use {name}, which has no `on_loss`")
+                })?);
+            let lacks_copy =
+                || format!("{name} has no backup; `disco volume backup {name}` makes one");
             let (repository, _) = self.copy_for_loss(volume).ok_or_else(lacks_copy)?;
-            if let Some(keeper) = self.repository(repository).and_then(|copies| copies.node()).filter(|keeper| !self.is_present(*keeper)) {
-                return Err(format!("the newest backup of {name} is on {}", self.why_not_there(keeper)));
+            if let Some(keeper) = self
+                .repository(repository)
+                .and_then(|copies| copies.node())
+                .filter(|keeper| !self.is_present(*keeper))
+            {
+                return Err(format!(
+                    "the newest backup of {name} is on {}",
+                    self.why_not_there(keeper)
+                ));
             }
             let is_replaced = self.arriving().any(|(_, source)| source.replaces == volume.number);
             if is_replaced || self.moving().is_some_and(|moving| moving.has(name)) {
@@ -60,26 +76,46 @@ impl State {
             loss.parts.push((name.to_owned(), repository));
         }
         for task in self.tasks.on(from).filter(|task| task.wanted || !task.seen.state.ended()) {
-            // If the task's service was removed, its spec is gone, so assume that the task uses these volumes.
-            let spec = self.services.get(&task.service).and_then(|service| service.specs.get(&task.version));
-            if spec.is_none_or(|spec| spec.data().any(|used| loss.parts.iter().any(|(name, _)| name == used))) {
-                let may_write = || format!("task {}.{} may write to it, and does not stop by itself", task.service, task.number.0);
-                loss.after_ms = loss.after_ms.max(spec.and_then(Lease::of).ok_or_else(may_write)?.0);
+            // If the task's service was removed, its spec is gone, so assume that the task uses
+            // these volumes.
+            let spec = self
+                .services
+                .get(&task.service)
+                .and_then(|service| service.specs.get(&task.version));
+            if spec.is_none_or(|spec| {
+                spec.data().any(|used| loss.parts.iter().any(|(name, _)| name == used))
+            }) {
+                let may_write = || {
+                    format!(
+                        "task {}.{} may write to it, and does not stop by itself",
+                        task.service, task.number.0
+                    )
+                };
+                loss.after_ms =
+                    loss.after_ms.max(spec.and_then(Lease::of).ok_or_else(may_write)?.0);
             }
         }
-        if self.volumes().count().max(self.given_up_volumes().count() + loss.parts.len()) >= volumes_max {
-            return Err("there are too many volumes: `disco volume rm NAME.NUMBER` deletes one from the trash".into());
+        if self.volumes().count().max(self.given_up_volumes().count() + loss.parts.len())
+            >= volumes_max
+        {
+            return Err("there are too many volumes: `disco volume rm NAME.NUMBER` deletes one \
+                        from the trash"
+                .into());
         }
         Ok(loss)
     }
 
     pub(crate) fn is_present(&self, node: NodeId) -> bool {
-        self.nodes.get(&node).is_some_and(|node| matches!(node.state, NodeState::Ready | NodeState::Draining))
+        self.nodes
+            .get(&node)
+            .is_some_and(|node| matches!(node.state, NodeState::Ready | NodeState::Draining))
     }
 
     /// The new volumes that are being filled from copies.
     pub(super) fn arriving(&self) -> impl Iterator<Item = (&TrashedVolume, &CopySource)> {
-        self.given_up_volumes().filter(|new| !new.is_over).filter_map(|new| Some((new, new.copy.as_ref()?)))
+        self.given_up_volumes()
+            .filter(|new| !new.is_over)
+            .filter_map(|new| Some((new, new.copy.as_ref()?)))
     }
 
     fn change_source(&mut self, number: u64) -> Option<&mut CopySource> {
@@ -90,7 +126,12 @@ impl State {
         let is_lost = self.volume(name).is_some_and(|volume| self.is_lost(volume.node));
         let parts = match self.loss(name) {
             Ok(loss) if is_lost && silent_ms >= loss.after_ms => loss.parts,
-            Ok(_) => return CommandOutcome::refused("stale", format!("the node of volume {name} may still write to it")),
+            Ok(_) => {
+                return CommandOutcome::refused(
+                    "stale",
+                    format!("the node of volume {name} may still write to it"),
+                );
+            }
             Err(why) => return CommandOutcome::refused("stale", why),
         };
         let first = self.volumes.as_ref().map_or(0, |volumes| volumes.last) + 1;
@@ -99,13 +140,17 @@ impl State {
             let outcome = self.volume_from_copy(name, to, repository, *number, None);
             match self.change_source(*number) {
                 Some(source) => source.together.clone_from(&together),
-                // This volume could not be created. `check_losses` then cancels the restores of the other volumes.
+                // This volume could not be created. `check_losses` then cancels the restores of the
+                // other volumes.
                 None => return outcome,
             }
         }
-        let together: Vec<u64> = together.into_iter().map(|number| self.use_standby(number).unwrap_or(number)).collect();
+        let together: Vec<u64> =
+            together.into_iter().map(|number| self.use_standby(number).unwrap_or(number)).collect();
         for number in &together {
-            self.change_source(*number).into_iter().for_each(|source| source.together.clone_from(&together));
+            self.change_source(*number)
+                .into_iter()
+                .for_each(|source| source.together.clone_from(&together));
         }
         CommandOutcome::Done
     }
@@ -113,28 +158,51 @@ impl State {
     /// Records that the new volume with this number has received all data from its copy.
     pub(super) fn volume_filled(&mut self, number: u64) -> CommandOutcome {
         self.check_losses();
-        let Some(source) = self.change_source(number).filter(|source| !source.together.is_empty()) else {
+        let Some(source) = self.change_source(number).filter(|source| !source.together.is_empty())
+        else {
             return self.replace_by_copy(number);
         };
         source.is_filled = true;
-        let filled = self.arriving().filter(|(_, source)| source.together.contains(&number) && source.is_filled);
-        let filled: Vec<(TrashedVolume, CopySource)> = filled.map(|(new, source)| (new.clone(), source.clone())).collect();
-        for (new, source) in filled.iter().filter(|(_, source)| source.together.len() == filled.len()) {
-            let from = self.volume(&new.name).map(|old| self.why_not_there(old.node)).unwrap_or_default();
-            let at_ms = new.record.restored_ms.or_else(|| self.repository(source.repository)?.at_ms()).unwrap_or(0);
-            let dropped = DroppedWrites { copy_age_ms: self.stamp_ms.saturating_sub(at_ms), volume: source.replaces };
+        let filled = self
+            .arriving()
+            .filter(|(_, source)| source.together.contains(&number) && source.is_filled);
+        let filled: Vec<(TrashedVolume, CopySource)> =
+            filled.map(|(new, source)| (new.clone(), source.clone())).collect();
+        for (new, source) in
+            filled.iter().filter(|(_, source)| source.together.len() == filled.len())
+        {
+            let from =
+                self.volume(&new.name).map(|old| self.why_not_there(old.node)).unwrap_or_default();
+            let at_ms = new
+                .record
+                .restored_ms
+                .or_else(|| self.repository(source.repository)?.at_ms())
+                .unwrap_or(0);
+            let dropped = DroppedWrites {
+                copy_age_ms: self.stamp_ms.saturating_sub(at_ms),
+                volume: source.replaces,
+            };
             let is_recorded = self.allows(kinds::DROPPED_WRITES);
-            if let Some(new) = self.volumes.as_mut().and_then(|volumes| volumes.given_up.get_mut(&new.record.number)) {
+            if let Some(new) = self
+                .volumes
+                .as_mut()
+                .and_then(|volumes| volumes.given_up.get_mut(&new.record.number))
+            {
                 new.record.dropped = is_recorded.then_some(dropped);
             }
             self.replace_by_copy(new.record.number);
             let age = rough(dropped.copy_age_ms);
-            self.event("volume.restored", &new.name, &format!("from a backup that is {age} old; newer data stays on {from}"));
+            self.event(
+                "volume.restored",
+                &new.name,
+                &format!("from a backup that is {age} old; newer data stays on {from}"),
+            );
         }
         CommandOutcome::Done
     }
 
-    /// Called when a person has seen the loss. `is_seen` gets the name of a volume, and what it lacks.
+    /// Called when a person has seen the loss. `is_seen` gets the name of a volume, and what it
+    /// lacks.
     pub(super) fn forget_dropped_writes(&mut self, is_seen: impl Fn(&str, DroppedWrites) -> bool) {
         for (name, volume) in self.volumes.iter_mut().flat_map(|volumes| &mut volumes.by_name) {
             volume.dropped.take_if(|dropped| is_seen(name, *dropped));
@@ -144,34 +212,56 @@ impl State {
     pub(crate) fn dropped_writes(&self) -> impl Iterator<Item = Problem> {
         self.volumes().filter_map(|(name, volume)| {
             let DroppedWrites { copy_age_ms, volume: number } = volume.dropped?;
-            let newer = self.given_up_volume(number).ok().map(|newer| format!("{}.{number}", newer.name));
+            let newer =
+                self.given_up_volume(number).ok().map(|newer| format!("{}.{number}", newer.name));
             Some(Problem::VolumeWritesDropped { volume: name.into(), copy_age_ms, newer })
         })
     }
 
-    /// Cancels each automatic restore (`on_loss`) whose conditions no longer hold, for example because the lost node is back.
+    /// Cancels each automatic restore (`on_loss`) whose conditions no longer hold, for example
+    /// because the lost node is back.
     pub(in crate::logic::state) fn check_losses(&mut self) {
         while let Some((new, why)) = self.arriving_in_vain() {
             self.event("volume.not_restored", &new.name, why);
-            self.volumes.get_or_insert_default().given_up.entry(new.record.number).and_modify(|new| new.is_over = true);
+            self.volumes
+                .get_or_insert_default()
+                .given_up
+                .entry(new.record.number)
+                .and_modify(|new| new.is_over = true);
         }
     }
 
     fn arriving_in_vain(&self) -> Option<(TrashedVolume, &'static str)> {
         let volumes_max = self.capacity().volumes;
-        self.arriving().filter(|(_, source)| !source.together.is_empty()).find_map(|(new, source)| {
-            let why = match self.volume(&new.name).filter(|old| old.number == source.replaces) {
-                None => "the volume was removed or replaced meanwhile",
-                Some(old) if !self.is_lost(old.node) => "its node is back, with newer data",
-                _ if self.backup_of(&new.name).restore_after_ms.is_none() => "it has no `on_loss` any more",
-                _ if !self.nodes.get(&new.record.node).is_some_and(|node| self.takes_tasks(node)) => "the new node takes no tasks",
-                _ if source.together.iter().any(|other| self.given_up_volume(*other).is_err()) => {
-                    "another volume of its services has failed"
-                }
-                _ if self.given_up_volumes().count() >= volumes_max => "there are too many volumes in the trash",
-                _ => return None,
-            };
-            Some((new.clone(), why))
-        })
+        self.arriving().filter(|(_, source)| !source.together.is_empty()).find_map(
+            |(new, source)| {
+                let why = match self.volume(&new.name).filter(|old| old.number == source.replaces) {
+                    None => "the volume was removed or replaced meanwhile",
+                    Some(old) if !self.is_lost(old.node) => "its node is back, with newer data",
+                    _ if self.backup_of(&new.name).restore_after_ms.is_none() => {
+                        "it has no `on_loss` any more"
+                    }
+                    _ if !self
+                        .nodes
+                        .get(&new.record.node)
+                        .is_some_and(|node| self.takes_tasks(node)) =>
+                    {
+                        "the new node takes no tasks"
+                    }
+                    _ if source
+                        .together
+                        .iter()
+                        .any(|other| self.given_up_volume(*other).is_err()) =>
+                    {
+                        "another volume of its services has failed"
+                    }
+                    _ if self.given_up_volumes().count() >= volumes_max => {
+                        "there are too many volumes in the trash"
+                    }
+                    _ => return None,
+                };
+                Some((new.clone(), why))
+            },
+        )
     }
 }

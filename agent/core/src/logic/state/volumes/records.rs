@@ -1,9 +1,10 @@
-//! Volumes: which node has which data. A node with data is not removed, and its machine is not terminated, until a user removes (gives up)
-//! the volumes.
+//! Volumes: which node has which data. A node with data is not removed, and its machine is not
+//! terminated, until a user removes (gives up) the volumes.
 //!
-//! A volume is created when the first task that needs it is placed, and it stays on that node. The state itself refuses to remove a node
-//! that has volumes, or to end its machine. This ensures that no plan, script or older leader can lose data by mistake. A user gives up a
-//! volume with `VolumeChange::Remove`.
+//! A volume is created when the first task that needs it is placed, and it stays on that node. The
+//! state itself refuses to remove a node that has volumes, or to end its machine. This ensures that
+//! no plan, script or older leader can lose data by mistake. A user gives up a volume with
+//! `VolumeChange::Remove`.
 
 use crate::logic::state::{State, apply::CommandOutcome, events::bounded};
 use disco_model::{
@@ -25,8 +26,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct Volumes {
-    /// The volumes by their full names. If a service writes to a plain folder of the node, that folder is listed here under its absolute
-    /// path.
+    /// The volumes by their full names. If a service writes to a plain folder of the node, that
+    /// folder is listed here under its absolute path.
     #[n(0)]
     pub by_name: BTreeMap<String, VolumeRecord>,
     /// The number of the newest volume; the first one is 1.
@@ -36,8 +37,8 @@ pub struct Volumes {
     #[n(2)]
     #[cbor(default)]
     pub given_up: BTreeMap<u64, TrashedVolume>,
-    /// The repositories (folders that hold the copies of a volume), by their numbers. Repositories and volumes share one sequence of
-    /// numbers.
+    /// The repositories (folders that hold the copies of a volume), by their numbers. Repositories
+    /// and volumes share one sequence of numbers.
     #[n(3)]
     #[cbor(default)]
     pub repositories: BTreeMap<u64, Repository>,
@@ -45,8 +46,8 @@ pub struct Volumes {
     #[n(4)]
     #[cbor(default)]
     pub zones: BTreeMap<NodeId, String>,
-    /// The move in progress. Only one move runs at a time, because a second one could slow it down and prolong the downtime of the affected
-    /// services.
+    /// The move in progress. Only one move runs at a time, because a second one could slow it down
+    /// and prolong the downtime of the affected services.
     #[n(5)]
     pub moving: Option<Box<VolumeMove>>,
     /// The disks of volumes, including given-up ones, by the volumes' numbers.
@@ -67,44 +68,67 @@ impl State {
     }
 
     pub fn volumes(&self) -> impl Iterator<Item = (&str, &VolumeRecord)> {
-        self.volumes.iter().flat_map(|volumes| &volumes.by_name).map(|(name, volume)| (name.as_str(), volume))
+        self.volumes
+            .iter()
+            .flat_map(|volumes| &volumes.by_name)
+            .map(|(name, volume)| (name.as_str(), volume))
     }
 
     /// The volumes that would be lost with this node. This excludes volumes with a disk.
     pub fn volumes_on(&self, node: NodeId) -> impl Iterator<Item = &str> {
-        self.volumes().filter(move |(_, volume)| volume.node == node && self.disk(volume.number).is_none()).map(|(name, _)| name)
+        self.volumes()
+            .filter(move |(_, volume)| volume.node == node && self.disk(volume.number).is_none())
+            .map(|(name, _)| name)
     }
 
-    /// The services whose newest version uses the volume, or that still have tasks of an older version that uses it.
+    /// The services whose newest version uses the volume, or that still have tasks of an older
+    /// version that uses it.
     pub fn users_of_volume<'a>(&'a self, volume: &'a str) -> impl Iterator<Item = &'a str> {
         let uses = move |spec: &ServiceSpec| spec.data().any(|name| name == volume);
         let still_uses = move |service: &ServiceRecord| {
-            service.specs.values().any(uses) && self.tasks_of(&service.name).filter_map(|task| service.specs.get(&task.version)).any(uses)
+            service.specs.values().any(uses)
+                && self
+                    .tasks_of(&service.name)
+                    .filter_map(|task| service.specs.get(&task.version))
+                    .any(uses)
         };
-        self.services.values().filter(move |service| uses(service.spec()) || still_uses(service)).map(|service| service.name.as_str())
+        self.services
+            .values()
+            .filter(move |service| uses(service.spec()) || still_uses(service))
+            .map(|service| service.name.as_str())
     }
 
-    /// The numbers of a service's volumes, in the order of `ServiceSpec::data`; 0: there is no such volume.
+    /// The numbers of a service's volumes, in the order of `ServiceSpec::data`; 0: there is no such
+    /// volume.
     pub(in crate::logic::state) fn volume_numbers(&self, spec: &ServiceSpec) -> Vec<u64> {
         spec.data().map(|name| self.volume(name).map_or(0, |volume| volume.number)).collect()
     }
 
-    /// The volumes on this node that restored copies have replaced, and that may be newer than those copies.
+    /// The volumes on this node that restored copies have replaced, and that may be newer than
+    /// those copies.
     fn kept_aside_on(&self, node: NodeId) -> impl Iterator<Item = &TrashedVolume> {
-        let aside = self.given_up_volumes().filter(move |old| old.record.node == node && old.stays && !old.is_over);
+        let aside = self
+            .given_up_volumes()
+            .filter(move |old| old.record.node == node && old.stays && !old.is_over);
         aside.filter(|old| self.disk(old.record.number).is_none())
     }
 
-    /// Whether this node and its machine must not be removed, because they hold needed data. Needed data is a volume, an old volume that
-    /// was replaced by a restored copy, or the last copy of data that is on a lost node, has vanished or was removed.
+    /// Whether this node and its machine must not be removed, because they hold needed data. Needed
+    /// data is a volume, an old volume that was replaced by a restored copy, or the last copy of
+    /// data that is on a lost node, has vanished or was removed.
     pub(crate) fn holds_data(&self, node: NodeId) -> bool {
-        let mut names = self.volumes_on(node).chain(self.last_copies_on(node)).chain(self.last_data_on(node).map(Repository::volume_name));
+        let mut names = self
+            .volumes_on(node)
+            .chain(self.last_copies_on(node))
+            .chain(self.last_data_on(node).map(Repository::volume_name));
         names.next().is_some() || self.kept_aside_on(node).next().is_some()
     }
 
     /// Names the data of a node for which `holds_data` is true.
     pub fn keeps_data(&self, node: NodeId) -> Option<String> {
-        let aside = self.kept_aside_on(node).map(|old| format!("{}.{} (may be newer than its backup)", old.name, old.record.number));
+        let aside = self.kept_aside_on(node).map(|old| {
+            format!("{}.{} (may be newer than its backup)", old.name, old.record.number)
+        });
         let mut volumes = Vec::new();
         let mut bytes = 0;
         for text in self.volumes_on(node).map(|name| self.volume_text(name)).chain(aside) {
@@ -122,12 +146,19 @@ impl State {
             if let Some(copies) = self.last_data_on(node).next() {
                 let volume = copies.volume_name();
                 return Some(match copies.held {
-                    Some(_) => format!("{name} has the last backup of the data that the volume {volume} has lost"),
-                    None => format!("{name} has backups of the removed volume {volume}, until `disco volume forget {volume}`"),
+                    Some(_) => format!(
+                        "{name} has the last backup of the data that the volume {volume} has lost"
+                    ),
+                    None => format!(
+                        "{name} has backups of the removed volume {volume}, until `disco volume \
+                         forget {volume}`"
+                    ),
                 });
             }
             let copied = self.last_copies_on(node).next()?;
-            return Some(format!("{name} has the newest backup of the volume {copied}, whose node is lost"));
+            return Some(format!(
+                "{name} has the newest backup of the volume {copied}, whose node is lost"
+            ));
         }
         Some(format!("{name} has {are} {}", bounded(&volumes.join(", "), EVENT_TEXT_BYTES_MAX)))
     }
@@ -140,16 +171,21 @@ impl State {
     /// Describes a volume for the user, like `data (used by db)`.
     fn volume_text(&self, name: &str) -> String {
         let users: Vec<&str> = self.users_of_volume(name).collect();
-        if users.is_empty() { format!("{name} (not used)") } else { format!("{name} (used by {})", users.join(", ")) }
+        if users.is_empty() {
+            format!("{name} (not used)")
+        } else {
+            format!("{name} (used by {})", users.join(", "))
+        }
     }
 
-    /// Refuses to remove a node, or to end its machine, as long as the node has volumes. `disco destroy` is an exception: it gives up all
-    /// data.
+    /// Refuses to remove a node, or to end its machine, as long as the node has volumes.
+    /// `disco destroy` is an exception: it gives up all data.
     pub(in crate::logic::state) fn check_data(&self, node: NodeId) -> Result<(), CommandOutcome> {
         match self.keeps_data(node).filter(|_| !self.destroying) {
-            Some(why) => {
-                Err(CommandOutcome::refused("has_volumes", format!("{why}; `disco volume rm` puts a volume and its data into the trash")))
-            }
+            Some(why) => Err(CommandOutcome::refused(
+                "has_volumes",
+                format!("{why}; `disco volume rm` puts a volume and its data into the trash"),
+            )),
             None => Ok(()),
         }
     }
@@ -158,11 +194,22 @@ impl State {
     ///
     /// # Errors
     /// One of them is on another node, there are too many, or the node cannot take their disks.
-    pub(in crate::logic::state) fn place_volumes(&mut self, spec: &ServiceSpec, node: NodeId) -> Result<(), CommandOutcome> {
+    pub(in crate::logic::state) fn place_volumes(
+        &mut self,
+        spec: &ServiceSpec,
+        node: NodeId,
+    ) -> Result<(), CommandOutcome> {
         let volumes_max = self.capacity().volumes;
         let merged = self.merges_into(spec).map(|merge| merge.from.as_str());
-        if let Some(name) = spec.data().chain(merged).find(|name| self.volume(name).is_some_and(|volume| volume.node != node)) {
-            return Err(CommandOutcome::refused("stale", format!("volume {name} is on another node")));
+        if let Some(name) = spec
+            .data()
+            .chain(merged)
+            .find(|name| self.volume(name).is_some_and(|volume| volume.node != node))
+        {
+            return Err(CommandOutcome::refused(
+                "stale",
+                format!("volume {name} is on another node"),
+            ));
         }
         if let Some(why) = self.waits_for_move(spec) {
             return Err(CommandOutcome::refused("stale", why));
@@ -173,7 +220,8 @@ impl State {
         }
         let disks = new.iter().filter(|name| self.declared_disk(name).is_some()).count();
         if disks > 0 {
-            self.check_takes_disks(node, disks).map_err(|why| CommandOutcome::refused("stale", why))?;
+            self.check_takes_disks(node, disks)
+                .map_err(|why| CommandOutcome::refused("stale", why))?;
         }
         if self.volumes().count() + new.len() > volumes_max {
             return Err(CommandOutcome::refused("limit", self.too_many_volumes()));
@@ -197,20 +245,26 @@ impl State {
         self.event("volume.created", name, &format!("on {on}"));
     }
 
-    /// Gives up a volume at a user's request. If `used` is set, does so even if services use the volume. These services then restart with
-    /// an empty volume. See `given_up` for what happens to the data.
+    /// Gives up a volume at a user's request. If `used` is set, does so even if services use the
+    /// volume. These services then restart with an empty volume. See `given_up` for what happens to
+    /// the data.
     pub(super) fn volume_remove(&mut self, name: &str, used: bool) -> CommandOutcome {
         if self.renamed_to(name).is_some() {
             self.free_name(name);
             return CommandOutcome::Done;
         }
         let Some(number) = self.volume(name).map(|volume| volume.number) else {
-            return CommandOutcome::because(RefusalReason::NoVolume { volume: bounded(name, NAME_BYTES_MAX) });
+            return CommandOutcome::because(RefusalReason::NoVolume {
+                volume: bounded(name, NAME_BYTES_MAX),
+            });
         };
         let users: Vec<&str> = self.users_of_volume(name).collect();
         if !users.is_empty() && !used {
             let text = bounded(&users.join(", "), EVENT_TEXT_BYTES_MAX);
-            return CommandOutcome::because(RefusalReason::VolumeInUse { volume: name.to_owned(), services: text });
+            return CommandOutcome::because(RefusalReason::VolumeInUse {
+                volume: name.to_owned(),
+                services: text,
+            });
         }
         if let Err(refused) = self.give_up_volume(name) {
             return refused;
@@ -221,12 +275,15 @@ impl State {
         CommandOutcome::Done
     }
 
-    /// Names a node and says why it takes no tasks, like `n2, which is lost`. Callers use the text to end a sentence.
+    /// Names a node and says why it takes no tasks, like `n2, which is lost`. Callers use the text
+    /// to end a sentence.
     pub(crate) fn why_not_there(&self, node: NodeId) -> String {
         match self.nodes.get(&node) {
             None if self.origin.is_some() => "a node of the cluster before the restore".into(),
             None => "a node that was removed".into(),
-            Some(node) if self.is_leaving(node) => format!("{}, whose machine has ended", node.name),
+            Some(node) if self.is_leaving(node) => {
+                format!("{}, whose machine has ended", node.name)
+            }
             Some(node) => format!("{}, which is {}", node.name, node.state.as_str()),
         }
     }

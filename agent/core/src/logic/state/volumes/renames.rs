@@ -1,6 +1,8 @@
-//! `disco volume rename`. Only the record changes: the node finds the folder by the volume's number.
+//! `disco volume rename`. Only the record changes: the node finds the folder by the volume's
+//! number.
 //!
-//! The name changes in cluster.js at another moment. In between, a service that asks for the old name waits, because it would begin empty.
+//! The name changes in cluster.js at another moment. In between, a service that asks for the old
+//! name waits, because it would begin empty.
 
 use crate::logic::state::{State, apply::CommandOutcome, events::bounded};
 use disco_model::{
@@ -18,9 +20,16 @@ use disco_model::{
 const FORMER_NAMES_MAX: usize = 8;
 
 impl State {
-    pub(super) fn volume_rename(&mut self, name: &str, to: String, replace: bool) -> CommandOutcome {
+    pub(super) fn volume_rename(
+        &mut self,
+        name: &str,
+        to: String,
+        replace: bool,
+    ) -> CommandOutcome {
         let Some(mut record) = self.volume(name).cloned() else {
-            return CommandOutcome::because(RefusalReason::NoVolume { volume: bounded(name, NAME_BYTES_MAX) });
+            return CommandOutcome::because(RefusalReason::NoVolume {
+                volume: bounded(name, NAME_BYTES_MAX),
+            });
         };
         if let Some(why) = self.why_not_renamed(name, &to) {
             return CommandOutcome::refused("invalid", why);
@@ -33,15 +42,23 @@ impl State {
                 return refused;
             }
             self.leave_copies(other);
-            self.volumes.get_or_insert_default().given_up.entry(other).and_modify(|other| other.is_replaced = true);
+            self.volumes
+                .get_or_insert_default()
+                .given_up
+                .entry(other)
+                .and_modify(|other| other.is_replaced = true);
         }
-        let is_own = |copies: &Repository| copies.volume == record.number && copies.is_displaced.is_none();
-        let has_copies = self.repositories_of(record.number).any(|(_, copies)| is_own(copies) && copies.newest.is_some());
+        let is_own =
+            |copies: &Repository| copies.volume == record.number && copies.is_displaced.is_none();
+        let has_copies = self
+            .repositories_of(record.number)
+            .any(|(_, copies)| is_own(copies) && copies.newest.is_some());
         for copies in self.change_repositories() {
             if is_own(copies) {
                 copies.owner = Some(to.clone());
             } else if copies.volume == record.number {
-                (copies.volume, copies.is_displaced) = (copies.former.take().unwrap_or_default(), None);
+                (copies.volume, copies.is_displaced) =
+                    (copies.former.take().unwrap_or_default(), None);
             } else if copies.volume_name() == to {
                 copies.is_displaced = has_copies.then_some(true);
             }
@@ -62,9 +79,17 @@ impl State {
     fn why_not_renamed(&self, name: &str, to: &str) -> Option<String> {
         let project = ProjectName::of(name);
         let merges = || self.volumes.iter().flat_map(|volumes| volumes.merges.iter().flatten());
-        let is_arriving = |name: &str| self.given_up_volumes().any(|new| new.name == name && new.import.is_some() && !new.is_over);
-        let is_busy = |name: &&str| is_arriving(name) || merges().any(|merge| merge.from == *name || merge.into == *name);
-        let by_copy = format!("`disco volume backup {name}` and `disco volume restore {name} --as NAME` make a second volume");
+        let is_arriving = |name: &str| {
+            self.given_up_volumes()
+                .any(|new| new.name == name && new.import.is_some() && !new.is_over)
+        };
+        let is_busy = |name: &&str| {
+            is_arriving(name) || merges().any(|merge| merge.from == *name || merge.into == *name)
+        };
+        let by_copy = format!(
+            "`disco volume backup {name}` and `disco volume restore {name} --as NAME` make a \
+             second volume"
+        );
         Some(if name.starts_with('/') {
             format!("{name} is a bind mount: {by_copy}")
         } else if to == name {
@@ -72,36 +97,55 @@ impl State {
         } else if !project.owns(to) {
             format!("a volume stays in its project: {by_copy}")
         } else if to.starts_with('/') || !is_name(&project.short_name(to)) {
-            format!("a volume's name has 1 to {NAME_BYTES_MAX} letters, digits, - and _, not `{}`", bounded(to, NAME_BYTES_MAX))
+            format!(
+                "a volume's name has 1 to {NAME_BYTES_MAX} letters, digits, - and _, not `{}`",
+                bounded(to, NAME_BYTES_MAX)
+            )
         } else if self.disk_of(name).is_some() || self.declared_disk(to).is_some() {
             format!("a `disk` is tied to its name: {by_copy}")
         } else {
-            format!("data of volume {} is being moved or restored: try again afterwards", [name, to].into_iter().find(is_busy)?)
+            format!(
+                "data of volume {} is being moved or restored: try again afterwards",
+                [name, to].into_iter().find(is_busy)?
+            )
         })
     }
 
     /// The present name of the volume that had this name, if no other has it now.
     pub(crate) fn renamed_to(&self, name: &str) -> Option<&str> {
-        self.volume(name).is_none().then(|| self.volumes().find(|(_, volume)| volume.had_name(name)))?.map(|(now, _)| now)
+        self.volume(name)
+            .is_none()
+            .then(|| self.volumes().find(|(_, volume)| volume.had_name(name)))?
+            .map(|(now, _)| now)
     }
 
     /// Lets a new, empty volume have this name.
     pub(in crate::logic::state) fn free_name(&mut self, name: &str) {
         let all = self.volumes.iter_mut().flat_map(|volumes| volumes.by_name.values_mut());
-        all.filter_map(|volume| volume.former_names.as_mut()).for_each(|names| names.retain(|former| former != name));
+        all.filter_map(|volume| volume.former_names.as_mut())
+            .for_each(|names| names.retain(|former| former != name));
     }
 
     /// Why no task of this spec may be placed.
     pub(super) fn waits_for_rename(&self, spec: &ServiceSpec) -> Option<String> {
         let may_write = |task: &TaskRecord, volume: &VolumeRecord| {
             let is_ending = task.node == volume.node && !task.wanted && !task.seen.state.ended();
-            is_ending && self.spec_of(task).is_none_or(|spec| spec.data().any(|name| volume.had_name(name)))
+            is_ending
+                && self
+                    .spec_of(task)
+                    .is_none_or(|spec| spec.data().any(|name| volume.had_name(name)))
         };
         spec.data().find_map(|name| match self.volume(name) {
-            Some(volume) => (volume.former_names.is_some() && self.tasks.values().any(|task| may_write(task, volume)))
-                .then(|| format!("a task that has volume {name} under its former name has not ended yet")),
+            Some(volume) => (volume.former_names.is_some()
+                && self.tasks.values().any(|task| may_write(task, volume)))
+            .then(|| {
+                format!("a task that has volume {name} under its former name has not ended yet")
+            }),
             None => self.renamed_to(name).map(|to| {
-                format!("its volume {name} is now {to}: declare that name and apply, or run `disco volume rm {name}` to begin empty")
+                format!(
+                    "its volume {name} is now {to}: declare that name and apply, or run `disco \
+                     volume rm {name}` to begin empty"
+                )
             }),
         })
     }

@@ -1,6 +1,8 @@
-//! Which copies of volumes go: those that are older than `keep`, and the oldest ones on a node without room.
+//! Which copies of volumes go: those that are older than `keep`, and the oldest ones on a node
+//! without room.
 //!
-//! A copy first leaves the state's list, so that no restore can choose it. Then the leader prunes its repository.
+//! A copy first leaves the state's list, so that no restore can choose it. Then the leader prunes
+//! its repository.
 
 use crate::logic::state::{State, apply::CommandOutcome};
 use disco_model::{
@@ -36,24 +38,46 @@ impl State {
 
     /// The time of the volume's newest copy that was read back.
     pub(super) fn verified_ms(&self, volume: u64) -> Option<u64> {
-        let sound = self.repositories_of(volume).map(|(_, copies)| copies).filter(|copies| copies.damaged_ms.is_none());
-        sound.flat_map(|copies| copies.listed().map(|copy| copy.at_ms).filter(|at_ms| Some(*at_ms) <= copies.proved_ms)).max()
+        let sound = self
+            .repositories_of(volume)
+            .map(|(_, copies)| copies)
+            .filter(|copies| copies.damaged_ms.is_none());
+        sound
+            .flat_map(|copies| {
+                copies
+                    .listed()
+                    .map(|copy| copy.at_ms)
+                    .filter(|at_ms| Some(*at_ms) <= copies.proved_ms)
+            })
+            .max()
     }
 
     fn protected(&self, volume: u64) -> Protected {
         let all = || self.repositories_of(volume).map(|(_, copies)| copies);
         let newest = all().filter_map(Repository::at_ms).max();
-        let sound = all().filter(|copies| copies.damaged_ms.is_none()).filter_map(Repository::at_ms).max();
+        let sound =
+            all().filter(|copies| copies.damaged_ms.is_none()).filter_map(Repository::at_ms).max();
         let current = self.current_copy(volume).map(|(_, copy)| copy.at_ms);
         let unpacked = self.standby_of(volume).and_then(|standby| standby.snapshot.as_deref());
-        let unpacked = all().flat_map(Repository::listed).find(|copy| unpacked.is_some_and(|id| id.starts_with(&copy.snapshot())));
-        let own = [newest, sound, current, self.verified_ms(volume), unpacked.map(|copy| copy.at_ms)].into_iter().flatten();
-        Protected { named: own.chain(self.update_copy_times()).collect(), held_ms: self.held_copy(volume).map(|held| held.at_ms) }
+        let unpacked = all()
+            .flat_map(Repository::listed)
+            .find(|copy| unpacked.is_some_and(|id| id.starts_with(&copy.snapshot())));
+        let own =
+            [newest, sound, current, self.verified_ms(volume), unpacked.map(|copy| copy.at_ms)]
+                .into_iter()
+                .flatten();
+        Protected {
+            named: own.chain(self.update_copy_times()).collect(),
+            held_ms: self.held_copy(volume).map(|held| held.at_ms),
+        }
     }
 
-    /// The copies that may leave the repository, the oldest first. If its newest one is among them, the whole repository may.
+    /// The copies that may leave the repository, the oldest first. If its newest one is among them,
+    /// the whole repository may.
     fn unprotected(&self, number: u64, copies: &Repository) -> Vec<EarlierCopy> {
-        let is_moved = self.moving().is_some_and(|moving| moving.parts.iter().any(|part| part.repository == number));
+        let is_moved = self
+            .moving()
+            .is_some_and(|moving| moving.parts.iter().any(|part| part.repository == number));
         if copies.is_over || copies.origin.is_some() || is_moved || self.is_read(number) {
             return Vec::new();
         }
@@ -70,16 +94,31 @@ impl State {
     /// Called when the volume has got a copy, so a volume whose copies fail keeps what it has.
     pub(super) fn expire_copies(&mut self, volume: u64) {
         let numbers: Vec<u64> = self.repositories_of(volume).map(|(number, _)| number).collect();
-        let Some(name) = numbers.last().and_then(|number| self.repository(*number)).map(|copies| copies.volume_name().to_owned()) else {
+        let Some(name) = numbers
+            .last()
+            .and_then(|number| self.repository(*number))
+            .map(|copies| copies.volume_name().to_owned())
+        else {
             return;
         };
         let kept_ms = self.kept_ms(&name);
-        let gap_ms = self.backup_of(&name).every_ms.map_or(kept_ms, |every_ms| every_ms.saturating_mul(2).max(kept_ms / 4));
-        let times: BTreeSet<u64> = self.repositories_of(volume).flat_map(|(_, copies)| copies.listed()).map(|copy| copy.at_ms).collect();
+        let gap_ms = self
+            .backup_of(&name)
+            .every_ms
+            .map_or(kept_ms, |every_ms| every_ms.saturating_mul(2).max(kept_ms / 4));
+        let times: BTreeSet<u64> = self
+            .repositories_of(volume)
+            .flat_map(|(_, copies)| copies.listed())
+            .map(|copy| copy.at_ms)
+            .collect();
         // Pruning reads all copies, so frequent ones go in batches.
-        let [expired, overdue] = [kept_ms, kept_ms + (kept_ms / 16).min(DAY_MS)].map(|age_ms| newest_of_age(&times, age_ms, gap_ms));
+        let [expired, overdue] = [kept_ms, kept_ms + (kept_ms / 16).min(DAY_MS)]
+            .map(|age_ms| newest_of_age(&times, age_ms, gap_ms));
         for number in numbers {
-            let mut spare = self.repository(number).map(|copies| self.unprotected(number, copies)).unwrap_or_default();
+            let mut spare = self
+                .repository(number)
+                .map(|copies| self.unprotected(number, copies))
+                .unwrap_or_default();
             spare.retain(|copy| Some(copy.at_ms) <= expired);
             if spare.first().is_some_and(|copy| Some(copy.at_ms) <= overdue) {
                 self.unlist(number, &spare);
@@ -87,13 +126,15 @@ impl State {
         }
     }
 
-    /// The repository on this node with the oldest copy that may go for room, and the copies that go in one step.
+    /// The repository on this node with the oldest copy that may go for room, and the copies that
+    /// go in one step.
     pub(crate) fn spare_copies(&self, node: NodeId) -> Option<(u64, Vec<EarlierCopy>)> {
         // The newest copy of a displaced repository is the last one of its data.
         let there = self.repositories().filter(|(_, copies)| copies.node() == Some(node));
         let steps = there.filter_map(|(number, copies)| {
             let mut spare = self.unprotected(number, copies);
-            spare.retain(|copy| copies.is_displaced.is_none() || Some(copy.at_ms) != copies.at_ms());
+            spare
+                .retain(|copy| copies.is_displaced.is_none() || Some(copy.at_ms) != copies.at_ms());
             if copies.damaged_ms.is_none() {
                 spare.truncate((copies.earlier.len() / PART_FOR_ROOM).max(1));
             }
@@ -107,7 +148,10 @@ impl State {
         let Some((number, spare)) = self.spare_copies(node) else {
             return CommandOutcome::refused("stale", "no backup may be deleted".into());
         };
-        let name = self.repository(number).map(|copies| copies.volume_name().to_owned()).unwrap_or_default();
+        let name = self
+            .repository(number)
+            .map(|copies| copies.volume_name().to_owned())
+            .unwrap_or_default();
         let node = self.nodes.get(&node).map_or("", |node| &node.name);
         let newest = utc(spare[spare.len() - 1].at_ms);
         let text = format!("those up to {newest}, because the disk of {node} is short of room");
@@ -127,7 +171,8 @@ impl State {
     }
 
     pub(super) fn pruned(&mut self, number: u64, round: u64) -> CommandOutcome {
-        self.change_repository(number).and_then(|copies| copies.pruning.take_if(|pruning| pruning.round == round));
+        self.change_repository(number)
+            .and_then(|copies| copies.pruning.take_if(|pruning| pruning.round == round));
         CommandOutcome::Done
     }
 
@@ -136,7 +181,11 @@ impl State {
         let held_ms = self.held_copy(copies.volume).map(|held| held.at_ms);
         Retention {
             up_to: copies.pruning.and_then(|pruning| pruning.up_to).map(|copy| copy.snapshot()),
-            held: copies.listed().filter(|copy| Some(copy.at_ms) <= held_ms).last().map(|copy| copy.snapshot()),
+            held: copies
+                .listed()
+                .filter(|copy| Some(copy.at_ms) <= held_ms)
+                .last()
+                .map(|copy| copy.snapshot()),
             kept: copies.listed().map(|copy| copy.snapshot()).collect(),
         }
     }
@@ -145,12 +194,15 @@ impl State {
 /// `None`: only the data that no copy needs goes, such as that of a failed one.
 pub(super) fn ask_for_pruning(copies: &mut Repository, up_to: Option<EarlierCopy>) {
     let before = copies.pruning.unwrap_or_default();
-    copies.pruning =
-        Some(PruneState { round: before.round + 1, up_to: up_to.into_iter().chain(before.up_to).max_by_key(|copy| copy.at_ms) });
+    copies.pruning = Some(PruneState {
+        round: before.round + 1,
+        up_to: up_to.into_iter().chain(before.up_to).max_by_key(|copy| copy.at_ms),
+    });
 }
 
-/// The newest of these times that lies `age_ms` before the last one. A gap counts as at most `gap_ms`, so that neither a long time without
-/// copies nor a jump of the clock ends a whole history.
+/// The newest of these times that lies `age_ms` before the last one. A gap counts as at most
+/// `gap_ms`, so that neither a long time without copies nor a jump of the clock ends a whole
+/// history.
 fn newest_of_age(times: &BTreeSet<u64>, age_ms: u64, gap_ms: u64) -> Option<u64> {
     let mut age = 0;
     let (_, time) = times.iter().rev().zip(times.iter().rev().skip(1)).find(|(later, time)| {

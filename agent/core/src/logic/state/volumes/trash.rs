@@ -1,8 +1,9 @@
-//! Manages given-up volumes, which are volumes that a user has removed or replaced. The data of such a volume stays on its node for a week,
-//! so that the user can restore the volume.
+//! Manages given-up volumes, which are volumes that a user has removed or replaced. The data of
+//! such a volume stays on its node for a week, so that the user can restore the volume.
 //!
-//! An import uses the same records. The new volume gets its name only when all data has arrived, so services never see partial data. If
-//! an import is interrupted, its data is deleted like that of any given-up volume.
+//! An import uses the same records. The new volume gets its name only when all data has arrived, so
+//! services never see partial data. If an import is interrupted, its data is deleted like that of
+//! any given-up volume.
 
 use super::image_history::writers_until;
 use crate::logic::{
@@ -21,29 +22,50 @@ use disco_model::{
 };
 
 impl State {
-    pub(in crate::logic::state) fn change_volume(&mut self, change: VolumeChange) -> CommandOutcome {
+    pub(in crate::logic::state) fn change_volume(
+        &mut self,
+        change: VolumeChange,
+    ) -> CommandOutcome {
         let outcome = match change {
             VolumeChange::Remove { name, used } => self.volume_remove(&name, used),
-            VolumeChange::Restore { number, replace, import } => self.volume_restore(number, replace, import),
-            VolumeChange::Import { name, node, import, replace } => self.volume_import(name, node, import, replace),
-            VolumeChange::Delete { number, early } if self.allows(kinds::HISTORY) && self.repository(number).is_some() => {
+            VolumeChange::Restore { number, replace, import } => {
+                self.volume_restore(number, replace, import)
+            }
+            VolumeChange::Import { name, node, import, replace } => {
+                self.volume_import(name, node, import, replace)
+            }
+            VolumeChange::Delete { number, early }
+                if self.allows(kinds::HISTORY) && self.repository(number).is_some() =>
+            {
                 self.delete_repository(number, early)
             }
             VolumeChange::Delete { number, early } => self.volume_delete(number, early),
             VolumeChange::Forget(number) => self.volume_forget(number),
-            VolumeChange::Copy { name, node, is_planned } => self.volume_copy(&name, node, is_planned),
+            VolumeChange::Copy { name, node, is_planned } => {
+                self.volume_copy(&name, node, is_planned)
+            }
             VolumeChange::Copied { repository, copy } => self.volume_copied(repository, copy),
             VolumeChange::FromCopy { name, node, repository, import, at_ms } => {
                 self.volume_from_copy(name, node, repository, import, at_ms)
             }
             VolumeChange::Filled(number) => self.volume_filled(number),
-            VolumeChange::CopyFailed { repository, volume, why, is_full } => self.volume_copy_failed(repository, volume, why, is_full),
-            VolumeChange::Damaged { repository, volume, why, is_filled } => self.copies_damaged(repository, volume, why, is_filled),
+            VolumeChange::CopyFailed { repository, volume, why, is_full } => {
+                self.volume_copy_failed(repository, volume, why, is_full)
+            }
+            VolumeChange::Damaged { repository, volume, why, is_filled } => {
+                self.copies_damaged(repository, volume, why, is_filled)
+            }
             VolumeChange::Move { name, node } => self.volume_move(&name, node),
-            VolumeChange::Moved { repository, step, snapshot } => self.move_step_done(repository, step, snapshot),
-            VolumeChange::MoveFailed { repository, why, is_final } => self.move_failed(repository, &why, is_final),
+            VolumeChange::Moved { repository, step, snapshot } => {
+                self.move_step_done(repository, step, snapshot)
+            }
+            VolumeChange::MoveFailed { repository, why, is_final } => {
+                self.move_failed(repository, &why, is_final)
+            }
             VolumeChange::Zone { node, rule } => self.zone_set(node, rule),
-            VolumeChange::Lost { name, node, silent_ms } => self.volume_lost(&name, node, silent_ms),
+            VolumeChange::Lost { name, node, silent_ms } => {
+                self.volume_lost(&name, node, silent_ms)
+            }
             VolumeChange::Disk { number, turn, change } => self.change_disk(number, turn, change),
             VolumeChange::Located { operation, zone } => self.machine_located(operation, &zone),
             VolumeChange::Rename { name, to, replace } => self.volume_rename(&name, to, replace),
@@ -51,7 +73,9 @@ impl State {
             VolumeChange::Waited(ms) => self.waited(ms),
             VolumeChange::Accept(name) => self.accept_loss(&name),
             VolumeChange::Standby { name, node } => self.set_standby(&name, node),
-            VolumeChange::Unpacked { number, snapshot, problem } => self.standby_unpacked(number, snapshot, &problem),
+            VolumeChange::Unpacked { number, snapshot, problem } => {
+                self.standby_unpacked(number, snapshot, &problem)
+            }
         };
         self.check_losses();
         self.check_move();
@@ -66,11 +90,16 @@ impl State {
     }
 
     pub(super) fn given_up_volume(&self, number: u64) -> Result<&TrashedVolume, CommandOutcome> {
-        let volume = self.volumes.as_ref().and_then(|volumes| volumes.given_up.get(&number)).filter(|volume| !volume.is_over);
+        let volume = self
+            .volumes
+            .as_ref()
+            .and_then(|volumes| volumes.given_up.get(&number))
+            .filter(|volume| !volume.is_over);
         volume.ok_or_else(|| CommandOutcome::because(RefusalReason::NoGivenUpVolume { number }))
     }
 
-    /// Turns the volume `name` into a given-up volume. Stops all tasks that use the volume, because its data may be deleted.
+    /// Turns the volume `name` into a given-up volume. Stops all tasks that use the volume, because
+    /// its data may be deleted.
     ///
     /// # Errors
     /// There are too many given-up volumes.
@@ -78,7 +107,8 @@ impl State {
         let volumes_max = self.capacity().volumes;
         let since_ms = self.stamp_ms;
         let Some(volumes) = &mut self.volumes else { return Ok(()) };
-        // A name that begins with `/` is a folder that belongs to the node. Only its record is removed, and its data is not deleted.
+        // A name that begins with `/` is a folder that belongs to the node. Only its record is
+        // removed, and its data is not deleted.
         if !name.starts_with('/') && volumes.given_up.len() >= volumes_max {
             let remedy = "`disco volume rm NAME.NUMBER` deletes the data of one";
             return Err(CommandOutcome::refused(
@@ -86,7 +116,8 @@ impl State {
                 format!("the data of {volumes_max} volumes in the trash is still there: {remedy}"),
             ));
         }
-        // In a restored cluster, a volume may still be on a node of the old cluster. Then there is no data to keep.
+        // In a restored cluster, a volume may still be on a node of the old cluster. Then there is
+        // no data to keep.
         if let Some(record) = volumes.by_name.remove(name)
             && !name.starts_with('/')
             && (self.nodes.contains_key(&record.node) || volumes.disks.contains_key(&record.number))
@@ -100,14 +131,23 @@ impl State {
 
     pub(super) fn stop_users_of(&mut self, name: &str) {
         for task in self.tasks.values_mut() {
-            let spec = self.services.get(&task.service).and_then(|service| service.specs.get(&task.version));
+            let spec = self
+                .services
+                .get(&task.service)
+                .and_then(|service| service.specs.get(&task.version));
             task.wanted &= !spec.is_some_and(|spec| spec.data().any(|data| data == name));
         }
         self.update_service_health();
     }
 
-    /// Restores a given-up volume. If another volume has the same name, `replace` must be set, and that other volume is given up.
-    pub(super) fn volume_restore(&mut self, number: u64, replace: bool, import: Option<u64>) -> CommandOutcome {
+    /// Restores a given-up volume. If another volume has the same name, `replace` must be set, and
+    /// that other volume is given up.
+    pub(super) fn volume_restore(
+        &mut self,
+        number: u64,
+        replace: bool,
+        import: Option<u64>,
+    ) -> CommandOutcome {
         let volume = match self.given_up_volume(number) {
             Ok(volume) => volume.clone(),
             Err(refused) => return refused,
@@ -115,19 +155,35 @@ impl State {
         let TrashedVolume { name, mut record, .. } = volume;
         // A person who chooses this data has seen what it lacks.
         record.dropped.take_if(|_| import.is_none());
-        if volume.import != import || self.moving().is_some_and(|moving| moving.parts.iter().any(|part| part.new == number)) {
-            return CommandOutcome::refused("stale", format!("the import of volume {name} has not ended: import it again"));
+        if volume.import != import
+            || self
+                .moving()
+                .is_some_and(|moving| moving.parts.iter().any(|part| part.new == number))
+        {
+            return CommandOutcome::refused(
+                "stale",
+                format!("the import of volume {name} has not ended: import it again"),
+            );
         }
         match self.nodes.get(&record.node) {
             Some(node) if !self.is_leaving(node) => {}
             _ if self.disk(number).is_some() => {}
-            _ => return CommandOutcome::refused("stale", format!("the node of volume {name} leaves the cluster")),
+            _ => {
+                return CommandOutcome::refused(
+                    "stale",
+                    format!("the node of volume {name} leaves the cluster"),
+                );
+            }
         }
         if self.declared_disk(&name).is_some() && self.disk(number).is_none() {
-            let remedy = "remove `disk` and the volume's services from cluster.js, apply, and restore again";
+            let remedy =
+                "remove `disk` and the volume's services from cluster.js, apply, and restore again";
             return CommandOutcome::refused(
                 "invalid",
-                format!("this data of volume {name} is on a node, but the volume now has a `disk`: {remedy}"),
+                format!(
+                    "this data of volume {name} is on a node, but the volume now has a `disk`: \
+                     {remedy}"
+                ),
             );
         }
         let present = self.volume(&name).map(|present| present.number);
@@ -136,10 +192,16 @@ impl State {
         if let Some(present) = self.volume(&name).filter(|_| import.is_some()) {
             record.writers = writers_until(present, restored_ms.unwrap_or(u64::MAX));
         }
-        record.former_names = self.volume(&name).and_then(|present| present.former_names.clone()).or(record.former_names);
+        record.former_names = self
+            .volume(&name)
+            .and_then(|present| present.former_names.clone())
+            .or(record.former_names);
         if present.is_some() {
             if !replace {
-                return CommandOutcome::refused("taken", format!("there is another volume {name}, which would go into the trash"));
+                return CommandOutcome::refused(
+                    "taken",
+                    format!("there is another volume {name}, which would go into the trash"),
+                );
             }
             if let Err(refused) = self.give_up_volume(&name) {
                 return refused;
@@ -155,8 +217,10 @@ impl State {
         self.gather_copies(&name, restored_ms);
         self.resume_returns(&name);
         self.return_with_data(&name);
-        // The newest copy has the data that was just given up. If no node takes a copy now, the plan asks later.
-        let is_outdated = self.current_copy(number).is_none() && self.repositories_of(number).any(|(_, copies)| copies.former.is_some());
+        // The newest copy has the data that was just given up. If no node takes a copy now, the
+        // plan asks later.
+        let is_outdated = self.current_copy(number).is_none()
+            && self.repositories_of(number).any(|(_, copies)| copies.former.is_some());
         if import.is_none() && is_outdated && self.backup_of(&name).every_ms.is_some() {
             self.volume_copy(&name, None, true);
         }
@@ -165,28 +229,46 @@ impl State {
     }
 
     /// Prepares a volume whose data will arrive at `node`.
-    fn volume_import(&mut self, name: String, node: NodeId, import: u64, replace: bool) -> CommandOutcome {
+    fn volume_import(
+        &mut self,
+        name: String,
+        node: NodeId,
+        import: u64,
+        replace: bool,
+    ) -> CommandOutcome {
         if self.volume(&name).is_some() && !replace {
             let name = bounded(&name, NAME_BYTES_MAX);
-            return CommandOutcome::because(RefusalReason::VolumeExists { volume: name.to_owned() });
+            return CommandOutcome::because(RefusalReason::VolumeExists {
+                volume: name.to_owned(),
+            });
         }
         self.new_volume(name, node, import).map_or_else(|refused| refused, |_| CommandOutcome::Done)
     }
 
     /// Records a volume that has no data and no name yet.
-    pub(super) fn new_volume(&mut self, name: String, node: NodeId, import: u64) -> Result<&mut TrashedVolume, CommandOutcome> {
+    pub(super) fn new_volume(
+        &mut self,
+        name: String,
+        node: NodeId,
+        import: u64,
+    ) -> Result<&mut TrashedVolume, CommandOutcome> {
         let volumes_max = self.capacity().volumes;
         let project = ProjectName::of(&name);
-        if !is_name(&project.short_name(&name)) || (name.starts_with('/') && self.allows(kinds::HISTORY)) {
+        if !is_name(&project.short_name(&name))
+            || (name.starts_with('/') && self.allows(kinds::HISTORY))
+        {
             let name = bounded(&name, NAME_BYTES_MAX);
-            let why = format!("a volume's name has 1 to {NAME_BYTES_MAX} letters, digits, - and _, not `{name}`");
+            let why = format!(
+                "a volume's name has 1 to {NAME_BYTES_MAX} letters, digits, - and _, not `{name}`"
+            );
             return Err(CommandOutcome::refused("invalid", why));
         }
         if !self.nodes.get(&node).is_some_and(|node| self.takes_tasks(node)) {
             return Err(CommandOutcome::refused("stale", format!("node {node} takes no tasks")));
         }
         if self.declared_disk(&name).is_some() {
-            self.check_takes_disks(node, 1).map_err(|why| CommandOutcome::refused("invalid", why))?;
+            self.check_takes_disks(node, 1)
+                .map_err(|why| CommandOutcome::refused("invalid", why))?;
         }
         self.open_project(&project)?;
         let since_ms = self.stamp_ms;
@@ -199,21 +281,28 @@ impl State {
         let number = volumes.last;
         self.add_disk(&name, number, node);
         let record = VolumeRecord { is_filled, ..VolumeRecord::new(node, since_ms, number) };
-        let volume = TrashedVolume { import: Some(import), ..TrashedVolume::new(name, record, since_ms) };
+        let volume =
+            TrashedVolume { import: Some(import), ..TrashedVolume::new(name, record, since_ms) };
         Ok(self.volumes.get_or_insert_default().given_up.entry(number).or_insert(volume))
     }
 
-    /// Marks a given-up volume for deletion. From now on the volume cannot be restored, and the leader tells the node to delete the data.
-    /// `early` is true if a user asked for the deletion before the retention time has passed.
+    /// Marks a given-up volume for deletion. From now on the volume cannot be restored, and the
+    /// leader tells the node to delete the data. `early` is true if a user asked for the deletion
+    /// before the retention time has passed.
     fn volume_delete(&mut self, number: u64, early: bool) -> CommandOutcome {
         match self.given_up_volume(number) {
             Ok(volume) if !early && volume.deleted_ms().is_none_or(|at| self.stamp_ms < at) => {
-                return CommandOutcome::refused("stale", format!("the data of volume {} must stay for some more time", volume.name));
+                return CommandOutcome::refused(
+                    "stale",
+                    format!("the data of volume {} must stay for some more time", volume.name),
+                );
             }
             Ok(_) => {}
             Err(refused) => return refused,
         }
-        if let Some(volume) = self.volumes.as_mut().and_then(|volumes| volumes.given_up.get_mut(&number)) {
+        if let Some(volume) =
+            self.volumes.as_mut().and_then(|volumes| volumes.given_up.get_mut(&number))
+        {
             volume.is_over = true;
         }
         self.forget_dropped_writes(|_, dropped| early && dropped.volume == number);
@@ -238,18 +327,23 @@ impl State {
         CommandOutcome::Done
     }
 
-    /// Forgets all given-up volumes and copies on a removed node, because their data is lost with the node.
+    /// Forgets all given-up volumes and copies on a removed node, because their data is lost with
+    /// the node.
     pub(in crate::logic::state) fn forget_given_up_on(&mut self, node: NodeId) {
         self.end_copies_on(node);
         let Some(volumes) = &mut self.volumes else { return };
         volumes.repositories.retain(|_, repository| repository.node() != Some(node));
         volumes.zones.remove(&node);
-        let is_gone = |number: &u64, volume: &mut TrashedVolume| volume.record.node == node && !volumes.disks.contains_key(number);
+        let is_gone = |number: &u64, volume: &mut TrashedVolume| {
+            volume.record.node == node && !volumes.disks.contains_key(number)
+        };
         let gone: Vec<(u64, TrashedVolume)> = volumes.given_up.extract_if(.., is_gone).collect();
-        // A disk outlives the node, so its record stays until the provider has deleted it. But no data can arrive any more.
+        // A disk outlives the node, so its record stays until the provider has deleted it. But no
+        // data can arrive any more.
         let with_disks = volumes.given_up.values_mut().filter(|volume| volume.record.node == node);
         with_disks.for_each(|volume| volume.is_over |= volume.import.is_some());
-        // Keep the copies of these volumes on other nodes: those copies are now all that is left of the data.
+        // Keep the copies of these volumes on other nodes: those copies are now all that is left of
+        // the data.
         if !gone.is_empty() {
             let names: Vec<&str> = gone.iter().map(|(_, volume)| volume.name.as_str()).collect();
             let names = bounded(&names.join(", "), EVENT_TEXT_BYTES_MAX);

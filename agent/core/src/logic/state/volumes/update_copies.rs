@@ -1,7 +1,8 @@
 //! Copies a volume before a new image starts on it. The old version runs on meanwhile.
 //!
-//! `disco plan` says what will happen, and the update keeps its word: if a copy was promised and fails, the update stops. Where no copy is
-//! possible or likely, the plan says so and the update goes on, because it may be the repair that the service needs.
+//! `disco plan` says what will happen, and the update keeps its word: if a copy was promised and
+//! fails, the update stops. Where no copy is possible or likely, the plan says so and the update
+//! goes on, because it may be the repair that the service needs.
 
 use crate::logic::{kinds, state::State};
 use disco_model::{
@@ -26,7 +27,8 @@ pub(crate) enum UpdateCopyPlan {
     Promised,
     /// Its first copy is tried. Only its node knows whether that is large.
     First,
-    /// A copy is tried, but the update does not depend on it: the last one has failed, or no older version could run instead.
+    /// A copy is tried, but the update does not depend on it: the last one has failed, or no older
+    /// version could run instead.
     Tried,
     Off,
     NoPlace,
@@ -36,14 +38,19 @@ pub(crate) enum UpdateCopyPlan {
 }
 
 impl State {
-    /// The volumes with data that the service would write with another image than before. `options` are those that will be in force.
+    /// The volumes with data that the service would write with another image than before. `options`
+    /// are those that will be in force.
     pub(crate) fn prospects<'a>(
         &self,
         name: &str,
         spec: &'a ServiceSpec,
         options: Option<&BackupOptions>,
     ) -> Vec<(&'a str, UpdateCopyPlan)> {
-        let Some(container) = spec.container.as_ref().filter(|_| self.allows(kinds::UPDATE_COPIES) && single_of(name).is_none()) else {
+        let Some(container) = spec
+            .container
+            .as_ref()
+            .filter(|_| self.allows(kinds::UPDATE_COPIES) && single_of(name).is_none())
+        else {
             return Vec::new();
         };
         let service = self.services.get(name);
@@ -52,78 +59,128 @@ impl State {
             Some(_) => old.specs.get(&old.last_completed?),
             None => Some(old.spec()),
         });
-        let is_known = |volume| ran.is_some_and(|old| has_image(old, &container.image) && old.written().contains(volume));
-        let may_stop = service.is_some_and(|old| old.roll == Rollout::Done || old.last_completed.is_some()) && spec.schedule.is_none();
+        let is_known = |volume| {
+            ran.is_some_and(|old| {
+                has_image(old, &container.image) && old.written().contains(volume)
+            })
+        };
+        let may_stop = service
+            .is_some_and(|old| old.roll == Rollout::Done || old.last_completed.is_some())
+            && spec.schedule.is_none();
         let prospect = |volume: &'a str| match self.prospect(volume, options)? {
             UpdateCopyPlan::Promised if !may_stop => Some((volume, UpdateCopyPlan::Tried)),
             prospect => Some((volume, prospect)),
         };
-        spec.written().into_iter().filter(|volume| !is_known(*volume)).filter_map(prospect).collect()
+        spec.written()
+            .into_iter()
+            .filter(|volume| !is_known(*volume))
+            .filter_map(prospect)
+            .collect()
     }
 
     fn prospect(&self, name: &str, options: Option<&BackupOptions>) -> Option<UpdateCopyPlan> {
         let volume = self.volume(name).filter(|volume| volume.is_filled == Some(true))?;
-        if options.map_or(VolumeBackupOptions::usual(name), |options| options.of(name)).every_ms.is_none() {
+        if options
+            .map_or(VolumeBackupOptions::usual(name), |options| options.of(name))
+            .every_ms
+            .is_none()
+        {
             return Some(UpdateCopyPlan::Off);
         }
         if !self.is_present(volume.node) || !self.is_usable(volume.number) {
             return Some(UpdateCopyPlan::NodeAway);
         }
-        let keeper = self.keeper_with(options, volume).filter(|keeper| self.has_repository_for(volume, keeper));
+        let keeper = self
+            .keeper_with(options, volume)
+            .filter(|keeper| self.has_repository_for(volume, keeper));
         let Some(keeper) = keeper else { return Some(UpdateCopyPlan::NoPlace) };
         let open = self.open_repository(volume, &keeper).and_then(|number| self.repository(number));
         let is_whole = open.is_none_or(|copies| copies.newest.is_none());
-        let copies = self.repositories_of(volume.number).filter_map(|(_, copies)| copies.newest.as_ref());
+        let copies =
+            self.repositories_of(volume.number).filter_map(|(_, copies)| copies.newest.as_ref());
         Some(match copies.max_by_key(|copy| copy.at_ms) {
             // A person has begun this first copy, so it has no limit.
-            None if open.is_some_and(|copies| copies.is_due && !copies.is_planned) => UpdateCopyPlan::Large,
+            None if open.is_some_and(|copies| copies.is_due && !copies.is_planned) => {
+                UpdateCopyPlan::Large
+            }
             None => UpdateCopyPlan::First,
             Some(copy) if is_whole && copy.bytes > COPY_UNASKED_BYTES_MAX => UpdateCopyPlan::Large,
-            Some(_) if self.last_tried(volume).is_some_and(|last| last.failures > 0) => UpdateCopyPlan::Tried,
+            Some(_) if self.last_tried(volume).is_some_and(|last| last.failures > 0) => {
+                UpdateCopyPlan::Tried
+            }
             Some(_) => UpdateCopyPlan::Promised,
         })
     }
 
-    /// Called before the service gets this spec. Asks for the copies, and returns the next value of `ServiceRecord::update_copies`.
-    pub(in crate::logic::state) fn copy_before(&mut self, name: &str, spec: &ServiceSpec) -> Option<Vec<UpdateCopy>> {
+    /// Called before the service gets this spec. Asks for the copies, and returns the next value of
+    /// `ServiceRecord::update_copies`.
+    pub(in crate::logic::state) fn copy_before(
+        &mut self,
+        name: &str,
+        spec: &ServiceSpec,
+    ) -> Option<Vec<UpdateCopy>> {
         let old = self.services.get(name);
         let before = old.map(|old| old.copies().0.to_vec()).unwrap_or_default();
         let is_unfinished = old.is_some_and(|old| old.roll != Rollout::Done);
         let last_image = old.and_then(|old| old.specs[&old.rollback_target()?].container.as_ref());
         let goes_back = last_image.is_some_and(|last| has_image(spec, &last.image));
-        let is_used = |copy: &&UpdateCopy| is_unfinished && spec.data().any(|volume| volume == copy.volume);
+        let is_used =
+            |copy: &&UpdateCopy| is_unfinished && spec.data().any(|volume| volume == copy.volume);
         let mut copies: Vec<UpdateCopy> = before.iter().filter(is_used).cloned().collect();
         copies.iter_mut().for_each(|copy| copy.is_promised &= copy.is_awaited());
         for (volume, prospect) in self.prospects(name, spec, self.backups_of(name)) {
-            if matches!(prospect, UpdateCopyPlan::Promised | UpdateCopyPlan::First | UpdateCopyPlan::Tried) {
+            if matches!(
+                prospect,
+                UpdateCopyPlan::Promised | UpdateCopyPlan::First | UpdateCopyPlan::Tried
+            ) {
                 self.volume_copy(volume, None, true);
-                let earlier = before.iter().find(|copy| copy.volume == volume).and_then(|copy| match is_unfinished {
-                    true => copy.earlier.or(copy.copy),
-                    false => copy.copy.filter(|_| goes_back),
+                let earlier = before.iter().find(|copy| copy.volume == volume).and_then(|copy| {
+                    match is_unfinished {
+                        true => copy.earlier.or(copy.copy),
+                        false => copy.copy.filter(|_| goes_back),
+                    }
                 });
                 let step = UpdateCopyStep::Asked(self.stamp_ms);
                 let is_promised = prospect == UpdateCopyPlan::Promised;
                 copies.retain(|copy| copy.volume != volume);
-                copies.push(UpdateCopy { volume: volume.to_owned(), step, is_promised, copy: None, earlier });
+                copies.push(UpdateCopy {
+                    volume: volume.to_owned(),
+                    step,
+                    is_promised,
+                    copy: None,
+                    earlier,
+                });
             }
         }
         (!copies.is_empty()).then_some(copies)
     }
 
-    /// Called when a person restarts the service. If a failed copy has stopped its update, this is the next attempt.
+    /// Called when a person restarts the service. If a failed copy has stopped its update, this is
+    /// the next attempt.
     pub(in crate::logic::state) fn copy_again(&mut self, name: &str) {
-        let Some(spec) = self.services.get(name).filter(|old| old.copies().broken_promise().is_some()).map(|old| old.spec().clone()) else {
+        let Some(spec) = self
+            .services
+            .get(name)
+            .filter(|old| old.copies().broken_promise().is_some())
+            .map(|old| old.spec().clone())
+        else {
             return;
         };
         let copies = self.copy_before(name, &spec);
         self.services.entry(name.to_owned()).and_modify(|service| service.update_copies = copies);
     }
 
-    /// Called when a volume has got other data. A return to the version that worked may have stopped because of the old data.
+    /// Called when a volume has got other data. A return to the version that worked may have
+    /// stopped because of the old data.
     pub(super) fn resume_returns(&mut self, volume: &str) {
         let may = self.allows(kinds::UPDATE_COPIES);
-        for service in self.services.values_mut().filter(|service| may && matches!(service.roll, Rollout::Stopped(_))) {
-            let has_worked = service.last_completed.and_then(|version| service.specs.get(&version)) == Some(service.spec());
+        for service in self
+            .services
+            .values_mut()
+            .filter(|service| may && matches!(service.roll, Rollout::Stopped(_)))
+        {
+            let has_worked = service.last_completed.and_then(|version| service.specs.get(&version))
+                == Some(service.spec());
             if has_worked && service.spec().data().any(|used| used == volume) {
                 (service.roll, service.update_copies) = (Rollout::InProgress, None);
             }
@@ -138,8 +195,16 @@ impl State {
 
     /// Ends the waits for copies that were made or will not come.
     pub(in crate::logic::state) fn check_update_copies(&mut self) {
-        let waiting = self.services.values().filter(|service| service.copies().0.iter().any(UpdateCopy::is_awaited));
-        let news = waiting.map(|service| (service.name.clone(), service.copies().0.iter().map(|copy| self.advanced(copy)).collect()));
+        let waiting = self
+            .services
+            .values()
+            .filter(|service| service.copies().0.iter().any(UpdateCopy::is_awaited));
+        let news = waiting.map(|service| {
+            (
+                service.name.clone(),
+                service.copies().0.iter().map(|copy| self.advanced(copy)).collect(),
+            )
+        });
         for (name, copies) in news.collect::<Vec<_>>() {
             self.services.entry(name).and_modify(|service| service.update_copies = Some(copies));
         }
@@ -149,14 +214,22 @@ impl State {
         let at = |step| UpdateCopy { step, ..update.clone() };
         let UpdateCopyStep::Asked(asked_ms) = update.step else { return update.clone() };
         // `backup: false` is the way out for a person who will not wait.
-        let Some(volume) = self.volume(&update.volume).filter(|_| self.backup_of(&update.volume).every_ms.is_some()) else {
+        let Some(volume) = self
+            .volume(&update.volume)
+            .filter(|_| self.backup_of(&update.volume).every_ms.is_some())
+        else {
             return at(UpdateCopyStep::Over);
         };
-        if let Some((_, copy)) = self.current_copy(volume.number).filter(|(_, copy)| copy.at_ms >= asked_ms) {
+        if let Some((_, copy)) =
+            self.current_copy(volume.number).filter(|(_, copy)| copy.at_ms >= asked_ms)
+        {
             return UpdateCopy { copy: EarlierCopy::of(copy), ..at(UpdateCopyStep::Over) };
         }
         let last = self.last_tried(volume);
-        let away = [Some(volume.node), last.and_then(Repository::node)].into_iter().flatten().find(|node| !self.is_present(*node));
+        let away = [Some(volume.node), last.and_then(Repository::node)]
+            .into_iter()
+            .flatten()
+            .find(|node| !self.is_present(*node));
         at(UpdateCopyStep::Failed(match (away, last) {
             (Some(node), _) => format!("the copy needs {}", self.why_not_there(node)),
             (_, Some(last)) if last.is_due => return update.clone(),
@@ -167,5 +240,7 @@ impl State {
 }
 
 fn has_image(spec: &ServiceSpec, image: &Image) -> bool {
-    spec.container.as_ref().is_some_and(|own| own.image.digest == image.digest && (image.digest.is_some() || own.image.name == image.name))
+    spec.container.as_ref().is_some_and(|own| {
+        own.image.digest == image.digest && (image.digest.is_some() || own.image.name == image.name)
+    })
 }

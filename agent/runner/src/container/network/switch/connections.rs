@@ -1,4 +1,5 @@
-//! Reads and deletes the connections that the kernel tracks in this thread's network (linux/netfilter/nfnetlink_conntrack.h).
+//! Reads and deletes the connections that the kernel tracks in this thread's network
+//! (linux/netfilter/nfnetlink_conntrack.h).
 
 use super::{super::tables::PortMapping, policy::TrackedConnection};
 use crate::container::netlink::{
@@ -27,7 +28,8 @@ const ESTABLISHED: u8 = 3;
 const LAST_ACK: u8 = 6;
 
 pub(super) struct Connection {
-    /// The own and the other end, as the caller's socket has them and as the target's socket has them.
+    /// The own and the other end, as the caller's socket has them and as the target's socket has
+    /// them.
     pub ends: [(SocketAddr, SocketAddr); 2],
     pub mark: u32,
     tcp_state: Option<u8>,
@@ -43,8 +45,11 @@ impl Connection {
             let port = find(tuple, &[2, 2 + end]).and_then(<[u8]>::first_chunk);
             Some(SocketAddr::new(ip, port.map_or(0, |port| u16::from_be_bytes(*port))))
         };
-        let ends = |way| find(attributes, &[way]).and_then(|tuple| end(tuple, 0).zip(end(tuple, 1)));
-        let mark = find(attributes, &[MARK]).and_then(<[u8]>::first_chunk).map_or(0, |mark| u32::from_be_bytes(*mark));
+        let ends =
+            |way| find(attributes, &[way]).and_then(|tuple| end(tuple, 0).zip(end(tuple, 1)));
+        let mark = find(attributes, &[MARK])
+            .and_then(<[u8]>::first_chunk)
+            .map_or(0, |mark| u32::from_be_bytes(*mark));
         Some(Connection {
             ends: [ends(ORIGINAL)?, ends(REPLY)?],
             mark,
@@ -68,9 +73,16 @@ impl Connection {
 
     /// `None` for IPv6.
     pub(super) fn call(&self) -> Option<TrackedConnection> {
-        let address = |end: SocketAddr| if let IpAddr::V4(ip) = end.ip() { Some(Ipv4Address::from(ip)) } else { None };
+        let address = |end: SocketAddr| {
+            if let IpAddr::V4(ip) = end.ip() { Some(Ipv4Address::from(ip)) } else { None }
+        };
         let [(caller, asked), (target, _)] = self.ends;
-        Some(TrackedConnection { caller: address(caller)?, asked: address(asked)?, target: address(target)?, can_move: self.can_move() })
+        Some(TrackedConnection {
+            caller: address(caller)?,
+            asked: address(asked)?,
+            target: address(target)?,
+            can_move: self.can_move(),
+        })
     }
 }
 
@@ -87,8 +99,12 @@ pub(super) fn forget(mut is_meant: impl FnMut(&Connection) -> bool) -> io::Resul
     socket::each(NETFILTER, Message::new(GET, 0, Attributes::after(&[0; 4])), |answer| {
         let (header, attributes) = answer.split_at(4);
         if Connection::read(attributes).is_some_and(|connection| is_meant(&connection)) {
-            let named = |tuple| Attributes::after(&[header[0], 0, 0, 0]).nest(ORIGINAL, Attributes::after(tuple));
-            deletions.extend(find(attributes, &[ORIGINAL]).map(|tuple| Message::new(DELETE, 0, named(tuple))));
+            let named = |tuple| {
+                Attributes::after(&[header[0], 0, 0, 0]).nest(ORIGINAL, Attributes::after(tuple))
+            };
+            deletions.extend(
+                find(attributes, &[ORIGINAL]).map(|tuple| Message::new(DELETE, 0, named(tuple))),
+            );
         }
     })?;
     for some in deletions.chunks(64) {
@@ -98,14 +114,20 @@ pub(super) fn forget(mut is_meant: impl FnMut(&Connection) -> bool) -> io::Resul
     Ok(())
 }
 
-/// Lets the connections to these ports choose their way anew, as far as they can. `is_own`: whether an address is one of this network.
-pub(super) fn forget_movable(doors: &[&PortMapping], is_own: impl Fn(IpAddr) -> bool) -> io::Result<()> {
+/// Lets the connections to these ports choose their way anew, as far as they can. `is_own`: whether
+/// an address is one of this network.
+pub(super) fn forget_movable(
+    doors: &[&PortMapping],
+    is_own: impl Fn(IpAddr) -> bool,
+) -> io::Result<()> {
     if doors.is_empty() {
         return Ok(());
     }
     forget(|connection| {
         let asked = connection.ends[0].1;
-        let is_for = |door: &&PortMapping| door.port == asked.port() && door.udp == connection.tcp_state.is_none();
+        let is_for = |door: &&PortMapping| {
+            door.port == asked.port() && door.udp == connection.tcp_state.is_none()
+        };
         connection.can_move() && doors.iter().any(is_for) && is_own(asked.ip())
     })
 }

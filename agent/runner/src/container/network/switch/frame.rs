@@ -1,4 +1,5 @@
-//! The switch's namespace with its interfaces: made once, found again by the next runner, and removed when the node no longer needs it.
+//! The switch's namespace with its interfaces: made once, found again by the next runner, and
+//! removed when the node no longer needs it.
 
 use super::{
     super::{
@@ -32,7 +33,8 @@ use std::{
     path::{Path, PathBuf},
 };
 
-/// A bind mount in this folder keeps the namespace while no runner runs. In the runner's own folder, it would hinder `cp` and `rm`.
+/// A bind mount in this folder keeps the namespace while no runner runs. In the runner's own
+/// folder, it would hinder `cp` and `rm`.
 const MOUNTS: &str = "/run/disco-switches";
 /// The name of the record in the runner's folder.
 const RECORD: &str = "switch";
@@ -42,10 +44,12 @@ const HARDWARE: [u8; 6] = [2, 0xd1, 0x5c, 1, 0, 1];
 const MTU_MIN_6: u16 = 1280;
 /// How many packets may wait for `discod links`.
 const WAITING_MAX: u32 = 8192;
-/// The kernel's table of connections gets one place for this much memory. A place in use takes about 300 bytes.
+/// The kernel's table of connections gets one place for this much memory. A place in use takes
+/// about 300 bytes.
 const BYTES_PER_CONNECTION: u64 = 8 * 1024;
 
-/// A new namespace may inherit the machine's settings, so each one that matters is set, for all interfaces.
+/// A new namespace may inherit the machine's settings, so each one that matters is set, for all
+/// interfaces.
 const OF_INTERFACES: [(&str, &str); 8] = [
     ("forwarding", "1"),
     ("send_redirects", "0"),
@@ -56,7 +60,8 @@ const OF_INTERFACES: [(&str, &str); 8] = [
     ("arp_announce", "2"),
     // For the name server's address.
     ("route_localnet", "1"),
-    // The TUN device is down while `discod links` restarts. Its packets must not take the way out then.
+    // The TUN device is down while `discod links` restarts. Its packets must not take the way out
+    // then.
     ("ignore_routes_with_linkdown", "0"),
 ];
 const SETTINGS: [(&str, &str); 7] = [
@@ -65,7 +70,8 @@ const SETTINGS: [(&str, &str); 7] = [
     ("ipv4/ip_local_port_range", "1024 65535"),
     ("ipv4/tcp_tw_reuse", "1"),
     ("netfilter/nf_conntrack_tcp_be_liberal", "1"),
-    // An idle or half-closed connection must not lose its way. Those of ended tasks are deleted by `connections`.
+    // An idle or half-closed connection must not lose its way. Those of ended tasks are deleted by
+    // `connections`.
     ("netfilter/nf_conntrack_tcp_timeout_established", "1728000"),
     ("netfilter/nf_conntrack_tcp_timeout_close_wait", "432000"),
     ("netfilter/nf_conntrack_tcp_timeout_fin_wait", "432000"),
@@ -75,7 +81,8 @@ const SETTINGS: [(&str, &str); 7] = [
 struct Record {
     #[n(0)]
     id: u64,
-    /// The inode of the runner's folder. A copy of that folder must not touch the original's switch.
+    /// The inode of the runner's folder. A copy of that folder must not touch the original's
+    /// switch.
     #[n(1)]
     folder: u64,
     #[n(2)]
@@ -133,21 +140,36 @@ impl SwitchNamespace {
         inside(&network, || Ok(())).ok().map(|()| SwitchNamespace { network, record })
     }
 
-    /// Makes a switch that lets no container call another yet. `host`: the node's address on its machine.
-    pub(super) fn make(folder: &Path, own: Ipv4Address, host: IpAddr) -> io::Result<SwitchNamespace> {
+    /// Makes a switch that lets no container call another yet. `host`: the node's address on its
+    /// machine.
+    pub(super) fn make(
+        folder: &Path,
+        own: Ipv4Address,
+        host: IpAddr,
+    ) -> io::Result<SwitchNamespace> {
         remove(folder);
-        let network = on_own_thread(|| syscall::new_network_namespace().and_then(|()| File::open("/proc/thread-self/ns/net")))?;
+        let network = on_own_thread(|| {
+            syscall::new_network_namespace().and_then(|()| File::open("/proc/thread-self/ns/net"))
+        })?;
         let id = RandomState::new().hash_one(folder);
         let [first, second, ..] = own.ip().octets();
         let numbers = BLOCKS.end as u16..=u16::MAX;
         // Begin anywhere, so that a new switch does not meet rules that a killed node has left.
         let numbers = numbers.clone().cycle().skip(id as usize % numbers.len()).take(numbers.len());
-        let link =
-            HostInterface::connect(&network, [first, second], numbers, host).map_err(|error| io::Error::other(String::from(error)))?;
+        let link = HostInterface::connect(&network, [first, second], numbers, host)
+            .map_err(|error| io::Error::other(String::from(error)))?;
         let has_tun = inside(&network, || set_up(link, own))?;
         let uplink = (link.address.into(), index_of(&name_of(link.number))?);
         let has_ipv6 = link.address_6.is_some();
-        let record = Record { id, folder: fs::metadata(folder)?.ino(), boot: process::boot()?, uplink, has_ipv6, has_tun, own };
+        let record = Record {
+            id,
+            folder: fs::metadata(folder)?.ino(),
+            boot: process::boot()?,
+            uplink,
+            has_ipv6,
+            has_tun,
+            own,
+        };
         record.write(folder)?;
         let keep = || {
             DirBuilder::new().recursive(true).mode(0o700).create(MOUNTS)?;
@@ -155,7 +177,10 @@ impl SwitchNamespace {
             Ok(mount_bind("/proc/thread-self/ns/net", record.mount())?)
         };
         if let Err(error) = inside(&network, keep) {
-            log::warn!("cannot mount the switch in {MOUNTS}, so connections of containers may break when the runner restarts: {error}");
+            log::warn!(
+                "cannot mount the switch in {MOUNTS}, so connections of containers may break when \
+                 the runner restarts: {error}"
+            );
         }
         size_table_of_connections();
         Ok(SwitchNamespace { network, record })
@@ -192,32 +217,64 @@ impl SwitchNamespace {
         self.record.write(folder)
     }
 
-    /// A container's second address, if the node needs IPv6. It serves only for the way out and for ports of the node.
+    /// A container's second address, if the node needs IPv6. It serves only for the way out and for
+    /// ports of the node.
     pub(super) fn address_6(&self, address: Ipv4Address) -> Option<Ipv6Addr> {
-        self.record.has_ipv6.then(|| Ipv6Addr::new(0xfdd1, 0x5c0d, 0x15c0, 1, 0, 0, (address.0 >> 16) as u16, address.0 as u16))
+        self.record.has_ipv6.then(|| {
+            Ipv6Addr::new(
+                0xfdd1,
+                0x5c0d,
+                0x15c0,
+                1,
+                0,
+                0,
+                (address.0 >> 16) as u16,
+                address.0 as u16,
+            )
+        })
     }
 
-    /// Connects the network `container`, in place of any earlier connection. `pid` makes the name of the interface unique.
-    pub(super) fn plug_in(&self, container: &File, pid: u32, address: Ipv4Address, options: &NetworkOptions) -> io::Result<()> {
+    /// Connects the network `container`, in place of any earlier connection. `pid` makes the name
+    /// of the interface unique.
+    pub(super) fn plug_in(
+        &self,
+        container: &File,
+        pid: u32,
+        address: Ipv4Address,
+        options: &NetworkOptions,
+    ) -> io::Result<()> {
         let name = format!("{}{pid}", if options.internal { INTERNAL } else { TASKS });
         let address_6 = self.address_6(address);
         if address_6.is_some() && options.mtu.is_some_and(|mtu| mtu < MTU_MIN_6) {
-            return Err(io::Error::other(format!("this node uses IPv6, so `mtu` must be at least {MTU_MIN_6}")));
+            return Err(io::Error::other(format!(
+                "this node uses IPv6, so `mtu` must be at least {MTU_MIN_6}"
+            )));
         }
-        let unplug = |name| index_of(name).map_or(Ok(()), |index| ask(None, &[routes::no_interface(index)]));
+        let unplug =
+            |name| index_of(name).map_or(Ok(()), |index| ask(None, &[routes::no_interface(index)]));
         inside(container, || unplug("eth0"))?;
         inside(&self.network, || {
             unplug(&name)?;
             ask(None, &[routes::pair(&name, HARDWARE, container, options.mtu)])?;
             let index = index_of(&name)?;
             ask(None, &[routes::route(index, address.ip().into(), None)])?;
-            address_6.map_or(Ok(()), |own| ask(None, &[routes::address(index, GATEWAY_6.into()), routes::route(index, own.into(), None)]))
+            address_6.map_or(Ok(()), |own| {
+                ask(
+                    None,
+                    &[
+                        routes::address(index, GATEWAY_6.into()),
+                        routes::route(index, own.into(), None),
+                    ],
+                )
+            })
         })?;
         inside(container, || {
             let index = veth::configure(address.ip(), address_6)?;
-            // A route brings questions to the name server. So the container needs no NAT, and its own programs can have port 53.
+            // A route brings questions to the name server. So the container needs no NAT, and its
+            // own programs can have port 53.
             fs::write("/proc/sys/net/ipv4/conf/eth0/route_localnet", "1")?;
-            let to_names = routes::route_in(routes::LOCAL, index, NAME_SERVER.into(), Some(GATEWAY.into()));
+            let to_names =
+                routes::route_in(routes::LOCAL, index, NAME_SERVER.into(), Some(GATEWAY.into()));
             // A VPN client takes the default route away.
             let to_neighbours = routes::route_to_range_via(index, address.ip(), GATEWAY);
             // The gateway's address is the machine's, so the switch does not answer ARP for it.
@@ -245,21 +302,32 @@ fn set_up(uplink: HostInterface, own: Ipv4Address) -> io::Result<bool> {
     // The rules come first, because they load the module that has the settings for connections.
     rules::close(own)?;
     for interface in ["all", "default", "eth0"] {
-        OF_INTERFACES.iter().try_for_each(|(name, value)| set(&format!("ipv4/conf/{interface}/{name}"), value))?;
+        OF_INTERFACES
+            .iter()
+            .try_for_each(|(name, value)| set(&format!("ipv4/conf/{interface}/{name}"), value))?;
     }
     SETTINGS.iter().try_for_each(|(name, value)| set(name, value))?;
     // This fails if the kernel has no IPv6.
     let _ = set("ipv6/conf/all/disable_ipv6", "1");
-    let tun = syscall::open_tun(NODES).inspect_err(|error| log::warn!("no TUN device, so links use the proxy and carry only TCP: {error}"));
+    let tun = syscall::open_tun(NODES).inspect_err(|error| {
+        log::warn!("no TUN device, so links use the proxy and carry only TCP: {error}")
+    });
     if tun.is_ok() {
         let index = index_of(NODES)?;
-        // Otherwise each of the 256 possible queues gets a discipline, and fq_codel takes 64 KB each time.
+        // Otherwise each of the 256 possible queues gets a discipline, and fq_codel takes 64 KB
+        // each time.
         let _ = ask(None, &[routes::no_discipline(index)]);
         ask(None, &[routes::queue_length(index, WAITING_MAX), routes::up(index)])?;
     }
     if uplink.address_6.is_some() {
         set("ipv6/conf/all/forwarding", "1")?;
-        for name in ["default/accept_dad", "eth0/accept_dad", "default/disable_ipv6", "eth0/disable_ipv6", "lo/disable_ipv6"] {
+        for name in [
+            "default/accept_dad",
+            "eth0/accept_dad",
+            "default/disable_ipv6",
+            "eth0/disable_ipv6",
+            "lo/disable_ipv6",
+        ] {
             set(&format!("ipv6/conf/{name}"), "0")?;
         }
     }
@@ -273,18 +341,30 @@ fn set_up(uplink: HostInterface, own: Ipv4Address) -> io::Result<bool> {
 }
 
 fn take_address(own: Ipv4Address) -> io::Result<()> {
-    ask(None, &[routes::address(LOOPBACK, own.ip().into()), routes::route_to_range(index_of(NODES).ok(), own.ip())])
+    ask(
+        None,
+        &[
+            routes::address(LOOPBACK, own.ip().into()),
+            routes::route_to_range(index_of(NODES).ok(), own.ip()),
+        ],
+    )
 }
 
 fn set(name: &str, value: &str) -> io::Result<()> {
-    fs::write(format!("/proc/sys/net/{name}"), value).map_err(|error| io::Error::new(error.kind(), format!("{name}: {error}")))
+    fs::write(format!("/proc/sys/net/{name}"), value)
+        .map_err(|error| io::Error::new(error.kind(), format!("{name}: {error}")))
 }
 
-/// By itself, the kernel tracks only about 8,000 connections for 1 GB of memory. A higher setting stays.
+/// By itself, the kernel tracks only about 8,000 connections for 1 GB of memory. A higher setting
+/// stays.
 fn size_table_of_connections() {
     let places = (machine::memory() / BYTES_PER_CONNECTION).min(1 << 21);
-    for (name, wanted) in [("netfilter/nf_conntrack_max", places), ("netfilter/nf_conntrack_buckets", places / 4)] {
-        let now = fs::read_to_string(format!("/proc/sys/net/{name}")).ok().and_then(|text| text.trim().parse().ok());
+    for (name, wanted) in
+        [("netfilter/nf_conntrack_max", places), ("netfilter/nf_conntrack_buckets", places / 4)]
+    {
+        let now = fs::read_to_string(format!("/proc/sys/net/{name}"))
+            .ok()
+            .and_then(|text| text.trim().parse().ok());
         // Only the machine's first network may change this.
         if now.is_some_and(|now: u64| now != 0 && now < wanted)
             && let Err(error) = set(name, &wanted.to_string())

@@ -1,7 +1,9 @@
-//! The node's switch: a network namespace in which the kernel routes, balances and checks the packets of containers.
+//! The node's switch: a network namespace in which the kernel routes, balances and checks the
+//! packets of containers.
 //!
-//! Each container's `eth0` leads there. So do the machine, and a TUN device whose packets `discod links` carries to other nodes. That
-//! process also sends the orders. The switch works on while no process of the node runs.
+//! Each container's `eth0` leads there. So do the machine, and a TUN device whose packets
+//! `discod links` carries to other nodes. That process also sends the orders. The switch works on
+//! while no process of the node runs.
 //!
 //! The methods of [`Switch`] block their thread.
 
@@ -40,7 +42,8 @@ use std::{
     sync::{Arc, Mutex, MutexGuard, PoisonError},
 };
 
-/// The interfaces: to the machine, to other nodes, and the beginnings of the names for containers. `TASKS` covers `INTERNAL` too.
+/// The interfaces: to the machine, to other nodes, and the beginnings of the names for containers.
+/// `TASKS` covers `INTERNAL` too.
 const UPLINK: &str = "eth0";
 const NODES: &str = "nodes";
 const TASKS: &str = "task";
@@ -58,7 +61,8 @@ pub(in crate::container) struct SwitchPort {
 #[derive(Clone)]
 pub(crate) struct SharedSwitch(Arc<Mutex<Switch>>, SwitchProblem);
 
-/// What keeps the containers from the network. It has its own lock, because work on the switch can take seconds.
+/// What keeps the containers from the network. It has its own lock, because work on the switch can
+/// take seconds.
 type SwitchProblem = Arc<Mutex<Option<String>>>;
 
 impl SharedSwitch {
@@ -66,7 +70,13 @@ impl SharedSwitch {
     pub(crate) fn find(folder: PathBuf) -> SharedSwitch {
         let frame = SwitchNamespace::find(&folder);
         let trouble = SwitchProblem::default();
-        let switch = Switch { folder, is_inherited: frame.is_some(), frame, trouble: trouble.clone(), ..Switch::default() };
+        let switch = Switch {
+            folder,
+            is_inherited: frame.is_some(),
+            frame,
+            trouble: trouble.clone(),
+            ..Switch::default()
+        };
         SharedSwitch(Arc::new(Mutex::new(switch)), trouble)
     }
 
@@ -79,7 +89,10 @@ impl SharedSwitch {
     }
 
     /// Does `work` on a helper thread.
-    pub(crate) async fn with<T: Send + 'static>(&self, work: impl FnOnce(&mut Switch) -> T + Send + 'static) -> T {
+    pub(crate) async fn with<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(&mut Switch) -> T + Send + 'static,
+    ) -> T {
         let switch = self.clone();
         disco_os::helpers::unblock(move || work(&mut switch.lock())).await
     }
@@ -93,7 +106,8 @@ pub(crate) struct Switch {
     /// An earlier runner has made the frame, so its containers are connected.
     is_inherited: bool,
     plugs: BTreeMap<TaskNumber, SwitchPort>,
-    /// The addresses of ended containers. The kernel keeps such a network, with its route, until its last data is sent.
+    /// The addresses of ended containers. The kernel keeps such a network, with its route, until
+    /// its last data is sent.
     left: BTreeSet<Ipv4Address>,
     policy: Policy,
     forwarded: Vec<PortForward>,
@@ -119,7 +133,8 @@ impl Switch {
         self.frame.as_ref().is_some_and(|frame| frame.uplink().address_6.is_some())
     }
 
-    /// Connects a new container. Returns a hint if the machine's firewall may be in its way. `host`: the node's address on its machine.
+    /// Connects a new container. Returns a hint if the machine's firewall may be in its way.
+    /// `host`: the node's address on its machine.
     pub(in crate::container) fn plug_in(
         &mut self,
         task: TaskNumber,
@@ -127,13 +142,19 @@ impl Switch {
         options: &NetworkOptions,
         host: IpAddr,
     ) -> io::Result<Option<String>> {
-        self.provide(plug.address.range(), host)?.plug_in(&network_of(plug.pid)?, plug.pid, plug.address, options)?;
+        self.provide(plug.address.range(), host)?.plug_in(
+            &network_of(plug.pid)?,
+            plug.pid,
+            plug.address,
+            options,
+        )?;
         self.left.remove(&plug.address);
         self.plugs.insert(task, plug);
         self.mend()
     }
 
-    /// Like `plug_in`, for a container that an earlier runner has started. Call `mend` after the last one.
+    /// Like `plug_in`, for a container that an earlier runner has started. Call `mend` after the
+    /// last one.
     pub(in crate::container) fn adopt(
         &mut self,
         task: TaskNumber,
@@ -148,7 +169,8 @@ impl Switch {
         Ok(())
     }
 
-    /// Closes the ports of an ended container. Its interface is left to the kernel, so that its last packets still arrive.
+    /// Closes the ports of an ended container. Its interface is left to the kernel, so that its
+    /// last packets still arrive.
     pub(crate) fn unplug(&mut self, task: TaskNumber) -> io::Result<()> {
         let Some(plug) = self.plugs.remove(&task) else { return Ok(()) };
         self.left.insert(plug.address);
@@ -159,15 +181,22 @@ impl Switch {
     pub(crate) fn remove_if_empty(&mut self) {
         if self.plugs.is_empty() {
             remove(&self.folder);
-            *self = Switch { folder: self.folder.clone(), trouble: self.trouble.clone(), ..Switch::default() };
+            *self = Switch {
+                folder: self.folder.clone(),
+                trouble: self.trouble.clone(),
+                ..Switch::default()
+            };
             self.note(None);
         }
     }
 
-    /// Makes sure that the machine has the rules for the switch. Returns a hint if its firewall may still be in the way.
+    /// Makes sure that the machine has the rules for the switch. Returns a hint if its firewall may
+    /// still be in the way.
     pub(crate) fn mend(&mut self) -> io::Result<Option<String>> {
         let mended = self.open_doors().and_then(|()| {
-            self.frame.as_ref().map_or(Ok(None), |frame| port_mappings::mend(frame, self.leads.as_deref().unwrap_or_default(), &self.nodes))
+            self.frame.as_ref().map_or(Ok(None), |frame| {
+                port_mappings::mend(frame, self.leads.as_deref().unwrap_or_default(), &self.nodes)
+            })
         });
         self.note(mended.as_ref().map_or_else(|error| Some(error.to_string()), Clone::clone));
         mended
@@ -178,13 +207,21 @@ impl Switch {
     }
 
     /// What follows `LinkAnswer::Switch`.
-    pub(crate) fn descriptors(&mut self, own: Ipv4Address, host: IpAddr) -> io::Result<Vec<OwnedFd>> {
+    pub(crate) fn descriptors(
+        &mut self,
+        own: Ipv4Address,
+        host: IpAddr,
+    ) -> io::Result<Vec<OwnedFd>> {
         self.provide(own, host)?;
         self.mend()?;
         if self.served.is_empty() {
             self.served = self.inside(sockets::served)?;
         }
-        self.served.iter().map(OwnedFd::try_clone).chain(self.has_tun().then(|| self.inside(sockets::to_nodes))).collect()
+        self.served
+            .iter()
+            .map(OwnedFd::try_clone)
+            .chain(self.has_tun().then(|| self.inside(sockets::to_nodes)))
+            .collect()
     }
 
     /// See `LinkRequest::Sockets`.
@@ -214,7 +251,13 @@ impl Switch {
         let lead = |port: &ForwardedPort| {
             let address = port.at.ip().into();
             let callers = AllowedSources::Everybody;
-            let door = PortMapping { address, port: port.public.number, udp: port.public.udp, inside: port.port, callers };
+            let door = PortMapping {
+                address,
+                port: port.public.number,
+                udp: port.public.udp,
+                inside: port.port,
+                callers,
+            };
             Some((door, order.table.members.get(&port.target)?.takers.clone()))
         };
         self.closed_ports.clone_from(&order.closed_ports);
@@ -225,18 +268,31 @@ impl Switch {
         self.open_doors()
     }
 
-    /// Waiting SYNs and datagrams move to another task only when the kernel has forgotten their connection.
+    /// Waiting SYNs and datagrams move to another task only when the kernel has forgotten their
+    /// connection.
     fn forget_outdated(&mut self) -> io::Result<()> {
-        let running: BTreeMap<Ipv4Address, u32> = self.plugs.values().map(|plug| (plug.address, plug.pid)).collect();
-        let moved: Vec<Ipv4Address> = self.left.iter().filter(|left| self.policy.elsewhere.contains(left)).copied().collect();
+        let running: BTreeMap<Ipv4Address, u32> =
+            self.plugs.values().map(|plug| (plug.address, plug.pid)).collect();
+        let moved: Vec<Ipv4Address> =
+            self.left.iter().filter(|left| self.policy.elsewhere.contains(left)).copied().collect();
         self.left.retain(|left| !moved.contains(left));
         let mut broken = BTreeSet::new();
         self.inside(|| {
             // Mostly the kernel has removed the route already.
-            moved.iter().filter(|at| !running.contains_key(at)).for_each(|at| drop(ask(None, &[routes::no_route(at.ip().into())])));
+            moved
+                .iter()
+                .filter(|at| !running.contains_key(at))
+                .for_each(|at| drop(ask(None, &[routes::no_route(at.ip().into())])));
             connections::forget(|connection| {
-                let is_outdated = connection.call().is_some_and(|call| self.policy.outdates(call, |at| running.contains_key(&at)));
-                broken.extend(connection.ends.into_iter().filter(|_| is_outdated && connection.may_be_awaited()));
+                let is_outdated = connection
+                    .call()
+                    .is_some_and(|call| self.policy.outdates(call, |at| running.contains_key(&at)));
+                broken.extend(
+                    connection
+                        .ends
+                        .into_iter()
+                        .filter(|_| is_outdated && connection.may_be_awaited()),
+                );
                 is_outdated
             })
         })?;
@@ -244,21 +300,31 @@ impl Switch {
             return Ok(());
         }
         let tell_programs = || abort(|own, other| broken.contains(&(own, other)));
-        let concerned = running.iter().filter(|(address, _)| broken.iter().any(|(own, _)| own.ip() == address.ip()));
-        concerned.filter_map(|(_, pid)| network_of(*pid).ok()).try_for_each(|network| inside(&network, tell_programs))?;
+        let concerned = running
+            .iter()
+            .filter(|(address, _)| broken.iter().any(|(own, _)| own.ip() == address.ip()));
+        concerned
+            .filter_map(|(_, pid)| network_of(*pid).ok())
+            .try_for_each(|network| inside(&network, tell_programs))?;
         self.inside(tell_programs)
     }
 
     fn open_doors(&mut self) -> io::Result<()> {
         let as_ordered = |task: &TaskNumber, door: &PortMapping| match self.closed_ports.get(task) {
             Some(closed) if door.callers != AllowedSources::Everybody => PortMapping {
-                callers: if closed.contains(&door.inside) { AllowedSources::Nobody } else { AllowedSources::Private },
+                callers: if closed.contains(&door.inside) {
+                    AllowedSources::Nobody
+                } else {
+                    AllowedSources::Private
+                },
                 ..*door
             },
             _ => *door,
         };
         let plugs = self.plugs.iter().rev();
-        let of_plugs = plugs.flat_map(|(task, plug)| plug.doors.iter().map(move |door| (as_ordered(task, door), vec![plug.address])));
+        let of_plugs = plugs.flat_map(|(task, plug)| {
+            plug.doors.iter().map(move |door| (as_ordered(task, door), vec![plug.address]))
+        });
         let leads: Vec<PortForward> = of_plugs.chain(self.forwarded.iter().cloned()).collect();
         if let Some(frame) = self.frame.as_ref().filter(|_| self.leads.as_ref() != Some(&leads)) {
             port_mappings::open(frame, &leads, self.leads.take().as_deref(), &self.nodes)?;
@@ -269,7 +335,8 @@ impl Switch {
 
     /// `own` counts only for a new switch, and until its first order.
     fn provide(&mut self, own: Ipv4Address, host: IpAddr) -> io::Result<&SwitchNamespace> {
-        let frame = self.frame.take().map_or_else(|| SwitchNamespace::make(&self.folder, own, host), Ok)?;
+        let frame =
+            self.frame.take().map_or_else(|| SwitchNamespace::make(&self.folder, own, host), Ok)?;
         Ok(self.frame.insert(frame))
     }
 

@@ -1,4 +1,5 @@
-//! Who may call whom, and where an address leads: a `SwitchOrder` in terms of addresses alone. No I/O.
+//! Who may call whom, and where an address leads: a `SwitchOrder` in terms of addresses alone. No
+//! I/O.
 
 use disco_model::network::{
     switch::SwitchOrder,
@@ -36,26 +37,38 @@ pub(super) struct TrackedConnection {
 
 impl Policy {
     /// # Errors
-    /// The order has an address where it may not be. The sender has fewer rights than the runner, so this is checked.
+    /// The order has an address where it may not be. The sender has fewer rights than the runner,
+    /// so this is checked.
     pub(super) fn new(order: &SwitchOrder) -> Result<Policy, String> {
         let mut policy = Policy { own: order.table.own, ..Policy::default() };
         let members = &order.table.members;
         let mut networks: BTreeMap<&str, BTreeSet<Ipv4Address>> = BTreeMap::new();
         for (name, member) in members {
-            policy.check(member).map_err(|address| format!("{address} cannot be an address of the service {name}"))?;
+            policy.check(member).map_err(|address| {
+                format!("{address} cannot be an address of the service {name}")
+            })?;
             for seat in &member.seats {
-                if seat.node == order.node { &mut policy.here } else { &mut policy.elsewhere }.insert(seat.address);
+                if seat.node == order.node { &mut policy.here } else { &mut policy.elsewhere }
+                    .insert(seat.address);
                 policy.direct.extend(seat.is_direct.then_some(seat.address));
             }
             if !member.takers.is_empty() {
                 policy.balanced.push((member.blocks.clone(), member.takers.clone()));
             }
-            member.networks.keys().for_each(|network| networks.entry(network).or_default().extend(&member.blocks));
+            member
+                .networks
+                .keys()
+                .for_each(|network| networks.entry(network).or_default().extend(&member.blocks));
             for &block in &member.blocks {
-                let targets = member.links.values().filter_map(|target| members.get(target)).chain([member]);
-                policy.links.extend(targets.flat_map(|target| &target.blocks).map(|target| (block, *target)));
+                let targets =
+                    member.links.values().filter_map(|target| members.get(target)).chain([member]);
+                policy.links.extend(
+                    targets.flat_map(|target| &target.blocks).map(|target| (block, *target)),
+                );
                 policy.public.extend(member.public_ports.iter().map(|port| (block, *port)));
-                policy.proxied.extend(order.proxied.get(name).into_iter().flatten().map(|port| (block, *port)));
+                policy.proxied.extend(
+                    order.proxied.get(name).into_iter().flatten().map(|port| (block, *port)),
+                );
             }
         }
         policy.networks = networks.into_values().collect();
@@ -64,19 +77,33 @@ impl Policy {
 
     fn check(&self, member: &NetworkService) -> Result<(), Ipv4Address> {
         let mut tasks = member.seats.iter().map(|seat| &seat.address).chain(&member.takers);
-        let odd_block = member.blocks.iter().find(|block| !self.is_in_blocks(**block) || block.block() != **block);
-        odd_block.or_else(|| tasks.find(|task| !member.blocks.contains(&task.block()))).map_or(Ok(()), |odd| Err(*odd))
+        let odd_block = member
+            .blocks
+            .iter()
+            .find(|block| !self.is_in_blocks(**block) || block.block() != **block);
+        odd_block
+            .or_else(|| tasks.find(|task| !member.blocks.contains(&task.block())))
+            .map_or(Ok(()), |odd| Err(*odd))
     }
 
     pub(super) fn is_in_blocks(&self, address: Ipv4Address) -> bool {
         address.range() == self.own.range() && BLOCKS.contains(&(address.0 & !RANGE_MASK))
     }
 
-    /// Whether the kernel must forget this connection, so that the rules see its next packet anew. `runs_here`: whether a container of
-    /// this node has an address, whatever the order says.
-    pub(super) fn outdates(&self, call: TrackedConnection, runs_here: impl Fn(Ipv4Address) -> bool) -> bool {
+    /// Whether the kernel must forget this connection, so that the rules see its next packet anew.
+    /// `runs_here`: whether a container of this node has an address, whatever the order says.
+    pub(super) fn outdates(
+        &self,
+        call: TrackedConnection,
+        runs_here: impl Fn(Ipv4Address) -> bool,
+    ) -> bool {
         let TrackedConnection { caller, asked, target, can_move } = call;
-        let is_gone = |at| self.is_in_blocks(at) && !self.here.contains(&at) && !self.elsewhere.contains(&at) && !runs_here(at);
+        let is_gone = |at| {
+            self.is_in_blocks(at)
+                && !self.here.contains(&at)
+                && !self.elsewhere.contains(&at)
+                && !runs_here(at)
+        };
         if is_gone(caller) || is_gone(target) {
             return true;
         }
@@ -84,13 +111,22 @@ impl Policy {
             return false;
         }
         let leads_there = || {
-            if self.direct.contains(&asked) { asked == target } else { self.balanced.iter().any(|(_, takers)| takers.contains(&target)) }
+            if self.direct.contains(&asked) {
+                asked == target
+            } else {
+                self.balanced.iter().any(|(_, takers)| takers.contains(&target))
+            }
         };
-        !self.allows(caller.block(), asked.block()) || can_move && runs_here(caller) && !leads_there()
+        !self.allows(caller.block(), asked.block())
+            || can_move && runs_here(caller) && !leads_there()
     }
 
     fn allows(&self, caller: Ipv4Address, target: Ipv4Address) -> bool {
-        self.links.contains(&(caller, target)) || self.networks.iter().any(|blocks| blocks.contains(&caller) && blocks.contains(&target))
+        self.links.contains(&(caller, target))
+            || self
+                .networks
+                .iter()
+                .any(|blocks| blocks.contains(&caller) && blocks.contains(&target))
     }
 }
 
@@ -106,13 +142,34 @@ mod tests {
         Ipv4Address(0x0a4d_0000 + offset)
     }
 
-    /// `web` on this node calls `db`, whose task 0x413 takes over from 0x412. `other` is not linked.
+    /// `web` on this node calls `db`, whose task 0x413 takes over from 0x412. `other` is not
+    /// linked.
     fn order() -> SwitchOrder {
-        let seat = |offset, node, is_direct| TaskAddress { address: at(offset), node: NodeId(node), is_direct, ..TaskAddress::default() };
-        let member = |block, seats| NetworkService { blocks: vec![at(block)], seats, ..NetworkService::default() };
-        let web = NetworkService { links: [("db".into(), "db".into())].into(), ..member(0x400, vec![seat(0x402, 1, true)]) };
-        let db = NetworkService { takers: vec![at(0x413)], ..member(0x410, vec![seat(0x412, 2, false), seat(0x413, 2, true)]) };
-        let members = [("web".into(), web), ("db".into(), db), ("other".into(), member(0x420, vec![seat(0x422, 2, true)]))].into();
+        let seat = |offset, node, is_direct| TaskAddress {
+            address: at(offset),
+            node: NodeId(node),
+            is_direct,
+            ..TaskAddress::default()
+        };
+        let member = |block, seats| NetworkService {
+            blocks: vec![at(block)],
+            seats,
+            ..NetworkService::default()
+        };
+        let web = NetworkService {
+            links: [("db".into(), "db".into())].into(),
+            ..member(0x400, vec![seat(0x402, 1, true)])
+        };
+        let db = NetworkService {
+            takers: vec![at(0x413)],
+            ..member(0x410, vec![seat(0x412, 2, false), seat(0x413, 2, true)])
+        };
+        let members = [
+            ("web".into(), web),
+            ("db".into(), db),
+            ("other".into(), member(0x420, vec![seat(0x422, 2, true)])),
+        ]
+        .into();
         let table = NetworkTable { own: at(1), members, ..NetworkTable::default() };
         SwitchOrder {
             node: NodeId(1),
@@ -136,19 +193,37 @@ mod tests {
             ("against the link", 0x413, 0x402, 0x402, [true, true]),
             ("of the ingress", 0x001, 0x412, 0x412, [false, false]),
             ("outward", 0x402, 0x1_0000, 0x1_0000, [false, false]),
-            ("outward, of a container that the order lacks", 0x432, 0x1_0000, 0x1_0000, [false, false]),
+            (
+                "outward, of a container that the order lacks",
+                0x432,
+                0x1_0000,
+                0x1_0000,
+                [false, false],
+            ),
             ("outward, of an ended task", 0x403, 0x1_0000, 0x1_0000, [true, true]),
         ] {
-            let call = |can_move| TrackedConnection { caller: at(caller), asked: at(asked), target: at(target), can_move };
+            let call = |can_move| TrackedConnection {
+                caller: at(caller),
+                asked: at(asked),
+                target: at(target),
+                can_move,
+            };
             let runs_here = |address| [at(0x402), at(0x432)].contains(&address);
-            assert_eq!([false, true].map(|can_move| policy.outdates(call(can_move), runs_here)), expected, "{what}");
+            assert_eq!(
+                [false, true].map(|can_move| policy.outdates(call(can_move), runs_here)),
+                expected,
+                "{what}"
+            );
         }
     }
 
     #[test]
     fn an_order_cannot_lead_a_service_to_foreign_addresses() {
-        let changes: [fn(&mut NetworkService); 3] =
-            [|db| db.takers.push(at(0x402)), |db| db.blocks.push(at(0)), |db| db.blocks.push(Ipv4Address(0xa9fe_a9f0))];
+        let changes: [fn(&mut NetworkService); 3] = [
+            |db| db.takers.push(at(0x402)),
+            |db| db.blocks.push(at(0)),
+            |db| db.blocks.push(Ipv4Address(0xa9fe_a9f0)),
+        ];
         for change in changes {
             let mut order = order();
             change(order.table.members.get_mut("db").expect("it is a member"));

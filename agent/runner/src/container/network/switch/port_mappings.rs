@@ -25,7 +25,8 @@ const TABLE: &str = "doors";
 /// A port of the node, and the tasks behind it.
 pub(super) type PortForward = (PortMapping, Vec<Ipv4Address>);
 
-/// Of two leads for one port, the first counts. `before`: the leads until now, unless an earlier runner has made them.
+/// Of two leads for one port, the first counts. `before`: the leads until now, unless an earlier
+/// runner has made them.
 pub(super) fn open(
     frame: &SwitchNamespace,
     leads: &[PortForward],
@@ -35,12 +36,23 @@ pub(super) fn open(
     let inner = at_switch(leads);
     let on_machine = |is_open: &dyn Fn(&PortMapping) -> bool| {
         let open = leads.iter().zip(&inner).filter(|((door, _), _)| is_open(door));
-        let doors: Vec<PortMapping> = open.map(|((door, _), (inner, _))| PortMapping { inside: inner.port, ..*door }).collect();
-        tables::make(&frame.name(), frame.uplink(), &doors, Some(frame.own().range().ip().octets()), nodes)
+        let doors: Vec<PortMapping> = open
+            .map(|((door, _), (inner, _))| PortMapping { inside: inner.port, ..*door })
+            .collect();
+        tables::make(
+            &frame.name(),
+            frame.uplink(),
+            &doors,
+            Some(frame.own().range().ip().octets()),
+            nodes,
+        )
     };
-    // A door closes on the machine first. Otherwise the switch would refuse visitors meanwhile, whom `discod links` can take.
+    // A door closes on the machine first. Otherwise the switch would refuse visitors meanwhile,
+    // whom `discod links` can take.
     let has = |leads: &[PortForward], door: &PortMapping| {
-        leads.iter().any(|(it, _)| (it.address, it.port, it.udp) == (door.address, door.port, door.udp))
+        leads
+            .iter()
+            .any(|(it, _)| (it.address, it.port, it.udp) == (door.address, door.port, door.udp))
     };
     if before.is_none_or(|before| before.iter().any(|(door, _)| !has(leads, door))) {
         on_machine(&|door| before.is_none_or(|before| has(before, door)))?;
@@ -48,16 +60,26 @@ pub(super) fn open(
     let before = before.unwrap_or_default();
     inside(&frame.network, || {
         in_switch(frame, &inner)?;
-        connections::forget_movable(&changed(&inner, &at_switch(before)), |asked| frame.uplink().addresses().any(|own| own == asked))
+        connections::forget_movable(&changed(&inner, &at_switch(before)), |asked| {
+            frame.uplink().addresses().any(|own| own == asked)
+        })
     })?;
     on_machine(&|_| true)?;
-    // A sender that began before the port was open would otherwise stay on its old way for as long as it sends.
+    // A sender that began before the port was open would otherwise stay on its old way for as long
+    // as it sends.
     let own = disco_os::syscall::interface_addresses().unwrap_or_default();
-    connections::forget_movable(&changed(leads, before), |asked| asked.is_loopback() || own.iter().any(|(_, own)| *own == asked))
+    connections::forget_movable(&changed(leads, before), |asked| {
+        asked.is_loopback() || own.iter().any(|(_, own)| *own == asked)
+    })
 }
 
-/// Brings back what a firewall's reload has deleted on the machine. Returns a hint if the firewall may still be in the way.
-pub(super) fn mend(frame: &SwitchNamespace, leads: &[PortForward], nodes: &[AddressRange]) -> io::Result<Option<String>> {
+/// Brings back what a firewall's reload has deleted on the machine. Returns a hint if the firewall
+/// may still be in the way.
+pub(super) fn mend(
+    frame: &SwitchNamespace,
+    leads: &[PortForward],
+    nodes: &[AddressRange],
+) -> io::Result<Option<String>> {
     if !tables::exist(&frame.name(), frame.uplink()) {
         log::info!("the rules for containers are missing on this machine, and are made again");
         open(frame, leads, Some(&[]), nodes)?;
@@ -67,12 +89,15 @@ pub(super) fn mend(frame: &SwitchNamespace, leads: &[PortForward], nodes: &[Addr
 }
 
 fn changed<'a>(leads: &'a [PortForward], before: &'a [PortForward]) -> Vec<&'a PortMapping> {
-    let changed = leads.iter().filter(|lead| !before.contains(lead)).chain(before.iter().filter(|lead| !leads.contains(lead)));
+    let changed = leads
+        .iter()
+        .filter(|lead| !before.contains(lead))
+        .chain(before.iter().filter(|lead| !leads.contains(lead)));
     changed.map(|(door, _)| door).collect()
 }
 
-/// The leads with their ports at the switch, which does not see the address that a visitor has called. Each address shifts its ports, so
-/// that they stay the same while other doors come and go.
+/// The leads with their ports at the switch, which does not see the address that a visitor has
+/// called. Each address shifts its ports, so that they stay the same while other doors come and go.
 fn at_switch(leads: &[PortForward]) -> Vec<PortForward> {
     let mut owners = BTreeMap::new();
     let shifted = |(door, tasks): &PortForward| {
@@ -82,7 +107,9 @@ fn at_switch(leads: &[PortForward]) -> Vec<PortForward> {
         };
         let first = door.port.wrapping_add((bits.wrapping_mul(0x9e37_79b9) >> 16) as u16);
         let owner = (door.address, door.port);
-        let port = (first.max(1)..=u16::MAX).chain(1..first).find(|port| *owners.entry(*port).or_insert(owner) == owner);
+        let port = (first.max(1)..=u16::MAX)
+            .chain(1..first)
+            .find(|port| *owners.entry(*port).or_insert(owner) == owner);
         (PortMapping { port: port.unwrap_or_default(), ..*door }, tasks.clone())
     };
     leads.iter().map(shifted).collect()
@@ -94,15 +121,43 @@ fn in_switch(frame: &SwitchNamespace, leads: &[PortForward]) -> io::Result<()> {
         let family = if own.is_ipv4() { IPV4 } else { IPV6 };
         let rule = || Rule::new(family);
         let from = |interfaces: &str| rule().interface_in().is(interfaces.as_bytes());
-        let address = |task: Ipv4Address| frame.address_6(task).filter(|_| own.is_ipv6()).map_or(task.ip().into(), IpAddr::V6);
+        let address = |task: Ipv4Address| {
+            frame.address_6(task).filter(|_| own.is_ipv6()).map_or(task.ip().into(), IpAddr::V6)
+        };
         let mut inward = Vec::new();
-        for (door, tasks) in leads.iter().filter(|(door, _)| door.address.is_ipv4() == own.is_ipv4()) {
-            let arrives = from(UPLINK).transport_is(if door.udp { 17 } else { 6 }).port().is(&door.port.to_be_bytes());
-            inward.extend(in_turn(&arrives, tasks).map(|(rule, task)| rule.redirect(address(*task), door.inside)));
+        for (door, tasks) in
+            leads.iter().filter(|(door, _)| door.address.is_ipv4() == own.is_ipv4())
+        {
+            let arrives = from(UPLINK)
+                .transport_is(if door.udp { 17 } else { 6 })
+                .port()
+                .is(&door.port.to_be_bytes());
+            inward.extend(
+                in_turn(&arrives, tasks)
+                    .map(|(rule, task)| rule.redirect(address(*task), door.inside)),
+            );
         }
         changes.extend(nft::fresh_table(family, TABLE));
-        changes.extend(nft::chain(family, TABLE, "inward", "nat", nft::PREROUTING, -110, None, inward));
-        changes.extend(nft::chain(family, TABLE, "outward", "nat", nft::POSTROUTING, 90, None, vec![to(rule(), UPLINK).masquerade()]));
+        changes.extend(nft::chain(
+            family,
+            TABLE,
+            "inward",
+            "nat",
+            nft::PREROUTING,
+            -110,
+            None,
+            inward,
+        ));
+        changes.extend(nft::chain(
+            family,
+            TABLE,
+            "outward",
+            "nat",
+            nft::POSTROUTING,
+            90,
+            None,
+            vec![to(rule(), UPLINK).masquerade()],
+        ));
         if own.is_ipv6() {
             let forward = vec![
                 rule().connection_is(ESTABLISHED | RELATED).accept(),
@@ -113,8 +168,26 @@ fn in_switch(frame: &SwitchNamespace, leads: &[PortForward]) -> io::Result<()> {
                 rule().drop(),
             ];
             let sources = vec![from(TASKS).source_is_false().drop()];
-            changes.extend(nft::chain(family, TABLE, "sources", "filter", nft::PREROUTING, -300, None, sources));
-            changes.extend(nft::chain(family, TABLE, "forwarded", "filter", nft::FORWARD, 0, None, forward));
+            changes.extend(nft::chain(
+                family,
+                TABLE,
+                "sources",
+                "filter",
+                nft::PREROUTING,
+                -300,
+                None,
+                sources,
+            ));
+            changes.extend(nft::chain(
+                family,
+                TABLE,
+                "forwarded",
+                "filter",
+                nft::FORWARD,
+                0,
+                None,
+                forward,
+            ));
         }
     }
     nft::carry_out(changes)

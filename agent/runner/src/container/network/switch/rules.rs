@@ -1,7 +1,8 @@
 //! The switch's nftables table for a `Policy`. It is replaced as a whole, in one step.
 //!
-//! Only the first packet of a connection is looked up. The chain `first` marks the connection if it is allowed, and chooses its task. Both
-//! the caller's node and the receiving node do the check, but only the caller's node balances.
+//! Only the first packet of a connection is looked up. The chain `first` marks the connection if it
+//! is allowed, and chooses its task. Both the caller's node and the receiving node do the check,
+//! but only the caller's node balances.
 
 use super::{
     super::veth::{GATEWAY, METADATA, NAMES},
@@ -25,17 +26,20 @@ use disco_model::network::{
 use std::io;
 
 const TABLE: &str = "links";
-const LINKS: Set<2> = Set { table: TABLE, name: "links", key: [Source(BLOCK_MASK), Destination(BLOCK_MASK)] };
-const PUBLIC: Set<3> = Set { table: TABLE, name: "public", key: [Destination(BLOCK_MASK), Protocol, Port] };
+const LINKS: Set<2> =
+    Set { table: TABLE, name: "links", key: [Source(BLOCK_MASK), Destination(BLOCK_MASK)] };
+const PUBLIC: Set<3> =
+    Set { table: TABLE, name: "public", key: [Destination(BLOCK_MASK), Protocol, Port] };
 const PROXIED: Set<2> = Set { table: TABLE, name: "proxied", key: [Destination(BLOCK_MASK), Port] };
 const SLEEPERS: Set<1> = Set { table: TABLE, name: "sleepers", key: [Destination(BLOCK_MASK)] };
 const DIRECT: Set<1> = Set { table: TABLE, name: "direct", key: [Destination(WHOLE)] };
 const ELSEWHERE: Set<1> = Set { table: TABLE, name: "elsewhere", key: [Destination(WHOLE)] };
 const SERVICES: Set<1> = Set { table: TABLE, name: "services", key: [Destination(BLOCK_MASK)] };
-const ITSELF: Set<2> = Set { table: TABLE, name: "itself", key: [Source(WHOLE), Destination(WHOLE)] };
+const ITSELF: Set<2> =
+    Set { table: TABLE, name: "itself", key: [Source(WHOLE), Destination(WHOLE)] };
 
-/// Marks of allowed connections: of a linked task, of a visitor that a node passes on, and of the proxy. The proxy's sockets have that mark
-/// too.
+/// Marks of allowed connections: of a linked task, of a visitor that a node passes on, and of the
+/// proxy. The proxy's sockets have that mark too.
 const LINKED: u32 = 1;
 const VISITOR: u32 = 2;
 pub(super) const OF_PROXY: u32 = 4;
@@ -51,22 +55,44 @@ pub(super) fn close(own: Ipv4Address) -> io::Result<()> {
 pub(super) fn follow(policy: &Policy) -> io::Result<()> {
     let mut changes = nft::fresh_table(IPV4, TABLE);
     changes.extend(LINKS.make(policy.links.iter().map(|(caller, target)| [caller.0, target.0])));
-    changes.extend(PUBLIC.make(policy.public.iter().map(|(block, port)| [block.0, sets::protocol(port.udp), sets::port(port.number)])));
-    changes.extend(PROXIED.make(policy.proxied.iter().map(|(block, port)| [block.0, sets::port(*port)])));
     changes.extend(
-        SLEEPERS
-            .make(policy.proxied.iter().filter(|(_, port)| *port == disco_model::network::switch::EVERY_PORT).map(|(block, _)| [block.0])),
+        PUBLIC.make(
+            policy
+                .public
+                .iter()
+                .map(|(block, port)| [block.0, sets::protocol(port.udp), sets::port(port.number)]),
+        ),
+    );
+    changes.extend(
+        PROXIED.make(policy.proxied.iter().map(|(block, port)| [block.0, sets::port(*port)])),
+    );
+    changes.extend(
+        SLEEPERS.make(
+            policy
+                .proxied
+                .iter()
+                .filter(|(_, port)| *port == disco_model::network::switch::EVERY_PORT)
+                .map(|(block, _)| [block.0]),
+        ),
     );
     changes.extend(DIRECT.make(policy.direct.iter().map(|address| [address.0])));
     changes.extend(ELSEWHERE.make(policy.elsewhere.iter().map(|address| [address.0])));
     changes.extend(ITSELF.make(policy.here.iter().map(|address| [address.0; 2])));
-    changes.extend(branch("refuse", vec![rule().transport_is(6).refuse(), rule().refuse_by_icmp()]));
-    changes.extend(chain("sources", "filter", nft::PREROUTING, -300, vec![rule().source_is_false().drop()]));
+    changes
+        .extend(branch("refuse", vec![rule().transport_is(6).refuse(), rule().refuse_by_icmp()]));
+    changes.extend(chain(
+        "sources",
+        "filter",
+        nft::PREROUTING,
+        -300,
+        vec![rule().source_is_false().drop()],
+    ));
     changes.extend(first_packets(policy));
     changes.extend(forwarding(policy.own));
     changes.extend(own_sockets());
     let callers = vec![
-        // Applications believe `X-Forwarded-For` only from a private address. The caller of a public port must not seem to have one.
+        // Applications believe `X-Forwarded-For` only from a private address. The caller of a
+        // public port must not seem to have one.
         to(rule(), TASKS).connection_is_marked(OF_INGRESS).appear_as(policy.own.ip()),
         to(rule(), TASKS).connection_is_marked(VISITOR | OF_PROXY).appear_as(GATEWAY),
         rule().among(ITSELF).appear_as(GATEWAY),
@@ -81,7 +107,10 @@ fn first_packets(policy: &Policy) -> Vec<Message> {
     let mut services = Vec::new();
     for (number, (blocks, takers)) in policy.balanced.iter().enumerate() {
         let name = format!("service-{number}");
-        changes.extend(branch(&name, in_turn(&rule(), takers).map(|(rule, taker)| rule.lead_to(taker.ip())).collect()));
+        changes.extend(branch(
+            &name,
+            in_turn(&rule(), takers).map(|(rule, taker)| rule.lead_to(taker.ip())).collect(),
+        ));
         services.extend(blocks.iter().map(|block| ([block.0], name.clone())));
     }
     changes.extend(SERVICES.make_map(services));
@@ -101,9 +130,15 @@ fn first_packets(policy: &Policy) -> Vec<Message> {
         visitor().mark_connection(VISITOR).accept(),
     ];
     for (number, blocks) in policy.networks.iter().enumerate() {
-        let callers = Set { table: TABLE, name: &format!("network-{number}"), key: [Source(BLOCK_MASK)] };
+        let callers =
+            Set { table: TABLE, name: &format!("network-{number}"), key: [Source(BLOCK_MASK)] };
         changes.extend(callers.make(blocks.iter().map(|block| [block.0])));
-        first.push(rule().among(callers).among(Set { key: [Destination(BLOCK_MASK)], ..callers }).go_to("linked"));
+        first.push(
+            rule()
+                .among(callers)
+                .among(Set { key: [Destination(BLOCK_MASK)], ..callers })
+                .go_to("linked"),
+        );
     }
     changes.extend(chain("first", "nat", nft::PREROUTING, -100, first));
     changes
@@ -116,12 +151,18 @@ fn forwarding(own: Ipv4Address) -> Vec<Message> {
     let outward = vec![
         from(INTERNAL).go_to("refuse"),
         // The machine drops this too, but not while its firewall reloads.
-        rule().destination().is(&METADATA.octets()).port().differs_from(&NAMES.to_be_bytes()).drop(),
+        rule()
+            .destination()
+            .is(&METADATA.octets())
+            .port()
+            .differs_from(&NAMES.to_be_bytes())
+            .drop(),
         from(TASKS).accept(),
         rule().drop(),
     ];
-    // A task that has just ended has no route here. A balanced connection then waits: the next order leads it to another task. So the
-    // receiving node refuses with ICMP, which the caller's node can tell from the reset of a closed port.
+    // A task that has just ended has no route here. A balanced connection then waits: the next
+    // order leads it to another task. So the receiving node refuses with ICMP, which the caller's
+    // node can tell from the reset of a closed port.
     let allowed = vec![
         to(rule(), TASKS).accept(),
         from(NODES).tcp_flags(nft::SYN).is(&[0]).refuse(),
@@ -132,17 +173,28 @@ fn forwarding(own: Ipv4Address) -> Vec<Message> {
     ];
     let forward = vec![
         rule().connection_is(ESTABLISHED).accept(),
-        from_a_node(own).transport_is(ICMP).source_port().is(&PORT_UNREACHABLE).connection_was_redirected(true).drop(),
+        from_a_node(own)
+            .transport_is(ICMP)
+            .source_port()
+            .is(&PORT_UNREACHABLE)
+            .connection_was_redirected(true)
+            .drop(),
         rule().connection_is(RELATED).accept(),
         rule().connection_is(INVALID).drop(),
         to(rule(), UPLINK).go_to("outward"),
         from(UPLINK).connection_was_redirected(true).go_to("allowed"),
         rule().connection_is_marked(LINKED | VISITOR).go_to("allowed"),
         from(TASKS).go_to("refuse"),
-        // The caller's node has allowed this. It may know of a new link a second before this node does, and TCP tries again.
+        // The caller's node has allowed this. It may know of a new link a second before this node
+        // does, and TCP tries again.
         rule().drop(),
     ];
-    [branch("outward", outward), branch("allowed", allowed), chain("forwarded", "filter", nft::FORWARD, 0, forward)].concat()
+    [
+        branch("outward", outward),
+        branch("allowed", allowed),
+        chain("forwarded", "filter", nft::FORWARD, 0, forward),
+    ]
+    .concat()
 }
 
 /// The sockets that `discod links` and the ingress have in the switch.
@@ -158,18 +210,35 @@ fn own_sockets() -> Vec<Message> {
     ];
     let output = vec![
         known(),
-        to(rule(), TASKS).socket_mark_is(OF_PROXY).hops_left().is(&[INGRESS_HOPS]).mark_connection(OF_PROXY | OF_INGRESS).accept(),
+        to(rule(), TASKS)
+            .socket_mark_is(OF_PROXY)
+            .hops_left()
+            .is(&[INGRESS_HOPS])
+            .mark_connection(OF_PROXY | OF_INGRESS)
+            .accept(),
         to(rule(), TASKS).socket_mark_is(OF_PROXY).mark_connection(OF_PROXY).accept(),
         to(rule(), TASKS).among(PUBLIC).mark_connection(VISITOR | OF_INGRESS).accept(),
-        rule().among(ELSEWHERE).among(PUBLIC).socket_mark_is(OF_PROXY).mark_connection(OF_PROXY).accept(),
+        rule()
+            .among(ELSEWHERE)
+            .among(PUBLIC)
+            .socket_mark_is(OF_PROXY)
+            .mark_connection(OF_PROXY)
+            .accept(),
         rule().among(ELSEWHERE).among(PUBLIC).mark_connection(VISITOR).accept(),
         rule().go_to("refuse"),
     ];
-    [chain("received", "filter", nft::INPUT, 0, input), chain("sent", "filter", nft::OUTPUT, 0, output)].concat()
+    [
+        chain("received", "filter", nft::INPUT, 0, input),
+        chain("sent", "filter", nft::OUTPUT, 0, output),
+    ]
+    .concat()
 }
 
 /// One rule for each target. Together they share out the packets that match `rule`.
-pub(super) fn in_turn<'a, T>(rule: &'a Rule, targets: &'a [T]) -> impl Iterator<Item = (Rule, &'a T)> {
+pub(super) fn in_turn<'a, T>(
+    rule: &'a Rule,
+    targets: &'a [T],
+) -> impl Iterator<Item = (Rule, &'a T)> {
     let share = |left| if left == 1 { rule.clone() } else { rule.clone().one_in(left) };
     (1..=targets.len()).rev().map(share).zip(targets)
 }

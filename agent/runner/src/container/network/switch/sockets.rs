@@ -1,4 +1,5 @@
-//! The descriptors through which `discod links` works in the switch, which it has no right to enter. Call these functions in the switch.
+//! The descriptors through which `discod links` works in the switch, which it has no right to
+//! enter. Call these functions in the switch.
 
 use super::{super::veth::NAMES, NODES, PROXY_PORT, rules::OF_PROXY};
 use disco_model::network::table::NAME_SERVER;
@@ -10,7 +11,8 @@ const WAITING_MAX: i32 = 4096;
 /// Room for some thousand questions that come at once.
 const QUESTIONS_BYTES: usize = 2 << 20;
 
-/// What follows `LinkAnswer::Switch`, without the TUN device. The runner keeps these open, so callers wait while `discod links` restarts.
+/// What follows `LinkAnswer::Switch`, without the TUN device. The runner keeps these open, so
+/// callers wait while `discod links` restarts.
 pub(super) fn served() -> io::Result<Vec<OwnedFd>> {
     let bound = |kind, port| {
         let socket = socket(kind)?;
@@ -20,15 +22,24 @@ pub(super) fn served() -> io::Result<Vec<OwnedFd>> {
         net::bind(&socket, &SocketAddrV4::new(NAME_SERVER, port))?;
         io::Result::Ok(socket)
     };
-    let listening = |port| bound(SocketType::STREAM, port).and_then(|socket| Ok(net::listen(&socket, WAITING_MAX).map(|()| socket)?));
+    let listening = |port| {
+        bound(SocketType::STREAM, port)
+            .and_then(|socket| Ok(net::listen(&socket, WAITING_MAX).map(|()| socket)?))
+    };
     let questions = bound(SocketType::DGRAM, NAMES)?;
     // Root of a user namespace may not do this, and gets the usual size.
     let _ = sockopt::set_socket_recv_buffer_size_force(&questions, QUESTIONS_BYTES);
-    Ok(vec![questions, listening(NAMES)?, listening(PROXY_PORT)?, File::open("/proc/sys/net/netfilter/nf_conntrack_count")?.into()])
+    Ok(vec![
+        questions,
+        listening(NAMES)?,
+        listening(PROXY_PORT)?,
+        File::open("/proc/sys/net/netfilter/nf_conntrack_count")?.into(),
+    ])
 }
 
 pub(super) fn to_nodes() -> io::Result<OwnedFd> {
-    // The connections between nodes use BBR if the kernel has it. It is often a module, which only root's request loads.
+    // The connections between nodes use BBR if the kernel has it. It is often a module, which only
+    // root's request loads.
     let _ = sockopt::set_tcp_congestion(socket(SocketType::STREAM)?, "bbr");
     syscall::open_tun(NODES).map(OwnedFd::from)
 }
@@ -43,5 +54,10 @@ pub(super) fn to_tasks(for_visitors: bool) -> io::Result<OwnedFd> {
 }
 
 fn socket(kind: SocketType) -> io::Result<OwnedFd> {
-    Ok(net::socket_with(AddressFamily::INET, kind, SocketFlags::CLOEXEC | SocketFlags::NONBLOCK, None)?)
+    Ok(net::socket_with(
+        AddressFamily::INET,
+        kind,
+        SocketFlags::CLOEXEC | SocketFlags::NONBLOCK,
+        None,
+    )?)
 }

@@ -1,6 +1,7 @@
 //! Counts the TCP connections of this node's callers, for `disco link ls` and the metrics.
 //!
-//! The kernel counts the answers to first packets: SYN-ACK, or a reset. Its table is never replaced, so the counts outlive all processes.
+//! The kernel counts the answers to first packets: SYN-ACK, or a reset. Its table is never
+//! replaced, so the counts outlive all processes.
 
 use super::{
     NODES, TASKS, UPLINK, connections,
@@ -41,16 +42,31 @@ pub(super) fn count() -> io::Result<()> {
     let rule = || Rule::new(IPV4);
     let mut changes = vec![nft::table(IPV4, TABLE), PORTS.make_for_notes(ELEMENTS_MAX, PORTS_KEPT)];
     changes.extend([OPENED, REFUSED, FAILING].map(|set| set.make_for_notes(ELEMENTS_MAX, KEPT)));
-    let mut answers = vec![from(UPLINK).accept(), rule().source().is(&NAME_SERVER.octets()).accept()];
+    let mut answers =
+        vec![from(UPLINK).accept(), rule().source().is(&NAME_SERVER.octets()).accept()];
     // All visitors count as the block 0.0.0.0.
-    for (to_caller, caller) in [(to(rule(), TASKS), PAIR[0]), (to(from(NODES), UPLINK), Destination(0))] {
-        let [opened, refused, failing] = [OPENED, REFUSED, FAILING].map(|set| Set { key: [caller, PAIR[1]], ..set });
+    for (to_caller, caller) in
+        [(to(rule(), TASKS), PAIR[0]), (to(from(NODES), UPLINK), Destination(0))]
+    {
+        let [opened, refused, failing] =
+            [OPENED, REFUSED, FAILING].map(|set| Set { key: [caller, PAIR[1]], ..set });
         let ports = Set { key: [caller, PAIR[1], SourcePort], ..PORTS };
-        answers
-            .push(to_caller.clone().tcp_flags(SYN | ACK).is(&[SYN | ACK]).note(opened, SetUpdate::Newest).note(failing, SetUpdate::Forget));
+        answers.push(
+            to_caller
+                .clone()
+                .tcp_flags(SYN | ACK)
+                .is(&[SYN | ACK])
+                .note(opened, SetUpdate::Newest)
+                .note(failing, SetUpdate::Forget),
+        );
         // Only the reset that answers a SYN has the sequence number 0 (RFC 9293, 3.5.2).
         let refusal = to_caller.tcp_flags(RESET).is(&[RESET]).sequence_number().is(&[0; 4]);
-        answers.push(refusal.note(refused, SetUpdate::Newest).note(failing, SetUpdate::First).note(ports, SetUpdate::Newest));
+        answers.push(
+            refusal
+                .note(refused, SetUpdate::Newest)
+                .note(failing, SetUpdate::First)
+                .note(ports, SetUpdate::Newest),
+        );
     }
     changes.extend(nft::branch(IPV4, TABLE, "answers", answers));
     // Before NAT, while an answer still has the task as its source.
@@ -63,23 +79,48 @@ pub(super) fn count() -> io::Result<()> {
 pub(super) fn read(policy: &Policy) -> io::Result<Vec<ConnectionCounts>> {
     let mut rows: BTreeMap<[u32; 2], ConnectionCounts> = BTreeMap::new();
     let ago_ms = |kept: Duration, left| kept.saturating_sub(left).as_millis() as u64;
-    OPENED.notes()?.into_iter().for_each(|note| rows.entry(note.key).or_default().opened = note.packets);
-    REFUSED.notes()?.into_iter().for_each(|note| rows.entry(note.key).or_default().refused = note.packets);
-    FAILING.notes()?.into_iter().for_each(|note| rows.entry(note.key).or_default().refused_for_ms = Some(ago_ms(KEPT, note.expires_in)));
+    OPENED
+        .notes()?
+        .into_iter()
+        .for_each(|note| rows.entry(note.key).or_default().opened = note.packets);
+    REFUSED
+        .notes()?
+        .into_iter()
+        .for_each(|note| rows.entry(note.key).or_default().refused = note.packets);
+    FAILING.notes()?.into_iter().for_each(|note| {
+        rows.entry(note.key).or_default().refused_for_ms = Some(ago_ms(KEPT, note.expires_in))
+    });
     let mut ports = PORTS.notes()?;
     ports.sort_unstable_by_key(|note| note.expires_in);
     for note in ports {
         let [caller, target, port] = note.key;
-        rows.entry([caller, target]).or_default().last_refusal = Some(((port >> 16) as u16, ago_ms(PORTS_KEPT, note.expires_in)));
+        rows.entry([caller, target]).or_default().last_refusal =
+            Some(((port >> 16) as u16, ago_ms(PORTS_KEPT, note.expires_in)));
     }
     connections::each(|connection| {
-        let Some(call) = connection.call().filter(|call| connection.is_open() && policy.is_in_blocks(call.target)) else { return };
-        let is_visitor = connection.mark & OF_PROXY == 0 && (call.caller == policy.own || policy.elsewhere.contains(&call.target));
-        let caller = if policy.here.contains(&call.caller) { Some(call.caller.block().0) } else { is_visitor.then_some(0) };
-        caller.into_iter().for_each(|caller| rows.entry([caller, call.target.block().0]).or_default().open += 1);
+        let Some(call) = connection
+            .call()
+            .filter(|call| connection.is_open() && policy.is_in_blocks(call.target))
+        else {
+            return;
+        };
+        let is_visitor = connection.mark & OF_PROXY == 0
+            && (call.caller == policy.own || policy.elsewhere.contains(&call.target));
+        let caller = if policy.here.contains(&call.caller) {
+            Some(call.caller.block().0)
+        } else {
+            is_visitor.then_some(0)
+        };
+        caller
+            .into_iter()
+            .for_each(|caller| rows.entry([caller, call.target.block().0]).or_default().open += 1);
     })?;
     Ok(rows
         .into_iter()
-        .map(|([from, to], row)| ConnectionCounts { from: (from != 0).then_some(Ipv4Address(from)), to: Ipv4Address(to), ..row })
+        .map(|([from, to], row)| ConnectionCounts {
+            from: (from != 0).then_some(Ipv4Address(from)),
+            to: Ipv4Address(to),
+            ..row
+        })
         .collect())
 }

@@ -31,13 +31,30 @@ pub(super) struct Container {
 impl Container {
     pub(super) fn new(view: ContainerView) -> Container {
         let mut described: Value = serde_json::from_str(&view.description).unwrap_or_default();
-        let id = hex::encode(disco_pki::sha256(format!("{} {} {}", view.seen.number.0, view.placed_ms, view.description).as_bytes()));
+        let id = hex::encode(disco_pki::sha256(
+            format!("{} {} {}", view.seen.number.0, view.placed_ms, view.description).as_bytes(),
+        ));
         let short = ProjectName::of(&view.service).short_name(&view.service).replace('~', "-run-");
-        let name = described["name"].as_str().map_or_else(|| format!("{short}-{}", view.ordinal), str::to_owned);
-        let exposed = described["expose"].as_array().into_iter().flatten().filter_map(Value::as_u64).collect();
-        let mut labels = described.get_mut("labels").and_then(Value::as_object_mut).map(std::mem::take).unwrap_or_default();
-        labels.insert("com.docker.compose.container-number".into(), view.ordinal.to_string().into());
-        labels.insert("com.docker.compose.oneoff".into(), if single_of(&view.service).is_some() { "True" } else { "False" }.into());
+        let name = described["name"]
+            .as_str()
+            .map_or_else(|| format!("{short}-{}", view.ordinal), str::to_owned);
+        let exposed = described["expose"]
+            .as_array()
+            .into_iter()
+            .flatten()
+            .filter_map(Value::as_u64)
+            .collect();
+        let mut labels = described
+            .get_mut("labels")
+            .and_then(Value::as_object_mut)
+            .map(std::mem::take)
+            .unwrap_or_default();
+        labels
+            .insert("com.docker.compose.container-number".into(), view.ordinal.to_string().into());
+        labels.insert(
+            "com.docker.compose.oneoff".into(),
+            if single_of(&view.service).is_some() { "True" } else { "False" }.into(),
+        );
         Container { id, name, labels, exposed, view }
     }
 
@@ -59,7 +76,8 @@ impl Container {
         self.state() == "running"
     }
 
-    /// Proxies wait while it is `starting`, so a task that is not ready says that even without a check.
+    /// Proxies wait while it is `starting`, so a task that is not ready says that even without a
+    /// check.
     pub(super) fn health(&self) -> Option<&'static str> {
         match self.view.seen.state {
             _ if !self.runs() => None,
@@ -81,23 +99,45 @@ impl Container {
         let ip = self.view.ip.as_deref().unwrap_or_default();
         let one = |(name, aliases): (&String, &Vec<String>)| {
             let id = hex::encode(disco_pki::sha256(name.as_bytes()));
-            let settings = json!({ "NetworkID": id, "Aliases": aliases, "IPAddress": ip, "IPPrefixLen": 16 });
+            let settings =
+                json!({ "NetworkID": id, "Aliases": aliases, "IPAddress": ip, "IPPrefixLen": 16 });
             (ProjectName::of(name).short_name(name).into_owned(), settings)
         };
         self.view.networks.iter().map(one).collect()
     }
 
     fn network_mode(&self) -> String {
-        if self.view.is_on_host { "host".into() } else { self.networks().keys().next().map_or("default".into(), String::clone) }
+        if self.view.is_on_host {
+            "host".into()
+        } else {
+            self.networks().keys().next().map_or("default".into(), String::clone)
+        }
     }
 
-    /// Number, protocol, and the node's port. Without declared ones, those that the task listens on stand for the image's `EXPOSE`.
+    /// Number, protocol, and the node's port. Without declared ones, those that the task listens on
+    /// stand for the image's `EXPOSE`.
     fn ports(&self) -> Vec<(u64, &'static str, Option<u16>)> {
-        let mut all: Vec<_> =
-            self.view.ports.iter().map(|port| (port.port.into(), if port.udp { "udp" } else { "tcp" }, port.public)).collect();
-        let listening = self.view.seen.listening.iter().flatten().map(|port| u64::from(*port)).filter(|_| self.exposed.is_empty());
-        let others: Vec<u64> =
-            self.exposed.iter().copied().chain(listening).filter(|port| all.iter().all(|(own, ..)| own != port)).collect();
+        let mut all: Vec<_> = self
+            .view
+            .ports
+            .iter()
+            .map(|port| (port.port.into(), if port.udp { "udp" } else { "tcp" }, port.public))
+            .collect();
+        let listening = self
+            .view
+            .seen
+            .listening
+            .iter()
+            .flatten()
+            .map(|port| u64::from(*port))
+            .filter(|_| self.exposed.is_empty());
+        let others: Vec<u64> = self
+            .exposed
+            .iter()
+            .copied()
+            .chain(listening)
+            .filter(|port| all.iter().all(|(own, ..)| own != port))
+            .collect();
         all.extend(others.into_iter().map(|port| (port, "tcp", None)));
         all
     }
@@ -108,12 +148,19 @@ impl Container {
 
     pub(super) fn summary(&self) -> Value {
         let port = |(port, kind, public): (u64, &str, Option<u16>)| match public {
-            Some(public) => json!({ "PrivatePort": port, "Type": kind, "PublicPort": public, "IP": "0.0.0.0" }),
+            Some(public) => {
+                json!({ "PrivatePort": port, "Type": kind, "PublicPort": public, "IP": "0.0.0.0" })
+            }
             None => json!({ "PrivatePort": port, "Type": kind }),
         };
-        let health = self.health().map(|health| format!(" ({})", health.replace("starting", "health: starting"))).unwrap_or_default();
+        let health = self
+            .health()
+            .map(|health| format!(" ({})", health.replace("starting", "health: starting")))
+            .unwrap_or_default();
         let status = match self.state() {
-            "running" => format!("Up {}{health}", age(wall_ms().saturating_sub(self.view.placed_ms) / 1000)),
+            "running" => {
+                format!("Up {}{health}", age(wall_ms().saturating_sub(self.view.placed_ms) / 1000))
+            }
             "exited" => format!("Exited ({})", self.exit_code()),
             other => other[..1].to_ascii_uppercase() + &other[1..],
         };
@@ -136,9 +183,14 @@ impl Container {
             state["Health"] = json!({ "Status": health, "FailingStreak": 0, "Log": [] });
         }
         let ports = |value: &dyn Fn(Option<u16>) -> Value| -> Map<String, Value> {
-            self.ports().into_iter().map(|(port, kind, public)| (format!("{port}/{kind}"), value(public))).collect()
+            self.ports()
+                .into_iter()
+                .map(|(port, kind, public)| (format!("{port}/{kind}"), value(public)))
+                .collect()
         };
-        let binding = |public: Option<u16>| public.map(|port| json!([{ "HostIp": "0.0.0.0", "HostPort": port.to_string() }])).into();
+        let binding = |public: Option<u16>| {
+            public.map(|port| json!([{ "HostIp": "0.0.0.0", "HostPort": port.to_string() }])).into()
+        };
         json!({
             "Id": self.id, "Name": format!("/{}", self.name), "Created": since, "Image": self.digest(), "State": state, "Mounts": [],
             "RestartCount": view.seen.restarts, "Platform": "linux",

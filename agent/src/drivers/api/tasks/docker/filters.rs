@@ -11,14 +11,29 @@ pub(super) struct Filters(BTreeMap<String, Vec<String>>);
 impl Filters {
     /// Clients write the values of a filter as a list, or as the keys of an object.
     pub(super) fn read(given: &Parameters, known: &[&str]) -> Result<Filters, Status> {
-        let text = given.get("filters").filter(|text| !text.is_empty()).map_or("{}", String::as_str);
-        let Ok(Value::Object(all)) = serde_json::from_str(text) else { return Err(refuse("invalid", "`filters` is no JSON object")) };
+        let text =
+            given.get("filters").filter(|text| !text.is_empty()).map_or("{}", String::as_str);
+        let Ok(Value::Object(all)) = serde_json::from_str(text) else {
+            return Err(refuse("invalid", "`filters` is no JSON object"));
+        };
         let filter = |(name, values): (String, Value)| match values {
-            _ if !known.contains(&name.as_str()) => {
-                Err(refuse("invalid", format!("invalid filter '{name}': there are {}", known.join(", "))))
+            _ if !known.contains(&name.as_str()) => Err(refuse(
+                "invalid",
+                format!("invalid filter '{name}': there are {}", known.join(", ")),
+            )),
+            Value::Object(values) => {
+                Ok((name, values.into_iter().map(|(value, _)| value).collect()))
             }
-            Value::Object(values) => Ok((name, values.into_iter().map(|(value, _)| value).collect())),
-            values => Ok((name, values.as_array().into_iter().flatten().filter_map(Value::as_str).map(str::to_owned).collect())),
+            values => Ok((
+                name,
+                values
+                    .as_array()
+                    .into_iter()
+                    .flatten()
+                    .filter_map(Value::as_str)
+                    .map(str::to_owned)
+                    .collect(),
+            )),
         };
         all.into_iter().map(filter).collect::<Result<_, _>>().map(Filters)
     }
@@ -35,7 +50,9 @@ impl Filters {
                 None => one.labels.contains_key(value),
             },
             "id" => one.id.starts_with(value),
-            "name" if value.ends_with('$') => one.name.ends_with(value.trim_matches(['^', '/', '$'])),
+            "name" if value.ends_with('$') => {
+                one.name.ends_with(value.trim_matches(['^', '/', '$']))
+            }
             "name" => one.name.contains(value.trim_matches(['^', '/'])),
             "container" => one.id.starts_with(value) || one.name == value,
             "status" => one.state() == value,
@@ -46,7 +63,11 @@ impl Filters {
         };
         self.0.iter().all(|(filter, values)| {
             let mut results = values.iter().map(|value| matches(filter, value));
-            if filter == "label" || values.is_empty() { results.all(|is_met| is_met) } else { results.any(|is_met| is_met) }
+            if filter == "label" || values.is_empty() {
+                results.all(|is_met| is_met)
+            } else {
+                results.any(|is_met| is_met)
+            }
         })
     }
 }

@@ -1,5 +1,6 @@
-//! Answers the calls of Docker's API that only read (<https://docs.docker.com/reference/api/engine/version/v1.44/>), for a task that mounts
-//! Docker's socket. The leader decides whether the task may ask.
+//! Answers the calls of Docker's API that only read
+//! (<https://docs.docker.com/reference/api/engine/version/v1.44/>), for a task that mounts Docker's
+//! socket. The leader decides whether the task may ask.
 
 mod documents;
 mod filters;
@@ -19,7 +20,10 @@ use futures_lite::stream;
 use http::{HeaderValue, Method, Response, StatusCode, header::CONTENT_TYPE, request::Parts};
 use proto::{
     http1::Chunks,
-    v1::{self, forward_reply::Reply, forward_request::Request as Wire, read_reply::Result as Found, read_request::Query},
+    v1::{
+        self, forward_reply::Reply, forward_request::Request as Wire, read_reply::Result as Found,
+        read_request::Query,
+    },
     wire::refusal::{code_of, refuse, wrong_reply},
 };
 use serde_json::{Value, json};
@@ -32,8 +36,8 @@ use std::{
 use tonic::Status;
 
 const VERSION: &str = "1.44";
-const ONLY_READS: &str = "this socket is Disco's: it lists and inspects containers, and has their events, logs and stats; \
-                          `disco` changes them";
+const ONLY_READS: &str = "this socket is Disco's: it lists and inspects containers, and has their \
+                          events, logs and stats; `disco` changes them";
 /// A client inspects each container after a list. These calls share one answer of the leader.
 const FRESH: Duration = Duration::from_millis(500);
 
@@ -63,31 +67,61 @@ impl DockerApi {
             };
             response
         });
-        for (name, value) in [("api-version", VERSION), ("ostype", "linux"), ("docker-experimental", "false")] {
+        for (name, value) in
+            [("api-version", VERSION), ("ostype", "linux"), ("docker-experimental", "false")]
+        {
             response.headers_mut().insert(name, HeaderValue::from_static(value));
         }
         response
     }
 
     async fn carry_out(self, head: &Parts) -> Result<Response<Chunks>, Status> {
-        let is_version = |part: &&str| part.is_empty() || part.strip_prefix('v').is_some_and(|number| number.parse::<f32>().is_ok());
+        let is_version = |part: &&str| {
+            part.is_empty()
+                || part.strip_prefix('v').is_some_and(|number| number.parse::<f32>().is_ok())
+        };
         let path: Vec<&str> = head.uri.path().split('/').skip_while(is_version).collect();
-        let pair = |text: &str| text.split_once('=').and_then(|(name, value)| Some((name.into(), unescape(&value.replace('+', " "))?)));
-        let given: Parameters = head.uri.query().unwrap_or_default().split('&').filter_map(pair).collect();
+        let pair = |text: &str| {
+            text.split_once('=')
+                .and_then(|(name, value)| Some((name.into(), unescape(&value.replace('+', " "))?)))
+        };
+        let given: Parameters =
+            head.uri.query().unwrap_or_default().split('&').filter_map(pair).collect();
         match path[..] {
-            _ if ![Method::GET, Method::HEAD].contains(&head.method) => Err(refuse("denied", ONLY_READS)),
-            ["_ping"] => Ok(respond("text/plain", Box::pin(stream::once(Bytes::from_static(b"OK"))))),
+            _ if ![Method::GET, Method::HEAD].contains(&head.method) => {
+                Err(refuse("denied", ONLY_READS))
+            }
+            ["_ping"] => {
+                Ok(respond("text/plain", Box::pin(stream::once(Bytes::from_static(b"OK")))))
+            }
             ["version"] => Ok(document(&documents::version(VERSION))),
-            ["info"] => Ok(document(&documents::info(&self.containers().await?, &usage::here(&self.api).await?, self.api.node))),
+            ["info"] => Ok(document(&documents::info(
+                &self.containers().await?,
+                &usage::here(&self.api).await?,
+                self.api.node,
+            ))),
             ["containers", "json"] => {
-                let filters = Filters::read(&given, &["id", "name", "label", "status", "health", "network"])?;
-                let is_listed = |one: &&Container| one.runs() || is_set(&given, "all") || filters.has("status");
+                let filters =
+                    Filters::read(&given, &["id", "name", "label", "status", "health", "network"])?;
+                let is_listed =
+                    |one: &&Container| one.runs() || is_set(&given, "all") || filters.has("status");
                 let all = self.containers().await?;
-                Ok(document(&all.iter().rev().filter(is_listed).filter(|one| filters.pass(one, "")).map(Container::summary).collect()))
+                Ok(document(
+                    &all.iter()
+                        .rev()
+                        .filter(is_listed)
+                        .filter(|one| filters.pass(one, ""))
+                        .map(Container::summary)
+                        .collect(),
+                ))
             }
             ["containers", name, "json"] => Ok(document(&self.container(name).await?.details())),
-            ["containers", name, "logs"] => streams::logs(&self.api, &self.container(name).await?, &given).await,
-            ["containers", name, "stats"] => Ok(streams::stats(self.api.clone(), self.container(name).await?, &given)),
+            ["containers", name, "logs"] => {
+                streams::logs(&self.api, &self.container(name).await?, &given).await
+            }
+            ["containers", name, "stats"] => {
+                Ok(streams::stats(self.api.clone(), self.container(name).await?, &given))
+            }
             ["events"] => streams::events(self, &given).await,
             _ => Err(refuse("denied", ONLY_READS)),
         }
@@ -100,8 +134,12 @@ impl DockerApi {
         }
         let read = v1::ReadRequest { stale: false, query: Some(Query::Containers(v1::Done {})) };
         let asked = Instant::now();
-        let reply = self.api.settle(Principal::Task(self.api.node, self.task), Wire::Read(read)).await?;
-        let Reply::Read(v1::ReadReply { result: Some(Found::Containers(bytes)), .. }) = reply else { return Err(wrong_reply()) };
+        let reply =
+            self.api.settle(Principal::Task(self.api.node, self.task), Wire::Read(read)).await?;
+        let Reply::Read(v1::ReadReply { result: Some(Found::Containers(bytes)), .. }) = reply
+        else {
+            return Err(wrong_reply());
+        };
         let views: Vec<ContainerView> = codec::decode(&bytes).map_err(|_| wrong_reply())?;
         let all: Listed = Arc::new(views.into_iter().map(Container::new).collect());
         *last = Arc::downgrade(&all);
@@ -117,13 +155,16 @@ impl DockerApi {
     async fn container(&self, name: &str) -> Result<Container, Status> {
         let all = self.containers().await?;
         let named = all.iter().filter(|one| one.name == name).max_by_key(|one| one.runs());
-        let found = named.or_else(|| all.iter().find(|one| !name.is_empty() && one.id.starts_with(name)));
+        let found =
+            named.or_else(|| all.iter().find(|one| !name.is_empty() && one.id.starts_with(name)));
         found.cloned().ok_or_else(|| refuse("not_found", format!("No such container: {name}")))
     }
 }
 
 fn is_set(given: &Parameters, name: &str) -> bool {
-    given.get(name).is_some_and(|value| !["", "0", "no", "false", "none"].contains(&value.to_ascii_lowercase().as_str()))
+    given.get(name).is_some_and(|value| {
+        !["", "0", "no", "false", "none"].contains(&value.to_ascii_lowercase().as_str())
+    })
 }
 
 fn line(value: &Value) -> Bytes {

@@ -4,7 +4,12 @@ use disco_model::event::Event;
 
 pub(super) fn event(event: &Event) -> String {
     let Event { id, at_ms, name, subject, text } = event;
-    format!("{{\"id\":{id},\"at\":{at_ms},\"name\":{},\"subject\":{},\"text\":{}}}", string(name), string(subject), string(text))
+    format!(
+        "{{\"id\":{id},\"at\":{at_ms},\"name\":{},\"subject\":{},\"text\":{}}}",
+        string(name),
+        string(subject),
+        string(text)
+    )
 }
 
 /// Escapes a string as RFC 8259, section 7, requires.

@@ -1,10 +1,12 @@
 //! Runs on the leader, and decides when each project's script hooks are called.
 //!
-//! The scripts themselves run in executor processes, outside of this module. A hook is a function of a project's `cluster.js`. Hooks run
-//! one at a time, so that usually only one executor exists. If a hook takes longer than one turn (`SCRIPT_TURN_MS`), the next project's
-//! hook starts in parallel. A script that loops, or waits for minutes, therefore delays the other projects by only one turn. Questions from
-//! users (such as `disco plan`) take turns separately; see `questions.rs`. Each change that a script makes carries the term in which the
-//! script ran, so that the script of a former leader cannot change anything.
+//! The scripts themselves run in executor processes, outside of this module. A hook is a function
+//! of a project's `cluster.js`. Hooks run one at a time, so that usually only one executor exists.
+//! If a hook takes longer than one turn (`SCRIPT_TURN_MS`), the next project's hook starts in
+//! parallel. A script that loops, or waits for minutes, therefore delays the other projects by only
+//! one turn. Questions from users (such as `disco plan`) take turns separately; see `questions.rs`.
+//! Each change that a script makes carries the term in which the script ran, so that the script of
+//! a former leader cannot change anything.
 //! - `timetable.rs`: what is due in one project, and how its results are handled
 
 mod json;
@@ -32,12 +34,13 @@ use timetable::HookTimetable;
 #[derive(Default)]
 pub(in crate::logic::replica) struct HookScheduler {
     ids: u64,
-    /// The term in which the scripts run; `None` while this node does not lead or has not applied all earlier decisions.
+    /// The term in which the scripts run; `None` while this node does not lead or has not applied
+    /// all earlier decisions.
     term: Option<u64>,
     /// The id of the newest event from before this term.
     event_before: u64,
-    /// One timetable for each project, in the order of `State::projects`. After this node has stopped leading, the list keeps only the
-    /// projects whose `follower` hooks must still run.
+    /// One timetable for each project, in the order of `State::projects`. After this node has
+    /// stopped leading, the list keeps only the projects whose `follower` hooks must still run.
     timetables: Vec<HookTimetable>,
     /// Index of the timetable whose hook ran last: the search for the next hook starts after it.
     last: usize,
@@ -61,9 +64,13 @@ impl<T> RunningHook<T> {
 
 impl HookScheduler {
     pub(in crate::logic::replica) fn deadline(&self, state: &State, now: u64) -> Option<u64> {
-        let own = self.timetables.iter().filter_map(|timetable| self.timetable_deadline(timetable, state, now));
+        let own = self
+            .timetables
+            .iter()
+            .filter_map(|timetable| self.timetable_deadline(timetable, state, now));
         let waits = |timetable: &HookTimetable| {
-            timetable.running.is_none() && (!timetable.queue.is_empty() || self.due_once(timetable, state, now).is_some())
+            timetable.running.is_none()
+                && (!timetable.queue.is_empty() || self.due_once(timetable, state, now).is_some())
         };
         let next_turn = self.hooks_turn_ends(now).filter(|_| self.timetables.iter().any(waits));
         own.chain(next_turn).chain(self.questions_deadline(now)).min()
@@ -71,31 +78,54 @@ impl HookScheduler {
 
     fn begin_term(&mut self, term: Option<u64>, state: &State, outbox: &mut Outbox) {
         // Scripts get only the events of this term. The first event of a term is named `leader`.
-        let first = state.events.iter().rev().find(|e| e.name == "leader").map_or(state.next_event, |e| e.id);
+        let first = state
+            .events
+            .iter()
+            .rev()
+            .find(|e| e.name == "leader")
+            .map_or(state.next_event, |e| e.id);
         let unfinished = self.timetables.iter().any(|timetable| timetable.running.is_some());
-        *self = HookScheduler { term, event_before: first.saturating_sub(1), ids: self.ids, ..HookScheduler::default() };
+        *self = HookScheduler {
+            term,
+            event_before: first.saturating_sub(1),
+            ids: self.ids,
+            ..HookScheduler::default()
+        };
         if unfinished {
             outbox.push(Effect::ScriptEnd { project: None });
         }
     }
 
-    /// Abandons all running calls. Only the `follower` hooks remain to be called, with the old term.
+    /// Abandons all running calls. Only the `follower` hooks remain to be called, with the old
+    /// term.
     fn end_term(&mut self, old: u64, config: &Config, now: Now, outbox: &mut Outbox) {
         let script = std::mem::take(self);
         self.ids = script.ids;
-        for question in script.answering.into_iter().map(|running| running.request).chain(script.questions) {
-            outbox.reply(question.ticket, Answer::Unavailable { why: "this node is no longer the leader; ask again".into() });
+        for question in
+            script.answering.into_iter().map(|running| running.request).chain(script.questions)
+        {
+            outbox.reply(
+                question.ticket,
+                Answer::Unavailable { why: "this node is no longer the leader; ask again".into() },
+            );
         }
         outbox.push(Effect::ScriptEnd { project: None });
         if outbox.has_stopped() {
             return;
         }
-        let event = Event { id: 0, at_ms: now.wall, name: "follower".into(), subject: config.name.clone(), text: String::new() };
+        let event = Event {
+            id: 0,
+            at_ms: now.wall,
+            name: "follower".into(),
+            subject: config.name.clone(),
+            text: String::new(),
+        };
         let loaded = script.timetables.into_iter().filter(|timetable| timetable.loaded.is_some());
         self.timetables = loaded.map(|timetable| timetable.after_term(old, &event)).collect();
     }
 
-    /// Adds timetables for new projects (after their first `disco apply`), and removes those of removed projects (`disco project rm`).
+    /// Adds timetables for new projects (after their first `disco apply`), and removes those of
+    /// removed projects (`disco project rm`).
     fn match_projects(&mut self, state: &State, outbox: &mut Outbox) {
         if self.timetables.iter().map(|timetable| &timetable.project).eq(state.projects()) {
             return;
@@ -112,9 +142,11 @@ impl HookScheduler {
         }
     }
 
-    /// Ends the executors of a project's script. If an executor was answering a user's question, the question is queued again.
+    /// Ends the executors of a project's script. If an executor was answering a user's question,
+    /// the question is queued again.
     fn end_executors(&mut self, project: ProjectName, outbox: &mut Outbox) {
-        let interrupted = self.answering.extract_if(.., |running| running.request.project == project);
+        let interrupted =
+            self.answering.extract_if(.., |running| running.request.project == project);
         for question in interrupted.map(|running| running.request).collect::<Vec<_>>() {
             self.questions.push_front(question);
         }
@@ -131,7 +163,9 @@ impl HookScheduler {
             let at = (self.last + turn) % count;
             let hook = match self.timetables[at].running {
                 Some(_) => None,
-                None => self.due_once(&self.timetables[at], state, now).or_else(|| self.timetables[at].queue.pop_front()),
+                None => self
+                    .due_once(&self.timetables[at], state, now)
+                    .or_else(|| self.timetables[at].queue.pop_front()),
             };
             if let Some(hook) = hook {
                 self.last = at;
@@ -140,7 +174,14 @@ impl HookScheduler {
         }
     }
 
-    fn call_hook(&mut self, at: usize, hook: ScriptHook, state: &State, now: u64, outbox: &mut Outbox) {
+    fn call_hook(
+        &mut self,
+        at: usize,
+        hook: ScriptHook,
+        state: &State,
+        now: u64,
+        outbox: &mut Outbox,
+    ) {
         let timetable = &self.timetables[at];
         let project = timetable.project.clone();
         let modules = timetable.loaded.clone().unwrap_or_default();
@@ -164,8 +205,9 @@ impl HookScheduler {
         let stay = script.is_some_and(|script| script.applied == modules.version);
         let mut by_name = script.and_then(|script| script.images.clone()).unwrap_or_default();
         if !stay {
-            // For new modules, image names are resolved again at their registries. If a registry does not answer, a service keeps its
-            // current image, which `disco service update` may have chosen.
+            // For new modules, image names are resolved again at their registries. If a registry
+            // does not answer, a service keeps its current image, which `disco service update` may
+            // have chosen.
             by_name.extend(state.images_of_services(&project));
         }
         let images = KnownImages {
@@ -175,10 +217,16 @@ impl HookScheduler {
             volumes: state.volumes_of_images(&project),
             ports: state.first_ports(&project),
             // The modules of a plan have no version.
-            local_volumes: state.has_rules_of_kind_8(&project, modules.version == 0).then(|| state.local_volumes(&project)),
-            pushed: state.pushed_images().map(|(name, image)| (name.to_owned(), image.digest)).collect(),
+            local_volumes: state
+                .has_rules_of_kind_8(&project, modules.version == 0)
+                .then(|| state.local_volumes(&project)),
+            pushed: state
+                .pushed_images()
+                .map(|(name, image)| (name.to_owned(), image.digest))
+                .collect(),
         };
-        outbox.push(Effect::Script { id, call: ScriptCall { project, modules, term, hook, images } });
+        outbox
+            .push(Effect::Script { id, call: ScriptCall { project, modules, term, hook, images } });
         id
     }
 
@@ -193,14 +241,20 @@ impl Replica {
     /// SIGHUP: evaluates the modules of all projects and runs their `configure` hooks again.
     pub(in crate::logic::replica) fn handle_reload(&mut self) {
         if self.script.term.is_none() {
-            return self.outbox.log(LogLevel::Info, "this node is not the leader, so it runs no scripts to reload".into());
+            return self.outbox.log(
+                LogLevel::Info,
+                "this node is not the leader, so it runs no scripts to reload".into(),
+            );
         }
         for at in 0..self.script.timetables.len() {
-            self.with_timetable(at, |replica, timetable| replica.script.reset_script(timetable, &mut replica.outbox));
+            self.with_timetable(at, |replica, timetable| {
+                replica.script.reset_script(timetable, &mut replica.outbox)
+            });
         }
     }
 
-    /// Called in each round of `settle`: starts or stops the scripts if the leadership has changed, and makes the calls that are due.
+    /// Called in each round of `settle`: starts or stops the scripts if the leadership has changed,
+    /// and makes the calls that are due.
     pub(in crate::logic::replica) fn call_due_scripts(&mut self) {
         let term = self.seat.consensus().map(|c| c.term()).filter(|_| self.leads_settled());
         if self.script.term != term {
@@ -215,8 +269,16 @@ impl Replica {
             self.script.match_projects(&self.state, &mut self.outbox);
             for at in 0..self.script.timetables.len() {
                 self.with_timetable(at, |replica, timetable| {
-                    replica.script.notice_new_modules(timetable, &replica.state, &mut replica.outbox);
-                    timetable.queue_due_calls(&replica.state, replica.now.mono, &mut replica.outbox);
+                    replica.script.notice_new_modules(
+                        timetable,
+                        &replica.state,
+                        &mut replica.outbox,
+                    );
+                    timetable.queue_due_calls(
+                        &replica.state,
+                        replica.now.mono,
+                        &mut replica.outbox,
+                    );
                 });
             }
         }
@@ -225,32 +287,51 @@ impl Replica {
     }
 
     /// Runs `work` on one project's timetable, which is taken out of the list meanwhile.
-    fn with_timetable<T>(&mut self, at: usize, work: impl FnOnce(&mut Replica, &mut HookTimetable) -> T) -> T {
+    fn with_timetable<T>(
+        &mut self,
+        at: usize,
+        work: impl FnOnce(&mut Replica, &mut HookTimetable) -> T,
+    ) -> T {
         let mut timetable = std::mem::take(&mut self.script.timetables[at]);
         let result = work(self, &mut timetable);
         self.script.timetables[at] = timetable;
         result
     }
 
-    pub(in crate::logic::replica) fn handle_scripted(&mut self, id: u64, outcome: Result<ScriptReport, String>) {
+    pub(in crate::logic::replica) fn handle_scripted(
+        &mut self,
+        id: u64,
+        outcome: Result<ScriptReport, String>,
+    ) {
         if let Some(at) = self.script.answering.iter().position(|running| running.id == id) {
             let question = self.script.answering.swap_remove(at).request;
             return self.answer_question(question, outcome);
         }
-        let is_called = |timetable: &HookTimetable| timetable.running.as_ref().is_some_and(|running| running.id == id);
+        let is_called = |timetable: &HookTimetable| {
+            timetable.running.as_ref().is_some_and(|running| running.id == id)
+        };
         // Ignore the result of any other call, because that call was abandoned.
         let Some(at) = self.script.timetables.iter().position(is_called) else { return };
         self.with_timetable(at, |replica, timetable| replica.hook_ended(timetable, outcome));
-        // Once this node has stopped leading, keep only the projects whose `follower` hooks have not finished.
-        let is_done =
-            |timetable: &HookTimetable| timetable.term_over.is_some() && timetable.running.is_none() && timetable.queue.is_empty();
+        // Once this node has stopped leading, keep only the projects whose `follower` hooks have
+        // not finished.
+        let is_done = |timetable: &HookTimetable| {
+            timetable.term_over.is_some()
+                && timetable.running.is_none()
+                && timetable.queue.is_empty()
+        };
         self.script.timetables.retain(|timetable| !is_done(timetable));
     }
 
     /// Called when the state has refused a declaration from a project's script.
-    pub(in crate::logic::replica) fn declaration_refused(&mut self, project: &ProjectName, why: String) {
+    pub(in crate::logic::replica) fn declaration_refused(
+        &mut self,
+        project: &ProjectName,
+        why: String,
+    ) {
         if self.script.term.is_some()
-            && let Some(at) = self.script.timetables.iter().position(|timetable| timetable.project == *project)
+            && let Some(at) =
+                self.script.timetables.iter().position(|timetable| timetable.project == *project)
         {
             self.with_timetable(at, |replica, timetable| replica.cannot_declare(timetable, why));
         }

@@ -1,12 +1,15 @@
-//! Handles questions, which are user requests that a project's script must answer: what `disco apply` would change, or the value of an
-//! expression.
+//! Handles questions, which are user requests that a project's script must answer: what
+//! `disco apply` would change, or the value of an expression.
 //!
-//! A project answers one such question at a time. A question to another project waits for at most one turn (`SCRIPT_TURN_MS`).
+//! A project answers one such question at a time. A question to another project waits for at most
+//! one turn (`SCRIPT_TURN_MS`).
 
 use super::{HookScheduler, RunningHook};
 use crate::logic::{
     kinds, plan,
-    replica::{Replica, outbox::Outbox, projects::secret_encryption::seal_version, proposals::check_room},
+    replica::{
+        Replica, outbox::Outbox, projects::secret_encryption::seal_version, proposals::check_room,
+    },
     state::{CommandOutcome, State},
 };
 use disco_model::{
@@ -20,18 +23,21 @@ use disco_model::{
         version::{PlanSubject, ProjectVersion},
     },
     query::{Answer, ApplyPlan},
-    volumes::{disk::WantedDisks, local_files, local_files::WantedFiles, local_volumes::VolumeRoots},
+    volumes::{
+        disk::WantedDisks, local_files, local_files::WantedFiles, local_volumes::VolumeRoots,
+    },
 };
 use std::sync::Arc;
 
-const TOO_EARLY: &str =
-    "Compose files and the newest options of services and backups need a finished upgrade: run `disco upgrade --finish`";
+const TOO_EARLY: &str = "Compose files and the newest options of services and backups need a \
+                         finished upgrade: run `disco upgrade --finish`";
 
 pub(super) struct ScriptQuery {
     pub ticket: RequestTicket,
     pub project: ProjectName,
     hook: ScriptHook,
-    /// The modules to plan with. An expression is evaluated with the modules that are currently loaded.
+    /// The modules to plan with. An expression is evaluated with the modules that are currently
+    /// loaded.
     modules: Option<Arc<ModuleSet>>,
     /// The modules are those of a stored version.
     is_return: bool,
@@ -43,20 +49,34 @@ impl HookScheduler {
     pub(super) fn ask_next_question(&mut self, state: &State, now: u64, outbox: &mut Outbox) {
         while self.questions_turn_ends(now).is_none() {
             let answering = &self.answering;
-            let is_free = |question: &ScriptQuery| answering.iter().all(|running| running.request.project != question.project);
+            let is_free = |question: &ScriptQuery| {
+                answering.iter().all(|running| running.request.project != question.project)
+            };
             let Some(at) = self.questions.iter().position(is_free) else { return };
             let Some(question) = self.questions.remove(at) else { return };
-            let timetable = self.timetables.iter().find(|timetable| timetable.project == question.project);
+            let timetable =
+                self.timetables.iter().find(|timetable| timetable.project == question.project);
             let modules = match (&question.modules, timetable) {
                 (Some(modules), _) => modules.clone(),
                 (None, Some(timetable)) => timetable.loaded.clone().unwrap_or_default(),
                 (None, None) => {
-                    outbox.refuse(question.ticket, "not_found", format!("there is no project `{}`", question.project));
+                    outbox.refuse(
+                        question.ticket,
+                        "not_found",
+                        format!("there is no project `{}`", question.project),
+                    );
                     continue;
                 }
             };
             let term = self.term.unwrap_or(0);
-            let id = self.call_script(question.project.clone(), modules, term, question.hook.clone(), state, outbox);
+            let id = self.call_script(
+                question.project.clone(),
+                modules,
+                term,
+                question.hook.clone(),
+                state,
+                outbox,
+            );
             self.answering.push(RunningHook { id, since: now, request: question });
         }
     }
@@ -100,17 +120,26 @@ impl Replica {
                     is_admin,
                 })
             }
-            Err(CommandOutcome::Refused { code, why, reason }) => self.outbox.reply(ticket, Answer::Refused { code, why, reason }),
+            Err(CommandOutcome::Refused { code, why, reason }) => {
+                self.outbox.reply(ticket, Answer::Refused { code, why, reason })
+            }
             Err(other) => unreachable!("only refusals are errors, not {other:?}"),
         }
     }
 
     /// The modules of a plan have the version 0.
-    fn version_to_plan(&self, project: &ProjectName, of: PlanSubject) -> Result<ModuleSet, CommandOutcome> {
+    fn version_to_plan(
+        &self,
+        project: &ProjectName,
+        of: PlanSubject,
+    ) -> Result<ModuleSet, CommandOutcome> {
         let draft = match of {
             PlanSubject::Draft(draft) => draft,
             PlanSubject::Rollback(number) => {
-                return Ok(ModuleSet { version: 0, ..self.state.rollback_target(project, number)?.clone() });
+                return Ok(ModuleSet {
+                    version: 0,
+                    ..self.state.rollback_target(project, number)?.clone()
+                });
             }
         };
         let keyring = self.config.keyring.as_ref().ok_or_else(|| CommandOutcome::Refused {
@@ -118,18 +147,28 @@ impl Replica {
             why: "the leader has no keys yet".into(),
             reason: None,
         })?;
-        let version = seal_version(keyring, &self.state, project, draft).map_err(|why| CommandOutcome::Refused {
-            code: "invalid",
-            why,
-            reason: None,
-        })?;
+        let version = seal_version(keyring, &self.state, project, draft)
+            .map_err(|why| CommandOutcome::Refused { code: "invalid", why, reason: None })?;
         self.state.check_version(project, &version)?;
         let ProjectVersion { files, secrets, images, rights, .. } = version;
         let kind = self.state.kind_of_new_versions();
-        Ok(ModuleSet { pushed_ms: self.state.stamp_ms, files, secrets, images, rights, kind, ..ModuleSet::default() })
+        Ok(ModuleSet {
+            pushed_ms: self.state.stamp_ms,
+            files,
+            secrets,
+            images,
+            rights,
+            kind,
+            ..ModuleSet::default()
+        })
     }
 
-    pub(in crate::logic::replica) fn handle_eval(&mut self, ticket: RequestTicket, project: ProjectName, expression: String) {
+    pub(in crate::logic::replica) fn handle_eval(
+        &mut self,
+        ticket: RequestTicket,
+        project: ProjectName,
+        expression: String,
+    ) {
         self.ask_script(ScriptQuery {
             ticket,
             project,
@@ -151,7 +190,11 @@ impl Replica {
         self.script.questions.push_back(question);
     }
 
-    pub(super) fn answer_question(&mut self, question: ScriptQuery, outcome: Result<ScriptReport, String>) {
+    pub(super) fn answer_question(
+        &mut self,
+        question: ScriptQuery,
+        outcome: Result<ScriptReport, String>,
+    ) {
         let mut registry_without_login = String::new();
         let outcome = outcome.and_then(|mut report| {
             let Some((registry, error)) = report.unresolved.take() else { return Ok(report) };
@@ -159,7 +202,9 @@ impl Replica {
             Err(error)
         });
         let answer = match (&question.modules, outcome) {
-            (Some(set), Ok(report)) => Answer::Planned(Box::new(self.plan_of(&question, set, report))),
+            (Some(set), Ok(report)) => {
+                Answer::Planned(Box::new(self.plan_of(&question, set, report)))
+            }
             (Some(_), Err(error)) => Answer::Planned(Box::new(ApplyPlan {
                 error,
                 registry_without_login,
@@ -182,25 +227,52 @@ impl Replica {
         let mut declared = declared.with_full_names(project);
         state.complete_version(project, set, set.rights, &mut declared);
         let only = set.scope().only.into_iter().map(|name| project.full_name(&name));
-        let chosen =
-            only.filter(|name| !declared.leaves(name)).filter_map(|name| Some((name.clone(), declared.services.get(&name)?.clone())));
+        let chosen = only
+            .filter(|name| !declared.leaves(name))
+            .filter_map(|name| Some((name.clone(), declared.services.get(&name)?.clone())));
         let chosen = state.allows(kinds::SCOPES).then(|| chosen.collect());
         let secrets = state.secret_changes(project, set, question.is_return);
-        let checked = state.check_declaration(project, &declared, set, &secrets, question.is_return && question.is_admin);
-        let checked = checked.and_then(|()| state.with_settings(&declared.settings)).and_then(|_| check_room(state, &self.seat));
-        let checked = checked.and_then(|()| if question.is_admin { Ok(()) } else { state.check_adds_no_disk(&declared) });
+        let checked = state.check_declaration(
+            project,
+            &declared,
+            set,
+            &secrets,
+            question.is_return && question.is_admin,
+        );
+        let checked = checked
+            .and_then(|()| state.with_settings(&declared.settings))
+            .and_then(|_| check_room(state, &self.seat));
+        let checked = checked.and_then(|()| {
+            if question.is_admin { Ok(()) } else { state.check_adds_no_disk(&declared) }
+        });
         // No `disco` sends anything for a stored version.
-        let unsent =
-            local_files.first().filter(|_| question.is_return).map(|files| format!("this version lacks the files of {}", files.path));
+        let unsent = local_files
+            .first()
+            .filter(|_| question.is_return)
+            .map(|files| format!("this version lacks the files of {}", files.path));
         let checked = checked.and_then(|()| unsent.map_or(Ok(()), Err));
         let is_early = declared.kind() >= kinds::COMPOSE && !state.allows(declared.kind());
-        let others = state.services.iter().filter(|(name, _)| !project.owns(name)).map(|(_, service)| service.spec());
+        let others = state
+            .services
+            .iter()
+            .filter(|(name, _)| !project.owns(name))
+            .map(|(_, service)| service.spec());
         let before = state.largest_disk();
-        let largest_gib = declared.backups.iter().flat_map(|all| all.disks.values().copied()).fold(before, u32::max);
-        let of_return = if question.is_return { plan::not_restored(state, project, &declared, set, &secrets) } else { Vec::new() };
+        let largest_gib = declared
+            .backups
+            .iter()
+            .flat_map(|all| all.disks.values().copied())
+            .fold(before, u32::max);
+        let of_return = if question.is_return {
+            plan::not_restored(state, project, &declared, set, &secrets)
+        } else {
+            Vec::new()
+        };
         ApplyPlan {
             changes: plan::changes(state, project, &declared, set, question.is_return),
-            users: self.with_plan_input(|input| plan::user_changes(input, project, &declared)).unwrap_or_default(),
+            users: self
+                .with_plan_input(|input| plan::user_changes(input, project, &declared))
+                .unwrap_or_default(),
             error: if is_early { TOO_EARLY.into() } else { checked.err().unwrap_or_default() },
             warnings: [
                 report.warnings,
@@ -223,18 +295,28 @@ impl Replica {
             builds: report.builds,
             local_files,
             open_ports: open_ports(others.chain(declared.services.values())),
-            nodes_max: declared.settings.nodes.map_or(state.settings.nodes, |change| change.0).map(|range| range.max),
+            nodes_max: declared
+                .settings
+                .nodes
+                .map_or(state.settings.nodes, |change| change.0)
+                .map(|range| range.max),
             disks: WantedDisks { largest_gib, grows: largest_gib > before },
-            images: state.allows(kinds::VERSIONS).then(|| declared.images().map(|(name, digest)| (name.clone(), digest)).collect()),
+            images: state
+                .allows(kinds::VERSIONS)
+                .then(|| declared.images().map(|(name, digest)| (name.clone(), digest)).collect()),
         }
     }
 }
 
-/// The local files and folders (beside cluster.js) that the declaration refers to, but that are missing from the modules' file list.
+/// The local files and folders (beside cluster.js) that the declaration refers to, but that are
+/// missing from the modules' file list.
 fn missing_files(project: &ProjectName, declared: &Declaration, state: &State) -> Vec<WantedFiles> {
     let written = local_files::written(declared.services.values());
-    let roots = state.allows(kinds::LOCAL_VOLUMES).then(|| VolumeRoots::new(declared.services.values(), &state.local_volumes(project)));
-    let exists = |path: &str| state.volume(&project.full_name(&local_files::volume_name(path))).is_some();
+    let roots = state
+        .allows(kinds::LOCAL_VOLUMES)
+        .then(|| VolumeRoots::new(declared.services.values(), &state.local_volumes(project)));
+    let exists =
+        |path: &str| state.volume(&project.full_name(&local_files::volume_name(path))).is_some();
     let wanted = |path: String| {
         let part = roots.as_ref().and_then(|roots| roots.part_of(&path, false));
         let has_volume = exists(&path) || part.as_ref().is_some_and(|part| exists(&part.root));

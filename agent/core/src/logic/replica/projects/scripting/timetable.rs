@@ -1,8 +1,9 @@
 //! Decides which calls of one project's script are due, and handles their results.
 //!
-//! `configure` runs once for each term and each version of the modules, and `leader` once for each term. Timers, events and changed keys
-//! call the functions that `configure` registered. If a call fails, the status shows the error. After a failure, `configure`, `leader` and
-//! timers are retried later.
+//! `configure` runs once for each term and each version of the modules, and `leader` once for each
+//! term. Timers, events and changed keys call the functions that `configure` registered. If a call
+//! fails, the status shows the error. After a failure, `configure`, `leader` and timers are retried
+//! later.
 
 use super::{HookScheduler, RunningHook, json};
 use crate::logic::{
@@ -23,7 +24,9 @@ use disco_model::{
     io::{Effect, LogLevel},
     projects::{
         project::ProjectName,
-        script::{Declaration, HookRegistration, ModuleSet, RegistrationKind, ScriptHook, ScriptReport},
+        script::{
+            Declaration, HookRegistration, ModuleSet, RegistrationKind, ScriptHook, ScriptReport,
+        },
     },
 };
 use std::{
@@ -39,15 +42,16 @@ const REST_MS_MIN: u64 = 200;
 #[derive(Default)]
 pub(super) struct HookTimetable {
     pub project: ProjectName,
-    /// The term in which this node led. Set only after it has stopped leading. If it is set, only the queued `follower` hooks remain to be
-    /// called.
+    /// The term in which this node led. Set only after it has stopped leading. If it is set, only
+    /// the queued `follower` hooks remain to be called.
     pub term_over: Option<u64>,
     pub running: Option<RunningHook<ScriptHook>>,
     pub queue: VecDeque<ScriptHook>,
     /// Version of the modules whose `configure` succeeded in this term.
     configured: Option<u64>,
     pub loaded: Option<Arc<ModuleSet>>,
-    /// Consecutive failures of the hooks that must succeed once (`configure`, `leader`), and when to try again.
+    /// Consecutive failures of the hooks that must succeed once (`configure`, `leader`), and when
+    /// to try again.
     failures: u32,
     retry_at: u64,
     /// The hook that caused the error in the status. The error is cleared when this hook succeeds.
@@ -69,18 +73,30 @@ impl HookTimetable {
         HookTimetable { project, event, ..HookTimetable::default() }
     }
 
-    /// The timetable after this node has stopped leading. It contains only the hooks that react to the loss of leadership.
+    /// The timetable after this node has stopped leading. It contains only the hooks that react to
+    /// the loss of leadership.
     pub(crate) fn after_term(self, term: u64, event: &Event) -> HookTimetable {
         let listens = |kind: &RegistrationKind| matches!(kind, RegistrationKind::On { event: wanted } if event.matches(wanted));
         let listeners = self.registered.iter().filter(|registration| listens(&registration.kind));
-        let registered = listeners.map(|one| ScriptHook::Registered { number: one.number, argument: json::event(event) });
+        let registered = listeners
+            .map(|one| ScriptHook::Registered { number: one.number, argument: json::event(event) });
         let queue = std::iter::once(ScriptHook::Follower).chain(registered).collect();
-        HookTimetable { project: self.project, loaded: self.loaded, term_over: Some(term), queue, ..HookTimetable::default() }
+        HookTimetable {
+            project: self.project,
+            loaded: self.loaded,
+            term_over: Some(term),
+            queue,
+            ..HookTimetable::default()
+        }
     }
 
     /// The script's name in log messages.
     fn script(&self) -> String {
-        if self.project.is_first() { "the script".into() } else { format!("the script of project {}", self.project) }
+        if self.project.is_first() {
+            "the script".into()
+        } else {
+            format!("the script of project {}", self.project)
+        }
     }
 
     /// Queues the calls that timers, events and changed keys have triggered.
@@ -100,13 +116,25 @@ impl HookTimetable {
                     }
                 }
                 RegistrationKind::On { event } => {
-                    let matching = new_events.clone().filter(|e| e.matches(event)).filter_map(|e| event_for_project(&self.project, e));
+                    let matching = new_events
+                        .clone()
+                        .filter(|e| e.matches(event))
+                        .filter_map(|e| event_for_project(&self.project, e));
                     due.extend(matching.map(|e| (number, json::event(&e))));
                 }
                 RegistrationKind::Key { name } => {
                     let record = state.key(&self.project, name);
-                    if self.keys.get(name).is_some_and(|seen| *seen != record.map(|record| record.version)) {
-                        due.push((number, record.map_or("null".into(), |r| json::string(&String::from_utf8_lossy(&r.value)))));
+                    if self
+                        .keys
+                        .get(name)
+                        .is_some_and(|seen| *seen != record.map(|record| record.version))
+                    {
+                        due.push((
+                            number,
+                            record.map_or("null".into(), |r| {
+                                json::string(&String::from_utf8_lossy(&r.value))
+                            }),
+                        ));
                     }
                 }
             }
@@ -122,8 +150,8 @@ impl HookTimetable {
         }
     }
 
-    /// Queues a call. A timer call is dropped if the previous one is still queued or running. If the queue is full, the oldest call is
-    /// dropped.
+    /// Queues a call. A timer call is dropped if the previous one is still queued or running. If
+    /// the queue is full, the oldest call is dropped.
     fn enqueue(&mut self, hook: ScriptHook, outbox: &mut Outbox) {
         let running = self.running.iter().map(|running| &running.request);
         let is_tick = matches!(&hook, ScriptHook::Registered { number, .. } if self.timers.contains_key(number));
@@ -131,12 +159,17 @@ impl HookTimetable {
             return;
         }
         if self.queue.len() >= SCRIPT_CALLS_MAX {
-            let oldest = self.queue.iter().position(|hook| matches!(hook, ScriptHook::Registered { .. }));
+            let oldest =
+                self.queue.iter().position(|hook| matches!(hook, ScriptHook::Registered { .. }));
             let Some(oldest) = oldest else { return };
             self.queue.remove(oldest);
             self.dropped += 1;
             if self.dropped.is_power_of_two() {
-                let text = format!("{} is too slow: {} of its calls were dropped so far in this term", self.script(), self.dropped);
+                let text = format!(
+                    "{} is too slow: {} of its calls were dropped so far in this term",
+                    self.script(),
+                    self.dropped
+                );
                 outbox.log(LogLevel::Warn, text);
             }
         }
@@ -145,13 +178,23 @@ impl HookTimetable {
 }
 
 impl HookScheduler {
-    pub(super) fn notice_new_modules(&mut self, timetable: &mut HookTimetable, state: &State, outbox: &mut Outbox) {
-        let (loaded, rights) = timetable.loaded.as_ref().map_or((0, None), |set| (set.version, set.rights));
-        let Some(script) = state.script_of(&timetable.project).filter(|script| (script.version, script.rights()) != (loaded, rights))
+    pub(super) fn notice_new_modules(
+        &mut self,
+        timetable: &mut HookTimetable,
+        state: &State,
+        outbox: &mut Outbox,
+    ) {
+        let (loaded, rights) =
+            timetable.loaded.as_ref().map_or((0, None), |set| (set.version, set.rights));
+        let Some(script) = state
+            .script_of(&timetable.project)
+            .filter(|script| (script.version, script.rights()) != (loaded, rights))
         else {
             return;
         };
-        let modules = script.current().map(|set| Arc::new(ModuleSet { rights: script.rights(), ..set.clone() }));
+        let modules = script
+            .current()
+            .map(|set| Arc::new(ModuleSet { rights: script.rights(), ..set.clone() }));
         if loaded != 0 {
             self.reset_script(timetable, outbox);
         }
@@ -161,21 +204,41 @@ impl HookScheduler {
     /// Ends the project's executors and forgets what its script registered.
     pub(super) fn reset_script(&mut self, timetable: &mut HookTimetable, outbox: &mut Outbox) {
         self.end_executors(timetable.project.clone(), outbox);
-        let HookTimetable { project, loaded, failing, event, dropped, .. } = std::mem::take(timetable);
-        *timetable = HookTimetable { project, loaded, failing, event, dropped, ..HookTimetable::default() };
+        let HookTimetable { project, loaded, failing, event, dropped, .. } =
+            std::mem::take(timetable);
+        *timetable =
+            HookTimetable { project, loaded, failing, event, dropped, ..HookTimetable::default() };
     }
 
-    pub(super) fn timetable_deadline(&self, timetable: &HookTimetable, state: &State, now: u64) -> Option<u64> {
+    pub(super) fn timetable_deadline(
+        &self,
+        timetable: &HookTimetable,
+        state: &State,
+        now: u64,
+    ) -> Option<u64> {
         let unfinished = || {
-            let led = state.script_of(&timetable.project).is_some_and(|script| self.term <= Some(script.led_term));
-            timetable.loaded.as_ref().is_some_and(|set| timetable.configured != Some(set.version) || !led)
+            let led = state
+                .script_of(&timetable.project)
+                .is_some_and(|script| self.term <= Some(script.led_term));
+            timetable
+                .loaded
+                .as_ref()
+                .is_some_and(|set| timetable.configured != Some(set.version) || !led)
         };
-        let retry = (timetable.running.is_none() && unfinished()).then_some(timetable.retry_at).filter(|at| *at > now);
+        let retry = (timetable.running.is_none() && unfinished())
+            .then_some(timetable.retry_at)
+            .filter(|at| *at > now);
         timetable.timers.values().copied().chain(retry).min()
     }
 
-    /// Returns `configure` or `leader` if one of them is due now. These two hooks run before all queued calls.
-    pub(super) fn due_once(&self, timetable: &HookTimetable, state: &State, now: u64) -> Option<ScriptHook> {
+    /// Returns `configure` or `leader` if one of them is due now. These two hooks run before all
+    /// queued calls.
+    pub(super) fn due_once(
+        &self,
+        timetable: &HookTimetable,
+        state: &State,
+        now: u64,
+    ) -> Option<ScriptHook> {
         let term = self.term?;
         let set = timetable.loaded.as_ref()?;
         if now < timetable.retry_at {
@@ -190,11 +253,18 @@ impl HookScheduler {
 }
 
 impl Replica {
-    pub(super) fn hook_ended(&mut self, timetable: &mut HookTimetable, outcome: Result<ScriptReport, String>) {
+    pub(super) fn hook_ended(
+        &mut self,
+        timetable: &mut HookTimetable,
+        outcome: Result<ScriptReport, String>,
+    ) {
         let Some(RunningHook { request: hook, .. }) = timetable.running.take() else { return };
         match outcome {
             Err(error) if timetable.term_over.is_some() => {
-                self.outbox.log(LogLevel::Warn, format!("{} failed in `follower()`: {error}", timetable.script()));
+                self.outbox.log(
+                    LogLevel::Warn,
+                    format!("{} failed in `follower()`: {error}", timetable.script()),
+                );
             }
             Ok(_) if timetable.term_over.is_some() => {}
             Ok(report) => return self.hook_succeeded(timetable, hook, report),
@@ -205,12 +275,19 @@ impl Replica {
         }
     }
 
-    fn hook_succeeded(&mut self, timetable: &mut HookTimetable, hook: ScriptHook, report: ScriptReport) {
+    fn hook_succeeded(
+        &mut self,
+        timetable: &mut HookTimetable,
+        hook: ScriptHook,
+        report: ScriptReport,
+    ) {
         if matches!(hook, ScriptHook::Configure | ScriptHook::Leader) {
             (timetable.failures, timetable.retry_at) = (0, 0);
         }
         let failed = timetable.failing.take_if(|failing| is_same_hook(failing, &hook)).is_some();
-        let shown = || self.state.script_of(&timetable.project).is_some_and(|script| !script.error.is_empty());
+        let shown = || {
+            self.state.script_of(&timetable.project).is_some_and(|script| !script.error.is_empty())
+        };
         if failed || (hook == ScriptHook::Configure && shown()) {
             self.propose_for_script(timetable, ProjectChange::ScriptError(String::new()));
         }
@@ -250,7 +327,8 @@ impl Replica {
                     timetable.timers.insert(registration.number, now + *interval_ms);
                 }
                 RegistrationKind::Key { name } => {
-                    let version = self.state.key(&timetable.project, name).map(|record| record.version);
+                    let version =
+                        self.state.key(&timetable.project, name).map(|record| record.version);
                     timetable.keys.insert(name.clone(), version);
                 }
                 RegistrationKind::On { .. } => {}
@@ -258,9 +336,17 @@ impl Replica {
         }
         let mut declared = report.declared.unwrap_or_default().with_full_names(&timetable.project);
         // The state's copy of the version also has what was recorded when it took effect.
-        let stored = self.state.script_of(&timetable.project).and_then(|script| script.sets.iter().find(|set| set.version == version));
+        let stored = self
+            .state
+            .script_of(&timetable.project)
+            .and_then(|script| script.sets.iter().find(|set| set.version == version));
         if let Some(set) = stored.or(timetable.loaded.as_deref()) {
-            self.state.complete_version(&timetable.project, set, self.state.rights_of(&timetable.project), &mut declared);
+            self.state.complete_version(
+                &timetable.project,
+                set,
+                self.state.rights_of(&timetable.project),
+                &mut declared,
+            );
         }
         self.declare(timetable, version, declared);
     }
@@ -269,14 +355,19 @@ impl Replica {
         let bytes = codec::encoded_len(&declaration);
         let most = self.state.capacity().declaration_bytes;
         if bytes > most {
-            // The declaration is too large for the log. The proposal would be refused and repeated, but the user would not see why. So
-            // report the error here.
+            // The declaration is too large for the log. The proposal would be refused and repeated,
+            // but the user would not see why. So report the error here.
             let why = format!("the declaration has {bytes} bytes, but at most {most} are allowed");
             return self.cannot_declare(timetable, why);
         }
         let known = self.state.script_of(&timetable.project);
-        if known.is_none_or(|script| script.applied != version || script.digest != digest(&declaration)) {
-            self.propose_for_script(timetable, ProjectChange::Declare { version, declaration: Box::new(declaration) });
+        if known
+            .is_none_or(|script| script.applied != version || script.digest != digest(&declaration))
+        {
+            self.propose_for_script(
+                timetable,
+                ProjectChange::Declare { version, declaration: Box::new(declaration) },
+            );
         }
     }
 
@@ -290,17 +381,23 @@ impl Replica {
         self.outbox.log(LogLevel::Warn, format!("{} failed: {error}", timetable.script()));
         if matches!(hook, ScriptHook::Configure | ScriptHook::Leader) {
             timetable.failures += 1;
-            timetable.retry_at = self.now.mono + (RETRY_MS_MIN << (timetable.failures - 1).min(10)).min(RETRY_MS_MAX);
+            timetable.retry_at = self.now.mono
+                + (RETRY_MS_MIN << (timetable.failures - 1).min(10)).min(RETRY_MS_MAX);
         }
         if let ScriptHook::Registered { number, .. } = hook
             && let Some(due) = timetable.timers.get_mut(&number)
         {
             let failures = timetable.timer_failures.entry(number).or_default();
-            *due = (*due).max(self.now.mono + (REST_MS_MIN << (*failures).min(20)).min(RETRY_MS_MAX));
+            *due =
+                (*due).max(self.now.mono + (REST_MS_MIN << (*failures).min(20)).min(RETRY_MS_MAX));
             *failures += 1;
         }
         timetable.failing = Some(hook);
-        let error = if error.is_empty() { "it ended without an error message".into() } else { bounded(&error, SCRIPT_ERROR_BYTES_MAX) };
+        let error = if error.is_empty() {
+            "it ended without an error message".into()
+        } else {
+            bounded(&error, SCRIPT_ERROR_BYTES_MAX)
+        };
         if self.state.script_of(&timetable.project).is_some_and(|script| script.error != error) {
             self.propose_for_script(timetable, ProjectChange::ScriptError(error));
         }
@@ -309,10 +406,14 @@ impl Replica {
     fn propose_for_script(&mut self, timetable: &mut HookTimetable, change: ProjectChange) {
         let Some(term) = self.script.term else { return };
         let declares = matches!(change, ProjectChange::Declare { .. });
-        let refused = self.propose(None, Some(term), Command::within(timetable.project.clone(), change)).err();
+        let refused = self
+            .propose(None, Some(term), Command::within(timetable.project.clone(), change))
+            .err();
         let why = match &refused {
             Some(ProposeError::NoRoom(why)) => Some(why.clone()),
-            Some(ProposeError::NotYet) => Some(format!("the script uses a feature that older programs cannot read: {NOT_YET}")),
+            Some(ProposeError::NotYet) => Some(format!(
+                "the script uses a feature that older programs cannot read: {NOT_YET}"
+            )),
             _ => None,
         };
         if let Some(why) = why.filter(|_| declares) {
@@ -326,11 +427,17 @@ impl Replica {
     }
 }
 
-/// Converts an event for a project's script, which uses short names. Returns `None` for events of other projects.
+/// Converts an event for a project's script, which uses short names. Returns `None` for events of
+/// other projects.
 fn event_for_project(project: &ProjectName, event: &Event) -> Option<Event> {
     let subject = match event.project() {
         None => event.subject.clone(),
-        Some(of) if disco_model::event::is_also_for_first(&event.name) && (project.is_first() || of == *project) => event.subject.clone(),
+        Some(of)
+            if disco_model::event::is_also_for_first(&event.name)
+                && (project.is_first() || of == *project) =>
+        {
+            event.subject.clone()
+        }
         Some(of) if of != *project => return None,
         // The subject of an event about the script itself is the project's name.
         Some(_) if event.subject == project.name() => String::new(),
@@ -341,7 +448,9 @@ fn event_for_project(project: &ProjectName, event: &Event) -> Option<Event> {
 
 fn is_same_hook(one: &ScriptHook, other: &ScriptHook) -> bool {
     match (one, other) {
-        (ScriptHook::Registered { number: a, .. }, ScriptHook::Registered { number: b, .. }) => a == b,
+        (ScriptHook::Registered { number: a, .. }, ScriptHook::Registered { number: b, .. }) => {
+            a == b
+        }
         _ => one == other,
     }
 }
